@@ -65,13 +65,13 @@ pub struct Admin {
 /// The maximum size of a request message.
 const MAX_REQUEST_BYTES: usize = 64 << 10;
 /// The maximum number of concurrent requests per connection.
-const MAX_STREAMS: u32 = 16;
+const MAX_REQUESTS_PER_CONNECTION: u32 = 16;
 /// The interval between HTTP/2 keepalive pings on an idle connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 /// The time within which a client must acknowledge a keepalive ping.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time that running calls are given to finish after shutdown starts.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+const RPC_DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Serves the admin API until `shutdown` completes, and then removes the Unix socket, if any.
 ///
@@ -96,8 +96,8 @@ pub async fn serve(
         .map_err(|error| listen_error(&error))?;
 
     let router = Server::builder()
-        .max_concurrent_streams(MAX_STREAMS)
-        .concurrency_limit_per_connection(MAX_STREAMS as usize)
+        .max_concurrent_streams(MAX_REQUESTS_PER_CONNECTION)
+        .concurrency_limit_per_connection(MAX_REQUESTS_PER_CONNECTION as usize)
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         .http2_max_header_list_size(16 << 10)
@@ -119,7 +119,7 @@ pub async fn serve(
 
     drain_sender.send_replace(true);
     // Slower calls end with the process. The main loop is responsible for finishing their work.
-    match tokio::time::timeout(DRAIN_TIMEOUT, serving).await {
+    match tokio::time::timeout(RPC_DRAIN_TIMEOUT, serving).await {
         Ok(Err(error)) => Err(listen_error(&error)),
         Ok(Ok(())) | Err(_) => Ok(()),
     }
@@ -128,16 +128,16 @@ pub async fn serve(
 // Progress reporting across processes. Only the latest state is sent, not every update.
 
 /// Stores the latest progress of a save, so that the server can stream it to the client.
-struct ProgressRelay(watch::Sender<SaveProgress>);
+struct SaveProgressPublisher(watch::Sender<SaveProgress>);
 
-impl ProgressRelay {
+impl SaveProgressPublisher {
     fn new() -> (Self, watch::Receiver<SaveProgress>) {
         let (sender, receiver) = watch::channel(SaveProgress::default());
         (Self(sender), receiver)
     }
 }
 
-impl Progress for ProgressRelay {
+impl Progress for SaveProgressPublisher {
     fn begin(&self, stage: &'static str, total: Option<u64>) {
         self.0.send_replace(SaveProgress { stage: stage.to_owned(), done: 0, total });
     }
@@ -151,8 +151,8 @@ impl Progress for ProgressRelay {
     }
 }
 
-/// Applies the progress states from a [`ProgressRelay`] to the client's own [`Progress`].
-struct ProgressReplay<'a> {
+/// Applies the progress states from a [`SaveProgressPublisher`] to the client's own [`Progress`].
+struct SaveProgressMirror<'a> {
     progress: &'a dyn Progress,
     stage: String,
     done: u64,
@@ -160,17 +160,17 @@ struct ProgressReplay<'a> {
 
 /// The stage names that the client accepts from the agent. Any other name is replaced, so that text
 /// from the agent is never displayed as a stage.
-const KNOWN_STAGES: [&str; 7] = [
+const KNOWN_SAVE_STAGES: [&str; 7] = [
     "saving",
     "importing",
     "reading the stored object",
     "uploading",
     "waiting",
-    interlock::WAITING_STAGE,
+    interlock::DEFRAGMENTATION_WAIT_STAGE,
     "verifying",
 ];
 
-impl<'a> ProgressReplay<'a> {
+impl<'a> SaveProgressMirror<'a> {
     const fn new(progress: &'a dyn Progress) -> Self {
         Self { progress, stage: String::new(), done: 0 }
     }
@@ -181,8 +181,8 @@ impl<'a> ProgressReplay<'a> {
         }
 
         if state.stage != self.stage || state.done < self.done {
-            self.end();
-            let known_stage = KNOWN_STAGES.into_iter().find(|name| *name == state.stage);
+            self.finish_stage();
+            let known_stage = KNOWN_SAVE_STAGES.into_iter().find(|name| *name == state.stage);
             self.progress.begin(known_stage.unwrap_or("working"), state.total);
             state.stage.clone_into(&mut self.stage);
             self.done = 0;
@@ -192,7 +192,7 @@ impl<'a> ProgressReplay<'a> {
         self.done = state.done;
     }
 
-    fn end(&mut self) {
+    fn finish_stage(&mut self) {
         if !self.stage.is_empty() {
             self.progress.end();
             self.stage.clear();

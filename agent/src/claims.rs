@@ -28,60 +28,60 @@ use crate::event::{ClaimOutcome, MemberState, ObservedMember};
 #[derive(Debug, Clone)]
 pub(crate) struct AgentIdentity {
     /// A random ID that distinguishes this process from other runs of the same agent.
-    pub(crate) instance: String,
+    pub(crate) instance_id: String,
     /// The name of the agent.
-    pub(crate) agent: String,
+    pub(crate) name: String,
 }
 
 /// The parameters with which an agent competes for a lock.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ClaimTerms {
+pub(crate) struct LockParameters {
     /// The number of agents that have priority over this agent.
-    pub(crate) rank: usize,
+    pub(crate) agent_rank: usize,
     /// The time since which no other agent has been seen holding a lock. The wait for
     /// higher-priority agents is measured from this time rather than from each run. Otherwise, this
     /// agent would never take over a schedule whose runs are close together.
-    pub(crate) silent_since: Instant,
+    pub(crate) peers_inactive_since: Instant,
     /// The ID of the local etcd member, if known.
-    pub(crate) member: Option<MemberId>,
+    pub(crate) local_member: Option<MemberId>,
     /// The time without a renewal after which another agent may take over the lock.
-    pub(crate) takeover: Duration,
+    pub(crate) takeover_period: Duration,
 }
 
 /// The result of competing for the lock of a scheduled run.
-pub(crate) enum ClaimResult<'a> {
+pub(crate) enum LockAcquisition<'a> {
     /// This agent holds the lock and must perform the run.
-    Held(Box<HeldClaim<'a>>, ClaimOutcome),
+    Held(Box<HeldRunLock<'a>>, ClaimOutcome),
     /// The run is already complete. The record identifies the agent that performed it.
-    Done(ClaimRecord),
+    RunAlreadyComplete(ClaimRecord),
 }
 
 /// The maximum interval between two reads of a lock.
-pub(crate) const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const MAX_LOCK_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the interval at which to poll a lock, given the takeover period.
-pub(crate) fn poll_interval(takeover: Duration) -> Duration {
-    (takeover / 12).min(MAX_POLL_INTERVAL)
+pub(crate) fn lock_poll_interval(takeover: Duration) -> Duration {
+    (takeover / 12).min(MAX_LOCK_POLL_INTERVAL)
 }
 
 /// Competes for the lock of `slot` until this agent holds it or the run is complete.
 ///
 /// Calls `on_other_holder` whenever the newest record belongs to another agent. Fails only if a
 /// request to the storage backend fails. Drop the future to stop waiting.
-pub(crate) async fn acquire<'a>(
+pub(crate) async fn acquire_run_lock<'a>(
     repository: &'a Repository,
     slot: Slot,
     identity: &'a AgentIdentity,
-    terms: ClaimTerms,
+    terms: LockParameters,
     clock: &'a etcdr_operations::Clock,
     mut on_other_holder: impl FnMut(&ClaimRecord),
-) -> Result<ClaimResult<'a>, Error> {
-    let mut held = HeldClaim::new(repository, slot, identity, terms, clock);
-    let interval = poll_interval(terms.takeover);
+) -> Result<LockAcquisition<'a>, Error> {
+    let mut held = HeldRunLock::new(repository, slot, identity, terms, clock);
+    let interval = lock_poll_interval(terms.takeover_period);
     // The first agent starts immediately, and each later agent waits one more takeover period. A
     // less suitable member is therefore used only after the better ones have failed.
-    let may_claim_at =
-        terms.silent_since + terms.takeover * u32::try_from(terms.rank).unwrap_or(99);
+    let may_claim_at = terms.peers_inactive_since
+        + terms.takeover_period * u32::try_from(terms.agent_rank).unwrap_or(99);
     let mut last_seen: Option<(u32, Instant)> = None;
 
     loop {
@@ -89,7 +89,7 @@ pub(crate) async fn acquire<'a>(
         let (number, may_write, outcome) = match &newest {
             None => (0, Instant::now() >= may_claim_at, ClaimOutcome::Won),
             Some(Claim { record, .. }) if held.is_run_complete(record).await? => {
-                return Ok(ClaimResult::Done(record.clone()));
+                return Ok(LockAcquisition::RunAlreadyComplete(record.clone()));
             }
             Some(Claim { number, record, .. }) => {
                 let since = match last_seen {
@@ -100,19 +100,19 @@ pub(crate) async fn acquire<'a>(
 
                 // This agent is not working on the run, so an open lock of its own comes from a
                 // write whose response was lost.
-                let is_own = record.instance == identity.instance;
+                let is_own = record.instance == identity.instance_id;
                 if !is_own {
                     on_other_holder(record);
                 }
 
                 // Give higher-priority agents the first chance.
-                let stagger = interval * u32::try_from(terms.rank.min(8)).unwrap_or(8);
+                let stagger = interval * u32::try_from(terms.agent_rank.min(8)).unwrap_or(8);
                 let delay = match (record.stage.is_open(), is_own) {
                     // No work is running under this agent's own open lock, so resume at once.
                     (true, true) => Duration::ZERO,
                     // Either another agent holds the lock and is presumed alive for one takeover
                     // period, or this agent failed and lets the others try for that long.
-                    (true, false) | (false, true) => terms.takeover + stagger,
+                    (true, false) | (false, true) => terms.takeover_period + stagger,
                     // Another agent released the lock, so the next agent may try at once.
                     (false, false) => stagger,
                 };
@@ -123,13 +123,13 @@ pub(crate) async fn acquire<'a>(
 
         if may_write {
             if let Some(record) = held.find_committed_record(newest.as_ref()).await? {
-                return Ok(ClaimResult::Done(record));
+                return Ok(LockAcquisition::RunAlreadyComplete(record));
             }
             // The write is conditional, so only one agent can create this record number. The other
             // agents read the winner's record in their next iteration.
             if held.try_write_record(number, ClaimStage::Working).await? {
-                *held.state.get_mut() = ClaimState::acquired(number);
-                return Ok(ClaimResult::Held(Box::new(held), outcome));
+                *held.state.get_mut() = HeldLockState::acquired(number);
+                return Ok(LockAcquisition::Held(Box::new(held), outcome));
             }
             continue;
         }
@@ -138,24 +138,24 @@ pub(crate) async fn acquire<'a>(
 }
 
 /// The maximum number of consecutive one-second slots that an unscheduled task tries to lock.
-const MAX_SLOT_ATTEMPTS: u32 = 60;
+const MAX_UNSCHEDULED_LOCK_ATTEMPTS: u32 = 60;
 
 /// Acquires a new lock for an unscheduled task, without waiting for other agents. Uses the first
 /// free one-second slot at or after `slot.tick`.
-pub(crate) async fn acquire_unscheduled<'a>(
+pub(crate) async fn acquire_unscheduled_lock<'a>(
     repository: &'a Repository,
     slot: Slot,
     identity: &'a AgentIdentity,
-    terms: ClaimTerms,
+    terms: LockParameters,
     clock: &'a etcdr_operations::Clock,
-) -> Result<HeldClaim<'a>, Error> {
+) -> Result<HeldRunLock<'a>, Error> {
     // Object keys store the time in whole seconds.
     let slot = Slot { tick: slot.tick.trunc_subsecs(0), ..slot };
-    let mut held = HeldClaim::new(repository, slot, identity, terms, clock);
+    let mut held = HeldRunLock::new(repository, slot, identity, terms, clock);
 
-    for _ in 0..MAX_SLOT_ATTEMPTS {
+    for _ in 0..MAX_UNSCHEDULED_LOCK_ATTEMPTS {
         if held.try_write_record(0, ClaimStage::Working).await? {
-            *held.state.get_mut() = ClaimState::acquired(0);
+            *held.state.get_mut() = HeldLockState::acquired(0);
             return Ok(held);
         }
         held.slot.tick += TimeDelta::seconds(1);
@@ -164,35 +164,35 @@ pub(crate) async fn acquire_unscheduled<'a>(
 }
 
 /// A lock that this agent holds.
-pub(crate) struct HeldClaim<'a> {
+pub(crate) struct HeldRunLock<'a> {
     repository: &'a Repository,
     slot: Slot,
     identity: &'a AgentIdentity,
-    terms: ClaimTerms,
+    parameters: LockParameters,
     clock: &'a etcdr_operations::Clock,
-    state: Mutex<ClaimState>,
+    state: Mutex<HeldLockState>,
     /// Whether the lock expired because the storage backend did not respond.
     is_expired: AtomicBool,
 }
 
-impl<'a> HeldClaim<'a> {
+impl<'a> HeldRunLock<'a> {
     fn new(
         repository: &'a Repository,
         slot: Slot,
         identity: &'a AgentIdentity,
-        terms: ClaimTerms,
+        terms: LockParameters,
         clock: &'a etcdr_operations::Clock,
     ) -> Self {
         let state = Mutex::default();
         let is_expired = AtomicBool::new(false);
-        Self { repository, slot, identity, terms, clock, state, is_expired }
+        Self { repository, slot, identity, parameters: terms, clock, state, is_expired }
     }
 
     /// Renews the lock periodically, and returns only when the lock is lost. There are three
     /// renewals per takeover period, so two can fail before the lock becomes stale.
     pub(crate) async fn renew_until_lost(&self) {
         loop {
-            sleep(self.terms.takeover / 3).await;
+            sleep(self.parameters.takeover_period / 3).await;
             if !self.renew().await {
                 return;
             }
@@ -203,9 +203,11 @@ impl<'a> HeldClaim<'a> {
     /// period. Use this for locks that other agents ignore once stale instead of taking over.
     pub(crate) async fn renew_until_lost_or_expired(&self) {
         loop {
-            sleep(self.terms.takeover / 3).await;
+            sleep(self.parameters.takeover_period / 3).await;
             let mut state = self.state.lock().await;
-            if state.renewed_at.is_none_or(|renewed_at| renewed_at.elapsed() >= self.terms.takeover)
+            if state
+                .renewed_at
+                .is_none_or(|renewed_at| renewed_at.elapsed() >= self.parameters.takeover_period)
             {
                 self.mark_expired(&mut state);
                 return;
@@ -220,9 +222,9 @@ impl<'a> HeldClaim<'a> {
 
     /// Renews the lock once. Returns `false` if the lock is lost.
     async fn renew(&self) -> bool {
-        let committing = self.state.lock().await.committing;
+        let committing = self.state.lock().await.committing_snapshot;
         let stage = committing.map_or(ClaimStage::Working, |id| ClaimStage::Committing { id });
-        match self.write_stage(stage).await {
+        match self.write_run_stage(stage).await {
             Err(Error::ClaimLost { .. }) => return false,
             Err(error) => tracing::warn!(%error, "cannot renew the lock"),
             Ok(()) => {}
@@ -231,26 +233,27 @@ impl<'a> HeldClaim<'a> {
     }
 
     /// Marks the run as complete, and records the IDs of the snapshots that it took.
-    pub(crate) async fn mark_done(&self, ids: Vec<SnapshotId>) -> Result<(), Error> {
-        self.write_stage(ClaimStage::Done { ids }).await
+    pub(crate) async fn mark_run_complete(&self, ids: Vec<SnapshotId>) -> Result<(), Error> {
+        self.write_run_stage(ClaimStage::Done { ids }).await
     }
 
     /// Releases the lock after a failure, so that another agent can try immediately.
     pub(crate) async fn release(&self, reason: &(dyn Display + Sync)) -> Result<(), Error> {
         let error = reason.to_string().chars().take(1000).collect();
-        self.write_stage(ClaimStage::Failed { error }).await
+        self.write_run_stage(ClaimStage::Failed { error }).await
     }
 
     /// Writes a new lock record with `stage`. Fails with [`Error::ClaimLost`] if the lock is lost.
-    async fn write_stage(&self, stage: ClaimStage) -> Result<(), Error> {
+    async fn write_run_stage(&self, stage: ClaimStage) -> Result<(), Error> {
         let mut state = self.state.lock().await;
         // A renewal that takes more than half a takeover period leaves no time for a retry before
         // other agents may take over.
-        let limit = self.terms.takeover / 2;
-        let is_stale =
-            state.renewed_at.is_none_or(|renewed_at| renewed_at.elapsed() >= self.terms.takeover);
+        let limit = self.parameters.takeover_period / 2;
+        let is_stale = state
+            .renewed_at
+            .is_none_or(|renewed_at| renewed_at.elapsed() >= self.parameters.takeover_period);
 
-        if !state.lost {
+        if !state.is_lost {
             match tokio::time::timeout(limit, self.write_next_record(&mut state, &stage)).await {
                 Ok(Ok(())) => {}
                 // No renewal has succeeded for a takeover period, so another agent may have taken
@@ -265,7 +268,7 @@ impl<'a> HeldClaim<'a> {
             }
         }
 
-        if state.lost { Err(self.lost_error()) } else { Ok(()) }
+        if state.is_lost { Err(self.lost_error()) } else { Ok(()) }
     }
 
     /// Returns the slot that this lock reserves.
@@ -274,13 +277,13 @@ impl<'a> HeldClaim<'a> {
     }
 
     /// Returns the parameters with which the lock was acquired.
-    pub(crate) const fn terms(&self) -> ClaimTerms {
-        self.terms
+    pub(crate) const fn parameters(&self) -> LockParameters {
+        self.parameters
     }
 
     /// Marks the lock as lost because no renewal reached the storage backend in time.
-    fn mark_expired(&self, state: &mut ClaimState) {
-        state.lost = true;
+    fn mark_expired(&self, state: &mut HeldLockState) {
+        state.is_lost = true;
         self.is_expired.store(true, Ordering::Relaxed);
     }
 
@@ -295,36 +298,36 @@ impl<'a> HeldClaim<'a> {
     /// Skips records that this agent wrote without receiving a response.
     async fn write_next_record(
         &self,
-        state: &mut ClaimState,
+        state: &mut HeldLockState,
         stage: &ClaimStage,
     ) -> Result<(), Error> {
         // Each iteration skips this agent's own records, of which there are only a few.
         for _ in 0..8 {
-            let number = state.number + 1;
+            let number = state.last_record_number + 1;
             if self.try_write_record(number, stage.clone()).await? {
-                state.number = number;
+                state.last_record_number = number;
                 state.renewed_at = Some(Instant::now());
                 return Ok(());
             }
 
             match self.repository.newest_claim(&self.slot).await? {
-                Some(claim) if claim.record.instance == self.identity.instance => {
-                    state.number = claim.number.max(number);
+                Some(claim) if claim.record.instance == self.identity.instance_id => {
+                    state.last_record_number = claim.number.max(number);
                 }
                 _ => break,
             }
         }
 
-        state.lost = true;
+        state.is_lost = true;
         Ok(())
     }
 
     /// Creates lock record `number`. Returns `false` if that record already exists.
     async fn try_write_record(&self, number: u32, stage: ClaimStage) -> Result<bool, Error> {
         let record = ClaimRecord {
-            instance: self.identity.instance.clone(),
-            agent: self.identity.agent.clone(),
-            member: self.terms.member,
+            instance: self.identity.instance_id.clone(),
+            agent: self.identity.name.clone(),
+            member: self.parameters.local_member,
             written_at: (self.clock)(),
             stage,
         };
@@ -354,7 +357,7 @@ impl<'a> HeldClaim<'a> {
     /// Maintenance tasks are exempt because they write no manifest.
     async fn is_run_complete(&self, record: &ClaimRecord) -> Result<bool, Error> {
         let ClaimStage::Done { ids } = &record.stage else { return Ok(false) };
-        let is_own = record.instance == self.identity.instance;
+        let is_own = record.instance == self.identity.instance_id;
         let is_maintenance = self.slot.schedule.starts_with('_');
         if is_own || is_maintenance || !self.repository.checks_signatures() {
             return Ok(true);
@@ -387,7 +390,7 @@ impl<'a> HeldClaim<'a> {
     }
 }
 
-impl Gate for HeldClaim<'_> {
+impl Gate for HeldRunLock<'_> {
     type Error = Error;
 
     /// Renews the lock with the snapshot ID, and returns the time allowed for the commit.
@@ -409,35 +412,35 @@ impl Gate for HeldClaim<'_> {
                 return Err(Error::OtherCluster { cluster_id });
             }
 
-            self.state.lock().await.committing = Some(id);
-            self.write_stage(ClaimStage::Committing { id }).await?;
-            Ok(Some(self.terms.takeover / 2))
+            self.state.lock().await.committing_snapshot = Some(id);
+            self.write_run_stage(ClaimStage::Committing { id }).await?;
+            Ok(Some(self.parameters.takeover_period / 2))
         })
     }
 }
 
 /// Returns the slot for a run of the maintenance task `name`. The schedule name starts with `_`,
 /// which user-defined schedules cannot use.
-pub(crate) fn maintenance_slot(lineage: Lineage, name: &str, tick: DateTime<Utc>) -> Slot {
+pub(crate) fn maintenance_lock_slot(lineage: Lineage, name: &str, tick: DateTime<Utc>) -> Slot {
     Slot { lineage, schedule: format!("_{name}"), tick }
 }
 
 /// The mutable state of a held lock.
 #[derive(Default)]
-struct ClaimState {
+struct HeldLockState {
     /// The number of the newest lock record that this agent wrote.
-    number: u32,
+    last_record_number: u32,
     /// The time of the last successful write of a lock record.
     renewed_at: Option<Instant>,
     /// The snapshot that is being committed. Each renewal includes this ID.
-    committing: Option<SnapshotId>,
+    committing_snapshot: Option<SnapshotId>,
     /// Whether the lock has expired or was taken over by another agent.
-    lost: bool,
+    is_lost: bool,
 }
 
-impl ClaimState {
+impl HeldLockState {
     fn acquired(number: u32) -> Self {
-        Self { number, renewed_at: Some(Instant::now()), ..Self::default() }
+        Self { last_record_number: number, renewed_at: Some(Instant::now()), ..Self::default() }
     }
 }
 
@@ -452,7 +455,7 @@ impl ClaimState {
 ///
 /// Unreachable members are excluded, as are etcd 3.4 learners, which cannot serve snapshots.
 #[must_use]
-pub(crate) fn rank_members(members: &[ObservedMember], max_lag: u64) -> Vec<MemberId> {
+pub(crate) fn rank_snapshot_sources(members: &[ObservedMember], max_lag: u64) -> Vec<MemberId> {
     let newest_revision = members
         .iter()
         .filter_map(|member| Some(member.state.as_ref().ok()?.revision.0))
@@ -484,7 +487,7 @@ pub(crate) fn agent_rank(
     local_member: Option<MemberId>,
     max_lag: u64,
 ) -> usize {
-    let order = rank_members(members, max_lag);
+    let order = rank_snapshot_sources(members, max_lag);
     let position = local_member.and_then(|member| order.iter().position(|id| *id == member));
     position.unwrap_or(order.len())
 }
@@ -531,7 +534,7 @@ mod order_tests {
             member(7, |state| (state.learner, state.version) = (true, "3.4.23".to_owned())),
         ];
 
-        let order: Vec<u64> = rank_members(&members, 1000).iter().map(|id| id.0).collect();
+        let order: Vec<u64> = rank_snapshot_sources(&members, 1000).iter().map(|id| id.0).collect();
         assert_eq!(order, [5, 6, 2, 3, 4]);
         assert_eq!(agent_rank(&members, Some(MemberId(6)), 1000), 1);
         assert_eq!(agent_rank(&members, Some(MemberId(1)), 1000), 5, "own member is down");

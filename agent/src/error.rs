@@ -86,7 +86,7 @@ pub enum Error {
 
 impl Error {
     /// Returns the kind of storage failure, or `None` if the storage backend is not the cause.
-    pub(crate) const fn store_fault(&self) -> Option<StoreFault> {
+    pub(crate) const fn storage_failure_kind(&self) -> Option<StoreFault> {
         match self {
             Self::Operation(etcdr_operations::Error::Repository(error)) => error.store_fault(),
             Self::Operation(etcdr_operations::Error::CommitUnsure { .. })
@@ -99,13 +99,13 @@ impl Error {
 
     /// Returns `true` if the repository or its bucket does not exist.
     pub(crate) fn is_repository_missing(&self) -> bool {
-        self.store_fault() == Some(StoreFault::NoBucket)
+        self.storage_failure_kind() == Some(StoreFault::NoBucket)
             || self.exit_code() == ExitCode::RepositoryMissing
     }
 
     /// Returns advice that refers to the configuration, because the agent has no `--repository`
     /// flag.
-    pub(crate) fn agent_advice(&self) -> Message {
+    pub(crate) fn configuration_advice(&self) -> Message {
         use etcdr_operations::Error::Repository;
         match self {
             Self::Operation(Repository(etcdr_repository::Error::RepositoryMissing { .. })) => {
@@ -141,25 +141,25 @@ impl From<etcdr_repository::Error> for Error {
 
 impl Diagnose for Error {
     fn diagnosis(&self) -> Diagnosis {
-        const NOT_RECORDED: &str = "No etcd keys or existing snapshots were modified.";
+        const NOTHING_MODIFIED_NOTE: &str = "No etcd keys or existing snapshots were modified.";
         match self {
             Self::Operation(error) => error.diagnosis_after(OperationKind::Save),
             Self::Admin(error) => error.diagnosis(),
             Self::ClaimLost { .. } => Diagnosis::permanent(
                 ExitCode::Claimed,
-                NOT_RECORDED,
+                NOTHING_MODIFIED_NOTE,
                 "Check whether another agent took the snapshot. Also check that the storage \
                  backend is reachable.",
             ),
             Self::OtherCluster { .. } => Diagnosis::permanent(
                 ExitCode::Claimed,
-                NOT_RECORDED,
+                NOTHING_MODIFIED_NOTE,
                 "No action is needed: the agent will reacquire the lock with the correct cluster \
                  ID.",
             ),
             Self::ClaimUnsure { .. } => Diagnosis::transient(
                 ExitCode::Failed,
-                NOT_RECORDED,
+                NOTHING_MODIFIED_NOTE,
                 "Check that the storage backend is reachable. The agent retries at the next \
                  scheduled run.",
             ),
@@ -194,7 +194,7 @@ impl Diagnose for Error {
             ),
             Self::Stopping => Diagnosis::permanent(
                 ExitCode::Interrupted,
-                NOT_RECORDED,
+                NOTHING_MODIFIED_NOTE,
                 "Start the agent again. If the agent missed a scheduled run, it catches up after \
                  it starts.",
             ),

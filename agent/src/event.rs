@@ -292,7 +292,7 @@ impl FailureCause {
     pub const fn from_error(error: &crate::Error) -> Self {
         match error {
             crate::Error::Operation(etcdr_operations::Error::Node(_)) => Self::Etcd,
-            error if error.store_fault().is_some() => Self::Store,
+            error if error.storage_failure_kind().is_some() => Self::Store,
             _ => Self::Other,
         }
     }

@@ -19,13 +19,13 @@ pub fn span(seconds: u64) -> String {
     match seconds {
         0..60 => format!("{seconds} s"),
         60..3600 => format!("{minutes} min"),
-        3600..86_400 => two_units(hours, "h", minutes, "min"),
-        _ => two_units(days, "d", hours, "h"),
+        3600..86_400 => format_in_two_units(hours, "h", minutes, "min"),
+        _ => format_in_two_units(days, "d", hours, "h"),
     }
 }
 
 /// Formats a value in two units, omitting the smaller unit if its value is zero.
-fn two_units(large: u64, large_unit: &str, small: u64, small_unit: &str) -> String {
+fn format_in_two_units(large: u64, large_unit: &str, small: u64, small_unit: &str) -> String {
     match small {
         0 => format!("{large} {large_unit}"),
         small => format!("{large} {large_unit} {small} {small_unit}"),
@@ -41,7 +41,7 @@ pub fn seconds(seconds: f64) -> String {
         ..0.9995 => format!("{:.0} ms", seconds.max(0.0) * 1000.0),
         ..9.95 => format!("{seconds:.1} s"),
         ..119.5 => format!("{seconds:.0} s"),
-        ..3600.0 => two_units(rounded() / 60, "min", rounded() % 60, "s"),
+        ..3600.0 => format_in_two_units(rounded() / 60, "min", rounded() % 60, "s"),
         _ => span(rounded()),
     }
 }

@@ -4,7 +4,7 @@
 //! same time, at least one therefore sees the other. Snapshots have priority: a defragmentation
 //! round that sees a snapshot releases its lock, whereas a snapshot that sees a round waits for the
 //! round to end. A round needs to check only once, because any later snapshot waits for it. Locks
-//! of dead agents are ignored (see [`LivenessTracker`]).
+//! of dead agents are ignored (see [`LockLivenessTracker`]).
 //!
 //! A drill yields to snapshots, to defragmentation, and to drills with an earlier scheduled time.
 //! It keeps checking for them while it runs, and no other task waits for a drill.
@@ -24,26 +24,26 @@ use etcdr_schemas::claim::ClaimRecord;
 use tokio::time::{Instant, sleep};
 
 use crate::Error;
-use crate::claims::{HeldClaim, poll_interval};
+use crate::claims::{HeldRunLock, lock_poll_interval};
 use crate::maintenance::Refusal;
 
 /// The schedule name used in defragmentation locks.
-pub(crate) const DEFRAGMENT_SCHEDULE: &str = "_defragment";
+pub(crate) const DEFRAGMENT_LOCK_NAME: &str = "_defragment";
 /// The schedule name used in the locks of unscheduled snapshots.
-pub(crate) const ON_DEMAND_SCHEDULE: &str = "_demand";
+pub(crate) const ON_DEMAND_LOCK_NAME: &str = "_demand";
 /// The prefix of the schedule name used in replication locks. The repository ID follows it.
-pub(crate) const COPY_SCHEDULE_PREFIX: &str = "_copy-";
+pub(crate) const REPLICATION_LOCK_PREFIX: &str = "_copy-";
 /// The schedule name used in drill locks.
-pub(crate) const DRILL_SCHEDULE: &str = "_drill";
+pub(crate) const DRILL_LOCK_NAME: &str = "_drill";
 /// The progress stage that is shown while a snapshot waits for defragmentation.
-pub(crate) const WAITING_STAGE: &str = "waiting for defragmentation";
+pub(crate) const DEFRAGMENTATION_WAIT_STAGE: &str = "waiting for defragmentation";
 
 /// The number of recent runs of each snapshot schedule to check for open locks. The newest run is
 /// not enough, because other agents perform later runs while a slow snapshot is in progress.
-const MAX_CAPTURE_TICKS: usize = 32;
+const MAX_SNAPSHOT_RUNS_TO_CHECK: usize = 32;
 /// The number of recent defragmentation or drill runs to check for open locks. Defragmentation
 /// rounds exclude each other, so at most one is in progress.
-const MAX_MAINTENANCE_TICKS: usize = 8;
+const MAX_MAINTENANCE_RUNS_TO_CHECK: usize = 8;
 
 /// Returns the reason why the defragmentation round for `slot` cannot start, or `None` if it can.
 ///
@@ -52,36 +52,36 @@ const MAX_MAINTENANCE_TICKS: usize = 8;
 pub(crate) async fn find_defragmentation_blocker(
     repository: &Repository,
     slot: &Slot,
-    liveness: &mut LivenessTracker,
+    liveness: &mut LockLivenessTracker,
     takeover: Duration,
 ) -> Result<Option<Refusal>, Error> {
     loop {
-        let open_claims = conflicting_claims(repository, slot).await?;
+        let open_claims = find_conflicting_locks(repository, slot).await?;
         let now = Instant::now();
-        liveness.observe(&open_claims, now);
+        liveness.observe_open_locks(&open_claims, now);
 
         let statuses: Vec<_> = open_claims
             .iter()
             .map(|(slot, _)| liveness.holder_status(slot, now, takeover))
             .collect();
-        if let Some(index) = statuses.iter().position(|status| *status == HolderStatus::Alive) {
-            return Ok(open_claims.get(index).map(refusal_for));
+        if let Some(index) = statuses.iter().position(|status| *status == LockHolderStatus::Alive) {
+            return Ok(open_claims.get(index).map(defragmentation_refusal));
         }
-        if statuses.iter().all(|status| *status == HolderStatus::Dead) {
+        if statuses.iter().all(|status| *status == LockHolderStatus::Dead) {
             return Ok(None);
         }
-        sleep(poll_interval(takeover)).await;
+        sleep(lock_poll_interval(takeover)).await;
     }
 }
 
 /// Checks for conflicts after a defragmentation round has acquired its lock. If another holder may
 /// be alive, releases the lock and returns the reason. This is the round's final check.
-pub(crate) async fn admit_defragmentation(
+pub(crate) async fn release_lock_on_conflict(
     repository: &Repository,
-    held: &HeldClaim<'_>,
-    liveness: &mut LivenessTracker,
+    held: &HeldRunLock<'_>,
+    liveness: &mut LockLivenessTracker,
 ) -> Result<Option<Refusal>, Error> {
-    let open_claims = match conflicting_claims(repository, held.slot()).await {
+    let open_claims = match find_conflicting_locks(repository, held.slot()).await {
         Ok(open_claims) => open_claims,
         Err(error) => {
             held.release(&error).await?;
@@ -89,9 +89,12 @@ pub(crate) async fn admit_defragmentation(
         }
     };
 
-    let blocker =
-        liveness.first_possibly_alive(&open_claims, Instant::now(), held.terms().takeover);
-    let refusal = blocker.map(refusal_for);
+    let blocker = liveness.find_possibly_live_lock(
+        &open_claims,
+        Instant::now(),
+        held.parameters().takeover_period,
+    );
+    let refusal = blocker.map(defragmentation_refusal);
     if let Some(refusal) = &refusal {
         held.release(refusal).await?;
     }
@@ -105,26 +108,31 @@ pub(crate) async fn admit_defragmentation(
 pub(crate) async fn wait_for_defragmentation(
     repository: &Repository,
     lineage: &Lineage,
-    liveness: &Mutex<LivenessTracker>,
+    liveness: &Mutex<LockLivenessTracker>,
     takeover: Duration,
     mut on_wait: impl FnMut(&ClaimRecord) + Send,
 ) -> Result<(), Error> {
     let mut is_wait_reported = false;
     loop {
-        let mut open_claims =
-            repository.open_claims(lineage, DEFRAGMENT_SCHEDULE, MAX_MAINTENANCE_TICKS).await?;
+        let mut open_claims = repository
+            .open_claims(lineage, DEFRAGMENT_LOCK_NAME, MAX_MAINTENANCE_RUNS_TO_CHECK)
+            .await?;
         if lineage.cluster_id.is_some() {
             let without_cluster_id = Lineage { cluster_id: None, ..lineage.clone() };
             open_claims.extend(
                 repository
-                    .open_claims(&without_cluster_id, DEFRAGMENT_SCHEDULE, MAX_MAINTENANCE_TICKS)
+                    .open_claims(
+                        &without_cluster_id,
+                        DEFRAGMENT_LOCK_NAME,
+                        MAX_MAINTENANCE_RUNS_TO_CHECK,
+                    )
                     .await?,
             );
         }
 
         let blocker = {
             let mut liveness = liveness.lock().unwrap_or_else(PoisonError::into_inner);
-            liveness.first_possibly_alive(&open_claims, Instant::now(), takeover)
+            liveness.find_possibly_live_lock(&open_claims, Instant::now(), takeover)
         };
         let Some((_, claim)) = blocker else { return Ok(()) };
 
@@ -132,7 +140,7 @@ pub(crate) async fn wait_for_defragmentation(
             on_wait(&claim.record);
             is_wait_reported = true;
         }
-        sleep(poll_interval(takeover)).await;
+        sleep(lock_poll_interval(takeover)).await;
     }
 }
 
@@ -141,19 +149,20 @@ pub(crate) async fn wait_for_defragmentation(
 pub(crate) async fn find_drill_blocker(
     repository: &Repository,
     drill_slot: &Slot,
-    liveness: &mut LivenessTracker,
+    liveness: &mut LockLivenessTracker,
     takeover: Duration,
 ) -> Result<Option<String>, Error> {
-    let mut open_claims = conflicting_claims(repository, drill_slot).await?;
-    let drills =
-        repository.open_claims(&drill_slot.lineage, DRILL_SCHEDULE, MAX_MAINTENANCE_TICKS).await?;
+    let mut open_claims = find_conflicting_locks(repository, drill_slot).await?;
+    let drills = repository
+        .open_claims(&drill_slot.lineage, DRILL_LOCK_NAME, MAX_MAINTENANCE_RUNS_TO_CHECK)
+        .await?;
     open_claims.extend(drills.into_iter().filter(|(slot, _)| slot.tick < drill_slot.tick));
 
-    let blocker = liveness.first_possibly_alive(&open_claims, Instant::now(), takeover);
+    let blocker = liveness.find_possibly_live_lock(&open_claims, Instant::now(), takeover);
     Ok(blocker.map(|(slot, claim)| {
         let activity = match slot.schedule.as_str() {
-            DEFRAGMENT_SCHEDULE => "defragmentation",
-            DRILL_SCHEDULE => "an earlier drill",
+            DEFRAGMENT_LOCK_NAME => "defragmentation",
+            DRILL_LOCK_NAME => "an earlier drill",
             _ => "a snapshot",
         };
         format!("{activity} by agent {}", claim.record.agent)
@@ -161,13 +170,13 @@ pub(crate) async fn find_drill_blocker(
 }
 
 /// Returns the open locks of all snapshots and defragmentation rounds, excluding `own_slot`.
-async fn conflicting_claims(
+async fn find_conflicting_locks(
     repository: &Repository,
     own_slot: &Slot,
 ) -> Result<Vec<(Slot, Claim)>, Error> {
     let mut open_claims = Vec::new();
     for (lineage, schedule) in repository.claimed_schedules(&own_slot.lineage).await? {
-        if let Some(max_ticks) = max_ticks_to_check(&schedule) {
+        if let Some(max_ticks) = max_runs_to_check(&schedule) {
             open_claims.extend(repository.open_claims(&lineage, &schedule, max_ticks).await?);
         }
     }
@@ -177,21 +186,21 @@ async fn conflicting_claims(
 
 /// Returns the number of recent runs of `schedule` to check for open locks, or `None` for internal
 /// tasks that never conflict.
-fn max_ticks_to_check(schedule: &str) -> Option<usize> {
+fn max_runs_to_check(schedule: &str) -> Option<usize> {
     match schedule {
-        DEFRAGMENT_SCHEDULE => Some(MAX_MAINTENANCE_TICKS),
-        ON_DEMAND_SCHEDULE => Some(MAX_CAPTURE_TICKS),
+        DEFRAGMENT_LOCK_NAME => Some(MAX_MAINTENANCE_RUNS_TO_CHECK),
+        ON_DEMAND_LOCK_NAME => Some(MAX_SNAPSHOT_RUNS_TO_CHECK),
         internal if internal.starts_with('_') => None,
-        _ => Some(MAX_CAPTURE_TICKS),
+        _ => Some(MAX_SNAPSHOT_RUNS_TO_CHECK),
     }
 }
 
 /// Returns the reason to report when an open lock blocks a defragmentation round.
-fn refusal_for((slot, claim): &(Slot, Claim)) -> Refusal {
+fn defragmentation_refusal((slot, claim): &(Slot, Claim)) -> Refusal {
     let agent = claim.record.agent.clone();
     match slot.schedule.as_str() {
-        DEFRAGMENT_SCHEDULE => Refusal::NotMine,
-        ON_DEMAND_SCHEDULE => Refusal::CapturingBy(agent, None),
+        DEFRAGMENT_LOCK_NAME => Refusal::NotMine,
+        ON_DEMAND_LOCK_NAME => Refusal::CapturingBy(agent, None),
         schedule => Refusal::CapturingBy(agent, Some(schedule.to_owned())),
     }
 }
@@ -200,28 +209,28 @@ fn refusal_for((slot, claim): &(Slot, Claim)) -> Refusal {
 
 /// Tracks when each open lock last changed, to determine whether its holder is alive.
 #[derive(Debug, Default)]
-pub(crate) struct LivenessTracker {
-    observations: BTreeMap<SlotKey, ClaimObservation>,
+pub(crate) struct LockLivenessTracker {
+    observations: BTreeMap<LockSlotKey, LockObservation>,
 }
 
-type SlotKey = (Option<ClusterId>, String, DateTime<Utc>);
+type LockSlotKey = (Option<ClusterId>, String, DateTime<Utc>);
 
-fn slot_key(slot: &Slot) -> SlotKey {
+fn lock_slot_key(slot: &Slot) -> LockSlotKey {
     (slot.lineage.cluster_id, slot.schedule.clone(), slot.tick)
 }
 
 /// The newest record number of an open lock, and the time at which that number was first seen.
 #[derive(Debug, Clone, Copy)]
-struct ClaimObservation {
-    number: u32,
-    since: Instant,
+struct LockObservation {
+    record_number: u32,
+    unchanged_since: Instant,
     /// Whether the record number has changed since the lock was first seen.
     was_renewed: bool,
 }
 
 /// The liveness of the agent that holds a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum HolderStatus {
+pub(crate) enum LockHolderStatus {
     /// The holder renewed the lock less than one takeover period ago.
     Alive,
     /// The holder has not renewed the lock for a full takeover period.
@@ -230,19 +239,21 @@ pub(crate) enum HolderStatus {
     Unknown,
 }
 
-impl LivenessTracker {
+impl LockLivenessTracker {
     /// Records the locks that are currently open, and forgets all others.
-    pub(crate) fn observe(&mut self, open_claims: &[(Slot, Claim)], now: Instant) {
+    pub(crate) fn observe_open_locks(&mut self, open_claims: &[(Slot, Claim)], now: Instant) {
         let observations = open_claims.iter().map(|(slot, claim)| {
-            let key = slot_key(slot);
+            let key = lock_slot_key(slot);
             let number = claim.number;
             let observation = match self.observations.get(&key) {
-                Some(previous) if previous.number == number => *previous,
+                Some(previous) if previous.record_number == number => *previous,
                 // Only a renewal shows that the holder is alive. A lock that is seen for the first
                 // time may belong to an agent that died long ago.
-                previous => {
-                    ClaimObservation { number, since: now, was_renewed: previous.is_some() }
-                }
+                previous => LockObservation {
+                    record_number: number,
+                    unchanged_since: now,
+                    was_renewed: previous.is_some(),
+                },
             };
             (key, observation)
         });
@@ -250,16 +261,16 @@ impl LivenessTracker {
     }
 
     /// Records `open_claims`, and returns the first lock whose holder is not known to be dead.
-    pub(crate) fn first_possibly_alive<'a>(
+    pub(crate) fn find_possibly_live_lock<'a>(
         &mut self,
         open_claims: &'a [(Slot, Claim)],
         now: Instant,
         takeover: Duration,
     ) -> Option<&'a (Slot, Claim)> {
-        self.observe(open_claims, now);
+        self.observe_open_locks(open_claims, now);
         open_claims
             .iter()
-            .find(|(slot, _)| self.holder_status(slot, now, takeover) != HolderStatus::Dead)
+            .find(|(slot, _)| self.holder_status(slot, now, takeover) != LockHolderStatus::Dead)
     }
 
     /// Returns the liveness of the holder of `slot`, based on the observations so far.
@@ -268,11 +279,13 @@ impl LivenessTracker {
         slot: &Slot,
         now: Instant,
         takeover: Duration,
-    ) -> HolderStatus {
-        match self.observations.get(&slot_key(slot)) {
-            Some(observed) if now.duration_since(observed.since) >= takeover => HolderStatus::Dead,
-            Some(observed) if observed.was_renewed => HolderStatus::Alive,
-            _ => HolderStatus::Unknown,
+    ) -> LockHolderStatus {
+        match self.observations.get(&lock_slot_key(slot)) {
+            Some(observed) if now.duration_since(observed.unchanged_since) >= takeover => {
+                LockHolderStatus::Dead
+            }
+            Some(observed) if observed.was_renewed => LockHolderStatus::Alive,
+            _ => LockHolderStatus::Unknown,
         }
     }
 }

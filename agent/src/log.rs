@@ -15,7 +15,7 @@ use crate::event::{
 };
 
 /// The clock skew, in seconds, at which a warning is logged.
-const SKEW_WARNING_SECONDS: i64 = 10;
+const CLOCK_SKEW_WARNING_SECONDS: i64 = 10;
 
 /// An event logger that suppresses repeated messages.
 #[derive(Debug, Default)]
@@ -23,7 +23,7 @@ pub struct Log {
     /// The other agent that held the lock for the last run, by schedule name.
     lock_holders: Mutex<BTreeMap<String, String>>,
     /// The messages most recently reported for each subject.
-    last_logged: Mutex<BTreeMap<String, Vec<String>>>,
+    last_messages_by_subject: Mutex<BTreeMap<String, Vec<String>>>,
     /// Whether the repository was reported as missing and has not been seen since.
     is_repository_missing: AtomicBool,
 }
@@ -70,31 +70,33 @@ impl Log {
                     [] => "none (snapshots are not encrypted)".to_owned(),
                     list => list.join(", "),
                 });
-                for recipients in self.filter_new("used", used.collect()) {
+                for recipients in self.filter_new_messages("used", used.collect()) {
                     info!(recipients, "encryption recipients for new snapshots");
                 }
-                for text in self.filter_new("recipients", changed.iter().cloned().collect()) {
+                for text in
+                    self.filter_new_messages("recipients", changed.iter().cloned().collect())
+                {
                     error!(text, "repository metadata changed unexpectedly");
                 }
-                for note in self.filter_new("note", note.iter().cloned().collect()) {
+                for note in self.filter_new_messages("note", note.iter().cloned().collect()) {
                     info!(note, "note on encryption recipients");
                 }
             }
             Event::OtherRecipients(others) => {
-                for text in
-                    self.filter_new("others", others.iter().map(ToString::to_string).collect())
+                for text in self
+                    .filter_new_messages("others", others.iter().map(ToString::to_string).collect())
                 {
                     warn!(text, "agents encrypt to different recipients");
                 }
             }
             Event::KeyFaults(faults) => {
                 let texts = faults.iter().map(|fault| format!("{}. {}", fault.text, fault.next));
-                for text in self.filter_new("keys", texts.collect()) {
+                for text in self.filter_new_messages("keys", texts.collect()) {
                     error!(text, "configured keys do not match");
                 }
             }
             Event::SnapshotsMissing(missing) => {
-                for text in self.filter_new("missing", missing.clone()) {
+                for text in self.filter_new_messages("missing", missing.clone()) {
                     error!(text, "a snapshot is missing");
                 }
             }
@@ -106,19 +108,23 @@ impl Log {
                     ArchiveUpdate::Archived(_) | ArchiveUpdate::Off => Vec::new(),
                     ArchiveUpdate::Kept(_) | ArchiveUpdate::Compared(_) => return,
                 };
-                for error in self.filter_new("stream", errors) {
+                for error in self.filter_new_messages("stream", errors) {
                     warn!(error, "cannot archive changes");
                 }
             }
             Event::Copies(replica) => {
                 let failure = replica.failure.iter().map(|failure| failure.error.clone()).collect();
-                for error in self.filter_new(&format!("copies {}", replica.repository), failure) {
+                for error in
+                    self.filter_new_messages(&format!("copies {}", replica.repository), failure)
+                {
                     warn!(repository = replica.repository, error, "cannot replicate snapshots");
                 }
             }
             Event::ChangesCopied(changes) => {
                 let failure = changes.error.iter().cloned().collect();
-                for error in self.filter_new(&format!("changes {}", changes.repository), failure) {
+                for error in
+                    self.filter_new_messages(&format!("changes {}", changes.repository), failure)
+                {
                     warn!(
                         repository = changes.repository,
                         error, "cannot replicate the change archive"
@@ -131,8 +137,8 @@ impl Log {
 
     /// Returns the `texts` that were not in the previous call for `subject`, and remembers all of
     /// them.
-    fn filter_new(&self, subject: &str, texts: Vec<String>) -> Vec<String> {
-        let Ok(mut last_logged) = self.last_logged.lock() else { return texts };
+    fn filter_new_messages(&self, subject: &str, texts: Vec<String>) -> Vec<String> {
+        let Ok(mut last_logged) = self.last_messages_by_subject.lock() else { return texts };
         let previous = last_logged.insert(subject.to_owned(), texts.clone()).unwrap_or_default();
         texts.into_iter().filter(|text| !previous.contains(text)).collect()
     }
@@ -204,7 +210,7 @@ fn log_event(event: &Event) {
         Event::NameTwice { name } => {
             warn!(name, "another agent has the same name; set a unique agent.name on each");
         }
-        Event::ClockSkew { seconds } if seconds.abs() >= SKEW_WARNING_SECONDS => {
+        Event::ClockSkew { seconds } if seconds.abs() >= CLOCK_SKEW_WARNING_SECONDS => {
             warn!(seconds, "clock skew between this host and the storage backend");
         }
         Event::Alarms(alarms) => alarms.iter().for_each(|alarm| {

@@ -13,8 +13,8 @@ use prometheus_client::encoding::{EncodeLabelSet, text};
 use prometheus_client::registry::{Metric, Registry};
 
 use crate::event::{ClaimOutcome, Event};
-use counters::Counters;
-use gauges::Gauges;
+use counters::EventMetrics;
+use gauges::StatusGauges;
 
 mod clusters;
 mod counters;
@@ -32,9 +32,9 @@ pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; cha
 /// The metrics of an agent, shared between tasks through an `Arc`.
 pub struct Metrics {
     registry: Registry,
-    counters: Counters,
+    counters: EventMetrics,
     /// The gauges, locked so that only one scrape at a time sets and encodes them.
-    gauges: Mutex<Gauges>,
+    gauges: Mutex<StatusGauges>,
 }
 
 impl Metrics {
@@ -42,14 +42,14 @@ impl Metrics {
     #[must_use]
     pub fn new() -> Self {
         let mut registry = Registry::default();
-        let gauges = Gauges::new(&mut registry);
-        let counters = Counters::new(&mut registry);
+        let gauges = StatusGauges::new(&mut registry);
+        let counters = EventMetrics::new(&mut registry);
         Self { registry, counters, gauges: Mutex::new(gauges) }
     }
 
     /// Updates the counters and histograms for an event.
     pub fn apply(&self, event: &Event) {
-        self.counters.apply(event);
+        self.counters.record_event(event);
     }
 
     /// Encodes all metrics in the OpenMetrics text format. `memory` is the resident memory of the
@@ -57,8 +57,8 @@ impl Metrics {
     #[must_use]
     pub fn encode(&self, report: &StatusReport, memory: Option<u64>) -> String {
         let gauges = self.gauges.lock().unwrap_or_else(PoisonError::into_inner);
-        gauges.fill(report, memory);
-        encode(&self.registry)
+        gauges.set_from_report(report, memory);
+        encode_open_metrics(&self.registry)
     }
 }
 
@@ -74,7 +74,7 @@ impl std::fmt::Debug for Metrics {
     }
 }
 
-fn encode(registry: &Registry) -> String {
+fn encode_open_metrics(registry: &Registry) -> String {
     let mut text = String::new();
     // Writing to a `String` cannot fail. If it did, the partial output would be served.
     let _ = text::encode(&mut text, registry);
@@ -83,8 +83,8 @@ fn encode(registry: &Registry) -> String {
 }
 
 /// Registers a metric with its help text from [`TABLE`], and returns the metric.
-fn register<M: Metric + Clone>(registry: &mut Registry, name: &'static str, metric: M) -> M {
-    let help = find_row(name).map_or("", |row| row.help);
+fn register_metric<M: Metric + Clone>(registry: &mut Registry, name: &'static str, metric: M) -> M {
+    let help = find_metric_definition(name).map_or("", |row| row.help);
     // The encoder appends `_total` to counter names.
     registry.register(name.strip_suffix("_total").unwrap_or(name), help, metric.clone());
     metric
@@ -105,80 +105,80 @@ pub fn resident_memory() -> Option<u64> {
 // by the configuration and the member list.
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct BySchedule {
+struct ScheduleLabels {
     schedule: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ByScheduleOutcome {
+struct ScheduleOutcomeLabels {
     schedule: String,
     outcome: &'static str,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ByOutcome {
+struct OutcomeLabels {
     outcome: &'static str,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ByLevelOutcome {
+struct VerificationLabels {
     level: &'static str,
     outcome: &'static str,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ByStage {
+struct SnapshotStageLabels {
     stage: &'static str,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ByStep {
+struct DrillStepLabels {
     step: &'static str,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ByMember {
+struct MemberLabels {
     member: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ByKind {
+struct AlarmLabels {
     kind: &'static str,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ByUrgency {
+struct UrgencyLabels {
     urgency: &'static str,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ByCluster {
+struct ClusterLabels {
     etcd_cluster: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ByCertificate {
+struct CertificateLabels {
     certificate: String,
 }
 
 /// The label for a secondary repository, by its name in the configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ByRepository {
+struct RepositoryLabels {
     repository: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ByTask {
+struct TaskLabels {
     task: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct BuildLabels {
+struct BuildInfoLabels {
     version: String,
     agent: String,
 }
 
-const CLAIM_OUTCOMES: [ClaimOutcome; 6] = [
+const LOCK_OUTCOMES: [ClaimOutcome; 6] = [
     ClaimOutcome::Won,
     ClaimOutcome::Lost,
     ClaimOutcome::TakenOver,
@@ -187,7 +187,7 @@ const CLAIM_OUTCOMES: [ClaimOutcome; 6] = [
     ClaimOutcome::Failed,
 ];
 
-const fn claim_label(outcome: ClaimOutcome) -> &'static str {
+const fn lock_outcome_label(outcome: ClaimOutcome) -> &'static str {
     match outcome {
         ClaimOutcome::Won => "won",
         ClaimOutcome::Lost => "lost",
@@ -212,13 +212,13 @@ const fn outcome_label(is_ok: bool, failure_label: &'static str) -> &'static str
     if is_ok { "ok" } else { failure_label }
 }
 
-const fn verification_labels(level: Level, outcome: AuditOutcome) -> ByLevelOutcome {
+const fn verification_labels(level: Level, outcome: AuditOutcome) -> VerificationLabels {
     let outcome = match outcome {
         AuditOutcome::Good => "ok",
         AuditOutcome::Damaged => "damaged",
         AuditOutcome::Unchecked => "unchecked",
     };
-    ByLevelOutcome { level: level.name(), outcome }
+    VerificationLabels { level: level.name(), outcome }
 }
 
 // The table of all metrics, used for registration, the documentation and the tests of the examples.
@@ -415,6 +415,6 @@ pub const TABLE: [MetricDefinition; 75] = [
 ];
 
 /// Returns the definition of the metric called `name`.
-fn find_row(name: &str) -> Option<&'static MetricDefinition> {
+fn find_metric_definition(name: &str) -> Option<&'static MetricDefinition> {
     TABLE.iter().find(|row| row.name == name)
 }

@@ -23,9 +23,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::Error;
 use crate::pages::{self, ClusterPages};
-use crate::run::drilling::{TEARDOWN_TIMEOUT, check_drill_exit};
+use crate::run::drilling::{SANDBOX_TEARDOWN_TIMEOUT, check_drill_exit};
 use crate::schedule::Schedule;
-use crate::serve::{AgentEnvironment, Notice, listen};
+use crate::serve::{AgentEnvironment, Notice, bind_tcp_listener};
 
 /// The drill schedule that applies if `drills.cron` is not set.
 const DEFAULT_DRILL_CRON: &str = "15 5 * * *";
@@ -33,17 +33,17 @@ const DEFAULT_DRILL_CRON: &str = "15 5 * * *";
 const DRILL_RETRY_DELAY: TimeDelta = TimeDelta::hours(1);
 
 /// The latest survey of all repositories, and the settings that it used.
-struct LatestSurvey {
+struct LatestRepositoryScan {
     settings: Settings,
     surveys: Vec<Survey>,
 }
 
 /// The state that the survey loop, the drill loop and the status page share.
 struct BackupMonitor {
-    outside: AgentEnvironment,
-    latest_survey: watch::Sender<Option<Arc<LatestSurvey>>>,
+    environment: AgentEnvironment,
+    latest_scan: watch::Sender<Option<Arc<LatestRepositoryScan>>>,
     /// Triggers a survey before the next one is due.
-    survey_requested: Notify,
+    scan_requested: Notify,
 }
 
 /// Runs the agent in monitor-only mode until `stop` is raised.
@@ -63,20 +63,24 @@ pub async fn serve(
     }
 
     let agent_config = settings.config.agent.clone();
-    let listener =
-        if agent_config.http.is_empty() { None } else { Some(listen(&agent_config.http).await?) };
-    let _shutdown_receiver = stop.request_grace_period(TEARDOWN_TIMEOUT + Duration::from_secs(2));
+    let listener = if agent_config.http.is_empty() {
+        None
+    } else {
+        Some(bind_tcp_listener(&agent_config.http).await?)
+    };
+    let _shutdown_receiver =
+        stop.request_grace_period(SANDBOX_TEARDOWN_TIMEOUT + Duration::from_secs(2));
 
     let monitor = BackupMonitor {
-        outside,
-        latest_survey: watch::Sender::default(),
-        survey_requested: Notify::new(),
+        environment: outside,
+        latest_scan: watch::Sender::default(),
+        scan_requested: Notify::new(),
     };
     let serving = async {
         if let Some(listener) = listener {
             pages::serve_clusters(
                 listener,
-                monitor.pages(),
+                monitor.status_pages(),
                 &agent_config.http_hosts,
                 stop.raised(),
             )
@@ -84,24 +88,24 @@ pub async fn serve(
         }
     };
 
-    (monitor.outside.notify)(Notice::Ready);
+    (monitor.environment.notify)(Notice::Ready);
     tokio::select! {
-        () = monitor.run_survey_loop(settings, stop) => {}
+        () = monitor.run_repository_scan_loop(settings, stop) => {}
         () = monitor.feed_watchdog() => {}
         _ = async { tokio::join!(serving, monitor.run_drill_loop(stop)) } => {}
     }
-    (monitor.outside.notify)(Notice::Stopping);
+    (monitor.environment.notify)(Notice::Stopping);
     Ok(())
 }
 
 impl BackupMonitor {
     fn now(&self) -> DateTime<Utc> {
-        (self.outside.clock)()
+        (self.environment.clock)()
     }
 
-    fn pages(&self) -> ClusterPages {
-        let receiver = self.latest_survey.subscribe();
-        let clock = Arc::clone(&self.outside.clock);
+    fn status_pages(&self) -> ClusterPages {
+        let receiver = self.latest_scan.subscribe();
+        let clock = Arc::clone(&self.environment.clock);
         Arc::new(move || {
             let latest = receiver.borrow().clone()?;
             Some(clusters::report(&latest.surveys, &latest.settings.config, clock()))
@@ -110,15 +114,15 @@ impl BackupMonitor {
 
     /// Notifies the service manager's watchdog twice per watchdog period. Never returns.
     async fn feed_watchdog(&self) {
-        let Some(limit) = self.outside.watchdog else { return std::future::pending().await };
+        let Some(limit) = self.environment.watchdog else { return std::future::pending().await };
         loop {
             sleep(limit / 2).await;
-            (self.outside.notify)(Notice::Alive);
+            (self.environment.notify)(Notice::Alive);
         }
     }
 
     /// Surveys all repositories periodically, and reloads the configuration between surveys.
-    async fn run_survey_loop(&self, mut settings: Settings, stop: &StopFlag) {
+    async fn run_repository_scan_loop(&self, mut settings: Settings, stop: &StopFlag) {
         let mut hangups = stop.hangups();
         loop {
             let repositories = clusters::repositories(&settings);
@@ -132,8 +136,10 @@ impl BackupMonitor {
                     );
                 }
             }
-            self.latest_survey
-                .send_replace(Some(Arc::new(LatestSurvey { settings: settings.clone(), surveys })));
+            self.latest_scan.send_replace(Some(Arc::new(LatestRepositoryScan {
+                settings: settings.clone(),
+                surveys,
+            })));
 
             let now = self.now();
             let interval = settings.config.watch.every.0;
@@ -142,11 +148,11 @@ impl BackupMonitor {
             let until_drill = next_drill.and_then(|tick| (tick - now).to_std().ok());
             tokio::select! {
                 () = sleep(until_drill.unwrap_or(interval).min(interval)) => {}
-                () = self.survey_requested.notified() => {}
+                () = self.scan_requested.notified() => {}
                 _ = hangups.changed() => {}
             }
 
-            match (self.outside.load)() {
+            match (self.environment.load)() {
                 Ok(reloaded) if reloaded.config.has_etcd() => {
                     tracing::warn!("restart the agent to leave monitor-only mode");
                 }
@@ -164,7 +170,7 @@ impl BackupMonitor {
 
     /// Runs the drills that are due after each survey, one at a time, until `stop` is raised.
     async fn run_drill_loop(&self, stop: &StopFlag) {
-        let mut surveyed = self.latest_survey.subscribe();
+        let mut surveyed = self.latest_scan.subscribe();
         let mut attempts = BTreeMap::new();
 
         surveyed.mark_changed();
@@ -201,7 +207,7 @@ impl BackupMonitor {
             }
 
             if has_drilled {
-                self.survey_requested.notify_one();
+                self.scan_requested.notify_one();
             }
         }
     }
@@ -215,7 +221,7 @@ impl BackupMonitor {
         cluster: &ClusterName,
         stop: &StopFlag,
     ) {
-        let mut program = self.outside.drill.clone();
+        let mut program = self.environment.drill.clone();
         program
             .args
             .extend(["--repository", repository, "--cluster", cluster.as_str()].map(str::to_owned));
@@ -223,16 +229,17 @@ impl BackupMonitor {
         let drills = &settings.config.drills;
         // The drill enforces its own timeout for each scenario. This limit catches a hung process.
         let phase_count = u32::try_from(drills.scenarios.len() + 1).unwrap_or(u32::MAX);
-        let limit = drills.max_time.0.saturating_mul(phase_count).saturating_add(TEARDOWN_TIMEOUT);
+        let limit =
+            drills.max_time.0.saturating_mul(phase_count).saturating_add(SANDBOX_TEARDOWN_TIMEOUT);
 
         let drill = async {
-            let mut process = program.start(settings, &self.outside.name)?;
+            let mut process = program.start(settings, &self.environment.name)?;
             let exit = tokio::select! {
                 exit = timeout(limit, process.wait_for_exit()) => exit.ok(),
                 () = stop.raised() => None,
             };
             let Some(status) = exit.transpose()? else {
-                process.stop(TEARDOWN_TIMEOUT).await?;
+                process.stop(SANDBOX_TEARDOWN_TIMEOUT).await?;
                 return Err(Error::DrillEnded {
                     reason: "it timed out or the agent is stopping".to_owned(),
                 });

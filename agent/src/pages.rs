@@ -68,7 +68,7 @@ pub struct Pages {
 /// rejected.
 pub async fn serve(listener: TcpListener, pages: Pages, shutdown: impl Future<Output = ()> + Send) {
     let hosts = pages.hosts.clone();
-    serve_guarded(listener, router(pages), &hosts, shutdown).await;
+    serve_with_request_checks(listener, router(pages), &hosts, shutdown).await;
 }
 
 /// Serves the endpoints of monitor-only mode, with the same limits as [`serve`].
@@ -78,11 +78,11 @@ pub async fn serve_clusters(
     hosts: &[String],
     shutdown: impl Future<Output = ()> + Send,
 ) {
-    serve_guarded(listener, clusters::router(pages), hosts, shutdown).await;
+    serve_with_request_checks(listener, clusters::router(pages), hosts, shutdown).await;
 }
 
 /// Serves `router` with the read-only and `Host` header checks applied.
-async fn serve_guarded(
+async fn serve_with_request_checks(
     listener: TcpListener,
     router: Router,
     hosts: &[String],
@@ -306,7 +306,7 @@ async fn accept_connections(
 async fn handle_connection(
     stream: TcpStream,
     router: Router,
-    client: Arc<ClientState>,
+    client: Arc<ClientConnectionState>,
     mut stop: watch::Receiver<bool>,
 ) {
     let mut builder = Builder::new(TokioExecutor::new()).http1_only();
@@ -348,19 +348,19 @@ async fn handle_connection(
 struct ConnectionSlots {
     permits: Arc<Semaphore>,
     /// The connected clients, oldest first.
-    clients: Mutex<VecDeque<Arc<ClientState>>>,
+    clients: Mutex<VecDeque<Arc<ClientConnectionState>>>,
 }
 
 /// The state of one client connection.
 #[derive(Debug)]
-struct ClientState {
+struct ClientConnectionState {
     /// Whether a request from this client is being handled.
     is_busy: AtomicBool,
     /// Notified when the connection must close to free its slot.
-    eviction: Notify,
+    eviction_signal: Notify,
 }
 
-impl ClientState {
+impl ClientConnectionState {
     /// Marks the start (`true`) or the end (`false`) of handling a request.
     fn set_busy(&self, is_busy: bool) {
         self.is_busy.store(is_busy, Ordering::Relaxed);
@@ -368,21 +368,21 @@ impl ClientState {
 
     /// Waits until this client is selected for eviction.
     async fn wait_for_eviction(&self) {
-        self.eviction.notified().await;
+        self.eviction_signal.notified().await;
     }
 }
 
 /// An occupied connection slot, which is released on drop.
 #[derive(Debug)]
 struct ConnectionSlot {
-    client: Arc<ClientState>,
+    client: Arc<ClientConnectionState>,
     slots: Arc<ConnectionSlots>,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        self.slots.lock().retain(|client| !Arc::ptr_eq(client, &self.client));
+        self.slots.lock_clients().retain(|client| !Arc::ptr_eq(client, &self.client));
     }
 }
 
@@ -395,13 +395,15 @@ impl ConnectionSlots {
     /// closed.
     async fn acquire(self: &Arc<Self>) -> Option<ConnectionSlot> {
         if self.permits.available_permits() == 0 {
-            self.evict_oldest_idle();
+            self.evict_oldest_idle_client();
         }
 
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
-        let client =
-            Arc::new(ClientState { is_busy: AtomicBool::new(false), eviction: Notify::new() });
-        self.lock().push_back(Arc::clone(&client));
+        let client = Arc::new(ClientConnectionState {
+            is_busy: AtomicBool::new(false),
+            eviction_signal: Notify::new(),
+        });
+        self.lock_clients().push_back(Arc::clone(&client));
         Some(ConnectionSlot { client, slots: Arc::clone(self), _permit: permit })
     }
 
@@ -411,15 +413,15 @@ impl ConnectionSlots {
         let _ = self.permits.acquire_many(permit_count).await;
     }
 
-    fn evict_oldest_idle(&self) {
-        let mut clients = self.lock();
+    fn evict_oldest_idle_client(&self) {
+        let mut clients = self.lock_clients();
         let oldest_idle = clients.iter().position(|client| !client.is_busy.load(Ordering::Relaxed));
         if let Some(client) = oldest_idle.and_then(|index| clients.remove(index)) {
-            client.eviction.notify_one();
+            client.eviction_signal.notify_one();
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Arc<ClientState>>> {
+    fn lock_clients(&self) -> MutexGuard<'_, VecDeque<Arc<ClientConnectionState>>> {
         self.clients.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -486,7 +488,7 @@ mod tests {
         let third = tokio::time::timeout(Duration::from_secs(1), slots.acquire()).await;
         let third = third.expect("a slot at once").unwrap();
         idle_task.await.unwrap();
-        assert!(!slots.lock().iter().any(|client| Arc::ptr_eq(client, &evicted)));
+        assert!(!slots.lock_clients().iter().any(|client| Arc::ptr_eq(client, &evicted)));
 
         // When all clients are busy, a new client has to wait.
         third.client.set_busy(true);

@@ -28,8 +28,8 @@ use crate::Error;
 use crate::claims::AgentIdentity;
 use crate::command::Command;
 use crate::event::{Event, FailureCause, ObservedMember, cluster_of};
-use crate::interlock::{self, LivenessTracker};
-use tasks::TaskSet;
+use crate::interlock::{self, LockLivenessTracker};
+use tasks::BackgroundTasks;
 
 mod archiving;
 mod capturing;
@@ -81,9 +81,9 @@ pub struct AgentOptions {
 pub type ConfigLoader = dyn Fn() -> Result<Settings, Vec<Problem>> + Send + Sync;
 
 /// The interval at which the configuration file is checked for changes.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+const CONFIG_RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// The part of the shutdown grace period that is reserved for cleanup.
-const CLEANUP_RESERVE: Duration = Duration::from_secs(4);
+const SHUTDOWN_CLEANUP_RESERVE: Duration = Duration::from_secs(4);
 
 /// The state that all of the agent's tasks share.
 struct SharedState {
@@ -91,37 +91,37 @@ struct SharedState {
     identity: AgentIdentity,
     tool_version: String,
     clock: Arc<Clock>,
-    random: Box<dyn Fn() -> u32 + Send + Sync>,
-    drill: DrillProgram,
-    observer: Arc<dyn Fn(&Event) + Send + Sync>,
+    random_u32: Box<dyn Fn() -> u32 + Send + Sync>,
+    drill_program: DrillProgram,
+    event_observer: Arc<dyn Fn(&Event) + Send + Sync>,
     /// Held while this agent takes a snapshot or defragments, so that these never overlap.
-    capture_mutex: tokio::sync::Mutex<()>,
+    snapshot_defragment_mutex: tokio::sync::Mutex<()>,
     /// The liveness of the defragmentation locks that snapshots have waited for.
-    defragmentation_liveness: Mutex<LivenessTracker>,
+    defragmentation_liveness: Mutex<LockLivenessTracker>,
     /// The names of the schedules that are paused on this agent only.
-    local_pauses: Mutex<BTreeSet<String>>,
+    locally_paused_schedules: Mutex<BTreeSet<String>>,
     /// The cluster-wide pauses, as last read from the repository.
-    cluster_pauses: Mutex<pauses::PauseCache>,
+    cluster_pauses: Mutex<pauses::SchedulePauseCache>,
     /// The most recent status of each member.
     members: channel::Sender<Vec<ObservedMember>>,
     /// The member outages and quorum loss that have already been reported.
-    reported_health: Mutex<monitor::ReportedHealth>,
+    reported_health: Mutex<monitor::ReportedClusterHealth>,
     /// The etcd cluster ID, or `None` until a member has responded.
     cluster_id: Mutex<Option<ClusterId>>,
     /// The current position of the change archive.
     archive_progress: channel::Sender<Option<ArchiveProgress>>,
     /// The ID and etcd cluster ID of this agent's last snapshot, if that snapshot is healthy.
-    last_saved: channel::Sender<Option<(SnapshotId, Option<ClusterId>)>>,
+    last_saved_snapshot: channel::Sender<Option<(SnapshotId, Option<ClusterId>)>>,
     /// The number of snapshots that this agent is currently taking.
-    active_captures: channel::Sender<usize>,
+    snapshots_in_progress: channel::Sender<usize>,
     /// Notified when the repository has changed and should be listed again.
     repository_changed: tokio::sync::Notify,
     /// Tracks how long the higher-priority agents have been inactive.
-    peer_silence: monitor::PeerSilence,
+    peer_inactivity: monitor::PeerInactivityTracker,
     /// The availability and recipients of the primary repository.
-    primary_state: Arc<store_monitor::PrimaryState>,
+    primary_repository_state: Arc<store_monitor::PrimaryRepositoryState>,
     /// The current shutdown phase.
-    shutdown: channel::Sender<ShutdownPhase>,
+    shutdown_phase: channel::Sender<ShutdownPhase>,
 }
 
 /// The progress of the agent's shutdown, in chronological order.
@@ -140,15 +140,15 @@ impl SharedState {
         Arc::clone(&self.settings.borrow())
     }
 
-    fn emit(&self, event: &Event) {
-        (self.observer)(event);
+    fn emit_event(&self, event: &Event) {
+        (self.event_observer)(event);
     }
 
     /// Emits an event for a storage or network failure. `is_write` is `true` if a write failed.
     fn report_store_failure(&self, error: &Error, is_write: bool) {
-        let (next, next_parts) = error.agent_advice().into_fields();
+        let (next, next_parts) = error.configuration_advice().into_fields();
         let is_missing = error.is_repository_missing();
-        self.emit(&Event::StoreFailed {
+        self.emit_event(&Event::StoreFailed {
             error: error.to_string(),
             next,
             next_parts,
@@ -159,18 +159,23 @@ impl SharedState {
 
     /// Emits an event for a failed snapshot. If the storage backend is the cause, also emits a
     /// storage failure, so that both are reported as one problem.
-    fn report_capture_failure(&self, schedule: Option<&str>, error: &Error, will_retry: bool) {
+    fn report_snapshot_failure(&self, schedule: Option<&str>, error: &Error, will_retry: bool) {
         let schedule = schedule.map(str::to_owned);
         let message = error.to_string();
         let cause = FailureCause::from_error(error);
-        self.emit(&Event::CaptureFailed { schedule, error: message, cause, again: will_retry });
+        self.emit_event(&Event::CaptureFailed {
+            schedule,
+            error: message,
+            cause,
+            again: will_retry,
+        });
         if cause == FailureCause::Store {
             self.report_store_failure(error, true);
         }
     }
 
     /// Returns the cluster name, together with the etcd cluster ID if it is known.
-    fn lineage(&self) -> Lineage {
+    fn cluster_identity(&self) -> Lineage {
         let cluster_id = self.cluster_id.lock().map_or(None, |id| *id);
         Lineage { name: self.settings().config.cluster.clone(), cluster_id }
     }
@@ -190,14 +195,14 @@ impl SharedState {
 
     /// Waits until the shutdown has reached `phase`.
     async fn wait_for_shutdown(&self, phase: ShutdownPhase) {
-        let mut shutdown = self.shutdown.subscribe();
+        let mut shutdown = self.shutdown_phase.subscribe();
         // This cannot fail, because `self` owns the sender.
         let _ = shutdown.wait_for(|shutdown| *shutdown >= phase).await;
     }
 
     /// Returns `true` if `schedule` is paused on this agent.
     fn is_paused_locally(&self, schedule: &str) -> bool {
-        self.local_pauses.lock().is_ok_and(|paused| paused.contains(schedule))
+        self.locally_paused_schedules.lock().is_ok_and(|paused| paused.contains(schedule))
     }
 
     /// Returns the cluster-wide pause that applies to `schedule`, based on recently read state.
@@ -222,42 +227,43 @@ pub async fn run(
     let paused = schedules.iter().filter(|schedule| schedule.paused);
     let paused_names = paused.map(|schedule| schedule.name.clone()).collect();
 
-    let (primary_state, observer) = store_monitor::PrimaryState::wrap_observer(start.observer);
+    let (primary_state, observer) =
+        store_monitor::PrimaryRepositoryState::wrap_observer(start.observer);
     let wait_observer = Arc::clone(&observer);
     let watch = StoreWatch::new(move |wait| wait_observer(&Event::StoreWait(wait.clone())));
     let settings = Settings { watch, ..start.settings };
 
     let shared = Arc::new(SharedState {
         settings: channel::Sender::new(Arc::new(settings)),
-        identity: AgentIdentity { instance: start.instance, agent: start.name },
+        identity: AgentIdentity { instance_id: start.instance, name: start.name },
         tool_version: start.tool_version,
         clock: start.clock,
-        random: start.random,
-        drill: start.drill,
-        observer,
-        primary_state,
-        capture_mutex: tokio::sync::Mutex::default(),
+        random_u32: start.random,
+        drill_program: start.drill,
+        event_observer: observer,
+        primary_repository_state: primary_state,
+        snapshot_defragment_mutex: tokio::sync::Mutex::default(),
         defragmentation_liveness: Mutex::default(),
-        local_pauses: Mutex::new(paused_names),
+        locally_paused_schedules: Mutex::new(paused_names),
         cluster_pauses: Mutex::default(),
         members: channel::Sender::new(Vec::new()),
         reported_health: Mutex::default(),
         cluster_id: Mutex::default(),
         archive_progress: channel::Sender::new(None),
-        last_saved: channel::Sender::new(None),
-        active_captures: channel::Sender::new(0),
+        last_saved_snapshot: channel::Sender::new(None),
+        snapshots_in_progress: channel::Sender::new(0),
         repository_changed: tokio::sync::Notify::new(),
-        peer_silence: monitor::PeerSilence::default(),
-        shutdown: channel::Sender::new(ShutdownPhase::Running),
+        peer_inactivity: monitor::PeerInactivityTracker::default(),
+        shutdown_phase: channel::Sender::new(ShutdownPhase::Running),
     });
-    let mut tasks = TaskSet::default();
-    start_tasks(&mut tasks, &shared, &stop);
+    let mut tasks = BackgroundTasks::default();
+    start_background_tasks(&mut tasks, &shared, &stop);
 
     let mut requests = JoinSet::new();
     let mut last_reload = Instant::now();
     let mut reloader = ConfigReloader {
         load: start.load,
-        configured: start.configured,
+        on_reloaded: start.configured,
         last_problems: Vec::new(),
     };
     let mut heartbeat = tokio::time::interval(Duration::from_secs(1));
@@ -266,24 +272,24 @@ pub async fn run(
             _ = stop.changed() => {}
             command = commands.recv() => match command {
                 Some(Command::Reload) => reload_config(&shared, &mut reloader, true),
-                Some(command) => requests::spawn(&mut requests, &shared, command),
+                Some(command) => requests::spawn_command(&mut requests, &shared, command),
                 // All command senders are gone, but the schedules keep running.
                 None => sleep(Duration::from_secs(1)).await,
             },
             _ = heartbeat.tick() => {
                 (start.turned)();
-                if last_reload.elapsed() >= RELOAD_INTERVAL {
+                if last_reload.elapsed() >= CONFIG_RELOAD_INTERVAL {
                     last_reload = Instant::now();
                     reload_config(&shared, &mut reloader, false);
                 }
-                start_tasks(&mut tasks, &shared, &stop);
+                start_background_tasks(&mut tasks, &shared, &stop);
             }
             Some(result) = requests.join_next() => report_request_panic(&shared, result),
         }
     }
 
-    shared.shutdown.send_replace(ShutdownPhase::Draining);
-    shared.emit(&Event::Stopping);
+    shared.shutdown_phase.send_replace(ShutdownPhase::Draining);
+    shared.emit_event(&Event::Stopping);
     shut_down(&shared, tasks, requests).await;
     Ok(())
 }
@@ -293,29 +299,35 @@ fn report_request_panic(shared: &SharedState, result: Result<(), tokio::task::Jo
         && error.is_panic()
     {
         let error = tasks::panic_message(error.into_panic().as_ref());
-        shared.emit(&Event::TaskFailed { task: "request".to_owned(), error });
+        shared.emit_event(&Event::TaskFailed { task: "request".to_owned(), error });
     }
 }
 
 /// A function that creates a long-running background task.
-type TaskFn = fn(Arc<SharedState>, channel::Receiver<bool>) -> BoxFuture<'static, ()>;
+type BackgroundTaskFn = fn(Arc<SharedState>, channel::Receiver<bool>) -> BoxFuture<'static, ()>;
 
 /// Starts each task that the configuration requires and that is not running yet. A task that is no
 /// longer required exits on its own.
-fn start_tasks(tasks: &mut TaskSet, shared: &Arc<SharedState>, stop: &channel::Receiver<bool>) {
-    tasks.reap(|task, error| {
-        shared.emit(&Event::TaskFailed { task: task.to_owned(), error });
+fn start_background_tasks(
+    tasks: &mut BackgroundTasks,
+    shared: &Arc<SharedState>,
+    stop: &channel::Receiver<bool>,
+) {
+    tasks.reap_exited(|task, error| {
+        shared.emit_event(&Event::TaskFailed { task: task.to_owned(), error });
     });
 
     for schedule in &shared.settings().config.schedules {
         let shared = Arc::clone(shared);
         let name = schedule.name.clone();
         let stop = stop.clone();
-        tasks.start(&schedule.name, move || capturing::run_schedule(shared, name, stop).boxed());
+        tasks.start(&schedule.name, move || {
+            capturing::run_snapshot_schedule(shared, name, stop).boxed()
+        });
     }
 
     for task in maintenance_tasks::MaintenanceTask::ALL {
-        if task.cron(&shared.settings().config).is_some() {
+        if task.cron_and_time_zone(&shared.settings().config).is_some() {
             let shared = Arc::clone(shared);
             let stop = stop.clone();
             let name = format!("_{}", task.name());
@@ -327,12 +339,13 @@ fn start_tasks(tasks: &mut TaskSet, shared: &Arc<SharedState>, stop: &channel::R
 
     for repository in shared.settings().config.copies() {
         let name = &repository.name;
-        tasks.start(&format!("{}{name}", interlock::COPY_SCHEDULE_PREFIX), || {
+        tasks.start(&format!("{}{name}", interlock::REPLICATION_LOCK_PREFIX), || {
             copying::replicate_snapshots(Arc::clone(shared), name.clone(), stop.clone()).boxed()
         });
         if repository.copy && shared.settings().config.stream.enabled {
             tasks.start(&format!("_changes-{}", repository.name), || {
-                copying::replicate_changes(Arc::clone(shared), name.clone(), stop.clone()).boxed()
+                copying::replicate_change_archive(Arc::clone(shared), name.clone(), stop.clone())
+                    .boxed()
             });
         }
     }
@@ -343,11 +356,11 @@ fn start_tasks(tasks: &mut TaskSet, shared: &Arc<SharedState>, stop: &channel::R
         tasks.start("_files", move || host_files::watch_host_files(shared, stop).boxed());
     }
 
-    let archiving: (&str, TaskFn) =
+    let archiving: (&str, BackgroundTaskFn) =
         ("_stream", |shared, stop| archiving::archive_changes(shared, stop).boxed());
     let archiving = shared.settings().config.stream.enabled.then_some(archiving);
     // Each monitor has its own task, so that one unresponsive service does not block the others.
-    let monitors: [(&str, TaskFn); 4] = [
+    let monitors: [(&str, BackgroundTaskFn); 4] = [
         ("_members", |shared, stop| monitor::watch_members(shared, stop).boxed()),
         ("_certificates", |shared, stop| monitor::watch_certificates(shared, stop).boxed()),
         ("_store", |shared, stop| store_monitor::watch_repository(shared, stop).boxed()),
@@ -361,7 +374,7 @@ fn start_tasks(tasks: &mut TaskSet, shared: &Arc<SharedState>, stop: &channel::R
 /// The callbacks and state for reloading the configuration.
 struct ConfigReloader {
     load: Box<ConfigLoader>,
-    configured: Box<dyn Fn(&Config) + Send + Sync>,
+    on_reloaded: Box<dyn Fn(&Config) + Send + Sync>,
     /// The problems that made the last reload fail. Empty if that reload succeeded.
     last_problems: Vec<Problem>,
 }
@@ -371,7 +384,7 @@ struct ConfigReloader {
 /// Unless the reload was requested explicitly, an unchanged result is not reported again.
 fn reload_config(
     shared: &SharedState,
-    ConfigReloader { load, configured, last_problems }: &mut ConfigReloader,
+    ConfigReloader { load, on_reloaded: configured, last_problems }: &mut ConfigReloader,
     is_requested: bool,
 ) {
     match load() {
@@ -387,13 +400,13 @@ fn reload_config(
                 warn_if_restart_required(&shared.settings().config, &new.config);
                 configured(&new.config);
                 shared.settings.send_replace(Arc::new(new));
-                shared.emit(&Event::Reloaded);
+                shared.emit_event(&Event::Reloaded);
             }
         }
         Err(problems) if !is_requested && problems == *last_problems => {}
         Err(problems) => {
             last_problems.clone_from(&problems);
-            shared.emit(&Event::ReloadRefused { problems });
+            shared.emit_event(&Event::ReloadRefused { problems });
         }
     }
 }
@@ -420,8 +433,12 @@ fn warn_if_restart_required(old: &Config, new: &Config) {
 /// Lets a running snapshot finish, and then takes a final snapshot if a schedule requests one. Any
 /// work that remains at the deadline is aborted: its upload is canceled, and its scheduled run is
 /// left to other agents.
-async fn shut_down(shared: &Arc<SharedState>, mut tasks: TaskSet, mut requests: JoinSet<()>) {
-    let grace = shared.settings().config.agent.grace.0.saturating_sub(CLEANUP_RESERVE);
+async fn shut_down(
+    shared: &Arc<SharedState>,
+    mut tasks: BackgroundTasks,
+    mut requests: JoinSet<()>,
+) {
+    let grace = shared.settings().config.agent.grace.0.saturating_sub(SHUTDOWN_CLEANUP_RESERVE);
     let deadline = Instant::now() + grace;
     let drain = async {
         tasks.join_all().await;
@@ -430,14 +447,14 @@ async fn shut_down(shared: &Arc<SharedState>, mut tasks: TaskSet, mut requests: 
     };
     if timeout_at(deadline, drain).await.is_err() {
         tracing::warn!("shutdown grace period expired; aborting running operations");
-        shared.shutdown.send_replace(ShutdownPhase::Aborting);
+        shared.shutdown_phase.send_replace(ShutdownPhase::Aborting);
     }
 
     let cleanup = async {
         tasks.join_all().await;
         while requests.join_next().await.is_some() {}
     };
-    if timeout(CLEANUP_RESERVE / 2, cleanup).await.is_err() {
+    if timeout(SHUTDOWN_CLEANUP_RESERVE / 2, cleanup).await.is_err() {
         // Aborted tasks stop at their next await point.
         tasks.abort_all();
         requests.abort_all();

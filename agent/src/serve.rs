@@ -63,9 +63,9 @@ pub enum Notice {
 /// The maximum number of commands that can wait for the main loop.
 const COMMAND_QUEUE_CAPACITY: usize = 16;
 /// The extra time, after the configured grace period, before a stopping agent is aborted.
-const STOP_MARGIN: Duration = Duration::from_secs(2);
+const SHUTDOWN_GRACE_MARGIN: Duration = Duration::from_secs(2);
 /// The time that the HTTP and admin servers have to shut down after the main loop has ended.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(4);
+const SERVER_DRAIN_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Converts a configured listen address to the form that `--agent` accepts.
 fn admin_client_address(listen: &str) -> Option<String> {
@@ -101,7 +101,7 @@ pub async fn serve(
     let metrics = Arc::new(Metrics::new());
 
     let (commands, command_receiver) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
-    let stopping = stop.request_grace_period(settings.config.agent.grace.0 + STOP_MARGIN);
+    let stopping = stop.request_grace_period(settings.config.agent.grace.0 + SHUTDOWN_GRACE_MARGIN);
     spawn_reload_on_sighup(stop, commands.clone());
     notify(Notice::Ready);
     if let Some(timeout) = outside.watchdog {
@@ -139,7 +139,7 @@ pub async fn serve(
 
     // The servers stop only now, so that the status is available until the last snapshot ends.
     shutdown_sender.send_replace(true);
-    let _ = tokio::time::timeout(DRAIN_TIMEOUT, servers).await;
+    let _ = tokio::time::timeout(SERVER_DRAIN_TIMEOUT, servers).await;
     notify(Notice::Stopping);
     drop(commands);
     result
@@ -214,12 +214,16 @@ impl ServerContext<'_> {
         let config = &self.settings.config.agent;
         let mut tasks = Vec::new();
         if !config.http.is_empty() {
-            let listener = listen(&config.http).await?;
-            tasks.push(tokio::spawn(pages::serve(listener, self.pages(), shutdown_signal())));
+            let listener = bind_tcp_listener(&config.http).await?;
+            tasks.push(tokio::spawn(pages::serve(
+                listener,
+                self.status_pages(),
+                shutdown_signal(),
+            )));
         }
 
         if let Some(listener) = Listener::bind(&config.admin)? {
-            let admin = self.admin();
+            let admin = self.admin_service();
             let signal = shutdown_signal();
             tasks.push(tokio::spawn(async move {
                 if let Err(error) = admin::serve(listener, admin, signal).await {
@@ -230,7 +234,7 @@ impl ServerContext<'_> {
         Ok(join_all(tasks))
     }
 
-    fn pages(&self) -> Pages {
+    fn status_pages(&self) -> Pages {
         Pages {
             status: Arc::clone(self.status),
             metrics: Arc::clone(self.metrics),
@@ -239,7 +243,7 @@ impl ServerContext<'_> {
         }
     }
 
-    fn admin(&self) -> Admin {
+    fn admin_service(&self) -> Admin {
         let settings = self.settings.clone();
         let clock = Arc::clone(self.clock);
         Admin {
@@ -253,7 +257,7 @@ impl ServerContext<'_> {
 }
 
 /// Binds a TCP listener to `address`, which is `host:port` or `:port`.
-pub(crate) async fn listen(address: &str) -> Result<TcpListener, Error> {
+pub(crate) async fn bind_tcp_listener(address: &str) -> Result<TcpListener, Error> {
     // As in Go programs, an empty host means all addresses of this host.
     let port = address.strip_prefix(':').and_then(|port| port.parse::<u16>().ok());
 
@@ -314,10 +318,10 @@ mod tests {
 
     #[tokio::test]
     async fn address_without_a_host_binds_all_interfaces() {
-        let address = listen(":0").await.unwrap().local_addr().unwrap();
+        let address = bind_tcp_listener(":0").await.unwrap().local_addr().unwrap();
         assert!(address.ip().is_unspecified(), "{address}");
         for invalid in ["", ":", "2383", "nowhere.invalid:x"] {
-            assert!(listen(invalid).await.is_err(), "{invalid}");
+            assert!(bind_tcp_listener(invalid).await.is_err(), "{invalid}");
         }
     }
 }

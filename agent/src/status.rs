@@ -87,13 +87,13 @@ impl Limits {
 /// The time after which an unresponsive storage backend makes the agent not ready: three polling
 /// intervals.
 const STORE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(180);
-/// The number of panics of one task within [`PANIC_WINDOW`] at which the liveness check fails, so
-/// that the agent is restarted.
-const MAX_PANICS: usize = 3;
-/// The period in which panics count toward [`MAX_PANICS`].
-const PANIC_WINDOW: Duration = Duration::from_secs(900);
+/// The number of panics of one task within [`TASK_PANIC_WINDOW`] at which the liveness check fails,
+/// so that the agent is restarted.
+const TASK_PANIC_LIMIT: usize = 3;
+/// The period in which panics count toward [`TASK_PANIC_LIMIT`].
+const TASK_PANIC_WINDOW: Duration = Duration::from_secs(900);
 /// The time without activity in the main loop after which the liveness check fails.
-const LOOP_TIMEOUT: Duration = Duration::from_secs(60);
+const MAIN_LOOP_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The live status of an agent, shared between tasks through an `Arc`.
 #[derive(Debug)]
@@ -101,9 +101,9 @@ pub struct AgentStatus {
     info: AgentInfo,
     state: Mutex<ObservedState>,
     /// The time at which the main loop was last active. Monotonic, because wall time can jump.
-    last_activity: Mutex<Instant>,
+    main_loop_active_at: Mutex<Instant>,
     /// The times of the most recent panics, by task name.
-    panics: Mutex<BTreeMap<String, Vec<Instant>>>,
+    panic_times_by_task: Mutex<BTreeMap<String, Vec<Instant>>>,
 }
 
 impl AgentStatus {
@@ -113,8 +113,8 @@ impl AgentStatus {
         Self {
             info,
             state: Mutex::new(ObservedState::new(limits)),
-            last_activity: Mutex::new(Instant::now()),
-            panics: Mutex::default(),
+            main_loop_active_at: Mutex::new(Instant::now()),
+            panic_times_by_task: Mutex::default(),
         }
     }
 
@@ -124,7 +124,7 @@ impl AgentStatus {
         if let Event::TaskFailed { task, .. } = event {
             self.record_panic(task, Instant::now());
         }
-        self.state().apply(event, now);
+        self.state().apply_event(event, now);
     }
 
     /// Replaces the thresholds after a configuration reload.
@@ -134,7 +134,7 @@ impl AgentStatus {
 
     /// Records that the main loop is still running.
     pub fn mark_alive(&self) {
-        *self.last_activity.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.main_loop_active_at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
     /// Returns `true` if the main loop was active within the last minute and no task keeps
@@ -159,25 +159,27 @@ impl AgentStatus {
     }
 
     fn liveness_failure_at(&self, now: Instant) -> Option<String> {
-        let last_activity = *self.last_activity.lock().unwrap_or_else(PoisonError::into_inner);
-        if now.saturating_duration_since(last_activity) > LOOP_TIMEOUT {
+        let last_activity =
+            *self.main_loop_active_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if now.saturating_duration_since(last_activity) > MAIN_LOOP_STALL_TIMEOUT {
             return Some("the agent's main loop has been stuck for more than a minute".to_owned());
         }
 
-        let panics = self.panics.lock().unwrap_or_else(PoisonError::into_inner);
+        let panics = self.panic_times_by_task.lock().unwrap_or_else(PoisonError::into_inner);
         let failing_task = panics.iter().find(|(_, times)| {
-            let is_recent = |time: &&Instant| now.saturating_duration_since(**time) <= PANIC_WINDOW;
-            times.iter().filter(is_recent).count() >= MAX_PANICS
+            let is_recent =
+                |time: &&Instant| now.saturating_duration_since(**time) <= TASK_PANIC_WINDOW;
+            times.iter().filter(is_recent).count() >= TASK_PANIC_LIMIT
         });
         failing_task.map(|(task, _)| format!("agent task {task} keeps panicking"))
     }
 
     fn record_panic(&self, task: &str, now: Instant) {
-        let mut panics = self.panics.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut panics = self.panic_times_by_task.lock().unwrap_or_else(PoisonError::into_inner);
         let times = panics.entry(task.to_owned()).or_default();
         times.push(now);
 
-        let excess = times.len().saturating_sub(MAX_PANICS);
+        let excess = times.len().saturating_sub(TASK_PANIC_LIMIT);
         times.drain(..excess);
     }
 
@@ -245,7 +247,7 @@ fn drill_warning(
         None if drills.proven.is_none() => "No drill has passed yet.".to_owned(),
         None => format!("No drill has passed in the last {target}."),
     };
-    Some(kind.warning(since, now, text))
+    Some(kind.build_warning(since, now, text))
 }
 
 #[cfg(test)]
@@ -309,7 +311,7 @@ mod tests {
 
         status.mark_alive();
         let later = Instant::now() + Duration::from_secs(901);
-        *status.last_activity.lock().unwrap() = later;
+        *status.main_loop_active_at.lock().unwrap() = later;
         assert_eq!(status.liveness_failure_at(later), None, "it has run since");
     }
 }

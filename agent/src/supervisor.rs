@@ -4,9 +4,10 @@
 //! the data is lost and the configuration allows it, the member rejoins its cluster as a new
 //! member.
 //!
-//! A single loop performs one action at a time (`NextAction`) and reports its [`NodePhase`]. The
-//! loop runs on its own thread, so the agent in the same process cannot block it. etcd can outlive
-//! this process, in which case the next supervisor finds it through the lock on its data directory.
+//! A single loop performs one action at a time (`SupervisorAction`) and reports its [`NodePhase`].
+//! The loop runs on its own thread, so the agent in the same process cannot block it. etcd can
+//! outlive this process, in which case the next supervisor finds it through the lock on its data
+//! directory.
 
 use std::ffi::OsString;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -39,9 +40,9 @@ mod monitoring;
 mod recover;
 
 /// The interval at which the supervisor checks for operator requests.
-const ORDER_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const OPERATOR_REQUEST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The fixed delay before a failed check or start is retried.
-const RETRY_DELAY: Duration = Duration::from_secs(10);
+const FIXED_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The interval at which the supervisor signals that it is alive.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// The initial backoff after repeated failures. If the failures persist, the delay grows to one
@@ -89,17 +90,17 @@ pub enum DesiredState {
 }
 
 /// The next action of the supervisor loop.
-enum NextAction {
+enum SupervisorAction {
     /// Check the data directory.
-    Check,
+    CheckDataDir,
     /// Start etcd.
-    Start(StartMode),
+    StartEtcd(StartMode),
     /// Monitor the running member.
-    Monitor(Box<DetachedMember>),
+    MonitorMember(Box<DetachedMember>),
     /// Apply `node.on_data_loss`, because the data is lost or corrupt for the given reason.
     HandleDataLoss(String),
     /// Rejoin the cluster as a new member.
-    Replace {
+    ReplaceMember {
         reason: String,
         /// Client URLs of other members, in addition to those in the local state.
         endpoints: Vec<String>,
@@ -121,13 +122,13 @@ struct SupervisorLoop {
     state_dir: NodeFolder,
     phase: NodePhase,
     /// The current series of consecutive failures, if any.
-    failures: Option<FailureStreak>,
+    failure_streak: Option<FailureStreak>,
     /// Whether this thread is the parent of the running etcd process.
-    is_parent: bool,
+    is_etcd_parent: bool,
     /// The most recently reported status, which is used to avoid duplicate log messages.
     last_status: String,
     /// A problem found by the data check that does not prevent etcd from starting.
-    data_warning: Option<Finding>,
+    data_check_warning: Option<Finding>,
 }
 
 /// A series of consecutive failed attempts.
@@ -160,18 +161,18 @@ impl Supervisor {
             supervisor: self,
             state_dir,
             phase: NodePhase::Checking,
-            failures: None,
-            is_parent: false,
+            failure_streak: None,
+            is_etcd_parent: false,
             last_status: String::new(),
-            data_warning: None,
+            data_check_warning: None,
         };
-        let mut action = NextAction::Check;
+        let mut action = SupervisorAction::CheckDataDir;
         let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL);
         let alive = std::mem::replace(&mut supervisor_loop.supervisor.alive, Box::new(|| ()));
 
         loop {
             let next_action = {
-                let work = supervisor_loop.perform(action);
+                let work = supervisor_loop.perform_action(action);
                 tokio::pin!(work);
                 loop {
                     tokio::select! {
@@ -185,7 +186,7 @@ impl Supervisor {
             match next_action {
                 Some(next) => action = next,
                 None if *wanted.borrow() == DesiredState::HandOver => {
-                    return supervisor_loop.is_parent;
+                    return supervisor_loop.is_etcd_parent;
                 }
                 None => {
                     supervisor_loop.stop_member().await;
@@ -198,49 +199,52 @@ impl Supervisor {
 
 impl SupervisorLoop {
     /// Performs `action`, and returns the action that follows it.
-    async fn perform(&mut self, action: NextAction) -> NextAction {
+    async fn perform_action(&mut self, action: SupervisorAction) -> SupervisorAction {
         match action {
-            NextAction::Check => self.check().await,
-            NextAction::Start(formation) => self.start(&formation).await,
-            NextAction::Monitor(member) => self.monitor_member(member).await,
-            NextAction::HandleDataLoss(reason) => self.handle_data_loss(reason),
-            NextAction::Replace { reason, endpoints, is_requested, recovered_cluster } => {
-                self.replace_member(&reason, &endpoints, is_requested, recovered_cluster).await
-            }
-            NextAction::RetryAfter { reason, advice, delay } => {
+            SupervisorAction::CheckDataDir => self.check_data_dir().await,
+            SupervisorAction::StartEtcd(formation) => self.start_etcd(&formation).await,
+            SupervisorAction::MonitorMember(member) => self.monitor_member(member).await,
+            SupervisorAction::HandleDataLoss(reason) => self.handle_data_loss(reason),
+            SupervisorAction::ReplaceMember {
+                reason,
+                endpoints,
+                is_requested,
+                recovered_cluster,
+            } => self.replace_member(&reason, &endpoints, is_requested, recovered_cluster).await,
+            SupervisorAction::RetryAfter { reason, advice, delay } => {
                 self.report_status(NodePhase::Waiting, &reason, advice, None);
-                match tokio::time::timeout(delay, self.wait_for_order()).await {
-                    Ok(order) => self.handle_order(order),
-                    Err(_) => NextAction::Check,
+                match tokio::time::timeout(delay, self.wait_for_operator_request()).await {
+                    Ok(order) => self.handle_operator_request(order),
+                    Err(_) => SupervisorAction::CheckDataDir,
                 }
             }
-            NextAction::AwaitOperator { reason, advice } => {
+            SupervisorAction::AwaitOperator { reason, advice } => {
                 self.report_status(NodePhase::Resting, &reason, advice, None);
-                let order = self.wait_for_order().await;
-                self.handle_order(order)
+                let order = self.wait_for_operator_request().await;
+                self.handle_operator_request(order)
             }
         }
     }
 
     /// Waits for an operator to submit a request through the state directory.
-    async fn wait_for_order(&self) -> Order {
+    async fn wait_for_operator_request(&self) -> Order {
         loop {
             match self.state_dir.take_order() {
                 Ok(Some(order)) => return order,
                 Ok(None) => {}
                 Err(error) => tracing::warn!(%error, "cannot read a request to the supervisor"),
             }
-            sleep(ORDER_POLL_INTERVAL).await;
+            sleep(OPERATOR_REQUEST_POLL_INTERVAL).await;
         }
     }
 
     /// Returns the action for an operator request that arrives while etcd is not running.
-    fn handle_order(&mut self, order: Order) -> NextAction {
-        self.failures = None;
+    fn handle_operator_request(&mut self, order: Order) -> SupervisorAction {
+        self.failure_streak = None;
         match order {
-            Order::Retry => NextAction::Check,
+            Order::Retry => SupervisorAction::CheckDataDir,
             Order::Adopt => match self.state_dir.remove_record() {
-                Ok(()) => NextAction::Check,
+                Ok(()) => SupervisorAction::CheckDataDir,
                 Err(error) => self.retry_soon(
                     &error.to_string(),
                     "Check that node.state_dir is readable and writable.",
@@ -248,7 +252,7 @@ impl SupervisorLoop {
             },
             Order::Replace { endpoints } => {
                 let reason = "an operator requested the replacement of this member".to_owned();
-                NextAction::Replace {
+                SupervisorAction::ReplaceMember {
                     reason,
                     endpoints,
                     is_requested: true,
@@ -257,7 +261,7 @@ impl SupervisorLoop {
             }
             Order::Leave => {
                 let advice = message!["Start the member first with ", Subcommand::NodeRetry, "."];
-                NextAction::AwaitOperator {
+                SupervisorAction::AwaitOperator {
                     reason: "the member cannot leave the cluster while it is stopped".to_owned(),
                     advice,
                 }
@@ -265,25 +269,25 @@ impl SupervisorLoop {
         }
     }
 
-    /// Returns an action that retries after the fixed [`RETRY_DELAY`].
-    fn retry_soon(&self, reason: &str, advice: impl Into<Message>) -> NextAction {
-        NextAction::RetryAfter {
+    /// Returns an action that retries after the fixed [`FIXED_RETRY_DELAY`].
+    fn retry_soon(&self, reason: &str, advice: impl Into<Message>) -> SupervisorAction {
+        SupervisorAction::RetryAfter {
             reason: reason.to_owned(),
             advice: advice.into(),
-            delay: RETRY_DELAY,
+            delay: FIXED_RETRY_DELAY,
         }
     }
 
     /// Records a failure, and returns an action that retries with a growing delay. Use this for
     /// problems that may go away without an operator.
-    fn retry_with_backoff(&mut self, reason: String, advice: Message) -> NextAction {
-        let failures = FailureStreak::extend(self.failures);
-        self.failures = Some(failures);
-        NextAction::RetryAfter { reason, advice, delay: failures.retry_delay() }
+    fn retry_with_backoff(&mut self, reason: String, advice: Message) -> SupervisorAction {
+        let failures = FailureStreak::extend(self.failure_streak);
+        self.failure_streak = Some(failures);
+        SupervisorAction::RetryAfter { reason, advice, delay: failures.retry_delay() }
     }
 
     /// Returns `true` if `phase` and `reason` match the most recently reported status.
-    fn is_last_reported(&self, phase: NodePhase, reason: &str) -> bool {
+    fn is_status_unchanged(&self, phase: NodePhase, reason: &str) -> bool {
         self.last_status == status_line(phase, reason)
     }
 
@@ -340,8 +344,8 @@ fn create_data_dir(dir: &Path) -> io::Result<()> {
 }
 
 impl SupervisorLoop {
-    async fn start(&mut self, formation: &StartMode) -> NextAction {
-        if let Err(error) = self.prepare_start(formation) {
+    async fn start_etcd(&mut self, formation: &StartMode) -> SupervisorAction {
+        if let Err(error) = self.prepare_etcd_start(formation) {
             return self.retry_soon(
                 &error.to_string(),
                 "Fix the reported error. The supervisor retries automatically.",
@@ -369,8 +373,8 @@ impl SupervisorLoop {
         };
         match DetachedMember::start(&self.supervisor.starter, &start) {
             Ok(member) => {
-                self.is_parent = true;
-                NextAction::Monitor(Box::new(member))
+                self.is_etcd_parent = true;
+                SupervisorAction::MonitorMember(Box::new(member))
             }
             Err(error) => self.retry_soon(
                 &error.to_string(),
@@ -381,7 +385,7 @@ impl SupervisorLoop {
 
     /// Creates the data directory if the member has no data, and clears the clean shutdown flag. If
     /// etcd then exits uncleanly, its data gets a full check before the next start.
-    fn prepare_start(&self, formation: &StartMode) -> io::Result<()> {
+    fn prepare_etcd_start(&self, formation: &StartMode) -> io::Result<()> {
         let data_dir = self.supervisor.etcd.data_dir();
         if *formation != StartMode::Continued {
             create_data_dir(data_dir)?;
@@ -447,15 +451,15 @@ fn foreign_data_advice() -> Message {
 impl SupervisorLoop {
     /// Checks the data directory and decides what to do. If etcd is already running, takes over its
     /// supervision.
-    async fn check(&mut self) -> NextAction {
+    async fn check_data_dir(&mut self) -> SupervisorAction {
         self.report_status(NodePhase::Checking, "checking the data directory", "", None);
-        self.data_warning = None;
+        self.data_check_warning = None;
 
         let data_dir = self.supervisor.etcd.data_dir().to_owned();
         match DataDirHolder::find(&data_dir) {
             Ok(DataDirHolder::Member(member)) => {
-                self.is_parent = false;
-                return NextAction::Monitor(member);
+                self.is_etcd_parent = false;
+                return SupervisorAction::MonitorMember(member);
             }
             Ok(DataDirHolder::Nobody) => {}
             Ok(DataDirHolder::Unseen) => {
@@ -490,18 +494,18 @@ impl SupervisorLoop {
             }
         };
 
-        match self.examine_data(record).await {
+        match self.examine_member_data(record).await {
             Condition::Fresh => self.plan_first_start().await,
             Condition::Sound { remark } => {
-                self.data_warning = remark;
-                if let Some(Finding { message, advice, .. }) = &self.data_warning {
+                self.data_check_warning = remark;
+                if let Some(Finding { message, advice, .. }) = &self.data_check_warning {
                     tracing::warn!(
                         found = message,
                         next = advice,
                         "data directory check found a problem; starting etcd anyway"
                     );
                 }
-                NextAction::Start(StartMode::Continued)
+                SupervisorAction::StartEtcd(StartMode::Continued)
             }
             Condition::Foreign { member, cluster, why: reason } => {
                 match self.resume_recovery(member, cluster).await {
@@ -510,7 +514,7 @@ impl SupervisorLoop {
                 }
             }
             Condition::Lost(reason) | Condition::Damaged(reason) => {
-                NextAction::HandleDataLoss(reason)
+                SupervisorAction::HandleDataLoss(reason)
             }
             Condition::Unchecked { why: reason, next, next_parts } => {
                 self.retry_soon(&reason, Message::from_fields(&next, &next_parts))
@@ -520,13 +524,13 @@ impl SupervisorLoop {
 
     /// Examines the data on a blocking thread. If a full check times out, falls back to a quick
     /// check of only the data that etcd reads at startup.
-    async fn examine_data(&self, record: Option<MemberRecord>) -> Condition {
+    async fn examine_member_data(&self, record: Option<MemberRecord>) -> Condition {
         let node = &self.supervisor.settings.config.node;
         let was_unclean_shutdown = record.as_ref().is_some_and(|record| !record.clean);
         let is_full_check = node.validation == Validation::Full || was_unclean_shutdown;
 
         let is_canceled = Arc::new(AtomicBool::new(false));
-        let spawn_check = |pages: Option<CheckCancellation>| {
+        let spawn_check = |pages: Option<DataCheckCancellation>| {
             let settings = self.supervisor.etcd.clone();
             let etcd = self.supervisor.binary.version();
             let record = record.clone();
@@ -537,7 +541,7 @@ impl SupervisorLoop {
         };
 
         let mut check =
-            spawn_check(is_full_check.then(|| CheckCancellation(Arc::clone(&is_canceled))));
+            spawn_check(is_full_check.then(|| DataCheckCancellation(Arc::clone(&is_canceled))));
         let result = match tokio::time::timeout(node.max_validation.0, &mut check).await {
             Ok(result) => result,
             Err(_) => {
@@ -559,9 +563,9 @@ impl SupervisorLoop {
 
     /// Decides how to start a member that has neither data nor local state. The member creates a
     /// new cluster, unless the repository has snapshots that should be restored instead.
-    async fn plan_first_start(&self) -> NextAction {
+    async fn plan_first_start(&self) -> SupervisorAction {
         if self.supervisor.bootstrap_empty {
-            return NextAction::Start(StartMode::New);
+            return SupervisorAction::StartEtcd(StartMode::New);
         }
 
         let settings = &self.supervisor.settings;
@@ -570,8 +574,8 @@ impl SupervisorLoop {
             Ok::<_, Error>(repository.list(&settings.config.cluster).await?.ids.len())
         };
         match snapshot_count.await {
-            Ok(0) => NextAction::Start(StartMode::New),
-            Ok(count) => NextAction::AwaitOperator {
+            Ok(0) => SupervisorAction::StartEtcd(StartMode::New),
+            Ok(count) => SupervisorAction::AwaitOperator {
                 reason: format!(
                     "this member has no data, but the repository has snapshots of cluster {} \
                      ({count} found)",
@@ -596,23 +600,25 @@ impl SupervisorLoop {
     }
 
     /// Returns the action that `node.on_data_loss` prescribes for lost or corrupt data.
-    fn handle_data_loss(&self, reason: String) -> NextAction {
+    fn handle_data_loss(&self, reason: String) -> SupervisorAction {
         match self.supervisor.settings.config.node.on_data_loss {
-            OnDataLoss::Join | OnDataLoss::Recover => NextAction::Replace {
+            OnDataLoss::Join | OnDataLoss::Recover => SupervisorAction::ReplaceMember {
                 reason,
                 endpoints: Vec::new(),
                 is_requested: false,
                 recovered_cluster: None,
             },
-            OnDataLoss::Fail => NextAction::AwaitOperator { reason, advice: lost_data_advice() },
+            OnDataLoss::Fail => {
+                SupervisorAction::AwaitOperator { reason, advice: lost_data_advice() }
+            }
         }
     }
 }
 
 /// A [`Progress`] implementation that interrupts a data check once its flag is set.
-struct CheckCancellation(Arc<AtomicBool>);
+struct DataCheckCancellation(Arc<AtomicBool>);
 
-impl Progress for CheckCancellation {
+impl Progress for DataCheckCancellation {
     fn begin(&self, _: &'static str, _: Option<u64>) {}
 
     fn advance(&self, _: u64) {}

@@ -5,7 +5,7 @@ use etcdr_schemas::SuggestedCommand;
 /// The global flags that an agent rejects, as (argument ID, flag, setting to use instead). A value
 /// passed as a flag would not change when the file is reloaded, and the other agents would not see
 /// it.
-pub(crate) const REJECTED_FLAGS: [(&str, &str, &str); 5] = [
+pub(crate) const FLAGS_REJECTED_BY_AGENT: [(&str, &str, &str); 5] = [
     ("repository", "--repository", "repository.url"),
     ("named_cluster", "--cluster", "cluster"),
     ("identity", "--identity", "restore.identities"),
@@ -14,7 +14,7 @@ pub(crate) const REJECTED_FLAGS: [(&str, &str, &str); 5] = [
 ];
 
 /// Returns `true` if `command` starts an agent or a supervisor, and therefore rejects `flag`.
-pub(crate) fn is_rejected_by(command: &SuggestedCommand, flag: &str) -> bool {
+pub(crate) fn command_rejects_flag(command: &SuggestedCommand, flag: &str) -> bool {
     let starts_agent = command.subcommand == ["agent"] || command.subcommand == ["node"];
-    starts_agent && REJECTED_FLAGS.iter().any(|(_, name, _)| *name == flag)
+    starts_agent && FLAGS_REJECTED_BY_AGENT.iter().any(|(_, name, _)| *name == flag)
 }

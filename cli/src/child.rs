@@ -11,31 +11,31 @@ use crate::output;
 
 /// The first argument of an instance that executes a child process. This argument is internal and
 /// does not appear in the help.
-const BECOME_CHILD_ARG: &str = "become-child";
+const EXEC_CHILD_PROCESS_ARG: &str = "become-child";
 /// The first argument of an instance that executes an etcd member that outlives this process.
-const BECOME_MEMBER_ARG: &str = "become-member";
+const EXEC_ETCD_MEMBER_ARG: &str = "become-member";
 
 /// Returns the launcher for child processes that exit with this process. `/proc/self/exe` refers to
 /// the running binary even after an upgrade has replaced its file.
-pub(crate) fn child_starter() -> ChildStarter {
-    ChildStarter::new("/proc/self/exe", BECOME_CHILD_ARG)
+pub(crate) fn child_process_launcher() -> ChildStarter {
+    ChildStarter::new("/proc/self/exe", EXEC_CHILD_PROCESS_ARG)
 }
 
 /// Returns the launcher for production etcd members, which outlive this process.
-pub(crate) fn member_starter() -> MemberStarter {
-    MemberStarter::new("/proc/self/exe", BECOME_MEMBER_ARG)
+pub(crate) fn etcd_member_launcher() -> MemberStarter {
+    MemberStarter::new("/proc/self/exe", EXEC_ETCD_MEMBER_ARG)
 }
 
 /// Replaces this process with another program if the first argument requests it.
 ///
 /// Returns `None` for an ordinary command line, and a failure code if the program cannot be
 /// executed.
-pub(crate) fn exec_if_requested() -> Option<ExitCode> {
+pub(crate) fn exec_child_if_requested() -> Option<ExitCode> {
     let mut args = std::env::args_os().skip(1);
     let first_arg = args.next()?;
     let error = match first_arg.to_str()? {
-        BECOME_CHILD_ARG => become_child(args),
-        BECOME_MEMBER_ARG => become_member(args),
+        EXEC_CHILD_PROCESS_ARG => become_child(args),
+        EXEC_ETCD_MEMBER_ARG => become_member(args),
         _ => return None,
     };
 

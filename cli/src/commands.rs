@@ -40,12 +40,12 @@ use crate::exit::CliError;
 use crate::failure::Result;
 use crate::help::HelpDetail;
 use crate::options::Global;
-use crate::overrides::Overrides;
+use crate::overrides::ConfigOverrides;
 use crate::{context, environment, help as shape, times};
 
 pub(crate) use suggestions::suggest_command;
 
-const EXIT_CODES: &str = "Exit codes:
+const EXIT_CODES_HELP: &str = "Exit codes:
     0  Success
     1  Failure
     2  Invalid command line
@@ -62,7 +62,7 @@ const EXIT_CODES: &str = "Exit codes:
 #[derive(Debug, Parser)]
 #[command(name = "etcdr", version = context::VERSION_TEXT, propagate_version = true)]
 #[command(disable_help_subcommand = true)]
-#[command(after_long_help = EXIT_CODES)]
+#[command(after_long_help = EXIT_CODES_HELP)]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) global: Global,
@@ -126,8 +126,9 @@ const REPOSITORY_ARG_IDS: [&str; 5] =
 ///
 /// Repository flags are hidden for commands that do not use them, and empty environment variables
 /// are ignored.
-pub(crate) fn build_grammar(detail: HelpDetail) -> clap::Command {
-    let mut grammar = environment::ignore_empty_variables(times::install_parsers(Cli::command()));
+pub(crate) fn build_clap_command(detail: HelpDetail) -> clap::Command {
+    let mut grammar =
+        environment::ignore_empty_variables(times::install_time_parsers(Cli::command()));
     grammar.build();
 
     let mut grammar = shape::apply_help_layout(grammar, detail);
@@ -141,8 +142,8 @@ pub(crate) fn build_grammar(detail: HelpDetail) -> clap::Command {
 /// Parses the arguments of this process. Command lines written for etcd's own tools are also
 /// accepted.
 pub(crate) fn parse_arguments(detail: HelpDetail) -> Result<ArgMatches, clap::Error> {
-    let grammar = build_grammar(detail);
-    let args = etcdctl_compat::translate(&grammar, std::env::args_os().collect());
+    let grammar = build_clap_command(detail);
+    let args = etcdctl_compat::translate_etcdctl_args(&grammar, std::env::args_os().collect());
     grammar.try_get_matches_from(args)
 }
 
@@ -172,7 +173,7 @@ impl Command {
     }
 
     /// Adds the command-specific flags that override settings in the configuration file.
-    fn add_overrides(&self, overrides: &mut Overrides) {
+    fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         match self {
             Self::Snapshot(command) => command.add_overrides(overrides),
             Self::Init(args) => args.add_overrides(overrides),
@@ -193,10 +194,10 @@ impl Command {
 impl Cli {
     /// Returns the nice value for this process, from 0 (normal priority) to 19 (lowest). Commands
     /// that take snapshots use the configured value, so that they yield the CPU to etcd.
-    pub(crate) fn nice_value(&self) -> u8 {
+    pub(crate) fn process_nice_value(&self) -> u8 {
         let takes_snapshots = match &self.command {
             Command::Agent(args) => args.is_daemon(),
-            Command::Node(args) => args.is_daemon(),
+            Command::Node(args) => args.runs_supervisor(),
             Command::Snapshot(snapshot::Command::Save(args)) => args.takes_snapshot_locally(),
             Command::Stream(stream::Command::Run(_)) => true,
             _ => false,
@@ -219,7 +220,7 @@ impl Cli {
     pub(crate) fn has_own_logging(&self) -> bool {
         match &self.command {
             Command::Agent(args) => args.is_daemon(),
-            Command::Node(args) => args.is_daemon(),
+            Command::Node(args) => args.runs_supervisor(),
             Command::Stream(stream::Command::Run(_)) => true,
             _ => false,
         }
@@ -229,7 +230,7 @@ impl Cli {
     pub(crate) fn reject_ignored_flags(&self, matches: &ArgMatches) -> Result<(), CliError> {
         match &self.command {
             Command::Agent(args) if args.is_daemon() => agent::reject_ignored_flags(matches),
-            Command::Node(args) if args.is_daemon() => agent::reject_ignored_flags(matches),
+            Command::Node(args) if args.runs_supervisor() => agent::reject_ignored_flags(matches),
             Command::Init(args) => args.reject_conflicting_flags(matches),
             Command::Snapshot(snapshot::Command::Save(args)) => args.reject_ignored_flags(matches),
             _ => Ok(()),
@@ -240,9 +241,9 @@ impl Cli {
     pub(crate) fn resolve_settings(&mut self) -> Result<(), CliError> {
         match &self.command {
             Command::Agent(args) if args.is_daemon() => agent::load_settings(&mut self.global),
-            Command::Node(args) if args.is_daemon() => agent::load_settings(&mut self.global),
+            Command::Node(args) if args.runs_supervisor() => agent::load_settings(&mut self.global),
             command if command.needs_settings() => {
-                let mut overrides = Overrides::default();
+                let mut overrides = ConfigOverrides::default();
                 command.add_overrides(&mut overrides);
                 self.global.resolve_settings(overrides)
             }
@@ -290,7 +291,7 @@ mod tests {
     use clap::CommandFactory as _;
     use etcdr_schemas::config::Config;
 
-    use super::{Cli, HelpDetail, build_grammar};
+    use super::{Cli, HelpDetail, build_clap_command};
 
     /// Splits an example into arguments as a shell would. Only double quotes are supported.
     fn split_arguments(example: &str) -> Vec<String> {
@@ -339,7 +340,7 @@ mod tests {
                     Cli::from_arg_matches(&matches).unwrap().reject_ignored_flags(&matches);
                 assert_eq!(
                     result.is_err(),
-                    crate::agent_flags::is_rejected_by(&command, flag),
+                    crate::agent_flags::command_rejects_flag(&command, flag),
                     "{command} {flag}"
                 );
                 checked.push(suggested.code());
@@ -363,8 +364,8 @@ mod tests {
         assert!(examples.len() > 20, "{examples:#?}");
         for example in examples {
             let command_line = example.split(" > ").next().unwrap();
-            if let Err(error) =
-                build_grammar(HelpDetail::Short).try_get_matches_from(split_arguments(command_line))
+            if let Err(error) = build_clap_command(HelpDetail::Short)
+                .try_get_matches_from(split_arguments(command_line))
             {
                 panic!("{example}\n{error}");
             }
@@ -415,7 +416,7 @@ mod tests {
         const COLUMNS: usize = 80;
         const MAX_LINES: usize = 48;
 
-        for command in with_descendants(&build_grammar(HelpDetail::Short)) {
+        for command in with_descendants(&build_clap_command(HelpDetail::Short)) {
             let help = command.term_width(COLUMNS).render_help().to_string();
             let rows = help.lines().map(|line| line.chars().count().div_ceil(COLUMNS).max(1));
             assert!(rows.sum::<usize>() <= MAX_LINES, "{help}");
@@ -424,7 +425,7 @@ mod tests {
 
     #[test]
     fn long_help_lists_all_flags() {
-        for mut command in with_descendants(&build_grammar(HelpDetail::Full)) {
+        for mut command in with_descendants(&build_clap_command(HelpDetail::Full)) {
             let help = command.render_help().to_string();
             let flags = command.get_arguments().filter(|flag| !flag.is_hide_set());
             for name in flags.filter_map(clap::Arg::get_long) {

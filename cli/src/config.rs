@@ -10,10 +10,10 @@ use etcdr_repository::{Identities, StoreWatch};
 use etcdr_schemas::config::{self, Config, Problem, ResolveConfigError, Runner};
 use etcdr_schemas::{ExitCode, Subcommand, message, secrets};
 
-use crate::document::{Document, DocumentError};
+use crate::document::{YamlDocument, YamlDocumentError};
 use crate::exit::CliError;
 use crate::options::Global;
-use crate::overrides::Overrides;
+use crate::overrides::ConfigOverrides;
 use crate::{context, output};
 
 /// The name of the configuration file in the default locations.
@@ -23,7 +23,7 @@ const CONFIG_FILE_NAME: &str = "etcdr.yaml";
 ///
 /// A file next to the binary takes precedence over the host-wide file, because it was installed
 /// together with that binary.
-fn default_paths() -> impl Iterator<Item = PathBuf> {
+fn default_config_paths() -> impl Iterator<Item = PathBuf> {
     let directories = [Some(PathBuf::new()), context::binary_dir(), Some("/etc/etcdr".into())];
     directories.into_iter().flatten().map(|directory| directory.join(CONFIG_FILE_NAME))
 }
@@ -32,19 +32,22 @@ impl Global {
     /// Returns the configuration file that the user specified, or else the first default path at
     /// which a file exists.
     pub(crate) fn config_path(&self) -> Option<PathBuf> {
-        self.config.clone().or_else(|| default_paths().find(|path| path.is_file()))
+        self.config.clone().or_else(|| default_config_paths().find(|path| path.is_file()))
     }
 
     /// Resolves the settings of a command. Flags and environment variables override the
     /// configuration file, if there is one, and the file overrides the defaults.
-    pub(crate) fn resolve_settings(&mut self, mut overrides: Overrides) -> Result<(), CliError> {
+    pub(crate) fn resolve_settings(
+        &mut self,
+        mut overrides: ConfigOverrides,
+    ) -> Result<(), CliError> {
         self.add_overrides(&mut overrides);
 
         let path = self.config_path();
         let mut document = match &path {
             Some(path) => read_config_document(path)
                 .map_err(|problems| invalid_config_error(path, &problems))?,
-            None => Document::default(),
+            None => YamlDocument::default(),
         };
 
         let config = config::resolve(document.value.take(), &overrides.values, Runner::Command);
@@ -59,7 +62,7 @@ impl Global {
         redact_misplaced_secrets(&mut config);
         self.cluster = config.cluster.clone();
 
-        let variables = context::store_variables();
+        let variables = context::object_store_env_vars();
         let watch = if self.quiet {
             StoreWatch::default()
         } else {
@@ -70,7 +73,7 @@ impl Global {
         *self.settings = Settings {
             config,
             variables,
-            typed: overrides.cli_only,
+            typed: overrides.cli_only_options,
             watch,
             user_state,
             ..Settings::default()
@@ -90,12 +93,12 @@ pub(crate) fn load_agent_config(path: &Path) -> Result<Config, Vec<Problem>> {
 pub(crate) fn load_agent_settings(path: &Path) -> Result<Settings, Vec<Problem>> {
     let mut document = read_config_document(path)?;
     let config = resolve_agent_config(&mut document)?;
-    configuration::check(config, context::store_variables())
+    configuration::check(config, context::object_store_env_vars())
         .map_err(|problems| document.add_line_numbers(problems))
 }
 
 /// Resolves an agent's configuration from `document`, whose value is consumed.
-fn resolve_agent_config(document: &mut Document) -> Result<Config, Vec<Problem>> {
+fn resolve_agent_config(document: &mut YamlDocument) -> Result<Config, Vec<Problem>> {
     let config = config::resolve(document.value.take(), &[], Runner::Agent);
     let mut config = config.map_err(|error| match error {
         ResolveConfigError::File(problems) | ResolveConfigError::Typed(problems) => {
@@ -108,7 +111,7 @@ fn resolve_agent_config(document: &mut Document) -> Result<Config, Vec<Problem>>
 
 /// Rejects a decryption key that was passed directly to `--identity`, because every user on this
 /// host can see command-line arguments.
-pub(crate) fn reject_inline_identity(matches: &ArgMatches) -> Result<(), CliError> {
+pub(crate) fn reject_inline_decryption_key(matches: &ArgMatches) -> Result<(), CliError> {
     let mut matches = matches;
     while let Some((_, subcommand_matches)) = matches.subcommand() {
         matches = subcommand_matches;
@@ -185,17 +188,18 @@ fn looks_like_file_path(text: &str) -> bool {
 
 /// Reads the etcd configuration file that etcdr's own configuration refers to.
 pub(crate) fn read_etcd_config(path: &Path) -> Result<serde_json::Value, Vec<Problem>> {
-    let to_problems =
-        |error: DocumentError| vec![Problem::new(path.display().to_string(), error.to_string())];
-    Document::read(path).map(|document| document.value).map_err(to_problems)
+    let to_problems = |error: YamlDocumentError| {
+        vec![Problem::new(path.display().to_string(), error.to_string())]
+    };
+    YamlDocument::read(path).map(|document| document.value).map_err(to_problems)
 }
 
 /// Reads the configuration file and converts each value to the type that its setting expects.
-fn read_config_document(path: &Path) -> Result<Document, Vec<Problem>> {
-    let to_problems = |error: DocumentError| vec![Problem::new("", error.to_string())];
-    let mut document = Document::read(path).map_err(to_problems)?;
+fn read_config_document(path: &Path) -> Result<YamlDocument, Vec<Problem>> {
+    let to_problems = |error: YamlDocumentError| vec![Problem::new("", error.to_string())];
+    let mut document = YamlDocument::read(path).map_err(to_problems)?;
     let value = document.value.take();
-    document.value = config::normalize_values(value, &|path| document.original_text(path));
+    document.value = config::normalize_values(value, &|path| document.original_scalar_text(path));
     Ok(document)
 }
 
@@ -206,7 +210,7 @@ fn invalid_flag_error(problems: &[Problem]) -> CliError {
 }
 
 /// Creates the error for a missing configuration file.
-pub(crate) fn not_found_error() -> CliError {
+pub(crate) fn config_not_found_error() -> CliError {
     CliError {
         what: "no configuration file found".into(),
         safe: "Nothing was changed.".into(),

@@ -12,7 +12,7 @@ use etcdr_schemas::repository::RepositoryInfo;
 
 use crate::environment;
 use crate::exit::CliError;
-use crate::failure::{Context as _, Failure, Result};
+use crate::failure::{Failure, FailureContext as _, Result};
 use crate::options::Global;
 
 /// The version of etcdr, as recorded in snapshot manifests and receipts.
@@ -30,7 +30,7 @@ pub(crate) fn now() -> DateTime<Utc> {
 pub(crate) fn random_bytes<const N: usize>() -> Result<[u8; N]> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes)
-        .map_err(Failure::other)
+        .map_err(Failure::from_undiagnosed_error)
         .context("cannot get random numbers from the operating system")?;
     Ok(bytes)
 }
@@ -53,7 +53,7 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
 ) -> Result<T> {
     tokio::task::spawn_blocking(work)
         .await
-        .map_err(Failure::other)
+        .map_err(Failure::from_undiagnosed_error)
         .context("a worker thread exited unexpectedly")
 }
 
@@ -85,7 +85,7 @@ impl Global {
     }
 
     /// Opens the repository that stores drill and audit reports.
-    pub(crate) async fn open_reports(&self) -> Result<Repository> {
+    pub(crate) async fn open_reports_repository(&self) -> Result<Repository> {
         if !self.has_repository() {
             self.repository_location()?;
         }
@@ -94,10 +94,10 @@ impl Global {
 
     /// Opens the repository for a command that deletes objects or changes keys. Rejects a secondary
     /// repository that is an alias of another configured repository.
-    pub(crate) async fn open_distinct(&self) -> Result<Repository> {
+    pub(crate) async fn open_unaliased_repository(&self) -> Result<Repository> {
         self.repository_location()?;
         let instance = random_hex::<8>()?;
-        Ok(alias::open_distinct(&self.settings, probe_writer(&instance), now()).await?)
+        Ok(alias::open_distinct(&self.settings, storage_probe_writer(&instance), now()).await?)
     }
 
     /// Loads the decryption keys from all configured key files.
@@ -108,7 +108,7 @@ impl Global {
 
 /// Identifies this command as the writer of a storage backend probe. `instance` is a random ID for
 /// this run.
-pub(crate) const fn probe_writer(instance: &str) -> ProbeWriter<'_> {
+pub(crate) const fn storage_probe_writer(instance: &str) -> ProbeWriter<'_> {
     ProbeWriter { instance, agent: "a command" }
 }
 
@@ -133,7 +133,7 @@ fn etcdr_user_dir(variable: &str, home_subdir: &str) -> Option<PathBuf> {
 /// that contain a relative path are ignored.
 pub(crate) fn xdg_base_dir(variable: &str, home_subdir: &str) -> Option<PathBuf> {
     let dir_from_env = |name: &str| {
-        environment::variable(name).map(PathBuf::from).filter(|path| path.is_absolute())
+        environment::non_empty_variable(name).map(PathBuf::from).filter(|path| path.is_absolute())
     };
     dir_from_env(variable).or_else(|| Some(dir_from_env("HOME")?.join(home_subdir)))
 }
@@ -144,7 +144,7 @@ pub(crate) fn binary_dir() -> Option<PathBuf> {
 }
 
 /// Returns the environment variables that configure object storage backends.
-pub(crate) fn store_variables() -> BTreeMap<String, String> {
+pub(crate) fn object_store_env_vars() -> BTreeMap<String, String> {
     let prefixes = ["AWS_", "GOOGLE_", "AZURE_"];
     // Unrelated variables may not be valid UTF-8. A storage variable with an invalid value is
     // rejected, by name, only when a backend needs it.

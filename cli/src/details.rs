@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use etcdr_schemas::{Notice, NoticeKind};
 
 /// The notes that need no action or that repeat the result. Do not add notes about safety.
-const ROUTINE_NOTES: [NoticeKind; 8] = [
+const ROUTINE_NOTICE_KINDS: [NoticeKind; 8] = [
     NoticeKind::PitrChecksumsVerified,
     NoticeKind::PitrHashVerified,
     NoticeKind::PitrLeaseEnded,
@@ -33,8 +33,10 @@ pub(crate) fn are_enabled() -> bool {
 }
 
 /// Returns `true` if `notice` is omitted from the output. Warnings are never omitted.
-pub(crate) fn should_hide(notice: &Notice) -> bool {
-    !are_enabled() && !notice.is_warning() && ROUTINE_NOTES.iter().any(|kind| notice.is(*kind))
+pub(crate) fn should_hide_notice(notice: &Notice) -> bool {
+    !are_enabled()
+        && !notice.is_warning()
+        && ROUTINE_NOTICE_KINDS.iter().any(|kind| notice.is(*kind))
 }
 
 #[cfg(test)]
@@ -45,7 +47,7 @@ mod tests {
 
     #[test]
     fn only_routine_notes_are_hidden() {
-        assert!(should_hide(&NoticeKind::RestoreBuildTime.with("")));
+        assert!(should_hide_notice(&NoticeKind::RestoreBuildTime.with("")));
 
         let safety_notes = [
             NoticeKind::RestoreHashCheckSkipped,
@@ -57,11 +59,11 @@ mod tests {
             NoticeKind::RestoreWalMoved,
         ];
         for kind in safety_notes {
-            assert!(!should_hide(&kind.with("")), "{kind:?}");
+            assert!(!should_hide_notice(&kind.with("")), "{kind:?}");
         }
         for kind in NoticeKind::ALL {
             assert!(
-                !should_hide(&Notice { level: NoticeLevel::Warning, ..kind.with("") }),
+                !should_hide_notice(&Notice { level: NoticeLevel::Warning, ..kind.with("") }),
                 "{kind:?}"
             );
         }

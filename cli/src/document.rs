@@ -13,73 +13,73 @@ use serde_json::{Map, Value};
 use serde_saphyr::Spanned;
 
 /// The maximum size of a YAML file.
-const MAX_FILE_BYTES: u64 = 1 << 20;
+const MAX_YAML_FILE_BYTES: u64 = 1 << 20;
 /// The maximum nesting depth of a YAML file. The configuration uses five levels.
-const MAX_DEPTH: usize = 16;
+const MAX_YAML_NESTING_DEPTH: usize = 16;
 
 /// A parsed YAML file with the source location of each value.
 #[derive(Debug, Default)]
-pub(crate) struct Document {
+pub(crate) struct YamlDocument {
     /// The parsed contents, or null if the file is empty or contains only comments.
     pub(crate) value: Value,
     /// The line number of each value, keyed by a path such as `schedules[0].cron`.
     line_numbers: BTreeMap<String, u64>,
     /// The original text of numbers and booleans in a non-canonical form, such as `08` or `no`,
     /// keyed by path.
-    original_texts: BTreeMap<String, String>,
+    original_scalar_texts: BTreeMap<String, String>,
 }
 
 /// An error that occurs while reading or parsing a YAML file.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum DocumentError {
+pub(crate) enum YamlDocumentError {
     #[error("cannot read the file: {0}")]
     Read(#[from] io::Error),
-    #[error("the file is larger than {MAX_FILE_BYTES} bytes")]
+    #[error("the file is larger than {MAX_YAML_FILE_BYTES} bytes")]
     TooLarge,
     #[error("the file is not valid UTF-8")]
     NotText,
-    #[error("invalid YAML: {}", first_line(.0))]
+    #[error("invalid YAML: {}", first_error_line(.0))]
     Yaml(#[from] serde_saphyr::Error),
 }
 
 /// Returns the first line of a YAML error, which has its cause and position. The other lines are a
 /// source excerpt that does not fit in a one-line message.
-fn first_line(error: &impl ToString) -> String {
+fn first_error_line(error: &impl ToString) -> String {
     let text = error.to_string();
     let line = text.lines().next().unwrap_or_default();
     line.strip_prefix("error: ").unwrap_or(line).to_owned()
 }
 
-impl Document {
+impl YamlDocument {
     /// Reads and parses the YAML file at `path`.
-    pub(crate) fn read(path: &Path) -> Result<Self, DocumentError> {
+    pub(crate) fn read(path: &Path) -> Result<Self, YamlDocumentError> {
         let mut bytes = Vec::new();
-        File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
-        if bytes.len() as u64 > MAX_FILE_BYTES {
-            return Err(DocumentError::TooLarge);
+        File::open(path)?.take(MAX_YAML_FILE_BYTES + 1).read_to_end(&mut bytes)?;
+        if bytes.len() as u64 > MAX_YAML_FILE_BYTES {
+            return Err(YamlDocumentError::TooLarge);
         }
-        Self::parse(&String::from_utf8(bytes).map_err(|_| DocumentError::NotText)?)
+        Self::parse(&String::from_utf8(bytes).map_err(|_| YamlDocumentError::NotText)?)
     }
 
-    fn parse(text: &str) -> Result<Self, DocumentError> {
+    fn parse(text: &str) -> Result<Self, YamlDocumentError> {
         let text = normalize_whitespace(text);
         let mut document = Self::default();
 
         // A file that contains only comments selects the defaults.
         let has_content = |line: &str| !line.is_empty() && !line.starts_with('#') && line != "---";
         if text.lines().map(str::trim).any(has_content) {
-            let budget = serde_saphyr::budget! { max_depth: MAX_DEPTH };
+            let budget = serde_saphyr::budget! { max_depth: MAX_YAML_NESTING_DEPTH };
             let options = serde_saphyr::options! { budget: budget };
-            let root: Node = serde_saphyr::from_str_with_options(&text, options)?;
-            document.value = document.convert_node(root, &text, &mut String::new());
+            let root: YamlNode = serde_saphyr::from_str_with_options(&text, options)?;
+            document.value = document.convert_node_to_json(root, &text, &mut String::new());
         }
         Ok(document)
     }
 
     /// Returns the original text of the number or boolean at `path`, if it differs from the
     /// canonical form of the parsed value.
-    pub(crate) fn original_text(&self, path: &str) -> Option<String> {
-        self.original_texts.get(path).cloned()
+    pub(crate) fn original_scalar_text(&self, path: &str) -> Option<String> {
+        self.original_scalar_texts.get(path).cloned()
     }
 
     /// Appends the line number to each problem whose path can be located in the file.
@@ -108,7 +108,7 @@ impl Document {
     /// Converts `node` to JSON, and records the line numbers and original text of its values.
     ///
     /// `path` is the path of `node`. It is extended for each child and restored afterward.
-    fn convert_node(&mut self, node: Node, source: &str, path: &mut String) -> Value {
+    fn convert_node_to_json(&mut self, node: YamlNode, source: &str, path: &mut String) -> Value {
         let path_len = path.len();
         let Spanned { value, referenced, defined } = node;
         if path_len > 0 {
@@ -116,28 +116,28 @@ impl Document {
         }
 
         match value {
-            NodeContent::Scalar(value) => {
+            YamlNodeContent::Scalar(value) => {
                 if let Some(text) = non_canonical_text(&value, source, defined) {
-                    self.original_texts.insert(path.clone(), text);
+                    self.original_scalar_texts.insert(path.clone(), text);
                 }
                 value
             }
-            NodeContent::List(items) => {
+            YamlNodeContent::List(items) => {
                 let mut array = Vec::with_capacity(items.len());
                 for (index, item) in items.into_iter().enumerate() {
                     path.push_str(&format!("[{index}]"));
-                    array.push(self.convert_node(item, source, path));
+                    array.push(self.convert_node_to_json(item, source, path));
                     path.truncate(path_len);
                 }
                 Value::Array(array)
             }
-            NodeContent::Mapping(fields) => {
+            YamlNodeContent::Mapping(fields) => {
                 let mut object = Map::new();
                 for (Spanned { value: name, referenced, .. }, child) in fields {
                     path.push_str(if path_len == 0 { "" } else { "." });
                     path.push_str(&name);
                     self.line_numbers.insert(path.clone(), referenced.line());
-                    object.insert(name, self.convert_node(child, source, path));
+                    object.insert(name, self.convert_node_to_json(child, source, path));
                     path.truncate(path_len);
                 }
                 Value::Object(object)
@@ -190,72 +190,72 @@ fn normalize_whitespace(text: &str) -> String {
 }
 
 /// A YAML node with its source location.
-type Node = Spanned<NodeContent>;
+type YamlNode = Spanned<YamlNodeContent>;
 
 /// The contents of a YAML node.
-enum NodeContent {
+enum YamlNodeContent {
     Scalar(Value),
-    List(Vec<Node>),
-    Mapping(Vec<(Spanned<String>, Node)>),
+    List(Vec<YamlNode>),
+    Mapping(Vec<(Spanned<String>, YamlNode)>),
 }
 
-impl<'de> Deserialize<'de> for NodeContent {
+impl<'de> Deserialize<'de> for YamlNodeContent {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(NodeContentVisitor)
+        deserializer.deserialize_any(YamlNodeContentVisitor)
     }
 }
 
-struct NodeContentVisitor;
+struct YamlNodeContentVisitor;
 
-impl<'de> Visitor<'de> for NodeContentVisitor {
-    type Value = NodeContent;
+impl<'de> Visitor<'de> for YamlNodeContentVisitor {
+    type Value = YamlNodeContent;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a scalar, a list or a mapping")
     }
 
-    fn visit_bool<E: Error>(self, value: bool) -> Result<NodeContent, E> {
-        Ok(NodeContent::Scalar(value.into()))
+    fn visit_bool<E: Error>(self, value: bool) -> Result<YamlNodeContent, E> {
+        Ok(YamlNodeContent::Scalar(value.into()))
     }
 
-    fn visit_i64<E: Error>(self, value: i64) -> Result<NodeContent, E> {
-        Ok(NodeContent::Scalar(value.into()))
+    fn visit_i64<E: Error>(self, value: i64) -> Result<YamlNodeContent, E> {
+        Ok(YamlNodeContent::Scalar(value.into()))
     }
 
-    fn visit_u64<E: Error>(self, value: u64) -> Result<NodeContent, E> {
-        Ok(NodeContent::Scalar(value.into()))
+    fn visit_u64<E: Error>(self, value: u64) -> Result<YamlNodeContent, E> {
+        Ok(YamlNodeContent::Scalar(value.into()))
     }
 
-    fn visit_f64<E: Error>(self, value: f64) -> Result<NodeContent, E> {
-        Ok(NodeContent::Scalar(value.into()))
+    fn visit_f64<E: Error>(self, value: f64) -> Result<YamlNodeContent, E> {
+        Ok(YamlNodeContent::Scalar(value.into()))
     }
 
-    fn visit_str<E: Error>(self, value: &str) -> Result<NodeContent, E> {
-        Ok(NodeContent::Scalar(value.into()))
+    fn visit_str<E: Error>(self, value: &str) -> Result<YamlNodeContent, E> {
+        Ok(YamlNodeContent::Scalar(value.into()))
     }
 
-    fn visit_unit<E: Error>(self) -> Result<NodeContent, E> {
-        Ok(NodeContent::Scalar(Value::Null))
+    fn visit_unit<E: Error>(self) -> Result<YamlNodeContent, E> {
+        Ok(YamlNodeContent::Scalar(Value::Null))
     }
 
-    fn visit_none<E: Error>(self) -> Result<NodeContent, E> {
-        Ok(NodeContent::Scalar(Value::Null))
+    fn visit_none<E: Error>(self) -> Result<YamlNodeContent, E> {
+        Ok(YamlNodeContent::Scalar(Value::Null))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<NodeContent, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<YamlNodeContent, A::Error> {
         let mut nodes = Vec::new();
         while let Some(item) = items.next_element()? {
             nodes.push(item);
         }
-        Ok(NodeContent::List(nodes))
+        Ok(YamlNodeContent::List(nodes))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<NodeContent, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<YamlNodeContent, A::Error> {
         let mut entries = Vec::new();
         while let Some(field) = fields.next_entry()? {
             entries.push(field);
         }
-        Ok(NodeContent::Mapping(entries))
+        Ok(YamlNodeContent::Mapping(entries))
     }
 }
 
@@ -269,7 +269,7 @@ mod tests {
     fn parse_records_line_numbers_and_original_text() {
         let text = "# one\ncluster: no\nschedules:\n  - name: a\n    cron: '@daily'\n  - name: 08\n\
                     retention: {keep_daily: 7, keep_last: 1_0}\nx: &x 3.10\ny: *x\n";
-        let document = Document::parse(text).unwrap();
+        let document = YamlDocument::parse(text).unwrap();
         assert_eq!(document.value["schedules"][0], json!({"name": "a", "cron": "@daily"}));
         for (path, line_number) in [
             ("cluster", 2),
@@ -290,7 +290,7 @@ mod tests {
             ("retention.keep_last", Some("1_0")),
             ("retention.keep_daily", None),
         ] {
-            assert_eq!(document.original_text(path).as_deref(), text, "{path}");
+            assert_eq!(document.original_scalar_text(path).as_deref(), text, "{path}");
         }
         let problems = document.add_line_numbers(vec![Problem::new("cluster", "it is bad")]);
         assert_eq!(problems[0].to_string(), "cluster: it is bad (line 2)");
@@ -311,9 +311,9 @@ mod tests {
             text.replace('\n', "\u{a0}\n"),
         ];
         for text in forms {
-            assert_eq!(Document::parse(&text).unwrap().value, expected, "{text:?}");
+            assert_eq!(YamlDocument::parse(&text).unwrap().value, expected, "{text:?}");
         }
-        let inside_word = Document::parse("a: x\u{a0}y").unwrap();
+        let inside_word = YamlDocument::parse("a: x\u{a0}y").unwrap();
         assert_eq!(inside_word.value["a"], "x\u{a0}y");
     }
 
@@ -337,7 +337,7 @@ mod tests {
         let path = dir.path().join("etcdr.yaml");
         for (name, text) in documents {
             std::fs::write(&path, text).unwrap();
-            assert!(Document::read(&path).is_err(), "{name}");
+            assert!(YamlDocument::read(&path).is_err(), "{name}");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use clap::builder::Resettable;
 
 /// Returns the value of an environment variable, or `None` if it is unset, empty or not UTF-8.
-pub(crate) fn variable(name: &str) -> Option<String> {
+pub(crate) fn non_empty_variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 

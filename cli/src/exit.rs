@@ -92,28 +92,28 @@ pub(crate) fn report_error(
 
 /// A handle that exits the process when a command does not finish in time after a signal.
 #[derive(Clone)]
-pub(crate) struct InterruptHandle {
+pub(crate) struct ForcedExitHandle {
     format: OutputFormat,
     global_flags: Vec<GlobalFlag>,
     /// Whether the command has finished and will report its own result.
-    is_finished: Arc<Mutex<bool>>,
+    is_command_finished: Arc<Mutex<bool>>,
 }
 
-impl InterruptHandle {
+impl ForcedExitHandle {
     pub(crate) fn new(format: OutputFormat, global_flags: Vec<GlobalFlag>) -> Self {
-        Self { format, global_flags, is_finished: Arc::default() }
+        Self { format, global_flags, is_command_finished: Arc::default() }
     }
 
     /// Records that the command has finished, so that its own result is reported.
-    pub(crate) fn mark_finished(&self) {
-        *self.is_finished.lock().unwrap_or_else(PoisonError::into_inner) = true;
+    pub(crate) fn mark_command_finished(&self) {
+        *self.is_command_finished.lock().unwrap_or_else(PoisonError::into_inner) = true;
     }
 
     /// Reports the interruption and exits the process, unless the command has already finished.
     pub(crate) fn exit_unless_finished(&self) {
         // The lock is held until the process exits, so that the command cannot also report a
         // result.
-        let is_finished = self.is_finished.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_finished = self.is_command_finished.lock().unwrap_or_else(PoisonError::into_inner);
         if !*is_finished {
             report_error(&Interrupted.into(), self.format, &self.global_flags);
             process::exit(ExitCode::Interrupted as i32);
@@ -138,7 +138,7 @@ fn with_global_flags(advice: Message, flags: &[GlobalFlag]) -> Message {
         }
 
         let accepted =
-            flags.iter().filter(|flag| !agent_flags::is_rejected_by(command, &flag.name));
+            flags.iter().filter(|flag| !agent_flags::command_rejects_flag(command, &flag.name));
         let missing: Vec<_> = accepted.filter(|flag| !command.has_flag(&flag.name)).collect();
         for flag in missing {
             command.args.extend([flag.name.clone(), quote(&flag.value)]);
@@ -171,14 +171,14 @@ pub(crate) fn collect_global_flags(matches: &clap::ArgMatches) -> Vec<GlobalFlag
 
 /// Reports an error for a command line that could not be parsed, in the output format that the
 /// command line requests.
-pub(crate) fn report_before_parsing(error: CliError) -> process::ExitCode {
-    report_error(&error.into(), requested_format(std::env::args_os().skip(1)), &[])
+pub(crate) fn report_error_before_parsing(error: CliError) -> process::ExitCode {
+    report_error(&error.into(), requested_output_format(std::env::args_os().skip(1)), &[])
 }
 
 /// Reports a clap parse error, or prints the requested help. If the command line requests JSON or
 /// YAML, the error is machine-readable too.
 pub(crate) fn report_clap_error(error: &clap::Error) -> process::ExitCode {
-    let format = requested_format(std::env::args_os().skip(1));
+    let format = requested_output_format(std::env::args_os().skip(1));
     if !error.use_stderr() || format == OutputFormat::Table {
         // A closed pipe is not a command-line error, so write errors are ignored.
         match hide(&error.render().to_string()) {
@@ -192,11 +192,14 @@ pub(crate) fn report_clap_error(error: &clap::Error) -> process::ExitCode {
     let text = text.strip_prefix("error: ").unwrap_or(&text);
     let summary = text.split("\n\n").next().unwrap_or_default();
     let summary = summary.split_whitespace().collect::<Vec<_>>().join(" ");
-    report_before_parsing(CliError::usage(summary, "Run the command with --help to see its usage."))
+    report_error_before_parsing(CliError::usage(
+        summary,
+        "Run the command with --help to see its usage.",
+    ))
 }
 
 /// Finds the requested output format in arguments that clap could not parse.
-fn requested_format(args: impl Iterator<Item = OsString>) -> OutputFormat {
+fn requested_output_format(args: impl Iterator<Item = OsString>) -> OutputFormat {
     let mut format = OutputFormat::Table;
     let mut args = args.map(|arg| arg.to_string_lossy().into_owned());
     while let Some(arg) = args.next() {
@@ -222,7 +225,7 @@ fn requested_format(args: impl Iterator<Item = OsString>) -> OutputFormat {
 }
 
 /// Returns the exit code for `error`.
-pub(crate) fn code_for_error(error: &Failure) -> ExitCode {
+pub(crate) fn exit_code_for_error(error: &Failure) -> ExitCode {
     error.diagnosis.code
 }
 
@@ -232,7 +235,7 @@ pub(crate) fn build_error_report(error: &Failure, global_flags: &[GlobalFlag]) -
     let advice = with_global_flags(as_sentence(&diagnosis.advice()), global_flags);
     let (next, next_parts) = advice.into_fields();
     ErrorReport {
-        error: join_causes(error),
+        error: join_error_causes(error),
         safe: text_as_sentence(&diagnosis.safe),
         next,
         next_parts,
@@ -287,7 +290,7 @@ fn capitalize_first_word(text: &str) -> String {
 }
 
 /// Joins the causes of `error` into one line, omitting any cause that the line already contains.
-fn join_causes(error: &Failure) -> String {
+fn join_error_causes(error: &Failure) -> String {
     let mut text = String::new();
     for cause in error.chain() {
         let cause = cause.to_string();
@@ -360,7 +363,7 @@ mod tests {
         ];
         for (args, format) in cases {
             let args = args.split(' ').map(OsString::from);
-            assert_eq!(requested_format(args.clone()), format, "{args:?}");
+            assert_eq!(requested_output_format(args.clone()), format, "{args:?}");
         }
     }
 }

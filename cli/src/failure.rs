@@ -23,18 +23,20 @@ pub(crate) struct Failure {
 
 impl Failure {
     /// Wraps a third-party error that has no diagnosis of its own.
-    pub(crate) fn other(error: impl Error + Send + Sync + 'static) -> Self {
+    pub(crate) fn from_undiagnosed_error(error: impl Error + Send + Sync + 'static) -> Self {
         Self { error: error.into(), diagnosis: Diagnosis::unknown() }
     }
 
     /// Returns a function that converts an operation's error, with a diagnosis specific to the
     /// `work` that failed.
-    pub(crate) fn during(work: OperationKind) -> impl Fn(etcdr_operations::Error) -> Self {
+    pub(crate) fn during_operation(
+        work: OperationKind,
+    ) -> impl Fn(etcdr_operations::Error) -> Self {
         move |error| Self { diagnosis: error.diagnosis_after(work), error: error.into() }
     }
 
     /// Creates an error from a message, for an unexpected condition that has no specific diagnosis.
-    pub(crate) fn message(text: impl Display) -> Self {
+    pub(crate) fn from_message(text: impl Display) -> Self {
         Self { error: anyhow::Error::msg(text.to_string()), diagnosis: Diagnosis::unknown() }
     }
 
@@ -65,7 +67,7 @@ impl Display for Failure {
 }
 
 /// An extension trait that adds context to an error, or converts `None` into an error.
-pub(crate) trait Context<T>: Sized {
+pub(crate) trait FailureContext<T>: Sized {
     /// Adds a context message that is computed only on failure.
     fn with_context<D: Display>(self, message: impl FnOnce() -> D) -> Result<T>;
 
@@ -75,14 +77,14 @@ pub(crate) trait Context<T>: Sized {
     }
 }
 
-impl<T, E: Into<Failure>> Context<T> for Result<T, E> {
+impl<T, E: Into<Failure>> FailureContext<T> for Result<T, E> {
     fn with_context<D: Display>(self, message: impl FnOnce() -> D) -> Result<T> {
         self.map_err(|error| error.into().context(message()))
     }
 }
 
-impl<T> Context<T> for Option<T> {
+impl<T> FailureContext<T> for Option<T> {
     fn with_context<D: Display>(self, message: impl FnOnce() -> D) -> Result<T> {
-        self.ok_or_else(|| Failure::message(message()))
+        self.ok_or_else(|| Failure::from_message(message()))
     }
 }

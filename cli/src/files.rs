@@ -47,7 +47,7 @@ impl<'a> ExternalSnapshots<'a> {
     }
 
     /// Lists the snapshot files of `cluster`, and marks those that are still being written.
-    pub(crate) async fn list_cluster(&self, cluster: &ClusterName) -> Result<ClusterFiles> {
+    pub(crate) async fn list_cluster_files(&self, cluster: &ClusterName) -> Result<ClusterFiles> {
         let cluster = self.repository.cluster(cluster).await?;
         let mut files = self.repository.examine_files(&cluster, MAX_FILES).await?;
         self.fetcher().mark_incomplete(&mut files).await;
@@ -65,7 +65,7 @@ pub(crate) async fn cluster_for_reports(global: &Global) -> Result<ClusterName> 
 
 /// Rejects verification levels that need a snapshot manifest if the repository contains external
 /// snapshots, which have none.
-pub(crate) fn check_level(global: &Global, level: Level) -> Result<(), Error> {
+pub(crate) fn ensure_verify_level_supported(global: &Global, level: Level) -> Result<(), Error> {
     if global.settings.config.repository.has_files() && level < Level::Content {
         Err(Error::NeedsManifest(format!("level {level}")))
     } else {

@@ -31,7 +31,7 @@ impl HelpDetail {
 pub(crate) const GLOBAL_OPTIONS_HEADING: &str = "Global options";
 
 /// The IDs of rarely used flags, which `-h` omits.
-const RARE_FLAGS: [&str; 24] = [
+const RARELY_USED_FLAGS: [&str; 24] = [
     "password",
     "password_file",
     "dial_timeout",
@@ -60,7 +60,7 @@ const RARE_FLAGS: [&str; 24] = [
 
 /// Additional flags that `-h` omits for commands whose help would otherwise exceed two screens, as
 /// (command, space-separated argument IDs).
-const RARE_FLAGS_BY_COMMAND: [(&str, &str); 3] = [
+const RARELY_USED_FLAGS_BY_COMMAND: [(&str, &str); 3] = [
     (
         "etcdr restore",
         "mark_compacted target_version snapshot_only initial_cluster_token \
@@ -98,7 +98,7 @@ pub(crate) fn with_top_level_help(program: Command, list_all: bool) -> Command {
     let command_entry = |name: &str| {
         let command = name.split(' ').try_fold(&program, Command::find_subcommand)?;
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-        Some(text_wrap::wrap_indented(&format!("  {name:<14} {about}"), 17) + "\n")
+        Some(text_wrap::wrap_indented_for_stdout(&format!("  {name:<14} {about}"), 17) + "\n")
     };
 
     let mut text = String::new();
@@ -147,7 +147,8 @@ pub(crate) fn apply_help_layout(command: Command, detail: HelpDetail) -> Command
     };
 
     let misplaced = find_misplaced_flags(&command);
-    let rare = RARE_FLAGS_BY_COMMAND.iter().find(|(name, _)| command.get_bin_name() == Some(name));
+    let rare =
+        RARELY_USED_FLAGS_BY_COMMAND.iter().find(|(name, _)| command.get_bin_name() == Some(name));
     let is_rare =
         |arg: &Arg| rare.is_some_and(|(_, ids)| ids.split(' ').any(|id| arg.get_id() == id));
 
@@ -229,7 +230,7 @@ fn configure_for_short_help(arg: Arg) -> Arg {
             arg.action(ArgAction::HelpShort).help("Print help (--help for all flags and details)")
         }
         "version" => arg.hide_short_help(true),
-        id if arg.is_global_set() || RARE_FLAGS.contains(&id) => arg.hide_short_help(true),
+        id if arg.is_global_set() || RARELY_USED_FLAGS.contains(&id) => arg.hide_short_help(true),
         _ => {
             let text = arg.get_help().map(|text| help_summary(&text.to_string()).to_owned());
             arg.help_heading(None::<&str>).hide_env(true).help(text.unwrap_or_default())

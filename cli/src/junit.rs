@@ -11,9 +11,9 @@ use quick_xml::Writer;
 use quick_xml::events::{BytesDecl, BytesText, Event};
 
 /// Renders `report` as a complete XML document, with one test suite per scenario.
-pub(crate) fn render_document(report: &DrillReport) -> io::Result<Vec<u8>> {
+pub(crate) fn render_junit_xml(report: &DrillReport) -> io::Result<Vec<u8>> {
     let suites: Vec<(&DrillRun, Vec<TestCase>)> =
-        report.scenarios.iter().map(|run| (run, scenario_cases(run))).collect();
+        report.scenarios.iter().map(|run| (run, scenario_test_cases(run))).collect();
     let count = |predicate: fn(&TestOutcome) -> bool| {
         suites.iter().flat_map(|(_, cases)| cases).filter(|case| predicate(&case.outcome)).count()
     };
@@ -30,7 +30,7 @@ pub(crate) fn render_document(report: &DrillReport) -> io::Result<Vec<u8>> {
         .with_attribute(("skipped", count(TestOutcome::is_skipped).to_string().as_str()))
         .with_attribute(("time", format!("{seconds:.3}").as_str()))
         .write_inner_content(|writer| {
-            suites.iter().try_for_each(|(run, cases)| write_suite(writer, report, run, cases))
+            suites.iter().try_for_each(|(run, cases)| write_test_suite(writer, report, run, cases))
         })?;
 
     let mut document = writer.into_inner();
@@ -70,7 +70,7 @@ struct TestCase {
 
 /// Returns the test cases of a scenario: its verdict, followed by its checks. The verdict is a
 /// separate case because a scenario can end before its first check.
-fn scenario_cases(run: &DrillRun) -> Vec<TestCase> {
+fn scenario_test_cases(run: &DrillRun) -> Vec<TestCase> {
     let summary = run.summary.clone();
     let outcome = match run.verdict {
         DrillVerdict::Proven => TestOutcome::Passed,
@@ -79,11 +79,11 @@ fn scenario_cases(run: &DrillRun) -> Vec<TestCase> {
         DrillVerdict::BackupBad => TestOutcome::Failure(summary),
     };
     let verdict = TestCase { name: "verdict".to_owned(), outcome };
-    std::iter::once(verdict).chain(run.checks.iter().map(check_to_case)).collect()
+    std::iter::once(verdict).chain(run.checks.iter().map(drill_check_to_test_case)).collect()
 }
 
 /// Converts a drill check into a test case.
-fn check_to_case(check: &DrillCheck) -> TestCase {
+fn drill_check_to_test_case(check: &DrillCheck) -> TestCase {
     let note = check.note.as_ref().map(|note| format!("\n{note}")).unwrap_or_default();
     let describe_mismatch = || format!("expected {}, found {}{note}", check.expected, check.found);
     let outcome = match check.outcome {
@@ -99,7 +99,7 @@ fn check_to_case(check: &DrillCheck) -> TestCase {
 }
 
 /// Writes the `testsuite` element of one scenario.
-fn write_suite(
+fn write_test_suite(
     writer: &mut Writer<Vec<u8>>,
     report: &DrillReport,
     run: &DrillRun,
@@ -155,7 +155,7 @@ fn write_properties(writer: &mut Writer<Vec<u8>>, run: &DrillRun) -> io::Result<
                 writer
                     .create_element("property")
                     .with_attribute(("name", name.as_str()))
-                    .with_attribute(("value", escape_attribute(value).as_str()))
+                    .with_attribute(("value", escape_xml_attribute(value).as_str()))
                     .write_empty()
                     .map(drop)
             })
@@ -165,7 +165,7 @@ fn write_properties(writer: &mut Writer<Vec<u8>>, run: &DrillRun) -> io::Result<
 
 /// Writes one `testcase` element.
 fn write_test_case(writer: &mut Writer<Vec<u8>>, class: &str, case: &TestCase) -> io::Result<()> {
-    let name = escape_attribute(&case.name);
+    let name = escape_xml_attribute(&case.name);
     let element = writer
         .create_element("testcase")
         .with_attribute(("classname", class))
@@ -179,7 +179,7 @@ fn write_test_case(writer: &mut Writer<Vec<u8>>, class: &str, case: &TestCase) -
         TestOutcome::Skipped(text) => ("skipped", text),
     };
 
-    let first_line = escape_attribute(text.lines().next().unwrap_or_default());
+    let first_line = escape_xml_attribute(text.lines().next().unwrap_or_default());
     element
         .write_inner_content(|writer| {
             let inner = writer.create_element(tag);
@@ -188,18 +188,18 @@ fn write_test_case(writer: &mut Writer<Vec<u8>>, class: &str, case: &TestCase) -
                 TestOutcome::PassedWithWarning(_) => inner,
                 _ => inner.with_attribute(("message", first_line.as_str())),
             };
-            inner.write_text_content(BytesText::new(&escape_content(text))).map(drop)
+            inner.write_text_content(BytesText::new(&escape_xml_content(text))).map(drop)
         })
         .map(drop)
 }
 
 /// Escapes untrusted text for use as an attribute value.
-fn escape_attribute(text: &str) -> String {
+fn escape_xml_attribute(text: &str) -> String {
     replace_noncharacters(&escape(text))
 }
 
 /// Escapes untrusted text for use as element content. Line breaks are kept.
-fn escape_content(text: &str) -> String {
+fn escape_xml_content(text: &str) -> String {
     replace_noncharacters(&escape_lines(text))
 }
 
@@ -248,7 +248,7 @@ mod tests {
 
     #[test]
     fn bad_backup_is_failure_and_aborted_drill_is_error() {
-        let text = String::from_utf8(render_document(&sample_report()).unwrap()).unwrap();
+        let text = String::from_utf8(render_junit_xml(&sample_report()).unwrap()).unwrap();
         let head = "<testsuites name=\"etcdr drill of prod\" tests=\"6\" failures=\"2\" \
                     errors=\"1\" skipped=\"1\" time=\"41.000\">";
         assert!(text.contains(head), "{text}");

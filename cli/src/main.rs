@@ -67,10 +67,10 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 const THREAD_STACK_BYTES: usize = 8 << 20;
 
 /// The time that runtime threads have to exit after the command has finished.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn main() -> process::ExitCode {
-    if let Some(code) = child::exec_if_requested() {
+    if let Some(code) = child::exec_child_if_requested() {
         return code;
     }
     restart::reexec_with_tuned_environment();
@@ -78,7 +78,7 @@ fn main() -> process::ExitCode {
     let matches = match commands::parse_arguments(HelpDetail::from_arguments()) {
         Ok(matches) => matches,
         Err(error) => match commands::suggest_command(&error) {
-            Some(suggestion) => return exit::report_before_parsing(suggestion),
+            Some(suggestion) => return exit::report_error_before_parsing(suggestion),
             None => return exit::report_clap_error(&error),
         },
     };
@@ -97,14 +97,14 @@ fn main() -> process::ExitCode {
     let format = cli.global.output;
     let warnings_ok = cli.global.warnings_ok;
     let global_flags = exit::collect_global_flags(&matches);
-    let validation =
-        config::reject_inline_identity(&matches).and_then(|()| cli.reject_ignored_flags(&matches));
+    let validation = config::reject_inline_decryption_key(&matches)
+        .and_then(|()| cli.reject_ignored_flags(&matches));
     if let Err(error) = validation.and_then(|()| cli.resolve_settings()) {
         return exit::report_error(&error.into(), format, &global_flags);
     }
 
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    let nice = cli.nice_value();
+    let nice = cli.process_nice_value();
     if nice > 0 {
         // On Linux, the nice value applies to each thread separately.
         builder.on_thread_start(move || set_thread_priority(nice));
@@ -124,7 +124,7 @@ fn main() -> process::ExitCode {
 
     std::panic::set_hook(Box::new(log_panic));
     let stop = StopFlag::default();
-    let interruption = exit::InterruptHandle::new(format, global_flags.clone());
+    let interruption = exit::ForcedExitHandle::new(format, global_flags.clone());
     let on_signal = interruption.clone();
     if let Err(error) =
         signals::spawn_listener(stop.clone(), move || on_signal.exit_unless_finished())
@@ -139,9 +139,9 @@ fn main() -> process::ExitCode {
 
     // Blocking threads that a signal interrupted detect this at their next chunk, and then clean
     // up.
-    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
-    commands::demo::clean_up();
-    interruption.mark_finished();
+    runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
+    commands::demo::remove_demo_dir();
+    interruption.mark_command_finished();
 
     match result {
         Ok(ExitCode::Warnings) if warnings_ok => process::ExitCode::SUCCESS,
@@ -208,7 +208,7 @@ fn set_thread_priority(nice: u8) {
 /// `ETCDR_LOG` accepts standard `tracing` filter directives and overrides `default_filter`.
 /// Long-running processes set `with_timestamps` to include the time in text logs.
 pub(crate) fn start_logging(format: LogFormat, default_filter: &str, with_timestamps: bool) {
-    let filter: Targets = environment::variable("ETCDR_LOG")
+    let filter: Targets = environment::non_empty_variable("ETCDR_LOG")
         .and_then(|directives| directives.parse().ok())
         .or_else(|| default_filter.parse().ok())
         .unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO));
@@ -217,7 +217,7 @@ pub(crate) fn start_logging(format: LogFormat, default_filter: &str, with_timest
         .with_writer(output::log_writer)
         .with_ansi(std::io::stderr().is_terminal())
         .with_target(false);
-    let text_fields = debug_fn(format_field).delimited(" ");
+    let text_fields = debug_fn(format_log_field).delimited(" ");
     let subscriber = tracing_subscriber::registry().with(filter);
     match format {
         LogFormat::Text if with_timestamps => subscriber.with(layer.fmt_fields(text_fields)).init(),
@@ -228,7 +228,7 @@ pub(crate) fn start_logging(format: LogFormat, default_filter: &str, with_timest
 
 /// Formats one field of a text log line. The value is escaped, so that text from etcd or a storage
 /// backend cannot start a new line.
-fn format_field(writer: &mut Writer<'_>, field: &Field, value: &dyn fmt::Debug) -> fmt::Result {
+fn format_log_field(writer: &mut Writer<'_>, field: &Field, value: &dyn fmt::Debug) -> fmt::Result {
     let text = format!("{value:?}");
     match field.name() {
         "message" => writer.write_str(&escape(&text)),

@@ -14,17 +14,17 @@ use crate::context;
 use crate::options::Global;
 
 /// The maximum number of clusters in the cache.
-const MAX_CLUSTERS: usize = 32;
+const MAX_CACHED_CLUSTERS: usize = 32;
 /// The maximum number of snapshot IDs, and separately of kinds, that are cached per cluster.
 const MAX_NAMES_PER_CLUSTER: usize = 500;
 /// The maximum length of a kind name, which is the limit for DNS names.
-const MAX_KIND_BYTES: usize = 253;
+const MAX_RESOURCE_KIND_BYTES: usize = 253;
 /// The maximum number of bytes that are read from the cache file.
-const MAX_FILE_BYTES: u64 = 8 << 20;
+const MAX_CACHE_FILE_BYTES: u64 = 8 << 20;
 
 /// The cached names of one cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ClusterNames {
+pub(crate) struct ClusterCompletions {
     /// The location of the cluster's repository, without secrets.
     repository: String,
     /// The cluster name.
@@ -45,47 +45,52 @@ pub(crate) fn cached_repositories() -> impl Iterator<Item = String> {
 }
 
 /// Returns the cached clusters in the command's repository.
-pub(crate) fn cached_clusters(global: &Global) -> impl Iterator<Item = ClusterNames> {
+pub(crate) fn cached_clusters(global: &Global) -> impl Iterator<Item = ClusterCompletions> {
     let location = global.repository_location().ok().map(|location| location.to_string());
     read_cache().into_iter().filter(move |entry| Some(&entry.repository) == location.as_ref())
 }
 
 /// Returns the cached names of the command's cluster.
-pub(crate) fn cached_names(global: &Global) -> Option<ClusterNames> {
+pub(crate) fn cached_completions(global: &Global) -> Option<ClusterCompletions> {
     cached_clusters(global).find(|entry| entry.cluster == global.cluster.as_str())
 }
 
 /// Reads the cache file. Returns no entries if the file is missing or invalid.
-fn read_cache() -> Vec<ClusterNames> {
+fn read_cache() -> Vec<ClusterCompletions> {
     let try_read = || {
         let file = File::open(cache_path()?).ok()?;
-        let text = io::read_to_string(file.take(MAX_FILE_BYTES)).ok()?;
+        let text = io::read_to_string(file.take(MAX_CACHE_FILE_BYTES)).ok()?;
         serde_json::from_str(&text).ok()
     };
     try_read().unwrap_or_default()
 }
 
 /// Caches the newest of `ids` as the snapshots of the command's cluster.
-pub(crate) fn record_snapshots(global: &Global, mut ids: Vec<SnapshotId>) {
+pub(crate) fn record_snapshot_ids(global: &Global, mut ids: Vec<SnapshotId>) {
     ids.sort_unstable();
     let newest = ids.iter().rev().take(MAX_NAMES_PER_CLUSTER).map(ToString::to_string);
-    update_entry(global, |names| names.snapshots = newest.collect());
+    update_cluster_entry(global, |names| names.snapshots = newest.collect());
 }
 
 /// Caches the custom kinds of the command's cluster. An empty list leaves the cache unchanged,
 /// because a search that uses the index reports no kinds.
-pub(crate) fn record_kinds(global: &Global, kinds: Vec<String>) {
+pub(crate) fn record_custom_resource_kinds(global: &Global, kinds: Vec<String>) {
     if kinds.is_empty() {
         return;
     }
-    let kinds =
-        kinds.into_iter().filter(|kind| kind.len() <= MAX_KIND_BYTES).take(MAX_NAMES_PER_CLUSTER);
-    update_entry(global, |names| names.kinds = kinds.collect());
+    let kinds = kinds
+        .into_iter()
+        .filter(|kind| kind.len() <= MAX_RESOURCE_KIND_BYTES)
+        .take(MAX_NAMES_PER_CLUSTER);
+    update_cluster_entry(global, |names| names.kinds = kinds.collect());
 }
 
 /// Applies `change` to the entry of the command's cluster, and moves a changed entry to the front
 /// of the cache. Returns `None` if the cache could not be updated.
-fn update_entry(global: &Global, change: impl FnOnce(&mut ClusterNames)) -> Option<()> {
+fn update_cluster_entry(
+    global: &Global,
+    change: impl FnOnce(&mut ClusterCompletions),
+) -> Option<()> {
     let repository = global.repository_location().ok()?.to_string();
     let cluster = global.cluster.to_string();
 
@@ -94,7 +99,7 @@ fn update_entry(global: &Global, change: impl FnOnce(&mut ClusterNames)) -> Opti
         entries.iter().position(|entry| entry.repository == repository && entry.cluster == cluster);
     let before = match position {
         Some(index) => entries.remove(index),
-        None => ClusterNames { repository, cluster, ..ClusterNames::default() },
+        None => ClusterCompletions { repository, cluster, ..ClusterCompletions::default() },
     };
 
     let mut names = before.clone();
@@ -104,6 +109,6 @@ fn update_entry(global: &Global, change: impl FnOnce(&mut ClusterNames)) -> Opti
     }
 
     entries.insert(0, names);
-    entries.truncate(MAX_CLUSTERS);
+    entries.truncate(MAX_CACHED_CLUSTERS);
     outfile::replace(&cache_path()?, &serde_json::to_vec(&entries).ok()?).ok()
 }

@@ -12,7 +12,7 @@ use etcdr_schemas::units::{Span, UnitError};
 
 use crate::environment;
 use crate::help::GLOBAL_OPTIONS_HEADING;
-use crate::overrides::Overrides;
+use crate::overrides::ConfigOverrides;
 
 /// The flags that every command accepts, and the settings resolved from them.
 #[derive(Debug, Clone, Args)]
@@ -102,7 +102,7 @@ impl Global {
 
     /// Returns a copy of these options that uses the `secondary` repository, or an unchanged copy
     /// for `None`.
-    pub(crate) fn with_repository(
+    pub(crate) fn with_secondary_repository(
         &self,
         secondary: Option<String>,
     ) -> Result<Self, etcdr_operations::Error> {
@@ -139,7 +139,7 @@ impl Global {
     }
 
     /// Adds the global flags that override settings in the configuration file.
-    pub(crate) fn add_overrides(&self, overrides: &mut Overrides) {
+    pub(crate) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         overrides.set("--repository", "repository.url", self.repository.as_ref());
         overrides.set("--cluster", "cluster", self.named_cluster.as_ref());
         overrides.set_list("--identity", "restore.identities", &self.identity);
@@ -232,7 +232,7 @@ impl EtcdFlags {
     /// never included.
     pub(crate) fn login_flags(&self) -> Vec<String> {
         let differs_from_env =
-            |user: &&String| environment::variable("ETCDCTL_USER").as_ref() != Some(user);
+            |user: &&String| environment::non_empty_variable("ETCDCTL_USER").as_ref() != Some(user);
         let name =
             self.user.as_ref().filter(differs_from_env).and_then(|user| user.split(':').next());
         let user = name.map(|name| ["--user".to_owned(), name.to_owned()]);
@@ -246,9 +246,9 @@ impl EtcdFlags {
     ///
     /// Related values never come partly from flags and partly from the file. This applies to a
     /// certificate and its key, a user and password, and an endpoint and its metrics URL.
-    pub(crate) fn add_overrides(&self, overrides: &mut Overrides) {
+    pub(crate) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         if !self.endpoints.is_empty() {
-            overrides.cli_only.endpoints = rejoin_socket_paths(&self.endpoints);
+            overrides.cli_only_options.endpoints = rejoin_socket_paths(&self.endpoints);
             overrides.unset("--endpoints", &["etcd.metrics_url"]);
         }
 
@@ -268,9 +268,10 @@ impl EtcdFlags {
         }
         overrides.set("--user", "etcd.user", user);
         overrides.set_path("--password-file", "etcd.password_file", self.password_file.as_deref());
-        let fallback_password = || environment::variable("ETCDCTL_PASSWORD").or(inline_password);
+        let fallback_password =
+            || environment::non_empty_variable("ETCDCTL_PASSWORD").or(inline_password);
         if self.password_file.is_none() {
-            overrides.cli_only.password = self.password.clone().or_else(fallback_password);
+            overrides.cli_only_options.password = self.password.clone().or_else(fallback_password);
         }
 
         overrides.set("--dial-timeout", "etcd.dial_timeout", self.dial_timeout.map(Span));

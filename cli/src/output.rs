@@ -46,9 +46,9 @@ pub(crate) fn print_streaming<T: Named + Serialize + DeserializeOwned>(
     render_text: impl FnOnce(&T) -> String,
 ) -> Result<()> {
     match format {
-        OutputFormat::Table => print_text(&render_text(&escape_report(body))),
-        OutputFormat::Json => print_raw(&serde_json::to_string_pretty(&body.report())?),
-        OutputFormat::Yaml => print_raw(&to_yaml(&body.report())?),
+        OutputFormat::Table => print_text(&render_text(&escape_report_strings(body))),
+        OutputFormat::Json => print_stdout_raw(&serde_json::to_string_pretty(&body.report())?),
+        OutputFormat::Yaml => print_stdout_raw(&to_yaml(&body.report())?),
     }
 }
 
@@ -57,11 +57,11 @@ pub(crate) fn print_result_to_stderr<T: Serialize + DeserializeOwned>(
     body: T,
     render_text: impl FnOnce(&T) -> String,
 ) {
-    print_stderr_raw(&escape_lines(&render_text(&escape_report(body))));
+    print_stderr_raw(&escape_lines(&render_text(&escape_report_strings(body))));
 }
 
 /// Escapes every string in a report for display on a terminal.
-fn escape_report<T: Serialize + DeserializeOwned>(body: T) -> T {
+fn escape_report_strings<T: Serialize + DeserializeOwned>(body: T) -> T {
     let escaped_body: serde_json::Result<T> = serde_json::to_value(&body).and_then(|mut value| {
         escape_all(&mut value);
         serde_json::from_value(value)
@@ -74,7 +74,7 @@ fn escape_report<T: Serialize + DeserializeOwned>(body: T) -> T {
 
 fn to_yaml<T: Serialize>(report: &Report<T>) -> Result<String> {
     // Convert through JSON, so that both formats have the same field names and numbers.
-    serde_saphyr::to_string(&serde_json::to_value(report)?).map_err(Failure::other)
+    serde_saphyr::to_string(&serde_json::to_value(report)?).map_err(Failure::from_undiagnosed_error)
 }
 
 /// The error for a stdout pipe that its reader has closed, as `head` does. It does not fail the
@@ -89,13 +89,13 @@ pub(crate) struct StdoutClosed;
 /// Prints `lines` to stdout, with control characters escaped and secrets redacted.
 pub(crate) fn print_lines(lines: &[String]) -> Result<()> {
     let escaped_lines: Vec<_> = lines.iter().map(|line| escape(line)).collect();
-    print_raw(&hide(&escaped_lines.join("\n")))
+    print_stdout_raw(&hide(&escaped_lines.join("\n")))
 }
 
 /// Prints rendered text to stdout, with secrets redacted and all control characters except newlines
 /// escaped.
 fn print_text(text: &str) -> Result<()> {
-    print_raw(&hide(&escape_lines(text)))
+    print_stdout_raw(&hide(&escape_lines(text)))
 }
 
 /// Clears the terminal, for a report that is refreshed repeatedly.
@@ -106,7 +106,7 @@ pub(crate) fn clear_screen() -> Result<()> {
 
 /// Prints machine-readable text to stdout without escaping it. Secrets are redacted, and the output
 /// ends with exactly one newline.
-pub(crate) fn print_raw(text: &str) -> Result<()> {
+pub(crate) fn print_stdout_raw(text: &str) -> Result<()> {
     let text = hide_in_json(text);
     write_stdout(|stdout| writeln!(stdout, "{}", text.trim_end_matches('\n')))
 }
@@ -133,7 +133,7 @@ fn write_stdout(write: impl FnOnce(&mut io::StdoutLock<'_>) -> io::Result<()>) -
     let mut stdout = io::stdout().lock();
     match write(&mut stdout).and_then(|()| stdout.flush()) {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
-            Err(Failure::other(StdoutClosed))
+            Err(Failure::from_undiagnosed_error(StdoutClosed))
         }
         other => Ok(other?),
     }
@@ -159,7 +159,7 @@ pub(crate) fn print_notices(notices: &[Notice], quiet: bool) {
     notices.iter().filter(|notice| notice.is_warning()).for_each(print_notice);
     if !quiet {
         let notes = notices.iter().filter(|notice| !notice.is_warning());
-        notes.filter(|note| !details::should_hide(note)).for_each(print_notice);
+        notes.filter(|note| !details::should_hide_notice(note)).for_each(print_notice);
     }
 }
 

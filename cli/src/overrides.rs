@@ -9,14 +9,14 @@ use serde_json::Value;
 
 /// The values from flags and environment variables that override the configuration file.
 #[derive(Default)]
-pub(crate) struct Overrides {
+pub(crate) struct ConfigOverrides {
     /// The overridden settings, in the order in which they are applied.
     pub(crate) values: Vec<SettingOverride>,
     /// The values that have no corresponding setting in the configuration file.
-    pub(crate) cli_only: CommandLineOptions,
+    pub(crate) cli_only_options: CommandLineOptions,
 }
 
-impl Overrides {
+impl ConfigOverrides {
     /// Overrides the setting `key` with the value of `flag`, unless `value` is `None`.
     pub(crate) fn set<T: Serialize>(
         &mut self,

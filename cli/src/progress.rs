@@ -27,7 +27,7 @@ pub(crate) fn for_stderr(quiet: bool) -> Arc<dyn Progress> {
 /// A progress bar for terminals, which shows the transfer rate and the remaining time.
 #[derive(Default)]
 struct BarProgress {
-    current: Mutex<Option<ProgressBar>>,
+    current_bar: Mutex<Option<ProgressBar>>,
 }
 
 // Each template fits in 80 columns. The bar fills the remaining width.
@@ -45,17 +45,17 @@ impl Progress for BarProgress {
             bar.set_style(style.progress_chars("=> "));
         }
         bar.set_message(stage);
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(bar);
+        *self.current_bar.lock().unwrap_or_else(PoisonError::into_inner) = Some(bar);
     }
 
     fn advance(&self, bytes: u64) {
-        if let Some(bar) = &*self.current.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(bar) = &*self.current_bar.lock().unwrap_or_else(PoisonError::into_inner) {
             bar.inc(bytes);
         }
     }
 
     fn end(&self) {
-        if let Some(bar) = self.current.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(bar) = self.current_bar.lock().unwrap_or_else(PoisonError::into_inner).take() {
             if !details::are_enabled() {
                 return bar.finish_and_clear();
             }
@@ -70,39 +70,39 @@ impl Progress for BarProgress {
 }
 
 /// The time between two progress lines of the same stage.
-const PRINT_INTERVAL: Duration = Duration::from_secs(10);
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A progress display that prints periodic lines during a long stage, and a summary when the stage
 /// ends.
 #[derive(Default)]
 struct LineProgress {
-    current: Mutex<Option<Stage>>,
+    current_stage: Mutex<Option<StageProgress>>,
 }
 
 /// The progress of the current stage.
-struct Stage {
+struct StageProgress {
     name: &'static str,
-    bytes: u64,
+    processed_bytes: u64,
     /// The expected number of bytes, or `None` if it is unknown.
     total_bytes: Option<u64>,
     started_at: Instant,
     /// The elapsed time at which the last line was printed.
-    last_printed: Duration,
+    elapsed_at_last_line: Duration,
 }
 
-impl Stage {
+impl StageProgress {
     /// Adds `bytes` to the count, and returns a progress line if one is due. `elapsed` is the time
     /// since the stage started.
     fn advance(&mut self, bytes: u64, elapsed: Duration) -> Option<String> {
-        self.bytes = self.bytes.saturating_add(bytes);
-        if elapsed.saturating_sub(self.last_printed) < PRINT_INTERVAL {
+        self.processed_bytes = self.processed_bytes.saturating_add(bytes);
+        if elapsed.saturating_sub(self.elapsed_at_last_line) < PROGRESS_LINE_INTERVAL {
             return None;
         }
 
-        self.last_printed = elapsed;
+        self.elapsed_at_last_line = elapsed;
         let of_total =
             self.total_bytes.map(|total| format!(" of {}", HumanBytes(total))).unwrap_or_default();
-        let so_far = HumanBytes(self.bytes);
+        let so_far = HumanBytes(self.processed_bytes);
         let seconds = elapsed.as_secs();
         Some(format!("{}: {so_far}{of_total} after {seconds} s", self.name))
     }
@@ -110,33 +110,34 @@ impl Stage {
 
 impl Progress for LineProgress {
     fn begin(&self, name: &'static str, total: Option<u64>) {
-        let stage = Stage {
+        let stage = StageProgress {
             name,
-            bytes: 0,
+            processed_bytes: 0,
             total_bytes: total,
             started_at: Instant::now(),
-            last_printed: Duration::ZERO,
+            elapsed_at_last_line: Duration::ZERO,
         };
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(stage);
+        *self.current_stage.lock().unwrap_or_else(PoisonError::into_inner) = Some(stage);
     }
 
     fn advance(&self, bytes: u64) {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current_stage.lock().unwrap_or_else(PoisonError::into_inner);
         let line =
             current.as_mut().and_then(|stage| stage.advance(bytes, stage.started_at.elapsed()));
         line.iter().for_each(output::print_stderr);
     }
 
     fn end(&self) {
-        let stage = self.current.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let is_shown =
-            |stage: &Stage| details::are_enabled() || stage.started_at.elapsed() >= PRINT_INTERVAL;
+        let stage = self.current_stage.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let is_shown = |stage: &StageProgress| {
+            details::are_enabled() || stage.started_at.elapsed() >= PROGRESS_LINE_INTERVAL
+        };
         if let Some(stage) = stage.filter(is_shown) {
             let seconds = stage.started_at.elapsed().as_secs_f64();
             output::print_stderr(format!(
                 "{}: {} in {seconds:.1} s",
                 stage.name,
-                HumanBytes(stage.bytes)
+                HumanBytes(stage.processed_bytes)
             ));
         }
     }
@@ -148,12 +149,12 @@ mod tests {
 
     #[test]
     fn long_stage_prints_progress_every_ten_seconds() {
-        let mut stage = Stage {
+        let mut stage = StageProgress {
             name: "saving",
-            bytes: 0,
+            processed_bytes: 0,
             total_bytes: Some(4 << 30),
             started_at: Instant::now(),
-            last_printed: Duration::ZERO,
+            elapsed_at_last_line: Duration::ZERO,
         };
         let lines =
             (1..=25).filter_map(|second| stage.advance(100 << 20, Duration::from_secs(second)));

@@ -14,7 +14,7 @@ use crate::options::Global;
 use crate::{context, output};
 
 /// The maximum number of snapshot IDs in a suggested `etcdr copy` command.
-const MAX_IDS_PER_COMMAND: usize = 20;
+const MAX_SNAPSHOT_IDS_PER_COMMAND: usize = 20;
 
 /// Lists the snapshots of `cluster` in the secondary repositories. Returns nothing if the user
 /// chose a repository, or if the repository contains external snapshots.
@@ -63,7 +63,10 @@ pub(crate) async fn with_replica_hint(
 
 /// Returns one message for each replica that contains some of the `damaged` snapshots, with the
 /// command that repairs them.
-pub(crate) async fn repair_advice(global: &Global, damaged: &[SnapshotId]) -> Vec<Message> {
+pub(crate) async fn repair_from_replica_advice(
+    global: &Global,
+    damaged: &[SnapshotId],
+) -> Vec<Message> {
     if damaged.is_empty() {
         return Vec::new();
     }
@@ -71,7 +74,7 @@ pub(crate) async fn repair_advice(global: &Global, damaged: &[SnapshotId]) -> Ve
     let destination = global.settings.config.repository.display_name();
     let copies = replicas::replicas_containing(&global.settings, damaged).await;
     let messages = copies.iter().map(|(repository, ids)| {
-        let listed_ids = ids.iter().take(MAX_IDS_PER_COMMAND);
+        let listed_ids = ids.iter().take(MAX_SNAPSHOT_IDS_PER_COMMAND);
         let mut command = listed_ids
             .fold(Subcommand::Copy.command(), SuggestedCommand::value)
             .args(["--cluster"])
@@ -101,7 +104,7 @@ pub(crate) async fn repair_advice(global: &Global, damaged: &[SnapshotId]) -> Ve
 async fn replica_suggestions(global: &Global, name: &SnapshotName) -> Vec<Message> {
     let candidates = replicas::find_replicas(&global.settings, name, context::now()).await;
     let messages = candidates.iter().map(|replica| {
-        let command = rewrite_command_line(
+        let command = command_line_for_replica(
             std::env::args_os().skip(1),
             &replica.repository,
             name,
@@ -123,7 +126,7 @@ async fn replica_suggestions(global: &Global, name: &SnapshotName) -> Vec<Messag
 
 /// Rewrites the command line `args` to use `repository`, and replaces the snapshot `name` with
 /// `replacement`.
-fn rewrite_command_line(
+fn command_line_for_replica(
     args: impl Iterator<Item = OsString>,
     repository: &str,
     name: &SnapshotName,
@@ -163,7 +166,7 @@ mod tests {
             let args = command_line.split(' ').map(OsString::from);
             let expected = expected.replace("ID", &id.to_string());
             assert_eq!(
-                rewrite_command_line(args, "fra", &latest, &id.to_string()).to_string(),
+                command_line_for_replica(args, "fra", &latest, &id.to_string()).to_string(),
                 expected
             );
         }

@@ -35,7 +35,7 @@ impl MomentFlags {
 ///
 /// An existing path takes precedence over a snapshot name. The exception is a directory with a
 /// relative snapshot name, such as `latest`, that is not an etcd data directory.
-pub(crate) fn parse_reference(global: &Global, argument: &Path) -> Result<Reference> {
+pub(crate) fn parse_backup_reference(global: &Global, argument: &Path) -> Result<Reference> {
     let text = argument.to_string_lossy();
     let is_relative_name = || text.parse().is_ok_and(|name: SnapshotName| name.is_relative());
     let is_unrelated_directory =
@@ -58,7 +58,7 @@ pub(crate) fn parse_reference(global: &Global, argument: &Path) -> Result<Refere
 }
 
 /// A value returned by the resolver, whose notices have already been printed.
-pub(crate) struct LookupResult<T> {
+pub(crate) struct ResolvedWithNotices<T> {
     /// The resolved name or source.
     pub(crate) value: T,
     /// The command's options, switched to the repository that contains the value.
@@ -67,7 +67,7 @@ pub(crate) struct LookupResult<T> {
     pub(crate) notices: Vec<Notice>,
 }
 
-impl<T> LookupResult<T> {
+impl<T> ResolvedWithNotices<T> {
     /// Returns the exit code that the notices imply for a command that otherwise succeeded. Does
     /// not apply to restores.
     pub(crate) fn exit_code(&self) -> ExitCode {
@@ -76,13 +76,13 @@ impl<T> LookupResult<T> {
 }
 
 /// A resolver that is configured from a command's options and prints its notices.
-pub(crate) struct Lookup<'a> {
+pub(crate) struct RecoveryPointLookup<'a> {
     global: &'a Global,
     /// The underlying resolver, which prints no notices.
     pub(crate) resolver: Resolver<'a>,
 }
 
-impl<'a> Lookup<'a> {
+impl<'a> RecoveryPointLookup<'a> {
     /// Creates a lookup for a read-only command. It searches every repository, unless the user
     /// chose one.
     pub(crate) fn new(global: &'a Global, flags: MomentFlags) -> Self {
@@ -111,19 +111,22 @@ impl<'a> Lookup<'a> {
     }
 
     /// Selects the repository for `name`, and returns the name to resolve in that repository.
-    pub(crate) async fn select(&self, name: &SnapshotName) -> Result<LookupResult<SnapshotName>> {
+    pub(crate) async fn select_repository(
+        &self,
+        name: &SnapshotName,
+    ) -> Result<ResolvedWithNotices<SnapshotName>> {
         let selection = self.resolver.select(name).await;
         output::print_notices(&selection.notices, self.global.quiet);
 
-        let global = self.global.with_repository(selection.secondary)?;
-        Ok(LookupResult { value: selection.name, global, notices: selection.notices })
+        let global = self.global.with_secondary_repository(selection.secondary)?;
+        Ok(ResolvedWithNotices { value: selection.name, global, notices: selection.notices })
     }
 
     /// Resolves a reference. For a point in time, the database is not built.
-    pub(crate) async fn find(
+    pub(crate) async fn find_source(
         &self,
         reference: &Reference,
-    ) -> Result<LookupResult<Source<FoundMoment>>> {
+    ) -> Result<ResolvedWithNotices<Source<FoundMoment>>> {
         self.require_repository(reference)?;
         let resolved =
             self.report_resolution(reference, self.resolver.find(reference).await).await?;
@@ -133,11 +136,11 @@ impl<'a> Lookup<'a> {
 
     /// Resolves a reference. For a point in time, builds the database with its full revision
     /// history.
-    pub(crate) async fn build(
+    pub(crate) async fn find_and_build_source(
         &self,
         reference: &Reference,
         file: &MakeFile<'_>,
-    ) -> Result<LookupResult<Source<BuiltMoment>>> {
+    ) -> Result<ResolvedWithNotices<Source<BuiltMoment>>> {
         self.require_repository(reference)?;
         let options =
             BuildOptions { history: History::All, file, progress: &self.resolver.progress };
@@ -164,12 +167,12 @@ impl<'a> Lookup<'a> {
         &self,
         reference: &Reference,
         Resolution { result, secondary, notices }: Resolution<T>,
-    ) -> Result<LookupResult<T>> {
+    ) -> Result<ResolvedWithNotices<T>> {
         output::print_notices(&notices, self.global.quiet);
-        let global = self.global.with_repository(secondary)?;
+        let global = self.global.with_secondary_repository(secondary)?;
 
         match (result, reference) {
-            (Ok(value), _) => Ok(LookupResult { value, global, notices }),
+            (Ok(value), _) => Ok(ResolvedWithNotices { value, global, notices }),
             (Err(error), Reference::Name(name)) => {
                 Err(replicas::with_replica_hint(&global, name, error.into()).await)
             }
@@ -187,18 +190,21 @@ pub(crate) async fn find_snapshot_in(
 ) -> Result<(SnapshotId, ExitCode)> {
     let identities = Identities::none();
     let mut notices = Vec::new();
-    let result =
-        resolve::find_snapshot(&new_finder(global, repository, &identities), name, &mut notices)
-            .await;
+    let result = resolve::find_snapshot(
+        &new_recovery_point_finder(global, repository, &identities),
+        name,
+        &mut notices,
+    )
+    .await;
     output::print_notices(&notices, global.quiet);
 
     let snapshot = result?;
-    name_cache::record_snapshots(global, snapshot.listing.ids);
+    name_cache::record_snapshot_ids(global, snapshot.listing.ids);
     Ok((snapshot.id, exit_code::of_notices(&notices)))
 }
 
 /// Returns a finder that checks the repository against this host's local state.
-pub(crate) fn new_finder<'a>(
+pub(crate) fn new_recovery_point_finder<'a>(
     global: &'a Global,
     repository: &'a Repository,
     identities: &'a Identities,
@@ -210,6 +216,6 @@ pub(crate) fn new_finder<'a>(
 /// Caches the listed snapshot IDs for shell completion.
 fn cache_snapshot_ids<P>(global: &Global, source: &Source<P>) {
     if let Source::Snapshot(_, snapshot) = source {
-        name_cache::record_snapshots(global, snapshot.listing.ids.clone());
+        name_cache::record_snapshot_ids(global, snapshot.listing.ids.clone());
     }
 }

@@ -38,7 +38,7 @@ use crate::signals;
 /// Two arenas halve the peak memory compared with the default, at the same speed. Buffers of 4 MiB
 /// or more are returned to the operating system when they are freed. With a threshold of 1 MiB,
 /// checking a file spends a fifth of its time reallocating buffers.
-const ALLOCATOR_SETTINGS: [(&str, &str); 2] =
+const GLIBC_ALLOCATOR_ENV_VARS: [(&str, &str); 2] =
     [("MALLOC_ARENA_MAX", "2"), ("MALLOC_MMAP_THRESHOLD_", "4194304")];
 
 /// Re-executes this binary with the allocator settings and trimmed environment variables.
@@ -49,8 +49,8 @@ const ALLOCATOR_SETTINGS: [(&str, &str); 2] =
 pub(crate) fn reexec_with_tuned_environment() {
     // After re-executing, the environment needs no changes, so this happens at most once.
     let is_allocator_configured =
-        ALLOCATOR_SETTINGS.iter().any(|(name, _)| std::env::var_os(name).is_some());
-    let settings = if is_allocator_configured { &[][..] } else { &ALLOCATOR_SETTINGS };
+        GLIBC_ALLOCATOR_ENV_VARS.iter().any(|(name, _)| std::env::var_os(name).is_some());
+    let settings = if is_allocator_configured { &[][..] } else { &GLIBC_ALLOCATOR_ENV_VARS };
     let corrections = trimmed_variables();
     if is_allocator_configured && corrections.is_empty() {
         // Catch signals as early as possible, because a supervisor that is told to stop must also

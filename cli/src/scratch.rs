@@ -9,21 +9,21 @@ use etcdr_restore_engine::outfile::OutFile;
 use crate::context;
 
 /// Creates a temporary file in `directory`.
-pub(crate) fn file_in(directory: &Path) -> Result<OutFile, Error> {
+pub(crate) fn create_file_in(directory: &Path) -> Result<OutFile, Error> {
     let suffix = context::random_hex::<8>().map_err(|error| io::Error::other(error.to_string()))?;
     Ok(OutFile::create(&directory.join(format!(".etcdr-point-{suffix}")))?)
 }
 
 /// Creates a temporary file in the system's temporary directory.
-pub(crate) fn file_in_temp_dir() -> Result<OutFile, Error> {
-    file_in(&std::env::temp_dir())
+pub(crate) fn create_file_in_temp_dir() -> Result<OutFile, Error> {
+    create_file_in(&std::env::temp_dir())
 }
 
 /// Creates a temporary file on the file system that contains or will contain `data_dir`, so that a
 /// restore can use the file without copying it. If `data_dir` is `None`, uses the system's
 /// temporary directory.
-pub(crate) fn file_near(data_dir: Option<&Path>) -> Result<OutFile, Error> {
-    let Some(data_dir) = data_dir else { return file_in_temp_dir() };
+pub(crate) fn create_file_near_data_dir(data_dir: Option<&Path>) -> Result<OutFile, Error> {
+    let Some(data_dir) = data_dir else { return create_file_in_temp_dir() };
     let existing_dir = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
 
     // Prefer an unnamed file, because the data directory may be a mount point and must still look
@@ -33,5 +33,5 @@ pub(crate) fn file_near(data_dir: Option<&Path>) -> Result<OutFile, Error> {
     }
 
     let parent = if existing_dir == data_dir { existing_dir.parent() } else { Some(existing_dir) };
-    Ok(file_in(parent.unwrap_or(existing_dir))?.with_write_behind()?)
+    Ok(create_file_in(parent.unwrap_or(existing_dir))?.with_write_behind()?)
 }

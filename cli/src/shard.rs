@@ -26,7 +26,7 @@ pub(crate) struct ClusterFlags {
     /// Process only shard I of N, counting from 0. If only N is given, I is read from
     /// JOB_COMPLETION_INDEX
     #[arg(long, value_name = "I/N", requires = "all_clusters", value_parser = parse_shard)]
-    pub(crate) shard: Option<Shard>,
+    pub(crate) shard: Option<ClusterShard>,
 }
 
 /// The flag that keeps a restarted shard from repeating recent work.
@@ -42,24 +42,24 @@ pub(crate) struct RepeatFlag {
 impl RepeatFlag {
     /// Returns `true` if a report from `written_at` is recent enough to skip its cluster. A report
     /// dated in the future is not.
-    pub(crate) fn is_recent(self, written_at: DateTime<Utc>) -> bool {
+    pub(crate) fn is_report_recent(self, written_at: DateTime<Utc>) -> bool {
         (context::now() - written_at).to_std().is_ok_and(|age| age < self.repeat_after)
     }
 }
 
 /// One of `count` disjoint subsets of the clusters in a repository, numbered from 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Shard {
+pub(crate) struct ClusterShard {
     index: u64,
     count: u64,
 }
 
 /// Parses the value of `--shard`.
-fn parse_shard(text: &str) -> Result<Shard, String> {
-    Shard::parse(text, environment::variable(JOB_INDEX_VAR).as_deref())
+fn parse_shard(text: &str) -> Result<ClusterShard, String> {
+    ClusterShard::parse(text, environment::non_empty_variable(JOB_INDEX_VAR).as_deref())
 }
 
-impl Shard {
+impl ClusterShard {
     /// Parses `I/N`, or a plain `N` if `job_index` provides the index.
     fn parse(text: &str, job_index: Option<&str>) -> Result<Self, String> {
         let parts = text.split_once('/').or(job_index.map(|index| (index, text)));
@@ -96,7 +96,7 @@ impl ClusterFlags {
             None => global.open_repository().await?.clusters().await?,
         };
 
-        if let Some(shard @ Shard { index, count }) = self.shard {
+        if let Some(shard @ ClusterShard { index, count }) = self.shard {
             let total = clusters.len();
             clusters.retain(|cluster| shard.contains(cluster));
             if !global.quiet {
@@ -122,7 +122,7 @@ impl ClusterFlags {
 #[derive(Debug, Default)]
 pub(crate) struct ClusterOutcomes {
     /// The exit code of each cluster.
-    pub(crate) codes: Vec<ExitCode>,
+    pub(crate) exit_codes: Vec<ExitCode>,
     /// The clusters that failed, with their error messages.
     pub(crate) failures: Vec<ClusterFailure>,
 }
@@ -131,9 +131,9 @@ impl ClusterOutcomes {
     /// Records and prints the error of one cluster. An error that affects all clusters is returned
     /// instead.
     pub(crate) fn record_failure(&mut self, cluster: ClusterName, error: Failure) -> Result<()> {
-        match exit::code_for_error(&error) {
+        match exit::exit_code_for_error(&error) {
             ExitCode::Interrupted | ExitCode::Usage | ExitCode::Config => return Err(error),
-            code => self.codes.push(code),
+            code => self.exit_codes.push(code),
         }
 
         let report = exit::build_error_report(&error, &[]);
@@ -145,7 +145,7 @@ impl ClusterOutcomes {
 
     /// Returns the most severe exit code of all clusters.
     pub(crate) fn exit_code(&self) -> ExitCode {
-        exit_code::most_severe(&self.codes)
+        exit_code::most_severe(&self.exit_codes)
     }
 }
 
@@ -155,10 +155,10 @@ mod tests {
 
     #[test]
     fn shard_index_comes_from_flag_or_job_variable() {
-        assert_eq!(Shard::parse("1/4", Some("3")), Ok(Shard { index: 1, count: 4 }));
-        assert_eq!(Shard::parse("4", Some("3")), Ok(Shard { index: 3, count: 4 }));
+        assert_eq!(ClusterShard::parse("1/4", Some("3")), Ok(ClusterShard { index: 1, count: 4 }));
+        assert_eq!(ClusterShard::parse("4", Some("3")), Ok(ClusterShard { index: 3, count: 4 }));
         for (text, job_index) in [("4", None), ("4/4", None), ("0/0", None), ("4", Some("x"))] {
-            assert!(Shard::parse(text, job_index).is_err(), "{text}");
+            assert!(ClusterShard::parse(text, job_index).is_err(), "{text}");
         }
     }
 
@@ -167,7 +167,8 @@ mod tests {
     #[test]
     fn shard_assignment_is_even_and_stable() {
         let names = || (0..1000).map(|number| format!("c{number}").parse().unwrap());
-        let size = |index| names().filter(|name| Shard { index, count: 4 }.contains(name)).count();
+        let size =
+            |index| names().filter(|name| ClusterShard { index, count: 4 }.contains(name)).count();
         assert_eq!([0, 1, 2, 3].map(size), [258, 227, 280, 235]);
     }
 }

@@ -10,14 +10,14 @@ use etcdr_schemas::SnapshotId;
 use crate::table;
 
 /// The abbreviations of the snapshot IDs in one table.
-pub(crate) struct ShortIds {
+pub(crate) struct ShortSnapshotIds {
     /// The number of IDs that end with each nonce. Empty if IDs are shown in full.
     nonce_counts: BTreeMap<u32, usize>,
     /// The part of each ID before the nonce, which contains the time and revision.
     id_prefixes: Vec<String>,
 }
 
-impl ShortIds {
+impl ShortSnapshotIds {
     /// Collects the IDs of a table. They are abbreviated only if the table has a width limit.
     pub(crate) fn new<'a>(ids: impl Iterator<Item = &'a SnapshotId>) -> Self {
         Self::with_abbreviation(ids, table::max_width().is_some())
@@ -65,12 +65,15 @@ mod tests {
         ];
         let ids: Vec<SnapshotId> = full_ids.iter().map(|id| id.parse().unwrap()).collect();
 
-        let short = ShortIds::with_abbreviation(ids.iter(), true);
+        let short = ShortSnapshotIds::with_abbreviation(ids.iter(), true);
         let shown: Vec<_> = ids.iter().map(|id| short.abbreviate(id)).collect();
         assert_eq!(
             shown,
             ["1a2b3c4d", full_ids[1], full_ids[2], "77777777", full_ids[4], full_ids[5]]
         );
-        assert_eq!(ShortIds::with_abbreviation(ids.iter(), false).abbreviate(&ids[0]), full_ids[0]);
+        assert_eq!(
+            ShortSnapshotIds::with_abbreviation(ids.iter(), false).abbreviate(&ids[0]),
+            full_ids[0]
+        );
     }
 }

@@ -13,10 +13,11 @@ use tokio::time::timeout;
 
 /// The time from a signal until the process exits, for aborting uploads and removing partial
 /// output. The next restore or prune removes anything that remains.
-const EXIT_TIMEOUT: Duration = Duration::from_millis(900);
+const EXIT_TIMEOUT_AFTER_SIGNAL: Duration = Duration::from_millis(900);
 
-/// The grace period that a command may request to save its results. It is part of [`EXIT_TIMEOUT`].
-pub(crate) const GRACE_PERIOD: Duration = Duration::from_millis(700);
+/// The grace period that a command may request to save its results. It is part of
+/// [`EXIT_TIMEOUT_AFTER_SIGNAL`].
+pub(crate) const SAVE_RESULTS_GRACE_PERIOD: Duration = Duration::from_millis(700);
 
 /// The time that a newly started command has to register its SIGHUP listener.
 const HANGUP_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -39,8 +40,8 @@ pub(crate) fn install_handlers() {
 
 /// Starts the thread that raises `stop` when a signal arrives.
 ///
-/// The thread calls `exit_process` after [`EXIT_TIMEOUT`] or on a second signal. An agent shuts
-/// down on its own, and gets its configured grace period instead.
+/// The thread calls `exit_process` after [`EXIT_TIMEOUT_AFTER_SIGNAL`] or on a second signal. An
+/// agent shuts down on its own, and gets its configured grace period instead.
 pub(crate) fn spawn_listener(
     stop: StopFlag,
     exit_process: impl FnOnce() + Send + 'static,
@@ -56,12 +57,16 @@ pub(crate) fn spawn_listener(
             let raised_at = Instant::now();
             // The timeout is recomputed, because a command that has just started may request its
             // grace period after the signal arrives.
-            let exit_timeout =
-                || stop.grace().map_or(EXIT_TIMEOUT, |grace| grace + (EXIT_TIMEOUT - GRACE_PERIOD));
+            let exit_timeout = || {
+                stop.grace().map_or(EXIT_TIMEOUT_AFTER_SIGNAL, |grace| {
+                    grace + (EXIT_TIMEOUT_AFTER_SIGNAL - SAVE_RESULTS_GRACE_PERIOD)
+                })
+            };
             while let Some(remaining) = exit_timeout().checked_sub(raised_at.elapsed())
-                && timeout(remaining.min(EXIT_TIMEOUT), signals.wait_for_stop(&stop)).await.is_err()
-            {
-            }
+                && timeout(remaining.min(EXIT_TIMEOUT_AFTER_SIGNAL), signals.wait_for_stop(&stop))
+                    .await
+                    .is_err()
+            {}
         });
         exit_process();
     };

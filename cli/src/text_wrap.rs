@@ -15,15 +15,15 @@ const MAX_LABEL_LEN: usize = 9;
 
 /// Wraps `line` to the width of the terminal on stdout, and indents continuation lines by `indent`
 /// columns.
-pub(crate) fn wrap_indented(line: &str, indent: usize) -> String {
+pub(crate) fn wrap_indented_for_stdout(line: &str, indent: usize) -> String {
     let size = tcgetwinsize(io::stdout()).ok();
     wrap_with_indent(line, size.map(|size| usize::from(size.ws_col)), indent)
 }
 
 /// Wraps `line` for stdout, and aligns continuation lines with the text after a label such as
 /// `next:`.
-pub(crate) fn wrap_labeled(line: &str) -> String {
-    wrap_indented(line, label_width(line))
+pub(crate) fn wrap_labeled_line(line: &str) -> String {
+    wrap_indented_for_stdout(line, label_width(line))
 }
 
 /// Wraps each line of `text` to the width of the terminal on stderr.

@@ -20,13 +20,13 @@ const TIME_FORMAT_HINT: &str = "expected a time such as 02:41, 5m (ago), 2026-11
 
 /// Installs the parsers from this module on every snapshot name and time argument of `command` and
 /// its subcommands.
-pub(crate) fn install_parsers(command: Command) -> Command {
+pub(crate) fn install_time_parsers(command: Command) -> Command {
     let set_parser = |arg: Arg| match &arg {
         _ if is_snapshot_name_arg(&arg) => arg.value_parser(parse_snapshot_name),
         _ if has_value_type(&arg, value_parser!(DateTime<Utc>)) => arg.value_parser(parse_time),
         _ => arg,
     };
-    command.mut_args(set_parser).mut_subcommands(install_parsers)
+    command.mut_args(set_parser).mut_subcommands(install_time_parsers)
 }
 
 /// Returns `true` if `arg` takes the name of a snapshot or a point in time.
@@ -46,27 +46,31 @@ pub(crate) fn parse_snapshot_name(text: &str) -> Result<SnapshotName, Error> {
 
 /// Parses a time. Unless the input is an exact timestamp, prints a note with its interpretation.
 pub(crate) fn parse_time(text: &str) -> Result<DateTime<Utc>, String> {
-    parse_and_report(text, context::now())
+    parse_and_report_time(text, context::now())
 }
 
 /// Parses the end of a period that starts at `from`. A time of day refers to its first occurrence
 /// at or after `from`.
 pub(crate) fn parse_end_time(text: &str, from: DateTime<Utc>) -> Result<DateTime<Utc>, String> {
-    let is_time_of_day = parse_time_of_day(split_offset(text.trim_start_matches('@')).0).is_some();
+    let is_time_of_day =
+        parse_time_of_day(split_utc_offset(text.trim_start_matches('@')).0).is_some();
     let end_of_first_day = from.checked_add_signed(TimeDelta::days(1) - TimeDelta::milliseconds(1));
-    parse_and_report(text, end_of_first_day.filter(|_| is_time_of_day).unwrap_or_else(context::now))
+    parse_and_report_time(
+        text,
+        end_of_first_day.filter(|_| is_time_of_day).unwrap_or_else(context::now),
+    )
 }
 
 /// Parses a time relative to `now`, and prints a note with its interpretation unless the input is
 /// an exact timestamp or `--quiet` is set.
-fn parse_and_report(text: &str, now: DateTime<Utc>) -> Result<DateTime<Utc>, String> {
+fn parse_and_report_time(text: &str, now: DateTime<Utc>) -> Result<DateTime<Utc>, String> {
     let text = text.strip_prefix('@').unwrap_or(text);
     if let Ok(exact) = text.parse() {
         return Ok(exact);
     }
 
-    let named_zone = environment::variable("TZ").and_then(|name| name.parse().ok());
-    let zone = named_zone.map_or(InputZone::System, InputZone::Named);
+    let named_zone = environment::non_empty_variable("TZ").and_then(|name| name.parse().ok());
+    let zone = named_zone.map_or(InputTimeZone::System, InputTimeZone::Named);
     let instant = resolve_time(text, now.trunc_subsecs(3), &zone)?;
 
     // The arguments are still being parsed, so the flag has to be looked up directly.
@@ -87,7 +91,7 @@ fn parse_and_report(text: &str, now: DateTime<Utc>) -> Result<DateTime<Utc>, Str
 }
 
 /// The time zone in which a time argument is interpreted.
-enum InputZone {
+enum InputTimeZone {
     /// The zone named in `TZ`. Its rules are built into the binary, so it also works in container
     /// images without time zone files.
     Named(Zone),
@@ -97,7 +101,7 @@ enum InputZone {
     Offset(FixedOffset),
 }
 
-impl InputZone {
+impl InputTimeZone {
     /// Converts a UTC instant to the local time in this zone.
     fn to_local(&self, instant: DateTime<Utc>) -> DateTime<FixedOffset> {
         match self {
@@ -135,10 +139,10 @@ impl InputZone {
 fn resolve_time(
     text: &str,
     now: DateTime<Utc>,
-    local_zone: &InputZone,
+    local_zone: &InputTimeZone,
 ) -> Result<DateTime<Utc>, String> {
-    let (rest, offset) = split_offset(text);
-    let explicit_zone = offset.map(InputZone::Offset);
+    let (rest, offset) = split_utc_offset(text);
+    let explicit_zone = offset.map(InputTimeZone::Offset);
     let zone = explicit_zone.as_ref().unwrap_or(local_zone);
 
     let mut instants = if let Some(time) = parse_time_of_day(rest) {
@@ -185,7 +189,7 @@ fn parse_duration_ago(text: &str) -> Option<TimeDelta> {
 }
 
 /// Splits off a trailing UTC offset: `Z`, `UTC`, `+01:00`, `+0100` or `+01`.
-fn split_offset(text: &str) -> (&str, Option<FixedOffset>) {
+fn split_utc_offset(text: &str) -> (&str, Option<FixedOffset>) {
     if let Some(rest) = text.strip_suffix('Z').or_else(|| text.strip_suffix("UTC")) {
         return (rest.trim_end(), FixedOffset::east_opt(0));
     }
@@ -210,7 +214,7 @@ mod tests {
     use super::*;
 
     fn resolve_in_berlin(text: &str, now: &str) -> Result<String, String> {
-        let zone = InputZone::Named("Europe/Berlin".parse().unwrap());
+        let zone = InputTimeZone::Named("Europe/Berlin".parse().unwrap());
         let instant = resolve_time(text, format!("2026-{now}:00Z").parse().unwrap(), &zone)?;
         Ok(instant.format("%m-%dT%H:%M:%S%.f").to_string())
     }

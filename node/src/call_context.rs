@@ -11,7 +11,7 @@ use crate::error::{Error, TlsFault};
 
 /// The details of a connection that are needed to report a failed call.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct CallContext {
+pub(crate) struct RpcErrorContext {
     pub(crate) endpoint: String,
     pub(crate) user: Option<String>,
     /// Whether a client certificate is configured.
@@ -19,21 +19,21 @@ pub(crate) struct CallContext {
     /// The timeout for a connection attempt.
     pub(crate) dial_timeout: Duration,
     /// The most recent TLS failure on this connection.
-    pub(crate) last_fault: LastTlsFault,
+    pub(crate) last_tls_fault: LastTlsFault,
 }
 
-impl CallContext {
+impl RpcErrorContext {
     /// Converts a gRPC error status into an [`Error`].
     ///
     /// A status with a source was generated locally for a broken connection. A status without a
     /// source came from the server.
-    pub(crate) fn status_error(&self, call: &'static str, status: &Status) -> Error {
+    pub(crate) fn grpc_status_error(&self, call: &'static str, status: &Status) -> Error {
         let endpoint = self.endpoint.clone();
         if let Some(cause) = status.source() {
             return self.connection_error(Some(call), cause);
         }
 
-        let message = sanitize_text(status.message());
+        let message = sanitize_server_text(status.message());
         let contains = |part: &str| status.message().contains(part);
         match status.code() {
             Code::Unauthenticated => {
@@ -70,7 +70,7 @@ impl CallContext {
         error: &(dyn StdError + 'static),
     ) -> Error {
         let endpoint = self.endpoint.clone();
-        if let Some((fault, detail)) = self.last_fault.take() {
+        if let Some((fault, detail)) = self.last_tls_fault.take() {
             // Before Go 1.21, the server reports a missing client certificate as a bad one.
             let fault = match fault {
                 TlsFault::ClientCertificateRefused if !self.has_client_cert => {
@@ -78,7 +78,7 @@ impl CallContext {
                 }
                 other => other,
             };
-            return Error::Tls { endpoint, fault, detail: sanitize_text(&detail) };
+            return Error::Tls { endpoint, fault, detail: sanitize_server_text(&detail) };
         }
 
         if is_timeout(error) {
@@ -96,7 +96,7 @@ impl CallContext {
         Error::Timeout { endpoint: self.endpoint.clone(), call, after }
     }
 
-    pub(crate) fn invalid_reply(&self, call: &'static str, what: impl Into<String>) -> Error {
+    pub(crate) fn invalid_reply_error(&self, call: &'static str, what: impl Into<String>) -> Error {
         Error::InvalidReply { endpoint: self.endpoint.clone(), call, what: what.into() }
     }
 }
@@ -136,7 +136,7 @@ fn is_connection_refused(error: &(dyn StdError + 'static)) -> bool {
 fn describe_causes(error: &(dyn StdError + 'static)) -> String {
     let mut parts: Vec<String> = Vec::new();
     for cause in cause_chain(error) {
-        let text = sanitize_text(&cause.to_string());
+        let text = sanitize_server_text(&cause.to_string());
         if text != "transport error" && !parts.iter().any(|part| part.contains(&text)) {
             parts.push(text);
         }
@@ -146,7 +146,7 @@ fn describe_causes(error: &(dyn StdError + 'static)) -> String {
 }
 
 /// Makes text from a server safe to print, by replacing control characters and limiting the length.
-pub(crate) fn sanitize_text(text: &str) -> String {
+pub(crate) fn sanitize_server_text(text: &str) -> String {
     const MAX_CHARS: usize = 300;
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_CHARS).collect()
 }
@@ -158,12 +158,12 @@ mod tests {
     use super::*;
 
     fn status_error(code: Code, message: &str) -> Error {
-        let context = CallContext {
+        let context = RpcErrorContext {
             endpoint: "h:1".into(),
             user: Some("bob".into()),
-            ..CallContext::default()
+            ..RpcErrorContext::default()
         };
-        context.status_error("Snapshot", &Status::new(code, message))
+        context.grpc_status_error("Snapshot", &Status::new(code, message))
     }
 
     #[test]
@@ -176,22 +176,25 @@ mod tests {
         );
 
         assert!(
-            status_error(Code::Unauthenticated, "etcdserver: invalid auth token").is_stale_token()
+            status_error(Code::Unauthenticated, "etcdserver: invalid auth token")
+                .is_stale_auth_token()
         );
         let old_auth_revision =
             status_error(Code::InvalidArgument, "etcdserver: revision of auth store is old");
-        assert!(old_auth_revision.is_stale_token());
+        assert!(old_auth_revision.is_stale_auth_token());
 
         let empty_user = status_error(Code::InvalidArgument, "etcdserver: user name is empty");
         assert!(
-            empty_user.is_auth_error() && empty_user.is_stale_token() && empty_user.is_permanent()
+            empty_user.is_auth_error()
+                && empty_user.is_stale_auth_token()
+                && empty_user.is_permanent()
         );
 
         let wrong_password = status_error(
             Code::InvalidArgument,
             "etcdserver: authentication failed, invalid user ID or password",
         );
-        assert!(wrong_password.is_auth_error() && !wrong_password.is_stale_token());
+        assert!(wrong_password.is_auth_error() && !wrong_password.is_stale_auth_token());
 
         let compacted = status_error(
             Code::OutOfRange,

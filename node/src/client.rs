@@ -8,8 +8,8 @@ use etcdr_schemas::{ClusterId, MemberId, RaftIndex, Revision, Term};
 use futures_util::{StreamExt as _, stream};
 
 use crate::call;
-use crate::call_context::sanitize_text;
-use crate::connection::Connection;
+use crate::call_context::sanitize_server_text;
+use crate::connection::GrpcConnection;
 use crate::error::Error;
 use crate::options::ConnectOptions;
 use crate::snapshot::SnapshotStream;
@@ -20,7 +20,7 @@ use crate::writer::{Maintenance, Membership, Writer};
 /// authentication token.
 #[derive(Clone)]
 pub struct Client {
-    connection: Connection,
+    connection: GrpcConnection,
 }
 
 impl std::fmt::Debug for Client {
@@ -41,13 +41,13 @@ impl Client {
     /// [`Error::Connect`], [`Error::Tls`] or [`Error::Timeout`] if the connection fails, and
     /// [`Error::Unauthenticated`] if the password is wrong.
     pub async fn connect(options: &ConnectOptions) -> Result<Self, Error> {
-        Ok(Self { connection: Connection::open(options).await? })
+        Ok(Self { connection: GrpcConnection::open(options).await? })
     }
 
     /// Returns the endpoint as specified in the options.
     #[must_use]
     pub fn endpoint(&self) -> &str {
-        &self.connection.context().endpoint
+        &self.connection.error_context().endpoint
     }
 
     /// Returns the member's status. This request does not require a leader.
@@ -55,7 +55,7 @@ impl Client {
     /// # Errors
     /// Returns an error if the request fails.
     pub async fn status(&self) -> Result<Status, Error> {
-        self.connection.unary(call::STATUS, pb::StatusRequest {}).await.map(Status::new)
+        self.connection.call_unary(call::STATUS, pb::StatusRequest {}).await.map(Status::new)
     }
 
     /// Returns the members of the cluster.
@@ -69,9 +69,9 @@ impl Client {
     pub async fn member_list(&self, linearizable: bool) -> Result<Vec<Member>, Error> {
         let request = pb::MemberListRequest { linearizable };
         let reply: pb::MemberListResponse =
-            self.connection.unary(call::MEMBER_LIST, request).await?;
+            self.connection.call_unary(call::MEMBER_LIST, request).await?;
         let members = reply.members.into_iter().filter(|member| member.id != 0);
-        Ok(members.map(convert_member).collect())
+        Ok(members.map(member_from_proto).collect())
     }
 
     /// Returns the active alarms.
@@ -80,8 +80,8 @@ impl Client {
     /// Returns an error if the request fails.
     pub async fn alarms(&self) -> Result<Vec<Alarm>, Error> {
         let request = pb::AlarmRequest { action: 0, member_id: 0, alarm: 0 };
-        let reply: pb::AlarmResponse = self.connection.unary(call::ALARM, request).await?;
-        Ok(reply.alarms.into_iter().map(convert_alarm).collect())
+        let reply: pb::AlarmResponse = self.connection.call_unary(call::ALARM, request).await?;
+        Ok(reply.alarms.into_iter().map(alarm_from_proto).collect())
     }
 
     /// Returns this member's hash of the key space at `revision`, or at the current revision if
@@ -97,7 +97,7 @@ impl Client {
         let revision = revision.unwrap_or(Revision(0));
         let reply = self
             .connection
-            .unary(call::HASH_KV, pb::HashKvRequest { revision: revision.0 })
+            .call_unary(call::HASH_KV, pb::HashKvRequest { revision: revision.0 })
             .await?;
         Ok(HashKvReply::new(revision, &reply))
     }
@@ -117,8 +117,8 @@ impl Client {
 
         let header = reply.header.ok_or_else(|| {
             self.connection
-                .context()
-                .invalid_reply(call::RANGE.name, "the response header is missing")
+                .error_context()
+                .invalid_reply_error(call::RANGE.name, "the response header is missing")
         })?;
         Ok(Revision(header.revision))
     }
@@ -168,15 +168,16 @@ impl Client {
         &self,
         requests: impl futures_util::Stream<Item = pb::WatchRequest> + Send + 'static,
     ) -> Result<Revision, Error> {
-        let context = self.connection.context();
+        let context = self.connection.error_context();
         let timeout = self.connection.command_timeout();
         let name = call::WATCH.name;
 
         let read_responses = async {
-            let mut responses = self.connection.stream(call::WATCH, requests, timeout).await?;
+            let mut responses =
+                self.connection.call_streaming(call::WATCH, requests, timeout).await?;
             while let Some(response) = responses.next().await {
                 let response: pb::WatchResponse =
-                    response.map_err(|status| context.status_error(name, &status))?;
+                    response.map_err(|status| context.grpc_status_error(name, &status))?;
                 if response.compact_revision > 0 {
                     return Ok(Revision(response.compact_revision));
                 }
@@ -184,8 +185,10 @@ impl Client {
                     return Err(cancellation_error(context, name, &response.cancel_reason));
                 }
             }
-            Err(context
-                .invalid_reply(name, "the watch ended without reporting the compact revision"))
+            Err(context.invalid_reply_error(
+                name,
+                "the watch ended without reporting the compact revision",
+            ))
         };
 
         let timed_out = |_| context.timeout_error(name, timeout);
@@ -199,7 +202,7 @@ impl Client {
     pub async fn lease_ids(&self) -> Result<Vec<i64>, Error> {
         let request = pb::LeaseLeasesRequest {};
         let reply: pb::LeaseLeasesResponse =
-            self.connection.unary(call::LEASE_LEASES, request).await?;
+            self.connection.call_unary(call::LEASE_LEASES, request).await?;
         Ok(reply.leases.into_iter().map(|lease| lease.id).collect())
     }
 
@@ -211,7 +214,7 @@ impl Client {
     pub async fn granted_ttl(&self, lease: i64) -> Result<Option<i64>, Error> {
         let request = pb::LeaseTimeToLiveRequest { id: lease, keys: false };
         let reply: pb::LeaseTimeToLiveResponse =
-            self.connection.unary(call::LEASE_TTL, request).await?;
+            self.connection.call_unary(call::LEASE_TTL, request).await?;
         // etcd reports a TTL of -1 for an unknown lease.
         Ok((reply.ttl >= 0).then_some(reply.granted_ttl))
     }
@@ -222,7 +225,7 @@ impl Client {
     /// Returns an error if the request fails.
     pub async fn users(&self) -> Result<Vec<String>, Error> {
         let reply: pb::UserListResponse =
-            self.connection.unary(call::USER_LIST, pb::UserListRequest {}).await?;
+            self.connection.call_unary(call::USER_LIST, pb::UserListRequest {}).await?;
         Ok(reply.users)
     }
 
@@ -232,7 +235,8 @@ impl Client {
     /// Returns an error if the request fails.
     pub async fn roles_of(&self, user: &str) -> Result<Vec<String>, Error> {
         let request = pb::UserGetRequest { name: user.to_owned() };
-        let reply: pb::UserGetResponse = self.connection.unary(call::USER_GET, request).await?;
+        let reply: pb::UserGetResponse =
+            self.connection.call_unary(call::USER_GET, request).await?;
         Ok(reply.roles)
     }
 
@@ -242,7 +246,7 @@ impl Client {
     /// Returns an error if the request fails.
     pub async fn roles(&self) -> Result<Vec<String>, Error> {
         let reply: pb::RoleListResponse =
-            self.connection.unary(call::ROLE_LIST, pb::RoleListRequest {}).await?;
+            self.connection.call_unary(call::ROLE_LIST, pb::RoleListRequest {}).await?;
         Ok(reply.roles)
     }
 
@@ -253,7 +257,7 @@ impl Client {
     /// Returns an error if the request fails. etcd 3.4 does not support this request.
     pub async fn auth_revision(&self) -> Result<(bool, u64), Error> {
         let reply: pb::AuthStatusResponse =
-            self.connection.unary(call::AUTH_STATUS, pb::AuthStatusRequest {}).await?;
+            self.connection.call_unary(call::AUTH_STATUS, pb::AuthStatusRequest {}).await?;
         Ok((reply.enabled, reply.auth_revision))
     }
 
@@ -262,7 +266,7 @@ impl Client {
     /// # Errors
     /// Returns an error if the request fails or the response exceeds 4 MiB.
     pub async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
-        self.connection.unary(call::RANGE, request).await
+        self.connection.call_unary(call::RANGE, request).await
     }
 
     /// Watches all keys for changes, starting at revision `from`. The user must have permission to
@@ -285,8 +289,9 @@ impl Client {
     pub async fn snapshot(&self, stall_timeout: Duration) -> Result<SnapshotStream, Error> {
         let attempt = || async {
             let request = stream::once(std::future::ready(pb::SnapshotRequest {}));
-            let messages = self.connection.stream(call::SNAPSHOT, request, stall_timeout).await?;
-            let context = self.connection.context().clone();
+            let messages =
+                self.connection.call_streaming(call::SNAPSHOT, request, stall_timeout).await?;
+            let context = self.connection.error_context().clone();
             SnapshotStream::start(messages, context, stall_timeout).await
         };
         self.connection.with_fresh_token(attempt).await
@@ -356,12 +361,12 @@ impl Status {
             raft_applied_index: RaftIndex(reply.raft_applied_index),
             leader: (reply.leader != 0).then_some(MemberId(reply.leader)),
             learner: reply.is_learner,
-            version: sanitize_text(&reply.version),
+            version: sanitize_server_text(&reply.version),
             storage_version: (!reply.storage_version.is_empty())
-                .then(|| sanitize_text(&reply.storage_version)),
+                .then(|| sanitize_server_text(&reply.storage_version)),
             db_size: u64::try_from(reply.db_size).unwrap_or(0),
             db_size_in_use: u64::try_from(reply.db_size_in_use).unwrap_or(0),
-            errors: reply.errors.iter().take(16).map(|error| sanitize_text(error)).collect(),
+            errors: reply.errors.iter().take(16).map(|error| sanitize_server_text(error)).collect(),
         }
     }
 
@@ -404,7 +409,7 @@ impl HashKvReply {
     }
 }
 
-fn convert_member(member: pb::Member) -> Member {
+fn member_from_proto(member: pb::Member) -> Member {
     Member {
         id: MemberId(member.id),
         name: member.name,
@@ -415,7 +420,7 @@ fn convert_member(member: pb::Member) -> Member {
 }
 
 /// Converts an alarm, replacing the numeric `AlarmType` with its name.
-fn convert_alarm(alarm: pb::AlarmMember) -> Alarm {
+fn alarm_from_proto(alarm: pb::AlarmMember) -> Alarm {
     let kind = match alarm.alarm {
         1 => "NOSPACE".to_owned(),
         2 => "CORRUPT".to_owned(),

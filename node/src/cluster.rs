@@ -13,8 +13,8 @@ use crate::options::ConnectOptions;
 use crate::process::{ChildProcess, ChildStarter, SpawnOptions};
 
 /// The number of times that a single member is started before a port conflict is reported.
-const MAX_PORT_ATTEMPTS: u32 = 5;
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_PORT_CONFLICT_ATTEMPTS: u32 = 5;
+const MEMBER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A cluster of etcd processes on this host. Dropping the cluster kills the processes.
 #[derive(Debug)]
@@ -56,17 +56,17 @@ impl LocalCluster {
             return Err(Error::Config { what: "a cluster needs at least one member".into() });
         }
 
-        let max_attempts = if specs.len() == 1 { MAX_PORT_ATTEMPTS } else { 1 };
+        let max_attempts = if specs.len() == 1 { MAX_PORT_CONFLICT_ATTEMPTS } else { 1 };
         let mut attempt = 1;
         loop {
-            match Self::start_once(binary, specs, options).await {
+            match Self::start_without_retry(binary, specs, options).await {
                 Err(Error::PortTaken { .. }) if attempt < max_attempts => attempt += 1,
                 other => return other,
             }
         }
     }
 
-    async fn start_once(
+    async fn start_without_retry(
         binary: &EtcdBinary,
         specs: &[MemberSpec],
         options: &ClusterOptions,
@@ -90,7 +90,7 @@ impl LocalCluster {
         let members = plan_members(specs, options, &[])?;
         let mut cluster = Self { binary: binary.clone(), options: options.clone(), members };
         for index in 0..cluster.members.len() {
-            cluster.spawn(index)?;
+            cluster.spawn_member(index)?;
         }
         Ok(cluster)
     }
@@ -108,7 +108,7 @@ impl LocalCluster {
         self.members.extend(new_members);
 
         let index = self.members.len() - 1;
-        self.spawn(index)?;
+        self.spawn_member(index)?;
         Ok(index)
     }
 
@@ -149,7 +149,7 @@ impl LocalCluster {
     #[must_use]
     pub fn log(&self, index: usize) -> String {
         let process = self.members.get(index).and_then(|member| member.process.as_ref());
-        process.map(ChildProcess::last_lines).unwrap_or_default()
+        process.map(ChildProcess::last_stderr_lines).unwrap_or_default()
     }
 
     /// Returns the options for connecting to a member.
@@ -157,7 +157,7 @@ impl LocalCluster {
     /// # Errors
     /// Returns [`Error::Config`] if `index` is out of range.
     pub fn connect_options(&self, index: usize) -> Result<ConnectOptions, Error> {
-        let member = self.members.get(index).ok_or_else(|| unknown_member_error(index))?;
+        let member = self.members.get(index).ok_or_else(|| unknown_member_index_error(index))?;
         Ok(self.options.connect.with_endpoint(&member.client_url))
     }
 
@@ -176,7 +176,8 @@ impl LocalCluster {
     /// cannot be stopped.
     pub async fn stop_member(&mut self, index: usize) -> Result<(), Error> {
         let grace = self.options.stop_grace;
-        let member = self.members.get_mut(index).ok_or_else(|| unknown_member_error(index))?;
+        let member =
+            self.members.get_mut(index).ok_or_else(|| unknown_member_index_error(index))?;
         match member.process.take() {
             Some(mut process) => process.stop(grace).await,
             None => Ok(()),
@@ -190,7 +191,8 @@ impl LocalCluster {
     /// Returns [`Error::Config`] if `index` is out of range, and [`Error::System`] if the process
     /// cannot be killed.
     pub async fn kill_member(&mut self, index: usize) -> Result<(), Error> {
-        let member = self.members.get_mut(index).ok_or_else(|| unknown_member_error(index))?;
+        let member =
+            self.members.get_mut(index).ok_or_else(|| unknown_member_index_error(index))?;
         match member.process.take() {
             Some(mut process) => process.kill().await,
             None => Ok(()),
@@ -203,8 +205,9 @@ impl LocalCluster {
     /// Returns [`Error::Config`] if `index` is out of range, and [`Error::System`] if the signal
     /// cannot be sent.
     pub fn freeze_member(&mut self, index: usize) -> Result<(), Error> {
-        let member = self.members.get_mut(index).ok_or_else(|| unknown_member_error(index))?;
-        member.process.as_mut().map_or(Ok(()), ChildProcess::freeze)
+        let member =
+            self.members.get_mut(index).ok_or_else(|| unknown_member_index_error(index))?;
+        member.process.as_mut().map_or(Ok(()), ChildProcess::suspend)
     }
 
     /// Restarts a stopped member on the same ports, and waits until it is ready.
@@ -212,7 +215,7 @@ impl LocalCluster {
     /// # Errors
     /// Returns the same errors as [`LocalCluster::start`].
     pub async fn start_member(&mut self, index: usize) -> Result<(), Error> {
-        self.spawn(index)?;
+        self.spawn_member(index)?;
         self.wait_ready(index).await
     }
 
@@ -228,8 +231,9 @@ impl LocalCluster {
     }
 
     /// Starts a member's process unless it has already been started.
-    fn spawn(&mut self, index: usize) -> Result<(), Error> {
-        let member = self.members.get_mut(index).ok_or_else(|| unknown_member_error(index))?;
+    fn spawn_member(&mut self, index: usize) -> Result<(), Error> {
+        let member =
+            self.members.get_mut(index).ok_or_else(|| unknown_member_index_error(index))?;
         if member.process.is_some() {
             return Ok(());
         }
@@ -252,7 +256,7 @@ impl LocalCluster {
     /// # Errors
     /// Returns the same errors as [`LocalCluster::start`].
     pub async fn wait_up(&mut self, index: usize) -> Result<(), Error> {
-        self.wait_until(index, probe_reachable).await
+        self.wait_until_probe_passes(index, probe_reachable).await
     }
 
     /// Waits until a member can serve linearizable reads.
@@ -260,7 +264,7 @@ impl LocalCluster {
     /// # Errors
     /// Returns the same errors as [`LocalCluster::start`].
     pub async fn wait_ready(&mut self, index: usize) -> Result<(), Error> {
-        self.wait_until(index, probe_ready).await
+        self.wait_until_probe_passes(index, probe_ready).await
     }
 
     /// Checks that a member's process has not exited unexpectedly.
@@ -269,11 +273,15 @@ impl LocalCluster {
     /// Returns [`Error::Died`] or [`Error::PortTaken`] if the process has exited, and
     /// [`Error::Config`] if `index` is out of range.
     pub async fn check_alive(&mut self, index: usize) -> Result<(), Error> {
-        self.members.get_mut(index).ok_or_else(|| unknown_member_error(index))?.check_alive().await
+        self.members
+            .get_mut(index)
+            .ok_or_else(|| unknown_member_index_error(index))?
+            .check_alive()
+            .await
     }
 
     /// Polls a member until `probe` succeeds, the process exits, or the ready timeout expires.
-    async fn wait_until(
+    async fn wait_until_probe_passes(
         &mut self,
         index: usize,
         probe: impl AsyncFn(&ConnectOptions) -> Result<(), Error>,
@@ -281,7 +289,8 @@ impl LocalCluster {
         let options = self.connect_options(index)?;
         let timeout = self.options.ready_timeout;
         let deadline = Instant::now() + timeout;
-        let member = self.members.get_mut(index).ok_or_else(|| unknown_member_error(index))?;
+        let member =
+            self.members.get_mut(index).ok_or_else(|| unknown_member_index_error(index))?;
 
         loop {
             member.check_alive().await?;
@@ -305,7 +314,7 @@ impl LocalCluster {
                     log: member.last_log_lines(),
                 });
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(MEMBER_POLL_INTERVAL).await;
         }
     }
 }
@@ -317,7 +326,7 @@ impl LocalMember {
     }
 
     fn last_log_lines(&self) -> String {
-        self.process.as_ref().map(ChildProcess::last_lines).unwrap_or_default()
+        self.process.as_ref().map(ChildProcess::last_stderr_lines).unwrap_or_default()
     }
 
     async fn check_alive(&mut self) -> Result<(), Error> {
@@ -326,7 +335,7 @@ impl LocalMember {
         };
 
         // Give the log reader time to drain the final output from the pipe.
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(MEMBER_POLL_INTERVAL).await;
         let member = self.name.clone();
         let log = self.last_log_lines();
         self.process = None;
@@ -361,7 +370,7 @@ async fn probe_ready(options: &ConnectOptions) -> Result<(), Error> {
     }
 }
 
-fn unknown_member_error(index: usize) -> Error {
+fn unknown_member_index_error(index: usize) -> Error {
     Error::Config { what: format!("the local cluster has no member with index {index}") }
 }
 
@@ -464,7 +473,7 @@ impl ClusterOptions {
 
 /// The backend quota, set to etcd's recommended maximum database size. With the default of 2 GiB, a
 /// larger database would raise a NOSPACE alarm.
-const QUOTA_BYTES: u64 = 8 << 30;
+const BACKEND_QUOTA_BYTES: u64 = 8 << 30;
 
 /// Returns the peer URL of a member that listens on Unix sockets. etcd joins the URL's host and
 /// path into a file name relative to its working directory.
@@ -481,16 +490,18 @@ fn plan_members(
     existing_members: &[String],
 ) -> Result<Vec<LocalMember>, Error> {
     let member_urls = match &options.sockets {
-        Some(_) => specs.iter().map(|spec| ListenUrls::for_sockets(&spec.name)).collect(),
-        None => ListenUrls::for_ports(specs, options.tls.is_some())?,
+        Some(_) => specs.iter().map(|spec| ListenUrls::on_unix_sockets(&spec.name)).collect(),
+        None => ListenUrls::on_tcp_ports(specs, options.tls.is_some())?,
     };
 
     let mut entries = existing_members.to_vec();
     for (spec, urls) in specs.iter().zip(&member_urls) {
         entries.push(format!("{}={}", spec.name, urls.peer));
     }
-    let initial_cluster =
-        InitialCluster { members: entries.join(","), exists: !existing_members.is_empty() };
+    let initial_cluster = InitialClusterFlags {
+        members: entries.join(","),
+        joins_existing: !existing_members.is_empty(),
+    };
 
     let plan_member = |(spec, urls): (&MemberSpec, ListenUrls)| LocalMember {
         name: spec.name.clone(),
@@ -512,11 +523,11 @@ struct ListenUrls {
 }
 
 impl ListenUrls {
-    fn for_sockets(name: &str) -> Self {
+    fn on_unix_sockets(name: &str) -> Self {
         Self { client: format!("unix://{name}:2379"), peer: socket_peer_url(name) }
     }
 
-    fn for_ports(specs: &[MemberSpec], uses_tls: bool) -> Result<Vec<Self>, Error> {
+    fn on_tcp_ports(specs: &[MemberSpec], uses_tls: bool) -> Result<Vec<Self>, Error> {
         let mut unused_urls = free_urls(specs.len() * 2)?.into_iter();
         let mut choose_url = |configured: &Option<String>, scheme: &str| {
             let unused_url = unused_urls.next().unwrap_or_default().replace("http://", scheme);
@@ -533,10 +544,10 @@ impl ListenUrls {
 }
 
 /// The values of `--initial-cluster` and `--initial-cluster-state`.
-struct InitialCluster {
+struct InitialClusterFlags {
     members: String,
     /// Whether the members are joining an existing cluster.
-    exists: bool,
+    joins_existing: bool,
 }
 
 /// Builds a member's etcd arguments, using only flags that etcd 3.4 to 3.7 all support.
@@ -544,7 +555,7 @@ fn build_member_args(
     spec: &MemberSpec,
     options: &ClusterOptions,
     urls: &ListenUrls,
-    initial: &InitialCluster,
+    initial: &InitialClusterFlags,
 ) -> Vec<String> {
     let mut args = vec![
         format!("--name={}", spec.name),
@@ -555,8 +566,11 @@ fn build_member_args(
         format!("--initial-advertise-peer-urls={}", urls.peer),
         format!("--initial-cluster={}", initial.members),
         format!("--initial-cluster-token={}", options.token),
-        format!("--initial-cluster-state={}", if initial.exists { "existing" } else { "new" }),
-        format!("--quota-backend-bytes={QUOTA_BYTES}"),
+        format!(
+            "--initial-cluster-state={}",
+            if initial.joins_existing { "existing" } else { "new" }
+        ),
+        format!("--quota-backend-bytes={BACKEND_QUOTA_BYTES}"),
         "--logger=zap".to_owned(),
         "--log-outputs=stderr".to_owned(),
     ];

@@ -16,80 +16,85 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Streaming};
 use tonic_prost::ProstCodec;
 
-use crate::call::{self, Call};
-use crate::call_context::CallContext;
-use crate::dial::Dialer;
+use crate::call::{self, EtcdRpc};
+use crate::call_context::RpcErrorContext;
+use crate::dial::EndpointDialer;
 use crate::error::Error;
 use crate::options::{ConnectOptions, DialTarget};
 use crate::tls;
 
 /// The HTTP/2 flow-control window of a stream, which bounds memory use with a slow consumer. The
 /// window must exceed the data sent in one round trip, or the sender waits for acknowledgments.
-const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
+const HTTP2_STREAM_WINDOW_BYTES: u32 = 4 << 20;
+const HTTP2_CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 /// The minimum time between keepalive pings. Pings detect a peer that has disappeared without
 /// closing the connection, which a stream alone would never notice.
 const MIN_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
-const PING_TIMEOUT: Duration = Duration::from_secs(20);
+const KEEPALIVE_PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// The maximum time that a new connection waits for its first login.
 const INITIAL_LOGIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A gRPC connection to an etcd member. Clones are cheap, and share the channel and the
 /// authentication token.
 #[derive(Clone)]
-pub(crate) struct Connection {
+pub(crate) struct GrpcConnection {
     channel: Channel,
-    shared: Arc<SharedConnection>,
+    shared: Arc<SharedConnectionState>,
 }
 
-struct SharedConnection {
-    context: CallContext,
+struct SharedConnectionState {
+    error_context: RpcErrorContext,
     auth: AuthState,
     command_timeout: Duration,
 }
 
-impl std::fmt::Debug for Connection {
+impl std::fmt::Debug for GrpcConnection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let endpoint = &self.shared.context.endpoint;
+        let endpoint = &self.shared.error_context.endpoint;
         f.debug_struct("Connection").field("endpoint", endpoint).finish_non_exhaustive()
     }
 }
 
-impl Connection {
+impl GrpcConnection {
     /// Connects to the endpoint, and logs in if the options specify a user.
     pub(crate) async fn open(options: &ConnectOptions) -> Result<Self, Error> {
         let target = DialTarget::parse(&options.endpoint, options.has_tls_files())?;
         let auth = AuthState::new(options)?;
 
-        let tls = if target.is_tls() { Some(tls::load_config(options).await?) } else { None };
+        let tls =
+            if target.is_tls() { Some(tls::load_client_config(options).await?) } else { None };
         let server_name = options.server_name.as_deref();
         let dialer =
-            Dialer::new(target.clone(), tls, server_name).ok_or_else(|| Error::Config {
+            EndpointDialer::new(target.clone(), tls, server_name).ok_or_else(|| Error::Config {
                 what: format!(
                     "the host name for endpoint {} is not a valid TLS server name",
-                    target.label
+                    target.display_endpoint
                 ),
             })?;
 
-        let context = CallContext {
-            endpoint: target.label.clone(),
+        let context = RpcErrorContext {
+            endpoint: target.display_endpoint.clone(),
             user: auth.credentials().map(|credentials| credentials.name.clone()),
             has_client_cert: options.cert.is_some(),
             dial_timeout: options.dial_timeout,
-            last_fault: dialer.last_fault(),
+            last_tls_fault: dialer.last_fault(),
         };
         let ping_interval = options.keepalive_time.max(MIN_KEEPALIVE_INTERVAL);
         let channel = open_channel(&target, dialer, &context, ping_interval).await?;
 
-        let shared = SharedConnection { context, auth, command_timeout: options.command_timeout };
+        let shared = SharedConnectionState {
+            error_context: context,
+            auth,
+            command_timeout: options.command_timeout,
+        };
         let connection = Self { channel, shared: Arc::new(shared) };
         connection.try_initial_login().await?;
         Ok(connection)
     }
 
     /// Returns the endpoint and user details for reporting errors.
-    pub(crate) fn context(&self) -> &CallContext {
-        &self.shared.context
+    pub(crate) fn error_context(&self) -> &RpcErrorContext {
+        &self.shared.error_context
     }
 
     /// Returns the timeout for calls that do not scan the database.
@@ -99,24 +104,28 @@ impl Connection {
 
     /// Makes a unary call. If the token is stale, because it expired or etcd restarted, logs in
     /// again and retries once.
-    pub(crate) async fn unary<Req, Resp>(&self, call: Call, request: Req) -> Result<Resp, Error>
+    pub(crate) async fn call_unary<Req, Resp>(
+        &self,
+        call: EtcdRpc,
+        request: Req,
+    ) -> Result<Resp, Error>
     where
         Req: Message + Clone + 'static,
         Resp: Message + Default + 'static,
     {
-        match self.unary_with_token(call, request.clone(), self.shared.auth.token()).await {
-            Err(error) if error.is_stale_token() && self.log_in().await? => {
-                self.unary_with_token(call, request, self.shared.auth.token()).await
+        match self.call_unary_with_token(call, request.clone(), self.shared.auth.token()).await {
+            Err(error) if error.is_stale_auth_token() && self.log_in().await? => {
+                self.call_unary_with_token(call, request, self.shared.auth.token()).await
             }
             other => other,
         }
     }
 
-    async fn unary_with_token<Req, Resp>(
+    async fn call_unary_with_token<Req, Resp>(
         &self,
-        call: Call,
+        call: EtcdRpc,
         request: Req,
-        token: Option<Token>,
+        token: Option<AuthToken>,
     ) -> Result<Resp, Error>
     where
         Req: Message + 'static,
@@ -125,13 +134,14 @@ impl Connection {
         let timeout = call.timeout(self.shared.command_timeout);
         let path = PathAndQuery::from_static(call.path);
         let exchange = async {
-            let mut grpc = self.ready_client(call).await?;
+            let mut grpc = self.wait_for_ready_client(call).await?;
             let response =
                 grpc.unary(request_with_token(request, token), path, ProstCodec::default()).await;
-            response.map_err(|status| self.shared.context.status_error(call.name, &status))
+            response
+                .map_err(|status| self.shared.error_context.grpc_status_error(call.name, &status))
         };
 
-        let timed_out = |_| self.shared.context.timeout_error(call.name, timeout);
+        let timed_out = |_| self.shared.error_context.timeout_error(call.name, timeout);
         Ok(tokio::time::timeout(timeout, exchange).await.map_err(timed_out)??.into_inner())
     }
 
@@ -139,10 +149,10 @@ impl Connection {
     /// must start within `timeout`.
     ///
     /// A stale token is not renewed here, because the requests have already been consumed. Wrap the
-    /// call in [`Connection::with_fresh_token`] to retry it.
-    pub(crate) async fn stream<Req, Resp>(
+    /// call in [`GrpcConnection::with_fresh_token`] to retry it.
+    pub(crate) async fn call_streaming<Req, Resp>(
         &self,
-        call: Call,
+        call: EtcdRpc,
         requests: impl Stream<Item = Req> + Send + 'static,
         timeout: Duration,
     ) -> Result<Streaming<Resp>, Error>
@@ -153,17 +163,18 @@ impl Connection {
         let mut requests = request_with_token(requests, self.shared.auth.token());
         if call.needs_leader {
             // etcd defines this metadata key as `rpctypes.MetadataRequireLeaderKey`.
-            requests.metadata_mut().insert("hasleader", Token::from_static("true"));
+            requests.metadata_mut().insert("hasleader", AuthToken::from_static("true"));
         }
 
         let path = PathAndQuery::from_static(call.path);
         let exchange = async {
-            let mut grpc = self.ready_client(call).await?;
+            let mut grpc = self.wait_for_ready_client(call).await?;
             let response = grpc.streaming(requests, path, ProstCodec::default()).await;
-            response.map_err(|status| self.shared.context.status_error(call.name, &status))
+            response
+                .map_err(|status| self.shared.error_context.grpc_status_error(call.name, &status))
         };
 
-        let timed_out = |_| self.shared.context.timeout_error(call.name, timeout);
+        let timed_out = |_| self.shared.error_context.timeout_error(call.name, timeout);
         Ok(tokio::time::timeout(timeout, exchange).await.map_err(timed_out)??.into_inner())
     }
 
@@ -178,11 +189,12 @@ impl Connection {
         }
     }
 
-    async fn ready_client(&self, call: Call) -> Result<Grpc<Channel>, Error> {
+    async fn wait_for_ready_client(&self, call: EtcdRpc) -> Result<Grpc<Channel>, Error> {
         let mut grpc =
             Grpc::new(self.channel.clone()).max_decoding_message_size(call.max_reply_bytes);
         let ready = grpc.ready().await;
-        ready.map_err(|error| self.shared.context.connection_error(Some(call.name), &error))?;
+        ready
+            .map_err(|error| self.shared.error_context.connection_error(Some(call.name), &error))?;
         Ok(grpc)
     }
 
@@ -196,7 +208,7 @@ impl Connection {
             Ok(Err(
                 error @ (Error::Timeout { .. } | Error::Unavailable { .. } | Error::Rpc { .. }),
             )) => {
-                let endpoint = &self.shared.context.endpoint;
+                let endpoint = &self.shared.error_context.endpoint;
                 tracing::debug!(
                     endpoint,
                     %error,
@@ -219,14 +231,14 @@ impl Connection {
         let request =
             pb::AuthenticateRequest { name: credentials.name, password: credentials.password };
         let response: Result<pb::AuthenticateResponse, Error> =
-            self.unary_with_token(call::AUTHENTICATE, request, None).await;
+            self.call_unary_with_token(call::AUTHENTICATE, request, None).await;
 
         let token = match response {
             Ok(reply) => Some(self.parse_token(&reply.token)?),
             Err(Error::Rpc { message, .. })
                 if message.contains("authentication is not enabled") =>
             {
-                let endpoint = &self.shared.context.endpoint;
+                let endpoint = &self.shared.error_context.endpoint;
                 tracing::debug!(
                     endpoint,
                     "ignoring the user name because etcd authentication is disabled"
@@ -240,9 +252,9 @@ impl Connection {
         Ok(true)
     }
 
-    fn parse_token(&self, text: &str) -> Result<Token, Error> {
-        let mut token: Token = text.parse().map_err(|_| {
-            self.shared.context.invalid_reply(
+    fn parse_token(&self, text: &str) -> Result<AuthToken, Error> {
+        let mut token: AuthToken = text.parse().map_err(|_| {
+            self.shared.error_context.invalid_reply_error(
                 call::AUTHENTICATE.name,
                 "the authentication token contains invalid characters",
             )
@@ -252,7 +264,7 @@ impl Connection {
     }
 }
 
-fn request_with_token<Req>(message: Req, token: Option<Token>) -> Request<Req> {
+fn request_with_token<Req>(message: Req, token: Option<AuthToken>) -> Request<Req> {
     let mut request = Request::new(message);
     if let Some(token) = token {
         // etcd defines this metadata key as `rpctypes.TokenFieldNameGRPC`.
@@ -263,8 +275,8 @@ fn request_with_token<Req>(message: Req, token: Option<Token>) -> Request<Req> {
 
 async fn open_channel(
     target: &DialTarget,
-    dialer: Dialer,
-    context: &CallContext,
+    dialer: EndpointDialer,
+    context: &RpcErrorContext,
     ping_interval: Duration,
 ) -> Result<Channel, Error> {
     // An `https` URI would make tonic set up TLS, which the dialer already does. Requests still
@@ -276,10 +288,10 @@ async fn open_channel(
     let endpoint = Endpoint::from(plaintext_uri)
         .origin(target.uri.clone())
         .connect_timeout(context.dial_timeout)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .initial_stream_window_size(HTTP2_STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(HTTP2_CONNECTION_WINDOW_BYTES)
         .http2_keep_alive_interval(ping_interval)
-        .keep_alive_timeout(PING_TIMEOUT);
+        .keep_alive_timeout(KEEPALIVE_PING_TIMEOUT);
 
     let connector = tower::service_fn(move |_| dialer.clone().dial());
     let channel = endpoint.connect_with_connector(connector).await;
@@ -289,12 +301,12 @@ async fn open_channel(
 // Credentials and authentication tokens.
 
 /// An authentication token, encoded as the value of a request's `token` metadata.
-pub(crate) type Token = MetadataValue<Ascii>;
+pub(crate) type AuthToken = MetadataValue<Ascii>;
 
 /// The credentials of a connection and its most recent authentication token.
 pub(crate) struct AuthState {
     credentials: Option<Credentials>,
-    token: Mutex<Option<Token>>,
+    token: Mutex<Option<AuthToken>>,
 }
 
 /// An etcd user name and password. This type omits `Debug` so that the password cannot be printed.
@@ -310,7 +322,7 @@ impl AuthState {
     pub(crate) fn new(options: &ConnectOptions) -> Result<Self, Error> {
         if let Some(text) = &options.token {
             secrets::remember(text);
-            let mut token: Token = text.parse().map_err(|_| Error::Config {
+            let mut token: AuthToken = text.parse().map_err(|_| Error::Config {
                 what: "cannot use the authentication token: it contains a control character".into(),
             })?;
             token.set_sensitive(true);
@@ -337,11 +349,11 @@ impl AuthState {
         self.credentials.as_ref()
     }
 
-    pub(crate) fn token(&self) -> Option<Token> {
+    pub(crate) fn token(&self) -> Option<AuthToken> {
         self.token.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(crate) fn store_token(&self, token: Option<Token>) {
+    pub(crate) fn store_token(&self, token: Option<AuthToken>) {
         *self.token.lock().unwrap_or_else(PoisonError::into_inner) = token;
     }
 }

@@ -27,12 +27,12 @@ use tokio::process::Child;
 
 use crate::error::Error;
 use crate::process::spawn_detached;
-use crate::procfs::{dir_entries, other_processes, proc_dir};
+use crate::procfs::{dir_entries, other_process_ids, proc_dir};
 
 /// The number of attempts to lock a data directory. Retries are needed because checking whether the
 /// lock is held acquires it briefly.
-const MAX_LOCK_ATTEMPTS: u32 = 50;
-const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_DATA_DIR_LOCK_ATTEMPTS: u32 = 50;
+const DATA_DIR_LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The time between checks for whether a member started by another process has exited.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -78,7 +78,7 @@ pub struct DetachedMemberSpec<'a> {
 pub struct DetachedMember {
     pid: Pid,
     /// The process start time in clock ticks since boot, which is used to detect PID reuse.
-    start_time: Option<u64>,
+    start_time_ticks: Option<u64>,
     pidfd: OwnedFd,
     /// The child handle, or `None` if the member was adopted rather than started.
     child: Option<Child>,
@@ -126,7 +126,7 @@ impl DetachedMember {
             |source| Error::System { action: "cannot monitor the etcd process", source };
         let pidfd =
             pidfd_open(pid, PidfdFlags::empty()).map_err(|error| system_error(error.into()))?;
-        Ok(Self { pid, start_time: read_start_time(pid), pidfd, child })
+        Ok(Self { pid, start_time_ticks: read_process_start_time(pid), pidfd, child })
     }
 
     /// Returns the member's process ID.
@@ -152,12 +152,14 @@ impl DetachedMember {
                 Err(error) => format!("exit status unavailable: {error}"),
             },
             None => {
-                while read_start_time(self.pid).is_some_and(|time| Some(time) == self.start_time) {
+                while read_process_start_time(self.pid)
+                    .is_some_and(|time| Some(time) == self.start_time_ticks)
+                {
                     tokio::time::sleep(EXIT_POLL_INTERVAL).await;
                 }
 
                 // The member is still a child if this process started it and then called exec.
-                match reap(self.pid).await {
+                match reap_child_process(self.pid).await {
                     Some(status) => status.to_string(),
                     None => {
                         "exit status unknown because etcd was started by another process".to_owned()
@@ -170,7 +172,7 @@ impl DetachedMember {
     /// Sends SIGTERM to the member, which transfers leadership and finishes its requests before it
     /// exits.
     pub fn terminate(&self) {
-        self.signal(Signal::TERM);
+        self.send_signal(Signal::TERM);
     }
 
     /// Sends SIGTERM and waits for the member to exit. Kills the member if it is still running
@@ -178,12 +180,12 @@ impl DetachedMember {
     pub async fn stop(&mut self, grace: Duration) {
         self.terminate();
         if tokio::time::timeout(grace, self.wait_for_exit()).await.is_err() {
-            self.signal(Signal::KILL);
+            self.send_signal(Signal::KILL);
             self.wait_for_exit().await;
         }
     }
 
-    fn signal(&self, signal: Signal) {
+    fn send_signal(&self, signal: Signal) {
         // Ignore the error: a process that has already exited needs no signal.
         let _ = pidfd_send_signal(&self.pidfd, signal);
     }
@@ -210,7 +212,7 @@ impl DataDirHolder {
         }
 
         let path = data_dir.canonicalize().map_err(system_error)?;
-        match other_processes().find(|pid| holds_lock(*pid, &path)) {
+        match other_process_ids().find(|pid| holds_directory_lock(*pid, &path)) {
             Some(pid) => {
                 DetachedMember::from_pid(pid, None).map(|member| Self::Member(Box::new(member)))
             }
@@ -221,7 +223,7 @@ impl DataDirHolder {
 
 /// Collects the exit status of a child that is exiting. `/proc` shows it as a zombie as soon as its
 /// main thread has exited, but it can be reaped only after its other threads have too.
-async fn reap(pid: Pid) -> Option<ExitStatus> {
+async fn reap_child_process(pid: Pid) -> Option<ExitStatus> {
     const MAX_ATTEMPTS: usize = 200;
     const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -235,7 +237,7 @@ async fn reap(pid: Pid) -> Option<ExitStatus> {
 }
 
 /// Returns the start time of a process in clock ticks since boot, or `None` if it has exited.
-fn read_start_time(pid: Pid) -> Option<u64> {
+fn read_process_start_time(pid: Pid) -> Option<u64> {
     let stat = fs::read_to_string(proc_dir(pid).join("stat")).ok()?;
     let (_, after_name) = stat.rsplit_once(')')?;
 
@@ -246,7 +248,7 @@ fn read_start_time(pid: Pid) -> Option<u64> {
 }
 
 /// Returns `true` if a process holds a lock on `dir`, according to `/proc/<pid>/fdinfo`.
-fn holds_lock(pid: Pid, dir: &Path) -> bool {
+fn holds_directory_lock(pid: Pid, dir: &Path) -> bool {
     dir_entries(&proc_dir(pid).join("fd")).any(|descriptor| {
         let Some(fd_number) = descriptor.file_name() else { return false };
         let fdinfo_path = proc_dir(pid).join("fdinfo").join(fd_number);
@@ -298,9 +300,9 @@ fn prepare_member_command(
 /// Locks a data directory exclusively, and returns the open file that holds the lock.
 fn lock_data_dir(data_dir: &Path) -> io::Result<File> {
     let dir = File::open(data_dir)?;
-    for _ in 0..MAX_LOCK_ATTEMPTS {
+    for _ in 0..MAX_DATA_DIR_LOCK_ATTEMPTS {
         match rustix::fs::flock(&dir, FlockOperation::NonBlockingLockExclusive) {
-            Err(Errno::WOULDBLOCK) => std::thread::sleep(LOCK_RETRY_INTERVAL),
+            Err(Errno::WOULDBLOCK) => std::thread::sleep(DATA_DIR_LOCK_RETRY_INTERVAL),
             other => return other.map(|()| dir).map_err(io::Error::from),
         }
     }

@@ -23,7 +23,7 @@ use crate::tls;
 
 /// A reusable connector for one endpoint.
 #[derive(Clone)]
-pub(crate) struct Dialer {
+pub(crate) struct EndpointDialer {
     target: DialTarget,
     tls: Option<(TlsConnector, ServerName<'static>)>,
     last_fault: LastTlsFault,
@@ -49,11 +49,11 @@ impl LastTlsFault {
 }
 
 /// A bidirectional byte stream over TCP, a Unix socket or TLS.
-pub(crate) trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(crate) trait TransportStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Transport for S {}
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> TransportStream for S {}
 
-impl Dialer {
+impl EndpointDialer {
     /// Creates a dialer, which uses TLS if `tls` is set. The server's certificate must be valid for
     /// `server_name`, which defaults to the target's host.
     ///
@@ -80,10 +80,10 @@ impl Dialer {
     }
 
     /// Opens a connection, and performs the TLS handshake if TLS is configured.
-    pub(crate) async fn dial(self) -> io::Result<TokioIo<Box<dyn Transport>>> {
+    pub(crate) async fn dial(self) -> io::Result<TokioIo<Box<dyn TransportStream>>> {
         self.last_fault.set(None);
 
-        let stream: Box<dyn Transport> = match &self.target.socket {
+        let stream: Box<dyn TransportStream> = match &self.target.unix_socket_path {
             Some(path) => Box::new(UnixStream::connect(path).await?),
             None => {
                 let stream = TcpStream::connect((self.target.host(), self.target.port())).await?;
@@ -97,7 +97,7 @@ impl Dialer {
         let stream = connector.connect(name, stream).await.inspect_err(|error| {
             self.last_fault.record(tls::classify_handshake_error(error));
         })?;
-        Ok(TokioIo::new(Box::new(FaultRecorder {
+        Ok(TokioIo::new(Box::new(TlsFaultRecorder {
             stream,
             last_fault: self.last_fault,
             write_error: None,
@@ -106,14 +106,14 @@ impl Dialer {
 }
 
 /// A TLS stream that records TLS errors, such as an alert from the peer, before returning them.
-struct FaultRecorder<S> {
+struct TlsFaultRecorder<S> {
     stream: S,
     last_fault: LastTlsFault,
     /// The error from a failed write, deferred until the remaining input has been read.
     write_error: Option<io::Error>,
 }
 
-impl<S: Transport> FaultRecorder<S> {
+impl<S: TransportStream> TlsFaultRecorder<S> {
     fn check_write_result<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -144,7 +144,7 @@ impl<S: Transport> FaultRecorder<S> {
     }
 }
 
-impl<S: Transport> AsyncRead for FaultRecorder<S> {
+impl<S: TransportStream> AsyncRead for TlsFaultRecorder<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -160,7 +160,7 @@ impl<S: Transport> AsyncRead for FaultRecorder<S> {
     }
 }
 
-impl<S: Transport> AsyncWrite for FaultRecorder<S> {
+impl<S: TransportStream> AsyncWrite for TlsFaultRecorder<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

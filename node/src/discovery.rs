@@ -4,7 +4,7 @@ mod message;
 mod resolver;
 
 use crate::error::Error;
-use resolver::Resolver;
+use resolver::DnsResolver;
 
 /// The SRV records that list a cluster's endpoints: `_etcd-client-ssl._tcp.DOMAIN` for those with
 /// TLS, and `_etcd-client._tcp.DOMAIN` for the others.
@@ -25,7 +25,7 @@ impl SrvDiscovery {
     /// # Errors
     /// Returns [`Error::Discovery`] if no endpoint is found.
     pub async fn endpoints(&self, query_id: u16) -> Result<Vec<String>, Error> {
-        let resolver = Resolver::from_system().await;
+        let resolver = DnsResolver::from_resolv_conf().await;
         let suffix = self.service_suffix.as_ref().map(|name| format!("-{name}"));
         let suffix = suffix.unwrap_or_default();
         let services = [("https", "etcd-client-ssl"), ("http", "etcd-client")];

@@ -249,14 +249,14 @@ pub enum Error {
 
 impl Error {
     /// Returns `true` if a new authentication token may fix this error.
-    pub(crate) const fn is_stale_token(&self) -> bool {
+    pub(crate) const fn is_stale_auth_token(&self) -> bool {
         matches!(self, Self::Unauthenticated { stale_token: true, .. })
     }
 
     /// Returns `true` if a new authentication token may fix this error on a stream. For a watch,
     /// etcd before 3.6 reports a stale token as "permission denied".
     pub(crate) const fn may_need_fresh_token(&self) -> bool {
-        self.is_stale_token() || matches!(self, Self::Denied { .. })
+        self.is_stale_auth_token() || matches!(self, Self::Denied { .. })
     }
 
     /// Returns `true` if etcd responded, but could not authenticate or authorize the user.
@@ -283,38 +283,38 @@ impl Error {
 
 // Statements of what is safe after an error, shared by several diagnoses.
 
-const NO_REQUESTS_SENT: &str = "No requests were sent to etcd.";
-const NO_DATA_MODIFIED: &str = "No data in etcd was modified.";
-const DIRECTORIES_KEPT: &str =
+const NO_REQUESTS_SENT_NOTE: &str = "No requests were sent to etcd.";
+const NO_DATA_MODIFIED_NOTE: &str = "No data in etcd was modified.";
+const DATA_DIRS_KEPT_NOTE: &str =
     "The data directories were left in place, and no other etcd instance was affected.";
-const WRITE_UNCERTAIN: &str = "The request may have been applied despite this error.";
+const WRITE_UNCERTAIN_NOTE: &str = "The request may have been applied despite this error.";
 
 // Advice on what to do next, for each kind of error.
 
-const CHECK_DISCOVERY: &str =
+const CHECK_DISCOVERY_ADVICE: &str =
     "Check --discovery-srv and the domain's SRV records, or pass --endpoints instead.";
-const CHECK_ADDRESS: &str = "Check that etcd is running and that the host and port are correct \
+const CHECK_ADDRESS_ADVICE: &str = "Check that etcd is running and that the host and port are correct \
      (clients use port 2379, not 2380).";
-const CHECK_CONNECTION: &str = "Retry the command. If the error persists, check the endpoint's \
+const CHECK_CONNECTION_ADVICE: &str = "Retry the command. If the error persists, check the endpoint's \
     scheme (http:// or https://), find out whether etcd requires a client certificate, and look \
     for errors in etcd's log.";
-const CHECK_LEADER: &str = "Check that etcd has a leader and is not overloaded, then retry.";
-const PASS_CREDENTIALS: &str =
+const CHECK_LEADER_ADVICE: &str = "Check that etcd has a leader and is not overloaded, then retry.";
+const PASS_CREDENTIALS_ADVICE: &str =
     "Pass --user and --password for an etcd user that has the root role.";
-const GRANT_ROOT: &str = "Use an etcd user that has the root role, because etcd requires this \
+const GRANT_ROOT_ROLE_ADVICE: &str = "Use an etcd user that has the root role, because etcd requires this \
      role for snapshot and hash requests. To grant the role, run `etcdctl user grant-role NAME \
      root`.";
-const INSTALL_ETCD: &str = "Install etcd, or specify the directory that contains its binaries \
+const INSTALL_ETCD_ADVICE: &str = "Install etcd, or specify the directory that contains its binaries \
      with --etcd-bin-dir. For the supervisor, set node.etcd_bin_dir instead.";
-const CHECK_LOG: &str = "Check etcd's log for details.";
-const CHECK_LOG_ABOVE: &str = "Check the log lines above for the cause.";
-const RETRY_SNAPSHOT: &str =
+const CHECK_ETCD_LOG_ADVICE: &str = "Check etcd's log for details.";
+const CHECK_LOG_ABOVE_ADVICE: &str = "Check the log lines above for the cause.";
+const RETRY_SNAPSHOT_ADVICE: &str =
     "Retry, or connect to another etcd member. Check etcd's log for the cause.";
-const CHECK_PROXY: &str = "Try another etcd member, and check whether a proxy in front of etcd is \
+const CHECK_PROXY_ADVICE: &str = "Try another etcd member, and check whether a proxy in front of etcd is \
     altering the snapshot stream.";
 
 /// The RPCs that modify keys, leases or the membership.
-const WRITE_CALLS: [&str; 9] = [
+const MUTATING_RPC_NAMES: [&str; 9] = [
     "Put",
     "DeleteRange",
     "Txn",
@@ -328,13 +328,15 @@ const WRITE_CALLS: [&str; 9] = [
 
 impl Error {
     /// Returns whether this is the failure of a write that etcd may still have applied.
-    fn is_uncertain_write(&self) -> bool {
+    fn is_write_outcome_unknown(&self) -> bool {
         match self {
             Self::Lost { call, .. }
             | Self::Timeout { call, .. }
             | Self::Unavailable { call, .. }
             | Self::Rpc { call, .. }
-            | Self::InvalidReply { call, .. } => WRITE_CALLS.contains(call) && !self.is_rejection(),
+            | Self::InvalidReply { call, .. } => {
+                MUTATING_RPC_NAMES.contains(call) && !self.is_rejection()
+            }
             _ => false,
         }
     }
@@ -345,46 +347,63 @@ impl Diagnose for Error {
         let diagnosis = match self {
             Self::Config { .. } => Diagnosis::permanent(
                 ExitCode::Usage,
-                NO_REQUESTS_SENT,
+                NO_REQUESTS_SENT_NOTE,
                 "Correct the flag or setting.",
             ),
-            Self::File { .. } => permanent("Check that the path points to a readable PEM file.")
-                .with_safe(NO_REQUESTS_SENT),
-            Self::Discovery { .. } => transient(CHECK_DISCOVERY),
-            Self::Connect { .. } => transient(CHECK_ADDRESS),
-            Self::Tls { fault, .. } => permanent(fault.advice()),
-            // When etcd closes the connection, the reason that it sends is often lost.
-            Self::Lost { call: "Watch", .. } => transient(keepalive_advice()),
-            Self::Lost { .. } => transient(CHECK_CONNECTION),
-            // A snapshot request times out if the member is not responding to any requests.
-            Self::Timeout { call: "Snapshot", .. } => transient(unresponsive_member_advice()),
-            Self::Timeout { .. } | Self::Unavailable { .. } => transient(CHECK_LEADER),
-            Self::Unauthenticated { .. } => permanent(PASS_CREDENTIALS),
-            Self::Denied { .. } => permanent(GRANT_ROOT),
-            Self::Revision { .. } => {
-                permanent("Use a revision between the last compaction and the current revision.")
+            Self::File { .. } => {
+                permanent_diagnosis("Check that the path points to a readable PEM file.")
+                    .with_safe(NO_REQUESTS_SENT_NOTE)
             }
+            Self::Discovery { .. } => transient_diagnosis(CHECK_DISCOVERY_ADVICE),
+            Self::Connect { .. } => transient_diagnosis(CHECK_ADDRESS_ADVICE),
+            Self::Tls { fault, .. } => permanent_diagnosis(fault.advice()),
+            // When etcd closes the connection, the reason that it sends is often lost.
+            Self::Lost { call: "Watch", .. } => transient_diagnosis(keepalive_advice()),
+            Self::Lost { .. } => transient_diagnosis(CHECK_CONNECTION_ADVICE),
+            // A snapshot request times out if the member is not responding to any requests.
+            Self::Timeout { call: "Snapshot", .. } => {
+                transient_diagnosis(unresponsive_member_advice())
+            }
+            Self::Timeout { .. } | Self::Unavailable { .. } => {
+                transient_diagnosis(CHECK_LEADER_ADVICE)
+            }
+            Self::Unauthenticated { .. } => permanent_diagnosis(PASS_CREDENTIALS_ADVICE),
+            Self::Denied { .. } => permanent_diagnosis(GRANT_ROOT_ROLE_ADVICE),
+            Self::Revision { .. } => permanent_diagnosis(
+                "Use a revision between the last compaction and the current revision.",
+            ),
             Self::Rpc {
                 code: Code::Unknown | Code::Internal | Code::Aborted | Code::ResourceExhausted,
                 ..
-            } => transient(CHECK_LOG),
-            Self::Rpc { .. } | Self::InvalidReply { .. } => permanent(CHECK_LOG),
+            } => transient_diagnosis(CHECK_ETCD_LOG_ADVICE),
+            Self::Rpc { .. } | Self::InvalidReply { .. } => {
+                permanent_diagnosis(CHECK_ETCD_LOG_ADVICE)
+            }
             Self::SnapshotTruncated { .. } | Self::SnapshotStalled { .. } => {
-                transient(RETRY_SNAPSHOT)
+                transient_diagnosis(RETRY_SNAPSHOT_ADVICE)
             }
-            Self::SnapshotFraming { .. } => transient(CHECK_PROXY),
-            Self::BinaryMissing { .. } => permanent(INSTALL_ETCD).with_safe(DIRECTORIES_KEPT),
-            Self::Run { .. } => {
-                permanent("Check that the binary runs on this host.").with_safe(DIRECTORIES_KEPT)
+            Self::SnapshotFraming { .. } => transient_diagnosis(CHECK_PROXY_ADVICE),
+            Self::BinaryMissing { .. } => {
+                permanent_diagnosis(INSTALL_ETCD_ADVICE).with_safe(DATA_DIRS_KEPT_NOTE)
             }
-            Self::Died { .. } => permanent(CHECK_LOG_ABOVE).with_safe(DIRECTORIES_KEPT),
-            Self::NotReady { .. } => transient(CHECK_LOG_ABOVE).with_safe(DIRECTORIES_KEPT),
+            Self::Run { .. } => permanent_diagnosis("Check that the binary runs on this host.")
+                .with_safe(DATA_DIRS_KEPT_NOTE),
+            Self::Died { .. } => {
+                permanent_diagnosis(CHECK_LOG_ABOVE_ADVICE).with_safe(DATA_DIRS_KEPT_NOTE)
+            }
+            Self::NotReady { .. } => {
+                transient_diagnosis(CHECK_LOG_ABOVE_ADVICE).with_safe(DATA_DIRS_KEPT_NOTE)
+            }
             Self::PortTaken { .. } | Self::System { .. } => {
-                transient("Retry the command.").with_safe(DIRECTORIES_KEPT)
+                transient_diagnosis("Retry the command.").with_safe(DATA_DIRS_KEPT_NOTE)
             }
         };
 
-        if self.is_uncertain_write() { diagnosis.with_safe(WRITE_UNCERTAIN) } else { diagnosis }
+        if self.is_write_outcome_unknown() {
+            diagnosis.with_safe(WRITE_UNCERTAIN_NOTE)
+        } else {
+            diagnosis
+        }
     }
 }
 
@@ -531,12 +550,12 @@ pub enum TlsFilesError {
     Library(#[from] rustls::Error),
 }
 
-fn permanent(next: impl Into<Message>) -> Diagnosis {
-    Diagnosis::permanent(ExitCode::Failed, NO_DATA_MODIFIED, next)
+fn permanent_diagnosis(next: impl Into<Message>) -> Diagnosis {
+    Diagnosis::permanent(ExitCode::Failed, NO_DATA_MODIFIED_NOTE, next)
 }
 
-fn transient(next: impl Into<Message>) -> Diagnosis {
-    Diagnosis::transient(ExitCode::Failed, NO_DATA_MODIFIED, next)
+fn transient_diagnosis(next: impl Into<Message>) -> Diagnosis {
+    Diagnosis::transient(ExitCode::Failed, NO_DATA_MODIFIED_NOTE, next)
 }
 
 #[cfg(test)]
@@ -545,7 +564,7 @@ mod tests {
 
     #[test]
     fn a_write_that_timed_out_is_not_reported_as_safe() {
-        for (call, safe) in [("Txn", WRITE_UNCERTAIN), ("Range", NO_DATA_MODIFIED)] {
+        for (call, safe) in [("Txn", WRITE_UNCERTAIN_NOTE), ("Range", NO_DATA_MODIFIED_NOTE)] {
             let error = Error::Timeout { endpoint: String::new(), call, after: Duration::ZERO };
             assert_eq!(error.diagnosis().safe, safe);
         }

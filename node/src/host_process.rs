@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-use crate::procfs::{dir_entries, other_processes, proc_dir};
+use crate::procfs::{dir_entries, other_process_ids, proc_dir};
 
 const MAX_COMMAND_LINE_BYTES: u64 = 64 << 10;
 /// The state of a listening socket in `/proc/net/tcp`.
@@ -42,13 +42,13 @@ impl ProcessFilter {
     /// Returns whether any process matches.
     #[must_use]
     pub fn is_running(&self) -> bool {
-        other_processes().any(|pid| self.matches(pid))
+        other_process_ids().any(|pid| self.matches(pid))
     }
 
     /// Returns the IDs of the matching processes.
     #[must_use]
     pub fn pids(&self) -> Vec<i32> {
-        other_processes()
+        other_process_ids()
             .filter(|pid| self.matches(*pid))
             .map(|pid| pid.as_raw_nonzero().get())
             .collect()
@@ -56,16 +56,16 @@ impl ProcessFilter {
 
     /// Sends SIGTERM to the matching processes.
     pub fn terminate(&self) {
-        self.signal(Signal::TERM);
+        self.signal_matching_processes(Signal::TERM);
     }
 
     /// Sends SIGKILL to the matching processes.
     pub fn kill(&self) {
-        self.signal(Signal::KILL);
+        self.signal_matching_processes(Signal::KILL);
     }
 
-    fn signal(&self, signal: Signal) {
-        for pid in other_processes().filter(|pid| self.matches(*pid)) {
+    fn signal_matching_processes(&self, signal: Signal) {
+        for pid in other_process_ids().filter(|pid| self.matches(*pid)) {
             // A PID can be reused before the signal is sent, but a pidfd cannot.
             let Ok(process) = pidfd_open(pid, PidfdFlags::empty()) else { continue };
             if self.matches(pid) {
@@ -76,7 +76,7 @@ impl ProcessFilter {
     }
 
     fn matches(&self, pid: Pid) -> bool {
-        let command_line = command_line(pid);
+        let command_line = read_command_line(pid);
         if !self.has_program(pid, &command_line) {
             return false;
         }
@@ -101,9 +101,11 @@ impl ProcessFilter {
     }
 
     fn has_open_file(&self, pid: Pid) -> bool {
-        let Some(wanted_id) = self.open_file.as_deref().and_then(file_id) else { return false };
+        let Some(wanted_id) = self.open_file.as_deref().and_then(device_and_inode) else {
+            return false;
+        };
         dir_entries(&proc_dir(pid).join("fd"))
-            .any(|descriptor| file_id(&descriptor) == Some(wanted_id))
+            .any(|descriptor| device_and_inode(&descriptor) == Some(wanted_id))
     }
 
     fn is_listening(&self, pid: Pid) -> bool {
@@ -128,7 +130,7 @@ impl ProcessFilter {
     }
 }
 
-fn command_line(pid: Pid) -> Vec<String> {
+fn read_command_line(pid: Pid) -> Vec<String> {
     let mut bytes = Vec::new();
     if let Ok(file) = File::open(proc_dir(pid).join("cmdline")) {
         // Ignore errors: a process that has just exited has no command line.
@@ -138,13 +140,13 @@ fn command_line(pid: Pid) -> Vec<String> {
 }
 
 /// Returns the device and inode numbers of a file.
-fn file_id(path: &Path) -> Option<(u64, u64)> {
+fn device_and_inode(path: &Path) -> Option<(u64, u64)> {
     fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
 fn is_in_host_network(pid: Pid) -> bool {
-    let own_namespace = file_id(Path::new("/proc/self/ns/net"));
-    own_namespace.is_some() && own_namespace == file_id(&proc_dir(pid).join("ns/net"))
+    let own_namespace = device_and_inode(Path::new("/proc/self/ns/net"));
+    own_namespace.is_some() && own_namespace == device_and_inode(&proc_dir(pid).join("ns/net"))
 }
 
 /// Returns whether two servers could not listen on these addresses at the same time.

@@ -7,7 +7,7 @@ use hyper::header::HOST;
 use hyper::{Request, StatusCode};
 use rustls::ClientConfig;
 
-use crate::dial::Dialer;
+use crate::dial::EndpointDialer;
 use crate::error::Error;
 use crate::options::{ConnectOptions, DialTarget};
 use crate::tls;
@@ -17,7 +17,7 @@ use crate::tls;
 const MAX_BODY_BYTES: usize = 8 << 20;
 
 /// An HTTP response whose body has been read completely.
-pub(crate) struct Response {
+pub(crate) struct BufferedHttpResponse {
     /// The endpoint as shown in error messages.
     pub(crate) endpoint: String,
     pub(crate) status: StatusCode,
@@ -41,10 +41,10 @@ pub(crate) async fn get(
     endpoint: &str,
     path: &str,
     call: &'static str,
-) -> Result<Response, Error> {
+) -> Result<BufferedHttpResponse, Error> {
     let target = DialTarget::parse(endpoint, options.has_tls_files())?;
     let tls = if target.is_tls() {
-        let mut config = ClientConfig::clone(tls::load_config(options).await?.as_ref());
+        let mut config = ClientConfig::clone(tls::load_client_config(options).await?.as_ref());
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Some(config.into())
     } else {
@@ -52,23 +52,25 @@ pub(crate) async fn get(
     };
 
     let server_name = options.server_name.as_deref().filter(|_| endpoint == options.endpoint);
-    let endpoint = target.label.clone();
-    let dialer = Dialer::new(target.clone(), tls, server_name).ok_or_else(|| Error::Config {
-        what: format!("the host name for endpoint {endpoint} is not a valid TLS server name"),
-    })?;
+    let endpoint = target.display_endpoint.clone();
+    let dialer =
+        EndpointDialer::new(target.clone(), tls, server_name).ok_or_else(|| Error::Config {
+            what: format!("the host name for endpoint {endpoint} is not a valid TLS server name"),
+        })?;
 
     let timeout = options.command_timeout;
-    let response = tokio::time::timeout(timeout, send(dialer, &target, path, call)).await;
+    let response =
+        tokio::time::timeout(timeout, send_get_request(dialer, &target, path, call)).await;
     response.map_err(|_| Error::Timeout { endpoint, call, after: timeout })?
 }
 
-async fn send(
-    dialer: Dialer,
+async fn send_get_request(
+    dialer: EndpointDialer,
     target: &DialTarget,
     path: &str,
     call: &'static str,
-) -> Result<Response, Error> {
-    let endpoint = target.label.clone();
+) -> Result<BufferedHttpResponse, Error> {
+    let endpoint = target.display_endpoint.clone();
     let last_fault = dialer.last_fault();
     let connection_error = |reason: String| match last_fault.take() {
         Some((fault, detail)) => Error::Tls { endpoint: endpoint.clone(), fault, detail },
@@ -93,7 +95,7 @@ async fn send(
         let status = response.status();
         let body = Limited::new(response.into_body(), MAX_BODY_BYTES).collect().await;
         let body = body.map_err(|error| invalid_reply(error.to_string()))?.to_bytes();
-        Ok(Response { endpoint: endpoint.clone(), status, body })
+        Ok(BufferedHttpResponse { endpoint: endpoint.clone(), status, body })
     };
 
     // The connection makes progress only while it is polled. It is closed when this function

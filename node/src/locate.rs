@@ -37,8 +37,8 @@ impl Tool {
 }
 
 /// The maximum number of etcd versions that [`EtcdBinary::locate_all`] inspects.
-const MAX_VERSIONS: usize = 64;
-const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_INSPECTED_ETCD_VERSIONS: usize = 64;
+const VERSION_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl EtcdBinary {
     /// Finds `etcd` and queries its version. Searches `dir` if it is set, and otherwise `path`,
@@ -92,7 +92,7 @@ impl EtcdBinary {
             dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path()).collect();
         version_dirs.retain(|version_dir| is_program(&version_dir.join("etcd")));
         version_dirs.sort();
-        version_dirs.truncate(MAX_VERSIONS);
+        version_dirs.truncate(MAX_INSPECTED_ETCD_VERSIONS);
 
         let mut binaries = Vec::new();
         for version_dir in version_dirs {
@@ -157,7 +157,7 @@ fn is_program(path: &Path) -> bool {
 }
 
 async fn query_version(etcd: &Path) -> Result<EtcdVersion, Error> {
-    let output = process::run_to_completion(etcd, ["--version"], VERSION_TIMEOUT).await?;
+    let output = process::run_to_completion(etcd, ["--version"], VERSION_QUERY_TIMEOUT).await?;
     parse_version(&output.stdout).ok_or_else(|| Error::Run {
         program: etcd.to_owned(),
         reason: "its --version output does not contain an etcd version".into(),

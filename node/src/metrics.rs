@@ -10,13 +10,13 @@ use crate::http;
 use crate::options::ConnectOptions;
 
 /// The maximum number of buckets in a histogram. etcd's histograms have 14.
-const MAX_BUCKETS: usize = 64;
+const MAX_HISTOGRAM_BUCKETS: usize = 64;
 /// The maximum length of a line in the metrics output. etcd's lines are far shorter.
 const MAX_LINE_BYTES: usize = 16 << 10;
 
 const WAL_FSYNC_METRIC: &str = "etcd_disk_wal_fsync_duration_seconds_bucket";
 const BACKEND_COMMIT_METRIC: &str = "etcd_disk_backend_commit_duration_seconds_bucket";
-const QUOTA_METRIC: &str = "etcd_server_quota_backend_bytes";
+const BACKEND_QUOTA_METRIC: &str = "etcd_server_quota_backend_bytes";
 /// The counter of started RPCs. etcd 3.4 and later export it with any `--metrics` setting, and it
 /// starts at 0 with the process.
 const RPCS_STARTED_METRIC: &str = "grpc_server_started_total";
@@ -84,21 +84,22 @@ impl Metrics {
             let malformed = || MetricsError::Malformed(name.to_owned());
             match name {
                 WAL_FSYNC_METRIC => {
-                    let bucket = parse_bucket(line).ok_or_else(malformed)?;
+                    let bucket = parse_histogram_bucket(line).ok_or_else(malformed)?;
                     metrics.wal_fsync.push_bucket(bucket)?;
                 }
                 BACKEND_COMMIT_METRIC => {
-                    let bucket = parse_bucket(line).ok_or_else(malformed)?;
+                    let bucket = parse_histogram_bucket(line).ok_or_else(malformed)?;
                     metrics.backend_commit.push_bucket(bucket)?;
                 }
-                QUOTA_METRIC => {
-                    let quota = float_to_count(parse_value(line).ok_or_else(malformed)?);
+                BACKEND_QUOTA_METRIC => {
+                    let quota = float_to_count(parse_metric_value(line).ok_or_else(malformed)?);
                     metrics.quota = quota.filter(|quota| *quota > 0);
                 }
                 RPCS_STARTED_METRIC | RPCS_HANDLED_METRIC
                     if line.contains(SNAPSHOT_METHOD_LABEL) =>
                 {
-                    let count = parse_value(line).and_then(float_to_count).ok_or_else(malformed)?;
+                    let count =
+                        parse_metric_value(line).and_then(float_to_count).ok_or_else(malformed)?;
                     if name == RPCS_STARTED_METRIC {
                         started = Some(started.unwrap_or(0).saturating_add(count));
                     } else {
@@ -117,7 +118,7 @@ impl Metrics {
 
 impl Histogram {
     fn push_bucket(&mut self, (bound, count): (f64, u64)) -> Result<(), MetricsError> {
-        if self.buckets.len() == MAX_BUCKETS {
+        if self.buckets.len() == MAX_HISTOGRAM_BUCKETS {
             return Err(MetricsError::ManyBuckets);
         }
         if let Some((last_bound, last_count)) = self.buckets.last()
@@ -188,16 +189,16 @@ impl Histogram {
 }
 
 /// Parses the upper bound and count from a line such as `name_bucket{le="0.001"} 12`.
-fn parse_bucket(line: &str) -> Option<(f64, u64)> {
+fn parse_histogram_bucket(line: &str) -> Option<(f64, u64)> {
     let (_, rest) = line.split_once("le=\"")?;
     let (bound, _) = rest.split_once('"')?;
     let bound = if bound == "+Inf" { f64::INFINITY } else { bound.parse().ok()? };
     let is_valid_bound = !bound.is_nan() && bound > 0.0;
-    is_valid_bound.then_some((bound, float_to_count(parse_value(line)?)?))
+    is_valid_bound.then_some((bound, float_to_count(parse_metric_value(line)?)?))
 }
 
 /// Parses the value of a metric line, ignoring any timestamp after it.
-fn parse_value(line: &str) -> Option<f64> {
+fn parse_metric_value(line: &str) -> Option<f64> {
     let (_, rest) = line.rsplit_once('}').or_else(|| line.split_once([' ', '\t']))?;
     rest.split_whitespace().next()?.parse().ok()
 }
@@ -225,7 +226,7 @@ impl Metrics {
     pub async fn read(options: &ConnectOptions, url: Option<&str>) -> Result<Self, Error> {
         let (endpoint, path) = match url {
             None => (options.endpoint.as_str(), METRICS_PATH),
-            Some(url) => split_url(url),
+            Some(url) => split_endpoint_and_path(url),
         };
         let response = http::get(options, endpoint, path, METRICS_PATH).await?;
 
@@ -242,7 +243,7 @@ impl Metrics {
 }
 
 /// Splits a URL into its endpoint and path. The path defaults to `/metrics`.
-fn split_url(url: &str) -> (&str, &str) {
+fn split_endpoint_and_path(url: &str) -> (&str, &str) {
     let host_start = url.find("://").map_or(0, |index| index + 3);
     match url.get(host_start..).and_then(|rest| rest.find('/')) {
         Some(slash) => url.split_at(host_start + slash),
@@ -357,10 +358,10 @@ go_info{version=\"a } b\"} 1
 
     #[test]
     fn urls_are_split_before_the_path() {
-        assert_eq!(split_url("http://h:1/metrics"), ("http://h:1", "/metrics"));
-        assert_eq!(split_url("https://[::1]:1/a/b?c"), ("https://[::1]:1", "/a/b?c"));
-        assert_eq!(split_url("http://h:1"), ("http://h:1", "/metrics"));
-        assert_eq!(split_url("h:1/x"), ("h:1", "/x"));
-        assert_eq!(split_url(""), ("", "/metrics"));
+        assert_eq!(split_endpoint_and_path("http://h:1/metrics"), ("http://h:1", "/metrics"));
+        assert_eq!(split_endpoint_and_path("https://[::1]:1/a/b?c"), ("https://[::1]:1", "/a/b?c"));
+        assert_eq!(split_endpoint_and_path("http://h:1"), ("http://h:1", "/metrics"));
+        assert_eq!(split_endpoint_and_path("h:1/x"), ("h:1", "/x"));
+        assert_eq!(split_endpoint_and_path(""), ("", "/metrics"));
     }
 }

@@ -110,12 +110,12 @@ impl fmt::Debug for ConnectOptions {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DialTarget {
     /// The endpoint as the user specified it, for use in messages.
-    pub(crate) label: String,
+    pub(crate) display_endpoint: String,
     /// An `http` or `https` URI with the host name that TLS verifies. For a Unix socket, the URI is
     /// synthesized.
     pub(crate) uri: Uri,
     /// The socket path, for the `unix` and `unixs` schemes.
-    pub(crate) socket: Option<PathBuf>,
+    pub(crate) unix_socket_path: Option<PathBuf>,
 }
 
 impl DialTarget {
@@ -132,7 +132,7 @@ impl DialTarget {
                 && !rest.contains("://")
         });
         if !is_socket {
-            reject_credentials_and_lists(text)?;
+            reject_userinfo_or_url_list(text)?;
         }
 
         let Some((scheme, rest)) = scheme_and_rest else {
@@ -143,7 +143,7 @@ impl DialTarget {
             "https" => Self::parse_tcp(text, "https", rest, false),
             "unix" => Self::parse_socket(text, "http", rest),
             "unixs" => Self::parse_socket(text, "https", rest),
-            _ => Err(invalid_endpoint(text, "the scheme must be http, https, unix or unixs")),
+            _ => Err(invalid_endpoint_error(text, "the scheme must be http, https, unix or unixs")),
         }
     }
 
@@ -170,19 +170,19 @@ impl DialTarget {
             authority.starts_with(':').then(|| format!("localhost{authority}"));
         let authority = localhost_authority.as_deref().unwrap_or(authority);
         if authority.is_empty() || authority.contains(['/', '?', '#']) {
-            return Err(invalid_endpoint(text, "expected HOST:PORT"));
+            return Err(invalid_endpoint_error(text, "expected HOST:PORT"));
         }
 
         let uri: Uri = format!("{scheme}://{authority}/")
             .parse()
-            .map_err(|_| invalid_endpoint(text, "expected HOST:PORT"))?;
+            .map_err(|_| invalid_endpoint_error(text, "expected HOST:PORT"))?;
         if requires_port && uri.port_u16().is_none() {
-            return Err(invalid_endpoint(
+            return Err(invalid_endpoint_error(
                 text,
                 "the port is missing (etcd's default client port is 2379)",
             ));
         }
-        Ok(Self { label: text.to_owned(), uri, socket: None })
+        Ok(Self { display_endpoint: text.to_owned(), uri, unix_socket_path: None })
     }
 
     /// Parses a Unix socket endpoint. etcd joins the URL's host and path, so
@@ -190,7 +190,7 @@ impl DialTarget {
     /// `localhost:2379` in the working directory.
     fn parse_socket(text: &str, scheme: &str, rest: &str) -> Result<Self, Error> {
         if rest.is_empty() || rest == "/" {
-            return Err(invalid_endpoint(text, "the socket path is missing"));
+            return Err(invalid_endpoint_error(text, "the socket path is missing"));
         }
 
         let host = rest.split(['/', ':']).next().filter(|host| !host.contains('@'));
@@ -198,8 +198,12 @@ impl DialTarget {
         let uri = [host.unwrap_or("localhost"), "localhost"]
             .iter()
             .find_map(|host| format!("{scheme}://{host}/").parse::<Uri>().ok())
-            .ok_or_else(|| invalid_endpoint(text, "the socket path is missing"))?;
-        Ok(Self { label: text.to_owned(), uri, socket: Some(PathBuf::from(rest)) })
+            .ok_or_else(|| invalid_endpoint_error(text, "the socket path is missing"))?;
+        Ok(Self {
+            display_endpoint: text.to_owned(),
+            uri,
+            unix_socket_path: Some(PathBuf::from(rest)),
+        })
     }
 }
 
@@ -212,19 +216,19 @@ fn split_scheme(text: &str) -> Option<(&str, &str)> {
     })
 }
 
-fn reject_credentials_and_lists(text: &str) -> Result<(), Error> {
+fn reject_userinfo_or_url_list(text: &str) -> Result<(), Error> {
     if text.contains('@') {
         // Keep the endpoint out of the message, because the text before the `@` may be a password.
         let what = "an endpoint must not contain credentials; use --user instead".to_owned();
         return Err(Error::Config { what });
     }
     if text.contains(',') {
-        return Err(invalid_endpoint(text, "expected a single endpoint, not a list"));
+        return Err(invalid_endpoint_error(text, "expected a single endpoint, not a list"));
     }
     Ok(())
 }
 
-fn invalid_endpoint(text: &str, problem: &str) -> Error {
+fn invalid_endpoint_error(text: &str, problem: &str) -> Error {
     let excerpt: String = text.chars().take(200).collect();
     Error::Config { what: format!("invalid endpoint {excerpt:?}: {problem}") }
 }
@@ -247,7 +251,7 @@ mod tests {
         let check = |text: &str, tls: bool, uri: &str, socket: Option<&str>| {
             let target = DialTarget::parse(text, tls).unwrap();
             assert_eq!(target.uri.to_string(), uri, "{text}");
-            assert_eq!(target.socket, socket.map(PathBuf::from), "{text}");
+            assert_eq!(target.unix_socket_path, socket.map(PathBuf::from), "{text}");
         };
 
         check("127.0.0.1:2379", false, "http://127.0.0.1:2379/", None);

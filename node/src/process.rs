@@ -75,8 +75,8 @@ pub async fn shell(
     let stdout_pipe = child.stdout.take();
     let stderr_pipe = child.stderr.take();
     let reader_task = tokio::spawn({
-        let read_stdout = stdout.clone().read_from_optional(stdout_pipe);
-        let read_stderr = stderr.clone().read_from_optional(stderr_pipe);
+        let read_stdout = stdout.clone().read_from_optional_pipe(stdout_pipe);
+        let read_stderr = stderr.clone().read_from_optional_pipe(stderr_pipe);
         async { tokio::join!(read_stdout, read_stderr) }
     });
     let wait_result = tokio::time::timeout(timeout, child.wait()).await;
@@ -113,7 +113,7 @@ where
     S: AsRef<OsStr>,
 {
     let run_error = |reason: String| Error::Run { program: program.to_owned(), reason };
-    let mut child = base_command(program, args)
+    let mut child = command_with_clean_env(program, args)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
@@ -122,7 +122,7 @@ where
     let stdout = child.stdout.take();
     let stderr = child.stderr.take();
     let result = tokio::time::timeout(timeout, async {
-        tokio::try_join!(read_all(stdout), read_all(stderr), child.wait())
+        tokio::try_join!(read_pipe_to_string(stdout), read_pipe_to_string(stderr), child.wait())
     });
     let result = result.await.map_err(|_| run_error(format!("timed out after {timeout:?}")))?;
     let (stdout, stderr, status) = result.map_err(|error| run_error(error.to_string()))?;
@@ -133,7 +133,7 @@ where
 #[derive(Debug)]
 pub(crate) struct ChildProcess {
     child: Child,
-    tail: OutputTail,
+    stderr_tail: OutputTail,
 }
 
 impl ChildProcess {
@@ -157,7 +157,7 @@ impl ChildProcess {
         if let Some(stderr) = child.stderr.take() {
             tokio::spawn(tail.clone().read_from(stderr));
         }
-        Ok(Self { child, tail })
+        Ok(Self { child, stderr_tail: tail })
     }
 
     /// Returns the process ID, or `None` once the process has been reaped.
@@ -178,14 +178,14 @@ impl ChildProcess {
     }
 
     /// Returns the last lines of the process's standard error.
-    pub(crate) fn last_lines(&self) -> String {
-        self.tail.last_lines()
+    pub(crate) fn last_stderr_lines(&self) -> String {
+        self.stderr_tail.last_lines()
     }
 
     /// Sends SIGTERM and waits for the process to exit. Kills the process if it is still running
     /// after `grace`.
     pub(crate) async fn stop(&mut self, grace: Duration) -> Result<(), Error> {
-        self.signal(Signal::TERM)?;
+        self.send_signal(Signal::TERM)?;
         match tokio::time::timeout(grace, self.child.wait()).await {
             Ok(wait_result) => wait_result.map(drop).map_err(|source| Error::System {
                 action: "cannot wait for the child process",
@@ -202,13 +202,13 @@ impl ChildProcess {
     }
 
     /// Suspends the process with SIGSTOP.
-    pub(crate) fn freeze(&mut self) -> Result<(), Error> {
-        self.signal(Signal::STOP)
+    pub(crate) fn suspend(&mut self) -> Result<(), Error> {
+        self.send_signal(Signal::STOP)
     }
 
     /// Sends a signal to the process. The PID cannot be reused concurrently, because reaping the
     /// child also requires `&mut self`.
-    fn signal(&mut self, signal: Signal) -> Result<(), Error> {
+    fn send_signal(&mut self, signal: Signal) -> Result<(), Error> {
         let pid = self.child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
         let Some(pid) = pid else { return Ok(()) };
         rustix::process::kill_process(pid, signal).map_err(|error| Error::System {
@@ -227,9 +227,9 @@ where
     let mut command = match &options.starter {
         Some(starter) => {
             let (program, args) = starter.command_line(program, args, options.nice);
-            base_command(&program, args)
+            command_with_clean_env(&program, args)
         }
-        None => base_command(program, args),
+        None => command_with_clean_env(program, args),
     };
 
     if let Some(dir) = &options.dir {
@@ -250,7 +250,7 @@ pub(crate) fn spawn_detached(
     environment: &[(OsString, OsString)],
     stdin: File,
 ) -> Result<Child, Error> {
-    let mut command = base_command(program, args);
+    let mut command = command_with_clean_env(program, args);
     command.envs(environment.iter().map(|(name, value)| (name, value)));
     command.stdin(stdin).stdout(Stdio::inherit()).stderr(Stdio::inherit()).kill_on_drop(false);
     command
@@ -260,7 +260,7 @@ pub(crate) fn spawn_detached(
 
 /// Builds a command that has a clean environment and is killed when its handle is dropped.
 #[expect(clippy::disallowed_methods, reason = "this is the place that starts processes")]
-fn base_command<I, S>(program: &Path, args: I) -> Command
+fn command_with_clean_env<I, S>(program: &Path, args: I) -> Command
 where
     I: IntoIterator<Item = S>,
     S: AsRef<OsStr>,
@@ -278,7 +278,7 @@ where
     command
 }
 
-async fn read_all<R: AsyncRead + Unpin>(pipe: Option<R>) -> io::Result<String> {
+async fn read_pipe_to_string<R: AsyncRead + Unpin>(pipe: Option<R>) -> io::Result<String> {
     let mut bytes = Vec::new();
     if let Some(pipe) = pipe {
         let bytes_read = pipe.take(MAX_TOOL_OUTPUT_BYTES + 1).read_to_end(&mut bytes).await?;
@@ -311,7 +311,7 @@ impl OutputTail {
         Self { buffer: Arc::default(), max_bytes }
     }
 
-    async fn read_from_optional<R: AsyncRead + Unpin>(self, pipe: Option<R>) {
+    async fn read_from_optional_pipe<R: AsyncRead + Unpin>(self, pipe: Option<R>) {
         if let Some(pipe) = pipe {
             self.read_from(pipe).await;
         }
@@ -468,7 +468,7 @@ impl HelperProcess {
     /// Returns the last lines of the program's standard error.
     #[must_use]
     pub fn last_lines(&self) -> String {
-        self.0.last_lines()
+        self.0.last_stderr_lines()
     }
 }
 
@@ -533,7 +533,7 @@ mod tests {
         let args = ["-c", "trap '' TERM; echo up >&2; while :; do sleep 0.05; done"];
         let mut process =
             ChildProcess::spawn(Path::new(SHELL), args, &SpawnOptions::default()).unwrap();
-        while process.last_lines().is_empty() {
+        while process.last_stderr_lines().is_empty() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
 

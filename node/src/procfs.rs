@@ -10,10 +10,10 @@ use std::time::Duration;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 /// The time between checks for whether killed processes have exited.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const PROCESS_EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The maximum number of checks for killed processes, which can take seconds to exit on a slow
 /// disk.
-const MAX_POLLS: u32 = 1000;
+const MAX_PROCESS_EXIT_POLLS: u32 = 1000;
 
 /// Kills the processes whose working directory is in `dir`, waits for them to exit, and returns
 /// their number.
@@ -21,8 +21,8 @@ const MAX_POLLS: u32 = 1000;
 /// This cleans up after an etcdr process that was killed. Other users' processes are left alone.
 pub async fn end_processes_in(dir: &Path) -> usize {
     let mut killed_count = 0;
-    for _ in 0..MAX_POLLS {
-        let pids: Vec<Pid> = other_processes().filter(|pid| has_cwd_in(*pid, dir)).collect();
+    for _ in 0..MAX_PROCESS_EXIT_POLLS {
+        let pids: Vec<Pid> = other_process_ids().filter(|pid| has_cwd_in(*pid, dir)).collect();
         if pids.is_empty() {
             break;
         }
@@ -35,7 +35,7 @@ pub async fn end_processes_in(dir: &Path) -> usize {
                 let _ = pidfd_send_signal(process, Signal::KILL);
             }
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(PROCESS_EXIT_POLL_INTERVAL).await;
     }
     killed_count
 }
@@ -44,7 +44,7 @@ pub async fn end_processes_in(dir: &Path) -> usize {
 /// current user may inspect are searched.
 #[must_use]
 pub fn databases_in_use() -> Vec<PathBuf> {
-    let descriptors = other_processes().flat_map(|pid| dir_entries(&proc_dir(pid).join("fd")));
+    let descriptors = other_process_ids().flat_map(|pid| dir_entries(&proc_dir(pid).join("fd")));
     let mut databases: Vec<_> = descriptors
         .filter_map(|descriptor| fs::read_link(descriptor).ok())
         .filter(|path| path.ends_with("member/snap/db"))
@@ -59,7 +59,7 @@ pub fn databases_in_use() -> Vec<PathBuf> {
 #[must_use]
 #[deprecated(note = "use `ProcessFilter::is_running`")]
 pub fn runs(program: &str, argument: &str) -> bool {
-    other_processes().any(|pid| has_command(pid, program, argument))
+    other_process_ids().any(|pid| runs_program_with_argument(pid, program, argument))
 }
 
 /// Sends SIGTERM to the processes that run `program` with `argument`, and returns their number.
@@ -69,12 +69,13 @@ pub fn ask_to_end(program: &str, argument: &str) -> usize {
     let terminate_if_matching = |pid: &Pid| {
         // A PID can be reused before the signal is sent, but a pidfd cannot.
         let Ok(process) = pidfd_open(*pid, PidfdFlags::empty()) else { return false };
-        has_command(*pid, program, argument) && pidfd_send_signal(process, Signal::TERM).is_ok()
+        runs_program_with_argument(*pid, program, argument)
+            && pidfd_send_signal(process, Signal::TERM).is_ok()
     };
-    other_processes().filter(terminate_if_matching).count()
+    other_process_ids().filter(terminate_if_matching).count()
 }
 
-fn has_command(pid: Pid, program: &str, argument: &str) -> bool {
+fn runs_program_with_argument(pid: Pid, program: &str, argument: &str) -> bool {
     const MAX_COMMAND_LINE_BYTES: u64 = 64 << 10;
 
     let mut bytes = Vec::new();
@@ -104,7 +105,7 @@ pub(crate) fn proc_dir(pid: Pid) -> PathBuf {
 }
 
 /// Returns the IDs of all visible processes except the current one.
-pub(crate) fn other_processes() -> impl Iterator<Item = Pid> {
+pub(crate) fn other_process_ids() -> impl Iterator<Item = Pid> {
     let own_pid = rustix::process::getpid();
     dir_entries(Path::new("/proc"))
         .filter_map(|path| path.file_name()?.to_str()?.parse().ok().and_then(Pid::from_raw))

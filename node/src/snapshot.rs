@@ -18,10 +18,10 @@ use tokio::time::{Instant, Sleep};
 use tonic::{Status, Streaming};
 
 use crate::call;
-use crate::call_context::{self, CallContext};
+use crate::call_context::{self, RpcErrorContext};
 use crate::error::Error;
 
-const DIGEST_LEN: u64 = Sha256Digest::LEN as u64;
+const SHA256_TRAILER_LEN: u64 = Sha256Digest::LEN as u64;
 /// The number of empty messages that one poll handles before it yields, so that an endless series
 /// of them cannot monopolize the runtime's thread.
 const MAX_EMPTY_MESSAGES_PER_POLL: u32 = 64;
@@ -32,24 +32,26 @@ const MAX_EMPTY_MESSAGES_PER_POLL: u32 = 64;
 /// The consumer is responsible for verifying the checksum. Memory use is bounded by the
 /// connection's flow-control window. The stream ends only after the complete file or an error.
 pub struct SnapshotStream {
-    messages: MessageStream,
-    framing: FrameTracker,
+    messages: SnapshotResponseStream,
+    message_validator: SnapshotMessageValidator,
     /// The first blob, which is read ahead to learn the snapshot's size.
     first_blob: Option<Bytes>,
-    context: CallContext,
+    context: RpcErrorContext,
     stall_timeout: Duration,
     /// The timer that fires when the stream has stalled.
-    deadline: Pin<Box<Sleep>>,
+    stall_timer: Pin<Box<Sleep>>,
     /// Whether the consumer is waiting for data. Only this waiting time counts toward a stall.
-    is_waiting: bool,
+    is_waiting_for_data: bool,
     has_ended: bool,
 }
 
-type MessageStream = Pin<Box<dyn Stream<Item = Result<SnapshotResponse, Status>> + Send>>;
+type SnapshotResponseStream = Pin<Box<dyn Stream<Item = Result<SnapshotResponse, Status>> + Send>>;
 
 impl std::fmt::Debug for SnapshotStream {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SnapshotStream").field("framing", &self.framing).finish_non_exhaustive()
+        f.debug_struct("SnapshotStream")
+            .field("framing", &self.message_validator)
+            .finish_non_exhaustive()
     }
 }
 
@@ -57,25 +59,25 @@ impl SnapshotStream {
     /// Wraps the responses to a Snapshot RPC, and waits for the first blob.
     pub(crate) async fn start(
         messages: Streaming<SnapshotResponse>,
-        context: CallContext,
+        context: RpcErrorContext,
         stall_timeout: Duration,
     ) -> Result<Self, Error> {
         Self::from_messages(Box::pin(messages), context, stall_timeout).await
     }
 
     async fn from_messages(
-        messages: MessageStream,
-        context: CallContext,
+        messages: SnapshotResponseStream,
+        context: RpcErrorContext,
         stall_timeout: Duration,
     ) -> Result<Self, Error> {
         let mut stream = Self {
             messages,
-            framing: FrameTracker::default(),
+            message_validator: SnapshotMessageValidator::default(),
             first_blob: None,
             context,
             stall_timeout,
-            deadline: Box::pin(tokio::time::sleep(stall_timeout)),
-            is_waiting: true,
+            stall_timer: Box::pin(tokio::time::sleep(stall_timeout)),
+            is_waiting_for_data: true,
             has_ended: false,
         };
 
@@ -92,22 +94,22 @@ impl SnapshotStream {
     /// Returns the size of the snapshot file in bytes, including the checksum.
     #[must_use]
     pub fn total(&self) -> u64 {
-        self.framing.expected_bytes()
+        self.message_validator.expected_bytes()
     }
 
     /// Returns the size of the database in bytes.
     #[must_use]
     pub fn db_size(&self) -> u64 {
-        self.framing.db_size.unwrap_or(0)
+        self.message_validator.db_size.unwrap_or(0)
     }
 
     /// Returns the storage version, or `None` before etcd 3.6.
     #[must_use]
     pub fn storage_version(&self) -> Option<&str> {
-        self.framing.version.as_deref()
+        self.message_validator.version.as_deref()
     }
 
-    fn fail(&mut self, error: Error) -> Poll<Option<Result<Bytes, Error>>> {
+    fn end_with_error(&mut self, error: Error) -> Poll<Option<Result<Bytes, Error>>> {
         self.has_ended = true;
         Poll::Ready(Some(Err(error)))
     }
@@ -115,8 +117,8 @@ impl SnapshotStream {
     fn truncated_error(&self, cause: Option<Error>) -> Error {
         Error::SnapshotTruncated {
             endpoint: self.context.endpoint.clone(),
-            got: self.framing.received,
-            expected: self.framing.expected_bytes(),
+            got: self.message_validator.received_bytes,
+            expected: self.message_validator.expected_bytes(),
             cause: cause.map(Box::new),
         }
     }
@@ -124,27 +126,27 @@ impl SnapshotStream {
     fn stalled_error(&self) -> Error {
         Error::SnapshotStalled {
             endpoint: self.context.endpoint.clone(),
-            got: self.framing.received,
-            expected: self.framing.expected_bytes(),
+            got: self.message_validator.received_bytes,
+            expected: self.message_validator.expected_bytes(),
             after: self.stall_timeout,
         }
     }
 
     /// Handles the end of the response stream, which is an error unless the snapshot is complete.
-    fn finish(&mut self) -> Poll<Option<Result<Bytes, Error>>> {
+    fn handle_end_of_stream(&mut self) -> Poll<Option<Result<Bytes, Error>>> {
         self.has_ended = true;
-        if self.framing.is_complete {
+        if self.message_validator.is_complete {
             return Poll::Ready(None);
         }
         Poll::Ready(Some(Err(self.truncated_error(None))))
     }
 
     /// Restarts the stall timer, unless the consumer is already waiting.
-    fn start_waiting(&mut self) {
-        if !self.is_waiting {
-            self.is_waiting = true;
+    fn start_stall_timer(&mut self) {
+        if !self.is_waiting_for_data {
+            self.is_waiting_for_data = true;
             let deadline = Instant::now() + self.stall_timeout;
-            self.deadline.as_mut().reset(deadline);
+            self.stall_timer.as_mut().reset(deadline);
         }
     }
 }
@@ -161,39 +163,39 @@ impl Stream for SnapshotStream {
             return Poll::Ready(None);
         }
 
-        this.start_waiting();
+        this.start_stall_timer();
         for _ in 0..MAX_EMPTY_MESSAGES_PER_POLL {
             // Check the deadline before every message, not just when none is ready, so that an
             // endless series of empty messages also counts as a stall.
-            if this.deadline.as_mut().poll(cx).is_ready() {
+            if this.stall_timer.as_mut().poll(cx).is_ready() {
                 let error = this.stalled_error();
-                return this.fail(error);
+                return this.end_with_error(error);
             }
 
             let message = match this.messages.as_mut().poll_next(cx) {
                 Poll::Pending => return Poll::Pending,
-                Poll::Ready(None) => return this.finish(),
+                Poll::Ready(None) => return this.handle_end_of_stream(),
                 Poll::Ready(Some(Err(status))) => {
-                    let cause = this.context.status_error(call::SNAPSHOT.name, &status);
+                    let cause = this.context.grpc_status_error(call::SNAPSHOT.name, &status);
                     let error = this.truncated_error(Some(cause));
-                    return this.fail(error);
+                    return this.end_with_error(error);
                 }
                 Poll::Ready(Some(Ok(message))) => message,
             };
 
-            match this.framing.accept(message) {
+            match this.message_validator.accept_message(message) {
                 Ok(None) => {}
                 Ok(Some(blob)) => {
-                    this.is_waiting = false;
+                    this.is_waiting_for_data = false;
                     return Poll::Ready(Some(Ok(blob)));
                 }
                 Err(error) => {
                     let error = Error::SnapshotFraming {
                         endpoint: this.context.endpoint.clone(),
-                        got: this.framing.received,
+                        got: this.message_validator.received_bytes,
                         what: error.to_string(),
                     };
-                    return this.fail(error);
+                    return this.end_with_error(error);
                 }
             }
         }
@@ -205,20 +207,20 @@ impl Stream for SnapshotStream {
 
 /// The progress of a snapshot stream, used to check each message against the previous ones.
 #[derive(Debug, Default)]
-struct FrameTracker {
+struct SnapshotMessageValidator {
     /// The database size in bytes, or `None` before the first message.
     db_size: Option<u64>,
     /// The number of database bytes that have not arrived yet.
-    remaining: u64,
+    remaining_db_bytes: u64,
     /// The number of bytes received so far, including the checksum.
-    received: u64,
+    received_bytes: u64,
     is_complete: bool,
     version: Option<String>,
 }
 
 /// An inconsistency between a snapshot message and the previous messages.
 #[derive(Debug, thiserror::Error)]
-enum FramingError {
+enum SnapshotMessageError {
     #[error("the server sent {0} unexpected bytes after the final checksum")]
     DataAfterChecksum(u64),
     #[error("the reported database size does not fit in 64 bits")]
@@ -234,50 +236,53 @@ enum FramingError {
         "the server had already sent the entire database, but reported that {0} bytes remained"
     )]
     RemainingAfterDatabase(u64),
-    #[error("the checksum is {0} bytes long instead of {DIGEST_LEN}")]
+    #[error("the checksum is {0} bytes long instead of {SHA256_TRAILER_LEN}")]
     ChecksumLength(u64),
 }
 
-impl FrameTracker {
+impl SnapshotMessageValidator {
     /// Returns the size of the snapshot file including the checksum, or 0 before the first message.
     fn expected_bytes(&self) -> u64 {
-        self.db_size.map_or(0, |db_size| db_size.saturating_add(DIGEST_LEN))
+        self.db_size.map_or(0, |db_size| db_size.saturating_add(SHA256_TRAILER_LEN))
     }
 
     /// Validates the next message and returns its blob, or `None` if the blob is empty.
-    fn accept(&mut self, message: SnapshotResponse) -> Result<Option<Bytes>, FramingError> {
+    fn accept_message(
+        &mut self,
+        message: SnapshotResponse,
+    ) -> Result<Option<Bytes>, SnapshotMessageError> {
         let SnapshotResponse { remaining_bytes, blob, version } = message;
         let len = blob.len() as u64;
 
         if self.is_complete {
-            return Err(FramingError::DataAfterChecksum(len));
+            return Err(SnapshotMessageError::DataAfterChecksum(len));
         }
-        if self.db_size.is_some() && self.remaining == 0 {
+        if self.db_size.is_some() && self.remaining_db_bytes == 0 {
             return self.accept_checksum(remaining_bytes, blob);
         }
 
         self.accept_data(remaining_bytes, len)?;
         if self.version.is_none() && !version.is_empty() {
-            self.version = Some(call_context::sanitize_text(&version));
+            self.version = Some(call_context::sanitize_server_text(&version));
         }
         Ok((len > 0).then_some(blob))
     }
 
-    fn accept_data(&mut self, remaining: u64, len: u64) -> Result<(), FramingError> {
+    fn accept_data(&mut self, remaining: u64, len: u64) -> Result<(), SnapshotMessageError> {
         let before = match self.db_size {
-            Some(_) => self.remaining,
-            None => remaining.checked_add(len).ok_or(FramingError::TooLarge)?,
+            Some(_) => self.remaining_db_bytes,
+            None => remaining.checked_add(len).ok_or(SnapshotMessageError::TooLarge)?,
         };
         if before == 0 {
-            return Err(FramingError::EmptyDatabase);
+            return Err(SnapshotMessageError::EmptyDatabase);
         }
         if remaining.checked_add(len) != Some(before) {
-            return Err(FramingError::InconsistentRemaining { len, before, remaining });
+            return Err(SnapshotMessageError::InconsistentRemaining { len, before, remaining });
         }
 
         self.db_size.get_or_insert(before);
-        self.remaining = remaining;
-        self.received += len;
+        self.remaining_db_bytes = remaining;
+        self.received_bytes += len;
         Ok(())
     }
 
@@ -285,20 +290,20 @@ impl FrameTracker {
         &mut self,
         remaining: u64,
         blob: Bytes,
-    ) -> Result<Option<Bytes>, FramingError> {
+    ) -> Result<Option<Bytes>, SnapshotMessageError> {
         let len = blob.len() as u64;
         if remaining != 0 {
-            return Err(FramingError::RemainingAfterDatabase(remaining));
+            return Err(SnapshotMessageError::RemainingAfterDatabase(remaining));
         }
 
         match len {
             0 => Ok(None),
-            DIGEST_LEN => {
-                self.received += len;
+            SHA256_TRAILER_LEN => {
+                self.received_bytes += len;
                 self.is_complete = true;
                 Ok(Some(blob))
             }
-            _ => Err(FramingError::ChecksumLength(len)),
+            _ => Err(SnapshotMessageError::ChecksumLength(len)),
         }
     }
 }
@@ -315,8 +320,8 @@ mod tests {
         SnapshotResponse { remaining_bytes, blob: vec![7; len].into(), version: String::new() }
     }
 
-    async fn read_stream(messages: MessageStream) -> Result<u64, Error> {
-        let context = CallContext { endpoint: "h:1".into(), ..CallContext::default() };
+    async fn read_stream(messages: SnapshotResponseStream) -> Result<u64, Error> {
+        let context = RpcErrorContext { endpoint: "h:1".into(), ..RpcErrorContext::default() };
         let mut stream = SnapshotStream::from_messages(messages, context, STALL_TIMEOUT).await?;
         let mut bytes_read = 0;
         while let Some(chunk) = stream.next().await {
@@ -413,7 +418,7 @@ mod tests {
 
     #[tokio::test]
     async fn endless_empty_blobs_count_as_a_stall() {
-        let context = CallContext { endpoint: "h:1".into(), ..CallContext::default() };
+        let context = RpcErrorContext { endpoint: "h:1".into(), ..RpcErrorContext::default() };
         let empty = stream::once(async { Ok(message(50, 50)) })
             .chain(stream::repeat_with(|| Ok(message(50, 0))));
         let stall_timeout = Duration::from_millis(50);
@@ -437,7 +442,7 @@ mod tests {
             Some((Ok(next), sent + 10))
         });
 
-        let context = CallContext { endpoint: "h:1".into(), ..CallContext::default() };
+        let context = RpcErrorContext { endpoint: "h:1".into(), ..RpcErrorContext::default() };
         let mut stream =
             SnapshotStream::from_messages(Box::pin(slow), context, STALL_TIMEOUT).await.unwrap();
         let mut chunks = 0;

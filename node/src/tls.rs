@@ -19,7 +19,9 @@ use crate::trust;
 const MAX_PEM_BYTES: u64 = 1 << 20;
 
 /// Builds a TLS client configuration from the files specified in `options`.
-pub(crate) async fn load_config(options: &ConnectOptions) -> Result<Arc<ClientConfig>, Error> {
+pub(crate) async fn load_client_config(
+    options: &ConnectOptions,
+) -> Result<Arc<ClientConfig>, Error> {
     let files_error = |error: TlsFilesError| Error::Tls {
         endpoint: options.endpoint.clone(),
         fault: TlsFault::OwnFiles,
@@ -29,8 +31,8 @@ pub(crate) async fn load_config(options: &ConnectOptions) -> Result<Arc<ClientCo
     // A CA bundle replaces the system's CAs, because a user who specifies a private CA does not
     // want public CAs to be trusted for etcd.
     let builder = match &options.cacert {
-        Some(path) => trust_ca_bundle(&read_pem(path).await?).map_err(files_error)?,
-        None => trust_root_store(load_system_roots().await.map_err(files_error)?)
+        Some(path) => builder_trusting_ca_bundle(&read_pem(path).await?).map_err(files_error)?,
+        None => builder_trusting_root_store(load_system_roots().await.map_err(files_error)?)
             .map_err(files_error)?,
     };
 
@@ -40,14 +42,15 @@ pub(crate) async fn load_config(options: &ConnectOptions) -> Result<Arc<ClientCo
         _ => return Err(Error::Config { what: "--cert and --key must be used together".into() }),
     };
 
-    finish_config(builder, cert_and_key).map(Arc::new).map_err(files_error)
+    finish_client_config(builder, cert_and_key).map(Arc::new).map_err(files_error)
 }
 
 /// The contents of a PEM file.
 type Pem = Vec<u8>;
 
 /// A TLS configuration builder that has a server verifier, but no client certificate yet.
-type BuilderWithVerifier = rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert>;
+type ConfigBuilderWithVerifier =
+    rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert>;
 
 /// Builds a TLS client configuration that trusts the CAs in `cacert` and presents `cert`. All
 /// arguments are PEM data.
@@ -55,18 +58,18 @@ type BuilderWithVerifier = rustls::ConfigBuilder<ClientConfig, rustls::client::W
 /// # Errors
 /// Returns an error if a certificate or the key cannot be used.
 pub fn client_config(cacert: &[u8], cert: Pem, key: Pem) -> Result<ClientConfig, TlsFilesError> {
-    finish_config(trust_ca_bundle(cacert)?, Some((cert, key)))
+    finish_client_config(builder_trusting_ca_bundle(cacert)?, Some((cert, key)))
 }
 
 /// Completes a configuration with an optional client certificate and the ALPN protocol.
-fn finish_config(
-    builder: BuilderWithVerifier,
+fn finish_client_config(
+    builder: ConfigBuilderWithVerifier,
     cert_and_key: Option<(Pem, Pem)>,
 ) -> Result<ClientConfig, TlsFilesError> {
     let mut config = match cert_and_key {
         None => builder.with_no_client_auth(),
         Some((cert, key)) => {
-            let client_key = certified_key(parse_certificates(&cert)?, private_key(&key)?)?;
+            let client_key = pair_chain_with_key(parse_certificates(&cert)?, private_key(&key)?)?;
             builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(client_key)))
         }
     };
@@ -81,7 +84,7 @@ fn finish_config(
 ///
 /// X.509 version 1 certificates skip the check, because webpki cannot compare them with a key.
 /// Older versions of `openssl x509 -req` generate such certificates, and etcd accepts them.
-fn certified_key(
+fn pair_chain_with_key(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> Result<CertifiedKey, TlsFilesError> {
@@ -115,8 +118,8 @@ fn builder_with_verifier(
     set_verifier: impl FnOnce(
         rustls::ConfigBuilder<ClientConfig, rustls::WantsVerifier>,
         &Arc<CryptoProvider>,
-    ) -> Result<BuilderWithVerifier, TlsFilesError>,
-) -> Result<BuilderWithVerifier, TlsFilesError> {
+    ) -> Result<ConfigBuilderWithVerifier, TlsFilesError>,
+) -> Result<ConfigBuilderWithVerifier, TlsFilesError> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()?;
@@ -124,7 +127,7 @@ fn builder_with_verifier(
 }
 
 /// Returns a builder that trusts only the certificates in `pem`.
-fn trust_ca_bundle(pem: &[u8]) -> Result<BuilderWithVerifier, TlsFilesError> {
+fn builder_trusting_ca_bundle(pem: &[u8]) -> Result<ConfigBuilderWithVerifier, TlsFilesError> {
     let anchors = parse_certificates(pem)?;
     builder_with_verifier(|builder, provider| {
         let verifier = trust::server_cert_verifier(anchors, provider)?;
@@ -132,7 +135,9 @@ fn trust_ca_bundle(pem: &[u8]) -> Result<BuilderWithVerifier, TlsFilesError> {
     })
 }
 
-fn trust_root_store(roots: RootCertStore) -> Result<BuilderWithVerifier, TlsFilesError> {
+fn builder_trusting_root_store(
+    roots: RootCertStore,
+) -> Result<ConfigBuilderWithVerifier, TlsFilesError> {
     builder_with_verifier(|builder, _| Ok(builder.with_root_certificates(roots)))
 }
 
@@ -256,14 +261,14 @@ mod tests {
             private_key(key_pair.serialize_pem().as_bytes()).unwrap()
         };
         let v1_chain = parse_certificates(X509_V1_CERTIFICATE.as_bytes()).unwrap();
-        assert!(certified_key(v1_chain, unrelated_key()).is_ok(), "etcd judges it");
+        assert!(pair_chain_with_key(v1_chain, unrelated_key()).is_ok(), "etcd judges it");
 
         let key_pair = rcgen::KeyPair::generate().unwrap();
         let certificate =
             rcgen::CertificateParams::new(Vec::new()).unwrap().self_signed(&key_pair).unwrap();
         let chain = vec![certificate.der().clone()];
         let matching_key = private_key(key_pair.serialize_pem().as_bytes()).unwrap();
-        assert!(certified_key(chain.clone(), matching_key).is_ok());
-        assert!(certified_key(chain, unrelated_key()).is_err(), "the key of another one");
+        assert!(pair_chain_with_key(chain.clone(), matching_key).is_ok());
+        assert!(pair_chain_with_key(chain, unrelated_key()).is_err(), "the key of another one");
     }
 }

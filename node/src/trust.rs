@@ -45,8 +45,8 @@ pub(crate) fn server_cert_verifier(
     }
 
     let standard = WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::clone(provider));
-    Ok(Arc::new(ServerVerifier {
-        standard: standard.build()?,
+    Ok(Arc::new(ServerCertificateVerifier {
+        webpki_verifier: standard.build()?,
         trust_anchors: TrustAnchors::new(anchors, provider),
     }))
 }
@@ -65,8 +65,8 @@ pub fn client_cert_verifier(
     roots.add_parsable_certificates(anchors.clone());
 
     let standard = WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(provider));
-    Ok(Arc::new(ClientVerifier {
-        standard: standard.build()?,
+    Ok(Arc::new(ClientCertificateVerifier {
+        webpki_verifier: standard.build()?,
         trust_anchors: TrustAnchors::new(anchors, provider),
     }))
 }
@@ -89,7 +89,7 @@ impl TrustAnchors {
     /// An unknown issuer is accepted if the certificate is itself an anchor. A CA certificate is
     /// accepted if it is an anchor or is signed by one. webpki checks the validity period before it
     /// reports either error, but may not have reached the key usages, so they are checked here.
-    fn overrides_error(
+    fn accepts_despite_error(
         &self,
         error: &rustls::Error,
         certificate: &CertificateDer<'_>,
@@ -102,16 +102,18 @@ impl TrustAnchors {
         let is_trusted = match reason {
             CertificateError::UnknownIssuer => is_anchor(),
             reason if is_ca_as_end_entity_error(reason) => {
-                is_anchor() || self.has_signed(certificate)
+                is_anchor() || self.has_signed_certificate(certificate)
             }
             _ => false,
         };
-        is_trusted && allows_usage(certificate.as_ref(), usage)
+        is_trusted && allows_extended_key_usage(certificate.as_ref(), usage)
     }
 
     /// Returns `true` if `certificate` is signed by an anchor that has no name constraints.
-    fn has_signed(&self, certificate: &CertificateDer<'_>) -> bool {
-        let Some(signed) = SignedParts::parse(certificate.as_ref()) else { return false };
+    fn has_signed_certificate(&self, certificate: &CertificateDer<'_>) -> bool {
+        let Some(signed) = CertificateSignatureParts::parse(certificate.as_ref()) else {
+            return false;
+        };
         let matches_algorithm = |algorithm: &&&dyn SignatureVerificationAlgorithm| {
             algorithm.signature_alg_id().as_ref() == signed.algorithm
         };
@@ -122,7 +124,9 @@ impl TrustAnchors {
             let Ok(issuer) = webpki::EndEntityCert::try_from(anchor) else { return false };
 
             let verifies_signature = |algorithm: &&dyn SignatureVerificationAlgorithm| {
-                issuer.verify_signature(*algorithm, signed.message, signed.signature).is_ok()
+                issuer
+                    .verify_signature(*algorithm, signed.tbs_certificate, signed.signature)
+                    .is_ok()
             };
             !has_name_constraints
                 && self.algorithms.iter().filter(matches_algorithm).any(verifies_signature)
@@ -148,19 +152,19 @@ fn as_webpki_error(reason: &CertificateError) -> Option<&webpki::Error> {
 /// The error for a server key that is too short to verify a handshake signature.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot verify the server's handshake signature")]
-struct ShortKeyError;
+struct ServerKeyTooShortError;
 
 /// Returns `true` if a server certificate was rejected because its key is too short.
 pub(crate) fn is_short_key_error(reason: &CertificateError) -> bool {
-    matches!(reason, CertificateError::Other(other) if other.0.is::<ShortKeyError>())
+    matches!(reason, CertificateError::Other(other) if other.0.is::<ServerKeyTooShortError>())
 }
 
-/// Reports a bad handshake signature as [`ShortKeyError`]. Go's TLS accepts 1024-bit RSA keys, but
-/// rustls cannot verify signatures from keys shorter than 2048 bits.
+/// Reports a bad handshake signature as [`ServerKeyTooShortError`]. Go's TLS accepts 1024-bit RSA
+/// keys, but rustls cannot verify signatures from keys shorter than 2048 bits.
 fn map_short_key_error<T>(result: Result<T, rustls::Error>) -> Result<T, rustls::Error> {
     result.map_err(|error| match error {
         rustls::Error::InvalidCertificate(CertificateError::BadSignature) => {
-            CertificateError::Other(rustls::OtherError(Arc::new(ShortKeyError))).into()
+            CertificateError::Other(rustls::OtherError(Arc::new(ServerKeyTooShortError))).into()
         }
         other => other,
     })
@@ -170,19 +174,19 @@ fn map_short_key_error<T>(result: Result<T, rustls::Error>) -> Result<T, rustls:
 ///
 /// Searching the raw bytes for object IDs is sufficient, because the certificate is an anchor or is
 /// signed by one, so an attacker cannot choose its contents.
-fn allows_usage(certificate: &[u8], usage: &[u8]) -> bool {
+fn allows_extended_key_usage(certificate: &[u8], usage: &[u8]) -> bool {
     let contains_oid = |oid: &[u8]| certificate.windows(oid.len()).any(|window| window == oid);
     !contains_oid(OID_EXTENDED_KEY_USAGE) || contains_oid(usage) || contains_oid(OID_ANY_KEY_USAGE)
 }
 
-/// The standard server verifier, extended with [`TrustAnchors::overrides_error`].
+/// The standard server verifier, extended with [`TrustAnchors::accepts_despite_error`].
 #[derive(Debug)]
-struct ServerVerifier {
-    standard: Arc<WebPkiServerVerifier>,
+struct ServerCertificateVerifier {
+    webpki_verifier: Arc<WebPkiServerVerifier>,
     trust_anchors: TrustAnchors,
 }
 
-impl ServerCertVerifier for ServerVerifier {
+impl ServerCertVerifier for ServerCertificateVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -191,7 +195,7 @@ impl ServerCertVerifier for ServerVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let result = self.standard.verify_server_cert(
+        let result = self.webpki_verifier.verify_server_cert(
             end_entity,
             intermediates,
             server_name,
@@ -200,7 +204,11 @@ impl ServerCertVerifier for ServerVerifier {
         );
         match result {
             Err(error)
-                if self.trust_anchors.overrides_error(&error, end_entity, OID_SERVER_AUTH) =>
+                if self.trust_anchors.accepts_despite_error(
+                    &error,
+                    end_entity,
+                    OID_SERVER_AUTH,
+                ) =>
             {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
                 Ok(ServerCertVerified::assertion())
@@ -215,7 +223,7 @@ impl ServerCertVerifier for ServerVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        map_short_key_error(self.standard.verify_tls12_signature(message, cert, dss))
+        map_short_key_error(self.webpki_verifier.verify_tls12_signature(message, cert, dss))
     }
 
     fn verify_tls13_signature(
@@ -224,24 +232,24 @@ impl ServerCertVerifier for ServerVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        map_short_key_error(self.standard.verify_tls13_signature(message, cert, dss))
+        map_short_key_error(self.webpki_verifier.verify_tls13_signature(message, cert, dss))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.standard.supported_verify_schemes()
+        self.webpki_verifier.supported_verify_schemes()
     }
 }
 
-/// The standard client verifier, extended with [`TrustAnchors::overrides_error`].
+/// The standard client verifier, extended with [`TrustAnchors::accepts_despite_error`].
 #[derive(Debug)]
-struct ClientVerifier {
-    standard: Arc<dyn ClientCertVerifier>,
+struct ClientCertificateVerifier {
+    webpki_verifier: Arc<dyn ClientCertVerifier>,
     trust_anchors: TrustAnchors,
 }
 
-impl ClientCertVerifier for ClientVerifier {
+impl ClientCertVerifier for ClientCertificateVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.standard.root_hint_subjects()
+        self.webpki_verifier.root_hint_subjects()
     }
 
     fn verify_client_cert(
@@ -250,9 +258,13 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        match self.standard.verify_client_cert(end_entity, intermediates, now) {
+        match self.webpki_verifier.verify_client_cert(end_entity, intermediates, now) {
             Err(error)
-                if self.trust_anchors.overrides_error(&error, end_entity, OID_CLIENT_AUTH) =>
+                if self.trust_anchors.accepts_despite_error(
+                    &error,
+                    end_entity,
+                    OID_CLIENT_AUTH,
+                ) =>
             {
                 Ok(ClientCertVerified::assertion())
             }
@@ -266,7 +278,7 @@ impl ClientCertVerifier for ClientVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.standard.verify_tls12_signature(message, cert, dss)
+        self.webpki_verifier.verify_tls12_signature(message, cert, dss)
     }
 
     fn verify_tls13_signature(
@@ -275,11 +287,11 @@ impl ClientCertVerifier for ClientVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.standard.verify_tls13_signature(message, cert, dss)
+        self.webpki_verifier.verify_tls13_signature(message, cert, dss)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.standard.supported_verify_schemes()
+        self.webpki_verifier.supported_verify_schemes()
     }
 }
 
@@ -289,11 +301,11 @@ impl ClientCertVerifier for ClientVerifier {
 const MAX_CERTIFICATE_FILE_BYTES: u64 = 1 << 20;
 
 // The DER tags (X.690) of the fields that are parsed.
-const TAG_SEQUENCE: u8 = 0x30;
-const TAG_BIT_STRING: u8 = 0x03;
-const TAG_VERSION: u8 = 0xa0;
-const TAG_UTC_TIME: u8 = 0x17;
-const TAG_GENERALIZED_TIME: u8 = 0x18;
+const DER_TAG_SEQUENCE: u8 = 0x30;
+const DER_TAG_BIT_STRING: u8 = 0x03;
+const DER_TAG_VERSION: u8 = 0xa0;
+const DER_TAG_UTC_TIME: u8 = 0x17;
+const DER_TAG_GENERALIZED_TIME: u8 = 0x18;
 
 /// Returns the expiration time of the first certificate in a PEM file, in seconds since the Unix
 /// epoch.
@@ -331,26 +343,26 @@ fn split_der_value(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
 }
 
 /// The signed portion of a certificate, with the issuer's signature and its algorithm.
-pub(crate) struct SignedParts<'c> {
-    pub(crate) message: &'c [u8],
+pub(crate) struct CertificateSignatureParts<'c> {
+    pub(crate) tbs_certificate: &'c [u8],
     /// An `AlgorithmIdentifier` without its tag and length.
     pub(crate) algorithm: &'c [u8],
     pub(crate) signature: &'c [u8],
 }
 
-impl<'c> SignedParts<'c> {
+impl<'c> CertificateSignatureParts<'c> {
     /// Splits a DER certificate into `tbsCertificate`, algorithm and signature (RFC 5280, 4.1).
     pub(crate) fn parse(certificate: &'c [u8]) -> Option<Self> {
         let (_, content, _) =
-            split_der_value(certificate).filter(|(tag, ..)| *tag == TAG_SEQUENCE)?;
+            split_der_value(certificate).filter(|(tag, ..)| *tag == DER_TAG_SEQUENCE)?;
         let (_, _, rest) = split_der_value(content)?;
         let message = content.get(..content.len() - rest.len())?;
         let (_, algorithm, rest) = split_der_value(rest)?;
-        let (_, bits, _) = split_der_value(rest).filter(|(tag, ..)| *tag == TAG_BIT_STRING)?;
+        let (_, bits, _) = split_der_value(rest).filter(|(tag, ..)| *tag == DER_TAG_BIT_STRING)?;
 
         // A bit string starts with its number of unused bits, which must be 0 for a signature.
         let signature = bits.strip_prefix(&[0])?;
-        Some(Self { message, algorithm, signature })
+        Some(Self { tbs_certificate: message, algorithm, signature })
     }
 }
 
@@ -358,32 +370,32 @@ impl<'c> SignedParts<'c> {
 fn parse_not_after(certificate: &[u8]) -> Option<i64> {
     let split_tagged =
         |expected_tag, der| split_der_value(der).filter(|(tag, ..)| *tag == expected_tag);
-    let (_, content, _) = split_tagged(TAG_SEQUENCE, certificate)?;
-    let (_, mut fields, _) = split_tagged(TAG_SEQUENCE, content)?;
+    let (_, content, _) = split_tagged(DER_TAG_SEQUENCE, certificate)?;
+    let (_, mut fields, _) = split_tagged(DER_TAG_SEQUENCE, content)?;
 
     // Skip the optional version, the serial number, the algorithm and the issuer (RFC 5280, 4.1).
-    if let Some((_, _, after_version)) = split_tagged(TAG_VERSION, fields) {
+    if let Some((_, _, after_version)) = split_tagged(DER_TAG_VERSION, fields) {
         fields = after_version;
     }
     for _ in 0..3 {
         fields = split_der_value(fields)?.2;
     }
 
-    let (_, validity, _) = split_tagged(TAG_SEQUENCE, fields)?;
+    let (_, validity, _) = split_tagged(DER_TAG_SEQUENCE, fields)?;
     let (_, _, after_not_before) = split_der_value(validity)?;
     let (tag, not_after, _) = split_der_value(after_not_before)?;
-    parse_time(tag, std::str::from_utf8(not_after).ok()?)
+    parse_der_time(tag, std::str::from_utf8(not_after).ok()?)
 }
 
 /// Parses `YYMMDDHHMMSSZ` (1950 to 2049) or `YYYYMMDDHHMMSSZ` into seconds since the Unix epoch.
-fn parse_time(tag: u8, text: &str) -> Option<i64> {
+fn parse_der_time(tag: u8, text: &str) -> Option<i64> {
     let digits = text.strip_suffix('Z').filter(|text| text.bytes().all(|b| b.is_ascii_digit()))?;
     let (year, rest) = match tag {
-        TAG_UTC_TIME if digits.len() == 12 => {
+        DER_TAG_UTC_TIME if digits.len() == 12 => {
             let year: i64 = digits.get(..2)?.parse().ok()?;
             (if year < 50 { 2000 + year } else { 1900 + year }, digits.get(2..)?)
         }
-        TAG_GENERALIZED_TIME if digits.len() == 14 => {
+        DER_TAG_GENERALIZED_TIME if digits.len() == 14 => {
             (digits.get(..4)?.parse().ok()?, digits.get(4..)?)
         }
         _ => return None,
@@ -596,7 +608,10 @@ mod tests {
                 let mut corrupt = der.clone();
                 corrupt[offset] ^= 0xff;
                 let _ = (parse_not_after(&corrupt), parse_not_after(&der[..offset]));
-                let _ = (SignedParts::parse(&corrupt), SignedParts::parse(&der[..offset]));
+                let _ = (
+                    CertificateSignatureParts::parse(&corrupt),
+                    CertificateSignatureParts::parse(&der[..offset]),
+                );
             }
         }
 

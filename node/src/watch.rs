@@ -11,8 +11,8 @@ use tokio::sync::oneshot;
 use tonic::{Status, Streaming};
 
 use crate::call;
-use crate::call_context::{CallContext, sanitize_text};
-use crate::connection::Connection;
+use crate::call_context::{RpcErrorContext, sanitize_server_text};
+use crate::connection::GrpcConnection;
 use crate::error::Error;
 
 /// An open watch on all keys.
@@ -20,7 +20,7 @@ pub struct Watch {
     /// The event that was received while opening the watch, until [`Watch::next`] returns it.
     first_event: Option<WatchEvent>,
     responses: Streaming<pb::WatchResponse>,
-    context: CallContext,
+    context: RpcErrorContext,
     _request_guard: RequestStreamGuard,
 }
 
@@ -82,7 +82,7 @@ impl Watch {
     /// Opens a watch starting at revision `from`, and waits for the first response, because
     /// authentication errors are not reported before that. The member ends the watch if it has no
     /// leader.
-    pub(crate) async fn open(connection: &Connection, from: Revision) -> Result<Self, Error> {
+    pub(crate) async fn open(connection: &GrpcConnection, from: Revision) -> Result<Self, Error> {
         let create = pb::WatchCreateRequest {
             // In etcd's API, a key and range end of `\0` select all keys.
             key: vec![0].into(),
@@ -93,13 +93,13 @@ impl Watch {
         let (request_guard, requests) = RequestStreamGuard::with_request(request);
 
         let timeout = connection.command_timeout();
-        let responses = connection.stream(call::WATCH_ALL, requests, timeout).await?;
-        let context = connection.context().clone();
+        let responses = connection.call_streaming(call::WATCH_ALL_KEYS, requests, timeout).await?;
+        let context = connection.error_context().clone();
         let mut watch =
             Self { first_event: None, responses, context, _request_guard: request_guard };
 
         let first_event = tokio::time::timeout(timeout, watch.next()).await;
-        let timed_out = |_| watch.context.timeout_error(call::WATCH_ALL.name, timeout);
+        let timed_out = |_| watch.context.timeout_error(call::WATCH_ALL_KEYS.name, timeout);
         let first_event = first_event.map_err(timed_out)??;
         Ok(Self { first_event: Some(first_event), ..watch })
     }
@@ -113,7 +113,7 @@ impl Watch {
             return Ok(first_event);
         }
 
-        let name = call::WATCH_ALL.name;
+        let name = call::WATCH_ALL_KEYS.name;
         loop {
             let response = self.responses.next().await.ok_or_else(|| Error::Lost {
                 endpoint: self.context.endpoint.clone(),
@@ -125,7 +125,9 @@ impl Watch {
                 Err(status) if status.message().contains("message length too large") => {
                     return Ok(WatchEvent::TooLarge);
                 }
-                response => response.map_err(|status| self.context.status_error(name, &status))?,
+                response => {
+                    response.map_err(|status| self.context.grpc_status_error(name, &status))?
+                }
             };
 
             let header = response.header.unwrap_or_default();
@@ -154,13 +156,17 @@ impl Watch {
 
 /// Converts the reason for a canceled watch into an error. etcd sends the reason in a response
 /// message rather than as the call's status.
-pub(crate) fn cancellation_error(context: &CallContext, call: &'static str, reason: &str) -> Error {
-    match context.status_error(call, &Status::unknown(reason)) {
+pub(crate) fn cancellation_error(
+    context: &RpcErrorContext,
+    call: &'static str,
+    reason: &str,
+) -> Error {
+    match context.grpc_status_error(call, &Status::unknown(reason)) {
         error if error.is_auth_error() => error,
         _ => {
             let separator = if reason.is_empty() { "" } else { ": " };
             let reason =
-                format!("the member canceled the watch{separator}{}", sanitize_text(reason));
+                format!("the member canceled the watch{separator}{}", sanitize_server_text(reason));
             Error::Lost { endpoint: context.endpoint.clone(), call, reason }
         }
     }
@@ -173,7 +179,7 @@ mod tests {
     /// The cancel reasons are the messages that etcd 3.4 to 3.6 send.
     #[test]
     fn cancel_reasons_are_classified() {
-        let context = CallContext { endpoint: "h:1".into(), ..CallContext::default() };
+        let context = RpcErrorContext { endpoint: "h:1".into(), ..RpcErrorContext::default() };
         let denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
         let stale = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
         for (reason, fresh_token_may_help, text) in [

@@ -8,8 +8,8 @@ use etcdr_schemas::pb::etcd as pb;
 use etcdr_schemas::pb::etcd::request_op::Request;
 use etcdr_schemas::{MemberId, Revision};
 
-use crate::call::{self, Call};
-use crate::connection::Connection;
+use crate::call::{self, EtcdRpc};
+use crate::connection::GrpcConnection;
 use crate::error::Error;
 
 /// A put or a deletion that applies only if the key is unchanged.
@@ -28,11 +28,11 @@ pub struct GuardedChange {
 /// A handle for modifying keys and leases through a [`crate::Client`].
 #[derive(Debug, Clone, Copy)]
 pub struct Writer<'c> {
-    connection: &'c Connection,
+    connection: &'c GrpcConnection,
 }
 
 impl<'c> Writer<'c> {
-    pub(crate) const fn new(connection: &'c Connection) -> Self {
+    pub(crate) const fn new(connection: &'c GrpcConnection) -> Self {
         Self { connection }
     }
 
@@ -47,7 +47,7 @@ impl<'c> Writer<'c> {
         lease: i64,
     ) -> Result<Revision, Error> {
         let request = pb::PutRequest { key: key.into(), value: value.into(), lease };
-        let reply: pb::PutResponse = self.connection.unary(call::PUT, request).await?;
+        let reply: pb::PutResponse = self.connection.call_unary(call::PUT, request).await?;
         Ok(header_revision(reply.header))
     }
 
@@ -66,7 +66,7 @@ impl<'c> Writer<'c> {
         let success =
             pairs.into_iter().map(|pair| pb::RequestOp { request: Some(put(pair)) }).collect();
         let request = pb::TxnRequest { compare: Vec::new(), success };
-        let reply: pb::TxnResponse = self.connection.unary(call::TXN, request).await?;
+        let reply: pb::TxnResponse = self.connection.call_unary(call::TXN, request).await?;
         Ok(header_revision(reply.header))
     }
 
@@ -97,13 +97,13 @@ impl<'c> Writer<'c> {
         changes: impl IntoIterator<Item = GuardedChange>,
     ) -> Result<Option<Revision>, Error> {
         /// `Compare.CompareTarget.MOD` in etcd's API.
-        const MOD: i32 = 2;
+        const COMPARE_MOD_REVISION: i32 = 2;
 
         let mut request = pb::TxnRequest::default();
         for GuardedChange { key, value, lease, mod_revision } in changes {
             request.compare.push(pb::Compare {
                 result: 0,
-                target: MOD,
+                target: COMPARE_MOD_REVISION,
                 key: key.clone(),
                 mod_revision,
             });
@@ -117,7 +117,7 @@ impl<'c> Writer<'c> {
             request.success.push(pb::RequestOp { request: Some(operation) });
         }
 
-        let reply: pb::TxnResponse = self.connection.unary(call::TXN, request).await?;
+        let reply: pb::TxnResponse = self.connection.call_unary(call::TXN, request).await?;
         Ok(reply.succeeded.then(|| header_revision(reply.header)))
     }
 
@@ -133,7 +133,7 @@ impl<'c> Writer<'c> {
     ) -> Result<u64, Error> {
         let request = pb::DeleteRangeRequest { key: key.into(), range_end: range_end.into() };
         let reply: pb::DeleteRangeResponse =
-            self.connection.unary(call::DELETE_RANGE, request).await?;
+            self.connection.call_unary(call::DELETE_RANGE, request).await?;
         Ok(u64::try_from(reply.deleted).unwrap_or(0))
     }
 
@@ -154,7 +154,7 @@ impl<'c> Writer<'c> {
     pub async fn lease_grant(&self, ttl: i64) -> Result<i64, Error> {
         let request = pb::LeaseGrantRequest { ttl, id: 0 };
         let reply: pb::LeaseGrantResponse =
-            self.connection.unary(call::LEASE_GRANT, request).await?;
+            self.connection.call_unary(call::LEASE_GRANT, request).await?;
         Ok(reply.id)
     }
 
@@ -180,11 +180,11 @@ fn header_revision(header: Option<pb::ResponseHeader>) -> Revision {
 /// keys to it.
 #[derive(Debug, Clone, Copy)]
 pub struct Maintenance<'c> {
-    connection: &'c Connection,
+    connection: &'c GrpcConnection,
 }
 
 impl<'c> Maintenance<'c> {
-    pub(crate) const fn new(connection: &'c Connection) -> Self {
+    pub(crate) const fn new(connection: &'c GrpcConnection) -> Self {
         Self { connection }
     }
 
@@ -195,7 +195,8 @@ impl<'c> Maintenance<'c> {
     /// Returns an error if the request fails.
     pub async fn defragment(&self) -> Result<(), Error> {
         let request = pb::DefragmentRequest {};
-        let _: pb::DefragmentResponse = self.connection.unary(call::DEFRAGMENT, request).await?;
+        let _: pb::DefragmentResponse =
+            self.connection.call_unary(call::DEFRAGMENT, request).await?;
         Ok(())
     }
 
@@ -209,7 +210,7 @@ impl<'c> Maintenance<'c> {
     /// yet, or another error if the request fails.
     pub async fn compact(&self, revision: Revision, physical: bool) -> Result<(), Error> {
         let request = pb::CompactionRequest { revision: revision.0, physical };
-        let _: pb::CompactionResponse = self.connection.unary(call::COMPACT, request).await?;
+        let _: pb::CompactionResponse = self.connection.call_unary(call::COMPACT, request).await?;
         Ok(())
     }
 
@@ -219,7 +220,7 @@ impl<'c> Maintenance<'c> {
     /// Returns an error if the request fails.
     pub async fn disarm_no_space(&self, member: MemberId) -> Result<(), Error> {
         const NOSPACE: i32 = 1;
-        self.disarm(member, NOSPACE).await
+        self.disarm_alarm(member, NOSPACE).await
     }
 
     /// Disarms the CORRUPT alarm that names `member`. Other alarms stay active.
@@ -228,22 +229,22 @@ impl<'c> Maintenance<'c> {
     /// Returns an error if the request fails.
     pub async fn disarm_corrupt(&self, member: MemberId) -> Result<(), Error> {
         const CORRUPT: i32 = 2;
-        self.disarm(member, CORRUPT).await
+        self.disarm_alarm(member, CORRUPT).await
     }
 
     /// Disarms one of a member's alarms. `alarm` is a value of etcd's `AlarmType`.
-    async fn disarm(&self, member: MemberId, alarm: i32) -> Result<(), Error> {
+    async fn disarm_alarm(&self, member: MemberId, alarm: i32) -> Result<(), Error> {
         const DEACTIVATE: i32 = 2;
 
         let request = pb::AlarmRequest { action: DEACTIVATE, member_id: member.0, alarm };
-        let _: pb::AlarmResponse = self.connection.unary(call::ALARM, request).await?;
+        let _: pb::AlarmResponse = self.connection.call_unary(call::ALARM, request).await?;
         Ok(())
     }
 }
 
 // Membership changes, made by operators and for members that have lost their data.
 
-const MEMBER_UPDATE: Call = Call {
+const MEMBER_UPDATE: EtcdRpc = EtcdRpc {
     name: "MemberUpdate",
     path: "/etcdserverpb.Cluster/MemberUpdate",
     ..call::MEMBER_PROMOTE
@@ -253,11 +254,11 @@ const MEMBER_UPDATE: Call = Call {
 /// requires quorum, and etcd rejects changes that would put quorum at risk.
 #[derive(Debug, Clone, Copy)]
 pub struct Membership<'c> {
-    connection: &'c Connection,
+    connection: &'c GrpcConnection,
 }
 
 impl<'c> Membership<'c> {
-    pub(crate) const fn new(connection: &'c Connection) -> Self {
+    pub(crate) const fn new(connection: &'c GrpcConnection) -> Self {
         Self { connection }
     }
 
@@ -269,10 +270,11 @@ impl<'c> Membership<'c> {
     /// member is disconnected, or another error if the request fails.
     pub async fn add_learner(&self, peer_urls: Vec<String>) -> Result<MemberId, Error> {
         let request = pb::MemberAddRequest { peer_urls, is_learner: true };
-        let reply: pb::MemberAddResponse = self.connection.unary(call::MEMBER_ADD, request).await?;
+        let reply: pb::MemberAddResponse =
+            self.connection.call_unary(call::MEMBER_ADD, request).await?;
         let member = reply.member.map(|member| MemberId(member.id));
         member.ok_or_else(|| {
-            self.connection.context().invalid_reply(
+            self.connection.error_context().invalid_reply_error(
                 call::MEMBER_ADD.name,
                 "the response does not include the new member",
             )
@@ -287,7 +289,7 @@ impl<'c> Membership<'c> {
     pub async fn remove(&self, member: MemberId) -> Result<(), Error> {
         let request = pb::MemberRemoveRequest { id: member.0 };
         let _: pb::MemberRemoveResponse =
-            self.connection.unary(call::MEMBER_REMOVE, request).await?;
+            self.connection.call_unary(call::MEMBER_REMOVE, request).await?;
         Ok(())
     }
 
@@ -303,7 +305,8 @@ impl<'c> Membership<'c> {
         peer_urls: Vec<String>,
     ) -> Result<(), Error> {
         let request = pb::MemberUpdateRequest { id: member.0, peer_urls };
-        let _: pb::MemberUpdateResponse = self.connection.unary(MEMBER_UPDATE, request).await?;
+        let _: pb::MemberUpdateResponse =
+            self.connection.call_unary(MEMBER_UPDATE, request).await?;
         Ok(())
     }
 
@@ -315,7 +318,7 @@ impl<'c> Membership<'c> {
     pub async fn promote(&self, member: MemberId) -> Result<(), Error> {
         let request = pb::MemberPromoteRequest { id: member.0 };
         let _: pb::MemberPromoteResponse =
-            self.connection.unary(call::MEMBER_PROMOTE, request).await?;
+            self.connection.call_unary(call::MEMBER_PROMOTE, request).await?;
         Ok(())
     }
 }

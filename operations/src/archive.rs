@@ -26,7 +26,7 @@ pub use reading::builder::WrittenMoment;
 pub use reading::deletions::{
     Deletion, MassDeletion, deletion_history, last_deletion, last_mass_deletion,
 };
-pub(crate) use reading::deletions::{lifecycle_history, start_of_last_deletion};
+pub(crate) use reading::deletions::{read_object_lifecycle_history, start_of_last_deletion};
 pub use reading::fallback::{BuiltMoment, MakeFile};
 pub use reading::finder::{Finder, FoundMoment, LastChange, MomentName};
 pub use reading::gaps::Gaps;
@@ -40,7 +40,7 @@ pub use reading::{check, coverage, finder};
 pub use retention::dependencies::{KnownSnapshots, OldSegments, required_snapshots};
 pub use retention::expiration::{infer_agent_retention, prune};
 pub use retention::holds::{HoldEntry, hold, holds_of, holds_of_moment, release};
-pub(crate) use retention::holds::{copy_hold, is_archive_hold};
+pub(crate) use retention::holds::{copy_hold_if_stronger, is_archive_hold};
 pub use writing::archiver::{ArchiveProgress, Archiver, BaseSnapshotThrottle};
 pub use writing::backlog::Backlog;
 pub use writing::{accounts, archiver, follower};

@@ -17,7 +17,7 @@ use etcdr_schemas::{ClusterId, ClusterName, MemberId, MessagePart, Revision, Sna
 
 use crate::archive::MomentName;
 use crate::recovery::member::survivor::Survivor;
-use crate::recovery::recover::{POD_TIMEOUT, RecoverError};
+use crate::recovery::recover::{POD_START_STOP_TIMEOUT, RecoverError};
 use crate::setup::trust::memory::changes::MissingChanges;
 
 mod diagnosis;
@@ -330,7 +330,7 @@ pub enum Error {
     #[error("{0} requires snapshot manifests, which external snapshots do not have")]
     NeedsManifest(String),
     /// An external snapshot is incomplete, corrupt or unreadable.
-    #[error("{name} {}: {reason}", describe_state(*state))]
+    #[error("{name} {}: {reason}", describe_file_state(*state))]
     UnusableFile {
         /// The name of the file.
         name: String,
@@ -383,7 +383,7 @@ pub enum Error {
         newest: HistoryId,
     },
     /// No snapshot or segment covers the requested recovery point.
-    #[error("no recovery point matches {wanted}{}", nearest_points_hint(*before, *after))]
+    #[error("no recovery point matches {wanted}{}", nearest_recovery_points_hint(*before, *after))]
     NotCovered {
         /// The requested recovery point.
         wanted: String,
@@ -587,7 +587,7 @@ pub enum Error {
     )]
     OtherManifest,
     /// The kubelet did not stop a pod in time.
-    #[error("{program} is still running {} s after it was told to stop", POD_TIMEOUT.as_secs())]
+    #[error("{program} is still running {} s after it was told to stop", POD_START_STOP_TIMEOUT.as_secs())]
     StillRuns {
         /// The name of the program that is still running.
         program: &'static str,
@@ -595,7 +595,7 @@ pub enum Error {
     /// A pod did not start or did not become ready in time.
     #[error(
         "{program} is still not ready {} s after its static pod manifest was restored: {reason}",
-        POD_TIMEOUT.as_secs()
+        POD_START_STOP_TIMEOUT.as_secs()
     )]
     PodSilent {
         /// The name of the program that is not ready.
@@ -642,7 +642,7 @@ impl Error {
     }
 
     /// Wraps an error from the destination repository of a copy.
-    pub(crate) fn copy_target(to: &Repository, error: etcdr_repository::Error) -> Self {
+    pub(crate) fn from_copy_target_error(to: &Repository, error: etcdr_repository::Error) -> Self {
         Self::CopyTarget { location: to.location().to_string(), error: Box::new(error) }
     }
 
@@ -658,7 +658,7 @@ impl Error {
 
     /// Converts [`Error::Object`] into [`Error::Repository`] if the inner error is no longer
     /// shared.
-    pub(crate) fn unwrap_shared(self) -> Self {
+    pub(crate) fn unwrap_shared_object_error(self) -> Self {
         match self {
             Self::Object(error) => {
                 Arc::try_unwrap(error).map_or_else(Self::Object, Self::Repository)
@@ -692,7 +692,7 @@ const fn is_repository_missing(error: &etcdr_repository::Error) -> bool {
 }
 
 /// Returns the phrase that follows a file's name in the message of [`Error::UnusableFile`].
-const fn describe_state(state: FileState) -> &'static str {
+const fn describe_file_state(state: FileState) -> &'static str {
     match state {
         FileState::Incomplete => "is incomplete",
         FileState::Damaged => "is corrupt",
@@ -701,7 +701,7 @@ const fn describe_state(state: FileState) -> &'static str {
 }
 
 /// Returns the message suffix that names the nearest recovery points, if there are any.
-fn nearest_points_hint(before: Option<Revision>, after: Option<Revision>) -> String {
+fn nearest_recovery_points_hint(before: Option<Revision>, after: Option<Revision>) -> String {
     match (before, after) {
         (Some(before), Some(after)) => {
             format!("; the nearest recovery points are @r{before} and @r{after}")

@@ -19,7 +19,7 @@ pub fn of_notices<'a>(notices: impl IntoIterator<Item = &'a Notice>) -> ExitCode
     let is_expected = |notice: &Notice| {
         notice.is(NoticeKind::ReplicaFailover) || notice.is(NoticeKind::ExternalSkipped)
     };
-    warnings_if(notices.into_iter().any(|notice| notice.is_warning() && !is_expected(notice)))
+    success_exit_code(notices.into_iter().any(|notice| notice.is_warning() && !is_expected(notice)))
 }
 
 /// Returns the exit code for the notices from resolving a snapshot name, in any operation except a
@@ -54,7 +54,7 @@ pub fn of_verification(report: &VerifyReport) -> ExitCode {
         verify::FILES_UNUSABLE,
     ];
     let is_caveat = |finding: &Finding| caveats.iter().any(|kind| kind.code == finding.code);
-    warnings_if(report.findings.iter().any(is_caveat))
+    success_exit_code(report.findings.iter().any(is_caveat))
 }
 
 /// Returns the exit code of a verification of the change archive. An empty archive is a warning.
@@ -65,7 +65,7 @@ pub fn of_archive_verification(report: &StreamVerifyReport) -> ExitCode {
     }
 
     let has_warnings = report.findings.iter().any(|finding| finding.severity == Severity::Warning);
-    warnings_if(has_warnings || report.parts.is_empty())
+    success_exit_code(has_warnings || report.parts.is_empty())
 }
 
 /// Returns the exit code of an audit.
@@ -96,7 +96,7 @@ pub fn of_audits(codes: &[ExitCode], has_findings: bool) -> ExitCode {
     } else if all_lack_key && !has_findings {
         ExitCode::Key
     } else {
-        warnings_if(has_findings || codes.iter().any(|code| *code != ExitCode::Done))
+        success_exit_code(has_findings || codes.iter().any(|code| *code != ExitCode::Done))
     }
 }
 
@@ -114,7 +114,7 @@ pub const fn of_drill(verdict: DrillVerdict) -> ExitCode {
 /// Returns the exit code of a prune.
 #[must_use]
 pub fn of_prune(report: &PruneReport) -> ExitCode {
-    warnings_if(!report.unusable.is_empty() || !report.warnings.is_empty())
+    success_exit_code(!report.unusable.is_empty() || !report.warnings.is_empty())
 }
 
 /// Returns the exit code of a copy that did not end with an error.
@@ -127,7 +127,9 @@ pub fn of_copy(report: &CopyReport) -> ExitCode {
     }
 
     let has_diverged = report.changes.iter().any(|changes| !changes.apart.is_empty());
-    warnings_if(has_outcome(CopyOutcome::Refused) || has_diverged || !report.warnings.is_empty())
+    success_exit_code(
+        has_outcome(CopyOutcome::Refused) || has_diverged || !report.warnings.is_empty(),
+    )
 }
 
 /// Returns the exit code of a key rotation that did not end with an error.
@@ -142,7 +144,7 @@ pub fn of_rotation(report: &KeyRotateReport) -> ExitCode {
         let is_incomplete = has_outcome(RotateOutcome::Withheld)
             || has_outcome(RotateOutcome::Plain)
             || report.changes.left > 0;
-        warnings_if(is_incomplete || !report.warnings.is_empty())
+        success_exit_code(is_incomplete || !report.warnings.is_empty())
     }
 }
 
@@ -152,7 +154,7 @@ pub fn of_clusters(report: &ClustersReport) -> ExitCode {
     if report.repositories.iter().any(|repository| repository.error.is_some()) {
         return ExitCode::Failed;
     }
-    warnings_if(report.clusters.iter().any(|cluster| !cluster.problems.is_empty()))
+    success_exit_code(report.clusters.iter().any(|cluster| !cluster.problems.is_empty()))
 }
 
 /// Returns the most severe exit code: corruption, then any other failure, then warnings. Among
@@ -172,11 +174,11 @@ pub fn most_severe(codes: &[ExitCode]) -> ExitCode {
 #[must_use]
 pub const fn with_warnings(code: ExitCode, has_warnings: bool) -> ExitCode {
     match code {
-        ExitCode::Done => warnings_if(has_warnings),
+        ExitCode::Done => success_exit_code(has_warnings),
         code => code,
     }
 }
 
-const fn warnings_if(has_warnings: bool) -> ExitCode {
+const fn success_exit_code(has_warnings: bool) -> ExitCode {
     if has_warnings { ExitCode::Warnings } else { ExitCode::Done }
 }

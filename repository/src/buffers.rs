@@ -11,19 +11,19 @@ use bytes::Bytes;
 /// A pool of reusable buffers that have the same purpose and a similar size.
 #[derive(Clone)]
 pub(crate) struct BufferPool {
-    idle: Arc<Mutex<Vec<Vec<u8>>>>,
-    max_idle: usize,
+    idle_buffers: Arc<Mutex<Vec<Vec<u8>>>>,
+    max_idle_buffers: usize,
 }
 
 impl BufferPool {
     /// Creates a pool that keeps at most `max_idle` unused buffers.
     pub(crate) fn new(max_idle: usize) -> Self {
-        Self { idle: Arc::default(), max_idle }
+        Self { idle_buffers: Arc::default(), max_idle_buffers: max_idle }
     }
 
     /// Returns an empty buffer with at least `capacity` bytes of capacity, reusing one if possible.
     pub(crate) fn take(&self, capacity: usize) -> Vec<u8> {
-        let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let idle = self.idle_buffers.lock().unwrap_or_else(PoisonError::into_inner).pop();
         let mut buffer = idle.unwrap_or_default();
         buffer.clear();
         buffer.reserve(capacity);
@@ -32,15 +32,15 @@ impl BufferPool {
 
     /// Returns `buffer` to the pool, or frees it if the pool is full.
     pub(crate) fn recycle(&self, buffer: Vec<u8>) {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        if idle.len() < self.max_idle {
+        let mut idle = self.idle_buffers.lock().unwrap_or_else(PoisonError::into_inner);
+        if idle.len() < self.max_idle_buffers {
             idle.push(buffer);
         }
     }
 
     /// Wraps a filled buffer in `Bytes`. The buffer returns to the pool when its last reference is
     /// dropped.
-    pub(crate) fn share(&self, buffer: Vec<u8>) -> Bytes {
+    pub(crate) fn to_pooled_bytes(&self, buffer: Vec<u8>) -> Bytes {
         Bytes::from_owner(PooledBuffer { buffer, pool: self.clone() })
     }
 }
@@ -74,7 +74,7 @@ mod tests {
         buffer.extend_from_slice(b"hello");
         let address = buffer.as_ptr();
 
-        let shared = pool.share(buffer);
+        let shared = pool.to_pooled_bytes(buffer);
         let other = pool.take(100);
         let slice = shared.slice(1..3);
         drop(shared);
@@ -86,6 +86,6 @@ mod tests {
 
         pool.recycle(reused);
         pool.recycle(other);
-        assert_eq!(pool.idle.lock().unwrap().len(), 1);
+        assert_eq!(pool.idle_buffers.lock().unwrap().len(), 1);
     }
 }

@@ -21,15 +21,15 @@ use object_store::ObjectMeta;
 use object_store::path::Path as Key;
 
 /// The maximum size of a cached object. A manifest is about 3 KiB.
-const MAX_OBJECT_BYTES: u64 = 64 << 10;
+const MAX_CACHED_OBJECT_BYTES: u64 = 64 << 10;
 /// The maximum total size of the cache for one repository.
-const MAX_TOTAL_BYTES: u64 = 256 << 20;
+const MAX_CACHE_BYTES: u64 = 256 << 20;
 /// The maximum number of cached objects for one repository.
-const MAX_OBJECTS: u64 = 100_000;
+const MAX_CACHED_OBJECTS: u64 = 100_000;
 /// The maximum number of repositories that have a cache.
-const MAX_REPOSITORIES: usize = 16;
+const MAX_CACHED_REPOSITORIES: usize = 16;
 /// The first line of every cache file.
-const MAGIC: &[u8] = b"etcdr cache 1\n";
+const CACHE_FILE_MAGIC: &[u8] = b"etcdr cache 1\n";
 
 /// A hash of an object's size, modification time and ETag, which changes when the object is
 /// rewritten.
@@ -46,13 +46,13 @@ impl Stamp {
 
 /// The local manifest cache for one repository. Cloning it is cheap.
 #[derive(Debug, Clone)]
-pub(crate) struct Cache {
+pub(crate) struct ManifestCache {
     directory: Arc<Path>,
     total_bytes: Arc<AtomicU64>,
     object_count: Arc<AtomicU64>,
 }
 
-impl Cache {
+impl ManifestCache {
     /// Opens or creates the cache for `repository` under `root`. Returns `None` if the cache
     /// directory is unusable.
     pub(crate) fn open(root: &Path, repository: &str) -> Option<Self> {
@@ -76,7 +76,7 @@ impl Cache {
             total_bytes += entry.metadata().map_or(0, |metadata| metadata.len());
             object_count += 1;
         }
-        if total_bytes > MAX_TOTAL_BYTES || object_count > MAX_OBJECTS {
+        if total_bytes > MAX_CACHE_BYTES || object_count > MAX_CACHED_OBJECTS {
             // Start over. The next listing caches the objects that are still needed.
             fs::remove_dir_all(&directory).ok()?;
             DirBuilder::new().mode(0o700).create(&directory).ok()?;
@@ -99,9 +99,9 @@ impl Cache {
     pub(crate) fn get(&self, key: &Key, stamp: Stamp) -> Option<Bytes> {
         let file = fs::File::open(self.entry_path(key)).ok()?;
         let mut contents = Vec::new();
-        file.take(MAX_OBJECT_BYTES + 1024).read_to_end(&mut contents).ok()?;
+        file.take(MAX_CACHED_OBJECT_BYTES + 1024).read_to_end(&mut contents).ok()?;
 
-        let rest = contents.strip_prefix(MAGIC)?.strip_prefix(stamp.0.as_bytes())?;
+        let rest = contents.strip_prefix(CACHE_FILE_MAGIC)?.strip_prefix(stamp.0.as_bytes())?;
         let (digest, bytes) = rest.split_at_checked(stamp.0.as_bytes().len())?;
         (Sha256Digest::of(bytes).as_bytes() == digest).then(|| Bytes::copy_from_slice(bytes))
     }
@@ -111,9 +111,9 @@ impl Cache {
     pub(crate) fn put(&self, key: &Key, stamp: Stamp, bytes: &[u8]) {
         let size = bytes.len() as u64;
         let is_full = self.total_bytes.load(Ordering::Relaxed).saturating_add(size)
-            > MAX_TOTAL_BYTES
-            || self.object_count.load(Ordering::Relaxed) >= MAX_OBJECTS;
-        if size > MAX_OBJECT_BYTES || is_full {
+            > MAX_CACHE_BYTES
+            || self.object_count.load(Ordering::Relaxed) >= MAX_CACHED_OBJECTS;
+        if size > MAX_CACHED_OBJECT_BYTES || is_full {
             return;
         }
 
@@ -131,20 +131,20 @@ impl Cache {
             options.write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
 
         let digest = Sha256Digest::of(bytes);
-        let parts: [&[u8]; 4] = [MAGIC, stamp.0.as_bytes(), digest.as_bytes(), bytes];
+        let parts: [&[u8]; 4] = [CACHE_FILE_MAGIC, stamp.0.as_bytes(), digest.as_bytes(), bytes];
         file.write_all(&parts.concat())?;
         fs::rename(&temp_path, &path).inspect_err(|_| drop(fs::remove_file(&temp_path)))
     }
 }
 
-/// Deletes the caches of all but the [`MAX_REPOSITORIES`] most recently used repositories.
+/// Deletes the caches of all but the [`MAX_CACHED_REPOSITORIES`] most recently used repositories.
 fn evict_least_recently_used(parent: &Path) {
     let Ok(entries) = fs::read_dir(parent) else { return };
     let last_used =
         |entry: fs::DirEntry| Some((entry.metadata().ok()?.modified().ok()?, entry.path()));
     let mut caches: Vec<_> = entries.flatten().filter_map(last_used).collect();
     caches.sort_unstable_by(|a, b| b.cmp(a));
-    for (_, path) in caches.into_iter().skip(MAX_REPOSITORIES) {
+    for (_, path) in caches.into_iter().skip(MAX_CACHED_REPOSITORIES) {
         let _ = fs::remove_dir_all(path);
     }
 }
@@ -168,14 +168,14 @@ mod tests {
     #[test]
     fn cache_returns_only_intact_entries_with_a_matching_stamp() {
         let dir = tempfile::tempdir().unwrap();
-        let cache = Cache::open(dir.path(), "s3://b/p").unwrap();
+        let cache = ManifestCache::open(dir.path(), "s3://b/p").unwrap();
         let key = Key::from("default/manifests/a.json");
         assert_eq!(cache.get(&key, stamp("1")), None);
         cache.put(&key, stamp("1"), b"one");
         assert_eq!(cache.get(&key, stamp("1")).as_deref(), Some(b"one".as_slice()));
         assert_eq!(cache.get(&key, stamp("2")), None, "it was written anew");
         assert_eq!(cache.get(&Key::from("other"), stamp("1")), None);
-        let other = Cache::open(dir.path(), "s3://b/other").unwrap();
+        let other = ManifestCache::open(dir.path(), "s3://b/other").unwrap();
         assert_eq!(other.get(&key, stamp("1")), None, "of another repository");
 
         let file = cache.entry_path(&key);
@@ -198,21 +198,25 @@ mod tests {
     #[test]
     fn cache_is_bounded_and_skips_unusable_directories() {
         let dir = tempfile::tempdir().unwrap();
-        let cache = Cache::open(dir.path(), "r").unwrap();
+        let cache = ManifestCache::open(dir.path(), "r").unwrap();
         let key = Key::from("k");
-        cache.put(&key, stamp("1"), &vec![0; usize::try_from(MAX_OBJECT_BYTES).unwrap() + 1]);
+        cache.put(
+            &key,
+            stamp("1"),
+            &vec![0; usize::try_from(MAX_CACHED_OBJECT_BYTES).unwrap() + 1],
+        );
         assert_eq!(cache.get(&key, stamp("1")), None, "too large");
 
-        for n in 0..MAX_REPOSITORIES + 3 {
-            Cache::open(dir.path(), &n.to_string()).unwrap();
+        for n in 0..MAX_CACHED_REPOSITORIES + 3 {
+            ManifestCache::open(dir.path(), &n.to_string()).unwrap();
         }
         let count = fs::read_dir(dir.path().join("manifests")).unwrap().count();
-        assert_eq!(count, MAX_REPOSITORIES);
+        assert_eq!(count, MAX_CACHED_REPOSITORIES);
 
-        assert!(Cache::open(Path::new("/proc/nowhere"), "r").is_none());
+        assert!(ManifestCache::open(Path::new("/proc/nowhere"), "r").is_none());
         let directory = cache.directory.to_path_buf();
         let _ = fs::create_dir_all(&directory);
         fs::set_permissions(&directory, fs::Permissions::from_mode(0o755)).unwrap();
-        assert!(Cache::open(dir.path(), "r").is_none(), "others may look into it");
+        assert!(ManifestCache::open(dir.path(), "r").is_none(), "others may look into it");
     }
 }

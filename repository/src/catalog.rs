@@ -70,7 +70,7 @@ impl Repository {
     /// # Errors
     /// Returns [`Error::TooManySnapshots`] or [`Error::Store`].
     pub async fn list(&self, cluster: &ClusterName) -> Result<Listing> {
-        with_retries(&self.patience, || list_manifests(self, cluster)).await
+        with_retries(&self.retry_policy, || list_manifests(self, cluster)).await
     }
 
     /// Returns the names of the clusters that have objects in this repository.
@@ -105,19 +105,19 @@ impl Repository {
     /// [`Error::Unsigned`], [`Error::BadSignature`], [`Error::OtherRepository`],
     /// [`Error::Manifest`], [`Error::Damaged`] and [`Error::Store`].
     pub async fn manifest(&self, cluster: &ClusterName, id: &SnapshotId) -> Result<LoadedManifest> {
-        self.manifest_with_stamps(cluster, id, None).await
+        self.read_manifest_cached(cluster, id, None).await
     }
 
     /// Reads a manifest like [`Repository::manifest`]. The `stamps` from a listing enable the
     /// cache, and save the request that checks whether a signature exists.
-    pub(crate) async fn manifest_with_stamps(
+    pub(crate) async fn read_manifest_cached(
         &self,
         cluster: &ClusterName,
         id: &SnapshotId,
         stamps: Option<ManifestStamps>,
     ) -> Result<LoadedManifest> {
         let bytes =
-            match self.manifest_bytes_with_stamps(cluster, id, stamps.unwrap_or_default()).await {
+            match self.read_manifest_bytes_cached(cluster, id, stamps.unwrap_or_default()).await {
                 Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
                     return Err(Error::UnknownSnapshot {
                         cluster: cluster.clone(),
@@ -164,23 +164,23 @@ impl Repository {
     }
 
     /// Reads the raw bytes of a manifest, without verifying them.
-    pub(crate) async fn manifest_bytes(
+    pub(crate) async fn read_manifest_bytes(
         &self,
         cluster: &ClusterName,
         id: &SnapshotId,
     ) -> Result<bytes::Bytes> {
-        self.manifest_bytes_with_stamps(cluster, id, ManifestStamps::default()).await
+        self.read_manifest_bytes_cached(cluster, id, ManifestStamps::default()).await
     }
 
     /// Reads the raw bytes of a manifest, from the cache if the cached copy matches `stamps`.
-    pub(crate) async fn manifest_bytes_with_stamps(
+    pub(crate) async fn read_manifest_bytes_cached(
         &self,
         cluster: &ClusterName,
         id: &SnapshotId,
         stamps: ManifestStamps,
     ) -> Result<bytes::Bytes> {
         let key = layout::manifest(cluster, id);
-        self.read_cached(&key, MAX_MANIFEST_BYTES, stamps.manifest).await
+        self.read_cached_object(&key, MAX_MANIFEST_BYTES, stamps.manifest).await
     }
 
     /// Verifies the signature of `manifest`. Without a public key, only checks whether a signature
@@ -196,7 +196,7 @@ impl Repository {
         let Some(public_key) = &self.public_key else {
             let has_signature = match stamps {
                 Some(stamps) => stamps.signature.is_some(),
-                None => self.head(&key).await?.is_some(),
+                None => self.head_object(&key).await?.is_some(),
             };
             return Ok(if has_signature {
                 SignatureState::NotChecked
@@ -206,7 +206,7 @@ impl Repository {
         };
 
         let stamp = stamps.and_then(|stamps| stamps.signature);
-        let read = self.read_cached(&key, MAX_MINISIGN_FILE_BYTES, stamp).await;
+        let read = self.read_cached_object(&key, MAX_MINISIGN_FILE_BYTES, stamp).await;
         let signature = match read {
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
                 return Err(Error::Unsigned { id: *id });
@@ -276,10 +276,10 @@ fn parse_manifest(cluster: &ClusterName, id: &SnapshotId, bytes: &[u8]) -> Resul
 // Incremental loading of a cluster's most recent manifests.
 
 /// The number of concurrent reads when a window of manifests is loaded.
-const WINDOW_READ_CONCURRENCY: usize = 16;
+const RECENT_MANIFEST_CONCURRENCY: usize = 16;
 
 /// The maximum number of windows to read in search of a usable manifest.
-const MAX_WINDOWS: usize = 64;
+const MAX_MANIFEST_BATCHES: usize = 64;
 
 /// A cluster's most recent manifests, loaded on demand in the order of their IDs, newest first.
 pub struct RecentSnapshots<'a> {
@@ -288,10 +288,10 @@ pub struct RecentSnapshots<'a> {
     listing: &'a Listing,
     now: DateTime<Utc>,
     /// All snapshot IDs, newest first, except that those dated in the future come last.
-    order: Vec<SnapshotId>,
+    ids_newest_first: Vec<SnapshotId>,
     loaded_snapshots: Vec<RecentSnapshot>,
     /// The number of IDs in `order` that have been processed.
-    read_count: usize,
+    processed_id_count: usize,
 }
 
 /// A snapshot that [`RecentSnapshots`] has tried to load.
@@ -324,21 +324,21 @@ impl<'a> RecentSnapshots<'a> {
             cluster,
             listing,
             now,
-            order,
+            ids_newest_first: order,
             loaded_snapshots: Vec::new(),
-            read_count: 0,
+            processed_id_count: 0,
         }
     }
 
     /// Reads windows of manifests until one manifest is usable, all have been read, or
-    /// `MAX_WINDOWS` is reached.
+    /// `MAX_MANIFEST_BATCHES` is reached.
     ///
     /// This keeps invalid objects from other writers from hiding the real snapshots.
     ///
     /// # Errors
     /// Returns the same errors as [`RecentSnapshots::load_next_window`].
     pub async fn load_until_usable(&mut self) -> Result<()> {
-        for _ in 0..MAX_WINDOWS {
+        for _ in 0..MAX_MANIFEST_BATCHES {
             if !self.load_next_window().await?
                 || self.loaded_snapshots.iter().any(|snapshot| snapshot.loaded.is_some())
             {
@@ -353,16 +353,22 @@ impl<'a> RecentSnapshots<'a> {
     /// # Errors
     /// Returns [`Error::Store`] on a transient storage error. An unusable manifest is not an error.
     pub async fn load_next_window(&mut self) -> Result<bool> {
-        let ids: Vec<_> = self.order.iter().skip(self.read_count).take(WINDOW).copied().collect();
+        let ids: Vec<_> = self
+            .ids_newest_first
+            .iter()
+            .skip(self.processed_id_count)
+            .take(WINDOW)
+            .copied()
+            .collect();
         let this = &*self;
         let reads = stream::iter(ids.iter().copied())
             .map(|id| async move { this.load_snapshot(&id).await });
-        let results: Vec<_> = reads.buffered(WINDOW_READ_CONCURRENCY).collect().await;
+        let results: Vec<_> = reads.buffered(RECENT_MANIFEST_CONCURRENCY).collect().await;
 
         for result in results {
             self.loaded_snapshots.extend(result?);
         }
-        self.read_count = self.read_count.saturating_add(ids.len());
+        self.processed_id_count = self.processed_id_count.saturating_add(ids.len());
         Ok(!ids.is_empty())
     }
 
@@ -380,7 +386,7 @@ impl<'a> RecentSnapshots<'a> {
 
         let stored_at = self.listing.stored_at.get(id).copied();
         let stamps = self.listing.shown.get(id).copied();
-        match self.repository.manifest_with_stamps(self.cluster, id, stamps).await {
+        match self.repository.read_manifest_cached(self.cluster, id, stamps).await {
             Ok(loaded) => {
                 let candidate = Candidate::from_manifest(&loaded.manifest, stored_at, self.now);
                 Ok(Some(RecentSnapshot { candidate, loaded: Some(loaded), distrusted: false }))
@@ -408,8 +414,8 @@ impl<'a> RecentSnapshots<'a> {
 
     /// Returns all snapshot IDs, newest first, except that those dated in the future come last.
     #[must_use]
-    pub fn order(&self) -> &[SnapshotId] {
-        &self.order
+    pub fn ids_newest_first(&self) -> &[SnapshotId] {
+        &self.ids_newest_first
     }
 
     /// Returns `true` if the snapshot has been loaded and failed verification with the public key.

@@ -15,7 +15,7 @@ use crate::repository::Repository;
 /// The predecessor was among the newest [`WINDOW`] snapshots at commit time, but imported snapshots
 /// and snapshots of another etcd cluster may have been added in between. Without a limit, one
 /// broken link would cause every manifest to be read.
-const MAX_SEARCH_DISTANCE: usize = 2 * WINDOW;
+const MAX_PREDECESSOR_DISTANCE: usize = 2 * WINDOW;
 
 /// The status of the link from a manifest to its predecessor.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,7 +53,7 @@ impl Repository {
         };
         let position = (effective_time(&id), id);
         if let Some(previous) =
-            self.find_by_checksum(cluster, &listing.ids, position, expected).await?
+            self.find_manifest_by_checksum(cluster, &listing.ids, position, expected).await?
         {
             return Ok(Chain::Follows(previous));
         }
@@ -70,7 +70,12 @@ impl Repository {
             Some((last, Some(digest))) => {
                 chains.explains(&expected, |_| false, oldest)
                     || self
-                        .find_by_checksum(cluster, &ids, (effective_time(&last), last), digest)
+                        .find_manifest_by_checksum(
+                            cluster,
+                            &ids,
+                            (effective_time(&last), last),
+                            digest,
+                        )
                         .await?
                         .is_some()
             }
@@ -113,7 +118,7 @@ impl Repository {
 
     /// Searches the snapshots around `time`, except `id`, for the manifest with the `expected`
     /// checksum.
-    async fn find_by_checksum(
+    async fn find_manifest_by_checksum(
         &self,
         cluster: &ClusterName,
         ids: &[SnapshotId],
@@ -123,11 +128,11 @@ impl Repository {
         // Search both sides, because a save that started earlier may have been committed later. Try
         // the nearest older snapshots first.
         let position = ids.partition_point(|other| (other.time(), *other) > (time, id));
-        let older = ids.iter().skip(position).take(MAX_SEARCH_DISTANCE);
-        let newer = ids.iter().take(position).rev().take(MAX_SEARCH_DISTANCE);
+        let older = ids.iter().skip(position).take(MAX_PREDECESSOR_DISTANCE);
+        let newer = ids.iter().take(position).rev().take(MAX_PREDECESSOR_DISTANCE);
 
         for other in older.chain(newer).filter(|other| **other != id) {
-            match self.manifest_bytes(cluster, other).await {
+            match self.read_manifest_bytes(cluster, other).await {
                 Ok(bytes) if Sha256Digest::of(&bytes) == expected => return Ok(Some(*other)),
                 // Skip neighbors that do not match, are invalid, or were pruned after the listing.
                 Ok(_) | Err(Error::Damaged { .. }) => {}

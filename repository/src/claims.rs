@@ -14,7 +14,7 @@ use object_store::path::Path;
 use crate::error::{Error, Result};
 use crate::layout;
 use crate::newest::Lineage;
-use crate::records::{Record as _, none_if_missing, was_created};
+use crate::records::{JsonRecord as _, none_if_missing, was_created};
 use crate::repository::Repository;
 
 /// The highest lock record number for one scheduled run. At three renewals a minute, this lasts two
@@ -111,14 +111,14 @@ impl Repository {
             tick,
         });
 
-        let reads: Vec<_> = slots.map(|slot| self.read_open_claim(slot)).collect();
+        let reads: Vec<_> = slots.map(|slot| self.read_open_run_lock(slot)).collect();
         let claims: Vec<_> =
             stream::iter(reads).buffered(LOCK_READ_CONCURRENCY).try_collect().await?;
         Ok(claims.into_iter().flatten().collect())
     }
 
     /// Returns the newest lock record of `slot` if it is valid and open.
-    async fn read_open_claim(&self, slot: Slot) -> Result<Option<(Slot, Claim)>> {
+    async fn read_open_run_lock(&self, slot: Slot) -> Result<Option<(Slot, Claim)>> {
         match self.newest_claim(&slot).await {
             Ok(newest) => {
                 let open = newest.filter(|claim| claim.record.stage.is_open());
@@ -145,7 +145,7 @@ impl Repository {
         number: u32,
         record: &ClaimRecord,
     ) -> Result<bool> {
-        let key = claim_key(slot, number)?;
+        let key = run_lock_key(slot, number)?;
         // The conditional write is the entire protocol. The backend lets exactly one writer of each
         // number succeed, so no clocks are compared and nothing has to be released.
         self.create_record(&key, record).await
@@ -162,7 +162,7 @@ impl Repository {
         number: u32,
         record: &ClaimRecord,
     ) -> Result<bool> {
-        let key = claim_key(slot, number)?;
+        let key = run_lock_key(slot, number)?;
         was_created(self.create_without_precheck(&key, &record.encode(&key)?).await)
     }
 
@@ -172,12 +172,12 @@ impl Repository {
     /// Returns [`Error::Store`] if the request fails.
     pub async fn delete_claim(&self, slot: &Slot, number: u32) -> Result<()> {
         let key = layout::claim(&slot.lineage, &slot.schedule, slot.tick, number);
-        self.delete(&key).await.map(drop)
+        self.delete_object(&key).await.map(drop)
     }
 }
 
 /// Returns the key of a lock record, or an error if `number` exceeds [`MAX_CLAIMS`].
-fn claim_key(slot: &Slot, number: u32) -> Result<Path> {
+fn run_lock_key(slot: &Slot, number: u32) -> Result<Path> {
     let key = layout::claim(&slot.lineage, &slot.schedule, slot.tick, number);
     if number > MAX_CLAIMS {
         return Err(Error::damaged(&key, "the scheduled run has too many lock records"));
@@ -225,10 +225,10 @@ impl Repository {
 // records. Garbage collection deletes the objects of agents that no longer run.
 
 /// The reserved schedule name for recipient announcements, which no user schedule can have.
-const RECIPIENTS_SCHEDULE: &str = "_recipients";
+const ANNOUNCEMENT_SCHEDULE_NAME: &str = "_recipients";
 
 /// The maximum number of agents whose recipient announcements are read.
-const MAX_AGENTS: usize = 64;
+const MAX_ANNOUNCING_AGENTS: usize = 64;
 
 impl Repository {
     /// Publishes the recipients that an agent encrypts to, replacing its previous announcement.
@@ -240,7 +240,8 @@ impl Repository {
         cluster: &ClusterName,
         announcement: &AgentRecipients,
     ) -> Result<()> {
-        self.put_record(&announcement_key(cluster, &announcement.agent), announcement).await
+        self.put_record(&recipient_announcement_key(cluster, &announcement.agent), announcement)
+            .await
     }
 
     /// Returns the recipients that each agent of a cluster has announced.
@@ -255,8 +256,8 @@ impl Repository {
         cluster: &ClusterName,
     ) -> Result<Vec<AgentRecipients>> {
         let lineage = Lineage { name: cluster.clone(), cluster_id: None };
-        let prefix = layout::schedule_claims(&lineage, RECIPIENTS_SCHEDULE);
-        let keys = self.list_records(&prefix, MAX_AGENTS, |entry| Some(entry.location));
+        let prefix = layout::schedule_claims(&lineage, ANNOUNCEMENT_SCHEDULE_NAME);
+        let keys = self.list_records(&prefix, MAX_ANNOUNCING_AGENTS, |entry| Some(entry.location));
 
         let mut announcements = Vec::new();
         for key in keys.await? {
@@ -269,9 +270,9 @@ impl Repository {
 
 /// Returns the key of an agent's recipient announcement. A lock key must contain a time, so one is
 /// derived from a hash of the agent's name.
-fn announcement_key(cluster: &ClusterName, agent: &str) -> Path {
+fn recipient_announcement_key(cluster: &ClusterName, agent: &str) -> Path {
     let [a, b, c, d, ..] = *Sha256Digest::of(agent.as_bytes()).as_bytes();
     let seconds = TimeDelta::seconds(u32::from_be_bytes([a, b, c, d]).into());
     let lineage = Lineage { name: cluster.clone(), cluster_id: None };
-    layout::claim(&lineage, RECIPIENTS_SCHEDULE, DateTime::<Utc>::UNIX_EPOCH + seconds, 0)
+    layout::claim(&lineage, ANNOUNCEMENT_SCHEDULE_NAME, DateTime::<Utc>::UNIX_EPOCH + seconds, 0)
 }

@@ -11,12 +11,12 @@ use object_store::path::Path;
 
 use crate::error::{Error, Result, StoreFault};
 use crate::layout;
-use crate::records::{Record as _, none_if_missing};
+use crate::records::{JsonRecord as _, none_if_missing};
 use crate::repository::Repository;
-use crate::sign::{MAX_MINISIGN_FILE_BYTES, SigningKey, Subject};
+use crate::sign::{MAX_MINISIGN_FILE_BYTES, SignatureSubject, SigningKey};
 
 impl Repository {
-    /// Applies [`Repository::check_origin`] to a manifest.
+    /// Applies [`Repository::check_origin_repository`] to a manifest.
     ///
     /// # Errors
     /// Returns [`Error::OtherRepository`] or [`Error::Store`].
@@ -27,7 +27,10 @@ impl Repository {
         manifest: &Manifest,
     ) -> Result<()> {
         let origin_id = manifest.repository_id.as_deref();
-        self.check_origin(cluster, origin_id, &|| format!("the manifest of snapshot {id}")).await
+        self.check_origin_repository(cluster, origin_id, &|| {
+            format!("the manifest of snapshot {id}")
+        })
+        .await
     }
 
     /// Rejects an object that was written to another repository, unless a trusted copy record
@@ -38,7 +41,7 @@ impl Repository {
     ///
     /// # Errors
     /// Returns [`Error::OtherRepository`] or [`Error::Store`].
-    pub(crate) async fn check_origin(
+    pub(crate) async fn check_origin_repository(
         &self,
         cluster: &ClusterName,
         origin_id: Option<&str>,
@@ -74,13 +77,14 @@ impl Repository {
 
         if !self.create_record(&key, record).await? {
             // A record already exists, typically with an earlier timestamp.
-            if let Some(signed) = self.check_existing_record(&key, record, signer).await? {
+            if let Some(signed) = self.check_existing_copy_record(&key, record, signer).await? {
                 return Ok(signed);
             }
             self.put_record(&key, record).await?;
         }
 
-        self.sign_record(&key, record, &Subject::copy_record(&record.copy_of), signer).await?;
+        self.sign_record(&key, record, &SignatureSubject::copy_record(&record.copy_of), signer)
+            .await?;
         // The new record invalidates the cached lookups.
         self.copy_record_cache.lock().await.clear();
         Ok(signer.is_some())
@@ -91,27 +95,27 @@ impl Repository {
     /// A record must be rewritten if it differs from `record`, or if `signer` has not signed it.
     /// The key signs only bytes that this process writes, never bytes that another writer has
     /// stored.
-    async fn check_existing_record(
+    async fn check_existing_copy_record(
         &self,
         key: &Path,
         record: &CopyRecord,
         signer: Option<&SigningKey>,
     ) -> Result<Option<bool>> {
         let read = |key, limit| async move {
-            match self.read_small(&key, limit).await {
+            match self.read_small_object(&key, limit).await {
                 Err(Error::Damaged { .. }) => Ok(None),
                 read => none_if_missing(read),
             }
         };
         let Some(bytes) = read(key.clone(), CopyRecord::MAX_BYTES).await? else { return Ok(None) };
         let signature = read(layout::signature_of(key), MAX_MINISIGN_FILE_BYTES).await?;
-        if !matches_record(key, &bytes, record) {
+        if !matches_copy_record(key, &bytes, record) {
             return Ok(None);
         }
 
         let Some(signer) = signer else { return Ok(Some(signature.is_some())) };
         let public = signer.public_key()?;
-        let subject = Subject::copy_record(&record.copy_of);
+        let subject = SignatureSubject::copy_record(&record.copy_of);
         let is_valid = signature.is_some_and(|text| public.verify(&subject, &bytes, &text).is_ok());
         Ok(is_valid.then_some(true))
     }
@@ -132,9 +136,9 @@ impl Repository {
             cluster: cluster.clone(),
             written_at: DateTime::UNIX_EPOCH,
         };
-        let subject = Subject::copy_record(origin_id);
-        let copied = match self.read_signed(&key, CopyRecord::MAX_BYTES, &subject).await {
-            Ok(bytes) => matches_record(&key, &bytes, &expected),
+        let subject = SignatureSubject::copy_record(origin_id);
+        let copied = match self.read_signed_object(&key, CopyRecord::MAX_BYTES, &subject).await {
+            Ok(bytes) => matches_copy_record(&key, &bytes, &expected),
             Err(error) if error.store_fault().is_some_and(StoreFault::is_transient) => {
                 return Err(error);
             }
@@ -150,7 +154,7 @@ impl Repository {
 }
 
 /// Returns `true` if `bytes` decode to the `expected` record, ignoring its timestamp.
-fn matches_record(key: &Path, bytes: &[u8], expected: &CopyRecord) -> bool {
+fn matches_copy_record(key: &Path, bytes: &[u8], expected: &CopyRecord) -> bool {
     CopyRecord::decode(key, bytes)
         .is_ok_and(|stored| CopyRecord { written_at: expected.written_at, ..stored } == *expected)
 }

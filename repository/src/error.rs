@@ -13,7 +13,7 @@ use etcdr_schemas::{
     Subcommand, message,
 };
 
-use response::ErrorResponse;
+use response::StoreErrorResponse;
 
 mod fault;
 pub(crate) mod response;
@@ -95,7 +95,7 @@ pub enum Error {
         reason: String,
     },
     /// No snapshot matches the name.
-    #[error("cluster {cluster} has no snapshot {name}{}", ClosestMatches(nearest))]
+    #[error("cluster {cluster} has no snapshot {name}{}", ClosestMatchesSuffix(nearest))]
     UnknownSnapshot {
         /// The name of the cluster that was searched.
         cluster: ClusterName,
@@ -118,7 +118,7 @@ pub enum Error {
     },
     /// A snapshot name is ambiguous, because several etcd clusters use the same cluster name.
     #[error("{} save snapshots under the same cluster name ({cluster}), so {name} is ambiguous: {}",
-        ClusterCount(clusters.len()), NewestPerCluster(clusters))]
+        ClusterCount(clusters.len()), NewestSnapshotPerCluster(clusters))]
     TwoClusters {
         /// The shared cluster name.
         cluster: ClusterName,
@@ -256,7 +256,7 @@ pub enum Error {
 
     /// A request to the storage backend failed or was rejected.
     #[error("cannot {operation} {}: {fault}: {}{}",
-        key_or_root(key), StoreMessage(said), GaveUpAfter(*waited))]
+        key_or_root(key), StoreErrorMessage(said), RetryTimeSuffix(*waited))]
     Store {
         /// The operation that failed, such as `read`.
         operation: &'static str,
@@ -383,7 +383,7 @@ pub enum Error {
 
 impl Error {
     /// Wraps and classifies an error from the storage backend.
-    pub(crate) fn store(
+    pub(crate) fn from_store_error(
         operation: &'static str,
         key: impl std::fmt::Display,
         source: object_store::Error,
@@ -399,7 +399,7 @@ impl Error {
     }
 
     /// Sets the time spent retrying, if this is an [`Error::Store`].
-    pub(crate) fn with_time_waited(mut self, elapsed: Duration) -> Self {
+    pub(crate) fn with_retry_time(mut self, elapsed: Duration) -> Self {
         if let Self::Store { waited, .. } = &mut self {
             *waited = elapsed;
         }
@@ -408,7 +408,7 @@ impl Error {
 
     /// Overrides the fault of an [`Error::Store`], for faults that cannot be derived from its
     /// message.
-    pub(crate) fn with_fault(mut self, new_fault: StoreFault) -> Self {
+    pub(crate) fn with_store_fault(mut self, new_fault: StoreFault) -> Self {
         if let Self::Store { fault, .. } = &mut self {
             *fault = new_fault;
         }
@@ -455,10 +455,11 @@ impl Error {
 // The diagnosis of each error: the data that is safe, the advice and the exit code.
 
 /// The default statement about which data is safe.
-const SNAPSHOTS_UNMODIFIED: &str = "No snapshots were modified.";
-const SNAPSHOT_MAY_EXIST: &str = "No earlier snapshots were modified. If the new snapshot appears \
+const SNAPSHOTS_UNMODIFIED_NOTE: &str = "No snapshots were modified.";
+const SNAPSHOT_MAY_EXIST_NOTE: &str = "No earlier snapshots were modified. If the new snapshot appears \
      in the snapshot list, it is complete.";
-const NO_DATA_USED: &str = "No data from the affected object was used, and nothing was changed.";
+const NO_DATA_USED_NOTE: &str =
+    "No data from the affected object was used, and nothing was changed.";
 
 const LOCATION_ADVICE: &str = "Use a URL of the form file:///path, s3://bucket/prefix, \
      gs://bucket/prefix or az://container/prefix.";
@@ -489,7 +490,7 @@ fn ambiguous_cluster_advice() -> Message {
     ]
 }
 
-const NOTHING_CHANGED: &str = "Nothing was changed.";
+const NOTHING_CHANGED_NOTE: &str = "Nothing was changed.";
 const EXISTING_REPOSITORY_ADVICE: &str = "Use the existing repository, or choose another URL.";
 const MISSING_PARENT_ADVICE: &str = "Check the path, or create the parent directory first.";
 
@@ -593,78 +594,87 @@ impl Diagnose for Error {
         use ExitCode::{Claimed, Damaged, Failed, Key, NotCovered, RepositoryMissing, Usage};
 
         match self {
-            Self::BadLocation { .. } => permanent(Usage, LOCATION_ADVICE),
-            Self::ParentMissing { .. } => permanent(Failed, MISSING_PARENT_ADVICE),
+            Self::BadLocation { .. } => permanent_diagnosis(Usage, LOCATION_ADVICE),
+            Self::ParentMissing { .. } => permanent_diagnosis(Failed, MISSING_PARENT_ADVICE),
             Self::RepositoryMissing { .. } => {
-                permanent(RepositoryMissing, missing_repository_advice()).with_safe(NOTHING_CHANGED)
+                permanent_diagnosis(RepositoryMissing, missing_repository_advice())
+                    .with_safe(NOTHING_CHANGED_NOTE)
             }
             Self::AlreadyRepository { .. } => {
-                permanent(Failed, EXISTING_REPOSITORY_ADVICE).with_safe(NOTHING_CHANGED)
+                permanent_diagnosis(Failed, EXISTING_REPOSITORY_ADVICE)
+                    .with_safe(NOTHING_CHANGED_NOTE)
             }
             Self::UnknownFormat { .. }
             | Self::Manifest { source: ManifestError::UnknownFormat(_), .. } => {
-                permanent(Failed, UPGRADE_ADVICE)
+                permanent_diagnosis(Failed, UPGRADE_ADVICE)
             }
-            Self::NoRecipients => permanent(Usage, missing_recipient_advice()),
-            Self::BadRecipient { .. } => permanent(Usage, invalid_recipient_advice()),
-            Self::BadName { .. } => permanent(Usage, SNAPSHOT_NAME_ADVICE),
+            Self::NoRecipients => permanent_diagnosis(Usage, missing_recipient_advice()),
+            Self::BadRecipient { .. } => permanent_diagnosis(Usage, invalid_recipient_advice()),
+            Self::BadName { .. } => permanent_diagnosis(Usage, SNAPSHOT_NAME_ADVICE),
             Self::UnknownSnapshot { .. } | Self::AmbiguousSnapshot { .. } => {
-                permanent(NotCovered, snapshot_id_advice())
+                permanent_diagnosis(NotCovered, snapshot_id_advice())
             }
-            Self::TwoClusters { .. } => permanent(NotCovered, ambiguous_cluster_advice()),
-            Self::UnknownCluster { .. } => permanent(NotCovered, UNKNOWN_CLUSTER_ADVICE),
+            Self::TwoClusters { .. } => permanent_diagnosis(NotCovered, ambiguous_cluster_advice()),
+            Self::UnknownCluster { .. } => permanent_diagnosis(NotCovered, UNKNOWN_CLUSTER_ADVICE),
             Self::BadPolicy { .. } => {
-                permanent(Usage, "Correct the retention rules; see docs/cli.md.")
+                permanent_diagnosis(Usage, "Correct the retention rules; see docs/cli.md.")
             }
-            Self::TooManySnapshots { .. } => permanent(
+            Self::TooManySnapshots { .. } => permanent_diagnosis(
                 Failed,
                 "Use a separate --cluster name for each etcd cluster, and prune old snapshots.",
             ),
-            Self::AlreadyExists { .. } => {
-                permanent(Claimed, "Before you retry, check what the other process wrote.")
-            }
+            Self::AlreadyExists { .. } => permanent_diagnosis(
+                Claimed,
+                "Before you retry, check what the other process wrote.",
+            ),
             Self::NoIdentity { .. } | Self::WrongIdentity { .. } => {
-                permanent(Key, DECRYPTION_KEY_ADVICE)
+                permanent_diagnosis(Key, DECRYPTION_KEY_ADVICE)
             }
-            Self::BadKey { .. } => permanent(Key, key_file_advice()),
-            Self::UntrustedRecipients { .. } => permanent(Key, untrusted_recipients_advice()),
-            Self::Unsigned { .. } | Self::BadSignature { .. } => permanent(Key, SIGNATURE_ADVICE),
-            Self::Encrypt { .. } => permanent(Key, encryption_failure_advice()),
-            Self::BadReportSignature { .. } => permanent(Damaged, changed_report_advice()),
+            Self::BadKey { .. } => permanent_diagnosis(Key, key_file_advice()),
+            Self::UntrustedRecipients { .. } => {
+                permanent_diagnosis(Key, untrusted_recipients_advice())
+            }
+            Self::Unsigned { .. } | Self::BadSignature { .. } => {
+                permanent_diagnosis(Key, SIGNATURE_ADVICE)
+            }
+            Self::Encrypt { .. } => permanent_diagnosis(Key, encryption_failure_advice()),
+            Self::BadReportSignature { .. } => {
+                permanent_diagnosis(Damaged, changed_report_advice())
+            }
             Self::ImageMissing { .. } | Self::Manifest { .. } => {
-                permanent(Damaged, damaged_snapshot_advice())
+                permanent_diagnosis(Damaged, damaged_snapshot_advice())
             }
             Self::OtherRepository { .. }
             | Self::SizeMismatch { .. }
             | Self::DigestMismatch { .. }
             | Self::Damaged { .. } => {
-                permanent(Damaged, damaged_snapshot_advice()).with_safe(NO_DATA_USED)
+                permanent_diagnosis(Damaged, damaged_snapshot_advice()).with_safe(NO_DATA_USED_NOTE)
             }
             Self::CommitUnsure { .. } => {
-                transient(uncertain_commit_advice()).with_safe(SNAPSHOT_MAY_EXIST)
+                transient_diagnosis(uncertain_commit_advice()).with_safe(SNAPSHOT_MAY_EXIST_NOTE)
             }
             Self::Store { fault, .. } => diagnose_store_fault(*fault),
-            Self::BadVariable { .. } => permanent(Usage, INVALID_VARIABLE_ADVICE),
-            Self::BadStoreSettings { .. } => permanent(Usage, STORE_SETTINGS_ADVICE),
+            Self::BadVariable { .. } => permanent_diagnosis(Usage, INVALID_VARIABLE_ADVICE),
+            Self::BadStoreSettings { .. } => permanent_diagnosis(Usage, STORE_SETTINGS_ADVICE),
             Self::BucketMissing { .. } => {
-                permanent(RepositoryMissing, StoreFault::NoBucket.info().advice())
-                    .with_safe(NOTHING_CHANGED)
+                permanent_diagnosis(RepositoryMissing, StoreFault::NoBucket.info().advice())
+                    .with_safe(NOTHING_CHANGED_NOTE)
             }
-            Self::Panicked { .. } => permanent(Failed, REPORT_BUG_ADVICE),
-            Self::File { .. } => permanent(Failed, UNREADABLE_FILE_ADVICE),
-            Self::Archive { .. } => permanent(Failed, FILE_FORMAT_ADVICE),
-            Self::Tap(_) | Self::Compress(_) => permanent(Failed, RETRY_ADVICE),
-            Self::Stopped | Self::Worker(_) => transient(RETRY_ADVICE),
+            Self::Panicked { .. } => permanent_diagnosis(Failed, REPORT_BUG_ADVICE),
+            Self::File { .. } => permanent_diagnosis(Failed, UNREADABLE_FILE_ADVICE),
+            Self::Archive { .. } => permanent_diagnosis(Failed, FILE_FORMAT_ADVICE),
+            Self::Tap(_) | Self::Compress(_) => permanent_diagnosis(Failed, RETRY_ADVICE),
+            Self::Stopped | Self::Worker(_) => transient_diagnosis(RETRY_ADVICE),
         }
     }
 }
 
-fn permanent(code: ExitCode, advice: impl Into<Message>) -> Diagnosis {
-    Diagnosis::permanent(code, SNAPSHOTS_UNMODIFIED, advice)
+fn permanent_diagnosis(code: ExitCode, advice: impl Into<Message>) -> Diagnosis {
+    Diagnosis::permanent(code, SNAPSHOTS_UNMODIFIED_NOTE, advice)
 }
 
-fn transient(advice: impl Into<Message>) -> Diagnosis {
-    Diagnosis::transient(ExitCode::Failed, SNAPSHOTS_UNMODIFIED, advice)
+fn transient_diagnosis(advice: impl Into<Message>) -> Diagnosis {
+    Diagnosis::transient(ExitCode::Failed, SNAPSHOTS_UNMODIFIED_NOTE, advice)
 }
 
 fn diagnose_store_fault(fault: StoreFault) -> Diagnosis {
@@ -675,8 +685,8 @@ fn diagnose_store_fault(fault: StoreFault) -> Diagnosis {
     };
     let safe = match fault {
         // The snapshots may be gone, so do not claim that they are intact.
-        StoreFault::NoBucket | StoreFault::Missing => NOTHING_CHANGED,
-        _ => SNAPSHOTS_UNMODIFIED,
+        StoreFault::NoBucket | StoreFault::Missing => NOTHING_CHANGED_NOTE,
+        _ => SNAPSHOTS_UNMODIFIED_NOTE,
     };
 
     if info.is_transient {
@@ -698,20 +708,20 @@ const MAX_STORE_MESSAGE_CHARS: usize = 400;
 
 /// Displays the backend's error response if there is one, and otherwise the library's error with
 /// its causes. Duplicates are skipped, because some errors repeat their cause in their own text.
-struct StoreMessage<'a>(&'a object_store::Error);
+struct StoreErrorMessage<'a>(&'a object_store::Error);
 
-impl std::fmt::Display for StoreMessage<'_> {
+impl std::fmt::Display for StoreErrorMessage<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let texts: Vec<String> =
             fault::error_chain(self.0).iter().map(ToString::to_string).collect();
         if let Some(response) =
-            texts.iter().rev().find_map(|text| ErrorResponse::find_in_text(text))
+            texts.iter().rev().find_map(|text| StoreErrorResponse::find_in_text(text))
         {
             return write!(f, "{response}");
         }
 
         let mut combined = String::new();
-        for text in texts.iter().map(|text| simplify_message(text)) {
+        for text in texts.iter().map(|text| simplify_store_message(text)) {
             if combined.is_empty() {
                 combined = text.into_owned();
             } else if !combined.contains(&*text) {
@@ -724,7 +734,7 @@ impl std::fmt::Display for StoreMessage<'_> {
 
 /// Removes boilerplate from an object_store error message, leaving text such as
 /// `GET http://…: Connection refused`.
-fn simplify_message(text: &str) -> Cow<'_, str> {
+fn simplify_store_message(text: &str) -> Cow<'_, str> {
     let summarize_request = || {
         let (_, request) = text.split_once("Error performing ")?;
         let (request, rest) = request.split_once(" in ")?;
@@ -742,9 +752,9 @@ fn simplify_message(text: &str) -> Cow<'_, str> {
 }
 
 /// Displays a suffix such as ` (gave up after 61 s)`, or nothing for less than a second.
-struct GaveUpAfter(Duration);
+struct RetryTimeSuffix(Duration);
 
-impl std::fmt::Display for GaveUpAfter {
+impl std::fmt::Display for RetryTimeSuffix {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.0.as_secs() {
             0 => Ok(()),
@@ -782,9 +792,9 @@ impl std::fmt::Display for ClusterCount {
 
 /// Displays each cluster ID with its newest snapshot: `cdf8… (newest 2026…) and 1f… (newest
 /// 2026…)`.
-struct NewestPerCluster<'a>(&'a [(ClusterId, SnapshotId)]);
+struct NewestSnapshotPerCluster<'a>(&'a [(ClusterId, SnapshotId)]);
 
-impl std::fmt::Display for NewestPerCluster<'_> {
+impl std::fmt::Display for NewestSnapshotPerCluster<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.0.iter().enumerate().try_for_each(|(index, (cluster, newest))| {
             let separator = if index == 0 { "" } else { " and " };
@@ -794,9 +804,9 @@ impl std::fmt::Display for NewestPerCluster<'_> {
 }
 
 /// Displays the suffix `; closest matches: …`, or nothing if there are no matches.
-struct ClosestMatches<'a>(&'a [SnapshotId]);
+struct ClosestMatchesSuffix<'a>(&'a [SnapshotId]);
 
-impl std::fmt::Display for ClosestMatches<'_> {
+impl std::fmt::Display for ClosestMatchesSuffix<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if self.0.is_empty() {
             Ok(())
@@ -834,7 +844,11 @@ mod tests {
             (store_error(StoreFault::Unanswered), true),
         ];
         for (error, claims_intact) in cases {
-            assert_eq!(error.diagnosis().safe == SNAPSHOTS_UNMODIFIED, claims_intact, "{error}");
+            assert_eq!(
+                error.diagnosis().safe == SNAPSHOTS_UNMODIFIED_NOTE,
+                claims_intact,
+                "{error}"
+            );
         }
     }
 
@@ -842,7 +856,7 @@ mod tests {
     fn transport_error_message_is_simplified() {
         let text = "Generic S3 error: Error performing GET http://h:1/b/k in 310.101µs - HTTP \
                     error: error sending request";
-        assert_eq!(simplify_message(text), "GET http://h:1/b/k: error sending request");
-        assert_eq!(simplify_message("Unable to walk dir: x"), "Unable to walk dir: x");
+        assert_eq!(simplify_store_message(text), "GET http://h:1/b/k: error sending request");
+        assert_eq!(simplify_store_message("Unable to walk dir: x"), "Unable to walk dir: x");
     }
 }

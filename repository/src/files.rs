@@ -39,7 +39,7 @@ pub fn read_secret_file(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
 }
 
 /// Reads a whole file of at most `limit` bytes.
-pub(crate) fn read_bounded(path: &Path, limit: u64) -> Result<Vec<u8>> {
+pub(crate) fn read_bounded_file(path: &Path, limit: u64) -> Result<Vec<u8>> {
     let file_error = |source| Error::File { path: path.display().to_string(), source };
     let bytes = read_secret_file(path, limit.saturating_add(1)).map_err(file_error)?;
     if bytes.len() as u64 > limit {
@@ -49,8 +49,8 @@ pub(crate) fn read_bounded(path: &Path, limit: u64) -> Result<Vec<u8>> {
 }
 
 /// Reads a whole text file of at most `limit` bytes.
-pub(crate) fn read_text(path: &Path, limit: u64) -> Result<String> {
-    String::from_utf8(read_bounded(path, limit)?).map_err(|_| Error::BadKey {
+pub(crate) fn read_bounded_text_file(path: &Path, limit: u64) -> Result<String> {
+    String::from_utf8(read_bounded_file(path, limit)?).map_err(|_| Error::BadKey {
         origin: path.display().to_string(),
         reason: "the file is not UTF-8 text".to_owned(),
     })

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use crate::error::{Error, Result, StoreFault};
 use crate::layout;
-use crate::records::Record as _;
+use crate::records::JsonRecord as _;
 use crate::repository::{MAX_SNAPSHOTS, Repository};
 use crate::store::location::StoreKind;
 
@@ -32,7 +32,7 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_CONFLICT_RETRIES: usize = 8;
 
 /// The reason shown for a snapshot that the change archive needs.
-const BASE_SNAPSHOT_REASON: &str = "base snapshot for point-in-time recovery";
+const BASE_SNAPSHOT_HOLD_REASON: &str = "base snapshot for point-in-time recovery";
 
 /// The state of a hold at a given time.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,13 +63,13 @@ impl HoldState {
                 let recovery_points = recovery_points
                     .map(|range| format!(" (including recovery points up to @r{})", range.last));
                 let recovery_points = recovery_points.unwrap_or_default();
-                Some(format!("held{recovery_points}{by}{until}: {}", display_reason(hold)))
+                Some(format!("held{recovery_points}{by}{until}: {}", hold_reason_for_display(hold)))
             }
             Self::Unreadable(reason) => Some(format!("held: the hold is unreadable ({reason})")),
             Self::Vanished => {
                 Some("held until the next prune: the hold has disappeared".to_owned())
             }
-            Self::Needed => Some(format!("held: {BASE_SNAPSHOT_REASON}")),
+            Self::Needed => Some(format!("held: {BASE_SNAPSHOT_HOLD_REASON}")),
             Self::Expired(_) => None,
         }
     }
@@ -79,13 +79,13 @@ impl HoldState {
     pub fn expired(&self) -> Option<String> {
         let Self::Expired(hold) = self else { return None };
         let end = hold.expires_at.map(format_time).unwrap_or_default();
-        Some(format!("the hold ended at {end}: {}", display_reason(hold)))
+        Some(format!("the hold ended at {end}: {}", hold_reason_for_display(hold)))
     }
 }
 
 /// Returns the reason to show. The change archive's own holds store a fixed identifier instead.
-fn display_reason(hold: &Hold) -> &str {
-    if hold.of_archive == Some(true) { BASE_SNAPSHOT_REASON } else { &hold.reason }
+fn hold_reason_for_display(hold: &Hold) -> &str {
+    if hold.of_archive == Some(true) { BASE_SNAPSHOT_HOLD_REASON } else { &hold.reason }
 }
 
 fn format_time(time: DateTime<Utc>) -> String {
@@ -136,9 +136,11 @@ impl Repository {
             let Some(hold) = change(state) else { return Ok(None) };
             let json = hold.encode(&key)?;
             let written = match version {
-                HoldVersion::Known(version) => self.put_if_version(&key, &json, &version).await,
-                HoldVersion::Absent => self.create(&key, &json).await,
-                HoldVersion::Unknown => self.put(&key, &json).await,
+                HoldObjectVersion::Known(version) => {
+                    self.put_if_version(&key, &json, &version).await
+                }
+                HoldObjectVersion::Absent => self.create_object(&key, &json).await,
+                HoldObjectVersion::Unknown => self.put_object(&key, &json).await,
             };
 
             match written {
@@ -174,7 +176,7 @@ impl Repository {
         let key = layout::hold(cluster, id);
         // Check first, because some backends report success for deleting a missing object. A listed
         // hold counts as existing, even if the backend cannot find the object itself.
-        if !self.exists(&key).await? && !self.list_held_ids(cluster).await?.contains(id) {
+        if !self.object_exists(&key).await? && !self.list_held_ids(cluster).await?.contains(id) {
             return Ok(false);
         }
         self.delete_and_verify(&key).await
@@ -200,13 +202,13 @@ impl Repository {
         cluster: &ClusterName,
         id: &SnapshotId,
         now: DateTime<Utc>,
-    ) -> Result<(Option<HoldState>, HoldVersion)> {
+    ) -> Result<(Option<HoldState>, HoldObjectVersion)> {
         let key = layout::hold(cluster, id);
         let is_missing = |error: &Error| error.store_fault() == Some(StoreFault::Missing);
         let mut read = self.read_with_version(&key, MAX_HOLD_BYTES).await;
         if read.as_ref().is_err_and(is_missing) {
             if !self.list_held_ids(cluster).await?.contains(id) {
-                return Ok((None, HoldVersion::Absent));
+                return Ok((None, HoldObjectVersion::Absent));
             }
             // The hold was just written, or the backend lists an object that it cannot return.
             read = self.read_with_version(&key, MAX_HOLD_BYTES).await;
@@ -216,7 +218,7 @@ impl Repository {
             Ok((bytes, version)) => {
                 return Ok((
                     Some(hold_state(id, Hold::decode(&key, &bytes), now)),
-                    HoldVersion::Known(version),
+                    HoldObjectVersion::Known(version),
                 ));
             }
             Err(error) if is_missing(&error) => {
@@ -226,7 +228,7 @@ impl Repository {
             // Keeping a snapshot too long is recoverable, but deleting a held snapshot is not.
             Err(error) => error.to_string(),
         };
-        Ok((Some(HoldState::Unreadable(reason)), HoldVersion::Unknown))
+        Ok((Some(HoldState::Unreadable(reason)), HoldObjectVersion::Unknown))
     }
 
     /// Returns the states of all of a cluster's holds.
@@ -265,13 +267,13 @@ impl Repository {
         Ok(ids)
     }
 
-    async fn exists(&self, key: &Path) -> Result<bool> {
-        Ok(self.head(key).await?.is_some())
+    async fn object_exists(&self, key: &Path) -> Result<bool> {
+        Ok(self.head_object(key).await?.is_some())
     }
 }
 
 /// The version of a stored hold, which determines how an update is written.
-enum HoldVersion {
+enum HoldObjectVersion {
     /// The hold exists with this version.
     Known(UpdateVersion),
     /// The hold does not exist.

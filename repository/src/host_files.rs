@@ -16,7 +16,7 @@ use tar::{EntryType, Header};
 use tokio::runtime::Handle;
 
 use crate::error::{Error, Result, StoreFault};
-use crate::image::age_file::AgeFile;
+use crate::image::age_file::AgeFileReader;
 use crate::keys::{Identities, Recipients};
 use crate::repository::Repository;
 use crate::{bridge, layout};
@@ -85,7 +85,7 @@ impl Repository {
         if size > MAX_TARBALL_BYTES {
             return Err(Error::damaged(&key, "the tarball would exceed the size limit"));
         }
-        self.create(&key, &ciphertext).await?;
+        self.create_object(&key, &ciphertext).await?;
         let sha256 = Sha256Digest::of(&ciphertext);
         Ok(FilesArchive { key: key.to_string(), size, sha256, host: None, fingerprint: None })
     }
@@ -103,7 +103,7 @@ impl Repository {
             return Err(Error::damaged(&key, "the object key is not valid for host files"));
         }
 
-        match self.read_small(&key, MAX_TARBALL_BYTES).await {
+        match self.read_small_object(&key, MAX_TARBALL_BYTES).await {
             Ok(bytes) if Sha256Digest::of(&bytes) == archive.sha256 => Ok(Some(bytes)),
             Ok(_) => Err(Error::damaged(&key, "its checksum does not match the snapshot manifest")),
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
@@ -137,7 +137,7 @@ impl Repository {
         };
         let decrypting = bridge::spawn_blocking(&Handle::current(), move || {
             let damaged = |error: io::Error| Error::damaged(&key, error.to_string());
-            let file = AgeFile::open(io::Cursor::new(ciphertext)).map_err(damaged)?;
+            let file = AgeFileReader::open(io::Cursor::new(ciphertext)).map_err(damaged)?;
             let mut tarball = Vec::new();
             identities
                 .decrypt(file, &key, &recipients)?

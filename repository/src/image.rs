@@ -19,10 +19,13 @@ use crate::error::{Error, Result};
 use crate::keys::{Identities, Recipients};
 use crate::store::Store;
 use crate::store::retry::RetryPolicy;
-use crate::store::upload::{self, PartSize};
-use opened::{OpenedImage, StoredBytes};
+use crate::store::upload::{self, UploadPartSize};
+use opened::{OpenedSnapshotData, StoredSnapshotObject};
 use random::RandomImage;
-use seal::{FrameBuffers, Pipeline, PipelineInput, PipelineSetup, StoredChecksums, Tap};
+use seal::{
+    EncodingPipeline, EncodingPipelineSetup, FrameBufferPools, PipelineInput,
+    StoredObjectChecksums, Tap,
+};
 use seek_table::FRAME_SIZE;
 use spool::{Spool, UploadRoute};
 
@@ -81,9 +84,9 @@ impl SealOptions {
 /// abort.
 pub struct ImageUpload<T> {
     /// The running stages, or `None` after they have stopped.
-    stages: Option<UploadStages<T>>,
+    tasks: Option<UploadTasks<T>>,
     /// The frame being filled, which has not been sent to the pipeline yet.
-    frame: Vec<u8>,
+    pending_frame: Vec<u8>,
     buffers: BufferPool,
     cluster: ClusterName,
     key: Path,
@@ -91,11 +94,11 @@ pub struct ImageUpload<T> {
 }
 
 /// The background tasks of an [`ImageUpload`].
-struct UploadStages<T> {
-    pipeline: Pipeline<T>,
+struct UploadTasks<T> {
+    pipeline: EncodingPipeline<T>,
     /// The task that copies data from the spool to the upload, if a spool is used.
     spool_task: Option<BlockingTask<()>>,
-    upload: JoinHandle<Result<()>>,
+    upload_task: JoinHandle<Result<()>>,
 }
 
 impl<T: Tap> ImageUpload<T> {
@@ -106,7 +109,7 @@ impl<T: Tap> ImageUpload<T> {
         key: Path,
         options: SealOptions,
         tap: T,
-        part_size: PartSize,
+        part_size: UploadPartSize,
         retry_policy: RetryPolicy,
     ) -> Result<Self> {
         let handle = Handle::current();
@@ -118,15 +121,18 @@ impl<T: Tap> ImageUpload<T> {
             recipients.as_ref().map(Recipients::encryptor).transpose()
         });
         let workers = options.workers.clamp(1, 16);
-        let buffers = FrameBuffers::new(workers);
-        let setup = PipelineSetup {
-            workers,
-            compress: seal::zstd_worker_factory(options.level.clamp(1, 19), buffers.clone()),
+        let buffers = FrameBufferPools::new(workers);
+        let setup = EncodingPipelineSetup {
+            worker_count: workers,
+            compressor_factory: seal::zstd_worker_factory(
+                options.level.clamp(1, 19),
+                buffers.clone(),
+            ),
             buffers: buffers.clone(),
             encryptor: encryptor.join().await?,
         };
 
-        let (writer, parts) = upload::part_channel(part_size);
+        let (writer, parts) = upload::upload_part_channel(part_size);
         let spool = options.spool;
         let spool =
             bridge::spawn_blocking(&handle, move || Ok(spool.and_then(|spool| spool.open())));
@@ -134,18 +140,18 @@ impl<T: Tap> ImageUpload<T> {
             None => (UploadRoute::Direct(writer), None),
             Some((spool_writer, spool_reader)) => {
                 let drain_task =
-                    bridge::spawn_blocking(&handle, move || spool_reader.drain(writer));
+                    bridge::spawn_blocking(&handle, move || spool_reader.drain_into(writer));
                 (UploadRoute::Spooled(spool_writer), Some(drain_task))
             }
         };
 
-        let pipeline = seal::start(&handle, setup, tap, route);
+        let pipeline = seal::start_pipeline(&handle, setup, tap, route);
         let upload = handle.spawn(upload::upload_parts(store, key.clone(), parts, retry_policy));
-        let stages = UploadStages { pipeline, spool_task, upload };
+        let stages = UploadTasks { pipeline, spool_task, upload_task: upload };
         Ok(Self {
-            stages: Some(stages),
-            frame: Vec::new(),
-            buffers: buffers.plain,
+            tasks: Some(stages),
+            pending_frame: Vec::new(),
+            buffers: buffers.uncompressed,
             cluster,
             key,
             codec,
@@ -161,13 +167,13 @@ impl<T: Tap> ImageUpload<T> {
         // Copy the chunk right away, so that the connection can reuse its memory for the next one.
         let frame_size = FRAME_SIZE as usize;
         while !chunk.is_empty() {
-            if self.frame.is_empty() {
-                self.frame = self.buffers.take(frame_size);
+            if self.pending_frame.is_empty() {
+                self.pending_frame = self.buffers.take(frame_size);
             }
 
-            let bytes = chunk.split_to(chunk.len().min(frame_size - self.frame.len()));
-            self.frame.extend_from_slice(&bytes);
-            if self.frame.len() == frame_size {
+            let bytes = chunk.split_to(chunk.len().min(frame_size - self.pending_frame.len()));
+            self.pending_frame.extend_from_slice(&bytes);
+            if self.pending_frame.len() == frame_size {
                 self.submit_frame().await?;
             }
         }
@@ -176,15 +182,15 @@ impl<T: Tap> ImageUpload<T> {
 
     /// Sends the current frame to the pipeline. If the pipeline has stopped, returns the cause.
     async fn submit_frame(&mut self) -> Result<()> {
-        let frame = std::mem::take(&mut self.frame);
-        let Some(stages) = &self.stages else { return Err(Error::Stopped) };
+        let frame = std::mem::take(&mut self.pending_frame);
+        let Some(stages) = &self.tasks else { return Err(Error::Stopped) };
         if frame.is_empty() || stages.pipeline.input.send(PipelineInput::Frame(frame)).await.is_ok()
         {
             return Ok(());
         }
 
-        let stages = self.stages.take();
-        Err(stop_stages(stages).await.err().unwrap_or(Error::Stopped))
+        let stages = self.tasks.take();
+        Err(stop_upload_tasks(stages).await.err().unwrap_or(Error::Stopped))
     }
 
     /// Finishes the tap, finalizes the encryption and completes the upload. Returns the staged data
@@ -194,17 +200,17 @@ impl<T: Tap> ImageUpload<T> {
     /// Returns the same errors as [`ImageUpload::write`]. The upload is aborted in that case.
     pub async fn finish(mut self) -> Result<(StagedImage, T)> {
         self.submit_frame().await?;
-        let Some(stages) = self.stages.take() else { return Err(Error::Stopped) };
+        let Some(stages) = self.tasks.take() else { return Err(Error::Stopped) };
         // If the pipeline has already stopped, joining the stages returns the cause.
         let _ = stages.pipeline.input.send(PipelineInput::End).await;
-        let (tap, plain_size, sealed) = join_stages(stages).await?;
+        let (tap, plain_size, sealed) = join_upload_tasks(stages).await?;
 
-        let description = ImageDescription {
+        let description = SnapshotDataInfo {
             cluster: self.cluster.clone(),
             key: self.key.clone(),
             codec: self.codec.clone(),
             plain_size,
-            stored: sealed,
+            stored_checksums: sealed,
         };
         Ok((StagedImage(description), tap))
     }
@@ -212,14 +218,14 @@ impl<T: Tap> ImageUpload<T> {
     /// Aborts the upload and waits for its cleanup.
     pub async fn abort(mut self) {
         // The result is always an error, because the stages are stopped on purpose.
-        let _ = stop_stages(self.stages.take()).await;
+        let _ = stop_upload_tasks(self.tasks.take()).await;
     }
 }
 
 /// Stops every stage by closing the input without sending [`PipelineInput::End`].
-async fn stop_stages<T>(stages: Option<UploadStages<T>>) -> Result<()> {
+async fn stop_upload_tasks<T>(stages: Option<UploadTasks<T>>) -> Result<()> {
     match stages {
-        Some(stages) => join_stages(stages).await.map(drop),
+        Some(stages) => join_upload_tasks(stages).await.map(drop),
         None => Ok(()),
     }
 }
@@ -227,9 +233,12 @@ async fn stop_stages<T>(stages: Option<UploadStages<T>>) -> Result<()> {
 /// Waits for all stages, and returns the tap, the uncompressed size and the stored checksums.
 ///
 /// When one stage fails, the others end with [`Error::Stopped`]. The original error is returned.
-async fn join_stages<T>(stages: UploadStages<T>) -> Result<(T, u64, StoredChecksums)> {
-    let UploadStages { pipeline: Pipeline { input, tap_task, seal_task }, spool_task, upload } =
-        stages;
+async fn join_upload_tasks<T>(stages: UploadTasks<T>) -> Result<(T, u64, StoredObjectChecksums)> {
+    let UploadTasks {
+        pipeline: EncodingPipeline { input, inspect_task: tap_task, write_task: seal_task },
+        spool_task,
+        upload_task: upload,
+    } = stages;
     drop(input);
 
     let tap_result = tap_task.join().await;
@@ -253,34 +262,34 @@ async fn join_stages<T>(stages: UploadStages<T>) -> Result<(T, u64, StoredChecks
 
 /// The location, encoding, sizes and checksums of uploaded snapshot data.
 #[derive(Debug, Clone)]
-pub(crate) struct ImageDescription {
+pub(crate) struct SnapshotDataInfo {
     pub(crate) cluster: ClusterName,
     pub(crate) key: Path,
     pub(crate) codec: Codec,
     /// The uncompressed size in bytes.
     pub(crate) plain_size: u64,
     /// The size and checksums of the stored object.
-    pub(crate) stored: StoredChecksums,
+    pub(crate) stored_checksums: StoredObjectChecksums,
 }
 
 /// Snapshot data that has been fully uploaded to its staging key.
 #[derive(Debug)]
 #[must_use = "publish it or discard it"]
-pub struct StagedImage(pub(crate) ImageDescription);
+pub struct StagedImage(pub(crate) SnapshotDataInfo);
 
 /// Snapshot data that is stored under its final key but has not been read back yet.
 #[derive(Debug)]
 #[must_use = "read it back or discard it"]
 pub struct StoredImage {
-    pub(crate) image: ImageDescription,
+    pub(crate) data_info: SnapshotDataInfo,
     pub(crate) id: SnapshotId,
 }
 
 /// Snapshot data that has been read back intact, and whose chunk checksums have been stored.
 #[derive(Debug)]
 pub struct ProvenImage {
-    pub(crate) image: ImageDescription,
-    pub(crate) pieces: PieceList,
+    pub(crate) data_info: SnapshotDataInfo,
+    pub(crate) chunk_list: PieceList,
 }
 
 impl StagedImage {
@@ -293,7 +302,7 @@ impl StagedImage {
     /// Returns the size of the stored object in bytes.
     #[must_use]
     pub const fn stored_size(&self) -> u64 {
-        self.0.stored.stored_size
+        self.0.stored_checksums.stored_size
     }
 }
 
@@ -301,13 +310,13 @@ impl StoredImage {
     /// Returns the object key, relative to the repository's root.
     #[must_use]
     pub fn key(&self) -> &str {
-        self.image.key.as_ref()
+        self.data_info.key.as_ref()
     }
 
     /// Returns the size of the stored object in bytes.
     #[must_use]
     pub const fn stored_size(&self) -> u64 {
-        self.image.stored.stored_size
+        self.data_info.stored_checksums.stored_size
     }
 }
 
@@ -318,7 +327,8 @@ impl ProvenImage {
     /// Hashing the data a second time here would slow a save down by a third.
     #[must_use]
     pub fn describe(&self, plain_sha256: Sha256Digest) -> Image {
-        let ImageDescription { key, codec, plain_size, stored: sealed, .. } = &self.image;
+        let SnapshotDataInfo { key, codec, plain_size, stored_checksums: sealed, .. } =
+            &self.data_info;
         Image {
             key: key.to_string(),
             plain_size: *plain_size,
@@ -326,7 +336,7 @@ impl ProvenImage {
             stored_size: sealed.stored_size,
             stored_sha256: sealed.stored_sha256,
             codec: codec.clone(),
-            pieces: Some(self.pieces.clone()),
+            pieces: Some(self.chunk_list.clone()),
         }
     }
 }
@@ -339,24 +349,24 @@ impl ProvenImage {
 /// verified only as they are read.
 #[derive(Clone)]
 pub struct SealedImage {
-    opened: Arc<OpenedImage>,
+    opened_data: Arc<OpenedSnapshotData>,
 }
 
 impl SealedImage {
     /// Opens the snapshot data by reading its header and its seek table.
     pub(crate) async fn open(
-        stored: StoredBytes,
+        stored: StoredSnapshotObject,
         image: Image,
         identities: Identities,
     ) -> Result<Self> {
-        let opened = OpenedImage::open(stored, image, identities).await?;
-        Ok(Self { opened: Arc::new(opened) })
+        let opened = OpenedSnapshotData::open(stored, image, identities).await?;
+        Ok(Self { opened_data: Arc::new(opened) })
     }
 
     /// Returns the size of the uncompressed snapshot file in bytes.
     #[must_use]
     pub fn plain_size(&self) -> u64 {
-        self.opened.image.plain_size
+        self.opened_data.manifest_image.plain_size
     }
 
     /// Returns an iterator over the uncompressed snapshot file, which verifies the data as it
@@ -365,22 +375,22 @@ impl SealedImage {
     /// The iterator blocks, so do not use it in async code. Its I/O errors wrap a [`crate::Error`].
     #[must_use]
     pub fn chunks(&self) -> PlainChunks {
-        sequential::start_reading(&self.opened)
+        sequential::start_sequential_read(&self.opened_data)
     }
 
     /// Returns `true` if [`SealedImage::chunks`] was read to the end and the file ends with etcd's
     /// checksum, which is the 32-byte SHA-256 of all preceding bytes.
     #[must_use]
     pub fn ends_with_digest(&self) -> bool {
-        self.opened.ends_with_digest.get() == Some(&true)
+        self.opened_data.has_sha256_trailer.get() == Some(&true)
     }
 
-    /// Passes the entries created by [`Tap::index`] to `visit`, in order. Blocks the current
-    /// thread.
+    /// Passes the entries created by [`Tap::key_index_entries`] to `visit`, in order. Blocks the
+    /// current thread.
     ///
     /// Returns `None` if there is no index, the index cannot be read, or `visit` returns `None`.
     pub fn read_index(&self, visit: &mut dyn FnMut(&[u8]) -> Option<()>) -> Option<()> {
-        index::read_index(&self.opened, visit)
+        index::read_key_index(&self.opened_data, visit)
     }
 
     /// Runs `work` with prefetching disabled for all readers of this snapshot data.
@@ -388,9 +398,9 @@ impl SealedImage {
     /// Use this for a few scattered reads. A large value spans several chunks, so reading it would
     /// otherwise be mistaken for the start of a scan.
     pub fn without_prefetch<T>(&self, work: impl FnOnce() -> T) -> T {
-        self.opened.stored.set_prefetch(false);
+        self.opened_data.stored_object.set_prefetch(false);
         let output = work();
-        self.opened.stored.set_prefetch(true);
+        self.opened_data.stored_object.set_prefetch(true);
         output
     }
 
@@ -400,7 +410,7 @@ impl SealedImage {
     /// is not verified.
     #[must_use]
     pub fn random(&self) -> RandomImage {
-        RandomImage::new(Arc::clone(&self.opened))
+        RandomImage::new(Arc::clone(&self.opened_data))
     }
 }
 

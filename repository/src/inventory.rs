@@ -106,10 +106,10 @@ impl Inventory {
             let Some(examined) = examined.transpose() else { continue };
             on_manifest(&id, &examined);
             let summary = listing::summarize_manifest(cluster, &id, &examined);
-            self.incomplete |= summary.incomplete;
-            self.unread |= summary.unread;
+            self.incomplete |= summary.has_unknown_references;
+            self.unread |= summary.read_failed;
             self.entries.extend(summary.entry.map(|entry| (id, entry)));
-            self.unusable.extend(summary.unusable);
+            self.unusable.extend(summary.unusable_reason);
         }
     }
 
@@ -137,7 +137,7 @@ impl Inventory {
                 };
                 Candidate {
                     id: *id,
-                    taken: entry.taken(id, self.objects.stored_at.get(id).copied(), now),
+                    taken: entry.snapshot_time(id, self.objects.stored_at.get(id).copied(), now),
                     cluster_id: entry.cluster_id,
                     imported: entry.kind == ImageKind::Imported,
                     stored_size: entry.stored_size,
@@ -262,11 +262,15 @@ impl Inventory {
     /// snapshots by its key alone, without reading tombstones.
     #[must_use]
     pub fn orphans(&self, grace: Grace) -> Orphans {
-        self.orphans_with_deletions(&self.deletions_by_key(), grace)
+        self.find_orphaned_objects(&self.deletions_by_key(), grace)
     }
 
     /// Returns the objects that no manifest references, using the deletion times in `deletions`.
-    pub(crate) fn orphans_with_deletions(&self, deletions: &Deletions, grace: Grace) -> Orphans {
+    pub(crate) fn find_orphaned_objects(
+        &self,
+        deletions: &DeletionsByDataKey,
+        grace: Grace,
+    ) -> Orphans {
         let listed_ids: BTreeSet<&SnapshotId> = self.objects.ids.iter().collect();
         let referenced_keys: BTreeSet<&str> =
             self.entries.values().map(|entry| entry.image.as_ref()).collect();
@@ -334,12 +338,12 @@ const TOMBSTONE_READ_CONCURRENCY: usize = 8;
 
 /// A map from the key of snapshot data to its deleted snapshot and the time of deletion, according
 /// to the storage backend's clock.
-pub(crate) type Deletions = BTreeMap<Box<str>, (SnapshotId, DateTime<Utc>)>;
+pub(crate) type DeletionsByDataKey = BTreeMap<Box<str>, (SnapshotId, DateTime<Utc>)>;
 
 impl Inventory {
     /// Matches snapshot data to tombstones by the snapshot ID in its key. This misses data that is
     /// still under its staging key.
-    pub(crate) fn deletions_by_key(&self) -> Deletions {
+    pub(crate) fn deletions_by_key(&self) -> DeletionsByDataKey {
         let deletions = self.objects.images.keys().filter_map(|key| {
             let id = layout::parse_image_id(key)?;
             let stored = self.objects.tombstones.get(&id)?;
@@ -352,11 +356,11 @@ impl Inventory {
 impl Repository {
     /// Matches all snapshot data to tombstones. If any data is under a staging key, the tombstones
     /// are read, because only they link that key to a snapshot.
-    pub(crate) async fn deletions(
+    pub(crate) async fn match_data_to_tombstones(
         &self,
         cluster: &ClusterName,
         inventory: &Inventory,
-    ) -> Result<Deletions> {
+    ) -> Result<DeletionsByDataKey> {
         let images = &inventory.objects.images;
         let tombstones = &inventory.objects.tombstones;
         let mut deletions = inventory.deletions_by_key();
@@ -369,7 +373,7 @@ impl Repository {
         let unmatched: Vec<_> = unmatched.map(|(id, stored)| (*id, stored.modified)).collect();
         let mut reads = stream::iter(unmatched)
             .map(|(id, modified)| async move {
-                let key = self.read_tombstone_image_key(cluster, &id).await?;
+                let key = self.read_tombstone_data_key(cluster, &id).await?;
                 Ok::<_, Error>(key.map(|key| (key, (id, modified))))
             })
             .buffer_unordered(TOMBSTONE_READ_CONCURRENCY);
@@ -382,13 +386,13 @@ impl Repository {
 
     /// Returns the snapshot data key from a snapshot's tombstone, or `None` if the tombstone is
     /// invalid or permanently unreadable.
-    async fn read_tombstone_image_key(
+    async fn read_tombstone_data_key(
         &self,
         cluster: &ClusterName,
         id: &SnapshotId,
     ) -> Result<Option<Box<str>>> {
         let key = layout::tombstone(cluster, id);
-        let read = self.read_small(&key, MAX_MANIFEST_BYTES);
+        let read = self.read_small_object(&key, MAX_MANIFEST_BYTES);
         match read.await {
             Ok(bytes) => {
                 Ok(Manifest::from_json(&bytes).ok().map(|manifest| manifest.image.key.into()))

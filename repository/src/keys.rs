@@ -19,7 +19,7 @@ use file_key::FileKeyRecorder;
 mod file_key;
 mod ssh;
 
-pub(crate) use file_key::FileKey;
+pub(crate) use file_key::AgeFileKey;
 
 type AnyRecipient = Box<dyn age::Recipient + Send>;
 type AnyIdentity = Box<dyn Identity + Send + Sync>;
@@ -73,7 +73,7 @@ impl Recipients {
     /// is invalid or there are too many, and [`Error::Encrypt`] if the list mixes post-quantum and
     /// classic recipients.
     pub fn parse<S: AsRef<str>>(texts: &[S]) -> Result<Self> {
-        let recipients = Self::parse_allowing_mixed(texts)?;
+        let recipients = Self::parse_allowing_mixed_kinds(texts)?;
 
         let mut classic = None;
         let mut post_quantum = None;
@@ -96,14 +96,14 @@ impl Recipients {
 
     /// Parses recipients without checking that they can be combined. Earlier versions accepted
     /// mixed lists, which must stay readable so that they can be fixed.
-    pub(crate) fn parse_allowing_mixed<S: AsRef<str>>(texts: &[S]) -> Result<Self> {
+    pub(crate) fn parse_allowing_mixed_kinds<S: AsRef<str>>(texts: &[S]) -> Result<Self> {
         if texts.is_empty() {
             return Err(Error::NoRecipients);
         }
 
         let mut checked: Vec<String> = Vec::new();
         for text in texts {
-            let text = without_comment(text.as_ref());
+            let text = strip_ssh_key_comment(text.as_ref());
             ParsedRecipient::from_str(&text)?;
             if checked.len() == MAX_RECIPIENTS {
                 let reason = format!("a snapshot can have at most {MAX_RECIPIENTS} recipients");
@@ -134,8 +134,8 @@ impl Recipients {
                 text.parse::<ParsedRecipient>()?;
             }
 
-            let content =
-                files::read_text(Path::new(text), MAX_KEY_FILE_BYTES).map_err(|error| {
+            let content = files::read_bounded_text_file(Path::new(text), MAX_KEY_FILE_BYTES)
+                .map_err(|error| {
                     let reason =
                         format!("not an age recipient or a readable recipients file: {error}");
                     Error::BadRecipient { text: text.chars().take(120).collect(), reason }
@@ -162,10 +162,12 @@ impl Recipients {
 
     /// Creates an encryptor whose header wraps `key` for each recipient. The header MAC and the
     /// payload still use a different, random key. May block, because it runs plugins.
-    pub(crate) fn encryptor_with_file_key(&self, key: &FileKey) -> Result<Encryptor> {
+    pub(crate) fn encryptor_with_file_key(&self, key: &AgeFileKey) -> Result<Encryptor> {
         let recipients = self.to_age_recipients()?;
-        let wrappers: Vec<_> =
-            recipients.iter().map(|recipient| key.wrap_for(recipient.as_ref())).collect();
+        let wrappers: Vec<_> = recipients
+            .iter()
+            .map(|recipient| key.fixed_key_recipient(recipient.as_ref()))
+            .collect();
         Encryptor::with_recipients(wrappers.iter().map(|wrapper| wrapper as _))
             .map_err(encrypt_error)
     }
@@ -233,7 +235,7 @@ impl Identities {
                 identities.extend(parse_identities(text, "the inline decryption key")?);
                 continue;
             }
-            let text = files::read_text(path, MAX_KEY_FILE_BYTES)?;
+            let text = files::read_bounded_text_file(path, MAX_KEY_FILE_BYTES)?;
             identities.extend(parse_identities(&text, &path.display().to_string())?);
         }
         Ok(Self(Arc::new(identities)))
@@ -282,18 +284,18 @@ impl Identities {
 
     /// Encrypts a few bytes to the recipients and decrypts them again.
     fn test_round_trip(&self, recipients: &Recipients) -> Result<()> {
-        const PROBE: &[u8] = b"etcdr";
+        const TEST_PLAINTEXT: &[u8] = b"etcdr";
         let io_error = |error| Error::from_io("the test message", error);
 
         let mut ciphertext = Vec::new();
         let mut writer = recipients.encryptor()?.wrap_output(&mut ciphertext).map_err(io_error)?;
-        io::Write::write_all(&mut writer, PROBE).map_err(io_error)?;
+        io::Write::write_all(&mut writer, TEST_PLAINTEXT).map_err(io_error)?;
         writer.finish().map_err(io_error)?;
 
         let mut reader = self.decrypt(ciphertext.as_slice(), "the test message", &[])?;
         let mut plaintext = Vec::new();
         io::Read::read_to_end(&mut reader, &mut plaintext).map_err(io_error)?;
-        if plaintext == PROBE {
+        if plaintext == TEST_PLAINTEXT {
             Ok(())
         } else {
             Err(Error::damaged("the test message", "the decrypted data differs from the original"))
@@ -334,22 +336,22 @@ impl Identities {
         recipients: &[String],
     ) -> Result<age::stream::StreamReader<R>> {
         let identities = self.0.iter().map(|identity| identity.as_ref() as &dyn Identity);
-        self.open(input, identities, key, recipients)
+        self.open_age_file(input, identities, key, recipients)
     }
 
     /// Decrypts the file key of an age file. `input` must contain the header and the next 16 bytes.
-    pub(crate) fn file_key<R: io::BufRead>(
+    pub(crate) fn decrypt_file_key<R: io::BufRead>(
         &self,
         input: R,
         key: &str,
         recipients: &[String],
-    ) -> Result<FileKey> {
+    ) -> Result<AgeFileKey> {
         let recorder = FileKeyRecorder::default();
         let identities: Vec<_> =
-            self.0.iter().map(|identity| recorder.wrap(identity.as_ref())).collect();
+            self.0.iter().map(|identity| recorder.recording_identity(identity.as_ref())).collect();
 
         // Opening also verifies the header MAC, which confirms that the file key is correct.
-        self.open(
+        self.open_age_file(
             input,
             identities.iter().map(|identity| identity as &dyn Identity),
             key,
@@ -362,7 +364,7 @@ impl Identities {
     }
 
     /// Opens an age file with `identities`, and converts age's errors.
-    fn open<'a, R: io::BufRead>(
+    fn open_age_file<'a, R: io::BufRead>(
         &self,
         input: R,
         identities: impl Iterator<Item = &'a dyn Identity>,
@@ -404,7 +406,7 @@ impl fmt::Debug for Identities {
 fn parse_identities(text: &str, origin: &str) -> Result<Vec<AnyIdentity>> {
     let bad_key = |reason: String| Error::BadKey { origin: origin.to_owned(), reason };
     if text.trim_start().starts_with("-----BEGIN") {
-        return Ok(vec![ssh::identity(text.trim_start(), origin)?]);
+        return Ok(vec![ssh::parse_identity(text.trim_start(), origin)?]);
     }
     if text.starts_with("age-encryption.org/") || text.starts_with("-----") {
         return Err(bad_key("the identity file is encrypted; decrypt it first".to_owned()));
@@ -517,7 +519,7 @@ impl FromStr for ParsedRecipient {
         if let Ok(recipient) = text.parse::<age::tagpq::Recipient>() {
             return Ok(Self::PostQuantum(Box::new(recipient)));
         }
-        if let Some(recipient) = ssh::recipient(text)? {
+        if let Some(recipient) = ssh::parse_recipient(text)? {
             return Ok(Self::Classic(recipient));
         }
         if let Ok(recipient) = text.parse::<age::plugin::Recipient>() {
@@ -539,7 +541,7 @@ impl FromStr for ParsedRecipient {
 
 /// Normalizes whitespace and removes the comment from an SSH key. The comment is often `user@host`,
 /// which does not belong in a manifest.
-fn without_comment(text: &str) -> String {
+fn strip_ssh_key_comment(text: &str) -> String {
     let max_words = if text.trim_start().starts_with("ssh-") { 2 } else { usize::MAX };
     text.split_whitespace().take(max_words).collect::<Vec<_>>().join(" ")
 }
@@ -609,7 +611,9 @@ mod tests {
             assert!(matches!(error, Error::Encrypt { .. }), "{error}");
             let message = error.to_string();
             assert!(message.contains("cannot be combined") && message.len() < 300, "{message}");
-            assert!(Recipients::parse_allowing_mixed(&mixed.map(|pair| &pair.recipient)).is_ok());
+            assert!(
+                Recipients::parse_allowing_mixed_kinds(&mixed.map(|pair| &pair.recipient)).is_ok()
+            );
         }
     }
 

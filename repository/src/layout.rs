@@ -44,7 +44,7 @@ pub fn manifests(cluster: &ClusterName) -> Path {
 /// Returns the final key of a snapshot's data. The extension shows its compression and encryption.
 #[must_use]
 pub fn image(cluster: &ClusterName, id: &SnapshotId, codec: &Codec) -> Path {
-    Path::from(format!("{cluster}/images/{id}{}", image_extension(codec)))
+    Path::from(format!("{cluster}/images/{id}{}", snapshot_data_extension(codec)))
 }
 
 /// Returns the staging key under which snapshot data is uploaded.
@@ -64,7 +64,7 @@ pub fn delete_probe(staging: &Path) -> Path {
     Path::from(format!("{staging}.never"))
 }
 
-fn image_extension(codec: &Codec) -> &'static str {
+fn snapshot_data_extension(codec: &Codec) -> &'static str {
     match (codec.compression.is_some(), codec.encryption.is_some()) {
         (false, false) => ".db",
         (true, false) => ".db.zst",
@@ -128,7 +128,7 @@ pub fn ledger(cluster: &ClusterName) -> Path {
 /// Returns the key of a deletion log page. `nonce` distinguishes pages written in the same second.
 #[must_use]
 pub fn ledger_page(cluster: &ClusterName, written_at: DateTime<Utc>, nonce: u32) -> Path {
-    let time = written_at.format(TIME_FORMAT);
+    let time = written_at.format(KEY_TIMESTAMP_FORMAT);
     Path::from(format!("{cluster}/pruned/{time}-{nonce:08x}.json"))
 }
 
@@ -156,7 +156,7 @@ pub fn all_claims(cluster: &ClusterName) -> Path {
 
 /// Returns the path segment that identifies a schedule in lock keys: the schedule name, followed by
 /// the etcd cluster ID if it is known.
-fn schedule_segment(lineage: &Lineage, schedule: &str) -> String {
+fn schedule_path_component(lineage: &Lineage, schedule: &str) -> String {
     match lineage.cluster_id {
         Some(id) => format!("{schedule}.{id}"),
         None => schedule.to_owned(),
@@ -179,7 +179,7 @@ pub fn parse_schedule_segment(segment: &str) -> (&str, Option<ClusterId>) {
 /// Returns the prefix that contains all lock records of one schedule.
 #[must_use]
 pub fn schedule_claims(lineage: &Lineage, schedule: &str) -> Path {
-    Path::from(format!("{}/claims/{}", lineage.name, schedule_segment(lineage, schedule)))
+    Path::from(format!("{}/claims/{}", lineage.name, schedule_path_component(lineage, schedule)))
 }
 
 /// Returns the prefix of the lock records for the run scheduled at `tick`. `schedule` must be a
@@ -187,7 +187,7 @@ pub fn schedule_claims(lineage: &Lineage, schedule: &str) -> Path {
 #[must_use]
 pub fn claims(lineage: &Lineage, schedule: &str, tick: DateTime<Utc>) -> Path {
     let schedule = schedule_claims(lineage, schedule);
-    Path::from(format!("{schedule}/{}", tick.format(TIME_FORMAT)))
+    Path::from(format!("{schedule}/{}", tick.format(KEY_TIMESTAMP_FORMAT)))
 }
 
 /// Returns the key of a lock record. The records of a scheduled run are numbered from 0.
@@ -228,12 +228,14 @@ pub fn pause_number(cluster: &ClusterName, key: &Path) -> Option<u32> {
 }
 
 /// The format of timestamps in the keys of lock records and deletion log pages.
-const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
+const KEY_TIMESTAMP_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 
 /// Parses the time of a scheduled run from the prefix of its lock records.
 #[must_use]
 pub fn claimed_tick(prefix: &Path) -> Option<DateTime<Utc>> {
-    NaiveDateTime::parse_from_str(prefix.filename()?, TIME_FORMAT).ok().map(|time| time.and_utc())
+    NaiveDateTime::parse_from_str(prefix.filename()?, KEY_TIMESTAMP_FORMAT)
+        .ok()
+        .map(|time| time.and_utc())
 }
 
 /// Parses the key of a lock record into the schedule's path segment and the time of the run.
@@ -250,7 +252,7 @@ pub fn parse_claim<'a>(cluster: &ClusterName, key: &'a Path) -> Option<(&'a str,
         return None;
     }
 
-    let time = NaiveDateTime::parse_from_str(tick, TIME_FORMAT).ok()?.and_utc();
+    let time = NaiveDateTime::parse_from_str(tick, KEY_TIMESTAMP_FORMAT).ok()?.and_utc();
     Some((schedule, time))
 }
 
@@ -343,7 +345,7 @@ pub fn references_own_pieces(manifest: &Manifest) -> bool {
 }
 
 /// Returns `true` if `key` is a copy record key, as built by [`copy_record`].
-fn is_copy_record(cluster: &ClusterName, key: &Path) -> bool {
+fn is_copy_record_key(cluster: &ClusterName, key: &Path) -> bool {
     let name = key.filename().and_then(|name| name.strip_suffix(".json"));
     name.is_some_and(|id| copy_record(cluster, id).as_ref() == Some(key))
 }
@@ -425,7 +427,7 @@ pub fn classify(cluster: &ClusterName, key: &Path) -> KeyKind {
         return KeyKind::HostFiles(id);
     }
     if let Some(report_path) = rest.strip_prefix("reports/") {
-        return classify_report(report_path);
+        return classify_report_path(report_path);
     }
     if let Some(name) = rest.strip_prefix("deleted/") {
         let manifest = name.strip_suffix(".json").and_then(|name| name.parse().ok());
@@ -444,7 +446,7 @@ pub fn classify(cluster: &ClusterName, key: &Path) -> KeyKind {
     if is_ledger_page(cluster, key) || signed_ledger_page(cluster, key).is_some() {
         return KeyKind::LedgerPage;
     }
-    if is_copy_record(cluster, key) {
+    if is_copy_record_key(cluster, key) {
         return KeyKind::CopyRecord;
     }
 
@@ -456,7 +458,7 @@ pub fn classify(cluster: &ClusterName, key: &Path) -> KeyKind {
 }
 
 /// Classifies a key by its path relative to the cluster's `reports/` prefix.
-fn classify_report(report_path: &str) -> KeyKind {
+fn classify_report_path(report_path: &str) -> KeyKind {
     const SIGNATURE_SUFFIX: &str = ".json.minisig";
 
     if let Some(name) = parse_report_path(report_path, ".json") {

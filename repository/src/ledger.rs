@@ -20,7 +20,7 @@ use crate::error::{Result, StoreFault};
 use crate::inventory::{Inventory, StoredObject};
 use crate::layout;
 use crate::repository::{MAX_SNAPSHOTS, Repository};
-use crate::sign::Subject;
+use crate::sign::SignatureSubject;
 use crate::store::retry::with_retries;
 
 mod record;
@@ -28,24 +28,24 @@ mod record;
 pub use record::{Origin, RecordedDeletions};
 
 /// The number of concurrent page reads.
-const PAGE_READ_CONCURRENCY: usize = 8;
+const LOG_PAGE_READ_CONCURRENCY: usize = 8;
 
 /// The maximum number of times to read the log if pages disappear during a read.
-const MAX_READ_ATTEMPTS: u32 = 3;
+const MAX_DELETION_LOG_READS: u32 = 3;
 
 /// The maximum number of pages to read, newest first. Older pages are ignored.
-const MAX_PAGES: usize = 20_000;
+const MAX_DELETION_LOG_PAGES: usize = 20_000;
 
 /// The maximum number of log entries held in memory, at about 150 bytes each.
-const MAX_TOTAL_ENTRIES: usize = MAX_SNAPSHOTS;
+const MAX_DELETION_LOG_ENTRIES: usize = MAX_SNAPSHOTS;
 
 /// A cluster's deletion log, which lists deliberately deleted snapshots and changes.
 #[derive(Debug, Clone, Default)]
 pub struct Ledger {
     /// The deleted snapshots, by manifest checksum.
-    entries: BTreeMap<Sha256Digest, DeletionEntry>,
-    pub(crate) changes: DeletedChanges,
-    pub(crate) pages: Vec<PageSummary>,
+    deleted_snapshots: BTreeMap<Sha256Digest, DeletedSnapshotEntry>,
+    pub(crate) pruned_changes: PrunedChangesByTimeline,
+    pub(crate) pages: Vec<DeletionLogPageSummary>,
     /// The signatures whose page does not exist.
     pub(crate) orphaned_signatures: Vec<(Path, StoredObject)>,
     /// The pages that are unusable, or were skipped because the log exceeds a limit.
@@ -54,19 +54,19 @@ pub struct Ledger {
 
 /// The in-memory form of the log entry for one deleted snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct DeletionEntry {
+struct DeletedSnapshotEntry {
     id: SnapshotId,
     /// The checksum of the previous manifest in the chain.
-    previous: Option<Sha256Digest>,
+    previous_manifest: Option<Sha256Digest>,
     cluster_id: Option<ClusterId>,
     imported: bool,
     /// Whether the snapshot existed only in the repository that this one receives copies from.
-    never_here: bool,
-    noted_at: DateTime<Utc>,
+    only_in_source: bool,
+    logged_at: DateTime<Utc>,
 }
 
 /// The result of reading one page of the deletion log.
-pub(crate) enum PageRead {
+pub(crate) enum DeletionLogPageRead {
     Usable(LedgerPage),
     /// The page is invalid or untrusted, for the given reason.
     Unusable(String),
@@ -85,43 +85,43 @@ pub struct DeletedSnapshot {
 
 /// A summary of a deletion log page that has been read.
 #[derive(Debug, Clone)]
-pub(crate) struct PageSummary {
+pub(crate) struct DeletionLogPageSummary {
     pub(crate) key: Path,
-    pub(crate) stored: StoredObject,
+    pub(crate) object: StoredObject,
     /// The metadata of the page's signature, if it has one.
     pub(crate) signature: Option<StoredObject>,
     /// The manifest checksums of the snapshots on this page.
-    pub(crate) digests: Vec<Sha256Digest>,
+    pub(crate) manifest_checksums: Vec<Sha256Digest>,
     /// The timelines on this page, each with the revision up to which its changes were deleted.
-    pub(crate) changes: Vec<(HistoryId, Revision)>,
+    pub(crate) pruned_changes: Vec<(HistoryId, Revision)>,
 }
 
 /// The metadata of a deletion log page and its signature, from a listing.
 #[derive(Debug, Clone, Copy)]
-struct ListedPage {
-    stored: StoredObject,
+struct ListedDeletionLogPage {
+    object: StoredObject,
     signature: Option<StoredObject>,
 }
 
 /// The result of listing the deletion log's prefix.
 #[derive(Debug, Default)]
-struct LedgerListing {
-    /// The pages, newest first. Contains at most one more than [`MAX_PAGES`], to detect an
-    /// overflow.
-    pages: Vec<(Path, ListedPage)>,
-    lone_signatures: Vec<(Path, StoredObject)>,
+struct DeletionLogListing {
+    /// The pages, newest first. Contains at most one more than [`MAX_DELETION_LOG_PAGES`], to
+    /// detect an overflow.
+    pages: Vec<(Path, ListedDeletionLogPage)>,
+    orphaned_signatures: Vec<(Path, StoredObject)>,
 }
 
-impl PageSummary {
+impl DeletionLogPageSummary {
     /// Returns `true` if the page lists any of `digests`, or has the latest entry for a timeline in
     /// `changes`.
     pub(crate) fn has_needed_entries(
         &self,
         digests: &BTreeSet<Sha256Digest>,
-        changes: &DeletedChanges,
+        changes: &PrunedChangesByTimeline,
     ) -> bool {
-        self.digests.iter().any(|digest| digests.contains(digest))
-            || self.changes.iter().any(|entry| changes.ends_by(entry))
+        self.manifest_checksums.iter().any(|digest| digests.contains(digest))
+            || self.pruned_changes.iter().any(|entry| changes.is_pruned_at_most_to(entry))
     }
 }
 
@@ -129,14 +129,16 @@ impl Ledger {
     /// Returns the ID of the deleted snapshot whose manifest had this checksum.
     #[must_use]
     pub fn snapshot(&self, digest: &Sha256Digest) -> Option<SnapshotId> {
-        self.entries.get(digest).map(|deleted| deleted.id)
+        self.deleted_snapshots.get(digest).map(|deleted| deleted.id)
     }
 
     /// Returns the non-imported snapshots that were deliberately deleted from this repository,
     /// newest first. Omits snapshots for which `exists` returns `true`.
     #[must_use]
     pub fn deleted(&self, exists: &dyn Fn(&SnapshotId) -> bool) -> Vec<DeletedSnapshot> {
-        let captured = self.deleted_here().filter(|entry| !entry.imported && !exists(&entry.id));
+        let captured = self
+            .deletions_in_this_repository()
+            .filter(|entry| !entry.imported && !exists(&entry.id));
         let mut deleted: Vec<_> = captured
             .map(|entry| DeletedSnapshot { id: entry.id, cluster_id: entry.cluster_id })
             .collect();
@@ -145,21 +147,22 @@ impl Ledger {
     }
 
     /// Returns the entries for snapshots that once existed in this repository.
-    fn deleted_here(&self) -> impl Iterator<Item = &DeletionEntry> {
-        self.entries.values().filter(|entry| !entry.never_here)
+    fn deletions_in_this_repository(&self) -> impl Iterator<Item = &DeletedSnapshotEntry> {
+        self.deleted_snapshots.values().filter(|entry| !entry.only_in_source)
     }
 
     /// Returns the IDs of all snapshots logged as deleted from this repository, even if they exist.
     #[must_use]
     pub fn deleted_ids(&self) -> BTreeSet<SnapshotId> {
-        self.deleted_here().map(|entry| entry.id).collect()
+        self.deletions_in_this_repository().map(|entry| entry.id).collect()
     }
 
     /// Returns the manifest checksums of the snapshots deleted from this repository since `time`.
     /// Without their entries, these snapshots would be copied from the source again.
-    pub(crate) fn deleted_since(&self, time: DateTime<Utc>) -> BTreeSet<Sha256Digest> {
-        let is_recent = |entry: &DeletionEntry| !entry.never_here && entry.noted_at >= time;
-        self.entries
+    pub(crate) fn manifests_deleted_since(&self, time: DateTime<Utc>) -> BTreeSet<Sha256Digest> {
+        let is_recent =
+            |entry: &DeletedSnapshotEntry| !entry.only_in_source && entry.logged_at >= time;
+        self.deleted_snapshots
             .iter()
             .filter(|(_, entry)| is_recent(entry))
             .map(|(digest, _)| *digest)
@@ -169,7 +172,7 @@ impl Ledger {
     /// Returns `true` if the log has an entry for the snapshot.
     #[must_use]
     pub fn contains_snapshot(&self, id: &SnapshotId) -> bool {
-        self.entries.values().any(|deleted| deleted.id == *id)
+        self.deleted_snapshots.values().any(|deleted| deleted.id == *id)
     }
 
     /// Follows the links from every deleted snapshot back as far as the log reaches. Skips
@@ -179,7 +182,7 @@ impl Ledger {
     #[must_use]
     pub fn deleted_chains(&self, exists: &dyn Fn(&SnapshotId) -> bool) -> DeletedChains {
         let mut chains: BTreeMap<Sha256Digest, DeletedChain> = BTreeMap::new();
-        for (start, first) in &self.entries {
+        for (start, first) in &self.deleted_snapshots {
             let mut path = Vec::new();
             let mut visited = BTreeSet::new();
             let mut cursor = Some(*start);
@@ -191,10 +194,10 @@ impl Ledger {
                 if let Some(chain) = chains.get(&digest) {
                     break Some(*chain);
                 }
-                match self.entries.get(&digest) {
+                match self.deleted_snapshots.get(&digest) {
                     Some(deleted) if !exists(&deleted.id) && visited.insert(digest) => {
                         path.push((digest, deleted.id));
-                        cursor = deleted.previous;
+                        cursor = deleted.previous_manifest;
                         last = deleted.id;
                     }
                     _ => break None,
@@ -216,7 +219,7 @@ impl Ledger {
 
     /// Returns the checksums of the entries that are needed to explain the links of existing
     /// manifests. `oldest` has the same meaning as in [`DeletedChains::explains`].
-    pub(crate) fn needed_entries(
+    pub(crate) fn entries_needed_by_chain(
         &self,
         inventory: &Inventory,
         oldest: Option<DateTime<Utc>>,
@@ -230,7 +233,7 @@ impl Ledger {
             let mut cursor = entry.previous;
             while let Some(digest) = cursor
                 && let Some(chain) = chains.get(&digest)
-                && let Some(deleted) = self.entries.get(&digest)
+                && let Some(deleted) = self.deleted_snapshots.get(&digest)
                 && needed.insert(digest)
             {
                 // A chain that leads to an existing manifest is needed in full. Otherwise, stop at
@@ -238,7 +241,11 @@ impl Ledger {
                 let reaches_existing =
                     chain.follows.is_some_and(|digest| digests.contains(&digest));
                 let predates_oldest = oldest.is_some_and(|oldest| deleted.id.time() < oldest);
-                cursor = if predates_oldest && !reaches_existing { None } else { deleted.previous };
+                cursor = if predates_oldest && !reaches_existing {
+                    None
+                } else {
+                    deleted.previous_manifest
+                };
             }
         }
         needed
@@ -247,27 +254,27 @@ impl Ledger {
     /// Adds an entry. Pages are read newest first, so the first entry for a manifest wins. However,
     /// an entry for a deletion from this repository always replaces a `never_here` entry.
     fn add_entry(&mut self, entry: &LedgerEntry) {
-        let deleted = DeletionEntry {
+        let deleted = DeletedSnapshotEntry {
             id: entry.id,
-            previous: entry.previous_manifest_sha256,
+            previous_manifest: entry.previous_manifest_sha256,
             cluster_id: entry.cluster_id,
             imported: entry.imported,
-            never_here: entry.never_here,
-            noted_at: entry.noted_at,
+            only_in_source: entry.never_here,
+            logged_at: entry.noted_at,
         };
 
-        let existing = self.entries.entry(entry.manifest_sha256).or_insert(deleted);
-        if existing.never_here {
+        let existing = self.deleted_snapshots.entry(entry.manifest_sha256).or_insert(deleted);
+        if existing.only_in_source {
             *existing = deleted;
         }
     }
 
     /// Adds all entries of a page, or marks the page as unusable if the log would grow too large.
-    fn add_page(&mut self, key: Path, listed: ListedPage, page: &LedgerPage) {
-        let remaining = MAX_TOTAL_ENTRIES.saturating_sub(self.entries.len());
+    fn add_page(&mut self, key: Path, listed: ListedDeletionLogPage, page: &LedgerPage) {
+        let remaining = MAX_DELETION_LOG_ENTRIES.saturating_sub(self.deleted_snapshots.len());
         if page.snapshots.len() + page.changes.len() > remaining {
             let reason = format!(
-                "this page was skipped because the deletion log has more than {MAX_TOTAL_ENTRIES} \
+                "this page was skipped because the deletion log has more than {MAX_DELETION_LOG_ENTRIES} \
                  entries"
             );
             self.unusable_pages.push(Unusable { key: key.to_string(), reason });
@@ -276,10 +283,16 @@ impl Ledger {
 
         let digests = page.snapshots.iter().map(|entry| entry.manifest_sha256).collect();
         page.snapshots.iter().for_each(|entry| self.add_entry(entry));
-        page.changes.iter().for_each(|changes| self.changes.record(changes));
+        page.changes.iter().for_each(|changes| self.pruned_changes.record(changes));
         let changes = page.changes.iter().map(|entry| (entry.history, entry.until)).collect();
-        let ListedPage { stored, signature } = listed;
-        self.pages.push(PageSummary { key, stored, signature, digests, changes });
+        let ListedDeletionLogPage { object: stored, signature } = listed;
+        self.pages.push(DeletionLogPageSummary {
+            key,
+            object: stored,
+            signature,
+            manifest_checksums: digests,
+            pruned_changes: changes,
+        });
     }
 }
 
@@ -312,19 +325,23 @@ impl Repository {
     /// Returns [`Error::Store`](crate::Error::Store) if the storage backend is unavailable.
     pub async fn ledger(&self, cluster: &ClusterName) -> Result<Ledger> {
         // A page that disappears during the read may have been merged into an unlisted new page.
-        for _ in 1..MAX_READ_ATTEMPTS {
-            let (ledger, vanished) = self.read_ledger_once(cluster).await?;
+        for _ in 1..MAX_DELETION_LOG_READS {
+            let (ledger, vanished) = self.read_deletion_log_once(cluster).await?;
             if !vanished {
                 return Ok(ledger);
             }
         }
-        Ok(self.read_ledger_once(cluster).await?.0)
+        Ok(self.read_deletion_log_once(cluster).await?.0)
     }
 
     /// Reads the deletion log, and also returns whether a page disappeared during the read.
-    async fn read_ledger_once(&self, cluster: &ClusterName) -> Result<(Ledger, bool)> {
+    async fn read_deletion_log_once(&self, cluster: &ClusterName) -> Result<(Ledger, bool)> {
         let mut ledger = Ledger::default();
-        let listing = match with_retries(&self.patience, || self.list_ledger_pages(cluster)).await {
+        let listing = match with_retries(&self.retry_policy, || {
+            self.list_deletion_log_pages(cluster)
+        })
+        .await
+        {
             Err(error) if error.store_fault().is_some_and(StoreFault::is_denied) => {
                 let key = layout::ledger(cluster).to_string();
                 let reason = error.to_string();
@@ -334,29 +351,29 @@ impl Repository {
             other => other?,
         };
 
-        let LedgerListing { pages, lone_signatures } = listing;
+        let DeletionLogListing { pages, orphaned_signatures: lone_signatures } = listing;
         ledger.orphaned_signatures = lone_signatures;
-        if let Some((key, _)) = pages.get(MAX_PAGES) {
+        if let Some((key, _)) = pages.get(MAX_DELETION_LOG_PAGES) {
             let reason = format!(
-                "older pages were skipped because the deletion log has more than {MAX_PAGES} pages"
+                "older pages were skipped because the deletion log has more than {MAX_DELETION_LOG_PAGES} pages"
             );
             ledger.unusable_pages.push(Unusable { key: key.to_string(), reason });
         }
 
-        let mut reads = stream::iter(pages.into_iter().take(MAX_PAGES))
+        let mut reads = stream::iter(pages.into_iter().take(MAX_DELETION_LOG_PAGES))
             .map(|(key, listed)| async move {
-                let page = self.read_ledger_page(cluster, &key).await;
+                let page = self.read_deletion_log_page(cluster, &key).await;
                 (key, listed, page)
             })
-            .buffered(PAGE_READ_CONCURRENCY);
+            .buffered(LOG_PAGE_READ_CONCURRENCY);
         let mut vanished = false;
         while let Some((key, listed, page)) = reads.next().await {
             match page? {
-                PageRead::Usable(page) => ledger.add_page(key, listed, &page),
-                PageRead::Unusable(reason) => {
+                DeletionLogPageRead::Usable(page) => ledger.add_page(key, listed, &page),
+                DeletionLogPageRead::Unusable(reason) => {
                     ledger.unusable_pages.push(Unusable { key: key.to_string(), reason });
                 }
-                PageRead::Gone => vanished = true,
+                DeletionLogPageRead::Gone => vanished = true,
             }
         }
         Ok((ledger, vanished))
@@ -364,32 +381,36 @@ impl Repository {
 
     /// Reads one page of the deletion log. If a public key is configured, a page without a valid
     /// signature is unusable, because an attacker who deletes a manifest could also write a page.
-    pub(crate) async fn read_ledger_page(
+    pub(crate) async fn read_deletion_log_page(
         &self,
         cluster: &ClusterName,
         key: &Path,
-    ) -> Result<PageRead> {
+    ) -> Result<DeletionLogPageRead> {
         let read = async {
-            let bytes = self.read_signed(key, MAX_PAGE_BYTES, &Subject::ledger_page(key)).await?;
+            let bytes = self
+                .read_signed_object(key, MAX_PAGE_BYTES, &SignatureSubject::deletion_log_page(key))
+                .await?;
             let page = match LedgerPage::from_json(cluster, &bytes) {
                 Ok(page) => page,
-                Err(error) => return Ok(PageRead::Unusable(error.to_string())),
+                Err(error) => return Ok(DeletionLogPageRead::Unusable(error.to_string())),
             };
             let origin_id = page.repository_id.as_deref();
-            self.check_origin(cluster, origin_id, &|| "it".to_owned()).await?;
-            Ok::<_, crate::Error>(PageRead::Usable(page))
+            self.check_origin_repository(cluster, origin_id, &|| "it".to_owned()).await?;
+            Ok::<_, crate::Error>(DeletionLogPageRead::Usable(page))
         };
 
         match read.await {
             Ok(read) => Ok(read),
-            Err(error) if error.store_fault() == Some(StoreFault::Missing) => Ok(PageRead::Gone),
+            Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
+                Ok(DeletionLogPageRead::Gone)
+            }
             Err(error) if !error.is_permanent() => Err(error),
-            Err(error) => Ok(PageRead::Unusable(error.to_string())),
+            Err(error) => Ok(DeletionLogPageRead::Unusable(error.to_string())),
         }
     }
 
     /// Lists the newest pages of the deletion log, and pairs them with their signatures.
-    async fn list_ledger_pages(&self, cluster: &ClusterName) -> Result<LedgerListing> {
+    async fn list_deletion_log_pages(&self, cluster: &ClusterName) -> Result<DeletionLogListing> {
         let prefix = layout::ledger(cluster);
         let mut entries = self.list_prefix(&prefix);
         let mut pages: BTreeMap<Path, StoredObject> = BTreeMap::new();
@@ -404,7 +425,7 @@ impl Repository {
                 signatures.insert(page, stored);
             }
             for listed in [&mut pages, &mut signatures] {
-                if listed.len() > MAX_PAGES.saturating_add(1) {
+                if listed.len() > MAX_DELETION_LOG_PAGES.saturating_add(1) {
                     listed.pop_first();
                 }
             }
@@ -414,14 +435,14 @@ impl Repository {
         let pages = newest_first
             .map(|(key, stored)| {
                 let signature = signatures.remove(&key);
-                (key, ListedPage { stored, signature })
+                (key, ListedDeletionLogPage { object: stored, signature })
             })
             .collect();
         let lone_signatures = signatures
             .into_iter()
             .map(|(page, stored)| (layout::signature_of(&page), stored))
             .collect();
-        Ok(LedgerListing { pages, lone_signatures })
+        Ok(DeletionLogListing { pages, orphaned_signatures: lone_signatures })
     }
 }
 
@@ -479,9 +500,9 @@ impl DeletedChains {
 
 /// The revision up to which each timeline's changes have been pruned.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct DeletedChanges(BTreeMap<HistoryId, LedgerChanges>);
+pub(crate) struct PrunedChangesByTimeline(BTreeMap<HistoryId, LedgerChanges>);
 
-impl DeletedChanges {
+impl PrunedChangesByTimeline {
     /// Adds an entry, keeping only the one with the highest revision for each timeline.
     fn record(&mut self, changes: &LedgerChanges) {
         let latest = self.0.entry(changes.history).or_insert_with(|| changes.clone());
@@ -492,7 +513,7 @@ impl DeletedChanges {
 
     /// Returns `true` if the timeline has an entry, and its pruned changes do not extend past
     /// `until`.
-    pub(crate) fn ends_by(&self, (history, until): &(HistoryId, Revision)) -> bool {
+    pub(crate) fn is_pruned_at_most_to(&self, (history, until): &(HistoryId, Revision)) -> bool {
         self.0.get(history).is_some_and(|latest| latest.until <= *until)
     }
 
@@ -501,7 +522,7 @@ impl DeletedChanges {
     }
 
     /// Removes the entries of all timelines except `histories`.
-    pub(crate) fn retain(&mut self, histories: &[HistoryId]) {
+    pub(crate) fn retain_timelines(&mut self, histories: &[HistoryId]) {
         self.0.retain(|history, _| histories.contains(history));
     }
 
@@ -514,7 +535,7 @@ impl Ledger {
     /// Returns the latest log entry for the changes pruned from a timeline, if any.
     #[must_use]
     pub fn changes_of(&self, history: HistoryId) -> Option<&LedgerChanges> {
-        self.changes.0.get(&history)
+        self.pruned_changes.0.get(&history)
     }
 
     /// Returns the revision up to which a timeline's changes were deliberately pruned, if any.
@@ -538,6 +559,6 @@ impl Repository {
         changes: LedgerChanges,
     ) -> Result<bool> {
         let noted_at = changes.noted_at;
-        Ok(self.write_ledger_page(cluster, (&[], &[changes]), noted_at).await?.is_some())
+        Ok(self.write_deletion_log_page(cluster, (&[], &[changes]), noted_at).await?.is_some())
     }
 }

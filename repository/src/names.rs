@@ -26,79 +26,83 @@ const MAX_FILE_NAME_BYTES: usize = 1024;
 /// A user's reference to a snapshot or recovery point, such as `latest`, `@r42` or a partial ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotName {
-    selector: Selector,
+    selector: SnapshotSelector,
     /// The etcd cluster to select, for when several clusters share a cluster name.
     cluster_id: Option<ClusterId>,
 }
 
 /// The part of a [`SnapshotName`] that selects a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Selector {
+enum SnapshotSelector {
     /// `latest~N`: the Nth snapshot before the newest. `latest` is the same as `latest~0`.
     Latest(usize),
     /// `@<time>`: the newest snapshot that started at or before this time.
-    At(DateTime<Utc>),
+    AtTime(DateTime<Utc>),
     /// `@r<revision>`: the newest snapshot at or below this revision.
-    Revision(Revision),
+    AtRevision(Revision),
     /// `now`: the most recent recovery point in the change archive, rather than a snapshot.
     Now,
     /// A full or partial snapshot ID, or the name of a file in a `files+` repository.
-    Part(String),
+    IdOrFileName(String),
 }
 
 impl SnapshotName {
     /// Returns `latest`, the name of the newest snapshot.
     #[must_use]
     pub const fn latest() -> Self {
-        Self { selector: Selector::Latest(0), cluster_id: None }
+        Self { selector: SnapshotSelector::Latest(0), cluster_id: None }
     }
 
     /// Returns `latest@ID`, the name of the newest snapshot of one etcd cluster.
     #[must_use]
     pub const fn latest_of(cluster_id: ClusterId) -> Self {
-        Self { selector: Selector::Latest(0), cluster_id: Some(cluster_id) }
+        Self { selector: SnapshotSelector::Latest(0), cluster_id: Some(cluster_id) }
     }
 
     /// Returns `now`, the newest archived revision.
     #[must_use]
     pub const fn now() -> Self {
-        Self { selector: Selector::Now, cluster_id: None }
+        Self { selector: SnapshotSelector::Now, cluster_id: None }
     }
 
     /// Returns `now@ID`, the newest archived revision of one etcd cluster.
     #[must_use]
     pub const fn now_of(cluster_id: ClusterId) -> Self {
-        Self { selector: Selector::Now, cluster_id: Some(cluster_id) }
+        Self { selector: SnapshotSelector::Now, cluster_id: Some(cluster_id) }
     }
 
     /// Returns `@TIME`, the name of the newest snapshot that started at or before `time`.
     #[must_use]
     pub const fn at(time: DateTime<Utc>) -> Self {
-        Self { selector: Selector::At(time), cluster_id: None }
+        Self { selector: SnapshotSelector::AtTime(time), cluster_id: None }
     }
 
     /// Returns the time of an `@TIME` name, or `None` for other names.
     #[must_use]
     pub const fn time(&self) -> Option<DateTime<Utc>> {
-        if let Selector::At(time) = &self.selector { Some(*time) } else { None }
+        if let SnapshotSelector::AtTime(time) = &self.selector { Some(*time) } else { None }
     }
 
     /// Returns the revision of an `@rREVISION` name, or `None` for other names.
     #[must_use]
     pub const fn revision(&self) -> Option<Revision> {
-        if let Selector::Revision(revision) = &self.selector { Some(*revision) } else { None }
+        if let SnapshotSelector::AtRevision(revision) = &self.selector {
+            Some(*revision)
+        } else {
+            None
+        }
     }
 
     /// Returns `true` if the name is `now`, the most recent recovery point.
     #[must_use]
     pub const fn is_now(&self) -> bool {
-        matches!(self.selector, Selector::Now)
+        matches!(self.selector, SnapshotSelector::Now)
     }
 
     /// Returns `true` if the name is `latest`, the newest snapshot.
     #[must_use]
     pub const fn is_latest(&self) -> bool {
-        matches!(self.selector, Selector::Latest(0))
+        matches!(self.selector, SnapshotSelector::Latest(0))
     }
 
     /// Returns `true` if the name's meaning depends on which snapshots exist, unlike an ID.
@@ -116,28 +120,31 @@ impl SnapshotName {
     /// Returns the N of `latest~N`, or 0 for other names.
     #[must_use]
     pub const fn before_latest(&self) -> usize {
-        if let Selector::Latest(offset) = self.selector { offset } else { 0 }
+        if let SnapshotSelector::Latest(offset) = self.selector { offset } else { 0 }
     }
 
     /// Returns `true` if the name can only refer to a file in a `files+` repository.
     #[must_use]
     pub fn is_file_name(&self) -> bool {
-        self.part().is_some_and(|part| !is_id_part(part))
+        self.part().is_some_and(|part| !is_partial_snapshot_id(part))
     }
 
     /// Returns the text of a full or partial snapshot ID or a file name, or `None` for other names.
     #[must_use]
     pub const fn part(&self) -> Option<&String> {
         match &self.selector {
-            Selector::Part(part) => Some(part),
-            Selector::Latest(_) | Selector::At(_) | Selector::Revision(_) | Selector::Now => None,
+            SnapshotSelector::IdOrFileName(part) => Some(part),
+            SnapshotSelector::Latest(_)
+            | SnapshotSelector::AtTime(_)
+            | SnapshotSelector::AtRevision(_)
+            | SnapshotSelector::Now => None,
         }
     }
 }
 
 impl From<SnapshotId> for SnapshotName {
     fn from(id: SnapshotId) -> Self {
-        Self { selector: Selector::Part(id.to_string()), cluster_id: None }
+        Self { selector: SnapshotSelector::IdOrFileName(id.to_string()), cluster_id: None }
     }
 }
 
@@ -174,7 +181,7 @@ impl SnapshotName {
         if let Some(id) = text.strip_prefix("now").filter(|id| id.is_empty() || id.starts_with('@'))
         {
             let id = id.strip_prefix('@').map(parse_cluster_id).transpose()?;
-            return Ok(Self { selector: Selector::Now, cluster_id: id });
+            return Ok(Self { selector: SnapshotSelector::Now, cluster_id: id });
         }
 
         if let Some(rest) = text.strip_prefix("latest") {
@@ -191,7 +198,8 @@ impl SnapshotName {
                 (None, None) if rest.is_empty() => (None, None),
                 (None, None) => return Err(invalid(INVALID_NAME_REASON)),
             };
-            let selector = Selector::Latest(offset.map(parse_offset).transpose()?.unwrap_or(0));
+            let selector =
+                SnapshotSelector::Latest(offset.map(parse_offset).transpose()?.unwrap_or(0));
             return Ok(Self { selector, cluster_id: id.map(parse_cluster_id).transpose()? });
         }
 
@@ -203,17 +211,19 @@ impl SnapshotName {
             let selector = match point.strip_prefix('r') {
                 Some(revision) => {
                     let invalid_revision = |_| invalid("expected a revision number after @r");
-                    Selector::Revision(revision.parse().map_err(invalid_revision)?)
+                    SnapshotSelector::AtRevision(revision.parse().map_err(invalid_revision)?)
                 }
-                None => Selector::At(parse_time(point).map_err(|reason| invalid(&reason))?),
+                None => {
+                    SnapshotSelector::AtTime(parse_time(point).map_err(|reason| invalid(&reason))?)
+                }
             };
             return Ok(Self { selector, cluster_id: id });
         }
 
-        if !is_id_part(text) {
+        if !is_partial_snapshot_id(text) {
             return Err(invalid(INVALID_NAME_REASON));
         }
-        Ok(Self { selector: Selector::Part(text.to_owned()), cluster_id: None })
+        Ok(Self { selector: SnapshotSelector::IdOrFileName(text.to_owned()), cluster_id: None })
     }
 
     /// Parses a name like [`Self::parse_with`], and also accepts the name or relative path of a
@@ -226,16 +236,17 @@ impl SnapshotName {
         parse_time: impl FnOnce(&str) -> std::result::Result<DateTime<Utc>, String>,
     ) -> Result<Self> {
         match Self::parse_with(text, parse_time) {
-            Err(_) if is_relative_file_name(text) => {
-                Ok(Self { selector: Selector::Part(text.to_owned()), cluster_id: None })
-            }
+            Err(_) if is_relative_file_name(text) => Ok(Self {
+                selector: SnapshotSelector::IdOrFileName(text.to_owned()),
+                cluster_id: None,
+            }),
             parsed => parsed,
         }
     }
 }
 
 /// Returns `true` if `text` could be a full or partial snapshot ID.
-fn is_id_part(text: &str) -> bool {
+fn is_partial_snapshot_id(text: &str) -> bool {
     let is_id_char = |c: char| c.is_ascii_hexdigit() || matches!(c, '-' | 'r' | 'T' | 'Z');
     !text.is_empty() && text.len() <= SnapshotId::LEN && text.chars().all(is_id_char)
 }
@@ -258,12 +269,14 @@ const INVALID_NAME_REASON: &str =
 impl fmt::Display for SnapshotName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.selector {
-            Selector::Latest(0) => f.write_str("latest")?,
-            Selector::Latest(offset) => write!(f, "latest~{offset}")?,
-            Selector::At(time) => write!(f, "@{}", time.format("%Y-%m-%dT%H:%M:%S%.fZ"))?,
-            Selector::Revision(revision) => write!(f, "@r{revision}")?,
-            Selector::Now => f.write_str("now")?,
-            Selector::Part(text) => f.write_str(text)?,
+            SnapshotSelector::Latest(0) => f.write_str("latest")?,
+            SnapshotSelector::Latest(offset) => write!(f, "latest~{offset}")?,
+            SnapshotSelector::AtTime(time) => {
+                write!(f, "@{}", time.format("%Y-%m-%dT%H:%M:%S%.fZ"))?;
+            }
+            SnapshotSelector::AtRevision(revision) => write!(f, "@r{revision}")?,
+            SnapshotSelector::Now => f.write_str("now")?,
+            SnapshotSelector::IdOrFileName(text) => f.write_str(text)?,
         }
         match self.cluster_id {
             Some(id) => write!(f, "@{id}"),
@@ -327,7 +340,7 @@ impl Repository {
         let unknown_snapshot = || Error::UnknownSnapshot {
             cluster: cluster.clone(),
             name: name.to_string(),
-            nearest: nearest_ids(&listing.ids, &name.selector),
+            nearest: closest_matching_ids(&listing.ids, &name.selector),
         };
         if let Some(part) = name.part() {
             let id =
@@ -339,19 +352,24 @@ impl Repository {
         recent.load_until_usable().await?;
         let cluster_id = select_cluster_id(cluster, name, &recent)?;
         let selected = match name.selector {
-            Selector::Latest(offset) => find_latest(&mut recent, offset, cluster_id).await?,
+            SnapshotSelector::Latest(offset) => {
+                find_nth_latest_snapshot(&mut recent, offset, cluster_id).await?
+            }
             // Search by time even for a revision, because revisions can repeat after a restore.
-            Selector::At(_) | Selector::Revision(_) => {
-                find_first_match(&recent, name, cluster_id).await?
+            SnapshotSelector::AtTime(_) | SnapshotSelector::AtRevision(_) => {
+                find_by_time_or_revision(&recent, name, cluster_id).await?
             }
             // Without a change archive, `now` means `latest`.
-            Selector::Now => find_latest(&mut recent, 0, cluster_id).await?,
-            Selector::Part(_) => None,
+            SnapshotSelector::Now => find_nth_latest_snapshot(&mut recent, 0, cluster_id).await?,
+            SnapshotSelector::IdOrFileName(_) => None,
         };
 
         let Some(id) = selected else {
             // If a matching snapshot was skipped as untrusted, load it again to report that error.
-            let mut matching = recent.order().iter().filter(|id| matches_id(&name.selector, id));
+            let mut matching = recent
+                .ids_newest_first()
+                .iter()
+                .filter(|id| selector_matches_id(&name.selector, id));
             if let Some(id) = matching.find(|id| recent.is_distrusted(id)) {
                 self.manifest(cluster, id).await?;
             }
@@ -374,17 +392,17 @@ impl Repository {
         let mut recent = RecentSnapshots::new(self, cluster, listing, now);
         recent.load_until_usable().await?;
         let cluster_id = select_cluster_id(cluster, name, &recent)?;
-        newest_first(&mut recent, name.before_latest(), cluster_id).await
+        load_newest_snapshots(&mut recent, name.before_latest(), cluster_id).await
     }
 }
 
 /// Returns `true` if `selector` could select the snapshot, judging by its ID alone.
-fn matches_id(selector: &Selector, id: &SnapshotId) -> bool {
+fn selector_matches_id(selector: &SnapshotSelector, id: &SnapshotId) -> bool {
     match selector {
-        Selector::Latest(_) | Selector::Now => true,
-        Selector::At(time) => id.time() <= *time,
-        Selector::Revision(revision) => id.revision() <= *revision,
-        Selector::Part(part) => id.to_string().contains(part),
+        SnapshotSelector::Latest(_) | SnapshotSelector::Now => true,
+        SnapshotSelector::AtTime(time) => id.time() <= *time,
+        SnapshotSelector::AtRevision(revision) => id.revision() <= *revision,
+        SnapshotSelector::IdOrFileName(part) => id.to_string().contains(part),
     }
 }
 
@@ -425,7 +443,7 @@ impl Resolved {
 
 /// Returns the loaded snapshots that are newer than `id` but failed verification.
 fn newer_untrusted_ids(recent: &RecentSnapshots<'_>, id: &SnapshotId) -> Vec<SnapshotId> {
-    let newer = recent.order().iter().take_while(|other| *other != id);
+    let newer = recent.ids_newest_first().iter().take_while(|other| *other != id);
     newer.filter(|other| recent.is_distrusted(other)).copied().collect()
 }
 
@@ -455,7 +473,7 @@ fn select_cluster_id(
 /// A snapshot with an unusable manifest is eligible, because skipping it silently would return an
 /// older snapshot than the user asked for. An untrusted snapshot is not eligible, and is reported
 /// instead, because an attacker can write one that is newer than all others.
-fn is_eligible(snapshot: &RecentSnapshot, cluster_id: Option<ClusterId>) -> bool {
+fn is_eligible_for_cluster(snapshot: &RecentSnapshot, cluster_id: Option<ClusterId>) -> bool {
     match (&snapshot.loaded, snapshot.distrusted) {
         (_, true) => false,
         (None, false) => true,
@@ -464,23 +482,28 @@ fn is_eligible(snapshot: &RecentSnapshot, cluster_id: Option<ClusterId>) -> bool
 }
 
 /// Returns the snapshot that is `offset` places before the newest snapshot of an etcd cluster.
-async fn find_latest(
+async fn find_nth_latest_snapshot(
     recent: &mut RecentSnapshots<'_>,
     offset: usize,
     cluster_id: Option<ClusterId>,
 ) -> Result<Option<SnapshotId>> {
-    Ok(newest_first(recent, offset, cluster_id).await?.get(offset).map(|snapshot| snapshot.id))
+    Ok(load_newest_snapshots(recent, offset, cluster_id)
+        .await?
+        .get(offset)
+        .map(|snapshot| snapshot.id))
 }
 
 /// Returns the newest snapshot of an etcd cluster, followed by up to `offset` older ones.
-async fn newest_first(
+async fn load_newest_snapshots(
     recent: &mut RecentSnapshots<'_>,
     offset: usize,
     cluster_id: Option<ClusterId>,
 ) -> Result<Vec<Candidate>> {
     loop {
-        let eligible =
-            recent.snapshots().iter().filter(|snapshot| is_eligible(snapshot, cluster_id));
+        let eligible = recent
+            .snapshots()
+            .iter()
+            .filter(|snapshot| is_eligible_for_cluster(snapshot, cluster_id));
         let mut candidates: Vec<Candidate> = eligible.map(|snapshot| snapshot.candidate).collect();
         newest::sort(&mut candidates);
         candidates.truncate(offset.saturating_add(1));
@@ -499,20 +522,21 @@ async fn newest_first(
 /// Unless the name specifies an etcd cluster, non-imported snapshots of every cluster are eligible,
 /// because a restore changes the cluster ID. An imported snapshot is eligible only if it belongs to
 /// `cluster_id` and its time is known.
-async fn find_first_match(
+async fn find_by_time_or_revision(
     recent: &RecentSnapshots<'_>,
     name: &SnapshotName,
     cluster_id: Option<ClusterId>,
 ) -> Result<Option<SnapshotId>> {
     let names_cluster = name.cluster_id.is_some();
-    let selects_by_time = matches!(name.selector, Selector::At(_));
+    let selects_by_time = matches!(name.selector, SnapshotSelector::AtTime(_));
 
-    for id in recent.order().iter().filter(|id| matches_id(&name.selector, id)) {
+    for id in recent.ids_newest_first().iter().filter(|id| selector_matches_id(&name.selector, id))
+    {
         let Some(snapshot) = recent.load_snapshot(id).await? else { continue };
         let candidate = &snapshot.candidate;
 
         let any_cluster_allowed = !names_cluster && !candidate.imported && !snapshot.distrusted;
-        let cluster_matches = is_eligible(&snapshot, cluster_id) || any_cluster_allowed;
+        let cluster_matches = is_eligible_for_cluster(&snapshot, cluster_id) || any_cluster_allowed;
         let needs_time = selects_by_time || candidate.imported;
         let has_time = candidate.taken.time().is_some();
         if cluster_matches && (has_time || !needs_time) {
@@ -544,16 +568,16 @@ fn find_by_partial_id(
 }
 
 /// Returns up to [`MAX_IDS_IN_ERROR`] IDs that come closest to matching `selector`.
-fn nearest_ids(ids: &[SnapshotId], selector: &Selector) -> Vec<SnapshotId> {
+fn closest_matching_ids(ids: &[SnapshotId], selector: &SnapshotSelector) -> Vec<SnapshotId> {
     let mut ids = ids.to_vec();
     match selector {
-        Selector::Latest(_) | Selector::Now => ids.reverse(),
-        Selector::At(time) => ids.sort_by_key(|id| (id.time() - *time).abs()),
-        Selector::Revision(revision) => {
+        SnapshotSelector::Latest(_) | SnapshotSelector::Now => ids.reverse(),
+        SnapshotSelector::AtTime(time) => ids.sort_by_key(|id| (id.time() - *time).abs()),
+        SnapshotSelector::AtRevision(revision) => {
             ids.sort_by_key(|id| id.revision().0.abs_diff(revision.0));
         }
         // The sort is stable, so equally close IDs stay in order, newest first.
-        Selector::Part(part) => {
+        SnapshotSelector::IdOrFileName(part) => {
             ids.sort_by_key(|id| std::cmp::Reverse(longest_matching_prefix(id, part)));
         }
     }

@@ -274,10 +274,13 @@ pub fn find_snapshot_above_revision(
 #[must_use]
 pub fn protected(snapshots: &[Candidate]) -> Vec<(SnapshotId, &'static str)> {
     let clusters: BTreeSet<_> = snapshots.iter().map(|snapshot| snapshot.cluster_id).collect();
-    clusters.into_iter().flat_map(|cluster| protected_in_cluster(snapshots, cluster)).collect()
+    clusters
+        .into_iter()
+        .flat_map(|cluster| snapshots_protected_from_prune(snapshots, cluster))
+        .collect()
 }
 
-fn protected_in_cluster(
+fn snapshots_protected_from_prune(
     snapshots: &[Candidate],
     cluster: Option<ClusterId>,
 ) -> impl Iterator<Item = (SnapshotId, &'static str)> {
@@ -347,7 +350,7 @@ impl Clusters {
         let captured = newest(snapshots, |snapshot| !snapshot.imported && has_cluster_id(snapshot));
         let newest = captured.or_else(|| newest(snapshots, has_cluster_id));
         let current = newest.and_then(|snapshot| snapshot.cluster_id);
-        Self { current, interleaved: find_interleaved(&recent_cluster_ids(snapshots)) }
+        Self { current, interleaved: find_interleaved_cluster_ids(&recent_cluster_ids(snapshots)) }
     }
 
     /// Returns the interleaved etcd clusters if they make a name such as `latest` ambiguous.
@@ -364,7 +367,7 @@ impl Clusters {
 pub fn succession(snapshots: &[Candidate], cluster_id: Option<ClusterId>) -> Succession {
     // The new snapshot is the most recent, regardless of the dates on the existing ones.
     let ids: Vec<_> = cluster_id.into_iter().chain(recent_cluster_ids(snapshots)).collect();
-    let clusters = find_interleaved(&ids);
+    let clusters = find_interleaved_cluster_ids(&ids);
     match (cluster_id, ids.get(1)) {
         (Some(id), _) if clusters.contains(&id) => Succession::Interleaved { clusters },
         (Some(id), Some(from)) if *from != id => Succession::Switched { from: *from },
@@ -385,7 +388,7 @@ fn recent_cluster_ids(snapshots: &[Candidate]) -> Vec<ClusterId> {
 }
 
 /// Returns the cluster IDs that reappear after a different ID, along with the IDs in between.
-fn find_interleaved(ids: &[ClusterId]) -> BTreeSet<ClusterId> {
+fn find_interleaved_cluster_ids(ids: &[ClusterId]) -> BTreeSet<ClusterId> {
     let mut alternating = BTreeSet::new();
     for (index, id) in ids.iter().enumerate() {
         let rest = ids.get(index + 1..).unwrap_or_default();

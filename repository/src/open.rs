@@ -13,18 +13,18 @@ use tokio::runtime::Handle;
 use crate::bridge;
 use crate::error::{Error, Result, StoreFault};
 use crate::image::SealedImage;
-use crate::image::opened::StoredBytes;
-use crate::image::pieces::{PieceChecksums, PieceHasher, PieceLayout};
+use crate::image::opened::StoredSnapshotObject;
+use crate::image::pieces::{ChunkChecksumList, ChunkHasher, ChunkLayout};
 use crate::keys::Identities;
 use crate::layout;
 use crate::repository::Repository;
 use crate::store::fetch::RangeReader;
-use crate::store::upload::RangeSize;
+use crate::store::upload::RangeRequestSize;
 
 /// The result of loading a snapshot's chunk checksums.
-enum ChunkChecksums {
+enum LoadedChunkChecksums {
     /// The checksum list exists and matches the manifest.
-    Valid(PieceChecksums),
+    Valid(ChunkChecksumList),
     /// The manifest does not reference a checksum list, because version 0.1 wrote it.
     NotRecorded,
     /// The checksum list is missing or does not match the manifest.
@@ -43,28 +43,28 @@ impl Repository {
     /// if the data cannot be decrypted. Also returns [`Error::ImageMissing`],
     /// [`Error::SizeMismatch`], [`Error::DigestMismatch`], [`Error::Damaged`] and [`Error::Store`].
     pub async fn open_image(&self, image: &Image, identities: &Identities) -> Result<SealedImage> {
-        let object = self.open_object(parse_image_key(image)?, image.stored_size).await?;
-        let checksums = self.load_pieces(image).await?;
-        let lacks_checksums = matches!(checksums, ChunkChecksums::NotRecorded);
+        let object = self.open_object(parse_snapshot_data_key(image)?, image.stored_size).await?;
+        let checksums = self.load_chunk_checksums(image).await?;
+        let lacks_checksums = matches!(checksums, LoadedChunkChecksums::NotRecorded);
         let pieces = match checksums {
-            ChunkChecksums::Valid(pieces) => Some(pieces),
-            ChunkChecksums::NotRecorded => None,
-            ChunkChecksums::Unusable(error) => {
+            LoadedChunkChecksums::Valid(pieces) => Some(pieces),
+            LoadedChunkChecksums::NotRecorded => None,
+            LoadedChunkChecksums::Unusable(error) => {
                 tracing::warn!(
                     %error,
                     "the chunk checksums are unusable, so etcdr is verifying the whole snapshot \
                      first; this takes longer"
                 );
-                Some(recompute_pieces(image, &object).await?)
+                Some(recompute_chunk_checksums(image, &object).await?)
             }
         };
 
-        let stored = StoredBytes::new(object.clone(), &image.key, pieces);
+        let stored = StoredSnapshotObject::new(object.clone(), &image.key, pieces);
         let opened = SealedImage::open(stored, image.clone(), identities.clone()).await;
         if lacks_checksums && matches!(opened, Err(Error::WrongIdentity { .. })) {
             // Nothing has been verified yet, so the object may have been replaced by one that is
             // encrypted to another key.
-            recompute_pieces(image, &object).await?;
+            recompute_chunk_checksums(image, &object).await?;
         }
         opened
     }
@@ -72,18 +72,18 @@ impl Repository {
     /// Returns a reader that verifies the stored bytes before yielding them, along with the chunk
     /// checksums. If there is no usable checksum list, the whole object is read first to recompute
     /// it.
-    pub(crate) async fn open_verified_bytes(
+    pub(crate) async fn open_verifying_reader(
         &self,
         image: &Image,
-    ) -> Result<(StoredBytes, PieceChecksums)> {
-        let object = self.open_object(parse_image_key(image)?, image.stored_size).await?;
-        let pieces = match self.load_pieces(image).await? {
-            ChunkChecksums::Valid(pieces) => pieces,
-            ChunkChecksums::NotRecorded | ChunkChecksums::Unusable(_) => {
-                recompute_pieces(image, &object).await?
+    ) -> Result<(StoredSnapshotObject, ChunkChecksumList)> {
+        let object = self.open_object(parse_snapshot_data_key(image)?, image.stored_size).await?;
+        let pieces = match self.load_chunk_checksums(image).await? {
+            LoadedChunkChecksums::Valid(pieces) => pieces,
+            LoadedChunkChecksums::NotRecorded | LoadedChunkChecksums::Unusable(_) => {
+                recompute_chunk_checksums(image, &object).await?
             }
         };
-        Ok((StoredBytes::new(object, &image.key, Some(pieces.clone())), pieces))
+        Ok((StoredSnapshotObject::new(object, &image.key, Some(pieces.clone())), pieces))
     }
 
     /// Reads all stored snapshot data, and checks its size, chunk checksums and SHA-256 against the
@@ -98,14 +98,14 @@ impl Repository {
         image: &Image,
         progress: &dyn Progress,
     ) -> Result<Option<Error>> {
-        let object = self.open_object(parse_image_key(image)?, image.stored_size).await?;
-        let (pieces, checksum_list_error) = match self.load_pieces(image).await? {
-            ChunkChecksums::Valid(pieces) => (Some(pieces), None),
-            ChunkChecksums::NotRecorded => (None, None),
-            ChunkChecksums::Unusable(error) => (None, Some(error)),
+        let object = self.open_object(parse_snapshot_data_key(image)?, image.stored_size).await?;
+        let (pieces, checksum_list_error) = match self.load_chunk_checksums(image).await? {
+            LoadedChunkChecksums::Valid(pieces) => (Some(pieces), None),
+            LoadedChunkChecksums::NotRecorded => (None, None),
+            LoadedChunkChecksums::Unusable(error) => (None, Some(error)),
         };
 
-        let stored = StoredBytes::new(object, &image.key, pieces);
+        let stored = StoredSnapshotObject::new(object, &image.key, pieces);
         let stream = stored.stream(&Handle::current()).inspect(|chunk| {
             let bytes = chunk.as_ref().map_or(0, Bytes::len);
             progress.advance(bytes as u64);
@@ -121,26 +121,26 @@ impl Repository {
     /// # Errors
     /// Returns [`Error::Damaged`] or [`Error::Store`].
     pub async fn lost_pieces(&self, image: &Image) -> Result<Option<Error>> {
-        Ok(match self.load_pieces(image).await? {
-            ChunkChecksums::Unusable(error) => Some(error),
-            ChunkChecksums::Valid(_) | ChunkChecksums::NotRecorded => None,
+        Ok(match self.load_chunk_checksums(image).await? {
+            LoadedChunkChecksums::Unusable(error) => Some(error),
+            LoadedChunkChecksums::Valid(_) | LoadedChunkChecksums::NotRecorded => None,
         })
     }
 
     /// Opens an object for reading, and checks that it has the expected size.
     pub(crate) async fn open_object(&self, key: Path, size: u64) -> Result<RangeReader> {
-        let range_size = RangeSize::for_location(&self.location);
-        let simulate_corruption = self.damaged_image.as_deref() == Some(key.as_ref());
+        let range_size = RangeRequestSize::for_location(&self.location);
+        let simulate_corruption = self.simulated_damage_key.as_deref() == Some(key.as_ref());
         let object =
-            RangeReader::open(self.store.clone(), key, size, self.patience.clone(), range_size);
+            RangeReader::open(self.store.clone(), key, size, self.retry_policy.clone(), range_size);
         Ok(if simulate_corruption { object.await?.with_simulated_damage() } else { object.await? })
     }
 
     /// Loads the chunk checksums that the manifest references. The list is parsed only after its
     /// own checksum has matched.
-    async fn load_pieces(&self, image: &Image) -> Result<ChunkChecksums> {
-        let Some(list) = &image.pieces else { return Ok(ChunkChecksums::NotRecorded) };
-        PieceLayout::from_manifest(image, list)?;
+    async fn load_chunk_checksums(&self, image: &Image) -> Result<LoadedChunkChecksums> {
+        let Some(list) = &image.pieces else { return Ok(LoadedChunkChecksums::NotRecorded) };
+        ChunkLayout::from_manifest(image, list)?;
 
         let key = Path::from(list.key.as_str());
         let cluster = parse_cluster_name(image);
@@ -151,14 +151,14 @@ impl Repository {
             ));
         }
 
-        let read = self.read_small(&key, list.size).await;
-        match read.and_then(|text| PieceChecksums::parse(image, list, &text)) {
-            Ok(pieces) => Ok(ChunkChecksums::Valid(pieces)),
+        let read = self.read_small_object(&key, list.size).await;
+        match read.and_then(|text| ChunkChecksumList::parse(image, list, &text)) {
+            Ok(pieces) => Ok(LoadedChunkChecksums::Valid(pieces)),
             Err(error @ (Error::DigestMismatch { .. } | Error::Damaged { .. })) => {
-                Ok(ChunkChecksums::Unusable(error))
+                Ok(LoadedChunkChecksums::Unusable(error))
             }
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
-                Ok(ChunkChecksums::Unusable(error))
+                Ok(LoadedChunkChecksums::Unusable(error))
             }
             Err(error) => Err(error),
         }
@@ -167,12 +167,15 @@ impl Repository {
 
 /// Recomputes the chunk checksums by reading the whole object, which must match the SHA-256 in the
 /// manifest.
-async fn recompute_pieces(image: &Image, object: &RangeReader) -> Result<PieceChecksums> {
+async fn recompute_chunk_checksums(
+    image: &Image,
+    object: &RangeReader,
+) -> Result<ChunkChecksumList> {
     let handle = Handle::current();
     let header_error = |error| Error::damaged(&image.key, format!("{error}"));
 
     let mut chunks = std::pin::pin!(object.stream(&handle));
-    let mut hashers = (RunningSha256::new(), PieceHasher::new(image.codec.encryption.is_some()));
+    let mut hashers = (RunningSha256::new(), ChunkHasher::new(image.codec.encryption.is_some()));
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk?;
         let hashing = bridge::spawn_blocking(&handle, move || {
@@ -210,7 +213,7 @@ fn parse_cluster_name(image: &Image) -> Option<ClusterName> {
 
 /// Returns the key of the snapshot data, after checking that it is under a cluster's `images/`
 /// prefix.
-fn parse_image_key(image: &Image) -> Result<Path> {
+fn parse_snapshot_data_key(image: &Image) -> Result<Path> {
     parse_cluster_name(image)
         .and_then(|cluster| layout::parse_image(&cluster, &image.key))
         .ok_or_else(|| Error::damaged(&image.key, "the object key is not valid for snapshot data"))

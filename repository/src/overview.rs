@@ -49,7 +49,7 @@ impl Repository {
     /// Returns [`crate::Error::Store`] if the listing fails.
     pub async fn overview(&self, cluster: &ClusterName) -> Result<Overview> {
         let prefix = layout::cluster(cluster);
-        with_retries(&self.patience, || async {
+        with_retries(&self.retry_policy, || async {
             let mut entries = self.list_prefix(&prefix);
             let mut overview = Overview::default();
             while let Some(entry) = entries.next().await {
@@ -69,28 +69,30 @@ impl Overview {
         match layout::classify(cluster, &entry.location) {
             KeyKind::Manifest(id) => {
                 self.snapshots += 1;
-                insert_bounded(&mut self.listing.stored_at, id, modified);
-                self.update_stamps(id, |stamps| {
+                insert_evicting_oldest(&mut self.listing.stored_at, id, modified);
+                self.update_manifest_stamps(id, |stamps| {
                     stamps.manifest = Some(Stamp::from_metadata(&entry));
                 });
             }
             KeyKind::Signature(id) => {
-                self.update_stamps(id, |stamps| {
+                self.update_manifest_stamps(id, |stamps| {
                     stamps.signature = Some(Stamp::from_metadata(&entry));
                 });
             }
-            KeyKind::Image => insert_bounded(&mut self.images, entry.location.into(), entry.size),
-            KeyKind::DrillReport(id) => insert_bounded(&mut self.drills, id, modified),
-            KeyKind::AuditReport(name) => insert_bounded(&mut self.audits, name, modified),
+            KeyKind::Image => {
+                insert_evicting_oldest(&mut self.images, entry.location.into(), entry.size);
+            }
+            KeyKind::DrillReport(id) => insert_evicting_oldest(&mut self.drills, id, modified),
+            KeyKind::AuditReport(name) => insert_evicting_oldest(&mut self.audits, name, modified),
             KeyKind::Reserved => self.add_segment(cluster, entry),
             _ => {}
         }
     }
 
-    fn update_stamps(&mut self, id: SnapshotId, update: impl FnOnce(&mut ManifestStamps)) {
+    fn update_manifest_stamps(&mut self, id: SnapshotId, update: impl FnOnce(&mut ManifestStamps)) {
         let mut stamps = self.listing.shown.get(&id).copied().unwrap_or_default();
         update(&mut stamps);
-        insert_bounded(&mut self.listing.shown, id, stamps);
+        insert_evicting_oldest(&mut self.listing.shown, id, stamps);
     }
 
     fn add_segment(&mut self, cluster: &ClusterName, entry: ObjectMeta) {
@@ -113,7 +115,7 @@ impl Overview {
 
 /// Inserts an entry, and evicts the smallest key if the map is over its limit. Keys start with a
 /// time, so the smallest key is the oldest.
-fn insert_bounded<K: Ord, V>(newest: &mut BTreeMap<K, V>, key: K, value: V) {
+fn insert_evicting_oldest<K: Ord, V>(newest: &mut BTreeMap<K, V>, key: K, value: V) {
     newest.insert(key, value);
     if newest.len() > MAX_OBJECTS_PER_KIND {
         newest.pop_first();

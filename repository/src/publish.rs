@@ -11,16 +11,16 @@ use tokio::runtime::Handle;
 use crate::catalog::RecentSnapshots;
 use crate::error::WRITE_OPERATION;
 use crate::error::{Error, Result, StoreFault};
-use crate::image::opened::StoredBytes;
+use crate::image::opened::StoredSnapshotObject;
 use crate::image::seal::Tap;
 use crate::image::{
-    ImageDescription, ImageUpload, ProvenImage, SealOptions, StagedImage, StoredImage,
+    ImageUpload, ProvenImage, SealOptions, SnapshotDataInfo, StagedImage, StoredImage,
 };
 use crate::layout;
 use crate::newest::{self, Candidate, Succession};
 use crate::repository::Repository;
-use crate::sign::{SigningKey, Subject};
-use crate::store::upload::PartSize;
+use crate::sign::{SignatureSubject, SigningKey};
+use crate::store::upload::UploadPartSize;
 
 /// The result of committing a snapshot.
 #[derive(Debug)]
@@ -42,13 +42,13 @@ impl From<StagedImage> for Discard {
 
 impl From<StoredImage> for Discard {
     fn from(image: StoredImage) -> Self {
-        Self(vec![image.image.key])
+        Self(vec![image.data_info.key])
     }
 }
 
 impl From<ProvenImage> for Discard {
     fn from(image: ProvenImage) -> Self {
-        Self(vec![image.image.key, Path::from(image.pieces.key)])
+        Self(vec![image.data_info.key, Path::from(image.chunk_list.key)])
     }
 }
 
@@ -69,7 +69,7 @@ impl Repository {
         tap: T,
     ) -> Result<ImageUpload<T>> {
         let key = layout::staging(cluster, started_at, nonce);
-        let part_size = PartSize::for_location(&self.location);
+        let part_size = UploadPartSize::for_location(&self.location);
         ImageUpload::begin(
             self.store.clone(),
             cluster.clone(),
@@ -77,7 +77,7 @@ impl Repository {
             options,
             tap,
             part_size,
-            self.patience.clone(),
+            self.retry_policy.clone(),
         )
         .await
     }
@@ -99,15 +99,15 @@ impl Repository {
         // Object stores cannot rename, so this is a copy followed by a delete. If the delete is
         // forbidden or frees no space, the data would be stored twice. The staging key works just
         // as well.
-        if !self.may_delete(from).await || self.retains_deleted_objects(from).await {
+        if !self.probe_delete_permission(from).await || self.retains_deleted_objects(from).await {
             tracing::debug!(
                 key = %from,
                 "leaving the snapshot data under its upload name to avoid storing it twice"
             );
-            return Ok(StoredImage { image: described, id });
+            return Ok(StoredImage { data_info: described, id });
         }
 
-        match self.copy_if_absent(from, &target, described.stored.stored_size).await {
+        match self.copy_if_absent(from, &target, described.stored_checksums.stored_size).await {
             Err(error) if error.store_fault() == Some(StoreFault::Exists) => {
                 Err(Error::AlreadyExists { key: target.to_string() })
             }
@@ -127,17 +127,17 @@ impl Repository {
                         "cannot rename the uploaded snapshot data; keeping its current name"
                     );
                 }
-                Ok(StoredImage { image: described, id })
+                Ok(StoredImage { data_info: described, id })
             }
             Ok(()) => {
-                if let Err(error) = self.delete(from).await {
+                if let Err(error) = self.delete_object(from).await {
                     tracing::warn!(
                         %error,
                         key = %from,
                         "cannot delete the temporary copy of the snapshot data"
                     );
                 }
-                Ok(StoredImage { image: ImageDescription { key: target, ..described }, id })
+                Ok(StoredImage { data_info: SnapshotDataInfo { key: target, ..described }, id })
             }
         }
     }
@@ -151,11 +151,12 @@ impl Repository {
     /// Returns [`Error::ImageMissing`], [`Error::SizeMismatch`], [`Error::DigestMismatch`] or
     /// [`Error::Store`].
     pub async fn read_back(&self, stored: &StoredImage) -> Result<ProvenImage> {
-        let image = stored.image.clone();
-        let pieces = &image.stored.pieces;
+        let image = stored.data_info.clone();
+        let pieces = &image.stored_checksums.chunk_checksums;
 
-        let object = self.open_object(image.key.clone(), image.stored.stored_size).await?;
-        let object = StoredBytes::new(object, image.key.as_ref(), Some(pieces.clone()));
+        let object =
+            self.open_object(image.key.clone(), image.stored_checksums.stored_size).await?;
+        let object = StoredSnapshotObject::new(object, image.key.as_ref(), Some(pieces.clone()));
         let mut stream = object.stream(&Handle::current());
         while let Some(piece) = stream.next().await {
             piece?;
@@ -163,9 +164,9 @@ impl Repository {
 
         let key = layout::pieces(&image.cluster, &stored.id);
         let text = Bytes::from(pieces.to_text());
-        self.create(&key, &text).await?;
-        let pieces = pieces.to_piece_list(key.to_string(), &text);
-        Ok(ProvenImage { image, pieces })
+        self.create_object(&key, &text).await?;
+        let pieces = pieces.to_manifest_reference(key.to_string(), &text);
+        Ok(ProvenImage { data_info: image, chunk_list: pieces })
     }
 
     /// Commits a snapshot by writing its signature and then its manifest, each with a conditional
@@ -186,7 +187,7 @@ impl Repository {
     ) -> Result<Committed> {
         let mut succession = Succession::Same;
         if manifest.kind == ImageKind::Full {
-            let (previous, relation) = self.find_predecessor(&manifest).await?;
+            let (previous, relation) = self.find_previous_snapshot(&manifest).await?;
             succession = relation;
             manifest.previous_manifest_sha256 = manifest.previous_manifest_sha256.or(previous);
         }
@@ -227,19 +228,19 @@ impl Repository {
         // Write the signature first. A reader with a public key rejects an unsigned manifest, and
         // the snapshot must be usable as soon as it exists.
         if let Some(signing_key) = signing_key {
-            let text = Bytes::from(signing_key.sign(&Subject::manifest(&id), &json)?);
-            self.create(&signature_key, &text).await?;
+            let text = Bytes::from(signing_key.sign(&SignatureSubject::manifest(&id), &json)?);
+            self.create_object(&signature_key, &text).await?;
         }
 
         // This last write is the commit point, which makes the snapshot appear in listings. It is
         // conditional, so that neither a second writer nor a retry can replace the manifest.
-        match self.create(&manifest_key, &Bytes::from(json)).await {
+        match self.create_object(&manifest_key, &Bytes::from(json)).await {
             Ok(_) => Ok(manifest),
             Err(error) => {
-                let error = self.roll_back_commit(&manifest_key, id, error).await;
+                let error = self.roll_back_manifest_commit(&manifest_key, id, error).await;
                 if signing_key.is_some() && !matches!(error, Error::CommitUnsure { .. }) {
                     // An orphaned signature is harmless, so ignore a failure to delete it.
-                    let _ = self.delete(&signature_key).await;
+                    let _ = self.delete_object(&signature_key).await;
                 }
                 Err(error)
             }
@@ -250,7 +251,12 @@ impl Repository {
     ///
     /// The snapshot ID has a random part, so the manifest cannot belong to another writer. If the
     /// delete also fails, `error` is wrapped in [`Error::CommitUnsure`].
-    async fn roll_back_commit(&self, manifest_key: &Path, id: SnapshotId, error: Error) -> Error {
+    async fn roll_back_manifest_commit(
+        &self,
+        manifest_key: &Path,
+        id: SnapshotId,
+        error: Error,
+    ) -> Error {
         let was_rejected = match &error {
             Error::Store { operation, .. } => *operation == WRITE_OPERATION && error.is_permanent(),
             _ => matches!(error, Error::AlreadyExists { .. }),
@@ -268,7 +274,7 @@ impl Repository {
     /// Finds the newest non-imported snapshot of the same etcd cluster among the last
     /// [`WINDOW`](crate::newest::WINDOW) snapshots. Returns the checksum of its manifest, and how
     /// the new snapshot relates to the existing ones.
-    async fn find_predecessor(
+    async fn find_previous_snapshot(
         &self,
         manifest: &Manifest,
     ) -> Result<(Option<Sha256Digest>, Succession)> {
@@ -301,7 +307,7 @@ impl Repository {
     pub async fn discard(&self, image: impl Into<Discard>) -> Result<()> {
         let Discard(keys) = image.into();
         for key in &keys {
-            self.delete(key).await?;
+            self.delete_object(key).await?;
         }
         Ok(())
     }

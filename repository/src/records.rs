@@ -20,12 +20,12 @@ use serde::de::DeserializeOwned;
 use crate::error::{Error, Result, StoreFault};
 use crate::layout;
 use crate::repository::Repository;
-use crate::sign::{MAX_MINISIGN_FILE_BYTES, SigningKey, Subject};
+use crate::sign::{MAX_MINISIGN_FILE_BYTES, SignatureSubject, SigningKey};
 use crate::store::objects::VerifiedWrite;
 use crate::store::retry::with_retries;
 
 /// A type that is stored in the repository as a small JSON object.
-pub(crate) trait Record: Serialize + DeserializeOwned {
+pub(crate) trait JsonRecord: Serialize + DeserializeOwned {
     /// The name of the record type in error messages.
     const NAME: &str;
     /// The maximum size of the encoded record.
@@ -53,60 +53,60 @@ pub(crate) trait Record: Serialize + DeserializeOwned {
     }
 }
 
-impl Record for ClaimRecord {
+impl JsonRecord for ClaimRecord {
     const NAME: &str = "lock record";
     const MAX_BYTES: u64 = MAX_CLAIM_BYTES;
     const PRETTY: bool = false;
 }
 
-impl Record for PauseRecord {
+impl JsonRecord for PauseRecord {
     const NAME: &str = "pause record";
     const MAX_BYTES: u64 = MAX_PAUSE_BYTES;
     const PRETTY: bool = false;
 }
 
-impl Record for AgentRecipients {
+impl JsonRecord for AgentRecipients {
     const NAME: &str = "recipient list";
     const PRETTY: bool = false;
 }
 
-impl Record for Hold {
+impl JsonRecord for Hold {
     const NAME: &str = "hold";
     const MAX_BYTES: u64 = MAX_HOLD_BYTES;
 }
 
-impl Record for HistoryRecord {
+impl JsonRecord for HistoryRecord {
     const NAME: &str = "timeline record";
 }
 
-impl Record for CopyRecord {
+impl JsonRecord for CopyRecord {
     const NAME: &str = "copy record";
 }
 
-impl Record for LossDeclaration {
+impl JsonRecord for LossDeclaration {
     const NAME: &str = "data loss declaration";
     const MAX_BYTES: u64 = MAX_RECOVERY_BYTES;
 }
 
-impl Record for RecoveryPlan {
+impl JsonRecord for RecoveryPlan {
     const NAME: &str = "recovery plan";
     const MAX_BYTES: u64 = MAX_RECOVERY_BYTES;
 }
 
 impl Repository {
     /// Reads and decodes an unsigned record.
-    pub(crate) async fn read_record<T: Record>(&self, key: &Path) -> Result<T> {
-        T::decode(key, &self.read_small(key, T::MAX_BYTES).await?)
+    pub(crate) async fn read_record<T: JsonRecord>(&self, key: &Path) -> Result<T> {
+        T::decode(key, &self.read_small_object(key, T::MAX_BYTES).await?)
     }
 
     /// Reads an object, and verifies its signature if a public key is configured.
-    pub(crate) async fn read_signed(
+    pub(crate) async fn read_signed_object(
         &self,
         key: &Path,
         limit: u64,
-        subject: &Subject,
+        subject: &SignatureSubject,
     ) -> Result<Bytes> {
-        let bytes = self.read_small(key, limit).await?;
+        let bytes = self.read_small_object(key, limit).await?;
         self.verify_object_signature(key, subject, &bytes).await?;
         Ok(bytes)
     }
@@ -116,13 +116,13 @@ impl Repository {
     pub(crate) async fn verify_object_signature(
         &self,
         key: &Path,
-        subject: &Subject,
+        subject: &SignatureSubject,
         bytes: &[u8],
     ) -> Result<()> {
         let Some(public_key) = &self.public_key else { return Ok(()) };
 
         let signature = none_if_missing(
-            self.read_small(&layout::signature_of(key), MAX_MINISIGN_FILE_BYTES).await,
+            self.read_small_object(&layout::signature_of(key), MAX_MINISIGN_FILE_BYTES).await,
         )?;
         let signature = signature.ok_or_else(|| Error::damaged(key, "it is not signed"))?;
         let verified = public_key.verify(subject, bytes, &signature);
@@ -131,26 +131,26 @@ impl Repository {
 
     /// Creates a record with a conditional write. Returns `false` if another writer created it
     /// first.
-    pub(crate) async fn create_record(&self, key: &Path, record: &impl Record) -> Result<bool> {
-        was_created(self.create(key, &record.encode(key)?).await)
+    pub(crate) async fn create_record(&self, key: &Path, record: &impl JsonRecord) -> Result<bool> {
+        was_created(self.create_object(key, &record.encode(key)?).await)
     }
 
     /// Writes a record, overwriting any existing object.
-    pub(crate) async fn put_record(&self, key: &Path, record: &impl Record) -> Result<()> {
-        self.put(key, &record.encode(key)?).await.map(drop)
+    pub(crate) async fn put_record(&self, key: &Path, record: &impl JsonRecord) -> Result<()> {
+        self.put_object(key, &record.encode(key)?).await.map(drop)
     }
 
     /// Writes or overwrites the signature of a record. Does nothing if `signer` is `None`.
     pub(crate) async fn sign_record(
         &self,
         key: &Path,
-        record: &impl Record,
-        subject: &Subject,
+        record: &impl JsonRecord,
+        subject: &SignatureSubject,
         signer: Option<&SigningKey>,
     ) -> Result<()> {
         let Some(signer) = signer else { return Ok(()) };
         let text = signer.sign(subject, &record.encode(key)?)?;
-        self.put(&layout::signature_of(key), &Bytes::from(text)).await.map(drop)
+        self.put_object(&layout::signature_of(key), &Bytes::from(text)).await.map(drop)
     }
 
     /// Lists the objects under `prefix`, and returns the first `limit` values that `parse` accepts.
@@ -160,7 +160,7 @@ impl Repository {
         limit: usize,
         parse: impl Fn(ObjectMeta) -> Option<T>,
     ) -> Result<Vec<T>> {
-        with_retries(&self.patience, || async {
+        with_retries(&self.retry_policy, || async {
             let mut entries = self.list_prefix(prefix);
             let mut records = Vec::new();
             while records.len() < limit
@@ -179,7 +179,7 @@ impl Repository {
         prefix: &Path,
         parse: impl Fn(ObjectMeta) -> Option<T>,
     ) -> Result<Option<T>> {
-        with_retries(&self.patience, || async {
+        with_retries(&self.retry_policy, || async {
             let mut entries = self.list_prefix(prefix);
             let mut last = None;
             while let Some(entry) = entries.next().await {

@@ -11,18 +11,18 @@ use serde::Deserialize;
 
 use crate::error::{Error, Result};
 use crate::layout;
-use crate::records::{Record, none_if_missing};
+use crate::records::{JsonRecord, none_if_missing};
 use crate::repository::Repository;
-use crate::sign::{SigningKey, Subject};
+use crate::sign::{SignatureSubject, SigningKey};
 
 /// The field of a recovery record that identifies the repository it was written to.
 #[derive(Deserialize)]
-struct RecordOrigin {
+struct RecoveryRecordOrigin {
     repository_id: Option<String>,
 }
 
 /// The maximum number of data loss declarations that are read.
-const MAX_LOSS_DECLARATIONS: usize = 256;
+const MAX_DATA_LOSS_DECLARATIONS: usize = 256;
 
 impl Repository {
     /// Declares that a member's data is lost. An existing declaration by the member is kept.
@@ -51,7 +51,7 @@ impl Repository {
         member: MemberId,
     ) -> Result<()> {
         let key = layout::loss(cluster, lost, member);
-        if self.head(&key).await?.is_some() {
+        if self.head_object(&key).await?.is_some() {
             self.delete_and_verify(&key).await?;
         }
         Ok(())
@@ -69,8 +69,8 @@ impl Repository {
     ) -> Result<Vec<LossDeclaration>> {
         let prefix = layout::losses(cluster, lost);
         // Double the limit, because each declaration may have a signature.
-        let keys =
-            self.list_records(&prefix, MAX_LOSS_DECLARATIONS * 2, |entry| Some(entry.location));
+        let keys = self
+            .list_records(&prefix, MAX_DATA_LOSS_DECLARATIONS * 2, |entry| Some(entry.location));
 
         let mut losses = Vec::new();
         for key in keys.await?.iter().filter(|key| key.as_ref().ends_with(".json")) {
@@ -161,7 +161,7 @@ impl Repository {
         member: &str,
     ) -> Result<bool> {
         match layout::started_marker(cluster, plan.lost, member) {
-            Some(key) => Ok(self.head(&key).await?.is_some()),
+            Some(key) => Ok(self.head_object(&key).await?.is_some()),
             None => Ok(true),
         }
     }
@@ -170,15 +170,15 @@ impl Repository {
     async fn create_recovery_record(
         &self,
         key: &Path,
-        record: &impl Record,
+        record: &impl JsonRecord,
         signing_key: Option<&SigningKey>,
     ) -> Result<bool> {
         // A later writer must not overwrite the signature of the first.
-        if signing_key.is_some() && self.head(key).await?.is_some() {
+        if signing_key.is_some() && self.head_object(key).await?.is_some() {
             return Ok(false);
         }
 
-        let subject = Subject::recovery(key);
+        let subject = SignatureSubject::recovery_record(key);
         self.sign_record(key, record, &subject, signing_key).await?;
         let is_first = self.create_record(key, record).await?;
         if is_first {
@@ -191,12 +191,15 @@ impl Repository {
 
     /// Reads a recovery record, and verifies its signature and origin. Returns `None` if it does
     /// not exist.
-    async fn read_recovery_record<T: Record>(&self, key: &Path) -> Result<Option<T>> {
-        let read = self.read_signed(key, T::MAX_BYTES, &Subject::recovery(key)).await;
+    async fn read_recovery_record<T: JsonRecord>(&self, key: &Path) -> Result<Option<T>> {
+        let read = self
+            .read_signed_object(key, T::MAX_BYTES, &SignatureSubject::recovery_record(key))
+            .await;
         let Some(bytes) = none_if_missing(read)? else { return Ok(None) };
 
         // The signature covers only the key, which is the same in other repositories.
-        if let Ok(RecordOrigin { repository_id: Some(origin_id) }) = serde_json::from_slice(&bytes)
+        if let Ok(RecoveryRecordOrigin { repository_id: Some(origin_id) }) =
+            serde_json::from_slice(&bytes)
             && origin_id != self.id()
         {
             let own_id = self.id();

@@ -11,10 +11,12 @@ use crate::error::{Error, Result, StoreFault};
 use crate::layout::{self, ReportName};
 use crate::records::none_if_missing;
 use crate::repository::Repository;
-use crate::sign::{MAX_MINISIGN_FILE_BYTES, PublicKey, SignatureError, SigningKey, Subject};
+use crate::sign::{
+    MAX_MINISIGN_FILE_BYTES, PublicKey, SignatureError, SignatureSubject, SigningKey,
+};
 
 /// The maximum number of reports of one kind that can be listed.
-const MAX_REPORTS: usize = 200_000;
+const MAX_LISTED_REPORTS: usize = 200_000;
 
 /// An unparsed report with the status of its signature.
 #[derive(Debug, Clone)]
@@ -45,11 +47,11 @@ impl Repository {
         }
 
         if let Some(signing_key) = signing_key {
-            let text = signing_key.sign(&Subject::report(cluster, name), &json)?;
+            let text = signing_key.sign(&SignatureSubject::report(cluster, name), &json)?;
             let signature_key = layout::report_signature(cluster, name);
-            self.create(&signature_key, &Bytes::from(text)).await?;
+            self.create_object(&signature_key, &Bytes::from(text)).await?;
         }
-        self.create(&report_key, &json).await.map(drop)
+        self.create_object(&report_key, &json).await.map(drop)
     }
 
     /// Reads a report, or returns `None` if it does not exist. The signature is verified with the
@@ -65,19 +67,20 @@ impl Repository {
         extra_keys: &[PublicKey],
     ) -> Result<Option<StoredReport>> {
         let key = layout::report(cluster, name);
-        let Some(bytes) = none_if_missing(self.read_small(&key, N::MAX_BYTES).await)? else {
+        let Some(bytes) = none_if_missing(self.read_small_object(&key, N::MAX_BYTES).await)? else {
             return Ok(None);
         };
 
         let signature_key = layout::report_signature(cluster, name);
-        let signature = match self.read_small(&signature_key, MAX_MINISIGN_FILE_BYTES).await {
+        let signature = match self.read_small_object(&signature_key, MAX_MINISIGN_FILE_BYTES).await
+        {
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
                 SignatureState::Unsigned
             }
             Err(error) => return Err(error),
             Ok(signature) => {
                 let trusted = self.public_key.iter().chain(extra_keys);
-                let subject = Subject::report(cluster, name);
+                let subject = SignatureSubject::report(cluster, name);
                 verify_with_any_key(trusted, &subject, &bytes, &signature).map_err(|error| {
                     Error::BadReportSignature { key: key.to_string(), reason: error.to_string() }
                 })?
@@ -96,12 +99,15 @@ impl Repository {
         cluster: &ClusterName,
     ) -> Result<Vec<(N, DateTime<Utc>)>> {
         let prefix = layout::reports::<N>(cluster);
-        let listing = self.list_records(&prefix, MAX_REPORTS + 1, |entry| {
+        let listing = self.list_records(&prefix, MAX_LISTED_REPORTS + 1, |entry| {
             Some((layout::parse_report::<N>(cluster, &entry.location)?, entry.last_modified))
         });
         let mut reports = listing.await?;
-        if reports.len() > MAX_REPORTS {
-            return Err(Error::TooManySnapshots { cluster: cluster.clone(), limit: MAX_REPORTS });
+        if reports.len() > MAX_LISTED_REPORTS {
+            return Err(Error::TooManySnapshots {
+                cluster: cluster.clone(),
+                limit: MAX_LISTED_REPORTS,
+            });
         }
 
         reports.sort_unstable_by(|a, b| b.cmp(a));
@@ -113,7 +119,7 @@ impl Repository {
 /// key's error. Without any keys, returns [`SignatureState::NotChecked`].
 fn verify_with_any_key<'a>(
     trusted: impl Iterator<Item = &'a PublicKey>,
-    subject: &Subject,
+    subject: &SignatureSubject,
     bytes: &[u8],
     signature: &[u8],
 ) -> std::result::Result<SignatureState, SignatureError> {

@@ -13,15 +13,15 @@ use object_store::{ListResult, ObjectMeta, ObjectStore, ObjectStoreExt as _, Upd
 use serde::Deserialize;
 use tokio::sync::{Mutex, OnceCell};
 
-use crate::cache::{Cache, Stamp};
+use crate::cache::{ManifestCache, Stamp};
 use crate::error::{Error, Result, StoreFault};
 use crate::keys::Recipients;
 use crate::layout;
 use crate::sign::{PublicKey, SigningKey};
 use crate::store::location::{Location, StoreKind, StoreOptions};
-use crate::store::objects::{self, VerifiedWrite, WriteCondition, read_small};
+use crate::store::objects::{self, VerifiedWrite, WriteCondition, read_small_object};
 use crate::store::retry::{RetryPolicy, with_retries, with_timeout, with_transfer_retries};
-use crate::store::unfinished::IncompleteUploads;
+use crate::store::unfinished::IncompleteUploadBackend;
 use crate::store::{self, OpenedStore, Store};
 
 mod signed;
@@ -33,34 +33,34 @@ pub use signed::InfoSignature;
 pub const MAX_SNAPSHOTS: usize = 200_000;
 
 /// The maximum size of `etcdr.json`.
-const MAX_INFO_BYTES: u64 = 1 << 20;
+const MAX_REPOSITORY_INFO_BYTES: u64 = 1 << 20;
 
 /// A handle to an open backup repository. Cloning the handle is cheap.
 #[derive(Clone)]
 pub struct Repository {
     pub(crate) store: Store,
-    pub(crate) uploads: IncompleteUploads,
+    pub(crate) incomplete_uploads: IncompleteUploadBackend,
     pub(crate) location: Location,
     pub(crate) info: Arc<RepositoryInfo>,
     /// The exact bytes of `etcdr.json`, which its signature covers.
     info_bytes: Bytes,
     /// The repository ID to use instead of the one in `etcdr.json`, if that file is not trusted.
-    pinned_id: Option<Arc<str>>,
+    trusted_repository_id: Option<Arc<str>>,
     /// Cached copy record lookups, by cluster and source repository ID. The value is `true` if
     /// backups were deliberately copied from that repository.
     pub(crate) copy_record_cache: Arc<Mutex<BTreeMap<(ClusterName, String), bool>>>,
     pub(crate) public_key: Option<PublicKey>,
     /// The key that signs deletion log pages and timeline records.
     pub(crate) signer: Option<Arc<SigningKey>>,
-    pub(crate) patience: RetryPolicy,
+    pub(crate) retry_policy: RetryPolicy,
     /// Whether the storage backend was found to ignore conditional writes after `init`.
     ignores_write_condition: bool,
     /// The local cache of manifests and signatures, if enabled.
-    pub(crate) cache: Option<Cache>,
+    pub(crate) manifest_cache: Option<ManifestCache>,
     /// Whether the storage backend permits deletes. Set by the first successful probe.
     pub(crate) delete_permission: Arc<OnceCell<bool>>,
     /// The key of the snapshot data whose reads simulate corruption, for drills.
-    pub(crate) damaged_image: Option<Arc<str>>,
+    pub(crate) simulated_damage_key: Option<Arc<str>>,
 }
 
 impl Repository {
@@ -80,7 +80,7 @@ impl Repository {
         validate_recipients(&info)?;
         let OpenedStore { store, uploads } = store::open_store(location, options, true).await?;
         let repository = Self::init_on(store, location, store::retry_policy(options), info).await?;
-        Ok(Self { uploads, ..repository })
+        Ok(Self { incomplete_uploads: uploads, ..repository })
     }
 
     /// Creates a repository in an already opened storage backend. Keys are relative to `store`.
@@ -95,8 +95,9 @@ impl Repository {
     ) -> Result<Self> {
         validate_recipients(&info)?;
 
-        let written = signed::create_info_file(store.as_ref(), &info_key(), &patience, info).await;
-        match written.map_err(|error| explain_missing(location, error)) {
+        let written =
+            signed::create_info_file(store.as_ref(), &repository_info_key(), &patience, info).await;
+        match written.map_err(|error| to_missing_repository_error(location, error)) {
             Ok((info, bytes)) => Ok(Self::new(store, location, info, bytes, patience)),
             Err(Error::AlreadyExists { .. }) => Err(Error::AlreadyRepository {
                 location: location.to_string(),
@@ -115,7 +116,7 @@ impl Repository {
     pub async fn open(location: &Location, options: &StoreOptions) -> Result<Self> {
         let OpenedStore { store, uploads } = store::open_store(location, options, false).await?;
         let repository = Self::open_on(store, location, store::retry_policy(options)).await?;
-        Ok(Self { uploads, ..repository })
+        Ok(Self { incomplete_uploads: uploads, ..repository })
     }
 
     /// Opens a repository in an already opened storage backend. Keys are relative to `store`.
@@ -125,9 +126,15 @@ impl Repository {
     /// # Errors
     /// Returns the same errors as [`Repository::open`].
     pub async fn open_on(store: Store, location: &Location, patience: RetryPolicy) -> Result<Self> {
-        let read = read_small(store.as_ref(), &info_key(), MAX_INFO_BYTES, &patience).await;
-        let bytes = read.map_err(|error| explain_missing(location, error))?;
-        let info = parse_info(location, &bytes)?;
+        let read = read_small_object(
+            store.as_ref(),
+            &repository_info_key(),
+            MAX_REPOSITORY_INFO_BYTES,
+            &patience,
+        )
+        .await;
+        let bytes = read.map_err(|error| to_missing_repository_error(location, error))?;
+        let info = parse_repository_info(location, &bytes)?;
         Ok(Self::new(store, location, info, bytes, patience))
     }
 
@@ -140,19 +147,19 @@ impl Repository {
     ) -> Self {
         Self {
             store,
-            uploads: IncompleteUploads::Unsupported,
+            incomplete_uploads: IncompleteUploadBackend::Unsupported,
             location: location.clone(),
             info: Arc::new(info),
             info_bytes,
-            pinned_id: None,
+            trusted_repository_id: None,
             copy_record_cache: Arc::default(),
             public_key: None,
             signer: None,
-            patience,
+            retry_policy: patience,
             ignores_write_condition: false,
-            cache: None,
+            manifest_cache: None,
             delete_permission: Arc::default(),
-            damaged_image: None,
+            simulated_damage_key: None,
         }
     }
 
@@ -175,7 +182,7 @@ impl Repository {
     pub fn with_cache(mut self, root: &std::path::Path) -> Self {
         if !self.location.is_local() {
             let cache_key = format!("{} {}", self.location, self.info.repository_id);
-            self.cache = Cache::open(root, &cache_key);
+            self.manifest_cache = ManifestCache::open(root, &cache_key);
         }
         self
     }
@@ -221,7 +228,7 @@ impl Repository {
     /// with this ID are accepted as belonging to this repository.
     #[must_use]
     pub fn with_id(mut self, id: &str) -> Self {
-        self.pinned_id = Some(id.into());
+        self.trusted_repository_id = Some(id.into());
         self
     }
 
@@ -229,14 +236,14 @@ impl Repository {
     /// is not modified.
     #[must_use]
     pub fn with_damaged_image(mut self, image: &Image) -> Self {
-        self.damaged_image = Some(image.key.as_str().into());
+        self.simulated_damage_key = Some(image.key.as_str().into());
         self
     }
 
     /// Returns the repository ID from [`Repository::with_id`], or else from `etcdr.json`.
     #[must_use]
     pub fn id(&self) -> &str {
-        self.pinned_id.as_deref().unwrap_or(&self.info.repository_id)
+        self.trusted_repository_id.as_deref().unwrap_or(&self.info.repository_id)
     }
 
     /// Checks that `signer` matches the configured public key, if there is one.
@@ -275,7 +282,7 @@ impl Repository {
         if self.info.unencrypted && self.info.recipients.is_empty() {
             return Ok(None);
         }
-        Recipients::parse_allowing_mixed(&self.info.recipients).map(Some)
+        Recipients::parse_allowing_mixed_kinds(&self.info.recipients).map(Some)
     }
 }
 
@@ -285,7 +292,7 @@ impl std::fmt::Debug for Repository {
     }
 }
 
-fn info_key() -> Path {
+fn repository_info_key() -> Path {
     Path::from(layout::REPOSITORY)
 }
 
@@ -298,15 +305,15 @@ fn validate_recipients(info: &RepositoryInfo) -> Result<()> {
 
 /// Parses `etcdr.json`. The format version is checked first, so that a file from a newer version is
 /// reported as unsupported rather than malformed.
-fn parse_info(location: &Location, bytes: &[u8]) -> Result<RepositoryInfo> {
+fn parse_repository_info(location: &Location, bytes: &[u8]) -> Result<RepositoryInfo> {
     #[derive(Deserialize)]
-    struct FormatProbe {
+    struct FormatVersionOnly {
         format: u64,
     }
 
     let malformed =
         |error: serde_json::Error| Error::damaged(layout::REPOSITORY, error.to_string());
-    let FormatProbe { format } = serde_json::from_slice(bytes).map_err(malformed)?;
+    let FormatVersionOnly { format } = serde_json::from_slice(bytes).map_err(malformed)?;
     if format != u64::from(FORMAT) {
         return Err(Error::UnknownFormat { location: location.to_string(), found: format });
     }
@@ -315,7 +322,7 @@ fn parse_info(location: &Location, bytes: &[u8]) -> Result<RepositoryInfo> {
 }
 
 /// Converts a "not found" error into [`Error::RepositoryMissing`] or [`Error::BucketMissing`].
-fn explain_missing(location: &Location, error: Error) -> Error {
+fn to_missing_repository_error(location: &Location, error: Error) -> Error {
     let location = location.to_string();
     match error.store_fault() {
         Some(StoreFault::Missing) => {
@@ -337,17 +344,23 @@ impl Repository {
     async fn writable_store(&self) -> Result<&dyn ObjectStore> {
         let store = self.store.as_ref();
         if self.location.is_local() {
-            let read = read_small(store, &info_key(), MAX_INFO_BYTES, &self.patience).await;
-            read.map_err(|error| explain_missing(&self.location, error))?;
+            let read = read_small_object(
+                store,
+                &repository_info_key(),
+                MAX_REPOSITORY_INFO_BYTES,
+                &self.retry_policy,
+            )
+            .await;
+            read.map_err(|error| to_missing_repository_error(&self.location, error))?;
         }
         Ok(store)
     }
 
     /// Creates an object, or fails with [`Error::AlreadyExists`] if the key is taken.
-    pub(crate) async fn create(&self, key: &Path, bytes: &Bytes) -> Result<VerifiedWrite> {
+    pub(crate) async fn create_object(&self, key: &Path, bytes: &Bytes) -> Result<VerifiedWrite> {
         let store = self.writable_store().await?;
         let condition = self.write_condition();
-        objects::create(store, key, bytes, &self.patience, condition).await
+        objects::create(store, key, bytes, &self.retry_policy, condition).await
     }
 
     /// Creates an object with a conditional write, without first checking whether it exists.
@@ -357,17 +370,17 @@ impl Repository {
         bytes: &Bytes,
     ) -> Result<VerifiedWrite> {
         let store = self.writable_store().await?;
-        objects::create(store, key, bytes, &self.patience, WriteCondition::Kept).await
+        objects::create(store, key, bytes, &self.retry_policy, WriteCondition::Kept).await
     }
 
     /// Writes an object, overwriting any existing object.
-    pub(crate) async fn put(&self, key: &Path, bytes: &Bytes) -> Result<VerifiedWrite> {
-        objects::put(self.writable_store().await?, key, bytes, &self.patience).await
+    pub(crate) async fn put_object(&self, key: &Path, bytes: &Bytes) -> Result<VerifiedWrite> {
+        objects::put(self.writable_store().await?, key, bytes, &self.retry_policy).await
     }
 
     /// Reads a whole object of at most `limit` bytes.
-    pub(crate) async fn read_small(&self, key: &Path, limit: u64) -> Result<Bytes> {
-        read_small(self.store.as_ref(), key, limit, &self.patience).await
+    pub(crate) async fn read_small_object(&self, key: &Path, limit: u64) -> Result<Bytes> {
+        read_small_object(self.store.as_ref(), key, limit, &self.retry_policy).await
     }
 
     /// Reads a whole object of at most `limit` bytes, and returns it with its version.
@@ -376,7 +389,7 @@ impl Repository {
         key: &Path,
         limit: u64,
     ) -> Result<(Bytes, UpdateVersion)> {
-        objects::read_with_version(self.store.as_ref(), key, limit, &self.patience).await
+        objects::read_with_version(self.store.as_ref(), key, limit, &self.retry_policy).await
     }
 
     /// Overwrites an object if it still has the given version. Fails with [`Error::AlreadyExists`]
@@ -387,19 +400,20 @@ impl Repository {
         bytes: &Bytes,
         version: &UpdateVersion,
     ) -> Result<VerifiedWrite> {
-        objects::replace(self.writable_store().await?, key, bytes, version, &self.patience).await
+        objects::replace(self.writable_store().await?, key, bytes, version, &self.retry_policy)
+            .await
     }
 
-    /// Reads an object like [`Repository::read_small`], but uses the cached copy if it matches
-    /// `stamp` from a listing.
-    pub(crate) async fn read_cached(
+    /// Reads an object like [`Repository::read_small_object`], but uses the cached copy if it
+    /// matches `stamp` from a listing.
+    pub(crate) async fn read_cached_object(
         &self,
         key: &Path,
         limit: u64,
         stamp: Option<Stamp>,
     ) -> Result<Bytes> {
-        let (Some(cache), Some(stamp)) = (&self.cache, stamp) else {
-            return self.read_small(key, limit).await;
+        let (Some(cache), Some(stamp)) = (&self.manifest_cache, stamp) else {
+            return self.read_small_object(key, limit).await;
         };
         let worker_error = |error: tokio::task::JoinError| Error::Worker(error.to_string());
 
@@ -413,7 +427,7 @@ impl Repository {
             return Ok(bytes);
         }
 
-        let bytes = self.read_small(key, limit).await?;
+        let bytes = self.read_small_object(key, limit).await?;
         let insertion = tokio::task::spawn_blocking({
             let cache = cache.clone();
             let key = key.clone();
@@ -429,16 +443,16 @@ impl Repository {
         &'a self,
         prefix: &'a Path,
     ) -> impl Stream<Item = Result<ObjectMeta>> + Send + Unpin + 'a {
-        objects::list_prefix(self.store.as_ref(), prefix, &self.patience)
+        objects::list_prefix(self.store.as_ref(), prefix, &self.retry_policy)
     }
 
     /// Lists the objects and directories directly under `prefix`, or under the root if it is
     /// `None`.
     pub(crate) async fn list_directory(&self, prefix: Option<&Path>) -> Result<ListResult> {
         let display_name = prefix.map_or_else(|| self.location.to_string(), ToString::to_string);
-        with_retries(&self.patience, || {
+        with_retries(&self.retry_policy, || {
             with_timeout(
-                &self.patience,
+                &self.retry_policy,
                 "list",
                 &display_name,
                 self.store.list_with_delimiter(prefix),
@@ -448,9 +462,9 @@ impl Repository {
     }
 
     /// Returns an object's metadata, or `None` if the object does not exist.
-    pub(crate) async fn head(&self, key: &Path) -> Result<Option<ObjectMeta>> {
-        let head = with_retries(&self.patience, || {
-            with_timeout(&self.patience, "stat", key, self.store.head(key))
+    pub(crate) async fn head_object(&self, key: &Path) -> Result<Option<ObjectMeta>> {
+        let head = with_retries(&self.retry_policy, || {
+            with_timeout(&self.retry_policy, "stat", key, self.store.head(key))
         });
         match head.await {
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => Ok(None),
@@ -459,9 +473,9 @@ impl Repository {
     }
 
     /// Deletes an object. Returns `false` if the storage backend reports that it did not exist.
-    pub(crate) async fn delete(&self, key: &Path) -> Result<bool> {
-        let deleted = with_retries(&self.patience, || {
-            with_timeout(&self.patience, "delete", key, self.store.delete(key))
+    pub(crate) async fn delete_object(&self, key: &Path) -> Result<bool> {
+        let deleted = with_retries(&self.retry_policy, || {
+            with_timeout(&self.retry_policy, "delete", key, self.store.delete(key))
         });
         match deleted.await {
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => Ok(false),
@@ -469,9 +483,9 @@ impl Repository {
         }
     }
 
-    /// Deletes an object like [`Repository::delete`], then verifies that the object is gone.
+    /// Deletes an object like [`Repository::delete_object`], then verifies that the object is gone.
     pub(crate) async fn delete_and_verify(&self, key: &Path) -> Result<bool> {
-        objects::remove(self.store.as_ref(), key, &self.patience).await
+        objects::remove(self.store.as_ref(), key, &self.retry_policy).await
     }
 
     /// Copies an object to a key that must not exist yet.
@@ -480,19 +494,19 @@ impl Repository {
     /// not atomic, but the random part of a snapshot ID keeps concurrent writers from sharing a
     /// key.
     pub(crate) async fn copy_if_absent(&self, from: &Path, to: &Path, size: u64) -> Result<()> {
-        let conditional_copy = with_transfer_retries(&self.patience, size, || {
-            with_timeout(&self.patience, "copy", from, self.store.copy_if_not_exists(from, to))
+        let conditional_copy = with_transfer_retries(&self.retry_policy, size, || {
+            with_timeout(&self.retry_policy, "copy", from, self.store.copy_if_not_exists(from, to))
         });
         match conditional_copy.await {
             Err(error) if error.store_fault() == Some(StoreFault::Unsupported) => {}
             other => return other,
         }
 
-        if self.head(to).await?.is_some() {
+        if self.head_object(to).await?.is_some() {
             return Err(Error::AlreadyExists { key: to.to_string() });
         }
-        with_transfer_retries(&self.patience, size, || {
-            with_timeout(&self.patience, "copy", from, self.store.copy(from, to))
+        with_transfer_retries(&self.retry_policy, size, || {
+            with_timeout(&self.retry_policy, "copy", from, self.store.copy(from, to))
         })
         .await
     }
@@ -501,9 +515,9 @@ impl Repository {
     ///
     /// The first call probes the permission by deleting a key that never exists. This works because
     /// backends check permissions before they look up the key.
-    pub(crate) async fn may_delete(&self, staging_key: &Path) -> bool {
+    pub(crate) async fn probe_delete_permission(&self, staging_key: &Path) -> bool {
         let probe = self.delete_permission.get_or_try_init(|| async {
-            match self.delete(&layout::delete_probe(staging_key)).await {
+            match self.delete_object(&layout::delete_probe(staging_key)).await {
                 Ok(_) => Ok(true),
                 Err(error) if error.store_fault().is_some_and(StoreFault::is_protected) => {
                     Ok(false)
@@ -529,6 +543,6 @@ impl Repository {
         // S3 reports the version "null" for an object that was written while versioning was off.
         let is_versioned = |meta: ObjectMeta| meta.version.is_some_and(|version| version != "null");
         // If the request fails, assume the common case of an unversioned bucket.
-        self.head(key).await.ok().flatten().is_some_and(is_versioned)
+        self.head_object(key).await.ok().flatten().is_some_and(is_versioned)
     }
 }

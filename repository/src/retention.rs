@@ -74,11 +74,11 @@ impl Policy {
     /// Returns `true` if any keep rule is enabled. Without one, only the size limit deletes
     /// snapshots.
     fn has_keep_rule(&self) -> bool {
-        self.count_rules().iter().any(|(count, _)| *count > 0) || self.keep_within().is_some()
+        self.count_based_rules().iter().any(|(count, _)| *count > 0) || self.keep_within().is_some()
     }
 
     /// Returns each count-based rule with the number of snapshots that it keeps.
-    fn count_rules(&self) -> [(usize, PruneRule); 6] {
+    fn count_based_rules(&self) -> [(usize, PruneRule); 6] {
         let rules = &self.retention;
         [
             (rules.keep_last, PruneRule::Last),
@@ -119,7 +119,7 @@ pub fn decide(
         match candidate.taken {
             SnapshotTime::Ahead { .. } => {
                 let detail = "dated in the future because a clock was wrong".to_owned();
-                add_reason(&mut reasons, candidate.id, PruneRule::Future, detail);
+                add_keep_reason(&mut reasons, candidate.id, PruneRule::Future, detail);
             }
             SnapshotTime::At(_) | SnapshotTime::Unknown => {
                 clusters.entry(candidate.cluster_id).or_default().push(*candidate);
@@ -141,7 +141,7 @@ pub fn decide(
     let over_limit = select_over_size_limit(policy, &snapshots, &kept, &protected);
     snapshots
         .into_iter()
-        .map(|candidate| build_verdict(policy, candidate, &mut reasons, &over_limit, holds))
+        .map(|candidate| build_prune_verdict(policy, candidate, &mut reasons, &over_limit, holds))
         .collect()
 }
 
@@ -189,7 +189,7 @@ fn apply_rules_to_cluster(
 ) {
     if !policy.has_keep_rule() {
         for candidate in cluster_snapshots {
-            add_reason(
+            add_keep_reason(
                 reasons,
                 candidate.id,
                 PruneRule::NoRule,
@@ -220,7 +220,7 @@ fn retention_time(candidate: &Candidate) -> DateTime<Utc> {
 type KeepReasons = BTreeMap<SnapshotId, Vec<PruneReason>>;
 
 /// Adds a reason to keep a snapshot, unless the same rule has already given one.
-fn add_reason(reasons: &mut KeepReasons, id: SnapshotId, rule: PruneRule, detail: String) {
+fn add_keep_reason(reasons: &mut KeepReasons, id: SnapshotId, rule: PruneRule, detail: String) {
     let list = reasons.entry(id).or_default();
     if list.iter().all(|reason| reason.rule != rule) {
         list.push(PruneReason::new(rule, detail));
@@ -235,18 +235,18 @@ fn protect_snapshots(
 ) -> BTreeSet<SnapshotId> {
     for candidate in snapshots {
         if let Some(detail) = holds.get(&candidate.id).and_then(HoldState::hold_description) {
-            add_reason(reasons, candidate.id, PruneRule::Held, detail);
+            add_keep_reason(reasons, candidate.id, PruneRule::Held, detail);
         }
     }
     for (id, detail) in newest::protected(snapshots) {
-        add_reason(reasons, id, PruneRule::NewestVerified, detail.to_owned());
+        add_keep_reason(reasons, id, PruneRule::NewestVerified, detail.to_owned());
     }
     reasons.keys().copied().collect()
 }
 
 /// Applies each keep rule to `snapshots`, which must be sorted newest first.
 fn apply_keep_rules(reasons: &mut KeepReasons, policy: &Policy, snapshots: &[Candidate]) {
-    for (count, rule) in policy.count_rules() {
+    for (count, rule) in policy.count_based_rules() {
         let mut remaining = count;
         let mut previous_bucket = None;
         for (index, candidate) in snapshots.iter().enumerate() {
@@ -254,10 +254,10 @@ fn apply_keep_rules(reasons: &mut KeepReasons, policy: &Policy, snapshots: &[Can
                 break;
             }
             let (bucket, detail) =
-                time_bucket(rule, &policy.zone, retention_time(candidate), index);
+                retention_time_bucket(rule, &policy.zone, retention_time(candidate), index);
             if previous_bucket.replace(bucket) != Some(bucket) {
                 remaining -= 1;
-                add_reason(reasons, candidate.id, rule, detail);
+                add_keep_reason(reasons, candidate.id, rule, detail);
             }
         }
     }
@@ -270,7 +270,7 @@ fn apply_keep_rules(reasons: &mut KeepReasons, policy: &Policy, snapshots: &[Can
     for candidate in snapshots {
         if retention_time(newest).signed_duration_since(retention_time(candidate)) <= keep_within {
             let span = policy.retention.keep_within.unwrap_or_default();
-            add_reason(
+            add_keep_reason(
                 reasons,
                 candidate.id,
                 PruneRule::Within,
@@ -282,7 +282,7 @@ fn apply_keep_rules(reasons: &mut KeepReasons, policy: &Policy, snapshots: &[Can
 
 /// Returns the time bucket that a snapshot falls into under `rule`, as a comparable pair of numbers
 /// and a description. Under `keep_last`, each `index` is its own bucket.
-fn time_bucket(
+fn retention_time_bucket(
     rule: PruneRule,
     zone: &Zone,
     time: DateTime<Utc>,
@@ -352,7 +352,7 @@ fn select_over_size_limit(
 }
 
 /// Builds the final verdict for a snapshot from its keep reasons, the size limit and its hold.
-fn build_verdict(
+fn build_prune_verdict(
     policy: &Policy,
     candidate: Candidate,
     reasons: &mut KeepReasons,

@@ -23,24 +23,24 @@ use tokio::sync::mpsc;
 use crate::bridge::{self, flatten_join_result};
 use crate::error::{Error, Result};
 use crate::image::opened::{
-    StoredBytes, build_header, decrypt_file_key, has_valid_mac, read_header,
+    StoredSnapshotObject, build_age_header, decrypt_file_key, has_valid_mac, read_age_header,
 };
-use crate::image::seal::{HashingWriter, StoredChecksums};
-use crate::image::{ImageDescription, ProvenImage, StagedImage};
+use crate::image::seal::{HashingWriter, StoredObjectChecksums};
+use crate::image::{ProvenImage, SnapshotDataInfo, StagedImage};
 use crate::keys::{Identities, Recipients};
 use crate::layout;
 use crate::repository::Repository;
 use crate::store::upload;
-use crate::store::upload::PartSize;
+use crate::store::upload::UploadPartSize;
 
 /// The inputs for writing snapshot data with a new age header.
-struct RewrapInput {
+struct HeaderReplacement {
     /// The new age header.
-    header: Bytes,
+    new_header: Bytes,
     /// The length in bytes of the old header, which is not copied.
     old_header_len: usize,
     /// The old snapshot data.
-    stored: StoredBytes,
+    old_object: StoredSnapshotObject,
 }
 
 impl Repository {
@@ -59,26 +59,31 @@ impl Repository {
         (identities, recipients): (&Identities, &Recipients),
         progress: &dyn Progress,
     ) -> Result<ProvenImage> {
-        let (stored, _) = self.open_verified_bytes(old).await?;
-        let old_header = read_header(&stored, old).await?;
+        let (stored, _) = self.open_verifying_reader(old).await?;
+        let old_header = read_age_header(&stored, old).await?;
         let key =
             decrypt_file_key(&old_header, &old.key, require_encryption(old)?, identities).await?;
         let new_recipients = recipients.clone();
-        let wrapping =
-            bridge::spawn_blocking(&Handle::current(), move || build_header(&new_recipients, &key));
+        let wrapping = bridge::spawn_blocking(&Handle::current(), move || {
+            build_age_header(&new_recipients, &key)
+        });
         let header = wrapping.join().await?;
 
         let key = layout::staging(cluster, id.time(), id.nonce());
-        let input = RewrapInput { header, old_header_len: old_header.len(), stored };
-        let sealed = self.write_rewrapped(&key, input, progress).await?;
+        let input = HeaderReplacement {
+            new_header: header,
+            old_header_len: old_header.len(),
+            old_object: stored,
+        };
+        let sealed = self.write_with_new_age_header(&key, input, progress).await?;
 
         let encryption = Encryption::Age { recipients: recipients.texts().to_vec() };
-        let staged = StagedImage(ImageDescription {
+        let staged = StagedImage(SnapshotDataInfo {
             cluster: cluster.clone(),
             key,
             codec: Codec { encryption: Some(encryption), ..old.codec.clone() },
             plain_size: old.plain_size,
-            stored: sealed,
+            stored_checksums: sealed,
         });
 
         let stored = self.publish_image(staged, id).await?;
@@ -93,17 +98,19 @@ impl Repository {
     }
 
     /// Uploads the new header followed by the old payload to `key`.
-    async fn write_rewrapped(
+    async fn write_with_new_age_header(
         &self,
         key: &Path,
-        input: RewrapInput,
+        input: HeaderReplacement,
         progress: &dyn Progress,
-    ) -> Result<StoredChecksums> {
-        let RewrapInput { header, mut old_header_len, stored } = input;
+    ) -> Result<StoredObjectChecksums> {
+        let HeaderReplacement { new_header: header, mut old_header_len, old_object: stored } =
+            input;
         let handle = Handle::current();
-        let (writer, parts) = upload::part_channel(PartSize::for_location(&self.location));
+        let (writer, parts) =
+            upload::upload_part_channel(UploadPartSize::for_location(&self.location));
         let upload =
-            upload::upload_parts(self.store.clone(), key.clone(), parts, self.patience.clone());
+            upload::upload_parts(self.store.clone(), key.clone(), parts, self.retry_policy.clone());
         let uploading = handle.spawn(upload);
 
         let (sender, mut chunks) = mpsc::channel::<Option<Bytes>>(1);
@@ -161,13 +168,13 @@ impl Repository {
         identities: &Identities,
         progress: &dyn Progress,
     ) -> Result<bool> {
-        let (stored, old_pieces) = self.open_verified_bytes(old).await?;
-        let header = read_header(&stored, old).await?;
+        let (stored, old_pieces) = self.open_verifying_reader(old).await?;
+        let header = read_age_header(&stored, old).await?;
         let key = decrypt_file_key(&header, &old.key, require_encryption(old)?, identities).await?;
 
         let comparison = async {
-            let (stored, new_pieces) = self.open_verified_bytes(new).await?;
-            let header = read_header(&stored, new).await?;
+            let (stored, new_pieces) = self.open_verifying_reader(new).await?;
+            let header = read_age_header(&stored, new).await?;
             let is_match = old_pieces.has_same_payload(&new_pieces) && has_valid_mac(&header, &key);
             let is_match = is_match
                 && (new.plain_size, new.plain_sha256) == (old.plain_size, old.plain_sha256);

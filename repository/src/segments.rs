@@ -22,13 +22,13 @@ use tokio::runtime::Handle;
 
 use crate::error::{Error, Result};
 use crate::keys::Identities;
-use crate::records::{Record as _, was_created};
+use crate::records::{JsonRecord as _, was_created};
 use crate::repository::Repository;
-use crate::sign::Subject;
+use crate::sign::SignatureSubject;
 use crate::store::retry::{with_retries, with_timeout};
 use crate::transfer::TransferError;
 use crate::{bridge, layout};
-use sealed::Preamble;
+use sealed::SegmentPreamble;
 
 mod sealed;
 
@@ -36,7 +36,7 @@ pub use sealed::{OpenSegment, PackedBlocks, SealedSegment};
 
 /// The maximum number of segments listed for a timeline. This covers a day of live segments at one
 /// per second, plus a year of merged segments.
-const MAX_SEGMENTS: usize = 250_000;
+const MAX_LISTED_SEGMENTS: usize = 250_000;
 
 /// The metadata of a change archive segment, from a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,7 +74,7 @@ impl Repository {
     ) -> Result<Option<ListedSegment>> {
         let kind = SegmentKind::Live;
         let key = layout::stream_segment(cluster, history, kind, first, encrypted);
-        let metadata = self.head(&key).await?;
+        let metadata = self.head_object(&key).await?;
         Ok(metadata.map(|metadata| ListedSegment {
             kind,
             first,
@@ -111,7 +111,7 @@ impl Repository {
         kind: SegmentKind,
     ) -> Result<Vec<ListedSegment>> {
         let prefix = layout::stream_segments(cluster, history, kind);
-        let listing = with_retries(&self.patience, || async {
+        let listing = with_retries(&self.retry_policy, || async {
             let mut entries = self.list_prefix(&prefix);
             let mut segments = Vec::new();
             while let Some(entry) = entries.next().await {
@@ -126,9 +126,9 @@ impl Repository {
                     modified: entry.last_modified,
                     key: entry.location,
                 });
-                if segments.len() > MAX_SEGMENTS {
+                if segments.len() > MAX_LISTED_SEGMENTS {
                     let cluster = cluster.clone();
-                    return Err(Error::TooManySnapshots { cluster, limit: MAX_SEGMENTS });
+                    return Err(Error::TooManySnapshots { cluster, limit: MAX_LISTED_SEGMENTS });
                 }
             }
             Ok(segments)
@@ -143,7 +143,7 @@ impl Repository {
     /// Returns [`Error::Store`], or [`Error::RepositoryMissing`] if the repository's disk is no
     /// longer mounted.
     pub async fn write_segment(&self, segment: &SealedSegment) -> Result<bool> {
-        was_created(self.create(segment.key(), segment.bytes()).await)
+        was_created(self.create_object(segment.key(), segment.bytes()).await)
     }
 
     /// Reads the header that is stored under the key of `segment`. It differs from the header of
@@ -152,7 +152,7 @@ impl Repository {
     /// # Errors
     /// Returns the same errors as [`Repository::segment_head`].
     pub async fn stored_segment_head(&self, segment: &SealedSegment) -> Result<SegmentHead> {
-        let SegmentHead { kind, first, .. } = *segment.head();
+        let SegmentHead { kind, first, .. } = *segment.header();
         let key = segment.key().clone();
         let size = MAX_HEAD_BYTES as u64;
         let modified = DateTime::<Utc>::MIN_UTC;
@@ -172,11 +172,11 @@ impl Repository {
         }
 
         let range = 0..segment.size.min(MAX_HEAD_BYTES as u64);
-        let bytes = with_retries(&self.patience, || {
+        let bytes = with_retries(&self.retry_policy, || {
             let read = self.store.get_range(&segment.key, range.clone());
-            with_timeout(&self.patience, "read", &segment.key, read)
+            with_timeout(&self.retry_policy, "read", &segment.key, read)
         });
-        self.verify_head(segment, &bytes.await?).await.map(|(head, _)| head)
+        self.verify_segment_header(segment, &bytes.await?).await.map(|(head, _)| head)
     }
 
     /// Reads a segment, and returns its header and its decrypted, decompressed blocks.
@@ -212,7 +212,7 @@ impl Repository {
         segment: &ListedSegment,
         identities: &Identities,
     ) -> Result<(SegmentHead, OpenSegment)> {
-        let (head, bytes, body_offset) = self.whole_segment(segment).await?;
+        let (head, bytes, body_offset) = self.read_whole_segment(segment).await?;
 
         let identities = identities.clone();
         let key = segment.key.clone();
@@ -229,7 +229,7 @@ impl Repository {
     /// # Errors
     /// Returns the same errors as [`Repository::segment_head`].
     pub async fn check_segment(&self, segment: &ListedSegment) -> Result<()> {
-        self.whole_segment(segment).await.map(drop)
+        self.read_whole_segment(segment).await.map(drop)
     }
 
     /// Copies a segment unchanged from `source` into this repository, and reads it back.
@@ -247,11 +247,11 @@ impl Repository {
         segment: &ListedSegment,
     ) -> std::result::Result<(SegmentHead, bool), TransferError> {
         let (head, bytes, _) =
-            source.whole_segment(segment).await.map_err(TransferError::Source)?;
+            source.read_whole_segment(segment).await.map_err(TransferError::Source)?;
 
         let written = async {
             self.check_segment_origin(segment, &head).await?;
-            if was_created(self.create(&segment.key, &bytes).await)? {
+            if was_created(self.create_object(&segment.key, &bytes).await)? {
                 return Ok(true);
             }
 
@@ -263,7 +263,7 @@ impl Repository {
                 }),
             };
             if must_replace {
-                self.put(&segment.key, &bytes).await?;
+                self.put_object(&segment.key, &bytes).await?;
             }
             Ok(must_replace)
         };
@@ -284,9 +284,12 @@ impl Repository {
 
     /// Reads and verifies a whole segment. Returns its header, its bytes and the offset of its
     /// body.
-    async fn whole_segment(&self, segment: &ListedSegment) -> Result<(SegmentHead, Bytes, usize)> {
-        let bytes = self.read_small(&segment.key, MAX_SEGMENT_BYTES).await?;
-        let (head, body_offset) = self.verify_head(segment, &bytes).await?;
+    async fn read_whole_segment(
+        &self,
+        segment: &ListedSegment,
+    ) -> Result<(SegmentHead, Bytes, usize)> {
+        let bytes = self.read_small_object(&segment.key, MAX_SEGMENT_BYTES).await?;
+        let (head, body_offset) = self.verify_segment_header(segment, &bytes).await?;
 
         let body = bytes.get(body_offset..).unwrap_or_default();
         let SegmentBody { stored_size, stored_sha256, .. } = &head.body;
@@ -304,22 +307,23 @@ impl Repository {
     /// # Errors
     /// Returns [`Error::Store`] if the request fails.
     pub async fn delete_segment(&self, segment: &ListedSegment) -> Result<bool> {
-        self.delete(&segment.key).await
+        self.delete_object(&segment.key).await
     }
 
     /// Parses and verifies the header at the start of `bytes`. Returns it with the offset of the
     /// body.
-    async fn verify_head(
+    async fn verify_segment_header(
         &self,
         segment: &ListedSegment,
         bytes: &[u8],
     ) -> Result<(SegmentHead, usize)> {
         let corrupt = |reason: &str| Error::damaged(&segment.key, reason.to_owned());
-        let Preamble { head, signed_bytes, signature, body_offset } =
-            Preamble::read(&segment.key, bytes)?;
+        let SegmentPreamble { header: head, signed_bytes, signature, body_offset } =
+            SegmentPreamble::read(&segment.key, bytes)?;
         if let Some(public) = &self.public_key {
             let text = STANDARD.decode(signature).map_err(|_| corrupt("it is not signed"))?;
-            let verified = public.verify(&sealed::subject(&head), signed_bytes, &text);
+            let verified =
+                public.verify(&sealed::segment_signature_subject(&head), signed_bytes, &text);
             verified.map_err(|error| corrupt(&format!("invalid signature: {error}")))?;
         }
 
@@ -336,21 +340,21 @@ impl Repository {
         Ok((head, body_offset))
     }
 
-    /// Applies [`Repository::check_origin`] to a segment.
+    /// Applies [`Repository::check_origin_repository`] to a segment.
     async fn check_segment_origin(
         &self,
         segment: &ListedSegment,
         head: &SegmentHead,
     ) -> Result<()> {
         let origin_id = head.repository_id.as_deref();
-        self.check_origin(&head.cluster, origin_id, &|| segment.key.to_string()).await
+        self.check_origin_repository(&head.cluster, origin_id, &|| segment.key.to_string()).await
     }
 }
 
 // Timeline records, which define where each timeline starts (docs/format.md, "Timelines").
 
 /// The maximum number of timelines listed for a cluster.
-const MAX_HISTORIES: usize = 1000;
+const MAX_LISTED_TIMELINES: usize = 1000;
 
 impl Repository {
     /// Lists a cluster's timelines in ascending order, including those that have segments but no
@@ -363,7 +367,9 @@ impl Repository {
         for kind in [SegmentKind::Pack, SegmentKind::Live] {
             let listed = self.list_directory(Some(&layout::segments_prefix(cluster, kind))).await?;
             let parse_id = |directory: &Path| directory.filename()?.parse::<HistoryId>().ok();
-            ids.extend(listed.common_prefixes.iter().take(MAX_HISTORIES).filter_map(parse_id));
+            ids.extend(
+                listed.common_prefixes.iter().take(MAX_LISTED_TIMELINES).filter_map(parse_id),
+            );
         }
 
         ids.sort_unstable();
@@ -377,8 +383,9 @@ impl Repository {
     /// Returns [`Error::Store`] if the listing fails.
     pub async fn recorded_histories(&self, cluster: &ClusterName) -> Result<Vec<HistoryId>> {
         let prefix = layout::histories(cluster);
-        let listing = self
-            .list_records(&prefix, MAX_HISTORIES, |entry| layout::parse_history(&entry.location));
+        let listing = self.list_records(&prefix, MAX_LISTED_TIMELINES, |entry| {
+            layout::parse_history(&entry.location)
+        });
         let mut ids = listing.await?;
         ids.sort_unstable();
         Ok(ids)
@@ -389,7 +396,7 @@ impl Repository {
     /// # Errors
     /// Returns [`Error::Store`] if the request fails.
     pub async fn has_history(&self, cluster: &ClusterName, id: HistoryId) -> Result<bool> {
-        Ok(self.head(&layout::history(cluster, id)).await?.is_some())
+        Ok(self.head_object(&layout::history(cluster, id)).await?.is_some())
     }
 
     /// Starts a timeline by creating its record, and signs the record if a signing key is
@@ -401,7 +408,7 @@ impl Repository {
         let key = layout::history(&record.cluster, record.history);
         let is_first = self.create_record(&key, record).await?;
         if is_first {
-            self.sign_history(record).await?;
+            self.sign_timeline_record(record).await?;
         }
         Ok(is_first)
     }
@@ -412,12 +419,18 @@ impl Repository {
     /// Returns [`Error::Store`] if a request fails.
     pub async fn repair_history(&self, record: &HistoryRecord) -> Result<()> {
         self.put_record(&layout::history(&record.cluster, record.history), record).await?;
-        self.sign_history(record).await
+        self.sign_timeline_record(record).await
     }
 
-    async fn sign_history(&self, record: &HistoryRecord) -> Result<()> {
+    async fn sign_timeline_record(&self, record: &HistoryRecord) -> Result<()> {
         let key = layout::history(&record.cluster, record.history);
-        self.sign_record(&key, record, &Subject::history(self.id(), record), self.signer()).await
+        self.sign_record(
+            &key,
+            record,
+            &SignatureSubject::timeline_record(self.id(), record),
+            self.signer(),
+        )
+        .await
     }
 
     /// Deletes the record of a timeline that has no segments left. Returns `false` if the record
@@ -427,8 +440,8 @@ impl Repository {
     /// Returns [`Error::Store`] if a request fails.
     pub async fn delete_history(&self, cluster: &ClusterName, id: HistoryId) -> Result<bool> {
         let key = layout::history(cluster, id);
-        let deleted = self.delete(&key).await?;
-        self.delete(&layout::signature_of(&key)).await?;
+        let deleted = self.delete_object(&key).await?;
+        self.delete_object(&layout::signature_of(&key)).await?;
         Ok(deleted)
     }
 
@@ -443,14 +456,20 @@ impl Repository {
         id: HistoryId,
     ) -> Result<(HistoryRecord, bool)> {
         let key = layout::history(cluster, id);
-        let json = self.read_small(&key, HistoryRecord::MAX_BYTES).await?;
+        let json = self.read_small_object(&key, HistoryRecord::MAX_BYTES).await?;
         let record = HistoryRecord::decode(&key, &json)?;
         let matches_key = (&record.cluster, record.history) == (cluster, id);
         if !matches_key {
             return Err(Error::damaged(&key, "it belongs to another timeline"));
         }
 
-        match self.verify_object_signature(&key, &Subject::history(self.id(), &record), &json).await
+        match self
+            .verify_object_signature(
+                &key,
+                &SignatureSubject::timeline_record(self.id(), &record),
+                &json,
+            )
+            .await
         {
             Err(Error::Damaged { .. }) => Ok((record, false)),
             verified => verified.map(|()| (record, true)),

@@ -4,9 +4,10 @@
 //! bytes, and therefore the checksums of the snapshot data. If a public key is configured, a
 //! manifest is verified before any of its fields is used.
 //!
-//! The signature also covers a trusted comment that identifies the signed object (`Subject`). One
-//! key signs many kinds of objects, some with contents from the storage backend. Without the
-//! comment, an attacker with write access could present one object's signature as another's.
+//! The signature also covers a trusted comment that identifies the signed object
+//! (`SignatureSubject`). One key signs many kinds of objects, some with contents from the storage
+//! backend. Without the comment, an attacker with write access could present one object's signature
+//! as another's.
 
 use std::fmt;
 use std::io::Cursor;
@@ -31,50 +32,50 @@ const SIGNATURE_BASE64_LEN: usize = 100;
 const GLOBAL_SIGNATURE_BASE64_LEN: usize = 88;
 
 /// The prefix of every trusted comment that etcdr writes.
-const COMMENT_PREFIX: &str = "etcdr ";
+const TRUSTED_COMMENT_PREFIX: &str = "etcdr ";
 
 /// The identity of a signed object, which binds a signature to that object.
 #[derive(Debug, Clone)]
-pub(crate) struct Subject {
+pub(crate) struct SignatureSubject {
     /// The trusted comment of the signature.
-    text: String,
+    trusted_comment: String,
     /// The time of the object. A retired key is valid only for objects dated before its retirement,
     /// so an object without a time requires a current key.
     timestamp: Option<DateTime<Utc>>,
 }
 
-impl Subject {
+impl SignatureSubject {
     pub(crate) fn manifest(id: &SnapshotId) -> Self {
-        Self { text: format!("etcdr manifest {id}"), timestamp: Some(id.time()) }
+        Self { trusted_comment: format!("etcdr manifest {id}"), timestamp: Some(id.time()) }
     }
 
-    pub(crate) fn ledger_page(key: &Key) -> Self {
+    pub(crate) fn deletion_log_page(key: &Key) -> Self {
         Self {
-            text: format!("etcdr ledger {key}"),
+            trusted_comment: format!("etcdr ledger {key}"),
             timestamp: key.filename().and_then(parse_leading_time),
         }
     }
 
     pub(crate) fn report<N: ReportName>(cluster: &ClusterName, name: N) -> Self {
         let text = format!("{} {cluster} {name}", N::WRITTEN_BY);
-        Self { text, timestamp: parse_leading_time(&name.to_string()) }
+        Self { trusted_comment: text, timestamp: parse_leading_time(&name.to_string()) }
     }
 
     /// Returns the subject of a change archive segment. `description` contains the cluster,
     /// timeline, first revision and kind, and `ended` is the segment's end time.
     pub(crate) fn segment(description: &str, ended: DateTime<Utc>) -> Self {
-        Self { text: format!("etcdr segment {description}"), timestamp: Some(ended) }
+        Self { trusted_comment: format!("etcdr segment {description}"), timestamp: Some(ended) }
     }
 
     /// Returns the subject of a timeline record in the repository with the given ID.
-    pub(crate) fn history(repository_id: &str, record: &HistoryRecord) -> Self {
+    pub(crate) fn timeline_record(repository_id: &str, record: &HistoryRecord) -> Self {
         let text = format!("etcdr history {repository_id} {} {}", record.cluster, record.history);
-        Self { text, timestamp: Some(record.begun_at) }
+        Self { trusted_comment: text, timestamp: Some(record.begun_at) }
     }
 
     /// Returns the subject of a data loss declaration or a recovery plan.
-    pub(crate) fn recovery(key: &Key) -> Self {
-        Self { text: format!("etcdr recovery {key}"), timestamp: None }
+    pub(crate) fn recovery_record(key: &Key) -> Self {
+        Self { trusted_comment: format!("etcdr recovery {key}"), timestamp: None }
     }
 
     /// Returns the subject of the record for copies from the repository `source_id`. The record is
@@ -82,13 +83,13 @@ impl Subject {
     /// copies have their own signatures.
     pub(crate) fn copy_record(source_id: &str) -> Self {
         let timestamp = Some(DateTime::UNIX_EPOCH);
-        Self { text: format!("etcdr copy of {source_id}"), timestamp }
+        Self { trusted_comment: format!("etcdr copy of {source_id}"), timestamp }
     }
 
     /// Returns the subject of `etcdr.json`. `signed_at` is in seconds since the Unix epoch.
-    pub(crate) fn repository(repository_id: &str, signed_at: i64) -> Self {
+    pub(crate) fn repository_info(repository_id: &str, signed_at: i64) -> Self {
         let text = format!("{}{signed_at}", Self::repository_comment_prefix(repository_id));
-        Self { text, timestamp: DateTime::from_timestamp(signed_at, 0) }
+        Self { trusted_comment: text, timestamp: DateTime::from_timestamp(signed_at, 0) }
     }
 
     fn repository_comment_prefix(repository_id: &str) -> String {
@@ -116,7 +117,7 @@ pub struct SigningPair {
 /// # Errors
 /// Returns [`Error::BadKey`] if the random number generator fails.
 pub fn generate() -> Result<SigningPair> {
-    let key_error = |error: minisign::PError| bad_key("the new key pair", error.to_string());
+    let key_error = |error: minisign::PError| bad_key_error("the new key pair", error.to_string());
     let pair = KeyPair::generate_unencrypted_keypair().map_err(key_error)?;
     let secret =
         pair.sk.to_box(Some("etcdr signing key, without a passphrase")).map_err(key_error)?;
@@ -133,7 +134,10 @@ impl SigningKey {
     /// # Errors
     /// Returns [`Error::File`] if the file cannot be read, or [`Error::BadKey`] if it is invalid.
     pub fn read(path: &Path) -> Result<Self> {
-        Self::parse(&files::read_text(path, MAX_MINISIGN_FILE_BYTES)?, &path.display().to_string())
+        Self::parse(
+            &files::read_bounded_text_file(path, MAX_MINISIGN_FILE_BYTES)?,
+            &path.display().to_string(),
+        )
     }
 
     /// Parses the contents of a secret key file. `origin` identifies the file in errors.
@@ -143,7 +147,9 @@ impl SigningKey {
     pub fn parse(text: &str, origin: &str) -> Result<Self> {
         let secret = SecretKeyBox::from_string(text)
             .and_then(SecretKeyBox::into_unencrypted_secret_key)
-            .map_err(|_| bad_key(origin, "expected a minisign secret key without a passphrase"))?;
+            .map_err(|_| {
+                bad_key_error(origin, "expected a minisign secret key without a passphrase")
+            })?;
         Ok(Self(secret))
     }
 
@@ -152,11 +158,12 @@ impl SigningKey {
     /// # Errors
     /// Returns [`Error::BadKey`] if the keys do not match.
     pub fn check_matches(&self, public: &PublicKey) -> Result<()> {
-        let subject = Subject { text: "etcdr probe".to_owned(), timestamp: None };
+        let subject =
+            SignatureSubject { trusted_comment: "etcdr probe".to_owned(), timestamp: None };
         let signature = self.sign(&subject, b"etcdr")?;
         let verified = public.verify(&subject, b"etcdr", signature.as_bytes());
         verified.map_err(|error| {
-            bad_key("the public key", format!("it does not match the signing key: {error}"))
+            bad_key_error("the public key", format!("it does not match the signing key: {error}"))
         })
     }
 
@@ -167,14 +174,20 @@ impl SigningKey {
     pub(crate) fn public_key(&self) -> Result<PublicKey> {
         minisign::PublicKey::from_secret_key(&self.0)
             .map(PublicKey::from_single_key)
-            .map_err(|error| bad_key("the signing key", error.to_string()))
+            .map_err(|error| bad_key_error("the signing key", error.to_string()))
     }
 
     /// Signs `bytes`, and returns the contents of the `.minisig` file.
-    pub(crate) fn sign(&self, subject: &Subject, bytes: &[u8]) -> Result<String> {
-        minisign::sign(None, &self.0, bytes, Some(&subject.text), Some("signature by etcdr"))
-            .map(SignatureBox::into_string)
-            .map_err(|error| bad_key("the signing key", error.to_string()))
+    pub(crate) fn sign(&self, subject: &SignatureSubject, bytes: &[u8]) -> Result<String> {
+        minisign::sign(
+            None,
+            &self.0,
+            bytes,
+            Some(&subject.trusted_comment),
+            Some("signature by etcdr"),
+        )
+        .map(SignatureBox::into_string)
+        .map_err(|error| bad_key_error("the signing key", error.to_string()))
     }
 }
 
@@ -214,19 +227,20 @@ pub struct PublicKey(Vec<TrustedKey>);
 struct TrustedKey {
     key: minisign::PublicKey,
     /// The time at which the key was retired, if any. The key is valid only for older objects.
-    until: Option<DateTime<Utc>>,
+    retired_at: Option<DateTime<Utc>>,
 }
 
 impl PublicKey {
     fn from_single_key(key: minisign::PublicKey) -> Self {
-        Self(vec![TrustedKey { key, until: None }])
+        Self(vec![TrustedKey { key, retired_at: None }])
     }
 
     /// Adds the keys in `other` to the trusted keys. If `until` is set, they are trusted only for
     /// objects dated before that time.
     #[must_use]
     pub fn or(mut self, other: Self, until: Option<DateTime<Utc>>) -> Self {
-        self.0.extend(other.0.into_iter().map(|trusted| TrustedKey { until, ..trusted }));
+        self.0
+            .extend(other.0.into_iter().map(|trusted| TrustedKey { retired_at: until, ..trusted }));
         self
     }
 
@@ -235,7 +249,10 @@ impl PublicKey {
     /// # Errors
     /// Returns [`Error::File`] if the file cannot be read, or [`Error::BadKey`] if it is invalid.
     pub fn read(path: &Path) -> Result<Self> {
-        Self::parse(&files::read_text(path, MAX_MINISIGN_FILE_BYTES)?, &path.display().to_string())
+        Self::parse(
+            &files::read_bounded_text_file(path, MAX_MINISIGN_FILE_BYTES)?,
+            &path.display().to_string(),
+        )
     }
 
     /// Parses a public key file, or only its base64 line. `origin` identifies the key in errors.
@@ -246,7 +263,7 @@ impl PublicKey {
         let line = text.lines().map(str::trim).rfind(|line| !line.is_empty()).unwrap_or_default();
         minisign::PublicKey::from_base64(line)
             .map(Self::from_single_key)
-            .map_err(|_| bad_key(origin, "not a minisign public key"))
+            .map_err(|_| bad_key_error(origin, "not a minisign public key"))
     }
 
     /// Verifies the signature of a manifest's bytes.
@@ -256,41 +273,44 @@ impl PublicKey {
         manifest: &[u8],
         signature: &[u8],
     ) -> Result<()> {
-        self.verify(&Subject::manifest(id), manifest, signature)
+        self.verify(&SignatureSubject::manifest(id), manifest, signature)
             .map_err(|error| Error::BadSignature { id: *id, reason: error.to_string() })
     }
 
     /// Verifies that `signature` covers `bytes` and was made for `subject`.
     pub(crate) fn verify(
         &self,
-        subject: &Subject,
+        subject: &SignatureSubject,
         bytes: &[u8],
         signature: &[u8],
     ) -> Result<(), SignatureError> {
         let (comment, until) = self.verify_signature(bytes, signature)?;
-        check_key_validity(until, subject.timestamp)?;
+        check_key_not_retired(until, subject.timestamp)?;
 
         // Accept manual signatures from `minisign -S`, whose comments do not come from etcdr. The
         // signer is assumed to have reviewed the file.
-        if comment == subject.text || !comment.starts_with(COMMENT_PREFIX) {
+        if comment == subject.trusted_comment || !comment.starts_with(TRUSTED_COMMENT_PREFIX) {
             return Ok(());
         }
-        Err(SignatureError::WrongSubject { found: comment, expected: subject.text.clone() })
+        Err(SignatureError::WrongSubject {
+            found: comment,
+            expected: subject.trusted_comment.clone(),
+        })
     }
 
     /// Verifies the signature of `etcdr.json`, and returns the time of signing in seconds since the
     /// Unix epoch.
-    pub(crate) fn verify_repository(
+    pub(crate) fn verify_repository_info(
         &self,
         repository_id: &str,
         info: &[u8],
         signature: &[u8],
     ) -> Result<i64, SignatureError> {
         let (comment, until) = self.verify_signature(info, signature)?;
-        let expected = Subject::repository_comment_prefix(repository_id);
+        let expected = SignatureSubject::repository_comment_prefix(repository_id);
         let time = comment.strip_prefix(&expected).and_then(|time| time.parse().ok());
         let time = time.ok_or(SignatureError::WrongSubject { found: comment, expected })?;
-        check_key_validity(until, DateTime::from_timestamp(time, 0))?;
+        check_key_not_retired(until, DateTime::from_timestamp(time, 0))?;
         Ok(time)
     }
 
@@ -309,7 +329,7 @@ impl PublicKey {
         let signature = SignatureBox::from_string(text)?;
 
         let mut last_error = SignatureError::NotMinisign;
-        for TrustedKey { key, until } in &self.0 {
+        for TrustedKey { key, retired_at: until } in &self.0 {
             match minisign::verify(key, &signature, Cursor::new(bytes), true, false, false) {
                 Ok(()) => return Ok((signature.trusted_comment()?, *until)),
                 Err(error) => last_error = error.into(),
@@ -321,7 +341,7 @@ impl PublicKey {
 
 /// Rejects an object that is undated, or dated at or after `until`, if its key was retired at
 /// `until`.
-fn check_key_validity(
+fn check_key_not_retired(
     until: Option<DateTime<Utc>>,
     timestamp: Option<DateTime<Utc>>,
 ) -> Result<(), SignatureError> {
@@ -352,7 +372,7 @@ fn truncate_comment(comment: &str) -> String {
     comment.chars().take(120).collect()
 }
 
-fn bad_key(origin: &str, reason: impl Into<String>) -> Error {
+fn bad_key_error(origin: &str, reason: impl Into<String>) -> Error {
     Error::BadKey { origin: origin.to_owned(), reason: reason.into() }
 }
 
@@ -375,7 +395,8 @@ mod tests {
     fn signature_verifies_only_with_its_data_and_key() {
         let (secret, public) = generate_keys();
         let (_, other_key) = generate_keys();
-        let signature = secret.sign(&Subject::manifest(&id()), b"manifest").unwrap().into_bytes();
+        let signature =
+            secret.sign(&SignatureSubject::manifest(&id()), b"manifest").unwrap().into_bytes();
         public.verify_manifest(&id(), b"manifest", &signature).unwrap();
         assert!(public.verify_manifest(&id(), b"manifesT", &signature).is_err());
         assert!(other_key.verify_manifest(&id(), b"manifest", &signature).is_err());
@@ -399,14 +420,14 @@ mod tests {
             by: "a1".to_owned(),
         };
         let subjects = [
-            Subject::manifest(&id()),
-            Subject::manifest(&other),
-            Subject::ledger_page(&page),
-            Subject::report(&cluster, audit),
-            Subject::copy_record("a1b2"),
-            Subject::history("a1b2", &record),
-            Subject::history("ffff", &record),
-            Subject::repository("a1b2", 1_800_000_000),
+            SignatureSubject::manifest(&id()),
+            SignatureSubject::manifest(&other),
+            SignatureSubject::deletion_log_page(&page),
+            SignatureSubject::report(&cluster, audit),
+            SignatureSubject::copy_record("a1b2"),
+            SignatureSubject::timeline_record("a1b2", &record),
+            SignatureSubject::timeline_record("ffff", &record),
+            SignatureSubject::repository_info("a1b2", 1_800_000_000),
         ];
 
         for (signed_index, signed) in subjects.iter().enumerate() {
@@ -419,13 +440,13 @@ mod tests {
                     "{signed:?} shown as {presented:?}"
                 );
             }
-            let repository = public.verify_repository("a1b2", b"text", &signature);
+            let repository = public.verify_repository_info("a1b2", b"text", &signature);
             assert_eq!(repository.is_ok(), signed_index == subjects.len() - 1, "{signed:?}");
-            assert!(public.verify_repository("ffff", b"text", &signature).is_err());
+            assert!(public.verify_repository_info("ffff", b"text", &signature).is_err());
         }
 
         let text = "timestamp:1800000000\tfile:1.json\thashed".to_owned();
-        let manual = Subject { text, timestamp: None };
+        let manual = SignatureSubject { trusted_comment: text, timestamp: None };
         let signature = secret.sign(&manual, b"text").unwrap().into_bytes();
         public.verify(&subjects[0], b"text", &signature).unwrap();
     }
@@ -440,22 +461,24 @@ mod tests {
         let later: SnapshotId = "20261122T070001Z-r00000000000000012345-1a2b3c4d".parse().unwrap();
         let earlier: SnapshotId =
             "20261122T065959Z-r00000000000000012345-1a2b3c4d".parse().unwrap();
-        let page = |time: &str| Subject::ledger_page(&Key::from(format!("c/pruned/{time}-1.json")));
+        let page = |time: &str| {
+            SignatureSubject::deletion_log_page(&Key::from(format!("c/pruned/{time}-1.json")))
+        };
         let audit = |time: &str| {
             let name: AuditReportName = format!("{time}-1a2b3c4d-0001").parse().unwrap();
-            Subject::report(&"prod".parse().unwrap(), name)
+            SignatureSubject::report(&"prod".parse().unwrap(), name)
         };
 
         let cases = [
-            (Subject::manifest(&earlier), true),
-            (Subject::manifest(&id()), false),
-            (Subject::manifest(&later), false),
+            (SignatureSubject::manifest(&earlier), true),
+            (SignatureSubject::manifest(&id()), false),
+            (SignatureSubject::manifest(&later), false),
             (page("20261122T065959Z"), true),
             (page("20261122T070000Z"), false),
             (audit("20261122T065959Z"), true),
             (audit("20261122T070000Z"), false),
-            (Subject::recovery(&Key::from("c/recovery/1/plan.json")), false),
-            (Subject::copy_record("a1"), true),
+            (SignatureSubject::recovery_record(&Key::from("c/recovery/1/plan.json")), false),
+            (SignatureSubject::copy_record("a1"), true),
         ];
 
         for (subject, is_valid) in cases {
@@ -470,16 +493,17 @@ mod tests {
         }
 
         for (time, is_valid) in [(-1, true), (0, false)] {
-            let signed = Subject::repository("a1", until.timestamp() + time);
+            let signed = SignatureSubject::repository_info("a1", until.timestamp() + time);
             let signature = old_secret.sign(&signed, b"text").unwrap().into_bytes();
-            assert_eq!(rotated.verify_repository("a1", b"text", &signature).is_ok(), is_valid);
+            assert_eq!(rotated.verify_repository_info("a1", b"text", &signature).is_ok(), is_valid);
         }
     }
 
     #[test]
     fn corrupt_or_truncated_signature_is_rejected() {
         let (secret, public) = generate_keys();
-        let valid = secret.sign(&Subject::manifest(&id()), b"manifest").unwrap().into_bytes();
+        let valid =
+            secret.sign(&SignatureSubject::manifest(&id()), b"manifest").unwrap().into_bytes();
         let untrusted_comment_end = valid.iter().position(|&byte| byte == b'\n').unwrap();
         for offset in untrusted_comment_end + 1..valid.len() - 1 {
             let mut corrupt = valid.clone();

@@ -25,11 +25,11 @@ use object_store::prefix::PrefixStore;
 use object_store::{Certificate, ClientOptions, ObjectStore, RetryConfig};
 
 use crate::error::{Error, Result};
-use http::{ChecksumFallbackStore, NotFoundResolver};
+use http::{ChecksumFallbackStore, DeniedToNotFoundStore};
 use local::{FileModes, LocalStore};
 use location::{BucketPath, Location, StoreKind, StoreOptions};
 use retry::RetryPolicy;
-use unfinished::IncompleteUploads;
+use unfinished::IncompleteUploadBackend;
 use url::Url;
 
 /// A storage backend whose object keys are relative to the repository's root.
@@ -38,7 +38,7 @@ pub(crate) type Store = Arc<dyn ObjectStore>;
 /// An open storage backend, together with access to its incomplete uploads.
 pub(crate) struct OpenedStore {
     pub(crate) store: Store,
-    pub(crate) uploads: IncompleteUploads,
+    pub(crate) uploads: IncompleteUploadBackend,
 }
 
 /// The maximum size of a CA certificate bundle.
@@ -83,7 +83,7 @@ pub(crate) async fn open_store(
 /// # Errors
 /// Returns [`Error::BadVariable`] or [`Error::BadStoreSettings`] if the settings are invalid.
 fn connect(location: &Location, options: &StoreOptions) -> Result<OpenedStore> {
-    let variables = location::validate_variables(&options.variables)?;
+    let variables = location::validate_store_variables(&options.variables)?;
     let options = StoreOptions { variables, ..options.clone() };
 
     // A library may still panic on a value that passed validation, so convert panics to errors.
@@ -95,14 +95,17 @@ fn open_backend(location: &Location, options: &StoreOptions) -> Result<OpenedSto
     let store = match location.kind() {
         StoreKind::File(path) => {
             let store = open_local(location, path, options.group_readable)?;
-            return Ok(OpenedStore { store, uploads: IncompleteUploads::Local(path.clone()) });
+            return Ok(OpenedStore {
+                store,
+                uploads: IncompleteUploadBackend::Local(path.clone()),
+            });
         }
         StoreKind::S3(bucket) => return open_s3(location, bucket, options),
         StoreKind::Memory => Arc::new(InMemory::new()),
         StoreKind::Gcs(bucket) => gcs::open_gcs(location, bucket, options)?,
         StoreKind::Azure(bucket) => azure::open_azure(location, bucket, options)?,
     };
-    Ok(OpenedStore { store, uploads: IncompleteUploads::Unsupported })
+    Ok(OpenedStore { store, uploads: IncompleteUploadBackend::Unsupported })
 }
 
 /// Returns the retry policy that `options` configures.
@@ -159,7 +162,7 @@ fn file_system_error(
     source: std::io::Error,
 ) -> Error {
     let source = object_store::Error::Generic { store: "file", source: source.into() };
-    Error::store(operation, path.display(), source)
+    Error::from_store_error(operation, path.display(), source)
 }
 
 fn open_local(location: &Location, path: &std::path::Path, group_readable: bool) -> Result<Store> {
@@ -171,7 +174,7 @@ fn open_local(location: &Location, path: &std::path::Path, group_readable: bool)
     }
 
     let store = LocalFileSystem::new_with_prefix(path)
-        .map_err(|source| Error::store("open", path.display(), source))?;
+        .map_err(|source| Error::from_store_error("open", path.display(), source))?;
     // Use fsync, because a manifest that survives a power failure without its snapshot data cannot
     // be restored. Remove empty directories, because each scheduled run has one for its locks.
     let store = store.with_fsync(true).with_automatic_cleanup(true);
@@ -222,24 +225,24 @@ fn open_s3(
     }
 
     let client_options = build_client_options(options, plain_http)?;
-    let skip_reason = location::metadata_skip_reason(&options.variables, "AWS_");
+    let skip_reason = location::imds_skip_reason(&options.variables, "AWS_");
     let connector = build_connector(options, skip_reason);
-    let to_error = |source: object_store::Error| settings_error(location, &source);
+    let to_error = |source: object_store::Error| store_settings_error(location, &source);
     let http = connector.connect(&client_options).map_err(to_error)?;
     let builder = builder
         .with_bucket_name(&bucket.name)
         .with_client_options(client_options)
         .with_http_connector(connector)
-        .with_retry(no_retries());
+        .with_retry(no_retry_config());
     let store = builder.clone().build().map_err(to_error)?;
 
     let prefix = Path::from(bucket.prefix.as_str());
-    let uploads = unfinished::S3Uploads { store: store.clone(), http, prefix };
-    let uploads = IncompleteUploads::S3(Arc::new(uploads));
+    let uploads = unfinished::S3MultipartClient { store: store.clone(), http, prefix };
+    let uploads = IncompleteUploadBackend::S3(Arc::new(uploads));
 
     if has_checksum_setting {
         return Ok(OpenedStore {
-            store: with_prefix(NotFoundResolver::new(store, &bucket.name), bucket),
+            store: with_prefix(DeniedToNotFoundStore::new(store, &bucket.name), bucket),
             uploads,
         });
     }
@@ -247,7 +250,7 @@ fn open_s3(
     let with_checksums =
         builder.with_checksum_algorithm(Checksum::SHA256).build().map_err(to_error)?;
     let store =
-        NotFoundResolver::new(ChecksumFallbackStore::new(with_checksums, store), &bucket.name);
+        DeniedToNotFoundStore::new(ChecksumFallbackStore::new(with_checksums, store), &bucket.name);
     Ok(OpenedStore { store: with_prefix(store, bucket), uploads })
 }
 
@@ -269,7 +272,7 @@ fn is_plain_http(endpoint: &str) -> bool {
     endpoint.to_ascii_lowercase().starts_with("http://")
 }
 
-fn settings_error(location: &Location, source: &object_store::Error) -> Error {
+fn store_settings_error(location: &Location, source: &object_store::Error) -> Error {
     let reason = hide_in_answer(&source.to_string()).into_owned();
     Error::BadStoreSettings { location: location.to_string(), reason }
 }
@@ -313,7 +316,7 @@ fn build_client_options(options: &StoreOptions, plain_http: bool) -> Result<Clie
 
     let invalid_bundle =
         |reason: String| Error::BadKey { origin: path.display().to_string(), reason };
-    let pem = crate::files::read_bounded(path, MAX_CA_BUNDLE_BYTES)?;
+    let pem = crate::files::read_bounded_file(path, MAX_CA_BUNDLE_BYTES)?;
     let certificates =
         Certificate::from_pem_bundle(&pem).map_err(|error| invalid_bundle(error.to_string()))?;
     if certificates.is_empty() {
@@ -324,20 +327,20 @@ fn build_client_options(options: &StoreOptions, plain_http: bool) -> Result<Clie
 
 fn build_connector(
     options: &StoreOptions,
-    metadata_skip_reason: http::MetadataSkipReason,
-) -> http::Connector {
+    metadata_skip_reason: http::ImdsSkipReason,
+) -> http::StoreHttpConnector {
     let transfer = options.request_timeout;
     let retry_policy = retry_policy(options);
     let response = options.answer_timeout.min(transfer);
-    http::Connector::new(
-        http::Timeouts { response, transfer, retry_policy },
+    http::StoreHttpConnector::new(
+        http::HttpTimeouts { response, transfer, retry_policy },
         metadata_skip_reason,
         options.skipped_keys.clone(),
     )
 }
 
 /// Disables object_store's own retries, because only the [`retry`] module retries requests.
-fn no_retries() -> RetryConfig {
+fn no_retry_config() -> RetryConfig {
     RetryConfig { max_retries: 0, ..RetryConfig::default() }
 }
 

@@ -19,7 +19,7 @@ use object_store::path::Path;
 
 use crate::error::{Result, StoreFault};
 use crate::inventory::{
-    Certainty, ClusterObjects, Deletions, Grace, Inventory, OrphanImage, StoredObject,
+    Certainty, ClusterObjects, DeletionsByDataKey, Grace, Inventory, OrphanImage, StoredObject,
 };
 use crate::layout;
 use crate::repository::Repository;
@@ -74,7 +74,7 @@ impl SweepSummary {
     }
 
     /// Adds an object to the totals and the list, unless it was already gone or is held.
-    fn record(&mut self, object: SweptObject) {
+    fn record_object(&mut self, object: SweptObject) {
         match object.outcome {
             None | Some(PruneOutcome::Deleted) => {
                 self.gone.0 = self.gone.0.saturating_add(1);
@@ -102,7 +102,7 @@ pub struct SweepOptions {
 }
 
 impl SweepOptions {
-    const fn grace(self) -> Grace {
+    const fn grace_period(self) -> Grace {
         Grace { now: self.now, age: self.age }
     }
 }
@@ -134,38 +134,39 @@ impl Repository {
             ..SweepSummary::default()
         };
 
-        let grace = options.grace();
-        let deletions = self.deletions(cluster, &fresh).await?;
-        let orphans = plan_orphans(cluster, &fresh, &deletions, grace);
-        swept.waiting = orphans.waiting;
-        swept.unsure = orphans.unsure;
-        let kept_images = self.erase_all(cluster, orphans.images, options, &mut swept).await?;
+        let grace = options.grace_period();
+        let deletions = self.match_data_to_tombstones(cluster, &fresh).await?;
+        let orphans = plan_orphan_deletion(cluster, &fresh, &deletions, grace);
+        swept.waiting = orphans.within_grace_period;
+        swept.unsure = orphans.possibly_referenced;
+        let kept_images =
+            self.delete_garbage(cluster, orphans.snapshot_data, options, &mut swept).await?;
 
         // Delete tombstones after their snapshot data, whose grace period they determine.
         let kept_images: BTreeSet<&str> = kept_images.iter().map(Path::as_ref).collect();
-        let tombstones = plan_tombstones(cluster, &fresh, &deletions, &kept_images, grace);
-        self.erase_all(cluster, orphans.companions, options, &mut swept).await?;
+        let tombstones = plan_tombstone_deletion(cluster, &fresh, &deletions, &kept_images, grace);
+        self.delete_garbage(cluster, orphans.sidecar_objects, options, &mut swept).await?;
         let expired_tombstones: BTreeSet<Path> =
             tombstones.iter().map(|item| item.key.clone()).collect();
-        let kept_tombstones = self.erase_all(cluster, tombstones, options, &mut swept).await?;
+        let kept_tombstones = self.delete_garbage(cluster, tombstones, options, &mut swept).await?;
         let has_tombstone = |id: &SnapshotId| {
             let key = layout::tombstone(cluster, id);
             !expired_tombstones.contains(&key) || kept_tombstones.contains(&key)
         };
 
-        let claims = self.find_expired_claims(cluster, &fresh.objects, grace).await?;
-        self.erase_all(cluster, claims, options, &mut swept).await?;
-        self.sweep_ledger(cluster, &fresh, has_tombstone, options, &mut swept).await?;
-        self.sweep_uploads(cluster, &fresh.objects, options, &mut swept).await?;
+        let claims = self.find_expired_lock_records(cluster, &fresh.objects, grace).await?;
+        self.delete_garbage(cluster, claims, options, &mut swept).await?;
+        self.compact_deletion_log(cluster, &fresh, has_tombstone, options, &mut swept).await?;
+        self.abort_stale_uploads(cluster, &fresh.objects, options, &mut swept).await?;
         Ok(swept)
     }
 
     /// Deletes `items`, and records each outcome in `swept`. Returns the keys of the objects that
     /// were held or could not be deleted.
-    async fn erase_all(
+    async fn delete_garbage(
         &self,
         cluster: &ClusterName,
-        items: Vec<SweepItem>,
+        items: Vec<GarbageObject>,
         options: SweepOptions,
         swept: &mut SweepSummary,
     ) -> Result<Vec<Path>> {
@@ -175,7 +176,7 @@ impl Repository {
                 let outcome = if options.dry_run {
                     None
                 } else {
-                    Some(self.erase_if_unreferenced(cluster, &item).await?)
+                    Some(self.delete_if_unreferenced(cluster, &item).await?)
                 };
                 Ok::<_, crate::Error>((item, outcome))
             })
@@ -183,7 +184,7 @@ impl Repository {
 
         while let Some(result) = erased.next().await {
             let (item, outcome) = result?;
-            swept.record(SweptObject {
+            swept.record_object(SweptObject {
                 key: item.key.to_string(),
                 kind: item.kind,
                 size: item.size,
@@ -198,10 +199,10 @@ impl Repository {
 
     /// Deletes one object, unless its snapshot has a manifest after all. The manifest may have been
     /// written after the listing, or the listing may have been incomplete.
-    async fn erase_if_unreferenced(
+    async fn delete_if_unreferenced(
         &self,
         cluster: &ClusterName,
-        item: &SweepItem,
+        item: &GarbageObject,
     ) -> Result<PruneOutcome> {
         let snapshot_id = match item.kind {
             SweptKind::Image => layout::parse_image_id(item.key.as_ref()),
@@ -212,8 +213,8 @@ impl Repository {
         };
         match snapshot_id {
             Some(id) if self.has_manifest(cluster, &id).await? => Ok(PruneOutcome::Held),
-            _ if item.kind == SweptKind::Image => self.erase_and_verify(&item.key).await,
-            _ => self.erase(&item.key).await,
+            _ if item.kind == SweptKind::Image => self.delete_and_verify_gone(&item.key).await,
+            _ => self.try_delete_object(&item.key).await,
         }
     }
 }
@@ -222,7 +223,7 @@ impl Repository {
 
 /// An object that garbage collection plans to delete.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct SweepItem {
+struct GarbageObject {
     key: Path,
     kind: SweptKind,
     size: u64,
@@ -230,26 +231,26 @@ struct SweepItem {
 
 /// The orphaned objects to delete, and the totals for the snapshot data that must stay for now.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct OrphanPlan {
+struct OrphanDeletionPlan {
     /// The snapshot data to delete.
-    images: Vec<SweepItem>,
+    snapshot_data: Vec<GarbageObject>,
     /// The signatures, chunk checksums and host files to delete.
-    companions: Vec<SweepItem>,
+    sidecar_objects: Vec<GarbageObject>,
     /// The count and total bytes of the snapshot data within the grace period.
-    waiting: (u64, u64),
+    within_grace_period: (u64, u64),
     /// The count and total bytes of the snapshot data that an unreadable manifest may reference.
-    unsure: (u64, u64),
+    possibly_referenced: (u64, u64),
 }
 
 /// Plans the deletion of the objects that no manifest references.
-fn plan_orphans(
+fn plan_orphan_deletion(
     cluster: &ClusterName,
     inventory: &Inventory,
-    deletions: &Deletions,
+    deletions: &DeletionsByDataKey,
     grace: Grace,
-) -> OrphanPlan {
-    let orphans = inventory.orphans_with_deletions(deletions, grace);
-    let mut plan = OrphanPlan::default();
+) -> OrphanDeletionPlan {
+    let orphans = inventory.find_orphaned_objects(deletions, grace);
+    let mut plan = OrphanDeletionPlan::default();
     let add_to_totals = |totals: &mut (u64, u64), size: u64| {
         *totals = (totals.0.saturating_add(1), totals.1.saturating_add(size));
     };
@@ -258,38 +259,44 @@ fn plan_orphans(
         let Some(path) = layout::parse_image(cluster, &key) else { continue };
         match (certainty, old) {
             // An unreadable manifest may reference this object.
-            (Certainty::Likely | Certainty::Unknown, _) => add_to_totals(&mut plan.unsure, size),
-            (Certainty::Certain, false) => add_to_totals(&mut plan.waiting, size),
+            (Certainty::Likely | Certainty::Unknown, _) => {
+                add_to_totals(&mut plan.possibly_referenced, size);
+            }
+            (Certainty::Certain, false) => add_to_totals(&mut plan.within_grace_period, size),
             (Certainty::Certain, true) => {
                 let is_partial_upload = snapshot.is_none() && layout::is_staging(&key);
                 let kind = if is_partial_upload { SweptKind::Part } else { SweptKind::Image };
-                plan.images.push(SweepItem { key: path, kind, size });
+                plan.snapshot_data.push(GarbageObject { key: path, kind, size });
             }
         }
     }
 
-    let item = |key, kind, stored: StoredObject| SweepItem { key, kind, size: stored.size };
+    let item = |key, kind, stored: StoredObject| GarbageObject { key, kind, size: stored.size };
     for (id, stored) in orphans.signatures {
-        plan.companions.push(item(layout::signature(cluster, &id), SweptKind::Signature, stored));
+        plan.sidecar_objects.push(item(
+            layout::signature(cluster, &id),
+            SweptKind::Signature,
+            stored,
+        ));
     }
     for (id, stored) in orphans.pieces {
-        plan.companions.push(item(layout::pieces(cluster, &id), SweptKind::Pieces, stored));
+        plan.sidecar_objects.push(item(layout::pieces(cluster, &id), SweptKind::Pieces, stored));
     }
     for (id, stored) in orphans.host_files {
-        plan.companions.push(item(layout::host_files(cluster, &id), SweptKind::Files, stored));
+        plan.sidecar_objects.push(item(layout::host_files(cluster, &id), SweptKind::Files, stored));
     }
     plan
 }
 
 /// Plans the deletion of expired tombstones and their signatures. A tombstone is no longer needed
 /// once its snapshot data is gone, or if its manifest was never deleted.
-fn plan_tombstones(
+fn plan_tombstone_deletion(
     cluster: &ClusterName,
     inventory: &Inventory,
-    deletions: &Deletions,
+    deletions: &DeletionsByDataKey,
     kept_images: &BTreeSet<&str>,
     grace: Grace,
-) -> Vec<SweepItem> {
+) -> Vec<GarbageObject> {
     // Snapshot data past its grace period has just been deleted, unless it is in `kept_images`.
     let image_remains = |key: &str, deleted_at: DateTime<Utc>| {
         inventory.incomplete
@@ -306,7 +313,7 @@ fn plan_tombstones(
     let is_expired = |id: &SnapshotId, stored: &StoredObject| {
         grace.passed(objects, stored.modified) && !still_needed.contains(id)
     };
-    let item = |key, stored: &StoredObject| SweepItem {
+    let item = |key, stored: &StoredObject| GarbageObject {
         key,
         kind: SweptKind::Tombstone,
         size: stored.size,
@@ -334,24 +341,26 @@ fn plan_tombstones(
 
 /// The maximum number of lock records that one garbage collection deletes. The next one deletes the
 /// rest.
-const MAX_CLAIMS_PER_SWEEP: usize = 100_000;
+const MAX_LOCK_DELETIONS_PER_GC: usize = 100_000;
 
 /// The maximum number of schedules whose latest run is tracked, far more than any real cluster has.
-const MAX_SCHEDULES: usize = 10_000;
+const MAX_TRACKED_SCHEDULES: usize = 10_000;
 
 impl Repository {
     /// Returns the lock records that are older than the grace period. The records of each
     /// schedule's latest run are always kept, because they show that the run took place.
-    async fn find_expired_claims(
+    async fn find_expired_lock_records(
         &self,
         cluster: &ClusterName,
         objects: &ClusterObjects,
         grace: Grace,
-    ) -> Result<Vec<SweepItem>> {
-        let (expired, latest_runs) =
-            with_retries(&self.patience, || self.list_claims(cluster, objects, grace)).await?;
+    ) -> Result<Vec<GarbageObject>> {
+        let (expired, latest_runs) = with_retries(&self.retry_policy, || {
+            self.list_old_lock_records(cluster, objects, grace)
+        })
+        .await?;
 
-        let is_latest_run = |item: &SweepItem| {
+        let is_latest_run = |item: &GarbageObject| {
             layout::parse_claim(cluster, &item.key).is_none_or(|(schedule, tick)| {
                 latest_runs.get(schedule).is_none_or(|latest| tick >= *latest)
             })
@@ -361,12 +370,12 @@ impl Repository {
 
     /// Lists the lock records that are older than the grace period, and the time of each schedule's
     /// latest run.
-    async fn list_claims(
+    async fn list_old_lock_records(
         &self,
         cluster: &ClusterName,
         objects: &ClusterObjects,
         grace: Grace,
-    ) -> Result<(Vec<SweepItem>, BTreeMap<String, DateTime<Utc>>)> {
+    ) -> Result<(Vec<GarbageObject>, BTreeMap<String, DateTime<Utc>>)> {
         let prefix = layout::all_claims(cluster);
         let mut entries = self.list_prefix(&prefix);
 
@@ -378,15 +387,17 @@ impl Repository {
                 continue;
             };
 
-            let has_capacity = latest_runs.len() < MAX_SCHEDULES;
+            let has_capacity = latest_runs.len() < MAX_TRACKED_SCHEDULES;
             if let Some(latest) = latest_runs.get_mut(schedule) {
                 *latest = tick.max(*latest);
             } else if has_capacity {
                 latest_runs.insert(schedule.to_owned(), tick);
             }
 
-            if grace.passed(objects, entry.last_modified) && expired.len() < MAX_CLAIMS_PER_SWEEP {
-                expired.push(SweepItem {
+            if grace.passed(objects, entry.last_modified)
+                && expired.len() < MAX_LOCK_DELETIONS_PER_GC
+            {
+                expired.push(GarbageObject {
                     key: entry.location,
                     kind: SweptKind::Claim,
                     size: entry.size,
@@ -403,17 +414,18 @@ impl Repository {
     /// Aborts incomplete uploads that are older than the grace period. If the storage backend
     /// cannot list uploads, only logs a warning, because a bucket lifecycle rule can remove them
     /// instead.
-    async fn sweep_uploads(
+    async fn abort_stale_uploads(
         &self,
         cluster: &ClusterName,
         objects: &ClusterObjects,
         options: SweepOptions,
         swept: &mut SweepSummary,
     ) -> Result<()> {
-        let grace = options.grace();
-        let listed = with_retries(&self.patience, || self.uploads.list(cluster)).await;
+        let grace = options.grace_period();
+        let listed =
+            with_retries(&self.retry_policy, || self.incomplete_uploads.list(cluster)).await;
         let uploads = match listed {
-            Err(error) if is_listing_unavailable(&error) => {
+            Err(error) if is_upload_listing_unavailable(&error) => {
                 tracing::warn!(
                     %error,
                     "cannot list incomplete multipart uploads; use a bucket lifecycle rule to \
@@ -428,7 +440,7 @@ impl Repository {
         {
             let outcome =
                 if options.dry_run { None } else { Some(self.abort_upload(&upload).await?) };
-            swept.record(SweptObject {
+            swept.record_object(SweptObject {
                 key: upload.key.to_string(),
                 kind: SweptKind::Part,
                 size: upload.size,
@@ -439,12 +451,14 @@ impl Repository {
     }
 
     async fn abort_upload(&self, upload: &IncompleteUpload) -> Result<PruneOutcome> {
-        classify_deletion(with_retries(&self.patience, || self.uploads.abort(upload)).await)
+        classify_deletion(
+            with_retries(&self.retry_policy, || self.incomplete_uploads.abort(upload)).await,
+        )
     }
 }
 
 /// Returns `true` if the error shows that listing uploads is forbidden or unsupported.
-fn is_listing_unavailable(error: &crate::Error) -> bool {
+fn is_upload_listing_unavailable(error: &crate::Error) -> bool {
     error.store_fault().is_some_and(|fault| {
         fault.is_denied() || matches!(fault, StoreFault::Unsupported | StoreFault::Missing)
     })

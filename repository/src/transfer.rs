@@ -23,14 +23,14 @@ use crate::error::{Error, Result, StoreFault};
 use crate::layout;
 use crate::repository::Repository;
 use crate::sign::MAX_MINISIGN_FILE_BYTES;
-use crate::store::upload::{self, PartSize, Sink as _};
+use crate::store::upload::{self, CommitOnCloseWriter as _, UploadPartSize};
 
 /// A snapshot in the source repository, with the exact manifest and signature bytes to copy.
 #[derive(Debug, Clone)]
 pub struct SourceSnapshot {
     /// The verified manifest.
     pub manifest: Manifest,
-    bytes: Bytes,
+    raw_manifest: Bytes,
     signature: Option<Bytes>,
 }
 
@@ -58,7 +58,7 @@ struct ReferencedObject {
 
 impl SourceSnapshot {
     /// Returns the snapshot data and, if the manifest references one, the chunk checksum list.
-    fn objects(&self) -> Result<Vec<ReferencedObject>> {
+    fn referenced_objects(&self) -> Result<Vec<ReferencedObject>> {
         let Manifest { cluster, image, .. } = &self.manifest;
         let invalid_key =
             || Error::damaged(&image.key, "the object key is outside the cluster's data prefix");
@@ -85,21 +85,23 @@ impl Repository {
     /// copied.
     pub async fn original(&self, cluster: &ClusterName, id: &SnapshotId) -> Result<SourceSnapshot> {
         let loaded = self.manifest(cluster, id).await?;
-        let bytes = self.manifest_bytes(cluster, id).await?;
+        let bytes = self.read_manifest_bytes(cluster, id).await?;
         if Sha256Digest::of(&bytes) != loaded.sha256 {
             let key = layout::manifest(cluster, id);
             return Err(Error::damaged(key, "it changed while it was being read"));
         }
 
-        let signature =
-            match self.read_small(&layout::signature(cluster, id), MAX_MINISIGN_FILE_BYTES).await {
-                Ok(signature) => Some(signature),
-                Err(error) if error.store_fault() == Some(StoreFault::Missing) => None,
-                // The object is too large to be a valid signature.
-                Err(Error::Damaged { .. }) => None,
-                Err(error) => return Err(error),
-            };
-        Ok(SourceSnapshot { manifest: loaded.manifest, bytes, signature })
+        let signature = match self
+            .read_small_object(&layout::signature(cluster, id), MAX_MINISIGN_FILE_BYTES)
+            .await
+        {
+            Ok(signature) => Some(signature),
+            Err(error) if error.store_fault() == Some(StoreFault::Missing) => None,
+            // The object is too large to be a valid signature.
+            Err(Error::Damaged { .. }) => None,
+            Err(error) => return Err(error),
+        };
+        Ok(SourceSnapshot { manifest: loaded.manifest, raw_manifest: bytes, signature })
     }
 
     /// Copies a snapshot from `source` into this repository, and returns the number of bytes
@@ -118,7 +120,7 @@ impl Repository {
         wait_for_turn: &TransferThrottle,
         progress: &dyn Progress,
     ) -> Result<u64, TransferError> {
-        let mut objects = original.objects().map_err(TransferError::Source)?;
+        let mut objects = original.referenced_objects().map_err(TransferError::Source)?;
         if let Some(FilesArchive { key, size, sha256, .. }) = original.manifest.files.clone() {
             match source.sealed_host_files(&original.manifest).await {
                 Ok(_) => objects.push(ReferencedObject { key: key.into(), size, sha256 }),
@@ -141,7 +143,7 @@ impl Repository {
                 uploaded_bytes = uploaded_bytes.saturating_add(object.size);
             }
         }
-        self.commit_copy(original, &objects).await.map_err(TransferError::Target)?;
+        self.commit_snapshot_copy(original, &objects).await.map_err(TransferError::Target)?;
         Ok(uploaded_bytes)
     }
 
@@ -149,10 +151,10 @@ impl Repository {
     /// copy.
     async fn has_intact_object(&self, object: &ReferencedObject) -> Result<bool> {
         let ReferencedObject { key, size, sha256 } = object;
-        if self.head(key).await?.is_none_or(|metadata| metadata.size != *size) {
+        if self.head_object(key).await?.is_none_or(|metadata| metadata.size != *size) {
             return Ok(false);
         }
-        match self.verify_checksum(key, *size, *sha256, &NoProgress).await {
+        match self.verify_object_checksum(key, *size, *sha256, &NoProgress).await {
             Ok(()) => Ok(true),
             Err(error) if error.store_fault().is_some() => Err(error),
             // The contents differ, so the object must be written again.
@@ -161,7 +163,7 @@ impl Repository {
     }
 
     /// Reads a whole object, and checks its size and SHA-256.
-    async fn verify_checksum(
+    async fn verify_object_checksum(
         &self,
         key: &Path,
         size: u64,
@@ -200,9 +202,10 @@ impl Repository {
             source.open_object(key.clone(), size).await.map_err(TransferError::Source)?;
 
         let handle = Handle::current();
-        let (mut writer, parts) = upload::part_channel(PartSize::for_location(&self.location));
+        let (mut writer, parts) =
+            upload::upload_part_channel(UploadPartSize::for_location(&self.location));
         let upload =
-            upload::upload_parts(self.store.clone(), key.clone(), parts, self.patience.clone());
+            upload::upload_parts(self.store.clone(), key.clone(), parts, self.retry_policy.clone());
         let uploading = handle.spawn(upload);
 
         let (sender, mut chunks) = mpsc::channel::<Bytes>(1);
@@ -249,11 +252,11 @@ impl Repository {
             }
             (_, Err(error)) | (Err(error), _) => Err(TransferError::Target(error)),
             (Ok(_), Ok(())) => {
-                let read_back = self.verify_checksum(key, size, sha256, &NoProgress).await;
+                let read_back = self.verify_object_checksum(key, size, sha256, &NoProgress).await;
                 if read_back.as_ref().is_err_and(|error| error.store_fault().is_none()) {
                     // The stored object is corrupt. It is unreferenced, so ignore a failure to
                     // delete it.
-                    let _ = self.delete(key).await;
+                    let _ = self.delete_object(key).await;
                 }
                 read_back.map_err(TransferError::Target)
             }
@@ -262,7 +265,7 @@ impl Repository {
 
     /// Checks that the copy will pass this repository's signature and origin checks.
     async fn check_copy_is_trusted(&self, original: &SourceSnapshot) -> Result<()> {
-        let SourceSnapshot { manifest, bytes, signature } = original;
+        let SourceSnapshot { manifest, raw_manifest: bytes, signature } = original;
         if let Some(key) = &self.public_key {
             let signature = signature.as_ref().ok_or(Error::Unsigned { id: manifest.id })?;
             key.verify_manifest(&manifest.id, bytes, signature)?;
@@ -271,25 +274,25 @@ impl Repository {
     }
 
     /// Commits the copy by writing its signature and manifest.
-    async fn commit_copy(
+    async fn commit_snapshot_copy(
         &self,
         original: &SourceSnapshot,
         objects: &[ReferencedObject],
     ) -> Result<()> {
-        let SourceSnapshot { manifest, bytes, signature } = original;
+        let SourceSnapshot { manifest, raw_manifest: bytes, signature } = original;
         let (cluster, id) = (&manifest.cluster, &manifest.id);
         if let Some(signature) = signature {
             let key = layout::signature(cluster, id);
-            match self.create(&key, signature).await {
+            match self.create_object(&key, signature).await {
                 // The existing signature is invalid, or left over from a copy that was never
                 // committed.
-                Err(Error::AlreadyExists { .. }) => self.put(&key, signature).await?,
+                Err(Error::AlreadyExists { .. }) => self.put_object(&key, signature).await?,
                 other => other?,
             };
         }
 
         let manifest_key = layout::manifest(cluster, id);
-        let created = self.create(&manifest_key, bytes).await;
+        let created = self.create_object(&manifest_key, bytes).await;
         if created
             .as_ref()
             .is_err_and(|error| error.store_fault() == Some(StoreFault::NotAsWritten))
@@ -300,7 +303,7 @@ impl Repository {
 
         // Garbage collection may have just deleted data that an earlier copy left behind.
         for ReferencedObject { key, size, .. } in objects {
-            if self.head(key).await?.is_none_or(|metadata| metadata.size != *size) {
+            if self.head_object(key).await?.is_none_or(|metadata| metadata.size != *size) {
                 self.delete_and_verify(&manifest_key).await?;
                 return Err(Error::ImageMissing { key: key.to_string() });
             }

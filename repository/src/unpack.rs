@@ -20,10 +20,10 @@ use zip::result::ZipError;
 
 use crate::error::{Error, Result};
 use crate::image::PlainChunks;
-use crate::image::age_file::AgeFile;
+use crate::image::age_file::AgeFileReader;
 use crate::keys::Identities;
-use entry::{ArchiveEntry, choose_entry, list_zip_entries};
-use layer::{BudgetExceeded, Layer, OutputBudget};
+use entry::{ArchiveEntry, choose_snapshot_entry, list_zip_entries};
+use layer::{LayerFormat, OutputBudget, OutputBudgetExceeded};
 use tar_listing::list_tar_entries;
 
 mod entry;
@@ -41,13 +41,13 @@ pub use peek::{Content, Head};
 pub use crate::deprecated::ends_early;
 
 /// The maximum number of layers that are unwrapped. `snapshot.db.zst.age` inside a tar.gz has four.
-const MAX_LAYERS: usize = 5;
+const MAX_FORMAT_LAYERS: usize = 5;
 
 /// The number of leading bytes that identify a format. The magic number of a tar is at offset 257.
-const DETECTION_BYTES: usize = 512;
+const FORMAT_DETECTION_BYTES: usize = 512;
 
 /// The size of the chunks in which the content is returned.
-const CHUNK_BYTES: usize = 1 << 20;
+const OUTPUT_CHUNK_BYTES: usize = 1 << 20;
 
 /// The base-2 logarithm of the largest accepted zstd window, which is the `zstd` tool's default of
 /// 128 MiB. Without a limit, the decoder would allocate as much memory as the file requests.
@@ -71,9 +71,10 @@ pub fn open(path: &Path) -> Result<PlainChunks> {
 /// # Errors
 /// Returns [`Error::File`] if the file cannot be read.
 pub fn is_plain(path: &Path) -> Result<bool> {
-    let input = InputFile { path, identities: &Identities::none() };
-    let head = read_head(&mut input.open_file()?).map_err(|error| input.read_error(error))?;
-    Ok(matches!(layer::detect(&head), Layer::None))
+    let input = FileToUnpack { path, identities: &Identities::none() };
+    let head =
+        read_detection_bytes(&mut input.open_file()?).map_err(|error| input.read_error(error))?;
+    Ok(matches!(layer::detect_format(&head), LayerFormat::Plain))
 }
 
 /// Returns the decryption keys needed for the file at `path`.
@@ -102,18 +103,18 @@ pub fn identities_for<E: From<Error>>(
 /// # Errors
 /// Returns the errors of [`open`], and [`Error::WrongIdentity`] if none of the keys match.
 pub fn open_with(path: &Path, identities: &Identities) -> Result<PlainChunks> {
-    let input = InputFile { path, identities };
+    let input = FileToUnpack { path, identities };
     let mut file = input.open_file()?;
-    let head = read_head(&mut file).map_err(|error| input.read_error(error))?;
+    let head = read_detection_bytes(&mut file).map_err(|error| input.read_error(error))?;
 
-    let stream: BoxReader = match layer::detect(&head) {
-        Layer::Zip => return open_zip_file(&input, file),
-        Layer::None => {
+    let stream: BoxReader = match layer::detect_format(&head) {
+        LayerFormat::Zip => return open_zip_file(&input, file),
+        LayerFormat::Plain => {
             let size = file.metadata().map(|metadata| metadata.len()).ok();
             file.rewind().map_err(|error| input.read_error(error))?;
             return Ok(PlainChunks::new(size, ChunkReader::new(Box::new(file), path)));
         }
-        _ => input.unwrap_all()?,
+        _ => input.open_innermost_content()?,
     };
     Ok(PlainChunks::new(None, ChunkReader::new(stream, path)))
 }
@@ -125,7 +126,7 @@ fn read_error(path: &Path, error: io::Error) -> Error {
     match take_wrapped_error(error) {
         Ok(error) => error,
         Err(source) if source.raw_os_error().is_some() => Error::File { path, source },
-        Err(source) if is_budget_exceeded(&source) => {
+        Err(source) if is_output_budget_exceeded(&source) => {
             Error::Archive { path, reason: source.to_string(), truncated: false }
         }
         Err(source) if source.kind() == io::ErrorKind::UnexpectedEof => {
@@ -143,17 +144,17 @@ pub fn is_truncated(error: &Error) -> bool {
     matches!(error, Error::Damaged { truncated: true, .. } | Error::Archive { truncated: true, .. })
 }
 
-fn is_budget_exceeded(error: &io::Error) -> bool {
-    error.get_ref().and_then(|inner| inner.downcast_ref::<BudgetExceeded>()).is_some()
+fn is_output_budget_exceeded(error: &io::Error) -> bool {
+    error.get_ref().and_then(|inner| inner.downcast_ref::<OutputBudgetExceeded>()).is_some()
 }
 
 /// The path and decryption keys of a file to unpack. The file is reopened for each pass.
-struct InputFile<'a> {
+struct FileToUnpack<'a> {
     path: &'a Path,
     identities: &'a Identities,
 }
 
-impl InputFile<'_> {
+impl FileToUnpack<'_> {
     fn open_file(&self) -> Result<File> {
         File::open(self.path).map_err(|error| self.read_error(error))
     }
@@ -171,89 +172,98 @@ impl InputFile<'_> {
     }
 
     /// Returns a reader for the innermost content of the file.
-    fn unwrap_all(&self) -> Result<BoxReader> {
+    fn open_innermost_content(&self) -> Result<BoxReader> {
         let mut entry: Option<ArchiveEntry> = None;
         // A tar needs two passes, because choosing the entry consumes the stream.
         for _ in 0..2 {
             let file = self.open_file()?;
-            let budget = self.budget(&file)?;
-            match self.unwrap_layers(Box::new(file), entry.take(), &budget)? {
-                UnwrapOutcome::Plain(stream) => return Ok(stream),
-                UnwrapOutcome::Tar(chosen) => entry = Some(chosen),
+            let budget = self.output_budget(&file)?;
+            match self.decode_layers(Box::new(file), entry.take(), &budget)? {
+                DecodePassOutcome::InnermostContent(stream) => return Ok(stream),
+                DecodePassOutcome::TarEntryToExtract(chosen) => entry = Some(chosen),
             }
         }
         Err(self.archive_error("nested archives are not supported"))
     }
 
-    fn budget(&self, file: &File) -> Result<OutputBudget> {
+    fn output_budget(&self, file: &File) -> Result<OutputBudget> {
         let size = file.metadata().map_err(|error| self.read_error(error))?.len();
         Ok(OutputBudget::for_file_size(size))
     }
 
     /// Unwraps layers until it reaches the content, or a tar for which no `entry` has been chosen.
-    fn unwrap_layers(
+    fn decode_layers(
         &self,
         mut stream: BoxReader,
         mut entry: Option<ArchiveEntry>,
         budget: &OutputBudget,
-    ) -> Result<UnwrapOutcome> {
-        for _ in 0..MAX_LAYERS {
+    ) -> Result<DecodePassOutcome> {
+        for _ in 0..MAX_FORMAT_LAYERS {
             let (layer, reader) = detect_layer(stream).map_err(|error| self.read_error(error))?;
             stream = match layer {
-                Layer::None => return Ok(UnwrapOutcome::Plain(reader)),
-                Layer::Tar => match entry.take() {
-                    Some(chosen) => {
-                        chosen.open_tar(reader, budget).map_err(|error| self.read_error(error))?
+                LayerFormat::Plain => return Ok(DecodePassOutcome::InnermostContent(reader)),
+                LayerFormat::Tar => match entry.take() {
+                    Some(chosen) => chosen
+                        .open_in_tar(reader, budget)
+                        .map_err(|error| self.read_error(error))?,
+                    None => {
+                        return self
+                            .choose_tar_entry(reader)
+                            .map(DecodePassOutcome::TarEntryToExtract);
                     }
-                    None => return self.choose_tar_entry(reader).map(UnwrapOutcome::Tar),
                 },
-                Layer::Zip => {
+                LayerFormat::Zip => {
                     return Err(self.archive_error(
                         "etcdr cannot read a zip file that is itself compressed, encrypted or \
                          inside another archive",
                     ));
                 }
-                Layer::Unsupported(format) => return Err(self.archive_error(format.reason())),
-                other => Box::new(budget.limit(self.unwrap_layer(other, reader)?)),
+                LayerFormat::Unsupported(format) => {
+                    return Err(self.archive_error(format.rejection_message()));
+                }
+                other => Box::new(budget.limit_reader(self.decode_layer(other, reader)?)),
             };
         }
         Err(self.archive_error(format!(
-            "the file has more than {MAX_LAYERS} layers of compression, encryption or archiving"
+            "the file has more than {MAX_FORMAT_LAYERS} layers of compression, encryption or archiving"
         )))
     }
 
-    fn unwrap_layer(&self, layer: Layer, stream: BoxReader) -> Result<BoxReader> {
+    fn decode_layer(&self, layer: LayerFormat, stream: BoxReader) -> Result<BoxReader> {
         match layer {
-            Layer::Gzip => Ok(Box::new(MultiGzDecoder::new(BufReader::new(stream)))),
-            Layer::Zlib => Ok(Box::new(ZlibDecoder::new(stream))),
-            Layer::Zstd => {
+            LayerFormat::Gzip => Ok(Box::new(MultiGzDecoder::new(BufReader::new(stream)))),
+            LayerFormat::Zlib => Ok(Box::new(ZlibDecoder::new(stream))),
+            LayerFormat::Zstd => {
                 let decoder = zstd::Decoder::new(stream).and_then(|mut decoder| {
                     decoder.window_log_max(MAX_ZSTD_WINDOW_LOG)?;
                     Ok(decoder)
                 });
                 Ok(Box::new(decoder.map_err(|error| self.read_error(error))?))
             }
-            Layer::Age => {
+            LayerFormat::Age => {
                 let name = self.path.display().to_string();
-                let file = AgeFile::open(stream).map_err(|error| self.read_error(error))?;
+                let file = AgeFileReader::open(stream).map_err(|error| self.read_error(error))?;
                 Ok(Box::new(self.identities.decrypt(file, &name, &[])?))
             }
-            Layer::Tar | Layer::Zip | Layer::Unsupported(_) | Layer::None => Ok(stream),
+            LayerFormat::Tar
+            | LayerFormat::Zip
+            | LayerFormat::Unsupported(_)
+            | LayerFormat::Plain => Ok(stream),
         }
     }
 
     fn choose_tar_entry(&self, stream: BoxReader) -> Result<ArchiveEntry> {
         let candidates = list_tar_entries(stream).map_err(|error| self.read_error(error))?;
-        choose_entry(candidates).map_err(|error| self.archive_error(error.to_string()))
+        choose_snapshot_entry(candidates).map_err(|error| self.archive_error(error.to_string()))
     }
 }
 
 /// The result of one pass over a file.
-enum UnwrapOutcome {
+enum DecodePassOutcome {
     /// A reader for the innermost content.
-    Plain(BoxReader),
+    InnermostContent(BoxReader),
     /// The tar entry to extract in the next pass.
-    Tar(ArchiveEntry),
+    TarEntryToExtract(ArchiveEntry),
 }
 
 /// Opens the snapshot in a zip file.
@@ -261,7 +271,7 @@ enum UnwrapOutcome {
 /// A zip cannot be read from a stream, because its central directory is at the end. The chosen
 /// entry is read directly from the file, because a reader that borrows the archive could not be
 /// returned.
-fn open_zip_file(input: &InputFile<'_>, file: File) -> Result<PlainChunks> {
+fn open_zip_file(input: &FileToUnpack<'_>, file: File) -> Result<PlainChunks> {
     let candidates = list_zip_entries(&file).map_err(|error| match error {
         ZipError::InvalidArchive(_) => Error::Archive {
             path: input.path.display().to_string(),
@@ -272,31 +282,33 @@ fn open_zip_file(input: &InputFile<'_>, file: File) -> Result<PlainChunks> {
         },
         _ => input.archive_error(error.to_string()),
     })?;
-    let chosen =
-        choose_entry(candidates).map_err(|error| input.archive_error(error.to_string()))?;
+    let chosen = choose_snapshot_entry(candidates)
+        .map_err(|error| input.archive_error(error.to_string()))?;
 
-    let budget = input.budget(&file)?;
-    let stream = chosen.open_zip(file).map_err(|error| input.read_error(error))?;
-    match input.unwrap_layers(Box::new(budget.limit(stream)), None, &budget)? {
-        UnwrapOutcome::Plain(stream) => {
+    let budget = input.output_budget(&file)?;
+    let stream = chosen.open_in_zip(file).map_err(|error| input.read_error(error))?;
+    match input.decode_layers(Box::new(budget.limit_reader(stream)), None, &budget)? {
+        DecodePassOutcome::InnermostContent(stream) => {
             Ok(PlainChunks::new(None, ChunkReader::new(stream, input.path)))
         }
-        UnwrapOutcome::Tar(_) => Err(input.archive_error("nested archives are not supported")),
+        DecodePassOutcome::TarEntryToExtract(_) => {
+            Err(input.archive_error("nested archives are not supported"))
+        }
     }
 }
 
 /// Reads the bytes needed to detect a format, or fewer if `stream` is shorter.
-fn read_head(stream: &mut impl Read) -> io::Result<Vec<u8>> {
-    let mut head = Vec::with_capacity(DETECTION_BYTES);
-    stream.take(DETECTION_BYTES as u64).read_to_end(&mut head)?;
+fn read_detection_bytes(stream: &mut impl Read) -> io::Result<Vec<u8>> {
+    let mut head = Vec::with_capacity(FORMAT_DETECTION_BYTES);
+    stream.take(FORMAT_DETECTION_BYTES as u64).read_to_end(&mut head)?;
     Ok(head)
 }
 
 /// Detects the format of `stream`, and returns it with a reader that starts at the first byte
 /// again.
-fn detect_layer(mut stream: BoxReader) -> io::Result<(Layer, BoxReader)> {
-    let head = read_head(&mut stream)?;
-    let layer = layer::detect(&head);
+fn detect_layer(mut stream: BoxReader) -> io::Result<(LayerFormat, BoxReader)> {
+    let head = read_detection_bytes(&mut stream)?;
+    let layer = layer::detect_format(&head);
     let reader: Chain<Cursor<Vec<u8>>, BoxReader> = Cursor::new(head).chain(stream);
     Ok((layer, Box::new(reader)))
 }
@@ -318,8 +330,8 @@ impl Iterator for ChunkReader {
 
     fn next(&mut self) -> Option<Self::Item> {
         let stream = self.stream.as_mut()?;
-        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
-        let outcome = stream.take(CHUNK_BYTES as u64).read_to_end(&mut chunk);
+        let mut chunk = Vec::with_capacity(OUTPUT_CHUNK_BYTES);
+        let outcome = stream.take(OUTPUT_CHUNK_BYTES as u64).read_to_end(&mut chunk);
         if outcome.is_err() || chunk.is_empty() {
             self.stream = None;
         }

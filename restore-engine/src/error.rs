@@ -294,7 +294,7 @@ impl Error {
     }
 
     /// Creates an [`Error::Request`] for invalid arguments.
-    pub(crate) const fn request(message: String) -> Self {
+    pub(crate) const fn invalid_request(message: String) -> Self {
         Self::Request { message }
     }
 }
@@ -305,9 +305,9 @@ const DATABASE_UNCHANGED: &str = "The database was not modified.";
 const SOURCE_UNCHANGED: &str = "The source and all existing files are unchanged.";
 const TARGET_UNCHANGED: &str =
     "The target directory is unchanged, and any temporary files were removed.";
-const NOTHING_MOVED: &str = "No existing files were changed or moved.";
+const NO_FILES_MOVED: &str = "No existing files were changed or moved.";
 
-fn other_snapshot_advice() -> Message {
+fn use_other_snapshot_advice() -> Message {
     message![
         "Use a different snapshot. Run ",
         Subcommand::SnapshotList,
@@ -333,7 +333,7 @@ const WAL_MISMATCH_ADVICE: &str = "Use the newest snapshot of the cluster that w
     snapshot must have been taken after the cluster was last restored. Alternatively, restore this \
     snapshot without --replay.";
 
-fn no_base_advice(has_readable_records: bool) -> Message {
+fn no_base_snapshot_advice(has_readable_records: bool) -> Message {
     let last_resort = " If you have no backup, pass --allow-data-loss to recover the records that \
         are still readable.";
     message![
@@ -378,15 +378,15 @@ impl Diagnose for Error {
             | Self::Length { .. }
             | Self::Wal { .. }
             | Self::Snap { .. } => {
-                Diagnosis::permanent(Damaged, DATABASE_UNCHANGED, other_snapshot_advice())
+                Diagnosis::permanent(Damaged, DATABASE_UNCHANGED, use_other_snapshot_advice())
             }
             Self::NotAsPlanned { .. } | Self::Damaged { .. } => {
-                Diagnosis::permanent(Damaged, TARGET_UNCHANGED, other_snapshot_advice())
+                Diagnosis::permanent(Damaged, TARGET_UNCHANGED, use_other_snapshot_advice())
             }
             Self::NoBase { has_readable_records, .. } => Diagnosis::permanent(
                 Damaged,
                 SOURCE_UNCHANGED,
-                no_base_advice(*has_readable_records),
+                no_base_snapshot_advice(*has_readable_records),
             ),
             Self::WalMismatch { .. } => {
                 Diagnosis::permanent(NotCovered, DATABASE_UNCHANGED, WAL_MISMATCH_ADVICE)
@@ -405,18 +405,18 @@ impl Diagnose for Error {
                  revision you need.",
             ),
             Self::Newer { newest, .. } => {
-                Diagnosis::permanent(Failed, NOTHING_MOVED, downgrade_advice(*newest))
+                Diagnosis::permanent(Failed, NO_FILES_MOVED, downgrade_advice(*newest))
             }
             Self::Request { .. } => Diagnosis::permanent(Usage, DATABASE_UNCHANGED, usage_advice()),
             Self::Occupied { .. } => {
-                Diagnosis::permanent(Failed, NOTHING_MOVED, CHOOSE_TARGET_ADVICE)
+                Diagnosis::permanent(Failed, NO_FILES_MOVED, CHOOSE_TARGET_ADVICE)
             }
             Self::Layout { obstacle } => {
-                Diagnosis::permanent(Failed, NOTHING_MOVED, obstacle.advice())
+                Diagnosis::permanent(Failed, NO_FILES_MOVED, obstacle.advice())
             }
             Self::Busy { .. } => Diagnosis::transient(
                 Claimed,
-                NOTHING_MOVED,
+                NO_FILES_MOVED,
                 "Stop the process that is using this path, then retry.",
             ),
             Self::NoSpace { .. } => Diagnosis::transient(

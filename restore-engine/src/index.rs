@@ -13,10 +13,10 @@ use prost::encoding::{decode_varint, encode_varint};
 use crate::format::bolt::meta;
 use crate::format::mvcc::{RowKey, key_of};
 use crate::kubernetes::Selector;
-use crate::stream::leaves::LeafScanner;
+use crate::stream::leaves::KeyBucketLeafScanner;
 
 /// The maximum number of keys to look up. With more keys, a full scan is just as fast.
-const MAX_KEYS: usize = 16;
+const MAX_LOOKUP_KEYS: usize = 16;
 /// The maximum number of candidate records per key. The newest records are kept.
 const MAX_CANDIDATES_PER_KEY: usize = 8;
 
@@ -24,7 +24,7 @@ const MAX_CANDIDATES_PER_KEY: usize = 8;
 #[derive(Debug, Default)]
 pub struct IndexWriter {
     /// The page size and the leaf scanner. `None` until the meta pages have been read.
-    scanner: Option<(usize, LeafScanner)>,
+    scanner: Option<(usize, KeyBucketLeafScanner)>,
     /// The main revision of the previous entry. Each entry stores only the difference.
     previous_revision: i64,
 }
@@ -35,8 +35,8 @@ impl IndexWriter {
     /// Returns `None` if the index cannot be built. The caller must then discard the whole index.
     pub fn push(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
         if self.scanner.is_none() {
-            let page_size = meta::discover(bytes).ok()?.chosen.page_size as usize;
-            self.scanner = Some((page_size, LeafScanner::new(page_size)));
+            let page_size = meta::find_meta_pages(bytes).ok()?.active.page_size as usize;
+            self.scanner = Some((page_size, KeyBucketLeafScanner::new(page_size)));
         }
         let (page_size, scanner) = self.scanner.as_mut()?;
 
@@ -58,7 +58,7 @@ impl IndexWriter {
                 encode_varint(sub_and_tombstone, &mut entries);
                 encode_varint(prefix.len() as u64, &mut entries);
                 entries.extend_from_slice(prefix);
-                entries.extend(hash_name(name));
+                entries.extend(hash_key_name(name));
                 self.previous_revision = row_key.main.0;
             }
         })?;
@@ -71,7 +71,7 @@ impl IndexWriter {
 pub struct IndexSearch<'a> {
     selector: &'a Selector,
     /// The hash and the text of each selected name, which is the part of a key after its last `/`.
-    names: Vec<([u8; 3], &'a [u8])>,
+    hashed_key_names: Vec<([u8; 3], &'a [u8])>,
     /// The main revision of the previous entry. Each entry stores only the difference.
     previous_revision: i64,
     /// The newest records that may belong to each selected key.
@@ -85,9 +85,14 @@ impl<'a> IndexSearch<'a> {
         let names = selector
             .names()
             .map(|name| split_after_last_slash(name).1)
-            .map(|name| (hash_name(name), name))
+            .map(|name| (hash_key_name(name), name))
             .collect();
-        Self { selector, names, previous_revision: 0, candidates: BTreeMap::new() }
+        Self {
+            selector,
+            hashed_key_names: names,
+            previous_revision: 0,
+            candidates: BTreeMap::new(),
+        }
     }
 
     /// Searches the next index entries and adds the matches to `candidates`.
@@ -106,7 +111,7 @@ impl<'a> IndexSearch<'a> {
                 self.previous_revision.wrapping_add(revision_delta.cast_signed());
 
             let matching_keys = self
-                .names
+                .hashed_key_names
                 .iter()
                 .filter(|(hash, _)| hash == name_hash)
                 .map(|(_, name)| [prefix, name].concat())
@@ -123,7 +128,7 @@ impl<'a> IndexSearch<'a> {
                 }
             }
 
-            if self.candidates.len() > MAX_KEYS {
+            if self.candidates.len() > MAX_LOOKUP_KEYS {
                 return None;
             }
         }
@@ -137,7 +142,7 @@ fn split_after_last_slash(key: &[u8]) -> (&[u8], &[u8]) {
 }
 
 /// Returns the low three bytes of the CRC-32C of `name`.
-fn hash_name(name: &[u8]) -> [u8; 3] {
+fn hash_key_name(name: &[u8]) -> [u8; 3] {
     let [low_bytes @ .., _] = crc32c::crc32c(name).to_le_bytes();
     low_bytes
 }

@@ -9,7 +9,7 @@ use std::fmt;
 
 use etcdr_schemas::report::EncryptionKey;
 
-use key_rules::kubectl_name;
+use key_rules::kubectl_resource_name;
 
 mod checklist;
 mod compare;
@@ -22,10 +22,10 @@ mod metadata;
 mod selector;
 mod value;
 
-pub(crate) use checklist::{ChecklistFacts, checklist};
+pub(crate) use checklist::{ChecklistCounter, post_restore_checklist};
 pub use compare::{PLAIN_KEYS, compare};
 pub use key_rules::{PREFIXES, is_internal};
-pub(crate) use key_rules::{is_registration, registration_prefixes};
+pub(crate) use key_rules::{api_server_lease_prefixes, is_api_server_lease_key};
 pub use kinds::{CRD_KEY_PREFIX, ObjectKind};
 pub use manifest::to_manifest;
 pub use metadata::Metadata;
@@ -73,7 +73,7 @@ impl<'a> ObjectKey<'a> {
                 let (resource, rest) = rest.split_once('/')?;
                 (Some(group), resource, rest)
             }
-            resource => (None, kubectl_name(resource), rest),
+            resource => (None, kubectl_resource_name(resource), rest),
         };
 
         let (namespace, name) = match rest.split_once('/') {
@@ -120,14 +120,14 @@ impl fmt::Display for ObjectKey<'_> {
 
 /// A key name counts as spurious only if the shorter name that it extends has at least this many
 /// times as many values.
-const MIN_REAL_TO_SPURIOUS_RATIO: u64 = 100;
+const MIN_KEY_NAME_MERGE_RATIO: u64 = 100;
 
 /// Merges the counts of spurious encryption key names into the real names that they extend.
 ///
 /// A key name ends with a colon, but may also contain colons. If the ciphertext length does not
 /// show which colon ends the name, about one value in 700 appears to have a longer name, a
 /// different one each time. A key that is really in use has far more values.
-pub(crate) fn merge_spurious_key_names(keys: Vec<EncryptionKey>) -> Vec<EncryptionKey> {
+pub(crate) fn merge_misparsed_key_names(keys: Vec<EncryptionKey>) -> Vec<EncryptionKey> {
     let mut merged: Vec<EncryptionKey> = Vec::new();
     let mut keys = keys;
     keys.sort_by(|a, b| {
@@ -139,7 +139,7 @@ pub(crate) fn merge_spurious_key_names(keys: Vec<EncryptionKey>) -> Vec<Encrypti
             let suffix = key.key.strip_prefix(real.key.as_str());
             real.provider == key.provider
                 && suffix.is_some_and(|rest| rest.starts_with(':'))
-                && key.values.saturating_mul(MIN_REAL_TO_SPURIOUS_RATIO) <= real.values
+                && key.values.saturating_mul(MIN_KEY_NAME_MERGE_RATIO) <= real.values
         });
         match real {
             Some(real) => real.values = real.values.saturating_add(key.values),
@@ -242,7 +242,7 @@ mod tests {
             (vec![key("a", 1000), key("ab", 1)], vec![key("a", 1000), key("ab", 1)]),
         ];
         for (input, expected) in cases {
-            assert_eq!(merge_spurious_key_names(input), expected);
+            assert_eq!(merge_misparsed_key_names(input), expected);
         }
     }
 }

@@ -35,7 +35,7 @@ pub const SLACK_PER_MEMBER: u64 = 72 << 20;
 pub const DEFAULT_TARGET: TargetVersion = TargetVersion::V3_4;
 
 /// etcd's default cluster token. With this token, two restores of a snapshot get the same IDs.
-const ETCD_DEFAULT_TOKEN: &str = "etcd-cluster";
+const DEFAULT_CLUSTER_TOKEN: &str = "etcd-cluster";
 
 /// A member to restore, and the directories to restore it to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -129,7 +129,7 @@ pub struct Plan {
     pub(crate) cluster: NewCluster,
     pub(crate) targets: Vec<Target>,
     pub(crate) target_version: TargetVersion,
-    pub(crate) replace: bool,
+    pub(crate) replace_existing_data: bool,
     pub(crate) skip_hash_check: bool,
     pub(crate) keep_alarms: bool,
     pub(crate) now: DateTime<Utc>,
@@ -176,7 +176,7 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
     check_storage_version(facts)?;
     let rebuild = options.selection.resolve(options.now)?;
 
-    let content = ClusterContent {
+    let content = InitialDataInputs {
         members: options.initial_cluster.to_string(),
         source: source.sha256,
         raised_by: bump.as_ref().map(|bump| bump.by),
@@ -191,8 +191,8 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
 
     let is_kubernetes = rebuild.as_ref().is_some_and(|rebuild| rebuild.kubernetes);
     let keeps_leases = !options.selection.drop_leases;
-    let checklist =
-        is_kubernetes.then(|| kubernetes::checklist(None, bump.is_some(), keeps_leases));
+    let checklist = is_kubernetes
+        .then(|| kubernetes::post_restore_checklist(None, bump.is_some(), keeps_leases));
     let mut report = RestorePlan {
         source: source.label.clone(),
         revision: facts.revision,
@@ -212,17 +212,18 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
         checklist: checklist.unwrap_or_default(),
         comparison: None,
         member_commands: Vec::new(),
-        join_commands: commands::join_commands(&cluster, &source.members),
+        join_commands: commands::member_add_commands(&cluster, &source.members),
         salvage: None,
     };
 
-    report.steps = describe_steps(&report, &source, &options);
+    report.steps = describe_restore_steps(&report, &source, &options);
     report.add_notices([cluster.notices(), source.warnings(options.keep_alarms)].concat());
     report.add_notices(source.notes(options.skip_hash_check));
-    report.add_notices(request_notes(&report, &cluster, source.expected.is_none()));
+    report.add_notices(restore_request_notes(&report, &cluster, source.expected.is_none()));
     if let Some(target) = options.targets.first() {
-        let shared_flags = commands::SharedFlags::new(&options, target);
-        report.member_commands = commands::for_other_members(&report, &cluster, &shared_flags);
+        let shared_flags = commands::SharedRestoreFlags::new(&options, target);
+        report.member_commands =
+            commands::other_member_restore_commands(&report, &cluster, &shared_flags);
     }
 
     Ok(Plan {
@@ -231,7 +232,7 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
         cluster,
         targets: options.targets,
         target_version,
-        replace: options.replace,
+        replace_existing_data: options.replace,
         skip_hash_check: options.skip_hash_check,
         keep_alarms: options.keep_alarms,
         now: options.now,
@@ -242,25 +243,28 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
 /// directories.
 fn check_targets(cluster: &NewCluster, targets: &[Target]) -> Result<()> {
     if targets.is_empty() {
-        return Err(Error::request("the restore requires at least one member".to_owned()));
+        return Err(Error::invalid_request("the restore requires at least one member".to_owned()));
     }
 
     let mut seen_names = BTreeSet::new();
     for target in targets {
         let member = cluster.member(&target.name).ok_or_else(|| {
             let names: Vec<_> = cluster.initial().names().collect();
-            Error::request(format!(
+            Error::invalid_request(format!(
                 "member {} is not in --initial-cluster, which lists {}",
                 target.name,
                 names.join(", ")
             ))
         })?;
         if !seen_names.insert(&target.name) {
-            return Err(Error::request(format!("member {} is specified twice", target.name)));
+            return Err(Error::invalid_request(format!(
+                "member {} is specified twice",
+                target.name
+            )));
         }
         match &target.advertise {
             Some(urls) if *urls != member.peer_urls => {
-                return Err(Error::request(format!(
+                return Err(Error::invalid_request(format!(
                     "--initial-advertise-peer-urls does not match the URLs of member {} in \
                      --initial-cluster ({})",
                     target.name,
@@ -271,12 +275,12 @@ fn check_targets(cluster: &NewCluster, targets: &[Target]) -> Result<()> {
         }
     }
 
-    check_directories(targets)
+    check_target_dirs_not_nested(targets)
 }
 
 /// Checks that no target directory is inside another one. The only exception is a WAL directory
 /// inside its own member's data directory.
-fn check_directories(targets: &[Target]) -> Result<()> {
+fn check_target_dirs_not_nested(targets: &[Target]) -> Result<()> {
     // Each entry is the target's index, whether this is its WAL directory, and the path.
     let mut dirs: Vec<(usize, bool, &Path)> = Vec::new();
     for (index, target) in targets.iter().enumerate() {
@@ -286,7 +290,7 @@ fn check_directories(targets: &[Target]) -> Result<()> {
 
     for (_, _, dir) in &dirs {
         if !matches!(dir.components().next_back(), Some(Component::Normal(_))) {
-            return Err(Error::request(format!(
+            return Err(Error::invalid_request(format!(
                 "invalid target directory {}: the path must end with a directory name",
                 dir.display()
             )));
@@ -298,7 +302,7 @@ fn check_directories(targets: &[Target]) -> Result<()> {
             let is_same_entry = inner_target == outer_target && inner_is_wal == outer_is_wal;
             let is_own_wal = inner_target == outer_target && *inner_is_wal && inner != outer;
             if !is_same_entry && !is_own_wal && inner.starts_with(outer) {
-                return Err(Error::request(format!(
+                return Err(Error::invalid_request(format!(
                     "the target directories {} and {} overlap",
                     inner.display(),
                     outer.display()
@@ -330,7 +334,7 @@ fn planned_members(cluster: &NewCluster, targets: &[Target]) -> Vec<PlannedMembe
 }
 
 /// Returns a sentence for each step of the restore, in execution order.
-fn describe_steps(
+fn describe_restore_steps(
     report: &RestorePlan,
     source: &RestoreSource,
     options: &RestoreOptions,
@@ -353,7 +357,7 @@ fn describe_steps(
             report.cluster_token,
             report.members.len()
         ),
-        version_step(&source.facts, report.target_version),
+        describe_version_changes(&source.facts, report.target_version),
         if options.keep_alarms { "Keep any active alarms." } else { "Clear any active alarms." }
             .to_owned(),
     ];
@@ -364,7 +368,7 @@ fn describe_steps(
             bump.by, bump.to, bump.reason
         ));
     }
-    steps.extend(report.rebuild.iter().flat_map(selection::describe_steps));
+    steps.extend(report.rebuild.iter().flat_map(selection::describe_rebuild_steps));
 
     steps.push(
         "Recreate any missing leases that keys refer to, with a TTL of ten years.".to_owned(),
@@ -381,7 +385,11 @@ fn describe_steps(
 }
 
 /// Returns notes on consequences of the request that the user may not expect.
-fn request_notes(report: &RestorePlan, cluster: &NewCluster, from_file: bool) -> Vec<Notice> {
+fn restore_request_notes(
+    report: &RestorePlan,
+    cluster: &NewCluster,
+    from_file: bool,
+) -> Vec<Notice> {
     let mut notes = Vec::new();
     if report.bump.is_none() {
         notes.push(NoticeKind::RestoreRevisionNotBumped.with(
@@ -390,8 +398,8 @@ fn request_notes(report: &RestorePlan, cluster: &NewCluster, from_file: bool) ->
         ));
     }
 
-    notes.extend(report.rebuild.iter().flat_map(selection::notes));
-    if cluster.token() == ETCD_DEFAULT_TOKEN {
+    notes.extend(report.rebuild.iter().flat_map(selection::rebuild_notes));
+    if cluster.token() == DEFAULT_CLUSTER_TOKEN {
         notes.push(NoticeKind::RestoreDefaultToken.with(
             "The cluster token is etcd's default. If this snapshot was restored before with the \
              same flags, that cluster has the same IDs, and its members could join this cluster. \
@@ -499,7 +507,7 @@ const RESTORE_RULES_VERSION: u32 = 1;
 
 /// The inputs that determine the members' initial data. Target paths are deliberately excluded.
 #[derive(Serialize)]
-struct ClusterContent<'a> {
+struct InitialDataInputs<'a> {
     /// All members, sorted.
     members: String,
     /// The SHA-256 of the source database, excluding the checksum that etcd appends.
@@ -511,7 +519,7 @@ struct ClusterContent<'a> {
     rebuild: Option<&'a PlannedRebuild>,
 }
 
-impl ClusterContent<'_> {
+impl InitialDataInputs<'_> {
     /// Returns a SHA-256 of these inputs that is identical on every host.
     fn digest(&self) -> Sha256Digest {
         // Serializing numbers, booleans and strings cannot fail. Fields keep their declared order.
@@ -573,13 +581,13 @@ impl Bump {
                 (highest, margin, format!("{margin} above {highest}, {origin}"))
             }
             Self::By(0) | Self::None if mark_compacted => {
-                return Err(Error::request(
+                return Err(Error::invalid_request(
                     "--mark-compacted requires a --bump-revision greater than 0".to_owned(),
                 ));
             }
             Self::By(0) | Self::None => return Ok(None),
             Self::By(_) if !mark_compacted => {
-                return Err(Error::request(
+                return Err(Error::invalid_request(
                     "a numeric --bump-revision requires --mark-compacted".to_owned(),
                 ));
             }
@@ -589,7 +597,7 @@ impl Bump {
         let to =
             base.checked_add(by).filter(|to| by > 0 && to.0 <= MAX_BUMPED_REVISION && *to > from);
         let to = to.ok_or_else(|| {
-            Error::request(format!(
+            Error::invalid_request(format!(
                 "cannot bump revision {base} by {by}: the value is out of range"
             ))
         })?;
@@ -607,9 +615,9 @@ impl Bump {
 // it is rejected.
 
 /// The newest etcd minor version whose database format is supported.
-const NEWEST_SUPPORTED_VERSION: TargetVersion = TargetVersion::V3_7;
+const NEWEST_SUPPORTED_ETCD: TargetVersion = TargetVersion::V3_7;
 
-/// Rejects a source whose storage version is newer than [`NEWEST_SUPPORTED_VERSION`].
+/// Rejects a source whose storage version is newer than [`NEWEST_SUPPORTED_ETCD`].
 fn check_storage_version(facts: &ImageFacts) -> Result<()> {
     match &facts.storage_version {
         Some(version) => require_supported_version("storage version", version.as_bytes()),
@@ -617,16 +625,12 @@ fn check_storage_version(facts: &ImageFacts) -> Result<()> {
     }
 }
 
-/// Rejects a version newer than [`NEWEST_SUPPORTED_VERSION`]. Text that is not a valid version is
+/// Rejects a version newer than [`NEWEST_SUPPORTED_ETCD`]. Text that is not a valid version is
 /// accepted. `what` names the version marker in the error.
 pub(crate) fn require_supported_version(what: &'static str, text: &[u8]) -> Result<()> {
     match parse_version(text) {
-        Some(version) if (version.major, version.minor) > (3, NEWEST_SUPPORTED_VERSION.minor()) => {
-            Err(Error::Newer {
-                what,
-                version: version.to_string(),
-                newest: NEWEST_SUPPORTED_VERSION,
-            })
+        Some(version) if (version.major, version.minor) > (3, NEWEST_SUPPORTED_ETCD.minor()) => {
+            Err(Error::Newer { what, version: version.to_string(), newest: NEWEST_SUPPORTED_ETCD })
         }
         _ => Ok(()),
     }
@@ -637,7 +641,7 @@ fn parse_version(text: &[u8]) -> Option<EtcdVersion> {
 }
 
 /// Returns the plan step that describes the changes to version markers.
-fn version_step(facts: &ImageFacts, target: TargetVersion) -> String {
+fn describe_version_changes(facts: &ImageFacts, target: TargetVersion) -> String {
     let newer_version = facts.storage_version.as_deref().filter(|version| {
         parse_version(version.as_bytes()).is_none_or(|version| version.minor > target.minor())
     });
@@ -869,7 +873,7 @@ mod tests {
     fn alarms_produce_warnings_and_requested_options_produce_notes() {
         let mut request = request("a=http://a:1", vec![target("a", "/x")]);
         request.options.bump = Bump::None;
-        request.options.token = ETCD_DEFAULT_TOKEN.into();
+        request.options.token = DEFAULT_CLUSTER_TOKEN.into();
         request.source.form = FileFormat::RawDatabase;
         request.source.alarms = vec!["CORRUPT".into(), "NOSPACE".into()];
 

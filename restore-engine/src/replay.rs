@@ -16,8 +16,8 @@ use crate::format::bolt::writer::Writer;
 use crate::format::bolt::{Bucket, Db};
 use crate::format::buckets::{self, meta};
 use crate::format::mvcc::{RowKey, TakeRow};
-use crate::scan::hash::{NewestRows, StreamingHashKv};
-use crate::scan::keys::MarkLimits;
+use crate::scan::hash::{LiveRecordSet, StreamingHashKv};
+use crate::scan::keys::LiveRecordLimits;
 
 mod leases;
 
@@ -118,14 +118,14 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
         let Some(bucket) = base_buckets.iter().find(|bucket| bucket.name == name) else { continue };
         match name {
             buckets::KEY => {
-                let mut filter = KeyRecordFilter::new(base, bucket, source, moment)?;
+                let mut filter = CompactedRecordFilter::new(base, bucket, source, moment)?;
                 write_key_bucket(base, bucket, source, &mut filter, &mut out, progress)?;
-                hash = filter.hash.map(|hash| hash.value());
-                usage = filter.leases;
+                hash = filter.hash_kv.map(|hash| hash.value());
+                usage = filter.lease_usage;
             }
             buckets::LEASE => {
-                let plan = usage.plan(base, bucket, source, moment)?;
-                guessed_ttls = plan.guessed;
+                let plan = usage.choose_leases_to_add(base, bucket, source, moment)?;
+                guessed_ttls = plan.guessed_ttls;
                 let mut added: Vec<_> =
                     plan.ttls.into_iter().map(|(id, ttl)| lease_row(id, ttl)).collect();
                 added.sort();
@@ -153,21 +153,21 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
 
 /// A filter that drops compacted records of the `key` bucket, while computing the HashKV and
 /// tracking lease usage.
-struct KeyRecordFilter {
+struct CompactedRecordFilter {
     /// The target revision.
-    at: Revision,
+    target_revision: Revision,
     /// The compact revision, and the records up to that revision that survive the compaction.
-    compacted: Option<(Revision, NewestRows)>,
-    hash: Option<StreamingHashKv>,
+    compaction: Option<(Revision, LiveRecordSet)>,
+    hash_kv: Option<StreamingHashKv>,
     /// The revision after which records may refer to leases that the snapshot lacks.
     track_leases_after: Revision,
     /// The leases that records after `track_leases_after` refer to.
-    leases: LeaseUsage,
+    lease_usage: LeaseUsage,
     /// The position of the next record in the `key` bucket.
-    next_index: u32,
+    next_record_index: u32,
 }
 
-impl KeyRecordFilter {
+impl CompactedRecordFilter {
     /// Creates a filter. If `moment` needs a compaction or a hash, this first scans the records to
     /// find the newest record of each key.
     fn new<R: ReadAt>(
@@ -176,13 +176,14 @@ impl KeyRecordFilter {
         source: &mut dyn RowSource,
         ReplayTarget { at, compacted, hashed, snapshot }: ReplayTarget,
     ) -> Result<Self> {
-        let hash_marks =
-            hashed.and_then(|(at, compact)| StreamingHashKv::required_marks(at, compact));
-        let compaction_marks =
-            compacted.map(|at| MarkLimits { newest_as_of: at.0, mark_up_to: at.0 });
+        let hash_marks = hashed
+            .and_then(|(at, compact)| StreamingHashKv::required_live_record_limits(at, compact));
+        let compaction_marks = compacted
+            .map(|at| LiveRecordLimits { as_of_revision: at.0, max_record_revision: at.0 });
         let marks: Vec<_> = hash_marks.into_iter().chain(compaction_marks).collect();
         let mut read_source = |up_to, visit: &mut TakeRow<'_>| source.rows(up_to, visit);
-        let mut newest = NewestRows::scan_each(base, bucket, &marks, &mut read_source)?.into_iter();
+        let mut newest =
+            LiveRecordSet::scan_for_each_limit(base, bucket, &marks, &mut read_source)?.into_iter();
 
         let newest_for_hash = hash_marks.and_then(|_| newest.next());
         let hash = hashed.map(|(at, compact)| StreamingHashKv::new(at, compact, newest_for_hash));
@@ -190,29 +191,30 @@ impl KeyRecordFilter {
         let compacted = compacted.zip(newest.next()).filter(|(_, newest)| newest.has_live_keys());
         let track_leases_after = if at < snapshot { Revision(0) } else { snapshot };
         Ok(Self {
-            at,
-            compacted,
-            hash,
+            target_revision: at,
+            compaction: compacted,
+            hash_kv: hash,
             track_leases_after,
-            leases: LeaseUsage::default(),
-            next_index: 0,
+            lease_usage: LeaseUsage::default(),
+            next_record_index: 0,
         })
     }
 
     /// Processes the next record, and returns `true` if it should be written.
-    fn accept(&mut self, row: RowKey, message: &[u8]) -> bool {
-        let index = self.next_index;
-        self.next_index = index.saturating_add(1);
-        if let Some(hash) = &mut self.hash {
-            hash.add_row(index, row, message);
+    fn admit_record(&mut self, row: RowKey, message: &[u8]) -> bool {
+        let index = self.next_record_index;
+        self.next_record_index = index.saturating_add(1);
+        if let Some(hash) = &mut self.hash_kv {
+            hash.add_record(index, row, message);
         }
         if row.main > self.track_leases_after {
-            self.leases.record(row, message);
+            self.lease_usage.observe_record(row, message);
         }
 
-        let survives =
-            |(up_to, newest): &(Revision, NewestRows)| row.main > *up_to || newest.is_newest(index);
-        self.compacted.as_ref().is_none_or(survives)
+        let survives = |(up_to, newest): &(Revision, LiveRecordSet)| {
+            row.main > *up_to || newest.is_newest(index)
+        };
+        self.compaction.as_ref().is_none_or(survives)
     }
 }
 
@@ -226,11 +228,11 @@ fn write_key_bucket<R: ReadAt, W: Write + Seek>(
     base: &Db<R>,
     bucket: &Bucket,
     source: &mut dyn RowSource,
-    filter: &mut KeyRecordFilter,
+    filter: &mut CompactedRecordFilter,
     out: &mut Writer<W>,
     progress: &dyn Progress,
 ) -> Result<()> {
-    let target_revision = filter.at;
+    let target_revision = filter.target_revision;
     let mut last_base_row = RowKey::put(Revision(0), 0);
     let mut last_base_message = Vec::new();
     base.scan(bucket, &mut |key, value| {
@@ -242,7 +244,7 @@ fn write_key_bucket<R: ReadAt, W: Write + Seek>(
         last_base_row = row;
         last_base_message.clear();
         last_base_message.extend_from_slice(value);
-        if filter.accept(row, value) {
+        if filter.admit_record(row, value) {
             out.row(key, value)?;
         }
         Ok(ControlFlow::Continue(()))
@@ -254,11 +256,11 @@ fn write_key_bucket<R: ReadAt, W: Write + Seek>(
         }
         if row.main <= last_base_row.main
             || row.main > target_revision
-            || !filter.accept(row, added)
+            || !filter.admit_record(row, added)
         {
             return Ok(());
         }
-        row.with_bytes(|key| out.row(key, added))
+        row.with_encoded_bytes(|key| out.row(key, added))
     })
 }
 

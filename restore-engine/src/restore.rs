@@ -18,7 +18,7 @@ use crate::error::{Error, Result};
 use crate::format::{snap, wal};
 use crate::plan::{Plan, Target};
 use receipt::RestoreOutcome;
-use staging::{InstallOutcome, MemberStage, Staging};
+use staging::{InstallOutcome, RestoreStaging, StagedMemberPaths};
 use targets::{SNAP_DIR, WAL_DIR, examine_targets};
 
 mod build;
@@ -51,7 +51,7 @@ const MEMBER_DIR_MODE: u32 = 0o700;
 /// # Errors
 /// Returns the [`Error`] with which [`restore`] would reject a target before reading the source.
 pub fn preflight(plan: &Plan) -> Result<TargetNotices> {
-    targets::require_space(plan, None)?;
+    targets::require_free_space(plan, None)?;
     examine_targets(plan).map(|(_, remarks)| remarks)
 }
 
@@ -62,9 +62,9 @@ pub fn preflight(plan: &Plan) -> Result<TargetNotices> {
 /// data.
 #[must_use]
 pub fn is_already_restored(plan: &Plan) -> bool {
-    let member_dirs = |target: &Target| MemberStage {
-        snap: target.data_dir.join(SNAP_DIR),
-        wal: target.wal_dir.clone().unwrap_or_else(|| target.data_dir.join(WAL_DIR)),
+    let member_dirs = |target: &Target| StagedMemberPaths {
+        snap_dir: target.data_dir.join(SNAP_DIR),
+        wal_dir: target.wal_dir.clone().unwrap_or_else(|| target.data_dir.join(WAL_DIR)),
     };
     let stages: Vec<_> = plan.targets.iter().map(member_dirs).collect();
 
@@ -110,55 +110,61 @@ pub fn restore_on<I: Iterator<Item = io::Result<Bytes>>>(
         SourceBytes::File(path) => Some(path.as_path()),
         SourceBytes::Chunks(_) => None,
     };
-    targets::require_space(plan, source_file)?;
-    let staging = Staging::prepare(disk, plan)?;
+    targets::require_free_space(plan, source_file)?;
+    let staging = RestoreStaging::prepare(disk, plan)?;
 
     let databases = create_member_dirs(disk, &staging.members)?;
     let (first, others) = databases.split_first().ok_or_else(no_member_error)?;
 
     let mut built = match plan.pending_rebuild() {
-        None => build::copy_and_patch(disk, plan, first, bytes, progress)?,
+        None => build::copy_and_patch_database(disk, plan, first, bytes, progress)?,
         Some(rebuild) => {
-            let scratch_path = staging.scratch_path().ok_or_else(no_member_error)?;
+            let scratch_path = staging.source_copy_path().ok_or_else(no_member_error)?;
             build::rebuild_database(disk, plan, rebuild, [&scratch_path, first], bytes, progress)?
         }
     };
 
     // Only the WAL and raft snapshot are written per member. The database is identical, so it is
     // built and verified once.
-    copy_database(disk, first, others, progress)?;
+    copy_database_to_members(disk, first, others, progress)?;
     write_raft_files(disk, plan, &staging.members)?;
     verify::verify_raft_files(plan, &staging.members)?;
 
     // Rename last, so that an error, a kill or a power loss before this point leaves the target
     // unchanged.
-    let InstallOutcome { moved_aside, notices, remarks } = staging.install(plan)?;
-    built.changes.extend(notices);
-    Ok(receipt::write(
+    let InstallOutcome { moved_aside, cleanup_messages: notices, target_notices: remarks } =
+        staging.move_into_place(plan)?;
+    built.change_descriptions.extend(notices);
+    Ok(receipt::write_receipts(
         disk,
         plan,
-        RestoreOutcome { built, moved_aside, remarks, finished_at: clock() },
+        RestoreOutcome {
+            database: built,
+            moved_aside,
+            target_notices: remarks,
+            finished_at: clock(),
+        },
     ))
 }
 
 fn no_member_error() -> Error {
-    Error::request("the restore requires at least one member".to_owned())
+    Error::invalid_request("the restore requires at least one member".to_owned())
 }
 
 /// Creates the directories of all members, and returns the path of each member's database.
-fn create_member_dirs(disk: &Disk, members: &[MemberStage]) -> Result<Vec<PathBuf>> {
+fn create_member_dirs(disk: &Disk, members: &[StagedMemberPaths]) -> Result<Vec<PathBuf>> {
     let mut created_dirs = Vec::new();
     let mut databases = Vec::new();
     for member in members {
-        disk.create_dirs(&member.snap, MEMBER_DIR_MODE, &mut created_dirs)?;
-        disk.create_dirs(&member.wal, MEMBER_DIR_MODE, &mut created_dirs)?;
-        databases.push(member.snap.join("db"));
+        disk.create_dirs(&member.snap_dir, MEMBER_DIR_MODE, &mut created_dirs)?;
+        disk.create_dirs(&member.wal_dir, MEMBER_DIR_MODE, &mut created_dirs)?;
+        databases.push(member.snap_dir.join("db"));
     }
     Ok(databases)
 }
 
 /// Copies the first member's database to the other members, so that all start with the same bytes.
-fn copy_database(
+fn copy_database_to_members(
     disk: &Disk,
     first: &Path,
     others: &[PathBuf],
@@ -167,7 +173,7 @@ fn copy_database(
     let size = first.metadata().map_err(|e| Error::io("access", first, e))?.len();
     for other in others {
         progress.begin("copy", Some(size));
-        let copied = disk.copy(first, other, progress)?;
+        let copied = disk.copy_file(first, other, progress)?;
         progress.end();
         if copied != size {
             let reason = format!("only {copied} of {size} bytes were copied");
@@ -178,14 +184,14 @@ fn copy_database(
 }
 
 /// Writes each member's initial raft snapshot and WAL segment.
-fn write_raft_files(disk: &Disk, plan: &Plan, members: &[MemberStage]) -> Result<()> {
+fn write_raft_files(disk: &Disk, plan: &Plan, members: &[StagedMemberPaths]) -> Result<()> {
     let raft_snapshot = snap::initial_snapshot(&plan.cluster);
     let snap_name = snap::file_name(plan.cluster.members().len());
     for (stage, target) in members.iter().zip(&plan.targets) {
         let member = plan.cluster.member(&target.name).ok_or_else(no_member_error)?;
         let wal_segment = wal::initial_segment(&plan.cluster, member.id);
-        disk.write_new(&stage.snap.join(&snap_name), &raft_snapshot)?;
-        disk.write_new(&stage.wal.join(wal::SEGMENT_NAME), &wal_segment)?;
+        disk.write_new_file(&stage.snap_dir.join(&snap_name), &raft_snapshot)?;
+        disk.write_new_file(&stage.wal_dir.join(wal::SEGMENT_NAME), &wal_segment)?;
     }
     Ok(())
 }

@@ -11,9 +11,9 @@ use etcdr_schemas::{ReadAt, Revision};
 use crate::Result;
 use crate::format::bolt::Db;
 use crate::format::facts::{self, ImageFacts};
-use hash::{CoveredRange, KeyScan};
-use keys::MarkLimits;
-use rows::for_each_row_parallel;
+use hash::{KeyBucketRange, KeyBucketScan};
+use keys::LiveRecordLimits;
+use rows::for_each_key_record_parallel;
 
 pub(crate) mod fingerprint;
 pub(crate) mod hash;
@@ -63,7 +63,7 @@ impl<'a, R: ReadAt> View<'a, R> {
     /// # Errors
     /// Fails if a page or a record is corrupt, or if `visit` returns an error.
     pub fn rows(&self, visit: &mut VisitRow<'_>) -> Result<()> {
-        let range = CoveredRange::new(self.db, None)?;
+        let range = KeyBucketRange::new(self.db, None)?;
         self.scan(&range, &mut |_| true, visit)
     }
 
@@ -77,10 +77,19 @@ impl<'a, R: ReadAt> View<'a, R> {
     /// Returns [`Error::NotCovered`](crate::Error::NotCovered) if `at` is compacted or in the
     /// future. See also [`Self::rows`].
     pub fn state(&self, at: Option<Revision>, visit: &mut VisitRow<'_>) -> Result<()> {
-        let range = CoveredRange::new(self.db, at)?;
-        let marks = MarkLimits { newest_as_of: range.revision.0, mark_up_to: range.revision.0 };
-        let key_scan =
-            KeyScan::with_marks(self.db, &range.bucket, range.extent(), self.workers, true, marks)?;
+        let range = KeyBucketRange::new(self.db, at)?;
+        let marks = LiveRecordLimits {
+            as_of_revision: range.revision.0,
+            max_record_revision: range.revision.0,
+        };
+        let key_scan = KeyBucketScan::run_with_limits(
+            self.db,
+            &range.bucket,
+            range.scan_bounds(),
+            self.workers,
+            true,
+            marks,
+        )?;
 
         let mut skip_empty_key = |row: Row<'_>| match row.kv.key {
             [] => Ok(ControlFlow::Continue(())),
@@ -101,11 +110,11 @@ impl<'a, R: ReadAt> View<'a, R> {
     /// Calls `visit` for each record up to `range.revision` whose index is accepted by `is_wanted`.
     fn scan(
         &self,
-        range: &CoveredRange,
+        range: &KeyBucketRange,
         is_wanted: &mut dyn FnMut(u32) -> bool,
         visit: &mut VisitRow<'_>,
     ) -> Result<()> {
-        for_each_row_parallel(self.db, &range.bucket, self.workers, &mut |row| {
+        for_each_key_record_parallel(self.db, &range.bucket, self.workers, &mut |row| {
             if row.at.main > range.revision {
                 return Ok(ControlFlow::Break(()));
             }

@@ -1,7 +1,7 @@
 //! Sequential processing of snapshot data: splitting it, limiting its size and hashing it.
 //!
-//! All callers share the `Splitter` in `intake`. Each caller provides a `Sink` that consumes the
-//! bytes of the database.
+//! All callers share the `Splitter` in `intake`. Each caller provides a `DatabaseSink` that
+//! consumes the bytes of the database.
 
 use std::io;
 
@@ -10,9 +10,9 @@ use etcdr_schemas::{ReadAt, RunningSha256, Sha256Digest};
 
 use crate::error::{Error, Result};
 use crate::format::bolt::Db;
-use crate::format::facts::{self, FormerMember, ImageFacts, alarms};
-use intake::{FileReceiver, Sink};
-use scanner::FactsSink;
+use crate::format::facts::{self, FormerMember, ImageFacts, read_alarm_kinds};
+use intake::{DatabaseFileReceiver, DatabaseSink};
+use scanner::ImageFactsSink;
 
 pub(crate) mod intake;
 pub(crate) mod leaves;
@@ -65,18 +65,18 @@ impl RestoreSource {
         let form = FileFormat::of_size(image.size());
         let db = Db::open(image)?;
         let facts = facts::facts(&db)?;
-        let members = facts::members(&db);
+        let members = facts::read_former_members(&db);
 
         // If there is a manifest, the trailing checksum was verified when the snapshot was saved.
         let trust_trailer =
             form == FileFormat::Snapshot && (expected.is_some() || !skip_hash_check);
         let sha256 = match expected {
             Some(ExpectedChecksum { sha256, checked: HashVerifier::ByWriter(_), .. }) => sha256,
-            _ if trust_trailer => read_trailer(db.source())?,
+            _ if trust_trailer => read_checksum_trailer(db.source())?,
             _ => hash_without_trailer(db.source(), form)?,
         };
 
-        Ok(Self { label, facts, form, sha256, alarms: alarms(&db)?, members, expected })
+        Ok(Self { label, facts, form, sha256, alarms: read_alarm_kinds(&db)?, members, expected })
     }
 
     /// Reads the facts that a restore plan needs from a sequential source, such as a tarball.
@@ -91,8 +91,8 @@ impl RestoreSource {
         label: String,
         chunks: impl Iterator<Item = io::Result<Bytes>>,
     ) -> Result<Self> {
-        let mut intake = FileReceiver::new(None);
-        let mut sink = FactsSink::default();
+        let mut intake = DatabaseFileReceiver::new(None);
+        let mut sink = ImageFactsSink::default();
         for chunk in chunks {
             intake.push(chunk.map_err(|source| Error::Source { source })?, &mut sink)?;
         }
@@ -101,7 +101,7 @@ impl RestoreSource {
         Ok(Self {
             label,
             facts: sink.finish()?,
-            form: received.form(),
+            form: received.file_format(),
             sha256: received.content_sha256().unwrap_or(received.sha256),
             alarms: Vec::new(),
             members: Vec::new(),
@@ -114,7 +114,7 @@ impl RestoreSource {
 const HASH_BUFFER_BYTES: usize = 1 << 20;
 
 /// Reads the checksum at the end of a snapshot file.
-fn read_trailer<R: ReadAt>(file: &R) -> Result<Sha256Digest> {
+fn read_checksum_trailer<R: ReadAt>(file: &R) -> Result<Sha256Digest> {
     let mut digest = [0; Sha256Digest::LEN];
     let offset = file.size().saturating_sub(digest.len() as u64);
     read_at(file, &mut digest, offset)?;
@@ -165,18 +165,18 @@ pub fn as_snapshot_file(
     out: &mut dyn FnMut(Bytes) -> io::Result<()>,
 ) -> Result<FileFormat> {
     let mut sink = ForwardingSink { sha: RunningSha256::new(), out };
-    let mut intake = FileReceiver::new(None);
+    let mut intake = DatabaseFileReceiver::new(None);
     for chunk in chunks {
         intake.push(chunk.map_err(|source| Error::Source { source })?, &mut sink)?;
     }
 
     let received = intake.finish(&mut sink)?;
-    received.check(None, false)?;
+    received.verify_checksums(None, false)?;
 
     let ForwardingSink { sha, out } = sink;
     let digest = sha.finish();
     out(Bytes::copy_from_slice(digest.as_bytes())).map_err(|source| Error::Source { source })?;
-    Ok(received.form())
+    Ok(received.file_format())
 }
 
 /// A sink that hashes the database while forwarding it to a callback.
@@ -185,7 +185,7 @@ struct ForwardingSink<'a> {
     out: &'a mut dyn FnMut(Bytes) -> io::Result<()>,
 }
 
-impl Sink for ForwardingSink<'_> {
+impl DatabaseSink for ForwardingSink<'_> {
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
         self.sha.update(bytes);
         (self.out)(Bytes::copy_from_slice(bytes)).map_err(|source| Error::Source { source })

@@ -39,7 +39,7 @@ pub struct Config {
     /// The cluster name in the repository.
     pub cluster: ClusterName,
     /// The connection to the agent's local etcd member. Set to `none` for monitor-only mode.
-    #[schemars(schema_with = "etcd_or_none")]
+    #[schemars(schema_with = "etcd_setting_schema")]
     pub etcd: EtcdConfig,
     /// The primary repository, where snapshots are stored.
     pub repository: RepositoryConfig,
@@ -104,11 +104,11 @@ impl Default for Config {
 // The connection to etcd.
 
 /// The endpoint value that represents `etcd: none` (monitor-only mode).
-const NO_ETCD: &str = "none";
+const MONITOR_ONLY_ENDPOINT: &str = "none";
 
 /// Returns the JSON Schema of the `etcd` setting, which is either a section or `none`.
-fn etcd_or_none(generator: &mut SchemaGenerator) -> Schema {
-    json_schema!({ "anyOf": [generator.subschema_for::<EtcdConfig>(), { "const": NO_ETCD }] })
+fn etcd_setting_schema(generator: &mut SchemaGenerator) -> Schema {
+    json_schema!({ "anyOf": [generator.subschema_for::<EtcdConfig>(), { "const": MONITOR_ONLY_ENDPOINT }] })
 }
 
 /// The connection to etcd. Certificates and the password are reloaded for every connection, so
@@ -321,7 +321,7 @@ impl Config {
     /// Returns `true` if an etcd member is configured, and `false` in monitor-only mode.
     #[must_use]
     pub fn has_etcd(&self) -> bool {
-        self.etcd.endpoint != NO_ETCD
+        self.etcd.endpoint != MONITOR_ONLY_ENDPOINT
     }
 
     /// Returns the secondary repositories that etcdr can write to.

@@ -168,21 +168,21 @@ impl Diagnose for serde_json::Error {
 
 /// An etcdr error wrapped in an [`io::Error`], the only error type that readers and writers can
 /// return. An intermediate crate can report the diagnosis without depending on the error's type.
-struct WrappedError(Box<dyn Diagnose + Send + Sync>);
+struct DiagnosedIoError(Box<dyn Diagnose + Send + Sync>);
 
-impl fmt::Debug for WrappedError {
+impl fmt::Debug for DiagnosedIoError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(&self.0, f)
     }
 }
 
-impl fmt::Display for WrappedError {
+impl fmt::Display for DiagnosedIoError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(&self.0, f)
     }
 }
 
-impl Error for WrappedError {
+impl Error for DiagnosedIoError {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         self.0.source()
     }
@@ -191,13 +191,13 @@ impl Error for WrappedError {
 /// Wraps an etcdr error in an [`io::Error`], so that a reader or writer can return it.
 /// [`take_wrapped_error`] reverses this.
 pub fn wrap_in_io_error(error: impl Diagnose + Send + Sync + 'static) -> io::Error {
-    io::Error::other(WrappedError(Box::new(error)))
+    io::Error::other(DiagnosedIoError(Box::new(error)))
 }
 
 /// Returns the etcdr error that `error` wraps, if any.
 #[must_use]
 pub fn wrapped_error(error: &io::Error) -> Option<&(dyn Diagnose + Send + Sync + 'static)> {
-    error.get_ref()?.downcast_ref::<WrappedError>().map(|wrapper| wrapper.0.as_ref())
+    error.get_ref()?.downcast_ref::<DiagnosedIoError>().map(|wrapper| wrapper.0.as_ref())
 }
 
 /// Extracts the etcdr error of type `T` that `error` wraps.
@@ -211,7 +211,7 @@ pub fn take_wrapped_error<T: Diagnose + 'static>(error: io::Error) -> Result<T, 
         return Err(error);
     }
 
-    let inner: Box<dyn Error + Send + Sync> = error.downcast::<WrappedError>()?.0;
+    let inner: Box<dyn Error + Send + Sync> = error.downcast::<DiagnosedIoError>()?.0;
     inner.downcast::<T>().map(|boxed| *boxed).map_err(io::Error::other)
 }
 

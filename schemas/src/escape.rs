@@ -12,13 +12,13 @@ use std::fmt::Write as _;
 /// line.
 #[must_use]
 pub fn escape(text: &str) -> Cow<'_, str> {
-    escape_matching(text, is_hidden)
+    escape_matching_chars(text, is_hidden)
 }
 
 /// Escapes control and invisible characters like [`escape`], but preserves newlines.
 #[must_use]
 pub fn escape_lines(text: &str) -> Cow<'_, str> {
-    escape_matching(text, |char| char != '\n' && is_hidden(char))
+    escape_matching_chars(text, |char| char != '\n' && is_hidden(char))
 }
 
 /// Replaces the middle of `text` with an ellipsis if it is too long for a sentence or a table.
@@ -65,12 +65,12 @@ pub fn escape_all(value: &mut serde_json::Value) {
 /// character, a line separator, or a Unicode format character such as a direction override.
 #[must_use]
 pub fn is_hidden(char: char) -> bool {
-    char.is_control() || matches!(char, '\u{2028}' | '\u{2029}') || is_format_char(char)
+    char.is_control() || matches!(char, '\u{2028}' | '\u{2029}') || is_invisible_format_char(char)
 }
 
 /// Returns `true` for characters in Unicode category Cf (format), and for equally invisible
 /// fillers.
-const fn is_format_char(char: char) -> bool {
+const fn is_invisible_format_char(char: char) -> bool {
     matches!(
         char,
         '\u{ad}'
@@ -100,7 +100,7 @@ const fn is_format_char(char: char) -> bool {
 }
 
 /// Replaces each character for which `needs_escaping` returns `true` with an escape sequence.
-fn escape_matching(text: &str, needs_escaping: impl Fn(char) -> bool) -> Cow<'_, str> {
+fn escape_matching_chars(text: &str, needs_escaping: impl Fn(char) -> bool) -> Cow<'_, str> {
     if !text.chars().any(&needs_escaping) {
         return Cow::Borrowed(text);
     }

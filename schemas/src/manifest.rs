@@ -349,12 +349,12 @@ impl Manifest {
     pub fn from_json(bytes: &[u8]) -> Result<Self, ManifestError> {
         /// The format version alone, which can be read from an object of any version.
         #[derive(Deserialize)]
-        struct Probe {
+        struct FormatVersionOnly {
             format: u64,
         }
 
         let malformed = |error: serde_json::Error| ManifestError::Malformed(error.to_string());
-        let probe: Probe = serde_json::from_slice(bytes).map_err(malformed)?;
+        let probe: FormatVersionOnly = serde_json::from_slice(bytes).map_err(malformed)?;
         if probe.format != u64::from(FORMAT) {
             return Err(ManifestError::UnknownFormat(probe.format));
         }

@@ -49,7 +49,7 @@ pub fn remember(secret: &str) {
 /// Redacts secrets from human-readable text.
 #[must_use]
 pub fn hide(text: &str) -> Cow<'_, str> {
-    redact_by_format(redact_registered(text, |_, _| true))
+    redact_recognizable_secrets(redact_registered_secrets(text, |_, _| true))
 }
 
 /// Redacts secrets from a JSON document.
@@ -58,7 +58,7 @@ pub fn hide(text: &str) -> Cow<'_, str> {
 /// happens to match the secret, and other programs need it to identify the document.
 #[must_use]
 pub fn hide_in_json(json: &str) -> Cow<'_, str> {
-    redact_by_format(redact_registered(json, |before, after| {
+    redact_recognizable_secrets(redact_registered_secrets(json, |before, after| {
         let starts_string = before.ends_with('"') && !before.ends_with("\\\"");
         !(starts_string && after.starts_with('"'))
     }))
@@ -83,7 +83,10 @@ fn map_cow<'a>(text: Cow<'a, str>, transform: impl Fn(&str) -> Cow<'_, str>) -> 
 
 /// Redacts each occurrence of a registered secret for which `should_redact` returns `true`, given
 /// the text before and after the occurrence.
-fn redact_registered(text: &str, should_redact: impl Fn(&str, &str) -> bool) -> Cow<'_, str> {
+fn redact_registered_secrets(
+    text: &str,
+    should_redact: impl Fn(&str, &str) -> bool,
+) -> Cow<'_, str> {
     let registered = REGISTERED_SECRETS.read().unwrap_or_else(PoisonError::into_inner);
     let mut secrets: Vec<&String> =
         registered.iter().filter(|secret| text.contains(secret.as_str())).collect();
@@ -104,13 +107,13 @@ fn redact_registered(text: &str, should_redact: impl Fn(&str, &str) -> bool) -> 
 }
 
 /// Redacts the secrets that have a recognizable format: keys, and credentials in URLs.
-fn redact_by_format(text: Cow<'_, str>) -> Cow<'_, str> {
+fn redact_recognizable_secrets(text: Cow<'_, str>) -> Cow<'_, str> {
     let is_key_char = |c: char| c.is_ascii_alphanumeric() || "+/=-_".contains(c);
     let is_url_char = |c: char| !c.is_whitespace() && !"\"'`<>#".contains(c);
 
     let text = map_cow(text, redact_pem_keys);
-    let text = map_cow(text, |text| replace_words(text, is_key_char, redact_key));
-    map_cow(text, |text| replace_words(text, is_url_char, redact_url))
+    let text = map_cow(text, |text| replace_words(text, is_key_char, redact_secret_key));
+    map_cow(text, |text| replace_words(text, is_url_char, redact_url_credentials))
 }
 
 /// Redacts the body of each PEM private key, whether its line breaks are real or escaped as `\n`.
@@ -169,7 +172,7 @@ fn replace_words(
 
 /// Returns the redacted form of a word that is or ends with an age, minisign or AWS key. Returns
 /// `None` for any other word.
-fn redact_key(word: &str) -> Option<String> {
+fn redact_secret_key(word: &str) -> Option<String> {
     let redact_from = |index: usize| Some(format!("{}{REDACTED}", word.get(..index)?));
 
     let uppercase = word.to_ascii_uppercase();
@@ -199,7 +202,7 @@ fn redact_key(word: &str) -> Option<String> {
 
 /// Returns the redacted form of a URL with a password or a token, such as
 /// `https://…@host/path?token=…`. Returns `None` for any other word.
-fn redact_url(word: &str) -> Option<String> {
+fn redact_url_credentials(word: &str) -> Option<String> {
     let (scheme, rest) = word.split_once("://")?;
     let (location, query) = rest.split_at(rest.find('?').unwrap_or(rest.len()));
     let (authority, path) = location.split_at(location.find('/').unwrap_or(location.len()));

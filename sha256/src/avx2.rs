@@ -14,7 +14,7 @@ use std::ops::{Add, BitAnd, BitXor};
 
 use fearless_simd::{Avx2, Level, Simd, SimdBase as _, u32x8};
 
-use super::{Block, LANES, StateWords};
+use super::{Block, SIMD_LANES, StateWords};
 
 const ROUNDS: usize = 64;
 
@@ -70,14 +70,18 @@ impl<S: Simd> Word for u32x8<S> {
 }
 
 /// The message schedule word of each round and lane, with the round constant already added.
-type Schedule = [[u32; LANES]; ROUNDS];
+type MessageSchedule = [[u32; SIMD_LANES]; ROUNDS];
 
 /// Computes the message schedules of eight blocks in parallel, one per lane.
 #[inline(always)]
-fn compute_schedule<S: Simd>(simd: S, blocks: [&Block; LANES], schedule: &mut Schedule) {
+fn compute_message_schedule<S: Simd>(
+    simd: S,
+    blocks: [&Block; SIMD_LANES],
+    schedule: &mut MessageSchedule,
+) {
     let read_word =
         |block: &Block, index: usize| u32::from_be_bytes(from_fn(|byte| block[index * 4 + byte]));
-    let read_lanes = |index| from_fn::<_, LANES, _>(|lane| read_word(blocks[lane], index));
+    let read_lanes = |index| from_fn::<_, SIMD_LANES, _>(|lane| read_word(blocks[lane], index));
     let mut window: [u32x8<S>; 16] = from_fn(|index| u32x8::from_slice(simd, &read_lanes(index)));
 
     // The loop is split in two so that the compiler unrolls the inner one.
@@ -101,8 +105,8 @@ fn compute_schedule<S: Simd>(simd: S, blocks: [&Block; LANES], schedule: &mut Sc
 #[expect(clippy::many_single_char_names, reason = "FIPS 180-4 uses these names")]
 fn run_rounds<W: Word>(
     state: &mut [W; 8],
-    schedule: &Schedule,
-    load_word: impl Fn(&[u32; LANES]) -> W,
+    schedule: &MessageSchedule,
+    load_word: impl Fn(&[u32; SIMD_LANES]) -> W,
 ) {
     let [mut a, mut b, mut c, mut d, mut e, mut f, mut g, mut h] = *state;
     for eight_rounds in schedule.as_chunks::<8>().0 {
@@ -131,15 +135,18 @@ fn detect_avx2() -> Option<Avx2> {
 
 /// Hashes groups of eight blocks from one stream, and returns the new state. Returns `None` if AVX2
 /// should not be used.
-pub(super) fn compress_stream(state: StateWords, blocks: &[[Block; LANES]]) -> Option<StateWords> {
+pub(super) fn hash_single_stream(
+    state: StateWords,
+    blocks: &[[Block; SIMD_LANES]],
+) -> Option<StateWords> {
     let simd = detect_avx2()?;
     Some(simd.vectorize(
         #[inline(always)]
         || {
-            let (mut state, mut schedule) = (state.map(Wrapping), [[0; LANES]; ROUNDS]);
+            let (mut state, mut schedule) = (state.map(Wrapping), [[0; SIMD_LANES]; ROUNDS]);
             for eight_blocks in blocks {
-                compute_schedule(simd, eight_blocks.each_ref(), &mut schedule);
-                for lane in 0..LANES {
+                compute_message_schedule(simd, eight_blocks.each_ref(), &mut schedule);
+                for lane in 0..SIMD_LANES {
                     run_rounds(&mut state, &schedule, |round| Wrapping(round[lane]));
                 }
             }
@@ -150,24 +157,24 @@ pub(super) fn compress_stream(state: StateWords, blocks: &[[Block; LANES]]) -> O
 
 /// Hashes eight streams in parallel up to the length of the shortest, and returns their new states.
 /// Returns `None` if AVX2 should not be used.
-pub(super) fn compress_streams(
-    states: [StateWords; LANES],
-    blocks: [&[Block]; LANES],
-) -> Option<[StateWords; LANES]> {
+pub(super) fn hash_parallel_streams(
+    states: [StateWords; SIMD_LANES],
+    blocks: [&[Block]; SIMD_LANES],
+) -> Option<[StateWords; SIMD_LANES]> {
     let simd = detect_avx2()?;
     Some(simd.vectorize(
         #[inline(always)]
         || {
             let gather_word =
                 |word: usize| u32x8::from_slice(simd, &states.map(|state| state[word]));
-            let (mut state, mut schedule) = (from_fn(gather_word), [[0; LANES]; ROUNDS]);
+            let (mut state, mut schedule) = (from_fn(gather_word), [[0; SIMD_LANES]; ROUNDS]);
             let block_count = blocks.map(<[_]>::len).into_iter().min().unwrap_or(0);
             for index in 0..block_count {
-                compute_schedule(simd, blocks.map(|blocks| &blocks[index]), &mut schedule);
+                compute_message_schedule(simd, blocks.map(|blocks| &blocks[index]), &mut schedule);
                 run_rounds(&mut state, &schedule, |round| u32x8::from_slice(simd, round));
             }
 
-            let mut words = [[0; LANES]; 8];
+            let mut words = [[0; SIMD_LANES]; 8];
             state.iter().zip(&mut words).for_each(|(state, words)| state.store_slice(words));
             from_fn(|lane| words.map(|word| word[lane]))
         },

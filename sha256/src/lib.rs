@@ -32,11 +32,11 @@ type Block = [u8; BLOCK_BYTES];
 type StateWords = [u32; 8];
 
 /// The number of streams, or blocks of one stream, that are processed in parallel.
-const LANES: usize = 8;
+const SIMD_LANES: usize = 8;
 
 /// The number of blocks to hash from one stream before switching to another. Interleaving is only
 /// known to help on x86-64.
-const INTERLEAVE_BLOCKS: usize = if cfg!(target_arch = "x86_64") { 1 } else { usize::MAX };
+const BLOCKS_PER_STREAM_SWITCH: usize = if cfg!(target_arch = "x86_64") { 1 } else { usize::MAX };
 
 /// A SHA-256 digest, printed and parsed as 64 lowercase hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -161,11 +161,11 @@ impl RunningSha256 {
             if buffered_len + head.len() < BLOCK_BYTES {
                 return;
             }
-            (self.state, data) = (self.state.advance(&[self.buffer]), tail);
+            (self.state, data) = (self.state.hash_blocks(&[self.buffer]), tail);
         }
 
         let (blocks, rest) = data.as_chunks();
-        self.state = self.state.advance(blocks);
+        self.state = self.state.hash_blocks(blocks);
         self.buffer[..rest.len()].copy_from_slice(rest);
     }
 
@@ -197,7 +197,7 @@ impl RunningSha256 {
         bytes[block_count * BLOCK_BYTES - bit_length.len()..][..bit_length.len()]
             .copy_from_slice(&bit_length);
 
-        self.state = self.state.advance(&final_blocks[..block_count]);
+        self.state = self.state.hash_blocks(&final_blocks[..block_count]);
         Sha256Digest(self.state.to_bytes())
     }
 }
@@ -224,7 +224,7 @@ impl Sha256State {
     pub const LEN: usize = 32;
 
     /// The number of sections that [`Self::advance_sections`] hashes in parallel.
-    pub const SECTIONS: usize = LANES;
+    pub const SECTIONS: usize = SIMD_LANES;
 
     /// The state before the first block (FIPS 180-4, 5.3.3).
     const INITIAL: Self = Self([
@@ -251,10 +251,10 @@ impl Sha256State {
     }
 
     /// Returns the state after hashing `blocks`.
-    fn advance(mut self, blocks: &[Block]) -> Self {
+    fn hash_blocks(mut self, blocks: &[Block]) -> Self {
         #[cfg(target_arch = "x86_64")]
         if let (block_groups @ [_, ..], rest) = blocks.as_chunks()
-            && let Some(advanced) = avx2::compress_stream(self.0, block_groups)
+            && let Some(advanced) = avx2::hash_single_stream(self.0, block_groups)
         {
             self.0 = advanced;
             compress256(&mut self.0, rest);
@@ -268,25 +268,32 @@ impl Sha256State {
     /// resulting states. The sections must have the same length. A trailing partial block is
     /// ignored.
     #[must_use]
-    pub fn advance_sections(before: [Self; LANES], sections: [&[u8]; LANES]) -> [Self; LANES] {
+    pub fn advance_sections(
+        before: [Self; SIMD_LANES],
+        sections: [&[u8]; SIMD_LANES],
+    ) -> [Self; SIMD_LANES] {
         let blocks = sections.map(|section| section.as_chunks().0);
         #[cfg(target_arch = "x86_64")]
-        if let Some(advanced) = avx2::compress_streams(before.map(|state| state.0), blocks) {
+        if let Some(advanced) = avx2::hash_parallel_streams(before.map(|state| state.0), blocks) {
             return advanced.map(Self);
         }
 
         let mut states = before;
         for (states, blocks) in states.as_chunks_mut().0.iter_mut().zip(blocks.as_chunks().0) {
-            Self::advance_pair(states, *blocks);
+            Self::hash_two_streams(states, *blocks);
         }
         states
     }
 
     /// Hashes two streams with their blocks interleaved. Each round depends on the previous one, so
     /// interleaving lets the CPU overlap the two streams. This is about 25% faster on a Zen 3.
-    fn advance_pair([first, second]: &mut [Self; 2], [first_blocks, second_blocks]: [&[Block]; 2]) {
-        for (first_chunk, second_chunk) in
-            first_blocks.chunks(INTERLEAVE_BLOCKS).zip(second_blocks.chunks(INTERLEAVE_BLOCKS))
+    fn hash_two_streams(
+        [first, second]: &mut [Self; 2],
+        [first_blocks, second_blocks]: [&[Block]; 2],
+    ) {
+        for (first_chunk, second_chunk) in first_blocks
+            .chunks(BLOCKS_PER_STREAM_SWITCH)
+            .zip(second_blocks.chunks(BLOCKS_PER_STREAM_SWITCH))
         {
             compress256(&mut first.0, first_chunk);
             compress256(&mut second.0, second_chunk);
@@ -330,11 +337,11 @@ mod tests {
     #[test]
     fn parallel_sections_match_sequential_hashing() {
         let bytes: Vec<u8> =
-            (0..LANES * 64 * 21).map(|index| (index * index).to_le_bytes()[0]).collect();
+            (0..SIMD_LANES * 64 * 21).map(|index| (index * index).to_le_bytes()[0]).collect();
         for blocks in [0, 1, 7, 8, 9, 21] {
-            let sections: [&[u8]; LANES] =
+            let sections: [&[u8]; SIMD_LANES] =
                 from_fn(|index| &bytes[index * 64 * 21..][..blocks * 64]);
-            let mut before = [Sha256State::INITIAL; LANES];
+            let mut before = [Sha256State::INITIAL; SIMD_LANES];
             let mut state = Sha256State::INITIAL;
             for (before, section) in before.iter_mut().zip(sections) {
                 *before = state;
@@ -343,14 +350,17 @@ mod tests {
             }
 
             let after = Sha256State::advance_sections(before, sections);
-            assert_eq!(after[..LANES - 1], before[1..], "{blocks}");
-            assert_eq!(after[LANES - 1], state);
+            assert_eq!(after[..SIMD_LANES - 1], before[1..], "{blocks}");
+            assert_eq!(after[SIMD_LANES - 1], state);
 
             let mut pair = [before[2], before[5]];
-            Sha256State::advance_pair(&mut pair, [2, 5].map(|index| sections[index].as_chunks().0));
+            Sha256State::hash_two_streams(
+                &mut pair,
+                [2, 5].map(|index| sections[index].as_chunks().0),
+            );
             assert_eq!(pair, [before[3], before[6]], "{blocks}");
 
-            assert_eq!(before[3].advance(sections[3].as_chunks().0), before[4]);
+            assert_eq!(before[3].hash_blocks(sections[3].as_chunks().0), before[4]);
             assert_eq!(Sha256State::from_bytes(&state.to_bytes()), state);
         }
     }

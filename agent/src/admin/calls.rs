@@ -13,13 +13,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::api::admin_server::Admin as Api;
-use super::{Admin, ProgressRelay, error};
+use super::{Admin, SaveProgressPublisher, error};
 use crate::command::{Command, Reply};
 
 /// The maximum number of snapshots in a list response.
 const MAX_LISTED_SNAPSHOTS: u32 = 1000;
 /// The time within which the main loop must accept a command.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+const COMMAND_ENQUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -43,7 +43,7 @@ impl Api for Admin {
         &self,
         _: Request<pb::SaveSnapshotRequest>,
     ) -> RpcResult<Response<Self::SaveSnapshotStream>> {
-        let (relay, state) = ProgressRelay::new();
+        let (relay, state) = SaveProgressPublisher::new();
         let progress: Arc<dyn Progress> = Arc::new(relay);
         let (notices, notice_receiver) = oneshot::channel();
         let reply_receiver =
@@ -51,7 +51,13 @@ impl Api for Admin {
 
         // The buffer holds the message that is being sent and the next one.
         let (sender, receiver) = mpsc::channel(2);
-        tokio::spawn(stream_progress(sender, state, reply_receiver, notice_receiver, self.signs));
+        tokio::spawn(stream_save_progress(
+            sender,
+            state,
+            reply_receiver,
+            notice_receiver,
+            self.signs,
+        ));
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
 
@@ -60,8 +66,11 @@ impl Api for Admin {
         request: Request<pb::ListSnapshotsRequest>,
     ) -> RpcResult<Response<pb::ListSnapshotsResponse>> {
         let limit = request.into_inner().limit;
-        let ids =
-            self.repository.list().await.map_err(|failure| error::to_status(failure.as_ref()))?;
+        let ids = self
+            .repository
+            .list()
+            .await
+            .map_err(|failure| error::to_grpc_status(failure.as_ref()))?;
 
         let limit = if limit == 0 { MAX_LISTED_SNAPSHOTS } else { limit.min(MAX_LISTED_SNAPSHOTS) };
         let snapshots = ids.iter().take(limit as usize).map(|id| pb::Snapshot {
@@ -101,7 +110,7 @@ impl Api for Admin {
         _: Request<pb::PlanPruneRequest>,
     ) -> RpcResult<Response<pb::PlanPruneResponse>> {
         let plan = self.repository.plan_prune().await;
-        let report_json = plan.map_err(|failure| error::to_status(failure.as_ref()))?;
+        let report_json = plan.map_err(|failure| error::to_grpc_status(failure.as_ref()))?;
         Ok(Response::new(pb::PlanPruneResponse { report_json }))
     }
 
@@ -110,7 +119,7 @@ impl Api for Admin {
         request: Request<pb::PauseSchedulesRequest>,
     ) -> RpcResult<Response<pb::PauseSchedulesResponse>> {
         let pb::PauseSchedulesRequest { schedule, for_all_agents } = request.into_inner();
-        let changed = set_paused(self, schedule, true, for_all_agents).await?;
+        let changed = set_schedules_paused(self, schedule, true, for_all_agents).await?;
         Ok(Response::new(pb::PauseSchedulesResponse { changed, for_all_agents }))
     }
 
@@ -119,7 +128,7 @@ impl Api for Admin {
         request: Request<pb::ResumeSchedulesRequest>,
     ) -> RpcResult<Response<pb::ResumeSchedulesResponse>> {
         let pb::ResumeSchedulesRequest { schedule, for_all_agents } = request.into_inner();
-        let changed = set_paused(self, schedule, false, for_all_agents).await?;
+        let changed = set_schedules_paused(self, schedule, false, for_all_agents).await?;
         Ok(Response::new(pb::ResumeSchedulesResponse { changed, for_all_agents }))
     }
 
@@ -134,7 +143,7 @@ impl Api for Admin {
     }
 }
 
-async fn set_paused(
+async fn set_schedules_paused(
     admin: &Admin,
     schedule: String,
     pause: bool,
@@ -144,12 +153,12 @@ async fn set_paused(
     execute_command(admin, |reply| Command::Pause { schedule, pause, all, reply }).await
 }
 
-type SaveSender = mpsc::Sender<RpcResult<pb::SaveSnapshotResponse>>;
+type SaveResponseSender = mpsc::Sender<RpcResult<pb::SaveSnapshotResponse>>;
 type SaveOutcome = Result<(Vec<Manifest>, Vec<String>), crate::Error>;
 
 /// Streams progress updates to the client until the save finishes, and then sends its result.
-async fn stream_progress(
-    sender: SaveSender,
+async fn stream_save_progress(
+    sender: SaveResponseSender,
     state: watch::Receiver<pb::SaveProgress>,
     mut reply_receiver: oneshot::Receiver<SaveOutcome>,
     mut notices: oneshot::Receiver<Vec<Notice>>,
@@ -164,7 +173,7 @@ async fn stream_progress(
             biased;
             saved = &mut reply_receiver => {
                 let notices = notices.try_recv().unwrap_or_default();
-                break save_response(saved, &notices, signed);
+                break build_save_response(saved, &notices, signed);
             }
             () = sender.closed() => return,
             _ = ticks.tick() => {
@@ -180,12 +189,12 @@ async fn stream_progress(
     let _ = sender.send(final_response).await;
 }
 
-fn save_response(
+fn build_save_response(
     saved: Result<SaveOutcome, oneshot::error::RecvError>,
     notices: &[Notice],
     signed: bool,
 ) -> RpcResult<pb::SaveSnapshotResponse> {
-    let (manifests, warnings) = unwrap_reply(saved)?;
+    let (manifests, warnings) = reply_to_rpc_result(saved)?;
     let snapshots = manifests.iter().map(|manifest| {
         let id = manifest.id.to_string();
         Ok(pb::SavedSnapshot { id, manifest_json: to_json(manifest)?, signed })
@@ -202,7 +211,7 @@ async fn execute_command<T>(
     command: impl FnOnce(Reply<T>) -> Command,
 ) -> RpcResult<T> {
     let reply_receiver = send_command(admin, command).await?;
-    unwrap_reply(reply_receiver.await)
+    reply_to_rpc_result(reply_receiver.await)
 }
 
 /// Sends a command to the main loop, and returns the channel on which its result will arrive.
@@ -211,7 +220,7 @@ async fn send_command<T>(
     command: impl FnOnce(Reply<T>) -> Command,
 ) -> RpcResult<oneshot::Receiver<Result<T, crate::Error>>> {
     let (reply, reply_receiver) = oneshot::channel();
-    match timeout(COMMAND_TIMEOUT, admin.commands.send(command(reply))).await {
+    match timeout(COMMAND_ENQUEUE_TIMEOUT, admin.commands.send(command(reply))).await {
         Ok(Ok(())) => Ok(reply_receiver),
         Ok(Err(_)) => Err(Status::unavailable("the agent is stopping")),
         Err(_) => Err(Status::resource_exhausted("the agent is too busy to accept the request")),
@@ -219,11 +228,11 @@ async fn send_command<T>(
 }
 
 /// Converts the main loop's reply, or the lack of one, to a gRPC result.
-fn unwrap_reply<T>(
+fn reply_to_rpc_result<T>(
     reply: Result<Result<T, crate::Error>, oneshot::error::RecvError>,
 ) -> RpcResult<T> {
     match reply {
-        Ok(result) => result.map_err(|error| error::to_status(&error)),
+        Ok(result) => result.map_err(|error| error::to_grpc_status(&error)),
         Err(_) => Err(Status::unavailable("the agent stopped before the request completed")),
     }
 }

@@ -19,7 +19,7 @@ use tonic::{Response, Status};
 use tower::{ServiceExt as _, service_fn};
 
 use super::api::admin_client::AdminClient;
-use super::{Error, ProgressReplay, error, listen};
+use super::{Error, SaveProgressMirror, error, listen};
 
 /// The timeout for establishing a connection, and for the reply to a keepalive ping.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -90,7 +90,7 @@ impl Client {
         let response: pb::GetStatusResponse = self
             .call_with_timeout(async |mut api| api.get_status(pb::GetStatusRequest {}).await)
             .await?;
-        let report: Report<StatusReport> = self.parse(&response.report_json)?;
+        let report: Report<StatusReport> = self.parse_json_response(&response.report_json)?;
         Ok(report.body)
     }
 
@@ -102,7 +102,7 @@ impl Client {
         let mut stream =
             self.call(async |mut api| api.save_snapshot(pb::SaveSnapshotRequest {}).await).await?;
 
-        let mut replay = ProgressReplay::new(progress);
+        let mut replay = SaveProgressMirror::new(progress);
         let outcome = loop {
             match stream.message().await {
                 Ok(Some(pb::SaveSnapshotResponse { step: Some(step) })) => match step {
@@ -111,10 +111,10 @@ impl Client {
                 },
                 Ok(Some(_)) => {}
                 Ok(None) => break Err(self.invalid_response("the response ended without a result")),
-                Err(status) => break Err(self.status_error(&status)),
+                Err(status) => break Err(self.error_from_grpc_status(&status)),
             }
         };
-        replay.end();
+        replay.finish_stage();
         let result = outcome?;
 
         let snapshots = result.snapshots.iter().map(|snapshot| {
@@ -185,7 +185,7 @@ impl Client {
         // A cluster-wide change writes to the repository, which can exceed the short timeout.
         let response: pb::PauseSchedulesResponse =
             if all { self.call(rpc).await? } else { self.call_with_timeout(rpc).await? };
-        self.check_scope(response.changed, all, response.for_all_agents)
+        self.check_cluster_wide_applied(response.changed, all, response.for_all_agents)
     }
 
     /// Resumes `schedule`, or every schedule if it is `None`. If `all` is set, the change applies
@@ -200,12 +200,12 @@ impl Client {
         let rpc = async |mut api: AdminClient<Channel>| api.resume_schedules(request).await;
         let response: pb::ResumeSchedulesResponse =
             if all { self.call(rpc).await? } else { self.call_with_timeout(rpc).await? };
-        self.check_scope(response.changed, all, response.for_all_agents)
+        self.check_cluster_wide_applied(response.changed, all, response.for_all_agents)
     }
 
     /// Returns `names`, unless a cluster-wide change was requested and not applied. An older agent
     /// ignores the flag and changes only its own schedules.
-    fn check_scope(
+    fn check_cluster_wide_applied(
         &self,
         names: Vec<String>,
         requested_for_all: bool,
@@ -249,25 +249,28 @@ impl Client {
     ) -> Result<A, Error> {
         let mut channel = self.channel.clone();
         // Check the connection first, to distinguish an unreachable agent from an unresponsive one.
-        channel.ready().await.map_err(|error| unreachable_error(&self.address, &error))?;
+        channel.ready().await.map_err(|error| agent_unreachable_error(&self.address, &error))?;
         let api = AdminClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        rpc(api).await.map(Response::into_inner).map_err(|status| self.status_error(&status))
+        rpc(api)
+            .await
+            .map(Response::into_inner)
+            .map_err(|status| self.error_from_grpc_status(&status))
     }
 
-    fn status_error(&self, status: &Status) -> Error {
-        error::from_status(&self.address, status)
+    fn error_from_grpc_status(&self, status: &Status) -> Error {
+        error::from_grpc_status(&self.address, status)
     }
 
     fn invalid_response(&self, reason: impl Into<String>) -> Error {
         Error::Answer { address: self.address.clone(), reason: reason.into() }
     }
 
-    fn parse<T: serde::de::DeserializeOwned>(&self, json: &str) -> Result<T, Error> {
+    fn parse_json_response<T: serde::de::DeserializeOwned>(&self, json: &str) -> Result<T, Error> {
         serde_json::from_str(json).map_err(|error| self.invalid_response(error.to_string()))
     }
 }
 
-fn unreachable_error(address: &str, error: &dyn std::error::Error) -> Error {
+fn agent_unreachable_error(address: &str, error: &dyn std::error::Error) -> Error {
     Error::Unreachable { address: address.to_owned(), reason: error::format_error_chain(error) }
 }
 
@@ -296,7 +299,7 @@ async fn connect_unix(address: &str, path: &Path) -> Result<Channel, Error> {
     });
     let endpoint = with_timeouts(Endpoint::from_static("http://agent"));
     let connected = endpoint.connect_with_connector(connector).await;
-    connected.map_err(|error| unreachable_error(address, &error))
+    connected.map_err(|error| agent_unreachable_error(address, &error))
 }
 
 async fn connect_tls(address: &str, credentials: &Credentials) -> Result<Channel, Error> {
@@ -341,7 +344,7 @@ async fn connect_tls(address: &str, credentials: &Credentials) -> Result<Channel
     // The connector handles TLS. An `https://` URI would make tonic use its own TLS support.
     let endpoint = with_timeouts(Endpoint::from_static("http://agent"));
     let connected = endpoint.connect_with_connector(connector).await;
-    connected.map_err(|error| unreachable_error(address, &error))
+    connected.map_err(|error| agent_unreachable_error(address, &error))
 }
 
 fn with_timeouts(endpoint: Endpoint) -> Endpoint {

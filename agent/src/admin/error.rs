@@ -100,15 +100,16 @@ pub enum Error {
     },
 }
 
-const NO_REQUEST_SENT: &str = "No request was sent to the agent.";
-const MAY_BE_IN_PROGRESS: &str = "The agent may still be processing the request.";
+const NO_REQUEST_SENT_NOTE: &str = "No request was sent to the agent.";
+const MAY_BE_IN_PROGRESS_NOTE: &str = "The agent may still be processing the request.";
 
 impl Diagnose for Error {
     fn diagnosis(&self) -> Diagnosis {
         use ExitCode::{Failed, Usage};
         let permanent =
-            |code, next: &'static str| Diagnosis::permanent(code, NO_REQUEST_SENT, next);
-        let transient = |next: &'static str| Diagnosis::transient(Failed, NO_REQUEST_SENT, next);
+            |code, next: &'static str| Diagnosis::permanent(code, NO_REQUEST_SENT_NOTE, next);
+        let transient =
+            |next: &'static str| Diagnosis::transient(Failed, NO_REQUEST_SENT_NOTE, next);
         match self {
             Self::Address { .. } => permanent(
                 Usage,
@@ -117,7 +118,7 @@ impl Diagnose for Error {
             ),
             Self::NotRunning { .. } => Diagnosis::transient(
                 Failed,
-                NO_REQUEST_SENT,
+                NO_REQUEST_SENT_NOTE,
                 message![
                     "Start the agent with ",
                     Subcommand::Agent.args(["--config", "FILE"]),
@@ -153,10 +154,10 @@ impl Diagnose for Error {
                  and run the command once for each agent.",
             ),
             Self::Lost { .. } => {
-                transient("Check the agent's log, then retry.").with_safe(MAY_BE_IN_PROGRESS)
+                transient("Check the agent's log, then retry.").with_safe(MAY_BE_IN_PROGRESS_NOTE)
             }
             Self::Answer { .. } => permanent(Failed, "Use the same etcdr version as the agent.")
-                .with_safe(MAY_BE_IN_PROGRESS),
+                .with_safe(MAY_BE_IN_PROGRESS_NOTE),
             Self::Refused { safe, next, next_parts, exit_code, .. } => Diagnosis::transient(
                 *exit_code,
                 safe.clone(),
@@ -167,7 +168,7 @@ impl Diagnose for Error {
 }
 
 /// Converts an error to a gRPC status, with its diagnosis in the status details.
-pub(super) fn to_status(error: &dyn Diagnose) -> Status {
+pub(super) fn to_grpc_status(error: &dyn Diagnose) -> Status {
     let Diagnosis { permanent, code, safe, next, next_parts } = error.diagnosis();
     let failure = pb::Failure {
         safe: safe.into_owned(),
@@ -181,7 +182,7 @@ pub(super) fn to_status(error: &dyn Diagnose) -> Status {
 }
 
 /// Converts a gRPC status from the agent at `address` to an error.
-pub(super) fn from_status(address: &str, status: &Status) -> Error {
+pub(super) fn from_grpc_status(address: &str, status: &Status) -> Error {
     let address = address.to_owned();
     let message: String = status.message().chars().filter(|c| !c.is_control()).take(1000).collect();
 

@@ -34,13 +34,13 @@ use super::Error;
 #[derive(Debug)]
 pub struct Listener {
     address: String,
-    pub(super) socket: Socket,
+    pub(super) socket: ListeningSocket,
 }
 
 #[derive(Debug)]
-pub(super) enum Socket {
+pub(super) enum ListeningSocket {
     Unix { listener: UnixListener, path: PathBuf, inode: u64 },
-    Tcp { listener: TcpListener, certificates: Arc<ReloadingCertificates> },
+    Tcp { listener: TcpListener, certificates: Arc<ReloadingTlsConfig> },
 }
 
 impl Listener {
@@ -62,8 +62,8 @@ impl Listener {
         };
 
         let address = match &socket {
-            Socket::Unix { .. } => address,
-            Socket::Tcp { listener, .. } => {
+            ListeningSocket::Unix { .. } => address,
+            ListeningSocket::Tcp { listener, .. } => {
                 listener.local_addr().map_or(address, |socket_address| socket_address.to_string())
             }
         };
@@ -79,7 +79,7 @@ impl Listener {
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        if let Socket::Unix { path, inode, .. } = &self.socket
+        if let ListeningSocket::Unix { path, inode, .. } = &self.socket
             && fs::symlink_metadata(path).is_ok_and(|metadata| metadata.ino() == *inode)
         {
             // A failure cannot be reported here. The next agent detects and replaces a stale
@@ -89,7 +89,7 @@ impl Drop for Listener {
     }
 }
 
-fn bind_unix(path: &Path, address: &str) -> Result<Socket, Error> {
+fn bind_unix(path: &Path, address: &str) -> Result<ListeningSocket, Error> {
     let file_error = |source: io::Error| Error::File { path: path.to_owned(), source };
     if !path.is_absolute() {
         let reason = "the path must be absolute".to_owned();
@@ -105,15 +105,15 @@ fn bind_unix(path: &Path, address: &str) -> Result<Socket, Error> {
     let private_dir = parent.join(format!(".e{}", std::process::id()));
     let _ = fs::remove_dir_all(&private_dir);
     fs::DirBuilder::new().mode(0o700).create(&private_dir).map_err(file_error)?;
-    let bound = bind_and_move(&private_dir, path);
+    let bound = bind_socket_privately(&private_dir, path);
     let _ = fs::remove_dir_all(&private_dir);
     let (listener, inode) = bound.map_err(file_error)?;
-    Ok(Socket::Unix { listener, path: path.to_owned(), inode })
+    Ok(ListeningSocket::Unix { listener, path: path.to_owned(), inode })
 }
 
 /// Binds a socket in `private_dir`, sets its mode to 0600, and moves it to `path`. Returns the
 /// listener and the socket's inode number.
-fn bind_and_move(private_dir: &Path, path: &Path) -> io::Result<(UnixListener, u64)> {
+fn bind_socket_privately(private_dir: &Path, path: &Path) -> io::Result<(UnixListener, u64)> {
     let temp_path = private_dir.join("s");
     let listener = unix::UnixListener::bind(&temp_path)?;
     listener.set_nonblocking(true)?;
@@ -141,7 +141,7 @@ fn check_socket_path(path: &Path) -> Result<(), Error> {
     }
 }
 
-fn bind_tcp(config: &AdminConfig, address: &str) -> Result<Socket, Error> {
+fn bind_tcp(config: &AdminConfig, address: &str) -> Result<ListeningSocket, Error> {
     let address_error =
         |reason: &str| Error::Address { address: address.to_owned(), reason: reason.to_owned() };
     let (Some(cacert), Some(cert), Some(key)) = (&config.cacert, &config.cert, &config.key) else {
@@ -152,15 +152,14 @@ fn bind_tcp(config: &AdminConfig, address: &str) -> Result<Socket, Error> {
 
     let socket_address: SocketAddr =
         address.parse().map_err(|_| address_error("expected an IP address and port"))?;
-    let certificates =
-        ReloadingCertificates::load([cacert, cert, key].map(PathBuf::from), address)?;
+    let certificates = ReloadingTlsConfig::load([cacert, cert, key].map(PathBuf::from), address)?;
 
     let listen_error =
         |error: io::Error| Error::Listen { address: address.to_owned(), reason: error.to_string() };
     let listener = std::net::TcpListener::bind(socket_address).map_err(listen_error)?;
     listener.set_nonblocking(true).map_err(listen_error)?;
     let listener = TcpListener::from_std(listener).map_err(listen_error)?;
-    Ok(Socket::Tcp { listener, certificates: Arc::new(certificates) })
+    Ok(ListeningSocket::Tcp { listener, certificates: Arc::new(certificates) })
 }
 
 // Accepting connections.
@@ -173,13 +172,13 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The timeout for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
+trait DuplexStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Duplex for S {}
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> DuplexStream for S {}
 
 /// An established connection, which counts toward [`MAX_CONNECTIONS`] until it is dropped.
 pub(super) struct Connection {
-    stream: Box<dyn Duplex>,
+    stream: Box<dyn DuplexStream>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -198,7 +197,7 @@ pub(super) fn incoming_connections(
                     }
                 }
                 accepted = accept(listener, &permits) => match accepted {
-                    Ok(socket) => drop(handshakes.spawn(handshake(socket))),
+                    Ok(socket) => drop(handshakes.spawn(perform_tls_handshake(socket))),
                     Err(error) => {
                         tracing::debug!("cannot accept an admin API connection: {error}");
                         tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
@@ -212,14 +211,16 @@ pub(super) fn incoming_connections(
 /// An accepted socket before its TLS handshake, with its connection permit.
 enum AcceptedSocket {
     Unix(UnixStream, OwnedSemaphorePermit),
-    Tcp(TcpStream, OwnedSemaphorePermit, Arc<ReloadingCertificates>),
+    Tcp(TcpStream, OwnedSemaphorePermit, Arc<ReloadingTlsConfig>),
 }
 
 async fn accept(listener: &Listener, permits: &Arc<Semaphore>) -> io::Result<AcceptedSocket> {
     let permit = Arc::clone(permits).acquire_owned().await.map_err(io::Error::other)?;
     Ok(match &listener.socket {
-        Socket::Unix { listener, .. } => AcceptedSocket::Unix(listener.accept().await?.0, permit),
-        Socket::Tcp { listener, certificates } => {
+        ListeningSocket::Unix { listener, .. } => {
+            AcceptedSocket::Unix(listener.accept().await?.0, permit)
+        }
+        ListeningSocket::Tcp { listener, certificates } => {
             AcceptedSocket::Tcp(listener.accept().await?.0, permit, Arc::clone(certificates))
         }
     })
@@ -227,7 +228,7 @@ async fn accept(listener: &Listener, permits: &Arc<Semaphore>) -> io::Result<Acc
 
 /// Performs the TLS handshake on a TCP socket. A Unix socket needs none. Returns `None` if the
 /// client does not present a trusted certificate in time.
-async fn handshake(accepted: AcceptedSocket) -> Option<Connection> {
+async fn perform_tls_handshake(accepted: AcceptedSocket) -> Option<Connection> {
     let (socket, permit, certificates) = match accepted {
         AcceptedSocket::Unix(stream, permit) => {
             return Some(Connection { stream: Box::new(stream), _permit: permit });
@@ -291,29 +292,29 @@ const MAX_PEM_BYTES: u64 = 1 << 20;
 ///
 /// The files are read again for each connection, because certificates are renewed while the agent
 /// runs. A client certificate is always required, regardless of the files' contents.
-pub(super) struct ReloadingCertificates {
+pub(super) struct ReloadingTlsConfig {
     /// The paths of the CA certificate, the server certificate and the private key.
-    files: [PathBuf; 3],
-    loaded: Mutex<LoadedCertificates>,
+    pem_paths: [PathBuf; 3],
+    loaded: Mutex<LoadedTlsConfig>,
 }
 
 /// The most recent valid TLS configuration.
-struct LoadedCertificates {
+struct LoadedTlsConfig {
     /// The contents of the files from which `config` was built.
-    contents: [Vec<u8>; 3],
+    pem_contents: [Vec<u8>; 3],
     config: Arc<ServerConfig>,
     /// The reason why the current files are unusable, which is kept so that it is logged only once.
     last_error: Option<String>,
 }
 
-impl fmt::Debug for ReloadingCertificates {
+impl fmt::Debug for ReloadingTlsConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Omit `loaded`, which contains the private key.
-        f.debug_struct("Certificates").field("files", &self.files).finish_non_exhaustive()
+        f.debug_struct("Certificates").field("files", &self.pem_paths).finish_non_exhaustive()
     }
 }
 
-impl ReloadingCertificates {
+impl ReloadingTlsConfig {
     /// Loads the CA certificate, the server certificate and the private key, in that order.
     ///
     /// # Errors
@@ -321,24 +322,28 @@ impl ReloadingCertificates {
     /// form a valid TLS configuration.
     pub(super) fn load(files: [PathBuf; 3], address: &str) -> Result<Self, Error> {
         let contents = read_pem_files(&files)?;
-        let config = server_config(&contents).map_err(|error| Error::Listen {
+        let config = build_tls_server_config(&contents).map_err(|error| Error::Listen {
             address: address.to_owned(),
             reason: error.to_string(),
         })?;
         Ok(Self {
-            files,
-            loaded: Mutex::new(LoadedCertificates { contents, config, last_error: None }),
+            pem_paths: files,
+            loaded: Mutex::new(LoadedTlsConfig {
+                pem_contents: contents,
+                config,
+                last_error: None,
+            }),
         })
     }
 
     /// Reads the files and returns the current TLS configuration. Returns the previous
     /// configuration if the files are unusable, for example during a renewal. This function blocks.
     pub(super) fn current(&self) -> Arc<ServerConfig> {
-        let contents = read_pem_files(&self.files).map_err(|error| error.to_string());
+        let contents = read_pem_files(&self.pem_paths).map_err(|error| error.to_string());
         let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
-        match contents
-            .and_then(|contents| loaded.update(contents).map_err(|error| error.to_string()))
-        {
+        match contents.and_then(|contents| {
+            loaded.rebuild_if_changed(contents).map_err(|error| error.to_string())
+        }) {
             Ok(()) => loaded.last_error = None,
             Err(reason) if loaded.last_error.as_ref() == Some(&reason) => {}
             Err(reason) => {
@@ -353,12 +358,12 @@ impl ReloadingCertificates {
     }
 }
 
-impl LoadedCertificates {
+impl LoadedTlsConfig {
     /// Rebuilds the TLS configuration if the files' contents have changed.
-    fn update(&mut self, contents: [Vec<u8>; 3]) -> Result<(), TlsFilesError> {
-        if contents != self.contents {
-            self.config = server_config(&contents)?;
-            self.contents = contents;
+    fn rebuild_if_changed(&mut self, contents: [Vec<u8>; 3]) -> Result<(), TlsFilesError> {
+        if contents != self.pem_contents {
+            self.config = build_tls_server_config(&contents)?;
+            self.pem_contents = contents;
             tracing::info!("reloaded the admin API certificates");
         }
         Ok(())
@@ -366,7 +371,9 @@ impl LoadedCertificates {
 }
 
 /// Builds a TLS configuration that accepts only clients with a certificate signed by the CA.
-fn server_config([ca_cert, cert, key]: &[Vec<u8>; 3]) -> Result<Arc<ServerConfig>, TlsFilesError> {
+fn build_tls_server_config(
+    [ca_cert, cert, key]: &[Vec<u8>; 3],
+) -> Result<Arc<ServerConfig>, TlsFilesError> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let client_verifier =
         etcdr_node::client_cert_verifier(parse_certificates(ca_cert)?, &provider)?;

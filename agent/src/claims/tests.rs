@@ -30,7 +30,7 @@ pub(crate) fn lineage(cluster_id: Option<u64>) -> Lineage {
 }
 
 pub(crate) fn agent(number: usize) -> AgentIdentity {
-    AgentIdentity { instance: format!("i{number}"), agent: format!("a{number}") }
+    AgentIdentity { instance_id: format!("i{number}"), name: format!("a{number}") }
 }
 
 fn slot() -> Slot {
@@ -41,9 +41,14 @@ async fn acquire_as<'a>(
     store: &'a Repository,
     identity: &'a AgentIdentity,
     rank: usize,
-) -> ClaimResult<'a> {
-    let terms = ClaimTerms { rank, silent_since: Instant::now(), member: None, takeover: TAKEOVER };
-    acquire(store, slot(), identity, terms, &clock, |_| {}).await.unwrap()
+) -> LockAcquisition<'a> {
+    let terms = LockParameters {
+        agent_rank: rank,
+        peers_inactive_since: Instant::now(),
+        local_member: None,
+        takeover_period: TAKEOVER,
+    };
+    acquire_run_lock(store, slot(), identity, terms, &clock, |_| {}).await.unwrap()
 }
 
 fn snapshot_id() -> SnapshotId {
@@ -70,28 +75,38 @@ fn manifest(cluster: Option<u64>) -> Manifest {
 async fn clusters_with_the_same_name_use_separate_locks() {
     let store = repository().await;
     let (first, second) = (agent(1), agent(2));
-    let terms =
-        ClaimTerms { rank: 0, silent_since: Instant::now(), member: None, takeover: TAKEOVER };
+    let terms = LockParameters {
+        agent_rank: 0,
+        peers_inactive_since: Instant::now(),
+        local_member: None,
+        takeover_period: TAKEOVER,
+    };
 
     for (identity, cluster) in [(&first, 7), (&second, 8)] {
         let slot = Slot { lineage: lineage(Some(cluster)), ..slot() };
-        let result = acquire(&store, slot, identity, terms, &clock, |_| {}).await.unwrap();
-        let ClaimResult::Held(held, _) = result else { panic!("{cluster} lost its tick") };
+        let result = acquire_run_lock(&store, slot, identity, terms, &clock, |_| {}).await.unwrap();
+        let LockAcquisition::Held(held, _) = result else { panic!("{cluster} lost its tick") };
         held.may_commit(&manifest(Some(cluster))).await.unwrap();
-        held.mark_done(vec![snapshot_id()]).await.unwrap();
+        held.mark_run_complete(vec![snapshot_id()]).await.unwrap();
     }
 
     // Another agent of the first cluster finds that its cluster's run is complete.
-    let ClaimResult::Done(record) = acquire_as(&store, &second, 0).await else { panic!() };
-    assert_eq!(record.agent, first.agent);
+    let LockAcquisition::RunAlreadyComplete(record) = acquire_as(&store, &second, 0).await else {
+        panic!()
+    };
+    assert_eq!(record.agent, first.name);
 }
 
 /// Agents with and without the cluster ID use different locks for the same run. Both locks can be
 /// held at once, but only one of them may produce a snapshot.
 #[tokio::test(start_paused = true)]
 async fn lock_allows_commits_only_for_its_own_cluster() {
-    let terms =
-        ClaimTerms { rank: 0, silent_since: Instant::now(), member: None, takeover: TAKEOVER };
+    let terms = LockParameters {
+        agent_rank: 0,
+        peers_inactive_since: Instant::now(),
+        local_member: None,
+        takeover_period: TAKEOVER,
+    };
     // A snapshot without a cluster ID, from a member too overloaded to report its status, is
     // accepted under any lock.
     let cases = [
@@ -105,8 +120,9 @@ async fn lock_allows_commits_only_for_its_own_cluster() {
         let store = repository().await;
         let identity = agent(1);
         let slot = Slot { lineage: lineage(lock_cluster), ..slot() };
-        let result = acquire(&store, slot.clone(), &identity, terms, &clock, |_| {}).await.unwrap();
-        let ClaimResult::Held(held, _) = result else { panic!("{lock_cluster:?}") };
+        let result =
+            acquire_run_lock(&store, slot.clone(), &identity, terms, &clock, |_| {}).await.unwrap();
+        let LockAcquisition::Held(held, _) = result else { panic!("{lock_cluster:?}") };
 
         let commit_result = held.may_commit(&manifest(snapshot_cluster)).await;
         assert_eq!(
@@ -129,12 +145,12 @@ async fn only_one_of_many_equally_ranked_agents_acquires_the_lock() {
     let agents: Vec<_> = (0..16).map(agent).collect();
     let attempts = agents.iter().map(|identity| async {
         match acquire_as(&store, identity, 0).await {
-            ClaimResult::Held(held, _) => {
+            LockAcquisition::Held(held, _) => {
                 held.may_commit(&manifest(Some(7))).await.unwrap();
-                held.mark_done(vec![snapshot_id()]).await.unwrap();
+                held.mark_run_complete(vec![snapshot_id()]).await.unwrap();
                 1
             }
-            ClaimResult::Done(_) => 0,
+            LockAcquisition::RunAlreadyComplete(_) => 0,
         }
     });
 
@@ -146,13 +162,13 @@ async fn only_one_of_many_equally_ranked_agents_acquires_the_lock() {
 async fn stale_lock_is_taken_over_and_previous_holder_cannot_commit() {
     let store = repository().await;
     let (first, second) = (agent(1), agent(2));
-    let ClaimResult::Held(first_lock, ClaimOutcome::Won) = acquire_as(&store, &first, 0).await
+    let LockAcquisition::Held(first_lock, ClaimOutcome::Won) = acquire_as(&store, &first, 0).await
     else {
         panic!()
     };
 
     let start = Instant::now();
-    let ClaimResult::Held(second_lock, ClaimOutcome::TakenOver) =
+    let LockAcquisition::Held(second_lock, ClaimOutcome::TakenOver) =
         acquire_as(&store, &second, 1).await
     else {
         panic!()
@@ -166,25 +182,25 @@ async fn stale_lock_is_taken_over_and_previous_holder_cannot_commit() {
         "{commit_result:?}"
     );
     second_lock.may_commit(&manifest(Some(7))).await.unwrap();
-    assert!(matches!(first_lock.mark_done(vec![]).await, Err(Error::ClaimLost { .. })));
+    assert!(matches!(first_lock.mark_run_complete(vec![]).await, Err(Error::ClaimLost { .. })));
 }
 
 #[tokio::test(start_paused = true)]
 async fn renewed_lock_is_not_taken_over() {
     let store = repository().await;
     let (first, second) = (agent(1), agent(2));
-    let ClaimResult::Held(held, _) = acquire_as(&store, &first, 0).await else { panic!() };
+    let LockAcquisition::Held(held, _) = acquire_as(&store, &first, 0).await else { panic!() };
 
     let work = async {
         tokio::select! {
             () = sleep(TAKEOVER * 10) => {}
             () = held.renew_until_lost() => panic!("lost"),
         }
-        held.mark_done(vec![snapshot_id()]).await.unwrap();
+        held.mark_run_complete(vec![snapshot_id()]).await.unwrap();
     };
 
     let (second_result, ()) = tokio::join!(acquire_as(&store, &second, 1), work);
-    let ClaimResult::Done(record) = second_result else {
+    let LockAcquisition::RunAlreadyComplete(record) = second_result else {
         panic!("taken from a holder that is alive")
     };
     assert_eq!(record.agent, "a1");
@@ -194,11 +210,11 @@ async fn renewed_lock_is_not_taken_over() {
 async fn released_lock_is_acquired_without_waiting() {
     let store = repository().await;
     let (first, second) = (agent(1), agent(2));
-    let ClaimResult::Held(held, _) = acquire_as(&store, &first, 0).await else { panic!() };
+    let LockAcquisition::Held(held, _) = acquire_as(&store, &first, 0).await else { panic!() };
     held.release(&etcdr_operations::Error::NoEndpoint).await.unwrap();
 
     let start = Instant::now();
-    let ClaimResult::Held(..) = acquire_as(&store, &second, 1).await else { panic!() };
+    let LockAcquisition::Held(..) = acquire_as(&store, &second, 1).await else { panic!() };
     assert!(start.elapsed() < TAKEOVER / 2, "{:?}", start.elapsed());
 }
 
@@ -206,11 +222,11 @@ async fn released_lock_is_acquired_without_waiting() {
 async fn agent_reacquires_its_own_open_lock_without_waiting() {
     let store = repository().await;
     let first = agent(1);
-    let ClaimResult::Held(held, _) = acquire_as(&store, &first, 0).await else { panic!() };
+    let LockAcquisition::Held(held, _) = acquire_as(&store, &first, 0).await else { panic!() };
     drop(held);
 
     let start = Instant::now();
-    let ClaimResult::Held(..) = acquire_as(&store, &first, 0).await else { panic!() };
+    let LockAcquisition::Held(..) = acquire_as(&store, &first, 0).await else { panic!() };
     assert!(start.elapsed() < TAKEOVER / 2, "{:?}", start.elapsed());
 }
 
@@ -219,7 +235,7 @@ async fn second_ranked_agent_waits_one_takeover_period() {
     let store = repository().await;
     let second = agent(2);
     let start = Instant::now();
-    let ClaimResult::Held(_, ClaimOutcome::Won) = acquire_as(&store, &second, 1).await else {
+    let LockAcquisition::Held(_, ClaimOutcome::Won) = acquire_as(&store, &second, 1).await else {
         panic!()
     };
     assert!(start.elapsed() >= TAKEOVER, "{:?}", start.elapsed());

@@ -7,9 +7,9 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::claim::ClaimStage;
 
 use super::*;
-use crate::claims::MAX_POLL_INTERVAL;
+use crate::claims::MAX_LOCK_POLL_INTERVAL;
 use crate::claims::tests::{TAKEOVER, agent, lineage, repository};
-use crate::claims::{self, AgentIdentity, ClaimTerms};
+use crate::claims::{self, AgentIdentity, LockParameters};
 
 /// Returns a unique time within the same second, so that two lock records of one agent differ.
 fn clock() -> DateTime<Utc> {
@@ -22,36 +22,46 @@ fn slot(schedule: &str) -> Slot {
     Slot { lineage: lineage(Some(7)), schedule: schedule.to_owned(), tick: clock() }
 }
 
-fn terms() -> ClaimTerms {
-    ClaimTerms { rank: 0, silent_since: Instant::now(), member: None, takeover: TAKEOVER }
+fn terms() -> LockParameters {
+    LockParameters {
+        agent_rank: 0,
+        peers_inactive_since: Instant::now(),
+        local_member: None,
+        takeover_period: TAKEOVER,
+    }
 }
 
 async fn acquire_lock<'a>(
     store: &'a Repository,
     identity: &'a AgentIdentity,
     schedule: &str,
-) -> HeldClaim<'a> {
-    claims::acquire_unscheduled(store, slot(schedule), identity, terms(), &clock).await.unwrap()
+) -> HeldRunLock<'a> {
+    claims::acquire_unscheduled_lock(store, slot(schedule), identity, terms(), &clock)
+        .await
+        .unwrap()
 }
 
 /// Keeps renewing `held` for `duration`, and then marks the run as complete.
-async fn hold_and_finish(held: &HeldClaim<'_>, duration: Duration) {
+async fn hold_and_finish(held: &HeldRunLock<'_>, duration: Duration) {
     tokio::select! {
         () = sleep(duration) => {}
         () = held.renew_until_lost() => panic!("lost"),
     }
-    held.mark_done(Vec::new()).await.unwrap();
+    held.mark_run_complete(Vec::new()).await.unwrap();
 }
 
 /// Runs the check that a defragmentation round performs before it acquires its lock.
-async fn check_blocker(store: &Repository, liveness: &mut LivenessTracker) -> Option<Refusal> {
-    find_defragmentation_blocker(store, &slot(DEFRAGMENT_SCHEDULE), liveness, TAKEOVER)
+async fn check_blocker(store: &Repository, liveness: &mut LockLivenessTracker) -> Option<Refusal> {
+    find_defragmentation_blocker(store, &slot(DEFRAGMENT_LOCK_NAME), liveness, TAKEOVER)
         .await
         .unwrap()
 }
 
 /// Waits for defragmentation as a snapshot does. Returns the agent that it waited for, if any.
-async fn wait_as_snapshot(store: &Repository, liveness: &Mutex<LivenessTracker>) -> Option<String> {
+async fn wait_as_snapshot(
+    store: &Repository,
+    liveness: &Mutex<LockLivenessTracker>,
+) -> Option<String> {
     let mut holder = None;
     let on_wait = |record: &ClaimRecord| holder = Some(record.agent.clone());
     wait_for_defragmentation(store, &lineage(Some(7)), liveness, TAKEOVER, on_wait).await.unwrap();
@@ -68,15 +78,16 @@ async fn locks_conflict_unless_they_belong_to_another_cluster() {
         let store = repository().await;
         let other = agent(2);
         let capture = Slot { lineage: lineage(cluster), ..slot("hourly") };
-        let held =
-            claims::acquire_unscheduled(&store, capture, &other, terms(), &clock).await.unwrap();
-        let open = conflicting_claims(&store, &slot(DEFRAGMENT_SCHEDULE)).await.unwrap();
+        let held = claims::acquire_unscheduled_lock(&store, capture, &other, terms(), &clock)
+            .await
+            .unwrap();
+        let open = find_conflicting_locks(&store, &slot(DEFRAGMENT_LOCK_NAME)).await.unwrap();
         assert_eq!(!open.is_empty(), conflicts, "a capture of {cluster:?}");
-        held.mark_done(Vec::new()).await.unwrap();
+        held.mark_run_complete(Vec::new()).await.unwrap();
 
-        let round = Slot { lineage: lineage(cluster), ..slot(DEFRAGMENT_SCHEDULE) };
+        let round = Slot { lineage: lineage(cluster), ..slot(DEFRAGMENT_LOCK_NAME) };
         let _held =
-            claims::acquire_unscheduled(&store, round, &other, terms(), &clock).await.unwrap();
+            claims::acquire_unscheduled_lock(&store, round, &other, terms(), &clock).await.unwrap();
         let wait_result =
             tokio::time::timeout(TAKEOVER / 2, wait_as_snapshot(&store, &Mutex::default())).await;
         assert_eq!(wait_result.is_err(), conflicts, "a round of {cluster:?}");
@@ -87,9 +98,10 @@ async fn locks_conflict_unless_they_belong_to_another_cluster() {
 async fn snapshot_waits_for_running_defragmentation_and_reports_its_agent() {
     let store = repository().await;
     let (first, second) = (agent(1), agent(2));
-    let round = acquire_lock(&store, &first, DEFRAGMENT_SCHEDULE).await;
-    let refusal =
-        admit_defragmentation(&store, &round, &mut LivenessTracker::default()).await.unwrap();
+    let round = acquire_lock(&store, &first, DEFRAGMENT_LOCK_NAME).await;
+    let refusal = release_lock_on_conflict(&store, &round, &mut LockLivenessTracker::default())
+        .await
+        .unwrap();
     assert_eq!(refusal, None);
 
     let start = Instant::now();
@@ -104,7 +116,10 @@ async fn snapshot_waits_for_running_defragmentation_and_reports_its_agent() {
 
     let ((holder, elapsed), ()) = tokio::join!(capture, hold_and_finish(&round, TAKEOVER * 5));
     assert_eq!(holder.as_deref(), Some("a1"));
-    assert!(elapsed >= TAKEOVER * 5 && elapsed <= TAKEOVER * 5 + MAX_POLL_INTERVAL, "{elapsed:?}");
+    assert!(
+        elapsed >= TAKEOVER * 5 && elapsed <= TAKEOVER * 5 + MAX_LOCK_POLL_INTERVAL,
+        "{elapsed:?}"
+    );
     assert_eq!(wait_as_snapshot(&store, &Mutex::default()).await, None, "it is over");
 }
 
@@ -112,11 +127,11 @@ async fn snapshot_waits_for_running_defragmentation_and_reports_its_agent() {
 async fn defragmentation_is_refused_while_a_snapshot_is_running() {
     let store = repository().await;
     let (first, second) = (agent(1), agent(2));
-    for (schedule, expected_schedule) in [("hourly", Some("hourly")), (ON_DEMAND_SCHEDULE, None)] {
+    for (schedule, expected_schedule) in [("hourly", Some("hourly")), (ON_DEMAND_LOCK_NAME, None)] {
         let capture = acquire_lock(&store, &first, schedule).await;
         let round = async {
             let start = Instant::now();
-            let refusal = check_blocker(&store, &mut LivenessTracker::default()).await;
+            let refusal = check_blocker(&store, &mut LockLivenessTracker::default()).await;
             assert_eq!(refusal, blocked_by_snapshot("a1", expected_schedule));
             assert!(start.elapsed() < TAKEOVER / 2, "{:?}", start.elapsed());
             // The refused round has not blocked any snapshot.
@@ -124,11 +139,11 @@ async fn defragmentation_is_refused_while_a_snapshot_is_running() {
         };
         tokio::join!(round, hold_and_finish(&capture, TAKEOVER * 2));
 
-        let mut liveness = LivenessTracker::default();
+        let mut liveness = LockLivenessTracker::default();
         assert_eq!(check_blocker(&store, &mut liveness).await, None, "it is over");
-        let round = acquire_lock(&store, &second, DEFRAGMENT_SCHEDULE).await;
-        assert_eq!(admit_defragmentation(&store, &round, &mut liveness).await.unwrap(), None);
-        round.mark_done(Vec::new()).await.unwrap();
+        let round = acquire_lock(&store, &second, DEFRAGMENT_LOCK_NAME).await;
+        assert_eq!(release_lock_on_conflict(&store, &round, &mut liveness).await.unwrap(), None);
+        round.mark_run_complete(Vec::new()).await.unwrap();
     }
 }
 
@@ -136,10 +151,10 @@ async fn defragmentation_is_refused_while_a_snapshot_is_running() {
 async fn snapshot_wins_over_simultaneous_defragmentation() {
     let store = repository().await;
     let (first, second) = (agent(1), agent(2));
-    let mut liveness = LivenessTracker::default();
+    let mut liveness = LockLivenessTracker::default();
     assert_eq!(check_blocker(&store, &mut liveness).await, None);
 
-    let round = acquire_lock(&store, &first, DEFRAGMENT_SCHEDULE).await;
+    let round = acquire_lock(&store, &first, DEFRAGMENT_LOCK_NAME).await;
     let capture = acquire_lock(&store, &second, "hourly").await;
     let run_capture = async {
         let holder = wait_as_snapshot(&store, &Mutex::default()).await;
@@ -148,7 +163,7 @@ async fn snapshot_wins_over_simultaneous_defragmentation() {
     };
     let refuse_round = async {
         sleep(Duration::from_secs(1)).await;
-        let refusal = admit_defragmentation(&store, &round, &mut liveness).await.unwrap();
+        let refusal = release_lock_on_conflict(&store, &round, &mut liveness).await.unwrap();
         assert_eq!(refusal, blocked_by_snapshot("a2", Some("hourly")));
         let claim = store.newest_claim(round.slot()).await.unwrap().unwrap();
         assert!(matches!(claim.record.stage, ClaimStage::Failed { .. }), "{claim:?}");
@@ -156,11 +171,11 @@ async fn snapshot_wins_over_simultaneous_defragmentation() {
 
     let start = Instant::now();
     tokio::join!(run_capture, refuse_round);
-    assert!(start.elapsed() <= TAKEOVER + MAX_POLL_INTERVAL, "{:?}", start.elapsed());
+    assert!(start.elapsed() <= TAKEOVER + MAX_LOCK_POLL_INTERVAL, "{:?}", start.elapsed());
 
     assert_eq!(check_blocker(&store, &mut liveness).await, None);
-    let round = acquire_lock(&store, &first, DEFRAGMENT_SCHEDULE).await;
-    assert_eq!(admit_defragmentation(&store, &round, &mut liveness).await.unwrap(), None);
+    let round = acquire_lock(&store, &first, DEFRAGMENT_LOCK_NAME).await;
+    assert_eq!(release_lock_on_conflict(&store, &round, &mut liveness).await.unwrap(), None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -170,17 +185,18 @@ async fn stale_snapshot_lock_delays_defragmentation_by_one_takeover_period() {
     drop(acquire_lock(&store, &first, "hourly").await);
 
     let start = Instant::now();
-    let mut liveness = LivenessTracker::default();
+    let mut liveness = LockLivenessTracker::default();
     assert_eq!(check_blocker(&store, &mut liveness).await, None);
     let elapsed = start.elapsed();
-    assert!(elapsed >= TAKEOVER && elapsed <= TAKEOVER + MAX_POLL_INTERVAL, "{elapsed:?}");
+    assert!(elapsed >= TAKEOVER && elapsed <= TAKEOVER + MAX_LOCK_POLL_INTERVAL, "{elapsed:?}");
 
-    let round = acquire_lock(&store, &second, DEFRAGMENT_SCHEDULE).await;
-    assert_eq!(admit_defragmentation(&store, &round, &mut liveness).await.unwrap(), None);
+    let round = acquire_lock(&store, &second, DEFRAGMENT_LOCK_NAME).await;
+    assert_eq!(release_lock_on_conflict(&store, &round, &mut liveness).await.unwrap(), None);
 
     // A holder that has never been observed is not known to be dead.
-    let refusal =
-        admit_defragmentation(&store, &round, &mut LivenessTracker::default()).await.unwrap();
+    let refusal = release_lock_on_conflict(&store, &round, &mut LockLivenessTracker::default())
+        .await
+        .unwrap();
     assert_eq!(refusal, blocked_by_snapshot("a1", Some("hourly")));
 }
 
@@ -188,13 +204,13 @@ async fn stale_snapshot_lock_delays_defragmentation_by_one_takeover_period() {
 async fn stale_defragmentation_lock_delays_only_the_first_snapshot() {
     let store = repository().await;
     let first = agent(1);
-    drop(acquire_lock(&store, &first, DEFRAGMENT_SCHEDULE).await);
+    drop(acquire_lock(&store, &first, DEFRAGMENT_LOCK_NAME).await);
 
     let start = Instant::now();
     let liveness = Mutex::default();
     assert_eq!(wait_as_snapshot(&store, &liveness).await.as_deref(), Some("a1"));
     let elapsed = start.elapsed();
-    assert!(elapsed >= TAKEOVER && elapsed <= TAKEOVER + MAX_POLL_INTERVAL, "{elapsed:?}");
+    assert!(elapsed >= TAKEOVER && elapsed <= TAKEOVER + MAX_LOCK_POLL_INTERVAL, "{elapsed:?}");
 
     assert_eq!(wait_as_snapshot(&store, &liveness).await, None, "known to be dead");
     assert!(start.elapsed() == elapsed, "{:?}", start.elapsed());
@@ -206,29 +222,29 @@ async fn older_snapshot_runs_and_other_rounds_block_defragmentation() {
     let (first, second) = (agent(1), agent(2));
     let slow_capture = acquire_lock(&store, &first, "hourly").await;
     let mut newest = acquire_lock(&store, &second, "daily").await;
-    newest.mark_done(Vec::new()).await.unwrap();
-    for _ in 1..MAX_CAPTURE_TICKS {
+    newest.mark_run_complete(Vec::new()).await.unwrap();
+    for _ in 1..MAX_SNAPSHOT_RUNS_TO_CHECK {
         // Each lock takes the next one-second slot, so these are newer runs.
         newest = acquire_lock(&store, &second, "hourly").await;
-        newest.mark_done(Vec::new()).await.unwrap();
+        newest.mark_run_complete(Vec::new()).await.unwrap();
         acquire_lock(&store, &second, "_prune").await;
     }
     assert_eq!(newest.slot().tick - slow_capture.slot().tick, TimeDelta::seconds(31), "32 ticks");
 
-    let mut liveness = LivenessTracker::default();
+    let mut liveness = LockLivenessTracker::default();
     let (refusal, ()) = tokio::join!(
         check_blocker(&store, &mut liveness),
         hold_and_finish(&slow_capture, TAKEOVER)
     );
     assert_eq!(refusal, blocked_by_snapshot("a1", Some("hourly")));
 
-    let round = acquire_lock(&store, &first, DEFRAGMENT_SCHEDULE).await;
-    let mut liveness = LivenessTracker::default();
-    let other_round = Slot { tick: clock() - TimeDelta::hours(1), ..slot(DEFRAGMENT_SCHEDULE) };
+    let round = acquire_lock(&store, &first, DEFRAGMENT_LOCK_NAME).await;
+    let mut liveness = LockLivenessTracker::default();
+    let other_round = Slot { tick: clock() - TimeDelta::hours(1), ..slot(DEFRAGMENT_LOCK_NAME) };
     let blocker = find_defragmentation_blocker(&store, &other_round, &mut liveness, TAKEOVER);
     let (refusal, ()) = tokio::join!(blocker, hold_and_finish(&round, TAKEOVER));
     assert_eq!(refusal.unwrap(), Some(Refusal::NotMine));
-    assert_eq!(max_ticks_to_check("_compact"), None);
+    assert_eq!(max_runs_to_check("_compact"), None);
 }
 
 /// An agent that was suspended for longer than the takeover period must not continue its round,
@@ -237,13 +253,13 @@ async fn older_snapshot_runs_and_other_rounds_block_defragmentation() {
 async fn defragmentation_lock_expires_without_renewal() {
     let store = repository().await;
     let first = agent(1);
-    let round = acquire_lock(&store, &first, DEFRAGMENT_SCHEDULE).await;
+    let round = acquire_lock(&store, &first, DEFRAGMENT_LOCK_NAME).await;
     let renewal = tokio::time::timeout(TAKEOVER * 10, round.renew_until_lost_or_expired()).await;
     assert!(renewal.is_err(), "it shows signs of life");
 
     tokio::time::advance(TAKEOVER).await;
     tokio::time::timeout(TAKEOVER, round.renew_until_lost_or_expired()).await.unwrap();
-    assert!(matches!(round.mark_done(Vec::new()).await, Err(Error::ClaimLost { .. })));
+    assert!(matches!(round.mark_run_complete(Vec::new()).await, Err(Error::ClaimLost { .. })));
 }
 
 /// Three agents repeatedly take snapshots and two agents defragment, with random delays between
@@ -285,7 +301,7 @@ async fn snapshots_and_defragmentation_never_overlap_under_random_timing() {
                         let held = if index < 3 {
                             acquire_lock(store, identity, &format!("s{index}")).await
                         } else {
-                            acquire_lock(store, identity, DEFRAGMENT_SCHEDULE).await
+                            acquire_lock(store, identity, DEFRAGMENT_LOCK_NAME).await
                         };
                         let run_once = async {
                             sleep(delays[1]).await;
@@ -293,10 +309,10 @@ async fn snapshots_and_defragmentation_never_overlap_under_random_timing() {
                                 wait_as_snapshot(store, &Mutex::default()).await;
                                 (capturing, defragmenting)
                             } else {
-                                let admission = admit_defragmentation(
+                                let admission = release_lock_on_conflict(
                                     store,
                                     &held,
-                                    &mut LivenessTracker::default(),
+                                    &mut LockLivenessTracker::default(),
                                 )
                                 .await;
                                 if admission.unwrap().is_some() {
@@ -319,7 +335,7 @@ async fn snapshots_and_defragmentation_never_overlap_under_random_timing() {
                                 "seed {seed}, side {index}"
                             );
                             own_count.fetch_sub(1, Ordering::Relaxed);
-                            held.mark_done(Vec::new()).await.unwrap();
+                            held.mark_run_complete(Vec::new()).await.unwrap();
                             1
                         };
                         done += tokio::select! {

@@ -9,7 +9,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use super::{MetricDefinition, encode, gauge, with_labels};
+use super::{MetricDefinition, encode_open_metrics, gauge, with_labels};
 
 const CLUSTER_LABELS: &[&str] = &["repository", "etcd_cluster"];
 
@@ -45,7 +45,7 @@ pub const CLUSTERS_TABLE: [MetricDefinition; 12] = [
 
 /// Returns a cluster's metric values, in the order of [`CLUSTERS_TABLE`] without its first two
 /// rows.
-fn cluster_values(cluster: &ClusterStatus) -> [f64; CLUSTERS_TABLE.len() - 2] {
+fn cluster_metric_values(cluster: &ClusterStatus) -> [f64; CLUSTERS_TABLE.len() - 2] {
     let age = |seconds: Option<u64>| seconds.map_or(f64::INFINITY, |seconds| seconds as f64);
     let timestamp = |time: Option<DateTime<Utc>>| time.map_or(0.0, |time| time.timestamp() as f64);
     [
@@ -85,10 +85,10 @@ pub fn encode_clusters(report: &ClustersReport) -> String {
         for kind in ProblemKind::ALL {
             set_problem(&[repository, name, kind.name()], cluster.has(kind).into());
         }
-        for (set, value) in other_setters.iter().zip(cluster_values(cluster)) {
+        for (set, value) in other_setters.iter().zip(cluster_metric_values(cluster)) {
             set(&[repository, name], value);
         }
     }
 
-    encode(&registry)
+    encode_open_metrics(&registry)
 }

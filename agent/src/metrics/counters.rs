@@ -13,53 +13,53 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
 use super::{
-    ByLevelOutcome, ByOutcome, ByRepository, ByScheduleOutcome, ByStage, ByTask, CLAIM_OUTCOMES,
-    register, verification_labels,
+    LOCK_OUTCOMES, OutcomeLabels, RepositoryLabels, ScheduleOutcomeLabels, SnapshotStageLabels,
+    TaskLabels, VerificationLabels, register_metric, verification_labels,
 };
 use crate::event::{Event, PruneSummary, ScheduleState};
 use etcdr_operations::capture::Stages;
 
 /// The maximum number of schedules with their own label. Further schedules share the label `other`.
-const MAX_SCHEDULES: usize = 64;
+const MAX_SCHEDULE_LABELS: usize = 64;
 /// The schedule label for on-demand snapshots.
-const ON_DEMAND: &str = "on-demand";
+const ON_DEMAND_LABEL: &str = "on-demand";
 
 /// The names of the agent's built-in tasks, which run in addition to the scheduled ones.
-const INTERNAL_TASKS: [&str; 4] = ["_members", "_store", "_ticks", "request"];
+const INTERNAL_TASK_NAMES: [&str; 4] = ["_members", "_store", "_ticks", "request"];
 
-type StageHistograms = Family<ByStage, Histogram, fn() -> Histogram>;
+type StageHistograms = Family<SnapshotStageLabels, Histogram, fn() -> Histogram>;
 
 /// The counters and histograms, and the gauges that are set directly from a single event.
-pub(super) struct Counters {
+pub(super) struct EventMetrics {
     /// The schedule and task names that have their own label value.
     labeled_schedules: Mutex<BTreeSet<String>>,
-    snapshots: Family<ByScheduleOutcome, Counter>,
-    stage_seconds: StageHistograms,
-    stage_bytes: StageHistograms,
-    read_transaction: Histogram,
-    claims: Family<ByScheduleOutcome, Counter>,
+    snapshots: Family<ScheduleOutcomeLabels, Counter>,
+    snapshot_stage_seconds: StageHistograms,
+    snapshot_stage_bytes: StageHistograms,
+    read_transaction_seconds: Histogram,
+    lock_outcomes: Family<ScheduleOutcomeLabels, Counter>,
     hash_mismatches: Counter,
-    verifications: Family<ByLevelOutcome, Counter>,
-    prunes: Family<ByOutcome, Counter>,
+    verifications: Family<VerificationLabels, Counter>,
+    prunes: Family<OutcomeLabels, Counter>,
     pruned_snapshots: Counter,
     pruned_orphans: Counter,
     pruned_bytes: Counter,
     undeletable_objects: Counter,
-    defragmentations: Family<ByOutcome, Counter>,
+    defragmentations: Family<OutcomeLabels, Counter>,
     defragmentation_seconds: Histogram,
     reclaimed_bytes: Counter,
-    compactions: Family<ByOutcome, Counter>,
+    compactions: Family<OutcomeLabels, Counter>,
     store_errors: Counter,
-    panics: Family<ByTask, Counter>,
-    heartbeats: Family<ByOutcome, Counter>,
-    reloads: Family<ByOutcome, Counter>,
-    conditional_writes: Family<[(&'static str, &'static str); 0], Gauge>,
-    clock_skew: Gauge,
+    task_panics: Family<TaskLabels, Counter>,
+    heartbeats: Family<OutcomeLabels, Counter>,
+    config_reloads: Family<OutcomeLabels, Counter>,
+    conditional_write_support: Family<[(&'static str, &'static str); 0], Gauge>,
+    clock_skew_seconds: Gauge,
     repository_changed: Gauge,
     missing_snapshots: Gauge,
     name_conflicts: Counter,
-    copied_snapshots: Family<ByRepository, Counter>,
-    copied_bytes: Family<ByRepository, Counter>,
+    copied_snapshots: Family<RepositoryLabels, Counter>,
+    copied_bytes: Family<RepositoryLabels, Counter>,
 }
 
 /// Creates a histogram with buckets from 10 ms to about 19 min.
@@ -72,85 +72,125 @@ fn size_histogram() -> Histogram {
     Histogram::new(exponential_buckets(65_536.0, 4.0, 10))
 }
 
-impl Counters {
+impl EventMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
         let per_stage =
             |constructor: fn() -> Histogram| StageHistograms::new_with_constructor(constructor);
         let counters = Self {
             labeled_schedules: Mutex::default(),
-            snapshots: register(registry, "etcdr_snapshots_total", Family::default()),
-            stage_seconds: register(
+            snapshots: register_metric(registry, "etcdr_snapshots_total", Family::default()),
+            snapshot_stage_seconds: register_metric(
                 registry,
                 "etcdr_capture_stage_seconds",
                 per_stage(duration_histogram),
             ),
-            stage_bytes: register(registry, "etcdr_capture_stage_bytes", per_stage(size_histogram)),
-            read_transaction: register(
+            snapshot_stage_bytes: register_metric(
+                registry,
+                "etcdr_capture_stage_bytes",
+                per_stage(size_histogram),
+            ),
+            read_transaction_seconds: register_metric(
                 registry,
                 "etcdr_read_transaction_seconds",
                 duration_histogram(),
             ),
-            claims: register(registry, "etcdr_claims_total", Family::default()),
-            hash_mismatches: register(registry, "etcdr_dissents_total", Counter::default()),
-            verifications: register(registry, "etcdr_verifications_total", Family::default()),
-            prunes: register(registry, "etcdr_prunes_total", Family::default()),
-            pruned_snapshots: register(
+            lock_outcomes: register_metric(registry, "etcdr_claims_total", Family::default()),
+            hash_mismatches: register_metric(registry, "etcdr_dissents_total", Counter::default()),
+            verifications: register_metric(
+                registry,
+                "etcdr_verifications_total",
+                Family::default(),
+            ),
+            prunes: register_metric(registry, "etcdr_prunes_total", Family::default()),
+            pruned_snapshots: register_metric(
                 registry,
                 "etcdr_pruned_snapshots_total",
                 Counter::default(),
             ),
-            pruned_orphans: register(registry, "etcdr_pruned_orphans_total", Counter::default()),
-            pruned_bytes: register(registry, "etcdr_pruned_bytes_total", Counter::default()),
-            undeletable_objects: register(
+            pruned_orphans: register_metric(
+                registry,
+                "etcdr_pruned_orphans_total",
+                Counter::default(),
+            ),
+            pruned_bytes: register_metric(registry, "etcdr_pruned_bytes_total", Counter::default()),
+            undeletable_objects: register_metric(
                 registry,
                 "etcdr_prune_withheld_objects_total",
                 Counter::default(),
             ),
-            defragmentations: register(registry, "etcdr_defragmentations_total", Family::default()),
-            defragmentation_seconds: register(
+            defragmentations: register_metric(
+                registry,
+                "etcdr_defragmentations_total",
+                Family::default(),
+            ),
+            defragmentation_seconds: register_metric(
                 registry,
                 "etcdr_defragmentation_seconds",
                 duration_histogram(),
             ),
-            reclaimed_bytes: register(
+            reclaimed_bytes: register_metric(
                 registry,
                 "etcdr_defragmentation_reclaimed_bytes_total",
                 Counter::default(),
             ),
-            compactions: register(registry, "etcdr_compactions_total", Family::default()),
-            store_errors: register(registry, "etcdr_store_errors_total", Counter::default()),
-            panics: register(registry, "etcdr_task_panics_total", Family::default()),
-            heartbeats: register(registry, "etcdr_heartbeats_total", Family::default()),
-            reloads: register(registry, "etcdr_config_reloads_total", Family::default()),
-            repository_changed: register(registry, "etcdr_repository_changed", Gauge::default()),
-            missing_snapshots: register(registry, "etcdr_snapshots_missing", Gauge::default()),
-            conditional_writes: register(
+            compactions: register_metric(registry, "etcdr_compactions_total", Family::default()),
+            store_errors: register_metric(registry, "etcdr_store_errors_total", Counter::default()),
+            task_panics: register_metric(registry, "etcdr_task_panics_total", Family::default()),
+            heartbeats: register_metric(registry, "etcdr_heartbeats_total", Family::default()),
+            config_reloads: register_metric(
+                registry,
+                "etcdr_config_reloads_total",
+                Family::default(),
+            ),
+            repository_changed: register_metric(
+                registry,
+                "etcdr_repository_changed",
+                Gauge::default(),
+            ),
+            missing_snapshots: register_metric(
+                registry,
+                "etcdr_snapshots_missing",
+                Gauge::default(),
+            ),
+            conditional_write_support: register_metric(
                 registry,
                 "etcdr_store_keeps_condition",
                 Family::default(),
             ),
-            clock_skew: register(registry, "etcdr_clock_skew_seconds", Gauge::default()),
-            name_conflicts: register(registry, "etcdr_name_conflicts_total", Counter::default()),
-            copied_snapshots: register(registry, "etcdr_copied_snapshots_total", Family::default()),
-            copied_bytes: register(registry, "etcdr_copied_bytes_total", Family::default()),
+            clock_skew_seconds: register_metric(
+                registry,
+                "etcdr_clock_skew_seconds",
+                Gauge::default(),
+            ),
+            name_conflicts: register_metric(
+                registry,
+                "etcdr_name_conflicts_total",
+                Counter::default(),
+            ),
+            copied_snapshots: register_metric(
+                registry,
+                "etcdr_copied_snapshots_total",
+                Family::default(),
+            ),
+            copied_bytes: register_metric(registry, "etcdr_copied_bytes_total", Family::default()),
         };
-        counters.init_series();
+        counters.init_known_series();
         counters
     }
 
     /// Creates all known series at zero. Prometheus sees no increase in a series that first appears
     /// with its first event.
-    fn init_series(&self) {
+    fn init_known_series(&self) {
         let outcomes_by_family = [
             (&self.prunes, ["ok", "failed"].as_slice()),
             (&self.defragmentations, &["ok", "failed", "skipped"]),
             (&self.compactions, &["ok", "failed"]),
             (&self.heartbeats, &["ok", "failed"]),
-            (&self.reloads, &["ok", "refused"]),
+            (&self.config_reloads, &["ok", "refused"]),
         ];
         for (family, outcomes) in outcomes_by_family {
             for outcome in outcomes {
-                drop(family.get_or_create(&ByOutcome { outcome }));
+                drop(family.get_or_create(&OutcomeLabels { outcome }));
             }
         }
 
@@ -161,46 +201,48 @@ impl Counters {
         }
 
         for stage in ["examine", "agreement", "stream", "upload", "read_back", "commit"] {
-            drop(self.stage_seconds.get_or_create(&ByStage { stage }));
+            drop(self.snapshot_stage_seconds.get_or_create(&SnapshotStageLabels { stage }));
         }
         for stage in ["stream", "upload", "read_back"] {
-            drop(self.stage_bytes.get_or_create(&ByStage { stage }));
+            drop(self.snapshot_stage_bytes.get_or_create(&SnapshotStageLabels { stage }));
         }
 
-        for task in INTERNAL_TASKS {
-            drop(self.panics.get_or_create(&ByTask { task: task.to_owned() }));
+        for task in INTERNAL_TASK_NAMES {
+            drop(self.task_panics.get_or_create(&TaskLabels { task: task.to_owned() }));
         }
-        self.init_schedule_series(ON_DEMAND.to_owned());
+        self.init_schedule_series(ON_DEMAND_LABEL.to_owned());
     }
 
     fn init_schedule_series(&self, schedule: String) {
         for outcome in ["ok", "suspect", "failed", "retried"] {
-            let label = ByScheduleOutcome { schedule: schedule.clone(), outcome };
+            let label = ScheduleOutcomeLabels { schedule: schedule.clone(), outcome };
             drop(self.snapshots.get_or_create(&label));
         }
-        for outcome in CLAIM_OUTCOMES.map(super::claim_label) {
-            let label = ByScheduleOutcome { schedule: schedule.clone(), outcome };
-            drop(self.claims.get_or_create(&label));
+        for outcome in LOCK_OUTCOMES.map(super::lock_outcome_label) {
+            let label = ScheduleOutcomeLabels { schedule: schedule.clone(), outcome };
+            drop(self.lock_outcomes.get_or_create(&label));
         }
     }
 
-    pub(super) fn apply(&self, event: &Event) {
+    pub(super) fn record_event(&self, event: &Event) {
         match event {
             Event::Schedules(schedules) => self.init_schedules(schedules),
             Event::WriteCondition { kept, .. } => {
-                self.conditional_writes.get_or_create(&[]).set((*kept).into());
+                self.conditional_write_support.get_or_create(&[]).set((*kept).into());
             }
             Event::StoreFailed { .. } => increment(&self.store_errors, 1),
             Event::TaskFailed { task, .. } => {
                 // Most tasks are named after schedules, so they share the same bounded set of
                 // labels.
                 let task = self.schedule_label(Some(task));
-                self.panics.get_or_create(&ByTask { task }).inc();
+                self.task_panics.get_or_create(&TaskLabels { task }).inc();
             }
             Event::Claim { schedule, outcome, .. } => {
                 let schedule = self.schedule_label(Some(schedule));
-                let outcome = super::claim_label(*outcome);
-                self.claims.get_or_create(&ByScheduleOutcome { schedule, outcome }).inc();
+                let outcome = super::lock_outcome_label(*outcome);
+                self.lock_outcomes
+                    .get_or_create(&ScheduleOutcomeLabels { schedule, outcome })
+                    .inc();
             }
             Event::Captured(captured) => {
                 let is_ok = captured.manifest.suspect.is_empty();
@@ -208,7 +250,7 @@ impl Counters {
                     captured.schedule.as_deref(),
                     super::outcome_label(is_ok, "suspect"),
                 );
-                self.observe_stages(&captured.stages, &captured.manifest);
+                self.observe_snapshot_stages(&captured.stages, &captured.manifest);
             }
             Event::CaptureFailed { schedule, again, .. } => {
                 let outcome = if *again { "retried" } else { "failed" };
@@ -231,15 +273,15 @@ impl Counters {
             Event::Heartbeat { failure } => {
                 count_outcome(&self.heartbeats, super::outcome_label(failure.is_none(), "failed"));
             }
-            Event::Reloaded => count_outcome(&self.reloads, "ok"),
-            Event::ReloadRefused { .. } => count_outcome(&self.reloads, "refused"),
+            Event::Reloaded => count_outcome(&self.config_reloads, "ok"),
+            Event::ReloadRefused { .. } => count_outcome(&self.config_reloads, "refused"),
             Event::Copies(replica) => self.record_replication(&replica.repository, 0, 0),
             Event::SnapshotsCopied { repository, snapshots, bytes } => {
                 self.record_replication(repository, *snapshots, *bytes);
             }
             Event::NameTwice { .. } => increment(&self.name_conflicts, 1),
             Event::ClockSkew { seconds } => {
-                self.clock_skew.set(*seconds);
+                self.clock_skew_seconds.set(*seconds);
             }
             Event::Recipients { changed, .. } => {
                 self.repository_changed.set(changed.is_some().into());
@@ -254,7 +296,7 @@ impl Counters {
     fn init_schedules(&self, schedules: &[ScheduleState]) {
         for schedule in schedules {
             let label = self.schedule_label(Some(&schedule.name));
-            drop(self.panics.get_or_create(&ByTask { task: label.clone() }));
+            drop(self.task_panics.get_or_create(&TaskLabels { task: label.clone() }));
             self.init_schedule_series(label);
         }
     }
@@ -262,11 +304,11 @@ impl Counters {
     /// Returns the label for a schedule: its name, `on-demand` for `None`, or `other` beyond the
     /// limit.
     fn schedule_label(&self, name: Option<&str>) -> String {
-        let Some(name) = name else { return ON_DEMAND.to_owned() };
+        let Some(name) = name else { return ON_DEMAND_LABEL.to_owned() };
         let mut labeled_schedules =
             self.labeled_schedules.lock().unwrap_or_else(PoisonError::into_inner);
         if !labeled_schedules.contains(name) {
-            if labeled_schedules.len() >= MAX_SCHEDULES {
+            if labeled_schedules.len() >= MAX_SCHEDULE_LABELS {
                 return "other".to_owned();
             }
             labeled_schedules.insert(name.to_owned());
@@ -276,10 +318,10 @@ impl Counters {
 
     fn count_snapshot(&self, schedule: Option<&str>, outcome: &'static str) {
         let schedule = self.schedule_label(schedule);
-        self.snapshots.get_or_create(&ByScheduleOutcome { schedule, outcome }).inc();
+        self.snapshots.get_or_create(&ScheduleOutcomeLabels { schedule, outcome }).inc();
     }
 
-    fn observe_stages(&self, stages: &Stages, manifest: &Manifest) {
+    fn observe_snapshot_stages(&self, stages: &Stages, manifest: &Manifest) {
         let Stages { examine, agreement, stream, upload, read_back, commit } = *stages;
         let durations = [
             ("examine", examine),
@@ -290,19 +332,23 @@ impl Counters {
             ("commit", commit),
         ];
         for (stage, duration) in durations {
-            self.stage_seconds.get_or_create(&ByStage { stage }).observe(duration.as_secs_f64());
+            self.snapshot_stage_seconds
+                .get_or_create(&SnapshotStageLabels { stage })
+                .observe(duration.as_secs_f64());
         }
 
         let plain = manifest.image.plain_size;
         let stored = manifest.image.stored_size;
         for (stage, size) in [("stream", plain), ("upload", stored), ("read_back", stored)] {
-            self.stage_bytes.get_or_create(&ByStage { stage }).observe(size as f64);
+            self.snapshot_stage_bytes
+                .get_or_create(&SnapshotStageLabels { stage })
+                .observe(size as f64);
         }
-        self.read_transaction.observe(stream.as_secs_f64());
+        self.read_transaction_seconds.observe(stream.as_secs_f64());
     }
 
     fn record_replication(&self, repository: &str, snapshots: u64, bytes: u64) {
-        let label = ByRepository { repository: repository.to_owned() };
+        let label = RepositoryLabels { repository: repository.to_owned() };
         self.copied_snapshots.get_or_create(&label).inc_by(snapshots);
         self.copied_bytes.get_or_create(&label).inc_by(bytes);
     }
@@ -328,6 +374,6 @@ fn increment(counter: &Counter, amount: u64) {
     counter.inc_by(amount);
 }
 
-fn count_outcome(family: &Family<ByOutcome, Counter>, outcome: &'static str) {
-    family.get_or_create(&ByOutcome { outcome }).inc();
+fn count_outcome(family: &Family<OutcomeLabels, Counter>, outcome: &'static str) {
+    family.get_or_create(&OutcomeLabels { outcome }).inc();
 }

@@ -22,7 +22,10 @@ pub(super) fn router(pages: ClusterPages) -> Router {
     let render_json =
         |report: ClustersReport| serde_json::to_string_pretty(&report.report()).unwrap_or_default();
     Router::new()
-        .route("/", report_route("text/html; charset=utf-8", |report| render(&report)))
+        .route(
+            "/",
+            report_route("text/html; charset=utf-8", |report| render_clusters_page(&report)),
+        )
         .route("/status.json", report_route("application/json", render_json))
         .route(
             "/metrics",
@@ -47,18 +50,28 @@ fn report_route(
     })
 }
 
-fn render(report: &ClustersReport) -> String {
+fn render_clusters_page(report: &ClustersReport) -> String {
     let mut html = Html::default();
     let summary = clusters_summary(report);
 
-    html.raw("<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">");
-    html.raw("<meta name=\"viewport\" content=\"width=device-width,initial-scale=1\">");
-    html.put("<meta http-equiv=\"refresh\" content=\"60\"><title>", &summary, " · etcdr</title>");
-    html.raw("<style>").raw(include_str!("style.css")).raw("</style></head><body><main>");
-    html.put("<header><h1>etcdr · all clusters</h1><span>", moment(report.at), "</span></header>");
+    html.push_markup("<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">");
+    html.push_markup("<meta name=\"viewport\" content=\"width=device-width,initial-scale=1\">");
+    html.push_text_between(
+        "<meta http-equiv=\"refresh\" content=\"60\"><title>",
+        &summary,
+        " · etcdr</title>",
+    );
+    html.push_markup("<style>")
+        .push_markup(include_str!("style.css"))
+        .push_markup("</style></head><body><main>");
+    html.push_text_between(
+        "<header><h1>etcdr · all clusters</h1><span>",
+        moment(report.at),
+        "</span></header>",
+    );
 
     write_headline(&mut html, report, &summary);
-    html.raw(
+    html.push_markup(
         "<section><h2>Clusters by severity</h2><div class=\"scroll\"><table><thead><tr><th \
          scope=\"col\">Cluster</th><th scope=\"col\" class=\"wide\">Newest snapshot</th><th \
          scope=\"col\">Potential data loss</th><th scope=\"col\">Drill passed</th><th \
@@ -69,19 +82,23 @@ fn render(report: &ClustersReport) -> String {
         write_cluster_rows(&mut html, cluster, report.at);
     }
 
-    html.raw("</tbody></table></div></section><section><h2>Repositories</h2><dl>");
+    html.push_markup("</tbody></table></div></section><section><h2>Repositories</h2><dl>");
     for repository in &report.repositories {
-        html.put("<dt>", &repository.name, "</dt><dd>");
-        html.raw(if repository.files { "external snapshots" } else { "etcdr repository" });
-        html.put(", last listed: ", relative_or_never(repository.listed_at, report.at), "");
+        html.push_text_between("<dt>", &repository.name, "</dt><dd>");
+        html.push_markup(if repository.files { "external snapshots" } else { "etcdr repository" });
+        html.push_text_between(
+            ", last listed: ",
+            relative_time_or_never(repository.listed_at, report.at),
+            "",
+        );
         for note in &repository.notes {
-            html.put("<p class=\"soft\">", note, "</p>");
+            html.push_text_between("<p class=\"soft\">", note, "</p>");
         }
-        html.raw("</dd>");
+        html.push_markup("</dd>");
     }
 
-    html.raw("</dl></section><footer><a href=\"status.json\">status.json</a>");
-    html.raw("<a href=\"metrics\">metrics</a></footer></main></body></html>");
+    html.push_markup("</dl></section><footer><a href=\"status.json\">status.json</a>");
+    html.push_markup("<a href=\"metrics\">metrics</a></footer></main></body></html>");
     html.finish()
 }
 
@@ -91,70 +108,92 @@ fn write_headline(html: &mut Html, report: &ClustersReport, summary: &str) {
     let class = if has_listing_error {
         "bad"
     } else {
-        worst.map_or("good", |worst| problem_class(worst.kind))
+        worst.map_or("good", |worst| problem_css_class(worst.kind))
     };
-    html.put("<section class=\"head ", class, "\">").put("<p class=\"age\">", summary, "</p>");
+    html.push_text_between("<section class=\"head ", class, "\">").push_text_between(
+        "<p class=\"age\">",
+        summary,
+        "</p>",
+    );
 
-    html.raw("<p class=\"row what\">");
+    html.push_markup("<p class=\"row what\">");
     for kind in ProblemKind::ALL {
         let count = report.clusters.iter().filter(|cluster| cluster.has(kind)).count();
         if count > 0 {
-            html.put("<span class=\"pill ", problem_class(kind), "\">").text(problem(kind));
-            html.put(": ", count, "</span>");
+            html.push_text_between("<span class=\"pill ", problem_css_class(kind), "\">")
+                .push_text(problem(kind));
+            html.push_text_between(": ", count, "</span>");
         }
     }
-    html.raw("</p>");
+    html.push_markup("</p>");
 
     for repository in &report.repositories {
         if let Some(error) = &repository.error {
-            html.put("<p class=\"what\"><b>", &repository.name, "</b>: ").put("", error, "</p>");
+            html.push_text_between("<p class=\"what\"><b>", &repository.name, "</b>: ")
+                .push_text_between("", error, "</p>");
         }
     }
-    html.raw("</section>");
+    html.push_markup("</section>");
 }
 
 /// Writes the table row of a cluster, followed by one row for each of its problems and notes.
 fn write_cluster_rows(html: &mut Html, cluster: &ClusterStatus, now: DateTime<Utc>) {
-    html.put("<tr><td><span class=\"soft\">", &cluster.repository, " /</span> ");
-    html.put("<b>", &cluster.cluster, "</b>");
+    html.push_text_between("<tr><td><span class=\"soft\">", &cluster.repository, " /</span> ");
+    html.push_text_between("<b>", &cluster.cluster, "</b>");
     if cluster.problems.is_empty() {
-        html.raw(" <span class=\"pill good\">OK</span>");
+        html.push_markup(" <span class=\"pill good\">OK</span>");
     }
     if cluster.unsigned {
-        html.raw(" <span class=\"soft\">unsigned</span>");
+        html.push_markup(" <span class=\"soft\">unsigned</span>");
     }
 
-    html.put(
+    html.push_text_between(
         "</td><td class=\"wide\" title=\"",
         cluster.newest.as_deref().unwrap_or_default(),
         "\">",
     );
-    html.text(cluster.taken_at.map_or("none".to_owned(), |time| relative(time, now)));
-    html.put("</td><td>", cluster.loss_seconds.map_or("everything".to_owned(), span), "</td>");
-    html.put("<td>", relative_or_never(cluster.proven_at, now), "</td>");
-    html.put("<td class=\"wide\">", relative_or_never(cluster.audited_at, now), "</td>");
-    html.put("<td class=\"num wide\">", cluster.snapshots, "</td>");
-    html.put("<td class=\"num wide\">", bytes(cluster.bytes), "</td></tr>");
+    html.push_text(cluster.taken_at.map_or("none".to_owned(), |time| relative(time, now)));
+    html.push_text_between(
+        "</td><td>",
+        cluster.loss_seconds.map_or("everything".to_owned(), span),
+        "</td>",
+    );
+    html.push_text_between("<td>", relative_time_or_never(cluster.proven_at, now), "</td>");
+    html.push_text_between(
+        "<td class=\"wide\">",
+        relative_time_or_never(cluster.audited_at, now),
+        "</td>",
+    );
+    html.push_text_between("<td class=\"num wide\">", cluster.snapshots, "</td>");
+    html.push_text_between("<td class=\"num wide\">", bytes(cluster.bytes), "</td></tr>");
 
     for finding in &cluster.problems {
-        html.put(
+        html.push_text_between(
             "<tr class=\"more\"><td colspan=\"7\"><span class=\"pill ",
-            problem_class(finding.kind),
+            problem_css_class(finding.kind),
             "\">",
         );
-        html.text(problem(finding.kind)).put("</span> ", &finding.text, "</td></tr>");
+        html.push_text(problem(finding.kind)).push_text_between(
+            "</span> ",
+            &finding.text,
+            "</td></tr>",
+        );
     }
     for note in cluster.notices.iter().filter(|notice| !notice.is_warning()) {
-        html.put("<tr class=\"more\"><td colspan=\"7\" class=\"soft\">", &note.text, "</td></tr>");
+        html.push_text_between(
+            "<tr class=\"more\"><td colspan=\"7\" class=\"soft\">",
+            &note.text,
+            "</td></tr>",
+        );
     }
 }
 
-fn relative_or_never(time: Option<DateTime<Utc>>, now: DateTime<Utc>) -> String {
+fn relative_time_or_never(time: Option<DateTime<Utc>>, now: DateTime<Utc>) -> String {
     time.map_or("never".to_owned(), |time| relative(time, now))
 }
 
 /// Returns the CSS class for the severity of a problem.
-fn problem_class(kind: ProblemKind) -> &'static str {
+fn problem_css_class(kind: ProblemKind) -> &'static str {
     if kind <= ProblemKind::TwoClusters { "bad" } else { "near" }
 }
 
@@ -168,7 +207,10 @@ mod tests {
         let mut cluster =
             ClusterStatus { newest: Some(name.to_owned()), ..ClusterStatus::default() };
         cluster.add(ProblemKind::Unreadable, name);
-        let page = render(&ClustersReport { clusters: vec![cluster], ..ClustersReport::default() });
+        let page = render_clusters_page(&ClustersReport {
+            clusters: vec![cluster],
+            ..ClustersReport::default()
+        });
         assert_eq!(page.matches("&quot;&gt;&lt;script&gt;").count(), 2);
         assert!(!page.contains("<script") && !page.contains('\u{1b}'));
     }

@@ -9,41 +9,43 @@ use etcdr_schemas::report::{
 use etcdr_schemas::{Subcommand, message};
 
 use super::format::{bytes, grouped, moment, relative, seconds, span};
-use super::html::{CROSS, DIAMOND, DOT, Html, SQUARE, round_coordinate, write_message};
+use super::html::{
+    CROSS_MARKER, DIAMOND_MARKER, DOT_MARKER, Html, SQUARE_MARKER, round_coordinate, write_message,
+};
 
 /// Renders a drill report as a complete HTML document. `now` is the page's generation time.
 #[must_use]
 pub fn render_drill(report: &DrillReport, history: &DrillHistory, now: DateTime<Utc>) -> String {
     let mut html = Html::default();
-    html.raw("<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">");
-    html.raw("<meta name=\"viewport\" content=\"width=device-width,initial-scale=1\">");
+    html.push_markup("<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">");
+    html.push_markup("<meta name=\"viewport\" content=\"width=device-width,initial-scale=1\">");
     // The page is also shared as a file, without the agent's HTTP headers, so it embeds its policy.
-    html.raw(
+    html.push_markup(
         "<meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; style-src \
          'unsafe-inline'\"><title>",
     );
-    html.text(verdict_label(report.verdict)).raw(" · ").text(&report.cluster);
-    html.raw(" · recovery drill</title><style>");
-    html.raw(include_str!("style.css")).raw(include_str!("drill/style.css"));
-    html.raw("</style></head><body><main>");
+    html.push_text(verdict_label(report.verdict)).push_markup(" · ").push_text(&report.cluster);
+    html.push_markup(" · recovery drill</title><style>");
+    html.push_markup(include_str!("style.css")).push_markup(include_str!("drill/style.css"));
+    html.push_markup("</style></head><body><main>");
 
     write_header(&mut html, report);
     write_verdict(&mut html, report, history, now);
     if let Some(proven) = report.proven() {
-        write_key_figures(&mut html, &proven);
+        write_headline_figures(&mut html, &proven);
     }
-    for run in report.scenarios.iter().take(MAX_SCENARIOS) {
+    for run in report.scenarios.iter().take(MAX_SCENARIOS_SHOWN) {
         write_scenario(&mut html, run, report.deciding_run() != Some(run));
     }
     write_history(&mut html, report, history, now);
     write_footer(&mut html, report, now);
 
-    html.raw("</main></body></html>");
+    html.push_markup("</main></body></html>");
     html.finish()
 }
 
 /// The maximum number of scenarios on the page, which exceeds the number of scenario kinds.
-const MAX_SCENARIOS: usize = 20;
+const MAX_SCENARIOS_SHOWN: usize = 20;
 
 /// Returns a short label for a verdict.
 const fn verdict_label(verdict: DrillVerdict) -> &'static str {
@@ -56,7 +58,7 @@ const fn verdict_label(verdict: DrillVerdict) -> &'static str {
 }
 
 /// Returns the CSS class that colors a verdict.
-const fn verdict_class(verdict: DrillVerdict) -> &'static str {
+const fn verdict_css_class(verdict: DrillVerdict) -> &'static str {
     match verdict {
         DrillVerdict::Proven => "good",
         DrillVerdict::ProvenWithWarnings | DrillVerdict::NotCarriedOut => "near",
@@ -94,8 +96,8 @@ const fn scenario_title(scenario: DrillScenario) -> &'static str {
 }
 
 fn write_header(html: &mut Html, report: &DrillReport) {
-    html.put("<header><h1>Recovery drill · ", &report.cluster, "</h1>");
-    html.put("<span>", moment(report.started_at), "</span></header>");
+    html.push_text_between("<header><h1>Recovery drill · ", &report.cluster, "</h1>");
+    html.push_text_between("<span>", moment(report.started_at), "</span></header>");
 }
 
 /// Writes the verdict. If the drill did not pass, adds advice and the time of the last successful
@@ -106,10 +108,14 @@ fn write_verdict(
     history: &DrillHistory,
     now: DateTime<Utc>,
 ) {
-    html.put("<section class=\"head ", verdict_class(report.verdict), "\"><span class=\"pill\">");
-    html.put("", verdict_label(report.verdict), "</span><p class=\"verdict\">");
-    html.put("", verdict_sentence(report.verdict), "</p>");
-    html.put("<p class=\"soft\">", truncate_text(&report.summary), "</p>");
+    html.push_text_between(
+        "<section class=\"head ",
+        verdict_css_class(report.verdict),
+        "\"><span class=\"pill\">",
+    );
+    html.push_text_between("", verdict_label(report.verdict), "</span><p class=\"verdict\">");
+    html.push_text_between("", verdict_sentence(report.verdict), "</p>");
+    html.push_text_between("<p class=\"soft\">", truncate_text(&report.summary), "</p>");
 
     let advice = match report.verdict {
         DrillVerdict::BackupBad => {
@@ -121,28 +127,30 @@ fn write_verdict(
         }
         DrillVerdict::NotCarriedOut => "Fix the error above and run the drill again.".into(),
         DrillVerdict::Proven | DrillVerdict::ProvenWithWarnings => {
-            html.raw("</section>");
+            html.push_markup("</section>");
             return;
         }
     };
 
-    html.raw("<div class=\"state\"><p>");
+    html.push_markup("<div class=\"state\"><p>");
     write_message(html, &advice);
     let last_passed =
         history.drills.iter().find(|drill| drill.proven.is_some() && drill.drill < report.drill);
     match last_passed {
-        Some(drill) => {
-            html.put(" The last successful drill was ", relative(drill.ended_at, now), ".")
-        }
-        None => html.raw(" No earlier drill has passed."),
+        Some(drill) => html.push_text_between(
+            " The last successful drill was ",
+            relative(drill.ended_at, now),
+            ".",
+        ),
+        None => html.push_markup(" No earlier drill has passed."),
     };
-    html.raw("</p></div></section>");
+    html.push_markup("</p></div></section>");
 }
 
 /// Writes the key figures: recovery time, potential data loss, verification result and snapshot
 /// time.
-fn write_key_figures(html: &mut Html, proven: &ProvenRestore) {
-    html.raw("<div class=\"cards\">");
+fn write_headline_figures(html: &mut Html, proven: &ProvenRestore) {
+    html.push_markup("<div class=\"cards\">");
     write_card(
         html,
         "Recovery time",
@@ -172,22 +180,27 @@ fn write_key_figures(html: &mut Html, proven: &ProvenRestore) {
     let taken = taken.unwrap_or_else(|| "Unknown".to_owned());
     let detail = format!("{}, revision {}", bytes(snapshot.db_size), snapshot.revision);
     write_card(html, "Snapshot time", &taken, &detail);
-    html.raw("</div>");
+    html.push_markup("</div>");
 }
 
 fn write_card(html: &mut Html, title: &'static str, value: &str, detail: &str) {
-    html.put("<section><h2>", title, "</h2><b>").put("", value, "</b><p>");
-    html.put("", detail, "</p></section>");
+    html.push_text_between("<section><h2>", title, "</h2><b>")
+        .push_text_between("", value, "</b><p>");
+    html.push_text_between("", detail, "</p></section>");
 }
 
 /// Writes the section for one scenario: its verdict, step durations and checks.
 fn write_scenario(html: &mut Html, run: &DrillRun, show_summary: bool) {
-    html.put("<section class=\"run ", verdict_class(run.verdict), "\"><div class=\"row\"><h3>");
-    html.put("", scenario_title(run.scenario), "</h3><span class=\"pill\">");
-    html.put("", verdict_label(run.verdict), "</span></div>");
+    html.push_text_between(
+        "<section class=\"run ",
+        verdict_css_class(run.verdict),
+        "\"><div class=\"row\"><h3>",
+    );
+    html.push_text_between("", scenario_title(run.scenario), "</h3><span class=\"pill\">");
+    html.push_text_between("", verdict_label(run.verdict), "</span></div>");
     // The scenario that decided the verdict already has its summary at the top of the page.
     if show_summary {
-        html.put("<p class=\"soft\">", truncate_text(&run.summary), "</p>");
+        html.push_text_between("<p class=\"soft\">", truncate_text(&run.summary), "</p>");
     }
 
     write_recovery_steps(html, run);
@@ -204,19 +217,19 @@ fn write_scenario(html: &mut Html, run: &DrillRun, show_summary: bool) {
         run.snapshot.as_ref().and_then(|snapshot| snapshot.moment.as_deref()).map(truncate_text);
     let details: Vec<_> = [members, etcd, point_in_time, snapshot].into_iter().flatten().collect();
     if !details.is_empty() {
-        html.put("<p class=\"mono soft about\">", details.join(" · "), "</p>");
+        html.push_text_between("<p class=\"mono soft about\">", details.join(" · "), "</p>");
     }
-    html.raw("</section>");
+    html.push_markup("</section>");
 }
 
 fn write_footer(html: &mut Html, report: &DrillReport, now: DateTime<Utc>) {
-    html.put("<footer><span>drill ", report.drill, "</span><span>etcdr ");
-    html.put("", truncate_text(&report.tool_version), "</span>");
+    html.push_text_between("<footer><span>drill ", report.drill, "</span><span>etcdr ");
+    html.push_text_between("", truncate_text(&report.tool_version), "</span>");
     if let Some(agent) = &report.by {
-        html.put("<span>by agent ", truncate_text(agent), "</span>");
+        html.push_text_between("<span>by agent ", truncate_text(agent), "</span>");
     }
-    html.put("<span>took ", format_drill_duration(report), "</span>");
-    html.put("<span>page generated ", moment(now), "</span></footer>");
+    html.push_text_between("<span>took ", format_drill_duration(report), "</span>");
+    html.push_text_between("<span>page generated ", moment(now), "</span></footer>");
 }
 
 fn format_drill_duration(report: &DrillReport) -> String {
@@ -238,7 +251,7 @@ fn truncate_text(text: &str) -> String {
 // The table of checks, with failures first.
 
 /// The maximum number of checks shown per scenario.
-const MAX_CHECKS: usize = 200;
+const MAX_CHECKS_SHOWN: usize = 200;
 
 /// Returns the sort rank of a check outcome. Higher ranks are listed first.
 const fn severity_rank(outcome: DrillOutcome) -> u8 {
@@ -301,45 +314,50 @@ fn write_checks_table(html: &mut Html, run: &DrillRun) {
     // The sort is stable, so checks with the same outcome keep their order.
     checks.sort_by_key(|check| std::cmp::Reverse(severity_rank(check.outcome)));
 
-    html.raw("<div class=\"scroll\"><table class=\"checks\"><caption>Checks</caption>");
-    html.raw("<thead><tr><th scope=\"col\">Check</th><th scope=\"col\">Result</th>");
-    html.raw("<th scope=\"col\">Details</th></tr></thead><tbody>");
-    for check in checks.iter().take(MAX_CHECKS) {
+    html.push_markup("<div class=\"scroll\"><table class=\"checks\"><caption>Checks</caption>");
+    html.push_markup("<thead><tr><th scope=\"col\">Check</th><th scope=\"col\">Result</th>");
+    html.push_markup("<th scope=\"col\">Details</th></tr></thead><tbody>");
+    for check in checks.iter().take(MAX_CHECKS_SHOWN) {
         write_check_row(html, check);
     }
-    html.raw("</tbody></table></div>");
+    html.push_markup("</tbody></table></div>");
 
-    if checks.len() > MAX_CHECKS {
-        let omitted = checks.len() - MAX_CHECKS;
-        html.put("<p class=\"soft\">… and ", omitted, " more in the report</p>");
+    if checks.len() > MAX_CHECKS_SHOWN {
+        let omitted = checks.len() - MAX_CHECKS_SHOWN;
+        html.push_text_between("<p class=\"soft\">… and ", omitted, " more in the report</p>");
     }
 }
 
 fn write_check_row(html: &mut Html, check: &DrillCheck) {
     let (class, label) = outcome_class_and_label(check.outcome);
     let title = CHECK_TITLES.iter().find(|(name, _)| *name == check.name).map(|(_, title)| *title);
-    html.raw("<tr><td class=\"name\">").text(title.unwrap_or(&truncate_text(&check.name)));
+    html.push_markup("<tr><td class=\"name\">")
+        .push_text(title.unwrap_or(&truncate_text(&check.name)));
     if title.is_some() {
-        html.put("<br><span class=\"mono soft\">", &check.name, "</span>");
+        html.push_text_between("<br><span class=\"mono soft\">", &check.name, "</span>");
     }
 
-    html.put("</td><td class=\"", class, "\"><span class=\"tone\">");
-    html.put("", label, "</span></td><td>");
-    html.text(truncate_text(&check.found));
+    html.push_text_between("</td><td class=\"", class, "\"><span class=\"tone\">");
+    html.push_text_between("", label, "</span></td><td>");
+    html.push_text(truncate_text(&check.found));
     if matches!(check.outcome, DrillOutcome::Warning | DrillOutcome::Failed) {
-        html.put("<br><span class=\"soft\">expected: ", truncate_text(&check.expected), "</span>");
+        html.push_text_between(
+            "<br><span class=\"soft\">expected: ",
+            truncate_text(&check.expected),
+            "</span>",
+        );
     }
     if let Some(note) = &check.note {
-        html.put("<br><span class=\"soft\">", truncate_text(note), "</span>");
+        html.push_text_between("<br><span class=\"soft\">", truncate_text(note), "</span>");
     }
-    html.raw("</td></tr>");
+    html.push_markup("</td></tr>");
 }
 
 // The recovery steps as a waterfall chart. Each bar starts where the previous one ends, so the
 // longest bar shows which step is most worth optimizing.
 
 /// The maximum number of steps shown. Each step normally occurs once per scenario.
-const MAX_STEPS: usize = 20;
+const MAX_STEPS_SHOWN: usize = 20;
 
 const fn stage_title(stage: DrillStage) -> &'static str {
     match stage {
@@ -355,45 +373,49 @@ const fn stage_title(stage: DrillStage) -> &'static str {
 
 fn write_recovery_steps(html: &mut Html, run: &DrillRun) {
     let is_recovery_step = |step: &&DrillStep| step.step.is_recovery_step();
-    let steps: Vec<_> = run.steps.iter().filter(is_recovery_step).take(MAX_STEPS).collect();
+    let steps: Vec<_> = run.steps.iter().filter(is_recovery_step).take(MAX_STEPS_SHOWN).collect();
     let total_seconds: f64 = steps.iter().map(|step| step.seconds).sum();
     if steps.is_empty() {
         return;
     }
 
-    html.raw("<table class=\"steps\"><caption>Recovery steps</caption><tbody>");
+    html.push_markup("<table class=\"steps\"><caption>Recovery steps</caption><tbody>");
     let mut elapsed = 0.0;
     for step in steps {
         let percent = |part: f64| {
             round_coordinate((part / total_seconds.max(f64::MIN_POSITIVE) * 100.0).min(100.0))
         };
-        html.put(
+        html.push_text_between(
             "<tr><th scope=\"row\">",
             stage_title(step.step),
             "</th><td aria-hidden=\"true\">",
         );
-        html.raw("<svg width=\"100%\" height=\"14\"><rect class=\"rail\" width=\"100%\" ");
-        html.raw("height=\"14\" rx=\"3\"/>");
+        html.push_markup("<svg width=\"100%\" height=\"14\"><rect class=\"rail\" width=\"100%\" ");
+        html.push_markup("height=\"14\" rx=\"3\"/>");
         // The minimum width keeps very short steps visible.
-        html.put(
+        html.push_text_between(
             "<rect class=\"bar\" height=\"14\" rx=\"3\" x=\"",
             percent(elapsed),
             "%\" width=\"",
         );
-        html.put("", percent(step.seconds).max(0.4), "%\"/></svg></td>");
-        html.put("<td class=\"num\">", seconds(step.seconds), "</td></tr>");
+        html.push_text_between("", percent(step.seconds).max(0.4), "%\"/></svg></td>");
+        html.push_text_between("<td class=\"num\">", seconds(step.seconds), "</td></tr>");
         elapsed += step.seconds;
     }
-    html.raw("</tbody>");
+    html.push_markup("</tbody>");
 
     if let Some(rto) = run.rto_seconds {
         // A cluster that serves wrong data has not recovered.
         let label =
             if run.verdict.is_proven() { "Recovery time" } else { "Time until etcd was serving" };
-        html.put("<tfoot><tr><th scope=\"row\">", label, "</th><td></td><td class=\"num\">");
-        html.put("", seconds(rto), "</td></tr></tfoot>");
+        html.push_text_between(
+            "<tfoot><tr><th scope=\"row\">",
+            label,
+            "</th><td></td><td class=\"num\">",
+        );
+        html.push_text_between("", seconds(rto), "</td></tr></tfoot>");
     }
-    html.raw("</table>");
+    html.push_markup("</table>");
 }
 
 // The drill history: the verdict and recovery time of each drill.
@@ -420,27 +442,27 @@ fn write_history(
     drills.sort_by_key(|drill| std::cmp::Reverse(drill.drill));
     drills.truncate(MAX_CHART_DRILLS);
 
-    html.raw("<section><h2>Drill history</h2>");
+    html.push_markup("<section><h2>Drill history</h2>");
     let passed = drills.iter().filter(|drill| drill.verdict.is_proven()).count();
     match drills.as_slice() {
         [_] => {
-            html.raw("<p class=\"soft\">This is the first drill.</p></section>");
+            html.push_markup("<p class=\"soft\">This is the first drill.</p></section>");
             return;
         }
         all => {
             let line = format!("{passed} of the last {} drills passed.", all.len());
-            html.put("<p>", line, "</p>");
+            html.push_text_between("<p>", line, "</p>");
         }
     }
 
     let times = drills.iter().filter_map(|drill| Some(drill.proven.as_ref()?.rto_seconds));
     if let Some(longest) = times.reduce(f64::max) {
-        html.put(
+        html.push_text_between(
             "<p class=\"soft\">The chart shows the recovery time of each drill. The longest was ",
             seconds(longest),
             "",
         );
-        html.raw(".</p>");
+        html.push_markup(".</p>");
     }
 
     write_history_chart(html, &drills);
@@ -448,10 +470,14 @@ fn write_history(
     if !history.doubtful.is_empty() {
         let count = history.doubtful.len();
         let noun_and_verb = if count == 1 { "report was" } else { "reports were" };
-        html.put("<p class=\"soft\">", format!("{count} untrusted {noun_and_verb} ignored: "), "");
-        html.put("", &history.doubtful[0].reason, ".</p>");
+        html.push_text_between(
+            "<p class=\"soft\">",
+            format!("{count} untrusted {noun_and_verb} ignored: "),
+            "",
+        );
+        html.push_text_between("", &history.doubtful[0].reason, ".</p>");
     }
-    html.raw("</section>");
+    html.push_markup("</section>");
 }
 
 /// Writes a chart of the recovery times. `drills` must be sorted newest first.
@@ -473,14 +499,18 @@ fn write_history_chart(html: &mut Html, drills: &[&DrillSummary]) {
         round_coordinate(PLOT_TOP + PLOT_HEIGHT * (1.0 - seconds / (axis_max * 1.1)))
     };
 
-    html.put(
+    html.push_text_between(
         "<svg role=\"img\" width=\"100%\" height=\"158\" aria-label=\"",
-        chart_label(drills),
+        history_chart_summary(drills),
         "\">",
     );
     for level in [0.0, axis_max] {
-        html.put("<line class=\"grid\" x1=\"0\" x2=\"100%\" y1=\"", y(level), "\" y2=\"");
-        html.put("", y(level), "\"/>");
+        html.push_text_between(
+            "<line class=\"grid\" x1=\"0\" x2=\"100%\" y1=\"",
+            y(level),
+            "\" y2=\"",
+        );
+        html.push_text_between("", y(level), "\"/>");
     }
 
     let mut previous_point = None;
@@ -488,16 +518,25 @@ fn write_history_chart(html: &mut Html, drills: &[&DrillSummary]) {
         let Some(duration) = recovery_time(drill) else { continue };
         let point = (x(drill.started_at), y(duration));
         if let Some((x, y)) = previous_point.replace(point) {
-            html.put("<line class=\"saw\" x1=\"", x, "%\" y1=\"").put("", y, "\" x2=\"");
-            html.put("", point.0, "%\" y2=\"").put("", point.1, "\"/>");
+            html.push_text_between("<line class=\"saw\" x1=\"", x, "%\" y1=\"")
+                .push_text_between("", y, "\" x2=\"");
+            html.push_text_between("", point.0, "%\" y2=\"").push_text_between("", point.1, "\"/>");
         }
     }
 
     for drill in drills.iter().rev() {
-        html.put("<svg x=\"", x(drill.started_at), "%\" y=\"");
-        html.put("", y(recovery_time(drill).unwrap_or_default()), "\" width=\"1\" height=\"1\">");
-        html.raw(verdict_marker(drill.verdict)).put("<title>", moment(drill.started_at), ": ");
-        html.raw(verdict_label(drill.verdict)).put(
+        html.push_text_between("<svg x=\"", x(drill.started_at), "%\" y=\"");
+        html.push_text_between(
+            "",
+            y(recovery_time(drill).unwrap_or_default()),
+            "\" width=\"1\" height=\"1\">",
+        );
+        html.push_markup(verdict_marker(drill.verdict)).push_text_between(
+            "<title>",
+            moment(drill.started_at),
+            ": ",
+        );
+        html.push_markup(verdict_label(drill.verdict)).push_text_between(
             ". ",
             truncate_text(&drill.summary),
             "</title></svg>",
@@ -505,18 +544,18 @@ fn write_history_chart(html: &mut Html, drills: &[&DrillSummary]) {
     }
 
     let format_day = |time: DateTime<Utc>| time.format("%b %-d").to_string();
-    html.put("<text class=\"lab\" x=\"0\" y=\"150\">", format_day(from), "</text>");
-    html.put(
+    html.push_text_between("<text class=\"lab\" x=\"0\" y=\"150\">", format_day(from), "</text>");
+    html.push_text_between(
         "<text class=\"lab\" x=\"100%\" y=\"150\" text-anchor=\"end\">",
         format_day(to),
         "</text>",
     );
-    html.raw("</svg>");
+    html.push_markup("</svg>");
     write_history_legend(html, drills);
 }
 
 /// Returns a text summary of the history chart for screen readers.
-fn chart_label(drills: &[&DrillSummary]) -> String {
+fn history_chart_summary(drills: &[&DrillSummary]) -> String {
     let count = |verdict| drills.iter().filter(|drill| drill.verdict == verdict).count();
     let counts =
         DrillVerdict::ALL.map(|verdict| format!("{} {}", count(verdict), verdict_label(verdict)));
@@ -525,44 +564,66 @@ fn chart_label(drills: &[&DrillSummary]) -> String {
 
 const fn verdict_marker(verdict: DrillVerdict) -> &'static str {
     match verdict {
-        DrillVerdict::Proven => DOT,
-        DrillVerdict::ProvenWithWarnings => DIAMOND,
-        DrillVerdict::NotCarriedOut => SQUARE,
-        DrillVerdict::BackupBad => CROSS,
+        DrillVerdict::Proven => DOT_MARKER,
+        DrillVerdict::ProvenWithWarnings => DIAMOND_MARKER,
+        DrillVerdict::NotCarriedOut => SQUARE_MARKER,
+        DrillVerdict::BackupBad => CROSS_MARKER,
     }
 }
 
 /// Writes a legend for the verdicts that occur in `drills`.
 fn write_history_legend(html: &mut Html, drills: &[&DrillSummary]) {
-    html.raw("<p class=\"key\" aria-hidden=\"true\">");
+    html.push_markup("<p class=\"key\" aria-hidden=\"true\">");
     for verdict in DrillVerdict::ALL {
         if drills.iter().any(|drill| drill.verdict == verdict) {
-            html.raw("<span><svg width=\"12\" height=\"12\" viewBox=\"-6 -6 12 12\">");
-            html.raw(verdict_marker(verdict)).put("</svg>", verdict_label(verdict), "</span>");
+            html.push_markup("<span><svg width=\"12\" height=\"12\" viewBox=\"-6 -6 12 12\">");
+            html.push_markup(verdict_marker(verdict)).push_text_between(
+                "</svg>",
+                verdict_label(verdict),
+                "</span>",
+            );
         }
     }
-    html.raw("</p>");
+    html.push_markup("</p>");
 }
 
 fn write_history_table(html: &mut Html, drills: &[&DrillSummary], now: DateTime<Utc>) {
-    html.raw("<details><summary>Show as a table</summary><div class=\"scroll\"><table><thead><tr>");
-    html.raw("<th scope=\"col\">Time</th><th scope=\"col\">Result</th>");
-    html.raw("<th scope=\"col\" class=\"num\">Recovery time</th>");
-    html.raw("<th scope=\"col\" class=\"num wide\">Backup age</th></tr></thead><tbody>");
+    html.push_markup(
+        "<details><summary>Show as a table</summary><div class=\"scroll\"><table><thead><tr>",
+    );
+    html.push_markup("<th scope=\"col\">Time</th><th scope=\"col\">Result</th>");
+    html.push_markup("<th scope=\"col\" class=\"num\">Recovery time</th>");
+    html.push_markup("<th scope=\"col\" class=\"num wide\">Backup age</th></tr></thead><tbody>");
     for drill in drills.iter().take(MAX_TABLE_DRILLS) {
-        html.put("<tr><td class=\"when\">", moment(drill.started_at), "<br>");
-        html.put("<span class=\"soft\">", relative(drill.started_at, now), "</span></td>");
-        html.put("<td class=\"", verdict_class(drill.verdict), "\"><span class=\"tone\">");
-        html.put("", verdict_label(drill.verdict), "</span>");
+        html.push_text_between("<tr><td class=\"when\">", moment(drill.started_at), "<br>");
+        html.push_text_between(
+            "<span class=\"soft\">",
+            relative(drill.started_at, now),
+            "</span></td>",
+        );
+        html.push_text_between(
+            "<td class=\"",
+            verdict_css_class(drill.verdict),
+            "\"><span class=\"tone\">",
+        );
+        html.push_text_between("", verdict_label(drill.verdict), "</span>");
         if drill.verdict != DrillVerdict::Proven {
-            html.put("<br><span class=\"soft\">", truncate_text(&drill.summary), "</span>");
+            html.push_text_between(
+                "<br><span class=\"soft\">",
+                truncate_text(&drill.summary),
+                "</span>",
+            );
         }
 
         let proven = drill.proven.as_ref();
         let recovery_time = proven.map_or("–".to_owned(), |proven| seconds(proven.rto_seconds));
         let age = proven.and_then(|proven| proven.rpo?.age_seconds);
-        html.put("</td><td class=\"num\">", recovery_time, "</td><td class=\"num wide\">");
-        html.put("", age.map_or("–".to_owned(), span), "</td></tr>");
+        html.push_text_between(
+            "</td><td class=\"num\">",
+            recovery_time,
+            "</td><td class=\"num wide\">",
+        );
+        html.push_text_between("", age.map_or("–".to_owned(), span), "</td></tr>");
     }
-    html.raw("</tbody></table></div></details>");
+    html.push_markup("</tbody></table></div></details>");
 }

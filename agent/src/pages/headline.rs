@@ -11,7 +11,7 @@ use super::html::{Html, write_message};
 use crate::status::summarize_data_loss;
 
 /// Returns the CSS class that colors the health card.
-const fn health_class(health: &Health) -> &'static str {
+const fn health_css_class(health: &Health) -> &'static str {
     match health.level {
         HealthLevel::Good => "good",
         HealthLevel::Warning => "near",
@@ -24,17 +24,17 @@ pub(super) fn write_health_card(html: &mut Html, report: &StatusReport, health: 
     // Milder problems are listed below the card.
     let is_urgent = health.level >= HealthLevel::Urgent;
 
-    html.put("<section class=\"head ", health_class(health), "\">");
-    html.put("<p class=\"health\">", &health.title, "</p>");
+    html.push_text_between("<section class=\"head ", health_css_class(health), "\">");
+    html.push_text_between("<p class=\"health\">", &health.title, "</p>");
     if is_urgent {
-        html.raw("<p class=\"what\">");
+        html.push_markup("<p class=\"what\">");
         write_message(html, &health.message());
-        html.raw("</p>");
+        html.push_markup("</p>");
     }
 
     write_data_loss(html, report);
 
-    html.raw("<dl>");
+    html.push_markup("<dl>");
     if is_urgent {
         write_advice(html, health);
     }
@@ -43,84 +43,88 @@ pub(super) fn write_health_card(html: &mut Html, report: &StatusReport, health: 
         write_newest_snapshot(html, report);
     }
 
-    html.raw("</dl><div class=\"state\">");
+    html.push_markup("</dl><div class=\"state\">");
     write_readiness(html, report);
     if let Some(drills) = &report.drills {
         write_drill_status(html, drills, report.at);
     }
-    html.raw("</div></section>");
+    html.push_markup("</div></section>");
 }
 
 fn write_data_loss(html: &mut Html, report: &StatusReport) {
     let loss = summarize_data_loss(report);
-    html.raw("<div class=\"loss\"><h2>Potential data loss if etcd were destroyed now</h2>");
-    html.put("<div class=\"row\"><p class=\"age\">", loss.amount, "</p>");
-    html.put("<p class=\"soft\">", loss.basis, "</p></div></div>");
+    html.push_markup("<div class=\"loss\"><h2>Potential data loss if etcd were destroyed now</h2>");
+    html.push_text_between("<div class=\"row\"><p class=\"age\">", loss.amount, "</p>");
+    html.push_text_between("<p class=\"soft\">", loss.explanation, "</p></div></div>");
 }
 
 fn write_advice(html: &mut Html, health: &Health) {
     if let Some(command) = &health.command {
-        html.put("<dt>Suggested command</dt><dd><code>", command, "</code></dd>");
+        html.push_text_between("<dt>Suggested command</dt><dd><code>", command, "</code></dd>");
     }
     if !health.next.is_empty() {
-        html.raw("<dt>What to do</dt><dd>");
+        html.push_markup("<dt>What to do</dt><dd>");
         write_message(html, &health.advice());
-        html.raw("</dd>");
+        html.push_markup("</dd>");
     }
 }
 
 fn write_newest_snapshot(html: &mut Html, report: &StatusReport) {
     let newest = &report.newest;
-    html.raw("<dt>Newest restorable snapshot</dt><dd>");
+    html.push_markup("<dt>Newest restorable snapshot</dt><dd>");
     match (newest.age_seconds, newest.id) {
-        (Some(age), _) => html.text(span(age)).raw(" ago"),
-        (None, Some(_)) => html.raw("age unknown"),
-        (None, None) if report.stored.is_none() => html.raw("not known yet"),
-        (None, None) => html.raw("none"),
+        (Some(age), _) => html.push_text(span(age)).push_markup(" ago"),
+        (None, Some(_)) => html.push_markup("age unknown"),
+        (None, None) if report.stored.is_none() => html.push_markup("not known yet"),
+        (None, None) => html.push_markup("none"),
     };
 
-    html.put(" <span class=\"soft\">(target age ", span(newest.target_age_seconds), ")</span>");
+    html.push_text_between(
+        " <span class=\"soft\">(target age ",
+        span(newest.target_age_seconds),
+        ")</span>",
+    );
     if let Some(id) = newest.id {
-        html.put("<br><span class=\"mono soft\">", id, "</span>");
+        html.push_text_between("<br><span class=\"mono soft\">", id, "</span>");
     }
     if let Some(repository) = &newest.repository {
-        html.put("<br>in repository ", repository, "");
+        html.push_text_between("<br>in repository ", repository, "");
     }
-    html.raw("</dd>");
+    html.push_markup("</dd>");
 }
 
 /// Writes whether a snapshot can be taken, and when the next one is due.
 fn write_readiness(html: &mut Html, report: &StatusReport) {
-    html.raw("<div class=\"row\">");
+    html.push_markup("<div class=\"row\">");
     if report.ready {
-        html.raw("<span class=\"good\"><span class=\"pill\">Ready</span></span>");
-        html.raw(if report.members.iter().all(|member| member.answered) {
+        html.push_markup("<span class=\"good\"><span class=\"pill\">Ready</span></span>");
+        html.push_markup(if report.members.iter().all(|member| member.answered) {
             "<span>etcd and the repository are reachable</span>"
         } else {
             "<span>snapshots can be taken</span>"
         });
     } else {
-        html.raw("<span class=\"bad\"><span class=\"pill\">Not ready</span></span>");
+        html.push_markup("<span class=\"bad\"><span class=\"pill\">Not ready</span></span>");
         for (index, reason) in report.not_ready.iter().enumerate() {
             let code = report.not_ready_codes.get(index);
             if !code.is_some_and(|code| report.has_warning(&[code])) {
-                html.put("<span>", reason, "</span>");
+                html.push_text_between("<span>", reason, "</span>");
             }
         }
     }
 
     if let Some(capture) = &report.capture {
-        html.put(
+        html.push_text_between(
             "<span>snapshot in progress, started ",
             relative(capture.since, report.at),
             "</span>",
         );
     } else if report.paused {
-        html.raw("<span class=\"near\"><span class=\"pill\">Paused</span></span>");
+        html.push_markup("<span class=\"near\"><span class=\"pill\">Paused</span></span>");
     } else if let Some(next) = report.schedules.iter().filter_map(|schedule| schedule.next).min() {
-        html.put("<span>next snapshot ", relative(next, report.at), "</span>");
+        html.push_text_between("<span>next snapshot ", relative(next, report.at), "</span>");
     }
-    html.raw("</div>");
+    html.push_markup("</div>");
 }
 
 /// Writes the drill status, with a link to the report of the last drill.
@@ -131,16 +135,20 @@ fn write_drill_status(html: &mut Html, drills: &DrillStatus, now: DateTime<Utc>)
         _ => ("near", "Drill overdue"),
     };
 
-    html.put("<div class=\"row drilled\"><span class=\"", class, "\"><span class=\"pill\">");
-    html.put("", label, "</span></span><span>").put(
+    html.push_text_between(
+        "<div class=\"row drilled\"><span class=\"",
+        class,
+        "\"><span class=\"pill\">",
+    );
+    html.push_text_between("", label, "</span></span><span>").push_text_between(
         "",
         format::last_passed_drill(drills, now),
         "</span>",
     );
     if drills.last.is_some() {
-        html.raw("<a href=\"/drill\">drill report</a>");
+        html.push_markup("<a href=\"/drill\">drill report</a>");
     }
-    html.raw("</div>");
+    html.push_markup("</div>");
 }
 
 /// Writes the list of warnings, except those already shown in the health card.
@@ -155,27 +163,35 @@ pub(super) fn write_warnings(html: &mut Html, report: &StatusReport, health: &He
     }
 
     let title = if others.len() < report.warnings.len() { "Other warnings" } else { "Warnings" };
-    html.put("<section><h2>", title, " (").put("", others.len(), ")</h2><ul class=\"warn\">");
+    html.push_text_between("<section><h2>", title, " (").push_text_between(
+        "",
+        others.len(),
+        ")</h2><ul class=\"warn\">",
+    );
     for warning in others {
         write_warning(html, warning, report.at);
     }
-    html.raw("</ul></section>");
+    html.push_markup("</ul></section>");
 }
 
 fn write_warning(html: &mut Html, warning: &StatusWarning, now: DateTime<Utc>) {
     let (class, label) = if warning.urgent { ("bad", "Urgent") } else { ("near", "Warning") };
-    html.put("<li class=\"", class, "\"><span class=\"pill\">").put("", label, "</span><strong>");
+    html.push_text_between("<li class=\"", class, "\"><span class=\"pill\">").push_text_between(
+        "",
+        label,
+        "</span><strong>",
+    );
     write_message(html, &warning.message());
-    html.raw("</strong> <span class=\"soft\">");
+    html.push_markup("</strong> <span class=\"soft\">");
 
     match (now - warning.since).num_seconds().max(0).unsigned_abs() {
-        0..5 => html.raw("just now"),
-        seconds => html.put("active for ", span(seconds), ""),
+        0..5 => html.push_markup("just now"),
+        seconds => html.push_text_between("active for ", span(seconds), ""),
     };
     if warning.count > 1 {
-        html.put(", seen ", warning.count, " times");
+        html.push_text_between(", seen ", warning.count, " times");
     }
-    html.raw("</span><p>");
+    html.push_markup("</span><p>");
     write_message(html, &warning.advice());
-    html.raw("</p></li>");
+    html.push_markup("</p></li>");
 }

@@ -13,26 +13,26 @@ pub(super) struct Html(String);
 
 impl Html {
     /// Appends trusted markup without escaping it.
-    pub(super) fn raw(&mut self, markup: &'static str) -> &mut Self {
+    pub(super) fn push_markup(&mut self, markup: &'static str) -> &mut Self {
         self.0.push_str(markup);
         self
     }
 
     /// Appends escaped text, which is also safe inside a quoted attribute.
-    pub(super) fn text(&mut self, text: impl Display) -> &mut Self {
+    pub(super) fn push_text(&mut self, text: impl Display) -> &mut Self {
         // Writing to a `String` does not fail.
         let _ = write!(EscapingWriter(&mut self.0), "{text}");
         self
     }
 
     /// Appends escaped `text` between the markup `before` and `after`.
-    pub(super) fn put(
+    pub(super) fn push_text_between(
         &mut self,
         before: &'static str,
         text: impl Display,
         after: &'static str,
     ) -> &mut Self {
-        self.raw(before).text(text).raw(after)
+        self.push_markup(before).push_text(text).push_markup(after)
     }
 
     pub(super) fn finish(self) -> String {
@@ -44,9 +44,9 @@ impl Html {
 pub(super) fn write_message(html: &mut Html, message: &Message) {
     for part in message.parts() {
         match part {
-            MessagePart::Text(text) => html.text(text),
-            MessagePart::Code(code) => html.put("<code>", code, "</code>"),
-            MessagePart::Command(command) => html.put("<code>", command, "</code>"),
+            MessagePart::Text(text) => html.push_text(text),
+            MessagePart::Code(code) => html.push_text_between("<code>", code, "</code>"),
+            MessagePart::Command(command) => html.push_text_between("<code>", command, "</code>"),
         };
     }
 }
@@ -78,21 +78,21 @@ impl fmt::Write for EscapingWriter<'_> {
 // Shared chart elements.
 
 /// The chart marker for a success.
-pub(super) const DOT: &str = "<circle class=\"dot\" r=\"4.5\"/>";
+pub(super) const DOT_MARKER: &str = "<circle class=\"dot\" r=\"4.5\"/>";
 /// The chart marker for a warning.
-pub(super) const DIAMOND: &str = "<path class=\"sus\" d=\"M0-5 5 0 0 5-5 0Z\"/>";
+pub(super) const DIAMOND_MARKER: &str = "<path class=\"sus\" d=\"M0-5 5 0 0 5-5 0Z\"/>";
 /// The chart marker for a failure.
-pub(super) const CROSS: &str = "<path class=\"fail\" d=\"M-4-4 4 4M4-4-4 4\"/>";
+pub(super) const CROSS_MARKER: &str = "<path class=\"fail\" d=\"M-4-4 4 4M4-4-4 4\"/>";
 /// The chart marker for an operation that could not run.
-pub(super) const SQUARE: &str = "<path class=\"none\" d=\"M-4-4H4V4H-4Z\"/>";
+pub(super) const SQUARE_MARKER: &str = "<path class=\"none\" d=\"M-4-4H4V4H-4Z\"/>";
 
 /// The time range that a chart covers, ending at the current time.
-pub(super) struct TimeWindow {
+pub(super) struct ChartTimeRange {
     pub(super) from: DateTime<Utc>,
     pub(super) now: DateTime<Utc>,
 }
 
-impl TimeWindow {
+impl ChartTimeRange {
     /// Returns the horizontal position of `time`, from 0 at the left edge to 1 at the right edge.
     pub(super) fn x_fraction(&self, time: DateTime<Utc>) -> f64 {
         let total_millis = (self.now - self.from).num_milliseconds().max(1) as f64;
@@ -105,14 +105,22 @@ impl TimeWindow {
         let format = if duration > TimeDelta::days(2) { "%b %-d" } else { "%H:%M" };
         for (percent, anchor) in [(0, "start"), (25, "middle"), (50, "middle"), (75, "middle")] {
             let time = self.from + duration * percent / 100;
-            html.put("<text class=\"lab\" y=\"", y, "\" x=\"").put(
+            html.push_text_between("<text class=\"lab\" y=\"", y, "\" x=\"").push_text_between(
                 "",
                 percent,
                 "%\" text-anchor=\"",
             );
-            html.put("", anchor, "\">").put("", time.format(format), "</text>");
+            html.push_text_between("", anchor, "\">").push_text_between(
+                "",
+                time.format(format),
+                "</text>",
+            );
         }
-        html.put("<text class=\"lab\" y=\"", y, "\" x=\"100%\" text-anchor=\"end\">now</text>");
+        html.push_text_between(
+            "<text class=\"lab\" y=\"",
+            y,
+            "\" x=\"100%\" text-anchor=\"end\">now</text>",
+        );
     }
 }
 
@@ -125,10 +133,14 @@ pub(super) fn write_area_line(html: &mut Html, points: &[(f64, f64)]) {
         .map(|(x, y)| format!("{},{} ", round_coordinate(*x), round_coordinate(*y)))
         .collect();
 
-    html.put("<polygon class=\"area\" points=\"", round_coordinate(first.0), ",1000 ")
-        .text(&coordinates);
-    html.put("", round_coordinate(last.0), ",1000\"/>");
-    html.put(
+    html.push_text_between(
+        "<polygon class=\"area\" points=\"",
+        round_coordinate(first.0),
+        ",1000 ",
+    )
+    .push_text(&coordinates);
+    html.push_text_between("", round_coordinate(last.0), ",1000\"/>");
+    html.push_text_between(
         "<polyline class=\"saw\" vector-effect=\"non-scaling-stroke\" points=\"",
         coordinates,
         "\"/>",

@@ -15,96 +15,107 @@ pub fn render(report: &StatusReport) -> String {
     let health = report.health.clone().unwrap_or_else(|| health(report, None));
 
     let mut html = Html::default();
-    html.raw("<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">");
-    html.raw("<meta name=\"viewport\" content=\"width=device-width,initial-scale=1\">");
-    html.raw("<meta http-equiv=\"refresh\" content=\"15\"><title>");
-    html.text(&health.title).raw(" · ").text(&report.cluster).raw(" · etcdr</title><style>");
-    html.raw(include_str!("style.css")).raw("</style></head><body><main>");
+    html.push_markup("<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">");
+    html.push_markup("<meta name=\"viewport\" content=\"width=device-width,initial-scale=1\">");
+    html.push_markup("<meta http-equiv=\"refresh\" content=\"15\"><title>");
+    html.push_text(&health.title)
+        .push_markup(" · ")
+        .push_text(&report.cluster)
+        .push_markup(" · etcdr</title><style>");
+    html.push_markup(include_str!("style.css")).push_markup("</style></head><body><main>");
 
     write_header(&mut html, report);
     headline::write_health_card(&mut html, report, &health);
     headline::write_warnings(&mut html, report, &health);
     write_summary_cards(&mut html, report);
     write_snapshot_history(&mut html, report);
-    changes::write_section(&mut html, report);
-    html.raw("<div class=\"two\">");
+    changes::write_change_archive_section(&mut html, report);
+    html.push_markup("<div class=\"two\">");
     write_members(&mut html, report);
     write_schedules(&mut html, report);
-    html.raw("</div>");
+    html.push_markup("</div>");
     write_replicas(&mut html, report);
     write_recipients(&mut html, report);
     write_footer(&mut html, report);
 
-    html.raw("</main></body></html>");
+    html.push_markup("</main></body></html>");
     html.finish()
 }
 
 fn write_header(html: &mut Html, report: &StatusReport) {
-    html.put("<header><h1>etcdr · ", &report.cluster, "</h1>");
-    html.put("<span>agent ", &report.agent, "</span>");
+    html.push_text_between("<header><h1>etcdr · ", &report.cluster, "</h1>");
+    html.push_text_between("<span>agent ", &report.agent, "</span>");
     if let Some(repository) = &report.repository {
-        html.put("<span class=\"mono\">", repository, "</span>");
+        html.push_text_between("<span class=\"mono\">", repository, "</span>");
     }
-    html.put("<span>version ", &report.version, "</span><span>started ");
-    html.put("", relative(report.started_at, report.at), "</span></header>");
+    html.push_text_between("<span>version ", &report.version, "</span><span>started ");
+    html.push_text_between("", relative(report.started_at, report.at), "</span></header>");
 }
 
 fn write_snapshot_history(html: &mut Html, report: &StatusReport) {
-    html.raw("<section><h2>Snapshot history</h2>");
+    html.push_markup("<section><h2>Snapshot history</h2>");
     if report.timeline.is_empty() {
-        html.raw("<p class=\"soft\">No snapshots to show yet.</p></section>");
+        html.push_markup("<p class=\"soft\">No snapshots to show yet.</p></section>");
         return;
     }
 
-    chart::write_chart(html, report);
-    html.raw(
+    chart::write_snapshot_age_chart(html, report);
+    html.push_markup(
         "<details><summary>Show recent snapshots as a table</summary><div \
          class=\"scroll\"><table><thead><tr>",
     );
-    html.raw(
+    html.push_markup(
         "<th scope=\"col\">Time</th><th scope=\"col\">Result</th><th scope=\"col\" \
          class=\"wide\">Schedule</th>",
     );
-    html.raw(
+    html.push_markup(
         "<th scope=\"col\" class=\"num wide\">Size</th><th scope=\"col\" class=\"num \
          wide\">Duration</th></tr></thead><tbody>",
     );
 
     for entry in report.timeline.iter().take(20) {
-        html.put("<tr><td class=\"when\">", moment(entry.at), "</td><td>");
-        html.text(chart::outcome_label(entry));
+        html.push_text_between("<tr><td class=\"when\">", moment(entry.at), "</td><td>");
+        html.push_text(chart::outcome_label(entry));
         if let Some(id) = entry.id {
-            html.put(" <span class=\"mono id soft\">", id, "</span>");
+            html.push_text_between(" <span class=\"mono id soft\">", id, "</span>");
         }
         if let Some(error) = &entry.error {
-            html.put(": ", error, "");
+            html.push_text_between(": ", error, "");
         }
-        html.put("</td><td class=\"wide\">", entry.schedule.as_deref().unwrap_or("–"), "</td>");
-        html.raw("<td class=\"num wide\">");
-        html.text(entry.stored_size.map_or("–".to_owned(), bytes));
+        html.push_text_between(
+            "</td><td class=\"wide\">",
+            entry.schedule.as_deref().unwrap_or("–"),
+            "</td>",
+        );
+        html.push_markup("<td class=\"num wide\">");
+        html.push_text(entry.stored_size.map_or("–".to_owned(), bytes));
         let duration =
             entry.seconds.map_or("–".to_owned(), |duration| format!("{duration:.1} s"));
-        html.put("</td><td class=\"num wide\">", duration, "</td></tr>");
+        html.push_text_between("</td><td class=\"num wide\">", duration, "</td></tr>");
     }
-    html.raw("</tbody></table></div></details></section>");
+    html.push_markup("</tbody></table></div></details></section>");
 }
 
 fn write_footer(html: &mut Html, report: &StatusReport) {
-    html.put("<footer><span>updated ", moment(report.at), ", refreshes every 15 s</span>");
-    html.raw("<a href=\"/status.json\">status.json</a><a href=\"/metrics\">metrics</a>");
-    html.raw("<a href=\"/readyz\">readyz</a><a href=\"/livez\">livez</a></footer>");
+    html.push_text_between(
+        "<footer><span>updated ",
+        moment(report.at),
+        ", refreshes every 15 s</span>",
+    );
+    html.push_markup("<a href=\"/status.json\">status.json</a><a href=\"/metrics\">metrics</a>");
+    html.push_markup("<a href=\"/readyz\">readyz</a><a href=\"/livez\">livez</a></footer>");
 }
 
 // The individual sections of the page.
 
 /// Writes the cards for the repository, the last verification, the last prune and the quota.
 fn write_summary_cards(html: &mut Html, report: &StatusReport) {
-    html.raw("<div class=\"cards\">");
+    html.push_markup("<div class=\"cards\">");
     write_repository_card(html, report);
     write_verification_card(html, report);
     write_prune_card(html, report);
     write_quota_card(html, report);
-    html.raw("</div>");
+    html.push_markup("</div>");
 }
 
 /// Writes a summary card. `class` is the CSS class that colors `value`.
@@ -115,13 +126,14 @@ fn write_card(
     value: &str,
     detail: &str,
 ) {
-    html.put("<section><h2>", title, "</h2><b class=\"").put("", class, "\">");
+    html.push_text_between("<section><h2>", title, "</h2><b class=\"")
+        .push_text_between("", class, "\">");
     if class == "bad" {
-        html.put("<span class=\"tone\">", value, "</span>");
+        html.push_text_between("<span class=\"tone\">", value, "</span>");
     } else {
-        html.text(value);
+        html.push_text(value);
     }
-    html.put("</b><p>", detail, "</p></section>");
+    html.push_text_between("</b><p>", detail, "</p></section>");
 }
 
 fn write_repository_card(html: &mut Html, report: &StatusReport) {
@@ -202,10 +214,14 @@ fn write_quota_card(html: &mut Html, report: &StatusReport) {
     };
     let percent_used = quota.size as f64 / quota.quota.max(1) as f64 * 100.0;
 
-    html.put("<section><h2>etcd quota</h2><b>", value, "</b><p>");
-    html.text(format!("{} of {}, {percent_used:.0}\u{a0}%", bytes(quota.size), bytes(quota.quota)));
+    html.push_text_between("<section><h2>etcd quota</h2><b>", value, "</b><p>");
+    html.push_text(format!(
+        "{} of {}, {percent_used:.0}\u{a0}%",
+        bytes(quota.size),
+        bytes(quota.quota)
+    ));
 
-    html.put(
+    html.push_text_between(
         "</p><meter aria-label=\"quota usage\" max=\"100\" low=\"70\" high=\"85\" optimum=\"0\" \
          value=\"",
         format!("{percent_used:.0}"),
@@ -214,106 +230,114 @@ fn write_quota_card(html: &mut Html, report: &StatusReport) {
 }
 
 fn write_members(html: &mut Html, report: &StatusReport) {
-    html.raw("<section><h2>Members</h2>");
+    html.push_markup("<section><h2>Members</h2>");
     if report.members.is_empty() {
-        html.raw("<p class=\"soft\">etcd has not responded yet.</p></section>");
+        html.push_markup("<p class=\"soft\">etcd has not responded yet.</p></section>");
         return;
     }
 
-    html.raw(
+    html.push_markup(
         "<div class=\"scroll\"><table><thead><tr><th scope=\"col\">Member</th>\
          <th scope=\"col\">State</th>",
     );
-    html.raw(
+    html.push_markup(
         "<th scope=\"col\" class=\"wide\">Version</th>\
          <th scope=\"col\" class=\"num\">Database</th>",
     );
-    html.raw("<th scope=\"col\" class=\"num wide\">Revision</th></tr></thead><tbody>");
+    html.push_markup("<th scope=\"col\" class=\"num wide\">Revision</th></tr></thead><tbody>");
     for member in &report.members {
         write_member_rows(html, member, report);
     }
-    html.raw("</tbody></table></div>");
+    html.push_markup("</tbody></table></div>");
 
     if let Some(compared_at) = report.compared_at {
         let when = relative(compared_at, report.at);
-        html.put("<p class=\"soft\">Last full consistency check: ", when, ".</p>");
+        html.push_text_between("<p class=\"soft\">Last full consistency check: ", when, ".</p>");
     }
-    html.raw("</section>");
+    html.push_markup("</section>");
 }
 
 fn write_member_rows(html: &mut Html, member: &MemberStatus, report: &StatusReport) {
     let name = if member.name.is_empty() { "(not started)" } else { &member.name };
-    html.put("<tr><td>", name, "");
+    html.push_text_between("<tr><td>", name, "");
     if member.own {
-        html.raw(" <span class=\"soft\">(local)</span>");
+        html.push_markup(" <span class=\"soft\">(local)</span>");
     }
-    html.put("<br><span class=\"mono soft\">", member.id, "</span></td><td>");
+    html.push_text_between("<br><span class=\"mono soft\">", member.id, "</span></td><td>");
     write_member_state(html, member);
 
-    html.put("</td><td class=\"wide\">", member.version.as_deref().unwrap_or("–"), "</td>");
-    html.put("<td class=\"num\">", member.db_size.map_or("–".to_owned(), bytes), "");
+    html.push_text_between(
+        "</td><td class=\"wide\">",
+        member.version.as_deref().unwrap_or("–"),
+        "</td>",
+    );
+    html.push_text_between("<td class=\"num\">", member.db_size.map_or("–".to_owned(), bytes), "");
     if let Some(used) = member.db_size_in_use {
-        html.put("<br><span class=\"soft\">", bytes(used), " in use</span>");
+        html.push_text_between("<br><span class=\"soft\">", bytes(used), " in use</span>");
     }
     let revision = member.revision.map_or("–".to_owned(), |revision| revision.to_string());
-    html.put("</td><td class=\"num wide\">", revision, "</td></tr>");
+    html.push_text_between("</td><td class=\"num wide\">", revision, "</td></tr>");
 
     // Each error gets its own row, so that it can use the full width of the table.
     let errors =
         member.errors.iter().filter(|error| !is_member_error_reported(report, member, error));
     for error in errors.take(3) {
-        html.put("<tr class=\"more\"><td colspan=\"5\" class=\"soft\">", error, "</td></tr>");
+        html.push_text_between(
+            "<tr class=\"more\"><td colspan=\"5\" class=\"soft\">",
+            error,
+            "</td></tr>",
+        );
     }
 }
 
 fn write_member_state(html: &mut Html, member: &MemberStatus) {
     if !member.answered {
-        html.raw("<span class=\"bad\"><span class=\"tone\">Unreachable</span></span>");
+        html.push_markup("<span class=\"bad\"><span class=\"tone\">Unreachable</span></span>");
     } else if member.dissents {
-        html.raw("<span class=\"bad\"><span class=\"tone\">Hash mismatch</span></span>");
+        html.push_markup("<span class=\"bad\"><span class=\"tone\">Hash mismatch</span></span>");
     } else if member.leader {
-        html.raw("Leader");
+        html.push_markup("Leader");
     } else if member.learner {
-        html.raw("Learner");
+        html.push_markup("Learner");
     } else {
-        html.raw("Follower");
+        html.push_markup("Follower");
     }
 }
 
 fn write_schedules(html: &mut Html, report: &StatusReport) {
-    html.raw("<section><h2>Schedules</h2>");
+    html.push_markup("<section><h2>Schedules</h2>");
     if report.schedules.is_empty() {
-        html.raw(
+        html.push_markup(
             "<p class=\"soft\">No schedules are configured. Snapshots are taken on demand \
              only.</p></section>",
         );
         return;
     }
 
-    html.raw("<div class=\"scroll\"><table><thead><tr><th scope=\"col\">Schedule</th>");
-    html.raw(
+    html.push_markup("<div class=\"scroll\"><table><thead><tr><th scope=\"col\">Schedule</th>");
+    html.push_markup(
         "<th scope=\"col\">Next run</th><th scope=\"col\">Last snapshot</th></tr></thead><tbody>",
     );
     for schedule in &report.schedules {
-        html.put("<tr><td>", &schedule.name, "<br><span class=\"mono soft\">");
-        html.put("", &schedule.cron, "</span></td><td>");
+        html.push_text_between("<tr><td>", &schedule.name, "<br><span class=\"mono soft\">");
+        html.push_text_between("", &schedule.cron, "</span></td><td>");
         match schedule.next {
-            _ if schedule.paused_for_all.is_some() => html.raw(
+            _ if schedule.paused_for_all.is_some() => html.push_markup(
                 "<span class=\"near\"><span class=\"tone\">Paused on all agents</span></span>",
             ),
             _ if schedule.paused => {
-                html.raw("<span class=\"near\"><span class=\"tone\">Paused</span></span>")
+                html.push_markup("<span class=\"near\"><span class=\"tone\">Paused</span></span>")
             }
-            None => html.raw("never"),
+            None => html.push_markup("never"),
             Some(next) => {
-                html.put("", relative(next, report.at), "<br><span class=\"soft\">");
-                html.put("", next.format("%b %-d %H:%M UTC"), "</span>")
+                html.push_text_between("", relative(next, report.at), "<br><span class=\"soft\">");
+                html.push_text_between("", next.format("%b %-d %H:%M UTC"), "</span>")
             }
         };
         let last = schedule.last.map_or("–".to_owned(), |last| relative(last, report.at));
-        html.put("</td><td>", last, "</td></tr>");
+        html.push_text_between("</td><td>", last, "</td></tr>");
     }
-    html.raw("</tbody></table></div></section>");
+    html.push_markup("</tbody></table></div></section>");
 }
 
 /// Writes the replication status of each secondary repository.
@@ -322,65 +346,79 @@ fn write_replicas(html: &mut Html, report: &StatusReport) {
         return;
     }
 
-    html.raw("<section><h2>Replicas</h2><div class=\"scroll\"><table><thead><tr>");
-    html.raw("<th scope=\"col\">Repository</th><th scope=\"col\">State</th>");
-    html.raw("<th scope=\"col\" class=\"wide\">Newest snapshot</th></tr></thead><tbody>");
+    html.push_markup("<section><h2>Replicas</h2><div class=\"scroll\"><table><thead><tr>");
+    html.push_markup("<th scope=\"col\">Repository</th><th scope=\"col\">State</th>");
+    html.push_markup("<th scope=\"col\" class=\"wide\">Newest snapshot</th></tr></thead><tbody>");
     for replica in &report.copies {
-        html.put("<tr><td>", &replica.repository, "<br><span class=\"mono soft\">");
-        html.put("", &replica.url, "</span></td><td>");
-        let (class, label) = replica_state(replica);
-        html.put("<span class=\"", class, "\"><span class=\"tone\">");
-        html.put("", label, "</span></span>");
+        html.push_text_between("<tr><td>", &replica.repository, "<br><span class=\"mono soft\">");
+        html.push_text_between("", &replica.url, "</span></td><td>");
+        let (class, label) = replica_class_and_label(replica);
+        html.push_text_between("<span class=\"", class, "\"><span class=\"tone\">");
+        html.push_text_between("", label, "</span></span>");
         if replica.lag_seconds > 0 {
-            html.put("<br><span class=\"soft\">replication lag ", span(replica.lag_seconds), "");
-            html.put(" (target ", span(replica.within_seconds), ")</span>");
+            html.push_text_between(
+                "<br><span class=\"soft\">replication lag ",
+                span(replica.lag_seconds),
+                "",
+            );
+            html.push_text_between(" (target ", span(replica.within_seconds), ")</span>");
         }
         if replica.missing > 0 {
-            html.put("<br><span class=\"soft\">", replica.missing, " pending</span>");
+            html.push_text_between("<br><span class=\"soft\">", replica.missing, " pending</span>");
         }
 
         let newest = replica.newest.map_or("–".to_owned(), |id| relative(id.time(), report.at));
-        html.put("</td><td class=\"wide\">", newest, "");
+        html.push_text_between("</td><td class=\"wide\">", newest, "");
         if let Some(until) = replica.changes_until {
             let until = relative(until, report.at);
-            html.put("<br><span class=\"soft\">changes up to ", until, "</span>");
+            html.push_text_between("<br><span class=\"soft\">changes up to ", until, "</span>");
         }
-        html.raw("</td></tr>");
+        html.push_markup("</td></tr>");
 
         if let Some(error) =
             replica.error.as_ref().filter(|_| !is_replica_error_reported(report, replica))
         {
-            html.put("<tr class=\"more\"><td colspan=\"3\" class=\"soft\">", error, "</td></tr>");
+            html.push_text_between(
+                "<tr class=\"more\"><td colspan=\"3\" class=\"soft\">",
+                error,
+                "</td></tr>",
+            );
         }
     }
-    html.raw("</tbody></table></div></section>");
+    html.push_markup("</tbody></table></div></section>");
 }
 
 /// Writes the encryption recipients of this agent, and of each agent whose recipients differ.
 fn write_recipients(html: &mut Html, report: &StatusReport) {
     let Some(recipients) = &report.recipients else { return };
-    html.raw("<section><h2>Encryption recipients</h2>");
+    html.push_markup("<section><h2>Encryption recipients</h2>");
     write_recipient_list(html, recipients);
     for other in &report.other_recipients {
-        html.put("<p><span class=\"near\"><span class=\"tone\">Agent ", &other.agent, "");
-        html.raw(" uses different recipients</span></span></p>");
+        html.push_text_between(
+            "<p><span class=\"near\"><span class=\"tone\">Agent ",
+            &other.agent,
+            "",
+        );
+        html.push_markup(" uses different recipients</span></span></p>");
         write_recipient_list(html, &other.recipients);
     }
-    html.raw("</section>");
+    html.push_markup("</section>");
 }
 
 fn write_recipient_list(html: &mut Html, recipients: &[String]) {
     if recipients.is_empty() {
-        html.raw("<p class=\"bad\"><span class=\"tone\">Not encrypted: anyone with access to the ");
-        html.raw("repository can read all secrets in the cluster</span></p>");
+        html.push_markup(
+            "<p class=\"bad\"><span class=\"tone\">Not encrypted: anyone with access to the ",
+        );
+        html.push_markup("repository can read all secrets in the cluster</span></p>");
     }
     for recipient in recipients {
-        html.put("<p class=\"mono soft\">", recipient, "</p>");
+        html.push_text_between("<p class=\"mono soft\">", recipient, "</p>");
     }
 }
 
 /// Returns the CSS class and the label for the state of a replica.
-const fn replica_state(replica: &CopyStatus) -> (&'static str, &'static str) {
+const fn replica_class_and_label(replica: &CopyStatus) -> (&'static str, &'static str) {
     if replica.lag_seconds > replica.within_seconds {
         ("bad", "Behind")
     } else if replica.error.is_some() {

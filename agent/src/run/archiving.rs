@@ -17,12 +17,12 @@ use crate::event::{ArchiveUpdate, Event, ObservedMember};
 
 mod election;
 
-use election::WriterElection;
+use election::ArchiveWriterElection;
 
 /// Archives changes until the agent stops or continuous backup is disabled.
 pub(super) async fn archive_changes(shared: Arc<SharedState>, mut stop: watch::Receiver<bool>) {
     let pace = BaseSnapshotThrottle::default();
-    let election = WriterElection::default();
+    let election = ArchiveWriterElection::default();
     let mut backlog = Backlog::default();
     let mut settings_updates = shared.settings.subscribe();
     let accounts = Accounts::default();
@@ -30,22 +30,23 @@ pub(super) async fn archive_changes(shared: Arc<SharedState>, mut stop: watch::R
     while !*stop.borrow_and_update() {
         let settings = Arc::clone(&settings_updates.borrow_and_update());
         if !settings.config.stream.enabled {
-            return shared.emit(&Event::Stream(ArchiveUpdate::Off));
+            return shared.emit_event(&Event::Stream(ArchiveUpdate::Off));
         }
 
         let on_progress = |archived: ArchiveProgress| {
-            election.record_progress(archived.writes);
-            report_progress(&shared, archived);
+            election.record_usable_timeline(archived.writes);
+            report_archive_progress(&shared, archived);
         };
         let on_hash_compared = |hash: &StreamHash| {
-            shared.emit(&Event::Stream(ArchiveUpdate::Compared(hash.clone())));
+            shared.emit_event(&Event::Stream(ArchiveUpdate::Compared(hash.clone())));
             if hash.agreed.len() + hash.dissented.len() > 1 {
                 let members = hash.dissented.iter().map(|dissent| dissent.member_id).collect();
-                shared.emit(&Event::Dissent { members, revision: hash.revision });
+                shared.emit_event(&Event::Dissent { members, revision: hash.revision });
             }
         };
-        let on_failure =
-            |error: &Error| shared.emit(&Event::Stream(ArchiveUpdate::Failed(error.to_string())));
+        let on_failure = |error: &Error| {
+            shared.emit_event(&Event::Stream(ArchiveUpdate::Failed(error.to_string())));
+        };
         let may_begin = || election.should_start_timeline(&shared).boxed();
         let take_base = || pace.take(take_base_snapshot(&shared)).boxed();
         let prune = || prune::delete_expired_changes(&settings, (shared.clock)()).boxed();
@@ -53,19 +54,19 @@ pub(super) async fn archive_changes(shared: Arc<SharedState>, mut stop: watch::R
 
         let archiver = Archiver {
             settings: &settings,
-            agent: &shared.identity.agent,
-            instance: &shared.identity.instance,
+            agent: &shared.identity.name,
+            instance: &shared.identity.instance_id,
             clock: &*shared.clock,
             others: &fallback,
-            rank: &|| election.rank(&shared),
-            heard_other: &|| election.record_peer(),
+            rank: &|| election.agent_rank(&shared),
+            heard_other: &|| election.record_peer_is_writing(),
             may_begin: &may_begin,
             take_base: &take_base,
             prune: &prune,
             accounts: &|| accounts.seen(),
             compared: &on_hash_compared,
             hear: &on_progress,
-            report_lost: &|error| report_lost(&shared, error),
+            report_lost: &|error| report_archiving_failure(&shared, error),
         };
 
         // Signal the archiver to stop instead of dropping it, so that it stores the changes it has
@@ -87,20 +88,20 @@ pub(super) async fn archive_changes(shared: Arc<SharedState>, mut stop: watch::R
     }
 }
 
-fn report_progress(shared: &SharedState, archived: ArchiveProgress) {
+fn report_archive_progress(shared: &SharedState, archived: ArchiveProgress) {
     let previous = shared.archive_progress.send_replace(Some(archived));
     if previous.is_none_or(|previous| previous.history != archived.history) {
         // A new timeline changes which points in time can be restored.
         shared.repository_changed.notify_one();
     }
-    shared.emit(&Event::Stream(ArchiveUpdate::Archived(archived)));
+    shared.emit_event(&Event::Stream(ArchiveUpdate::Archived(archived)));
 }
 
-fn report_lost(shared: &SharedState, error: &Error) {
+fn report_archiving_failure(shared: &SharedState, error: &Error) {
     shared.archive_progress.send_replace(None);
     // The repository monitor reports the missing data.
     shared.repository_changed.notify_one();
-    shared.emit(&Event::Stream(ArchiveUpdate::Lost(error.to_string())));
+    shared.emit_event(&Event::Stream(ArchiveUpdate::Lost(error.to_string())));
 }
 
 /// Returns `true` if the local member did not respond to the last probe.
@@ -142,7 +143,7 @@ async fn take_base_snapshot(shared: &Arc<SharedState>) -> Result<SnapshotId, Str
             first.ok_or_else(|| "no snapshot was taken".to_owned())
         }
         Err(error) => {
-            shared.report_capture_failure(None, &error, true);
+            shared.report_snapshot_failure(None, &error, true);
             Err(error.to_string())
         }
     }

@@ -17,31 +17,31 @@ use etcdr_schemas::{
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::tasks::{self, NextTick, TickTracker};
+use super::tasks::{self, NextScheduledRun, ScheduledRunTracker};
 use super::{SharedState, ShutdownPhase, monitor, pauses, trust};
-use crate::claims::{self, ClaimResult, HeldClaim};
+use crate::claims::{self, HeldRunLock, LockAcquisition};
 use crate::event::{CapturedSnapshot, ClaimOutcome, Event, FailureCause};
 use crate::schedule::Schedule;
 use crate::{Error, interlock};
 
 /// The delay after which a scheduled run counts as overdue.
-const OVERDUE_AFTER: TimeDelta = TimeDelta::minutes(1);
+const RUN_OVERDUE_AFTER: TimeDelta = TimeDelta::minutes(1);
 
 /// Ensures that this agent or another one takes the snapshot for the run at `tick`. Returns `false`
 /// if the run must be retried.
-async fn run_tick(
+async fn run_scheduled_snapshot(
     shared: &Arc<SharedState>,
     schedule: &Schedule,
     tick: DateTime<Utc>,
     mut stop: watch::Receiver<bool>,
 ) -> bool {
     let settings = shared.settings();
-    if shared.primary_state.is_down(&settings) {
+    if shared.primary_repository_state.should_fail_over(&settings) {
         for secondary in settings.config.copies().filter(|replica| replica.copy) {
             match save_to_secondary(shared, &secondary.name, schedule, tick).await {
                 Ok(()) => return true,
                 Err(Error::Stopping) => return false,
-                Err(error) => shared.emit(&Event::CaptureFailed {
+                Err(error) => shared.emit_event(&Event::CaptureFailed {
                     schedule: Some(schedule.name().to_owned()),
                     error: format!(
                         "cannot save to secondary repository {}: {error}",
@@ -55,8 +55,8 @@ async fn run_tick(
     }
 
     let outcome = tokio::select! {
-        outcome = attempt(shared, schedule, tick, &mut stop) => outcome,
-        () = shared.primary_state.wait_until_down(&settings) => return false,
+        outcome = try_save_to_primary(shared, schedule, tick, &mut stop) => outcome,
+        () = shared.primary_repository_state.wait_until_failover_due(&settings) => return false,
     };
     match outcome {
         Ok(is_done) => is_done,
@@ -64,7 +64,12 @@ async fn run_tick(
             let schedule = schedule.name().to_owned();
             let holder = None;
             shared.report_store_failure(&error, error.is_refused_write());
-            shared.emit(&Event::Claim { schedule, tick, outcome: ClaimOutcome::Failed, holder });
+            shared.emit_event(&Event::Claim {
+                schedule,
+                tick,
+                outcome: ClaimOutcome::Failed,
+                holder,
+            });
             false
         }
     }
@@ -72,28 +77,28 @@ async fn run_tick(
 
 /// Competes for the run's lock in the primary repository, and takes the snapshot if this agent
 /// acquires the lock. Returns `true` if the run needs no further attempt.
-async fn attempt(
+async fn try_save_to_primary(
     shared: &Arc<SharedState>,
     schedule: &Schedule,
     tick: DateTime<Utc>,
     stop: &mut watch::Receiver<bool>,
 ) -> Result<bool, Error> {
     let settings = shared.settings();
-    let terms = monitor::claim_terms(shared, &settings).await;
+    let terms = monitor::resolve_lock_parameters(shared, &settings).await;
     let repository = settings.open().await?;
     if pauses::is_paused_cluster_wide(shared, &repository, schedule.name()).await {
         return Ok(false);
     }
 
-    let lineage = shared.lineage();
+    let lineage = shared.cluster_identity();
     let slot = Slot { lineage, schedule: schedule.name().to_owned(), tick };
     let on_other_holder = |record: &ClaimRecord| {
-        shared.peer_silence.record_activity();
-        if record.agent == shared.identity.agent && record.stage.is_open() {
-            shared.emit(&Event::NameTwice { name: record.agent.clone() });
+        shared.peer_inactivity.record_activity();
+        if record.agent == shared.identity.name && record.stage.is_open() {
+            shared.emit_event(&Event::NameTwice { name: record.agent.clone() });
         }
     };
-    let acquisition = claims::acquire(
+    let acquisition = claims::acquire_run_lock(
         &repository,
         slot.clone(),
         &shared.identity,
@@ -103,19 +108,19 @@ async fn attempt(
     );
     let result = tokio::select! {
         result = acquisition => result?,
-        () = tasks::wait_until_superseded(shared, schedule, tick) => return Ok(true),
+        () = tasks::wait_until_next_run_due(shared, schedule, tick) => return Ok(true),
         _ = stop.changed() => return Ok(false),
     };
 
     let emit_claim = |outcome, holder| {
         let schedule = schedule.name().to_owned();
-        shared.emit(&Event::Claim { schedule, tick, outcome, holder });
+        shared.emit_event(&Event::Claim { schedule, tick, outcome, holder });
     };
     match result {
-        ClaimResult::Done(record) => {
-            let is_other_agent = record.instance != shared.identity.instance;
+        LockAcquisition::RunAlreadyComplete(record) => {
+            let is_other_agent = record.instance != shared.identity.instance_id;
             if is_other_agent {
-                shared.peer_silence.record_activity();
+                shared.peer_inactivity.record_activity();
             }
 
             let outcome = if is_other_agent { ClaimOutcome::Lost } else { ClaimOutcome::Done };
@@ -123,7 +128,7 @@ async fn attempt(
             shared.repository_changed.notify_one();
             Ok(true)
         }
-        ClaimResult::Held(held, outcome) => {
+        LockAcquisition::Held(held, outcome) => {
             // The schedule may have been paused while this agent waited for the lock.
             if pauses::is_paused_cluster_wide(shared, &repository, schedule.name()).await {
                 held.release(&"the schedule is paused for all agents").await?;
@@ -132,7 +137,7 @@ async fn attempt(
 
             emit_claim(outcome, None);
             emit_clock_skew(shared, &repository, &slot).await;
-            let destination = Destination { repository: &repository, secondary: None };
+            let destination = SnapshotDestination { repository: &repository, secondary_name: None };
             let result = save_under_lock(shared, destination, &held, schedule.name(), tick).await;
             match result {
                 Err(Error::ClaimLost { .. }) => emit_claim(ClaimOutcome::LostLater, None),
@@ -156,44 +161,54 @@ async fn save_to_secondary(
 ) -> Result<(), Error> {
     // Delays of the secondary repository must not be reported as delays of the primary.
     let settings = Settings { watch: StoreWatch::default(), ..shared.settings().at(name)? };
-    let terms = monitor::claim_terms(shared, &settings).await;
+    let terms = monitor::resolve_lock_parameters(shared, &settings).await;
     let repository = settings.open().await?;
 
     let slot = Slot {
-        lineage: monitor::resolve_lineage(shared).await,
+        lineage: monitor::resolve_cluster_identity(shared).await,
         schedule: schedule.name().to_owned(),
         tick,
     };
-    let acquisition =
-        claims::acquire(&repository, slot, &shared.identity, terms, &*shared.clock, |_| {});
+    let acquisition = claims::acquire_run_lock(
+        &repository,
+        slot,
+        &shared.identity,
+        terms,
+        &*shared.clock,
+        |_| {},
+    );
     let result = tokio::select! {
         result = acquisition => result?,
-        () = tasks::wait_until_superseded(shared, schedule, tick) => return Ok(()),
+        () = tasks::wait_until_next_run_due(shared, schedule, tick) => return Ok(()),
         () = shared.wait_for_shutdown(ShutdownPhase::Draining) => return Err(Error::Stopping),
     };
 
     let ids = match result {
-        ClaimResult::Done(ClaimRecord { stage: ClaimStage::Done { ids }, .. }) => ids,
-        ClaimResult::Done(_) => Vec::new(),
-        ClaimResult::Held(held, _) => {
-            let destination = Destination { repository: &repository, secondary: Some(name) };
+        LockAcquisition::RunAlreadyComplete(ClaimRecord {
+            stage: ClaimStage::Done { ids },
+            ..
+        }) => ids,
+        LockAcquisition::RunAlreadyComplete(_) => Vec::new(),
+        LockAcquisition::Held(held, _) => {
+            let destination =
+                SnapshotDestination { repository: &repository, secondary_name: Some(name) };
             save_under_lock(shared, destination, &held, schedule.name(), tick).await?
         }
     };
 
-    shared.report_newest_in(name, &repository).await;
+    shared.report_newest_snapshot_in(name, &repository).await;
     for id in ids {
-        shared.emit(&Event::FailedOver { repository: name.to_owned(), id });
+        shared.emit_event(&Event::FailedOver { repository: name.to_owned(), id });
     }
     Ok(())
 }
 
 /// The repository to which a snapshot is saved.
 #[derive(Clone, Copy)]
-struct Destination<'a> {
+struct SnapshotDestination<'a> {
     repository: &'a Repository,
     /// The name of the secondary repository, or `None` for the primary repository.
-    secondary: Option<&'a str>,
+    secondary_name: Option<&'a str>,
 }
 
 /// Reports the difference between the local clock and the storage backend's clock, measured on the
@@ -201,7 +216,7 @@ struct Destination<'a> {
 async fn emit_clock_skew(shared: &SharedState, repository: &Repository, slot: &Slot) {
     if let Ok(Some(claim)) = repository.newest_claim(slot).await {
         let seconds = (claim.record.written_at - claim.stored_at).num_seconds();
-        shared.emit(&Event::ClockSkew { seconds });
+        shared.emit_event(&Event::ClockSkew { seconds });
     }
 }
 
@@ -209,13 +224,13 @@ async fn emit_clock_skew(shared: &SharedState, repository: &Repository, slot: &S
 /// or releases the lock if the snapshot failed.
 async fn save_under_lock(
     shared: &SharedState,
-    destination: Destination<'_>,
-    held: &HeldClaim<'_>,
+    destination: SnapshotDestination<'_>,
+    held: &HeldRunLock<'_>,
     schedule: &str,
     tick: DateTime<Utc>,
 ) -> Result<Vec<SnapshotId>, Error> {
     let trigger = Trigger {
-        agent: shared.identity.agent.clone(),
+        agent: shared.identity.name.clone(),
         schedule: Some(schedule.to_owned()),
         tick: Some(tick),
     };
@@ -228,8 +243,8 @@ async fn save_under_lock(
             &progress,
             ShutdownPhase::Draining,
         );
-        wait.await.map_err(|error| report_aborted(shared, schedule, error))?;
-        let _capture_guard = shared.capture_mutex.lock().await;
+        wait.await.map_err(|error| report_aborted_snapshot(shared, schedule, error))?;
+        let _capture_guard = shared.snapshot_defragment_mutex.lock().await;
         if let Some(id) = find_covering_snapshot(shared, held.slot(), tick) {
             tracing::info!(
                 schedule,
@@ -245,9 +260,9 @@ async fn save_under_lock(
     let result = tokio::select! {
         result = work => result,
         // If the lock is lost, stop immediately, because another agent will perform this run.
-        () = held.renew_until_lost() => Err(report_aborted(shared, schedule, held.lost_error())),
+        () = held.renew_until_lost() => Err(report_aborted_snapshot(shared, schedule, held.lost_error())),
         () = shared.wait_for_shutdown(ShutdownPhase::Aborting) => {
-            Err(report_aborted(shared, schedule, Error::Stopping))
+            Err(report_aborted_snapshot(shared, schedule, Error::Stopping))
         }
     };
 
@@ -255,7 +270,7 @@ async fn save_under_lock(
         Ok(ids) => {
             // Even if this write fails, other agents can see that the run is complete, because the
             // lock record contains the snapshot ID and the manifest exists.
-            if let Err(error) = held.mark_done(ids.clone()).await {
+            if let Err(error) = held.mark_run_complete(ids.clone()).await {
                 tracing::warn!(%error, "cannot mark the lock as completed");
             }
             Ok(ids)
@@ -278,10 +293,10 @@ fn find_covering_snapshot(
     slot: &Slot,
     tick: DateTime<Utc>,
 ) -> Option<SnapshotId> {
-    let (id, cluster_id) = (*shared.last_saved.borrow())?;
+    let (id, cluster_id) = (*shared.last_saved_snapshot.borrow())?;
     let is_same_cluster = cluster_id.is_some() && cluster_id == slot.lineage.cluster_id;
     let covers_run =
-        is_same_cluster && (shared.clock)() - tick > OVERDUE_AFTER && id.time() >= tick;
+        is_same_cluster && (shared.clock)() - tick > RUN_OVERDUE_AFTER && id.time() >= tick;
     covers_run.then_some(id)
 }
 
@@ -297,7 +312,7 @@ async fn wait_for_defragmentation(
     abort_phase: ShutdownPhase,
 ) -> Result<(), Error> {
     let settings = shared.settings();
-    let lineage = shared.lineage();
+    let lineage = shared.cluster_identity();
     let takeover = settings.config.agent.takeover.0;
 
     let mut has_waited = false;
@@ -305,8 +320,8 @@ async fn wait_for_defragmentation(
         has_waited = true;
         let schedule = schedule.map(str::to_owned);
         let holder = record.agent.clone();
-        shared.emit(&Event::CaptureWaits { schedule, holder });
-        progress.begin(interlock::WAITING_STAGE, None);
+        shared.emit_event(&Event::CaptureWaits { schedule, holder });
+        progress.begin(interlock::DEFRAGMENTATION_WAIT_STAGE, None);
     };
 
     let liveness = &shared.defragmentation_liveness;
@@ -335,8 +350,8 @@ async fn wait_for_defragmentation(
 
 /// Reports `error` for a snapshot that was aborted before it could report a failure itself. Returns
 /// the same error.
-fn report_aborted(shared: &SharedState, schedule: &str, error: Error) -> Error {
-    shared.report_capture_failure(Some(schedule), &error, false);
+fn report_aborted_snapshot(shared: &SharedState, schedule: &str, error: Error) -> Error {
+    shared.report_snapshot_failure(Some(schedule), &error, false);
     error
 }
 
@@ -356,9 +371,9 @@ const fn is_lock_lost_or_commit_uncertain(error: &Error) -> bool {
 /// Saves a snapshot, retrying transient failures a limited number of times.
 async fn save_with_retries(
     shared: &SharedState,
-    destination: Destination<'_>,
+    destination: SnapshotDestination<'_>,
     trigger: Trigger,
-    held: &HeldClaim<'_>,
+    held: &HeldRunLock<'_>,
 ) -> Result<Vec<SnapshotId>, Error> {
     // The delay grows with each retry, so that an overloaded etcd or storage backend can recover.
     let mut tries = RetryBudget::new(&shared.settings().config.capture);
@@ -366,7 +381,7 @@ async fn save_with_retries(
         // Agents that have the cluster ID use that cluster's lock. If this lock was acquired
         // without an ID and the ID is now available, switch to that lock. This is not a failure.
         if held.slot().lineage.cluster_id.is_none()
-            && let Some(cluster_id) = monitor::resolve_lineage(shared).await.cluster_id
+            && let Some(cluster_id) = monitor::resolve_cluster_identity(shared).await.cluster_id
         {
             return Err(Error::OtherCluster { cluster_id });
         }
@@ -377,13 +392,13 @@ async fn save_with_retries(
             Ok(saved) => return Ok(saved.iter().map(|saved| saved.manifest.id).collect()),
             Err(error @ Error::OtherCluster { .. }) => return Err(error),
             // The caller reports the error and tries the next repository.
-            Err(error) if destination.secondary.is_some() => return Err(error),
+            Err(error) if destination.secondary_name.is_some() => return Err(error),
             Err(error) => error,
         };
 
         let is_final = is_lock_lost_or_commit_uncertain(&error) || error.is_permanent();
-        let retry_delay = if is_final { None } else { tries.next_delay((shared.random)()) };
-        shared.report_capture_failure(trigger.schedule.as_deref(), &error, retry_delay.is_some());
+        let retry_delay = if is_final { None } else { tries.next_delay((shared.random_u32)()) };
+        shared.report_snapshot_failure(trigger.schedule.as_deref(), &error, retry_delay.is_some());
         let Some(retry_delay) = retry_delay else { return Err(error) };
         tokio::select! {
             () = sleep(retry_delay) => {}
@@ -394,16 +409,16 @@ async fn save_with_retries(
 
 /// Counts a snapshot as in progress until the guard is dropped. Replication waits for such
 /// snapshots.
-struct ActiveCaptureGuard<'a>(&'a watch::Sender<usize>);
+struct SnapshotInProgressGuard<'a>(&'a watch::Sender<usize>);
 
-impl<'a> ActiveCaptureGuard<'a> {
+impl<'a> SnapshotInProgressGuard<'a> {
     fn new(captures: &'a watch::Sender<usize>) -> Self {
         captures.send_modify(|count| *count = count.saturating_add(1));
         Self(captures)
     }
 }
 
-impl Drop for ActiveCaptureGuard<'_> {
+impl Drop for SnapshotInProgressGuard<'_> {
     fn drop(&mut self) {
         self.0.send_modify(|count| *count = count.saturating_sub(1));
     }
@@ -412,29 +427,29 @@ impl Drop for ActiveCaptureGuard<'_> {
 /// Makes one attempt to save a snapshot, verifies the result, and emits the related events.
 async fn save_snapshot(
     shared: &SharedState,
-    destination: Destination<'_>,
+    destination: SnapshotDestination<'_>,
     trigger: Trigger,
     progress: &Arc<dyn Progress>,
     gate: &impl Gate<Error: Into<Error>>,
 ) -> Result<Vec<SaveOutcome>, Error> {
     let settings = shared.settings();
-    let _active_capture = ActiveCaptureGuard::new(&shared.active_captures);
+    let _active_capture = SnapshotInProgressGuard::new(&shared.snapshots_in_progress);
     let schedule = trigger.schedule.clone();
-    shared.emit(&Event::CaptureBegan { schedule: schedule.clone() });
+    shared.emit_event(&Event::CaptureBegan { schedule: schedule.clone() });
 
-    let Destination { repository, secondary } = destination;
+    let SnapshotDestination { repository, secondary_name: secondary } = destination;
     let (recipients, warnings) = if secondary.is_some() {
-        (shared.primary_state.recipients(&settings)?, Vec::new())
+        (shared.primary_repository_state.recipients(&settings)?, Vec::new())
     } else {
-        let chosen = trust::recipients(shared, &settings, repository).await?;
+        let chosen = trust::resolve_recipients(shared, &settings, repository).await?;
         let warnings = chosen.notices_at(NoticeLevel::Warning);
         (chosen.recipients, warnings)
     };
 
-    let nonce = (shared.random)();
+    let nonce = (shared.random_u32)();
     let version = &shared.tool_version;
     let request = SaveRequest {
-        endpoints: monitor::capture_endpoints(shared, &settings)?,
+        endpoints: monitor::snapshot_endpoints(shared, &settings)?,
         trigger: Some(trigger),
         ..SaveRequest::new(&settings, recipients, nonce, version, (shared.clock)())?
     };
@@ -442,7 +457,7 @@ async fn save_snapshot(
     let mut saved = save.await.map_err(Into::into)?;
 
     for snapshot in &saved {
-        emit_saved(shared, &schedule, snapshot, secondary.is_some());
+        emit_snapshot_saved(shared, &schedule, snapshot, secondary.is_some());
     }
 
     // If the members disagree, there are several snapshots, and none of them can cover another
@@ -450,7 +465,7 @@ async fn save_snapshot(
     let healthy =
         saved.first().filter(|snapshot| saved.len() == 1 && snapshot.manifest.suspect.is_empty());
     let ids = healthy.map(|snapshot| (snapshot.manifest.id, snapshot.manifest.cluster_id));
-    shared.last_saved.send_replace(ids);
+    shared.last_saved_snapshot.send_replace(ids);
     verify_and_send_heartbeat(shared, repository, &saved).await;
 
     // The status page reports these warnings separately. Attach them here for the requester.
@@ -460,7 +475,7 @@ async fn save_snapshot(
     Ok(saved)
 }
 
-fn emit_saved(
+fn emit_snapshot_saved(
     shared: &SharedState,
     schedule: &Option<String>,
     saved: &SaveOutcome,
@@ -469,7 +484,7 @@ fn emit_saved(
     if let Some(hash_kv) = saved.manifest.compared_hashes() {
         let members: Vec<_> = hash_kv.dissented.iter().map(|dissent| dissent.member_id).collect();
         let revision = hash_kv.revision;
-        shared.emit(&Event::Dissent { members, revision });
+        shared.emit_event(&Event::Dissent { members, revision });
     }
 
     let captured = CapturedSnapshot {
@@ -483,7 +498,7 @@ fn emit_saved(
         failed_over,
     };
     let captured = captured.with_notices(saved.notices_at(NoticeLevel::Warning));
-    shared.emit(&Event::Captured(Box::new(captured)));
+    shared.emit_event(&Event::Captured(Box::new(captured)));
 }
 
 /// Verifies new snapshots at the configured level. Sends the heartbeat (a dead man's switch) only
@@ -506,7 +521,7 @@ async fn verify_and_send_heartbeat(
         };
         // If the deeper check could not run, the snapshot is still verified at level `object`.
         is_healthy &= !matches!(verdict, Verdict::Damaged(_));
-        shared.emit(&Event::Verified { id, level: level.max(Level::Object), verdict });
+        shared.emit_event(&Event::Verified { id, level: level.max(Level::Object), verdict });
     }
 
     if is_healthy {
@@ -545,33 +560,33 @@ async fn send_heartbeat(shared: &SharedState) {
         Ok(Some(url)) => url,
         Ok(None) => return,
         Err(error) => {
-            return shared.emit(&Event::Heartbeat { failure: Some(error.to_string()) });
+            return shared.emit_event(&Event::Heartbeat { failure: Some(error.to_string()) });
         }
     };
 
     let start = Instant::now();
     let failure = webhook::call(&url).await.err().map(|error| error.to_string());
     tracing::debug!(took = ?start.elapsed(), "heartbeat sent");
-    shared.emit(&Event::Heartbeat { failure });
+    shared.emit_event(&Event::Heartbeat { failure });
 }
 
 // The loop of a snapshot schedule.
 
 /// The maximum time to sleep at once, because the system clock may jump or the configuration may
 /// change.
-const MAX_SLEEP: Duration = Duration::from_secs(1);
+const MAX_SCHEDULER_SLEEP: Duration = Duration::from_secs(1);
 /// The backoff between attempts at a failed run.
-const RETRY_BACKOFF: Backoff =
+const SNAPSHOT_RETRY_BACKOFF: Backoff =
     Backoff { first: Duration::from_secs(1), most: Duration::from_secs(60) };
 
 /// Performs each run of the schedule `name` once. Returns when the agent stops or the schedule is
 /// removed from the configuration.
-pub(super) async fn run_schedule(
+pub(super) async fn run_snapshot_schedule(
     shared: Arc<SharedState>,
     name: String,
     mut stop: watch::Receiver<bool>,
 ) {
-    let mut ticks = TickTracker::default();
+    let mut ticks = ScheduledRunTracker::default();
     let mut failures = 0;
     while !*stop.borrow() {
         let settings = shared.settings();
@@ -580,24 +595,26 @@ pub(super) async fn run_schedule(
 
         let now = (shared.clock)();
         let next = if shared.is_paused_locally(&name) || shared.cluster_pause(&name).is_some() {
-            NextTick::Never
+            NextScheduledRun::Never
         } else {
-            ticks.next(&schedule, config.on_start, now)
+            ticks.next_run(&schedule, config.on_start, now)
         };
 
         let wait = match next {
-            NextTick::Now(tick) => {
-                let is_done = run_tick(&shared, &schedule, tick, stop.clone()).await;
+            NextScheduledRun::Now(tick) => {
+                let is_done = run_scheduled_snapshot(&shared, &schedule, tick, stop.clone()).await;
                 if is_done {
                     ticks.mark_handled(tick);
                     failures = 0;
                     continue;
                 }
                 failures += 1;
-                RETRY_BACKOFF.pause(failures, (shared.random)())
+                SNAPSHOT_RETRY_BACKOFF.pause(failures, (shared.random_u32)())
             }
-            NextTick::At(time) => (time - now).to_std().unwrap_or_default().min(MAX_SLEEP),
-            NextTick::Never => MAX_SLEEP,
+            NextScheduledRun::At(time) => {
+                (time - now).to_std().unwrap_or_default().min(MAX_SCHEDULER_SLEEP)
+            }
+            NextScheduledRun::Never => MAX_SCHEDULER_SLEEP,
         };
 
         tokio::select! {
@@ -614,7 +631,7 @@ pub(super) async fn take_on_demand_snapshot(
     shared: &SharedState,
     progress: &Arc<dyn Progress>,
 ) -> Result<Vec<SaveOutcome>, Error> {
-    let trigger = Trigger { agent: shared.identity.agent.clone(), schedule: None, tick: None };
+    let trigger = Trigger { agent: shared.identity.name.clone(), schedule: None, tick: None };
     let repository = shared.settings().open().await?;
     take_unscheduled_snapshot(shared, &repository, trigger, progress, ShutdownPhase::Draining).await
 }
@@ -628,7 +645,7 @@ pub(super) async fn take_shutdown_snapshot(shared: &SharedState) {
     };
 
     let trigger = Trigger {
-        agent: shared.identity.agent.clone(),
+        agent: shared.identity.name.clone(),
         schedule: Some(schedule.name.clone()),
         tick: None,
     };
@@ -640,7 +657,7 @@ pub(super) async fn take_shutdown_snapshot(shared: &SharedState) {
             .await
     };
     if let Err(error) = snapshot.await {
-        shared.report_capture_failure(Some(&schedule.name), &error, false);
+        shared.report_snapshot_failure(Some(&schedule.name), &error, false);
     }
 }
 
@@ -655,20 +672,20 @@ async fn take_unscheduled_snapshot(
 ) -> Result<Vec<SaveOutcome>, Error> {
     let settings = shared.settings();
     let slot = Slot {
-        lineage: monitor::resolve_lineage(shared).await,
-        schedule: interlock::ON_DEMAND_SCHEDULE.to_owned(),
+        lineage: monitor::resolve_cluster_identity(shared).await,
+        schedule: interlock::ON_DEMAND_LOCK_NAME.to_owned(),
         tick: (shared.clock)(),
     };
-    let terms = monitor::uncontended_terms(shared, &settings);
+    let terms = monitor::uncontended_lock_parameters(shared, &settings);
     let held =
-        claims::acquire_unscheduled(repository, slot, &shared.identity, terms, &*shared.clock)
+        claims::acquire_unscheduled_lock(repository, slot, &shared.identity, terms, &*shared.clock)
             .await?;
 
     let work = async {
         let schedule = trigger.schedule.as_deref();
         wait_for_defragmentation(shared, repository, schedule, progress, abort_phase).await?;
-        let _capture_guard = shared.capture_mutex.lock().await;
-        let destination = Destination { repository, secondary: None };
+        let _capture_guard = shared.snapshot_defragment_mutex.lock().await;
+        let destination = SnapshotDestination { repository, secondary_name: None };
         save_snapshot(shared, destination, trigger, progress, &AlwaysCommit).await
     };
     tokio::pin!(work);
@@ -683,7 +700,9 @@ async fn take_unscheduled_snapshot(
     };
 
     let unlock_result = match &result {
-        Ok(saved) => held.mark_done(saved.iter().map(|saved| saved.manifest.id).collect()).await,
+        Ok(saved) => {
+            held.mark_run_complete(saved.iter().map(|saved| saved.manifest.id).collect()).await
+        }
         Err(error) => held.release(error).await,
     };
     if let Err(error) = unlock_result {

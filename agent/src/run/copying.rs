@@ -27,31 +27,31 @@ use tokio::time::{Instant, sleep};
 
 use super::{SharedState, ShutdownPhase, monitor};
 use crate::Error;
-use crate::claims::{self, HeldClaim};
+use crate::claims::{self, HeldRunLock};
 use crate::event::{ArchiveReplication, CopyFailure, Event, SnapshotReplication};
-use crate::interlock::{self, LivenessTracker};
+use crate::interlock::{self, LockLivenessTracker};
 
 /// The maximum interval between checks of a replica.
-const CHECK_INTERVAL: Duration = Duration::from_secs(300);
+const REPLICA_CHECK_INTERVAL: Duration = Duration::from_secs(300);
 /// The interval between checks while snapshots are missing from the replica or replication is
 /// failing.
-const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+const REPLICATION_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// The time after which a batch starts no further snapshot, so that the replication status is
 /// refreshed regularly.
-const MAX_BATCH_DURATION: Duration = Duration::from_secs(60);
+const MAX_COPY_BATCH_DURATION: Duration = Duration::from_secs(60);
 /// The delay before a corrupt snapshot is retried. It is long because each attempt reads the
 /// snapshot data.
-const CORRUPT_RETRY_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+const CORRUPT_SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(6 * 3600);
 
 /// The state of snapshot replication that is kept between passes.
 #[derive(Default)]
 struct ReplicationState {
-    survey: Option<Survey>,
-    liveness: LivenessTracker,
+    repository_comparison: Option<Survey>,
+    lock_liveness: LockLivenessTracker,
     /// Snapshots that were corrupt or rejected, with the time of the failed attempt.
-    uncopyable: BTreeMap<SnapshotId, Instant>,
+    uncopyable_snapshots: BTreeMap<SnapshotId, Instant>,
     /// Snapshots that exist only in the replica and need not be copied back to the primary.
-    replica_only: BTreeSet<SnapshotId>,
+    replica_only_snapshots: BTreeSet<SnapshotId>,
     status: SnapshotReplication,
 }
 
@@ -62,16 +62,16 @@ pub(super) async fn replicate_snapshots(
     mut stop: watch::Receiver<bool>,
 ) {
     let mut state = ReplicationState::default();
-    let mut last_saved = shared.last_saved.subscribe();
+    let mut last_saved = shared.last_saved_snapshot.subscribe();
     while !*stop.borrow() {
         let settings = shared.settings();
         let replica = settings.config.copies().find(|replica| replica.name == name);
         let Some(config) = replica.cloned() else {
-            return shared.emit(&Event::CopiesForgotten { repository: name });
+            return shared.emit_event(&Event::CopiesForgotten { repository: name });
         };
 
         last_saved.mark_unchanged();
-        let pass = run_pass(&shared, &settings, &config, &mut state);
+        let pass = run_replication_pass(&shared, &settings, &config, &mut state);
         let has_copied = tokio::select! {
             has_copied = pass => has_copied,
             () = shared.wait_for_shutdown(ShutdownPhase::Draining) => return,
@@ -81,8 +81,8 @@ pub(super) async fn replicate_snapshots(
         }
 
         let interval = match state.status.missing {
-            0 if state.status.failure.is_none() => CHECK_INTERVAL,
-            _ => RETRY_INTERVAL,
+            0 if state.status.failure.is_none() => REPLICA_CHECK_INTERVAL,
+            _ => REPLICATION_RETRY_INTERVAL,
         };
         tokio::select! {
             () = sleep(interval.min(config.within.0 / 3).max(Duration::from_secs(1))) => {}
@@ -94,11 +94,14 @@ pub(super) async fn replicate_snapshots(
 
 impl SharedState {
     /// Finds the newest restorable snapshot of a secondary repository, for the status report.
-    pub(super) async fn report_newest_in(&self, name: &str, repository: &Repository) {
-        let Lineage { name: cluster, cluster_id } = self.lineage();
+    pub(super) async fn report_newest_snapshot_in(&self, name: &str, repository: &Repository) {
+        let Lineage { name: cluster, cluster_id } = self.cluster_identity();
         match replicas::newest_restorable(repository, &cluster, cluster_id, (self.clock)()).await {
             Ok(snapshot) => {
-                self.emit(&Event::NewestInSecondary { repository: name.to_owned(), snapshot });
+                self.emit_event(&Event::NewestInSecondary {
+                    repository: name.to_owned(),
+                    snapshot,
+                });
             }
             Err(error) => tracing::debug!(repository = name, %error, "cannot list the snapshots"),
         }
@@ -107,7 +110,7 @@ impl SharedState {
 
 /// Checks the replica once, reports its lag, and copies missing snapshots unless another agent is
 /// doing so. Returns `true` if a snapshot was copied.
-async fn run_pass(
+async fn run_replication_pass(
     shared: &Arc<SharedState>,
     settings: &Settings,
     config: &CopyConfig,
@@ -121,7 +124,7 @@ async fn run_pass(
     outcome.unwrap_or_else(|error| {
         let (next, next_parts) = error.diagnosis().advice().into_fields();
         state.status.failure = Some(CopyFailure { error: error.to_string(), next, next_parts });
-        shared.emit(&Event::Copies(state.status.clone()));
+        shared.emit_event(&Event::Copies(state.status.clone()));
         false
     })
 }
@@ -142,7 +145,7 @@ async fn sync_replica(
         Err(error) => {
             // Without the primary repository, the copies are all that can be restored.
             if let Ok(secondary) = replica_settings.at(&config.name)?.open().await {
-                shared.report_newest_in(&config.name, &secondary).await;
+                shared.report_newest_snapshot_in(&config.name, &secondary).await;
             }
             return Err(error.into());
         }
@@ -150,16 +153,21 @@ async fn sync_replica(
 
     let now = (shared.clock)();
     let surveyed = async {
-        let to =
-            alias::open_target(&replica_settings, &config.name, shared.probe_author(), now).await?;
-        let survey = Survey::take(&from, &to, cluster, state.survey.take()).await?;
+        let to = alias::open_target(
+            &replica_settings,
+            &config.name,
+            shared.probe_writer_identity(),
+            now,
+        )
+        .await?;
+        let survey = Survey::take(&from, &to, cluster, state.repository_comparison.take()).await?;
         Ok::<_, Error>((to, survey))
     };
     let (to, survey) = match surveyed.await {
         Ok(surveyed) => surveyed,
         Err(error) => {
             let repository = config.name.clone();
-            shared.emit(&Event::NewestInSecondary { repository, snapshot: None });
+            shared.emit_event(&Event::NewestInSecondary { repository, snapshot: None });
             // The replica is unavailable, so estimate the lag from the snapshots that are newer
             // than its last known copy.
             let listing = from.list(cluster).await?;
@@ -173,8 +181,8 @@ async fn sync_replica(
     };
 
     let ids = state.update_status(&survey, config, now);
-    shared.report_newest_in(&config.name, &to).await;
-    shared.emit(&Event::Copies(state.status.clone()));
+    shared.report_newest_snapshot_in(&config.name, &to).await;
+    shared.emit_event(&Event::Copies(state.status.clone()));
 
     let result = if ids.is_empty() || !config.copy {
         Ok(false)
@@ -187,7 +195,7 @@ async fn sync_replica(
         }
         _ => Ok(()),
     };
-    state.survey = Some(survey);
+    state.repository_comparison = Some(survey);
     copy_back_result.and(result)
 }
 
@@ -209,7 +217,7 @@ async fn copy_back_to_primary(
     // Select the snapshots that an agent saved directly to the replica.
     let cluster = &settings.config.cluster;
     let mut ids = Vec::new();
-    for id in replica_only.difference(&state.replica_only) {
+    for id in replica_only.difference(&state.replica_only_snapshots) {
         match replica.manifest(cluster, id).await.map(|loaded| loaded.manifest) {
             Ok(manifest)
                 if manifest.trigger.is_some()
@@ -224,10 +232,10 @@ async fn copy_back_to_primary(
 
     if !ids.is_empty() {
         let deleted = primary.ledger(cluster).await?.deleted_ids();
-        ids.retain(|id| !deleted.contains(id) && !state.uncopyable.contains_key(id));
+        ids.retain(|id| !deleted.contains(id) && !state.uncopyable_snapshots.contains_key(id));
     }
     replica_only.retain(|id| !ids.contains(id));
-    state.replica_only = replica_only;
+    state.replica_only_snapshots = replica_only;
     if ids.is_empty() {
         return Ok(());
     }
@@ -263,7 +271,8 @@ impl ReplicationState {
         config: &CopyConfig,
         now: DateTime<Utc>,
     ) -> Vec<SnapshotId> {
-        self.uncopyable.retain(|_, failed_at| failed_at.elapsed() < CORRUPT_RETRY_INTERVAL);
+        self.uncopyable_snapshots
+            .retain(|_, failed_at| failed_at.elapsed() < CORRUPT_SNAPSHOT_RETRY_DELAY);
 
         let rows = survey.rows(&Wanted::Since(replication_cutoff(config, now)), now);
         let missing = rows.iter().filter(|row| row.outcome == CopyOutcome::Missing);
@@ -277,7 +286,7 @@ impl ReplicationState {
         self.status.missing = missing.len() as u64;
         self.status.failure = None;
 
-        missing.into_iter().filter(|id| !self.uncopyable.contains_key(id)).collect()
+        missing.into_iter().filter(|id| !self.uncopyable_snapshots.contains_key(id)).collect()
     }
 }
 
@@ -292,7 +301,9 @@ async fn copy_snapshots(
     ids: Vec<SnapshotId>,
     state: &mut ReplicationState,
 ) -> Result<bool, Error> {
-    let Some(held) = try_acquire_lock(shared, settings, (from, to), &mut state.liveness).await?
+    let Some(held) =
+        try_acquire_replication_lock(shared, settings, (from, to), &mut state.lock_liveness)
+            .await?
     else {
         return Ok(false);
     };
@@ -300,15 +311,15 @@ async fn copy_snapshots(
     let request =
         CopyRequest { from, to, cluster: &settings.config.cluster, wanted: Wanted::Named(ids) };
     let start = Instant::now();
-    let last_saved = shared.last_saved.subscribe();
-    let captures = shared.active_captures.subscribe();
+    let last_saved = shared.last_saved_snapshot.subscribe();
+    let captures = shared.snapshots_in_progress.subscribe();
     let attendants = CopyContext {
         clock: &*shared.clock,
         progress: &NoProgress,
-        turn: &move || wait_until_no_capture(captures.clone()),
+        turn: &move || wait_for_running_snapshots(captures.clone()),
         // End the batch when a new snapshot is saved, so that the newest snapshot is copied next.
         goes_on: &|| {
-            !last_saved.has_changed().unwrap_or(false) && start.elapsed() < MAX_BATCH_DURATION
+            !last_saved.has_changed().unwrap_or(false) && start.elapsed() < MAX_COPY_BATCH_DURATION
         },
     };
     let Copied { report, failure } = tokio::select! {
@@ -316,9 +327,9 @@ async fn copy_snapshots(
         () = held.renew_until_lost_or_expired() => return Err(held.lost_error()),
     };
 
-    report_copies(shared, config, &report, &mut state.uncopyable);
+    report_copied_snapshots(shared, config, &report, &mut state.uncopyable_snapshots);
     let unlock_result = match &failure {
-        None => held.mark_done(Vec::new()).await,
+        None => held.mark_run_complete(Vec::new()).await,
         Some(error) => held.release(error).await,
     };
     if let Err(error) = unlock_result {
@@ -328,7 +339,7 @@ async fn copy_snapshots(
 }
 
 /// Waits until this agent is not taking a snapshot.
-fn wait_until_no_capture(mut captures: watch::Receiver<usize>) -> BoxFuture<'static, ()> {
+fn wait_for_running_snapshots(mut captures: watch::Receiver<usize>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         // The sender lives as long as the agent.
         let _ = captures.wait_for(|captures| *captures == 0).await;
@@ -336,7 +347,7 @@ fn wait_until_no_capture(mut captures: watch::Receiver<usize>) -> BoxFuture<'sta
 }
 
 /// Reports the copied snapshots, and adds corrupt or rejected snapshots to `uncopyable`.
-fn report_copies(
+fn report_copied_snapshots(
     shared: &SharedState,
     config: &CopyConfig,
     report: &CopyReport,
@@ -346,7 +357,7 @@ fn report_copies(
     let bytes = report.totals.copied_bytes;
     let repository = config.name.clone();
     if snapshots > 0 {
-        shared.emit(&Event::SnapshotsCopied { repository, snapshots, bytes });
+        shared.emit_event(&Event::SnapshotsCopied { repository, snapshots, bytes });
     }
 
     for row in &report.snapshots {
@@ -354,7 +365,7 @@ fn report_copies(
         match row.outcome {
             CopyOutcome::Damaged => {
                 let verdict = Verdict::Damaged(reason());
-                shared.emit(&Event::Verified { id: row.id, level: Level::Object, verdict });
+                shared.emit_event(&Event::Verified { id: row.id, level: Level::Object, verdict });
             }
             CopyOutcome::Refused => {
                 tracing::warn!(id = %row.id, reason = reason(), "cannot replicate snapshot");
@@ -371,37 +382,38 @@ fn report_copies(
 
 /// The number of recent replication locks to check. Agents exclude each other, so normally only one
 /// lock is open.
-const MAX_CLAIMS_TO_CHECK: usize = 8;
+const MAX_LOCKS_TO_CHECK: usize = 8;
 
 /// Acquires the lock for copying to the repository `to`. Returns `None` if another agent may be
 /// copying.
 ///
 /// If two agents start at the same time, they see each other's locks and the earlier one continues.
 /// Even if both continue, they write identical bytes.
-async fn try_acquire_lock<'a>(
+async fn try_acquire_replication_lock<'a>(
     shared: &'a SharedState,
     settings: &Settings,
     (from, to): (&'a Repository, &Repository),
-    liveness: &mut LivenessTracker,
-) -> Result<Option<HeldClaim<'a>>, Error> {
+    liveness: &mut LockLivenessTracker,
+) -> Result<Option<HeldRunLock<'a>>, Error> {
     let lineage = Lineage { name: settings.config.cluster.clone(), cluster_id: None };
-    let schedule = format!("{}{:.8}", interlock::COPY_SCHEDULE_PREFIX, to.id());
+    let schedule = format!("{}{:.8}", interlock::REPLICATION_LOCK_PREFIX, to.id());
     let takeover = settings.config.agent.takeover.0;
 
-    let open_claims = from.open_claims(&lineage, &schedule, MAX_CLAIMS_TO_CHECK).await?;
-    if liveness.first_possibly_alive(&open_claims, Instant::now(), takeover).is_some() {
+    let open_claims = from.open_claims(&lineage, &schedule, MAX_LOCKS_TO_CHECK).await?;
+    if liveness.find_possibly_live_lock(&open_claims, Instant::now(), takeover).is_some() {
         return Ok(None);
     }
 
     let slot =
         Slot { lineage: lineage.clone(), schedule: schedule.clone(), tick: (shared.clock)() };
-    let terms = monitor::uncontended_terms(shared, settings);
+    let terms = monitor::uncontended_lock_parameters(shared, settings);
     let held =
-        claims::acquire_unscheduled(from, slot, &shared.identity, terms, &*shared.clock).await?;
+        claims::acquire_unscheduled_lock(from, slot, &shared.identity, terms, &*shared.clock)
+            .await?;
 
-    let mut open_claims = from.open_claims(&lineage, &schedule, MAX_CLAIMS_TO_CHECK).await?;
+    let mut open_claims = from.open_claims(&lineage, &schedule, MAX_LOCKS_TO_CHECK).await?;
     open_claims.retain(|(slot, _)| slot.tick < held.slot().tick);
-    if liveness.first_possibly_alive(&open_claims, Instant::now(), takeover).is_some() {
+    if liveness.find_possibly_live_lock(&open_claims, Instant::now(), takeover).is_some() {
         held.release(&"another agent is replicating").await?;
         return Ok(None);
     }
@@ -413,21 +425,21 @@ async fn try_acquire_lock<'a>(
 
 /// The interval between full comparisons of the two change archives. They are needed because short
 /// segments are merged over time.
-const FULL_SYNC_INTERVAL: Duration = Duration::from_secs(300);
+const ARCHIVE_FULL_SYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// The backoff after a failure, or after the next segment was not found under its expected name.
-const RETRY_BACKOFF: Backoff =
+const ARCHIVE_COPY_BACKOFF: Backoff =
     Backoff { first: Duration::from_secs(5), most: Duration::from_secs(120) };
 
 /// The source and destination of change replication, and the position that has been reached.
-struct ChangeCopier {
+struct ChangeArchiveCopier {
     from: Repository,
     to: Repository,
-    until: CopiedUntil,
+    copied_until: CopiedUntil,
     full_sync_at: Instant,
 }
 
 /// Replicates the change archive to the repository `name` for as long as it is configured.
-pub(in crate::run) async fn replicate_changes(
+pub(in crate::run) async fn replicate_change_archive(
     shared: Arc<SharedState>,
     name: String,
     mut stop: watch::Receiver<bool>,
@@ -453,7 +465,7 @@ pub(in crate::run) async fn replicate_changes(
         };
         if let Some(newest) = newest {
             let copied = tokio::select! {
-                copied = copy_changes(&shared, &settings, &name, newest, &mut copier) => copied,
+                copied = copy_archive_to_replica(&shared, &settings, &name, newest, &mut copier) => copied,
                 () = shared.wait_for_shutdown(ShutdownPhase::Draining) => return,
             };
             failures = if matches!(copied, Ok(true)) { 0 } else { failures + 1 };
@@ -465,10 +477,13 @@ pub(in crate::run) async fn replicate_changes(
                 }
             }
         }
-        shared.emit(&Event::ChangesCopied(status));
+        shared.emit_event(&Event::ChangesCopied(status));
 
-        let delay =
-            if failures > 0 { RETRY_BACKOFF.pause(failures, u32::MAX) } else { FULL_SYNC_INTERVAL };
+        let delay = if failures > 0 {
+            ARCHIVE_COPY_BACKOFF.pause(failures, u32::MAX)
+        } else {
+            ARCHIVE_FULL_SYNC_INTERVAL
+        };
         tokio::select! {
             () = sleep(delay) => {}
             _ = archive_progress.changed(), if failures == 0 => {}
@@ -480,24 +495,29 @@ pub(in crate::run) async fn replicate_changes(
 
 /// Copies the archived changes that the replica lacks. Returns `false` if some changes up to
 /// `newest` were not found.
-async fn copy_changes(
+async fn copy_archive_to_replica(
     shared: &SharedState,
     settings: &Settings,
     name: &str,
     newest: ArchiveProgress,
-    copier: &mut Option<ChangeCopier>,
+    copier: &mut Option<ChangeArchiveCopier>,
 ) -> Result<bool, Error> {
     let cluster = &settings.config.cluster;
-    let is_reusable = |copier: &ChangeCopier| {
-        copier.full_sync_at.elapsed() < FULL_SYNC_INTERVAL && copier.until.history == newest.history
+    let is_reusable = |copier: &ChangeArchiveCopier| {
+        copier.full_sync_at.elapsed() < ARCHIVE_FULL_SYNC_INTERVAL
+            && copier.copied_until.history == newest.history
     };
     if !copier.as_ref().is_some_and(is_reusable) {
         *copier = None;
         // Delays of the replica must not be reported as delays of the primary repository.
         let replica_settings = Settings { watch: StoreWatch::default(), ..settings.clone() };
-        let to =
-            alias::open_target(&replica_settings, name, shared.probe_author(), (shared.clock)())
-                .await?;
+        let to = alias::open_target(
+            &replica_settings,
+            name,
+            shared.probe_writer_identity(),
+            (shared.clock)(),
+        )
+        .await?;
         let from = settings.open().await?;
         let full_sync_at = Instant::now();
 
@@ -511,10 +531,13 @@ async fn copy_changes(
             let history = newest.history;
             return Err(copy::Error::OtherHistory { location, history }.into());
         }
-        *copier = until.map(|until| ChangeCopier { from, to, until, full_sync_at });
+        *copier =
+            until.map(|until| ChangeArchiveCopier { from, to, copied_until: until, full_sync_at });
     }
 
-    let Some(ChangeCopier { from, to, until, .. }) = copier else { return Ok(false) };
+    let Some(ChangeArchiveCopier { from, to, copied_until: until, .. }) = copier else {
+        return Ok(false);
+    };
     if until.last < newest.durable {
         CopyChanges { from, to, cluster }.copy_new_segments(until).await?;
     }

@@ -19,16 +19,16 @@ use tokio::time::sleep;
 
 use super::{SharedState, ShutdownPhase, monitor, tasks};
 use crate::Error;
-use crate::claims::{self, ClaimResult, poll_interval};
+use crate::claims::{self, LockAcquisition, lock_poll_interval};
 use crate::event::Event;
-use crate::interlock::{self, LivenessTracker};
+use crate::interlock::{self, LockLivenessTracker};
 use crate::schedule::Schedule;
 
 /// The time that a stopped drill is given to remove its sandbox.
-pub(crate) const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const SANDBOX_TEARDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 /// The maximum number of times that a drill is interrupted for another task. Without a limit, a
 /// drill that takes longer than the snapshot interval would never finish.
-const MAX_INTERRUPTIONS: usize = 3;
+const MAX_DRILL_INTERRUPTIONS: usize = 3;
 
 /// The command that runs a drill: `etcdr drill` with the agent's configuration file.
 #[derive(Clone, Default)]
@@ -54,30 +54,31 @@ impl DrillProgram {
 
 /// Ensures that this agent or another one runs the drill scheduled at `tick`. Gives up when the
 /// next drill is due.
-pub(super) async fn run_tick(
+pub(super) async fn run_scheduled_drill(
     shared: &Arc<SharedState>,
     schedule: &Schedule,
     tick: DateTime<Utc>,
 ) -> Result<bool, Error> {
     let settings = shared.settings();
-    let terms = monitor::claim_terms(shared, &settings).await;
+    let terms = monitor::resolve_lock_parameters(shared, &settings).await;
     let repository = settings.open().await?;
 
-    let lineage = shared.lineage();
-    let slot = Slot { lineage, schedule: interlock::DRILL_SCHEDULE.to_owned(), tick };
+    let lineage = shared.cluster_identity();
+    let slot = Slot { lineage, schedule: interlock::DRILL_LOCK_NAME.to_owned(), tick };
     let identity = &shared.identity;
     let clock = &*shared.clock;
-    let acquisition = claims::acquire(&repository, slot.clone(), identity, terms, clock, |_| {});
+    let acquisition =
+        claims::acquire_run_lock(&repository, slot.clone(), identity, terms, clock, |_| {});
     let claim_result = tokio::select! {
         claim_result = acquisition => claim_result?,
-        () = tasks::wait_until_superseded(shared, schedule, tick) => return Ok(true),
+        () = tasks::wait_until_next_run_due(shared, schedule, tick) => return Ok(true),
         () = shared.wait_for_shutdown(ShutdownPhase::Draining) => return Err(Error::Stopping),
     };
-    let ClaimResult::Held(held, _) = claim_result else { return Ok(true) };
+    let LockAcquisition::Held(held, _) = claim_result else { return Ok(true) };
 
     let drill_result = tokio::select! {
         drill_result = run_drill(shared, &settings, &repository, &slot) => drill_result,
-        () = tasks::wait_until_superseded(shared, schedule, tick) => Err(Error::NoTimeToDrill),
+        () = tasks::wait_until_next_run_due(shared, schedule, tick) => Err(Error::NoTimeToDrill),
         () = held.renew_until_lost() => return Err(held.lost_error()),
     };
 
@@ -86,12 +87,12 @@ pub(super) async fn run_tick(
         return Err(error);
     }
     if let Err(error) = drill_result {
-        shared.emit(&Event::DrillFailed { error: error.to_string() });
+        shared.emit_event(&Event::DrillFailed { error: error.to_string() });
     }
 
     // Make the repository monitor read the new drill report.
     shared.repository_changed.notify_one();
-    held.mark_done(Vec::new()).await?;
+    held.mark_run_complete(Vec::new()).await?;
     Ok(true)
 }
 
@@ -102,69 +103,75 @@ async fn run_drill(
     repository: &Repository,
     slot: &Slot,
 ) -> Result<(), Error> {
-    let mut blockers = BlockerWatcher {
+    let mut blockers = DrillBlockerWatcher {
         repository,
-        slot,
-        takeover: settings.config.agent.takeover.0,
-        liveness: LivenessTracker::default(),
-        captures: shared.active_captures.subscribe(),
+        drill_lock_slot: slot,
+        lock_takeover_period: settings.config.agent.takeover.0,
+        lock_liveness: LockLivenessTracker::default(),
+        snapshots_in_progress: shared.snapshots_in_progress.subscribe(),
     };
 
     let mut interruptions = 0;
     loop {
         tokio::select! {
-            result = blockers.wait_until_clear(shared) => result?,
+            result = blockers.wait_until_unblocked(shared) => result?,
             () = shared.wait_for_shutdown(ShutdownPhase::Draining) => return Err(Error::Stopping),
         }
 
-        shared.emit(&Event::DrillBegan);
-        let mut program = shared.drill.start(settings, &shared.identity.agent)?;
+        shared.emit_event(&Event::DrillBegan);
+        let mut program = shared.drill_program.start(settings, &shared.identity.name)?;
         let blocker = tokio::select! {
             status = program.wait_for_exit() => {
                 return check_drill_exit(status?.code(), &program.last_lines());
             }
-            blocker = blockers.wait_for_blocker(), if interruptions < MAX_INTERRUPTIONS => {
+            blocker = blockers.wait_for_blocker(), if interruptions < MAX_DRILL_INTERRUPTIONS => {
                 Some(blocker)
             }
             () = shared.wait_for_shutdown(ShutdownPhase::Draining) => None,
         };
 
-        if let Err(error) = program.stop(TEARDOWN_TIMEOUT).await {
+        if let Err(error) = program.stop(SANDBOX_TEARDOWN_TIMEOUT).await {
             tracing::warn!(%error, "cannot stop the drill");
         }
 
         let Some(to) = blocker else { return Err(Error::Stopping) };
-        shared.emit(&Event::DrillGivesWay { to });
+        shared.emit_event(&Event::DrillGivesWay { to });
         interruptions += 1;
     }
 }
 
 /// Watches for tasks that take priority over a drill, such as any agent's snapshots and
 /// defragmentation.
-struct BlockerWatcher<'a> {
+struct DrillBlockerWatcher<'a> {
     repository: &'a Repository,
-    slot: &'a Slot,
-    takeover: Duration,
-    liveness: LivenessTracker,
+    drill_lock_slot: &'a Slot,
+    lock_takeover_period: Duration,
+    lock_liveness: LockLivenessTracker,
     /// The number of snapshots that this agent is currently taking.
-    captures: watch::Receiver<usize>,
+    snapshots_in_progress: watch::Receiver<usize>,
 }
 
-impl BlockerWatcher<'_> {
+impl DrillBlockerWatcher<'_> {
     /// Describes a task that currently blocks the drill, if there is one.
     async fn find_blocker(&mut self) -> Result<Option<String>, Error> {
-        let Self { repository, slot, takeover, liveness, .. } = self;
+        let Self {
+            repository,
+            drill_lock_slot: slot,
+            lock_takeover_period: takeover,
+            lock_liveness: liveness,
+            ..
+        } = self;
         interlock::find_drill_blocker(repository, slot, liveness, *takeover).await
     }
 
     /// Waits until no task blocks the drill.
-    async fn wait_until_clear(&mut self, shared: &SharedState) -> Result<(), Error> {
+    async fn wait_until_unblocked(&mut self, shared: &SharedState) -> Result<(), Error> {
         let mut is_reported = false;
         while let Some(to) = self.find_blocker().await? {
             if !std::mem::replace(&mut is_reported, true) {
-                shared.emit(&Event::DrillGivesWay { to });
+                shared.emit_event(&Event::DrillGivesWay { to });
             }
-            sleep(poll_interval(self.takeover)).await;
+            sleep(lock_poll_interval(self.lock_takeover_period)).await;
         }
         Ok(())
     }
@@ -172,7 +179,7 @@ impl BlockerWatcher<'_> {
     /// Waits until a task blocks the drill, and returns its description. This agent's snapshots are
     /// detected immediately, and other agents' tasks at the next poll of their locks.
     async fn wait_for_blocker(&mut self) -> String {
-        let mut captures = self.captures.clone();
+        let mut captures = self.snapshots_in_progress.clone();
         let local_snapshot = async move {
             // The sender lives as long as the agent.
             let _ = captures.wait_for(|captures| *captures > 0).await;
@@ -180,7 +187,7 @@ impl BlockerWatcher<'_> {
         };
         let locked_task = async {
             loop {
-                sleep(poll_interval(self.takeover)).await;
+                sleep(lock_poll_interval(self.lock_takeover_period)).await;
                 match self.find_blocker().await {
                     Ok(Some(blocker)) => return blocker,
                     Ok(None) => {}

@@ -15,11 +15,11 @@ use crate::maintenance::quorum_of;
 use crate::{Error, claims};
 
 // Delays are measured in steps. A step is 10 s with the default `agent.takeover`.
-const STEPS_PER_TAKEOVER: u32 = 6;
-const STEPS_BETWEEN_CHECKS: u32 = 3;
-const MIN_STEPS_BETWEEN_SNAPSHOTS: u32 = 12;
-const MAX_STAGGER_STEPS: u32 = 8;
-const MIN_STEP: Duration = Duration::from_millis(100);
+const DELAY_UNITS_PER_TAKEOVER: u32 = 6;
+const CHECK_INTERVAL_UNITS: u32 = 3;
+const MIN_SNAPSHOT_INTERVAL_UNITS: u32 = 12;
+const MAX_RANK_DELAY_UNITS: u32 = 8;
+const MIN_DELAY_UNIT: Duration = Duration::from_millis(100);
 
 /// Periodically checks that the host files are backed up, for as long as any are configured.
 pub(super) async fn watch_host_files(shared: Arc<SharedState>, mut stop: watch::Receiver<bool>) {
@@ -28,7 +28,7 @@ pub(super) async fn watch_host_files(shared: Arc<SharedState>, mut stop: watch::
     let mut steps = 1;
     while !*stop.borrow() && !shared.settings().config.files.is_empty() {
         let check = async {
-            sleep(step_duration(&shared).saturating_mul(steps)).await;
+            sleep(delay_unit(&shared).saturating_mul(steps)).await;
             is_snapshot_due(&shared, &mut coverage).await
         };
         let is_due = tokio::select! {
@@ -42,17 +42,17 @@ pub(super) async fn watch_host_files(shared: Arc<SharedState>, mut stop: watch::
             // The repository monitor reports storage failures.
             Err(error) => tracing::debug!(%error, "cannot check whether the host files are saved"),
         }
-        steps = STEPS_BETWEEN_CHECKS;
+        steps = CHECK_INTERVAL_UNITS;
     }
 }
 
-fn step_duration(shared: &SharedState) -> Duration {
-    (shared.settings().config.agent.takeover.0 / STEPS_PER_TAKEOVER).max(MIN_STEP)
+fn delay_unit(shared: &SharedState) -> Duration {
+    (shared.settings().config.agent.takeover.0 / DELAY_UNITS_PER_TAKEOVER).max(MIN_DELAY_UNIT)
 }
 
 async fn is_snapshot_due(shared: &SharedState, coverage: &mut Coverage) -> Result<bool, Error> {
     // Stagger the agents, so that they do not all stream snapshots at once after a common start.
-    sleep(step_duration(shared).saturating_mul(stagger_steps(shared))).await;
+    sleep(delay_unit(shared).saturating_mul(rank_delay_units(shared))).await;
     if !can_take_snapshot(shared) {
         return Ok(false);
     }
@@ -60,22 +60,22 @@ async fn is_snapshot_due(shared: &SharedState, coverage: &mut Coverage) -> Resul
     let settings = shared.settings();
     let repository = settings.open().await?;
     // Host files are never saved to an unencrypted repository.
-    if trust::recipients(shared, &settings, &repository).await?.recipients.is_none() {
+    if trust::resolve_recipients(shared, &settings, &repository).await?.recipients.is_none() {
         return Ok(false);
     }
 
     let paths = settings.config.files.iter().map(PathBuf::from).collect();
-    let min_interval = step_duration(shared).saturating_mul(MIN_STEPS_BETWEEN_SNAPSHOTS);
+    let min_interval = delay_unit(shared).saturating_mul(MIN_SNAPSHOT_INTERVAL_UNITS);
     Ok(coverage.claim_snapshot(&repository, &settings.config.cluster, paths, min_interval).await?)
 }
 
 /// Returns the number of steps that this agent waits before a check, based on its rank.
-fn stagger_steps(shared: &SharedState) -> u32 {
+fn rank_delay_units(shared: &SharedState) -> u32 {
     let max_lag = shared.settings().config.capture.max_lag;
     let members = shared.members.borrow();
     let local_member = members.iter().find(|member| member.own).map(|member| member.id);
     let rank = claims::agent_rank(&members, local_member, max_lag);
-    u32::try_from(rank).unwrap_or(u32::MAX).min(MAX_STAGGER_STEPS)
+    u32::try_from(rank).unwrap_or(u32::MAX).min(MAX_RANK_DELAY_UNITS)
 }
 
 /// Returns `true` if a schedule is active, no snapshot is in progress, and the local member is
@@ -90,7 +90,7 @@ fn can_take_snapshot(shared: &SharedState) -> bool {
     let members = shared.members.borrow();
     let is_serving = members.iter().any(|member| member.own && member.state.is_ok())
         && quorum_of(&members).is_some_and(|quorum| quorum.held);
-    has_schedule && is_serving && *shared.active_captures.borrow() == 0
+    has_schedule && is_serving && *shared.snapshots_in_progress.borrow() == 0
 }
 
 async fn take_snapshot(shared: &SharedState) {
@@ -100,7 +100,7 @@ async fn take_snapshot(shared: &SharedState) {
     let progress: Arc<dyn Progress> = Arc::new(NoProgress);
     match capturing::take_on_demand_snapshot(shared, &progress).await {
         Ok(_) | Err(Error::Stopping) => {}
-        Err(error) => shared.report_capture_failure(None, &error, false),
+        Err(error) => shared.report_snapshot_failure(None, &error, false),
     }
     shared.repository_changed.notify_one();
 }

@@ -14,17 +14,17 @@ use etcdr_schemas::config::{Config, CopyConfig, OnStart, PruneConfig};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::tasks::{NextTick, TickTracker};
+use super::tasks::{NextScheduledRun, ScheduledRunTracker};
 use super::{SharedState, defragmenting, drilling, monitor};
-use crate::claims::{self, ClaimResult};
+use crate::claims::{self, LockAcquisition};
 use crate::event::{Event, PruneSummary};
 use crate::schedule::Schedule;
 use crate::{Error, maintenance};
 
 /// The maximum time to sleep at once, because the system clock or the configuration may change.
-const MAX_SLEEP: Duration = Duration::from_secs(1);
+const MAX_SCHEDULER_SLEEP: Duration = Duration::from_secs(1);
 /// The delay before a blocked or failed maintenance run is retried.
-const RETRY_DELAY: Duration = Duration::from_secs(30);
+const MAINTENANCE_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// A scheduled task other than taking a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl MaintenanceTask {
     }
 
     /// Returns the task's cron expression and time zone, or `None` if the task is not scheduled.
-    pub(super) fn cron(self, config: &Config) -> Option<(&str, &str)> {
+    pub(super) fn cron_and_time_zone(self, config: &Config) -> Option<(&str, &str)> {
         let maintenance = &config.maintenance;
         match self {
             Self::Prune => {
@@ -88,18 +88,18 @@ pub(super) async fn run_on_schedule(
     task: MaintenanceTask,
     mut stop: watch::Receiver<bool>,
 ) {
-    let mut ticks = TickTracker::default();
+    let mut ticks = ScheduledRunTracker::default();
     while !*stop.borrow() {
         let settings = shared.settings();
-        let Some((cron, time_zone)) = task.cron(&settings.config) else { return };
+        let Some((cron, time_zone)) = task.cron_and_time_zone(&settings.config) else { return };
         let cluster = &settings.config.cluster;
         let Ok(schedule) = Schedule::plain(task.name(), cron, time_zone, cluster) else { return };
 
         let now = (shared.clock)();
-        let wait = match ticks.next(&schedule, OnStart::Wait, now) {
-            NextTick::Now(tick) => {
+        let wait = match ticks.next_run(&schedule, OnStart::Wait, now) {
+            NextScheduledRun::Now(tick) => {
                 let result = tokio::select! {
-                    result = run_tick(&shared, task, &schedule, tick) => result,
+                    result = run_scheduled_maintenance(&shared, task, &schedule, tick) => result,
                     _ = stop.changed(), if !task.handles_shutdown() => return,
                 };
                 match result {
@@ -108,7 +108,7 @@ pub(super) async fn run_on_schedule(
                         continue;
                     }
                     // The reason has already been reported. Retry the same run.
-                    Ok(false) => RETRY_DELAY.min(settings.config.agent.takeover.0),
+                    Ok(false) => MAINTENANCE_RETRY_DELAY.min(settings.config.agent.takeover.0),
                     Err(Error::Stopping) => return,
                     Err(error) => {
                         tracing::warn!(
@@ -116,12 +116,14 @@ pub(super) async fn run_on_schedule(
                             %error,
                             "cannot acquire the lock for the maintenance task"
                         );
-                        RETRY_DELAY
+                        MAINTENANCE_RETRY_DELAY
                     }
                 }
             }
-            NextTick::At(time) => (time - now).to_std().unwrap_or_default().min(MAX_SLEEP),
-            NextTick::Never => MAX_SLEEP,
+            NextScheduledRun::At(time) => {
+                (time - now).to_std().unwrap_or_default().min(MAX_SCHEDULER_SLEEP)
+            }
+            NextScheduledRun::Never => MAX_SCHEDULER_SLEEP,
         };
 
         tokio::select! {
@@ -133,57 +135,70 @@ pub(super) async fn run_on_schedule(
 
 /// Ensures that one agent of the cluster performs the run at `tick`. Returns `false` if the run
 /// must be retried.
-async fn run_tick(
+async fn run_scheduled_maintenance(
     shared: &Arc<SharedState>,
     task: MaintenanceTask,
     schedule: &Schedule,
     tick: DateTime<Utc>,
 ) -> Result<bool, Error> {
     match task {
-        MaintenanceTask::Prune => run_exclusively(shared, task, tick, prune_all(shared)).await,
-        MaintenanceTask::Compact => run_exclusively(shared, task, tick, compact(shared)).await,
+        MaintenanceTask::Prune => {
+            run_under_lock(shared, task, tick, prune_all_repositories(shared)).await
+        }
+        MaintenanceTask::Compact => run_under_lock(shared, task, tick, compact_etcd(shared)).await,
         // A defragmentation round releases its own lock when the agent stops.
-        MaintenanceTask::Defragment => defragmenting::run_tick(shared, schedule, tick).await,
-        MaintenanceTask::Drill => drilling::run_tick(shared, schedule, tick).await,
+        MaintenanceTask::Defragment => {
+            defragmenting::run_scheduled_defragmentation(shared, schedule, tick).await
+        }
+        MaintenanceTask::Drill => drilling::run_scheduled_drill(shared, schedule, tick).await,
     }
 }
 
 /// Competes for the run's lock, and runs `work` if this agent acquires it. `work` must report its
 /// own result.
-async fn run_exclusively(
+async fn run_under_lock(
     shared: &Arc<SharedState>,
     task: MaintenanceTask,
     tick: DateTime<Utc>,
     work: impl Future<Output = ()>,
 ) -> Result<bool, Error> {
     let settings = shared.settings();
-    let terms = monitor::claim_terms(shared, &settings).await;
+    let terms = monitor::resolve_lock_parameters(shared, &settings).await;
     let repository = settings.open().await?;
 
-    let slot = claims::maintenance_slot(shared.lineage(), task.name(), tick);
-    let acquisition =
-        claims::acquire(&repository, slot, &shared.identity, terms, &*shared.clock, |_| {});
-    let ClaimResult::Held(held, _) = acquisition.await? else { return Ok(true) };
+    let slot = claims::maintenance_lock_slot(shared.cluster_identity(), task.name(), tick);
+    let acquisition = claims::acquire_run_lock(
+        &repository,
+        slot,
+        &shared.identity,
+        terms,
+        &*shared.clock,
+        |_| {},
+    );
+    let LockAcquisition::Held(held, _) = acquisition.await? else { return Ok(true) };
 
     tokio::select! {
-        () = work => held.mark_done(Vec::new()).await?,
+        () = work => held.mark_run_complete(Vec::new()).await?,
         () = held.renew_until_lost() => return Err(held.lost_error()),
     }
     Ok(true)
 }
 
 /// Applies the retention policy of the primary repository, and of each replica that has one.
-async fn prune_all(shared: &SharedState) {
-    prune_primary(shared).await;
+async fn prune_all_repositories(shared: &SharedState) {
+    prune_primary_repository(shared).await;
 
     let settings = shared.settings();
-    let mode = prune::Mode::Execute { by: Some(&shared.identity.agent) };
+    let mode = prune::Mode::Execute { by: Some(&shared.identity.name) };
     for CopyConfig { name, retention, .. } in settings.config.copies() {
         let pruning = async {
             let replica_settings = settings.at(name).map_err(|error| error.to_string())?;
-            let repository =
-                alias::open_distinct(&replica_settings, shared.probe_author(), (shared.clock)())
-                    .await;
+            let repository = alias::open_distinct(
+                &replica_settings,
+                shared.probe_writer_identity(),
+                (shared.clock)(),
+            )
+            .await;
             let repository = repository.map_err(|error| error.to_string())?;
 
             let Config { cluster, prune: PruneConfig { grace, .. }, stream, .. } = &settings.config;
@@ -203,12 +218,14 @@ async fn prune_all(shared: &SharedState) {
                 let deleted = report.totals.deleted;
                 tracing::info!(repository = name, kept, deleted, "applied the retention policy");
             }
-            Err(error) => shared.emit(&Event::PruneFailed { error: format!("{name}: {error}") }),
+            Err(error) => {
+                shared.emit_event(&Event::PruneFailed { error: format!("{name}: {error}") });
+            }
         }
     }
 }
 
-async fn prune_primary(shared: &SharedState) {
+async fn prune_primary_repository(shared: &SharedState) {
     let settings = shared.settings();
     let Config { cluster, retention, prune: PruneConfig { grace, .. }, stream, .. } =
         &settings.config;
@@ -220,7 +237,7 @@ async fn prune_primary(shared: &SharedState) {
         let repository = repository.with_signer(signer);
 
         let now = (shared.clock)();
-        let mode = prune::Mode::Execute { by: Some(&shared.identity.agent) };
+        let mode = prune::Mode::Execute { by: Some(&shared.identity.name) };
         let memory = Memory::from_settings(&settings);
         let rules = Rules { retention, grace: *grace, changes: stream.keep };
         let run = prune::run(&repository, cluster, rules, &memory, now, mode);
@@ -232,14 +249,14 @@ async fn prune_primary(shared: &SharedState) {
             for warning in &report.warnings {
                 tracing::warn!(warning, "pruning finished with a warning");
             }
-            shared.emit(&Event::Pruned(PruneSummary::from(&report)));
+            shared.emit_event(&Event::Pruned(PruneSummary::from(&report)));
             shared.repository_changed.notify_one();
         }
-        Err(error) => shared.emit(&Event::PruneFailed { error }),
+        Err(error) => shared.emit_event(&Event::PruneFailed { error }),
     }
 }
 
-async fn compact(shared: &SharedState) {
+async fn compact_etcd(shared: &SharedState) {
     let settings = shared.settings();
     let Some(config) = &settings.config.maintenance.compact else { return };
     let compaction = async {
@@ -247,8 +264,8 @@ async fn compact(shared: &SharedState) {
         Ok::<_, Error>(maintenance::compact(&client, config).await)
     };
     match compaction.await {
-        Ok(Some(event)) => shared.emit(&event),
+        Ok(Some(event)) => shared.emit_event(&event),
         Ok(None) => {}
-        Err(error) => shared.emit(&Event::Compacted { result: Err(error.to_string()) }),
+        Err(error) => shared.emit_event(&Event::Compacted { result: Err(error.to_string()) }),
     }
 }

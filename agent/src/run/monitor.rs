@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use super::SharedState;
 use crate::Error;
-use crate::claims::{self, ClaimTerms};
+use crate::claims::{self, LockParameters};
 use crate::event::{Event, ObservedMember, ScheduleState};
 use crate::maintenance::plan::Forecast;
 use crate::maintenance::{self, Members, Probe};
@@ -27,18 +27,18 @@ use crate::schedule::Schedule;
 /// The interval at which the next run times are recomputed.
 const SCHEDULE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for reading the local member's metrics.
-const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
+const MEMBER_METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of client URLs per member that a snapshot tries.
 const MAX_URLS_PER_MEMBER: usize = 4;
 /// The timeout for probing all members, which are queried concurrently.
-const MEMBERS_TIMEOUT: Duration = Duration::from_secs(15);
+const MEMBER_PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Probes the members and forecasts the quota periodically, until the agent stops.
 pub(super) async fn watch_members(shared: Arc<SharedState>, mut stop: watch::Receiver<bool>) {
     let mut forecast = Forecast::default();
     while !*stop.borrow() {
         let members = probe_members(&shared).await;
-        report_quota(&shared, &members, &mut forecast).await;
+        report_quota_forecast(&shared, &members, &mut forecast).await;
 
         let interval = shared.settings().config.maintenance.every.0;
         tokio::select! {
@@ -54,7 +54,7 @@ pub(super) async fn watch_schedules(shared: Arc<SharedState>, mut stop: watch::R
     while !*stop.borrow() {
         let current = schedule_states(&shared);
         if current != previous {
-            shared.emit(&Event::Schedules(current.clone()));
+            shared.emit_event(&Event::Schedules(current.clone()));
             previous = current;
         }
         tokio::select! {
@@ -74,14 +74,14 @@ async fn probe_members(shared: &SharedState) -> Vec<ObservedMember> {
         let members = Members::new(shared.settings().own_member()?);
         Ok::<_, Error>(members.probe(&previous).await?)
     };
-    let reason = match tokio::time::timeout(MEMBERS_TIMEOUT, probe).await {
+    let reason = match tokio::time::timeout(MEMBER_PROBE_TIMEOUT, probe).await {
         Ok(Ok(Probe { members, alarms })) => {
-            let members = publish_members(shared, probe_number, members);
-            shared.emit(&Event::Alarms(alarms));
+            let members = publish_member_status(shared, probe_number, members);
+            shared.emit_event(&Event::Alarms(alarms));
             return members;
         }
         Ok(Err(error)) => error.to_string(),
-        Err(_) => format!("timed out after {} s", MEMBERS_TIMEOUT.as_secs()),
+        Err(_) => format!("timed out after {} s", MEMBER_PROBE_TIMEOUT.as_secs()),
     };
 
     // The local member did not respond. Probe the others at their previously known addresses.
@@ -91,12 +91,12 @@ async fn probe_members(shared: &SharedState) -> Vec<ObservedMember> {
         }
         _ => vec![unknown_local_member(reason)],
     };
-    publish_members(shared, probe_number, members)
+    publish_member_status(shared, probe_number, members)
 }
 
 /// Stores and emits the members' status and any changes, unless a newer probe has already finished.
 /// Returns the members whose IDs are known.
-fn publish_members(
+fn publish_member_status(
     shared: &SharedState,
     probe_number: u64,
     members: Vec<ObservedMember>,
@@ -108,13 +108,15 @@ fn publish_members(
 
     shared.update_cluster_id(&members);
     let quorum = maintenance::quorum_of(&members);
-    shared.emit(&Event::Members(members.clone()));
-    shared.emit(&Event::Quorum(quorum));
+    shared.emit_event(&Event::Members(members.clone()));
+    shared.emit_event(&Event::Quorum(quorum));
 
-    let changes =
-        shared.reported_health.lock().map(|mut reported| reported.changes(&members, quorum));
+    let changes = shared
+        .reported_health
+        .lock()
+        .map(|mut reported| reported.update_and_list_changes(&members, quorum));
     for event in &changes.unwrap_or_default() {
-        shared.emit(event);
+        shared.emit_event(event);
     }
 
     // The placeholder has no address, so it cannot be used to reach other members.
@@ -140,42 +142,48 @@ fn unknown_local_member(reason: String) -> ObservedMember {
 }
 
 /// Probes the members, and returns the parameters with which this agent competes for a lock.
-pub(super) async fn claim_terms(shared: &SharedState, settings: &Settings) -> ClaimTerms {
+pub(super) async fn resolve_lock_parameters(
+    shared: &SharedState,
+    settings: &Settings,
+) -> LockParameters {
     let members = probe_members(shared).await;
     let local_member = members.iter().find(|member| member.own).map(|member| member.id);
     // Rank by the current status. With stale data, the agents could disagree about the order.
     let rank = claims::agent_rank(&members, local_member, settings.config.capture.max_lag);
-    ClaimTerms {
-        rank,
-        silent_since: shared.peer_silence.since(rank),
-        member: local_member,
-        takeover: settings.config.agent.takeover.0,
+    LockParameters {
+        agent_rank: rank,
+        peers_inactive_since: shared.peer_inactivity.inactive_since(rank),
+        local_member,
+        takeover_period: settings.config.agent.takeover.0,
     }
 }
 
 /// Returns the cluster name and the etcd cluster ID, and probes the members first if the ID is
 /// unknown. The ID remains `None` if no member responds.
-pub(super) async fn resolve_lineage(shared: &SharedState) -> Lineage {
-    if shared.lineage().cluster_id.is_none() {
+pub(super) async fn resolve_cluster_identity(shared: &SharedState) -> Lineage {
+    if shared.cluster_identity().cluster_id.is_none() {
         probe_members(shared).await;
     }
-    shared.lineage()
+    shared.cluster_identity()
 }
 
 /// Returns the parameters for a lock that no other agent competes for.
-pub(super) fn uncontended_terms(shared: &SharedState, settings: &Settings) -> ClaimTerms {
+pub(super) fn uncontended_lock_parameters(
+    shared: &SharedState,
+    settings: &Settings,
+) -> LockParameters {
     let members = shared.members.borrow();
-    ClaimTerms {
-        rank: 0,
-        silent_since: Instant::now(),
-        member: members.iter().find(|member| member.own).map(|member| member.id),
-        takeover: settings.config.agent.takeover.0,
+    LockParameters {
+        agent_rank: 0,
+        peers_inactive_since: Instant::now(),
+        local_member: members.iter().find(|member| member.own).map(|member| member.id),
+        takeover_period: settings.config.agent.takeover.0,
     }
 }
 
 /// Returns the endpoints that a snapshot may use: the local member, preceded by the reachable
 /// members if the local member is down.
-pub(super) fn capture_endpoints(
+pub(super) fn snapshot_endpoints(
     shared: &SharedState,
     settings: &Settings,
 ) -> Result<Vec<ConnectOptions>, Error> {
@@ -196,7 +204,11 @@ pub(super) fn capture_endpoints(
 
 /// Records the size of the largest member database, and emits a forecast of when it will reach the
 /// quota.
-async fn report_quota(shared: &SharedState, members: &[ObservedMember], forecast: &mut Forecast) {
+async fn report_quota_forecast(
+    shared: &SharedState,
+    members: &[ObservedMember],
+    forecast: &mut Forecast,
+) {
     let sizes = members.iter().filter_map(|member| Some(member.state.as_ref().ok()?.db_size));
     let Some(size) = sizes.max() else { return };
     forecast.observe((shared.clock)(), size);
@@ -207,14 +219,14 @@ async fn report_quota(shared: &SharedState, members: &[ObservedMember], forecast
         (None, Ok(local)) => {
             let url = settings.config.etcd.metrics_url.as_deref();
             let request = Metrics::read(&local, url);
-            let response = tokio::time::timeout(METRICS_TIMEOUT, request).await;
+            let response = tokio::time::timeout(MEMBER_METRICS_TIMEOUT, request).await;
             response.ok().and_then(Result::ok).and_then(|metrics| metrics.quota)
         }
         (configured, _) => configured,
     };
 
     if let Some(event) = maintenance::quota(forecast, quota) {
-        shared.emit(&event);
+        shared.emit_event(&event);
     }
 }
 
@@ -241,7 +253,7 @@ pub(super) fn schedule_states(shared: &SharedState) -> Vec<ScheduleState> {
 
 /// The ongoing member outages and quorum loss for which events have been emitted.
 #[derive(Debug, Default)]
-pub(super) struct ReportedHealth {
+pub(super) struct ReportedClusterHealth {
     unreachable_members: BTreeSet<MemberId>,
     is_quorum_lost: bool,
     /// The number of probes that have been started.
@@ -250,7 +262,7 @@ pub(super) struct ReportedHealth {
     newest_accepted_probe: u64,
 }
 
-impl ReportedHealth {
+impl ReportedClusterHealth {
     /// Returns the sequence number for a new probe.
     pub(super) const fn start_probe(&mut self) -> u64 {
         self.probes_started += 1;
@@ -268,7 +280,7 @@ impl ReportedHealth {
     }
 
     /// Records the current health, and returns an event for each change since the previous call.
-    pub(super) fn changes(
+    pub(super) fn update_and_list_changes(
         &mut self,
         members: &[ObservedMember],
         quorum: Option<Quorum>,
@@ -303,28 +315,28 @@ impl ReportedHealth {
 
 /// Tracks how long the agents that have priority over this agent have been inactive.
 #[derive(Debug, Default)]
-pub(super) struct PeerSilence(Mutex<SilenceState>);
+pub(super) struct PeerInactivityTracker(Mutex<PeerInactivityState>);
 
 #[derive(Debug, Default)]
-struct SilenceState {
+struct PeerInactivityState {
     /// This agent's rank at the last query.
-    rank: usize,
+    last_agent_rank: usize,
     /// The start of the current period of inactivity, or `None` if it has not been measured yet.
     since: Option<Instant>,
 }
 
-impl PeerSilence {
+impl PeerInactivityTracker {
     /// Returns the time since which no other agent has been active.
     ///
     /// The period starts now if none is being measured, or if more agents have priority than at the
     /// last call. Until then this agent may have won every run, so those agents had no chance to
     /// act.
-    pub(super) fn since(&self, rank: usize) -> Instant {
+    pub(super) fn inactive_since(&self, rank: usize) -> Instant {
         let Ok(mut state) = self.0.lock() else { return Instant::now() };
-        if rank > state.rank {
+        if rank > state.last_agent_rank {
             state.since = None;
         }
-        state.rank = rank;
+        state.last_agent_rank = rank;
         *state.since.get_or_insert_with(Instant::now)
     }
 
@@ -374,7 +386,7 @@ pub(super) async fn watch_certificates(shared: Arc<SharedState>, mut stop: watch
             emitted_at.elapsed() > CERTIFICATE_REPORT_INTERVAL && !certificates.is_empty();
         if has_changed || is_report_due {
             emitted_at = Instant::now();
-            shared.emit(&Event::Certificates(certificates.clone()));
+            shared.emit_event(&Event::Certificates(certificates.clone()));
             previous_certificates = certificates;
             previous_expired = expired;
         }
@@ -389,7 +401,7 @@ pub(super) async fn watch_certificates(shared: Arc<SharedState>, mut stop: watch
 /// Reads the expiry times of the configured certificates. Skips unreadable files, because the code
 /// that uses them reports the error.
 fn read_certificates(config: &Config) -> Vec<CertificateStatus> {
-    let [server, peer] = member_certificates(&config.node);
+    let [server, peer] = member_certificate_paths(&config.node);
     let files = [("client", config.etcd.cert.clone()), ("server", server), ("peer", peer)];
     let certificates = files.into_iter().filter_map(|(name, file)| {
         let file = file?;
@@ -401,7 +413,7 @@ fn read_certificates(config: &Config) -> Vec<CertificateStatus> {
 }
 
 /// Returns the paths of etcd's server and peer certificates, in that order.
-fn member_certificates(node: &NodeConfig) -> [Option<String>; 2] {
+fn member_certificate_paths(node: &NodeConfig) -> [Option<String>; 2] {
     if node.config_file.is_none() {
         let flag = |name: &str| node.flags.get(name).map(ToString::to_string);
         return [flag("cert-file"), flag("peer-cert-file")];
@@ -438,10 +450,10 @@ mod tests {
 
     #[test]
     fn each_health_change_is_reported_once() {
-        let mut reported = ReportedHealth::default();
+        let mut reported = ReportedClusterHealth::default();
         let quorum = |held| Some(Quorum { held, answering: 1, voters: 3 });
         let mut event_names = |members: &[ObservedMember], quorum| -> Vec<&'static str> {
-            let events = reported.changes(members, quorum);
+            let events = reported.update_and_list_changes(members, quorum);
             let name = |event: &Event| match event {
                 Event::MemberSilent { .. } => "silent",
                 Event::MemberBack { .. } => "back",
@@ -469,7 +481,7 @@ mod tests {
 
     #[test]
     fn result_of_an_older_probe_is_ignored() {
-        let mut reported = ReportedHealth::default();
+        let mut reported = ReportedClusterHealth::default();
         let slow = reported.start_probe();
         let quick = reported.start_probe();
         assert!(reported.accept_probe(quick));
@@ -480,10 +492,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn silence_restarts_when_priority_drops_or_a_peer_is_active() {
-        let silence = PeerSilence::default();
+        let silence = PeerInactivityTracker::default();
         let silent_seconds_after = async |seconds, rank| {
             tokio::time::advance(Duration::from_secs(seconds)).await;
-            silence.since(rank).elapsed().as_secs()
+            silence.inactive_since(rank).elapsed().as_secs()
         };
         assert_eq!(silent_seconds_after(0, 0).await, 0);
         assert_eq!(silent_seconds_after(60, 0).await, 60, "it wins for long");
@@ -491,6 +503,6 @@ mod tests {
         assert_eq!(silent_seconds_after(60, 2).await, 60, "the others are waited for once");
         assert_eq!(silent_seconds_after(1, 1).await, 61, "it has moved up");
         silence.record_activity();
-        assert_eq!(silence.since(1).elapsed().as_secs(), 0);
+        assert_eq!(silence.inactive_since(1).elapsed().as_secs(), 0);
     }
 }

@@ -17,36 +17,37 @@ use crate::event::Event;
 
 /// The time for which a cached pause stays in effect. The repository monitor refreshes the cache
 /// more often than this.
-const MAX_CACHE_AGE: Duration = Duration::from_secs(180);
+const MAX_PAUSE_CACHE_AGE: Duration = Duration::from_secs(180);
 /// The timeout for reading the pauses before a scheduled run. It is well below the time after which
 /// other agents take over the run's lock.
-const READ_TIMEOUT: Duration = Duration::from_secs(10);
+const PAUSE_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval at which an ongoing pause is reported again.
-const REPORT_INTERVAL: Duration = Duration::from_secs(3600);
+const PAUSE_REMINDER_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The cluster-wide pauses that were last read from the repository.
 #[derive(Debug, Default)]
-pub(super) struct PauseCache {
+pub(super) struct SchedulePauseCache {
     pauses: Vec<SharedPause>,
     read_at: Option<Instant>,
     reported_at: Option<Instant>,
 }
 
-impl PauseCache {
+impl SchedulePauseCache {
     /// Returns the cached pauses, or an empty slice if the cache has expired.
     pub(super) fn pauses(&self, now: Instant) -> &[SharedPause] {
-        let is_fresh =
-            self.read_at.is_some_and(|time| now.saturating_duration_since(time) < MAX_CACHE_AGE);
+        let is_fresh = self
+            .read_at
+            .is_some_and(|time| now.saturating_duration_since(time) < MAX_PAUSE_CACHE_AGE);
         if is_fresh { &self.pauses } else { &[] }
     }
 
     /// Stores `pauses`. Returns `true` if they should be reported, because they have changed or
-    /// have lasted for another [`REPORT_INTERVAL`].
+    /// have lasted for another [`PAUSE_REMINDER_INTERVAL`].
     fn update(&mut self, pauses: Vec<SharedPause>, now: Instant) -> bool {
         let has_changed = pauses != self.pauses;
         let is_due = self
             .reported_at
-            .is_none_or(|time| now.saturating_duration_since(time) >= REPORT_INTERVAL);
+            .is_none_or(|time| now.saturating_duration_since(time) >= PAUSE_REMINDER_INTERVAL);
         self.pauses = pauses;
         self.read_at = Some(now);
 
@@ -59,15 +60,19 @@ impl PauseCache {
 }
 
 /// Reads the pauses from the repository, and returns `true` if `schedule` is paused cluster-wide.
-/// Waits for at most [`READ_TIMEOUT`].
+/// Waits for at most [`PAUSE_READ_TIMEOUT`].
 pub(super) async fn is_paused_cluster_wide(
     shared: &SharedState,
     repository: &Repository,
     schedule: &str,
 ) -> bool {
-    let lineage = shared.lineage();
-    let result = tokio::time::timeout(READ_TIMEOUT, read_pauses(repository, &lineage)).await;
-    if update_cache(shared, result.unwrap_or(Err(Error::PauseUnsure { limit: READ_TIMEOUT }))) {
+    let lineage = shared.cluster_identity();
+    let result =
+        tokio::time::timeout(PAUSE_READ_TIMEOUT, read_schedule_pauses(repository, &lineage)).await;
+    if update_pause_cache(
+        shared,
+        result.unwrap_or(Err(Error::PauseUnsure { limit: PAUSE_READ_TIMEOUT })),
+    ) {
         // Wake the repository monitor, which polls more often during a pause.
         shared.repository_changed.notify_one();
     }
@@ -76,17 +81,17 @@ pub(super) async fn is_paused_cluster_wide(
 
 /// Refreshes the cached pauses. Does nothing until the etcd cluster ID is known, because pauses are
 /// stored per cluster ID.
-pub(super) async fn refresh(shared: &SharedState) {
-    let lineage = shared.lineage();
+pub(super) async fn refresh_pause_cache(shared: &SharedState) {
+    let lineage = shared.cluster_identity();
     if lineage.cluster_id.is_none() {
         return;
     }
 
     let read = async {
         let repository = shared.settings().open().await?;
-        read_pauses(&repository, &lineage).await
+        read_schedule_pauses(&repository, &lineage).await
     };
-    update_cache(shared, read.await);
+    update_pause_cache(shared, read.await);
 }
 
 /// Returns `true` if the pauses should be polled often: during a pause, or while the cluster ID is
@@ -94,7 +99,7 @@ pub(super) async fn refresh(shared: &SharedState) {
 pub(super) fn needs_frequent_refresh(shared: &SharedState) -> bool {
     let cache = shared.cluster_pauses.lock();
     let has_pause = cache.is_ok_and(|cache| !cache.pauses(Instant::now()).is_empty());
-    has_pause || shared.lineage().cluster_id.is_none()
+    has_pause || shared.cluster_identity().cluster_id.is_none()
 }
 
 /// Pauses or resumes `schedule` on all agents, or every schedule if it is `None`. Returns the names
@@ -105,26 +110,27 @@ pub(super) async fn set_paused_cluster_wide(
     pause: bool,
 ) -> Result<Vec<String>, Error> {
     let settings = shared.settings();
-    let lineage = monitor::resolve_lineage(shared).await;
+    let lineage = monitor::resolve_cluster_identity(shared).await;
     if lineage.cluster_id.is_none() {
         return Err(Error::ClusterUnknown);
     }
 
     let configured: Vec<_> =
         settings.config.schedules.iter().map(|schedule| schedule.name.clone()).collect();
-    let request = PauseRequest { schedule, pause, configured: &configured };
+    let request =
+        SchedulePauseRequest { schedule, should_pause: pause, configured_schedules: &configured };
     let repository = settings.open().await?;
     let now = (shared.clock)();
     let changed = write_pause_change(&repository, &lineage, &shared.identity, request, now).await?;
 
-    update_cache(shared, read_pauses(&repository, &lineage).await);
+    update_pause_cache(shared, read_schedule_pauses(&repository, &lineage).await);
     shared.repository_changed.notify_one();
     Ok(changed)
 }
 
 /// Caches and reports the result of reading the pauses. An error clears the cache. Returns `true`
 /// if the state changed or a reminder was due.
-fn update_cache(shared: &SharedState, result: Result<Vec<SharedPause>, Error>) -> bool {
+fn update_pause_cache(shared: &SharedState, result: Result<Vec<SharedPause>, Error>) -> bool {
     let Ok(mut cache) = shared.cluster_pauses.lock() else { return false };
     let pauses = match result {
         Ok(pauses) => pauses,
@@ -132,7 +138,9 @@ fn update_cache(shared: &SharedState, result: Result<Vec<SharedPause>, Error>) -
             let was_paused = cache.update(Vec::new(), Instant::now());
             drop(cache);
             // Storage failures are reported elsewhere, so log them only if they end a pause.
-            if was_paused || (error.store_fault().is_none() && !error.is_repository_missing()) {
+            if was_paused
+                || (error.storage_failure_kind().is_none() && !error.is_repository_missing())
+            {
                 tracing::warn!(
                     %error,
                     "cannot read the cluster-wide pause; schedules keep running"
@@ -145,7 +153,7 @@ fn update_cache(shared: &SharedState, result: Result<Vec<SharedPause>, Error>) -
     let should_report = cache.update(pauses.clone(), Instant::now());
     drop(cache);
     if should_report {
-        shared.emit(&Event::PausedForAll(pauses));
+        shared.emit_event(&Event::PausedForAll(pauses));
     }
     should_report
 }
@@ -157,23 +165,23 @@ fn update_cache(shared: &SharedState, result: Result<Vec<SharedPause>, Error>) -
 // conditional write. It then reads again, so that its response reflects the stored state.
 
 /// The maximum number of attempts at an update while other agents are also changing the pauses.
-const MAX_WRITE_ATTEMPTS: u32 = 8;
+const MAX_PAUSE_WRITE_ATTEMPTS: u32 = 8;
 /// The maximum length of an agent name that is read from a pause record.
 const MAX_AGENT_NAME_CHARS: usize = 200;
 
 /// A request to pause or resume schedules cluster-wide.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct PauseRequest<'a> {
+pub(crate) struct SchedulePauseRequest<'a> {
     /// The name of the schedule, or `None` for all schedules.
     pub(crate) schedule: Option<&'a str>,
     /// `true` to pause, or `false` to resume.
-    pub(crate) pause: bool,
+    pub(crate) should_pause: bool,
     /// The names of the schedules in this agent's configuration.
-    pub(crate) configured: &'a [String],
+    pub(crate) configured_schedules: &'a [String],
 }
 
 /// Reads the current cluster-wide pauses from the repository.
-pub(crate) async fn read_pauses(
+pub(crate) async fn read_schedule_pauses(
     repository: &Repository,
     lineage: &Lineage,
 ) -> Result<Vec<SharedPause>, Error> {
@@ -187,12 +195,12 @@ pub(crate) async fn write_pause_change(
     repository: &Repository,
     lineage: &Lineage,
     identity: &AgentIdentity,
-    request: PauseRequest<'_>,
+    request: SchedulePauseRequest<'_>,
     now: DateTime<Utc>,
 ) -> Result<Vec<String>, Error> {
     let mut applied_changes = Vec::new();
     let mut last_attempt = None;
-    for _ in 0..MAX_WRITE_ATTEMPTS {
+    for _ in 0..MAX_PAUSE_WRITE_ATTEMPTS {
         let newest = repository.newest_pause(lineage).await?;
         let record = match newest {
             None => None,
@@ -212,15 +220,15 @@ pub(crate) async fn write_pause_change(
         }
 
         let current = record.map(|record| record.pauses).unwrap_or_default();
-        let (pauses, changed) = apply_request(&current, request, &identity.agent, now);
+        let (pauses, changed) = apply_pause_request(&current, request, &identity.name, now);
         if changed.is_empty() {
             return Ok(applied_changes);
         }
 
         let number = newest.map_or(Some(0), |number| number.checked_add(1));
         let number = number.ok_or(Error::PauseContended)?;
-        let instance = identity.instance.clone();
-        let agent = identity.agent.clone();
+        let instance = identity.instance_id.clone();
+        let agent = identity.name.clone();
         let record = PauseRecord { instance, agent, written_at: now, pauses };
         if repository.write_pause(lineage, number, &record).await? {
             applied_changes.clone_from(&changed);
@@ -232,20 +240,21 @@ pub(crate) async fn write_pause_change(
 
 /// Returns the pauses that result from `request`, and the names of the schedules whose state
 /// changes.
-fn apply_request(
+fn apply_pause_request(
     current: &[SharedPause],
-    request: PauseRequest<'_>,
+    request: SchedulePauseRequest<'_>,
     agent: &str,
     now: DateTime<Utc>,
 ) -> (Vec<SharedPause>, Vec<String>) {
-    let PauseRequest { schedule, pause, configured } = request;
+    let SchedulePauseRequest { schedule, should_pause: pause, configured_schedules: configured } =
+        request;
     let unchanged = || (current.to_vec(), Vec::new());
     let global_pause = current.iter().find(|pause| pause.schedule.is_none());
     let new_pause = |schedule| SharedPause { schedule, by: agent.to_owned(), since: now };
 
     match (pause, schedule) {
         (true, None) if global_pause.is_some() => unchanged(),
-        (true, None) => (vec![new_pause(None)], names_or_placeholder(configured.to_vec())),
+        (true, None) => (vec![new_pause(None)], schedule_names_or_placeholder(configured.to_vec())),
         (true, Some(name)) => {
             if find_pause(current, name).is_some()
                 || !configured.iter().any(|candidate| candidate == name)
@@ -264,7 +273,7 @@ fn apply_request(
                 .collect();
             let paused_names = current.iter().filter_map(|pause| pause.schedule.clone());
             names.extend(paused_names.filter(|name| !configured.contains(name)));
-            (Vec::new(), names_or_placeholder(names))
+            (Vec::new(), schedule_names_or_placeholder(names))
         }
         (false, Some(name)) => resume_schedule(current, name, configured).unwrap_or_else(unchanged),
     }
@@ -306,7 +315,7 @@ fn resume_schedule(
 
 /// Returns `names`, or a placeholder if it is empty. An agent without schedules can also receive a
 /// pause request.
-fn names_or_placeholder(names: Vec<String>) -> Vec<String> {
+fn schedule_names_or_placeholder(names: Vec<String>) -> Vec<String> {
     if names.is_empty() { vec!["every schedule".to_owned()] } else { names }
 }
 
@@ -324,7 +333,7 @@ mod cache_tests {
 
     #[test]
     fn ongoing_pause_is_reported_hourly_and_expires_without_a_refresh() {
-        let mut cache = PauseCache::default();
+        let mut cache = SchedulePauseCache::default();
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
         let since = DateTime::UNIX_EPOCH;

@@ -12,23 +12,27 @@ use crate::command::Command;
 use crate::event::Event;
 
 /// Executes `command` in a new task. The task continues even if the caller disconnects.
-pub(super) fn spawn(requests: &mut JoinSet<()>, shared: &Arc<SharedState>, command: Command) {
+pub(super) fn spawn_command(
+    requests: &mut JoinSet<()>,
+    shared: &Arc<SharedState>,
+    command: Command,
+) {
     let shared = Arc::clone(shared);
     requests.spawn(async move {
         tokio::select! {
-            () = execute(&shared, command) => {}
+            () = execute_command(&shared, command) => {}
             () = shared.wait_for_shutdown(ShutdownPhase::Aborting) => {}
         }
     });
 }
 
-async fn execute(shared: &Arc<SharedState>, command: Command) {
+async fn execute_command(shared: &Arc<SharedState>, command: Command) {
     // If the caller is no longer waiting, the reply is discarded.
     match command {
         Command::Save { progress, reply, notices } => {
             let result = capturing::take_on_demand_snapshot(shared, &progress).await;
             if let Err(error) = &result {
-                shared.report_capture_failure(None, error, false);
+                shared.report_snapshot_failure(None, error, false);
             }
             shared.repository_changed.notify_one();
 
@@ -49,7 +53,7 @@ async fn execute(shared: &Arc<SharedState>, command: Command) {
                 let repository = shared.settings().open().await?;
                 let (verdict, error) =
                     capturing::verify_snapshot(shared, &repository, id, level).await;
-                shared.emit(&Event::Verified { id, level, verdict: verdict.clone() });
+                shared.emit_event(&Event::Verified { id, level, verdict: verdict.clone() });
                 match (verdict, error) {
                     (Verdict::Good, _) => Ok(Vec::new()),
                     (_, Some(error)) => Err(error),
@@ -68,11 +72,11 @@ async fn execute(shared: &Arc<SharedState>, command: Command) {
                 Ok(set_paused_locally(shared, schedule, pause))
             };
 
-            shared.emit(&Event::Schedules(monitor::schedule_states(shared)));
+            shared.emit_event(&Event::Schedules(monitor::schedule_states(shared)));
             drop(reply.send(changed));
         }
         Command::Defragment { force, reply } => {
-            drop(reply.send(defragmenting::run_on_demand(shared, force).await));
+            drop(reply.send(defragmenting::defragment_on_demand(shared, force).await));
         }
         // The main loop handles reloads itself.
         Command::Reload => {}
@@ -83,7 +87,7 @@ async fn execute(shared: &Arc<SharedState>, command: Command) {
 /// Returns the names of the schedules whose state changed.
 fn set_paused_locally(shared: &SharedState, name: Option<&str>, pause: bool) -> Vec<String> {
     let settings = shared.settings();
-    let Ok(mut paused) = shared.local_pauses.lock() else { return Vec::new() };
+    let Ok(mut paused) = shared.locally_paused_schedules.lock() else { return Vec::new() };
 
     let schedules = settings.config.schedules.iter().map(|schedule| schedule.name.clone());
     let selected = schedules.filter(|schedule| name.is_none_or(|name| name == schedule));

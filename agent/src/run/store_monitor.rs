@@ -23,15 +23,15 @@ use crate::Error;
 use crate::event::{ArchiveUpdate, CatalogSummary, Event, ListedSnapshot};
 
 /// The interval between repository listings when no change has been signaled.
-const LIST_INTERVAL: Duration = Duration::from_secs(300);
+const REPOSITORY_LIST_INTERVAL: Duration = Duration::from_secs(300);
 /// The delay before a failed listing is retried.
-const LIST_RETRY_INTERVAL: Duration = Duration::from_secs(15);
+const REPOSITORY_LIST_RETRY_DELAY: Duration = Duration::from_secs(15);
 /// The interval between probes of the storage backend. A probe requests one small object, so that
 /// an unresponsive backend is noticed long before the next snapshot is due.
-const PROBE_INTERVAL: Duration = Duration::from_secs(60);
+const STORE_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// The probe interval while the agent is waiting for a change that it can detect only by polling:
 /// the end of a cluster-wide pause, or a successful drill. Also used until the cluster ID is known.
-const FAST_PROBE_INTERVAL: Duration = Duration::from_secs(10);
+const FAST_STORE_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of pages of manifests that are read to show the recent snapshots.
 const MIN_MANIFEST_PAGES: usize = 2;
 /// The maximum number of pages of manifests that are read to find a snapshot of this etcd cluster
@@ -41,18 +41,19 @@ const MAX_MANIFEST_PAGES: usize = 8;
 /// Monitors the primary repository until the agent stops.
 pub(super) async fn watch_repository(shared: Arc<SharedState>, mut stop: watch::Receiver<bool>) {
     let mut next_listing = Instant::now();
-    let mut cache = CatalogCache::default();
+    let mut cache = RepositoryListingCache::default();
     let mut write_check = ConditionalWriteCheck::default();
 
     while !*stop.borrow() {
-        pauses::refresh(&shared).await;
+        pauses::refresh_pause_cache(&shared).await;
         let is_reachable = if Instant::now() >= next_listing {
-            let is_listed = list_and_report(&shared, &mut cache).await;
-            next_listing =
-                Instant::now() + if is_listed { LIST_INTERVAL } else { LIST_RETRY_INTERVAL };
+            let is_listed = list_repository_and_report(&shared, &mut cache).await;
+            next_listing = Instant::now()
+                + if is_listed { REPOSITORY_LIST_INTERVAL } else { REPOSITORY_LIST_RETRY_DELAY };
             is_listed
         } else {
-            let is_image_intact = probe_repository(&shared, cache.newest_image.as_ref()).await;
+            let is_image_intact =
+                probe_repository(&shared, cache.newest_snapshot_data.as_ref()).await;
             match is_image_intact {
                 Some(true) => cache.poll_drill_reports(&shared).await,
                 _ => next_listing = Instant::now(),
@@ -66,7 +67,8 @@ pub(super) async fn watch_repository(shared: Arc<SharedState>, mut stop: watch::
 
         let needs_fast_probe =
             pauses::needs_frequent_refresh(&shared) || cache.is_drill_overdue(&shared);
-        let max_wait = if needs_fast_probe { FAST_PROBE_INTERVAL } else { PROBE_INTERVAL };
+        let max_wait =
+            if needs_fast_probe { FAST_STORE_PROBE_INTERVAL } else { STORE_PROBE_INTERVAL };
         let wait = next_listing.saturating_duration_since(Instant::now()).min(max_wait);
         tokio::select! {
             () = sleep(wait) => {}
@@ -90,7 +92,7 @@ async fn probe_repository(shared: &SharedState, newest_image: Option<&Image>) ->
     };
     match probe.await {
         Ok(is_intact) => {
-            shared.emit(&Event::StoreAnswered);
+            shared.emit_event(&Event::StoreAnswered);
             Some(is_intact)
         }
         Err(error) => {
@@ -101,28 +103,28 @@ async fn probe_repository(shared: &SharedState, newest_image: Option<&Image>) ->
 }
 
 /// The maximum number of deleted snapshots that are shown in the status.
-const MAX_DELETED_SNAPSHOTS: usize = 200;
+const MAX_DELETED_SNAPSHOTS_SHOWN: usize = 200;
 
 /// Repository state that is cached between listings.
 #[derive(Default)]
-struct CatalogCache {
+struct RepositoryListingCache {
     /// The name of the newest audit report that has been read.
     newest_audit: Option<AuditReportName>,
     /// The audit result of each snapshot.
-    proofs: BTreeMap<SnapshotId, VerificationStatus>,
+    verification_statuses: BTreeMap<SnapshotId, VerificationStatus>,
     /// The snapshots in the previous listing.
-    ids: Option<BTreeSet<SnapshotId>>,
+    listed_snapshot_ids: Option<BTreeSet<SnapshotId>>,
     /// The snapshots that the deletion log records as deliberately deleted.
-    deleted: Vec<DeletedSnapshot>,
+    deleted_snapshots: Vec<DeletedSnapshot>,
     /// The ID of the newest drill whose report has been read.
     newest_drill: Option<DrillId>,
     /// The time at which the newest drill finished, or `None` if it did not pass.
     drill_passed_at: Option<DateTime<Utc>>,
     /// The data object of the newest snapshot whose data was present in the last listing.
-    newest_image: Option<Image>,
+    newest_snapshot_data: Option<Image>,
 }
 
-impl CatalogCache {
+impl RepositoryListingCache {
     /// Updates the cache from a listing. Reads any new audit and drill reports, and reads the
     /// deletion log if a snapshot has disappeared. If a read fails, the cached values are kept.
     async fn refresh(
@@ -131,13 +133,13 @@ impl CatalogCache {
         shared: &SharedState,
         objects: &ClusterObjects,
     ) {
-        let cluster = shared.lineage().name;
+        let cluster = shared.cluster_identity().name;
         let now = (shared.clock)();
 
         let report = objects.reports.last().copied();
         if report != self.newest_audit {
             match audit::read_snapshot_results(repository, &cluster, objects, now).await {
-                Ok(proofs) => (self.newest_audit, self.proofs) = (report, proofs),
+                Ok(proofs) => (self.newest_audit, self.verification_statuses) = (report, proofs),
                 Err(error) => tracing::debug!(%error, "cannot read the audit reports"),
             }
         }
@@ -146,18 +148,19 @@ impl CatalogCache {
         self.read_drill_reports(repository, shared, drills).await;
 
         let ids: BTreeSet<_> = objects.ids.iter().copied().collect();
-        let is_none_missing = self.ids.as_ref().is_some_and(|previous| previous.is_subset(&ids));
+        let is_none_missing =
+            self.listed_snapshot_ids.as_ref().is_some_and(|previous| previous.is_subset(&ids));
         if is_none_missing {
-            self.deleted.retain(|snapshot| !ids.contains(&snapshot.id));
-            self.ids = Some(ids);
+            self.deleted_snapshots.retain(|snapshot| !ids.contains(&snapshot.id));
+            self.listed_snapshot_ids = Some(ids);
             return;
         }
 
         match repository.ledger(&cluster).await {
             Ok(deletion_log) => {
-                self.deleted = deletion_log.deleted(&|id| ids.contains(id));
-                self.deleted.truncate(MAX_DELETED_SNAPSHOTS);
-                self.ids = Some(ids);
+                self.deleted_snapshots = deletion_log.deleted(&|id| ids.contains(id));
+                self.deleted_snapshots.truncate(MAX_DELETED_SNAPSHOTS_SHOWN);
+                self.listed_snapshot_ids = Some(ids);
             }
             Err(error) => tracing::debug!(%error, "cannot read the deletion log"),
         }
@@ -220,7 +223,7 @@ impl CatalogCache {
                 let latest = reports.history.drills.first();
                 self.drill_passed_at =
                     latest.and_then(|drill| drill.proven.as_ref().map(|_| drill.ended_at));
-                shared.emit(&Event::Drills(Arc::new(reports)));
+                shared.emit_event(&Event::Drills(Arc::new(reports)));
             }
             Err(error) => tracing::warn!(%error, "cannot read the drill reports"),
         }
@@ -228,10 +231,13 @@ impl CatalogCache {
 }
 
 /// Lists the repository and emits its contents. Returns `false` if the listing failed.
-async fn list_and_report(shared: &SharedState, cache: &mut CatalogCache) -> bool {
-    match read_catalog(shared, cache).await {
+async fn list_repository_and_report(
+    shared: &SharedState,
+    cache: &mut RepositoryListingCache,
+) -> bool {
+    match summarize_repository(shared, cache).await {
         Ok(catalog) => {
-            shared.emit(&Event::Catalog(catalog));
+            shared.emit_event(&Event::Catalog(catalog));
             true
         }
         Err(error) => {
@@ -242,9 +248,9 @@ async fn list_and_report(shared: &SharedState, cache: &mut CatalogCache) -> bool
 }
 
 /// Lists the repository, compares it with the local state, and summarizes the recent snapshots.
-async fn read_catalog(
+async fn summarize_repository(
     shared: &SharedState,
-    cache: &mut CatalogCache,
+    cache: &mut RepositoryListingCache,
 ) -> Result<CatalogSummary, Error> {
     let settings = shared.settings();
     let now = (shared.clock)();
@@ -255,7 +261,7 @@ async fn read_catalog(
 
     let listing = objects.listing();
     let mut recent = RecentSnapshots::new(&repository, cluster, &listing, now);
-    let cluster_id = shared.lineage().cluster_id;
+    let cluster_id = shared.cluster_identity().cluster_id;
     for page in 0..MAX_MANIFEST_PAGES {
         let has_own_snapshot = cluster_id.is_none()
             || recent.candidates().iter().any(|candidate| candidate.cluster_id == cluster_id);
@@ -267,20 +273,20 @@ async fn read_catalog(
     let clusters = recent.clusters();
     let mut newest = Vec::new();
     let mut without_image = Vec::new();
-    cache.newest_image = None;
+    cache.newest_snapshot_data = None;
     for snapshot in recent.snapshots() {
         let Some(loaded) = &snapshot.loaded else { continue };
         let trigger = loaded.manifest.trigger.as_ref();
-        let proof = cache.proofs.get(&snapshot.candidate.id).copied();
+        let proof = cache.verification_statuses.get(&snapshot.candidate.id).copied();
         let mut candidate = snapshot.candidate;
-        if !has_image(&repository, cluster, &objects, &loaded.manifest).await? {
+        if !has_snapshot_data(&repository, cluster, &objects, &loaded.manifest).await? {
             candidate.proof = VerificationStatus::Damaged;
             // A prune may have deleted both the manifest and the data since the listing.
             let has_manifest = repository.has_manifest(cluster, &candidate.id).await?;
             without_image.extend(has_manifest.then_some(candidate.id));
         } else {
             candidate.proof = proof.map_or(candidate.proof, |proof| proof.min(candidate.proof));
-            cache.newest_image.get_or_insert_with(|| loaded.manifest.image.clone());
+            cache.newest_snapshot_data.get_or_insert_with(|| loaded.manifest.image.clone());
         }
         newest.push(ListedSnapshot {
             candidate,
@@ -289,24 +295,31 @@ async fn read_catalog(
         });
     }
 
-    trust::compare(shared, &settings, &repository, (&listing, &recent), &without_image).await;
+    trust::compare_with_local_state(
+        shared,
+        &settings,
+        &repository,
+        (&listing, &recent),
+        &without_image,
+    )
+    .await;
     if settings.config.stream.enabled {
         match archive::archived_times(&repository, cluster, &objects.ids).await {
-            Ok(times) => shared.emit(&Event::Stream(ArchiveUpdate::Kept(times))),
+            Ok(times) => shared.emit_event(&Event::Stream(ArchiveUpdate::Kept(times))),
             Err(error) => tracing::debug!(%error, "cannot list the change archive"),
         }
     }
 
     let snapshots = objects.ids.len() as u64;
     let images = objects.image_bytes();
-    let deleted = cache.deleted.clone();
+    let deleted = cache.deleted_snapshots.clone();
     Ok(CatalogSummary { snapshots, images, deleted, newest, clusters })
 }
 
 /// Returns `true` if the snapshot data of `manifest` exists with the expected size. Data that is
 /// missing from the listing is looked up directly, because it may have been written during the
 /// listing.
-async fn has_image(
+async fn has_snapshot_data(
     repository: &Repository,
     cluster: &ClusterName,
     objects: &ClusterObjects,
@@ -325,14 +338,14 @@ async fn has_image(
 
 /// The interval between tests of conditional writes. It is long because each test leaves an object
 /// behind in a repository that forbids deletion.
-const WRITE_CHECK_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+const CONDITIONAL_WRITE_TEST_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 /// The delay before retrying a conditional write test that could not run.
-const WRITE_CHECK_RETRY_INTERVAL: Duration = Duration::from_secs(300);
+const CONDITIONAL_WRITE_RETEST_DELAY: Duration = Duration::from_secs(300);
 
 impl SharedState {
     /// Returns the identity that this agent records in the test objects that it writes.
-    pub(super) fn probe_author(&self) -> ProbeWriter<'_> {
-        ProbeWriter { instance: &self.identity.instance, agent: &self.identity.agent }
+    pub(super) fn probe_writer_identity(&self) -> ProbeWriter<'_> {
+        ProbeWriter { instance: &self.identity.instance_id, agent: &self.identity.name }
     }
 }
 
@@ -340,28 +353,31 @@ impl SharedState {
 #[derive(Debug, Default)]
 pub(super) struct ConditionalWriteCheck {
     /// The time of the next test, or `None` if the first test has not run yet.
-    next: Option<Instant>,
+    next_check_at: Option<Instant>,
 }
 
 impl ConditionalWriteCheck {
     /// Runs the test if it is due, and reports the result.
     pub(super) async fn run_if_due(&mut self, shared: &SharedState) {
-        if self.next.is_some_and(|next| Instant::now() < next) {
+        if self.next_check_at.is_some_and(|next| Instant::now() < next) {
             return;
         }
 
         let delay = match test_conditional_writes(shared).await {
             Ok((is_supported, is_expected)) => {
-                set_ignores_condition(shared, !is_supported && is_expected);
-                shared.emit(&Event::WriteCondition { kept: is_supported, expected: is_expected });
-                WRITE_CHECK_INTERVAL
+                set_store_ignores_conditions(shared, !is_supported && is_expected);
+                shared.emit_event(&Event::WriteCondition {
+                    kept: is_supported,
+                    expected: is_expected,
+                });
+                CONDITIONAL_WRITE_TEST_INTERVAL
             }
             Err(error) => {
                 tracing::debug!(%error, "cannot test the storage backend for conditional writes");
-                WRITE_CHECK_RETRY_INTERVAL
+                CONDITIONAL_WRITE_RETEST_DELAY
             }
         };
-        self.next = Some(Instant::now() + delay);
+        self.next_check_at = Some(Instant::now() + delay);
     }
 }
 
@@ -376,7 +392,8 @@ async fn test_conditional_writes(shared: &SharedState) -> Result<(bool, bool), E
 
     let cluster = &settings.config.cluster;
     let now = (shared.clock)();
-    let probed = write_condition::probe(&repository, cluster, shared.probe_author(), now).await?;
+    let probed =
+        write_condition::probe(&repository, cluster, shared.probe_writer_identity(), now).await?;
     if let Err(error) = probed.deleted {
         tracing::debug!(%error, "cannot delete the object used to test conditional writes");
     }
@@ -385,7 +402,7 @@ async fn test_conditional_writes(shared: &SharedState) -> Result<(bool, bool), E
 
 /// Records in the shared settings whether the storage backend ignores write conditions. If it does,
 /// all tasks check that an object is absent before they write it.
-fn set_ignores_condition(shared: &SharedState, ignores_condition: bool) {
+fn set_store_ignores_conditions(shared: &SharedState, ignores_condition: bool) {
     if shared.settings().ignores_condition != ignores_condition {
         shared.settings.send_modify(|settings| {
             *settings = Arc::new(Settings { ignores_condition, ..(**settings).clone() });
@@ -402,28 +419,28 @@ const TAKEOVER_PERIODS_BEFORE_FAILOVER: u32 = 5;
 
 /// The availability and recipients of the primary repository, derived from the agent's events.
 #[derive(Debug, Default)]
-pub(super) struct PrimaryState {
+pub(super) struct PrimaryRepositoryState {
     /// The start of the current outage, or `None` if the repository is available.
     down_since: watch::Sender<Option<Instant>>,
     /// The most recently reported recipients, or `None` if they are unknown or untrusted.
     recipients: watch::Sender<Option<Vec<String>>>,
 }
 
-type Observer = Arc<dyn Fn(&Event) + Send + Sync>;
+type EventObserver = Arc<dyn Fn(&Event) + Send + Sync>;
 
-impl PrimaryState {
+impl PrimaryRepositoryState {
     /// Creates the state, and an observer that updates it before passing each event to `observer`.
-    pub(super) fn wrap_observer(observer: Observer) -> (Arc<Self>, Observer) {
+    pub(super) fn wrap_observer(observer: EventObserver) -> (Arc<Self>, EventObserver) {
         let state = Arc::<Self>::default();
         let observed_state = Arc::clone(&state);
         let observer = move |event: &Event| {
-            observed_state.apply(event);
+            observed_state.apply_event(event);
             observer(event);
         };
         (state, Arc::new(observer))
     }
 
-    fn apply(&self, event: &Event) {
+    fn apply_event(&self, event: &Event) {
         match event {
             Event::StoreFailed { .. } | Event::StoreWait(StoreWait::Waiting { .. }) => {
                 self.down_since.send_modify(|since| *since = since.or(Some(Instant::now())));
@@ -440,18 +457,18 @@ impl PrimaryState {
 
     /// Returns `true` if a secondary repository is configured and the primary has been down long
     /// enough to fail over.
-    pub(super) fn is_down(&self, settings: &Settings) -> bool {
+    pub(super) fn should_fail_over(&self, settings: &Settings) -> bool {
         let failover_delay =
             settings.config.agent.takeover.0.saturating_mul(TAKEOVER_PERIODS_BEFORE_FAILOVER);
         settings.config.copies().any(|replica| replica.copy)
             && self.down_since.borrow().is_some_and(|since| since.elapsed() >= failover_delay)
     }
 
-    /// Waits until [`Self::is_down`] returns `true`, but for at least one takeover period, so that
-    /// the primary repository gets another chance.
-    pub(super) async fn wait_until_down(&self, settings: &Settings) {
+    /// Waits until [`Self::should_fail_over`] returns `true`, but for at least one takeover period,
+    /// so that the primary repository gets another chance.
+    pub(super) async fn wait_until_failover_due(&self, settings: &Settings) {
         sleep(settings.config.agent.takeover.0).await;
-        while !self.is_down(settings) {
+        while !self.should_fail_over(settings) {
             sleep(Duration::from_secs(1)).await;
         }
     }

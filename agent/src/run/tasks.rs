@@ -21,10 +21,10 @@ const MAX_RESTART_DELAY: Duration = Duration::from_secs(60);
 
 /// A set of background tasks with unique names.
 #[derive(Default)]
-pub(super) struct TaskSet {
-    set: JoinSet<()>,
+pub(super) struct BackgroundTasks {
+    join_set: JoinSet<()>,
     running: BTreeMap<String, RunningTask>,
-    backoffs: BTreeMap<String, RestartBackoff>,
+    restart_backoffs: BTreeMap<String, RestartBackoff>,
 }
 
 struct RunningTask {
@@ -38,7 +38,7 @@ struct RestartBackoff {
     delay: Duration,
 }
 
-impl TaskSet {
+impl BackgroundTasks {
     /// Starts a task, unless a task with this name is running or waiting to be restarted.
     pub(super) fn start(
         &mut self,
@@ -46,19 +46,20 @@ impl TaskSet {
         task: impl FnOnce() -> futures_util::future::BoxFuture<'static, ()>,
     ) {
         let is_backing_off =
-            self.backoffs.get(name).is_some_and(|backoff| Instant::now() < backoff.until);
+            self.restart_backoffs.get(name).is_some_and(|backoff| Instant::now() < backoff.until);
         if is_backing_off || self.running.contains_key(name) {
             return;
         }
 
-        let running = RunningTask { handle: self.set.spawn(task()), started_at: Instant::now() };
+        let running =
+            RunningTask { handle: self.join_set.spawn(task()), started_at: Instant::now() };
         self.running.insert(name.to_owned(), running);
     }
 
     /// Removes the tasks that have exited. Calls `on_panic` with the name and panic message of each
     /// task that panicked.
-    pub(super) fn reap(&mut self, mut on_panic: impl FnMut(&str, String)) {
-        while let Some(result) = self.set.try_join_next_with_id() {
+    pub(super) fn reap_exited(&mut self, mut on_panic: impl FnMut(&str, String)) {
+        while let Some(result) = self.join_set.try_join_next_with_id() {
             let id = match &result {
                 Ok((id, ())) => *id,
                 Err(error) => error.id(),
@@ -73,7 +74,7 @@ impl TaskSet {
                     on_panic(&name, panic_message(error.into_panic().as_ref()));
                 }
                 _ => {
-                    self.backoffs.remove(&name);
+                    self.restart_backoffs.remove(&name);
                 }
             }
         }
@@ -81,21 +82,21 @@ impl TaskSet {
 
     /// Delays the restart of the task `name`, which panicked after running for `ran_for`.
     fn delay_restart(&mut self, name: &str, ran_for: Duration) {
-        let previous = self.backoffs.get(name).filter(|_| ran_for < MAX_RESTART_DELAY);
+        let previous = self.restart_backoffs.get(name).filter(|_| ran_for < MAX_RESTART_DELAY);
         let delay = previous
             .map_or(MIN_RESTART_DELAY, |backoff| (backoff.delay * 2).min(MAX_RESTART_DELAY));
         let until = Instant::now() + delay;
-        self.backoffs.insert(name.to_owned(), RestartBackoff { until, delay });
+        self.restart_backoffs.insert(name.to_owned(), RestartBackoff { until, delay });
     }
 
     /// Waits until all tasks have exited.
     pub(super) async fn join_all(&mut self) {
-        while self.set.join_next().await.is_some() {}
+        while self.join_set.join_next().await.is_some() {}
     }
 
     /// Aborts all tasks at their next await point.
     pub(super) fn abort_all(&mut self) {
-        self.set.abort_all();
+        self.join_set.abort_all();
     }
 }
 
@@ -111,7 +112,7 @@ pub(super) fn panic_message(panic: &(dyn Any + Send)) -> String {
 /// Tracks which runs of one schedule have been handled. Tolerates jumps of the wall clock in either
 /// direction.
 #[derive(Debug, Default)]
-pub(super) struct TickTracker {
+pub(super) struct ScheduledRunTracker {
     /// The scheduled time of the newest run that needs no further work.
     last_handled: Option<DateTime<Utc>>,
     has_started: bool,
@@ -119,7 +120,7 @@ pub(super) struct TickTracker {
 
 /// The time at which a schedule next needs to run.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum NextTick {
+pub(super) enum NextScheduledRun {
     /// The run with this scheduled time is due now.
     Now(DateTime<Utc>),
     /// No run is due before this time.
@@ -128,15 +129,15 @@ pub(super) enum NextTick {
     Never,
 }
 
-impl TickTracker {
+impl ScheduledRunTracker {
     /// Returns the run that is due, or the time of the next run. Of any missed runs, only the
     /// latest is returned.
-    pub(super) fn next(
+    pub(super) fn next_run(
         &mut self,
         schedule: &Schedule,
         on_start: OnStart,
         now: DateTime<Utc>,
-    ) -> NextTick {
+    ) -> NextScheduledRun {
         let latest = schedule.last_at_or_before(now);
         if !self.has_started {
             self.has_started = true;
@@ -153,12 +154,14 @@ impl TickTracker {
 
         match latest {
             Some(tick) if self.last_handled < Some(tick) && schedule.fires_at(tick) <= now => {
-                NextTick::Now(tick)
+                NextScheduledRun::Now(tick)
             }
-            Some(tick) if self.last_handled < Some(tick) => NextTick::At(schedule.fires_at(tick)),
-            _ => schedule
-                .next_after(now)
-                .map_or(NextTick::Never, |tick| NextTick::At(schedule.fires_at(tick))),
+            Some(tick) if self.last_handled < Some(tick) => {
+                NextScheduledRun::At(schedule.fires_at(tick))
+            }
+            _ => schedule.next_after(now).map_or(NextScheduledRun::Never, |tick| {
+                NextScheduledRun::At(schedule.fires_at(tick))
+            }),
         }
     }
 
@@ -170,7 +173,7 @@ impl TickTracker {
 
 /// Waits until a run later than `tick` is due. The run at `tick` can then be abandoned, because
 /// only the latest missed run is performed.
-pub(super) async fn wait_until_superseded(
+pub(super) async fn wait_until_next_run_due(
     shared: &SharedState,
     schedule: &Schedule,
     tick: DateTime<Utc>,
@@ -195,7 +198,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn panicked_task_is_reported_and_restarted_with_backoff() {
-        let mut tasks = TaskSet::default();
+        let mut tasks = BackgroundTasks::default();
         let mut panics = Vec::new();
         let start = Instant::now();
 
@@ -203,7 +206,7 @@ mod tests {
             tasks.start("hourly", || async { panic!("request must be valid") }.boxed());
             tasks.start("_store", || std::future::pending().boxed());
             sleep(Duration::from_millis(500)).await;
-            tasks.reap(|name, message| {
+            tasks.reap_exited(|name, message| {
                 panics.push((name.to_owned(), message, start.elapsed().as_secs()));
             });
         }
@@ -219,12 +222,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn finished_task_is_restarted_immediately() {
-        let mut tasks = TaskSet::default();
+        let mut tasks = BackgroundTasks::default();
         for _ in 0..3 {
             tasks.start("hourly", || async {}.boxed());
             assert_eq!(tasks.running.len(), 1);
             sleep(Duration::from_millis(1)).await;
-            tasks.reap(|name, _| panic!("{name} did not fail"));
+            tasks.reap_exited(|name, _| panic!("{name} did not fail"));
         }
     }
 
@@ -236,33 +239,38 @@ mod tests {
     fn only_the_latest_run_is_due_after_a_clock_jump() {
         let schedule =
             Schedule::parse(&ScheduleConfig::default(), &ClusterName::default()).unwrap();
-        let mut ticks = TickTracker::default();
-        let next =
-            |ticks: &mut TickTracker, now| ticks.next(&schedule, OnStart::Overdue, time(now));
+        let mut ticks = ScheduledRunTracker::default();
+        let next = |ticks: &mut ScheduledRunTracker, now| {
+            ticks.next_run(&schedule, OnStart::Overdue, time(now))
+        };
 
         assert_eq!(
             next(&mut ticks, "07:30:00"),
-            NextTick::Now(time("07:00:00")),
+            NextScheduledRun::Now(time("07:00:00")),
             "overdue at start"
         );
         assert_eq!(
             next(&mut ticks, "07:31:00"),
-            NextTick::Now(time("07:00:00")),
+            NextScheduledRun::Now(time("07:00:00")),
             "until it is handled"
         );
         ticks.mark_handled(time("07:00:00"));
-        assert_eq!(next(&mut ticks, "07:31:00"), NextTick::At(time("08:00:00")));
+        assert_eq!(next(&mut ticks, "07:31:00"), NextScheduledRun::At(time("08:00:00")));
         assert_eq!(
             next(&mut ticks, "11:10:00"),
-            NextTick::Now(time("11:00:00")),
+            NextScheduledRun::Now(time("11:00:00")),
             "three missed, one taken"
         );
         ticks.mark_handled(time("11:00:00"));
-        assert_eq!(next(&mut ticks, "09:59:00"), NextTick::At(time("10:00:00")), "set back");
-        assert_eq!(next(&mut ticks, "10:00:00"), NextTick::Now(time("10:00:00")));
+        assert_eq!(
+            next(&mut ticks, "09:59:00"),
+            NextScheduledRun::At(time("10:00:00")),
+            "set back"
+        );
+        assert_eq!(next(&mut ticks, "10:00:00"), NextScheduledRun::Now(time("10:00:00")));
 
-        let mut wait_on_start = TickTracker::default();
-        let first = wait_on_start.next(&schedule, OnStart::Wait, time("07:30:00"));
-        assert_eq!(first, NextTick::At(time("08:00:00")));
+        let mut wait_on_start = ScheduledRunTracker::default();
+        let first = wait_on_start.next_run(&schedule, OnStart::Wait, time("07:30:00"));
+        assert_eq!(first, NextScheduledRun::At(time("08:00:00")));
     }
 }

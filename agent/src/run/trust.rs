@@ -19,12 +19,12 @@ use crate::Error;
 use crate::event::{Event, ObservedMember};
 
 /// The interval at which this agent announces its recipients again.
-const ANNOUNCE_INTERVAL: TimeDelta = TimeDelta::hours(1);
+const RECIPIENT_ANNOUNCE_INTERVAL: TimeDelta = TimeDelta::hours(1);
 /// The time without an announcement after which an agent is considered gone.
-const ANNOUNCEMENT_TTL: TimeDelta = TimeDelta::hours(3);
+const RECIPIENT_ANNOUNCEMENT_TTL: TimeDelta = TimeDelta::hours(3);
 
 /// Determines and reports the recipients to which the next snapshot is encrypted.
-pub(super) async fn recipients(
+pub(super) async fn resolve_recipients(
     shared: &SharedState,
     settings: &Settings,
     repository: &Repository,
@@ -36,7 +36,7 @@ pub(super) async fn recipients(
 
 /// Compares the repository with the local state, reports any differences, and records new
 /// snapshots. `without_image` lists the snapshots that have a manifest but no intact data.
-pub(super) async fn compare(
+pub(super) async fn compare_with_local_state(
     shared: &SharedState,
     settings: &Settings,
     repository: &Repository,
@@ -49,18 +49,18 @@ pub(super) async fn compare(
 
     if let Ok(RecipientChoice { recipients, .. }) = chosen {
         let faults = key_pairs::faults(settings, recipients.as_ref()).await;
-        shared.emit(&Event::KeyFaults(faults));
+        shared.emit_event(&Event::KeyFaults(faults));
         let recipients =
             recipients.map(|recipients| recipients.texts().to_vec()).unwrap_or_default();
-        match exchange_announcements(shared, repository, recipients, now).await {
+        match announce_and_list_recipients(shared, repository, recipients, now).await {
             Ok(announcements) => {
-                shared.emit(&Event::WithoutAgent(members_without_agent(
+                shared.emit_event(&Event::WithoutAgent(members_without_agent(
                     &shared.members.borrow(),
                     &announcements,
                     now,
                 )));
                 let mismatched = agents_with_other_recipients(&announcements, now);
-                shared.emit(&Event::OtherRecipients(mismatched));
+                shared.emit_event(&Event::OtherRecipients(mismatched));
             }
             Err(error) => tracing::debug!(%error, "cannot read the recipients of other agents"),
         }
@@ -79,8 +79,8 @@ pub(super) async fn compare(
             });
             let notices: Vec<_> = missing.map(Missing::notice).chain(missing_data).collect();
             let texts = notices.iter().map(|notice| notice.text.clone()).collect();
-            shared.emit(&Event::SnapshotsMissing(texts));
-            shared.emit(&Event::MissingSnapshotNotices(notices));
+            shared.emit_event(&Event::SnapshotsMissing(texts));
+            shared.emit_event(&Event::MissingSnapshotNotices(notices));
         }
         Err(error) => tracing::debug!(%error, "cannot check for missing snapshots"),
     }
@@ -90,14 +90,14 @@ pub(super) async fn compare(
 
 /// Announces this agent's recipients in the repository. Returns the announcements of all agents,
 /// with this agent's first.
-async fn exchange_announcements(
+async fn announce_and_list_recipients(
     shared: &SharedState,
     repository: &Repository,
     recipients: Vec<String>,
     now: DateTime<Utc>,
 ) -> Result<Vec<AgentRecipients>, RepositoryError> {
-    let cluster = shared.lineage().name;
-    let agent = shared.identity.agent.clone();
+    let cluster = shared.cluster_identity().name;
+    let agent = shared.identity.name.clone();
     let member = shared.members.borrow().iter().find(|member| member.own).map(|member| member.id);
     let mut announcements = repository.announced_recipients(&cluster).await?;
     let own = AgentRecipients { agent, recipients, written_at: now, member };
@@ -106,7 +106,7 @@ async fn exchange_announcements(
         let is_same = announcement.agent == own.agent
             && announcement.member == own.member
             && has_same_recipients(announcement, &own);
-        is_same && is_newer_than(announcement, ANNOUNCE_INTERVAL, now)
+        is_same && is_announced_within(announcement, RECIPIENT_ANNOUNCE_INTERVAL, now)
     };
     if !announcements.iter().any(is_up_to_date) {
         repository.announce_recipients(&cluster, &own).await?;
@@ -126,7 +126,7 @@ fn has_same_recipients(left: &AgentRecipients, right: &AgentRecipients) -> bool 
 
 /// Returns `true` if `announcement` was written within `age` of `now`, in either direction, because
 /// the writer's clock may be ahead.
-fn is_newer_than(announcement: &AgentRecipients, age: TimeDelta, now: DateTime<Utc>) -> bool {
+fn is_announced_within(announcement: &AgentRecipients, age: TimeDelta, now: DateTime<Utc>) -> bool {
     (now - announcement.written_at).abs() < age
 }
 
@@ -138,7 +138,7 @@ fn agents_with_other_recipients(
     let Some((own, others)) = announcements.split_first() else { return Vec::new() };
     let differs = |announcement: &&AgentRecipients| {
         !has_same_recipients(announcement, own)
-            && is_newer_than(announcement, ANNOUNCEMENT_TTL, now)
+            && is_announced_within(announcement, RECIPIENT_ANNOUNCEMENT_TTL, now)
     };
     others.iter().filter(differs).cloned().collect()
 }
@@ -157,7 +157,8 @@ fn members_without_agent(
         announcements.iter().filter_map(|announcement| announcement.member).collect();
     // Agents of earlier versions do not announce their member.
     let has_unknown_member = |announcement: &AgentRecipients| {
-        announcement.member.is_none() && is_newer_than(announcement, ANNOUNCEMENT_TTL, now)
+        announcement.member.is_none()
+            && is_announced_within(announcement, RECIPIENT_ANNOUNCEMENT_TTL, now)
     };
     if covered_members.len() < 2 || announcements.iter().any(has_unknown_member) {
         return Vec::new();
@@ -170,7 +171,7 @@ fn members_without_agent(
             .filter(|announcement| announcement.member == Some(member.id))
             .map(|announcement| announcement.written_at)
             .max();
-        if last_announced.is_none_or(|time| now - time >= ANNOUNCEMENT_TTL) {
+        if last_announced.is_none_or(|time| now - time >= RECIPIENT_ANNOUNCEMENT_TTL) {
             uncovered.push((member.name.clone(), last_announced));
         }
     }
@@ -197,7 +198,7 @@ fn report_recipients(shared: &SharedState, chosen: &Result<RecipientChoice, Sett
 
     let (changed, changed_parts) = changed.map(Message::into_fields).unzip();
     let changed_parts = changed_parts.unwrap_or_default();
-    shared.emit(&Event::Recipients { used, changed, changed_parts, note });
+    shared.emit_event(&Event::Recipients { used, changed, changed_parts, note });
 }
 
 #[cfg(test)]

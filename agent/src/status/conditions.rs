@@ -11,24 +11,24 @@ use etcdr_schemas::{Message, Subcommand, message};
 
 /// A kind of warning condition, with its code, urgency and default advice.
 #[derive(Debug)]
-pub(super) struct ConditionKind {
+pub(super) struct WarningKind {
     /// The stable identifier in reports. Codes may be added, but never changed.
     pub(super) code: &'static str,
     /// Whether backups are at risk while the condition is active.
-    pub(super) urgent: bool,
+    pub(super) is_urgent: bool,
     /// Builds the default advice on how to resolve the condition.
-    pub(super) advice: fn() -> Message,
+    pub(super) default_advice: fn() -> Message,
     /// The lifetime of a condition that no event clears, counted from when it was last raised.
     pub(super) expires_after_seconds: Option<u64>,
     /// The causes that this condition accounts for. While it is active, other conditions with one
     /// of these causes are hidden, so that each root cause yields one warning with the right
     /// advice.
-    pub(super) explains: &'static [Cause],
+    pub(super) explained_causes: &'static [WarningCause],
 }
 
 /// The root cause of a condition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Cause {
+pub(super) enum WarningCause {
     /// The cluster has no quorum.
     NoQuorum,
     /// The local member is unreachable.
@@ -36,35 +36,47 @@ pub(super) enum Cause {
     /// Another member is unreachable.
     OtherMemberDown,
     /// An operation on etcd failed, or no member is reachable.
-    Etcd,
+    EtcdFailure,
     /// The storage backend is failing.
-    Store,
+    StorageFailure,
 }
 
 /// Defines a kind of condition that puts backups at risk.
-const fn urgent(code: &'static str, advice: fn() -> Message) -> ConditionKind {
-    ConditionKind { code, urgent: true, advice, expires_after_seconds: None, explains: &[] }
+const fn urgent_kind(code: &'static str, advice: fn() -> Message) -> WarningKind {
+    WarningKind {
+        code,
+        is_urgent: true,
+        default_advice: advice,
+        expires_after_seconds: None,
+        explained_causes: &[],
+    }
 }
 
 /// Defines a kind of condition that does not put backups at risk.
-const fn mild(code: &'static str, advice: fn() -> Message) -> ConditionKind {
-    ConditionKind { code, urgent: false, advice, expires_after_seconds: None, explains: &[] }
+const fn non_urgent_kind(code: &'static str, advice: fn() -> Message) -> WarningKind {
+    WarningKind {
+        code,
+        is_urgent: false,
+        default_advice: advice,
+        expires_after_seconds: None,
+        explained_causes: &[],
+    }
 }
 
-impl ConditionKind {
+impl WarningKind {
     /// Builds a warning with the default advice, for a condition that is derived from the state
     /// instead of raised by an event.
-    pub(super) fn warning(
+    pub(super) fn build_warning(
         &self,
         since: DateTime<Utc>,
         now: DateTime<Utc>,
         text: impl Into<Message>,
     ) -> StatusWarning {
-        self.warning_with_advice(since, now, text.into(), (self.advice)())
+        self.build_warning_with_advice(since, now, text.into(), (self.default_advice)())
     }
 
-    /// Like [`Self::warning`], but with custom advice.
-    pub(super) fn warning_with_advice(
+    /// Like [`Self::build_warning`], but with custom advice.
+    pub(super) fn build_warning_with_advice(
         &self,
         since: DateTime<Utc>,
         now: DateTime<Utc>,
@@ -75,7 +87,7 @@ impl ConditionKind {
         let (next, next_parts) = advice.into_fields();
         StatusWarning {
             code: self.code.to_owned(),
-            urgent: self.urgent,
+            urgent: self.is_urgent,
             since,
             last: now,
             count: 1,
@@ -87,23 +99,25 @@ impl ConditionKind {
     }
 
     /// Sets the causes that this kind of condition accounts for.
-    const fn explaining(self, explains: &'static [Cause]) -> Self {
-        Self { explains, ..self }
+    const fn with_explained_causes(self, explains: &'static [WarningCause]) -> Self {
+        Self { explained_causes: explains, ..self }
     }
 
     /// Returns the possible causes of every condition of this kind.
-    fn implied_causes(&self) -> &'static [Cause] {
+    fn implied_causes(&self) -> &'static [WarningCause] {
         match self.code {
-            "stream.late" | "prune.failed" => &[Cause::Etcd, Cause::Store],
+            "stream.late" | "prune.failed" => {
+                &[WarningCause::EtcdFailure, WarningCause::StorageFailure]
+            }
             _ => &[],
         }
     }
 }
 
-pub(super) static SNAPSHOT_OVERDUE: ConditionKind =
-    urgent("age.over_target", || message!["Check the other active warnings for the cause."]);
+pub(super) static SNAPSHOT_OVERDUE: WarningKind =
+    urgent_kind("age.over_target", || message!["Check the other active warnings for the cause."]);
 
-pub(super) static ROLLED_BACK: ConditionKind = urgent("revision.went_back", || {
+pub(super) static ROLLED_BACK: WarningKind = urgent_kind("revision.went_back", || {
     message![
         "If etcd lost data, restore it with the command above; ",
         Subcommand::Timeline,
@@ -112,16 +126,16 @@ pub(super) static ROLLED_BACK: ConditionKind = urgent("revision.went_back", || {
     ]
 });
 
-pub(super) static STORE_FAILED: ConditionKind = urgent("store.failed", || {
+pub(super) static STORE_FAILED: WarningKind = urgent_kind("store.failed", || {
     message![
         "Check the storage endpoint, credentials and network. Run ",
         Subcommand::ConfigCheck,
         " to test them."
     ]
 })
-.explaining(&[Cause::Store]);
+.with_explained_causes(&[WarningCause::StorageFailure]);
 
-pub(super) static FAILOVER: ConditionKind = mild("store.failover", || {
+pub(super) static FAILOVER: WarningKind = non_urgent_kind("store.failover", || {
     message![
         Subcommand::Restore.args(["now"]),
         " automatically finds the snapshot in the secondary repository. The snapshot is copied to \
@@ -129,22 +143,23 @@ pub(super) static FAILOVER: ConditionKind = mild("store.failover", || {
     ]
 });
 
-pub(super) static NO_CONDITIONAL_WRITES: ConditionKind = mild("store.unconditional", || {
-    message![
-        "Run only one agent, or use a storage backend that supports If-None-Match. Without \
+pub(super) static NO_CONDITIONAL_WRITES: WarningKind =
+    non_urgent_kind("store.unconditional", || {
+        message![
+            "Run only one agent, or use a storage backend that supports If-None-Match. Without \
          If-None-Match, agents cannot use locks to coordinate, and scheduled defragmentation is \
          disabled."
-    ]
-});
+        ]
+    });
 pub(super) const CONDITIONAL_WRITES_UNSUPPORTED_TEXT: &str =
     "The storage backend does not support conditional writes.";
 pub(super) const CONDITIONAL_WRITES_BROKEN_TEXT: &str =
     "The storage backend no longer honors conditional writes: it overwrote an existing object.";
 
-pub(super) static TASK_PANICKED: ConditionKind = ConditionKind {
+pub(super) static TASK_PANICKED: WarningKind = WarningKind {
     code: "agent.task_failed",
-    urgent: true,
-    advice: || {
+    is_urgent: true,
+    default_advice: || {
         message![
             "Report this bug, and include the surrounding log lines. The task restarts \
              automatically. If the task keeps failing, the /livez check fails, so that systemd or \
@@ -152,10 +167,10 @@ pub(super) static TASK_PANICKED: ConditionKind = ConditionKind {
         ]
     },
     expires_after_seconds: Some(3600),
-    explains: &[],
+    explained_causes: &[],
 };
 
-pub(super) static SNAPSHOT_FAILED: ConditionKind = urgent("capture.failed", || {
+pub(super) static SNAPSHOT_FAILED: WarningKind = urgent_kind("capture.failed", || {
     message![
         "The agent retries at the next scheduled run. Run ",
         Subcommand::ConfigCheck,
@@ -163,21 +178,21 @@ pub(super) static SNAPSHOT_FAILED: ConditionKind = urgent("capture.failed", || {
     ]
 });
 
-pub(super) static LOCK_FAILED: ConditionKind = urgent("claim.failed", || {
+pub(super) static LOCK_FAILED: WarningKind = urgent_kind("claim.failed", || {
     message![
         "Check that the agent's credentials allow creating objects under the cluster's claims/ \
          prefix."
     ]
 });
 
-pub(super) static SNAPSHOT_SUSPECT: ConditionKind = urgent("snapshot.suspect", || {
+pub(super) static SNAPSHOT_SUSPECT: WarningKind = urgent_kind("snapshot.suspect", || {
     message![
         "If you have to restore, use the previous snapshot unless you need the changes made since \
          then. This warning clears with the next snapshot that is not suspect."
     ]
 });
 
-pub(super) static MULTIPLE_CLUSTERS: ConditionKind = urgent("cluster.interleaved", || {
+pub(super) static MULTIPLE_CLUSTERS: WarningKind = urgent_kind("cluster.interleaved", || {
     message![
         "Give each cluster a unique ",
         Message::code("cluster"),
@@ -186,7 +201,7 @@ pub(super) static MULTIPLE_CLUSTERS: ConditionKind = urgent("cluster.interleaved
     ]
 });
 
-pub(super) static RECIPIENTS_CHANGED: ConditionKind = urgent("repository.changed", || {
+pub(super) static RECIPIENTS_CHANGED: WarningKind = urgent_kind("repository.changed", || {
     message![
         "Find out who changed etcdr.json in the repository. If the change was intended, accept it \
          on each host. ",
@@ -196,7 +211,7 @@ pub(super) static RECIPIENTS_CHANGED: ConditionKind = urgent("repository.changed
     ]
 });
 
-pub(super) static SNAPSHOTS_MISSING: ConditionKind = urgent("snapshots.missing", || {
+pub(super) static SNAPSHOTS_MISSING: WarningKind = urgent_kind("snapshots.missing", || {
     message![
         "Recover the missing data from earlier object versions in the bucket, and review who has \
          permission to delete objects. If the deletion was intended, run ",
@@ -205,18 +220,18 @@ pub(super) static SNAPSHOTS_MISSING: ConditionKind = urgent("snapshots.missing",
     ]
 });
 
-pub(super) static HASH_MISMATCH: ConditionKind = urgent("members.dissent", || {
+pub(super) static HASH_MISMATCH: WarningKind = urgent_kind("members.dissent", || {
     message!["Remove the member from the cluster, then add it back with an empty data directory."]
 });
 
-pub(super) static SNAPSHOT_CORRUPT: ConditionKind = urgent("verify.failed", || {
+pub(super) static SNAPSHOT_CORRUPT: WarningKind = urgent_kind("verify.failed", || {
     message![
         "Take a new snapshot now, and check the storage backend, because it may be returning \
          corrupt data."
     ]
 });
 
-pub(super) static VERIFY_INCOMPLETE: ConditionKind = mild("verify.unchecked", || {
+pub(super) static VERIFY_INCOMPLETE: WarningKind = non_urgent_kind("verify.unchecked", || {
     message![
         "The snapshot was read back after upload, and no corruption was found. Check \
          restore.identities and the storage backend. The next snapshot will be verified as \
@@ -224,10 +239,11 @@ pub(super) static VERIFY_INCOMPLETE: ConditionKind = mild("verify.unchecked", ||
     ]
 });
 
-pub(super) static MEMBER_DOWN: ConditionKind =
-    mild("member.down", || message!["Check that member's process, network and certificates."]);
+pub(super) static MEMBER_DOWN: WarningKind = non_urgent_kind("member.down", || {
+    message!["Check that member's process, network and certificates."]
+});
 
-pub(super) static LOCAL_MEMBER_DOWN: ConditionKind = urgent("member.own_down", || {
+pub(super) static LOCAL_MEMBER_DOWN: WarningKind = urgent_kind("member.own_down", || {
     message![
         "Run ",
         Subcommand::Recover,
@@ -235,7 +251,7 @@ pub(super) static LOCAL_MEMBER_DOWN: ConditionKind = urgent("member.own_down", |
          configuration."
     ]
 })
-.explaining(&[Cause::Etcd]);
+.with_explained_causes(&[WarningCause::EtcdFailure]);
 
 /// Returns the advice to show when no member responds.
 pub(super) fn no_member_advice() -> Message {
@@ -247,22 +263,27 @@ pub(super) fn no_member_advice() -> Message {
     ]
 }
 
-pub(super) static NO_QUORUM: ConditionKind = urgent("cluster.no_quorum", || {
+pub(super) static NO_QUORUM: WarningKind = urgent_kind("cluster.no_quorum", || {
     message![
         "Start the members that are not responding. If those members are permanently lost, run ",
         Subcommand::Recover,
         " on a surviving host. Until then, snapshots are still taken and are marked suspect."
     ]
 })
-.explaining(&[Cause::NoQuorum, Cause::LocalMemberDown, Cause::OtherMemberDown, Cause::Etcd]);
+.with_explained_causes(&[
+    WarningCause::NoQuorum,
+    WarningCause::LocalMemberDown,
+    WarningCause::OtherMemberDown,
+    WarningCause::EtcdFailure,
+]);
 
-pub(super) static MEMBER_ERRORS: ConditionKind =
-    mild("member.errors", || message!["Check that member's etcd log."]);
+pub(super) static MEMBER_ERRORS: WarningKind =
+    non_urgent_kind("member.errors", || message!["Check that member's etcd log."]);
 
-pub(super) static ETCD_ALARM: ConditionKind =
-    urgent("etcd.alarm", || message!["Run ", Subcommand::Recover, " on an etcd host."]);
+pub(super) static ETCD_ALARM: WarningKind =
+    urgent_kind("etcd.alarm", || message!["Run ", Subcommand::Recover, " on an etcd host."]);
 
-pub(super) static QUOTA_NEAR: ConditionKind = mild("quota.soon", || {
+pub(super) static QUOTA_NEAR: WarningKind = non_urgent_kind("quota.soon", || {
     message![
         "Compact and defragment etcd, or raise --quota-backend-bytes. To find out what is growing, \
          run ",
@@ -271,28 +292,29 @@ pub(super) static QUOTA_NEAR: ConditionKind = mild("quota.soon", || {
     ]
 });
 
-pub(super) static ARCHIVE_LATE: ConditionKind = mild("stream.late", || {
+pub(super) static ARCHIVE_LATE: WarningKind = non_urgent_kind("stream.late", || {
     message![
         "Check the etcd member and the storage backend. Until archiving resumes, newer changes are \
          backed up only by snapshots. Snapshots also depend on the storage backend."
     ]
 });
 
-pub(super) static CERTIFICATE_EXPIRING: ConditionKind = mild("certificate.expires", || {
-    message![
-        "Renew the certificate and replace the file. etcdr and etcd reload the file \
+pub(super) static CERTIFICATE_EXPIRING: WarningKind =
+    non_urgent_kind("certificate.expires", || {
+        message![
+            "Renew the certificate and replace the file. etcdr and etcd reload the file \
          automatically."
-    ]
-});
+        ]
+    });
 
-pub(super) static CERTIFICATE_EXPIRED: ConditionKind = urgent("certificate.expired", || {
+pub(super) static CERTIFICATE_EXPIRED: WarningKind = urgent_kind("certificate.expired", || {
     message![
         "Renew the certificate and replace the file now. Connections that use the expired \
          certificate are rejected."
     ]
 });
 
-pub(super) static BACKUP_BAD: ConditionKind = urgent("drill.backup_bad", || {
+pub(super) static BACKUP_BAD: WarningKind = urgent_kind("drill.backup_bad", || {
     message![
         "Take a new snapshot now, then test it with ",
         Subcommand::Drill,
@@ -304,7 +326,7 @@ pub(super) static BACKUP_BAD: ConditionKind = urgent("drill.backup_bad", || {
     ]
 });
 
-pub(super) static DRILL_INCOMPLETE: ConditionKind = mild("drill.not_carried_out", || {
+pub(super) static DRILL_INCOMPLETE: WarningKind = non_urgent_kind("drill.not_carried_out", || {
     message![
         "This does not mean that the backup is bad. Run ",
         Subcommand::Drill.args(["--last"]),
@@ -312,7 +334,7 @@ pub(super) static DRILL_INCOMPLETE: ConditionKind = mild("drill.not_carried_out"
     ]
 });
 
-pub(super) static DRILL_OVERDUE: ConditionKind = mild("drill.overdue", || {
+pub(super) static DRILL_OVERDUE: WarningKind = non_urgent_kind("drill.overdue", || {
     message![
         "Check the job that runs the drills. ",
         Subcommand::DrillHistory,
@@ -322,26 +344,26 @@ pub(super) static DRILL_OVERDUE: ConditionKind = mild("drill.overdue", || {
     ]
 });
 
-pub(super) static PRUNE_FAILED: ConditionKind = mild("prune.failed", || {
+pub(super) static PRUNE_FAILED: WarningKind = non_urgent_kind("prune.failed", || {
     message![
         "Check that the agent's credentials allow listing and deleting objects. No backups are \
          at risk, but storage use keeps growing."
     ]
 });
 
-pub(super) static DEFRAGMENT_FAILED: ConditionKind = mild("defragment.failed", || {
+pub(super) static DEFRAGMENT_FAILED: WarningKind = non_urgent_kind("defragment.failed", || {
     message!["Check the member's health. The agent retries at the next scheduled run."]
 });
 
-pub(super) static COMPACT_FAILED: ConditionKind = mild("compact.failed", || {
+pub(super) static COMPACT_FAILED: WarningKind = non_urgent_kind("compact.failed", || {
     message!["Check the member's health. The agent retries at the next scheduled run."]
 });
 
-pub(super) static HEARTBEAT_FAILED: ConditionKind = mild("heartbeat.failed", || {
+pub(super) static HEARTBEAT_FAILED: WarningKind = non_urgent_kind("heartbeat.failed", || {
     message!["Check that watch.heartbeat_url is correct and reachable. Snapshots are not affected."]
 });
 
-pub(super) static CONFIG_REJECTED: ConditionKind = mild("config.refused", || {
+pub(super) static CONFIG_REJECTED: WarningKind = non_urgent_kind("config.refused", || {
     message![
         "The previous configuration remains in use. Fix the file (",
         Subcommand::ConfigCheck,
@@ -349,20 +371,20 @@ pub(super) static CONFIG_REJECTED: ConditionKind = mild("config.refused", || {
     ]
 });
 
-pub(super) static DUPLICATE_AGENT_NAME: ConditionKind = ConditionKind {
+pub(super) static DUPLICATE_AGENT_NAME: WarningKind = WarningKind {
     code: "agent.name_twice",
-    urgent: true,
-    advice: || {
+    is_urgent: true,
+    default_advice: || {
         message![
             "Set a unique agent.name on each agent, so that you can tell them apart in logs and \
              warnings."
         ]
     },
     expires_after_seconds: Some(600),
-    explains: &[],
+    explained_causes: &[],
 };
 
-pub(super) static CLOCK_SKEW: ConditionKind = mild("clock.skew", || {
+pub(super) static CLOCK_SKEW: WarningKind = non_urgent_kind("clock.skew", || {
     message![
         "Synchronize this host's clock with NTP. Snapshot IDs and schedules depend on an \
          accurate clock."
@@ -370,7 +392,7 @@ pub(super) static CLOCK_SKEW: ConditionKind = mild("clock.skew", || {
 });
 
 /// A clock skew so large that reported ages and snapshot timestamps are wrong.
-pub(super) static CLOCK_WRONG: ConditionKind = urgent("clock.skew", || {
+pub(super) static CLOCK_WRONG: WarningKind = urgent_kind("clock.skew", || {
     message![
         "Synchronize this host's clock with NTP, then restart the agent. Until then, the ages that \
          the agent reports and the timestamps of its snapshots are wrong, and ",
@@ -379,7 +401,7 @@ pub(super) static CLOCK_WRONG: ConditionKind = urgent("clock.skew", || {
     ]
 });
 
-pub(super) static REPLICATION_LATE: ConditionKind = mild("copies.late", || {
+pub(super) static REPLICATION_LATE: WarningKind = non_urgent_kind("copies.late", || {
     message![
         "Check that the secondary repository is reachable. Snapshots are still saved to the \
          primary repository. To replicate manually, run ",
@@ -388,11 +410,11 @@ pub(super) static REPLICATION_LATE: ConditionKind = mild("copies.late", || {
     ]
 });
 
-pub(super) static PAUSED: ConditionKind = mild("schedule.paused", || {
+pub(super) static PAUSED: WarningKind = non_urgent_kind("schedule.paused", || {
     message!["To resume scheduled snapshots on this agent, run ", Subcommand::AgentResume, "."]
 });
 
-pub(super) static PAUSED_FOR_ALL: ConditionKind = mild("schedule.paused_for_all", || {
+pub(super) static PAUSED_FOR_ALL: WarningKind = non_urgent_kind("schedule.paused_for_all", || {
     message![
         "To resume scheduled snapshots, run ",
         Subcommand::AgentResume.args(["--all"]),
@@ -400,53 +422,53 @@ pub(super) static PAUSED_FOR_ALL: ConditionKind = mild("schedule.paused_for_all"
     ]
 });
 
-pub(super) static SNAPSHOT_WARNING: ConditionKind = mild("capture.warning", || {
+pub(super) static SNAPSHOT_WARNING: WarningKind = non_urgent_kind("capture.warning", || {
     message!["The snapshot was saved. Review this warning before you rely on the snapshot."]
 });
 
 /// The maximum number of stored conditions. The least recent non-urgent ones are evicted first.
-const MAX_CONDITIONS: usize = 40;
+const MAX_ACTIVE_WARNINGS: usize = 40;
 /// The maximum number of warnings in a report.
-pub(super) const MAX_WARNINGS: usize = 20;
+pub(super) const MAX_REPORTED_WARNINGS: usize = 20;
 /// The maximum length of a condition's subject, text or advice, in characters.
 const MAX_TEXT_CHARS: usize = 500;
 
 /// The active conditions, keyed by code and subject.
 #[derive(Debug, Default)]
-pub(super) struct Conditions(BTreeMap<(&'static str, String), ActiveCondition>);
+pub(super) struct ActiveWarnings(BTreeMap<(&'static str, String), ActiveWarning>);
 
 /// A condition that has been raised and not yet cleared.
 #[derive(Debug)]
-struct ActiveCondition {
-    kind: &'static ConditionKind,
+struct ActiveWarning {
+    kind: &'static WarningKind,
     /// The time at which the condition was first raised.
     since: DateTime<Utc>,
     /// The time at which the condition was most recently raised.
     last_raised_at: DateTime<Utc>,
     /// The number of times that the condition was raised.
-    count: u64,
+    times_raised: u64,
     text: Message,
     advice: Message,
-    cause: Option<Cause>,
+    cause: Option<WarningCause>,
 }
 
-impl Conditions {
+impl ActiveWarnings {
     /// Raises a condition. `subject` distinguishes conditions of the same kind, such as one per
     /// member.
     pub(super) fn raise(
         &mut self,
-        kind: &'static ConditionKind,
+        kind: &'static WarningKind,
         subject: impl ToString,
         text: impl Into<Message>,
         now: DateTime<Utc>,
     ) {
-        self.raise_with_advice(kind, subject, text, (kind.advice)(), now);
+        self.raise_with_advice(kind, subject, text, (kind.default_advice)(), now);
     }
 
     /// Raises a condition with custom advice.
     pub(super) fn raise_with_advice(
         &mut self,
-        kind: &'static ConditionKind,
+        kind: &'static WarningKind,
         subject: impl ToString,
         text: impl Into<Message>,
         advice: impl Into<Message>,
@@ -462,14 +484,14 @@ impl Conditions {
     /// cause.
     pub(super) fn raise_with_cause(
         &mut self,
-        kind: &'static ConditionKind,
+        kind: &'static WarningKind,
         subject: impl ToString,
         text: impl Into<Message>,
-        cause: Option<Cause>,
+        cause: Option<WarningCause>,
         now: DateTime<Utc>,
     ) {
         let condition = self.record_occurrence(kind, subject, text.into(), now);
-        condition.advice = (kind.advice)();
+        condition.advice = (kind.default_advice)();
         condition.cause = cause;
         self.evict_excess();
     }
@@ -477,17 +499,17 @@ impl Conditions {
     /// Inserts or updates a condition, and increments its count.
     fn record_occurrence(
         &mut self,
-        kind: &'static ConditionKind,
+        kind: &'static WarningKind,
         subject: impl ToString,
         text: Message,
         now: DateTime<Utc>,
-    ) -> &mut ActiveCondition {
+    ) -> &mut ActiveWarning {
         let key = (kind.code, subject.to_string().chars().take(MAX_TEXT_CHARS).collect());
-        let condition = self.0.entry(key).or_insert_with(|| ActiveCondition {
+        let condition = self.0.entry(key).or_insert_with(|| ActiveWarning {
             kind,
             since: now,
             last_raised_at: now,
-            count: 0,
+            times_raised: 0,
             text: Message::default(),
             advice: Message::default(),
             cause: None,
@@ -496,95 +518,98 @@ impl Conditions {
         condition.kind = kind;
         condition.last_raised_at = now;
         condition.text = text.truncated(MAX_TEXT_CHARS);
-        condition.count = condition.count.saturating_add(1);
+        condition.times_raised = condition.times_raised.saturating_add(1);
         condition
     }
 
-    /// Evicts conditions until at most [`MAX_CONDITIONS`] remain.
+    /// Evicts conditions until at most [`MAX_ACTIVE_WARNINGS`] remain.
     fn evict_excess(&mut self) {
-        while self.0.len() > MAX_CONDITIONS {
+        while self.0.len() > MAX_ACTIVE_WARNINGS {
             let least_important = self
                 .0
                 .iter()
-                .min_by_key(|(_, condition)| (condition.kind.urgent, condition.last_raised_at));
+                .min_by_key(|(_, condition)| (condition.kind.is_urgent, condition.last_raised_at));
             let Some(key) = least_important.map(|(key, _)| key.clone()) else { break };
             self.0.remove(&key);
         }
     }
 
     /// Replaces the text of an active condition, without counting it again.
-    pub(super) fn set_text(
-        &mut self,
-        kind: &'static ConditionKind,
-        subject: String,
-        text: Message,
-    ) {
+    pub(super) fn set_text(&mut self, kind: &'static WarningKind, subject: String, text: Message) {
         if let Some(condition) = self.0.get_mut(&(kind.code, subject)) {
             condition.text = text.truncated(MAX_TEXT_CHARS);
         }
     }
 
     /// Returns `true` if any condition of this kind is active.
-    pub(super) fn has(&self, kind: &'static ConditionKind) -> bool {
+    pub(super) fn has_kind(&self, kind: &'static WarningKind) -> bool {
         self.0.keys().any(|(code, _)| *code == kind.code)
     }
 
     /// Clears the condition with this kind and subject.
-    pub(super) fn clear(&mut self, kind: &'static ConditionKind, subject: impl ToString) {
+    pub(super) fn clear(&mut self, kind: &'static WarningKind, subject: impl ToString) {
         self.0.remove(&(kind.code, subject.to_string()));
     }
 
     /// Clears the conditions of this kind, except those for whose subject `keep` returns `true`.
-    pub(super) fn retain(&mut self, kind: &'static ConditionKind, keep: impl Fn(&str) -> bool) {
+    pub(super) fn retain_subjects(
+        &mut self,
+        kind: &'static WarningKind,
+        keep: impl Fn(&str) -> bool,
+    ) {
         self.0.retain(|(code, subject), _| *code != kind.code || keep(subject));
     }
 
     /// Clears all conditions of this kind.
-    pub(super) fn clear_all(&mut self, kind: &'static ConditionKind) {
-        self.retain(kind, |_| false);
+    pub(super) fn clear_kind(&mut self, kind: &'static WarningKind) {
+        self.retain_subjects(kind, |_| false);
     }
 
     /// Returns the warnings to display: urgent ones first, then the most recent. Omits conditions
     /// that have expired or that another condition explains.
-    pub(super) fn warnings(&self, now: DateTime<Utc>) -> Vec<StatusWarning> {
-        let is_active = |condition: &&ActiveCondition| match condition.kind.expires_after_seconds {
+    pub(super) fn to_status_warnings(&self, now: DateTime<Utc>) -> Vec<StatusWarning> {
+        let is_active = |condition: &&ActiveWarning| match condition.kind.expires_after_seconds {
             Some(seconds) => {
                 let elapsed = (now - condition.last_raised_at).to_std().unwrap_or_default();
                 elapsed < Duration::from_secs(seconds)
             }
             None => true,
         };
-        let is_explained = |condition: &&ActiveCondition| {
+        let is_explained = |condition: &&ActiveWarning| {
             let mut others = self
                 .0
                 .values()
                 .filter(|other| other.kind.code != condition.kind.code)
                 .filter(is_active);
             let causes = || condition.cause.iter().chain(condition.kind.implied_causes());
-            others.any(|other| causes().any(|cause| other.kind.explains.contains(cause)))
+            others.any(|other| causes().any(|cause| other.kind.explained_causes.contains(cause)))
         };
 
-        let mut visible: Vec<&ActiveCondition> = self
+        let mut visible: Vec<&ActiveWarning> = self
             .0
             .values()
             .filter(is_active)
             .filter(|condition| !is_explained(condition))
             .collect();
         visible.sort_by_key(|condition| {
-            (!condition.kind.urgent, std::cmp::Reverse(condition.last_raised_at))
+            (!condition.kind.is_urgent, std::cmp::Reverse(condition.last_raised_at))
         });
-        visible.into_iter().take(MAX_WARNINGS).map(ActiveCondition::to_warning).collect()
+        visible
+            .into_iter()
+            .take(MAX_REPORTED_WARNINGS)
+            .map(ActiveWarning::to_status_warning)
+            .collect()
     }
 }
 
-impl ActiveCondition {
-    fn to_warning(&self) -> StatusWarning {
-        let warning = self.kind.warning_with_advice(
+impl ActiveWarning {
+    fn to_status_warning(&self) -> StatusWarning {
+        let warning = self.kind.build_warning_with_advice(
             self.since,
             self.last_raised_at,
             self.text.clone(),
             self.advice.clone(),
         );
-        StatusWarning { count: self.count, ..warning }
+        StatusWarning { count: self.times_raised, ..warning }
     }
 }

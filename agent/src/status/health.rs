@@ -15,23 +15,23 @@ use etcdr_schemas::{Subcommand, SuggestedCommand};
 use crate::format::{moment, span};
 
 /// The percentage of the target age at which a snapshot counts as near the target.
-const NEAR_TARGET_PERCENT: u64 = 80;
+const NEAR_TARGET_AGE_PERCENT: u64 = 80;
 
 /// Computes the overall health from a status report.
 ///
 /// `agent` is the address of the agent's admin API, for suggested commands that the agent must run.
 #[must_use]
 pub fn health(report: &StatusReport, agent: Option<&str>) -> Health {
-    let with_state = |warning| (state_for_warning(report, warning), Some(warning));
+    let with_state = |warning| (health_state_for_warning(report, warning), Some(warning));
     let worst = report.warnings.iter().map(with_state).min_by_key(|(state, _)| *state);
     let (state, warning) = worst
         .into_iter()
-        .chain([(state_without_warnings(report), None)])
+        .chain([(health_state_without_warnings(report), None)])
         .min_by_key(|(state, _)| *state)
         .unwrap_or((HealthState::Starting, None));
 
     let message =
-        warning.map_or_else(|| describe_state(state, report).into(), StatusWarning::message);
+        warning.map_or_else(|| describe_health_state(state, report).into(), StatusWarning::message);
     let advice = warning.map(StatusWarning::advice).unwrap_or_default();
     let command =
         suggest_command(state, report, agent).or_else(|| advice.commands().next().cloned());
@@ -54,7 +54,10 @@ pub fn health(report: &StatusReport, agent: Option<&str>) -> Health {
 }
 
 /// Returns the health state that a warning implies.
-pub(super) fn state_for_warning(report: &StatusReport, warning: &StatusWarning) -> HealthState {
+pub(super) fn health_state_for_warning(
+    report: &StatusReport,
+    warning: &StatusWarning,
+) -> HealthState {
     let all_unreachable = report.members.iter().all(|member| !member.answered);
     let is_gone = report.store.as_ref().is_some_and(|store| store.gone);
 
@@ -74,10 +77,11 @@ pub(super) fn state_for_warning(report: &StatusReport, warning: &StatusWarning) 
 }
 
 /// Returns the health state that the report implies when its warnings are ignored.
-fn state_without_warnings(report: &StatusReport) -> HealthState {
+fn health_state_without_warnings(report: &StatusReport) -> HealthState {
     let NewestStatus { id, age_seconds, target_age_seconds: target, on_target, .. } = report.newest;
-    let is_near_target = age_seconds
-        .is_some_and(|age| age.saturating_mul(100) >= target.saturating_mul(NEAR_TARGET_PERCENT));
+    let is_near_target = age_seconds.is_some_and(|age| {
+        age.saturating_mul(100) >= target.saturating_mul(NEAR_TARGET_AGE_PERCENT)
+    });
     let is_starting = report.stored.is_none() && id.is_none() || report.members_at.is_none();
 
     if is_starting {
@@ -131,7 +135,7 @@ const fn health_title(state: HealthState) -> &'static str {
 }
 
 /// Returns a one-sentence description of a health state that has no corresponding warning.
-fn describe_state(state: HealthState, report: &StatusReport) -> String {
+fn describe_health_state(state: HealthState, report: &StatusReport) -> String {
     let target = span(report.newest.target_age_seconds);
     match state {
         HealthState::OnTarget | HealthState::NearTarget => {
@@ -147,26 +151,26 @@ fn describe_state(state: HealthState, report: &StatusReport) -> String {
 
 /// A human-readable description of the potential data loss.
 #[derive(Debug)]
-pub(crate) struct LossSummary {
+pub(crate) struct DataLossSummary {
     /// The age of the newest recovery point, `unknown` or `everything`.
     pub(crate) amount: String,
     /// The recovery point, or the reason why there is none.
-    pub(crate) basis: String,
+    pub(crate) explanation: String,
 }
 
-impl fmt::Display for LossSummary {
+impl fmt::Display for DataLossSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({})", self.amount, self.basis)
+        write!(f, "{} ({})", self.amount, self.explanation)
     }
 }
 
 /// Describes how much data would be lost if etcd were destroyed at the time of the report.
-pub(crate) fn summarize_data_loss(report: &StatusReport) -> LossSummary {
+pub(crate) fn summarize_data_loss(report: &StatusReport) -> DataLossSummary {
     let is_gone = report.store.as_ref().is_some_and(|store| store.gone);
     let repositories = restorable_backups(report, is_gone);
     if let Some(loss) = potential_data_loss(repositories.iter().copied(), report.at) {
         let basis = describe_recovery_point(&loss, &repositories, report.at);
-        return LossSummary { amount: span(loss.period.as_secs()), basis };
+        return DataLossSummary { amount: span(loss.period.as_secs()), explanation: basis };
     }
 
     let (amount, basis) = if is_gone {
@@ -178,7 +182,7 @@ pub(crate) fn summarize_data_loss(report: &StatusReport) -> LossSummary {
     } else {
         ("everything", "there is no restorable snapshot")
     };
-    LossSummary { amount: amount.to_owned(), basis: basis.to_owned() }
+    DataLossSummary { amount: amount.to_owned(), explanation: basis.to_owned() }
 }
 
 fn describe_recovery_point(

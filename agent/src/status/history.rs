@@ -10,11 +10,11 @@ use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 use crate::event::{CapturedSnapshot, CatalogSummary, ListedSnapshot};
 
 /// The maximum number of entries in the snapshot history.
-const MAX_ENTRIES: usize = 200;
+const MAX_HISTORY_ENTRIES: usize = 200;
 /// The maximum number of snapshots that are remembered as corrupt.
-const MAX_CORRUPT_IDS: usize = 200;
+const MAX_CORRUPT_SNAPSHOT_IDS: usize = 200;
 /// The maximum number of snapshots that are tracked as candidates for the newest one.
-const MAX_CANDIDATES: usize = 400;
+const MAX_KNOWN_SNAPSHOTS: usize = 400;
 /// The time for which a newly saved snapshot may be absent from a listing, because the listing may
 /// have started before the save.
 const LISTING_GRACE_PERIOD: TimeDelta = TimeDelta::seconds(60);
@@ -25,14 +25,14 @@ pub(super) struct SnapshotHistory {
     /// The entries to display, newest first.
     entries: Vec<TimelineEntry>,
     /// The known snapshots. Stored separately because failures can push snapshots out of `entries`.
-    candidates: BTreeMap<SnapshotId, Candidate>,
+    known_snapshots: BTreeMap<SnapshotId, Candidate>,
     /// The snapshots that this agent has found to be corrupt.
     corrupt_ids: BTreeSet<SnapshotId>,
     clusters: Clusters,
     /// The last snapshot that this agent saved, and the time of the save.
     last_saved: Option<(SnapshotId, DateTime<Utc>)>,
     /// The last snapshot that this agent saved, while it exists only in a secondary repository.
-    failed_over: Option<SnapshotId>,
+    failover_snapshot: Option<SnapshotId>,
 }
 
 impl SnapshotHistory {
@@ -42,28 +42,35 @@ impl SnapshotHistory {
 
     /// Returns the newest snapshot of an etcd cluster that is neither suspect nor known to be
     /// corrupt. If `local_cluster_id` is `None`, uses the cluster of the newest snapshot.
-    pub(super) fn newest(&self, local_cluster_id: Option<ClusterId>) -> Option<Candidate> {
-        let candidates: Vec<_> =
-            self.candidates.values().map(|candidate| self.with_local_verdict(candidate)).collect();
+    pub(super) fn newest_restorable(
+        &self,
+        local_cluster_id: Option<ClusterId>,
+    ) -> Option<Candidate> {
+        let candidates: Vec<_> = self
+            .known_snapshots
+            .values()
+            .map(|candidate| self.mark_if_known_corrupt(candidate))
+            .collect();
         let cluster_id = local_cluster_id.or_else(|| Clusters::from_snapshots(&candidates).current);
         newest::restorable(&candidates, cluster_id).copied()
     }
 
     /// Returns `true` if the primary repository lists the snapshot, or it was deliberately deleted.
-    pub(super) fn is_in_primary(&self, id: &SnapshotId) -> bool {
+    pub(super) fn is_in_primary_repository(&self, id: &SnapshotId) -> bool {
         let is_deleted = || self.entries.iter().any(|entry| entry.deleted && entry.id == Some(*id));
-        self.candidates.contains_key(id) && self.failed_over != Some(*id) || is_deleted()
+        self.known_snapshots.contains_key(id) && self.failover_snapshot != Some(*id) || is_deleted()
     }
 
     /// Returns an earlier snapshot with a higher revision than `snapshot`, which indicates a
     /// rollback.
-    pub(super) fn rolled_back_from(&self, snapshot: &Candidate) -> Option<SnapshotId> {
-        newest::find_rollback_before(&self.sorted_candidates(), snapshot).map(|earlier| earlier.id)
+    pub(super) fn snapshot_before_rollback(&self, snapshot: &Candidate) -> Option<SnapshotId> {
+        newest::find_rollback_before(&self.sorted_known_snapshots(), snapshot)
+            .map(|earlier| earlier.id)
     }
 
     /// Returns the ID of an etcd cluster's newest snapshot if that snapshot is known to be corrupt.
     pub(super) fn newest_if_corrupt(&self, cluster_id: Option<ClusterId>) -> Option<SnapshotId> {
-        let candidates = self.sorted_candidates();
+        let candidates = self.sorted_known_snapshots();
         let newest = candidates.iter().find(|candidate| {
             cluster_id.is_none_or(|cluster_id| candidate.cluster_id == Some(cluster_id))
         });
@@ -79,13 +86,16 @@ impl SnapshotHistory {
         cluster_id: ClusterId,
         revision: Revision,
     ) -> Option<SnapshotId> {
-        newest::find_snapshot_above_revision(&self.sorted_candidates(), cluster_id, revision)
+        newest::find_snapshot_above_revision(&self.sorted_known_snapshots(), cluster_id, revision)
             .map(|earlier| earlier.id)
     }
 
-    fn sorted_candidates(&self) -> Vec<Candidate> {
-        let mut candidates: Vec<_> =
-            self.candidates.values().map(|candidate| self.with_local_verdict(candidate)).collect();
+    fn sorted_known_snapshots(&self) -> Vec<Candidate> {
+        let mut candidates: Vec<_> = self
+            .known_snapshots
+            .values()
+            .map(|candidate| self.mark_if_known_corrupt(candidate))
+            .collect();
         newest::sort(&mut candidates);
         candidates
     }
@@ -96,7 +106,7 @@ impl SnapshotHistory {
     }
 
     /// Returns a copy of `candidate` that is marked corrupt if this agent found it to be corrupt.
-    fn with_local_verdict(&self, candidate: &Candidate) -> Candidate {
+    fn mark_if_known_corrupt(&self, candidate: &Candidate) -> Candidate {
         let is_corrupt = self.corrupt_ids.contains(&candidate.id);
         Candidate {
             proof: if is_corrupt { VerificationStatus::Damaged } else { candidate.proof },
@@ -105,13 +115,13 @@ impl SnapshotHistory {
     }
 
     /// Inserts or replaces a candidate, and evicts the oldest one if there are too many.
-    fn insert_candidate(&mut self, candidate: Candidate) {
-        self.candidates.insert(candidate.id, candidate);
+    fn insert_known_snapshot(&mut self, candidate: Candidate) {
+        self.known_snapshots.insert(candidate.id, candidate);
 
-        if self.candidates.len() > MAX_CANDIDATES {
-            let oldest = self.candidates.values().min_by(|a, b| newest::order(a, b));
+        if self.known_snapshots.len() > MAX_KNOWN_SNAPSHOTS {
+            let oldest = self.known_snapshots.values().min_by(|a, b| newest::order(a, b));
             if let Some(id) = oldest.map(|oldest| oldest.id) {
-                self.candidates.remove(&id);
+                self.known_snapshots.remove(&id);
             }
         }
     }
@@ -128,14 +138,14 @@ impl SnapshotHistory {
         });
 
         self.last_saved = Some((manifest.id, now));
-        self.failed_over = captured.failed_over.then_some(manifest.id);
-        self.insert_candidate(candidate);
+        self.failover_snapshot = captured.failed_over.then_some(manifest.id);
+        self.insert_known_snapshot(candidate);
     }
 
     fn build_entry(&self, candidate: &Candidate, schedule: Option<&str>) -> TimelineEntry {
         TimelineEntry {
             at: candidate.taken.time().unwrap_or_else(|| candidate.id.time()),
-            outcome: timeline_outcome(&self.with_local_verdict(candidate)),
+            outcome: snapshot_timeline_outcome(&self.mark_if_known_corrupt(candidate)),
             id: Some(candidate.id),
             schedule: schedule.map(str::to_owned),
             stored_size: Some(candidate.stored_size),
@@ -172,7 +182,7 @@ impl SnapshotHistory {
     pub(super) fn record_verification(&mut self, id: SnapshotId, is_intact: bool) {
         let has_changed =
             if is_intact { self.corrupt_ids.remove(&id) } else { self.corrupt_ids.insert(id) };
-        while self.corrupt_ids.len() > MAX_CORRUPT_IDS {
+        while self.corrupt_ids.len() > MAX_CORRUPT_SNAPSHOT_IDS {
             self.corrupt_ids.pop_first();
         }
 
@@ -181,9 +191,9 @@ impl SnapshotHistory {
         }
 
         let candidate =
-            self.candidates.get(&id).map(|candidate| self.with_local_verdict(candidate));
+            self.known_snapshots.get(&id).map(|candidate| self.mark_if_known_corrupt(candidate));
         let outcome = match candidate {
-            Some(candidate) => timeline_outcome(&candidate),
+            Some(candidate) => snapshot_timeline_outcome(&candidate),
             None if is_intact => TimelineOutcome::Snapshot,
             None => TimelineOutcome::Suspect,
         };
@@ -198,7 +208,7 @@ impl SnapshotHistory {
         self.clusters = catalog.clusters.clone();
         let listed: BTreeMap<SnapshotId, &ListedSnapshot> =
             catalog.newest.iter().map(|snapshot| (snapshot.candidate.id, snapshot)).collect();
-        self.failed_over = self.failed_over.filter(|id| !listed.contains_key(id));
+        self.failover_snapshot = self.failover_snapshot.filter(|id| !listed.contains_key(id));
 
         let is_complete = catalog.snapshots <= listed.len() as u64;
         let snapshot_times =
@@ -223,7 +233,7 @@ impl SnapshotHistory {
         for entry in &mut self.entries {
             entry.deleted = entry.id.is_some_and(|id| deleted.contains_key(&id));
         }
-        self.candidates.retain(|id, _| may_exist(*id));
+        self.known_snapshots.retain(|id, _| may_exist(*id));
 
         let existing_ids: BTreeSet<SnapshotId> =
             self.entries.iter().filter_map(|entry| entry.id).collect();
@@ -243,7 +253,7 @@ impl SnapshotHistory {
         }
 
         for snapshot in &catalog.newest {
-            self.insert_candidate(snapshot.candidate);
+            self.insert_known_snapshot(snapshot.candidate);
             let entry = self.build_entry(&snapshot.candidate, snapshot.schedule.as_deref());
             if !existing_ids.contains(&snapshot.candidate.id) {
                 self.insert_entry(entry);
@@ -268,10 +278,10 @@ impl SnapshotHistory {
     fn insert_entry(&mut self, entry: TimelineEntry) {
         let index = self.entries.partition_point(|other| other.at > entry.at);
         self.entries.insert(index, entry);
-        self.entries.truncate(MAX_ENTRIES);
+        self.entries.truncate(MAX_HISTORY_ENTRIES);
     }
 }
 
-const fn timeline_outcome(candidate: &Candidate) -> TimelineOutcome {
+const fn snapshot_timeline_outcome(candidate: &Candidate) -> TimelineOutcome {
     if candidate.proof.is_healthy() { TimelineOutcome::Snapshot } else { TimelineOutcome::Suspect }
 }

@@ -14,10 +14,10 @@ use etcdr_schemas::units::Span;
 use etcdr_schemas::{Message, Subcommand, message};
 
 use super::conditions::{
-    ETCD_ALARM, LOCAL_MEMBER_DOWN, MAX_WARNINGS, QUOTA_NEAR, REPLICATION_LATE, ROLLED_BACK,
-    SNAPSHOT_CORRUPT, SNAPSHOT_OVERDUE, STORE_FAILED,
+    ETCD_ALARM, LOCAL_MEMBER_DOWN, MAX_REPORTED_WARNINGS, QUOTA_NEAR, REPLICATION_LATE,
+    ROLLED_BACK, SNAPSHOT_CORRUPT, SNAPSHOT_OVERDUE, STORE_FAILED,
 };
-use super::health::{health, state_for_warning};
+use super::health::{health, health_state_for_warning};
 use super::state::ObservedState;
 use super::{AgentInfo, Limits};
 use crate::event::{ArchiveReplication, ObservedMember, ScheduleState, SnapshotReplication};
@@ -31,28 +31,29 @@ pub(super) fn build_report(
 ) -> StatusReport {
     let reasons = not_ready_reasons(state, alive, now);
     let (newest_snapshot, repository) = newest_in_any_repository(state);
-    let newest = NewestStatus { repository, ..newest_status(state, newest_snapshot, now) };
+    let newest = NewestStatus { repository, ..newest_snapshot_status(state, newest_snapshot, now) };
     let drills = super::drill_status(state, now);
 
     let mut warnings = Vec::new();
-    warnings.extend(overdue_warning(agent, state, newest_snapshot, &newest, now));
+    warnings.extend(snapshot_overdue_warning(agent, state, newest_snapshot, &newest, now));
     warnings.extend(rollback_warning(state, &newest, now));
     warnings.extend(audit_corruption_warning(state, now));
     warnings.extend(replication_warnings(state, now));
     warnings.extend(drills.as_ref().and_then(|drills| super::drill_warning(agent, drills, now)));
-    warnings.extend(state.conditions.warnings(now));
+    warnings.extend(state.active_warnings.to_status_warnings(now));
 
     let schedules = state.schedules.iter().map(|schedule| schedule_status(state, schedule));
-    let replicas = state.replicas.values().map(|replica| replica_status(state, replica, now));
+    let replicas =
+        state.snapshot_replication.values().map(|replica| replica_status(state, replica, now));
     let report = StatusReport {
         agent: agent.name.clone(),
         version: agent.version.clone(),
         cluster: agent.cluster.clone(),
         cluster_id: state.local_cluster_id,
         repository: agent.repository.clone(),
-        recipients: state.recipients.own.clone(),
-        other_recipients: state.recipients.others.clone(),
-        live_clusters: state.live_clusters(),
+        recipients: state.recipients.this_agent.clone(),
+        other_recipients: state.recipients.differing_agents.clone(),
+        live_clusters: state.clusters_sharing_name(),
         started_at: agent.started_at,
         at: now,
         health: None,
@@ -61,24 +62,24 @@ pub(super) fn build_report(
         not_ready_codes: reasons.iter().map(|(code, _)| (*code).to_owned()).collect(),
         not_ready: reasons.into_iter().map(|(_, text)| text).collect(),
         newest,
-        stored: state.stored.clone(),
-        timeline: state.history.entries().to_vec(),
+        stored: state.repository_totals.clone(),
+        timeline: state.snapshot_history.entries().to_vec(),
         schedules: schedules.collect(),
         paused: !state.schedules.is_empty()
             && state.schedules.iter().all(|schedule| schedule.paused),
         members: state.members.iter().map(|member| member_status(state, member)).collect(),
         members_at: state.members_polled_at,
         quorum: state.quorum,
-        compared_at: state.compared_at,
+        compared_at: state.last_consistency_check_at,
         alarms: state.alarms.clone(),
         store: Some(store_status(state)),
-        capture: state.capture.clone(),
-        last_failure: state.last_failure.clone(),
-        last_verify: state.last_verify.clone(),
+        capture: state.snapshot_in_progress.clone(),
+        last_failure: state.last_snapshot_failure.clone(),
+        last_verify: state.last_verification.clone(),
         last_prune: state.last_prune.clone(),
         drills,
         quota: state.quota.clone(),
-        stream: state.stream.clone(),
+        stream: state.change_archive.clone(),
         certificates: state.certificates.clone(),
         copies: replicas.collect(),
         refused_config: state.config_problems.clone(),
@@ -86,20 +87,20 @@ pub(super) fn build_report(
     };
 
     warnings.sort_by_key(|warning| {
-        (state_for_warning(&report, warning), warning.code != ETCD_ALARM.code)
+        (health_state_for_warning(&report, warning), warning.code != ETCD_ALARM.code)
     });
-    warnings.truncate(MAX_WARNINGS);
-    let report = without_outdated_forecast(StatusReport { warnings, ..report });
+    warnings.truncate(MAX_REPORTED_WARNINGS);
+    let report = drop_outdated_quota_forecast(StatusReport { warnings, ..report });
     StatusReport { health: Some(health(&report, agent.admin.as_deref())), ..report }
 }
 
 /// Returns the warnings about lagging replication of snapshots, then of the change archive.
 fn replication_warnings(state: &ObservedState, now: DateTime<Utc>) -> Vec<StatusWarning> {
     let mut warnings = Vec::new();
-    for replica in state.replicas.values() {
+    for replica in state.snapshot_replication.values() {
         warnings.extend(snapshot_lag_warning(replica, now));
     }
-    for changes in state.replicated_changes.values() {
+    for changes in state.archive_replication.values() {
         warnings.extend(archive_lag_warning(state, changes, now));
     }
     warnings
@@ -109,7 +110,7 @@ fn replication_warnings(state: &ObservedState, now: DateTime<Utc>) -> Vec<Status
 ///
 /// etcd raises the NOSPACE alarm before the database reaches the quota, and keeps it after the
 /// database has shrunk. Until the alarm is disarmed, no time is left, regardless of the size.
-fn without_outdated_forecast(mut report: StatusReport) -> StatusReport {
+fn drop_outdated_quota_forecast(mut report: StatusReport) -> StatusReport {
     if report.refuses_writes() {
         report.warnings.retain(|warning| warning.code != QUOTA_NEAR.code);
         if let Some(quota) = &mut report.quota {
@@ -138,15 +139,17 @@ fn not_ready_reasons(
         reasons.push(("agent.stopping", "the agent is stopping".to_owned()));
     }
 
-    reasons.extend(no_reachable_member(state, member_timeout, now));
+    reasons.extend(no_reachable_member_reason(state, member_timeout, now));
     if let Some(since) = state.store_waiting_since {
         let detail =
-            state.store_error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
+            state.store_read_error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
         reasons.push((
             STORE_FAILED.code,
             format!("waiting for the storage backend since {}{detail}", format_time(since)),
         ));
-    } else if let Some(error) = state.write_error.as_ref().filter(|_| state.store_error.is_none()) {
+    } else if let Some(error) =
+        state.snapshot_write_error.as_ref().filter(|_| state.store_read_error.is_none())
+    {
         reasons.push((
             STORE_FAILED.code,
             format!("cannot write snapshots to the repository: {error}"),
@@ -154,7 +157,7 @@ fn not_ready_reasons(
     }
 
     let is_waiting = state.store_waiting_since.is_some();
-    match (&state.store_error, state.store_responded_at) {
+    match (&state.store_read_error, state.store_responded_at) {
         _ if is_waiting => {}
         (Some(error), _) => {
             reasons.push((STORE_FAILED.code, format!("cannot access the repository: {error}")));
@@ -178,7 +181,7 @@ fn not_ready_reasons(
 
 /// Returns the reason why no member can provide a snapshot, if any. While the local member is
 /// unreachable, the agent uses another one.
-fn no_reachable_member(
+fn no_reachable_member_reason(
     state: &ObservedState,
     timeout: Duration,
     now: DateTime<Utc>,
@@ -210,18 +213,18 @@ fn no_reachable_member(
 
 /// Returns the newest restorable snapshot, and its repository if only a secondary one has it.
 fn newest_in_any_repository(state: &ObservedState) -> (Option<Candidate>, Option<String>) {
-    let primary = state.history.newest(state.local_cluster_id);
+    let primary = state.snapshot_history.newest_restorable(state.local_cluster_id);
 
     // The primary repository's verdict on a snapshot, such as corrupt, applies to its copies too.
     let is_eligible = |snapshot: &Candidate| {
-        let is_new = !state.history.is_in_primary(&snapshot.id)
+        let is_new = !state.snapshot_history.is_in_primary_repository(&snapshot.id)
             && primary.is_none_or(|primary| order(snapshot, &primary).is_ge());
         let is_same_cluster =
             state.local_cluster_id.is_none() || snapshot.cluster_id == state.local_cluster_id;
         is_same_cluster && (is_new || state.is_repository_gone)
     };
     let secondaries =
-        state.secondary_snapshots.iter().filter(|(_, snapshot)| is_eligible(snapshot));
+        state.newest_secondary_snapshots.iter().filter(|(_, snapshot)| is_eligible(snapshot));
     match secondaries.max_by(|(_, a), (_, b)| order(a, b)) {
         Some((repository, snapshot)) => (Some(*snapshot), Some(repository.clone())),
         None => (primary, None),
@@ -229,7 +232,7 @@ fn newest_in_any_repository(state: &ObservedState) -> (Option<Candidate>, Option
 }
 
 /// Compares the newest restorable snapshot with the target age, and checks for a rollback.
-fn newest_status(
+fn newest_snapshot_status(
     state: &ObservedState,
     snapshot: Option<Candidate>,
     now: DateTime<Utc>,
@@ -238,10 +241,11 @@ fn newest_status(
     let age =
         snapshot.and_then(|snapshot| snapshot.taken.age(now)).and_then(|age| age.to_std().ok());
     let target = state.limits.target_age;
-    let went_back_from = snapshot.and_then(|snapshot| state.history.rolled_back_from(&snapshot));
-    let went_back_from = went_back_from.or(state.rollback.map(|(earlier, _)| earlier));
+    let went_back_from =
+        snapshot.and_then(|snapshot| state.snapshot_history.snapshot_before_rollback(&snapshot));
+    let went_back_from = went_back_from.or(state.confirmed_rollback.map(|(earlier, _)| earlier));
 
-    let is_rolled_back = went_back_from.is_some() || lost_change(state, now).is_some();
+    let is_rolled_back = went_back_from.is_some() || last_rolled_back_change(state, now).is_some();
     NewestStatus {
         id,
         age_seconds: age.map(|age| age.as_secs()),
@@ -254,15 +258,15 @@ fn newest_status(
 
 /// Returns a warning if an audit, and not this agent, found the newest snapshot to be corrupt.
 fn audit_corruption_warning(state: &ObservedState, now: DateTime<Utc>) -> Option<StatusWarning> {
-    let id = state.history.newest_if_corrupt(state.local_cluster_id)?;
+    let id = state.snapshot_history.newest_if_corrupt(state.local_cluster_id)?;
     let text = format!("An audit found that the newest snapshot, {id}, is corrupt.");
-    (!state.conditions.has(&SNAPSHOT_CORRUPT))
-        .then(|| SNAPSHOT_CORRUPT.warning(id.time(), now, text))
+    (!state.active_warnings.has_kind(&SNAPSHOT_CORRUPT))
+        .then(|| SNAPSHOT_CORRUPT.build_warning(id.time(), now, text))
 }
 
 /// Returns the last change archived before a rollback, if that rollback must still be reported.
-fn lost_change(state: &ObservedState, now: DateTime<Utc>) -> Option<LastChange> {
-    let durable = state.stream.as_ref().and_then(|stream| stream.durable);
+fn last_rolled_back_change(state: &ObservedState, now: DateTime<Utc>) -> Option<LastChange> {
+    let durable = state.change_archive.as_ref().and_then(|stream| stream.durable);
     state.last_change_before_rollback.filter(|change| change.should_report_loss(durable, now))
 }
 
@@ -274,7 +278,7 @@ fn rollback_warning(
     now: DateTime<Utc>,
 ) -> Option<StatusWarning> {
     let (earlier_revision, since, recovery_point) =
-        match (lost_change(state, now), newest.went_back_from) {
+        match (last_rolled_back_change(state, now), newest.went_back_from) {
             (Some(lost), _) => {
                 let cluster_id = state.local_cluster_id.unwrap_or(lost.cluster_id);
                 (lost.revision, lost.at, lost.name(cluster_id))
@@ -283,7 +287,7 @@ fn rollback_warning(
             (None, None) => return None,
         };
 
-    let current_state = match (state.rollback, newest.id) {
+    let current_state = match (state.confirmed_rollback, newest.id) {
         (Some((_, revision)), _) => format!(", but it is now at revision {revision}"),
         (None, Some(newest)) if newest.revision() < earlier_revision => {
             format!(", but the newest snapshot is at revision {}", newest.revision())
@@ -300,7 +304,7 @@ fn rollback_warning(
         Subcommand::Restore.command().value(recovery_point),
         "."
     ];
-    Some(ROLLED_BACK.warning(since, now, text))
+    Some(ROLLED_BACK.build_warning(since, now, text))
 }
 
 fn replica_status(
@@ -308,7 +312,7 @@ fn replica_status(
     replica: &SnapshotReplication,
     now: DateTime<Utc>,
 ) -> CopyStatus {
-    let changes = state.replicated_changes.get(&replica.repository);
+    let changes = state.archive_replication.get(&replica.repository);
     let failure = replica.failure.as_ref().map(|failure| &failure.error);
     CopyStatus {
         repository: replica.repository.clone(),
@@ -343,13 +347,13 @@ fn snapshot_lag_warning(
     );
 
     let target_lag = TimeDelta::from_std(replica.within).unwrap_or_default();
-    let mut advice = (REPLICATION_LATE.advice)();
+    let mut advice = (REPLICATION_LATE.default_advice)();
     if let Some(failure) = &replica.failure {
         text.push_str(&format!(": {}", failure.error));
         let cause = Message::from_fields(&failure.next, &failure.next_parts);
         advice = cause.then(" Saving snapshots does not depend on replication.");
     }
-    Some(REPLICATION_LATE.warning_with_advice(
+    Some(REPLICATION_LATE.build_warning_with_advice(
         waiting_since + target_lag,
         now,
         message![text, "."],
@@ -363,7 +367,7 @@ fn archive_lag_warning(
     changes: &ArchiveReplication,
     now: DateTime<Utc>,
 ) -> Option<StatusWarning> {
-    let within = state.replicas.get(&changes.repository)?.within;
+    let within = state.snapshot_replication.get(&changes.repository)?.within;
     let until = changes.until.filter(|until| elapsed_since(*until, now) > within)?;
 
     let detail = changes.error.as_ref().map_or(String::new(), |error| format!(": {error}"));
@@ -373,14 +377,14 @@ fn archive_lag_warning(
         "Replication to {repository} is behind: changes are only copied up to {copied}{detail}."
     );
     let target_lag = TimeDelta::from_std(within).unwrap_or_default();
-    Some(REPLICATION_LATE.warning(until + target_lag, now, text))
+    Some(REPLICATION_LATE.build_warning(until + target_lag, now, text))
 }
 
 /// Returns a warning if no restorable snapshot is within the target age.
 ///
 /// Returns `None` before the first listing of the repository, and if the snapshot only appears old
 /// because of clock skew, which has its own warning.
-fn overdue_warning(
+fn snapshot_overdue_warning(
     agent: &AgentInfo,
     state: &ObservedState,
     snapshot: Option<Candidate>,
@@ -388,7 +392,7 @@ fn overdue_warning(
     now: DateTime<Utc>,
 ) -> Option<StatusWarning> {
     let is_recent = newest.age_seconds.is_some_and(|age| age <= newest.target_age_seconds);
-    if is_recent || (newest.id.is_none() && state.stored.is_none()) {
+    if is_recent || (newest.id.is_none() && state.repository_totals.is_none()) {
         return None;
     }
 
@@ -419,7 +423,7 @@ fn overdue_warning(
         ),
         None => "This etcd cluster has no restorable snapshot.".to_owned(),
     };
-    Some(SNAPSHOT_OVERDUE.warning(since, now, text))
+    Some(SNAPSHOT_OVERDUE.build_warning(since, now, text))
 }
 
 /// Returns the age of a snapshot according to the storage backend's clock, given this host's
@@ -445,7 +449,7 @@ fn store_status(state: &ObservedState) -> StoreStatus {
     StoreStatus {
         answered_at: state.store_responded_at,
         waiting_since: state.store_waiting_since,
-        error: state.store_error.clone().or_else(|| state.write_error.clone()),
+        error: state.store_read_error.clone().or_else(|| state.snapshot_write_error.clone()),
         gone: state.is_repository_gone,
     }
 }
@@ -457,7 +461,7 @@ fn schedule_status(state: &ObservedState, schedule: &ScheduleState) -> ScheduleS
         next: schedule.next,
         paused: schedule.paused,
         paused_for_all: schedule.paused_for_all.clone(),
-        last: state.history.last_snapshot_time(&schedule.name),
+        last: state.snapshot_history.last_snapshot_time(&schedule.name),
     }
 }
 

@@ -22,7 +22,7 @@ mod etcd;
 mod store;
 
 use super::Limits;
-use super::conditions::{self as kinds, Cause, Conditions};
+use super::conditions::{self as kinds, ActiveWarnings, WarningCause};
 use super::history::SnapshotHistory;
 use crate::event::{
     ArchiveReplication, CapturedSnapshot, CatalogSummary, Event, FailureCause, ObservedMember,
@@ -45,20 +45,20 @@ pub(super) struct ObservedState {
     pub(super) alarms: Vec<Alarm>,
     pub(super) schedules: Vec<ScheduleState>,
     /// The totals from the last listing of the repository.
-    pub(super) stored: Option<StoredStatus>,
+    pub(super) repository_totals: Option<StoredStatus>,
     /// The time of the last successful request to the storage backend.
     pub(super) store_responded_at: Option<DateTime<Utc>>,
     /// The last read error, unless a request has succeeded since.
-    pub(super) store_error: Option<String>,
+    pub(super) store_read_error: Option<String>,
     /// Whether the repository no longer exists.
     pub(super) is_repository_gone: bool,
     /// The error from the last failed snapshot write, until a snapshot is written again.
-    pub(super) write_error: Option<String>,
+    pub(super) snapshot_write_error: Option<String>,
     /// The time since which requests have been waiting for the storage backend.
     pub(super) store_waiting_since: Option<DateTime<Utc>>,
-    pub(super) history: SnapshotHistory,
+    pub(super) snapshot_history: SnapshotHistory,
     /// A confirmed rollback: an earlier snapshot, and the cluster's current, lower revision.
-    pub(super) rollback: Option<(SnapshotId, Revision)>,
+    pub(super) confirmed_rollback: Option<(SnapshotId, Revision)>,
     /// The last change that was archived before the cluster was rolled back.
     pub(super) last_change_before_rollback: Option<LastChange>,
     /// A snapshot that was ahead of the cluster at the last poll. One poll does not confirm a
@@ -67,9 +67,9 @@ pub(super) struct ObservedState {
     /// The ID of the etcd cluster, once a member has reported it.
     pub(super) local_cluster_id: Option<ClusterId>,
     /// The snapshot in progress, if any.
-    pub(super) capture: Option<CaptureStatus>,
-    pub(super) last_failure: Option<FailureStatus>,
-    pub(super) last_verify: Option<VerifyStatus>,
+    pub(super) snapshot_in_progress: Option<CaptureStatus>,
+    pub(super) last_snapshot_failure: Option<FailureStatus>,
+    pub(super) last_verification: Option<VerifyStatus>,
     pub(super) last_prune: Option<PruneStatus>,
     pub(super) drills: Arc<StoredDrills>,
     pub(super) quota: Option<QuotaStatus>,
@@ -77,19 +77,19 @@ pub(super) struct ObservedState {
     /// The encryption recipients for new snapshots.
     pub(super) recipients: EncryptionRecipients,
     /// The time since which each member has had no agent, by member name.
-    without_agent_since: BTreeMap<String, DateTime<Utc>>,
+    members_without_agent_since: BTreeMap<String, DateTime<Utc>>,
     /// The state of the change archive.
-    pub(super) stream: Option<StreamStatus>,
+    pub(super) change_archive: Option<StreamStatus>,
     /// The progress of snapshot replication, by repository name.
-    pub(super) replicas: BTreeMap<String, SnapshotReplication>,
+    pub(super) snapshot_replication: BTreeMap<String, SnapshotReplication>,
     /// The progress of change archive replication by this agent, by repository name.
-    pub(super) replicated_changes: BTreeMap<String, ArchiveReplication>,
+    pub(super) archive_replication: BTreeMap<String, ArchiveReplication>,
     /// The newest restorable snapshot of each secondary repository, by name.
-    pub(super) secondary_snapshots: BTreeMap<String, Candidate>,
+    pub(super) newest_secondary_snapshots: BTreeMap<String, Candidate>,
     /// The members whose hash differed from the majority's in the last consistency check.
     pub(super) inconsistent_members: BTreeSet<MemberId>,
     /// The time of the last full consistency check of the members.
-    pub(super) compared_at: Option<DateTime<Utc>>,
+    pub(super) last_consistency_check_at: Option<DateTime<Utc>>,
     /// The problems in the last reloaded configuration, if it was rejected.
     pub(super) config_problems: Vec<String>,
     /// The last snapshot that this agent saved, to which the snapshot warnings refer.
@@ -97,7 +97,7 @@ pub(super) struct ObservedState {
     /// This host's time minus the storage backend's time.
     pub(super) clock_skew: TimeDelta,
     pub(super) is_stopping: bool,
-    pub(super) conditions: Conditions,
+    pub(super) active_warnings: ActiveWarnings,
 }
 
 impl ObservedState {
@@ -109,49 +109,49 @@ impl ObservedState {
             quorum: None,
             alarms: Vec::new(),
             schedules: Vec::new(),
-            stored: None,
+            repository_totals: None,
             store_responded_at: None,
-            store_error: None,
+            store_read_error: None,
             is_repository_gone: false,
-            write_error: None,
+            snapshot_write_error: None,
             store_waiting_since: None,
-            history: SnapshotHistory::default(),
-            rollback: None,
+            snapshot_history: SnapshotHistory::default(),
+            confirmed_rollback: None,
             last_change_before_rollback: None,
             suspected_rollback: None,
             local_cluster_id: None,
-            capture: None,
-            last_failure: None,
-            last_verify: None,
+            snapshot_in_progress: None,
+            last_snapshot_failure: None,
+            last_verification: None,
             last_prune: None,
             drills: Arc::default(),
             quota: None,
             certificates: Vec::new(),
             recipients: EncryptionRecipients::default(),
-            without_agent_since: BTreeMap::new(),
-            stream: None,
-            replicas: BTreeMap::new(),
-            replicated_changes: BTreeMap::new(),
-            secondary_snapshots: BTreeMap::new(),
+            members_without_agent_since: BTreeMap::new(),
+            change_archive: None,
+            snapshot_replication: BTreeMap::new(),
+            archive_replication: BTreeMap::new(),
+            newest_secondary_snapshots: BTreeMap::new(),
             inconsistent_members: BTreeSet::new(),
-            compared_at: None,
+            last_consistency_check_at: None,
             config_problems: Vec::new(),
             last_saved_snapshot: None,
             clock_skew: TimeDelta::zero(),
             is_stopping: false,
-            conditions: Conditions::default(),
+            active_warnings: ActiveWarnings::default(),
         }
     }
 
     /// Updates the state with an event. Events that are not about members, snapshots or the storage
     /// backend are passed on to [`Self::apply_maintenance_event`].
-    pub(super) fn apply(&mut self, event: &Event, now: DateTime<Utc>) {
+    pub(super) fn apply_event(&mut self, event: &Event, now: DateTime<Utc>) {
         match event {
             Event::Members(members) => self.update_members(members, now),
             Event::Quorum(quorum) => self.update_quorum(*quorum, now),
             Event::Alarms(alarms) => self.update_alarms(alarms, now),
             Event::Schedules(schedules) => self.update_schedules(schedules, now),
-            Event::Catalog(catalog) => self.record_listing(catalog, now),
+            Event::Catalog(catalog) => self.record_repository_listing(catalog, now),
             Event::StoreFailed { error, next, next_parts, write, gone } => {
                 self.is_repository_gone = *gone;
                 let advice = Message::from_fields(next, next_parts);
@@ -164,7 +164,8 @@ impl ObservedState {
                 self.record_lock_outcome(schedule, *outcome, now);
             }
             Event::CaptureBegan { schedule } => {
-                self.capture = Some(CaptureStatus { schedule: schedule.clone(), since: now });
+                self.snapshot_in_progress =
+                    Some(CaptureStatus { schedule: schedule.clone(), since: now });
             }
             Event::Captured(captured) => self.record_snapshot(captured, now),
             Event::CaptureFailed { schedule, error, cause, again } => {
@@ -186,20 +187,20 @@ impl ObservedState {
                     // The verification was inconclusive, so the previous result still applies.
                     Verdict::Unchecked(reason) => {
                         let text = format!("Snapshot {id} could not be verified: {reason}");
-                        self.conditions.raise(&kinds::VERIFY_INCOMPLETE, "", text, now);
+                        self.active_warnings.raise(&kinds::VERIFY_INCOMPLETE, "", text, now);
                     }
                 }
             }
             Event::Pruned(totals) => {
                 self.last_prune = Some(prune_status(totals, now));
-                self.conditions.clear_all(&kinds::PRUNE_FAILED);
+                self.active_warnings.clear_kind(&kinds::PRUNE_FAILED);
                 self.record_store_success(now);
             }
             Event::PruneFailed { error } => {
                 let empty = prune_status(&PruneSummary::default(), now);
                 self.last_prune = Some(PruneStatus { error: Some(error.clone()), ..empty });
                 let text = format!("Pruning failed: {error}");
-                self.conditions.raise(&kinds::PRUNE_FAILED, "", text, now);
+                self.active_warnings.raise(&kinds::PRUNE_FAILED, "", text, now);
             }
             other => self.apply_maintenance_event(other, now),
         }
@@ -208,45 +209,51 @@ impl ObservedState {
     /// Applies an event about drills, replication or maintenance. Other events are passed on to
     /// [`Self::apply_agent_event`].
     fn apply_maintenance_event(&mut self, event: &Event, now: DateTime<Utc>) {
-        let conditions = &mut self.conditions;
+        let conditions = &mut self.active_warnings;
         match event {
             Event::Drills(drills) => {
                 self.drills = Arc::clone(drills);
-                conditions.clear_all(&kinds::DRILL_INCOMPLETE);
+                conditions.clear_kind(&kinds::DRILL_INCOMPLETE);
             }
             Event::DrillFailed { error } => {
                 conditions.raise(&kinds::DRILL_INCOMPLETE, "", error.clone(), now);
             }
             Event::Copies(replica) => {
-                self.replicas.insert(replica.repository.clone(), replica.clone());
+                self.snapshot_replication.insert(replica.repository.clone(), replica.clone());
             }
             Event::CopiesForgotten { repository } => {
-                self.replicas.remove(repository);
-                self.replicated_changes.remove(repository);
-                self.secondary_snapshots.remove(repository);
+                self.snapshot_replication.remove(repository);
+                self.archive_replication.remove(repository);
+                self.newest_secondary_snapshots.remove(repository);
             }
             Event::NewestInSecondary { repository, snapshot } => {
-                self.secondary_snapshots.remove(repository);
+                self.newest_secondary_snapshots.remove(repository);
                 if let Some(snapshot) = snapshot {
-                    self.secondary_snapshots.insert(repository.clone(), *snapshot);
+                    self.newest_secondary_snapshots.insert(repository.clone(), *snapshot);
                 }
             }
-            Event::ChangesCopied(changes) => self.update_replicated_changes(changes),
+            Event::ChangesCopied(changes) => self.update_archive_replication(changes),
             Event::Defragmented { member, result: Ok(_), .. } => {
                 conditions.clear(&kinds::DEFRAGMENT_FAILED, member);
             }
             Event::Defragmented { member, result: Err(error), .. } => {
                 let text = format!("Defragmentation of member {member} failed: {error}");
                 let kind = &kinds::DEFRAGMENT_FAILED;
-                conditions.raise_with_cause(kind, member, text, Some(Cause::Etcd), now);
+                conditions.raise_with_cause(
+                    kind,
+                    member,
+                    text,
+                    Some(WarningCause::EtcdFailure),
+                    now,
+                );
             }
-            Event::Compacted { result: Ok(_) } => conditions.clear_all(&kinds::COMPACT_FAILED),
+            Event::Compacted { result: Ok(_) } => conditions.clear_kind(&kinds::COMPACT_FAILED),
             Event::Compacted { result: Err(error) } => {
                 let text = format!("Compaction failed: {error}");
                 let kind = &kinds::COMPACT_FAILED;
-                conditions.raise_with_cause(kind, "", text, Some(Cause::Etcd), now);
+                conditions.raise_with_cause(kind, "", text, Some(WarningCause::EtcdFailure), now);
             }
-            Event::Stream(update) => self.update_archive(update, now),
+            Event::Stream(update) => self.update_change_archive(update, now),
             Event::Certificates(certificates) => self.update_certificates(certificates, now),
             Event::Quota { quota, size, left } => self.update_quota(*quota, *size, *left, now),
             other => self.apply_agent_event(other, now),
@@ -256,16 +263,16 @@ impl ObservedState {
     /// Applies an event about the agent itself or its environment. Other events are passed on to
     /// [`Self::apply_trust_event`].
     fn apply_agent_event(&mut self, event: &Event, now: DateTime<Utc>) {
-        let conditions = &mut self.conditions;
+        let conditions = &mut self.active_warnings;
         match event {
-            Event::Heartbeat { failure: None } => conditions.clear_all(&kinds::HEARTBEAT_FAILED),
+            Event::Heartbeat { failure: None } => conditions.clear_kind(&kinds::HEARTBEAT_FAILED),
             Event::Heartbeat { failure: Some(error) } => {
                 let text = format!("The heartbeat request failed: {error}");
                 conditions.raise(&kinds::HEARTBEAT_FAILED, "", text, now);
             }
             Event::Reloaded => {
                 self.config_problems.clear();
-                conditions.clear_all(&kinds::CONFIG_REJECTED);
+                conditions.clear_kind(&kinds::CONFIG_REJECTED);
             }
             Event::ReloadRefused { problems } => self.record_rejected_config(problems, now),
             Event::NameTwice { name } => {
@@ -274,7 +281,7 @@ impl ObservedState {
             }
             Event::ClockSkew { seconds } => self.update_clock_skew(*seconds, now),
             Event::WriteCondition { kept: true, .. } => {
-                conditions.clear_all(&kinds::NO_CONDITIONAL_WRITES);
+                conditions.clear_kind(&kinds::NO_CONDITIONAL_WRITES);
             }
             Event::WriteCondition { kept: false, expected } => {
                 let text = if *expected {
@@ -294,16 +301,16 @@ impl ObservedState {
     }
 
     /// Records a listing of the repository, and clears the conditions that it makes obsolete.
-    fn record_listing(&mut self, catalog: &CatalogSummary, now: DateTime<Utc>) {
-        self.stored = Some(StoredStatus {
+    fn record_repository_listing(&mut self, catalog: &CatalogSummary, now: DateTime<Utc>) {
+        self.repository_totals = Some(StoredStatus {
             snapshots: catalog.snapshots,
             bytes: catalog.images.listed,
             at: now,
             unlisted_images: catalog.images.unlisted_count,
             unlisted_bytes: catalog.images.unlisted,
         });
-        self.history.merge_listing(catalog, now);
-        self.update_last_comparison(&catalog.newest, now);
+        self.snapshot_history.merge_listing(catalog, now);
+        self.update_last_consistency_check(&catalog.newest, now);
         self.check_for_multiple_clusters(now);
 
         self.clear_superseded_snapshot_warnings();
@@ -314,31 +321,38 @@ impl ObservedState {
 
     /// Records a snapshot that this agent has saved, and raises or clears the related conditions.
     fn record_snapshot(&mut self, captured: &CapturedSnapshot, now: DateTime<Utc>) {
-        self.capture = None;
-        self.history.record_snapshot(captured, now);
+        self.snapshot_in_progress = None;
+        self.snapshot_history.record_snapshot(captured, now);
         self.local_cluster_id = captured.manifest.cluster_id.or(self.local_cluster_id);
-        self.compared_at = captured.manifest.last_full().map(|last| last.at).max(self.compared_at);
+        self.last_consistency_check_at =
+            captured.manifest.last_full().map(|last| last.at).max(self.last_consistency_check_at);
 
         if let Some(warning) = captured.lineage.notices_at(NoticeLevel::Warning).first() {
-            self.conditions.raise(&kinds::MULTIPLE_CLUSTERS, "", warning.message(), now);
+            self.active_warnings.raise(&kinds::MULTIPLE_CLUSTERS, "", warning.message(), now);
         }
         if !captured.failed_over {
-            self.write_error = None;
+            self.snapshot_write_error = None;
             self.record_store_success(now);
-            self.conditions.clear_all(&kinds::FAILOVER);
+            self.active_warnings.clear_kind(&kinds::FAILOVER);
         }
 
-        self.conditions.clear_all(&kinds::SNAPSHOT_FAILED);
-        self.conditions.clear_all(&kinds::SNAPSHOT_WARNING);
+        self.active_warnings.clear_kind(&kinds::SNAPSHOT_FAILED);
+        self.active_warnings.clear_kind(&kinds::SNAPSHOT_WARNING);
         let manifest = &captured.manifest;
         match manifest.suspect.first() {
-            None => self.conditions.clear_all(&kinds::SNAPSHOT_SUSPECT),
+            None => self.active_warnings.clear_kind(&kinds::SNAPSHOT_SUSPECT),
             Some(reason) => {
                 let text = format!("Snapshot {} is suspect: {reason}", manifest.id);
                 // If lost quorum is the only reason, the no-quorum warning already covers it.
                 let only_lacked_quorum = manifest.suspect.len() == 1 && captured.without_quorum;
-                let cause = only_lacked_quorum.then_some(Cause::NoQuorum);
-                self.conditions.raise_with_cause(&kinds::SNAPSHOT_SUSPECT, "", text, cause, now);
+                let cause = only_lacked_quorum.then_some(WarningCause::NoQuorum);
+                self.active_warnings.raise_with_cause(
+                    &kinds::SNAPSHOT_SUSPECT,
+                    "",
+                    text,
+                    cause,
+                    now,
+                );
             }
         }
 
@@ -347,8 +361,8 @@ impl ObservedState {
         let notices = captured.notices();
         let other_notices = notices.iter().filter(|notice| !notice.is(NoticeKind::SnapshotSuspect));
         for notice in other_notices.take(5) {
-            let cause = has_unreached_members.then_some(Cause::NoQuorum);
-            self.conditions.raise_with_cause(
+            let cause = has_unreached_members.then_some(WarningCause::NoQuorum);
+            self.active_warnings.raise_with_cause(
                 &kinds::SNAPSHOT_WARNING,
                 &notice.text,
                 notice.message(),
@@ -371,18 +385,24 @@ impl ObservedState {
     /// Clears the warnings about this agent's last snapshot once any agent has saved a newer
     /// restorable one.
     fn clear_superseded_snapshot_warnings(&mut self) {
-        let newest = self.history.newest(self.local_cluster_id).map(|snapshot| snapshot.id);
+        let newest = self
+            .snapshot_history
+            .newest_restorable(self.local_cluster_id)
+            .map(|snapshot| snapshot.id);
         if newest > self.last_saved_snapshot {
-            self.conditions.clear_all(&kinds::SNAPSHOT_SUSPECT);
-            self.conditions.clear_all(&kinds::SNAPSHOT_WARNING);
+            self.active_warnings.clear_kind(&kinds::SNAPSHOT_SUSPECT);
+            self.active_warnings.clear_kind(&kinds::SNAPSHOT_WARNING);
         }
     }
 
     /// Clears the warnings about failed snapshots once any agent has saved a newer snapshot.
     fn clear_superseded_failures(&mut self) {
-        let newest = self.history.newest(self.local_cluster_id).map(|snapshot| snapshot.id.time());
-        if self.last_failure.as_ref().is_some_and(|failure| newest > Some(failure.at)) {
-            self.conditions.clear_all(&kinds::SNAPSHOT_FAILED);
+        let newest = self
+            .snapshot_history
+            .newest_restorable(self.local_cluster_id)
+            .map(|snapshot| snapshot.id.time());
+        if self.last_snapshot_failure.as_ref().is_some_and(|failure| newest > Some(failure.at)) {
+            self.active_warnings.clear_kind(&kinds::SNAPSHOT_FAILED);
         }
     }
 
@@ -394,16 +414,16 @@ impl ObservedState {
         will_retry: bool,
         now: DateTime<Utc>,
     ) {
-        self.capture = None;
+        self.snapshot_in_progress = None;
         let error = truncate_text(error);
-        self.last_failure = Some(FailureStatus {
+        self.last_snapshot_failure = Some(FailureStatus {
             at: now,
             schedule: schedule.map(str::to_owned),
             error: error.clone(),
         });
         // A scheduled run counts as one failure, however often it is retried.
         if !will_retry {
-            self.history.record_failure(schedule, &error, now);
+            self.snapshot_history.record_failure(schedule, &error, now);
         }
 
         let description = schedule.map_or("An on-demand snapshot".to_owned(), |name| {
@@ -416,32 +436,38 @@ impl ObservedState {
         let subject = schedule.unwrap_or_default();
         match cause {
             // The storage condition reports this error, with more specific advice.
-            FailureCause::Store => self.conditions.clear(kind, subject),
+            FailureCause::Store => self.active_warnings.clear(kind, subject),
             FailureCause::Etcd => {
-                self.conditions.raise_with_cause(kind, subject, text, Some(Cause::Etcd), now);
+                self.active_warnings.raise_with_cause(
+                    kind,
+                    subject,
+                    text,
+                    Some(WarningCause::EtcdFailure),
+                    now,
+                );
             }
-            FailureCause::Other => self.conditions.raise(kind, subject, text, now),
+            FailureCause::Other => self.active_warnings.raise(kind, subject, text, now),
         }
     }
 
     fn record_verification(&mut self, result: VerifyStatus, now: DateTime<Utc>) {
-        self.conditions.clear_all(&kinds::VERIFY_INCOMPLETE);
-        self.history.record_verification(result.id, result.failure.is_none());
+        self.active_warnings.clear_kind(&kinds::VERIFY_INCOMPLETE);
+        self.snapshot_history.record_verification(result.id, result.failure.is_none());
 
         match &result.failure {
             Some(failure) => {
                 let text = format!("Snapshot {} is corrupt: {failure}", result.id);
-                self.conditions.raise(&kinds::SNAPSHOT_CORRUPT, result.id, text, now);
+                self.active_warnings.raise(&kinds::SNAPSHOT_CORRUPT, result.id, text, now);
             }
             // An intact snapshot supersedes all older corrupt ones.
             None => {
                 let is_newer =
                     |subject: &str| subject.parse().is_ok_and(|id: SnapshotId| id > result.id);
-                self.conditions.retain(&kinds::SNAPSHOT_CORRUPT, is_newer);
+                self.active_warnings.retain_subjects(&kinds::SNAPSHOT_CORRUPT, is_newer);
             }
         }
 
-        self.last_verify =
+        self.last_verification =
             Some(VerifyStatus { failure: result.failure.as_deref().map(truncate_text), ..result });
     }
 
@@ -452,7 +478,7 @@ impl ObservedState {
 
         let first = self.config_problems.first().map_or("no reason given", String::as_str);
         let text = format!("The new configuration was rejected: {first}");
-        self.conditions.raise(&kinds::CONFIG_REJECTED, "", text, now);
+        self.active_warnings.raise(&kinds::CONFIG_REJECTED, "", text, now);
     }
 }
 

@@ -10,32 +10,35 @@ use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{MemberId, Message, NodePhase, RaftIndex, Subcommand, message};
 use tokio::time::{Instant, sleep};
 
-use super::{NextAction, SupervisorLoop};
+use super::{SupervisorAction, SupervisorLoop};
 use crate::Error;
 
 /// The uptime after which an exit of etcd starts a new series of failures.
 const MIN_STABLE_UPTIME: Duration = Duration::from_secs(600);
 /// The time for which the removal of the member from its cluster is retried.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
+const LEAVE_CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time that a member may be without a leader before this is reported as a loss of quorum.
 /// Startup and a leader election take less time.
 const MAX_ELECTION_TIME: Duration = Duration::from_secs(10);
 
 /// The event that ended the monitoring of a member.
-enum MonitorOutcome {
+enum MemberMonitorOutcome {
     /// etcd exited. The string describes how.
     Exited(String),
     /// An operator submitted a request.
-    OrderReceived(Order),
+    OperatorRequest(Order),
     /// The cluster was recovered without this member, which must rejoin it.
-    Superseded(NextAction),
+    LeftOutOfRecovery(SupervisorAction),
 }
 
 impl SupervisorLoop {
     /// Monitors a running member until it exits, an operator submits a request, or its cluster is
     /// recovered without it.
-    pub(super) async fn monitor_member(&mut self, mut member: Box<DetachedMember>) -> NextAction {
+    pub(super) async fn monitor_member(
+        &mut self,
+        mut member: Box<DetachedMember>,
+    ) -> SupervisorAction {
         let started_at = Instant::now();
         let pid = member.id();
         let (reason, advice) = self.running_status(None);
@@ -44,9 +47,9 @@ impl SupervisorLoop {
         let mut last_served_at = Instant::now();
         let outcome = loop {
             tokio::select! {
-                exit_status = member.wait_for_exit() => break MonitorOutcome::Exited(exit_status),
-                order = self.wait_for_order() => break MonitorOutcome::OrderReceived(order),
-                health = self.wait_and_probe() => {
+                exit_status = member.wait_for_exit() => break MemberMonitorOutcome::Exited(exit_status),
+                order = self.wait_for_operator_request() => break MemberMonitorOutcome::OperatorRequest(order),
+                health = self.wait_and_probe_member() => {
                     let warning = match health {
                         MemberHealth::Serving(warning) => {
                             last_served_at = Instant::now();
@@ -56,10 +59,10 @@ impl SupervisorLoop {
                             if last_served_at.elapsed() < MAX_ELECTION_TIME => continue,
                         MemberHealth::Leaderless(warning) => Some(warning),
                         MemberHealth::Unknown => continue,
-                        MemberHealth::Superseded(next) => break MonitorOutcome::Superseded(next),
+                        MemberHealth::LeftOutOfRecovery(next) => break MemberMonitorOutcome::LeftOutOfRecovery(next),
                     };
                     let (reason, advice) = self.running_status(warning);
-                    if !self.is_last_reported(NodePhase::Running, &reason) {
+                    if !self.is_status_unchanged(NodePhase::Running, &reason) {
                         self.report_status(NodePhase::Running, &reason, advice, Some(pid));
                     }
                 }
@@ -67,21 +70,21 @@ impl SupervisorLoop {
         };
 
         match outcome {
-            MonitorOutcome::Exited(exit_status) => {
-                self.handle_exit(&exit_status, started_at.elapsed())
+            MemberMonitorOutcome::Exited(exit_status) => {
+                self.handle_etcd_exit(&exit_status, started_at.elapsed())
             }
-            MonitorOutcome::Superseded(next) => {
+            MemberMonitorOutcome::LeftOutOfRecovery(next) => {
                 tracing::warn!(
                     "the cluster was recovered without this member; rejoining as a new member"
                 );
                 member.stop(self.supervisor.settings.config.node.grace.0).await;
                 next
             }
-            MonitorOutcome::OrderReceived(Order::Leave) => self.leave_cluster(member).await,
-            MonitorOutcome::OrderReceived(order) => {
+            MemberMonitorOutcome::OperatorRequest(Order::Leave) => self.leave_cluster(member).await,
+            MemberMonitorOutcome::OperatorRequest(order) => {
                 let order = format!("{order:?}");
                 tracing::warn!(order, "ignoring the request because etcd is running");
-                NextAction::Monitor(member)
+                SupervisorAction::MonitorMember(member)
             }
         }
     }
@@ -90,7 +93,7 @@ impl SupervisorLoop {
     /// warning from the data check.
     fn running_status(&self, warning: Option<MemberWarning>) -> MemberWarning {
         let data_warning = || {
-            self.data_warning
+            self.data_check_warning
                 .as_ref()
                 .map(|finding| (finding.message.clone(), finding.advice.clone().into()))
         };
@@ -102,13 +105,13 @@ impl SupervisorLoop {
 
     /// Schedules a restart after etcd has exited unexpectedly. Restarts are unlimited, because a
     /// full disk or a port conflict may clear up while no operator is present.
-    fn handle_exit(&mut self, exit_status: &str, uptime: Duration) -> NextAction {
+    fn handle_etcd_exit(&mut self, exit_status: &str, uptime: Duration) -> SupervisorAction {
         if uptime >= MIN_STABLE_UPTIME {
-            self.failures = None;
+            self.failure_streak = None;
         }
 
         let mut why = format!("etcd exited unexpectedly ({exit_status})");
-        let count = self.failures.map_or(1, |failures| failures.count.saturating_add(1));
+        let count = self.failure_streak.map_or(1, |failures| failures.count.saturating_add(1));
         let is_crash_looping = count > self.supervisor.settings.config.node.restarts;
         if is_crash_looping {
             why = format!("{why}, {count} times in a row");
@@ -124,21 +127,21 @@ impl SupervisorLoop {
     }
 
     /// Removes the member from its cluster permanently, stops it, and moves its data aside.
-    async fn leave_cluster(&mut self, mut member: Box<DetachedMember>) -> NextAction {
+    async fn leave_cluster(&mut self, mut member: Box<DetachedMember>) -> SupervisorAction {
         let removal = async {
             let record = self.state_dir.record().map_err(|error| error.to_string())?;
             let record = record.ok_or_else(|| "the member list is not known yet".to_owned())?;
             let connect =
                 self.supervisor.settings.own_member().map_err(|error| error.to_string())?;
 
-            let deadline = Instant::now() + LEAVE_TIMEOUT;
+            let deadline = Instant::now() + LEAVE_CLUSTER_TIMEOUT;
             let result = loop {
-                match request_removal(&connect, &record).await {
+                match request_member_removal(&connect, &record).await {
                     // etcd rejects membership changes until all members have been connected for a
                     // few seconds.
                     Err(obstacle) if obstacle.is_transient() && Instant::now() < deadline => {
                         tracing::info!(%obstacle, "cannot leave the cluster yet; retrying");
-                        sleep(PROBE_INTERVAL).await;
+                        sleep(MEMBER_PROBE_INTERVAL).await;
                     }
                     result => break result,
                 }
@@ -149,7 +152,7 @@ impl SupervisorLoop {
             Ok(record) => record,
             Err(why) => {
                 tracing::error!(why, "cannot leave the cluster");
-                return NextAction::Monitor(member);
+                return SupervisorAction::MonitorMember(member);
             }
         };
 
@@ -166,14 +169,18 @@ impl SupervisorLoop {
         }
 
         let advice = message!["To rejoin the cluster, run ", Subcommand::NodeReplace, "."];
-        NextAction::AwaitOperator { reason: reason.to_owned(), advice }
+        SupervisorAction::AwaitOperator { reason: reason.to_owned(), advice }
     }
 }
 
 /// Asks the other members to remove this member. Fails if they would lose quorum.
-async fn request_removal(connect: &ConnectOptions, record: &MemberRecord) -> Result<(), Obstacle> {
+async fn request_member_removal(
+    connect: &ConnectOptions,
+    record: &MemberRecord,
+) -> Result<(), Obstacle> {
     let others =
-        OtherMembers::query(connect, &other_client_urls(record), Some(record.member_id)).await?;
+        OtherMembers::query(connect, &other_members_client_urls(record), Some(record.member_id))
+            .await?;
     others.leave(record.member_id).await
 }
 
@@ -181,10 +188,10 @@ async fn request_removal(connect: &ConnectOptions, record: &MemberRecord) -> Res
 // caught up as a learner, and registers its new peer URLs if it has moved.
 
 /// The interval between probes of a running member.
-const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+const MEMBER_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// The probe interval while the member awaits promotion or its new address is not yet registered.
 /// It is short because another member may move next.
-const FAST_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const FAST_MEMBER_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A problem of a running member, and the advice for fixing it.
 pub(super) type MemberWarning = (String, Message);
@@ -198,20 +205,20 @@ pub(super) enum MemberHealth {
     /// The probe gave no result to report, for example because the member did not respond.
     Unknown,
     /// The cluster was recovered without this member, which must rejoin it.
-    Superseded(NextAction),
+    LeftOutOfRecovery(SupervisorAction),
 }
 
 impl SupervisorLoop {
     /// Waits for one probe interval, and then probes the member. A failed probe is not an error,
     /// because the next probe retries.
-    pub(super) async fn wait_and_probe(&self) -> MemberHealth {
+    pub(super) async fn wait_and_probe_member(&self) -> MemberHealth {
         let record = self.state_dir.record().ok().flatten();
         let is_joining =
             record.as_ref().is_some_and(|record| record.raft_index == RaftIndex::default());
-        let interval = if is_joining || self.has_moved(record.as_ref()) {
-            FAST_PROBE_INTERVAL
+        let interval = if is_joining || self.have_peer_urls_changed(record.as_ref()) {
+            FAST_MEMBER_PROBE_INTERVAL
         } else {
-            PROBE_INTERVAL
+            MEMBER_PROBE_INTERVAL
         };
         sleep(interval).await;
 
@@ -272,7 +279,8 @@ impl SupervisorLoop {
         member: MemberId,
     ) -> MemberHealth {
         let promotion = async {
-            let peers = OtherMembers::query(connect, &other_client_urls(record), None).await?;
+            let peers =
+                OtherMembers::query(connect, &other_members_client_urls(record), None).await?;
             if peers.is_learner(member) { peers.promote(member).await.map(Some) } else { Ok(None) }
         };
         match promotion.await {
@@ -295,7 +303,7 @@ impl SupervisorLoop {
 
     /// Returns `true` if the configured peer URLs have changed since they were registered with the
     /// cluster.
-    fn has_moved(&self, record: Option<&MemberRecord>) -> bool {
+    fn have_peer_urls_changed(&self, record: Option<&MemberRecord>) -> bool {
         let recorded = record.and_then(|record| record.advertised.as_ref());
         let configured = self.supervisor.etcd.advertised_peer_urls();
         recorded.is_some() && configured.is_some() && recorded != configured.as_ref()
@@ -321,7 +329,7 @@ impl SupervisorLoop {
         let registered = registered.join(",");
         let urls = configured.join(",");
         let manual_command = format!("etcdctl member update {id} --peer-urls={urls}");
-        if !self.has_moved(record) {
+        if !self.have_peer_urls_changed(record) {
             let message = format!("its registered peer URL is {registered} instead of {urls}");
             let advice = message![
                 "If the configured address is correct, run ",
@@ -357,11 +365,11 @@ impl SupervisorLoop {
     /// Returns the health of a member that has no leader. First checks whether its cluster was
     /// recovered without it.
     async fn diagnose_leaderless(&self, record: &MemberRecord, problem: &str) -> MemberHealth {
-        if let Some(next) = self.rejoin_if_superseded(record).await {
-            return MemberHealth::Superseded(next);
+        if let Some(next) = self.rejoin_if_left_out_of_recovery(record).await {
+            return MemberHealth::LeftOutOfRecovery(next);
         }
 
-        if !self.has_moved(Some(record)) {
+        if !self.have_peer_urls_changed(Some(record)) {
             let advice = message![
                 "Start the other members, or fix the network between the members. If the other \
                  members are permanently lost, see ",
@@ -393,8 +401,11 @@ impl SupervisorLoop {
         // Keep the old URLs until the cluster has the new ones, so that the move stays detectable.
         let is_registered =
             registered_peer_urls(&members, status.member_id).is_some_and(|urls| urls == configured);
-        let advertised =
-            if is_registered || !self.has_moved(previous) { Some(configured) } else { recorded };
+        let advertised = if is_registered || !self.have_peer_urls_changed(previous) {
+            Some(configured)
+        } else {
+            recorded
+        };
 
         let is_unchanged = previous.is_some_and(|previous| {
             (previous.member_id, previous.cluster_id) == (status.member_id, status.cluster_id)
@@ -433,7 +444,7 @@ fn registered_peer_urls(members: &[Member], member: MemberId) -> Option<Vec<Stri
 }
 
 /// Returns the client URLs of all other members in `record`.
-pub(super) fn other_client_urls(record: &MemberRecord) -> Vec<String> {
+pub(super) fn other_members_client_urls(record: &MemberRecord) -> Vec<String> {
     let others = record.members.iter().filter(|member| member.id != record.member_id);
     others.flat_map(|member| member.client_urls.clone()).collect()
 }

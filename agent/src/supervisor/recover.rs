@@ -26,21 +26,21 @@ use etcdr_schemas::{
 };
 use tokio::time::sleep;
 
-use super::monitoring::other_client_urls;
-use super::{NextAction, SupervisorLoop, create_data_dir};
+use super::monitoring::other_members_client_urls;
+use super::{SupervisorAction, SupervisorLoop, create_data_dir};
 use crate::Error;
 
 /// The delay after a failure to replay the change archive. It is long because each attempt reads
 /// all archived changes.
-const REPLAY_RETRY_DELAY: Duration = Duration::from_secs(60);
+const ARCHIVE_REPLAY_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// The maximum number of successive recoveries that a supervisor follows after being offline.
-const MAX_CHAINED_PLANS: usize = 16;
+const MAX_CHAINED_RECOVERIES: usize = 16;
 
 /// The error message of a failed recovery step, and the advice for the operator.
 type RecoveryFailure = (String, Message);
 
-fn to_failure(error: &(impl etcdr_schemas::Diagnose + ?Sized)) -> RecoveryFailure {
+fn to_recovery_failure(error: &(impl etcdr_schemas::Diagnose + ?Sized)) -> RecoveryFailure {
     (error.to_string(), error.diagnosis().advice())
 }
 
@@ -53,7 +53,7 @@ impl SupervisorLoop {
     /// Returns `true` if `obstacle` calls for a cluster recovery: the other members cannot add this
     /// member, or they already form a new cluster. A recovery also requires the member's local
     /// state.
-    pub(super) const fn can_recover(
+    pub(super) const fn needs_cluster_recovery(
         &self,
         obstacle: &Obstacle,
         record: Option<&MemberRecord>,
@@ -70,18 +70,21 @@ impl SupervisorLoop {
 
     /// Checks once for a confirmed recovery plan, and executes it. Returns `None` if the caller
     /// should check again later.
-    pub(super) async fn try_recover(
+    pub(super) async fn try_recover_cluster(
         &mut self,
         reason: &str,
         obstacle: &Obstacle,
         record: Option<&MemberRecord>,
-    ) -> Option<NextAction> {
+    ) -> Option<SupervisorAction> {
         let record = record?;
         match self.declare_loss_and_find_plan(reason, record).await {
-            Ok(Some(plan)) => Some(self.execute_plan(reason, record, &plan).await),
+            Ok(Some(plan)) => Some(self.execute_recovery_plan(reason, record, &plan).await),
             Ok(None) if matches!(obstacle, Obstacle::OtherCluster(_)) => {
-                let advice = obstacle_advice(obstacle);
-                Some(NextAction::AwaitOperator { reason: format!("{reason}; {obstacle}"), advice })
+                let advice = rejoin_obstacle_advice(obstacle);
+                Some(SupervisorAction::AwaitOperator {
+                    reason: format!("{reason}; {obstacle}"),
+                    advice,
+                })
             }
             Ok(None) => {
                 let advice = message![
@@ -103,7 +106,7 @@ impl SupervisorLoop {
 
     async fn open_repository(&self) -> Result<Repository, RecoveryFailure> {
         let opened = self.supervisor.settings.open().await;
-        opened.map_err(|error| to_failure(&error))
+        opened.map_err(|error| to_recovery_failure(&error))
     }
 
     /// Declares the loss of the member's data in the repository, and returns the confirmed recovery
@@ -117,7 +120,7 @@ impl SupervisorLoop {
         let now = (self.supervisor.clock)();
         let cluster = &settings.config.cluster;
         let repository = self.open_repository().await?;
-        let signing_key = settings.signing_key().map_err(|error| to_failure(&error))?;
+        let signing_key = settings.signing_key().map_err(|error| to_recovery_failure(&error))?;
 
         let loss = LossDeclaration {
             format: RECOVERY_FORMAT,
@@ -130,32 +133,32 @@ impl SupervisorLoop {
             declared_at: now,
         };
         let declared = repository.declare_loss(cluster, &loss, signing_key.as_ref()).await;
-        declared.map_err(|error| to_failure(&error))?;
+        declared.map_err(|error| to_recovery_failure(&error))?;
 
         let plan = read_confirmed_plan(&repository, cluster, record.cluster_id).await;
-        let plan = plan.map_err(|error| to_failure(&error))?;
+        let plan = plan.map_err(|error| to_recovery_failure(&error))?;
         if plan.is_some() || !settings.config.node.recover_unasked {
             return Ok(plan);
         }
 
-        let proposal = self.create_proposal(&repository, record.cluster_id, now).await?;
+        let proposal = self.create_recovery_proposal(&repository, record.cluster_id, now).await?;
         let proposed =
             repository.propose_recovery(cluster, &proposal.plan, signing_key.as_ref()).await;
-        proposed.map_err(|error| to_failure(&error))?;
+        proposed.map_err(|error| to_recovery_failure(&error))?;
         // Read the plan back, because another supervisor's proposal may have been stored first.
         let plan = read_confirmed_plan(&repository, cluster, record.cluster_id).await;
-        plan.map_err(|error| to_failure(&error))
+        plan.map_err(|error| to_recovery_failure(&error))
     }
 
     /// Creates a recovery plan that needs no confirmation from an operator.
-    async fn create_proposal(
+    async fn create_recovery_proposal(
         &self,
         repository: &Repository,
         lost_cluster: ClusterId,
         now: DateTime<Utc>,
     ) -> Result<Proposal, RecoveryFailure> {
         let settings = &self.supervisor.settings;
-        let identities = settings.identities().map_err(|error| to_failure(&error))?;
+        let identities = settings.identities().map_err(|error| to_recovery_failure(&error))?;
         let folding = PointInTimeImport {
             settings,
             room: self.supervisor.etcd.data_dir().to_owned(),
@@ -177,11 +180,11 @@ impl SupervisorLoop {
             token: format!("etcdr-{}", self.supervisor.disk_id),
             now,
         };
-        let proposal = proposing.propose().await.map_err(|error| to_failure(&error))?;
+        let proposal = proposing.propose().await.map_err(|error| to_recovery_failure(&error))?;
 
         let Some(error) = &proposal.left_out else { return Ok(proposal) };
         // The plan would lose archived changes. Leave that decision to an operator, or retry later.
-        sleep(REPLAY_RETRY_DELAY).await;
+        sleep(ARCHIVE_REPLAY_RETRY_DELAY).await;
         let snapshot = proposal.plan.snapshot;
         let reason =
             format!("cannot restore the changes archived after snapshot {snapshot}: {error}");
@@ -195,15 +198,15 @@ impl SupervisorLoop {
         ))
     }
 
-    async fn execute_plan(
+    async fn execute_recovery_plan(
         &mut self,
         reason: &str,
         record: &MemberRecord,
         plan: &RecoveryPlan,
-    ) -> NextAction {
+    ) -> SupervisorAction {
         let status = format!("restoring snapshot {}", plan.snapshot);
         self.report_status(NodePhase::Recovering, &status, "", None);
-        match self.restore_plan(reason, record, plan).await {
+        match self.restore_planned_snapshot(reason, record, plan).await {
             Ok(next) => next,
             // The cause may be temporary, such as a storage outage or a full disk.
             Err((error, advice)) => self.retry_with_backoff(format!("{reason}; {error}"), advice),
@@ -212,28 +215,28 @@ impl SupervisorLoop {
 
     /// Restores the planned snapshot. If this member is not in the plan or has already started from
     /// it, joins the recovered cluster as a new member instead.
-    async fn restore_plan(
+    async fn restore_planned_snapshot(
         &self,
         reason: &str,
         record: &MemberRecord,
         plan: &RecoveryPlan,
-    ) -> Result<NextAction, RecoveryFailure> {
+    ) -> Result<SupervisorAction, RecoveryFailure> {
         let etcd = &self.supervisor.etcd;
         let cluster = &self.supervisor.settings.config.cluster;
         let repository = self.open_repository().await?;
         let member_name = etcd.name();
 
         let started = repository.has_started(cluster, plan, &member_name).await;
-        let started = started.map_err(|error| to_failure(&error))?;
+        let started = started.map_err(|error| to_recovery_failure(&error))?;
         if started || !plan.members.iter().any(|member| member.name == member_name) {
             // The member may have voted since then, and restoring the snapshot again would erase
             // its vote.
-            let latest = self.find_latest_plan(&repository, plan).await?;
-            return Ok(self.join_recovered(reason, &latest));
+            let latest = self.find_latest_recovery_plan(&repository, plan).await?;
+            return Ok(self.join_recovered_cluster(reason, &latest));
         }
 
         // Validate the plan against this supervisor's own computation before moving any data.
-        let prepared = self.validate_plan(&repository, plan).await?;
+        let prepared = self.validate_recovery_plan(&repository, plan).await?;
         let io_failure = |error: io::Error| {
             (
                 error.to_string(),
@@ -248,19 +251,19 @@ impl SupervisorLoop {
             .map_err(io_failure)?;
 
         let restored = prepared.carry_out(etcd, self.supervisor.clock.clone()).await;
-        restored.map_err(|error| to_failure(&error))?;
+        restored.map_err(|error| to_recovery_failure(&error))?;
         self.finish_recovery(record, plan, &repository).await
     }
 
     /// Checks that `plan` matches what this supervisor computes from the repository, and prepares
     /// the restore.
-    async fn validate_plan(
+    async fn validate_recovery_plan(
         &self,
         repository: &Repository,
         plan: &RecoveryPlan,
     ) -> Result<PreparedRestore, RecoveryFailure> {
         let settings = &self.supervisor.settings;
-        let identities = settings.identities().map_err(|error| to_failure(&error))?;
+        let identities = settings.identities().map_err(|error| to_recovery_failure(&error))?;
         let etcd = &self.supervisor.etcd;
         let cluster = &settings.config.cluster;
         let memory = Memory::from_settings(settings);
@@ -268,25 +271,25 @@ impl SupervisorLoop {
         let prepared =
             PreparedRestore::new(repository, (cluster, plan), etcd, &identities, &memory, now)
                 .await;
-        prepared.map_err(|error| to_failure(&error))
+        prepared.map_err(|error| to_recovery_failure(&error))
     }
 
     /// Follows successive recovery plans from `plan` and returns the last one, because a recovered
     /// cluster may have been lost and recovered again. Without a public key, each plan is
     /// validated.
-    async fn find_latest_plan(
+    async fn find_latest_recovery_plan(
         &self,
         repository: &Repository,
         plan: &RecoveryPlan,
     ) -> Result<RecoveryPlan, RecoveryFailure> {
         let config = &self.supervisor.settings.config;
         let mut latest = plan.clone();
-        for _ in 0..MAX_CHAINED_PLANS {
+        for _ in 0..MAX_CHAINED_RECOVERIES {
             if config.repository.public_key.is_none() {
-                drop(self.validate_plan(repository, &latest).await?);
+                drop(self.validate_recovery_plan(repository, &latest).await?);
             }
             let next = read_confirmed_plan(repository, &config.cluster, latest.cluster_id).await;
-            match next.map_err(|error| to_failure(&error))? {
+            match next.map_err(|error| to_recovery_failure(&error))? {
                 Some(next) => latest = next,
                 None => break,
             }
@@ -301,7 +304,7 @@ impl SupervisorLoop {
         record: &MemberRecord,
         plan: &RecoveryPlan,
         repository: &Repository,
-    ) -> Result<NextAction, RecoveryFailure> {
+    ) -> Result<SupervisorAction, RecoveryFailure> {
         let cluster = &self.supervisor.settings.config.cluster;
         let member_name = self.supervisor.etcd.name();
         let io_failure = |error: io::Error| {
@@ -312,7 +315,7 @@ impl SupervisorLoop {
         };
 
         let recorded = repository.record_started(cluster, plan, &member_name).await;
-        recorded.map_err(|error| to_failure(&error))?;
+        recorded.map_err(|error| to_recovery_failure(&error))?;
 
         let member = plan.members.iter().find(|member| member.name == member_name);
         let member_id = member.map_or(record.member_id, |member| member.id);
@@ -331,7 +334,7 @@ impl SupervisorLoop {
             at: (self.supervisor.clock)(),
         };
         self.state_dir.write_record(&new_record).map_err(io_failure)?;
-        Ok(NextAction::Start(StartMode::Continued))
+        Ok(SupervisorAction::StartEtcd(StartMode::Continued))
     }
 
     /// Completes an interrupted recovery, if the unrecognized data in the data directory was
@@ -340,7 +343,7 @@ impl SupervisorLoop {
         &mut self,
         member: MemberId,
         cluster: ClusterId,
-    ) -> Option<NextAction> {
+    ) -> Option<SupervisorAction> {
         let record =
             self.state_dir.record().ok().flatten().filter(|_| self.is_recovery_enabled())?;
         let repository = self.open_repository().await.ok()?;
@@ -357,12 +360,12 @@ impl SupervisorLoop {
     }
 
     /// Returns the action that joins the recovered cluster as a new member.
-    fn join_recovered(&self, reason: &str, plan: &RecoveryPlan) -> NextAction {
+    fn join_recovered_cluster(&self, reason: &str, plan: &RecoveryPlan) -> SupervisorAction {
         let member_name = self.supervisor.etcd.name();
         let others = plan.members.iter().filter(|member| member.name != member_name);
         let endpoints = others.flat_map(|member| member.client_urls.clone()).collect();
         let recovered_cluster = Some(plan.cluster_id);
-        NextAction::Replace {
+        SupervisorAction::ReplaceMember {
             reason: reason.to_owned(),
             endpoints,
             is_requested: true,
@@ -372,7 +375,10 @@ impl SupervisorLoop {
 
     /// Returns the action that rejoins the cluster, if the cluster was recovered without this
     /// member. This requires a signed recovery plan and a response from the new cluster.
-    pub(super) async fn rejoin_if_superseded(&self, record: &MemberRecord) -> Option<NextAction> {
+    pub(super) async fn rejoin_if_left_out_of_recovery(
+        &self,
+        record: &MemberRecord,
+    ) -> Option<SupervisorAction> {
         let settings = &self.supervisor.settings;
         if !self.is_recovery_enabled() || settings.config.repository.public_key.is_none() {
             return None;
@@ -384,7 +390,7 @@ impl SupervisorLoop {
             let Some(plan) = repository.recovery_plan(name, record.cluster_id).await? else {
                 return Ok(None);
             };
-            Ok::<_, Error>(self.find_latest_plan(&repository, &plan).await.ok())
+            Ok::<_, Error>(self.find_latest_recovery_plan(&repository, &plan).await.ok())
         };
         let plan = lookup.await.ok().flatten()?;
 
@@ -395,7 +401,7 @@ impl SupervisorLoop {
         if others.cluster_id() != plan.cluster_id {
             return None;
         }
-        Some(self.join_recovered("the cluster was recovered without this member", &plan))
+        Some(self.join_recovered_cluster("the cluster was recovered without this member", &plan))
     }
 }
 
@@ -413,9 +419,9 @@ impl SupervisorLoop {
         endpoints: &[String],
         is_requested: bool,
         recovered_cluster: Option<ClusterId>,
-    ) -> NextAction {
+    ) -> SupervisorAction {
         self.report_status(NodePhase::Joining, reason, "", None);
-        self.data_warning = None;
+        self.data_check_warning = None;
 
         let record = match self.state_dir.record() {
             Ok(record) => record,
@@ -429,7 +435,7 @@ impl SupervisorLoop {
             }
         };
 
-        let recorded_urls = record.iter().flat_map(other_client_urls);
+        let recorded_urls = record.iter().flat_map(other_members_client_urls);
         let endpoints: Vec<String> = endpoints.iter().cloned().chain(recorded_urls).collect();
         // This member never belonged to a recovered cluster, so its old IDs do not apply there.
         let previous = record.as_ref().filter(|_| recovered_cluster.is_none());
@@ -445,7 +451,7 @@ impl SupervisorLoop {
                 Ok(Step::Start { member, cluster, members, initial_cluster }) => {
                     let ids = (member, cluster);
                     return match self.prepare_new_member(reason, record.as_ref(), ids, members) {
-                        Ok(()) => NextAction::Start(StartMode::Joining(initial_cluster)),
+                        Ok(()) => SupervisorAction::StartEtcd(StartMode::Joining(initial_cluster)),
                         Err(error) => self.retry_soon(
                             &error.to_string(),
                             "Fix the reported error. The supervisor retries automatically.",
@@ -454,9 +460,11 @@ impl SupervisorLoop {
                 }
                 Ok(step) => tracing::info!(?step, "completed a step of rejoining the cluster"),
                 Err(obstacle)
-                    if self.is_recovery_enabled() && self.can_recover(&obstacle, previous) =>
+                    if self.is_recovery_enabled()
+                        && self.needs_cluster_recovery(&obstacle, previous) =>
                 {
-                    if let Some(next) = self.try_recover(reason, &obstacle, previous).await {
+                    if let Some(next) = self.try_recover_cluster(reason, &obstacle, previous).await
+                    {
                         return next;
                     }
                     sleep(REJOIN_POLL_INTERVAL).await;
@@ -474,9 +482,9 @@ impl SupervisorLoop {
                     sleep(REJOIN_POLL_INTERVAL).await;
                 }
                 Err(obstacle) => {
-                    let advice = obstacle_advice(&obstacle).to_owned();
+                    let advice = rejoin_obstacle_advice(&obstacle).to_owned();
                     let reason = format!("{reason}; {obstacle}");
-                    return NextAction::AwaitOperator { reason, advice };
+                    return SupervisorAction::AwaitOperator { reason, advice };
                 }
             }
         }
@@ -539,7 +547,7 @@ impl SupervisorLoop {
 }
 
 /// Returns the advice for an operator whose member cannot rejoin because of `obstacle`.
-fn obstacle_advice(obstacle: &Obstacle) -> Message {
+fn rejoin_obstacle_advice(obstacle: &Obstacle) -> Message {
     match obstacle {
         Obstacle::Alone => {
             message![

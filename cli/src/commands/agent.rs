@@ -95,7 +95,7 @@ impl Request {
             Self::Ready(args) => args.run(global).await,
             Self::HostTools(args) => args.run(stop).await,
             Self::Defragment { force, agent } => {
-                let client = agent.files.connect(agent.agent.as_deref(), global).await?;
+                let client = agent.files.connect_to_agent(agent.agent.as_deref(), global).await?;
                 let (lines, is_complete) = client.defragment(force).await?;
                 match lines.as_slice() {
                     [] => output::print_stderr("no member needed defragmentation"),
@@ -110,7 +110,7 @@ impl Request {
 /// Loads the agent's settings into `global`. They come only from the configuration file, never from
 /// flags.
 pub(in crate::commands) fn load_settings(global: &mut Global) -> Result<(), CliError> {
-    let path = global.config_path().ok_or_else(config::not_found_error)?;
+    let path = global.config_path().ok_or_else(config::config_not_found_error)?;
     let settings = config::load_agent_settings(&path);
     let settings = settings.map_err(|problems| config::invalid_config_error(&path, &problems))?;
 
@@ -125,7 +125,7 @@ pub(in crate::commands) fn load_settings(global: &mut Global) -> Result<(), CliE
 pub(in crate::commands) fn reject_ignored_flags(matches: &ArgMatches) -> Result<(), CliError> {
     let is_on_command_line = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
     let Some((_, flag, key)) =
-        agent_flags::REJECTED_FLAGS.into_iter().find(|(id, ..)| is_on_command_line(id))
+        agent_flags::FLAGS_REJECTED_BY_AGENT.into_iter().find(|(id, ..)| is_on_command_line(id))
     else {
         return Ok(());
     };
@@ -152,10 +152,10 @@ impl Args {
             return request.run(global, &stop).await;
         }
 
-        let path = global.config_path().ok_or_else(config::not_found_error)?;
+        let path = global.config_path().ok_or_else(config::config_not_found_error)?;
         log_startup(global, &path);
         let environment =
-            build_environment(global, &path, notify_systemd, sd_notify::watchdog_enabled())?;
+            build_agent_environment(global, &path, notify_systemd, sd_notify::watchdog_enabled())?;
         let mut settings = (*global.settings).clone();
 
         if settings.config.has_etcd() {
@@ -196,7 +196,7 @@ pub(in crate::commands) fn agent_name(global: &Global) -> String {
 
 /// Builds the agent's interface to this process, including the clock, randomness and the
 /// configuration loader.
-pub(in crate::commands) fn build_environment(
+pub(in crate::commands) fn build_agent_environment(
     global: &Global,
     path: &Path,
     notify: impl Fn(Notice) + Send + Sync + 'static,
@@ -231,7 +231,7 @@ fn drill_program(config: &Path) -> Result<DrillProgram> {
             .to_vec(),
         surroundings: SpawnOptions {
             environment,
-            starter: Some(child::child_starter()),
+            starter: Some(child::child_process_launcher()),
             ..SpawnOptions::default()
         },
     })

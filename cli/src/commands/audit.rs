@@ -23,9 +23,9 @@ use super::verify::LevelArg;
 use crate::failure::Result;
 use crate::files::{self, ExternalSnapshots};
 use crate::options::{Global, parse_duration};
-use crate::overrides::Overrides;
+use crate::overrides::ConfigOverrides;
 use crate::shard::{ClusterFlags, RepeatFlag};
-use crate::signals::GRACE_PERIOD;
+use crate::signals::SAVE_RESULTS_GRACE_PERIOD;
 use crate::{context, output, progress, replicas};
 
 mod render;
@@ -64,11 +64,11 @@ pub(super) struct Args {
     order: Option<OrderArg>,
 
     /// Check only a random sample, such as 10% or 5 [default: all]
-    #[arg(long, value_name = "PART", value_parser = value_parsers::parse_sample)]
+    #[arg(long, value_name = "PART", value_parser = value_parsers::parse_audit_sample)]
     sample: Option<AuditSample>,
 
     /// Repeat the sample of an earlier audit, using the seed from its report
-    #[arg(long, value_name = "HEX", value_parser = value_parsers::parse_seed)]
+    #[arg(long, value_name = "HEX", value_parser = value_parsers::parse_sampling_seed)]
     seed: Option<u64>,
 
     /// Maximum amount of data to read, such as 50GiB. Continue later with --resume
@@ -125,7 +125,7 @@ enum OrderArg {
 
 impl Args {
     /// Adds the flags that override settings in the configuration file.
-    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+    pub(super) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         overrides.set_path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
         overrides.set("--grace", "prune.grace", self.grace.map(Span));
     }
@@ -134,7 +134,7 @@ impl Args {
         let repository = if self.no_report && global.has_repository() {
             global.settings.open_reports_or_empty().await?
         } else {
-            match global.open_reports().await {
+            match global.open_reports_repository().await {
                 Ok(repository) => repository,
                 Err(error) => {
                     return Err(replicas::with_replica_hint(
@@ -157,24 +157,24 @@ impl Args {
         }
 
         if let Some(level) = self.level {
-            files::check_level(global, level.into())?;
+            files::ensure_verify_level_supported(global, level.into())?;
         }
 
         let auditor = Auditor {
-            files: ExternalSnapshots::open(global).await?,
-            stop: Stop::new(stop.request_grace_period(GRACE_PERIOD)),
+            external_snapshots: ExternalSnapshots::open(global).await?,
+            stop: Stop::new(stop.request_grace_period(SAVE_RESULTS_GRACE_PERIOD)),
             stop_flag: stop,
             progress: progress::for_stderr(global.quiet),
             quiet: global.quiet,
         };
-        let mut budget = self.budget();
+        let mut budget = self.size_and_time_budget();
         if self.clusters.all_clusters {
             return self.audit_all_clusters(global, &repository, &mut budget, auditor).await;
         }
 
         let now = context::now();
         let trusted = TrustedRecipients::load(&global.settings, &repository, now).await?;
-        let cluster = match &auditor.files {
+        let cluster = match &auditor.external_snapshots {
             Some(files) => files.resolve_cluster().await?,
             None => global.cluster.clone(),
         };
@@ -186,10 +186,12 @@ impl Args {
         let damaged: Vec<_> = report
             .results
             .iter()
-            .filter(|result| result.outcome == AuditOutcome::Damaged && auditor.files.is_none())
+            .filter(|result| {
+                result.outcome == AuditOutcome::Damaged && auditor.external_snapshots.is_none()
+            })
             .map(|result| result.id)
             .collect();
-        for advice in replicas::repair_advice(global, &damaged).await {
+        for advice in replicas::repair_from_replica_advice(global, &damaged).await {
             output::print_stderr(advice.to_string());
         }
 
@@ -219,7 +221,9 @@ impl Args {
         let mut audits = Vec::new();
         let now = context::now();
         let trusted = TrustedRecipients::load(&global.settings, repository, now).await?;
-        for cluster in self.clusters.list_clusters(global, auditor.files.as_ref()).await? {
+        for cluster in
+            self.clusters.list_clusters(global, auditor.external_snapshots.as_ref()).await?
+        {
             let mut request = self.build_request(global, cluster.clone(), trusted.clone()).await?;
             match self.find_recent_report(global, repository, &request).await {
                 Some(last) if last.state == AuditState::Complete => {
@@ -278,11 +282,11 @@ impl Args {
         let (last, _) = audit::last(repository, &request.cluster).await.ok()?;
         let has_files = global.settings.config.repository.has_files();
         let is_covered = request.selection.is_covered_by(&last, has_files);
-        (self.repeat.is_recent(last.written_at) && is_covered).then_some(last)
+        (self.repeat.is_report_recent(last.written_at) && is_covered).then_some(last)
     }
 
     /// Returns the size and time limits from `--max-bytes` and `--max-time`.
-    fn budget(&self) -> Budget {
+    fn size_and_time_budget(&self) -> Budget {
         let span = self.max_time.and_then(|time| chrono::Duration::from_std(time).ok());
         let until = span.and_then(|span| context::now().checked_add_signed(span));
         Budget { bytes: self.max_bytes, until, ..Budget::default() }
@@ -345,7 +349,7 @@ impl Args {
 /// The state that is shared by the audits of all clusters in one run.
 struct Auditor<'a> {
     /// The external snapshots to audit, or `None` for a native repository.
-    files: Option<ExternalSnapshots<'a>>,
+    external_snapshots: Option<ExternalSnapshots<'a>>,
     stop: Stop,
     stop_flag: StopFlag,
     progress: Arc<dyn Progress>,
@@ -364,7 +368,7 @@ impl Auditor<'_> {
         let progress = &self.progress;
         let clock = &context::now;
 
-        let audited = match self.files.as_ref().map(ExternalSnapshots::fetcher) {
+        let audited = match self.external_snapshots.as_ref().map(ExternalSnapshots::fetcher) {
             Some(files) => {
                 audit::run_on_files(files, repository, request, budget, clock, stop).await?
             }

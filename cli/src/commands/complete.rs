@@ -9,11 +9,11 @@ use clap::{Arg, Command, FromArgMatches as _};
 use etcdr_restore_engine::kubernetes::ObjectKind;
 use etcdr_schemas::ExitCode;
 
-use super::build_grammar;
+use super::build_clap_command;
 use crate::failure::Result;
 use crate::help::HelpDetail;
 use crate::options::Global;
-use crate::overrides::Overrides;
+use crate::overrides::ConfigOverrides;
 use crate::{name_cache, output, times};
 
 #[derive(Debug, clap::Args)]
@@ -41,9 +41,9 @@ fn complete_last_word(words: &[String]) -> Option<Vec<String>> {
     let words: Vec<_> = words.collect();
     let (prefix, preceding) = words.split_last()?;
 
-    let grammar = build_grammar(HelpDetail::Short);
-    let arg = next_argument(&grammar, preceding)?.clone();
-    let values = candidates(&arg, resolve_global_options(grammar, preceding).as_ref());
+    let grammar = build_clap_command(HelpDetail::Short);
+    let arg = argument_to_complete(&grammar, preceding)?.clone();
+    let values = completion_candidates(&arg, resolve_global_options(grammar, preceding).as_ref());
 
     // Kind names come from snapshots, and the shell inserts them into the command line unquoted.
     let is_shell_safe = |c: char| c.is_alphanumeric() || "-_.:/+".contains(c);
@@ -56,7 +56,7 @@ fn complete_last_word(words: &[String]) -> Option<Vec<String>> {
 }
 
 /// Returns the argument whose value would follow `words`.
-fn next_argument<'c>(mut command: &'c Command, words: &[&str]) -> Option<&'c Arg> {
+fn argument_to_complete<'c>(mut command: &'c Command, words: &[&str]) -> Option<&'c Arg> {
     let mut pending_flag = None;
     let mut position = 0;
 
@@ -92,13 +92,13 @@ fn resolve_global_options(grammar: Command, words: &[&str]) -> Option<Global> {
     let args = ["etcdr", "version"].iter().chain(global_flags.flatten());
 
     let mut global = Global::from_arg_matches(&grammar.try_get_matches_from(args).ok()?).ok()?;
-    global.resolve_settings(Overrides::default()).ok()?;
+    global.resolve_settings(ConfigOverrides::default()).ok()?;
     Some(global)
 }
 
 /// Returns all known values of `arg`, from built-in lists, the configuration and the name cache.
-fn candidates(arg: &Arg, global: Option<&Global>) -> BTreeSet<String> {
-    let cached = global.and_then(name_cache::cached_names).unwrap_or_default();
+fn completion_candidates(arg: &Arg, global: Option<&Global>) -> BTreeSet<String> {
+    let cached = global.and_then(name_cache::cached_completions).unwrap_or_default();
     let value_name = arg.get_value_names().and_then(<[_]>::first).map_or("", |name| name.as_str());
 
     match value_name {

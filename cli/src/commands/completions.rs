@@ -33,15 +33,16 @@ impl Args {
     pub(super) fn run(self) -> Result<ExitCode> {
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut Cli::command(), "etcdr", &mut script);
-        let script = String::from_utf8(script).map_err(Failure::other)?;
+        let script = String::from_utf8(script).map_err(Failure::from_undiagnosed_error)?;
         let script = add_dynamic_completion(self.shell, &script);
 
         if !self.install {
-            output::print_raw(&script)?;
+            output::print_stdout_raw(&script)?;
             return Ok(ExitCode::Done);
         }
 
-        let path = install_path(self.shell).ok_or_else(|| no_install_path_error(self.shell))?;
+        let path =
+            completion_script_path(self.shell).ok_or_else(|| no_install_path_error(self.shell))?;
         outfile::replace(&path, script.as_bytes())?;
         output::print_lines(&[path.display().to_string()])?;
 
@@ -61,15 +62,16 @@ impl Args {
 fn add_dynamic_completion(shell: Shell, script: &str) -> String {
     match shell {
         Shell::Bash => {
-            script.replace("complete -F _etcdr ", "complete -F _etcdr_names ") + BASH_HOOK
+            script.replace("complete -F _etcdr ", "complete -F _etcdr_names ")
+                + BASH_COMPLETION_HOOK
         }
-        Shell::Zsh => script.replacen("_etcdr() {\n", ZSH_HOOK, 1),
-        Shell::Fish => script.to_owned() + FISH_HOOK,
+        Shell::Zsh => script.replacen("_etcdr() {\n", ZSH_COMPLETION_HOOK, 1),
+        Shell::Fish => script.to_owned() + FISH_COMPLETION_HOOK,
         _ => script.to_owned(),
     }
 }
 
-const BASH_HOOK: &str = r#"
+const BASH_COMPLETION_HOOK: &str = r#"
 _etcdr_names() {
     local line=${COMP_LINE:0:COMP_POINT} words name typed names=()
     _etcdr "$@"
@@ -84,11 +86,11 @@ _etcdr_names() {
 }
 "#;
 
-const ZSH_HOOK: &str = r#"_etcdr() {
+const ZSH_COMPLETION_HOOK: &str = r#"_etcdr() {
     compadd -- ${(f)"$(command "${words[1]}" complete -- "${(@)words[2,CURRENT]}" 2>/dev/null)"}
 "#;
 
-const FISH_HOOK: &str = r#"
+const FISH_COMPLETION_HOOK: &str = r#"
 function __etcdr_names
     set -l words (commandline -opc)
     set -l typed (commandline -ct)
@@ -100,7 +102,7 @@ complete -c etcdr -l repository -l cluster -l to -r -a '(__etcdr_names)'
 
 /// Returns the path of the current user's completion script for `shell`, or `None` if it cannot be
 /// determined.
-fn install_path(shell: Shell) -> Option<PathBuf> {
+fn completion_script_path(shell: Shell) -> Option<PathBuf> {
     let data_home = || context::xdg_base_dir("XDG_DATA_HOME", ".local/share");
     match shell {
         Shell::Bash => Some(data_home()?.join("bash-completion/completions/etcdr")),

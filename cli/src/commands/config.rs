@@ -11,7 +11,7 @@ use crate::config;
 use crate::context;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
-use crate::overrides::Overrides;
+use crate::overrides::ConfigOverrides;
 use crate::{output, text_wrap};
 
 /// The subcommands of `etcdr config`.
@@ -35,18 +35,20 @@ impl Command {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         match self {
             Self::Check { offline } => return check_config(global, offline).await,
-            Self::Example => output::print_raw(&example::render_example()?)?,
+            Self::Example => output::print_stdout_raw(&example::render_example()?)?,
             Self::Schema => {
                 let schema = schemars::schema_for!(Config);
-                output::print_raw(&format!("{}\n", serde_json::to_string_pretty(&schema)?))?;
+                output::print_stdout_raw(&format!("{}\n", serde_json::to_string_pretty(&schema)?))?;
             }
             Self::Show => {
-                let path = global.config_path().ok_or_else(config::not_found_error)?;
+                let path = global.config_path().ok_or_else(config::config_not_found_error)?;
                 let config = config::load_agent_config(&path);
                 let config =
                     config.map_err(|problems| config::invalid_config_error(&path, &problems))?;
-                report_overrides(global);
-                output::print_raw(&serde_saphyr::to_string(&config).map_err(Failure::other)?)?;
+                report_overridden_settings(global);
+                output::print_stdout_raw(
+                    &serde_saphyr::to_string(&config).map_err(Failure::from_undiagnosed_error)?,
+                )?;
             }
         }
         Ok(ExitCode::Done)
@@ -55,8 +57,8 @@ impl Command {
 
 /// Prints a notice for each setting that a flag or environment variable overrides. `etcdr config`
 /// reports on the agent's configuration, which ignores the overrides that other commands apply.
-fn report_overrides(global: &Global) {
-    let mut overrides = Overrides::default();
+fn report_overridden_settings(global: &Global) {
+    let mut overrides = ConfigOverrides::default();
     global.add_overrides(&mut overrides);
     for SettingOverride { flag, key, value } in overrides.values {
         output::print_notice(&NoticeKind::ConfigOverridden.with(format!(
@@ -69,8 +71,8 @@ fn report_overrides(global: &Global) {
 /// Runs `etcdr config check`. The exit code is 64 if the file is invalid, 1 if a check fails, and 3
 /// if a check reports a warning.
 async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
-    let path = global.config_path().ok_or_else(config::not_found_error)?;
-    report_overrides(global);
+    let path = global.config_path().ok_or_else(config::config_not_found_error)?;
+    report_overridden_settings(global);
 
     let mut report = ConfigCheckReport {
         path: path.display().to_string(),
@@ -131,7 +133,7 @@ fn render_text(report: &ConfigCheckReport) -> String {
     for check in &report.checks {
         if let Some(advice) = &check.next {
             let line = format!("{}: {advice}", check.name);
-            text = format!("{text}\n{}", text_wrap::wrap_indented(&line, 2));
+            text = format!("{text}\n{}", text_wrap::wrap_indented_for_stdout(&line, 2));
         }
     }
     text

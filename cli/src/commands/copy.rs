@@ -18,9 +18,9 @@ use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::files::ExternalSnapshots;
 use crate::options::Global;
-use crate::overrides::Overrides;
+use crate::overrides::ConfigOverrides;
 use crate::shard::{ClusterFlags, ClusterOutcomes};
-use crate::short_ids::ShortIds;
+use crate::short_ids::ShortSnapshotIds;
 use crate::{context, output, progress, resolve, times};
 
 /// Copy snapshots to another repository
@@ -48,8 +48,8 @@ pub(super) struct Args {
     all: bool,
 
     /// Copy the snapshots saved since this time, such as 2026-11-22T07:00:00Z or 7d
-    #[arg(long, value_name = "TIME", value_parser = parse_since)]
-    since: Option<Since>,
+    #[arg(long, value_name = "TIME", value_parser = parse_copy_cutoff)]
+    since: Option<CopyCutoff>,
 
     /// Destination repository, by URL or configured name. It must already exist
     #[arg(long, value_name = "URL|NAME")]
@@ -71,25 +71,25 @@ pub(super) struct Args {
 
 /// The value of `--since`: an absolute time, or a duration before now.
 #[derive(Debug, Clone, Copy)]
-enum Since {
+enum CopyCutoff {
     Time(DateTime<Utc>),
-    Last(Span),
+    Ago(Span),
 }
 
-fn parse_since(text: &str) -> Result<Since, String> {
-    text.parse().map(Since::Last).or_else(|_| times::parse_time(text).map(Since::Time))
+fn parse_copy_cutoff(text: &str) -> Result<CopyCutoff, String> {
+    text.parse().map(CopyCutoff::Ago).or_else(|_| times::parse_time(text).map(CopyCutoff::Time))
 }
 
 impl Args {
     /// Adds the flags that override settings in the configuration file.
-    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+    pub(super) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         overrides.set_path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
     }
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let from = match ExternalSnapshots::open(global).await? {
-            Some(files) => CopySource::Files(files),
-            None => CopySource::Snapshots(global.open_repository().await?),
+            Some(files) => CopySource::ExternalSnapshots(files),
+            None => CopySource::NativeRepository(global.open_repository().await?),
         };
         let to = global.settings.at(&self.to)?.open().await?;
         let to = to.with_signer(global.settings.signing_key()?);
@@ -114,7 +114,8 @@ impl Args {
         from: &CopySource<'_>,
         to: &Repository,
     ) -> Result<ExitCode> {
-        let files = if let CopySource::Files(files) = from { Some(files) } else { None };
+        let files =
+            if let CopySource::ExternalSnapshots(files) = from { Some(files) } else { None };
         let clusters = self.clusters.list_clusters(global, files).await?;
         if let Some(first) = clusters.first() {
             reject_self_copy(&global.for_cluster(first), from, to).await?;
@@ -125,7 +126,7 @@ impl Args {
         for cluster in clusters {
             let failure = match self.copy_cluster(&global.for_cluster(&cluster), from, to).await {
                 Ok(result) => {
-                    outcomes.codes.push(report_warnings(&result));
+                    outcomes.exit_codes.push(report_warnings(&result));
                     copies.push(result.report);
                     result.failure
                 }
@@ -155,8 +156,8 @@ impl Args {
         to: &Repository,
     ) -> Result<ClusterCopyResult> {
         match from {
-            CopySource::Snapshots(from) => self.copy_snapshots(global, from, to).await,
-            CopySource::Files(from) => self.copy_external_files(global, from, to).await,
+            CopySource::NativeRepository(from) => self.copy_snapshots(global, from, to).await,
+            CopySource::ExternalSnapshots(from) => self.copy_external_files(global, from, to).await,
         }
     }
 
@@ -214,7 +215,7 @@ impl Args {
         from: &ExternalSnapshots<'_>,
         to: &Repository,
     ) -> Result<ClusterCopyResult> {
-        let files = &from.list_cluster(&global.cluster).await?;
+        let files = &from.list_cluster_files(&global.cluster).await?;
         let target = &global.settings.at(&self.to)?;
 
         let mut ids = Vec::new();
@@ -263,8 +264,8 @@ impl Args {
         let time = match self.since {
             None if self.all => return Ok(Wanted::All),
             None => return Ok(Wanted::Named(named_ids)),
-            Some(Since::Time(time)) => Some(time),
-            Some(Since::Last(Span(span))) => TimeDelta::from_std(span)
+            Some(CopyCutoff::Time(time)) => Some(time),
+            Some(CopyCutoff::Ago(Span(span))) => TimeDelta::from_std(span)
                 .ok()
                 .and_then(|span| context::now().checked_sub_signed(span)),
         };
@@ -278,9 +279,9 @@ impl Args {
 /// The repository that snapshots are copied from.
 enum CopySource<'a> {
     /// A native etcdr repository.
-    Snapshots(Repository),
+    NativeRepository(Repository),
     /// A repository of external snapshots.
-    Files(ExternalSnapshots<'a>),
+    ExternalSnapshots(ExternalSnapshots<'a>),
 }
 
 /// The result of copying one cluster.
@@ -295,9 +296,9 @@ struct ClusterCopyResult {
 /// Returns an error if the source and destination are the same repository, even under different
 /// URLs.
 async fn reject_self_copy(global: &Global, from: &CopySource<'_>, to: &Repository) -> Result<()> {
-    let CopySource::Snapshots(from) = from else { return Ok(()) };
+    let CopySource::NativeRepository(from) = from else { return Ok(()) };
     let instance = context::random_hex::<8>()?;
-    let prober = context::probe_writer(&instance);
+    let prober = context::storage_probe_writer(&instance);
 
     let is_same_repository =
         match alias::compare(to, from, &global.cluster, prober, context::now()).await {
@@ -319,7 +320,7 @@ fn report_warnings(result: &ClusterCopyResult) -> ExitCode {
 
 /// Renders a table of the snapshots, followed by the totals.
 fn render_text(report: &CopyReport) -> String {
-    let ids = ShortIds::new(report.snapshots.iter().map(|snapshot| &snapshot.id));
+    let ids = ShortSnapshotIds::new(report.snapshots.iter().map(|snapshot| &snapshot.id));
     let rows: Vec<_> = report
         .snapshots
         .iter()
@@ -328,7 +329,7 @@ fn render_text(report: &CopyReport) -> String {
             [
                 ids.abbreviate(&snapshot.id),
                 output::format_bytes(snapshot.stored_size),
-                status_text(snapshot, report.dry_run),
+                copy_status_text(snapshot, report.dry_run),
                 reason,
             ]
         })
@@ -382,7 +383,7 @@ fn render_text(report: &CopyReport) -> String {
 }
 
 /// Returns the text of the STATUS column for one snapshot.
-fn status_text(snapshot: &CopiedSnapshot, dry_run: bool) -> String {
+fn copy_status_text(snapshot: &CopiedSnapshot, dry_run: bool) -> String {
     let text = match snapshot.outcome {
         CopyOutcome::Missing if dry_run => "would be copied",
         CopyOutcome::Missing => "missing",

@@ -14,7 +14,7 @@ use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::DemoReport;
 
 use crate::context;
-use crate::failure::{Context as _, Result};
+use crate::failure::{FailureContext as _, Result};
 use crate::options::Global;
 use crate::output;
 use steps::DemoSetup;
@@ -47,7 +47,11 @@ impl Args {
         let dir = tempfile::Builder::new().prefix("etcdr-demo-").tempdir()?;
         DEMO_DIR.get_or_init(|| dir.path().to_owned());
 
-        let setup = DemoSetup { keys: self.keys, binary, root: dir.path().to_owned() };
+        let setup = DemoSetup {
+            key_count: self.keys,
+            etcd_binary: binary,
+            root_dir: dir.path().to_owned(),
+        };
         let report = steps::run(&setup, global.quiet).await?;
         dir.close().context("cannot remove the demo's temporary directory")?;
 
@@ -63,7 +67,7 @@ static DEMO_DIR: OnceLock<PathBuf> = OnceLock::new();
 
 /// Removes the demo's temporary directory. Call this after all threads have exited, because a write
 /// that was still in progress after a signal may have recreated the directory.
-pub(crate) fn clean_up() {
+pub(crate) fn remove_demo_dir() {
     if let Some(dir) = DEMO_DIR.get() {
         let _ = std::fs::remove_dir_all(dir);
     }

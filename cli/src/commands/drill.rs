@@ -19,8 +19,8 @@ use etcdr_schemas::{ExitCode, HasNotices as _, NoProgress, TargetVersion};
 use self::reports::ReportFlags;
 use crate::failure::{Failure, Result};
 use crate::options::{EtcdFlags, Global, parse_duration};
-use crate::overrides::Overrides;
-use crate::resolve::{Lookup, MomentFlags};
+use crate::overrides::ConfigOverrides;
+use crate::resolve::{MomentFlags, RecoveryPointLookup};
 use crate::shard::{ClusterFlags, RepeatFlag};
 use crate::{child, context, exit, output, progress};
 
@@ -246,35 +246,39 @@ fn parse_size(text: &str) -> Result<u64, UnitError> {
 
 impl Args {
     /// Adds the flags that override settings in the configuration file.
-    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+    pub(super) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         self.etcd.add_overrides(overrides);
         self.report.add_overrides(overrides);
     }
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         if let Some(Request::History) = self.request {
-            return reports::print_history(global).await;
+            return reports::print_drill_history(global).await;
         }
         if self.clean {
             return self.remove_sandboxes(global).await;
         }
         if self.report.last {
-            return self.report.show_last(global).await;
+            return self.report.print_last_report(global).await;
         }
         if self.clusters.all_clusters {
             return all_clusters::run(&self, global, &stop).await;
         }
 
         let mut request = self.build_request(global);
-        let caller = self.build_caller(global, &stop)?;
+        let caller = self.build_drill_environment(global, &stop)?;
         if let Some(DefectSelection(defects)) = &self.defects {
-            return inject_defects(global, &request, &caller, defects).await;
+            return drill_with_injected_defects(global, &request, &caller, defects).await;
         }
 
         // The store-loss scenario chooses its own repository.
         let uses_name = !self.random && !request.scenarios.contains(&DrillScenario::StoreLoss);
-        let lookup = if uses_name { Lookup::new } else { Lookup::in_one_repository };
-        let selected = lookup(global, self.moment).select(&self.name).await?;
+        let lookup = if uses_name {
+            RecoveryPointLookup::new
+        } else {
+            RecoveryPointLookup::in_one_repository
+        };
+        let selected = lookup(global, self.moment).select_repository(&self.name).await?;
         let has_warnings = selected.exit_code() == ExitCode::Warnings;
         let global = &selected.global;
         if uses_name {
@@ -288,18 +292,18 @@ impl Args {
 
         // An interrupted drill returns above without a report, because the user asked it to stop.
         drilled.report = self.report.store_and_notify(global, drilled.report).await;
-        self.report.write_files(global, &drilled.report).await?;
-        print_result(global, drilled)
+        self.report.write_report_files(global, &drilled.report).await?;
+        print_drill_result(global, drilled)
     }
 
     /// Builds the drill's interface to this process, including the clock, progress display and stop
     /// flag.
-    fn build_caller(&self, global: &Global, stop: &StopFlag) -> Result<Caller> {
+    fn build_drill_environment(&self, global: &Global, stop: &StopFlag) -> Result<Caller> {
         Ok(Caller {
             clock: Arc::new(context::now),
             progress: progress::for_stderr(global.quiet),
             stop: stop.clone(),
-            starter: Some(child::child_starter()),
+            starter: Some(child::child_process_launcher()),
             nonce: u64::from_le_bytes(context::random_bytes()?),
             tool_version: context::VERSION.to_owned(),
             by: self.report.by.clone(),
@@ -343,7 +347,7 @@ impl Args {
                 minor: flags.target_version.or(drills.target_version),
             },
             nice: flags.nice.unwrap_or(drills.nice),
-            probes: self.probes.to_probes(),
+            probes: self.probes.to_drill_probes(),
             kubernetes: self.kubernetes,
             fallback: self.fallback,
             defect: None,
@@ -365,7 +369,7 @@ impl SandboxFlags {
 }
 
 impl ProbeFlags {
-    fn to_probes(&self) -> Probes {
+    fn to_drill_probes(&self) -> Probes {
         // `ETCDCTL_*` variables are removed, because they point to the live cluster.
         let is_etcdctl_variable =
             |name: &std::ffi::OsString| name.to_string_lossy().starts_with("ETCDCTL_");
@@ -388,20 +392,21 @@ struct Plain {
 }
 
 /// Runs a drill with default options on `name`, as a verification level of `etcdr verify`.
-pub(super) async fn verify(
+pub(super) async fn verify_by_drill(
     global: &Global,
     name: &SnapshotName,
     moment: MomentFlags,
     stop: StopFlag,
 ) -> Result<ExitCode> {
     let words = ["drill".to_owned(), name.to_string()];
-    let defaults = <Plain as clap::Parser>::try_parse_from(words).map_err(Failure::other)?;
+    let defaults =
+        <Plain as clap::Parser>::try_parse_from(words).map_err(Failure::from_undiagnosed_error)?;
     Args { moment, ..defaults.args }.run(global, stop).await
 }
 
 /// Runs one drill for each injected defect, and prints which defects were detected. The reports of
 /// these drills are not stored or sent.
-async fn inject_defects(
+async fn drill_with_injected_defects(
     global: &Global,
     request: &DrillRequest,
     caller: &Caller,
@@ -420,12 +425,12 @@ async fn inject_defects(
 
     let ok = results.iter().all(|defect| defect.outcome != DefectOutcome::Missed);
     let report = DrillDefects { defects: results, ok };
-    output::print(global.output, report, render::render_defects)?;
+    output::print(global.output, report, render::render_injected_defects)?;
     Ok(if ok { ExitCode::Done } else { ExitCode::Failed })
 }
 
 /// Prints the notices, report and advice of a finished drill, and returns its exit code.
-fn print_result(global: &Global, drilled: DrillResult) -> Result<ExitCode> {
+fn print_drill_result(global: &Global, drilled: DrillResult) -> Result<ExitCode> {
     output::print_notices(&drilled.notices(), false);
     let DrillResult { report, code, next, kept, .. } = drilled;
     output::print(global.output, report, render::render_report)?;

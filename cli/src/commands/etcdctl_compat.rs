@@ -12,40 +12,42 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use clap::{Arg, Command};
 
-use flags::{Flag, Handling, Verb};
-pub(super) use values::parse_bool;
+use flags::{EtcdctlFlag, FlagTranslation, SnapshotSubcommand};
+pub(super) use values::parse_go_bool;
 
 /// One argument of the command line, with its value if it is a flag.
-enum Token<'a> {
+enum ArgumentToken<'a> {
     /// An argument that is not a flag.
     Positional(&'a OsString),
     /// A flag of etcdctl or etcdutl. Only a boolean flag has no value.
-    Etcd { flag: &'static Flag, value: Option<&'a OsStr>, words: &'a [OsString] },
+    EtcdctlFlag { flag: &'static EtcdctlFlag, value: Option<&'a OsStr>, words: &'a [OsString] },
     /// Any other flag, or `--` and all that follows it.
-    Other(&'a [OsString]),
+    PassThrough(&'a [OsString]),
 }
 
-impl<'a> Token<'a> {
+impl<'a> ArgumentToken<'a> {
     /// Returns the original command-line words that make up this token.
     const fn words(&self) -> &'a [OsString] {
         match self {
             Self::Positional(word) => std::slice::from_ref(*word),
-            Self::Etcd { words, .. } | Self::Other(words) => words,
+            Self::EtcdctlFlag { words, .. } | Self::PassThrough(words) => words,
         }
     }
 }
 
 /// Rewrites a command line into the form that clap parses. `words[0]` is the program name.
-pub(crate) fn translate(grammar: &Command, words: Vec<OsString>) -> Vec<OsString> {
+pub(crate) fn translate_etcdctl_args(grammar: &Command, words: Vec<OsString>) -> Vec<OsString> {
     let Some((program, arguments)) = words.split_first() else { return words };
     let tokens = tokenize(grammar, arguments);
-    let Some((verb, [noun_index, verb_index])) = find_verb(&tokens) else { return words };
+    let Some((verb, [noun_index, verb_index])) = find_snapshot_subcommand(&tokens) else {
+        return words;
+    };
 
     let mut before_verb = vec![program.clone()];
     let mut after_verb = Vec::new();
-    let mut settings: Vec<(&Flag, Option<OsString>)> = Vec::new();
+    let mut settings: Vec<(&EtcdctlFlag, Option<OsString>)> = Vec::new();
     for (index, token) in tokens.iter().enumerate() {
-        let Token::Etcd { flag, value, words } = token else {
+        let ArgumentToken::EtcdctlFlag { flag, value, words } = token else {
             if index != noun_index && index != verb_index {
                 let destination =
                     if index < verb_index { &mut before_verb } else { &mut after_verb };
@@ -54,11 +56,11 @@ pub(crate) fn translate(grammar: &Command, words: Vec<OsString>) -> Vec<OsString
             continue;
         };
 
-        match flag.handling(verb, *value) {
-            Handling::Ignore => {}
-            Handling::Reject => after_verb.extend_from_slice(words),
-            Handling::Append(argument) => settings.push((flag, Some(argument))),
-            Handling::Replace(argument) => {
+        match flag.translate(verb, *value) {
+            FlagTranslation::Ignore => {}
+            FlagTranslation::Reject => after_verb.extend_from_slice(words),
+            FlagTranslation::Append(argument) => settings.push((flag, Some(argument))),
+            FlagTranslation::Replace(argument) => {
                 settings.retain(|(earlier, _)| earlier.name != flag.name);
                 settings.push((flag, argument));
             }
@@ -71,20 +73,22 @@ pub(crate) fn translate(grammar: &Command, words: Vec<OsString>) -> Vec<OsString
 }
 
 /// Returns the verb, and the positions of `snapshot` and the verb among the tokens.
-fn find_verb(tokens: &[Token<'_>]) -> Option<(Verb, [usize; 2])> {
+fn find_snapshot_subcommand(
+    tokens: &[ArgumentToken<'_>],
+) -> Option<(SnapshotSubcommand, [usize; 2])> {
     let mut positionals = tokens.iter().enumerate().filter_map(|(index, token)| match token {
-        Token::Positional(word) => Some((index, word.to_str())),
+        ArgumentToken::Positional(word) => Some((index, word.to_str())),
         _ => None,
     });
     let (noun_index, noun) = positionals.next()?;
     let (verb_index, verb) = positionals.next()?;
 
     noun.filter(|noun| !noun.is_empty() && "snapshot".starts_with(noun))?;
-    Some((Verb::from_prefix(verb?)?, [noun_index, verb_index]))
+    Some((SnapshotSubcommand::from_prefix(verb?)?, [noun_index, verb_index]))
 }
 
 /// Splits the arguments into tokens.
-fn tokenize<'a>(grammar: &Command, mut rest: &'a [OsString]) -> Vec<Token<'a>> {
+fn tokenize<'a>(grammar: &Command, mut rest: &'a [OsString]) -> Vec<ArgumentToken<'a>> {
     let mut tokens = Vec::new();
     while let Some(token) = next_token(grammar, rest) {
         rest = rest.get(token.words().len()..).unwrap_or_default();
@@ -94,25 +98,27 @@ fn tokenize<'a>(grammar: &Command, mut rest: &'a [OsString]) -> Vec<Token<'a>> {
 }
 
 /// Parses the token at the start of `words`, or returns `None` if `words` is empty.
-fn next_token<'a>(grammar: &Command, words: &'a [OsString]) -> Option<Token<'a>> {
+fn next_token<'a>(grammar: &Command, words: &'a [OsString]) -> Option<ArgumentToken<'a>> {
     let word = words.first()?;
     let single_word = std::slice::from_ref(word);
     if word == "--" {
-        return Some(Token::Other(words));
+        return Some(ArgumentToken::PassThrough(words));
     }
     if word == "-" || !word.as_bytes().starts_with(b"-") {
-        return Some(Token::Positional(word));
+        return Some(ArgumentToken::Positional(word));
     }
 
-    Some(match (Flag::parse(word), words.get(..2)) {
+    Some(match (EtcdctlFlag::parse(word), words.get(..2)) {
         (Some((flag, value)), _) if value.is_some() || !flag.takes_value() => {
-            Token::Etcd { flag, value, words: single_word }
+            ArgumentToken::EtcdctlFlag { flag, value, words: single_word }
         }
         (Some((flag, _)), Some(pair @ [_, value])) => {
-            Token::Etcd { flag, value: Some(value), words: pair }
+            ArgumentToken::EtcdctlFlag { flag, value: Some(value), words: pair }
         }
-        (None, Some(pair)) if global_flag_needs_value(grammar, word) => Token::Other(pair),
-        _ => Token::Other(single_word),
+        (None, Some(pair)) if global_flag_needs_value(grammar, word) => {
+            ArgumentToken::PassThrough(pair)
+        }
+        _ => ArgumentToken::PassThrough(single_word),
     })
 }
 
@@ -134,7 +140,7 @@ mod tests {
     use std::os::unix::ffi::OsStringExt as _;
 
     use super::*;
-    use crate::commands::build_grammar;
+    use crate::commands::build_clap_command;
     use crate::help::HelpDetail;
 
     /// Splits a command line at spaces. `''` is an empty argument.
@@ -144,10 +150,10 @@ mod tests {
     }
 
     fn assert_translations(cases: &[(&str, &str)]) {
-        let grammar = build_grammar(HelpDetail::Short);
+        let grammar = build_clap_command(HelpDetail::Short);
         for (input, expected) in cases {
             assert_eq!(
-                translate(&grammar, split_command_line(input)),
+                translate_etcdctl_args(&grammar, split_command_line(input)),
                 split_command_line(expected),
                 "{input}"
             );
@@ -237,7 +243,10 @@ mod tests {
         let flag = OsString::from_vec(b"--data-dir=\xff".to_vec());
         let mut input = split_command_line("snapshot restore");
         input.insert(1, flag.clone());
-        assert_eq!(translate(&build_grammar(HelpDetail::Short), input).last(), Some(&flag));
+        assert_eq!(
+            translate_etcdctl_args(&build_clap_command(HelpDetail::Short), input).last(),
+            Some(&flag)
+        );
     }
 
     /// The persistent flags of etcdctl and etcdutl 3.4 to 3.7, each with a valid value.
@@ -267,7 +276,7 @@ mod tests {
 
     #[test]
     fn every_flag_of_etcds_tools_parses_in_every_position_and_spelling() {
-        let mut grammar = build_grammar(HelpDetail::Short);
+        let mut grammar = build_clap_command(HelpDetail::Short);
         for (verb, local) in [("save", ""), ("status", ""), ("restore", RESTORE_FLAGS)] {
             let flags = PERSISTENT_FLAGS.split_whitespace().chain(local.split_whitespace());
             for spelling in flags.flat_map(spellings) {
@@ -276,7 +285,7 @@ mod tests {
                     line.insert(position, &spelling);
                     let line = line.join(" ");
 
-                    let translated = translate(&grammar, split_command_line(&line));
+                    let translated = translate_etcdctl_args(&grammar, split_command_line(&line));
                     let parsed = grammar.try_get_matches_from_mut(translated);
                     assert!(parsed.is_ok(), "{line}: {parsed:?}");
                 }

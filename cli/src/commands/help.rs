@@ -24,10 +24,10 @@ impl Args {
     /// reported with exit code 0, or with exit code 2 if the command does not exist.
     pub(super) fn run(self) -> Result<ExitCode> {
         let words = [vec!["etcdr".into()], self.words, vec!["--help".into()]].concat();
-        let grammar = super::build_grammar(HelpDetail::Full);
+        let grammar = super::build_clap_command(HelpDetail::Full);
         let grammar = if self.all { with_top_level_help(grammar, true) } else { grammar };
 
-        grammar.try_get_matches_from(words).map_err(Failure::other)?;
+        grammar.try_get_matches_from(words).map_err(Failure::from_undiagnosed_error)?;
         Ok(ExitCode::Done)
     }
 }

@@ -11,13 +11,13 @@ use etcdr_schemas::report::InitReport;
 use etcdr_schemas::{ExitCode, Message, NoticeKind, Subcommand, message};
 
 use crate::exit::CliError;
-use crate::failure::{Context as _, Result};
+use crate::failure::{FailureContext as _, Result};
 use crate::options::Global;
-use crate::overrides::Overrides;
+use crate::overrides::ConfigOverrides;
 use crate::{context, output};
 
 /// The warning for a storage backend that does not support conditional writes.
-const SINGLE_WRITER_WARNING: &str = "the storage backend does not support conditional writes \
+const NO_CONDITIONAL_WRITES_WARNING: &str = "the storage backend does not support conditional writes \
     (If-None-Match, or hard links on a file system). Make sure that only one agent or job writes \
     to this repository at a time.";
 
@@ -57,7 +57,7 @@ pub(super) struct Args {
 
 impl Args {
     /// Adds the command's flags to the configuration overrides.
-    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+    pub(super) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         overrides.set_list("--recipient", "repository.recipients", &self.recipient);
         overrides.set_path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
     }
@@ -104,7 +104,7 @@ impl Args {
                 .await;
         if let Err(RepositoryError::AlreadyRepository { .. }) = created {
             // Prefer the more specific error if this is an alias of another configured repository.
-            global.open_distinct().await?;
+            global.open_unaliased_repository().await?;
         }
         let repository = created?;
 
@@ -135,7 +135,7 @@ impl Args {
             warnings.push(NoticeKind::InitUnsigned.with(unsigned_recipients_warning()));
         }
         if repository.write_condition() == WriteCondition::NotKept {
-            warnings.push(NoticeKind::StoreUnconditional.with(SINGLE_WRITER_WARNING));
+            warnings.push(NoticeKind::StoreUnconditional.with(NO_CONDITIONAL_WRITES_WARNING));
         }
         if let Some(outer) =
             alias::enclosing(settings, settings.config.repository.display_name()).await

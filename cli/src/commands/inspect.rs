@@ -11,16 +11,16 @@ use etcdr_schemas::report::inspect::{Form, InspectReport};
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::resolve::{Lookup, MomentFlags};
+use crate::resolve::{MomentFlags, RecoveryPointLookup};
 use crate::scratch;
 use crate::{output, resolve};
 
 mod render;
 
 /// The default number of path segments by which keys are grouped.
-const DEFAULT_PREFIX_DEPTH: u32 = 2;
+const DEFAULT_KEY_PREFIX_DEPTH: u32 = 2;
 /// The default number of prefixes to list.
-const DEFAULT_TOP_PREFIXES: u16 = 10;
+const DEFAULT_KEY_PREFIXES_SHOWN: u16 = 10;
 
 /// Examine a snapshot or data directory, even if it is corrupt
 ///
@@ -53,7 +53,7 @@ pub(super) struct Args {
     #[arg(
         long,
         value_name = "N",
-        default_value_t = DEFAULT_PREFIX_DEPTH,
+        default_value_t = DEFAULT_KEY_PREFIX_DEPTH,
         value_parser = clap::value_parser!(u32).range(1..=16)
     )]
     prefix_depth: u32,
@@ -62,7 +62,7 @@ pub(super) struct Args {
     #[arg(
         long,
         value_name = "N",
-        default_value_t = DEFAULT_TOP_PREFIXES,
+        default_value_t = DEFAULT_KEY_PREFIXES_SHOWN,
         value_parser = clap::value_parser!(u16).range(1..=1000)
     )]
     top: u16,
@@ -79,8 +79,8 @@ impl Args {
             target,
             meta: None,
             wal_dir: None,
-            prefix_depth: DEFAULT_PREFIX_DEPTH,
-            top: DEFAULT_TOP_PREFIXES,
+            prefix_depth: DEFAULT_KEY_PREFIX_DEPTH,
+            top: DEFAULT_KEY_PREFIXES_SHOWN,
             moment,
         }
     }
@@ -88,14 +88,14 @@ impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let mut report = self.build_report(global).await?;
         if report.form == Form::DataDirectory {
-            let resolver = Lookup::new(global, self.moment).resolver;
+            let resolver = RecoveryPointLookup::new(global, self.moment).resolver;
             let advise =
                 salvage::add_advice(&resolver, &mut report, &self.target, self.wal_dir.as_deref());
             Box::pin(advise).await?;
         }
 
         let code = if report.ok { ExitCode::Done } else { ExitCode::Damaged };
-        let next = render::next_step(&report);
+        let next = render::recovery_advice(&report);
         output::print(global.output, report, render::render_text)?;
         if code == ExitCode::Damaged {
             output::print_stderr(" safe: Nothing was changed.");
@@ -114,19 +114,24 @@ impl Args {
             top: usize::from(self.top),
         };
 
-        let lookup = Lookup::new(global, self.moment);
-        let source =
-            lookup.build(&self.reference(global)?, &scratch::file_in_temp_dir).await?.value;
+        let lookup = RecoveryPointLookup::new(global, self.moment);
+        let source = lookup
+            .find_and_build_source(&self.parse_target(global)?, &scratch::create_file_in_temp_dir)
+            .await?
+            .value;
         let wal_dir = self.wal_dir.clone();
-        Ok(lookup.resolver.inspect(source, options, wal_dir, &scratch::file_in_temp_dir).await?)
+        Ok(lookup
+            .resolver
+            .inspect(source, options, wal_dir, &scratch::create_file_in_temp_dir)
+            .await?)
     }
 
     /// Parses the target as an existing path or, if a repository is set, as a snapshot name.
     /// Anything else is reported as a missing file, except for an invalid `@` name.
-    fn reference(&self, global: &Global) -> Result<Reference> {
+    fn parse_target(&self, global: &Global) -> Result<Reference> {
         let has_repository = global.has_repository();
         let is_time = self.target.to_string_lossy().starts_with('@');
-        match resolve::parse_reference(global, &self.target) {
+        match resolve::parse_backup_reference(global, &self.target) {
             Ok(path @ Reference::Path(_)) => Ok(path),
             Ok(name) if has_repository => Ok(name),
             Err(error) if has_repository && is_time => Err(error),

@@ -10,8 +10,8 @@ use etcdr_schemas::report::{KeyListReport, KeyTestReport};
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::overrides::Overrides;
-use crate::short_ids::ShortIds;
+use crate::overrides::ConfigOverrides;
+use crate::short_ids::ShortSnapshotIds;
 use crate::{context, output};
 
 /// The subcommands of `etcdr key`.
@@ -45,7 +45,7 @@ pub(super) enum Command {
 
 impl Command {
     /// Adds the subcommand's flags to the configuration overrides.
-    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+    pub(super) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         match self {
             Self::List | Self::Test => {}
             Self::Add(args) | Self::Remove(args) | Self::Replace(args) => {
@@ -58,10 +58,10 @@ impl Command {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         match self {
             Self::List => list_recipients(global).await,
-            Self::Test => test_keys(global).await,
-            Self::Add(args) => args.add(global).await,
-            Self::Remove(args) => args.remove(global).await,
-            Self::Replace(args) => args.replace(global).await,
+            Self::Test => test_decryption_keys(global).await,
+            Self::Add(args) => args.add_recipients(global).await,
+            Self::Remove(args) => args.remove_recipients(global).await,
+            Self::Replace(args) => args.replace_recipients(global).await,
             Self::Rotate(args) => args.run(global).await,
         }
     }
@@ -81,7 +81,7 @@ async fn list_recipients(global: &Global) -> Result<ExitCode> {
 }
 
 /// Tests the decryption keys against the latest snapshot of each cluster, and prints the results.
-async fn test_keys(global: &Global) -> Result<ExitCode> {
+async fn test_decryption_keys(global: &Global) -> Result<ExitCode> {
     let repository = global.open_repository().await?;
     let now = context::now();
     let identity_files = &global.settings.config.restore.identities;
@@ -92,12 +92,13 @@ async fn test_keys(global: &Global) -> Result<ExitCode> {
 
     let report = keys::test(&repository, identity_files, now).await?;
     let code = if report.ok { ExitCode::Done } else { ExitCode::Key };
-    output::print(global.output, report, render_test_results)?;
+    output::print(global.output, report, render_key_test_results)?;
     Ok(code)
 }
 
 fn render_recipients(report: &KeyListReport) -> String {
-    let ids = ShortIds::new(report.recipients.iter().filter_map(|entry| entry.newest.as_ref()));
+    let ids =
+        ShortSnapshotIds::new(report.recipients.iter().filter_map(|entry| entry.newest.as_ref()));
     let rows = report.recipients.iter().map(|entry| {
         let newest = entry.newest.as_ref().map_or("-".to_owned(), |id| ids.abbreviate(id));
         let current = if entry.current { "yes" } else { "no" };
@@ -112,12 +113,12 @@ fn render_recipients(report: &KeyListReport) -> String {
     text
 }
 
-fn render_test_results(report: &KeyTestReport) -> String {
+fn render_key_test_results(report: &KeyTestReport) -> String {
     if report.tried.is_empty() {
         return "no snapshots to test".to_owned();
     }
 
-    let ids = ShortIds::new(report.tried.iter().map(|attempt| &attempt.snapshot));
+    let ids = ShortSnapshotIds::new(report.tried.iter().map(|attempt| &attempt.snapshot));
     let rows = report.tried.iter().map(|attempt| {
         let decrypts = if attempt.opens { "yes" } else { "NO" };
         let cluster = attempt.cluster.to_string();

@@ -13,7 +13,7 @@ use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::KeygenReport;
 
 use crate::exit::CliError;
-use crate::failure::{Context as _, Result};
+use crate::failure::{FailureContext as _, Result};
 use crate::options::Global;
 use crate::output;
 
@@ -69,7 +69,7 @@ impl Args {
 
 /// The name of the marker file that holds the PID of a running `keygen`. Key files next to the
 /// marker are an incomplete set that was never reported to the user, so they can be removed.
-const IN_PROGRESS_MARKER: &str = ".etcdr-keygen";
+const KEYGEN_IN_PROGRESS_MARKER: &str = ".etcdr-keygen";
 
 /// Generates a signing key pair, and writes it and `identity` to `dir`: all four files, or none.
 ///
@@ -83,7 +83,7 @@ fn generate_key_files(dir: &Path, identity: AgePair) -> Result<KeygenReport> {
         ("signing.pub", &signing.public_file, PUBLIC_FILE_MODE),
     ];
 
-    let marker = dir.join(IN_PROGRESS_MARKER);
+    let marker = dir.join(KEYGEN_IN_PROGRESS_MARKER);
     if marker.symlink_metadata().is_ok() {
         let writer_pid = fs::read_to_string(&marker).unwrap_or_default();
         if !writer_pid.trim().is_empty() && Path::new("/proc").join(writer_pid.trim()).exists() {
@@ -176,7 +176,7 @@ mod tests {
             for name in NAMES.iter().take(written_count) {
                 fs::write(dir.join(name), "of a run that was killed").unwrap();
             }
-            fs::write(dir.join(IN_PROGRESS_MARKER), u32::MAX.to_string()).unwrap();
+            fs::write(dir.join(KEYGEN_IN_PROGRESS_MARKER), u32::MAX.to_string()).unwrap();
 
             generate_key_files(dir, keys::generate()).unwrap();
             assert_eq!(file_names(dir), NAMES);
@@ -198,8 +198,9 @@ mod tests {
 
         // Another keygen is still running.
         let temp_dir = tempfile::tempdir().unwrap();
-        fs::write(temp_dir.path().join(IN_PROGRESS_MARKER), process::id().to_string()).unwrap();
+        fs::write(temp_dir.path().join(KEYGEN_IN_PROGRESS_MARKER), process::id().to_string())
+            .unwrap();
         generate_key_files(temp_dir.path(), keys::generate()).unwrap_err();
-        assert_eq!(file_names(temp_dir.path()), [IN_PROGRESS_MARKER]);
+        assert_eq!(file_names(temp_dir.path()), [KEYGEN_IN_PROGRESS_MARKER]);
     }
 }

@@ -7,7 +7,7 @@ use etcdr_schemas::ExitCode;
 
 use super::Cli;
 use crate::context;
-use crate::failure::{Context as _, Result};
+use crate::failure::{FailureContext as _, Result};
 
 /// Write the man pages to a directory, such as /usr/local/share/man/man1
 #[derive(Debug, clap::Args)]

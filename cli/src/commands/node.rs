@@ -17,7 +17,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::agent;
 use crate::exit::CliError;
-use crate::failure::{Context as _, Failure, Result};
+use crate::failure::{Failure, FailureContext as _, Result};
 use crate::options::Global;
 use crate::{child, config, context, restart};
 
@@ -44,7 +44,7 @@ pub(super) struct Args {
 
 /// The time allowed for shutdown in addition to the grace periods of the agent and etcd. After
 /// that, the shutdown is abandoned.
-const STOP_MARGIN: Duration = Duration::from_secs(10);
+const SUPERVISOR_STOP_MARGIN: Duration = Duration::from_secs(10);
 /// The time to wait for the agent to stop, in addition to its grace period.
 const AGENT_STOP_MARGIN: Duration = Duration::from_secs(6);
 /// The time allowed for a new etcdr binary to check the configuration before a reload.
@@ -54,7 +54,7 @@ const AGENT_RESTART_DELAY: Duration = Duration::from_secs(10);
 
 impl Args {
     /// Returns `true` if this process runs the supervisor, rather than sending a request to one.
-    pub(super) const fn is_daemon(&self) -> bool {
+    pub(super) const fn runs_supervisor(&self) -> bool {
         self.request.is_none()
     }
 
@@ -63,7 +63,7 @@ impl Args {
             return request.run(global, stop).await;
         }
 
-        let path = global.config_path().ok_or_else(config::not_found_error)?;
+        let path = global.config_path().ok_or_else(config::config_not_found_error)?;
         agent::log_startup(global, &path);
         let settings = (*global.settings).clone();
         let grace_periods = settings.config.agent.grace.0 + settings.config.node.grace.0;
@@ -71,7 +71,7 @@ impl Args {
         // The agent and the member stop on their own, one after the other. Register the graceful
         // shutdown before any slow step, because an etcd started by a previous etcdr process may be
         // running and must be stopped too.
-        let _ = stop.request_grace_period(grace_periods + STOP_MARGIN);
+        let _ = stop.request_grace_period(grace_periods + SUPERVISOR_STOP_MARGIN);
         let mut hangups = stop.hangups();
 
         let supervisor = build_supervisor(&settings, &path, self.bootstrap_empty).await?;
@@ -95,7 +95,7 @@ impl Args {
         let wait_for_shutdown = async {
             tokio::select! {
                 () = stop.raised() => {}
-                () = wait_for_reload(&mut hangups, &path) => {}
+                () = wait_for_reload_signal(&mut hangups, &path) => {}
             }
             agent_stop.raise();
             Ok(())
@@ -113,7 +113,7 @@ impl Args {
             }
             // The supervisor exits only on request, so an exit at this point is a failure.
             _ = supervisor_exited => {
-                return Err(Failure::message("the supervisor failed but left etcd running"));
+                return Err(Failure::from_message("the supervisor failed but left etcd running"));
             }
         }
 
@@ -124,7 +124,8 @@ impl Args {
             DesiredState::End
         });
         let joined = context::run_blocking(move || supervisor_thread.join()).await?;
-        joined.map_err(|_| Failure::message("the supervisor failed but left etcd running"))??;
+        joined
+            .map_err(|_| Failure::from_message("the supervisor failed but left etcd running"))??;
         if is_reload {
             return Err(restart::exec_installed_binary())
                 .context("cannot start the new etcdr binary");
@@ -137,7 +138,7 @@ impl Args {
 }
 
 /// Waits for a SIGHUP. Keeps waiting if the installed binary or the configuration is unusable.
-async fn wait_for_reload(hangups: &mut watch::Receiver<u64>, path: &Path) {
+async fn wait_for_reload_signal(hangups: &mut watch::Receiver<u64>, path: &Path) {
     loop {
         // The sender lives as long as the stop flag.
         let _ = hangups.changed().await;
@@ -182,7 +183,7 @@ async fn run_agent_with_restarts(
     stop: &StopFlag,
 ) -> Result<()> {
     while !stop.is_raised() {
-        let outside = agent::build_environment(global, path, |_: Notice| (), None)?;
+        let outside = agent::build_agent_environment(global, path, |_: Notice| (), None)?;
         let settings = settings.clone();
         let task_stop = stop.clone();
         let agent_task =
@@ -216,8 +217,10 @@ async fn build_supervisor(
             .map_err(|problems| config::invalid_config_error(path, &problems))?,
         binary: locate_etcd(node).await?,
         settings: settings.clone(),
-        starter: child::member_starter(),
-        environment: std::env::vars_os().filter(|(name, _)| is_passed_to_etcd(name)).collect(),
+        starter: child::etcd_member_launcher(),
+        environment: std::env::vars_os()
+            .filter(|(name, _)| is_variable_passed_to_etcd(name))
+            .collect(),
         clock: Arc::new(context::now),
         random: Box::new(|| context::random_bytes().map_or(0, u32::from_le_bytes)),
         tool_version: context::VERSION.to_owned(),
@@ -271,7 +274,7 @@ async fn locate_etcd(node: &NodeConfig) -> Result<EtcdBinary> {
 ///
 /// etcd's own variables would override the supervisor's decisions, and etcd has no use for storage
 /// credentials. systemd's variables are withheld because this process reports the service's state.
-fn is_passed_to_etcd(name: &OsStr) -> bool {
+fn is_variable_passed_to_etcd(name: &OsStr) -> bool {
     const WITHHELD_PREFIXES: [&str; 7] =
         ["ETCD", "AWS_", "GOOGLE_", "AZURE_", "NOTIFY_SOCKET", "WATCHDOG_", "LISTEN_"];
     let name: OsString = name.to_owned();
@@ -287,7 +290,7 @@ mod tests {
     fn overrides_and_credentials_are_withheld_from_etcd() {
         let passed = ["HOME", "GOMAXPROCS", "SSL_CERT_DIR", "https_proxy"];
         let withheld = ["ETCD_FORCE_NEW_CLUSTER", "ETCDR_REPOSITORY", "AWS_SECRET_ACCESS_KEY"];
-        assert!(passed.iter().all(|name| is_passed_to_etcd(OsStr::new(name))));
-        assert!(!withheld.iter().any(|name| is_passed_to_etcd(OsStr::new(name))));
+        assert!(passed.iter().all(|name| is_variable_passed_to_etcd(OsStr::new(name))));
+        assert!(!withheld.iter().any(|name| is_variable_passed_to_etcd(OsStr::new(name))));
     }
 }

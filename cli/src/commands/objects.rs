@@ -12,7 +12,7 @@ use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::resolve::{self, Lookup, MomentFlags};
+use crate::resolve::{self, MomentFlags, RecoveryPointLookup};
 use crate::{name_cache, output, scratch};
 
 /// The arguments that select etcd keys or Kubernetes objects.
@@ -38,18 +38,18 @@ pub(super) struct ObjectFlags {
 
 impl ObjectFlags {
     /// Returns the keys or object names given on the command line.
-    pub(super) fn names(&self) -> &[String] {
+    pub(super) fn key_or_object_names(&self) -> &[String] {
         &self.objects
     }
 
     /// Returns these flags with one more key or object in front.
     pub(super) fn with_leading_name(&self, name: &str) -> Self {
-        Self { objects: [&[name.to_owned()], self.names()].concat(), ..self.clone() }
+        Self { objects: [&[name.to_owned()], self.key_or_object_names()].concat(), ..self.clone() }
     }
 
     /// Converts the flags into a selector. Without a namespace, an argument that does not start
     /// with `/` can match either an etcd key or a Kubernetes object.
-    pub(super) fn selector(&self) -> Result<Selector, CliError> {
+    pub(super) fn to_key_selector(&self) -> Result<Selector, CliError> {
         let Self { objects: words, namespace, all_namespaces, prefix } = self;
         if words.is_empty() && namespace.is_none() {
             let next = "Pass a key, an object such as `secret/db -n shop`, or a namespace with `-n \
@@ -86,19 +86,19 @@ impl ObjectFlags {
 }
 
 /// Opens the keys of a `NAME|FILE` argument, and returns the exit code for a successful command.
-pub(super) async fn open_keys(
+pub(super) async fn open_backup_keyspace(
     global: &Global,
     from: &str,
     flags: MomentFlags,
 ) -> Result<(Keys, ExitCode)> {
-    let reference = resolve::parse_reference(global, Path::new(from))?;
-    let lookup = Lookup::new(global, flags);
+    let reference = resolve::parse_backup_reference(global, Path::new(from))?;
+    let lookup = RecoveryPointLookup::new(global, flags);
     lookup.require_repository(&reference)?;
 
-    let resolution = lookup.resolver.keys(&reference, &scratch::file_in_temp_dir).await;
+    let resolution = lookup.resolver.keys(&reference, &scratch::create_file_in_temp_dir).await;
     let mut resolved = lookup.report_resolution(&reference, resolution).await?;
     if let Some(ids) = resolved.value.listed.take() {
-        name_cache::record_snapshots(&resolved.global, ids);
+        name_cache::record_snapshot_ids(&resolved.global, ids);
     }
 
     let code = if resolved.value.is_corrupt { ExitCode::Damaged } else { resolved.exit_code() };
@@ -107,7 +107,10 @@ pub(super) async fn open_keys(
 
 /// Warns about revision ranges that are unreadable because of corruption. Returns
 /// `ExitCode::Damaged` if there are any, and `code` otherwise.
-pub(super) fn warn_about_unreadable(unread: &[UnreadRevisions], code: ExitCode) -> ExitCode {
+pub(super) fn warn_about_unreadable_revisions(
+    unread: &[UnreadRevisions],
+    code: ExitCode,
+) -> ExitCode {
     for UnreadRevisions { first, last } in unread {
         let last = last.map_or("the end".to_owned(), |last| format!("@r{last}"));
         output::print_notice(&NoticeKind::GetUnreadableRevisions.with(format!(
@@ -119,7 +122,7 @@ pub(super) fn warn_about_unreadable(unread: &[UnreadRevisions], code: ExitCode) 
 }
 
 /// Returns the error for a search of the backup `from` that matched no key.
-pub(super) fn not_found_error(from: &str, search: &KeyMatches) -> CliError {
+pub(super) fn no_matching_keys_error(from: &str, search: &KeyMatches) -> CliError {
     let what = match &search.selector {
         Selector { prefix: true, .. } => "no key with the prefix",
         Selector { keys, .. } if keys.is_empty() => "no object matching",
@@ -141,7 +144,7 @@ pub(super) fn not_found_error(from: &str, search: &KeyMatches) -> CliError {
         ),
         safe: "Nothing was written.".into(),
         next,
-        code: warn_about_unreadable(&search.unread, ExitCode::Failed),
+        code: warn_about_unreadable_revisions(&search.unread, ExitCode::Failed),
     }
 }
 

@@ -17,12 +17,12 @@ use super::objects;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::resolve::{Lookup, MomentFlags};
+use crate::resolve::{MomentFlags, RecoveryPointLookup};
 use crate::scratch;
 use crate::{child, context, output, progress, resolve};
 
 /// The time allowed for removing the sandbox after a stop signal.
-const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(20);
+const SANDBOX_TEARDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Browse a backup in a temporary etcd and API server
 ///
@@ -72,18 +72,18 @@ pub(super) struct Args {
 impl Args {
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         let request = self.build_request(global)?;
-        let (source, built_database) = self.open_source(global, &request.sandbox).await?;
+        let (source, built_database) = self.open_restore_source(global, &request.sandbox).await?;
         let caller = Caller {
             clock: Arc::new(context::now),
             progress: progress::for_stderr(global.quiet),
             stop: stop.clone(),
-            starter: Some(child::child_starter()),
+            starter: Some(child::child_process_launcher()),
             nonce: u64::from_le_bytes(context::random_bytes()?),
             tool_version: context::VERSION.to_owned(),
             by: None,
         };
 
-        drop(stop.request_grace_period(TEARDOWN_TIMEOUT));
+        drop(stop.request_grace_period(SANDBOX_TEARDOWN_TIMEOUT));
         // The servers receive Ctrl-C too, so check for a stop first: their exit is then not a
         // failure.
         let mut running = tokio::select! {
@@ -157,19 +157,22 @@ impl Args {
     }
 
     /// Opens the data to restore. For a point in time, also returns the database built for it.
-    async fn open_source(
+    async fn open_restore_source(
         &self,
         global: &Global,
         sandbox: &Path,
     ) -> Result<(OpenedSource, Option<BuiltMoment>)> {
         let create_file = || {
             std::fs::create_dir_all(sandbox)?;
-            scratch::file_in(sandbox)
+            scratch::create_file_in(sandbox)
         };
 
-        let lookup = Lookup::new(global, self.moment);
+        let lookup = RecoveryPointLookup::new(global, self.moment);
         let source = lookup
-            .build(&resolve::parse_reference(global, Path::new(&self.from))?, &create_file)
+            .find_and_build_source(
+                &resolve::parse_backup_reference(global, Path::new(&self.from))?,
+                &create_file,
+            )
             .await?
             .value;
         Ok(restore::open_source(&lookup.resolver, source, false).await?)

@@ -16,8 +16,8 @@ use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind};
 
 use crate::failure::{Failure, Result};
 use crate::options::Global;
-use crate::overrides::Overrides;
-use crate::short_ids::ShortIds;
+use crate::overrides::ConfigOverrides;
+use crate::short_ids::ShortSnapshotIds;
 use crate::{context, output};
 
 /// Apply the retention policy and remove orphaned objects
@@ -97,7 +97,7 @@ pub(in crate::commands) struct RetentionFlags {
 }
 
 /// The configuration keys of all retention rules.
-const RULE_KEYS: [&str; 8] = [
+const RETENTION_RULE_KEYS: [&str; 8] = [
     "retention.keep_last",
     "retention.keep_hourly",
     "retention.keep_daily",
@@ -111,8 +111,8 @@ const RULE_KEYS: [&str; 8] = [
 impl RetentionFlags {
     /// Adds the rule flags to the configuration overrides. A single rule flag replaces all rules in
     /// the configuration file, because a mix of both would be a policy that the user never chose.
-    fn add_overrides(&self, overrides: &mut Overrides) {
-        let mut rules = Overrides::default();
+    fn add_overrides(&self, overrides: &mut ConfigOverrides) {
+        let mut rules = ConfigOverrides::default();
         rules.set("--keep-last", "retention.keep_last", self.keep_last);
         rules.set("--keep-hourly", "retention.keep_hourly", self.keep_hourly);
         rules.set("--keep-daily", "retention.keep_daily", self.keep_daily);
@@ -123,7 +123,7 @@ impl RetentionFlags {
         rules.set("--max-total-size", "retention.max_total_size", self.max_total_size);
 
         if let Some(first) = rules.values.first() {
-            overrides.unset(first.flag, &RULE_KEYS);
+            overrides.unset(first.flag, &RETENTION_RULE_KEYS);
         }
         overrides.values.extend(rules.values);
         overrides.set("--time-zone", "retention.time_zone", self.time_zone.as_ref());
@@ -132,7 +132,7 @@ impl RetentionFlags {
 
 impl Args {
     /// Adds the command's flags to the configuration overrides.
-    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+    pub(super) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         self.rules.add_overrides(overrides);
         overrides.set("--grace", "prune.grace", self.grace);
         overrides.set_path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
@@ -140,18 +140,19 @@ impl Args {
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let config = &global.settings.config;
-        prune(global, &config.retention, config.prune.grace, self.dry_run).await
+        prune_backups(global, &config.retention, config.prune.grace, self.dry_run).await
     }
 }
 
 /// Prunes the cluster's backups according to `policy`, and prints the report.
-async fn prune(
+async fn prune_backups(
     global: &Global,
     policy: &Retention,
     grace: Span,
     dry_run: bool,
 ) -> Result<ExitCode> {
-    let repository = global.open_distinct().await?.with_signer(global.settings.signing_key()?);
+    let repository =
+        global.open_unaliased_repository().await?.with_signer(global.settings.signing_key()?);
     let now = context::now();
     let mode = if dry_run { Mode::DryRun } else { Mode::Execute { by: None } };
     let cluster = &global.cluster;
@@ -162,7 +163,7 @@ async fn prune(
     let rules = Rules { retention: policy, grace, changes: archive_retention };
     let report = prune::run(&repository, cluster, rules, &memory, now, mode)
         .await
-        .map_err(Failure::during(OperationKind::Delete))?;
+        .map_err(Failure::during_operation(OperationKind::Delete))?;
 
     for unusable in &report.unusable {
         output::print_notice(
@@ -176,14 +177,14 @@ async fn prune(
 }
 
 fn render_text(report: &PruneReport) -> String {
-    let ids = ShortIds::new(report.snapshots.iter().map(|snapshot| &snapshot.id));
+    let ids = ShortSnapshotIds::new(report.snapshots.iter().map(|snapshot| &snapshot.id));
     let rows = report.snapshots.iter().map(|snapshot| {
         let size = output::format_bytes(snapshot.stored_size);
         [
             ids.abbreviate(&snapshot.id),
             size,
-            action_label(snapshot).to_owned(),
-            render_reasons(snapshot),
+            prune_action_label(snapshot).to_owned(),
+            render_retention_reasons(snapshot),
         ]
     });
     let mut text = if report.snapshots.is_empty() {
@@ -218,7 +219,7 @@ fn render_text(report: &PruneReport) -> String {
 }
 
 /// Joins the reasons for a snapshot's action. If all name the same etcd cluster, it appears once.
-fn render_reasons(snapshot: &PrunedSnapshot) -> String {
+fn render_retention_reasons(snapshot: &PrunedSnapshot) -> String {
     let cluster_id = snapshot.reasons.first().and_then(|reason| reason.cluster_id);
     let rules: Option<Vec<_>> =
         snapshot.reasons.iter().map(|reason| reason.rule_detail.as_deref()).collect();
@@ -231,7 +232,7 @@ fn render_reasons(snapshot: &PrunedSnapshot) -> String {
 }
 
 /// Returns the planned action for a snapshot, or the outcome if the deletion was attempted.
-pub(super) fn action_label(snapshot: &PrunedSnapshot) -> &'static str {
+pub(super) fn prune_action_label(snapshot: &PrunedSnapshot) -> &'static str {
     let is_held = snapshot.reasons.iter().any(|reason| reason.rule == PruneRule::Held);
     match (snapshot.action, snapshot.outcome) {
         (PruneAction::Keep, _) if is_held => "keep (held)",

@@ -19,8 +19,8 @@ use super::agent::host_name;
 use super::comparison;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::overrides::Overrides;
-use crate::resolve::{Lookup, MomentFlags};
+use crate::overrides::ConfigOverrides;
+use crate::resolve::{MomentFlags, RecoveryPointLookup};
 use crate::{context, environment, output, scratch};
 
 /// The help heading of the flags for control planes with several hosts.
@@ -121,32 +121,34 @@ pub(super) struct Args {
 impl Args {
     /// Adds the environment variables of `snapshot save` to the configuration overrides, so that
     /// they apply to the snapshots saved during a recovery.
-    pub(super) fn add_overrides(overrides: &mut Overrides) {
-        let signing_key = environment::variable("ETCDR_SIGNING_KEY").map(PathBuf::from);
+    pub(super) fn add_overrides(overrides: &mut ConfigOverrides) {
+        let signing_key = environment::non_empty_variable("ETCDR_SIGNING_KEY").map(PathBuf::from);
         overrides.set_path("ETCDR_SIGNING_KEY", "repository.signing_key", signing_key.as_deref());
 
-        let recipients = Vec::from_iter(environment::variable("ETCDR_RECIPIENT"));
+        let recipients = Vec::from_iter(environment::non_empty_variable("ETCDR_RECIPIENT"));
         overrides.set_list("ETCDR_RECIPIENT", "repository.recipients", &recipients);
     }
 
     pub(super) async fn run(mut self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         let name = self.to.clone().unwrap_or(SnapshotName::now());
-        let selected = Lookup::new(global, MomentFlags::default()).select(&name).await?;
+        let selected = RecoveryPointLookup::new(global, MomentFlags::default())
+            .select_repository(&name)
+            .await?;
         let global = &selected.global;
         self.to = self.to.and(Some(selected.value));
 
         let request = self.into_request(global)?;
         let agent_address = &global.settings.config.agent.admin.listen;
-        let save_with_agent = || save_with_agent(agent_address.clone()).boxed_local();
+        let save_with_agent = || save_snapshot_via_agent(agent_address.clone()).boxed_local();
         let context = Context {
             settings: &global.settings,
             host_name: host_name(),
             version: context::VERSION,
             random: u64::from_le_bytes(context::random_bytes()?),
             clock: Arc::new(context::now),
-            new_file: &scratch::file_near,
+            new_file: &scratch::create_file_near_data_dir,
             save_with_agent: &save_with_agent,
-            on_event: &render::print_event,
+            on_event: &render::print_recovery_event,
             stop,
         };
         let (outcome, situation) = recover::run_with_diagnosis(&request, &context).await?;
@@ -155,7 +157,7 @@ impl Args {
         if outcome.is_executed {
             let undo = outcome.undo_command;
             output::print(global.output, report, |report| {
-                render::render_result(report, undo.as_deref())
+                render::render_recovery_result(report, undo.as_deref())
             })?;
             return Ok(outcome.code);
         }
@@ -166,10 +168,13 @@ impl Args {
         if let Some(source) = report.source.as_ref().filter(|_| is_detailed) {
             let database = recover::database_in(source.name.as_ref());
             let name = database.map_or(source.name.clone(), |path| path.display().to_string());
-            report.comparison = comparison::compare(global, &name, Selection::default()).await;
+            report.comparison =
+                comparison::compare_with_latest_backup(global, &name, Selection::default()).await;
         }
 
-        output::print(global.output, report, |report| render::render_preview(report, situation))?;
+        output::print(global.output, report, |report| {
+            render::render_recovery_preview(report, situation)
+        })?;
         outcome.warning.iter().for_each(output::print_notice);
         outcome.failure.map_or(Ok(outcome.code), |error| Err(error.into()))
     }
@@ -211,7 +216,7 @@ impl Args {
 }
 
 /// Requests a snapshot from the agent at `address`, and returns the notices of the save.
-async fn save_with_agent(address: String) -> Result<Vec<Notice>, AgentFailure> {
+async fn save_snapshot_via_agent(address: String) -> Result<Vec<Notice>, AgentFailure> {
     let client = Client::connect(&address, &Credentials::default()).await;
     let client = client.map_err(|error| AgentFailure::Unreachable(error.to_string()))?;
 

@@ -14,7 +14,7 @@ use etcdr_schemas::{ExitCode, HasNotices as _, NoticeLevel, SnapshotId, Subcomma
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::overrides::Overrides;
+use crate::overrides::ConfigOverrides;
 use crate::{context, output};
 
 /// The subcommands of `etcdr repository`.
@@ -61,7 +61,7 @@ pub(super) struct AcceptArgs {
 
 impl Command {
     /// Adds the subcommand's flags to the configuration overrides.
-    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+    pub(super) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         if let Self::Sign { signing_key } = self {
             overrides.set_path("--signing-key", "repository.signing_key", signing_key.as_deref());
         }
@@ -72,15 +72,19 @@ impl Command {
         let now = context::now();
         match self {
             Self::Show => {}
-            Self::Sign { .. } => sign_metadata(global, &repository, now).await?,
+            Self::Sign { .. } => sign_repository_metadata(global, &repository, now).await?,
             Self::Accept(args) => return args.run(global, &repository, now).await,
         }
-        print_state(global, &repository, now).await
+        print_repository_state(global, &repository, now).await
     }
 }
 
 /// Signs `etcdr.json`, unless it differs from this host's local state.
-async fn sign_metadata(global: &Global, repository: &Repository, now: DateTime<Utc>) -> Result<()> {
+async fn sign_repository_metadata(
+    global: &Global,
+    repository: &Repository,
+    now: DateTime<Utc>,
+) -> Result<()> {
     let Some(key) = global.settings.signing_key()? else {
         return Err(CliError::usage(
             "no signing key specified",
@@ -111,7 +115,7 @@ async fn sign_metadata(global: &Global, repository: &Repository, now: DateTime<U
 }
 
 /// Prints the contents of `etcdr.json` and this host's local state for the repository.
-async fn print_state(
+async fn print_repository_state(
     global: &Global,
     repository: &Repository,
     now: DateTime<Utc>,
@@ -242,7 +246,7 @@ impl AcceptArgs {
         }
 
         let repository = global.open_repository().await?;
-        print_state(global, &repository, now).await
+        print_repository_state(global, &repository, now).await
     }
 
     /// Records the recipients in the local state, if they match those in `etcdr.json`.
@@ -265,18 +269,22 @@ impl AcceptArgs {
                 let id = &repository.info().repository_id;
                 let previous_pin = previous_pin.filter(|pin| pin.repository_id != *id);
                 if let Some(pin) = previous_pin {
-                    record_former_id(global, &pin.repository_id, now).await?;
+                    record_former_repository_id(global, &pin.repository_id, now).await?;
                 }
                 Ok(())
             }
-            Err(rejection) => Err(rejection_error(rejection).into()),
+            Err(rejection) => Err(change_not_accepted_error(rejection).into()),
         }
     }
 }
 
 /// Records the repository's former ID, so that other hosts still treat the snapshots saved under
 /// that ID as part of the repository.
-async fn record_former_id(global: &Global, former_id: &str, now: DateTime<Utc>) -> Result<()> {
+async fn record_former_repository_id(
+    global: &Global,
+    former_id: &str,
+    now: DateTime<Utc>,
+) -> Result<()> {
     // Reopen the repository, so that it uses the newly accepted ID.
     let repository = global.open_repository().await?;
     let warning =
@@ -287,7 +295,7 @@ async fn record_former_id(global: &Global, former_id: &str, now: DateTime<Utc>) 
 }
 
 /// Returns the error for a change that could not be accepted.
-fn rejection_error(rejection: NotAccepted) -> CliError {
+fn change_not_accepted_error(rejection: NotAccepted) -> CliError {
     let show_advice = message![
         "Run ",
         Subcommand::RepositoryShow,

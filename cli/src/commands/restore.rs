@@ -26,12 +26,12 @@ use super::comparison;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::resolve::{Lookup, MomentFlags};
+use crate::resolve::{MomentFlags, RecoveryPointLookup};
 use crate::scratch;
 use crate::{context, details, output, progress, replicas};
 use content::ContentFlags;
 use replay::ReplayFlags;
-use targets::{Members, TargetFlags};
+use targets::{RestoreMembership, TargetFlags};
 
 /// Restore a backup into data directories for a new cluster
 ///
@@ -71,7 +71,7 @@ pub(super) struct Args {
 
     /// How far to bump the revision. With `auto`, it ends up above the cluster's highest known
     /// revision. N adds N and requires --mark-compacted, and 0 leaves it unchanged
-    #[arg(long, value_name = "auto|N|0", default_value = "auto", value_parser = parse_bump)]
+    #[arg(long, value_name = "auto|N|0", default_value = "auto", value_parser = parse_revision_bump)]
     bump_revision: Bump,
 
     /// Mark all revisions before the bumped one as compacted; implied by --bump-revision auto
@@ -113,7 +113,7 @@ pub(super) struct Args {
 }
 
 /// Parses the value of `--bump-revision`.
-fn parse_bump(text: &str) -> Result<Bump, String> {
+fn parse_revision_bump(text: &str) -> Result<Bump, String> {
     match text {
         "auto" => Ok(Bump::AUTO),
         number => match number.parse() {
@@ -133,16 +133,24 @@ impl Args {
                 )
             };
             let reference = Reference::Path(self.file.clone().ok_or_else(missing_source)?);
-            return self.restore(global, &reference, &[], &[], &stop).await;
+            return self.restore_from_source(global, &reference, &[], &[], &stop).await;
         };
 
-        let selected = Lookup::new(global, self.moment).select(name).await?;
+        let selected =
+            RecoveryPointLookup::new(global, self.moment).select_repository(name).await?;
         let global = &selected.global;
         let mut source = Fallback::new(selected.value.clone(), self.moment.snapshot_only);
         loop {
             let reference = Reference::Name(source.name.clone());
-            let result =
-                self.restore(global, &reference, &selected.notices, &source.notices(), &stop).await;
+            let result = self
+                .restore_from_source(
+                    global,
+                    &reference,
+                    &selected.notices,
+                    &source.notices(),
+                    &stop,
+                )
+                .await;
             let Err(failure) = result else { return result };
 
             let scratch_dir = std::env::temp_dir();
@@ -157,19 +165,20 @@ impl Args {
 
     /// Resolves the source and plans its restore. For a point in time, also returns the database
     /// built for it, which the caller must keep until the plan has been executed.
-    async fn plan(
+    async fn plan_restore(
         &self,
         global: &Global,
         reference: &Reference,
         earlier_notices: Vec<Notice>,
     ) -> Result<(PlannedRestore, Option<BuiltMoment>)> {
-        let (mut opened, built) = self.open_source(global, reference).await?;
+        let (mut opened, built) = self.open_restore_source(global, reference).await?;
         opened.add_notices(earlier_notices);
 
-        let command = command::portable_command(self.file.as_deref(), opened.source(), global)?
-            + &self.replay.portable_flags(self.file.as_deref(), self.source_wal_dir())?;
-        let members = self.targets.resolve(&opened.source().members, self.replace)?;
-        opened.add_notices(members.note.clone());
+        let command =
+            command::restore_command_for_other_host(self.file.as_deref(), opened.source(), global)?
+                + &self.replay.flags_for_other_host(self.file.as_deref(), self.source_wal_dir())?;
+        let members = self.targets.resolve_membership(&opened.source().members, self.replace)?;
+        opened.add_notices(members.inferred_values_notice.clone());
 
         let highest_replaced =
             self.replace.then(|| restore::highest_replaced(&members.targets)).flatten();
@@ -180,9 +189,9 @@ impl Args {
         );
         opened.add_notices(low_revision_warning);
 
-        let options = self.build_options(
+        let options = self.build_restore_options(
             command,
-            self.history_to_keep(built.is_some()),
+            self.revision_history_to_keep(built.is_some()),
             members,
             highest_replaced,
         )?;
@@ -193,7 +202,7 @@ impl Args {
     ///
     /// `repository_notices` have already been printed. `fallback_notices` name the newer sources
     /// that could not be used.
-    async fn restore(
+    async fn restore_from_source(
         &self,
         global: &Global,
         reference: &Reference,
@@ -203,7 +212,7 @@ impl Args {
     ) -> Result<ExitCode> {
         let progress = progress::for_stderr(global.quiet);
         let earlier_notices = [repository_notices, fallback_notices].concat();
-        let (planned, built) = self.plan(global, reference, earlier_notices).await?;
+        let (planned, built) = self.plan_restore(global, reference, earlier_notices).await?;
 
         // Hide the notice about the default token for a single member. It has no peers, so members
         // of an earlier restore with the same token cannot pose as them.
@@ -230,14 +239,18 @@ impl Args {
                 Reference::Name(name) if built.is_some() => name.to_string(),
                 _ => report.source.clone(),
             };
-            let selection = self.content.selection(self.history_to_keep(built.is_some()));
+            let selection =
+                self.content.to_content_selection(self.revision_history_to_keep(built.is_some()));
             // The comparison reads the source by its name, which does not include a replay.
-            if report.salvage.as_ref().is_none_or(is_unchanged_source) {
-                report.comparison = comparison::compare(global, &source, selection).await;
+            if report.salvage.as_ref().is_none_or(replay_left_source_unchanged) {
+                report.comparison =
+                    comparison::compare_with_latest_backup(global, &source, selection).await;
             }
 
             let notices = report.notices();
-            output::print(global.output, report, |plan| render::render_plan(plan, self.replace))?;
+            output::print(global.output, report, |plan| {
+                render::render_restore_plan(plan, self.replace)
+            })?;
             // Print the notices last, so that the steps do not scroll them off the screen.
             print_new_notices(&notices);
             // Check the preflight result only now, so that a rejected plan is still printed.
@@ -265,30 +278,32 @@ impl Args {
     ///
     /// By default, a point in time omits history that the restore would compact immediately,
     /// because the changes between two snapshots may exceed etcd's quota.
-    fn history_to_keep(&self, is_point_in_time: bool) -> History {
+    fn revision_history_to_keep(&self, is_point_in_time: bool) -> History {
         if !is_point_in_time {
             return History::All;
         }
         let will_compact = self.bump_revision == Bump::AUTO || self.mark_compacted;
-        self.content.selection(if will_compact { History::Current } else { History::All }).history
+        self.content
+            .to_content_selection(if will_compact { History::Current } else { History::All })
+            .history
     }
 
     /// Resolves and opens the source. For a point in time, also returns the database built for it.
     /// Dropping that value deletes the database, unless a restore has moved it into place.
-    async fn open_source(
+    async fn open_restore_source(
         &self,
         global: &Global,
         reference: &Reference,
     ) -> Result<(OpenedSource, Option<BuiltMoment>)> {
-        let lookup = Lookup::in_one_repository(global, self.moment);
+        let lookup = RecoveryPointLookup::in_one_repository(global, self.moment);
         lookup.require_repository(reference)?;
         let resolver = &lookup.resolver;
 
         // A dry run must not create anything at the target, not even a directory.
-        let data_dir = (!self.dry_run).then(|| self.targets.first_dir()).transpose()?;
-        let create_file = || scratch::file_near(data_dir.as_deref());
+        let data_dir = (!self.dry_run).then(|| self.targets.first_output_dir()).transpose()?;
+        let create_file = || scratch::create_file_near_data_dir(data_dir.as_deref());
         let options = BuildOptions {
-            history: self.history_to_keep(true),
+            history: self.revision_history_to_keep(true),
             file: &create_file,
             progress: &resolver.progress,
         };
@@ -298,7 +313,7 @@ impl Args {
 
         let opened = async {
             let skip_hash_check = self.skip_hash_check;
-            let Some(replay) = self.replay.options(self.source_wal_dir()) else {
+            let Some(replay) = self.replay.to_replay_options(self.source_wal_dir()) else {
                 return restore::open_source(resolver, result?, skip_hash_check).await;
             };
             let open = restore::open_with_replay(
@@ -335,11 +350,11 @@ impl Args {
     }
 
     /// Builds the restore engine's options from the flags and the resolved members.
-    fn build_options(
+    fn build_restore_options(
         &self,
         command: String,
         history: History,
-        Members { cluster, targets, .. }: Members,
+        RestoreMembership { cluster, targets, .. }: RestoreMembership,
         highest_replaced: Option<Revision>,
     ) -> Result<RestoreOptions> {
         let mut bump = self.bump_revision;
@@ -353,14 +368,20 @@ impl Args {
             replace: self.replace,
             skip_hash_check: self.skip_hash_check,
             keep_alarms: self.content.keep_alarms,
-            selection: self.content.selection(history),
-            ..RestoreOptions::new(command, cluster, self.targets.token()?, targets, context::now())
+            selection: self.content.to_content_selection(history),
+            ..RestoreOptions::new(
+                command,
+                cluster,
+                self.targets.cluster_token_or_random()?,
+                targets,
+                context::now(),
+            )
         })
     }
 }
 
 /// Returns `true` if the replay left the source's data as it was.
-fn is_unchanged_source(salvage: &Salvage) -> bool {
+fn replay_left_source_unchanged(salvage: &Salvage) -> bool {
     matches!(salvage.base, SalvageBase::Database | SalvageBase::Snapshot)
         && salvage.revision == salvage.base_revision
 }

@@ -17,10 +17,10 @@ use etcdr_schemas::ExitCode;
 use super::restore::etcdutl_compat;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::overrides::Overrides;
+use crate::overrides::ConfigOverrides;
 
-pub(super) use import::import_file;
-pub(super) use save::{StoringFlags, save_once};
+pub(super) use import::import_snapshot_file;
+pub(super) use save::{StoringFlags, try_save_snapshot};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -38,7 +38,7 @@ pub(super) enum Command {
 
 impl Command {
     /// Adds the subcommand's flags to the configuration overrides.
-    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+    pub(super) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         match self {
             Self::Save(args) => args.add_overrides(overrides),
             Self::Import(args) => args.add_overrides(overrides),

@@ -23,7 +23,7 @@ mod clusters;
 mod without_agent;
 
 /// The agent's admin address if none is configured.
-const DEFAULT_SOCKET: &str = "unix:///run/etcdr/agent.sock";
+const DEFAULT_ADMIN_SOCKET: &str = "unix:///run/etcdr/agent.sock";
 
 /// Show potential data loss, and agent and cluster health
 ///
@@ -77,7 +77,7 @@ pub(in crate::commands) struct AgentFiles {
 impl AgentFiles {
     /// Connects to the agent at `address` if given, or else to the Unix socket in the
     /// configuration, or else to the default socket.
-    pub(in crate::commands) async fn connect(
+    pub(in crate::commands) async fn connect_to_agent(
         &self,
         address: Option<&str>,
         global: &Global,
@@ -89,7 +89,8 @@ impl AgentFiles {
             cert: self.agent_cert.clone(),
             key: self.agent_key.clone(),
         };
-        Ok(Client::connect(address.or(socket).unwrap_or(DEFAULT_SOCKET), &credentials).await?)
+        Ok(Client::connect(address.or(socket).unwrap_or(DEFAULT_ADMIN_SOCKET), &credentials)
+            .await?)
     }
 }
 
@@ -97,14 +98,14 @@ impl Args {
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         let queries_agent = global.settings.config.has_etcd() || self.agent.is_some();
         if self.clusters.all_clusters || !queries_agent {
-            let fetch_report = async || self.clusters.report(global).await;
+            let fetch_report = async || self.clusters.build_clusters_report(global).await;
             return self.print_reports(global, &stop, fetch_report, clusters::render_text).await;
         }
 
-        let client = match self.files.connect(self.agent.as_deref(), global).await {
+        let client = match self.files.connect_to_agent(self.agent.as_deref(), global).await {
             Ok(client) => client,
             Err(error) => {
-                without_agent::print_notes(global, &error).await;
+                without_agent::print_status_without_agent(global, &error).await;
                 return Err(error);
             }
         };
@@ -148,7 +149,7 @@ impl Args {
 }
 
 /// The column at which values start, and to which their wrapped lines are indented.
-const VALUE_COLUMN: usize = 21;
+const VALUE_START_COLUMN: usize = 21;
 
 /// Returns the overall health in the report, or computes it if the agent is too old to report it.
 fn overall_health(report: &StatusReport) -> Health {
@@ -158,16 +159,16 @@ fn overall_health(report: &StatusReport) -> Health {
 fn render_text(report: &StatusReport) -> String {
     match table::max_width() {
         Some(columns) => brief::render(report, &overall_health(report), columns),
-        None => render_full(report),
+        None => render_full_status(report),
     }
 }
 
 /// Renders the complete report, for `--wide` or when stdout is not a terminal.
-fn render_full(report: &StatusReport) -> String {
+fn render_full_status(report: &StatusReport) -> String {
     let health = overall_health(report);
     let started = relative(report.started_at, report.at);
     let mut lines = vec![
-        data_loss_line(&health),
+        render_potential_data_loss(&health),
         format!("cluster              {}", report.cluster),
         format!("agent                {} {}, started {started}", report.agent, report.version),
     ];
@@ -179,7 +180,10 @@ fn render_full(report: &StatusReport) -> String {
             [] => "NONE: snapshots are not encrypted".to_owned(),
             list => list.join(", "),
         };
-        lines.push(text_wrap::wrap_indented(&format!("encrypted to         {list}"), VALUE_COLUMN));
+        lines.push(text_wrap::wrap_indented_for_stdout(
+            &format!("encrypted to         {list}"),
+            VALUE_START_COLUMN,
+        ));
     }
     if let Some(id) = report.cluster_id {
         lines.push(format!("etcd cluster         {id}"));
@@ -193,40 +197,45 @@ fn render_full(report: &StatusReport) -> String {
         [] => "yes".to_owned(),
         reasons => format!("NO: {}", reasons.join("; ")),
     };
-    lines.push(text_wrap::wrap_indented(&format!("ready to save        {ready}"), VALUE_COLUMN));
+    lines.push(text_wrap::wrap_indented_for_stdout(
+        &format!("ready to save        {ready}"),
+        VALUE_START_COLUMN,
+    ));
     if let Some(quorum) = &report.quorum {
         let text =
             quorum.responding().filter(|_| quorum.held).unwrap_or_else(|| quorum.to_string());
         lines.push(format!("quorum               {text}"));
     }
 
-    lines.extend(storage_lines(report));
-    lines.extend(report.stream.as_ref().map(|stream| archive_line(stream, report.at)));
-    lines.extend(check_lines(report));
+    lines.extend(render_storage_usage(report));
+    lines.extend(
+        report.stream.as_ref().map(|stream| render_change_archive_state(stream, report.at)),
+    );
+    lines.extend(render_latest_checks(report));
     if let Some(capture) = &report.capture {
         lines.push(format!("saving a snapshot    started {}", relative(capture.since, report.at)));
     }
 
     lines.push(String::new());
-    lines.push(members_table(report));
+    lines.push(render_members_table(report));
     lines.push(String::new());
-    lines.push(schedules_table(report));
+    lines.push(render_schedules_table(report));
     if !report.copies.is_empty() {
         lines.push(String::new());
-        lines.push(replicas_table(report));
+        lines.push(render_replicas_table(report));
     }
 
     lines.push(String::new());
-    for warning in brief::other_warnings(report, &health) {
-        lines.push(text_wrap::wrap_labeled(&brief::warning_line(warning)));
-        lines.push(text_wrap::wrap_labeled(&format!("  next: {}", warning.next)));
+    for warning in brief::warnings_not_in_health_summary(report, &health) {
+        lines.push(text_wrap::wrap_labeled_line(&brief::warning_line(warning)));
+        lines.push(text_wrap::wrap_labeled_line(&format!("  next: {}", warning.next)));
     }
-    lines.extend(brief::verdict_lines(&health, report));
+    lines.extend(brief::overall_health_lines(&health, report));
     lines.join("\n")
 }
 
 /// Renders the number and size of the stored snapshots.
-fn storage_lines(report: &StatusReport) -> Vec<String> {
+fn render_storage_usage(report: &StatusReport) -> Vec<String> {
     let Some(stored) = &report.stored else { return Vec::new() };
     let snapshots = counted(stored.snapshots, "snapshot");
     let mut lines =
@@ -236,18 +245,21 @@ fn storage_lines(report: &StatusReport) -> Vec<String> {
         let count = counted(stored.unlisted_images, "object");
         let size = output::format_bytes(stored.unlisted_bytes);
         let text = format!("plus {size} in {count} of deleted or unfinished snapshots");
-        lines.push(format!("{:VALUE_COLUMN$}{text}", ""));
+        lines.push(format!("{:VALUE_START_COLUMN$}{text}", ""));
     }
     lines
 }
 
 /// Renders the first line of the status: the data that would be lost if etcd failed now.
-fn data_loss_line(health: &Health) -> String {
-    text_wrap::wrap_indented(&format!("potential data loss  {}", health.loss), VALUE_COLUMN)
+fn render_potential_data_loss(health: &Health) -> String {
+    text_wrap::wrap_indented_for_stdout(
+        &format!("potential data loss  {}", health.loss),
+        VALUE_START_COLUMN,
+    )
 }
 
 /// Renders the state of the change archive.
-fn archive_line(stream: &StreamStatus, now: DateTime<Utc>) -> String {
+fn render_change_archive_state(stream: &StreamStatus, now: DateTime<Utc>) -> String {
     let text = match (&stream.error, stream.until) {
         (Some(error), None) => format!("FAILING: {error}"),
         (Some(error), Some(until)) => format!(
@@ -260,11 +272,11 @@ fn archive_line(stream: &StreamStatus, now: DateTime<Utc>) -> String {
             format!("active, {} behind", span(lag_seconds))
         }
     };
-    text_wrap::wrap_indented(&format!("change archive       {text}"), VALUE_COLUMN)
+    text_wrap::wrap_indented_for_stdout(&format!("change archive       {text}"), VALUE_START_COLUMN)
 }
 
 /// Renders the latest verification, consistency check and drill, and the quota usage.
-fn check_lines(report: &StatusReport) -> Vec<String> {
+fn render_latest_checks(report: &StatusReport) -> Vec<String> {
     let mut lines = Vec::new();
     if let Some(verification) = &report.last_verify {
         let result = verification
@@ -273,7 +285,7 @@ fn check_lines(report: &StatusReport) -> Vec<String> {
             .map_or("passed".into(), |cause| format!("DAMAGED: {cause}"));
         let when = relative(verification.at, report.at);
         let line = format!("last verification    {result}, level {}, {when}", verification.level);
-        lines.push(text_wrap::wrap_indented(&line, VALUE_COLUMN));
+        lines.push(text_wrap::wrap_indented_for_stdout(&line, VALUE_START_COLUMN));
     }
     if let Some(time) = report.compared_at {
         let when = relative(time, report.at);
@@ -281,14 +293,14 @@ fn check_lines(report: &StatusReport) -> Vec<String> {
     }
     if let Some(drills) = &report.drills {
         let line = format!("restore drills       {}", last_passed_drill(drills, report.at));
-        lines.push(text_wrap::wrap_indented(&line, VALUE_COLUMN));
+        lines.push(text_wrap::wrap_indented_for_stdout(&line, VALUE_START_COLUMN));
     }
-    lines.extend(quota_line(report));
+    lines.extend(render_quota_usage(report));
     lines
 }
 
 /// Renders the database size relative to its quota, and the estimated time until it is full.
-fn quota_line(report: &StatusReport) -> Option<String> {
+fn render_quota_usage(report: &StatusReport) -> Option<String> {
     let usage = report.quota.as_ref();
     let usage = usage.map(|quota| {
         format!("{} of {}, ", output::format_bytes(quota.size), output::format_bytes(quota.quota))
@@ -302,9 +314,9 @@ fn quota_line(report: &StatusReport) -> Option<String> {
             format!("full in {}", span(seconds_left))
         })
     };
-    Some(text_wrap::wrap_indented(
+    Some(text_wrap::wrap_indented_for_stdout(
         &format!("quota                {}{state}", usage.unwrap_or_default()),
-        VALUE_COLUMN,
+        VALUE_START_COLUMN,
     ))
 }
 
@@ -332,7 +344,7 @@ fn describe_latest_snapshot(report: &StatusReport) -> String {
     }
 }
 
-fn members_table(report: &StatusReport) -> String {
+fn render_members_table(report: &StatusReport) -> String {
     let row = |member: &MemberStatus| {
         let local_marker = if member.own { " (local)" } else { "" };
         let name = if member.name.is_empty() { "-" } else { &member.name };
@@ -362,7 +374,7 @@ fn members_table(report: &StatusReport) -> String {
     output::render_table(columns, &report.members.iter().map(row).collect::<Vec<_>>())
 }
 
-fn replicas_table(report: &StatusReport) -> String {
+fn render_replicas_table(report: &StatusReport) -> String {
     let rows = report.copies.iter().map(|replica| {
         let state = if replica.lag_seconds > replica.within_seconds {
             "BEHIND".to_owned()
@@ -384,7 +396,7 @@ fn replicas_table(report: &StatusReport) -> String {
     output::render_table(columns, &rows.collect::<Vec<_>>())
 }
 
-fn schedules_table(report: &StatusReport) -> String {
+fn render_schedules_table(report: &StatusReport) -> String {
     let rows = report.schedules.iter().map(|schedule| {
         let next = match schedule.next {
             _ if schedule.paused_for_all.is_some() => "paused for all agents".to_owned(),

@@ -10,8 +10,8 @@ use etcdr_schemas::{ExitCode, NoticeKind};
 
 use crate::failure::Result;
 use crate::options::Global;
-use crate::overrides::Overrides;
-use crate::resolve::new_finder;
+use crate::overrides::ConfigOverrides;
+use crate::resolve::new_recovery_point_finder;
 use crate::{context, output, text_wrap};
 
 mod fold;
@@ -30,7 +30,7 @@ pub(super) enum Command {
 
 impl Command {
     /// Adds the subcommand's flags to the configuration overrides.
-    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+    pub(super) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         match self {
             Self::Run(args) => args.add_overrides(overrides),
             Self::Fold(args) => args.add_overrides(overrides),
@@ -40,7 +40,7 @@ impl Command {
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         match self {
-            Self::Status => print_status(global).await,
+            Self::Status => print_change_archive_status(global).await,
             Self::Run(args) => args.run(global, stop).await,
             Self::History(args) => args.run(global).await,
             Self::Fold(args) => args.run(global, stop).await,
@@ -49,7 +49,7 @@ impl Command {
 }
 
 /// Prints the ranges that the change archive covers, and checks that `now` can be restored.
-async fn print_status(global: &Global) -> Result<ExitCode> {
+async fn print_change_archive_status(global: &Global) -> Result<ExitCode> {
     let repository = global.open_repository().await?;
     let cluster = &global.cluster;
     let histories = archive::survey(&repository, cluster).await?;
@@ -77,7 +77,10 @@ async fn print_status(global: &Global) -> Result<ExitCode> {
 
     // Archived changes can be restored only on top of an earlier snapshot.
     let identities = Identities::default();
-    match new_finder(global, &repository, &identities).find(MomentName::Now, None).await {
+    match new_recovery_point_finder(global, &repository, &identities)
+        .find(MomentName::Now, None)
+        .await
+    {
         // The missing changes were already reported above.
         Err(Error::Gone { .. }) => Ok(ExitCode::Warnings),
         Err(error) => {
@@ -102,7 +105,7 @@ pub(in crate::commands) const EMPTY_ARCHIVE_MESSAGE: &str = "The change archive 
 pub(in crate::commands) fn archive_end_note() -> String {
     let text = "The archive advances only when etcd's data changes. To see whether it is up to \
         date, run `etcdr status`.";
-    text_wrap::wrap_indented(text, 0)
+    text_wrap::wrap_indented_for_stdout(text, 0)
 }
 
 fn render_text(report: &StreamReport) -> String {
@@ -111,7 +114,7 @@ fn render_text(report: &StreamReport) -> String {
     };
 
     let age = (report.at - newest.until.unwrap_or(newest.to)).num_seconds().max(0);
-    let table = render_ranges(&report.parts);
+    let table = render_archived_ranges(&report.parts);
     let continuity = match (report.gaps.as_slice(), report.restored.as_slice()) {
         ([], []) => "with no gaps",
         ([], _) => "across a restore of the cluster",
@@ -130,7 +133,7 @@ fn render_text(report: &StreamReport) -> String {
 }
 
 /// Renders a table with one row for each gapless range of archived revisions.
-pub(in crate::commands) fn render_ranges(parts: &[StreamPart]) -> String {
+pub(in crate::commands) fn render_archived_ranges(parts: &[StreamPart]) -> String {
     let format_time = |time: DateTime<Utc>| time.format("%Y-%m-%d %H:%M:%S").to_string();
     let rows: Vec<[String; 5]> = parts
         .iter()

@@ -13,7 +13,7 @@ pub(crate) fn suggest_command(error: &clap::Error) -> Option<CliError> {
         return None;
     }
     let unknown = error.get(ContextKind::InvalidSubcommand)?.to_string();
-    let advice = advice_for(&unknown)?;
+    let advice = advice_for_unknown_command(&unknown)?;
 
     // Suggest only for top-level commands: `etcdr key get` does not mean `etcdr snapshot get`.
     let program = Cli::command();
@@ -26,7 +26,7 @@ pub(crate) fn suggest_command(error: &clap::Error) -> Option<CliError> {
 
 /// Returns the commands to suggest for an unknown subcommand, or `None` if it is not a common
 /// guess.
-fn advice_for(unknown: &str) -> Option<Message> {
+fn advice_for_unknown_command(unknown: &str) -> Option<Message> {
     Some(match unknown {
         "backup" => message![
             "Run ",

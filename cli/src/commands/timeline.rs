@@ -8,8 +8,8 @@ use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
 
 use crate::failure::Result;
 use crate::options::Global;
-use crate::resolve::{Lookup, MomentFlags};
-use crate::short_ids::ShortIds;
+use crate::resolve::{MomentFlags, RecoveryPointLookup};
+use crate::short_ids::ShortSnapshotIds;
 use crate::{context, output};
 
 /// List the available recovery points
@@ -22,7 +22,7 @@ pub(super) struct Args {}
 
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
-        note_newer_secondary(global).await;
+        print_note_if_replica_is_newer(global).await;
 
         let repository = global.open_repository().await?;
         let cluster = &global.cluster;
@@ -55,8 +55,8 @@ impl Args {
 
 /// Prints a note if a replica has newer recovery points. The timeline shows only one repository,
 /// but `now` may refer to another one.
-async fn note_newer_secondary(global: &Global) {
-    let resolver = Lookup::new(global, MomentFlags::default()).resolver;
+async fn print_note_if_replica_is_newer(global: &Global) {
+    let resolver = RecoveryPointLookup::new(global, MomentFlags::default()).resolver;
     let Some(name) = resolver.select(&SnapshotName::now()).await.secondary else { return };
 
     let command = Subcommand::Timeline.args(["--repository"]).value(&name);
@@ -69,10 +69,10 @@ fn render_text(report: &TimelineReport) -> String {
         return format!("cluster {} has no recovery points", report.cluster);
     }
 
-    let ids = ShortIds::new(report.periods.iter().flat_map(|period| &period.snapshots));
+    let ids = ShortSnapshotIds::new(report.periods.iter().flat_map(|period| &period.snapshots));
     let timeline_end = report.periods.last().map(|last| last.to);
     let rows: Vec<_> =
-        report.periods.iter().map(|period| period_row(period, &ids, timeline_end)).collect();
+        report.periods.iter().map(|period| period_table_row(period, &ids, timeline_end)).collect();
 
     let columns = [("FROM (UTC)", 0), ("TO", 0), ("REVISIONS", 1), ("RECOVERY POINTS", 0)];
     let table = output::render_table(columns, &rows);
@@ -83,9 +83,9 @@ fn render_text(report: &TimelineReport) -> String {
 }
 
 /// Returns the table row for a period. `timeline_end` is the end time of the last period.
-fn period_row(
+fn period_table_row(
     period: &TimelinePeriod,
-    ids: &ShortIds,
+    ids: &ShortSnapshotIds,
     timeline_end: Option<DateTime<Utc>>,
 ) -> [String; 4] {
     let format_time = |time: DateTime<Utc>| time.format("%Y-%m-%d %H:%M:%S").to_string();

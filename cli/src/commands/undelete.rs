@@ -16,12 +16,12 @@ use super::objects::{self, ObjectFlags};
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::{EtcdFlags, Global};
-use crate::overrides::Overrides;
+use crate::overrides::ConfigOverrides;
 use crate::resolve::MomentFlags;
 use crate::{output, signals};
-use connection::Connection;
-use receipt::ReceiptStore;
-use source::Request;
+use connection::TargetEtcdConnection;
+use receipt::UndeleteReceiptWriter;
+use source::ObjectsToRestore;
 use transfer::TransferFlags;
 
 mod connection;
@@ -105,7 +105,7 @@ pub(super) struct Args {
 
 impl Args {
     /// Adds the command's flags to the configuration overrides.
-    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+    pub(super) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         self.etcd.add_overrides(overrides);
     }
 
@@ -119,20 +119,21 @@ impl Args {
             self.encryption_config.as_deref(),
             host.as_ref(),
         )?;
-        let destination = self.transfer.destination()?;
-        let request = if self.transfer.has_input() {
-            let objects = self.transfer.read(global).await?;
-            Request { objects, code: ExitCode::Done, pinned_command: None }
+        let destination = self.transfer.open_export_destination()?;
+        let request = if self.transfer.reads_from_export() {
+            let objects = self.transfer.read_exported_objects(global).await?;
+            ObjectsToRestore { objects, exit_code: ExitCode::Done, repeatable_command: None }
         } else {
-            source::read(&self, global, &encryption).await?
+            source::read_objects_to_restore(&self, global, &encryption).await?
         };
-        let code = objects::warn_about_unreadable(&request.objects.unread, request.code);
+        let code =
+            objects::warn_about_unreadable_revisions(&request.objects.unread, request.exit_code);
 
         let has_warnings = match destination {
             Some(destination) => destination.export(global, request).await?,
             None => {
-                let etcd = Connection::open(global, host.as_ref()).await?;
-                self.restore(global, &etcd, &request, &encryption, &stop).await?
+                let etcd = TargetEtcdConnection::open(global, host.as_ref()).await?;
+                self.restore_objects(global, &etcd, &request, &encryption, &stop).await?
             }
         };
         Ok(exit_code::with_warnings(code, has_warnings))
@@ -140,36 +141,37 @@ impl Args {
 
     /// Runs the preflight checks and, with `--yes`, writes the objects. Returns `true` if there
     /// were warnings.
-    async fn restore(
+    async fn restore_objects(
         &self,
         global: &Global,
-        etcd: &Connection,
-        Request { objects, pinned_command, .. }: &Request,
+        etcd: &TargetEtcdConnection,
+        ObjectsToRestore { objects, repeatable_command: pinned_command, .. }: &ObjectsToRestore,
         encryption: &EncryptionConfig,
         stop: &StopFlag,
     ) -> Result<bool> {
-        let Connection { client, status, .. } = etcd;
+        let TargetEtcdConnection { client, initial_status: status, .. } = etcd;
         let options = Options { replace: self.replace, force: self.force };
         let request = undelete::Request { objects, client, status, options, encryption };
         let (plan, mut report) =
-            request.plan(output::print_notice).await?.map_err(rejection_error)?;
+            request.plan(output::print_notice).await?.map_err(undelete_rejected_error)?;
 
         let mut completion = Ok(());
         if !self.yes {
             report.pinned_command =
-                pinned_command.clone().map(|command| with_yes(command).to_string());
+                pinned_command.clone().map(|command| with_yes_flag(command).to_string());
         } else if plan.lost.is_empty() {
             report.back = Some(0);
             report.revision_before = Some(status.revision);
         } else {
-            let store = ReceiptStore::begin(global, self, etcd, &plan, &report)?;
+            let store =
+                UndeleteReceiptWriter::record_planned_writes(global, self, etcd, &plan, &report)?;
             // After a signal, wait for the requests in flight, so that the receipt is accurate.
-            drop(stop.request_grace_period(signals::GRACE_PERIOD));
+            drop(stop.request_grace_period(signals::SAVE_RESULTS_GRACE_PERIOD));
             let mut outcome = plan.carry_out(client, stop).await;
             let watch_result =
-                self.watch_restored(global, etcd, &mut outcome, encryption, stop).await;
-            report = store.finish(&plan, report, &outcome);
-            completion = check_complete(&plan, outcome, stop).and(watch_result);
+                self.watch_restored_objects(global, etcd, &mut outcome, encryption, stop).await;
+            report = store.record_write_results(&plan, report, &outcome);
+            completion = ensure_all_writes_finished(&plan, outcome, stop).and(watch_result);
         }
 
         let has_warnings = plan.lost.is_empty() || report.has_warnings();
@@ -190,10 +192,10 @@ impl Args {
     }
 
     /// Watches the restored objects for the `--watch` duration, in case a controller deletes them.
-    async fn watch_restored(
+    async fn watch_restored_objects(
         &self,
         global: &Global,
-        etcd: &Connection,
+        etcd: &TargetEtcdConnection,
         outcome: &mut Outcome<'_>,
         encryption: &EncryptionConfig,
         stop: &StopFlag,
@@ -203,7 +205,7 @@ impl Args {
         if count > 0 && duration > Duration::ZERO && !global.quiet {
             output::print_stderr(format!(
                 "watching {} for {}",
-                render::object_count(count),
+                render::format_object_count(count),
                 self.watch
             ));
         }
@@ -218,14 +220,14 @@ impl Args {
 }
 
 /// Adds `--yes` to a command, before any `--` separator.
-fn with_yes(mut command: SuggestedCommand) -> SuggestedCommand {
+fn with_yes_flag(mut command: SuggestedCommand) -> SuggestedCommand {
     let end_of_flags = command.args.iter().position(|word| word == "--");
     command.args.insert(end_of_flags.unwrap_or(command.args.len()), "--yes".to_owned());
     command
 }
 
 /// Returns the error for a request that the preflight checks rejected.
-fn rejection_error(rejection: Rejection) -> CliError {
+fn undelete_rejected_error(rejection: Rejection) -> CliError {
     let safe = "Nothing was changed.".into();
     match rejection {
         Rejection::ForceWithoutNames => CliError::usage(
@@ -256,7 +258,11 @@ fn rejection_error(rejection: Rejection) -> CliError {
 }
 
 /// Returns an error if a failed write or a signal ended the run early.
-fn check_complete(plan: &Plan, outcome: Outcome<'_>, stop: &StopFlag) -> Result<(), CliError> {
+fn ensure_all_writes_finished(
+    plan: &Plan,
+    outcome: Outcome<'_>,
+    stop: &StopFlag,
+) -> Result<(), CliError> {
     let retry_advice = "Run the same command again to write the remaining objects.";
     let (what, next, code) = match outcome.refused {
         Some((key, error)) => (

@@ -15,7 +15,7 @@ use super::drill;
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
-use crate::resolve::{Lookup, MomentFlags};
+use crate::resolve::{MomentFlags, RecoveryPointLookup};
 use crate::{details, files, output, replicas, scratch, text_wrap};
 
 mod contents;
@@ -116,11 +116,11 @@ impl Args {
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         let level = match (self.level, &self.name) {
             (VerifyDepth::Level(level), _) if self.stream => {
-                return stream::verify(global, level.into()).await;
+                return stream::verify_change_archive(global, level.into()).await;
             }
             (VerifyDepth::Level(level), _) => level.into(),
             (VerifyDepth::Drill, Some(name)) => {
-                return drill::verify(global, name, self.moment, stop).await;
+                return drill::verify_by_drill(global, name, self.moment, stop).await;
             }
             (VerifyDepth::Drill, None) => {
                 let next = message![
@@ -147,15 +147,20 @@ impl Args {
         };
 
         let result = run_verification(global, &reference, self.moment, level, &stop).await;
-        let Verification { report, first_level, has_warnings, global } =
-            result.map_err(|failure| self.offer_keyless_level(global, failure))?;
+        let VerificationOutcome {
+            report,
+            lowest_applicable_level: first_level,
+            has_warnings,
+            global,
+        } = result.map_err(|failure| self.suggest_level_without_key(global, failure))?;
         let global = &global;
 
         let code = exit_code::with_warnings(exit_code::of_verification(&report), has_warnings);
         print_findings(&report.findings);
         if !report.ok {
             let damaged_id = report.subject.parse().ok();
-            for advice in replicas::repair_advice(global, damaged_id.as_slice()).await {
+            for advice in replicas::repair_from_replica_advice(global, damaged_id.as_slice()).await
+            {
                 output::print_stderr(advice.to_string());
             }
             output::print_stderr(" safe: Nothing was changed. Other snapshots are not affected.");
@@ -166,7 +171,7 @@ impl Args {
     }
 
     /// Adds advice to use `--level object` if a stored snapshot could not be decrypted.
-    fn offer_keyless_level(&self, global: &Global, mut failure: Failure) -> Failure {
+    fn suggest_level_without_key(&self, global: &Global, mut failure: Failure) -> Failure {
         use etcdr_repository::Error::{NoIdentity, WrongIdentity};
 
         let lacks_key = matches!(
@@ -176,7 +181,7 @@ impl Args {
         let is_snapshot = |name| !Query::new(name, self.moment.snapshot_only).is_point_in_time();
         if lacks_key
             && self.name.as_ref().is_some_and(is_snapshot)
-            && files::check_level(global, Level::Object).is_ok()
+            && files::ensure_verify_level_supported(global, Level::Object).is_ok()
         {
             let hint = " To check only the stored object's size and checksum, use --level object. \
                 That level does not require a decryption key.";
@@ -188,10 +193,10 @@ impl Args {
 }
 
 /// The result of [`run_verification`].
-struct Verification {
+struct VerificationOutcome {
     report: VerifyReport,
     /// The lowest level that applies: only a snapshot has a manifest and a stored object.
-    first_level: Level,
+    lowest_applicable_level: Level,
     /// Whether resolving the snapshot name produced a warning.
     has_warnings: bool,
     /// The settings of the repository that was checked.
@@ -205,11 +210,11 @@ async fn run_verification(
     flags: MomentFlags,
     level: Level,
     stop: &StopFlag,
-) -> Result<Verification> {
+) -> Result<VerificationOutcome> {
     let (global, reference, mut has_warnings) = match reference {
         Reference::Name(name) => {
-            files::check_level(global, level)?;
-            let selected = Lookup::new(global, flags).select(name).await?;
+            files::ensure_verify_level_supported(global, level)?;
+            let selected = RecoveryPointLookup::new(global, flags).select_repository(name).await?;
             let has_warnings = selected.exit_code() == ExitCode::Warnings;
             reject_keyless_point_in_time(&selected.global, &selected.value, flags, level).await?;
             (selected.global, Reference::Name(selected.value), has_warnings)
@@ -218,11 +223,11 @@ async fn run_verification(
     };
 
     let flags = if level < Level::Content { MomentFlags::SNAPSHOT_ONLY } else { flags };
-    let lookup = Lookup::in_one_repository(&global, flags);
+    let lookup = RecoveryPointLookup::in_one_repository(&global, flags);
     lookup.require_repository(&reference)?;
 
     let resolver = &lookup.resolver;
-    let create_file = &scratch::file_in_temp_dir;
+    let create_file = &scratch::create_file_in_temp_dir;
     let options =
         BuildOptions { history: History::All, file: create_file, progress: &resolver.progress };
     let mut resolution = resolver.build(&reference, options).await;
@@ -245,21 +250,23 @@ async fn run_verification(
         _ => {
             let resolved = lookup.report_resolution(&reference, resolution).await?;
             has_warnings |= resolved.exit_code() == ExitCode::Warnings;
-            print_hidden_checks(&resolved.notices, global.quiet);
+            print_point_in_time_check_notes(&resolved.notices, global.quiet);
             resolver.verify(resolved.value, level, create_file, stop).await?
         }
     };
-    Ok(Verification { report, first_level, has_warnings, global })
+    Ok(VerificationOutcome { report, lowest_applicable_level: first_level, has_warnings, global })
 }
 
 /// Prints the notes on how a point in time was verified. Other commands hide them by default, but
 /// here they are part of the result.
-fn print_hidden_checks(notices: &[Notice], quiet: bool) {
+fn print_point_in_time_check_notes(notices: &[Notice], quiet: bool) {
     let is_check = |notice: &&Notice| {
         notice.is(NoticeKind::PitrHashVerified) || notice.is(NoticeKind::PitrChecksumsVerified)
     };
     let checks = notices.iter().filter(is_check);
-    checks.filter(|check| !quiet && details::should_hide(check)).for_each(output::print_notice);
+    checks
+        .filter(|check| !quiet && details::should_hide_notice(check))
+        .for_each(output::print_notice);
 }
 
 /// Rejects the levels `manifest` and `object` for a point in time, because verifying it requires
@@ -344,7 +351,7 @@ fn render_text(report: &VerifyReport, first_level: Level) -> String {
     let revision =
         report.revision.map_or_else(String::new, |revision| format!(", revision {revision}"));
     let line = format!("{} is {verdict} at level {}{revision}", report.subject, report.level);
-    lines.push(text_wrap::wrap_indented(&line, 2));
+    lines.push(text_wrap::wrap_indented_for_stdout(&line, 2));
 
     if report.ok && report.level == Level::Structure {
         lines.push("Use --level semantic to also check revisions, leases and users.".to_owned());

@@ -13,7 +13,7 @@ use crate::output;
 pub(super) struct Args {}
 
 /// The optional Cargo features, each with whether it is enabled in this build.
-const FEATURES: [(&str, bool); 3] = [
+const CARGO_FEATURES: [(&str, bool); 3] = [
     ("azure", cfg!(feature = "azure")),
     ("gcp", cfg!(feature = "gcp")),
     ("ssh", cfg!(feature = "ssh")),
@@ -22,7 +22,7 @@ const FEATURES: [(&str, bool); 3] = [
 impl Args {
     pub(super) fn run(self, global: &Global) -> Result<ExitCode> {
         let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-        let enabled_features = FEATURES.iter().filter(|(_, is_enabled)| *is_enabled);
+        let enabled_features = CARGO_FEATURES.iter().filter(|(_, is_enabled)| *is_enabled);
         let report = VersionReport {
             version: context::VERSION.to_owned(),
             commit: non_empty(env!("ETCDR_COMMIT_HASH")),

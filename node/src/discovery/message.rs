@@ -15,14 +15,14 @@ pub(super) struct SrvRecord {
 
 /// The result of an SRV query.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Response {
+pub(super) enum SrvResponse {
     /// The matching records. The list is empty if the name does not exist.
     Records(Vec<SrvRecord>),
     /// The response did not fit in the message, so the query must be repeated over TCP.
     Truncated,
 }
 
-pub(super) fn encode_query(name: &str, id: u16) -> io::Result<Vec<u8>> {
+pub(super) fn encode_srv_query(name: &str, id: u16) -> io::Result<Vec<u8>> {
     let invalid = || io::Error::new(io::ErrorKind::InvalidInput, "not a valid DNS name");
     if name.split('.').any(str::is_empty) {
         return Err(invalid());
@@ -35,7 +35,7 @@ pub(super) fn encode_query(name: &str, id: u16) -> io::Result<Vec<u8>> {
     query.build_bytes_vec().map_err(io::Error::other)
 }
 
-pub(super) fn decode_response(query: &[u8], response: &[u8]) -> io::Result<Response> {
+pub(super) fn decode_srv_response(query: &[u8], response: &[u8]) -> io::Result<SrvResponse> {
     let malformed = || io::Error::new(io::ErrorKind::InvalidData, "the DNS response is malformed");
     let query = Packet::parse(query).map_err(io::Error::other)?;
 
@@ -45,21 +45,21 @@ pub(super) fn decode_response(query: &[u8], response: &[u8]) -> io::Result<Respo
         return Err(malformed());
     }
     if has_flag(PacketFlag::TRUNCATION) {
-        return Ok(Response::Truncated);
+        return Ok(SrvResponse::Truncated);
     }
 
     match header_buffer::rcode(response).map_err(|_| malformed())? {
         RCODE::NoError => {
-            read_answers(&query, response).map(Response::Records).ok_or_else(malformed)
+            read_srv_answers(&query, response).map(SrvResponse::Records).ok_or_else(malformed)
         }
-        RCODE::NameError => Ok(Response::Records(Vec::new())),
+        RCODE::NameError => Ok(SrvResponse::Records(Vec::new())),
         code => Err(io::Error::other(format!("the DNS query failed with response code {code:?}"))),
     }
 }
 
 /// Returns the SRV records in a response, or `None` if the response is malformed or answers a
 /// different question.
-fn read_answers(query: &Packet<'_>, response: &[u8]) -> Option<Vec<SrvRecord>> {
+fn read_srv_answers(query: &Packet<'_>, response: &[u8]) -> Option<Vec<SrvRecord>> {
     let response = Packet::parse(response).ok()?;
     let question = |packet: &Packet<'_>| Some(packet.questions.first()?.qname.to_string());
     if !question(&response)?.eq_ignore_ascii_case(&question(query)?) {
@@ -100,7 +100,7 @@ mod tests {
     const DOMAIN_OFFSET: u8 = 20;
 
     fn query() -> Vec<u8> {
-        encode_query("_s._tcp.test", 7).unwrap()
+        encode_srv_query("_s._tcp.test", 7).unwrap()
     }
 
     /// Builds a response with one SRV record for port 2379.
@@ -117,21 +117,21 @@ mod tests {
     fn responses_are_decoded_or_rejected() {
         let single_record = |target: &str| {
             let record = SrvRecord { priority: 10, target: target.to_owned(), port: 2379 };
-            Some(Response::Records(vec![record]))
+            Some(SrvResponse::Records(vec![record]))
         };
         let own_offset = u8::try_from(query().len() + 18).unwrap();
         let cases: [(u16, &[u8], _); 8] = [
             (0, b"\x01a\x01b\0", single_record("a.b")),
             (0, &[1, b'a', POINTER, DOMAIN_OFFSET], single_record("a.test")),
-            (0, b"\0", Some(Response::Records(Vec::new()))),
-            (NO_SUCH_NAME, b"", Some(Response::Records(Vec::new()))),
-            (IS_TRUNCATED, b"", Some(Response::Truncated)),
+            (0, b"\0", Some(SrvResponse::Records(Vec::new()))),
+            (NO_SUCH_NAME, b"", Some(SrvResponse::Records(Vec::new()))),
+            (IS_TRUNCATED, b"", Some(SrvResponse::Truncated)),
             (2, b"\x01a\0", None),
             (0, b"\x03a@b\0", None),
             (0, &[POINTER, own_offset], None),
         ];
         for (flags, target, expected) in cases {
-            let decoded = decode_response(&query(), &response(flags, target));
+            let decoded = decode_srv_response(&query(), &response(flags, target));
             assert_eq!(decoded.ok(), expected, "{flags} {target:?}");
         }
     }
@@ -140,17 +140,17 @@ mod tests {
     fn incomplete_or_mismatched_response_is_rejected() {
         let complete = response(0, b"\x01a\0");
         for length in 0..complete.len() {
-            assert!(decode_response(&query(), &complete[..length]).is_err(), "{length}");
+            assert!(decode_srv_response(&query(), &complete[..length]).is_err(), "{length}");
         }
         for (name, id) in [("_s._tcp.test", 8), ("_t._tcp.test", 7)] {
-            assert!(decode_response(&encode_query(name, id).unwrap(), &complete).is_err());
+            assert!(decode_srv_response(&encode_srv_query(name, id).unwrap(), &complete).is_err());
         }
     }
 
     #[test]
     fn invalid_names_are_not_sent() {
         for name in [String::new(), "a..b".to_owned(), "a".repeat(64), "a.".repeat(127) + "a"] {
-            assert!(encode_query(&name, 0).is_err(), "{name}");
+            assert!(encode_srv_query(&name, 0).is_err(), "{name}");
         }
     }
 }

@@ -7,33 +7,33 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 
-use super::message::{self, Response, SrvRecord};
+use super::message::{self, SrvRecord, SrvResponse};
 
-const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-const MAX_ATTEMPTS: usize = 2;
+const DNS_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_DNS_QUERY_ATTEMPTS: usize = 2;
 /// The number of name servers that resolv.conf(5) allows.
 const MAX_NAME_SERVERS: usize = 3;
 /// The number of search domains that Kubernetes allows.
 const MAX_SEARCH_DOMAINS: usize = 32;
-const MAX_CONFIG_BYTES: u64 = 64 << 10;
+const MAX_RESOLV_CONF_BYTES: u64 = 64 << 10;
 const DNS_PORT: u16 = 53;
 
 /// A DNS stub resolver with the settings from `/etc/resolv.conf`.
 #[derive(Debug)]
-pub(super) struct Resolver {
-    servers: Vec<SocketAddr>,
+pub(super) struct DnsResolver {
+    name_servers: Vec<SocketAddr>,
     search_domains: Vec<String>,
     /// The number of dots that a name needs to be tried as an absolute name before the search list.
     ndots: usize,
 }
 
-impl Resolver {
+impl DnsResolver {
     /// Reads `/etc/resolv.conf`. If the file is missing, uses the name server on localhost.
-    pub(super) async fn from_system() -> Self {
+    pub(super) async fn from_resolv_conf() -> Self {
         let mut bytes = Vec::new();
         let read = async {
             let file = tokio::fs::File::open("/etc/resolv.conf").await?;
-            file.take(MAX_CONFIG_BYTES).read_to_end(&mut bytes).await
+            file.take(MAX_RESOLV_CONF_BYTES).read_to_end(&mut bytes).await
         };
         if let Err(error) = read.await {
             tracing::debug!(%error, "cannot read /etc/resolv.conf");
@@ -42,13 +42,13 @@ impl Resolver {
     }
 
     fn parse(config: &str) -> Self {
-        let mut resolver = Self { servers: Vec::new(), search_domains: Vec::new(), ndots: 1 };
+        let mut resolver = Self { name_servers: Vec::new(), search_domains: Vec::new(), ndots: 1 };
         for line in config.lines() {
             let mut words = line.split(['#', ';']).next().unwrap_or_default().split_whitespace();
             match words.next() {
                 Some("nameserver") => {
                     let address = words.next().and_then(|word| word.parse::<IpAddr>().ok());
-                    resolver.servers.extend(address.map(|ip| SocketAddr::new(ip, DNS_PORT)));
+                    resolver.name_servers.extend(address.map(|ip| SocketAddr::new(ip, DNS_PORT)));
                 }
                 Some("search" | "domain") => {
                     resolver.search_domains =
@@ -62,18 +62,19 @@ impl Resolver {
             }
         }
 
-        resolver.servers.truncate(MAX_NAME_SERVERS);
-        if resolver.servers.is_empty() {
-            resolver.servers.push((Ipv4Addr::LOCALHOST, DNS_PORT).into());
+        resolver.name_servers.truncate(MAX_NAME_SERVERS);
+        if resolver.name_servers.is_empty() {
+            resolver.name_servers.push((Ipv4Addr::LOCALHOST, DNS_PORT).into());
         }
         resolver
     }
 
     /// Looks up the SRV records for `name` and sorts them by priority. Fails if there are none.
     pub(super) async fn lookup_srv(&self, name: &str, id: u16) -> io::Result<Vec<SrvRecord>> {
-        for candidate in self.candidates(name) {
+        for candidate in self.absolute_names_to_try(name) {
             // Stop at the first failure, because a later candidate might be a different cluster.
-            let mut records = self.query(&message::encode_query(&candidate, id)?).await?;
+            let mut records =
+                self.query_name_servers(&message::encode_srv_query(&candidate, id)?).await?;
             if !records.is_empty() {
                 records.sort();
                 return Ok(records);
@@ -83,7 +84,7 @@ impl Resolver {
     }
 
     /// Returns the absolute names to try for `name`, in search order.
-    fn candidates(&self, name: &str) -> Vec<String> {
+    fn absolute_names_to_try(&self, name: &str) -> Vec<String> {
         if let Some(absolute) = name.strip_suffix('.') {
             return vec![absolute.to_owned()];
         }
@@ -97,10 +98,11 @@ impl Resolver {
     }
 
     /// Sends a query to each name server in turn, and returns the first successful response.
-    async fn query(&self, query: &[u8]) -> io::Result<Vec<SrvRecord>> {
+    async fn query_name_servers(&self, query: &[u8]) -> io::Result<Vec<SrvRecord>> {
         let mut last_error = io::ErrorKind::TimedOut.into();
-        for server in std::iter::repeat_n(&self.servers, MAX_ATTEMPTS).flatten() {
-            let result = tokio::time::timeout(QUERY_TIMEOUT, exchange(*server, query)).await;
+        for server in std::iter::repeat_n(&self.name_servers, MAX_DNS_QUERY_ATTEMPTS).flatten() {
+            let result =
+                tokio::time::timeout(DNS_QUERY_TIMEOUT, query_name_server(*server, query)).await;
             match result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
                 Ok(records) => return Ok(records),
                 Err(error) => {
@@ -113,7 +115,7 @@ impl Resolver {
 }
 
 /// Sends a query over UDP, and over TCP if the response is truncated.
-async fn exchange(server: SocketAddr, query: &[u8]) -> io::Result<Vec<SrvRecord>> {
+async fn query_name_server(server: SocketAddr, query: &[u8]) -> io::Result<Vec<SrvRecord>> {
     let local: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((local, 0)).await?;
@@ -121,7 +123,7 @@ async fn exchange(server: SocketAddr, query: &[u8]) -> io::Result<Vec<SrvRecord>
     socket.send(query).await?;
     let mut response = Vec::with_capacity(u16::MAX.into());
     socket.recv_buf(&mut response).await?;
-    if let Response::Records(records) = message::decode_response(query, &response)? {
+    if let SrvResponse::Records(records) = message::decode_srv_response(query, &response)? {
         return Ok(records);
     }
 
@@ -130,9 +132,9 @@ async fn exchange(server: SocketAddr, query: &[u8]) -> io::Result<Vec<SrvRecord>
     stream.write_all(&[&length.to_be_bytes(), query].concat()).await?;
     let mut response = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut response).await?;
-    match message::decode_response(query, &response)? {
-        Response::Records(records) => Ok(records),
-        Response::Truncated => Err(io::Error::other("the DNS response is truncated")),
+    match message::decode_srv_response(query, &response)? {
+        SrvResponse::Records(records) => Ok(records),
+        SrvResponse::Truncated => Err(io::Error::other("the DNS response is truncated")),
     }
 }
 
@@ -150,13 +152,17 @@ mod tests {
             ("search x", "a.b.", &["a.b"]),
         ];
         for (config, name, expected) in cases {
-            assert_eq!(Resolver::parse(config).candidates(name), expected, "{config}");
+            assert_eq!(
+                DnsResolver::parse(config).absolute_names_to_try(name),
+                expected,
+                "{config}"
+            );
         }
     }
 
     #[test]
     fn name_servers_default_to_this_host() {
-        let servers = |config| Resolver::parse(config).servers;
+        let servers = |config| DnsResolver::parse(config).name_servers;
         assert_eq!(servers("#nameserver 127.0.0.2"), ["127.0.0.1:53".parse().unwrap()]);
         assert_eq!(servers("nameserver ::1\nnameserver x"), ["[::1]:53".parse().unwrap()]);
     }

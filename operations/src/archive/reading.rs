@@ -7,7 +7,7 @@
 //! database, and `fallback` skips corrupt snapshots and segments.
 
 use crate::Error;
-use crate::setup::trust::known::UnreadObjects;
+use crate::setup::trust::known::UncachedObjects;
 
 pub(super) mod base_snapshots;
 pub(super) mod builder;
@@ -29,24 +29,24 @@ pub(crate) mod timeline_records;
 pub(super) mod timelines;
 
 /// The result of a pure function that works only on objects already read from the repository.
-type Decision<T> = Result<T, DecisionError>;
+type CacheQueryResult<T> = Result<T, CacheQueryError>;
 
-/// The reason why a [`Decision`] has no value.
+/// The reason why a [`CacheQueryResult`] has no value.
 #[derive(Debug)]
-enum DecisionError {
+enum CacheQueryError {
     /// The caller must read these objects from the repository and then retry.
-    Unread(UnreadObjects),
+    NeedsObjects(UncachedObjects),
     /// The operation failed, and reading more objects would not help.
     Failed(Error),
 }
 
-impl From<UnreadObjects> for DecisionError {
-    fn from(unread: UnreadObjects) -> Self {
-        Self::Unread(unread)
+impl From<UncachedObjects> for CacheQueryError {
+    fn from(unread: UncachedObjects) -> Self {
+        Self::NeedsObjects(unread)
     }
 }
 
-impl<E: Into<Error>> From<E> for DecisionError {
+impl<E: Into<Error>> From<E> for CacheQueryError {
     fn from(error: E) -> Self {
         Self::Failed(error.into())
     }
@@ -54,10 +54,12 @@ impl<E: Into<Error>> From<E> for DecisionError {
 
 /// Separates pending reads (the outer `Err`) from the final result (the inner `Result`), so that
 /// `?` propagates only the pending reads.
-fn split_pending_reads<T>(decision: Decision<T>) -> Result<Result<T, Error>, UnreadObjects> {
+fn separate_cache_misses<T>(
+    decision: CacheQueryResult<T>,
+) -> Result<Result<T, Error>, UncachedObjects> {
     match decision {
         Ok(value) => Ok(Ok(value)),
-        Err(DecisionError::Failed(error)) => Ok(Err(error)),
-        Err(DecisionError::Unread(unread)) => Err(unread),
+        Err(CacheQueryError::Failed(error)) => Ok(Err(error)),
+        Err(CacheQueryError::NeedsObjects(unread)) => Err(unread),
     }
 }

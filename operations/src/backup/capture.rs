@@ -28,10 +28,10 @@ use crate::backup::host_files;
 use crate::setup::settings::Settings;
 use crate::support::schedule::in_window;
 use crate::{Clock, Error};
-use comparison::Comparison;
+use comparison::HashComparison;
 use health::ClusterHealth;
-use ingest::{IngestTarget, IngestedImage};
-use query::{FailedQuery, OptionalQuery, run_query};
+use ingest::{SnapshotUploadTarget, UploadedSnapshot};
+use query::{FailedQuery, OptionalEtcdQuery, run_optional_query};
 use source::SourceMember;
 
 pub(crate) use agreement::{HashResponse, MemberHash, compare_hashes};
@@ -206,34 +206,35 @@ pub async fn save<G: Gate>(
     gate: &G,
 ) -> Result<Vec<SaveOutcome>, G::Error> {
     let examine_start = Instant::now();
-    let source = source::choose_member(request.endpoints.clone(), request.max_lag).await?;
+    let source = source::choose_source_member(request.endpoints.clone(), request.max_lag).await?;
     let cluster_id = source.status().map(|status| status.cluster_id);
     let (health, previous) = tokio::join!(
         health::query_health(&source),
-        comparison::load_previous(repository, &request.cluster, cluster_id),
+        comparison::load_previous_comparison(repository, &request.cluster, cluster_id),
     );
     let examine = examine_start.elapsed();
 
-    let mut context = SaveContext {
+    let mut context = SnapshotSaveContext {
         repository,
         request: &request,
         clock,
         progress,
         health: &health,
-        stages: Stages { examine, ..Stages::default() },
+        stage_durations: Stages { examine, ..Stages::default() },
     };
 
     // Request the hashes before opening the stream, even if there is only one member. etcd blocks
     // writes while it computes a hash, and the computation takes longer during a snapshot.
     let comparison_start = Instant::now();
     let comparison =
-        comparison::compare_members(&source, &health, &request.agreement, previous, clock()).await;
-    context.stages.agreement = comparison_start.elapsed();
+        comparison::compare_member_hashes(&source, &health, &request.agreement, previous, clock())
+            .await;
+    context.stage_durations.agreement = comparison_start.elapsed();
 
     let mut snapshots = Vec::new();
-    let sources = select_sources(source, &health, comparison).await;
+    let sources = select_source_members(source, &health, comparison).await;
     for (index, (source, comparison)) in sources.into_iter().enumerate() {
-        let image = context.store_image(&source, index).await?;
+        let image = context.store_snapshot_data(&source, index).await?;
         snapshots.push(context.write_manifest(image, &source, comparison, gate).await?);
     }
     Ok(snapshots)
@@ -243,23 +244,27 @@ pub async fn save<G: Gate>(
 const DEFAULT_COMMIT_TIMEOUT: Duration = Duration::from_secs(86_400);
 
 /// The maximum number of member groups that are saved when there is no majority.
-const MAX_SAVED_GROUPS: usize = 3;
+const MAX_SAVED_MEMBER_GROUPS: usize = 3;
 
 /// Returns the members to take snapshots from, each with the comparison result for its manifest.
 ///
 /// This is a single member if there is a majority, and one member of each group otherwise.
-async fn select_sources(
+async fn select_source_members(
     source: SourceMember,
     health: &ClusterHealth,
-    comparison: Comparison,
-) -> Vec<(SourceMember, Comparison)> {
+    comparison: HashComparison,
+) -> Vec<(SourceMember, HashComparison)> {
     let Some(source_id) = source.member_id() else { return vec![(source, comparison)] };
-    let groups = comparison.verdict.groups_to_save(source_id).into_iter().take(MAX_SAVED_GROUPS);
+    let groups = comparison
+        .verdict
+        .member_groups_to_save(source_id)
+        .into_iter()
+        .take(MAX_SAVED_MEMBER_GROUPS);
 
     let mut sources = Vec::new();
     for group in groups.filter(|group| !group.contains(&source_id)) {
         if let Some(other) = find_up_to_date_member(&group, health).await {
-            let comparison = comparison.for_source(&other);
+            let comparison = comparison.for_source_member(&other);
             sources.push((other, comparison));
         }
     }
@@ -279,11 +284,16 @@ async fn find_up_to_date_member(
     health: &ClusterHealth,
 ) -> Option<SourceMember> {
     let mut reason = "none of those members responded".to_owned();
-    for member in health.others.iter().filter(|member| group.contains(&member.status.member_id)) {
+    for member in
+        health.other_members.iter().filter(|member| group.contains(&member.status.member_id))
+    {
         let read = match health.lost_quorum() {
-            None => run_query(OptionalQuery::LinearizableRead, member.client.current_revision())
-                .await
-                .map(drop),
+            None => run_optional_query(
+                OptionalEtcdQuery::LinearizableRead,
+                member.client.current_revision(),
+            )
+            .await
+            .map(drop),
             Some(_) => Ok(()),
         };
         match read {
@@ -303,27 +313,31 @@ async fn find_up_to_date_member(
 }
 
 /// The state shared by all snapshots that one call to [`save`] takes.
-struct SaveContext<'a> {
+struct SnapshotSaveContext<'a> {
     repository: &'a Repository,
     request: &'a SaveRequest,
     clock: &'a Clock,
     progress: &'a Arc<dyn Progress>,
     health: &'a ClusterHealth,
-    stages: Stages,
+    stage_durations: Stages,
 }
 
 /// Snapshot data that has been uploaded and read back, but has no manifest yet.
-struct StoredImage {
-    ingested: IngestedImage,
+struct StoredSnapshotData {
+    ingested: UploadedSnapshot,
     started_at: DateTime<Utc>,
     /// The time for which the snapshot stream was open, or `None` if it was not measured.
     stream_duration: Option<Duration>,
 }
 
-impl SaveContext<'_> {
+impl SnapshotSaveContext<'_> {
     /// Uploads the snapshot stream of `source`. `index` numbers the snapshots of one save, so that
     /// their IDs differ.
-    async fn store_image(&self, source: &SourceMember, index: usize) -> Result<StoredImage, Error> {
+    async fn store_snapshot_data(
+        &self,
+        source: &SourceMember,
+        index: usize,
+    ) -> Result<StoredSnapshotData, Error> {
         let started_at = (self.clock)();
         let pace = self.request.pace.as_deref();
 
@@ -335,7 +349,7 @@ impl SaveContext<'_> {
             .and_then(|pace| pace.start_latency_monitor(&source.client, &source.options));
 
         // Start the timer first, because etcd opens its read transaction when the request arrives.
-        pace.inspect(|pace| pace.start_timer());
+        pace.inspect(|pace| pace.start_stream_timer());
         let stream = source
             .open_snapshot_stream(self.health.is_source_unresponsive, self.request.stall_timeout)
             .await?;
@@ -343,28 +357,33 @@ impl SaveContext<'_> {
         self.progress.begin("saving", Some(stream.total()));
 
         let nonce_offset = u32::try_from(index).unwrap_or(u32::MAX);
-        let target = IngestTarget {
+        let target = SnapshotUploadTarget {
             repository: self.repository,
             cluster: &self.request.cluster,
-            seal: self.request.seal.clone(),
+            encoding_options: self.request.seal.clone(),
             started_at,
-            nonce: self.request.nonce.wrapping_add(nonce_offset),
-            pace,
+            snapshot_id_nonce: self.request.nonce.wrapping_add(nonce_offset),
+            stream_throttle: pace,
         };
-        let ingested = ingest::store_stream(target, stream, self.progress).await?;
-        Ok(StoredImage { ingested, started_at, stream_duration: pace.map(Pace::stream_duration) })
+        let ingested = ingest::store_snapshot_stream(target, stream, self.progress).await?;
+        Ok(StoredSnapshotData {
+            ingested,
+            started_at,
+            stream_duration: pace.map(Pace::stream_duration),
+        })
     }
 
     /// Stores the host files, then builds and commits the manifest for `image`.
     async fn write_manifest<G: Gate>(
         &self,
-        image: StoredImage,
+        image: StoredSnapshotData,
         source: &SourceMember,
-        comparison: Comparison,
+        comparison: HashComparison,
         gate: &G,
     ) -> Result<SaveOutcome, G::Error> {
-        let StoredImage { ingested, started_at, stream_duration } = image;
-        let IngestedImage { id, verified, scanned, timing } = ingested;
+        let StoredSnapshotData { ingested, started_at, stream_duration } = image;
+        let UploadedSnapshot { id, verified_object: verified, scan_result: scanned, timing } =
+            ingested;
         let health = self.health;
         let facts = scanned.facts;
 
@@ -420,9 +439,12 @@ impl SaveContext<'_> {
         };
 
         let commit_start = Instant::now();
-        let Committed { manifest, succession } = self.commit(manifest, verified, gate).await?;
-        let mut stages =
-            Stages { commit: commit_start.elapsed(), ..timing.into_stages(self.stages) };
+        let Committed { manifest, succession } =
+            self.commit_manifest(manifest, verified, gate).await?;
+        let mut stages = Stages {
+            commit: commit_start.elapsed(),
+            ..timing.fill_stage_durations(self.stage_durations)
+        };
         stages.stream = stream_duration.unwrap_or(stages.stream);
 
         let without_quorum = health.lost_quorum().is_some();
@@ -441,7 +463,7 @@ impl SaveContext<'_> {
 
     /// Commits the manifest if the gate allows it. After a timeout, the request may still reach the
     /// storage backend, so the error reports that the outcome is unknown.
-    async fn commit<G: Gate>(
+    async fn commit_manifest<G: Gate>(
         &self,
         manifest: Manifest,
         verified: ProvenImage,
@@ -553,14 +575,14 @@ impl LineageRemarks {
 // Parts of a manifest.
 
 /// The maximum number of warnings in a manifest.
-const MAX_WARNINGS: usize = 32;
+const MAX_MANIFEST_WARNINGS: usize = 32;
 /// The maximum length of each warning in a manifest, in characters.
 const MAX_WARNING_CHARS: usize = 500;
 
 /// Returns the text of the warnings, limited in number and length to fit in a manifest.
 fn truncate_warnings(warnings: &[Notice]) -> Vec<String> {
     let truncate = |warning: &Notice| warning.text.chars().take(MAX_WARNING_CHARS).collect();
-    warnings.iter().take(MAX_WARNINGS).map(truncate).collect()
+    warnings.iter().take(MAX_MANIFEST_WARNINGS).map(truncate).collect()
 }
 
 /// Builds the manifest's description of the member that the snapshot was taken from.
@@ -575,7 +597,7 @@ fn manifest_source(
         endpoint: source.options.endpoint.clone(),
         server_version: status.map(|status| status.version.clone()),
         storage_version: facts.storage_version.clone(),
-        v2_keys: health.v2_keys,
+        v2_keys: health.has_v2_keys,
     }
 }
 

@@ -22,7 +22,7 @@ pub mod coverage;
 /// The maximum total size of all host files. A control-plane host has about 100 KiB.
 const MAX_TOTAL_BYTES: u64 = 4 << 20;
 /// The maximum number of files and directories to visit.
-const MAX_ENTRIES: usize = 1000;
+const MAX_VISITED_PATHS: usize = 1000;
 
 /// Files that many healthy hosts lack. kubeadm writes `super-admin.conf` on the first host only,
 /// and `instance-config.yaml` only in recent versions.
@@ -40,11 +40,11 @@ pub(crate) fn unencrypted_warning() -> Notice {
 
 /// The host files that were read, and a warning for each file that was skipped.
 #[derive(Debug, Default)]
-pub(crate) struct CollectedFiles {
+pub(crate) struct CollectedHostFiles {
     pub(crate) files: BTreeMap<PathBuf, HostFile>,
     pub(crate) warnings: Vec<Notice>,
     /// The inode number and change time of each file, taken before it was read.
-    versions: BTreeMap<PathBuf, (u64, i64, i64)>,
+    inodes_and_ctimes: BTreeMap<PathBuf, (u64, i64, i64)>,
     total_bytes: u64,
     entry_count: usize,
 }
@@ -53,33 +53,33 @@ pub(crate) struct CollectedFiles {
 ///
 /// If they include the API server's static pod manifest, the files named in its flags are read too,
 /// because the encryption configuration has no fixed path.
-pub(crate) fn collect(paths: &[PathBuf]) -> CollectedFiles {
-    let mut collected = CollectedFiles::default();
+pub(crate) fn collect(paths: &[PathBuf]) -> CollectedHostFiles {
+    let mut collected = CollectedHostFiles::default();
     for path in paths {
-        collected.add_configured(&path.components().collect::<PathBuf>());
+        collected.add_configured_path(&path.components().collect::<PathBuf>());
     }
 
     let api_server = collected.files.values().find(|file| file.path.ends_with(API_SERVER));
     let api_server = api_server.and_then(StaticPod::from_host_file);
-    for path in api_server.iter().flat_map(StaticPod::files) {
-        collected.add(&path, fs::metadata(&path));
+    for path in api_server.iter().flat_map(StaticPod::referenced_files) {
+        collected.add_path_or_warn(&path, fs::metadata(&path));
     }
 
-    collected.move_files_out_of_links();
+    collected.resolve_symlinked_paths();
     collected
 }
 
 /// Returns the file or directory that a link points to, if both are in the same directory.
-fn sibling_target(link: &Path, target: &Path) -> Option<PathBuf> {
+fn sibling_link_target(link: &Path, target: &Path) -> Option<PathBuf> {
     let sibling = link.with_file_name(target.file_name()?);
     (link.with_file_name(target) == sibling && link.exists()).then_some(sibling)
 }
 
-impl CollectedFiles {
+impl CollectedHostFiles {
     /// Returns a value that changes with the files and reveals nothing about their contents.
     fn fingerprint(&self) -> Sha256Digest {
         let mut text = Vec::new();
-        for (path, (inode, seconds, nanoseconds)) in &self.versions {
+        for (path, (inode, seconds, nanoseconds)) in &self.inodes_and_ctimes {
             text.extend(path.as_os_str().as_encoded_bytes());
             text.extend(format!("\0{inode} {seconds} {nanoseconds}\0").bytes());
         }
@@ -87,19 +87,19 @@ impl CollectedFiles {
     }
 
     /// Adds a path from the configuration. A missing optional file is skipped without a warning.
-    fn add_configured(&mut self, path: &Path) {
+    fn add_configured_path(&mut self, path: &Path) {
         // A link to a file is followed, because its target would not be saved.
         let metadata = if path.is_dir() { fs::symlink_metadata(path) } else { fs::metadata(path) };
         let is_absent =
             metadata.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
         if !is_absent || !OPTIONAL_FILES.iter().any(|name| path.ends_with(name)) {
-            self.add(path, metadata);
+            self.add_path_or_warn(path, metadata);
         }
     }
 
     /// Moves files whose path leads through a saved symlink to their real path. An archive with an
     /// entry below a symlink would be rejected when it is read.
-    fn move_files_out_of_links(&mut self) {
+    fn resolve_symlinked_paths(&mut self) {
         let is_below_link = |path: &&PathBuf| {
             path.ancestors().skip(1).any(|ancestor| self.files.contains_key(ancestor))
         };
@@ -116,9 +116,9 @@ impl CollectedFiles {
     }
 
     /// Adds a file or directory, or records a warning if it cannot be read.
-    fn add(&mut self, path: &Path, metadata: io::Result<fs::Metadata>) {
+    fn add_path_or_warn(&mut self, path: &Path, metadata: io::Result<fs::Metadata>) {
         self.entry_count += 1;
-        if let Err(error) = metadata.and_then(|metadata| self.read(path, &metadata)) {
+        if let Err(error) = metadata.and_then(|metadata| self.read_path(path, &metadata)) {
             self.warnings.push(NoticeKind::FilesSkipped.with(message![
                 format!("cannot save host file {} (listed in ", path.display()),
                 Message::code("files"),
@@ -128,7 +128,7 @@ impl CollectedFiles {
     }
 
     /// Reads a file, a symlink or a directory tree into this collection.
-    fn read(&mut self, path: &Path, metadata: &fs::Metadata) -> io::Result<()> {
+    fn read_path(&mut self, path: &Path, metadata: &fs::Metadata) -> io::Result<()> {
         if path.components().any(|part| part == Component::ParentDir) {
             return Err(io::Error::other("the path contains `..`"));
         }
@@ -138,13 +138,13 @@ impl CollectedFiles {
 
         if metadata.is_dir() {
             for entry in fs::read_dir(path)? {
-                if self.entry_count >= MAX_ENTRIES {
+                if self.entry_count >= MAX_VISITED_PATHS {
                     return Err(io::Error::other(format!(
-                        "there are more than {MAX_ENTRIES} files"
+                        "there are more than {MAX_VISITED_PATHS} files"
                     )));
                 }
                 let entry = entry?;
-                self.add(&entry.path(), entry.metadata());
+                self.add_path_or_warn(&entry.path(), entry.metadata());
             }
             return Ok(());
         }
@@ -155,8 +155,8 @@ impl CollectedFiles {
             // link and rejects a regular file, and kubespray links `pki` to `ssl`. Follow any other
             // link, because its target would not be restored.
             let target = fs::read_link(path)?;
-            let Some(sibling) = sibling_target(path, &target) else {
-                return self.read(path, &fs::metadata(path)?);
+            let Some(sibling) = sibling_link_target(path, &target) else {
+                return self.read_path(path, &fs::metadata(path)?);
             };
             linked_directory = Some(sibling).filter(|sibling| sibling.is_dir());
             FileContent::Link(target)
@@ -183,11 +183,11 @@ impl CollectedFiles {
             content,
         };
         self.files.insert(path.into(), file);
-        self.versions
+        self.inodes_and_ctimes
             .insert(path.into(), (metadata.ino(), metadata.ctime(), metadata.ctime_nsec()));
 
         if let Some(directory) = linked_directory {
-            self.add(&directory, fs::symlink_metadata(&directory));
+            self.add_path_or_warn(&directory, fs::symlink_metadata(&directory));
         }
         Ok(())
     }

@@ -19,7 +19,7 @@ use futures_util::stream;
 use tokio::sync::mpsc;
 
 use crate::backup::capture::SaveOutcome;
-use crate::backup::capture::ingest::{self, IngestTarget, IngestedImage};
+use crate::backup::capture::ingest::{self, SnapshotUploadTarget, UploadedSnapshot};
 use crate::{Clock, Error};
 
 /// The parameters of [`import`].
@@ -103,20 +103,20 @@ pub async fn import(
     let started_at = taken_at.unwrap_or_else(clock);
 
     let (sender, mut receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
-    let reader = tokio::task::spawn_blocking(move || send_chunks(chunks, &sender));
+    let reader = tokio::task::spawn_blocking(move || send_chunks_to_upload(chunks, &sender));
     let stream = stream::poll_fn(move |context| receiver.poll_recv(context));
 
     progress.begin("importing", None);
-    let target = IngestTarget {
+    let target = SnapshotUploadTarget {
         repository,
         cluster: &request.cluster,
-        seal: request.seal,
+        encoding_options: request.seal,
         started_at,
-        nonce: request.nonce,
-        pace: None,
+        snapshot_id_nonce: request.nonce,
+        stream_throttle: None,
     };
-    let IngestedImage { id, verified, scanned, .. } =
-        ingest::store_stream(target, stream, progress).await?;
+    let UploadedSnapshot { id, verified_object: verified, scan_result: scanned, .. } =
+        ingest::store_snapshot_stream(target, stream, progress).await?;
     let form = reader.await.ok().flatten();
 
     let facts = scanned.facts;
@@ -187,7 +187,7 @@ pub(crate) fn build_manifest(
 }
 
 /// The etcd cluster that an imported file came from, and the one that its cluster name refers to.
-struct ClusterOrigin {
+struct ImportedFileOrigin {
     /// The ID of the file's etcd cluster, or `None` if it cannot be determined.
     cluster_id: Option<ClusterId>,
     /// The ID of the etcd cluster that is currently backed up under the cluster name.
@@ -204,7 +204,7 @@ async fn identify_cluster(
     cluster: &ClusterName,
     membership: &Membership,
     now: DateTime<Utc>,
-) -> ClusterOrigin {
+) -> ImportedFileOrigin {
     let computed_id = membership.cluster_id();
     let lookup = async {
         let listing = repository.list(cluster).await?;
@@ -223,12 +223,16 @@ async fn identify_cluster(
 
     // A failed lookup does not prevent the import.
     let (matching_id, current_cluster_id) = lookup.await.unwrap_or_default();
-    ClusterOrigin { cluster_id: matching_id.or(computed_id), current_cluster_id }
+    ImportedFileOrigin { cluster_id: matching_id.or(computed_id), current_cluster_id }
 }
 
 /// Returns notes on the time assigned to an imported snapshot, and on whether `latest` can select
 /// it.
-fn import_notes(manifest: &Manifest, taken_at: TakenAt, origin: &ClusterOrigin) -> Vec<Notice> {
+fn import_notes(
+    manifest: &Manifest,
+    taken_at: TakenAt,
+    origin: &ImportedFileOrigin,
+) -> Vec<Notice> {
     let time_note = |time: DateTime<Utc>, time_source: &str| {
         let time = time.format("%Y-%m-%d %H:%M:%S UTC");
         NoticeKind::ImportTakenAt.with(message![
@@ -287,7 +291,7 @@ fn import_warnings(form: Option<FileFormat>, id: &SnapshotId) -> Vec<Notice> {
 /// original format.
 ///
 /// This function blocks. On failure, it sends the error as the last item and returns `None`.
-fn send_chunks(
+fn send_chunks_to_upload(
     chunks: Chunks,
     sender: &mpsc::Sender<Result<Bytes, EngineError>>,
 ) -> Option<FileFormat> {

@@ -62,7 +62,7 @@ impl Diagnose for Error {
             | Self::NoDrill(source) => source.diagnosis(),
             Self::CopySource(error) => error.diagnosis().with_safe(COPIES_INTACT),
             Self::CopyTarget { error, .. } => error.diagnosis().with_safe(COPIES_INTACT),
-            Self::Folder(error) if error.exit_code() == RepositoryMissing => permanent(
+            Self::Folder(error) if error.exit_code() == RepositoryMissing => permanent_diagnosis(
                 RepositoryMissing,
                 FILES_UNMODIFIED,
                 "Check that the URL is correct and that the disk is mounted.",
@@ -78,7 +78,7 @@ impl Diagnose for Error {
                 });
                 diagnosis.with_advice(advice)
             }
-            Self::Io(source) => transient(
+            Self::Io(source) => transient_diagnosis(
                 Failed,
                 DATA_UNMODIFIED,
                 "Check that the disk has no errors and enough free space, then run the command \
@@ -86,9 +86,10 @@ impl Diagnose for Error {
             )
             .caused_by(source),
             Self::Local { source, .. } => {
-                permanent(Failed, NOTHING_CHANGED, local_advice(source)).caused_by(source)
+                permanent_diagnosis(Failed, NOTHING_CHANGED, file_or_address_advice(source))
+                    .caused_by(source)
             }
-            Self::Install(source) => transient(
+            Self::Install(source) => transient_diagnosis(
                 Failed,
                 OLD_DATA_KEPT,
                 "Check the data directory's permissions, and make sure that its disk has enough \
@@ -98,25 +99,25 @@ impl Diagnose for Error {
             Self::Worker(_) => Diagnosis::unknown(),
             Self::DrillInterrupted => stop::Interrupted.diagnosis().with_safe(DRILL_CLEANED_UP),
             Self::OnlyFiles { .. } => {
-                permanent(Usage, NOTHING_CHANGED_OR_DELETED, copy_files_advice())
+                permanent_diagnosis(Usage, NOTHING_CHANGED_OR_DELETED, copy_files_advice())
             }
-            Self::NoEtcd => permanent(
+            Self::NoEtcd => permanent_diagnosis(
                 Config,
                 NOTHING_CHANGED_OR_DELETED,
                 "Set etcd.endpoint in the configuration.",
             ),
-            Self::NoResponse => transient(
+            Self::NoResponse => transient_diagnosis(
                 Failed,
                 NOTHING_CHANGED_OR_DELETED,
                 "Check the repository's URL and the network connection.",
             ),
-            Self::NotOperator => permanent(
+            Self::NotOperator => permanent_diagnosis(
                 Key,
                 NOTHING_CHANGED_OR_DELETED,
                 "Pass the private operator key with --signing-key FILE. Run this command on a \
                  host that does not take backups, and keep the key file on that host.",
             ),
-            Self::OneRepository { name, other } => permanent(
+            Self::OneRepository { name, other } => permanent_diagnosis(
                 Config,
                 NOTHING_CHANGED_OR_DELETED,
                 message![
@@ -133,7 +134,7 @@ impl Diagnose for Error {
                     ". Alternatively, remove it from the configuration."
                 ],
             ),
-            Self::MaybeOneRepository { other, .. } => transient(
+            Self::MaybeOneRepository { other, .. } => transient_diagnosis(
                 Failed,
                 NOTHING_CHANGED_OR_DELETED,
                 format!(
@@ -143,16 +144,18 @@ impl Diagnose for Error {
                      object under claims/_check/."
                 ),
             ),
-            Self::HeldTooLong { .. } => transient(
+            Self::HeldTooLong { .. } => transient_diagnosis(
                 Failed,
                 SNAPSHOT_NOT_SAVED,
                 "Set capture.spool to buffer the snapshot on local disk. Alternatively, increase \
                  capture.rate_limit or capture.max_hold, or use a faster storage backend.",
             ),
-            Self::NoEndpoint => {
-                permanent(Usage, SNAPSHOT_NOT_SAVED, "Pass --endpoints or set ETCDCTL_ENDPOINTS.")
-            }
-            Self::CommitUnsure { .. } => transient(
+            Self::NoEndpoint => permanent_diagnosis(
+                Usage,
+                SNAPSHOT_NOT_SAVED,
+                "Pass --endpoints or set ETCDCTL_ENDPOINTS.",
+            ),
+            Self::CommitUnsure { .. } => transient_diagnosis(
                 Failed,
                 SNAPSHOT_MAYBE_SAVED,
                 message![
@@ -162,29 +165,31 @@ impl Diagnose for Error {
                      because the timeout is half of that setting."
                 ],
             ),
-            Self::Packed { .. } => permanent(
+            Self::Packed { .. } => permanent_diagnosis(
                 Usage,
                 "The file was not modified.",
                 "Pass --level content to verify the file as it is. For a deeper check, either \
                  extract the file first, or import it and verify the imported snapshot.",
             ),
-            Self::Ambiguous(_) => {
-                permanent(Usage, NOTHING_CHANGED, "Qualify the resource type with its API group.")
-            }
-            Self::TooMuch { .. } => permanent(
+            Self::Ambiguous(_) => permanent_diagnosis(
+                Usage,
+                NOTHING_CHANGED,
+                "Qualify the resource type with its API group.",
+            ),
+            Self::TooMuch { .. } => permanent_diagnosis(
                 Usage,
                 NOTHING_CHANGED,
                 "Select one resource type at a time, or use a longer key prefix.",
             ),
-            Self::Exists { .. } => permanent(
+            Self::Exists { .. } => permanent_diagnosis(
                 Failed,
                 "The existing file was not modified.",
                 "Choose another path, or move the existing file away.",
             ),
             Self::AuditInterrupted => {
-                transient(Interrupted, BACKUPS_UNMODIFIED, "Run the same command again.")
+                transient_diagnosis(Interrupted, BACKUPS_UNMODIFIED, "Run the same command again.")
             }
-            Self::NoReport { .. } => permanent(
+            Self::NoReport { .. } => permanent_diagnosis(
                 NotCovered,
                 BACKUPS_UNMODIFIED,
                 message!["Create one with ", Subcommand::Audit, "."],
@@ -192,16 +197,18 @@ impl Diagnose for Error {
             // An unsigned report is rejected only because a public key is configured. Any other bad
             // report has been modified.
             Self::BadReport { kind, .. } if kind.severity == Severity::Notice => {
-                permanent(Key, BACKUPS_UNMODIFIED, kind.advice)
+                permanent_diagnosis(Key, BACKUPS_UNMODIFIED, kind.advice)
             }
-            Self::BadReport { kind, .. } => permanent(Damaged, BACKUPS_UNMODIFIED, kind.advice),
-            Self::NoRule => permanent(
+            Self::BadReport { kind, .. } => {
+                permanent_diagnosis(Damaged, BACKUPS_UNMODIFIED, kind.advice)
+            }
+            Self::NoRule => permanent_diagnosis(
                 Usage,
                 NOTHING_DELETED,
                 "Pass at least one of --keep-last, --keep-hourly, --keep-daily, --keep-weekly, \
                  --keep-monthly, --keep-yearly, --keep-within or --max-total-size.",
             ),
-            Self::Held { .. } => permanent(
+            Self::Held { .. } => permanent_diagnosis(
                 Failed,
                 NOTHING_DELETED,
                 message![
@@ -210,12 +217,12 @@ impl Diagnose for Error {
                     ", or pass --force to delete the snapshot anyway."
                 ],
             ),
-            Self::NewestSnapshot { .. } => permanent(
+            Self::NewestSnapshot { .. } => permanent_diagnosis(
                 Failed,
                 NOTHING_DELETED,
                 "Take a new snapshot first, or pass --force to delete this one anyway.",
             ),
-            Self::UnusableManifest { .. } => permanent(
+            Self::UnusableManifest { .. } => permanent_diagnosis(
                 Failed,
                 NOTHING_DELETED,
                 message![
@@ -225,30 +232,30 @@ impl Diagnose for Error {
                      intact. Pass --force to delete it anyway."
                 ],
             ),
-            Self::CopyIntoItself { .. } => permanent(
+            Self::CopyIntoItself { .. } => permanent_diagnosis(
                 Usage,
                 COPIES_INTACT,
                 "Choose a different destination with --to, or a different source with \
                  --repository.",
             ),
-            Self::OtherHistory { .. } => permanent(
+            Self::OtherHistory { .. } => permanent_diagnosis(
                 Failed,
                 COPIES_INTACT,
                 "Copy to a different directory or prefix on that storage backend.",
             ),
-            Self::UnsignedCopy { .. } => permanent(
+            Self::UnsignedCopy { .. } => permanent_diagnosis(
                 Key,
                 COPIES_INTACT,
                 "Pass --signing-key FILE or set repository.signing_key. The key is only needed \
                  once, to sign the record that authorizes copies from the source repository.",
             ),
-            Self::NoIdentity => permanent(
+            Self::NoIdentity => permanent_diagnosis(
                 Key,
                 NOTHING_CHANGED,
                 "Pass --identity FILE twice: once with an old recipient's decryption key, and once \
                  with a new recipient's.",
             ),
-            Self::UntriedRecipients { .. } => permanent(
+            Self::UntriedRecipients { .. } => permanent_diagnosis(
                 Key,
                 NOTHING_CHANGED,
                 "Pass a new recipient's decryption key with another --identity FILE, so that etcdr \
@@ -257,20 +264,20 @@ impl Diagnose for Error {
             ),
             // The advice has no copyable command, because such a command would act on this
             // repository.
-            Self::CopiedForOthers { .. } => permanent(
+            Self::CopiedForOthers { .. } => permanent_diagnosis(
                 Key,
                 NOTHING_CHANGED,
                 "Use --to to specify the primary repository's recipients. Otherwise, the snapshots \
                  would be re-encrypted to an old key. To see those recipients, run `key list` \
                  without the --repository flag.",
             ),
-            Self::NoSigningKey => permanent(
+            Self::NoSigningKey => permanent_diagnosis(
                 Key,
                 NOTHING_CHANGED,
                 "Pass --signing-key FILE or set repository.signing_key. Hosts that verify \
                  signatures would reject unsigned snapshots.",
             ),
-            Self::RepositoryChanged { .. } => permanent(
+            Self::RepositoryChanged { .. } => permanent_diagnosis(
                 Failed,
                 NOTHING_CHANGED,
                 message![
@@ -279,41 +286,45 @@ impl Diagnose for Error {
                     " prints the command to run."
                 ],
             ),
-            Self::LastRecipient { .. } => permanent(
+            Self::LastRecipient { .. } => permanent_diagnosis(
                 Usage,
                 NOTHING_CHANGED,
                 message!["Add the new recipient first with ", Subcommand::KeyAdd, "."],
             ),
-            Self::UnknownRecipient { .. } => permanent(
+            Self::UnknownRecipient { .. } => permanent_diagnosis(
                 Usage,
                 NOTHING_CHANGED,
                 message!["Run ", Subcommand::KeyList, " to see the current recipients."],
             ),
-            Self::UnknownCluster { .. } => permanent(
+            Self::UnknownCluster { .. } => permanent_diagnosis(
                 NotCovered,
                 FILES_UNMODIFIED,
                 "Choose one of the available clusters with --cluster NAME.",
             ),
             Self::UnknownFile { .. } => {
-                permanent(NotCovered, FILES_UNMODIFIED, list_files_advice())
+                permanent_diagnosis(NotCovered, FILES_UNMODIFIED, list_files_advice())
             }
-            Self::NeedsManifest(_) => permanent(Usage, FILES_UNMODIFIED, copy_files_advice()),
+            Self::NeedsManifest(_) => {
+                permanent_diagnosis(Usage, FILES_UNMODIFIED, copy_files_advice())
+            }
             Self::UnusableFile { state: FileState::Damaged, .. } => {
-                permanent(Damaged, FILES_UNMODIFIED, use_another())
+                permanent_diagnosis(Damaged, FILES_UNMODIFIED, use_another())
             }
-            Self::UnusableFile { state: FileState::Incomplete, .. } => transient(
+            Self::UnusableFile { state: FileState::Incomplete, .. } => transient_diagnosis(
                 NotCovered,
                 FILES_UNMODIFIED,
                 "Wait until the file is fully written, or use `latest` for the most recent \
                  complete file.",
             ),
-            Self::UnusableFile { .. } => permanent(Failed, FILES_UNMODIFIED, list_files_advice()),
-            Self::LockedFile(_) => permanent(
+            Self::UnusableFile { .. } => {
+                permanent_diagnosis(Failed, FILES_UNMODIFIED, list_files_advice())
+            }
+            Self::LockedFile(_) => permanent_diagnosis(
                 Key,
                 FILES_UNMODIFIED,
                 "Pass the file's decryption key with --identity FILE.",
             ),
-            Self::NoBase { .. } => transient(
+            Self::NoBase { .. } => transient_diagnosis(
                 NotCovered,
                 DATA_UNMODIFIED,
                 message![
@@ -322,24 +333,24 @@ impl Diagnose for Error {
                     ". A running agent does this automatically."
                 ],
             ),
-            Self::Parted { .. } => transient(
+            Self::Parted { .. } => transient_diagnosis(
                 NotCovered,
                 DATA_UNMODIFIED,
                 "If the cluster was not restored, compare its members with `etcdctl endpoint \
                  hashkv --cluster`.",
             ),
-            Self::Outvoted { .. } => transient(
+            Self::Outvoted { .. } => transient_diagnosis(
                 NotCovered,
                 DATA_UNMODIFIED,
                 "Replace that member: remove it from the cluster, delete its data directory, and \
                  add the member again.",
             ),
-            Self::Replaced { .. } => transient(
+            Self::Replaced { .. } => transient_diagnosis(
                 NotCovered,
                 DATA_UNMODIFIED,
                 "No action is needed. The agent switches to the new timeline automatically.",
             ),
-            Self::NotCovered { .. } => permanent(
+            Self::NotCovered { .. } => permanent_diagnosis(
                 NotCovered,
                 DATA_UNMODIFIED,
                 message![
@@ -349,15 +360,17 @@ impl Diagnose for Error {
                      nearest snapshot at or before this point, if one exists."
                 ],
             ),
-            Self::Gone { wanted, before, .. } => {
-                permanent(NotCovered, DATA_UNMODIFIED, remaining_points_advice(wanted, *before))
-            }
-            Self::OtherCluster { wanted, cluster_id } => permanent(
+            Self::Gone { wanted, before, .. } => permanent_diagnosis(
+                NotCovered,
+                DATA_UNMODIFIED,
+                lost_recovery_point_advice(wanted, *before),
+            ),
+            Self::OtherCluster { wanted, cluster_id } => permanent_diagnosis(
                 NotCovered,
                 DATA_UNMODIFIED,
                 format!("To select the earlier cluster, use `{wanted}@{cluster_id}`."),
             ),
-            Self::SetBack { at, .. } => permanent(
+            Self::SetBack { at, .. } => permanent_diagnosis(
                 NotCovered,
                 DATA_UNMODIFIED,
                 format!(
@@ -365,7 +378,7 @@ impl Diagnose for Error {
                     MomentName::At(*at)
                 ),
             ),
-            Self::Differs { .. } => permanent(
+            Self::Differs { .. } => permanent_diagnosis(
                 Damaged,
                 DATA_UNMODIFIED,
                 message![
@@ -375,9 +388,9 @@ impl Diagnose for Error {
                 ],
             ),
             Self::Unfit { next, next_parts, .. } => {
-                permanent(Failed, SANDBOX_REMOVED, Message::from_fields(next, next_parts))
+                permanent_diagnosis(Failed, SANDBOX_REMOVED, Message::from_fields(next, next_parts))
             }
-            Self::NoPlan { key, .. } => transient(
+            Self::NoPlan { key, .. } => transient_diagnosis(
                 Damaged,
                 ETCD_NOT_STARTED,
                 message![
@@ -387,7 +400,7 @@ impl Diagnose for Error {
                      location can also delete snapshots."
                 ],
             ),
-            Self::NoCondition => permanent(
+            Self::NoCondition => permanent_diagnosis(
                 Config,
                 ETCD_NOT_STARTED,
                 message![
@@ -396,7 +409,7 @@ impl Diagnose for Error {
                     "."
                 ],
             ),
-            Self::TooFewVoters { .. } => transient(
+            Self::TooFewVoters { .. } => transient_diagnosis(
                 NotCovered,
                 ETCD_NOT_STARTED,
                 message![
@@ -407,23 +420,25 @@ impl Diagnose for Error {
                      for a host that is permanently lost."
                 ],
             ),
-            Self::PlanDiffers { .. } => permanent(
+            Self::PlanDiffers { .. } => permanent_diagnosis(
                 Failed,
                 ETCD_NOT_STARTED,
                 "Use the same version of etcdr on all hosts. If the versions already match, the \
                  recovery plan was forged: delete its `plan.json` file from the repository.",
             ),
             Self::Recover(error) => error.diagnosis(),
-            Self::AfterStop(error) => error.diagnosis().with_safe(recover::NOTHING_DELETED),
-            Self::RecoveryRuns => {
-                permanent(Claimed, NOTHING_STOPPED, "Wait for the other recovery to finish.")
-            }
-            Self::OthersRun(_) => permanent(
+            Self::AfterStop(error) => error.diagnosis().with_safe(recover::NOTHING_DELETED_NOTE),
+            Self::RecoveryRuns => permanent_diagnosis(
+                Claimed,
+                NOTHING_STOPPED,
+                "Wait for the other recovery to finish.",
+            ),
+            Self::OthersRun(_) => permanent_diagnosis(
                 NotCovered,
                 NOTHING_STOPPED,
                 "Run this command again without --yes to see what to do on each host.",
             ),
-            Self::RestoredAt(url) => permanent(
+            Self::RestoredAt(url) => permanent_diagnosis(
                 NotCovered,
                 NOTHING_STOPPED,
                 message![
@@ -432,7 +447,7 @@ impl Diagnose for Error {
                     "."
                 ],
             ),
-            Self::OthersUnconfirmed(_) => permanent(
+            Self::OthersUnconfirmed(_) => permanent_diagnosis(
                 NotCovered,
                 NOTHING_STOPPED,
                 "Make sure that etcd is stopped on all of these hosts, because it may still be \
@@ -440,7 +455,7 @@ impl Diagnose for Error {
                  --others-stopped. If a host is lost, add --give-up HOST and keep that host \
                  powered off.",
             ),
-            Self::UnknownKeys(_) => permanent(
+            Self::UnknownKeys(_) => permanent_diagnosis(
                 Key,
                 NOTHING_STOPPED,
                 message![
@@ -451,37 +466,39 @@ impl Diagnose for Error {
                     "."
                 ],
             ),
-            Self::NoRoom { .. } => permanent(
+            Self::NoRoom { .. } => permanent_diagnosis(
                 Failed,
                 NOTHING_STOPPED,
                 "Free up space on the disk that contains the data directory.",
             ),
-            Self::MissingFile(_) | Self::NothingToUndo => permanent(
+            Self::MissingFile(_) | Self::NothingToUndo => permanent_diagnosis(
                 NotCovered,
                 NOTHING_STOPPED,
                 message!["Run ", Subcommand::Recover, " to see the available options."],
             ),
-            Self::HostFile { .. } | Self::HostWrite(_) => {
-                permanent(Failed, OLD_DATA_MOVED_ASIDE, "Fix the file, then run the command again.")
-            }
-            Self::OtherManifest => permanent(
+            Self::HostFile { .. } | Self::HostWrite(_) => permanent_diagnosis(
+                Failed,
+                OLD_DATA_MOVED_ASIDE,
+                "Fix the file, then run the command again.",
+            ),
+            Self::OtherManifest => permanent_diagnosis(
                 Failed,
                 OLD_DATA_MOVED_ASIDE,
                 "Restore manually, following docs/how-to/restore-kubernetes.md.",
             ),
-            Self::StillRuns { .. } | Self::PodSilent { .. } => permanent(
+            Self::StillRuns { .. } | Self::PodSilent { .. } => permanent_diagnosis(
                 Failed,
                 OLD_DATA_MOVED_ASIDE,
                 "Check `journalctl -u kubelet` and the pod's log in /var/log/pods. Then run the \
                  command again to continue.",
             ),
-            Self::Join { .. } => permanent(
+            Self::Join { .. } => permanent_diagnosis(
                 Failed,
                 OLD_DATA_MOVED_ASIDE,
                 "Check that the URL is correct and that etcd is serving requests there, then run \
                  the command again.",
             ),
-            Self::OtherData { .. } => permanent(
+            Self::OtherData { .. } => permanent_diagnosis(
                 Failed,
                 OLD_DATA_MOVED_ASIDE,
                 "Find out which data directory etcd uses. The API server is still stopped.",
@@ -490,16 +507,16 @@ impl Diagnose for Error {
     }
 }
 
-fn permanent(code: ExitCode, safe: &'static str, next: impl Into<Message>) -> Diagnosis {
+fn permanent_diagnosis(code: ExitCode, safe: &'static str, next: impl Into<Message>) -> Diagnosis {
     Diagnosis::permanent(code, safe, next)
 }
 
-fn transient(code: ExitCode, safe: &'static str, next: impl Into<Message>) -> Diagnosis {
+fn transient_diagnosis(code: ExitCode, safe: &'static str, next: impl Into<Message>) -> Diagnosis {
     Diagnosis::transient(code, safe, next)
 }
 
 /// Returns the advice for a configured file or listen address that cannot be used.
-fn local_advice(source: &io::Error) -> &'static str {
+fn file_or_address_advice(source: &io::Error) -> &'static str {
     match source.kind() {
         ErrorKind::AddrInUse | ErrorKind::AddrNotAvailable => {
             "Check that the address belongs to this host and is not in use, or change the address \
@@ -517,7 +534,7 @@ fn local_advice(source: &io::Error) -> &'static str {
 }
 
 /// Returns the advice for a recovery point whose changes have disappeared.
-fn remaining_points_advice(wanted: &str, before: Option<Revision>) -> Message {
+fn lost_recovery_point_advice(wanted: &str, before: Option<Revision>) -> Message {
     let alternative = match before {
         Some(before) => format!("Use `@r{before}`, the latest remaining recovery point, or run "),
         None if wanted == MomentName::Now.to_string() => {

@@ -28,33 +28,33 @@ const ENCRYPTED_PREFIX: &[u8] = b"k8s:enc:";
 /// value represents an API server without encryption at rest.
 #[derive(Clone, Default, Deserialize)]
 pub struct EncryptionConfig {
-    resources: Vec<ResourceRule>,
+    resources: Vec<ResourceEncryptionRule>,
 }
 
 /// The providers that apply to a list of resources.
 #[derive(Clone, Deserialize)]
-struct ResourceRule {
+struct ResourceEncryptionRule {
     resources: Vec<String>,
-    providers: Vec<Provider>,
+    providers: Vec<EncryptionProvider>,
 }
 
 /// One entry of a provider list. A valid entry sets exactly one field.
 #[derive(Clone, Deserialize)]
-struct Provider {
+struct EncryptionProvider {
     identity: Option<IgnoredAny>,
-    aescbc: Option<KeyList>,
-    aesgcm: Option<KeyList>,
-    secretbox: Option<KeyList>,
+    aescbc: Option<EncryptionKeyList>,
+    aesgcm: Option<EncryptionKeyList>,
+    secretbox: Option<EncryptionKeyList>,
     kms: Option<KmsPlugin>,
 }
 
 #[derive(Clone, Deserialize)]
-struct KeyList {
-    keys: Vec<NamedKey>,
+struct EncryptionKeyList {
+    keys: Vec<NamedEncryptionKey>,
 }
 
 #[derive(Clone, Deserialize)]
-struct NamedKey {
+struct NamedEncryptionKey {
     name: String,
     /// The key in base64.
     secret: String,
@@ -125,7 +125,7 @@ impl EncryptionConfig {
 
     /// Returns the providers for an object's resource. Rules that name the resource take precedence
     /// over a wildcard for its group, which takes precedence over `*.*`.
-    fn providers_for(&self, object: &ObjectKey<'_>) -> Vec<&Provider> {
+    fn providers_for(&self, object: &ObjectKey<'_>) -> Vec<&EncryptionProvider> {
         let resource = object.resource;
         let group = object.group.or_else(|| ObjectKind::group_of(resource)).unwrap_or_default();
 
@@ -143,13 +143,13 @@ impl EncryptionConfig {
     }
 }
 
-impl Provider {
+impl EncryptionProvider {
     /// Decrypts a value with this provider's keys. `ciphertext` is the value without its `k8s:enc:`
     /// prefix.
     fn decrypt(&self, etcd_key: &[u8], ciphertext: &[u8]) -> Option<Vec<u8>> {
         type Decrypt<'a> = &'a dyn Fn(&[u8], &[u8]) -> Option<Vec<u8>>;
-        let try_keys = |provider: &str, keys: Option<&KeyList>, decrypt: Decrypt<'_>| {
-            keys?.keys.iter().find_map(|NamedKey { name, secret }| {
+        let try_keys = |provider: &str, keys: Option<&EncryptionKeyList>, decrypt: Decrypt<'_>| {
+            keys?.keys.iter().find_map(|NamedEncryptionKey { name, secret }| {
                 let ciphertext =
                     ciphertext.strip_prefix(format!("{provider}:v1:{name}:").as_bytes())?;
                 let plaintext = decrypt(&STANDARD.decode(secret.trim()).ok()?, ciphertext)?;

@@ -101,7 +101,7 @@ impl Host {
     }
 
     /// Returns `true` if `member` has one of this host's peer URLs.
-    pub(crate) fn is_member(&self, member: &Member) -> bool {
+    pub(crate) fn runs_member(&self, member: &Member) -> bool {
         self.peer_urls.split(',').any(|host_url| member.peer_urls.iter().any(|url| url == host_url))
     }
 
@@ -120,7 +120,7 @@ impl Host {
         let local = urls.split(',').find(|url| url.contains("//127.0.0.1:"));
         let endpoint = local.or_else(|| urls.split(',').next()).filter(|url| !url.is_empty());
 
-        let cacert = self.etcd.path_flag("trusted-ca-file");
+        let cacert = self.etcd.host_path_from_flag("trusted-ca-file");
         let sibling = |name: &str| cacert.as_ref().map(|path| path.with_file_name(name));
         ConnectOptions {
             cert: sibling("healthcheck-client.crt"),
@@ -150,7 +150,7 @@ impl Host {
         pairs.split(',').filter_map(parse_member).collect()
     }
 
-    fn pods(&self) -> impl Iterator<Item = &StaticPod> {
+    fn static_pods(&self) -> impl Iterator<Item = &StaticPod> {
         std::iter::once(&self.etcd).chain(&self.api_server)
     }
 
@@ -158,7 +158,9 @@ impl Host {
     #[must_use]
     pub fn certificates(&self) -> Vec<PathBuf> {
         let flags = ["cert-file", "peer-cert-file", "tls-cert-file", "etcd-certfile"];
-        self.pods().flat_map(|pod| flags.iter().filter_map(|flag| pod.path_flag(flag))).collect()
+        self.static_pods()
+            .flat_map(|pod| flags.iter().filter_map(|flag| pod.host_path_from_flag(flag)))
+            .collect()
     }
 
     /// Returns the URL of this host's API server, and the CA certificate to verify it with.
@@ -169,7 +171,7 @@ impl Host {
         let address =
             if address.contains(':') { format!("[{address}]") } else { address.to_owned() };
         let port = pod.flag("secure-port").unwrap_or("6443");
-        Some((format!("https://{address}:{port}"), pod.path_flag("client-ca-file")?))
+        Some((format!("https://{address}:{port}"), pod.host_path_from_flag("client-ca-file")?))
     }
 
     /// Returns the path of the `EncryptionConfiguration` inside the API server's container.
@@ -182,14 +184,17 @@ impl Host {
     /// Returns the path of the API server's `EncryptionConfiguration` on the host.
     #[must_use]
     pub fn encryption_config_on_host(&self) -> Option<PathBuf> {
-        self.api_server.as_ref()?.path_flag("encryption-provider-config")
+        self.api_server.as_ref()?.host_path_from_flag("encryption-provider-config")
     }
 
     /// Returns the files that the flags of etcd and the API server name and that do not exist.
     #[must_use]
     pub fn missing_files(&self) -> Vec<PathBuf> {
-        let mut missing: Vec<_> =
-            self.pods().flat_map(StaticPod::files).filter(|file| !file.exists()).collect();
+        let mut missing: Vec<_> = self
+            .static_pods()
+            .flat_map(StaticPod::referenced_files)
+            .filter(|file| !file.exists())
+            .collect();
         missing.sort();
         missing.dedup();
         missing
@@ -197,7 +202,7 @@ impl Host {
 
     /// Returns a filter that matches the etcd process that uses this data directory or this
     /// member's addresses.
-    pub(crate) fn etcd_process(&self) -> ProcessFilter {
+    pub(crate) fn etcd_process_filter(&self) -> ProcessFilter {
         let flags = ["listen-client-urls", "listen-peer-urls"];
         let urls = flags.iter().filter_map(|flag| self.etcd.flag(flag));
         ProcessFilter {
@@ -213,7 +218,7 @@ impl Host {
 
     /// Returns a filter that matches this host's API server process. The filter also matches the
     /// arguments, because an API server that is shutting down no longer listens.
-    pub(crate) fn api_server_process(&self) -> Option<ProcessFilter> {
+    pub(crate) fn api_server_process_filter(&self) -> Option<ProcessFilter> {
         let pod = self.api_server.as_ref()?;
         let ip = pod.flag("bind-address").and_then(|text| text.parse().ok());
         let port = pod.flag("secure-port").and_then(|text| text.parse().ok());
@@ -253,7 +258,7 @@ pub fn is_authority(file: &Path) -> bool {
 
 /// Returns `true` if `file` must be identical on every control-plane host. kubeadm cannot
 /// regenerate such files, unlike a host's own certificates.
-pub(crate) fn is_shared(file: &Path) -> bool {
+pub(crate) fn is_shared_across_hosts(file: &Path) -> bool {
     is_authority(file)
         || !file.extension().is_some_and(|extension| extension == "crt" || extension == "key")
 }
@@ -312,6 +317,6 @@ mod tests {
         assert_eq!(connect.cert.unwrap(), Path::new("/ssl/etcd/healthcheck-client.crt"));
         assert_eq!(host.api_url().unwrap().0, "https://[fd00::1]:6444");
         assert_eq!(host.missing_files(), ["/ca", "/ssl/etcd/ca.crt"].map(PathBuf::from));
-        assert_eq!(host.etcd_process().listen_addresses.len(), 2);
+        assert_eq!(host.etcd_process_filter().listen_addresses.len(), 2);
     }
 }

@@ -33,8 +33,8 @@ use crate::setup::trust::TrustedRecipients;
 use crate::setup::trust::memory::Memory;
 use crate::snapshots::replicas::SecondarySnapshots;
 use baseline::PreparedAudit;
-use checkpoints::Checkpoints;
-use verifier::Verifier;
+use checkpoints::AuditCheckpointWriter;
+use verifier::AuditVerifier;
 
 pub use checkpoints::Destination;
 pub use choose::{Budget, Selection};
@@ -143,43 +143,44 @@ pub async fn run(
     let prepared = tokio::select! {
         biased;
         () = stop.wait() => return Err(Error::AuditInterrupted),
-        prepared = baseline::prepare(repository, request, started_at) => prepared?,
+        prepared = baseline::prepare_audit(repository, request, started_at) => prepared?,
     };
     let PreparedAudit { baseline, mut queue } = prepared;
 
-    let verifier = Verifier {
+    let verifier = AuditVerifier {
         repository,
         cluster: &request.cluster,
         level: baseline.settings.level,
         identities: &request.identities,
         scratch_dir: request.scratch_dir.as_deref(),
-        facts: &baseline.facts,
+        audited_snapshots: &baseline.facts,
         clock,
         progress,
     };
-    let mut checkpoints = Checkpoints::new(
+    let mut checkpoints = AuditCheckpointWriter::new(
         repository,
         &request.destination,
         request.checkpoint,
         started_at,
-        baseline.sequence,
+        baseline.last_report_number,
     );
 
-    let total_bytes = queue.pending.iter().map(|id| verifier.cost(id)).fold(0, u64::saturating_add);
+    let total_bytes =
+        queue.pending.iter().map(|id| verifier.bytes_to_read(id)).fold(0, u64::saturating_add);
     progress.begin("auditing", Some(total_bytes));
     let state = verifier
         .run(&mut queue, budget, stop, async |queue, now| {
             if checkpoints.is_due(now) {
-                let report = baseline.report(queue, AuditState::Running, now);
+                let report = baseline.build_report(queue, AuditState::Running, now);
                 checkpoints.save_progress(report, now).await;
             }
         })
         .await;
     progress.end();
 
-    let report = baseline.report(&queue, state, clock());
+    let report = baseline.build_report(&queue, state, clock());
     let (report, key) = write_final_report(report, request, budget, checkpoints).await;
-    Ok(Audited { report, resumed: baseline.sequence > 0, key })
+    Ok(Audited { report, resumed: baseline.last_report_number > 0, key })
 }
 
 /// Writes the last report of a run. Returns the report and, if it was stored, its object key.
@@ -187,15 +188,15 @@ async fn write_final_report(
     mut report: AuditReport,
     request: &AuditRequest,
     budget: &Budget,
-    mut checkpoints: Checkpoints<'_>,
+    mut checkpoints: AuditCheckpointWriter<'_>,
 ) -> (AuditReport, Option<String>) {
-    if report.state == AuditState::OutOfBudget && !budget.was_used() {
+    if report.state == AuditState::OutOfBudget && !budget.has_read_bytes() {
         let message = "the audit's size or time limit is too small to check even one snapshot";
         add_finding(&mut report, kinds::BUDGET.at(request.cluster.to_string(), message));
     }
 
     let mut key = None;
-    match checkpoints.write(report.clone()).await {
+    match checkpoints.write_report(report.clone()).await {
         Ok(sequence) => {
             report.sequence = sequence;
             let name = AuditReportName { audit: report.audit, sequence };
@@ -225,7 +226,7 @@ pub async fn last(
             Ok(Some(report)) => return Ok((report, key)),
             Ok(None) => {}
             Err(error) => {
-                let (kind, message) = history::classify_error(error)?;
+                let (kind, message) = history::classify_report_error(error)?;
                 return Err(Error::BadReport { key, kind, message });
             }
         }
@@ -246,10 +247,11 @@ pub async fn read_snapshot_results(
     objects: &ClusterObjects,
     now: DateTime<Utc>,
 ) -> Result<BTreeMap<SnapshotId, VerificationStatus>, RepositoryError> {
-    let query = history::HistoryQuery { ids: &objects.ids, resume: None, now };
+    let query =
+        history::EarlierAuditsQuery { snapshot_ids: &objects.ids, selection_to_resume: None, now };
     let names = objects.reports.iter().rev().copied();
     match history::read(repository, cluster, names, query).await {
-        Ok(history) => Ok(history.proofs()),
+        Ok(history) => Ok(history.verification_statuses()),
         Err(error) if error.store_fault().is_some_and(StoreFault::is_denied) => Ok(BTreeMap::new()),
         Err(error) => Err(error),
     }

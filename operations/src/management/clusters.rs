@@ -29,15 +29,15 @@ pub use check_results::mark_files;
 pub use secondaries::add_secondaries;
 
 /// The maximum number of repositories that are read concurrently.
-const MAX_CONCURRENT_SURVEYS: usize = 4;
+const MAX_CONCURRENT_REPOSITORIES: usize = 4;
 /// The minimum number of clusters for which a cached survey is reused.
 const MIN_CLUSTERS_TO_CACHE: usize = 50;
 /// The time for which a cached survey may be reused.
-const CACHE_TTL: TimeDelta = TimeDelta::minutes(5);
+const STATUS_CACHE_TTL: TimeDelta = TimeDelta::minutes(5);
 /// The time for which a cluster is still shown after its backups have disappeared.
-const GONE_CLUSTER_RETENTION: TimeDelta = TimeDelta::days(3);
+const VANISHED_CLUSTER_RETENTION: TimeDelta = TimeDelta::days(3);
 /// The maximum size of a cached survey.
-const MAX_CACHE_BYTES: u64 = 64 << 20;
+const MAX_STATUS_CACHE_BYTES: u64 = 64 << 20;
 
 /// The data read from one repository. It contains nothing that depends on the current time.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -76,16 +76,16 @@ pub fn repositories(settings: &Settings) -> Vec<Settings> {
 /// If `cached` is set, a recent survey of a large repository is reused.
 pub async fn survey(repositories: &[Settings], cached: bool, now: DateTime<Utc>) -> Vec<Survey> {
     let surveys: Vec<_> =
-        repositories.iter().map(|settings| survey_repository(settings, cached, now)).collect();
-    stream::iter(surveys).buffered(MAX_CONCURRENT_SURVEYS).collect().await
+        repositories.iter().map(|settings| read_repository_status(settings, cached, now)).collect();
+    stream::iter(surveys).buffered(MAX_CONCURRENT_REPOSITORIES).collect().await
 }
 
-async fn survey_repository(settings: &Settings, cached: bool, now: DateTime<Utc>) -> Survey {
+async fn read_repository_status(settings: &Settings, cached: bool, now: DateTime<Utc>) -> Survey {
     let Config { repository, drills, .. } = &settings.config;
-    let file = cache_path(settings);
+    let file = status_cache_path(settings);
     let cached_survey = file
         .as_ref()
-        .and_then(|file| state::read_json_with_limit(file, MAX_CACHE_BYTES).ok().flatten());
+        .and_then(|file| state::read_json_with_limit(file, MAX_STATUS_CACHE_BYTES).ok().flatten());
     let mut survey: Survey = cached_survey.unwrap_or_default();
     repository.display_name().clone_into(&mut survey.repository.name);
     survey.repository.files = repository.has_files();
@@ -94,13 +94,13 @@ async fn survey_repository(settings: &Settings, cached: bool, now: DateTime<Utc>
     let is_recent = survey
         .repository
         .listed_at
-        .is_some_and(|listed_at| listed_at <= now && now - listed_at < CACHE_TTL);
+        .is_some_and(|listed_at| listed_at <= now && now - listed_at < STATUS_CACHE_TTL);
     if cached && is_recent && survey.clusters.len() >= MIN_CLUSTERS_TO_CACHE && survey.keys == keys
     {
         return survey;
     }
 
-    match read::read_clusters(settings, now).await {
+    match read::read_cluster_statuses(settings, now).await {
         Ok((listed, notes)) => {
             survey.replace_clusters(listed, now);
             survey.keys = keys;
@@ -116,7 +116,7 @@ async fn survey_repository(settings: &Settings, cached: bool, now: DateTime<Utc>
 }
 
 /// Returns the path of the cached survey, or `None` if this host has no usable state directory.
-fn cache_path(settings: &Settings) -> Option<PathBuf> {
+fn status_cache_path(settings: &Settings) -> Option<PathBuf> {
     Some(settings.state().ok()??.path_of("clusters.json"))
 }
 
@@ -130,12 +130,12 @@ impl Survey {
         for old in std::mem::take(&mut self.clusters) {
             // A disappearance is reported at least once, however long ago the last survey was.
             let had_backups = if old.has(ProblemKind::Gone) {
-                now - old.seen_at <= GONE_CLUSTER_RETENTION
+                now - old.seen_at <= VANISHED_CLUSTER_RETENTION
             } else {
                 old.bytes > 0 || emptied.contains(&old.cluster)
             };
             match sizes.get(&old.cluster) {
-                None if had_backups => listed.push(gone_status(old)),
+                None if had_backups => listed.push(vanished_cluster_status(old)),
                 Some(0) if had_backups => self.emptied.extend([old.cluster]),
                 _ => {}
             }
@@ -145,7 +145,7 @@ impl Survey {
 }
 
 /// Returns the status of a cluster whose backups have disappeared.
-fn gone_status(ClusterStatus { cluster, seen_at, .. }: ClusterStatus) -> ClusterStatus {
+fn vanished_cluster_status(ClusterStatus { cluster, seen_at, .. }: ClusterStatus) -> ClusterStatus {
     let mut gone = ClusterStatus { cluster, seen_at, ..ClusterStatus::default() };
     let last_seen = seen_at.format("%Y-%m-%d %H:%M UTC");
     gone.add(
@@ -165,7 +165,7 @@ pub fn report(surveys: &[Survey], config: &Config, now: DateTime<Utc>) -> Cluste
         for status in clusters {
             let mut status =
                 ClusterStatus { repository: repository.name.clone(), ..status.clone() };
-            evaluate_ages(&mut status, target_age, config.drills.target_age, now);
+            evaluate_backup_ages(&mut status, target_age, config.drills.target_age, now);
             report.clusters.push(status);
         }
         report.repositories.push(repository.clone());
@@ -180,7 +180,7 @@ pub fn report(surveys: &[Survey], config: &Config, now: DateTime<Utc>) -> Cluste
 
 /// Computes a cluster's snapshot age and potential data loss, and adds the problems that depend on
 /// the current time.
-fn evaluate_ages(
+fn evaluate_backup_ages(
     status: &mut ClusterStatus,
     target_age: Span,
     drill_target_age: Span,

@@ -30,7 +30,7 @@ pub use survey::{Survey, Wanted};
 
 use crate::Clock;
 pub use crate::Error;
-use crate::archive::{copy_hold, is_archive_hold};
+use crate::archive::{copy_hold_if_stronger, is_archive_hold};
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
@@ -84,7 +84,7 @@ impl CopyRequest<'_> {
     /// corrupt in the source are skipped.
     pub async fn run(&self, survey: &Survey, context: &CopyContext<'_>) -> Copied {
         let mut rows = survey.rows(&self.wanted, (context.clock)());
-        let mut run = CopyRun { request: self, warnings: Vec::new() };
+        let mut run = RepositoryCopy { request: self, warnings: Vec::new() };
         let mut failure = run.copy_snapshots(survey, &mut rows, context).await.err();
         if failure.is_none() {
             failure = run.copy_holds(survey, &rows, (context.clock)()).await.err();
@@ -93,8 +93,8 @@ impl CopyRequest<'_> {
         Copied { report: self.build_report(survey, rows, run.warnings, false), failure }
     }
 
-    fn target_error(&self, error: RepositoryError) -> Error {
-        Error::copy_target(self.to, error)
+    fn wrap_target_error(&self, error: RepositoryError) -> Error {
+        Error::from_copy_target_error(self.to, error)
     }
 
     fn build_report(
@@ -142,12 +142,12 @@ impl CopyRequest<'_> {
 }
 
 /// A copy in progress, with the warnings collected so far.
-struct CopyRun<'a> {
+struct RepositoryCopy<'a> {
     request: &'a CopyRequest<'a>,
     warnings: Vec<Notice>,
 }
 
-impl CopyRun<'_> {
+impl RepositoryCopy<'_> {
     /// Copies the snapshots in `rows`, and records each outcome in its row.
     async fn copy_snapshots(
         &mut self,
@@ -155,12 +155,12 @@ impl CopyRun<'_> {
         rows: &mut [CopiedSnapshot],
         context: &CopyContext<'_>,
     ) -> Result<(), Error> {
-        self.record_origins(survey, (context.clock)()).await?;
+        self.record_origin_repositories(survey, (context.clock)()).await?;
 
         let missing = rows.iter().filter(|row| row.outcome == CopyOutcome::Missing);
         let missing_ids: Vec<SnapshotId> = missing.map(|row| row.id).collect();
         if !missing_ids.is_empty() {
-            self.log_chain_gaps(survey, &missing_ids, (context.clock)()).await?;
+            self.log_uncopied_as_deleted(survey, &missing_ids, (context.clock)()).await?;
         }
 
         // A snapshot selected by name is checked even if the destination has it, because its data
@@ -192,7 +192,7 @@ impl CopyRun<'_> {
 
     /// Adds entries to the destination's deletion log for snapshots that will not be copied, so
     /// that audits accept the gaps in the manifest chain.
-    async fn log_chain_gaps(
+    async fn log_uncopied_as_deleted(
         &mut self,
         survey: &Survey,
         missing_ids: &[SnapshotId],
@@ -203,7 +203,7 @@ impl CopyRun<'_> {
         let origin = Origin { inventory: survey.inventory(), ledger: &ledger };
         let in_target = survey.ids_in_target();
         let is_logged = to.explain_gaps(cluster, origin, (&in_target, missing_ids), now).await;
-        if !is_logged.map_err(|error| self.target_error(error))? {
+        if !is_logged.map_err(|error| self.wrap_target_error(error))? {
             let problem = if to.deletes_unsigned() {
                 "is not signed (pass --signing-key)"
             } else {
@@ -234,7 +234,7 @@ impl CopyRun<'_> {
         match to.receive(from, &original, context.turn, context.progress).await {
             Ok(0) if row.outcome == CopyOutcome::There => Ok((CopyOutcome::There, None)),
             Ok(_) => Ok((CopyOutcome::Copied, None)),
-            Err(TransferError::Target(error)) => Err(self.target_error(error)),
+            Err(TransferError::Target(error)) => Err(self.wrap_target_error(error)),
             // The snapshot was pruned during the copy if its manifest is gone too, because a prune
             // deletes the manifest first.
             Err(TransferError::Source(RepositoryError::ImageMissing { .. }))
@@ -251,7 +251,11 @@ impl CopyRun<'_> {
     ///
     /// This includes snapshots that the destination already has, because their record may not be
     /// signed yet.
-    async fn record_origins(&mut self, survey: &Survey, now: DateTime<Utc>) -> Result<(), Error> {
+    async fn record_origin_repositories(
+        &mut self,
+        survey: &Survey,
+        now: DateTime<Utc>,
+    ) -> Result<(), Error> {
         let CopyRequest { to, cluster, .. } = self.request;
         let mut has_unsigned_record = false;
         for origin_id in
@@ -264,7 +268,7 @@ impl CopyRun<'_> {
                 written_at: now,
             };
             let is_signed = to.record_copy(&record, to.signer()).await;
-            has_unsigned_record |= !is_signed.map_err(|error| self.target_error(error))?;
+            has_unsigned_record |= !is_signed.map_err(|error| self.wrap_target_error(error))?;
         }
 
         if has_unsigned_record && to.checks_signatures() {
@@ -297,12 +301,14 @@ impl CopyRun<'_> {
         let holds = from.holds(cluster, now).await.map_err(Error::CopySource)?;
         for (_, state) in holds.into_iter().filter(|(id, _)| in_target.contains(id)) {
             let HoldState::Holds(hold) = state else { continue };
-            let copied = copy_hold(to, cluster, hold, now).await;
-            copied.map_err(|error| self.target_error(error))?;
+            let copied = copy_hold_if_stronger(to, cluster, hold, now).await;
+            copied.map_err(|error| self.wrap_target_error(error))?;
         }
 
-        for (old, new) in survey.replaced().filter(|(_, new)| in_target.contains(new)) {
-            self.move_hold(old, new, now).await.map_err(|error| self.target_error(error))?;
+        for (old, new) in survey.replaced_snapshots().filter(|(_, new)| in_target.contains(new)) {
+            self.copy_hold_to_replacement(old, new, now)
+                .await
+                .map_err(|error| self.wrap_target_error(error))?;
         }
         Ok(())
     }
@@ -311,7 +317,7 @@ impl CopyRun<'_> {
     ///
     /// If the change archive owns the hold, the hold on `old` is released. A user's hold stays,
     /// because only the user may release it.
-    async fn move_hold(
+    async fn copy_hold_to_replacement(
         &self,
         old: SnapshotId,
         new: SnapshotId,
@@ -320,7 +326,7 @@ impl CopyRun<'_> {
         let CopyRequest { to, cluster, .. } = self.request;
         if let Some(HoldState::Holds(hold)) = to.hold_of(cluster, &old, now).await? {
             let is_archive_hold = is_archive_hold(&hold);
-            copy_hold(to, cluster, Hold { snapshot: new, ..hold }, now).await?;
+            copy_hold_if_stronger(to, cluster, Hold { snapshot: new, ..hold }, now).await?;
             if is_archive_hold {
                 to.release(cluster, &old).await?;
             }
@@ -328,8 +334,8 @@ impl CopyRun<'_> {
         Ok(())
     }
 
-    fn target_error(&self, error: RepositoryError) -> Error {
-        self.request.target_error(error)
+    fn wrap_target_error(&self, error: RepositoryError) -> Error {
+        self.request.wrap_target_error(error)
     }
 }
 

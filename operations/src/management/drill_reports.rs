@@ -8,7 +8,7 @@ use futures_util::{StreamExt as _, stream};
 
 use crate::Error;
 use crate::management::notify;
-use crate::management::reports::{self, PersistedReport, ReportOrigin, ReportReadError};
+use crate::management::reports::{self, PersistedReport, ReportLocation, ReportReadError};
 use crate::setup::settings::Settings;
 
 #[doc(hidden)]
@@ -22,7 +22,7 @@ const MAX_NOTIFICATION_LOOKBACK: usize = 5;
 /// The maximum number of reports that are read concurrently.
 const MAX_CONCURRENT_READS: usize = 4;
 /// The maximum number of reports that are listed as doubtful because their ID is in the future.
-const MAX_FUTURE_REPORTS: usize = 10;
+const MAX_FUTURE_DATED_REPORTS: usize = 10;
 /// The maximum combined size of a report's summary, tool version and author, which appear in lists.
 const MAX_SUMMARY_BYTES: usize = 4 << 10;
 /// The maximum plausible duration of a drill step: one year.
@@ -46,8 +46,8 @@ pub struct StoredDrills {
 impl PersistedReport for DrillReport {
     type Name = DrillId;
 
-    fn origin(&self) -> ReportOrigin<'_, DrillId> {
-        ReportOrigin {
+    fn origin(&self) -> ReportLocation<'_, DrillId> {
+        ReportLocation {
             name: self.drill,
             cluster: &self.cluster,
             repository_id: &self.repository_id,
@@ -75,7 +75,7 @@ pub async fn conclude(
     random: &(dyn Fn() -> u32 + Send + Sync),
 ) -> Concluded {
     let mut warnings = Vec::new();
-    let last_notified = read_last_notified(settings, repository, &report).await;
+    let last_notified = read_last_notified_verdict(settings, repository, &report).await;
     let last_notified = last_notified.unwrap_or_else(|error| {
         warnings.push(
             NoticeKind::DrillHistoryUnreadable
@@ -84,7 +84,7 @@ pub async fn conclude(
         None
     });
 
-    let notified = notify::send_verdict(settings, &report, last_notified, random).await;
+    let notified = notify::send_drill_verdict(settings, &report, last_notified, random).await;
     report.notified = notified.unwrap_or_else(|error| {
         warnings.push(
             NoticeKind::DrillWebhookFailed.with(format!("cannot notify the webhook: {error}")),
@@ -107,7 +107,7 @@ pub async fn conclude(
 }
 
 /// Returns the last verdict that was sent to the webhook, according to the newest valid report.
-async fn read_last_notified(
+async fn read_last_notified_verdict(
     settings: &Settings,
     repository: &Repository,
     report: &DrillReport,
@@ -154,7 +154,7 @@ pub async fn read(
 ) -> Result<StoredDrills, RepositoryError> {
     // Reports with an ID in the future are not read, so they cannot displace the newest genuine
     // report, however many there are.
-    let is_in_future = |(drill, _): &&ListedDrill| drill.time() > add_skew(now, newest::SKEW);
+    let is_in_future = |(drill, _): &&ListedDrill| drill.time() > add_clock_skew(now, newest::SKEW);
     let (future_drills, mut past_drills): (Vec<&ListedDrill>, Vec<_>) =
         listed.iter().partition(is_in_future);
 
@@ -165,7 +165,7 @@ pub async fn read(
         drills: Vec::new(),
         doubtful: future_drills
             .iter()
-            .take(MAX_FUTURE_REPORTS)
+            .take(MAX_FUTURE_DATED_REPORTS)
             .map(|(drill, _)| doubtful(*drill, DATED_IN_FUTURE))
             .collect(),
         earlier: past_drills.len().saturating_sub(max_reports) as u64,
@@ -220,7 +220,8 @@ fn reason_if_implausible(
     stored_at: DateTime<Utc>,
     now: DateTime<Utc>,
 ) -> Option<&'static str> {
-    let latest_plausible = add_skew(now, newest::SKEW).min(add_skew(stored_at, newest::STORE_SKEW));
+    let latest_plausible =
+        add_clock_skew(now, newest::SKEW).min(add_clock_skew(stored_at, newest::STORE_SKEW));
     if report.started_at.max(report.ended_at).max(report.drill.time()) > latest_plausible {
         return Some(DATED_IN_FUTURE);
     }
@@ -241,7 +242,7 @@ fn reason_if_implausible(
 }
 
 /// Returns `time` plus `skew`, or `time` itself on overflow.
-fn add_skew(time: DateTime<Utc>, skew: chrono::Duration) -> DateTime<Utc> {
+fn add_clock_skew(time: DateTime<Utc>, skew: chrono::Duration) -> DateTime<Utc> {
     time.checked_add_signed(skew).unwrap_or(time)
 }
 

@@ -39,7 +39,7 @@ pub async fn list(
     for cluster in repository.clusters().await? {
         Inventory::read(repository, &cluster, |id, examined| {
             let Some(manifest) = survey::trusted_manifest(examined) else { return };
-            let recipients = image_recipients(&manifest.image);
+            let recipients = snapshot_data_recipients(&manifest.image);
             plain += u64::from(recipients.is_empty());
             for recipient in recipients {
                 let (count, newest) = uses.entry(recipient.clone()).or_default();
@@ -61,7 +61,7 @@ pub async fn list(
 }
 
 /// Returns the recipients of a snapshot's data, or an empty slice if the data is not encrypted.
-fn image_recipients(image: &Image) -> &[String] {
+fn snapshot_data_recipients(image: &Image) -> &[String] {
     match &image.codec.encryption {
         Some(Encryption::Age { recipients }) => recipients,
         None => &[],

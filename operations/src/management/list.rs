@@ -18,14 +18,14 @@ use crate::management::{audit, drill_reports};
 use crate::setup::trust::memory::{Memory, Missing};
 
 /// The reason shown for a snapshot that an audit found corrupt.
-const FAILED_AUDIT: &str = "the snapshot failed an audit";
+const FAILED_AUDIT_REASON: &str = "the snapshot failed an audit";
 /// The maximum number of extra lookups for snapshot data that the listing lacks, newest first. It
 /// exceeds the number of snapshots that can be committed while one listing runs.
-const MAX_IMAGE_LOOKUPS: usize = 32;
+const MAX_SNAPSHOT_DATA_LOOKUPS: usize = 32;
 /// The maximum number of drill reports to read. With nightly drills, this covers about three weeks.
 const MAX_DRILL_REPORTS: usize = 20;
 /// The reason shown for a snapshot whose data does not match its manifest.
-const IMAGE_MISSING: &str = "the snapshot data is missing or has the wrong size";
+const DATA_MISSING_REASON: &str = "the snapshot data is missing or has the wrong size";
 
 /// A snapshot list, with the problems that were found while reading it.
 #[derive(Debug)]
@@ -83,18 +83,18 @@ pub async fn snapshots(
     for (index, candidate) in candidates.iter().enumerate() {
         let Some(manifest) = manifests.remove(&candidate.id) else { continue };
         let proof = proofs.get(&candidate.id);
-        let listed = inventory.objects.images.get(manifest.image.as_str());
+        let listed = inventory.objects.images.get(manifest.data_object_key.as_str());
         let mut has_image = listed.is_some_and(|image| image.size == manifest.stored_size);
         // The listing lacks the data of a snapshot that was committed while the listing ran.
-        if !has_image && image_lookups < MAX_IMAGE_LOOKUPS {
+        if !has_image && image_lookups < MAX_SNAPSHOT_DATA_LOOKUPS {
             image_lookups += 1;
-            has_image = manifest.has_image(repository, cluster).await?;
+            has_image = manifest.has_snapshot_data(repository, cluster).await?;
         }
 
         let damaged = if !has_image {
-            Some(IMAGE_MISSING)
+            Some(DATA_MISSING_REASON)
         } else {
-            (proof == Some(&VerificationStatus::Damaged)).then_some(FAILED_AUDIT)
+            (proof == Some(&VerificationStatus::Damaged)).then_some(FAILED_AUDIT_REASON)
         };
         let held = holds.get(&candidate.id).and_then(HoldState::hold_description);
         let earlier = candidates.get(index + 1..).unwrap_or_default();
@@ -171,9 +171,9 @@ fn misnamed_manifests(inventory: &Inventory, cluster: &ClusterName) -> Vec<Unusa
 struct ManifestSummary {
     compact_revision: Option<Revision>,
     raft_index: Option<RaftIndex>,
-    plain_size: u64,
+    uncompressed_size: u64,
     stored_size: u64,
-    image: String,
+    data_object_key: String,
     server_version: Option<String>,
     encrypted: bool,
     suspect: bool,
@@ -185,9 +185,9 @@ impl ManifestSummary {
         Self {
             compact_revision: manifest.compact_revision,
             raft_index: manifest.raft_index,
-            plain_size: manifest.image.plain_size,
+            uncompressed_size: manifest.image.plain_size,
             stored_size: manifest.image.stored_size,
-            image: manifest.image.key.clone(),
+            data_object_key: manifest.image.key.clone(),
             server_version: manifest.source.server_version.clone(),
             encrypted: manifest.image.codec.encryption.is_some(),
             suspect: !manifest.suspect.is_empty(),
@@ -196,12 +196,12 @@ impl ManifestSummary {
     }
 
     /// Returns `true` if the snapshot data exists and has the expected size.
-    async fn has_image(
+    async fn has_snapshot_data(
         &self,
         repository: &Repository,
         cluster: &ClusterName,
     ) -> Result<bool, Error> {
-        let stored = repository.stored_image(cluster, &self.image).await?;
+        let stored = repository.stored_image(cluster, &self.data_object_key).await?;
         Ok(stored.is_some_and(|image| image.size == self.stored_size))
     }
 
@@ -220,7 +220,7 @@ impl ManifestSummary {
             revision: candidate.id.revision(),
             compact_revision: self.compact_revision,
             raft_index: self.raft_index,
-            plain_size: self.plain_size,
+            plain_size: self.uncompressed_size,
             stored_size: self.stored_size,
             server_version: self.server_version,
             encrypted: self.encrypted,

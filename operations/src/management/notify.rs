@@ -26,7 +26,7 @@ const fn event_to_send(
     }
 }
 
-fn build_notice(event: DrillEvent, report: &DrillReport) -> DrillNotice {
+fn build_drill_notification(event: DrillEvent, report: &DrillReport) -> DrillNotice {
     let description = match event {
         DrillEvent::BackupBad => "the backup failed its restore drill",
         DrillEvent::NotCarriedOut => "the restore drill could not be completed",
@@ -57,7 +57,7 @@ pub(crate) enum Error {
 ///
 /// # Errors
 /// Fails if the webhook URL cannot be read or the notification cannot be delivered.
-pub(crate) async fn send_verdict(
+pub(crate) async fn send_drill_verdict(
     settings: &Settings,
     report: &DrillReport,
     last_notified: Option<DrillVerdict>,
@@ -68,7 +68,7 @@ pub(crate) async fn send_verdict(
     };
     let Some(url) = settings.webhook()? else { return Ok(last_notified) };
 
-    let notice = build_notice(event, report).report();
+    let notice = build_drill_notification(event, report).report();
     let json = serde_json::to_vec(&notice)?;
     let idempotency_key = report.drill.to_string();
     let retry_for = settings.config.notify.retry_for.0;

@@ -53,7 +53,7 @@ const MAX_CONCURRENT_DELETIONS: usize = 4;
 pub const MAX_SWEPT: usize = MAX_LISTED;
 
 /// The reason that the deletion log stores for a deletion by name.
-const DELETED_BY_NAME: &str = "it was asked for by name";
+const DELETED_BY_NAME_REASON: &str = "it was asked for by name";
 
 /// The warning for deletions that were logged without a signature.
 const UNSIGNED_DELETIONS_WARNING: &str = "these deletions are not signed, so hosts that verify \
@@ -109,7 +109,7 @@ pub async fn run(
 
     let dry_run = matches!(mode, Mode::DryRun);
     let PruneInput { inventory, mut holds, candidates, mut warnings } =
-        read_input(repository, cluster, now).await?;
+        read_prune_input(repository, cluster, now).await?;
     let vanished = memory.vanished_holds(cluster, &inventory.objects.ids, &holds);
     if !dry_run {
         memory.note_holds(cluster, &holds);
@@ -126,14 +126,15 @@ pub async fn run(
         required_snapshots(repository, cluster, known, expired.as_ref(), now).await?;
     hold_base_snapshots(base_snapshots, &mut holds);
 
-    let verdicts = decide_verdicts(&policy, &inventory, candidates, &holds);
-    let mut snapshots: Vec<_> = verdicts.iter().map(report_row).collect();
+    let verdicts = decide_snapshot_retention(&policy, &inventory, candidates, &holds);
+    let mut snapshots: Vec<_> = verdicts.iter().map(to_pruned_snapshot).collect();
 
     let age = Duration::from_std(grace.0).unwrap_or(Duration::MAX);
     let options = SweepOptions { now, age, dry_run };
     let mut swept_before = SweepSummary::default();
     if let Mode::Execute { by } = mode {
-        let deleter = SnapshotDeleter { repository, cluster, inventory: &inventory, by, now };
+        let deleter =
+            SnapshotDeleter { repository, cluster, inventory: &inventory, agent_name: by, now };
         match deleter.delete(&mut snapshots).await {
             // There is no space to write the deletion log. Garbage collection needs no log entry,
             // so it can free space first.
@@ -148,7 +149,7 @@ pub async fn run(
     // Snapshot data is deleted last, because a manifest without its data is a corrupt snapshot.
     // Recent data is kept, because it may belong to a save that has not committed yet.
     let swept = swept_before.merge(repository.sweep(cluster, &inventory, options).await?);
-    warnings.extend(kept_images_warning(&swept));
+    warnings.extend(kept_snapshot_data_warning(&swept));
 
     let totals = compute_totals(&snapshots, &swept);
     if !dry_run && totals.withheld > 0 && totals.deleted == 0 && totals.swept == 0 {
@@ -186,7 +187,7 @@ fn deletion_denied_warning(count: u64) -> Notice {
 
 /// Decides whether to keep or delete each snapshot, newest first. A snapshot that a re-encrypted
 /// copy has replaced is not subject to the retention rules.
-fn decide_verdicts(
+fn decide_snapshot_retention(
     policy: &Policy,
     inventory: &Inventory,
     mut candidates: Vec<Candidate>,
@@ -216,7 +217,7 @@ pub async fn delete(
     now: DateTime<Utc>,
 ) -> Result<DeleteReport, Error> {
     let PruneInput { inventory, holds, candidates, mut warnings } =
-        read_input(repository, cluster, now).await?;
+        read_prune_input(repository, cluster, now).await?;
 
     if !force {
         let mut protected = newest::protected(&candidates);
@@ -239,7 +240,7 @@ pub async fn delete(
         }
     }
 
-    let deletions = ids.iter().map(|id| (*id, DELETED_BY_NAME.to_owned())).collect();
+    let deletions = ids.iter().map(|id| (*id, DELETED_BY_NAME_REASON.to_owned())).collect();
     let recorded = repository.record_pruned(cluster, &inventory, deletions, None, now).await?;
 
     let mut snapshots = Vec::new();
@@ -299,7 +300,7 @@ struct PruneInput {
 }
 
 /// Reads a cluster's manifests, holds and audit results.
-async fn read_input(
+async fn read_prune_input(
     repository: &Repository,
     cluster: &ClusterName,
     now: DateTime<Utc>,
@@ -334,7 +335,7 @@ fn hold_base_snapshots(needed: BTreeSet<SnapshotId>, holds: &mut BTreeMap<Snapsh
     }
 }
 
-fn report_row(verdict: &Verdict) -> PrunedSnapshot {
+fn to_pruned_snapshot(verdict: &Verdict) -> PrunedSnapshot {
     PrunedSnapshot {
         id: verdict.candidate.id,
         stored_size: verdict.candidate.stored_size,
@@ -355,7 +356,7 @@ struct SnapshotDeleter<'a> {
     repository: &'a Repository,
     cluster: &'a ClusterName,
     inventory: &'a Inventory,
-    by: Option<&'a str>,
+    agent_name: Option<&'a str>,
     now: DateTime<Utc>,
 }
 
@@ -368,7 +369,7 @@ impl SnapshotDeleter<'_> {
         // The deletion log is written first, because an audit reports an unexplained gap in the
         // manifest chain. If the process is killed, a log entry for a manifest that still exists is
         // harmless.
-        let Self { repository, cluster, inventory, by, now } = *self;
+        let Self { repository, cluster, inventory, agent_name: by, now } = *self;
         let recorded = repository.record_pruned(cluster, inventory, deletions, by, now).await?;
         self.delete_manifests(snapshots, &recorded).await
     }
@@ -409,7 +410,7 @@ fn is_pending_deletion(row: &PrunedSnapshot) -> bool {
 
 /// Returns a warning about snapshot data that was kept because it may belong to an unreadable
 /// manifest.
-fn kept_images_warning(swept: &SweepSummary) -> Option<Notice> {
+fn kept_snapshot_data_warning(swept: &SweepSummary) -> Option<Notice> {
     let (count, bytes) = swept.unsure;
     (count > 0).then(|| {
         NoticeKind::PruneObjectsKept.with(format!(

@@ -15,13 +15,13 @@ pub(crate) trait PersistedReport: Named + Serialize + DeserializeOwned {
     type Name: ReportName;
 
     /// Returns the name, cluster and repository ID recorded in the report.
-    fn origin(&self) -> ReportOrigin<'_, Self::Name>;
+    fn origin(&self) -> ReportLocation<'_, Self::Name>;
 }
 
 /// The location for which a report was written. A report that is found in any other location is
 /// rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ReportOrigin<'a, N> {
+pub(crate) struct ReportLocation<'a, N> {
     pub(crate) name: N,
     pub(crate) cluster: &'a ClusterName,
     pub(crate) repository_id: &'a str,
@@ -94,7 +94,7 @@ pub(crate) async fn read<R: PersistedReport>(
     let report: R =
         parse(&stored.bytes).map_err(|error| ReportReadError::Damaged(error.to_string()))?;
     let actual = report.origin();
-    let expected = ReportOrigin { name, cluster, repository_id: repository.id() };
+    let expected = ReportLocation { name, cluster, repository_id: repository.id() };
     if actual.name == expected.name
         && actual.cluster == expected.cluster
         && actual.repository_id == expected.repository_id
@@ -102,7 +102,7 @@ pub(crate) async fn read<R: PersistedReport>(
         return Ok(Some(report));
     }
 
-    let ReportOrigin { name, cluster, repository_id } = actual;
+    let ReportLocation { name, cluster, repository_id } = actual;
     let text = format!(
         "the report does not belong here: it was written as {name} for cluster {cluster} in \
          repository {repository_id:.40}"
@@ -112,16 +112,16 @@ pub(crate) async fn read<R: PersistedReport>(
 
 /// An error from parsing a stored report.
 #[derive(Debug, thiserror::Error)]
-enum ParseError {
+enum ReportParseError {
     #[error("not a valid report: {0}")]
     Malformed(#[from] serde_json::Error),
     #[error("unsupported report schema {schema:.60}, expected {expected}")]
-    Schema { schema: String, expected: String },
+    UnsupportedSchema { schema: String, expected: String },
 }
 
 /// Parses a report. The schema is checked first, so that a report from a later version is reported
 /// as unsupported rather than malformed.
-fn parse<R: PersistedReport>(bytes: &[u8]) -> Result<R, ParseError> {
+fn parse<R: PersistedReport>(bytes: &[u8]) -> Result<R, ReportParseError> {
     #[derive(Deserialize)]
     struct SchemaField {
         schema: String,
@@ -130,7 +130,7 @@ fn parse<R: PersistedReport>(bytes: &[u8]) -> Result<R, ParseError> {
     let SchemaField { schema } = serde_json::from_slice(bytes)?;
     let expected = format!("etcdr/{}/v1", R::THING);
     if schema != expected {
-        return Err(ParseError::Schema { schema, expected });
+        return Err(ReportParseError::UnsupportedSchema { schema, expected });
     }
 
     Ok(serde_json::from_slice(bytes)?)

@@ -36,8 +36,8 @@ pub async fn examine(settings: &Settings, instance: &str, clock: &Clock) -> Vec<
     let now = clock();
     checker.check_keys(repository.as_ref(), now).await;
     checker.check_decryption_key(repository.as_ref(), now).await;
-    checker.check_spool();
-    checker.check_heartbeat();
+    checker.check_spool_dir();
+    checker.check_heartbeat_url();
 
     checker.checks
 }
@@ -50,7 +50,7 @@ struct ConfigChecker<'a> {
 
 impl ConfigChecker<'_> {
     /// Records the result of the check `name`, with optional advice on what to do next.
-    fn record(
+    fn record_result(
         &mut self,
         name: &str,
         result: Checked,
@@ -68,15 +68,20 @@ impl ConfigChecker<'_> {
     }
 
     fn record_passed(&mut self, name: &str, detail: impl Into<String>) {
-        self.record(name, Checked::Passed, detail, None);
+        self.record_result(name, Checked::Passed, detail, None);
     }
 
     fn record_skipped(&mut self, name: &str, detail: &str) {
-        self.record(name, Checked::Skipped, detail, None);
+        self.record_result(name, Checked::Skipped, detail, None);
     }
 
     fn record_failed(&mut self, name: &str, error: &(impl Diagnose + ?Sized)) {
-        self.record(name, Checked::Failed, error.to_string(), Some(error.diagnosis().advice()));
+        self.record_result(
+            name,
+            Checked::Failed,
+            error.to_string(),
+            Some(error.diagnosis().advice()),
+        );
     }
 
     async fn check_keys(&mut self, repository: Option<&Repository>, now: DateTime<Utc>) {
@@ -93,7 +98,7 @@ impl ConfigChecker<'_> {
             }
         }
 
-        self.check_signing();
+        self.check_signing_keys();
     }
 
     /// Checks that the configured host files are readable and will be stored encrypted.
@@ -107,7 +112,7 @@ impl ConfigChecker<'_> {
         if !is_encrypted {
             let advice = "Create an encrypted repository with --recipient, or remove `files` from \
                 the configuration.";
-            self.record(
+            self.record_result(
                 "files",
                 Checked::Failed,
                 host_files::unencrypted_warning().text,
@@ -116,7 +121,7 @@ impl ConfigChecker<'_> {
         } else if let Some(warning) = collected.warnings.first() {
             let advice =
                 "Give etcdr read access to the path. In a container, mount the path as a volume.";
-            self.record("files", Checked::Warning, &warning.text, Some(advice.into()));
+            self.record_result("files", Checked::Warning, &warning.text, Some(advice.into()));
         } else {
             self.record_passed(
                 "files",
@@ -129,7 +134,7 @@ impl ConfigChecker<'_> {
     }
 
     /// Checks that the signing key and the public key are usable and match each other.
-    fn check_signing(&mut self) {
+    fn check_signing_keys(&mut self) {
         const NAME: &str = "keys.signing";
         let config = &self.settings.config;
         let has_signing_key = config.repository.signing_key.is_some();
@@ -137,10 +142,10 @@ impl ConfigChecker<'_> {
 
         match key_pairs::check_signing_keys(self.settings) {
             Some(fault) if has_signing_key => {
-                self.record(NAME, Checked::Failed, &fault.text, Some(fault.advice()));
+                self.record_result(NAME, Checked::Failed, &fault.text, Some(fault.advice()));
             }
             Some(fault) if key_pairs::is_used_for_saving(config) => {
-                self.record(NAME, Checked::Warning, &fault.text, Some(fault.advice()));
+                self.record_result(NAME, Checked::Warning, &fault.text, Some(fault.advice()));
             }
             None if has_signing_key && has_public_key => {
                 self.record_passed(NAME, "the public key matches the signing key");
@@ -164,12 +169,12 @@ impl ConfigChecker<'_> {
                 Subcommand::RepositoryShow,
                 " to compare the repository's recipients with those recorded on this host."
             ];
-            return self.record(NAME, Checked::Warning, warning.clone(), Some(advice));
+            return self.record_result(NAME, Checked::Warning, warning.clone(), Some(advice));
         }
         let Some(recipients) = &chosen.recipients else {
             let advice = "Create an encrypted repository with --recipient. Anyone with read access \
                         to the current repository can read every Secret in the cluster.";
-            return self.record(
+            return self.record_result(
                 NAME,
                 Checked::Warning,
                 "snapshots are not encrypted",
@@ -219,12 +224,12 @@ impl ConfigChecker<'_> {
             Err(error) => return self.record_failed("restore.identity", &error),
         }
 
-        self.check_newest_snapshot(repository, &identities, now).await;
+        self.check_newest_decryptable(repository, &identities, now).await;
     }
 
     /// Opens the header of the newest snapshot's data, to confirm that a restore could decrypt it
     /// with `identities`.
-    async fn check_newest_snapshot(
+    async fn check_newest_decryptable(
         &mut self,
         repository: &Repository,
         identities: &etcdr_repository::Identities,
@@ -259,7 +264,7 @@ impl ConfigChecker<'_> {
     }
 
     /// Checks that the spool directory exists, if one is configured.
-    fn check_spool(&mut self) {
+    fn check_spool_dir(&mut self) {
         let Some(spool) = &self.settings.config.capture.spool else { return };
         if Path::new(&spool.directory).is_dir() {
             self.record_passed("spool.directory", format!("{} exists", spool.directory));
@@ -268,12 +273,12 @@ impl ConfigChecker<'_> {
             let advice = "Create the directory on a disk that etcd does not use, and make it \
                         accessible only to the agent's user. Without this directory, a slow upload \
                         also slows down reading the snapshot from etcd.";
-            self.record("spool.directory", Checked::Warning, detail, Some(advice.into()));
+            self.record_result("spool.directory", Checked::Warning, detail, Some(advice.into()));
         }
     }
 
     /// Checks that the heartbeat URL is valid, without contacting it.
-    fn check_heartbeat(&mut self) {
+    fn check_heartbeat_url(&mut self) {
         match self.settings.heartbeat() {
             Ok(Some(_)) => {
                 self.record_passed(

@@ -108,15 +108,19 @@ pub async fn run(
     let mut files = None;
     let mut request = request.clone();
     if settings.config.repository.has_files() {
-        external::check_request(&request).map_err(not_started)?;
-        let listed = files
-            .insert(FileRepository::open(settings, (caller.clock)()).await.map_err(not_started)?);
-        request.cluster = listed.cluster(&request.cluster).await.map_err(not_started)?;
+        external::reject_unsupported_options(&request).map_err(drill_not_started_error)?;
+        let listed = files.insert(
+            FileRepository::open(settings, (caller.clock)())
+                .await
+                .map_err(drill_not_started_error)?,
+        );
+        request.cluster =
+            listed.cluster(&request.cluster).await.map_err(drill_not_started_error)?;
     }
     let files = files.as_ref();
     let request = &request;
 
-    let repository = settings.open_reports_or_empty().await.map_err(not_started)?;
+    let repository = settings.open_reports_or_empty().await.map_err(drill_not_started_error)?;
     let started_at = (caller.clock)();
     // Sandboxes of killed drills use disk space and memory that this drill may need.
     for path in clean(&request.sandbox, false).await {
@@ -127,7 +131,13 @@ pub async fn run(
         started_at,
         caller.nonce.to_le_bytes().first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes)),
     );
-    let context = DrillContext { settings, request, caller, repository: &repository, files };
+    let context = DrillContext {
+        settings,
+        request,
+        caller,
+        repository: &repository,
+        external_snapshots: files,
+    };
     let mut outcomes = Vec::new();
     for (number, scenario) in (1..).zip(&request.scenarios) {
         let name = format!("{drill}-{number}");
@@ -151,12 +161,15 @@ pub async fn run(
         notified: None,
         scenarios: Vec::new(),
     };
-    Ok(combine_outcomes(report, outcomes))
+    Ok(combine_scenario_outcomes(report, outcomes))
 }
 
 /// Combines the outcomes of all scenarios. The worst one determines the verdict, summary and exit
 /// code.
-fn combine_outcomes(mut report: DrillReport, outcomes: Vec<ScenarioOutcome>) -> DrillResult {
+fn combine_scenario_outcomes(
+    mut report: DrillReport,
+    outcomes: Vec<ScenarioOutcome>,
+) -> DrillResult {
     let mut drilled = DrillResult {
         report: report.clone(),
         code: ExitCode::Done,
@@ -169,18 +182,18 @@ fn combine_outcomes(mut report: DrillReport, outcomes: Vec<ScenarioOutcome>) -> 
     };
 
     for outcome in outcomes {
-        let is_worst = outcome.run.verdict > report.verdict || report.scenarios.is_empty();
+        let is_worst = outcome.run_report.verdict > report.verdict || report.scenarios.is_empty();
         if is_worst {
-            report.verdict = outcome.run.verdict;
-            report.summary = format!("{}: {}", report.cluster, outcome.run.summary);
+            report.verdict = outcome.run_report.verdict;
+            report.summary = format!("{}: {}", report.cluster, outcome.run_report.summary);
             let (next, next_parts) = outcome.advice.map(Message::into_fields).unzip();
-            drilled.code = outcome.code;
+            drilled.code = outcome.exit_code;
             drilled.next = next;
             drilled.next_parts = next_parts.unwrap_or_default();
         }
         drilled.add_notices(outcome.warnings);
-        drilled.kept.extend(outcome.kept);
-        report.scenarios.push(outcome.run);
+        drilled.kept.extend(outcome.kept_sandbox);
+        report.scenarios.push(outcome.run_report);
     }
 
     DrillResult { report, ..drilled }
@@ -208,8 +221,12 @@ pub async fn inject_defect(
     };
     let drilled = run(settings, &request, caller).await?;
     let verdict = drilled.report.verdict;
-    let detection =
-        drilled.report.scenarios.into_iter().next().map(|run| evaluate_detection(run, facts));
+    let detection = drilled
+        .report
+        .scenarios
+        .into_iter()
+        .next()
+        .map(|run| evaluate_defect_detection(run, facts));
     let (outcome, observed) = detection.unwrap_or((DefectOutcome::Missed, String::new()));
 
     Ok(PlantedDefect {
@@ -226,7 +243,7 @@ pub async fn inject_defect(
 ///
 /// A defect counts as detected only if the intended check reported it and the verdict is the
 /// expected one.
-fn evaluate_detection(run: DrillRun, facts: &DefectFacts) -> (DefectOutcome, String) {
+fn evaluate_defect_detection(run: DrillRun, facts: &DefectFacts) -> (DefectOutcome, String) {
     let is_inconclusive = run.verdict == DrillVerdict::NotCarriedOut;
     let has_expected_verdict = run.verdict == facts.verdict;
     let last = run.checks.last().cloned();
@@ -259,7 +276,7 @@ fn evaluate_detection(run: DrillRun, facts: &DefectFacts) -> (DefectOutcome, Str
 }
 
 /// Wraps an error that prevented the drill from starting.
-fn not_started(error: Error) -> Error {
+fn drill_not_started_error(error: Error) -> Error {
     Error::NoDrill(Box::new(error))
 }
 

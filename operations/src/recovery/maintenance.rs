@@ -32,7 +32,7 @@ pub use crate::deprecated::{MemberSeen, Situation};
 /// The maximum time for a member to catch up after it has been defragmented.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The maximum time to wait for etcd's metrics to show that a snapshot stream has ended.
-const STREAM_END_TIMEOUT: Duration = Duration::from_secs(1);
+const SNAPSHOT_STREAM_END_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval between checks while a member catches up or a snapshot stream ends.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -84,11 +84,11 @@ pub async fn defragment(
     situation: &(dyn Fn() -> RoundConditions + Sync),
     emit: &mut (dyn FnMut(RoundEvent) + Send),
 ) -> Round {
-    continue_round(members, config, situation, &mut BTreeSet::new(), emit).await
+    defragment_remaining_members(members, config, situation, &mut BTreeSet::new(), emit).await
 }
 
 /// Like [`defragment`], but skips the members in `done` and adds those that it defragments.
-pub(crate) async fn continue_round(
+pub(crate) async fn defragment_remaining_members(
     members: &Members,
     config: &DefragmentConfig,
     situation: &(dyn Fn() -> RoundConditions + Sync),
@@ -97,27 +97,28 @@ pub(crate) async fn continue_round(
 ) -> Round {
     let mut round = Round::default();
     loop {
-        let (member, has_more) = match next_member(members, config, situation, done).await {
-            Ok(Some(next)) => next,
-            Ok(None) => {
-                if done.is_empty() {
-                    round.sentences.push("no member needs defragmentation".to_owned());
+        let (member, has_more) =
+            match next_member_to_defragment(members, config, situation, done).await {
+                Ok(Some(next)) => next,
+                Ok(None) => {
+                    if done.is_empty() {
+                        round.sentences.push("no member needs defragmentation".to_owned());
+                    }
+                    return round;
                 }
-                return round;
-            }
-            Err(refusal) => {
-                let reason = refusal.to_string();
-                round.sentences.push(reason.clone());
-                emit(RoundEvent::Skipped { reason });
-                round.refusal = Some(refusal);
-                return round;
-            }
-        };
+                Err(refusal) => {
+                    let reason = refusal.to_string();
+                    round.sentences.push(reason.clone());
+                    emit(RoundEvent::Skipped { reason });
+                    round.refusal = Some(refusal);
+                    return round;
+                }
+            };
 
         done.insert(member);
         let started_at = Instant::now();
         let result = defragment_member(members, member).await;
-        round.sentences.push(describe_result(member, &result));
+        round.sentences.push(describe_defragment_result(member, &result));
         round.failed = result.is_err();
         let result = result.map_err(|error| error.to_string());
         emit(RoundEvent::Defragmented { member, result, took: started_at.elapsed() });
@@ -132,7 +133,7 @@ pub(crate) async fn continue_round(
 
 /// Returns the next member to defragment and whether more members follow, or `None` if no member is
 /// left.
-async fn next_member(
+async fn next_member_to_defragment(
     members: &Members,
     config: &DefragmentConfig,
     situation: &(dyn Fn() -> RoundConditions + Sync),
@@ -143,24 +144,27 @@ async fn next_member(
 
     let mut remaining = order.into_iter().filter(|member| !done.contains(member));
     let Some(member) = remaining.next() else { return Ok(None) };
-    plan::require_no_snapshot_stream(member, wait_for_stream_count(members, member).await)?;
+    plan::require_no_snapshot_stream(member, settled_snapshot_stream_count(members, member).await)?;
     Ok(Some((member, remaining.next().is_some())))
 }
 
 /// Returns the number of snapshots that a member is streaming, or `None` if it is unknown. Waits
 /// briefly for the count to reach zero, because etcd updates it shortly after a stream's last byte.
-async fn wait_for_stream_count(members: &Members, member: MemberId) -> Option<u64> {
+async fn settled_snapshot_stream_count(members: &Members, member: MemberId) -> Option<u64> {
     let started_at = Instant::now();
     loop {
         let streams = members.snapshot_streams(member).await?;
-        if streams == 0 || started_at.elapsed() >= STREAM_END_TIMEOUT {
+        if streams == 0 || started_at.elapsed() >= SNAPSHOT_STREAM_END_TIMEOUT {
             return Some(streams);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn describe_result(member: MemberId, result: &Result<(u64, u64), DefragmentError>) -> String {
+fn describe_defragment_result(
+    member: MemberId,
+    result: &Result<(u64, u64), DefragmentError>,
+) -> String {
     match result {
         Ok((before, after)) => {
             format!("member {member}: defragmented from {before} to {after} bytes")
@@ -173,13 +177,13 @@ fn describe_result(member: MemberId, result: &Result<(u64, u64), DefragmentError
 #[derive(Debug, thiserror::Error)]
 enum DefragmentError {
     #[error(transparent)]
-    Reach(#[from] ReachError),
+    Unreachable(#[from] ReachError),
     #[error(transparent)]
-    Node(#[from] NodeError),
+    EtcdRequest(#[from] NodeError),
     #[error(
         "the member was defragmented, but is still {} behind after {after} s",
         counted(*.0, "revision"), after = CATCH_UP_TIMEOUT.as_secs())]
-    Behind(u64),
+    StillLagging(u64),
     #[error(
         "the member was defragmented, but has not caught up after {after} s: {0}",
         after = CATCH_UP_TIMEOUT.as_secs()
@@ -205,7 +209,7 @@ async fn defragment_member(
     loop {
         let problem = match revision_lag(&client).await {
             Ok(None) => break,
-            Ok(Some(lag)) => DefragmentError::Behind(lag),
+            Ok(Some(lag)) => DefragmentError::StillLagging(lag),
             Err(error) => DefragmentError::NotServing(error),
         };
         if Instant::now() >= deadline {
@@ -225,7 +229,7 @@ async fn revision_lag(client: &Client) -> Result<Option<u64>, NodeError> {
     // A learner cannot serve linearizable reads, so use its own revision instead.
     let cluster_revision =
         if status.learner { status.revision } else { client.current_revision().await? };
-    Ok(plan::excessive_lag(cluster_revision, status.revision))
+    Ok(plan::excessive_revision_lag(cluster_revision, status.revision))
 }
 
 /// Compacts etcd's history, keeping the configured number of recent revisions. Returns the revision
@@ -252,7 +256,7 @@ pub async fn compact(
 // Querying and connecting to the members of a cluster.
 
 /// The maximum number of members to query. etcd recommends at most seven members.
-const MAX_MEMBERS: usize = 32;
+const MAX_QUERIED_MEMBERS: usize = 32;
 
 /// A cluster member and the result of querying its status.
 #[derive(Debug, Clone)]
@@ -336,7 +340,7 @@ pub fn quorum_of(members: &[ObservedMember]) -> Option<Quorum> {
 /// A handle for querying all members of a cluster, which are discovered through the local member.
 #[derive(Debug, Clone)]
 pub struct Members {
-    options: ConnectOptions,
+    connect_options: ConnectOptions,
     metrics_url: Option<String>,
 }
 
@@ -344,7 +348,7 @@ impl Members {
     /// Creates a handle that uses `options` to connect to the local member.
     #[must_use]
     pub const fn new(options: ConnectOptions) -> Self {
-        Self { options, metrics_url: None }
+        Self { connect_options: options, metrics_url: None }
     }
 
     /// Sets the URL of the local member's metrics. `None` means `/metrics` on its client endpoint.
@@ -363,12 +367,12 @@ impl Members {
     /// Fails if the local member's status cannot be read. Errors from other members are returned in
     /// [`ObservedMember::state`].
     pub async fn probe(&self, last_known: &[ObservedMember]) -> Result<Probe, NodeError> {
-        let client = Client::connect(&self.options).await?;
-        let local_status = with_timeout(&client, client.status()).await?;
+        let client = Client::connect(&self.connect_options).await?;
+        let local_status = with_query_timeout(&client, client.status()).await?;
 
         let (alarms, members) = tokio::join!(
             read_alarms(&client, &local_status),
-            with_timeout(&client, client.member_list(false))
+            with_query_timeout(&client, client.member_list(false))
         );
         let members = match members {
             // `etcd grpc-proxy` hides the member list, and forwards requests to any member.
@@ -382,7 +386,7 @@ impl Members {
 
         let probes = members
             .into_iter()
-            .take(MAX_MEMBERS)
+            .take(MAX_QUERIED_MEMBERS)
             .map(|member| self.probe_member(member, &local_status));
         Ok(Probe { members: join_all(probes).await, alarms })
     }
@@ -411,7 +415,7 @@ impl Members {
         last_known: Vec<ObservedMember>,
         local_error: &str,
     ) -> Vec<ObservedMember> {
-        let probes = last_known.into_iter().take(MAX_MEMBERS).map(|previous| async move {
+        let probes = last_known.into_iter().take(MAX_QUERIED_MEMBERS).map(|previous| async move {
             if previous.own {
                 return ObservedMember { state: Err(local_error.to_owned()), ..previous };
             }
@@ -430,7 +434,7 @@ impl Members {
     /// Queries a member's status, and checks that the response is from that member.
     async fn query_status(&self, member: &Member) -> Result<Status, ReachError> {
         let query = async {
-            let (client, _) = capture::connect_to_member(member, &self.options).await?;
+            let (client, _) = capture::connect_to_member(member, &self.connect_options).await?;
             let status = client.status().await?;
             Ok::<_, ReachError>((client, status))
         };
@@ -476,15 +480,16 @@ impl Members {
         &self,
         member: MemberId,
     ) -> Result<(Client, ConnectOptions, Option<&str>), ReachError> {
-        let client = Client::connect(&self.options).await?;
+        let client = Client::connect(&self.connect_options).await?;
         if client.status().await?.member_id == member {
-            return Ok((client, self.options.clone(), self.metrics_url.as_deref()));
+            return Ok((client, self.connect_options.clone(), self.metrics_url.as_deref()));
         }
 
         let members = client.member_list(false).await?;
         match members.iter().find(|listed| listed.id == member) {
             Some(member) => {
-                let (client, options) = capture::connect_to_member(member, &self.options).await?;
+                let (client, options) =
+                    capture::connect_to_member(member, &self.connect_options).await?;
                 Ok((client, options, None))
             }
             None => Err(ReachError::Removed),
@@ -494,7 +499,7 @@ impl Members {
 
 /// Waits at most [`ETCD_QUERY_TIMEOUT`] for `request`, so that an unresponsive member is detected
 /// quickly.
-async fn with_timeout<T>(
+async fn with_query_timeout<T>(
     client: &Client,
     request: impl Future<Output = Result<T, NodeError>>,
 ) -> Result<T, NodeError> {
@@ -508,7 +513,7 @@ async fn with_timeout<T>(
 /// alarms in the local member's status.
 async fn read_alarms(client: &Client, local_status: &Status) -> Vec<Alarm> {
     let cluster_alarms = match local_status.leader {
-        Some(_) => with_timeout(client, client.alarms()).await.ok(),
+        Some(_) => with_query_timeout(client, client.alarms()).await.ok(),
         None => None,
     };
     cluster_alarms.unwrap_or_else(|| capture::reported_alarms(local_status))

@@ -33,20 +33,20 @@ pub use failure::Failure;
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 /// The amount of free space that is enough at any quota: ten requests of etcd's default maximum
 /// size.
-const MAX_HEADROOM_BYTES: u64 = 16 << 20;
+const SUFFICIENT_HEADROOM_BYTES: u64 = 16 << 20;
 /// The maximum number of compaction requests per member. A compaction may outlast the timeout of a
 /// single request.
 const MAX_COMPACT_CALLS: usize = 8;
 /// The maximum number of attempts to disarm the alarms. A rejected write that is still in flight
 /// can raise them again.
-const MAX_DISARM_ROUNDS: usize = 3;
+const MAX_ALARM_DISARM_ATTEMPTS: usize = 3;
 /// The maximum time that defragmentation waits for a snapshot stream, an election or a lagging
 /// member.
-const BUSY_TIMEOUT: Duration = Duration::from_secs(300);
+const BUSY_CLUSTER_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The planner input that selects every member for defragmentation, regardless of its size.
-const EVERY_MEMBER: RoundConditions =
+const DEFRAGMENT_EVERY_MEMBER: RoundConditions =
     RoundConditions { is_mine: true, capturing: false, force: true };
 
 /// The parameters for reclaiming space in a cluster.
@@ -115,28 +115,33 @@ async fn run(request: &Request, progress: &(dyn Fn(String) + Sync)) -> Result<Ou
 
     let current = client.current_revision().await?;
     let target = request.archived.map_or(current, |archived| archived.min(current));
-    compact(&members, &statuses, target, progress).await?;
-    defragment(&members, &statuses, progress).await?;
+    compact_cluster(&members, &statuses, target, progress).await?;
+    defragment_cluster(&members, &statuses, progress).await?;
 
     let size = largest_database_size(&members, &statuses).await?;
-    if has_headroom(size, quota) {
-        disarm_alarms(&client, progress).await?;
+    if has_quota_headroom(size, quota) {
+        disarm_nospace_alarms(&client, progress).await?;
         return Ok(Outcome::Reclaimed);
     }
 
-    let usage = usage::measure(&client).await;
+    let usage = usage::measure_keyspace(&client).await;
     if target < current && usage.as_ref().is_none_or(|usage| !usage.fills_quota(quota)) {
         return Err(Failure::ArchiveBehind { archived: target, current }.into());
     }
-    let largest_prefixes = usage.map(usage::Usage::largest_prefixes).unwrap_or_default();
+    let largest_prefixes = usage.map(usage::KeyspaceUsage::largest_prefixes).unwrap_or_default();
     Ok(Outcome::LiveDataFillsQuota { quota, size, largest_prefixes })
 }
 
 /// Returns the status of every member, or an error if the safety checks for a defragmentation fail.
 async fn healthy_members(members: &Members) -> Result<Vec<ObservedMember>, Error> {
     let probe = members.probe(&[]).await?;
-    plan::order(&probe.members, &probe.alarms, &DefragmentConfig::default(), EVERY_MEMBER)
-        .map_err(|refusal| Failure::from_refusal(refusal, &probe.members))?;
+    plan::order(
+        &probe.members,
+        &probe.alarms,
+        &DefragmentConfig::default(),
+        DEFRAGMENT_EVERY_MEMBER,
+    )
+    .map_err(|refusal| Failure::from_refusal(refusal, &probe.members))?;
     Ok(probe.members)
 }
 
@@ -155,13 +160,13 @@ fn lowest_quota(configured: Option<u64>, reported: Vec<u64>) -> u64 {
 
 /// Returns `true` if a database of `size` bytes is far enough below the quota. etcd raises the
 /// alarm when a request would reach the quota, so a database just below the quota is already full.
-fn has_headroom(size: u64, quota: u64) -> bool {
-    size.saturating_add((quota / 10).min(MAX_HEADROOM_BYTES)) < quota
+fn has_quota_headroom(size: u64, quota: u64) -> bool {
+    size.saturating_add((quota / 10).min(SUFFICIENT_HEADROOM_BYTES)) < quota
 }
 
 /// Compacts to revision `target`, and waits until every voting member has removed the old revisions
 /// from its database.
-async fn compact(
+async fn compact_cluster(
     members: &Members,
     statuses: &[ObservedMember],
     target: Revision,
@@ -171,7 +176,7 @@ async fn compact(
     // Skip learners, which reject the request. Their size is still checked before the alarm is
     // disarmed.
     for member in statuses.iter().filter(|member| member.voter) {
-        did_compact |= compact_member(&connect(members, member).await?, target).await?;
+        did_compact |= compact_member(&connect_to_member(members, member).await?, target).await?;
     }
 
     progress(if did_compact {
@@ -201,7 +206,7 @@ async fn compact_member(client: &Client, target: Revision) -> Result<bool, NodeE
 }
 
 /// Defragments each member once, with the leader last.
-async fn defragment(
+async fn defragment_cluster(
     members: &Members,
     statuses: &[ObservedMember],
     progress: &(dyn Fn(String) + Sync),
@@ -225,10 +230,10 @@ async fn defragment(
             }
         };
 
-        let round = maintenance::continue_round(
+        let round = maintenance::defragment_remaining_members(
             members,
             &config,
-            &|| EVERY_MEMBER,
+            &|| DEFRAGMENT_EVERY_MEMBER,
             &mut defragmented,
             &mut on_event,
         )
@@ -242,7 +247,7 @@ async fn defragment(
         }
         if deadline.is_none() {
             progress(format!("Waiting to defragment: {}", refusal.cause()));
-            deadline = Some(Instant::now() + BUSY_TIMEOUT);
+            deadline = Some(Instant::now() + BUSY_CLUSTER_TIMEOUT);
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -255,19 +260,22 @@ async fn largest_database_size(
 ) -> Result<u64, Error> {
     let mut largest = 0;
     for member in statuses {
-        largest = largest.max(connect(members, member).await?.status().await?.db_size);
+        largest = largest.max(connect_to_member(members, member).await?.status().await?.db_size);
     }
     Ok(largest)
 }
 
 /// Disarms the NOSPACE alarms, and returns once the cluster lists none.
-async fn disarm_alarms(client: &Client, progress: &(dyn Fn(String) + Sync)) -> Result<(), Error> {
+async fn disarm_nospace_alarms(
+    client: &Client,
+    progress: &(dyn Fn(String) + Sync),
+) -> Result<(), Error> {
     let mut raised_by = members_out_of_space(client).await?;
     if raised_by.is_empty() {
         return Ok(());
     }
 
-    for _ in 0..MAX_DISARM_ROUNDS {
+    for _ in 0..MAX_ALARM_DISARM_ATTEMPTS {
         for member in raised_by {
             client.maintenance().disarm_no_space(member).await?;
         }
@@ -286,7 +294,7 @@ async fn members_out_of_space(client: &Client) -> Result<Vec<MemberId>, NodeErro
     Ok(alarms.iter().filter(|alarm| alarm.is_no_space()).map(|alarm| alarm.member_id).collect())
 }
 
-async fn connect(members: &Members, member: &ObservedMember) -> Result<Client, Failure> {
+async fn connect_to_member(members: &Members, member: &ObservedMember) -> Result<Client, Failure> {
     members.reach(member.id).await.map_err(|error| Failure::Unreachable {
         member: member_name(member.id, std::slice::from_ref(member)),
         cause: error.to_string(),
@@ -331,7 +339,7 @@ mod tests {
             (u64::MAX, u64::MAX, false),
         ];
         for (size, quota, expected) in cases {
-            assert_eq!(has_headroom(size, quota), expected, "{size} of {quota}");
+            assert_eq!(has_quota_headroom(size, quota), expected, "{size} of {quota}");
         }
     }
 }

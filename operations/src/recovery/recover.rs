@@ -63,7 +63,7 @@ pub use context::{AgentFailure, Context, Event, NewFile, SaveWithAgent};
 #[expect(deprecated, reason = "kept for compatibility")]
 pub use deprecated::{Answer, Etcd, Members, Survey, advice, checklist, end_kubelet};
 pub use diagnosis::Situation;
-pub(crate) use error::NOTHING_DELETED;
+pub(crate) use error::NOTHING_DELETED_NOTE;
 pub use error::RecoverError;
 pub use files::SavedFiles;
 pub use health::MIN_FREE_BYTES;
@@ -71,12 +71,12 @@ pub use host_control::Recovery;
 pub use journal::{Journal, Origin, RecoveryPhase, receipt};
 pub use local::{WalReplay, database_in, databases, revision_of};
 pub use request::{Action, JoinOptions, Mode, Request};
-pub(crate) use wait::POD_TIMEOUT;
+pub(crate) use wait::POD_START_STOP_TIMEOUT;
 
-use advice::Adviser;
-use execute::Execution;
-use facts::Facts;
-use plan::{Objection, Plan, RestoreSource, Task};
+use advice::RecoveryAdviser;
+use execute::RecoveryRun;
+use facts::RecoveryFacts;
+use plan::{RecoveryPlan, RecoveryTask, RestoreSource, TaskObjection};
 use steps::StepRecorder;
 
 #[doc(hidden)]
@@ -119,15 +119,15 @@ pub async fn run_with_diagnosis(
     context: &Context<'_>,
 ) -> Result<(Outcome, Situation), Error> {
     let recovery = Recovery::new(&request.manifests);
-    let facts = Box::pin(probe::probe(request, context, &recovery)).await?;
-    let plan = plan::plan(request, &facts)?;
+    let facts = Box::pin(probe::gather_facts(request, context, &recovery)).await?;
+    let plan = plan::plan_recovery(request, &facts)?;
     let situation = plan.situation;
-    let report = findings::build_report(&facts, situation);
+    let report = findings::build_diagnosis_report(&facts, situation);
 
-    let is_supported =
-        facts.host.is_some() || matches!(plan.task, Task::RestoreFiles | Task::ReclaimSpace);
+    let is_supported = facts.kubeadm_host.is_some()
+        || matches!(plan.task, RecoveryTask::RestoreHostFiles | RecoveryTask::ReclaimSpace);
     if request.mode != Mode::Execute || plan.objection.is_some() || !is_supported {
-        let mut outcome = Box::pin(preview(request, context, &facts, plan, report)).await;
+        let mut outcome = Box::pin(preview_plan(request, context, &facts, plan, report)).await;
         if request.mode == Mode::Execute && !is_supported {
             outcome.code = ExitCode::NotCovered;
         }
@@ -138,29 +138,29 @@ pub async fn run_with_diagnosis(
         (context.on_event)(Event::Info(finding));
     }
     for name in &request.give_up {
-        context.notify(&NoticeKind::RecoverFenceHost.with(format!(
+        context.report_notice(&NoticeKind::RecoverFenceHost.with(format!(
             "keep {name} off the network until you can run `etcdr recover` on it. With its old \
              data, that host could serve stale objects or form a second cluster"
         )));
     }
 
     let is_restore = match &plan.task {
-        Task::Continue(journal) => !matches!(journal.origin, Origin::Cluster(_)),
-        task => matches!(task, Task::Restore(_)),
+        RecoveryTask::ResumeInterrupted(journal) => !matches!(journal.origin, Origin::Cluster(_)),
+        task => matches!(task, RecoveryTask::Restore(_)),
     };
     let steps = StepRecorder::start(context.on_event);
     let execution =
-        Execution { request, context, facts: &facts, recovery: &recovery, steps, report };
+        RecoveryRun { request, context, facts: &facts, host_control: &recovery, steps, report };
     let report = Box::pin(execution.run(plan.task)).await.map_err(|error| {
-        if !recovery.is_stopped() || facts.is_parked {
+        if !recovery.is_stopped() || facts.is_etcd_manifest_parked {
             return error;
         }
         (context.on_event)(Event::Info(&format!(
             "etcd's static pod manifest has been moved away. Repeat the command to continue the \
              recovery. To undo it instead, run: {}",
-            request.render(Action::Undo.command())
+            request.render_command(Action::Undo.command())
         )));
-        error::after_stop(error)
+        error::wrap_error_while_stopped(error)
     })?;
 
     let has_work_left = report.running && !report.next.is_empty();
@@ -168,7 +168,7 @@ pub async fn run_with_diagnosis(
     let outcome = Outcome {
         code: if has_work_left { ExitCode::Warnings } else { ExitCode::Done },
         is_executed: true,
-        undo_command: can_undo.then(|| request.render(Action::Undo.command())),
+        undo_command: can_undo.then(|| request.render_command(Action::Undo.command())),
         failure: None,
         warning: None,
         report,
@@ -178,48 +178,50 @@ pub async fn run_with_diagnosis(
 
 /// Runs the preflight checks without executing the plan, and adds the commands to run next to the
 /// report.
-async fn preview(
+async fn preview_plan(
     request: &Request,
     context: &Context<'_>,
-    facts: &Facts,
-    mut plan: Plan,
+    facts: &RecoveryFacts,
+    mut plan: RecoveryPlan,
     mut report: RecoverReport,
 ) -> Outcome {
     let is_dry_run = request.mode == Mode::DryRun;
     let mut failure = None;
     if plan.objection.is_none() || is_dry_run {
         let mut task = plan.task.clone();
-        match preflight::preflight(request, context, facts, &mut task).await {
+        match preflight::run_preflight_checks(request, context, facts, &mut task).await {
             Ok(()) => plan.task = task,
             Err(error) => failure = Some(error),
         }
     }
 
-    if let Task::Restore(sources) = &plan.task {
-        report.moments = facts.backups.offered_points();
+    if let RecoveryTask::Restore(sources) = &plan.task {
+        report.moments = facts.backups.offered_recovery_points();
         report.survivors = findings::describe_local_databases(facts);
         let is_source_explicit = request.action != Action::Recover;
         let shows_source = plan.objection.is_none() || is_dry_run || is_source_explicit;
         let source = sources.first().filter(|_| shows_source);
-        report.found.extend(source.map(|source| findings::describe_source(facts, source)));
-        report.source = source.map(|source: &RestoreSource| source.report(facts));
+        report.found.extend(source.map(|source| findings::describe_restore_source(facts, source)));
+        report.source = source.map(|source: &RestoreSource| source.to_report(facts));
     }
 
-    if is_dry_run && facts.host.is_some() {
+    if is_dry_run && facts.kubeadm_host.is_some() {
         report.plan = instructions::dry_run_steps(facts, &plan.task);
     }
 
     report.instructions = match plan.objection {
-        Some(Objection::WrongRemedy) => Adviser { request, facts }.advise(plan.situation),
-        Some(Objection::ChoiceRequired(reason)) => {
-            instructions::for_source_choice(request, facts, reason)
+        Some(TaskObjection::WrongRemedy) => {
+            RecoveryAdviser { request, facts }.advise(plan.situation)
+        }
+        Some(TaskObjection::SourceChoiceRequired(reason)) => {
+            instructions::source_choice_instructions(request, facts, reason)
         }
         None if failure.is_some() => Vec::new(),
-        None => instructions::for_plan(request, facts, &plan),
+        None => instructions::plan_instructions(request, facts, &plan),
     };
     if plan.objection.is_some() {
         report.instead = report.instructions.first().map(to_alternative);
-    } else if facts.host.is_none() {
+    } else if facts.kubeadm_host.is_none() {
         let host_steps = report.instructions.iter().filter(|step| step.host.is_some());
         report.next = host_steps.flat_map(|step| step.commands.clone()).collect();
     }

@@ -38,7 +38,7 @@ use crate::archive::{Finder, FoundMoment, LastChange, WrittenMoment};
 use crate::backup::capture::v2_store::v2_keys_warning;
 use crate::setup::trust::memory::Memory;
 pub use crate::snapshots::resolve::BuildOptions;
-use crate::snapshots::resolve::{StoredSnapshot, base_warnings};
+use crate::snapshots::resolve::{StoredSnapshot, base_snapshot_warnings};
 use crate::support::stop::{StopFlag, StoppableProgress};
 
 pub use file::{open_fetched, open_file, open_file_with};
@@ -56,15 +56,15 @@ mod revision;
 mod source;
 
 /// A blocking iterator over the bytes of a decrypted and decompressed snapshot file.
-type Chunks = Box<dyn Iterator<Item = io::Result<Bytes>> + Send>;
+type SnapshotChunks = Box<dyn Iterator<Item = io::Result<Bytes>> + Send>;
 
 /// A restore source that has been opened and inspected, and is ready for planning.
 pub struct OpenedSource {
     source: RestoreSource,
-    bytes: SourceBytes<Chunks>,
+    bytes: SourceBytes<SnapshotChunks>,
     /// The highest revision that clients of the old cluster may have seen. The new cluster must
     /// start above it.
-    highest_seen: Option<Revision>,
+    highest_seen_revision: Option<Revision>,
     /// The time at which the snapshot was taken, if known.
     taken_at: Option<DateTime<Utc>>,
     notices: Vec<Notice>,
@@ -77,12 +77,12 @@ pub struct OpenedSource {
 /// A restore that has been planned and is ready to run.
 pub struct PlannedRestore {
     plan: Plan,
-    bytes: SourceBytes<Chunks>,
+    bytes: SourceBytes<SnapshotChunks>,
     temporary_file: Option<OutFile>,
 }
 
 /// The maximum number of snapshots to search for the predecessor of a corrupt snapshot.
-const MAX_SNAPSHOTS_SEARCHED: usize = 1000;
+const MAX_FALLBACK_SNAPSHOTS: usize = 1000;
 
 /// Revisions at or above this limit are ignored as implausible. A cluster with a million writes per
 /// second would need 70,000 years to reach it.
@@ -133,7 +133,7 @@ async fn open_stored_snapshot(
         later_change.as_ref().map(later_changes_notice),
     ];
     let notices = notices.into_iter().flatten().collect();
-    Ok(OpenedSource { highest_seen, notices, ..opened })
+    Ok(OpenedSource { highest_seen_revision: highest_seen, notices, ..opened })
 }
 
 /// Returns a notice that the change archive has changes that are newer than the snapshot.
@@ -176,7 +176,7 @@ pub async fn previous_snapshot(
     let suffix = cluster_id.map_or_else(String::new, |id| format!("@{id}"));
 
     let mut is_past_damaged = false;
-    for offset in 0..MAX_SNAPSHOTS_SEARCHED {
+    for offset in 0..MAX_FALLBACK_SNAPSHOTS {
         let name: SnapshotName = format!("latest~{offset}{suffix}").parse()?;
         match repository.resolve_in(cluster, &listing, &name, now).await {
             Ok(snapshot) if is_past_damaged => return Ok(Some(snapshot.id)),
@@ -232,12 +232,12 @@ pub async fn open_moment(
 ) -> Result<OpenedSource, Error> {
     let identities = Identities::none();
     let finder = Finder::new(repository, cluster, &identities, now);
-    let warnings = base_warnings(&finder, moment).await?;
-    Ok(open_written_moment(&finder, written, moment).await?.with_leading_notices(warnings))
+    let warnings = base_snapshot_warnings(&finder, moment).await?;
+    Ok(open_written_point_in_time(&finder, written, moment).await?.with_leading_notices(warnings))
 }
 
 /// Like [`open_moment`], but omits the warnings that the resolver already returns.
-async fn open_written_moment(
+async fn open_written_point_in_time(
     finder: &Finder<'_>,
     written: &WrittenMoment,
     moment: &FoundMoment,
@@ -262,7 +262,7 @@ async fn open_written_moment(
 
     Ok(OpenedSource {
         // Clients may have seen any revision in the change archive.
-        highest_seen: highest.revision.max(Some(moment.newest)),
+        highest_seen_revision: highest.revision.max(Some(moment.newest)),
         notices: [accounts_notice, untrusted_revisions_notice(&highest), v2_keys_warning(&base)]
             .into_iter()
             .flatten()
@@ -282,11 +282,11 @@ pub fn highest_replaced(targets: &[Target]) -> Option<Revision> {
 }
 
 impl OpenedSource {
-    const fn new(source: RestoreSource, bytes: SourceBytes<Chunks>) -> Self {
+    const fn new(source: RestoreSource, bytes: SourceBytes<SnapshotChunks>) -> Self {
         Self {
             source,
             bytes,
-            highest_seen: None,
+            highest_seen_revision: None,
             taken_at: None,
             notices: Vec::new(),
             salvage: None,
@@ -301,7 +301,7 @@ impl OpenedSource {
     }
 
     /// Returns the database file, if it was written for this restore.
-    pub(crate) fn written_file(&self) -> Option<&Path> {
+    pub(crate) fn written_database_path(&self) -> Option<&Path> {
         if let SourceBytes::File(path) = &self.bytes { Some(path) } else { None }
     }
 
@@ -346,8 +346,15 @@ impl OpenedSource {
     /// # Errors
     /// Returns [`Error::Engine`] if the options contradict each other or do not suit the source.
     pub fn plan(self, mut options: RestoreOptions) -> Result<PlannedRestore, Error> {
-        let Self { source, bytes, highest_seen, taken_at, mut notices, salvage, temporary_file } =
-            self;
+        let Self {
+            source,
+            bytes,
+            highest_seen_revision: highest_seen,
+            taken_at,
+            mut notices,
+            salvage,
+            temporary_file,
+        } = self;
 
         let mut check_plausible = |location: &str, revision: &Revision| {
             let is_plausible = revision.0 < MAX_PLAUSIBLE_REVISION;

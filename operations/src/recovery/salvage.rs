@@ -17,8 +17,8 @@ use tokio::task::spawn_blocking;
 
 pub use crate::Error;
 use crate::snapshots::resolve::Resolver;
-use backups::Backups;
-use base_selection::BaseSelection;
+use backups::NewestBackups;
+use base_selection::ReplayBaseSelection;
 use member_dir::MemberDir;
 
 mod advice;
@@ -57,15 +57,16 @@ pub struct Assessment {
 }
 
 impl Assessment {
-    fn from_selection(selection: &BaseSelection) -> Self {
-        let salvage = selection.report();
-        let notices =
-            salvage.iter().flat_map(|salvage| notices::for_replay(salvage, &selection.wal));
+    fn from_selection(selection: &ReplayBaseSelection) -> Self {
+        let salvage = selection.salvage_report();
+        let notices = salvage
+            .iter()
+            .flat_map(|salvage| notices::wal_replay_notices(salvage, &selection.wal_survey));
         Self {
-            wal: selection.wal.position(),
+            wal: selection.wal_survey.position(),
             notices: notices.collect(),
             salvage,
-            rejected_bases: selection.rejected.clone(),
+            rejected_bases: selection.rejected_bases.clone(),
             newest_readable_revision: selection.newest_readable_revision,
         }
     }
@@ -85,7 +86,7 @@ pub async fn assess(
     progress: &Arc<dyn Progress>,
 ) -> Result<Assessment, Error> {
     let dir = MemberDir::new(data_dir, options.wal.as_deref());
-    Ok(Assessment::from_selection(&select_base(&dir, options, scratch, progress).await?))
+    Ok(Assessment::from_selection(&select_base_database(&dir, options, scratch, progress).await?))
 }
 
 /// Adds advice to a data directory's inspection report: the command that recovers the most data
@@ -107,13 +108,15 @@ pub async fn add_advice(
     }
 
     let options = ReplayOptions { allow_empty_base: true, ..ReplayOptions::default() };
-    let selection = select_base(&dir, &options, &resolver.scratch, &resolver.progress).await?;
+    let selection =
+        select_base_database(&dir, &options, &resolver.scratch, &resolver.progress).await?;
     let assessment = Assessment::from_selection(&selection);
-    let backups = Backups::find(resolver, assessment.wal.map(|wal| wal.cluster_id)).await;
+    let backups = NewestBackups::find(resolver, assessment.wal.map(|wal| wal.cluster_id)).await;
 
-    let summary = backups.map(|backups| backups.map(|backups| backups.summary(&selection.wal)));
+    let summary =
+        backups.map(|backups| backups.map(|backups| backups.summary(&selection.wal_survey)));
     let is_complete = assessment.salvage.as_ref().is_some_and(|salvage| salvage.stop.is_none());
-    let next = advice::next_step(&dir, report.ok && is_complete, &assessment, &summary);
+    let next = advice::recommend_next_step(&dir, report.ok && is_complete, &assessment, &summary);
 
     // Replace the standard advice for corruption, which assumes that the file is a snapshot and
     // that a live cluster can provide a new one.
@@ -130,17 +133,18 @@ pub async fn add_advice(
 }
 
 /// Selects the best base in a data directory and replays the WAL on it, on a blocking thread.
-pub(crate) async fn select_base(
+pub(crate) async fn select_base_database(
     dir: &MemberDir,
     options: &ReplayOptions,
     scratch: &Path,
     progress: &Arc<dyn Progress>,
-) -> Result<BaseSelection, Error> {
+) -> Result<ReplayBaseSelection, Error> {
     let dir = dir.clone();
     let allow_empty_base = options.allow_empty_base;
     let scratch = scratch.to_owned();
     let progress = Arc::clone(progress);
-    let select =
-        move || BaseSelection::from_directory(&dir, allow_empty_base, &scratch, progress.as_ref());
+    let select = move || {
+        ReplayBaseSelection::from_directory(&dir, allow_empty_base, &scratch, progress.as_ref())
+    };
     Ok(spawn_blocking(select).await??)
 }

@@ -69,7 +69,7 @@ impl Objects {
     /// prefix.
     #[must_use]
     pub fn has_individual_names(&self) -> bool {
-        self.all.iter().any(|object| object.origin == Origin::Name)
+        self.all.iter().any(|object| object.inclusion_reason == InclusionReason::RequestedName)
     }
 }
 
@@ -80,14 +80,14 @@ pub struct Object {
     pub key: Bytes,
     /// The value as etcd stored it, which may be encrypted at rest.
     value: Bytes,
-    origin: Origin,
+    inclusion_reason: InclusionReason,
 }
 
 impl Object {
     /// Returns `true` if the object's value was not read, because the object is always skipped.
     #[must_use]
     pub fn is_omitted(&self) -> bool {
-        self.origin == Origin::Omitted
+        self.inclusion_reason == InclusionReason::SkippedAsManaged
     }
 
     /// Estimates the memory that an object uses, given the total length of its key and value.
@@ -98,15 +98,15 @@ impl Object {
 
 /// The reason why an object is part of a request. The file format stores the discriminants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Origin {
+enum InclusionReason {
     /// A namespace, a CRD or a StatefulSet's PersistentVolumeClaim that a requested object needs.
     Dependency = 0,
     /// The object's kind was requested, or all kinds were.
-    Kind = 1,
+    RequestedKind = 1,
     /// The object was requested by name.
-    Name = 2,
+    RequestedName = 2,
     /// The object is in a requested namespace, or under a prefix that spans several kinds.
-    Bulk = 3,
+    BulkSelection = 3,
     /// Like `Bulk`, but Kubernetes manages the object, so it is skipped and its value is not read.
-    Omitted = 4,
+    SkippedAsManaged = 4,
 }

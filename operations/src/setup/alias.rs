@@ -42,11 +42,11 @@ const RETRY_TIMEOUT: Span = Span::seconds(5);
 
 /// The delays before each lookup of the test object. With two-way replication, deletions propagate
 /// too, so the repositories count as the same even though the object arrives late.
-const PROBE_DELAYS: [Duration; 3] =
+const TEST_LOCK_LOOKUP_DELAYS: [Duration; 3] =
     [Duration::ZERO, Duration::from_secs(2), Duration::from_secs(6)];
 
 /// The maximum number of parent directories to search for an enclosing repository.
-const MAX_ANCESTORS: usize = 16;
+const MAX_PARENT_DIRS_SEARCHED: usize = 16;
 
 /// Opens the selected repository for an operation that deletes from it or changes its keys.
 ///
@@ -128,7 +128,9 @@ pub async fn relation(
     let cluster = &settings.config.cluster;
     match other_settings.open().await {
         Ok(other) => compare(repository, &other, cluster, writer, now).await,
-        Err(error) if is_known_distinct(repository, &other_settings, &error, now).await => {
+        Err(error)
+            if is_known_distinct_repository(repository, &other_settings, &error, now).await =>
+        {
             Relation::Distinct
         }
         Err(error) => Relation::Unknown(error.to_string()),
@@ -148,7 +150,7 @@ pub async fn compare(
         return Relation::Distinct;
     }
 
-    match is_write_visible(repository, other, cluster, writer, now).await {
+    match is_test_lock_visible_in_other(repository, other, cluster, writer, now).await {
         Ok(true) => Relation::Same,
         Ok(false) => Relation::Replica,
         Err(error) => Relation::Unknown(format!(
@@ -158,7 +160,7 @@ pub async fn compare(
 }
 
 /// Writes a test lock to `repository`, and returns `true` if the lock appears in `other`.
-async fn is_write_visible(
+async fn is_test_lock_visible_in_other(
     repository: &Repository,
     other: &Repository,
     cluster: &ClusterName,
@@ -167,10 +169,10 @@ async fn is_write_visible(
 ) -> Result<bool, RepositoryError> {
     // The suffix avoids a collision with this agent's conditional write test.
     let instance = format!("{}-alias", writer.instance);
-    let slot = write_condition::probe_slot(cluster, &instance, now);
+    let slot = write_condition::test_lock_slot(cluster, &instance, now);
     let newest = repository.newest_claim(&slot).await?;
     let mut number = newest.map_or(0, |claim| claim.number + 1);
-    let record = write_condition::probe_record(&instance, writer.agent, now);
+    let record = write_condition::test_lock_record(&instance, writer.agent, now);
 
     // Create a new lock rather than reuse one, because another task of this process deletes its
     // own.
@@ -179,7 +181,7 @@ async fn is_write_visible(
     }
 
     let mut is_visible = Ok(false);
-    for delay in PROBE_DELAYS {
+    for delay in TEST_LOCK_LOOKUP_DELAYS {
         sleep(delay).await;
         let lookup = other.newest_claim(&slot).await;
         is_visible =
@@ -198,7 +200,7 @@ async fn is_write_visible(
 ///
 /// The evidence is the other repository's ID in the local state, its absence, or a latest snapshot
 /// that was copied into `repository` from elsewhere.
-async fn is_known_distinct(
+async fn is_known_distinct_repository(
     repository: &Repository,
     other_settings: &Settings,
     error: &Error,
@@ -246,7 +248,7 @@ pub async fn enclosing(settings: &Settings, name: &str) -> Option<String> {
         }
     }
 
-    for _ in 0..MAX_ANCESTORS {
+    for _ in 0..MAX_PARENT_DIRS_SEARCHED {
         location = location.parent()?;
         let Ok(outer) = Repository::open(&location, &options).await else { continue };
         let outer_id = &outer.info().repository_id;

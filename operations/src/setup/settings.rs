@@ -94,7 +94,7 @@ impl Settings {
             if config.has_etcd() || config.repositories.is_empty() {
                 report_url_problem("must be set, for example to s3://bucket/prefix");
             }
-        } else if let Err(error) = store_location(&config.repository.url) {
+        } else if let Err(error) = parse_storage_location(&config.repository.url) {
             report_url_problem(&error.to_string());
         } else if config.repository.has_files() && config.has_etcd() {
             report_url_problem(
@@ -104,7 +104,7 @@ impl Settings {
         }
 
         for (index, secondary) in config.repositories.iter().enumerate() {
-            if let Err(error) = store_location(&secondary.url) {
+            if let Err(error) = parse_storage_location(&secondary.url) {
                 problems
                     .push(Problem::new(format!("repositories[{index}].url"), error.to_string()));
             }
@@ -195,7 +195,7 @@ impl Settings {
     /// Returns [`Error::Local`] if the credentials file cannot be read or parsed.
     pub fn store_options(&self) -> Result<StoreOptions, Error> {
         let repository = &self.config.repository;
-        let mut options = StoreOptions::from_variables(self.store_variables()?);
+        let mut options = StoreOptions::from_variables(self.storage_variables()?);
         if let Some(file) = &repository.cacert {
             options.ca_bundle = Some(PathBuf::from(file));
         }
@@ -212,7 +212,7 @@ impl Settings {
     ///
     /// A secondary repository with its own credentials file does not inherit the environment, whose
     /// endpoint and session token belong to another storage backend.
-    fn store_variables(&self) -> Result<BTreeMap<String, String>, Error> {
+    fn storage_variables(&self) -> Result<BTreeMap<String, String>, Error> {
         let repository = &self.config.repository;
         let ignores_environment = repository.is_copy() && repository.credentials_file.is_some();
         let mut variables = self.variables.clone();
@@ -242,14 +242,14 @@ impl Settings {
         let configured = self.config.agent.state_dir.as_ref().map(PathBuf::from);
         let Some(dir) = configured.or_else(|| self.user_state.clone()) else { return Ok(None) };
 
-        let variables = self.store_variables()?;
+        let variables = self.storage_variables()?;
         let endpoints = variables.iter().filter(|(name, _)| name.contains("ENDPOINT"));
         let endpoints = endpoints.map(|(name, value)| (name.as_str(), value.as_str()));
 
         let url = if self.config.repository.has_files() {
             // External snapshots have no repository ID to distinguish two directories with the same
             // relative path.
-            format!("{EXTERNAL_URL_PREFIX}{}", self.store_location()?.absolute())
+            format!("{EXTERNAL_URL_PREFIX}{}", self.storage_location()?.absolute())
         } else {
             self.location()?.to_string()
         };
@@ -262,7 +262,7 @@ impl Settings {
     /// Fails if the URL is invalid. Returns [`Error::OnlyFiles`] for a location with external
     /// snapshots, so that etcdr never writes among another tool's files.
     pub fn location(&self) -> Result<Location, Error> {
-        let location = self.store_location()?;
+        let location = self.storage_location()?;
         if self.config.repository.has_files() {
             Err(Error::OnlyFiles { location: location.to_string() })
         } else {
@@ -272,8 +272,8 @@ impl Settings {
 
     /// Returns the location of the repository. Unlike [`Self::location`], this also accepts a
     /// location with external snapshots.
-    pub(crate) fn store_location(&self) -> Result<Location, Error> {
-        store_location(&self.config.repository.url)
+    pub(crate) fn storage_location(&self) -> Result<Location, Error> {
+        parse_storage_location(&self.config.repository.url)
     }
 
     /// Returns a copy of these settings in which `repository` is the selected repository, which
@@ -310,7 +310,7 @@ impl Settings {
 
         let primary = self.config.with_repository(PRIMARY);
         let mut config = primary.unwrap_or_else(|| self.config.clone());
-        store_location(repository)?;
+        parse_storage_location(repository)?;
         config.repositories.insert(0, config.active_repository());
         config.repository.url = repository.to_owned();
         config.repository.name = repository.to_owned();
@@ -459,7 +459,7 @@ impl Settings {
 }
 
 /// Parses a repository URL, ignoring the `files+` prefix that marks external snapshots.
-fn store_location(url: &str) -> Result<Location, Error> {
+fn parse_storage_location(url: &str) -> Result<Location, Error> {
     Ok(url.strip_prefix(EXTERNAL_URL_PREFIX).unwrap_or(url).parse()?)
 }
 
@@ -502,10 +502,10 @@ impl Settings {
 
         // Record the URL so that a user can identify the directory. This also creates the parent
         // directories.
-        let url = format!("{}\n", self.store_location()?);
+        let url = format!("{}\n", self.storage_location()?);
         outfile::replace(&directory.with_file_name("url"), url.as_bytes())
-            .map_err(no_reports_directory)?;
-        match Repository::init(&location, &options, self.reports_info()?).await {
+            .map_err(no_reports_directory_error)?;
+        match Repository::init(&location, &options, self.reports_repository_info()?).await {
             Err(RepositoryError::AlreadyRepository { .. }) => {
                 Ok(Repository::open(&location, &options).await?)
             }
@@ -523,7 +523,7 @@ impl Settings {
             Err(error) if self.config.repository.has_files() => {
                 tracing::debug!(%error, "cannot open earlier reports; continuing without them");
                 let options = StoreOptions::default();
-                let info = self.reports_info()?;
+                let info = self.reports_repository_info()?;
                 Ok(Repository::init(&Location::memory(), &options, info).await?)
             }
             result => result,
@@ -531,15 +531,16 @@ impl Settings {
     }
 
     fn reports_directory(&self) -> Result<PathBuf, Error> {
-        let state =
-            self.state()?.ok_or_else(|| no_reports_directory("set agent.state_dir or HOME"))?;
+        let state = self
+            .state()?
+            .ok_or_else(|| no_reports_directory_error("set agent.state_dir or HOME"))?;
         Ok(state.path_of("reports"))
     }
 
     /// Returns the `etcdr.json` contents for a local report repository, with an ID derived from the
     /// URL.
-    fn reports_info(&self) -> Result<RepositoryInfo, Error> {
-        let url = self.store_location()?.to_string();
+    fn reports_repository_info(&self) -> Result<RepositoryInfo, Error> {
+        let url = self.storage_location()?.to_string();
         Ok(RepositoryInfo {
             format: FORMAT,
             repository_id: Sha256Digest::of(url.as_bytes()).to_string().chars().take(32).collect(),
@@ -552,7 +553,7 @@ impl Settings {
     }
 }
 
-fn no_reports_directory(cause: impl Into<etcdr_repository::BoxError>) -> Error {
+fn no_reports_directory_error(cause: impl Into<etcdr_repository::BoxError>) -> Error {
     let what = "no local directory is available to store reports on external snapshots".to_owned();
     Error::Local { what, source: io::Error::other(cause) }
 }

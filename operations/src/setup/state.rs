@@ -25,11 +25,11 @@ use serde::{Deserialize, Serialize};
 pub use crate::deprecated::Seen;
 
 /// The maximum size of a state file.
-const MAX_FILE_BYTES: u64 = 1 << 20;
+const MAX_STATE_FILE_BYTES: u64 = 1 << 20;
 
 /// The maximum number of etcd clusters, and of timelines, in the local state. The oldest entries
 /// are dropped first.
-const MAX_LINEAGES: usize = 256;
+const MAX_SEEN_CLUSTERS_OR_TIMELINES: usize = 256;
 
 /// The maximum number of earlier recipient lists in a [`Pin`].
 const MAX_EARLIER_RECIPIENT_LISTS: usize = 16;
@@ -145,9 +145,9 @@ impl SeenSnapshots {
             None => self.newest.push(snapshot),
         }
 
-        if self.newest.len() > MAX_LINEAGES {
+        if self.newest.len() > MAX_SEEN_CLUSTERS_OR_TIMELINES {
             self.newest.sort_by_key(|entry| std::cmp::Reverse(entry.seen_at));
-            self.newest.truncate(MAX_LINEAGES);
+            self.newest.truncate(MAX_SEEN_CLUSTERS_OR_TIMELINES);
         }
         true
     }
@@ -219,7 +219,7 @@ impl StateFolder {
         self.0.join("stream").join(cluster.as_str())
     }
 
-    fn seen_file(&self) -> PathBuf {
+    fn seen_snapshots_file(&self) -> PathBuf {
         self.0.join("newest.json")
     }
 
@@ -229,10 +229,10 @@ impl StateFolder {
     /// # Errors
     /// Fails if the file exists but cannot be read or parsed.
     pub fn seen(&self) -> io::Result<SeenSnapshots> {
-        Ok(read_json(&self.seen_file())?.unwrap_or_default())
+        Ok(read_json(&self.seen_snapshots_file())?.unwrap_or_default())
     }
 
-    fn changes_file(&self) -> PathBuf {
+    fn seen_changes_file(&self) -> PathBuf {
         self.0.join("changes.json")
     }
 
@@ -241,7 +241,7 @@ impl StateFolder {
     /// # Errors
     /// Fails if the file exists but cannot be read or parsed.
     pub fn changes(&self) -> io::Result<Vec<SeenChanges>> {
-        Ok(read_json(&self.changes_file())?.unwrap_or_default())
+        Ok(read_json(&self.seen_changes_file())?.unwrap_or_default())
     }
 
     /// Replaces the record of archived changes.
@@ -250,8 +250,8 @@ impl StateFolder {
     /// Fails if the file cannot be written.
     pub fn write_changes(&self, mut timelines: Vec<SeenChanges>) -> io::Result<()> {
         timelines.sort_by_key(|timeline| std::cmp::Reverse(timeline.at));
-        timelines.truncate(MAX_LINEAGES);
-        write_json(&self.changes_file(), &timelines)
+        timelines.truncate(MAX_SEEN_CLUSTERS_OR_TIMELINES);
+        write_json(&self.seen_changes_file(), &timelines)
     }
 
     /// Applies `update` to the record of snapshots, and writes the record if `update` returns
@@ -264,13 +264,13 @@ impl StateFolder {
     /// Fails if the file cannot be read or written.
     pub fn change_seen(&self, update: impl FnOnce(&mut SeenSnapshots) -> bool) -> io::Result<()> {
         let mut seen = self.seen()?;
-        if update(&mut seen) { write_json(&self.seen_file(), &seen) } else { Ok(()) }
+        if update(&mut seen) { write_json(&self.seen_snapshots_file(), &seen) } else { Ok(()) }
     }
 }
 
 /// Reads and parses a small JSON file. Returns `None` if the file does not exist.
 pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
-    read_json_with_limit(path, MAX_FILE_BYTES)
+    read_json_with_limit(path, MAX_STATE_FILE_BYTES)
 }
 
 /// Reads and parses a JSON file of at most `limit` bytes. Returns `None` if the file does not
@@ -369,7 +369,7 @@ mod tests {
         for id in 0..1_000 {
             seen.note(seen_snapshot(id, i64::try_from(id).unwrap()));
         }
-        assert_eq!(seen.newest.len(), MAX_LINEAGES, "bounded");
+        assert_eq!(seen.newest.len(), MAX_SEEN_CLUSTERS_OR_TIMELINES, "bounded");
     }
 
     #[test]

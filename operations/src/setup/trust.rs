@@ -63,7 +63,7 @@ pub async fn recipients(
     now: DateTime<Utc>,
 ) -> Result<RecipientChoice, Error> {
     let assessment = assess_recipients(settings, repository, now).await?;
-    let write_result = assessment.write_pin();
+    let write_result = assessment.write_pinned_recipients();
     assessment.into_choice(Some(write_result))
 }
 
@@ -114,9 +114,9 @@ pub struct RecipientAssessment {
     /// A warning that the recipient list looks suspicious. Only set if this host has no record of
     /// the repository.
     first_use_warning: Option<Notice>,
-    folder: Option<StateFolder>,
+    state_folder: Option<StateFolder>,
     /// The recipients in the configuration, which take precedence over all other sources.
-    configured: Option<Recipients>,
+    configured_recipients: Option<Recipients>,
 }
 
 /// Gathers the evidence about the repository's recipients and decides which to use, without writing
@@ -134,7 +134,7 @@ pub async fn assess_recipients(
     let signature = match &configured {
         // Configured recipients do not depend on the signature, so skip reading it.
         Some(_) => InfoSignature::Absent,
-        None => verify_info_signature(settings, repository).await?,
+        None => verify_etcdr_json_signature(settings, repository).await?,
     };
 
     let folder = settings.state()?;
@@ -168,8 +168,8 @@ pub async fn assess_recipients(
         kept,
         decision,
         first_use_warning,
-        folder,
-        configured,
+        state_folder: folder,
+        configured_recipients: configured,
     })
 }
 
@@ -177,7 +177,7 @@ pub async fn assess_recipients(
 ///
 /// If an operator key is configured, only that key is accepted. A missing signature then counts as
 /// invalid, so that a host without local state does not trust the file.
-async fn verify_info_signature(
+async fn verify_etcdr_json_signature(
     settings: &Settings,
     repository: &Repository,
 ) -> Result<InfoSignature, Error> {
@@ -261,15 +261,17 @@ fn listed_recipients(repository: &Repository) -> ListedRecipients {
 
 impl RecipientAssessment {
     /// Writes the decision's pin to the local state, if there is a new pin and a state directory.
-    fn write_pin(&self) -> io::Result<()> {
-        let (Some(folder), Some(pin)) = (&self.folder, &self.decision.pin) else { return Ok(()) };
+    fn write_pinned_recipients(&self) -> io::Result<()> {
+        let (Some(folder), Some(pin)) = (&self.state_folder, &self.decision.pin) else {
+            return Ok(());
+        };
         folder.write_pin(pin)
     }
 
     /// Converts the decision to recipients and notices. `write_result` is the result of
-    /// [`Self::write_pin`], or `None` if no write was attempted.
+    /// [`Self::write_pinned_recipients`], or `None` if no write was attempted.
     fn into_choice(self, write_result: Option<io::Result<()>>) -> Result<RecipientChoice, Error> {
-        let Self { listed, decision, configured, .. } = &self;
+        let Self { listed, decision, configured_recipients: configured, .. } = &self;
         let is_unencrypted =
             decision.recipients == listed.recipients && listed.recipients.is_empty();
         let recipients = match (configured, decision.recipients.as_slice()) {
@@ -302,7 +304,7 @@ impl RecipientAssessment {
         let advice = if change.is_content_change() {
             message![
                 "If you made this change, accept it on this host with ",
-                accept_command(&self.listed, change),
+                accept_recipients_command(&self.listed, change),
                 ". Otherwise, check who has write access to the repository."
             ]
         } else {
@@ -329,7 +331,7 @@ impl RecipientAssessment {
         write_result: Option<&io::Result<()>>,
         is_unencrypted: bool,
     ) -> Option<Notice> {
-        let file = self.folder.as_ref().map(|folder| folder.pin_file().display().to_string());
+        let file = self.state_folder.as_ref().map(|folder| folder.pin_file().display().to_string());
         let file = file.unwrap_or_default();
 
         match (&self.kept, self.decision.anchor, write_result) {
@@ -365,7 +367,7 @@ impl RecipientAssessment {
 
 /// Builds the command that accepts the current contents of `etcdr.json`, naming each value
 /// explicitly.
-fn accept_command(listed: &ListedRecipients, change: &Change) -> SuggestedCommand {
+fn accept_recipients_command(listed: &ListedRecipients, change: &Change) -> SuggestedCommand {
     let mut command = Subcommand::RepositoryAccept.command();
     if listed.recipients.is_empty() {
         command = command.args(["--no-encryption"]);
@@ -470,7 +472,7 @@ pub async fn accept(
         return Ok(Err(NotAccepted::OtherId { found: current_id.clone() }));
     }
 
-    let signature = verify_info_signature(settings, repository).await?;
+    let signature = verify_etcdr_json_signature(settings, repository).await?;
     let signed_at = match signature {
         InfoSignature::Good { signed_at } => Some(signed_at),
         InfoSignature::Absent | InfoSignature::Bad { .. } => None,

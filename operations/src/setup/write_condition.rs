@@ -14,7 +14,7 @@ pub use crate::deprecated::{By, Probed};
 
 /// The schedule name under which test locks are written. It is not a valid name for a user's
 /// schedule.
-const PROBE_SCHEDULE: &str = "_check";
+const TEST_LOCK_SCHEDULE_NAME: &str = "_check";
 
 /// The identity of the process that writes a test lock.
 #[derive(Debug, Clone, Copy)]
@@ -47,11 +47,11 @@ pub async fn probe(
     writer: ProbeWriter<'_>,
     now: DateTime<Utc>,
 ) -> Result<ProbeResult, Error> {
-    let slot = probe_slot(cluster, writer.instance, now);
+    let slot = test_lock_slot(cluster, writer.instance, now);
     let newest = repository.newest_claim(&slot).await;
     let number = newest.ok().flatten().map_or(0, |claim| claim.number + 1);
 
-    let lock_record = |instance: &str| probe_record(instance, writer.agent, now);
+    let lock_record = |instance: &str| test_lock_record(instance, writer.agent, now);
     let first_succeeded =
         repository.write_claim(&slot, number, &lock_record(writer.instance)).await?;
     // Skip etcdr's own existence check, so that only the storage backend is tested.
@@ -66,7 +66,7 @@ pub async fn probe(
     let stored = repository.newest_claim(&slot).await?;
     Ok(ProbeResult {
         kept: !is_unsupported
-            && is_condition_enforced(
+            && is_conditional_write_enforced(
                 first_succeeded,
                 second_succeeded,
                 stored.as_ref(),
@@ -78,16 +78,16 @@ pub async fn probe(
 }
 
 /// Returns the lock slot in which the process `instance` writes its test locks.
-pub(crate) fn probe_slot(cluster: &ClusterName, instance: &str, now: DateTime<Utc>) -> Slot {
+pub(crate) fn test_lock_slot(cluster: &ClusterName, instance: &str, now: DateTime<Utc>) -> Slot {
     Slot {
         lineage: Lineage { name: cluster.clone(), cluster_id: None },
-        schedule: PROBE_SCHEDULE.to_owned(),
-        tick: now - instance_offset(instance),
+        schedule: TEST_LOCK_SCHEDULE_NAME.to_owned(),
+        tick: now - instance_slot_offset(instance),
     }
 }
 
 /// Returns the contents of a test lock: a completed run without any snapshots.
-pub(crate) fn probe_record(instance: &str, agent: &str, now: DateTime<Utc>) -> ClaimRecord {
+pub(crate) fn test_lock_record(instance: &str, agent: &str, now: DateTime<Utc>) -> ClaimRecord {
     ClaimRecord {
         instance: instance.to_owned(),
         agent: agent.to_owned(),
@@ -99,14 +99,14 @@ pub(crate) fn probe_record(instance: &str, agent: &str, now: DateTime<Utc>) -> C
 
 /// Derives an offset of less than a day from the instance ID, so that agents that run the test at
 /// the same time use different object keys.
-fn instance_offset(instance: &str) -> TimeDelta {
+fn instance_slot_offset(instance: &str) -> TimeDelta {
     let hash =
         instance.bytes().fold(0u32, |sum, byte| sum.wrapping_mul(31).wrapping_add(u32::from(byte)));
     TimeDelta::seconds(i64::from(hash % 86_400))
 }
 
 /// Returns `true` if only the first write succeeded and the stored lock belongs to `instance`.
-fn is_condition_enforced(
+fn is_conditional_write_enforced(
     first_succeeded: bool,
     second_succeeded: bool,
     stored: Option<&Claim>,
@@ -144,9 +144,12 @@ mod tests {
 
         for (first, second, stored_instance, expected) in cases {
             let is_enforced =
-                is_condition_enforced(first, second, Some(&claim(stored_instance)), "me");
+                is_conditional_write_enforced(first, second, Some(&claim(stored_instance)), "me");
             assert_eq!(is_enforced, expected, "{first} {second} {stored_instance}");
         }
-        assert!(!is_condition_enforced(true, false, None, "me"), "what was written is not there");
+        assert!(
+            !is_conditional_write_enforced(true, false, None, "me"),
+            "what was written is not there"
+        );
     }
 }

@@ -11,9 +11,9 @@ use etcdr_schemas::{ClusterId, Notice, NoticeKind, SnapshotId};
 /// A reason to doubt a snapshot. An anomaly never blocks a restore, because the snapshot may be the
 /// only one left.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Anomaly {
+pub(crate) enum SnapshotAnomaly {
     /// The manifest marks the snapshot as suspect for the given reason.
-    Suspect(String),
+    MarkedSuspect(String),
     /// An earlier snapshot of the same etcd cluster has a higher revision.
     RevisionDecreased {
         /// The snapshot being checked.
@@ -23,7 +23,7 @@ pub(crate) enum Anomaly {
     },
     /// An earlier snapshot of a different etcd cluster has a higher revision. A restored cluster
     /// would have continued above that revision, so this cluster started empty.
-    StartedEmpty {
+    ClusterStartedEmpty {
         /// The ID of the previous etcd cluster.
         cluster_id: ClusterId,
         /// The newest snapshot of the previous etcd cluster.
@@ -31,21 +31,21 @@ pub(crate) enum Anomaly {
     },
 }
 
-impl Anomaly {
+impl SnapshotAnomaly {
     pub(crate) fn notice(&self) -> Notice {
         let kind = match self {
-            Self::Suspect(_) => NoticeKind::SnapshotSuspect,
+            Self::MarkedSuspect(_) => NoticeKind::SnapshotSuspect,
             Self::RevisionDecreased { .. } => NoticeKind::RevisionWentBack,
-            Self::StartedEmpty { .. } => NoticeKind::ClusterStartedEmpty,
+            Self::ClusterStartedEmpty { .. } => NoticeKind::ClusterStartedEmpty,
         };
         kind.with(self.to_string())
     }
 }
 
-impl fmt::Display for Anomaly {
+impl fmt::Display for SnapshotAnomaly {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Suspect(reason) => write!(f, "this snapshot is suspect: {reason}"),
+            Self::MarkedSuspect(reason) => write!(f, "this snapshot is suspect: {reason}"),
             Self::RevisionDecreased { id, earlier } => write!(
                 f,
                 "this snapshot is at revision {}, but the earlier snapshot {earlier} of the same \
@@ -54,7 +54,7 @@ impl fmt::Display for Anomaly {
                 id.revision(),
                 earlier.revision()
             ),
-            Self::StartedEmpty { cluster_id, earlier } => write!(
+            Self::ClusterStartedEmpty { cluster_id, earlier } => write!(
                 f,
                 "this snapshot is from a new etcd cluster that was not restored from the previous \
                  one. The previous cluster had reached at least revision {}. To restore the \
@@ -69,13 +69,14 @@ impl fmt::Display for Anomaly {
 ///
 /// An earlier manifest is read only if its ID shows a higher revision. Unreadable manifests are
 /// ignored.
-pub(crate) async fn detect(
+pub(crate) async fn detect_anomalies(
     repository: &Repository,
     listing: &Listing,
     manifest: &Manifest,
     now: DateTime<Utc>,
-) -> Vec<Anomaly> {
-    let mut anomalies: Vec<_> = manifest.suspect.iter().cloned().map(Anomaly::Suspect).collect();
+) -> Vec<SnapshotAnomaly> {
+    let mut anomalies: Vec<_> =
+        manifest.suspect.iter().cloned().map(SnapshotAnomaly::MarkedSuspect).collect();
     let to_candidate = |manifest: &Manifest| {
         Candidate::from_manifest(manifest, listing.stored_at.get(&manifest.id).copied(), now)
     };
@@ -98,7 +99,7 @@ pub(crate) async fn detect(
         loaded.iter().map(|loaded| to_candidate(&loaded.manifest)).collect();
     newest::sort(&mut candidates);
     if let Some(earlier) = newest::find_rollback_before(&candidates, &to_candidate(manifest)) {
-        anomalies.push(Anomaly::RevisionDecreased { id: manifest.id, earlier: earlier.id });
+        anomalies.push(SnapshotAnomaly::RevisionDecreased { id: manifest.id, earlier: earlier.id });
     }
 
     let is_other_cluster =
@@ -107,7 +108,7 @@ pub(crate) async fn detect(
         && manifest.kind == ImageKind::Full
         && let Some(cluster_id) = earlier.cluster_id
     {
-        anomalies.push(Anomaly::StartedEmpty { cluster_id, earlier: earlier.id });
+        anomalies.push(SnapshotAnomaly::ClusterStartedEmpty { cluster_id, earlier: earlier.id });
     }
     anomalies
 }

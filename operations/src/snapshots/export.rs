@@ -21,9 +21,9 @@ pub use live::{LiveRequest, SavedLive, live};
 mod live;
 
 /// The file or stream that an export writes to.
-pub struct Destination(Sink);
+pub struct Destination(ExportSink);
 
-enum Sink {
+enum ExportSink {
     NewFile(PathBuf),
     ReplacedFile(PathBuf),
     Stream(Box<dyn Write + Send>),
@@ -39,7 +39,7 @@ impl Destination {
         if path.symlink_metadata().is_ok() {
             Err(Error::Exists { path })
         } else {
-            Ok(Self(Sink::NewFile(path)))
+            Ok(Self(ExportSink::NewFile(path)))
         }
     }
 
@@ -47,14 +47,14 @@ impl Destination {
     /// one is complete.
     #[must_use]
     pub const fn in_place_of(path: PathBuf) -> Self {
-        Self(Sink::ReplacedFile(path))
+        Self(ExportSink::ReplacedFile(path))
     }
 
     /// Creates a destination that writes to `out`. The output must not be used until the export has
     /// succeeded.
     #[must_use]
     pub fn stream(out: Box<dyn Write + Send>) -> Self {
-        Self(Sink::Stream(out))
+        Self(ExportSink::Stream(out))
     }
 }
 
@@ -125,7 +125,7 @@ pub async fn external(
     spawn_blocking(export).await?
 }
 
-impl Sink {
+impl ExportSink {
     /// Calls `write` with the output. A file is written under a temporary name, synced, and then
     /// renamed.
     fn write_with<T>(

@@ -42,7 +42,9 @@ mod skipped;
 mod stamps;
 
 pub use fetch::{FetchedFile, Fetcher};
-pub(crate) use freshness::{FreshnessCheck, MAX_OPTIONAL_BYTES, ReadBudget, target_age};
+pub(crate) use freshness::{
+    FileFetchBudget, FreshnessCheck, MAX_COMPARISON_TOTAL_BYTES, configured_target_age,
+};
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
@@ -61,9 +63,9 @@ const MAX_LISTED_CLUSTERS: usize = 20;
 pub struct FileRepository {
     folder: Folder,
     /// The files that may be snapshots, by cluster and newest first.
-    listed: BTreeMap<ClusterName, Vec<DatedFile>>,
+    files_by_cluster: BTreeMap<ClusterName, Vec<DatedFile>>,
     /// The number of Gardener's delta snapshots, by cluster.
-    deltas: BTreeMap<ClusterName, u64>,
+    delta_snapshot_counts: BTreeMap<ClusterName, u64>,
     now: DateTime<Utc>,
     /// The total number of listed objects.
     pub objects: u64,
@@ -89,7 +91,7 @@ pub struct ClusterFiles {
     /// The objects that could not be identified, newest first.
     unrecognized: Vec<UnrecognizedFile>,
     /// The number of Gardener's delta snapshots.
-    deltas: u64,
+    delta_snapshot_count: u64,
 }
 
 /// An external file that is a snapshot or is named like one.
@@ -97,7 +99,7 @@ pub struct ClusterFiles {
 pub struct FoundFile {
     /// The name, size, time and state of the file.
     pub facts: SnapshotFile,
-    dated: DatedFile,
+    dated_file: DatedFile,
 }
 
 impl FileRepository {
@@ -106,7 +108,7 @@ impl FileRepository {
     /// # Errors
     /// Fails if the repository does not exist or cannot be listed.
     pub async fn open(settings: &Settings, now: DateTime<Utc>) -> Result<Self, Error> {
-        let folder = Folder::open(&settings.store_location()?, &settings.store_options()?).await;
+        let folder = Folder::open(&settings.storage_location()?, &settings.store_options()?).await;
         let folder = folder.map_err(Error::Folder)?;
         let listing = folder.list(names::is_snapshot_or_delta_name).await.map_err(Error::Folder)?;
 
@@ -136,19 +138,27 @@ impl FileRepository {
 
         let mut by_cluster: BTreeMap<_, Vec<_>> = BTreeMap::new();
         let mut deltas = BTreeMap::new();
-        for file in candidate_files(listing) {
-            let cluster = names::cluster_name(&file.name);
-            if names::is_delta(&file.name) {
+        for file in possible_snapshot_files(listing) {
+            let cluster = names::cluster_name_from_path(&file.name);
+            if names::is_gardener_delta_snapshot(&file.name) {
                 *deltas.entry(cluster).or_default() += 1;
             } else {
                 by_cluster.entry(cluster).or_default().push(file);
             }
         }
 
-        let date_cluster = |(cluster, files)| (cluster, dating::date_files(files, now));
+        let date_cluster = |(cluster, files)| (cluster, dating::infer_file_times(files, now));
         let listed = by_cluster.into_iter().map(date_cluster).collect();
-        Ok(Self { folder, listed, deltas, now, objects, notes: Vec::new(), notices: Vec::new() }
-            .with_notices(notes))
+        Ok(Self {
+            folder,
+            files_by_cluster: listed,
+            delta_snapshot_counts: deltas,
+            now,
+            objects,
+            notes: Vec::new(),
+            notices: Vec::new(),
+        }
+        .with_notices(notes))
     }
 
     /// Returns the URL of the repository, without credentials.
@@ -172,10 +182,10 @@ impl FileRepository {
     ) -> Result<(Vec<ClusterName>, Option<Notice>), Error> {
         // A directory with only delta snapshots counts as a cluster, although it cannot be
         // restored.
-        let mut clusters: BTreeSet<_> = self.deltas.keys().cloned().collect();
+        let mut clusters: BTreeSet<_> = self.delta_snapshot_counts.keys().cloned().collect();
         let mut unrecognized_dirs = Vec::new();
-        for (cluster, files) in &self.listed {
-            if files.iter().any(|file| names::is_snapshot_name(&file.listed.name)) {
+        for (cluster, files) in &self.files_by_cluster {
+            if files.iter().any(|file| names::is_snapshot_name(&file.listed_file.name)) {
                 clusters.insert(cluster.clone());
                 continue;
             }
@@ -228,11 +238,14 @@ impl FileRepository {
         cluster: &ClusterName,
         min_complete: usize,
     ) -> Result<ClusterFiles, Error> {
-        let mut batches =
-            self.listed.get(cluster).map_or(&[][..], Vec::as_slice).chunks(MAX_RECENT_FILES);
+        let mut batches = self
+            .files_by_cluster
+            .get(cluster)
+            .map_or(&[][..], Vec::as_slice)
+            .chunks(MAX_RECENT_FILES);
         let identify_file = |dated: &DatedFile, head: &Head| FoundFile {
-            facts: identify::describe(dated, head, self.now),
-            dated: dated.clone(),
+            facts: identify::describe_snapshot_file(dated, head, self.now),
+            dated_file: dated.clone(),
         };
 
         let mut files = Vec::new();
@@ -242,10 +255,12 @@ impl FileRepository {
             && files.len() < MAX_FILES
             && let Some(batch) = batches.next()
         {
-            let heads = try_join_all(batch.iter().map(|file| self.read_head(&file.listed))).await?;
+            let heads =
+                try_join_all(batch.iter().map(|file| self.read_file_header(&file.listed_file)))
+                    .await?;
             for (dated, head) in batch.iter().zip(heads) {
                 let Some(head) = head else { continue };
-                if !identify::is_snapshot(&dated.listed, &head) {
+                if !identify::is_snapshot(&dated.listed_file, &head) {
                     non_snapshots.push((dated, head));
                     continue;
                 }
@@ -261,37 +276,39 @@ impl FileRepository {
 
         // A file whose name differs from a snapshot's only in its numbers is a failed backup.
         let patterns: BTreeSet<_> =
-            files.iter().map(|file| names::pattern(&file.facts.name)).collect();
+            files.iter().map(|file| names::mask_digits(&file.facts.name)).collect();
         let mut unrecognized = Vec::new();
         for (dated, head) in non_snapshots {
-            if patterns.contains(&names::pattern(&dated.listed.name)) {
+            if patterns.contains(&names::mask_digits(&dated.listed_file.name)) {
                 files.push(identify_file(dated, &head));
-            } else if !names::is_companion(&dated.listed.name) {
+            } else if !names::is_sidecar_file(&dated.listed_file.name) {
                 unrecognized.push(UnrecognizedFile::new(dated, &head, self.now));
             }
         }
-        files.sort_by_key(|file| Reverse((file.facts.taken_at, file.dated.name_order())));
+        files.sort_by_key(|file| {
+            Reverse((file.facts.taken_at, file.dated_file.name_time_sort_key()))
+        });
 
         let unexamined: Vec<_> = batches
             .flatten()
-            .filter(|file| names::is_snapshot_name(&file.listed.name))
+            .filter(|file| names::is_snapshot_name(&file.listed_file.name))
             .cloned()
             .collect();
-        let counted_files = files.iter().map(|file| &file.dated).chain(&unexamined);
+        let counted_files = files.iter().map(|file| &file.dated_file).chain(&unexamined);
         Ok(ClusterFiles {
             cluster: cluster.clone(),
             older: unexamined.len() as u64,
-            bytes: counted_files.map(|file| file.listed.size).fold(0, u64::saturating_add),
+            bytes: counted_files.map(|file| file.listed_file.size).fold(0, u64::saturating_add),
             files,
             unexamined,
             unrecognized,
-            deltas: self.deltas.get(cluster).copied().unwrap_or(0),
+            delta_snapshot_count: self.delta_snapshot_counts.get(cluster).copied().unwrap_or(0),
         })
     }
 
     /// Reads the header of a file. Returns `None` if the file was renamed or deleted after the
     /// listing.
-    async fn read_head(&self, listed: &ListedFile) -> Result<Option<Head>, Error> {
+    async fn read_file_header(&self, listed: &ListedFile) -> Result<Option<Head>, Error> {
         match self.folder.head(listed).await {
             Ok(head) => Ok(Some(head)),
             Err(error) if error.store_fault().is_some_and(StoreFault::is_transient) => {
@@ -307,17 +324,17 @@ impl FileRepository {
 }
 
 /// Returns the listed files that may be snapshots or failed backups.
-fn candidate_files(mut listing: FolderListing) -> Vec<ListedFile> {
+fn possible_snapshot_files(mut listing: FolderListing) -> Vec<ListedFile> {
     let mut tiny = listing.take_tiny_files();
     let mut files: Vec<_> = listing.into_files().collect();
 
-    let patterns: BTreeSet<_> = files.iter().map(|file| names::pattern(&file.name)).collect();
+    let patterns: BTreeSet<_> = files.iter().map(|file| names::mask_digits(&file.name)).collect();
     tiny.retain(|file| {
-        let is_empty_and_dated = file.size == 0 && !stamps::parse(&file.name).is_empty();
-        is_empty_and_dated || patterns.contains(&names::pattern(&file.name))
+        let is_empty_and_dated = file.size == 0 && !stamps::parse_timestamps(&file.name).is_empty();
+        is_empty_and_dated || patterns.contains(&names::mask_digits(&file.name))
     });
     files.extend(tiny);
-    files.retain(|file| !names::is_internal(&file.name));
+    files.retain(|file| !names::is_metadata_or_upload_chunk(&file.name));
     files
 }
 
@@ -327,7 +344,7 @@ fn candidate_files(mut listing: FolderListing) -> Vec<ListedFile> {
 pub fn taken_at_of(path: &Path, modified: Option<DateTime<Utc>>, now: DateTime<Utc>) -> TakenAt {
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let listed = ListedFile { modified: modified.unwrap_or_default(), name, size: 0, path: None };
-    let dated = dating::date_files(vec![listed], now);
+    let dated = dating::infer_file_times(vec![listed], now);
     match dated.first().and_then(|file| file.taken_at(&Head::default(), now)) {
         Some((time, TimeSource::Name))
             if modified.is_none_or(|modified| (modified - time).abs() > SKEW) =>
@@ -351,7 +368,7 @@ impl ClusterFiles {
         }
 
         let matches: Vec<_> = match (name.part(), name.time()) {
-            (Some(part), _) => self.match_text(part, name.is_file_name()),
+            (Some(part), _) => self.files_matching(part, name.is_file_name()),
             (None, Some(time)) => {
                 let is_early_enough = |file: &&FoundFile| {
                     file.facts.taken_at.is_some() && file.facts.id.time() <= time
@@ -377,12 +394,12 @@ impl ClusterFiles {
 
     /// Returns the files that match `text`. A full path takes precedence over a file name, and both
     /// over a part of an ID or name.
-    fn match_text(&self, text: &str, is_file_name: bool) -> Vec<&FoundFile> {
+    fn files_matching(&self, text: &str, is_file_name: bool) -> Vec<&FoundFile> {
         let suffix = format!("/{text}");
         let rules: [&dyn Fn(&FoundFile) -> bool; 3] = [
             &|file| file.facts.name == text,
             &|file| file.facts.name.ends_with(&suffix),
-            &|file| !is_file_name && file.matches_part(text),
+            &|file| !is_file_name && file.matches_partial_id_or_name(text),
         ];
         let matching = |rule: &dyn Fn(&FoundFile) -> bool| -> Vec<_> {
             self.files.iter().filter(|file| rule(file)).collect()
@@ -413,10 +430,10 @@ impl FoundFile {
     /// Returns the modification time of the file.
     #[must_use]
     pub const fn modified(&self) -> DateTime<Utc> {
-        self.dated.listed.modified
+        self.dated_file.listed_file.modified
     }
 
-    fn matches_part(&self, part: &str) -> bool {
+    fn matches_partial_id_or_name(&self, part: &str) -> bool {
         part.parse().is_ok_and(|id| self.has_id(&id))
             || self.facts.id.to_string().contains(part)
             || self.facts.name.contains(part)

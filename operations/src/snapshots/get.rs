@@ -36,7 +36,7 @@ pub(crate) const MAX_BUFFERED_BYTES: usize = 64 << 20;
 /// The maximum number of bytes of keys and values to hold in memory for a report.
 const MAX_REPORT_BYTES: usize = 256 << 20;
 /// The maximum number of similar keys to suggest.
-const MAX_SUGGESTIONS: usize = 5;
+const MAX_SUGGESTED_KEYS: usize = 5;
 
 /// The values that a search loads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,7 +59,7 @@ pub struct KeyMatches {
     /// The revision ranges that could not be read because of corruption.
     pub unread: Vec<UnreadRevisions>,
     /// The namespaces and CRDs that did not match the selector, without their values.
-    pub(crate) containers: BTreeMap<Vec<u8>, Version>,
+    pub(crate) namespaces_and_crds: BTreeMap<Vec<u8>, Version>,
 }
 
 /// The newest version of a key.
@@ -74,13 +74,13 @@ pub struct Version {
     /// etcd's version counter for the key.
     number: i64,
     /// The size of the value in bytes, even if the value was not loaded.
-    size: u64,
+    value_size: u64,
     /// Whether all versions of the key matched [`KeySearch::skips_version`].
     pub(crate) is_skipped: bool,
     /// Whether the value was dropped by [`KeySearch::omits_value`].
-    pub(crate) is_omitted: bool,
+    pub(crate) is_value_omitted: bool,
     /// The custom kind that this key defines, if it is a CRD that the selector needs.
-    defined_kind: Option<Box<ObjectKind>>,
+    crd_kind: Option<Box<ObjectKind>>,
 }
 
 impl Version {
@@ -91,7 +91,7 @@ impl Version {
             key: key_text(key),
             revision: self.at.main,
             version: self.number,
-            size: self.size,
+            size: self.value_size,
             lease: (self.lease != 0).then(|| format!("{:x}", self.lease)),
             value: STANDARD.encode(self.value),
         }
@@ -99,7 +99,7 @@ impl Version {
 
     /// Estimates the number of bytes that this version and its key occupy in memory.
     fn memory_size(&self, key: &[u8]) -> usize {
-        let kind_size = if self.defined_kind.is_some() { 2048 } else { 0 };
+        let kind_size = if self.crd_kind.is_some() { 2048 } else { 0 };
         2 * size_of::<Self>() + key.len() + self.value.len() + kind_size
     }
 }
@@ -122,7 +122,7 @@ impl KeyMatches {
     pub fn custom_kinds(&self) -> Vec<String> {
         self.keys
             .keys()
-            .chain(self.containers.keys())
+            .chain(self.namespaces_and_crds.keys())
             .filter_map(|key| ObjectKey::parse(key))
             .filter(ObjectKey::is_definition)
             .map(|definition| definition.name.to_owned())
@@ -143,13 +143,13 @@ pub async fn read(
     spawn_blocking(move || {
         let search = KeySearch {
             values,
-            max_bytes: MAX_REPORT_BYTES,
+            max_buffered_bytes: MAX_REPORT_BYTES,
             omits_value: &|_| false,
             skips_version: &|_| false,
         };
-        let rows = source.rows()?;
+        let rows = source.open_mvcc_records()?;
 
-        let image = source.image.filter(|_| source.changes.is_none());
+        let image = source.snapshot_data.filter(|_| source.archived_changes.is_none());
         let search_index = |image: SealedImage| {
             image.without_prefetch(|| search.search_index(&image, &rows, &selector))
         };
@@ -165,7 +165,7 @@ pub async fn read(
 pub(crate) struct KeySearch<'a> {
     pub(crate) values: Values,
     /// The maximum number of bytes of keys and values to hold in memory.
-    pub(crate) max_bytes: usize,
+    pub(crate) max_buffered_bytes: usize,
     /// A predicate for versions whose value is not needed.
     pub(crate) omits_value: &'a (dyn Fn(&KeyValue<'_>) -> bool + Sync),
     /// A predicate for versions to skip, so that the previous version of the key is kept.
@@ -185,9 +185,8 @@ impl KeySearch<'_> {
             return Ok(matches);
         }
 
-        let versions = matches.keys.values().chain(matches.containers.values());
-        let kinds: Vec<_> =
-            versions.filter_map(|version| version.defined_kind.as_deref()).collect();
+        let versions = matches.keys.values().chain(matches.namespaces_and_crds.values());
+        let kinds: Vec<_> = versions.filter_map(|version| version.crd_kind.as_deref()).collect();
         selector.resolve(&kinds)?;
         if selector != matches.selector {
             drop(matches);
@@ -229,7 +228,7 @@ impl KeySearch<'_> {
                     break self.to_version(selector, true, record_key, &record)?;
                 }
             };
-            if version.memory_size(&key) > self.max_bytes / 16 {
+            if version.memory_size(&key) > self.max_buffered_bytes / 16 {
                 return None;
             }
             if !version.at.tombstone {
@@ -256,8 +255,10 @@ impl KeySearch<'_> {
 
         let mut buffered_bytes = 0;
         matches.unread = rows.select(&choose, &mut |(is_wanted, key, version)| {
-            let versions = if is_wanted { &mut matches.keys } else { &mut matches.containers };
-            if buffered_bytes > self.max_bytes || version.is_skipped && versions.contains_key(&key)
+            let versions =
+                if is_wanted { &mut matches.keys } else { &mut matches.namespaces_and_crds };
+            if buffered_bytes > self.max_buffered_bytes
+                || version.is_skipped && versions.contains_key(&key)
             {
                 return;
             }
@@ -268,8 +269,8 @@ impl KeySearch<'_> {
                 versions.insert(key, version);
             }
         })?;
-        if buffered_bytes > self.max_bytes {
-            Err(Error::TooMuch { most: self.max_bytes })
+        if buffered_bytes > self.max_buffered_bytes {
+            Err(Error::TooMuch { most: self.max_buffered_bytes })
         } else {
             Ok(matches)
         }
@@ -297,7 +298,7 @@ impl KeySearch<'_> {
         let is_omitted = is_wanted && (self.omits_value)(record);
         Some(Version {
             at: record_key,
-            is_omitted,
+            is_value_omitted: is_omitted,
             value: if is_wanted && has_value && !is_omitted {
                 record.value.to_vec()
             } else {
@@ -305,9 +306,9 @@ impl KeySearch<'_> {
             },
             lease: record.lease,
             number: record.version,
-            size: record.value.len() as u64,
+            value_size: record.value.len() as u64,
             is_skipped: !record_key.tombstone && (self.skips_version)(record),
-            defined_kind: needs_definition
+            crd_kind: needs_definition
                 .then(|| ObjectKind::defined_by(record.value))
                 .flatten()
                 .map(Box::new),
@@ -350,23 +351,23 @@ fn similar_keys(rows: &Rows<DatabaseReader>, selector: &Selector) -> Result<Vec<
             best.pop_last();
         }
     })?;
-    Ok(best.into_iter().take(MAX_SUGGESTIONS).map(|(_, name)| name).collect())
+    Ok(best.into_iter().take(MAX_SUGGESTED_KEYS).map(|(_, name)| name).collect())
 }
 
 // Sources whose keys are read in place: a file, a snapshot or a point in time.
 
 /// The maximum number of reader threads. Each holds one frame of snapshot data, both compressed and
 /// decompressed.
-const MAX_WORKERS: usize = 4;
+const MAX_READER_THREADS: usize = 4;
 
 /// A snapshot, file or point in time whose keys can be read without a restore.
 pub struct KeySource {
     /// Opens a new reader, whose caches are freed when it is dropped.
-    open: Box<dyn Fn() -> DatabaseReader + Send>,
+    open_reader: Box<dyn Fn() -> DatabaseReader + Send>,
     /// The archived changes to apply on top of the snapshot, for a point in time.
-    changes: Option<Changes>,
+    archived_changes: Option<Changes>,
     /// The stored snapshot data, used to read its key index.
-    image: Option<SealedImage>,
+    snapshot_data: Option<SealedImage>,
 }
 
 /// A random-access reader over a local file or stored snapshot data.
@@ -390,9 +391,9 @@ impl KeySource {
     pub fn file(path: &Path) -> Result<Self, Error> {
         let file = Arc::new(LocalFile::open(path)?);
         Ok(Self {
-            open: Box::new(move || DatabaseReader(file.clone())),
-            changes: None,
-            image: None,
+            open_reader: Box::new(move || DatabaseReader(file.clone())),
+            archived_changes: None,
+            snapshot_data: None,
         })
     }
 
@@ -404,9 +405,9 @@ impl KeySource {
         let manifest = finder.repository.manifest(finder.cluster, id).await?.manifest;
         let image = finder.repository.open_image(&manifest.image, finder.identities).await?;
         Ok(Self {
-            image: Some(image.clone()),
-            open: Box::new(move || DatabaseReader(Arc::new(image.random()))),
-            changes: None,
+            snapshot_data: Some(image.clone()),
+            open_reader: Box::new(move || DatabaseReader(Arc::new(image.random()))),
+            archived_changes: None,
         })
     }
 
@@ -416,12 +417,12 @@ impl KeySource {
     /// # Errors
     /// Fails in the same cases as [`KeySource::snapshot`].
     pub async fn moment(finder: &Finder<'_>, moment: &FoundMoment) -> Result<Self, Error> {
-        let segments = Mutex::new(finder.segment_rows(moment));
+        let segments = Mutex::new(finder.segment_record_source(moment));
         let source = Arc::new(move |up_to, take: &mut TakeRow<'_>| {
             segments.lock().unwrap_or_else(PoisonError::into_inner).rows(up_to, take)
         });
         let changes = Changes { source, after: moment.base.revision(), up_to: moment.revision };
-        Ok(Self { changes: Some(changes), ..Self::snapshot(finder, &moment.base).await? })
+        Ok(Self { archived_changes: Some(changes), ..Self::snapshot(finder, &moment.base).await? })
     }
 
     /// Computes, for each kind, how restoring `selection` from this source would change the keys in
@@ -441,13 +442,19 @@ impl KeySource {
             let Selection { only_prefixes: only, exclude_prefixes: excluded, .. } = &selection;
             (only.is_empty() || has_any_prefix(only)) && !has_any_prefix(excluded)
         };
-        spawn_blocking(move || Ok(compare(&|| self.rows(), &|| newest.rows(), &is_selected)?))
-            .await?
+        spawn_blocking(move || {
+            Ok(compare(&|| self.open_mvcc_records(), &|| newest.open_mvcc_records(), &is_selected)?)
+        })
+        .await?
     }
 
     /// Opens the MVCC records for scanning. This function blocks.
-    pub(crate) fn rows(&self) -> etcdr_restore_engine::Result<Rows<DatabaseReader>> {
+    pub(crate) fn open_mvcc_records(&self) -> etcdr_restore_engine::Result<Rows<DatabaseReader>> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        Rows::open((self.open)(), self.changes.clone(), cores.min(MAX_WORKERS))
+        Rows::open(
+            (self.open_reader)(),
+            self.archived_changes.clone(),
+            cores.min(MAX_READER_THREADS),
+        )
     }
 }

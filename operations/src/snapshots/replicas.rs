@@ -9,7 +9,7 @@ use crate::Error;
 use crate::archive::Finder;
 use crate::setup::settings::Settings;
 use crate::setup::settings::secondaries::{query_secondaries, unreachable_notice};
-use crate::snapshots::resolve::{Query, Stored, select};
+use crate::snapshots::resolve::{Query, Stored, select_repository};
 
 /// A secondary repository that contains a requested recovery point.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,7 +95,7 @@ pub async fn newest(
     name: &SnapshotName,
     now: DateTime<Utc>,
 ) -> Option<NewestCopy> {
-    let selection = select(settings, Query::new(name, false), now).await;
+    let selection = select_repository(settings, Query::new(name, false), now).await;
     let is_failover = selection.notices.iter().any(|notice| notice.is(NoticeKind::ReplicaFailover));
     Some(NewestCopy { repository: selection.secondary?, first_answers: !is_failover })
 }
@@ -121,7 +121,7 @@ pub async fn snapshots(
     let replies = query_secondaries(settings, |repository| async move {
         let listing = repository.list(cluster).await?;
         let recent = RecentSnapshots::new(&repository, cluster, &listing, now);
-        let newest = first_restorable(&repository, &recent, None).await?;
+        let newest = newest_restorable_snapshot(&repository, &recent, None).await?;
         Ok((listing.ids, newest))
     });
 
@@ -148,7 +148,7 @@ pub async fn newest_restorable(
     now: DateTime<Utc>,
 ) -> Result<Option<Candidate>, Error> {
     let listing = repository.list(cluster).await?;
-    first_restorable(
+    newest_restorable_snapshot(
         repository,
         &RecentSnapshots::new(repository, cluster, &listing, now),
         cluster_id,
@@ -157,12 +157,12 @@ pub async fn newest_restorable(
 }
 
 /// Returns the newest restorable snapshot among the first [`WINDOW`] entries of `recent`.
-async fn first_restorable(
+async fn newest_restorable_snapshot(
     repository: &Repository,
     recent: &RecentSnapshots<'_>,
     cluster_id: Option<ClusterId>,
 ) -> Result<Option<Candidate>, Error> {
-    for id in recent.order().iter().take(WINDOW) {
+    for id in recent.ids_newest_first().iter().take(WINDOW) {
         let Some(snapshot) = recent.load_snapshot(id).await? else { continue };
         let Some(loaded) = &snapshot.loaded else { continue };
         let candidate = snapshot.candidate;

@@ -29,10 +29,10 @@ mod selection;
 pub use access::Keys;
 pub use local::DATABASE;
 pub(crate) use local::{database_path, wal_notices};
-pub(crate) use query::base_warnings;
+pub(crate) use query::base_snapshot_warnings;
 pub use query::{BuildOptions, Query, Stored, StoredSnapshot, find_snapshot};
 pub use selection::Selection;
-pub(crate) use selection::select;
+pub(crate) use selection::select_repository;
 
 /// A recovery point as the user specified it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,7 +88,7 @@ impl OpenRepository {
 
     /// Loads the decryption keys only for a point in time, so that snapshots can be checked without
     /// a key.
-    fn identities_for(&self, query: &Query<'_>) -> Result<Identities, Error> {
+    fn load_identities_for(&self, query: &Query<'_>) -> Result<Identities, Error> {
         if query.is_point_in_time() { self.settings.identities() } else { Ok(Identities::none()) }
     }
 
@@ -129,9 +129,9 @@ pub struct Resolver<'a> {
 }
 
 /// A partly resolved reference, as shared by [`Resolver::find`] and [`Resolver::build`].
-enum Located<P> {
+enum LocatedReference<P> {
     /// The reference is fully resolved.
-    Source(Source<P>),
+    Resolved(Source<P>),
     /// The name must still be looked up in this repository.
     InRepository(Box<OpenRepository>, SnapshotName),
 }
@@ -140,23 +140,23 @@ impl Resolver<'_> {
     /// Selects the repository that has the newest match for a name.
     pub async fn select(&self, name: &SnapshotName) -> Selection {
         match self.scope {
-            Scope::OneRepository => Selection::primary(name),
+            Scope::OneRepository => Selection::primary_repository(name),
             Scope::AllRepositories => {
-                Box::pin(select(self.settings, self.query(name), self.now)).await
+                Box::pin(select_repository(self.settings, self.build_query(name), self.now)).await
             }
         }
     }
 
     /// Resolves a reference without building the database of a point in time.
     pub async fn find(&self, reference: &Reference) -> Resolution<Source<FoundMoment>> {
-        let Resolution { result, secondary, mut notices } = self.locate(reference).await;
+        let Resolution { result, secondary, mut notices } = self.locate_reference(reference).await;
         let lookup = async {
             let (repository, name) = match result? {
-                Located::Source(source) => return Ok(source),
-                Located::InRepository(repository, name) => (repository, name),
+                LocatedReference::Resolved(source) => return Ok(source),
+                LocatedReference::InRepository(repository, name) => (repository, name),
             };
-            let query = self.query(&name);
-            let identities = repository.identities_for(&query)?;
+            let query = self.build_query(&name);
+            let identities = repository.load_identities_for(&query)?;
             let stored = query.find(&repository.finder(&identities), &mut notices).await?;
             Ok(repository.into_source(stored))
         };
@@ -170,14 +170,14 @@ impl Resolver<'_> {
         reference: &Reference,
         options: BuildOptions<'_>,
     ) -> Resolution<Source<BuiltMoment>> {
-        let Resolution { result, secondary, mut notices } = self.locate(reference).await;
+        let Resolution { result, secondary, mut notices } = self.locate_reference(reference).await;
         let built = async {
             let (repository, name) = match result? {
-                Located::Source(source) => return Ok(source),
-                Located::InRepository(repository, name) => (repository, name),
+                LocatedReference::Resolved(source) => return Ok(source),
+                LocatedReference::InRepository(repository, name) => (repository, name),
             };
-            let query = self.query(&name);
-            let identities = repository.identities_for(&query)?;
+            let query = self.build_query(&name);
+            let identities = repository.load_identities_for(&query)?;
             let finder = repository.finder(&identities);
             let stored = query.build(&finder, options, &mut notices).await?;
             Ok(repository.into_source(stored))
@@ -186,33 +186,33 @@ impl Resolver<'_> {
         Resolution { result, secondary, notices }
     }
 
-    fn query<'n>(&self, name: &'n SnapshotName) -> Query<'n> {
+    fn build_query<'n>(&self, name: &'n SnapshotName) -> Query<'n> {
         Query::new(name, self.snapshot_only)
     }
 
     /// Resolves a path or an external snapshot completely. For any other name, opens the repository
     /// to search.
-    async fn locate<P>(&self, reference: &Reference) -> Resolution<Located<P>> {
+    async fn locate_reference<P>(&self, reference: &Reference) -> Resolution<LocatedReference<P>> {
         let name = match reference {
             Reference::Name(name) => name,
             Reference::Path(path) => {
-                let result = Ok(Located::Source(local_source(path)));
+                let result = Ok(LocatedReference::Resolved(local_source(path)));
                 return Resolution { result, secondary: None, notices: Vec::new() };
             }
         };
 
         let Selection { secondary, name, mut notices } = self.select(name).await;
         let result = if self.settings.config.repository.has_files() {
-            let fetched = Box::pin(self.fetch(&name, &mut notices)).await;
-            fetched.map(|file| Located::Source(Source::External(Box::new(file))))
+            let fetched = Box::pin(self.fetch_external_snapshot(&name, &mut notices)).await;
+            fetched.map(|file| LocatedReference::Resolved(Source::External(Box::new(file))))
         } else {
-            let opened = self.open(secondary.as_deref()).await;
-            opened.map(|repository| Located::InRepository(Box::new(repository), name))
+            let opened = self.open_repository(secondary.as_deref()).await;
+            opened.map(|repository| LocatedReference::InRepository(Box::new(repository), name))
         };
         Resolution { result, secondary, notices }
     }
 
-    async fn open(&self, secondary: Option<&str>) -> Result<OpenRepository, Error> {
+    async fn open_repository(&self, secondary: Option<&str>) -> Result<OpenRepository, Error> {
         let settings = match secondary {
             Some(name) => self.settings.at(name)?,
             None => self.settings.clone(),
@@ -222,7 +222,7 @@ impl Resolver<'_> {
     }
 
     /// Downloads the file that a name refers to in a `files+` repository.
-    async fn fetch(
+    async fn fetch_external_snapshot(
         &self,
         name: &SnapshotName,
         notices: &mut Vec<Notice>,

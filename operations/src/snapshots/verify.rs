@@ -26,7 +26,7 @@ use etcdr_schemas::{
 use tokio::task::spawn_blocking;
 
 pub use crate::Error;
-use crate::snapshots::anomalies::{self, Anomaly};
+use crate::snapshots::anomalies::{self, SnapshotAnomaly};
 
 pub use local_results::{remember, verified_snapshots};
 
@@ -38,10 +38,10 @@ mod local_results;
 
 /// The maximum number of threads that check a database. More threads would be limited by memory
 /// bandwidth.
-const MAX_WORKERS: usize = 4;
+const MAX_CHECK_THREADS: usize = 4;
 
 /// The maximum number of unusable deletion log pages that are reported individually.
-const MAX_UNUSABLE_PAGES: usize = 10;
+const MAX_REPORTED_UNUSABLE_PAGES: usize = 10;
 
 /// The advice for a snapshot that is found to be corrupt.
 pub const USE_ANOTHER: &str =
@@ -57,7 +57,7 @@ pub fn use_another() -> Message {
     ]
 }
 
-const fn corruption_kind(code: &'static str) -> FindingKind {
+const fn corruption_finding_kind(code: &'static str) -> FindingKind {
     FindingKind {
         code,
         severity: Severity::Damage,
@@ -67,13 +67,13 @@ const fn corruption_kind(code: &'static str) -> FindingKind {
 }
 
 /// The manifest is unreadable or has an invalid signature.
-pub const MANIFEST_DAMAGED: FindingKind = corruption_kind("manifest.damaged");
+pub const MANIFEST_DAMAGED: FindingKind = corruption_finding_kind("manifest.damaged");
 /// The stored object is missing or does not match the manifest.
-pub const OBJECT_DAMAGED: FindingKind = corruption_kind("object.damaged");
+pub const OBJECT_DAMAGED: FindingKind = corruption_finding_kind("object.damaged");
 /// The snapshot data cannot be decrypted or decompressed, or does not match its checksum.
-pub const CONTENT_DAMAGED: FindingKind = corruption_kind("content.damaged");
+pub const CONTENT_DAMAGED: FindingKind = corruption_finding_kind("content.damaged");
 /// The database in the snapshot cannot be read.
-pub const STRUCTURE_DAMAGED: FindingKind = corruption_kind("structure.damaged");
+pub const STRUCTURE_DAMAGED: FindingKind = corruption_finding_kind("structure.damaged");
 /// The findings whose advice is [`use_another`].
 pub const DAMAGED_KINDS: [FindingKind; 4] =
     [MANIFEST_DAMAGED, OBJECT_DAMAGED, CONTENT_DAMAGED, STRUCTURE_DAMAGED];
@@ -178,7 +178,7 @@ pub async fn snapshot(
     progress: &Arc<dyn Progress>,
     now: DateTime<Utc>,
 ) -> Result<VerifyReport, Error> {
-    let mut verification = Verification::new(id.to_string(), options.into());
+    let mut verification = SnapshotVerification::new(id.to_string(), options.into());
     let loaded = match repository.manifest(cluster, id).await {
         Ok(loaded) => loaded,
         Err(error) => {
@@ -187,15 +187,15 @@ pub async fn snapshot(
         }
     };
 
-    let mut findings = chain_findings(repository.chain(&loaded).await?, id);
+    let mut findings = manifest_chain_findings(repository.chain(&loaded).await?, id);
     let listing = repository.list(cluster).await?;
-    let anomalies = anomalies::detect(repository, &listing, &loaded.manifest, now).await;
+    let anomalies = anomalies::detect_anomalies(repository, &listing, &loaded.manifest, now).await;
     findings.extend(anomalies.iter().filter_map(|anomaly| {
         let kind = match anomaly {
-            Anomaly::Suspect(_) => SUSPECT,
-            Anomaly::RevisionDecreased { .. } => REVISION_BACK,
+            SnapshotAnomaly::MarkedSuspect(_) => SUSPECT,
+            SnapshotAnomaly::RevisionDecreased { .. } => REVISION_BACK,
             // This anomaly is reported during a restore instead.
-            Anomaly::StartedEmpty { .. } => return None,
+            SnapshotAnomaly::ClusterStartedEmpty { .. } => return None,
         };
         Some(kind.at(id.to_string(), anomaly.to_string()))
     }));
@@ -226,7 +226,7 @@ pub async fn image(
     identities: &Identities,
     progress: &Arc<dyn Progress>,
 ) -> (VerifyReport, Result<(), Error>) {
-    let mut verification = Verification::new(manifest.id.to_string(), options.into());
+    let mut verification = SnapshotVerification::new(manifest.id.to_string(), options.into());
     verification.record_level(Level::Manifest, Vec::new());
     let outcome =
         verify_data_levels(repository, manifest, identities, &mut verification, progress).await;
@@ -238,18 +238,25 @@ async fn verify_data_levels(
     repository: &Repository,
     manifest: &Manifest,
     identities: &Identities,
-    verification: &mut Verification,
+    verification: &mut SnapshotVerification,
     progress: &Arc<dyn Progress>,
 ) -> Result<(), Error> {
     let image = &manifest.image;
     verification.report.plain_size = Some(image.plain_size);
-    if !verification.should_run(Level::Object) {
+    if !verification.should_run_level(Level::Object) {
         return Ok(());
     }
 
     let mut content_pass = None;
-    if verification.should_run(Level::Content) {
-        match read_content(repository, manifest, identities, verification.options(), progress).await
+    if verification.should_run_level(Level::Content) {
+        match read_snapshot_content(
+            repository,
+            manifest,
+            identities,
+            verification.options(),
+            progress,
+        )
+        .await
         {
             Err(error) if !matches!(error.exit_code(), ExitCode::Damaged | ExitCode::Key) => {
                 return Err(error);
@@ -263,18 +270,22 @@ async fn verify_data_levels(
     let is_object_verified =
         matches!(&content_pass, Some(Ok(pass)) if pass.content.sha256.is_some());
     verify_object_level(repository, manifest, is_object_verified, verification, progress).await?;
-    let ContentPass { sealed, content, examined } = match content_pass
-        .filter(|_| verification.should_run(Level::Content))
-    {
-        None => return Ok(()),
-        Some(Ok(pass)) => pass,
-        Some(Err(error)) => {
-            return verification.record_error(CONTENT_DAMAGED, Level::Content, &image.key, error);
-        }
-    };
+    let SnapshotReadResult { snapshot_data: sealed, content, database_verdict: examined } =
+        match content_pass.filter(|_| verification.should_run_level(Level::Content)) {
+            None => return Ok(()),
+            Some(Ok(pass)) => pass,
+            Some(Err(error)) => {
+                return verification.record_error(
+                    CONTENT_DAMAGED,
+                    Level::Content,
+                    &image.key,
+                    error,
+                );
+            }
+        };
     verification.record_level(Level::Content, content.findings);
 
-    if verification.should_run(Level::Structure) {
+    if verification.should_run_level(Level::Structure) {
         let reader = sealed.random();
         let progress = Arc::clone(progress);
         let options = verification.options();
@@ -292,7 +303,7 @@ async fn verify_object_level(
     repository: &Repository,
     manifest: &Manifest,
     is_object_verified: bool,
-    verification: &mut Verification,
+    verification: &mut SnapshotVerification,
     progress: &Arc<dyn Progress>,
 ) -> Result<(), Error> {
     let image = &manifest.image;
@@ -326,7 +337,7 @@ async fn verify_object_level(
     Ok(())
 }
 
-fn chain_findings(chain: Chain, id: &SnapshotId) -> Vec<Finding> {
+fn manifest_chain_findings(chain: Chain, id: &SnapshotId) -> Vec<Finding> {
     match chain {
         Chain::First | Chain::Follows(_) | Chain::Pruned(_) => Vec::new(),
         Chain::Broken { unusable_pages } => {
@@ -334,7 +345,10 @@ fn chain_findings(chain: Chain, id: &SnapshotId) -> Vec<Finding> {
                 deletion log does not account for it";
             let mut findings = vec![CHAIN_BROKEN.at(id.to_string(), message)];
             findings.extend(
-                unusable_pages.into_iter().take(MAX_UNUSABLE_PAGES).map(unusable_page_finding),
+                unusable_pages
+                    .into_iter()
+                    .take(MAX_REPORTED_UNUSABLE_PAGES)
+                    .map(deletion_log_page_finding),
             );
             findings
         }
@@ -342,27 +356,27 @@ fn chain_findings(chain: Chain, id: &SnapshotId) -> Vec<Finding> {
 }
 
 /// Creates the finding for an unusable page of the deletion log.
-pub(crate) fn unusable_page_finding(page: Unusable) -> Finding {
+pub(crate) fn deletion_log_page_finding(page: Unusable) -> Finding {
     let reason: String = page.reason.chars().take(400).collect();
     LEDGER_UNREADABLE.at(page.key, reason)
 }
 
 /// The results of one sequential pass over snapshot data.
-struct ContentPass {
-    sealed: SealedImage,
+struct SnapshotReadResult {
+    snapshot_data: SealedImage,
     content: Content,
     /// The results of the higher levels, if the same pass showed that the structure is intact.
-    examined: Option<DatabaseVerdict>,
+    database_verdict: Option<DatabaseVerdict>,
 }
 
 /// Decrypts, decompresses and hashes the snapshot data, normally in a single pass.
-async fn read_content(
+async fn read_snapshot_content(
     repository: &Repository,
     manifest: &Manifest,
     identities: &Identities,
     VerifyOptions { level, scratch_dir }: VerifyOptions,
     progress: &Arc<dyn Progress>,
-) -> Result<ContentPass, Error> {
+) -> Result<SnapshotReadResult, Error> {
     let image = &manifest.image;
     let manifest = manifest.clone();
     let sealed = repository.open_image(image, identities).await?;
@@ -380,7 +394,7 @@ async fn read_content(
                 by_reader,
                 &sealed.random(),
                 Some(&manifest),
-                worker_count().into(),
+                check_thread_count().into(),
                 scratch_dir.as_deref(),
                 &*progress,
             )?,
@@ -403,13 +417,13 @@ async fn read_content(
         if content.findings.is_empty() && !has_digest {
             content = engine::content(sealed.chunks(), expected(HashVerifier::Here), &*progress)?;
         }
-        Ok(ContentPass { sealed, content, examined })
+        Ok(SnapshotReadResult { snapshot_data: sealed, content, database_verdict: examined })
     };
     spawn_blocking(read).await?
 }
 
-fn worker_count() -> usize {
-    thread::available_parallelism().map_or(1, usize::from).min(MAX_WORKERS)
+fn check_thread_count() -> usize {
+    thread::available_parallelism().map_or(1, usize::from).min(MAX_CHECK_THREADS)
 }
 
 /// Runs level `structure` and, if requested, level `semantic` on a database.
@@ -419,7 +433,7 @@ fn check_database(
     manifest: Option<&Manifest>,
     progress: &dyn Progress,
 ) -> etcdr_restore_engine::Result<DatabaseVerdict> {
-    let workers = worker_count();
+    let workers = check_thread_count();
     if options.level >= Level::Semantic {
         let budget = ScanBudget { table: semantic::MAX_KEY_TABLE_BYTES, ..workers.into() };
         let scratch_dir = options.scratch_dir.as_deref();
@@ -445,7 +459,7 @@ pub async fn file(
     let subject = path.display().to_string();
     let mut options = options.into();
     options.level = options.level.max(Level::Content);
-    let mut verification = Verification::new(subject.clone(), options.clone());
+    let mut verification = SnapshotVerification::new(subject.clone(), options.clone());
 
     // Check the database of a plain file while its bytes are hashed, because both tasks mostly wait
     // for the same pages.
@@ -470,11 +484,11 @@ pub async fn file(
         Some(examined) => {
             // If the content is corrupt, the findings about the database are meaningless.
             let examined = examined.await?;
-            if verification.should_run(Level::Structure) {
+            if verification.should_run_level(Level::Structure) {
                 verification.record_database_levels(examined, &subject)?;
             }
         }
-        None if verification.should_run(Level::Structure) => {
+        None if verification.should_run_level(Level::Structure) => {
             return Err(Error::Packed { file: subject });
         }
         None => {}
@@ -498,12 +512,12 @@ pub fn verdict<E: Diagnose + ?Sized>(findings: &[Finding], result: Result<(), &E
 }
 
 /// A verification in progress, which accumulates the report level by level.
-struct Verification {
+struct SnapshotVerification {
     report: VerifyReport,
     scratch_dir: Option<PathBuf>,
 }
 
-impl Verification {
+impl SnapshotVerification {
     fn new(subject: String, VerifyOptions { level, scratch_dir }: VerifyOptions) -> Self {
         Self {
             scratch_dir,
@@ -525,7 +539,7 @@ impl Verification {
     }
 
     /// Returns `true` if `level` was requested and all earlier levels passed.
-    fn should_run(&self, level: Level) -> bool {
+    fn should_run_level(&self, level: Level) -> bool {
         self.report.ok && level <= self.report.level
     }
 
@@ -552,7 +566,7 @@ impl Verification {
         };
         self.report.revision = structure.facts.map(|facts| facts.revision);
         self.record_level(Level::Structure, structure.findings);
-        if let Some(semantic) = semantic.filter(|_| self.should_run(Level::Semantic)) {
+        if let Some(semantic) = semantic.filter(|_| self.should_run_level(Level::Semantic)) {
             self.record_level(Level::Semantic, semantic.findings);
             self.report.contents = semantic.contents;
         }

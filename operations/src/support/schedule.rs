@@ -15,12 +15,12 @@ use etcdr_schemas::config::{AgreementConfig, Config, Problem, ScheduleConfig};
 use etcdr_schemas::units::{Span, UnitError};
 use etcdr_schemas::{ClusterName, Sha256Digest, Zone};
 
-use calendar::Calendar;
+use calendar::CronCalendar;
 
 mod calendar;
 
 /// The maximum period of an `@every` schedule.
-const MAX_PERIOD: Duration = Duration::from_secs(366 * 86_400);
+const MAX_SCHEDULE_PERIOD: Duration = Duration::from_secs(366 * 86_400);
 
 /// The years for which ticks are computed. Beyond them, chrono's arithmetic approaches its limits.
 const SUPPORTED_YEARS: std::ops::Range<i32> = 1970..9000;
@@ -32,7 +32,7 @@ pub struct Schedule {
     cluster: ClusterName,
     recurrence: Recurrence,
     /// The upper bound of a delay that is fixed for each cluster name.
-    splay: Duration,
+    max_cluster_delay: Duration,
     /// The upper bound of a delay that varies from tick to tick.
     jitter: Duration,
 }
@@ -44,7 +44,7 @@ enum Recurrence {
     /// them regardless of when they started.
     Every(i64),
     /// A cron expression in a time zone.
-    Calendar(Box<Calendar>),
+    Calendar(Box<CronCalendar>),
 }
 
 impl Schedule {
@@ -54,7 +54,7 @@ impl Schedule {
     /// Fails if the cron expression or the time zone is invalid.
     pub fn parse(config: &ScheduleConfig, cluster: &ClusterName) -> Result<Self, ScheduleError> {
         let plain = Self::plain(&config.name, &config.cron, &config.time_zone, cluster)?;
-        Ok(Self { splay: config.splay.0, jitter: config.jitter.0, ..plain })
+        Ok(Self { max_cluster_delay: config.splay.0, jitter: config.jitter.0, ..plain })
     }
 
     /// Parses a schedule without splay or jitter, as used for pruning, defragmentation and
@@ -68,12 +68,12 @@ impl Schedule {
         time_zone: &str,
         cluster: &ClusterName,
     ) -> Result<Self, ScheduleError> {
-        let recurrence = parse_recurrence(cron, parse_zone(time_zone)?)?;
+        let recurrence = parse_recurrence(cron, parse_time_zone(time_zone)?)?;
         Ok(Self {
             name: name.to_owned(),
             cluster: cluster.clone(),
             recurrence,
-            splay: Duration::ZERO,
+            max_cluster_delay: Duration::ZERO,
             jitter: Duration::ZERO,
         })
     }
@@ -97,7 +97,7 @@ impl Schedule {
                 let elapsed_periods = after.timestamp().div_euclid(*period);
                 DateTime::from_timestamp(elapsed_periods.checked_add(1)?.checked_mul(*period)?, 0)
             }
-            Recurrence::Calendar(calendar) => calendar.next_after(after),
+            Recurrence::Calendar(calendar) => calendar.next_run_after(after),
         }
     }
 
@@ -114,7 +114,7 @@ impl Schedule {
                 let elapsed_periods = now.timestamp().div_euclid(*period);
                 DateTime::from_timestamp(elapsed_periods.checked_mul(*period)?, 0)
             }
-            Recurrence::Calendar(calendar) => calendar.last_at_or_before(now),
+            Recurrence::Calendar(calendar) => calendar.last_run_at_or_before(now),
         }
     }
 
@@ -123,7 +123,7 @@ impl Schedule {
     /// time.
     #[must_use]
     pub fn fires_at(&self, tick: DateTime<Utc>) -> DateTime<Utc> {
-        let splay = deterministic_delay(self.splay, &[self.cluster.as_str()]);
+        let splay = deterministic_delay(self.max_cluster_delay, &[self.cluster.as_str()]);
         let timestamp = tick.timestamp().to_string();
         let jitter =
             deterministic_delay(self.jitter, &[self.cluster.as_str(), &self.name, &timestamp]);
@@ -134,7 +134,7 @@ impl Schedule {
 }
 
 /// The number of consecutive ticks to sample when searching for the shortest interval.
-const SAMPLED_TICKS: usize = 200;
+const SAMPLED_RUN_TIMES: usize = 200;
 
 impl Recurrence {
     /// Returns the shortest interval between consecutive ticks, or `None` if there are fewer than
@@ -146,9 +146,9 @@ impl Recurrence {
         };
 
         // The start is arbitrary but fixed, so that the result does not depend on the current time.
-        let first = calendar.next_after(DateTime::from_timestamp(1_700_000_000, 0)?)?;
-        let ticks = std::iter::successors(Some(first), |tick| calendar.next_after(*tick));
-        let ticks: Vec<_> = ticks.take(SAMPLED_TICKS).collect();
+        let first = calendar.next_run_after(DateTime::from_timestamp(1_700_000_000, 0)?)?;
+        let ticks = std::iter::successors(Some(first), |tick| calendar.next_run_after(*tick));
+        let ticks: Vec<_> = ticks.take(SAMPLED_RUN_TIMES).collect();
 
         let gaps = ticks.windows(2).filter_map(|pair| match pair {
             [tick, next] => (*next - *tick).to_std().ok(),
@@ -161,7 +161,8 @@ impl Recurrence {
 /// Returns an error message if the jitter exceeds the shortest interval between ticks. A tick that
 /// fires after the next one is due would never run.
 fn check_jitter(config: &ScheduleConfig) -> Option<String> {
-    let recurrence = parse_recurrence(&config.cron, parse_zone(&config.time_zone).ok()?).ok()?;
+    let recurrence =
+        parse_recurrence(&config.cron, parse_time_zone(&config.time_zone).ok()?).ok()?;
     let shortest_interval = recurrence.shortest_interval()?;
 
     (config.jitter.0 > shortest_interval).then(|| {
@@ -188,7 +189,7 @@ fn deterministic_delay(max: Duration, seeds: &[&str]) -> Duration {
     Duration::from_millis(hash % max_millis)
 }
 
-fn parse_zone(name: &str) -> Result<Zone, ScheduleError> {
+fn parse_time_zone(name: &str) -> Result<Zone, ScheduleError> {
     name.parse().map_err(|_| ScheduleError::Zone(name.to_owned()))
 }
 
@@ -205,20 +206,20 @@ fn parse_recurrence(cron: &str, zone: Zone) -> Result<Recurrence, ScheduleError>
     };
 
     if let Some(period) = expression.strip_prefix("@every") {
-        return parse_period(period).map(Recurrence::Every);
+        return parse_period_seconds(period).map(Recurrence::Every);
     }
     if expression.starts_with('@') {
         return Err(ScheduleError::Short(expression.to_owned()));
     }
-    Ok(Recurrence::Calendar(Box::new(Calendar::new(parse_fields(expression)?, zone)?)))
+    Ok(Recurrence::Calendar(Box::new(CronCalendar::new(parse_cron_fields(expression)?, zone)?)))
 }
 
 /// Parses the duration after `@every`, and returns it in seconds.
-fn parse_period(text: &str) -> Result<i64, ScheduleError> {
+fn parse_period_seconds(text: &str) -> Result<i64, ScheduleError> {
     let Span(period) = text.parse()?;
     let is_whole_seconds = period.subsec_nanos() == 0 && !period.is_zero();
     match i64::try_from(period.as_secs()) {
-        Ok(seconds) if is_whole_seconds && period <= MAX_PERIOD => Ok(seconds),
+        Ok(seconds) if is_whole_seconds && period <= MAX_SCHEDULE_PERIOD => Ok(seconds),
         _ => Err(ScheduleError::Period),
     }
 }
@@ -240,7 +241,7 @@ pub fn in_window(config: &AgreementConfig, now: DateTime<Utc>) -> bool {
 pub fn check(config: &Config) -> Vec<Problem> {
     let mut problems = Vec::new();
     let mut check_section = |path: &str, cron: Option<&str>, time_zone: &str| {
-        if let Err(error) = parse_zone(time_zone) {
+        if let Err(error) = parse_time_zone(time_zone) {
             problems.push(Problem::new(format!("{path}.time_zone"), error.to_string()));
         }
         if let Some(Err(error)) = cron.map(|cron| parse_recurrence(cron, Zone::UTC)) {
@@ -264,7 +265,7 @@ pub fn check(config: &Config) -> Vec<Problem> {
     }
 
     let AgreementConfig { window, time_zone, .. } = &config.agreement;
-    if let Err(error) = parse_zone(time_zone) {
+    if let Err(error) = parse_time_zone(time_zone) {
         problems.push(Problem::new("agreement.time_zone", error.to_string()));
     }
     if let Some(Err(error)) = window.as_deref().map(|window| parse_recurrence(window, Zone::UTC)) {
@@ -293,13 +294,13 @@ struct CronFields {
     weekdays: u64,
     /// Whether a date needs to match only one of the day of month and the day of week. As in Vixie
     /// cron, this applies if both fields are restricted, meaning that neither starts with `*`.
-    matches_either_day: bool,
+    matches_day_or_weekday: bool,
 }
 
 /// Parses a five-field cron expression. The `cron` crate parses every field except the day of week,
 /// which that crate numbers from 1 instead of the usual 0.
-fn parse_fields(text: &str) -> Result<CronFields, ScheduleError> {
-    if text.len() > MAX_EXPRESSION_BYTES {
+fn parse_cron_fields(text: &str) -> Result<CronFields, ScheduleError> {
+    if text.len() > MAX_CRON_EXPRESSION_BYTES {
         return Err(ScheduleError::TooLong);
     }
 
@@ -308,16 +309,16 @@ fn parse_fields(text: &str) -> Result<CronFields, ScheduleError> {
         return Err(ScheduleError::Fields { text: text.to_owned(), count: fields.len() });
     };
 
-    validate_field("minute", minute, false)?;
-    validate_field("hour", hour, false)?;
-    validate_field("day of month", day, false)?;
-    validate_field("month", month, true)?;
-    validate_field("day of week", weekday, true)?;
+    validate_cron_field("minute", minute, false)?;
+    validate_cron_field("hour", hour, false)?;
+    validate_cron_field("day of month", day, false)?;
+    validate_cron_field("month", month, true)?;
+    validate_cron_field("day of week", weekday, true)?;
 
     let with_seconds = format!("0 {minute} {hour} {day} {month} *");
     let parsed = cron::Schedule::from_str(&with_seconds).map_err(|error| ScheduleError::Cron {
         text: text.to_owned(),
-        reason: summarize_error(&error),
+        reason: summarize_cron_error(&error),
     })?;
     Ok(CronFields {
         minutes: to_bit_set(parsed.minutes()),
@@ -325,7 +326,7 @@ fn parse_fields(text: &str) -> Result<CronFields, ScheduleError> {
         days: to_bit_set(parsed.days_of_month()),
         months: to_bit_set(parsed.months()),
         weekdays: parse_weekdays(weekday)?,
-        matches_either_day: !day.starts_with('*') && !weekday.starts_with('*'),
+        matches_day_or_weekday: !day.starts_with('*') && !weekday.starts_with('*'),
     })
 }
 
@@ -335,7 +336,7 @@ fn to_bit_set(unit: &impl TimeUnitSpec) -> u64 {
 
 /// Rejects unsupported syntax in one field, with a specific error for the extensions of other cron
 /// implementations. `allows_names` permits letters, for month and weekday names.
-fn validate_field(
+fn validate_cron_field(
     name: &'static str,
     field: &str,
     allows_names: bool,
@@ -369,7 +370,7 @@ fn validate_field(
 
 /// Returns the last non-empty line of a `cron` crate error. The preceding lines only illustrate the
 /// position of the error.
-fn summarize_error(error: &cron::error::Error) -> String {
+fn summarize_cron_error(error: &cron::error::Error) -> String {
     let text = error.to_string();
     let message = text.lines().rfind(|line| !line.trim().is_empty()).unwrap_or_default();
     message.trim().chars().take(120).collect()
@@ -426,7 +427,7 @@ fn parse_weekday(text: &str) -> Option<u32> {
 // Errors.
 
 /// The maximum length of a cron expression.
-const MAX_EXPRESSION_BYTES: usize = 256;
+const MAX_CRON_EXPRESSION_BYTES: usize = 256;
 
 /// An error in the cron expression or the time zone of a schedule.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -447,7 +448,7 @@ pub enum ScheduleError {
     #[error("the @every interval must be in whole seconds, between 1s and one year")]
     Period,
     /// The expression is too long.
-    #[error("the cron expression is longer than {} characters", MAX_EXPRESSION_BYTES)]
+    #[error("the cron expression is longer than {} characters", MAX_CRON_EXPRESSION_BYTES)]
     TooLong,
     /// The expression does not have exactly five fields.
     #[error(

@@ -12,33 +12,33 @@ use tokio::sync::watch;
 /// A shared cancellation flag. A signal handler raises it, and blocking work checks it between
 /// chunks.
 #[derive(Debug, Clone, Default)]
-pub struct StopFlag(Arc<StopState>);
+pub struct StopFlag(Arc<StopFlagState>);
 
 /// The state shared by all clones of a [`StopFlag`].
 #[derive(Debug, Default)]
-struct StopState {
-    raised: AtomicBool,
+struct StopFlagState {
+    is_stop_requested: AtomicBool,
     /// The time that the command gets to shut down gracefully, in milliseconds. If 0, the command
     /// is dropped immediately.
-    grace_millis: AtomicU64,
+    grace_period_millis: AtomicU64,
     /// A channel whose value becomes `true` when the flag is raised.
     stop_sender: watch::Sender<bool>,
     /// The number of SIGHUP signals received. SIGHUP does not stop a command that subscribes to
     /// this channel.
-    hangups: watch::Sender<u64>,
+    sighup_count: watch::Sender<u64>,
 }
 
 impl StopFlag {
     /// Raises the flag, which asks all work to stop.
     pub fn raise(&self) {
-        self.0.raised.store(true, Ordering::Relaxed);
+        self.0.is_stop_requested.store(true, Ordering::Relaxed);
         self.0.stop_sender.send_replace(true);
     }
 
     /// Returns `true` if the flag has been raised.
     #[must_use]
     pub fn is_raised(&self) -> bool {
-        self.0.raised.load(Ordering::Relaxed)
+        self.0.is_stop_requested.load(Ordering::Relaxed)
     }
 
     /// Waits until the flag is raised. This future yields once first, so that work polled alongside
@@ -57,29 +57,29 @@ impl StopFlag {
         let millis = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
         // Keep the longest period, because a command whose parts stop in sequence requests enough
         // time for all of them.
-        self.0.grace_millis.fetch_max(millis, Ordering::Relaxed);
+        self.0.grace_period_millis.fetch_max(millis, Ordering::Relaxed);
         self.0.stop_sender.subscribe()
     }
 
     /// Returns the longest requested grace period, or `None` if none was requested.
     #[must_use]
     pub fn grace(&self) -> Option<Duration> {
-        let millis = self.0.grace_millis.load(Ordering::Relaxed);
+        let millis = self.0.grace_period_millis.load(Ordering::Relaxed);
         (millis > 0).then(|| Duration::from_millis(millis))
     }
 
     /// Subscribes to SIGHUP. While the receiver exists, SIGHUP does not stop the command.
     #[must_use]
     pub fn hangups(&self) -> watch::Receiver<u64> {
-        self.0.hangups.subscribe()
+        self.0.sighup_count.subscribe()
     }
 
     /// Delivers a SIGHUP to the subscribers. Returns `false` if there are none, in which case the
     /// caller should stop the command.
     #[must_use]
     pub fn hang_up(&self) -> bool {
-        self.0.hangups.send_modify(|count| *count += 1);
-        self.0.hangups.receiver_count() > 0
+        self.0.sighup_count.send_modify(|count| *count += 1);
+        self.0.sighup_count.receiver_count() > 0
     }
 
     /// Wraps an iterator so that it yields an [`Interrupted`] error once the flag is raised, which

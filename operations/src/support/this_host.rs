@@ -19,8 +19,8 @@ pub fn has_url(host_name: &str, url: &str) -> bool {
 /// tries to bind it. Returns `false` on a system that allows binding any address.
 fn has_address(address: IpAddr) -> bool {
     /// An address that is reserved for documentation.
-    const UNASSIGNED: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+    const UNASSIGNED_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
     let can_bind = |address: IpAddr| UdpSocket::bind((address, 0)).is_ok();
-    can_bind(address) && !can_bind(UNASSIGNED)
+    can_bind(address) && !can_bind(UNASSIGNED_ADDRESS)
 }

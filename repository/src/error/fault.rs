@@ -8,7 +8,7 @@ use StoreFault::*;
 
 use etcdr_schemas::{Message, Subcommand, message};
 
-use super::response::ErrorResponse;
+use super::response::StoreErrorResponse;
 
 /// The cause of a storage backend error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,7 +86,7 @@ pub enum StoreFault {
 pub(crate) struct RequestTimeout(pub(crate) Duration);
 
 /// The path at which the S3 client requests an instance metadata token if no credentials are set.
-const METADATA_TOKEN_PATH: &str = "/latest/api/token";
+const IMDS_TOKEN_PATH: &str = "/latest/api/token";
 
 impl StoreFault {
     /// Returns `true` if the fault is transient, so that a retry may succeed.
@@ -116,7 +116,7 @@ impl StoreFault {
     }
 
     /// Classifies an error response. Returns `None` if its error code is unknown.
-    pub(crate) fn from_response(response: &ErrorResponse) -> Option<Self> {
+    pub(crate) fn from_response(response: &StoreErrorResponse) -> Option<Self> {
         classify_response(response)
     }
 
@@ -130,19 +130,21 @@ impl StoreFault {
         texts
             .iter()
             .rev()
-            .find_map(|text| classify_response(&ErrorResponse::find_in_text(text)?))
-            .or_else(|| classify_metadata_failure(&texts))
+            .find_map(|text| classify_response(&StoreErrorResponse::find_in_text(text)?))
+            .or_else(|| classify_imds_token_failure(&texts))
             .or_else(|| {
                 causes
                     .iter()
                     .find_map(|cause| classify_io_error(*cause, is_hard_link_failure(&texts)))
             })
             .or_else(|| classify_error_kind(error))
-            .or_else(|| texts.iter().find_map(|text| classify_status(parse_status(text)?)))
+            .or_else(|| {
+                texts.iter().find_map(|text| classify_http_status(parse_http_status(text)?))
+            })
             .or_else(|| {
                 causes.iter().any(|cause| cause.is::<RequestTimeout>()).then_some(Unanswered)
             })
-            .or_else(|| texts.iter().find_map(|text| classify_message(text)))
+            .or_else(|| texts.iter().find_map(|text| classify_error_message(text)))
             .unwrap_or(Self::Unavailable)
     }
 }
@@ -154,15 +156,15 @@ impl std::fmt::Display for StoreFault {
 }
 
 /// The maximum number of errors that are examined in a chain of causes.
-const MAX_CAUSES: usize = 12;
+const MAX_ERROR_CHAIN_LEN: usize = 12;
 
-/// Returns `error` followed by its causes, up to [`MAX_CAUSES`] errors in total.
+/// Returns `error` followed by its causes, up to [`MAX_ERROR_CHAIN_LEN`] errors in total.
 pub(super) fn error_chain<'a>(
     error: &'a (dyn StdError + 'static),
 ) -> Vec<&'a (dyn StdError + 'static)> {
     let mut chain = Vec::new();
     let mut next = Some(error);
-    while let Some(error) = next.filter(|_| chain.len() < MAX_CAUSES) {
+    while let Some(error) = next.filter(|_| chain.len() < MAX_ERROR_CHAIN_LEN) {
         chain.push(error);
         next = error.source();
     }
@@ -183,16 +185,14 @@ fn classify_io_error(cause: &(dyn StdError + 'static), is_linking: bool) -> Opti
     /// `EPERM`, which link(2) returns on a file system without hard links
     /// (<https://man7.org/linux/man-pages/man2/link.2.html>). Other calls return it in an immutable
     /// directory.
-    const NOT_PERMITTED: i32 = 1;
+    const EPERM: i32 = 1;
     use io::ErrorKind as Kind;
 
     let error = cause.downcast_ref::<io::Error>()?;
     Some(match error.kind() {
         Kind::StorageFull | Kind::QuotaExceeded | Kind::FileTooLarge => Full,
         Kind::ReadOnlyFilesystem => ReadOnly,
-        Kind::PermissionDenied if is_linking && error.raw_os_error() == Some(NOT_PERMITTED) => {
-            NoLinks
-        }
+        Kind::PermissionDenied if is_linking && error.raw_os_error() == Some(EPERM) => NoLinks,
         Kind::Unsupported | Kind::TooManyLinks | Kind::CrossesDevices => NoLinks,
         Kind::PermissionDenied => NotPermitted,
         Kind::StaleNetworkFileHandle => Stale,
@@ -220,8 +220,8 @@ fn classify_error_kind(error: &object_store::Error) -> Option<StoreFault> {
     })
 }
 
-/// Classifies an HTTP status, for a response whose error code is not in [`CODES_BY_FAULT`].
-const fn classify_status(status: u16) -> Option<StoreFault> {
+/// Classifies an HTTP status, for a response whose error code is not in [`ERROR_CODES_BY_FAULT`].
+const fn classify_http_status(status: u16) -> Option<StoreFault> {
     Some(match status {
         300..=399 => Region,
         401 => Credentials,
@@ -239,7 +239,7 @@ const fn classify_status(status: u16) -> Option<StoreFault> {
 }
 
 /// Classifies an error that can only be recognized by its message, such as a transport error.
-fn classify_message(text: &str) -> Option<StoreFault> {
+fn classify_error_message(text: &str) -> Option<StoreFault> {
     let phrases = [
         // The response to an S3 bulk delete has a separate error code for each object.
         ("(code: AccessDenied)", Denied),
@@ -265,14 +265,14 @@ fn classify_message(text: &str) -> Option<StoreFault> {
 }
 
 /// Extracts the HTTP status from object_store's message for a failed request.
-fn parse_status(text: &str) -> Option<u16> {
+fn parse_http_status(text: &str) -> Option<u16> {
     let (_, rest) = text.split_once("non-2xx status code: ")?;
     rest.get(..3)?.parse().ok()
 }
 
 /// Classifies a failed request for an instance metadata token as missing credentials.
-fn classify_metadata_failure(texts: &[String]) -> Option<StoreFault> {
-    texts.iter().any(|text| text.contains(METADATA_TOKEN_PATH)).then_some(NoCredentials)
+fn classify_imds_token_failure(texts: &[String]) -> Option<StoreFault> {
+    texts.iter().any(|text| text.contains(IMDS_TOKEN_PATH)).then_some(NoCredentials)
 }
 
 // The mapping from error codes to faults. One table covers all backends.
@@ -284,7 +284,7 @@ fn classify_metadata_failure(texts: &[String]) -> Option<StoreFault> {
 
 /// The error codes for each fault. For ambiguous codes, [`classify_response`] also reads the
 /// message.
-const CODES_BY_FAULT: &[(StoreFault, &[&str])] = &[
+const ERROR_CODES_BY_FAULT: &[(StoreFault, &[&str])] = &[
     (Clock, &["RequestTimeTooSkewed", "RequestExpired", "RequestInTheFuture"]),
     (
         Region,
@@ -494,10 +494,12 @@ const CODES_BY_FAULT: &[(StoreFault, &[&str])] = &[
 ];
 
 /// Classifies an error response by its code and message. Returns `None` if the code is unknown.
-fn classify_response(response: &ErrorResponse) -> Option<StoreFault> {
+fn classify_response(response: &StoreErrorResponse) -> Option<StoreFault> {
     let code = response.code.as_str();
-    let fault_by_code =
-        CODES_BY_FAULT.iter().find(|(_, codes)| codes.contains(&code)).map(|(fault, _)| *fault);
+    let fault_by_code = ERROR_CODES_BY_FAULT
+        .iter()
+        .find(|(_, codes)| codes.contains(&code))
+        .map(|(fault, _)| *fault);
     let message = response.message.to_ascii_lowercase();
     let mentions = |phrases: &[&str]| phrases.iter().any(|phrase| message.contains(phrase));
     let mentions_checksum = mentions(&["checksum", "content-md5", "x-amz-sdk"]);
@@ -526,111 +528,111 @@ fn classify_response(response: &ErrorResponse) -> Option<StoreFault> {
 // The description, retry behavior and advice for each fault.
 
 /// The user-facing description of a fault, whether it is transient, and the advice for it.
-pub(in crate::error) struct FaultInfo {
+pub(in crate::error) struct StoreFaultInfo {
     pub(in crate::error) description: &'static str,
     pub(in crate::error) is_transient: bool,
-    advice: Advice,
+    advice: FaultAdvice,
 }
 
 /// The advice for a fault: plain text, or a function that builds a message with an etcdr command.
-enum Advice {
+enum FaultAdvice {
     Text(&'static str),
     WithCommand(fn() -> Message),
 }
 
-impl FaultInfo {
+impl StoreFaultInfo {
     pub(in crate::error) fn advice(&self) -> Message {
         match self.advice {
-            Advice::Text(text) => text.into(),
-            Advice::WithCommand(build) => build(),
+            FaultAdvice::Text(text) => text.into(),
+            FaultAdvice::WithCommand(build) => build(),
         }
     }
 }
 
-const fn permanent(description: &'static str, advice: &'static str) -> FaultInfo {
-    FaultInfo { description, is_transient: false, advice: Advice::Text(advice) }
+const fn permanent_fault(description: &'static str, advice: &'static str) -> StoreFaultInfo {
+    StoreFaultInfo { description, is_transient: false, advice: FaultAdvice::Text(advice) }
 }
 
-const fn transient(description: &'static str, advice: &'static str) -> FaultInfo {
-    FaultInfo { description, is_transient: true, advice: Advice::Text(advice) }
+const fn transient_fault(description: &'static str, advice: &'static str) -> StoreFaultInfo {
+    StoreFaultInfo { description, is_transient: true, advice: FaultAdvice::Text(advice) }
 }
 
-const MISSING_INFO: FaultInfo =
-    permanent("not found", "Check the bucket, the prefix and the region.");
-const NO_BUCKET_INFO: FaultInfo = permanent(
+const NOT_FOUND_FAULT: StoreFaultInfo =
+    permanent_fault("not found", "Check the bucket, the prefix and the region.");
+const NO_BUCKET_FAULT: StoreFaultInfo = permanent_fault(
     "the bucket does not exist",
     "Check the bucket name, region and endpoint. etcdr does not create buckets; create one with \
      your storage provider's tools.",
 );
-const DENIED_INFO: FaultInfo = permanent(
+const ACCESS_DENIED_FAULT: StoreFaultInfo = permanent_fault(
     "permission denied",
     "Check the permissions of the credentials: they must allow access to this bucket and prefix. \
      The required permissions are listed in docs/how-to/save-to-s3.md.",
 );
-const NOT_PERMITTED_INFO: FaultInfo = permanent(
+const NOT_PERMITTED_FAULT: StoreFaultInfo = permanent_fault(
     "access denied by the file system",
     "Check the directory's owner and mode (`ls -ld`), the user that etcdr runs as, and whether \
      the directory is immutable (`lsattr -d`).",
 );
-const CREDENTIALS_INFO: FaultInfo = permanent(
+const BAD_CREDENTIALS_FAULT: StoreFaultInfo = permanent_fault(
     "invalid credentials",
     "Check that the secret key matches the access key (or that the account key matches the \
      account name), and that the credentials are for this storage endpoint.",
 );
-const EXPIRED_INFO: FaultInfo = permanent(
+const EXPIRED_CREDENTIALS_FAULT: StoreFaultInfo = permanent_fault(
     "the credentials have expired",
     "Renew the credentials. Session tokens expire within hours, so for the agent, either use \
      credentials that refresh automatically, or keep repository.credentials_file up to date.",
 );
-const NO_CREDENTIALS_INFO: FaultInfo = permanent(
+const NO_CREDENTIALS_FAULT: StoreFaultInfo = permanent_fault(
     "no storage credentials found",
     "Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (or the GOOGLE_* or AZURE_* equivalents), or \
      set repository.credentials_file. etcdr does not read AWS_PROFILE or ~/.aws; to use \
      credentials from there, export them with `aws configure export-credentials --format env`.",
 );
-const CLOCK_INFO: FaultInfo = permanent(
+const CLOCK_SKEW_FAULT: StoreFaultInfo = permanent_fault(
     "the clock skew between this host and the storage backend is too large",
     "Synchronize this host's clock with NTP. Storage backends reject requests whose time is off \
      by more than 15 minutes.",
 );
-const REGION_INFO: FaultInfo = permanent(
+const WRONG_REGION_FAULT: StoreFaultInfo = permanent_fault(
     "the bucket is in another region",
     "Set AWS_REGION to the bucket's region. If AWS_ENDPOINT_URL is set, change it to that \
      region's endpoint.",
 );
-const ARCHIVED_INFO: FaultInfo = permanent(
+const OBJECT_ARCHIVED_FAULT: StoreFaultInfo = permanent_fault(
     "the object is in an archive storage class",
     "Restore the object with your storage provider's tools, then retry. To prevent this error, \
      exclude the repository's prefix from lifecycle rules that archive objects.",
 );
-const LOCKED_INFO: FaultInfo = permanent(
+const OBJECT_LOCKED_FAULT: StoreFaultInfo = permanent_fault(
     "the object is protected by object lock",
     "Wait until the object's retention period or legal hold ends.",
 );
-const EXISTS_INFO: FaultInfo = permanent(
+const OBJECT_EXISTS_FAULT: StoreFaultInfo = permanent_fault(
     "the object already exists",
     "Before you retry, inspect the object that is already in the repository.",
 );
-const NOT_AS_WRITTEN_INFO: FaultInfo = transient(
+const WRITE_NOT_APPLIED_FAULT: StoreFaultInfo = transient_fault(
     "the storage backend reported success but did not apply the change",
     "Retry the command. If the error recurs, do not rely on this storage backend, because it \
      loses or alters data. Check the backend and any proxies or caches in front of it.",
 );
-const ENDLESS_INFO: FaultInfo = permanent(
+const ENDLESS_LISTING_FAULT: StoreFaultInfo = permanent_fault(
     "the storage backend returned an object listing that does not end",
     "Check the storage backend and any gateways in front of it. etcdr cannot determine what the \
      repository contains until the backend lists objects correctly.",
 );
-const CONFLICT_INFO: FaultInfo =
-    transient("another request for this object is in progress", "Run the command again.");
-const SLOW_INFO: FaultInfo = transient(
+const WRITE_CONFLICT_FAULT: StoreFaultInfo =
+    transient_fault("another request for this object is in progress", "Run the command again.");
+const THROTTLED_FAULT: StoreFaultInfo = transient_fault(
     "the storage backend is throttling requests",
     "Run the command again later, or reduce the number of concurrent clients.",
 );
-const FULL_INFO: FaultInfo = FaultInfo {
+const STORAGE_FULL_FAULT: StoreFaultInfo = StoreFaultInfo {
     description: "no space left",
     is_transient: false,
-    advice: Advice::WithCommand(|| {
+    advice: FaultAdvice::WithCommand(|| {
         message![
             "Free up storage space and run the command again. You can use ",
             Subcommand::Prune,
@@ -638,104 +640,104 @@ const FULL_INFO: FaultInfo = FaultInfo {
         ]
     }),
 };
-const READ_ONLY_INFO: FaultInfo = permanent(
+const READ_ONLY_FAULT: StoreFaultInfo = permanent_fault(
     "the file system is mounted read-only",
     "Check `dmesg` for disk errors, which cause the kernel to remount a file system read-only. \
      Then remount the file system read-write.",
 );
-const NO_LINKS_INFO: FaultInfo = permanent(
+const NO_HARD_LINKS_FAULT: StoreFaultInfo = permanent_fault(
     "the file system does not support hard links",
     "Use a file system that supports hard links (ext4, XFS, NFS), or use object storage.",
 );
-const BAD_PATH_INFO: FaultInfo = permanent(
+const BAD_PATH_FAULT: StoreFaultInfo = permanent_fault(
     "invalid path",
     "Check that the repository path is a directory and that none of its components is a regular \
      file.",
 );
-const STALE_INFO: FaultInfo =
-    transient("stale network file handle", "Remount the network file system.");
-const DISK_INFO: FaultInfo =
-    transient("disk I/O error", "Check the disk with `dmesg` and `smartctl`.");
-const UNSUPPORTED_INFO: FaultInfo = permanent(
+const STALE_FILE_HANDLE_FAULT: StoreFaultInfo =
+    transient_fault("stale network file handle", "Remount the network file system.");
+const DISK_IO_FAULT: StoreFaultInfo =
+    transient_fault("disk I/O error", "Check the disk with `dmesg` and `smartctl`.");
+const UNSUPPORTED_REQUEST_FAULT: StoreFaultInfo = permanent_fault(
     "the operation is not supported by the storage backend",
     "Use a storage backend that supports this operation. The requirements are listed in \
      docs/how-to/save-to-s3.md.",
 );
-const CHECKSUM_INFO: FaultInfo = permanent(
+const CHECKSUM_SETTINGS_FAULT: StoreFaultInfo = permanent_fault(
     "the storage backend rejected the request's checksum settings",
     "Unset AWS_CHECKSUM_ALGORITHM, or set it to SHA256 or CRC64NVME, whichever the storage \
      backend supports.",
 );
-const ENCRYPTION_INFO: FaultInfo = permanent(
+const ENCRYPTION_KEY_FAULT: StoreFaultInfo = permanent_fault(
     "the server-side encryption key is unusable",
     "Check that the bucket's encryption key (KMS or Key Vault) exists and is enabled, and that \
      these credentials have permission to use it.",
 );
-const CERTIFICATE_INFO: FaultInfo = permanent(
+const TLS_CERTIFICATE_FAULT: StoreFaultInfo = permanent_fault(
     "the storage backend's TLS certificate is not trusted",
     "Specify the CA certificate with --store-cacert FILE or repository.cacert, and use a hostname \
      that the certificate is valid for.",
 );
-const AUTHORITY_AS_SERVER_INFO: FaultInfo = permanent(
+const CA_AS_SERVER_CERT_FAULT: StoreFaultInfo = permanent_fault(
     "the storage backend presented a CA certificate (CA:TRUE) as its server certificate",
     "Issue a server certificate for the storage backend. You can either sign it with the CA or \
      create a self-signed one with `openssl req -x509` and `-addext \
      basicConstraints=critical,CA:FALSE`. Then pass the CA certificate or the self-signed \
      certificate with --store-cacert FILE.",
 );
-const REFUSED_INFO: FaultInfo = permanent(
+const REQUEST_REJECTED_FAULT: StoreFaultInfo = permanent_fault(
     "the storage backend rejected the request",
     "Check the endpoint and the bucket name, and see the storage backend's response in the error \
      message.",
 );
-const UNREACHABLE_INFO: FaultInfo = transient(
+const STORE_UNREACHABLE_FAULT: StoreFaultInfo = transient_fault(
     "the storage backend is unreachable",
     "Check the endpoint's host and port, the network and any proxy settings, then retry.",
 );
-const UNANSWERED_INFO: FaultInfo = transient(
+const REQUEST_TIMED_OUT_FAULT: StoreFaultInfo = transient_fault(
     "the request timed out",
     "Find out why the storage backend or file server is not responding, then retry.",
 );
-const UNAVAILABLE_INFO: FaultInfo = transient(
+const STORE_UNAVAILABLE_FAULT: StoreFaultInfo = transient_fault(
     "the storage backend is unavailable",
     "Check the health of the storage backend, then retry.",
 );
 
 impl StoreFault {
     /// Returns the description, retry behavior and advice for this fault.
-    pub(in crate::error) const fn info(self) -> FaultInfo {
+    pub(in crate::error) const fn info(self) -> StoreFaultInfo {
         match self {
-            Self::Missing => MISSING_INFO,
-            Self::NoBucket => NO_BUCKET_INFO,
-            Self::Denied => DENIED_INFO,
-            Self::NotPermitted => NOT_PERMITTED_INFO,
-            Self::Credentials => CREDENTIALS_INFO,
-            Self::Expired => EXPIRED_INFO,
-            Self::NoCredentials => NO_CREDENTIALS_INFO,
-            Self::Clock => CLOCK_INFO,
-            Self::Region => REGION_INFO,
-            Self::Archived => ARCHIVED_INFO,
-            Self::Locked => LOCKED_INFO,
-            Self::Exists => EXISTS_INFO,
-            Self::NotAsWritten => NOT_AS_WRITTEN_INFO,
-            Self::Endless => ENDLESS_INFO,
-            Self::Conflict => CONFLICT_INFO,
-            Self::Slow => SLOW_INFO,
-            Self::Full => FULL_INFO,
-            Self::ReadOnly => READ_ONLY_INFO,
-            Self::NoLinks => NO_LINKS_INFO,
-            Self::BadPath => BAD_PATH_INFO,
-            Self::Stale => STALE_INFO,
-            Self::Disk => DISK_INFO,
-            Self::Unsupported => UNSUPPORTED_INFO,
-            Self::Checksum => CHECKSUM_INFO,
-            Self::Encryption => ENCRYPTION_INFO,
-            Self::Certificate => CERTIFICATE_INFO,
-            Self::AuthorityAsServer => AUTHORITY_AS_SERVER_INFO,
-            Self::Refused => REFUSED_INFO,
-            Self::Unreachable => UNREACHABLE_INFO,
-            Self::Unanswered => UNANSWERED_INFO,
-            Self::Unavailable => UNAVAILABLE_INFO,
+            Self::Missing => NOT_FOUND_FAULT,
+            Self::NoBucket => NO_BUCKET_FAULT,
+            Self::Denied => ACCESS_DENIED_FAULT,
+            Self::NotPermitted => NOT_PERMITTED_FAULT,
+            Self::Credentials => BAD_CREDENTIALS_FAULT,
+            Self::Expired => EXPIRED_CREDENTIALS_FAULT,
+            Self::NoCredentials => NO_CREDENTIALS_FAULT,
+            Self::Clock => CLOCK_SKEW_FAULT,
+            Self::Region => WRONG_REGION_FAULT,
+            Self::Archived => OBJECT_ARCHIVED_FAULT,
+            Self::Locked => OBJECT_LOCKED_FAULT,
+            Self::Exists => OBJECT_EXISTS_FAULT,
+            Self::NotAsWritten => WRITE_NOT_APPLIED_FAULT,
+            Self::Endless => ENDLESS_LISTING_FAULT,
+            Self::Conflict => WRITE_CONFLICT_FAULT,
+            Self::Slow => THROTTLED_FAULT,
+            Self::Full => STORAGE_FULL_FAULT,
+            Self::ReadOnly => READ_ONLY_FAULT,
+            Self::NoLinks => NO_HARD_LINKS_FAULT,
+            Self::BadPath => BAD_PATH_FAULT,
+            Self::Stale => STALE_FILE_HANDLE_FAULT,
+            Self::Disk => DISK_IO_FAULT,
+            Self::Unsupported => UNSUPPORTED_REQUEST_FAULT,
+            Self::Checksum => CHECKSUM_SETTINGS_FAULT,
+            Self::Encryption => ENCRYPTION_KEY_FAULT,
+            Self::Certificate => TLS_CERTIFICATE_FAULT,
+            Self::AuthorityAsServer => CA_AS_SERVER_CERT_FAULT,
+            Self::Refused => REQUEST_REJECTED_FAULT,
+            Self::Unreachable => STORE_UNREACHABLE_FAULT,
+            Self::Unanswered => REQUEST_TIMED_OUT_FAULT,
+            Self::Unavailable => STORE_UNAVAILABLE_FAULT,
         }
     }
 }
@@ -918,7 +920,7 @@ mod tests {
     #[test]
     fn error_codes_are_unique() {
         let mut seen = BTreeSet::new();
-        for code in CODES_BY_FAULT.iter().flat_map(|(_, codes)| *codes) {
+        for code in ERROR_CODES_BY_FAULT.iter().flat_map(|(_, codes)| *codes) {
             assert!(seen.insert(code), "{code} is in the table twice");
         }
     }

@@ -11,7 +11,7 @@ const MAX_IDENTIFIER_CHARS: usize = 64;
 
 /// The error code, message and region from a storage backend's error response.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct ErrorResponse {
+pub(crate) struct StoreErrorResponse {
     /// The backend's error code, such as `ExpiredToken`. Empty if the response has none.
     pub(crate) code: String,
     /// The first line of the backend's error message, with credentials redacted.
@@ -20,13 +20,13 @@ pub(crate) struct ErrorResponse {
     pub(crate) region: Option<String>,
 }
 
-impl ErrorResponse {
+impl StoreErrorResponse {
     /// Parses the response to a failed request. Falls back to the headers for missing fields,
     /// because a response to `HEAD` has no body.
     pub(crate) fn parse(status: u16, headers: &HeaderMap, body: &str) -> Self {
         let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
         let mut response =
-            Self::find_in_text(body).or_else(|| parse_json(body)).unwrap_or_default();
+            Self::find_in_text(body).or_else(|| parse_json_error(body)).unwrap_or_default();
 
         if response.code.is_empty() {
             response.code = sanitize_identifier(header("x-ms-error-code").unwrap_or_default());
@@ -44,18 +44,18 @@ impl ErrorResponse {
 
     /// Parses the first `<Code>`, `<Message>` and `<Region>` elements in `text`.
     ///
-    /// S3, Google's XML API, Azure and [`ErrorResponse::to_body`] all use this format. Returns
-    /// `None` if there is no error code.
+    /// S3, Google's XML API, Azure and [`StoreErrorResponse::to_xml_body`] all use this format.
+    /// Returns `None` if there is no error code.
     pub(crate) fn find_in_text(text: &str) -> Option<Self> {
-        let code = sanitize_identifier(&xml_element(text, "Code")?);
-        let message = sanitize_message(&xml_element(text, "Message").unwrap_or_default());
-        let region = xml_element(text, "Region").map(|region| sanitize_identifier(&region));
+        let code = sanitize_identifier(&xml_element_text(text, "Code")?);
+        let message = sanitize_message(&xml_element_text(text, "Message").unwrap_or_default());
+        let region = xml_element_text(text, "Region").map(|region| sanitize_identifier(&region));
         // Any text around the elements comes from object_store and is ignored.
         (!code.is_empty()).then_some(Self { code, message, region })
     }
 
     /// Returns an S3-style XML error, which replaces the backend's original response body.
-    pub(crate) fn to_body(&self) -> String {
+    pub(crate) fn to_xml_body(&self) -> String {
         let escape = |text: &str| text.replace('&', "&amp;").replace('<', "&lt;");
         let region = self.region.as_ref().map(|region| format!("<Region>{region}</Region>"));
         format!(
@@ -67,7 +67,7 @@ impl ErrorResponse {
     }
 }
 
-impl std::fmt::Display for ErrorResponse {
+impl std::fmt::Display for StoreErrorResponse {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if self.message.is_empty() {
             f.write_str(&self.code)?;
@@ -82,7 +82,7 @@ impl std::fmt::Display for ErrorResponse {
 }
 
 /// Returns the unescaped text between `<name>` and `</name>`.
-fn xml_element(text: &str, name: &str) -> Option<String> {
+fn xml_element_text(text: &str, name: &str) -> Option<String> {
     let (_, rest) = text.split_once(&format!("<{name}>"))?;
     let (inside, _) = rest.split_once(&format!("</{name}>"))?;
     let unescaped = inside.replace("&lt;", "<").replace("&gt;", ">").replace("&quot;", "\"");
@@ -90,7 +90,7 @@ fn xml_element(text: &str, name: &str) -> Option<String> {
 }
 
 /// Parses the JSON error formats of Google Cloud Storage, token services and credential services.
-fn parse_json(body: &str) -> Option<ErrorResponse> {
+fn parse_json_error(body: &str) -> Option<StoreErrorResponse> {
     let root: Value = serde_json::from_str(body).ok()?;
     let as_string = |value: Option<&Value>| Some(value?.as_str()?.to_owned());
     let details = root.get("error").filter(|error| error.is_object()).unwrap_or(&root);
@@ -105,7 +105,7 @@ fn parse_json(body: &str) -> Option<ErrorResponse> {
         .or_else(|| as_string(details.get("Message")));
 
     let message = sanitize_message(&message.unwrap_or_default());
-    Some(ErrorResponse { code: sanitize_identifier(&code), message, region: None })
+    Some(StoreErrorResponse { code: sanitize_identifier(&code), message, region: None })
 }
 
 /// Shortens an error code or region, and removes characters that could break a line or a log.
@@ -165,9 +165,9 @@ mod tests {
         ];
 
         for (body, expected) in cases {
-            let response = ErrorResponse::parse(400, &HeaderMap::new(), body);
+            let response = StoreErrorResponse::parse(400, &HeaderMap::new(), body);
             assert_eq!(response.to_string(), expected);
-            let reparsed = ErrorResponse::find_in_text(&response.to_body());
+            let reparsed = StoreErrorResponse::find_in_text(&response.to_xml_body());
             assert_eq!(reparsed.unwrap_or_default(), response, "{expected}");
         }
     }
@@ -180,17 +180,17 @@ mod tests {
             .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
             .collect();
 
-        let response = ErrorResponse::parse(404, &headers, "");
+        let response = StoreErrorResponse::parse(404, &headers, "");
         assert_eq!(response.code, "BlobNotFound");
         assert_eq!(response.region.as_deref(), Some("eu-west-1"));
-        assert_eq!(ErrorResponse::parse(301, &HeaderMap::new(), "").code, "PermanentRedirect");
+        assert_eq!(StoreErrorResponse::parse(301, &HeaderMap::new(), "").code, "PermanentRedirect");
     }
 
     #[test]
     fn long_message_is_truncated() {
         let long = format!("<Code>A</Code><Message>{}</Message>", "word ".repeat(200));
         assert!(
-            ErrorResponse::find_in_text(&long).unwrap().message.chars().count()
+            StoreErrorResponse::find_in_text(&long).unwrap().message.chars().count()
                 <= MAX_MESSAGE_CHARS + 1
         );
     }

@@ -8,20 +8,20 @@ use crate::keys::MAX_RECIPIENTS;
 
 /// The maximum header size per recipient. An X25519 key needs 100 bytes, a 4096-bit RSA key 760,
 /// and a post-quantum key 1700.
-const MAX_BYTES_PER_RECIPIENT: usize = 2 << 10;
+const MAX_RECIPIENT_STANZA_BYTES: usize = 2 << 10;
 
 /// The maximum size of an age header that is written or read, in bytes. It fits the maximum number
 /// of recipients and the surrounding lines.
-pub(crate) const MAX_HEADER_BYTES: usize = (MAX_RECIPIENTS + 1) * MAX_BYTES_PER_RECIPIENT;
+pub(crate) const MAX_HEADER_BYTES: usize = (MAX_RECIPIENTS + 1) * MAX_RECIPIENT_STANZA_BYTES;
 
 /// The error for an age header that is incomplete or too large.
 #[derive(Debug, thiserror::Error)]
 #[error("the age header is incomplete or longer than {MAX_HEADER_BYTES} bytes")]
-pub(crate) struct BadHeader;
+pub(crate) struct AgeHeaderError;
 
 /// Returns the length of the age header at the start of `file`, or `None` if it is incomplete.
 /// The header ends with a line that starts with `---`.
-pub(crate) fn header_end(file: &[u8]) -> Option<usize> {
+pub(crate) fn age_header_len(file: &[u8]) -> Option<usize> {
     let newline_offset = file.windows(5).position(|window| window == b"\n--- ")?;
     let last_line = file.get(newline_offset + 1..)?;
     let line_length = last_line.iter().position(|byte| *byte == b'\n')?;
@@ -29,13 +29,13 @@ pub(crate) fn header_end(file: &[u8]) -> Option<usize> {
 }
 
 /// A reader for an age file whose header is held in memory.
-pub(crate) struct AgeFile<R> {
+pub(crate) struct AgeFileReader<R> {
     /// The part of the header that has not been consumed yet.
     header: Bytes,
     payload: R,
 }
 
-impl<R> AgeFile<R> {
+impl<R> AgeFileReader<R> {
     /// Creates a reader from a header that has already been read and the payload that follows it.
     pub(crate) const fn new(header: Bytes, payload: R) -> Self {
         Self { header, payload }
@@ -45,30 +45,30 @@ impl<R> AgeFile<R> {
 /// A reader for the bytes that were read beyond the header, followed by the rest of the file.
 type PayloadReader<R> = BufReader<Chain<Cursor<Vec<u8>>, R>>;
 
-impl<R: Read> AgeFile<PayloadReader<R>> {
+impl<R: Read> AgeFileReader<PayloadReader<R>> {
     /// Reads the header of `file`. Fails if the header is incomplete or too large.
     pub(crate) fn open(mut file: R) -> io::Result<Self> {
         let mut header = Vec::new();
         file.by_ref().take(MAX_HEADER_BYTES as u64).read_to_end(&mut header)?;
 
-        let bad_header = || io::Error::new(io::ErrorKind::InvalidData, BadHeader);
-        let payload = header.split_off(header_end(&header).ok_or_else(bad_header)?);
+        let bad_header = || io::Error::new(io::ErrorKind::InvalidData, AgeHeaderError);
+        let payload = header.split_off(age_header_len(&header).ok_or_else(bad_header)?);
         Ok(Self::new(header.into(), BufReader::new(Cursor::new(payload).chain(file))))
     }
 }
 
-impl<R: Read> Read for AgeFile<R> {
+impl<R: Read> Read for AgeFileReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         if self.header.is_empty() {
             return self.payload.read(buf);
         }
-        let count = copy_prefix(&self.header, buf);
+        let count = copy_leading_bytes(&self.header, buf);
         drop(self.header.split_to(count));
         Ok(count)
     }
 }
 
-impl<R: BufRead> BufRead for AgeFile<R> {
+impl<R: BufRead> BufRead for AgeFileReader<R> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         if self.header.is_empty() { self.payload.fill_buf() } else { Ok(&self.header) }
     }
@@ -90,14 +90,14 @@ impl<R: BufRead> BufRead for AgeFile<R> {
 }
 
 /// Seeks after the header has been consumed. Positions are offsets in the stored object.
-impl<R: Seek> Seek for AgeFile<R> {
+impl<R: Seek> Seek for AgeFileReader<R> {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         self.payload.seek(to)
     }
 }
 
 /// Copies as many leading bytes of `from` as fit in `to`, and returns their number.
-pub(crate) fn copy_prefix(from: &[u8], to: &mut [u8]) -> usize {
+pub(crate) fn copy_leading_bytes(from: &[u8], to: &mut [u8]) -> usize {
     let count = from.len().min(to.len());
     if let (Some(from), Some(to)) = (from.get(..count), to.get_mut(..count)) {
         to.copy_from_slice(from);
@@ -123,10 +123,10 @@ mod tests {
 
             // The header is followed by a 16-byte nonce, one byte of data and a 16-byte tag.
             let end = file.len() - 16 - 1 - 16;
-            assert_eq!(header_end(&file), Some(end));
+            assert_eq!(age_header_len(&file), Some(end));
             assert!(end <= MAX_HEADER_BYTES, "{end}");
-            assert_eq!(header_end(&file[..end - 1]), None);
-            assert_eq!(header_end(&file[..end]), Some(end));
+            assert_eq!(age_header_len(&file[..end - 1]), None);
+            assert_eq!(age_header_len(&file[..end]), Some(end));
         }
     }
 }

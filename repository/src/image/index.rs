@@ -7,38 +7,38 @@
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::sync::Arc;
 
-use super::opened::OpenedImage;
-use super::seek_table::{FRAME_SIZE, SectionStates};
+use super::opened::OpenedSnapshotData;
+use super::seek_table::{FRAME_SIZE, SectionHashStates};
 
 /// The magic number of the skippable frame that holds an index part.
-const PART_MAGIC: [u8; 4] = [0x51, 0x2A, 0x4D, 0x18];
+const INDEX_PART_MAGIC: [u8; 4] = [0x51, 0x2A, 0x4D, 0x18];
 /// The size of a part's header: the magic number, the length and the previous part's frame number.
-const PART_HEADER_BYTES: usize = 12;
+const INDEX_PART_HEADER_BYTES: usize = 12;
 /// The minimum number of full frames for an index. Smaller snapshot data is just as fast to scan.
-const MIN_FRAMES: usize = 4;
+const MIN_FRAMES_FOR_INDEX: usize = 4;
 /// The amount of buffered entries at which they are compressed into a block.
-const TARGET_BLOCK_BYTES: usize = 256 << 10;
+const TARGET_INDEX_BLOCK_BYTES: usize = 256 << 10;
 /// The maximum uncompressed size of a block.
-const MAX_BLOCK_BYTES: usize = 16 << 20;
+const MAX_INDEX_BLOCK_BYTES: usize = 16 << 20;
 /// The amount of compressed data at which a part is written before the last frame. Each extra part
 /// costs readers a request.
-const TARGET_PART_BYTES: usize = if cfg!(test) { 100 } else { 2 << 20 };
+const TARGET_INDEX_PART_BYTES: usize = if cfg!(test) { 100 } else { 2 << 20 };
 /// The maximum amount of compressed data that may wait for a frame with enough free space.
-const MAX_PENDING_BYTES: usize = 8 << 20;
+const MAX_PENDING_INDEX_BYTES: usize = 8 << 20;
 /// The maximum compressed size of an index, enough for eight million records.
 const MAX_INDEX_BYTES: usize = 48 << 20;
 
 /// Compresses index entries and distributes them over the frames that have free space.
 #[derive(Default)]
-pub(super) struct IndexWriter {
+pub(super) struct KeyIndexWriter {
     /// The entries that have not been compressed yet.
-    entries: Vec<u8>,
+    uncompressed_entries: Vec<u8>,
     /// The compressed blocks that have not been written to a part yet.
-    pending: Vec<u8>,
+    pending_blocks: Vec<u8>,
     /// The number of full frames so far.
     frame_count: u32,
     /// The compressed size of the full frames so far.
-    image_bytes: usize,
+    compressed_data_bytes: usize,
     /// The compressed size of the index so far.
     index_bytes: usize,
     /// The 1-based number of the frame that holds the latest part, or 0 if there is none.
@@ -46,77 +46,82 @@ pub(super) struct IndexWriter {
     is_abandoned: bool,
 }
 
-impl IndexWriter {
+impl KeyIndexWriter {
     /// Adds the index entries of one frame. `None` abandons the index.
     pub(super) fn push(&mut self, entries: Option<Vec<u8>>) {
         match entries {
-            Some(entries) if !self.is_abandoned => self.entries.extend(entries),
+            Some(entries) if !self.is_abandoned => self.uncompressed_entries.extend(entries),
             _ => self.is_abandoned = true,
         }
     }
 
     /// Returns the skippable frame to store with the next full frame, whose compressed size is
     /// `frame_bytes`. The result is empty for most frames.
-    pub(super) fn next_part(&mut self, frame_bytes: usize, is_last: bool) -> Vec<u8> {
-        let part = self.try_next_part(frame_bytes, is_last);
+    pub(super) fn next_index_part(&mut self, frame_bytes: usize, is_last: bool) -> Vec<u8> {
+        let part = self.try_next_index_part(frame_bytes, is_last);
         self.is_abandoned = part.is_none();
         part.unwrap_or_default()
     }
 
-    /// Like [`Self::next_part`], but returns `None` if the index must be abandoned.
-    fn try_next_part(&mut self, frame_bytes: usize, is_last: bool) -> Option<Vec<u8>> {
-        if self.is_abandoned || self.entries.len() > MAX_BLOCK_BYTES {
+    /// Like [`Self::next_index_part`], but returns `None` if the index must be abandoned.
+    fn try_next_index_part(&mut self, frame_bytes: usize, is_last: bool) -> Option<Vec<u8>> {
+        if self.is_abandoned || self.uncompressed_entries.len() > MAX_INDEX_BLOCK_BYTES {
             return None;
         }
 
         self.frame_count += 1;
-        self.image_bytes += frame_bytes;
-        if is_last || self.entries.len() >= TARGET_BLOCK_BYTES {
-            let block = zstd::bulk::compress(&self.entries, 1).ok()?;
-            self.entries.clear();
+        self.compressed_data_bytes += frame_bytes;
+        if is_last || self.uncompressed_entries.len() >= TARGET_INDEX_BLOCK_BYTES {
+            let block = zstd::bulk::compress(&self.uncompressed_entries, 1).ok()?;
+            self.uncompressed_entries.clear();
             self.index_bytes += block.len();
-            self.pending.extend(block);
+            self.pending_blocks.extend(block);
         }
 
         // With very small records, the index would be a large share of the snapshot data.
-        let max_index_bytes = MAX_INDEX_BYTES.min(TARGET_BLOCK_BYTES + self.image_bytes / 16);
+        let max_index_bytes =
+            MAX_INDEX_BYTES.min(TARGET_INDEX_BLOCK_BYTES + self.compressed_data_bytes / 16);
         // Readers reject a frame that is larger than zstd could have produced.
-        let free_bytes = (FRAME_SIZE as usize).saturating_sub(frame_bytes + PART_HEADER_BYTES);
-        let max_pending_bytes = if is_last { free_bytes } else { MAX_PENDING_BYTES };
+        let free_bytes =
+            (FRAME_SIZE as usize).saturating_sub(frame_bytes + INDEX_PART_HEADER_BYTES);
+        let max_pending_bytes = if is_last { free_bytes } else { MAX_PENDING_INDEX_BYTES };
         if self.index_bytes > max_index_bytes
-            || self.pending.len() > max_pending_bytes
-            || is_last && (self.frame_count as usize) < MIN_FRAMES
+            || self.pending_blocks.len() > max_pending_bytes
+            || is_last && (self.frame_count as usize) < MIN_FRAMES_FOR_INDEX
         {
             return None;
         }
 
-        let size = self.pending.len().min(free_bytes);
-        if !is_last && (self.pending.len() < TARGET_PART_BYTES || size < TARGET_PART_BYTES / 4) {
+        let size = self.pending_blocks.len().min(free_bytes);
+        if !is_last
+            && (self.pending_blocks.len() < TARGET_INDEX_PART_BYTES
+                || size < TARGET_INDEX_PART_BYTES / 4)
+        {
             return Some(Vec::new());
         }
 
         let mut part = [
-            PART_MAGIC,
+            INDEX_PART_MAGIC,
             u32::try_from(size + 4).ok()?.to_le_bytes(),
             self.previous_part_frame.to_le_bytes(),
         ]
         .concat();
-        part.extend(self.pending.drain(..size));
+        part.extend(self.pending_blocks.drain(..size));
         self.previous_part_frame = self.frame_count;
         Some(part)
     }
 }
 
 /// Passes the index entries to `visit`, one block at a time. Blocks the current thread.
-pub(super) fn read_index(
-    opened: &OpenedImage,
+pub(super) fn read_key_index(
+    opened: &OpenedSnapshotData,
     visit: &mut dyn FnMut(&[u8]) -> Option<()>,
 ) -> Option<()> {
-    let frames = opened.table.frames();
+    let frames = opened.seek_table.frames();
     let last_full_frame = frames.iter().rposition(|frame| frame.plain_size == FRAME_SIZE)? + 1;
-    let mut reader = opened.packed_reader(Arc::new(u64::from(FRAME_SIZE).into())).ok()?;
+    let mut reader = opened.open_compressed_reader(Arc::new(u64::from(FRAME_SIZE).into())).ok()?;
 
-    let packed = join_parts(last_full_frame, |number| {
+    let packed = concat_index_parts(last_full_frame, |number| {
         let (frame, preceding) = frames.get(..number)?.split_last()?;
         let offset = preceding.iter().map(|frame| u64::from(frame.compressed_size)).sum();
         reader.seek(SeekFrom::Start(offset)).ok()?;
@@ -124,26 +129,26 @@ pub(super) fn read_index(
         reader.read_exact(&mut bytes).ok()?;
         Some(bytes)
     })?;
-    decompress_blocks(&packed, opened.image.plain_size, visit)
+    decompress_blocks(&packed, opened.manifest_image.plain_size, visit)
 }
 
 /// Concatenates the parts of an index by following their links backward from frame `number`.
 /// `read_frame` returns the compressed frame with the given 1-based number.
-fn join_parts(
+fn concat_index_parts(
     mut number: usize,
     mut read_frame: impl FnMut(usize) -> Option<Vec<u8>>,
 ) -> Option<Vec<u8>> {
-    if number < MIN_FRAMES {
+    if number < MIN_FRAMES_FOR_INDEX {
         return None;
     }
 
     let mut packed = Vec::new();
-    for _ in 0..=4 * MAX_INDEX_BYTES / TARGET_PART_BYTES {
+    for _ in 0..=4 * MAX_INDEX_BYTES / TARGET_INDEX_PART_BYTES {
         let frame = read_frame(number)?;
-        let states_size =
-            SectionStates::parse_prefix(&frame).map_or(0, |states| states.encode().len());
+        let states_size = SectionHashStates::parse_from_frame_start(&frame)
+            .map_or(0, |states| states.encode().len());
         let (size, rest) =
-            frame.get(states_size..)?.strip_prefix(&PART_MAGIC)?.split_first_chunk()?;
+            frame.get(states_size..)?.strip_prefix(&INDEX_PART_MAGIC)?.split_first_chunk()?;
         let (previous, part) =
             rest.get(..u32::from_le_bytes(*size) as usize)?.split_first_chunk()?;
         let previous = u32::from_le_bytes(*previous) as usize;
@@ -168,7 +173,7 @@ fn decompress_blocks(
     visit: &mut dyn FnMut(&[u8]) -> Option<()>,
 ) -> Option<()> {
     let mut decompressor = zstd::bulk::Decompressor::new().ok()?;
-    let mut entries = Vec::with_capacity(MAX_BLOCK_BYTES);
+    let mut entries = Vec::with_capacity(MAX_INDEX_BLOCK_BYTES);
 
     while !packed.is_empty() {
         let block_size = zstd::zstd_safe::find_frame_compressed_size(packed).ok()?;
@@ -189,7 +194,7 @@ mod tests {
     fn index_round_trips_or_is_omitted_entirely() {
         const FULL_FRAME: usize = FRAME_SIZE as usize;
         let entries = |frame_index: usize| {
-            (0..TARGET_BLOCK_BYTES)
+            (0..TARGET_INDEX_BLOCK_BYTES)
                 .map(|n| (n % 251 + frame_index).to_le_bytes()[0])
                 .collect::<Vec<_>>()
         };
@@ -203,18 +208,18 @@ mod tests {
             (&[9, 9, 9, 9, 9], Some(2), false),
         ];
         for (sizes, frame_without_entries, has_index) in cases {
-            let mut writer = IndexWriter::default();
+            let mut writer = KeyIndexWriter::default();
             let mut frames = Vec::new();
             let mut blocks = Vec::new();
             for (frame_index, size) in sizes.iter().enumerate() {
                 writer.push(
                     (frame_without_entries != Some(frame_index)).then(|| entries(frame_index)),
                 );
-                frames.push(writer.next_part(*size, frame_index + 1 == sizes.len()));
+                frames.push(writer.next_index_part(*size, frame_index + 1 == sizes.len()));
                 assert!(frames[frame_index].len() + size <= FULL_FRAME);
             }
 
-            let packed = join_parts(frames.len(), |number| frames.get(number - 1).cloned());
+            let packed = concat_index_parts(frames.len(), |number| frames.get(number - 1).cloned());
             assert_eq!(packed.is_some(), has_index, "{sizes:?}");
             let Some(packed) = packed else { continue };
             assert_eq!(decompress_blocks(&packed, 1000, &mut |_| Some(())), None, "it is bounded");
@@ -226,7 +231,7 @@ mod tests {
             assert!(blocks.into_iter().eq((0..sizes.len()).map(entries)), "{sizes:?}");
         }
 
-        let self_referencing_part = [PART_MAGIC, [4, 0, 0, 0], [9, 0, 0, 0]].concat();
-        assert_eq!(join_parts(9, |_| Some(self_referencing_part.clone())), None);
+        let self_referencing_part = [INDEX_PART_MAGIC, [4, 0, 0, 0], [9, 0, 0, 0]].concat();
+        assert_eq!(concat_index_parts(9, |_| Some(self_referencing_part.clone())), None);
     }
 }

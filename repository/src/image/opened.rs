@@ -13,58 +13,60 @@ use futures_util::stream::{self, BoxStream, StreamExt};
 use tokio::runtime::Handle;
 use tokio::sync::OnceCell;
 
-use super::age_file::{AgeFile, BadHeader, MAX_HEADER_BYTES, copy_prefix, header_end};
-use super::pieces::PieceChecksums;
+use super::age_file::{
+    AgeFileReader, AgeHeaderError, MAX_HEADER_BYTES, age_header_len, copy_leading_bytes,
+};
+use super::pieces::ChunkChecksumList;
 use crate::bridge::{self, flatten_join_result};
 use crate::error::{Error, Result};
-use crate::image::seek_table::{ExpectedLayout, FOOTER_BYTES, MAX_FRAME_SIZE, SeekTable};
-use crate::keys::{FileKey, Identities, Recipients};
+use crate::image::seek_table::{ExpectedFrameLayout, FOOTER_BYTES, MAX_FRAME_SIZE, SeekTable};
+use crate::keys::{AgeFileKey, Identities, Recipients};
 use crate::store::fetch::RangeReader;
 
 /// The size of one request at the end of the object. It fits the seek table of an 8 GiB database.
-const TAIL_READ_BYTES: u64 = 128 << 10;
+const SEEK_TABLE_READ_BYTES: u64 = 128 << 10;
 
 /// The state that all readers of one snapshot's data share. The age header has been decrypted, and
 /// the seek table has been validated against the manifest.
-pub(crate) struct OpenedImage {
-    pub(crate) stored: StoredBytes,
+pub(crate) struct OpenedSnapshotData {
+    pub(crate) stored_object: StoredSnapshotObject,
     /// The manifest's description of the snapshot data.
-    pub(crate) image: Image,
+    pub(crate) manifest_image: Image,
     pub(crate) identities: Identities,
     /// The age header, which is empty if the data is not encrypted.
-    pub(crate) header: Bytes,
-    pub(crate) table: SeekTable,
+    pub(crate) age_header: Bytes,
+    pub(crate) seek_table: SeekTable,
     /// The uncompressed size of every frame except the last, in bytes.
     pub(crate) frame_size: u32,
-    pub(crate) handle: Handle,
+    pub(crate) runtime: Handle,
     /// Whether the last 32 bytes are the SHA-256 of all preceding bytes. Set after a complete read.
-    pub(crate) ends_with_digest: OnceLock<bool>,
+    pub(crate) has_sha256_trailer: OnceLock<bool>,
 }
 
-impl OpenedImage {
+impl OpenedSnapshotData {
     /// Reads the age header at the start of the object and the seek table at its end.
     pub(crate) async fn open(
-        stored: StoredBytes,
+        stored: StoredSnapshotObject,
         image: Image,
         identities: Identities,
     ) -> Result<Self> {
         let handle = Handle::current();
         let frame_size = validated_frame_size(&image)?;
         // Box the future, because the compiler limits how deeply futures can be nested.
-        let header = Box::pin(read_header(&stored, &image)).await?;
+        let header = Box::pin(read_age_header(&stored, &image)).await?;
 
         let mut opened = Self {
-            stored,
-            image,
+            stored_object: stored,
+            manifest_image: image,
             identities,
-            header,
-            table: SeekTable::default(),
+            age_header: header,
+            seek_table: SeekTable::default(),
             frame_size,
-            handle: handle.clone(),
-            ends_with_digest: OnceLock::new(),
+            runtime: handle.clone(),
+            has_sha256_trailer: OnceLock::new(),
         };
         let task = bridge::spawn_blocking(&handle, move || {
-            opened.table = opened.read_seek_table()?;
+            opened.seek_table = opened.read_seek_table()?;
             Ok(opened)
         });
         task.join().await
@@ -72,41 +74,51 @@ impl OpenedImage {
 
     /// Returns a seekable reader for the decrypted, compressed data. `read_ahead` is the number of
     /// stored bytes to fetch at a time.
-    pub(crate) fn packed_reader(
+    pub(crate) fn open_compressed_reader(
         &self,
         read_ahead: Arc<AtomicU64>,
-    ) -> Result<PackedReader<ObjectReader>> {
-        let header_size = self.header.len() as u64;
-        let reader =
-            ObjectReader::new(self.stored.clone(), self.handle.clone(), header_size, read_ahead);
-        PackedReader::open(&self.image, &self.identities, self.header.clone(), reader)
+    ) -> Result<CompressedDataReader<SeekableObjectReader>> {
+        let header_size = self.age_header.len() as u64;
+        let reader = SeekableObjectReader::new(
+            self.stored_object.clone(),
+            self.runtime.clone(),
+            header_size,
+            read_ahead,
+        );
+        CompressedDataReader::open(
+            &self.manifest_image,
+            &self.identities,
+            self.age_header.clone(),
+            reader,
+        )
     }
 
     /// Streams all stored bytes in order.
     ///
     /// Highly compressed data uses one fewer concurrent fetch. Its chunks take longer to
     /// decompress, which gives the backend more time to deliver the next one.
-    pub(crate) fn stream(&self) -> BoxStream<'static, Result<Bytes>> {
-        let is_highly_compressed =
-            self.image.plain_size / HIGH_COMPRESSION_RATIO >= self.image.stored_size;
-        self.stored.stream_with_concurrency(
-            &self.handle,
-            CONCURRENT_FETCHES - usize::from(is_highly_compressed),
+    pub(crate) fn stream_stored_bytes(&self) -> BoxStream<'static, Result<Bytes>> {
+        let is_highly_compressed = self.manifest_image.plain_size / HIGH_COMPRESSION_RATIO
+            >= self.manifest_image.stored_size;
+        self.stored_object.stream_with_concurrency(
+            &self.runtime,
+            CONCURRENT_CHUNK_FETCHES - usize::from(is_highly_compressed),
         )
     }
 
     fn read_seek_table(&self) -> Result<SeekTable> {
-        let image = &self.image;
+        let image = &self.manifest_image;
         let to_error = |error| Error::from_io(&image.key, error);
-        let mut packed = self.packed_reader(Arc::new(AtomicU64::new(TAIL_READ_BYTES)))?;
+        let mut packed =
+            self.open_compressed_reader(Arc::new(AtomicU64::new(SEEK_TABLE_READ_BYTES)))?;
 
         // In an age file, this seek authenticates the last age chunk and therefore the length.
         let packed_size = packed.seek(SeekFrom::End(0)).map_err(to_error)?;
-        let expected = ExpectedLayout {
-            key: &image.key,
+        let expected = ExpectedFrameLayout {
+            object_key: &image.key,
             plain_size: image.plain_size,
             frame_size: self.frame_size,
-            packed_size,
+            compressed_size: packed_size,
         };
 
         let mut read_last = |size: u64| -> Result<Vec<u8>> {
@@ -146,12 +158,12 @@ fn validated_frame_size(image: &Image) -> Result<u32> {
 // Readers for the layers of snapshot data, from the outside in: stored bytes, age, zstd frames.
 
 /// A reader for the compressed frames and the seek table, which decrypts them if necessary.
-pub(crate) enum PackedReader<R> {
-    Age(Box<StreamReader<AgeFile<R>>>),
-    Plain(R),
+pub(crate) enum CompressedDataReader<R> {
+    Encrypted(Box<StreamReader<AgeFileReader<R>>>),
+    Unencrypted(R),
 }
 
-impl<R: BufRead> PackedReader<R> {
+impl<R: BufRead> CompressedDataReader<R> {
     /// Opens the encryption layer of `image`, if it has one. `stored` must be positioned after
     /// `header`, which has already been size-checked and is empty for unencrypted data.
     pub(crate) fn open(
@@ -161,78 +173,85 @@ impl<R: BufRead> PackedReader<R> {
         stored: R,
     ) -> Result<Self> {
         let Some(Encryption::Age { recipients }) = &image.codec.encryption else {
-            return Ok(Self::Plain(stored));
+            return Ok(Self::Unencrypted(stored));
         };
-        let file = AgeFile::new(header, stored);
-        Ok(Self::Age(Box::new(identities.decrypt(file, &image.key, recipients)?)))
+        let file = AgeFileReader::new(header, stored);
+        Ok(Self::Encrypted(Box::new(identities.decrypt(file, &image.key, recipients)?)))
     }
 }
 
-impl<R: Read> Read for PackedReader<R> {
+impl<R: Read> Read for CompressedDataReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         match self {
-            Self::Age(reader) => reader.read(buf),
-            Self::Plain(reader) => reader.read(buf),
+            Self::Encrypted(reader) => reader.read(buf),
+            Self::Unencrypted(reader) => reader.read(buf),
         }
     }
 }
 
-impl<R: Read + Seek> Seek for PackedReader<R> {
+impl<R: Read + Seek> Seek for CompressedDataReader<R> {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         match self {
-            Self::Age(reader) => reader.seek(to),
-            Self::Plain(reader) => reader.seek(to),
+            Self::Encrypted(reader) => reader.seek(to),
+            Self::Unencrypted(reader) => reader.seek(to),
         }
     }
 }
 
 /// A blocking, seekable reader for a stored object, with one read-ahead window.
-pub(crate) struct ObjectReader {
-    stored: StoredBytes,
-    handle: Handle,
+pub(crate) struct SeekableObjectReader {
+    stored_object: StoredSnapshotObject,
+    runtime: Handle,
     position: u64,
-    window: Bytes,
-    window_offset: u64,
-    read_ahead: Arc<AtomicU64>,
+    buffer: Bytes,
+    buffer_offset: u64,
+    read_ahead_bytes: Arc<AtomicU64>,
 }
 
-impl ObjectReader {
+impl SeekableObjectReader {
     /// Creates a reader that starts at `position`.
     ///
     /// `read_ahead` is the number of bytes to fetch when a read misses the window. It is shared, so
     /// that it can be changed while the reader is wrapped in other readers.
     pub(crate) fn new(
-        stored: StoredBytes,
+        stored: StoredSnapshotObject,
         handle: Handle,
         position: u64,
         read_ahead: Arc<AtomicU64>,
     ) -> Self {
-        Self { stored, handle, position, window: Bytes::new(), window_offset: 0, read_ahead }
+        Self {
+            stored_object: stored,
+            runtime: handle,
+            position,
+            buffer: Bytes::new(),
+            buffer_offset: 0,
+            read_ahead_bytes: read_ahead,
+        }
     }
 
     /// Returns the bytes of the window from the current position onward.
     fn buffered(&self) -> &[u8] {
-        let skip = self.position.checked_sub(self.window_offset);
+        let skip = self.position.checked_sub(self.buffer_offset);
         let skip = skip.and_then(|skip| usize::try_from(skip).ok()).unwrap_or(usize::MAX);
-        self.window.get(skip..).unwrap_or_default()
+        self.buffer.get(skip..).unwrap_or_default()
     }
 
-    fn load_window(&mut self) -> Result<()> {
-        let stored = self.stored.clone();
+    fn refill_buffer(&mut self) -> Result<()> {
+        let stored = self.stored_object.clone();
         let position = self.position;
-        let read_ahead = self.read_ahead.load(Ordering::Relaxed).max(1);
+        let read_ahead = self.read_ahead_bytes.load(Ordering::Relaxed).max(1);
         // Free the old window first, so that two windows are never in memory at once.
-        self.window = Bytes::new();
-        let fetch = async move { stored.fetch_around(position, read_ahead).await };
-        (self.window_offset, self.window) = bridge::block_on(&self.handle, fetch)?;
+        self.buffer = Bytes::new();
+        let fetch = async move { stored.fetch_range_containing(position, read_ahead).await };
+        (self.buffer_offset, self.buffer) = bridge::block_on(&self.runtime, fetch)?;
         Ok(())
     }
 }
 
-impl BufRead for ObjectReader {
+impl BufRead for SeekableObjectReader {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        if self.buffered().is_empty() && self.position < self.stored.size() {
-            self.load_window().map_err(Error::into_io)?;
+        if self.buffered().is_empty() && self.position < self.stored_object.size() {
+            self.refill_buffer().map_err(Error::into_io)?;
         }
         Ok(self.buffered())
     }
@@ -242,19 +261,19 @@ impl BufRead for ObjectReader {
     }
 }
 
-impl Read for ObjectReader {
+impl Read for SeekableObjectReader {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let count = copy_prefix(self.fill_buf()?, buf);
+        let count = copy_leading_bytes(self.fill_buf()?, buf);
         self.consume(count);
         Ok(count)
     }
 }
 
-impl Seek for ObjectReader {
+impl Seek for SeekableObjectReader {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         let target = match to {
             SeekFrom::Start(offset) => Some(offset),
-            SeekFrom::End(delta) => self.stored.size().checked_add_signed(delta),
+            SeekFrom::End(delta) => self.stored_object.size().checked_add_signed(delta),
             SeekFrom::Current(delta) => self.position.checked_add_signed(delta),
         };
         self.position = target.ok_or(io::ErrorKind::InvalidInput)?;
@@ -304,38 +323,38 @@ impl FrameDecompressor {
 
 /// The number of chunks that a sequential read fetches and hashes concurrently. Multiplied by the
 /// chunk size, this bounds the memory that the read uses.
-const CONCURRENT_FETCHES: usize = 3;
+const CONCURRENT_CHUNK_FETCHES: usize = 3;
 
 /// The compression ratio at or above which snapshot data counts as highly compressed.
 const HIGH_COMPRESSION_RATIO: u64 = 8;
 
 /// The maximum number of chunks cached for random access. Neighboring frames often share a chunk.
-const MAX_CACHED_PIECES: usize = 4;
+const MAX_CACHED_CHUNKS: usize = 4;
 
 /// A cache slot for a chunk that has been fetched or is being fetched.
-type PieceSlot = Arc<OnceCell<Bytes>>;
+type ChunkCacheSlot = Arc<OnceCell<Bytes>>;
 
 /// Verified, cached access to the stored bytes of snapshot data. Clones are cheap and share the
 /// cache.
 #[derive(Clone)]
-pub(crate) struct StoredBytes {
-    object: RangeReader,
+pub(crate) struct StoredSnapshotObject {
+    range_reader: RangeReader,
     key: Arc<str>,
     /// The chunk checksums, or `None` if they are not available.
-    pieces: Option<PieceChecksums>,
+    chunk_checksums: Option<ChunkChecksumList>,
     /// The cached chunks with their offsets, ordered from least to most recently used.
-    cache: Arc<Mutex<VecDeque<(u64, PieceSlot)>>>,
+    chunk_cache: Arc<Mutex<VecDeque<(u64, ChunkCacheSlot)>>>,
     prefetch_enabled: Arc<AtomicBool>,
 }
 
-impl StoredBytes {
+impl StoredSnapshotObject {
     /// Wraps `object`. `key` identifies the snapshot data in errors.
-    pub(crate) fn new(object: RangeReader, key: &str, pieces: Option<PieceChecksums>) -> Self {
+    pub(crate) fn new(object: RangeReader, key: &str, pieces: Option<ChunkChecksumList>) -> Self {
         Self {
-            object,
+            range_reader: object,
             key: key.into(),
-            pieces,
-            cache: Arc::default(),
+            chunk_checksums: pieces,
+            chunk_cache: Arc::default(),
             prefetch_enabled: Arc::new(true.into()),
         }
     }
@@ -346,29 +365,33 @@ impl StoredBytes {
 
     /// Returns the size of the stored object in bytes.
     pub(crate) const fn size(&self) -> u64 {
-        self.object.size()
+        self.range_reader.size()
     }
 
     /// Fetches a range that contains `offset`, and returns its start and its bytes. The range is
     /// the whole chunk, or `read_ahead` bytes from `offset` if there are no chunk checksums.
-    pub(crate) async fn fetch_around(&self, offset: u64, read_ahead: u64) -> Result<(u64, Bytes)> {
-        let Some(pieces) = &self.pieces else {
+    pub(crate) async fn fetch_range_containing(
+        &self,
+        offset: u64,
+        read_ahead: u64,
+    ) -> Result<(u64, Bytes)> {
+        let Some(pieces) = &self.chunk_checksums else {
             let end = offset.saturating_add(read_ahead).min(self.size());
-            return Ok((offset, self.object.read_range(offset..end).await?));
+            return Ok((offset, self.range_reader.read_range(offset..end).await?));
         };
 
-        let range = pieces.division().fetch_range_at(offset);
+        let range = pieces.layout().fetch_range_at(offset);
         let start = range.start;
         let slot = self.cache_slot(range.start);
-        self.prefetch(pieces, &range);
-        let bytes = slot.get_or_try_init(|| self.fetch_verified(pieces, range)).await?;
+        self.prefetch_next_chunk(pieces, &range);
+        let bytes = slot.get_or_try_init(|| self.fetch_verified_chunk(pieces, range)).await?;
         Ok((start, bytes.clone()))
     }
 
     /// Starts fetching the chunk after `range` if the two chunks before it are cached, which
     /// indicates a sequential scan.
-    fn prefetch(&self, pieces: &PieceChecksums, range: &Range<u64>) {
-        let division = pieces.division();
+    fn prefetch_next_chunk(&self, pieces: &ChunkChecksumList, range: &Range<u64>) {
+        let division = pieces.layout();
         let is_cached = |start: &u64| self.lock_cache().iter().any(|(offset, _)| offset == start);
         let cached_predecessor = |start: u64| {
             Some(division.fetch_range_at(start.checked_sub(1)?).start).filter(is_cached)
@@ -388,14 +411,14 @@ impl StoredBytes {
         // Errors are ignored here. A reader that needs the chunk fetches it again and gets the
         // error.
         let _detached = tokio::spawn(async move {
-            let _ = slot.get_or_try_init(|| this.fetch_verified(&pieces, next)).await;
+            let _ = slot.get_or_try_init(|| this.fetch_verified_chunk(&pieces, next)).await;
         });
     }
 
     /// Streams all stored bytes in order. Separate tasks fetch and verify chunks ahead of the
     /// consumer.
     pub(crate) fn stream(&self, handle: &Handle) -> BoxStream<'static, Result<Bytes>> {
-        self.stream_with_concurrency(handle, CONCURRENT_FETCHES)
+        self.stream_with_concurrency(handle, CONCURRENT_CHUNK_FETCHES)
     }
 
     fn stream_with_concurrency(
@@ -403,20 +426,20 @@ impl StoredBytes {
         handle: &Handle,
         concurrency: usize,
     ) -> BoxStream<'static, Result<Bytes>> {
-        let Some(pieces) = self.pieces.clone() else {
-            return self.object.stream(handle).boxed();
+        let Some(pieces) = self.chunk_checksums.clone() else {
+            return self.range_reader.stream(handle).boxed();
         };
 
         let this = self.clone();
         let handle = handle.clone();
-        stream::iter(pieces.division().fetch_ranges())
+        stream::iter(pieces.layout().fetch_ranges())
             .map(move |range| {
                 let this = this.clone();
                 let pieces = pieces.clone();
                 let task = handle.spawn(async move {
-                    match this.take_cached(range.start) {
+                    match this.take_cached_chunk(range.start) {
                         Some(bytes) => Ok(bytes),
-                        None => this.fetch_verified(&pieces, range).await,
+                        None => this.fetch_verified_chunk(&pieces, range).await,
                     }
                 });
                 async { flatten_join_result(task.await) }
@@ -426,8 +449,12 @@ impl StoredBytes {
     }
 
     /// Fetches and verifies `range`, which is one chunk or the header and the first chunk.
-    async fn fetch_verified(&self, pieces: &PieceChecksums, range: Range<u64>) -> Result<Bytes> {
-        let bytes = self.object.read_range(range.clone()).await?;
+    async fn fetch_verified_chunk(
+        &self,
+        pieces: &ChunkChecksumList,
+        range: Range<u64>,
+    ) -> Result<Bytes> {
+        let bytes = self.range_reader.read_range(range.clone()).await?;
         let key = Arc::clone(&self.key);
         let pieces = pieces.clone();
         let task = bridge::spawn_blocking(&Handle::current(), move || {
@@ -437,21 +464,21 @@ impl StoredBytes {
         task.join().await
     }
 
-    fn lock_cache(&self) -> MutexGuard<'_, VecDeque<(u64, PieceSlot)>> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_cache(&self) -> MutexGuard<'_, VecDeque<(u64, ChunkCacheSlot)>> {
+        self.chunk_cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the cache slot for the chunk at `start`, and marks it as most recently used. A new
     /// slot evicts the least recently used one if the cache is full.
-    fn cache_slot(&self, start: u64) -> PieceSlot {
+    fn cache_slot(&self, start: u64) -> ChunkCacheSlot {
         let mut cache = self.lock_cache();
         let index = cache.iter().position(|(offset, _)| *offset == start);
         let entry = index
             .and_then(|index| cache.remove(index))
-            .unwrap_or_else(|| (start, PieceSlot::default()));
+            .unwrap_or_else(|| (start, ChunkCacheSlot::default()));
         let slot = Arc::clone(&entry.1);
 
-        if cache.len() == MAX_CACHED_PIECES {
+        if cache.len() == MAX_CACHED_CHUNKS {
             cache.pop_front();
         }
         cache.push_back(entry);
@@ -464,7 +491,7 @@ impl StoredBytes {
     }
 
     /// Removes the chunk at `start` from the cache and returns it, if it has already been fetched.
-    fn take_cached(&self, start: u64) -> Option<Bytes> {
+    fn take_cached_chunk(&self, start: u64) -> Option<Bytes> {
         let mut cache = self.lock_cache();
         let index =
             cache.iter().position(|(offset, slot)| *offset == start && slot.initialized())?;
@@ -480,15 +507,15 @@ const PLACEHOLDER_NONCE: [u8; 16] = [0; 16];
 
 /// Reads the age header with a size limit, without the age library. Returns an empty header for
 /// unencrypted data.
-pub(crate) async fn read_header(stored: &StoredBytes, image: &Image) -> Result<Bytes> {
+pub(crate) async fn read_age_header(stored: &StoredSnapshotObject, image: &Image) -> Result<Bytes> {
     if image.codec.encryption.is_none() {
         return Ok(Bytes::new());
     }
 
-    let (_, bytes) = stored.fetch_around(0, MAX_HEADER_BYTES as u64).await?;
+    let (_, bytes) = stored.fetch_range_containing(0, MAX_HEADER_BYTES as u64).await?;
     let prefix = bytes.get(..MAX_HEADER_BYTES).unwrap_or(&bytes);
-    let bad_header = || Error::damaged(&image.key, BadHeader.to_string());
-    let end = header_end(prefix).ok_or_else(bad_header)?;
+    let bad_header = || Error::damaged(&image.key, AgeHeaderError.to_string());
+    let end = age_header_len(prefix).ok_or_else(bad_header)?;
     // Copy the header, because a slice would keep the whole first chunk in memory.
     Ok(Bytes::copy_from_slice(prefix.get(..end).unwrap_or_default()))
 }
@@ -500,7 +527,7 @@ pub(crate) async fn decrypt_file_key(
     name: &str,
     encryption: &Encryption,
     identities: &Identities,
-) -> Result<FileKey> {
+) -> Result<AgeFileKey> {
     let Encryption::Age { recipients } = encryption;
     let header = header.clone();
     let identities = identities.clone();
@@ -508,21 +535,26 @@ pub(crate) async fn decrypt_file_key(
     let recipients = recipients.clone();
 
     let task = bridge::spawn_blocking(&Handle::current(), move || {
-        identities.file_key(AgeFile::new(header, PLACEHOLDER_NONCE.as_slice()), &name, &recipients)
+        identities.decrypt_file_key(
+            AgeFileReader::new(header, PLACEHOLDER_NONCE.as_slice()),
+            &name,
+            &recipients,
+        )
     });
     task.join().await
 }
 
 /// Creates an age header that encrypts the file key `key` to `recipients`. May block, because it
 /// runs age plugins.
-pub(crate) fn build_header(recipients: &Recipients, key: &FileKey) -> Result<Bytes> {
+pub(crate) fn build_age_header(recipients: &Recipients, key: &AgeFileKey) -> Result<Bytes> {
     let to_error = |error| Error::from_io("the age header", error);
-    let bad_header = || Error::Encrypt { reason: BadHeader.to_string() };
+    let bad_header = || Error::Encrypt { reason: AgeHeaderError.to_string() };
 
     let writer =
         recipients.encryptor_with_file_key(key)?.wrap_output(Vec::new()).map_err(to_error)?;
     let mut header = writer.finish().map_err(to_error)?;
-    let end = header_end(&header).filter(|end| *end <= MAX_HEADER_BYTES).ok_or_else(bad_header)?;
+    let end =
+        age_header_len(&header).filter(|end| *end <= MAX_HEADER_BYTES).ok_or_else(bad_header)?;
     header.truncate(end);
 
     // Replace the MAC with one that is computed from `key`.
@@ -533,7 +565,7 @@ pub(crate) fn build_header(recipients: &Recipients, key: &FileKey) -> Result<Byt
 }
 
 /// Returns `true` if the MAC of `header` was computed with the file key `key`.
-pub(crate) fn has_valid_mac(header: &[u8], key: &FileKey) -> bool {
+pub(crate) fn has_valid_mac(header: &[u8], key: &AgeFileKey) -> bool {
     mac_input(header).is_some_and(|covered| {
         header.get(covered.len()..) == Some(format!(" {}\n", key.header_mac(covered)).as_bytes())
     })
@@ -563,12 +595,12 @@ mod tests {
         let mut writer = encryptor.wrap_output(Vec::new()).unwrap();
         writer.write_all(b"the plain bytes").unwrap();
         let file = writer.finish().unwrap();
-        let (header, payload) = file.split_at(header_end(&file).unwrap());
+        let (header, payload) = file.split_at(age_header_len(&file).unwrap());
 
         let decrypt_file_key = |pair, header: &[u8]| {
             let header = Bytes::copy_from_slice(header);
-            identity(pair).unwrap().file_key(
-                AgeFile::new(header, PLACEHOLDER_NONCE.as_slice()),
+            identity(pair).unwrap().decrypt_file_key(
+                AgeFileReader::new(header, PLACEHOLDER_NONCE.as_slice()),
                 "k",
                 &[],
             )
@@ -576,9 +608,9 @@ mod tests {
         let file_key = decrypt_file_key(&old, header).unwrap();
         assert!(has_valid_mac(header, &file_key));
         assert!(matches!(decrypt_file_key(&new, header), Err(Error::WrongIdentity { .. })));
-        let new_header = build_header(&recipients(&new).unwrap(), &file_key).unwrap();
+        let new_header = build_age_header(&recipients(&new).unwrap(), &file_key).unwrap();
         assert!(has_valid_mac(&new_header, &file_key));
-        assert_eq!(header_end(&new_header), Some(new_header.len()));
+        assert_eq!(age_header_len(&new_header), Some(new_header.len()));
 
         let rewrapped = [&new_header, payload].concat();
         let open = |pair| identity(pair).unwrap().decrypt(rewrapped.as_slice(), "k", &[]);

@@ -12,32 +12,36 @@ use etcdr_schemas::manifest::{Image, PieceList};
 use etcdr_schemas::{RunningSha256, Sha256Digest};
 
 use crate::error::{Error, Result};
-use crate::image::age_file::{BadHeader, MAX_HEADER_BYTES, header_end};
+use crate::image::age_file::{AgeHeaderError, MAX_HEADER_BYTES, age_header_len};
 
 /// The chunk size that this version writes. The header and the last chunk may be smaller.
-const PIECE_BYTES: u32 = 4 << 20;
+const DATA_CHUNK_BYTES: u32 = 4 << 20;
 
 /// The chunk sizes that readers accept. The limits bound the memory for one chunk and for all
 /// checksums.
-const SUPPORTED_PIECE_SIZES: RangeInclusive<u32> = 1 << 20..=16 << 20;
+const SUPPORTED_CHUNK_SIZES: RangeInclusive<u32> = 1 << 20..=16 << 20;
 
 /// The maximum number of chunks after the header, which is 8 TiB at the default chunk size.
-const MAX_PIECES: u64 = 1 << 21;
+const MAX_CHUNKS: u64 = 1 << 21;
 
 /// The division of stored snapshot data into an optional age header and chunks of a fixed size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct PieceLayout {
+pub(crate) struct ChunkLayout {
     /// The size of the age header in bytes, or 0 if the data is not encrypted.
-    header_size: u64,
-    piece_size: u32,
+    age_header_size: u64,
+    chunk_size: u32,
     stored_size: u64,
 }
 
-impl PieceLayout {
+impl ChunkLayout {
     /// Returns the chunk layout that a manifest specifies, after validating it.
     pub(crate) fn from_manifest(image: &Image, list: &PieceList) -> Result<Self> {
         let &PieceList { header_size, piece_size, .. } = list;
-        let division = Self { header_size, piece_size, stored_size: image.stored_size };
+        let division = Self {
+            age_header_size: header_size,
+            chunk_size: piece_size,
+            stored_size: image.stored_size,
+        };
         let fail = |reason: &str| {
             Err(Error::damaged(&image.key, format!("invalid chunk layout: {reason}")))
         };
@@ -52,7 +56,7 @@ impl PieceLayout {
                  {MAX_HEADER_BYTES} bytes"
             ));
         }
-        if !SUPPORTED_PIECE_SIZES.contains(&piece_size) || division.piece_count() > MAX_PIECES {
+        if !SUPPORTED_CHUNK_SIZES.contains(&piece_size) || division.chunk_count() > MAX_CHUNKS {
             return fail("the chunk size in the manifest is not supported");
         }
         if list.size != division.checksum_list_size() {
@@ -64,20 +68,20 @@ impl PieceLayout {
     }
 
     /// Returns the byte range of the chunk or header that contains `offset`.
-    fn piece_at(self, offset: u64) -> Range<u64> {
-        let Some(payload_offset) = offset.checked_sub(self.header_size) else {
-            return 0..self.header_size;
+    fn chunk_range_at(self, offset: u64) -> Range<u64> {
+        let Some(payload_offset) = offset.checked_sub(self.age_header_size) else {
+            return 0..self.age_header_size;
         };
-        let size = u64::from(self.piece_size);
-        let start = self.header_size.saturating_add(payload_offset / size * size);
+        let size = u64::from(self.chunk_size);
+        let start = self.age_header_size.saturating_add(payload_offset / size * size);
         start..start.saturating_add(size).min(self.stored_size)
     }
 
     /// Returns the range to fetch for `offset`, which is the chunk that contains it. The header is
     /// fetched together with the first chunk, to save a request.
     pub(crate) fn fetch_range_at(self, offset: u64) -> Range<u64> {
-        let piece = self.piece_at(offset.max(self.header_size));
-        let is_first = piece.start <= self.header_size;
+        let piece = self.chunk_range_at(offset.max(self.age_header_size));
+        let is_first = piece.start <= self.age_header_size;
         if is_first { 0..piece.end } else { piece }
     }
 
@@ -97,38 +101,38 @@ impl PieceLayout {
     }
 
     /// Returns the number of chunks after the header.
-    fn piece_count(self) -> u64 {
-        let payload_size = self.stored_size.saturating_sub(self.header_size);
-        payload_size.div_ceil(u64::from(self.piece_size.max(1)))
+    fn chunk_count(self) -> u64 {
+        let payload_size = self.stored_size.saturating_sub(self.age_header_size);
+        payload_size.div_ceil(u64::from(self.chunk_size.max(1)))
     }
 
     /// Returns the size of the stored checksum list in bytes.
     fn checksum_list_size(self) -> u64 {
         let line_size = |name: &str| (Sha256Digest::LEN * 2 + 2 + name.len() + 1) as u64;
-        let header = if self.header_size > 0 { line_size("header") } else { 0 };
-        header.saturating_add(self.piece_count().saturating_mul(line_size("piece-0000000")))
+        let header = if self.age_header_size > 0 { line_size("header") } else { 0 };
+        header.saturating_add(self.chunk_count().saturating_mul(line_size("piece-0000000")))
     }
 
     /// Returns the position of `piece` in the checksum list.
     fn digest_index(self, piece: &Range<u64>) -> usize {
-        let Some(payload_offset) = piece.start.checked_sub(self.header_size) else { return 0 };
-        let number = payload_offset / u64::from(self.piece_size.max(1));
+        let Some(payload_offset) = piece.start.checked_sub(self.age_header_size) else { return 0 };
+        let number = payload_offset / u64::from(self.chunk_size.max(1));
         let number = usize::try_from(number).unwrap_or(usize::MAX);
-        number.saturating_add(usize::from(self.header_size > 0))
+        number.saturating_add(usize::from(self.age_header_size > 0))
     }
 }
 
 /// The chunk layout of snapshot data and the checksum of each chunk. Cloning is cheap.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct PieceChecksums {
-    division: PieceLayout,
+pub(crate) struct ChunkChecksumList {
+    layout: ChunkLayout,
     digests: Arc<[Sha256Digest]>,
 }
 
-impl PieceChecksums {
+impl ChunkChecksumList {
     /// Verifies the checksum list `text` against the manifest, and parses it.
     pub(crate) fn parse(image: &Image, list: &PieceList, text: &[u8]) -> Result<Self> {
-        let division = PieceLayout::from_manifest(image, list)?;
+        let division = ChunkLayout::from_manifest(image, list)?;
         let found = Sha256Digest::of(text);
         if found != list.sha256 {
             return Err(Error::DigestMismatch {
@@ -143,7 +147,7 @@ impl PieceChecksums {
         let digests = lines.filter_map(|line| {
             std::str::from_utf8(line.get(..Sha256Digest::LEN * 2)?).ok()?.parse().ok()
         });
-        let pieces = Self { division, digests: digests.collect() };
+        let pieces = Self { layout: division, digests: digests.collect() };
 
         // A valid list is reproduced exactly when it is encoded again.
         if pieces.to_text() != text {
@@ -159,13 +163,13 @@ impl PieceChecksums {
     pub(crate) fn to_text(&self) -> Vec<u8> {
         let mut text = String::new();
         for (piece, digest) in
-            self.division.consecutive_ranges(PieceLayout::piece_at).zip(self.digests.iter())
+            self.layout.consecutive_ranges(ChunkLayout::chunk_range_at).zip(self.digests.iter())
         {
             // Writing to a string never fails.
-            let _ = match piece.start.checked_sub(self.division.header_size) {
+            let _ = match piece.start.checked_sub(self.layout.age_header_size) {
                 None => writeln!(text, "{digest}  header"),
                 Some(payload_offset) => {
-                    let number = payload_offset / u64::from(self.division.piece_size.max(1));
+                    let number = payload_offset / u64::from(self.layout.chunk_size.max(1));
                     writeln!(text, "{digest}  piece-{number:07}")
                 }
             };
@@ -174,25 +178,26 @@ impl PieceChecksums {
     }
 
     /// Returns the manifest's reference to the checksum list `text`, which is stored at `key`.
-    pub(crate) fn to_piece_list(&self, key: String, text: &[u8]) -> PieceList {
+    pub(crate) fn to_manifest_reference(&self, key: String, text: &[u8]) -> PieceList {
         PieceList {
             key,
             size: text.len() as u64,
             sha256: Sha256Digest::of(text),
-            header_size: self.division.header_size,
-            piece_size: self.division.piece_size,
+            header_size: self.layout.age_header_size,
+            piece_size: self.layout.chunk_size,
         }
     }
 
     /// Returns the chunk layout.
-    pub(crate) const fn division(&self) -> PieceLayout {
-        self.division
+    pub(crate) const fn layout(&self) -> ChunkLayout {
+        self.layout
     }
 
     /// Returns `true` if both objects have identical bytes after their age headers.
     pub(crate) fn has_same_payload(&self, other: &Self) -> bool {
         let payload = |pieces: &Self| {
-            let PieceLayout { header_size, piece_size, stored_size } = pieces.division;
+            let ChunkLayout { age_header_size: header_size, chunk_size: piece_size, stored_size } =
+                pieces.layout;
             let digests = pieces.digests.get(usize::from(header_size > 0)..).map(<[_]>::to_vec);
             (stored_size.saturating_sub(header_size), piece_size, digests)
         };
@@ -207,11 +212,11 @@ impl PieceChecksums {
         let mut rest = bytes;
 
         while offset < range.end {
-            let piece = self.division.piece_at(offset);
+            let piece = self.layout.chunk_range_at(offset);
             let size = usize::try_from(piece.end - piece.start).unwrap_or(usize::MAX);
             let (piece_bytes, remaining) = rest.split_at(size.min(rest.len()));
             let expected =
-                *self.digests.get(self.division.digest_index(&piece)).ok_or_else(missing)?;
+                *self.digests.get(self.layout.digest_index(&piece)).ok_or_else(missing)?;
             let found = Sha256Digest::of(piece_bytes);
             if expected != found {
                 return Err(Error::DigestMismatch {
@@ -230,44 +235,48 @@ impl PieceChecksums {
 }
 
 /// Splits a stream of stored snapshot data into chunks and computes their checksums.
-pub(crate) struct PieceHasher {
+pub(crate) struct ChunkHasher {
     /// The bytes received while the age header is incomplete, or `None` after the header.
-    header: Option<Vec<u8>>,
-    division: PieceLayout,
+    partial_age_header: Option<Vec<u8>>,
+    layout: ChunkLayout,
     current_hasher: RunningSha256,
-    current_piece_bytes: u32,
+    current_chunk_bytes: u32,
     digests: Vec<Sha256Digest>,
 }
 
-impl PieceHasher {
+impl ChunkHasher {
     /// Creates a hasher. If `encrypted` is set, the data must start with an age header.
     pub(crate) fn new(encrypted: bool) -> Self {
         Self {
-            header: encrypted.then(Vec::new),
-            division: PieceLayout { header_size: 0, piece_size: PIECE_BYTES, stored_size: 0 },
+            partial_age_header: encrypted.then(Vec::new),
+            layout: ChunkLayout {
+                age_header_size: 0,
+                chunk_size: DATA_CHUNK_BYTES,
+                stored_size: 0,
+            },
             current_hasher: RunningSha256::new(),
-            current_piece_bytes: 0,
+            current_chunk_bytes: 0,
             digests: Vec::new(),
         }
     }
 
     /// Hashes the next bytes. Fails if the header is larger than readers accept.
-    pub(crate) fn update(&mut self, bytes: &[u8]) -> Result<(), BadHeader> {
-        self.division.stored_size = self.division.stored_size.saturating_add(bytes.len() as u64);
-        let Some(header) = &mut self.header else {
+    pub(crate) fn update(&mut self, bytes: &[u8]) -> Result<(), AgeHeaderError> {
+        self.layout.stored_size = self.layout.stored_size.saturating_add(bytes.len() as u64);
+        let Some(header) = &mut self.partial_age_header else {
             self.hash_payload(bytes);
             return Ok(());
         };
 
         header.extend_from_slice(bytes);
-        let end = header_end(header);
+        let end = age_header_len(header);
         if end.unwrap_or(header.len()) > MAX_HEADER_BYTES {
-            return Err(BadHeader);
+            return Err(AgeHeaderError);
         }
         if let Some(end) = end {
-            let buffered = self.header.take().unwrap_or_default();
+            let buffered = self.partial_age_header.take().unwrap_or_default();
             let (header, rest) = buffered.split_at(end);
-            self.division.header_size = end as u64;
+            self.layout.age_header_size = end as u64;
             self.digests.push(Sha256Digest::of(header));
             self.hash_payload(rest);
         }
@@ -276,31 +285,31 @@ impl PieceHasher {
 
     fn hash_payload(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
-            let space_left = (self.division.piece_size - self.current_piece_bytes) as usize;
+            let space_left = (self.layout.chunk_size - self.current_chunk_bytes) as usize;
             let (head, rest) = bytes.split_at(bytes.len().min(space_left));
             self.current_hasher.update(head);
-            self.current_piece_bytes += u32::try_from(head.len()).unwrap_or(u32::MAX);
+            self.current_chunk_bytes += u32::try_from(head.len()).unwrap_or(u32::MAX);
             bytes = rest;
             if head.len() == space_left {
-                self.end_piece();
+                self.finish_chunk();
             }
         }
     }
 
-    fn end_piece(&mut self) {
-        self.current_piece_bytes = 0;
+    fn finish_chunk(&mut self) {
+        self.current_chunk_bytes = 0;
         self.digests.push(std::mem::take(&mut self.current_hasher).finish());
     }
 
     /// Returns the checksums of all chunks. Fails if the header is incomplete.
-    pub(crate) fn finish(mut self) -> Result<PieceChecksums, BadHeader> {
-        if self.header.is_some() {
-            return Err(BadHeader);
+    pub(crate) fn finish(mut self) -> Result<ChunkChecksumList, AgeHeaderError> {
+        if self.partial_age_header.is_some() {
+            return Err(AgeHeaderError);
         }
-        if self.current_piece_bytes > 0 {
-            self.end_piece();
+        if self.current_chunk_bytes > 0 {
+            self.finish_chunk();
         }
-        Ok(PieceChecksums { division: self.division, digests: self.digests.into() })
+        Ok(ChunkChecksumList { layout: self.layout, digests: self.digests.into() })
     }
 }
 
@@ -325,8 +334,8 @@ mod tests {
         }
     }
 
-    fn hash_in_steps(stored: &[u8], encrypted: bool, step: usize) -> PieceChecksums {
-        let mut hasher = PieceHasher::new(encrypted);
+    fn hash_in_steps(stored: &[u8], encrypted: bool, step: usize) -> ChunkChecksumList {
+        let mut hasher = ChunkHasher::new(encrypted);
         stored.chunks(step).for_each(|chunk| hasher.update(chunk).unwrap());
         hasher.finish().unwrap()
     }
@@ -340,7 +349,7 @@ mod tests {
 
     #[test]
     fn checksums_round_trip_regardless_of_write_size() {
-        let piece_size = PIECE_BYTES as usize;
+        let piece_size = DATA_CHUNK_BYTES as usize;
         for encrypted in [false, true] {
             for payload in [1, piece_size - 1, piece_size, piece_size + 1, 2 * piece_size + 7] {
                 let stored = stored_bytes(encrypted, payload);
@@ -348,12 +357,12 @@ mod tests {
                 assert_eq!(pieces, hash_in_steps(&stored, encrypted, stored.len()));
 
                 let text = pieces.to_text();
-                let list = pieces.to_piece_list("l".into(), &text);
+                let list = pieces.to_manifest_reference("l".into(), &text);
                 let image = manifest_image(&stored, encrypted);
-                assert_eq!(PieceChecksums::parse(&image, &list, &text).unwrap(), pieces);
+                assert_eq!(ChunkChecksumList::parse(&image, &list, &text).unwrap(), pieces);
 
                 let mut offset = 0;
-                for range in pieces.division().fetch_ranges() {
+                for range in pieces.layout().fetch_ranges() {
                     assert_eq!(range.start, offset);
                     offset = range.end;
                     let indices =
@@ -367,7 +376,7 @@ mod tests {
                     }
                     assert!(pieces.verify("k", &range, &bytes[1..]).is_err());
                     for offset in [range.start, range.end - 1] {
-                        assert_eq!(pieces.division().fetch_range_at(offset), range);
+                        assert_eq!(pieces.layout().fetch_range_at(offset), range);
                     }
                 }
                 assert_eq!(offset, stored.len() as u64);
@@ -380,7 +389,7 @@ mod tests {
         let stored = stored_bytes(true, 5 << 20);
         let pieces = hash_in_steps(&stored, true, 1 << 20);
         let text = pieces.to_text();
-        let valid_list = pieces.to_piece_list("l".into(), &text);
+        let valid_list = pieces.to_manifest_reference("l".into(), &text);
         let image = manifest_image(&stored, true);
 
         let corruptions: [fn(&mut PieceList); 9] = [
@@ -398,23 +407,27 @@ mod tests {
             let mut list = valid_list.clone();
             corrupt_list(&mut list);
             // A header size that is off by one is detected later, when the header is verified.
-            let is_rejected = PieceChecksums::parse(&image, &list, &text).is_err();
+            let is_rejected = ChunkChecksumList::parse(&image, &list, &text).is_err();
             assert_eq!(is_rejected, number != 3, "lie {number}");
         }
 
         let huge = Image { stored_size: u64::MAX, ..image.clone() };
-        assert!(PieceLayout::from_manifest(&huge, &valid_list).is_err());
+        assert!(ChunkLayout::from_manifest(&huge, &valid_list).is_err());
         for offset in 0..text.len() {
             let mut corrupt = text.clone();
             corrupt[offset] ^= 1;
-            assert!(PieceChecksums::parse(&image, &valid_list, &corrupt).is_err(), "byte {offset}");
+            assert!(
+                ChunkChecksumList::parse(&image, &valid_list, &corrupt).is_err(),
+                "byte {offset}"
+            );
             // Outside the checksums, a change is detected even if the manifest's hash matches.
             let matching_list =
                 PieceList { sha256: Sha256Digest::of(&corrupt), ..valid_list.clone() };
             // The first line is for the header, and is shorter than the others.
             let is_in_checksum = offset.checked_sub(73).map_or(offset, |offset| offset % 80) < 64;
             assert!(
-                is_in_checksum || PieceChecksums::parse(&image, &matching_list, &corrupt).is_err(),
+                is_in_checksum
+                    || ChunkChecksumList::parse(&image, &matching_list, &corrupt).is_err(),
                 "byte {offset}"
             );
         }
@@ -422,11 +435,11 @@ mod tests {
 
     #[test]
     fn unterminated_header_is_rejected_with_bounded_memory() {
-        let mut hasher = PieceHasher::new(true);
+        let mut hasher = ChunkHasher::new(true);
         let accepted = (0..1000).take_while(|_| hasher.update(&[b'x'; 10_000]).is_ok()).count();
         assert!(accepted * 10_000 <= MAX_HEADER_BYTES, "{accepted}");
 
-        let mut truncated = PieceHasher::new(true);
+        let mut truncated = ChunkHasher::new(true);
         truncated.update(&HEADER[..HEADER.len() - 1]).unwrap();
         assert!(truncated.finish().is_err());
     }

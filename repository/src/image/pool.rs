@@ -12,43 +12,43 @@ use crate::bridge;
 use crate::error::{Error, Result};
 
 /// A function that processes one item on a worker thread.
-pub(crate) type Worker<I, O> = Box<dyn FnMut(I) -> Result<O> + Send>;
+pub(crate) type WorkerFn<I, O> = Box<dyn FnMut(I) -> Result<O> + Send>;
 
-/// A function that creates a [`Worker`]. It is called once on each thread.
-pub(crate) type WorkerFactory<I, O> = Arc<dyn Fn() -> Result<Worker<I, O>> + Send + Sync>;
+/// A function that creates a [`WorkerFn`]. It is called once on each thread.
+pub(crate) type WorkerFactory<I, O> = Arc<dyn Fn() -> Result<WorkerFn<I, O>> + Send + Sync>;
 
 /// An item, and the channel for its result.
-type Job<I, O> = (I, SyncSender<Result<O>>);
+type WorkerJob<I, O> = (I, SyncSender<Result<O>>);
 
 /// An entry in the ordered queue of results.
-enum QueueEntry<O> {
+enum ResultQueueEntry<O> {
     /// The channel on which a submitted item's result will arrive.
     Pending(Receiver<Result<O>>),
     /// The marker that follows the last item.
-    Done,
+    EndOfJobs,
 }
 
 /// The sending half of a pool, which submits items to the workers.
-pub(crate) struct Submitter<I, O> {
-    jobs: SyncSender<Job<I, O>>,
-    order: SyncSender<QueueEntry<O>>,
+pub(crate) struct JobSubmitter<I, O> {
+    jobs: SyncSender<WorkerJob<I, O>>,
+    result_queue: SyncSender<ResultQueueEntry<O>>,
 }
 
 /// The receiving half of a pool, which returns results in submission order.
-pub(crate) struct Collector<O>(Receiver<QueueEntry<O>>);
+pub(crate) struct ResultCollector<O>(Receiver<ResultQueueEntry<O>>);
 
-/// Starts a pool of `workers` threads, which exit when the [`Submitter`] is dropped.
+/// Starts a pool of `workers` threads, which exit when the [`JobSubmitter`] is dropped.
 ///
 /// Up to `max_ahead` items can be submitted beyond the one that the collector is waiting for. If
 /// `max_ahead` is less than `workers - 1`, some threads stay idle.
-pub(crate) fn start<I: Send + 'static, O: Send + 'static>(
+pub(crate) fn start_workers<I: Send + 'static, O: Send + 'static>(
     handle: &Handle,
     workers: usize,
     max_ahead: usize,
     factory: &WorkerFactory<I, O>,
-) -> (Submitter<I, O>, Collector<O>) {
+) -> (JobSubmitter<I, O>, ResultCollector<O>) {
     // The channel is unbuffered: a queued frame costs 4 MiB, and a queue did not speed up saves.
-    let (jobs, queue) = sync_channel::<Job<I, O>>(0);
+    let (jobs, queue) = sync_channel::<WorkerJob<I, O>>(0);
     let (order, results) = sync_channel(max_ahead);
     let queue = Arc::new(Mutex::new(queue));
 
@@ -62,10 +62,10 @@ pub(crate) fn start<I: Send + 'static, O: Send + 'static>(
         });
     }
 
-    (Submitter { jobs, order }, Collector(results))
+    (JobSubmitter { jobs, result_queue: order }, ResultCollector(results))
 }
 
-fn run_worker<I, O>(queue: &Mutex<Receiver<Job<I, O>>>, factory: &WorkerFactory<I, O>) {
+fn run_worker<I, O>(queue: &Mutex<Receiver<WorkerJob<I, O>>>, factory: &WorkerFactory<I, O>) {
     let mut worker = factory();
     loop {
         let next = queue.lock().unwrap_or_else(PoisonError::into_inner).recv();
@@ -79,17 +79,17 @@ fn run_worker<I, O>(queue: &Mutex<Receiver<Job<I, O>>>, factory: &WorkerFactory<
     }
 }
 
-impl<I, O> Submitter<I, O> {
+impl<I, O> JobSubmitter<I, O> {
     /// Submits one item. Blocks while too many items are in flight.
     pub(crate) fn submit(&self, item: I) -> Result<()> {
         let (reply, result) = sync_channel(1);
-        self.order.send(QueueEntry::Pending(result)).map_err(|_| Error::Stopped)?;
+        self.result_queue.send(ResultQueueEntry::Pending(result)).map_err(|_| Error::Stopped)?;
         self.jobs.send((item, reply)).map_err(|_| Error::Stopped)
     }
 
     /// Signals that all items have been submitted.
     pub(crate) fn finish(self) -> Result<()> {
-        self.order.send(QueueEntry::Done).map_err(|_| Error::Stopped)
+        self.result_queue.send(ResultQueueEntry::EndOfJobs).map_err(|_| Error::Stopped)
     }
 
     /// Ends the input with `error`, which the collector receives after all earlier results.
@@ -97,21 +97,21 @@ impl<I, O> Submitter<I, O> {
         let (reply, result) = sync_channel(1);
         if reply.send(Err(error)).is_ok() {
             // If the collector has been dropped, the error is no longer needed.
-            let _ = self.order.send(QueueEntry::Pending(result));
+            let _ = self.result_queue.send(ResultQueueEntry::Pending(result));
         }
     }
 }
 
-impl<O> Collector<O> {
+impl<O> ResultCollector<O> {
     /// Returns the next result, or `None` after the last one. Fails with [`Error::Stopped`] if the
     /// submitter was dropped without finishing.
     pub(crate) fn next(&self) -> Result<Option<O>> {
         match self.0.recv() {
-            Ok(QueueEntry::Pending(result)) => match result.recv() {
+            Ok(ResultQueueEntry::Pending(result)) => match result.recv() {
                 Ok(output) => output.map(Some),
                 Err(_) => Err(Error::Worker("the thread exited without a result".to_owned())),
             },
-            Ok(QueueEntry::Done) => Ok(None),
+            Ok(ResultQueueEntry::EndOfJobs) => Ok(None),
             Err(_) => Err(Error::Stopped),
         }
     }
@@ -134,7 +134,7 @@ mod tests {
     #[tokio::test]
     async fn results_keep_their_order() {
         let handle = Handle::current();
-        let (submitter, collector) = start(&handle, 3, 3, &doubling_worker());
+        let (submitter, collector) = start_workers(&handle, 3, 3, &doubling_worker());
         let producer = bridge::spawn_blocking(&handle, move || {
             (100..300).try_for_each(|item| submitter.submit(item))?;
             submitter.finish()
@@ -155,7 +155,7 @@ mod tests {
     #[tokio::test]
     async fn errors_arrive_in_order_and_dropped_submitter_is_an_error() {
         let handle = Handle::current();
-        let (submitter, collector) = start(&handle, 2, 2, &doubling_worker());
+        let (submitter, collector) = start_workers(&handle, 2, 2, &doubling_worker());
         let producer = bridge::spawn_blocking(&handle, move || {
             submitter.submit(1)?;
             submitter.submit(77)?;

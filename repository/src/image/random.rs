@@ -12,8 +12,10 @@ use etcdr_schemas::ReadAt;
 
 use crate::buffers::BufferPool;
 use crate::error::{Error, Result};
-use crate::image::opened::{FrameDecompressor, ObjectReader, OpenedImage, PackedReader};
-use crate::image::seek_table::Frame;
+use crate::image::opened::{
+    CompressedDataReader, FrameDecompressor, OpenedSnapshotData, SeekableObjectReader,
+};
+use crate::image::seek_table::SeekTableEntry;
 
 /// The maximum number of decompressed frames in the cache, which is 24 MiB at the default frame
 /// size.
@@ -27,12 +29,12 @@ const MAX_SPARE_BUFFERS: usize = 1;
 /// Reads block while they fetch data, so do not use this type in async code. Its I/O errors wrap a
 /// [`crate::Error`].
 pub struct RandomImage {
-    opened: Arc<OpenedImage>,
+    opened_data: Arc<OpenedSnapshotData>,
     /// The offset of each frame in the compressed data.
     frame_offsets: Vec<u64>,
     cache: Mutex<FrameCache>,
     /// Signaled when a thread has finished decompressing a frame, successfully or not.
-    frame_finished: Condvar,
+    decompression_finished: Condvar,
     /// The buffers of evicted frames. Allocating a new buffer costs half as much as decompressing a
     /// frame.
     buffer_pool: BufferPool,
@@ -46,18 +48,18 @@ struct FrameCache {
     /// The cached frames with their indexes, ordered from least to most recently used.
     frames: VecDeque<(usize, Bytes)>,
     /// The indexes of the frames that are being decompressed.
-    in_progress: Vec<usize>,
+    decompressing_frames: Vec<usize>,
     /// The total number of frames that have been decompressed.
     decompressed_count: usize,
 }
 
 /// The reader, decompressor and buffer that one thread needs to load frames.
 struct FrameReader {
-    packed: PackedReader<ObjectReader>,
-    read_ahead: Arc<AtomicU64>,
+    compressed_reader: CompressedDataReader<SeekableObjectReader>,
+    read_ahead_bytes: Arc<AtomicU64>,
     decompressor: FrameDecompressor,
     /// The compressed bytes of the most recently read frame.
-    bytes: Vec<u8>,
+    compressed_bytes: Vec<u8>,
 }
 
 impl FrameCache {
@@ -72,61 +74,61 @@ impl FrameCache {
 }
 
 /// A guard that marks a frame as being decompressed, and wakes waiting threads when dropped.
-struct FrameInProgress<'a> {
+struct FrameDecompressionGuard<'a> {
     image: &'a RandomImage,
     index: usize,
 }
 
-impl Drop for FrameInProgress<'_> {
+impl Drop for FrameDecompressionGuard<'_> {
     fn drop(&mut self) {
-        self.image.lock().in_progress.retain(|index| *index != self.index);
-        self.image.frame_finished.notify_all();
+        self.image.lock_cache().decompressing_frames.retain(|index| *index != self.index);
+        self.image.decompression_finished.notify_all();
     }
 }
 
 impl RandomImage {
-    pub(crate) fn new(opened: Arc<OpenedImage>) -> Self {
-        let mut frame_offsets = Vec::with_capacity(opened.table.frames().len());
+    pub(crate) fn new(opened: Arc<OpenedSnapshotData>) -> Self {
+        let mut frame_offsets = Vec::with_capacity(opened.seek_table.frames().len());
         let mut offset = 0u64;
-        for frame in opened.table.frames() {
+        for frame in opened.seek_table.frames() {
             frame_offsets.push(offset);
             offset = offset.saturating_add(u64::from(frame.compressed_size));
         }
 
         Self {
-            opened,
+            opened_data: opened,
             frame_offsets,
             cache: Mutex::default(),
-            frame_finished: Condvar::new(),
+            decompression_finished: Condvar::new(),
             buffer_pool: BufferPool::new(MAX_SPARE_BUFFERS),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, FrameCache> {
+    fn lock_cache(&self) -> MutexGuard<'_, FrameCache> {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the decompressed frame at `index`, from the cache if possible.
-    fn frame(&self, index: usize) -> Result<Bytes> {
-        let mut cache = self.lock();
+    fn decompressed_frame(&self, index: usize) -> Result<Bytes> {
+        let mut cache = self.lock_cache();
         loop {
             if let Some(frame) = cache.get(index) {
                 return Ok(frame);
             }
-            if !cache.in_progress.contains(&index) {
+            if !cache.decompressing_frames.contains(&index) {
                 break;
             }
             // Another thread is decompressing this frame. If it fails, this thread takes over.
-            cache = self.frame_finished.wait(cache).unwrap_or_else(PoisonError::into_inner);
+            cache = self.decompression_finished.wait(cache).unwrap_or_else(PoisonError::into_inner);
         }
-        cache.in_progress.push(index);
+        cache.decompressing_frames.push(index);
         let idle_reader = cache.idle_readers.pop();
         drop(cache);
 
-        let _in_progress = FrameInProgress { image: self, index };
+        let _in_progress = FrameDecompressionGuard { image: self, index };
         let (reader, frame) = self.decompress_frame(idle_reader, index)?;
 
-        let mut cache = self.lock();
+        let mut cache = self.lock_cache();
         cache.idle_readers.push(reader);
         cache.decompressed_count += 1;
         if cache.frames.len() >= MAX_CACHED_FRAMES {
@@ -151,46 +153,48 @@ impl RandomImage {
 
     fn open_reader(&self) -> Result<FrameReader> {
         let read_ahead = Arc::new(AtomicU64::new(64 << 10));
-        let packed = self.opened.packed_reader(Arc::clone(&read_ahead))?;
+        let packed = self.opened_data.open_compressed_reader(Arc::clone(&read_ahead))?;
         Ok(FrameReader {
-            packed,
-            read_ahead,
+            compressed_reader: packed,
+            read_ahead_bytes: read_ahead,
             decompressor: FrameDecompressor::new()?,
-            bytes: Vec::new(),
+            compressed_bytes: Vec::new(),
         })
     }
 
     fn load_frame(&self, reader: &mut FrameReader, index: usize) -> Result<Bytes> {
-        let key = &self.opened.image.key;
+        let key = &self.opened_data.manifest_image.key;
         let to_error = |error| Error::from_io(key, error);
         let missing_frame = || Error::damaged(key, format!("frame {index} is missing"));
-        let &Frame { compressed_size: packed, plain_size: plain } =
-            self.opened.table.frames().get(index).ok_or_else(missing_frame)?;
+        let &SeekTableEntry { compressed_size: packed, plain_size: plain } =
+            self.opened_data.seek_table.frames().get(index).ok_or_else(missing_frame)?;
         let &start = self.frame_offsets.get(index).ok_or_else(missing_frame)?;
 
         // Fetch the frame in one request, with a margin for age's chunk boundaries on both sides.
-        reader.read_ahead.store(u64::from(packed).saturating_add(160 << 10), Ordering::Relaxed);
-        reader.packed.seek(SeekFrom::Start(start)).map_err(to_error)?;
+        reader
+            .read_ahead_bytes
+            .store(u64::from(packed).saturating_add(160 << 10), Ordering::Relaxed);
+        reader.compressed_reader.seek(SeekFrom::Start(start)).map_err(to_error)?;
         // The size is bounded, because the seek table was validated when the data was opened.
-        reader.bytes.resize(packed as usize, 0);
-        reader.packed.read_exact(&mut reader.bytes).map_err(to_error)?;
+        reader.compressed_bytes.resize(packed as usize, 0);
+        reader.compressed_reader.read_exact(&mut reader.compressed_bytes).map_err(to_error)?;
 
         let mut frame = self.buffer_pool.take(plain as usize);
-        reader.decompressor.decompress(key, &reader.bytes, plain, &mut frame)?;
-        Ok(self.buffer_pool.share(frame))
+        reader.decompressor.decompress(key, &reader.compressed_bytes, plain, &mut frame)?;
+        Ok(self.buffer_pool.to_pooled_bytes(frame))
     }
 
     fn read_into(&self, mut buf: &mut [u8], mut offset: u64) -> Result<()> {
-        let frame_size = u64::from(self.opened.frame_size);
+        let frame_size = u64::from(self.opened_data.frame_size);
         while !buf.is_empty() {
             let index = usize::try_from(offset / frame_size).unwrap_or(usize::MAX);
-            let frame = self.frame(index)?;
+            let frame = self.decompressed_frame(index)?;
             let offset_in_frame = usize::try_from(offset % frame_size).unwrap_or(usize::MAX);
             let available = frame.get(offset_in_frame..).unwrap_or_default();
             let count = available.len().min(buf.len());
             if count == 0 {
                 return Err(Error::damaged(
-                    &self.opened.image.key,
+                    &self.opened_data.manifest_image.key,
                     "a frame is shorter than its declared size",
                 ));
             }
@@ -208,15 +212,15 @@ impl Drop for RandomImage {
     fn drop(&mut self) {
         // Chunks cached by a few reads are useful for the full pass that follows. After a full
         // pass, no other pass follows, so free them.
-        if self.lock().decompressed_count >= self.frame_offsets.len().max(MAX_CACHED_FRAMES) {
-            self.opened.stored.clear_cache();
+        if self.lock_cache().decompressed_count >= self.frame_offsets.len().max(MAX_CACHED_FRAMES) {
+            self.opened_data.stored_object.clear_cache();
         }
     }
 }
 
 impl ReadAt for RandomImage {
     fn size(&self) -> u64 {
-        self.opened.image.plain_size
+        self.opened_data.manifest_image.plain_size
     }
 
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {

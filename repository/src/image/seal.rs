@@ -20,12 +20,14 @@ use zstd::zstd_safe::{CParameter, Strategy};
 use crate::bridge::{self, BlockingTask};
 use crate::buffers::BufferPool;
 use crate::error::{BoxError, Error, Result};
-use crate::image::age_file::BadHeader;
-use crate::image::index::IndexWriter;
-use crate::image::pieces::{PieceChecksums, PieceHasher};
-use crate::image::pool::{self, Collector, Submitter, WorkerFactory};
-use crate::image::seek_table::{FRAME_SIZE, Frame, SECTION_BYTES, SectionStates, SeekTable};
-use crate::store::upload::Sink;
+use crate::image::age_file::AgeHeaderError;
+use crate::image::index::KeyIndexWriter;
+use crate::image::pieces::{ChunkChecksumList, ChunkHasher};
+use crate::image::pool::{self, JobSubmitter, ResultCollector, WorkerFactory};
+use crate::image::seek_table::{
+    FRAME_SIZE, HASH_SECTION_BYTES, SectionHashStates, SeekTable, SeekTableEntry,
+};
+use crate::store::upload::CommitOnCloseWriter;
 
 /// The number of frames that can be queued between the caller and the tap's thread.
 const INPUT_QUEUE_CAPACITY: usize = 1;
@@ -47,7 +49,7 @@ pub trait Tap: Send + 'static {
 
     /// Returns the key index entries for a whole frame that has just been fed. After one `None`,
     /// the snapshot data is stored without an index.
-    fn index(&mut self, _: &[u8]) -> Option<Vec<u8>> {
+    fn key_index_entries(&mut self, _: &[u8]) -> Option<Vec<u8>> {
         None
     }
 
@@ -94,86 +96,95 @@ pub(crate) enum PipelineInput {
 }
 
 /// An uncompressed frame, with the metadata that the tap produced for it.
-pub(crate) struct PlainFrame {
+pub(crate) struct UncompressedFrame {
     bytes: Vec<u8>,
     /// The SHA-256 states at the starts of the frame's sections, if the tap provides them.
-    states: Vec<Sha256State>,
-    index: Option<Vec<u8>>,
+    sha256_states: Vec<Sha256State>,
+    key_index_entries: Option<Vec<u8>>,
 }
 
 /// A compressed frame, with its metadata.
-pub(crate) struct PackedFrame {
-    states: Option<SectionStates>,
-    index: Option<Vec<u8>>,
+pub(crate) struct CompressedFrame {
+    sha256_states: Option<SectionHashStates>,
+    key_index_entries: Option<Vec<u8>>,
     bytes: Vec<u8>,
     /// The uncompressed size in bytes.
-    plain: u32,
+    uncompressed_size: u32,
 }
 
-/// The compression workers, encryptor and buffers for a [`Pipeline`].
-pub(crate) struct PipelineSetup {
-    pub(crate) workers: usize,
-    pub(crate) compress: WorkerFactory<PlainFrame, PackedFrame>,
+/// The compression workers, encryptor and buffers for a [`EncodingPipeline`].
+pub(crate) struct EncodingPipelineSetup {
+    pub(crate) worker_count: usize,
+    pub(crate) compressor_factory: WorkerFactory<UncompressedFrame, CompressedFrame>,
     pub(crate) encryptor: Option<Encryptor>,
-    pub(crate) buffers: FrameBuffers,
+    pub(crate) buffers: FrameBufferPools,
 }
 
 /// The buffer pools for uncompressed and compressed frames.
 #[derive(Clone)]
-pub(crate) struct FrameBuffers {
-    pub(crate) plain: BufferPool,
-    packed: BufferPool,
+pub(crate) struct FrameBufferPools {
+    pub(crate) uncompressed: BufferPool,
+    compressed: BufferPool,
 }
 
-impl FrameBuffers {
+impl FrameBufferPools {
     /// Creates pools for all frames in flight: one per worker, one queued, one being filled and one
     /// being read.
     pub(crate) fn new(workers: usize) -> Self {
-        Self { plain: BufferPool::new(workers + 3), packed: BufferPool::new(workers + 3) }
+        Self {
+            uncompressed: BufferPool::new(workers + 3),
+            compressed: BufferPool::new(workers + 3),
+        }
     }
 }
 
 /// The size and checksums of a stored object, after compression and encryption.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct StoredChecksums {
+pub(crate) struct StoredObjectChecksums {
     pub(crate) stored_size: u64,
     pub(crate) stored_sha256: Sha256Digest,
-    pub(crate) pieces: PieceChecksums,
+    pub(crate) chunk_checksums: ChunkChecksumList,
 }
 
 /// The input channel and the tasks of a running pipeline.
-pub(crate) struct Pipeline<T> {
+pub(crate) struct EncodingPipeline<T> {
     pub(crate) input: mpsc::Sender<PipelineInput>,
     /// The task that runs the tap. It returns the tap and the uncompressed size in bytes.
-    pub(crate) tap_task: BlockingTask<(T, u64)>,
+    pub(crate) inspect_task: BlockingTask<(T, u64)>,
     /// The task that encrypts, hashes and writes the compressed frames.
-    pub(crate) seal_task: BlockingTask<StoredChecksums>,
+    pub(crate) write_task: BlockingTask<StoredObjectChecksums>,
 }
 
 /// Starts the pipeline, which writes its output to `sink`.
-pub(crate) fn start<T: Tap, S: Sink + Send + 'static>(
+pub(crate) fn start_pipeline<T: Tap, S: CommitOnCloseWriter + Send + 'static>(
     handle: &Handle,
-    setup: PipelineSetup,
+    setup: EncodingPipelineSetup,
     tap: T,
     sink: S,
-) -> Pipeline<T> {
+) -> EncodingPipeline<T> {
     let (input, frames) = mpsc::channel(INPUT_QUEUE_CAPACITY);
-    let (submitter, collector) = pool::start(handle, setup.workers, setup.workers, &setup.compress);
+    let (submitter, collector) = pool::start_workers(
+        handle,
+        setup.worker_count,
+        setup.worker_count,
+        &setup.compressor_factory,
+    );
 
-    let packed_buffers = setup.buffers.packed;
-    let tap_task = bridge::spawn_blocking(handle, move || tap_stage(frames, tap, submitter));
+    let packed_buffers = setup.buffers.compressed;
+    let tap_task =
+        bridge::spawn_blocking(handle, move || inspect_and_submit_frames(frames, tap, submitter));
     let seal_task = bridge::spawn_blocking(handle, move || {
-        seal_stage(&collector, setup.encryptor, sink, &packed_buffers)
+        encrypt_and_write_frames(&collector, setup.encryptor, sink, &packed_buffers)
     });
-    Pipeline { input, tap_task, seal_task }
+    EncodingPipeline { input, inspect_task: tap_task, write_task: seal_task }
 }
 
 /// Returns a factory for compression workers. Each worker has its own zstd context, and writes
 /// frames that include a checksum and the content size.
 pub(crate) fn zstd_worker_factory(
     level: i32,
-    buffers: FrameBuffers,
-) -> WorkerFactory<PlainFrame, PackedFrame> {
+    buffers: FrameBufferPools,
+) -> WorkerFactory<UncompressedFrame, CompressedFrame> {
     Arc::new(move || {
         let mut compressor = zstd::bulk::Compressor::new(level).map_err(Error::Compress)?;
         for parameter in compression_parameters(level) {
@@ -181,16 +192,28 @@ pub(crate) fn zstd_worker_factory(
         }
 
         let buffers = buffers.clone();
-        Ok(Box::new(move |PlainFrame { bytes: plain, states, index }| {
-            let states =
-                SectionStates::from_slice(&states).filter(|_| plain.len() == FRAME_SIZE as usize);
-            let mut bytes = buffers.packed.take(zstd::zstd_safe::compress_bound(plain.len()));
-            compressor.compress_to_buffer(&plain, &mut bytes).map_err(Error::Compress)?;
-            let size = u32::try_from(plain.len())
-                .map_err(|_| Error::Worker("a frame is too large".to_owned()))?;
-            buffers.plain.recycle(plain);
-            Ok(PackedFrame { states, index, bytes, plain: size })
-        }))
+        Ok(Box::new(
+            move |UncompressedFrame {
+                      bytes: plain,
+                      sha256_states: states,
+                      key_index_entries: index,
+                  }| {
+                let states = SectionHashStates::from_slice(&states)
+                    .filter(|_| plain.len() == FRAME_SIZE as usize);
+                let mut bytes =
+                    buffers.compressed.take(zstd::zstd_safe::compress_bound(plain.len()));
+                compressor.compress_to_buffer(&plain, &mut bytes).map_err(Error::Compress)?;
+                let size = u32::try_from(plain.len())
+                    .map_err(|_| Error::Worker("a frame is too large".to_owned()))?;
+                buffers.uncompressed.recycle(plain);
+                Ok(CompressedFrame {
+                    sha256_states: states,
+                    key_index_entries: index,
+                    bytes,
+                    uncompressed_size: size,
+                })
+            },
+        ))
     })
 }
 
@@ -215,10 +238,10 @@ fn compression_parameters(level: i32) -> Vec<CParameter> {
 }
 
 /// Feeds each frame to `tap` and submits it for compression. Returns the tap and the total size.
-fn tap_stage<T: Tap>(
+fn inspect_and_submit_frames<T: Tap>(
     mut frames: mpsc::Receiver<PipelineInput>,
     mut tap: T,
-    submitter: Submitter<PlainFrame, PackedFrame>,
+    submitter: JobSubmitter<UncompressedFrame, CompressedFrame>,
 ) -> Result<(T, u64)> {
     let mut size = 0u64;
     loop {
@@ -230,12 +253,16 @@ fn tap_stage<T: Tap>(
         size = size.saturating_add(bytes.len() as u64);
 
         let mut states = Vec::new();
-        for section in bytes.chunks(SECTION_BYTES) {
+        for section in bytes.chunks(HASH_SECTION_BYTES) {
             states.extend(tap.sha256_state());
             tap.feed(section).map_err(Error::Tap)?;
         }
-        let index = tap.index(&bytes);
-        submitter.submit(PlainFrame { bytes, states, index })?;
+        let index = tap.key_index_entries(&bytes);
+        submitter.submit(UncompressedFrame {
+            bytes,
+            sha256_states: states,
+            key_index_entries: index,
+        })?;
     }
 
     tap.finish().map_err(Error::Tap)?;
@@ -245,37 +272,39 @@ fn tap_stage<T: Tap>(
 
 /// Writes the compressed frames, the key index and the seek table to `sink`, encrypting them if an
 /// `encryptor` is given.
-fn seal_stage<S: Sink>(
-    frames: &Collector<PackedFrame>,
+fn encrypt_and_write_frames<S: CommitOnCloseWriter>(
+    frames: &ResultCollector<CompressedFrame>,
     encryptor: Option<Encryptor>,
     sink: S,
     buffers: &BufferPool,
-) -> Result<StoredChecksums> {
+) -> Result<StoredObjectChecksums> {
     let to_error = |error| Error::from_io("the snapshot data", error);
     let sink = HashingWriter::new(sink, encryptor.is_some());
     let mut writer = EncryptionLayer::open(encryptor, sink).map_err(to_error)?;
 
     let mut table = SeekTable::default();
-    let mut index = IndexWriter::default();
+    let mut index = KeyIndexWriter::default();
     let mut next = frames.next()?;
-    index.push(next.as_mut().and_then(|first| first.index.take()));
+    index.push(next.as_mut().and_then(|first| first.key_index_entries.take()));
     while let Some(packed) = next {
         // Read one frame ahead: the index ends in the last full frame, but also covers the next
         // one.
         next = frames.next()?;
         if let Some(next) = &mut next {
-            index.push(next.index.take());
+            index.push(next.key_index_entries.take());
         }
 
         let too_large = || Error::Worker("the database has too many frames".to_owned());
-        let mut skippable = packed.states.map(|states| states.encode()).unwrap_or_default();
-        if packed.plain == FRAME_SIZE {
-            let is_last = next.as_ref().is_none_or(|next| next.plain < FRAME_SIZE);
-            skippable.extend(index.next_part(skippable.len() + packed.bytes.len(), is_last));
+        let mut skippable = packed.sha256_states.map(|states| states.encode()).unwrap_or_default();
+        if packed.uncompressed_size == FRAME_SIZE {
+            let is_last = next.as_ref().is_none_or(|next| next.uncompressed_size < FRAME_SIZE);
+            skippable.extend(index.next_index_part(skippable.len() + packed.bytes.len(), is_last));
         }
 
         let size = u32::try_from(skippable.len() + packed.bytes.len()).map_err(|_| too_large())?;
-        if !table.push(Frame { compressed_size: size, plain_size: packed.plain }) {
+        if !table
+            .push(SeekTableEntry { compressed_size: size, plain_size: packed.uncompressed_size })
+        {
             return Err(too_large());
         }
 
@@ -289,12 +318,12 @@ fn seal_stage<S: Sink>(
 }
 
 /// A writer that encrypts with age, or passes unencrypted data through.
-enum EncryptionLayer<S: Sink> {
+enum EncryptionLayer<S: CommitOnCloseWriter> {
     Age(Box<StreamWriter<HashingWriter<S>>>),
     Plain(Box<HashingWriter<S>>),
 }
 
-impl<S: Sink> EncryptionLayer<S> {
+impl<S: CommitOnCloseWriter> EncryptionLayer<S> {
     fn open(encryptor: Option<Encryptor>, sink: HashingWriter<S>) -> io::Result<Self> {
         match encryptor {
             Some(encryptor) => Ok(Self::Age(Box::new(encryptor.wrap_output(sink)?))),
@@ -319,7 +348,7 @@ impl<S: Sink> EncryptionLayer<S> {
 }
 
 /// Returns the error for an age header that readers would reject, so that the upload fails.
-fn bad_header_error(error: BadHeader) -> Error {
+fn age_header_error(error: AgeHeaderError) -> Error {
     Error::Encrypt { reason: error.to_string() }
 }
 
@@ -327,23 +356,28 @@ fn bad_header_error(error: BadHeader) -> Error {
 pub(crate) struct HashingWriter<S> {
     inner: S,
     hasher: RunningSha256,
-    pieces: PieceHasher,
+    chunk_hasher: ChunkHasher,
     size: u64,
 }
 
-impl<S: Sink> HashingWriter<S> {
+impl<S: CommitOnCloseWriter> HashingWriter<S> {
     /// Wraps `inner`. If `encrypted` is set, the data must start with an age header.
     pub(crate) fn new(inner: S, encrypted: bool) -> Self {
-        Self { inner, hasher: RunningSha256::new(), pieces: PieceHasher::new(encrypted), size: 0 }
+        Self {
+            inner,
+            hasher: RunningSha256::new(),
+            chunk_hasher: ChunkHasher::new(encrypted),
+            size: 0,
+        }
     }
 
     /// Closes the inner sink, and returns the size and checksums of the written data.
-    pub(crate) fn close(self) -> Result<StoredChecksums> {
+    pub(crate) fn close(self) -> Result<StoredObjectChecksums> {
         let stored_size = self.size;
         let stored_sha256 = self.hasher.finish();
-        let pieces = self.pieces.finish().map_err(bad_header_error)?;
+        let pieces = self.chunk_hasher.finish().map_err(age_header_error)?;
         self.inner.close()?;
-        Ok(StoredChecksums { stored_size, stored_sha256, pieces })
+        Ok(StoredObjectChecksums { stored_size, stored_sha256, chunk_checksums: pieces })
     }
 }
 
@@ -352,7 +386,7 @@ impl<S: Write> Write for HashingWriter<S> {
         let written = self.inner.write(data)?;
         let data = data.get(..written).unwrap_or(data);
         self.hasher.update(data);
-        self.pieces.update(data).map_err(|error| bad_header_error(error).into_io())?;
+        self.chunk_hasher.update(data).map_err(|error| age_header_error(error).into_io())?;
         self.size = self.size.saturating_add(written as u64);
         Ok(written)
     }
@@ -407,7 +441,7 @@ mod tests {
         }
     }
 
-    impl Sink for FailingSink {
+    impl CommitOnCloseWriter for FailingSink {
         fn close(self) -> Result<()> {
             self.state.lock().unwrap().1 = true;
             Ok(())
@@ -436,11 +470,11 @@ mod tests {
         sink: FailingSink,
         fail_at_frame: usize,
         encryptor: Option<Encryptor>,
-    ) -> Result<StoredChecksums> {
-        let buffers = FrameBuffers::new(2);
+    ) -> Result<StoredObjectChecksums> {
+        let buffers = FrameBufferPools::new(2);
         let factory = zstd_worker_factory(1, buffers.clone());
         let frames = Arc::new(Mutex::new(0));
-        let compress: WorkerFactory<PlainFrame, PackedFrame> = Arc::new(move || {
+        let compress: WorkerFactory<UncompressedFrame, CompressedFrame> = Arc::new(move || {
             let mut worker = factory()?;
             let frames = Arc::clone(&frames);
             Ok(Box::new(move |frame| {
@@ -453,8 +487,14 @@ mod tests {
             }))
         });
 
-        let setup = PipelineSetup { workers: 2, compress, encryptor, buffers };
-        let Pipeline { input, tap_task, seal_task } = start(&Handle::current(), setup, (), sink);
+        let setup = EncodingPipelineSetup {
+            worker_count: 2,
+            compressor_factory: compress,
+            encryptor,
+            buffers,
+        };
+        let EncodingPipeline { input, inspect_task: tap_task, write_task: seal_task } =
+            start_pipeline(&Handle::current(), setup, (), sink);
         for frame in data.chunks(FRAME_SIZE as usize) {
             if input.send(PipelineInput::Frame(frame.to_vec())).await.is_err() {
                 break;

@@ -16,8 +16,8 @@ use etcdr_schemas::{RunningSha256, Sha256State};
 
 use crate::error::{Error, Result};
 
-const SKIPPABLE_MAGIC: u32 = 0x184D_2A5E;
-const SEEKABLE_MAGIC: u32 = 0x8F92_EAB1;
+const SKIPPABLE_FRAME_MAGIC: u32 = 0x184D_2A5E;
+const SEEK_TABLE_FOOTER_MAGIC: u32 = 0x8F92_EAB1;
 const HEADER_BYTES: u64 = 8;
 const ENTRY_BYTES: u64 = 8;
 
@@ -36,7 +36,7 @@ const MAX_FRAMES: u32 = 1 << 20;
 
 /// A seek table entry, which has the sizes of one frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Frame {
+pub(crate) struct SeekTableEntry {
     /// The compressed size in bytes, including any skippable frames that precede the data.
     pub(crate) compressed_size: u32,
     /// The uncompressed size in bytes.
@@ -45,25 +45,25 @@ pub(crate) struct Frame {
 
 /// The sizes of all frames, in order. The table is built while writing and validated while reading.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct SeekTable(Vec<Frame>);
+pub(crate) struct SeekTable(Vec<SeekTableEntry>);
 
 /// The sizes that a seek table must match, from the manifest and the stored object.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ExpectedLayout<'a> {
+pub(crate) struct ExpectedFrameLayout<'a> {
     /// The object key of the snapshot data, for errors.
-    pub(crate) key: &'a str,
+    pub(crate) object_key: &'a str,
     /// The total uncompressed size in bytes.
     pub(crate) plain_size: u64,
     /// The uncompressed size of every frame except the last, in bytes.
     pub(crate) frame_size: u32,
     /// The total size of the compressed frames and the seek table, in bytes.
-    pub(crate) packed_size: u64,
+    pub(crate) compressed_size: u64,
 }
 
 impl SeekTable {
     /// Appends an entry. Returns `false` if the table is full.
     #[must_use]
-    pub(crate) fn push(&mut self, frame: Frame) -> bool {
+    pub(crate) fn push(&mut self, frame: SeekTableEntry) -> bool {
         let has_space = self.0.len() < MAX_FRAMES as usize;
         if has_space {
             self.0.push(frame);
@@ -71,7 +71,7 @@ impl SeekTable {
         has_space
     }
 
-    pub(crate) fn frames(&self) -> &[Frame] {
+    pub(crate) fn frames(&self) -> &[SeekTableEntry] {
         &self.0
     }
 
@@ -82,7 +82,7 @@ impl SeekTable {
         let length = u64::from(count) * ENTRY_BYTES + FOOTER_BYTES;
 
         let mut bytes = Vec::with_capacity(self.0.len() * 8 + 17);
-        bytes.extend(SKIPPABLE_MAGIC.to_le_bytes());
+        bytes.extend(SKIPPABLE_FRAME_MAGIC.to_le_bytes());
         bytes.extend(u32::try_from(length).unwrap_or(u32::MAX).to_le_bytes());
         for frame in &self.0 {
             bytes.extend(frame.compressed_size.to_le_bytes());
@@ -90,14 +90,17 @@ impl SeekTable {
         }
         bytes.extend(count.to_le_bytes());
         bytes.push(0);
-        bytes.extend(SEEKABLE_MAGIC.to_le_bytes());
+        bytes.extend(SEEK_TABLE_FOOTER_MAGIC.to_le_bytes());
         bytes
     }
 
     /// Validates the footer and returns the size of the whole seek table in bytes.
-    pub(crate) fn size_from_footer(footer: &[u8], expected: ExpectedLayout<'_>) -> Result<u64> {
+    pub(crate) fn size_from_footer(
+        footer: &[u8],
+        expected: ExpectedFrameLayout<'_>,
+    ) -> Result<u64> {
         let fail = |reason: &str| {
-            Err(Error::damaged(expected.key, format!("invalid seek table: {reason}")))
+            Err(Error::damaged(expected.object_key, format!("invalid seek table: {reason}")))
         };
 
         let (Some(count), Some(&descriptor), Some(magic)) =
@@ -105,7 +108,7 @@ impl SeekTable {
         else {
             return fail("the footer is truncated");
         };
-        if magic != SEEKABLE_MAGIC {
+        if magic != SEEK_TABLE_FOOTER_MAGIC {
             return fail("the footer is missing from the end of the snapshot data");
         }
         if descriptor != 0 {
@@ -117,7 +120,7 @@ impl SeekTable {
             return fail("the frame count does not match the manifest");
         }
         let size = HEADER_BYTES + u64::from(count) * ENTRY_BYTES + FOOTER_BYTES;
-        if size > expected.packed_size {
+        if size > expected.compressed_size {
             fail("the table is larger than the snapshot data")
         } else {
             Ok(size)
@@ -126,28 +129,31 @@ impl SeekTable {
 
     /// Parses the table and validates it against the manifest. This prevents malicious data from
     /// decompressing to more than its declared size.
-    pub(crate) fn parse(bytes: &[u8], expected: ExpectedLayout<'_>) -> Result<Self> {
+    pub(crate) fn parse(bytes: &[u8], expected: ExpectedFrameLayout<'_>) -> Result<Self> {
         let fail = |reason: &str| {
-            Err(Error::damaged(expected.key, format!("invalid seek table: {reason}")))
+            Err(Error::damaged(expected.object_key, format!("invalid seek table: {reason}")))
         };
 
         let length = (bytes.len() as u64).checked_sub(HEADER_BYTES);
         let header = (u32_at(bytes, 0), u32_at(bytes, 4).map(u64::from));
-        if length.is_none() || header != (Some(SKIPPABLE_MAGIC), length) {
+        if length.is_none() || header != (Some(SKIPPABLE_FRAME_MAGIC), length) {
             return fail("the table does not start with a valid skippable frame header");
         }
 
         let entries = bytes.get(8..bytes.len().saturating_sub(9)).unwrap_or_default();
-        let frames: Vec<Frame> = entries
+        let frames: Vec<SeekTableEntry> = entries
             .chunks_exact(8)
             .filter_map(|entry| {
-                Some(Frame { compressed_size: u32_at(entry, 0)?, plain_size: u32_at(entry, 4)? })
+                Some(SeekTableEntry {
+                    compressed_size: u32_at(entry, 0)?,
+                    plain_size: u32_at(entry, 4)?,
+                })
             })
             .collect();
 
         let packed: u64 = frames.iter().map(|frame| u64::from(frame.compressed_size)).sum();
         let plain: u64 = frames.iter().map(|frame| u64::from(frame.plain_size)).sum();
-        if packed.checked_add(bytes.len() as u64) != Some(expected.packed_size) {
+        if packed.checked_add(bytes.len() as u64) != Some(expected.compressed_size) {
             return fail("the compressed frame sizes do not add up to the stored size");
         }
         if plain != expected.plain_size {
@@ -165,7 +171,7 @@ impl SeekTable {
     }
 }
 
-impl Frame {
+impl SeekTableEntry {
     /// Returns `true` if the uncompressed size is in the given range and zstd could have produced
     /// the compressed size.
     fn has_valid_sizes(self, min_plain: u32, max_plain: u32) -> bool {
@@ -192,29 +198,29 @@ fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
 // them. The layout is `50 2A 4D 18`, the length 256 as a little-endian u32, and eight 32-byte
 // states.
 
-const SECTIONS_PER_FRAME: usize = Sha256State::SECTIONS;
+const HASH_SECTIONS_PER_FRAME: usize = Sha256State::SECTIONS;
 
 /// The uncompressed size of one section of a frame.
-pub(crate) const SECTION_BYTES: usize = FRAME_SIZE as usize / SECTIONS_PER_FRAME;
+pub(crate) const HASH_SECTION_BYTES: usize = FRAME_SIZE as usize / HASH_SECTIONS_PER_FRAME;
 
-const STATES_BYTES: usize = SECTIONS_PER_FRAME * Sha256State::LEN;
+const HASH_STATES_BYTES: usize = HASH_SECTIONS_PER_FRAME * Sha256State::LEN;
 
 /// The header of the skippable frame that holds the states: the magic number and the length.
-const SECTIONS_HEADER: [u8; 8] = [0x50, 0x2A, 0x4D, 0x18, 0, 1, 0, 0];
+const HASH_STATES_HEADER: [u8; 8] = [0x50, 0x2A, 0x4D, 0x18, 0, 1, 0, 0];
 
 /// The SHA-256 state at the start of each section of a full frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SectionStates([Sha256State; SECTIONS_PER_FRAME]);
+pub(crate) struct SectionHashStates([Sha256State; HASH_SECTIONS_PER_FRAME]);
 
 /// The SHA-256 states before and after a frame. `after` is computed from `before` and the frame's
 /// bytes, so it can be trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct HashedFrame {
+pub(crate) struct FrameHashStates {
     before: Sha256State,
     after: Sha256State,
 }
 
-impl SectionStates {
+impl SectionHashStates {
     /// Returns `None` unless `states` has exactly one state for each section.
     pub(crate) fn from_slice(states: &[Sha256State]) -> Option<Self> {
         states.try_into().ok().map(Self)
@@ -223,36 +229,36 @@ impl SectionStates {
     /// Encodes the states as a zstd skippable frame.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let states = self.0.iter().flat_map(|state| state.to_bytes());
-        SECTIONS_HEADER.into_iter().chain(states).collect()
+        HASH_STATES_HEADER.into_iter().chain(states).collect()
     }
 
     /// Parses the states at the start of a compressed frame. Returns `None` if there are none.
-    pub(crate) fn parse_prefix(packed: &[u8]) -> Option<Self> {
+    pub(crate) fn parse_from_frame_start(packed: &[u8]) -> Option<Self> {
         let (states, _) =
-            packed.strip_prefix(&SECTIONS_HEADER)?.split_first_chunk::<STATES_BYTES>()?;
+            packed.strip_prefix(&HASH_STATES_HEADER)?.split_first_chunk::<HASH_STATES_BYTES>()?;
         let (states, _) = states.as_chunks();
         Some(Self(from_fn(|index| Sha256State::from_bytes(&states[index]))))
     }
 
     /// Hashes the sections of `frame` in parallel. Returns `None` if the frame is not full, or if a
     /// section's end state differs from the stored start state of the next section.
-    pub(crate) fn hash(&self, frame: &[u8]) -> Option<HashedFrame> {
-        if frame.len() != SECTIONS_PER_FRAME * SECTION_BYTES {
+    pub(crate) fn hash_frame(&self, frame: &[u8]) -> Option<FrameHashStates> {
+        if frame.len() != HASH_SECTIONS_PER_FRAME * HASH_SECTION_BYTES {
             return None;
         }
 
-        let sections = from_fn(|index| &frame[index * SECTION_BYTES..][..SECTION_BYTES]);
+        let sections = from_fn(|index| &frame[index * HASH_SECTION_BYTES..][..HASH_SECTION_BYTES]);
         let end_states = Sha256State::advance_sections(self.0, sections);
         let [before, ref stored @ ..] = self.0;
         let [ref computed @ .., after] = end_states;
-        (stored == computed).then_some(HashedFrame { before, after })
+        (stored == computed).then_some(FrameHashStates { before, after })
     }
 }
 
-impl HashedFrame {
+impl FrameHashStates {
     /// Adds `frame` to `hasher`. If `hasher` is in the state from which the frame was hashed, it
     /// skips directly to the end state without reading the frame's bytes.
-    pub(crate) fn feed(hashed: Option<Self>, frame: &[u8], hasher: &mut RunningSha256) {
+    pub(crate) fn advance_hasher(hashed: Option<Self>, frame: &[u8], hasher: &mut RunningSha256) {
         match hashed {
             Some(Self { before, after }) if hasher.state() == Some(before) => {
                 hasher.skip(frame.len() as u64, after);
@@ -266,15 +272,20 @@ impl HashedFrame {
 mod tests {
     use super::*;
 
-    const FULL_FRAME: Frame = Frame { compressed_size: 100, plain_size: 1000 };
-    const LAST_FRAME: Frame = Frame { compressed_size: 50, plain_size: 10 };
+    const FULL_FRAME: SeekTableEntry = SeekTableEntry { compressed_size: 100, plain_size: 1000 };
+    const LAST_FRAME: SeekTableEntry = SeekTableEntry { compressed_size: 50, plain_size: 10 };
 
     fn table() -> SeekTable {
         SeekTable(vec![FULL_FRAME, FULL_FRAME, LAST_FRAME])
     }
 
-    fn expected() -> ExpectedLayout<'static> {
-        ExpectedLayout { key: "k", plain_size: 2010, frame_size: 1000, packed_size: 250 + 41 }
+    fn expected() -> ExpectedFrameLayout<'static> {
+        ExpectedFrameLayout {
+            object_key: "k",
+            plain_size: 2010,
+            frame_size: 1000,
+            compressed_size: 250 + 41,
+        }
     }
 
     #[test]
@@ -306,22 +317,22 @@ mod tests {
     #[test]
     fn invalid_frame_sizes_are_rejected_even_if_totals_match() {
         let bomb = SeekTable(vec![
-            Frame { compressed_size: 100, plain_size: 2000 },
-            Frame { compressed_size: 100, plain_size: 0 },
+            SeekTableEntry { compressed_size: 100, plain_size: 2000 },
+            SeekTableEntry { compressed_size: 100, plain_size: 0 },
             LAST_FRAME,
         ]);
         assert!(SeekTable::parse(&bomb.encode(), expected()).is_err());
 
         let uneven = SeekTable(vec![
-            Frame { compressed_size: 199, plain_size: 1000 },
-            Frame { compressed_size: 1, plain_size: 1000 },
+            SeekTableEntry { compressed_size: 199, plain_size: 1000 },
+            SeekTableEntry { compressed_size: 1, plain_size: 1000 },
             LAST_FRAME,
         ]);
         assert!(SeekTable::parse(&uneven.encode(), expected()).is_ok());
 
-        let larger_layout = ExpectedLayout { packed_size: 5050 + 41, ..expected() };
+        let larger_layout = ExpectedFrameLayout { compressed_size: 5050 + 41, ..expected() };
         let oversized = SeekTable(vec![
-            Frame { compressed_size: 4900, plain_size: 1000 },
+            SeekTableEntry { compressed_size: 4900, plain_size: 1000 },
             FULL_FRAME,
             LAST_FRAME,
         ]);
@@ -331,23 +342,23 @@ mod tests {
     #[test]
     fn section_states_are_used_only_if_they_match() {
         let plain: Vec<u8> =
-            (0..=250).cycle().take(2 * SECTIONS_PER_FRAME * SECTION_BYTES).collect();
-        let (first, second) = plain.split_at(SECTIONS_PER_FRAME * SECTION_BYTES);
+            (0..=250).cycle().take(2 * HASH_SECTIONS_PER_FRAME * HASH_SECTION_BYTES).collect();
+        let (first, second) = plain.split_at(HASH_SECTIONS_PER_FRAME * HASH_SECTION_BYTES);
         let mut whole = RunningSha256::new();
         whole.update(first);
         let mut states = Vec::new();
-        for section in second.chunks(SECTION_BYTES) {
+        for section in second.chunks(HASH_SECTION_BYTES) {
             states.push(whole.state().unwrap());
             whole.update(section);
         }
         let digest = whole.finish();
 
-        let states = SectionStates::from_slice(&states).unwrap();
+        let states = SectionHashStates::from_slice(&states).unwrap();
         let packed = states.encode();
-        assert_eq!(SectionStates::parse_prefix(&packed), Some(states));
-        assert_eq!(SectionStates::parse_prefix(&packed[..packed.len() - 1]), None);
+        assert_eq!(SectionHashStates::parse_from_frame_start(&packed), Some(states));
+        assert_eq!(SectionHashStates::parse_from_frame_start(&packed[..packed.len() - 1]), None);
 
-        let hashed = states.hash(second).unwrap();
+        let hashed = states.hash_frame(second).unwrap();
         let hasher_after = |bytes: &[u8]| {
             let mut hasher = RunningSha256::new();
             hasher.update(bytes);
@@ -356,24 +367,25 @@ mod tests {
 
         // The checksum matches despite the wrong bytes, which shows that the frame was skipped.
         let mut hasher = hasher_after(first);
-        HashedFrame::feed(Some(hashed), &vec![0; second.len()], &mut hasher);
+        FrameHashStates::advance_hasher(Some(hashed), &vec![0; second.len()], &mut hasher);
         assert_eq!(hasher.finish(), digest);
 
         // A hasher in a different state must hash the bytes themselves.
         let mut other = hasher_after(&first[64..]);
-        HashedFrame::feed(Some(hashed), second, &mut other);
+        FrameHashStates::advance_hasher(Some(hashed), second, &mut other);
         assert_eq!(other.finish(), hasher_after(&plain[64..]).finish());
 
         // A change to any state or any section is detected.
-        for index in 0..SECTIONS_PER_FRAME {
+        for index in 0..HASH_SECTIONS_PER_FRAME {
             let mut forged = packed.clone();
-            forged[SECTIONS_HEADER.len() + index * Sha256State::LEN] ^= 1;
-            let forged = SectionStates::parse_prefix(&forged).unwrap().hash(second);
+            forged[HASH_STATES_HEADER.len() + index * Sha256State::LEN] ^= 1;
+            let forged =
+                SectionHashStates::parse_from_frame_start(&forged).unwrap().hash_frame(second);
             assert!(forged.is_none_or(|forged| forged.before != hashed.before), "state {index}");
             let mut changed = second.to_vec();
-            changed[index * SECTION_BYTES] ^= 1;
-            assert_ne!(states.hash(&changed), Some(hashed), "section {index}");
+            changed[index * HASH_SECTION_BYTES] ^= 1;
+            assert_ne!(states.hash_frame(&changed), Some(hashed), "section {index}");
         }
-        assert_eq!(states.hash(&second[1..]), None);
+        assert_eq!(states.hash_frame(&second[1..]), None);
     }
 }

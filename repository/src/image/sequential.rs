@@ -23,98 +23,103 @@ use crate::bridge;
 use crate::buffers::BufferPool;
 use crate::error::{Error, Result};
 use crate::image::PlainChunks;
-use crate::image::age_file::copy_prefix;
-use crate::image::opened::{FrameDecompressor, OpenedImage, PackedReader};
-use crate::image::pool::{self, Collector, Submitter, WorkerFactory};
-use crate::image::seek_table::{Frame, HashedFrame, SectionStates};
+use crate::image::age_file::copy_leading_bytes;
+use crate::image::opened::{CompressedDataReader, FrameDecompressor, OpenedSnapshotData};
+use crate::image::pool::{self, JobSubmitter, ResultCollector, WorkerFactory};
+use crate::image::seek_table::{FrameHashStates, SectionHashStates, SeekTableEntry};
 
 /// The number of decompression threads. Together with hashing and writing, they keep two cores
 /// busy.
 const DECOMPRESSION_THREADS: usize = 2;
 
 /// Starts the threads that read `opened` from start to end, and returns their output.
-pub(crate) fn start_reading(opened: &Arc<OpenedImage>) -> PlainChunks {
+pub(crate) fn start_sequential_read(opened: &Arc<OpenedSnapshotData>) -> PlainChunks {
     // The channel is unbuffered, because each queued frame would cost 4 MiB.
     let (sender, receiver) = sync_channel(0);
-    let buffers = FrameBuffers {
-        packed: BufferPool::new(DECOMPRESSION_THREADS + 3),
-        plain: BufferPool::new(DECOMPRESSION_THREADS + 3),
+    let buffers = FrameBufferPools {
+        compressed: BufferPool::new(DECOMPRESSION_THREADS + 3),
+        uncompressed: BufferPool::new(DECOMPRESSION_THREADS + 3),
     };
-    let factory = decompression_worker_factory(&opened.image.key, &buffers);
-    let (submitter, collector) =
-        pool::start(&opened.handle, DECOMPRESSION_THREADS, DECOMPRESSION_THREADS - 1, &factory);
+    let factory = decompression_worker_factory(&opened.manifest_image.key, &buffers);
+    let (submitter, collector) = pool::start_workers(
+        &opened.runtime,
+        DECOMPRESSION_THREADS,
+        DECOMPRESSION_THREADS - 1,
+        &factory,
+    );
 
     let image_for_split = Arc::clone(opened);
-    let plain_buffers = buffers.plain.clone();
-    let _detached = bridge::spawn_blocking(&opened.handle, move || {
-        split_stage(&image_for_split, submitter, &buffers.packed);
+    let plain_buffers = buffers.uncompressed.clone();
+    let _detached = bridge::spawn_blocking(&opened.runtime, move || {
+        run_frame_splitter(&image_for_split, submitter, &buffers.compressed);
         Ok(())
     });
 
     let image_for_output = Arc::clone(opened);
-    let _detached = bridge::spawn_blocking(&opened.handle, move || {
-        output_stage(&image_for_output, &collector, &sender, &plain_buffers);
+    let _detached = bridge::spawn_blocking(&opened.runtime, move || {
+        send_frames_in_order(&image_for_output, &collector, &sender, &plain_buffers);
         Ok(())
     });
 
-    let frames = FrameReceiver { receiver: Some(receiver), bytes_left: opened.image.plain_size };
-    PlainChunks::new(Some(opened.image.plain_size), frames)
+    let frames =
+        FrameReceiver { receiver: Some(receiver), bytes_left: opened.manifest_image.plain_size };
+    PlainChunks::new(Some(opened.manifest_image.plain_size), frames)
 }
 
 /// A compressed frame.
-struct PackedFrame {
+struct CompressedFrame {
     bytes: Vec<u8>,
     /// The uncompressed size in bytes, according to the seek table.
-    plain: u32,
+    uncompressed_size: u32,
 }
 
 /// A decompressed frame.
-struct PlainFrame {
+struct UncompressedFrame {
     bytes: Vec<u8>,
     /// The result of hashing the frame in parallel, or `None` if it must be hashed sequentially.
-    hashed: Option<HashedFrame>,
+    hash_states: Option<FrameHashStates>,
 }
 
 /// The buffer pools for compressed and decompressed frames.
 #[derive(Clone)]
-struct FrameBuffers {
-    packed: BufferPool,
-    plain: BufferPool,
+struct FrameBufferPools {
+    compressed: BufferPool,
+    uncompressed: BufferPool,
 }
 
 /// Returns a factory for workers that decompress and hash frames.
 fn decompression_worker_factory(
     key: &str,
-    buffers: &FrameBuffers,
-) -> WorkerFactory<PackedFrame, PlainFrame> {
+    buffers: &FrameBufferPools,
+) -> WorkerFactory<CompressedFrame, UncompressedFrame> {
     let key = key.to_owned();
     let buffers = buffers.clone();
     Arc::new(move || {
         let key = key.clone();
         let buffers = buffers.clone();
         let mut decompressor = FrameDecompressor::new()?;
-        Ok(Box::new(move |frame: PackedFrame| {
-            let mut plain = buffers.plain.take(frame.plain as usize);
-            decompressor.decompress(&key, &frame.bytes, frame.plain, &mut plain)?;
-            let states = SectionStates::parse_prefix(&frame.bytes);
-            let hashed = states.and_then(|states| states.hash(&plain));
-            buffers.packed.recycle(frame.bytes);
-            Ok(PlainFrame { bytes: plain, hashed })
+        Ok(Box::new(move |frame: CompressedFrame| {
+            let mut plain = buffers.uncompressed.take(frame.uncompressed_size as usize);
+            decompressor.decompress(&key, &frame.bytes, frame.uncompressed_size, &mut plain)?;
+            let states = SectionHashStates::parse_from_frame_start(&frame.bytes);
+            let hashed = states.and_then(|states| states.hash_frame(&plain));
+            buffers.compressed.recycle(frame.bytes);
+            Ok(UncompressedFrame { bytes: plain, hash_states: hashed })
         }))
     })
 }
 
 /// Reads the stored bytes once, submits each frame for decompression, and verifies the stored
 /// checksum.
-fn split_stage(
-    opened: &OpenedImage,
-    submitter: Submitter<PackedFrame, PlainFrame>,
+fn run_frame_splitter(
+    opened: &OpenedSnapshotData,
+    submitter: JobSubmitter<CompressedFrame, UncompressedFrame>,
     buffers: &BufferPool,
 ) {
     let digest = Arc::new(OnceLock::new());
-    let reader = StoredReader::new(opened, Arc::clone(&digest));
+    let reader = HashingObjectReader::new(opened, Arc::clone(&digest));
     match split_frames(opened, reader, &submitter, buffers)
-        .and_then(|()| verify_stored_digest(&opened.image, &digest))
+        .and_then(|()| verify_stored_digest(&opened.manifest_image, &digest))
     {
         // If the collector has been dropped, it does not need the end marker.
         Ok(()) => drop(submitter.finish()),
@@ -123,37 +128,38 @@ fn split_stage(
 }
 
 fn split_frames(
-    opened: &OpenedImage,
-    mut reader: StoredReader,
-    submitter: &Submitter<PackedFrame, PlainFrame>,
+    opened: &OpenedSnapshotData,
+    mut reader: HashingObjectReader,
+    submitter: &JobSubmitter<CompressedFrame, UncompressedFrame>,
     buffers: &BufferPool,
 ) -> Result<()> {
-    let to_error = |error| Error::from_io(&opened.image.key, error);
+    let to_error = |error| Error::from_io(&opened.manifest_image.key, error);
     // Skip the header, which was parsed when the data was opened.
-    let header = opened.header.clone();
+    let header = opened.age_header.clone();
     io::copy(&mut (&mut reader).take(header.len() as u64), &mut io::sink()).map_err(to_error)?;
-    let mut packed = PackedReader::open(&opened.image, &opened.identities, header, reader)?;
+    let mut packed =
+        CompressedDataReader::open(&opened.manifest_image, &opened.identities, header, reader)?;
 
-    for &Frame { compressed_size: size, plain_size: plain } in opened.table.frames() {
+    for &SeekTableEntry { compressed_size: size, plain_size: plain } in opened.seek_table.frames() {
         let mut bytes = buffers.take(size as usize);
         let bytes_read =
             (&mut packed).take(size.into()).read_to_end(&mut bytes).map_err(to_error)?;
         if bytes_read != size as usize {
             return Err(Error::damaged(
-                &opened.image.key,
+                &opened.manifest_image.key,
                 "it is truncated in the middle of a frame",
             ));
         }
-        submitter.submit(PackedFrame { bytes, plain })?;
+        submitter.submit(CompressedFrame { bytes, uncompressed_size: plain })?;
     }
 
     // The rest is the seek table, which was parsed earlier. Reading to the end authenticates the
     // age file and completes the checksum.
     let table_size = io::copy(&mut packed, &mut io::sink()).map_err(to_error)?;
-    if table_size == opened.table.encode().len() as u64 {
+    if table_size == opened.seek_table.encode().len() as u64 {
         Ok(())
     } else {
-        Err(Error::damaged(&opened.image.key, "it changed while it was being read"))
+        Err(Error::damaged(&opened.manifest_image.key, "it changed while it was being read"))
     }
 }
 
@@ -180,24 +186,24 @@ fn verify_digest(
 ///
 /// Frames that have been sent cannot be recalled, but without the last frame, the output never
 /// looks complete.
-fn output_stage(
-    opened: &OpenedImage,
-    frames: &Collector<PlainFrame>,
+fn send_frames_in_order(
+    opened: &OpenedSnapshotData,
+    frames: &ResultCollector<UncompressedFrame>,
     out: &SyncSender<io::Result<Bytes>>,
     buffers: &BufferPool,
 ) {
     let mut hasher = RunningSha256::new();
-    let image = &opened.image;
+    let image = &opened.manifest_image;
     let mut hasher_before_last = hasher.clone();
     let mut last_frame = None;
-    let mut frames_left = opened.table.frames().len();
+    let mut frames_left = opened.seek_table.frames().len();
 
     loop {
         let next = match frames.next() {
-            Ok(Some(PlainFrame { bytes, hashed })) => {
+            Ok(Some(UncompressedFrame { bytes, hash_states: hashed })) => {
                 hasher_before_last.clone_from(&hasher);
-                HashedFrame::feed(hashed, &bytes, &mut hasher);
-                last_frame = Some(buffers.share(bytes));
+                FrameHashStates::advance_hasher(hashed, &bytes, &mut hasher);
+                last_frame = Some(buffers.to_pooled_bytes(bytes));
                 frames_left = frames_left.saturating_sub(1);
                 last_frame.take_if(|_| frames_left > 0).map(Ok)
             }
@@ -215,7 +221,7 @@ fn output_stage(
 
     if let Some((body, trailer)) = last_frame.as_deref().and_then(<[u8]>::split_last_chunk) {
         hasher_before_last.update(body);
-        opened.ends_with_digest.get_or_init(|| hasher_before_last.finish().as_bytes() == trailer);
+        opened.has_sha256_trailer.get_or_init(|| hasher_before_last.finish().as_bytes() == trailer);
     }
 
     let verified = verify_digest(image, "the content", image.plain_sha256, hasher.finish());
@@ -226,56 +232,62 @@ fn output_stage(
 }
 
 /// A blocking reader for the stored bytes that also computes their SHA-256.
-struct StoredReader {
+struct HashingObjectReader {
     /// The remaining chunks, or `None` after the end of the stream or a runtime shutdown.
     chunks: Option<BoxStream<'static, Result<Bytes>>>,
-    handle: Handle,
-    current: Bytes,
+    runtime: Handle,
+    current_chunk: Bytes,
     hasher: RunningSha256,
     /// The SHA-256 of all stored bytes, which is set at the end of the stream.
     digest: Arc<OnceLock<Sha256Digest>>,
 }
 
-impl StoredReader {
-    fn new(opened: &OpenedImage, digest: Arc<OnceLock<Sha256Digest>>) -> Self {
-        let chunks = Some(opened.stream());
-        let handle = opened.handle.clone();
-        Self { chunks, handle, current: Bytes::new(), hasher: RunningSha256::new(), digest }
+impl HashingObjectReader {
+    fn new(opened: &OpenedSnapshotData, digest: Arc<OnceLock<Sha256Digest>>) -> Self {
+        let chunks = Some(opened.stream_stored_bytes());
+        let handle = opened.runtime.clone();
+        Self {
+            chunks,
+            runtime: handle,
+            current_chunk: Bytes::new(),
+            hasher: RunningSha256::new(),
+            digest,
+        }
     }
 
     /// Waits for the next chunk. There is no queue, because the stream already reads ahead and each
     /// chunk takes 4 MiB.
     fn next_chunk(&mut self) -> Result<Option<Bytes>> {
-        self.current = Bytes::new();
+        self.current_chunk = Bytes::new();
         let Some(chunks) = self.chunks.take() else { return Ok(None) };
         let (chunk, rest) =
-            bridge::block_on(&self.handle, async { Ok(chunks.into_future().await) })?;
+            bridge::block_on(&self.runtime, async { Ok(chunks.into_future().await) })?;
         self.chunks = chunk.is_some().then_some(rest);
         chunk.transpose()
     }
 }
 
-impl BufRead for StoredReader {
+impl BufRead for HashingObjectReader {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        while self.current.is_empty() {
+        while self.current_chunk.is_empty() {
             let Some(chunk) = self.next_chunk().map_err(Error::into_io)? else {
                 self.digest.get_or_init(|| self.hasher.clone().finish());
                 break;
             };
-            self.current = chunk;
-            self.hasher.update(&self.current);
+            self.current_chunk = chunk;
+            self.hasher.update(&self.current_chunk);
         }
-        Ok(&self.current)
+        Ok(&self.current_chunk)
     }
 
     fn consume(&mut self, amount: usize) {
-        drop(self.current.split_to(amount));
+        drop(self.current_chunk.split_to(amount));
     }
 }
 
-impl Read for StoredReader {
+impl Read for HashingObjectReader {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let count = copy_prefix(self.fill_buf()?, buf);
+        let count = copy_leading_bytes(self.fill_buf()?, buf);
         self.consume(count);
         Ok(count)
     }

@@ -19,13 +19,13 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use crate::error::{Error, Result};
-use crate::store::upload::{PartWriter, Sink};
+use crate::store::upload::{CommitOnCloseWriter, UploadPartWriter};
 
 /// The maximum size of a single read or write.
 const MAX_IO_BYTES: usize = 128 << 10;
 
 /// The number of file names to try before treating the directory as unusable.
-const MAX_NAME_ATTEMPTS: u32 = 64;
+const MAX_FILE_NAME_ATTEMPTS: u32 = 64;
 
 /// The settings for buffering an upload on a local disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,7 +47,7 @@ struct RingBuffer {
     file: File,
     size: u64,
     state: Mutex<SpoolState>,
-    changed: Condvar,
+    state_changed: Condvar,
     /// The number of bytes after which writes fail, to simulate a full disk.
     #[cfg(test)]
     disk_space_left: std::sync::atomic::AtomicU64,
@@ -60,7 +60,7 @@ struct SpoolState {
     /// The total number of bytes read from the file.
     bytes_read: u64,
     /// A chunk that bypasses the file. It follows all the data in the file.
-    bypass: Option<Vec<u8>>,
+    in_memory_chunk: Option<Vec<u8>>,
     /// Whether the writer has stopped using the file after a write error.
     is_file_abandoned: bool,
     /// Whether the writer has written all its data.
@@ -95,7 +95,7 @@ fn writer_and_reader(file: File, size: u64) -> (SpoolWriter, SpoolReader) {
         file,
         size,
         state: Mutex::default(),
-        changed: Condvar::new(),
+        state_changed: Condvar::new(),
         #[cfg(test)]
         disk_space_left: u64::MAX.into(),
     };
@@ -107,7 +107,7 @@ fn writer_and_reader(file: File, size: u64) -> (SpoolWriter, SpoolReader) {
 /// the process exits.
 fn create_unlinked_file(directory: &Path) -> io::Result<File> {
     static NEXT_FILE_NUMBER: AtomicU32 = AtomicU32::new(0);
-    for _ in 0..MAX_NAME_ATTEMPTS {
+    for _ in 0..MAX_FILE_NAME_ATTEMPTS {
         let number = NEXT_FILE_NUMBER.fetch_add(1, Ordering::Relaxed);
         let path = directory.join(format!(".etcdr-spool-{}-{number}", std::process::id()));
         let mut options = OpenOptions::new();
@@ -140,7 +140,7 @@ impl RingBuffer {
     /// Applies `update` to the state and wakes the other end.
     fn update_state(&self, update: impl FnOnce(&mut SpoolState)) {
         update(&mut self.lock());
-        self.changed.notify_all();
+        self.state_changed.notify_all();
     }
 
     /// Blocks while `condition` holds. Fails with [`Error::Stopped`] if the other end has
@@ -150,7 +150,7 @@ impl RingBuffer {
         condition: impl Fn(&SpoolState) -> bool,
     ) -> Result<MutexGuard<'_, SpoolState>> {
         let state = self
-            .changed
+            .state_changed
             .wait_while(self.lock(), |state| !state.is_disconnected && condition(state));
         let state = state.unwrap_or_else(PoisonError::into_inner);
         if state.is_disconnected { Err(Error::Stopped) } else { Ok(state) }
@@ -187,10 +187,10 @@ impl SpoolWriter {
     /// Passes a prefix of `data` directly to the reader, which first drains the file.
     fn write_bypassing_file(&self, data: &[u8]) -> Result<usize> {
         let (chunk, _) = data.split_at(data.len().min(MAX_IO_BYTES));
-        let mut state = self.0.wait_while(|state| state.bypass.is_some())?;
-        state.bypass = Some(chunk.to_vec());
+        let mut state = self.0.wait_while(|state| state.in_memory_chunk.is_some())?;
+        state.in_memory_chunk = Some(chunk.to_vec());
         drop(state);
-        self.0.changed.notify_all();
+        self.0.state_changed.notify_all();
         Ok(chunk.len())
     }
 }
@@ -222,7 +222,7 @@ impl Write for SpoolWriter {
     }
 }
 
-impl Sink for SpoolWriter {
+impl CommitOnCloseWriter for SpoolWriter {
     fn close(self) -> Result<()> {
         self.0.update_state(|state| state.is_closed = true);
         Ok(())
@@ -237,7 +237,7 @@ impl Drop for SpoolWriter {
 
 impl SpoolReader {
     /// Copies all spooled data to `parts`, and closes `parts` after the writer has finished.
-    pub(crate) fn drain(self, mut parts: PartWriter) -> Result<()> {
+    pub(crate) fn drain_into(self, mut parts: UploadPartWriter) -> Result<()> {
         let ring = &self.0;
         let mut buffer = vec![0; MAX_IO_BYTES];
         let to_error = |error| Error::from_io("the spool file", error);
@@ -245,7 +245,7 @@ impl SpoolReader {
         loop {
             let mut state = ring.wait_while(|state| {
                 state.bytes_read == state.bytes_written
-                    && state.bypass.is_none()
+                    && state.in_memory_chunk.is_none()
                     && !state.is_closed
             })?;
             if state.bytes_read < state.bytes_written {
@@ -257,9 +257,9 @@ impl SpoolReader {
                 ring.file.read_exact_at(chunk, offset).map_err(to_error)?;
                 parts.write_all(chunk).map_err(to_error)?;
                 ring.update_state(|state| state.bytes_read += length as u64);
-            } else if let Some(chunk) = state.bypass.take() {
+            } else if let Some(chunk) = state.in_memory_chunk.take() {
                 drop(state);
-                ring.changed.notify_all();
+                ring.state_changed.notify_all();
                 parts.write_all(&chunk).map_err(to_error)?;
             } else {
                 break;
@@ -280,7 +280,7 @@ impl Drop for SpoolReader {
 /// The destination of the pipeline's output: the upload itself, or a spool in front of it.
 pub(crate) enum UploadRoute {
     /// Writes directly to the upload.
-    Direct(PartWriter),
+    Direct(UploadPartWriter),
     /// Writes to a spool that feeds the upload.
     Spooled(SpoolWriter),
 }
@@ -298,7 +298,7 @@ impl Write for UploadRoute {
     }
 }
 
-impl Sink for UploadRoute {
+impl CommitOnCloseWriter for UploadRoute {
     fn close(self) -> Result<()> {
         match self {
             Self::Direct(parts) => parts.close(),
@@ -316,8 +316,8 @@ mod tests {
     use tokio::runtime::Runtime;
 
     use super::*;
-    use crate::store::upload::PartSize;
-    use crate::store::upload::{Part, part_channel};
+    use crate::store::upload::UploadPartSize;
+    use crate::store::upload::{UploadPartBody, upload_part_channel};
 
     const TOTAL_BYTES: usize = 9 << 20;
 
@@ -338,11 +338,11 @@ mod tests {
         disk_space_left: u64,
     ) -> (Duration, Vec<u8>) {
         let runtime = Runtime::new().unwrap();
-        let (writer, mut reader) = part_channel(PartSize::REMOTE);
+        let (writer, mut reader) = upload_part_channel(UploadPartSize::REMOTE);
         let (mut spool, spool_reader) = writer_and_reader(file, size);
         spool.0.disk_space_left.store(disk_space_left, Ordering::Relaxed);
 
-        let drain_thread = thread::spawn(move || spool_reader.drain(writer));
+        let drain_thread = thread::spawn(move || spool_reader.drain_into(writer));
         let (elapsed_sender, elapsed_receiver) = mpsc::sync_channel(1);
         thread::spawn(move || {
             let bytes = pattern(TOTAL_BYTES);
@@ -359,9 +359,9 @@ mod tests {
             let mut received = Vec::new();
             while let Some(part) = reader.next().await {
                 tokio::time::sleep(part_delay).await;
-                let (Part::More(bytes) | Part::Last(bytes)) = part;
+                let (UploadPartBody::Intermediate(bytes) | UploadPartBody::Last(bytes)) = part;
                 received.extend_from_slice(&bytes);
-                reader.release();
+                reader.release_buffer_permit();
             }
             received
         });
@@ -424,9 +424,9 @@ mod tests {
     #[test]
     fn dropping_one_end_stops_the_other() {
         let (writer, reader) = writer_and_reader(spool_file(), 1 << 20);
-        let (parts_writer, _parts) = part_channel(PartSize::REMOTE);
+        let (parts_writer, _parts) = upload_part_channel(UploadPartSize::REMOTE);
         drop(writer);
-        assert!(matches!(reader.drain(parts_writer), Err(Error::Stopped)));
+        assert!(matches!(reader.drain_into(parts_writer), Err(Error::Stopped)));
 
         let (mut writer, reader) = writer_and_reader(spool_file(), 1 << 20);
         drop(reader);

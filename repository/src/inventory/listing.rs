@@ -130,7 +130,7 @@ impl Repository {
     /// # Errors
     /// Returns [`Error::TooManySnapshots`] or [`Error::Store`].
     pub async fn list_objects(&self, cluster: &ClusterName) -> Result<ClusterObjects> {
-        with_retries(&self.patience, || list_cluster_objects(self, cluster)).await
+        with_retries(&self.retry_policy, || list_cluster_objects(self, cluster)).await
     }
 
     /// Returns up to [`MAX_UNKNOWN_KEYS`] unexpected objects in the repository root, and
@@ -186,7 +186,7 @@ impl Repository {
     }
 
     async fn stat_object(&self, key: &Path) -> Result<Option<StoredObject>> {
-        Ok(self.head(key).await?.as_ref().map(to_stored_object))
+        Ok(self.head_object(key).await?.as_ref().map(to_stored_object))
     }
 }
 
@@ -316,11 +316,11 @@ pub(super) struct ManifestSummary {
     /// The manifest's fields, or `None` if it could not be read or is invalid.
     pub(super) entry: Option<ManifestEntry>,
     /// The reason that the manifest is unusable, if it is.
-    pub(super) unusable: Option<Unusable>,
+    pub(super) unusable_reason: Option<Unusable>,
     /// Whether it is unknown which snapshot data the manifest references.
-    pub(super) incomplete: bool,
+    pub(super) has_unknown_references: bool,
     /// Whether a storage error prevented reading the manifest.
-    pub(super) unread: bool,
+    pub(super) read_failed: bool,
 }
 
 /// Validates an examined manifest, and extracts the fields that an inventory needs.
@@ -332,8 +332,8 @@ pub(super) fn summarize_manifest(
     let unusable =
         |reason: String| Some(Unusable { key: layout::manifest(cluster, id).to_string(), reason });
     let incomplete_summary = |reason: String| ManifestSummary {
-        unusable: unusable(reason),
-        incomplete: true,
+        unusable_reason: unusable(reason),
+        has_unknown_references: true,
         ..ManifestSummary::default()
     };
 
@@ -342,7 +342,10 @@ pub(super) fn summarize_manifest(
         Err(error) => {
             // An oversized object is an invalid manifest rather than a storage error.
             let unread = !matches!(error, Error::Damaged { .. });
-            return ManifestSummary { unread, ..incomplete_summary(error.to_string()) };
+            return ManifestSummary {
+                read_failed: unread,
+                ..incomplete_summary(error.to_string())
+            };
         }
     };
     let manifest = match &examined.manifest {
@@ -377,13 +380,13 @@ pub(super) fn summarize_manifest(
         trusted: examined.signature.is_ok(),
     };
     let unusable = examined.signature.as_ref().err().and_then(|error| unusable(error.to_string()));
-    ManifestSummary { entry: Some(entry), unusable, ..ManifestSummary::default() }
+    ManifestSummary { entry: Some(entry), unusable_reason: unusable, ..ManifestSummary::default() }
 }
 
 impl ManifestEntry {
     /// Determines when the snapshot was taken. `stored_at` is the time at which its manifest was
     /// written.
-    pub(super) fn taken(
+    pub(super) fn snapshot_time(
         &self,
         id: &SnapshotId,
         stored_at: Option<DateTime<Utc>>,
@@ -408,7 +411,7 @@ impl Repository {
         id: &SnapshotId,
         stamps: ManifestStamps,
     ) -> Result<Option<ExaminedManifest>> {
-        let bytes = match self.manifest_bytes_with_stamps(cluster, id, stamps).await {
+        let bytes = match self.read_manifest_bytes_cached(cluster, id, stamps).await {
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => return Ok(None),
             other => other?,
         };

@@ -15,9 +15,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 
 /// The symmetric key of one age file. It is never printed or stored.
-pub(crate) struct FileKey(Secret);
+pub(crate) struct AgeFileKey(Secret);
 
-impl FileKey {
+impl AgeFileKey {
     fn from_secret(secret: &Secret) -> Self {
         Self(Secret::new(Box::new(*secret.expose_secret())))
     }
@@ -32,7 +32,7 @@ impl FileKey {
 
     /// Returns an adapter that wraps this key for `recipient`, instead of the key that age
     /// generates.
-    pub(super) const fn wrap_for<'a>(
+    pub(super) const fn fixed_key_recipient<'a>(
         &'a self,
         recipient: &'a dyn Recipient,
     ) -> FixedKeyRecipient<'a> {
@@ -42,7 +42,7 @@ impl FileKey {
 
 /// An age recipient that always wraps one fixed file key.
 pub(super) struct FixedKeyRecipient<'a> {
-    key: &'a FileKey,
+    key: &'a AgeFileKey,
     recipient: &'a dyn Recipient,
 }
 
@@ -54,16 +54,19 @@ impl Recipient for FixedKeyRecipient<'_> {
 
 /// Records the file key that an identity unwraps from an age header.
 #[derive(Default)]
-pub(super) struct FileKeyRecorder(RefCell<Option<FileKey>>);
+pub(super) struct FileKeyRecorder(RefCell<Option<AgeFileKey>>);
 
 impl FileKeyRecorder {
     /// Returns an adapter for `identity` that stores the unwrapped file key in this recorder.
-    pub(super) const fn wrap<'a>(&'a self, identity: &'a dyn Identity) -> RecordingIdentity<'a> {
+    pub(super) const fn recording_identity<'a>(
+        &'a self,
+        identity: &'a dyn Identity,
+    ) -> RecordingIdentity<'a> {
         RecordingIdentity { recorder: self, identity }
     }
 
     /// Returns the recorded file key, or `None` if no identity unwrapped one.
-    pub(super) fn into_key(self) -> Option<FileKey> {
+    pub(super) fn into_key(self) -> Option<AgeFileKey> {
         self.0.into_inner()
     }
 }
@@ -82,7 +85,7 @@ impl Identity for RecordingIdentity<'_> {
     fn unwrap_stanzas(&self, stanzas: &[Stanza]) -> Option<Result<Secret, DecryptError>> {
         let unwrapped = self.identity.unwrap_stanzas(stanzas);
         if let Some(Ok(secret)) = &unwrapped {
-            self.recorder.0.replace(Some(FileKey::from_secret(secret)));
+            self.recorder.0.replace(Some(AgeFileKey::from_secret(secret)));
         }
         unwrapped
     }

@@ -12,13 +12,13 @@ use crate::error::{Error, Result};
 /// Returns [`Error::BadRecipient`] for any SSH key in a build without the `ssh` feature.
 #[cfg(feature = "ssh")]
 #[expect(deprecated, reason = "not safe from quantum computers, and what people have")]
-pub(super) fn recipient(text: &str) -> Result<Option<AnyRecipient>> {
+pub(super) fn parse_recipient(text: &str) -> Result<Option<AnyRecipient>> {
     let parsed = text.parse::<age::ssh::Recipient>().ok();
     Ok(parsed.map(|recipient| Box::new(recipient) as AnyRecipient))
 }
 
 #[cfg(not(feature = "ssh"))]
-pub(super) fn recipient(text: &str) -> Result<Option<AnyRecipient>> {
+pub(super) fn parse_recipient(text: &str) -> Result<Option<AnyRecipient>> {
     if !text.starts_with("ssh-") {
         return Ok(None);
     }
@@ -34,7 +34,7 @@ pub(super) fn recipient(text: &str) -> Result<Option<AnyRecipient>> {
 /// Returns [`Error::BadKey`] if the key is unusable, and always in a build without the `ssh`
 /// feature.
 #[cfg(feature = "ssh")]
-pub(super) fn identity(text: &str, origin: &str) -> Result<AnyIdentity> {
+pub(super) fn parse_identity(text: &str, origin: &str) -> Result<AnyIdentity> {
     let bad_key =
         |reason: &str| Error::BadKey { origin: origin.to_owned(), reason: reason.to_owned() };
     let identity = age::ssh::Identity::from_buffer(text.as_bytes(), None)
@@ -52,7 +52,7 @@ pub(super) fn identity(text: &str, origin: &str) -> Result<AnyIdentity> {
 }
 
 #[cfg(not(feature = "ssh"))]
-pub(super) fn identity(_text: &str, origin: &str) -> Result<AnyIdentity> {
+pub(super) fn parse_identity(_text: &str, origin: &str) -> Result<AnyIdentity> {
     let reason = format!("{NO_SSH_SUPPORT_REASON}; use an age identity (AGE-SECRET-KEY-…)");
     Err(Error::BadKey { origin: origin.to_owned(), reason })
 }

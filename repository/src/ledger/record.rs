@@ -11,12 +11,12 @@ use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::{ClusterName, Sha256Digest, SnapshotId};
 use object_store::path::Path;
 
-use super::{DeletionEntry, Ledger};
+use super::{DeletedSnapshotEntry, Ledger};
 use crate::error::{Error, Result, StoreFault};
 use crate::inventory::Inventory;
 use crate::layout;
 use crate::repository::Repository;
-use crate::sign::Subject;
+use crate::sign::SignatureSubject;
 use crate::store::objects::VerifiedWrite;
 
 /// The snapshots whose deletion has been logged, with their manifest checksums. A manifest may be
@@ -58,15 +58,15 @@ impl Repository {
         let mut new_entries = Vec::new();
         for (id, reason) in deletions {
             let Some((manifest_sha256, previous)) =
-                self.manifest_checksums(cluster, inventory, id).await?
+                self.read_manifest_checksums(cluster, inventory, id).await?
             else {
                 continue;
             };
 
-            let is_logged = |logged: &DeletionEntry| {
-                logged.id == id && logged.previous == previous && !logged.never_here
+            let is_logged = |logged: &DeletedSnapshotEntry| {
+                logged.id == id && logged.previous_manifest == previous && !logged.only_in_source
             };
-            if ledger.entries.get(&manifest_sha256).is_some_and(is_logged) {
+            if ledger.deleted_snapshots.get(&manifest_sha256).is_some_and(is_logged) {
                 recorded.0.insert(id, manifest_sha256);
                 continue;
             }
@@ -89,7 +89,7 @@ impl Repository {
         // Write the log before any manifest is deleted. An interrupted run then leaves harmless
         // entries for existing manifests, rather than an unexplained gap.
         for entries in new_entries.chunks(MAX_ENTRIES) {
-            if self.write_ledger_page(cluster, (entries, &[]), now).await?.is_some() {
+            if self.write_deletion_log_page(cluster, (entries, &[]), now).await?.is_some() {
                 recorded.0.extend(entries.iter().map(|entry| (entry.id, entry.manifest_sha256)));
             }
         }
@@ -98,7 +98,7 @@ impl Repository {
 
     /// Returns the checksums of a manifest and its predecessor, or `None` if the manifest no longer
     /// exists.
-    async fn manifest_checksums(
+    async fn read_manifest_checksums(
         &self,
         cluster: &ClusterName,
         inventory: &Inventory,
@@ -109,7 +109,7 @@ impl Repository {
         }
 
         // The manifest is unusable, but its deletion was explicitly requested.
-        match self.manifest_bytes(cluster, &id).await {
+        match self.read_manifest_bytes(cluster, &id).await {
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => Ok(None),
             bytes => {
                 let bytes = bytes?;
@@ -125,7 +125,7 @@ impl Repository {
     ///
     /// The key includes part of the page's checksum. Different pages from the same second therefore
     /// get different keys, and identical pages get the same key.
-    pub(crate) async fn write_ledger_page(
+    pub(crate) async fn write_deletion_log_page(
         &self,
         cluster: &ClusterName,
         (snapshots, changes): (&[LedgerEntry], &[LedgerChanges]),
@@ -147,19 +147,19 @@ impl Repository {
         let key = layout::ledger_page(cluster, now, u32::from_be_bytes([a, b, c, d]));
 
         if let Some(signer) = &self.signer {
-            let text = signer.sign(&Subject::ledger_page(&key), &json)?;
+            let text = signer.sign(&SignatureSubject::deletion_log_page(&key), &json)?;
             let signature = layout::signature_of(&key);
-            if !is_written(self.create(&signature, &Bytes::from(text)).await)? {
+            if !was_write_accepted(self.create_object(&signature, &Bytes::from(text)).await)? {
                 return Ok(None);
             }
         }
-        let written = is_written(self.create(&key, &Bytes::from(json)).await)?;
+        let written = was_write_accepted(self.create_object(&key, &Bytes::from(json)).await)?;
         Ok(written.then_some(key))
     }
 }
 
 /// Converts the result of a conditional write into `false` if the storage backend refused it.
-fn is_written(created: Result<VerifiedWrite>) -> Result<bool> {
+fn was_write_accepted(created: Result<VerifiedWrite>) -> Result<bool> {
     match created {
         Ok(_) => Ok(true),
         // Some backends report a conflict when a policy denies the write.
@@ -192,25 +192,25 @@ impl Ledger {
     /// `present` lists the snapshots in this repository, and `incoming` lists those about to be
     /// copied. The entry for an incoming snapshot covers the time until it arrives, and is ignored
     /// afterward.
-    fn missing_entries(
+    fn entries_missing_for_copy(
         &self,
         origin: Origin<'_>,
         present: &BTreeSet<SnapshotId>,
         incoming: &[SnapshotId],
         now: DateTime<Utc>,
     ) -> Vec<LedgerEntry> {
-        let in_source: BTreeMap<Sha256Digest, DeletionEntry> = origin
+        let in_source: BTreeMap<Sha256Digest, DeletedSnapshotEntry> = origin
             .inventory
             .entries
             .iter()
             .map(|(id, entry)| {
-                let deleted = DeletionEntry {
+                let deleted = DeletedSnapshotEntry {
                     id: *id,
-                    previous: entry.previous,
+                    previous_manifest: entry.previous,
                     cluster_id: entry.cluster_id,
                     imported: entry.kind == ImageKind::Imported,
-                    never_here: true,
-                    noted_at: now,
+                    only_in_source: true,
+                    logged_at: now,
                 };
                 (entry.sha256, deleted)
             })
@@ -224,16 +224,16 @@ impl Ledger {
             let mut cursor = origin.inventory.entries.get(id).and_then(|entry| entry.previous);
             while let Some(digest) = cursor.filter(|digest| visited.insert(*digest)) {
                 let (absent, reason) =
-                    match (in_source.get(&digest), origin.ledger.entries.get(&digest)) {
+                    match (in_source.get(&digest), origin.ledger.deleted_snapshots.get(&digest)) {
                         (Some(entry), _) if present.contains(&entry.id) => break,
                         (Some(entry), _) => (entry, NOT_COPIED_REASON),
                         (None, Some(entry)) => (entry, DELETED_FROM_SOURCE_REASON),
                         // The manifest is missing from the source too.
                         (None, None) => break,
                     };
-                cursor = absent.previous.filter(|_| Some(absent.id.time()) >= oldest);
-                if !self.entries.contains_key(&digest) {
-                    entries.push(absent.never_here_entry(digest, reason, now));
+                cursor = absent.previous_manifest.filter(|_| Some(absent.id.time()) >= oldest);
+                if !self.deleted_snapshots.contains_key(&digest) {
+                    entries.push(absent.source_only_entry(digest, reason, now));
                 }
             }
         }
@@ -241,9 +241,9 @@ impl Ledger {
     }
 }
 
-impl DeletionEntry {
+impl DeletedSnapshotEntry {
     /// Builds the log entry for a snapshot that exists or existed only in the source repository.
-    fn never_here_entry(
+    fn source_only_entry(
         &self,
         digest: Sha256Digest,
         reason: &str,
@@ -252,7 +252,7 @@ impl DeletionEntry {
         LedgerEntry {
             id: self.id,
             manifest_sha256: digest,
-            previous_manifest_sha256: self.previous,
+            previous_manifest_sha256: self.previous_manifest,
             cluster_id: self.cluster_id,
             imported: self.imported,
             never_here: true,
@@ -286,9 +286,10 @@ impl Repository {
             _ => self.clone(),
         };
 
-        let gaps = reader.ledger(cluster).await?.missing_entries(origin, present, incoming, now);
+        let gaps =
+            reader.ledger(cluster).await?.entries_missing_for_copy(origin, present, incoming, now);
         for entries in gaps.chunks(MAX_ENTRIES) {
-            let written = self.write_ledger_page(cluster, (entries, &[]), now).await?;
+            let written = self.write_deletion_log_page(cluster, (entries, &[]), now).await?;
             if written.is_none() || self.deletes_unsigned() {
                 return Ok(false);
             }

@@ -16,8 +16,8 @@ use crate::error::WRITE_OPERATION;
 use crate::error::{Error, Result, StoreFault};
 use crate::keys::Recipients;
 use crate::layout;
-use crate::sign::{MAX_MINISIGN_FILE_BYTES, PublicKey, SigningKey, Subject};
-use crate::store::objects::{WriteCondition, create, put, read_small};
+use crate::sign::{MAX_MINISIGN_FILE_BYTES, PublicKey, SignatureSubject, SigningKey};
+use crate::store::objects::{WriteCondition, create, put, read_small_object};
 use crate::store::retry::{RetryPolicy, with_retries, with_timeout};
 
 /// The result of verifying the signature of `etcdr.json`.
@@ -59,17 +59,18 @@ impl Repository {
             return Ok(InfoSignature::Absent);
         }
 
-        let signature = match self.read_small(&signature_key(), MAX_MINISIGN_FILE_BYTES).await {
-            Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
-                return Ok(InfoSignature::Absent);
-            }
-            Err(Error::Damaged { reason, .. }) => return Ok(InfoSignature::Bad { reason }),
-            other => other?,
-        };
+        let signature =
+            match self.read_small_object(&info_signature_key(), MAX_MINISIGN_FILE_BYTES).await {
+                Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
+                    return Ok(InfoSignature::Absent);
+                }
+                Err(Error::Damaged { reason, .. }) => return Ok(InfoSignature::Bad { reason }),
+                other => other?,
+            };
 
         let mut reason = String::new();
         for public_key in keys {
-            match public_key.verify_repository(self.id(), &self.info_bytes, &signature) {
+            match public_key.verify_repository_info(self.id(), &self.info_bytes, &signature) {
                 Ok(seconds) => match DateTime::from_timestamp(seconds, 0) {
                     Some(signed_at) => return Ok(InfoSignature::Good { signed_at }),
                     None => "the signature has an invalid timestamp".clone_into(&mut reason),
@@ -91,7 +92,7 @@ impl Repository {
         signer: Option<&SigningKey>,
         now: DateTime<Utc>,
     ) -> Result<Self> {
-        if signer.is_none() && self.head(&signature_key()).await?.is_some() {
+        if signer.is_none() && self.head_object(&info_signature_key()).await?.is_some() {
             return Err(Error::BadKey {
                 origin: "the signing key".to_owned(),
                 reason: "no key is configured, but etcdr.json is signed and must be signed again"
@@ -104,8 +105,8 @@ impl Repository {
             unencrypted: false,
             ..(*self.info).clone()
         };
-        let info_bytes = encode_info(&info)?;
-        self.put(&Path::from(layout::REPOSITORY), &info_bytes).await?;
+        let info_bytes = encode_repository_info(&info)?;
+        self.put_object(&Path::from(layout::REPOSITORY), &info_bytes).await?;
         let updated = Self { info: Arc::new(info), info_bytes, ..self.clone() };
 
         if let Some(signer) = signer {
@@ -119,20 +120,20 @@ impl Repository {
     /// # Errors
     /// Returns [`Error::BadKey`] or [`Error::Store`].
     pub async fn sign_info(&self, signer: &SigningKey, now: DateTime<Utc>) -> Result<()> {
-        let subject = Subject::repository(self.id(), now.timestamp());
+        let subject = SignatureSubject::repository_info(self.id(), now.timestamp());
         let text = signer.sign(&subject, &self.info_bytes)?;
-        self.put(&signature_key(), &Bytes::from(text)).await.map(drop)
+        self.put_object(&info_signature_key(), &Bytes::from(text)).await.map(drop)
     }
 }
 
-fn signature_key() -> Path {
+fn info_signature_key() -> Path {
     Path::from(layout::REPOSITORY_SIGNATURE)
 }
 
 // Creation of `etcdr.json`, which also tests whether the backend supports conditional writes.
 
 /// The maximum size of `etcdr.json`.
-const MAX_INFO_BYTES: u64 = 1 << 20;
+const MAX_REPOSITORY_INFO_BYTES: u64 = 1 << 20;
 
 /// Creates `etcdr.json`, and returns the contents that were written, both parsed and as bytes.
 ///
@@ -149,7 +150,7 @@ pub(super) async fn create_info_file(
     info: RepositoryInfo,
 ) -> Result<(RepositoryInfo, Bytes)> {
     let already_exists = || Error::AlreadyExists { key: key.to_string() };
-    match read_small(store, key, MAX_INFO_BYTES, patience).await {
+    match read_small_object(store, key, MAX_REPOSITORY_INFO_BYTES, patience).await {
         Ok(_) | Err(Error::Damaged { .. }) => return Err(already_exists()),
         Err(error) if error.store_fault() == Some(StoreFault::Missing) => {}
         Err(error) => return Err(error),
@@ -158,8 +159,8 @@ pub(super) async fn create_info_file(
     let (conditional_info, json) = with_conditional_writes(&info, true)?;
     let created = create(store, key, &json, patience, WriteCondition::Kept).await;
     let supports_condition = match created {
-        Ok(_) => rejects_second_create(store, key, &json, patience).await?,
-        Err(error) if is_condition_unsupported(&error) => false,
+        Ok(_) => enforces_conditional_create(store, key, &json, patience).await?,
+        Err(error) if is_conditional_put_unsupported(&error) => false,
         Err(error) => return Err(error),
     };
 
@@ -172,14 +173,14 @@ pub(super) async fn create_info_file(
     };
 
     // A concurrent `init` may have overwritten the file.
-    match read_small(store, key, MAX_INFO_BYTES, patience).await? {
+    match read_small_object(store, key, MAX_REPOSITORY_INFO_BYTES, patience).await? {
         stored if stored == json => Ok((written, stored)),
         _ => Err(already_exists()),
     }
 }
 
 /// Returns `true` if the storage backend rejects a second conditional write to an existing key.
-async fn rejects_second_create(
+async fn enforces_conditional_create(
     store: &dyn ObjectStore,
     key: &Path,
     json: &Bytes,
@@ -192,7 +193,7 @@ async fn rejects_second_create(
             Ok(_) => Ok(false),
             // The backend reports that the object exists, or forbids all overwrites.
             Err(error) if error.store_fault().is_some_and(StoreFault::is_protected) => Ok(true),
-            Err(error) if is_condition_unsupported(&error) => Ok(false),
+            Err(error) if is_conditional_put_unsupported(&error) => Ok(false),
             Err(error) => Err(error),
         }
     })
@@ -201,7 +202,7 @@ async fn rejects_second_create(
 
 /// Returns `true` if the error shows that conditional writes are not implemented, such as an
 /// unsupported header or a file system without hard links.
-fn is_condition_unsupported(error: &Error) -> bool {
+fn is_conditional_put_unsupported(error: &Error) -> bool {
     error.store_fault().is_some_and(StoreFault::lacks_conditional_writes)
 }
 
@@ -211,12 +212,12 @@ fn with_conditional_writes(
     supported: bool,
 ) -> Result<(RepositoryInfo, Bytes)> {
     let info = RepositoryInfo { conditional_writes: Some(supported), ..info.clone() };
-    let bytes = encode_info(&info)?;
+    let bytes = encode_repository_info(&info)?;
     Ok((info, bytes))
 }
 
 /// Encodes `info` as the contents of `etcdr.json`.
-fn encode_info(info: &RepositoryInfo) -> Result<Bytes> {
+fn encode_repository_info(info: &RepositoryInfo) -> Result<Bytes> {
     let mut json = serde_json::to_vec_pretty(info)
         .map_err(|error| Error::Worker(format!("cannot write etcdr.json: {error}")))?;
     json.push(b'\n');

@@ -472,49 +472,36 @@ fn keep_last(count: u32) -> Retention {
 fn rules_apply_per_cluster_and_keep_its_newest_healthy_snapshot() {
     let size = Retention { max_total_size: Some(Size(1)), ..Retention::default() };
     let within = Retention { keep_within: Some(Span::hours(1)), ..Retention::default() };
+    let saved = |cluster, hour| in_cluster(cluster, on_day_1(hour));
+
     // Each case has a name, a policy, the snapshots, and the times of the kept snapshots in hours
     // since the start of day 1.
     let cases: [(&str, Retention, Vec<Candidate>, &[u32]); 9] = [
         (
             "two live clusters: three of each",
             keep_last(1),
-            vec![
-                in_cluster(7, on_day_1(1)),
-                in_cluster(8, on_day_1(2)),
-                in_cluster(7, on_day_1(3)),
-                in_cluster(8, on_day_1(4)),
-            ],
+            vec![saved(7, 1), saved(8, 2), saved(7, 3), saved(8, 4)],
             &[3, 4],
         ),
         (
             "four of one do not delete the only one of the other",
             keep_last(3),
-            vec![
-                in_cluster(7, on_day_1(1)),
-                in_cluster(8, on_day_1(2)),
-                in_cluster(8, on_day_1(3)),
-                in_cluster(8, on_day_1(4)),
-                in_cluster(8, on_day_1(5)),
-            ],
+            vec![saved(7, 1), saved(8, 2), saved(8, 3), saved(8, 4), saved(8, 5)],
             &[1, 3, 4, 5],
         ),
         (
             "before and after a restore",
             keep_last(1),
-            vec![
-                in_cluster(7, on_day_1(1)),
-                in_cluster(7, on_day_1(2)),
-                in_cluster(8, on_day_1(3)),
-            ],
+            vec![saved(7, 1), saved(7, 2), saved(8, 3)],
             &[2, 3],
         ),
         (
             "the newest sound one of each, though a suspect one is newer",
             keep_last(1),
             vec![
-                in_cluster(7, on_day_1(1)),
+                saved(7, 1),
                 in_cluster(7, suspect(on_day_1(2))),
-                in_cluster(8, on_day_1(3)),
+                saved(8, 3),
                 in_cluster(8, suspect(on_day_1(4))),
             ],
             &[1, 2, 3, 4],
@@ -522,64 +509,48 @@ fn rules_apply_per_cluster_and_keep_its_newest_healthy_snapshot() {
         (
             "back from the newest of each",
             within,
-            vec![
-                in_cluster(7, on_day_1(1)),
-                in_cluster(7, on_day_1(2)),
-                in_cluster(7, on_day_1(3)),
-                in_cluster(8, on_day_2(1)),
-            ],
+            vec![saved(7, 1), saved(7, 2), saved(7, 3), in_cluster(8, on_day_2(1))],
             &[2, 3, 25],
         ),
         (
             "a limit of size leaves the newest of each",
             size,
-            vec![
-                in_cluster(7, on_day_1(1)),
-                in_cluster(7, on_day_1(2)),
-                in_cluster(8, on_day_1(3)),
-                in_cluster(8, on_day_1(4)),
-            ],
+            vec![saved(7, 1), saved(7, 2), saved(8, 3), saved(8, 4)],
             &[2, 4],
         ),
         (
             "an imported file of another cluster takes no place",
             keep_last(1),
-            vec![in_cluster(7, on_day_1(1)), imported(in_cluster(8, on_day_1(2)))],
+            vec![saved(7, 1), imported(saved(8, 2))],
             &[1, 2],
         ),
         (
             "files without a time take no place from dated ones, and the rules count among them",
             keep_last(1),
-            vec![
-                in_cluster(7, on_day_1(1)),
-                in_cluster(7, on_day_1(2)),
-                undated(in_cluster(7, on_day_1(3))),
-                undated(in_cluster(7, on_day_1(4))),
-            ],
+            vec![saved(7, 1), saved(7, 2), undated(saved(7, 3)), undated(saved(7, 4))],
             &[2, 4],
         ),
         (
             "those whose cluster nobody knows are one more",
             keep_last(1),
-            vec![
-                in_cluster(0, on_day_1(1)),
-                in_cluster(0, on_day_1(2)),
-                in_cluster(7, on_day_1(3)),
-                in_cluster(7, on_day_1(4)),
-            ],
+            vec![saved(0, 1), saved(0, 2), saved(7, 3), saved(7, 4)],
             &[2, 4],
         ),
     ];
     for (name, retention, snapshots, expected) in cases {
-        let policy = Policy::new(&retention).unwrap();
-        let verdicts =
-            decide(&policy, parse_time("2026-11-22T00:00:00Z"), &snapshots, &BTreeMap::new());
-        let start = parse_time("2026-11-20T00:00:00Z");
-        let kept = kept_ids(&verdicts);
-        let hours = kept.iter().map(|id| u32::try_from((id.time() - start).num_hours()).unwrap());
-        let hours: Vec<_> = hours.collect();
-        assert_eq!(hours, expected, "{name}\n{verdicts:#?}");
+        assert_kept_hours(name, &retention, &snapshots, expected);
     }
+}
+
+/// Asserts the times of the kept snapshots, in hours since the start of day 1.
+fn assert_kept_hours(name: &str, retention: &Retention, snapshots: &[Candidate], expected: &[u32]) {
+    let policy = Policy::new(retention).unwrap();
+    let verdicts = decide(&policy, parse_time("2026-11-22T00:00:00Z"), snapshots, &BTreeMap::new());
+    let start = parse_time("2026-11-20T00:00:00Z");
+    let kept = kept_ids(&verdicts);
+    let hours = kept.iter().map(|id| u32::try_from((id.time() - start).num_hours()).unwrap());
+    let hours: Vec<_> = hours.collect();
+    assert_eq!(hours, expected, "{name}\n{verdicts:#?}");
 }
 
 // Tests with holds.

@@ -20,18 +20,18 @@ use zstd::zstd_safe::CParameter;
 
 use super::ListedSegment;
 use crate::error::{Error, Result, StoreFault};
-use crate::image::age_file::{AgeFile, BadHeader, MAX_HEADER_BYTES, header_end};
-use crate::image::opened::{build_header, decrypt_file_key};
-use crate::image::seek_table::{Frame, SeekTable};
+use crate::image::age_file::{AgeFileReader, AgeHeaderError, MAX_HEADER_BYTES, age_header_len};
+use crate::image::opened::{build_age_header, decrypt_file_key};
+use crate::image::seek_table::{SeekTable, SeekTableEntry};
 use crate::keys::{Identities, Recipients};
 use crate::repository::Repository;
-use crate::sign::{SigningKey, Subject};
+use crate::sign::{SignatureSubject, SigningKey};
 use crate::{bridge, layout};
 
 /// The first line of a segment.
-const MAGIC: &str = "etcdr-segment 1\n";
+const SEGMENT_MAGIC: &str = "etcdr-segment 1\n";
 /// The placeholder for the signature of an unsigned segment.
-const NO_SIGNATURE: &str = "-";
+const UNSIGNED_PLACEHOLDER: &str = "-";
 /// The zstd compression level for blocks.
 const COMPRESSION_LEVEL: i32 = 3;
 /// The file name suffix of an encrypted segment.
@@ -40,7 +40,7 @@ const ENCRYPTED_SUFFIX: &str = ".age";
 /// A compressed, encrypted and signed segment that is ready to be stored.
 #[derive(Debug, Clone)]
 pub struct SealedSegment {
-    head: SegmentHead,
+    header: SegmentHead,
     key: Path,
     bytes: Bytes,
 }
@@ -61,12 +61,13 @@ impl SealedSegment {
 
         let encrypted = recipients.is_some();
         head.body.recipients = recipients.as_ref().map(header_recipients).unwrap_or_default();
-        head.body.frames = u32::try_from(blocks.table.frames().len()).unwrap_or(u32::MAX);
+        head.body.frames = u32::try_from(blocks.seek_table.frames().len()).unwrap_or(u32::MAX);
 
-        let encoding =
-            bridge::spawn_blocking(&Handle::current(), move || blocks.into_body(recipients));
+        let encoding = bridge::spawn_blocking(&Handle::current(), move || {
+            blocks.into_segment_body(recipients)
+        });
         let bytes = assemble_segment(&mut head, &encoding.join().await?, signing_key)?;
-        Ok(Self { key: segment_key(&head, encrypted), bytes, head })
+        Ok(Self { key: segment_key(&head, encrypted), bytes, header: head })
     }
 
     /// Parses a segment that was buffered in a local file with the given name.
@@ -74,11 +75,12 @@ impl SealedSegment {
     /// # Errors
     /// Returns [`Error::Damaged`] if the bytes are not a valid segment, or do not match `name`.
     pub fn from_file(name: &str, bytes: Bytes) -> Result<Self> {
-        let Preamble { head, body_offset, .. } = Preamble::read(&Path::from(name), &bytes)?;
+        let SegmentPreamble { header: head, body_offset, .. } =
+            SegmentPreamble::read(&Path::from(name), &bytes)?;
         let body_size = bytes.len().saturating_sub(body_offset) as u64;
         let segment =
-            Self { key: segment_key(&head, name.ends_with(ENCRYPTED_SUFFIX)), bytes, head };
-        if segment.file_name() != name || segment.head.body.stored_size != body_size {
+            Self { key: segment_key(&head, name.ends_with(ENCRYPTED_SUFFIX)), bytes, header: head };
+        if segment.file_name() != name || segment.header.body.stored_size != body_size {
             return Err(Error::damaged(
                 Path::from(name),
                 "its contents do not match its file name or declared size",
@@ -95,14 +97,14 @@ impl SealedSegment {
     /// # Errors
     /// Returns the same errors as [`SealedSegment::seal`].
     pub fn into_pack(self, signing_key: Option<&SigningKey>) -> Result<Self> {
-        let body_offset = Preamble::read(&self.key, &self.bytes)?.body_offset;
+        let body_offset = SegmentPreamble::read(&self.key, &self.bytes)?.body_offset;
         let body = self.bytes.slice(body_offset..);
-        let mut head = SegmentHead { kind: SegmentKind::Pack, ..self.head };
+        let mut head = SegmentHead { kind: SegmentKind::Pack, ..self.header };
         let bytes = assemble_segment(&mut head, &body, signing_key)?;
         Ok(Self {
             key: segment_key(&head, self.key.as_ref().ends_with(ENCRYPTED_SUFFIX)),
             bytes,
-            head,
+            header: head,
         })
     }
 
@@ -110,13 +112,13 @@ impl SealedSegment {
     /// by revision.
     #[must_use]
     pub fn file_name(&self) -> String {
-        format!("{}-{}", self.head.history, self.key.filename().unwrap_or_default())
+        format!("{}-{}", self.header.history, self.key.filename().unwrap_or_default())
     }
 
     /// Returns the segment's header.
     #[must_use]
-    pub const fn head(&self) -> &SegmentHead {
-        &self.head
+    pub const fn header(&self) -> &SegmentHead {
+        &self.header
     }
 
     /// Returns the complete encoded segment.
@@ -136,17 +138,17 @@ fn segment_key(head: &SegmentHead, encrypted: bool) -> Path {
 }
 
 /// The four text lines before a segment's body: magic, JSON header, signature and checksum.
-pub(super) struct Preamble<'a> {
-    pub(super) head: SegmentHead,
+pub(super) struct SegmentPreamble<'a> {
+    pub(super) header: SegmentHead,
     /// The bytes that the signature covers: the magic line and the header line.
     pub(super) signed_bytes: &'a [u8],
-    /// The base64-encoded signature, or [`NO_SIGNATURE`].
+    /// The base64-encoded signature, or [`UNSIGNED_PLACEHOLDER`].
     pub(super) signature: &'a [u8],
     /// The byte offset at which the body starts.
     pub(super) body_offset: usize,
 }
 
-impl<'a> Preamble<'a> {
+impl<'a> SegmentPreamble<'a> {
     /// Parses the preamble from the first bytes of a segment.
     pub(super) fn read(key: &Path, bytes: &'a [u8]) -> Result<Self> {
         let corrupt = |reason: &str| Error::damaged(key, reason.to_owned());
@@ -165,7 +167,7 @@ impl<'a> Preamble<'a> {
         let body_offset = next_line_end()?;
 
         let slice = |from: usize, to: usize| prefix.get(from..to).unwrap_or_default();
-        if slice(0, magic_end) != MAGIC.as_bytes() {
+        if slice(0, magic_end) != SEGMENT_MAGIC.as_bytes() {
             return Err(corrupt("it is not in a recognized segment format"));
         }
         let head: SegmentHead = serde_json::from_slice(slice(magic_end, head_end))
@@ -179,7 +181,7 @@ impl<'a> Preamble<'a> {
 
         let signed_bytes = slice(0, head_end);
         let signature = slice(head_end, signature_end).trim_ascii();
-        Ok(Self { head, signed_bytes, signature, body_offset })
+        Ok(Self { header: head, signed_bytes, signature, body_offset })
     }
 }
 
@@ -208,10 +210,12 @@ fn assemble_segment(
 
     let json = serde_json::to_string(head);
     let json = json.map_err(|error| Error::Worker(format!("cannot write JSON: {error}")))?;
-    let signed = format!("{MAGIC}{json}\n");
+    let signed = format!("{SEGMENT_MAGIC}{json}\n");
     let signature = match signing_key {
-        Some(signing_key) => STANDARD.encode(signing_key.sign(&subject(head), signed.as_bytes())?),
-        None => NO_SIGNATURE.to_owned(),
+        Some(signing_key) => {
+            STANDARD.encode(signing_key.sign(&segment_signature_subject(head), signed.as_bytes())?)
+        }
+        None => UNSIGNED_PLACEHOLDER.to_owned(),
     };
 
     let lines = format!("{signed}{signature}\n");
@@ -223,23 +227,23 @@ fn assemble_segment(
 
     bytes.extend_from_slice(body);
     if bytes.len() as u64 > MAX_SEGMENT_BYTES {
-        return Err(unreadable_error("it exceeds the segment size limit"));
+        return Err(unreadable_segment_error("it exceeds the segment size limit"));
     }
     Ok(bytes.into())
 }
 
 /// Returns the subject that a segment's signature is bound to.
-pub(super) fn subject(head: &SegmentHead) -> Subject {
+pub(super) fn segment_signature_subject(head: &SegmentHead) -> SignatureSubject {
     let kind = match head.kind {
         SegmentKind::Live => "live",
         SegmentKind::Pack => "pack",
     };
     let description = format!("{} {} {} {kind}", head.cluster, head.history, head.first);
-    Subject::segment(&description, head.to)
+    SignatureSubject::segment(&description, head.to)
 }
 
 /// Returns the error for a new segment that readers would reject. Such a segment is never written.
-fn unreadable_error(reason: &str) -> Error {
+fn unreadable_segment_error(reason: &str) -> Error {
     Error::Worker(format!("the new segment would be unreadable: {reason}"))
 }
 
@@ -251,7 +255,7 @@ fn saturating_len(bytes: &[u8]) -> u32 {
 /// that it can be read on its own.
 pub struct PackedBlocks {
     compressor: zstd::bulk::Compressor<'static>,
-    table: SeekTable,
+    seek_table: SeekTable,
     bytes: Vec<u8>,
 }
 
@@ -266,7 +270,7 @@ impl PackedBlocks {
         for parameter in [CParameter::ChecksumFlag(true), CParameter::ContentSizeFlag(true)] {
             compressor.set_parameter(parameter).map_err(Error::Compress)?;
         }
-        Ok(Self { compressor, table: SeekTable::default(), bytes: Vec::new() })
+        Ok(Self { compressor, seek_table: SeekTable::default(), bytes: Vec::new() })
     }
 
     /// Compresses all of the given blocks.
@@ -285,7 +289,7 @@ impl PackedBlocks {
     /// Returns [`Error::Compress`], or [`Error::Worker`] if there are too many blocks.
     pub fn push(&mut self, block: &[u8]) -> Result<()> {
         let frame = self.compressor.compress(block).map_err(Error::Compress)?;
-        if !self.table.push(Frame {
+        if !self.seek_table.push(SeekTableEntry {
             compressed_size: saturating_len(&frame),
             plain_size: saturating_len(block),
         }) {
@@ -296,14 +300,14 @@ impl PackedBlocks {
     }
 
     fn check_limits(&self) -> Result<()> {
-        let sizes: Vec<_> = self.table.frames().iter().map(|frame| frame.plain_size).collect();
-        check_block_sizes(&sizes).map_err(unreadable_error)
+        let sizes: Vec<_> = self.seek_table.frames().iter().map(|frame| frame.plain_size).collect();
+        check_block_sizes(&sizes).map_err(unreadable_segment_error)
     }
 
     /// Appends the seek table, and encrypts the result if there are recipients. Does not check size
     /// limits.
-    fn into_body(mut self, recipients: Option<Recipients>) -> Result<Vec<u8>> {
-        self.bytes.extend_from_slice(&self.table.encode());
+    fn into_segment_body(mut self, recipients: Option<Recipients>) -> Result<Vec<u8>> {
+        self.bytes.extend_from_slice(&self.seek_table.encode());
         let Some(recipients) = recipients else { return Ok(self.bytes) };
 
         let encrypt_error = |error: std::io::Error| Error::Encrypt { reason: error.to_string() };
@@ -316,12 +320,12 @@ impl PackedBlocks {
 // Decryption and decompression of a segment's body.
 
 /// The maximum number of zstd frames in a segment.
-const MAX_FRAMES: u32 = 4096;
+const MAX_SEGMENT_FRAMES: u32 = 4096;
 
 /// Checks the uncompressed block sizes against the segment limits. Both readers and writers apply
 /// this check.
 fn check_block_sizes(sizes: &[u32]) -> std::result::Result<(), &'static str> {
-    if sizes.len() > MAX_FRAMES as usize {
+    if sizes.len() > MAX_SEGMENT_FRAMES as usize {
         return Err("it has too many blocks");
     }
     if sizes.iter().any(|size| *size as usize > MAX_BLOCK_BYTES) {
@@ -335,15 +339,15 @@ fn check_block_sizes(sizes: &[u32]) -> std::result::Result<(), &'static str> {
 #[derive(Debug)]
 pub struct OpenSegment {
     key: Path,
-    packed: Bytes,
-    frames: Vec<StoredBlock>,
+    compressed_body: Bytes,
+    blocks: Vec<CompressedBlockInfo>,
     /// The index of the block that [`OpenSegment::next_block`] returns next.
-    next_index: usize,
+    next_block_index: usize,
 }
 
 /// The location and size of one compressed block.
 #[derive(Debug)]
-struct StoredBlock {
+struct CompressedBlockInfo {
     /// The byte range of the compressed frame within the decrypted body.
     range: Range<usize>,
     /// The uncompressed size of the block, in bytes.
@@ -363,7 +367,7 @@ impl OpenSegment {
         let packed = if key.as_ref().ends_with(".age") {
             let from_io = |error| Error::from_io(key.as_ref(), error);
             let mut reader = identities.decrypt(
-                AgeFile::open(&body[..]).map_err(from_io)?,
+                AgeFileReader::open(&body[..]).map_err(from_io)?,
                 key.as_ref(),
                 &body_info.recipients,
             )?;
@@ -378,7 +382,7 @@ impl OpenSegment {
         // footer.
         let count = frame_count as usize;
         let table_offset =
-            packed.len().checked_sub(count * 8 + 17).filter(|_| frame_count <= MAX_FRAMES);
+            packed.len().checked_sub(count * 8 + 17).filter(|_| frame_count <= MAX_SEGMENT_FRAMES);
         let table_offset = table_offset.ok_or_else(|| corrupt("it has no seek table"))?;
         let entries =
             packed.get(table_offset + 8..table_offset + 8 + count * 8).unwrap_or_default();
@@ -391,7 +395,7 @@ impl OpenSegment {
             };
             let start = offset;
             offset = offset.saturating_add(read_u32(0) as usize);
-            StoredBlock { range: start..offset, plain_size: read_u32(4) }
+            CompressedBlockInfo { range: start..offset, plain_size: read_u32(4) }
         });
         let frames: Vec<_> = frames.collect();
         if offset != table_offset {
@@ -400,13 +404,13 @@ impl OpenSegment {
 
         let sizes: Vec<_> = frames.iter().map(|frame| frame.plain_size).collect();
         check_block_sizes(&sizes).map_err(corrupt)?;
-        Ok(Self { key, packed, frames, next_index: 0 })
+        Ok(Self { key, compressed_body: packed, blocks: frames, next_block_index: 0 })
     }
 
     /// Returns the number of blocks in the segment.
     #[must_use]
     pub const fn blocks(&self) -> usize {
-        self.frames.len()
+        self.blocks.len()
     }
 
     /// Decompresses the next block into `block`. Returns `false` if no blocks are left.
@@ -417,10 +421,10 @@ impl OpenSegment {
     /// # Errors
     /// Returns [`Error::Damaged`] if the block cannot be decompressed.
     pub fn next_block(&mut self, block: &mut Vec<u8>) -> Result<bool> {
-        let has_next = self.next_index < self.frames.len();
+        let has_next = self.next_block_index < self.blocks.len();
         if has_next {
-            self.unpack(self.next_index, block)?;
-            self.next_index += 1;
+            self.unpack(self.next_block_index, block)?;
+            self.next_block_index += 1;
         }
         Ok(has_next)
     }
@@ -431,9 +435,11 @@ impl OpenSegment {
     /// Returns [`Error::Damaged`] if the block does not exist or cannot be decompressed.
     pub fn unpack(&self, index: usize, block: &mut Vec<u8>) -> Result<()> {
         let corrupt = |reason: &str| Error::damaged(&self.key, reason.to_owned());
-        let frame = self.frames.get(index).ok_or_else(|| corrupt("a frame is missing"))?;
-        let packed =
-            self.packed.get(frame.range.clone()).ok_or_else(|| corrupt("a frame is truncated"))?;
+        let frame = self.blocks.get(index).ok_or_else(|| corrupt("a frame is missing"))?;
+        let packed = self
+            .compressed_body
+            .get(frame.range.clone())
+            .ok_or_else(|| corrupt("a frame is truncated"))?;
 
         block.clear();
         block.reserve(frame.plain_size as usize);
@@ -470,14 +476,14 @@ impl Repository {
         (identities, recipients): (&Identities, &Recipients),
         signer: Option<&SigningKey>,
     ) -> Result<bool> {
-        let read = self.whole_segment(segment).await;
+        let read = self.read_whole_segment(segment).await;
         if read.as_ref().is_err_and(|error| error.store_fault() == Some(StoreFault::Missing)) {
             return Ok(false);
         }
         let (mut head, old, body_offset) = read?;
 
-        let signature = Preamble::read(&segment.key, &old)?.signature;
-        if signer.is_none() && signature != NO_SIGNATURE.as_bytes() {
+        let signature = SegmentPreamble::read(&segment.key, &old)?.signature;
+        if signer.is_none() && signature != UNSIGNED_PLACEHOLDER.as_bytes() {
             let origin = "the signing key";
             let reason =
                 "no key is configured, but the change archive is signed and must be signed again";
@@ -486,8 +492,8 @@ impl Repository {
 
         let body = old.slice(body_offset..);
         let header_prefix = body.get(..MAX_HEADER_BYTES).unwrap_or(&body);
-        let header_error = || Error::damaged(&segment.key, BadHeader.to_string());
-        let header_len = header_end(header_prefix).ok_or_else(header_error)?;
+        let header_error = || Error::damaged(&segment.key, AgeHeaderError.to_string());
+        let header_len = age_header_len(header_prefix).ok_or_else(header_error)?;
         let encryption = Encryption::Age { recipients: head.body.recipients };
         let key = decrypt_file_key(
             &body.slice(..header_len),
@@ -498,14 +504,15 @@ impl Repository {
         .await?;
 
         let new_recipients = recipients.clone();
-        let wrapping =
-            bridge::spawn_blocking(&Handle::current(), move || build_header(&new_recipients, &key));
+        let wrapping = bridge::spawn_blocking(&Handle::current(), move || {
+            build_age_header(&new_recipients, &key)
+        });
         let header = wrapping.join().await?;
         head.body.recipients = header_recipients(recipients);
         let payload = body.get(header_len..).unwrap_or_default();
         let new = assemble_segment(&mut head, &[&header, payload].concat(), signer)?;
 
-        if self.head(&segment.key).await?.is_none() {
+        if self.head_object(&segment.key).await?.is_none() {
             return Ok(false);
         }
         self.overwrite_segment(segment, &new, &old).await.map(|()| true)
@@ -519,12 +526,12 @@ impl Repository {
         new: &Bytes,
         old: &Bytes,
     ) -> Result<()> {
-        let written = self.put(&segment.key, new).await;
+        let written = self.put_object(&segment.key, new).await;
         if written
             .as_ref()
             .is_err_and(|error| error.store_fault() == Some(StoreFault::NotAsWritten))
         {
-            self.put(&segment.key, old).await?;
+            self.put_object(&segment.key, old).await?;
         }
         written.map(drop)
     }
@@ -537,7 +544,7 @@ mod tests {
     use super::*;
 
     fn encode_body(blocks: &[Vec<u8>], recipients: Option<Recipients>) -> Result<Vec<u8>> {
-        PackedBlocks::from_blocks(blocks)?.into_body(recipients)
+        PackedBlocks::from_blocks(blocks)?.into_segment_body(recipients)
     }
 
     fn open(body: Vec<u8>, frames: u32) -> Result<OpenSegment> {

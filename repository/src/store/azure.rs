@@ -17,7 +17,7 @@ pub(super) fn open_azure(
     use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 
     let (settings, client_options) = super::backend_settings(options, &AzureConfigKey::Endpoint)?;
-    let skip_reason = super::location::metadata_skip_reason(&options.variables, "AZURE_");
+    let skip_reason = super::location::imds_skip_reason(&options.variables, "AZURE_");
 
     let builder = MicrosoftAzureBuilder::new();
     let store = settings
@@ -26,9 +26,9 @@ pub(super) fn open_azure(
         .with_container_name(&container.name)
         .with_client_options(client_options)
         .with_http_connector(super::build_connector(options, skip_reason))
-        .with_retry(super::no_retries())
+        .with_retry(super::no_retry_config())
         .build()
-        .map_err(|source| super::settings_error(location, &source))?;
+        .map_err(|source| super::store_settings_error(location, &source))?;
     Ok(super::with_prefix(store, container))
 }
 

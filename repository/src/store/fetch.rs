@@ -13,11 +13,11 @@ use crate::bridge::flatten_join_result;
 use crate::error::{Error, Result, StoreFault};
 use crate::store::Store;
 use crate::store::retry::{RetryPolicy, with_retries, with_timeout, with_transfer_retries};
-use crate::store::upload::RangeSize;
+use crate::store::upload::RangeRequestSize;
 
 /// The number of concurrent requests in a sequential read. Multiplied by the range size, this
 /// bounds the memory that the read uses.
-const CONCURRENT_REQUESTS: usize = 4;
+const CONCURRENT_RANGE_REQUESTS: usize = 4;
 
 /// A reader for byte ranges of a stored object whose size is known.
 #[derive(Clone)]
@@ -27,9 +27,9 @@ pub(crate) struct RangeReader {
     size: u64,
     retry_policy: RetryPolicy,
     /// The number of bytes that each request of a sequential read fetches.
-    range_bytes: u64,
+    bytes_per_request: u64,
     /// The offset of a byte that is deliberately corrupted when read, to simulate damaged data.
-    corrupt_offset: Option<u64>,
+    simulated_damage_offset: Option<u64>,
 }
 
 impl RangeReader {
@@ -40,7 +40,7 @@ impl RangeReader {
         key: Path,
         expected_size: u64,
         retry_policy: RetryPolicy,
-        range_size: RangeSize,
+        range_size: RangeRequestSize,
     ) -> Result<Self> {
         let head = with_retries(&retry_policy, || {
             with_timeout(&retry_policy, "stat", &key, store.head(&key))
@@ -65,14 +65,14 @@ impl RangeReader {
             key,
             size: expected_size,
             retry_policy,
-            range_bytes,
-            corrupt_offset: None,
+            bytes_per_request: range_bytes,
+            simulated_damage_offset: None,
         })
     }
 
     /// Simulates corruption: reads return the middle byte of the object with one bit flipped.
     pub(crate) const fn with_simulated_damage(mut self) -> Self {
-        self.corrupt_offset = Some(self.size / 2);
+        self.simulated_damage_offset = Some(self.size / 2);
         self
     }
 
@@ -99,15 +99,16 @@ impl RangeReader {
                 )
                 .into(),
             };
-            Err(Error::store("read", &self.key, source))
+            Err(Error::from_store_error("read", &self.key, source))
         })
         .await
     }
 
     /// Flips the bit at `corrupt_offset` if it falls within `bytes`, which were read at `start`.
     fn apply_simulated_damage(&self, bytes: Bytes, start: u64) -> Bytes {
-        let index =
-            self.corrupt_offset.and_then(|offset| usize::try_from(offset.checked_sub(start)?).ok());
+        let index = self
+            .simulated_damage_offset
+            .and_then(|offset| usize::try_from(offset.checked_sub(start)?).ok());
         let Some(index) = index.filter(|index| *index < bytes.len()) else { return bytes };
 
         let mut bytes = Vec::from(bytes);
@@ -123,7 +124,7 @@ impl RangeReader {
     ) -> impl Stream<Item = Result<Bytes>> + Send + 'static + use<> {
         let object = self.clone();
         let handle = handle.clone();
-        let range_bytes = self.range_bytes;
+        let range_bytes = self.bytes_per_request;
         let starts = (0..self.size.div_ceil(range_bytes))
             .map(move |index| index.saturating_mul(range_bytes));
 
@@ -134,6 +135,6 @@ impl RangeReader {
                 let task = handle.spawn(async move { object.read_range(start..end).await });
                 async { flatten_join_result(task.await) }
             })
-            .buffered(CONCURRENT_REQUESTS)
+            .buffered(CONCURRENT_RANGE_REQUESTS)
     }
 }

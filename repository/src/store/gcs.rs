@@ -24,9 +24,9 @@ pub(super) fn open_gcs(
         .with_bucket_name(&bucket.name)
         .with_client_options(client_options)
         .with_http_connector(super::build_connector(options, None))
-        .with_retry(super::no_retries())
+        .with_retry(super::no_retry_config())
         .build()
-        .map_err(|source| super::settings_error(location, &source))?;
+        .map_err(|source| super::store_settings_error(location, &source))?;
     Ok(super::with_prefix(store, bucket))
 }
 

@@ -3,7 +3,7 @@
 //! The client applies a timeout to each request and parses the error responses of all backends.
 //! object_store does not retry requests ([`super::retry`] does), and its errors include the
 //! response body. The client therefore replaces each error body with a short one that contains the
-//! code, message and region, but no credentials ([`ErrorResponse`]).
+//! code, message and region, but no credentials ([`StoreErrorResponse`]).
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -27,7 +27,7 @@ use object_store::{
 };
 
 use super::retry::RetryPolicy;
-use crate::error::response::ErrorResponse;
+use crate::error::response::StoreErrorResponse;
 use crate::error::{RequestTimeout, StoreFault};
 
 /// The largest request body for which the short response timeout still applies.
@@ -39,7 +39,7 @@ const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The timeouts and retry policy for HTTP requests.
 #[derive(Debug, Clone)]
-pub(crate) struct Timeouts {
+pub(crate) struct HttpTimeouts {
     /// The timeout for receiving the response headers of a small request.
     pub(crate) response: Duration,
     /// The timeout for a request that has a large body, copies an object or completes an upload.
@@ -51,17 +51,17 @@ pub(crate) struct Timeouts {
 
 /// The reason not to query the instance metadata service for credentials, as the end of a
 /// sentence. `None` means that the service may be queried.
-pub(crate) type MetadataSkipReason = Option<String>;
+pub(crate) type ImdsSkipReason = Option<String>;
 
 /// Creates and caches the HTTP clients for one backend.
 ///
 /// Requests with the same options share a client and its connections. Separate clients would each
 /// load the system's CA certificates and perform their own TLS handshakes.
 #[derive(Debug)]
-pub(crate) struct Connector {
-    timeouts: Timeouts,
-    metadata_skip_reason: MetadataSkipReason,
-    skipped_keys: Option<Arc<AtomicU64>>,
+pub(crate) struct StoreHttpConnector {
+    timeouts: HttpTimeouts,
+    imds_skip_reason: ImdsSkipReason,
+    invalid_key_count: Option<Arc<AtomicU64>>,
     clients: Mutex<Vec<(ClientCacheKey, HttpClient)>>,
 }
 
@@ -69,17 +69,22 @@ pub(crate) struct Connector {
 /// `ConnectTimeout`.
 type ClientCacheKey = [Option<String>; 2];
 
-impl Connector {
+impl StoreHttpConnector {
     pub(crate) const fn new(
-        timeouts: Timeouts,
-        metadata_skip_reason: MetadataSkipReason,
+        timeouts: HttpTimeouts,
+        metadata_skip_reason: ImdsSkipReason,
         skipped_keys: Option<Arc<AtomicU64>>,
     ) -> Self {
-        Self { timeouts, metadata_skip_reason, skipped_keys, clients: Mutex::new(Vec::new()) }
+        Self {
+            timeouts,
+            imds_skip_reason: metadata_skip_reason,
+            invalid_key_count: skipped_keys,
+            clients: Mutex::new(Vec::new()),
+        }
     }
 }
 
-impl HttpConnector for Connector {
+impl HttpConnector for StoreHttpConnector {
     fn connect(&self, options: &ClientOptions) -> Result<HttpClient> {
         let cache_key = [ClientConfigKey::AllowHttp, ClientConfigKey::ConnectTimeout]
             .map(|key| options.get_config_value(&key));
@@ -90,10 +95,14 @@ impl HttpConnector for Connector {
 
         let inner = build_client(options)?;
         let timeouts = self.timeouts.clone();
-        let metadata_skip_reason = self.metadata_skip_reason.clone();
-        let skipped_keys = self.skipped_keys.clone();
-        let client =
-            HttpClient::new(TimeoutClient { inner, timeouts, metadata_skip_reason, skipped_keys });
+        let metadata_skip_reason = self.imds_skip_reason.clone();
+        let skipped_keys = self.invalid_key_count.clone();
+        let client = HttpClient::new(TimeoutHttpClient {
+            inner,
+            timeouts,
+            imds_skip_reason: metadata_skip_reason,
+            invalid_key_count: skipped_keys,
+        });
         clients.push((cache_key, client.clone()));
         Ok(client)
     }
@@ -121,17 +130,18 @@ struct NoSystemCaError;
 
 /// An HTTP client that applies timeouts and normalizes error responses.
 #[derive(Debug)]
-struct TimeoutClient {
+struct TimeoutHttpClient {
     inner: HttpClient,
-    timeouts: Timeouts,
-    metadata_skip_reason: MetadataSkipReason,
-    skipped_keys: Option<Arc<AtomicU64>>,
+    timeouts: HttpTimeouts,
+    imds_skip_reason: ImdsSkipReason,
+    invalid_key_count: Option<Arc<AtomicU64>>,
 }
 
 #[async_trait]
-impl HttpService for TimeoutClient {
+impl HttpService for TimeoutHttpClient {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        if let Some(skipped) = self.skipped_keys.as_ref().filter(|_| is_list_request(request.uri()))
+        if let Some(skipped) =
+            self.invalid_key_count.as_ref().filter(|_| is_list_request(request.uri()))
         {
             return remove_invalid_keys(self.send_once(request).await?, skipped).await;
         }
@@ -143,14 +153,14 @@ impl HttpService for TimeoutClient {
     }
 }
 
-impl TimeoutClient {
+impl TimeoutHttpClient {
     /// Sends a request that completes a multipart upload, and retries it for a limited time.
     async fn complete_upload(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let started_at = Instant::now();
         let mut attempt = 1;
         loop {
             let result = match self.send_once(request.clone()).await {
-                Ok(response) => detect_embedded_error(response).await,
+                Ok(response) => detect_error_in_success_body(response).await,
                 Err(error) => Err(error),
             };
             let failure = match &result {
@@ -161,7 +171,7 @@ impl TimeoutClient {
 
             let retry_policy = &self.timeouts.retry_policy;
             let Some(delay) =
-                retry_policy.part_retry_delay(&failure, attempt, started_at.elapsed())
+                retry_policy.upload_part_retry_delay(&failure, attempt, started_at.elapsed())
             else {
                 return result;
             };
@@ -174,7 +184,7 @@ impl TimeoutClient {
     /// credentials.
     async fn send_once(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let is_metadata_service = is_metadata_service(request.uri());
-        if is_metadata_service && let Some(reason) = &self.metadata_skip_reason {
+        if is_metadata_service && let Some(reason) = &self.imds_skip_reason {
             return Ok(no_credentials_response(reason));
         }
 
@@ -191,12 +201,12 @@ impl TimeoutClient {
         });
 
         match result {
-            Err(_) if is_metadata_service => Ok(no_credentials_response(METADATA_FAILURE_REASON)),
+            Err(_) if is_metadata_service => Ok(no_credentials_response(IMDS_FAILURE_REASON)),
             Ok(response)
                 if is_metadata_service
                     && matches!(response.status().as_u16(), 400..=402 | 404..=428) =>
             {
-                Ok(no_credentials_response(METADATA_FAILURE_REASON))
+                Ok(no_credentials_response(IMDS_FAILURE_REASON))
             }
             Ok(response) if is_error_status(response.status().as_u16()) => {
                 Ok(shorten_error_response(response).await)
@@ -224,7 +234,7 @@ fn is_upload_completion(method: &Method, uri: &Uri) -> bool {
 /// Reads the whole body of a successful response, and returns a 503 if the body contains an error.
 ///
 /// S3 sends the status before it has assembled the parts, so it may report a failure in the body.
-async fn detect_embedded_error(response: HttpResponse) -> Result<HttpResponse, HttpError> {
+async fn detect_error_in_success_body(response: HttpResponse) -> Result<HttpResponse, HttpError> {
     if !response.status().is_success() {
         return Ok(response);
     }
@@ -250,7 +260,7 @@ fn is_metadata_service(uri: &Uri) -> bool {
 }
 
 /// The end of the "no credentials" message when the metadata service fails.
-const METADATA_FAILURE_REASON: &str = "the instance metadata service did not provide any";
+const IMDS_FAILURE_REASON: &str = "the instance metadata service did not provide any";
 
 const fn is_error_status(status: u16) -> bool {
     !matches!(status, 100..=299 | 304)
@@ -259,8 +269,8 @@ const fn is_error_status(status: u16) -> bool {
 /// Builds a 401 response with the error code `NoCredentials`.
 fn no_credentials_response(reason: &str) -> HttpResponse {
     let message = format!("none are configured, and {reason}");
-    let error = ErrorResponse { code: "NoCredentials".to_owned(), message, region: None };
-    let mut response = HttpResponse::new(HttpResponseBody::from(error.to_body()));
+    let error = StoreErrorResponse { code: "NoCredentials".to_owned(), message, region: None };
+    let mut response = HttpResponse::new(HttpResponseBody::from(error.to_xml_body()));
     *response.status_mut() = http::StatusCode::UNAUTHORIZED;
     response
 }
@@ -274,7 +284,8 @@ async fn shorten_error_response(response: HttpResponse) -> HttpResponse {
     let status = parts.status.as_u16();
     let bytes =
         tokio::time::timeout(ERROR_BODY_TIMEOUT, read_error_body(body)).await.unwrap_or_default();
-    let parsed = ErrorResponse::parse(status, &parts.headers, &String::from_utf8_lossy(&bytes));
+    let parsed =
+        StoreErrorResponse::parse(status, &parts.headers, &String::from_utf8_lossy(&bytes));
     let fault = StoreFault::from_response(&parsed);
 
     parts.status = match (status, fault) {
@@ -285,7 +296,7 @@ async fn shorten_error_response(response: HttpResponse) -> HttpResponse {
 
     parts.headers.remove(http::header::CONTENT_LENGTH);
     parts.headers.remove(http::header::TRANSFER_ENCODING);
-    let text = if parsed.code.is_empty() { String::new() } else { parsed.to_body() };
+    let text = if parsed.code.is_empty() { String::new() } else { parsed.to_xml_body() };
     HttpResponse::from_parts(parts, HttpResponseBody::from(text))
 }
 
@@ -311,17 +322,17 @@ async fn read_error_body(body: HttpResponseBody) -> Vec<u8> {
 // the object exists.
 
 /// The maximum number of listing entries that are scanned to find one key among similar keys.
-const MAX_SCANNED_ENTRIES: usize = 1000;
+const MAX_SCANNED_LISTING_ENTRIES: usize = 1000;
 
 /// A backend wrapper that turns "access denied" into "not found" if a listing lacks the object.
 #[derive(Debug)]
-pub(super) struct NotFoundResolver<S> {
+pub(super) struct DeniedToNotFoundStore<S> {
     store: S,
     /// Whether listings are sorted by key.
     has_ordered_listings: bool,
 }
 
-impl<S: ObjectStore> NotFoundResolver<S> {
+impl<S: ObjectStore> DeniedToNotFoundStore<S> {
     pub(super) fn new(store: S, bucket: &str) -> Self {
         // S3 directory buckets have this suffix, and their listings are unordered.
         Self { store, has_ordered_listings: !bucket.ends_with("--x-s3") }
@@ -329,7 +340,7 @@ impl<S: ObjectStore> NotFoundResolver<S> {
 
     /// Returns `true` if a listing shows that `key` does not exist, and `false` if it exists or the
     /// listing is inconclusive.
-    async fn is_absent(&self, key: &Path) -> bool {
+    async fn is_absent_from_listing(&self, key: &Path) -> bool {
         let mut parts: Vec<_> = key.parts().collect();
         parts.pop();
         let parent: Path = parts.into_iter().collect();
@@ -338,7 +349,7 @@ impl<S: ObjectStore> NotFoundResolver<S> {
         let mut start_after = key.to_string();
         start_after.pop();
         let entries = self.store.list_with_offset(Some(&parent), &Path::from(start_after));
-        let mut entries = entries.take(MAX_SCANNED_ENTRIES);
+        let mut entries = entries.take(MAX_SCANNED_LISTING_ENTRIES);
 
         let mut scanned = 0;
         while let Some(entry) = entries.next().await {
@@ -349,27 +360,27 @@ impl<S: ObjectStore> NotFoundResolver<S> {
                 Err(_) => return false,
             }
         }
-        scanned < MAX_SCANNED_ENTRIES
+        scanned < MAX_SCANNED_LISTING_ENTRIES
     }
 }
 
-impl<S: ObjectStore> fmt::Display for NotFoundResolver<S> {
+impl<S: ObjectStore> fmt::Display for DeniedToNotFoundStore<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.store)
     }
 }
 
 #[async_trait]
-impl<S: ObjectStore> ObjectStore for NotFoundResolver<S> {
+impl<S: ObjectStore> ObjectStore for DeniedToNotFoundStore<S> {
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
         match self.store.get_opts(location, options).await {
             Err(error)
                 if StoreFault::from_error(&error) == StoreFault::Denied
-                    && self.is_absent(location).await =>
+                    && self.is_absent_from_listing(location).await =>
             {
                 Err(Error::NotFound {
                     path: location.to_string(),
-                    source: Box::new(DeniedAndUnlisted),
+                    source: Box::new(InferredNotFoundError),
                 })
             }
             other => other,
@@ -424,7 +435,7 @@ impl<S: ObjectStore> ObjectStore for NotFoundResolver<S> {
 /// The cause of a "not found" error that was inferred from a listing after access was denied.
 #[derive(Debug, thiserror::Error)]
 #[error("access was denied, and the object does not appear in the bucket listing")]
-struct DeniedAndUnlisted;
+struct InferredNotFoundError;
 
 // Upload checksums, which are sent unless the backend rejects them.
 //

@@ -28,9 +28,9 @@ use crate::error::StoreFault;
 use crate::layout;
 
 /// The name of the file that reserves disk space. It is not an object, and listings omit it.
-const RESERVE_FILE_NAME: &str = ".etcdr-reserve";
+const SPACE_RESERVE_FILE_NAME: &str = ".etcdr-reserve";
 /// The size of the reserve file: enough for a few deletion log pages and tombstones.
-const RESERVE_BYTES: usize = 256 << 10;
+const SPACE_RESERVE_BYTES: usize = 256 << 10;
 
 /// The permission bits for new files and directories in a local repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,13 +104,13 @@ impl LocalStore {
         set_mode(&file, self.modes.file);
     }
 
-    fn reserve_path(&self) -> PathBuf {
-        self.root.join(RESERVE_FILE_NAME)
+    fn space_reserve_path(&self) -> PathBuf {
+        self.root.join(SPACE_RESERVE_FILE_NAME)
     }
 
     /// Creates the reserve file if it does not exist and the disk has enough space.
-    fn ensure_reserve(&self) {
-        let path = self.reserve_path();
+    fn reserve_disk_space(&self) {
+        let path = self.space_reserve_path();
         if path.symlink_metadata().is_ok() {
             return;
         }
@@ -118,7 +118,7 @@ impl LocalStore {
         let mut options = fs::OpenOptions::new();
         let created = options.write(true).create_new(true).mode(0o600).open(&path);
         // Write real data instead of setting the length, because a sparse file reserves no space.
-        let written = created.and_then(|mut file| file.write_all(&vec![0x55; RESERVE_BYTES]));
+        let written = created.and_then(|mut file| file.write_all(&vec![0x55; SPACE_RESERVE_BYTES]));
         match written {
             Ok(()) => set_mode(&path, 0o600),
             Err(_) => drop(fs::remove_file(&path)),
@@ -126,8 +126,8 @@ impl LocalStore {
     }
 
     /// Deletes the reserve file to free disk space. Returns `true` if the file was deleted.
-    fn release_reserve(&self) -> bool {
-        fs::remove_file(self.reserve_path()).is_ok()
+    fn release_reserved_space(&self) -> bool {
+        fs::remove_file(self.space_reserve_path()).is_ok()
     }
 
     async fn put_once(
@@ -152,13 +152,13 @@ fn set_mode(path: &FsPath, mode: u32) {
 }
 
 /// Returns `true` if `key` records a snapshot's deletion, as a deletion log page or a tombstone.
-fn is_deletion_record(key: &Path) -> bool {
+fn is_deletion_record_key(key: &Path) -> bool {
     key.parts().nth(1).is_some_and(|part| matches!(part.as_ref(), "pruned" | "deleted"))
 }
 
 /// Returns `true` for every path except the reserve file.
 fn is_object_key(key: &Path) -> bool {
-    key.as_ref() != RESERVE_FILE_NAME
+    key.as_ref() != SPACE_RESERVE_FILE_NAME
 }
 
 #[async_trait]
@@ -174,13 +174,13 @@ impl ObjectStore for LocalStore {
             // Deleting snapshots frees space, but each deletion must be logged first.
             Err(error)
                 if StoreFault::from_error(&error) == StoreFault::Full
-                    && is_deletion_record(key)
-                    && self.release_reserve() =>
+                    && is_deletion_record_key(key)
+                    && self.release_reserved_space() =>
             {
                 self.put_once(key, body, options).await
             }
-            Ok(result) if !is_deletion_record(key) => {
-                self.ensure_reserve();
+            Ok(result) if !is_deletion_record_key(key) => {
+                self.reserve_disk_space();
                 Ok(result)
             }
             other => other,

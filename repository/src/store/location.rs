@@ -133,9 +133,9 @@ impl FromStr for Location {
             Some(("gs", _)) => Ok(Self(StoreKind::Gcs(parse_bucket_url(text)?))),
             Some(("az" | "azure", _)) => Ok(Self(StoreKind::Azure(parse_bucket_url(text)?))),
             Some((scheme, _)) => {
-                Err(invalid_location(text, format!("unsupported scheme {scheme:?}")))
+                Err(invalid_location_error(text, format!("unsupported scheme {scheme:?}")))
             }
-            None => Err(invalid_location(text, "the URL has no scheme")),
+            None => Err(invalid_location_error(text, "the URL has no scheme")),
         }
     }
 }
@@ -144,15 +144,16 @@ impl FromStr for Location {
 /// paths that are relative to the working directory.
 fn parse_file_url(text: &str, rest: &str) -> Result<Location> {
     let path = if rest.starts_with("//") {
-        let url = Url::parse(text).map_err(|error| invalid_location(text, error.to_string()))?;
+        let url =
+            Url::parse(text).map_err(|error| invalid_location_error(text, error.to_string()))?;
         if url.query().is_some() || url.fragment().is_some() {
-            return Err(invalid_location(
+            return Err(invalid_location_error(
                 text,
                 "in a file URL, ? must be encoded as %3F and # as %23",
             ));
         }
         url.to_file_path().map_err(|()| {
-            invalid_location(text, "a file URL needs three slashes, as in file:///path")
+            invalid_location_error(text, "a file URL needs three slashes, as in file:///path")
         })?
     } else {
         PathBuf::from(rest)
@@ -164,15 +165,15 @@ fn parse_file_url(text: &str, rest: &str) -> Result<Location> {
 fn directory_location(text: &str, path: PathBuf) -> Result<Location> {
     let has_name = path.components().any(|part| matches!(part, Component::Normal(_)));
     if path.as_os_str().is_empty() || (path.has_root() && !has_name) {
-        return Err(invalid_location(text, "the path must be a directory other than /"));
+        return Err(invalid_location_error(text, "the path must be a directory other than /"));
     }
     Ok(Location::directory(path))
 }
 
 fn parse_bucket_url(text: &str) -> Result<BucketPath> {
-    let url = Url::parse(text).map_err(|error| invalid_location(text, error.to_string()))?;
+    let url = Url::parse(text).map_err(|error| invalid_location_error(text, error.to_string()))?;
     if !url.username().is_empty() || url.password().is_some() || url.query().is_some() {
-        return Err(invalid_location(
+        return Err(invalid_location_error(
             text,
             "credentials and options must be set in the environment, not in the URL",
         ));
@@ -180,7 +181,7 @@ fn parse_bucket_url(text: &str) -> Result<BucketPath> {
 
     let name = url.host_str().unwrap_or_default().to_owned();
     if name.is_empty() {
-        return Err(invalid_location(text, "the bucket name is missing"));
+        return Err(invalid_location_error(text, "the bucket name is missing"));
     }
 
     let prefix = url.path().trim_matches('/');
@@ -190,7 +191,7 @@ fn parse_bucket_url(text: &str) -> Result<BucketPath> {
     let is_invalid_segment = |part: &str| part == "." || part == ".." || part.is_empty();
     if !prefix.is_empty() && (!prefix.chars().all(is_allowed) || segments().any(is_invalid_segment))
     {
-        return Err(invalid_location(
+        return Err(invalid_location_error(
             text,
             "the prefix must consist of names separated by single slashes, and each name may \
              contain only letters, digits, '.', '_', '-' and '='",
@@ -201,7 +202,7 @@ fn parse_bucket_url(text: &str) -> Result<BucketPath> {
 
 /// Returns an [`Error::BadLocation`] without the URL's user info and query, which may contain
 /// secrets.
-fn invalid_location(text: &str, reason: impl Into<String>) -> Error {
+fn invalid_location_error(text: &str, reason: impl Into<String>) -> Error {
     let redacted = match text.split_once('@') {
         Some((_, host)) if text.contains("://") => format!("…@{host}"),
         _ => text.to_owned(),
@@ -291,9 +292,9 @@ impl fmt::Debug for StoreOptions {
 
 /// The required format of a storage variable's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ValueFormat {
+enum VariableFormat {
     /// Printable ASCII without whitespace, as required in headers and signatures.
-    Word,
+    AsciiToken,
     /// The `http://` or `https://` URL of a service.
     Url,
     /// The part of a URL after the host, starting with `/`.
@@ -301,84 +302,85 @@ enum ValueFormat {
     /// A single label of a host name, such as `us-east-1` or `auto`.
     DnsLabel,
     /// A file path, which may contain non-ASCII characters.
-    File,
+    FilePath,
     /// `true` or `false`.
     Boolean,
     /// Any text whose only control characters are line breaks and tabs.
     Text,
 }
 
-/// The formats of known variables. Other variables are matched against [`FORMATS_BY_SUFFIX`].
-const FORMATS_BY_NAME: &[(&str, ValueFormat)] = &[
-    ("AWS_ACCESS_KEY_ID", ValueFormat::Word),
-    ("AWS_SECRET_ACCESS_KEY", ValueFormat::Word),
-    ("AWS_SESSION_TOKEN", ValueFormat::Word),
-    ("AWS_TOKEN", ValueFormat::Word),
-    ("AWS_REGION", ValueFormat::DnsLabel),
-    ("AWS_DEFAULT_REGION", ValueFormat::DnsLabel),
-    ("AWS_ENDPOINT", ValueFormat::Url),
-    ("AWS_ENDPOINT_URL", ValueFormat::Url),
-    ("AWS_ENDPOINT_URL_S3", ValueFormat::Url),
-    ("AWS_ENDPOINT_URL_STS", ValueFormat::Url),
-    ("AWS_METADATA_ENDPOINT", ValueFormat::Url),
-    ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", ValueFormat::UrlPath),
-    ("AWS_CONTAINER_CREDENTIALS_FULL_URI", ValueFormat::Url),
-    ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", ValueFormat::File),
-    ("AWS_WEB_IDENTITY_TOKEN_FILE", ValueFormat::File),
-    ("AWS_CA_BUNDLE", ValueFormat::File),
-    ("AWS_ROLE_ARN", ValueFormat::Word),
-    ("AWS_ROLE_SESSION_NAME", ValueFormat::Word),
-    ("AWS_CHECKSUM_ALGORITHM", ValueFormat::Word),
-    ("AWS_SERVER_SIDE_ENCRYPTION", ValueFormat::Word),
-    ("AWS_SSE_KMS_KEY_ID", ValueFormat::Word),
-    ("AWS_SSE_CUSTOMER_KEY_BASE64", ValueFormat::Word),
-    ("AWS_SSE_BUCKET_KEY_ENABLED", ValueFormat::Boolean),
-    ("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", ValueFormat::Boolean),
-    ("AWS_S3_EXPRESS", ValueFormat::Boolean),
-    ("AWS_IMDSV1_FALLBACK", ValueFormat::Boolean),
-    ("AWS_EC2_METADATA_DISABLED", ValueFormat::Boolean),
-    ("AWS_UNSIGNED_PAYLOAD", ValueFormat::Boolean),
-    ("AWS_SKIP_SIGNATURE", ValueFormat::Boolean),
-    ("AWS_DISABLE_TAGGING", ValueFormat::Boolean),
-    ("AWS_DISABLE_BULK_DELETE", ValueFormat::Boolean),
-    ("AWS_REQUEST_PAYER", ValueFormat::Boolean),
-    ("GOOGLE_APPLICATION_CREDENTIALS", ValueFormat::File),
-    ("GOOGLE_SERVICE_ACCOUNT", ValueFormat::File),
-    ("GOOGLE_SERVICE_ACCOUNT_PATH", ValueFormat::File),
-    ("GOOGLE_SERVICE_ACCOUNT_KEY", ValueFormat::Text),
-    ("GOOGLE_BASE_URL", ValueFormat::Url),
-    ("GOOGLE_SKIP_SIGNATURE", ValueFormat::Boolean),
-    ("AZURE_STORAGE_ACCOUNT_NAME", ValueFormat::DnsLabel),
-    ("AZURE_STORAGE_ACCOUNT_KEY", ValueFormat::Word),
-    ("AZURE_STORAGE_SAS_KEY", ValueFormat::Word),
-    ("AZURE_STORAGE_SAS_TOKEN", ValueFormat::Word),
-    ("AZURE_STORAGE_TOKEN", ValueFormat::Word),
-    ("AZURE_STORAGE_ENDPOINT", ValueFormat::Url),
-    ("AZURE_ENDPOINT", ValueFormat::Url),
-    ("AZURE_AUTHORITY_HOST", ValueFormat::Url),
-    ("AZURE_MSI_ENDPOINT", ValueFormat::Url),
-    ("AZURE_FEDERATED_TOKEN_FILE", ValueFormat::File),
-    ("AZURE_USE_AZURE_CLI", ValueFormat::Boolean),
-    ("AZURE_SKIP_SIGNATURE", ValueFormat::Boolean),
-    ("AZURE_STORAGE_USE_EMULATOR", ValueFormat::Boolean),
-    ("AZURE_USE_FABRIC_ENDPOINT", ValueFormat::Boolean),
+/// The formats of known variables. Other variables are matched against
+/// [`VARIABLE_FORMATS_BY_SUFFIX`].
+const VARIABLE_FORMATS_BY_NAME: &[(&str, VariableFormat)] = &[
+    ("AWS_ACCESS_KEY_ID", VariableFormat::AsciiToken),
+    ("AWS_SECRET_ACCESS_KEY", VariableFormat::AsciiToken),
+    ("AWS_SESSION_TOKEN", VariableFormat::AsciiToken),
+    ("AWS_TOKEN", VariableFormat::AsciiToken),
+    ("AWS_REGION", VariableFormat::DnsLabel),
+    ("AWS_DEFAULT_REGION", VariableFormat::DnsLabel),
+    ("AWS_ENDPOINT", VariableFormat::Url),
+    ("AWS_ENDPOINT_URL", VariableFormat::Url),
+    ("AWS_ENDPOINT_URL_S3", VariableFormat::Url),
+    ("AWS_ENDPOINT_URL_STS", VariableFormat::Url),
+    ("AWS_METADATA_ENDPOINT", VariableFormat::Url),
+    ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", VariableFormat::UrlPath),
+    ("AWS_CONTAINER_CREDENTIALS_FULL_URI", VariableFormat::Url),
+    ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", VariableFormat::FilePath),
+    ("AWS_WEB_IDENTITY_TOKEN_FILE", VariableFormat::FilePath),
+    ("AWS_CA_BUNDLE", VariableFormat::FilePath),
+    ("AWS_ROLE_ARN", VariableFormat::AsciiToken),
+    ("AWS_ROLE_SESSION_NAME", VariableFormat::AsciiToken),
+    ("AWS_CHECKSUM_ALGORITHM", VariableFormat::AsciiToken),
+    ("AWS_SERVER_SIDE_ENCRYPTION", VariableFormat::AsciiToken),
+    ("AWS_SSE_KMS_KEY_ID", VariableFormat::AsciiToken),
+    ("AWS_SSE_CUSTOMER_KEY_BASE64", VariableFormat::AsciiToken),
+    ("AWS_SSE_BUCKET_KEY_ENABLED", VariableFormat::Boolean),
+    ("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", VariableFormat::Boolean),
+    ("AWS_S3_EXPRESS", VariableFormat::Boolean),
+    ("AWS_IMDSV1_FALLBACK", VariableFormat::Boolean),
+    ("AWS_EC2_METADATA_DISABLED", VariableFormat::Boolean),
+    ("AWS_UNSIGNED_PAYLOAD", VariableFormat::Boolean),
+    ("AWS_SKIP_SIGNATURE", VariableFormat::Boolean),
+    ("AWS_DISABLE_TAGGING", VariableFormat::Boolean),
+    ("AWS_DISABLE_BULK_DELETE", VariableFormat::Boolean),
+    ("AWS_REQUEST_PAYER", VariableFormat::Boolean),
+    ("GOOGLE_APPLICATION_CREDENTIALS", VariableFormat::FilePath),
+    ("GOOGLE_SERVICE_ACCOUNT", VariableFormat::FilePath),
+    ("GOOGLE_SERVICE_ACCOUNT_PATH", VariableFormat::FilePath),
+    ("GOOGLE_SERVICE_ACCOUNT_KEY", VariableFormat::Text),
+    ("GOOGLE_BASE_URL", VariableFormat::Url),
+    ("GOOGLE_SKIP_SIGNATURE", VariableFormat::Boolean),
+    ("AZURE_STORAGE_ACCOUNT_NAME", VariableFormat::DnsLabel),
+    ("AZURE_STORAGE_ACCOUNT_KEY", VariableFormat::AsciiToken),
+    ("AZURE_STORAGE_SAS_KEY", VariableFormat::AsciiToken),
+    ("AZURE_STORAGE_SAS_TOKEN", VariableFormat::AsciiToken),
+    ("AZURE_STORAGE_TOKEN", VariableFormat::AsciiToken),
+    ("AZURE_STORAGE_ENDPOINT", VariableFormat::Url),
+    ("AZURE_ENDPOINT", VariableFormat::Url),
+    ("AZURE_AUTHORITY_HOST", VariableFormat::Url),
+    ("AZURE_MSI_ENDPOINT", VariableFormat::Url),
+    ("AZURE_FEDERATED_TOKEN_FILE", VariableFormat::FilePath),
+    ("AZURE_USE_AZURE_CLI", VariableFormat::Boolean),
+    ("AZURE_SKIP_SIGNATURE", VariableFormat::Boolean),
+    ("AZURE_STORAGE_USE_EMULATOR", VariableFormat::Boolean),
+    ("AZURE_USE_FABRIC_ENDPOINT", VariableFormat::Boolean),
 ];
 
 /// The formats implied by name suffixes, which cover related variables and future additions.
-const FORMATS_BY_SUFFIX: &[(&str, ValueFormat)] = &[
-    ("_KEY", ValueFormat::Word),
-    ("_KEY_ID", ValueFormat::Word),
-    ("_TOKEN", ValueFormat::Word),
-    ("_SECRET", ValueFormat::Word),
-    ("_ID", ValueFormat::Word),
-    ("_ENDPOINT", ValueFormat::Url),
-    ("_FILE", ValueFormat::File),
-    ("_PATH", ValueFormat::File),
+const VARIABLE_FORMATS_BY_SUFFIX: &[(&str, VariableFormat)] = &[
+    ("_KEY", VariableFormat::AsciiToken),
+    ("_KEY_ID", VariableFormat::AsciiToken),
+    ("_TOKEN", VariableFormat::AsciiToken),
+    ("_SECRET", VariableFormat::AsciiToken),
+    ("_ID", VariableFormat::AsciiToken),
+    ("_ENDPOINT", VariableFormat::Url),
+    ("_FILE", VariableFormat::FilePath),
+    ("_PATH", VariableFormat::FilePath),
 ];
 
 /// Pairs of credential variables in which the first is useless without the second. The libraries
 /// ignore such incomplete credentials and query the instance metadata service instead.
-const REQUIRED_COMPANIONS: &[(&str, &str)] = &[
+const CREDENTIAL_VARIABLE_PAIRS: &[(&str, &str)] = &[
     ("AWS_SESSION_TOKEN", "AWS_ACCESS_KEY_ID"),
     ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"),
     ("AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"),
@@ -393,15 +395,15 @@ const REQUIRED_COMPANIONS: &[(&str, &str)] = &[
 ///
 /// The service is skipped if it is disabled, or if incomplete credentials are set. `prefix` selects
 /// the backend's variables, for example `AWS_`.
-pub(crate) fn metadata_skip_reason(
+pub(crate) fn imds_skip_reason(
     variables: &BTreeMap<String, String>,
     prefix: &str,
 ) -> Option<String> {
-    const DISABLE_VARIABLE: &str = "AWS_EC2_METADATA_DISABLED";
-    let is_disabled = DISABLE_VARIABLE.starts_with(prefix)
-        && variables.get(DISABLE_VARIABLE).is_some_and(|value| is_true(value));
+    const DISABLE_IMDS_VARIABLE: &str = "AWS_EC2_METADATA_DISABLED";
+    let is_disabled = DISABLE_IMDS_VARIABLE.starts_with(prefix)
+        && variables.get(DISABLE_IMDS_VARIABLE).is_some_and(|value| is_true(value));
     if is_disabled {
-        return Some(format!("{DISABLE_VARIABLE} disables the instance metadata service"));
+        return Some(format!("{DISABLE_IMDS_VARIABLE} disables the instance metadata service"));
     }
 
     let is_incomplete = |(present, required): &&(&str, &str)| {
@@ -409,7 +411,7 @@ pub(crate) fn metadata_skip_reason(
             && variables.contains_key(*present)
             && !variables.contains_key(*required)
     };
-    REQUIRED_COMPANIONS
+    CREDENTIAL_VARIABLE_PAIRS
         .iter()
         .find(is_incomplete)
         .map(|(present, required)| format!("{present} is set, but {required} is not"))
@@ -422,29 +424,29 @@ pub(super) fn is_true(value: &str) -> bool {
 
 /// Returns `true` for characters that are trimmed from a value: whitespace, control characters and
 /// the byte order mark that some editors insert.
-fn is_padding(c: char) -> bool {
+fn is_trimmable_char(c: char) -> bool {
     c.is_whitespace() || c.is_control() || c == '\u{feff}'
 }
 
 /// Trims `value`. Returns `None` if nothing remains, because an empty variable counts as unset.
 fn trim_value(value: &str) -> Option<&str> {
-    Some(value.trim_matches(is_padding)).filter(|value| !value.is_empty())
+    Some(value.trim_matches(is_trimmable_char)).filter(|value| !value.is_empty())
 }
 
 /// Trims and validates `variables`, and registers the secrets among them for redaction.
 ///
 /// # Errors
 /// Returns [`Error::BadVariable`] for the first invalid variable. The error omits the value.
-pub(crate) fn validate_variables(
+pub(crate) fn validate_store_variables(
     variables: &BTreeMap<String, String>,
 ) -> Result<BTreeMap<String, String>> {
     let mut validated = BTreeMap::new();
     for (name, value) in variables {
         let Some(value) = trim_value(value) else { continue };
-        if let Some(reason) = rejection_reason(expected_format(name), value) {
+        if let Some(reason) = invalid_value_reason(expected_variable_format(name), value) {
             return Err(Error::BadVariable { name: name.clone(), reason });
         }
-        if is_secret(name) {
+        if is_secret_variable(name) {
             secrets::remember(value);
         }
         validated.insert(name.clone(), value.to_owned());
@@ -453,26 +455,26 @@ pub(crate) fn validate_variables(
 }
 
 /// Returns `true` if the variable `name` holds a secret itself, as opposed to a path or an ID.
-fn is_secret(name: &str) -> bool {
+fn is_secret_variable(name: &str) -> bool {
     let markers = ["SECRET", "TOKEN", "_KEY", "SAS"];
     let has_marker = markers.iter().any(|marker| name.contains(marker));
     has_marker && !["_ID", "_FILE", "_PATH", "_ENABLED"].iter().any(|suffix| name.ends_with(suffix))
 }
 
-fn expected_format(name: &str) -> ValueFormat {
+fn expected_variable_format(name: &str) -> VariableFormat {
     let name = name.to_ascii_uppercase();
-    let by_name = FORMATS_BY_NAME.iter().find(|(known_name, _)| *known_name == name);
-    let by_suffix = || FORMATS_BY_SUFFIX.iter().find(|(suffix, _)| name.ends_with(suffix));
-    by_name.or_else(by_suffix).map_or(ValueFormat::Text, |(_, format)| *format)
+    let by_name = VARIABLE_FORMATS_BY_NAME.iter().find(|(known_name, _)| *known_name == name);
+    let by_suffix = || VARIABLE_FORMATS_BY_SUFFIX.iter().find(|(suffix, _)| name.ends_with(suffix));
+    by_name.or_else(by_suffix).map_or(VariableFormat::Text, |(_, format)| *format)
 }
 
 /// Returns the reason why `value` is invalid, as a phrase that follows the variable's name, or
 /// `None` if it is valid.
-fn rejection_reason(format: ValueFormat, value: &str) -> Option<String> {
+fn invalid_value_reason(format: VariableFormat, value: &str) -> Option<String> {
     // Only free text, such as a service account key in JSON, may span several lines.
     if value
         .chars()
-        .any(|c| c.is_control() && !(format == ValueFormat::Text && "\n\r\t".contains(c)))
+        .any(|c| c.is_control() && !(format == VariableFormat::Text && "\n\r\t".contains(c)))
     {
         return Some("contains a line break or control character".to_owned());
     }
@@ -481,32 +483,34 @@ fn rejection_reason(format: ValueFormat, value: &str) -> Option<String> {
     }
 
     match format {
-        ValueFormat::File | ValueFormat::Text => None,
-        ValueFormat::Word if value.contains(char::is_whitespace) => {
+        VariableFormat::FilePath | VariableFormat::Text => None,
+        VariableFormat::AsciiToken if value.contains(char::is_whitespace) => {
             Some("contains whitespace".to_owned())
         }
-        ValueFormat::Word if !value.is_ascii() => Some("contains a non-ASCII character".to_owned()),
-        ValueFormat::Word => None,
-        ValueFormat::UrlPath => {
+        VariableFormat::AsciiToken if !value.is_ascii() => {
+            Some("contains a non-ASCII character".to_owned())
+        }
+        VariableFormat::AsciiToken => None,
+        VariableFormat::UrlPath => {
             let is_valid =
                 value.starts_with('/') && format!("http://h{value}").parse::<http::Uri>().is_ok();
             (!is_valid).then(|| "must be a URL path that starts with /".to_owned())
         }
-        ValueFormat::DnsLabel => {
+        VariableFormat::DnsLabel => {
             let is_label_char = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
             let is_valid = value.chars().all(is_label_char) && value.len() <= 63;
             (!is_valid).then(|| "must be a single word of letters, digits and hyphens".to_owned())
         }
-        ValueFormat::Boolean => {
+        VariableFormat::Boolean => {
             let spellings = ["1", "0", "true", "false", "on", "off", "yes", "no", "y", "n"];
             let is_valid = spellings.contains(&value.to_ascii_lowercase().as_str());
             (!is_valid).then(|| "must be true or false".to_owned())
         }
-        ValueFormat::Url => url_rejection_reason(value),
+        VariableFormat::Url => invalid_url_reason(value),
     }
 }
 
-fn url_rejection_reason(value: &str) -> Option<String> {
+fn invalid_url_reason(value: &str) -> Option<String> {
     let lowercase = value.to_ascii_lowercase();
     if !lowercase.starts_with("http://") && !lowercase.starts_with("https://") {
         return Some("must start with https:// or http://".to_owned());
@@ -605,7 +609,7 @@ mod tests {
 
     fn validate_variable(name: &str, value: &str) -> Result<Option<String>, String> {
         let variables = BTreeMap::from([(name.to_owned(), value.to_owned())]);
-        match validate_variables(&variables) {
+        match validate_store_variables(&variables) {
             Ok(mut validated) => Ok(validated.remove(name)),
             Err(error) => Err(error.to_string()),
         }
@@ -648,7 +652,7 @@ mod tests {
         ] {
             let pairs = assignments.iter().filter_map(|assignment| assignment.split_once('='));
             let variables = pairs.map(|(name, value)| (name.to_owned(), value.to_owned()));
-            let reason = metadata_skip_reason(&variables.collect(), prefix);
+            let reason = imds_skip_reason(&variables.collect(), prefix);
             assert_eq!(reason.is_some(), expected_reason.is_some(), "{assignments:?}: {reason:?}");
             assert!(
                 reason.unwrap_or_default().contains(expected_reason.unwrap_or_default()),

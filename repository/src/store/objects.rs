@@ -45,7 +45,7 @@ pub(crate) fn list_prefix<'a>(
     prefix: &'a Path,
     retry_policy: &'a RetryPolicy,
 ) -> impl Stream<Item = Result<ObjectMeta>> + Send + Unpin + 'a {
-    let listing = (store.list(Some(prefix)), ListingGuard::default());
+    let listing = (store.list(Some(prefix)), EndlessListingDetector::default());
     Box::pin(stream::unfold(Some(listing), move |listing| async move {
         let (mut listing, mut guard) = listing?;
         let next = async { listing.next().await.transpose() };
@@ -59,8 +59,8 @@ pub(crate) fn list_prefix<'a>(
             Err(reason) => {
                 let source = reason.into();
                 let error = object_store::Error::Generic { store: "etcdr", source };
-                let error = Error::store("list", prefix, error);
-                Some((Err(error.with_fault(StoreFault::Endless)), None))
+                let error = Error::from_store_error("list", prefix, error);
+                Some((Err(error.with_store_fault(StoreFault::Endless)), None))
             }
         }
     }))
@@ -68,7 +68,7 @@ pub(crate) fn list_prefix<'a>(
 
 /// Reads a whole object. Fails if it exceeds `max_bytes`, regardless of the size that the backend
 /// reports.
-pub(crate) async fn read_small(
+pub(crate) async fn read_small_object(
     store: &dyn ObjectStore,
     key: &Path,
     max_bytes: u64,
@@ -77,17 +77,18 @@ pub(crate) async fn read_small(
     Ok(read_with_version(store, key, max_bytes, retry_policy).await?.0)
 }
 
-/// Reads a whole object like [`read_small`], and also returns its version for use with [`replace`].
+/// Reads a whole object like [`read_small_object`], and also returns its version for use with
+/// [`replace`].
 pub(crate) async fn read_with_version(
     store: &dyn ObjectStore,
     key: &Path,
     max_bytes: u64,
     retry_policy: &RetryPolicy,
 ) -> Result<(Bytes, UpdateVersion)> {
-    with_retries(retry_policy, || read_once(store, key, max_bytes, retry_policy)).await
+    with_retries(retry_policy, || read_object_once(store, key, max_bytes, retry_policy)).await
 }
 
-async fn read_once(
+async fn read_object_once(
     store: &dyn ObjectStore,
     key: &Path,
     max_bytes: u64,
@@ -200,19 +201,21 @@ pub(crate) async fn remove(
     {
         Err(error) if is_missing(&error) => Ok(true),
         Err(error) => Err(error),
-        Ok(_) => {
-            Err(not_applied_error("delete", key, "the object still exists after it was deleted"))
-        }
+        Ok(_) => Err(write_not_applied_error(
+            "delete",
+            key,
+            "the object still exists after it was deleted",
+        )),
     }
 }
 
 /// The result of comparing a stored object with the bytes to be written.
-enum Comparison {
+enum StoredObjectComparison {
     Identical,
     Different,
 }
 
-impl Comparison {
+impl StoredObjectComparison {
     /// Treats an identical object as a successful write, and a different one as another writer's.
     fn into_result(self, key: &Path) -> Result<VerifiedWrite> {
         match self {
@@ -237,27 +240,27 @@ impl ObjectWriter<'_> {
             with_timeout(self.retry_policy, WRITE_OPERATION, self.key, put).await.map(drop)
         });
         request.await?;
-        self.read_back().await
+        self.verify_by_reading_back().await
     }
 
     /// Writes the object under the condition in `mode`, with retries, and verifies the result.
     async fn put_conditional(&self, mode: &PutMode) -> Result<VerifiedWrite> {
         match with_retries(self.retry_policy, || self.put_conditional_once(mode)).await? {
             Some(proven) => Ok(proven),
-            None => self.read_back().await,
+            None => self.verify_by_reading_back().await,
         }
     }
 
     /// Verifies that the backend returns the bytes that were written.
-    async fn read_back(&self) -> Result<VerifiedWrite> {
+    async fn verify_by_reading_back(&self) -> Result<VerifiedWrite> {
         let reason = match self.compare_stored().await? {
-            Some(Comparison::Identical) => return Ok(VerifiedWrite(())),
-            Some(Comparison::Different) => {
+            Some(StoredObjectComparison::Identical) => return Ok(VerifiedWrite(())),
+            Some(StoredObjectComparison::Different) => {
                 "the data that was read back differs from the data that was written"
             }
             None => "the object was not found after it was written",
         };
-        Err(not_applied_error(WRITE_OPERATION, self.key, reason))
+        Err(write_not_applied_error(WRITE_OPERATION, self.key, reason))
     }
 
     /// Attempts one conditional write. Returns `None` if the backend acknowledged the write, which
@@ -277,8 +280,8 @@ impl ObjectWriter<'_> {
         }
 
         match self.compare_stored_once().await {
-            Ok(Some(Comparison::Identical)) => Ok(Some(VerifiedWrite(()))),
-            Ok(Some(Comparison::Different)) if already_exists => {
+            Ok(Some(StoredObjectComparison::Identical)) => Ok(Some(VerifiedWrite(()))),
+            Ok(Some(StoredObjectComparison::Different)) if already_exists => {
                 Err(Error::AlreadyExists { key: self.key.to_string() })
             }
             // The version that was to be replaced has been deleted.
@@ -296,16 +299,16 @@ impl ObjectWriter<'_> {
     }
 
     /// Compares the stored object with `self.bytes`. Returns `None` if the object does not exist.
-    async fn compare_stored(&self) -> Result<Option<Comparison>> {
+    async fn compare_stored(&self) -> Result<Option<StoredObjectComparison>> {
         with_retries(self.retry_policy, || self.compare_stored_once()).await
     }
 
-    async fn compare_stored_once(&self) -> Result<Option<Comparison>> {
+    async fn compare_stored_once(&self) -> Result<Option<StoredObjectComparison>> {
         let max_bytes = self.bytes.len() as u64;
-        match read_once(self.store, self.key, max_bytes, self.retry_policy).await {
-            Ok((stored, _)) if stored == *self.bytes => Ok(Some(Comparison::Identical)),
+        match read_object_once(self.store, self.key, max_bytes, self.retry_policy).await {
+            Ok((stored, _)) if stored == *self.bytes => Ok(Some(StoredObjectComparison::Identical)),
             // `Damaged` means that the stored object is larger than `self.bytes`.
-            Ok(_) | Err(Error::Damaged { .. }) => Ok(Some(Comparison::Different)),
+            Ok(_) | Err(Error::Damaged { .. }) => Ok(Some(StoredObjectComparison::Different)),
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => Ok(None),
             Err(error) => Err(error),
         }
@@ -313,19 +316,23 @@ impl ObjectWriter<'_> {
 }
 
 /// Returns the error for a backend that acknowledged an operation but did not apply it.
-fn not_applied_error(operation: &'static str, key: &Path, reason: &'static str) -> Error {
-    let error = Error::store(
+fn write_not_applied_error(operation: &'static str, key: &Path, reason: &'static str) -> Error {
+    let error = Error::from_store_error(
         operation,
         key,
         object_store::Error::Generic { store: "etcdr", source: reason.into() },
     );
-    error.with_fault(StoreFault::NotAsWritten)
+    error.with_store_fault(StoreFault::NotAsWritten)
 }
 
 /// Returns a retryable error that is classified as [`StoreFault::Conflict`].
 fn conflict_error(key: &Path) -> Error {
     let source = "<Code>OperationAborted</Code>".into();
-    Error::store(WRITE_OPERATION, key, object_store::Error::Generic { store: "etcdr", source })
+    Error::from_store_error(
+        WRITE_OPERATION,
+        key,
+        object_store::Error::Generic { store: "etcdr", source },
+    )
 }
 
 // Limits on a listing, so that a backend whose listing never ends cannot block etcdr forever.
@@ -341,7 +348,7 @@ const MAX_KEY_REPEATS: u32 = 2;
 
 /// The reason why a listing is considered endless.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum EndlessListing {
+pub(super) enum EndlessListingError {
     #[error("{key} was listed repeatedly within the first {entries} results")]
     RepeatedKey { key: Path, entries: u64 },
     #[error("more than {MAX_LISTING_ENTRIES} objects were listed")]
@@ -356,48 +363,48 @@ pub(super) enum EndlessListing {
 /// The guard remembers one key, and replaces it each time the number of entries doubles. A listing
 /// that loops eventually returns the remembered key repeatedly, however long the loop is.
 #[derive(Debug)]
-pub(super) struct ListingGuard {
+pub(super) struct EndlessListingDetector {
     started_at: Instant,
-    entries: u64,
+    entry_count: u64,
     checkpoint_key: Path,
     /// The entry count at which `checkpoint_key` is next replaced.
     next_checkpoint: u64,
     /// The number of times that `checkpoint_key` has been listed again.
-    repeats: u32,
+    checkpoint_key_repeats: u32,
 }
 
-impl Default for ListingGuard {
+impl Default for EndlessListingDetector {
     fn default() -> Self {
         Self {
             started_at: Instant::now(),
-            entries: 0,
+            entry_count: 0,
             checkpoint_key: Path::default(),
             next_checkpoint: 1,
-            repeats: 0,
+            checkpoint_key_repeats: 0,
         }
     }
 }
 
-impl ListingGuard {
+impl EndlessListingDetector {
     /// Counts one entry, and returns an error if the listing must be stopped.
-    pub(super) fn check_entry(&mut self, key: &Path) -> Result<(), EndlessListing> {
-        self.entries = self.entries.saturating_add(1);
+    pub(super) fn check_entry(&mut self, key: &Path) -> Result<(), EndlessListingError> {
+        self.entry_count = self.entry_count.saturating_add(1);
         if *key == self.checkpoint_key {
-            self.repeats = self.repeats.saturating_add(1);
+            self.checkpoint_key_repeats = self.checkpoint_key_repeats.saturating_add(1);
         }
-        if self.entries >= self.next_checkpoint {
+        if self.entry_count >= self.next_checkpoint {
             self.checkpoint_key = key.clone();
             self.next_checkpoint = self.next_checkpoint.saturating_mul(2);
-            self.repeats = 0;
+            self.checkpoint_key_repeats = 0;
         }
 
-        let entries = self.entries;
-        if self.repeats > MAX_KEY_REPEATS {
-            Err(EndlessListing::RepeatedKey { key: key.clone(), entries })
+        let entries = self.entry_count;
+        if self.checkpoint_key_repeats > MAX_KEY_REPEATS {
+            Err(EndlessListingError::RepeatedKey { key: key.clone(), entries })
         } else if entries > MAX_LISTING_ENTRIES {
-            Err(EndlessListing::TooManyEntries)
+            Err(EndlessListingError::TooManyEntries)
         } else if self.started_at.elapsed() > LISTING_TIMEOUT {
-            Err(EndlessListing::TimedOut { entries })
+            Err(EndlessListingError::TimedOut { entries })
         } else {
             Ok(())
         }
@@ -413,8 +420,8 @@ mod tests {
     }
 
     /// Lists `keys`, and returns the position and reason at which the guard stops the listing.
-    fn first_rejection(keys: impl Iterator<Item = u64>) -> Option<(u64, EndlessListing)> {
-        let mut guard = ListingGuard::default();
+    fn first_rejection(keys: impl Iterator<Item = u64>) -> Option<(u64, EndlessListingError)> {
+        let mut guard = EndlessListingDetector::default();
         let mut keys = keys.map(key).zip(1..);
         keys.find_map(|(key, position)| Some((position, guard.check_entry(&key).err()?)))
     }
@@ -424,7 +431,7 @@ mod tests {
         for (lead_in, loop_length) in [(0, 1), (0, 1000), (5000, 1000), (1, 3), (777, 12_345)] {
             let keys = (0..lead_in).chain((lead_in..lead_in + loop_length).cycle());
             let (position, reason) = first_rejection(keys).unwrap();
-            assert!(matches!(reason, EndlessListing::RepeatedKey { .. }), "{reason}");
+            assert!(matches!(reason, EndlessListingError::RepeatedKey { .. }), "{reason}");
             assert!(
                 position < 8 * (lead_in + loop_length) + 16,
                 "{lead_in} {loop_length}: {position}"
@@ -447,7 +454,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_listing_times_out() {
-        let mut guard = ListingGuard::default();
+        let mut guard = EndlessListingDetector::default();
         for n in 0.. {
             tokio::time::advance(Duration::from_secs(100)).await;
             if let Err(reason) = guard.check_entry(&key(n)) {

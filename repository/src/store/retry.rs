@@ -38,9 +38,9 @@ pub struct RetryPolicy {
     retry_duration: Duration,
     /// The timeout for a single attempt.
     request_timeout: Duration,
-    pub(crate) watch: StoreWatch,
+    pub(crate) slow_request_watch: StoreWatch,
     /// Whether the backend has ever responded. Clones share this flag.
-    has_responded: Arc<AtomicBool>,
+    store_has_responded: Arc<AtomicBool>,
 }
 
 impl RetryPolicy {
@@ -51,7 +51,13 @@ impl RetryPolicy {
         let watch = StoreWatch::default();
         let request_timeout = Duration::from_secs(120);
         let backoff = Backoff { first: first_pause, most: MAX_RETRY_DELAY };
-        Self { backoff, retry_duration, request_timeout, watch, has_responded: Arc::default() }
+        Self {
+            backoff,
+            retry_duration,
+            request_timeout,
+            slow_request_watch: watch,
+            store_has_responded: Arc::default(),
+        }
     }
 
     /// Sets the timeout for a single attempt, and the `watch` that is notified of slow requests.
@@ -61,13 +67,13 @@ impl RetryPolicy {
         request_timeout: Duration,
         watch: StoreWatch,
     ) -> Self {
-        Self { request_timeout, watch, ..self }
+        Self { request_timeout, slow_request_watch: watch, ..self }
     }
 
     /// Returns the time for which `error` is retried, which is zero for a permanent error.
     fn retry_duration_for(&self, error: &Error) -> Duration {
         let unreachable = error.store_fault() == Some(StoreFault::Unreachable);
-        match (error.is_permanent(), self.has_responded.load(Ordering::Relaxed)) {
+        match (error.is_permanent(), self.store_has_responded.load(Ordering::Relaxed)) {
             (true, _) => Duration::ZERO,
             (false, false) if unreachable => self.retry_duration.min(FIRST_CONTACT_TIMEOUT),
             (false, _) => self.retry_duration,
@@ -96,12 +102,13 @@ pub(crate) async fn with_transfer_retries<T, F: Future<Output = Result<T>>>(
     bytes: u64,
     operation: impl Fn() -> F,
 ) -> Result<T> {
-    let mut pending = retry_policy.watch.start_request(bytes);
+    let mut pending = retry_policy.slow_request_watch.start_request(bytes);
     let mut tries = 0;
     loop {
-        let error = match pending.track(catch_panic_flat(operation())).await {
+        let error = match pending.await_reporting_delays(catch_panic_and_flatten(operation())).await
+        {
             Ok(value) => {
-                retry_policy.has_responded.store(true, Ordering::Relaxed);
+                retry_policy.store_has_responded.store(true, Ordering::Relaxed);
                 pending.finish();
                 return Ok(value);
             }
@@ -111,12 +118,12 @@ pub(crate) async fn with_transfer_retries<T, F: Future<Output = Result<T>>>(
         tries += 1;
         let delay = retry_policy.backoff.pause(tries, random_jitter());
         if pending.elapsed() + delay >= retry_policy.retry_duration_for(&error) {
-            return Err(give_up(retry_policy, pending, error));
+            return Err(stop_retrying(retry_policy, pending, error));
         }
 
         tracing::debug!(%error, tries, "retrying");
         pending.record_failure(&error);
-        pending.track(tokio::time::sleep(delay)).await;
+        pending.await_reporting_delays(tokio::time::sleep(delay)).await;
     }
 }
 
@@ -124,15 +131,15 @@ pub(crate) async fn with_transfer_retries<T, F: Future<Output = Result<T>>>(
 ///
 /// A permanent error from the backend counts as a response. A transient error is annotated with
 /// the time spent retrying.
-fn give_up(retry_policy: &RetryPolicy, pending: PendingRequest, error: Error) -> Error {
+fn stop_retrying(retry_policy: &RetryPolicy, pending: PendingRequest, error: Error) -> Error {
     if error.is_permanent() {
         if error.store_fault().is_some() {
-            retry_policy.has_responded.store(true, Ordering::Relaxed);
+            retry_policy.store_has_responded.store(true, Ordering::Relaxed);
         }
         pending.finish();
         return error;
     }
-    error.with_time_waited(pending.elapsed())
+    error.with_retry_time(pending.elapsed())
 }
 
 /// Runs one request with the request timeout. Some backends have no timeout of their own, such as a
@@ -171,17 +178,17 @@ async fn run_with_timeout<T>(
     request: impl Future<Output = object_store::Result<T>>,
 ) -> Result<T> {
     match tokio::time::timeout(timeout, catch_panic(request)).await {
-        Ok(result) => result?.map_err(|source| Error::store(operation, key, source)),
+        Ok(result) => result?.map_err(|source| Error::from_store_error(operation, key, source)),
         Err(_) => {
             let source = Box::new(RequestTimeout(timeout));
             let source = object_store::Error::Generic { store: "etcdr", source };
-            Err(Error::store(operation, key, source))
+            Err(Error::from_store_error(operation, key, source))
         }
     }
 }
 
 /// Like [`catch_panic`], but flattens the result of a fallible future.
-async fn catch_panic_flat<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
+async fn catch_panic_and_flatten<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     catch_panic(future).await?
 }
 
@@ -203,7 +210,8 @@ pub(crate) fn panic_to_error(panic: &(dyn std::any::Any + Send)) -> Error {
 #[async_trait]
 impl object_store::retry::RetryPolicy for RetryPolicy {
     async fn retry(&self, context: RetryContext) -> bool {
-        let Some(delay) = self.part_retry_delay(&context.failure, context.attempt, context.elapsed)
+        let Some(delay) =
+            self.upload_part_retry_delay(&context.failure, context.attempt, context.elapsed)
         else {
             return false;
         };
@@ -215,7 +223,7 @@ impl object_store::retry::RetryPolicy for RetryPolicy {
 
 impl RetryPolicy {
     /// Returns the delay before an upload part is resent, or `None` if it must not be retried.
-    pub(crate) fn part_retry_delay(
+    pub(crate) fn upload_part_retry_delay(
         &self,
         failure: &RetryFailure,
         attempt: usize,
@@ -242,12 +250,12 @@ impl RetryPolicy {
 // of a delay while it lasts, instead of only at the end.
 
 /// The time after which a pending request is first reported as slow.
-const FIRST_REPORT_DELAY: Duration = Duration::from_secs(10);
+const SLOW_REQUEST_THRESHOLD: Duration = Duration::from_secs(10);
 /// The interval between reports about the same delay.
-const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+const SLOW_REQUEST_REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// The slowest expected transfer rate. The first report is postponed by the time that the body
 /// takes at this rate.
-const MIN_BYTES_PER_SECOND: u64 = 256 << 10;
+const MIN_TRANSFER_BYTES_PER_SECOND: u64 = 256 << 10;
 
 /// A notification about requests that are waiting for the storage backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -272,16 +280,16 @@ pub enum StoreWait {
 }
 
 /// A callback that receives [`StoreWait`] notifications.
-type Listener = dyn Fn(&StoreWait) + Send + Sync;
+type SlowRequestListener = dyn Fn(&StoreWait) + Send + Sync;
 
 /// Notifies a listener of slow storage requests. The default value has no listener.
 ///
 /// Cloning is cheap, and clones share their state.
 #[derive(Clone, Default)]
-pub struct StoreWatch(Option<Arc<WatchState>>);
+pub struct StoreWatch(Option<Arc<StoreWatchState>>);
 
-struct WatchState {
-    listener: Box<Listener>,
+struct StoreWatchState {
+    listener: Box<SlowRequestListener>,
     slow_requests: Mutex<SlowRequests>,
 }
 
@@ -301,23 +309,24 @@ impl StoreWatch {
     /// Creates a watch that calls `listener`, possibly from any thread.
     pub fn new(listener: impl Fn(&StoreWait) + Send + Sync + 'static) -> Self {
         let listener = Box::new(listener);
-        Self(Some(Arc::new(WatchState { listener, slow_requests: Mutex::default() })))
+        Self(Some(Arc::new(StoreWatchState { listener, slow_requests: Mutex::default() })))
     }
 
     /// Starts tracking a request that transfers `bytes` bytes.
     pub(crate) fn start_request(&self, bytes: u64) -> PendingRequest {
-        let report_delay = FIRST_REPORT_DELAY + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
+        let report_delay =
+            SLOW_REQUEST_THRESHOLD + Duration::from_secs(bytes / MIN_TRANSFER_BYTES_PER_SECOND);
         let started_at = Instant::now();
         PendingRequest {
             watch: self.clone(),
             started_at,
             next_report_at: started_at + report_delay,
-            id: None,
+            slow_request_id: None,
             last_error: None,
         }
     }
 
-    fn lock(&self) -> Option<(&WatchState, MutexGuard<'_, SlowRequests>)> {
+    fn lock_slow_requests(&self) -> Option<(&StoreWatchState, MutexGuard<'_, SlowRequests>)> {
         let shared = self.0.as_deref()?;
         Some((shared, shared.slow_requests.lock().unwrap_or_else(PoisonError::into_inner)))
     }
@@ -335,7 +344,7 @@ pub(crate) struct PendingRequest {
     started_at: Instant,
     next_report_at: Instant,
     /// The request's ID in [`SlowRequests`], or `None` if the request is not slow yet.
-    id: Option<u64>,
+    slow_request_id: Option<u64>,
     last_error: Option<String>,
 }
 
@@ -347,13 +356,13 @@ impl PendingRequest {
     /// Records the error of the latest attempt.
     pub(crate) fn record_failure(&mut self, error: &impl std::fmt::Display) {
         self.last_error = Some(error.to_string());
-        if let Some((_, mut slow_requests)) = self.watch.lock() {
+        if let Some((_, mut slow_requests)) = self.watch.lock_slow_requests() {
             slow_requests.last_error.clone_from(&self.last_error);
         }
     }
 
     /// Awaits `future`, and periodically notifies the listener if the request is slow.
-    pub(crate) async fn track<T>(&mut self, future: impl Future<Output = T>) -> T {
+    pub(crate) async fn await_reporting_delays<T>(&mut self, future: impl Future<Output = T>) -> T {
         let mut future = std::pin::pin!(future);
         loop {
             tokio::select! {
@@ -364,10 +373,10 @@ impl PendingRequest {
     }
 
     fn report_waiting(&mut self) {
-        self.next_report_at = Instant::now() + REPORT_INTERVAL;
-        let Some((shared, mut slow_requests)) = self.watch.lock() else { return };
+        self.next_report_at = Instant::now() + SLOW_REQUEST_REPORT_INTERVAL;
+        let Some((shared, mut slow_requests)) = self.watch.lock_slow_requests() else { return };
 
-        let id = *self.id.get_or_insert_with(|| {
+        let id = *self.slow_request_id.get_or_insert_with(|| {
             slow_requests.last_id += 1;
             slow_requests.last_id
         });
@@ -376,7 +385,7 @@ impl PendingRequest {
         // Send only one report per interval, however many requests are waiting.
         if slow_requests
             .last_reported_at
-            .is_some_and(|reported_at| reported_at.elapsed() < REPORT_INTERVAL)
+            .is_some_and(|reported_at| reported_at.elapsed() < SLOW_REQUEST_REPORT_INTERVAL)
         {
             return;
         }
@@ -391,14 +400,14 @@ impl PendingRequest {
 
     /// Ends the request after the backend has responded, with either a result or a permanent error.
     pub(crate) fn finish(mut self) {
-        self.end(|after| StoreWait::Over { after });
+        self.unregister(|after| StoreWait::Over { after });
     }
 
     /// Unregisters the request. If it was the last slow request, sends the listener the event from
     /// `make_event`.
-    fn end(&mut self, make_event: impl FnOnce(Duration) -> StoreWait) {
-        let Some(id) = self.id.take() else { return };
-        let Some((shared, mut slow_requests)) = self.watch.lock() else { return };
+    fn unregister(&mut self, make_event: impl FnOnce(Duration) -> StoreWait) {
+        let Some(id) = self.slow_request_id.take() else { return };
+        let Some((shared, mut slow_requests)) = self.watch.lock_slow_requests() else { return };
         slow_requests.start_times.remove(&id);
         let was_last = slow_requests.start_times.is_empty();
         if was_last {
@@ -415,7 +424,7 @@ impl PendingRequest {
 
 impl Drop for PendingRequest {
     fn drop(&mut self) {
-        self.end(|after| StoreWait::GivenUp { after });
+        self.unregister(|after| StoreWait::GivenUp { after });
     }
 }
 
@@ -427,7 +436,7 @@ mod tests {
 
     fn store_error(text: &str) -> Error {
         let source = object_store::Error::Generic { store: "S3", source: text.into() };
-        Error::store("read", "k", source)
+        Error::from_store_error("read", "k", source)
     }
 
     fn default_policy() -> RetryPolicy {
@@ -459,7 +468,7 @@ mod tests {
         for (text, has_responded, expected_seconds) in cases {
             let retry_policy = default_policy();
             let tries = AtomicU32::new(0);
-            retry_policy.has_responded.store(has_responded, Ordering::Relaxed);
+            retry_policy.store_has_responded.store(has_responded, Ordering::Relaxed);
             let started_at = Instant::now();
             let operation = || async {
                 tries.fetch_add(1, Ordering::Relaxed);
@@ -512,7 +521,7 @@ mod tests {
         ];
         for (failure, attempt, seconds, is_retried) in cases {
             let elapsed = Duration::from_secs(seconds);
-            let delay = default_policy().part_retry_delay(&failure, attempt, elapsed);
+            let delay = default_policy().upload_part_retry_delay(&failure, attempt, elapsed);
             assert_eq!(delay.is_some(), is_retried, "{failure:?} {seconds}");
         }
     }
@@ -527,7 +536,7 @@ mod tests {
     async fn slow_request_is_reported_after_ten_seconds_and_when_it_ends() {
         let (watch, events) = recording_watch();
         let mut quick = watch.start_request(0);
-        quick.track(tokio::time::sleep(Duration::from_secs(9))).await;
+        quick.await_reporting_delays(tokio::time::sleep(Duration::from_secs(9))).await;
         quick.finish();
         assert!(events.lock().unwrap().is_empty());
 
@@ -535,8 +544,8 @@ mod tests {
         let mut concurrent = watch.start_request(0);
         slow.record_failure(&"connection refused");
         tokio::join!(
-            slow.track(tokio::time::sleep(Duration::from_secs(45))),
-            concurrent.track(tokio::time::sleep(Duration::from_secs(20))),
+            slow.await_reporting_delays(tokio::time::sleep(Duration::from_secs(45))),
+            concurrent.await_reporting_delays(tokio::time::sleep(Duration::from_secs(20))),
         );
         concurrent.finish();
         slow.finish();
@@ -557,10 +566,10 @@ mod tests {
     async fn large_request_is_reported_later_and_dropping_it_gives_up() {
         let (watch, events) = recording_watch();
         let mut large = watch.start_request(8 << 20);
-        large.track(tokio::time::sleep(Duration::from_secs(40))).await;
+        large.await_reporting_delays(tokio::time::sleep(Duration::from_secs(40))).await;
         assert!(events.lock().unwrap().is_empty());
 
-        large.track(tokio::time::sleep(Duration::from_secs(10))).await;
+        large.await_reporting_delays(tokio::time::sleep(Duration::from_secs(10))).await;
         drop(large);
         assert!(matches!(
             events.lock().unwrap().as_slice(),

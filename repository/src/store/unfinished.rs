@@ -31,17 +31,17 @@ const MAX_LISTED_UPLOADS: usize = 100_000;
 
 /// The backend-specific means of listing and aborting incomplete uploads.
 #[derive(Clone)]
-pub(crate) enum IncompleteUploads {
+pub(crate) enum IncompleteUploadBackend {
     /// The backend cannot list incomplete uploads, or removes them automatically.
     Unsupported,
     /// The root directory of a local repository.
     Local(PathBuf),
     /// A bucket on Amazon S3 or an S3-compatible service.
-    S3(Arc<S3Uploads>),
+    S3(Arc<S3MultipartClient>),
 }
 
 /// The clients that list and abort the multipart uploads in an S3 bucket.
-pub(crate) struct S3Uploads {
+pub(crate) struct S3MultipartClient {
     pub(crate) store: AmazonS3,
     pub(crate) http: HttpClient,
     /// The repository's prefix in the bucket.
@@ -61,7 +61,7 @@ pub(crate) struct IncompleteUpload {
     pub(crate) size: u64,
 }
 
-impl IncompleteUploads {
+impl IncompleteUploadBackend {
     /// Lists the incomplete uploads under a cluster's prefix. Uploads whose keys are not part of
     /// the repository format belong to other tools and are omitted.
     ///
@@ -74,7 +74,7 @@ impl IncompleteUploads {
             Self::Local(root) => {
                 let directory = root.join(cluster.as_str());
                 let root = root.clone();
-                spawn_blocking(&Handle::current(), move || list_local(&root, &directory))
+                spawn_blocking(&Handle::current(), move || list_local_uploads(&root, &directory))
                     .join()
                     .await?
             }
@@ -96,7 +96,7 @@ impl IncompleteUploads {
         match self {
             // This backend never lists an upload, so there is nothing to abort.
             Self::Unsupported => Ok(()),
-            Self::Local(root) => remove_local(root, upload),
+            Self::Local(root) => remove_local_upload(root, upload),
             Self::S3(bucket) => bucket.abort(upload).await,
         }
     }
@@ -110,7 +110,7 @@ const MAX_DIRECTORY_DEPTH: usize = 4;
 
 /// Lists the incomplete uploads under `directory` in the repository at `root`. A missing directory
 /// has none.
-fn list_local(root: &FsPath, directory: &FsPath) -> Result<Vec<IncompleteUpload>> {
+fn list_local_uploads(root: &FsPath, directory: &FsPath) -> Result<Vec<IncompleteUpload>> {
     let mut uploads = Vec::new();
     collect_uploads(root, directory, MAX_DIRECTORY_DEPTH, &mut uploads)
         .map_err(|source| file_system_error("list", directory.display(), source))?;
@@ -118,7 +118,7 @@ fn list_local(root: &FsPath, directory: &FsPath) -> Result<Vec<IncompleteUpload>
 }
 
 /// Removes the temporary file of `upload`.
-fn remove_local(root: &FsPath, upload: &IncompleteUpload) -> Result<()> {
+fn remove_local_upload(root: &FsPath, upload: &IncompleteUpload) -> Result<()> {
     let path = root.join(format!("{}#{}", upload.key, upload.id));
     fs::remove_file(path).map_err(|source| file_system_error("delete", &upload.key, source))
 }
@@ -136,7 +136,7 @@ fn file_system_error(
         }
         _ => object_store::Error::Generic { store: "LocalFileSystem", source: source.into() },
     };
-    Error::store(operation, key, source)
+    Error::from_store_error(operation, key, source)
 }
 
 /// Appends the incomplete uploads in `directory` to `uploads`, descending at most `depth` levels.
@@ -200,17 +200,17 @@ fn parse_temporary_file(root: &FsPath, entry: &DirEntry) -> io::Result<Option<In
 // <https://docs.aws.amazon.com/AmazonS3/latest/API/API_ListMultipartUploads.html>.
 
 /// The lifetime of a presigned URL. It can be short, because the URL is used immediately.
-const URL_VALIDITY: Duration = Duration::from_secs(60);
+const PRESIGNED_URL_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The maximum size of a response page: enough for 1,000 uploads with 1,024-byte keys, plus markup.
-const MAX_PAGE_BYTES: usize = 4 << 20;
+const MAX_UPLOAD_LIST_PAGE_BYTES: usize = 4 << 20;
 
 /// The maximum number of pages in one listing, including pages with uploads of other prefixes.
-const MAX_PAGES: usize = 1_000;
+const MAX_UPLOAD_LIST_PAGES: usize = 1_000;
 
 /// The opening tag of a `ListMultipartUploads` response. A server that does not implement the
 /// request may respond with a different element.
-const ROOT_ELEMENT: &str = "<ListMultipartUploadsResult";
+const UPLOAD_LIST_XML_ROOT: &str = "<ListMultipartUploadsResult";
 
 /// One page of a `ListMultipartUploads` response.
 #[derive(Deserialize)]
@@ -237,30 +237,33 @@ struct UploadListEntry {
 
 /// The position at which the next page of a listing starts.
 #[derive(Default, PartialEq, Eq)]
-struct PageMarker {
+struct UploadListMarker {
     key: String,
     upload_id: String,
 }
 
-impl S3Uploads {
+impl S3MultipartClient {
     /// Lists the incomplete uploads under `prefix`, which is relative to the repository's root.
     async fn list(&self, prefix: &Path) -> Result<Vec<IncompleteUpload>> {
         let prefix = self.full_key(prefix);
         let mut uploads = Vec::new();
-        let mut marker = PageMarker::default();
+        let mut marker = UploadListMarker::default();
 
-        for _ in 0..MAX_PAGES {
+        for _ in 0..MAX_UPLOAD_LIST_PAGES {
             if uploads.len() >= MAX_LISTED_UPLOADS {
                 break;
             }
 
-            let to_error =
-                |source| Error::store("list the incomplete uploads under", &prefix, source);
+            let to_error = |source| {
+                Error::from_store_error("list the incomplete uploads under", &prefix, source)
+            };
             let page = self.fetch_page(&prefix, &marker).await.map_err(to_error)?;
             uploads.extend(page.uploads.into_iter().filter_map(|entry| self.parse_entry(entry)));
 
-            let next =
-                PageMarker { key: page.next_key_marker, upload_id: page.next_upload_id_marker };
+            let next = UploadListMarker {
+                key: page.next_key_marker,
+                upload_id: page.next_upload_id_marker,
+            };
             // Stop if the server repeats a marker, because the listing would never advance.
             if !page.is_truncated || next == marker {
                 break;
@@ -272,7 +275,8 @@ impl S3Uploads {
 
     async fn abort(&self, upload: &IncompleteUpload) -> Result<()> {
         let aborted = self.store.abort_multipart(&self.full_key(&upload.key), &upload.id).await;
-        aborted.map_err(|source| Error::store("abort the upload of", &upload.key, source))
+        aborted
+            .map_err(|source| Error::from_store_error("abort the upload of", &upload.key, source))
     }
 
     /// Prepends the repository's prefix to `key`.
@@ -291,19 +295,21 @@ impl S3Uploads {
     async fn fetch_page(
         &self,
         prefix: &Path,
-        marker: &PageMarker,
+        marker: &UploadListMarker,
     ) -> object_store::Result<UploadListPage> {
         let prefix = format!("{prefix}/");
         let mut query = vec![("uploads", ""), ("prefix", &prefix)];
-        if *marker != PageMarker::default() {
+        if *marker != UploadListMarker::default() {
             query.push(("key-marker", &marker.key));
             query.push(("upload-id-marker", &marker.upload_id));
         }
 
         let options = SignedUrlOptions::default().with_query(query);
         let method = http::Method::GET;
-        let url =
-            self.store.signed_url_opts(method, &Path::default(), URL_VALIDITY, &options).await?;
+        let url = self
+            .store
+            .signed_url_opts(method, &Path::default(), PRESIGNED_URL_LIFETIME, &options)
+            .await?;
         let request: HttpRequest = http::Request::get(url.as_str())
             .body(HttpRequestBody::empty())
             .map_err(|error| s3_error(error.to_string()))?;
@@ -312,23 +318,23 @@ impl S3Uploads {
         let redact_error =
             |error: object_store::client::HttpError| s3_error(format!("{:?}", error.kind()));
         let response = self.http.execute(request).await.map_err(redact_error)?;
-        check_status(&response, &prefix)?;
+        check_http_status(&response, &prefix)?;
 
         let mut body = response.into_body().bytes_stream();
         let mut text = Vec::new();
         while let Some(chunk) = body.next().await {
             text.extend_from_slice(&chunk.map_err(redact_error)?);
-            if text.len() > MAX_PAGE_BYTES {
+            if text.len() > MAX_UPLOAD_LIST_PAGE_BYTES {
                 return Err(s3_error(format!(
-                    "the response is larger than {MAX_PAGE_BYTES} bytes"
+                    "the response is larger than {MAX_UPLOAD_LIST_PAGE_BYTES} bytes"
                 )));
             }
         }
-        parse_page(&String::from_utf8_lossy(&text))
+        parse_upload_list_page(&String::from_utf8_lossy(&text))
     }
 }
 
-fn check_status(response: &HttpResponse, prefix: &str) -> object_store::Result<()> {
+fn check_http_status(response: &HttpResponse, prefix: &str) -> object_store::Result<()> {
     let status = response.status();
     let (path, source) = (prefix.to_owned(), format!("status {status}").into());
     match status.as_u16() {
@@ -340,9 +346,9 @@ fn check_status(response: &HttpResponse, prefix: &str) -> object_store::Result<(
     }
 }
 
-fn parse_page(text: &str) -> object_store::Result<UploadListPage> {
+fn parse_upload_list_page(text: &str) -> object_store::Result<UploadListPage> {
     let unsupported = |source| object_store::Error::NotSupported { source };
-    if !text.contains(ROOT_ELEMENT) {
+    if !text.contains(UPLOAD_LIST_XML_ROOT) {
         return Err(unsupported("the response is not a list of uploads".into()));
     }
     quick_xml::de::from_str(text).map_err(|error| unsupported(error.into()))
@@ -371,18 +377,19 @@ mod tests {
               <Upload><Key>a/images/y.part</Key><UploadId>two</UploadId>
                 <Initiated>2026-11-26T07:40:55Z</Initiated></Upload>
             </ListMultipartUploadsResult>"#;
-        let page = parse_page(text).unwrap();
+        let page = parse_upload_list_page(text).unwrap();
         assert!(page.is_truncated);
         assert_eq!(page.next_key_marker, "a/images/x&y.part");
         assert_eq!(page.uploads.len(), 2);
         assert_eq!(page.uploads[1].upload_id, "two");
 
         let empty =
-            parse_page("<ListMultipartUploadsResult></ListMultipartUploadsResult>").unwrap();
+            parse_upload_list_page("<ListMultipartUploadsResult></ListMultipartUploadsResult>")
+                .unwrap();
         assert!(!empty.is_truncated && empty.uploads.is_empty());
 
         for invalid in ["", "<ListBucketResult/>", "<ListMultipartUploadsResult><Upload>"] {
-            assert!(parse_page(invalid).is_err(), "{invalid}");
+            assert!(parse_upload_list_page(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -49,40 +49,42 @@ const ABORT_BACKOFF: Backoff =
 const IN_FLIGHT_PARTS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A part of an upload, sent from the writer to the upload task.
-pub(crate) enum Part {
+pub(crate) enum UploadPartBody {
     /// A part that is followed by more parts.
-    More(Bytes),
+    Intermediate(Bytes),
     /// The final part of the object.
     Last(Bytes),
 }
 
 /// A writer whose output takes effect only when it is closed.
-pub(crate) trait Sink: Write {
+pub(crate) trait CommitOnCloseWriter: Write {
     /// Completes the output after all bytes have been written.
     fn close(self) -> Result<()>;
 }
 
 /// The blocking half of an upload, which splits a byte stream into parts.
-pub(crate) struct PartWriter {
-    parts: mpsc::Sender<Part>,
+pub(crate) struct UploadPartWriter {
+    parts: mpsc::Sender<UploadPartBody>,
     /// The writer takes one permit for each part that it starts.
-    permits: blocking_mpsc::Receiver<()>,
+    buffer_permits: blocking_mpsc::Receiver<()>,
     buffer: Vec<u8>,
-    part_size: PartSize,
+    part_size: UploadPartSize,
     /// The target size of the part being filled, or 0 if no part has been started.
-    current_part_bytes: usize,
+    target_part_bytes: usize,
     sent_bytes: u64,
     buffer_pool: BufferPool,
 }
 
-/// The async half of an upload, which receives the parts from a [`PartWriter`].
-pub(crate) struct PartReader {
-    parts: mpsc::Receiver<Part>,
-    permits: blocking_mpsc::SyncSender<()>,
+/// The async half of an upload, which receives the parts from a [`UploadPartWriter`].
+pub(crate) struct UploadPartReceiver {
+    parts: mpsc::Receiver<UploadPartBody>,
+    buffer_permits: blocking_mpsc::SyncSender<()>,
 }
 
 /// Creates the two connected halves of an upload.
-pub(crate) fn part_channel(part_size: PartSize) -> (PartWriter, PartReader) {
+pub(crate) fn upload_part_channel(
+    part_size: UploadPartSize,
+) -> (UploadPartWriter, UploadPartReceiver) {
     let (parts, part_receiver) = mpsc::channel(1);
     let (permit_sender, permits) = blocking_mpsc::sync_channel(MAX_BUFFERED_PARTS);
     for _ in 0..MAX_BUFFERED_PARTS {
@@ -91,60 +93,60 @@ pub(crate) fn part_channel(part_size: PartSize) -> (PartWriter, PartReader) {
     }
 
     let buffer_pool = BufferPool::new(MAX_BUFFERED_PARTS);
-    let writer = PartWriter {
+    let writer = UploadPartWriter {
         parts,
-        permits,
+        buffer_permits: permits,
         buffer: Vec::new(),
         part_size,
-        current_part_bytes: 0,
+        target_part_bytes: 0,
         sent_bytes: 0,
         buffer_pool,
     };
-    (writer, PartReader { parts: part_receiver, permits: permit_sender })
+    (writer, UploadPartReceiver { parts: part_receiver, buffer_permits: permit_sender })
 }
 
 #[cfg(test)]
-impl PartReader {
+impl UploadPartReceiver {
     /// Receives the next part, for tests that act as the backend.
-    pub(crate) async fn next(&mut self) -> Option<Part> {
+    pub(crate) async fn next(&mut self) -> Option<UploadPartBody> {
         self.parts.recv().await
     }
 
     /// Returns a permit to the writer after a part has been processed.
-    pub(crate) fn release(&self) {
-        let _ = self.permits.try_send(());
+    pub(crate) fn release_buffer_permit(&self) {
+        let _ = self.buffer_permits.try_send(());
     }
 }
 
-impl PartWriter {
+impl UploadPartWriter {
     /// Waits for a permit and takes a buffer for the next part.
     fn begin_part(&mut self) -> Result<()> {
-        self.permits.recv().map_err(|_| Error::Stopped)?;
-        self.current_part_bytes = self.part_size.next_part_bytes(self.sent_bytes);
-        self.buffer = self.buffer_pool.take(self.current_part_bytes);
+        self.buffer_permits.recv().map_err(|_| Error::Stopped)?;
+        self.target_part_bytes = self.part_size.next_part_bytes(self.sent_bytes);
+        self.buffer = self.buffer_pool.take(self.target_part_bytes);
         Ok(())
     }
 
-    fn send(&mut self, make_part: fn(Bytes) -> Part) -> Result<()> {
+    fn send(&mut self, make_part: fn(Bytes) -> UploadPartBody) -> Result<()> {
         let body = std::mem::take(&mut self.buffer);
         self.sent_bytes = self.sent_bytes.saturating_add(body.len() as u64);
-        self.current_part_bytes = 0;
+        self.target_part_bytes = 0;
         self.parts
-            .blocking_send(make_part(self.buffer_pool.share(body)))
+            .blocking_send(make_part(self.buffer_pool.to_pooled_bytes(body)))
             .map_err(|_| Error::Stopped)
     }
 }
 
-impl Write for PartWriter {
+impl Write for UploadPartWriter {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        if self.current_part_bytes != 0 && self.buffer.len() == self.current_part_bytes {
-            self.send(Part::More).map_err(Error::into_io)?;
+        if self.target_part_bytes != 0 && self.buffer.len() == self.target_part_bytes {
+            self.send(UploadPartBody::Intermediate).map_err(Error::into_io)?;
         }
-        if self.current_part_bytes == 0 {
+        if self.target_part_bytes == 0 {
             self.begin_part().map_err(Error::into_io)?;
         }
 
-        let count = data.len().min(self.current_part_bytes - self.buffer.len());
+        let count = data.len().min(self.target_part_bytes - self.buffer.len());
         let (accepted, _) = data.split_at(count);
         self.buffer.extend_from_slice(accepted);
         Ok(count)
@@ -155,9 +157,9 @@ impl Write for PartWriter {
     }
 }
 
-impl Sink for PartWriter {
+impl CommitOnCloseWriter for UploadPartWriter {
     fn close(mut self) -> Result<()> {
-        self.send(Part::Last)
+        self.send(UploadPartBody::Last)
     }
 }
 
@@ -166,13 +168,15 @@ impl Sink for PartWriter {
 pub(crate) async fn upload_parts(
     store: Store,
     key: Path,
-    mut incoming: PartReader,
+    mut incoming: UploadPartReceiver,
     retry_policy: RetryPolicy,
 ) -> Result<()> {
     let first = match incoming.parts.recv().await {
         None => return Err(Error::Stopped),
-        Some(Part::Last(body)) => return put_whole(&store, &key, body, &retry_policy).await,
-        Some(Part::More(first)) => first,
+        Some(UploadPartBody::Last(body)) => {
+            return put_in_single_request(&store, &key, body, &retry_policy).await;
+        }
+        Some(UploadPartBody::Intermediate(first)) => first,
     };
 
     let start_upload = with_retries(&retry_policy, || {
@@ -192,7 +196,7 @@ pub(crate) async fn upload_parts(
     if result.is_err() {
         let logged_key = key.clone();
         // Use a separate task, so that the abort continues after the timeout below.
-        let cleanup = tokio::spawn(clean_up(upload, in_flight, store, key));
+        let cleanup = tokio::spawn(clean_up_failed_upload(upload, in_flight, store, key));
         if tokio::time::timeout(ABORT_WAIT_TIMEOUT, cleanup).await.is_err() {
             tracing::warn!(
                 key = %logged_key,
@@ -205,17 +209,17 @@ pub(crate) async fn upload_parts(
 
 /// The maximum size of one slice of a payload. The local backend writes each slice separately, and
 /// small writes can use readily available page cache memory. See the engine's `durable` module.
-const MAX_SLICE_BYTES: usize = 128 << 10;
+const MAX_PAYLOAD_SLICE_BYTES: usize = 128 << 10;
 
 /// Splits `body` into a payload of slices without copying it.
 fn sliced_payload(body: &Bytes) -> PutPayload {
-    let starts = (0..body.len()).step_by(MAX_SLICE_BYTES);
-    starts.map(|start| body.slice(start..body.len().min(start + MAX_SLICE_BYTES))).collect()
+    let starts = (0..body.len()).step_by(MAX_PAYLOAD_SLICE_BYTES);
+    starts.map(|start| body.slice(start..body.len().min(start + MAX_PAYLOAD_SLICE_BYTES))).collect()
 }
 
 /// Uploads an object that fits in one part with a single request. Retrying is safe, because the
 /// staging key is unique to this run.
-async fn put_whole(
+async fn put_in_single_request(
     store: &Store,
     key: &Path,
     body: Bytes,
@@ -239,9 +243,14 @@ async fn complete_upload(
     store: &Store,
     retry_policy: &RetryPolicy,
 ) -> Result<()> {
-    let mut pending = retry_policy.watch.start_request(0);
+    let mut pending = retry_policy.slow_request_watch.start_request(0);
     let completed = pending
-        .track(with_total_timeout(retry_policy, "complete the upload of", key, upload.complete()))
+        .await_reporting_delays(with_total_timeout(
+            retry_policy,
+            "complete the upload of",
+            key,
+            upload.complete(),
+        ))
         .await;
     let Err(error) = completed else {
         pending.finish();
@@ -263,7 +272,7 @@ async fn send_parts(
     upload: &mut dyn MultipartUpload,
     in_flight: &mut JoinSet<Result<()>>,
     first: Bytes,
-    mut incoming: PartReader,
+    mut incoming: UploadPartReceiver,
     key: &Path,
     retry_policy: &RetryPolicy,
 ) -> Result<()> {
@@ -281,8 +290,8 @@ async fn send_parts(
         tokio::select! {
             part = incoming.parts.recv(), if expects_more_parts => match part {
                 None => return Err(Error::Stopped),
-                Some(Part::More(body)) => put(in_flight, body),
-                Some(Part::Last(body)) => {
+                Some(UploadPartBody::Intermediate(body)) => put(in_flight, body),
+                Some(UploadPartBody::Last(body)) => {
                     put(in_flight, body);
                     expects_more_parts = false;
                 }
@@ -290,7 +299,7 @@ async fn send_parts(
             Some(part_result) = in_flight.join_next() => {
                 flatten_join_result(part_result)?;
                 // The permit is not needed if the writer has already finished.
-                let _ = incoming.permits.try_send(());
+                let _ = incoming.buffer_permits.try_send(());
             }
             else => return Ok(()),
         }
@@ -305,8 +314,10 @@ async fn send_part(
     retry_policy: RetryPolicy,
     size: u64,
 ) -> Result<()> {
-    let mut pending = retry_policy.watch.start_request(size);
-    let result = pending.track(with_total_timeout(&retry_policy, "upload", &key, part)).await;
+    let mut pending = retry_policy.slow_request_watch.start_request(size);
+    let result = pending
+        .await_reporting_delays(with_total_timeout(&retry_policy, "upload", &key, part))
+        .await;
     if result.is_ok() {
         pending.finish();
     }
@@ -319,7 +330,7 @@ async fn send_part(
 /// abort is retried until the backend recovers. The key is deleted because a completion request
 /// whose response was lost may have created the object. Without permission to delete, the object
 /// is left for garbage collection.
-async fn clean_up(
+async fn clean_up_failed_upload(
     mut upload: Box<dyn MultipartUpload>,
     mut in_flight: JoinSet<Result<()>>,
     store: Store,
@@ -364,9 +375,9 @@ async fn clean_up(
 
 /// The number of bytes that each request of a sequential read fetches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RangeSize(u64);
+pub(crate) struct RangeRequestSize(u64);
 
-impl RangeSize {
+impl RangeRequestSize {
     /// Remote ranges are larger, because each request costs a round trip.
     const REMOTE: Self = Self(2 << 20);
     /// Local ranges are smaller, because a disk responds quickly and reading ahead uses memory.
@@ -386,15 +397,15 @@ impl RangeSize {
 /// The initial size of an upload's parts, in bytes. It is small, so that small and large databases
 /// use the same amount of memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct PartSize(u64);
+pub(crate) struct UploadPartSize(u64);
 
 /// The ratio of the bytes uploaded so far to the size of the next part.
 ///
 /// Growing parts keep a 5 TiB object, the largest that S3 allows, within S3's limit of 10,000
 /// parts. The first 1024 parts reach 5 GiB, and each further 1024 parts multiply the total by e.
-const PART_GROWTH_DIVISOR: u64 = 1024;
+const UPLOADED_TO_PART_SIZE_RATIO: u64 = 1024;
 
-impl PartSize {
+impl UploadPartSize {
     /// The smallest part size that S3 accepts.
     pub(crate) const REMOTE: Self = Self(5 << 20);
     /// The part size for local backends, which have no minimum.
@@ -407,8 +418,9 @@ impl PartSize {
 
     /// Returns the size of the next part after `sent_bytes` bytes have been uploaded.
     pub(crate) fn next_part_bytes(self, sent_bytes: u64) -> usize {
-        let size =
-            (sent_bytes / PART_GROWTH_DIVISOR).next_multiple_of(1 << 20).clamp(self.0, 5 << 30);
+        let size = (sent_bytes / UPLOADED_TO_PART_SIZE_RATIO)
+            .next_multiple_of(1 << 20)
+            .clamp(self.0, 5 << 30);
         usize::try_from(size).unwrap_or(usize::MAX)
     }
 }
@@ -419,7 +431,7 @@ mod tests {
 
     #[test]
     fn largest_s3_object_fits_in_ten_thousand_parts() {
-        for size in [PartSize::REMOTE, PartSize::LOCAL] {
+        for size in [UploadPartSize::REMOTE, UploadPartSize::LOCAL] {
             let mut sent_bytes = 0u64;
             let mut parts = 0u32;
             while sent_bytes < 5 << 40 {
@@ -429,8 +441,8 @@ mod tests {
             assert!(parts < 10_000, "{size:?}: {parts}");
         }
 
-        assert_eq!(PartSize::REMOTE.next_part_bytes(0), 5 << 20);
-        assert_eq!(PartSize::REMOTE.next_part_bytes(5 << 30), 5 << 20);
-        assert_eq!(PartSize::REMOTE.next_part_bytes(80 << 30), 80 << 20);
+        assert_eq!(UploadPartSize::REMOTE.next_part_bytes(0), 5 << 20);
+        assert_eq!(UploadPartSize::REMOTE.next_part_bytes(5 << 30), 5 << 20);
+        assert_eq!(UploadPartSize::REMOTE.next_part_bytes(80 << 30), 80 << 20);
     }
 }

@@ -14,11 +14,11 @@ use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterName, Sha256Digest, SnapshotId};
 use object_store::path::Path;
 
-use super::{SweepItem, SweepOptions, SweepSummary};
+use super::{GarbageObject, SweepOptions, SweepSummary};
 use crate::error::{Error, Result, StoreFault};
 use crate::inventory::{Inventory, StoredObject};
 use crate::layout;
-use crate::ledger::{PageRead, PageSummary, RecordedDeletions};
+use crate::ledger::{DeletionLogPageRead, DeletionLogPageSummary, RecordedDeletions};
 use crate::repository::Repository;
 use crate::sign::MAX_MINISIGN_FILE_BYTES;
 
@@ -48,7 +48,7 @@ impl Repository {
             return Ok(PruneOutcome::Held);
         }
 
-        let bytes = match self.manifest_bytes(cluster, id).await {
+        let bytes = match self.read_manifest_bytes(cluster, id).await {
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
                 return Ok(PruneOutcome::Gone);
             }
@@ -60,10 +60,12 @@ impl Repository {
             return Ok(PruneOutcome::Withheld);
         }
 
-        if self.erase_and_verify(&layout::manifest(cluster, id)).await? == PruneOutcome::Withheld {
+        if self.delete_and_verify_gone(&layout::manifest(cluster, id)).await?
+            == PruneOutcome::Withheld
+        {
             // The snapshot still exists, so it must not have a tombstone.
-            self.erase(&layout::tombstone_signature(cluster, id)).await?;
-            self.erase(&layout::tombstone(cluster, id)).await?;
+            self.try_delete_object(&layout::tombstone_signature(cluster, id)).await?;
+            self.try_delete_object(&layout::tombstone(cluster, id)).await?;
             return Ok(PruneOutcome::Withheld);
         }
 
@@ -71,15 +73,15 @@ impl Repository {
         // that the snapshot still exists, so one of the two sides detects the race.
         let new_hold = if ignore_holds { None } else { self.hold_of(cluster, id, now).await? };
         if new_hold.is_some_and(|hold| hold.hold_description().is_some()) {
-            self.create(&layout::manifest(cluster, id), &bytes).await?;
-            self.erase(&layout::tombstone_signature(cluster, id)).await?;
-            self.erase(&layout::tombstone(cluster, id)).await?;
+            self.create_object(&layout::manifest(cluster, id), &bytes).await?;
+            self.try_delete_object(&layout::tombstone_signature(cluster, id)).await?;
+            self.try_delete_object(&layout::tombstone(cluster, id)).await?;
             return Ok(PruneOutcome::Held);
         }
 
-        self.erase(&layout::signature(cluster, id)).await?;
+        self.try_delete_object(&layout::signature(cluster, id)).await?;
         if hold.is_some() {
-            self.erase(&layout::hold(cluster, id)).await?;
+            self.try_delete_object(&layout::hold(cluster, id)).await?;
         }
         Ok(PruneOutcome::Deleted)
     }
@@ -93,7 +95,7 @@ impl Repository {
         manifest: Bytes,
     ) -> Result<bool> {
         let key = layout::signature(cluster, id);
-        let read = self.read_small(&key, MAX_MINISIGN_FILE_BYTES).await;
+        let read = self.read_small_object(&key, MAX_MINISIGN_FILE_BYTES).await;
         let signature = match read {
             Ok(signature) => Some(signature),
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => None,
@@ -105,19 +107,21 @@ impl Repository {
         // Write the manifest last. Its modification time marks the deletion, and a signature alone
         // has no effect.
         if let Some(signature) = signature
-            && !self.try_overwrite(&layout::tombstone_signature(cluster, id), signature).await?
+            && !self
+                .try_overwrite_object(&layout::tombstone_signature(cluster, id), signature)
+                .await?
         {
             return Ok(false);
         }
-        self.try_overwrite(&layout::tombstone(cluster, id), manifest).await
+        self.try_overwrite_object(&layout::tombstone(cluster, id), manifest).await
     }
 
     /// Overwrites an object, which also updates its modification time. Returns `false` if the
     /// storage backend refuses the write.
-    async fn try_overwrite(&self, key: &Path, bytes: Bytes) -> Result<bool> {
-        match self.put(key, &bytes).await {
+    async fn try_overwrite_object(&self, key: &Path, bytes: Bytes) -> Result<bool> {
+        match self.put_object(key, &bytes).await {
             Ok(_) => Ok(true),
-            Err(error) if is_refusal(&error) => Ok(false),
+            Err(error) if is_refused_by_backend(&error) => Ok(false),
             Err(error) => Err(error),
         }
     }
@@ -126,13 +130,13 @@ impl Repository {
     ///
     /// # Errors
     /// Returns [`Error::Store`] if the storage backend fails. A refused delete is not an error.
-    pub(super) async fn erase(&self, key: &Path) -> Result<PruneOutcome> {
-        classify_object_deletion(self.delete(key).await)
+    pub(super) async fn try_delete_object(&self, key: &Path) -> Result<PruneOutcome> {
+        classify_object_deletion(self.delete_object(key).await)
     }
 
     /// Deletes one object, and verifies that it is gone. The outcome is [`PruneOutcome::Withheld`]
     /// if the object still exists although the storage backend reported success.
-    pub(super) async fn erase_and_verify(&self, key: &Path) -> Result<PruneOutcome> {
+    pub(super) async fn delete_and_verify_gone(&self, key: &Path) -> Result<PruneOutcome> {
         classify_object_deletion(self.delete_and_verify(key).await)
     }
 }
@@ -152,7 +156,7 @@ pub(super) fn classify_deletion(erased: Result<()>) -> Result<PruneOutcome> {
     match erased {
         Ok(()) => Ok(PruneOutcome::Deleted),
         Err(error) if error.store_fault() == Some(StoreFault::Missing) => Ok(PruneOutcome::Gone),
-        Err(error) if is_refusal(&error) => {
+        Err(error) if is_refused_by_backend(&error) => {
             tracing::debug!(%error, "withheld");
             Ok(PruneOutcome::Withheld)
         }
@@ -163,7 +167,7 @@ pub(super) fn classify_deletion(erased: Result<()>) -> Result<PruneOutcome> {
 /// Returns `true` if the storage backend refused to change an object. The cause may be a missing
 /// permission, an object lock, a policy (which some backends report as a conflict), or an
 /// acknowledged request that had no effect.
-fn is_refusal(error: &Error) -> bool {
+fn is_refused_by_backend(error: &Error) -> bool {
     let withheld = |fault: StoreFault| fault.is_protected() || fault == StoreFault::NotAsWritten;
     error.store_fault().is_some_and(withheld)
 }
@@ -172,18 +176,18 @@ fn is_refusal(error: &Error) -> bool {
 
 /// The number of small deletion log pages that triggers a merge. Hourly pruning would otherwise
 /// leave thousands of pages a year, all of which are read whenever a manifest is missing.
-const MIN_PAGES_TO_MERGE: usize = 32;
+const MIN_LOG_PAGES_TO_MERGE: usize = 32;
 
 /// The time for which a repository that receives copies keeps its deletion log entries. After that,
 /// a snapshot that the source still has may be copied and pruned once more.
-const REPLICA_LOG_RETENTION: Duration = Duration::days(90);
+const REPLICA_DELETION_LOG_RETENTION: Duration = Duration::days(90);
 
 /// The time for which the deletion log keeps the entry for a fully pruned timeline. Hosts keep a
 /// timeline in their local state for as long as they retain changes.
-const TIMELINE_LOG_RETENTION: Duration = Duration::days(90);
+const TIMELINE_DELETION_LOG_RETENTION: Duration = Duration::days(90);
 
 /// The number of entries at which a deletion log page is too large to be worth merging.
-const LARGE_PAGE_ENTRIES: usize = MAX_ENTRIES / 2;
+const LARGE_LOG_PAGE_ENTRIES: usize = MAX_ENTRIES / 2;
 
 impl Repository {
     /// Deletes the deletion log pages that are no longer needed, and merges small pages.
@@ -191,7 +195,7 @@ impl Repository {
     /// Only pages older than the grace period are considered, so that a concurrent prune keeps its
     /// own pages. A deleted snapshot for which `has_tombstone` returns `true` can be restored and
     /// become the oldest snapshot again, so the chain must stay verifiable from that snapshot on.
-    pub(super) async fn sweep_ledger(
+    pub(super) async fn compact_deletion_log(
         &self,
         cluster: &ClusterName,
         inventory: &Inventory,
@@ -205,7 +209,7 @@ impl Repository {
         }
 
         let objects = &inventory.objects;
-        let grace = options.grace();
+        let grace = options.grace_period();
         // An imported snapshot is not part of the chain, and may be dated long before it.
         let is_in_chain = |id: &&SnapshotId| {
             inventory.entries.get(id).is_none_or(|entry| entry.kind == ImageKind::Full)
@@ -215,42 +219,45 @@ impl Repository {
         let oldest = existing.chain(recoverable).map(SnapshotId::time).min();
 
         let ledger = self.ledger(cluster).await?;
-        let mut needed = ledger.needed_entries(inventory, oldest);
+        let mut needed = ledger.entries_needed_by_chain(inventory, oldest);
         if objects.has_copies {
-            needed.extend(ledger.deleted_since(grace.now - REPLICA_LOG_RETENTION));
+            needed
+                .extend(ledger.manifests_deleted_since(grace.now - REPLICA_DELETION_LOG_RETENTION));
         }
 
-        let mut changes = ledger.changes.clone();
+        let mut changes = ledger.pruned_changes.clone();
         if !changes.is_empty() {
             // A host that saw a fully pruned timeline needs its entry to rule out data loss.
             let is_recent = |history: &HistoryId| {
                 let noted_at = ledger.changes_of(*history).map(|changes| changes.noted_at);
-                noted_at >= Some(grace.now - TIMELINE_LOG_RETENTION)
+                noted_at >= Some(grace.now - TIMELINE_DELETION_LOG_RETENTION)
             };
-            let logged = ledger.pages.iter().flat_map(|page| &page.changes);
+            let logged = ledger.pages.iter().flat_map(|page| &page.pruned_changes);
             let mut histories = self.histories(cluster).await?;
             histories.extend(logged.map(|(history, _)| *history).filter(is_recent));
-            changes.retain(&histories);
+            changes.retain_timelines(&histories);
         }
 
         let old_pages =
-            ledger.pages.iter().filter(|page| grace.passed(objects, page.stored.modified));
-        let (needed_pages, obsolete_pages): (Vec<&PageSummary>, Vec<&PageSummary>) =
-            old_pages.partition(|page| page.has_needed_entries(&needed, &changes));
-        self.erase_all(cluster, pages_to_sweep_items(&obsolete_pages), options, swept).await?;
+            ledger.pages.iter().filter(|page| grace.passed(objects, page.object.modified));
+        let (needed_pages, obsolete_pages): (
+            Vec<&DeletionLogPageSummary>,
+            Vec<&DeletionLogPageSummary>,
+        ) = old_pages.partition(|page| page.has_needed_entries(&needed, &changes));
+        self.delete_garbage(cluster, log_pages_to_garbage(&obsolete_pages), options, swept).await?;
 
         let signatures = ledger.orphaned_signatures.iter();
         let signatures = signatures.filter(|(_, stored)| grace.passed(objects, stored.modified));
-        let signatures = signatures.map(|(key, stored)| ledger_sweep_item(key.clone(), *stored));
-        self.erase_all(cluster, signatures.collect(), options, swept).await?;
+        let signatures = signatures.map(|(key, stored)| deletion_log_garbage(key.clone(), *stored));
+        self.delete_garbage(cluster, signatures.collect(), options, swept).await?;
 
         let mut small_pages = needed_pages;
-        small_pages.retain(|page| page.digests.len() < LARGE_PAGE_ENTRIES);
+        small_pages.retain(|page| page.manifest_checksums.len() < LARGE_LOG_PAGE_ENTRIES);
         // Without a signing key, merging would turn signed entries into unsigned ones.
         let loses_signatures =
             self.signer.is_none() && small_pages.iter().any(|page| page.signature.is_some());
         // If the backend refuses deletes, merging would only add more pages.
-        if small_pages.len() < MIN_PAGES_TO_MERGE
+        if small_pages.len() < MIN_LOG_PAGES_TO_MERGE
             || options.dry_run
             || swept.withheld > 0
             || loses_signatures
@@ -258,7 +265,7 @@ impl Repository {
             return Ok(());
         }
 
-        let entries = self.read_needed_entries(cluster, &small_pages, &needed).await?;
+        let entries = self.read_needed_log_entries(cluster, &small_pages, &needed).await?;
         let changes = changes.into_vec();
         // The entries for pruned changes are short, so they all go on the first page.
         let first_page =
@@ -266,7 +273,7 @@ impl Repository {
         let other_pages = entries.chunks(MAX_ENTRIES).skip(1).map(|chunk| (chunk, &[][..]));
         let mut written = BTreeSet::new();
         for page in iter::once(first_page).chain(other_pages) {
-            let Some(key) = self.write_ledger_page(cluster, page, grace.now).await? else {
+            let Some(key) = self.write_deletion_log_page(cluster, page, grace.now).await? else {
                 return Ok(());
             };
             written.insert(key);
@@ -275,21 +282,23 @@ impl Repository {
         // A merged page has the key of an old page if both have the same contents and timestamp.
         small_pages.retain(|page| !written.contains(&page.key));
         // An interruption before this step only leaves duplicate entries in the log.
-        self.erase_all(cluster, pages_to_sweep_items(&small_pages), options, swept).await.map(drop)
+        self.delete_garbage(cluster, log_pages_to_garbage(&small_pages), options, swept)
+            .await
+            .map(drop)
     }
 
     /// Reads `pages`, and returns their `needed` entries without duplicates, oldest snapshot first.
-    async fn read_needed_entries(
+    async fn read_needed_log_entries(
         &self,
         cluster: &ClusterName,
-        pages: &[&PageSummary],
+        pages: &[&DeletionLogPageSummary],
         needed: &BTreeSet<Sha256Digest>,
     ) -> Result<Vec<LedgerEntry>> {
         let mut entries = BTreeMap::new();
         for page in pages {
             // A page that has disappeared was merged into another page by a concurrent process.
-            let read = self.read_ledger_page(cluster, &page.key).await?;
-            let PageRead::Usable(page) = read else { continue };
+            let read = self.read_deletion_log_page(cluster, &page.key).await?;
+            let DeletionLogPageRead::Usable(page) = read else { continue };
             for entry in page.snapshots {
                 if needed.contains(&entry.manifest_sha256) {
                     let key = (entry.id, entry.manifest_sha256);
@@ -305,17 +314,17 @@ impl Repository {
 }
 
 /// Returns the items that delete `pages` and their signatures.
-fn pages_to_sweep_items(pages: &[&PageSummary]) -> Vec<SweepItem> {
+fn log_pages_to_garbage(pages: &[&DeletionLogPageSummary]) -> Vec<GarbageObject> {
     let mut items = Vec::new();
     for page in pages {
-        items.push(ledger_sweep_item(page.key.clone(), page.stored));
+        items.push(deletion_log_garbage(page.key.clone(), page.object));
         if let Some(signature) = page.signature {
-            items.push(ledger_sweep_item(layout::signature_of(&page.key), signature));
+            items.push(deletion_log_garbage(layout::signature_of(&page.key), signature));
         }
     }
     items
 }
 
-const fn ledger_sweep_item(key: Path, stored: StoredObject) -> SweepItem {
-    SweepItem { key, kind: SweptKind::Ledger, size: stored.size }
+const fn deletion_log_garbage(key: Path, stored: StoredObject) -> GarbageObject {
+    GarbageObject { key, kind: SweptKind::Ledger, size: stored.size }
 }

@@ -9,10 +9,10 @@ use zip::{CompressionMethod, ZipArchive};
 
 use super::BoxReader;
 use super::layer::OutputBudget;
-use super::sparse::SparseMap;
+use super::sparse::SparseFileMap;
 
 /// The maximum number of archive entries that are examined. A data directory has a few dozen files.
-pub(super) const MAX_ENTRIES: usize = 10_000;
+pub(super) const MAX_ARCHIVE_ENTRIES: usize = 10_000;
 
 /// The maximum number of compressed bytes that are read to obtain the first bytes of a zip entry.
 const MAX_DEFLATE_HEAD_BYTES: u64 = 4 << 10;
@@ -28,9 +28,9 @@ pub(super) struct ArchiveEntry {
     /// The size of the extracted file in bytes.
     pub(super) size: u64,
     /// For a zip entry, its CRC-32 and whether it is deflated.
-    pub(super) zip: Option<(u32, bool)>,
+    pub(super) zip_crc_and_is_deflated: Option<(u32, bool)>,
     /// For a sparse file in a tar, the extents that contain data.
-    pub(super) sparse: Option<SparseMap>,
+    pub(super) sparse_map: Option<SparseFileMap>,
     /// Whether the entry starts like a bbolt database.
     pub(super) is_database: bool,
 }
@@ -52,7 +52,7 @@ pub(super) fn list_zip_entries(file: &File) -> Result<Vec<ArchiveEntry>, ZipErro
     let mut files = Vec::new();
     let mut has_unsupported_entry = false;
 
-    for index in 0..archive.len().min(MAX_ENTRIES) {
+    for index in 0..archive.len().min(MAX_ARCHIVE_ENTRIES) {
         let entry = archive.by_index_raw(index)?;
         if !entry.is_file() {
             continue;
@@ -75,8 +75,8 @@ pub(super) fn list_zip_entries(file: &File) -> Result<Vec<ArchiveEntry>, ZipErro
             offset,
             stored_size: entry.compressed_size(),
             size: entry.size(),
-            zip: Some((entry.crc32(), deflated)),
-            sparse: None,
+            zip_crc_and_is_deflated: Some((entry.crc32(), deflated)),
+            sparse_map: None,
             is_database: false,
         };
         // Read errors are ignored here. A corrupt entry is reported later if it is chosen.
@@ -109,12 +109,12 @@ pub(super) enum EntrySelectionError {
 }
 
 /// The suffixes of metadata files that backup tools archive alongside a snapshot.
-const COMPANION_SUFFIXES: [&str; 10] =
+const METADATA_FILE_SUFFIXES: [&str; 10] =
     [".json", ".log", ".md", ".md5", ".rkestate", ".sha256", ".sha256sum", ".txt", ".yaml", ".yml"];
 
 /// Selects the entry that contains the snapshot. The first rule that matches any entry must match
 /// exactly one.
-pub(super) fn choose_entry(
+pub(super) fn choose_snapshot_entry(
     mut files: Vec<ArchiveEntry>,
 ) -> Result<ArchiveEntry, EntrySelectionError> {
     let rules: [fn(&ArchiveEntry) -> bool; 6] = [
@@ -125,9 +125,9 @@ pub(super) fn choose_entry(
         |file| file.is_database || has_snapshot_suffix(&file.name),
         |file| {
             base_name(&file.name).to_ascii_lowercase().starts_with("snapshot")
-                && !is_companion(file)
+                && !is_metadata_file(file)
         },
-        |file| !is_companion(file),
+        |file| !is_metadata_file(file),
         |_| true,
     ];
     // macOS stores the attributes of `x` in an entry `._x`.
@@ -153,8 +153,8 @@ fn base_name(name: &str) -> &str {
     name.rsplit('/').next().unwrap_or(name)
 }
 
-fn is_companion(file: &ArchiveEntry) -> bool {
-    COMPANION_SUFFIXES.iter().any(|suffix| file.name.ends_with(suffix))
+fn is_metadata_file(file: &ArchiveEntry) -> bool {
+    METADATA_FILE_SUFFIXES.iter().any(|suffix| file.name.ends_with(suffix))
 }
 
 fn has_snapshot_suffix(name: &str) -> bool {
@@ -173,7 +173,7 @@ fn truncate_name(name: &str) -> String {
 
 impl ArchiveEntry {
     /// Returns a reader for this entry, given the decompressed tar from its start.
-    pub(super) fn open_tar(
+    pub(super) fn open_in_tar(
         self,
         mut stream: BoxReader,
         budget: &OutputBudget,
@@ -183,42 +183,42 @@ impl ArchiveEntry {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
 
-        let stored = ExactReader {
+        let stored = VerifyingEntryReader {
             inner: stream.take(self.stored_size),
             bytes_left: self.stored_size,
             crc: None,
         };
-        Ok(match self.sparse {
+        Ok(match self.sparse_map {
             // Holes take no space in the archive, so a tiny one can declare exabytes of them.
-            Some(map) => Box::new(budget.limit(map.expand(stored))),
+            Some(map) => Box::new(budget.limit_reader(map.fill_holes(stored))),
             None => Box::new(stored),
         })
     }
 
     /// Returns a reader for this entry of the zip `file`, which verifies the size and the CRC-32.
-    pub(super) fn open_zip(self, mut file: File) -> io::Result<BoxReader> {
+    pub(super) fn open_in_zip(self, mut file: File) -> io::Result<BoxReader> {
         file.seek(SeekFrom::Start(self.offset))?;
         let packed = BufReader::new(file.take(self.stored_size));
-        let (crc, deflated) = self.zip.unwrap_or_default();
+        let (crc, deflated) = self.zip_crc_and_is_deflated.unwrap_or_default();
         let unpacked: BoxReader =
             if deflated { Box::new(DeflateDecoder::new(packed)) } else { Box::new(packed) };
 
         let crc = Some((flate2::Crc::new(), crc));
         // Allow one extra byte, so that an entry that is too long is detected.
         let inner = unpacked.take(self.size.saturating_add(1));
-        Ok(Box::new(ExactReader { inner, bytes_left: self.size, crc }))
+        Ok(Box::new(VerifyingEntryReader { inner, bytes_left: self.size, crc }))
     }
 }
 
 /// A reader that fails unless an entry has exactly its declared size and, for a zip, its CRC-32.
-struct ExactReader {
+struct VerifyingEntryReader {
     inner: io::Take<BoxReader>,
     bytes_left: u64,
     /// The running CRC-32 and its expected value.
     crc: Option<(flate2::Crc, u32)>,
 }
 
-impl Read for ExactReader {
+impl Read for VerifyingEntryReader {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let invalid = |text| Err(io::Error::new(io::ErrorKind::InvalidData, text));
         let count = self.inner.read(buf)?;

@@ -16,12 +16,12 @@ use object_store::ObjectStoreExt as _;
 use object_store::path::Path as Key;
 use tokio::runtime::Handle;
 
-use super::peek::{Content, Head, MAX_HEAD_BYTES};
+use super::peek::{Content, Head, MAX_PEEK_BYTES};
 use crate::error::{Error, Result, StoreFault};
 use crate::store::fetch::RangeReader;
 use crate::store::location::{Location, StoreKind, StoreOptions};
 use crate::store::retry::{RetryPolicy, with_retries, with_timeout};
-use crate::store::upload::RangeSize;
+use crate::store::upload::RangeRequestSize;
 use crate::store::{self, Store, objects};
 
 /// The maximum number of objects that a listing examines.
@@ -29,16 +29,16 @@ const MAX_LISTED_OBJECTS: u64 = 4_000_000;
 /// The maximum number of files with snapshot-like names in a listing. The newest are kept.
 const MAX_SNAPSHOT_NAMED_FILES: usize = 200_000;
 /// The maximum number of files with other names in a listing. The newest are kept.
-const MAX_OTHER_FILES: usize = 1_000;
+const MAX_OTHER_NAMED_FILES: usize = 1_000;
 /// The maximum number of files in a listing that are too small to be snapshots, but may be failed
 /// backups. The newest are kept.
-const MAX_TINY_FILES: usize = 10_000;
+const MAX_UNDERSIZED_FILES: usize = 10_000;
 /// The smallest possible size of a snapshot in any compression format.
 const MIN_SNAPSHOT_BYTES: u64 = 200;
 /// The maximum depth to which local directories are searched.
 const MAX_DIRECTORY_DEPTH: usize = 32;
 /// The number of bytes that are read first to detect a file's format.
-const SHORT_HEAD_BYTES: u64 = 2 << 10;
+const INITIAL_PEEK_BYTES: u64 = 2 << 10;
 
 /// An open directory or bucket prefix that contains external snapshots.
 #[derive(Debug, Clone)]
@@ -46,7 +46,7 @@ pub struct Folder {
     store: Store,
     location: Location,
     retry_policy: RetryPolicy,
-    skipped_keys: Arc<AtomicU64>,
+    skipped_object_count: Arc<AtomicU64>,
 }
 
 /// A file in a [`FolderListing`]. Files are ordered by modification time first.
@@ -71,9 +71,9 @@ pub struct FolderListing {
     pub inaccessible: u64,
     /// The number of objects that were omitted because a limit was exceeded.
     pub left_out: u64,
-    snapshot_named: BinaryHeap<Reverse<ListedFile>>,
-    other: BinaryHeap<Reverse<ListedFile>>,
-    tiny: BinaryHeap<Reverse<ListedFile>>,
+    snapshot_named_files: BinaryHeap<Reverse<ListedFile>>,
+    other_named_files: BinaryHeap<Reverse<ListedFile>>,
+    undersized_files: BinaryHeap<Reverse<ListedFile>>,
 }
 
 impl FolderListing {
@@ -85,33 +85,36 @@ impl FolderListing {
 
     /// Returns the files that may be snapshots, in no particular order.
     pub fn into_files(self) -> impl Iterator<Item = ListedFile> {
-        self.snapshot_named.into_iter().chain(self.other).map(|Reverse(file)| file)
+        self.snapshot_named_files
+            .into_iter()
+            .chain(self.other_named_files)
+            .map(|Reverse(file)| file)
     }
 
     /// Removes and returns the other files: those that are too small to be snapshots and are not
     /// named like one. A failed backup may be among them.
     pub fn take_tiny_files(&mut self) -> Vec<ListedFile> {
-        self.tiny.drain().map(|Reverse(file)| file).collect()
+        self.undersized_files.drain().map(|Reverse(file)| file).collect()
     }
 
     /// Adds `file` to the listing. Each category has its own limit, so that other files cannot
     /// displace snapshots.
-    fn add(&mut self, file: ListedFile, is_snapshot_name: fn(&str) -> bool) {
+    fn add_file(&mut self, file: ListedFile, is_snapshot_name: fn(&str) -> bool) {
         self.objects += 1;
 
         // A failed download may be tiny, and have nothing but a compression suffix to identify it.
         let is_compressed =
             [".zip", ".gz", ".zst"].iter().any(|suffix| file.name.ends_with(suffix));
         let (heap, max_files) = if is_snapshot_name(&file.name) {
-            (&mut self.snapshot_named, MAX_SNAPSHOT_NAMED_FILES)
+            (&mut self.snapshot_named_files, MAX_SNAPSHOT_NAMED_FILES)
         } else if file.size < MIN_SNAPSHOT_BYTES && !is_compressed {
-            self.tiny.push(Reverse(file));
-            if self.tiny.len() > MAX_TINY_FILES {
-                self.tiny.pop();
+            self.undersized_files.push(Reverse(file));
+            if self.undersized_files.len() > MAX_UNDERSIZED_FILES {
+                self.undersized_files.pop();
             }
             return;
         } else {
-            (&mut self.other, MAX_OTHER_FILES)
+            (&mut self.other_named_files, MAX_OTHER_NAMED_FILES)
         };
 
         heap.push(Reverse(file));
@@ -147,9 +150,9 @@ impl FolderListing {
                 let name = name.to_string_lossy().into_owned();
                 let modified = modification_time(&metadata);
                 let file = ListedFile { modified, name, size: metadata.len(), path: Some(path) };
-                self.add(file, is_snapshot_name);
+                self.add_file(file, is_snapshot_name);
             } else {
-                self.inaccessible += u64::from(may_hide_files(root, &path));
+                self.inaccessible += u64::from(link_may_hide_files(root, &path));
             }
         }
         Ok(())
@@ -158,7 +161,7 @@ impl FolderListing {
 
 /// Returns `true` if `path` is a broken link, or a link to a directory outside `root` that the
 /// listing does not otherwise reach.
-fn may_hide_files(root: &Path, path: &Path) -> bool {
+fn link_may_hide_files(root: &Path, path: &Path) -> bool {
     match (path.canonicalize(), root.canonicalize()) {
         (Ok(target), Ok(root)) => target.is_dir() && !target.starts_with(root),
         // A file that was deleted during the listing is not a link.
@@ -179,7 +182,7 @@ impl Folder {
         let store = store::open_store(location, &options, false).await?.store;
         let location = location.clone();
         let retry_policy = store::retry_policy(&options);
-        Ok(Self { store, location, retry_policy, skipped_keys })
+        Ok(Self { store, location, retry_policy, skipped_object_count: skipped_keys })
     }
 
     /// Returns the location of the directory or bucket.
@@ -213,7 +216,7 @@ impl Folder {
     async fn list_bucket(&self, is_snapshot_name: fn(&str) -> bool) -> Result<FolderListing> {
         let root = Key::default();
         let mut listing = FolderListing::default();
-        self.skipped_keys.store(0, Ordering::Relaxed);
+        self.skipped_object_count.store(0, Ordering::Relaxed);
 
         let mut entries = objects::list_prefix(self.store.as_ref(), &root, &self.retry_policy);
         while !listing.is_cut_short()
@@ -222,11 +225,13 @@ impl Folder {
             let entry = entry?;
             let modified = entry.last_modified;
             let name = entry.location.into();
-            listing
-                .add(ListedFile { modified, name, size: entry.size, path: None }, is_snapshot_name);
+            listing.add_file(
+                ListedFile { modified, name, size: entry.size, path: None },
+                is_snapshot_name,
+            );
         }
 
-        listing.inaccessible = self.skipped_keys.load(Ordering::Relaxed);
+        listing.inaccessible = self.skipped_object_count.load(Ordering::Relaxed);
         Ok(listing)
     }
 
@@ -235,9 +240,9 @@ impl Folder {
     /// # Errors
     /// Returns [`Error::Store`] or [`Error::File`] if the file cannot be read.
     pub async fn head(&self, file: &ListedFile) -> Result<Head> {
-        let head = Head::from_first_bytes(&self.read_first_bytes(file, SHORT_HEAD_BYTES).await?);
+        let head = Head::from_first_bytes(&self.read_first_bytes(file, INITIAL_PEEK_BYTES).await?);
         if head.content == Content::Unknown && head.layers.last() == Some(&"zst") {
-            Ok(Head::from_first_bytes(&self.read_first_bytes(file, MAX_HEAD_BYTES).await?))
+            Ok(Head::from_first_bytes(&self.read_first_bytes(file, MAX_PEEK_BYTES).await?))
         } else {
             Ok(head)
         }
@@ -270,7 +275,7 @@ impl Folder {
     /// [`Error::SizeMismatch`] if the object has changed since it was listed.
     pub async fn download(&self, file: &ListedFile) -> Result<BoxStream<'static, Result<Bytes>>> {
         let store = Arc::clone(&self.store);
-        let range_size = RangeSize::for_location(&self.location);
+        let range_size = RangeRequestSize::for_location(&self.location);
         let object = RangeReader::open(
             store,
             object_key(file)?,
@@ -325,7 +330,8 @@ impl Folder {
 }
 
 fn object_key(file: &ListedFile) -> Result<Key> {
-    Key::parse(&file.name).map_err(|error| Error::store("read", &file.name, error.into()))
+    Key::parse(&file.name)
+        .map_err(|error| Error::from_store_error("read", &file.name, error.into()))
 }
 
 /// Returns a file's modification time. chrono's own conversion is avoided, because it panics on
@@ -347,7 +353,7 @@ mod tests {
             let name = if second == 0 { "a.db" } else { "log" }.to_owned();
             let modified = DateTime::from_timestamp(second, 0).unwrap();
             let file = ListedFile { modified, name, size: 4096, path: None };
-            listing.add(file, |name| name == "a.db");
+            listing.add_file(file, |name| name == "a.db");
         }
 
         assert_eq!((listing.objects, listing.left_out), (100_000, 98_999));

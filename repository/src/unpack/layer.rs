@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The format of a stream, as detected from its first bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Layer {
+pub(super) enum LayerFormat {
     Gzip,
     Zlib,
     Zstd,
@@ -16,7 +16,7 @@ pub(super) enum Layer {
     /// A recognized format that etcdr cannot read.
     Unsupported(UnsupportedFormat),
     /// No known format, so the stream is the content itself.
-    None,
+    Plain,
 }
 
 /// A recognized file format that etcdr cannot read.
@@ -31,7 +31,7 @@ pub(super) enum UnsupportedFormat {
 
 impl UnsupportedFormat {
     /// Returns a message that explains why the file is rejected and what to do next.
-    pub(super) fn reason(self) -> String {
+    pub(super) fn rejection_message(self) -> String {
         match self {
             Self::Container(description, advice) => format!(
                 "the file is {description}, which etcdr cannot read; the file may still be \
@@ -49,23 +49,23 @@ impl UnsupportedFormat {
 /// The signatures are from RFC 1952, RFC 1950, RFC 8878 (including skippable frames),
 /// age-encryption.org/v1, APPNOTE 4.3.7 and POSIX ustar. A database cannot be mistaken for one of
 /// these, because it starts with eight zero bytes, the ID of its first page.
-pub(super) fn detect(head: &[u8]) -> Layer {
+pub(super) fn detect_format(head: &[u8]) -> LayerFormat {
     let is_skippable_frame = head.get(1..4) == Some(&[0x2a, 0x4d, 0x18])
         && head.first().is_some_and(|first| first & 0xf0 == 0x50);
     if head.starts_with(&[0x1f, 0x8b, 0x08]) {
-        Layer::Gzip
+        LayerFormat::Gzip
     } else if head.starts_with(&[0x28, 0xb5, 0x2f, 0xfd]) || is_skippable_frame {
-        Layer::Zstd
+        LayerFormat::Zstd
     } else if head.starts_with(b"age-encryption.org/") {
-        Layer::Age
+        LayerFormat::Age
     } else if head.starts_with(b"PK\x03\x04") || head.starts_with(b"PK\x05\x06") {
-        Layer::Zip
+        LayerFormat::Zip
     } else if head.get(257..262) == Some(b"ustar") {
-        Layer::Tar
+        LayerFormat::Tar
     } else if is_zlib(head) {
-        Layer::Zlib
+        LayerFormat::Zlib
     } else {
-        detect_unsupported(head).map_or(Layer::None, Layer::Unsupported)
+        detect_unsupported_format(head).map_or(LayerFormat::Plain, LayerFormat::Unsupported)
     }
 }
 
@@ -77,7 +77,7 @@ fn is_zlib(head: &[u8]) -> bool {
 }
 
 /// The unsupported formats that start with a fixed signature.
-const UNSUPPORTED_SIGNATURES: [(&[u8], UnsupportedFormat); 17] = [
+const UNSUPPORTED_MAGIC_NUMBERS: [(&[u8], UnsupportedFormat); 17] = [
     (b"\xfd7zXZ\0", UnsupportedFormat::Container("compressed with xz", "decompress it (`xz -d`)")),
     (b"\x5d\0\0", UnsupportedFormat::Container("compressed with lzma", "decompress it (`xz -d`)")),
     (b"LZIP", UnsupportedFormat::Container("compressed with lzip", "decompress it (`lzip -d`)")),
@@ -132,9 +132,9 @@ const UNSUPPORTED_SIGNATURES: [(&[u8], UnsupportedFormat); 17] = [
     ),
 ];
 
-fn detect_unsupported(head: &[u8]) -> Option<UnsupportedFormat> {
+fn detect_unsupported_format(head: &[u8]) -> Option<UnsupportedFormat> {
     if let Some((_, format)) =
-        UNSUPPORTED_SIGNATURES.iter().find(|(signature, _)| head.starts_with(signature))
+        UNSUPPORTED_MAGIC_NUMBERS.iter().find(|(signature, _)| head.starts_with(signature))
     {
         return Some(*format);
     }
@@ -182,7 +182,7 @@ fn detect_unsupported(head: &[u8]) -> Option<UnsupportedFormat> {
 
 /// The output that is allowed for a file of any size. A small database of mostly zeros needs this
 /// allowance.
-const BASE_BUDGET_BYTES: u64 = 512 << 20;
+const BASE_OUTPUT_BUDGET_BYTES: u64 = 512 << 20;
 
 /// The additional output that is allowed per byte of the file. This is about gzip's maximum ratio,
 /// and real databases reach about a hundredth of it.
@@ -195,30 +195,31 @@ pub(super) struct OutputBudget(Arc<AtomicU64>);
 impl OutputBudget {
     /// Returns the budget for one pass over a file of `file_size` bytes.
     pub(super) fn for_file_size(file_size: u64) -> Self {
-        let bytes = file_size.saturating_mul(MAX_EXPANSION_RATIO).saturating_add(BASE_BUDGET_BYTES);
+        let bytes =
+            file_size.saturating_mul(MAX_EXPANSION_RATIO).saturating_add(BASE_OUTPUT_BUDGET_BYTES);
         Self(Arc::new(AtomicU64::new(bytes)))
     }
 
     /// Wraps `layer`, so that its output is charged to this budget.
-    pub(super) fn limit<R: Read>(&self, layer: R) -> LimitedReader<R> {
-        LimitedReader { layer, budget: self.clone() }
+    pub(super) fn limit_reader<R: Read>(&self, layer: R) -> OutputLimitedReader<R> {
+        OutputLimitedReader { inner: layer, budget: self.clone() }
     }
 }
 
 /// A reader that fails when its [`OutputBudget`] is exhausted.
-pub(super) struct LimitedReader<R> {
-    layer: R,
+pub(super) struct OutputLimitedReader<R> {
+    inner: R,
     budget: OutputBudget,
 }
 
-impl<R: Read> Read for LimitedReader<R> {
+impl<R: Read> Read for OutputLimitedReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let count = self.layer.read(buf)?;
+        let count = self.inner.read(buf)?;
         let subtract = |bytes_left: u64| bytes_left.checked_sub(count as u64);
         let OutputBudget(bytes_left) = &self.budget;
         match bytes_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract) {
             Ok(_) => Ok(count),
-            Err(_) => Err(io::Error::new(io::ErrorKind::InvalidData, BudgetExceeded)),
+            Err(_) => Err(io::Error::new(io::ErrorKind::InvalidData, OutputBudgetExceeded)),
         }
     }
 }
@@ -230,4 +231,4 @@ impl<R: Read> Read for LimitedReader<R> {
      times the compressed size, plus 512 MiB); if you trust the file, decompress it manually and \
      use the result"
 )]
-pub(super) struct BudgetExceeded;
+pub(super) struct OutputBudgetExceeded;

@@ -6,12 +6,12 @@ use std::io::Read;
 use chrono::{DateTime, NaiveDate, NaiveDateTime, Utc};
 use flate2::read::{DeflateDecoder, GzDecoder, ZlibDecoder};
 
-use super::layer::{self, Layer, UnsupportedFormat};
-use super::{DETECTION_BYTES, MAX_LAYERS, MAX_ZSTD_WINDOW_LOG};
+use super::layer::{self, LayerFormat, UnsupportedFormat};
+use super::{FORMAT_DETECTION_BYTES, MAX_FORMAT_LAYERS, MAX_ZSTD_WINDOW_LOG};
 
 /// The maximum output that is read from each layer. It exceeds a zstd block, which can only be
 /// decompressed whole.
-pub(super) const MAX_HEAD_BYTES: u64 = 160 << 10;
+pub(super) const MAX_PEEK_BYTES: u64 = 160 << 10;
 
 /// The information that can be read from the first bytes of a file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -49,22 +49,27 @@ impl Head {
         let mut head = Self::default();
         let mut bytes = bytes.to_vec();
 
-        for _ in 0..MAX_LAYERS {
-            let (name, inner) = match layer::detect(&bytes) {
-                Layer::Gzip => ("gz", head.peek_gzip(&bytes)),
-                Layer::Zlib => ("zlib", read_beginning(ZlibDecoder::new(&bytes[..]))),
-                Layer::Zstd => ("zst", peek_zstd(&bytes).unwrap_or_default()),
-                Layer::Zip => ("zip", head.peek_zip(&bytes).unwrap_or_default()),
-                Layer::Tar => ("tar", head.peek_tar(&bytes).unwrap_or_default()),
-                Layer::Age => ("age", Vec::new()),
-                Layer::Unsupported(format @ UnsupportedFormat::Container(..)) => {
-                    return Self { content: Content::Unsupported(format.reason()), ..head };
+        for _ in 0..MAX_FORMAT_LAYERS {
+            let (name, inner) = match layer::detect_format(&bytes) {
+                LayerFormat::Gzip => ("gz", head.peek_gzip(&bytes)),
+                LayerFormat::Zlib => {
+                    ("zlib", read_first_decoded_bytes(ZlibDecoder::new(&bytes[..])))
                 }
-                Layer::Unsupported(format) => {
-                    return Self { content: Content::Other(format.reason()), ..head };
+                LayerFormat::Zstd => ("zst", peek_zstd(&bytes).unwrap_or_default()),
+                LayerFormat::Zip => ("zip", head.peek_zip(&bytes).unwrap_or_default()),
+                LayerFormat::Tar => ("tar", head.peek_tar(&bytes).unwrap_or_default()),
+                LayerFormat::Age => ("age", Vec::new()),
+                LayerFormat::Unsupported(format @ UnsupportedFormat::Container(..)) => {
+                    return Self {
+                        content: Content::Unsupported(format.rejection_message()),
+                        ..head
+                    };
                 }
-                Layer::None => {
-                    bytes.truncate(DETECTION_BYTES);
+                LayerFormat::Unsupported(format) => {
+                    return Self { content: Content::Other(format.rejection_message()), ..head };
+                }
+                LayerFormat::Plain => {
+                    bytes.truncate(FORMAT_DETECTION_BYTES);
                     return Self { content: Content::Bytes(bytes), ..head };
                 }
             };
@@ -81,8 +86,8 @@ impl Head {
     /// Records the time in a gzip header, and returns the first decompressed bytes.
     fn peek_gzip(&mut self, bytes: &[u8]) -> Vec<u8> {
         let decoder = GzDecoder::new(bytes);
-        self.record_time(decoder.header().map(|header| header.mtime().into()));
-        read_beginning(decoder)
+        self.record_modification_time(decoder.header().map(|header| header.mtime().into()));
+        read_first_decoded_bytes(decoder)
     }
 
     /// Records the name and time in a zip's first local header (APPNOTE 4.3.7), and returns the
@@ -93,15 +98,15 @@ impl Head {
         let (extra, packed) = rest.split_at_checked(u16_at(28)?.into())?;
 
         self.entry = Some(String::from_utf8_lossy(name).into_owned());
-        match extended_timestamp(extra) {
-            Some(seconds) => self.record_time(Some(seconds.into())),
+        match parse_zip_extended_timestamp(extra) {
+            Some(seconds) => self.record_modification_time(Some(seconds.into())),
             None => self.local_time = parse_dos_time(u16_at(12)?, u16_at(10)?),
         }
 
         match u16_at(8)? {
             _ if name.ends_with(b"/") => None,
             0 => Some(packed.to_vec()),
-            8 => Some(read_beginning(DeflateDecoder::new(packed))),
+            8 => Some(read_first_decoded_bytes(DeflateDecoder::new(packed))),
             _ => None,
         }
     }
@@ -110,7 +115,7 @@ impl Head {
     /// headers and the `./` entry of `tar -C DIR .`.
     fn peek_tar(&mut self, mut bytes: &[u8]) -> Option<Vec<u8>> {
         let (header, rest) = loop {
-            let (header, rest) = bytes.split_at_checked(DETECTION_BYTES)?;
+            let (header, rest) = bytes.split_at_checked(FORMAT_DETECTION_BYTES)?;
             let header = ::tar::Header::from_byte_slice(header);
             let kind = header.entry_type();
             let is_pax = kind.is_pax_local_extensions() || kind.is_pax_global_extensions();
@@ -118,20 +123,22 @@ impl Head {
                 break (header, rest);
             }
             let size = usize::try_from(header.entry_size().ok()?).ok()?;
-            bytes = rest.get(size.checked_next_multiple_of(DETECTION_BYTES)?..)?;
+            bytes = rest.get(size.checked_next_multiple_of(FORMAT_DETECTION_BYTES)?..)?;
         };
 
         self.entry = Some(String::from_utf8_lossy(&header.path_bytes()).into_owned());
         // Ignore a directory's time, which does not show when the database in it was written.
         (header.entry_type().is_file() || header.entry_type().is_gnu_sparse()).then(|| {
-            self.record_time(header.mtime().ok().and_then(|time| time.try_into().ok()));
+            self.record_modification_time(
+                header.mtime().ok().and_then(|time| time.try_into().ok()),
+            );
             rest.to_vec()
         })
     }
 
     /// Records a Unix timestamp, where 0 means none. It overrides the time of an outer layer,
     /// because inner layers were created first.
-    fn record_time(&mut self, seconds: Option<i64>) {
+    fn record_modification_time(&mut self, seconds: Option<i64>) {
         let seconds = seconds.filter(|seconds| *seconds > 0);
         self.time = seconds.and_then(|seconds| DateTime::from_timestamp(seconds, 0)).or(self.time);
     }
@@ -140,19 +147,19 @@ impl Head {
 fn peek_zstd(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut decoder = zstd::Decoder::new(bytes).ok()?;
     decoder.window_log_max(MAX_ZSTD_WINDOW_LOG).ok()?;
-    Some(read_beginning(decoder))
+    Some(read_first_decoded_bytes(decoder))
 }
 
-/// Reads up to [`MAX_HEAD_BYTES`] from `decoder`.
-fn read_beginning(decoder: impl Read) -> Vec<u8> {
+/// Reads up to [`MAX_PEEK_BYTES`] from `decoder`.
+fn read_first_decoded_bytes(decoder: impl Read) -> Vec<u8> {
     let mut bytes = Vec::new();
     // An error is expected, because the input is only the start of the file.
-    let _ = decoder.take(MAX_HEAD_BYTES).read_to_end(&mut bytes);
+    let _ = decoder.take(MAX_PEEK_BYTES).read_to_end(&mut bytes);
     bytes
 }
 
 /// Returns the Unix modification time from the zip extra field 0x5455, which Info-ZIP and Go write.
-fn extended_timestamp(mut extra: &[u8]) -> Option<u32> {
+fn parse_zip_extended_timestamp(mut extra: &[u8]) -> Option<u32> {
     loop {
         let (&[id_low, id_high, size_low, size_high], rest) = extra.split_first_chunk()?;
         let (data, rest) =

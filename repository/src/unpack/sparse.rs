@@ -5,12 +5,12 @@ use std::ops::Range;
 
 /// The extents of a sparse file that hold data: ascending, disjoint, and within the file.
 #[derive(Debug, Clone)]
-pub(super) struct SparseMap {
+pub(super) struct SparseFileMap {
     extents: Vec<Range<u64>>,
     size: u64,
 }
 
-impl SparseMap {
+impl SparseFileMap {
     /// Builds a map from alternating offsets and lengths, and validates it against the `stored`
     /// size and the real `size`.
     pub(super) fn new(numbers: Vec<u64>, stored: u64, size: u64) -> io::Result<Self> {
@@ -32,31 +32,39 @@ impl SparseMap {
     }
 
     /// Returns a reader for the whole file, given a reader for its stored extents.
-    pub(super) fn expand(mut self, stored: impl Read) -> impl Read {
+    pub(super) fn fill_holes(mut self, stored: impl Read) -> impl Read {
         self.extents.reverse();
-        SparseReader { stored, remaining: self.extents, position: 0, size: self.size }
+        SparseFileReader {
+            stored_data: stored,
+            remaining_extents: self.extents,
+            position: 0,
+            size: self.size,
+        }
     }
 }
 
 /// A reader that fills the holes between the stored extents with zeros.
-struct SparseReader<R> {
-    stored: R,
+struct SparseFileReader<R> {
+    stored_data: R,
     /// The extents that have not been fully read, in reverse order.
-    remaining: Vec<Range<u64>>,
+    remaining_extents: Vec<Range<u64>>,
     position: u64,
     size: u64,
 }
 
-impl<R: Read> Read for SparseReader<R> {
+impl<R: Read> Read for SparseFileReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        while self.remaining.last().is_some_and(|next| next.is_empty() || next.end <= self.position)
+        while self
+            .remaining_extents
+            .last()
+            .is_some_and(|next| next.is_empty() || next.end <= self.position)
         {
-            self.remaining.pop();
+            self.remaining_extents.pop();
         }
-        let next = self.remaining.last().cloned().unwrap_or(self.size..self.size);
+        let next = self.remaining_extents.last().cloned().unwrap_or(self.size..self.size);
 
         let count = if next.contains(&self.position) {
-            (&mut self.stored).take(next.end - self.position).read(buf)?
+            (&mut self.stored_data).take(next.end - self.position).read(buf)?
         } else {
             io::repeat(0).take(next.start.saturating_sub(self.position)).read(buf)?
         };

@@ -66,7 +66,7 @@ impl TestDir {
 fn unpack_file(path: &Path, identities: &Identities) -> Result<Vec<u8>> {
     let mut content = Vec::new();
     for chunk in open_with(path, identities)? {
-        let chunk = chunk.map_err(|error| InputFile { path, identities }.read_error(error))?;
+        let chunk = chunk.map_err(|error| FileToUnpack { path, identities }.read_error(error))?;
         content.extend_from_slice(&chunk);
     }
     Ok(content)
@@ -406,7 +406,7 @@ fn long_names_in_a_tar_are_read_within_a_limit() {
 fn too_many_layers_and_missing_file_are_errors() {
     let dir = TestDir::new();
     let mut file = b"x".to_vec();
-    for _ in 0..=MAX_LAYERS {
+    for _ in 0..=MAX_FORMAT_LAYERS {
         file = gzip(&file);
     }
     assert!(matches!(dir.unpack(&file), Err(Error::Archive { .. })));

@@ -14,7 +14,7 @@ use serde::Deserialize;
 use super::error_to_finding;
 use super::semantic::{self, DatabaseVerdict, Semantic};
 use super::structure::Structure;
-use crate::disk::local::{LocalFile, Lock};
+use crate::disk::local::{FileLock, LocalFile};
 use crate::error::{Error, Result};
 use crate::findings;
 use crate::format::bolt::Db;
@@ -23,7 +23,7 @@ use crate::format::snap::{self, SnapFacts};
 use crate::format::wal::{self, ENTRY_CONF_CHANGE, LogFacts};
 
 /// The WAL frame length at which etcd 3.4 and 3.5.0 to 3.5.4 fail instead of truncating the frame.
-const OLD_MAX_FRAME_BYTES: u64 = 10 << 20;
+const OLD_ETCD_MAX_WAL_FRAME_BYTES: u64 = 10 << 20;
 
 /// The result of checking a data directory.
 #[derive(Debug, Clone)]
@@ -92,7 +92,7 @@ fn check_data_dir(
 
     let mut changes = MembershipChanges::default();
     let log = wal::read_log(wal_dir.unwrap_or(&default_wal_dir), &mut |entry| {
-        changes.record(&entry);
+        changes.record_wal_entry(&entry);
         Ok(())
     })?;
 
@@ -106,17 +106,17 @@ fn check_data_dir(
     let member = MemberId(log.metadata.node_id);
     let consistent_index =
         structure.facts.as_ref().map(|facts| facts.raft_index.unwrap_or_default());
-    findings.extend(check_startup_conditions(&log, raft_snapshot.as_ref(), consistent_index));
+    findings.extend(check_etcd_can_start(&log, raft_snapshot.as_ref(), consistent_index));
 
     let mut cluster_version = None;
     if let Some(consistent_index) = consistent_index {
         let db = Db::open(LocalFile::open(&db_path)?)?;
-        if get_value(&db, buckets::MEMBERS, member.to_string().as_bytes())?.is_none() {
+        if get_bucket_value(&db, buckets::MEMBERS, member.to_string().as_bytes())?.is_none() {
             findings.push(unknown_member_finding(member));
         }
         if let Some(members) = read_members(&db)? {
             let log = (&log, &changes);
-            findings.extend(compare_members(
+            findings.extend(compare_members_with_wal(
                 raft_snapshot.as_ref(),
                 log,
                 consistent_index,
@@ -124,9 +124,10 @@ fn check_data_dir(
             ));
         }
 
-        let version = get_value(&db, buckets::CLUSTER, buckets::cluster::VERSION)?;
+        let version = get_bucket_value(&db, buckets::CLUSTER, buckets::cluster::VERSION)?;
         cluster_version = version.and_then(|text| std::str::from_utf8(&text).ok()?.parse().ok());
-        cluster_version = cluster_version.filter(|version| !is_placeholder_version(*version));
+        cluster_version =
+            cluster_version.filter(|version| !is_placeholder_cluster_version(*version));
     }
 
     let cluster = ClusterId(log.metadata.cluster_id);
@@ -147,7 +148,7 @@ pub fn is_in_use(data_dir: &Path) -> Result<bool> {
 /// # Errors
 /// Returns [`Error::Local`] if the file exists but cannot be opened.
 pub fn is_database_locked(database: &Path) -> Result<bool> {
-    Ok(database.is_file() && Lock::try_exclusive(database)?.is_none())
+    Ok(database.is_file() && FileLock::try_exclusive(database)?.is_none())
 }
 
 /// Builds the finding for a WAL whose member is not listed in the database.
@@ -161,7 +162,7 @@ pub(crate) fn unknown_member_finding(member: MemberId) -> Finding {
 
 /// Returns `true` for the placeholder cluster version 3.0, which etcd writes until it has received
 /// the versions of all members.
-const fn is_placeholder_version(version: EtcdVersion) -> bool {
+const fn is_placeholder_cluster_version(version: EtcdVersion) -> bool {
     version.major == 3 && version.minor == 0
 }
 
@@ -228,18 +229,18 @@ pub(crate) fn database_path(dir: &Path, snap: Option<&SnapFacts>) -> PathBuf {
 /// Returns the last raft index applied to a database, or 0 if none is stored.
 fn read_consistent_index(path: &Path) -> Result<u64> {
     let db = Db::open(LocalFile::open(path)?)?;
-    let index = get_value(&db, buckets::META, buckets::meta::CONSISTENT_INDEX)?;
+    let index = get_bucket_value(&db, buckets::META, buckets::meta::CONSISTENT_INDEX)?;
     Ok(index.and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes))
 }
 
-fn get_value(db: &Db<LocalFile>, bucket: &[u8], key: &[u8]) -> Result<Option<Vec<u8>>> {
+fn get_bucket_value(db: &Db<LocalFile>, bucket: &[u8], key: &[u8]) -> Result<Option<Vec<u8>>> {
     let Some(bucket) = db.bucket(bucket)? else { return Ok(None) };
     db.get(&bucket, key)
 }
 
 /// Checks that the WAL, raft snapshot and database are consistent enough for etcd to start.
 /// `consistent_index` is the database's last applied index, if it is readable.
-pub(crate) fn check_startup_conditions(
+pub(crate) fn check_etcd_can_start(
     log: &LogFacts,
     snap: Option<&SnapFacts>,
     consistent_index: Option<RaftIndex>,
@@ -255,7 +256,7 @@ pub(crate) fn check_startup_conditions(
         report(findings::WAL_TORN, "WAL", message);
     }
     if let Some(length) = log.overlong_frame {
-        let versions = if length >= OLD_MAX_FRAME_BYTES {
+        let versions = if length >= OLD_ETCD_MAX_WAL_FRAME_BYTES {
             "3.4 and 3.5.0 to 3.5.6"
         } else {
             "3.5.5 and 3.5.6"
@@ -325,11 +326,11 @@ pub(crate) fn check_startup_conditions(
 /// practice, a cluster has up to seven members and its WAL has a few hundred thousand entries.
 const MAX_MEMBERSHIP_ENTRIES: usize = 10_000;
 /// The maximum number of membership differences reported.
-const MAX_REPORTED_DIFFERENCES: usize = 20;
+const MAX_REPORTED_MEMBER_DIFFERENCES: usize = 20;
 
 /// The role of a member in its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Role {
+enum MemberRole {
     NotMember,
     Learner,
     Voter,
@@ -338,7 +339,7 @@ enum Role {
 /// A membership change, decoded from the type and context of a raft `ConfChange`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum MembershipChange {
-    Add(Role),
+    Add(MemberRole),
     Promote,
     Remove,
     Update,
@@ -358,34 +359,34 @@ impl MembershipChange {
             serde_json::from_slice(context).is_ok_and(|context: ConfChangeContext| context.promote);
         match change.r#type {
             0 if promote => Some(Self::Promote),
-            0 => Some(Self::Add(Role::Voter)),
+            0 => Some(Self::Add(MemberRole::Voter)),
             1 => Some(Self::Remove),
             2 => Some(Self::Update),
-            3 => Some(Self::Add(Role::Learner)),
+            3 => Some(Self::Add(MemberRole::Learner)),
             _ => None,
         }
     }
 
     /// Returns the roles that a member can have after this change, given its possible roles before.
-    fn apply(self, before: &BTreeSet<Role>) -> BTreeSet<Role> {
+    fn possible_roles_after(self, before: &BTreeSet<MemberRole>) -> BTreeSet<MemberRole> {
         let mut after = before.clone();
         match self {
-            Self::Remove => after = [Role::NotMember].into(),
+            Self::Remove => after = [MemberRole::NotMember].into(),
             // etcd rejects some additions, such as one with a duplicate URL, so the member may
             // still be absent.
-            Self::Add(role) if *before == [Role::NotMember].into() => {
+            Self::Add(role) if *before == [MemberRole::NotMember].into() => {
                 after.insert(role);
             }
             Self::Add(_) => {}
             Self::Promote => {
-                if after.remove(&Role::Learner) {
-                    after.insert(Role::Voter);
+                if after.remove(&MemberRole::Learner) {
+                    after.insert(MemberRole::Voter);
                 }
             }
             // Up to etcd 3.5.30, updating a learner's URLs made it a voter in both stores.
             Self::Update => {
-                if after.contains(&Role::Learner) {
-                    after.insert(Role::Voter);
+                if after.contains(&MemberRole::Learner) {
+                    after.insert(MemberRole::Voter);
                 }
             }
         }
@@ -396,40 +397,40 @@ impl MembershipChange {
 /// The membership changes in a WAL, by raft index.
 #[derive(Debug, Default)]
 pub(crate) struct MembershipChanges {
-    by_index: BTreeMap<u64, (MemberId, MembershipChange)>,
+    by_raft_index: BTreeMap<u64, (MemberId, MembershipChange)>,
     /// Whether the WAL has too many changes to track, in which case the comparison is skipped.
-    is_over_limit: bool,
+    has_too_many_to_track: bool,
 }
 
 impl MembershipChanges {
     /// Records the next WAL entry if it is a membership change.
-    pub(crate) fn record(&mut self, entry: &Entry) {
+    pub(crate) fn record_wal_entry(&mut self, entry: &Entry) {
         // An entry overwrites all earlier entries that have the same or a higher index.
-        while self.by_index.last_key_value().is_some_and(|(index, _)| *index >= entry.index) {
-            self.by_index.pop_last();
+        while self.by_raft_index.last_key_value().is_some_and(|(index, _)| *index >= entry.index) {
+            self.by_raft_index.pop_last();
         }
 
         if entry.r#type != ENTRY_CONF_CHANGE {
             return;
         }
-        self.is_over_limit |= self.by_index.len() >= MAX_MEMBERSHIP_ENTRIES;
+        self.has_too_many_to_track |= self.by_raft_index.len() >= MAX_MEMBERSHIP_ENTRIES;
 
         let conf_change = ConfChange::decode(entry.data.as_deref().unwrap_or_default()).ok();
         let change = conf_change.and_then(|conf_change| {
             Some((MemberId(conf_change.node_id), MembershipChange::from_conf_change(&conf_change)?))
         });
-        if let Some(change) = change.filter(|_| !self.is_over_limit) {
-            self.by_index.insert(entry.index, change);
+        if let Some(change) = change.filter(|_| !self.has_too_many_to_track) {
+            self.by_raft_index.insert(entry.index, change);
         }
     }
 }
 
 /// The members listed in a database, each with a flag that is `true` for a learner.
-pub(crate) type MemberList = BTreeMap<MemberId, bool>;
+pub(crate) type IsLearnerByMember = BTreeMap<MemberId, bool>;
 
 /// Reads the members listed in a database. Returns `None` if the bucket is missing, there are too
 /// many members, or a record is invalid.
-fn read_members<R: ReadAt>(db: &Db<R>) -> Result<Option<MemberList>> {
+fn read_members<R: ReadAt>(db: &Db<R>) -> Result<Option<IsLearnerByMember>> {
     #[derive(Deserialize)]
     struct MemberJson {
         #[serde(rename = "isLearner", default)]
@@ -437,7 +438,7 @@ fn read_members<R: ReadAt>(db: &Db<R>) -> Result<Option<MemberList>> {
     }
 
     let Some(bucket) = db.bucket(buckets::MEMBERS)? else { return Ok(None) };
-    let mut members = MemberList::new();
+    let mut members = IsLearnerByMember::new();
     let mut is_complete = true;
 
     db.scan(&bucket, &mut |key, value| {
@@ -460,28 +461,30 @@ fn read_members<R: ReadAt>(db: &Db<R>) -> Result<Option<MemberList>> {
 ///
 /// The database must reflect all changes up to `consistent_index`. It may or may not reflect later
 /// ones.
-pub(crate) fn compare_members(
+pub(crate) fn compare_members_with_wal(
     snap: Option<&SnapFacts>,
     (log, changes): (&LogFacts, &MembershipChanges),
     consistent_index: RaftIndex,
-    db_members: &MemberList,
+    db_members: &IsLearnerByMember,
 ) -> Vec<Finding> {
     let snap_index = snap.map_or(0, |snap| snap.metadata.index);
     // Without a raft snapshot, the initial members are added by the first WAL entries.
     let has_initial_members = snap.is_some() || log.entries.is_some_and(|(first, _)| first <= 1);
-    if changes.is_over_limit || !has_initial_members || consistent_index.0 < snap_index {
+    if changes.has_too_many_to_track || !has_initial_members || consistent_index.0 < snap_index {
         return Vec::new();
     }
 
-    let to_role = |learner: bool| if learner { Role::Learner } else { Role::Voter };
-    let not_member = BTreeSet::from([Role::NotMember]);
+    let to_role = |learner: bool| if learner { MemberRole::Learner } else { MemberRole::Voter };
+    let not_member = BTreeSet::from([MemberRole::NotMember]);
     let snap_members = snap.into_iter().flat_map(|snap| &snap.members);
-    let mut possible_roles: BTreeMap<MemberId, BTreeSet<Role>> =
+    let mut possible_roles: BTreeMap<MemberId, BTreeSet<MemberRole>> =
         snap_members.map(|(id, learner)| (*id, [to_role(*learner)].into())).collect();
 
-    for (change_index, (member, change)) in changes.by_index.range(snap_index.saturating_add(1)..) {
+    for (change_index, (member, change)) in
+        changes.by_raft_index.range(snap_index.saturating_add(1)..)
+    {
         let before = possible_roles.entry(*member).or_insert_with(|| not_member.clone());
-        let mut after = change.apply(before);
+        let mut after = change.possible_roles_after(before);
         if *change_index > consistent_index.0 {
             after.extend(before.iter());
         }
@@ -490,24 +493,28 @@ pub(crate) fn compare_members(
 
     let ids: BTreeSet<_> = possible_roles.keys().chain(db_members.keys()).collect();
     let differences = ids.into_iter().filter_map(|id| {
-        let actual = db_members.get(id).map_or(Role::NotMember, |learner| to_role(*learner));
+        let actual = db_members.get(id).map_or(MemberRole::NotMember, |learner| to_role(*learner));
         let expected = possible_roles.get(id).unwrap_or(&not_member);
-        (!expected.contains(&actual)).then(|| describe_difference(*id, actual, expected))
+        (!expected.contains(&actual)).then(|| describe_role_difference(*id, actual, expected))
     });
-    let reported = differences.take(MAX_REPORTED_DIFFERENCES);
+    let reported = differences.take(MAX_REPORTED_MEMBER_DIFFERENCES);
     reported.map(|message| findings::MEMBERS_DIFFER.at("bucket members", message)).collect()
 }
 
-fn describe_difference(id: MemberId, actual: Role, expected: &BTreeSet<Role>) -> String {
+fn describe_role_difference(
+    id: MemberId,
+    actual: MemberRole,
+    expected: &BTreeSet<MemberRole>,
+) -> String {
     match actual {
-        Role::NotMember => format!("member {id} is missing from the database"),
-        _ if !expected.contains(&Role::Learner) && !expected.contains(&Role::Voter) => {
+        MemberRole::NotMember => format!("member {id} is missing from the database"),
+        _ if !expected.contains(&MemberRole::Learner) && !expected.contains(&MemberRole::Voter) => {
             format!("member {id} was removed, but is still listed in the database")
         }
-        Role::Learner => {
+        MemberRole::Learner => {
             format!("member {id} is a voting member, but the database lists it as a learner")
         }
-        Role::Voter => {
+        MemberRole::Voter => {
             format!("member {id} is a learner, but the database lists it as a voting member")
         }
     }
@@ -567,7 +574,7 @@ mod tests {
             );
             let snap = selection.selected.as_ref().map(|(_, snap)| snap);
             // The WAL starts at the first entry, so no raft snapshot is required.
-            assert_eq!(check_startup_conditions(&log, snap, Some(RaftIndex(3))), [], "{name}");
+            assert_eq!(check_etcd_can_start(&log, snap, Some(RaftIndex(3))), [], "{name}");
         }
     }
 
@@ -581,7 +588,7 @@ mod tests {
         };
 
         let codes = |index| {
-            let problems = check_startup_conditions(&log, None, Some(RaftIndex(index)));
+            let problems = check_etcd_can_start(&log, None, Some(RaftIndex(index)));
             problems.into_iter().map(|finding| finding.code).collect::<Vec<_>>()
         };
 
@@ -628,11 +635,12 @@ mod tests {
     #[track_caller]
     fn assert_differences(log: &[Entry], index: u64, listed: &[(u64, bool)], expected: &[&str]) {
         let mut changes = MembershipChanges::default();
-        log.iter().for_each(|entry| changes.record(entry));
+        log.iter().for_each(|entry| changes.record_wal_entry(entry));
         let facts = LogFacts { entries: Some((1, 9)), ..LogFacts::default() };
 
         let listed = listed.iter().map(|(id, learner)| (MemberId(*id), *learner)).collect();
-        let differences = compare_members(None, (&facts, &changes), RaftIndex(index), &listed);
+        let differences =
+            compare_members_with_wal(None, (&facts, &changes), RaftIndex(index), &listed);
         let messages: Vec<_> = differences.into_iter().map(|finding| finding.message).collect();
         assert_eq!(messages, expected, "at {index}");
     }

@@ -10,7 +10,7 @@ use super::error_to_finding;
 use super::structure::{Outline, Structure, structure};
 use crate::error::{Error, Result};
 use crate::findings;
-use crate::stream::intake::{FileReceiver, Sink};
+use crate::stream::intake::{DatabaseFileReceiver, DatabaseSink};
 use crate::stream::{ExpectedChecksum, FileFormat};
 
 /// The size of each read when a file is read sequentially.
@@ -99,7 +99,7 @@ pub fn content(
     expected: Option<ExpectedChecksum>,
     progress: &dyn Progress,
 ) -> Result<Content> {
-    check_chunks(chunks, expected, &mut NullSink, progress)
+    check_content_chunks(chunks, expected, &mut NullSink, progress)
 }
 
 /// Like [`content`], but also builds the [`Outline`] that the `structure` level needs.
@@ -112,18 +112,18 @@ pub fn content_and_outline(
     progress: &dyn Progress,
 ) -> Result<(Content, Outline)> {
     let mut outline = Outline::default();
-    Ok((check_chunks(chunks, expected, &mut outline, progress)?, outline))
+    Ok((check_content_chunks(chunks, expected, &mut outline, progress)?, outline))
 }
 
 /// Verifies `chunks` at the `content` level while passing the database bytes to `sink`.
-pub(super) fn check_chunks(
+pub(super) fn check_content_chunks(
     chunks: impl Iterator<Item = io::Result<Bytes>>,
     expected: Option<ExpectedChecksum>,
-    sink: &mut dyn Sink,
+    sink: &mut dyn DatabaseSink,
     progress: &dyn Progress,
 ) -> Result<Content> {
     progress.begin("read", expected.map(|expected| expected.size));
-    let mut intake = FileReceiver::new(expected);
+    let mut intake = DatabaseFileReceiver::new(expected);
     let mut content = Content { size: 0, sha256: None, form: None, findings: Vec::new() };
 
     for chunk in chunks {
@@ -140,8 +140,8 @@ pub(super) fn check_chunks(
     match intake.finish(sink) {
         Ok(received) => {
             content.sha256 = Some(received.sha256);
-            content.form = Some(received.form());
-            if let Err(error) = received.check(expected, false) {
+            content.form = Some(received.file_format());
+            if let Err(error) = received.verify_checksums(expected, false) {
                 content.findings.push(error_to_finding(error)?);
             }
         }
@@ -158,7 +158,7 @@ pub(super) fn check_chunks(
 /// A sink that discards all bytes.
 struct NullSink;
 
-impl Sink for NullSink {
+impl DatabaseSink for NullSink {
     fn write(&mut self, _: &[u8]) -> Result<()> {
         Ok(())
     }

@@ -1,11 +1,11 @@
 //! Reports the contents of a database, a snapshot or a data directory, even if it is partly
 //! corrupt.
 //!
-//! The structural check reads every page of every tree once, in file order, and `Census` collects
-//! statistics from those pages. A large file is therefore read only once, and a corrupt file gets
-//! the same findings that `verify` reports. The memory needed is a few bits per page, a bounded
-//! table of keys and a bounded table of prefixes. If the key table overflows, the number of live
-//! keys is estimated from a sample.
+//! The structural check reads every page of every tree once, in file order, and `DatabaseStats`
+//! collects statistics from those pages. A large file is therefore read only once, and a corrupt
+//! file gets the same findings that `verify` reports. The memory needed is a few bits per page, a
+//! bounded table of keys and a bounded table of prefixes. If the key table overflows, the number of
+//! live keys is estimated from a sample.
 
 use std::cell::RefCell;
 use std::io;
@@ -20,19 +20,21 @@ use etcdr_schemas::report::inspect::{
 use etcdr_schemas::report::{Finding, Level, Severity, StopReason};
 use etcdr_schemas::{ClusterId, MemberId, NoProgress, Progress, RaftIndex, ReadAt, Term};
 
-use super::data_dir::{self, MembershipChanges, check_startup_conditions, unknown_member_finding};
+use super::data_dir::{self, MembershipChanges, check_etcd_can_start, unknown_member_finding};
 use super::error_to_finding;
 use super::file::file as check_file;
-use super::structure::{self, PageObserver, StrayPages, StructureCheck, check_with_observer};
-use super::v2_store::V2Writes;
+use super::structure::{
+    self, PageObserver, StructureCheckResult, UnreachablePages, check_with_observer,
+};
+use super::v2_store::V2StoreWrites;
 use crate::disk::local::LocalFile;
 use crate::error::{Error, Result};
 use crate::format::bolt::{Bucket, Db, Meta, meta};
 use crate::format::snap::SnapFacts;
 use crate::format::wal::{self, survey::Survey};
 use crate::{findings, stream};
-use census::Census;
-use keys::{LeafStats, LeafStatsVisitor, PrefixInterner};
+use census::DatabaseStats;
+use keys::{KeyPrefixInterner, LeafStats, LeafStatsVisitor};
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
@@ -42,7 +44,7 @@ mod census;
 pub(crate) mod keys;
 
 /// The number of threads that read pages.
-const WORKERS: usize = 2;
+const PAGE_READER_THREADS: usize = 2;
 /// The page size in bytes that is assumed if neither meta page has a plausible one.
 const DEFAULT_PAGE_SIZE: u32 = 4096;
 
@@ -133,14 +135,14 @@ pub fn database<R: ReadAt>(
 ) -> Result<InspectReport> {
     let source = BadSectorReader::new(source, is_damage);
     let mut report = empty_report(subject, form, source.size());
-    inspect_into(&source, &mut report, options, progress)?;
+    inspect_into_report(&source, &mut report, options, progress)?;
     report.findings.extend(source.findings());
     finalize_report(&mut report);
     Ok(report)
 }
 
 /// Fills in `report` with everything that can be read from the database.
-fn inspect_into<R: ReadAt>(
+fn inspect_into_report<R: ReadAt>(
     source: &R,
     report: &mut InspectReport,
     options: Options,
@@ -153,9 +155,11 @@ fn inspect_into<R: ReadAt>(
             report.findings.push(error_to_finding(error)?);
             let mut page_sizes = report.metas.iter().map(|meta| meta.page_size);
             let page_size = page_sizes.find(|size| is_plausible_page_size(*size));
-            let strays =
-                structure::scan_stray_pages(source, page_size.unwrap_or(DEFAULT_PAGE_SIZE))?;
-            report.recovery = Some(build_recovery(0, 1, Some(strays)));
+            let strays = structure::scan_all_pages_as_unreachable(
+                source,
+                page_size.unwrap_or(DEFAULT_PAGE_SIZE),
+            )?;
+            report.recovery = Some(summarize_recoverable_data(0, 1, Some(strays)));
             return Ok(());
         }
     };
@@ -167,28 +171,29 @@ fn inspect_into<R: ReadAt>(
         page.used = page.valid && page.txid == db.meta().txid;
     }
 
-    let (check, census, visitor) = run_census(&db, options.prefix_depth, progress)?;
+    let (check, census, visitor) = check_and_collect_stats(&db, options.prefix_depth, progress)?;
     report.space = Some(space_usage(&db, &check, &census));
     report.findings.extend(check.findings);
-    let rows_read = census.row_count();
+    let rows_read = census.record_count();
     census.fill_report(report, visitor.prefixes, options.top, db.size());
 
     if report.findings.iter().any(|finding| finding.severity == Severity::Damage) {
-        let mut recovery = build_recovery(rows_read, check.lost_subtrees, check.strays);
-        recovery.other_meta = inspect_other_meta(&db)?;
+        let mut recovery =
+            summarize_recoverable_data(rows_read, check.lost_subtrees, check.unreachable_pages);
+        recovery.other_meta = inspect_unused_meta_page(&db)?;
         report.recovery = Some(recovery);
     }
     Ok(())
 }
 
 /// Runs the structural check, and collects statistics from the pages that it reads.
-fn run_census<R: ReadAt>(
+fn check_and_collect_stats<R: ReadAt>(
     db: &Db<R>,
     prefix_depth: u32,
     progress: &dyn Progress,
-) -> Result<(StructureCheck, Census, LeafStatsVisitor)> {
-    let visitor = LeafStatsVisitor { prefixes: PrefixInterner::new(prefix_depth) };
-    let census = RefCell::new(Census::new(db.page_size()));
+) -> Result<(StructureCheckResult, DatabaseStats, LeafStatsVisitor)> {
+    let visitor = LeafStatsVisitor { prefixes: KeyPrefixInterner::new(prefix_depth) };
+    let census = RefCell::new(DatabaseStats::new(db.page_size()));
     let mut consume_leaves = |leaves: Vec<(u64, LeafStats)>| {
         let mut census = census.borrow_mut();
         leaves.iter().for_each(|(_, leaf)| census.add_leaf(leaf));
@@ -197,20 +202,20 @@ fn run_census<R: ReadAt>(
 
     let check = check_with_observer(
         db,
-        WORKERS,
+        PAGE_READER_THREADS,
         progress,
         &visitor,
         &mut consume_leaves,
-        &mut SharedCensus(&census),
+        &mut SharedDatabaseStats(&census),
     )?;
     Ok((check, census.into_inner(), visitor))
 }
 
 /// A shared reference to the census, which both the leaf callback and the page observer of the
 /// structural check must update.
-struct SharedCensus<'a>(&'a RefCell<Census>);
+struct SharedDatabaseStats<'a>(&'a RefCell<DatabaseStats>);
 
-impl PageObserver for SharedCensus<'_> {
+impl PageObserver for SharedDatabaseStats<'_> {
     fn observe_root_page(&mut self, page_count: u64) {
         self.0.borrow_mut().observe_root_page(page_count);
     }
@@ -267,10 +272,14 @@ fn read_meta_pages<R: ReadAt>(source: &R) -> Result<Vec<MetaPage>> {
         freelist: meta.freelist,
         high_water_mark: meta.high_water_mark,
     };
-    Ok((0..).zip(meta::read_both_metas(source)?).map(to_report).collect())
+    Ok((0..).zip(meta::read_both_meta_pages(source)?).map(to_report).collect())
 }
 
-fn space_usage<R: ReadAt>(db: &Db<R>, check: &StructureCheck, census: &Census) -> Space {
+fn space_usage<R: ReadAt>(
+    db: &Db<R>,
+    check: &StructureCheckResult,
+    census: &DatabaseStats,
+) -> Space {
     let page_size = u64::from(db.page_size());
     let size = db.size();
     let in_use = check.used_pages.saturating_mul(page_size).min(db.size());
@@ -289,13 +298,17 @@ fn space_usage<R: ReadAt>(db: &Db<R>, check: &StructureCheck, census: &Census) -
 }
 
 /// Summarizes how much data can be recovered from a corrupt database.
-fn build_recovery(rows_read: u64, lost_parts: u64, strays: Option<StrayPages>) -> Recovery {
+fn summarize_recoverable_data(
+    rows_read: u64,
+    lost_parts: u64,
+    strays: Option<UnreachablePages>,
+) -> Recovery {
     let strays = strays.unwrap_or_default();
     Recovery {
         rows_read,
         lost_parts,
         stray_pages: strays.tree_pages,
-        stray_revisions: strays.key_bucket_rows,
+        stray_revisions: strays.key_bucket_records,
         newest_stray_revision: strays.newest_revision,
         stray_roots: strays.root_candidates,
         other_meta: None,
@@ -304,19 +317,24 @@ fn build_recovery(rows_read: u64, lost_parts: u64, strays: Option<StrayPages>) -
 
 /// Checks the database through the meta page that is not in use. Returns `None` unless that page is
 /// valid and has a different root.
-fn inspect_other_meta<R: ReadAt>(db: &Db<R>) -> Result<Option<OtherMeta>> {
-    let other = (0..).zip(db.metas().pair).find_map(|(page, meta)| {
+fn inspect_unused_meta_page<R: ReadAt>(db: &Db<R>) -> Result<Option<OtherMeta>> {
+    let other = (0..).zip(db.meta_pages().valid_pages).find_map(|(page, meta)| {
         let meta = meta.filter(|meta| meta.txid != db.meta().txid)?;
         (meta.root != db.meta().root).then_some((page, meta))
     });
     let Some((page, meta)) = other else { return Ok(None) };
 
     let (other_db, problem) = Db::open_damaged(db.source(), Some(page))?;
-    let (check, census, _) = run_census(&other_db, 1, &NoProgress)?;
+    let (check, census, _) = check_and_collect_stats(&other_db, 1, &NoProgress)?;
     let is_damage = |finding: &Finding| finding.severity == Severity::Damage;
     let is_intact = problem.is_none() && !check.findings.iter().any(is_damage);
     let page = page as u64;
-    Ok(Some(OtherMeta { page, txid: meta.txid, sound: is_intact, rows_read: census.row_count() }))
+    Ok(Some(OtherMeta {
+        page,
+        txid: meta.txid,
+        sound: is_intact,
+        rows_read: census.record_count(),
+    }))
 }
 
 // Inspection of a member's data directory: its database, WAL and raft snapshot.
@@ -335,7 +353,7 @@ pub fn data_dir(
     let subject = dir.display().to_string();
     let mut dir_findings = Vec::new();
     let default_wal_dir = dir.join("member/wal");
-    let mut v2_writes = V2Writes::default();
+    let mut v2_writes = V2StoreWrites::default();
     let log = ok_or_record_finding(
         read_wal(wal_dir.unwrap_or(&default_wal_dir), &mut v2_writes),
         "WAL",
@@ -349,7 +367,7 @@ pub fn data_dir(
         .unwrap_or_default();
     dir_findings.extend(raft_snapshots.skipped);
     let snap = raft_snapshots.selected.as_ref().map(|(_, snap)| snap);
-    if v2_writes.has_keys(snap) {
+    if v2_writes.has_client_keys(snap) {
         dir_findings.push(
             findings::V2_KEYS
                 .at("v2 store", "the member has keys that were written with the etcd v2 API"),
@@ -375,17 +393,17 @@ pub fn data_dir(
         report.cluster.id_from = Some("log".to_owned());
         // If the database is corrupt, a missing index may just be unreadable, so do not assume 0.
         let index = report.raft.consistent_index.or(report.ok.then(RaftIndex::default));
-        dir_findings.extend(check_startup_conditions(&raw_log, snap, index));
-        dir_findings.extend(check_trailing_data(wal_dir.unwrap_or(&default_wal_dir), &raw_log));
+        dir_findings.extend(check_etcd_can_start(&raw_log, snap, index));
+        dir_findings.extend(check_trailing_wal_data(wal_dir.unwrap_or(&default_wal_dir), &raw_log));
 
         let members = report.cluster.members.iter().map(|member| (member.id, member.learner));
-        let members: data_dir::MemberList = members.collect();
+        let members: data_dir::IsLearnerByMember = members.collect();
         if !members.is_empty() {
             if !members.contains_key(&log_facts.member_id) {
                 dir_findings.push(unknown_member_finding(log_facts.member_id));
             }
             let index = index.unwrap_or_default();
-            dir_findings.extend(data_dir::compare_members(
+            dir_findings.extend(data_dir::compare_members_with_wal(
                 snap,
                 (&raw_log, &changes),
                 index,
@@ -404,7 +422,7 @@ pub fn data_dir(
 
 /// Reports WAL data that etcd would erase on startup, because it lies after the apparent end of the
 /// WAL.
-fn check_trailing_data(wal_dir: &Path, log: &wal::LogFacts) -> Option<Finding> {
+fn check_trailing_wal_data(wal_dir: &Path, log: &wal::LogFacts) -> Option<Finding> {
     // Skip a running member, whose WAL grows while it is being read.
     if Survey::is_locked(wal_dir) {
         return None;
@@ -450,13 +468,13 @@ fn ok_or_record_finding<T>(
 /// Reads a WAL. Returns its summary for the report, its raw summary, and its membership changes.
 fn read_wal(
     dir: &Path,
-    v2_writes: &mut V2Writes,
+    v2_writes: &mut V2StoreWrites,
 ) -> Result<(LogFacts, wal::LogFacts, MembershipChanges)> {
     let segments = wal::segment_names(dir)?.len() as u64;
     let mut changes = MembershipChanges::default();
     let raw_log = wal::read_log(dir, &mut |entry| {
-        changes.record(&entry);
-        v2_writes.record(&entry);
+        changes.record_wal_entry(&entry);
+        v2_writes.record_wal_entry(&entry);
         Ok(())
     })?;
 
@@ -488,9 +506,9 @@ fn describe_raft_snapshot(path: &Path, snap: &SnapFacts) -> RaftSnapshotFacts {
 // Reading from storage that has bad sectors.
 
 /// The smallest read that is retried separately to isolate a bad sector.
-const MIN_READ_BYTES: usize = 4096;
+const MIN_RETRY_READ_BYTES: usize = 4096;
 /// The maximum number of unreadable byte ranges listed. Further ranges are only counted.
-const MAX_BAD_RANGES: usize = 20;
+const MAX_LISTED_UNREADABLE_RANGES: usize = 20;
 
 /// A predicate that returns `true` if an I/O error means that the requested bytes are lost, rather
 /// than that the storage is unreachable.
@@ -506,7 +524,7 @@ pub fn is_bad_sector_error(error: &io::Error) -> bool {
 
 /// The byte ranges of a source that could not be read.
 #[derive(Debug, Default)]
-struct BadRanges {
+struct UnreadableRanges {
     /// The start, end and error message of each range. Adjacent ranges are merged.
     listed: Vec<(u64, u64, String)>,
     /// The total size of the ranges that did not fit in the list.
@@ -517,18 +535,18 @@ struct BadRanges {
 /// can still be read.
 pub(crate) struct BadSectorReader<R> {
     inner: R,
-    is_damage: IsDamage,
-    bad_ranges: Mutex<BadRanges>,
+    is_damage_error: IsDamage,
+    unreadable_ranges: Mutex<UnreadableRanges>,
 }
 
 impl<R: ReadAt> BadSectorReader<R> {
     pub(crate) fn new(inner: R, is_damage: IsDamage) -> Self {
-        Self { inner, is_damage, bad_ranges: Mutex::default() }
+        Self { inner, is_damage_error: is_damage, unreadable_ranges: Mutex::default() }
     }
 
     /// Returns a finding for each unreadable range encountered so far.
     fn findings(&self) -> Vec<Finding> {
-        let bad_ranges = self.bad_ranges.lock().unwrap_or_else(PoisonError::into_inner);
+        let bad_ranges = self.unreadable_ranges.lock().unwrap_or_else(PoisonError::into_inner);
         let to_finding = |(start, end, message): &(u64, u64, String)| {
             let place = format!("bytes {start} to {end}");
             findings::UNREADABLE.at(place, format!("cannot read this range: {message}"))
@@ -542,8 +560,8 @@ impl<R: ReadAt> BadSectorReader<R> {
         range_findings
     }
 
-    fn record_bad_range(&self, offset: u64, len: usize, error: &io::Error) {
-        let mut bad_ranges = self.bad_ranges.lock().unwrap_or_else(PoisonError::into_inner);
+    fn record_unreadable_range(&self, offset: u64, len: usize, error: &io::Error) {
+        let mut bad_ranges = self.unreadable_ranges.lock().unwrap_or_else(PoisonError::into_inner);
         let end = offset.saturating_add(len as u64);
 
         let touches_range =
@@ -551,7 +569,7 @@ impl<R: ReadAt> BadSectorReader<R> {
         if let Some(range) = bad_ranges.listed.iter_mut().find(touches_range) {
             range.0 = range.0.min(offset);
             range.1 = range.1.max(end);
-        } else if bad_ranges.listed.len() < MAX_BAD_RANGES {
+        } else if bad_ranges.listed.len() < MAX_LISTED_UNREADABLE_RANGES {
             let message = error.to_string().chars().take(200).collect();
             bad_ranges.listed.push((offset, end, message));
         } else {
@@ -568,20 +586,21 @@ impl<R: ReadAt> ReadAt for BadSectorReader<R> {
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         let error = match self.inner.read_exact_at(buf, offset) {
             Ok(()) => return Ok(()),
-            Err(error) if !(self.is_damage)(&error) => return Err(error),
+            Err(error) if !(self.is_damage_error)(&error) => return Err(error),
             Err(error) => error,
         };
 
         // Retrying smaller reads helps only on a disk, which loses single sectors. Compressed
         // snapshot data loses whole frames.
-        if buf.len() > MIN_READ_BYTES && is_bad_sector_error(&error) {
-            let (left, right) = buf.split_at_mut((buf.len() / 2).next_multiple_of(MIN_READ_BYTES));
+        if buf.len() > MIN_RETRY_READ_BYTES && is_bad_sector_error(&error) {
+            let (left, right) =
+                buf.split_at_mut((buf.len() / 2).next_multiple_of(MIN_RETRY_READ_BYTES));
             self.read_exact_at(left, offset)?;
             return self.read_exact_at(right, offset.saturating_add(left.len() as u64));
         }
 
         buf.fill(0);
-        self.record_bad_range(offset, buf.len(), &error);
+        self.record_unreadable_range(offset, buf.len(), &error);
         Ok(())
     }
 }
@@ -618,7 +637,7 @@ mod tests {
         disk.read_exact_at(&mut bytes, 0).unwrap();
 
         let zeroed_bytes = bytes.iter().filter(|byte| **byte == 0).count();
-        assert_eq!(zeroed_bytes, 3 * MIN_READ_BYTES);
+        assert_eq!(zeroed_bytes, 3 * MIN_RETRY_READ_BYTES);
         let places: Vec<_> = disk.findings().into_iter().map(|finding| finding.place).collect();
         assert_eq!(places, ["bytes 4096 to 12288", "bytes 299008 to 303104"]);
     }

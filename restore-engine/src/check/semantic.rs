@@ -26,18 +26,18 @@ use super::file::{self, Content};
 use super::structure::{Outline, Structure, check_with_visitor, structure};
 use crate::format::bolt::page_reader::walk_leaves;
 use crate::format::bolt::{Bucket, Db, Root, ScanBudget};
-use crate::format::facts::{ImageFacts, facts_and_key_bucket};
-use crate::kubernetes::merge_spurious_key_names;
+use crate::format::facts::{ImageFacts, read_facts_and_key_bucket};
+use crate::kubernetes::merge_misparsed_key_names;
 use crate::scan::fingerprint::NameInterner;
-use crate::scan::key_hash::KeyHasher;
-use crate::scan::keys::{KeyTracker, MarkLimits};
-use crate::scan::rows::ScanExtent;
+use crate::scan::key_hash::MultiPassHashKv;
+use crate::scan::keys::{LastRecordTracker, LiveRecordLimits};
+use crate::scan::rows::ScanRevisionBounds;
 use crate::stream::ExpectedChecksum;
 use crate::{Error, Result};
-use history::{HistoryCheck, HistoryTally, OrderCheck, TallyById};
-use row::{CheckedLeaf, NameTables, RowChecker, RowFindings, encoding_label};
-use small_buckets::{MetaChecker, SmallBuckets};
-use summaries::{LeafSummaries, Summarizer, SummaryVisitor};
+use history::{KeyHistoryCheck, KeyHistoryTally, KeyTallyByNameId, RevisionGapCheck};
+use row::{CheckedLeaf, KeyRecordChecker, RecordFindings, StatsNameTables, encoding_label};
+use small_buckets::{MetaBucketChecker, SmallBucketSummary};
+use summaries::{LeafCheckVisitor, LeafSummaries, LeafSummarySink};
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
@@ -103,14 +103,14 @@ pub fn examine_with(
 ) -> Result<DatabaseVerdict> {
     let db = match Db::open(image) {
         Ok(db) => db.with_scratch_dir(scratch_dir),
-        Err(_) => return Ok(without_semantic(structure(image, progress)?)),
+        Err(_) => return Ok(structure_only_verdict(structure(image, progress)?)),
     };
     // If the metadata cannot be read, the structural check reports the cause.
     let Ok(metadata) = DatabaseMetadata::read(&db) else {
-        return Ok(without_semantic(structure(image, progress)?));
+        return Ok(structure_only_verdict(structure(image, progress)?));
     };
 
-    let meta_checker = MetaChecker { facts: &metadata.facts, manifest };
+    let meta_checker = MetaBucketChecker { facts: &metadata.facts, manifest };
     SemanticCheck::new(&db, &metadata, &meta_checker, budget).run(&db, None, progress)
 }
 
@@ -142,11 +142,12 @@ pub fn examine_stream(
         return Ok((file::content(chunks, expected, progress)?, None));
     };
 
-    let meta_checker = MetaChecker { facts: &metadata.facts, manifest };
+    let meta_checker = MetaBucketChecker { facts: &metadata.facts, manifest };
     let budget = ScanBudget { answers: Outline::RESULT_BUDGET_BYTES, ..budget };
     let check = SemanticCheck::new(&db, &metadata, &meta_checker, budget);
-    let mut summarizer = Summarizer::new(check.row_checker(true), budget.table / 2, scratch_dir);
-    let content = file::check_chunks(chunks, expected, &mut summarizer, progress)?;
+    let mut summarizer =
+        LeafSummarySink::new(check.record_checker(true), budget.table / 2, scratch_dir);
+    let content = file::check_content_chunks(chunks, expected, &mut summarizer, progress)?;
 
     let examined = summarizer.finish().and_then(|(outline, summaries)| {
         let examined = check.run(&outline, Some(&summaries), &NoProgress).ok()?;
@@ -158,7 +159,7 @@ pub fn examine_stream(
     Ok((content, examined))
 }
 
-const fn without_semantic(structure: Structure) -> DatabaseVerdict {
+const fn structure_only_verdict(structure: Structure) -> DatabaseVerdict {
     DatabaseVerdict { structure, semantic: None }
 }
 
@@ -167,14 +168,14 @@ struct DatabaseMetadata {
     facts: ImageFacts,
     key_bucket: Bucket,
     buckets: Vec<Bucket>,
-    small_buckets: SmallBuckets,
+    small_buckets: SmallBucketSummary,
 }
 
 impl DatabaseMetadata {
     fn read<R: ReadAt>(db: &Db<R>) -> Result<Self> {
-        let (facts, key_bucket) = facts_and_key_bucket(db)?;
+        let (facts, key_bucket) = read_facts_and_key_bucket(db)?;
         let buckets = db.buckets()?;
-        let small_buckets = small_buckets::read(db, &buckets)?;
+        let small_buckets = small_buckets::read_small_buckets(db, &buckets)?;
         Ok(Self { facts, key_bucket, buckets, small_buckets })
     }
 }
@@ -183,12 +184,12 @@ impl DatabaseMetadata {
 struct SemanticCheck<'a, R> {
     db: &'a Db<R>,
     metadata: &'a DatabaseMetadata,
-    meta_checker: &'a MetaChecker<'a>,
+    meta_bucket_checker: &'a MetaBucketChecker<'a>,
     budget: ScanBudget,
-    extent: ScanExtent,
-    names: NameTables,
+    scan_extent: ScanRevisionBounds,
+    name_tables: StatsNameTables,
     /// The HashKV value from the snapshot manifest, if it can be compared with this database.
-    expected_hash: Option<OfflineHash>,
+    expected_hash_kv: Option<OfflineHash>,
     findings: Vec<Finding>,
 }
 
@@ -196,11 +197,11 @@ impl<'a, R: ReadAt> SemanticCheck<'a, R> {
     fn new(
         db: &'a Db<R>,
         metadata: &'a DatabaseMetadata,
-        meta_checker: &'a MetaChecker<'a>,
+        meta_checker: &'a MetaBucketChecker<'a>,
         budget: ScanBudget,
     ) -> Self {
         let mut findings = Vec::new();
-        let expected_hash = match meta_checker.expected_hash() {
+        let expected_hash = match meta_checker.expected_hash_kv() {
             Some(Ok(hash)) => Some(hash),
             Some(Err(finding)) => {
                 findings.push(finding);
@@ -210,13 +211,22 @@ impl<'a, R: ReadAt> SemanticCheck<'a, R> {
         };
 
         let revision = expected_hash.map_or(metadata.facts.revision, |hash| hash.revision);
-        let extent = ScanExtent {
+        let extent = ScanRevisionBounds {
             revision,
             compact_revision: meta_checker.compact_revision(),
-            reads_later_rows: true,
+            reads_past_revision: true,
         };
-        let names = NameTables::default();
-        Self { db, metadata, meta_checker, budget, extent, names, expected_hash, findings }
+        let names = StatsNameTables::default();
+        Self {
+            db,
+            metadata,
+            meta_bucket_checker: meta_checker,
+            budget,
+            scan_extent: extent,
+            name_tables: names,
+            expected_hash_kv: expected_hash,
+            findings,
+        }
     }
 
     /// Runs the check. `tree_db` is the database itself, or its outline if `summaries` is given.
@@ -226,36 +236,40 @@ impl<'a, R: ReadAt> SemanticCheck<'a, R> {
         summaries: Option<&LeafSummaries>,
         progress: &dyn Progress,
     ) -> Result<DatabaseVerdict> {
-        let compact_revision = self.meta_checker.compact_revision();
-        let finished_compact_revision = self.meta_checker.finished_compact_revision();
-        let marks =
-            MarkLimits { newest_as_of: self.extent.revision.0, mark_up_to: compact_revision };
-        let analyzer = HistoryCheck { compact_revision, finished_compact_revision };
-        let keys = KeyTracker::new(analyzer, marks, self.budget.table, self.db.scratch_dir());
-        let mut scan = ScanState {
-            hasher: KeyHasher::new(keys, self.extent, self.budget.workers),
-            order: OrderCheck::new(compact_revision),
-            row_findings: RowFindings::default(),
-            row_error: None,
+        let compact_revision = self.meta_bucket_checker.compact_revision();
+        let finished_compact_revision = self.meta_bucket_checker.finished_compact_revision();
+        let marks = LiveRecordLimits {
+            as_of_revision: self.scan_extent.revision.0,
+            max_record_revision: compact_revision,
+        };
+        let analyzer = KeyHistoryCheck { compact_revision, finished_compact_revision };
+        let keys =
+            LastRecordTracker::new(analyzer, marks, self.budget.table, self.db.scratch_dir());
+        let mut scan = KeyBucketScan {
+            hasher: MultiPassHashKv::new(keys, self.scan_extent, self.budget.workers),
+            gap_check: RevisionGapCheck::new(compact_revision),
+            record_findings: RecordFindings::default(),
+            record_error: None,
             is_first_pass: true,
         };
 
         // The first pass is combined with the structural check.
-        let visitor = SummaryVisitor { checker: self.row_checker(true), db: self.db, summaries };
+        let visitor =
+            LeafCheckVisitor { checker: self.record_checker(true), db: self.db, summaries };
         let consume_leaves = &mut |leaves| scan.add_leaves(leaves);
         let findings =
             check_with_visitor(tree_db, self.budget, progress, &visitor, consume_leaves)?;
         let structure = Structure::from_findings(self.db, findings)?;
         if structure.is_damaged() {
-            return Ok(without_semantic(structure));
+            return Ok(structure_only_verdict(structure));
         }
 
         // Further passes handle the keys that did not fit in the table.
         scan.is_first_pass = false;
         let page_size = u64::from(self.db.page_size());
-        while scan.row_error.is_none() && scan.hasher.end_pass()? {
+        while scan.record_error.is_none() && scan.hasher.end_pass()? {
             let visitor =
-                SummaryVisitor { checker: self.row_checker(false), db: self.db, summaries };
+                LeafCheckVisitor { checker: self.record_checker(false), db: self.db, summaries };
             let consume_leaves = &mut |leaves: Vec<(u64, CheckedLeaf)>| {
                 let offset = leaves.first().map_or(0, |(page, _)| page * page_size);
                 progress.go_on().map_err(|source| Error::Read { offset, source })?;
@@ -264,12 +278,12 @@ impl<'a, R: ReadAt> SemanticCheck<'a, R> {
             walk_leaves(tree_db, &self.metadata.key_bucket, self.budget, &visitor, consume_leaves)?;
         }
 
-        self.findings.extend(self.meta_checker.check(self.db, &self.metadata.buckets)?);
+        self.findings.extend(self.meta_bucket_checker.check(self.db, &self.metadata.buckets)?);
         self.findings.extend(self.metadata.small_buckets.findings.iter().cloned());
-        let sum = scan.hasher.total_sum().into();
-        let contents = match scan.row_error.take() {
+        let sum = scan.hasher.total_checksum().into();
+        let contents = match scan.record_error.take() {
             Some(error) => {
-                let finding = match small_buckets::row_error_to_finding(&error) {
+                let finding = match small_buckets::record_error_to_finding(&error) {
                     Some(finding) => finding,
                     None => error_to_finding(error)?,
                 };
@@ -283,72 +297,77 @@ impl<'a, R: ReadAt> SemanticCheck<'a, R> {
         Ok(DatabaseVerdict { structure, semantic: Some(semantic) })
     }
 
-    fn row_checker(&self, is_first_pass: bool) -> RowChecker<'_> {
+    fn record_checker(&self, is_first_pass: bool) -> KeyRecordChecker<'_> {
         let lease_ids = self.metadata.small_buckets.lease_ids.as_deref();
-        RowChecker { extent: self.extent, names: &self.names, lease_ids, is_first_pass }
+        KeyRecordChecker {
+            scan_extent: self.scan_extent,
+            names: &self.name_tables,
+            lease_ids,
+            is_first_pass,
+        }
     }
 
     /// Compares HashKV with the expected value, adds the findings for individual records, and
     /// returns the statistics.
-    fn finish_scan(&mut self, scan: ScanState) -> Result<Contents> {
+    fn finish_scan(&mut self, scan: KeyBucketScan) -> Result<Contents> {
         let hash = OfflineHash {
-            revision: self.extent.revision,
-            compact_revision: self.extent.compact_revision,
+            revision: self.scan_extent.revision,
+            compact_revision: self.scan_extent.compact_revision,
             hash: scan.hasher.compute_hash(self.db, &self.metadata.key_bucket)?,
         };
-        let row_count = scan.hasher.row_count();
-        let mut tally = scan.hasher.into_tally();
-        tally.row_findings.merge(scan.row_findings);
+        let row_count = scan.hasher.record_count();
+        let mut tally = scan.hasher.into_analyzer_results();
+        tally.record_findings.merge(scan.record_findings);
 
-        let mut contents = build_contents(
+        let mut contents = build_content_stats(
             &mut tally,
-            std::mem::take(&mut self.names),
+            std::mem::take(&mut self.name_tables),
             &self.metadata.small_buckets,
             &mut self.findings,
         );
         contents.rows = row_count;
         contents.hash_kv = Some(hash);
-        contents.hash_kv_matches = self.expected_hash.map(|expected| expected == hash);
+        contents.hash_kv_matches = self.expected_hash_kv.map(|expected| expected == hash);
 
-        if let Some(expected) = self.expected_hash.filter(|expected| *expected != hash) {
+        if let Some(expected) = self.expected_hash_kv.filter(|expected| *expected != hash) {
             let message = format!(
                 "HashKV at revision {} is {}, but the live members reported {}",
                 hash.revision, hash.hash, expected.hash
             );
             self.findings.push(kinds::HASH_DIFFERS.at("bucket key", message));
         }
-        tally.row_findings.append_to(self.db, &self.metadata.key_bucket, &mut self.findings);
+        tally.record_findings.append_to(self.db, &self.metadata.key_bucket, &mut self.findings);
         Ok(contents)
     }
 }
 
 /// The state of a scan of the `key` bucket, which receives the leaves in revision order.
-struct ScanState {
-    hasher: KeyHasher<HistoryCheck>,
-    order: OrderCheck,
-    row_findings: RowFindings,
+struct KeyBucketScan {
+    hasher: MultiPassHashKv<KeyHistoryCheck>,
+    gap_check: RevisionGapCheck,
+    record_findings: RecordFindings,
     /// The error that stopped the scan, such as an unreadable or out-of-order record.
-    row_error: Option<Error>,
+    record_error: Option<Error>,
     is_first_pass: bool,
 }
 
-impl ScanState {
+impl KeyBucketScan {
     /// Adds the next leaves. Returns `Break` once an invalid record has stopped the scan.
     fn add_leaves(&mut self, leaves: Vec<(u64, CheckedLeaf)>) -> Result<ControlFlow<()>> {
-        if self.row_error.is_some() {
+        if self.record_error.is_some() {
             return Ok(ControlFlow::Break(()));
         }
 
         let mut leaf_summaries = Vec::with_capacity(leaves.len());
         for (page, mut leaf) in leaves {
             if let Some(error) = leaf.summary.error.take() {
-                self.row_error = Some(error);
+                self.record_error = Some(error);
                 return Ok(ControlFlow::Break(()));
             }
             if self.is_first_pass {
-                self.row_findings.merge(leaf.row_findings);
-                for row in &leaf.summary.rows {
-                    self.order.check_row(row, &mut self.row_findings);
+                self.record_findings.merge(leaf.record_findings);
+                for row in &leaf.summary.records {
+                    self.gap_check.check_record(row, &mut self.record_findings);
                 }
             }
             leaf_summaries.push((page, leaf.summary));
@@ -356,7 +375,7 @@ impl ScanState {
 
         match self.hasher.add_leaves(&leaf_summaries) {
             Err(error @ Error::Row { .. }) => {
-                self.row_error = Some(error);
+                self.record_error = Some(error);
                 Ok(ControlFlow::Break(()))
             }
             other => other.map(|()| ControlFlow::Continue(())),
@@ -367,25 +386,26 @@ impl ScanState {
 // Conversion of the counts into the report format.
 
 /// The maximum number of entries in each list of the report.
-const MAX_LISTED_ENTRIES: usize = 200;
+const MAX_REPORT_LIST_ENTRIES: usize = 200;
 
 /// Builds the statistics by resolving interned IDs to names. For Kubernetes data, also adds a
 /// finding for each encryption key that a restored cluster needs.
-fn build_contents(
-    tally: &mut HistoryTally,
-    names: NameTables,
-    small_buckets: &SmallBuckets,
+fn build_content_stats(
+    tally: &mut KeyHistoryTally,
+    names: StatsNameTables,
+    small_buckets: &SmallBucketSummary,
     findings: &mut Vec<Finding>,
 ) -> Contents {
-    let encodings = std::mem::take(&mut tally.encodings);
-    let first_encrypted = usize::from(encoding_label::FIRST_ENCRYPTED);
-    let encrypted = TallyById {
+    let encodings = std::mem::take(&mut tally.by_encoding);
+    let first_encrypted = usize::from(encoding_label::FIRST_ENCRYPTION_KEY);
+    let encrypted = KeyTallyByNameId {
         by_id: encodings.by_id.get(first_encrypted..).unwrap_or_default().to_vec(),
-        other: encodings.other,
+        without_id: encodings.without_id,
     };
 
-    let kubernetes = is_kubernetes(&encodings);
-    let encryption_keys = list_encryption_keys(&encrypted, &into_strings(names.encryption_keys));
+    let kubernetes = is_kubernetes_data(&encodings);
+    let encryption_keys =
+        list_encryption_keys(&encrypted, &into_interned_names(names.encryption_keys));
     if kubernetes {
         findings.extend(encryption_keys.iter().map(|key| {
             let message = format!("this key encrypts {}", plural::counted(key.values, "value"));
@@ -394,66 +414,72 @@ fn build_contents(
     } else {
         // Another application may use keys that look like Kubernetes keys for other kinds of
         // values.
-        tally.row_findings.remove_kind(kinds::KUBERNETES_VALUE);
+        tally.record_findings.remove_kind(kinds::KUBERNETES_VALUE);
     }
 
-    let class_names = into_strings(names.classes);
-    let (resources, prefixes) = split_classes(std::mem::take(&mut tally.classes), &class_names);
-    let namespaces = named_counts(&tally.namespaces, &into_strings(names.namespaces));
+    let class_names = into_interned_names(names.resources_and_prefixes);
+    let (resources, prefixes) = split_resources_and_prefixes(
+        std::mem::take(&mut tally.by_resource_or_prefix),
+        &class_names,
+    );
+    let namespaces = named_counts(&tally.by_namespace, &into_interned_names(names.namespaces));
 
     Contents {
-        live: tally.live,
+        live: tally.live_keys,
         kubernetes,
         resources,
-        namespaces: build_breakdown(namespaces, tally.namespaces.other),
+        namespaces: build_breakdown(namespaces, tally.by_namespace.without_id),
         prefixes,
-        encodings: list_encodings(&encodings, &encrypted),
+        encodings: list_value_encodings(&encodings, &encrypted),
         encryption_keys,
-        leases: summarize_leases(tally, &into_strings(names.missing_leases), small_buckets),
+        leases: summarize_leases(tally, &into_interned_names(names.missing_leases), small_buckets),
         auth: small_buckets.auth,
         ..Contents::default()
     }
 }
 
 /// Returns the interned names in ID order. All of them were interned from valid UTF-8.
-fn into_strings(interner: NameInterner) -> Vec<String> {
+fn into_interned_names(interner: NameInterner) -> Vec<String> {
     let to_string = |name: Box<[u8]>| String::from_utf8_lossy(&name).into_owned();
     interner.into_names().into_iter().map(to_string).collect()
 }
 
-fn tally_for_label(encodings: &TallyById, label: u16) -> Tally {
+fn tally_for_encoding(encodings: &KeyTallyByNameId, label: u16) -> Tally {
     encodings.by_id.get(usize::from(label)).copied().unwrap_or_default()
 }
 
-fn sum_tallies(tallies: &TallyById) -> Tally {
-    let mut total = tallies.other;
+fn sum_tallies(tallies: &KeyTallyByNameId) -> Tally {
+    let mut total = tallies.without_id;
     tallies.by_id.iter().for_each(|tally| total.add(*tally));
     total
 }
 
 /// Returns `true` if at least half of the values under Kubernetes keys have a Kubernetes encoding.
-fn is_kubernetes(encodings: &TallyById) -> bool {
-    let unknown = tally_for_label(encodings, encoding_label::UNKNOWN).keys;
-    let non_kubernetes = tally_for_label(encodings, encoding_label::NONE).keys;
+fn is_kubernetes_data(encodings: &KeyTallyByNameId) -> bool {
+    let unknown = tally_for_encoding(encodings, encoding_label::UNKNOWN).keys;
+    let non_kubernetes = tally_for_encoding(encodings, encoding_label::NONE).keys;
     let candidates = sum_tallies(encodings).keys.saturating_sub(non_kubernetes);
     candidates > 0 && unknown <= candidates / 2
 }
 
 /// Returns the counts for each value encoding that is in use.
-fn list_encodings(encodings: &TallyById, encrypted: &TallyById) -> Vec<Counted> {
+fn list_value_encodings(
+    encodings: &KeyTallyByNameId,
+    encrypted: &KeyTallyByNameId,
+) -> Vec<Counted> {
     let tallies = [
-        ("protobuf", tally_for_label(encodings, encoding_label::PROTOBUF)),
-        ("json", tally_for_label(encodings, encoding_label::JSON)),
-        ("cbor", tally_for_label(encodings, encoding_label::CBOR)),
+        ("protobuf", tally_for_encoding(encodings, encoding_label::PROTOBUF)),
+        ("json", tally_for_encoding(encodings, encoding_label::JSON)),
+        ("cbor", tally_for_encoding(encodings, encoding_label::CBOR)),
         ("encrypted", sum_tallies(encrypted)),
-        ("unknown", tally_for_label(encodings, encoding_label::UNKNOWN)),
+        ("unknown", tally_for_encoding(encodings, encoding_label::UNKNOWN)),
     ];
     let present = tallies.into_iter().filter(|(_, tally)| tally.keys > 0);
     present.map(|(name, tally)| named_count(name.to_owned(), tally)).collect()
 }
 
 /// Returns the encryption-at-rest keys in use, with the number of values that each one encrypts.
-fn list_encryption_keys(encrypted: &TallyById, names: &[String]) -> Vec<EncryptionKey> {
+fn list_encryption_keys(encrypted: &KeyTallyByNameId, names: &[String]) -> Vec<EncryptionKey> {
     let mut keys: Vec<_> = named_counts(encrypted, names)
         .into_iter()
         .filter_map(|count| {
@@ -465,21 +491,24 @@ fn list_encryption_keys(encrypted: &TallyById, names: &[String]) -> Vec<Encrypti
             })
         })
         .collect();
-    keys = merge_spurious_key_names(keys);
+    keys = merge_misparsed_key_names(keys);
 
-    if encrypted.other.keys > 0 {
+    if encrypted.without_id.keys > 0 {
         keys.push(EncryptionKey {
             provider: "more".to_owned(),
             key: "than are listed".to_owned(),
-            values: encrypted.other.keys,
+            values: encrypted.without_id.keys,
         });
     }
     keys
 }
 
 /// Splits the counts by class into Kubernetes resources and the prefixes of other keys.
-fn split_classes(mut classes: TallyById, names: &[String]) -> (Breakdown, Breakdown) {
-    let other = std::mem::take(&mut classes.other);
+fn split_resources_and_prefixes(
+    mut classes: KeyTallyByNameId,
+    names: &[String],
+) -> (Breakdown, Breakdown) {
+    let other = std::mem::take(&mut classes.without_id);
     let mut resources = Vec::new();
     let mut prefixes = Vec::new();
 
@@ -497,29 +526,29 @@ fn named_count(name: String, Tally { keys, bytes }: Tally) -> Counted {
 }
 
 /// Returns the names that have live keys with their counts, in descending order of key count.
-fn named_counts(tallies: &TallyById, names: &[String]) -> Vec<Counted> {
+fn named_counts(tallies: &KeyTallyByNameId, names: &[String]) -> Vec<Counted> {
     let live = names.iter().zip(&tallies.by_id).filter(|(_, tally)| tally.keys > 0);
     let mut counts: Vec<_> = live.map(|(name, tally)| named_count(name.clone(), *tally)).collect();
     counts.sort_by(|a, b| (Reverse(a.keys), &a.name).cmp(&(Reverse(b.keys), &b.name)));
     counts
 }
 
-/// Keeps the first [`MAX_LISTED_ENTRIES`] entries of `named`, and adds the rest to `other`.
+/// Keeps the first [`MAX_REPORT_LIST_ENTRIES`] entries of `named`, and adds the rest to `other`.
 fn build_breakdown(mut named: Vec<Counted>, mut other: Tally) -> Breakdown {
-    for Counted { keys, bytes, .. } in named.iter().skip(MAX_LISTED_ENTRIES) {
+    for Counted { keys, bytes, .. } in named.iter().skip(MAX_REPORT_LIST_ENTRIES) {
         other.add(Tally { keys: *keys, bytes: *bytes });
     }
-    named.truncate(MAX_LISTED_ENTRIES);
+    named.truncate(MAX_REPORT_LIST_ENTRIES);
     Breakdown { named, other }
 }
 
 fn summarize_leases(
-    tally: &HistoryTally,
+    tally: &KeyHistoryTally,
     missing_ids: &[String],
-    small_buckets: &SmallBuckets,
+    small_buckets: &SmallBucketSummary,
 ) -> LeaseSummary {
-    let mut dangling = named_counts(&tally.missing_leases, missing_ids);
-    dangling.truncate(MAX_LISTED_ENTRIES);
+    let mut dangling = named_counts(&tally.by_missing_lease, missing_ids);
+    dangling.truncate(MAX_REPORT_LIST_ENTRIES);
     let dangling =
         dangling.into_iter().map(|Counted { name, keys, .. }| DanglingLease { id: name, keys });
 
@@ -527,6 +556,6 @@ fn summarize_leases(
         count: small_buckets.lease_count,
         attached_keys: tally.leased_keys,
         dangling: dangling.collect(),
-        dangling_keys: sum_tallies(&tally.missing_leases).keys,
+        dangling_keys: sum_tallies(&tally.by_missing_lease).keys,
     }
 }

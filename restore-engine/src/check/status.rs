@@ -13,14 +13,14 @@ use etcdr_schemas::{ReadAt, Revision};
 use prost::Message as _;
 
 use crate::format::bolt::Db;
-use crate::format::fields::{Fields, Value};
+use crate::format::fields::{ProtobufFields, ProtobufValue};
 use crate::format::mvcc::{CrcCombiner, RunningCrc};
 use crate::format::{buckets, facts};
 use crate::scan::hash;
 use crate::{Error, Result};
 
 /// The number of threads that [`status`] uses.
-const DEFAULT_WORKERS: usize = 2;
+const PAGE_READER_THREADS: usize = 2;
 
 /// The values that `etcdutl snapshot status` reports for a database.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub struct Status {
 /// # Errors
 /// Fails if a page is corrupt or unreadable, or if a record in the `key` bucket is invalid.
 pub fn status<R: ReadAt>(db: &Db<R>) -> Result<Status> {
-    status_with(db, DEFAULT_WORKERS)
+    status_with(db, PAGE_READER_THREADS)
 }
 
 /// Like [`status`], but reads the database on `workers` threads.
@@ -69,19 +69,19 @@ pub fn status_with<R: ReadAt>(db: &Db<R>, workers: usize) -> Result<Status> {
 
     let mut sum = RunningCrc::default();
     for bucket in db.buckets()? {
-        sum.feed(&bucket.name);
+        sum.update(&bucket.name);
         if bucket.name == buckets::KEY {
             let totals = hash::scan_key_bucket(db, &bucket, workers)?;
-            sum = combine.join(sum, totals.sum);
-            status.rows += totals.row_count;
+            sum = combine.combine(sum, totals.checksum);
+            status.rows += totals.record_count;
             status.live_keys = totals.live_keys;
-            status.revision = totals.last_row.map_or(Revision(0), |row| row.main);
+            status.revision = totals.last_record.map_or(Revision(0), |row| row.main);
             continue;
         }
 
         db.scan(&bucket, &mut |key, value| {
-            sum.feed(key);
-            sum.feed(value);
+            sum.update(key);
+            sum.update(value);
             status.rows += 1;
             Ok(ControlFlow::Continue(()))
         })?;
@@ -94,7 +94,7 @@ pub fn status_with<R: ReadAt>(db: &Db<R>, workers: usize) -> Result<Status> {
 // Listing of leases, users and roles, in the form that a running member reports them.
 
 /// The maximum total number of leases, users and roles. Each takes about 100 bytes of memory.
-const MAX_RECORDS: u64 = 1 << 20;
+const MAX_LEASE_AND_AUTH_RECORDS: u64 = 1 << 20;
 
 /// The leases, users, roles and authentication status stored in a database.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -128,8 +128,11 @@ pub fn records<R: ReadAt>(db: &Db<R>) -> Result<Records> {
 
         db.scan(&bucket, &mut |key, value| {
             count += 1;
-            if count > MAX_RECORDS {
-                return Err(Error::Limit { what: "leases, users and roles", limit: MAX_RECORDS });
+            if count > MAX_LEASE_AND_AUTH_RECORDS {
+                return Err(Error::Limit {
+                    what: "leases, users and roles",
+                    limit: MAX_LEASE_AND_AUTH_RECORDS,
+                });
             }
             records.add_record(name, key, value);
             Ok(ControlFlow::Continue(()))
@@ -153,10 +156,13 @@ impl Records {
             buckets::AUTH_USERS => {
                 // Field 3 of `authpb.User` lists the user's roles.
                 let parse_role = |field| match field {
-                    Some((3, Value::Bytes(role))) => Some(String::from_utf8_lossy(role).into()),
+                    Some((3, ProtobufValue::Bytes(role))) => {
+                        Some(String::from_utf8_lossy(role).into())
+                    }
                     _ => None,
                 };
-                self.users.insert(name(), Fields::new(value).filter_map(parse_role).collect());
+                self.users
+                    .insert(name(), ProtobufFields::new(value).filter_map(parse_role).collect());
             }
             buckets::AUTH_ROLES => {
                 self.roles.insert(name());

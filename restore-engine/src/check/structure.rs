@@ -17,14 +17,15 @@ use super::error_to_finding;
 use crate::Result;
 use crate::format::bolt::db::ReadWindow;
 use crate::format::bolt::page_reader::{
-    ConsumeLeaves, LeafVisitor, NoopVisitor, PageReader, RequestSizes, ScanBudget,
+    LeafBatchConsumer, LeafVisitor, NoopLeafVisitor, PageReader, PageRequestSizes, ScanBudget,
 };
-use crate::format::bolt::{Bucket, Db, MAX_BUCKETS, Problem, Root, inline_node};
+use crate::format::bolt::{Bucket, Db, MAX_BUCKETS, Problem, Root, parse_inline_bucket_page};
 use crate::format::buckets;
 use crate::format::facts::{self, ImageFacts};
 use findings::{FindingCollector, LostKeyRange};
 use page::{
-    Children, PageBatch, PageBitmap, PageContent, PageResult, TreeId, check_leaf, check_page,
+    BranchChildren, BucketTreeId, PageBitmap, PageCheckResult, PageContent, PendingPageBatch,
+    check_leaf, check_page,
 };
 
 mod findings;
@@ -33,7 +34,7 @@ mod page;
 mod strays;
 
 pub use outline::Outline;
-pub(crate) use strays::{StrayPages, scan_stray_pages};
+pub(crate) use strays::{UnreachablePages, scan_all_pages_as_unreachable};
 
 /// Checks the page structure of a database. An empty result means that the structure is intact.
 ///
@@ -52,7 +53,9 @@ pub fn check_on<R: ReadAt>(
     workers: usize,
     progress: &dyn Progress,
 ) -> Result<Vec<Finding>> {
-    check_with_visitor(db, workers, progress, &NoopVisitor, &mut |_| Ok(ControlFlow::Continue(())))
+    check_with_visitor(db, workers, progress, &NoopLeafVisitor, &mut |_| {
+        Ok(ControlFlow::Continue(()))
+    })
 }
 
 /// Like [`check`], but stays within `budget` and also passes each leaf of the `key` bucket to
@@ -68,16 +71,16 @@ pub(crate) fn check_with_visitor<R: ReadAt, L: LeafVisitor>(
     budget: impl Into<ScanBudget>,
     progress: &dyn Progress,
     visitor: &L,
-    consume_leaves: &mut ConsumeLeaves<'_, L::Out>,
+    consume_leaves: &mut LeafBatchConsumer<'_, L::Out>,
 ) -> Result<Vec<Finding>> {
     let result =
-        check_with_observer(db, budget, progress, visitor, consume_leaves, &mut NoObserver)?;
+        check_with_observer(db, budget, progress, visitor, consume_leaves, &mut NoopPageObserver)?;
     Ok(result.findings)
 }
 
 /// The detailed result of the structural check.
 #[derive(Debug, Clone)]
-pub(crate) struct StructureCheck {
+pub(crate) struct StructureCheckResult {
     /// The problems found.
     pub(crate) findings: Vec<Finding>,
     /// The number of pages in use, including the meta pages and the freelist.
@@ -85,7 +88,7 @@ pub(crate) struct StructureCheck {
     /// The number of subtrees that could not be read.
     pub(crate) lost_subtrees: u64,
     /// A summary of the unreachable pages, or `None` if no subtree was lost.
-    pub(crate) strays: Option<StrayPages>,
+    pub(crate) unreachable_pages: Option<UnreachablePages>,
 }
 
 /// Like [`check_with_visitor`], but also reports buckets and pages to `observer`. For a corrupt
@@ -98,9 +101,9 @@ pub(crate) fn check_with_observer<R: ReadAt, L: LeafVisitor>(
     budget: impl Into<ScanBudget>,
     progress: &dyn Progress,
     visitor: &L,
-    consume_leaves: &mut ConsumeLeaves<'_, L::Out>,
+    consume_leaves: &mut LeafBatchConsumer<'_, L::Out>,
     observer: &mut dyn PageObserver,
-) -> Result<StructureCheck> {
+) -> Result<StructureCheckResult> {
     progress.begin("structure", Some(db.size()));
     let mut checker = StructureChecker::new(
         PageReader::new(db, budget, progress),
@@ -111,37 +114,37 @@ pub(crate) fn check_with_observer<R: ReadAt, L: LeafVisitor>(
     let result = checker.run();
     progress.end();
 
-    result.map(|strays| StructureCheck {
+    result.map(|strays| StructureCheckResult {
         used_pages: checker.used_pages.count(),
         lost_subtrees: checker.findings.lost_subtree_count(),
         findings: checker.findings.into_findings(),
-        strays,
+        unreachable_pages: strays,
     })
 }
 
 /// Walks every B+tree of a database level by level, and collects the findings.
 struct StructureChecker<'a, 'b, R, L: LeafVisitor> {
     reader: PageReader<'a, R>,
-    request_sizes: RequestSizes,
+    request_sizes: PageRequestSizes,
     visitor: &'a L,
-    consume_leaves: &'a mut ConsumeLeaves<'b, L::Out>,
+    consume_leaves: &'a mut LeafBatchConsumer<'b, L::Out>,
     observer: &'a mut dyn PageObserver,
     used_pages: PageBitmap,
     findings: FindingCollector,
     /// The buckets listed in the root bucket that have not been checked yet.
-    buckets: Vec<Bucket>,
+    pending_buckets: Vec<Bucket>,
 }
 
 impl<'a, 'b, R: ReadAt, L: LeafVisitor> StructureChecker<'a, 'b, R, L> {
     fn new(
         reader: PageReader<'a, R>,
         visitor: &'a L,
-        consume_leaves: &'a mut ConsumeLeaves<'b, L::Out>,
+        consume_leaves: &'a mut LeafBatchConsumer<'b, L::Out>,
         observer: &'a mut dyn PageObserver,
     ) -> Self {
         let used_pages = PageBitmap::new(reader.db.meta().high_water_mark);
         let findings = FindingCollector::new(reader.db.page_size());
-        let request_sizes = RequestSizes::default();
+        let request_sizes = PageRequestSizes::default();
         let buckets = Vec::new();
         Self {
             reader,
@@ -151,12 +154,12 @@ impl<'a, 'b, R: ReadAt, L: LeafVisitor> StructureChecker<'a, 'b, R, L> {
             observer,
             used_pages,
             findings,
-            buckets,
+            pending_buckets: buckets,
         }
     }
 
     /// Runs the check. Returns a summary of the unreachable pages if any subtree was lost.
-    fn run(&mut self) -> Result<Option<StrayPages>> {
+    fn run(&mut self) -> Result<Option<UnreachablePages>> {
         let db = self.reader.db;
         self.check_meta_pages();
 
@@ -164,25 +167,30 @@ impl<'a, 'b, R: ReadAt, L: LeafVisitor> StructureChecker<'a, 'b, R, L> {
         let free_pages =
             strays::read_freelist(db, &mut window, &mut self.used_pages, &mut self.findings)?;
 
-        let mut roots = PageBatch::default();
-        self.enqueue_root(&mut roots, db.meta().root, TreeId::ROOT);
-        self.check_batch(&roots, 0)?;
+        let mut roots = PendingPageBatch::default();
+        self.enqueue_root_page(&mut roots, db.meta().root, BucketTreeId::ROOT_BUCKET);
+        self.check_page_batch(&roots, 0)?;
         self.check_buckets()?;
 
         if let Some(free_pages) = &free_pages {
-            strays::compare_freelist(free_pages, &self.used_pages, &mut self.findings);
+            strays::check_pages_used_or_free(free_pages, &self.used_pages, &mut self.findings);
         }
         if self.findings.lost_subtree_count() == 0 {
             return Ok(None);
         }
-        strays::count_lost_pages(db, &self.used_pages, free_pages.as_ref(), &mut self.findings)
-            .map(Some)
+        strays::count_lost_subtree_pages(
+            db,
+            &self.used_pages,
+            free_pages.as_ref(),
+            &mut self.findings,
+        )
+        .map(Some)
     }
 
     fn check_meta_pages(&mut self) {
-        let metas = self.reader.db.metas();
+        let metas = self.reader.db.meta_pages();
         for (page, (is_valid, has_header)) in
-            (0..).zip(metas.valid.into_iter().zip(metas.has_valid_header))
+            (0..).zip(metas.is_valid.into_iter().zip(metas.has_valid_header))
         {
             if !is_valid {
                 self.findings.add_page_problem(page, Problem::OneMeta);
@@ -194,20 +202,20 @@ impl<'a, 'b, R: ReadAt, L: LeafVisitor> StructureChecker<'a, 'b, R, L> {
     }
 
     fn check_buckets(&mut self) -> Result<()> {
-        let buckets = std::mem::take(&mut self.buckets);
+        let buckets = std::mem::take(&mut self.pending_buckets);
         for (index, bucket) in (0..).zip(&buckets) {
             self.findings.push_bucket_name(bucket.name.clone());
             self.observer.observe_bucket(bucket);
-            let tree = TreeId::from_bucket(index, &bucket.name);
+            let tree = BucketTreeId::from_bucket(index, &bucket.name);
 
             match &bucket.root {
                 Root::Page(root) => {
-                    let mut batch = PageBatch::default();
-                    self.enqueue_root(&mut batch, *root, tree);
+                    let mut batch = PendingPageBatch::default();
+                    self.enqueue_root_page(&mut batch, *root, tree);
                     // The size of the results differs between buckets, so discard the previous
                     // estimate.
-                    self.request_sizes = RequestSizes::default();
-                    self.check_batch(&batch, 0)?;
+                    self.request_sizes = PageRequestSizes::default();
+                    self.check_page_batch(&batch, 0)?;
                 }
                 Root::Inline { page, image } => self.check_inline_bucket(*page, tree, image)?,
             }
@@ -215,43 +223,52 @@ impl<'a, 'b, R: ReadAt, L: LeafVisitor> StructureChecker<'a, 'b, R, L> {
         Ok(())
     }
 
-    fn check_inline_bucket(&mut self, page: u64, tree: TreeId, image: &[u8]) -> Result<()> {
-        match inline_node(image) {
+    fn check_inline_bucket(&mut self, page: u64, tree: BucketTreeId, image: &[u8]) -> Result<()> {
+        match parse_inline_bucket_page(image) {
             Ok(node) => {
                 let defects = check_leaf(&node, tree, None, None);
                 // An inline page must end exactly where its last value ends.
-                let has_gap = defects.cutoff.is_none()
+                let has_gap = defects.unreadable_tail.is_none()
                     && defects.problems.is_empty()
                     && !node.has_no_trailing_bytes();
                 let gap = has_gap.then_some(Problem::Gap);
-                self.findings.add_cutoff(page, tree, defects.cutoff.as_ref(), LostKeyRange::ALL);
+                self.findings.add_unreadable_tail(
+                    page,
+                    tree,
+                    defects.unreadable_tail.as_ref(),
+                    LostKeyRange::WHOLE_TREE,
+                );
                 self.findings.add_tree_problems(page, tree, &defects.problems);
                 self.findings.add_tree_problems(page, tree, gap.as_slice());
 
                 let output = if tree.is_key_bucket() {
                     Some(self.visitor.visit_leaf(&mut L::ThreadCache::default(), page, &node))
                 } else {
-                    self.visitor.visit_other_leaf(&node)
+                    self.visitor.visit_non_key_bucket_leaf(&node)
                 };
                 if let Some((output, _)) = output {
                     self.flush_leaves(&mut vec![(page, output)])?;
                 }
             }
-            Err(problem) => self.findings.add_lost_subtree(page, tree, problem, LostKeyRange::ALL),
+            Err(problem) => {
+                self.findings.add_lost_subtree(page, tree, problem, LostKeyRange::WHOLE_TREE);
+            }
         }
         Ok(())
     }
 
-    fn enqueue_root(&mut self, batch: &mut PageBatch, page: u64, tree: TreeId) {
-        match self.mark_used(page) {
+    fn enqueue_root_page(&mut self, batch: &mut PendingPageBatch, page: u64, tree: BucketTreeId) {
+        match self.mark_page_used(page) {
             Ok(()) => batch.push(page, tree, None),
-            Err(problem) => self.findings.add_lost_subtree(page, tree, problem, LostKeyRange::ALL),
+            Err(problem) => {
+                self.findings.add_lost_subtree(page, tree, problem, LostKeyRange::WHOLE_TREE);
+            }
         }
     }
 
     /// Marks a page as used. Fails if the page number is out of range or the page is already in
     /// use.
-    fn mark_used(&mut self, page: u64) -> Result<(), Problem> {
+    fn mark_page_used(&mut self, page: u64) -> Result<(), Problem> {
         let high_water_mark = self.reader.db.meta().high_water_mark;
         if !(2..high_water_mark).contains(&page) {
             return Err(Problem::Range(high_water_mark));
@@ -261,22 +278,22 @@ impl<'a, 'b, R: ReadAt, L: LeafVisitor> StructureChecker<'a, 'b, R, L> {
 
     /// Checks the pages of a batch and all their descendants. Recurses once per tree level, and the
     /// depth of a tree is limited.
-    fn check_batch(&mut self, batch: &PageBatch, depth: u32) -> Result<()> {
-        let pages = batch.pages();
+    fn check_page_batch(&mut self, batch: &PendingPageBatch, depth: u32) -> Result<()> {
+        let pages = batch.page_ids();
         let mut start = 0;
-        let mut next_level = PageBatch::default();
+        let mut next_level = PendingPageBatch::default();
 
         while start < pages.len() {
             let remaining = pages.get(start..).unwrap_or_default();
             let requested =
                 remaining.get(..self.request_sizes.pages_at_depth(depth)).unwrap_or(remaining);
             let visitor = self.visitor;
-            let results = self.reader.read(requested, &|cache, index, node| {
+            let results = self.reader.read_pages(requested, &|cache, index, node| {
                 let (result, heap_bytes) =
                     check_page(visitor, cache, batch, start + index, depth, node);
                 ((node.size(), result), heap_bytes)
             })?;
-            self.request_sizes.adjust(self.reader.budget, depth, &results);
+            self.request_sizes.adjust_to_results(self.reader.budget, depth, &results);
 
             let mut leaves = Vec::new();
             for (index, read_result) in (start..).zip(results.values) {
@@ -289,7 +306,7 @@ impl<'a, 'b, R: ReadAt, L: LeafVisitor> StructureChecker<'a, 'b, R, L> {
                     if output.is_some() { next_level.len() > 0 } else { !leaves.is_empty() };
                 if kind_changed || next_level.is_full(self.reader.budget.answers) {
                     self.flush_leaves(&mut leaves)?;
-                    self.check_batch(&std::mem::take(&mut next_level), depth + 1)?;
+                    self.check_page_batch(&std::mem::take(&mut next_level), depth + 1)?;
                 }
                 leaves.extend(output);
             }
@@ -298,7 +315,7 @@ impl<'a, 'b, R: ReadAt, L: LeafVisitor> StructureChecker<'a, 'b, R, L> {
         }
 
         drop(pages);
-        if next_level.len() == 0 { Ok(()) } else { self.check_batch(&next_level, depth + 1) }
+        if next_level.len() == 0 { Ok(()) } else { self.check_page_batch(&next_level, depth + 1) }
     }
 
     /// Passes the buffered results of the visitor to `consume_leaves`, and empties the buffer.
@@ -314,16 +331,16 @@ impl<'a, 'b, R: ReadAt, L: LeafVisitor> StructureChecker<'a, 'b, R, L> {
     /// number and the visitor's result if the page is a leaf.
     fn record_page_result(
         &mut self,
-        batch: &PageBatch,
+        batch: &PendingPageBatch,
         index: usize,
         depth: u32,
-        read_result: Result<(u64, PageResult<L::Out>), Problem>,
-        next_level: &mut PageBatch,
+        read_result: Result<(u64, PageCheckResult<L::Out>), Problem>,
+        next_level: &mut PendingPageBatch,
     ) -> Option<(u64, L::Out)> {
         let item = batch.get(index)?;
         let page = item.page;
         let tree = item.tree;
-        let (lower, upper) = batch.bounds(item);
+        let (lower, upper) = batch.key_bounds(item);
         let bounds = LostKeyRange::new(lower, upper);
 
         let (size, result) = match read_result {
@@ -334,11 +351,11 @@ impl<'a, 'b, R: ReadAt, L: LeafVisitor> StructureChecker<'a, 'b, R, L> {
             }
         };
 
-        self.findings.add_cutoff(page, tree, result.cutoff.as_ref(), bounds);
+        self.findings.add_unreadable_tail(page, tree, result.unreadable_tail.as_ref(), bounds);
 
         let page_count = size / u64::from(self.reader.db.page_size());
         for overflow_page in page + 1..page + page_count {
-            if let Err(problem) = self.mark_used(overflow_page) {
+            if let Err(problem) = self.mark_page_used(overflow_page) {
                 self.findings.add_tree_problem(overflow_page, tree, problem);
             }
         }
@@ -349,12 +366,12 @@ impl<'a, 'b, R: ReadAt, L: LeafVisitor> StructureChecker<'a, 'b, R, L> {
                 self.findings.add_tree_problems(page, tree, &result.problems);
                 return Some((page, output));
             }
-            PageContent::Buckets(buckets) => {
+            PageContent::RootBucketLeaf(buckets) => {
                 self.observer.observe_root_page(page_count);
                 self.enqueue_buckets(page, buckets);
             }
             PageContent::Branch(children) => {
-                if tree.is_root() {
+                if tree.is_root_bucket() {
                     self.observer.observe_root_page(page_count);
                 } else {
                     self.observer.observe_branch(page_count, depth);
@@ -370,17 +387,17 @@ impl<'a, 'b, R: ReadAt, L: LeafVisitor> StructureChecker<'a, 'b, R, L> {
     fn enqueue_children(
         &mut self,
         page: u64,
-        tree: TreeId,
+        tree: BucketTreeId,
         upper: Option<&[u8]>,
-        children: &Children,
-        next_level: &mut PageBatch,
+        children: &BranchChildren,
+        next_level: &mut PendingPageBatch,
     ) {
         let mut entries = children.iter().peekable();
         while let Some((child, key)) = entries.next() {
-            match self.mark_used(child) {
+            match self.mark_page_used(child) {
                 Ok(()) => next_level.push(child, tree, Some(key)),
                 Err(problem) => {
-                    next_level.skip(key);
+                    next_level.skip_child(key);
                     let next_key = entries.peek().map(|(_, next_key)| *next_key).or(upper);
                     let bounds = LostKeyRange::new(Some(key), next_key);
                     self.findings.add_lost_child(child, page, tree, problem, bounds);
@@ -394,17 +411,17 @@ impl<'a, 'b, R: ReadAt, L: LeafVisitor> StructureChecker<'a, 'b, R, L> {
     fn enqueue_buckets(&mut self, page: u64, entries: Vec<Result<Bucket, Problem>>) {
         for entry in entries {
             match entry {
-                Ok(_) if self.buckets.len() >= MAX_BUCKETS => {
+                Ok(_) if self.pending_buckets.len() >= MAX_BUCKETS => {
                     return self.findings.add_page_problem(page, Problem::Buckets(MAX_BUCKETS));
                 }
-                Ok(bucket) => self.buckets.push(bucket),
+                Ok(bucket) => self.pending_buckets.push(bucket),
                 Err(problem) => self.findings.add_page_problem(page, problem),
             }
         }
     }
 }
 
-impl TreeId {
+impl BucketTreeId {
     fn from_bucket(index: u16, name: &[u8]) -> Self {
         Self::new(index, name == buckets::KEY)
     }
@@ -426,9 +443,9 @@ pub(crate) trait PageObserver {
 }
 
 /// An observer that ignores all pages and buckets.
-pub(crate) struct NoObserver;
+pub(crate) struct NoopPageObserver;
 
-impl PageObserver for NoObserver {
+impl PageObserver for NoopPageObserver {
     fn observe_root_page(&mut self, _: u64) {}
 
     fn observe_bucket(&mut self, _: &Bucket) {}

@@ -9,12 +9,12 @@ use etcdr_schemas::pb::disk::Entry;
 use etcdr_schemas::{Notice, NoticeKind};
 
 use super::data_dir::select_raft_snapshot;
-use crate::format::fields::Fields;
+use crate::format::fields::ProtobufFields;
 use crate::format::snap::SnapFacts;
 use crate::format::wal::{self, ENTRY_CONF_CHANGE};
 
 /// The v2 store keeps clients' keys below this path, and the membership below `/0`.
-const KEYS_PREFIX: &[u8] = b"/1/";
+const V2_CLIENT_KEYS_PREFIX: &[u8] = b"/1/";
 
 /// Returns a warning if the raft snapshot or the WAL of a data directory has v2 keys.
 ///
@@ -23,13 +23,13 @@ const KEYS_PREFIX: &[u8] = b"/1/";
 #[must_use]
 pub fn v2_keys_warning(data_dir: &Path, wal_dir: Option<&Path>) -> Option<Notice> {
     let snapshots = select_raft_snapshot(&data_dir.join("member/snap"), None).unwrap_or_default();
-    let mut writes = V2Writes::default();
+    let mut writes = V2StoreWrites::default();
     let _ = wal::read_log(wal_dir.unwrap_or(&data_dir.join("member/wal")), &mut |entry| {
-        writes.record(&entry);
+        writes.record_wal_entry(&entry);
         Ok(())
     });
 
-    writes.has_keys(snapshots.selected.as_ref().map(|(_, snap)| snap)).then(|| {
+    writes.has_client_keys(snapshots.selected.as_ref().map(|(_, snap)| snap)).then(|| {
         NoticeKind::EtcdV2Keys.with(format!(
             "{} contains etcd v2 keys, which are never included in snapshots or restores; keep a \
              copy of this data directory",
@@ -47,23 +47,23 @@ pub fn v2_keys_beside(database: &Path) -> Option<Notice> {
 
 /// The v2 writes in a WAL.
 #[derive(Debug, Default)]
-pub(crate) struct V2Writes {
+pub(crate) struct V2StoreWrites {
     /// The raft index of the last v2 write, or `None` if there is none.
-    last_index: Option<u64>,
+    last_raft_index: Option<u64>,
 }
 
-impl V2Writes {
+impl V2StoreWrites {
     /// Records the index of the next WAL entry if that entry is a v2 write.
-    pub(crate) fn record(&mut self, entry: &Entry) {
+    pub(crate) fn record_wal_entry(&mut self, entry: &Entry) {
         if entry.r#type != ENTRY_CONF_CHANGE && entry.data.as_deref().is_some_and(is_v2_write) {
-            self.last_index = Some(entry.index);
+            self.last_raft_index = Some(entry.index);
         }
     }
 
     /// Returns `true` if the raft snapshot has v2 keys, or if a later WAL entry writes one.
-    pub(crate) fn has_keys(&self, snap: Option<&SnapFacts>) -> bool {
+    pub(crate) fn has_client_keys(&self, snap: Option<&SnapFacts>) -> bool {
         let snapshot_index = snap.map(|snap| snap.metadata.index);
-        snap.is_some_and(|snap| snap.v2_keys) || self.last_index > snapshot_index
+        snap.is_some_and(|snap| snap.v2_keys) || self.last_raft_index > snapshot_index
     }
 }
 
@@ -73,11 +73,11 @@ impl V2Writes {
 /// field 3. A v3 request never has both fields.
 fn is_v2_write(request: &[u8]) -> bool {
     let field = |wanted: u64| {
-        let mut fields = Fields::new(request).map_while(|field| field);
-        fields.find(|(number, _)| *number == wanted)?.1.bytes()
+        let mut fields = ProtobufFields::new(request).map_while(|field| field);
+        fields.find(|(number, _)| *number == wanted)?.1.as_bytes()
     };
     matches!(field(2), Some(b"PUT" | b"POST"))
-        && field(3).is_some_and(|path| path.starts_with(KEYS_PREFIX))
+        && field(3).is_some_and(|path| path.starts_with(V2_CLIENT_KEYS_PREFIX))
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use etcdr_schemas::diagnose::wrap_in_io_error;
 use rustix::fs::{AtFlags, CWD, OFlags, RenameFlags, XattrFlags, linkat, renameat_with};
 use rustix::io::Errno;
 
-use super::local::Attributes;
+use super::local::FileAttributes;
 use crate::error::{Error, Result};
 
 /// A file system change that is about to be made.
@@ -109,7 +109,7 @@ impl Disk {
     }
 
     /// Creates a file with owner-only permissions. Fails if the file exists.
-    pub(crate) fn create(&self, path: &Path) -> Result<NewFile> {
+    pub(crate) fn create_file(&self, path: &Path) -> Result<NewFile> {
         let file = self
             .notify_watcher(Step::Create(path))
             .and_then(|()| OpenOptions::new().write(true).create_new(true).mode(0o600).open(path))
@@ -119,35 +119,40 @@ impl Disk {
 
     /// Opens an existing file for writing. Syncing the result reports any write-back error that has
     /// not been reported yet.
-    fn reopen(&self, path: &Path) -> Result<NewFile> {
+    fn reopen_for_writing(&self, path: &Path) -> Result<NewFile> {
         let file = OpenOptions::new().write(true).open(path);
         let file = file.map_err(|source| Error::io("open", path, source))?;
         Ok(NewFile { file, path: path.to_owned(), disk: self.clone(), background_sync: None })
     }
 
     /// Creates, writes and syncs a small file.
-    pub(crate) fn write_new(&self, path: &Path, bytes: &[u8]) -> Result<()> {
-        let mut file = self.create(path)?;
+    pub(crate) fn write_new_file(&self, path: &Path, bytes: &[u8]) -> Result<()> {
+        let mut file = self.create_file(path)?;
         file.write(bytes)?;
         file.sync()
     }
 
     /// Atomically creates or replaces a small file. The data is written to a temporary file and
     /// synced before the rename, so a crash leaves either the old or the new contents.
-    pub(crate) fn replace(&self, path: &Path, bytes: &[u8]) -> Result<()> {
-        self.replace_via(&sibling_path(path, ".", ".etcdr-partial"), path, bytes)
+    pub(crate) fn replace_file(&self, path: &Path, bytes: &[u8]) -> Result<()> {
+        self.replace_file_via(&sibling_path(path, ".", ".etcdr-partial"), path, bytes)
     }
 
-    /// Like [`Disk::replace`], but writes to `temp_path`, a sibling of `path` that must not be in
-    /// concurrent use.
-    pub(crate) fn replace_via(&self, temp_path: &Path, path: &Path, bytes: &[u8]) -> Result<()> {
+    /// Like [`Disk::replace_file`], but writes to `temp_path`, a sibling of `path` that must not be
+    /// in concurrent use.
+    pub(crate) fn replace_file_via(
+        &self,
+        temp_path: &Path,
+        path: &Path,
+        bytes: &[u8],
+    ) -> Result<()> {
         if temp_path.exists() {
             self.remove_file(temp_path)?;
         }
 
-        self.write_new(temp_path, bytes)?;
+        self.write_new_file(temp_path, bytes)?;
         self.rename_over(temp_path, path)?;
-        self.sync_dir(parent(path))
+        self.sync_dir(containing_dir(path))
     }
 
     /// Renames a file, replacing any file at `to`. Does not sync the directory.
@@ -175,7 +180,7 @@ impl Disk {
     /// Atomically swaps two paths. Does not sync either directory.
     ///
     /// Returns `false`, without changing anything, if the file system does not support the swap.
-    pub(crate) fn exchange(&self, a: &Path, b: &Path) -> Result<bool> {
+    pub(crate) fn swap_paths(&self, a: &Path, b: &Path) -> Result<bool> {
         let exchange = |()| Ok(renameat_with(CWD, a, CWD, b, RenameFlags::EXCHANGE)?);
         match self.notify_watcher(Step::Exchange(a, b)).and_then(exchange) {
             Ok(()) => Ok(true),
@@ -189,8 +194,12 @@ impl Disk {
     ///
     /// Returns the names of the attributes that the system did not allow to be set. A file is
     /// synced here, whereas a directory is synced later, together with its entries.
-    pub(crate) fn apply_attributes(&self, path: &Path, wanted: &Attributes) -> Result<Vec<String>> {
-        let current = Attributes::read(path)?;
+    pub(crate) fn apply_attributes(
+        &self,
+        path: &Path,
+        wanted: &FileAttributes,
+    ) -> Result<Vec<String>> {
+        let current = FileAttributes::read(path)?;
         if current == *wanted {
             return Ok(Vec::new());
         }
@@ -209,8 +218,8 @@ impl Disk {
         };
 
         if current.owner != wanted.owner {
-            let user = wanted.owner.user;
-            let group = wanted.owner.group;
+            let user = wanted.owner.uid;
+            let group = wanted.owner.gid;
             record_result("owner", std::os::unix::fs::chown(path, Some(user), Some(group)))?;
         }
 
@@ -219,8 +228,8 @@ impl Disk {
         let mode = std::fs::Permissions::from_mode(wanted.mode);
         record_result("mode", std::fs::set_permissions(path, mode))?;
 
-        for (name, value) in &wanted.extended {
-            if !current.extended.contains(&(name.clone(), value.clone())) {
+        for (name, value) in &wanted.xattrs {
+            if !current.xattrs.contains(&(name.clone(), value.clone())) {
                 let result =
                     rustix::fs::lsetxattr(path, name.as_os_str(), value, XattrFlags::empty());
                 record_result(&name.to_string_lossy(), result.map_err(io::Error::from))?;
@@ -237,9 +246,9 @@ impl Disk {
 
     /// Copies a file to a new path, syncs the copy and returns its size in bytes. The kernel does
     /// the copying, and shares blocks if the file system supports that.
-    pub(crate) fn copy(&self, from: &Path, to: &Path, progress: &dyn Progress) -> Result<u64> {
+    pub(crate) fn copy_file(&self, from: &Path, to: &Path, progress: &dyn Progress) -> Result<u64> {
         let to_error = |source| Error::io("copy the database to", to, source);
-        let mut target = self.create(to)?;
+        let mut target = self.create_file(to)?;
         let mut source = File::open(from).map_err(|source| Error::io("open", from, source))?;
 
         let mut copied = 0;
@@ -311,7 +320,7 @@ pub(crate) struct NewFile {
     path: PathBuf,
     disk: Disk,
     /// The background sync thread, if one has been started.
-    background_sync: Option<WriteBehind>,
+    background_sync: Option<BackgroundSync>,
 }
 
 impl NewFile {
@@ -320,11 +329,11 @@ impl NewFile {
         self.disk
             .notify_watcher(Step::Write(&self.path))
             .and_then(|()| {
-                bytes.chunks(MAX_WRITE_BYTES).try_for_each(|chunk| self.file.write_all(chunk))
+                bytes.chunks(MAX_WRITE_CALL_BYTES).try_for_each(|chunk| self.file.write_all(chunk))
             })
             .map_err(|source| Error::io("write", &self.path, source))?;
         if let Some(syncer) = &mut self.background_sync {
-            syncer.advance(bytes.len() as u64);
+            syncer.record_written_bytes(bytes.len() as u64);
         }
         Ok(())
     }
@@ -339,12 +348,12 @@ impl NewFile {
     }
 
     /// Starts syncing written data on a background thread, so that the final sync is fast.
-    pub(crate) fn start_write_behind(&mut self) -> Result<()> {
-        self.start_write_behind_at(&self.path.clone())
+    pub(crate) fn start_background_sync(&mut self) -> Result<()> {
+        self.start_background_sync_at(&self.path.clone())
     }
 
-    /// Like [`NewFile::start_write_behind`], but opens the file through `path`.
-    pub(crate) fn start_write_behind_at(&mut self, path: &Path) -> Result<()> {
+    /// Like [`NewFile::start_background_sync`], but opens the file through `path`.
+    pub(crate) fn start_background_sync_at(&mut self, path: &Path) -> Result<()> {
         // Reopen the file instead of cloning the handle. Linux reports a write-back error once per
         // open file description, so a clone would consume the error that the final sync must see.
         let file = File::open(path).map_err(|source| Error::io("open", &self.path, source))?;
@@ -352,7 +361,7 @@ impl NewFile {
         let (request_sender, request_receiver) = sync_channel::<()>(1);
         let worker =
             std::thread::spawn(move || request_receiver.iter().try_for_each(|()| file.sync_data()));
-        self.background_sync = Some(WriteBehind {
+        self.background_sync = Some(BackgroundSync {
             request_sender: Some(request_sender),
             worker: Some(worker),
             unsynced_bytes: 0,
@@ -364,7 +373,7 @@ impl NewFile {
     ///
     /// [`NewFile::sync`] also reports that error, but a sync through a handle that is opened later
     /// does not.
-    pub(crate) fn end_write_behind(&mut self) -> Result<()> {
+    pub(crate) fn stop_background_sync(&mut self) -> Result<()> {
         let result = self.background_sync.take().map_or(Ok(()), |mut syncer| syncer.stop());
         result.map_err(|source| Error::io("sync", &self.path, source))
     }
@@ -393,17 +402,17 @@ impl Seek for NewFile {
 /// For a write of several megabytes, the kernel allocates page cache in equally large blocks. In a
 /// virtual machine, the hypervisor has usually reclaimed such blocks, and faulting them in costs
 /// five times as much as the copy. Small writes reuse recently freed memory.
-const MAX_WRITE_BYTES: usize = 128 << 10;
+const MAX_WRITE_CALL_BYTES: usize = 128 << 10;
 
 /// The number of bytes that the kernel copies per step. A copy can be canceled between steps.
 const COPY_STEP_BYTES: u64 = 64 << 20;
 
 /// The number of bytes written between two background syncs.
-const WRITE_BEHIND_INTERVAL_BYTES: u64 = 64 << 20;
+const BACKGROUND_SYNC_INTERVAL_BYTES: u64 = 64 << 20;
 
 /// A background thread that syncs a file while it is being written.
 #[derive(Debug)]
-struct WriteBehind {
+struct BackgroundSync {
     /// Requests a sync from the thread. Dropping the sender stops the thread.
     request_sender: Option<SyncSender<()>>,
     worker: Option<JoinHandle<io::Result<()>>>,
@@ -411,12 +420,12 @@ struct WriteBehind {
     unsynced_bytes: u64,
 }
 
-impl WriteBehind {
-    /// Counts written bytes and requests a sync every [`WRITE_BEHIND_INTERVAL_BYTES`], unless a
+impl BackgroundSync {
+    /// Counts written bytes and requests a sync every [`BACKGROUND_SYNC_INTERVAL_BYTES`], unless a
     /// request is already pending.
-    fn advance(&mut self, bytes: u64) {
+    fn record_written_bytes(&mut self, bytes: u64) {
         self.unsynced_bytes += bytes;
-        if self.unsynced_bytes < WRITE_BEHIND_INTERVAL_BYTES {
+        if self.unsynced_bytes < BACKGROUND_SYNC_INTERVAL_BYTES {
             return;
         }
 
@@ -436,7 +445,7 @@ impl WriteBehind {
     }
 }
 
-impl Drop for WriteBehind {
+impl Drop for BackgroundSync {
     fn drop(&mut self) {
         // Either the file's own sync has reported the error, or the file is being abandoned.
         let _ = self.stop();
@@ -446,7 +455,7 @@ impl Drop for WriteBehind {
 // Paths for incomplete files and for data that is moved aside.
 
 /// Returns the directory that contains `path`, or `.` if `path` is a bare file name.
-pub(crate) fn parent(path: &Path) -> &Path {
+pub(crate) fn containing_dir(path: &Path) -> &Path {
     match path.parent() {
         Some(dir) if !dir.as_os_str().is_empty() => dir,
         _ => Path::new("."),
@@ -463,31 +472,31 @@ pub(crate) fn sibling_path(path: &Path, prefix: &str, suffix: &str) -> PathBuf {
 
 /// The marker in the name of a staging directory. An unlocked directory with this marker was left
 /// by a killed restore.
-pub(crate) const STAGING_MARKER: &str = ".etcdr-partial-";
+pub(crate) const STAGING_NAME_MARKER: &str = ".etcdr-partial-";
 
 /// The marker in the name of a file or directory that a restore moved aside.
-pub(crate) const MOVED_ASIDE_MARKER: &str = ".etcdr-moved-";
+pub(crate) const MOVED_ASIDE_NAME_MARKER: &str = ".etcdr-moved-";
 
 /// The maximum number of names to try for data that is moved aside within the same second.
-const MAX_ASIDE_NAMES: u32 = 100;
+const MAX_MOVE_ASIDE_NAME_ATTEMPTS: u32 = 100;
 
 /// Returns an unused path next to `path`, to which `path` can be moved aside.
 ///
 /// If every candidate exists, returns the first one. The rename then fails, because it never
 /// overwrites.
-pub(crate) fn unused_aside_path(path: &Path, stamp: &str) -> PathBuf {
-    find_unused_aside_path(stamp, |suffix| sibling_path(path, "", suffix))
+pub(crate) fn move_aside_path(path: &Path, stamp: &str) -> PathBuf {
+    find_unused_move_aside_path(stamp, |suffix| sibling_path(path, "", suffix))
 }
 
 /// Returns an unused path inside `dir`, to which the entries of `dir` can be moved aside.
-pub(crate) fn unused_aside_path_in(dir: &Path, stamp: &str) -> PathBuf {
-    find_unused_aside_path(stamp, |suffix| dir.join(suffix))
+pub(crate) fn move_aside_path_in(dir: &Path, stamp: &str) -> PathBuf {
+    find_unused_move_aside_path(stamp, |suffix| dir.join(suffix))
 }
 
-fn find_unused_aside_path(stamp: &str, path_with_suffix: impl Fn(&str) -> PathBuf) -> PathBuf {
-    let first = path_with_suffix(&format!("{MOVED_ASIDE_MARKER}{stamp}"));
-    let others = (2..=MAX_ASIDE_NAMES)
-        .map(|n| path_with_suffix(&format!("{MOVED_ASIDE_MARKER}{stamp}-{n}")));
+fn find_unused_move_aside_path(stamp: &str, path_with_suffix: impl Fn(&str) -> PathBuf) -> PathBuf {
+    let first = path_with_suffix(&format!("{MOVED_ASIDE_NAME_MARKER}{stamp}"));
+    let others = (2..=MAX_MOVE_ASIDE_NAME_ATTEMPTS)
+        .map(|n| path_with_suffix(&format!("{MOVED_ASIDE_NAME_MARKER}{stamp}-{n}")));
     let mut candidates = std::iter::once(first.clone()).chain(others);
     candidates.find(|path| path.symlink_metadata().is_err()).unwrap_or(first)
 }
@@ -500,7 +509,7 @@ impl Disk {
     /// The file vanishes if this process is killed. Returns `None` if the file system does not
     /// support unnamed files, or if /proc is not available to refer to them, as in some rescue
     /// shells.
-    pub(crate) fn create_unnamed(&self, path: &Path) -> Result<Option<NewFile>> {
+    pub(crate) fn create_unnamed_file(&self, path: &Path) -> Result<Option<NewFile>> {
         if !Path::new("/proc/self/fd").is_dir() {
             return Ok(None);
         }
@@ -508,7 +517,7 @@ impl Disk {
         let to_error = |source| Error::io("create", path, source);
         self.notify_watcher(Step::Create(path)).map_err(to_error)?;
 
-        match open_unnamed(parent(path)) {
+        match open_unnamed_file(containing_dir(path)) {
             Ok(file) => Ok(Some(NewFile {
                 file,
                 path: path.to_owned(),
@@ -522,12 +531,12 @@ impl Disk {
     }
 
     /// Links an unnamed file to `path`, which must not exist.
-    pub(crate) fn link(&self, file: &NewFile, path: &Path) -> Result<()> {
-        self.link_path(&file.proc_fd_path(), path)
+    pub(crate) fn link_unnamed_file(&self, file: &NewFile, path: &Path) -> Result<()> {
+        self.create_hard_link(&file.proc_fd_path(), path)
             .map_err(|source| Error::io("create", path, source))
     }
 
-    fn link_path(&self, from: &Path, to: &Path) -> io::Result<()> {
+    fn create_hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.notify_watcher(Step::Rename(from, to))?;
         Ok(linkat(CWD, from, CWD, to, AtFlags::SYMLINK_FOLLOW)?)
     }
@@ -540,19 +549,19 @@ impl Disk {
         to: &Path,
         progress: &dyn Progress,
     ) -> Result<NewFile> {
-        match self.link_path(from, to) {
+        match self.create_hard_link(from, to) {
             Ok(()) => {}
             Err(error) if error.kind() == CrossesDevices || is_denied_or_unsupported(&error) => {
-                self.copy(from, to, progress)?;
+                self.copy_file(from, to, progress)?;
             }
             Err(source) => return Err(Error::io("create", to, source)),
         }
-        self.reopen(to)
+        self.reopen_for_writing(to)
     }
 }
 
 /// Creates an unnamed file with owner-only permissions in `dir`.
-pub(super) fn open_unnamed(dir: &Path) -> rustix::io::Result<File> {
+pub(super) fn open_unnamed_file(dir: &Path) -> rustix::io::Result<File> {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     rustix::fs::open(dir, flags, 0o600.into()).map(File::from)
 }
@@ -581,13 +590,13 @@ mod tests {
         let path = dir.path().join("m");
         let names: Vec<_> = (0..3)
             .map(|_| {
-                let name = unused_aside_path(&path, "now");
+                let name = move_aside_path(&path, "now");
                 std::fs::create_dir(&name).unwrap();
                 name.file_name().unwrap().to_owned()
             })
             .collect();
         assert_eq!(names, ["m.etcdr-moved-now", "m.etcdr-moved-now-2", "m.etcdr-moved-now-3"]);
-        assert_eq!(unused_aside_path_in(dir.path(), "now"), dir.path().join(".etcdr-moved-now"));
+        assert_eq!(move_aside_path_in(dir.path(), "now"), dir.path().join(".etcdr-moved-now"));
     }
 
     /// Linux reports a write-back error only once, so the background thread must pass it on.
@@ -595,13 +604,16 @@ mod tests {
     fn background_sync_failure_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("db");
-        let mut file = Disk::default().create(&path).unwrap();
+        let mut file = Disk::default().create_file(&path).unwrap();
 
         // A device cannot be synced.
         for (synced, fails) in [(path.as_path(), false), (Path::new("/dev/null"), true)] {
-            file.start_write_behind_at(synced).unwrap();
-            file.background_sync.as_mut().unwrap().advance(WRITE_BEHIND_INTERVAL_BYTES);
-            assert_eq!(file.end_write_behind().is_err(), fails);
+            file.start_background_sync_at(synced).unwrap();
+            file.background_sync
+                .as_mut()
+                .unwrap()
+                .record_written_bytes(BACKGROUND_SYNC_INTERVAL_BYTES);
+            assert_eq!(file.stop_background_sync().is_err(), fails);
         }
     }
 
@@ -610,14 +622,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path_to = |name: &str| dir.path().join(name);
         let disk = Disk::default();
-        disk.write_new(&path_to("a"), b"a").unwrap();
-        disk.write_new(&path_to("b"), b"b").unwrap();
+        disk.write_new_file(&path_to("a"), b"a").unwrap();
+        disk.write_new_file(&path_to("b"), b"b").unwrap();
 
         assert!(disk.rename(&path_to("a"), &path_to("b")).is_err());
         assert_eq!(std::fs::read(path_to("b")).unwrap(), b"b");
         disk.create_dir(&path_to("empty")).unwrap();
         assert!(disk.rename(&path_to("a"), &path_to("empty")).is_err());
-        assert!(disk.create(&path_to("b")).is_err());
+        assert!(disk.create_file(&path_to("b")).is_err());
     }
 
     #[test]
@@ -625,7 +637,7 @@ mod tests {
         for failing_step in 0.. {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("receipt");
-            Disk::default().replace(&path, b"old").unwrap();
+            Disk::default().replace_file(&path, b"old").unwrap();
 
             let steps = std::sync::atomic::AtomicUsize::new(0);
             let disk = Disk::watched(move |_| {
@@ -633,7 +645,7 @@ mod tests {
                 if step >= failing_step { Err(io::Error::other("stopped")) } else { Ok(()) }
             });
 
-            let result = disk.replace(&path, b"new");
+            let result = disk.replace_file(&path, b"new");
             let contents = std::fs::read(&path).unwrap();
             assert!(contents == b"old" || contents == b"new");
             if result.is_ok() {

@@ -75,39 +75,36 @@ const UNCOPYABLE_XATTRS: [&str; 4] =
 
 /// The owner, mode and extended attributes of a file or directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Attributes {
-    pub(crate) owner: Owner,
+pub(crate) struct FileAttributes {
+    pub(crate) owner: FileOwner,
     /// The permission bits.
     pub(crate) mode: u32,
     /// The name and value of each extended attribute.
-    pub(crate) extended: Vec<(OsString, Vec<u8>)>,
+    pub(crate) xattrs: Vec<(OsString, Vec<u8>)>,
 }
 
 /// A user ID and a group ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Owner {
-    pub(crate) user: u32,
-    pub(crate) group: u32,
+pub(crate) struct FileOwner {
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
 }
 
-impl Owner {
+impl FileOwner {
     /// Returns the effective user and group of this process, which own the files that it creates.
     pub(crate) fn current_process() -> Self {
-        Self {
-            user: rustix::process::geteuid().as_raw(),
-            group: rustix::process::getegid().as_raw(),
-        }
+        Self { uid: rustix::process::geteuid().as_raw(), gid: rustix::process::getegid().as_raw() }
     }
 }
 
 /// Formats the owner as `user:group`, the syntax of `chown`.
-impl fmt::Display for Owner {
+impl fmt::Display for FileOwner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.user, self.group)
+        write!(f, "{}:{}", self.uid, self.gid)
     }
 }
 
-impl Attributes {
+impl FileAttributes {
     /// Reads the attributes of `path` without following a symbolic link.
     pub(crate) fn read(path: &Path) -> Result<Self> {
         let to_error = |source| Error::io("access", path, source);
@@ -125,22 +122,22 @@ impl Attributes {
         }
 
         Ok(Self {
-            owner: Owner { user: metadata.uid(), group: metadata.gid() },
+            owner: FileOwner { uid: metadata.uid(), gid: metadata.gid() },
             mode: metadata.permissions().mode() & 0o7777,
-            extended,
+            xattrs: extended,
         })
     }
 
     /// Keeps the attributes that a new file inherits from the file that it replaces. Other extended
     /// attributes are dropped, because they may describe the old contents.
     pub(crate) fn for_replacement_file(mut self) -> Self {
-        self.extended.retain(|(name, _)| name == SELINUX_XATTR || name == ACL_XATTR);
+        self.xattrs.retain(|(name, _)| name == SELINUX_XATTR || name == ACL_XATTR);
         self
     }
 
     /// Keeps the attributes that a new file or directory inherits from its parent, and sets `mode`.
     pub(crate) fn for_child(mut self, mode: u32) -> Self {
-        self.extended.retain(|(name, _)| name == SELINUX_XATTR);
+        self.xattrs.retain(|(name, _)| name == SELINUX_XATTR);
         Self { mode, ..self }
     }
 }
@@ -185,7 +182,7 @@ fn read_xattr(path: &Path, name: &OsStr) -> io::Result<Option<Vec<u8>>> {
 
 /// The identity of a mount on this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mount {
+pub(crate) enum MountIdentity {
     /// The mount ID, as in the first column of /proc/self/mountinfo.
     Id(u64),
     /// The device number. Used on kernels before 5.8, which do not report the mount ID.
@@ -193,13 +190,13 @@ pub(crate) enum Mount {
 }
 
 /// Returns the mount that contains `path`, without following a symbolic link.
-pub(crate) fn mount_of(path: &Path) -> io::Result<Mount> {
+pub(crate) fn mount_of(path: &Path) -> io::Result<MountIdentity> {
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
     match rustix::fs::statx(CWD, path, flags, StatxFlags::MNT_ID) {
         Ok(stat) if stat.stx_mask & StatxFlags::MNT_ID.bits() != 0 => {
-            Ok(Mount::Id(stat.stx_mnt_id))
+            Ok(MountIdentity::Id(stat.stx_mnt_id))
         }
-        Ok(_) | Err(Errno::NOSYS) => Ok(Mount::Device(path.symlink_metadata()?.dev())),
+        Ok(_) | Err(Errno::NOSYS) => Ok(MountIdentity::Device(path.symlink_metadata()?.dev())),
         Err(error) => Err(error.into()),
     }
 }
@@ -208,11 +205,11 @@ pub(crate) fn mount_of(path: &Path) -> io::Result<Mount> {
 
 /// An advisory lock, held until it is dropped or the process ends.
 #[derive(Debug)]
-pub(crate) struct Lock {
+pub(crate) struct FileLock {
     _file: File,
 }
 
-impl Lock {
+impl FileLock {
     /// Locks a file or directory. Returns `None` if another process holds the lock.
     pub(crate) fn try_exclusive(path: &Path) -> Result<Option<Self>> {
         let file = File::open(path).map_err(|source| Error::io("lock", path, source))?;
@@ -269,9 +266,9 @@ fn is_etcd_data_file(path: &Path) -> bool {
 #[derive(Debug)]
 pub(crate) struct FileOpenMonitor {
     /// The inotify instance. `None` if the system cannot provide another one.
-    events: Option<OwnedFd>,
+    inotify: Option<OwnedFd>,
     /// The etcd data files that existed when monitoring started.
-    files: BTreeSet<FileId>,
+    monitored_files: BTreeSet<FileId>,
 }
 
 impl FileOpenMonitor {
@@ -299,7 +296,7 @@ impl FileOpenMonitor {
                 let _ = inotify::add_watch(events, dir, WatchFlags::OPEN | WatchFlags::ONLYDIR);
             }
         }
-        Ok(Self { events, files })
+        Ok(Self { inotify: events, monitored_files: files })
     }
 
     /// Returns `true` if an etcd data file was opened after monitoring started, or is open in
@@ -310,7 +307,7 @@ impl FileOpenMonitor {
 
     /// Returns `true` if inotify reported an open of an etcd data file, or has dropped events.
     fn has_open_event(&self) -> bool {
-        let Some(events) = &self.events else { return false };
+        let Some(events) = &self.inotify else { return false };
         let mut buffer = [MaybeUninit::uninit(); 4096];
         let mut events = inotify::Reader::new(events, &mut buffer);
 
@@ -338,7 +335,9 @@ impl FileOpenMonitor {
             // disk.
             let has_etcd_name = fs::read_link(fd.path()).is_ok_and(|path| is_etcd_data_file(&path));
             let metadata = has_etcd_name.then(|| fs::metadata(fd.path()).ok()).flatten();
-            metadata.is_some_and(|metadata| self.files.contains(&(metadata.dev(), metadata.ino())))
+            metadata.is_some_and(|metadata| {
+                self.monitored_files.contains(&(metadata.dev(), metadata.ino()))
+            })
         })
     }
 }
@@ -350,10 +349,10 @@ mod tests {
     #[test]
     fn exclusive_lock_blocks_a_second_lock_until_dropped() {
         let dir = tempfile::tempdir().unwrap();
-        let lock = Lock::try_exclusive(dir.path()).unwrap().unwrap();
-        assert!(Lock::try_exclusive(dir.path()).unwrap().is_none());
+        let lock = FileLock::try_exclusive(dir.path()).unwrap().unwrap();
+        assert!(FileLock::try_exclusive(dir.path()).unwrap().is_none());
         drop(lock);
-        assert!(Lock::try_exclusive(dir.path()).unwrap().is_some());
+        assert!(FileLock::try_exclusive(dir.path()).unwrap().is_some());
     }
 
     #[test]

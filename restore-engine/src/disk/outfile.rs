@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use etcdr_schemas::diagnose::wrap_in_io_error;
 
-use crate::disk::durable::{Disk, NewFile, parent, sibling_path};
+use crate::disk::durable::{Disk, NewFile, containing_dir, sibling_path};
 use crate::error::{Error, Result};
 
 /// Writes and syncs a small new file with the given mode. Never overwrites an existing file.
@@ -32,13 +32,13 @@ pub fn replace(path: &Path, bytes: &[u8]) -> Result<()> {
     static NEXT_SEQUENCE: AtomicU32 = AtomicU32::new(0);
 
     let disk = Disk::default();
-    disk.create_dirs(parent(path), 0o700, &mut Vec::new())?;
+    disk.create_dirs(containing_dir(path), 0o700, &mut Vec::new())?;
 
     let process_id = std::process::id();
     let sequence = NEXT_SEQUENCE.fetch_add(1, Ordering::Relaxed);
     let temp_path = sibling_path(path, ".", &format!(".{process_id}-{sequence}.etcdr-partial"));
 
-    let result = disk.replace_via(&temp_path, path, bytes);
+    let result = disk.replace_file_via(&temp_path, path, bytes);
     if result.is_err() {
         // Clean up the temporary file, which was not renamed.
         let _ = disk.remove_file(&temp_path);
@@ -65,7 +65,7 @@ pub struct OutFile {
 }
 
 /// The file name suffix of an incomplete file.
-const PARTIAL_SUFFIX: &str = ".etcdr-partial";
+const PARTIAL_FILE_SUFFIX: &str = ".etcdr-partial";
 
 impl OutFile {
     /// Starts a new file at `path`, which must not exist.
@@ -83,8 +83,8 @@ impl OutFile {
         }
 
         let disk = Disk::default();
-        let temp_path = partial_path(path);
-        let file = disk.create(&temp_path)?;
+        let temp_path = partial_file_path(path);
+        let file = disk.create_file(&temp_path)?;
         Ok(Self {
             disk,
             file,
@@ -103,7 +103,7 @@ impl OutFile {
     /// Returns [`Error::Local`] if the file cannot be created.
     pub fn create_unnamed(path: &Path) -> Result<Option<Self>> {
         let disk = Disk::default();
-        let Some(file) = disk.create_unnamed(path)? else { return Ok(None) };
+        let Some(file) = disk.create_unnamed_file(path)? else { return Ok(None) };
         Ok(Some(Self {
             disk,
             file,
@@ -123,7 +123,7 @@ impl OutFile {
     /// Returns the directory that contains the file.
     #[must_use]
     pub fn dir(&self) -> &Path {
-        parent(&self.path)
+        containing_dir(&self.path)
     }
 
     /// Starts a file that replaces any existing file at `path`. The existing file is unchanged
@@ -141,8 +141,8 @@ impl OutFile {
 
         // An unnamed file can only be linked to an unused path, so use a temporary name.
         let disk = Disk::default();
-        let temp_path = partial_path(path);
-        let file = disk.create(&temp_path)?;
+        let temp_path = partial_file_path(path);
+        let file = disk.create_file(&temp_path)?;
         Ok(Self {
             disk,
             file,
@@ -158,7 +158,7 @@ impl OutFile {
     /// # Errors
     /// Returns [`Error::Local`] if the file cannot be opened for syncing.
     pub fn with_write_behind(mut self) -> Result<Self> {
-        self.file.start_write_behind_at(&self.current_path())?;
+        self.file.start_background_sync_at(&self.current_path())?;
         Ok(self)
     }
 
@@ -167,7 +167,7 @@ impl OutFile {
     /// # Errors
     /// Returns [`Error::Local`] if a background sync failed.
     pub fn end_write_behind(&mut self) -> Result<()> {
-        self.file.end_write_behind()
+        self.file.stop_background_sync()
     }
 
     /// Sets the file's permission bits. By default, only the owner has access.
@@ -191,19 +191,19 @@ impl OutFile {
                 self.disk.rename_over(temp_path, &self.path)?;
             }
             Some(temp_path) => self.disk.rename(temp_path, &self.path)?,
-            None => self.disk.link(&self.file, &self.path)?,
+            None => self.disk.link_unnamed_file(&self.file, &self.path)?,
         }
         self.committed = true;
 
-        self.disk.sync_dir(parent(&self.path))
+        self.disk.sync_dir(containing_dir(&self.path))
     }
 }
 
 /// Returns the temporary path for an incomplete file. The path includes the process ID, so that
 /// concurrent exports to the same path do not collide.
-fn partial_path(path: &Path) -> PathBuf {
+fn partial_file_path(path: &Path) -> PathBuf {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    path.with_file_name(format!(".{name}.{}{PARTIAL_SUFFIX}", std::process::id()))
+    path.with_file_name(format!(".{name}.{}{PARTIAL_FILE_SUFFIX}", std::process::id()))
 }
 
 /// Removes the incomplete files for `path` that were left by processes that have exited.
@@ -212,12 +212,12 @@ fn partial_path(path: &Path) -> PathBuf {
 /// not block the new file.
 fn remove_stale_partial_files(path: &Path) {
     let prefix = format!(".{}.", path.file_name().unwrap_or_default().to_string_lossy());
-    let Ok(entries) = std::fs::read_dir(parent(path)) else { return };
+    let Ok(entries) = std::fs::read_dir(containing_dir(path)) else { return };
 
     for entry in entries.flatten() {
         let name = entry.file_name();
         let process_id = name.to_str().and_then(|name| {
-            name.strip_prefix(&prefix)?.strip_suffix(PARTIAL_SUFFIX)?.parse::<u32>().ok()
+            name.strip_prefix(&prefix)?.strip_suffix(PARTIAL_FILE_SUFFIX)?.parse::<u32>().ok()
         });
         let has_exited = |id: u32| !Path::new("/proc").join(id.to_string()).exists();
         if Path::new("/proc/self").exists() && process_id.is_some_and(has_exited) {
@@ -315,7 +315,7 @@ mod tests {
         // Without unnamed files, the partial file has the ID of this process, which is still
         // running.
         let is_partial =
-            |name: std::ffi::OsString| name.to_string_lossy().ends_with(PARTIAL_SUFFIX);
+            |name: std::ffi::OsString| name.to_string_lossy().ends_with(PARTIAL_FILE_SUFFIX);
         assert!(leftovers().all(is_partial) && leftovers().count() <= 1);
 
         for (name, is_kept) in [

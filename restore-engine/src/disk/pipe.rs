@@ -4,10 +4,10 @@
 use std::io::{self, Seek, SeekFrom, Write};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
-const BUFFER_BYTES: usize = 1 << 20;
+const WRITE_BUFFER_BYTES: usize = 1 << 20;
 
 /// A buffered writer that sends its buffers to another thread.
-pub(crate) struct Pipe {
+pub(crate) struct BackgroundWriter {
     buffer: Vec<u8>,
     /// The file offset at which `buffer` will be written.
     offset: u64,
@@ -17,7 +17,7 @@ pub(crate) struct Pipe {
     empty_buffers: Receiver<Vec<u8>>,
 }
 
-impl Pipe {
+impl BackgroundWriter {
     /// Creates a pipe to `file`, and a closure to run on the writing thread.
     ///
     /// The closure returns when the pipe is dropped. Flush the pipe before dropping it.
@@ -39,12 +39,12 @@ impl Pipe {
     }
 }
 
-impl Write for Pipe {
+impl Write for BackgroundWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let bytes = bytes.get(..BUFFER_BYTES - self.buffer.len()).unwrap_or(bytes);
+        let bytes = bytes.get(..WRITE_BUFFER_BYTES - self.buffer.len()).unwrap_or(bytes);
         self.buffer.extend_from_slice(bytes);
 
-        if self.buffer.len() == BUFFER_BYTES {
+        if self.buffer.len() == WRITE_BUFFER_BYTES {
             self.flush()?;
         }
         Ok(bytes.len())
@@ -63,7 +63,7 @@ impl Write for Pipe {
     }
 }
 
-impl Seek for Pipe {
+impl Seek for BackgroundWriter {
     fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
         let SeekFrom::Start(offset) = position else {
             return Err(io::ErrorKind::Unsupported.into());

@@ -12,13 +12,13 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use etcdr_schemas::ReadAt;
 
-use super::durable::open_unnamed;
+use super::durable::open_unnamed_file;
 use crate::Error;
 
 /// The maximum size of a scratch file, which is enough for 70 million records.
-const MAX_FILE_BYTES: u64 = 2 << 30;
+const MAX_SCRATCH_FILE_BYTES: u64 = 2 << 30;
 /// The free space that a scratch file always leaves on its file system.
-const MIN_FREE_BYTES: u64 = 256 << 20;
+const MIN_FREE_DISK_BYTES: u64 = 256 << 20;
 
 /// The statfs(2) types of tmpfs and ramfs. A scratch file there would still use memory.
 const IN_MEMORY_FS_TYPES: [u32; 2] = [0x0102_1994, 0x8584_58f6];
@@ -39,7 +39,7 @@ impl ScratchFile {
             dir: dir.map(Path::to_owned),
             file: OnceLock::new(),
             size: 0.into(),
-            max_bytes: MAX_FILE_BYTES,
+            max_bytes: MAX_SCRATCH_FILE_BYTES,
         }
     }
 
@@ -53,7 +53,7 @@ impl ScratchFile {
         let file = self.file()?;
         let len = bytes.len() as u64;
         let stat = rustix::fs::fstatvfs(file).ok()?;
-        stat.f_bavail.saturating_mul(stat.f_frsize).checked_sub(MIN_FREE_BYTES + len)?;
+        stat.f_bavail.saturating_mul(stat.f_frsize).checked_sub(MIN_FREE_DISK_BYTES + len)?;
 
         let grow = |size: u64| Some(size + len).filter(|size| *size <= self.max_bytes);
         let offset = self.size.fetch_update(Relaxed, Relaxed, grow).ok()?;
@@ -74,7 +74,7 @@ impl ScratchFile {
     /// Returns the file, creating it on first use, or `None` if no disk-backed file is available.
     fn file(&self) -> Option<&File> {
         let create = || {
-            let file = open_unnamed(self.dir.as_ref()?).ok()?;
+            let file = open_unnamed_file(self.dir.as_ref()?).ok()?;
             let fs_type = i128::from(rustix::fs::fstatfs(&file).ok()?.f_type);
             (!IN_MEMORY_FS_TYPES.map(i128::from).contains(&fs_type)).then_some(file)
         };

@@ -19,12 +19,16 @@ mod problem;
 pub mod writer;
 
 pub use db::{Bucket, Db, Root, Visit};
-pub(crate) use db::{MAX_BUCKETS, inline_node, parse_bucket};
+pub(crate) use db::{MAX_BUCKETS, parse_bucket, parse_inline_bucket_page};
 pub use meta::Meta;
 pub use page_reader::ScanBudget;
 pub use problem::Problem;
 
 /// Fills `buf` from `source` at `offset`, and includes the offset in any error.
-pub(crate) fn read<R: ReadAt + ?Sized>(source: &R, buf: &mut [u8], offset: u64) -> Result<()> {
+pub(crate) fn read_at_offset<R: ReadAt + ?Sized>(
+    source: &R,
+    buf: &mut [u8],
+    offset: u64,
+) -> Result<()> {
     source.read_exact_at(buf, offset).map_err(|source| Error::Read { offset, source })
 }

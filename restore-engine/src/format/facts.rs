@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 use super::buckets::meta;
 use crate::format::bolt::page::Node;
-use crate::format::bolt::{Bucket, Db, Problem, Root, inline_node, parse_bucket};
+use crate::format::bolt::{Bucket, Db, Problem, Root, parse_bucket, parse_inline_bucket_page};
 use crate::format::mvcc::RowKey;
 use crate::format::{buckets, membership};
 use crate::{Error, Result};
@@ -62,7 +62,7 @@ impl Membership {
     #[must_use]
     pub fn cluster_id(&self) -> Option<ClusterId> {
         let is_derivable = !self.removed && !self.members.is_empty();
-        is_derivable.then(|| membership::cluster_id(&self.members))
+        is_derivable.then(|| membership::compute_cluster_id(&self.members))
     }
 }
 
@@ -71,7 +71,7 @@ impl ImageFacts {
         page_size: u32,
         db_size: u64,
         last_row: Option<Revision>,
-        markers: Markers,
+        markers: MetaBucketValues,
         membership: Membership,
     ) -> Self {
         let compact_revision = markers.compact_revision();
@@ -81,8 +81,8 @@ impl ImageFacts {
             db_size,
             revision: revision.unwrap_or(Revision::FIRST),
             compact_revision,
-            scheduled_compact: markers.scheduled,
-            finished_compact: markers.finished,
+            scheduled_compact: markers.scheduled_compaction,
+            finished_compact: markers.finished_compaction,
             last_row,
             raft_index: markers.raft_index,
             raft_term: markers.raft_term,
@@ -112,17 +112,17 @@ pub fn no_keys_note() -> Notice {
 /// # Errors
 /// Fails if a required page is corrupt or unreadable, or if the `key` bucket is missing.
 pub fn facts<R: ReadAt>(db: &Db<R>) -> Result<ImageFacts> {
-    facts_and_key_bucket(db).map(|(facts, _)| facts)
+    read_facts_and_key_bucket(db).map(|(facts, _)| facts)
 }
 
 /// Like [`facts`], but also returns the `key` bucket.
-pub(crate) fn facts_and_key_bucket<R: ReadAt>(db: &Db<R>) -> Result<(ImageFacts, Bucket)> {
+pub(crate) fn read_facts_and_key_bucket<R: ReadAt>(db: &Db<R>) -> Result<(ImageFacts, Bucket)> {
     let all_buckets = db.buckets()?;
-    let mut markers = Markers::default();
+    let mut markers = MetaBucketValues::default();
     if let Some(meta) = all_buckets.iter().find(|bucket| bucket.name == buckets::META) {
-        for name in MARKER_NAMES {
+        for name in META_BUCKET_KEYS {
             if let Some(value) = db.get(meta, name)? {
-                markers.add_row(name, &value)?;
+                markers.add_record(name, &value)?;
             }
         }
     }
@@ -145,15 +145,15 @@ pub(crate) fn facts_and_key_bucket<R: ReadAt>(db: &Db<R>) -> Result<(ImageFacts,
 /// nothing depends on them.
 fn read_membership<R: ReadAt>(db: &Db<R>, all_buckets: &[Bucket]) -> Membership {
     let find_bucket = |name: &[u8]| all_buckets.iter().find(|bucket| bucket.name == name);
-    let members = match find_bucket(buckets::MEMBERS).and_then(read_members_root) {
-        Some(MembersRoot::Inline(members)) => members,
-        Some(MembersRoot::Page(root)) => {
+    let members = match find_bucket(buckets::MEMBERS).and_then(read_members_bucket_root) {
+        Some(MembersBucketRoot::Inline(members)) => members,
+        Some(MembersBucketRoot::Page(root)) => {
             let mut members = Vec::new();
             let bucket = find_bucket(buckets::MEMBERS);
             // A single leaf is large enough for the members of any cluster.
             let mut visit_leaf = |id, node: &Node<'_>| {
                 if id == root {
-                    members = read_members(*node);
+                    members = read_member_ids(*node);
                 }
                 Ok(ControlFlow::Break(()))
             };
@@ -164,7 +164,7 @@ fn read_membership<R: ReadAt>(db: &Db<R>, all_buckets: &[Bucket]) -> Membership 
         }
         None => Vec::new(),
     };
-    Membership { members, removed: find_bucket(buckets::MEMBERS_REMOVED).is_some_and(has_rows) }
+    Membership { members, removed: find_bucket(buckets::MEMBERS_REMOVED).is_some_and(has_records) }
 }
 
 /// Returns the error for a database without a `key` bucket.
@@ -181,54 +181,56 @@ fn invalid_last_key_error() -> Error {
 /// The roots of the buckets that the facts come from. `None` if a bucket has not been found.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct BucketRoots {
-    pub(crate) key: Option<KeyRoot>,
-    pub(crate) meta: Option<MetaRoot>,
-    pub(crate) members: Option<MembersRoot>,
+    pub(crate) key_bucket: Option<KeyBucketRoot>,
+    pub(crate) meta_bucket: Option<MetaBucketRoot>,
+    pub(crate) members_bucket: Option<MembersBucketRoot>,
     /// Whether a member was ever removed.
-    pub(crate) removed: bool,
+    pub(crate) has_removed_members: bool,
 }
 
 /// The root page ID of the `key` bucket or, if the bucket is inline, its last revision.
 #[derive(Debug, Clone)]
-pub(crate) enum KeyRoot {
+pub(crate) enum KeyBucketRoot {
     Page(u64),
     Inline(Option<Revision>),
 }
 
 /// The root page ID of the `meta` bucket or, if the bucket is inline, its markers.
 #[derive(Debug, Clone)]
-pub(crate) enum MetaRoot {
+pub(crate) enum MetaBucketRoot {
     Page(u64),
-    Inline(Markers),
+    Inline(MetaBucketValues),
 }
 
 /// The root page ID of the `members` bucket or, if the bucket is inline, its member IDs.
 #[derive(Debug, Clone)]
-pub(crate) enum MembersRoot {
+pub(crate) enum MembersBucketRoot {
     Page(u64),
     Inline(Vec<MemberId>),
 }
 
 /// The buckets whose roots [`BucketRoots`] collects.
-const FACT_BUCKETS: [&[u8]; 4] =
+const FACT_SOURCE_BUCKETS: [&[u8]; 4] =
     [buckets::KEY, buckets::META, buckets::MEMBERS, buckets::MEMBERS_REMOVED];
 
 impl BucketRoots {
     /// Adds the bucket roots that a leaf of the root bucket contains.
-    pub(crate) fn add(&mut self, page: u64, node: Node<'_>) -> Result<()> {
+    pub(crate) fn add_from_root_leaf(&mut self, page: u64, node: Node<'_>) -> Result<()> {
         let to_error = |problem| Error::Page { page, offset: 0, problem };
         for (index, row) in (0..).zip(node.rows()) {
             let row = row.map_err(to_error)?;
-            if !FACT_BUCKETS.contains(&row.key) {
+            if !FACT_SOURCE_BUCKETS.contains(&row.key) {
                 continue;
             }
 
             let bucket = parse_bucket(page, index, row).map_err(to_error)?;
             match row.key {
-                buckets::KEY => self.key = Some(read_key_root(&bucket).map_err(to_error)?),
-                buckets::META => self.meta = Some(read_meta_root(&bucket)?),
-                buckets::MEMBERS => self.members = read_members_root(&bucket),
-                _ => self.removed = has_rows(&bucket),
+                buckets::KEY => {
+                    self.key_bucket = Some(read_key_bucket_root(&bucket).map_err(to_error)?);
+                }
+                buckets::META => self.meta_bucket = Some(read_meta_bucket_root(&bucket)?),
+                buckets::MEMBERS => self.members_bucket = read_members_bucket_root(&bucket),
+                _ => self.has_removed_members = has_records(&bucket),
             }
         }
         Ok(())
@@ -237,26 +239,28 @@ impl BucketRoots {
 
 /// Returns the root of the `members` bucket, or `None` if it is corrupt. Corruption is not an error
 /// here, because nothing depends on the members.
-fn read_members_root(bucket: &Bucket) -> Option<MembersRoot> {
+fn read_members_bucket_root(bucket: &Bucket) -> Option<MembersBucketRoot> {
     match &bucket.root {
-        Root::Page(id) => Some(MembersRoot::Page(*id)),
+        Root::Page(id) => Some(MembersBucketRoot::Page(*id)),
         Root::Inline { image, .. } => {
-            Some(MembersRoot::Inline(read_members(inline_node(image).ok()?)))
+            Some(MembersBucketRoot::Inline(read_member_ids(parse_inline_bucket_page(image).ok()?)))
         }
     }
 }
 
 /// Returns `true` if a bucket has any records. etcd always stores an empty bucket inline.
-fn has_rows(bucket: &Bucket) -> bool {
+fn has_records(bucket: &Bucket) -> bool {
     match &bucket.root {
         Root::Page(_) => true,
-        Root::Inline { image, .. } => inline_node(image).is_ok_and(|node| node.count() > 0),
+        Root::Inline { image, .. } => {
+            parse_inline_bucket_page(image).is_ok_and(|node| node.count() > 0)
+        }
     }
 }
 
 /// Returns the member IDs in a leaf in ascending order, or an empty list if any key is not a member
 /// ID.
-pub(crate) fn read_members(node: Node<'_>) -> Vec<MemberId> {
+pub(crate) fn read_member_ids(node: Node<'_>) -> Vec<MemberId> {
     let ids = node.rows().map(|row| parse_member_id(row.ok()?.key));
     let mut ids: Vec<_> = ids.collect::<Option<_>>().unwrap_or_default();
     ids.sort_unstable();
@@ -268,34 +272,34 @@ pub(crate) fn parse_member_id(key: &[u8]) -> Option<MemberId> {
     std::str::from_utf8(key).ok().filter(|text| text.len() <= 16)?.parse().ok()
 }
 
-fn read_key_root(bucket: &Bucket) -> Result<KeyRoot, Problem> {
+fn read_key_bucket_root(bucket: &Bucket) -> Result<KeyBucketRoot, Problem> {
     let leaf = match &bucket.root {
-        Root::Page(id) => return Ok(KeyRoot::Page(*id)),
-        Root::Inline { image, .. } => inline_node(image)?,
+        Root::Page(id) => return Ok(KeyBucketRoot::Page(*id)),
+        Root::Inline { image, .. } => parse_inline_bucket_page(image)?,
     };
 
-    let Some(last) = leaf.count().checked_sub(1) else { return Ok(KeyRoot::Inline(None)) };
+    let Some(last) = leaf.count().checked_sub(1) else { return Ok(KeyBucketRoot::Inline(None)) };
     let row = RowKey::parse(leaf.row(last)?.key).ok_or(Problem::Revision(last))?;
-    Ok(KeyRoot::Inline(Some(row.main)))
+    Ok(KeyBucketRoot::Inline(Some(row.main)))
 }
 
-fn read_meta_root(bucket: &Bucket) -> Result<MetaRoot> {
+fn read_meta_bucket_root(bucket: &Bucket) -> Result<MetaBucketRoot> {
     match &bucket.root {
-        Root::Page(id) => Ok(MetaRoot::Page(*id)),
+        Root::Page(id) => Ok(MetaBucketRoot::Page(*id)),
         Root::Inline { page, image } => {
             let to_error = |problem| Error::Page { page: *page, offset: 0, problem };
-            let node = inline_node(image).map_err(to_error)?;
-            read_markers(node).map(MetaRoot::Inline)
+            let node = parse_inline_bucket_page(image).map_err(to_error)?;
+            read_meta_bucket_values(node).map(MetaBucketRoot::Inline)
         }
     }
 }
 
 /// Reads the markers from a leaf of the `meta` bucket.
-pub(crate) fn read_markers(node: Node<'_>) -> Result<Markers> {
-    let mut markers = Markers::default();
+pub(crate) fn read_meta_bucket_values(node: Node<'_>) -> Result<MetaBucketValues> {
+    let mut markers = MetaBucketValues::default();
     for row in node.rows() {
         let row = row.map_err(|problem| Error::Page { page: 0, offset: 0, problem })?;
-        markers.add_row(row.key, row.value)?;
+        markers.add_record(row.key, row.value)?;
     }
     Ok(markers)
 }
@@ -303,10 +307,10 @@ pub(crate) fn read_markers(node: Node<'_>) -> Result<Markers> {
 // Markers: the records of the `meta` bucket.
 
 /// The maximum accepted length of the storage version.
-const MAX_VERSION_BYTES: usize = 64;
+const MAX_STORAGE_VERSION_BYTES: usize = 64;
 
-/// The keys that [`Markers::add_row`] recognizes.
-pub(crate) const MARKER_NAMES: [&[u8]; 5] = [
+/// The keys that [`MetaBucketValues::add_record`] recognizes.
+pub(crate) const META_BUCKET_KEYS: [&[u8]; 5] = [
     meta::CONSISTENT_INDEX,
     meta::FINISHED_COMPACT,
     meta::SCHEDULED_COMPACT,
@@ -316,25 +320,30 @@ pub(crate) const MARKER_NAMES: [&[u8]; 5] = [
 
 /// The raft position, storage version and compaction state from the `meta` bucket.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Markers {
+pub(crate) struct MetaBucketValues {
     pub(crate) raft_index: Option<RaftIndex>,
     pub(crate) raft_term: Option<Term>,
     pub(crate) storage_version: Option<String>,
     /// The revision of the most recently accepted compaction.
-    pub(crate) scheduled: Option<Revision>,
+    pub(crate) scheduled_compaction: Option<Revision>,
     /// The revision of the most recently finished compaction.
-    pub(crate) finished: Option<Revision>,
+    pub(crate) finished_compaction: Option<Revision>,
 }
 
-impl Markers {
-    /// Parses one record of the `meta` bucket. Keys that are not in [`MARKER_NAMES`] are ignored.
-    pub(crate) fn add_row(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
+impl MetaBucketValues {
+    /// Parses one record of the `meta` bucket. Keys that are not in [`META_BUCKET_KEYS`] are
+    /// ignored.
+    pub(crate) fn add_record(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         match key {
             meta::CONSISTENT_INDEX => self.raft_index = Some(RaftIndex(parse_u64(key, value)?)),
             meta::TERM => self.raft_term = Some(Term(parse_u64(key, value)?)),
-            meta::STORAGE_VERSION => self.storage_version = Some(parse_version(key, value)?),
-            meta::SCHEDULED_COMPACT => self.scheduled = Some(parse_revision(key, value)?),
-            meta::FINISHED_COMPACT => self.finished = Some(parse_revision(key, value)?),
+            meta::STORAGE_VERSION => {
+                self.storage_version = Some(parse_storage_version(key, value)?);
+            }
+            meta::SCHEDULED_COMPACT => {
+                self.scheduled_compaction = Some(parse_revision(key, value)?);
+            }
+            meta::FINISHED_COMPACT => self.finished_compaction = Some(parse_revision(key, value)?),
             _ => {}
         }
         Ok(())
@@ -343,31 +352,33 @@ impl Markers {
     /// Returns the latest compaction, whether or not it has finished. etcd rejects reads below this
     /// revision.
     pub(crate) fn compact_revision(&self) -> Option<Revision> {
-        self.scheduled.max(self.finished)
+        self.scheduled_compaction.max(self.finished_compaction)
     }
 }
 
-fn invalid_marker_error(key: &[u8], problem: &'static str) -> Error {
+fn invalid_meta_value_error(key: &[u8], problem: &'static str) -> Error {
     let bucket = buckets::display(buckets::META);
     let key = buckets::display(key);
     Error::Row { bucket, key, problem }
 }
 
 fn parse_u64(key: &[u8], value: &[u8]) -> Result<u64> {
-    let raw =
-        value.try_into().map_err(|_| invalid_marker_error(key, "the value is not 8 bytes long"))?;
+    let raw = value
+        .try_into()
+        .map_err(|_| invalid_meta_value_error(key, "the value is not 8 bytes long"))?;
     Ok(u64::from_be_bytes(raw))
 }
 
 fn parse_revision(key: &[u8], value: &[u8]) -> Result<Revision> {
     RowKey::parse(value)
         .map(|row| row.main)
-        .ok_or(invalid_marker_error(key, "the value is not a valid revision"))
+        .ok_or(invalid_meta_value_error(key, "the value is not a valid revision"))
 }
 
-fn parse_version(key: &[u8], value: &[u8]) -> Result<String> {
-    let text = std::str::from_utf8(value).ok().filter(|text| text.len() <= MAX_VERSION_BYTES);
-    text.map(String::from).ok_or(invalid_marker_error(key, "the value is not a valid version"))
+fn parse_storage_version(key: &[u8], value: &[u8]) -> Result<String> {
+    let text =
+        std::str::from_utf8(value).ok().filter(|text| text.len() <= MAX_STORAGE_VERSION_BYTES);
+    text.map(String::from).ok_or(invalid_meta_value_error(key, "the value is not a valid version"))
 }
 
 // Active alarms.
@@ -379,7 +390,7 @@ const MAX_ALARMS: usize = 1000;
 ///
 /// # Errors
 /// Returns the error for the first corrupt page.
-pub(crate) fn alarms<R: ReadAt>(db: &Db<R>) -> Result<Vec<String>> {
+pub(crate) fn read_alarm_kinds<R: ReadAt>(db: &Db<R>) -> Result<Vec<String>> {
     let Some(bucket) = db.bucket(buckets::ALARM)? else { return Ok(Vec::new()) };
     let mut kinds = BTreeSet::new();
     let mut alarm_count = 0;
@@ -428,7 +439,7 @@ pub struct FormerMember {
 
 /// Returns the members listed in a database. Unreadable members are omitted, because a restore does
 /// not depend on them.
-pub(crate) fn members<R: ReadAt>(db: &Db<R>) -> Vec<FormerMember> {
+pub(crate) fn read_former_members<R: ReadAt>(db: &Db<R>) -> Vec<FormerMember> {
     let mut members = Vec::new();
     if let Ok(Some(bucket)) = db.bucket(buckets::MEMBERS) {
         let _ = db.scan(&bucket, &mut |_, value| {

@@ -3,7 +3,7 @@
 
 /// The value of one protobuf field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Value<'a> {
+pub(crate) enum ProtobufValue<'a> {
     /// An integer. A negative value is stored in two's complement.
     Varint(u64),
     /// A length-delimited value: bytes, a string or a nested message.
@@ -12,19 +12,19 @@ pub(crate) enum Value<'a> {
     Fixed,
 }
 
-impl<'a> Value<'a> {
-    pub(crate) fn bytes(self) -> Option<&'a [u8]> {
+impl<'a> ProtobufValue<'a> {
+    pub(crate) fn as_bytes(self) -> Option<&'a [u8]> {
         match self {
             Self::Bytes(bytes) => Some(bytes),
             _ => None,
         }
     }
 
-    pub(crate) fn text(self) -> Option<&'a str> {
-        std::str::from_utf8(self.bytes()?).ok()
+    pub(crate) fn as_str(self) -> Option<&'a str> {
+        std::str::from_utf8(self.as_bytes()?).ok()
     }
 
-    pub(crate) const fn number(self) -> Option<u64> {
+    pub(crate) const fn as_u64(self) -> Option<u64> {
         match self {
             Self::Varint(value) => Some(value),
             _ => None,
@@ -32,8 +32,8 @@ impl<'a> Value<'a> {
     }
 
     /// Returns the value as an `int64`, or `None` if it is not a varint.
-    pub(crate) fn signed(self) -> Option<i64> {
-        self.number().map(u64::cast_signed)
+    pub(crate) fn as_i64(self) -> Option<i64> {
+        self.as_u64().map(u64::cast_signed)
     }
 }
 
@@ -43,11 +43,11 @@ impl<'a> Value<'a> {
 /// because returning a field through memory costs as much as parsing it, and each record has six
 /// fields.
 #[derive(Debug, Clone)]
-pub(crate) struct Fields<'a> {
+pub(crate) struct ProtobufFields<'a> {
     remaining: &'a [u8],
 }
 
-impl<'a> Fields<'a> {
+impl<'a> ProtobufFields<'a> {
     pub(crate) const fn new(message: &'a [u8]) -> Self {
         Self { remaining: message }
     }
@@ -58,7 +58,7 @@ impl<'a> Fields<'a> {
     }
 
     #[inline(always)]
-    fn read_field(&mut self) -> Option<(u64, Value<'a>)> {
+    fn read_field(&mut self) -> Option<(u64, ProtobufValue<'a>)> {
         let tag = self.read_varint()?;
         let number = tag >> 3;
         if number == 0 {
@@ -66,23 +66,23 @@ impl<'a> Fields<'a> {
         }
 
         let value = match tag & 7 {
-            0 => Value::Varint(self.read_varint()?),
-            1 => self.skip(8)?,
+            0 => ProtobufValue::Varint(self.read_varint()?),
+            1 => self.skip_fixed_value(8)?,
             2 => {
                 let len = usize::try_from(self.read_varint()?).ok()?;
                 let (bytes, remaining) = self.remaining.split_at_checked(len)?;
                 self.remaining = remaining;
-                Value::Bytes(bytes)
+                ProtobufValue::Bytes(bytes)
             }
-            5 => self.skip(4)?,
+            5 => self.skip_fixed_value(4)?,
             _ => return None,
         };
         Some((number, value))
     }
 
-    fn skip(&mut self, len: usize) -> Option<Value<'a>> {
+    fn skip_fixed_value(&mut self, len: usize) -> Option<ProtobufValue<'a>> {
         self.remaining = self.remaining.get(len..)?;
-        Some(Value::Fixed)
+        Some(ProtobufValue::Fixed)
     }
 
     #[inline(always)]
@@ -106,8 +106,8 @@ impl<'a> Fields<'a> {
     }
 }
 
-impl<'a> Iterator for Fields<'a> {
-    type Item = Option<(u64, Value<'a>)>;
+impl<'a> Iterator for ProtobufFields<'a> {
+    type Item = Option<(u64, ProtobufValue<'a>)>;
 
     #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
@@ -130,28 +130,28 @@ mod tests {
     #[test]
     fn fields_are_returned_in_order_and_end_at_malformed_data() {
         let message = b"\x0a\x02/a\x10\x96\x01\x1d\0\0\0\0\x21\0\0\0\0\0\0\0\0";
-        let fields: Option<Vec<_>> = Fields::new(message).collect();
+        let fields: Option<Vec<_>> = ProtobufFields::new(message).collect();
         let expected = [
-            (1, Value::Bytes(b"/a")),
-            (2, Value::Varint(150)),
-            (3, Value::Fixed),
-            (4, Value::Fixed),
+            (1, ProtobufValue::Bytes(b"/a")),
+            (2, ProtobufValue::Varint(150)),
+            (3, ProtobufValue::Fixed),
+            (4, ProtobufValue::Fixed),
         ];
         assert_eq!(fields.unwrap(), expected);
 
         for malformed in
             [&b"\x0a\x05/a"[..], b"\x10", b"\x03", b"\x00\x01", b"\x1d\0\0", &[0xff; 11]]
         {
-            let fields: Vec<_> = Fields::new(malformed).collect();
+            let fields: Vec<_> = ProtobufFields::new(malformed).collect();
             assert_eq!(fields.last(), Some(&None), "{malformed:02x?}");
         }
-        assert_eq!(Value::Varint(u64::MAX).signed(), Some(-1));
+        assert_eq!(ProtobufValue::Varint(u64::MAX).as_i64(), Some(-1));
     }
 
     proptest! {
         #[test]
         fn iteration_ends_on_arbitrary_bytes(bytes: Vec<u8>) {
-            prop_assert!(Fields::new(&bytes).count() <= bytes.len());
+            prop_assert!(ProtobufFields::new(&bytes).count() <= bytes.len());
         }
     }
 }

@@ -24,7 +24,7 @@ pub const MAX_URLS_PER_MEMBER: usize = 16;
 
 /// The maximum length of a member name, token or URL. A member name is also used as a directory
 /// name.
-const MAX_TEXT_BYTES: usize = 255;
+const MAX_NAME_TOKEN_OR_URL_BYTES: usize = 255;
 
 /// A peer URL in the form that etcd accepts: `http`, `https`, `unix` or `unixs`, and then
 /// `host:port`.
@@ -41,9 +41,12 @@ impl PeerUrl {
     /// Returns [`Error::Request`], naming the rule that `text` breaks.
     pub fn parse(text: &str) -> Result<Self> {
         let invalid = |rule: &str| {
-            Error::request(format!("invalid peer URL {:?}: {rule}", truncate_for_message(text)))
+            Error::invalid_request(format!(
+                "invalid peer URL {:?}: {rule}",
+                truncate_for_message(text)
+            ))
         };
-        if text.len() > MAX_TEXT_BYTES {
+        if text.len() > MAX_NAME_TOKEN_OR_URL_BYTES {
             return Err(invalid("the URL is longer than 255 bytes"));
         }
 
@@ -147,21 +150,21 @@ impl InitialCluster {
 
         for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
             let (name, url) = entry.split_once('=').ok_or_else(|| {
-                Error::request(format!(
+                Error::invalid_request(format!(
                     "invalid --initial-cluster entry {:?}: expected NAME=URL",
                     truncate_for_message(entry)
                 ))
             })?;
-            check_name(name)?;
+            check_member_name(name)?;
             let url = PeerUrl::parse(url)?;
 
             if !seen_urls.insert(url.clone()) {
-                return Err(Error::request(format!(
+                return Err(Error::invalid_request(format!(
                     "invalid --initial-cluster: URL {url} is listed twice"
                 )));
             }
             if previous_name != Some(name) && members.contains_key(name) {
-                return Err(Error::request(format!(
+                return Err(Error::invalid_request(format!(
                     "invalid --initial-cluster: member {name} is listed twice"
                 )));
             }
@@ -170,7 +173,7 @@ impl InitialCluster {
             urls.push(url);
             previous_name = Some(name);
             if urls.len() > MAX_URLS_PER_MEMBER || members.len() > MAX_MEMBERS {
-                return Err(Error::request(format!(
+                return Err(Error::invalid_request(format!(
                     "invalid --initial-cluster: it can list at most {MAX_MEMBERS} members, with at \
                      most {MAX_URLS_PER_MEMBER} URLs each"
                 )));
@@ -178,7 +181,7 @@ impl InitialCluster {
         }
 
         if members.is_empty() {
-            return Err(Error::request(
+            return Err(Error::invalid_request(
                 "invalid --initial-cluster: no members are listed".to_owned(),
             ));
         }
@@ -203,14 +206,14 @@ impl fmt::Display for InitialCluster {
 
 /// Validates a member name. It must be a single path component, because restoring all members
 /// creates a directory with each name.
-fn check_name(name: &str) -> Result<()> {
-    let is_valid = (1..=MAX_TEXT_BYTES).contains(&name.len())
+fn check_member_name(name: &str) -> Result<()> {
+    let is_valid = (1..=MAX_NAME_TOKEN_OR_URL_BYTES).contains(&name.len())
         && !matches!(name, "." | "..")
         && !name.chars().any(|c| c.is_control() || c.is_whitespace() || matches!(c, '/' | '\\'));
     if is_valid {
         return Ok(());
     }
-    Err(Error::request(format!(
+    Err(Error::invalid_request(format!(
         "invalid --initial-cluster: {:?} is not a valid member name",
         truncate_for_message(name)
     )))
@@ -311,15 +314,15 @@ impl NewCluster {
 
     /// Computes the IDs that etcd itself would give a new cluster.
     #[cfg(test)]
-    pub(crate) fn with_etcd_ids(initial: InitialCluster, token: &str) -> Result<Self> {
+    pub(crate) fn with_etcd_default_ids(initial: InitialCluster, token: &str) -> Result<Self> {
         Self::with_hashed_token(initial, token, token)
     }
 
     /// Validates `token`, and derives the IDs using `hashed_token` in its place.
     fn with_hashed_token(initial: InitialCluster, token: &str, hashed_token: &str) -> Result<Self> {
         let is_printable = token.chars().all(|c| !c.is_control() && !c.is_whitespace());
-        if !(1..=MAX_TEXT_BYTES).contains(&token.len()) || !is_printable {
-            return Err(Error::request(format!(
+        if !(1..=MAX_NAME_TOKEN_OR_URL_BYTES).contains(&token.len()) || !is_printable {
+            return Err(Error::invalid_request(format!(
                 "invalid cluster token {:?}: expected 1 to 255 printable characters without spaces",
                 truncate_for_message(token)
             )));
@@ -332,13 +335,13 @@ impl NewCluster {
         ids.dedup();
         // Raft identifies members by ID, and reserves 0 for "none".
         if ids.len() != members.len() || ids.contains(&MemberId(0)) {
-            return Err(Error::request(
+            return Err(Error::invalid_request(
                 "two members would get the same ID; use a different --initial-cluster-token"
                     .to_owned(),
             ));
         }
 
-        let id = cluster_id(&ids);
+        let id = compute_cluster_id(&ids);
         Ok(Self { initial, token: token.to_owned(), id, members })
     }
 
@@ -431,7 +434,7 @@ impl NewCluster {
 
 /// Computes the ID of a cluster from its original member IDs, which must be in ascending order
 /// (FORMATS.md 4.2).
-pub(crate) fn cluster_id(first_members: &[MemberId]) -> ClusterId {
+pub(crate) fn compute_cluster_id(first_members: &[MemberId]) -> ClusterId {
     let mut sha = Sha1::new();
     // etcd hashes the IDs as big-endian numbers in ascending order, regardless of the order in the
     // flags.
@@ -467,7 +470,7 @@ mod tests {
         assert_eq!(texts, ["614222aa6b90f72", "654860979e321125", "176678df30ca0773"]);
         let mut ascending = three_ids;
         ascending.sort();
-        assert_eq!(cluster_id(&ascending).to_string(), "bad29c003648adfb");
+        assert_eq!(compute_cluster_id(&ascending).to_string(), "bad29c003648adfb");
         let two_urls = id("http://10.0.0.9:2380,http://10.0.0.1:2380", "T");
         assert_eq!(two_urls.to_string(), "f8835ec82e3f93fd");
     }
@@ -494,7 +497,11 @@ mod tests {
 
         let ids: Vec<_> = restored.members().iter().map(|member| member.id).collect();
         assert!(ids.is_sorted());
-        assert_eq!(restored.id(), cluster_id(&ids), "an image shows it, as with any cluster");
+        assert_eq!(
+            restored.id(),
+            compute_cluster_id(&ids),
+            "an image shows it, as with any cluster"
+        );
     }
 
     #[test]

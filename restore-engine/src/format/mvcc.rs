@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use etcdr_schemas::Revision;
 use etcdr_schemas::stream::RowSum;
 
-use super::fields::{Fields, Value};
+use super::fields::{ProtobufFields, ProtobufValue};
 
 /// A callback that receives a record of the `key` bucket: its revision and its encoded `KeyValue`.
 pub type TakeRow<'a> = dyn FnMut(RowKey, &[u8]) -> crate::Result<()> + 'a;
@@ -58,11 +58,11 @@ impl RowKey {
     /// Encodes the key. A negative number is not a valid revision, and is encoded as 0.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        self.with_bytes(<[u8]>::to_vec)
+        self.with_encoded_bytes(<[u8]>::to_vec)
     }
 
     /// Calls `f` with the encoded key. Unlike [`Self::encode`], this does not allocate.
-    pub(crate) fn with_bytes<T>(self, f: impl FnOnce(&[u8]) -> T) -> T {
+    pub(crate) fn with_encoded_bytes<T>(self, f: impl FnOnce(&[u8]) -> T) -> T {
         let encode_number = |n: i64| u64::try_from(n).unwrap_or_default().to_be_bytes();
         let mut bytes = *b"........_........t";
         bytes[..8].copy_from_slice(&encode_number(self.main.0));
@@ -76,8 +76,8 @@ impl RowKey {
 #[must_use]
 pub fn key_of(message: &[u8]) -> Option<&[u8]> {
     let mut key: &[u8] = &[];
-    for field in Fields::new(message) {
-        if let (1, Value::Bytes(bytes)) = field? {
+    for field in ProtobufFields::new(message) {
+        if let (1, ProtobufValue::Bytes(bytes)) = field? {
             key = bytes;
         }
     }
@@ -110,15 +110,15 @@ impl<'a> KeyValue<'a> {
     #[must_use]
     pub fn parse(message: &'a [u8]) -> Option<Self> {
         let mut parsed = Self::default();
-        for field in Fields::new(message) {
+        for field in ProtobufFields::new(message) {
             let (number, value) = field?;
             match number {
-                1 => parsed.key = value.bytes()?,
-                2 => parsed.create_revision = Revision(value.signed()?),
-                3 => parsed.mod_revision = Revision(value.signed()?),
-                4 => parsed.version = value.signed()?,
-                5 => parsed.value = value.bytes()?,
-                6 => parsed.lease = value.signed()?,
+                1 => parsed.key = value.as_bytes()?,
+                2 => parsed.create_revision = Revision(value.as_i64()?),
+                3 => parsed.mod_revision = Revision(value.as_i64()?),
+                4 => parsed.version = value.as_i64()?,
+                5 => parsed.value = value.as_bytes()?,
+                6 => parsed.lease = value.as_i64()?,
                 _ => {}
             }
         }
@@ -135,21 +135,21 @@ impl<'a> KeyValue<'a> {
 // Removing the lease from a record.
 
 /// The field number of the lease in `mvccpb.KeyValue`.
-const LEASE_FIELD: u64 = 6;
+const LEASE_FIELD_NUMBER: u64 = 6;
 
 /// Returns `message` without its lease field, preserving all other bytes. Returns `None` if the
 /// bytes are not valid protobuf.
-pub(crate) fn without_lease(message: &[u8]) -> Option<Cow<'_, [u8]>> {
+pub(crate) fn strip_lease_field(message: &[u8]) -> Option<Cow<'_, [u8]>> {
     // Allocated only once a lease field is found.
     let mut stripped: Option<Vec<u8>> = None;
-    let mut fields = Fields::new(message);
+    let mut fields = ProtobufFields::new(message);
     loop {
         let field_start = fields.remaining();
         let Some(field) = fields.next() else { break };
         let (number, _) = field?;
 
         let field_len = field_start.len() - fields.remaining().len();
-        if number == LEASE_FIELD {
+        if number == LEASE_FIELD_NUMBER {
             let field_offset = message.len() - field_start.len();
             stripped.get_or_insert(message.get(..field_offset)?.to_vec());
         } else if let Some(stripped) = &mut stripped {
@@ -167,11 +167,11 @@ pub(crate) fn without_lease(message: &[u8]) -> Option<Cow<'_, [u8]>> {
 // precomputed.
 
 /// The CRC-32C (Castagnoli) polynomial in bit-reversed form.
-const POLYNOMIAL: u32 = 0x82F6_3B78;
+const CRC32C_POLYNOMIAL: u32 = 0x82F6_3B78;
 /// The polynomial 1 in bit-reversed form.
-const ONE: u32 = 1 << 31;
+const POLYNOMIAL_ONE: u32 = 1 << 31;
 /// The number of byte lengths, starting at 0, for which the power of x is precomputed.
-const LOOKUP_TABLE_LEN: usize = 8192;
+const POWER_TABLE_LEN: usize = 8192;
 
 /// A running CRC-32C, together with the number of bytes that it covers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -182,15 +182,15 @@ pub(crate) struct RunningCrc {
 
 impl RunningCrc {
     /// Adds `bytes` to the checksum.
-    pub(crate) fn feed(&mut self, bytes: &[u8]) {
+    pub(crate) fn update(&mut self, bytes: &[u8]) {
         self.crc = crc32c::crc32c_append(self.crc, bytes);
         self.len = self.len.saturating_add(bytes.len() as u64);
     }
 
     /// Adds a record to the checksum: first its encoded key, then its value.
-    pub(crate) fn feed_row(&mut self, key: RowKey, message: &[u8]) {
-        key.with_bytes(|key| self.feed(key));
-        self.feed(message);
+    pub(crate) fn update_with_record(&mut self, key: RowKey, message: &[u8]) {
+        key.with_encoded_bytes(|key| self.update(key));
+        self.update(message);
     }
 
     pub(crate) const fn new(crc: u32, len: u64) -> Self {
@@ -216,51 +216,59 @@ impl From<RunningCrc> for RowSum {
 /// Precomputed tables for combining the checksums of adjacent byte ranges.
 #[derive(Debug)]
 pub(crate) struct CrcCombiner {
-    /// x^(8n) for each n below [`LOOKUP_TABLE_LEN`].
-    small_powers: Vec<u32>,
+    /// x^(8n) for each n below [`POWER_TABLE_LEN`].
+    shift_factors_by_len: Vec<u32>,
     /// x^(8 * 2^n) for each n below 64.
-    powers: [u32; 64],
+    shift_factors_by_log2_len: [u32; 64],
 }
 
 impl CrcCombiner {
     pub(crate) fn new() -> Self {
         // Compute x^8 by squaring x three times.
-        let byte_power = (0..3).fold(ONE >> 1, |power, _| multiply(power, power));
+        let byte_power =
+            (0..3).fold(POLYNOMIAL_ONE >> 1, |power, _| multiply_polynomials(power, power));
         let mut powers = [byte_power; 64];
         let mut power = byte_power;
         for slot in powers.iter_mut().skip(1) {
-            power = multiply(power, power);
+            power = multiply_polynomials(power, power);
             *slot = power;
         }
 
-        let small_powers =
-            std::iter::successors(Some(ONE), |power| Some(multiply(*power, byte_power)));
-        Self { small_powers: small_powers.take(LOOKUP_TABLE_LEN).collect(), powers }
+        let small_powers = std::iter::successors(Some(POLYNOMIAL_ONE), |power| {
+            Some(multiply_polynomials(*power, byte_power))
+        });
+        Self {
+            shift_factors_by_len: small_powers.take(POWER_TABLE_LEN).collect(),
+            shift_factors_by_log2_len: powers,
+        }
     }
 
     /// Returns the checksum of the bytes of `first` followed by the bytes of `second`.
-    pub(crate) fn join(&self, first: RunningCrc, second: RunningCrc) -> RunningCrc {
-        let crc = multiply(self.power(second.len), first.crc) ^ second.crc;
+    pub(crate) fn combine(&self, first: RunningCrc, second: RunningCrc) -> RunningCrc {
+        let crc = multiply_polynomials(self.shift_factor(second.len), first.crc) ^ second.crc;
         RunningCrc { crc, len: first.len.saturating_add(second.len) }
     }
 
     /// Returns x^(8 * `len`), the factor that advances a CRC by `len` zero bytes.
-    fn power(&self, len: u64) -> u32 {
-        if let Some(power) = usize::try_from(len).ok().and_then(|len| self.small_powers.get(len)) {
+    fn shift_factor(&self, len: u64) -> u32 {
+        if let Some(power) =
+            usize::try_from(len).ok().and_then(|len| self.shift_factors_by_len.get(len))
+        {
             return *power;
         }
-        let bits = (0..64).zip(self.powers).filter(|(bit, _)| len >> bit & 1 == 1);
-        bits.fold(ONE, |product, (_, power)| multiply(product, power))
+        let bits =
+            (0..64).zip(self.shift_factors_by_log2_len).filter(|(bit, _)| len >> bit & 1 == 1);
+        bits.fold(POLYNOMIAL_ONE, |product, (_, power)| multiply_polynomials(product, power))
     }
 }
 
 /// Multiplies two polynomials modulo the CRC-32C polynomial.
-fn multiply(a: u32, mut b: u32) -> u32 {
+fn multiply_polynomials(a: u32, mut b: u32) -> u32 {
     let mut product = 0;
     for bit in (0..32).rev() {
         // Use masks instead of branches, because the bits are unpredictable.
         product ^= b & 0u32.wrapping_sub(a >> bit & 1);
-        b = (b >> 1) ^ (POLYNOMIAL & 0u32.wrapping_sub(b & 1));
+        b = (b >> 1) ^ (CRC32C_POLYNOMIAL & 0u32.wrapping_sub(b & 1));
     }
     product
 }
@@ -313,7 +321,7 @@ mod tests {
             let _ = key_of(&bytes);
             let _ = RowKey::parse(&bytes);
             let _ = KeyValue::parse(&bytes);
-            let _ = without_lease(&bytes);
+            let _ = strip_lease_field(&bytes);
         }
     }
 
@@ -377,20 +385,20 @@ mod tests {
                 create_revision: numbers.0, mod_revision: numbers.1, version: numbers.2, lease,
             };
             let bytes = message.encode_to_vec();
-            let without = without_lease(&bytes).unwrap();
+            let without = strip_lease_field(&bytes).unwrap();
             let unleased = etcd::KeyValue { lease: 0, ..message.clone() };
             prop_assert_eq!(&*without, unleased.encode_to_vec());
             prop_assert_eq!(matches!(without, Cow::Borrowed(_)), lease == 0);
             // One lease before all other fields, and another after an unknown field.
             let reordered = [&[0x30, 5][..], &bytes, &[0x38, 1], &[0x30, 7]].concat();
-            let stripped = without_lease(&reordered).unwrap();
+            let stripped = strip_lease_field(&reordered).unwrap();
             prop_assert_eq!(&*stripped, [&*without, &[0x38, 1][..]].concat());
         }
     }
 
     fn sum(bytes: &[u8]) -> RunningCrc {
         let mut sum = RunningCrc::default();
-        sum.feed(bytes);
+        sum.update(bytes);
         sum
     }
 
@@ -400,7 +408,7 @@ mod tests {
         for len in [0, 1, 2, 8191, 8192, 8193, 1 << 20, (1 << 22) + 12345] {
             let a = b"revision".as_slice();
             let b = vec![0xa5; len];
-            let joined = combine.join(sum(a), sum(&b));
+            let joined = combine.combine(sum(a), sum(&b));
             assert_eq!(joined, sum(&[a, &b].concat()), "{len}");
             assert_eq!(joined.crc(), crc32c::crc32c_combine(sum(a).crc, sum(&b).crc, len), "{len}");
         }
@@ -410,7 +418,7 @@ mod tests {
         #[test]
         fn combined_chunks_equal_the_checksum_of_the_whole(chunks: Vec<Vec<u8>>) {
             let combine = CrcCombiner::new();
-            let join = |total, chunk: &Vec<u8>| combine.join(total, sum(chunk));
+            let join = |total, chunk: &Vec<u8>| combine.combine(total, sum(chunk));
             let total = chunks.iter().fold(RunningCrc::default(), join);
             prop_assert_eq!(total, sum(&chunks.concat()));
         }

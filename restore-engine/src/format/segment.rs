@@ -45,20 +45,20 @@ pub struct Encoder {
     current_block: Vec<u8>,
     /// The first revision and the number of records of each record block.
     block_summaries: Vec<(Revision, u64)>,
-    last: Option<RowKey>,
+    last_record_key: Option<RowKey>,
     first_revision: Revision,
-    rows: u64,
-    sum: RunningCrc,
-    keys: BTreeMap<Vec<u8>, KeyLocation>,
+    record_count: u64,
+    records_crc: RunningCrc,
+    key_index: BTreeMap<Vec<u8>, KeyIndexEntry>,
 }
 
 /// The key index entry for one etcd key.
 #[derive(Debug, Default)]
-struct KeyLocation {
+struct KeyIndexEntry {
     /// The numbers of the blocks that contain records of the key.
-    blocks: Vec<u64>,
+    block_numbers: Vec<u64>,
     /// The most recent record of the key.
-    last: Option<RowKey>,
+    last_record_key: Option<RowKey>,
 }
 
 /// The encoded body of a segment.
@@ -79,12 +79,12 @@ impl Encoder {
     /// Returns [`Error::Stream`] if the record is invalid, out of sequence or too large for a
     /// block.
     pub fn row(&mut self, row_key: RowKey, message: &[u8]) -> Result<()> {
-        check_next_record(self.last, row_key, message)?;
+        check_next_record(self.last_record_key, row_key, message)?;
         if message.len().saturating_add(MAX_RECORD_OVERHEAD_BYTES) > MAX_BLOCK_BYTES {
             return Err(Error::Stream { problem: "a change is too large to fit in a segment" });
         }
 
-        if self.last.is_none() {
+        if self.last_record_key.is_none() {
             self.first_revision = row_key.main;
         }
         let is_full =
@@ -100,7 +100,7 @@ impl Encoder {
             self.block_summaries.push((row_key.main, 0));
             row_key.main
         } else {
-            self.last.map_or(row_key.main, |last| last.main)
+            self.last_record_key.map_or(row_key.main, |last| last.main)
         };
         write_varint(
             &mut self.current_block,
@@ -113,17 +113,17 @@ impl Encoder {
         if let Some((_, rows)) = self.block_summaries.last_mut() {
             *rows += 1;
         }
-        self.rows += 1;
-        self.sum.feed_row(row_key, message);
+        self.record_count += 1;
+        self.records_crc.update_with_record(row_key, message);
 
         let key = KeyValue::parse(message).map(|row| row.key.to_vec()).unwrap_or_default();
-        let entry = self.keys.entry(key).or_default();
+        let entry = self.key_index.entry(key).or_default();
         let block = self.block_summaries.len().saturating_sub(1) as u64;
-        if entry.blocks.last() != Some(&block) {
-            entry.blocks.push(block);
+        if entry.block_numbers.last() != Some(&block) {
+            entry.block_numbers.push(block);
         }
-        entry.last = Some(row_key);
-        self.last = Some(row_key);
+        entry.last_record_key = Some(row_key);
+        self.last_record_key = Some(row_key);
         Ok(())
     }
 
@@ -144,7 +144,7 @@ impl Encoder {
         let key_index = self.encode_key_index();
         let footer = self.encode_footer();
         let mut blocks = self.finished_blocks;
-        blocks.push(encode_times(times));
+        blocks.push(encode_receive_times(times));
         blocks.extend(Some(key_index).filter(|index| index.len() <= MAX_KEY_INDEX_BYTES));
 
         let mut lines = metadata;
@@ -161,28 +161,28 @@ impl Encoder {
         }
 
         blocks.push(footer);
-        EncodedSegment { blocks, rows: self.rows, sum: self.sum.into() }
+        EncodedSegment { blocks, rows: self.record_count, sum: self.records_crc.into() }
     }
 
     /// Encodes the `K` block, which maps each etcd key to the blocks that contain it.
     fn encode_key_index(&self) -> Vec<u8> {
         let mut out = vec![b'K'];
         let mut previous_key: &[u8] = &[];
-        for (key, entry) in &self.keys {
+        for (key, entry) in &self.key_index {
             let shared = key.iter().zip(previous_key).take_while(|(a, b)| a == b).count();
             let rest = key.get(shared..).unwrap_or_default();
             write_varint(&mut out, shared as u64);
             write_varint(&mut out, rest.len() as u64);
             out.extend_from_slice(rest);
 
-            write_varint(&mut out, entry.blocks.len() as u64);
+            write_varint(&mut out, entry.block_numbers.len() as u64);
             let mut previous_block = 0;
-            for block in &entry.blocks {
+            for block in &entry.block_numbers {
                 write_varint(&mut out, block - previous_block);
                 previous_block = *block;
             }
 
-            let row_key = entry.last.unwrap_or(RowKey::put(self.first_revision, 0));
+            let row_key = entry.last_record_key.unwrap_or(RowKey::put(self.first_revision, 0));
             write_varint(&mut out, to_unsigned(row_key.main.0 - self.first_revision.0));
             write_varint(&mut out, to_unsigned(row_key.sub) << 1 | u64::from(row_key.tombstone));
             previous_key = key;
@@ -208,7 +208,7 @@ impl Encoder {
 }
 
 /// Encodes the `T` block, which records when each revision was received.
-fn encode_times(times: &[ReceiveTime]) -> Vec<u8> {
+fn encode_receive_times(times: &[ReceiveTime]) -> Vec<u8> {
     let mut out = vec![b'T'];
     let Some(first) = times.first() else { return out };
     write_varint(&mut out, first.millis);
@@ -231,9 +231,9 @@ fn encode_times(times: &[ReceiveTime]) -> Vec<u8> {
 pub struct Decoder {
     /// Whether the first record may have any sub revision, instead of only 0.
     may_start_mid_revision: bool,
-    last: Option<RowKey>,
-    rows: u64,
-    sum: RunningCrc,
+    last_record_key: Option<RowKey>,
+    record_count: u64,
+    records_crc: RunningCrc,
 }
 
 impl Decoder {
@@ -272,11 +272,11 @@ impl Decoder {
 
             let predecessor = RowKey { sub: row_key.sub - 1, ..row_key };
             let assumed_last = Some(predecessor).filter(|_| self.may_start_mid_revision && sub > 0);
-            check_next_record(self.last.or(assumed_last), row_key, message)?;
+            check_next_record(self.last_record_key.or(assumed_last), row_key, message)?;
 
-            self.rows += 1;
-            self.sum.feed_row(row_key, message);
-            self.last = Some(row_key);
+            self.record_count += 1;
+            self.records_crc.update_with_record(row_key, message);
+            self.last_record_key = Some(row_key);
             visit(row_key, message)?;
         }
         Ok(())
@@ -285,7 +285,7 @@ impl Decoder {
     /// Returns the last revision, the number of records and the checksum of everything decoded.
     #[must_use]
     pub fn finish(self) -> (Option<Revision>, u64, RowSum) {
-        (self.last.map(|last| last.main), self.rows, self.sum.into())
+        (self.last_record_key.map(|last| last.main), self.record_count, self.records_crc.into())
     }
 }
 

@@ -21,7 +21,7 @@ use crate::format::membership::{Member, NewCluster};
 use crate::format::wal::RESTORE_TERM;
 
 /// The maximum size of a `.snap` file. etcd writes a few kilobytes per member.
-const MAX_FILE_BYTES: u64 = 64 << 20;
+const MAX_SNAP_FILE_BYTES: u64 = 64 << 20;
 
 /// Returns the name of the `.snap` file that a restore writes for a cluster of `members` members.
 #[must_use]
@@ -44,7 +44,7 @@ pub fn initial_snapshot(cluster: &NewCluster) -> Vec<u8> {
 /// A node of the v2 store: a directory with children, or a leaf with a value.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Node {
+struct V2StoreNode {
     path: String,
     created_index: u64,
     modified_index: u64,
@@ -56,17 +56,17 @@ struct Node {
 /// The JSON dump of etcd's v2 store.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Store {
-    root: Node,
+struct V2Store {
+    root: V2StoreNode,
     current_index: u64,
     current_version: i64,
 }
 
 /// Go's zero time. Any other expiration time would give the node a TTL.
-const NO_EXPIRY: &str = "0001-01-01T00:00:00Z";
+const NO_EXPIRY_TIMESTAMP: &str = "0001-01-01T00:00:00Z";
 
 /// The name of the leaf that holds a member's peer URLs and learner flag.
-const RAFT_ATTRIBUTES: &str = "raftAttributes";
+const RAFT_ATTRIBUTES_NODE_NAME: &str = "raftAttributes";
 
 /// The fields that etcdr reads from a member's `raftAttributes` leaf.
 #[derive(Debug, Deserialize)]
@@ -78,13 +78,13 @@ struct RaftAttributes {
 /// The format version of the v2 store.
 const V2_STORE_VERSION: i64 = 2;
 
-impl Node {
+impl V2StoreNode {
     fn new(path: &str, index: u64) -> Self {
         Self {
             path: path.to_owned(),
             created_index: index,
             modified_index: index,
-            expire_time: NO_EXPIRY.to_owned(),
+            expire_time: NO_EXPIRY_TIMESTAMP.to_owned(),
             value: String::new(),
             children: None,
         }
@@ -100,14 +100,14 @@ impl Node {
     }
 
     /// Creates the directory node of one member, with its `raftAttributes` leaf.
-    fn member(member: &Member, index: u64) -> Self {
+    fn member_dir(member: &Member, index: u64) -> Self {
         let path = format!("/0/members/{}", member.id);
         let urls = serde_json::json!({ "peerURLs": member.url_texts() });
         let leaf = Self {
             value: urls.to_string(),
-            ..Self::new(&format!("{path}/{RAFT_ATTRIBUTES}"), index)
+            ..Self::new(&format!("{path}/{RAFT_ATTRIBUTES_NODE_NAME}"), index)
         };
-        Self::dir(&path, index, [(RAFT_ATTRIBUTES, leaf)])
+        Self::dir(&path, index, [(RAFT_ATTRIBUTES_NODE_NAME, leaf)])
     }
 }
 
@@ -115,19 +115,21 @@ impl Node {
 fn encode_v2_store(cluster: &NewCluster) -> Vec<u8> {
     let count = cluster.members().len() as u64;
     let names: Vec<_> = cluster.members().iter().map(|member| member.id.to_string()).collect();
-    let members = names
-        .iter()
-        .map(String::as_str)
-        .zip((1..).zip(cluster.members()).map(|(index, member)| Node::member(member, index)));
-    let members = Node::dir("/0/members", 1, members);
+    let members = names.iter().map(String::as_str).zip(
+        (1..).zip(cluster.members()).map(|(index, member)| V2StoreNode::member_dir(member, index)),
+    );
+    let members = V2StoreNode::dir("/0/members", 1, members);
 
-    let root = Node::dir(
+    let root = V2StoreNode::dir(
         "/",
         0,
-        [("0", Node::dir("/0", 0, [("members", members)])), ("1", Node::dir("/1", 0, []))],
+        [
+            ("0", V2StoreNode::dir("/0", 0, [("members", members)])),
+            ("1", V2StoreNode::dir("/1", 0, [])),
+        ],
     );
 
-    let store = Store { root, current_index: count, current_version: V2_STORE_VERSION };
+    let store = V2Store { root, current_index: count, current_version: V2_STORE_VERSION };
     // Serializing strings and integers cannot fail. If it did, the restore's check of its own
     // output would reject the empty dump.
     serde_json::to_vec(&store).unwrap_or_default()
@@ -150,7 +152,7 @@ pub struct SnapFacts {
 /// Returns [`Error::Snap`] if etcd would not accept the file, and [`Error::Local`] if reading
 /// fails.
 pub fn read(path: &Path) -> Result<SnapFacts> {
-    read_and_parse(path)?.map_err(|error| corruption_error(path, &error))
+    read_snap_file(path)?.map_err(|error| corruption_error(path, &error))
 }
 
 /// Reads a `.snap` file as etcd does at startup. Returns `None` for a file that etcd would skip,
@@ -160,7 +162,7 @@ pub fn read(path: &Path) -> Result<SnapFacts> {
 /// Returns [`Error::Snap`] if the file would prevent etcd from starting, and [`Error::Local`] if
 /// reading fails.
 pub fn load(path: &Path) -> Result<Option<SnapFacts>> {
-    match read_and_parse(path)? {
+    match read_snap_file(path)? {
         Ok(facts) => Ok(Some(facts)),
         Err(SnapError::Message(_) | SnapError::Checksum { .. }) => Ok(None),
         Err(error) => Err(corruption_error(path, &error)),
@@ -169,15 +171,19 @@ pub fn load(path: &Path) -> Result<Option<SnapFacts>> {
 
 /// Reads and parses a `.snap` file. The outer error is an I/O failure, and the inner one is an
 /// invalid file.
-fn read_and_parse(path: &Path) -> Result<Result<SnapFacts, SnapError>> {
+fn read_snap_file(path: &Path) -> Result<Result<SnapFacts, SnapError>> {
     let to_error = |source| Error::io("read", path, source);
     let mut bytes = Vec::new();
     File::open(path)
         .map_err(to_error)?
-        .take(MAX_FILE_BYTES + 1)
+        .take(MAX_SNAP_FILE_BYTES + 1)
         .read_to_end(&mut bytes)
         .map_err(to_error)?;
-    Ok(if bytes.len() as u64 > MAX_FILE_BYTES { Err(SnapError::TooLarge) } else { parse(&bytes) })
+    Ok(if bytes.len() as u64 > MAX_SNAP_FILE_BYTES {
+        Err(SnapError::TooLarge)
+    } else {
+        parse(&bytes)
+    })
 }
 
 fn corruption_error(path: &Path, error: &SnapError) -> Error {
@@ -188,7 +194,7 @@ fn corruption_error(path: &Path, error: &SnapError) -> Error {
 #[derive(Debug, thiserror::Error)]
 pub enum SnapError {
     /// The file is larger than any that etcd writes.
-    #[error("the file is larger than {MAX_FILE_BYTES} bytes")]
+    #[error("the file is larger than {MAX_SNAP_FILE_BYTES} bytes")]
     TooLarge,
     /// The file is not a valid raft protobuf message.
     #[error(transparent)]
@@ -223,17 +229,18 @@ pub fn parse(bytes: &[u8]) -> Result<SnapFacts, SnapError> {
     }
 
     let snapshot = RaftSnapshot::decode(data)?;
-    let store: Store =
+    let store: V2Store =
         serde_json::from_slice(&snapshot.data.unwrap_or_default()).map_err(SnapError::Store)?;
     let keys = store.root.children.as_ref().and_then(|top| top.get("1")?.children.as_ref());
     let v2_keys = keys.is_some_and(|keys| !keys.is_empty());
 
-    let take_child =
-        |node: Node, name: &str| node.children.and_then(|mut children| children.remove(name));
+    let take_child = |node: V2StoreNode, name: &str| {
+        node.children.and_then(|mut children| children.remove(name))
+    };
     let members = take_child(store.root, "0").and_then(|node| take_child(node, "members"));
     let members = members.and_then(|node| node.children).unwrap_or_default();
     let members = members.into_iter().map(|(id, node)| {
-        let leaf = take_child(node, RAFT_ATTRIBUTES);
+        let leaf = take_child(node, RAFT_ATTRIBUTES_NODE_NAME);
         let attributes =
             leaf.and_then(|leaf| serde_json::from_str::<RaftAttributes>(&leaf.value).ok());
         match (id.parse::<MemberId>(), attributes) {
@@ -293,6 +300,6 @@ mod tests {
         let leaf = &members[&id]["Children"]["raftAttributes"];
         assert!(leaf["Value"].as_str().unwrap().starts_with(r#"{"peerURLs":["http://"#));
         assert!(leaf["Children"].is_null());
-        assert_eq!(leaf["ExpireTime"], NO_EXPIRY);
+        assert_eq!(leaf["ExpireTime"], NO_EXPIRY_TIMESTAMP);
     }
 }

@@ -41,9 +41,9 @@ pub const ENTRY_CONF_CHANGE: i32 = 1;
 /// The size in bytes of the length field that precedes each record.
 pub const LENGTH_FIELD_BYTES: usize = 8;
 
-const PADDING_FLAG: u64 = 1 << 63;
-const PADDING_SHIFT: u32 = 56;
-const LENGTH_MASK: u64 = (1 << PADDING_SHIFT) - 1;
+const FRAME_PADDING_FLAG: u64 = 1 << 63;
+const FRAME_PADDING_SHIFT: u32 = 56;
+const FRAME_LENGTH_MASK: u64 = (1 << FRAME_PADDING_SHIFT) - 1;
 
 /// The kind of a WAL record, as stored in `Record.type`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -94,8 +94,9 @@ impl FrameLength {
             return None;
         }
         // Old WALs have no padding and do not set bit 63.
-        let padding = if field & PADDING_FLAG == 0 { 0 } else { (field >> PADDING_SHIFT) & 7 };
-        Some(Self { record: field & LENGTH_MASK, padding })
+        let padding =
+            if field & FRAME_PADDING_FLAG == 0 { 0 } else { (field >> FRAME_PADDING_SHIFT) & 7 };
+        Some(Self { record: field & FRAME_LENGTH_MASK, padding })
     }
 
     /// Returns the frame length for a record of `record` bytes, padded to a multiple of 8.
@@ -107,8 +108,11 @@ impl FrameLength {
     /// Encodes the length field.
     #[must_use]
     pub const fn to_bytes(self) -> [u8; LENGTH_FIELD_BYTES] {
-        let padding_bits =
-            if self.padding == 0 { 0 } else { PADDING_FLAG | self.padding << PADDING_SHIFT };
+        let padding_bits = if self.padding == 0 {
+            0
+        } else {
+            FRAME_PADDING_FLAG | self.padding << FRAME_PADDING_SHIFT
+        };
         (self.record | padding_bits).to_le_bytes()
     }
 }
@@ -154,7 +158,7 @@ const MAX_SEGMENTS: usize = 100_000;
 
 /// The maximum number of snapshot records to keep, dropping the oldest. etcd retains only five raft
 /// snapshot files.
-const MAX_SNAPSHOT_MARKS: usize = 1000;
+const MAX_SNAPSHOT_RECORDS: usize = 1000;
 
 /// The size of a disk sector, which is the granularity of a torn write.
 const SECTOR_BYTES: usize = 512;
@@ -166,10 +170,10 @@ pub struct Segment<R> {
     path: PathBuf,
     size: u64,
     /// The offset of the next frame.
-    offset: u64,
+    next_frame_offset: u64,
     crc: u32,
     /// Whether this is the last segment of the WAL.
-    is_last: bool,
+    is_last_in_wal: bool,
     /// The offset of the torn record, if one was found.
     torn: Option<u64>,
     /// The end of the last frame that was read, according to its length field.
@@ -182,7 +186,16 @@ impl<R: Read> Segment<R> {
     /// `crc` is the running checksum at the end of the previous segment. `is_last` marks the final
     /// segment, which is the only one in which a torn record is not corruption.
     pub const fn new(input: R, path: PathBuf, size: u64, crc: u32, is_last: bool) -> Self {
-        Self { input, path, size, offset: 0, crc, is_last, torn: None, frame_end: 0 }
+        Self {
+            input,
+            path,
+            size,
+            next_frame_offset: 0,
+            crc,
+            is_last_in_wal: is_last,
+            torn: None,
+            frame_end: 0,
+        }
     }
 
     /// Returns the running checksum of the records read so far.
@@ -202,7 +215,7 @@ impl<R: Read> Segment<R> {
     /// # Errors
     /// Returns [`Error::Wal`] if the record is corrupt, and [`Error::Local`] if reading fails.
     pub fn next_record(&mut self) -> Result<Option<(RecordKind, Bytes)>> {
-        let remaining = self.size.saturating_sub(self.offset);
+        let remaining = self.size.saturating_sub(self.next_frame_offset);
         if self.torn.is_some() || remaining == 0 {
             return Ok(None);
         }
@@ -215,7 +228,8 @@ impl<R: Read> Segment<R> {
         let Some(length) = FrameLength::parse(field) else { return Ok(None) };
 
         let frame_len = length.record + length.padding;
-        self.frame_end = self.offset.saturating_add(LENGTH_FIELD_BYTES as u64 + frame_len);
+        self.frame_end =
+            self.next_frame_offset.saturating_add(LENGTH_FIELD_BYTES as u64 + frame_len);
         if frame_len > remaining - LENGTH_FIELD_BYTES as u64 {
             return self.handle_truncated_frame("a record");
         }
@@ -241,17 +255,18 @@ impl<R: Read> Segment<R> {
     ) -> Result<Option<(RecordKind, Bytes)>> {
         // Like etcd, check this before removing the padding. An interrupted write leaves whole
         // sectors of zeros, and any other invalid record is corruption.
-        let looks_torn =
-            self.is_last && has_zero_sector(&body, self.offset + LENGTH_FIELD_BYTES as u64);
+        let looks_torn = self.is_last_in_wal
+            && has_zero_sector(&body, self.next_frame_offset + LENGTH_FIELD_BYTES as u64);
         body.truncate(usize::try_from(length.record).unwrap_or(usize::MAX));
 
         match self.verify_record(body.into()) {
             Ok(record) => {
-                self.offset += LENGTH_FIELD_BYTES as u64 + length.record + length.padding;
+                self.next_frame_offset +=
+                    LENGTH_FIELD_BYTES as u64 + length.record + length.padding;
                 Ok(Some(record))
             }
             Err(_) if looks_torn => {
-                self.torn = Some(self.offset);
+                self.torn = Some(self.next_frame_offset);
                 Ok(None)
             }
             Err(error) => Err(error),
@@ -294,8 +309,8 @@ impl<R: Read> Segment<R> {
 
     /// Treats a truncated frame as a torn record in the last segment, and as corruption elsewhere.
     fn handle_truncated_frame(&mut self, part: &str) -> Result<Option<(RecordKind, Bytes)>> {
-        if self.is_last {
-            self.torn = Some(self.offset);
+        if self.is_last_in_wal {
+            self.torn = Some(self.next_frame_offset);
             return Ok(None);
         }
         Err(self.corruption_error(format!(
@@ -308,7 +323,7 @@ impl<R: Read> Segment<R> {
     }
 
     fn corruption_error(&self, reason: String) -> Error {
-        Error::Wal { path: self.path.clone(), offset: self.offset, reason }
+        Error::Wal { path: self.path.clone(), offset: self.next_frame_offset, reason }
     }
 }
 
@@ -420,28 +435,28 @@ pub fn read_log(dir: &Path, on_entry: &mut dyn FnMut(Entry) -> Result<()>) -> Re
 
         while let Some((kind, data)) = segment.next_record()? {
             facts.add_record(kind, data, on_entry).map_err(|error| match error {
-                RecordError::Malformed(error) => segment.corruption_error(error.to_string()),
-                RecordError::Callback(error) => error,
+                WalRecordError::Malformed(error) => segment.corruption_error(error.to_string()),
+                WalRecordError::CallbackFailed(error) => error,
             })?;
         }
 
         crc = segment.crc();
         facts.torn = segment.torn().map(|offset| (path.clone(), offset));
         facts.overlong_frame =
-            (segment.frame_end > size).then(|| segment.frame_end - segment.offset);
+            (segment.frame_end > size).then(|| segment.frame_end - segment.next_frame_offset);
     }
     Ok(facts)
 }
 
 /// An error from processing one WAL record.
-enum RecordError {
+enum WalRecordError {
     /// The record's data cannot be decoded.
     Malformed(prost::DecodeError),
     /// The entry callback failed.
-    Callback(Error),
+    CallbackFailed(Error),
 }
 
-impl From<prost::DecodeError> for RecordError {
+impl From<prost::DecodeError> for WalRecordError {
     fn from(error: prost::DecodeError) -> Self {
         Self::Malformed(error)
     }
@@ -465,14 +480,14 @@ impl LogFacts {
         kind: RecordKind,
         data: Bytes,
         on_entry: &mut dyn FnMut(Entry) -> Result<()>,
-    ) -> Result<(), RecordError> {
+    ) -> Result<(), WalRecordError> {
         match kind {
             RecordKind::Crc => {}
             RecordKind::Metadata => self.metadata = WalMetadata::decode(data)?,
             RecordKind::State => self.state = HardState::decode(data)?,
             RecordKind::Snapshot => {
                 let mark = WalSnapshot::decode(data)?;
-                if self.snapshot_marks.len() == MAX_SNAPSHOT_MARKS {
+                if self.snapshot_marks.len() == MAX_SNAPSHOT_RECORDS {
                     self.snapshot_marks.pop_front();
                 }
                 self.snapshot_marks.push_back((mark.index, mark.term));
@@ -482,7 +497,7 @@ impl LogFacts {
                 let entry = Entry::decode(data)?;
                 let first = self.entries.map_or(entry.index, |(first, _)| first.min(entry.index));
                 self.entries = Some((first, entry.index));
-                on_entry(entry).map_err(RecordError::Callback)?;
+                on_entry(entry).map_err(WalRecordError::CallbackFailed)?;
             }
         }
         Ok(())
@@ -674,7 +689,7 @@ mod tests {
     #[test]
     fn single_member_segment_matches_etcdutl() {
         let initial = InitialCluster::parse("default=http://127.0.0.1:23201").unwrap();
-        let cluster = NewCluster::with_etcd_ids(initial, "etcd-cluster").unwrap();
+        let cluster = NewCluster::with_etcd_default_ids(initial, "etcd-cluster").unwrap();
         let segment = initial_segment(&cluster, cluster.members()[0].id);
         assert_eq!(real_segment().len(), 288);
         assert_eq!(segment, real_segment());

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{CheckStep, EncryptionKey, KubernetesFacts};
 
-use super::key_rules::{self, COMPACT_REV_KEY, Treatment};
+use super::key_rules::{self, COMPACT_REV_KEY, RestoreKeyAction};
 use super::value::has_service;
-use super::{Encoding, encoding, merge_spurious_key_names};
+use super::{Encoding, encoding, merge_misparsed_key_names};
 
 /// The maximum number of encryption-at-rest keys to count separately. Real clusters have only a
 /// few.
@@ -16,21 +16,23 @@ const MAX_ENCRYPTION_KEYS: usize = 1000;
 
 /// A collector for the object and encryption key counts that the checklist reports.
 #[derive(Debug, Default)]
-pub(crate) struct ChecklistFacts {
-    objects: BTreeMap<&'static str, u64>,
-    encryption_keys: BTreeMap<(String, String), u64>,
+pub(crate) struct ChecklistCounter {
+    object_counts: BTreeMap<&'static str, u64>,
+    encryption_key_counts: BTreeMap<(String, String), u64>,
 }
 
-impl ChecklistFacts {
+impl ChecklistCounter {
     /// Counts one live key and its value.
     pub(crate) fn add_key(&mut self, key: &[u8], value: &[u8]) {
-        let name = match key_rules::treatment(key) {
-            Some(Treatment::Count(name)) => Some(name),
-            Some(Treatment::CountAggregated(name)) => has_service(value).then_some(name),
-            Some(Treatment::Exclude) | None => None,
+        let name = match key_rules::restore_action_for_key(key) {
+            Some(RestoreKeyAction::CountForChecklist(name)) => Some(name),
+            Some(RestoreKeyAction::CountIfAggregatedApi(name)) => {
+                has_service(value).then_some(name)
+            }
+            Some(RestoreKeyAction::Exclude) | None => None,
         };
         if let Some(name) = name {
-            *self.objects.entry(name).or_default() += 1;
+            *self.object_counts.entry(name).or_default() += 1;
         }
 
         // Skip unencrypted values, which `encoding` would needlessly parse in full.
@@ -39,10 +41,10 @@ impl ChecklistFacts {
         }
         if let Encoding::Encrypted { provider, key } = encoding(value) {
             let key = (provider.to_owned(), key.to_owned());
-            if self.encryption_keys.len() < MAX_ENCRYPTION_KEYS
-                || self.encryption_keys.contains_key(&key)
+            if self.encryption_key_counts.len() < MAX_ENCRYPTION_KEYS
+                || self.encryption_key_counts.contains_key(&key)
             {
-                *self.encryption_keys.entry(key).or_default() += 1;
+                *self.encryption_key_counts.entry(key).or_default() += 1;
             }
         }
     }
@@ -51,12 +53,12 @@ impl ChecklistFacts {
         let to_encryption_key = |((provider, key), values)| EncryptionKey { provider, key, values };
         KubernetesFacts {
             objects: self
-                .objects
+                .object_counts
                 .into_iter()
                 .map(|(name, count)| (name.to_owned(), count))
                 .collect(),
-            encryption_keys: merge_spurious_key_names(
-                self.encryption_keys.into_iter().map(to_encryption_key).collect(),
+            encryption_keys: merge_misparsed_key_names(
+                self.encryption_key_counts.into_iter().map(to_encryption_key).collect(),
             ),
         }
     }
@@ -64,21 +66,21 @@ impl ChecklistFacts {
 
 /// Returns the post-restore checklist. A plan has no `facts` yet, so only the checklist in a
 /// receipt includes counts.
-pub(crate) fn checklist(
+pub(crate) fn post_restore_checklist(
     facts: Option<&KubernetesFacts>,
     is_bumped: bool,
     keeps_leases: bool,
 ) -> Vec<CheckStep> {
     let counts = ObjectCounts(facts);
-    let mut steps = vec![encryption_keys_step(facts), restart_step(is_bumped)];
+    let mut steps = vec![encryption_keys_step(facts), restart_components_step(is_bumped)];
     steps.extend([
-        step(
+        checklist_step(
             "Check that certificates and service account tokens are accepted",
             "The cluster certificates and the service account signing key are not stored in etcd. \
              If they have changed, existing pod tokens are rejected.",
             &["kubectl get --raw /readyz?verbose", "kubectl auth whoami"],
         ),
-        step(
+        checklist_step(
             "Check admission webhooks before making other changes",
             &format!(
                 "A webhook whose pods are not running yet can block all writes, including the \
@@ -87,7 +89,7 @@ pub(crate) fn checklist(
             ),
             &["kubectl get validatingwebhookconfigurations,mutatingwebhookconfigurations"],
         ),
-        step(
+        checklist_step(
             "Check aggregated APIs",
             &format!(
                 "An unavailable aggregated API blocks namespace deletion.{}",
@@ -95,7 +97,7 @@ pub(crate) fn checklist(
             ),
             &["kubectl get apiservices | grep -v True"],
         ),
-        step(
+        checklist_step(
             "Compare the node list with the hosts that exist",
             &format!(
                 "Nodes removed after the snapshot reappear, and their pods stay assigned to them. \
@@ -104,7 +106,7 @@ pub(crate) fn checklist(
             ),
             &["kubectl get nodes -o wide", "kubectl delete node NAME"],
         ),
-        step(
+        checklist_step(
             "Check for pods on nodes that no longer exist",
             &format!(
                 "Pods deleted or rescheduled after the snapshot still appear to be running on \
@@ -117,15 +119,15 @@ pub(crate) fn checklist(
             ],
         ),
     ]);
-    steps.push(infrastructure_step(&counts));
+    steps.push(orphaned_infrastructure_step(&counts));
     steps.extend(housekeeping_steps(&counts));
     steps.extend(compaction_step(facts));
     steps.push(events_step(&counts, keeps_leases));
     steps
 }
 
-fn infrastructure_step(counts: &ObjectCounts<'_>) -> CheckStep {
-    step(
+fn orphaned_infrastructure_step(counts: &ObjectCounts<'_>) -> CheckStep {
+    checklist_step(
         "Compare volumes and load balancers with your infrastructure provider",
         &format!(
             "Volumes and load balancers created after the snapshot are orphaned: Kubernetes \
@@ -145,7 +147,7 @@ fn infrastructure_step(counts: &ObjectCounts<'_>) -> CheckStep {
 
 fn housekeeping_steps(counts: &ObjectCounts<'_>) -> [CheckStep; 3] {
     [
-        step(
+        checklist_step(
             "Check for expired bootstrap tokens and certificate signing requests",
             &format!(
                 "These tokens and requests date from the time of the snapshot and may have \
@@ -157,13 +159,13 @@ fn housekeeping_steps(counts: &ObjectCounts<'_>) -> [CheckStep; 3] {
             ),
             &["kubeadm token list", "kubectl get certificatesigningrequests"],
         ),
-        step(
+        checklist_step(
             "Check that the kubernetes Service lists only running API servers",
             "The API server endpoint records were not restored. Each running API server registers \
              itself again.",
             &["kubectl get endpointslices -n default -l kubernetes.io/service-name=kubernetes"],
         ),
-        step(
+        checklist_step(
             "Check for stale API server identity leases",
             &format!(
                 "Since Kubernetes 1.26, each API server has a Lease object. The lease of a server \
@@ -185,7 +187,7 @@ fn housekeeping_steps(counts: &ObjectCounts<'_>) -> [CheckStep; 3] {
 fn compaction_step(facts: Option<&KubernetesFacts>) -> Option<CheckStep> {
     let has_key = |facts: &KubernetesFacts| facts.objects.contains_key(COMPACT_REV_KEY);
     facts.is_none_or(has_key).then(|| {
-        step(
+        checklist_step(
             "Expect one failed compaction",
             "If compact_rev_key exists, it contains a revision from before the restore. The API \
              servers log an error at their next compaction, then recover automatically.",
@@ -200,7 +202,7 @@ fn events_step(counts: &ObjectCounts<'_>, keeps_leases: bool) -> CheckStep {
     } else {
         "events no longer have a lease, so they remain until you delete them"
     };
-    step(
+    checklist_step(
         "Review restored events and node leases",
         &format!(
             "Kubelets renew node leases within seconds, and {events}. To exclude events or node \
@@ -231,14 +233,14 @@ fn encryption_keys_step(facts: Option<&KubernetesFacts>) -> CheckStep {
             )
         }
     };
-    step(
+    checklist_step(
         "Put the encryption-at-rest keys in place before starting the API servers",
         &explanation,
         &["grep encryption-provider-config /etc/kubernetes/manifests/kube-apiserver.yaml"],
     )
 }
 
-fn restart_step(is_bumped: bool) -> CheckStep {
+fn restart_components_step(is_bumped: bool) -> CheckStep {
     let explanation = if is_bumped {
         "The caches of these components are newer than the restored data. The revision bump \
          invalidates their watches and forces a relist, but a restart guarantees a clean state."
@@ -247,7 +249,7 @@ fn restart_step(is_bumped: bool) -> CheckStep {
          bumped. Until you restart the components, they act on stale objects and silently miss \
          updates."
     };
-    step(
+    checklist_step(
         "Restart API servers, controller managers, schedulers, kubelets and operators",
         explanation,
         &[
@@ -260,7 +262,7 @@ fn restart_step(is_bumped: bool) -> CheckStep {
     )
 }
 
-fn step(title: &str, explanation: &str, commands: &[&str]) -> CheckStep {
+fn checklist_step(title: &str, explanation: &str, commands: &[&str]) -> CheckStep {
     CheckStep {
         title: title.to_owned(),
         why: explanation.to_owned(),
@@ -290,7 +292,7 @@ mod tests {
 
     #[test]
     fn checklist_counts_live_keys() {
-        let mut collector = ChecklistFacts::default();
+        let mut collector = ChecklistCounter::default();
         for (key, value) in [
             ("/registry/minions/n1", "k8s\0"),
             ("/registry/minions/n2", "k8s\0"),
@@ -337,20 +339,20 @@ mod tests {
             facts.encryption_keys.iter().map(|key| (key.key.as_str(), key.values)).collect();
         assert_eq!(keys, [("key1", 2), ("key2", 1)]);
 
-        let list = checklist(Some(&facts), true, true);
+        let list = post_restore_checklist(Some(&facts), true, true);
         assert!(list[0].why.contains("cannot read") && list[0].why.contains("key1 (2 values)"));
         assert!(list.iter().any(|step| step.why.ends_with("2 nodes and 1 node lease.")));
         // A plan has the same steps in the same order.
         let titles =
             |list: &[CheckStep]| list.iter().map(|step| step.title.clone()).collect::<Vec<_>>();
-        assert_eq!(titles(&list), titles(&checklist(None, false, true)));
-        assert!(checklist(None, false, true)[1].why.contains("not bumped"));
+        assert_eq!(titles(&list), titles(&post_restore_checklist(None, false, true)));
+        assert!(post_restore_checklist(None, false, true)[1].why.contains("not bumped"));
     }
 
     #[test]
     fn steps_depend_on_the_restored_data() {
         let checklist_text = |facts: Option<&KubernetesFacts>, keeps_leases| {
-            let steps = checklist(facts, true, keeps_leases);
+            let steps = post_restore_checklist(facts, true, keeps_leases);
             steps.iter().map(|step| format!("{} {}\n", step.title, step.why)).collect::<String>()
         };
         let empty_facts = KubernetesFacts::default();
@@ -363,7 +365,7 @@ mod tests {
 
     #[test]
     fn number_of_encryption_keys_is_bounded() {
-        let mut collector = ChecklistFacts::default();
+        let mut collector = ChecklistCounter::default();
         for number in 0..3 * MAX_ENCRYPTION_KEYS {
             collector.add_key(b"x", format!("k8s:enc:kms:v2:key-{number}:x").as_bytes());
         }

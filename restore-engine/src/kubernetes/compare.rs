@@ -20,7 +20,7 @@ use crate::{Error, Result};
 const MAX_KEYS_PER_PASS: usize = 900_000;
 /// The maximum number of kind and namespace pairs. Objects in any further pairs count as plain
 /// keys.
-const MAX_GROUPS: u16 = 30_000;
+const MAX_KIND_GROUPS: u16 = 30_000;
 
 /// The kind that is reported for keys that are not Kubernetes objects.
 pub const PLAIN_KEYS: &str = "keys";
@@ -37,24 +37,29 @@ pub fn compare<R: ReadAt>(
     newest: &dyn Fn() -> Result<Rows<R>>,
     keeps: &(dyn Fn(&[u8]) -> bool + Sync),
 ) -> Result<Vec<KindChanges>> {
-    compare_with_capacity(restored, newest, keeps, MAX_KEYS_PER_PASS)
+    compare_states_in_passes(restored, newest, keeps, MAX_KEYS_PER_PASS)
 }
 
-fn compare_with_capacity<R: ReadAt>(
+fn compare_states_in_passes<R: ReadAt>(
     restored: &dyn Fn() -> Result<Rows<R>>,
     newest: &dyn Fn() -> Result<Rows<R>>,
     keeps: &(dyn Fn(&[u8]) -> bool + Sync),
     capacity: usize,
 ) -> Result<Vec<KindChanges>> {
-    let groups = GroupRegistry::default();
+    let groups = KindGroupRegistry::default();
     let mut counts = BTreeMap::<u16, KindChanges>::new();
     let mut next_hash = Some(0);
     while let Some(first) = next_hash {
-        let mut table = ChecksumTable { keys: HashMap::new(), first, last: u64::MAX, capacity };
+        let mut table = ValueChecksumTable {
+            by_key_hash: HashMap::new(),
+            first_key_hash: first,
+            last_key_hash: u64::MAX,
+            capacity,
+        };
         for (is_newest, rows) in [(false, restored), (true, newest)] {
             let summarize = |row_key: RowKey, row: &KeyValue<'_>| {
                 let sum = if row_key.tombstone {
-                    ABSENT_CHECKSUM
+                    ABSENT_KEY_CHECKSUM
                 } else {
                     crc32c::crc32c(row.value).max(1)
                 };
@@ -67,55 +72,60 @@ fn compare_with_capacity<R: ReadAt>(
         }
 
         for checksums in
-            table.keys.values().filter(|checksums| checksums.restored != checksums.newest)
+            table.by_key_hash.values().filter(|checksums| checksums.restored != checksums.newest)
         {
-            let count = counts.entry(checksums.group).or_default();
+            let count = counts.entry(checksums.kind_group_id).or_default();
             match (checksums.restored, checksums.newest) {
-                (ABSENT_CHECKSUM, _) => count.vanish += 1,
-                (_, ABSENT_CHECKSUM) => count.come_back += 1,
+                (ABSENT_KEY_CHECKSUM, _) => count.vanish += 1,
+                (_, ABSENT_KEY_CHECKSUM) => count.come_back += 1,
                 _ => count.change += 1,
             }
         }
-        next_hash = table.last.checked_add(1);
+        next_hash = table.last_key_hash.checked_add(1);
     }
-    Ok(groups.into_named_counts(counts))
+    Ok(groups.into_kind_changes(counts))
 }
 
 /// The checksum that marks a missing or deleted key.
-const ABSENT_CHECKSUM: u32 = 0;
+const ABSENT_KEY_CHECKSUM: u32 = 0;
 
 /// The checksums of one key's value in both states, and the ID of its group.
 struct ValueChecksums {
-    group: u16,
+    kind_group_id: u16,
     restored: u32,
     newest: u32,
 }
 
 /// The checksums of the keys whose hashes are in `first..=last`.
-struct ChecksumTable {
+struct ValueChecksumTable {
     /// The checksums by key hash. The hash is stored as bytes to avoid alignment padding.
-    keys: HashMap<[u8; 8], ValueChecksums>,
-    first: u64,
-    last: u64,
+    by_key_hash: HashMap<[u8; 8], ValueChecksums>,
+    first_key_hash: u64,
+    last_key_hash: u64,
     capacity: usize,
 }
 
-impl ChecksumTable {
+impl ValueChecksumTable {
     fn put(&mut self, is_newest: bool, (hash, group, sum): (u64, u16, u32)) {
-        if !(self.first..=self.last).contains(&hash) {
+        if !(self.first_key_hash..=self.last_key_hash).contains(&hash) {
             return;
         }
-        let absent = ValueChecksums { group, restored: ABSENT_CHECKSUM, newest: ABSENT_CHECKSUM };
-        let sums = self.keys.entry(hash.to_le_bytes()).or_insert(absent);
+        let absent = ValueChecksums {
+            kind_group_id: group,
+            restored: ABSENT_KEY_CHECKSUM,
+            newest: ABSENT_KEY_CHECKSUM,
+        };
+        let sums = self.by_key_hash.entry(hash.to_le_bytes()).or_insert(absent);
         *(if is_newest { &mut sums.newest } else { &mut sums.restored }) = sum;
 
-        while self.keys.len() > self.capacity {
-            self.last = self.first.midpoint(self.last);
+        while self.by_key_hash.len() > self.capacity {
+            self.last_key_hash = self.first_key_hash.midpoint(self.last_key_hash);
             // Collect into a new map, because the slots of removed keys would make the old one
             // grow.
-            let entries = std::mem::take(&mut self.keys).into_iter();
-            self.keys =
-                entries.filter(|(hash, _)| u64::from_le_bytes(*hash) <= self.last).collect();
+            let entries = std::mem::take(&mut self.by_key_hash).into_iter();
+            self.by_key_hash = entries
+                .filter(|(hash, _)| u64::from_le_bytes(*hash) <= self.last_key_hash)
+                .collect();
         }
     }
 }
@@ -123,7 +133,7 @@ impl ChecksumTable {
 /// Assigns an ID to each pair of kind and namespace, looked up by the hash of the key prefix. Plain
 /// keys have ID 0.
 #[derive(Default)]
-struct GroupRegistry(Mutex<HashMap<u64, KindGroup>>);
+struct KindGroupRegistry(Mutex<HashMap<u64, KindGroup>>);
 
 struct KindGroup {
     id: u16,
@@ -131,7 +141,7 @@ struct KindGroup {
     namespace: Option<String>,
 }
 
-impl GroupRegistry {
+impl KindGroupRegistry {
     fn group_id(&self, key: &[u8]) -> u16 {
         let Some(object) = ObjectKey::parse(key) else { return 0 };
         let prefix_hash = hash(key.strip_suffix(object.name.as_bytes()).unwrap_or(key));
@@ -140,14 +150,14 @@ impl GroupRegistry {
             return group.id;
         }
 
-        let Ok(id @ ..=MAX_GROUPS) = u16::try_from(groups.len() + 1) else { return 0 };
+        let Ok(id @ ..=MAX_KIND_GROUPS) = u16::try_from(groups.len() + 1) else { return 0 };
         let kind = shortened(&object.full_resource()).into_owned();
         let namespace = object.namespace.map(|name| shortened(name).into_owned());
         groups.insert(prefix_hash, KindGroup { id, kind, namespace });
         id
     }
 
-    fn into_named_counts(self, mut counts: BTreeMap<u16, KindChanges>) -> Vec<KindChanges> {
+    fn into_kind_changes(self, mut counts: BTreeMap<u16, KindChanges>) -> Vec<KindChanges> {
         let plain = KindGroup { id: 0, kind: PLAIN_KEYS.to_owned(), namespace: None };
         let groups = self.0.into_inner().unwrap_or_else(PoisonError::into_inner).into_values();
         let named = groups.chain([plain]).filter_map(|KindGroup { id, kind, namespace }| {
@@ -180,7 +190,7 @@ mod tests {
         let live = key_space(&Db::open(file()).unwrap(), None).unwrap().live_keys;
         assert!(live > 2);
         for capacity in [1, 2, MAX_KEYS_PER_PASS] {
-            let run = |keeps| compare_with_capacity(&rows, &rows, &|_| keeps, capacity);
+            let run = |keeps| compare_states_in_passes(&rows, &rows, &|_| keeps, capacity);
             assert_eq!(run(true).unwrap(), []);
             assert_eq!(run(false).unwrap().iter().map(|changes| changes.vanish).sum::<u64>(), live);
         }

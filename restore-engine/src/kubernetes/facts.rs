@@ -4,14 +4,14 @@
 //! k8s.io/kube-aggregator.
 
 use super::ObjectKey;
-use super::message::{Document, FieldId, FieldValue};
+use super::message::{FieldId, FieldValue, StoredObject};
 
-const METADATA: FieldId = ("metadata", 1);
-const SPEC: FieldId = ("spec", 2);
-const STATUS: FieldId = ("status", 3);
-const LABELS: FieldId = ("labels", 11);
-const ANNOTATIONS: FieldId = ("annotations", 12);
-const MAX_OWNERS: usize = 64;
+const METADATA_FIELD: FieldId = ("metadata", 1);
+const SPEC_FIELD: FieldId = ("spec", 2);
+const STATUS_FIELD: FieldId = ("status", 3);
+const LABELS_FIELD: FieldId = ("labels", 11);
+const ANNOTATIONS_FIELD: FieldId = ("annotations", 12);
+const MAX_OWNER_REFERENCES: usize = 64;
 
 /// The decoded fields of an object.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -155,9 +155,9 @@ impl ObjectFacts {
     /// Decodes a plaintext value. Returns `None` unless it is an object in JSON or protobuf.
     #[must_use]
     pub fn decode(key: &ObjectKey<'_>, value: &[u8]) -> Option<Self> {
-        let document = Document::parse(value)?;
+        let document = StoredObject::parse(value)?;
         let (api_version, kind) = document.type_meta();
-        let metadata = document.root().get(METADATA);
+        let metadata = document.root().get(METADATA_FIELD);
 
         Some(Self {
             api_version,
@@ -165,16 +165,16 @@ impl ObjectFacts {
             uid: metadata.get(("uid", 5)).text(),
             is_terminating: metadata.get(("deletionTimestamp", 9)).is_present(),
             owners: metadata
-                .list(("ownerReferences", 13))
-                .take(MAX_OWNERS)
-                .map(decode_owner)
+                .list_items(("ownerReferences", 13))
+                .take(MAX_OWNER_REFERENCES)
+                .map(decode_owner_reference)
                 .collect(),
-            details: decode_details(key, document.root()),
+            details: decode_kind_details(key, document.root()),
         })
     }
 }
 
-fn decode_owner(reference: FieldValue<'_>) -> Owner {
+fn decode_owner_reference(reference: FieldValue<'_>) -> Owner {
     let api_version = reference.get(("apiVersion", 5)).text();
     let (group, version) = api_version.split_once('/').unwrap_or(("", &api_version));
     Owner {
@@ -187,15 +187,15 @@ fn decode_owner(reference: FieldValue<'_>) -> Owner {
     }
 }
 
-fn decode_details(key: &ObjectKey<'_>, object: FieldValue<'_>) -> Details {
-    let metadata = object.get(METADATA);
-    let spec = object.get(SPEC);
-    let status = object.get(STATUS);
+fn decode_kind_details(key: &ObjectKey<'_>, object: FieldValue<'_>) -> Details {
+    let metadata = object.get(METADATA_FIELD);
+    let spec = object.get(SPEC_FIELD);
+    let status = object.get(STATUS_FIELD);
     let phase = || status.get(("phase", 1)).text();
 
     match (key.group, key.resource) {
         (None, "persistentvolumes") => Details::Volume(Volume {
-            claim: decode_reference(spec.get(("claimRef", 4)), [2, 3, 4]),
+            claim: decode_object_reference(spec.get(("claimRef", 4)), [2, 3, 4]),
             reclaim_policy: spec.get(("persistentVolumeReclaimPolicy", 5)).text(),
             phase: phase(),
         }),
@@ -208,43 +208,49 @@ fn decode_details(key: &ObjectKey<'_>, object: FieldValue<'_>) -> Details {
         {
             Details::Token(Reference {
                 namespace: key.namespace.unwrap_or_default().to_owned(),
-                name: metadata.lookup(ANNOTATIONS, "kubernetes.io/service-account.name"),
-                uid: metadata.lookup(ANNOTATIONS, "kubernetes.io/service-account.uid"),
+                name: metadata.map_text(ANNOTATIONS_FIELD, "kubernetes.io/service-account.name"),
+                uid: metadata.map_text(ANNOTATIONS_FIELD, "kubernetes.io/service-account.uid"),
             })
         }
-        (None, "jobs") => {
-            Details::Job { is_finished: status.list(("conditions", 1)).any(is_terminal_condition) }
-        }
+        (None, "jobs") => Details::Job {
+            is_finished: status.list_items(("conditions", 1)).any(is_terminal_condition),
+        },
         (None, "cronjobs") => Details::CronJob { is_suspended: spec.get(("suspend", 4)).is_true() },
         (None, "pods") => Details::Pod { is_finished: matches!(&*phase(), "Succeeded" | "Failed") },
         (None, "statefulsets") => {
-            let name = |template: FieldValue<'_>| template.get(METADATA).get(("name", 1)).text();
-            Details::StatefulSet(spec.list(("volumeClaimTemplates", 4)).map(name).collect())
+            let name =
+                |template: FieldValue<'_>| template.get(METADATA_FIELD).get(("name", 1)).text();
+            Details::StatefulSet(spec.list_items(("volumeClaimTemplates", 4)).map(name).collect())
         }
         (None, "endpointslices") => Details::EndpointSlice(
-            metadata.lookup(LABELS, "endpointslice.kubernetes.io/managed-by"),
+            metadata.map_text(LABELS_FIELD, "endpointslice.kubernetes.io/managed-by"),
         ),
         (None, "ipaddresses") => Details::IpAddress(
-            decode_reference(spec.get(("parentRef", 1)), [3, 4, 0]).unwrap_or_default(),
+            decode_object_reference(spec.get(("parentRef", 1)), [3, 4, 0]).unwrap_or_default(),
         ),
         (None, "servicecidrs") => {
-            Details::Ranges(spec.list(("cidrs", 1)).map(FieldValue::text).collect())
+            Details::Ranges(spec.list_items(("cidrs", 1)).map(FieldValue::text).collect())
         }
         (None, "ranges") => Details::Ranges(vec![object.get(("range", 2)).text()]),
         (None, "validatingwebhookconfigurations" | "mutatingwebhookconfigurations") => {
-            Details::Backends(object.list(("webhooks", 2)).filter_map(webhook_backend).collect())
+            Details::Backends(
+                object.list_items(("webhooks", 2)).filter_map(required_webhook_service).collect(),
+            )
         }
-        (Some("apiregistration.k8s.io"), "apiservices") => {
-            Details::Backends(Vec::from_iter(decode_reference(spec.get(("service", 1)), [1, 2, 0])))
-        }
+        (Some("apiregistration.k8s.io"), "apiservices") => Details::Backends(Vec::from_iter(
+            decode_object_reference(spec.get(("service", 1)), [1, 2, 0]),
+        )),
         _ if key.is_definition() => Details::Definition(Definition {
             kind: spec.get(("names", 3)).get(("kind", 4)).text(),
             scope: spec.get(("scope", 4)).text(),
             versions: spec
-                .list(("versions", 7))
+                .list_items(("versions", 7))
                 .map(|version| version.get(("name", 1)).text())
                 .collect(),
-            stored_versions: status.list(("storedVersions", 3)).map(FieldValue::text).collect(),
+            stored_versions: status
+                .list_items(("storedVersions", 3))
+                .map(FieldValue::text)
+                .collect(),
         }),
         _ => Details::None,
     }
@@ -252,7 +258,10 @@ fn decode_details(key: &ObjectKey<'_>, object: FieldValue<'_>) -> Details {
 
 /// Decodes an object reference, given the protobuf numbers of its fields. Pass 0 for a field that
 /// the reference does not have.
-fn decode_reference(node: FieldValue<'_>, [namespace, name, uid]: [u64; 3]) -> Option<Reference> {
+fn decode_object_reference(
+    node: FieldValue<'_>,
+    [namespace, name, uid]: [u64; 3],
+) -> Option<Reference> {
     node.is_present().then(|| Reference {
         namespace: node.get(("namespace", namespace)).text(),
         name: node.get(("name", name)).text(),
@@ -261,18 +270,18 @@ fn decode_reference(node: FieldValue<'_>, [namespace, name, uid]: [u64; 3]) -> O
 }
 
 fn decode_service(spec: FieldValue<'_>) -> Service {
-    let addresses = spec.list(("clusterIPs", 18)).chain([spec.get(("clusterIP", 3))]);
+    let addresses = spec.list_items(("clusterIPs", 18)).chain([spec.get(("clusterIP", 3))]);
     let mut cluster_ips: Vec<_> = addresses.filter_map(|ip| ip.text().parse().ok()).collect();
     cluster_ips.sort_unstable();
     cluster_ips.dedup();
 
-    let ports = spec.list(("ports", 1)).map(|port| port.get(("nodePort", 5)));
+    let ports = spec.list_items(("ports", 1)).map(|port| port.get(("nodePort", 5)));
     let ports = ports.chain([spec.get(("healthCheckNodePort", 12))]).map(FieldValue::number);
     let mut node_ports: Vec<_> = ports.filter(|port| *port != 0).collect();
     node_ports.sort_unstable();
     node_ports.dedup();
 
-    let has_selector = spec.entries(("selector", 2)).next().is_some();
+    let has_selector = spec.map_entries(("selector", 2)).next().is_some();
     let is_alias = spec.get(("type", 4)).bytes() == b"ExternalName";
     Service { cluster_ips, node_ports, has_managed_endpoints: has_selector && !is_alias }
 }
@@ -283,9 +292,9 @@ fn is_terminal_condition(condition: FieldValue<'_>) -> bool {
 }
 
 /// Returns the Service that a webhook calls, unless the webhook's failures are ignored.
-fn webhook_backend(webhook: FieldValue<'_>) -> Option<Reference> {
+fn required_webhook_service(webhook: FieldValue<'_>) -> Option<Reference> {
     let service = webhook.get(("clientConfig", 2)).get(("service", 1));
-    decode_reference(service, [1, 2, 0])
+    decode_object_reference(service, [1, 2, 0])
         .filter(|_| webhook.get(("failurePolicy", 4)).bytes() != b"Ignore")
 }
 
@@ -365,7 +374,7 @@ mod tests {
         fn arbitrary_objects_do_not_panic(spec: Vec<u8>, metadata: Vec<u8>) {
             let value = envelope(&message(&[(1, &metadata), (2, &spec), (3, &spec)]));
             for path in ["services/specs/a/b", "persistentvolumes/v", "jobs/a/b", "secrets/a/b"] {
-                prop_assert!(decode(path, &value).unwrap().owners.len() <= MAX_OWNERS);
+                prop_assert!(decode(path, &value).unwrap().owners.len() <= MAX_OWNER_REFERENCES);
             }
         }
     }

@@ -8,20 +8,20 @@ pub const PREFIXES: [&str; 5] =
 
 /// The way in which a restore handles a group of keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Treatment {
+pub(crate) enum RestoreKeyAction {
     /// API servers register themselves under these keys with a lease of a few seconds, and running
     /// servers register again immediately. The keys are excluded with `--kubernetes`, and also with
     /// `--drop-leases` because they would otherwise never expire.
     Exclude,
     /// The keys are kept, and counted under this name for the checklist.
-    Count(&'static str),
+    CountForChecklist(&'static str),
     /// The keys are kept, and counted under this name if the APIService is backed by a Service.
-    CountAggregated(&'static str),
+    CountIfAggregatedApi(&'static str),
 }
 
 /// A description of a group of Kubernetes keys, and the way a restore handles them.
 #[derive(Debug)]
-pub(crate) struct KeyRule {
+pub(crate) struct RestoreKeyRule {
     /// The prefix of the keys, relative to one of [`PREFIXES`].
     pub(crate) prefix: &'static str,
     /// A description of the values.
@@ -29,82 +29,88 @@ pub(crate) struct KeyRule {
     pub(crate) description: &'static str,
     /// The first Kubernetes release that writes these keys.
     #[cfg_attr(not(test), expect(dead_code, reason = "for the reader of the table"))]
-    pub(crate) since: &'static str,
+    pub(crate) since_kubernetes_version: &'static str,
     /// The way in which a restore handles these keys.
-    pub(crate) treatment: Treatment,
+    pub(crate) action: RestoreKeyAction,
     /// The path in github.com/kubernetes/kubernetes that defines these keys.
     #[cfg_attr(not(test), expect(dead_code, reason = "for the reader of the table"))]
-    pub(crate) source: &'static str,
+    pub(crate) upstream_source_path: &'static str,
 }
 
 /// The key in which API servers record their last compaction. It is also the name of its checklist
 /// count.
 pub(crate) const COMPACT_REV_KEY: &str = "compact_rev_key";
 
-const fn rule(
+const fn key_rule(
     prefix: &'static str,
     description: &'static str,
     since: &'static str,
-    treatment: Treatment,
+    treatment: RestoreKeyAction,
     source: &'static str,
-) -> KeyRule {
-    KeyRule { prefix, description, since, treatment, source }
+) -> RestoreKeyRule {
+    RestoreKeyRule {
+        prefix,
+        description,
+        since_kubernetes_version: since,
+        action: treatment,
+        upstream_source_path: source,
+    }
 }
 
 /// The rules for all Kubernetes keys that a restore excludes or counts.
 #[rustfmt::skip]
-pub(crate) const KEY_RULES: [KeyRule; 16] = {
-    use Treatment::{Count, CountAggregated, Exclude};
+pub(crate) const RESTORE_KEY_RULES: [RestoreKeyRule; 16] = {
+    use RestoreKeyAction::{CountForChecklist, CountIfAggregatedApi, Exclude};
     [
-        rule("masterleases/", "the address of each API server, lease 15 s",
+        key_rule("masterleases/", "the address of each API server, lease 15 s",
             "1.9, by default 1.11",
             Exclude, "pkg/controlplane/reconcilers/lease.go"),
-        rule("peerserverleases/", "where each API server reaches the others, lease 15 s",
+        key_rule("peerserverleases/", "where each API server reaches the others, lease 15 s",
             "1.28, by default 1.36",
             Exclude, "staging/src/k8s.io/apiserver/pkg/reconcilers/peer_endpoint_lease.go"),
-        rule("leases/kube-system/apiserver-", "a Lease object for each API server; those that \
+        key_rule("leases/kube-system/apiserver-", "a Lease object for each API server; those that \
              are not renewed for an hour are removed", "1.20, by default 1.26",
-            Count("API server leases"), "pkg/controlplane/apiserver/server.go"),
-        rule("leases/kube-system/kube-apiserver-", "such a Lease object under its first name",
-            "1.20", Count("API server leases"), "pkg/controlplane/instance.go"),
-        rule("leases/kube-node-lease/", "a Lease object for each node, renewed every 10 s",
-            "1.12, by default 1.14", Count("node leases"), "pkg/kubelet/kubelet.go"),
-        rule("events/", "events, lease 1 h", "1.0",
-            Count("events"), "pkg/registry/core/event/storage/storage.go"),
-        rule("minions/", "nodes", "1.0", Count("nodes"), "pkg/registry/core/node/storage"),
-        rule("pods/", "pods", "1.0", Count("pods"), "pkg/registry/core/pod/storage"),
-        rule("validatingwebhookconfigurations/", "webhooks that may refuse writes", "1.9",
-            Count("webhooks"), "pkg/registry/admissionregistration"),
-        rule("mutatingwebhookconfigurations/", "webhooks that may change writes", "1.9",
-            Count("webhooks"), "pkg/registry/admissionregistration"),
-        rule("apiregistration.k8s.io/apiservices/", "API groups and who serves them: the API \
+            CountForChecklist("API server leases"), "pkg/controlplane/apiserver/server.go"),
+        key_rule("leases/kube-system/kube-apiserver-", "such a Lease object under its first name",
+            "1.20", CountForChecklist("API server leases"), "pkg/controlplane/instance.go"),
+        key_rule("leases/kube-node-lease/", "a Lease object for each node, renewed every 10 s",
+            "1.12, by default 1.14", CountForChecklist("node leases"), "pkg/kubelet/kubelet.go"),
+        key_rule("events/", "events, lease 1 h", "1.0",
+            CountForChecklist("events"), "pkg/registry/core/event/storage/storage.go"),
+        key_rule("minions/", "nodes", "1.0", CountForChecklist("nodes"), "pkg/registry/core/node/storage"),
+        key_rule("pods/", "pods", "1.0", CountForChecklist("pods"), "pkg/registry/core/pod/storage"),
+        key_rule("validatingwebhookconfigurations/", "webhooks that may refuse writes", "1.9",
+            CountForChecklist("webhooks"), "pkg/registry/admissionregistration"),
+        key_rule("mutatingwebhookconfigurations/", "webhooks that may change writes", "1.9",
+            CountForChecklist("webhooks"), "pkg/registry/admissionregistration"),
+        key_rule("apiregistration.k8s.io/apiservices/", "API groups and who serves them: the API \
              server itself, or a service", "1.7",
-            CountAggregated("apiservices"), "staging/src/k8s.io/kube-aggregator/pkg/registry"),
-        rule("persistentvolumes/", "volumes of the provider", "1.0",
-            Count("persistentvolumes"), "pkg/registry/core/persistentvolume/storage"),
-        rule("volumeattachments/", "which volume is attached to which node", "1.9",
-            Count("volumeattachments"), "pkg/registry/storage/volumeattachment/storage"),
-        rule("certificatesigningrequests/", "requests for certificates, removed within a day",
-            "1.4", Count("certificatesigningrequests"), "pkg/registry/certificates"),
-        rule("secrets/kube-system/bootstrap-token-", "tokens of nodes that join, which expire",
-            "1.6", Count("bootstrap tokens"), "staging/src/k8s.io/cluster-bootstrap/token/api"),
+            CountIfAggregatedApi("apiservices"), "staging/src/k8s.io/kube-aggregator/pkg/registry"),
+        key_rule("persistentvolumes/", "volumes of the provider", "1.0",
+            CountForChecklist("persistentvolumes"), "pkg/registry/core/persistentvolume/storage"),
+        key_rule("volumeattachments/", "which volume is attached to which node", "1.9",
+            CountForChecklist("volumeattachments"), "pkg/registry/storage/volumeattachment/storage"),
+        key_rule("certificatesigningrequests/", "requests for certificates, removed within a day",
+            "1.4", CountForChecklist("certificatesigningrequests"), "pkg/registry/certificates"),
+        key_rule("secrets/kube-system/bootstrap-token-", "tokens of nodes that join, which expire",
+            "1.6", CountForChecklist("bootstrap tokens"), "staging/src/k8s.io/cluster-bootstrap/token/api"),
         // The only key that is not under one of the prefixes.
-        rule(COMPACT_REV_KEY, "the revision that API servers compacted last", "1.6",
-            Count(COMPACT_REV_KEY), "staging/src/k8s.io/apiserver/pkg/storage/etcd3/compact.go"),
+        key_rule(COMPACT_REV_KEY, "the revision that API servers compacted last", "1.6",
+            CountForChecklist(COMPACT_REV_KEY), "staging/src/k8s.io/apiserver/pkg/storage/etcd3/compact.go"),
     ]
 };
 
 /// Returns the full key prefixes under which API servers register themselves.
-pub(crate) fn registration_prefixes() -> impl Iterator<Item = String> {
+pub(crate) fn api_server_lease_prefixes() -> impl Iterator<Item = String> {
     // OpenShift stores the standard Kubernetes objects under `/kubernetes.io/`.
     let roots = ["/registry/", "/kubernetes.io/"];
-    let excluded = KEY_RULES.iter().filter(|rule| rule.treatment == Treatment::Exclude);
+    let excluded = RESTORE_KEY_RULES.iter().filter(|rule| rule.action == RestoreKeyAction::Exclude);
     excluded.flat_map(move |rule| roots.map(|root| format!("{root}{}", rule.prefix)))
 }
 
 /// Returns `true` if `key` is one with which an API server registers itself.
-pub(crate) fn is_registration(key: &[u8]) -> bool {
-    treatment(key) == Some(Treatment::Exclude)
+pub(crate) fn is_api_server_lease_key(key: &[u8]) -> bool {
+    restore_action_for_key(key) == Some(RestoreKeyAction::Exclude)
 }
 
 /// Returns `true` if `key` holds internal API server state rather than an API object.
@@ -114,27 +120,29 @@ pub fn is_internal(key: &[u8]) -> bool {
     let is_allocation = |prefix: &&str| {
         key.strip_prefix(prefix.as_bytes()).is_some_and(|rest| rest.starts_with(b"ranges/"))
     };
-    key == COMPACT_REV_KEY.as_bytes() || is_registration(key) || PREFIXES.iter().any(is_allocation)
+    key == COMPACT_REV_KEY.as_bytes()
+        || is_api_server_lease_key(key)
+        || PREFIXES.iter().any(is_allocation)
 }
 
 /// Returns the way in which a restore handles `key`, or `None` if no rule matches.
-pub(crate) fn treatment(key: &[u8]) -> Option<Treatment> {
+pub(crate) fn restore_action_for_key(key: &[u8]) -> Option<RestoreKeyAction> {
     if key == COMPACT_REV_KEY.as_bytes() {
-        return Some(Treatment::Count(COMPACT_REV_KEY));
+        return Some(RestoreKeyAction::CountForChecklist(COMPACT_REV_KEY));
     }
 
     let relative_key = PREFIXES.iter().find_map(|prefix| key.strip_prefix(prefix.as_bytes()))?;
-    let matching_rule = KEY_RULES.iter().find(|rule| {
+    let matching_rule = RESTORE_KEY_RULES.iter().find(|rule| {
         rule.prefix != COMPACT_REV_KEY
             && relative_key
                 .strip_prefix(rule.prefix.as_bytes())
                 .is_some_and(|name| !name.is_empty())
     });
-    matching_rule.map(|rule| rule.treatment)
+    matching_rule.map(|rule| rule.action)
 }
 
 /// The resources that are stored under a legacy name, as pairs of stored name and `kubectl` name.
-const LEGACY_NAMES: [(&str, &str); 4] = [
+const LEGACY_RESOURCE_NAMES: [(&str, &str); 4] = [
     ("minions", "nodes"),
     ("controllers", "replicationcontrollers"),
     ("ingress", "ingresses"),
@@ -142,14 +150,17 @@ const LEGACY_NAMES: [(&str, &str); 4] = [
 ];
 
 /// Converts the resource name in a key to the name that `kubectl` uses.
-pub(super) fn kubectl_name(stored: &str) -> &str {
-    LEGACY_NAMES.iter().find(|(old, _)| *old == stored).map_or(stored, |(_, name)| name)
+pub(super) fn kubectl_resource_name(stored: &str) -> &str {
+    LEGACY_RESOURCE_NAMES.iter().find(|(old, _)| *old == stored).map_or(stored, |(_, name)| name)
 }
 
 /// Converts a `kubectl` resource name to the name used in keys. This is the inverse of
-/// [`kubectl_name`].
-pub(super) fn stored_name(resource: &str) -> &str {
-    LEGACY_NAMES.iter().find(|(_, name)| *name == resource).map_or(resource, |(old, _)| old)
+/// [`kubectl_resource_name`].
+pub(super) fn stored_resource_name(resource: &str) -> &str {
+    LEGACY_RESOURCE_NAMES
+        .iter()
+        .find(|(_, name)| *name == resource)
+        .map_or(resource, |(old, _)| old)
 }
 
 #[cfg(test)]
@@ -160,71 +171,83 @@ mod tests {
     /// treatment.
     #[test]
     fn each_rule_matches_only_its_keys() {
-        use Treatment::{Count, CountAggregated, Exclude};
-        let cases: [(&str, &str, Treatment); 16] = [
+        use RestoreKeyAction::{CountForChecklist, CountIfAggregatedApi, Exclude};
+        let cases: [(&str, &str, RestoreKeyAction); 16] = [
             ("/registry/masterleases/10.0.0.1", "/registry/masterleases/", Exclude),
             ("/registry/peerserverleases/apiserver-x", "/registry/peerserverlease/x", Exclude),
             (
                 "/registry/leases/kube-system/apiserver-abc",
                 "/registry/leases/default/apiserver-abc",
-                Count("API server leases"),
+                CountForChecklist("API server leases"),
             ),
             (
                 "/registry/leases/kube-system/kube-apiserver-abc",
                 "/registry/leases/kube-system/kube-scheduler",
-                Count("API server leases"),
+                CountForChecklist("API server leases"),
             ),
             (
                 "/registry/leases/kube-node-lease/n1",
                 "/registry/leases/kube-node-leases/n1",
-                Count("node leases"),
+                CountForChecklist("node leases"),
             ),
-            ("/registry/events/default/e", "/registry/events.k8s.io/x/e", Count("events")),
-            ("/registry/minions/n1", "/registry/nodes/n1", Count("nodes")),
-            ("/kubernetes.io/pods/a/b", "/calico/pods/a/b", Count("pods")),
+            (
+                "/registry/events/default/e",
+                "/registry/events.k8s.io/x/e",
+                CountForChecklist("events"),
+            ),
+            ("/registry/minions/n1", "/registry/nodes/n1", CountForChecklist("nodes")),
+            ("/kubernetes.io/pods/a/b", "/calico/pods/a/b", CountForChecklist("pods")),
             (
                 "/registry/validatingwebhookconfigurations/w",
                 "/registry/validatingwebhookconfigurations",
-                Count("webhooks"),
+                CountForChecklist("webhooks"),
             ),
             (
                 "/registry/mutatingwebhookconfigurations/w",
                 "/registry/mutatingwebhook/w",
-                Count("webhooks"),
+                CountForChecklist("webhooks"),
             ),
             (
                 "/registry/apiregistration.k8s.io/apiservices/v1.apps",
                 "/registry/apiservices/v1.apps",
-                CountAggregated("apiservices"),
+                CountIfAggregatedApi("apiservices"),
             ),
             (
                 "/registry/persistentvolumes/v",
                 "/registry/persistentvolumeclaims/a/v",
-                Count("persistentvolumes"),
+                CountForChecklist("persistentvolumes"),
             ),
-            ("/registry/volumeattachments/v", "/registry/volumes/v", Count("volumeattachments")),
+            (
+                "/registry/volumeattachments/v",
+                "/registry/volumes/v",
+                CountForChecklist("volumeattachments"),
+            ),
             (
                 "/registry/certificatesigningrequests/c",
                 "/registry/certificates/c",
-                Count("certificatesigningrequests"),
+                CountForChecklist("certificatesigningrequests"),
             ),
             (
                 "/registry/secrets/kube-system/bootstrap-token-abcdef",
                 "/registry/secrets/default/bootstrap-token-abcdef",
-                Count("bootstrap tokens"),
+                CountForChecklist("bootstrap tokens"),
             ),
-            ("compact_rev_key", "/registry/compact_rev_key", Count(COMPACT_REV_KEY)),
+            ("compact_rev_key", "/registry/compact_rev_key", CountForChecklist(COMPACT_REV_KEY)),
         ];
-        assert_eq!(cases.len(), KEY_RULES.len());
-        for (rule, (key, near_miss, expected)) in KEY_RULES.iter().zip(cases) {
-            assert_eq!(treatment(key.as_bytes()), Some(expected), "{key}");
+        assert_eq!(cases.len(), RESTORE_KEY_RULES.len());
+        for (rule, (key, near_miss, expected)) in RESTORE_KEY_RULES.iter().zip(cases) {
+            assert_eq!(restore_action_for_key(key.as_bytes()), Some(expected), "{key}");
             assert!(key.contains(rule.prefix), "{key} is not of row {}", rule.prefix);
-            assert_eq!(treatment(near_miss.as_bytes()), None, "{near_miss}");
-            assert!(!rule.description.is_empty() && rule.source.contains('/'), "{}", rule.prefix);
-            assert!(rule.since.starts_with("1."), "{}", rule.prefix);
+            assert_eq!(restore_action_for_key(near_miss.as_bytes()), None, "{near_miss}");
+            assert!(
+                !rule.description.is_empty() && rule.upstream_source_path.contains('/'),
+                "{}",
+                rule.prefix
+            );
+            assert!(rule.since_kubernetes_version.starts_with("1."), "{}", rule.prefix);
         }
 
-        let prefixes: Vec<_> = registration_prefixes().collect();
+        let prefixes: Vec<_> = api_server_lease_prefixes().collect();
         assert_eq!(
             prefixes,
             [
@@ -234,6 +257,8 @@ mod tests {
                 "/kubernetes.io/peerserverleases/"
             ]
         );
-        assert!(prefixes.iter().all(|prefix| is_registration(format!("{prefix}x").as_bytes())));
+        assert!(
+            prefixes.iter().all(|prefix| is_api_server_lease_key(format!("{prefix}x").as_bytes()))
+        );
     }
 }

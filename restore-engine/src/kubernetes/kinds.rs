@@ -3,8 +3,8 @@
 use serde::Deserialize;
 
 use super::ObjectKey;
-use super::key_rules::stored_name;
-use super::metadata::{MAX_OBJECT_BYTES, first_ones};
+use super::key_rules::stored_resource_name;
+use super::metadata::{MAX_OBJECT_BYTES, deserialize_bounded_list};
 
 /// The key prefix of CustomResourceDefinitions, relative to the API server's prefix.
 pub const CRD_KEY_PREFIX: &str = "apiextensions.k8s.io/customresourcedefinitions/";
@@ -94,25 +94,26 @@ impl ObjectKind {
         /// The maximum length of a DNS name.
         const MAX_NAME_BYTES: usize = 253;
         #[derive(Deserialize)]
-        struct Definition {
-            spec: Spec,
+        struct CustomResourceDefinition {
+            spec: CrdSpec,
         }
         #[derive(Deserialize)]
-        struct Spec {
+        struct CrdSpec {
             group: String,
-            names: Names,
+            names: CrdNames,
         }
         #[derive(Deserialize)]
-        struct Names {
+        struct CrdNames {
             plural: String,
             singular: Option<String>,
             kind: Option<String>,
-            #[serde(default, rename = "shortNames", deserialize_with = "first_ones")]
+            #[serde(default, rename = "shortNames", deserialize_with = "deserialize_bounded_list")]
             short: Vec<String>,
         }
 
         let value = Some(value).filter(|value| value.len() <= MAX_OBJECT_BYTES)?;
-        let Spec { group, names } = serde_json::from_slice::<Definition>(value).ok()?.spec;
+        let CrdSpec { group, names } =
+            serde_json::from_slice::<CustomResourceDefinition>(value).ok()?.spec;
         let aliases = names.short.into_iter().chain(names.singular).chain(names.kind);
         let aliases: Vec<_> = aliases.map(|name| name.to_lowercase()).collect();
         let bytes: usize = aliases.iter().chain([&group, &names.plural]).map(String::len).sum();
@@ -137,7 +138,7 @@ impl ObjectKind {
             plural if has_group => format!("{}/{plural}", self.group),
             "services" => "services/specs".to_owned(),
             "endpoints" => "services/endpoints".to_owned(),
-            plural => stored_name(plural).to_owned(),
+            plural => stored_resource_name(plural).to_owned(),
         }
     }
 

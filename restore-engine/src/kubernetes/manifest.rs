@@ -7,11 +7,11 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value as Json, json};
 
 use super::ObjectKey;
-use super::message::{Document, FieldId, FieldValue};
+use super::message::{FieldId, FieldValue, StoredObject};
 
 /// The metadata fields that a manifest keeps. The API server assigns the others, and an owner
 /// reference would cause the object to be deleted if its owner no longer exists.
-const PORTABLE_METADATA: [&str; 4] = ["name", "namespace", "labels", "annotations"];
+const KEPT_METADATA_FIELDS: [&str; 4] = ["name", "namespace", "labels", "annotations"];
 /// An annotation that is removed from manifests, because kubectl writes it itself.
 const LAST_APPLIED_ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
@@ -19,16 +19,16 @@ const LAST_APPLIED_ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-config
 /// `None` for any other plaintext value.
 #[must_use]
 pub fn to_manifest(key: &ObjectKey<'_>, value: &[u8]) -> Option<Json> {
-    let mut object = match Document::parse(value)? {
-        Document::Json(json) => json,
-        protobuf => from_protobuf(key, &protobuf)?,
+    let mut object = match StoredObject::parse(value)? {
+        StoredObject::Json(json) => json,
+        protobuf => manifest_from_protobuf(key, &protobuf)?,
     };
     if !object["apiVersion"].is_string() || !object["kind"].is_string() {
         return None;
     }
 
     let metadata = object.get_mut("metadata")?.as_object_mut()?;
-    metadata.retain(|name, _| PORTABLE_METADATA.contains(&name.as_str()));
+    metadata.retain(|name, _| KEPT_METADATA_FIELDS.contains(&name.as_str()));
     if let Some(Json::Object(annotations)) = metadata.get_mut("annotations") {
         annotations.remove(LAST_APPLIED_ANNOTATION);
     }
@@ -36,7 +36,7 @@ pub fn to_manifest(key: &ObjectKey<'_>, value: &[u8]) -> Option<Json> {
     Some(object)
 }
 
-fn from_protobuf(key: &ObjectKey<'_>, document: &Document<'_>) -> Option<Json> {
+fn manifest_from_protobuf(key: &ObjectKey<'_>, document: &StoredObject<'_>) -> Option<Json> {
     let root = document.root();
     let (api_version, kind) = document.type_meta();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -71,7 +71,7 @@ fn from_protobuf(key: &ObjectKey<'_>, document: &Document<'_>) -> Option<Json> {
 }
 
 fn map_to_json(message: FieldValue<'_>, field: FieldId, render: impl Fn(&[u8]) -> String) -> Json {
-    message.entries(field).map(|(key, value)| (key, render(value.bytes()))).collect()
+    message.map_entries(field).map(|(key, value)| (key, render(value.bytes()))).collect()
 }
 
 fn remove_empty_maps(object: &mut Map<String, Json>) {

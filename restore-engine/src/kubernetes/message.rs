@@ -3,8 +3,8 @@
 use serde_json::Value as Json;
 
 use super::metadata::MAX_OBJECT_BYTES;
-use super::value::{Encoding, PROTOBUF_PREFIX, bytes_field, encoding};
-use crate::format::fields::{Fields, Value};
+use super::value::{Encoding, PROTOBUF_PREFIX, encoding, protobuf_bytes_field};
+use crate::format::fields::{ProtobufFields, ProtobufValue};
 
 /// The JSON name and the protobuf number of a field.
 pub(super) type FieldId = (&'static str, u64);
@@ -16,12 +16,12 @@ const MAX_TEXT_CHARS: usize = 512;
 const MAX_LIST_ITEMS: usize = 4096;
 
 /// A stored Kubernetes object, with its JSON or protobuf envelope parsed.
-pub(super) enum Document<'a> {
+pub(super) enum StoredObject<'a> {
     Json(Json),
     Protobuf { api_version: &'a str, kind: &'a str, object: &'a [u8] },
 }
 
-impl<'a> Document<'a> {
+impl<'a> StoredObject<'a> {
     /// Parses a stored value. Returns `None` if the value is encrypted, CBOR, malformed or too
     /// large.
     pub(super) fn parse(value: &'a [u8]) -> Option<Self> {
@@ -32,13 +32,13 @@ impl<'a> Document<'a> {
             return serde_json::from_slice(value).ok().filter(Json::is_object).map(Self::Json);
         };
         let Encoding::Protobuf { api_version, kind } = encoding(value) else { return None };
-        Some(Self::Protobuf { api_version, kind, object: bytes_field(envelope, 2)? })
+        Some(Self::Protobuf { api_version, kind, object: protobuf_bytes_field(envelope, 2)? })
     }
 
     pub(super) fn root(&self) -> FieldValue<'_> {
         match self {
             Self::Json(json) => FieldValue::Json(json),
-            Self::Protobuf { object, .. } => FieldValue::Protobuf(Value::Bytes(object)),
+            Self::Protobuf { object, .. } => FieldValue::Protobuf(ProtobufValue::Bytes(object)),
         }
     }
 
@@ -61,7 +61,7 @@ impl<'a> Document<'a> {
 #[derive(Clone, Copy)]
 pub(super) enum FieldValue<'a> {
     Json(&'a Json),
-    Protobuf(Value<'a>),
+    Protobuf(ProtobufValue<'a>),
     Absent,
 }
 
@@ -69,13 +69,13 @@ impl<'a> FieldValue<'a> {
     pub(super) fn get(self, (name, number): FieldId) -> Self {
         match self {
             Self::Json(json) => json.get(name).filter(|json| !json.is_null()).map(Self::Json),
-            _ => self.occurrences(number).next(),
+            _ => self.protobuf_occurrences(number).next(),
         }
         .unwrap_or(Self::Absent)
     }
 
     /// Returns the items of a repeated field.
-    pub(super) fn list(self, (name, number): FieldId) -> impl Iterator<Item = Self> {
+    pub(super) fn list_items(self, (name, number): FieldId) -> impl Iterator<Item = Self> {
         let array = match self {
             Self::Json(json) => json.get(name).and_then(Json::as_array),
             _ => None,
@@ -84,18 +84,21 @@ impl<'a> FieldValue<'a> {
             .into_iter()
             .flatten()
             .map(Self::Json)
-            .chain(self.occurrences(number))
+            .chain(self.protobuf_occurrences(number))
             .take(MAX_LIST_ITEMS)
     }
 
     /// Returns the entries of a map field.
-    pub(super) fn entries(self, (name, number): FieldId) -> impl Iterator<Item = (&'a str, Self)> {
+    pub(super) fn map_entries(
+        self,
+        (name, number): FieldId,
+    ) -> impl Iterator<Item = (&'a str, Self)> {
         let object = match self {
             Self::Json(json) => json.get(name).and_then(Json::as_object),
             _ => None,
         };
         let from_json = object.into_iter().flatten().map(|(key, json)| (&**key, Self::Json(json)));
-        let from_protobuf = self.occurrences(number).filter_map(|entry| {
+        let from_protobuf = self.protobuf_occurrences(number).filter_map(|entry| {
             let key = std::str::from_utf8(entry.get(("key", 1)).bytes()).ok()?;
             Some((key, entry.get(("value", 2))))
         });
@@ -103,8 +106,8 @@ impl<'a> FieldValue<'a> {
     }
 
     /// Returns the text under a key of a map field, such as a label.
-    pub(super) fn lookup(self, field: FieldId, key: &str) -> String {
-        let entry = self.entries(field).find(|(entry_key, _)| *entry_key == key);
+    pub(super) fn map_text(self, field: FieldId, key: &str) -> String {
+        let entry = self.map_entries(field).find(|(entry_key, _)| *entry_key == key);
         entry.map(|(_, value)| value.text()).unwrap_or_default()
     }
 
@@ -115,7 +118,7 @@ impl<'a> FieldValue<'a> {
     pub(super) fn bytes(self) -> &'a [u8] {
         match self {
             Self::Json(json) => json.as_str().map(str::as_bytes),
-            Self::Protobuf(value) => value.bytes(),
+            Self::Protobuf(value) => value.as_bytes(),
             Self::Absent => None,
         }
         .unwrap_or_default()
@@ -128,7 +131,7 @@ impl<'a> FieldValue<'a> {
     pub(super) fn number(self) -> u64 {
         match self {
             Self::Json(json) => json.as_u64().or(json.as_bool().map(u64::from)),
-            Self::Protobuf(value) => value.number(),
+            Self::Protobuf(value) => value.as_u64(),
             Self::Absent => None,
         }
         .unwrap_or_default()
@@ -139,13 +142,14 @@ impl<'a> FieldValue<'a> {
     }
 
     /// Returns every occurrence of the protobuf field with the given number.
-    fn occurrences(self, number: u64) -> impl Iterator<Item = Self> {
+    fn protobuf_occurrences(self, number: u64) -> impl Iterator<Item = Self> {
         let message = match self {
-            Self::Protobuf(Value::Bytes(message)) => message,
+            Self::Protobuf(ProtobufValue::Bytes(message)) => message,
             _ => &[],
         };
-        let fields =
-            Fields::new(message).flatten().filter(move |(field_number, _)| *field_number == number);
+        let fields = ProtobufFields::new(message)
+            .flatten()
+            .filter(move |(field_number, _)| *field_number == number);
         fields.map(|(_, value)| Self::Protobuf(value))
     }
 }

@@ -7,8 +7,8 @@ use etcdr_schemas::escape::shortened;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::value::{PROTOBUF_PREFIX, bytes_field};
-use crate::format::fields::Fields;
+use super::value::{PROTOBUF_PREFIX, protobuf_bytes_field};
+use crate::format::fields::ProtobufFields;
 
 /// The maximum size of a value to parse. An API server accepts requests of up to 3 MiB.
 pub(super) const MAX_OBJECT_BYTES: usize = 4 << 20;
@@ -23,21 +23,21 @@ pub struct Metadata {
     /// The object's UID.
     pub uid: String,
     deletion_timestamp: Option<IgnoredAny>,
-    #[serde(deserialize_with = "first_ones")]
-    owner_references: Vec<Owner>,
-    #[serde(deserialize_with = "first_ones")]
-    managed_fields: Vec<Manager>,
+    #[serde(deserialize_with = "deserialize_bounded_list")]
+    owner_references: Vec<OwnerReference>,
+    #[serde(deserialize_with = "deserialize_bounded_list")]
+    managed_fields: Vec<ManagedFieldsEntry>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Owner {
+struct OwnerReference {
     uid: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Manager {
+struct ManagedFieldsEntry {
     manager: String,
     time: Option<DateTime<Utc>>,
 }
@@ -47,14 +47,16 @@ impl Metadata {
     #[must_use]
     pub fn parse(value: &[u8]) -> Self {
         #[derive(Deserialize)]
-        struct Object {
+        struct ObjectWithMetadata {
             metadata: Metadata,
         }
 
         let metadata = match value.strip_prefix(PROTOBUF_PREFIX) {
             _ if value.len() > MAX_OBJECT_BYTES => None,
             Some(envelope) => Self::from_protobuf(envelope),
-            None => serde_json::from_slice::<Object>(value).ok().map(|object| object.metadata),
+            None => serde_json::from_slice::<ObjectWithMetadata>(value)
+                .ok()
+                .map(|object| object.metadata),
         };
         metadata.unwrap_or_default()
     }
@@ -62,27 +64,31 @@ impl Metadata {
     fn from_protobuf(envelope: &[u8]) -> Option<Self> {
         // Field 2 of `runtime.Unknown` is the object, and field 1 of every object is its
         // `ObjectMeta`.
-        let meta = bytes_field(bytes_field(envelope, 2)?, 1)?;
+        let meta = protobuf_bytes_field(protobuf_bytes_field(envelope, 2)?, 1)?;
         let text = |message, number| {
-            String::from_utf8_lossy(bytes_field(message, number).unwrap_or_default()).into_owned()
+            String::from_utf8_lossy(protobuf_bytes_field(message, number).unwrap_or_default())
+                .into_owned()
         };
         let repeated = |number| {
-            let fields = Fields::new(meta)
+            let fields = ProtobufFields::new(meta)
                 .flatten()
                 .filter(move |(field_number, _)| *field_number == number);
-            fields.filter_map(|(_, value)| value.bytes()).take(MAX_LIST_ITEMS)
+            fields.filter_map(|(_, value)| value.as_bytes()).take(MAX_LIST_ITEMS)
         };
         let time = |entry| {
-            let (_, seconds) =
-                Fields::new(bytes_field(entry, 4)?).flatten().find(|field| field.0 == 1)?;
-            DateTime::from_timestamp(seconds.signed()?, 0)
+            let (_, seconds) = ProtobufFields::new(protobuf_bytes_field(entry, 4)?)
+                .flatten()
+                .find(|field| field.0 == 1)?;
+            DateTime::from_timestamp(seconds.as_i64()?, 0)
         };
-        let manager = |entry| Manager { manager: text(entry, 1), time: time(entry) };
+        let manager = |entry| ManagedFieldsEntry { manager: text(entry, 1), time: time(entry) };
 
         Some(Self {
             uid: text(meta, 5),
-            deletion_timestamp: bytes_field(meta, 9).map(|_| IgnoredAny),
-            owner_references: repeated(13).map(|owner| Owner { uid: text(owner, 4) }).collect(),
+            deletion_timestamp: protobuf_bytes_field(meta, 9).map(|_| IgnoredAny),
+            owner_references: repeated(13)
+                .map(|owner| OwnerReference { uid: text(owner, 4) })
+                .collect(),
             managed_fields: repeated(17).map(manager).collect(),
         })
     }
@@ -114,7 +120,7 @@ impl Metadata {
 }
 
 /// Deserializes the first [`MAX_LIST_ITEMS`] items of a list. `null` is treated as an empty list.
-pub(super) fn first_ones<'de, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
+pub(super) fn deserialize_bounded_list<'de, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
 where
     D: serde::Deserializer<'de>,
     T: Deserialize<'de>,

@@ -28,7 +28,7 @@ pub struct Selector {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObjectName {
     /// The resource type as the user typed it, in lowercase.
-    typed: String,
+    kind_as_entered: String,
     /// The resolved resource type. For a custom type, this is `None` until its definition is found.
     kind: Option<ObjectKind>,
     name: Option<String>,
@@ -51,19 +51,19 @@ impl ObjectName {
         let is_valid = !typed.is_empty() && name != Some("");
         let typed = typed.to_lowercase();
         let kind = ObjectKind::built_in().find(|kind| kind.has_name(&typed));
-        is_valid.then(|| Self { typed, kind, name: name.map(str::to_owned) })
+        is_valid.then(|| Self { kind_as_entered: typed, kind, name: name.map(str::to_owned) })
     }
 
     /// Returns `true` if the resource type is built into every API server.
     #[must_use]
     pub fn is_built_in(&self) -> bool {
-        ObjectKind::built_in().any(|kind| kind.has_name(&self.typed))
+        ObjectKind::built_in().any(|kind| kind.has_name(&self.kind_as_entered))
     }
 
     fn to_argument(&self) -> String {
         match &self.name {
-            Some(name) => format!("{}/{name}", self.typed),
-            None => self.typed.clone(),
+            Some(name) => format!("{}/{name}", self.kind_as_entered),
+            None => self.kind_as_entered.clone(),
         }
     }
 
@@ -71,9 +71,9 @@ impl ObjectName {
         // Aggregated types, and types from newer Kubernetes versions, can only be matched by key.
         let by_key = || {
             let (name, group) = self
-                .typed
+                .kind_as_entered
                 .split_once('.')
-                .map_or((&*self.typed, None), |(name, group)| (name, Some(group)));
+                .map_or((&*self.kind_as_entered, None), |(name, group)| (name, Some(group)));
             (group.is_none() || group == object.group)
                 && (name == object.resource || name == singular(object.resource))
         };
@@ -168,11 +168,11 @@ impl Selector {
     pub fn resolve(&mut self, defined: &[&ObjectKind]) -> Result<(), AmbiguousKind> {
         for object in self.objects.iter_mut().filter(|object| object.kind.is_none()) {
             let candidates: Vec<_> =
-                defined.iter().filter(|kind| kind.has_name(&object.typed)).collect();
+                defined.iter().filter(|kind| kind.has_name(&object.kind_as_entered)).collect();
             if candidates.len() > 1 {
                 let kinds = candidates.iter().map(|kind| format!("{}.{}", kind.plural, kind.group));
                 return Err(AmbiguousKind {
-                    typed: object.typed.clone(),
+                    typed: object.kind_as_entered.clone(),
                     kinds: kinds.take(8).collect(),
                 });
             }
@@ -190,7 +190,7 @@ impl Selector {
             return self.keys.first().map_or_else(namespace, |key| key_text(key));
         };
 
-        let kind = first.kind.as_ref().map_or(&first.typed, |kind| &kind.plural);
+        let kind = first.kind.as_ref().map_or(&first.kind_as_entered, |kind| &kind.plural);
         let name = first.name.iter().map(|name| format!("/{name}"));
         let namespace = self.namespace.iter().map(|name| format!(" -n {name}"));
         [kind.clone()].into_iter().chain(name).chain(namespace).collect()

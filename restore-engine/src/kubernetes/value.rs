@@ -2,7 +2,7 @@
 
 use serde::de::IgnoredAny;
 
-use crate::format::fields::{Fields, Value};
+use crate::format::fields::{ProtobufFields, ProtobufValue};
 
 /// The magic bytes at the start of a protobuf envelope.
 pub(super) const PROTOBUF_PREFIX: &[u8] = b"k8s\0";
@@ -46,9 +46,9 @@ pub enum Encoding<'a> {
 #[must_use]
 pub fn encoding(value: &[u8]) -> Encoding<'_> {
     let detected = if let Some(envelope) = value.strip_prefix(PROTOBUF_PREFIX) {
-        parse_protobuf(envelope)
+        parse_protobuf_envelope(envelope)
     } else if let Some(rest) = value.strip_prefix(ENCRYPTED_PREFIX) {
-        parse_encrypted(rest)
+        parse_encryption_header(rest)
     } else if let Some(item) = value.strip_prefix(CBOR_PREFIX) {
         is_complete_cbor(item)
             .then_some(Encoding::Cbor)
@@ -69,20 +69,20 @@ fn validate_json(value: &[u8]) -> Result<Encoding<'_>, &'static str> {
 
 /// Parses a `runtime.Unknown` envelope. Its fields are 1: type (1: API version, 2: kind), 2: the
 /// object, 3: content encoding and 4: content type.
-fn parse_protobuf(envelope: &[u8]) -> Result<Encoding<'_>, &'static str> {
+fn parse_protobuf_envelope(envelope: &[u8]) -> Result<Encoding<'_>, &'static str> {
     const MALFORMED: &str = "the protobuf envelope is truncated or malformed";
     let (mut api_version, mut kind) = ("", "");
     let mut raw = None;
     let mut is_other_format = false;
-    for field in Fields::new(envelope) {
+    for field in ProtobufFields::new(envelope) {
         match field.ok_or(MALFORMED)? {
-            (1, Value::Bytes(meta)) => {
+            (1, ProtobufValue::Bytes(meta)) => {
                 (api_version, kind) = parse_type_meta(meta).ok_or(MALFORMED)?;
             }
-            (2, Value::Bytes(bytes)) => raw = Some(bytes),
-            (3, value) => is_other_format |= !value.text().ok_or(MALFORMED)?.is_empty(),
+            (2, ProtobufValue::Bytes(bytes)) => raw = Some(bytes),
+            (3, value) => is_other_format |= !value.as_str().ok_or(MALFORMED)?.is_empty(),
             (4, value) => {
-                let text = value.text().ok_or(MALFORMED)?;
+                let text = value.as_str().ok_or(MALFORMED)?;
                 is_other_format |= !matches!(text, "" | "application/vnd.kubernetes.protobuf");
             }
             (1 | 2, _) => return Err(MALFORMED),
@@ -91,7 +91,7 @@ fn parse_protobuf(envelope: &[u8]) -> Result<Encoding<'_>, &'static str> {
     }
 
     let raw = raw.ok_or("the protobuf envelope contains no object")?;
-    if !is_other_format && !Fields::new(raw).all(|field| field.is_some()) {
+    if !is_other_format && !ProtobufFields::new(raw).all(|field| field.is_some()) {
         return Err("the object in the protobuf envelope is truncated or malformed");
     }
     Ok(Encoding::Protobuf { api_version, kind })
@@ -99,10 +99,10 @@ fn parse_protobuf(envelope: &[u8]) -> Result<Encoding<'_>, &'static str> {
 
 fn parse_type_meta(message: &[u8]) -> Option<(&str, &str)> {
     let (mut api_version, mut kind) = ("", "");
-    for field in Fields::new(message) {
+    for field in ProtobufFields::new(message) {
         match field? {
-            (1, value) => api_version = value.text()?,
-            (2, value) => kind = value.text()?,
+            (1, value) => api_version = value.as_str()?,
+            (2, value) => kind = value.as_str()?,
             _ => {}
         }
     }
@@ -110,7 +110,7 @@ fn parse_type_meta(message: &[u8]) -> Option<(&str, &str)> {
 }
 
 /// Parses `<provider>:<version>:<key>:<ciphertext>`.
-fn parse_encrypted(rest: &[u8]) -> Result<Encoding<'_>, &'static str> {
+fn parse_encryption_header(rest: &[u8]) -> Result<Encoding<'_>, &'static str> {
     const MALFORMED: &str = "the encryption prefix is truncated or malformed";
     let header = rest.get(..rest.len().min(MAX_ENCRYPTION_HEADER_BYTES)).unwrap_or_default();
     let mut colons =
@@ -172,27 +172,27 @@ fn is_valid_ciphertext_len(provider: &str, len: usize) -> bool {
 #[must_use]
 pub fn has_service(value: &[u8]) -> bool {
     #[derive(serde::Deserialize)]
-    struct Spec {
+    struct ApiServiceSpec {
         service: Option<IgnoredAny>,
     }
     #[derive(serde::Deserialize)]
     struct ApiService {
-        spec: Option<Spec>,
+        spec: Option<ApiServiceSpec>,
     }
 
     if let Some(envelope) = value.strip_prefix(PROTOBUF_PREFIX) {
-        let object = bytes_field(envelope, 2).unwrap_or_default();
-        let spec = bytes_field(object, 2).unwrap_or_default();
-        return bytes_field(spec, 1).is_some();
+        let object = protobuf_bytes_field(envelope, 2).unwrap_or_default();
+        let spec = protobuf_bytes_field(object, 2).unwrap_or_default();
+        return protobuf_bytes_field(spec, 1).is_some();
     }
     let object = serde_json::from_slice::<ApiService>(value).ok();
     object.and_then(|object| object.spec).is_some_and(|spec| spec.service.is_some())
 }
 
 /// Returns the contents of the first length-delimited protobuf field with the given number.
-pub(super) fn bytes_field(message: &[u8], number: u64) -> Option<&[u8]> {
-    Fields::new(message).find_map(|field| match field {
-        Some((field_number, Value::Bytes(bytes))) if field_number == number => Some(bytes),
+pub(super) fn protobuf_bytes_field(message: &[u8], number: u64) -> Option<&[u8]> {
+    ProtobufFields::new(message).find_map(|field| match field {
+        Some((field_number, ProtobufValue::Bytes(bytes))) if field_number == number => Some(bytes),
         _ => None,
     })
 }
@@ -206,20 +206,20 @@ const MAX_CBOR_DEPTH: usize = 128;
 #[derive(Clone, Copy)]
 enum CborContainer {
     /// A fixed number of items.
-    Items(u64),
+    RemainingItems(u64),
     /// Any number of items, terminated by a break code.
-    Indefinite,
+    IndefiniteItems,
     /// Definite-length strings of this major type, terminated by a break code.
-    Chunks(u8),
+    StringChunks(u8),
 }
 
 /// Returns `true` if `bytes` is exactly one complete CBOR item. Nesting is tracked in a vector
 /// instead of by recursion.
 fn is_complete_cbor(bytes: &[u8]) -> bool {
     let mut reader = CborReader { remaining: bytes };
-    let mut containers = vec![CborContainer::Items(1)];
+    let mut containers = vec![CborContainer::RemainingItems(1)];
     while let Some(container) = containers.last_mut() {
-        if let CborContainer::Items(remaining) = container {
+        if let CborContainer::RemainingItems(remaining) = container {
             if *remaining == 0 {
                 containers.pop();
                 continue;
@@ -262,16 +262,17 @@ impl CborReader<'_> {
         let major = head >> 5;
         let info = head & 31;
         if head == 0xff {
-            return (!matches!(parent, CborContainer::Items(_))).then_some(CborToken::Break);
+            return (!matches!(parent, CborContainer::RemainingItems(_)))
+                .then_some(CborToken::Break);
         }
-        if matches!(parent, CborContainer::Chunks(chunk_type) if chunk_type != major || info == 31)
+        if matches!(parent, CborContainer::StringChunks(chunk_type) if chunk_type != major || info == 31)
         {
             return None;
         }
         if info == 31 {
             return match major {
-                2 | 3 => Some(CborToken::Container(CborContainer::Chunks(major))),
-                4 | 5 => Some(CborToken::Container(CborContainer::Indefinite)),
+                2 | 3 => Some(CborToken::Container(CborContainer::StringChunks(major))),
+                4 | 5 => Some(CborToken::Container(CborContainer::IndefiniteItems)),
                 _ => None,
             };
         }
@@ -282,9 +283,11 @@ impl CborReader<'_> {
                 self.remaining = self.remaining.get(usize::try_from(argument).ok()?..)?;
                 Some(CborToken::Scalar)
             }
-            4 => Some(CborToken::Container(CborContainer::Items(argument))),
-            5 => Some(CborToken::Container(CborContainer::Items(argument.checked_mul(2)?))),
-            6 => Some(CborToken::Container(CborContainer::Items(1))),
+            4 => Some(CborToken::Container(CborContainer::RemainingItems(argument))),
+            5 => {
+                Some(CborToken::Container(CborContainer::RemainingItems(argument.checked_mul(2)?)))
+            }
+            6 => Some(CborToken::Container(CborContainer::RemainingItems(1))),
             _ => Some(CborToken::Scalar),
         }
     }

@@ -13,16 +13,16 @@ use crate::format::facts::FormerMember;
 use crate::format::membership::{Member, NewCluster, PeerUrl};
 
 /// The placeholder for a member's client URLs, and its description.
-const CLIENT_URLS: (&str, &str) =
+const CLIENT_URLS_PLACEHOLDER: (&str, &str) =
     ("CLIENT_URLS", "the member's client URLs, such as https://10.0.0.1:2379");
 /// The placeholders for the client TLS files, and their descriptions.
-const CLIENT_TLS: [(&str, &str); 3] = [
+const CLIENT_TLS_PLACEHOLDERS: [(&str, &str); 3] = [
     ("CERT_FILE", "the member's server certificate for client connections"),
     ("KEY_FILE", "the private key for that certificate"),
     ("CA_FILE", "the CA certificate for verifying clients (omit the flag if there is none)"),
 ];
 /// The placeholders for the peer TLS files, and their descriptions.
-const PEER_TLS: [(&str, &str); 3] = [
+const PEER_TLS_PLACEHOLDERS: [(&str, &str); 3] = [
     ("PEER_CERT_FILE", "the member's certificate for peer connections"),
     ("PEER_KEY_FILE", "the private key for that certificate"),
     ("PEER_CA_FILE", "the CA certificate for verifying peers"),
@@ -39,7 +39,7 @@ impl CommandLine {
 }
 
 /// Returns the `etcd` command that starts the restored member.
-pub(crate) fn start_command(plan: &Plan, target: &Target) -> String {
+pub(crate) fn etcd_start_command(plan: &Plan, target: &Target) -> String {
     let Some(member) = plan.cluster.member(&target.name) else { return String::new() };
 
     let mut line = CommandLine("etcd".to_owned());
@@ -53,20 +53,20 @@ pub(crate) fn start_command(plan: &Plan, target: &Target) -> String {
     line.push_flag("--initial-cluster", &plan.cluster.initial().to_string());
     line.push_flag("--initial-cluster-token", plan.cluster.token());
     line.push_flag("--initial-advertise-peer-urls", &peer_urls.join(","));
-    line.push_flag("--listen-peer-urls", &join_urls(&member.peer_urls, PeerUrl::listen_url));
+    line.push_flag("--listen-peer-urls", &format_peer_urls(&member.peer_urls, PeerUrl::listen_url));
     if uses_tls(&peer_urls) {
-        let [(cert, _), (key, _), (ca, _)] = PEER_TLS;
+        let [(cert, _), (key, _), (ca, _)] = PEER_TLS_PLACEHOLDERS;
         line.push_flag("--peer-cert-file", cert);
         line.push_flag("--peer-key-file", key);
         line.push_flag("--peer-trusted-ca-file", ca);
     }
 
     let urls = client_urls(&plan.cluster, member, &plan.source.members);
-    let urls = urls.unwrap_or_else(|| vec![CLIENT_URLS.0.to_owned()]);
+    let urls = urls.unwrap_or_else(|| vec![CLIENT_URLS_PLACEHOLDER.0.to_owned()]);
     line.push_flag("--advertise-client-urls", &urls.join(","));
     line.push_flag("--listen-client-urls", &listen_urls(&urls));
     if uses_tls(&urls) {
-        let [(cert, _), (key, _), (ca, _)] = CLIENT_TLS;
+        let [(cert, _), (key, _), (ca, _)] = CLIENT_TLS_PLACEHOLDERS;
         line.push_flag("--cert-file", cert);
         line.push_flag("--key-file", key);
         line.push_flag("--trusted-ca-file", ca);
@@ -77,7 +77,7 @@ pub(crate) fn start_command(plan: &Plan, target: &Target) -> String {
 
 /// Returns the command that undoes a restore by restoring the moved-aside data at `source` over the
 /// new data.
-pub(crate) fn undo_command(plan: &Plan, target: &Target, source: &Path) -> String {
+pub(crate) fn undo_restore_command(plan: &Plan, target: &Target, source: &Path) -> String {
     let mut line = CommandLine("etcdr restore".to_owned());
     line.push_flag("--file", &path_text(source));
     match target.data_dir.parent().filter(|_| plan.targets.len() > 1) {
@@ -102,7 +102,10 @@ pub(crate) fn undo_command(plan: &Plan, target: &Target, source: &Path) -> Strin
 ///
 /// The list is empty if the new cluster has several members, or if its member was not part of the
 /// former cluster.
-pub(crate) fn join_commands(cluster: &NewCluster, former: &[FormerMember]) -> Vec<MemberCommand> {
+pub(crate) fn member_add_commands(
+    cluster: &NewCluster,
+    former: &[FormerMember],
+) -> Vec<MemberCommand> {
     let [restored] = cluster.members() else { return Vec::new() };
     let peer_urls = restored.url_texts();
     let is_restored = |member: &FormerMember| {
@@ -113,7 +116,7 @@ pub(crate) fn join_commands(cluster: &NewCluster, former: &[FormerMember]) -> Ve
     }
 
     let endpoint = client_urls(cluster, restored, former).and_then(|urls| urls.into_iter().next());
-    let endpoint = endpoint.unwrap_or_else(|| CLIENT_URLS.0.to_owned());
+    let endpoint = endpoint.unwrap_or_else(|| CLIENT_URLS_PLACEHOLDER.0.to_owned());
     let add_command = |other: &FormerMember| {
         let mut line = CommandLine("etcdctl".to_owned());
         line.push_flag("--endpoints", &endpoint);
@@ -131,8 +134,10 @@ pub(crate) fn join_commands(cluster: &NewCluster, former: &[FormerMember]) -> Ve
 }
 
 /// Returns the placeholders that occur in `commands`.
-pub(crate) fn placeholders(commands: &[String]) -> Vec<Placeholder> {
-    let candidates = std::iter::once(CLIENT_URLS).chain(CLIENT_TLS).chain(PEER_TLS);
+pub(crate) fn find_placeholders(commands: &[String]) -> Vec<Placeholder> {
+    let candidates = std::iter::once(CLIENT_URLS_PLACEHOLDER)
+        .chain(CLIENT_TLS_PLACEHOLDERS)
+        .chain(PEER_TLS_PLACEHOLDERS);
     let is_used = |word: &str| commands.iter().any(|line| line.split(' ').any(|part| part == word));
     candidates
         .filter(|(word, _)| is_used(word))
@@ -161,12 +166,12 @@ fn client_urls(
 /// the new host replaces the old one in every URL except loopback URLs.
 fn relocate_client_urls(previous: &FormerMember, member: &Member) -> Vec<String> {
     let new_hosts: Vec<&str> =
-        member.peer_urls.iter().filter_map(|url| host(url.as_str())).collect();
+        member.peer_urls.iter().filter_map(|url| url_host(url.as_str())).collect();
     let is_same_host = previous
         .peer_urls
         .iter()
-        .any(|url| host(url).is_some_and(|old_host| new_hosts.contains(&old_host)));
-    let relocate = |url: &String| match (new_hosts.first(), host(url)) {
+        .any(|url| url_host(url).is_some_and(|old_host| new_hosts.contains(&old_host)));
+    let relocate = |url: &String| match (new_hosts.first(), url_host(url)) {
         (Some(new), Some(old)) if !is_same_host && !is_loopback(url) => {
             url.replacen(&format!("://{old}"), &format!("://{new}"), 1)
         }
@@ -196,13 +201,13 @@ fn listen_urls(urls: &[String]) -> String {
 }
 
 /// Returns the host of a URL, including the brackets of an IPv6 address.
-fn host(url: &str) -> Option<&str> {
+fn url_host(url: &str) -> Option<&str> {
     let rest = url.split_once("://")?.1;
     Some(rest.rsplit_once(':').map_or(rest, |(host, _)| host))
 }
 
 fn is_loopback(url: &str) -> bool {
-    let host = host(url).unwrap_or_default();
+    let host = url_host(url).unwrap_or_default();
     host == "localhost" || host == "[::1]" || host.starts_with("127.")
 }
 
@@ -214,28 +219,28 @@ fn path_text(path: &Path) -> String {
     path.display().to_string()
 }
 
-fn join_urls(urls: &[PeerUrl], format_url: fn(&PeerUrl) -> String) -> String {
+fn format_peer_urls(urls: &[PeerUrl], format_url: fn(&PeerUrl) -> String) -> String {
     urls.iter().map(format_url).collect::<Vec<_>>().join(",")
 }
 
 /// The arguments of a restore that the commands for the other members must repeat.
-pub(crate) struct SharedFlags<'a> {
+pub(crate) struct SharedRestoreFlags<'a> {
     /// The start of the command line, without the target flags.
-    pub(crate) command: &'a str,
+    pub(crate) command_prefix: &'a str,
     pub(crate) target: &'a Target,
     pub(crate) target_version: Option<etcdr_schemas::TargetVersion>,
-    pub(crate) replace: bool,
+    pub(crate) replace_existing_data: bool,
     pub(crate) skip_hash_check: bool,
     pub(crate) keep_alarms: bool,
 }
 
-impl<'a> SharedFlags<'a> {
+impl<'a> SharedRestoreFlags<'a> {
     pub(crate) fn new(options: &'a RestoreOptions, target: &'a Target) -> Self {
         Self {
-            command: &options.command,
+            command_prefix: &options.command,
             target,
             target_version: options.target_version,
-            replace: options.replace,
+            replace_existing_data: options.replace,
             skip_hash_check: options.skip_hash_check,
             keep_alarms: options.keep_alarms,
         }
@@ -244,14 +249,14 @@ impl<'a> SharedFlags<'a> {
 
 /// Returns a restore command for each member that this run does not restore, to be run on that
 /// member's host.
-pub(crate) fn for_other_members(
+pub(crate) fn other_member_restore_commands(
     report: &RestorePlan,
     cluster: &NewCluster,
-    shared: &SharedFlags<'_>,
+    shared: &SharedRestoreFlags<'_>,
 ) -> Vec<MemberCommand> {
     let others = report.members.iter().filter(|member| member.data_dir.is_none());
     let command_for = |name: &str| {
-        let mut line = CommandLine(shared.command.to_owned());
+        let mut line = CommandLine(shared.command_prefix.to_owned());
         line.push_flag("--data-dir", &path_text(&shared.target.data_dir));
         if let Some(wal) = &shared.target.wal_dir {
             line.push_flag("--wal-dir", &path_text(wal));
@@ -268,7 +273,7 @@ pub(crate) fn for_other_members(
             line.push_flag("--target-version", &version.to_string());
         }
         for (is_set, flag) in [
-            (shared.replace, "--replace"),
+            (shared.replace_existing_data, "--replace"),
             (shared.skip_hash_check, "--skip-hash-check"),
             (shared.keep_alarms, "--keep-alarms"),
         ] {
@@ -276,7 +281,7 @@ pub(crate) fn for_other_members(
                 line.0 = format!("{} {flag}", line.0);
             }
         }
-        let selection_flags = report.rebuild.as_ref().map(selection::flags);
+        let selection_flags = report.rebuild.as_ref().map(selection::rebuild_flags);
         selection_flags.map_or(line.0.clone(), |flags| format!("{} {flags}", line.0))
     };
 
@@ -292,7 +297,7 @@ pub(crate) fn for_other_members(
 
 /// Returns the commands that copy each member's data directory to the same path on its host.
 /// Members with a loopback peer URL are skipped.
-pub(crate) fn copy_commands(plan: &Plan) -> Vec<MemberCommand> {
+pub(crate) fn copy_data_dir_commands(plan: &Plan) -> Vec<MemberCommand> {
     if plan.targets.len() < 2 {
         return Vec::new();
     }
@@ -300,7 +305,7 @@ pub(crate) fn copy_commands(plan: &Plan) -> Vec<MemberCommand> {
     let copy_command = |target: &Target| {
         let member = plan.cluster.member(&target.name)?;
         let url = member.peer_urls.first().filter(|url| !is_loopback(url.as_str()))?;
-        let host = host(url.as_str())?.trim_matches(['[', ']']);
+        let host = url_host(url.as_str())?.trim_matches(['[', ']']);
         let path = path_text(&target.data_dir);
         let path = path.strip_prefix('/')?;
         Some(MemberCommand {
@@ -358,7 +363,7 @@ mod tests {
         let joins_for = |initial: &str| {
             let initial = InitialCluster::parse(initial).unwrap();
             let cluster = NewCluster::new(initial, "t", &Sha256Digest::of(b"")).unwrap();
-            join_commands(&cluster, &former_members)
+            member_add_commands(&cluster, &former_members)
                 .into_iter()
                 .map(|join| join.command)
                 .collect::<Vec<_>>()

@@ -10,7 +10,7 @@ use crate::error::{Error, Result, quote};
 use crate::kubernetes;
 
 /// The maximum number of prefixes in each list of a request.
-const MAX_PREFIXES: usize = 1000;
+const MAX_KEY_PREFIXES: usize = 1000;
 
 /// The part of a source to restore. By default, the entire database is copied page by page.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl Selection {
                 "an empty prefix is not allowed, because it matches every key",
             ));
         }
-        if self.only_prefixes.len().max(self.exclude_prefixes.len()) > MAX_PREFIXES {
+        if self.only_prefixes.len().max(self.exclude_prefixes.len()) > MAX_KEY_PREFIXES {
             return Err(request_error("too many prefixes: the limit is 1000"));
         }
 
@@ -73,7 +73,7 @@ impl Selection {
 
         // Without their leases, the endpoint records of the old API servers would never expire.
         let implied_prefixes: Vec<String> = if self.kubernetes || self.drop_leases {
-            kubernetes::registration_prefixes().collect()
+            kubernetes::api_server_lease_prefixes().collect()
         } else {
             Vec::new()
         };
@@ -111,11 +111,11 @@ fn remove_redundant_prefixes<'a>(prefixes: impl Iterator<Item = &'a str>) -> Vec
 }
 
 fn request_error(message: &str) -> Error {
-    Error::request(message.to_owned())
+    Error::invalid_request(message.to_owned())
 }
 
 /// Returns a sentence for each step of a rebuild.
-pub(super) fn describe_steps(planned: &PlannedRebuild) -> Vec<String> {
+pub(super) fn describe_rebuild_steps(planned: &PlannedRebuild) -> Vec<String> {
     let mut steps = vec![
         "Rebuild the database in defragmented form, then remove the staged copy of the source."
             .to_owned(),
@@ -152,13 +152,13 @@ pub(super) fn describe_steps(planned: &PlannedRebuild) -> Vec<String> {
 }
 
 /// Returns the command-line flags that reproduce this selection in another restore.
-pub(super) fn flags(planned: &PlannedRebuild) -> String {
+pub(super) fn rebuild_flags(planned: &PlannedRebuild) -> String {
     let mut flags = Vec::new();
     for (flag, prefixes) in
         [("--only-prefix", &planned.only_prefixes), ("--exclude-prefix", &planned.exclude_prefixes)]
     {
         let implied: Vec<String> = if planned.kubernetes || planned.drop_leases {
-            kubernetes::registration_prefixes().collect()
+            kubernetes::api_server_lease_prefixes().collect()
         } else {
             Vec::new()
         };
@@ -194,7 +194,7 @@ pub(super) fn flags(planned: &PlannedRebuild) -> String {
 }
 
 /// Returns notes on the consequences of excluding data.
-pub(super) fn notes(planned: &PlannedRebuild) -> Vec<Notice> {
+pub(super) fn rebuild_notes(planned: &PlannedRebuild) -> Vec<Notice> {
     let mut notes = Vec::new();
     let excludes_keys = !planned.only_prefixes.is_empty()
         || !planned.exclude_prefixes.is_empty()
@@ -257,7 +257,7 @@ mod tests {
             change(&mut selection);
             let planned = selection.resolve(timestamp(9)).unwrap();
             let planned = planned.unwrap_or_else(|| panic!("case {number}"));
-            let step_count = describe_steps(&planned).len();
+            let step_count = describe_rebuild_steps(&planned).len();
             // Dropping leases also excludes the API servers' endpoint records.
             let expected = match number {
                 0 => 1,
@@ -280,7 +280,7 @@ mod tests {
         };
         let planned = selection.resolve(timestamp(9)).unwrap().unwrap();
         assert_eq!(
-            flags(&planned),
+            rebuild_flags(&planned),
             "--exclude-prefix /a --exclude-prefix '/it'\\''s' --drop-expired=1970-01-01T00:00:09Z \
              --taken-at 1970-01-01T00:00:01Z --history current --kubernetes"
         );
@@ -288,7 +288,7 @@ mod tests {
         let later = Selection { expired_at: Some(timestamp(9)), ..selection };
         assert_eq!(later.resolve(timestamp(99)).unwrap(), Some(planned));
         let bare = Selection { rebuild: true, ..Selection::default() };
-        assert_eq!(flags(&bare.resolve(timestamp(9)).unwrap().unwrap()), "--rebuild");
+        assert_eq!(rebuild_flags(&bare.resolve(timestamp(9)).unwrap().unwrap()), "--rebuild");
     }
 
     #[test]
@@ -324,7 +324,7 @@ mod tests {
             ..Selection::default()
         };
         let planned = excluded.resolve(timestamp(9)).unwrap().unwrap();
-        let registrations = kubernetes::registration_prefixes().count();
+        let registrations = kubernetes::api_server_lease_prefixes().count();
         assert_eq!(planned.exclude_prefixes.len(), 1 + registrations);
 
         let only = Selection {
@@ -338,6 +338,6 @@ mod tests {
         let drop_leases_only = Selection { drop_leases: true, ..Selection::default() };
         let planned = drop_leases_only.resolve(timestamp(9)).unwrap().unwrap();
         assert_eq!(planned.exclude_prefixes.len(), registrations);
-        assert_eq!(flags(&planned), "--drop-leases");
+        assert_eq!(rebuild_flags(&planned), "--drop-leases");
     }
 }

@@ -11,7 +11,7 @@ use super::{ReplayTarget, RowSource};
 use crate::error::Result;
 use crate::format::bolt::{Bucket, Db};
 use crate::format::mvcc::{KeyValue, RowKey};
-use crate::scan::fingerprint::Fingerprint;
+use crate::scan::fingerprint::KeyFingerprint;
 
 /// The TTL, in seconds, of a lease that ended before its TTL was recorded. Its keys expire soon,
 /// but a client that still holds the lease has time to renew it.
@@ -20,7 +20,7 @@ pub const ENDED_LEASE_TTL: i64 = 60;
 const MIN_UNKNOWN_LEASE_TTL_SECONDS: i64 = 3600;
 /// The maximum number of leased keys to track. The leases of any further keys are assumed to be in
 /// use.
-const MAX_TRACKED_KEYS: usize = 1 << 19;
+const MAX_TRACKED_LEASED_KEYS: usize = 1 << 19;
 
 /// A group of leases that were assigned the same guessed TTL for the same reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,53 +45,53 @@ pub enum GuessReason {
 /// The leases that replayed records refer to, and the keys that are attached to them.
 #[derive(Debug, Default)]
 pub(super) struct LeaseUsage {
-    referenced: BTreeSet<i64>,
+    referenced_lease_ids: BTreeSet<i64>,
     lease_by_key: BTreeMap<[u8; 9], i64>,
-    untracked: BTreeSet<i64>,
+    assumed_in_use_ids: BTreeSet<i64>,
 }
 
 /// The leases to add to the `lease` bucket.
 #[derive(Debug)]
-pub(super) struct LeasePlan {
+pub(super) struct LeasesToAdd {
     /// TTLs in seconds, by lease ID.
     pub(super) ttls: BTreeMap<i64, i64>,
     /// The guessed TTLs. Leases without keys are omitted, because their TTL does not affect the
     /// data.
-    pub(super) guessed: Vec<GuessedTtl>,
+    pub(super) guessed_ttls: Vec<GuessedTtl>,
 }
 
 impl LeaseUsage {
     /// Updates the lease usage with the next record of the `key` bucket.
-    pub(super) fn record(&mut self, row: RowKey, message: &[u8]) {
+    pub(super) fn observe_record(&mut self, row: RowKey, message: &[u8]) {
         let Some(KeyValue { key, lease, .. }) = KeyValue::parse(message) else { return };
         let is_leased = !row.tombstone && lease != 0;
         if !is_leased && self.lease_by_key.is_empty() {
             return;
         }
 
-        let key = Fingerprint::from_key(key).to_bytes();
+        let key = KeyFingerprint::from_key(key).to_bytes();
         self.lease_by_key.remove(&key);
         if !is_leased {
             return;
         }
 
-        self.referenced.insert(lease);
-        if self.lease_by_key.len() < MAX_TRACKED_KEYS {
+        self.referenced_lease_ids.insert(lease);
+        if self.lease_by_key.len() < MAX_TRACKED_LEASED_KEYS {
             self.lease_by_key.insert(key, lease);
         } else {
-            self.untracked.insert(lease);
+            self.assumed_in_use_ids.insert(lease);
         }
     }
 
     /// Chooses the leases to add for `moment`, given the `lease` bucket of the base snapshot.
-    pub(super) fn plan<R: ReadAt>(
+    pub(super) fn choose_leases_to_add<R: ReadAt>(
         &self,
         base: &Db<R>,
         bucket: &Bucket,
         source: &dyn RowSource,
         moment: ReplayTarget,
-    ) -> Result<LeasePlan> {
-        let mut missing = self.referenced.clone();
+    ) -> Result<LeasesToAdd> {
+        let mut missing = self.referenced_lease_ids.clone();
         let mut longest = 0;
         base.scan(bucket, &mut |id, value| {
             if let Ok(id) = id.try_into() {
@@ -113,9 +113,10 @@ impl LeaseUsage {
         recorded: &BTreeMap<i64, i64>,
         longest_in_base: i64,
         has_ended: &dyn Fn(i64) -> bool,
-    ) -> LeasePlan {
+    ) -> LeasesToAdd {
         let longest = recorded.values().copied().fold(longest_in_base, i64::max);
-        let in_use: BTreeSet<_> = self.lease_by_key.values().chain(&self.untracked).collect();
+        let in_use: BTreeSet<_> =
+            self.lease_by_key.values().chain(&self.assumed_in_use_ids).collect();
         let mut ttls = recorded.clone();
         let mut guessed = BTreeMap::<_, Vec<_>>::new();
 
@@ -133,7 +134,7 @@ impl LeaseUsage {
 
         let guessed =
             guessed.into_iter().map(|((reason, ttl), leases)| GuessedTtl { reason, ttl, leases });
-        LeasePlan { ttls, guessed: guessed.collect() }
+        LeasesToAdd { ttls, guessed_ttls: guessed.collect() }
     }
 }
 
@@ -154,7 +155,7 @@ mod tests {
             let row = RowKey { main: Revision(revision), sub: 0, tombstone: lease.is_none() };
             let mut message = vec![0x0a, 1, *key];
             message.extend(lease.iter().flat_map(|lease| [0x30, *lease]));
-            usage.record(row, &message);
+            usage.observe_record(row, &message);
         }
         usage
     }
@@ -181,11 +182,12 @@ mod tests {
             let usage = usage(changes);
             let recorded = recorded.map(|ttl| (1, ttl)).into_iter().collect();
 
-            let plan = usage.choose_ttls(&usage.referenced, &recorded, longest, &|_| has_ended);
+            let plan =
+                usage.choose_ttls(&usage.referenced_lease_ids, &recorded, longest, &|_| has_ended);
 
             let guessed = reason.map(|reason| GuessedTtl { reason, ttl, leases: vec![1] });
             assert_eq!(plan.ttls, BTreeMap::from([(1, ttl)]), "{name}");
-            assert_eq!(plan.guessed, Vec::from_iter(guessed), "{name}");
+            assert_eq!(plan.guessed_ttls, Vec::from_iter(guessed), "{name}");
         }
     }
 }

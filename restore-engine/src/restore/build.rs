@@ -17,18 +17,18 @@ use etcdr_schemas::report::{
 use etcdr_schemas::{NoProgress, Progress, Sha256Digest};
 
 use super::normalize::{self, DatabaseChanges};
-use super::rebuild::{self, Prescan, RebuildOutcome};
-use super::verify::{self, Verification};
+use super::rebuild::{self, RebuildOutcome, RebuildPrescan};
+use super::verify::{self, DatabaseVerification};
 use crate::check::Outline;
 use crate::disk::durable::{Disk, NewFile};
 use crate::disk::local::LocalFile;
-use crate::disk::pipe::Pipe;
+use crate::disk::pipe::BackgroundWriter;
 use crate::error::{Error, Result};
 use crate::format::bolt::Db;
 use crate::format::bolt::patch::{self, Patch};
 use crate::format::{buckets, facts};
 use crate::plan::Plan;
-use crate::stream::intake::{DatabaseLayout, FileReceiver, Sink};
+use crate::stream::intake::{DatabaseFileReceiver, DatabaseLayout, DatabaseSink};
 
 /// The contents of a restore source, which is a snapshot file or a raw database.
 #[derive(Debug)]
@@ -49,16 +49,16 @@ impl<I: Iterator<Item = io::Result<Bytes>>> From<I> for SourceBytes<I> {
 /// The results of writing, verifying and syncing the first member's database.
 pub(super) struct BuiltDatabase {
     pub(super) source_sha256: Sha256Digest,
-    pub(super) verification: Verification,
+    pub(super) verification: DatabaseVerification,
     /// A description of each change that the restore made to the database.
-    pub(super) changes: Vec<String>,
-    pub(super) rebuilt: Option<Rebuilt>,
-    pub(super) dangling: Option<DanglingLeases>,
-    pub(super) kubernetes: Option<KubernetesFacts>,
+    pub(super) change_descriptions: Vec<String>,
+    pub(super) rebuild_summary: Option<Rebuilt>,
+    pub(super) dangling_leases: Option<DanglingLeases>,
+    pub(super) kubernetes_facts: Option<KubernetesFacts>,
 }
 
 /// Builds the database by copying the source's pages unchanged and then patching its metadata.
-pub(super) fn copy_and_patch(
+pub(super) fn copy_and_patch_database(
     disk: &Disk,
     plan: &Plan,
     db_path: &Path,
@@ -66,22 +66,24 @@ pub(super) fn copy_and_patch(
     progress: &dyn Progress,
 ) -> Result<BuiltDatabase> {
     let (source_sha256, file) = match bytes {
-        SourceBytes::File(path) => adopt_source_file(disk, plan, &path, db_path, progress)?,
+        SourceBytes::File(path) => move_source_into_staging(disk, plan, &path, db_path, progress)?,
         SourceBytes::Chunks(chunks) => {
-            let mut file = disk.create(db_path)?;
-            file.start_write_behind()?;
-            write_source(plan, file, None, chunks, progress)?
+            let mut file = disk.create_file(db_path)?;
+            file.start_background_sync()?;
+            write_source_database(plan, file, None, chunks, progress)?
         }
     };
 
-    let mut changes = patch_metadata(plan, db_path, progress)?;
+    let mut changes = patch_cluster_metadata(plan, db_path, progress)?;
     let mut verification = verify::verify_database(&file, db_path, None, progress)?;
 
-    let dangling = rebuild::missing_leases_report(&verification.dangling);
+    let dangling = rebuild::missing_leases_report(&verification.missing_leases);
     if let Some(dangling) = &dangling {
-        let insert =
-            [(buckets::LEASE.to_vec(), rebuild::replacement_lease_records(&verification.dangling))]
-                .into();
+        let insert = [(
+            buckets::LEASE.to_vec(),
+            rebuild::replacement_lease_records(&verification.missing_leases),
+        )]
+        .into();
         patch::apply(db_path, &Patch { insert, ..Patch::default() })?;
         changes.push(describe_lease_repair(dangling));
         // Verify again, because the patch wrote new pages.
@@ -92,10 +94,10 @@ pub(super) fn copy_and_patch(
     Ok(BuiltDatabase {
         source_sha256,
         verification,
-        changes,
-        rebuilt: None,
-        dangling,
-        kubernetes: None,
+        change_descriptions: changes,
+        rebuild_summary: None,
+        dangling_leases: dangling,
+        kubernetes_facts: None,
     })
 }
 
@@ -111,19 +113,25 @@ pub(super) fn rebuild_database(
 ) -> Result<BuiltDatabase> {
     let mut outline = Outline::default();
     let (source_sha256, staged) = match bytes {
-        SourceBytes::File(path) => adopt_source_file(disk, plan, &path, scratch_path, progress)?,
-        SourceBytes::Chunks(chunks) => {
-            write_source(plan, disk.create(scratch_path)?, Some(&mut outline), chunks, progress)?
+        SourceBytes::File(path) => {
+            move_source_into_staging(disk, plan, &path, scratch_path, progress)?
         }
+        SourceBytes::Chunks(chunks) => write_source_database(
+            plan,
+            disk.create_file(scratch_path)?,
+            Some(&mut outline),
+            chunks,
+            progress,
+        )?,
     };
     // The staged source is never synced, so pages that are still cached when it is removed never
     // reach the disk.
     drop(staged);
 
-    let mut file = disk.create(db_path)?;
-    file.start_write_behind()?;
+    let mut file = disk.create_file(db_path)?;
+    file.start_background_sync()?;
     let (file, outcome, mut changes) =
-        rewrite_and_verify(plan, rebuild, scratch_path, outline, file, progress)?;
+        rewrite_and_check_source(plan, rebuild, scratch_path, outline, file, progress)?;
     // Remove the staged source now, because the other members' copies need its disk space.
     disk.remove_file(scratch_path)?;
 
@@ -135,18 +143,18 @@ pub(super) fn rebuild_database(
         bytes,
         users_dropped: changes.users_dropped,
         roles_dropped: changes.roles_dropped,
-        ..outcome.rebuilt
+        ..outcome.summary
     };
-    let dangling = rebuild::missing_leases_report(&outcome.dangling);
+    let dangling = rebuild::missing_leases_report(&outcome.missing_leases);
     changes.descriptions.extend(describe_rebuild(&rebuilt));
     changes.descriptions.extend(dangling.as_ref().map(describe_lease_repair));
     Ok(BuiltDatabase {
         source_sha256,
         verification,
-        changes: changes.descriptions,
-        rebuilt: Some(rebuilt),
-        dangling,
-        kubernetes: outcome.kubernetes,
+        change_descriptions: changes.descriptions,
+        rebuild_summary: Some(rebuilt),
+        dangling_leases: dangling,
+        kubernetes_facts: outcome.kubernetes_facts,
     })
 }
 
@@ -154,7 +162,7 @@ pub(super) fn rebuild_database(
 ///
 /// Records from a corrupt page tree cannot be trusted even if they decode. The check is skipped if
 /// `outline` already shows that the structure is intact.
-fn rewrite_and_verify(
+fn rewrite_and_check_source(
     plan: &Plan,
     rebuild: &PlannedRebuild,
     scratch_path: &Path,
@@ -163,20 +171,24 @@ fn rewrite_and_verify(
     progress: &dyn Progress,
 ) -> Result<(NewFile, RebuildOutcome, DatabaseChanges)> {
     let db = Db::open(LocalFile::open(scratch_path)?)?.with_scratch_dir(scratch_path.parent());
-    require_planned("the revision", &plan.source.facts.revision, &facts::facts(&db)?.revision)?;
-    let changes = normalize::plan_changes(&db, plan)?;
+    require_planned_value(
+        "the revision",
+        &plan.source.facts.revision,
+        &facts::facts(&db)?.revision,
+    )?;
+    let changes = normalize::plan_database_changes(&db, plan)?;
     // Finish the prescan before the check starts, because each may use the full memory budget.
-    let prescan = Prescan::scan(&db, rebuild)?;
+    let prescan = RebuildPrescan::scan(&db, rebuild)?;
 
     let (check_result, file, rewrite_result) = std::thread::scope(|scope| {
         let check = scope.spawn(|| match outline.structure() {
             Some(_) => Ok(()),
-            None => verify::verify_structure(&db, &NoProgress).map(drop),
+            None => verify::verify_page_structure(&db, &NoProgress).map(drop),
         });
-        let (out, write) = Pipe::new(file);
+        let (out, write) = BackgroundWriter::new(file);
         let writer = scope.spawn(write);
         let rewrite_result =
-            rebuild::rewrite(&db, &changes.patch, (rebuild, &prescan), out, progress)
+            rebuild::rewrite_database(&db, &changes.patch, (rebuild, &prescan), out, progress)
                 .map(|(_, outcome)| outcome);
         (check.join(), writer.join(), rewrite_result)
     });
@@ -255,8 +267,8 @@ fn describe_lease_repair(dangling: &DanglingLeases) -> String {
     )
 }
 
-fn require_no_missing_leases(verification: &Verification, db_path: &Path) -> Result<()> {
-    if verification.dangling.is_empty() {
+fn require_no_missing_leases(verification: &DatabaseVerification, db_path: &Path) -> Result<()> {
+    if verification.missing_leases.is_empty() {
         return Ok(());
     }
     let reason = "some keys refer to leases that do not exist".to_owned();
@@ -265,7 +277,7 @@ fn require_no_missing_leases(verification: &Verification, db_path: &Path) -> Res
 
 /// Moves a database that this process wrote from `from` to `to`. Returns the source's SHA-256 and
 /// the open file.
-fn adopt_source_file(
+fn move_source_into_staging(
     disk: &Disk,
     plan: &Plan,
     from: &Path,
@@ -274,7 +286,7 @@ fn adopt_source_file(
 ) -> Result<(Sha256Digest, NewFile)> {
     let file = disk.link_or_copy(from, to, progress)?;
     let size = to.metadata().map_err(|e| Error::io("access", to, e))?.len();
-    require_planned("the database size", &plan.source.facts.db_size, &size)?;
+    require_planned_value("the database size", &plan.source.facts.db_size, &size)?;
     Ok((plan.source.sha256, file))
 }
 
@@ -282,7 +294,7 @@ fn adopt_source_file(
 ///
 /// Returns the source's SHA-256 and the open file. Syncing that handle reports every write-back
 /// failure since the file was created, including writes through other handles.
-fn write_source(
+fn write_source_database(
     plan: &Plan,
     file: NewFile,
     outline: Option<&mut Outline>,
@@ -290,7 +302,7 @@ fn write_source(
     progress: &dyn Progress,
 ) -> Result<(Sha256Digest, NewFile)> {
     let mut sink = StagedFileSink { plan, file, outline, progress };
-    let mut intake = FileReceiver::new(plan.source.expected);
+    let mut intake = DatabaseFileReceiver::new(plan.source.expected);
 
     progress.begin("write", Some(plan.source.facts.db_size));
     for chunk in chunks {
@@ -299,10 +311,10 @@ fn write_source(
     let received = intake.finish(&mut sink)?;
     progress.end();
 
-    received.check(plan.source.expected, plan.skip_hash_check)?;
+    received.verify_checksums(plan.source.expected, plan.skip_hash_check)?;
     if let Some(content) = received.content_sha256() {
         // The member IDs are derived from this checksum.
-        require_planned("the SHA-256 of the database", &plan.source.sha256, &content)?;
+        require_planned_value("the SHA-256 of the database", &plan.source.sha256, &content)?;
     }
     Ok((received.sha256, sink.file))
 }
@@ -315,11 +327,11 @@ struct StagedFileSink<'a> {
     progress: &'a dyn Progress,
 }
 
-impl Sink for StagedFileSink<'_> {
+impl DatabaseSink for StagedFileSink<'_> {
     fn begin(&mut self, shape: &DatabaseLayout) -> Result<()> {
         let facts = &self.plan.source.facts;
-        require_planned("the database size", &facts.db_size, &shape.db_size)?;
-        require_planned("the page size", &facts.page_size, &shape.meta.page_size)?;
+        require_planned_value("the database size", &facts.db_size, &shape.db_size)?;
+        require_planned_value("the page size", &facts.page_size, &shape.meta.page_size)?;
         self.outline.as_mut().map_or(Ok(()), |outline| outline.begin(shape))
     }
 
@@ -331,7 +343,7 @@ impl Sink for StagedFileSink<'_> {
 }
 
 /// Returns [`Error::NotAsPlanned`] if a property of the source differs from its planned value.
-fn require_planned<T: PartialEq + ToString>(
+fn require_planned_value<T: PartialEq + ToString>(
     what: &'static str,
     planned: &T,
     actual: &T,
@@ -344,15 +356,23 @@ fn require_planned<T: PartialEq + ToString>(
 
 /// Replaces the old cluster's metadata in the database at `path`. Returns a description of each
 /// change.
-fn patch_metadata(plan: &Plan, path: &Path, progress: &dyn Progress) -> Result<Vec<String>> {
+fn patch_cluster_metadata(
+    plan: &Plan,
+    path: &Path,
+    progress: &dyn Progress,
+) -> Result<Vec<String>> {
     let db = Db::open(LocalFile::open(path)?)?;
-    require_planned("the revision", &plan.source.facts.revision, &facts::facts(&db)?.revision)?;
+    require_planned_value(
+        "the revision",
+        &plan.source.facts.revision,
+        &facts::facts(&db)?.revision,
+    )?;
     if db.meta().freelist.is_some() {
         // The patch discards the freelist, so this is the last chance to check it.
-        verify::verify_structure(&db, progress)?;
+        verify::verify_page_structure(&db, progress)?;
     }
 
-    let changes = normalize::plan_changes(&db, plan)?;
+    let changes = normalize::plan_database_changes(&db, plan)?;
     drop(db);
     patch::apply(path, &changes.patch)?;
     Ok(changes.descriptions)

@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 use crate::format::bolt::Db;
 use crate::format::bolt::patch::Patch;
 use crate::format::buckets;
-use crate::format::facts::alarms;
+use crate::format::facts::read_alarm_kinds;
 use crate::format::membership::NewCluster;
 use crate::format::mvcc::RowKey;
 use crate::format::wal::RESTORE_TERM;
@@ -22,7 +22,7 @@ use crate::plan::{self, Plan};
 const MAX_METADATA_BUCKET_BYTES: u64 = 4 << 20;
 
 /// The records of a bucket, as a map from key to value.
-type Records = BTreeMap<Vec<u8>, Vec<u8>>;
+type BucketRecords = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// The changes to apply to a restored database, with a description of each.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub(super) struct DatabaseChanges {
 }
 
 /// Computes the changes that `plan` requires in the staged database.
-pub(super) fn plan_changes<R: ReadAt>(db: &Db<R>, plan: &Plan) -> Result<DatabaseChanges> {
+pub(super) fn plan_database_changes<R: ReadAt>(db: &Db<R>, plan: &Plan) -> Result<DatabaseChanges> {
     let mut changes = DatabaseChanges {
         patch: Patch::default(),
         descriptions: Vec::new(),
@@ -59,16 +59,16 @@ pub(super) fn plan_changes<R: ReadAt>(db: &Db<R>, plan: &Plan) -> Result<Databas
 }
 
 impl DatabaseChanges {
-    fn replace_bucket(&mut self, bucket: &[u8], records: Records) {
+    fn replace_bucket(&mut self, bucket: &[u8], records: BucketRecords) {
         self.patch.replace.insert(bucket.to_vec(), records.into_iter().collect());
     }
 
     fn replace_membership<R: ReadAt>(&mut self, db: &Db<R>, cluster: &NewCluster) -> Result<()> {
-        let old = read_bucket(db, buckets::MEMBERS)?.len();
-        let removed = read_bucket(db, buckets::MEMBERS_REMOVED)?.len();
+        let old = read_metadata_bucket(db, buckets::MEMBERS)?.len();
+        let removed = read_metadata_bucket(db, buckets::MEMBERS_REMOVED)?.len();
         self.replace_bucket(buckets::MEMBERS, cluster.rows().into_iter().collect());
         // Peers would reject a new member whose ID is listed as removed.
-        self.replace_bucket(buckets::MEMBERS_REMOVED, Records::new());
+        self.replace_bucket(buckets::MEMBERS_REMOVED, BucketRecords::new());
 
         let new = cluster.members().len();
         self.descriptions.push(format!(
@@ -80,10 +80,10 @@ impl DatabaseChanges {
     }
 
     fn clear_alarms<R: ReadAt>(&mut self, db: &Db<R>) -> Result<()> {
-        let alarms = alarms(db)?;
+        let alarms = read_alarm_kinds(db)?;
         if !alarms.is_empty() {
             self.descriptions.push(format!("cleared alarms: {}", alarms.join(", ")));
-            self.replace_bucket(buckets::ALARM, Records::new());
+            self.replace_bucket(buckets::ALARM, BucketRecords::new());
         }
         Ok(())
     }
@@ -95,7 +95,7 @@ impl DatabaseChanges {
         db: &Db<R>,
         target: TargetVersion,
     ) -> Result<()> {
-        let mut records = read_bucket(db, buckets::CLUSTER)?;
+        let mut records = read_metadata_bucket(db, buckets::CLUSTER)?;
         if let Some(version) = records.get(buckets::cluster::VERSION) {
             plan::require_supported_version("cluster version", version)?;
         }
@@ -125,7 +125,7 @@ impl DatabaseChanges {
             CONF_STATE, CONSISTENT_INDEX, FINISHED_COMPACT, SCHEDULED_COMPACT, STORAGE_VERSION,
             TERM,
         };
-        let mut records = read_bucket(db, buckets::META)?;
+        let mut records = read_metadata_bucket(db, buckets::META)?;
 
         // The new WAL ends at this index. With a higher index, etcd would skip the first writes as
         // already applied. Without an index, etcd does not start.
@@ -177,13 +177,16 @@ impl DatabaseChanges {
         self.users_dropped = count_records(db, buckets::AUTH_USERS)?;
         self.roles_dropped = count_records(db, buckets::AUTH_ROLES)?;
 
-        let old_revision = read_bucket(db, buckets::AUTH)?.remove(REVISION);
+        let old_revision = read_metadata_bucket(db, buckets::AUTH)?.remove(REVISION);
         let old_revision =
             old_revision.and_then(|value| value.try_into().ok()).map_or(0, u64::from_be_bytes);
         let next_revision = old_revision.saturating_add(1).to_be_bytes().to_vec();
-        self.replace_bucket(buckets::AUTH, Records::from([(REVISION.to_vec(), next_revision)]));
-        self.replace_bucket(buckets::AUTH_USERS, Records::new());
-        self.replace_bucket(buckets::AUTH_ROLES, Records::new());
+        self.replace_bucket(
+            buckets::AUTH,
+            BucketRecords::from([(REVISION.to_vec(), next_revision)]),
+        );
+        self.replace_bucket(buckets::AUTH_USERS, BucketRecords::new());
+        self.replace_bucket(buckets::AUTH_ROLES, BucketRecords::new());
 
         self.descriptions.push(format!(
             "disabled authentication and removed {} and {}",
@@ -247,9 +250,9 @@ fn count_records<R: ReadAt>(db: &Db<R>, name: &'static [u8]) -> Result<u64> {
 }
 
 /// Reads all records of a metadata bucket. A missing bucket is treated as empty.
-fn read_bucket<R: ReadAt>(db: &Db<R>, name: &'static [u8]) -> Result<Records> {
-    let Some(bucket) = db.bucket(name)? else { return Ok(Records::new()) };
-    let mut records = Records::new();
+fn read_metadata_bucket<R: ReadAt>(db: &Db<R>, name: &'static [u8]) -> Result<BucketRecords> {
+    let Some(bucket) = db.bucket(name)? else { return Ok(BucketRecords::new()) };
+    let mut records = BucketRecords::new();
     let mut size = 0;
     db.scan(&bucket, &mut |key, value| {
         size += (key.len() + value.len()) as u64;

@@ -16,7 +16,7 @@ use crate::error::Result;
 use crate::format::bolt::Db;
 use crate::format::buckets;
 use crate::format::facts::{self, FormerMember};
-use crate::format::request::Proposal;
+use crate::format::request::RaftProposal;
 use crate::format::wal::survey::{Damage, Survey};
 use crate::format::wal::{RecordKind, Segment, segment_names};
 
@@ -76,7 +76,7 @@ pub fn unapplied_entries(database: &Path) -> Option<UnappliedEntries> {
 
     let mut requests = 0;
     let read_result = wal.read(&tail, index.saturating_add(1)..=tail.last, &mut |entry| {
-        let proposal = Proposal::decode(entry);
+        let proposal = RaftProposal::decode(entry);
         requests += u64::from(proposal.is_none_or(|proposal| proposal.request.can_change_data()));
         Ok(ControlFlow::Continue(()))
     });

@@ -20,17 +20,19 @@ use crate::format::bolt::patch::Patch;
 use crate::format::bolt::writer::Writer;
 use crate::format::bolt::{Bucket, Db};
 use crate::format::buckets;
-use crate::format::mvcc::{RowKey, RunningCrc, without_lease};
-use crate::kubernetes::ChecklistFacts;
-use crate::scan::rows::{Row, for_each_row, invalid_row_error};
+use crate::format::mvcc::{RowKey, RunningCrc, strip_lease_field};
+use crate::kubernetes::ChecklistCounter;
+use crate::scan::rows::{Row, for_each_key_record, invalid_key_record_error};
 use prescan::{
-    LeaseIndex, LeaseTracker, MAX_TRACKED_KEYS, count_keys_by_lease, missing_lease, track_record,
+    KeyLeaseTracker, LeaseIndex, MAX_LEASED_KEYS_PER_PASS, count_keys_by_lease, missing_lease,
+    track_record_lease,
 };
 
 pub(crate) mod prescan;
 
 pub(crate) use prescan::{
-    MissingLeases, Prescan, find_missing_leases, missing_leases_report, replacement_lease_records,
+    MissingLeases, RebuildPrescan, find_missing_leases, missing_leases_report,
+    replacement_lease_records,
 };
 
 fn too_many_keys_error() -> Error {
@@ -42,9 +44,9 @@ fn too_many_keys_error() -> Error {
 /// The statistics and findings of a rebuild.
 #[derive(Debug)]
 pub(crate) struct RebuildOutcome {
-    pub(crate) rebuilt: Rebuilt,
-    pub(crate) dangling: MissingLeases,
-    pub(crate) kubernetes: Option<KubernetesFacts>,
+    pub(crate) summary: Rebuilt,
+    pub(crate) missing_leases: MissingLeases,
+    pub(crate) kubernetes_facts: Option<KubernetesFacts>,
     /// The checksum of the written records, for comparison when they are read back.
     pub(crate) checksum: RecordChecksum,
 }
@@ -55,10 +57,10 @@ pub(crate) struct RebuildOutcome {
 /// # Errors
 /// Fails if `db` cannot be read or `out` cannot be written. Returns [`Error::Request`] if a prefix
 /// to keep matches no key.
-pub(crate) fn rewrite<R: ReadAt, W: Write + Seek>(
+pub(crate) fn rewrite_database<R: ReadAt, W: Write + Seek>(
     db: &Db<R>,
     patch: &Patch,
-    (plan, prescan): (&PlannedRebuild, &Prescan),
+    (plan, prescan): (&PlannedRebuild, &RebuildPrescan),
     out: W,
     progress: &dyn Progress,
 ) -> Result<(W, RebuildOutcome)> {
@@ -67,17 +69,17 @@ pub(crate) fn rewrite<R: ReadAt, W: Write + Seek>(
         source_buckets.insert(bucket.name.clone(), bucket);
     }
 
-    let mut rebuilder = Rebuilder {
+    let mut rebuilder = DatabaseRebuilder {
         db,
         patch,
         plan,
         prescan,
-        leases: LeaseIndex::load(db)?,
+        lease_index: LeaseIndex::load(db)?,
         out: ChecksumWriter::new(out, db.page_size())?,
-        rebuilt: Rebuilt { source_bytes: db.size(), ..Rebuilt::default() },
-        dangling: MissingLeases::new(),
-        used_server_leases: BTreeSet::new(),
-        checklist: plan.kubernetes.then(ChecklistFacts::default),
+        summary: Rebuilt { source_bytes: db.size(), ..Rebuilt::default() },
+        missing_leases: MissingLeases::new(),
+        used_api_server_leases: BTreeSet::new(),
+        checklist_counter: plan.kubernetes.then(ChecklistCounter::default),
     };
 
     let required = [buckets::LEASE.to_vec()];
@@ -98,30 +100,30 @@ pub(crate) fn rewrite<R: ReadAt, W: Write + Seek>(
 
     let (out, checksum) = rebuilder.out.finish()?;
     let outcome = RebuildOutcome {
-        rebuilt: rebuilder.rebuilt,
-        dangling: rebuilder.dangling,
-        kubernetes: rebuilder.checklist.map(ChecklistFacts::finish),
+        summary: rebuilder.summary,
+        missing_leases: rebuilder.missing_leases,
+        kubernetes_facts: rebuilder.checklist_counter.map(ChecklistCounter::finish),
         checksum,
     };
     Ok((out, outcome))
 }
 
 /// The state of a rebuild in progress.
-struct Rebuilder<'a, R, W> {
+struct DatabaseRebuilder<'a, R, W> {
     db: &'a Db<R>,
     patch: &'a Patch,
     plan: &'a PlannedRebuild,
-    prescan: &'a Prescan,
-    leases: LeaseIndex<'a, R>,
+    prescan: &'a RebuildPrescan,
+    lease_index: LeaseIndex<'a, R>,
     out: ChecksumWriter<W>,
-    rebuilt: Rebuilt,
-    dangling: MissingLeases,
+    summary: Rebuilt,
+    missing_leases: MissingLeases,
     /// API server leases that must be kept because restored keys are still attached to them.
-    used_server_leases: BTreeSet<i64>,
-    checklist: Option<ChecklistFacts>,
+    used_api_server_leases: BTreeSet<i64>,
+    checklist_counter: Option<ChecklistCounter>,
 }
 
-impl<R: ReadAt, W: Write + Seek> Rebuilder<'_, R, W> {
+impl<R: ReadAt, W: Write + Seek> DatabaseRebuilder<'_, R, W> {
     /// Writes one bucket of the new database. `old` is the source's bucket of that name, if any.
     fn write_bucket(
         &mut self,
@@ -160,48 +162,48 @@ impl<R: ReadAt, W: Write + Seek> Rebuilder<'_, R, W> {
 
     /// Writes the selected records of the `key` bucket, and tracks the leases that they refer to.
     fn write_key_records(&mut self, bucket: &Bucket, progress: &dyn Progress) -> Result<()> {
-        let mut filter = RecordFilter::new(self.plan, self.prescan);
-        let mut tracker = LeaseTracker::new(MAX_TRACKED_KEYS);
+        let mut filter = RebuildRecordFilter::new(self.plan, self.prescan);
+        let mut tracker = KeyLeaseTracker::new(MAX_LEASED_KEYS_PER_PASS);
         let mut last_revision = Revision(0);
         let mut last_kept_revision = Revision(0);
         let db = self.db;
 
-        for_each_row(db, bucket, &mut |row| {
+        for_each_key_record(db, bucket, &mut |row| {
             progress.advance((row.raw.len() + row.message.len()) as u64);
-            self.rebuilt.rows_read += 1;
+            self.summary.rows_read += 1;
             last_revision = row.at.main;
             if !filter.should_keep(&row) {
                 return Ok(());
             }
             last_kept_revision = row.at.main;
             self.write_key_record(&row)?;
-            track_record(&mut tracker, &row, self.lease_to_track(&row)?)
+            track_record_lease(&mut tracker, &row, self.lease_to_track(&row)?)
         })?;
 
         filter.require_prefixes_matched()?;
-        self.finish_pass(&mut tracker)?;
+        self.finish_lease_pass(&mut tracker)?;
         // If the tracker ran out of room, scan again for the keys that it deferred.
         while tracker.next_pass() {
-            let mut filter = RecordFilter::new(self.plan, self.prescan);
-            for_each_row(db, bucket, &mut |row| {
+            let mut filter = RebuildRecordFilter::new(self.plan, self.prescan);
+            for_each_key_record(db, bucket, &mut |row| {
                 if filter.should_keep(&row) {
-                    track_record(&mut tracker, &row, self.lease_to_track(&row)?)
+                    track_record_lease(&mut tracker, &row, self.lease_to_track(&row)?)
                 } else {
                     Ok(())
                 }
             })?;
-            self.finish_pass(&mut tracker)?;
+            self.finish_lease_pass(&mut tracker)?;
         }
 
-        self.rebuilt.dropped = filter.dropped_keys();
-        self.preserve_revision(last_revision, last_kept_revision)
+        self.summary.dropped = filter.dropped_keys();
+        self.preserve_last_revision(last_revision, last_kept_revision)
     }
 
     /// Writes one record of the `key` bucket, detaching it from its lease if the plan drops leases.
     fn write_key_record(&mut self, row: &Row<'_>) -> Result<()> {
-        self.rebuilt.rows_kept += 1;
-        if let Some(checklist) = &mut self.checklist
-            && self.prescan.is_live(row) == Some(true)
+        self.summary.rows_kept += 1;
+        if let Some(checklist) = &mut self.checklist_counter
+            && self.prescan.is_live_record(row) == Some(true)
         {
             checklist.add_key(row.kv.key, row.kv.value);
         }
@@ -210,10 +212,10 @@ impl<R: ReadAt, W: Write + Seek> Rebuilder<'_, R, W> {
             return self.out.write_record(row.raw, row.message);
         }
 
-        self.rebuilt.rows_detached += 1;
+        self.summary.rows_detached += 1;
         let invalid_value =
-            || invalid_row_error(row.raw, "the value is not a valid KeyValue message");
-        let detached = without_lease(row.message).ok_or_else(invalid_value)?;
+            || invalid_key_record_error(row.raw, "the value is not a valid KeyValue message");
+        let detached = strip_lease_field(row.message).ok_or_else(invalid_value)?;
         self.out.write_record(row.raw, &detached)
     }
 
@@ -224,21 +226,21 @@ impl<R: ReadAt, W: Write + Seek> Rebuilder<'_, R, W> {
         if self.plan.drop_leases || lease == 0 || row.at.tombstone {
             return Ok(None);
         }
-        if self.prescan.is_server_lease(lease) {
+        if self.prescan.is_api_server_lease(lease) {
             return Ok(Some(lease));
         }
-        missing_lease(&self.leases, row)
+        missing_lease(&self.lease_index, row)
     }
 
     /// Ends a tracking pass, and classifies each tracked lease as either in use or missing.
-    fn finish_pass(&mut self, tracker: &mut LeaseTracker) -> Result<()> {
+    fn finish_lease_pass(&mut self, tracker: &mut KeyLeaseTracker) -> Result<()> {
         let mut key_counts = MissingLeases::new();
         count_keys_by_lease(tracker, &mut key_counts)?;
         for (lease, keys) in key_counts {
-            if self.leases.contains(lease)? {
-                self.used_server_leases.insert(lease);
+            if self.lease_index.contains(lease)? {
+                self.used_api_server_leases.insert(lease);
             } else {
-                *self.dangling.entry(lease).or_default() += keys;
+                *self.missing_leases.entry(lease).or_default() += keys;
             }
         }
         Ok(())
@@ -246,7 +248,7 @@ impl<R: ReadAt, W: Write + Seek> Rebuilder<'_, R, W> {
 
     /// Appends an empty record at `last_revision` if all of that revision's records were excluded.
     /// Otherwise, the database's revision would decrease.
-    fn preserve_revision(
+    fn preserve_last_revision(
         &mut self,
         last_revision: Revision,
         last_kept_revision: Revision,
@@ -257,21 +259,24 @@ impl<R: ReadAt, W: Write + Seek> Rebuilder<'_, R, W> {
         {
             return Ok(());
         }
-        self.rebuilt.revision_held_at = Some(last_revision);
+        self.summary.revision_held_at = Some(last_revision);
         self.out.write_record(&RowKey::put(last_revision, 0).encode(), &[])
     }
 
     /// Writes the `lease` bucket, omitting dropped leases and inserting replacements for missing
     /// ones in key order.
     fn write_lease_records(&mut self, bucket: Option<&Bucket>) -> Result<()> {
-        let mut replacements = replacement_lease_records(&self.dangling).into_iter().peekable();
+        let mut replacements =
+            replacement_lease_records(&self.missing_leases).into_iter().peekable();
         let out = &mut self.out;
-        let rebuilt = &mut self.rebuilt;
+        let rebuilt = &mut self.summary;
         if let Some(bucket) = bucket {
             self.db.scan(bucket, &mut |key, value| {
                 let id = prescan::decode_lease_id(key);
-                let is_unused =
-                    |id| self.prescan.is_server_lease(id) && !self.used_server_leases.contains(&id);
+                let is_unused = |id| {
+                    self.prescan.is_api_server_lease(id)
+                        && !self.used_api_server_leases.contains(&id)
+                };
                 if self.plan.drop_leases
                     || id.is_some_and(|id| self.prescan.is_lease_expired(id) || is_unused(id))
                 {
@@ -358,7 +363,7 @@ impl RecordChecksum {
     }
 
     fn add_bucket_name(&mut self, name: &[u8]) {
-        self.other_buckets.1.feed(name);
+        self.other_buckets.1.update(name);
     }
 
     /// Adds a record of the `key` bucket. Lengths are not hashed, because verification rejects any
@@ -366,94 +371,94 @@ impl RecordChecksum {
     fn add_key_record(&mut self, key: &[u8], value: &[u8]) {
         let (rows, sum) = &mut self.key_bucket;
         *rows += 1;
-        sum.feed(key);
-        sum.feed(value);
+        sum.update(key);
+        sum.update(value);
     }
 
     fn add_other_record(&mut self, key: &[u8], value: &[u8]) {
         let (rows, sum) = &mut self.other_buckets;
         *rows += 1;
         let lengths = [key.len() as u64, value.len() as u64].map(u64::to_le_bytes);
-        [lengths.as_flattened(), key, value].into_iter().for_each(|bytes| sum.feed(bytes));
+        [lengths.as_flattened(), key, value].into_iter().for_each(|bytes| sum.update(bytes));
     }
 }
 
 // Record selection.
 
 /// A filter that selects the records to keep and counts the excluded ones.
-struct RecordFilter<'a> {
+struct RebuildRecordFilter<'a> {
     plan: &'a PlannedRebuild,
-    prescan: &'a Prescan,
+    prescan: &'a RebuildPrescan,
     /// The counts for each excluded prefix, in the order of the plan.
-    excluded: Vec<DropCount>,
+    dropped_by_prefix: Vec<DroppedRecordCount>,
     /// The number of records that match each `--only-prefix` value.
-    only_prefix_records: Vec<u64>,
-    outside_prefixes: DropCount,
-    expired: DropCount,
-    superseded: DropCount,
+    only_prefix_match_counts: Vec<u64>,
+    dropped_outside_prefixes: DroppedRecordCount,
+    dropped_expired: DroppedRecordCount,
+    dropped_superseded: DroppedRecordCount,
 }
 
 /// The number of live keys and records that were excluded for one reason.
 #[derive(Debug, Clone, Copy, Default)]
-struct DropCount {
-    keys: u64,
-    rows: u64,
+struct DroppedRecordCount {
+    live_keys: u64,
+    records: u64,
 }
 
-impl DropCount {
+impl DroppedRecordCount {
     fn add(&mut self, is_live: bool) {
-        self.rows += 1;
-        self.keys += u64::from(is_live);
+        self.records += 1;
+        self.live_keys += u64::from(is_live);
     }
 }
 
-impl<'a> RecordFilter<'a> {
-    fn new(plan: &'a PlannedRebuild, prescan: &'a Prescan) -> Self {
+impl<'a> RebuildRecordFilter<'a> {
+    fn new(plan: &'a PlannedRebuild, prescan: &'a RebuildPrescan) -> Self {
         Self {
             plan,
             prescan,
-            excluded: vec![DropCount::default(); plan.exclude_prefixes.len()],
-            only_prefix_records: vec![0; plan.only_prefixes.len()],
-            outside_prefixes: DropCount::default(),
-            expired: DropCount::default(),
-            superseded: DropCount::default(),
+            dropped_by_prefix: vec![DroppedRecordCount::default(); plan.exclude_prefixes.len()],
+            only_prefix_match_counts: vec![0; plan.only_prefixes.len()],
+            dropped_outside_prefixes: DroppedRecordCount::default(),
+            dropped_expired: DroppedRecordCount::default(),
+            dropped_superseded: DroppedRecordCount::default(),
         }
     }
 
     /// Returns `true` if the record belongs in the new database. Otherwise, counts it as excluded.
     fn should_keep(&mut self, row: &Row<'_>) -> bool {
         let key = row.kv.key;
-        let is_newest = self.prescan.is_live(row);
+        let is_newest = self.prescan.is_live_record(row);
         // Clients cannot write the empty key. It is the placeholder from an earlier revision bump.
         let is_live = is_newest == Some(true) && !key.is_empty();
         let matches_key = |prefix: &String| key.starts_with(prefix.as_bytes());
 
-        if !self.only_prefix_records.is_empty() {
+        if !self.only_prefix_match_counts.is_empty() {
             match self.plan.only_prefixes.iter().position(matches_key) {
                 Some(index) => {
-                    if let Some(count) = self.only_prefix_records.get_mut(index) {
+                    if let Some(count) = self.only_prefix_match_counts.get_mut(index) {
                         *count += 1;
                     }
                 }
                 None => {
-                    self.outside_prefixes.add(is_live);
+                    self.dropped_outside_prefixes.add(is_live);
                     return false;
                 }
             }
         }
 
         if let Some(index) = self.plan.exclude_prefixes.iter().position(matches_key)
-            && let Some(count) = self.excluded.get_mut(index)
+            && let Some(count) = self.dropped_by_prefix.get_mut(index)
         {
             count.add(is_live);
             return false;
         }
         if self.prescan.is_key_expired(key) {
-            self.expired.add(is_live);
+            self.dropped_expired.add(is_live);
             return false;
         }
         if self.plan.history == History::Current && is_newest == Some(false) {
-            self.superseded.add(false);
+            self.dropped_superseded.add(false);
             return false;
         }
         true
@@ -466,10 +471,10 @@ impl<'a> RecordFilter<'a> {
             .plan
             .only_prefixes
             .iter()
-            .zip(&self.only_prefix_records)
+            .zip(&self.only_prefix_match_counts)
             .find(|(_, rows)| **rows == 0);
         match unmatched {
-            Some((prefix, _)) => Err(Error::request(format!(
+            Some((prefix, _)) => Err(Error::invalid_request(format!(
                 "--only-prefix {prefix:?} does not match any key in the snapshot"
             ))),
             None => Ok(()),
@@ -478,21 +483,29 @@ impl<'a> RecordFilter<'a> {
 
     /// Returns the exclusion counts for each reason that applies to the plan.
     fn dropped_keys(&self) -> Vec<DroppedKeys> {
-        let entry = |reason, prefix: Option<&String>, count: DropCount| DroppedKeys {
+        let entry = |reason, prefix: Option<&String>, count: DroppedRecordCount| DroppedKeys {
             reason,
             prefix: prefix.cloned(),
-            keys: count.keys,
-            rows: count.rows,
+            keys: count.live_keys,
+            rows: count.records,
         };
 
         let mut dropped = Vec::new();
-        for (prefix, count) in self.plan.exclude_prefixes.iter().zip(&self.excluded) {
+        for (prefix, count) in self.plan.exclude_prefixes.iter().zip(&self.dropped_by_prefix) {
             dropped.push(entry(DropReason::Prefix, Some(prefix), *count));
         }
         for (is_requested, reason, count) in [
-            (!self.plan.only_prefixes.is_empty(), DropReason::OtherPrefix, self.outside_prefixes),
-            (self.plan.drop_expired.is_some(), DropReason::Expired, self.expired),
-            (self.plan.history == History::Current, DropReason::Superseded, self.superseded),
+            (
+                !self.plan.only_prefixes.is_empty(),
+                DropReason::OtherPrefix,
+                self.dropped_outside_prefixes,
+            ),
+            (self.plan.drop_expired.is_some(), DropReason::Expired, self.dropped_expired),
+            (
+                self.plan.history == History::Current,
+                DropReason::Superseded,
+                self.dropped_superseded,
+            ),
         ] {
             if is_requested {
                 dropped.push(entry(reason, None, count));

@@ -12,17 +12,17 @@ use etcdr_schemas::{HasNotices as _, NoticeKind};
 use super::build::BuiltDatabase;
 use super::staged_dir::undo_command_for;
 use super::targets::TargetNotices;
-use crate::disk::durable::{Disk, sibling_path, unused_aside_path};
+use crate::disk::durable::{Disk, move_aside_path, sibling_path};
 use crate::error::Result;
 use crate::format::facts::no_keys_note;
-use crate::kubernetes::checklist;
+use crate::kubernetes::post_restore_checklist;
 use crate::plan::{Plan, commands};
 
 /// The results of a completed restore, which the receipt combines with the plan.
 pub(super) struct RestoreOutcome {
-    pub(super) built: BuiltDatabase,
+    pub(super) database: BuiltDatabase,
     pub(super) moved_aside: Vec<MovedAside>,
-    pub(super) remarks: TargetNotices,
+    pub(super) target_notices: TargetNotices,
     pub(super) finished_at: DateTime<Utc>,
 }
 
@@ -37,7 +37,7 @@ pub fn receipt_paths(data_dir: &Path) -> [PathBuf; 2] {
 
 /// Writes the receipts next to every target. The restore has already succeeded at this point, so a
 /// write failure only adds a warning to the returned receipt.
-pub(super) fn write(disk: &Disk, plan: &Plan, outcome: RestoreOutcome) -> RestoreReceipt {
+pub(super) fn write_receipts(disk: &Disk, plan: &Plan, outcome: RestoreOutcome) -> RestoreReceipt {
     let mut receipt = build_receipt(plan, outcome);
     let json = serde_json::to_vec_pretty(&receipt.clone().report()).unwrap_or_default();
     let text = render_text(&receipt);
@@ -62,34 +62,34 @@ pub(super) fn write(disk: &Disk, plan: &Plan, outcome: RestoreOutcome) -> Restor
 /// than overwritten.
 fn write_receipt_file(disk: &Disk, path: &Path, bytes: &[u8], stamp: &str) -> Result<()> {
     if path.exists() {
-        disk.rename(path, &unused_aside_path(path, stamp))?;
+        disk.rename(path, &move_aside_path(path, stamp))?;
     }
-    disk.replace(path, bytes)
+    disk.replace_file(path, bytes)
 }
 
 fn build_receipt(plan: &Plan, outcome: RestoreOutcome) -> RestoreReceipt {
     let mut report = plan.report.clone();
-    let built = outcome.built;
+    let built = outcome.database;
 
     let findings = built.verification.findings.iter();
     report.add_notices(findings.map(|finding| {
         NoticeKind::RestoreFinding
             .with(format!("{} at {}: {}", finding.code, finding.place, finding.message))
     }));
-    report.add_notices(outcome.remarks.notices());
+    report.add_notices(outcome.target_notices.notices());
     // The plan only has this note if the source has no records. Add it if all keys were deleted.
     let all_deleted = built.verification.live_keys == 0 && plan.source.facts.last_row.is_some();
     report.add_notices((all_deleted && report.rebuild.is_none()).then(no_keys_note));
 
-    if built.kubernetes.is_some() {
+    if built.kubernetes_facts.is_some() {
         let keeps_leases = report.rebuild.as_ref().is_none_or(|rebuild| !rebuild.drop_leases);
-        let facts = built.kubernetes.as_ref();
-        report.checklist = checklist(facts, report.bump.is_some(), keeps_leases);
+        let facts = built.kubernetes_facts.as_ref();
+        report.checklist = post_restore_checklist(facts, report.bump.is_some(), keeps_leases);
     }
 
     let targets = plan.targets.iter();
     let start_commands: Vec<_> =
-        targets.map(|target| commands::start_command(plan, target)).collect();
+        targets.map(|target| commands::etcd_start_command(plan, target)).collect();
     RestoreReceipt {
         plan: report,
         started_at: plan.now,
@@ -97,16 +97,16 @@ fn build_receipt(plan: &Plan, outcome: RestoreOutcome) -> RestoreReceipt {
         source_sha256: built.source_sha256,
         hash_kv: built.verification.hash_kv,
         live_keys: built.verification.live_keys,
-        changes: built.changes,
+        changes: built.change_descriptions,
         undo_command: outcome.moved_aside.iter().find_map(|moved| undo_command_for(plan, moved)),
         moved_aside: outcome.moved_aside,
-        placeholders: commands::placeholders(&start_commands),
+        placeholders: commands::find_placeholders(&start_commands),
         start_commands,
-        copy_commands: commands::copy_commands(plan),
+        copy_commands: commands::copy_data_dir_commands(plan),
         tool_version: env!("CARGO_PKG_VERSION").to_owned(),
-        rebuilt: built.rebuilt,
-        dangling_leases: built.dangling,
-        kubernetes: built.kubernetes,
+        rebuilt: built.rebuild_summary,
+        dangling_leases: built.dangling_leases,
+        kubernetes: built.kubernetes_facts,
     }
 }
 
@@ -148,14 +148,14 @@ fn render_text(receipt: &RestoreReceipt) -> String {
     push_section(&mut text, "Changes", receipt.changes.iter().cloned());
     push_section(&mut text, "Warnings", plan.warnings.iter().cloned());
     push_section(&mut text, "Notes", plan.notes.iter().cloned());
-    push_section(&mut text, RESTORE_OTHERS_HEADING, member_lines(&plan.member_commands));
-    push_section(&mut text, COPY_HEADING, member_lines(&receipt.copy_commands));
-    push_section(&mut text, START_HEADING, receipt.start_commands.iter().cloned());
+    push_section(&mut text, RESTORE_OTHERS_HEADING, member_command_lines(&plan.member_commands));
+    push_section(&mut text, COPY_DATA_DIRS_HEADING, member_command_lines(&receipt.copy_commands));
+    push_section(&mut text, START_ETCD_HEADING, receipt.start_commands.iter().cloned());
     let placeholders = receipt
         .placeholders
         .iter()
         .map(|placeholder| format!("{}: {}", placeholder.word, placeholder.meaning));
-    push_section(&mut text, JOIN_HEADING, member_lines(&plan.join_commands));
+    push_section(&mut text, ADD_MEMBERS_HEADING, member_command_lines(&plan.join_commands));
     push_section(&mut text, "Replace these placeholders in the commands", placeholders);
     let steps = (1..).zip(&plan.checklist).flat_map(|(number, step)| {
         let heading = format!("{number}. {}: {}", step.title, step.why);
@@ -169,16 +169,16 @@ fn render_text(receipt: &RestoreReceipt) -> String {
 
 const RESTORE_OTHERS_HEADING: &str =
     "Before starting any member, restore each of the other members on its own host";
-const START_HEADING: &str = "Stop every member of the old cluster, then start etcd";
+const START_ETCD_HEADING: &str = "Stop every member of the old cluster, then start etcd";
 const UNDO_HEADING: &str = "To undo this restore, stop etcd and run";
-const JOIN_HEADING: &str = "Once etcd is running, add the other members one at a time. Start each \
+const ADD_MEMBERS_HEADING: &str = "Once etcd is running, add the other members one at a time. Start each \
     one with an empty data\ndirectory and the settings that `member add` prints, then run \
     `etcdctl member promote`";
-const COPY_HEADING: &str = "Copy each directory to the same path on its member's host, where it \
+const COPY_DATA_DIRS_HEADING: &str = "Copy each directory to the same path on its member's host, where it \
                             must not exist yet";
 
 /// Formats each command as a `member: command` line.
-fn member_lines(commands: &[MemberCommand]) -> impl Iterator<Item = String> {
+fn member_command_lines(commands: &[MemberCommand]) -> impl Iterator<Item = String> {
     commands.iter().map(|command| format!("{}: {}", command.member, command.command))
 }
 

@@ -12,11 +12,12 @@ use etcdr_schemas::escape;
 use etcdr_schemas::report::MovedAside;
 use etcdr_schemas::{Notice, NoticeKind};
 
-use super::targets::{SNAP_DIR, TargetDir, TargetState, data_entries, is_pinned};
+use super::targets::{SNAP_DIR, TargetDir, TargetDirState, data_entries, is_unmovable_entry};
 use crate::disk::durable::{
-    Disk, MOVED_ASIDE_MARKER, parent, sibling_path, unused_aside_path, unused_aside_path_in,
+    Disk, MOVED_ASIDE_NAME_MARKER, containing_dir, move_aside_path, move_aside_path_in,
+    sibling_path,
 };
-use crate::disk::local::{Attributes, Lock};
+use crate::disk::local::{FileAttributes, FileLock};
 use crate::error::{Error, Result, quote};
 use crate::plan::{Plan, commands};
 
@@ -25,99 +26,104 @@ use crate::plan::{Plan, commands};
 pub(super) struct StagedDir {
     pub(super) target_dir: TargetDir,
     /// An existing directory of the old member, from which new files inherit their attributes.
-    pub(super) template_dir: Option<PathBuf>,
+    pub(super) attribute_source_dir: Option<PathBuf>,
     /// Whether this directory contains both the member's database and its WAL.
-    pub(super) holds_entire_member: bool,
-    pub(super) stage: Stage,
+    pub(super) holds_database_and_wal: bool,
+    pub(super) staging_dir: LockedStagingDir,
 }
 
 /// The result of clearing a target: its old contents are either moved aside or ready to be swapped.
 pub(super) struct ClearedTarget {
-    pub(super) moved: Option<MovedAside>,
-    pub(super) exchange: Option<Exchange>,
+    pub(super) moved_aside: Option<MovedAside>,
+    pub(super) pending_swap: Option<PendingDirSwap>,
 }
 
 /// A pending atomic swap between the new data and the old data.
-pub(super) struct Exchange {
+pub(super) struct PendingDirSwap {
     /// The path of the new data before the swap, and of the old data after it.
-    pub(super) aside: PathBuf,
+    pub(super) aside_path: PathBuf,
     /// The target path.
-    pub(super) path: PathBuf,
+    pub(super) target_path: PathBuf,
     /// The path at which the new data was built.
-    pub(super) built: PathBuf,
+    pub(super) staged_path: PathBuf,
 }
 
 /// A staging directory, which is locked while this value exists.
 #[derive(Debug)]
-pub(super) struct Stage {
+pub(super) struct LockedStagingDir {
     pub(super) root: PathBuf,
     /// The directory that becomes the target, or whose entries are moved into the target.
-    pub(super) content: PathBuf,
-    pub(super) _lock: Lock,
+    pub(super) content_dir: PathBuf,
+    pub(super) _lock: FileLock,
 }
 
 impl StagedDir {
-    pub(super) fn new_tree(&self) -> NewTree<'_> {
-        NewTree {
-            content: &self.stage.content,
+    pub(super) fn staged_tree(&self) -> StagedTree<'_> {
+        StagedTree {
+            content_dir: &self.staging_dir.content_dir,
             target_dir: &self.target_dir,
-            template_dir: self.template_dir.as_deref(),
+            attribute_source_dir: self.attribute_source_dir.as_deref(),
         }
     }
 
     /// Writes a note about the existing data and moves the data aside. Data that can be swapped
     /// atomically stays in place, and the pending swap is returned instead.
-    pub(super) fn clear_target(
+    pub(super) fn move_old_data_aside(
         &self,
         disk: &Disk,
         plan: &Plan,
-        renames: &mut RenameLog,
+        renames: &mut RenameUndoLog,
     ) -> Result<ClearedTarget> {
         let path = &self.target_dir.path;
         let aside = match self.target_dir.state {
-            TargetState::Absent | TargetState::Empty => {
-                return Ok(ClearedTarget { moved: None, exchange: None });
+            TargetDirState::Absent | TargetDirState::Empty => {
+                return Ok(ClearedTarget { moved_aside: None, pending_swap: None });
             }
-            TargetState::Occupied => unused_aside_path(path, &plan.stamp()),
-            TargetState::OccupiedInPlace => unused_aside_path_in(path, &plan.stamp()),
+            TargetDirState::Occupied => move_aside_path(path, &plan.stamp()),
+            TargetDirState::OccupiedUnmovable => move_aside_path_in(path, &plan.stamp()),
         };
 
         let path_text = |path: &Path| path.display().to_string();
         let moved = MovedAside { from: path_text(path), to: path_text(&aside) };
-        renames.write_note(&note_path(&aside), &note_text(plan, &moved))?;
+        renames.write_moved_aside_note(
+            &moved_aside_note_path(&aside),
+            &moved_aside_note_text(plan, &moved),
+        )?;
         let exchange = match self.target_dir.state {
-            TargetState::OccupiedInPlace => self.clear_in_place(disk, &aside, renames)?,
-            _ => self.plan_exchange(&self.stage.content, path, &aside),
+            TargetDirState::OccupiedUnmovable => {
+                self.move_old_entries_aside(disk, &aside, renames)?
+            }
+            _ => self.plan_dir_swap(&self.staging_dir.content_dir, path, &aside),
         };
 
         if let Some(exchange) = &exchange {
             self.write_swap_marker(disk, exchange)?;
-            renames.rename(&exchange.built, &exchange.aside)?;
-        } else if self.target_dir.state == TargetState::Occupied {
+            renames.rename(&exchange.staged_path, &exchange.aside_path)?;
+        } else if self.target_dir.state == TargetDirState::Occupied {
             renames.rename(path, &aside)?;
         }
-        Ok(ClearedTarget { moved: Some(moved), exchange })
+        Ok(ClearedTarget { moved_aside: Some(moved), pending_swap: exchange })
     }
 
     /// Moves aside the entries of a directory that cannot be renamed, except for an entry that will
     /// be swapped atomically.
-    fn clear_in_place(
+    fn move_old_entries_aside(
         &self,
         disk: &Disk,
         aside: &Path,
-        renames: &mut RenameLog,
-    ) -> Result<Option<Exchange>> {
+        renames: &mut RenameUndoLog,
+    ) -> Result<Option<PendingDirSwap>> {
         let path = &self.target_dir.path;
         let old_entries = data_entries(path)?;
         renames.create_dir(aside)?;
         inherit_parent_owner(disk, aside)?;
 
-        let staged_entries = data_entries(&self.stage.content)?;
+        let staged_entries = data_entries(&self.staging_dir.content_dir)?;
         let exchange = match staged_entries.as_slice() {
             [built] => {
                 let name = built.file_name().unwrap_or_default();
                 if old_entries.contains(&path.join(name)) {
-                    self.plan_exchange(built, &path.join(name), &aside.join(name))
+                    self.plan_dir_swap(built, &path.join(name), &aside.join(name))
                 } else {
                     None
                 }
@@ -126,8 +132,9 @@ impl StagedDir {
         };
 
         for entry in old_entries {
-            let will_be_swapped = exchange.as_ref().is_some_and(|exchange| exchange.path == entry);
-            if !will_be_swapped && !is_pinned(&self.target_dir.pinned_entries, &entry) {
+            let will_be_swapped =
+                exchange.as_ref().is_some_and(|exchange| exchange.target_path == entry);
+            if !will_be_swapped && !is_unmovable_entry(&self.target_dir.unmovable_entries, &entry) {
                 renames.rename(&entry, &aside.join(entry.file_name().unwrap_or_default()))?;
             }
         }
@@ -136,21 +143,21 @@ impl StagedDir {
 
     /// Returns a swap if this directory contains both the database and the WAL. Otherwise, a swap
     /// would briefly pair a database with the wrong WAL, which is worse than a missing directory.
-    fn plan_exchange(&self, built: &Path, path: &Path, aside: &Path) -> Option<Exchange> {
-        self.holds_entire_member.then(|| Exchange {
-            aside: aside.to_owned(),
-            path: path.to_owned(),
-            built: built.to_owned(),
+    fn plan_dir_swap(&self, built: &Path, path: &Path, aside: &Path) -> Option<PendingDirSwap> {
+        self.holds_database_and_wal.then(|| PendingDirSwap {
+            aside_path: aside.to_owned(),
+            target_path: path.to_owned(),
+            staged_path: built.to_owned(),
         })
     }
 
     /// Renames the staged data into place.
-    pub(super) fn rename_into_place(&self, renames: &mut RenameLog) -> Result<()> {
+    pub(super) fn rename_into_place(&self, renames: &mut RenameUndoLog) -> Result<()> {
         let path = &self.target_dir.path;
-        if matches!(self.target_dir.state, TargetState::Absent | TargetState::Occupied) {
-            return renames.rename(&self.stage.content, path);
+        if matches!(self.target_dir.state, TargetDirState::Absent | TargetDirState::Occupied) {
+            return renames.rename(&self.staging_dir.content_dir, path);
         }
-        for entry in data_entries(&self.stage.content)? {
+        for entry in data_entries(&self.staging_dir.content_dir)? {
             renames.rename(&entry, &path.join(entry.file_name().unwrap_or_default()))?;
         }
         Ok(())
@@ -158,11 +165,11 @@ impl StagedDir {
 
     /// Records which new directory is about to get the moved-aside name, so that a later restore
     /// can clean up if this process is killed before the swap.
-    fn write_swap_marker(&self, disk: &Disk, exchange: &Exchange) -> Result<()> {
-        let id = file_id(&exchange.built)?;
-        let aside = exchange.aside.strip_prefix(parent(&self.stage.root));
-        let text = format!("{id} {}", aside.unwrap_or(&exchange.aside).display());
-        disk.write_new(&self.stage.root.join(SWAP_MARKER_NAME), text.as_bytes())
+    fn write_swap_marker(&self, disk: &Disk, exchange: &PendingDirSwap) -> Result<()> {
+        let id = file_id(&exchange.staged_path)?;
+        let aside = exchange.aside_path.strip_prefix(containing_dir(&self.staging_dir.root));
+        let text = format!("{id} {}", aside.unwrap_or(&exchange.aside_path).display());
+        disk.write_new_file(&self.staging_dir.root.join(SWAP_MARKER_NAME), text.as_bytes())
     }
 }
 
@@ -183,7 +190,7 @@ fn file_id(path: &Path) -> Result<String> {
 ///
 /// The directory must have the ID recorded in the swap marker of `stage`. Any other directory with
 /// such a name contains old data.
-pub(super) fn find_misnamed_dir(parent_dir: &Path, stage: &Path) -> Option<PathBuf> {
+pub(super) fn find_unswapped_new_dir(parent_dir: &Path, stage: &Path) -> Option<PathBuf> {
     let marker = stage.join(SWAP_MARKER_NAME);
     marker.metadata().ok().filter(|meta| meta.is_file() && meta.len() <= MAX_SWAP_MARKER_BYTES)?;
     let text = fs::read_to_string(marker).ok()?;
@@ -193,31 +200,31 @@ pub(super) fn find_misnamed_dir(parent_dir: &Path, stage: &Path) -> Option<PathB
         Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
     let path = parent_dir.join(name);
     (is_inside_parent
-        && name.contains(MOVED_ASIDE_MARKER)
+        && name.contains(MOVED_ASIDE_NAME_MARKER)
         && file_id(&path).is_ok_and(|actual_id| actual_id == id))
     .then_some(path)
 }
 
 // Rollback of a restore's renames.
 
-/// A log of renames, which are undone if the log is dropped before [`RenameLog::commit`].
-pub(super) struct RenameLog {
+/// A log of renames, which are undone if the log is dropped before [`RenameUndoLog::commit`].
+pub(super) struct RenameUndoLog {
     disk: Disk,
-    changes: Vec<LoggedChange>,
+    changes: Vec<UndoableFileChange>,
     committed: bool,
 }
 
 /// A file system change that can be undone.
-enum LoggedChange {
+enum UndoableFileChange {
     Renamed(PathBuf, PathBuf),
-    Exchanged(PathBuf, PathBuf),
+    Swapped(PathBuf, PathBuf),
     /// A directory was created for entries that are moved aside.
     CreatedDir(PathBuf),
     /// A note about moved-aside data was written.
-    WroteNote(PathBuf),
+    WroteMovedAsideNote(PathBuf),
 }
 
-impl RenameLog {
+impl RenameUndoLog {
     pub(super) fn new(disk: &Disk) -> Self {
         Self { disk: disk.clone(), changes: Vec::new(), committed: false }
     }
@@ -225,15 +232,15 @@ impl RenameLog {
     /// Renames `from` to the unused path `to`, and logs the change.
     pub(super) fn rename(&mut self, from: &Path, to: &Path) -> Result<()> {
         self.disk.rename(from, to)?;
-        self.changes.push(LoggedChange::Renamed(from.to_owned(), to.to_owned()));
+        self.changes.push(UndoableFileChange::Renamed(from.to_owned(), to.to_owned()));
         Ok(())
     }
 
     /// Swaps the new data at `aside` with the old data at `path`. The swap is atomic if the file
     /// system supports it. Otherwise, it takes three renames through the unused path `spare`.
-    pub(super) fn exchange(&mut self, aside: &Path, path: &Path, spare: &Path) -> Result<()> {
-        if self.disk.exchange(aside, path)? {
-            self.changes.push(LoggedChange::Exchanged(aside.to_owned(), path.to_owned()));
+    pub(super) fn swap_paths(&mut self, aside: &Path, path: &Path, spare: &Path) -> Result<()> {
+        if self.disk.swap_paths(aside, path)? {
+            self.changes.push(UndoableFileChange::Swapped(aside.to_owned(), path.to_owned()));
             return Ok(());
         }
         self.rename(aside, spare)?;
@@ -244,20 +251,20 @@ impl RenameLog {
     /// Creates a directory and logs the change.
     pub(super) fn create_dir(&mut self, path: &Path) -> Result<()> {
         self.disk.create_dir(path)?;
-        self.changes.push(LoggedChange::CreatedDir(path.to_owned()));
+        self.changes.push(UndoableFileChange::CreatedDir(path.to_owned()));
         Ok(())
     }
 
     /// Writes the note for a move that is about to happen. An existing note is replaced: its move
     /// never happened, or the moved-aside name would be taken.
-    pub(super) fn write_note(&mut self, path: &Path, text: &str) -> Result<()> {
+    pub(super) fn write_moved_aside_note(&mut self, path: &Path, text: &str) -> Result<()> {
         if path.exists() {
             self.disk.remove_file(path)?;
         }
         // Log the change first, so that a partially written note is also removed.
-        self.changes.push(LoggedChange::WroteNote(path.to_owned()));
-        self.disk.write_new(path, text.as_bytes())?;
-        self.disk.sync_dir(parent(path))
+        self.changes.push(UndoableFileChange::WroteMovedAsideNote(path.to_owned()));
+        self.disk.write_new_file(path, text.as_bytes())?;
+        self.disk.sync_dir(containing_dir(path))
     }
 
     /// Makes the logged changes permanent.
@@ -266,7 +273,7 @@ impl RenameLog {
     }
 }
 
-impl Drop for RenameLog {
+impl Drop for RenameUndoLog {
     fn drop(&mut self) {
         if self.committed {
             return;
@@ -278,12 +285,12 @@ impl Drop for RenameLog {
             // If a rename cannot be undone, keep the data under its other name, along with its
             // note. No data is deleted.
             all_undone &= match change {
-                LoggedChange::Renamed(from, to) => self.disk.rename(to, from).is_ok(),
-                LoggedChange::Exchanged(a, b) => {
-                    self.disk.exchange(a, b).is_ok_and(|swapped| swapped)
+                UndoableFileChange::Renamed(from, to) => self.disk.rename(to, from).is_ok(),
+                UndoableFileChange::Swapped(a, b) => {
+                    self.disk.swap_paths(a, b).is_ok_and(|swapped| swapped)
                 }
-                LoggedChange::CreatedDir(dir) => self.disk.remove_empty_dir(dir).is_ok(),
-                LoggedChange::WroteNote(path) => {
+                UndoableFileChange::CreatedDir(dir) => self.disk.remove_empty_dir(dir).is_ok(),
+                UndoableFileChange::WroteMovedAsideNote(path) => {
                     !all_undone || !path.exists() || self.disk.remove_file(path).is_ok()
                 }
             };
@@ -300,35 +307,38 @@ const NEW_DIR_MODE: u32 = 0o700;
 const NEW_FILE_MODE: u32 = 0o600;
 
 /// The staged directory tree for one target directory.
-pub(super) struct NewTree<'a> {
-    pub(super) content: &'a Path,
+pub(super) struct StagedTree<'a> {
+    pub(super) content_dir: &'a Path,
     pub(super) target_dir: &'a TargetDir,
     /// An existing directory of the target. Files without an old counterpart inherit its owner.
-    pub(super) template_dir: Option<&'a Path>,
+    pub(super) attribute_source_dir: Option<&'a Path>,
 }
 
 /// Applies the attributes of the existing files to the staged tree. Returns a warning if the
 /// operating system denies any of the changes.
-pub(super) fn inherit_attributes(disk: &Disk, tree: &NewTree<'_>) -> Result<Option<Notice>> {
-    let Some(template_dir) = tree.template_dir else { return Ok(None) };
-    let mut denied = DeniedAttributes { names: Vec::new() };
+pub(super) fn inherit_file_attributes(
+    disk: &Disk,
+    tree: &StagedTree<'_>,
+) -> Result<Option<Notice>> {
+    let Some(template_dir) = tree.attribute_source_dir else { return Ok(None) };
+    let mut denied = DeniedFileAttributes { names: Vec::new() };
     let target_dir = tree.target_dir;
 
     match target_dir.state {
-        TargetState::Absent => {
-            apply_attributes_recursively(disk, tree.content, None, template_dir, &mut denied)?;
+        TargetDirState::Absent => {
+            apply_attributes_recursively(disk, tree.content_dir, None, template_dir, &mut denied)?;
         }
-        TargetState::Occupied => {
+        TargetDirState::Occupied => {
             apply_attributes_recursively(
                 disk,
-                tree.content,
+                tree.content_dir,
                 Some(&target_dir.path),
                 &target_dir.path,
                 &mut denied,
             )?;
         }
-        TargetState::Empty | TargetState::OccupiedInPlace => {
-            for entry in sorted_children(tree.content)? {
+        TargetDirState::Empty | TargetDirState::OccupiedUnmovable => {
+            for entry in sorted_children(tree.content_dir)? {
                 let old = target_dir.path.join(entry.file_name().unwrap_or_default());
                 apply_attributes_recursively(
                     disk,
@@ -341,16 +351,16 @@ pub(super) fn inherit_attributes(disk: &Disk, tree: &NewTree<'_>) -> Result<Opti
         }
     }
 
-    denied.into_warning(&target_dir.path, &Attributes::read(template_dir)?)
+    denied.into_warning(&target_dir.path, &FileAttributes::read(template_dir)?)
 }
 
 /// The names of the attributes that the operating system did not allow to be set.
-struct DeniedAttributes {
+struct DeniedFileAttributes {
     names: Vec<String>,
 }
 
-impl DeniedAttributes {
-    fn into_warning(self, path: &Path, attributes: &Attributes) -> Result<Option<Notice>> {
+impl DeniedFileAttributes {
+    fn into_warning(self, path: &Path, attributes: &FileAttributes) -> Result<Option<Notice>> {
         let Self { mut names } = self;
         names.sort();
         names.dedup();
@@ -379,17 +389,17 @@ fn apply_attributes_recursively(
     new: &Path,
     old: Option<&Path>,
     template_dir: &Path,
-    denied: &mut DeniedAttributes,
+    denied: &mut DeniedFileAttributes,
 ) -> Result<()> {
     let is_dir = new.is_dir();
     let old = old.filter(|old| old.symlink_metadata().is_ok_and(|meta| meta.is_dir() == is_dir));
     let attributes = match (old, is_dir) {
-        (Some(old), true) => Attributes::read(old)?,
-        (Some(old), false) => Attributes::read(old)?.for_replacement_file(),
-        (None, true) => Attributes::read(template_dir)?.for_child(NEW_DIR_MODE),
-        (None, false) => match find_similar_file(template_dir, new)? {
-            Some(sibling) => Attributes::read(&sibling)?.for_replacement_file(),
-            None => Attributes::read(template_dir)?.for_child(NEW_FILE_MODE),
+        (Some(old), true) => FileAttributes::read(old)?,
+        (Some(old), false) => FileAttributes::read(old)?.for_replacement_file(),
+        (None, true) => FileAttributes::read(template_dir)?.for_child(NEW_DIR_MODE),
+        (None, false) => match find_file_with_same_extension(template_dir, new)? {
+            Some(sibling) => FileAttributes::read(&sibling)?.for_replacement_file(),
+            None => FileAttributes::read(template_dir)?.for_child(NEW_FILE_MODE),
         },
     };
     denied.names.extend(disk.apply_attributes(new, &attributes)?);
@@ -406,7 +416,7 @@ fn apply_attributes_recursively(
 
 /// Finds a file in `dir` with the same extension as `new`, such as another WAL segment or raft
 /// snapshot.
-fn find_similar_file(dir: &Path, new: &Path) -> Result<Option<PathBuf>> {
+fn find_file_with_same_extension(dir: &Path, new: &Path) -> Result<Option<PathBuf>> {
     let is_similar = |path: &PathBuf| path.extension() == new.extension() && path.is_file();
     Ok(sorted_children(dir)?.into_iter().find(is_similar))
 }
@@ -423,7 +433,7 @@ fn sorted_children(dir: &Path) -> Result<Vec<PathBuf>> {
 
 /// Gives the directory for moved-aside entries the same owner as its parent.
 fn inherit_parent_owner(disk: &Disk, aside: &Path) -> Result<()> {
-    let attributes = Attributes::read(parent(aside))?.for_child(NEW_DIR_MODE);
+    let attributes = FileAttributes::read(containing_dir(aside))?.for_child(NEW_DIR_MODE);
     disk.apply_attributes(aside, &attributes).map(drop)
 }
 
@@ -431,12 +441,12 @@ fn inherit_parent_owner(disk: &Disk, aside: &Path) -> Result<()> {
 // next to the directory's new path.
 
 /// Returns the path of the note for the moved-aside directory `aside`.
-fn note_path(aside: &Path) -> PathBuf {
+fn moved_aside_note_path(aside: &Path) -> PathBuf {
     sibling_path(aside, "", ".etcdr-receipt.txt")
 }
 
 /// Returns the text of the note, which describes the move and how to undo it.
-fn note_text(plan: &Plan, moved: &MovedAside) -> String {
+fn moved_aside_note_text(plan: &Plan, moved: &MovedAside) -> String {
     let undo = undo_command_for(plan, moved).map_or_else(String::new, |undo| {
         format!(
             " To return to this data, stop etcd and run:\n  {}\nDo not just rename the directory \
@@ -470,6 +480,6 @@ pub(super) fn undo_command_for(plan: &Plan, moved: &MovedAside) -> Option<String
         let has_wal = moved_snap != to && current.with_file_name("wal").is_dir();
         let dir = moved_snap.ancestors().nth(if moved_snap.ends_with(SNAP_DIR) { 2 } else { 1 })?;
         let source = if has_wal { dir.to_owned() } else { moved_snap.join("db") };
-        current.join("db").is_file().then(|| commands::undo_command(plan, target, &source))
+        current.join("db").is_file().then(|| commands::undo_restore_command(plan, target, &source))
     })
 }

@@ -14,12 +14,15 @@ use std::time::Duration;
 use etcdr_schemas::HasNotices as _;
 use etcdr_schemas::report::MovedAside;
 
-use super::staged_dir::{self, ClearedTarget, Exchange, RenameLog, Stage, StagedDir};
-use super::targets::{
-    self, SNAP_DIR, TargetDir, TargetLayout, TargetNotices, TargetState, WAL_DIR, examine_targets,
+use super::staged_dir::{
+    self, ClearedTarget, LockedStagingDir, PendingDirSwap, RenameUndoLog, StagedDir,
 };
-use crate::disk::durable::{Disk, STAGING_MARKER, parent, sibling_path};
-use crate::disk::local::{FileOpenMonitor, Lock};
+use super::targets::{
+    self, SNAP_DIR, TargetDir, TargetDirState, TargetLayout, TargetNotices, WAL_DIR,
+    examine_targets,
+};
+use crate::disk::durable::{Disk, STAGING_NAME_MARKER, containing_dir, sibling_path};
+use crate::disk::local::{FileLock, FileOpenMonitor};
 use crate::error::{Error, Result};
 use crate::plan::{Plan, Target};
 
@@ -28,52 +31,53 @@ const PARENT_DIR_MODE: u32 = 0o755;
 
 /// The paths at which one member's files are staged.
 #[derive(Debug, Clone)]
-pub(super) struct MemberStage {
+pub(super) struct StagedMemberPaths {
     /// The staged directory for the database and the raft snapshot.
-    pub(super) snap: PathBuf,
+    pub(super) snap_dir: PathBuf,
     /// The staged WAL directory.
-    pub(super) wal: PathBuf,
+    pub(super) wal_dir: PathBuf,
 }
 
 /// The staging directories of a restore. They are removed if this value is dropped before
-/// [`Staging::install`] completes.
+/// [`RestoreStaging::move_into_place`] completes.
 #[derive(Debug)]
-pub(super) struct Staging {
+pub(super) struct RestoreStaging {
     disk: Disk,
     /// The timestamp in the names of the staging directories.
-    stamp: String,
-    dirs: Vec<StagedDir>,
+    timestamp: String,
+    staged_dirs: Vec<StagedDir>,
     /// The parent directories that this restore created.
     created_dirs: Vec<PathBuf>,
     /// The staged paths of each member, in the order of the plan's targets.
-    pub(super) members: Vec<MemberStage>,
+    pub(super) members: Vec<StagedMemberPaths>,
     /// The layout of each target before the restore. Empty if all targets are staged together in
     /// one new parent directory.
     layouts: Vec<TargetLayout>,
     /// Warnings and notes about the targets.
-    remarks: TargetNotices,
+    target_notices: TargetNotices,
     /// A message for each leftover of an interrupted restore that was removed.
-    notices: Vec<String>,
+    cleanup_messages: Vec<String>,
 }
 
 /// The result of renaming the staged directories into place.
 pub(super) struct InstallOutcome {
     pub(super) moved_aside: Vec<MovedAside>,
     /// A message for each leftover of an interrupted restore that was removed.
-    pub(super) notices: Vec<String>,
-    pub(super) remarks: TargetNotices,
+    pub(super) cleanup_messages: Vec<String>,
+    pub(super) target_notices: TargetNotices,
 }
 
 /// The file name of the temporary copy of the source that a rebuild reads from.
 const SOURCE_COPY_NAME: &str = "source";
 
-impl Staging {
+impl RestoreStaging {
     /// Returns the path for a temporary copy of the source. The path is in the first member's
     /// staging directory, but outside the part that is renamed into place.
-    pub(super) fn scratch_path(&self) -> Option<PathBuf> {
-        let first = &self.members.first()?.snap;
-        let dir = self.dirs.iter().find(|dir| first.starts_with(&dir.stage.content))?;
-        Some(dir.stage.root.join(SOURCE_COPY_NAME))
+    pub(super) fn source_copy_path(&self) -> Option<PathBuf> {
+        let first = &self.members.first()?.snap_dir;
+        let dir =
+            self.staged_dirs.iter().find(|dir| first.starts_with(&dir.staging_dir.content_dir))?;
+        Some(dir.staging_dir.root.join(SOURCE_COPY_NAME))
     }
 
     /// Checks that the targets may be written, and creates the staging directories.
@@ -81,47 +85,52 @@ impl Staging {
         let (layouts, remarks) = examine_targets(plan)?;
         let mut staging = Self {
             disk: disk.clone(),
-            stamp: plan.stamp(),
-            dirs: Vec::new(),
+            timestamp: plan.stamp(),
+            staged_dirs: Vec::new(),
             created_dirs: Vec::new(),
             members: Vec::new(),
             layouts: Vec::new(),
-            remarks,
-            notices: Vec::new(),
+            target_notices: remarks,
+            cleanup_messages: Vec::new(),
         };
         if let Some(common_dir) = common_parent(plan, &layouts) {
-            staging.stage_together(plan, common_dir)?;
+            staging.stage_members_together(plan, common_dir)?;
         } else {
-            staging.stage_each(layouts)?;
+            staging.stage_dirs_separately(layouts)?;
         }
         Ok(staging)
     }
 
     /// Stages all members in one directory, which will be renamed to their common parent.
-    fn stage_together(&mut self, plan: &Plan, common_dir: PathBuf) -> Result<()> {
-        let state = TargetState::Absent;
-        let target_dir =
-            TargetDir { relative_path: None, path: common_dir, state, pinned_entries: Vec::new() };
-        let content = self.create_stage(target_dir, None, true)?;
+    fn stage_members_together(&mut self, plan: &Plan, common_dir: PathBuf) -> Result<()> {
+        let state = TargetDirState::Absent;
+        let target_dir = TargetDir {
+            relative_path: None,
+            path: common_dir,
+            state,
+            unmovable_entries: Vec::new(),
+        };
+        let content = self.create_staging_dir(target_dir, None, true)?;
         for target in &plan.targets {
             let data_dir = content.join(target.data_dir.file_name().unwrap_or_default());
             let relative_wal_dir = target.wal_dir.as_ref();
             let relative_wal_dir =
                 relative_wal_dir.and_then(|wal| wal.strip_prefix(&target.data_dir).ok());
             let wal = data_dir.join(relative_wal_dir.unwrap_or(Path::new(WAL_DIR)));
-            self.members.push(MemberStage { snap: data_dir.join(SNAP_DIR), wal });
+            self.members
+                .push(StagedMemberPaths { snap_dir: data_dir.join(SNAP_DIR), wal_dir: wal });
         }
         Ok(())
     }
 
     /// Creates a separate staging directory for each directory of each target.
-    fn stage_each(&mut self, layouts: Vec<TargetLayout>) -> Result<()> {
+    fn stage_dirs_separately(&mut self, layouts: Vec<TargetLayout>) -> Result<()> {
         for layout in &layouts {
             let template_dir = layout.first_existing_dir();
             let mut contents = Vec::new();
             for target_dir in &layout.dirs {
                 let holds_entire_member = layout.dirs.len() == 1;
-                contents.push(self.create_stage(
+                contents.push(self.create_staging_dir(
                     target_dir.clone(),
                     template_dir,
                     holds_entire_member,
@@ -129,7 +138,7 @@ impl Staging {
             }
 
             let staged_path = |path: &Path| {
-                let (index, rest) = layout.locate(path)?;
+                let (index, rest) = layout.find_containing_dir(path)?;
                 Some(contents.get(index)?.join(rest))
             };
             let snap = staged_path(Path::new(SNAP_DIR));
@@ -139,59 +148,61 @@ impl Staging {
                 None => contents.last().cloned(),
             };
             let (Some(snap), Some(wal)) = (snap, wal) else {
-                return Err(Error::request(
+                return Err(Error::invalid_request(
                     "cannot determine a member's target directory".to_owned(),
                 ));
             };
-            self.members.push(MemberStage { snap, wal });
+            self.members.push(StagedMemberPaths { snap_dir: snap, wal_dir: wal });
         }
 
         self.layouts = layouts;
         // Order WAL directories first. The old WAL is then moved aside after its database, and the
         // new WAL is installed before its database, so a database is never visible without its WAL.
-        self.dirs.sort_by_key(|dir| !dir.target_dir.is_wal_only());
+        self.staged_dirs.sort_by_key(|dir| !dir.target_dir.is_wal_only());
         Ok(())
     }
 
     /// Creates and locks a staging directory for `target_dir`, and returns the path to build in.
-    fn create_stage(
+    fn create_staging_dir(
         &mut self,
         target_dir: TargetDir,
         template_dir: Option<&Path>,
         holds_entire_member: bool,
     ) -> Result<PathBuf> {
-        let root = if matches!(target_dir.state, TargetState::Empty | TargetState::OccupiedInPlace)
-        {
-            target_dir.path.join(format!("{STAGING_MARKER}{}", self.stamp))
+        let root = if matches!(
+            target_dir.state,
+            TargetDirState::Empty | TargetDirState::OccupiedUnmovable
+        ) {
+            target_dir.path.join(format!("{STAGING_NAME_MARKER}{}", self.timestamp))
         } else {
-            sibling_path(&target_dir.path, ".", &format!("{STAGING_MARKER}{}", self.stamp))
+            sibling_path(&target_dir.path, ".", &format!("{STAGING_NAME_MARKER}{}", self.timestamp))
         };
 
-        let parent_dir = parent(&root).to_owned();
+        let parent_dir = containing_dir(&root).to_owned();
         self.disk.create_dirs(&parent_dir, PARENT_DIR_MODE, &mut self.created_dirs)?;
-        self.remove_stale_stages(&parent_dir, &root)?;
+        self.remove_stale_staging_dirs(&parent_dir, &root)?;
         self.disk.create_dir(&root)?;
-        let lock = Lock::try_exclusive(&root)?;
+        let lock = FileLock::try_exclusive(&root)?;
         let lock = lock.ok_or(Error::Busy {
             path: target_dir.path.clone(),
             by: "another restore is in progress",
         })?;
 
         let content = root.join("content");
-        self.dirs.push(StagedDir {
+        self.staged_dirs.push(StagedDir {
             target_dir,
-            template_dir: template_dir.map(Path::to_path_buf),
-            holds_entire_member,
-            stage: Stage { root, content: content.clone(), _lock: lock },
+            attribute_source_dir: template_dir.map(Path::to_path_buf),
+            holds_database_and_wal: holds_entire_member,
+            staging_dir: LockedStagingDir { root, content_dir: content.clone(), _lock: lock },
         });
         Ok(content)
     }
 
     /// Removes staging directories that interrupted restores of the same target left behind. Fails
     /// if another process still has one locked.
-    fn remove_stale_stages(&mut self, parent_dir: &Path, root: &Path) -> Result<()> {
+    fn remove_stale_staging_dirs(&mut self, parent_dir: &Path, root: &Path) -> Result<()> {
         let root = root.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let prefix = root.strip_suffix(&self.stamp).unwrap_or(&root);
+        let prefix = root.strip_suffix(&self.timestamp).unwrap_or(&root);
 
         let read_error = |source| Error::io("read", parent_dir, source);
         for entry in fs::read_dir(parent_dir).map_err(read_error)? {
@@ -204,15 +215,15 @@ impl Staging {
                 continue;
             }
 
-            let Some(lock) = Lock::try_exclusive(&stale)? else {
+            let Some(lock) = FileLock::try_exclusive(&stale)? else {
                 return Err(Error::Busy { path: stale, by: "another restore is writing to it" });
             };
-            if let Some(built) = staged_dir::find_misnamed_dir(parent_dir, &stale) {
+            if let Some(built) = staged_dir::find_unswapped_new_dir(parent_dir, &stale) {
                 self.disk.remove_tree(&built)?;
             }
             self.disk.remove_tree(&stale)?;
             drop(lock);
-            self.notices.push(format!(
+            self.cleanup_messages.push(format!(
                 "removed {}, which was left behind by an interrupted restore",
                 stale.display()
             ));
@@ -221,61 +232,70 @@ impl Staging {
     }
 
     /// Syncs the staged data, moves existing data aside, and renames the staged data into place.
-    pub(super) fn install(mut self, plan: &Plan) -> Result<InstallOutcome> {
-        for dir in &self.dirs {
-            self.remarks.add_notices(staged_dir::inherit_attributes(&self.disk, &dir.new_tree())?);
+    pub(super) fn move_into_place(mut self, plan: &Plan) -> Result<InstallOutcome> {
+        for dir in &self.staged_dirs {
+            self.target_notices
+                .add_notices(staged_dir::inherit_file_attributes(&self.disk, &dir.staged_tree())?);
             // Sync everything before the first rename, because a file system may persist a rename
             // before the contents of the renamed files.
-            sync_tree(&self.disk, &dir.stage.root)?;
-            self.disk.sync_dir(parent(&dir.stage.root))?;
+            sync_tree(&self.disk, &dir.staging_dir.root)?;
+            self.disk.sync_dir(containing_dir(&dir.staging_dir.root))?;
         }
 
         self.require_unchanged_targets(plan)?;
         let guard = OldDataGuard::acquire(&self.layouts, &plan.targets)?;
 
         // Declared after `guard`, so that a rollback completes before a waiting etcd gets the lock.
-        let mut renames = RenameLog::new(&self.disk);
+        let mut renames = RenameUndoLog::new(&self.disk);
         let mut moved_aside = Vec::new();
         let mut exchanges = Vec::new();
-        for dir in self.dirs.iter().rev() {
+        for dir in self.staged_dirs.iter().rev() {
             // Clear all targets before filling any. If one cannot be moved aside, the restore fails
             // before any new data is visible.
-            let ClearedTarget { moved, exchange } =
-                dir.clear_target(&self.disk, plan, &mut renames)?;
+            let ClearedTarget { moved_aside: moved, pending_swap: exchange } =
+                dir.move_old_data_aside(&self.disk, plan, &mut renames)?;
             moved_aside.extend(moved);
             exchanges.push(exchange);
         }
 
-        for (dir, exchange) in self.dirs.iter().zip(exchanges.iter().rev()) {
+        for (dir, exchange) in self.staged_dirs.iter().zip(exchanges.iter().rev()) {
             match exchange {
-                Some(Exchange { aside, path, built }) => renames.exchange(aside, path, built)?,
+                Some(PendingDirSwap {
+                    aside_path: aside,
+                    target_path: path,
+                    staged_path: built,
+                }) => renames.swap_paths(aside, path, built)?,
                 None => dir.rename_into_place(&mut renames)?,
             }
         }
         guard.require_not_opened()?;
 
-        for dir in &self.dirs {
+        for dir in &self.staged_dirs {
             // A rename is durable once both directories are synced. The staging directory is either
             // in the target's parent or in the target itself.
-            self.disk.sync_dir(parent(&dir.target_dir.path))?;
+            self.disk.sync_dir(containing_dir(&dir.target_dir.path))?;
             if dir.target_dir.path.exists() {
                 self.disk.sync_dir(&dir.target_dir.path)?;
             }
         }
         for dir in &self.created_dirs {
-            self.disk.sync_dir(parent(dir))?;
+            self.disk.sync_dir(containing_dir(dir))?;
         }
         renames.commit();
 
         // The restore has succeeded, so ignore failures to remove the empty staging directories.
         // The next restore of this target removes them.
-        for dir in &self.dirs {
-            let _ = self.disk.remove_tree(&dir.stage.root);
+        for dir in &self.staged_dirs {
+            let _ = self.disk.remove_tree(&dir.staging_dir.root);
         }
-        self.dirs.clear();
+        self.staged_dirs.clear();
         self.created_dirs.clear();
-        let notices = std::mem::take(&mut self.notices);
-        Ok(InstallOutcome { moved_aside, notices, remarks: std::mem::take(&mut self.remarks) })
+        let notices = std::mem::take(&mut self.cleanup_messages);
+        Ok(InstallOutcome {
+            moved_aside,
+            cleanup_messages: notices,
+            target_notices: std::mem::take(&mut self.target_notices),
+        })
     }
 
     /// Checks that etcd was not started and the targets did not change during the restore, which
@@ -299,11 +319,11 @@ impl Staging {
     }
 }
 
-impl Drop for Staging {
+impl Drop for RestoreStaging {
     fn drop(&mut self) {
-        for dir in &self.dirs {
+        for dir in &self.staged_dirs {
             // Ignore errors: the next restore of this target removes any leftovers.
-            let _ = self.disk.remove_tree(&dir.stage.root);
+            let _ = self.disk.remove_tree(&dir.staging_dir.root);
         }
         for dir in self.created_dirs.iter().rev() {
             let _ = self.disk.remove_empty_dir(dir);
@@ -317,8 +337,9 @@ fn common_parent(plan: &Plan, layouts: &[TargetLayout]) -> Option<PathBuf> {
     let all_new = layouts
         .iter()
         .all(|layout| layout.first_existing_dir().is_none() && layout.relative_wal_dir.is_some());
-    let parent_dir = parent(&plan.targets.first()?.data_dir);
-    let same_parent = plan.targets.iter().all(|target| parent(&target.data_dir) == parent_dir);
+    let parent_dir = containing_dir(&plan.targets.first()?.data_dir);
+    let same_parent =
+        plan.targets.iter().all(|target| containing_dir(&target.data_dir) == parent_dir);
     let parent_is_absent =
         parent_dir.file_name().is_some() && parent_dir.symlink_metadata().is_err();
     (plan.targets.len() > 1 && all_new && same_parent && parent_is_absent)
@@ -346,13 +367,13 @@ fn sync_tree(disk: &Disk, dir: &Path) -> Result<()> {
 // undoes the renames if so.
 
 /// The time to wait for a process that was about to open a file when the file was moved.
-const OPEN_DETECTION_DELAY: Duration = Duration::from_millis(20);
+const FILE_OPEN_DETECTION_DELAY: Duration = Duration::from_millis(20);
 
 /// A guard that locks the old members' databases and watches their directories until it is dropped.
 #[derive(Debug)]
 pub(super) struct OldDataGuard {
-    _locks: Vec<Lock>,
-    watch: FileOpenMonitor,
+    _locks: Vec<FileLock>,
+    open_monitor: FileOpenMonitor,
     data_dirs: Vec<PathBuf>,
 }
 
@@ -381,11 +402,11 @@ impl OldDataGuard {
         let mut locks = Vec::new();
         for (path, file) in databases {
             let by = "etcd is running and holds a lock on it";
-            locks.push(Lock::try_from_file(file, &path)?.ok_or(Error::Busy { path, by })?);
+            locks.push(FileLock::try_from_file(file, &path)?.ok_or(Error::Busy { path, by })?);
         }
 
         let data_dirs = layouts.iter().map(|layout| layout.data_dir.clone()).collect();
-        Ok(Self { _locks: locks, watch, data_dirs })
+        Ok(Self { _locks: locks, open_monitor: watch, data_dirs })
     }
 
     /// Checks that no other process opened the old files. Call this after the renames.
@@ -394,8 +415,8 @@ impl OldDataGuard {
     /// Returns [`Error::Busy`] if a file was opened since the guard was acquired.
     pub(super) fn require_not_opened(&self) -> Result<()> {
         let Some(path) = self.data_dirs.first().cloned() else { return Ok(()) };
-        std::thread::sleep(OPEN_DETECTION_DELAY);
-        if self.watch.has_detected_open() {
+        std::thread::sleep(FILE_OPEN_DETECTION_DELAY);
+        if self.open_monitor.has_detected_open() {
             Err(Error::Busy { path, by: "another process opened its files during the restore" })
         } else {
             Ok(())

@@ -10,9 +10,10 @@ use std::path::{Path, PathBuf};
 use etcdr_schemas::{HasNotices as _, Notice, NoticeKind};
 
 use crate::check::v2_store::v2_keys_warning;
-use crate::disk::durable::{MOVED_ASIDE_MARKER, STAGING_MARKER, parent};
+use crate::disk::durable::{MOVED_ASIDE_NAME_MARKER, STAGING_NAME_MARKER, containing_dir};
 use crate::disk::local::{
-    Attributes, LocalFile, Lock, Mount, Owner, has_selinux_label, is_locked_for_writing, mount_of,
+    FileAttributes, FileLock, FileOwner, LocalFile, MountIdentity, has_selinux_label,
+    is_locked_for_writing, mount_of,
 };
 use crate::error::{Error, Obstacle, Result, quote};
 use crate::format::bolt::Db;
@@ -28,10 +29,10 @@ pub(super) fn examine_targets(plan: &Plan) -> Result<(Vec<TargetLayout>, TargetN
         let layout = examine_target(target)?;
         let occupied = layout.dirs.iter().find(|target_dir| target_dir.state.is_occupied());
         if let Some(target_dir) = occupied {
-            if !plan.replace {
+            if !plan.replace_existing_data {
                 return Err(Error::Occupied { path: target_dir.path.clone() });
             }
-            require_replaceable(&layout, target)?;
+            require_replaceable_target(&layout, target)?;
         }
         add_target_notices(&layout, target, &mut remarks)?;
         layouts.push(layout);
@@ -53,7 +54,7 @@ const LOST_AND_FOUND: &str = "lost+found";
 
 /// The state of a target directory before the restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum TargetState {
+pub(super) enum TargetDirState {
     /// The directory does not exist.
     Absent,
     /// An empty directory.
@@ -62,7 +63,7 @@ pub(super) enum TargetState {
     Occupied,
     /// A non-empty directory that cannot be renamed, for example because it is or contains a mount
     /// point or a symbolic link. Its entries are moved aside individually.
-    OccupiedInPlace,
+    OccupiedUnmovable,
 }
 
 /// A directory that the restore replaces, either as a whole or entry by entry.
@@ -73,9 +74,9 @@ pub(super) struct TargetDir {
     pub(super) relative_path: Option<PathBuf>,
     /// The full path, with symbolic links resolved.
     pub(super) path: PathBuf,
-    pub(super) state: TargetState,
+    pub(super) state: TargetDirState,
     /// The entries that stay in place because they are or contain mount points or symbolic links.
-    pub(super) pinned_entries: Vec<OsString>,
+    pub(super) unmovable_entries: Vec<OsString>,
 }
 
 impl TargetDir {
@@ -102,14 +103,14 @@ impl TargetLayout {
     /// Returns the first of the target's directories that already exists.
     pub(super) fn first_existing_dir(&self) -> Option<&Path> {
         let target_dir =
-            self.dirs.iter().find(|target_dir| target_dir.state != TargetState::Absent);
+            self.dirs.iter().find(|target_dir| target_dir.state != TargetDirState::Absent);
         target_dir.map(|target_dir| target_dir.path.as_path())
     }
 
     /// Finds the innermost directory that contains `path`, which is relative to the data directory
     /// (for example, `member/snap`). Returns that directory's index in `dirs` and the rest of the
     /// path.
-    pub(super) fn locate<'a>(&self, path: &'a Path) -> Option<(usize, &'a Path)> {
+    pub(super) fn find_containing_dir<'a>(&self, path: &'a Path) -> Option<(usize, &'a Path)> {
         self.dirs.iter().enumerate().rev().find_map(|(index, dir)| {
             let rest = path.strip_prefix(dir.relative_path.as_ref()?).ok()?;
             Some((index, rest))
@@ -117,10 +118,10 @@ impl TargetLayout {
     }
 }
 
-impl TargetState {
+impl TargetDirState {
     /// Returns `true` if the directory has contents that must be moved aside.
     pub(super) const fn is_occupied(self) -> bool {
-        matches!(self, Self::Occupied | Self::OccupiedInPlace)
+        matches!(self, Self::Occupied | Self::OccupiedUnmovable)
     }
 }
 
@@ -146,7 +147,7 @@ fn resolve_symlink(path: &Path) -> Result<PathBuf> {
             return Err(dangling_link_error(path));
         }
         Ok(_) if !path.is_dir() => {
-            return Err(Error::request(format!("{} is not a directory", path.display())));
+            return Err(Error::invalid_request(format!("{} is not a directory", path.display())));
         }
         Ok(metadata) if metadata.is_symlink() => return path.canonicalize().map_err(io_error),
         Ok(_) => {}
@@ -264,7 +265,7 @@ fn is_mount_or_symlink(path: &Path) -> Result<bool> {
     }
 
     // Resolve the parent, which may be behind a symbolic link.
-    let parent = parent(path).canonicalize().map_err(io_error)?;
+    let parent = containing_dir(path).canonicalize().map_err(io_error)?;
     Ok(mount_of(path).map_err(io_error)? != mount_of(&parent).map_err(io_error)?)
 }
 
@@ -276,30 +277,36 @@ fn examine_dir(
     is_pinned_dir: bool,
 ) -> Result<TargetDir> {
     if !exists(&path)? {
-        return Ok(TargetDir { relative_path, path, state: TargetState::Absent, pinned_entries });
+        return Ok(TargetDir {
+            relative_path,
+            path,
+            state: TargetDirState::Absent,
+            unmovable_entries: pinned_entries,
+        });
     }
     if !path.is_dir() {
-        return Err(Error::request(format!("{} is not a directory", path.display())));
+        return Err(Error::invalid_request(format!("{} is not a directory", path.display())));
     }
 
-    let occupied = data_entries(&path)?.iter().any(|entry| !is_pinned(&pinned_entries, entry));
+    let occupied =
+        data_entries(&path)?.iter().any(|entry| !is_unmovable_entry(&pinned_entries, entry));
     let state = match occupied {
-        false => TargetState::Empty,
-        true if is_pinned_dir || !can_be_renamed(&path)? => TargetState::OccupiedInPlace,
-        true => TargetState::Occupied,
+        false => TargetDirState::Empty,
+        true if is_pinned_dir || !can_be_renamed(&path)? => TargetDirState::OccupiedUnmovable,
+        true => TargetDirState::Occupied,
     };
-    Ok(TargetDir { relative_path, path, state, pinned_entries })
+    Ok(TargetDir { relative_path, path, state, unmovable_entries: pinned_entries })
 }
 
 /// Returns `true` if the file name of `entry` is one of `pinned_entries`.
-pub(super) fn is_pinned(pinned_entries: &[OsString], entry: &Path) -> bool {
+pub(super) fn is_unmovable_entry(pinned_entries: &[OsString], entry: &Path) -> bool {
     entry.file_name().is_some_and(|name| pinned_entries.iter().any(|pinned| pinned == name))
 }
 
 /// Returns `true` if `path` is not a mount point and its parent directory is writable.
 fn can_be_renamed(path: &Path) -> Result<bool> {
     let io_error = |source| Error::io("access", path, source);
-    let parent_dir = parent(path).canonicalize().map_err(io_error)?;
+    let parent_dir = containing_dir(path).canonicalize().map_err(io_error)?;
     let is_mount_point =
         mount_of(path).map_err(io_error)? != mount_of(&parent_dir).map_err(io_error)?;
     let is_writable = rustix::fs::access(&parent_dir, rustix::fs::Access::WRITE_OK).is_ok();
@@ -315,8 +322,8 @@ pub(super) fn data_entries(dir: &Path) -> Result<Vec<PathBuf>> {
         let name = entry.map_err(io_error)?.file_name();
         let text = name.to_string_lossy();
         if text != LOST_AND_FOUND
-            && !text.starts_with(STAGING_MARKER)
-            && !text.starts_with(MOVED_ASIDE_MARKER)
+            && !text.starts_with(STAGING_NAME_MARKER)
+            && !text.starts_with(MOVED_ASIDE_NAME_MARKER)
         {
             paths.push(dir.join(&name));
         }
@@ -332,22 +339,22 @@ pub(super) fn data_entries(dir: &Path) -> Result<Vec<PathBuf>> {
 const MIN_DATABASE_BYTES: u64 = 4 * 4096;
 
 /// The maximum number of entries to scan in an old data directory. etcd keeps only a few dozen.
-const MAX_SCANNED_ENTRIES: usize = 1 << 20;
+const MAX_SCANNED_DIR_ENTRIES: usize = 1 << 20;
 
 /// Checks that the existing data of a target can safely be moved aside.
-fn require_replaceable(layout: &TargetLayout, target: &Target) -> Result<()> {
+fn require_replaceable_target(layout: &TargetLayout, target: &Target) -> Result<()> {
     require_etcd_stopped(layout, target)?;
     let database = layout.data_dir.join(SNAP_DIR).join("db");
     if database.is_symlink() {
         return Err(layout_error(Obstacle::Link { path: database }));
     }
 
-    let mut remaining_entries = MAX_SCANNED_ENTRIES;
+    let mut remaining_entries = MAX_SCANNED_DIR_ENTRIES;
     for target_dir in &layout.dirs {
         require_no_nested_mounts(target_dir, &mut remaining_entries)?;
     }
     if target.wal_dir.is_none() {
-        require_current_wal(&layout.data_dir)?;
+        require_wal_in_data_dir(&layout.data_dir)?;
     }
     Ok(())
 }
@@ -361,7 +368,7 @@ fn layout_error(obstacle: Obstacle) -> Error {
 pub(super) fn require_etcd_stopped(layout: &TargetLayout, target: &Target) -> Result<()> {
     let by = "etcd is running and holds a lock on it";
     let database = layout.data_dir.join(SNAP_DIR).join("db");
-    if database.is_file() && Lock::try_exclusive(&database)?.is_none() {
+    if database.is_file() && FileLock::try_exclusive(&database)?.is_none() {
         return Err(Error::Busy { path: database, by });
     }
 
@@ -394,7 +401,7 @@ fn has_database(data_dir: &Path) -> bool {
 
 /// Checks that the old database's current WAL is inside the data directory, as it must be without
 /// `--wal-dir`. Otherwise, etcd would start with its usual flags and find the old WAL elsewhere.
-fn require_current_wal(data_dir: &Path) -> Result<()> {
+fn require_wal_in_data_dir(data_dir: &Path) -> Result<()> {
     if !has_database(data_dir) {
         return Ok(());
     }
@@ -435,7 +442,7 @@ fn require_no_nested_mounts(target_dir: &TargetDir, remaining_entries: &mut usiz
     let io_error = |source| Error::io("access", &target_dir.path, source);
     let mount = mount_of(&target_dir.path).map_err(io_error)?;
     for entry in data_entries(&target_dir.path)? {
-        if !is_pinned(&target_dir.pinned_entries, &entry) {
+        if !is_unmovable_entry(&target_dir.unmovable_entries, &entry) {
             require_same_mount(&entry, mount, remaining_entries)?;
         }
     }
@@ -443,9 +450,13 @@ fn require_no_nested_mounts(target_dir: &TargetDir, remaining_entries: &mut usiz
 }
 
 /// Checks recursively that `path` is on `mount`, visiting at most `remaining_entries` entries.
-fn require_same_mount(path: &Path, mount: Mount, remaining_entries: &mut usize) -> Result<()> {
+fn require_same_mount(
+    path: &Path,
+    mount: MountIdentity,
+    remaining_entries: &mut usize,
+) -> Result<()> {
     let io_error = |source| Error::io("access", path, source);
-    let limit = MAX_SCANNED_ENTRIES as u64;
+    let limit = MAX_SCANNED_DIR_ENTRIES as u64;
     *remaining_entries = remaining_entries
         .checked_sub(1)
         .ok_or(Error::Limit { what: "files in a data directory", limit })?;
@@ -479,14 +490,15 @@ struct SpaceRequirement {
 ///
 /// A rebuild temporarily needs twice the database size, before the other members' copies are made.
 /// A `source_file` on the first target's file system is moved into place and needs no extra space.
-pub(super) fn require_space(plan: &Plan, source_file: Option<&Path>) -> Result<()> {
+pub(super) fn require_free_space(plan: &Plan, source_file: Option<&Path>) -> Result<()> {
     let mut requirements: BTreeMap<u64, SpaceRequirement> = BTreeMap::new();
     let size = plan.source.facts.db_size;
     for target in &plan.targets {
-        let requirement = requirement_for(&mut requirements, &target.data_dir.join(SNAP_DIR))?;
+        let requirement =
+            space_requirement_for(&mut requirements, &target.data_dir.join(SNAP_DIR))?;
         requirement.database_bytes = requirement.database_bytes.saturating_add(size);
         let default_wal_dir = target.data_dir.join(WAL_DIR);
-        let requirement = requirement_for(
+        let requirement = space_requirement_for(
             &mut requirements,
             target.wal_dir.as_ref().unwrap_or(&default_wal_dir),
         )?;
@@ -494,13 +506,13 @@ pub(super) fn require_space(plan: &Plan, source_file: Option<&Path>) -> Result<(
     }
 
     if let (Some(_), Some(first)) = (plan.pending_rebuild(), plan.targets.first()) {
-        let requirement = requirement_for(&mut requirements, &first.data_dir.join(SNAP_DIR))?;
+        let requirement = space_requirement_for(&mut requirements, &first.data_dir.join(SNAP_DIR))?;
         requirement.database_bytes = requirement.database_bytes.max(size.saturating_mul(2));
     }
     if let (Some(source_file), Some(first)) = (source_file, plan.targets.first()) {
         let first = first.data_dir.join(SNAP_DIR);
         if device_id(source_file)? == device_id(&first)? {
-            let requirement = requirement_for(&mut requirements, &first)?;
+            let requirement = space_requirement_for(&mut requirements, &first)?;
             requirement.database_bytes = requirement.database_bytes.saturating_sub(size);
         }
     }
@@ -525,7 +537,7 @@ pub fn free_space(path: &Path) -> Result<u64> {
 }
 
 /// Returns the requirement for the file system of `path`, inserting an empty one if necessary.
-fn requirement_for<'a>(
+fn space_requirement_for<'a>(
     requirements: &'a mut BTreeMap<u64, SpaceRequirement>,
     path: &Path,
 ) -> Result<&'a mut SpaceRequirement> {
@@ -563,7 +575,7 @@ pub struct TargetNotices {
 
 /// The note shown when the WAL is restored inside the data directory, but no old WAL was found
 /// there.
-const WAL_INSIDE_NOTE: &str = "The WAL is written inside the data directory. If etcd uses \
+const WAL_IN_DATA_DIR_NOTE: &str = "The WAL is written inside the data directory. If etcd uses \
     --wal-dir or ETCD_WAL_DIR, restore with the same --wal-dir. Otherwise, etcd will replay the \
     old WAL over the restored data.";
 
@@ -573,7 +585,7 @@ fn add_target_notices(
     remarks: &mut TargetNotices,
 ) -> Result<()> {
     for target_dir in &layout.dirs {
-        remarks.add_notices(in_place_notice(target_dir));
+        remarks.add_notices(restored_in_place_notice(target_dir));
         remarks.add_notices(kept_attributes_notice(target_dir)?);
     }
     add_wal_notices(layout, target, remarks);
@@ -583,10 +595,10 @@ fn add_target_notices(
 
 /// Returns a notice if `target_dir` is a subdirectory of the data directory that is restored in
 /// place.
-fn in_place_notice(target_dir: &TargetDir) -> Option<Notice> {
+fn restored_in_place_notice(target_dir: &TargetDir) -> Option<Notice> {
     let relative_path = target_dir.relative_path.as_ref()?;
-    let is_subdir_in_place =
-        !relative_path.as_os_str().is_empty() && target_dir.state == TargetState::OccupiedInPlace;
+    let is_subdir_in_place = !relative_path.as_os_str().is_empty()
+        && target_dir.state == TargetDirState::OccupiedUnmovable;
     is_subdir_in_place.then(|| {
         NoticeKind::RestoreDirectoryInPlace.with(format!(
             "{} is restored in place, because it is or contains a mount point or symbolic link. \
@@ -599,11 +611,11 @@ fn in_place_notice(target_dir: &TargetDir) -> Option<Notice> {
 /// Returns a notice if an existing directory has a non-default owner, mode or extended attributes,
 /// which the restore keeps.
 fn kept_attributes_notice(target_dir: &TargetDir) -> Result<Option<Notice>> {
-    if target_dir.state == TargetState::Absent {
+    if target_dir.state == TargetDirState::Absent {
         return Ok(None);
     }
-    let Attributes { owner, mode, extended } = Attributes::read(&target_dir.path)?;
-    if owner == Owner::current_process() && mode == 0o700 && extended.is_empty() {
+    let FileAttributes { owner, mode, xattrs: extended } = FileAttributes::read(&target_dir.path)?;
+    if owner == FileOwner::current_process() && mode == 0o700 && extended.is_empty() {
         return Ok(None);
     }
 
@@ -627,7 +639,7 @@ fn add_wal_notices(layout: &TargetLayout, target: &Target, remarks: &mut TargetN
         (None, _) if had_default_wal => {}
         (None, _) => {
             if !remarks.notices.iter().any(|notice| notice.is(NoticeKind::RestoreWalInside)) {
-                remarks.add_notice(NoticeKind::RestoreWalInside.with(WAL_INSIDE_NOTE));
+                remarks.add_notice(NoticeKind::RestoreWalInside.with(WAL_IN_DATA_DIR_NOTE));
             }
         }
         (Some(_), Some(_)) if is_wal_elsewhere => {
@@ -678,7 +690,7 @@ fn add_owner_notice(plan: &Plan, layouts: &[TargetLayout], remarks: &mut TargetN
 
     let quoted_dirs: Vec<_> = dirs.iter().map(|dir| quote(&dir.display().to_string())).collect();
     let quoted_dirs = quoted_dirs.join(" ");
-    let relabel = if has_selinux_label(&existing_ancestor(parent(first))) {
+    let relabel = if has_selinux_label(&existing_ancestor(containing_dir(first))) {
         format!(" and `restorecon -R {quoted_dirs}`")
     } else {
         String::new()
@@ -687,7 +699,7 @@ fn add_owner_notice(plan: &Plan, layouts: &[TargetLayout], remarks: &mut TargetN
         "The restored files are owned by {} (UID:GID). If etcd runs as another user, change the \
          owner of the files before you start etcd, for example with `chown -R etcd:etcd \
          {quoted_dirs}`{relabel}.",
-        Owner::current_process()
+        FileOwner::current_process()
     )));
 }
 

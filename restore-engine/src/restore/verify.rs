@@ -6,7 +6,7 @@ use etcdr_schemas::report::{Finding, OfflineHash, Severity};
 use etcdr_schemas::{Progress, ReadAt};
 
 use super::rebuild::{self, MissingLeases, RecordChecksum};
-use super::staging::MemberStage;
+use super::staging::StagedMemberPaths;
 use crate::check::semantic::{self, DatabaseVerdict, Semantic, kinds};
 use crate::check::structure::check;
 use crate::disk::durable::NewFile;
@@ -19,18 +19,18 @@ use crate::plan::Plan;
 
 /// The resource limits for verification. Two threads keep up with a disk, and restore hosts are
 /// often short of memory. Small reads are cheap because the file is in the page cache.
-const VERIFY_BUDGET: ScanBudget =
+const VERIFY_SCAN_BUDGET: ScanBudget =
     ScanBudget { workers: 2, answers: 1 << 20, table: semantic::MAX_KEY_TABLE_BYTES };
 
 /// The result of verifying the database that all members start with.
 #[derive(Debug)]
-pub(super) struct Verification {
+pub(super) struct DatabaseVerification {
     pub(super) hash_kv: OfflineHash,
     pub(super) live_keys: u64,
     /// Findings that do not make the database unusable.
     pub(super) findings: Vec<Finding>,
     /// Leases that keys refer to but that do not exist in the database.
-    pub(super) dangling: MissingLeases,
+    pub(super) missing_leases: MissingLeases,
 }
 
 /// Verifies the staged database in a single pass, like `verify --level semantic`. If `written` is
@@ -46,12 +46,12 @@ pub(super) fn verify_database(
     path: &Path,
     written: Option<RecordChecksum>,
     progress: &dyn Progress,
-) -> Result<Verification> {
+) -> Result<DatabaseVerification> {
     let db = Db::open(LocalFile::open(path)?)?;
     let (examined, synced) = std::thread::scope(|scope| {
         let sync = scope.spawn(|| file.sync());
         let examined =
-            semantic::examine_with(db.source(), None, VERIFY_BUDGET, path.parent(), progress);
+            semantic::examine_with(db.source(), None, VERIFY_SCAN_BUDGET, path.parent(), progress);
         (examined, sync.join())
     });
     synced.map_err(|_| Error::SelfCheck {
@@ -60,7 +60,7 @@ pub(super) fn verify_database(
     })??;
 
     let DatabaseVerdict { structure, semantic } = examined?;
-    let mut findings = require_undamaged(structure.findings)?;
+    let mut findings = require_no_corruption(structure.findings)?;
     let Some(Semantic { contents, findings: record_findings, sum }) = semantic else {
         return Err(Error::Damaged { findings });
     };
@@ -72,7 +72,7 @@ pub(super) fn verify_database(
 
     if let Some(written) = written {
         let read_back = RecordChecksum::from_database(&db, contents.rows, sum)?;
-        require(
+        require_self_check(
             read_back == written,
             path,
             "the records that were read back differ from the records that were written",
@@ -87,22 +87,27 @@ pub(super) fn verify_database(
     };
     findings
         .extend(record_findings.into_iter().filter(|finding| finding.severity == Severity::Damage));
-    Ok(Verification { hash_kv, live_keys: contents.live.keys, findings, dangling })
+    Ok(DatabaseVerification {
+        hash_kv,
+        live_keys: contents.live.keys,
+        findings,
+        missing_leases: dangling,
+    })
 }
 
 /// Checks the page structure of a database, and fails if it is corrupt.
-pub(super) fn verify_structure<R: ReadAt>(
+pub(super) fn verify_page_structure<R: ReadAt>(
     db: &Db<R>,
     progress: &dyn Progress,
 ) -> Result<Vec<Finding>> {
     progress.begin("check", Some(db.size()));
     let findings = check(db, progress)?;
     progress.end();
-    require_undamaged(findings)
+    require_no_corruption(findings)
 }
 
 /// Returns `findings` unchanged, or an error if any finding indicates corruption.
-fn require_undamaged(findings: Vec<Finding>) -> Result<Vec<Finding>> {
+fn require_no_corruption(findings: Vec<Finding>) -> Result<Vec<Finding>> {
     if findings.iter().any(|finding| finding.severity == Severity::Damage) {
         return Err(Error::Damaged { findings });
     }
@@ -111,13 +116,13 @@ fn require_undamaged(findings: Vec<Finding>) -> Result<Vec<Finding>> {
 
 /// Verifies each member's WAL and raft snapshot, using the same readers as for any other data
 /// directory.
-pub(super) fn verify_raft_files(plan: &Plan, members: &[MemberStage]) -> Result<()> {
+pub(super) fn verify_raft_files(plan: &Plan, members: &[StagedMemberPaths]) -> Result<()> {
     let member_count = plan.cluster.members().len() as u64;
     let conf_state = plan.cluster.conf_state();
     for (stage, target) in members.iter().zip(&plan.targets) {
         let member_id = plan.cluster.member(&target.name).map(|member| member.id.0);
-        let log = wal::read_log(&stage.wal, &mut |_| Ok(()))?;
-        let snap_path = stage.snap.join(snap::file_name(plan.cluster.members().len()));
+        let log = wal::read_log(&stage.wal_dir, &mut |_| Ok(()))?;
+        let snap_path = stage.snap_dir.join(snap::file_name(plan.cluster.members().len()));
         let snap = snap::read(&snap_path)?;
         let wal_is_valid = Some(log.metadata.node_id) == member_id
             && log.metadata.cluster_id == plan.cluster.id().0
@@ -127,13 +132,17 @@ pub(super) fn verify_raft_files(plan: &Plan, members: &[MemberStage]) -> Result<
             && (log.last_snapshot.term, log.last_snapshot.index) == (RESTORE_TERM, member_count)
             && log.last_snapshot.conf_state.as_ref() == Some(&conf_state);
 
-        require(wal_is_valid, &stage.wal, "the WAL does not contain the new cluster membership")?;
+        require_self_check(
+            wal_is_valid,
+            &stage.wal_dir,
+            "the WAL does not contain the new cluster membership",
+        )?;
 
         let snap_is_valid = (snap.metadata.term, snap.metadata.index)
             == (RESTORE_TERM, member_count)
             && snap.metadata.conf_state == conf_state
             && snap.members.len() as u64 == member_count;
-        require(
+        require_self_check(
             snap_is_valid,
             &snap_path,
             "the raft snapshot does not contain the new cluster membership",
@@ -143,7 +152,7 @@ pub(super) fn verify_raft_files(plan: &Plan, members: &[MemberStage]) -> Result<
 }
 
 /// Returns [`Error::SelfCheck`] with `reason` if `condition` is false.
-fn require(condition: bool, path: &Path, reason: &str) -> Result<()> {
+fn require_self_check(condition: bool, path: &Path, reason: &str) -> Result<()> {
     if condition {
         return Ok(());
     }
@@ -195,7 +204,7 @@ mod tests {
 
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("db");
-        let mut file = Disk::default().create(&path).unwrap();
+        let mut file = Disk::default().create_file(&path).unwrap();
         file.write(&valid_bytes).unwrap();
         let verify = |written| verify_database(&file, &path, Some(written), &NoProgress);
         verify(build_database(1024, revisions, meta).1).unwrap();

@@ -8,24 +8,27 @@ use etcdr_schemas::Revision;
 use etcdr_schemas::pb::disk;
 use prost::Message;
 
-use super::auth::{self, CallerAccess, PlainPasswords};
+use super::auth::{self, CallerPermissions, PlaintextPasswords};
 use super::base::Base;
 use super::keys::{KeyVersion, LiveKeys, RecordLocation};
 use super::members;
-use super::outcome::{ApplyError, ApplyResult, Verdict};
-use super::small_buckets::SmallBuckets;
-use super::spool::Spool;
+use super::outcome::{ApplyEntryError, ApplyEntryResult, RequestOutcome};
+use super::small_buckets::InMemoryBuckets;
+use super::spool::ReplayedRecordSpool;
 use crate::format::buckets::{ALARM, LEASE};
 use crate::format::mvcc::{KeyValue, RowKey};
-use crate::format::request::{Compare, Operation, Proposal, Put, Relation, Request, Target};
+use crate::format::request::{
+    CompareOperator, CompareTarget, KvOperation, PutOperation, RaftProposal, RaftRequest,
+    TxnCompare,
+};
 use crate::replay::lease_row;
 
 /// The longest lease TTL that etcd accepts.
 const MAX_LEASE_TTL_SECONDS: i64 = 9_000_000_000;
 
 // The values of `etcdserverpb.AlarmType`.
-const NOSPACE: u64 = 1;
-const CORRUPT: u64 = 2;
+const ALARM_NOSPACE: u64 = 1;
+const ALARM_CORRUPT: u64 = 2;
 
 /// The key of a record in the `alarm` bucket.
 #[derive(Clone, Copy, PartialEq, Message)]
@@ -40,111 +43,118 @@ struct Alarm {
 pub(super) struct ReplayState {
     pub(super) revision: Revision,
     /// The compact revision, or -1 if the database was never compacted.
-    pub(super) compacted: i64,
+    pub(super) compact_revision: i64,
     /// The new records. Any above `revision` belong to a request that was only partly applied.
-    pub(super) spool: Spool,
-    pub(super) buckets: SmallBuckets,
-    pub(super) passwords: PlainPasswords,
+    pub(super) new_records: ReplayedRecordSpool,
+    pub(super) buckets: InMemoryBuckets,
+    pub(super) passwords: PlaintextPasswords,
     /// Whether the NOSPACE and CORRUPT alarms were active at the same time, and one is still
     /// active.
-    pub(super) had_both_alarms: bool,
+    pub(super) had_nospace_and_corrupt: bool,
 }
 
 /// The state for applying one batch of WAL entries.
-pub(super) struct Applier<'a> {
+pub(super) struct WalEntryApplier<'a> {
     pub(super) base: &'a Base,
     pub(super) state: &'a mut ReplayState,
     /// Every live key that the batch uses.
-    pub(super) keys: LiveKeys,
+    pub(super) live_keys: LiveKeys,
 }
 
-impl Applier<'_> {
+impl WalEntryApplier<'_> {
     /// Applies one request. A request that etcd would have rejected has no effect.
-    pub(super) fn apply(&mut self, proposal: &Proposal<'_>) -> ApplyResult {
+    pub(super) fn apply(&mut self, proposal: &RaftProposal<'_>) -> ApplyEntryResult {
         let request = &proposal.request;
-        if let Request::Kv(operation) = request {
+        if let RaftRequest::Kv(operation) = request {
             let mut writes = Vec::new();
             let validity = self.collect_writes(operation, 0, &mut writes)?;
             let has_effect = writes.iter().any(|write| match write {
-                Operation::Delete { range, .. } => self.keys.range(*range).next().is_some(),
+                KvOperation::Delete { range, .. } => self.live_keys.range(*range).next().is_some(),
                 _ => true,
             });
-            if has_effect && validity.max(self.check_admission(proposal)?).should_apply()? {
+            if has_effect
+                && validity.max(self.check_alarms_and_permissions(proposal)?).should_apply()?
+            {
                 self.apply_writes(&writes)?;
             }
             return Ok(());
         }
 
-        let verdict = self.check_admission(proposal)?;
+        let verdict = self.check_alarms_and_permissions(proposal)?;
         let is_irrelevant =
-            matches!(verdict, Verdict::Unknown(_)) && self.has_no_effect(request)?;
+            matches!(verdict, RequestOutcome::Unknown(_)) && self.has_no_effect(request)?;
         if is_irrelevant || !verdict.should_apply()? {
             return Ok(());
         }
 
-        let ReplayState { buckets, passwords, revision, compacted, .. } = &mut *self.state;
+        let ReplayState { buckets, passwords, revision, compact_revision: compacted, .. } =
+            &mut *self.state;
         match request {
-            Request::Nothing | Request::Kv(_) => Ok(()),
-            Request::Compact { revision: requested } => {
+            RaftRequest::NoEffect | RaftRequest::Kv(_) => Ok(()),
+            RaftRequest::Compact { revision: requested } => {
                 if *requested <= revision.0 {
                     *compacted = (*compacted).max(*requested);
                 }
                 Ok(())
             }
-            Request::LeaseGrant { id, ttl } => grant_lease(buckets, *id, *ttl),
-            Request::LeaseRevoke { id } => self.revoke_lease(*id),
-            Request::LeaseCheckpoint(leases) => leases
+            RaftRequest::LeaseGrant { id, ttl } => grant_lease(buckets, *id, *ttl),
+            RaftRequest::LeaseRevoke { id } => self.revoke_lease(*id),
+            RaftRequest::LeaseCheckpoint(leases) => leases
                 .iter()
                 .try_for_each(|(id, remaining)| checkpoint_lease(buckets, *id, *remaining)),
-            Request::Alarm { activate, member, kind } => {
+            RaftRequest::Alarm { activate, member, kind } => {
                 self.set_alarm(Alarm { member: *member, kind: *kind }, *activate)
             }
-            Request::Auth(change) => auth::AuthStore { buckets, passwords }.apply(*change),
-            Request::Cluster(change) => members::apply(buckets, change),
+            RaftRequest::Auth(change) => auth::AuthStore { buckets, passwords }.apply(*change),
+            RaftRequest::Cluster(change) => members::apply_cluster_change(buckets, change),
         }
     }
 
     /// Returns `true` if a request would change nothing, even if etcd accepted it.
-    fn has_no_effect(&self, request: &Request<'_>) -> ApplyResult<bool> {
+    fn has_no_effect(&self, request: &RaftRequest<'_>) -> ApplyEntryResult<bool> {
         Ok(match request {
-            Request::Auth(change) => auth::has_no_effect(&self.state.buckets, *change)?,
-            Request::LeaseRevoke { id } => !self.has_lease(*id),
-            Request::Compact { revision } => {
-                *revision <= self.state.compacted || *revision > self.state.revision.0
+            RaftRequest::Auth(change) => auth::is_noop_auth_change(&self.state.buckets, *change)?,
+            RaftRequest::LeaseRevoke { id } => !self.has_lease(*id),
+            RaftRequest::Compact { revision } => {
+                *revision <= self.state.compact_revision || *revision > self.state.revision.0
             }
             _ => false,
         })
     }
 
     /// Checks the active alarms and the caller's permissions.
-    fn check_admission(&self, proposal: &Proposal<'_>) -> ApplyResult<Verdict> {
+    fn check_alarms_and_permissions(
+        &self,
+        proposal: &RaftProposal<'_>,
+    ) -> ApplyEntryResult<RequestOutcome> {
         let request = &proposal.request;
-        let access = || CallerAccess::for_caller(&self.state.buckets, proposal.caller);
+        let access = || CallerPermissions::for_caller(&self.state.buckets, proposal.caller);
         let permission = match request {
-            Request::Kv(operation) => access()?.check_operation(operation, &self.keys),
-            Request::LeaseRevoke { id } => access()?.check_lease(*id, &self.keys),
-            Request::Auth(_) => access()?.check_admin(),
-            _ => Verdict::Accepted,
+            RaftRequest::Kv(operation) => access()?.check_operation(operation, &self.live_keys),
+            RaftRequest::LeaseRevoke { id } => access()?.check_lease(*id, &self.live_keys),
+            RaftRequest::Auth(_) => access()?.check_admin(),
+            _ => RequestOutcome::Accepted,
         };
 
-        let alarms: Vec<_> = [NOSPACE, CORRUPT]
+        let alarms: Vec<_> = [ALARM_NOSPACE, ALARM_CORRUPT]
             .into_iter()
             .filter(|kind| self.has_alarm(*kind))
-            .map(|kind| verdict_under_alarm(kind, request))
+            .map(|kind| outcome_under_alarm(kind, request))
             .collect();
         let Some(strictest) = alarms.iter().copied().max() else { return Ok(permission) };
 
         // Up to etcd 3.5, only the most recently changed alarm applies, and raising one bypasses
         // auth.
-        let is_certain = !self.state.had_both_alarms || alarms == [Verdict::Rejected; 2];
+        let is_certain =
+            !self.state.had_nospace_and_corrupt || alarms == [RequestOutcome::Rejected; 2];
         let alarm = match strictest {
             _ if is_certain => strictest,
-            _ => strictest.uncertain_if_rejected(
+            _ => strictest.unknown_if_rejected(
                 "its result depends on the etcd version, because two alarms \
                  were active at once",
             ),
         };
-        Ok(alarm.max(permission.uncertain_if_rejected(
+        Ok(alarm.max(permission.unknown_if_rejected(
             "some etcd versions skip permission checks while an alarm is active",
         )))
     }
@@ -153,39 +163,42 @@ impl Applier<'_> {
     /// the state before the request. `depth` is the number of enclosing transactions.
     fn collect_writes<'r, 'e>(
         &self,
-        operation: &'r Operation<'e>,
+        operation: &'r KvOperation<'e>,
         depth: usize,
-        writes: &mut Vec<&'r Operation<'e>>,
-    ) -> ApplyResult<Verdict> {
+        writes: &mut Vec<&'r KvOperation<'e>>,
+    ) -> ApplyEntryResult<RequestOutcome> {
         Ok(match operation {
-            Operation::Range { revision, .. } => {
-                let readable = self.state.compacted..=self.state.revision.0;
-                let verdict = Verdict::accepted_if(*revision == 0 || readable.contains(revision));
+            KvOperation::Range { revision, .. } => {
+                let readable = self.state.compact_revision..=self.state.revision.0;
+                let verdict =
+                    RequestOutcome::accepted_if(*revision == 0 || readable.contains(revision));
                 match depth {
                     // Only the member that responds to the client evaluates these reads.
-                    1 => verdict.uncertain_if_rejected(
+                    1 => verdict.unknown_if_rejected(
                         "the request reads a compacted or future revision, and such a read fails \
                          only on some members",
                     ),
                     _ => verdict,
                 }
             }
-            Operation::Put(put) => {
+            KvOperation::Put(put) => {
                 writes.push(operation);
                 let has_lease = put.lease == 0 || self.has_lease(put.lease);
                 let needs_key = put.ignore_value || put.ignore_lease;
-                Verdict::accepted_if(has_lease && (!needs_key || self.keys.get(put.key).is_some()))
+                RequestOutcome::accepted_if(
+                    has_lease && (!needs_key || self.live_keys.get(put.key).is_some()),
+                )
             }
-            Operation::Delete { .. } => {
+            KvOperation::Delete { .. } => {
                 writes.push(operation);
-                Verdict::Accepted
+                RequestOutcome::Accepted
             }
-            Operation::Txn(txn) => {
+            KvOperation::Txn(txn) => {
                 let mut succeeded = true;
                 for compare in &txn.compares {
                     succeeded = succeeded && self.evaluate_compare(compare)?;
                 }
-                let mut verdict = Verdict::Accepted;
+                let mut verdict = RequestOutcome::Accepted;
                 for inner in if succeeded { &txn.success } else { &txn.failure } {
                     verdict = verdict.max(self.collect_writes(inner, depth + 1, writes)?);
                 }
@@ -196,26 +209,27 @@ impl Applier<'_> {
 
     /// Returns `true` if a transaction condition holds for every key in its range. If there are no
     /// keys, it is evaluated against zero values.
-    fn evaluate_compare(&self, compare: &Compare<'_>) -> ApplyResult<bool> {
-        let mut versions = self.keys.range(compare.range).map(|(_, version)| *version).peekable();
+    fn evaluate_compare(&self, compare: &TxnCompare<'_>) -> ApplyEntryResult<bool> {
+        let mut versions =
+            self.live_keys.range(compare.range).map(|(_, version)| *version).peekable();
         let is_absent = versions.peek().is_none();
-        if is_absent && matches!(compare.target, Target::Value(_)) {
+        if is_absent && matches!(compare.target, CompareTarget::Value(_)) {
             return Ok(false);
         }
 
         for version in versions.chain(is_absent.then(KeyVersion::default)) {
             let ordering = match compare.target {
-                Target::Version(other) => version.version.cmp(&other),
-                Target::CreateRevision(other) => version.create_revision.cmp(&other),
-                Target::ModRevision(other) => version.mod_revision.cmp(&other),
-                Target::Lease(other) => version.lease.cmp(&other),
-                Target::Value(other) => self.read_value(&version)?.as_slice().cmp(other),
+                CompareTarget::Version(other) => version.version.cmp(&other),
+                CompareTarget::CreateRevision(other) => version.create_revision.cmp(&other),
+                CompareTarget::ModRevision(other) => version.mod_revision.cmp(&other),
+                CompareTarget::Lease(other) => version.lease.cmp(&other),
+                CompareTarget::Value(other) => self.read_value(&version)?.as_slice().cmp(other),
             };
-            let holds = match compare.relation {
-                Relation::Equal => ordering == Ordering::Equal,
-                Relation::NotEqual => ordering != Ordering::Equal,
-                Relation::Greater => ordering == Ordering::Greater,
-                Relation::Less => ordering == Ordering::Less,
+            let holds = match compare.operator {
+                CompareOperator::Equal => ordering == Ordering::Equal,
+                CompareOperator::NotEqual => ordering != Ordering::Equal,
+                CompareOperator::Greater => ordering == Ordering::Greater,
+                CompareOperator::Less => ordering == Ordering::Less,
             };
             if !holds {
                 return Ok(false);
@@ -225,26 +239,27 @@ impl Applier<'_> {
     }
 
     /// Performs the writes of one request, which together form one revision.
-    fn apply_writes(&mut self, writes: &[&Operation<'_>]) -> ApplyResult {
+    fn apply_writes(&mut self, writes: &[&KvOperation<'_>]) -> ApplyEntryResult {
         let mut next = self.next_revision_key()?;
         for write in writes {
             match write {
-                Operation::Put(put) => self.put(put, &mut next)?,
-                Operation::Delete { range, .. } => {
-                    let keys = self.keys.range(*range).map(|(key, _)| Rc::clone(key)).collect();
+                KvOperation::Put(put) => self.put(put, &mut next)?,
+                KvOperation::Delete { range, .. } => {
+                    let keys =
+                        self.live_keys.range(*range).map(|(key, _)| Rc::clone(key)).collect();
                     self.delete(keys, &mut next)?;
                 }
-                Operation::Range { .. } | Operation::Txn(_) => {}
+                KvOperation::Range { .. } | KvOperation::Txn(_) => {}
             }
         }
-        self.commit(next);
+        self.advance_revision(next);
         Ok(())
     }
 
-    fn put(&mut self, put: &Put<'_>, next: &mut RowKey) -> ApplyResult {
-        let old = self.keys.get(put.key).copied();
+    fn put(&mut self, put: &PutOperation<'_>, next: &mut RowKey) -> ApplyEntryResult {
+        let old = self.live_keys.get(put.key).copied();
         if old.is_none() && (put.ignore_value || put.ignore_lease) {
-            return Err(ApplyError::NotReproducible(
+            return Err(ApplyEntryError::NotReproducible(
                 "the request deletes a key and then updates the same key",
             ));
         }
@@ -260,44 +275,56 @@ impl Applier<'_> {
             value: old_value.as_deref().unwrap_or(put.value),
             lease: if put.ignore_lease { old.lease } else { put.lease },
         };
-        self.append(&kv, false, next)
+        self.append_record(&kv, false, next)
     }
 
-    fn delete(&mut self, keys: Vec<Rc<[u8]>>, next: &mut RowKey) -> ApplyResult {
+    fn delete(&mut self, keys: Vec<Rc<[u8]>>, next: &mut RowKey) -> ApplyEntryResult {
         let mut tombstones = keys.iter().map(|key| KeyValue { key, ..KeyValue::default() });
-        tombstones.try_for_each(|kv| self.append(&kv, true, next))
+        tombstones.try_for_each(|kv| self.append_record(&kv, true, next))
     }
 
-    fn append(&mut self, kv: &KeyValue<'_>, tombstone: bool, next: &mut RowKey) -> ApplyResult {
+    fn append_record(
+        &mut self,
+        kv: &KeyValue<'_>,
+        tombstone: bool,
+        next: &mut RowKey,
+    ) -> ApplyEntryResult {
         let row = RowKey { tombstone, ..*next };
-        let offset = self.state.spool.push(row, &encode_key_value(kv))?;
-        self.keys.record(row, kv, RecordLocation::Spool { offset });
+        let offset = self.state.new_records.push(row, &encode_key_value(kv))?;
+        self.live_keys.apply_record(row, kv, RecordLocation::Spool { offset });
         next.sub += 1;
         Ok(())
     }
 
-    fn next_revision_key(&self) -> ApplyResult<RowKey> {
+    fn next_revision_key(&self) -> ApplyEntryResult<RowKey> {
         let main = self.state.revision.checked_add(1);
-        Ok(RowKey::put(main.ok_or(ApplyError::NotReproducible("the revision would overflow"))?, 0))
+        Ok(RowKey::put(
+            main.ok_or(ApplyEntryError::NotReproducible("the revision would overflow"))?,
+            0,
+        ))
     }
 
     /// Advances the revision if at least one record was written.
-    const fn commit(&mut self, next: RowKey) {
+    const fn advance_revision(&mut self, next: RowKey) {
         if next.sub > 0 {
             self.state.revision = next.main;
         }
     }
 
-    fn read_value(&self, version: &KeyVersion) -> ApplyResult<Vec<u8>> {
+    fn read_value(&self, version: &KeyVersion) -> ApplyEntryResult<Vec<u8>> {
         let message = match version.location {
-            RecordLocation::Spool { offset } => Some(self.state.spool.message(offset)?),
-            RecordLocation::Base { sub } => {
+            RecordLocation::Spool { offset } => {
+                Some(self.state.new_records.read_key_value(offset)?)
+            }
+            RecordLocation::BaseDatabase { sub } => {
                 self.base.get_record(RowKey::put(Revision(version.mod_revision), sub))?
             }
         };
         let kv = message.as_deref().and_then(KeyValue::parse);
         Ok(kv
-            .ok_or(ApplyError::NotReproducible("the request depends on a value that is corrupt"))?
+            .ok_or(ApplyEntryError::NotReproducible(
+                "the request depends on a value that is corrupt",
+            ))?
             .value
             .to_vec())
     }
@@ -306,11 +333,11 @@ impl Applier<'_> {
         self.state.buckets.get(LEASE, &id.to_be_bytes()).is_some()
     }
 
-    fn revoke_lease(&mut self, id: i64) -> ApplyResult {
+    fn revoke_lease(&mut self, id: i64) -> ApplyEntryResult {
         if self.has_lease(id) {
             let mut next = self.next_revision_key()?;
-            self.delete(self.keys.attached_to(id).cloned().collect(), &mut next)?;
-            self.commit(next);
+            self.delete(self.live_keys.attached_to_lease(id).cloned().collect(), &mut next)?;
+            self.advance_revision(next);
             self.state.buckets.remove(LEASE, &id.to_be_bytes());
         }
         Ok(())
@@ -320,8 +347,8 @@ impl Applier<'_> {
         has_alarm(&self.state.buckets, kind)
     }
 
-    fn set_alarm(&mut self, alarm: Alarm, activate: bool) -> ApplyResult {
-        if ![NOSPACE, CORRUPT].contains(&alarm.kind) {
+    fn set_alarm(&mut self, alarm: Alarm, activate: bool) -> ApplyEntryResult {
+        if ![ALARM_NOSPACE, ALARM_CORRUPT].contains(&alarm.kind) {
             return Ok(());
         }
         if activate {
@@ -330,42 +357,47 @@ impl Applier<'_> {
             self.state.buckets.remove(ALARM, &alarm.encode_to_vec());
         }
 
-        let has_any = self.has_alarm(NOSPACE) || self.has_alarm(CORRUPT);
-        self.state.had_both_alarms =
-            has_both_alarms(&self.state.buckets) || self.state.had_both_alarms && has_any;
+        let has_any = self.has_alarm(ALARM_NOSPACE) || self.has_alarm(ALARM_CORRUPT);
+        self.state.had_nospace_and_corrupt = has_nospace_and_corrupt(&self.state.buckets)
+            || self.state.had_nospace_and_corrupt && has_any;
         Ok(())
     }
 }
 
-pub(super) fn has_both_alarms(buckets: &SmallBuckets) -> bool {
-    has_alarm(buckets, NOSPACE) && has_alarm(buckets, CORRUPT)
+pub(super) fn has_nospace_and_corrupt(buckets: &InMemoryBuckets) -> bool {
+    has_alarm(buckets, ALARM_NOSPACE) && has_alarm(buckets, ALARM_CORRUPT)
 }
 
-fn has_alarm(buckets: &SmallBuckets, kind: u64) -> bool {
+fn has_alarm(buckets: &InMemoryBuckets, kind: u64) -> bool {
     buckets.keys(ALARM).any(|key| Alarm::decode(key).is_ok_and(|alarm| alarm.kind == kind))
 }
 
 /// Returns etcd's verdict on `request` while an alarm of type `kind` is active.
-fn verdict_under_alarm(kind: u64, request: &Request<'_>) -> Verdict {
+fn outcome_under_alarm(kind: u64, request: &RaftRequest<'_>) -> RequestOutcome {
     match (kind, request) {
-        (_, Request::LeaseGrant { .. } | Request::Kv(Operation::Put(_)))
-        | (CORRUPT, Request::Kv(_) | Request::Compact { .. } | Request::LeaseRevoke { .. }) => {
-            Verdict::Rejected
+        (_, RaftRequest::LeaseGrant { .. } | RaftRequest::Kv(KvOperation::Put(_)))
+        | (
+            ALARM_CORRUPT,
+            RaftRequest::Kv(_) | RaftRequest::Compact { .. } | RaftRequest::LeaseRevoke { .. },
+        ) => RequestOutcome::Rejected,
+        (_, RaftRequest::Kv(KvOperation::Txn(txn)))
+            if txn.branch_operations().any(KvOperation::is_put) =>
+        {
+            RequestOutcome::Rejected
         }
-        (_, Request::Kv(Operation::Txn(txn))) if txn.branches().any(Operation::is_put) => {
-            Verdict::Rejected
-        }
-        (_, Request::Kv(operation)) if operation.any(&Operation::is_put) => Verdict::Unknown(
-            "only some etcd versions reject a put in a nested transaction during \
+        (_, RaftRequest::Kv(operation)) if operation.matches_recursively(&KvOperation::is_put) => {
+            RequestOutcome::Unknown(
+                "only some etcd versions reject a put in a nested transaction during \
                  a NOSPACE alarm",
-        ),
-        _ => Verdict::Accepted,
+            )
+        }
+        _ => RequestOutcome::Accepted,
     }
 }
 
 /// Adds a lease, unless etcd would reject it. etcd raises a short TTL to its minimum whenever it
 /// loads the lease.
-fn grant_lease(buckets: &mut SmallBuckets, id: i64, ttl: i64) -> ApplyResult {
+fn grant_lease(buckets: &mut InMemoryBuckets, id: i64, ttl: i64) -> ApplyEntryResult {
     let (key, record) = lease_row(id, ttl.max(1));
     if id == 0 || ttl > MAX_LEASE_TTL_SECONDS || buckets.get(LEASE, &key).is_some() {
         return Ok(());
@@ -375,7 +407,7 @@ fn grant_lease(buckets: &mut SmallBuckets, id: i64, ttl: i64) -> ApplyResult {
 
 /// Stores a lease's remaining TTL. Before 3.6, etcd persists checkpoints only if a flag is set,
 /// which is inferred from the lease already having one.
-fn checkpoint_lease(buckets: &mut SmallBuckets, id: i64, remaining: i64) -> ApplyResult {
+fn checkpoint_lease(buckets: &mut InMemoryBuckets, id: i64, remaining: i64) -> ApplyEntryResult {
     let key = id.to_be_bytes();
     let Some(Ok(lease)) = buckets.get(LEASE, &key).map(disk::Lease::decode) else { return Ok(()) };
     let always_stores = members::cluster_version(buckets).is_some_and(|version| version.minor >= 6);

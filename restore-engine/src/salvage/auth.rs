@@ -9,21 +9,24 @@ use prost::Message;
 
 use super::bcrypt;
 use super::keys::LiveKeys;
-use super::outcome::{ApplyError, ApplyResult, Verdict};
-use super::small_buckets::SmallBuckets;
+use super::outcome::{ApplyEntryError, ApplyEntryResult, RequestOutcome};
+use super::small_buckets::InMemoryBuckets;
 use crate::format::buckets::auth::{ENABLED, REVISION};
 use crate::format::buckets::{AUTH, AUTH_ROLES, AUTH_USERS};
-use crate::format::request::{AuthChange, Caller, KeyRange, Operation, Password};
+use crate::format::request::{
+    AuthChange, AuthenticatedUser, KeyRange, KvOperation, LoggedPassword,
+};
 
-const ROOT: &[u8] = b"root";
+const ROOT_USER_AND_ROLE: &[u8] = b"root";
 /// The maximum number of plain-text passwords in one replay. Hashing each takes about 60 ms.
-const MAX_PLAIN_PASSWORDS: usize = 1000;
-const DEPENDS_ON_VERSION: &str = "only some etcd versions allow this user to make the request";
+const MAX_PLAINTEXT_PASSWORDS: usize = 1000;
+const VERSION_DEPENDENT_REASON: &str =
+    "only some etcd versions allow this user to make the request";
 
 // The values of `authpb.Permission.Type`.
-const READ: u64 = 0;
-const WRITE: u64 = 1;
-const READ_WRITE: u64 = 2;
+const PERMISSION_READ: u64 = 0;
+const PERMISSION_WRITE: u64 = 1;
+const PERMISSION_READ_WRITE: u64 = 2;
 
 /// etcd's `authpb.User` message.
 #[derive(Clone, PartialEq, Message)]
@@ -67,7 +70,7 @@ struct Permission {
 
 impl User {
     fn is_admin(&self) -> bool {
-        self.roles.iter().any(|role| role == ROOT)
+        self.roles.iter().any(|role| role == ROOT_USER_AND_ROLE)
     }
 }
 
@@ -82,30 +85,31 @@ impl Permission {
 }
 
 /// Returns `true` if authentication is enabled.
-pub(super) fn is_enabled(buckets: &SmallBuckets) -> bool {
+pub(super) fn is_auth_enabled(buckets: &InMemoryBuckets) -> bool {
     buckets.get(AUTH, ENABLED) == Some(&[1])
 }
 
 /// Returns the current auth revision, which starts at 1.
-fn auth_revision(buckets: &SmallBuckets) -> u64 {
+fn auth_revision(buckets: &InMemoryBuckets) -> u64 {
     let stored = buckets.get(AUTH, REVISION).and_then(|bytes| bytes.try_into().ok());
     stored.map_or(1, u64::from_be_bytes).max(1)
 }
 
 /// Reads and decodes the user or role called `name`.
-fn read_record<T: Message + Default>(
-    buckets: &SmallBuckets,
+fn read_user_or_role<T: Message + Default>(
+    buckets: &InMemoryBuckets,
     bucket: &[u8],
     name: &[u8],
-) -> ApplyResult<Option<T>> {
+) -> ApplyEntryResult<Option<T>> {
     let decoded = buckets.get(bucket, name).map(T::decode).transpose();
-    decoded.map_err(|_| ApplyError::NotReproducible("a user or role in the database is corrupt"))
+    decoded
+        .map_err(|_| ApplyEntryError::NotReproducible("a user or role in the database is corrupt"))
 }
 
 // Permission checks.
 
 /// The permissions of the user who made a request.
-pub(super) struct CallerAccess {
+pub(super) struct CallerPermissions {
     /// Whether the caller exists and has the root role, or authentication is disabled.
     is_admin: bool,
     /// Whether the caller authenticated before the last change to users or roles.
@@ -114,20 +118,23 @@ pub(super) struct CallerAccess {
     permissions: Vec<Permission>,
 }
 
-impl CallerAccess {
-    pub(super) fn for_caller(buckets: &SmallBuckets, caller: Caller<'_>) -> ApplyResult<Self> {
+impl CallerPermissions {
+    pub(super) fn for_caller(
+        buckets: &InMemoryBuckets,
+        caller: AuthenticatedUser<'_>,
+    ) -> ApplyEntryResult<Self> {
         const MAX_PERMISSIONS: usize = 100_000;
-        if !is_enabled(buckets) {
+        if !is_auth_enabled(buckets) {
             return Ok(Self { is_admin: true, has_stale_token: false, permissions: Vec::new() });
         }
 
-        let user: User = read_record(buckets, AUTH_USERS, caller.user)?.unwrap_or_default();
+        let user: User = read_user_or_role(buckets, AUTH_USERS, caller.user)?.unwrap_or_default();
         let mut permissions = Vec::new();
         for role in user.roles.iter().filter(|_| !user.is_admin()) {
-            let role: Role = read_record(buckets, AUTH_ROLES, role)?.unwrap_or_default();
+            let role: Role = read_user_or_role(buckets, AUTH_ROLES, role)?.unwrap_or_default();
             permissions.extend(role.permissions);
             if permissions.len() > MAX_PERMISSIONS {
-                return Err(ApplyError::NotReproducible(
+                return Err(ApplyEntryError::NotReproducible(
                     "the user who made the request has too many permissions to evaluate",
                 ));
             }
@@ -139,73 +146,88 @@ impl CallerAccess {
         Ok(Self { is_admin: user.is_admin(), has_stale_token, permissions })
     }
 
-    pub(super) const fn check_admin(&self) -> Verdict {
-        Verdict::accepted_if(self.is_admin)
+    pub(super) const fn check_admin(&self) -> RequestOutcome {
+        RequestOutcome::accepted_if(self.is_admin)
     }
 
     /// Checks a request to revoke a lease, or to attach a key to it.
-    pub(super) fn check_lease(&self, lease: i64, keys: &LiveKeys) -> Verdict {
-        let attached =
-            keys.attached_to(lease).map(|key| self.check_range(WRITE, KeyRange::single(key)));
-        let verdict = attached.max().unwrap_or(Verdict::Accepted);
+    pub(super) fn check_lease(&self, lease: i64, keys: &LiveKeys) -> RequestOutcome {
+        let attached = keys
+            .attached_to_lease(lease)
+            .map(|key| self.check_range(PERMISSION_WRITE, KeyRange::single_key(key)));
+        let verdict = attached.max().unwrap_or(RequestOutcome::Accepted);
         // Newer versions skip this check for an admin, even one with an outdated token.
-        if self.is_admin { verdict.uncertain_if_rejected(DEPENDS_ON_VERSION) } else { verdict }
+        if self.is_admin { verdict.unknown_if_rejected(VERSION_DEPENDENT_REASON) } else { verdict }
     }
 
     /// Checks a put, a delete, or both branches of a transaction.
-    pub(super) fn check_operation(&self, operation: &Operation<'_>, keys: &LiveKeys) -> Verdict {
+    pub(super) fn check_operation(
+        &self,
+        operation: &KvOperation<'_>,
+        keys: &LiveKeys,
+    ) -> RequestOutcome {
         if self.is_admin && !self.has_stale_token {
-            return Verdict::Accepted;
+            return RequestOutcome::Accepted;
         }
         match operation {
-            Operation::Range { range, .. } => self.check_range(READ, *range),
-            Operation::Delete { range, prev_kv } => self.check_write(*range, *prev_kv),
-            Operation::Put(put) => {
-                let verdict = self.check_write(KeyRange::single(put.key), put.prev_kv);
+            KvOperation::Range { range, .. } => self.check_range(PERMISSION_READ, *range),
+            KvOperation::Delete { range, prev_kv } => self.check_write(*range, *prev_kv),
+            KvOperation::Put(put) => {
+                let verdict = self.check_write(KeyRange::single_key(put.key), put.prev_kv);
                 verdict.max(self.check_lease(put.lease, keys))
             }
-            Operation::Txn(txn) => {
-                let compares =
-                    txn.compares.iter().map(|compare| self.check_range(READ, compare.range));
-                let branches = txn.branches().map(|inner| self.check_txn_operation(inner, keys));
-                compares.chain(branches).max().unwrap_or(Verdict::Accepted)
+            KvOperation::Txn(txn) => {
+                let compares = txn
+                    .compares
+                    .iter()
+                    .map(|compare| self.check_range(PERMISSION_READ, compare.range));
+                let branches =
+                    txn.branch_operations().map(|inner| self.check_txn_operation(inner, keys));
+                compares.chain(branches).max().unwrap_or(RequestOutcome::Accepted)
             }
         }
     }
 
     /// Checks an operation inside a transaction. Older etcd versions do not check nested
     /// transactions, or the lease and `prev_kv` of a put.
-    fn check_txn_operation(&self, operation: &Operation<'_>, keys: &LiveKeys) -> Verdict {
+    fn check_txn_operation(&self, operation: &KvOperation<'_>, keys: &LiveKeys) -> RequestOutcome {
         let strict = self.check_operation(operation, keys);
         let on_every_version = match operation {
-            Operation::Put(put) => self.check_range(WRITE, KeyRange::single(put.key)),
-            Operation::Txn(_) => Verdict::Accepted,
-            Operation::Delete { .. } => strict,
+            KvOperation::Put(put) => {
+                self.check_range(PERMISSION_WRITE, KeyRange::single_key(put.key))
+            }
+            KvOperation::Txn(_) => RequestOutcome::Accepted,
+            KvOperation::Delete { .. } => strict,
             // Members that do not respond to the client remove these reads before checking
             // permissions.
-            Operation::Range { .. } => {
-                return strict.uncertain_if_rejected(
+            KvOperation::Range { .. } => {
+                return strict.unknown_if_rejected(
                     "the request includes a read, and only some members check \
                      the permission for that read",
                 );
             }
         };
-        on_every_version.max(strict.uncertain_if_rejected(DEPENDS_ON_VERSION))
+        on_every_version.max(strict.unknown_if_rejected(VERSION_DEPENDENT_REASON))
     }
 
-    fn check_write(&self, range: KeyRange<'_>, also_reads: bool) -> Verdict {
-        let read_verdict =
-            if also_reads { self.check_range(READ, range) } else { Verdict::Accepted };
-        read_verdict.max(self.check_range(WRITE, range))
+    fn check_write(&self, range: KeyRange<'_>, also_reads: bool) -> RequestOutcome {
+        let read_verdict = if also_reads {
+            self.check_range(PERMISSION_READ, range)
+        } else {
+            RequestOutcome::Accepted
+        };
+        read_verdict.max(self.check_range(PERMISSION_WRITE, range))
     }
 
     /// Checks that the caller's permissions of type `kind` cover all of `range`.
-    fn check_range(&self, kind: u64, range: KeyRange<'_>) -> Verdict {
+    fn check_range(&self, kind: u64, range: KeyRange<'_>) -> RequestOutcome {
         if self.has_stale_token || self.is_admin {
-            return Verdict::accepted_if(!self.has_stale_token);
+            return RequestOutcome::accepted_if(!self.has_stale_token);
         }
         if range.is_inverted() {
-            return Verdict::Unknown("the request has a key range that ends before it starts");
+            return RequestOutcome::Unknown(
+                "the request has a key range that ends before it starts",
+            );
         }
 
         let limit = range.exclusive_end();
@@ -213,15 +235,17 @@ impl CallerAccess {
         for granted in self
             .permissions
             .iter()
-            .filter(|permission| [kind, READ_WRITE].contains(&permission.kind))
+            .filter(|permission| [kind, PERMISSION_READ_WRITE].contains(&permission.kind))
         {
             if granted.key > covered_to {
                 break;
             }
-            let Some(end) = granted.range().exclusive_end() else { return Verdict::Accepted };
+            let Some(end) = granted.range().exclusive_end() else {
+                return RequestOutcome::Accepted;
+            };
             covered_to = covered_to.max(end);
         }
-        Verdict::accepted_if(limit.is_some_and(|limit| covered_to >= limit))
+        RequestOutcome::accepted_if(limit.is_some_and(|limit| covered_to >= limit))
     }
 }
 
@@ -230,14 +254,20 @@ impl CallerAccess {
 /// The latest plain-text password of each user. Hashing is deferred, because only the last password
 /// matters.
 #[derive(Default)]
-pub(super) struct PlainPasswords(BTreeMap<Vec<u8>, Vec<u8>>);
+pub(super) struct PlaintextPasswords(BTreeMap<Vec<u8>, Vec<u8>>);
 
-impl PlainPasswords {
+impl PlaintextPasswords {
     /// Hashes the passwords and stores them in the user records. The salts are derived from `seed`,
     /// so the output is deterministic.
-    pub(super) fn store_hashes(self, buckets: &mut SmallBuckets, seed: &[u8]) -> ApplyResult {
+    pub(super) fn store_hashes(
+        self,
+        buckets: &mut InMemoryBuckets,
+        seed: &[u8],
+    ) -> ApplyEntryResult {
         for (name, password) in self.0 {
-            let Some(mut user) = read_record::<User>(buckets, AUTH_USERS, &name)? else { continue };
+            let Some(mut user) = read_user_or_role::<User>(buckets, AUTH_USERS, &name)? else {
+                continue;
+            };
             let digest = Sha256Digest::of(&[seed, &name].concat());
             let salt = digest.as_bytes().first_chunk().copied().unwrap_or_default();
             user.password = bcrypt::hash(&password, &salt, bcrypt::DEFAULT_COST).into_bytes();
@@ -248,22 +278,26 @@ impl PlainPasswords {
 }
 
 /// Returns `true` if `change` would leave the auth data unchanged, even if an admin requested it.
-pub(super) fn has_no_effect(buckets: &SmallBuckets, change: AuthChange<'_>) -> ApplyResult<bool> {
+pub(super) fn is_noop_auth_change(
+    buckets: &InMemoryBuckets,
+    change: AuthChange<'_>,
+) -> ApplyEntryResult<bool> {
     let before = buckets.clone_buckets(&[AUTH, AUTH_ROLES, AUTH_USERS]);
     let mut after = before.clone();
-    AuthStore { buckets: &mut after, passwords: &mut PlainPasswords::default() }.apply(change)?;
+    AuthStore { buckets: &mut after, passwords: &mut PlaintextPasswords::default() }
+        .apply(change)?;
     Ok(after == before)
 }
 
 /// A mutable view of the users and roles, used to apply one change.
 pub(super) struct AuthStore<'a> {
-    pub(super) buckets: &'a mut SmallBuckets,
-    pub(super) passwords: &'a mut PlainPasswords,
+    pub(super) buckets: &'a mut InMemoryBuckets,
+    pub(super) passwords: &'a mut PlaintextPasswords,
 }
 
 impl AuthStore<'_> {
     /// Applies a change by an admin. An invalid change has no effect, as in etcd.
-    pub(super) fn apply(&mut self, change: AuthChange<'_>) -> ApplyResult {
+    pub(super) fn apply(&mut self, change: AuthChange<'_>) -> ApplyEntryResult {
         if self.apply_change(change)? {
             let next = auth_revision(self.buckets).saturating_add(1);
             self.buckets.put(AUTH, REVISION, next.to_be_bytes().to_vec())?;
@@ -272,11 +306,11 @@ impl AuthStore<'_> {
     }
 
     /// Applies a change, and returns `true` if the auth revision must be incremented.
-    fn apply_change(&mut self, change: AuthChange<'_>) -> ApplyResult<bool> {
-        let enabled = is_enabled(self.buckets);
+    fn apply_change(&mut self, change: AuthChange<'_>) -> ApplyEntryResult<bool> {
+        let enabled = is_auth_enabled(self.buckets);
         match change {
             AuthChange::Enable => {
-                if self.user(ROOT)?.is_some_and(|root| root.is_admin()) {
+                if self.user(ROOT_USER_AND_ROLE)?.is_some_and(|root| root.is_admin()) {
                     self.buckets.put(AUTH, ENABLED, vec![1])?;
                 }
                 Ok(false)
@@ -285,9 +319,9 @@ impl AuthStore<'_> {
                 self.buckets.put(AUTH, ENABLED, vec![0]).map(|()| true)
             }
             AuthChange::Disable => Ok(false),
-            AuthChange::DeleteUser { user: ROOT }
-            | AuthChange::DeleteRole { role: ROOT }
-            | AuthChange::RevokeRole { user: ROOT, role: ROOT }
+            AuthChange::DeleteUser { user: ROOT_USER_AND_ROLE }
+            | AuthChange::DeleteRole { role: ROOT_USER_AND_ROLE }
+            | AuthChange::RevokeRole { user: ROOT_USER_AND_ROLE, role: ROOT_USER_AND_ROLE }
                 if enabled =>
             {
                 Ok(false)
@@ -305,7 +339,7 @@ impl AuthStore<'_> {
             AuthChange::ChangePassword { user, password } => {
                 let Some(user) = self.user(user)? else { return Ok(false) };
                 if password.plain.is_empty() && password.hashed.is_empty() && has_password(&user) {
-                    return Err(ApplyError::NotReproducible(
+                    return Err(ApplyEntryError::NotReproducible(
                         "the request sets an empty password, and etcd versions \
                          differ in how they store one",
                     ));
@@ -341,23 +375,27 @@ impl AuthStore<'_> {
         }
     }
 
-    fn set_password(&mut self, mut user: User, password: Password<'_>) -> ApplyResult<bool> {
+    fn set_password(
+        &mut self,
+        mut user: User,
+        password: LoggedPassword<'_>,
+    ) -> ApplyEntryResult<bool> {
         /// Reserves space for the hash until it is computed.
-        const PLACEHOLDER: [u8; 60] = [b'*'; 60];
+        const HASH_PLACEHOLDER: [u8; 60] = [b'*'; 60];
         let is_plain = has_password(&user) && password.hashed.is_empty();
         if is_plain && password.plain.len() > bcrypt::MAX_PASSWORD_BYTES {
-            return Err(ApplyError::NotReproducible(
+            return Err(ApplyEntryError::NotReproducible(
                 "the password in the request is so long that only some etcd versions accept it",
             ));
         }
-        if is_plain && self.passwords.0.len() >= MAX_PLAIN_PASSWORDS {
-            return Err(ApplyError::NotReproducible(
+        if is_plain && self.passwords.0.len() >= MAX_PLAINTEXT_PASSWORDS {
+            return Err(ApplyEntryError::NotReproducible(
                 "the WAL contains more plain-text passwords than etcdr can replay",
             ));
         }
 
         user.password = match STANDARD.decode(password.hashed) {
-            _ if is_plain => PLACEHOLDER.to_vec(),
+            _ if is_plain => HASH_PLACEHOLDER.to_vec(),
             _ if !has_password(&user) => Vec::new(),
             Ok(hash) => hash,
             Err(_) => return Ok(false),
@@ -371,9 +409,9 @@ impl AuthStore<'_> {
         Ok(true)
     }
 
-    fn grant_role(&mut self, user: &[u8], role: &[u8]) -> ApplyResult<bool> {
+    fn grant_role(&mut self, user: &[u8], role: &[u8]) -> ApplyEntryResult<bool> {
         let Some(mut user) = self.user(user)? else { return Ok(false) };
-        let exists = role == ROOT || self.role(role)?.is_some();
+        let exists = role == ROOT_USER_AND_ROLE || self.role(role)?.is_some();
         if !exists || user.roles.iter().any(|granted| granted == role) {
             return Ok(false);
         }
@@ -382,14 +420,14 @@ impl AuthStore<'_> {
         self.put_user(&user)
     }
 
-    fn revoke_role(&mut self, user: &[u8], role: &[u8]) -> ApplyResult<bool> {
+    fn revoke_role(&mut self, user: &[u8], role: &[u8]) -> ApplyEntryResult<bool> {
         let Some(mut user) = self.user(user)? else { return Ok(false) };
         let original_len = user.roles.len();
         user.roles.retain(|granted| granted != role);
         if user.roles.len() == original_len { Ok(false) } else { self.put_user(&user) }
     }
 
-    fn delete_role(&mut self, role: &[u8]) -> ApplyResult<bool> {
+    fn delete_role(&mut self, role: &[u8]) -> ApplyEntryResult<bool> {
         if self.role(role)?.is_none() {
             return Ok(false);
         }
@@ -408,10 +446,10 @@ impl AuthStore<'_> {
         role: &[u8],
         kind: u64,
         range: KeyRange<'_>,
-    ) -> ApplyResult<bool> {
+    ) -> ApplyEntryResult<bool> {
         let Some(mut role) = self.role(role)? else { return Ok(false) };
         if range.key.is_empty() || range.is_inverted() {
-            return Err(ApplyError::NotReproducible(
+            return Err(ApplyEntryError::NotReproducible(
                 "only some etcd versions accept the key range in the request",
             ));
         }
@@ -428,19 +466,19 @@ impl AuthStore<'_> {
         self.put_role(&role)
     }
 
-    fn user(&self, name: &[u8]) -> ApplyResult<Option<User>> {
-        read_record(self.buckets, AUTH_USERS, name)
+    fn user(&self, name: &[u8]) -> ApplyEntryResult<Option<User>> {
+        read_user_or_role(self.buckets, AUTH_USERS, name)
     }
 
-    fn role(&self, name: &[u8]) -> ApplyResult<Option<Role>> {
-        read_record(self.buckets, AUTH_ROLES, name)
+    fn role(&self, name: &[u8]) -> ApplyEntryResult<Option<Role>> {
+        read_user_or_role(self.buckets, AUTH_ROLES, name)
     }
 
-    fn put_user(&mut self, user: &User) -> ApplyResult<bool> {
+    fn put_user(&mut self, user: &User) -> ApplyEntryResult<bool> {
         self.buckets.put(AUTH_USERS, &user.name, user.encode_to_vec()).map(|()| true)
     }
 
-    fn put_role(&mut self, role: &Role) -> ApplyResult<bool> {
+    fn put_role(&mut self, role: &Role) -> ApplyEntryResult<bool> {
         self.buckets.put(AUTH_ROLES, &role.name, role.encode_to_vec()).map(|()| true)
     }
 }

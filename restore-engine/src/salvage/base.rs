@@ -9,13 +9,13 @@ use etcdr_schemas::{Progress, ReadAt, Revision};
 
 use crate::check::inspect::is_bad_sector_error;
 use crate::check::semantic::{self, DatabaseVerdict, kinds};
-use crate::check::structure::scan_stray_pages;
+use crate::check::structure::scan_all_pages_as_unreachable;
 use crate::disk::local::LocalFile;
 use crate::format::bolt::meta::{self, Meta};
 use crate::format::bolt::writer::{FIRST_TXID, Writer};
 use crate::format::bolt::{Bucket, Db, Problem, ScanBudget};
 use crate::format::buckets;
-use crate::format::facts::{ImageFacts, facts_and_key_bucket};
+use crate::format::facts::{ImageFacts, read_facts_and_key_bucket};
 use crate::format::mvcc::RowKey;
 use crate::{Error, Result};
 
@@ -23,7 +23,7 @@ use crate::{Error, Result};
 pub(super) const DEFAULT_PAGE_SIZE: u32 = 4096;
 /// The resource limits for checking a base. The key table is smaller than in other checks, because
 /// a replay runs at the same time.
-const CHECK_BUDGET: ScanBudget = ScanBudget { workers: 2, answers: 1 << 20, table: 64 << 20 };
+const BASE_SCAN_BUDGET: ScanBudget = ScanBudget { workers: 2, answers: 1 << 20, table: 64 << 20 };
 
 /// A database that a WAL can be replayed on.
 pub struct Base {
@@ -56,17 +56,17 @@ impl Base {
     /// Fails if the file, its meta pages or its root cannot be read.
     pub fn open(kind: SalvageBase, path: &Path, scratch_dir: &Path) -> Result<Option<Self>> {
         let file = LocalFile::open(path)?;
-        let metas = meta::discover(&file)?;
+        let metas = meta::find_meta_pages(&file)?;
         let meta = match kind {
-            SalvageBase::DatabaseWithoutFreelist => metas.chosen.freelist.map(|_| metas.chosen),
+            SalvageBase::DatabaseWithoutFreelist => metas.active.freelist.map(|_| metas.active),
             SalvageBase::OlderMetaPage => {
-                metas.pair.into_iter().flatten().min_by_key(|meta| meta.txid)
+                metas.valid_pages.into_iter().flatten().min_by_key(|meta| meta.txid)
             }
             _ => return Self::new(kind, Box::new(file), scratch_dir).map(Some),
         };
 
         let Some(meta) = meta else { return Ok(None) };
-        let view = MetaOverride { file, meta: Meta { freelist: None, ..meta } };
+        let view = MetaPageOverlay { file, meta: Meta { freelist: None, ..meta } };
         Self::new(kind, Box::new(view), scratch_dir).map(Some)
     }
 
@@ -87,7 +87,7 @@ impl Base {
 
     fn new(kind: SalvageBase, source: Box<dyn ReadAt>, scratch_dir: &Path) -> Result<Self> {
         let db = Db::open(source)?.with_scratch_dir(Some(scratch_dir));
-        let (facts, key_bucket) = facts_and_key_bucket(&db)?;
+        let (facts, key_bucket) = read_facts_and_key_bucket(&db)?;
         Ok(Self { kind, db, facts, key_bucket, sum: None })
     }
 
@@ -97,8 +97,13 @@ impl Base {
     /// Fails if the file cannot be read.
     pub fn check(&mut self, progress: &dyn Progress) -> Result<Condition> {
         let scratch_dir = self.db.scratch_dir();
-        let DatabaseVerdict { structure, semantic } =
-            semantic::examine_with(self.db.source(), None, CHECK_BUDGET, scratch_dir, progress)?;
+        let DatabaseVerdict { structure, semantic } = semantic::examine_with(
+            self.db.source(),
+            None,
+            BASE_SCAN_BUDGET,
+            scratch_dir,
+            progress,
+        )?;
         let is_readable = semantic.as_ref().is_some_and(|semantic| semantic.contents.is_some());
         self.sum = semantic.as_ref().map(|semantic| semantic.sum);
 
@@ -166,21 +171,21 @@ impl Base {
 #[must_use]
 pub fn newest_revision_on_any_page(path: &Path) -> Option<Revision> {
     let file = LocalFile::open(path).ok()?;
-    scan_stray_pages(&file, detect_page_size(&file)).ok()?.newest_revision
+    scan_all_pages_as_unreachable(&file, detect_page_size(&file)).ok()?.newest_revision
 }
 
 /// Returns the page size from the file's meta pages, or the default if neither is valid.
 pub(super) fn detect_page_size(file: &impl ReadAt) -> u32 {
-    meta::discover(file).map_or(DEFAULT_PAGE_SIZE, |metas| metas.chosen.page_size)
+    meta::find_meta_pages(file).map_or(DEFAULT_PAGE_SIZE, |metas| metas.active.page_size)
 }
 
 /// A view of a database file that substitutes `meta` for both meta pages.
-pub(super) struct MetaOverride<R> {
+pub(super) struct MetaPageOverlay<R> {
     pub(super) file: R,
     pub(super) meta: Meta,
 }
 
-impl<R: ReadAt> ReadAt for MetaOverride<R> {
+impl<R: ReadAt> ReadAt for MetaPageOverlay<R> {
     fn size(&self) -> u64 {
         self.file.size()
     }

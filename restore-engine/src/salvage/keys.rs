@@ -5,45 +5,47 @@ use std::ops::Bound;
 use std::rc::Rc;
 
 use crate::format::mvcc::{KeyValue, RowKey};
-use crate::format::request::{KeyRange, Operation, Proposal, Request};
+use crate::format::request::{KeyRange, KvOperation, RaftProposal, RaftRequest};
 
 /// The memory that each key uses in [`LiveKeys`], in addition to the key itself.
 const KEY_OVERHEAD_BYTES: usize = 160;
 
 /// The keys that a batch of entries reads or writes.
 #[derive(Debug, Default)]
-pub(super) struct NeededKeys {
+pub(super) struct KeysNeededByBatch {
     keys: HashSet<Box<[u8]>>,
     /// Disjoint key ranges, as a map from start to end. `None` means that the range has no end.
     ranges: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     /// The leases whose attached keys are needed.
     leases: HashSet<i64>,
-    bytes: usize,
+    memory_bytes: usize,
 }
 
-impl NeededKeys {
+impl KeysNeededByBatch {
     /// Returns the estimated memory for the keys, ranges and leases added so far.
-    pub(super) const fn bytes(&self) -> usize {
-        self.bytes
+    pub(super) const fn memory_bytes(&self) -> usize {
+        self.memory_bytes
     }
 
     /// Adds the keys that applying `proposal` depends on.
-    pub(super) fn add(&mut self, proposal: &Proposal<'_>) {
+    pub(super) fn add(&mut self, proposal: &RaftProposal<'_>) {
         // Attaching a key to a lease requires write permission for all of the lease's keys.
         let checks_leases = !matches!(proposal.caller.user, b"" | b"root");
         match &proposal.request {
-            Request::LeaseRevoke { id } => self.add_lease(*id),
-            Request::Kv(operation) => operation.for_each(&mut |operation| match operation {
-                Operation::Put(put) => {
-                    self.add_range(KeyRange::single(put.key));
-                    self.add_lease(if checks_leases { put.lease } else { 0 });
-                }
-                Operation::Delete { range, .. } => self.add_range(*range),
-                Operation::Txn(txn) => {
-                    txn.compares.iter().for_each(|compare| self.add_range(compare.range));
-                }
-                Operation::Range { .. } => {}
-            }),
+            RaftRequest::LeaseRevoke { id } => self.add_lease(*id),
+            RaftRequest::Kv(operation) => {
+                operation.visit_recursively(&mut |operation| match operation {
+                    KvOperation::Put(put) => {
+                        self.add_range(KeyRange::single_key(put.key));
+                        self.add_lease(if checks_leases { put.lease } else { 0 });
+                    }
+                    KvOperation::Delete { range, .. } => self.add_range(*range),
+                    KvOperation::Txn(txn) => {
+                        txn.compares.iter().for_each(|compare| self.add_range(compare.range));
+                    }
+                    KvOperation::Range { .. } => {}
+                });
+            }
             _ => {}
         }
     }
@@ -59,7 +61,7 @@ impl NeededKeys {
 
     fn add_lease(&mut self, id: i64) {
         if id != 0 && self.leases.insert(id) {
-            self.bytes += KEY_OVERHEAD_BYTES;
+            self.memory_bytes += KEY_OVERHEAD_BYTES;
         }
     }
 
@@ -67,7 +69,7 @@ impl NeededKeys {
         if range.is_inverted() || range.end.is_empty() && self.keys.contains(range.key) {
             return;
         }
-        self.bytes += range.key.len() + range.end.len() + KEY_OVERHEAD_BYTES;
+        self.memory_bytes += range.key.len() + range.end.len() + KEY_OVERHEAD_BYTES;
         if range.end.is_empty() {
             self.keys.insert(range.key.into());
             return;
@@ -104,31 +106,31 @@ pub(super) struct KeyVersion {
 /// The location of the record that holds a key's value.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum RecordLocation {
-    Base { sub: i64 },
+    BaseDatabase { sub: i64 },
     Spool { offset: u64 },
 }
 
 impl Default for RecordLocation {
     fn default() -> Self {
-        Self::Base { sub: 0 }
+        Self::BaseDatabase { sub: 0 }
     }
 }
 
 /// A set of live keys, indexed by key and by lease.
 #[derive(Debug, Default)]
 pub(super) struct LiveKeys {
-    live: BTreeMap<Rc<[u8]>, KeyVersion>,
-    attached: BTreeSet<(i64, Rc<[u8]>)>,
-    bytes: usize,
+    by_key: BTreeMap<Rc<[u8]>, KeyVersion>,
+    by_lease: BTreeSet<(i64, Rc<[u8]>)>,
+    memory_bytes: usize,
 }
 
 impl LiveKeys {
-    pub(super) const fn bytes(&self) -> usize {
-        self.bytes
+    pub(super) const fn memory_bytes(&self) -> usize {
+        self.memory_bytes
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<&KeyVersion> {
-        self.live.get(key)
+        self.by_key.get(key)
     }
 
     /// Returns the live keys in `range`, in order.
@@ -136,22 +138,28 @@ impl LiveKeys {
         &'a self,
         range: KeyRange<'a>,
     ) -> impl Iterator<Item = (&'a Rc<[u8]>, &'a KeyVersion)> {
-        let from_start = self.live.range::<[u8], _>((Bound::Included(range.key), Bound::Unbounded));
+        let from_start =
+            self.by_key.range::<[u8], _>((Bound::Included(range.key), Bound::Unbounded));
         from_start.take_while(move |(key, _)| range.contains(key))
     }
 
     /// Returns the keys attached to `lease`, in order.
-    pub(super) fn attached_to(&self, lease: i64) -> impl Iterator<Item = &Rc<[u8]>> {
-        let from_lease = self.attached.range((lease, Rc::from([]))..);
+    pub(super) fn attached_to_lease(&self, lease: i64) -> impl Iterator<Item = &Rc<[u8]>> {
+        let from_lease = self.by_lease.range((lease, Rc::from([]))..);
         from_lease.take_while(move |(id, _)| *id == lease).map(|(_, key)| key)
     }
 
     /// Updates a key from its next record. A tombstone removes the key.
-    pub(super) fn record(&mut self, row: RowKey, kv: &KeyValue<'_>, location: RecordLocation) {
-        let old = self.live.remove_entry(kv.key);
+    pub(super) fn apply_record(
+        &mut self,
+        row: RowKey,
+        kv: &KeyValue<'_>,
+        location: RecordLocation,
+    ) {
+        let old = self.by_key.remove_entry(kv.key);
         if let Some((key, old)) = &old {
-            self.attached.remove(&(old.lease, Rc::clone(key)));
-            self.bytes -= key.len() + KEY_OVERHEAD_BYTES;
+            self.by_lease.remove(&(old.lease, Rc::clone(key)));
+            self.memory_bytes -= key.len() + KEY_OVERHEAD_BYTES;
         }
         if row.tombstone {
             return;
@@ -159,9 +167,9 @@ impl LiveKeys {
 
         let key = old.map_or_else(|| Rc::from(kv.key), |(key, _)| key);
         if kv.lease != 0 {
-            self.attached.insert((kv.lease, Rc::clone(&key)));
+            self.by_lease.insert((kv.lease, Rc::clone(&key)));
         }
-        self.bytes += key.len() + KEY_OVERHEAD_BYTES;
+        self.memory_bytes += key.len() + KEY_OVERHEAD_BYTES;
         let version = KeyVersion {
             create_revision: kv.create_revision.0,
             mod_revision: row.main.0,
@@ -169,7 +177,7 @@ impl LiveKeys {
             lease: kv.lease,
             location,
         };
-        self.live.insert(key, version);
+        self.by_key.insert(key, version);
     }
 }
 
@@ -187,7 +195,7 @@ mod tests {
             let parts = parts.iter().map(|(key, end)| ([*key], Vec::from_iter(*end)));
             let parts: Vec<_> = parts.collect();
             let ranges: Vec<_> = parts.iter().map(|(key, end)| KeyRange { key, end }).collect();
-            let mut needed = NeededKeys::default();
+            let mut needed = KeysNeededByBatch::default();
             ranges.iter().for_each(|range| needed.add_range(*range));
 
             for key in (0..13).flat_map(|byte| [vec![byte], vec![byte, 0]]) {

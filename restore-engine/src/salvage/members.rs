@@ -6,39 +6,44 @@
 use etcdr_schemas::{EtcdVersion, MemberId};
 use serde_json::{Map, Value};
 
-use super::outcome::{ApplyError, ApplyResult};
-use super::small_buckets::SmallBuckets;
+use super::outcome::{ApplyEntryError, ApplyEntryResult};
+use super::small_buckets::InMemoryBuckets;
 use crate::format::buckets::cluster::VERSION;
 use crate::format::buckets::{CLUSTER, MEMBERS, MEMBERS_REMOVED};
 use crate::format::request::ClusterChange;
 use crate::plan;
 
 /// The maximum size of a member's JSON record.
-const MAX_MEMBER_BYTES: usize = 1 << 16;
+const MAX_MEMBER_JSON_BYTES: usize = 1 << 16;
 
 // The values of `raftpb.ConfChangeType`.
-const ADD: u64 = 0;
-const REMOVE: u64 = 1;
-const UPDATE: u64 = 2;
-const ADD_LEARNER: u64 = 3;
+const CONF_CHANGE_ADD_NODE: u64 = 0;
+const CONF_CHANGE_REMOVE_NODE: u64 = 1;
+const CONF_CHANGE_UPDATE_NODE: u64 = 2;
+const CONF_CHANGE_ADD_LEARNER: u64 = 3;
 
-pub(super) fn cluster_version(buckets: &SmallBuckets) -> Option<EtcdVersion> {
+pub(super) fn cluster_version(buckets: &InMemoryBuckets) -> Option<EtcdVersion> {
     std::str::from_utf8(buckets.get(CLUSTER, VERSION)?).ok()?.parse().ok()
 }
 
-pub(super) fn apply(buckets: &mut SmallBuckets, change: &ClusterChange<'_>) -> ApplyResult {
+pub(super) fn apply_cluster_change(
+    buckets: &mut InMemoryBuckets,
+    change: &ClusterChange<'_>,
+) -> ApplyEntryResult {
     match change {
         ClusterChange::Version(version) => {
             plan::require_supported_version("cluster version", version).map_err(|_| {
-                ApplyError::NotReproducible(
+                ApplyEntryError::NotReproducible(
                     "the request upgrades the cluster to an unknown etcd version",
                 )
             })?;
             buckets.put(CLUSTER, VERSION, version.to_vec())
         }
-        ClusterChange::Attributes { member, json } => update_member(buckets, *member, |stored| {
-            stored.extend(json.as_object().cloned().unwrap_or_default());
-        }),
+        ClusterChange::MemberAttributes { member, json } => {
+            update_member(buckets, *member, |stored| {
+                stored.extend(json.as_object().cloned().unwrap_or_default());
+            })
+        }
         ClusterChange::Membership { kind, member, json } => {
             let key = member_key(*member);
             let mut fields = parse_json_object(json).unwrap_or_default();
@@ -47,16 +52,18 @@ pub(super) fn apply(buckets: &mut SmallBuckets, change: &ClusterChange<'_>) -> A
                 [MEMBERS, MEMBERS_REMOVED].iter().any(|bucket| buckets.get(bucket, &key).is_some());
 
             match *kind {
-                ADD if is_promotion => update_member(buckets, *member, |stored| {
+                CONF_CHANGE_ADD_NODE if is_promotion => update_member(buckets, *member, |stored| {
                     stored.remove("isLearner");
                 }),
-                ADD | ADD_LEARNER if !is_known && !fields.is_empty() => {
+                CONF_CHANGE_ADD_NODE | CONF_CHANGE_ADD_LEARNER
+                    if !is_known && !fields.is_empty() =>
+                {
                     buckets.put(MEMBERS, &key, Value::Object(fields).to_string().into_bytes())
                 }
-                UPDATE => update_member(buckets, *member, |stored| {
+                CONF_CHANGE_UPDATE_NODE => update_member(buckets, *member, |stored| {
                     stored.extend(fields.remove_entry("peerURLs"));
                 }),
-                REMOVE if buckets.remove(MEMBERS, &key) => {
+                CONF_CHANGE_REMOVE_NODE if buckets.remove(MEMBERS, &key) => {
                     buckets.put(MEMBERS_REMOVED, &key, b"removed".to_vec())
                 }
                 _ => Ok(()),
@@ -67,10 +74,10 @@ pub(super) fn apply(buckets: &mut SmallBuckets, change: &ClusterChange<'_>) -> A
 
 /// Edits a member's JSON record. Does nothing if the record is missing or invalid.
 fn update_member(
-    buckets: &mut SmallBuckets,
+    buckets: &mut InMemoryBuckets,
     member: u64,
     edit: impl FnOnce(&mut Map<String, Value>),
-) -> ApplyResult {
+) -> ApplyEntryResult {
     let key = member_key(member);
     let Some(mut stored) = buckets.get(MEMBERS, &key).and_then(parse_json_object) else {
         return Ok(());
@@ -80,7 +87,7 @@ fn update_member(
 }
 
 fn parse_json_object(json: &[u8]) -> Option<Map<String, Value>> {
-    (json.len() <= MAX_MEMBER_BYTES).then(|| serde_json::from_slice(json).ok())?
+    (json.len() <= MAX_MEMBER_JSON_BYTES).then(|| serde_json::from_slice(json).ok())?
 }
 
 fn member_key(member: u64) -> Vec<u8> {

@@ -4,7 +4,7 @@ use crate::Error;
 
 /// The reason why a WAL entry was not applied.
 #[derive(Debug)]
-pub(super) enum ApplyError {
+pub(super) enum ApplyEntryError {
     /// The entry's effect cannot be reproduced exactly. The state before the entry is still valid.
     NotReproducible(&'static str),
     /// A file could not be read or written.
@@ -12,9 +12,9 @@ pub(super) enum ApplyError {
 }
 
 /// The result of applying all or part of a WAL entry.
-pub(super) type ApplyResult<T = ()> = Result<T, ApplyError>;
+pub(super) type ApplyEntryResult<T = ()> = Result<T, ApplyEntryError>;
 
-impl From<Error> for ApplyError {
+impl From<Error> for ApplyEntryError {
     fn from(error: Error) -> Self {
         Self::Failed(error)
     }
@@ -23,7 +23,7 @@ impl From<Error> for ApplyError {
 /// The outcome of etcd's checks on a request. The variants are ordered by severity, so `max`
 /// combines several checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Verdict {
+pub(super) enum RequestOutcome {
     /// etcd accepted the request.
     Accepted,
     /// The outcome depends on something that the WAL does not record, such as the etcd version.
@@ -32,13 +32,14 @@ pub(super) enum Verdict {
     Rejected,
 }
 
-impl Verdict {
+impl RequestOutcome {
     pub(super) const fn accepted_if(condition: bool) -> Self {
         if condition { Self::Accepted } else { Self::Rejected }
     }
 
-    /// Turns a rejection into [`Verdict::Unknown`], for a check that not every member performs.
-    pub(super) const fn uncertain_if_rejected(self, reason: &'static str) -> Self {
+    /// Turns a rejection into [`RequestOutcome::Unknown`], for a check that not every member
+    /// performs.
+    pub(super) const fn unknown_if_rejected(self, reason: &'static str) -> Self {
         match self {
             Self::Rejected => Self::Unknown(reason),
             other => other,
@@ -47,11 +48,11 @@ impl Verdict {
 
     /// Returns `true` if the request was accepted, or an error that stops the replay if the verdict
     /// is unknown.
-    pub(super) const fn should_apply(self) -> ApplyResult<bool> {
+    pub(super) const fn should_apply(self) -> ApplyEntryResult<bool> {
         match self {
             Self::Accepted => Ok(true),
             Self::Rejected => Ok(false),
-            Self::Unknown(reason) => Err(ApplyError::NotReproducible(reason)),
+            Self::Unknown(reason) => Err(ApplyEntryError::NotReproducible(reason)),
         }
     }
 }

@@ -11,29 +11,29 @@ use std::path::Path;
 use etcdr_schemas::report::RevisionRange;
 use etcdr_schemas::{Progress, RaftIndex, ReadAt, Revision, RunningSha256, Sha256Digest};
 
-use super::base::{MetaOverride, detect_page_size};
+use super::base::{MetaPageOverlay, detect_page_size};
 use crate::check::inspect::{BadSectorReader, is_bad_sector_error};
-use crate::check::structure::scan_stray_pages;
+use crate::check::structure::scan_all_pages_as_unreachable;
 use crate::disk::local::LocalFile;
 use crate::format::bolt::db::ReadWindow;
 use crate::format::bolt::meta::{self, Meta};
 use crate::format::bolt::page::Node;
 use crate::format::bolt::writer::Writer;
-use crate::format::bolt::{Bucket, Db, Root, inline_node};
+use crate::format::bolt::{Bucket, Db, Root, parse_inline_bucket_page};
 use crate::format::buckets;
 use crate::format::mvcc::{KeyValue, RowKey};
 use crate::replay::BucketRows;
 use crate::{Error, Result};
 
 /// The maximum number of pages to salvage, which is enough for a 16 GiB database.
-const MAX_PAGES: u64 = 4 << 20;
+const MAX_SALVAGED_PAGES: u64 = 4 << 20;
 /// The memory limit for records that wait to be merged with overlapping pages. The same limit
 /// applies to all small buckets together.
 const MAX_BUFFERED_BYTES: usize = 48 << 20;
 const RECORD_OVERHEAD_BYTES: usize = 96;
 /// The maximum number of lost revision ranges to report. Further ranges are merged into the last
 /// one.
-const MAX_LOST_RANGES: usize = 100;
+const MAX_LOST_REVISION_RANGES: usize = 100;
 
 /// A summary of the records that were copied from a corrupt database.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,7 +62,7 @@ pub fn write_readable_records<W: Write + Seek>(
     progress: &dyn Progress,
 ) -> Result<(W, ReadableRecords)> {
     let file = BadSectorReader::new(LocalFile::open(path)?, is_bad_sector_error);
-    let (db, roots) = open_any_root(&file)?;
+    let (db, roots) = open_newest_readable_root(&file)?;
     let (small_buckets, lost_buckets) = read_small_buckets(&db, &roots)?;
     let meta_record = |key: &[u8]| small_buckets.get(buckets::META)?.get(key);
     let markers = [buckets::meta::SCHEDULED_COMPACT, buckets::meta::FINISHED_COMPACT];
@@ -88,10 +88,10 @@ pub fn write_readable_records<W: Write + Seek>(
 
     let records = ReadableRecords {
         index: RaftIndex(consistent_index(&small_buckets)),
-        revision: merger.last.main.max(compacted),
+        revision: merger.last_written.main.max(compacted),
         lost_revisions: merger.lost_revisions(),
         lost_buckets,
-        is_end_lost: merger.damaged.last().is_some_and(|range| range.last.0 == i64::MAX),
+        is_end_lost: merger.damaged_ranges.last().is_some_and(|range| range.last.0 == i64::MAX),
         content: output.sha.finish(),
     };
     Ok((output.writer.finish()?, records))
@@ -115,15 +115,20 @@ type RecordsByBucket = BTreeMap<&'static [u8], BucketRows>;
 
 /// Opens the file so that all of its pages can be read, and lists its buckets. The buckets come
 /// from the newest meta page with a readable root, or else from the newest root found on any page.
-fn open_any_root<R: ReadAt>(file: &R) -> Result<(Db<MetaOverride<&R>>, Vec<Bucket>)> {
+fn open_newest_readable_root<R: ReadAt>(
+    file: &R,
+) -> Result<(Db<MetaPageOverlay<&R>>, Vec<Bucket>)> {
     let page_size = detect_page_size(file);
     let high_water_mark = file.size() / u64::from(page_size);
-    if high_water_mark > MAX_PAGES {
-        return Err(Error::Limit { what: "pages in a corrupt database", limit: MAX_PAGES });
+    if high_water_mark > MAX_SALVAGED_PAGES {
+        return Err(Error::Limit {
+            what: "pages in a corrupt database",
+            limit: MAX_SALVAGED_PAGES,
+        });
     }
     let open = |root| {
         let meta = Meta { page_size, root, freelist: None, high_water_mark, txid: 0 };
-        Db::open(MetaOverride { file, meta })
+        Db::open(MetaPageOverlay { file, meta })
     };
     let with_buckets = |root| {
         let db = open(root).ok()?;
@@ -131,15 +136,20 @@ fn open_any_root<R: ReadAt>(file: &R) -> Result<(Db<MetaOverride<&R>>, Vec<Bucke
         Some((db, roots))
     };
 
-    let mut metas: Vec<_> =
-        meta::discover(file).into_iter().flat_map(|metas| metas.pair).flatten().collect();
+    let mut metas: Vec<_> = meta::find_meta_pages(file)
+        .into_iter()
+        .flat_map(|metas| metas.valid_pages)
+        .flatten()
+        .collect();
     metas.sort_by_key(|meta| std::cmp::Reverse(meta.txid));
     if let Some(opened) = metas.iter().find_map(|meta| with_buckets(meta.root)) {
         return Ok(opened);
     }
 
-    let stray_roots =
-        scan_stray_pages(file, page_size)?.root_candidates.into_iter().filter_map(with_buckets);
+    let stray_roots = scan_all_pages_as_unreachable(file, page_size)?
+        .root_candidates
+        .into_iter()
+        .filter_map(with_buckets);
     let newest = stray_roots.max_by_key(|(db, roots)| {
         read_small_buckets(db, roots)
             .map_or(0, |(small_buckets, _)| consistent_index(&small_buckets))
@@ -202,7 +212,7 @@ fn walk_leaves<R: ReadAt>(
     let mut pending = match bucket.map(|bucket| &bucket.root) {
         None => return Ok(()),
         Some(Root::Inline { image, .. }) => {
-            visit(inline_node(image).ok().map(|node| (None, node)));
+            visit(parse_inline_bucket_page(image).ok().map(|node| (None, node)));
             return Ok(());
         }
         Some(Root::Page(root)) => vec![*root],
@@ -212,10 +222,10 @@ fn walk_leaves<R: ReadAt>(
     let mut seen = BTreeSet::new();
     while let Some(page) = pending.pop() {
         let is_new = page < db.meta().high_water_mark && seen.insert(page);
-        let node = if is_new { db.try_load(&mut window, page, 0)?.ok() } else { None };
+        let node = if is_new { db.try_load_node(&mut window, page, 0)?.ok() } else { None };
         match node {
             Some(node) if node.is_leaf() => visit(Some((Some(page), node))),
-            Some(node) if node.count() > 0 && (pending.len() as u64) < MAX_PAGES => {
+            Some(node) if node.count() > 0 && (pending.len() as u64) < MAX_SALVAGED_PAGES => {
                 let children = node.children().map(|child| child.map_or(0, |child| child.child));
                 pending.extend(children.collect::<Vec<_>>().into_iter().rev());
             }
@@ -246,15 +256,15 @@ struct KeyRecordMerger {
     /// root.
     leaves: Vec<(Revision, u64, bool)>,
     /// Records that are held back because a later leaf may contain earlier records.
-    pending: BTreeMap<RowKey, Vec<u8>>,
+    pending_records: BTreeMap<RowKey, Vec<u8>>,
     pending_bytes: usize,
     /// The revisions around each lost part of the tree.
-    damaged: Vec<RevisionRange>,
+    damaged_ranges: Vec<RevisionRange>,
     /// Missing revisions above the compact revision.
-    holes: Vec<RevisionRange>,
-    compacted: Revision,
+    revision_gaps: Vec<RevisionRange>,
+    compact_revision: Revision,
     /// The last record that was written.
-    last: RowKey,
+    last_written: RowKey,
 }
 
 impl KeyRecordMerger {
@@ -262,19 +272,19 @@ impl KeyRecordMerger {
     fn scan<R: ReadAt>(db: &Db<R>, bucket: Option<&Bucket>, compacted: Revision) -> Result<Self> {
         let mut rows = Self {
             leaves: Vec::new(),
-            pending: BTreeMap::new(),
+            pending_records: BTreeMap::new(),
             pending_bytes: 0,
-            damaged: Vec::new(),
-            holes: Vec::new(),
-            compacted,
-            last: RowKey::put(Revision::FIRST, 0),
+            damaged_ranges: Vec::new(),
+            revision_gaps: Vec::new(),
+            compact_revision: compacted,
+            last_written: RowKey::put(Revision::FIRST, 0),
         };
-        let reachable = rows.walk_tree(db, bucket)?;
+        let reachable = rows.find_reachable_leaves(db, bucket)?;
 
         let mut window = ReadWindow::default();
         let mut page = 2;
         while page < db.meta().high_water_mark {
-            let node = db.try_load(&mut window, page, u64::MAX)?.ok().filter(Node::is_leaf);
+            let node = db.try_load_node(&mut window, page, u64::MAX)?.ok().filter(Node::is_leaf);
             let first =
                 node.and_then(|node| valid_key_records(node).map(|(key, _)| key.main).min());
             rows.leaves.extend(first.map(|first| (first, page, reachable.contains(&page))));
@@ -287,7 +297,7 @@ impl KeyRecordMerger {
     }
 
     /// Records the lost parts of the tree, and returns the page IDs of the reachable leaves.
-    fn walk_tree<R: ReadAt>(
+    fn find_reachable_leaves<R: ReadAt>(
         &mut self,
         db: &Db<R>,
         bucket: Option<&Bucket>,
@@ -306,19 +316,19 @@ impl KeyRecordMerger {
             if let (Some((first, _)), Some((last, _))) = (rows.first(), rows.last()) {
                 if in_lost_range || is_partial {
                     let end = if is_partial { last.main } else { first.main };
-                    add_range(&mut self.damaged, previous, end);
+                    add_revision_range(&mut self.damaged_ranges, previous, end);
                 }
                 previous = last.main;
                 in_lost_range = false;
             }
             in_lost_range |= is_partial;
             if page.is_none() {
-                rows.into_iter().for_each(|(key, message)| self.buffer(key, message, true));
+                rows.into_iter().for_each(|(key, message)| self.buffer_record(key, message, true));
             }
         })?;
 
         if in_lost_range {
-            add_range(&mut self.damaged, previous, Revision(i64::MAX));
+            add_revision_range(&mut self.damaged_ranges, previous, Revision(i64::MAX));
         }
         Ok(reachable)
     }
@@ -334,13 +344,16 @@ impl KeyRecordMerger {
             progress.go_on().map_err(|source| Error::Source { source })?;
             self.flush(Some(first), out)?;
 
-            let node = db.load(&mut window, page, 0)?;
+            let node = db.load_node(&mut window, page, 0)?;
             progress.advance(node.size());
             for (key, message) in valid_key_records(node) {
                 let is_lost =
                     |range: &RevisionRange| (range.first..=range.last).contains(&key.main);
-                if is_reachable || key.main > self.compacted || self.damaged.iter().any(is_lost) {
-                    self.buffer(key, message, is_reachable);
+                if is_reachable
+                    || key.main > self.compact_revision
+                    || self.damaged_ranges.iter().any(is_lost)
+                {
+                    self.buffer_record(key, message, is_reachable);
                 }
             }
         }
@@ -349,9 +362,9 @@ impl KeyRecordMerger {
 
     /// Buffers a record. A copy from a reachable page takes precedence, because a free page may be
     /// partly overwritten.
-    fn buffer(&mut self, key: RowKey, message: &[u8], is_reachable: bool) {
-        if is_reachable || !self.pending.contains_key(&key) {
-            let old = self.pending.insert(key, message.to_vec());
+    fn buffer_record(&mut self, key: RowKey, message: &[u8], is_reachable: bool) {
+        if is_reachable || !self.pending_records.contains_key(&key) {
+            let old = self.pending_records.insert(key, message.to_vec());
             self.pending_bytes += message.len() + RECORD_OVERHEAD_BYTES;
             self.pending_bytes -= old.map_or(0, |old| old.len() + RECORD_OVERHEAD_BYTES);
         }
@@ -364,47 +377,50 @@ impl KeyRecordMerger {
         before: Option<Revision>,
         out: &mut HashingWriter<W>,
     ) -> Result<()> {
-        while let Some(entry) = self.pending.first_entry() {
+        while let Some(entry) = self.pending_records.first_entry() {
             let must_wait = before.is_some_and(|before| entry.key().main >= before);
             if must_wait && self.pending_bytes <= MAX_BUFFERED_BYTES {
                 break;
             }
             let (key, message) = entry.remove_entry();
             self.pending_bytes -= message.len() + RECORD_OVERHEAD_BYTES;
-            if (key.main, key.sub) > (self.last.main, self.last.sub) {
-                self.record_hole_before(key);
+            if (key.main, key.sub) > (self.last_written.main, self.last_written.sub) {
+                self.record_gap_before(key);
                 out.write_record(&key.encode(), &message)?;
-                self.last = key;
+                self.last_written = key;
             }
         }
         Ok(())
     }
 
     /// Records any revisions that are missing between the last written record and `key`.
-    fn record_hole_before(&mut self, key: RowKey) {
-        let is_same_revision = key.main == self.last.main;
-        let expected_sub = if is_same_revision { self.last.sub + 1 } else { 0 };
-        let first = if is_same_revision { key.main.0 } else { self.last.main.0 + 1 };
+    fn record_gap_before(&mut self, key: RowKey) {
+        let is_same_revision = key.main == self.last_written.main;
+        let expected_sub = if is_same_revision { self.last_written.sub + 1 } else { 0 };
+        let first = if is_same_revision { key.main.0 } else { self.last_written.main.0 + 1 };
         let last = if key.sub == expected_sub { key.main.0 - 1 } else { key.main.0 };
-        let first = first.max(self.compacted.0.saturating_add(1));
-        add_range(&mut self.holes, Revision(first), Revision(last));
+        let first = first.max(self.compact_revision.0.saturating_add(1));
+        add_revision_range(&mut self.revision_gaps, Revision(first), Revision(last));
     }
 
     /// Returns the revisions that may be lost. Gaps are normal up to the compact revision, so every
     /// damaged range there counts as lost.
     fn lost_revisions(&self) -> Vec<RevisionRange> {
         let mut lost = Vec::new();
-        for range in self.damaged.iter().filter(|_| self.compacted > Revision::FIRST) {
-            add_range(&mut lost, range.first, range.last.min(self.compacted));
+        for range in self.damaged_ranges.iter().filter(|_| self.compact_revision > Revision::FIRST)
+        {
+            add_revision_range(&mut lost, range.first, range.last.min(self.compact_revision));
         }
-        self.holes.iter().for_each(|hole| add_range(&mut lost, hole.first, hole.last));
+        self.revision_gaps
+            .iter()
+            .for_each(|hole| add_revision_range(&mut lost, hole.first, hole.last));
         lost
     }
 }
 
 /// Appends a range unless it is empty, and merges it with the last one if they touch.
-fn add_range(ranges: &mut Vec<RevisionRange>, first: Revision, last: Revision) {
-    let is_full = ranges.len() >= MAX_LOST_RANGES;
+fn add_revision_range(ranges: &mut Vec<RevisionRange>, first: Revision, last: Revision) {
+    let is_full = ranges.len() >= MAX_LOST_REVISION_RANGES;
     match ranges.last_mut() {
         _ if first > last => {}
         Some(previous) if is_full || first.0 - 1 <= previous.last.0 => {

@@ -8,21 +8,21 @@ use std::path::Path;
 use etcdr_schemas::report::{ReplayStop, Salvage, StopReason};
 use etcdr_schemas::{Progress, RaftIndex, ReadAt, Revision, RunningSha256, Sha256Digest};
 
-use super::apply::{Applier, ReplayState, has_both_alarms};
-use super::auth::PlainPasswords;
+use super::apply::{ReplayState, WalEntryApplier, has_nospace_and_corrupt};
+use super::auth::PlaintextPasswords;
 use super::base::Base;
-use super::keys::{LiveKeys, NeededKeys, RecordLocation};
-use super::outcome::{ApplyError, ApplyResult};
-use super::small_buckets::SmallBuckets;
-use super::spool::Spool;
-use crate::disk::pipe::Pipe;
+use super::keys::{KeysNeededByBatch, LiveKeys, RecordLocation};
+use super::outcome::{ApplyEntryError, ApplyEntryResult};
+use super::small_buckets::InMemoryBuckets;
+use super::spool::ReplayedRecordSpool;
+use crate::disk::pipe::BackgroundWriter;
 use crate::format::bolt::Db;
-use crate::format::facts::facts_and_key_bucket;
+use crate::format::facts::read_facts_and_key_bucket;
 use crate::format::mvcc::{KeyValue, RowKey, RunningCrc, TakeRow};
-use crate::format::request::{Proposal, Request};
+use crate::format::request::{RaftProposal, RaftRequest};
 use crate::format::wal::survey::{Damage, Survey, Tail};
 use crate::replay::{BucketRows, ReplayTarget, RowSource, replay};
-use crate::scan::rows::for_each_row;
+use crate::scan::rows::for_each_key_record;
 use crate::{Error, Result};
 
 /// The maximum number of uncommitted revisions to compare with a backup.
@@ -52,9 +52,9 @@ pub struct Replay {
     state: ReplayState,
     last_index: u64,
     /// The index and the revision up to which entries are known to be committed.
-    committed: (u64, Revision),
+    last_committed: (u64, Revision),
     has_changes: bool,
-    stop: Option<ReplayStop>,
+    early_stop: Option<ReplayStop>,
 }
 
 impl Replay {
@@ -64,15 +64,22 @@ impl Replay {
         let facts = base.facts();
         let state = ReplayState {
             revision: facts.revision,
-            compacted: facts.compact_revision.map_or(-1, |revision| revision.0),
-            spool: Spool::new(Path::new(""), 0),
-            buckets: SmallBuckets::default(),
-            passwords: PlainPasswords::default(),
-            had_both_alarms: false,
+            compact_revision: facts.compact_revision.map_or(-1, |revision| revision.0),
+            new_records: ReplayedRecordSpool::new(Path::new(""), 0),
+            buckets: InMemoryBuckets::default(),
+            passwords: PlaintextPasswords::default(),
+            had_nospace_and_corrupt: false,
         };
         let last_index = base.index();
         let committed = (last_index, facts.revision);
-        Self { base, state, last_index, committed, has_changes: false, stop }
+        Self {
+            base,
+            state,
+            last_index,
+            last_committed: committed,
+            has_changes: false,
+            early_stop: stop,
+        }
     }
 
     /// Applies the entries of `tail`, which must follow the base, until one cannot be reproduced.
@@ -88,21 +95,22 @@ impl Replay {
         progress: &dyn Progress,
     ) -> Result<Self> {
         let mut replay = Self::none(base, None);
-        replay.state.spool = Spool::new(scratch_dir, limits.buffered_rows);
+        replay.state.new_records = ReplayedRecordSpool::new(scratch_dir, limits.buffered_rows);
 
         progress.begin("replay WAL", None);
-        let outcome = replay.apply_all(&ReplayContext { wal, tail, limits, progress });
+        let outcome =
+            replay.apply_remaining_entries(&ReplayContext { wal, tail, limits, progress });
         progress.end();
 
         let damage = match outcome {
             Ok(()) => tail.damage.clone(),
-            Err(ApplyError::Failed(error)) => return Err(error),
-            Err(ApplyError::NotReproducible(reason)) => Some(Damage {
+            Err(ApplyEntryError::Failed(error)) => return Err(error),
+            Err(ApplyEntryError::NotReproducible(reason)) => Some(Damage {
                 reason: StopReason::NotReproducible,
                 message: format!("entry {} cannot be replayed: {reason}", replay.last_index + 1),
             }),
         };
-        replay.stop = damage.map(|damage| wal.stop_after(replay.last_index, damage));
+        replay.early_stop = damage.map(|damage| wal.stop_after(replay.last_index, damage));
         Ok(replay)
     }
 
@@ -134,7 +142,7 @@ impl Replay {
     /// Returns the last revision that is known to be committed.
     #[must_use]
     pub const fn committed_revision(&self) -> Revision {
-        self.committed.1
+        self.last_committed.1
     }
 
     /// Returns the salvage report, leaving `lost_revisions` and `rejected_bases` empty.
@@ -146,8 +154,8 @@ impl Replay {
             base_revision: self.base.facts().revision,
             last_index: RaftIndex(self.last_index),
             revision: self.state.revision,
-            uncommitted_entries: self.last_index - self.committed.0,
-            stop: self.stop.clone(),
+            uncommitted_entries: self.last_index - self.last_committed.0,
+            stop: self.early_stop.clone(),
             lost_revisions: Vec::new(),
             rejected_bases: Vec::new(),
         }
@@ -159,11 +167,11 @@ impl Replay {
     /// # Errors
     /// Fails if the snapshot cannot be read.
     pub fn is_contradicted_by_snapshot<R: ReadAt>(&self, snapshot: &Db<R>) -> Result<bool> {
-        let (facts, bucket) = facts_and_key_bucket(snapshot)?;
+        let (facts, bucket) = read_facts_and_key_bucket(snapshot)?;
         let mut differs = false;
-        self.state.spool.scan(&mut |_, row, message| {
+        self.state.new_records.scan(&mut |_, row, message| {
             let is_covered = Some(row.main) > facts.compact_revision && row.main <= facts.revision;
-            if !differs && is_covered && self.is_compared(row) {
+            if !differs && is_covered && self.is_compared_with_backup(row) {
                 differs = snapshot.get(&bucket, &row.encode())?.as_deref() != Some(message);
             }
             Ok(())
@@ -177,13 +185,13 @@ impl Replay {
     /// Fails if the changes cannot be read.
     pub fn is_contradicted_by_changes(&self, changes: &mut dyn RowSource) -> Result<bool> {
         let add = |sums: &mut BTreeMap<Revision, RunningCrc>, row: RowKey, message: &[u8]| {
-            if self.is_compared(row) {
-                sums.entry(row.main).or_default().feed_row(row, message);
+            if self.is_compared_with_backup(row) {
+                sums.entry(row.main).or_default().update_with_record(row, message);
             }
             Ok(())
         };
         let mut replayed = BTreeMap::new();
-        self.state.spool.scan(&mut |_, row, message| add(&mut replayed, row, message))?;
+        self.state.new_records.scan(&mut |_, row, message| add(&mut replayed, row, message))?;
         let mut archived = BTreeMap::new();
         changes.rows(self.state.revision, &mut |row, message| add(&mut archived, row, message))?;
 
@@ -203,21 +211,21 @@ impl Replay {
         let passwords = std::mem::take(&mut self.state.passwords);
         passwords.store_hashes(&mut self.state.buckets, seed.as_bytes()).map_err(|error| {
             match error {
-                ApplyError::Failed(error) => error,
-                ApplyError::NotReproducible(problem) => {
+                ApplyEntryError::Failed(error) => error,
+                ApplyEntryError::NotReproducible(problem) => {
                     Error::Rows { bucket: "authUsers".to_owned(), problem }
                 }
             }
         })?;
 
         let at = self.state.revision;
-        let compacted = Some(Revision(self.state.compacted)).filter(|compacted| {
+        let compacted = Some(Revision(self.state.compact_revision)).filter(|compacted| {
             compacted.0 >= 0 && Some(*compacted) > self.base.facts().compact_revision
         });
         let moment = ReplayTarget { at, compacted, snapshot: at, hashed: None };
-        let mut changes = ReplayedChanges { state: &self.state, no_leases: BTreeMap::new() };
+        let mut changes = ReplayedChanges { state: &self.state, empty_lease_ttls: BTreeMap::new() };
 
-        let (pipe, write) = Pipe::new(out);
+        let (pipe, write) = BackgroundWriter::new(out);
         let (replayed, written) = std::thread::scope(|scope| {
             let writer = scope.spawn(write);
             let replayed = replay(self.base.db(), &mut changes, moment, pipe, progress).map(drop);
@@ -232,15 +240,18 @@ impl Replay {
 
     /// Returns `true` if the record is uncommitted and within the range that is compared with
     /// backups.
-    fn is_compared(&self, row: RowKey) -> bool {
-        let after_commit = row.main.0 - self.committed.1.0;
+    fn is_compared_with_backup(&self, row: RowKey) -> bool {
+        let after_commit = row.main.0 - self.last_committed.1.0;
         (1..=MAX_COMPARED_REVISIONS).contains(&after_commit) && row.main <= self.state.revision
     }
 
     fn digest(&self) -> Sha256Digest {
-        let ReplayState { revision, compacted, spool, buckets, .. } = &self.state;
+        let ReplayState {
+            revision, compact_revision: compacted, new_records: spool, buckets, ..
+        } = &self.state;
         let mut sha = RunningSha256::new();
-        let summary = format!("{:?} {:?} {revision} {compacted}", self.base.sum(), spool.sum());
+        let summary =
+            format!("{:?} {:?} {revision} {compacted}", self.base.sum(), spool.checksum());
         sha.update(summary.as_bytes());
         for (bucket, rows) in buckets.buckets() {
             for part in rows.iter().flat_map(|(key, value)| [*bucket, key, value]) {
@@ -269,12 +280,12 @@ impl ReplayContext<'_> {
 
     /// Chooses a batch that starts at index `first` and ends at or before `last`. Returns the keys
     /// that it needs and its last index.
-    fn next_batch(&self, first: u64, mut last: u64) -> Result<(NeededKeys, u64)> {
-        let mut needed = NeededKeys::default();
+    fn next_batch(&self, first: u64, mut last: u64) -> Result<(KeysNeededByBatch, u64)> {
+        let mut needed = KeysNeededByBatch::default();
         self.wal.read(self.tail, first..=last, &mut |entry| {
-            let proposal = Proposal::decode(entry);
+            let proposal = RaftProposal::decode(entry);
             proposal.iter().for_each(|proposal| needed.add(proposal));
-            if proposal.is_some() && needed.bytes() < self.limits.batch {
+            if proposal.is_some() && needed.memory_bytes() < self.limits.batch {
                 return Ok(ControlFlow::Continue(()));
             }
             last = entry.index;
@@ -287,12 +298,12 @@ impl ReplayContext<'_> {
 impl Replay {
     /// Applies all remaining entries in batches, halving a batch whose keys exceed the memory
     /// limit.
-    fn apply_all(&mut self, context: &ReplayContext<'_>) -> ApplyResult {
+    fn apply_remaining_entries(&mut self, context: &ReplayContext<'_>) -> ApplyEntryResult {
         if self.last_index >= context.tail.last {
             return Ok(());
         }
-        self.state.buckets = SmallBuckets::load(self.base.db())?;
-        self.state.had_both_alarms = has_both_alarms(&self.state.buckets);
+        self.state.buckets = InMemoryBuckets::load(self.base.db())?;
+        self.state.had_nospace_and_corrupt = has_nospace_and_corrupt(&self.state.buckets);
 
         let mut max_last = context.tail.last;
         while self.last_index < context.tail.last {
@@ -305,7 +316,7 @@ impl Replay {
                 }
                 None if last > first => max_last = first + (last - first) / 2,
                 None => {
-                    return Err(ApplyError::NotReproducible(
+                    return Err(ApplyEntryError::NotReproducible(
                         "the keys exceed the memory limit for replaying a WAL",
                     ));
                 }
@@ -318,32 +329,32 @@ impl Replay {
     /// limit.
     fn load_keys(
         &self,
-        needed: NeededKeys,
+        needed: KeysNeededByBatch,
         context: &ReplayContext<'_>,
     ) -> Result<Option<LiveKeys>> {
         let mut keys = LiveKeys::default();
-        if needed.bytes() == 0 {
+        if needed.memory_bytes() == 0 {
             return Ok(Some(keys));
         }
 
         let mut record = |row: RowKey, kv: &KeyValue<'_>, location| {
-            let fits = keys.bytes() <= context.limits.loaded_keys;
+            let fits = keys.memory_bytes() <= context.limits.loaded_keys;
             if fits && (needed.contains(kv) || keys.get(kv.key).is_some()) {
-                keys.record(row, kv, location);
+                keys.apply_record(row, kv, location);
             }
             context.check_interrupt()
         };
-        for_each_row(self.base.db(), self.base.key_bucket(), &mut |row| {
-            record(row.at, &row.kv, RecordLocation::Base { sub: row.at.sub })
+        for_each_key_record(self.base.db(), self.base.key_bucket(), &mut |row| {
+            record(row.at, &row.kv, RecordLocation::BaseDatabase { sub: row.at.sub })
         })?;
-        self.state.spool.scan(&mut |offset, row, message| {
+        self.state.new_records.scan(&mut |offset, row, message| {
             record(
                 row,
                 &KeyValue::parse(message).unwrap_or_default(),
                 RecordLocation::Spool { offset },
             )
         })?;
-        Ok((keys.bytes() <= context.limits.loaded_keys).then_some(keys))
+        Ok((keys.memory_bytes() <= context.limits.loaded_keys).then_some(keys))
     }
 
     fn apply_batch(
@@ -351,15 +362,17 @@ impl Replay {
         keys: LiveKeys,
         last: u64,
         context: &ReplayContext<'_>,
-    ) -> ApplyResult {
-        let mut applier = Applier { base: &self.base, state: &mut self.state, keys };
+    ) -> ApplyEntryResult {
+        let mut applier =
+            WalEntryApplier { base: &self.base, state: &mut self.state, live_keys: keys };
         let mut outcome = Ok(());
         context.wal.read(context.tail, self.last_index + 1..=last, &mut |entry| {
             context.check_interrupt()?;
             context.progress.advance(entry.data.as_ref().map_or(0, |data| data.len() as u64));
-            let Some(proposal) = Proposal::decode(entry) else {
-                outcome =
-                    Err(ApplyError::NotReproducible("etcdr does not support this type of request"));
+            let Some(proposal) = RaftProposal::decode(entry) else {
+                outcome = Err(ApplyEntryError::NotReproducible(
+                    "etcdr does not support this type of request",
+                ));
                 return Ok(ControlFlow::Break(()));
             };
             outcome = applier.apply(&proposal);
@@ -368,32 +381,37 @@ impl Replay {
             }
 
             self.last_index = entry.index;
-            self.has_changes |= !matches!(proposal.request, Request::Nothing | Request::Cluster(_));
+            self.has_changes |=
+                !matches!(proposal.request, RaftRequest::NoEffect | RaftRequest::Cluster(_));
             if entry.index <= context.tail.commit {
-                self.committed = (entry.index, applier.state.revision);
+                self.last_committed = (entry.index, applier.state.revision);
             }
             Ok(ControlFlow::Continue(()))
         })?;
         outcome?;
 
         let is_complete = self.last_index == last;
-        if is_complete { Ok(()) } else { Err(ApplyError::NotReproducible("it is not in the WAL")) }
+        if is_complete {
+            Ok(())
+        } else {
+            Err(ApplyEntryError::NotReproducible("it is not in the WAL"))
+        }
     }
 }
 
 /// The replayed records and buckets, as a [`RowSource`] for writing the new database.
 struct ReplayedChanges<'a> {
     state: &'a ReplayState,
-    no_leases: BTreeMap<i64, i64>,
+    empty_lease_ttls: BTreeMap<i64, i64>,
 }
 
 impl RowSource for ReplayedChanges<'_> {
     fn rows(&mut self, _: Revision, visit: &mut TakeRow<'_>) -> Result<()> {
-        self.state.spool.scan(&mut |_, row, message| visit(row, message))
+        self.state.new_records.scan(&mut |_, row, message| visit(row, message))
     }
 
     fn leases(&self) -> &BTreeMap<i64, i64> {
-        &self.no_leases
+        &self.empty_lease_ttls
     }
 
     fn bucket(&self, name: &[u8]) -> Option<&BucketRows> {

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 
 use etcdr_schemas::ReadAt;
 
-use super::outcome::{ApplyError, ApplyResult};
+use super::outcome::{ApplyEntryError, ApplyEntryResult};
 use crate::format::bolt::Db;
 use crate::format::bolt::page::MAX_KEY_BYTES;
 use crate::format::buckets;
@@ -15,20 +15,20 @@ use crate::replay::BucketRows;
 const MAX_TOTAL_BYTES: usize = 48 << 20;
 const MAX_VALUE_BYTES: usize = 1 << 20;
 const RECORD_OVERHEAD_BYTES: usize = 96;
-const MEMORY_LIMIT_ERROR: ApplyError = ApplyError::NotReproducible(
+const MEMORY_LIMIT_ERROR: ApplyEntryError = ApplyEntryError::NotReproducible(
     "the leases and authentication data exceed the memory limit for replaying a WAL",
 );
 
 /// An in-memory copy of every etcd bucket except `key` and `meta`.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub(super) struct SmallBuckets {
+pub(super) struct InMemoryBuckets {
     buckets: BTreeMap<&'static [u8], BucketRows>,
-    bytes: usize,
+    memory_bytes: usize,
 }
 
-impl SmallBuckets {
+impl InMemoryBuckets {
     /// Reads the small buckets from `db`.
-    pub(super) fn load<R: ReadAt>(db: &Db<R>) -> ApplyResult<Self> {
+    pub(super) fn load<R: ReadAt>(db: &Db<R>) -> ApplyEntryResult<Self> {
         let mut loaded = Self::default();
         for name in
             buckets::ALL.into_iter().filter(|name| ![buckets::KEY, buckets::META].contains(name))
@@ -51,7 +51,7 @@ impl SmallBuckets {
     pub(super) fn clone_buckets(&self, names: &[&[u8]]) -> Self {
         let named = self.buckets.iter().filter(|(name, _)| names.contains(name));
         let buckets = named.map(|(name, records)| (*name, records.clone())).collect();
-        Self { buckets, bytes: self.bytes }
+        Self { buckets, memory_bytes: self.memory_bytes }
     }
 
     pub(super) const fn buckets(&self) -> &BTreeMap<&'static [u8], BucketRows> {
@@ -68,15 +68,20 @@ impl SmallBuckets {
 
     /// Inserts or replaces a record. Nothing changes on failure, and replacing a record with a
     /// smaller one always succeeds.
-    pub(super) fn put(&mut self, bucket: &'static [u8], key: &[u8], value: Vec<u8>) -> ApplyResult {
+    pub(super) fn put(
+        &mut self,
+        bucket: &'static [u8],
+        key: &[u8],
+        value: Vec<u8>,
+    ) -> ApplyEntryResult {
         let freed = self.get(bucket, key).map_or(0, |old| record_size(key, old));
-        let bytes = self.bytes - freed + record_size(key, &value);
+        let bytes = self.memory_bytes - freed + record_size(key, &value);
         let is_valid_key = (1..=MAX_KEY_BYTES as usize).contains(&key.len());
         if bytes > MAX_TOTAL_BYTES || value.len() > MAX_VALUE_BYTES || !is_valid_key {
             return Err(MEMORY_LIMIT_ERROR);
         }
 
-        self.bytes = bytes;
+        self.memory_bytes = bytes;
         self.buckets.entry(bucket).or_default().insert(key.to_vec(), value);
         Ok(())
     }
@@ -84,7 +89,7 @@ impl SmallBuckets {
     /// Removes a record, and returns `true` if it existed.
     pub(super) fn remove(&mut self, bucket: &[u8], key: &[u8]) -> bool {
         let old = self.buckets.get_mut(bucket).and_then(|records| records.remove(key));
-        self.bytes -= old.as_ref().map_or(0, |old| record_size(key, old));
+        self.memory_bytes -= old.as_ref().map_or(0, |old| record_size(key, old));
         old.is_some()
     }
 }

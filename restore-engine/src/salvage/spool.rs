@@ -19,17 +19,17 @@ type RecordVisitor<'a> = dyn FnMut(u64, RowKey, &[u8]) -> Result<()> + 'a;
 
 /// An append-only store for the MVCC records that a replay produces.
 #[derive(Debug)]
-pub(super) struct Spool {
+pub(super) struct ReplayedRecordSpool {
     dir: PathBuf,
     file: Option<OutFile>,
     file_bytes: u64,
     /// The newest records, which are not yet written to the file.
     buffer: Vec<u8>,
     max_buffer_bytes: usize,
-    sum: RunningCrc,
+    checksum: RunningCrc,
 }
 
-impl Spool {
+impl ReplayedRecordSpool {
     pub(super) fn new(dir: &Path, max_buffer_bytes: usize) -> Self {
         Self {
             dir: dir.to_owned(),
@@ -37,13 +37,13 @@ impl Spool {
             file_bytes: 0,
             buffer: Vec::new(),
             max_buffer_bytes,
-            sum: RunningCrc::default(),
+            checksum: RunningCrc::default(),
         }
     }
 
     /// Returns the checksum of all records.
-    pub(super) const fn sum(&self) -> RunningCrc {
-        self.sum
+    pub(super) const fn checksum(&self) -> RunningCrc {
+        self.checksum
     }
 
     /// Appends a record and returns its offset.
@@ -53,7 +53,7 @@ impl Spool {
         let header = [row.main.0, row.sub, row.tombstone.into(), length].map(i64::to_le_bytes);
         self.buffer.extend_from_slice(header.as_flattened());
         self.buffer.extend_from_slice(message);
-        self.sum.feed_row(row, message);
+        self.checksum.update_with_record(row, message);
 
         if self.buffer.len() > self.max_buffer_bytes {
             self.flush()?;
@@ -62,7 +62,7 @@ impl Spool {
     }
 
     /// Returns the encoded `KeyValue` message of the record at `offset`.
-    pub(super) fn message(&self, offset: u64) -> Result<Vec<u8>> {
+    pub(super) fn read_key_value(&self, offset: u64) -> Result<Vec<u8>> {
         let mut message = Vec::new();
         let read = self.reader(offset).and_then(|mut input| read_record(&mut input, &mut message));
         read.map_err(|source| self.io_error("read", source))?;

@@ -13,25 +13,25 @@ use std::sync::{Mutex, PoisonError};
 
 /// The 128-bit hash of an etcd key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Fingerprint {
+pub(crate) struct KeyFingerprint {
     /// The half of the hash that identifies the key within its shard.
-    pub(crate) table_key: TableKey,
+    pub(crate) table_key: FingerprintTableKey,
     /// The half of the hash whose top 6 bits select the shard.
     shard_bits: u64,
 }
 
 /// A 64-bit key in a hash table, stored as bytes to avoid alignment padding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct TableKey([u8; 8]);
+pub(crate) struct FingerprintTableKey([u8; 8]);
 
 /// The number of shards in a key table. Each shard grows independently.
-pub(crate) const SHARD_COUNT: usize = 64;
+pub(crate) const KEY_SHARD_COUNT: usize = 64;
 
-impl Fingerprint {
+impl KeyFingerprint {
     /// Computes the fingerprint of an etcd key.
     pub(crate) fn from_key(key: &[u8]) -> Self {
-        let [slot, shard_bits] = sip128(key);
-        Self { table_key: TableKey(slot.to_le_bytes()), shard_bits }
+        let [slot, shard_bits] = siphash_128(key);
+        Self { table_key: FingerprintTableKey(slot.to_le_bytes()), shard_bits }
     }
 
     /// Returns the bytes that a key table uses: the table key and the byte that selects the shard.
@@ -42,7 +42,7 @@ impl Fingerprint {
     }
 
     pub(crate) fn from_bytes([slot @ .., shard_byte]: [u8; 9]) -> Self {
-        Self { table_key: TableKey(slot), shard_bits: u64::from(shard_byte) << 56 }
+        Self { table_key: FingerprintTableKey(slot), shard_bits: u64::from(shard_byte) << 56 }
     }
 
     pub(crate) fn shard(self) -> usize {
@@ -50,21 +50,21 @@ impl Fingerprint {
     }
 }
 
-impl Hash for Fingerprint {
+impl Hash for KeyFingerprint {
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
         self.table_key.hash(state);
     }
 }
 
-impl Hash for TableKey {
+impl Hash for FingerprintTableKey {
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
         state.write_u64(u64::from_le_bytes(self.0));
     }
 }
 
 /// Computes the 128-bit SipHash-1-3 of `bytes`.
-fn sip128(bytes: &[u8]) -> [u64; 2] {
-    let mut state = SipState::new();
+fn siphash_128(bytes: &[u8]) -> [u64; 2] {
+    let mut state = SipHashState::new();
     state.0[1] ^= 0xee;
     state.feed(bytes);
 
@@ -74,9 +74,9 @@ fn sip128(bytes: &[u8]) -> [u64; 2] {
     [first, state.finish()]
 }
 
-struct SipState([u64; 4]);
+struct SipHashState([u64; 4]);
 
-impl SipState {
+impl SipHashState {
     const fn new() -> Self {
         // The SipHash key is zero, because a key embedded in the binary would not be secret anyway.
         Self([
@@ -129,7 +129,7 @@ impl SipState {
 }
 
 /// The maximum number of times that a partition can be halved. Reaching it would mean 2^32 passes.
-const MAX_HALVINGS: u32 = 32;
+const MAX_PARTITION_HALVINGS: u32 = 32;
 
 /// The number of low bits of a table key that are reserved for selecting a position in a hash map.
 ///
@@ -141,34 +141,35 @@ const HASH_MAP_INDEX_BITS: u32 = 24;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct KeyPartition {
     /// The number of bits in the pattern.
-    bits: u32,
-    pattern: u64,
+    pattern_len: u32,
+    fingerprint_pattern: u64,
 }
 
 impl KeyPartition {
     /// The partition that contains every key.
-    pub(crate) const ALL: Self = Self { bits: 0, pattern: 0 };
+    pub(crate) const ALL: Self = Self { pattern_len: 0, fingerprint_pattern: 0 };
 
     /// Returns the number of times that the key space was halved to produce this partition.
-    pub(crate) const fn halvings(self) -> u32 {
-        self.bits
+    pub(crate) const fn halving_count(self) -> u32 {
+        self.pattern_len
     }
 
     /// Shrinks this partition to one half and returns the other half, or `None` if the limit on
     /// halvings has been reached.
-    pub(crate) const fn halve(&mut self) -> Option<Self> {
-        let Self { bits, pattern } = *self;
-        if bits == MAX_HALVINGS {
+    pub(crate) const fn split_off_half(&mut self) -> Option<Self> {
+        let Self { pattern_len: bits, fingerprint_pattern: pattern } = *self;
+        if bits == MAX_PARTITION_HALVINGS {
             return None;
         }
 
-        self.bits += 1;
-        Some(Self { bits: bits + 1, pattern: pattern | 1 << bits })
+        self.pattern_len += 1;
+        Some(Self { pattern_len: bits + 1, fingerprint_pattern: pattern | 1 << bits })
     }
 
     /// Returns `true` if `key` belongs to this partition.
-    pub(crate) const fn contains(self, key: TableKey) -> bool {
-        (u64::from_le_bytes(key.0) >> HASH_MAP_INDEX_BITS) & ((1 << self.bits) - 1) == self.pattern
+    pub(crate) const fn contains(self, key: FingerprintTableKey) -> bool {
+        (u64::from_le_bytes(key.0) >> HASH_MAP_INDEX_BITS) & ((1 << self.pattern_len) - 1)
+            == self.fingerprint_pattern
     }
 }
 
@@ -212,7 +213,7 @@ const MAX_CACHED_NAMES: usize = 4096;
 
 /// Limits on the interned names, because a malicious database may contain any number of them.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct NameLimits {
+pub(crate) struct NameInternerLimits {
     /// The maximum number of names.
     pub(crate) max_names: usize,
     /// The maximum length of one name.
@@ -227,7 +228,7 @@ pub(crate) struct NameLimits {
 /// counts do not differ.
 #[derive(Debug)]
 pub(crate) struct NameInterner {
-    limits: NameLimits,
+    limits: NameInternerLimits,
     interned: Mutex<InternedNames>,
 }
 
@@ -242,7 +243,7 @@ struct InternedNames {
 pub(crate) struct InternCache(HashMap<Box<[u8]>, Option<u32>>);
 
 impl NameInterner {
-    pub(crate) fn new(limits: NameLimits) -> Self {
+    pub(crate) fn new(limits: NameInternerLimits) -> Self {
         Self { limits, interned: Mutex::default() }
     }
 
@@ -302,7 +303,7 @@ mod tests {
         /// The standard library's hasher is the 64-bit variant, which differs in one constant.
         #[test]
         fn sip_state_matches_standard_siphash(bytes: Vec<u8>) {
-            let mut state = SipState::new();
+            let mut state = SipHashState::new();
             state.feed(&bytes);
             state.0[2] ^= 0xff;
             let mut standard = DefaultHasher::new();
@@ -312,20 +313,20 @@ mod tests {
 
         #[test]
         fn distinct_keys_have_distinct_fingerprints(a: Vec<u8>, b: Vec<u8>) {
-            let first = Fingerprint::from_key(&a);
-            let second = Fingerprint::from_key(&b);
+            let first = KeyFingerprint::from_key(&a);
+            let second = KeyFingerprint::from_key(&b);
 
             prop_assert_eq!(first == second, a == b);
             let halves_differ =
                 first.table_key != second.table_key && first.shard_bits != second.shard_bits;
             prop_assert!(a == b || halves_differ);
-            prop_assert!(first.shard() < SHARD_COUNT);
+            prop_assert!(first.shard() < KEY_SHARD_COUNT);
         }
     }
 
     #[test]
     fn interner_assigns_stable_ids_within_limits() {
-        let interner = NameInterner::new(NameLimits {
+        let interner = NameInterner::new(NameInternerLimits {
             max_names: 3,
             max_name_bytes: 320,
             max_total_bytes: 1000,
@@ -348,7 +349,7 @@ mod tests {
     #[test]
     fn interner_limits_total_bytes_and_ids_survive_cache_eviction() {
         let limits =
-            NameLimits { max_names: 1 << 20, max_name_bytes: 100, max_total_bytes: 50_000 };
+            NameInternerLimits { max_names: 1 << 20, max_name_bytes: 100, max_total_bytes: 50_000 };
         let interner = NameInterner::new(limits);
         let mut cache = InternCache::default();
         let name = |number: u32| format!("{number:010}").into_bytes();

@@ -4,8 +4,10 @@ use std::ops::ControlFlow;
 
 use etcdr_schemas::{NoProgress, ReadAt};
 
-use super::keys::{KeyTracker, RowAnalyzer};
-use super::rows::{LeafRows, ScanExtent, check_row_order, invalid_row_error};
+use super::keys::{KeyHistoryAnalyzer, LastRecordTracker};
+use super::rows::{
+    LeafRecordSummary, ScanRevisionBounds, check_revision_order, invalid_key_record_error,
+};
 use crate::format::bolt::page::{LeafElement, Node};
 use crate::format::bolt::page_reader::{LeafVisitor, PageReader, walk_leaves};
 use crate::format::bolt::{Bucket, Db, Problem, Root};
@@ -17,126 +19,134 @@ use crate::{Error, Result};
 pub(crate) const NEVER_COMPACTED: i64 = -1;
 /// The maximum number of leaf checksums kept in memory. Each takes 16 bytes, and the limit covers a
 /// typical database of 16 GiB. Above it, all leaves are read again.
-const MAX_LEAF_SUMS: usize = 4 << 20;
+const MAX_LEAF_CHECKSUMS: usize = 4 << 20;
 /// The number of leaf checksums allocated at a time. A single vector that doubles would need up to
 /// three times the size of its contents.
-const SUMS_PER_CHUNK: usize = 4096;
+const LEAF_CHECKSUMS_PER_CHUNK: usize = 4096;
 
 /// The checksum of a leaf page that has records at or below the compact revision.
 #[derive(Debug, Clone, Copy)]
-struct LeafSum {
+struct LeafChecksum {
     page: u32,
     /// The number of records at or below the compact revision.
-    compacted_rows: u16,
+    compacted_record_count: u16,
     crc: u32,
     len: u32,
 }
 
-impl LeafSum {
+impl LeafChecksum {
     /// Returns `None` if the page number or the leaf is larger than any that etcd writes.
-    fn from_leaf<F>(page: u64, leaf: &LeafRows<F>) -> Option<Self> {
+    fn from_leaf<F>(page: u64, leaf: &LeafRecordSummary<F>) -> Option<Self> {
         Some(Self {
             page: page.try_into().ok()?,
-            compacted_rows: leaf.compacted_rows.try_into().ok()?,
-            crc: leaf.sum.crc(),
-            len: leaf.sum.len().try_into().ok()?,
+            compacted_record_count: leaf.compacted_record_count.try_into().ok()?,
+            crc: leaf.checksum.crc(),
+            len: leaf.checksum.len().try_into().ok()?,
         })
     }
 
-    const fn sum(self) -> RunningCrc {
+    const fn to_running_crc(self) -> RunningCrc {
         RunningCrc::new(self.crc, self.len as u64)
     }
 }
 
 /// A list of leaf checksums in revision order, allocated in chunks.
 #[derive(Debug, Default)]
-struct LeafSums(Vec<Vec<LeafSum>>);
+struct LeafChecksumList(Vec<Vec<LeafChecksum>>);
 
-impl LeafSums {
+impl LeafChecksumList {
     /// Appends a checksum. Returns `false` if the list is full.
-    fn push(&mut self, leaf: LeafSum) -> bool {
-        if self.0.last().is_none_or(|chunk| chunk.len() == SUMS_PER_CHUNK) {
-            if self.0.len() == MAX_LEAF_SUMS / SUMS_PER_CHUNK {
+    fn push(&mut self, leaf: LeafChecksum) -> bool {
+        if self.0.last().is_none_or(|chunk| chunk.len() == LEAF_CHECKSUMS_PER_CHUNK) {
+            if self.0.len() == MAX_LEAF_CHECKSUMS / LEAF_CHECKSUMS_PER_CHUNK {
                 return false;
             }
-            self.0.push(Vec::with_capacity(SUMS_PER_CHUNK));
+            self.0.push(Vec::with_capacity(LEAF_CHECKSUMS_PER_CHUNK));
         }
         self.0.last_mut().map(|chunk| chunk.push(leaf)).is_some()
     }
 
-    fn iter(&self) -> impl Iterator<Item = LeafSum> {
+    fn iter(&self) -> impl Iterator<Item = LeafChecksum> {
         self.0.iter().flatten().copied()
     }
 }
 
 /// Computes HashKV from leaf pages, which it receives in revision order in one or more passes.
-pub(crate) struct KeyHasher<A: RowAnalyzer> {
-    keys: KeyTracker<A>,
-    extent: ScanExtent,
+pub(crate) struct MultiPassHashKv<A: KeyHistoryAnalyzer> {
+    key_tracker: LastRecordTracker<A>,
+    scan_bounds: ScanRevisionBounds,
     workers: usize,
-    combine: CrcCombiner,
+    crc_combiner: CrcCombiner,
     is_first_pass: bool,
     /// The last record seen so far in the current pass.
-    last_row_in_pass: Option<RowKey>,
+    last_record_in_pass: Option<RowKey>,
     /// The total number of records, which is final after the first pass.
-    row_count: u64,
+    record_count: u64,
     /// The record with the highest revision, which is set at the end of the first pass.
-    final_row: Option<RowKey>,
+    final_record: Option<RowKey>,
     /// The checksums of the leaves that may contain superseded records, or `None` if there are too
     /// many.
-    compacted_leaves: Option<LeafSums>,
+    compacted_leaves: Option<LeafChecksumList>,
     /// The number of records at or below the compact revision.
-    compacted_rows: u64,
+    compacted_record_count: u64,
     /// The checksum of the leaves that lie entirely after the compact revision.
-    tail_sum: RunningCrc,
+    uncompacted_checksum: RunningCrc,
     /// The checksum of all leaves.
-    total_sum: RunningCrc,
+    total_checksum: RunningCrc,
 }
 
-impl<A: RowAnalyzer> KeyHasher<A> {
-    pub(crate) fn new(keys: KeyTracker<A>, extent: ScanExtent, workers: usize) -> Self {
+impl<A: KeyHistoryAnalyzer> MultiPassHashKv<A> {
+    pub(crate) fn new(
+        keys: LastRecordTracker<A>,
+        extent: ScanRevisionBounds,
+        workers: usize,
+    ) -> Self {
         Self {
-            keys,
-            extent,
+            key_tracker: keys,
+            scan_bounds: extent,
             workers,
-            combine: CrcCombiner::new(),
+            crc_combiner: CrcCombiner::new(),
             is_first_pass: true,
-            last_row_in_pass: None,
-            row_count: 0,
-            final_row: None,
-            compacted_leaves: Some(LeafSums::default()),
-            compacted_rows: 0,
-            tail_sum: RunningCrc::default(),
-            total_sum: RunningCrc::default(),
+            last_record_in_pass: None,
+            record_count: 0,
+            final_record: None,
+            compacted_leaves: Some(LeafChecksumList::default()),
+            compacted_record_count: 0,
+            uncompacted_checksum: RunningCrc::default(),
+            total_checksum: RunningCrc::default(),
         }
     }
 
     /// Adds the next leaves in revision order, each with its page number.
-    pub(crate) fn add_leaves(&mut self, leaves: &[(u64, LeafRows<A::Facts>)]) -> Result<()> {
+    pub(crate) fn add_leaves(
+        &mut self,
+        leaves: &[(u64, LeafRecordSummary<A::Facts>)],
+    ) -> Result<()> {
         for (page, leaf) in leaves {
-            if let Some((first, last)) = leaf.first_and_last {
-                check_row_order(self.last_row_in_pass, first)?;
-                self.last_row_in_pass = Some(last);
+            if let Some((first, last)) = leaf.revision_range {
+                check_revision_order(self.last_record_in_pass, first)?;
+                self.last_record_in_pass = Some(last);
             }
             if self.is_first_pass {
-                self.add_leaf_sum(*page, leaf);
-                self.row_count += leaf.rows.len() as u64;
+                self.add_leaf_checksum(*page, leaf);
+                self.record_count += leaf.records.len() as u64;
             }
         }
 
-        let row_lists: Vec<_> = leaves.iter().map(|(_, leaf)| leaf.rows.as_slice()).collect();
-        self.keys.add_rows(&row_lists, self.workers)
+        let row_lists: Vec<_> = leaves.iter().map(|(_, leaf)| leaf.records.as_slice()).collect();
+        self.key_tracker.add_records(&row_lists, self.workers)
     }
 
-    fn add_leaf_sum<F>(&mut self, page: u64, leaf: &LeafRows<F>) {
-        self.total_sum = self.combine.join(self.total_sum, leaf.sum);
-        if leaf.compacted_rows == 0 {
-            self.tail_sum = self.combine.join(self.tail_sum, leaf.sum);
+    fn add_leaf_checksum<F>(&mut self, page: u64, leaf: &LeafRecordSummary<F>) {
+        self.total_checksum = self.crc_combiner.combine(self.total_checksum, leaf.checksum);
+        if leaf.compacted_record_count == 0 {
+            self.uncompacted_checksum =
+                self.crc_combiner.combine(self.uncompacted_checksum, leaf.checksum);
             return;
         }
 
-        self.compacted_rows += u64::from(leaf.compacted_rows);
-        let is_stored = match (&mut self.compacted_leaves, LeafSum::from_leaf(page, leaf)) {
+        self.compacted_record_count += u64::from(leaf.compacted_record_count);
+        let is_stored = match (&mut self.compacted_leaves, LeafChecksum::from_leaf(page, leaf)) {
             (Some(leaves), Some(sum)) => leaves.push(sum),
             _ => false,
         };
@@ -148,75 +158,78 @@ impl<A: RowAnalyzer> KeyHasher<A> {
     /// Ends a pass over all leaves. Returns `true` if another pass is needed.
     pub(crate) fn end_pass(&mut self) -> Result<bool> {
         self.is_first_pass = false;
-        self.final_row = self.final_row.or(self.last_row_in_pass.take());
-        self.last_row_in_pass = None;
-        self.keys.end_pass()
+        self.final_record = self.final_record.or(self.last_record_in_pass.take());
+        self.last_record_in_pass = None;
+        self.key_tracker.end_pass()
     }
 
     /// Returns the last record seen so far in the current pass.
-    pub(crate) const fn last_row_in_pass(&self) -> Option<RowKey> {
-        self.last_row_in_pass
+    pub(crate) const fn last_record_in_pass(&self) -> Option<RowKey> {
+        self.last_record_in_pass
     }
 
     /// Returns the number of live keys, including the empty key.
     pub(crate) fn live_key_count(&self) -> u64 {
-        self.keys.live_key_count()
+        self.key_tracker.live_key_count()
     }
 
     /// Returns the number of records scanned.
-    pub(crate) const fn row_count(&self) -> u64 {
-        self.row_count
+    pub(crate) const fn record_count(&self) -> u64 {
+        self.record_count
     }
 
     /// Returns the scanned record with the highest revision.
-    pub(crate) const fn final_row(&self) -> Option<RowKey> {
-        self.final_row
+    pub(crate) const fn final_record(&self) -> Option<RowKey> {
+        self.final_record
     }
 
     /// Returns the checksum of all records in the scan extent, including superseded ones.
-    pub(crate) const fn total_sum(&self) -> RunningCrc {
-        self.total_sum
+    pub(crate) const fn total_checksum(&self) -> RunningCrc {
+        self.total_checksum
     }
 
     /// Returns `true` if the record at `index` is the newest record of a live key. The result is
-    /// only valid for records up to [`super::keys::MarkLimits::mark_up_to`].
+    /// only valid for records up to [`super::keys::MarkLimits::max_record_revision`].
     pub(crate) fn is_newest(&self, index: u32) -> bool {
-        self.keys.is_newest(index)
+        self.key_tracker.is_newest(index)
     }
 
-    pub(crate) fn into_tally(self) -> A::Tally {
-        self.keys.into_tally()
+    pub(crate) fn into_analyzer_results(self) -> A::Tally {
+        self.key_tracker.into_analyzer_results()
     }
 
     /// Computes HashKV after the last pass. Leaves with superseded records are read again.
     pub(crate) fn compute_hash<R: ReadAt>(&self, db: &Db<R>, bucket: &Bucket) -> Result<u32> {
         let mut sum = RunningCrc::default();
-        sum.feed(buckets::KEY);
+        sum.update(buckets::KEY);
 
-        if self.compacted_rows > 0 {
-            let filter = RowFilter { has_live_keys: self.keys.live_key_count() > 0, hasher: self };
-            let compacted_sum = match (&self.compacted_leaves, &bucket.root) {
-                (Some(leaves), Root::Page(_)) => filter.sum_from_stored(db, leaves)?,
-                _ => filter.sum_by_rescanning(db, bucket)?,
+        if self.compacted_record_count > 0 {
+            let filter = HashKvRecordFilter {
+                has_live_keys: self.key_tracker.live_key_count() > 0,
+                hasher: self,
             };
-            sum = self.combine.join(sum, compacted_sum);
+            let compacted_sum = match (&self.compacted_leaves, &bucket.root) {
+                (Some(leaves), Root::Page(_)) => filter.combine_stored_checksums(db, leaves)?,
+                _ => filter.checksum_by_rescanning(db, bucket)?,
+            };
+            sum = self.crc_combiner.combine(sum, compacted_sum);
         }
 
-        Ok(self.combine.join(sum, self.tail_sum).crc())
+        Ok(self.crc_combiner.combine(sum, self.uncompacted_checksum).crc())
     }
 }
 
 /// Computes the checksum of the compacted leaves over only the records that HashKV includes.
-struct RowFilter<'a, A: RowAnalyzer> {
-    hasher: &'a KeyHasher<A>,
+struct HashKvRecordFilter<'a, A: KeyHistoryAnalyzer> {
+    hasher: &'a MultiPassHashKv<A>,
     /// Whether any key is live. Without a live key, no record is treated as superseded.
     has_live_keys: bool,
 }
 
 /// Returns `true` if HashKV includes the record. `is_superseded` is only called for records at or
 /// below the compact revision.
-pub(crate) fn is_hashed(
-    extent: ScanExtent,
+pub(crate) fn is_included_in_hash_kv(
+    extent: ScanRevisionBounds,
     row: RowKey,
     is_superseded: impl FnOnce() -> bool,
 ) -> bool {
@@ -226,21 +239,26 @@ pub(crate) fn is_hashed(
     !(is_superseded() || row.main.0 == extent.compact_revision && row.tombstone)
 }
 
-impl<A: RowAnalyzer> RowFilter<'_, A> {
-    fn is_hashed(&self, index: u32, row: RowKey) -> bool {
-        let is_superseded = || self.has_live_keys && !self.hasher.keys.is_newest(index);
-        is_hashed(self.hasher.extent, row, is_superseded)
+impl<A: KeyHistoryAnalyzer> HashKvRecordFilter<'_, A> {
+    fn includes_record(&self, index: u32, row: RowKey) -> bool {
+        let is_superseded = || self.has_live_keys && !self.hasher.key_tracker.is_newest(index);
+        is_included_in_hash_kv(self.hasher.scan_bounds, row, is_superseded)
     }
 
     /// Combines the stored leaf checksums. Only leaves that may contain excluded records are read
     /// again.
-    fn sum_from_stored<R: ReadAt>(&self, db: &Db<R>, leaves: &LeafSums) -> Result<RunningCrc> {
+    fn combine_stored_checksums<R: ReadAt>(
+        &self,
+        db: &Db<R>,
+        leaves: &LeafChecksumList,
+    ) -> Result<RunningCrc> {
         let mut leaves_to_reread = Vec::new();
         let mut first_index = 0u32;
         for leaf in leaves.iter() {
-            let indexes = first_index..first_index.saturating_add(leaf.compacted_rows.into());
+            let indexes =
+                first_index..first_index.saturating_add(leaf.compacted_record_count.into());
             if !self.has_live_keys
-                || indexes.clone().any(|index| !self.hasher.keys.is_newest(index))
+                || indexes.clone().any(|index| !self.hasher.key_tracker.is_newest(index))
             {
                 leaves_to_reread.push((u64::from(leaf.page), first_index));
             }
@@ -251,8 +269,8 @@ impl<A: RowAnalyzer> RowFilter<'_, A> {
         let mut total = RunningCrc::default();
         for leaf in leaves.iter() {
             let filtered = filtered_sums.next_if(|(page, _)| *page == u64::from(leaf.page));
-            let sum = filtered.map_or(leaf.sum(), |(_, sum)| sum);
-            total = self.hasher.combine.join(total, sum);
+            let sum = filtered.map_or(leaf.to_running_crc(), |(_, sum)| sum);
+            total = self.hasher.crc_combiner.combine(total, sum);
         }
         Ok(total)
     }
@@ -271,10 +289,11 @@ impl<A: RowAnalyzer> RowFilter<'_, A> {
         while sums.len() < pages.len() {
             let offset = sums.len();
             let remaining = pages.get(offset..).unwrap_or_default();
-            let results = reader.read(remaining, &|(): &mut (), position, node: &Node<'_>| {
-                let first_index = leaves.get(offset + position).map_or(0, |(_, index)| *index);
-                (self.sum_leaf(first_index, node), 0)
-            })?;
+            let results =
+                reader.read_pages(remaining, &|(): &mut (), position, node: &Node<'_>| {
+                    let first_index = leaves.get(offset + position).map_or(0, |(_, index)| *index);
+                    (self.leaf_checksum(first_index, node), 0)
+                })?;
 
             for (page, result) in remaining.iter().zip(results.values) {
                 let sum =
@@ -286,14 +305,14 @@ impl<A: RowAnalyzer> RowFilter<'_, A> {
     }
 
     /// Computes the checksum of the records in one leaf that HashKV includes.
-    fn sum_leaf(&self, first_index: u32, node: &Node<'_>) -> Result<RunningCrc, Problem> {
+    fn leaf_checksum(&self, first_index: u32, node: &Node<'_>) -> Result<RunningCrc, Problem> {
         let mut sum = RunningCrc::default();
         for (position, element) in (0u16..).zip(node.rows()) {
             let element = element?;
             let row = RowKey::parse(element.key).ok_or(Problem::Revision(position))?;
-            if self.is_hashed(first_index.saturating_add(u32::from(position)), row) {
-                sum.feed(element.key);
-                sum.feed(element.value);
+            if self.includes_record(first_index.saturating_add(u32::from(position)), row) {
+                sum.update(element.key);
+                sum.update(element.value);
             }
         }
         Ok(sum)
@@ -301,24 +320,24 @@ impl<A: RowAnalyzer> RowFilter<'_, A> {
 
     /// Reads every leaf with records at or below the compact revision again, and returns their
     /// filtered checksum.
-    fn sum_by_rescanning<R: ReadAt>(&self, db: &Db<R>, bucket: &Bucket) -> Result<RunningCrc> {
+    fn checksum_by_rescanning<R: ReadAt>(&self, db: &Db<R>, bucket: &Bucket) -> Result<RunningCrc> {
         let mut index = 0u32;
         let mut total = RunningCrc::default();
 
-        walk_leaves(db, bucket, self.hasher.workers, &RowSumVisitor, &mut |leaves| {
+        walk_leaves(db, bucket, self.hasher.workers, &RecordChecksumVisitor, &mut |leaves| {
             for (_, rows) in leaves {
                 let rows = rows?;
                 // The remaining leaves are already included in `tail_sum`.
                 if rows
                     .first()
-                    .is_some_and(|(key, _)| key.main.0 > self.hasher.extent.compact_revision)
+                    .is_some_and(|(key, _)| key.main.0 > self.hasher.scan_bounds.compact_revision)
                 {
                     return Ok(ControlFlow::Break(()));
                 }
 
                 for (key, sum) in rows {
-                    if self.is_hashed(index, key) {
-                        total = self.hasher.combine.join(total, sum);
+                    if self.includes_record(index, key) {
+                        total = self.hasher.crc_combiner.combine(total, sum);
                     }
                     index = index.saturating_add(1);
                 }
@@ -331,21 +350,22 @@ impl<A: RowAnalyzer> RowFilter<'_, A> {
 
 /// Computes a separate checksum for each record, because the index of a record is not known until
 /// the preceding leaves have been read.
-struct RowSumVisitor;
+struct RecordChecksumVisitor;
 
-impl LeafVisitor for RowSumVisitor {
+impl LeafVisitor for RecordChecksumVisitor {
     type ThreadCache = ();
     type Out = Result<Vec<(RowKey, RunningCrc)>>;
 
     fn visit_leaf(&self, (): &mut (), page: u64, node: &Node<'_>) -> (Self::Out, usize) {
         let sum_row = |element: Result<LeafElement<'_>, Problem>| {
             let element = element.map_err(|problem| Error::Page { page, offset: 0, problem })?;
-            let key = RowKey::parse(element.key)
-                .ok_or_else(|| invalid_row_error(element.key, "the key is not a valid revision"))?;
+            let key = RowKey::parse(element.key).ok_or_else(|| {
+                invalid_key_record_error(element.key, "the key is not a valid revision")
+            })?;
 
             let mut sum = RunningCrc::default();
-            sum.feed(element.key);
-            sum.feed(element.value);
+            sum.update(element.key);
+            sum.update(element.value);
             Ok((key, sum))
         };
 

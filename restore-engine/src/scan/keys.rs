@@ -14,41 +14,41 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use etcdr_schemas::ReadAt as _;
 use prost::encoding::encode_varint;
 
-use super::fingerprint::{KeyPartition, SHARD_COUNT};
-use super::table::{ENTRY_BYTES, LastRowTable, RowFacts, decode_varints};
+use super::fingerprint::{KEY_SHARD_COUNT, KeyPartition};
+use super::table::{AnalyzerFields, LastKeyRecordTable, TABLE_ENTRY_BYTES, decode_varints};
 use crate::disk::scratch::ScratchFile;
 use crate::format::bolt::page_reader::run_on_threads;
 use crate::{Error, Result};
 
-pub(crate) use super::table::{LastRow, RowSummary};
+pub(crate) use super::table::{KeyRecordSummary, LastKeyRecord};
 
 /// The minimum number of records in a batch for which a second thread is worthwhile.
-const MIN_PARALLEL_ROWS: usize = 4096;
+const MIN_PARALLEL_RECORDS: usize = 4096;
 
 /// The number of keys at which a shard starts to spill to the scratch file, even if its capacity is
 /// higher. Across all shards, this is 900,000 keys and 37 MiB.
 const SPILL_THRESHOLD_KEYS: usize = (1 << 14) / 8 * 7 - 1;
 /// The factor by which a shard's capacity grows while it processes its backlog, which only one
 /// shard does at a time. Across all shards, this allows 29 million keys.
-const BACKLOG_CAPACITY_FACTOR: usize = 32;
+const SPILL_DRAIN_CAPACITY_FACTOR: usize = 32;
 /// The size at which a shard writes its buffered records to the scratch file.
-const BACKLOG_BLOCK_BYTES: usize = 32 << 10;
+const SPILL_BLOCK_BYTES: usize = 32 << 10;
 
 /// A check that receives the records of each key in revision order.
-pub(crate) trait RowAnalyzer: Sync {
+pub(crate) trait KeyHistoryAnalyzer: Sync {
     /// The data that the analyzer needs from each record.
-    type Facts: RowFacts;
+    type Facts: AnalyzerFields;
     /// The results that the analyzer accumulates.
     type Tally: Default + Send + Sync;
     /// Whether the results for a key are valid only if all of its records were seen in one pass.
-    const NEEDS_ALL_ROWS: bool;
+    const NEEDS_ALL_RECORDS: bool;
 
     /// Analyzes a record, given the previous record of the same key.
     fn visit_row(
         &self,
         tally: &mut Self::Tally,
-        previous: Option<&LastRow<Self::Facts>>,
-        row: &RowSummary<Self::Facts>,
+        previous: Option<&LastKeyRecord<Self::Facts>>,
+        row: &KeyRecordSummary<Self::Facts>,
     );
 
     /// Returns `true` if [`visit_row`](Self::visit_row) has recorded nothing in `tally` that a
@@ -56,7 +56,7 @@ pub(crate) trait RowAnalyzer: Sync {
     fn has_no_findings(&self, tally: &Self::Tally) -> bool;
 
     /// Analyzes the last record of a key, after all of its records have been visited.
-    fn finish_key(&self, tally: &mut Self::Tally, last: &LastRow<Self::Facts>);
+    fn finish_key(&self, tally: &mut Self::Tally, last: &LastKeyRecord<Self::Facts>);
 
     /// Adds the results in `other` to `total`.
     fn merge(&self, total: &mut Self::Tally, other: Self::Tally);
@@ -64,148 +64,157 @@ pub(crate) trait RowAnalyzer: Sync {
 
 /// An analyzer that does nothing, for scans that only need the newest record of each key.
 #[derive(Debug)]
-pub(crate) struct NoAnalyzer;
+pub(crate) struct NoopAnalyzer;
 
-impl RowAnalyzer for NoAnalyzer {
+impl KeyHistoryAnalyzer for NoopAnalyzer {
     type Facts = ();
     type Tally = ();
-    const NEEDS_ALL_ROWS: bool = false;
+    const NEEDS_ALL_RECORDS: bool = false;
 
-    fn visit_row(&self, (): &mut (), _: Option<&LastRow<()>>, _: &RowSummary<()>) {}
+    fn visit_row(&self, (): &mut (), _: Option<&LastKeyRecord<()>>, _: &KeyRecordSummary<()>) {}
 
     fn has_no_findings(&self, (): &()) -> bool {
         true
     }
 
-    fn finish_key(&self, (): &mut (), _: &LastRow<()>) {}
+    fn finish_key(&self, (): &mut (), _: &LastKeyRecord<()>) {}
 
     fn merge(&self, (): &mut (), (): ()) {}
 }
 
 /// The revision limits that determine which records a scan marks as the newest of their key.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct MarkLimits {
+pub(crate) struct LiveRecordLimits {
     /// The revision as of which a record must be the newest of its key in order to be marked.
-    pub(crate) newest_as_of: i64,
+    pub(crate) as_of_revision: i64,
     /// The highest revision of a record that can be marked as the newest of its key.
-    pub(crate) mark_up_to: i64,
+    pub(crate) max_record_revision: i64,
 }
 
 /// A sharded table that tracks the last record of every key and passes the records to an analyzer.
-pub(crate) struct KeyTracker<A: RowAnalyzer> {
+pub(crate) struct LastRecordTracker<A: KeyHistoryAnalyzer> {
     analyzer: A,
-    marks: MarkLimits,
+    live_record_limits: LiveRecordLimits,
     /// The maximum number of table slots per shard.
-    capacity: usize,
-    shards: Vec<Shard<A>>,
+    shard_capacity: usize,
+    shards: Vec<KeyShard<A>>,
     /// One bit per record, which is set if the record is the newest of a live key.
-    newest_bits: Vec<AtomicU64>,
-    scratch: ScratchFile,
+    live_record_bitmap: Vec<AtomicU64>,
+    spill_file: ScratchFile,
     /// The index of the next record in the current pass.
-    next_index: u32,
+    next_record_index: u32,
 }
 
 /// The keys whose fingerprints select the same shard. Only one thread uses a shard at a time.
-struct Shard<A: RowAnalyzer> {
-    table: LastRowTable<A::Facts>,
+struct KeyShard<A: KeyHistoryAnalyzer> {
+    last_records: LastKeyRecordTable<A::Facts>,
     /// The partition of keys handled in the current pass, or `None` if all keys are done.
-    part: Option<KeyPartition>,
+    current_partition: Option<KeyPartition>,
     /// The partitions of keys left for later passes.
-    deferred_parts: Vec<KeyPartition>,
+    deferred_partitions: Vec<KeyPartition>,
     /// The records of the current pass that have not been inserted into the table yet.
-    backlog: Option<Backlog>,
+    spilled_records: Option<SpilledRecords>,
     /// Whether a write to the scratch file failed for lack of space.
-    is_scratch_full: bool,
+    is_spill_file_full: bool,
     /// Whether the results of the current pass cover all records of the keys in the table.
-    has_all_rows: bool,
+    has_all_records: bool,
     live_keys: u64,
-    tally: A::Tally,
+    analyzer_results: A::Tally,
     /// The number of live keys counted in completed passes.
     completed_live_keys: u64,
     /// The analyzer's results from completed passes.
-    completed_tally: A::Tally,
+    completed_analyzer_results: A::Tally,
 }
 
 /// The encoded records that a full shard has spilled, in revision order.
 #[derive(Default)]
-struct Backlog {
+struct SpilledRecords {
     /// The offset and length of each block in the scratch file.
     blocks: Vec<(u64, usize)>,
     /// The records that follow the last block and are still in memory.
     buffer: Vec<u8>,
 }
 
-impl<A: RowAnalyzer> KeyTracker<A> {
+impl<A: KeyHistoryAnalyzer> LastRecordTracker<A> {
     /// Creates a tracker whose shards use at most `max_table_bytes` of memory in total.
     pub(crate) fn new(
         analyzer: A,
-        marks: MarkLimits,
+        marks: LiveRecordLimits,
         max_table_bytes: usize,
         scratch_dir: Option<&Path>,
     ) -> Self {
         // A hash map grows when it is 7/8 full, so the capacity stays just below that.
-        let slots = max_table_bytes / SHARD_COUNT / ENTRY_BYTES;
+        let slots = max_table_bytes / KEY_SHARD_COUNT / TABLE_ENTRY_BYTES;
         let capacity = (1usize << slots.max(16).ilog2()) / 8 * 7 - 1;
         Self::with_capacity(analyzer, marks, capacity, ScratchFile::new(scratch_dir))
     }
 
     fn with_capacity(
         analyzer: A,
-        marks: MarkLimits,
+        marks: LiveRecordLimits,
         capacity: usize,
         scratch: ScratchFile,
     ) -> Self {
-        let new_shard = |_| Shard {
-            table: LastRowTable::default(),
-            part: Some(KeyPartition::ALL),
-            deferred_parts: Vec::new(),
-            backlog: None,
-            is_scratch_full: false,
-            has_all_rows: true,
+        let new_shard = |_| KeyShard {
+            last_records: LastKeyRecordTable::default(),
+            current_partition: Some(KeyPartition::ALL),
+            deferred_partitions: Vec::new(),
+            spilled_records: None,
+            is_spill_file_full: false,
+            has_all_records: true,
             live_keys: 0,
-            tally: A::Tally::default(),
+            analyzer_results: A::Tally::default(),
             completed_live_keys: 0,
-            completed_tally: A::Tally::default(),
+            completed_analyzer_results: A::Tally::default(),
         };
 
-        let shards = (0..SHARD_COUNT).map(new_shard).collect();
-        Self { analyzer, marks, capacity, shards, newest_bits: Vec::new(), scratch, next_index: 0 }
+        let shards = (0..KEY_SHARD_COUNT).map(new_shard).collect();
+        Self {
+            analyzer,
+            live_record_limits: marks,
+            shard_capacity: capacity,
+            shards,
+            live_record_bitmap: Vec::new(),
+            spill_file: scratch,
+            next_record_index: 0,
+        }
     }
 
     /// Adds the next records, which are given as consecutive slices in revision order.
-    pub(crate) fn add_rows(
+    pub(crate) fn add_records(
         &mut self,
-        row_lists: &[&[RowSummary<A::Facts>]],
+        row_lists: &[&[KeyRecordSummary<A::Facts>]],
         workers: usize,
     ) -> Result<()> {
         let row_count: usize = row_lists.iter().map(|rows| rows.len()).sum();
-        let first_index = self.next_index;
+        let first_index = self.next_record_index;
         let limit_error =
             Error::Limit { what: "records in a database", limit: u64::from(u32::MAX) };
         let next_index =
             u32::try_from(row_count).ok().and_then(|count| first_index.checked_add(count));
-        self.next_index = next_index.ok_or(limit_error)?;
+        self.next_record_index = next_index.ok_or(limit_error)?;
 
-        let words = usize::try_from(self.next_index.div_ceil(64)).unwrap_or(usize::MAX);
-        if self.newest_bits.len() < words {
-            self.newest_bits.resize_with(words, AtomicU64::default);
+        let words = usize::try_from(self.next_record_index.div_ceil(64)).unwrap_or(usize::MAX);
+        if self.live_record_bitmap.len() < words {
+            self.live_record_bitmap.resize_with(words, AtomicU64::default);
         }
 
         let context = ShardContext {
             analyzer: &self.analyzer,
-            marks: self.marks,
-            capacity: self.capacity,
-            newest_bits: &self.newest_bits,
-            scratch: &self.scratch,
+            live_record_limits: self.live_record_limits,
+            capacity: self.shard_capacity,
+            live_record_bitmap: &self.live_record_bitmap,
+            spill_file: &self.spill_file,
         };
-        let threads = if row_count < MIN_PARALLEL_ROWS { 1 } else { workers.clamp(1, SHARD_COUNT) };
-        let shards_per_thread = SHARD_COUNT.div_ceil(threads);
+        let threads =
+            if row_count < MIN_PARALLEL_RECORDS { 1 } else { workers.clamp(1, KEY_SHARD_COUNT) };
+        let shards_per_thread = KEY_SHARD_COUNT.div_ceil(threads);
         let groups = std::sync::Mutex::new(self.shards.chunks_mut(shards_per_thread).enumerate());
         let process_group = || {
             let group = groups.lock().ok().and_then(|mut groups| groups.next());
             let Some((group_index, shards)) = group else { return Ok(Vec::<()>::new()) };
             context
-                .dispatch_rows(shards, group_index * shards_per_thread, row_lists, first_index)
+                .dispatch_records(shards, group_index * shards_per_thread, row_lists, first_index)
                 .map(|()| Vec::new())
         };
         run_on_threads(threads, &process_group).map(|_| ())
@@ -213,23 +222,25 @@ impl<A: RowAnalyzer> KeyTracker<A> {
 
     /// Ends a pass over all records. Returns `true` if another pass is needed.
     pub(crate) fn end_pass(&mut self) -> Result<bool> {
-        self.next_index = 0;
+        self.next_record_index = 0;
         let context = ShardContext {
             analyzer: &self.analyzer,
-            marks: self.marks,
-            capacity: (self.capacity.min(SPILL_THRESHOLD_KEYS) + 1) * BACKLOG_CAPACITY_FACTOR - 1,
-            newest_bits: &self.newest_bits,
-            scratch: &self.scratch,
+            live_record_limits: self.live_record_limits,
+            capacity: (self.shard_capacity.min(SPILL_THRESHOLD_KEYS) + 1)
+                * SPILL_DRAIN_CAPACITY_FACTOR
+                - 1,
+            live_record_bitmap: &self.live_record_bitmap,
+            spill_file: &self.spill_file,
         };
 
         let mut needs_another_pass = false;
         for shard in &mut self.shards {
-            shard.drain_backlog(&context)?;
-            shard.end_pass(&self.analyzer, self.marks, &self.newest_bits);
-            needs_another_pass |= shard.part.is_some();
+            shard.drain_spilled_records(&context)?;
+            shard.end_pass(&self.analyzer, self.live_record_limits, &self.live_record_bitmap);
+            needs_another_pass |= shard.current_partition.is_some();
         }
 
-        self.scratch.clear();
+        self.spill_file.clear();
         Ok(needs_another_pass)
     }
 
@@ -239,17 +250,18 @@ impl<A: RowAnalyzer> KeyTracker<A> {
     }
 
     /// Returns `true` if the record at `index` is the newest of its key and is not a tombstone. The
-    /// result is only valid for records up to the revision [`MarkLimits::mark_up_to`].
+    /// result is only valid for records up to the revision
+    /// [`LiveRecordLimits::max_record_revision`].
     pub(crate) fn is_newest(&self, index: u32) -> bool {
-        locate_bit(&self.newest_bits, index)
+        locate_bit(&self.live_record_bitmap, index)
             .is_some_and(|(word, mask)| word.load(Relaxed) & mask != 0)
     }
 
     /// Returns the merged results of the analyzer from all shards.
-    pub(crate) fn into_tally(self) -> A::Tally {
+    pub(crate) fn into_analyzer_results(self) -> A::Tally {
         let mut total = A::Tally::default();
         for shard in self.shards {
-            self.analyzer.merge(&mut total, shard.completed_tally);
+            self.analyzer.merge(&mut total, shard.completed_analyzer_results);
         }
         total
     }
@@ -261,63 +273,63 @@ fn locate_bit(words: &[AtomicU64], index: u32) -> Option<(&AtomicU64, u64)> {
     Some((word, 1 << (index % 64)))
 }
 
-/// The parts of a [`KeyTracker`] that all shards share.
+/// The parts of a [`LastRecordTracker`] that all shards share.
 struct ShardContext<'a, A> {
     analyzer: &'a A,
-    marks: MarkLimits,
+    live_record_limits: LiveRecordLimits,
     capacity: usize,
-    newest_bits: &'a [AtomicU64],
-    scratch: &'a ScratchFile,
+    live_record_bitmap: &'a [AtomicU64],
+    spill_file: &'a ScratchFile,
 }
 
-impl<A: RowAnalyzer> ShardContext<'_, A> {
+impl<A: KeyHistoryAnalyzer> ShardContext<'_, A> {
     /// Passes each record that belongs to one of `shards` to its shard. `first_shard` is the number
     /// of the first shard in the slice.
-    fn dispatch_rows(
+    fn dispatch_records(
         &self,
-        shards: &mut [Shard<A>],
+        shards: &mut [KeyShard<A>],
         first_shard: usize,
-        row_lists: &[&[RowSummary<A::Facts>]],
+        row_lists: &[&[KeyRecordSummary<A::Facts>]],
         first_index: u32,
     ) -> Result<()> {
         let rows = row_lists.iter().copied().flatten();
         for (index, row) in (first_index..).zip(rows) {
             let position = row.fingerprint.shard().checked_sub(first_shard);
             if let Some(shard) = position.and_then(|position| shards.get_mut(position)) {
-                shard.add_row(self, index, row)?;
+                shard.add_record(self, index, row)?;
             }
         }
         Ok(())
     }
 }
 
-impl<A: RowAnalyzer> Shard<A> {
+impl<A: KeyHistoryAnalyzer> KeyShard<A> {
     /// Inserts a record into the table, or appends it to the backlog if the table is full.
-    fn add_row(
+    fn add_record(
         &mut self,
         context: &ShardContext<'_, A>,
         index: u32,
-        row: &RowSummary<A::Facts>,
+        row: &KeyRecordSummary<A::Facts>,
     ) -> Result<()> {
-        if !self.part.is_some_and(|part| part.contains(row.fingerprint.table_key)) {
+        if !self.current_partition.is_some_and(|part| part.contains(row.fingerprint.table_key)) {
             return Ok(());
         }
 
-        let is_full = self.table.used_slots() >= context.capacity.min(SPILL_THRESHOLD_KEYS);
-        if !is_full || self.is_scratch_full || !context.scratch.is_available() {
+        let is_full = self.last_records.used_slots() >= context.capacity.min(SPILL_THRESHOLD_KEYS);
+        if !is_full || self.is_spill_file_full || !context.spill_file.is_available() {
             return self.insert(context, index, row);
         }
 
-        let Backlog { blocks, buffer } = self.backlog.get_or_insert_default();
+        let SpilledRecords { blocks, buffer } = self.spilled_records.get_or_insert_default();
         encode_varint(index.into(), buffer);
         row.encode(0, buffer);
-        if buffer.len() < BACKLOG_BLOCK_BYTES {
+        if buffer.len() < SPILL_BLOCK_BYTES {
             return Ok(());
         }
 
-        let Some(offset) = context.scratch.append(buffer) else {
-            self.is_scratch_full = true;
-            return self.drain_backlog(context);
+        let Some(offset) = context.spill_file.append(buffer) else {
+            self.is_spill_file_full = true;
+            return self.drain_spilled_records(context);
         };
         blocks.push((offset, buffer.len()));
         buffer.clear();
@@ -325,26 +337,33 @@ impl<A: RowAnalyzer> Shard<A> {
     }
 
     /// Inserts all records of the backlog into the table.
-    fn drain_backlog(&mut self, context: &ShardContext<'_, A>) -> Result<()> {
-        let Some(Backlog { blocks, buffer }) = self.backlog.take() else { return Ok(()) };
+    fn drain_spilled_records(&mut self, context: &ShardContext<'_, A>) -> Result<()> {
+        let Some(SpilledRecords { blocks, buffer }) = self.spilled_records.take() else {
+            return Ok(());
+        };
 
         let mut block = Vec::new();
         for (offset, len) in blocks {
             block.resize(len, 0);
-            let result = context.scratch.read_exact_at(&mut block, offset);
-            result.map_err(|source| context.scratch.read_error(source))?;
-            self.insert_encoded(context, &block)?;
+            let result = context.spill_file.read_exact_at(&mut block, offset);
+            result.map_err(|source| context.spill_file.read_error(source))?;
+            self.insert_encoded_records(context, &block)?;
         }
-        self.insert_encoded(context, &buffer)
+        self.insert_encoded_records(context, &buffer)
     }
 
-    fn insert_encoded(&mut self, context: &ShardContext<'_, A>, mut bytes: &[u8]) -> Result<()> {
+    fn insert_encoded_records(
+        &mut self,
+        context: &ShardContext<'_, A>,
+        mut bytes: &[u8],
+    ) -> Result<()> {
         while !bytes.is_empty() {
             let index = decode_varints(&mut bytes).and_then(|[index]| index.try_into().ok());
             let corrupt_scratch_error =
-                || context.scratch.read_error(io::ErrorKind::InvalidData.into());
-            let (index, row) =
-                index.zip(RowSummary::decode(0, &mut bytes)).ok_or_else(corrupt_scratch_error)?;
+                || context.spill_file.read_error(io::ErrorKind::InvalidData.into());
+            let (index, row) = index
+                .zip(KeyRecordSummary::decode(0, &mut bytes))
+                .ok_or_else(corrupt_scratch_error)?;
             self.insert(context, index, &row)?;
         }
         Ok(())
@@ -355,25 +374,43 @@ impl<A: RowAnalyzer> Shard<A> {
         &mut self,
         context: &ShardContext<'_, A>,
         index: u32,
-        row: &RowSummary<A::Facts>,
+        row: &KeyRecordSummary<A::Facts>,
     ) -> Result<()> {
-        let Some(part) = self.part.filter(|part| part.contains(row.fingerprint.table_key)) else {
+        let Some(part) =
+            self.current_partition.filter(|part| part.contains(row.fingerprint.table_key))
+        else {
             return Ok(());
         };
 
-        let RowSummary { main, sub, tombstone, facts, .. } = *row;
-        let last = LastRow { main, sub, index, tombstone, facts };
-        let previous = self.table.insert(row.fingerprint.table_key, last);
+        let KeyRecordSummary {
+            main_revision: main,
+            sub_revision: sub,
+            is_tombstone: tombstone,
+            analyzer_fields: facts,
+            ..
+        } = *row;
+        let last = LastKeyRecord {
+            main_revision: main,
+            sub_revision: sub,
+            index,
+            is_tombstone: tombstone,
+            analyzer_fields: facts,
+        };
+        let previous = self.last_records.insert(row.fingerprint.table_key, last);
 
-        let revision = context.marks.newest_as_of;
+        let revision = context.live_record_limits.as_of_revision;
         if let Some(previous) =
-            previous.filter(|previous| previous.main <= revision && main > revision)
+            previous.filter(|previous| previous.main_revision <= revision && main > revision)
         {
-            self.live_keys += mark_newest(&previous, context.marks, context.newest_bits);
+            self.live_keys += mark_newest_record(
+                &previous,
+                context.live_record_limits,
+                context.live_record_bitmap,
+            );
         }
 
-        context.analyzer.visit_row(&mut self.tally, previous.as_ref(), row);
-        if self.table.used_slots() > context.capacity {
+        context.analyzer.visit_row(&mut self.analyzer_results, previous.as_ref(), row);
+        if self.last_records.used_slots() > context.capacity {
             self.defer_excess_keys(part, context)?;
         }
         Ok(())
@@ -385,58 +422,65 @@ impl<A: RowAnalyzer> Shard<A> {
         mut part: KeyPartition,
         context: &ShardContext<'_, A>,
     ) -> Result<()> {
-        while self.table.used_slots() > context.capacity {
+        while self.last_records.used_slots() > context.capacity {
             let limit_error = Error::Limit { what: "keys in a database", limit: 1 << 50 };
-            self.deferred_parts.push(part.halve().ok_or(limit_error)?);
-            self.table.retain(part);
+            self.deferred_partitions.push(part.split_off_half().ok_or(limit_error)?);
+            self.last_records.retain(part);
         }
-        self.part = Some(part);
+        self.current_partition = Some(part);
 
-        if self.live_keys > 0 || !context.analyzer.has_no_findings(&self.tally) {
+        if self.live_keys > 0 || !context.analyzer.has_no_findings(&self.analyzer_results) {
             // The results so far may include deferred keys, which a later pass would count again.
-            self.has_all_rows = false;
+            self.has_all_records = false;
             self.live_keys = 0;
-            self.tally = A::Tally::default();
+            self.analyzer_results = A::Tally::default();
         }
         Ok(())
     }
 
-    fn end_pass(&mut self, analyzer: &A, marks: MarkLimits, newest_bits: &[AtomicU64]) {
-        if self.part.is_none() {
+    fn end_pass(&mut self, analyzer: &A, marks: LiveRecordLimits, newest_bits: &[AtomicU64]) {
+        if self.current_partition.is_none() {
             return;
         }
 
-        if A::NEEDS_ALL_ROWS && !self.has_all_rows {
+        if A::NEEDS_ALL_RECORDS && !self.has_all_records {
             // The partition fits in the table at this point. Repeat the pass for it, so that the
             // analyzer sees all records of each key.
-            self.table = LastRowTable::default();
+            self.last_records = LastKeyRecordTable::default();
             self.live_keys = 0;
-            self.tally = A::Tally::default();
-            self.has_all_rows = true;
+            self.analyzer_results = A::Tally::default();
+            self.has_all_records = true;
             return;
         }
 
-        for last in std::mem::take(&mut self.table).drain() {
-            if last.main <= marks.newest_as_of {
-                self.live_keys += mark_newest(&last, marks, newest_bits);
+        for last in std::mem::take(&mut self.last_records).drain() {
+            if last.main_revision <= marks.as_of_revision {
+                self.live_keys += mark_newest_record(&last, marks, newest_bits);
             }
-            analyzer.finish_key(&mut self.tally, &last);
+            analyzer.finish_key(&mut self.analyzer_results, &last);
         }
 
         self.completed_live_keys += std::mem::take(&mut self.live_keys);
-        analyzer.merge(&mut self.completed_tally, std::mem::take(&mut self.tally));
-        self.part = self.deferred_parts.pop();
-        self.has_all_rows = true;
+        analyzer.merge(
+            &mut self.completed_analyzer_results,
+            std::mem::take(&mut self.analyzer_results),
+        );
+        self.current_partition = self.deferred_partitions.pop();
+        self.has_all_records = true;
     }
 }
 
 /// Marks a record as the newest of its key. Returns 1 if the key is live, and 0 for a tombstone.
-fn mark_newest<F>(row: &LastRow<F>, marks: MarkLimits, newest_bits: &[AtomicU64]) -> u64 {
-    if row.tombstone {
+fn mark_newest_record<F>(
+    row: &LastKeyRecord<F>,
+    marks: LiveRecordLimits,
+    newest_bits: &[AtomicU64],
+) -> u64 {
+    if row.is_tombstone {
         return 0;
     }
 
-    if row.main <= marks.mark_up_to
+    if row.main_revision <= marks.max_record_revision
         && let Some((word, mask)) = locate_bit(newest_bits, row.index)
     {
         word.fetch_or(mask, Relaxed);
@@ -448,19 +492,22 @@ fn mark_newest<F>(row: &LastRow<F>, marks: MarkLimits, newest_bits: &[AtomicU64]
 mod tests {
     use std::collections::HashMap;
 
-    use super::super::fingerprint::Fingerprint;
-    use super::super::table::NumericFacts;
+    use super::super::fingerprint::KeyFingerprint;
+    use super::super::table::NumericAnalyzerFields;
     use super::*;
     use crate::disk::scratch::tests::disk_backed_tempdir;
     use proptest::prelude::*;
 
-    impl RowFacts for u8 {
-        fn to_numbers(self) -> NumericFacts {
-            NumericFacts { labels: u64::from(self), ..NumericFacts::default() }
+    impl AnalyzerFields for u8 {
+        fn to_numbers(self) -> NumericAnalyzerFields {
+            NumericAnalyzerFields {
+                analyzer_bits: u64::from(self),
+                ..NumericAnalyzerFields::default()
+            }
         }
 
-        fn from_numbers(numbers: NumericFacts) -> Self {
-            numbers.labels.to_le_bytes()[0]
+        fn from_numbers(numbers: NumericAnalyzerFields) -> Self {
+            numbers.analyzer_bits.to_le_bytes()[0]
         }
     }
 
@@ -470,20 +517,20 @@ mod tests {
         silent: bool,
     }
 
-    impl RowAnalyzer for CountingAnalyzer {
+    impl KeyHistoryAnalyzer for CountingAnalyzer {
         type Facts = u8;
         type Tally = (Vec<(u8, i64)>, u64);
-        const NEEDS_ALL_ROWS: bool = true;
+        const NEEDS_ALL_RECORDS: bool = true;
 
         fn visit_row(
             &self,
             tally: &mut Self::Tally,
-            previous: Option<&LastRow<u8>>,
-            row: &RowSummary<u8>,
+            previous: Option<&LastKeyRecord<u8>>,
+            row: &KeyRecordSummary<u8>,
         ) {
             assert!(
-                previous
-                    .is_none_or(|previous| previous.facts == row.facts && previous.main < row.main)
+                previous.is_none_or(|previous| previous.analyzer_fields == row.analyzer_fields
+                    && previous.main_revision < row.main_revision)
             );
             tally.1 += u64::from(!self.silent);
         }
@@ -492,8 +539,8 @@ mod tests {
             tally.1 == 0
         }
 
-        fn finish_key(&self, tally: &mut Self::Tally, last: &LastRow<u8>) {
-            tally.0.push((last.facts, last.main));
+        fn finish_key(&self, tally: &mut Self::Tally, last: &LastKeyRecord<u8>) {
+            tally.0.push((last.analyzer_fields, last.main_revision));
         }
 
         fn merge(&self, total: &mut Self::Tally, other: Self::Tally) {
@@ -507,17 +554,17 @@ mod tests {
     #[test]
     fn many_keys_need_one_pass_if_scratch_space_suffices() {
         const KEYS: u32 = 100_000;
-        let new_row = |number: u32| RowSummary {
-            fingerprint: Fingerprint::from_key(&(number % KEYS).to_be_bytes()),
-            main: number.into(),
-            sub: 0,
-            tombstone: number.is_multiple_of(7),
-            facts: (number % KEYS).to_le_bytes()[0],
+        let new_row = |number: u32| KeyRecordSummary {
+            fingerprint: KeyFingerprint::from_key(&(number % KEYS).to_be_bytes()),
+            main_revision: number.into(),
+            sub_revision: 0,
+            is_tombstone: number.is_multiple_of(7),
+            analyzer_fields: (number % KEYS).to_le_bytes()[0],
         };
         let rows: Vec<_> = (0..3 * KEYS).map(new_row).collect();
         let is_live = |number: u32| number >= 2 * KEYS && !number.is_multiple_of(7);
         let dir = disk_backed_tempdir();
-        let marks = MarkLimits { newest_as_of: i64::MAX, mark_up_to: i64::MAX };
+        let marks = LiveRecordLimits { as_of_revision: i64::MAX, max_record_revision: i64::MAX };
 
         // Each case has the shard capacity, the scratch space in bytes, and whether one pass
         // suffices.
@@ -525,7 +572,7 @@ mod tests {
             [(500, u64::MAX, true), (500, 3 << 20, false), (500, 0, false), (30, u64::MAX, false)];
         for (capacity, scratch_bytes, is_single_pass) in cases {
             let scratch = ScratchFile::with_max_bytes(dir.path(), scratch_bytes);
-            let mut keys = KeyTracker::with_capacity(
+            let mut keys = LastRecordTracker::with_capacity(
                 CountingAnalyzer { silent: false },
                 marks,
                 capacity,
@@ -534,7 +581,7 @@ mod tests {
 
             let mut passes = 0;
             while passes == 0 || keys.end_pass().unwrap() {
-                keys.add_rows(&[&rows], 2).unwrap();
+                keys.add_records(&[&rows], 2).unwrap();
                 passes += 1;
             }
 
@@ -544,7 +591,7 @@ mod tests {
                 keys.live_key_count(),
                 (0..3 * KEYS).filter(|number| is_live(*number)).count() as u64
             );
-            let (last_rows, visited_rows) = keys.into_tally();
+            let (last_rows, visited_rows) = keys.into_analyzer_results();
             assert_eq!((last_rows.len() as u64, visited_rows), (KEYS.into(), rows.len() as u64));
         }
     }
@@ -560,24 +607,24 @@ mod tests {
             silent: bool,
             spills: bool,
         ) {
-            let rows: Vec<_> = (1..).zip(&rows).map(|(main, (key, tombstone))| RowSummary {
-                fingerprint: Fingerprint::from_key(&[*key]),
-                main,
-                sub: 0,
-                tombstone: *tombstone,
-                facts: *key,
+            let rows: Vec<_> = (1..).zip(&rows).map(|(main, (key, tombstone))| KeyRecordSummary {
+                fingerprint: KeyFingerprint::from_key(&[*key]),
+                main_revision: main,
+                sub_revision: 0,
+                is_tombstone: *tombstone,
+                analyzer_fields: *key,
             }).collect();
-            let marks = MarkLimits { newest_as_of: revision, mark_up_to: revision };
+            let marks = LiveRecordLimits { as_of_revision: revision, max_record_revision: revision };
             let dir = disk_backed_tempdir();
             let scratch = ScratchFile::new(spills.then(|| dir.path()));
             let analyzer = CountingAnalyzer { silent };
-            let mut keys = KeyTracker::with_capacity(analyzer, marks, capacity, scratch);
+            let mut keys = LastRecordTracker::with_capacity(analyzer, marks, capacity, scratch);
 
             let mut passes = 0;
             loop {
                 let lists: Vec<_> = rows.chunks(rows_per_list).collect();
                 for lists in lists.chunks(3) {
-                    keys.add_rows(lists, workers).unwrap();
+                    keys.add_records(lists, workers).unwrap();
                 }
                 passes += 1;
                 if !keys.end_pass().unwrap() {
@@ -589,22 +636,22 @@ mod tests {
             let mut newest = HashMap::new();
             let mut last_revisions = HashMap::new();
             for (index, row) in (0u32..).zip(&rows) {
-                if row.main <= revision {
-                    newest.insert(row.facts, (index, row.tombstone));
+                if row.main_revision <= revision {
+                    newest.insert(row.analyzer_fields, (index, row.is_tombstone));
                 }
-                last_revisions.insert(row.facts, row.main);
+                last_revisions.insert(row.analyzer_fields, row.main_revision);
             }
 
             let live = newest.values().filter(|(_, tombstone)| !tombstone).count();
             prop_assert_eq!(keys.live_key_count(), live as u64);
             for (index, row) in (0u32..).zip(&rows) {
-                let expected = newest.get(&row.facts) == Some(&(index, false));
+                let expected = newest.get(&row.analyzer_fields) == Some(&(index, false));
                 prop_assert_eq!(
                     keys.is_newest(index), expected, "row {} in {} passes", index, passes
                 );
             }
 
-            let (mut last_rows, count) = keys.into_tally();
+            let (mut last_rows, count) = keys.into_analyzer_results();
             last_rows.sort_unstable();
             let mut expected: Vec<_> = last_revisions.into_iter().collect();
             expected.sort_unstable();

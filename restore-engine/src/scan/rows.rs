@@ -4,8 +4,8 @@ use std::ops::ControlFlow;
 
 use etcdr_schemas::{ReadAt, Revision};
 
-use super::fingerprint::Fingerprint;
-use super::keys::RowSummary;
+use super::fingerprint::KeyFingerprint;
+use super::keys::KeyRecordSummary;
 use crate::format::bolt::page::{LeafElement, Node};
 use crate::format::bolt::page_reader::{LeafVisitor, walk_leaves};
 use crate::format::bolt::{Bucket, Db, Problem};
@@ -33,16 +33,16 @@ pub type VisitRow<'a> = dyn FnMut(Row<'_>) -> Result<ControlFlow<()>> + 'a;
 
 /// Parses consecutive records, and checks that their revisions are in ascending order.
 #[derive(Debug, Default)]
-struct RowParser {
+struct KeyRecordParser {
     next_index: u32,
-    previous: Option<RowKey>,
+    previous_revision: Option<RowKey>,
 }
 
-impl RowParser {
+impl KeyRecordParser {
     fn parse<'a>(&mut self, raw: &'a [u8], message: &'a [u8]) -> Result<Row<'a>> {
-        let invalid = |problem| invalid_row_error(raw, problem);
+        let invalid = |problem| invalid_key_record_error(raw, problem);
         let at = RowKey::parse(raw).ok_or_else(|| invalid("the key is not a valid revision"))?;
-        check_row_order(self.previous.replace(at), at)?;
+        check_revision_order(self.previous_revision.replace(at), at)?;
         let kv = KeyValue::parse(message)
             .ok_or_else(|| invalid("the value is not a valid KeyValue message"))?;
 
@@ -56,12 +56,12 @@ impl RowParser {
 
 /// Calls `visit` for every record. Pages are read one at a time in revision order, so this needs
 /// almost no memory.
-pub(crate) fn for_each_row<R: ReadAt>(
+pub(crate) fn for_each_key_record<R: ReadAt>(
     db: &Db<R>,
     key_bucket: &Bucket,
     visit: &mut dyn FnMut(Row<'_>) -> Result<()>,
 ) -> Result<()> {
-    let mut parser = RowParser::default();
+    let mut parser = KeyRecordParser::default();
     db.scan(key_bucket, &mut |raw, message| {
         visit(parser.parse(raw, message)?)?;
         Ok(ControlFlow::Continue(()))
@@ -72,13 +72,13 @@ pub(crate) fn for_each_row<R: ReadAt>(
 ///
 /// `workers` threads read and copy the leaves in file order, and the records are then visited in
 /// revision order.
-pub(crate) fn for_each_row_parallel<R: ReadAt>(
+pub(crate) fn for_each_key_record_parallel<R: ReadAt>(
     db: &Db<R>,
     key_bucket: &Bucket,
     workers: usize,
     visit: &mut VisitRow<'_>,
 ) -> Result<()> {
-    let mut parser = RowParser::default();
+    let mut parser = KeyRecordParser::default();
     walk_leaves(db, key_bucket, workers, &LeafCopier, &mut |leaves| {
         for (page, copy) in leaves {
             let page_error = |problem| db.page_error(page, problem);
@@ -111,66 +111,66 @@ impl LeafVisitor for LeafCopier {
 
 /// The revisions that a scan reads and includes in its checksums.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ScanExtent {
+pub(crate) struct ScanRevisionBounds {
     /// The highest revision that is included in the checksums.
     pub(crate) revision: Revision,
     /// The revision up to which records may be superseded, or -1 if there was no compaction.
     pub(crate) compact_revision: i64,
     /// Whether the scan also reads the records after `revision`.
-    pub(crate) reads_later_rows: bool,
+    pub(crate) reads_past_revision: bool,
 }
 
 /// A summary of the records in one leaf page.
 #[derive(Debug)]
-pub(crate) struct LeafRows<F> {
-    pub(crate) rows: Vec<RowSummary<F>>,
+pub(crate) struct LeafRecordSummary<F> {
+    pub(crate) records: Vec<KeyRecordSummary<F>>,
     /// The revisions of the first and last record that were read.
-    pub(crate) first_and_last: Option<(RowKey, RowKey)>,
+    pub(crate) revision_range: Option<(RowKey, RowKey)>,
     /// The checksum of the records up to the revision of the scan.
-    pub(crate) sum: RunningCrc,
+    pub(crate) checksum: RunningCrc,
     /// The number of records at or below the compact revision.
-    pub(crate) compacted_rows: u32,
+    pub(crate) compacted_record_count: u32,
     /// Whether the leaf has records after the revision of the scan.
-    pub(crate) has_later_rows: bool,
+    pub(crate) has_records_past_bound: bool,
     /// The error that prevented the rest of the leaf from being read.
     pub(crate) error: Option<Error>,
 }
 
 /// A callback that returns the fingerprint of a record's etcd key, and the facts that an analyzer
 /// needs.
-pub(crate) type ReadFacts<'a, F> =
-    &'a mut dyn FnMut(RowKey, &LeafElement<'_>) -> Result<(Fingerprint, F)>;
+pub(crate) type ReadAnalyzerFields<'a, F> =
+    &'a mut dyn FnMut(RowKey, &LeafElement<'_>) -> Result<(KeyFingerprint, F)>;
 
-impl<F> Default for LeafRows<F> {
+impl<F> Default for LeafRecordSummary<F> {
     fn default() -> Self {
         Self {
-            rows: Vec::new(),
-            first_and_last: None,
-            sum: RunningCrc::default(),
-            compacted_rows: 0,
-            has_later_rows: false,
+            records: Vec::new(),
+            revision_range: None,
+            checksum: RunningCrc::default(),
+            compacted_record_count: 0,
+            has_records_past_bound: false,
             error: None,
         }
     }
 }
 
-impl<F> LeafRows<F> {
+impl<F> LeafRecordSummary<F> {
     /// Summarizes the records of a leaf. If `read_facts` is `None`, only the checksum is computed
     /// and `rows` stays empty.
     pub(crate) fn from_node(
         node: &Node<'_>,
-        extent: ScanExtent,
+        extent: ScanRevisionBounds,
         page_error: impl Fn(Problem) -> Error,
-        mut read_facts: Option<ReadFacts<'_, F>>,
+        mut read_facts: Option<ReadAnalyzerFields<'_, F>>,
     ) -> Self {
         let mut leaf = Self::default();
         if read_facts.is_some() {
-            leaf.rows.reserve_exact(usize::from(node.count()));
+            leaf.records.reserve_exact(usize::from(node.count()));
         }
 
         for element in node.rows() {
             let result = element.map_err(&page_error).and_then(|element| {
-                let key = leaf.add_to_sum(extent, &element)?;
+                let key = leaf.add_to_checksum(extent, &element)?;
                 let (Some(key), Some(read_facts)) = (key, read_facts.as_mut()) else {
                     return Ok(());
                 };
@@ -182,7 +182,8 @@ impl<F> LeafRows<F> {
             if let Err(error) = result {
                 leaf.error = Some(error);
             }
-            if leaf.error.is_some() || (leaf.has_later_rows && !extent.reads_later_rows) {
+            if leaf.error.is_some() || (leaf.has_records_past_bound && !extent.reads_past_revision)
+            {
                 break;
             }
         }
@@ -190,60 +191,66 @@ impl<F> LeafRows<F> {
     }
 
     /// Appends a record without adding it to the checksum.
-    pub(crate) fn push(&mut self, key: RowKey, fingerprint: Fingerprint, facts: F) {
+    pub(crate) fn push(&mut self, key: RowKey, fingerprint: KeyFingerprint, facts: F) {
         let sub = u32::try_from(key.sub).unwrap_or(u32::MAX);
         let RowKey { main, tombstone, .. } = key;
-        self.rows.push(RowSummary { fingerprint, main: main.0, sub, tombstone, facts });
-        self.first_and_last = Some((self.first_and_last.map_or(key, |(first, _)| first), key));
+        self.records.push(KeyRecordSummary {
+            fingerprint,
+            main_revision: main.0,
+            sub_revision: sub,
+            is_tombstone: tombstone,
+            analyzer_fields: facts,
+        });
+        self.revision_range = Some((self.revision_range.map_or(key, |(first, _)| first), key));
     }
 
     /// Adds a record to the checksum and the counts. Returns its revision, or `None` if the scan
     /// does not read that far.
-    fn add_to_sum(
+    fn add_to_checksum(
         &mut self,
-        extent: ScanExtent,
+        extent: ScanRevisionBounds,
         element: &LeafElement<'_>,
     ) -> Result<Option<RowKey>> {
         let raw = element.key;
         let key = RowKey::parse(raw)
-            .ok_or_else(|| invalid_row_error(raw, "the key is not a valid revision"))?;
-        check_row_order(self.first_and_last.map(|(_, last)| last), key)?;
+            .ok_or_else(|| invalid_key_record_error(raw, "the key is not a valid revision"))?;
+        check_revision_order(self.revision_range.map(|(_, last)| last), key)?;
 
         if key.main > extent.revision {
-            self.has_later_rows = true;
-            if !extent.reads_later_rows {
+            self.has_records_past_bound = true;
+            if !extent.reads_past_revision {
                 return Ok(None);
             }
         } else {
-            self.sum.feed(raw);
-            self.sum.feed(element.value);
+            self.checksum.update(raw);
+            self.checksum.update(element.value);
         }
 
-        self.first_and_last = Some((self.first_and_last.map_or(key, |(first, _)| first), key));
-        self.compacted_rows += u32::from(key.main.0 <= extent.compact_revision);
+        self.revision_range = Some((self.revision_range.map_or(key, |(first, _)| first), key));
+        self.compacted_record_count += u32::from(key.main.0 <= extent.compact_revision);
         Ok(Some(key))
     }
 
     /// Returns the heap memory used by the summary, in bytes.
     pub(crate) fn heap_bytes(&self) -> usize {
-        self.rows.capacity() * size_of::<RowSummary<F>>()
+        self.records.capacity() * size_of::<KeyRecordSummary<F>>()
     }
 }
 
 /// Returns an error unless `key` has a higher revision than `previous`.
-pub(crate) fn check_row_order(previous: Option<RowKey>, key: RowKey) -> Result<()> {
+pub(crate) fn check_revision_order(previous: Option<RowKey>, key: RowKey) -> Result<()> {
     // Ignore the tombstone flag: a put and a tombstone cannot share a revision and sub-revision.
     let revision = |key: RowKey| (key.main, key.sub);
     match previous {
         Some(previous) if revision(key) <= revision(previous) => {
-            Err(invalid_row_error(&key.encode(), "the key is out of order"))
+            Err(invalid_key_record_error(&key.encode(), "the key is out of order"))
         }
         _ => Ok(()),
     }
 }
 
 /// Builds the error for an invalid record of the `key` bucket, given its bbolt key.
-pub(crate) fn invalid_row_error(raw: &[u8], problem: &'static str) -> Error {
+pub(crate) fn invalid_key_record_error(raw: &[u8], problem: &'static str) -> Error {
     let key = raw.iter().take(32).map(|byte| format!("{byte:02x}")).collect();
     Error::Row { bucket: buckets::display(buckets::KEY), key, problem }
 }

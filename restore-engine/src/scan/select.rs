@@ -25,7 +25,7 @@ const MAX_BUFFERED_BYTES: usize = 12 << 20;
 const MAX_PRELOAD_BYTES: usize = 24 << 20;
 /// The maximum number of unreadable revision ranges reported. The last range is extended to cover
 /// any further corruption.
-const MAX_UNREAD_RANGES: usize = 16;
+const MAX_UNREADABLE_RANGES: usize = 16;
 
 /// A callback that maps a record to a value and its heap size in bytes, or to `None` to skip it.
 ///
@@ -34,7 +34,7 @@ pub type Choose<'a, T> = dyn Fn(RowKey, &KeyValue<'_>) -> Option<(T, usize)> + S
 
 /// A callback that visits all archived records up to a revision, and possibly some later ones. It
 /// may be called several times.
-type ChangeSource = dyn Fn(Revision, &mut TakeRow<'_>) -> Result<()> + Send + Sync;
+type ArchivedRecordSource = dyn Fn(Revision, &mut TakeRow<'_>) -> Result<()> + Send + Sync;
 
 /// A reader for the records of a snapshot, or of a point in time whose database has not been
 /// written.
@@ -42,14 +42,14 @@ pub struct Rows<R> {
     db: Db<R>,
     bucket: Bucket,
     workers: usize,
-    changes: Option<Changes>,
+    archived_changes: Option<Changes>,
 }
 
 /// The archived changes that lead from a snapshot to a point in time.
 #[derive(Clone)]
 pub struct Changes {
     /// The callback that reads the archived records.
-    pub source: Arc<ChangeSource>,
+    pub source: Arc<ArchivedRecordSource>,
     /// The revision of the snapshot.
     pub after: Revision,
     /// The revision of the point in time, which may be earlier than the snapshot.
@@ -64,7 +64,7 @@ impl<R: ReadAt> Rows<R> {
     pub fn open(source: R, changes: Option<Changes>, workers: usize) -> Result<Self> {
         let db = Db::open(source)?;
         let bucket = db.bucket(buckets::KEY)?.ok_or_else(missing_key_bucket_error)?;
-        Ok(Self { db, bucket, workers, changes })
+        Ok(Self { db, bucket, workers, archived_changes: changes })
     }
 
     /// Passes each value that `choose` returns to `take`, in revision order.
@@ -78,7 +78,8 @@ impl<R: ReadAt> Rows<R> {
         choose: &Choose<'_, T>,
         take: &mut dyn FnMut(T),
     ) -> Result<Vec<UnreadRevisions>> {
-        let up_to = self.changes.as_ref().map_or(Revision(i64::MAX), |changes| changes.up_to);
+        let up_to =
+            self.archived_changes.as_ref().map_or(Revision(i64::MAX), |changes| changes.up_to);
         let budget = ScanBudget { answers: MAX_BUFFERED_BYTES, ..self.workers.into() };
         let mut unread = Vec::<UnreadRevisions>::new();
         let mut last_read = Revision(1);
@@ -87,12 +88,12 @@ impl<R: ReadAt> Rows<R> {
             &self.db,
             &self.bucket,
             budget,
-            &SelectionVisitor { choose, up_to },
+            &RecordSelectionVisitor { select_record: choose, max_revision: up_to },
             &mut |leaves| {
                 for (_, leaf) in leaves {
-                    let is_full = unread.len() == MAX_UNREAD_RANGES;
+                    let is_full = unread.len() == MAX_UNREADABLE_RANGES;
                     match (leaf, unread.last_mut()) {
-                        (Some(SelectedRows { rows, revision_range }), range) => {
+                        (Some(SelectedLeafRecords { records: rows, revision_range }), range) => {
                             if let Some(range) = range {
                                 range.last.get_or_insert(revision_range.0);
                             }
@@ -107,7 +108,7 @@ impl<R: ReadAt> Rows<R> {
             },
         )?;
 
-        if let Some(Changes { source, after, .. }) = &self.changes {
+        if let Some(Changes { source, after, .. }) = &self.archived_changes {
             source(up_to, &mut |row_key, message| {
                 let problem = "a change is not a valid KeyValue message";
                 let kv = KeyValue::parse(message).ok_or(Error::Stream { problem })?;
@@ -138,7 +139,9 @@ impl<R: ReadAt> Rows<R> {
     /// Fails if a page on the path to the record is corrupt or unreadable.
     pub fn value(&self, at: RowKey) -> Result<Option<Vec<u8>>> {
         let parse_value = |message: &[u8]| KeyValue::parse(message).map(|kv| kv.value.to_vec());
-        let Some(changes) = self.changes.as_ref().filter(|changes| at.main > changes.after) else {
+        let Some(changes) =
+            self.archived_changes.as_ref().filter(|changes| at.main > changes.after)
+        else {
             return Ok(self.message(at)?.as_deref().and_then(parse_value));
         };
 
@@ -154,21 +157,21 @@ impl<R: ReadAt> Rows<R> {
 }
 
 /// The values selected from an intact leaf page.
-struct SelectedRows<T> {
-    rows: Vec<T>,
+struct SelectedLeafRecords<T> {
+    records: Vec<T>,
     /// The first and last revision in the leaf.
     revision_range: (Revision, Revision),
 }
 
 /// Applies a [`Choose`] callback to the records of each leaf page, up to the revision `up_to`.
-struct SelectionVisitor<'a, T> {
-    choose: &'a Choose<'a, T>,
-    up_to: Revision,
+struct RecordSelectionVisitor<'a, T> {
+    select_record: &'a Choose<'a, T>,
+    max_revision: Revision,
 }
 
-impl<T: Send> LeafVisitor for SelectionVisitor<'_, T> {
+impl<T: Send> LeafVisitor for RecordSelectionVisitor<'_, T> {
     type ThreadCache = ();
-    type Out = Option<SelectedRows<T>>;
+    type Out = Option<SelectedLeafRecords<T>>;
 
     fn visit_leaf(&self, (): &mut (), _: u64, node: &Node<'_>) -> (Self::Out, usize) {
         let mut rows = Vec::new();
@@ -185,8 +188,8 @@ impl<T: Send> LeafVisitor for SelectionVisitor<'_, T> {
             revision_range = Some((first, row_key.main));
 
             // The record that a restore writes to bump the revision has an empty key.
-            if (row_key.main <= self.up_to && !kv.key.is_empty())
-                && let Some((selected, selected_bytes)) = (self.choose)(row_key, &kv)
+            if (row_key.main <= self.max_revision && !kv.key.is_empty())
+                && let Some((selected, selected_bytes)) = (self.select_record)(row_key, &kv)
             {
                 rows.push(selected);
                 heap_bytes += selected_bytes;
@@ -195,7 +198,7 @@ impl<T: Send> LeafVisitor for SelectionVisitor<'_, T> {
 
         heap_bytes += rows.capacity() * size_of::<T>();
         let revision_range = revision_range.unwrap_or((Revision(1), Revision(1)));
-        (Some(SelectedRows { rows, revision_range }), heap_bytes)
+        (Some(SelectedLeafRecords { records: rows, revision_range }), heap_bytes)
     }
 
     fn corrupt_page_substitute(&self) -> Option<Self::Out> {

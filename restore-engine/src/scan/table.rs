@@ -10,41 +10,43 @@ use std::hash::BuildHasherDefault;
 
 use prost::encoding::{decode_varint, encode_varint};
 
-use super::fingerprint::{Fingerprint, IdentityHasher, KeyPartition, TableKey, retain_and_rehash};
+use super::fingerprint::{
+    FingerprintTableKey, IdentityHasher, KeyFingerprint, KeyPartition, retain_and_rehash,
+};
 
 /// The number of table slots that an unpacked record counts as.
-const UNPACKED_ROW_SLOTS: usize = 3;
+const SLOTS_PER_UNPACKED_RECORD: usize = 3;
 
 /// The width in bits of each field of a packed record.
 mod bits {
-    pub(crate) const MAIN: u32 = 40;
-    pub(crate) const CREATE_REVISION: u32 = 40;
-    pub(crate) const VERSION: u32 = 24;
-    pub(crate) const VALUE_BYTES: u32 = 24;
-    pub(crate) const INDEX: u32 = 32;
-    pub(crate) const SUB: u32 = 16;
-    pub(crate) const LABELS: u32 = 46;
+    pub(crate) const MAIN_REVISION_WIDTH: u32 = 40;
+    pub(crate) const CREATE_REVISION_WIDTH: u32 = 40;
+    pub(crate) const VERSION_WIDTH: u32 = 24;
+    pub(crate) const VALUE_SIZE_WIDTH: u32 = 24;
+    pub(crate) const RECORD_INDEX_WIDTH: u32 = 32;
+    pub(crate) const SUB_REVISION_WIDTH: u32 = 16;
+    pub(crate) const ANALYZER_BITS_WIDTH: u32 = 46;
     /// The flag that is set if the record is stored unpacked.
     pub(crate) const UNPACKED_FLAG: u128 = 1 << 95;
 }
 
 /// The data that an analyzer needs from a record, convertible to a compact numeric form.
-pub(crate) trait RowFacts: Copy + Send + Sync {
-    fn to_numbers(self) -> NumericFacts;
-    fn from_numbers(numbers: NumericFacts) -> Self;
+pub(crate) trait AnalyzerFields: Copy + Send + Sync {
+    fn to_numbers(self) -> NumericAnalyzerFields;
+    fn from_numbers(numbers: NumericAnalyzerFields) -> Self;
 }
 
-impl RowFacts for () {
-    fn to_numbers(self) -> NumericFacts {
-        NumericFacts::default()
+impl AnalyzerFields for () {
+    fn to_numbers(self) -> NumericAnalyzerFields {
+        NumericAnalyzerFields::default()
     }
 
-    fn from_numbers(_: NumericFacts) {}
+    fn from_numbers(_: NumericAnalyzerFields) {}
 }
 
-/// The numeric form of [`RowFacts`]. Most of the values are small in practice.
+/// The numeric form of [`AnalyzerFields`]. Most of the values are small in practice.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct NumericFacts {
+pub(crate) struct NumericAnalyzerFields {
     /// The revision that created the key.
     pub(crate) create_revision: i64,
     /// The number of puts since the key was created.
@@ -52,34 +54,34 @@ pub(crate) struct NumericFacts {
     /// The size of the value, in bytes.
     pub(crate) value_bytes: u32,
     /// Analyzer-specific data, which must fit in 46 bits.
-    pub(crate) labels: u64,
+    pub(crate) analyzer_bits: u64,
 }
 
 /// The parts of a record that are needed to track the history of its key.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct RowSummary<F> {
+pub(crate) struct KeyRecordSummary<F> {
     /// The fingerprint of the etcd key.
-    pub(crate) fingerprint: Fingerprint,
+    pub(crate) fingerprint: KeyFingerprint,
     /// The main revision of the record.
-    pub(crate) main: i64,
+    pub(crate) main_revision: i64,
     /// The sub-revision, which is the position of the change in its transaction.
-    pub(crate) sub: u32,
+    pub(crate) sub_revision: u32,
     /// Whether the record deletes the key.
-    pub(crate) tombstone: bool,
+    pub(crate) is_tombstone: bool,
     /// The additional data that the analyzer needs.
-    pub(crate) facts: F,
+    pub(crate) analyzer_fields: F,
 }
 
-impl<F: RowFacts> RowSummary<F> {
+impl<F: AnalyzerFields> KeyRecordSummary<F> {
     /// Appends the encoded summary, about 22 bytes, to `out`. The revision is stored as an offset
     /// from `base`.
     pub(crate) fn encode(&self, base: i64, out: &mut Vec<u8>) {
-        let NumericFacts { create_revision, version, value_bytes, labels } =
-            self.facts.to_numbers();
+        let NumericAnalyzerFields { create_revision, version, value_bytes, analyzer_bits: labels } =
+            self.analyzer_fields.to_numbers();
         let numbers = [
-            self.main.wrapping_sub(base).cast_unsigned(),
-            u64::from(self.sub) << 1 | u64::from(self.tombstone),
-            self.main.wrapping_sub(create_revision).cast_unsigned(),
+            self.main_revision.wrapping_sub(base).cast_unsigned(),
+            u64::from(self.sub_revision) << 1 | u64::from(self.is_tombstone),
+            self.main_revision.wrapping_sub(create_revision).cast_unsigned(),
             version.cast_unsigned(),
             value_bytes.into(),
             labels,
@@ -94,21 +96,21 @@ impl<F: RowFacts> RowSummary<F> {
         let [revision_offset, sub_and_flag, age, version, value_bytes, labels] =
             decode_varints(bytes)?;
         let main = base.wrapping_add(revision_offset.cast_signed());
-        let numbers = NumericFacts {
+        let numbers = NumericAnalyzerFields {
             create_revision: main.wrapping_sub(age.cast_signed()),
             version: version.cast_signed(),
             value_bytes: value_bytes.try_into().ok()?,
-            labels,
+            analyzer_bits: labels,
         };
 
         let (fingerprint, rest) = bytes.split_first_chunk()?;
         *bytes = rest;
         Some(Self {
-            fingerprint: Fingerprint::from_bytes(*fingerprint),
-            main,
-            sub: (sub_and_flag >> 1).try_into().ok()?,
-            tombstone: sub_and_flag & 1 == 1,
-            facts: F::from_numbers(numbers),
+            fingerprint: KeyFingerprint::from_bytes(*fingerprint),
+            main_revision: main,
+            sub_revision: (sub_and_flag >> 1).try_into().ok()?,
+            is_tombstone: sub_and_flag & 1 == 1,
+            analyzer_fields: F::from_numbers(numbers),
         })
     }
 }
@@ -124,20 +126,20 @@ pub(crate) fn decode_varints<const N: usize>(bytes: &mut &[u8]) -> Option<[u64; 
 
 /// The most recent record of a key that the scan has seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct LastRow<F> {
-    pub(crate) main: i64,
-    pub(crate) sub: u32,
+pub(crate) struct LastKeyRecord<F> {
+    pub(crate) main_revision: i64,
+    pub(crate) sub_revision: u32,
     /// The zero-based position of the record in revision order.
     pub(crate) index: u32,
-    pub(crate) tombstone: bool,
-    pub(crate) facts: F,
+    pub(crate) is_tombstone: bool,
+    pub(crate) analyzer_fields: F,
 }
 
-/// A [`LastRow`] packed into 28 bytes.
+/// A [`LastKeyRecord`] packed into 28 bytes.
 #[derive(Debug, Clone, Copy)]
-struct PackedRow {
-    low: [u8; 16],
-    high: [u8; 12],
+struct PackedKeyRecord {
+    low_bits: [u8; 16],
+    high_bits: [u8; 12],
 }
 
 /// Packs bit fields into an integer and unpacks them, starting at the least significant bit.
@@ -164,51 +166,67 @@ impl BitPacker {
     }
 }
 
-impl PackedRow {
+impl PackedKeyRecord {
     /// The placeholder for a record that is stored unpacked.
-    const UNPACKED: Self = Self { low: [0; 16], high: truncate_to_96_bits(bits::UNPACKED_FLAG) };
+    const UNPACKED_PLACEHOLDER: Self =
+        Self { low_bits: [0; 16], high_bits: truncate_to_96_bits(bits::UNPACKED_FLAG) };
 
     /// Packs a record. Returns `None` if one of its numbers is too large.
-    fn pack<F: RowFacts>(row: &LastRow<F>) -> Option<Self> {
-        let NumericFacts { create_revision, version, value_bytes, labels } = row.facts.to_numbers();
+    fn pack<F: AnalyzerFields>(row: &LastKeyRecord<F>) -> Option<Self> {
+        let NumericAnalyzerFields { create_revision, version, value_bytes, analyzer_bits: labels } =
+            row.analyzer_fields.to_numbers();
 
         let mut low = BitPacker::default();
-        low.push(row.main, bits::MAIN)?;
-        low.push(create_revision, bits::CREATE_REVISION)?;
-        low.push(version, bits::VERSION)?;
-        low.push(value_bytes, bits::VALUE_BYTES)?;
+        low.push(row.main_revision, bits::MAIN_REVISION_WIDTH)?;
+        low.push(create_revision, bits::CREATE_REVISION_WIDTH)?;
+        low.push(version, bits::VERSION_WIDTH)?;
+        low.push(value_bytes, bits::VALUE_SIZE_WIDTH)?;
 
         let mut high = BitPacker::default();
-        high.push(row.index, bits::INDEX)?;
-        high.push(row.sub, bits::SUB)?;
-        high.push(labels, bits::LABELS)?;
-        high.push(u8::from(row.tombstone), 1)?;
+        high.push(row.index, bits::RECORD_INDEX_WIDTH)?;
+        high.push(row.sub_revision, bits::SUB_REVISION_WIDTH)?;
+        high.push(labels, bits::ANALYZER_BITS_WIDTH)?;
+        high.push(u8::from(row.is_tombstone), 1)?;
 
-        Some(Self { low: low.packed.to_le_bytes(), high: truncate_to_96_bits(high.packed) })
+        Some(Self {
+            low_bits: low.packed.to_le_bytes(),
+            high_bits: truncate_to_96_bits(high.packed),
+        })
     }
 
-    /// Unpacks the record. Returns `None` for the [`Self::UNPACKED`] placeholder.
-    fn unpack<F: RowFacts>(self) -> Option<LastRow<F>> {
+    /// Unpacks the record. Returns `None` for the [`Self::UNPACKED_PLACEHOLDER`] placeholder.
+    fn unpack<F: AnalyzerFields>(self) -> Option<LastKeyRecord<F>> {
         let mut high_bytes = [0; 16];
-        high_bytes.iter_mut().zip(self.high).for_each(|(to, from)| *to = from);
+        high_bytes.iter_mut().zip(self.high_bits).for_each(|(to, from)| *to = from);
         let mut high = BitPacker { packed: u128::from_le_bytes(high_bytes), used_bits: 0 };
         if high.packed & bits::UNPACKED_FLAG != 0 {
             return None;
         }
 
-        let mut low = BitPacker { packed: u128::from_le_bytes(self.low), used_bits: 0 };
+        let mut low = BitPacker { packed: u128::from_le_bytes(self.low_bits), used_bits: 0 };
         // The conversions cannot fail, because each field was packed from the same type.
-        let main = i64::try_from(low.pop(bits::MAIN)).ok()?;
-        let create_revision = i64::try_from(low.pop(bits::CREATE_REVISION)).ok()?;
-        let version = i64::try_from(low.pop(bits::VERSION)).ok()?;
-        let value_bytes = u32::try_from(low.pop(bits::VALUE_BYTES)).ok()?;
-        let index = u32::try_from(high.pop(bits::INDEX)).ok()?;
-        let sub = u32::try_from(high.pop(bits::SUB)).ok()?;
-        let labels = u64::try_from(high.pop(bits::LABELS)).ok()?;
+        let main = i64::try_from(low.pop(bits::MAIN_REVISION_WIDTH)).ok()?;
+        let create_revision = i64::try_from(low.pop(bits::CREATE_REVISION_WIDTH)).ok()?;
+        let version = i64::try_from(low.pop(bits::VERSION_WIDTH)).ok()?;
+        let value_bytes = u32::try_from(low.pop(bits::VALUE_SIZE_WIDTH)).ok()?;
+        let index = u32::try_from(high.pop(bits::RECORD_INDEX_WIDTH)).ok()?;
+        let sub = u32::try_from(high.pop(bits::SUB_REVISION_WIDTH)).ok()?;
+        let labels = u64::try_from(high.pop(bits::ANALYZER_BITS_WIDTH)).ok()?;
         let tombstone = high.pop(1) == 1;
 
-        let facts = F::from_numbers(NumericFacts { create_revision, version, value_bytes, labels });
-        Some(LastRow { main, sub, index, tombstone, facts })
+        let facts = F::from_numbers(NumericAnalyzerFields {
+            create_revision,
+            version,
+            value_bytes,
+            analyzer_bits: labels,
+        });
+        Some(LastKeyRecord {
+            main_revision: main,
+            sub_revision: sub,
+            index,
+            is_tombstone: tombstone,
+            analyzer_fields: facts,
+        })
     }
 }
 
@@ -219,26 +237,32 @@ const fn truncate_to_96_bits(value: u128) -> [u8; 12] {
 }
 
 /// A map from key fingerprints to the last record of each key.
-pub(crate) struct LastRowTable<F> {
-    packed: HashMap<TableKey, PackedRow, BuildHasherDefault<IdentityHasher>>,
-    unpacked_rows: HashMap<TableKey, LastRow<F>, BuildHasherDefault<IdentityHasher>>,
+pub(crate) struct LastKeyRecordTable<F> {
+    packed_records:
+        HashMap<FingerprintTableKey, PackedKeyRecord, BuildHasherDefault<IdentityHasher>>,
+    unpacked_records:
+        HashMap<FingerprintTableKey, LastKeyRecord<F>, BuildHasherDefault<IdentityHasher>>,
 }
 
-impl<F> Default for LastRowTable<F> {
+impl<F> Default for LastKeyRecordTable<F> {
     fn default() -> Self {
-        Self { packed: HashMap::default(), unpacked_rows: HashMap::default() }
+        Self { packed_records: HashMap::default(), unpacked_records: HashMap::default() }
     }
 }
 
 /// The memory used per key in a table, including the hash map's control byte for the slot.
-pub(crate) const ENTRY_BYTES: usize = size_of::<(TableKey, PackedRow)>() + 1;
+pub(crate) const TABLE_ENTRY_BYTES: usize = size_of::<(FingerprintTableKey, PackedKeyRecord)>() + 1;
 
-impl<F: RowFacts> LastRowTable<F> {
+impl<F: AnalyzerFields> LastKeyRecordTable<F> {
     /// Stores `row` as the last record of `key`, and returns the previous one.
-    pub(crate) fn insert(&mut self, key: TableKey, row: LastRow<F>) -> Option<LastRow<F>> {
-        let packed = PackedRow::pack(&row);
-        let new_entry = packed.unwrap_or(PackedRow::UNPACKED);
-        let old_entry = match self.packed.entry(key) {
+    pub(crate) fn insert(
+        &mut self,
+        key: FingerprintTableKey,
+        row: LastKeyRecord<F>,
+    ) -> Option<LastKeyRecord<F>> {
+        let packed = PackedKeyRecord::pack(&row);
+        let new_entry = packed.unwrap_or(PackedKeyRecord::UNPACKED_PLACEHOLDER);
+        let old_entry = match self.packed_records.entry(key) {
             Entry::Occupied(mut entry) => Some(entry.insert(new_entry)),
             Entry::Vacant(entry) => {
                 entry.insert(new_entry);
@@ -246,32 +270,32 @@ impl<F: RowFacts> LastRowTable<F> {
             }
         };
 
-        let previous = old_entry.and_then(PackedRow::unpack);
+        let previous = old_entry.and_then(PackedKeyRecord::unpack);
         // Most tables have no unpacked records, so the second map is only accessed when needed.
         if packed.is_none() {
-            return self.unpacked_rows.insert(key, row).or(previous);
+            return self.unpacked_records.insert(key, row).or(previous);
         }
         match (old_entry, previous) {
-            (Some(_), None) => self.unpacked_rows.remove(&key),
+            (Some(_), None) => self.unpacked_records.remove(&key),
             (_, previous) => previous,
         }
     }
 
     /// Returns the number of slots in use, counting each unpacked record as three.
     pub(crate) fn used_slots(&self) -> usize {
-        self.packed.len() + self.unpacked_rows.len() * (UNPACKED_ROW_SLOTS - 1)
+        self.packed_records.len() + self.unpacked_records.len() * (SLOTS_PER_UNPACKED_RECORD - 1)
     }
 
     /// Removes the keys that do not belong to the partition `part`.
     pub(crate) fn retain(&mut self, part: KeyPartition) {
-        retain_and_rehash(&mut self.packed, |key| part.contains(*key));
-        retain_and_rehash(&mut self.unpacked_rows, |key| part.contains(*key));
+        retain_and_rehash(&mut self.packed_records, |key| part.contains(*key));
+        retain_and_rehash(&mut self.unpacked_records, |key| part.contains(*key));
     }
 
     /// Removes and returns all records, in no particular order.
-    pub(crate) fn drain(&mut self) -> impl Iterator<Item = LastRow<F>> {
-        let packed = self.packed.drain().filter_map(|(_, packed)| packed.unpack());
-        packed.chain(self.unpacked_rows.drain().map(|(_, row)| row))
+    pub(crate) fn drain(&mut self) -> impl Iterator<Item = LastKeyRecord<F>> {
+        let packed = self.packed_records.drain().filter_map(|(_, packed)| packed.unpack());
+        packed.chain(self.unpacked_records.drain().map(|(_, row)| row))
     }
 }
 
@@ -281,12 +305,12 @@ pub(crate) mod tests {
 
     use super::*;
 
-    impl RowFacts for NumericFacts {
-        fn to_numbers(self) -> NumericFacts {
+    impl AnalyzerFields for NumericAnalyzerFields {
+        fn to_numbers(self) -> NumericAnalyzerFields {
             self
         }
 
-        fn from_numbers(numbers: NumericFacts) -> Self {
+        fn from_numbers(numbers: NumericAnalyzerFields) -> Self {
             numbers
         }
     }
@@ -297,7 +321,7 @@ pub(crate) mod tests {
         prop_oneof![any::<i64>(), -2i64..1000, version, revision, Just(i64::MAX), Just(i64::MIN)]
     }
 
-    fn arb_row() -> impl Strategy<Value = LastRow<NumericFacts>> {
+    fn arb_row() -> impl Strategy<Value = LastKeyRecord<NumericAnalyzerFields>> {
         let sub = prop_oneof![0u32..10, 0xfff0u32..0x1_000f, any::<u32>()];
         let value_bytes = prop_oneof![0u32..10, (1u32 << 24) - 2..(1 << 24) + 2, any::<u32>()];
         let labels = 0u64..1 << 46;
@@ -305,8 +329,19 @@ pub(crate) mod tests {
         (arb_number(), arb_number(), arb_number(), rest).prop_map(
             |(main, create_revision, version, rest)| {
                 let (sub, index, tombstone, value_bytes, labels) = rest;
-                let facts = NumericFacts { create_revision, version, value_bytes, labels };
-                LastRow { main, sub, index, tombstone, facts }
+                let facts = NumericAnalyzerFields {
+                    create_revision,
+                    version,
+                    value_bytes,
+                    analyzer_bits: labels,
+                };
+                LastKeyRecord {
+                    main_revision: main,
+                    sub_revision: sub,
+                    index,
+                    is_tombstone: tombstone,
+                    analyzer_fields: facts,
+                }
             },
         )
     }
@@ -314,19 +349,19 @@ pub(crate) mod tests {
     proptest! {
         #[test]
         fn row_summary_round_trips(row in arb_row(), base in arb_number(), key: Vec<u8>) {
-            let LastRow { main, sub, tombstone, facts, .. } = row;
-            let fingerprint = Fingerprint::from_key(&key);
+            let LastKeyRecord { main_revision: main, sub_revision: sub, is_tombstone: tombstone, analyzer_fields: facts, .. } = row;
+            let fingerprint = KeyFingerprint::from_key(&key);
             let mut bytes = Vec::new();
-            RowSummary { fingerprint, main, sub, tombstone, facts }.encode(base, &mut bytes);
+            KeyRecordSummary { fingerprint, main_revision: main, sub_revision: sub, is_tombstone: tombstone, analyzer_fields: facts }.encode(base, &mut bytes);
 
-            let decoded = RowSummary::<NumericFacts>::decode(base, &mut bytes.as_slice()).unwrap();
-            let fields = (decoded.main, decoded.sub, decoded.tombstone, decoded.facts);
+            let decoded = KeyRecordSummary::<NumericAnalyzerFields>::decode(base, &mut bytes.as_slice()).unwrap();
+            let fields = (decoded.main_revision, decoded.sub_revision, decoded.is_tombstone, decoded.analyzer_fields);
             prop_assert_eq!(fields, (main, sub, tombstone, facts));
             prop_assert_eq!(decoded.fingerprint.table_key, fingerprint.table_key);
             prop_assert_eq!(decoded.fingerprint.shard(), fingerprint.shard());
 
             bytes.pop();
-            let truncated = RowSummary::<NumericFacts>::decode(base, &mut bytes.as_slice());
+            let truncated = KeyRecordSummary::<NumericAnalyzerFields>::decode(base, &mut bytes.as_slice());
             prop_assert!(truncated.is_none());
         }
 
@@ -335,22 +370,22 @@ pub(crate) mod tests {
             puts in proptest::collection::vec((0u8..6, arb_row()), 0..60),
             halvings in 0u32..3,
         ) {
-            let mut table = LastRowTable::default();
+            let mut table = LastKeyRecordTable::default();
             let mut model = HashMap::new();
             for (key, row) in &puts {
-                let slot = Fingerprint::from_key(&[*key]).table_key;
+                let slot = KeyFingerprint::from_key(&[*key]).table_key;
                 prop_assert_eq!(table.insert(slot, *row), model.insert(*key, *row));
             }
-            let unpacked_count = table.unpacked_rows.len();
+            let unpacked_count = table.unpacked_records.len();
             prop_assert_eq!(table.used_slots(), model.len() + 2 * unpacked_count);
 
             let mut part = KeyPartition::ALL;
-            (0..halvings).for_each(|_| assert!(part.halve().is_some()));
+            (0..halvings).for_each(|_| assert!(part.split_off_half().is_some()));
             table.retain(part);
-            model.retain(|key, _| part.contains(Fingerprint::from_key(&[*key]).table_key));
+            model.retain(|key, _| part.contains(KeyFingerprint::from_key(&[*key]).table_key));
 
             let sort_key =
-                |row: &LastRow<NumericFacts>| (row.main, row.index, row.facts.create_revision);
+                |row: &LastKeyRecord<NumericAnalyzerFields>| (row.main_revision, row.index, row.analyzer_fields.create_revision);
             let mut actual: Vec<_> = table.drain().collect();
             let mut expected: Vec<_> = model.into_values().collect();
             actual.sort_by_key(sort_key);
@@ -362,25 +397,31 @@ pub(crate) mod tests {
 
     #[test]
     fn repeated_halving_does_not_grow_table() {
-        let row = LastRow { main: 1, sub: 0, index: 0, tombstone: false, facts: () };
+        let row = LastKeyRecord {
+            main_revision: 1,
+            sub_revision: 0,
+            index: 0,
+            is_tombstone: false,
+            analyzer_fields: (),
+        };
         let max_capacity = 1024 / 8 * 7;
-        let mut table = LastRowTable::default();
+        let mut table = LastKeyRecordTable::default();
         let mut part = KeyPartition::ALL;
         let mut halvings = 0;
 
         for key in 0u32..60_000 {
-            let slot = Fingerprint::from_key(&key.to_be_bytes()).table_key;
+            let slot = KeyFingerprint::from_key(&key.to_be_bytes()).table_key;
             if !part.contains(slot) {
                 continue;
             }
             table.insert(slot, row);
             assert!(
-                table.packed.capacity() <= max_capacity,
+                table.packed_records.capacity() <= max_capacity,
                 "{halvings}: {}",
-                table.packed.capacity()
+                table.packed_records.capacity()
             );
             if table.used_slots() == max_capacity {
-                assert!(part.halve().is_some());
+                assert!(part.split_off_half().is_some());
                 table.retain(part);
                 halvings += 1;
             }
@@ -391,23 +432,29 @@ pub(crate) mod tests {
 
     #[test]
     fn rows_within_bit_limits_are_packed() {
-        assert_eq!(ENTRY_BYTES, 37);
+        assert_eq!(TABLE_ENTRY_BYTES, 37);
 
-        let mut table = LastRowTable::default();
-        let facts = NumericFacts {
+        let mut table = LastKeyRecordTable::default();
+        let facts = NumericAnalyzerFields {
             create_revision: (1 << 40) - 1,
             version: (1 << 24) - 1,
             value_bytes: (1 << 24) - 1,
-            labels: (1 << 46) - 1,
+            analyzer_bits: (1 << 46) - 1,
         };
         let main = (1 << 40) - 1;
-        let row = LastRow { main, sub: 0xffff, index: u32::MAX, tombstone: true, facts };
-        let slot = Fingerprint::from_key(b"key").table_key;
+        let row = LastKeyRecord {
+            main_revision: main,
+            sub_revision: 0xffff,
+            index: u32::MAX,
+            is_tombstone: true,
+            analyzer_fields: facts,
+        };
+        let slot = KeyFingerprint::from_key(b"key").table_key;
 
         assert_eq!(table.insert(slot, row), None);
-        assert_eq!((table.used_slots(), table.unpacked_rows.len()), (1, 0));
+        assert_eq!((table.used_slots(), table.unpacked_records.len()), (1, 0));
 
-        assert_eq!(table.insert(slot, LastRow { main: main + 1, ..row }), Some(row));
-        assert_eq!((table.used_slots(), table.unpacked_rows.len()), (3, 1));
+        assert_eq!(table.insert(slot, LastKeyRecord { main_revision: main + 1, ..row }), Some(row));
+        assert_eq!((table.used_slots(), table.unpacked_records.len()), (3, 1));
     }
 }

@@ -14,7 +14,7 @@ use crate::format::bolt::page::MAX_PAGE_SIZE;
 
 /// The size and checksums of a file that has been received completely.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ReceivedFile {
+pub(crate) struct ReceivedDatabaseFile {
     /// The size of the whole file in bytes.
     pub(crate) size: u64,
     /// The SHA-256 of the whole file.
@@ -22,14 +22,14 @@ pub(crate) struct ReceivedFile {
     /// The last 32 bytes of the file, and the SHA-256 of the bytes before them. `None` if the file
     /// was not hashed here.
     trailer: Option<(Sha256Digest, Sha256Digest)>,
-    shape: DatabaseLayout,
+    layout: DatabaseLayout,
 }
 
 /// Splits and hashes a file as its chunks arrive.
 #[derive(Debug)]
-pub(crate) struct FileReceiver {
-    splitter: Splitter,
-    digest: DigestSource,
+pub(crate) struct DatabaseFileReceiver {
+    extractor: DatabaseExtractor,
+    digest_source: DigestSource,
 }
 
 /// The origin of a file's SHA-256.
@@ -41,7 +41,7 @@ enum DigestSource {
     Provided(Sha256Digest),
 }
 
-impl FileReceiver {
+impl DatabaseFileReceiver {
     /// Prepares to receive a file. If `expected` is given, the file must not exceed its size.
     pub(crate) fn new(expected: Option<ExpectedChecksum>) -> Self {
         let max_bytes = expected.map_or(u64::MAX, |expected| expected.size);
@@ -51,44 +51,46 @@ impl FileReceiver {
             }
             Some(ExpectedChecksum { sha256, .. }) => DigestSource::Provided(sha256),
         };
-        Self { splitter: Splitter::for_any_format(max_bytes), digest }
+        Self { extractor: DatabaseExtractor::for_any_format(max_bytes), digest_source: digest }
     }
 
     /// Processes the next chunk, and passes its database bytes to `sink`.
     ///
     /// # Errors
     /// Fails if the file is not a database or is too long, or if `sink` fails.
-    pub(crate) fn push(&mut self, chunk: Bytes, sink: &mut dyn Sink) -> Result<()> {
-        if let DigestSource::Computed(hasher) = &self.digest {
+    pub(crate) fn push(&mut self, chunk: Bytes, sink: &mut dyn DatabaseSink) -> Result<()> {
+        if let DigestSource::Computed(hasher) = &self.digest_source {
             hasher.feed(chunk.clone())?;
         }
-        self.splitter.push(&chunk, sink)
+        self.extractor.push(&chunk, sink)
     }
 
     /// Ends the input and returns the file's size and checksums.
     ///
     /// # Errors
     /// Fails if the file is not a database or is truncated.
-    pub(crate) fn finish(self, sink: &mut dyn Sink) -> Result<ReceivedFile> {
-        let (size, shape) = self.splitter.finish(sink)?;
-        Ok(match self.digest {
-            DigestSource::Provided(sha256) => ReceivedFile { size, sha256, trailer: None, shape },
+    pub(crate) fn finish(self, sink: &mut dyn DatabaseSink) -> Result<ReceivedDatabaseFile> {
+        let (size, shape) = self.extractor.finish(sink)?;
+        Ok(match self.digest_source {
+            DigestSource::Provided(sha256) => {
+                ReceivedDatabaseFile { size, sha256, trailer: None, layout: shape }
+            }
             DigestSource::Computed(hasher) => {
-                ReceivedFile::from_digests(size, shape, hasher.finish()?)
+                ReceivedDatabaseFile::from_digests(size, shape, hasher.finish()?)
             }
         })
     }
 }
 
-impl ReceivedFile {
+impl ReceivedDatabaseFile {
     /// Creates the description of a complete file that was hashed while it was received.
-    pub(crate) fn from_digests(size: u64, shape: DatabaseLayout, digests: Digests) -> Self {
-        let Digests { whole, without_trailer, trailer } = digests;
-        Self { size, sha256: whole, trailer: Some((trailer, without_trailer)), shape }
+    pub(crate) fn from_digests(size: u64, shape: DatabaseLayout, digests: FileDigests) -> Self {
+        let FileDigests { whole_file: whole, without_trailer, trailer } = digests;
+        Self { size, sha256: whole, trailer: Some((trailer, without_trailer)), layout: shape }
     }
 
     /// Returns the file format, which determines whether the file ends with etcd's checksum.
-    pub(crate) const fn form(&self) -> FileFormat {
+    pub(crate) const fn file_format(&self) -> FileFormat {
         FileFormat::of_size(self.size)
     }
 
@@ -96,7 +98,7 @@ impl ReceivedFile {
     /// hashed here.
     pub(crate) fn content_sha256(&self) -> Option<Sha256Digest> {
         let (_, without_trailer) = self.trailer?;
-        Some(match self.form() {
+        Some(match self.file_format() {
             FileFormat::Snapshot => without_trailer,
             FileFormat::RawDatabase => self.sha256,
         })
@@ -107,7 +109,7 @@ impl ReceivedFile {
     ///
     /// # Errors
     /// Returns [`Error::NotAsPlanned`], [`Error::Digest`] or [`Error::NoDigest`] on a mismatch.
-    pub(crate) fn check(
+    pub(crate) fn verify_checksums(
         &self,
         expected: Option<ExpectedChecksum>,
         skip_hash_check: bool,
@@ -124,11 +126,11 @@ impl ReceivedFile {
         let Some((expected, actual)) = self.trailer.filter(|_| !skip_hash_check) else {
             return Ok(());
         };
-        match self.form() {
+        match self.file_format() {
             FileFormat::Snapshot if expected == actual => Ok(()),
             FileFormat::Snapshot => Err(Error::Digest { expected, actual }),
             FileFormat::RawDatabase
-                if self.size.is_multiple_of(self.shape.meta.page_size.into()) =>
+                if self.size.is_multiple_of(self.layout.meta.page_size.into()) =>
             {
                 Ok(())
             }
@@ -192,7 +194,7 @@ pub enum HashVerifier {
 // high-water mark, a raw copy contains garbage and a snapshot contains its checksum.
 
 /// The number of bytes at the start of a file that contain both meta pages at any page size.
-const HEAD_BYTES: usize = 2 * MAX_PAGE_SIZE as usize;
+const META_PAGES_BYTES: usize = 2 * MAX_PAGE_SIZE as usize;
 
 /// The allowance for space that bbolt preallocates. A raw copy may be this much larger than twice
 /// its database.
@@ -215,7 +217,7 @@ impl DatabaseLayout {
 }
 
 /// A consumer of the bytes of a database.
-pub(crate) trait Sink {
+pub(crate) trait DatabaseSink {
     /// Called once the meta pages have been parsed, before the first write.
     fn begin(&mut self, _: &DatabaseLayout) -> Result<()> {
         Ok(())
@@ -227,50 +229,50 @@ pub(crate) trait Sink {
 
 /// The rule for the allowed size of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum SizeRule {
+enum FileSizeRule {
     /// The file must contain the whole database, and at most this many bytes.
     AtMost(u64),
     /// The file must consist of exactly the database and its checksum.
     ExactSnapshot,
 }
 
-/// Checks the size of an incoming file, and forwards only its database bytes to a [`Sink`].
+/// Checks the size of an incoming file, and forwards only its database bytes to a [`DatabaseSink`].
 #[derive(Debug)]
-pub(crate) struct Splitter {
-    size_rule: SizeRule,
+pub(crate) struct DatabaseExtractor {
+    size_rule: FileSizeRule,
     max_bytes: u64,
     /// The start of the file, buffered until both meta pages have arrived.
-    head: Vec<u8>,
-    shape: Option<DatabaseLayout>,
+    meta_pages_buffer: Vec<u8>,
+    layout: Option<DatabaseLayout>,
     received_bytes: u64,
     forwarded_bytes: u64,
 }
 
-impl Splitter {
+impl DatabaseExtractor {
     /// Creates a splitter for a snapshot file or a raw database of at most `max_bytes`.
     pub(crate) const fn for_any_format(max_bytes: u64) -> Self {
-        Self::new(SizeRule::AtMost(max_bytes), max_bytes)
+        Self::new(FileSizeRule::AtMost(max_bytes), max_bytes)
     }
 
     /// Creates a splitter that accepts only a snapshot file.
     pub(crate) const fn for_snapshot_file() -> Self {
-        Self::new(SizeRule::ExactSnapshot, u64::MAX)
+        Self::new(FileSizeRule::ExactSnapshot, u64::MAX)
     }
 
-    const fn new(size_rule: SizeRule, max_bytes: u64) -> Self {
+    const fn new(size_rule: FileSizeRule, max_bytes: u64) -> Self {
         Self {
             size_rule,
             max_bytes,
-            head: Vec::new(),
-            shape: None,
+            meta_pages_buffer: Vec::new(),
+            layout: None,
             received_bytes: 0,
             forwarded_bytes: 0,
         }
     }
 
     /// Returns the layout of the database, or `None` until the meta pages have been parsed.
-    pub(crate) const fn shape(&self) -> Option<&DatabaseLayout> {
-        self.shape.as_ref()
+    pub(crate) const fn layout(&self) -> Option<&DatabaseLayout> {
+        self.layout.as_ref()
     }
 
     /// Returns the number of bytes received so far.
@@ -283,24 +285,25 @@ impl Splitter {
     /// # Errors
     /// Returns [`Error::NotBolt`] if the file is not a database, [`Error::Length`] if it is too
     /// long, and any error from `sink`.
-    pub(crate) fn push(&mut self, mut chunk: &[u8], sink: &mut dyn Sink) -> Result<()> {
+    pub(crate) fn push(&mut self, mut chunk: &[u8], sink: &mut dyn DatabaseSink) -> Result<()> {
         self.received_bytes = self.received_bytes.saturating_add(chunk.len() as u64);
-        self.check_limit()?;
+        self.check_size_limit()?;
 
-        if self.shape.is_none() {
-            let (part, rest) = chunk.split_at(chunk.len().min(HEAD_BYTES - self.head.len()));
-            self.head.extend_from_slice(part);
-            if self.head.len() < HEAD_BYTES {
+        if self.layout.is_none() {
+            let (part, rest) =
+                chunk.split_at(chunk.len().min(META_PAGES_BYTES - self.meta_pages_buffer.len()));
+            self.meta_pages_buffer.extend_from_slice(part);
+            if self.meta_pages_buffer.len() < META_PAGES_BYTES {
                 return Ok(());
             }
             chunk = rest;
-            self.process_head(sink)?;
+            self.process_meta_pages(sink)?;
         }
 
         self.forward_to_sink(chunk, sink)
     }
 
-    fn check_limit(&self) -> Result<()> {
+    fn check_size_limit(&self) -> Result<()> {
         if self.received_bytes > self.max_bytes {
             Err(Error::Length { expected: self.max_bytes, actual: self.received_bytes })
         } else {
@@ -310,28 +313,28 @@ impl Splitter {
 
     /// Parses the meta pages in the buffered head, sets the size limit, and forwards the head to
     /// `sink`.
-    fn process_head(&mut self, sink: &mut dyn Sink) -> Result<()> {
-        let head = std::mem::take(&mut self.head);
-        let meta = meta::discover(&head[..])?.chosen;
-        meta.check(None).map_err(|problem| Error::NotBolt { problem })?;
+    fn process_meta_pages(&mut self, sink: &mut dyn DatabaseSink) -> Result<()> {
+        let head = std::mem::take(&mut self.meta_pages_buffer);
+        let meta = meta::find_meta_pages(&head[..])?.active;
+        meta.check_page_bounds(None).map_err(|problem| Error::NotBolt { problem })?;
         let shape = DatabaseLayout { meta, db_size: meta.database_size().unwrap_or(u64::MAX) };
 
         self.max_bytes = match self.size_rule {
-            SizeRule::AtMost(max_bytes) => max_bytes
+            FileSizeRule::AtMost(max_bytes) => max_bytes
                 .min(shape.db_size.saturating_mul(2).saturating_add(MAX_PREALLOCATED_BYTES)),
-            SizeRule::ExactSnapshot => shape.snapshot_size(),
+            FileSizeRule::ExactSnapshot => shape.snapshot_size(),
         };
-        self.shape = Some(shape);
-        self.check_limit()?;
+        self.layout = Some(shape);
+        self.check_size_limit()?;
 
         sink.begin(&shape)?;
         self.forward_to_sink(&head, sink)
     }
 
     /// Writes `bytes` to `sink`, dropping any bytes past the end of the database.
-    fn forward_to_sink(&mut self, bytes: &[u8], sink: &mut dyn Sink) -> Result<()> {
+    fn forward_to_sink(&mut self, bytes: &[u8], sink: &mut dyn DatabaseSink) -> Result<()> {
         let remaining =
-            self.shape.map_or(0, |shape| shape.db_size.saturating_sub(self.forwarded_bytes));
+            self.layout.map_or(0, |shape| shape.db_size.saturating_sub(self.forwarded_bytes));
         let part = bytes.get(..usize::try_from(remaining).unwrap_or(usize::MAX)).unwrap_or(bytes);
         self.forwarded_bytes += part.len() as u64;
         if part.is_empty() { Ok(()) } else { sink.write(part) }
@@ -341,17 +344,17 @@ impl Splitter {
     ///
     /// # Errors
     /// Fails if the file is not a database or is truncated.
-    pub(crate) fn finish(mut self, sink: &mut dyn Sink) -> Result<(u64, DatabaseLayout)> {
-        if self.shape.is_none() {
-            self.process_head(sink)?;
+    pub(crate) fn finish(mut self, sink: &mut dyn DatabaseSink) -> Result<(u64, DatabaseLayout)> {
+        if self.layout.is_none() {
+            self.process_meta_pages(sink)?;
         }
 
         let size = self.received_bytes;
         let truncated_error = |expected| Error::Length { expected, actual: size };
-        let shape = self.shape.ok_or_else(|| truncated_error(Sha256Digest::LEN as u64))?;
+        let shape = self.layout.ok_or_else(|| truncated_error(Sha256Digest::LEN as u64))?;
         let min_bytes = match self.size_rule {
-            SizeRule::AtMost(_) => shape.db_size,
-            SizeRule::ExactSnapshot => shape.snapshot_size(),
+            FileSizeRule::AtMost(_) => shape.db_size,
+            FileSizeRule::ExactSnapshot => shape.snapshot_size(),
         };
         if size < min_bytes {
             Err(truncated_error(shape.snapshot_size()))
@@ -367,12 +370,12 @@ impl Splitter {
 const MAX_QUEUED_CHUNKS: usize = 2;
 
 /// The size of the checksum at the end of a snapshot file.
-const TRAILER_BYTES: usize = Sha256Digest::LEN;
+const CHECKSUM_TRAILER_BYTES: usize = Sha256Digest::LEN;
 
 /// The checksums of a complete file.
-pub(crate) struct Digests {
+pub(crate) struct FileDigests {
     /// The SHA-256 of the whole file.
-    pub(super) whole: Sha256Digest,
+    pub(super) whole_file: Sha256Digest,
     /// The SHA-256 of the file without its last 32 bytes.
     pub(super) without_trailer: Sha256Digest,
     /// The last 32 bytes of the file. In a snapshot file, these are etcd's checksum.
@@ -383,14 +386,14 @@ pub(crate) struct Digests {
 #[derive(Debug)]
 pub(super) struct HashingThread {
     queue: Option<SyncSender<Bytes>>,
-    worker: Option<JoinHandle<TrailerHasher>>,
+    worker: Option<JoinHandle<SnapshotFileHasher>>,
 }
 
 impl HashingThread {
     pub(super) fn start() -> Self {
         let (queue, chunks) = sync_channel::<Bytes>(MAX_QUEUED_CHUNKS);
         let worker = std::thread::spawn(move || {
-            let mut sha = TrailerHasher::default();
+            let mut sha = SnapshotFileHasher::default();
             chunks.iter().for_each(|chunk| sha.update(&chunk));
             sha
         });
@@ -402,10 +405,10 @@ impl HashingThread {
         if sent { Ok(()) } else { Err(hasher_stopped_error()) }
     }
 
-    pub(super) fn finish(mut self) -> Result<Digests> {
+    pub(super) fn finish(mut self) -> Result<FileDigests> {
         self.queue = None;
         let worker = self.worker.take().ok_or_else(hasher_stopped_error)?;
-        worker.join().map(TrailerHasher::finish).map_err(|_| hasher_stopped_error())
+        worker.join().map(SnapshotFileHasher::finish).map_err(|_| hasher_stopped_error())
     }
 }
 
@@ -415,27 +418,27 @@ fn hasher_stopped_error() -> Error {
 
 /// Computes the SHA-256 of a file both with and without its last 32 bytes, in one pass.
 #[derive(Debug, Default)]
-pub(super) struct TrailerHasher {
+pub(super) struct SnapshotFileHasher {
     sha: RunningSha256,
     /// The last 32 bytes received, which have not been hashed yet.
-    tail: Vec<u8>,
+    unhashed_tail: Vec<u8>,
 }
 
-impl TrailerHasher {
+impl SnapshotFileHasher {
     pub(super) fn update(&mut self, chunk: &[u8]) {
-        match chunk.len().checked_sub(TRAILER_BYTES) {
+        match chunk.len().checked_sub(CHECKSUM_TRAILER_BYTES) {
             Some(body_len) => {
-                self.sha.update(&self.tail);
+                self.sha.update(&self.unhashed_tail);
                 let (body, tail) = chunk.split_at(body_len);
                 self.sha.update(body);
-                self.tail.clear();
-                self.tail.extend_from_slice(tail);
+                self.unhashed_tail.clear();
+                self.unhashed_tail.extend_from_slice(tail);
             }
             None => {
-                self.tail.extend_from_slice(chunk);
-                let excess = self.tail.len().saturating_sub(TRAILER_BYTES);
-                self.sha.update(self.tail.get(..excess).unwrap_or_default());
-                self.tail.drain(..excess);
+                self.unhashed_tail.extend_from_slice(chunk);
+                let excess = self.unhashed_tail.len().saturating_sub(CHECKSUM_TRAILER_BYTES);
+                self.sha.update(self.unhashed_tail.get(..excess).unwrap_or_default());
+                self.unhashed_tail.drain(..excess);
             }
         }
     }
@@ -443,20 +446,20 @@ impl TrailerHasher {
     /// Returns the SHA-256 state for all bytes so far, or `None` if they are not whole blocks.
     pub(super) fn state(&self) -> Option<Sha256State> {
         let mut whole = self.sha.clone();
-        whole.update(&self.tail);
+        whole.update(&self.unhashed_tail);
         whole.state()
     }
 
-    pub(super) fn finish(self) -> Digests {
+    pub(super) fn finish(self) -> FileDigests {
         let without_trailer = self.sha.clone().finish();
         let mut whole = self.sha;
-        whole.update(&self.tail);
+        whole.update(&self.unhashed_tail);
 
-        let mut trailer = [0; TRAILER_BYTES];
+        let mut trailer = [0; CHECKSUM_TRAILER_BYTES];
         // `tail` is shorter only if the whole file is, and the trailer is then never used.
-        trailer.iter_mut().zip(&self.tail).for_each(|(to, from)| *to = *from);
-        Digests {
-            whole: whole.finish(),
+        trailer.iter_mut().zip(&self.unhashed_tail).for_each(|(to, from)| *to = *from);
+        FileDigests {
+            whole_file: whole.finish(),
             without_trailer,
             trailer: Sha256Digest::from_bytes(trailer),
         }
@@ -471,7 +474,7 @@ mod tests {
     #[derive(Default)]
     struct CollectingSink(Vec<u8>, Option<DatabaseLayout>);
 
-    impl Sink for CollectingSink {
+    impl DatabaseSink for CollectingSink {
         fn begin(&mut self, shape: &DatabaseLayout) -> Result<()> {
             self.1 = Some(*shape);
             Ok(())
@@ -510,14 +513,14 @@ mod tests {
         file: &[u8],
         chunk_size: usize,
         skip_hash_check: bool,
-    ) -> Result<(ReceivedFile, Vec<u8>)> {
+    ) -> Result<(ReceivedDatabaseFile, Vec<u8>)> {
         let mut sink = CollectingSink::default();
-        let mut intake = FileReceiver::new(None);
+        let mut intake = DatabaseFileReceiver::new(None);
         for chunk in file.chunks(chunk_size) {
             intake.push(Bytes::copy_from_slice(chunk), &mut sink)?;
         }
         let received = intake.finish(&mut sink)?;
-        received.check(None, skip_hash_check)?;
+        received.verify_checksums(None, skip_hash_check)?;
         Ok((received, sink.0))
     }
 
@@ -568,7 +571,7 @@ mod tests {
         }
 
         let mut sink = CollectingSink::default();
-        let mut intake = FileReceiver::new(None);
+        let mut intake = DatabaseFileReceiver::new(None);
         intake.push(Bytes::from(database_bytes(40)), &mut sink).unwrap();
         let zeroes = Bytes::from(vec![0; 1 << 20]);
         let accepted =
@@ -587,15 +590,16 @@ mod tests {
         };
 
         let (received, _) = receive(&file, 4096, false).unwrap();
-        received.check(Some(expected), false).unwrap();
+        received.verify_checksums(Some(expected), false).unwrap();
         let other = ExpectedChecksum { sha256: Sha256Digest::of(b""), ..expected };
-        assert!(received.check(Some(other), true).is_err());
+        assert!(received.verify_checksums(Some(other), true).is_err());
 
-        let mut intake = FileReceiver::new(Some(ExpectedChecksum { size: 100, ..expected }));
+        let mut intake =
+            DatabaseFileReceiver::new(Some(ExpectedChecksum { size: 100, ..expected }));
         let too_long = intake.push(Bytes::from(file), &mut CollectingSink::default());
         assert!(matches!(too_long, Err(Error::Length { expected: 100, .. })));
 
-        let empty = FileReceiver::new(None).finish(&mut CollectingSink::default());
+        let empty = DatabaseFileReceiver::new(None).finish(&mut CollectingSink::default());
         assert!(matches!(empty, Err(Error::NotBolt { problem: Problem::TooShort { .. } })));
     }
 }

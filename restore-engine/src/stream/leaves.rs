@@ -11,26 +11,26 @@ use crate::format::mvcc::RowKey;
 /// use, and the rest are free pages.
 const MAX_PARTIAL_LEAVES: usize = 16;
 /// The maximum number of buffered bytes across all partial leaves.
-const MAX_PARTIAL_BYTES: usize = 64 << 20;
+const MAX_PARTIAL_LEAF_BYTES: usize = 64 << 20;
 
 /// A callback that receives a complete leaf, including its overflow pages.
 pub(crate) type VisitLeaf<'a> = dyn FnMut(Header, &Node<'_>) + 'a;
 
 /// A streaming scanner for pages that look like leaves of the `key` bucket.
 #[derive(Debug, Default)]
-pub(crate) struct LeafScanner {
+pub(crate) struct KeyBucketLeafScanner {
     page_size: usize,
     next_page: u64,
     /// The bytes received so far and the full length of each incomplete leaf.
     partial_leaves: Vec<(Vec<u8>, usize)>,
     /// The number of records in all leaves so far. This total and `total_bytes` are limited, so
     /// that overlapping leaves cannot cause much more work than the file size justifies.
-    total_rows: u64,
+    total_records: u64,
     /// The combined size of all leaves so far.
     total_bytes: u64,
 }
 
-impl LeafScanner {
+impl KeyBucketLeafScanner {
     pub(crate) fn new(page_size: usize) -> Self {
         Self { page_size, ..Self::default() }
     }
@@ -61,7 +61,8 @@ impl LeafScanner {
             let id = self.next_page;
             self.next_page += 1;
             let header = Header::parse(rest).filter(|header| header.id == id);
-            let Some(header) = header.filter(|header| is_revision_leaf(header, rest)) else {
+            let Some(header) = header.filter(|header| looks_like_key_bucket_leaf(header, rest))
+            else {
                 continue;
             };
 
@@ -74,25 +75,25 @@ impl LeafScanner {
 
         let buffered_bytes: usize =
             self.partial_leaves.iter().map(|(partial, _)| partial.len()).sum();
-        (buffered_bytes <= MAX_PARTIAL_BYTES).then_some(())
+        (buffered_bytes <= MAX_PARTIAL_LEAF_BYTES).then_some(())
     }
 
     /// Adds a leaf to the totals and returns its size in bytes, or `None` if a limit is exceeded.
     fn count_leaf(&mut self, header: &Header) -> Option<usize> {
         let len = (u64::from(header.overflow) + 1) * self.page_size as u64;
         let scanned_bytes = self.next_page * self.page_size as u64;
-        self.total_rows += u64::from(header.count);
+        self.total_records += u64::from(header.count);
         self.total_bytes += len;
 
         let is_within_limits = self.partial_leaves.len() < MAX_PARTIAL_LEAVES
-            && self.total_rows <= scanned_bytes / ELEMENT as u64 + u64::from(u16::MAX)
+            && self.total_records <= scanned_bytes / ELEMENT as u64 + u64::from(u16::MAX)
             && self.total_bytes <= 4 * scanned_bytes + MAX_LOGICAL_PAGE;
         usize::try_from(len).ok().filter(|_| is_within_limits)
     }
 }
 
 /// Returns `true` if the page is a leaf whose first key has the length of a revision.
-pub(crate) fn is_revision_leaf(header: &Header, page: &[u8]) -> bool {
+pub(crate) fn looks_like_key_bucket_leaf(header: &Header, page: &[u8]) -> bool {
     let key_size = u32_at(page, HEADER + 8).unwrap_or_default() as usize;
     header.flags == LEAF && header.count > 0 && (RowKey::LEN..=RowKey::LEN + 1).contains(&key_size)
 }

@@ -14,96 +14,97 @@ use crate::format::bolt::page::{self, BRANCH, ELEMENT, HEADER, Header, LEAF, MAX
 use crate::format::bolt::{Meta, Problem};
 use crate::format::buckets;
 use crate::format::facts::{
-    self, BucketRoots, ImageFacts, KeyRoot, Markers, MembersRoot, Membership, MetaRoot,
-    missing_key_bucket_error, parse_member_id, read_markers, read_members,
+    self, BucketRoots, ImageFacts, KeyBucketRoot, MembersBucketRoot, Membership, MetaBucketRoot,
+    MetaBucketValues, missing_key_bucket_error, parse_member_id, read_member_ids,
+    read_meta_bucket_values,
 };
 use crate::format::mvcc::RowKey;
 use crate::{Error, Result};
 
 /// The maximum number of candidate leaves to keep. More than two occur only because free pages hold
 /// old copies.
-const MAX_CANDIDATES: usize = 16 * 1024;
+const MAX_METADATA_LEAVES: usize = 16 * 1024;
 /// The maximum number of keys and elements in overflow pages that can be pending at once.
-const MAX_PENDING_READS: usize = 64 * 1024;
+const MAX_OVERFLOW_READS: usize = 64 * 1024;
 /// The maximum size of the buffered root page, including its overflow pages. etcd's root page is
 /// smaller than 4 KiB.
-const MAX_ROOT_BYTES: u64 = 1 << 20;
+const MAX_ROOT_PAGE_BYTES: u64 = 1 << 20;
 
 /// The parsed contents of a leaf that the final walk may need.
 #[derive(Debug, Clone)]
-enum CandidateLeaf {
+enum MetadataLeaf {
     /// A leaf of the root bucket, with the roots of buckets such as `key` and `meta`.
-    Buckets(BucketRoots),
+    RootBucket(BucketRoots),
     /// A leaf of the `meta` bucket. `None` if its records are invalid.
-    Markers(Option<Markers>),
+    MetaBucket(Option<MetaBucketValues>),
     /// A leaf of the `members` bucket.
     Members(Vec<MemberId>),
 }
 
 /// A read of part of a leaf or branch that lies in an overflow page, which has not arrived yet.
 #[derive(Debug)]
-struct PendingRead {
+struct PendingOverflowRead {
     /// The ID of the leaf or branch.
     page: u64,
-    part: PendingPart,
+    part: PendingPagePart,
     /// The bytes collected so far.
     bytes: Vec<u8>,
     /// The total number of bytes to collect.
     len: usize,
 }
 
-/// The part of a page that a [`PendingRead`] collects.
+/// The part of a page that a [`PendingOverflowRead`] collects.
 #[derive(Debug, Clone, Copy)]
-enum PendingPart {
+enum PendingPagePart {
     /// The child page ID in the last element of a branch.
     BranchElement,
     /// The last element of a leaf. `page_len` includes the overflow pages.
     LeafElement { element_offset: u64, page_len: u64 },
     /// The last key of a leaf.
-    Key,
+    LastKey,
 }
 
 /// Collects page summaries from a streamed database, and derives its [`ImageFacts`] from them.
 #[derive(Debug)]
-pub(super) struct PageTracker {
+pub(super) struct PageSummaryCollector {
     page_size: usize,
     high_water_mark: u64,
     /// The ID of the root bucket's root page.
-    root: u64,
+    root_page_id: u64,
     /// The number of bytes received so far.
-    position: u64,
+    received_bytes: u64,
     /// The start of a page that was split across chunks.
     partial_page: Vec<u8>,
-    summaries: SummaryTable,
+    summaries: PageSummaryTable,
     /// The pending reads, keyed by the file offset of their next byte and by their page ID.
-    pending_reads: BTreeMap<(u64, u64), PendingRead>,
-    candidates: HashMap<u64, CandidateLeaf>,
+    pending_reads: BTreeMap<(u64, u64), PendingOverflowRead>,
+    metadata_leaves: HashMap<u64, MetadataLeaf>,
     /// The bytes of the root page and its overflow pages.
-    root_bytes: Vec<u8>,
+    root_page_bytes: Vec<u8>,
     /// The number of bytes to collect in `root_bytes`.
-    root_size: usize,
+    root_page_len: usize,
 }
 
-impl PageTracker {
+impl PageSummaryCollector {
     pub(super) fn new(meta: &Meta) -> Self {
         Self {
             page_size: meta.page_size as usize,
             high_water_mark: meta.high_water_mark,
-            root: meta.root,
-            position: 0,
+            root_page_id: meta.root,
+            received_bytes: 0,
             partial_page: Vec::new(),
-            summaries: SummaryTable::default(),
+            summaries: PageSummaryTable::default(),
             pending_reads: BTreeMap::new(),
-            candidates: HashMap::new(),
-            root_bytes: Vec::new(),
-            root_size: 0,
+            metadata_leaves: HashMap::new(),
+            root_page_bytes: Vec::new(),
+            root_page_len: 0,
         }
     }
 
     /// Processes the next bytes of the database, which need not end at a page boundary.
     pub(super) fn push(&mut self, mut data: &[u8]) {
-        let mut page_id = self.position / self.page_size as u64;
-        self.position += data.len() as u64;
+        let mut page_id = self.received_bytes / self.page_size as u64;
+        self.received_bytes += data.len() as u64;
 
         if !self.partial_page.is_empty() {
             let (head, rest) =
@@ -135,12 +136,12 @@ impl PageTracker {
         }
         let Some(header) = Header::parse(bytes) else { return };
 
-        if id == self.root {
+        if id == self.root_page_id {
             let size = (u64::from(header.overflow) + 1) * self.page_size as u64;
-            self.root_size = usize::try_from(size.min(MAX_ROOT_BYTES)).unwrap_or_default();
+            self.root_page_len = usize::try_from(size.min(MAX_ROOT_PAGE_BYTES)).unwrap_or_default();
         }
-        if self.root_bytes.len() < self.root_size {
-            self.root_bytes.extend_from_slice(bytes);
+        if self.root_page_bytes.len() < self.root_page_len {
+            self.root_page_bytes.extend_from_slice(bytes);
         }
 
         if header.id != id {
@@ -150,20 +151,20 @@ impl PageTracker {
             (LEAF, None) => self.summaries.set(id, PageSummary::Empty),
             (LEAF, Some(last)) => {
                 self.process_leaf(id, &header, last, bytes);
-                if header.overflow == 0 && self.candidates.len() < MAX_CANDIDATES {
-                    self.record_candidate(id, bytes);
+                if header.overflow == 0 && self.metadata_leaves.len() < MAX_METADATA_LEAVES {
+                    self.record_metadata_leaf(id, bytes);
                 }
             }
             (BRANCH, Some(last)) => {
                 let offset = HEADER + usize::from(last) * ELEMENT + 8;
                 match page::u64_at(bytes, offset) {
                     Some(child) => self.summaries.set(id, PageSummary::Branch(child)),
-                    None => self.defer_if_within_page(
+                    None => self.defer_read_if_in_bounds(
                         id,
                         offset as u64,
                         8,
                         &header,
-                        PendingPart::BranchElement,
+                        PendingPagePart::BranchElement,
                     ),
                 }
             }
@@ -185,8 +186,8 @@ impl PageTracker {
             ),
             None => {
                 let element_offset = element_offset as u64;
-                let part = PendingPart::LeafElement { element_offset, page_len };
-                self.defer_if_within_page(id, element_offset, ELEMENT, header, part);
+                let part = PendingPagePart::LeafElement { element_offset, page_len };
+                self.defer_read_if_in_bounds(id, element_offset, ELEMENT, header, part);
             }
         }
     }
@@ -221,7 +222,7 @@ impl PageTracker {
         });
         match key_in_page {
             Some(key) => self.record_last_key(id, key),
-            None => self.add_pending_read(id, start, len, PendingPart::Key),
+            None => self.add_pending_read(id, start, len, PendingPagePart::LastKey),
         }
     }
 
@@ -234,13 +235,13 @@ impl PageTracker {
     }
 
     /// Adds a pending read, unless the range extends past the overflow pages of page `id`.
-    fn defer_if_within_page(
+    fn defer_read_if_in_bounds(
         &mut self,
         id: u64,
         offset: u64,
         len: usize,
         header: &Header,
-        part: PendingPart,
+        part: PendingPagePart,
     ) {
         let page_len = (u64::from(header.overflow) + 1) * self.page_size as u64;
         if offset + len as u64 <= page_len {
@@ -249,11 +250,18 @@ impl PageTracker {
     }
 
     /// Adds a pending read of `len` bytes, starting at `offset_in_page` in the logical page `id`.
-    fn add_pending_read(&mut self, id: u64, offset_in_page: u64, len: usize, part: PendingPart) {
+    fn add_pending_read(
+        &mut self,
+        id: u64,
+        offset_in_page: u64,
+        len: usize,
+        part: PendingPagePart,
+    ) {
         let offset = id * self.page_size as u64 + offset_in_page;
-        if self.pending_reads.len() < MAX_PENDING_READS {
+        if self.pending_reads.len() < MAX_OVERFLOW_READS {
             let bytes = Vec::with_capacity(len);
-            self.pending_reads.insert((offset, id), PendingRead { page: id, part, bytes, len });
+            self.pending_reads
+                .insert((offset, id), PendingOverflowRead { page: id, part, bytes, len });
         }
     }
 
@@ -281,10 +289,10 @@ impl PageTracker {
     }
 
     /// Updates the page summary after all bytes of a pending read have arrived.
-    fn complete_pending_read(&mut self, pending: &PendingRead) {
+    fn complete_pending_read(&mut self, pending: &PendingOverflowRead) {
         match pending.part {
-            PendingPart::Key => self.record_last_key(pending.page, &pending.bytes),
-            PendingPart::LeafElement { element_offset, page_len } => {
+            PendingPagePart::LastKey => self.record_last_key(pending.page, &pending.bytes),
+            PendingPagePart::LeafElement { element_offset, page_len } => {
                 self.process_leaf_element(
                     pending.page,
                     element_offset,
@@ -293,7 +301,7 @@ impl PageTracker {
                     None,
                 );
             }
-            PendingPart::BranchElement => {
+            PendingPagePart::BranchElement => {
                 if let Some(child) = page::u64_at(&pending.bytes, 0) {
                     self.summaries.set(pending.page, PageSummary::Branch(child));
                 }
@@ -302,79 +310,85 @@ impl PageTracker {
     }
 
     /// Saves the contents of a leaf that appears to belong to the root, `meta` or `members` bucket.
-    fn record_candidate(&mut self, id: u64, bytes: &[u8]) {
+    fn record_metadata_leaf(&mut self, id: u64, bytes: &[u8]) {
         let Ok(node) = Node::parse(bytes) else { return };
         let Ok(first) = node.row(0) else { return };
 
         if first.flags == page::BUCKET_FLAG {
             let mut roots = BucketRoots::default();
-            if roots.add(id, node).is_ok() {
-                self.candidates.insert(id, CandidateLeaf::Buckets(roots));
+            if roots.add_from_root_leaf(id, node).is_ok() {
+                self.metadata_leaves.insert(id, MetadataLeaf::RootBucket(roots));
             }
-        } else if facts::MARKER_NAMES.contains(&first.key) || first.key == buckets::meta::CONF_STATE
+        } else if facts::META_BUCKET_KEYS.contains(&first.key)
+            || first.key == buckets::meta::CONF_STATE
         {
-            self.candidates.insert(id, CandidateLeaf::Markers(read_markers(node).ok()));
+            self.metadata_leaves
+                .insert(id, MetadataLeaf::MetaBucket(read_meta_bucket_values(node).ok()));
         } else if first.value.first() == Some(&b'{') && parse_member_id(first.key).is_some() {
-            self.candidates.insert(id, CandidateLeaf::Members(read_members(node)));
+            self.metadata_leaves.insert(id, MetadataLeaf::Members(read_member_ids(node)));
         }
     }
 
     /// Walks the tree to find the last revision, the markers and the members. Call this after all
     /// pages have been pushed.
-    pub(super) fn facts(&self, meta: &Meta, db_size: u64) -> Result<ImageFacts> {
+    pub(super) fn image_facts(&self, meta: &Meta, db_size: u64) -> Result<ImageFacts> {
         let roots = self.bucket_roots()?;
-        let last_row = match roots.key.ok_or_else(missing_key_bucket_error)? {
-            KeyRoot::Inline(revision) => revision,
-            KeyRoot::Page(root) => self.last_revision(root)?,
+        let last_row = match roots.key_bucket.ok_or_else(missing_key_bucket_error)? {
+            KeyBucketRoot::Inline(revision) => revision,
+            KeyBucketRoot::Page(root) => self.last_revision(root)?,
         };
 
-        let markers = match roots.meta {
-            None => Markers::default(),
-            Some(MetaRoot::Inline(markers)) => markers,
-            Some(MetaRoot::Page(id)) => match (self.candidates.get(&id), self.summaries.get(id)) {
-                (Some(CandidateLeaf::Markers(Some(markers))), _) => markers.clone(),
-                (None, PageSummary::Empty) => Markers::default(),
-                _ => return Err(self.missing_page_error(id)),
-            },
+        let markers = match roots.meta_bucket {
+            None => MetaBucketValues::default(),
+            Some(MetaBucketRoot::Inline(markers)) => markers,
+            Some(MetaBucketRoot::Page(id)) => {
+                match (self.metadata_leaves.get(&id), self.summaries.get(id)) {
+                    (Some(MetadataLeaf::MetaBucket(Some(markers))), _) => markers.clone(),
+                    (None, PageSummary::Empty) => MetaBucketValues::default(),
+                    _ => return Err(self.missing_page_error(id)),
+                }
+            }
         };
 
-        let members = match roots.members {
-            Some(MembersRoot::Inline(members)) => members,
-            Some(MembersRoot::Page(id)) => match self.candidates.get(&id) {
-                Some(CandidateLeaf::Members(members)) => members.clone(),
+        let members = match roots.members_bucket {
+            Some(MembersBucketRoot::Inline(members)) => members,
+            Some(MembersBucketRoot::Page(id)) => match self.metadata_leaves.get(&id) {
+                Some(MetadataLeaf::Members(members)) => members.clone(),
                 _ => Vec::new(),
             },
             None => Vec::new(),
         };
 
-        let membership = Membership { members, removed: roots.removed };
+        let membership = Membership { members, removed: roots.has_removed_members };
         Ok(ImageFacts::new(meta.page_size, db_size, last_row, markers, membership))
     }
 
     /// Reads the bucket roots from the root page or, if it is a branch, from its children.
     fn bucket_roots(&self) -> Result<BucketRoots> {
-        let to_error = |problem| self.page_error(self.root, problem);
-        let header =
-            Header::parse(&self.root_bytes).ok_or_else(|| self.missing_page_error(self.root))?;
-        if header.id != self.root {
+        let to_error = |problem| self.page_error(self.root_page_id, problem);
+        let header = Header::parse(&self.root_page_bytes)
+            .ok_or_else(|| self.missing_page_error(self.root_page_id))?;
+        if header.id != self.root_page_id {
             return Err(to_error(Problem::WrongId(header.id)));
         }
 
-        let node = Node::parse(&self.root_bytes).map_err(to_error)?;
+        let node = Node::parse(&self.root_page_bytes).map_err(to_error)?;
         let mut roots = BucketRoots::default();
         if node.is_leaf() {
-            roots.add(self.root, node)?;
+            roots.add_from_root_leaf(self.root_page_id, node)?;
             return Ok(roots);
         }
 
         for child in node.children() {
             let id = child.map_err(to_error)?.child;
-            match self.candidates.get(&id) {
-                Some(CandidateLeaf::Buckets(leaf_roots)) => {
-                    roots.key = roots.key.or_else(|| leaf_roots.key.clone());
-                    roots.meta = roots.meta.or_else(|| leaf_roots.meta.clone());
-                    roots.members = roots.members.or_else(|| leaf_roots.members.clone());
-                    roots.removed |= leaf_roots.removed;
+            match self.metadata_leaves.get(&id) {
+                Some(MetadataLeaf::RootBucket(leaf_roots)) => {
+                    roots.key_bucket = roots.key_bucket.or_else(|| leaf_roots.key_bucket.clone());
+                    roots.meta_bucket =
+                        roots.meta_bucket.or_else(|| leaf_roots.meta_bucket.clone());
+                    roots.members_bucket =
+                        roots.members_bucket.or_else(|| leaf_roots.members_bucket.clone());
+                    roots.has_removed_members |= leaf_roots.has_removed_members;
                 }
                 _ => return Err(self.missing_page_error(id)),
             }
@@ -416,7 +430,7 @@ impl PageTracker {
 // typical 8 GiB database has two million pages and needs 8 MiB.
 
 /// The number of page summaries that are allocated together.
-const PAGES_PER_CHUNK: usize = 8192;
+const PAGE_SUMMARIES_PER_CHUNK: usize = 8192;
 
 /// The information about one page that the final walk needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -433,21 +447,21 @@ pub(super) enum PageSummary {
 
 /// The page summaries, indexed by page ID.
 #[derive(Debug, Default)]
-pub(super) struct SummaryTable(Vec<Option<SummaryChunk>>);
+pub(super) struct PageSummaryTable(Vec<Option<PageSummaryChunk>>);
 
 /// The packed summaries of consecutive pages. Neighboring pages usually have similar revisions, so
 /// small offsets suffice.
 #[derive(Debug)]
-enum SummaryChunk {
+enum PageSummaryChunk {
     /// 32-bit summaries, with revisions stored relative to `base`.
-    Narrow { base: Option<u64>, summaries: Box<[u32]> },
+    Packed32 { base: Option<u64>, summaries: Box<[u32]> },
     /// 64-bit summaries, used once a value does not fit in 32 bits.
-    Wide(Box<[u64]>),
+    Packed64(Box<[u64]>),
 }
 
 /// Packs a summary into `bits` bits: two for its kind and the rest for its value. Returns `None` if
 /// the value does not fit.
-fn pack(summary: PageSummary, bits: u32, base: u64) -> Option<u64> {
+fn encode_page_summary(summary: PageSummary, bits: u32, base: u64) -> Option<u64> {
     let (tag, value) = match summary {
         PageSummary::Unknown => (0, 0),
         PageSummary::Branch(child) => (1, child),
@@ -457,7 +471,7 @@ fn pack(summary: PageSummary, bits: u32, base: u64) -> Option<u64> {
     (value >> (bits - 2) == 0).then_some(tag << (bits - 2) | value)
 }
 
-fn unpack(packed: u64, bits: u32, base: u64) -> PageSummary {
+fn decode_page_summary(packed: u64, bits: u32, base: u64) -> PageSummary {
     let value = packed & ((1 << (bits - 2)) - 1);
     match packed >> (bits - 2) {
         1 => PageSummary::Branch(value),
@@ -467,27 +481,29 @@ fn unpack(packed: u64, bits: u32, base: u64) -> PageSummary {
     }
 }
 
-impl SummaryChunk {
+impl PageSummaryChunk {
     fn new() -> Self {
-        Self::Narrow { base: None, summaries: vec![0; PAGES_PER_CHUNK].into() }
+        Self::Packed32 { base: None, summaries: vec![0; PAGE_SUMMARIES_PER_CHUNK].into() }
     }
 
     fn get(&self, index: usize) -> Option<PageSummary> {
         match self {
-            Self::Narrow { base, summaries } => summaries
+            Self::Packed32 { base, summaries } => summaries
                 .get(index)
-                .map(|packed| unpack((*packed).into(), 32, base.unwrap_or_default())),
-            Self::Wide(summaries) => summaries.get(index).map(|packed| unpack(*packed, 64, 0)),
+                .map(|packed| decode_page_summary((*packed).into(), 32, base.unwrap_or_default())),
+            Self::Packed64(summaries) => {
+                summaries.get(index).map(|packed| decode_page_summary(*packed, 64, 0))
+            }
         }
     }
 
     fn set(&mut self, index: usize, summary: PageSummary) {
-        if let Self::Narrow { base, summaries } = self {
+        if let Self::Packed32 { base, summaries } = self {
             if let PageSummary::Leaf(main) = summary {
                 // Center the 30-bit range on the first revision in the chunk.
                 base.get_or_insert(main.saturating_sub(1 << 29));
             }
-            let packed = pack(summary, 32, base.unwrap_or_default());
+            let packed = encode_page_summary(summary, 32, base.unwrap_or_default());
             if let Some(packed) = packed.and_then(|packed| u32::try_from(packed).ok()) {
                 if let Some(slot) = summaries.get_mut(index) {
                     *slot = packed;
@@ -495,38 +511,42 @@ impl SummaryChunk {
                 return;
             }
 
-            let widened = (0..PAGES_PER_CHUNK).map(|index| {
+            let widened = (0..PAGE_SUMMARIES_PER_CHUNK).map(|index| {
                 let summary = self.get(index).unwrap_or(PageSummary::Unknown);
-                pack(summary, 64, 0).unwrap_or_default()
+                encode_page_summary(summary, 64, 0).unwrap_or_default()
             });
-            *self = Self::Wide(widened.collect());
+            *self = Self::Packed64(widened.collect());
         }
 
-        if let Self::Wide(summaries) = self
+        if let Self::Packed64(summaries) = self
             && let Some(slot) = summaries.get_mut(index)
         {
             // No valid page ID or revision is too large to pack, so such a value becomes `Unknown`.
-            *slot = pack(summary, 64, 0).unwrap_or_default();
+            *slot = encode_page_summary(summary, 64, 0).unwrap_or_default();
         }
     }
 }
 
-impl SummaryTable {
+impl PageSummaryTable {
     pub(super) fn set(&mut self, page: u64, summary: PageSummary) {
         let Ok(index) = usize::try_from(page) else { return };
-        let chunk_index = index / PAGES_PER_CHUNK;
+        let chunk_index = index / PAGE_SUMMARIES_PER_CHUNK;
         if self.0.len() <= chunk_index {
             self.0.resize_with(chunk_index + 1, || None);
         }
         if let Some(chunk) = self.0.get_mut(chunk_index) {
-            chunk.get_or_insert_with(SummaryChunk::new).set(index % PAGES_PER_CHUNK, summary);
+            chunk
+                .get_or_insert_with(PageSummaryChunk::new)
+                .set(index % PAGE_SUMMARIES_PER_CHUNK, summary);
         }
     }
 
     pub(super) fn get(&self, page: u64) -> PageSummary {
         let Ok(index) = usize::try_from(page) else { return PageSummary::Unknown };
-        let chunk = self.0.get(index / PAGES_PER_CHUNK).and_then(Option::as_ref);
-        chunk.and_then(|chunk| chunk.get(index % PAGES_PER_CHUNK)).unwrap_or(PageSummary::Unknown)
+        let chunk = self.0.get(index / PAGE_SUMMARIES_PER_CHUNK).and_then(Option::as_ref);
+        chunk
+            .and_then(|chunk| chunk.get(index % PAGE_SUMMARIES_PER_CHUNK))
+            .unwrap_or(PageSummary::Unknown)
     }
 }
 
@@ -553,7 +573,7 @@ mod tests {
         fn summaries_round_trip(
             writes in proptest::collection::vec((0u64..20_000, any_summary()), 0..60),
         ) {
-            let mut summaries = SummaryTable::default();
+            let mut summaries = PageSummaryTable::default();
             let mut model = HashMap::new();
             for (page, summary) in writes {
                 summaries.set(page, summary);
@@ -570,11 +590,11 @@ mod tests {
 
     #[test]
     fn typical_pages_take_four_bytes_and_oversized_values_become_unknown() {
-        let mut summaries = SummaryTable::default();
-        for page in 0..PAGES_PER_CHUNK as u64 {
+        let mut summaries = PageSummaryTable::default();
+        for page in 0..PAGE_SUMMARIES_PER_CHUNK as u64 {
             summaries.set(page, PageSummary::Leaf(1_000_000_000_000 + page * 50_000));
         }
-        assert!(matches!(summaries.0.as_slice(), [Some(SummaryChunk::Narrow { .. })]));
+        assert!(matches!(summaries.0.as_slice(), [Some(PageSummaryChunk::Packed32 { .. })]));
 
         summaries.set(1, PageSummary::Leaf(1 << 62));
         assert_eq!(summaries.get(1), PageSummary::Unknown);

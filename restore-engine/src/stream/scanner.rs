@@ -4,8 +4,10 @@ use std::fmt;
 
 use etcdr_schemas::{Sha256Digest, Sha256State};
 
-use super::intake::{DatabaseLayout, ReceivedFile, Sink, Splitter, TrailerHasher};
-use super::pages::PageTracker;
+use super::intake::{
+    DatabaseExtractor, DatabaseLayout, DatabaseSink, ReceivedDatabaseFile, SnapshotFileHasher,
+};
+use super::pages::PageSummaryCollector;
 use crate::error::{Error, Result};
 use crate::format::facts::ImageFacts;
 
@@ -25,9 +27,9 @@ pub struct ScannedSnapshot {
 /// The scanner uses 4 bytes of memory per database page. The file is not verified until
 /// [`finish`](Self::finish) succeeds.
 pub struct SnapshotScanner {
-    splitter: Splitter,
-    sha: TrailerHasher,
-    facts: FactsSink,
+    extractor: DatabaseExtractor,
+    hasher: SnapshotFileHasher,
+    facts_sink: ImageFactsSink,
 }
 
 impl Default for SnapshotScanner {
@@ -38,7 +40,7 @@ impl Default for SnapshotScanner {
 
 impl fmt::Debug for SnapshotScanner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let received_bytes = self.splitter.received_bytes();
+        let received_bytes = self.extractor.received_bytes();
         f.debug_struct("SnapshotScanner").field("taken", &received_bytes).finish_non_exhaustive()
     }
 }
@@ -47,14 +49,18 @@ impl SnapshotScanner {
     /// Creates a scanner that is positioned at the start of a file.
     #[must_use]
     pub fn new() -> Self {
-        let splitter = Splitter::for_snapshot_file();
-        Self { splitter, sha: TrailerHasher::default(), facts: FactsSink::default() }
+        let splitter = DatabaseExtractor::for_snapshot_file();
+        Self {
+            extractor: splitter,
+            hasher: SnapshotFileHasher::default(),
+            facts_sink: ImageFactsSink::default(),
+        }
     }
 
     /// Returns the expected size of the file in bytes, or `None` until 128 KiB have been pushed.
     #[must_use]
     pub fn expected_size(&self) -> Option<u64> {
-        self.splitter.shape().map(DatabaseLayout::snapshot_size)
+        self.extractor.layout().map(DatabaseLayout::snapshot_size)
     }
 
     /// Processes the next bytes of the file.
@@ -63,8 +69,8 @@ impl SnapshotScanner {
     /// Returns [`Error::NotBolt`] if the file is not a database, and [`Error::Length`] if it is
     /// longer than its meta page allows. The scanner is unusable after an error.
     pub fn push(&mut self, chunk: &[u8]) -> Result<()> {
-        self.splitter.push(chunk, &mut self.facts)?;
-        self.sha.update(chunk);
+        self.extractor.push(chunk, &mut self.facts_sink)?;
+        self.hasher.update(chunk);
         Ok(())
     }
 
@@ -72,7 +78,7 @@ impl SnapshotScanner {
     /// pushed.
     #[must_use]
     pub fn sha256_state(&self) -> Option<Sha256State> {
-        self.sha.state()
+        self.hasher.state()
     }
 
     /// Verifies the file and returns its size, checksum and metadata.
@@ -81,10 +87,10 @@ impl SnapshotScanner {
     /// Returns [`Error::Length`] if the file is truncated, and [`Error::Digest`] if it does not
     /// match etcd's checksum. Returns other errors if the revision cannot be read from its pages.
     pub fn finish(self) -> Result<ScannedSnapshot> {
-        let Self { splitter, sha, mut facts } = self;
+        let Self { extractor: splitter, hasher: sha, facts_sink: mut facts } = self;
         let (size, shape) = splitter.finish(&mut facts)?;
-        let received = ReceivedFile::from_digests(size, shape, sha.finish());
-        received.check(None, false)?;
+        let received = ReceivedDatabaseFile::from_digests(size, shape, sha.finish());
+        received.verify_checksums(None, false)?;
 
         let facts = facts.finish()?;
         Ok(ScannedSnapshot { plain_size: size, plain_sha256: received.sha256, facts })
@@ -93,11 +99,11 @@ impl SnapshotScanner {
 
 /// A sink that extracts [`ImageFacts`] from the pages of a database as they arrive.
 #[derive(Debug, Default)]
-pub(super) struct FactsSink(Option<(DatabaseLayout, Box<PageTracker>)>);
+pub(super) struct ImageFactsSink(Option<(DatabaseLayout, Box<PageSummaryCollector>)>);
 
-impl Sink for FactsSink {
+impl DatabaseSink for ImageFactsSink {
     fn begin(&mut self, shape: &DatabaseLayout) -> Result<()> {
-        self.0 = Some((*shape, Box::new(PageTracker::new(&shape.meta))));
+        self.0 = Some((*shape, Box::new(PageSummaryCollector::new(&shape.meta))));
         Ok(())
     }
 
@@ -109,7 +115,7 @@ impl Sink for FactsSink {
     }
 }
 
-impl FactsSink {
+impl ImageFactsSink {
     /// Returns the facts of the database. Call this after all pages have been written.
     ///
     /// # Errors
@@ -117,6 +123,6 @@ impl FactsSink {
     pub(super) fn finish(&self) -> Result<ImageFacts> {
         let empty_file_error = || Error::Length { expected: Sha256Digest::LEN as u64, actual: 0 };
         let (shape, tracker) = self.0.as_ref().ok_or_else(empty_file_error)?;
-        tracker.facts(&shape.meta, shape.db_size)
+        tracker.image_facts(&shape.meta, shape.db_size)
     }
 }

@@ -6,7 +6,7 @@ use schemars::{JsonSchema, schema_for};
 use serde::{Deserialize, Serialize};
 use serde_json::{Number, Value};
 
-use super::{Config, LogFormat, NO_ETCD, PRIMARY};
+use super::{Config, LogFormat, MONITOR_ONLY_ENDPOINT, PRIMARY};
 use crate::units::Span;
 
 /// An error in the configuration file.
@@ -75,8 +75,8 @@ pub(super) fn without_empty_sections(mut document: Value) -> Value {
     if document.is_null() {
         document = Value::Object(Default::default());
     }
-    if let Some(etcd) = document.get_mut("etcd").filter(|etcd| **etcd == NO_ETCD) {
-        *etcd = serde_json::json!({ "endpoint": NO_ETCD });
+    if let Some(etcd) = document.get_mut("etcd").filter(|etcd| **etcd == MONITOR_ONLY_ENDPOINT) {
+        *etcd = serde_json::json!({ "endpoint": MONITOR_ONLY_ENDPOINT });
     }
 
     remove_empty_sections(&schema, &schema, &mut document);
@@ -242,7 +242,7 @@ fn validate_values(config: &Config) -> Vec<Problem> {
         "listening on a TCP address requires mutual TLS; set cacert, cert and key",
     );
 
-    for (path, span) in nonzero_durations(config) {
+    for (path, span) in durations_required_nonzero(config) {
         reject_if(span.0.is_zero(), path, "must be greater than zero");
     }
 
@@ -265,7 +265,7 @@ fn validate_values(config: &Config) -> Vec<Problem> {
 }
 
 /// Returns the path and value of each duration setting that must be greater than zero.
-fn nonzero_durations(config: &Config) -> [(&'static str, Span); 20] {
+fn durations_required_nonzero(config: &Config) -> [(&'static str, Span); 20] {
     [
         ("etcd.dial_timeout", config.etcd.dial_timeout),
         ("etcd.command_timeout", config.etcd.command_timeout),
@@ -291,7 +291,7 @@ fn nonzero_durations(config: &Config) -> [(&'static str, Span); 20] {
 }
 
 /// The maximum number of secondary repositories that snapshots are replicated to.
-const MAX_COPIES: usize = 16;
+const MAX_REPLICAS: usize = 16;
 /// The maximum number of entries in `repositories`, including those that are only read.
 const MAX_REPOSITORIES: usize = 256;
 
@@ -324,8 +324,8 @@ fn validate_names(config: &Config, problems: &mut Vec<Problem>) {
 
 /// Checks the number of secondary repositories and the settings of each.
 fn validate_repositories(config: &Config, problems: &mut Vec<Problem>) {
-    let has_too_many_copies = config.has_etcd() && config.copies().count() > MAX_COPIES;
-    let max_entries = if has_too_many_copies { MAX_COPIES } else { MAX_REPOSITORIES };
+    let has_too_many_copies = config.has_etcd() && config.copies().count() > MAX_REPLICAS;
+    let max_entries = if has_too_many_copies { MAX_REPLICAS } else { MAX_REPOSITORIES };
     if config.repositories.len() > max_entries {
         let message = format!("must have at most {max_entries} entries");
         problems.push(Problem::new("repositories", message));
@@ -389,21 +389,21 @@ pub fn normalize_values(
     source_text: &dyn Fn(&str) -> Option<String>,
 ) -> Value {
     let schema = schema_for!(Config).to_value();
-    let normalizer = ValueNormalizer { root_schema: &schema, source_text };
+    let normalizer = SettingTypeConverter { root_schema: &schema, yaml_text_at: source_text };
 
     normalizer.normalize(&schema, &mut document, &mut String::new());
     document
 }
 
 /// A recursive pass that converts the values of a document to the types in its JSON Schema.
-struct ValueNormalizer<'a> {
+struct SettingTypeConverter<'a> {
     /// The schema of the whole configuration, against which `$ref` is resolved.
     root_schema: &'a Value,
     /// A function that returns the original YAML text of the value at a path.
-    source_text: &'a dyn Fn(&str) -> Option<String>,
+    yaml_text_at: &'a dyn Fn(&str) -> Option<String>,
 }
 
-impl ValueNormalizer<'_> {
+impl SettingTypeConverter<'_> {
     /// Converts `value` and its children to the types that `schema` expects. `path` is the location
     /// of `value` in the document.
     fn normalize(&self, schema: &Value, value: &mut Value, path: &mut String) {
@@ -439,7 +439,7 @@ impl ValueNormalizer<'_> {
                 }
             }
         } else if let Some(converted) =
-            AcceptedTypes::from_schema(schema).convert(value, || (self.source_text)(path))
+            AcceptedScalarTypes::from_schema(schema).convert(value, || (self.yaml_text_at)(path))
         {
             *value = converted;
         }
@@ -448,14 +448,14 @@ impl ValueNormalizer<'_> {
 
 /// The JSON scalar types that a setting accepts.
 #[derive(Default)]
-struct AcceptedTypes {
+struct AcceptedScalarTypes {
     string: bool,
     integer: bool,
     number: bool,
     boolean: bool,
 }
 
-impl AcceptedTypes {
+impl AcceptedScalarTypes {
     /// Collects the types that `schema` or any of its alternatives allows.
     fn from_schema(schema: &Value) -> Self {
         let mut accepted = Self::default();
@@ -525,7 +525,7 @@ impl AcceptedTypes {
 }
 
 /// The limit (2^53) below which an `f64` represents every integer exactly.
-const MAX_EXACT_FLOAT: f64 = 9_007_199_254_740_992.0;
+const MAX_EXACT_F64_INTEGER: f64 = 9_007_199_254_740_992.0;
 
 /// Parses a non-negative integer in any decimal notation: `14`, `08`, `1e+06`, `8.589934592e+09`.
 fn parse_integer(text: &str) -> Option<Value> {
@@ -534,7 +534,7 @@ fn parse_integer(text: &str) -> Option<Value> {
     }
 
     let number: f64 = text.parse().ok()?;
-    let is_exact = number.fract() == 0.0 && (0.0..MAX_EXACT_FLOAT).contains(&number);
+    let is_exact = number.fract() == 0.0 && (0.0..MAX_EXACT_F64_INTEGER).contains(&number);
     // Below 2^53, formatting the float loses no digits.
     is_exact.then(|| format!("{number:.0}").parse::<u64>().ok()).flatten().map(Value::from)
 }

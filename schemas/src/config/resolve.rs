@@ -55,26 +55,26 @@ pub fn resolve(
     }
 
     let mut document = without_empty_sections(file);
-    for (key, value) in command_defaults() {
-        set_if_absent(&mut document, key, value);
+    for (key, value) in interactive_command_defaults() {
+        set_setting_if_absent(&mut document, key, value);
     }
 
     let selection = select_repository(&config, overrides)
         .map_err(|problem| ResolveConfigError::Typed(vec![problem]))?;
     if let RepositorySelection::Configured(selected) = &selection {
-        set_value(&mut document, "repository", serde_json::json!(selected.repository));
-        set_value(&mut document, "retention", serde_json::json!(selected.retention));
+        set_setting(&mut document, "repository", serde_json::json!(selected.repository));
+        set_setting(&mut document, "retention", serde_json::json!(selected.retention));
     }
 
     for setting in overrides {
         if setting.key != REPOSITORY_URL_KEY || matches!(selection, RepositorySelection::Url(_)) {
-            set_value(&mut document, setting.key, setting.value.clone());
+            set_setting(&mut document, setting.key, setting.value.clone());
         }
     }
 
     // `repositories` was validated above. Its entries must not be validated again, because the
     // `repository` section may now describe a different repository.
-    set_value(&mut document, "repositories", Value::Null);
+    set_setting(&mut document, "repositories", Value::Null);
     let mut resolved = parse(document).map_err(|problems| {
         let attribute_to_flag = |problem: Problem| {
             let setting = overrides.iter().find(|setting| setting.key == problem.path);
@@ -151,7 +151,7 @@ fn select_repository(
 ///
 /// An operator watches a command and can cancel it. A command therefore does not abort, pause or
 /// retry a snapshot automatically, unless the file configures that.
-fn command_defaults() -> [(&'static str, Value); 3] {
+fn interactive_command_defaults() -> [(&'static str, Value); 3] {
     [
         ("capture.max_hold", "7d".into()),
         ("capture.back_off", serde_json::json!({ "enabled": false })),
@@ -176,7 +176,7 @@ fn parent_section<'a, 'k>(
 }
 
 /// Sets the value at the dotted path `key`, or removes the setting if `value` is `null`.
-fn set_value(document: &mut Value, key: &str, value: Value) {
+fn set_setting(document: &mut Value, key: &str, value: Value) {
     let Some((Value::Object(fields), name)) = parent_section(document, key) else { return };
     match value {
         Value::Null => _ = fields.remove(name),
@@ -184,7 +184,7 @@ fn set_value(document: &mut Value, key: &str, value: Value) {
     }
 }
 
-fn set_if_absent(document: &mut Value, key: &str, value: Value) {
+fn set_setting_if_absent(document: &mut Value, key: &str, value: Value) {
     if let Some((Value::Object(fields), name)) = parent_section(document, key) {
         fields.entry(name).or_insert(value);
     }

@@ -138,10 +138,10 @@ impl DrillCheck {
     pub fn is_skipped(&self) -> bool {
         // Stored reports that lack `skipped` mark a skipped check with this value of `found`. The
         // text is part of their format.
-        const LEGACY_FOUND: &str = "not compared";
+        const LEGACY_SKIPPED_TEXT: &str = "not compared";
 
         self.outcome == DrillOutcome::Unchecked
-            && self.skipped.unwrap_or(self.found == LEGACY_FOUND)
+            && self.skipped.unwrap_or(self.found == LEGACY_SKIPPED_TEXT)
     }
 }
 

@@ -9,10 +9,14 @@ fn schedule_names() -> Vec<String> {
     ["hourly", "nightly"].map(str::to_owned).to_vec()
 }
 
-fn request<'a>(command: &'a str, configured: &'a [String]) -> PauseRequest<'a> {
+fn request<'a>(command: &'a str, configured: &'a [String]) -> SchedulePauseRequest<'a> {
     let (verb, schedule) = command.split_once(' ').unwrap_or((command, ""));
     let schedule = Some(schedule).filter(|name| !name.is_empty());
-    PauseRequest { schedule, pause: verb == "pause", configured }
+    SchedulePauseRequest {
+        schedule,
+        should_pause: verb == "pause",
+        configured_schedules: configured,
+    }
 }
 
 #[test]
@@ -47,7 +51,8 @@ fn requests_update_pauses_and_report_changed_schedules() {
         };
         let before: Vec<_> = before.split_whitespace().map(new_pause).collect();
 
-        let (pauses, names) = apply_request(&before, request(command, &configured), "b", clock());
+        let (pauses, names) =
+            apply_pause_request(&before, request(command, &configured), "b", clock());
         let paused_names = pauses.iter().map(|pause| pause.schedule.as_deref().unwrap_or("*"));
         assert_eq!(paused_names.collect::<Vec<_>>().join(" "), after, "{before:?} {command}");
         assert_eq!(names.join(" "), changed, "{before:?} {command}");
@@ -70,13 +75,13 @@ async fn concurrent_pause_requests_all_take_effect() {
     changed.sort_unstable();
     assert_eq!(changed, configured, "each is changed by one of them");
 
-    let pauses = read_pauses(&store, &cluster).await.unwrap();
+    let pauses = read_schedule_pauses(&store, &cluster).await.unwrap();
     assert!(configured.iter().all(|name| find_pause(&pauses, name).is_some()), "{pauses:?}");
     // Another etcd cluster with the same cluster name is not paused.
-    assert_eq!(read_pauses(&store, &lineage(Some(8))).await.unwrap(), []);
+    assert_eq!(read_schedule_pauses(&store, &lineage(Some(8))).await.unwrap(), []);
 
     let resumed =
         write_pause_change(&store, &cluster, &agents[0], request("resume", &configured), clock());
     assert_eq!(resumed.await.unwrap(), configured);
-    assert_eq!(read_pauses(&store, &cluster).await.unwrap(), []);
+    assert_eq!(read_schedule_pauses(&store, &cluster).await.unwrap(), []);
 }

@@ -10,7 +10,7 @@ use etcdr_schemas::report::{CertificateStatus, QuotaStatus};
 use etcdr_schemas::{ClusterId, Quorum};
 
 use super::super::conditions as kinds;
-use super::super::conditions::Cause;
+use super::super::conditions::WarningCause;
 use super::{MAX_LIST_ENTRIES, ObservedState, member_display_name};
 use crate::event::{ListedSnapshot, ObservedMember, cluster_of};
 
@@ -29,7 +29,7 @@ impl ObservedState {
             &kinds::MEMBER_ERRORS,
             &kinds::DEFRAGMENT_FAILED,
         ] {
-            self.conditions.retain(kind, |subject| ids.contains(subject));
+            self.active_warnings.retain_subjects(kind, |subject| ids.contains(subject));
         }
         self.inconsistent_members.retain(|id| members.iter().any(|member| member.id == *id));
 
@@ -42,19 +42,19 @@ impl ObservedState {
             let name = member_display_name(member);
             match &member.state {
                 Ok(state) => {
-                    self.conditions.clear(&kinds::MEMBER_DOWN, member.id);
-                    self.conditions.clear(&kinds::LOCAL_MEMBER_DOWN, member.id);
+                    self.active_warnings.clear(&kinds::MEMBER_DOWN, member.id);
+                    self.active_warnings.clear(&kinds::LOCAL_MEMBER_DOWN, member.id);
                     // Alarms are reported by a separate warning.
                     let errors = state.errors.iter().filter(|error| !error.contains("alarm:"));
                     let errors: Vec<&str> = errors.map(String::as_str).collect();
                     if errors.is_empty() {
-                        self.conditions.clear(&kinds::MEMBER_ERRORS, member.id);
+                        self.active_warnings.clear(&kinds::MEMBER_ERRORS, member.id);
                     } else {
                         let text = format!("Member {name} reports: {}", errors.join("; "));
                         let only_lacks_leader =
                             errors.iter().all(|error| error.contains("no leader"));
-                        let cause = only_lacks_leader.then_some(Cause::NoQuorum);
-                        self.conditions.raise_with_cause(
+                        let cause = only_lacks_leader.then_some(WarningCause::NoQuorum);
+                        self.active_warnings.raise_with_cause(
                             &kinds::MEMBER_ERRORS,
                             member.id,
                             text,
@@ -66,7 +66,7 @@ impl ObservedState {
                 Err(error) if member.own && all_of_several_unreachable => {
                     let text = format!("All etcd members are unreachable. Local member: {error}");
                     let advice = kinds::no_member_advice();
-                    self.conditions.raise_with_advice(
+                    self.active_warnings.raise_with_advice(
                         &kinds::LOCAL_MEMBER_DOWN,
                         member.id,
                         text,
@@ -76,15 +76,15 @@ impl ObservedState {
                 }
                 Err(error) => {
                     let (kind, cause) = if member.own {
-                        (&kinds::LOCAL_MEMBER_DOWN, Cause::LocalMemberDown)
+                        (&kinds::LOCAL_MEMBER_DOWN, WarningCause::LocalMemberDown)
                     } else if all_unreachable {
                         // A total outage is reported once, by the local member's warning.
-                        (&kinds::MEMBER_DOWN, Cause::Etcd)
+                        (&kinds::MEMBER_DOWN, WarningCause::EtcdFailure)
                     } else {
-                        (&kinds::MEMBER_DOWN, Cause::OtherMemberDown)
+                        (&kinds::MEMBER_DOWN, WarningCause::OtherMemberDown)
                     };
                     let text = format!("Member {name} is unreachable: {error}");
-                    self.conditions.raise_with_cause(kind, member.id, text, Some(cause), now);
+                    self.active_warnings.raise_with_cause(kind, member.id, text, Some(cause), now);
                 }
             }
         }
@@ -100,16 +100,16 @@ impl ObservedState {
         let (Some(leader), Some(cluster_id)) = (leader, self.local_cluster_id) else { return };
 
         let revision = leader.revision;
-        let snapshot_ahead = self.history.snapshot_ahead_of(cluster_id, revision);
+        let snapshot_ahead = self.snapshot_history.snapshot_ahead_of(cluster_id, revision);
         let previous = std::mem::replace(&mut self.suspected_rollback, snapshot_ahead);
         let confirmed = snapshot_ahead.filter(|_| previous == snapshot_ahead);
-        self.rollback = confirmed.map(|earlier| (earlier, revision));
+        self.confirmed_rollback = confirmed.map(|earlier| (earlier, revision));
     }
 
     pub(super) fn update_quorum(&mut self, quorum: Option<Quorum>, now: DateTime<Utc>) {
         self.quorum = quorum;
         let Some(lost_quorum) = quorum.filter(|quorum| !quorum.held) else {
-            return self.conditions.clear_all(&kinds::NO_QUORUM);
+            return self.active_warnings.clear_kind(&kinds::NO_QUORUM);
         };
 
         let unreachable = self.members.iter().filter(|member| member.state.is_err());
@@ -118,7 +118,7 @@ impl ObservedState {
             [] => format!("The cluster has {lost_quorum}."),
             _ => format!("The cluster has {lost_quorum}. Unreachable: {}.", unreachable.join(", ")),
         };
-        self.conditions.raise(&kinds::NO_QUORUM, "", text, now);
+        self.active_warnings.raise(&kinds::NO_QUORUM, "", text, now);
     }
 
     /// Raises a hash mismatch condition for each inconsistent member, and clears it for all others.
@@ -126,7 +126,7 @@ impl ObservedState {
         let inconsistent_members = &self.inconsistent_members;
         let is_inconsistent =
             |subject: &str| inconsistent_members.iter().any(|id| id.to_string() == subject);
-        self.conditions.retain(&kinds::HASH_MISMATCH, is_inconsistent);
+        self.active_warnings.retain_subjects(&kinds::HASH_MISMATCH, is_inconsistent);
 
         for id in inconsistent_members {
             let member = self.members.iter().find(|member| member.id == *id);
@@ -134,7 +134,7 @@ impl ObservedState {
             let text = format!(
                 "Hash mismatch: the data of member {name} differed from the majority {when}."
             );
-            self.conditions.raise(&kinds::HASH_MISMATCH, id, text, now);
+            self.active_warnings.raise(&kinds::HASH_MISMATCH, id, text, now);
         }
     }
 }
@@ -146,7 +146,8 @@ impl ObservedState {
         self.alarms = alarms.iter().take(MAX_LIST_ENTRIES).cloned().collect();
         let subject_of = |alarm: &Alarm| format!("{} {}", alarm.member_id, alarm.kind);
         let active: BTreeSet<String> = self.alarms.iter().map(subject_of).collect();
-        self.conditions.retain(&kinds::ETCD_ALARM, |subject| active.contains(subject));
+        self.active_warnings
+            .retain_subjects(&kinds::ETCD_ALARM, |subject| active.contains(subject));
 
         for alarm in &self.alarms {
             let member = self.members.iter().find(|member| member.id == alarm.member_id);
@@ -156,7 +157,7 @@ impl ObservedState {
             } else {
                 format!("Member {name} has raised a {} alarm.", alarm.kind)
             };
-            self.conditions.raise_with_advice(
+            self.active_warnings.raise_with_advice(
                 &kinds::ETCD_ALARM,
                 subject_of(alarm),
                 text,
@@ -170,7 +171,7 @@ impl ObservedState {
 // The quota forecast.
 
 /// The remaining time below which the quota warning reads "within an hour".
-const QUOTA_IMMINENT: Duration = Duration::from_secs(3600);
+const QUOTA_IMMINENT_THRESHOLD: Duration = Duration::from_secs(3600);
 
 impl ObservedState {
     pub(super) fn update_quota(
@@ -183,9 +184,9 @@ impl ObservedState {
         let seconds_left = left.map(|left| left.as_secs());
         self.quota = Some(QuotaStatus { quota, size, seconds_left, at: now });
 
-        self.conditions.clear_all(&kinds::QUOTA_NEAR);
+        self.active_warnings.clear_kind(&kinds::QUOTA_NEAR);
         if let Some(left) = left.filter(|left| *left < self.limits.quota_warning) {
-            let when = if left < QUOTA_IMMINENT {
+            let when = if left < QUOTA_IMMINENT_THRESHOLD {
                 "within an hour".to_owned()
             } else {
                 format!("in {} h", left.as_secs() / 3600)
@@ -194,7 +195,7 @@ impl ObservedState {
                 "The database is projected to reach its quota {when}. etcd will then refuse \
                  writes."
             );
-            self.conditions.raise(&kinds::QUOTA_NEAR, "", text, now);
+            self.active_warnings.raise(&kinds::QUOTA_NEAR, "", text, now);
         }
     }
 }
@@ -203,19 +204,21 @@ impl ObservedState {
 
 /// The clock skew at which a warning is raised. Skew matters because locks are taken over after a
 /// minute.
-const SKEW_WARNING_SECONDS: u64 = 10;
+const CLOCK_SKEW_WARNING_SECONDS: u64 = 10;
 /// The clock skew at which the warning becomes urgent. Timestamps this far in the future are not
 /// trusted.
-const SKEW_URGENT_SECONDS: u64 = 300;
+const CLOCK_SKEW_URGENT_SECONDS: u64 = 300;
 
 impl ObservedState {
     pub(super) fn update_clock_skew(&mut self, seconds: i64, now: DateTime<Utc>) {
         self.clock_skew = TimeDelta::try_seconds(seconds).unwrap_or_default();
         let abs_seconds = seconds.unsigned_abs();
         let kind = match abs_seconds {
-            0..SKEW_WARNING_SECONDS => return self.conditions.clear_all(&kinds::CLOCK_SKEW),
-            SKEW_WARNING_SECONDS..SKEW_URGENT_SECONDS => &kinds::CLOCK_SKEW,
-            SKEW_URGENT_SECONDS.. => &kinds::CLOCK_WRONG,
+            0..CLOCK_SKEW_WARNING_SECONDS => {
+                return self.active_warnings.clear_kind(&kinds::CLOCK_SKEW);
+            }
+            CLOCK_SKEW_WARNING_SECONDS..CLOCK_SKEW_URGENT_SECONDS => &kinds::CLOCK_SKEW,
+            CLOCK_SKEW_URGENT_SECONDS.. => &kinds::CLOCK_WRONG,
         };
 
         let amount = match abs_seconds {
@@ -224,14 +227,14 @@ impl ObservedState {
         };
         let direction = if seconds > 0 { "ahead of" } else { "behind" };
         let text = format!("This host's clock is {amount} {direction} the storage backend's.");
-        self.conditions.raise(kind, "", text, now);
+        self.active_warnings.raise(kind, "", text, now);
     }
 }
 
 // Certificate expiry.
 
 /// The time before a certificate expires at which a warning is raised.
-const EXPIRY_WARNING_PERIOD: TimeDelta = TimeDelta::days(30);
+const CERT_EXPIRY_WARNING_PERIOD: TimeDelta = TimeDelta::days(30);
 
 impl ObservedState {
     pub(super) fn update_certificates(
@@ -243,26 +246,26 @@ impl ObservedState {
         let is_in_use =
             |name: &str| certificates.iter().any(|certificate| certificate.name == name);
         for kind in [&kinds::CERTIFICATE_EXPIRING, &kinds::CERTIFICATE_EXPIRED] {
-            self.conditions.retain(kind, is_in_use);
+            self.active_warnings.retain_subjects(kind, is_in_use);
         }
 
         for CertificateStatus { name, file, expires_at } in certificates {
             let date = expires_at.format("%Y-%m-%d %H:%M UTC");
             let is_expired = *expires_at <= now;
-            let expires_soon = *expires_at - now < EXPIRY_WARNING_PERIOD;
+            let expires_soon = *expires_at - now < CERT_EXPIRY_WARNING_PERIOD;
 
             if is_expired {
                 let text = format!("The {name} certificate {file} expired on {date}.");
-                self.conditions.raise(&kinds::CERTIFICATE_EXPIRED, name, text, now);
+                self.active_warnings.raise(&kinds::CERTIFICATE_EXPIRED, name, text, now);
             } else {
-                self.conditions.clear(&kinds::CERTIFICATE_EXPIRED, name);
+                self.active_warnings.clear(&kinds::CERTIFICATE_EXPIRED, name);
             }
 
             if expires_soon && !is_expired {
                 let text = format!("The {name} certificate {file} expires on {date}.");
-                self.conditions.raise(&kinds::CERTIFICATE_EXPIRING, name, text, now);
+                self.active_warnings.raise(&kinds::CERTIFICATE_EXPIRING, name, text, now);
             } else {
-                self.conditions.clear(&kinds::CERTIFICATE_EXPIRING, name);
+                self.active_warnings.clear(&kinds::CERTIFICATE_EXPIRING, name);
             }
         }
     }
@@ -273,14 +276,14 @@ impl ObservedState {
 impl ObservedState {
     /// Returns the etcd clusters whose snapshots are interleaved under this cluster name, or an
     /// empty list if the local cluster is known not to be one of them.
-    pub(in crate::status) fn live_clusters(&self) -> Vec<ClusterId> {
-        let live = &self.history.clusters().interleaved;
+    pub(in crate::status) fn clusters_sharing_name(&self) -> Vec<ClusterId> {
+        let live = &self.snapshot_history.clusters().interleaved;
         let is_affected = self.local_cluster_id.is_none_or(|local_id| live.contains(&local_id));
         live.iter().copied().filter(|_| is_affected).collect()
     }
 
     /// Updates the time of the last full consistency check from this cluster's listed snapshots.
-    pub(super) fn update_last_comparison(
+    pub(super) fn update_last_consistency_check(
         &mut self,
         snapshots: &[ListedSnapshot],
         now: DateTime<Utc>,
@@ -291,15 +294,15 @@ impl ObservedState {
         });
         let check_times = local_snapshots.filter_map(|snapshot| snapshot.compared_at);
         let newest = check_times.filter(|time| *time <= now).max();
-        self.compared_at = self.compared_at.max(newest);
+        self.last_consistency_check_at = self.last_consistency_check_at.max(newest);
     }
 
     /// Raises a condition if the last listing shows another etcd cluster under this cluster name,
     /// and clears it otherwise.
     pub(super) fn check_for_multiple_clusters(&mut self, now: DateTime<Utc>) {
-        let live = self.live_clusters();
+        let live = self.clusters_sharing_name();
         if live.is_empty() {
-            return self.conditions.clear_all(&kinds::MULTIPLE_CLUSTERS);
+            return self.active_warnings.clear_kind(&kinds::MULTIPLE_CLUSTERS);
         }
 
         let describe = |id: &ClusterId| {
@@ -312,6 +315,6 @@ impl ObservedState {
         let ids: Vec<_> = live.iter().map(describe).collect();
         let text =
             format!("Multiple etcd clusters are backed up under this name: {}.", ids.join(", "));
-        self.conditions.raise(&kinds::MULTIPLE_CLUSTERS, "", text, now);
+        self.active_warnings.raise(&kinds::MULTIPLE_CLUSTERS, "", text, now);
     }
 }

@@ -10,7 +10,7 @@ use etcdr_schemas::report::{HashedRevision, StreamLag, StreamStatus};
 use etcdr_schemas::repository::AgentRecipients;
 use etcdr_schemas::{ClusterId, Message, SnapshotId, Subcommand, message};
 
-use super::kinds::{self, ConditionKind};
+use super::kinds::{self, WarningKind};
 use super::{MAX_LIST_ENTRIES, ObservedState, truncate_text};
 use crate::event::{
     ArchiveReplication, ArchiveUpdate, CatalogSummary, ClaimOutcome, Event, ScheduleState,
@@ -25,17 +25,17 @@ impl ObservedState {
     ) {
         // If another agent handles the run, the storage backend evidently accepts writes.
         if matches!(outcome, ClaimOutcome::Lost | ClaimOutcome::Done) {
-            self.write_error = None;
+            self.snapshot_write_error = None;
         }
 
-        if outcome == ClaimOutcome::Failed && self.conditions.has(&kinds::STORE_FAILED) {
+        if outcome == ClaimOutcome::Failed && self.active_warnings.has_kind(&kinds::STORE_FAILED) {
             // The storage warning already reports the cause.
         } else if outcome == ClaimOutcome::Failed {
             let text =
                 format!("Cannot acquire the lock for schedule {schedule} in the repository.");
-            self.conditions.raise(&kinds::LOCK_FAILED, schedule, text, now);
+            self.active_warnings.raise(&kinds::LOCK_FAILED, schedule, text, now);
         } else {
-            self.conditions.clear(&kinds::LOCK_FAILED, schedule);
+            self.active_warnings.clear(&kinds::LOCK_FAILED, schedule);
             self.record_store_success(now);
         }
     }
@@ -50,40 +50,41 @@ impl ObservedState {
     ) {
         let message = Some(error.chars().take(300).collect());
         if is_write {
-            self.write_error = message;
+            self.snapshot_write_error = message;
         } else {
-            self.store_error = message;
+            self.store_read_error = message;
         }
 
         let text = format!("A storage request failed: {error}");
-        self.conditions.raise_with_advice(&kinds::STORE_FAILED, "", text, advice, now);
-        self.conditions.clear_all(&kinds::LOCK_FAILED);
+        self.active_warnings.raise_with_advice(&kinds::STORE_FAILED, "", text, advice, now);
+        self.active_warnings.clear_kind(&kinds::LOCK_FAILED);
     }
 
     /// Records a successful storage request. A write error remains active, because a successful
     /// read does not show that writes work: a full disk can still be listed.
     pub(super) fn record_store_success(&mut self, now: DateTime<Utc>) {
         self.store_responded_at = Some(now);
-        self.store_error = None;
+        self.store_read_error = None;
         self.is_repository_gone = false;
         self.store_waiting_since = None;
-        if self.write_error.is_none() {
-            self.conditions.clear_all(&kinds::STORE_FAILED);
+        if self.snapshot_write_error.is_none() {
+            self.active_warnings.clear_kind(&kinds::STORE_FAILED);
         }
     }
 
     pub(super) fn record_failover(&mut self, repository: &str, id: SnapshotId, now: DateTime<Utc>) {
-        self.conditions.clear_all(&kinds::FAILOVER);
+        self.active_warnings.clear_kind(&kinds::FAILOVER);
         let text = format!(
             "The newest snapshot, {id}, was saved to the secondary repository {repository}."
         );
-        self.conditions.raise(&kinds::FAILOVER, id, text, now);
+        self.active_warnings.raise(&kinds::FAILOVER, id, text, now);
     }
 
     /// Clears the failover warning once the primary repository has that snapshot or a newer one.
     pub(super) fn clear_finished_failover(&mut self, catalog: &CatalogSummary) {
         let newest = catalog.newest.first().map(|snapshot| snapshot.candidate.id);
-        self.conditions.retain(&kinds::FAILOVER, |id| id.parse::<SnapshotId>().ok() > newest);
+        self.active_warnings
+            .retain_subjects(&kinds::FAILOVER, |id| id.parse::<SnapshotId>().ok() > newest);
     }
 
     pub(super) fn record_store_wait(&mut self, wait: &StoreWait, now: DateTime<Utc>) {
@@ -102,7 +103,7 @@ impl ObservedState {
                 );
                 let advice = "Check the storage backend and the network path to it. Pending \
                     requests continue as soon as the storage backend responds.";
-                self.conditions.raise_with_advice(&kinds::STORE_FAILED, "", text, advice, now);
+                self.active_warnings.raise_with_advice(&kinds::STORE_FAILED, "", text, advice, now);
             }
             StoreWait::Over { .. } => self.record_store_success(now),
             // The caller that gave up reports the error. The backend has still not responded.
@@ -122,16 +123,16 @@ const MAX_LAG_SAMPLES: usize = 288;
 
 impl ObservedState {
     /// Updates the status of the change archive, and raises a condition if archiving is late.
-    pub(super) fn update_archive(&mut self, update: &ArchiveUpdate, now: DateTime<Utc>) {
-        let previous = self.stream.take().unwrap_or_default();
+    pub(super) fn update_change_archive(&mut self, update: &ArchiveUpdate, now: DateTime<Utc>) {
+        let previous = self.change_archive.take().unwrap_or_default();
         let mut status = match update {
-            ArchiveUpdate::Off => return self.conditions.clear_all(&kinds::ARCHIVE_LATE),
+            ArchiveUpdate::Off => return self.active_warnings.clear_kind(&kinds::ARCHIVE_LATE),
             ArchiveUpdate::Kept(ArchivedTimes { periods, lost }) => {
                 let is_local_cluster =
                     |(cluster, _): &(ClusterId, _)| self.local_cluster_id == Some(*cluster);
                 self.last_change_before_rollback =
                     lost.filter(is_local_cluster).map(|(_, change)| change);
-                self.stream = Some(StreamStatus { periods: periods.clone(), ..previous });
+                self.change_archive = Some(StreamStatus { periods: periods.clone(), ..previous });
                 return;
             }
             ArchiveUpdate::Compared(hash) => {
@@ -139,7 +140,7 @@ impl ObservedState {
                     revision: hash.revision,
                     members: hash.agreed.len() as u64,
                 });
-                self.stream = Some(StreamStatus { hashed, ..previous });
+                self.change_archive = Some(StreamStatus { hashed, ..previous });
                 return;
             }
             ArchiveUpdate::Archived(ArchiveProgress {
@@ -172,37 +173,41 @@ impl ObservedState {
         match &status.error {
             Some(error) if is_late => {
                 let text = format!("Changes are not being archived: {error}.");
-                self.conditions.raise(&kinds::ARCHIVE_LATE, "", text, now);
+                self.active_warnings.raise(&kinds::ARCHIVE_LATE, "", text, now);
             }
             None if is_late && status.until.is_some() => {
                 let text = "Changes are queued on this host because they cannot be written to the \
                      repository.";
-                self.conditions.raise(&kinds::ARCHIVE_LATE, "", text, now);
+                self.active_warnings.raise(&kinds::ARCHIVE_LATE, "", text, now);
             }
-            _ if !is_late => self.conditions.clear_all(&kinds::ARCHIVE_LATE),
+            _ if !is_late => self.active_warnings.clear_kind(&kinds::ARCHIVE_LATE),
             _ => {}
         }
 
         if let Some(until) = status.until {
-            record_lag(&mut status.lag, (now - until).num_seconds().max(0).unsigned_abs(), now);
+            record_archive_lag(
+                &mut status.lag,
+                (now - until).num_seconds().max(0).unsigned_abs(),
+                now,
+            );
         }
-        self.stream = Some(status);
+        self.change_archive = Some(status);
     }
 
     /// Records the progress of change archive replication. If the update has no time, the previous
     /// time is kept.
-    pub(super) fn update_replicated_changes(&mut self, update: &ArchiveReplication) {
-        let previous = self.replicated_changes.remove(&update.repository);
+    pub(super) fn update_archive_replication(&mut self, update: &ArchiveReplication) {
+        let previous = self.archive_replication.remove(&update.repository);
         if update.copies {
             let until = update.until.or(previous.and_then(|previous| previous.until));
-            self.replicated_changes
+            self.archive_replication
                 .insert(update.repository.clone(), ArchiveReplication { until, ..update.clone() });
         }
     }
 }
 
 /// Records `seconds` as the lag of the current interval, unless a higher lag is already recorded.
-fn record_lag(lags: &mut Vec<StreamLag>, seconds: u64, now: DateTime<Utc>) {
+fn record_archive_lag(lags: &mut Vec<StreamLag>, seconds: u64, now: DateTime<Utc>) {
     let interval_start = now.duration_trunc(LAG_SAMPLE_INTERVAL).unwrap_or(now);
     match lags.last_mut().filter(|last| last.at == interval_start) {
         Some(last) => last.seconds = last.seconds.max(seconds),
@@ -217,22 +222,22 @@ fn record_lag(lags: &mut Vec<StreamLag>, seconds: u64, now: DateTime<Utc>) {
 
 /// The maximum number of missing snapshots, or of agents with different recipients, that each get a
 /// warning.
-const MAX_LISTED_ITEMS: usize = 5;
+const MAX_WARNINGS_PER_KIND: usize = 5;
 
 /// The configured keys cannot restore the snapshots being saved. Each fault supplies its own
 /// advice.
-static KEYS_MISMATCHED: ConditionKind = ConditionKind {
+static KEYS_MISMATCHED: WarningKind = WarningKind {
     code: "keys.apart",
-    urgent: true,
-    advice: Message::default,
+    is_urgent: true,
+    default_advice: Message::default,
     expires_after_seconds: None,
-    explains: &[],
+    explained_causes: &[],
 };
 
-static RECIPIENTS_DIFFER: ConditionKind = ConditionKind {
+static RECIPIENTS_DIFFER: WarningKind = WarningKind {
     code: "recipients.differ",
-    urgent: false,
-    advice: || {
+    is_urgent: false,
+    default_advice: || {
         message![
             "Each agent keeps using the recipients in its local state until you accept the new \
              list on its host. Run ",
@@ -242,13 +247,13 @@ static RECIPIENTS_DIFFER: ConditionKind = ConditionKind {
         ]
     },
     expires_after_seconds: None,
-    explains: &[],
+    explained_causes: &[],
 };
 
-static MEMBER_WITHOUT_AGENT: ConditionKind = ConditionKind {
+static MEMBER_WITHOUT_AGENT: WarningKind = WarningKind {
     code: "member.without_agent",
-    urgent: false,
-    advice: || {
+    is_urgent: false,
+    default_advice: || {
         message![
             "Start an agent on that member's host. Run the agent in its own pod, because ",
             Message::code("kubeadm upgrade"),
@@ -256,20 +261,20 @@ static MEMBER_WITHOUT_AGENT: ConditionKind = ConditionKind {
         ]
     },
     expires_after_seconds: None,
-    explains: &[],
+    explained_causes: &[],
 };
 
 /// The time that a member may have no agent before a warning is raised. This allows for nodes being
 /// drained and upgraded.
-const WITHOUT_AGENT_GRACE_PERIOD: TimeDelta = TimeDelta::days(1);
+const MISSING_AGENT_GRACE_PERIOD: TimeDelta = TimeDelta::days(1);
 
 /// The recipients that new snapshots are encrypted to.
 #[derive(Debug, Default)]
 pub(in crate::status) struct EncryptionRecipients {
     /// This agent's recipients, once they have been determined.
-    pub(in crate::status) own: Option<Vec<String>>,
+    pub(in crate::status) this_agent: Option<Vec<String>>,
     /// The agents that use different recipients.
-    pub(in crate::status) others: Vec<AgentRecipients>,
+    pub(in crate::status) differing_agents: Vec<AgentRecipients>,
 }
 
 impl ObservedState {
@@ -277,18 +282,18 @@ impl ObservedState {
     pub(super) fn apply_trust_event(&mut self, event: &Event, now: DateTime<Utc>) {
         match event {
             Event::Recipients { used, changed, changed_parts, .. } => {
-                self.recipients.own.clone_from(used);
+                self.recipients.this_agent.clone_from(used);
                 let changed =
                     changed.as_ref().map(|text| Message::from_fields(text, changed_parts));
                 self.update_recipients_warning(changed, now);
             }
-            Event::OtherRecipients(others) => self.update_other_recipients(others, now),
+            Event::OtherRecipients(others) => self.update_other_agent_recipients(others, now),
             Event::WithoutAgent(members) => self.update_members_without_agent(members, now),
             Event::KeyFaults(faults) => self.update_key_faults(faults, now),
             Event::SnapshotsMissing(missing) => self.update_missing_snapshots(missing, now),
             Event::MissingSnapshotNotices(notices) => {
                 for notice in notices {
-                    self.conditions.set_text(
+                    self.active_warnings.set_text(
                         &kinds::SNAPSHOTS_MISSING,
                         truncate_text(&notice.text),
                         notice.message(),
@@ -301,18 +306,20 @@ impl ObservedState {
 
     fn update_recipients_warning(&mut self, changed: Option<Message>, now: DateTime<Utc>) {
         match changed {
-            None => self.conditions.clear_all(&kinds::RECIPIENTS_CHANGED),
-            Some(changed) => self.conditions.raise(&kinds::RECIPIENTS_CHANGED, "", changed, now),
+            None => self.active_warnings.clear_kind(&kinds::RECIPIENTS_CHANGED),
+            Some(changed) => {
+                self.active_warnings.raise(&kinds::RECIPIENTS_CHANGED, "", changed, now);
+            }
         }
     }
 
-    fn update_other_recipients(&mut self, others: &[AgentRecipients], now: DateTime<Utc>) {
-        self.recipients.others = others.iter().take(MAX_LIST_ENTRIES).cloned().collect();
+    fn update_other_agent_recipients(&mut self, others: &[AgentRecipients], now: DateTime<Utc>) {
+        self.recipients.differing_agents = others.iter().take(MAX_LIST_ENTRIES).cloned().collect();
         let differs = |agent: &str| others.iter().any(|other| truncate_text(&other.agent) == agent);
-        self.conditions.retain(&RECIPIENTS_DIFFER, differs);
-        for other in others.iter().take(MAX_LISTED_ITEMS) {
+        self.active_warnings.retain_subjects(&RECIPIENTS_DIFFER, differs);
+        for other in others.iter().take(MAX_WARNINGS_PER_KIND) {
             let text = format!("{other}. This agent uses different recipients.");
-            self.conditions.raise(&RECIPIENTS_DIFFER, truncate_text(&other.agent), text, now);
+            self.active_warnings.raise(&RECIPIENTS_DIFFER, truncate_text(&other.agent), text, now);
         }
     }
 
@@ -321,15 +328,15 @@ impl ObservedState {
         members: &[(String, Option<DateTime<Utc>>)],
         now: DateTime<Utc>,
     ) {
-        let previous = std::mem::take(&mut self.without_agent_since);
+        let previous = std::mem::take(&mut self.members_without_agent_since);
         for (name, last_seen) in members.iter().take(MAX_LIST_ENTRIES) {
             let since = last_seen.or_else(|| previous.get(name).copied()).unwrap_or(now);
-            self.without_agent_since.insert(name.clone(), since);
+            self.members_without_agent_since.insert(name.clone(), since);
         }
 
-        let is_overdue = |since: DateTime<Utc>| now - since >= WITHOUT_AGENT_GRACE_PERIOD;
-        let without_agent = &self.without_agent_since;
-        self.conditions.retain(&MEMBER_WITHOUT_AGENT, |subject| {
+        let is_overdue = |since: DateTime<Utc>| now - since >= MISSING_AGENT_GRACE_PERIOD;
+        let without_agent = &self.members_without_agent_since;
+        self.active_warnings.retain_subjects(&MEMBER_WITHOUT_AGENT, |subject| {
             without_agent
                 .iter()
                 .any(|(name, since)| truncate_text(name) == subject && is_overdue(*since))
@@ -338,7 +345,7 @@ impl ObservedState {
         for (name, since) in without_agent.iter().filter(|(_, since)| is_overdue(**since)) {
             let hours = (now - *since).num_hours();
             let text = format!("Member {name} has had no agent for {hours} hours.");
-            self.conditions.raise(&MEMBER_WITHOUT_AGENT, truncate_text(name), text, now);
+            self.active_warnings.raise(&MEMBER_WITHOUT_AGENT, truncate_text(name), text, now);
         }
     }
 
@@ -348,12 +355,12 @@ impl ObservedState {
             KeyPair::Encryption => "encryption",
         };
 
-        self.conditions.retain(&KEYS_MISMATCHED, |subject| {
+        self.active_warnings.retain_subjects(&KEYS_MISMATCHED, |subject| {
             faults.iter().any(|fault| subject_of(fault.pair) == subject)
         });
         for fault in faults {
             let text = format!("{}.", fault.text);
-            self.conditions.raise_with_advice(
+            self.active_warnings.raise_with_advice(
                 &KEYS_MISMATCHED,
                 subject_of(fault.pair),
                 text,
@@ -364,12 +371,12 @@ impl ObservedState {
     }
 
     fn update_missing_snapshots(&mut self, missing: &[String], now: DateTime<Utc>) {
-        let shown = missing.get(..MAX_LISTED_ITEMS).unwrap_or(missing);
-        self.conditions.retain(&kinds::SNAPSHOTS_MISSING, |subject| {
+        let shown = missing.get(..MAX_WARNINGS_PER_KIND).unwrap_or(missing);
+        self.active_warnings.retain_subjects(&kinds::SNAPSHOTS_MISSING, |subject| {
             shown.iter().any(|text| truncate_text(text) == subject)
         });
         for text in shown {
-            self.conditions.raise(
+            self.active_warnings.raise(
                 &kinds::SNAPSHOTS_MISSING,
                 truncate_text(text),
                 text.clone(),
@@ -385,9 +392,9 @@ impl ObservedState {
     pub(super) fn update_schedules(&mut self, schedules: &[ScheduleState], now: DateTime<Utc>) {
         self.schedules = schedules.iter().take(MAX_LIST_ENTRIES).cloned().collect();
         let is_configured = |name: &str| schedules.iter().any(|schedule| schedule.name == name);
-        self.conditions.retain(&kinds::LOCK_FAILED, is_configured);
+        self.active_warnings.retain_subjects(&kinds::LOCK_FAILED, is_configured);
         self.update_local_pauses(now);
-        self.update_shared_pauses(now);
+        self.update_cluster_wide_pauses(now);
     }
 
     /// Raises a condition for each pause that applies only to this agent.
@@ -412,15 +419,16 @@ impl ObservedState {
             })
             .collect();
 
-        self.conditions
-            .retain(&kinds::PAUSED, |subject| warnings.iter().any(|(name, _)| *name == subject));
+        self.active_warnings.retain_subjects(&kinds::PAUSED, |subject| {
+            warnings.iter().any(|(name, _)| *name == subject)
+        });
         for (name, text) in warnings {
-            self.conditions.raise(&kinds::PAUSED, name, text, now);
+            self.active_warnings.raise(&kinds::PAUSED, name, text, now);
         }
     }
 
     /// Raises a condition for each pause that applies to all agents.
-    fn update_shared_pauses(&mut self, now: DateTime<Utc>) {
+    fn update_cluster_wide_pauses(&mut self, now: DateTime<Utc>) {
         let mut warnings = BTreeSet::new();
         for pause in self.schedules.iter().filter_map(|schedule| schedule.paused_for_all.as_ref()) {
             let name = pause.schedule.as_deref().unwrap_or_default();
@@ -435,9 +443,10 @@ impl ObservedState {
         }
 
         let kind = &kinds::PAUSED_FOR_ALL;
-        self.conditions.retain(kind, |subject| warnings.iter().any(|(name, _)| *name == subject));
+        self.active_warnings
+            .retain_subjects(kind, |subject| warnings.iter().any(|(name, _)| *name == subject));
         for (name, text) in warnings {
-            self.conditions.raise(kind, name, text, now);
+            self.active_warnings.raise(kind, name, text, now);
         }
     }
 }
@@ -467,7 +476,7 @@ mod tests {
 
         for (hour, members, expected_count) in cases {
             state.apply_trust_event(&Event::WithoutAgent(members), at_hour(hour));
-            let count = state.conditions.warnings(at_hour(hour)).len();
+            let count = state.active_warnings.to_status_warnings(at_hour(hour)).len();
             assert_eq!(count, expected_count, "{hour}");
         }
     }

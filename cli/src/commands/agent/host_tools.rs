@@ -10,12 +10,12 @@ use etcdr_operations::stop::StopFlag;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::{ExitCode, NoticeKind};
 
-use crate::failure::{Context as _, Result};
+use crate::failure::{FailureContext as _, Result};
 use crate::{context, output};
 
 /// The interval between checks of the installed files. It matches the interval at which the kubelet
 /// refreshes a mounted Secret.
-const SYNC_INTERVAL: Duration = Duration::from_secs(60);
+const INSTALL_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// The path of the running binary, which stays valid even if its file is replaced.
 const CURRENT_EXE: &str = "/proc/self/exe";
 
@@ -43,8 +43,10 @@ impl Args {
         loop {
             let source_dir = self.from.clone();
             let target_dir = self.folder.clone();
-            let result =
-                context::run_blocking(move || install(source_dir.as_deref(), &target_dir)).await?;
+            let result = context::run_blocking(move || {
+                install_binary_and_files(source_dir.as_deref(), &target_dir)
+            })
+            .await?;
             if self.once {
                 result?;
                 return Ok(ExitCode::Done);
@@ -61,7 +63,7 @@ impl Args {
             last_warning = warning;
 
             tokio::select! {
-                () = tokio::time::sleep(SYNC_INTERVAL) => {}
+                () = tokio::time::sleep(INSTALL_REFRESH_INTERVAL) => {}
                 () = stop.raised() => return Ok(ExitCode::Done),
             }
         }
@@ -73,7 +75,7 @@ impl Args {
 ///
 /// Each file is replaced atomically. The configuration is written last, because it refers to the
 /// other files.
-fn install(source_dir: Option<&Path>, target_dir: &Path) -> Result<()> {
+fn install_binary_and_files(source_dir: Option<&Path>, target_dir: &Path) -> Result<()> {
     copy_if_changed(Path::new(CURRENT_EXE), &target_dir.join("etcdr"), 0o755)?;
 
     let Some(source_dir) = source_dir else { return Ok(()) };
@@ -151,7 +153,7 @@ mod tests {
             for (name, text) in files {
                 fs::write(source_dir.join(name), format!("{text}{suffix}")).unwrap();
             }
-            install(Some(&source_dir), &target_dir).unwrap();
+            install_binary_and_files(Some(&source_dir), &target_dir).unwrap();
             for (name, text) in files {
                 let file = target_dir.join(name);
                 assert_eq!(fs::read_to_string(&file).unwrap(), format!("{text}{suffix}"));
@@ -163,7 +165,7 @@ mod tests {
         assert_eq!(program.metadata().unwrap().permissions().mode() & 0o777, 0o755);
 
         let modified_at = program.metadata().unwrap().modified().unwrap();
-        install(Some(&source_dir), &target_dir).unwrap();
+        install_binary_and_files(Some(&source_dir), &target_dir).unwrap();
         assert_eq!(program.metadata().unwrap().modified().unwrap(), modified_at, "it was the same");
         assert_eq!(fs::read_dir(&target_dir).unwrap().count(), 3, "nothing else is left there");
     }

@@ -20,7 +20,7 @@ pub(super) struct Args {
 
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
-        let client = self.agent.files.connect(self.agent.agent.as_deref(), global).await?;
+        let client = self.agent.files.connect_to_agent(self.agent.agent.as_deref(), global).await?;
         let report = client.status().await?;
 
         let has_recipients = !global.settings.config.repository.recipients.is_empty();

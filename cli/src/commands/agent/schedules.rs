@@ -28,7 +28,7 @@ impl Args {
     /// Pauses the schedules if `pause` is set, and resumes them otherwise. Returns exit code 3 if
     /// nothing changed, because the user expected a change, or if another pause still applies.
     pub(super) async fn run(self, global: &Global, pause: bool) -> Result<ExitCode> {
-        let client = self.agent.files.connect(self.agent.agent.as_deref(), global).await?;
+        let client = self.agent.files.connect_to_agent(self.agent.agent.as_deref(), global).await?;
         let name = self.schedule;
         let all = self.all;
         let changed = if pause {
@@ -50,7 +50,7 @@ impl Args {
         if changed.is_empty() {
             let subject = name.as_deref().unwrap_or("the schedules");
             let verb = if name.is_some() { "is" } else { "are" };
-            let state = describe_unchanged_state(pause, all);
+            let state = describe_unchanged_pause(pause, all);
             let detail = remaining_pause
                 .map(|remaining_pause| message!["; ", remaining_pause])
                 .unwrap_or_default();
@@ -91,7 +91,7 @@ fn cluster_pause_note() -> Message {
 }
 
 /// Describes the existing state of a schedule that a pause or resume request did not change.
-const fn describe_unchanged_state(pause: bool, all: bool) -> &'static str {
+const fn describe_unchanged_pause(pause: bool, all: bool) -> &'static str {
     match (pause, all) {
         (true, false) => "already paused",
         (true, true) => "already paused for all agents",

@@ -8,7 +8,7 @@ use etcdr_schemas::report::{
     Finding, Severity,
 };
 
-use crate::short_ids::ShortIds;
+use crate::short_ids::ShortSnapshotIds;
 use crate::{output, text_wrap};
 
 /// The maximum number of findings with the same code that are printed to stderr.
@@ -16,7 +16,7 @@ const MAX_FINDINGS_PER_CODE: u64 = 10;
 
 /// The maximum number of table rows. Snapshots with findings are always listed, even beyond this
 /// limit.
-const MAX_ROWS: usize = 40;
+const MAX_SNAPSHOT_ROWS: usize = 40;
 
 /// Prints the findings to stderr, most severe first, with the advice once per finding code.
 pub(super) fn print_findings(report: &AuditReport) {
@@ -59,14 +59,14 @@ pub(super) fn render_report(report: &AuditReport) -> String {
     let has_findings =
         |result: &&AuditResult| result.outcome != AuditOutcome::Good || !result.findings.is_empty();
     let (notable, good): (Vec<_>, Vec<_>) = report.results.iter().partition(has_findings);
-    let max_rows = notable.len().max(MAX_ROWS);
+    let max_rows = notable.len().max(MAX_SNAPSHOT_ROWS);
 
-    let ids = ShortIds::new(report.results.iter().map(|result| &result.id));
+    let ids = ShortSnapshotIds::new(report.results.iter().map(|result| &result.id));
     let rows: Vec<_> = notable
         .into_iter()
         .chain(good)
         .take(max_rows)
-        .map(|result| result_row(result, &report.findings, &ids))
+        .map(|result| snapshot_table_row(result, &report.findings, &ids))
         .collect();
     let hidden = report.results.len().saturating_sub(rows.len());
 
@@ -78,7 +78,9 @@ pub(super) fn render_report(report: &AuditReport) -> String {
         lines.push(format!("… and {hidden} more, all valid"));
     }
 
-    lines.extend(summary_lines(report).iter().map(|line| text_wrap::wrap_indented(line, 2)));
+    lines.extend(
+        summary_lines(report).iter().map(|line| text_wrap::wrap_indented_for_stdout(line, 2)),
+    );
     lines.join("\n")
 }
 
@@ -94,7 +96,11 @@ pub(super) fn render_reports(set: &AuditSet) -> String {
 
 /// Builds the table row of one snapshot. `inventory_findings` are the findings for the cluster as a
 /// whole.
-fn result_row(result: &AuditResult, inventory_findings: &[Finding], ids: &ShortIds) -> [String; 5] {
+fn snapshot_table_row(
+    result: &AuditResult,
+    inventory_findings: &[Finding],
+    ids: &ShortSnapshotIds,
+) -> [String; 5] {
     let outcome = match result.outcome {
         AuditOutcome::Good => "valid",
         AuditOutcome::Damaged => "DAMAGED",
@@ -130,7 +136,7 @@ fn summary_lines(report: &AuditReport) -> Vec<String> {
         AuditVerdict::Warnings => "needs attention",
         AuditVerdict::Damaged => "DAMAGED",
     };
-    let state = describe_progress(report);
+    let state = describe_audit_progress(report);
     let id_or_none = |id: Option<etcdr_schemas::SnapshotId>| {
         id.map_or_else(|| "none".to_owned(), |id| id.to_string())
     };
@@ -187,7 +193,7 @@ fn summary_lines(report: &AuditReport) -> Vec<String> {
 }
 
 /// Describes whether the audit is complete, and otherwise how many snapshots remain.
-fn describe_progress(report: &AuditReport) -> String {
+fn describe_audit_progress(report: &AuditReport) -> String {
     let remaining = report.pending.len();
     match report.state {
         AuditState::Complete => "audit complete".to_owned(),

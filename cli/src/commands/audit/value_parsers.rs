@@ -4,7 +4,7 @@ use etcdr_schemas::report::AuditSample;
 use etcdr_schemas::units::{Size, UnitError};
 
 /// Parses a sample size: a percentage such as `10%` or `0.5%`, or a number of snapshots.
-pub(super) fn parse_sample(text: &str) -> Result<AuditSample, String> {
+pub(super) fn parse_audit_sample(text: &str) -> Result<AuditSample, String> {
     let invalid =
         || format!("expected a percentage such as 10% or a number of snapshots, found {text:?}");
     let Some(percent) = text.strip_suffix('%') else {
@@ -36,7 +36,7 @@ pub(super) fn parse_size(text: &str) -> Result<u64, UnitError> {
 }
 
 /// Parses a seed of 1 to 16 hex digits, as printed in an audit report.
-pub(super) fn parse_seed(text: &str) -> Result<u64, String> {
+pub(super) fn parse_sampling_seed(text: &str) -> Result<u64, String> {
     let is_hex =
         (1..=16).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let value = is_hex.then(|| u64::from_str_radix(text, 16).ok()).flatten();
@@ -56,11 +56,11 @@ mod tests {
             ("3", AuditSample::Count(3)),
         ];
         for (text, expected) in valid_cases {
-            assert_eq!(parse_sample(text).unwrap(), expected, "{text}");
+            assert_eq!(parse_audit_sample(text).unwrap(), expected, "{text}");
         }
         for text in ["", "0", "0%", "101%", "-1", "%", "1.25%", "x%", ".5%", "1.%", "99999999999%"]
         {
-            assert!(parse_sample(text).is_err(), "{text}");
+            assert!(parse_audit_sample(text).is_err(), "{text}");
         }
     }
 
@@ -83,9 +83,9 @@ mod tests {
 
     #[test]
     fn seed_is_up_to_16_hex_digits() {
-        assert_eq!(parse_seed("00000000000000ff").unwrap(), 255);
+        assert_eq!(parse_sampling_seed("00000000000000ff").unwrap(), 255);
         for text in ["", "0x1", "12345678901234567", "g"] {
-            assert!(parse_seed(text).is_err(), "{text}");
+            assert!(parse_sampling_seed(text).is_err(), "{text}");
         }
     }
 }

@@ -67,7 +67,7 @@ pub(super) fn render_example() -> Result<String> {
     // Sections that are disabled by default are shown with their defaults, but commented out.
     config.maintenance.defragment = Some(DefragmentConfig::default());
     config.maintenance.compact = Some(CompactConfig::default());
-    let yaml = serde_saphyr::to_string(&config).map_err(Failure::other)?;
+    let yaml = serde_saphyr::to_string(&config).map_err(Failure::from_undiagnosed_error)?;
 
     let mut text = HEADER_COMMENT.to_owned();
     let mut path = Vec::new();
@@ -76,7 +76,7 @@ pub(super) fn render_example() -> Result<String> {
             text.push_str(&replica_example()?);
             continue;
         }
-        text.push_str(&render_line(line, &mut path));
+        text.push_str(&render_example_line(line, &mut path));
         text.push('\n');
     }
     Ok(text)
@@ -107,13 +107,13 @@ fn replica_example() -> Result<String> {
     }];
 
     let yaml = serde_saphyr::to_string(&serde_json::json!({ "repositories": repositories }))
-        .map_err(Failure::other)?;
+        .map_err(Failure::from_undiagnosed_error)?;
     Ok(yaml.lines().map(|line| format!("# {line}\n")).collect())
 }
 
 /// Returns `line` as it appears in the example, commented out if its setting is unset by default.
 /// `path` tracks the enclosing keys from one call to the next.
-fn render_line<'a>(line: &'a str, path: &mut Vec<&'a str>) -> String {
+fn render_example_line<'a>(line: &'a str, path: &mut Vec<&'a str>) -> String {
     let trimmed = line.trim_start();
     let indent = line.len() - trimmed.len();
     let (key, value) = trimmed.split_once(':').unwrap_or((trimmed, ""));

@@ -7,7 +7,7 @@ use bytes::Bytes;
 const NAMESPACES: [&str; 6] =
     ["default", "kube-system", "payments", "checkout", "monitoring", "ingress"];
 /// The generated resources, as (key path, kind).
-const KINDS: [(&str, &str); 5] = [
+const RESOURCE_KINDS: [(&str, &str); 5] = [
     ("pods", "Pod"),
     ("configmaps", "ConfigMap"),
     ("secrets", "Secret"),
@@ -16,20 +16,20 @@ const KINDS: [(&str, &str); 5] = [
 ];
 
 /// Returns the key and value of the object with the given index.
-pub(super) fn generate_object(index: u32) -> (Bytes, Bytes) {
-    let hash = scramble(index);
+pub(super) fn generate_kubernetes_object(index: u32) -> (Bytes, Bytes) {
+    let hash = hash_u32(index);
     let pick = |len: usize, shift: u32| (hash >> shift) as usize % len;
-    let (resource, kind) = KINDS[pick(KINDS.len(), 3)];
+    let (resource, kind) = RESOURCE_KINDS[pick(RESOURCE_KINDS.len(), 3)];
     let namespace = NAMESPACES[pick(NAMESPACES.len(), 11)];
 
     let name = format!("{}-{index:06}", kind.to_lowercase());
     let key = format!("/registry/{resource}/{namespace}/{name}");
-    (key.into(), encode_value(kind, namespace, &name, hash).into())
+    (key.into(), encode_kubernetes_object(kind, namespace, &name, hash).into())
 }
 
 /// Returns a JSON object in the API server's storage envelope, between a few hundred bytes and two
 /// kilobytes in size.
-fn encode_value(kind: &str, namespace: &str, name: &str, hash: u32) -> Vec<u8> {
+fn encode_kubernetes_object(kind: &str, namespace: &str, name: &str, hash: u32) -> Vec<u8> {
     let mut value = b"k8s\0\n\x0c\n\x02v1\x12".to_vec();
     let note = "env: production; tier: backend; managed-by: helm; ".repeat(1 + hash as usize % 24);
     value.extend_from_slice(
@@ -37,7 +37,7 @@ fn encode_value(kind: &str, namespace: &str, name: &str, hash: u32) -> Vec<u8> {
             "{{\"kind\":\"{kind}\",\"metadata\":{{\"name\":\"{name}\",\
              \"namespace\":\"{namespace}\",\
              \"uid\":\"{hash:08x}-{:08x}\",\"annotations\":{{\"note\":\"{note}\"}}}}}}",
-            scramble(hash)
+            hash_u32(hash)
         )
         .as_bytes(),
     );
@@ -45,7 +45,7 @@ fn encode_value(kind: &str, namespace: &str, name: &str, hash: u32) -> Vec<u8> {
 }
 
 /// Hashes `input`, so that consecutive numbers differ in all bit positions.
-fn scramble(input: u32) -> u32 {
+fn hash_u32(input: u32) -> u32 {
     let mut x = input.wrapping_mul(0x9E37_79B9) ^ 0x85EB_CA6B;
     x ^= x >> 15;
     x = x.wrapping_mul(0x2C1B_3C6D);
@@ -59,8 +59,8 @@ mod tests {
     #[test]
     fn objects_are_distinct_and_repeatable() {
         let keys: std::collections::BTreeSet<_> =
-            (0..2000).map(|index| generate_object(index).0).collect();
+            (0..2000).map(|index| generate_kubernetes_object(index).0).collect();
         assert_eq!(keys.len(), 2000);
-        assert_eq!(generate_object(7), generate_object(7));
+        assert_eq!(generate_kubernetes_object(7), generate_kubernetes_object(7));
     }
 }

@@ -8,19 +8,19 @@ use crate::failure::Result;
 use crate::output;
 
 /// The demo stages that have finished.
-pub(super) struct StageLog {
+pub(super) struct DemoStageLog {
     quiet: bool,
     stages: Vec<DemoStage>,
 }
 
-impl StageLog {
+impl DemoStageLog {
     pub(super) const fn new(quiet: bool) -> Self {
         Self { quiet, stages: Vec::new() }
     }
 
     /// Runs and times one stage, and prints its outcome. `work` returns a value for the caller and
     /// a description of the outcome.
-    pub(super) async fn run<T>(
+    pub(super) async fn run_stage<T>(
         &mut self,
         name: &str,
         work: impl Future<Output = Result<(T, String)>>,

@@ -23,19 +23,19 @@ use etcdr_schemas::pb::etcd::RangeRequest;
 use etcdr_schemas::report::{DemoReport, RestoreReceipt};
 use etcdr_schemas::{ClusterName, NoProgress, Progress, Revision};
 
-use super::objects::generate_object;
-use super::stage_log::StageLog;
-use crate::failure::{Context as _, Failure, Result};
+use super::objects::generate_kubernetes_object;
+use super::stage_log::DemoStageLog;
+use crate::failure::{Failure, FailureContext as _, Result};
 use crate::{context, output};
 
 /// The inputs of the demo.
 pub(super) struct DemoSetup {
     /// The number of keys to write.
-    pub(super) keys: u32,
+    pub(super) key_count: u32,
     /// The etcd binary to run.
-    pub(super) binary: EtcdBinary,
+    pub(super) etcd_binary: EtcdBinary,
     /// The temporary directory that contains all files of the demo.
-    pub(super) root: PathBuf,
+    pub(super) root_dir: PathBuf,
 }
 
 /// A summary of a running member's key-value store that is quick to query and compare.
@@ -43,45 +43,51 @@ pub(super) struct DemoSetup {
 struct KeyspaceSummary {
     revision: Revision,
     hash: u32,
-    keys: i64,
+    key_count: i64,
 }
 
 const MEMBER_NAMES: [&str; 3] = ["a", "b", "c"];
 
 /// Runs all steps in order and returns the report.
 pub(super) async fn run(setup: &DemoSetup, quiet: bool) -> Result<DemoReport> {
-    let mut log = StageLog::new(quiet);
+    let mut log = DemoStageLog::new(quiet);
     let (cluster, endpoint) =
-        log.run("Start a temporary etcd", start_original_cluster(setup)).await?;
-    let name = format!("Write {} Kubernetes-like keys", setup.keys);
-    let original = log.run(&name, write_objects(&endpoint, setup.keys)).await?;
+        log.run_stage("Start a temporary etcd", start_original_cluster(setup)).await?;
+    let name = format!("Write {} Kubernetes-like keys", setup.key_count);
+    let original = log.run_stage(&name, write_sample_objects(&endpoint, setup.key_count)).await?;
 
     let (repository, identities) =
-        log.run("Create keys and an encrypted repository", create_repository(setup)).await?;
-    let manifest = log.run("Save a snapshot", save_snapshot(&repository, &endpoint)).await?;
-    log.run("Verify the stored snapshot", verify_snapshot(&repository, &manifest, &identities))
-        .await?;
+        log.run_stage("Create keys and an encrypted repository", create_repository(setup)).await?;
+    let manifest = log.run_stage("Save a snapshot", save_snapshot(&repository, &endpoint)).await?;
+    log.run_stage(
+        "Verify the stored snapshot",
+        verify_snapshot(&repository, &manifest, &identities),
+    )
+    .await?;
 
-    log.run("Stop etcd and delete its data directory", destroy_cluster(setup, cluster)).await?;
+    log.run_stage("Stop etcd and delete its data directory", destroy_cluster(setup, cluster))
+        .await?;
     let urls = free_urls(MEMBER_NAMES.len())?;
     let receipt = log
-        .run(
+        .run_stage(
             "Restore into a NEW three-member cluster",
             restore_cluster(setup, &repository, &manifest, &identities, &urls),
         )
         .await?;
-    let cluster = log.run("Start the three members", start_restored_cluster(setup, &urls)).await?;
+    let cluster =
+        log.run_stage("Start the three members", start_restored_cluster(setup, &urls)).await?;
     let identical = log
-        .run(
+        .run_stage(
             "Compare each member with the original",
             compare_with_original(&cluster, original, &receipt),
         )
         .await?;
-    log.run("Write to the new cluster", check_write_succeeds(&cluster, original.revision)).await?;
+    log.run_stage("Write to the new cluster", check_write_succeeds(&cluster, original.revision))
+        .await?;
 
     cluster.stop().await?;
     Ok(DemoReport {
-        etcd_version: setup.binary.version().to_string(),
+        etcd_version: setup.etcd_binary.version().to_string(),
         stages: log.into_stages(),
         identical,
     })
@@ -89,42 +95,46 @@ pub(super) async fn run(setup: &DemoSetup, quiet: bool) -> Result<DemoReport> {
 
 /// Starts the single-member cluster to back up, and returns it with its endpoint.
 async fn start_original_cluster(setup: &DemoSetup) -> Result<((LocalCluster, String), String)> {
-    let members = [MemberSpec::new("lost", setup.root.join("lost"))];
-    let cluster = LocalCluster::start(&setup.binary, &members, &ClusterOptions::default()).await?;
+    let members = [MemberSpec::new("lost", setup.root_dir.join("lost"))];
+    let cluster =
+        LocalCluster::start(&setup.etcd_binary, &members, &ClusterOptions::default()).await?;
     let endpoint = cluster.endpoints().into_iter().next().context("the cluster has no endpoint")?;
-    let outcome = format!("version {} at {endpoint}", setup.binary.version());
+    let outcome = format!("version {} at {endpoint}", setup.etcd_binary.version());
     Ok(((cluster, endpoint), outcome))
 }
 
 /// Writes `count` objects, then updates and deletes some of them to create a revision history.
-async fn write_objects(endpoint: &str, count: u32) -> Result<(KeyspaceSummary, String)> {
+async fn write_sample_objects(endpoint: &str, count: u32) -> Result<(KeyspaceSummary, String)> {
     const KEYS_PER_TXN: u32 = 100;
 
     let client = Client::connect(&ConnectOptions::new(endpoint)).await?;
     let writer = client.writer();
     for first in (0..count).step_by(KEYS_PER_TXN as usize) {
         let last = first.saturating_add(KEYS_PER_TXN).min(count);
-        writer.txn_put((first..last).map(generate_object), 0).await?;
+        writer.txn_put((first..last).map(generate_kubernetes_object), 0).await?;
     }
 
     let lease = writer.lease_grant(3600).await?;
     for index in 0..50 {
-        writer.put(generate_object(index).0, "updated", lease).await?;
-        writer.delete_range(generate_object(index + 50).0, "").await?;
+        writer.put(generate_kubernetes_object(index).0, "updated", lease).await?;
+        writer.delete_range(generate_kubernetes_object(index + 50).0, "").await?;
     }
 
-    let summary = query_summary(&client, None).await?;
+    let summary = query_keyspace_summary(&client, None).await?;
     Ok((
         summary,
         format!(
             "revision {}, {} live keys, HashKV {}",
-            summary.revision, summary.keys, summary.hash
+            summary.revision, summary.key_count, summary.hash
         ),
     ))
 }
 
 /// Queries the key count and HashKV at `revision`, or at the current revision for `None`.
-async fn query_summary(client: &Client, revision: Option<Revision>) -> Result<KeyspaceSummary> {
+async fn query_keyspace_summary(
+    client: &Client,
+    revision: Option<Revision>,
+) -> Result<KeyspaceSummary> {
     let revision = match revision {
         Some(revision) => revision,
         None => client.current_revision().await?,
@@ -140,14 +150,14 @@ async fn query_summary(client: &Client, revision: Option<Revision>) -> Result<Ke
 
     let keys = client.range(count_all_keys).await?.count;
     let hash = client.hash_kv(Some(revision)).await?.hash;
-    Ok(KeyspaceSummary { revision, hash, keys })
+    Ok(KeyspaceSummary { revision, hash, key_count: keys })
 }
 
 /// Generates a key pair and creates a repository that is encrypted to it.
 async fn create_repository(setup: &DemoSetup) -> Result<((Repository, Identities), String)> {
     let pair = keys::generate();
     let info = context::new_repository_info(vec![pair.recipient.clone()], false)?;
-    let location = Location::directory(setup.root.join("repository"));
+    let location = Location::directory(setup.root_dir.join("repository"));
     let repository = Repository::init(&location, &StoreOptions::default(), info).await?;
     let identities = Identities::parse(&pair.identity_file, "the demo's decryption key")?;
     Ok((
@@ -202,7 +212,7 @@ async fn verify_snapshot(
 
     if !findings.is_empty() {
         let message = format!("the snapshot is damaged: {findings:?}");
-        return Err(Failure::message(message));
+        return Err(Failure::from_message(message));
     }
     Ok(((), "checksums match, database structure is intact".to_owned()))
 }
@@ -210,7 +220,7 @@ async fn verify_snapshot(
 /// Stops the original cluster and deletes its data directory.
 async fn destroy_cluster(setup: &DemoSetup, cluster: LocalCluster) -> Result<((), String)> {
     cluster.stop().await?;
-    std::fs::remove_dir_all(setup.root.join("lost"))?;
+    std::fs::remove_dir_all(setup.root_dir.join("lost"))?;
     Ok(((), "only the repository is left".to_owned()))
 }
 
@@ -230,7 +240,7 @@ async fn restore_cluster(
         format!("etcdr restore {}", manifest.id),
         InitialCluster::parse(&peers.join(","))?,
         format!("etcdr-demo-{}", context::random_hex::<8>()?),
-        MEMBER_NAMES.iter().map(|name| restore_target(&setup.root, name)).collect(),
+        MEMBER_NAMES.iter().map(|name| restore_target(&setup.root_dir, name)).collect(),
         context::now(),
     );
     // The revision is not bumped, so that the hashes can be compared. In a real recovery, keep the
@@ -256,12 +266,13 @@ async fn start_restored_cluster(
         .iter()
         .zip(urls)
         .map(|(name, url)| {
-            let mut member = MemberSpec::new(*name, setup.root.join(name));
+            let mut member = MemberSpec::new(*name, setup.root_dir.join(name));
             member.peer_url = Some(url.clone());
             member
         })
         .collect();
-    let cluster = LocalCluster::start(&setup.binary, &members, &ClusterOptions::default()).await?;
+    let cluster =
+        LocalCluster::start(&setup.etcd_binary, &members, &ClusterOptions::default()).await?;
     Ok((cluster, "three voting members, leader elected".to_owned()))
 }
 
@@ -274,13 +285,13 @@ async fn compare_with_original(
     let mut identical = receipt.hash_kv.hash == original.hash;
     for index in 0..MEMBER_NAMES.len() {
         let client = cluster.client(index).await?;
-        identical &= query_summary(&client, Some(original.revision)).await? == original;
+        identical &= query_keyspace_summary(&client, Some(original.revision)).await? == original;
         identical &= client.member_list(true).await?.len() == MEMBER_NAMES.len();
     }
     let outcome = format!(
         "revision {}, {} live keys, HashKV {}: {}",
         original.revision,
-        original.keys,
+        original.key_count,
         original.hash,
         if identical { "identical on all three" } else { "DIFFERENT" }
     );
@@ -298,7 +309,7 @@ async fn check_write_succeeds(
             "the write was assigned revision {revision}, but its revision should be \
              higher than {original_revision}"
         );
-        return Err(Failure::message(message));
+        return Err(Failure::from_message(message));
     }
     Ok(((), format!("revision {revision}")))
 }

@@ -23,15 +23,17 @@ pub(super) async fn run(args: &Args, global: &Global, stop: &StopFlag) -> Result
     let mut outcomes = ClusterOutcomes::default();
     if clusters.is_empty() && args.clusters.shard.is_none() {
         // A repository without clusters is not a success, because no backup was tested.
-        outcomes.codes.push(ExitCode::NotCovered);
+        outcomes.exit_codes.push(ExitCode::NotCovered);
     }
 
     for cluster in clusters {
         let request = DrillRequest { cluster: cluster.clone(), ..args.build_request(global) };
-        match drill_cluster(args, global, &request, &args.build_caller(global, stop)?).await {
+        match drill_cluster(args, global, &request, &args.build_drill_environment(global, stop)?)
+            .await
+        {
             Ok((report, code)) => {
                 drills.push(report);
-                outcomes.codes.push(code);
+                outcomes.exit_codes.push(code);
             }
             Err(error) => outcomes.record_failure(cluster, error)?,
         }
@@ -59,7 +61,7 @@ async fn drill_cluster(
         let last =
             drill_reports::read_for_cluster(settings, &repository, cluster, 1, now).await?.newest;
         let is_reusable = |last: &DrillReport| {
-            args.repeat.is_recent(last.ended_at) && request.is_covered_by(last)
+            args.repeat.is_report_recent(last.ended_at) && request.is_covered_by(last)
         };
         if let Some(last) = last.filter(is_reusable) {
             if !global.quiet {
@@ -85,7 +87,8 @@ async fn drill_cluster(
 
 /// Renders the summary of each drill, followed by the number of clusters that passed.
 fn render_text(set: &DrillSet) -> String {
-    let lines = set.drills.iter().map(|report| text_wrap::wrap_indented(&report.summary, 2));
+    let lines =
+        set.drills.iter().map(|report| text_wrap::wrap_indented_for_stdout(&report.summary, 2));
     let passed = set.drills.iter().filter(|report| report.verdict.is_proven()).count();
     let clusters = counted(set.drills.len() + set.failures.len(), "cluster");
     let total = format!("{passed} of {clusters} passed");

@@ -13,7 +13,7 @@ use crate::{details, output, text_wrap};
 
 /// Renders the verdict of a drill, followed by the details of each scenario.
 pub(super) fn render_report(report: &DrillReport) -> String {
-    let mut lines = vec![text_wrap::wrap_indented(&report.summary, 2)];
+    let mut lines = vec![text_wrap::wrap_indented_for_stdout(&report.summary, 2)];
     for run in &report.scenarios {
         lines.push(String::new());
         lines.extend(render_scenario(run));
@@ -23,8 +23,9 @@ pub(super) fn render_report(report: &DrillReport) -> String {
 
 /// Renders the inputs, measurements and checks of one scenario.
 fn render_scenario(run: &DrillRun) -> Vec<String> {
-    let labeled_line =
-        |name: &str, value: &str| text_wrap::wrap_indented(&format!("{name:<21}{value}"), 21);
+    let labeled_line = |name: &str, value: &str| {
+        text_wrap::wrap_indented_for_stdout(&format!("{name:<21}{value}"), 21)
+    };
     let etcd = run.etcd_version.as_deref().unwrap_or("not started");
     let name = format!("{}, {}, etcd {etcd}", scenario_name(run), counted(run.members, "member"));
     let mut lines = vec![labeled_line("scenario", &name)];
@@ -127,7 +128,7 @@ fn render_checks(checks: &[&DrillCheck]) -> String {
 
 /// Renders a table of the injected defects, with the check that must detect each one and the
 /// result.
-pub(super) fn render_defects(report: &DrillDefects) -> String {
+pub(super) fn render_injected_defects(report: &DrillDefects) -> String {
     let row = |defect: &PlantedDefect| {
         let outcome = match defect.outcome {
             DefectOutcome::Found => "detected",

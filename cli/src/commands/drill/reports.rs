@@ -14,8 +14,8 @@ use super::render;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::overrides::Overrides;
-use crate::short_ids::ShortIds;
+use crate::overrides::ConfigOverrides;
+use crate::short_ids::ShortSnapshotIds;
 use crate::{context, files, junit, output};
 
 /// The flags that control how the drill report is stored and exported.
@@ -50,7 +50,7 @@ pub(super) struct ReportFlags {
 
 impl ReportFlags {
     /// Adds the flags that override settings in the configuration file.
-    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+    pub(super) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         overrides.set_path("--signing-key", "drills.signing_key", self.signing_key.as_deref());
     }
 
@@ -65,7 +65,7 @@ impl ReportFlags {
             return report;
         }
 
-        let repository = match global.open_reports().await {
+        let repository = match global.open_reports_repository().await {
             Ok(repository) => repository,
             Err(error) => {
                 output::print_notice(
@@ -84,9 +84,13 @@ impl ReportFlags {
     }
 
     /// Writes the files requested by `--junit` and `--html`.
-    pub(super) async fn write_files(&self, global: &Global, report: &DrillReport) -> Result<()> {
+    pub(super) async fn write_report_files(
+        &self,
+        global: &Global,
+        report: &DrillReport,
+    ) -> Result<()> {
         if let Some(file) = &self.junit {
-            write_file(file, &junit::render_document(report)?)?;
+            write_file(file, &junit::render_junit_xml(report)?)?;
         }
         if let Some(file) = &self.html {
             // The page is still useful if the drill history cannot be loaded.
@@ -98,13 +102,13 @@ impl ReportFlags {
     }
 
     /// Prints the latest trusted drill report, and returns the exit code for its verdict.
-    pub(super) async fn show_last(&self, global: &Global) -> Result<ExitCode> {
+    pub(super) async fn print_last_report(&self, global: &Global) -> Result<ExitCode> {
         let StoredDrills { newest, history } =
             load_drills(global, &files::cluster_for_reports(global).await?).await?;
         warn_about_untrusted_reports(&history);
         let newest = newest.ok_or_else(|| no_report_error(&global.cluster.to_string()))?;
 
-        self.write_files(global, &newest).await?;
+        self.write_report_files(global, &newest).await?;
         let code = exit_code::of_drill(newest.verdict);
         output::print(global.output, newest, render::render_report)?;
         Ok(code)
@@ -112,16 +116,16 @@ impl ReportFlags {
 }
 
 /// Prints the drill history of the cluster.
-pub(super) async fn print_history(global: &Global) -> Result<ExitCode> {
+pub(super) async fn print_drill_history(global: &Global) -> Result<ExitCode> {
     let history = load_drills(global, &files::cluster_for_reports(global).await?).await?.history;
     warn_about_untrusted_reports(&history);
-    output::print(global.output, history, render_history)?;
+    output::print(global.output, history, render_drill_history)?;
     Ok(ExitCode::Done)
 }
 
 /// Loads the drill history of `cluster` and its latest trusted report.
 async fn load_drills(global: &Global, cluster: &ClusterName) -> Result<StoredDrills> {
-    let repository = global.open_reports().await?;
+    let repository = global.open_reports_repository().await?;
     let now = context::now();
     let max_reports = drill_reports::MAX_REPORTS;
     Ok(drill_reports::read_for_cluster(&global.settings, &repository, cluster, max_reports, now)
@@ -155,13 +159,13 @@ fn no_report_error(cluster: &str) -> CliError {
 }
 
 /// Renders the drill history as a table.
-fn render_history(history: &DrillHistory) -> String {
+fn render_drill_history(history: &DrillHistory) -> String {
     if history.drills.is_empty() {
         return "no drills found".to_owned();
     }
     let proven = history.drills.iter().filter_map(|drill| drill.proven.as_ref());
-    let ids = ShortIds::new(proven.map(|proven| &proven.snapshot.id));
-    let rows: Vec<_> = history.drills.iter().map(|drill| history_row(drill, &ids)).collect();
+    let ids = ShortSnapshotIds::new(proven.map(|proven| &proven.snapshot.id));
+    let rows: Vec<_> = history.drills.iter().map(|drill| drill_table_row(drill, &ids)).collect();
 
     let columns =
         [("STARTED", 0), ("RESULT", 0), ("RECOVERY TIME", 0), ("SNAPSHOT", 3), ("RUN BY", 4)];
@@ -172,7 +176,7 @@ fn render_history(history: &DrillHistory) -> String {
     text
 }
 
-fn history_row(drill: &DrillSummary, ids: &ShortIds) -> [String; 5] {
+fn drill_table_row(drill: &DrillSummary, ids: &ShortSnapshotIds) -> [String; 5] {
     let result = match drill.verdict {
         DrillVerdict::Proven => "passed",
         DrillVerdict::ProvenWithWarnings => "passed with warnings",

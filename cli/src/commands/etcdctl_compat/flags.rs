@@ -9,52 +9,61 @@ use std::os::unix::ffi::OsStrExt as _;
 use super::values;
 
 /// All flags of etcd's tools that the translation recognizes.
-const FLAGS: [Flag; 34] = [
-    Flag::new("--endpoints", ValueKind::List, SAVE),
-    Flag::new("--discovery-srv", ValueKind::OptionalText, SAVE).short(b'd'),
-    Flag::new("--discovery-srv-name", ValueKind::OptionalText, SAVE),
-    Flag::new("--insecure-discovery", ValueKind::OnByDefault, SAVE),
-    Flag::new("--cacert", ValueKind::Text, SAVE),
-    Flag::new("--cert", ValueKind::Text, SAVE),
-    Flag::new("--key", ValueKind::Text, SAVE),
-    Flag::new("--user", ValueKind::OptionalText, SAVE),
-    Flag::new("--password", ValueKind::OptionalText, SAVE),
-    Flag::new("--auth-jwt-token", ValueKind::OptionalText, SAVE),
-    Flag::new("--dial-timeout", ValueKind::Duration, SAVE),
-    Flag::new("--command-timeout", ValueKind::Duration, SAVE),
-    Flag::new("--write-out", ValueKind::Text, Scope::Persistent(Verb::Status)).short(b'w'),
-    Flag::new("--data-dir", ValueKind::OptionalText, RESTORE),
-    Flag::new("--wal-dir", ValueKind::OptionalText, RESTORE),
-    Flag::new("--name", ValueKind::Text, RESTORE),
-    Flag::new("--initial-cluster", ValueKind::Text, RESTORE),
-    Flag::new("--initial-cluster-token", ValueKind::OptionalText, RESTORE),
-    Flag::new("--initial-advertise-peer-urls", ValueKind::Text, RESTORE),
-    Flag::new("--bump-revision", ValueKind::Integer, RESTORE),
-    Flag::new("--mark-compacted", ValueKind::Switch, RESTORE),
-    Flag::new("--skip-hash-check", ValueKind::Switch, RESTORE),
+const ETCDCTL_FLAGS: [EtcdctlFlag; 34] = [
+    EtcdctlFlag::new("--endpoints", FlagValueKind::List, USED_BY_SAVE),
+    EtcdctlFlag::new("--discovery-srv", FlagValueKind::OptionalText, USED_BY_SAVE).short(b'd'),
+    EtcdctlFlag::new("--discovery-srv-name", FlagValueKind::OptionalText, USED_BY_SAVE),
+    EtcdctlFlag::new("--insecure-discovery", FlagValueKind::BoolDefaultTrue, USED_BY_SAVE),
+    EtcdctlFlag::new("--cacert", FlagValueKind::Text, USED_BY_SAVE),
+    EtcdctlFlag::new("--cert", FlagValueKind::Text, USED_BY_SAVE),
+    EtcdctlFlag::new("--key", FlagValueKind::Text, USED_BY_SAVE),
+    EtcdctlFlag::new("--user", FlagValueKind::OptionalText, USED_BY_SAVE),
+    EtcdctlFlag::new("--password", FlagValueKind::OptionalText, USED_BY_SAVE),
+    EtcdctlFlag::new("--auth-jwt-token", FlagValueKind::OptionalText, USED_BY_SAVE),
+    EtcdctlFlag::new("--dial-timeout", FlagValueKind::Duration, USED_BY_SAVE),
+    EtcdctlFlag::new("--command-timeout", FlagValueKind::Duration, USED_BY_SAVE),
+    EtcdctlFlag::new(
+        "--write-out",
+        FlagValueKind::Text,
+        FlagScope::UsedBy(SnapshotSubcommand::Status),
+    )
+    .short(b'w'),
+    EtcdctlFlag::new("--data-dir", FlagValueKind::OptionalText, RESTORE_ONLY),
+    EtcdctlFlag::new("--wal-dir", FlagValueKind::OptionalText, RESTORE_ONLY),
+    EtcdctlFlag::new("--name", FlagValueKind::Text, RESTORE_ONLY),
+    EtcdctlFlag::new("--initial-cluster", FlagValueKind::Text, RESTORE_ONLY),
+    EtcdctlFlag::new("--initial-cluster-token", FlagValueKind::OptionalText, RESTORE_ONLY),
+    EtcdctlFlag::new("--initial-advertise-peer-urls", FlagValueKind::Text, RESTORE_ONLY),
+    EtcdctlFlag::new("--bump-revision", FlagValueKind::Integer, RESTORE_ONLY),
+    EtcdctlFlag::new("--mark-compacted", FlagValueKind::BoolDefaultFalse, RESTORE_ONLY),
+    EtcdctlFlag::new("--skip-hash-check", FlagValueKind::BoolDefaultFalse, RESTORE_ONLY),
     // Two entries, because etcdr's `-h` prints less than its `--help`.
-    Flag::new("--help", ValueKind::Switch, Scope::AllVerbs),
-    Flag::new("-h", ValueKind::Switch, Scope::AllVerbs).short(b'h'),
-    Flag::new("--debug", ValueKind::Switch, Scope::Ignored),
-    Flag::new("--hex", ValueKind::Switch, Scope::Ignored),
+    EtcdctlFlag::new("--help", FlagValueKind::BoolDefaultFalse, FlagScope::AllSubcommands),
+    EtcdctlFlag::new("-h", FlagValueKind::BoolDefaultFalse, FlagScope::AllSubcommands).short(b'h'),
+    EtcdctlFlag::new("--debug", FlagValueKind::BoolDefaultFalse, FlagScope::Ignored),
+    EtcdctlFlag::new("--hex", FlagValueKind::BoolDefaultFalse, FlagScope::Ignored),
     // etcdr always verifies certificates, and uses TLS when the endpoint or a TLS flag asks for it.
-    Flag::new("--insecure-skip-tls-verify", ValueKind::Switch, Scope::Ignored),
-    Flag::new("--insecure-transport", ValueKind::OnByDefault, Scope::Ignored),
+    EtcdctlFlag::new(
+        "--insecure-skip-tls-verify",
+        FlagValueKind::BoolDefaultFalse,
+        FlagScope::Ignored,
+    ),
+    EtcdctlFlag::new("--insecure-transport", FlagValueKind::BoolDefaultTrue, FlagScope::Ignored),
     // These tune etcd's gRPC client and bbolt, which etcdr does not use.
-    Flag::new("--keepalive-time", ValueKind::Duration, Scope::Ignored),
-    Flag::new("--keepalive-timeout", ValueKind::Duration, Scope::Ignored),
-    Flag::new("--max-request-bytes", ValueKind::Integer, Scope::Ignored),
-    Flag::new("--max-recv-bytes", ValueKind::Integer, Scope::Ignored),
-    Flag::new("--initial-memory-map-size", ValueKind::Integer, Scope::Ignored),
-    Flag::new("--timeout", ValueKind::Duration, Scope::Ignored),
+    EtcdctlFlag::new("--keepalive-time", FlagValueKind::Duration, FlagScope::Ignored),
+    EtcdctlFlag::new("--keepalive-timeout", FlagValueKind::Duration, FlagScope::Ignored),
+    EtcdctlFlag::new("--max-request-bytes", FlagValueKind::Integer, FlagScope::Ignored),
+    EtcdctlFlag::new("--max-recv-bytes", FlagValueKind::Integer, FlagScope::Ignored),
+    EtcdctlFlag::new("--initial-memory-map-size", FlagValueKind::Integer, FlagScope::Ignored),
+    EtcdctlFlag::new("--timeout", FlagValueKind::Duration, FlagScope::Ignored),
 ];
 
-const SAVE: Scope = Scope::Persistent(Verb::Save);
-const RESTORE: Scope = Scope::Local(Verb::Restore);
+const USED_BY_SAVE: FlagScope = FlagScope::UsedBy(SnapshotSubcommand::Save);
+const RESTORE_ONLY: FlagScope = FlagScope::AcceptedOnlyBy(SnapshotSubcommand::Restore);
 
 /// A subcommand of `snapshot` that etcdr shares with etcd's tools.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verb {
+pub(super) enum SnapshotSubcommand {
     Save,
     Status,
     Restore,
@@ -62,17 +71,17 @@ pub(super) enum Verb {
 
 /// A flag of etcdctl or etcdutl.
 #[derive(Debug)]
-pub(super) struct Flag {
+pub(super) struct EtcdctlFlag {
     /// The name with its dashes.
     pub(super) name: &'static str,
     /// The letter of the short form, if there is one.
     short: Option<u8>,
-    kind: ValueKind,
-    scope: Scope,
+    value_kind: FlagValueKind,
+    scope: FlagScope,
 }
 
 /// The effect of one occurrence of a flag on the translated command line.
-pub(super) enum Handling {
+pub(super) enum FlagTranslation {
     /// The flag is dropped.
     Ignore,
     /// The words are passed on unchanged, so that clap reports the error.
@@ -86,11 +95,11 @@ pub(super) enum Handling {
 
 /// The type of a flag's value.
 #[derive(Debug, Clone, Copy)]
-enum ValueKind {
+enum FlagValueKind {
     /// A boolean that defaults to `false`.
-    Switch,
+    BoolDefaultFalse,
     /// A boolean that defaults to `true`.
-    OnByDefault,
+    BoolDefaultTrue,
     Text,
     /// Text for which the empty string means "not set".
     OptionalText,
@@ -102,18 +111,18 @@ enum ValueKind {
 
 /// The verbs to which a flag applies.
 #[derive(Debug, Clone, Copy)]
-enum Scope {
+enum FlagScope {
     /// One verb uses the flag, and the others ignore it.
-    Persistent(Verb),
+    UsedBy(SnapshotSubcommand),
     /// One verb uses the flag, and the others reject it.
-    Local(Verb),
+    AcceptedOnlyBy(SnapshotSubcommand),
     /// Every verb uses the flag.
-    AllVerbs,
+    AllSubcommands,
     /// Every verb accepts the flag and ignores it.
     Ignored,
 }
 
-impl Verb {
+impl SnapshotSubcommand {
     /// Finds the verb by an unambiguous prefix, as cobra does.
     pub(super) fn from_prefix(prefix: &str) -> Option<Self> {
         let verbs = [Self::Save, Self::Status, Self::Restore].into_iter();
@@ -130,9 +139,9 @@ impl Verb {
     }
 }
 
-impl Flag {
-    const fn new(name: &'static str, kind: ValueKind, scope: Scope) -> Self {
-        Self { name, short: None, kind, scope }
+impl EtcdctlFlag {
+    const fn new(name: &'static str, kind: FlagValueKind, scope: FlagScope) -> Self {
+        Self { name, short: None, value_kind: kind, scope }
     }
 
     const fn short(self, letter: u8) -> Self {
@@ -142,7 +151,7 @@ impl Flag {
     /// Parses a word as a flag, and returns the flag with its attached value, if any: `--name=a`,
     /// `-wjson`, `-w=json`.
     pub(super) fn parse(word: &OsStr) -> Option<(&'static Self, Option<&OsStr>)> {
-        FLAGS.iter().find_map(|flag| {
+        ETCDCTL_FLAGS.iter().find_map(|flag| {
             let (rest, is_short) = match word.as_bytes() {
                 [b'-', letter, rest @ ..] if Some(*letter) == flag.short => (rest, true),
                 long => (long.strip_prefix(flag.name.as_bytes())?, false),
@@ -159,43 +168,51 @@ impl Flag {
 
     /// Returns `true` if the next word is the flag's value when none is attached.
     pub(super) const fn takes_value(&self) -> bool {
-        !matches!(self.kind, ValueKind::Switch | ValueKind::OnByDefault)
+        !matches!(self.value_kind, FlagValueKind::BoolDefaultFalse | FlagValueKind::BoolDefaultTrue)
     }
 
     /// Returns the effect of this flag, with `value`, on the command line of `verb`.
-    pub(super) fn handling(&self, verb: Verb, value: Option<&OsStr>) -> Handling {
-        match (self.scope, self.convert(value)) {
-            (_, Handling::Reject) => Handling::Reject,
-            (Scope::Local(flag_verb), _) if flag_verb != verb => Handling::Reject,
-            (Scope::Persistent(flag_verb), _) if flag_verb != verb => Handling::Ignore,
-            (Scope::Ignored, _) => Handling::Ignore,
+    pub(super) fn translate(
+        &self,
+        verb: SnapshotSubcommand,
+        value: Option<&OsStr>,
+    ) -> FlagTranslation {
+        match (self.scope, self.convert_go_value(value)) {
+            (_, FlagTranslation::Reject) => FlagTranslation::Reject,
+            (FlagScope::AcceptedOnlyBy(flag_verb), _) if flag_verb != verb => {
+                FlagTranslation::Reject
+            }
+            (FlagScope::UsedBy(flag_verb), _) if flag_verb != verb => FlagTranslation::Ignore,
+            (FlagScope::Ignored, _) => FlagTranslation::Ignore,
             (_, converted) => converted,
         }
     }
 
     /// Converts Go's syntax for a value into etcdr's. A value in another syntax is left to clap,
     /// because etcdr accepts more than Go does: `--bump-revision auto`, `--dial-timeout 1d`.
-    fn convert(&self, value: Option<&OsStr>) -> Handling {
+    fn convert_go_value(&self, value: Option<&OsStr>) -> FlagTranslation {
         let value = value.unwrap_or(OsStr::new("true"));
         let text = value.to_string_lossy();
-        let replace_with = |value: &OsStr| Handling::Replace(Some(self.with_value(value)));
+        let replace_with =
+            |value: &OsStr| FlagTranslation::Replace(Some(self.join_with_value(value)));
 
-        match self.kind {
-            ValueKind::Switch => values::parse_bool(&text).map_or(Handling::Reject, |is_on| {
-                Handling::Replace(is_on.then(|| self.name.into()))
-            }),
-            ValueKind::OnByDefault => values::parse_bool(&text)
-                .map_or(Handling::Reject, |is_on| replace_with(is_on.to_string().as_ref())),
-            ValueKind::List => Handling::Append(self.with_value(value)),
-            ValueKind::OptionalText if value.is_empty() => Handling::Replace(None),
-            ValueKind::Text | ValueKind::OptionalText => replace_with(value),
-            ValueKind::Integer => match values::parse_integer(&text) {
+        match self.value_kind {
+            FlagValueKind::BoolDefaultFalse => values::parse_go_bool(&text)
+                .map_or(FlagTranslation::Reject, |is_on| {
+                    FlagTranslation::Replace(is_on.then(|| self.name.into()))
+                }),
+            FlagValueKind::BoolDefaultTrue => values::parse_go_bool(&text)
+                .map_or(FlagTranslation::Reject, |is_on| replace_with(is_on.to_string().as_ref())),
+            FlagValueKind::List => FlagTranslation::Append(self.join_with_value(value)),
+            FlagValueKind::OptionalText if value.is_empty() => FlagTranslation::Replace(None),
+            FlagValueKind::Text | FlagValueKind::OptionalText => replace_with(value),
+            FlagValueKind::Integer => match values::parse_go_integer(&text) {
                 Some(number) => replace_with(number.to_string().as_ref()),
                 None => replace_with(value),
             },
-            ValueKind::Duration => match values::parse_duration(&text) {
+            FlagValueKind::Duration => match values::parse_go_duration(&text) {
                 // etcdctl treats zero as no timeout. etcdr always needs one, so use the default.
-                Some(duration) if duration.is_zero() => Handling::Replace(None),
+                Some(duration) if duration.is_zero() => FlagTranslation::Replace(None),
                 Some(duration) => {
                     replace_with(format!("{}ms", duration.as_nanos().div_ceil(1_000_000)).as_ref())
                 }
@@ -205,7 +222,7 @@ impl Flag {
     }
 
     /// Joins name and value, so that clap accepts a value that starts with a dash.
-    fn with_value(&self, value: &OsStr) -> OsString {
+    fn join_with_value(&self, value: &OsStr) -> OsString {
         [OsStr::new(self.name), value].join(OsStr::new("="))
     }
 }

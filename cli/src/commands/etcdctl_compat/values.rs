@@ -14,7 +14,7 @@ const NANOSECONDS_PER_UNIT: [(&str, f64); 8] = [
 ];
 
 /// Parses a boolean as Go's `strconv.ParseBool` does.
-pub(in crate::commands) fn parse_bool(text: &str) -> Option<bool> {
+pub(in crate::commands) fn parse_go_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
@@ -24,7 +24,7 @@ pub(in crate::commands) fn parse_bool(text: &str) -> Option<bool> {
 
 /// Parses an integer as Go's `strconv.ParseUint` does with base 0: a prefix selects the base, and
 /// underscores separate digits.
-pub(super) fn parse_integer(text: &str) -> Option<u64> {
+pub(super) fn parse_go_integer(text: &str) -> Option<u64> {
     let text = text.replace('_', "").to_ascii_lowercase();
     let prefixed =
         [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8)].into_iter().find_map(|(prefix, radix)| {
@@ -35,7 +35,7 @@ pub(super) fn parse_integer(text: &str) -> Option<u64> {
 }
 
 /// Parses a duration as Go's `time.ParseDuration` does, except that a negative one becomes zero.
-pub(super) fn parse_duration(text: &str) -> Option<Duration> {
+pub(super) fn parse_go_duration(text: &str) -> Option<Duration> {
     let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
     if rest == "0" {
         return Some(Duration::ZERO);
@@ -78,7 +78,7 @@ mod tests {
             ("99999999999999999999", None),
         ];
         for (text, expected) in cases {
-            assert_eq!(parse_integer(text), expected, "{text:?}");
+            assert_eq!(parse_go_integer(text), expected, "{text:?}");
         }
     }
 
@@ -99,7 +99,11 @@ mod tests {
             ("99999999999999999999999h", None),
         ];
         for (text, microseconds) in cases {
-            assert_eq!(parse_duration(text), microseconds.map(Duration::from_micros), "{text:?}");
+            assert_eq!(
+                parse_go_duration(text),
+                microseconds.map(Duration::from_micros),
+                "{text:?}"
+            );
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::output::{format_bytes, render_table};
 const MAX_PREFIX_CHARS: usize = 48;
 
 /// Returns advice on recovering a data directory or handling any other corrupt source.
-pub(super) fn next_step(report: &InspectReport) -> Option<Message> {
+pub(super) fn recovery_advice(report: &InspectReport) -> Option<Message> {
     if let Some(advice) = &report.advice {
         return Some(Message::from_fields(&advice.next, &advice.next_parts));
     }
@@ -42,19 +42,26 @@ pub(super) fn render_text(report: &InspectReport) -> String {
         sections.push(render_meta_pages(&report.metas));
     }
     // The free space of a corrupt database includes its unreadable pages.
-    if let Some(space) = report.space.as_ref().filter(|_| show_internals || !is_partial(report)) {
-        sections.push(render_space(space, show_internals));
+    if let Some(space) =
+        report.space.as_ref().filter(|_| show_internals || !has_incomplete_counts(report))
+    {
+        sections.push(render_space_usage(space, show_internals));
     }
     if show_internals && !report.buckets.is_empty() {
-        sections.push(render_buckets(&report.buckets));
+        sections.push(render_bbolt_buckets(&report.buckets));
     }
     if report.space.is_some() {
         sections.push(render_cluster(report, show_internals));
     }
-    sections.extend(report.keys.as_ref().map(|keys| render_keys(report, keys, show_internals)));
+    sections.extend(
+        report.keys.as_ref().map(|keys| render_key_statistics(report, keys, show_internals)),
+    );
     sections.extend(render_wal_and_raft_snapshot(report));
     sections.extend(
-        report.prefixes.as_ref().map(|prefixes| render_prefixes(prefixes) + partial_note(report)),
+        report
+            .prefixes
+            .as_ref()
+            .map(|prefixes| render_key_prefixes(prefixes) + incomplete_counts_note(report)),
     );
     sections
         .extend(report.recovery.as_ref().map(|recovery| render_recovery(recovery, show_internals)));
@@ -67,20 +74,20 @@ pub(super) fn render_text(report: &InspectReport) -> String {
 }
 
 /// Returns `true` if the counts omit records that could not be read.
-fn is_partial(report: &InspectReport) -> bool {
+fn has_incomplete_counts(report: &InspectReport) -> bool {
     report.recovery.as_ref().is_some_and(|recovery| recovery.lost_parts > 0)
 }
 
-fn partial_note(report: &InspectReport) -> &'static str {
-    if is_partial(report) { "\n(readable records only)" } else { "" }
+fn incomplete_counts_note(report: &InspectReport) -> &'static str {
+    if has_incomplete_counts(report) { "\n(readable records only)" } else { "" }
 }
 
 /// A section of labeled values, one per line, with the values aligned.
 #[derive(Default)]
-struct FieldList(String);
+struct AlignedFieldList(String);
 
-impl FieldList {
-    fn row(&mut self, label: &str, value: impl AsRef<str>) {
+impl AlignedFieldList {
+    fn push_field(&mut self, label: &str, value: impl AsRef<str>) {
         // Writing to a String cannot fail.
         let _ = writeln!(self.0, "{label:<18}{}", value.as_ref());
     }
@@ -92,8 +99,8 @@ impl FieldList {
 
 /// Renders the source, its type, its overall state and all findings.
 fn render_overview(report: &InspectReport) -> String {
-    let mut rows = FieldList::default();
-    rows.row("source", &report.subject);
+    let mut rows = AlignedFieldList::default();
+    rows.push_field("source", &report.subject);
 
     let form = match report.form {
         Form::SnapshotFile => "snapshot file",
@@ -107,7 +114,7 @@ fn render_overview(report: &InspectReport) -> String {
         DigestState::None => ", no checksum",
         DigestState::NotChecked => "",
     };
-    rows.row(
+    rows.push_field(
         "type",
         format!("{form}, {} ({} bytes){digest}", format_bytes(report.file_size), report.file_size),
     );
@@ -118,14 +125,17 @@ fn render_overview(report: &InspectReport) -> String {
         1 => "DAMAGED: 1 finding".to_owned(),
         count => format!("DAMAGED: {count} findings"),
     };
-    rows.row("state", verdict);
+    rows.push_field("state", verdict);
     for finding in &report.findings {
         let severity = match finding.severity {
             Severity::Notice => "note",
             Severity::Warning => "warning",
             Severity::Damage => "DAMAGE",
         };
-        rows.row(severity, format!("{}: {}: {}", finding.code, finding.place, finding.message));
+        rows.push_field(
+            severity,
+            format!("{}: {}: {}", finding.code, finding.place, finding.message),
+        );
     }
     rows.finish()
 }
@@ -138,7 +148,7 @@ fn render_meta_pages(metas: &[MetaPage]) -> String {
             yes_or_no(meta.used).to_owned(),
             meta.txid.to_string(),
             meta.root.to_string(),
-            or_dash(meta.freelist),
+            value_or_dash(meta.freelist),
             meta.high_water_mark.to_string(),
             meta.page_size.to_string(),
         ]
@@ -157,25 +167,25 @@ fn render_meta_pages(metas: &[MetaPage]) -> String {
     render_table(columns, &metas.iter().map(row).collect::<Vec<_>>())
 }
 
-fn render_space(space: &Space, show_internals: bool) -> String {
-    let mut rows = FieldList::default();
-    rows.row("size", format!("{} ({} bytes)", format_bytes(space.size), space.size));
-    rows.row("in use", format_bytes(space.in_use));
-    rows.row(
+fn render_space_usage(space: &Space, show_internals: bool) -> String {
+    let mut rows = AlignedFieldList::default();
+    rows.push_field("size", format!("{} ({} bytes)", format_bytes(space.size), space.size));
+    rows.push_field("in use", format_bytes(space.in_use));
+    rows.push_field(
         "free",
         format!("{} ({}% fragmented)", format_bytes(space.free), space.fragmentation_percent),
     );
-    rows.row("after defrag", format!("about {}", format_bytes(space.defragmented)));
+    rows.push_field("after defrag", format!("about {}", format_bytes(space.defragmented)));
     if !show_internals {
         return rows.finish();
     }
 
-    rows.row(
+    rows.push_field(
         "freelist",
         if space.freelist_stored { "stored" } else { "not stored (normal for etcd on Linux)" },
     );
     if space.behind > 0 {
-        rows.row(
+        rows.push_field(
             "trailing data",
             format!("{} (preallocated space or the checksum)", format_bytes(space.behind)),
         );
@@ -183,7 +193,7 @@ fn render_space(space: &Space, show_internals: bool) -> String {
     rows.finish()
 }
 
-fn render_buckets(buckets: &[BucketFacts]) -> String {
+fn render_bbolt_buckets(buckets: &[BucketFacts]) -> String {
     let row = |bucket: &BucketFacts| {
         let fill = format!("{}%", bucket.fill_percent);
         [
@@ -215,23 +225,23 @@ fn render_buckets(buckets: &[BucketFacts]) -> String {
 
 fn render_cluster(report: &InspectReport, show_internals: bool) -> String {
     let InspectReport { cluster, raft, auth, .. } = report;
-    let mut rows = FieldList::default();
+    let mut rows = AlignedFieldList::default();
     let id_origin = match cluster.id_from.as_deref() {
         Some("members") => " (computed; correct only if these are the original members)".to_owned(),
         Some("log") => " (from the WAL)".to_owned(),
         Some(id_origin) => format!(" (from the {id_origin})"),
         None => String::new(),
     };
-    rows.row("cluster ID", format!("{}{id_origin}", or_dash(cluster.id)));
-    rows.row("cluster version", or_dash(cluster.version.as_ref()));
-    rows.row("storage version", or_dash(cluster.storage_version.as_ref()));
+    rows.push_field("cluster ID", format!("{}{id_origin}", value_or_dash(cluster.id)));
+    rows.push_field("cluster version", value_or_dash(cluster.version.as_ref()));
+    rows.push_field("storage version", value_or_dash(cluster.storage_version.as_ref()));
     if let Some(downgrade) = &cluster.downgrade {
         let state = if downgrade.enabled { "in progress" } else { "off" };
-        rows.row(
+        rows.push_field(
             "downgrade",
             format!(
                 "to {}, {state}",
-                or_dash(Some(&downgrade.target).filter(|target| !target.is_empty()))
+                value_or_dash(Some(&downgrade.target).filter(|target| !target.is_empty()))
             ),
         );
     }
@@ -239,69 +249,79 @@ fn render_cluster(report: &InspectReport, show_internals: bool) -> String {
     for member in &cluster.members {
         let name = if member.name.is_empty() { "(not started)" } else { &member.name };
         let role = if member.learner { " learner" } else { "" };
-        rows.row("member", format!("{} {name}{role} {}", member.id, member.peer_urls.join(",")));
+        rows.push_field(
+            "member",
+            format!("{} {name}{role} {}", member.id, member.peer_urls.join(",")),
+        );
     }
     if !cluster.removed.is_empty() {
         let ids: Vec<_> = cluster.removed.iter().map(ToString::to_string).collect();
-        rows.row("removed members", ids.join(" "));
+        rows.push_field("removed members", ids.join(" "));
     }
 
     if show_internals {
         let index = raft.consistent_index.map(|index| index.0);
-        rows.row(
+        rows.push_field(
             "raft",
-            format!("index {}, term {}", or_dash(index), or_dash(raft.term.map(|term| term.0))),
+            format!(
+                "index {}, term {}",
+                value_or_dash(index),
+                value_or_dash(raft.term.map(|term| term.0))
+            ),
         );
-        rows.row("conf state", or_dash(raft.conf_state.as_ref()));
+        rows.push_field("conf state", value_or_dash(raft.conf_state.as_ref()));
     }
 
     let state = if auth.enabled { "ENABLED" } else { "disabled" };
     let users = counted(auth.users, "user");
-    rows.row("auth", format!("{state}; {users}, {}", counted(auth.roles, "role")));
+    rows.push_field("auth", format!("{state}; {users}, {}", counted(auth.roles, "role")));
     for alarm in &report.alarms {
-        rows.row("ALARM", format!("{} on member {}", alarm.kind, alarm.member_id));
+        rows.push_field("ALARM", format!("{} on member {}", alarm.kind, alarm.member_id));
     }
     rows.finish()
 }
 
-fn render_keys(report: &InspectReport, keys: &KeyFacts, show_internals: bool) -> String {
-    let mut rows = FieldList::default();
-    let scope = if is_partial(report) { " (readable records only)" } else { "" };
-    rows.row("revision", format!("{}{scope}", keys.revision));
+fn render_key_statistics(report: &InspectReport, keys: &KeyFacts, show_internals: bool) -> String {
+    let mut rows = AlignedFieldList::default();
+    let scope = if has_incomplete_counts(report) { " (readable records only)" } else { "" };
+    rows.push_field("revision", format!("{}{scope}", keys.revision));
     let compact = match (keys.compact_revision, keys.finished_compact_revision) {
         (None, _) => "never".to_owned(),
-        (scheduled, finished) if scheduled == finished => format!("at {}", or_dash(finished)),
+        (scheduled, finished) if scheduled == finished => format!("at {}", value_or_dash(finished)),
         (scheduled, finished) => {
             format!(
                 "at {}, NOT FINISHED (last finished at {})",
-                or_dash(scheduled),
-                or_dash(finished)
+                value_or_dash(scheduled),
+                value_or_dash(finished)
             )
         }
     };
-    rows.row("compacted", compact);
+    rows.push_field("compacted", compact);
 
     let about = if keys.estimated { "about " } else { "" };
-    rows.row(
+    rows.push_field(
         "live keys",
         format!("{about}{}, {}{scope}", keys.live_keys, format_bytes(keys.live_bytes)),
     );
     let revision_count =
         format!("{} (including {})", keys.revisions, counted(keys.deletions, "deletion"));
-    rows.row("all revisions", format!("{revision_count}, {}{scope}", format_bytes(keys.bytes)));
-    rows.row("largest record", format_bytes(keys.largest_row));
+    rows.push_field(
+        "all revisions",
+        format!("{revision_count}, {}{scope}", format_bytes(keys.bytes)),
+    );
+    rows.push_field("largest record", format_bytes(keys.largest_row));
     if keys.malformed > 0 {
-        rows.row("MALFORMED records", keys.malformed.to_string());
+        rows.push_field("MALFORMED records", keys.malformed.to_string());
     }
 
     let ttls = report.leases.by_ttl.iter().take(6);
     let ttls: Vec<_> = ttls.map(|ttl| format!("{} x {} s", ttl.count, ttl.ttl_seconds)).collect();
     let ttls = if ttls.is_empty() { String::new() } else { format!(" ({})", ttls.join(", ")) };
-    rows.row("leases", format!("{}{ttls}", report.leases.count));
+    rows.push_field("leases", format!("{}{ttls}", report.leases.count));
 
     if let Some(status) = report.status.as_ref().filter(|_| show_internals) {
-        let live = or_dash(status.total_keys);
-        rows.row(
+        let live = value_or_dash(status.total_keys);
+        rows.push_field(
             "snapshot status",
             format!(
                 "hash {:x}, revision {}, total keys {} (3.6: {live}), size {}",
@@ -314,35 +334,38 @@ fn render_keys(report: &InspectReport, keys: &KeyFacts, show_internals: bool) ->
 
 /// Renders the WAL and the raft snapshot of a data directory, or returns `None` if there are none.
 fn render_wal_and_raft_snapshot(report: &InspectReport) -> Option<String> {
-    let mut rows = FieldList::default();
+    let mut rows = AlignedFieldList::default();
     if let Some(wal) = &report.log {
-        rows.row("WAL of member", format!("{} in cluster {}", wal.member_id, wal.cluster_id));
+        rows.push_field(
+            "WAL of member",
+            format!("{} in cluster {}", wal.member_id, wal.cluster_id),
+        );
         let range = match (wal.first_index, wal.last_index) {
             (Some(first), Some(last)) => format!("{} to {}", first.0, last.0),
             _ => "none".to_owned(),
         };
         let plural = if wal.segments == 1 { "" } else { "s" };
-        rows.row("WAL entries", format!("{range}, in {} file{plural}", wal.segments));
-        rows.row("WAL state", format!("term {}, commit {}", wal.term.0, wal.commit.0));
+        rows.push_field("WAL entries", format!("{range}, in {} file{plural}", wal.segments));
+        rows.push_field("WAL state", format!("term {}, commit {}", wal.term.0, wal.commit.0));
         if let Some(offset) = wal.torn_at {
-            rows.row("torn WAL write", format!("at byte {offset} of the last file"));
+            rows.push_field("torn WAL write", format!("at byte {offset} of the last file"));
         }
     }
 
     if let Some(snapshot) = &report.raft_snapshot {
         let voters: Vec<_> = snapshot.voters.iter().map(ToString::to_string).collect();
-        rows.row(
+        rows.push_field(
             "raft snapshot",
             format!("{} (index {}, term {})", snapshot.file, snapshot.index.0, snapshot.term.0),
         );
-        rows.row("voters", voters.join(" "));
+        rows.push_field("voters", voters.join(" "));
     }
 
     let text = rows.finish();
     (!text.is_empty()).then_some(text)
 }
 
-fn render_prefixes(prefixes: &Prefixes) -> String {
+fn render_key_prefixes(prefixes: &Prefixes) -> String {
     let row = |prefix: &PrefixFacts| {
         let name = if prefix.prefix.is_empty() { "(none)" } else { &prefix.prefix };
         let mut shown: String = name.chars().take(MAX_PREFIX_CHARS).collect();
@@ -386,9 +409,9 @@ fn render_prefixes(prefixes: &Prefixes) -> String {
 
 /// Renders statistics on the readable and unreadable parts of a corrupt database.
 fn render_recovery(recovery: &Recovery, show_internals: bool) -> String {
-    let mut rows = FieldList::default();
-    rows.row("records read", recovery.rows_read.to_string());
-    rows.row("unreadable parts", recovery.lost_parts.to_string());
+    let mut rows = AlignedFieldList::default();
+    rows.push_field("records read", recovery.rows_read.to_string());
+    rows.push_field("unreadable parts", recovery.lost_parts.to_string());
     if !show_internals {
         return rows.finish();
     }
@@ -397,7 +420,7 @@ fn render_recovery(recovery: &Recovery, show_internals: bool) -> String {
         let newest = recovery
             .newest_stray_revision
             .map_or_else(String::new, |newest| format!(", up to revision {newest}"));
-        rows.row(
+        rows.push_field(
             "unreachable pages",
             format!(
                 "{}, containing {}{newest} (including outdated copies)",
@@ -408,11 +431,11 @@ fn render_recovery(recovery: &Recovery, show_internals: bool) -> String {
     }
     if !recovery.stray_roots.is_empty() {
         let pages: Vec<_> = recovery.stray_roots.iter().map(ToString::to_string).collect();
-        rows.row("root candidates", pages.join(", "));
+        rows.push_field("root candidates", pages.join(", "));
     }
     if let Some(other_meta) = &recovery.other_meta {
         let state = if other_meta.sound { "intact" } else { "also damaged" };
-        rows.row(
+        rows.push_field(
             "other meta page",
             format!(
                 "{} (transaction {}): {state}, {}",
@@ -429,6 +452,6 @@ const fn yes_or_no(value: bool) -> &'static str {
     if value { "yes" } else { "no" }
 }
 
-fn or_dash(value: Option<impl ToString>) -> String {
+fn value_or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }

@@ -8,7 +8,7 @@ use etcdr_schemas::report::KeyChangeReport;
 
 use crate::failure::Result;
 use crate::options::Global;
-use crate::overrides::Overrides;
+use crate::overrides::ConfigOverrides;
 use crate::{context, output};
 
 /// The recipients to add or remove, and the key that signs the resulting list.
@@ -30,32 +30,37 @@ pub(in crate::commands) struct Args {
 
 impl Args {
     /// Adds the command's flags to the configuration overrides.
-    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+    pub(super) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         overrides.set_path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
     }
 
     /// Adds the given recipients to the list.
-    pub(super) async fn add(self, global: &Global) -> Result<ExitCode> {
+    pub(super) async fn add_recipients(self, global: &Global) -> Result<ExitCode> {
         let change = KeyChange { add: self.recipients, remove: Vec::new() };
-        apply_change(global, &change, self.dry_run).await
+        apply_recipient_change(global, &change, self.dry_run).await
     }
 
     /// Removes the given recipients from the list.
-    pub(super) async fn remove(self, global: &Global) -> Result<ExitCode> {
+    pub(super) async fn remove_recipients(self, global: &Global) -> Result<ExitCode> {
         let change = KeyChange { add: Vec::new(), remove: self.recipients };
-        apply_change(global, &change, self.dry_run).await
+        apply_recipient_change(global, &change, self.dry_run).await
     }
 
     /// Replaces the whole list with the given recipients.
-    pub(super) async fn replace(self, global: &Global) -> Result<ExitCode> {
-        let change = KeyChange::replace_all(&global.open_distinct().await?, &self.recipients)?;
-        apply_change(global, &change, self.dry_run).await
+    pub(super) async fn replace_recipients(self, global: &Global) -> Result<ExitCode> {
+        let change =
+            KeyChange::replace_all(&global.open_unaliased_repository().await?, &self.recipients)?;
+        apply_recipient_change(global, &change, self.dry_run).await
     }
 }
 
 /// Applies `change` to the recipient list unless `dry_run` is set, and prints the resulting list.
-async fn apply_change(global: &Global, change: &KeyChange, dry_run: bool) -> Result<ExitCode> {
-    let repository = global.open_distinct().await?;
+async fn apply_recipient_change(
+    global: &Global,
+    change: &KeyChange,
+    dry_run: bool,
+) -> Result<ExitCode> {
+    let repository = global.open_unaliased_repository().await?;
     let settings = &global.settings;
     let report = change.carry_out(settings, &repository, context::now(), dry_run).await?;
 

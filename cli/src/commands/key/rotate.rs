@@ -13,9 +13,9 @@ use etcdr_schemas::{ExitCode, HasNotices as _, NoticeLevel, Subcommand, message}
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
-use crate::overrides::Overrides;
+use crate::overrides::ConfigOverrides;
 use crate::shard::ClusterFlags;
-use crate::short_ids::ShortIds;
+use crate::short_ids::ShortSnapshotIds;
 use crate::{context, output, progress};
 
 /// Re-encrypt existing backups to the current recipients
@@ -58,14 +58,15 @@ pub(in crate::commands) struct Args {
 
 impl Args {
     /// Adds the command's flags to the configuration overrides.
-    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+    pub(super) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         overrides.set_path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
     }
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let settings = &global.settings;
         let signing_key = settings.signing_key()?;
-        let repository = global.open_distinct().await?.with_signer(settings.signing_key()?);
+        let repository =
+            global.open_unaliased_repository().await?.with_signer(settings.signing_key()?);
 
         let recipients = match self.to.as_slice() {
             [] => {
@@ -117,10 +118,12 @@ impl Args {
         let Rotated { report, failure } = request
             .run(&context::now, progress.as_ref())
             .await
-            .map_err(Failure::during(OperationKind::Rotate))?;
+            .map_err(Failure::during_operation(OperationKind::Rotate))?;
         let code = print_report(global, report)?;
         // After a partial failure, the report shows the completed work, but the command fails.
-        failure.map_or(Ok(code), |failure| Err(Failure::during(OperationKind::Rotate)(failure)))
+        failure.map_or(Ok(code), |failure| {
+            Err(Failure::during_operation(OperationKind::Rotate)(failure))
+        })
     }
 }
 
@@ -137,7 +140,7 @@ fn render_text(report: &KeyRotateReport) -> String {
         .snapshots
         .iter()
         .flat_map(|snapshot| std::iter::once(&snapshot.id).chain(&snapshot.replaced_by));
-    let ids = ShortIds::new(all_ids);
+    let ids = ShortSnapshotIds::new(all_ids);
     let rows: Vec<_> = report
         .snapshots
         .iter()
@@ -145,7 +148,7 @@ fn render_text(report: &KeyRotateReport) -> String {
             let new_id =
                 snapshot.replaced_by.as_ref().map_or("-".to_owned(), |id| ids.abbreviate(id));
             let reason = snapshot.reason.clone().unwrap_or_default();
-            let status = outcome_label(snapshot, report.dry_run).to_owned();
+            let status = rotation_status_label(snapshot, report.dry_run).to_owned();
             [snapshot.cluster.to_string(), ids.abbreviate(&snapshot.id), new_id, status, reason]
         })
         .collect();
@@ -185,7 +188,7 @@ fn render_text(report: &KeyRotateReport) -> String {
 }
 
 /// Returns the text of a snapshot's STATUS column.
-const fn outcome_label(snapshot: &RotatedSnapshot, dry_run: bool) -> &'static str {
+const fn rotation_status_label(snapshot: &RotatedSnapshot, dry_run: bool) -> &'static str {
     match snapshot.outcome {
         RotateOutcome::Due if dry_run => "would be re-encrypted",
         RotateOutcome::Due => "not re-encrypted yet",

@@ -84,29 +84,30 @@ pub(super) struct Sure {
 }
 
 /// The explanation that `etcdr node replace` prints without `--yes`.
-const REPLACE_PREVIEW: &str = "This abandons the member's data. The supervisor performs each of \
+const REPLACE_MEMBER_PREVIEW: &str = "This abandons the member's data. The supervisor performs each of \
     these steps only if the other members keep quorum after it:\n1. Remove the old member from the \
     cluster.\n2. Add a new member as a learner.\n3. Move the old data aside, and start etcd with \
     an empty data directory.\n4. Promote the learner once it has caught up.";
 /// The explanation that `etcdr node leave` prints without `--yes`.
-const LEAVE_PREVIEW: &str = "This permanently removes the member from its cluster, provided that \
+const LEAVE_CLUSTER_PREVIEW: &str = "This permanently removes the member from its cluster, provided that \
     the other members keep quorum. etcd then stops, and its data is moved aside.";
 
 impl Request {
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         let state_dir = NodeFolder::new(&global.settings.config.node.state_dir);
         let order = match self {
-            Self::Status => return print_status(global, &state_dir),
+            Self::Status => return print_node_status(global, &state_dir),
             Self::Promote => return promote_learner(global, &state_dir).await,
             Self::Recover { name, give_up, sure } => {
-                return propose_recovery(global, &state_dir, name, &give_up, sure.yes).await;
+                return propose_cluster_recovery(global, &state_dir, name, &give_up, sure.yes)
+                    .await;
             }
             Self::Retry => Order::Retry,
             Self::Adopt => Order::Adopt,
             Self::Replace { endpoint, sure } if sure.yes => Order::Replace { endpoints: endpoint },
             Self::Leave { sure } if sure.yes => Order::Leave,
-            Self::Replace { .. } => return print_preview(REPLACE_PREVIEW),
-            Self::Leave { .. } => return print_preview(LEAVE_PREVIEW),
+            Self::Replace { .. } => return print_preview(REPLACE_MEMBER_PREVIEW),
+            Self::Leave { .. } => return print_preview(LEAVE_CLUSTER_PREVIEW),
         };
 
         let status = state_dir.status()?.filter(is_supervisor_running);
@@ -118,7 +119,7 @@ impl Request {
             if order == Order::Leave { NodePhase::Resting } else { NodePhase::Running };
         let requested_at = context::now();
         state_dir.write_order(&order)?;
-        follow_request(&state_dir, requested_at, expected_phase, &stop).await
+        follow_supervisor_request(&state_dir, requested_at, expected_phase, &stop).await
     }
 }
 
@@ -143,7 +144,7 @@ fn print_preview(preview: &str) -> Result<ExitCode> {
 }
 
 /// Prints the supervisor's status. The exit code is 0 only if the supervisor and etcd are running.
-fn print_status(global: &Global, state_dir: &NodeFolder) -> Result<ExitCode> {
+fn print_node_status(global: &Global, state_dir: &NodeFolder) -> Result<ExitCode> {
     let node = state_dir.status()?;
     let record = state_dir.record()?;
     let is_healthy = node
@@ -230,7 +231,7 @@ async fn promote_learner(global: &Global, state_dir: &NodeFolder) -> Result<Exit
 }
 
 /// Plans the recovery of a lost cluster, and stores the plan in the repository if `is_confirmed`.
-async fn propose_recovery(
+async fn propose_cluster_recovery(
     global: &Global,
     state_dir: &NodeFolder,
     snapshot: Option<SnapshotName>,
@@ -273,7 +274,7 @@ async fn propose_recovery(
     };
 
     let proposal = proposing.propose().await?;
-    print_proposal(&proposal)?;
+    print_recovery_proposal(&proposal)?;
 
     if !is_confirmed {
         output::print_stderr("The recovery has not started. Add --yes to confirm this plan.");
@@ -309,7 +310,7 @@ async fn propose_recovery(
 }
 
 /// Prints the plan that all nodes would follow, and its warnings.
-fn print_proposal(proposal: &Proposal) -> Result<()> {
+fn print_recovery_proposal(proposal: &Proposal) -> Result<()> {
     let Proposal { plan, left_out, .. } = proposal;
     if let Some(error) = left_out {
         output::print_notice(&NoticeKind::NodeChangesExcluded.with(format!(
@@ -336,7 +337,7 @@ fn print_proposal(proposal: &Proposal) -> Result<()> {
 }
 
 /// Prints the supervisor's progress on a request until it completes or stops trying.
-async fn follow_request(
+async fn follow_supervisor_request(
     state_dir: &NodeFolder,
     requested_at: DateTime<Utc>,
     expected_phase: NodePhase,

@@ -8,7 +8,7 @@ use crate::commands::comparison;
 use crate::{output, text_wrap};
 
 /// Prints a progress event on stderr.
-pub(super) fn print_event(event: Event<'_>) {
+pub(super) fn print_recovery_event(event: Event<'_>) {
     match event {
         Event::Info(text) => output::print_stderr(text),
         Event::Waiting(what) => output::print_stderr(format!("{:10}Waiting for {what}", "")),
@@ -22,14 +22,15 @@ pub(super) fn print_event(event: Event<'_>) {
 }
 
 /// Renders a run that changed nothing. The next steps come last, so that they stay on the screen.
-pub(super) fn render_preview(report: &RecoverReport, situation: Situation) -> String {
-    let verdict = describe_situation(situation);
-    let mut lines = vec![text_wrap::wrap_indented(&format!("Host {}: {verdict}", report.host), 2)];
-    lines.extend(report.found.iter().map(|finding| list_item(finding)));
+pub(super) fn render_recovery_preview(report: &RecoverReport, situation: Situation) -> String {
+    let verdict = describe_cluster_situation(situation);
+    let mut lines =
+        vec![text_wrap::wrap_indented_for_stdout(&format!("Host {}: {verdict}", report.host), 2)];
+    lines.extend(report.found.iter().map(|finding| format_list_item(finding)));
 
     // Skip the data directory itself, which is already listed among the findings.
     let copies = report.survivors.iter().filter(|database| !report.found.contains(database));
-    let copies: Vec<_> = copies.map(|database| list_item(database)).collect();
+    let copies: Vec<_> = copies.map(|database| format_list_item(database)).collect();
     if !copies.is_empty() {
         lines.push("Other databases on this host (use with --from DIR)".to_owned());
         lines.extend(copies);
@@ -42,12 +43,15 @@ pub(super) fn render_preview(report: &RecoverReport, situation: Situation) -> St
         let revision =
             point.revision.map(|revision| format!("revision {revision}, ")).unwrap_or_default();
         let time = point.at.format("%F %T UTC");
-        lines.push(list_item(&format!("--to {}: {revision}{time}, {}", point.name, point.what)));
+        lines.push(format_list_item(&format!(
+            "--to {}: {revision}{time}, {}",
+            point.name, point.what
+        )));
     }
 
-    lines.extend(report.comparison.iter().flat_map(comparison::render));
+    lines.extend(report.comparison.iter().flat_map(comparison::render_comparison));
     for (step, number) in report.plan.iter().zip(1..) {
-        lines.push(text_wrap::wrap_indented(&format!("{number}. {step}"), 3));
+        lines.push(text_wrap::wrap_indented_for_stdout(&format!("{number}. {step}"), 3));
     }
 
     lines.push(String::new());
@@ -62,7 +66,7 @@ pub(super) fn render_preview(report: &RecoverReport, situation: Situation) -> St
 }
 
 /// Returns a one-line summary of the diagnosis.
-const fn describe_situation(situation: Situation) -> &'static str {
+const fn describe_cluster_situation(situation: Situation) -> &'static str {
     match situation {
         Situation::Healthy => "the cluster is healthy",
         Situation::ObjectsDeleted => "the cluster is healthy, but objects were deleted",
@@ -90,7 +94,7 @@ const fn describe_situation(situation: Situation) -> &'static str {
 }
 
 /// Renders a run that made changes.
-pub(super) fn render_result(report: &RecoverReport, undo_command: Option<&str>) -> String {
+pub(super) fn render_recovery_result(report: &RecoverReport, undo_command: Option<&str>) -> String {
     let seconds = report.steps.iter().map(|step| step.milliseconds).sum::<u64>() / 1000;
     let mut lines = vec![if report.running {
         format!("Recovered {} in {seconds} s.", report.host)
@@ -109,15 +113,15 @@ pub(super) fn render_result(report: &RecoverReport, undo_command: Option<&str>) 
     let tasks: Vec<_> = report.next.iter().filter(|text| !is_instruction(text)).collect();
     if !tasks.is_empty() {
         lines.push("Remaining steps".to_owned());
-        lines.extend(tasks.into_iter().map(|task| list_item(task)));
+        lines.extend(tasks.into_iter().map(|task| format_list_item(task)));
     }
     lines.extend(render_instructions(&report.instructions));
     lines.join("\n")
 }
 
 /// Formats `text` as an indented list item.
-fn list_item(text: &str) -> String {
-    text_wrap::wrap_indented(&format!("  {text}"), 4)
+fn format_list_item(text: &str) -> String {
+    text_wrap::wrap_indented_for_stdout(&format!("  {text}"), 4)
 }
 
 /// Renders the instructions for each host. Commands are never wrapped, so that they can be copied.
@@ -125,7 +129,7 @@ fn render_instructions(instructions: &[RecoverInstruction]) -> Vec<String> {
     let mut lines = Vec::new();
     for RecoverInstruction { host, why, commands } in instructions {
         let host_label = host.as_ref().map(|host| format!("[{host}] ")).unwrap_or_default();
-        lines.push(text_wrap::wrap_indented(&format!("{host_label}{why}"), 0));
+        lines.push(text_wrap::wrap_indented_for_stdout(&format!("{host_label}{why}"), 0));
         if !commands.is_empty() {
             lines.push(format!("  {}", commands.join(" &&\n  ")));
         }

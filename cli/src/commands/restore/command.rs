@@ -14,28 +14,31 @@ use crate::options::{Global, is_reusable_key_file};
 ///
 /// The command names the snapshot by ID, because `latest` may change. It passes all settings as
 /// flags, because the other host may have a different environment.
-pub(super) fn portable_command(
+pub(super) fn restore_command_for_other_host(
     file: Option<&Path>,
     source: &RestoreSource,
     global: &Global,
 ) -> Result<String> {
     if let Some(file) = file {
-        return Ok(format!("etcdr restore --file {}", quote_path(file)?));
+        return Ok(format!("etcdr restore --file {}", quote_absolute_path(file)?));
     }
 
     let config = &global.settings.config;
     let mut words = vec!["etcdr restore".to_owned(), quote(&source.label)];
     if let Some(file) = global.config_path() {
-        words.push(format!("--config {}", quote_path(&file)?));
+        words.push(format!("--config {}", quote_absolute_path(&file)?));
     }
-    words.push(format!("--repository {}", quote_location(&config.repository.url)?));
+    words.push(format!("--repository {}", quote_repository_location(&config.repository.url)?));
     words.push(format!("--cluster {}", quote(global.cluster.as_str())));
 
     for identity in &config.restore.identities {
         // A decryption key from a pipe or the environment has no path that can be reused.
         let file = Path::new(identity);
-        let file =
-            if is_reusable_key_file(file) { quote_path(file)? } else { "IDENTITY-FILE".to_owned() };
+        let file = if is_reusable_key_file(file) {
+            quote_absolute_path(file)?
+        } else {
+            "IDENTITY-FILE".to_owned()
+        };
         words.push(format!("--identity {file}"));
     }
     for (flag, file) in [
@@ -43,27 +46,27 @@ pub(super) fn portable_command(
         ("--store-cacert", &config.repository.cacert),
     ] {
         if let Some(file) = file {
-            words.push(format!("{flag} {}", quote_path(Path::new(file))?));
+            words.push(format!("{flag} {}", quote_absolute_path(Path::new(file))?));
         }
     }
     Ok(words.join(" "))
 }
 
 /// Quotes a repository location for the shell, and makes it absolute if it is a local directory.
-fn quote_location(text: &str) -> Result<String> {
+fn quote_repository_location(text: &str) -> Result<String> {
     if let Some(url) = text.strip_prefix(EXTERNAL_URL_PREFIX) {
-        return Ok(format!("{EXTERNAL_URL_PREFIX}{}", quote_location(url)?));
+        return Ok(format!("{EXTERNAL_URL_PREFIX}{}", quote_repository_location(url)?));
     }
 
     let relative = text.strip_prefix("file:").filter(|rest| !rest.starts_with("//"));
     match relative.or_else(|| text.starts_with(['/', '.']).then_some(text)) {
-        Some(directory) => quote_path(Path::new(directory)),
+        Some(directory) => quote_absolute_path(Path::new(directory)),
         None => Ok(quote(text)),
     }
 }
 
 /// Returns the absolute form of `path`, quoted for the shell.
-fn quote_path(path: &Path) -> Result<String> {
+fn quote_absolute_path(path: &Path) -> Result<String> {
     Ok(quote(&absolute_path(path)?.display().to_string()))
 }
 
@@ -75,7 +78,7 @@ mod tests {
     fn repository_directories_become_absolute_and_urls_are_unchanged() {
         let current_dir = std::path::absolute(".").unwrap().display().to_string();
         for (input, suffix) in [("file:repo", "/repo"), ("./a:b", "/a:b"), ("/x/y", "/x/y")] {
-            let printed = quote_location(input).unwrap();
+            let printed = quote_repository_location(input).unwrap();
             let is_absolute = printed.starts_with('/') && printed.ends_with(suffix);
             assert!(
                 is_absolute && (input.starts_with('/') || printed.contains(&current_dir)),
@@ -84,7 +87,7 @@ mod tests {
         }
 
         for url in ["s3://bucket/etcd", "file:///x/y", "az://c"] {
-            assert_eq!(quote_location(url).unwrap(), url);
+            assert_eq!(quote_repository_location(url).unwrap(), url);
         }
     }
 }

@@ -67,7 +67,7 @@ enum HistoryArg {
 
 impl ContentFlags {
     /// Converts the flags into a selection. `default_history` applies if `--history` is not set.
-    pub(super) fn selection(&self, default_history: History) -> Selection {
+    pub(super) fn to_content_selection(&self, default_history: History) -> Selection {
         Selection {
             rebuild: self.rebuild,
             only_prefixes: self.only_prefix.clone(),

@@ -13,7 +13,7 @@ use etcdr_schemas::{ExitCode, Subcommand, message};
 use super::content::ContentFlags;
 use super::replay::ReplayFlags;
 use super::targets::{DEFAULT_PEER_URL, TargetFlags};
-use super::{Args as RestoreArgs, parse_bump};
+use super::{Args as RestoreArgs, parse_revision_bump};
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
@@ -66,7 +66,7 @@ pub(in crate::commands) struct Args {
     skip_hash_check: bool,
 
     /// Bump the revision by N, so that clients never see it go backward
-    #[arg(long, value_name = "N", default_value = "0", value_parser = parse_bump)]
+    #[arg(long, value_name = "N", default_value = "0", value_parser = parse_revision_bump)]
     bump_revision: Bump,
 
     /// Mark all revisions before the bumped one as compacted

@@ -14,7 +14,7 @@ use crate::commands::comparison;
 use crate::{context, details, output, table, text_wrap};
 
 /// Renders the plan that `--dry-run` prints. `replaces` is `true` with `--replace`.
-pub(super) fn render_plan(plan: &RestorePlan, replaces: bool) -> String {
+pub(super) fn render_restore_plan(plan: &RestorePlan, replaces: bool) -> String {
     let mut lines = vec![render_source_line("restore", plan, context::now())];
     lines.extend(render_cluster_details(plan));
     lines.push(format!("disk space    {} per member", output::format_bytes(plan.bytes_per_member)));
@@ -23,13 +23,13 @@ pub(super) fn render_plan(plan: &RestorePlan, replaces: bool) -> String {
             .push("              plus a second copy of the database during the rebuild".to_owned());
     }
     if replaces {
-        lines.push(labeled_line("existing data", "would be moved aside (--replace)"));
+        lines.push(format_labeled_line("existing data", "would be moved aside (--replace)"));
     }
 
     if details::are_enabled() {
         lines.push("steps".to_owned());
         for (index, step) in plan.steps.iter().enumerate() {
-            lines.push(text_wrap::wrap_indented(&format!("  {}. {step}", index + 1), 5));
+            lines.push(text_wrap::wrap_indented_for_stdout(&format!("  {}. {step}", index + 1), 5));
         }
     }
 
@@ -40,7 +40,7 @@ pub(super) fn render_plan(plan: &RestorePlan, replaces: bool) -> String {
     } else {
         render_checklist_summary(&plan.checklist, "--wide shows it")
     });
-    lines.extend(plan.comparison.iter().flat_map(comparison::render));
+    lines.extend(plan.comparison.iter().flat_map(comparison::render_comparison));
 
     let hint = if details::are_enabled() { "" } else { " Add --wide to see every step." };
     lines.push(format!("Dry run: nothing was changed.{hint}"));
@@ -64,14 +64,17 @@ pub(super) fn render_receipt(receipt: &RestoreReceipt) -> String {
     lines.push(format!("HashKV        {} at revision {}", hash.hash, hash.revision));
     if details::are_enabled() {
         lines.push(format!("live keys     {}", receipt.live_keys));
-        lines.extend(receipt.changes.iter().map(|change| labeled_line("changed", change)));
+        lines.extend(receipt.changes.iter().map(|change| format_labeled_line("changed", change)));
     }
     for moved in &receipt.moved_aside {
-        lines.push(labeled_line("moved aside", &format!("{} is now {}", moved.from, moved.to)));
+        lines.push(format_labeled_line(
+            "moved aside",
+            &format!("{} is now {}", moved.from, moved.to),
+        ));
     }
 
     if let Some(undo) = &receipt.undo_command {
-        lines.extend([undo_heading(receipt).to_owned(), format!("  {undo}")]);
+        lines.extend([undo_command_heading(receipt).to_owned(), format!("  {undo}")]);
     }
     lines.push(String::new());
     lines.extend(render_member_commands(&plan.member_commands));
@@ -81,8 +84,8 @@ pub(super) fn render_receipt(receipt: &RestoreReceipt) -> String {
     let is_simple_restore = plan.members.len() == 1 && plan.checklist.is_empty();
     let shows_start = is_full_output || is_simple_restore;
     if shows_start {
-        lines.push(text_wrap::wrap_indented(
-            &format!("{} start etcd:", start_prerequisites(plan)),
+        lines.push(text_wrap::wrap_indented_for_stdout(
+            &format!("{} start etcd:", describe_start_prerequisites(plan)),
             0,
         ));
         lines.extend(receipt.start_commands.iter().map(|command| format!("  {command}")));
@@ -103,13 +106,13 @@ pub(super) fn render_receipt(receipt: &RestoreReceipt) -> String {
     } else {
         render_checklist_summary(&plan.checklist, "see the receipt")
     });
-    lines.push(next_step(receipt, shows_start));
+    lines.push(render_next_step(receipt, shows_start));
     lines.join("\n")
 }
 
 /// Returns the heading above the undo command. After an in-place recovery, the moved directory is
 /// the source itself, so there is no earlier state to return to.
-fn undo_heading(receipt: &RestoreReceipt) -> &'static str {
+fn undo_command_heading(receipt: &RestoreReceipt) -> &'static str {
     let canonical = |path: &str| Path::new(path).canonicalize().ok();
     let source = canonical(&receipt.plan.source);
     if source.is_some() && receipt.moved_aside.iter().any(|moved| canonical(&moved.from) == source)
@@ -121,7 +124,7 @@ fn undo_heading(receipt: &RestoreReceipt) -> &'static str {
 }
 
 /// Returns the first half of a sentence that lists the steps required before a new member starts.
-fn start_prerequisites(plan: &RestorePlan) -> String {
+fn describe_start_prerequisites(plan: &RestorePlan) -> String {
     let has_new_owner = plan.notices.iter().any(|notice| notice.is(NoticeKind::RestoreOwner));
     let ownership =
         if has_new_owner { "make sure that etcd's user owns the new files, " } else { "" };
@@ -129,7 +132,7 @@ fn start_prerequisites(plan: &RestorePlan) -> String {
 }
 
 /// Renders the final `next:` line. `shows_start` is `true` if the start commands were printed.
-fn next_step(receipt: &RestoreReceipt, shows_start: bool) -> String {
+fn render_next_step(receipt: &RestoreReceipt, shows_start: bool) -> String {
     let plan = &receipt.plan;
     let action = match (plan.member_commands.is_empty(), receipt.copy_commands.is_empty()) {
         (false, _) => "restore the other members with the commands above and start all members",
@@ -140,11 +143,11 @@ fn next_step(receipt: &RestoreReceipt, shows_start: bool) -> String {
     let step = if shows_start {
         "Follow the steps above".to_owned()
     } else {
-        format!("{} {action}", start_prerequisites(plan))
+        format!("{} {action}", describe_start_prerequisites(plan))
     };
 
     let first_data_dir = plan.members.iter().find_map(|member| member.data_dir.as_deref());
-    text_wrap::wrap_labeled(&format!(
+    text_wrap::wrap_labeled_line(&format!(
         "next: {step}. All steps, notes and commands are in {}.etcdr-receipt.txt",
         first_data_dir.unwrap_or_default()
     ))
@@ -185,7 +188,7 @@ fn render_checklist(steps: &[CheckStep]) -> Vec<String> {
     }
     for (number, step) in (1..).zip(steps) {
         lines.push(format!("  {number}. {}", step.title));
-        lines.push(text_wrap::wrap_indented(&format!("     {}", step.why), 5));
+        lines.push(text_wrap::wrap_indented_for_stdout(&format!("     {}", step.why), 5));
         lines.extend(step.commands.iter().map(|command| format!("       {command}")));
     }
     lines
@@ -209,15 +212,15 @@ fn render_cluster_details(plan: &RestorePlan) -> Vec<String> {
         let from = plan.revision;
         let to = bump.to;
         let text = format!("{from} -> {to}, bumped so that clients do not miss updates{reason}");
-        lines.push(labeled_line("revision", &text));
+        lines.push(format_labeled_line("revision", &text));
     }
     lines.extend(plan.members.iter().map(render_member));
     lines
 }
 
 /// Formats a line of a plan or receipt, with the value aligned after its label.
-fn labeled_line(label: &str, value: &str) -> String {
-    text_wrap::wrap_indented(&format!("{label:<14}{value}"), 14)
+fn format_labeled_line(label: &str, value: &str) -> String {
+    text_wrap::wrap_indented_for_stdout(&format!("{label:<14}{value}"), 14)
 }
 
 fn render_member(member: &PlannedMember) -> String {
@@ -227,5 +230,5 @@ fn render_member(member: &PlannedMember) -> String {
         (None, _) => "to be restored on its own host".to_owned(),
     };
     let urls = member.peer_urls.join(",");
-    labeled_line("member", &format!("{} {} {urls} -> {destination}", member.name, member.id))
+    format_labeled_line("member", &format!("{} {} {urls} -> {destination}", member.name, member.id))
 }

@@ -33,7 +33,7 @@ impl ReplayFlags {
 
     /// Returns the replay options, or `None` for `--no-replay`. `source_wal_dir` is the source's
     /// separate WAL directory, if known.
-    pub(super) fn options(&self, source_wal_dir: Option<&Path>) -> Option<ReplayOptions> {
+    pub(super) fn to_replay_options(&self, source_wal_dir: Option<&Path>) -> Option<ReplayOptions> {
         (!self.no_replay).then(|| ReplayOptions {
             wal: self.replay.as_deref().or(source_wal_dir).map(Path::to_owned),
             allow_empty_base: true,
@@ -42,12 +42,12 @@ impl ReplayFlags {
     }
 
     /// Returns the flags that repeat this replay on another host, each preceded by a space.
-    pub(super) fn portable_flags(
+    pub(super) fn flags_for_other_host(
         &self,
         file: Option<&Path>,
         source_wal_dir: Option<&Path>,
     ) -> Result<String> {
-        let Some(options) = self.options(source_wal_dir) else {
+        let Some(options) = self.to_replay_options(source_wal_dir) else {
             return Ok(if file.is_some_and(Path::is_dir) { " --no-replay" } else { "" }.to_owned());
         };
 

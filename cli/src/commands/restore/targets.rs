@@ -58,18 +58,21 @@ pub(super) struct TargetFlags {
 pub(super) const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 
 /// The membership of the new cluster, and the members that this restore writes.
-pub(super) struct Members {
+pub(super) struct RestoreMembership {
     pub(super) cluster: InitialCluster,
     pub(super) targets: Vec<Target>,
     /// A notice about the member name or peer URL, if either was inferred rather than specified.
-    pub(super) note: Option<Notice>,
+    pub(super) inferred_values_notice: Option<Notice>,
 }
 
 impl TargetFlags {
     /// Returns the absolute path of the directory written first: `--data-dir` or `--all-members`.
-    pub(super) fn first_dir(&self) -> Result<PathBuf> {
-        let dir =
-            self.data_dir.as_ref().or(self.all_members.as_ref()).ok_or_else(no_target_error)?;
+    pub(super) fn first_output_dir(&self) -> Result<PathBuf> {
+        let dir = self
+            .data_dir
+            .as_ref()
+            .or(self.all_members.as_ref())
+            .ok_or_else(missing_data_dir_error)?;
         absolute_path(dir)
     }
 
@@ -77,18 +80,18 @@ impl TargetFlags {
     ///
     /// A name or peer URL that the flags omit is taken from the existing data directory if
     /// `replace` is set, or else from this host's entry in `snapshot_members`.
-    pub(super) fn resolve(
+    pub(super) fn resolve_membership(
         &self,
         snapshot_members: &[FormerMember],
         replace: bool,
-    ) -> Result<Members> {
+    ) -> Result<RestoreMembership> {
         if let (Some(root), Some(cluster)) = (&self.all_members, &self.initial_cluster) {
             let cluster = InitialCluster::parse(cluster)?;
             let targets = targets_for_all_members(&absolute_path(root)?, &cluster);
-            return Ok(Members { cluster, targets, note: None });
+            return Ok(RestoreMembership { cluster, targets, inferred_values_notice: None });
         }
 
-        let data_dir = absolute_path(self.data_dir.as_deref().ok_or_else(no_target_error)?)?;
+        let data_dir = absolute_path(self.data_dir.as_deref().ok_or_else(missing_data_dir_error)?)?;
         let wal_dir = self.wal_dir.as_deref().map(absolute_path).transpose()?;
         let specified_cluster =
             self.initial_cluster.as_deref().map(InitialCluster::parse).transpose()?;
@@ -118,14 +121,14 @@ impl TargetFlags {
         };
 
         let origin = inferred.as_ref().map(|(origin, _)| *origin);
-        let note = self.inference_notice(&name, &urls, origin, only_name.is_some());
+        let note = self.inferred_member_notice(&name, &urls, origin, only_name.is_some());
 
         let member = FormerMember { name, peer_urls: urls, client_urls: Vec::new() };
         let cluster = specified_cluster
             .map_or_else(|| InitialCluster::parse(&single_member_cluster(&member)), Ok)?;
         let advertise = advertise.map(membership::parse_urls).transpose()?;
         let target = Target { name: member.name, data_dir, wal_dir, advertise };
-        Ok(Members { cluster, targets: vec![target], note })
+        Ok(RestoreMembership { cluster, targets: vec![target], inferred_values_notice: note })
     }
 
     /// Returns the snapshot's member whose peer URL points to this host, if there is exactly one.
@@ -147,7 +150,7 @@ impl TargetFlags {
     ///
     /// `origin` describes where the values were inferred from. `is_only_member` is `true` if
     /// `--initial-cluster` lists a single member, which then provides the name.
-    fn inference_notice(
+    fn inferred_member_notice(
         &self,
         name: &str,
         urls: &[String],
@@ -179,7 +182,7 @@ impl TargetFlags {
     }
 
     /// Returns the value of `--initial-cluster-token`, or a new random token.
-    pub(super) fn token(&self) -> Result<String> {
+    pub(super) fn cluster_token_or_random(&self) -> Result<String> {
         match &self.initial_cluster_token {
             Some(token) => Ok(token.clone()),
             None => Ok(format!("etcdr-{}", context::random_hex::<8>()?)),
@@ -187,7 +190,7 @@ impl TargetFlags {
     }
 }
 
-fn no_target_error() -> CliError {
+fn missing_data_dir_error() -> CliError {
     CliError::usage("no target directory specified", "Pass --data-dir DIR or --all-members DIR.")
 }
 

@@ -8,11 +8,11 @@ use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{DeleteReport, PruneOutcome};
 use etcdr_schemas::{ExitCode, HasNotices as _};
 
-use crate::commands::prune::action_label;
+use crate::commands::prune::prune_action_label;
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
-use crate::overrides::Overrides;
+use crate::overrides::ConfigOverrides;
 use crate::{context, output, resolve};
 
 /// Delete specific snapshots
@@ -43,12 +43,13 @@ pub(in crate::commands) struct Args {
 
 impl Args {
     /// Adds the command's flags to the configuration overrides.
-    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+    pub(super) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         overrides.set_path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
     }
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
-        let repository = global.open_distinct().await?.with_signer(global.settings.signing_key()?);
+        let repository =
+            global.open_unaliased_repository().await?.with_signer(global.settings.signing_key()?);
         let mut ids = Vec::new();
         for name in &self.names {
             let (id, _) = resolve::find_snapshot_in(global, &repository, name).await?;
@@ -69,7 +70,7 @@ impl Args {
         let report =
             prune::delete_and_forget(&global.settings, &repository, cluster, &ids, self.force, now)
                 .await
-                .map_err(Failure::during(OperationKind::Delete))?;
+                .map_err(Failure::during_operation(OperationKind::Delete))?;
 
         output::print_notices(&report.notices(), false);
         let is_deleted = |outcome: Option<PruneOutcome>| outcome == Some(PruneOutcome::Deleted);
@@ -91,6 +92,6 @@ fn render_text(report: &DeleteReport) -> String {
     let lines = report
         .snapshots
         .iter()
-        .map(|snapshot| format!("{} {}", snapshot.id, action_label(snapshot)));
+        .map(|snapshot| format!("{} {}", snapshot.id, prune_action_label(snapshot)));
     lines.collect::<Vec<_>>().join("\n")
 }

@@ -18,7 +18,7 @@ use crate::context::run_blocking;
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
-use crate::resolve::{Lookup, MomentFlags};
+use crate::resolve::{MomentFlags, RecoveryPointLookup};
 use crate::scratch;
 use crate::{output, replicas, resolve};
 
@@ -54,8 +54,8 @@ impl Args {
         match (&self.file, &self.files) {
             (Some(path), _) => self.export_snapshot(global, path, stop).await,
             (None, Some(directory)) => {
-                let lookup = Lookup::new(global, MomentFlags::SNAPSHOT_ONLY);
-                let selected = lookup.select(&self.name).await?;
+                let lookup = RecoveryPointLookup::new(global, MomentFlags::SNAPSHOT_ONLY);
+                let selected = lookup.select_repository(&self.name).await?;
                 match Self::export_host_files(&selected.global, &selected.value, directory).await {
                     Ok(ExitCode::Done) => Ok(selected.exit_code()),
                     Ok(code) => Ok(code),
@@ -133,10 +133,12 @@ impl Args {
         };
 
         // A point in time is built at the destination, so that it need not be copied.
-        let create_file =
-            || if to_stdout { scratch::file_in_temp_dir() } else { Ok(OutFile::create(path)?) };
-        let lookup = Lookup::new(global, self.moment);
-        let resolved = lookup.build(&Reference::Name(self.name.clone()), &create_file).await?;
+        let create_file = || {
+            if to_stdout { scratch::create_file_in_temp_dir() } else { Ok(OutFile::create(path)?) }
+        };
+        let lookup = RecoveryPointLookup::new(global, self.moment);
+        let resolved =
+            lookup.find_and_build_source(&Reference::Name(self.name.clone()), &create_file).await?;
         let code = resolved.exit_code();
 
         let progress = &lookup.resolver.progress;
@@ -173,7 +175,9 @@ impl Args {
             }
             Source::External(file) => (export::external(*file, destination, &stop).await?, None),
             Source::File(_) | Source::DataDirectory(_) => {
-                return Err(Failure::message("only snapshots in a repository can be exported"));
+                return Err(Failure::from_message(
+                    "only snapshots in a repository can be exported",
+                ));
             }
         };
 

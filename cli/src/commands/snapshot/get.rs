@@ -53,24 +53,24 @@ pub(in crate::commands) struct Args {
 
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
-        let selector = self.objects.selector()?;
-        let (keys, code) = objects::open_keys(global, &self.from, self.moment).await?;
+        let selector = self.objects.to_key_selector()?;
+        let (keys, code) = objects::open_backup_keyspace(global, &self.from, self.moment).await?;
 
         let is_table = global.output == OutputFormat::Table && !self.decode;
         let values = if is_table { Values::Single } else { Values::All };
         let search = get::read(keys.source, selector, values).await?;
-        name_cache::record_kinds(global, search.custom_kinds());
+        name_cache::record_custom_resource_kinds(global, search.custom_kinds());
 
         let Some((key, version)) = search.keys.first_key_value() else {
-            return Err(objects::not_found_error(&self.from, &search).into());
+            return Err(objects::no_matching_keys_error(&self.from, &search).into());
         };
-        let code = objects::warn_about_unreadable(&search.unread, code);
+        let code = objects::warn_about_unreadable_revisions(&search.unread, code);
 
         if self.decode {
             let host = Host::read(&[MANIFESTS.as_ref()]).ok().flatten();
             let path = self.encryption_config.as_deref();
             let encryption = objects::read_encryption_config_or_default(path, host.as_ref())?;
-            let has_skipped = decode::print(&search, &encryption, global.output)?;
+            let has_skipped = decode::print_decoded_objects(&search, &encryption, global.output)?;
             return Ok(if has_skipped && code == ExitCode::Done {
                 ExitCode::Warnings
             } else {

@@ -12,7 +12,7 @@ use etcdr_schemas::{ExitCode, Hold, NoticeKind};
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
-use crate::resolve::{Lookup, MomentFlags};
+use crate::resolve::{MomentFlags, RecoveryPointLookup};
 use crate::{context, output};
 
 /// Protect a snapshot from pruning, or release a hold
@@ -50,24 +50,26 @@ pub(in crate::commands) struct Args {
 }
 
 /// The maximum length of a hold's reason, which must fit in a table row.
-const MAX_REASON_CHARS: usize = 1_000;
+const MAX_HOLD_REASON_CHARS: usize = 1_000;
 
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let repository = if self.release {
-            global.open_distinct().await?
+            global.open_unaliased_repository().await?
         } else {
             global.open_repository().await?
         };
         let cluster = &global.cluster;
 
-        let lookup = Lookup::in_one_repository(global, self.moment);
+        let lookup = RecoveryPointLookup::in_one_repository(global, self.moment);
         let (id, point_in_time) =
-            match lookup.find(&Reference::Name(self.name.clone())).await?.value {
+            match lookup.find_source(&Reference::Name(self.name.clone())).await?.value {
                 Source::Snapshot(_, snapshot) => (snapshot.id, None),
                 Source::PointInTime(_, point) => (point.base, Some(point)),
                 _ => {
-                    return Err(Failure::message("a hold requires a snapshot in a repository"));
+                    return Err(Failure::from_message(
+                        "a hold requires a snapshot in a repository",
+                    ));
                 }
             };
 
@@ -128,8 +130,8 @@ impl Args {
     /// Validates the flags and builds the requested hold.
     fn into_hold(self, target: Target<'_>, now: DateTime<Utc>) -> Result<Hold> {
         let reason = self.reason.unwrap_or_default();
-        if reason.trim().is_empty() || reason.chars().count() > MAX_REASON_CHARS {
-            let what = format!("the reason must be 1 to {MAX_REASON_CHARS} characters long");
+        if reason.trim().is_empty() || reason.chars().count() > MAX_HOLD_REASON_CHARS {
+            let what = format!("the reason must be 1 to {MAX_HOLD_REASON_CHARS} characters long");
             return Err(CliError::usage(what, "Pass --reason TEXT.").into());
         }
 

@@ -11,11 +11,11 @@ use etcdr_repository::{Repository, unpack};
 use etcdr_restore_engine::check::v2_store::v2_keys_beside;
 use etcdr_schemas::{ExitCode, HasNotices as _};
 
-use super::save::{StoringFlags, add_key_notices, report_saved};
+use super::save::{StoringFlags, add_encryption_key_notices, report_saved_snapshot};
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
-use crate::overrides::Overrides;
+use crate::overrides::ConfigOverrides;
 use crate::{context, progress, times};
 
 /// Import a snapshot file or a copy of member/snap/db
@@ -55,7 +55,7 @@ fn parse_taken_at(text: &str) -> Result<TakenAtFlag, String> {
 
 impl Args {
     /// Adds the command's flags to the configuration overrides.
-    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+    pub(super) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         self.storing.add_overrides(overrides);
     }
 
@@ -81,13 +81,13 @@ impl Args {
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         let repository = global.open_repository().await?;
         let label = self.file.display().to_string();
-        import_file(global, &repository, &self.file, label, self.taken_at()?, &stop).await
+        import_snapshot_file(global, &repository, &self.file, label, self.taken_at()?, &stop).await
     }
 }
 
 /// Stores `file` as a snapshot using the command's settings, and prints the result. The snapshot
 /// manifest records `label` as the source.
-pub(in crate::commands) async fn import_file(
+pub(in crate::commands) async fn import_snapshot_file(
     global: &Global,
     repository: &Repository,
     file: &Path,
@@ -112,9 +112,9 @@ pub(in crate::commands) async fn import_file(
     let chunks = stop.guard(unpack::open_with(file, &identities)?);
     let progress = progress::for_stderr(global.quiet);
     let saved = import::import(repository, request, Box::new(chunks), &context::now, &progress);
-    let mut saved = saved.await.map_err(Failure::during(OperationKind::Save))?;
+    let mut saved = saved.await.map_err(Failure::during_operation(OperationKind::Save))?;
 
     saved.add_notices(v2_keys_beside(file));
-    add_key_notices(global, Some(&mut saved), chosen).await;
-    report_saved(global, saved, is_signed)
+    add_encryption_key_notices(global, Some(&mut saved), chosen).await;
+    report_saved_snapshot(global, saved, is_signed)
 }

@@ -10,7 +10,7 @@ use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind};
 use crate::failure::Result;
 use crate::files::ExternalSnapshots;
 use crate::options::Global;
-use crate::short_ids::ShortIds;
+use crate::short_ids::ShortSnapshotIds;
 use crate::{context, name_cache, output};
 
 /// List the cluster's snapshots, newest first
@@ -47,7 +47,7 @@ impl Args {
         let notes = listed.notices();
         let Listed { mut list, missing, .. } = listed;
 
-        name_cache::record_snapshots(
+        name_cache::record_snapshot_ids(
             global,
             list.snapshots.iter().map(|snapshot| snapshot.id).collect(),
         );
@@ -64,7 +64,7 @@ impl Args {
             );
         }
         notes.iter().for_each(output::print_notice);
-        output::print_notices(&listing_notes(&list), global.quiet);
+        output::print_notices(&notes_below_table(&list), global.quiet);
         if list.snapshots.is_empty() && !global.quiet {
             let cluster = &list.cluster;
             let location = repository.location();
@@ -79,7 +79,7 @@ impl Args {
 }
 
 /// Returns the notes that do not fit in the table: the meaning of `latest`, and corruption details.
-fn listing_notes(list: &SnapshotList) -> Vec<Notice> {
+fn notes_below_table(list: &SnapshotList) -> Vec<Notice> {
     let mut notes = Vec::new();
     let current = list.cluster_id.filter(|current| list.live_clusters.contains(current));
     if let Some(current) = current {
@@ -106,7 +106,7 @@ fn listing_notes(list: &SnapshotList) -> Vec<Notice> {
 }
 
 fn render_text(list: &SnapshotList) -> String {
-    let ids = ShortIds::new(list.snapshots.iter().map(|snapshot| &snapshot.id));
+    let ids = ShortSnapshotIds::new(list.snapshots.iter().map(|snapshot| &snapshot.id));
     let rows = list.snapshots.iter().map(|snapshot| {
         let taken = snapshot.taken_at.map(|time| time.format("%Y-%m-%d %H:%M:%S").to_string());
         [
@@ -160,7 +160,7 @@ async fn list_external_snapshots(
     global: &Global,
     files: &ExternalSnapshots<'_>,
 ) -> Result<ExitCode> {
-    let mut listing = files.list_cluster(&global.cluster).await?;
+    let mut listing = files.list_cluster_files(&global.cluster).await?;
     clusters::mark_files(&global.settings, &mut listing, context::now()).await?;
 
     let unusable = listing.complete().filter_map(|file| file.check().err());
@@ -196,11 +196,11 @@ async fn list_external_snapshots(
         notes: Vec::new(),
         notices: Vec::new(),
     };
-    output::print(global.output, report.with_notices(notes), render_files)?;
+    output::print(global.output, report.with_notices(notes), render_external_snapshots)?;
     Ok(code)
 }
 
-fn render_files(list: &FileList) -> String {
+fn render_external_snapshots(list: &FileList) -> String {
     let columns = [
         ("ID", 0),
         ("TAKEN (UTC)", 1),
@@ -210,10 +210,10 @@ fn render_files(list: &FileList) -> String {
         ("FILE", 0),
         ("REMARKS", 0),
     ];
-    output::render_table(columns, &list.files.iter().map(file_row).collect::<Vec<_>>())
+    output::render_table(columns, &list.files.iter().map(external_snapshot_row).collect::<Vec<_>>())
 }
 
-fn file_row(file: &SnapshotFile) -> [String; 7] {
+fn external_snapshot_row(file: &SnapshotFile) -> [String; 7] {
     let remark = match file.state {
         FileState::Listed if file.proven_at.is_some() => "drilled",
         FileState::Listed => "",

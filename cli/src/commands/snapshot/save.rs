@@ -21,9 +21,9 @@ use tokio::task::JoinSet;
 
 use crate::commands::status::AgentFiles;
 use crate::exit::CliError;
-use crate::failure::{Context as _, Failure, Result};
+use crate::failure::{Failure, FailureContext as _, Result};
 use crate::options::{EtcdFlags, Global};
-use crate::overrides::Overrides;
+use crate::overrides::ConfigOverrides;
 use crate::{context, output, progress};
 
 /// Take a snapshot of a running cluster
@@ -60,7 +60,7 @@ pub(in crate::commands) struct Args {
 
     /// Maximum bytes per second to read from etcd, such as 50MiB [config: capture.rate_limit]
     /// [default: unlimited]
-    #[arg(long, value_name = "SIZE", help_heading = "Load on etcd", value_parser = parse_rate)]
+    #[arg(long, value_name = "SIZE", help_heading = "Load on etcd", value_parser = parse_transfer_rate)]
     rate_limit: Option<Size>,
 
     /// Consistency check of the members before the snapshot [default: full if the last full check
@@ -99,7 +99,7 @@ pub(in crate::commands) struct StoringFlags {
 
 impl StoringFlags {
     /// Adds the storage flags to the configuration overrides.
-    pub(in crate::commands) fn add_overrides(&self, overrides: &mut Overrides) {
+    pub(in crate::commands) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         overrides.set_list("--recipient", "repository.recipients", &self.recipient);
         overrides.set_path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
         let level = self.compression_level;
@@ -122,7 +122,7 @@ impl Args {
     }
 
     /// Adds the command's flags to the configuration overrides.
-    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+    pub(super) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         self.etcd.add_overrides(overrides);
         if self.file.is_none() {
             self.storing.add_overrides(overrides);
@@ -132,12 +132,12 @@ impl Args {
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         if let Some(address) = &self.agent {
-            return save_with_agent(address, &self.agent_files, global).await;
+            return save_snapshot_via_agent(address, &self.agent_files, global).await;
         }
 
-        let global = &self.access.apply(global).await?;
+        let global = &self.access.apply_to_global_options(global).await?;
         if let Some(file) = self.file {
-            return plain_file::save(global, file).await;
+            return plain_file::save_snapshot_to_file(global, file).await;
         }
 
         let repository = Arc::new(global.open_repository().await?);
@@ -147,17 +147,17 @@ impl Args {
         let mut tries = RetryBudget::new(config);
 
         let mut saved = loop {
-            let error = match save_once(&repository, global, agreement).await? {
+            let error = match try_save_snapshot(&repository, global, agreement).await? {
                 Ok(saved) => break saved,
                 Err(error) if !capture::may_retry(&error) => {
-                    return Err(Failure::during(OperationKind::Save)(error));
+                    return Err(Failure::during_operation(OperationKind::Save)(error));
                 }
                 Err(error) => error,
             };
 
             let random = u32::from_le_bytes(context::random_bytes()?);
             let Some(delay) = tries.next_delay(random) else {
-                return Err(Failure::during(OperationKind::Save)(error));
+                return Err(Failure::during_operation(OperationKind::Save)(error));
             };
             let delay_text = Span(delay);
             output::print_stderr(format!(
@@ -170,7 +170,7 @@ impl Args {
             let warning = capture::unsigned_warning(&repository, &first.manifest).await;
             first.add_notices(warning);
         }
-        report_all_saved(global, saved, is_signed)
+        report_saved_snapshots(global, saved, is_signed)
     }
 }
 
@@ -197,16 +197,16 @@ impl From<AgreementArg> for AgreementKind {
 
 /// Makes one attempt to take a snapshot. The inner error is a failure of the snapshot itself; the
 /// outer error comes from the steps around it, such as choosing the recipients.
-pub(in crate::commands) async fn save_once(
+pub(in crate::commands) async fn try_save_snapshot(
     repository: &Arc<Repository>,
     global: &Global,
     agreement: Option<AgreementKind>,
 ) -> Result<Result<Vec<SaveOutcome>, Error>> {
     let nonce = u32::from_le_bytes(context::random_bytes()?);
     let chosen = trust::recipients(&global.settings, repository, context::now()).await;
-    let chosen = chosen.map_err(Failure::during(OperationKind::Save))?;
-    let request = build_request(global, agreement, nonce, chosen.recipients.clone())
-        .map_err(Failure::during(OperationKind::Save))?;
+    let chosen = chosen.map_err(Failure::during_operation(OperationKind::Save))?;
+    let request = build_save_request(global, agreement, nonce, chosen.recipients.clone())
+        .map_err(Failure::during_operation(OperationKind::Save))?;
 
     let progress = progress::for_stderr(global.quiet);
     // Run on a worker thread, like the etcd connection. The main thread would have to be woken for
@@ -221,13 +221,13 @@ pub(in crate::commands) async fn save_once(
         .join_next()
         .await
         .context("the snapshot task exited unexpectedly")?
-        .map_err(Failure::other)?;
+        .map_err(Failure::from_undiagnosed_error)?;
 
     Ok(match saved {
         Ok(mut saved) => {
             let manifests = saved.iter().map(|snapshot| &snapshot.manifest);
             Memory::from_settings(&global.settings).saved(manifests, context::now());
-            add_key_notices(global, saved.first_mut(), chosen).await;
+            add_encryption_key_notices(global, saved.first_mut(), chosen).await;
             Ok(saved)
         }
         Err(error) => Err(error),
@@ -236,7 +236,7 @@ pub(in crate::commands) async fn save_once(
 
 /// Adds notices to a saved snapshot about its recipients, and about misconfigured keys that would
 /// prevent a restore.
-pub(super) async fn add_key_notices(
+pub(super) async fn add_encryption_key_notices(
     global: &Global,
     saved: Option<&mut SaveOutcome>,
     chosen: RecipientChoice,
@@ -247,7 +247,7 @@ pub(super) async fn add_key_notices(
     saved.add_notices(chosen.notices());
 }
 
-fn build_request(
+fn build_save_request(
     global: &Global,
     agreement: Option<AgreementKind>,
     nonce: u32,
@@ -264,7 +264,11 @@ fn build_request(
 ///
 /// There are several only if the members hold different data and there is no majority. In that case
 /// the report describes the first snapshot, and its warnings name the others.
-fn report_all_saved(global: &Global, saved: Vec<SaveOutcome>, is_signed: bool) -> Result<ExitCode> {
+fn report_saved_snapshots(
+    global: &Global,
+    saved: Vec<SaveOutcome>,
+    is_signed: bool,
+) -> Result<ExitCode> {
     let mut saved = saved.into_iter();
     let mut first = saved.next().context("no snapshot was saved, but no error was reported")?;
     first.add_notices(saved.map(|other| {
@@ -275,11 +279,11 @@ fn report_all_saved(global: &Global, saved: Vec<SaveOutcome>, is_signed: bool) -
             other.manifest.source.member_id.map_or("?".to_owned(), |id| id.to_string())
         ))
     }));
-    report_saved(global, first, is_signed)
+    report_saved_snapshot(global, first, is_signed)
 }
 
 /// Parses the value of `--rate-limit`, in bytes per second.
-fn parse_rate(text: &str) -> Result<Size, String> {
+fn parse_transfer_rate(text: &str) -> Result<Size, String> {
     match text.parse().map_err(|error: UnitError| error.to_string())? {
         Size(0) => Err("the rate must be greater than zero".to_owned()),
         size => Ok(size),
@@ -287,8 +291,12 @@ fn parse_rate(text: &str) -> Result<Size, String> {
 }
 
 /// Requests a snapshot from the agent at `address`, and prints the result.
-async fn save_with_agent(address: &str, files: &AgentFiles, global: &Global) -> Result<ExitCode> {
-    let client = files.connect(Some(address), global).await?;
+async fn save_snapshot_via_agent(
+    address: &str,
+    files: &AgentFiles,
+    global: &Global,
+) -> Result<ExitCode> {
+    let client = files.connect_to_agent(Some(address), global).await?;
     let progress = progress::for_stderr(global.quiet);
     let saved = client.save(progress.as_ref()).await?;
 
@@ -297,11 +305,11 @@ async fn save_with_agent(address: &str, files: &AgentFiles, global: &Global) -> 
     let snapshots = saved.snapshots.into_iter().map(|(manifest, _)| {
         SaveOutcome::new(manifest, Succession::Same).with_notices(std::mem::take(&mut warnings))
     });
-    report_all_saved(global, snapshots.collect(), is_signed)
+    report_saved_snapshots(global, snapshots.collect(), is_signed)
 }
 
 /// Prints the snapshot ID on stdout, and a summary and notices on stderr. Returns the exit code.
-pub(super) fn report_saved(
+pub(super) fn report_saved_snapshot(
     global: &Global,
     saved: SaveOutcome,
     is_signed: bool,

@@ -11,7 +11,7 @@ use etcdr_schemas::{ExitCode, HasNotices as _};
 
 use crate::failure::Result;
 use crate::options::Global;
-use crate::resolve::{Lookup, MomentFlags};
+use crate::resolve::{MomentFlags, RecoveryPointLookup};
 use crate::{context, output, resolve, text_wrap};
 
 /// Show the details of a snapshot
@@ -25,7 +25,9 @@ pub(in crate::commands) struct Args {
 
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
-        let selected = Lookup::new(global, MomentFlags::SNAPSHOT_ONLY).select(&self.name).await?;
+        let selected = RecoveryPointLookup::new(global, MomentFlags::SNAPSHOT_ONLY)
+            .select_repository(&self.name)
+            .await?;
         let global = &selected.global;
         let repository = global.open_repository().await?;
         let (id, _) = resolve::find_snapshot_in(global, &repository, &selected.value).await?;
@@ -54,12 +56,16 @@ fn render_text(report: &SnapshotReport) -> String {
     let mut text = String::new();
     let mut add_row = |name: &str, value: String| {
         // Writing to a String cannot fail.
-        let _ = writeln!(text, "{}", text_wrap::wrap_indented(&format!("{name:<18}{value}"), 18));
+        let _ = writeln!(
+            text,
+            "{}",
+            text_wrap::wrap_indented_for_stdout(&format!("{name:<18}{value}"), 18)
+        );
     };
 
     add_row("ID", manifest.id.to_string());
     add_row("cluster", manifest.cluster.to_string());
-    add_row("etcd cluster ID", or_dash(manifest.cluster_id));
+    add_row("etcd cluster ID", format_or_dash(manifest.cluster_id));
     add_row("taken", describe_taken_at(manifest));
     if manifest.kind == ImageKind::Imported {
         add_row("imported", format_time(manifest.finished_at));
@@ -67,7 +73,7 @@ fn render_text(report: &SnapshotReport) -> String {
     add_row("source", manifest.source.endpoint.clone());
     add_row("etcd version", manifest.source.server_version.clone().unwrap_or_else(|| "-".into()));
     add_row("revision", manifest.revision.to_string());
-    add_row("compact revision", or_dash(manifest.compact_revision));
+    add_row("compact revision", format_or_dash(manifest.compact_revision));
 
     add_row("size", output::format_bytes(manifest.image.plain_size));
     add_row(
@@ -80,7 +86,7 @@ fn render_text(report: &SnapshotReport) -> String {
     add_row("signature", describe_signature(report.signature).into());
     add_row("HashKV", describe_hash_kv(manifest));
     if let Some(agreement) = &manifest.agreement {
-        add_row("consistency check", describe_agreement(agreement, manifest.started_at));
+        add_row("consistency check", describe_member_consistency(agreement, manifest.started_at));
     }
     if let Some(held) = &report.held {
         add_row("hold", held.clone());
@@ -108,7 +114,7 @@ fn render_text(report: &SnapshotReport) -> String {
 
 /// Describes the consistency check of the members, and the age of the last full check at
 /// `started_at`.
-fn describe_agreement(agreement: &Agreement, started_at: DateTime<Utc>) -> String {
+fn describe_member_consistency(agreement: &Agreement, started_at: DateTime<Utc>) -> String {
     let method = match (agreement.how, &agreement.compared) {
         (AgreementKind::Full, _) => "full".to_owned(),
         (AgreementKind::Cached, Some(hash)) => format!(
@@ -152,7 +158,7 @@ fn format_time(time: DateTime<Utc>) -> String {
     time.format("%Y-%m-%d %H:%M:%S UTC").to_string()
 }
 
-fn or_dash(value: Option<impl ToString>) -> String {
+fn format_or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 

@@ -57,7 +57,7 @@ impl Args {
             return Err(corruption_error(&report).into());
         };
 
-        let summary = StatusSummary::new(&status, &report.cluster);
+        let summary = EtcdutlSnapshotStatus::new(&status, &report.cluster);
         let report = SnapshotStatusReport {
             subject: report.subject,
             status,
@@ -72,7 +72,7 @@ impl Args {
 /// The values that etcd's tools print, under the same field names.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct StatusSummary {
+struct EtcdutlSnapshotStatus {
     hash: u32,
     revision: i64,
     total_key: u64,
@@ -82,7 +82,7 @@ struct StatusSummary {
     version: Option<String>,
 }
 
-impl StatusSummary {
+impl EtcdutlSnapshotStatus {
     fn new(status: &StatusFacts, cluster: &ClusterFacts) -> Self {
         let parse_version = |text: &String| text.parse::<EtcdVersion>().ok();
         let versions =

@@ -7,22 +7,23 @@ use etcdr_schemas::report::{
 };
 
 use super::{
-    VALUE_COLUMN, archive_line, data_loss_line, describe_latest_snapshot, quota_line, without_agent,
+    VALUE_START_COLUMN, describe_latest_snapshot, render_change_archive_state,
+    render_potential_data_loss, render_quota_usage, without_agent,
 };
 use crate::text_wrap;
 
 /// The height of a standard terminal, minus the prompt lines before and after the output.
-const MAX_LINES: usize = 22;
+const MAX_BRIEF_STATUS_LINES: usize = 22;
 
 /// Renders the essentials of the report for a terminal that is `columns` wide.
 pub(super) fn render(report: &StatusReport, health: &Health, columns: usize) -> String {
     let mut lines = summary_lines(report, health);
-    let verdict = verdict_lines(health, report);
-    let warnings = other_warnings(report, health);
+    let verdict = overall_health_lines(health, report);
+    let warnings = warnings_not_in_health_summary(report, health);
 
     let height = |lines: &[String]| lines.iter().map(|line| line.lines().count()).sum::<usize>();
     // Reserve one empty line before the warnings, and one before the verdict.
-    let free_lines = MAX_LINES.saturating_sub(height(&lines) + height(&verdict) + 2);
+    let free_lines = MAX_BRIEF_STATUS_LINES.saturating_sub(height(&lines) + height(&verdict) + 2);
     if !warnings.is_empty() {
         lines.push(String::new());
     }
@@ -45,22 +46,24 @@ pub(super) fn render(report: &StatusReport, health: &Health, columns: usize) -> 
 }
 
 fn summary_lines(report: &StatusReport, health: &Health) -> Vec<String> {
-    let mut lines = vec![data_loss_line(health)];
+    let mut lines = vec![render_potential_data_loss(health)];
     lines.push(format!("cluster              {} (agent {})", report.cluster, report.agent));
     lines.push(format!("latest snapshot      {}", describe_latest_snapshot(report)));
-    lines.extend(report.stream.as_ref().map(|stream| archive_line(stream, report.at)));
+    lines.extend(
+        report.stream.as_ref().map(|stream| render_change_archive_state(stream, report.at)),
+    );
     // If the agent is not ready, one of the warnings gives the reason.
     lines.push(format!("ready to save        {}", if report.ready { "yes" } else { "NO" }));
 
     let members = report.members.iter().map(describe_member).collect::<Vec<_>>().join(", ");
     if !members.is_empty() {
-        lines.push(text_wrap::wrap_indented(
+        lines.push(text_wrap::wrap_indented_for_stdout(
             &format!("members              {members}"),
-            VALUE_COLUMN,
+            VALUE_START_COLUMN,
         ));
     }
 
-    lines.extend(quota_line(report).filter(|_| report.refuses_writes()));
+    lines.extend(render_quota_usage(report).filter(|_| report.refuses_writes()));
     let next = report.schedules.iter().filter_map(|schedule| schedule.next).min();
     lines.extend(next.map(|next| format!("next snapshot        {}", relative(next, report.at))));
     lines
@@ -81,7 +84,7 @@ fn describe_member(member: &MemberStatus) -> String {
 }
 
 /// Returns the warnings other than the one in the verdict, the least severe first.
-pub(super) fn other_warnings<'a>(
+pub(super) fn warnings_not_in_health_summary<'a>(
     report: &'a StatusReport,
     health: &Health,
 ) -> Vec<&'a StatusWarning> {
@@ -94,7 +97,7 @@ pub(super) fn warning_line(warning: &StatusWarning) -> String {
 }
 
 /// Renders the overall health and the first step to take.
-pub(super) fn verdict_lines(health: &Health, report: &StatusReport) -> Vec<String> {
+pub(super) fn overall_health_lines(health: &Health, report: &StatusReport) -> Vec<String> {
     let Health { title, text, next, command, level, .. } = health;
     let label = match level {
         HealthLevel::Good => return vec![format!("{title}: no action needed.")],
@@ -102,14 +105,14 @@ pub(super) fn verdict_lines(health: &Health, report: &StatusReport) -> Vec<Strin
         HealthLevel::Urgent | HealthLevel::Lost => "URGENT",
     };
 
-    let mut lines = vec![text_wrap::wrap_labeled(&format!("{label}: {text}"))];
+    let mut lines = vec![text_wrap::wrap_labeled_line(&format!("{label}: {text}"))];
     if !next.is_empty() {
-        lines.push(text_wrap::wrap_labeled(&format!("  next: {next}")));
+        lines.push(text_wrap::wrap_labeled_line(&format!("  next: {next}")));
     }
     if *level == HealthLevel::Lost || health.state == HealthState::WentBack {
         let hint =
             without_agent::decryption_key_hint(report.recipients.as_deref().unwrap_or_default());
-        lines.extend(hint.map(|hint| text_wrap::wrap_labeled(&format!("  key: {hint}"))));
+        lines.extend(hint.map(|hint| text_wrap::wrap_labeled_line(&format!("  key: {hint}"))));
     }
     lines.push(match command {
         Some(command) => format!("{title}. Start with: {command}"),

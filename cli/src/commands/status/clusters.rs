@@ -48,7 +48,10 @@ fn problem_kind_parser() -> impl TypedValueParser<Value = ProblemKind> {
 
 impl ClustersFlags {
     /// Reads the repositories, and returns the report and the exit code.
-    pub(super) async fn report(&self, global: &Global) -> Result<(ClustersReport, ExitCode)> {
+    pub(super) async fn build_clusters_report(
+        &self,
+        global: &Global,
+    ) -> Result<(ClustersReport, ExitCode)> {
         let mut repositories = if global.has_explicit_repository() {
             vec![(*global.settings).clone()]
         } else {
@@ -139,7 +142,7 @@ pub(super) fn render_text(report: &ClustersReport) -> String {
     lines.push(clusters_summary(report));
 
     let table = (!rows.is_empty()).then(|| output::render_table(columns, &rows) + "\n");
-    let lines = lines.iter().map(|line| text_wrap::wrap_indented(line, 2));
+    let lines = lines.iter().map(|line| text_wrap::wrap_indented_for_stdout(line, 2));
     table.into_iter().chain(lines).collect::<Vec<_>>().join("\n")
 }
 

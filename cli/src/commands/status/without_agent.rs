@@ -13,12 +13,12 @@ use etcdr_schemas::{Notice, NoticeKind, Subcommand, message};
 
 use crate::failure::{Failure, Result};
 use crate::options::{Global, OutputFormat};
-use crate::resolve::{Lookup, MomentFlags};
+use crate::resolve::{MomentFlags, RecoveryPointLookup};
 use crate::{context, output};
 
 /// The result of checking the configured etcd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum EtcdState {
+enum EtcdAvailability {
     /// etcd responded, and has not lost quorum.
     Serving,
     /// etcd cannot be queried, or has lost quorum.
@@ -28,7 +28,7 @@ enum EtcdState {
 }
 
 /// Prints the state of the repository and of etcd, after the connection to the agent has failed.
-pub(super) async fn print_notes(global: &Global, failure: &Failure) {
+pub(super) async fn print_status_without_agent(global: &Global, failure: &Failure) {
     if global.output != OutputFormat::Table {
         return;
     }
@@ -36,10 +36,10 @@ pub(super) async fn print_notes(global: &Global, failure: &Failure) {
         Some(admin::Error::NotRunning { .. }) => "no agent is running",
         _ => "cannot reach the agent",
     };
-    let (etcd, etcd_notices) = check_etcd(&global.settings).await;
+    let (etcd, etcd_notices) = check_etcd_availability(&global.settings).await;
 
     if global.has_repository() {
-        match backup_notes(global, agent_problem, etcd).await {
+        match latest_recovery_point_notes(global, agent_problem, etcd).await {
             Ok(notes) => notes.iter().for_each(output::print_notice),
             Err(error) => output::print_notice(
                 &NoticeKind::StatusRepositoryUnreachable
@@ -51,12 +51,14 @@ pub(super) async fn print_notes(global: &Global, failure: &Failure) {
 }
 
 /// Returns notes on the latest recovery point and, if a restore may be necessary, what it requires.
-async fn backup_notes(
+async fn latest_recovery_point_notes(
     global: &Global,
     agent_problem: &str,
-    etcd: EtcdState,
+    etcd: EtcdAvailability,
 ) -> Result<Vec<Notice>> {
-    let selected = Lookup::new(global, MomentFlags::default()).select(&SnapshotName::now()).await?;
+    let selected = RecoveryPointLookup::new(global, MomentFlags::default())
+        .select_repository(&SnapshotName::now())
+        .await?;
     let global = &selected.global;
     let repository = global.open_repository().await?;
     let cluster = &global.cluster;
@@ -74,13 +76,13 @@ async fn backup_notes(
         "{agent_problem}; the latest recovery point of cluster {cluster} is {age} old ({time}), in \
          {location}"
     )];
-    if etcd == EtcdState::Unavailable {
+    if etcd == EtcdAvailability::Unavailable {
         let restore = Subcommand::Restore.args(["now"]);
         text = message![text, ". If the cluster is lost, ", restore, " restores it"];
     }
     let mut notes = vec![NoticeKind::StatusLatestRecoveryPoint.with(text)];
 
-    let needs_key = etcd != EtcdState::Serving && !has_decryption_key(global);
+    let needs_key = etcd != EtcdAvailability::Serving && !has_decryption_key(global);
     if let Some(newest) = snapshots.first().filter(|_| needs_key) {
         let image = repository.manifest(cluster, &newest.id).await?.manifest.image;
         if let Some(Encryption::Age { recipients }) = image.codec.encryption {
@@ -99,7 +101,7 @@ fn has_decryption_key(global: &Global) -> bool {
 }
 
 /// Queries the configured etcd. Unless it is serving, the notices recommend `etcdr recover`.
-async fn check_etcd(settings: &Settings) -> (EtcdState, Vec<Notice>) {
+async fn check_etcd_availability(settings: &Settings) -> (EtcdAvailability, Vec<Notice>) {
     let point_to_recover = |state, prefix: String| {
         let text = message![prefix, Subcommand::Recover, " on an etcd host"];
         (state, vec![NoticeKind::StatusEtcdUnavailable.with(text)])
@@ -109,17 +111,17 @@ async fn check_etcd(settings: &Settings) -> (EtcdState, Vec<Notice>) {
     // down.
     if settings.config.etcd == EtcdConfig::default() {
         let prefix = "etcd was not checked. If it is down, run ";
-        return point_to_recover(EtcdState::Unchecked, prefix.to_owned());
+        return point_to_recover(EtcdAvailability::Unchecked, prefix.to_owned());
     }
 
     let problem = match probe_etcd(settings).await {
         Err(error) => format!("cannot query etcd: {error}"),
         Ok(Probe { members, alarms }) => match quorum_of(&members) {
             Some(quorum) if !quorum.held => format!("etcd has {quorum}"),
-            _ => return (EtcdState::Serving, alarms.iter().map(Alarm::notice).collect()),
+            _ => return (EtcdAvailability::Serving, alarms.iter().map(Alarm::notice).collect()),
         },
     };
-    point_to_recover(EtcdState::Unavailable, format!("{problem}. Run "))
+    point_to_recover(EtcdAvailability::Unavailable, format!("{problem}. Run "))
 }
 
 async fn probe_etcd(settings: &Settings) -> Result<Probe, etcdr_operations::Error> {

@@ -6,12 +6,12 @@ use etcdr_operations::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::ExitCode;
 
-use crate::commands::snapshot::{StoringFlags, import_file};
+use crate::commands::snapshot::{StoringFlags, import_snapshot_file};
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::overrides::Overrides;
-use crate::resolve::{Lookup, MomentFlags};
+use crate::overrides::ConfigOverrides;
+use crate::resolve::{MomentFlags, RecoveryPointLookup};
 use crate::scratch;
 
 /// Save a point in time as a standalone snapshot
@@ -33,7 +33,7 @@ pub(in crate::commands) struct Args {
 
 impl Args {
     /// Adds the command's flags to the configuration overrides.
-    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+    pub(super) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         self.storing.add_overrides(overrides);
     }
 
@@ -47,9 +47,13 @@ impl Args {
         }
 
         let repository = global.open_repository().await?;
-        let lookup = Lookup::in_one_repository(global, MomentFlags::default());
-        let resolved =
-            lookup.build(&Reference::Name(name.clone()), &scratch::file_in_temp_dir).await?;
+        let lookup = RecoveryPointLookup::in_one_repository(global, MomentFlags::default());
+        let resolved = lookup
+            .find_and_build_source(
+                &Reference::Name(name.clone()),
+                &scratch::create_file_in_temp_dir,
+            )
+            .await?;
         let code = resolved.exit_code();
         let Source::PointInTime(_, mut built) = resolved.value else {
             return Err(CliError {
@@ -65,7 +69,8 @@ impl Args {
         let label = built.found.label();
         let taken_at = built.found.taken_at();
         let path = built.written.path();
-        let import_code = import_file(global, &repository, &path, label, taken_at, &stop).await?;
+        let import_code =
+            import_snapshot_file(global, &repository, &path, label, taken_at, &stop).await?;
         Ok(if import_code == ExitCode::Done { code } else { import_code })
     }
 }

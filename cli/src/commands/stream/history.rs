@@ -17,11 +17,11 @@ use crate::commands::objects::{self, ObjectFlags};
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::{Global, OutputFormat, parse_duration};
-use crate::resolve::new_finder;
+use crate::resolve::new_recovery_point_finder;
 use crate::table::{self, Column};
 use crate::{context, output, times};
 
-const COLUMNS: [Column<'_>; 5] =
+const KEY_HISTORY_COLUMNS: [Column<'_>; 5] =
     [("REVISION", 0), ("RECEIVED (UTC)", 0), ("CHANGE", 0), ("KEY", 0), ("BY", 1)];
 /// The minimum width of the `KEY` column. The `BY` column is dropped before keys are cut shorter.
 const MIN_READABLE_KEY_CHARS: usize = 32;
@@ -63,11 +63,11 @@ impl Args {
         let mut query = self.build_query()?;
         let repository = global.open_repository().await?;
         let identities = global.load_identities()?;
-        let finder = new_finder(global, &repository, &identities);
+        let finder = new_recovery_point_finder(global, &repository, &identities);
 
         let hides_noise = global.output == OutputFormat::Table
             && !self.all_kinds
-            && matches_all_kinds(&query.selector);
+            && matches_all_resource_kinds(&query.selector);
         let mut report = if hides_noise {
             key_history_without_noise(&finder, query.clone()).await?
         } else {
@@ -92,7 +92,7 @@ impl Args {
             let reason = explain_empty_history(&finder, query, snapshot_search).await?;
             reason.map(|text| NoticeKind::HistoryEmpty.with(text))
         } else {
-            deletion_hint(&report, &query.selector)
+            undelete_hint(&report, &query.selector)
         };
 
         let damaged = report.damaged.clone();
@@ -112,7 +112,7 @@ impl Args {
 
     /// Converts the flags into the selector and time range to search.
     fn build_query(&self) -> Result<HistoryQuestion, CliError> {
-        let mut selector = self.objects.selector()?;
+        let mut selector = self.objects.to_key_selector()?;
         selector.prefix |= selector.keys == [b"/"];
 
         let parse_end = |text| {
@@ -142,7 +142,7 @@ impl Args {
 }
 
 /// Returns `true` if a selector matches objects of every kind, rather than naming specific kinds.
-fn matches_all_kinds(selector: &Selector) -> bool {
+fn matches_all_resource_kinds(selector: &Selector) -> bool {
     selector.is_whole_namespace()
         || PREFIXES.iter().any(|prefix| selector.matches(prefix.as_bytes()))
 }
@@ -195,7 +195,7 @@ async fn explain_empty_history(
 }
 
 /// Returns a hint with the commands that show and restore the data from before the last deletion.
-fn deletion_hint(report: &KeyHistoryReport, selector: &Selector) -> Option<Notice> {
+fn undelete_hint(report: &KeyHistoryReport, selector: &Selector) -> Option<Notice> {
     let matches_several = !selector.is_single();
     if !matches_several && !report.changes.last()?.deleted {
         return None;
@@ -213,7 +213,7 @@ fn deletion_hint(report: &KeyHistoryReport, selector: &Selector) -> Option<Notic
     let mut selector_args = selector.to_arguments();
     selector_args.extend(selector.prefix.then(|| "--prefix".to_owned()));
     let mass_deletion = last_mass_deletion(report)
-        .filter(|deletion| deletion.before == before && matches_all_kinds(selector));
+        .filter(|deletion| deletion.before == before && matches_all_resource_kinds(selector));
     let undelete_args = mass_deletion
         .map_or_else(|| selector_args.clone(), |mass_deletion| mass_deletion.undelete_arguments());
 
@@ -259,18 +259,18 @@ fn render_changes(report: &KeyHistoryReport) -> String {
     }
 
     let width = table::max_width();
-    let mut rows = build_rows(report, "%Y-%m-%d %H:%M:%S%.3f");
+    let mut rows = build_table_rows(report, "%Y-%m-%d %H:%M:%S%.3f");
     if let Some(width) = width
         && (0..5).map(|column| column_width(&rows, column)).sum::<usize>() > width
     {
-        rows = build_narrow_rows(report, width);
+        rows = build_narrow_table_rows(report, width);
     }
 
-    let table = output::render_table(COLUMNS, &rows);
+    let table = output::render_table(KEY_HISTORY_COLUMNS, &rows);
     if report.cut { format!("older changes are not shown\n{table}") } else { table }
 }
 
-fn build_rows(report: &KeyHistoryReport, time_format: &str) -> Vec<[String; 5]> {
+fn build_table_rows(report: &KeyHistoryReport, time_format: &str) -> Vec<[String; 5]> {
     let row = |change: &KeyChange| {
         let description = match change.version {
             _ if change.deleted => "deleted".to_owned(),
@@ -288,8 +288,8 @@ fn build_rows(report: &KeyHistoryReport, time_format: &str) -> Vec<[String; 5]> 
 
 /// Builds rows that fit in `width` columns by shortening times and long keys. Keys are cut at the
 /// start, because the object's name is at the end.
-fn build_narrow_rows(report: &KeyHistoryReport, width: usize) -> Vec<[String; 5]> {
-    let mut rows = build_rows(report, "%m-%d %H:%M:%S");
+fn build_narrow_table_rows(report: &KeyHistoryReport, width: usize) -> Vec<[String; 5]> {
+    let mut rows = build_table_rows(report, "%m-%d %H:%M:%S");
     let key_width = width.saturating_sub((0..3).map(|column| column_width(&rows, column)).sum());
     let width_with_manager = key_width.saturating_sub(column_width(&rows, 4));
     let key_width = if width_with_manager >= MIN_READABLE_KEY_CHARS {
@@ -310,7 +310,7 @@ fn build_narrow_rows(report: &KeyHistoryReport, width: usize) -> Vec<[String; 5]
 /// Returns the width of a table column, including the gap after it.
 fn column_width(rows: &[[String; 5]], column: usize) -> usize {
     let cells = rows.iter().map(|row| row[column].chars().count());
-    cells.fold(COLUMNS[column].0.len(), usize::max) + 2
+    cells.fold(KEY_HISTORY_COLUMNS[column].0.len(), usize::max) + 2
 }
 
 #[cfg(test)]
@@ -362,7 +362,7 @@ mod tests {
                 newest: Some(ClusterId(1)),
             };
             let selector = Selector { keys: vec!["a".into()], prefix, ..Selector::default() };
-            let note = deletion_hint(&report, &selector).unwrap().text;
+            let note = undelete_hint(&report, &selector).unwrap().text;
             assert!(note.contains(&format!("get @r{expected} ")), "{rows:?}: {note}");
         }
     }

@@ -11,11 +11,11 @@ use etcdr_schemas::{Diagnose as _, ExitCode, SnapshotId};
 use futures_util::FutureExt as _;
 
 use crate::commands::agent;
-use crate::commands::snapshot::{StoringFlags, save_once};
+use crate::commands::snapshot::{StoringFlags, try_save_snapshot};
 use crate::context;
 use crate::failure::{Failure, Result};
 use crate::options::{EtcdFlags, Global};
-use crate::overrides::Overrides;
+use crate::overrides::ConfigOverrides;
 
 /// The minimum interval between log messages about the archive's progress.
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -38,7 +38,7 @@ pub(in crate::commands) struct Args {
 
 impl Args {
     /// Adds the command's flags to the configuration overrides.
-    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+    pub(super) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         self.etcd.add_overrides(overrides);
         self.storing.add_overrides(overrides);
     }
@@ -56,7 +56,8 @@ impl Args {
         let take_base = || pace.take(take_base_snapshot(global)).boxed();
         let prune = || prune::delete_expired_changes(settings, context::now()).boxed();
         let rank = || 0;
-        let on_progress = |archived: ArchiveProgress| log_progress(&last_logged_at, archived);
+        let on_progress =
+            |archived: ArchiveProgress| log_archive_progress(&last_logged_at, archived);
         let accounts = Accounts::default();
         let archiver = Archiver {
             settings,
@@ -93,7 +94,7 @@ impl Args {
 async fn take_base_snapshot(global: &Global) -> Result<SnapshotId, String> {
     let save = async {
         let repository = Arc::new(global.open_repository().await?);
-        Ok::<_, Failure>(save_once(&repository, global, None).await??)
+        Ok::<_, Failure>(try_save_snapshot(&repository, global, None).await??)
     };
     let saved = save.await.map_err(|error| format!("{error:#}"))?;
     let first = saved.first().map(|saved| saved.manifest.id);
@@ -101,7 +102,7 @@ async fn take_base_snapshot(global: &Global) -> Result<SnapshotId, String> {
 }
 
 /// Logs the archive's progress on the first call, and then at most once per interval.
-fn log_progress(last_logged_at: &Mutex<Option<Instant>>, archived: ArchiveProgress) {
+fn log_archive_progress(last_logged_at: &Mutex<Option<Instant>>, archived: ArchiveProgress) {
     let Ok(mut last_logged_at) = last_logged_at.lock() else { return };
     if last_logged_at.is_none_or(|last_logged_at| last_logged_at.elapsed() >= PROGRESS_LOG_INTERVAL)
     {

@@ -16,16 +16,16 @@ use crate::options::Global;
 const ADMIN_KUBECONFIG: &str = "/etc/kubernetes/admin.conf";
 
 /// A connection to the etcd cluster into which objects are restored.
-pub(super) struct Connection {
+pub(super) struct TargetEtcdConnection {
     pub(super) client: Client,
     /// etcd's status at connection time, before any comparison or write.
-    pub(super) status: Status,
+    pub(super) initial_status: Status,
     options: ConnectOptions,
     /// Whether the endpoint comes from this host's static pod manifest.
     is_local_member: bool,
 }
 
-impl Connection {
+impl TargetEtcdConnection {
     /// Connects to the configured endpoint, or else to the etcd member of this kubeadm host.
     pub(super) async fn open(global: &Global, host: Option<&Host>) -> Result<Self> {
         let settings = &global.settings;
@@ -39,11 +39,11 @@ impl Connection {
             .ok_or_else(|| CliError::usage("no etcd endpoint specified", "Pass --endpoints."))?;
         let client = Client::connect(&options).await?;
         let status = client.status().await?;
-        Ok(Self { client, status, options, is_local_member })
+        Ok(Self { client, initial_status: status, options, is_local_member })
     }
 
     /// Returns the unquoted flags that connect to this cluster from any working directory.
-    pub(super) fn flags(&self, global: &Global) -> Result<Vec<String>> {
+    pub(super) fn command_line_flags(&self, global: &Global) -> Result<Vec<String>> {
         let ConnectOptions { endpoint, cacert, cert, key, .. } = &self.options;
         let mut flags = vec!["--endpoints".to_owned(), endpoint.clone()];
 
@@ -61,7 +61,7 @@ impl Connection {
     }
 
     /// Returns the kubectl command for this cluster, with kubeadm's kubeconfig if it applies.
-    pub(super) fn kubectl(&self) -> String {
+    pub(super) fn kubectl_command(&self) -> String {
         if self.is_local_member && Path::new(ADMIN_KUBECONFIG).exists() {
             format!("kubectl --kubeconfig {}", quote(ADMIN_KUBECONFIG))
         } else {

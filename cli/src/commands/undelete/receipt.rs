@@ -8,7 +8,7 @@ use etcdr_schemas::report::{Named as _, UndeleteReport};
 use etcdr_schemas::{ExitCode, Revision, Subcommand, SuggestedCommand};
 
 use super::Args;
-use super::connection::Connection;
+use super::connection::TargetEtcdConnection;
 use super::transfer::is_stdio;
 use crate::exit::CliError;
 use crate::failure::Result;
@@ -16,28 +16,28 @@ use crate::options::Global;
 use crate::{context, output};
 
 /// Writes the receipt of an undelete to a file, to stdout, or to both.
-pub(super) struct ReceiptStore {
+pub(super) struct UndeleteReceiptWriter {
     /// The path of the receipt file, or `-` if no file is writable and the receipt is only on
     /// stdout.
     path: PathBuf,
     /// Whether the receipt is also printed, as one line of JSON each time.
-    is_printed: bool,
+    prints_to_stdout: bool,
     /// Whether the user is on another host.
-    is_remote: bool,
+    is_user_remote: bool,
     /// The flags with which the undo command connects to etcd.
     connection_flags: Vec<String>,
     /// The kubectl command to use in the undo commands.
-    kubectl: String,
+    kubectl_command: String,
     /// etcd's revision before the first write.
-    revision_before: Revision,
+    revision_before_writes: Revision,
 }
 
-impl ReceiptStore {
+impl UndeleteReceiptWriter {
     /// Stores a receipt that covers every planned write.
-    pub(super) fn begin(
+    pub(super) fn record_planned_writes(
         global: &Global,
         args: &Args,
-        etcd: &Connection,
+        etcd: &TargetEtcdConnection,
         plan: &Plan,
         preview: &UndeleteReport,
     ) -> Result<Self> {
@@ -45,16 +45,18 @@ impl ReceiptStore {
         let is_remote = args.transfer.reads_stdin();
         let mut store = Self {
             path: PathBuf::new(),
-            is_printed,
-            is_remote,
-            connection_flags: [etcd.flags(global)?, args.etcd.login_flags()].concat(),
-            kubectl: if is_remote { "kubectl".to_owned() } else { etcd.kubectl() },
-            revision_before: etcd.status.revision,
+            prints_to_stdout: is_printed,
+            is_user_remote: is_remote,
+            connection_flags: [etcd.command_line_flags(global)?, args.etcd.login_flags()].concat(),
+            kubectl_command: if is_remote { "kubectl".to_owned() } else { etcd.kubectl_command() },
+            revision_before_writes: etcd.initial_status.revision,
         };
         let paths = match &args.receipt {
-            Some(dash) if is_printed => [default_paths(global), vec![dash.clone()]].concat(),
+            Some(dash) if is_printed => {
+                [default_receipt_paths(global), vec![dash.clone()]].concat()
+            }
             Some(path) => vec![context::absolute_path(path)?],
-            None => default_paths(global),
+            None => default_receipt_paths(global),
         };
 
         let mut problem = "neither HOME nor XDG_STATE_HOME is set".to_owned();
@@ -91,7 +93,7 @@ impl ReceiptStore {
     }
 
     /// Rewrites the receipt with the results of the writes, and returns the final report.
-    pub(super) fn finish(
+    pub(super) fn record_write_results(
         self,
         plan: &Plan,
         preview: UndeleteReport,
@@ -116,11 +118,11 @@ impl ReceiptStore {
     ) -> UndeleteReport {
         let undo = Subcommand::Undelete.args(["--undo"]).value(self.path.display());
         let undo = self.connection_flags.iter().fold(undo, SuggestedCommand::value).args(["--yes"]);
-        let tools = UndoTools { kubectl: self.kubectl.clone(), undo: undo.to_string() };
+        let tools = UndoTools { kubectl: self.kubectl_command.clone(), undo: undo.to_string() };
 
-        let mut receipt = plan.receipt(preview, self.revision_before, outcome, &tools);
+        let mut receipt = plan.receipt(preview, self.revision_before_writes, outcome, &tools);
         receipt.receipt = (!is_stdio(&self.path)).then(|| self.path.display().to_string());
-        if !receipt.undo_entries.is_empty() && (self.is_remote || is_stdio(&self.path)) {
+        if !receipt.undo_entries.is_empty() && (self.is_user_remote || is_stdio(&self.path)) {
             receipt.undo_limits.push(
                 "Run the undo command in the same place as this one, for example through the same \
                  `kubectl exec -i`. With --undo -, it reads the receipt from stdin."
@@ -135,8 +137,8 @@ impl ReceiptStore {
         if !is_stdio(&self.path) {
             outfile::replace(&self.path, &serde_json::to_vec_pretty(&document)?)?;
         }
-        if self.is_printed {
-            output::print_raw(&serde_json::to_string(&document)?)?;
+        if self.prints_to_stdout {
+            output::print_stdout_raw(&serde_json::to_string(&document)?)?;
         }
         Ok(())
     }
@@ -144,7 +146,7 @@ impl ReceiptStore {
 
 /// Returns the paths to try for the receipt: in the user's state directory, then in the agent's. In
 /// the agent's pod, only the latter is writable.
-fn default_paths(global: &Global) -> Vec<PathBuf> {
+fn default_receipt_paths(global: &Global) -> Vec<PathBuf> {
     let name = context::now().format("undelete-%Y%m%dT%H%M%S%.3fZ.json").to_string();
     let agent_state_dir = global.settings.config.agent.state_dir.as_ref();
     let agent_state_dir =

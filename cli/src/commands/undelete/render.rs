@@ -12,20 +12,21 @@ use etcdr_schemas::report::undelete::{
 use crate::output;
 
 /// The maximum total size of the undo commands to print. Longer ones appear only in the receipt.
-const MAX_UNDO_BYTES: usize = 1200;
+const MAX_PRINTED_UNDO_COMMAND_BYTES: usize = 1200;
 /// The maximum number of names in a list that needs no action. JSON output has all of them.
-const MAX_UNIMPORTANT_NAMES: usize = 10;
+const MAX_NAMES_IN_ABBREVIATED_LIST: usize = 10;
 
 /// Renders a preview or the result of a restore. `show_all_commands` lifts the size limit on the
 /// undo commands.
 pub(super) fn restore_report(report: &UndeleteReport, show_all_commands: bool) -> String {
     let mut lines = vec![format!("Source: {}", report.from)];
-    lines.extend(report.target.iter().map(render_target));
-    lines.extend(render_verdicts(&report.objects));
+    lines.extend(report.target.iter().map(render_target_cluster));
+    lines.extend(render_object_statuses(&report.objects));
     lines.extend(not_found_lines(report));
 
     let undo_bytes: usize = report.undo_commands.iter().map(String::len).sum();
-    if undo_bytes > MAX_UNDO_BYTES && report.receipt.is_some() && !show_all_commands {
+    if undo_bytes > MAX_PRINTED_UNDO_COMMAND_BYTES && report.receipt.is_some() && !show_all_commands
+    {
         lines.push("To undo, run the commands in the receipt's `undo_commands` field.".to_owned());
     } else {
         lines.extend(render_commands("To undo:", &report.undo_commands));
@@ -40,7 +41,7 @@ pub(super) fn restore_report(report: &UndeleteReport, show_all_commands: bool) -
 /// Renders the report of `--undo`.
 pub(super) fn undo_report(report: &UndeleteReport) -> String {
     let endpoints = report.target.iter().map(|target| format!("Target: {}", target.endpoint));
-    let mut lines: Vec<_> = endpoints.chain(render_verdicts(&report.objects)).collect();
+    let mut lines: Vec<_> = endpoints.chain(render_object_statuses(&report.objects)).collect();
     lines.extend(render_commands("To delete the created objects too:", &report.undo_commands));
     if report.objects.iter().any(ObjectVerdict::has_warnings) {
         lines.extend(report.undo_limits.iter().cloned());
@@ -50,7 +51,7 @@ pub(super) fn undo_report(report: &UndeleteReport) -> String {
 }
 
 /// Renders the report of an export to a file.
-pub(super) fn export_report(report: &UndeleteReport) -> String {
+pub(super) fn file_export_report(report: &UndeleteReport) -> String {
     let rows = report.lost.iter().map(|group| {
         let names: Vec<_> = group.names.iter().map(|name| shortened(name).into_owned()).collect();
         let namespace = shortened(group.namespace.as_deref().unwrap_or_default()).into_owned();
@@ -64,15 +65,15 @@ pub(super) fn export_report(report: &UndeleteReport) -> String {
     lines.push(format!(
         "Result: {} written to {file}. Continue with `etcdr undelete --from {}` where etcd is \
          reachable.",
-        object_count(report.lost.iter().map(|group| group.names.len()).sum()),
+        format_object_count(report.lost.iter().map(|group| group.names.len()).sum()),
         quote(file)
     ));
     lines.join("\n")
 }
 
 /// Renders a one-line report of an export to a pipe. The receiving command prints the details.
-pub(super) fn sent_report(report: &UndeleteReport) -> String {
-    let count = object_count(report.lost.iter().map(|group| group.names.len()).sum());
+pub(super) fn piped_export_report(report: &UndeleteReport) -> String {
+    let count = format_object_count(report.lost.iter().map(|group| group.names.len()).sum());
     let pinned = report
         .pinned_command
         .iter()
@@ -81,11 +82,13 @@ pub(super) fn sent_report(report: &UndeleteReport) -> String {
 }
 
 /// Formats a number of objects, such as "1 object" or "3 objects".
-pub(super) fn object_count(count: usize) -> String {
+pub(super) fn format_object_count(count: usize) -> String {
     format!("{count} object{}", if count == 1 { "" } else { "s" })
 }
 
-fn render_target(UndeleteTarget { endpoint, cluster_id, relation }: &UndeleteTarget) -> String {
+fn render_target_cluster(
+    UndeleteTarget { endpoint, cluster_id, relation }: &UndeleteTarget,
+) -> String {
     let relation = match relation {
         ClusterRelation::Source => "the source of the backup",
         ClusterRelation::SameData => "the source of the backup, or a restore of it",
@@ -106,7 +109,7 @@ fn render_commands(heading: &str, commands: &[String]) -> Vec<String> {
 }
 
 /// Renders a table of the objects, followed by one line for each distinct reason.
-fn render_verdicts(objects: &[ObjectVerdict]) -> Vec<String> {
+fn render_object_statuses(objects: &[ObjectVerdict]) -> Vec<String> {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     let mut reasons = BTreeMap::<_, Vec<_>>::new();
     for object in objects {
@@ -140,7 +143,7 @@ fn render_verdicts(objects: &[ObjectVerdict]) -> Vec<String> {
     lines.push(String::new());
     lines.extend(reasons.into_iter().map(|((_, label, text), names)| {
         let is_summary = matches!(label, "skipped" | "note") && names.len() > 3;
-        let subject = if is_summary { object_count(names.len()) } else { names.join(", ") };
+        let subject = if is_summary { format_object_count(names.len()) } else { names.join(", ") };
         format!("{label}: {subject}: {text}")
     }));
     lines
@@ -166,7 +169,7 @@ const fn status_label(object: &ObjectVerdict) -> &'static str {
 
 /// Joins the first few names, and counts the rest.
 fn abbreviate_names(names: &[String]) -> String {
-    match names.split_at_checked(MAX_UNIMPORTANT_NAMES) {
+    match names.split_at_checked(MAX_NAMES_IN_ABBREVIATED_LIST) {
         Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
         _ => names.join(", "),
     }
@@ -176,8 +179,8 @@ fn abbreviate_names(names: &[String]) -> String {
 fn render_result(report: &UndeleteReport, past_tense_verb: &str) -> String {
     let writes = report.objects.iter().filter(|object| object.verdict.is_write()).count();
     let mut parts = vec![match report.back {
-        Some(count) => format!("{count} of {} {past_tense_verb}", object_count(writes)),
-        None => format!("{} would be {past_tense_verb}", object_count(writes)),
+        Some(count) => format!("{count} of {} {past_tense_verb}", format_object_count(writes)),
+        None => format!("{} would be {past_tense_verb}", format_object_count(writes)),
     }];
 
     let other_labels =

@@ -15,62 +15,63 @@ use crate::commands::objects;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::resolve::{Lookup, new_finder};
+use crate::resolve::{RecoveryPointLookup, new_recovery_point_finder};
 use crate::{name_cache, output};
 
 /// Suffixes that mark an argument as a mistyped file name, rather than a custom kind or a key.
-const FILE_SUFFIXES: [&str; 7] = [".db", ".age", ".zst", ".gz", ".tgz", ".zip", ".tar"];
+const BACKUP_FILE_SUFFIXES: [&str; 7] = [".db", ".age", ".zst", ".gz", ".tgz", ".zip", ".tar"];
 
 /// The objects to restore, as read from a backup or an export.
-pub(super) struct Request {
+pub(super) struct ObjectsToRestore {
     pub(super) objects: Objects,
     /// The exit code if nothing else goes wrong.
-    pub(super) code: ExitCode,
+    pub(super) exit_code: ExitCode,
     /// The user's command line with a fixed recovery point, so that a rerun selects the same data.
-    pub(super) pinned_command: Option<SuggestedCommand>,
+    pub(super) repeatable_command: Option<SuggestedCommand>,
 }
 
 /// Reads the objects that `args` selects from the named or automatically chosen recovery point.
-pub(super) async fn read(
+pub(super) async fn read_objects_to_restore(
     args: &Args,
     global: &Global,
     encryption: &EncryptionConfig,
-) -> Result<Request> {
+) -> Result<ObjectsToRestore> {
     let has_external_snapshots = global.settings.config.repository.has_files();
-    let is_source =
-        |word: &&str| is_source_argument(word, args.objects.names(), has_external_snapshots);
+    let is_source = |word: &&str| {
+        is_backup_source_argument(word, args.objects.key_or_object_names(), has_external_snapshots)
+    };
     let named_source = args.source.as_deref().filter(is_source);
     let selector = match args.source.as_deref() {
         Some(object) if named_source.is_none() => {
-            args.objects.with_leading_name(object).selector()?
+            args.objects.with_leading_name(object).to_key_selector()?
         }
-        _ => args.objects.selector()?,
+        _ => args.objects.to_key_selector()?,
     };
 
     let name = match named_source {
         Some(name) => name.to_owned(),
-        None => choose_point(args, global, &selector, encryption).await?,
+        None => recovery_point_before_deletion(args, global, &selector, encryption).await?,
     };
     let (Keys { source, label, cluster_id, .. }, code) =
-        objects::open_keys(global, &name, args.moment).await?;
+        objects::open_backup_keyspace(global, &name, args.moment).await?;
 
     let (mut objects, search) =
         undelete::read_objects(source, selector, args.all_kinds, encryption.clone()).await?;
-    name_cache::record_kinds(global, search.custom_kinds());
+    name_cache::record_custom_resource_kinds(global, search.custom_kinds());
     if objects.all.is_empty() {
-        return Err(objects::not_found_error(&name, &search).into());
+        return Err(objects::no_matching_keys_error(&name, &search).into());
     }
 
     // Prefer an `@r` name to the label, because the name may include the etcd cluster ID.
     objects.from = if name.starts_with("@r") && label.starts_with("@r") { name } else { label };
     objects.identity.cluster_id = cluster_id;
     let words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
-    let pinned_command = pin_command(words.collect(), named_source, &objects.from);
-    Ok(Request { objects, code, pinned_command })
+    let pinned_command = command_with_recovery_point(words.collect(), named_source, &objects.from);
+    Ok(ObjectsToRestore { objects, exit_code: code, repeatable_command: pinned_command })
 }
 
 /// Returns `true` if the first argument names the source, rather than the first object or key.
-fn is_source_argument(word: &str, rest: &[String], has_external_snapshots: bool) -> bool {
+fn is_backup_source_argument(word: &str, rest: &[String], has_external_snapshots: bool) -> bool {
     let path = Path::new(word);
     if path.join(DATABASE).exists() || path.exists() && !path.is_dir() {
         return true;
@@ -82,7 +83,7 @@ fn is_source_argument(word: &str, rest: &[String], has_external_snapshots: bool)
 
     let is_name = word.parse::<SnapshotName>().is_ok()
         || ["@", "latest~", "latest@", "now@"].iter().any(|prefix| word.starts_with(prefix));
-    let looks_like_file = FILE_SUFFIXES.iter().any(|suffix| word.ends_with(suffix))
+    let looks_like_file = BACKUP_FILE_SUFFIXES.iter().any(|suffix| word.ends_with(suffix))
         || word.starts_with('.')
         || word.starts_with('/') && rest.iter().any(|next| !next.starts_with('/'));
     let is_directory = path.is_dir() && word != "/" && !rest.is_empty();
@@ -90,7 +91,7 @@ fn is_source_argument(word: &str, rest: &[String], has_external_snapshots: bool)
 }
 
 /// Returns the name of the recovery point just before the selected objects were last deleted.
-async fn choose_point(
+async fn recovery_point_before_deletion(
     args: &Args,
     global: &Global,
     selector: &Selector,
@@ -106,12 +107,12 @@ async fn choose_point(
         .into());
     }
 
-    let lookup = Lookup::new(global, args.moment);
+    let lookup = RecoveryPointLookup::new(global, args.moment);
     lookup.require_repository(&Reference::Name(SnapshotName::now()))?;
-    let selected = lookup.select(&SnapshotName::now()).await?.global;
+    let selected = lookup.select_repository(&SnapshotName::now()).await?.global;
     let repository = selected.open_repository().await?;
     let identities = selected.load_identities()?;
-    let finder = new_finder(&selected, &repository, &identities);
+    let finder = new_recovery_point_finder(&selected, &repository, &identities);
 
     let choice = undelete::choose_point(&finder, selector, args.moment.snapshot_only, encryption);
     // Fall back to the latest snapshot, whose lookup reports the missing objects and similar names.
@@ -121,7 +122,7 @@ async fn choose_point(
 }
 
 /// Rebuilds the command line `words` with `name` as its recovery point, replacing `named_source`.
-fn pin_command(
+fn command_with_recovery_point(
     mut words: Vec<String>,
     named_source: Option<&str>,
     name: &str,
@@ -165,7 +166,11 @@ mod tests {
         ];
         for (line, expected) in cases {
             let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
-            assert_eq!(is_source_argument(&words[0], &words[1..], false), expected, "{line}");
+            assert_eq!(
+                is_backup_source_argument(&words[0], &words[1..], false),
+                expected,
+                "{line}"
+            );
         }
     }
 
@@ -178,7 +183,10 @@ mod tests {
         ];
         for (line, named_source, expected) in cases {
             let words = line.split(' ').map(str::to_owned).collect();
-            assert_eq!(pin_command(words, named_source, "@r7").unwrap().to_string(), expected);
+            assert_eq!(
+                command_with_recovery_point(words, named_source, "@r7").unwrap().to_string(),
+                expected
+            );
         }
     }
 }

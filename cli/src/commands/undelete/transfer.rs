@@ -13,7 +13,7 @@ use etcdr_schemas::report::UndeleteReport;
 use etcdr_schemas::{Diagnose as _, ExitCode};
 
 use super::render;
-use super::source::Request;
+use super::source::ObjectsToRestore;
 use crate::context::run_blocking;
 use crate::exit::CliError;
 use crate::failure::Result;
@@ -48,7 +48,7 @@ pub(super) struct TransferFlags {
 }
 
 /// The destination of `--to`.
-pub(super) enum Destination {
+pub(super) enum ExportDestination {
     /// An encrypted file. `name` is its path, for messages.
     File { name: String, file: Box<OutFile>, encryption: EncryptTo },
     /// Standard output, which may be unencrypted only if it is a pipe.
@@ -57,7 +57,7 @@ pub(super) enum Destination {
 
 impl TransferFlags {
     /// Returns `true` if the objects come from an export (`--from`) rather than from a backup.
-    pub(super) const fn has_input(&self) -> bool {
+    pub(super) const fn reads_from_export(&self) -> bool {
         self.from.is_some()
     }
 
@@ -68,7 +68,7 @@ impl TransferFlags {
     }
 
     /// Validates and opens the destination of `--to`, if set. Call this before reading any objects.
-    pub(super) fn destination(&self) -> Result<Option<Destination>> {
+    pub(super) fn open_export_destination(&self) -> Result<Option<ExportDestination>> {
         let Some(path) = &self.to else { return Ok(None) };
         let encryption = match &self.passphrase_file {
             Some(file) => Some(EncryptTo::Passphrase(read_passphrase(file)?)),
@@ -82,11 +82,15 @@ impl TransferFlags {
                 Err(CliError::usage("cannot write exported objects to a terminal", next).into())
             }
             (true, encryption) if encryption.is_some() || output::stdout_is_pipe() => {
-                Ok(Some(Destination::Stdout(encryption)))
+                Ok(Some(ExportDestination::Stdout(encryption)))
             }
             (false, Some(encryption)) => {
                 let file = Box::new(OutFile::create(path)?);
-                Ok(Some(Destination::File { name: path.display().to_string(), file, encryption }))
+                Ok(Some(ExportDestination::File {
+                    name: path.display().to_string(),
+                    file,
+                    encryption,
+                }))
             }
             _ => Err(CliError::usage(
                 "the output file (--to) must be encrypted, because it may contain Secrets",
@@ -97,7 +101,7 @@ impl TransferFlags {
     }
 
     /// Reads and verifies the whole input of `--from`.
-    pub(super) async fn read(&self, global: &Global) -> Result<Objects> {
+    pub(super) async fn read_exported_objects(&self, global: &Global) -> Result<Objects> {
         let path = self.from.clone().unwrap_or_default();
         let identities = match &self.passphrase_file {
             Some(file) => Identities::of_passphrase(read_passphrase(file)?),
@@ -106,9 +110,9 @@ impl TransferFlags {
 
         let read = move || {
             if is_stdio(&path) {
-                return read_stdin(&identities);
+                return read_export_from_stdin(&identities);
             }
-            let file = File::open(&path).map_err(|error| read_error(&path, &error))?;
+            let file = File::open(&path).map_err(|error| file_read_error(&path, &error))?;
             decrypt_export(BufReader::new(file), &path.display().to_string(), &identities)
         };
         Ok(run_blocking(read).await??)
@@ -116,7 +120,7 @@ impl TransferFlags {
 }
 
 /// Reads an export from stdin. An unencrypted export is accepted only from a pipe.
-fn read_stdin(identities: &Identities) -> Result<Objects, CliError> {
+fn read_export_from_stdin(identities: &Identities) -> Result<Objects, CliError> {
     let no_data_error = || CliError {
         what: "cannot read the objects: stdin is empty or a terminal".to_owned(),
         safe: "Nothing was changed.".into(),
@@ -130,7 +134,7 @@ fn read_stdin(identities: &Identities) -> Result<Objects, CliError> {
     }
 
     let mut input = io::stdin().lock();
-    let start = input.fill_buf().map_err(|error| read_error("stdin".as_ref(), &error))?;
+    let start = input.fill_buf().map_err(|error| file_read_error("stdin".as_ref(), &error))?;
     match start.first() {
         None => Err(no_data_error()),
         // An unencrypted export starts with "etcdr", whereas an age file does not.
@@ -174,10 +178,10 @@ fn corrupt_export_error(what: String) -> CliError {
     CliError { what, safe: "Nothing was changed.".into(), next, code: ExitCode::Damaged }
 }
 
-impl Destination {
+impl ExportDestination {
     /// Writes the objects and prints the report. Returns `true` if a requested name was not found.
-    pub(super) async fn export(self, global: &Global, request: Request) -> Result<bool> {
-        let Request { objects, pinned_command, .. } = request;
+    pub(super) async fn export(self, global: &Global, request: ObjectsToRestore) -> Result<bool> {
+        let ObjectsToRestore { objects, repeatable_command: pinned_command, .. } = request;
         let exported = objects.all.iter().filter(|object| !object.is_omitted());
         let mut report = UndeleteReport {
             lost: group_by_kind(exported.map(|object| &*object.key)),
@@ -192,9 +196,9 @@ impl Destination {
 
         let has_warnings = report.has_warnings();
         if report.file.is_some() {
-            output::print(global.output, report, render::export_report)?;
+            output::print(global.output, report, render::file_export_report)?;
         } else if !global.quiet {
-            output::print_result_to_stderr(report, render::sent_report);
+            output::print_result_to_stderr(report, render::piped_export_report);
         }
         Ok(has_warnings)
     }
@@ -226,12 +230,12 @@ pub(super) fn is_stdio(path: &Path) -> bool {
 fn read_passphrase(path: &Path) -> Result<String, CliError> {
     let text =
         File::open(path).and_then(|file| io::read_to_string(file.take(MAX_PASSPHRASE_BYTES)));
-    let text = text.map_err(|error| read_error("the passphrase file".as_ref(), &error))?;
+    let text = text.map_err(|error| file_read_error("the passphrase file".as_ref(), &error))?;
     let line = text.lines().next().filter(|line| !line.is_empty()).map(str::to_owned);
     let next = "Put the passphrase on the first line of the passphrase file.";
     line.ok_or_else(|| CliError::usage("the passphrase is empty", next))
 }
 
-fn read_error(path: &Path, error: &io::Error) -> CliError {
+fn file_read_error(path: &Path, error: &io::Error) -> CliError {
     CliError::usage(format!("cannot read {}: {error}", path.display()), "Check the path.")
 }

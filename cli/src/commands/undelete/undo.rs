@@ -10,7 +10,7 @@ use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::UndeleteReport;
 use etcdr_schemas::report::undelete::ObjectVerdict;
 
-use super::connection::Connection;
+use super::connection::TargetEtcdConnection;
 use super::render;
 use super::transfer::is_stdio;
 use crate::exit::CliError;
@@ -43,7 +43,8 @@ pub(super) async fn run(
         .into());
     };
 
-    let Connection { client, status, .. } = Connection::open(global, host).await?;
+    let TargetEtcdConnection { client, initial_status: status, .. } =
+        TargetEtcdConnection::open(global, host).await?;
     let reverted = reversal.run(&client, &status, path.display().to_string(), apply).await;
     let reverted = reverted.map_err(|error| CliError {
         what: format!("cannot undo the writes in the receipt: {error}"),

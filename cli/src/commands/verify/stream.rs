@@ -7,22 +7,22 @@ use etcdr_schemas::ExitCode;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{Level, StreamVerifyReport};
 
-use super::super::stream::{EMPTY_ARCHIVE_MESSAGE, render_ranges};
+use super::super::stream::{EMPTY_ARCHIVE_MESSAGE, render_archived_ranges};
 use super::print_findings;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::resolve::new_finder;
+use crate::resolve::new_recovery_point_finder;
 use crate::{output, progress};
 
 /// Verifies the cluster's change archive at `level`, and prints the report.
-pub(super) async fn verify(global: &Global, level: Level) -> Result<ExitCode> {
+pub(super) async fn verify_change_archive(global: &Global, level: Level) -> Result<ExitCode> {
     let repository = global.open_repository().await?;
     let identities = match level {
         Level::Manifest | Level::Object => Identities::default(),
         _ => global.load_identities()?,
     };
 
-    let finder = new_finder(global, &repository, &identities);
+    let finder = new_recovery_point_finder(global, &repository, &identities);
     let progress = progress::for_stderr(global.quiet);
     let report = check(&finder, level, &progress).await?;
 
@@ -43,7 +43,7 @@ fn render_text(report: &StreamVerifyReport) -> String {
     let segments = counted(segments, "segment");
     let size = output::format_bytes(report.bytes);
 
-    let mut text = render_ranges(&report.parts);
+    let mut text = render_archived_ranges(&report.parts);
     text.push_str(&format!("\n{changes} in {segments} ({size})"));
     for revision in &report.proven {
         text.push_str(&format!("\nrevision {revision} matches the HashKV that a member reported"));

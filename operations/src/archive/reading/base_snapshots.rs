@@ -15,9 +15,11 @@ use etcdr_restore_engine::mvcc::KeyValue;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{ClusterId, RaftIndex, Revision, SnapshotId};
 
-use super::Decision;
+use super::CacheQueryResult;
 use super::timelines::Timeline;
-use crate::setup::trust::known::{ClusterCache, Row, UnreadObjects, is_corruption};
+use crate::setup::trust::known::{
+    ClusterBackupCache, RawMvccRecord, UncachedObjects, is_corruption,
+};
 
 /// The maximum number of manifests that are read for one recovery point. Imported snapshots are
 /// skipped, because they may not belong to the timeline.
@@ -37,39 +39,44 @@ pub(super) fn source_cluster_id(manifest: &Manifest) -> Option<ClusterId> {
 }
 
 /// Returns the newest snapshot of `timeline` at or before `revision`, or `None` if none remains.
-pub(super) fn find_base(
-    cache: &ClusterCache,
+pub(super) fn find_base_snapshot(
+    cache: &ClusterBackupCache,
     timeline: &Timeline,
     revision: Revision,
-) -> Decision<Option<SnapshotId>> {
-    let window = timeline.window();
-    let first_revision = timeline.base.revision();
+) -> CacheQueryResult<Option<SnapshotId>> {
+    let window = timeline.time_window();
+    let first_revision = timeline.base_snapshot.revision();
     let mut candidates = cache.snapshots()?.ids.clone();
     candidates
         .retain(|id| window.contains(id) && (first_revision..=revision).contains(&id.revision()));
     candidates.sort_unstable_by_key(|id| Reverse((id.revision(), id.time())));
 
     // Always try the timeline's first snapshot, even if many imported snapshots sort ahead of it.
-    let first_base = candidates.iter().skip(MAX_MANIFEST_READS).filter(|id| **id == timeline.base);
+    let first_base =
+        candidates.iter().skip(MAX_MANIFEST_READS).filter(|id| **id == timeline.base_snapshot);
 
     // Only the first snapshot is known to belong to this timeline. Another one may have been taken
     // after a restore, but before the next timeline started.
-    let first_manifest = member_manifest(cache, timeline, &timeline.base)?;
+    let first_manifest = manifest_if_same_cluster(cache, timeline, &timeline.base_snapshot)?;
     for id in candidates.iter().take(MAX_MANIFEST_READS).chain(first_base) {
-        let Some(loaded) = member_manifest(cache, timeline, id)? else { continue };
-        if *id == timeline.base {
+        let Some(loaded) = manifest_if_same_cluster(cache, timeline, id)? else { continue };
+        if *id == timeline.base_snapshot {
             return Ok(Some(*id));
         }
         if let Some(first) = first_manifest
-            && !is_continuation(log_position(&first.manifest), log_position(&loaded.manifest))
+            && !can_follow_in_same_raft_log(
+                raft_log_position(&first.manifest),
+                raft_log_position(&loaded.manifest),
+            )
         {
             continue;
         }
 
-        let is_in_timeline = match has_common_rows(cache, timeline, loaded, id.revision())? {
-            Some(is_common) => is_common,
-            None => !had_passed_snapshot(cache, timeline, id)?,
-        };
+        let is_in_timeline =
+            match snapshot_matches_timeline(cache, timeline, loaded, id.revision())? {
+                Some(is_common) => is_common,
+                None => !was_timeline_ahead_of_snapshot(cache, timeline, id)?,
+            };
         if is_in_timeline {
             return Ok(Some(*id));
         }
@@ -80,40 +87,42 @@ pub(super) fn find_base(
 /// Returns `true` if a snapshot was taken from an etcd cluster that has no timeline, or that was
 /// rolled back after its newest timeline ended.
 pub(super) fn is_outside_timelines(
-    cache: &ClusterCache,
+    cache: &ClusterBackupCache,
     id: &SnapshotId,
     timelines: &[Timeline],
-) -> Decision<bool> {
+) -> CacheQueryResult<bool> {
     let Ok(loaded) = cache.manifest(id)? else { return Ok(false) };
     let Some(cluster_id) = source_cluster_id(&loaded.manifest) else { return Ok(false) };
     let is_same_cluster = |timeline: &&Timeline| timeline.id.cluster_id == cluster_id;
     let Some(timeline) = timelines.iter().rfind(is_same_cluster) else { return Ok(true) };
-    if *id == timeline.base || id.time() < timeline.base.time() {
+    if *id == timeline.base_snapshot || id.time() < timeline.base_snapshot.time() {
         return Ok(false);
     }
 
-    let start =
-        member_manifest(cache, timeline, &timeline.base)?.map(|base| log_position(&base.manifest));
+    let start = manifest_if_same_cluster(cache, timeline, &timeline.base_snapshot)?
+        .map(|base| raft_log_position(&base.manifest));
     // Check both directions, because two snapshots from the same second can be in either order. A
     // new etcd 3.4 cluster may not have recorded a Raft index yet.
-    let position = log_position(&loaded.manifest);
-    let is_other_log = |start: LogPosition| {
+    let position = raft_log_position(&loaded.manifest);
+    let is_other_log = |start: RaftLogPosition| {
         let has_indexes = start.1.is_some() && position.1.is_some();
-        has_indexes && !is_continuation(start, position) && !is_continuation(position, start)
+        has_indexes
+            && !can_follow_in_same_raft_log(start, position)
+            && !can_follow_in_same_raft_log(position, start)
     };
     if start.is_some_and(is_other_log) {
         return Ok(true);
     }
-    Ok(has_common_rows(cache, timeline, loaded, id.revision())? == Some(false))
+    Ok(snapshot_matches_timeline(cache, timeline, loaded, id.revision())? == Some(false))
 }
 
 /// Returns the manifest of a snapshot, if the snapshot is usable and was taken from a member of the
 /// timeline's etcd cluster.
-pub(crate) fn member_manifest<'a>(
-    cache: &'a ClusterCache,
+pub(crate) fn manifest_if_same_cluster<'a>(
+    cache: &'a ClusterBackupCache,
     timeline: &Timeline,
     id: &SnapshotId,
-) -> Result<Option<&'a LoadedManifest>, UnreadObjects> {
+) -> Result<Option<&'a LoadedManifest>, UncachedObjects> {
     if cache.damaged_snapshots.contains(id) {
         return Ok(None);
     }
@@ -124,17 +133,17 @@ pub(crate) fn member_manifest<'a>(
 /// Finds a later snapshot that may still contain `revision`. Returns it with the first revision at
 /// or after `revision` that it contains, which is higher if `revision` had been compacted.
 pub(super) fn find_later_snapshot(
-    cache: &ClusterCache,
+    cache: &ClusterBackupCache,
     timeline: &Timeline,
     revision: Revision,
-) -> Decision<Option<(SnapshotId, Revision)>> {
-    let base_manifest = match find_base(cache, timeline, revision)? {
-        Some(id) => member_manifest(cache, timeline, &id)?,
+) -> CacheQueryResult<Option<(SnapshotId, Revision)>> {
+    let base_manifest = match find_base_snapshot(cache, timeline, revision)? {
+        Some(id) => manifest_if_same_cluster(cache, timeline, &id)?,
         None => None,
     };
 
-    let window = timeline.window();
-    let started_at = timeline.base.time();
+    let window = timeline.time_window();
+    let started_at = timeline.base_snapshot.time();
     let mut later = cache.snapshots()?.ids.clone();
     let predates_restore =
         |id: &SnapshotId| timeline.replaced_at.is_none_or(|replaced_at| id.time() < replaced_at);
@@ -142,16 +151,16 @@ pub(super) fn find_later_snapshot(
     later.sort_unstable_by_key(SnapshotId::time);
 
     for id in later.into_iter().take(MAX_MANIFEST_READS) {
-        let Some(loaded) = member_manifest(cache, timeline, &id)? else { continue };
+        let Some(loaded) = manifest_if_same_cluster(cache, timeline, &id)? else { continue };
         let is_in_timeline = match base_manifest {
-            Some(base_manifest) => is_continuation(
-                log_position(&base_manifest.manifest),
-                log_position(&loaded.manifest),
+            Some(base_manifest) => can_follow_in_same_raft_log(
+                raft_log_position(&base_manifest.manifest),
+                raft_log_position(&loaded.manifest),
             ),
             None => window.contains(&id),
         };
         let is_in_timeline = is_in_timeline
-            && has_common_rows(cache, timeline, loaded, id.revision())? != Some(false);
+            && snapshot_matches_timeline(cache, timeline, loaded, id.revision())? != Some(false);
         let first = loaded.manifest.compact_revision.unwrap_or(Revision(1)).max(revision);
         if is_in_timeline && first <= id.revision() {
             return Ok(Some((id, first)));
@@ -165,19 +174,19 @@ pub(super) fn find_later_snapshot(
 ///
 /// Returns `None` if the records cannot be compared, because they cannot be decrypted, are corrupt
 /// or have been compacted.
-pub(super) fn has_common_rows(
-    cache: &ClusterCache,
+pub(super) fn snapshot_matches_timeline(
+    cache: &ClusterBackupCache,
     timeline: &Timeline,
     loaded: &LoadedManifest,
     up_to: Revision,
-) -> Decision<Option<bool>> {
+) -> CacheQueryResult<Option<bool>> {
     // Records from an outvoted member are not in the snapshots of the other members.
-    let rows = newest_rows(cache, timeline, up_to.min(timeline.agreed_until))?;
+    let rows = newest_key_records(cache, timeline, up_to.min(timeline.last_valid_revision))?;
     if rows.is_empty() {
         return Ok(None);
     }
 
-    match cache.shares_rows(loaded, rows)? {
+    match cache.snapshot_has_mvcc_records(loaded, rows)? {
         Ok(shared) => Ok(*shared),
         // The error is reported when the recovery point is built.
         Err(error) if is_unreadable(error) => Ok(None),
@@ -186,7 +195,11 @@ pub(super) fn has_common_rows(
 }
 
 /// Returns the newest record up to revision `up_to` for each of a few recently changed keys.
-fn newest_rows(cache: &ClusterCache, timeline: &Timeline, up_to: Revision) -> Decision<Vec<Row>> {
+fn newest_key_records(
+    cache: &ClusterBackupCache,
+    timeline: &Timeline,
+    up_to: Revision,
+) -> CacheQueryResult<Vec<RawMvccRecord>> {
     let mut rows = Vec::new();
     let mut keys = BTreeSet::new();
     let is_usable = |segment: &&ListedSegment| {
@@ -196,7 +209,7 @@ fn newest_rows(cache: &ClusterCache, timeline: &Timeline, up_to: Revision) -> De
 
     let segments = cache.segments(timeline.id)?;
     for segment in segments.iter().rev().filter(is_usable).take(MAX_SEGMENT_READS) {
-        let last_rows = match cache.last_rows(segment, up_to)? {
+        let last_rows = match cache.last_mvcc_records(segment, up_to)? {
             Ok(last_rows) => last_rows,
             Err(error) if is_unreadable(error) => continue,
             Err(error) => return Err(error.clone().into()),
@@ -220,24 +233,24 @@ fn is_unreadable(error: &RepositoryError) -> bool {
 
 /// Returns `true` if the segment headers show that the timeline had passed a snapshot's revision
 /// before the snapshot was taken. The snapshot then belongs to a different state of the cluster.
-fn had_passed_snapshot(
-    cache: &ClusterCache,
+fn was_timeline_ahead_of_snapshot(
+    cache: &ClusterBackupCache,
     timeline: &Timeline,
     id: &SnapshotId,
-) -> Result<bool, UnreadObjects> {
+) -> Result<bool, UncachedObjects> {
     let next = Revision(id.revision().0 + 1);
     let segments = cache.segments(timeline.id)?;
     let Some(segment) = segments.iter().rfind(|segment| segment.first <= next) else {
         return Ok(false);
     };
-    let head = cache.head(segment)?.as_ref();
+    let head = cache.segment_header(segment)?.as_ref();
     Ok(head.is_ok_and(|head| head.last >= next && head.to < id.time()))
 }
 
 /// The revision of a cluster, and its Raft index if known.
-type LogPosition = (Revision, Option<RaftIndex>);
+type RaftLogPosition = (Revision, Option<RaftIndex>);
 
-pub(crate) fn log_position(manifest: &Manifest) -> LogPosition {
+pub(crate) fn raft_log_position(manifest: &Manifest) -> RaftLogPosition {
     (manifest.revision, manifest.raft_index)
 }
 
@@ -245,7 +258,10 @@ pub(crate) fn log_position(manifest: &Manifest) -> LogPosition {
 ///
 /// Each revision needs at least one log entry. A restored cluster starts a new log even if it keeps
 /// its ID, and its revisions then identify different states.
-pub(crate) fn is_continuation(earlier: LogPosition, later: LogPosition) -> bool {
+pub(crate) fn can_follow_in_same_raft_log(
+    earlier: RaftLogPosition,
+    later: RaftLogPosition,
+) -> bool {
     let (earlier_revision, earlier_index) = earlier;
     let (later_revision, Some(later_index)) = later else { return false };
     // A new etcd 3.4 cluster may not have recorded a Raft index yet.
@@ -274,7 +290,11 @@ mod tests {
             (position(31, 40), position(30, 90), false),
             (position(31, 40), (Revision(90), None), false),
         ] {
-            assert_eq!(is_continuation(earlier, later), expected, "{earlier:?} {later:?}");
+            assert_eq!(
+                can_follow_in_same_raft_log(earlier, later),
+                expected,
+                "{earlier:?} {later:?}"
+            );
         }
     }
 }

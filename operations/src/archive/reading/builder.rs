@@ -37,18 +37,18 @@ const MAX_COMPACTION_LOOKUPS: usize = 3;
 /// The number of blocks at the end of a segment that are searched for compaction metadata.
 const TRAILING_METADATA_BLOCKS: usize = 2;
 /// The maximum number of lease IDs listed in one notice.
-const MAX_LISTED_LEASES: usize = 5;
+const MAX_LEASES_PER_NOTICE: usize = 5;
 
 /// The data from the repository that is needed to rebuild a recovery point.
-struct ReplayInput {
-    base: RandomImage,
-    segments: SegmentRows,
+struct ArchiveReplayInput {
+    base_snapshot: RandomImage,
+    segments: SegmentRecordSource,
     /// The HashKV values that the members reported, from the base snapshot and the segments.
-    hashes: Vec<StreamHash>,
+    reported_kv_hashes: Vec<StreamHash>,
     revision: Revision,
     /// The snapshot's checksum and the timeline ID. Together with the revision, they identify the
     /// database contents.
-    source: String,
+    source_identity: String,
 }
 
 impl Finder<'_> {
@@ -91,12 +91,12 @@ impl Finder<'_> {
         failed_segment: &Arc<OnceLock<String>>,
     ) -> Result<WrittenMoment, Error> {
         let mut input = self.open_replay_input(point).await?;
-        input.segments.failed_segment = Arc::clone(failed_segment);
+        input.segments.unreadable_segment_key = Arc::clone(failed_segment);
 
         let work = move || {
             let dir = file.dir().to_owned();
             let out = BufWriter::with_capacity(1 << 20, file);
-            let source = input.source.clone();
+            let source = input.source_identity.clone();
             let (replayed, target, proven) =
                 input.replay(history, out, Some(&dir), progress.as_ref())?;
 
@@ -136,34 +136,34 @@ impl Finder<'_> {
     }
 
     /// Returns a blocking reader for the records between the base snapshot and a recovery point.
-    pub(crate) fn segment_rows(&self, point: &FoundMoment) -> SegmentRows {
-        SegmentRows {
+    pub(crate) fn segment_record_source(&self, point: &FoundMoment) -> SegmentRecordSource {
+        SegmentRecordSource {
             reader: SegmentReader {
-                handle: Handle::current(),
+                runtime_handle: Handle::current(),
                 repository: self.repository.clone(),
                 identities: self.identities.clone(),
             },
             segments: point.segments.clone(),
             metadata: SegmentMetadata::default(),
-            failed_segment: Arc::default(),
+            unreadable_segment_key: Arc::default(),
         }
     }
 
-    async fn open_replay_input(&self, point: &FoundMoment) -> Result<ReplayInput, Error> {
+    async fn open_replay_input(&self, point: &FoundMoment) -> Result<ArchiveReplayInput, Error> {
         let manifest = self.repository.manifest(self.cluster, &point.base).await?.manifest;
         let image = self.repository.open_image(&manifest.image, self.identities).await?;
         let hashes = point.segments.iter().filter_map(|(_, head)| head.hash_kv.clone());
-        Ok(ReplayInput {
-            base: image.random(),
-            segments: self.segment_rows(point),
-            hashes: snapshot_hash(&manifest).into_iter().chain(hashes).collect(),
+        Ok(ArchiveReplayInput {
+            base_snapshot: image.random(),
+            segments: self.segment_record_source(point),
+            reported_kv_hashes: snapshot_hash_kv(&manifest).into_iter().chain(hashes).collect(),
             revision: point.revision,
-            source: format!("{} {}", manifest.image.plain_sha256, point.history),
+            source_identity: format!("{} {}", manifest.image.plain_sha256, point.history),
         })
     }
 }
 
-impl ReplayInput {
+impl ArchiveReplayInput {
     /// Writes the rebuilt database to `out`. Returns the replay result, the replay target and the
     /// hash that the result was verified against.
     fn replay<W: Write + Seek>(
@@ -173,7 +173,7 @@ impl ReplayInput {
         scratch_dir: Option<&Path>,
         progress: &dyn Progress,
     ) -> Result<(ReplayOutput<W>, ReplayTarget, Option<StreamHash>), Error> {
-        let db = Db::open(self.base)?.with_scratch_dir(scratch_dir);
+        let db = Db::open(self.base_snapshot)?.with_scratch_dir(scratch_dir);
         let at = self.revision;
 
         // A hash from before the snapshot's last compaction includes records that the snapshot
@@ -186,14 +186,18 @@ impl ReplayInput {
                 && hash.compact_revision >= snapshot_compacted
                 && hash.dissented.is_empty()
         };
-        let reference_hash =
-            self.hashes.iter().filter(is_usable).max_by_key(|hash| hash.revision).cloned();
+        let reference_hash = self
+            .reported_kv_hashes
+            .iter()
+            .filter(is_usable)
+            .max_by_key(|hash| hash.revision)
+            .cloned();
 
         let compacted = match history {
             History::Current => Some(at),
             History::All => {
                 let recorded = reference_hash.as_ref().map(|hash| Revision(hash.compact_revision));
-                recorded.max(self.segments.compacted_at(at)?)
+                recorded.max(self.segments.compact_revision_at(at)?)
             }
         };
         let target = ReplayTarget {
@@ -236,7 +240,7 @@ impl WrittenMoment {
     /// Returns notes about the leases whose TTL had to be guessed.
     #[must_use]
     pub fn lease_notices(&self) -> Vec<Notice> {
-        self.guessed_ttls.iter().map(guessed_ttl_notice).collect()
+        self.guessed_ttls.iter().map(guessed_lease_ttl_notice).collect()
     }
 
     /// Returns the path at which the file can be read for as long as this value exists.
@@ -252,7 +256,7 @@ impl WrittenMoment {
     /// Fails if the file cannot be read or written.
     pub async fn append_checksum(&mut self) -> Result<Sha256Digest, Error> {
         let path = self.path();
-        let (size, sha256) = spawn_blocking(move || append_digest(&path)).await??;
+        let (size, sha256) = spawn_blocking(move || append_sha256_trailer(&path)).await??;
         self.size = size;
         Ok(sha256)
     }
@@ -266,12 +270,12 @@ impl WrittenMoment {
     }
 }
 
-fn guessed_ttl_notice(GuessedTtl { reason, ttl, leases }: &GuessedTtl) -> Notice {
-    let listed = leases.iter().take(MAX_LISTED_LEASES).map(|id| format!("{id:016x}"));
+fn guessed_lease_ttl_notice(GuessedTtl { reason, ttl, leases }: &GuessedTtl) -> Notice {
+    let listed = leases.iter().take(MAX_LEASES_PER_NOTICE).map(|id| format!("{id:016x}"));
     let listed = listed.collect::<Vec<_>>().join(", ");
     let subject = match leases.len() {
         1 => format!("lease {listed}"),
-        ..=MAX_LISTED_LEASES => format!("leases {listed}"),
+        ..=MAX_LEASES_PER_NOTICE => format!("leases {listed}"),
         count => format!("{count} leases ({listed}, ...)"),
     };
 
@@ -287,7 +291,7 @@ fn guessed_ttl_notice(GuessedTtl { reason, ttl, leases }: &GuessedTtl) -> Notice
 }
 
 /// Returns the HashKV recorded in a snapshot manifest, unless the members disagreed.
-fn snapshot_hash(manifest: &Manifest) -> Option<StreamHash> {
+fn snapshot_hash_kv(manifest: &Manifest) -> Option<StreamHash> {
     let recorded = manifest.hash_kv.as_ref().filter(|recorded| recorded.dissented.is_empty())?;
     Some(StreamHash {
         revision: recorded.revision,
@@ -300,7 +304,7 @@ fn snapshot_hash(manifest: &Manifest) -> Option<StreamHash> {
 
 /// Appends etcd's SHA-256 trailer to a database, as in a snapshot file. Returns the size and the
 /// SHA-256 of the resulting file.
-fn append_digest(path: &Path) -> Result<(u64, Sha256Digest), Error> {
+fn append_sha256_trailer(path: &Path) -> Result<(u64, Sha256Digest), Error> {
     let mut file = fs::OpenOptions::new().read(true).append(true).open(path)?;
     let mut hasher = RunningSha256::new();
     let mut buffer = vec![0; 1 << 20];
@@ -320,44 +324,46 @@ fn append_digest(path: &Path) -> Result<(u64, Sha256Digest), Error> {
     Ok((size + digest.as_bytes().len() as u64, hasher.finish()))
 }
 
-type OpenResult = Result<OpenSegment, etcdr_repository::Error>;
+type OpenSegmentResult = Result<OpenSegment, etcdr_repository::Error>;
 /// A listed segment with its header.
-type SegmentWithHead = (ListedSegment, SegmentHead);
+type SegmentWithHeader = (ListedSegment, SegmentHead);
 
 /// A blocking source of the records in a sequence of segments.
-pub(crate) struct SegmentRows {
+pub(crate) struct SegmentRecordSource {
     reader: SegmentReader,
-    segments: Vec<SegmentWithHead>,
+    segments: Vec<SegmentWithHeader>,
     metadata: SegmentMetadata,
     /// Receives the object key of the first segment that cannot be read.
-    failed_segment: Arc<OnceLock<String>>,
+    unreadable_segment_key: Arc<OnceLock<String>>,
 }
 
 /// Downloads and opens segments on the async runtime, for use from a blocking thread.
 #[derive(Clone)]
 struct SegmentReader {
-    handle: Handle,
+    runtime_handle: Handle,
     repository: Repository,
     identities: Identities,
 }
 
 impl SegmentReader {
     /// Starts reading a segment in the background.
-    fn start_read(&self, segment: &ListedSegment) -> JoinHandle<OpenResult> {
+    fn start_read(&self, segment: &ListedSegment) -> JoinHandle<OpenSegmentResult> {
         let reader = self.clone();
         let segment = segment.clone();
         let read = async move {
             let opened = reader.repository.open_segment(&segment, &reader.identities).await;
             opened.map(|(_, opened)| opened)
         };
-        self.handle.spawn(read)
+        self.runtime_handle.spawn(read)
     }
 
     /// Blocks until a read from [`SegmentReader::start_read`] completes.
-    fn finish_read(&self, task: JoinHandle<OpenResult>) -> Result<OpenSegment, EngineError> {
+    fn finish_read(&self, task: JoinHandle<OpenSegmentResult>) -> Result<OpenSegment, EngineError> {
         let source_error = |source| EngineError::Source { source };
-        let opened =
-            self.handle.block_on(task).map_err(|error| source_error(io::Error::other(error)))?;
+        let opened = self
+            .runtime_handle
+            .block_on(task)
+            .map_err(|error| source_error(io::Error::other(error)))?;
         opened.map_err(into_engine_error)
     }
 }
@@ -369,15 +375,15 @@ const MAX_PREFETCHED_SEGMENTS: usize = 16;
 const MAX_PREFETCHED_BYTES: u64 = 8 << 20;
 
 /// Yields segments in order, and reads the following segments in the background.
-struct Prefetcher<'a, I: Iterator<Item = &'a SegmentWithHead>> {
+struct SegmentPrefetcher<'a, I: Iterator<Item = &'a SegmentWithHeader>> {
     reader: &'a SegmentReader,
     remaining: Peekable<I>,
-    in_flight: VecDeque<(&'a SegmentWithHead, JoinHandle<OpenResult>)>,
+    in_flight: VecDeque<(&'a SegmentWithHeader, JoinHandle<OpenSegmentResult>)>,
 }
 
-impl<'a, I: Iterator<Item = &'a SegmentWithHead>> Prefetcher<'a, I> {
+impl<'a, I: Iterator<Item = &'a SegmentWithHeader>> SegmentPrefetcher<'a, I> {
     /// Starts background reads until a prefetch limit is reached.
-    fn fill(&mut self) {
+    fn start_background_reads(&mut self) {
         let mut bytes: u64 = self.in_flight.iter().map(|((segment, _), _)| segment.size).sum();
         while self.in_flight.len() < MAX_PREFETCHED_SEGMENTS
             && let Some(next) = self.remaining.next_if(|(segment, _)| {
@@ -391,11 +397,11 @@ impl<'a, I: Iterator<Item = &'a SegmentWithHead>> Prefetcher<'a, I> {
     }
 
     /// Waits for the next segment, and starts reading the segments after it.
-    fn next(&mut self) -> Option<(&'a SegmentWithHead, Result<OpenSegment, EngineError>)> {
-        self.fill();
+    fn next(&mut self) -> Option<(&'a SegmentWithHeader, Result<OpenSegment, EngineError>)> {
+        self.start_background_reads();
         let (segment, task) = self.in_flight.pop_front()?;
         let opened = self.reader.finish_read(task);
-        self.fill();
+        self.start_background_reads();
         Some((segment, opened))
     }
 }
@@ -404,22 +410,26 @@ fn into_engine_error(error: etcdr_repository::Error) -> EngineError {
     EngineError::Source { source: etcdr_schemas::diagnose::wrap_in_io_error(error) }
 }
 
-impl SegmentRows {
+impl SegmentRecordSource {
     /// Records that `segment` cannot be read.
-    fn record_failure(&self, segment: &ListedSegment) {
-        let _ = self.failed_segment.set(segment.key().to_owned());
+    fn mark_segment_unreadable(&self, segment: &ListedSegment) {
+        let _ = self.unreadable_segment_key.set(segment.key().to_owned());
     }
 
     /// Passes each record to `visit`, through the end of the segment that contains revision
     /// `up_to`.
-    fn visit_rows(&mut self, up_to: Revision, visit: &mut TakeRow<'_>) -> Result<(), EngineError> {
+    fn visit_records(
+        &mut self,
+        up_to: Revision,
+        visit: &mut TakeRow<'_>,
+    ) -> Result<(), EngineError> {
         // If segments overlap, the later one takes over where the earlier one ends.
         let mut visited_until = Revision(0);
         let mut block = Vec::new();
         let earlier_count = self.segments.iter().take_while(|(_, head)| head.last < up_to).count();
         let remaining = self.segments.iter().take(earlier_count + 1).peekable();
         let mut prefetcher =
-            Prefetcher { reader: &self.reader, remaining, in_flight: VecDeque::new() };
+            SegmentPrefetcher { reader: &self.reader, remaining, in_flight: VecDeque::new() };
 
         while let Some(((listed, head), opened)) = prefetcher.next() {
             let mut visit_new = |row: RowKey, message: &[u8]| {
@@ -439,7 +449,8 @@ impl SegmentRows {
                 }
                 Ok(())
             };
-            read().inspect_err(|_| drop(self.failed_segment.set(listed.key().to_owned())))?;
+            read()
+                .inspect_err(|_| drop(self.unreadable_segment_key.set(listed.key().to_owned())))?;
             visited_until = head.last;
         }
         Ok(())
@@ -448,7 +459,7 @@ impl SegmentRows {
     /// Returns the cluster's compact revision at `revision`, from the newest segment that records
     /// one. Earlier segments are searched too, because an agent that had just started may not have
     /// known the compact revision.
-    fn compacted_at(&self, revision: Revision) -> Result<Option<Revision>, EngineError> {
+    fn compact_revision_at(&self, revision: Revision) -> Result<Option<Revision>, EngineError> {
         for (segment, _) in self.segments.iter().rev().take(MAX_COMPACTION_LOOKUPS) {
             let read = || {
                 let opened = self.reader.finish_read(self.reader.start_read(segment))?;
@@ -459,9 +470,9 @@ impl SegmentRows {
                     opened.unpack(number, &mut block).map_err(into_engine_error)?;
                     metadata.read_block(&block);
                 }
-                Ok(metadata.compactions.at_revision(revision))
+                Ok(metadata.compactions.compact_revision_at(revision))
             };
-            let compacted = read().inspect_err(|_| self.record_failure(segment))?;
+            let compacted = read().inspect_err(|_| self.mark_segment_unreadable(segment))?;
             if compacted.is_some() {
                 return Ok(compacted);
             }
@@ -470,9 +481,9 @@ impl SegmentRows {
     }
 }
 
-impl RowSource for SegmentRows {
+impl RowSource for SegmentRecordSource {
     fn leases(&self) -> &BTreeMap<i64, i64> {
-        &self.metadata.leases
+        &self.metadata.lease_ttls
     }
 
     fn has_lease_ended(&self, id: i64) -> bool {
@@ -480,6 +491,6 @@ impl RowSource for SegmentRows {
     }
 
     fn rows(&mut self, up_to: Revision, visit: &mut TakeRow<'_>) -> Result<(), EngineError> {
-        self.visit_rows(up_to, visit)
+        self.visit_records(up_to, visit)
     }
 }

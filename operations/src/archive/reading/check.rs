@@ -129,7 +129,7 @@ pub async fn check(
         proven: Vec::new(),
         findings: check_headers(&histories, &snapshots),
     };
-    if let Some(memory) = &finder.memory {
+    if let Some(memory) = &finder.local_state {
         let missing_changes = memory.missing_changes(repository, cluster, now).await?;
         let findings = missing_change_findings(&missing_changes, &report.findings);
         report.findings.extend(findings);
@@ -150,7 +150,7 @@ pub async fn check(
 
     if level == Level::Semantic {
         for history in &histories {
-            verify_hash(finder, history, progress, &mut report).await?;
+            verify_timeline_hash_kv(finder, history, progress, &mut report).await?;
         }
     }
     report.ok = report.findings.iter().all(|finding| finding.severity < Severity::Damage);
@@ -206,7 +206,7 @@ pub fn check_headers(histories: &[SurveyedHistory], snapshots: &[SnapshotId]) ->
             findings.push(HOLE.at(name.as_str(), message));
         }
 
-        let window = timeline.window();
+        let window = timeline.time_window();
         let is_in_timeline = |id: &&SnapshotId| window.contains(id);
         // A timeline whose changes have all expired needs no base snapshot.
         for part in parts.iter().filter(|part| part.segments > 0) {
@@ -228,7 +228,8 @@ pub fn check_headers(histories: &[SurveyedHistory], snapshots: &[SnapshotId]) ->
         }
 
         let newest = snapshots.iter().filter(is_in_timeline).max_by_key(|id| id.revision());
-        if let (None, Some(newest), Some(part)) = (timeline.next_base, newest, parts.last())
+        if let (None, Some(newest), Some(part)) =
+            (timeline.next_base_snapshot, newest, parts.last())
             && newest.revision() > part.last
             && newest.time() > part.to + MAX_ARCHIVE_LAG
         {
@@ -304,7 +305,7 @@ async fn check_segment(
 
 /// Replays a timeline up to its newest revision with a recorded HashKV, and adds the outcome to
 /// `report`.
-async fn verify_hash(
+async fn verify_timeline_hash_kv(
     finder: &Finder<'_>,
     history: &SurveyedHistory,
     progress: &Arc<dyn Progress>,

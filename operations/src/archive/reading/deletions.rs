@@ -12,21 +12,21 @@ use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
 use etcdr_schemas::{ClusterId, Revision};
 
 use super::finder::Finder;
-use super::key_history::{ChangeFilter, HistoryQuestion, filtered_history};
+use super::key_history::{HistoryQuestion, KeyChangeFilter, filtered_key_history};
 use crate::Error;
-use grouping::{DeletionGroup, SAME_NAMESPACE_GAP, group_removals};
-use removals::{Removal, find_removals, is_relevant, is_routine};
+use grouping::{DeletionGroup, MAX_GAP_WITHIN_NAMESPACE, group_removals};
+use removals::{KeyRemoval, can_belong_to_mass_deletion, find_key_removals, is_routinely_deleted};
 
 mod grouping;
 mod removals;
 mod requested;
 mod scope;
 
-pub(crate) use requested::{lifecycle_history, start_of_last_deletion};
+pub(crate) use requested::{read_object_lifecycle_history, start_of_last_deletion};
 
 /// The maximum number of changes that [`deletion_history`] keeps. An object with a finalizer needs
 /// two.
-const MAX_CHANGES: usize = 100_000;
+const MAX_DELETION_HISTORY_CHANGES: usize = 100_000;
 
 /// The deletion of a namespace, or of at least ten objects, by one command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,9 +58,10 @@ impl MassDeletion {
     pub fn undelete_arguments(&self) -> Vec<String> {
         match &self.namespace {
             Some(namespace) => vec!["-n".to_owned(), namespace.clone()],
-            None => {
-                scope::prefixes(&self.keys).into_iter().chain(["--prefix".to_owned()]).collect()
-            }
+            None => scope::covering_key_prefixes(&self.keys)
+                .into_iter()
+                .chain(["--prefix".to_owned()])
+                .collect(),
         }
     }
 }
@@ -76,28 +77,32 @@ pub async fn deletion_history(
 ) -> Result<KeyHistoryReport, Error> {
     let keys = PREFIXES.iter().map(|prefix| prefix.as_bytes().to_vec()).collect();
     let selector = Selector { keys, prefix: true, ..Selector::default() };
-    let filter = ChangeFilter { predicate: is_relevant, max_changes: MAX_CHANGES };
-    filtered_history(finder, HistoryQuestion { selector, since, to: None }, filter).await
+    let filter = KeyChangeFilter {
+        predicate: can_belong_to_mass_deletion,
+        max_changes: MAX_DELETION_HISTORY_CHANGES,
+    };
+    filtered_key_history(finder, HistoryQuestion { selector, since, to: None }, filter).await
 }
 
 /// Returns the last mass deletion since the cluster was last restored. Returns `None` if the
 /// history is truncated where that deletion begins, because no revision is known to precede it.
 #[must_use]
 pub fn last_mass_deletion(history: &KeyHistoryReport) -> Option<MassDeletion> {
-    let timeline = split_timelines(history).next()?;
+    let timeline = split_history_at_restores(history).next()?;
     let cluster_id = timeline.first()?.cluster_id;
     if history.newest.is_some_and(|newest| newest != cluster_id) {
         return None;
     }
 
-    let deletion =
-        group_non_routine(&find_removals(timeline)).into_iter().rfind(DeletionGroup::is_mass)?;
-    let start = reliable_start(&deletion, history)?;
+    let deletion = group_non_routine_deletions(&find_key_removals(timeline))
+        .into_iter()
+        .rfind(DeletionGroup::is_mass_deletion)?;
+    let start = deletion_start_if_complete(&deletion, history)?;
     Some(MassDeletion {
         before: preceding_revision(start),
         at: start.at,
         keys: deletion.keys().into_iter().map(str::to_owned).collect(),
-        namespace: deletion.namespace().map(str::to_owned),
+        namespace: deletion.common_namespace().map(str::to_owned),
     })
 }
 
@@ -105,16 +110,19 @@ pub fn last_mass_deletion(history: &KeyHistoryReport) -> Option<MassDeletion> {
 /// the last smaller one. Routine deletions count only if there are no others.
 #[must_use]
 pub fn last_deletion(history: &KeyHistoryReport) -> Option<Deletion> {
-    let mut removals =
-        split_timelines(history).map(find_removals).find(|removals| !removals.is_empty())?;
+    let mut removals = split_history_at_restores(history)
+        .map(find_key_removals)
+        .find(|removals| !removals.is_empty())?;
     // If only one key was deleted, treat each of its deletions as separate.
-    if removals.iter().map(Removal::key).collect::<BTreeSet<_>>().len() == 1 {
+    if removals.iter().map(KeyRemoval::key).collect::<BTreeSet<_>>().len() == 1 {
         removals.drain(..removals.len() - 1);
     }
 
-    let deliberate = group_non_routine(&removals).into_iter().max_by_key(DeletionGroup::is_mass);
+    let deliberate = group_non_routine_deletions(&removals)
+        .into_iter()
+        .max_by_key(DeletionGroup::is_mass_deletion);
     let deletion = deliberate.or_else(|| group_removals(removals).pop())?;
-    let start = reliable_start(&deletion, history)?;
+    let start = deletion_start_if_complete(&deletion, history)?;
     Some(Deletion {
         cluster_id: start.cluster_id,
         before: preceding_revision(start),
@@ -123,25 +131,28 @@ pub fn last_deletion(history: &KeyHistoryReport) -> Option<Deletion> {
 }
 
 /// Splits a key history wherever the cluster was restored or replaced. The newest part comes first.
-fn split_timelines(history: &KeyHistoryReport) -> impl Iterator<Item = &[KeyChange]> {
+fn split_history_at_restores(history: &KeyHistoryReport) -> impl Iterator<Item = &[KeyChange]> {
     let is_same_timeline = |earlier: &KeyChange, later: &KeyChange| {
         earlier.cluster_id == later.cluster_id && earlier.revision <= later.revision
     };
     history.changes.chunk_by(is_same_timeline).rev()
 }
 
-fn group_non_routine<'h>(removals: &[Removal<'h>]) -> Vec<DeletionGroup<'h>> {
-    group_removals(removals.iter().filter(|removal| !is_routine(removal.key())).copied().collect())
+fn group_non_routine_deletions<'h>(removals: &[KeyRemoval<'h>]) -> Vec<DeletionGroup<'h>> {
+    group_removals(
+        removals.iter().filter(|removal| !is_routinely_deleted(removal.key())).copied().collect(),
+    )
 }
 
 /// Returns the first change of a deletion, unless an earlier part may have been truncated.
-fn reliable_start<'h>(
+fn deletion_start_if_complete<'h>(
     deletion: &DeletionGroup<'h>,
     history: &KeyHistoryReport,
 ) -> Option<&'h KeyChange> {
     let oldest = history.changes.first()?;
-    let is_truncated = history.cut && deletion.start.at - oldest.at <= SAME_NAMESPACE_GAP;
-    (!is_truncated).then_some(deletion.start)
+    let is_truncated =
+        history.cut && deletion.first_change.at - oldest.at <= MAX_GAP_WITHIN_NAMESPACE;
+    (!is_truncated).then_some(deletion.first_change)
 }
 
 const fn preceding_revision(change: &KeyChange) -> Revision {

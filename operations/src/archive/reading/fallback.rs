@@ -15,7 +15,7 @@ use super::recovery_point::{FoundMoment, MomentName};
 use crate::Error;
 
 /// The maximum number of corrupt objects that are skipped for one recovery point.
-const MAX_SKIPPED_OBJECTS: usize = 8;
+const MAX_SKIPPED_CORRUPT_OBJECTS: usize = 8;
 /// The maximum number of retries when agents merge the short segments that are being read.
 const MAX_STALE_LISTING_RETRIES: usize = 10;
 
@@ -71,7 +71,9 @@ impl Finder<'_> {
 
         loop {
             let attempt = async {
-                let Some(found) = search.find(name, cluster_id).await? else { return Ok(None) };
+                let Some(found) = search.find_recovery_point(name, cluster_id).await? else {
+                    return Ok(None);
+                };
                 let written =
                     self.write(&found, history, create_file()?, Arc::clone(progress)).await?;
                 Ok::<_, Error>(Some((found, written)))
@@ -94,7 +96,7 @@ impl Finder<'_> {
             }
 
             match &error {
-                _ if skip_notices.len() == MAX_SKIPPED_OBJECTS => {
+                _ if skip_notices.len() == MAX_SKIPPED_CORRUPT_OBJECTS => {
                     return Err(first_error.unwrap_or(error));
                 }
                 Error::Damaged { base, source, .. } => {
@@ -124,7 +126,7 @@ impl Finder<'_> {
                 }
                 _ => {
                     drop(search);
-                    return Err(first_error.unwrap_or(error.unwrap_shared()));
+                    return Err(first_error.unwrap_or(error.unwrap_shared_object_error()));
                 }
             }
             first_error.get_or_insert(error);

@@ -5,11 +5,11 @@ use etcdr_repository::{Identities, Repository};
 use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterId, ClusterName, Revision};
 
-use super::revision_times::{complete_until, newest_head};
+use super::revision_times::{newest_intact_segment_header, timeline_complete_until};
 use super::timelines::Timeline;
-use super::{Decision, search, split_pending_reads, staleness};
+use super::{CacheQueryResult, search, separate_cache_misses, staleness};
 use crate::Error;
-use crate::setup::trust::known::{CacheLoader, ClusterCache};
+use crate::setup::trust::known::{BackupCacheLoader, ClusterBackupCache};
 use crate::setup::trust::memory::Memory;
 use crate::setup::trust::memory::changes::compare_with_local_state;
 
@@ -26,14 +26,14 @@ pub struct Finder<'a> {
     /// The current time.
     pub now: DateTime<Utc>,
     /// This host's local state, used to reject recovery points whose changes have disappeared.
-    pub(crate) memory: Option<Memory>,
+    pub(crate) local_state: Option<Memory>,
 }
 
 /// A cache of the objects that a finder has read, shared by consecutive queries.
-pub(super) struct SearchSession<'a> {
-    reader: CacheLoader<'a>,
-    pub(crate) cache: ClusterCache,
-    memory: Option<&'a Memory>,
+pub(super) struct ArchiveSearchSession<'a> {
+    cache_loader: BackupCacheLoader<'a>,
+    pub(crate) cache: ClusterBackupCache,
+    local_state: Option<&'a Memory>,
 }
 
 impl<'a> Finder<'a> {
@@ -45,28 +45,35 @@ impl<'a> Finder<'a> {
         identities: &'a Identities,
         now: DateTime<Utc>,
     ) -> Self {
-        Self { repository, cluster, identities, now, memory: None }
+        Self { repository, cluster, identities, now, local_state: None }
     }
 
     /// Makes the finder compare the repository with this host's local state, to detect deleted
     /// changes.
     #[must_use]
     pub fn with_memory(self, memory: Memory) -> Self {
-        Self { memory: Some(memory), ..self }
+        Self { local_state: Some(memory), ..self }
     }
 
     /// Starts a search session with an empty cache.
-    pub(super) fn start_search(&self) -> SearchSession<'_> {
-        let reader = CacheLoader::new(self.repository, self.cluster, self.identities);
-        SearchSession { cache: reader.empty_cache(self.now), reader, memory: self.memory.as_ref() }
+    pub(super) fn start_search(&self) -> ArchiveSearchSession<'_> {
+        let reader = BackupCacheLoader::new(self.repository, self.cluster, self.identities);
+        ArchiveSearchSession {
+            cache: reader.empty_cache(self.now),
+            cache_loader: reader,
+            local_state: self.local_state.as_ref(),
+        }
     }
 
     /// Evaluates `decide` in a new session, reading the objects that it needs.
-    async fn decide<T>(&self, decide: impl Fn(&ClusterCache) -> Decision<T>) -> Result<T, Error> {
+    async fn run_cache_query<T>(
+        &self,
+        decide: impl Fn(&ClusterBackupCache) -> CacheQueryResult<T>,
+    ) -> Result<T, Error> {
         let mut search = self.start_search();
-        let result = search.decide(decide).await;
+        let result = search.run_cache_query(decide).await;
         drop(search);
-        result.map_err(Error::unwrap_shared)
+        result.map_err(Error::unwrap_shared_object_error)
     }
 
     /// Finds a recovery point in the newest timeline that can contain it. Returns `None` if nothing
@@ -85,9 +92,9 @@ impl<'a> Finder<'a> {
         cluster_id: Option<ClusterId>,
     ) -> Result<Option<FoundMoment>, Error> {
         let mut search = self.start_search();
-        let result = search.find(name, cluster_id).await;
+        let result = search.find_recovery_point(name, cluster_id).await;
         drop(search);
-        result.map_err(Error::unwrap_shared)
+        result.map_err(Error::unwrap_shared_object_error)
     }
 
     /// Finds a recovery point in the given timeline.
@@ -99,7 +106,7 @@ impl<'a> Finder<'a> {
         history: HistoryId,
         name: MomentName,
     ) -> Result<FoundMoment, Error> {
-        self.decide(|cache| search::find_by_timeline_id(cache, history, name)).await
+        self.run_cache_query(|cache| search::find_by_timeline_id(cache, history, name)).await
     }
 
     /// Returns the last change of the newest timeline, or `None` if nothing is archived.
@@ -107,13 +114,13 @@ impl<'a> Finder<'a> {
     /// # Errors
     /// Fails if the storage backend is unavailable.
     pub async fn last_change(&self) -> Result<Option<LastChange>, Error> {
-        let find_last = |cache: &ClusterCache| -> Decision<_> {
+        let find_last = |cache: &ClusterBackupCache| -> CacheQueryResult<_> {
             match Timeline::load_all(cache, None)?.last() {
-                Some(timeline) => staleness::last_change(cache, timeline.id),
+                Some(timeline) => staleness::last_change_of_timeline(cache, timeline.id),
                 None => Ok(None),
             }
         };
-        self.decide(find_last).await
+        self.run_cache_query(find_last).await
     }
 
     /// Like [`Finder::last_change`], but `at` is the time up to which the archive is known to be
@@ -122,7 +129,7 @@ impl<'a> Finder<'a> {
     /// # Errors
     /// Fails if the storage backend is unavailable.
     pub async fn archived_until(&self) -> Result<Option<LastChange>, Error> {
-        let find_last = |cache: &ClusterCache| -> Decision<_> {
+        let find_last = |cache: &ClusterBackupCache| -> CacheQueryResult<_> {
             let timelines = Timeline::load_all(cache, None)?;
             let Some(history) = timelines.last().map(|timeline| timeline.id) else {
                 return Ok(None);
@@ -130,50 +137,57 @@ impl<'a> Finder<'a> {
 
             let listed = cache.segments(history)?;
             let any_revision = MomentName::Revision(Revision(0));
-            let Some(head) = newest_head(cache, listed, any_revision)? else { return Ok(None) };
-            let at = complete_until(cache, listed, head)?;
+            let Some(head) = newest_intact_segment_header(cache, listed, any_revision)? else {
+                return Ok(None);
+            };
+            let at = timeline_complete_until(cache, listed, head)?;
             Ok(Some(LastChange { cluster_id: history.cluster_id, revision: head.last, at }))
         };
-        self.decide(find_last).await
+        self.run_cache_query(find_last).await
     }
 
     /// Returns the last change of the given timeline.
-    pub(crate) async fn last_change_in(
+    pub(crate) async fn last_change_in_timeline(
         &self,
         history: HistoryId,
     ) -> Result<Option<LastChange>, Error> {
-        self.decide(|cache| staleness::last_change(cache, history)).await
+        self.run_cache_query(|cache| staleness::last_change_of_timeline(cache, history)).await
     }
 
     /// Returns all timelines, oldest first.
     pub(crate) async fn timelines(&self) -> Result<Vec<Timeline>, Error> {
-        self.decide(|cache| Ok(Timeline::load_all(cache, None)?)).await
+        self.run_cache_query(|cache| Ok(Timeline::load_all(cache, None)?)).await
     }
 }
 
-impl SearchSession<'_> {
-    async fn decide<T>(
+impl ArchiveSearchSession<'_> {
+    async fn run_cache_query<T>(
         &mut self,
-        decide: impl Fn(&ClusterCache) -> Decision<T>,
+        decide: impl Fn(&ClusterBackupCache) -> CacheQueryResult<T>,
     ) -> Result<T, Error> {
-        self.reader.decide(&mut self.cache, |cache| split_pending_reads(decide(cache))).await?
+        self.cache_loader
+            .load_until_decided(&mut self.cache, |cache| separate_cache_misses(decide(cache)))
+            .await?
     }
 
     /// Finds a recovery point like [`Finder::find`], and records the existing changes in the local
     /// state.
-    pub(crate) async fn find(
+    pub(crate) async fn find_recovery_point(
         &mut self,
         name: MomentName,
         cluster_id: Option<ClusterId>,
     ) -> Result<Option<FoundMoment>, Error> {
-        let seen = self.memory.map(|memory| memory.read_seen_archive(self.cache.now));
-        let result =
-            self.decide(|cache| search::find(cache, seen.as_ref(), name, cluster_id)).await;
+        let seen = self.local_state.map(|memory| memory.read_seen_archive(self.cache.now));
+        let result = self
+            .run_cache_query(|cache| {
+                search::find_recovery_point(cache, seen.as_ref(), name, cluster_id)
+            })
+            .await;
 
-        if let (Some(memory), Some(seen)) = (self.memory, &seen)
+        if let (Some(memory), Some(seen)) = (self.local_state, &seen)
             && let Ok(comparison) = compare_with_local_state(&self.cache, seen)
         {
-            memory.record_comparison(seen, &comparison);
+            memory.record_archive_comparison(seen, &comparison);
         }
         result
     }

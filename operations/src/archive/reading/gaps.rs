@@ -5,7 +5,7 @@ use etcdr_schemas::Revision;
 use etcdr_schemas::report::StreamPart;
 
 use super::survey::SurveyedHistory;
-use super::timelines::is_same_lineage;
+use super::timelines::shares_revision_history;
 
 /// The interruptions of the change archive. Ranges that overlap or are adjacent have none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -37,8 +37,8 @@ impl Gaps {
         first_revision_of: fn(&SurveyedHistory, &StreamPart) -> Revision,
     ) -> Self {
         let mut gaps = Self::default();
-        let lineages =
-            histories.chunk_by(|previous, next| is_same_lineage(&previous.record, &next.record));
+        let lineages = histories
+            .chunk_by(|previous, next| shares_revision_history(&previous.record, &next.record));
 
         for (index, lineage) in lineages.enumerate() {
             let mut ranges = Vec::new();

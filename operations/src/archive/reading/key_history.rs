@@ -17,29 +17,29 @@ use tokio::task::spawn_blocking;
 use super::finder::Finder;
 use super::gaps::Gaps;
 use super::survey::{SurveyedHistory, SurveyedSegment, survey};
-use super::timelines::is_same_lineage;
+use super::timelines::shares_revision_history;
 use crate::Error;
-use crate::setup::trust::known::ReceiveTimes;
+use crate::setup::trust::known::ChangeReceiveTimes;
 
 /// The maximum number of changes in a report. The newest changes are kept.
 const MAX_REPORTED_CHANGES: usize = 10_000;
 
 /// The number of segments that are read concurrently.
-const READ_CONCURRENCY: usize = 8;
+const SEGMENT_READ_CONCURRENCY: usize = 8;
 
 /// The maximum number of corrupt segments listed in a report.
 const MAX_REPORTED_CORRUPT_SEGMENTS: usize = 20;
 
 /// The length at which keys are truncated in a report.
-const MAX_KEY_BYTES: usize = 2048;
+const MAX_REPORTED_KEY_BYTES: usize = 2048;
 
 /// The age at which a `managedFields` entry is attributed to an earlier write rather than to the
 /// change itself. A write that only removes fields records no time in `managedFields`.
-const MAX_MANAGER_AGE: TimeDelta = TimeDelta::seconds(30);
+const MAX_MANAGED_FIELDS_ENTRY_AGE: TimeDelta = TimeDelta::seconds(30);
 
 /// Selects which changes of the matching keys are reported.
 #[derive(Clone, Copy)]
-pub(super) struct ChangeFilter {
+pub(super) struct KeyChangeFilter {
     /// Returns `true` if a change belongs in the report.
     pub(super) predicate: fn(&KeyChange) -> bool,
     /// The maximum number of changes. Beyond it, the oldest changes are dropped.
@@ -59,7 +59,7 @@ pub struct HistoryQuestion {
 }
 
 impl HistoryQuestion {
-    fn overlaps(&self, from: DateTime<Utc>, to: DateTime<Utc>) -> bool {
+    fn overlaps_period(&self, from: DateTime<Utc>, to: DateTime<Utc>) -> bool {
         to >= self.since && self.to.is_none_or(|end| from <= end)
     }
 
@@ -76,7 +76,7 @@ impl HistoryQuestion {
             // ends.
             let mut covered_until = history.record.base.revision();
             if let Some((record, reached)) = previous
-                && is_same_lineage(record, &history.record)
+                && shares_revision_history(record, &history.record)
             {
                 covered_until = covered_until.max(reached);
             }
@@ -86,7 +86,7 @@ impl HistoryQuestion {
                     selected.push((segment, covered_until));
                     continue;
                 };
-                if head.last > covered_until && self.overlaps(head.from, head.to) {
+                if head.last > covered_until && self.overlaps_period(head.from, head.to) {
                     selected.push((segment, covered_until));
                     covered_until = head.last;
                 }
@@ -103,10 +103,10 @@ impl HistoryQuestion {
         cluster_id: ClusterId,
         segment: &OpenSegment,
         after: Revision,
-        filter: ChangeFilter,
+        filter: KeyChangeFilter,
     ) -> Result<Vec<KeyChange>, Error> {
         let mut block = Vec::new();
-        let mut times = ReceiveTimes::default();
+        let mut times = ChangeReceiveTimes::default();
         let mut matching_blocks = None;
 
         // The key index and the receive times follow the record blocks.
@@ -132,8 +132,8 @@ impl HistoryQuestion {
                     && row_key.main > after
                     && self.selector.matches(row.key)
                 {
-                    let change = change_from_row(cluster_id, row_key, &row, &times);
-                    if (filter.predicate)(&change) && self.overlaps(change.at, change.at) {
+                    let change = key_change_from_record(cluster_id, row_key, &row, &times);
+                    if (filter.predicate)(&change) && self.overlaps_period(change.at, change.at) {
                         changes.push(change);
                     }
                 }
@@ -158,8 +158,8 @@ pub async fn key_history(
     finder: &Finder<'_>,
     query: HistoryQuestion,
 ) -> Result<KeyHistoryReport, Error> {
-    let filter = ChangeFilter { predicate: |_| true, max_changes: MAX_REPORTED_CHANGES };
-    filtered_history(finder, query, filter).await
+    let filter = KeyChangeFilter { predicate: |_| true, max_changes: MAX_REPORTED_CHANGES };
+    filtered_key_history(finder, query, filter).await
 }
 
 /// Like [`key_history()`], but excludes leases and events, which make up most changes in a cluster.
@@ -176,15 +176,15 @@ pub async fn key_history_without_noise(
             object.group.is_none() && noise.contains(&object.resource)
         })
     };
-    let filter = ChangeFilter { predicate, max_changes: MAX_REPORTED_CHANGES };
-    filtered_history(finder, query, filter).await
+    let filter = KeyChangeFilter { predicate, max_changes: MAX_REPORTED_CHANGES };
+    filtered_key_history(finder, query, filter).await
 }
 
 /// Like [`key_history()`], but reports only the changes that `filter` selects.
-pub(super) async fn filtered_history(
+pub(super) async fn filtered_key_history(
     finder: &Finder<'_>,
     query: HistoryQuestion,
-    filter: ChangeFilter,
+    filter: KeyChangeFilter,
 ) -> Result<KeyHistoryReport, Error> {
     let Finder { repository, cluster, identities, .. } = *finder;
     let query = Arc::new(query);
@@ -208,7 +208,7 @@ pub(super) async fn filtered_history(
             };
             async move { (surveyed, read.await) }
         })
-        .buffered(READ_CONCURRENCY);
+        .buffered(SEGMENT_READ_CONCURRENCY);
 
     let mut changes = Vec::new();
     let mut damaged = Vec::new();
@@ -249,13 +249,13 @@ pub(super) async fn filtered_history(
     })
 }
 
-fn change_from_row(
+fn key_change_from_record(
     cluster_id: ClusterId,
     row_key: RowKey,
     row: &KeyValue<'_>,
-    times: &ReceiveTimes,
+    times: &ChangeReceiveTimes,
 ) -> KeyChange {
-    let received = times.change(row_key.main);
+    let received = times.change_at_revision(row_key.main);
     let (time, late) = received.map(|received| (received.at, received.late)).unwrap_or_default();
     let metadata = Metadata::parse(row.value);
 
@@ -267,14 +267,14 @@ fn change_from_row(
         revision: row_key.main,
         at: time,
         late,
-        key: match row.key.split_at_checked(MAX_KEY_BYTES) {
+        key: match row.key.split_at_checked(MAX_REPORTED_KEY_BYTES) {
             Some((head, [_, ..])) => key_text(head) + "…",
             _ => key_text(row.key),
         },
         deleted: row_key.tombstone,
         deleting: metadata.is_being_deleted(),
         manager: manager
-            .filter(|(_, written_at)| late || time - *written_at < MAX_MANAGER_AGE)
+            .filter(|(_, written_at)| late || time - *written_at < MAX_MANAGED_FIELDS_ENTRY_AGE)
             .map(|(name, _)| name),
         version: row.version,
         size: row.value.len() as u64,

@@ -11,13 +11,13 @@ use serde_json::{Value, json};
 use crate::Error;
 
 /// The maximum number of compactions to remember, which is more than one merged segment can span.
-const MAX_COMPACTIONS: usize = 1024;
+const MAX_REMEMBERED_COMPACTIONS: usize = 1024;
 
 /// The lease and compaction metadata read from one or more segments.
 #[derive(Debug, Default)]
 pub(super) struct SegmentMetadata {
     /// The TTL of each lease in seconds, by lease ID.
-    pub leases: BTreeMap<i64, i64>,
+    pub lease_ttls: BTreeMap<i64, i64>,
     /// Leases that had ended when a writer requested their TTL.
     pub ended_leases: BTreeSet<i64>,
     pub compactions: CompactionLog,
@@ -35,7 +35,7 @@ impl SegmentMetadata {
                 if line["ended"] == true {
                     self.ended_leases.insert(id.cast_signed());
                 } else {
-                    self.leases.insert(id.cast_signed(), ttl);
+                    self.lease_ttls.insert(id.cast_signed(), ttl);
                 }
             }
 
@@ -58,7 +58,7 @@ pub(crate) enum LeaseState {
 }
 
 /// Formats the JSON line for a lease that the change at `revision` refers to.
-pub(crate) fn lease_line(revision: Revision, id: i64, state: LeaseState) -> String {
+pub(crate) fn lease_metadata_line(revision: Revision, id: i64, state: LeaseState) -> String {
     let id = format!("{id:x}");
     let line = match state {
         LeaseState::Granted(ttl) => json!({ "at": revision, "lease": id, "ttl": ttl }),
@@ -78,10 +78,10 @@ impl CompactionLog {
     /// Records that the cluster had been compacted up to `compacted` when it reached revision
     /// `from`.
     pub(crate) fn record(&mut self, from: Revision, compacted: Revision) {
-        if self.at_revision(from).is_none_or(|recorded| recorded < compacted) {
+        if self.compact_revision_at(from).is_none_or(|recorded| recorded < compacted) {
             self.0.insert(from, compacted);
         }
-        if self.0.len() > MAX_COMPACTIONS {
+        if self.0.len() > MAX_REMEMBERED_COMPACTIONS {
             self.0.pop_first();
         }
     }
@@ -90,8 +90,8 @@ impl CompactionLog {
     ///
     /// A failure to fetch it is ignored, because the only effect is that a recovery point keeps
     /// more revision history.
-    pub(crate) async fn refresh(&mut self, client: &Client) -> Result<bool, Error> {
-        let previous = self.latest();
+    pub(crate) async fn refresh_from_etcd(&mut self, client: &Client) -> Result<bool, Error> {
+        let previous = self.latest_compact_revision();
         let compacted = client.compact_revision(previous).await.unwrap_or_default();
         let Some(compacted) = compacted.filter(|compacted| Some(*compacted) > previous) else {
             return Ok(false);
@@ -105,12 +105,12 @@ impl CompactionLog {
     }
 
     /// Returns the most recent compact revision.
-    pub(crate) fn latest(&self) -> Option<Revision> {
+    pub(crate) fn latest_compact_revision(&self) -> Option<Revision> {
         self.0.last_key_value().map(|(_, compacted)| *compacted)
     }
 
     /// Returns the compact revision that applied at `revision`.
-    pub(crate) fn at_revision(&self, revision: Revision) -> Option<Revision> {
+    pub(crate) fn compact_revision_at(&self, revision: Revision) -> Option<Revision> {
         self.0.range(..=revision).next_back().map(|(_, compacted)| *compacted)
     }
 
@@ -137,7 +137,7 @@ mod tests {
         for (from, compacted) in [(10, 3), (20, 3), (30, 25), (40, 25), (50, 45)] {
             log.record(Revision(from), Revision(compacted));
         }
-        assert_eq!(log.latest(), Some(Revision(45)));
+        assert_eq!(log.latest_compact_revision(), Some(Revision(45)));
 
         // The segment's first and last revision, and the expected compact revisions at 9, 15, 30,
         // 49 and 60.
@@ -151,7 +151,7 @@ mod tests {
             let lines = log.metadata_lines(Revision(first), Revision(last));
             metadata.read_block(format!("S{lines}").as_bytes());
             let actual = [9, 15, 30, 49, 60]
-                .map(|revision| metadata.compactions.at_revision(Revision(revision)));
+                .map(|revision| metadata.compactions.compact_revision_at(Revision(revision)));
             assert_eq!(
                 actual,
                 expected.map(|revision| revision.map(Revision)),
@@ -164,12 +164,12 @@ mod tests {
     fn ended_lease_does_not_replace_recorded_ttl() {
         let states =
             [(1, LeaseState::Granted(900)), (1, LeaseState::Ended), (2, LeaseState::Ended)];
-        let lines = states.map(|(id, state)| lease_line(Revision(7), id, state)).concat();
+        let lines = states.map(|(id, state)| lease_metadata_line(Revision(7), id, state)).concat();
 
         let mut metadata = SegmentMetadata::default();
         metadata.read_block(format!("S{lines}").as_bytes());
 
-        assert_eq!(metadata.leases, BTreeMap::from([(1, 900)]));
+        assert_eq!(metadata.lease_ttls, BTreeMap::from([(1, 900)]));
         assert_eq!(metadata.ended_leases, BTreeSet::from([1, 2]));
     }
 
@@ -177,16 +177,16 @@ mod tests {
     fn other_blocks_and_invalid_lines_are_ignored() {
         let mut metadata = SegmentMetadata::default();
         metadata.read_block(b"R{\"at\":1,\"compacted\":1}");
-        let lease = lease_line(Revision(7), -2, LeaseState::Granted(60));
+        let lease = lease_metadata_line(Revision(7), -2, LeaseState::Granted(60));
         metadata.read_block(
             format!("S\n{{\n[]\n{{\"at\":\"x\",\"compacted\":1}}\n{lease}\n").as_bytes(),
         );
-        assert_eq!(metadata.leases, BTreeMap::from([(-2, 60)]));
-        assert_eq!(metadata.compactions.latest(), None);
+        assert_eq!(metadata.lease_ttls, BTreeMap::from([(-2, 60)]));
+        assert_eq!(metadata.compactions.latest_compact_revision(), None);
 
         for revision in 0..5000 {
             metadata.compactions.record(Revision(revision), Revision(revision));
         }
-        assert_eq!(metadata.compactions.0.len(), MAX_COMPACTIONS);
+        assert_eq!(metadata.compactions.0.len(), MAX_REMEMBERED_COMPACTIONS);
     }
 }

@@ -10,12 +10,12 @@ use etcdr_schemas::report::{
 use etcdr_schemas::stream::{HistoryRecord, SegmentHead};
 use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
 
-use super::base_snapshots::is_continuation;
+use super::base_snapshots::can_follow_in_same_raft_log;
 use super::recovery_point::LastChange;
 use super::survey::SurveyedHistory;
-use super::timeline_records::resolve_record;
-use super::timelines::{Timeline, Transition, sort_chronologically};
-use crate::setup::trust::known::{CacheLoader, ClusterCache, UnreadObjects};
+use super::timeline_records::read_or_rebuild_record;
+use super::timelines::{Timeline, TimelineTransition, sort_chronologically};
+use crate::setup::trust::known::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
 
 /// Returns the restorable periods, the individual snapshots and the gaps in chronological order.
 /// Excludes snapshots that are corrupt or have no plausible time, and changes without a base
@@ -34,11 +34,11 @@ pub fn timeline(
 
     // A timeline without changes still ends the preceding gap, but is listed only as its snapshot.
     let all_periods = restorable_periods(&ids, histories, |_| true);
-    let mut periods = restorable_periods(&ids, histories, has_changes);
+    let mut periods = restorable_periods(&ids, histories, has_changes_after_base);
 
     let member_snapshots: Vec<_> =
         snapshots.iter().filter(is_usable).filter(|snapshot| !snapshot.imported).collect();
-    let gaps = find_gaps(&all_periods).into_iter().map(|gap| {
+    let gaps = find_gaps_between_periods(&all_periods).into_iter().map(|gap| {
         let diverged_in_gap = |history: &SurveyedHistory| {
             let apart = history.record.after.as_ref().is_some_and(|after| after.apart);
             apart && (gap.from..=gap.to).contains(&history.record.base.time())
@@ -92,7 +92,7 @@ pub fn note_drills(periods: &mut [TimelinePeriod], drills: &DrillHistory) {
 }
 
 /// The maximum number of timelines that [`archived_times`] includes.
-const MAX_TIMELINES: usize = 50;
+const MAX_REPORTED_TIMELINES: usize = 50;
 
 /// The maximum number of segments that are tried at each end of a timeline to find an intact
 /// header.
@@ -121,19 +121,19 @@ pub async fn archived_times(
     snapshots: &[SnapshotId],
 ) -> Result<ArchivedTimes, RepositoryError> {
     let no_identities = Identities::none();
-    let reader = CacheLoader::new(repository, cluster, &no_identities);
+    let reader = BackupCacheLoader::new(repository, cluster, &no_identities);
     // The result does not depend on the current time.
     let mut cache = reader.empty_cache(DateTime::<Utc>::MIN_UTC);
-    reader.decide(&mut cache, |cache| compute_archived_times(cache, snapshots)).await
+    reader.load_until_decided(&mut cache, |cache| compute_archived_times(cache, snapshots)).await
 }
 
 fn compute_archived_times(
-    cache: &ClusterCache,
+    cache: &ClusterBackupCache,
     snapshots: &[SnapshotId],
-) -> Result<ArchivedTimes, UnreadObjects> {
-    let newest = cache.histories()?.iter().rev().take(MAX_TIMELINES);
-    let parts = UnreadObjects::collect_all(newest.map(|id| {
-        let Some(resolved) = resolve_record(cache, *id)? else { return Ok(None) };
+) -> Result<ArchivedTimes, UncachedObjects> {
+    let newest = cache.timeline_ids()?.iter().rev().take(MAX_REPORTED_TIMELINES);
+    let parts = UncachedObjects::collect_all(newest.map(|id| {
+        let Some(resolved) = read_or_rebuild_record(cache, *id)? else { return Ok(None) };
         let part = timeline_range(cache, &resolved.record)?;
         Ok(Some((resolved.record, part)))
     }))?;
@@ -147,11 +147,11 @@ fn compute_archived_times(
     let mut periods = Vec::new();
     for (timeline, (_, part)) in timelines.iter().zip(&parts) {
         let period = restorable_period(part, timeline, snapshots);
-        periods.extend(period.clone().filter(|_| has_changes(part)));
+        periods.extend(period.clone().filter(|_| has_changes_after_base(part)));
         all_periods.extend(period);
     }
 
-    periods.extend(find_gaps(&all_periods));
+    periods.extend(find_gaps_between_periods(&all_periods));
     periods.sort_by_key(|period| (period.from, period.to));
     let parts: Vec<_> = parts.into_iter().map(|(_, part)| part).collect();
     Ok(ArchivedTimes { periods, lost: find_rollback(&timelines, &parts) })
@@ -159,14 +159,16 @@ fn compute_archived_times(
 
 /// Returns the range of a timeline, based only on its first and last segment.
 fn timeline_range(
-    cache: &ClusterCache,
+    cache: &ClusterBackupCache,
     record: &HistoryRecord,
-) -> Result<StreamPart, UnreadObjects> {
+) -> Result<StreamPart, UncachedObjects> {
     let history = record.history;
     let listed = cache.segments(history)?;
-    let ends =
-        [first_intact_head(cache, listed.iter()), first_intact_head(cache, listed.iter().rev())];
-    let ends = UnreadObjects::collect_all(ends)?;
+    let ends = [
+        first_intact_segment_header(cache, listed.iter()),
+        first_intact_segment_header(cache, listed.iter().rev()),
+    ];
+    let ends = UncachedObjects::collect_all(ends)?;
     let [Some(oldest), Some(newest)] = ends[..] else {
         return Ok(StreamPart::from_base_snapshot(history, record.base));
     };
@@ -184,12 +186,12 @@ fn timeline_range(
 }
 
 /// Returns the first segment header that is intact and has any required signature.
-fn first_intact_head<'a>(
-    cache: &'a ClusterCache,
+fn first_intact_segment_header<'a>(
+    cache: &'a ClusterBackupCache,
     listed: impl Iterator<Item = &'a ListedSegment>,
-) -> Result<Option<&'a SegmentHead>, UnreadObjects> {
+) -> Result<Option<&'a SegmentHead>, UncachedObjects> {
     for segment in listed.take(MAX_SEGMENT_READS) {
-        if let Ok(head) = cache.head(segment)? {
+        if let Ok(head) = cache.segment_header(segment)? {
             return Ok(Some(head));
         }
     }
@@ -204,17 +206,17 @@ fn find_rollback(timelines: &[Timeline], parts: &[StreamPart]) -> Option<(Cluste
     for (part, timeline) in transitions.rev() {
         let cluster_id = part.history.cluster_id;
         let last = LastChange { cluster_id, revision: part.last, at: part.to };
-        match Transition::classify(timeline, &last) {
-            Transition::Continued => {}
-            Transition::Restored => break,
-            Transition::RolledBack => return Some((current_id, last)),
+        match TimelineTransition::classify(timeline, &last) {
+            TimelineTransition::Continued => {}
+            TimelineTransition::Restored => break,
+            TimelineTransition::RolledBack => return Some((current_id, last)),
         }
     }
     None
 }
 
 /// Returns the gaps between `periods`, which must be in chronological order.
-fn find_gaps(periods: &[TimelinePeriod]) -> Vec<TimelinePeriod> {
+fn find_gaps_between_periods(periods: &[TimelinePeriod]) -> Vec<TimelinePeriod> {
     let mut gaps = Vec::new();
     let mut covered_until = None;
     for next in periods {
@@ -244,7 +246,10 @@ fn revisions_in_next_snapshot(
     };
     let base = snapshots.iter().filter(is_earlier).max_by_key(|snapshot| snapshot.revision)?;
 
-    if !is_continuation((base.revision, base.raft_index), (next.revision, next.raft_index)) {
+    if !can_follow_in_same_raft_log(
+        (base.revision, base.raft_index),
+        (next.revision, next.raft_index),
+    ) {
         return None;
     }
     let first = next.compact_revision.unwrap_or_default().max(Revision(before.0 + 1));
@@ -259,10 +264,13 @@ pub fn random_restorable_second(
     histories: &[SurveyedHistory],
     random: u64,
 ) -> Option<DateTime<Utc>> {
-    choose_second(&restorable_periods(snapshots, histories, has_changes), random)
+    choose_random_restorable_time(
+        &restorable_periods(snapshots, histories, has_changes_after_base),
+        random,
+    )
 }
 
-fn choose_second(periods: &[TimelinePeriod], random: u64) -> Option<DateTime<Utc>> {
+fn choose_random_restorable_time(periods: &[TimelinePeriod], random: u64) -> Option<DateTime<Utc>> {
     // Count only whole seconds, starting with the first one that begins within the period.
     let seconds = |period: &TimelinePeriod| {
         let first = (period.from - TimeDelta::nanoseconds(1)).timestamp().saturating_add(1);
@@ -282,7 +290,7 @@ fn choose_second(periods: &[TimelinePeriod], random: u64) -> Option<DateTime<Utc
 }
 
 /// Returns `true` if `part` contains more than the timeline's base snapshot.
-const fn has_changes(part: &StreamPart) -> bool {
+const fn has_changes_after_base(part: &StreamPart) -> bool {
     part.segments > 0
 }
 
@@ -312,7 +320,7 @@ fn restorable_period(
     timeline: &Timeline,
     snapshots: &[SnapshotId],
 ) -> Option<TimelinePeriod> {
-    let snapshots = timeline.window().select(snapshots);
+    let snapshots = timeline.time_window().snapshots_within(snapshots);
     let is_usable_base =
         |id: &&SnapshotId| (part.first.0 - 1..=part.last.0).contains(&id.revision().0);
     let base = snapshots.iter().filter(is_usable_base).min_by_key(|id| id.revision())?;
@@ -321,7 +329,7 @@ fn restorable_period(
     let revisions = Some((base.revision().max(part.first), part.last));
 
     // If the next timeline starts at a revision within this part, the period extends to its start.
-    let next = timeline.continued_by.filter(|next| next.revision() <= part.last);
+    let next = timeline.continuation_snapshot.filter(|next| next.revision() <= part.last);
     let to = part.until.unwrap_or(part.to).max(from).max(next.map_or(from, |next| next.time()));
     Some(new_period(PeriodKind::Changes, from, to, revisions))
 }
@@ -356,9 +364,10 @@ mod tests {
         let to_period =
             |(from, to)| new_period(PeriodKind::Changes, from_millis(from), from_millis(to), None);
         let periods = [(1_000, 2_999), (5_100, 5_900), (7_500, 9_000)].map(to_period);
-        let chosen = |random| choose_second(&periods, random).map(|time| time.timestamp());
+        let chosen =
+            |random| choose_random_restorable_time(&periods, random).map(|time| time.timestamp());
         assert_eq!([0, 1, 2, 3, 4, 7].map(chosen), [1, 2, 8, 9, 1, 9].map(Some));
-        assert_eq!(choose_second(&periods[1..2], 7), None);
-        assert_eq!(choose_second(&[], 7), None);
+        assert_eq!(choose_random_restorable_time(&periods[1..2], 7), None);
+        assert_eq!(choose_random_restorable_time(&[], 7), None);
     }
 }

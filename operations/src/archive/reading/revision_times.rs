@@ -5,24 +5,26 @@ use etcdr_repository::{Error as RepositoryError, ListedSegment};
 use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{SegmentHead, SegmentKind};
 
-use super::Decision;
-use super::base_snapshots::has_common_rows;
+use super::CacheQueryResult;
+use super::base_snapshots::snapshot_matches_timeline;
 use super::recovery_point::{MomentName, NextChange};
 use super::timelines::Timeline;
 use crate::Error;
-use crate::setup::trust::known::{ClusterCache, ReceiveTimes, UnreadObjects, is_corruption};
+use crate::setup::trust::known::{
+    ChangeReceiveTimes, ClusterBackupCache, UncachedObjects, is_corruption,
+};
 
 /// The maximum number of snapshots that are checked to confirm that nothing had changed.
 const MAX_MANIFEST_READS: usize = 16;
 
 /// The maximum number of segments that are skipped because the writer's clock was ahead.
-const MAX_SKEWED_SEGMENTS: usize = 8;
+const MAX_CLOCK_SKEWED_SEGMENTS: usize = 8;
 
 /// The segment kinds in search order. Merged segments come first because they cover more revisions.
-const SEGMENT_KINDS: [SegmentKind; 2] = [SegmentKind::Pack, SegmentKind::Live];
+const SEGMENT_KIND_SEARCH_ORDER: [SegmentKind; 2] = [SegmentKind::Pack, SegmentKind::Live];
 
 /// The result of looking up the time at which a revision was received.
-enum ReceiveTime {
+enum RevisionReceiveTime {
     Known(NextChange),
     /// No decryption key matches the segment that contains the revision.
     Undecryptable,
@@ -38,17 +40,17 @@ pub(super) type TimedRevision = (Revision, Option<DateTime<Utc>>);
 /// # Errors
 /// Fails if `name` is `now` and a newer segment is corrupt. For other names, corrupt segments are
 /// skipped.
-pub(super) fn newest_head<'a>(
-    cache: &'a ClusterCache,
+pub(super) fn newest_intact_segment_header<'a>(
+    cache: &'a ClusterBackupCache,
     listed: &[ListedSegment],
     name: MomentName,
-) -> Decision<Option<&'a SegmentHead>> {
+) -> CacheQueryResult<Option<&'a SegmentHead>> {
     let mut newest_corrupt = None::<Revision>;
     let mut newest = None::<&SegmentHead>;
-    let last_intact_head = |kind| -> Result<_, UnreadObjects> {
+    let last_intact_head = |kind| -> Result<_, UncachedObjects> {
         let mut newest_corrupt = None::<Revision>;
         for segment in listed.iter().rev().filter(|segment| segment.kind == kind) {
-            match cache.head(segment)? {
+            match cache.segment_header(segment)? {
                 Ok(head) => return Ok((newest_corrupt, Some(head))),
                 Err(_) => newest_corrupt = newest_corrupt.max(Some(segment.first)),
             }
@@ -56,7 +58,9 @@ pub(super) fn newest_head<'a>(
         Ok((newest_corrupt, None))
     };
 
-    for (corrupt, head) in UnreadObjects::collect_all(SEGMENT_KINDS.map(last_intact_head))? {
+    for (corrupt, head) in
+        UncachedObjects::collect_all(SEGMENT_KIND_SEARCH_ORDER.map(last_intact_head))?
+    {
         newest_corrupt = newest_corrupt.max(corrupt);
         // Short segments can remain next to their merged segment, and possibly only the older ones.
         let is_farther = |head: &&SegmentHead| newest.is_none_or(|newest| head.last > newest.last);
@@ -73,16 +77,16 @@ pub(super) fn newest_head<'a>(
 
 /// Returns the time up to which the timeline is known to be complete. A merged segment is written
 /// after its short segments, so its header may have a later time.
-pub(super) fn complete_until(
-    cache: &ClusterCache,
+pub(super) fn timeline_complete_until(
+    cache: &ClusterBackupCache,
     listed: &[ListedSegment],
     newest: &SegmentHead,
-) -> Result<DateTime<Utc>, UnreadObjects> {
+) -> Result<DateTime<Utc>, UncachedObjects> {
     let until = newest.until.map_or(newest.to, |until| until.max(newest.to));
     let Some(pack) = listed.iter().rfind(|segment| segment.kind == SegmentKind::Pack) else {
         return Ok(until);
     };
-    let pack = cache.head(pack)?.as_ref().ok().filter(|pack| pack.last == newest.last);
+    let pack = cache.segment_header(pack)?.as_ref().ok().filter(|pack| pack.last == newest.last);
     Ok(pack.and_then(|pack| pack.until).map_or(until, |pack_until| pack_until.max(until)))
 }
 
@@ -91,16 +95,16 @@ pub(super) fn complete_until(
 ///
 /// Short segments can remain next to their merged segment, and either may have received the changes
 /// late. The higher of the two revisions is used.
-pub(super) fn revision_at(
-    cache: &ClusterCache,
+pub(super) fn last_revision_at_time(
+    cache: &ClusterBackupCache,
     timeline: &Timeline,
     time: DateTime<Utc>,
     last: Revision,
-) -> Decision<(TimedRevision, Option<NextChange>)> {
+) -> CacheQueryResult<(TimedRevision, Option<NextChange>)> {
     let listed = cache.segments(timeline.id)?;
     // Default to the base snapshot, for a time before the first change.
-    let mut reached: TimedRevision = (timeline.base.revision(), None);
-    for kind in SEGMENT_KINDS {
+    let mut reached: TimedRevision = (timeline.base_snapshot.revision(), None);
+    for kind in SEGMENT_KIND_SEARCH_ORDER {
         if let Some((segment, head)) = last_started_segment(cache, listed, kind, time)? {
             let candidate = revision_in_segment(cache, segment, head, time)?;
             if candidate.0 > reached.0 {
@@ -115,13 +119,13 @@ pub(super) fn revision_at(
     }
 
     let next = Revision(reached.0.0 + 1);
-    match receive_time(cache, listed, next)? {
-        ReceiveTime::Undecryptable => Ok((reached, None)),
-        ReceiveTime::Known(change) if change.late || change.at > time => {
+    match revision_receive_time(cache, listed, next)? {
+        RevisionReceiveTime::Undecryptable => Ok((reached, None)),
+        RevisionReceiveTime::Known(change) if change.late || change.at > time => {
             Ok((reached, Some(change)))
         }
         // The next change is missing, and may have been made by the requested time.
-        ReceiveTime::Known(_) | ReceiveTime::Missing => {
+        RevisionReceiveTime::Known(_) | RevisionReceiveTime::Missing => {
             let wanted = MomentName::At(time).to_string();
             let after =
                 listed.iter().map(|segment| segment.first).filter(|first| *first > next).min();
@@ -133,21 +137,21 @@ pub(super) fn revision_at(
 
 /// Checks that the cluster was still at revision `last` at `time`, which is after the end of the
 /// archive. Only a later snapshot with the same revision can confirm this.
-pub(super) fn ensure_unchanged(
-    cache: &ClusterCache,
+pub(super) fn ensure_no_changes_until(
+    cache: &ClusterBackupCache,
     timeline: &Timeline,
     (last, until): (Revision, Option<DateTime<Utc>>),
     time: DateTime<Utc>,
-) -> Decision<()> {
-    let window = timeline.window();
+) -> CacheQueryResult<()> {
+    let window = timeline.time_window();
     let snapshots = cache.snapshots()?.ids.iter();
     let in_timeline =
-        snapshots.filter(|id| window.contains(id) || timeline.continued_by == Some(**id));
+        snapshots.filter(|id| window.contains(id) || timeline.continuation_snapshot == Some(**id));
     let later = in_timeline.filter(|id| id.revision() == last && id.time() >= time);
     for id in later.take(MAX_MANIFEST_READS) {
         let Ok(loaded) = cache.manifest(id)? else { continue };
         if loaded.manifest.cluster_id == Some(timeline.id.cluster_id)
-            && has_common_rows(cache, timeline, loaded, last)? != Some(false)
+            && snapshot_matches_timeline(cache, timeline, loaded, last)? != Some(false)
         {
             return Ok(());
         }
@@ -162,36 +166,36 @@ pub(super) fn ensure_unchanged(
         None => "no changes have been archived".to_owned(),
     };
     let wanted = format!("{} ({why})", MomentName::At(time));
-    let after = timeline.next_base.map(|next_base| next_base.revision());
+    let after = timeline.next_base_snapshot.map(|next_base| next_base.revision());
     Err(Error::NotCovered { wanted, before: Some(last), after }.into())
 }
 
 /// Returns the receive times of a segment's changes, or `None` if the segment is corrupt or cannot
 /// be decrypted.
-pub(super) fn segment_times<'a>(
-    cache: &'a ClusterCache,
+pub(super) fn segment_receive_times<'a>(
+    cache: &'a ClusterBackupCache,
     segment: &ListedSegment,
-) -> Decision<Option<&'a ReceiveTimes>> {
-    match cache.times(segment)? {
+) -> CacheQueryResult<Option<&'a ChangeReceiveTimes>> {
+    match cache.receive_times(segment)? {
         Ok(times) => Ok(Some(times)),
         // Corruption is reported when the recovery point is built.
-        Err(error) if is_missing_identity(error) || is_corruption(error) => Ok(None),
+        Err(error) if is_missing_decryption_key(error) || is_corruption(error) => Ok(None),
         Err(error) => Err(error.clone().into()),
     }
 }
 
-const fn is_missing_identity(error: &RepositoryError) -> bool {
+const fn is_missing_decryption_key(error: &RepositoryError) -> bool {
     matches!(error, RepositoryError::NoIdentity { .. })
 }
 
 /// Finds the last segment of `kind` that starts at or before `time`. Uses a binary search, because
 /// reading each header costs one request.
 fn last_started_segment<'a>(
-    cache: &'a ClusterCache,
+    cache: &'a ClusterBackupCache,
     listed: &'a [ListedSegment],
     kind: SegmentKind,
     time: DateTime<Utc>,
-) -> Result<Option<(&'a ListedSegment, &'a SegmentHead)>, UnreadObjects> {
+) -> Result<Option<(&'a ListedSegment, &'a SegmentHead)>, UncachedObjects> {
     let mut segments: Vec<_> = listed.iter().filter(|segment| segment.kind == kind).collect();
     let mut low = 0;
     let mut best = None;
@@ -201,19 +205,19 @@ fn last_started_segment<'a>(
     let last_stored = segments.iter().rposition(|segment| segment.modified <= time);
     if let Some((index, segment)) =
         last_stored.and_then(|index| Some((index, *segments.get(index)?)))
-        && let Ok(head) = cache.head(segment)?
+        && let Ok(head) = cache.segment_header(segment)?
         && head.from <= time
     {
         low = index + 1;
         best = Some((segment, head));
     }
 
-    for _ in 0..MAX_SKEWED_SEGMENTS {
+    for _ in 0..MAX_CLOCK_SKEWED_SEGMENTS {
         let mut high = segments.len();
         while low < high {
             let middle = low + (high - low) / 2;
             let Some(segment) = segments.get(middle).copied() else { break };
-            match cache.head(segment)? {
+            match cache.segment_header(segment)? {
                 Err(_) => {
                     segments.remove(middle);
                     high -= 1;
@@ -225,7 +229,7 @@ fn last_started_segment<'a>(
 
         // If the next two segments start before `time`, the clock was wrong for the one at `low`.
         for segment in segments.iter().skip(low + 1).take(2) {
-            if !cache.head(segment)?.as_ref().is_ok_and(|head| head.from <= time) {
+            if !cache.segment_header(segment)?.as_ref().is_ok_and(|head| head.from <= time) {
                 return Ok(best);
             }
         }
@@ -239,20 +243,20 @@ fn last_started_segment<'a>(
 
 /// Returns the last revision of a segment that had been received by `time`.
 fn revision_in_segment(
-    cache: &ClusterCache,
+    cache: &ClusterBackupCache,
     segment: &ListedSegment,
     head: &SegmentHead,
     time: DateTime<Utc>,
-) -> Decision<TimedRevision> {
+) -> CacheQueryResult<TimedRevision> {
     let segment_end = (head.last, Some(head.to));
     if time >= head.to {
         return Ok(segment_end);
     }
 
-    let times = match cache.times(segment)? {
+    let times = match cache.receive_times(segment)? {
         Ok(times) => times,
         // Without a decryption key nothing can be restored, and a hold can cover the whole segment.
-        Err(error) if is_missing_identity(error) => return Ok(segment_end),
+        Err(error) if is_missing_decryption_key(error) => return Ok(segment_end),
         // Return a lower bound, because another segment may give a more precise result.
         Err(error) if is_corruption(error) => return Ok((head.first, Some(head.from))),
         Err(error) => return Err(error.clone().into()),
@@ -266,41 +270,48 @@ fn revision_in_segment(
 ///
 /// # Errors
 /// Returns the error of a corrupt segment if no other segment contains the revision.
-fn receive_time(
-    cache: &ClusterCache,
+fn revision_receive_time(
+    cache: &ClusterBackupCache,
     listed: &[ListedSegment],
     revision: Revision,
-) -> Decision<ReceiveTime> {
+) -> CacheQueryResult<RevisionReceiveTime> {
     let mut received = None::<NextChange>;
     let mut corruption = None;
-    for segment in segments_containing(cache, listed, revision)? {
-        match cache.times(segment)? {
-            Err(error) if is_missing_identity(error) => return Ok(ReceiveTime::Undecryptable),
+    for segment in segments_containing_revision(cache, listed, revision)? {
+        match cache.receive_times(segment)? {
+            Err(error) if is_missing_decryption_key(error) => {
+                return Ok(RevisionReceiveTime::Undecryptable);
+            }
             Err(error) if is_corruption(error) => corruption = Some(error.clone()),
             Err(error) => return Err(error.clone().into()),
             Ok(times) => {
-                received = received.filter(|received| !received.late).or(times.change(revision));
+                received = received
+                    .filter(|received| !received.late)
+                    .or(times.change_at_revision(revision));
             }
         }
     }
 
     match (received, corruption) {
-        (Some(change), _) => Ok(ReceiveTime::Known(change)),
+        (Some(change), _) => Ok(RevisionReceiveTime::Known(change)),
         (None, Some(error)) => Err(error.into()),
-        (None, None) => Ok(ReceiveTime::Missing),
+        (None, None) => Ok(RevisionReceiveTime::Missing),
     }
 }
 
 /// Returns the segments that contain `revision`: a merged segment, a short segment, or both.
-fn segments_containing<'a>(
-    cache: &ClusterCache,
+fn segments_containing_revision<'a>(
+    cache: &ClusterBackupCache,
     listed: &'a [ListedSegment],
     revision: Revision,
-) -> Result<Vec<&'a ListedSegment>, UnreadObjects> {
+) -> Result<Vec<&'a ListedSegment>, UncachedObjects> {
     let last_started =
         |kind| listed.iter().rfind(|segment| segment.kind == kind && segment.first <= revision);
-    let candidates: Vec<_> = SEGMENT_KINDS.into_iter().filter_map(last_started).collect();
-    let heads = UnreadObjects::collect_all(candidates.iter().map(|segment| cache.head(segment)))?;
+    let candidates: Vec<_> =
+        SEGMENT_KIND_SEARCH_ORDER.into_iter().filter_map(last_started).collect();
+    let heads = UncachedObjects::collect_all(
+        candidates.iter().map(|segment| cache.segment_header(segment)),
+    )?;
 
     let mut containing = Vec::new();
     for (segment, head) in candidates.into_iter().zip(heads) {

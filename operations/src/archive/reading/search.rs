@@ -34,18 +34,19 @@ use etcdr_schemas::stream::{HistoryId, SegmentHead};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 use super::base_snapshots::{
-    find_base, find_later_snapshot, has_common_rows, is_outside_timelines, member_manifest,
-    source_cluster_id,
+    find_base_snapshot, find_later_snapshot, is_outside_timelines, manifest_if_same_cluster,
+    snapshot_matches_timeline, source_cluster_id,
 };
 use super::recovery_point::{FoundMoment, MomentName};
 use super::revision_times::{
-    complete_until, ensure_unchanged, newest_head, revision_at, segment_times,
+    ensure_no_changes_until, last_revision_at_time, newest_intact_segment_header,
+    segment_receive_times, timeline_complete_until,
 };
 use super::timelines::Timeline;
-use super::{Decision, DecisionError, coverage, split_pending_reads, staleness};
+use super::{CacheQueryError, CacheQueryResult, coverage, separate_cache_misses, staleness};
 use crate::Error;
-use crate::setup::trust::known::{ClusterCache, UnreadObjects, is_unusable};
-use crate::setup::trust::memory::changes::SeenArchive;
+use crate::setup::trust::known::{ClusterBackupCache, UncachedObjects, is_corrupt_or_unsigned};
+use crate::setup::trust::memory::changes::SeenChangeArchive;
 
 /// The maximum number of earlier timelines that are searched for a revision beyond the end of the
 /// newest timeline.
@@ -54,13 +55,13 @@ const MAX_OVERLAPPING_TIMELINES: usize = 4;
 /// Finds a recovery point in the newest timeline that can contain it, or returns `None` if nothing
 /// is archived. `seen` is this host's local state, used to detect that required changes were
 /// deleted.
-pub(super) fn find(
-    cache: &ClusterCache,
-    seen: Option<&SeenArchive>,
+pub(super) fn find_recovery_point(
+    cache: &ClusterBackupCache,
+    seen: Option<&SeenChangeArchive>,
     name: MomentName,
     cluster_id: Option<ClusterId>,
-) -> Decision<Option<FoundMoment>> {
-    let result = split_pending_reads(find_in_repository(cache, name, cluster_id))?;
+) -> CacheQueryResult<Option<FoundMoment>> {
+    let result = separate_cache_misses(find_in_repository(cache, name, cluster_id))?;
     match seen {
         Some(seen) => staleness::reject_if_changes_missing(cache, seen, (name, cluster_id), result),
         None => Ok(result?),
@@ -69,23 +70,23 @@ pub(super) fn find(
 
 /// Finds a recovery point using only the repository's contents, without the local state.
 fn find_in_repository(
-    cache: &ClusterCache,
+    cache: &ClusterBackupCache,
     name: MomentName,
     cluster_id: Option<ClusterId>,
-) -> Decision<Option<FoundMoment>> {
+) -> CacheQueryResult<Option<FoundMoment>> {
     let timelines = Timeline::load_all(cache, cluster_id)?;
     let has_started = |timeline: &&Timeline| match name {
         MomentName::Now => true,
-        MomentName::Revision(revision) => timeline.base.revision() <= revision,
-        MomentName::At(time) => timeline.base.time() <= time,
+        MomentName::Revision(revision) => timeline.base_snapshot.revision() <= revision,
+        MomentName::At(time) => timeline.base_snapshot.time() <= time,
     };
     let Some(timeline) = timelines.iter().rfind(has_started).or(timelines.first()) else {
         return Ok(None);
     };
 
-    let result = split_pending_reads(find_in_timeline(cache, timeline, name))?;
+    let result = separate_cache_misses(find_in_timeline(cache, timeline, name))?;
     if name == MomentName::Now {
-        return resolve_now(cache, &timelines, cluster_id, result);
+        return resolve_newest_recovery_point(cache, &timelines, cluster_id, result);
     }
 
     let (from_later_snapshot, not_covered) = match result {
@@ -121,10 +122,10 @@ fn find_in_repository(
 
 /// Finds a recovery point in the timeline with the given ID.
 pub(super) fn find_by_timeline_id(
-    cache: &ClusterCache,
+    cache: &ClusterBackupCache,
     history: HistoryId,
     name: MomentName,
-) -> Decision<FoundMoment> {
+) -> CacheQueryResult<FoundMoment> {
     let timelines = Timeline::load_all(cache, Some(history.cluster_id))?;
     match timelines.iter().find(|timeline| timeline.id == history) {
         Some(timeline) => find_in_timeline(cache, timeline, name),
@@ -137,12 +138,12 @@ pub(super) fn find_by_timeline_id(
 
 /// Finds a recovery point in one timeline.
 fn find_in_timeline(
-    cache: &ClusterCache,
+    cache: &ClusterBackupCache,
     timeline: &Timeline,
     name: MomentName,
-) -> Decision<FoundMoment> {
-    let first_base = timeline.base;
-    let not_covered = |before, after| -> DecisionError {
+) -> CacheQueryResult<FoundMoment> {
+    let first_base = timeline.base_snapshot;
+    let not_covered = |before, after| -> CacheQueryError {
         Error::NotCovered { wanted: name.to_string(), before, after }.into()
     };
     if matches!(name, MomentName::Revision(revision) if revision < first_base.revision())
@@ -153,7 +154,7 @@ fn find_in_timeline(
 
     let listed = cache.segments(timeline.id)?;
     // There is no segment if nothing has changed since the base snapshot.
-    let head = newest_head(cache, listed, name)?;
+    let head = newest_intact_segment_header(cache, listed, name)?;
     let last = head.map_or(first_base.revision(), |head| head.last);
     let last_received_at = head.map(|head| head.to);
 
@@ -161,7 +162,7 @@ fn find_in_timeline(
     let mut newest_base = None;
     let (revision, at) = match name {
         MomentName::Now => {
-            newest_base = find_base(cache, timeline, Revision(i64::MAX))?;
+            newest_base = find_base_snapshot(cache, timeline, Revision(i64::MAX))?;
             match newest_base {
                 // Archiving has stopped, but snapshots are still being taken.
                 Some(snapshot) if snapshot.revision() > last => {
@@ -172,29 +173,30 @@ fn find_in_timeline(
         }
         MomentName::Revision(revision) => (revision, None),
         MomentName::At(time) => {
-            let until = head.map(|head| complete_until(cache, listed, head)).transpose()?;
+            let until =
+                head.map(|head| timeline_complete_until(cache, listed, head)).transpose()?;
             if until.is_none_or(|until| time > until) {
-                ensure_unchanged(cache, timeline, (last, until), time)?;
+                ensure_no_changes_until(cache, timeline, (last, until), time)?;
                 (last, last_received_at)
             } else if last_received_at.is_some_and(|received_at| time >= received_at) {
                 (last, last_received_at)
             } else {
-                let (reached, change) = revision_at(cache, timeline, time, last)?;
+                let (reached, change) = last_revision_at_time(cache, timeline, time, last)?;
                 next = change;
                 reached
             }
         }
     };
 
-    let last_valid = last.min(timeline.agreed_until);
+    let last_valid = last.min(timeline.last_valid_revision);
     if revision > last_valid {
-        let after = timeline.next_base.map(|next_base| next_base.revision());
+        let after = timeline.next_base_snapshot.map(|next_base| next_base.revision());
         return Err(not_covered(Some(last_valid), after));
     }
 
     let base = match newest_base {
         Some(newest_base) => Some(newest_base),
-        None => find_base(cache, timeline, revision)?,
+        None => find_base_snapshot(cache, timeline, revision)?,
     };
     let Some(base) = base else {
         // The base snapshot is gone, so nothing before the next snapshot can be restored.
@@ -205,7 +207,7 @@ fn find_in_timeline(
     let segments = segments.map_err(|reached| not_covered(Some(reached), None))?;
     let at = match (at, segments.last()) {
         (None, Some((segment, _))) => {
-            segment_times(cache, segment)?.and_then(|times| times.received_at(revision))
+            segment_receive_times(cache, segment)?.and_then(|times| times.received_at(revision))
         }
         _ => at,
     };
@@ -216,32 +218,34 @@ fn find_in_timeline(
 
 /// Returns the lowest revision after `revision` at which `timeline` has a snapshot.
 fn next_snapshot_revision(
-    cache: &ClusterCache,
+    cache: &ClusterBackupCache,
     timeline: &Timeline,
     revision: Revision,
-) -> Result<Option<Revision>, UnreadObjects> {
+) -> Result<Option<Revision>, UncachedObjects> {
     let snapshots = cache.snapshots()?.ids.iter();
-    let window = timeline.window();
+    let window = timeline.time_window();
     let later = snapshots.filter(|id| window.contains(id) && id.revision() > revision);
     Ok(later.map(SnapshotId::revision).min())
 }
 
 /// The segments that lead from a snapshot to a revision, or the last reachable revision if there is
 /// a gap.
-type SegmentPath = Result<Vec<(ListedSegment, SegmentHead)>, Revision>;
+type SegmentChainResult = Result<Vec<(ListedSegment, SegmentHead)>, Revision>;
 
 /// Selects the intact segments that cover the revisions after `base` and up to `to`.
 fn segments_between(
-    cache: &ClusterCache,
+    cache: &ClusterBackupCache,
     listed: &[ListedSegment],
     base: Revision,
     to: Revision,
-) -> Result<SegmentPath, UnreadObjects> {
+) -> Result<SegmentChainResult, UncachedObjects> {
     let candidates =
         listed.get(coverage::candidate_segments(listed, base, to)).unwrap_or_default().iter();
     let candidates: Vec<_> =
         candidates.filter(|segment| !cache.damaged_segments.contains(segment.key())).collect();
-    let heads = UnreadObjects::collect_all(candidates.iter().map(|segment| cache.head(segment)))?;
+    let heads = UncachedObjects::collect_all(
+        candidates.iter().map(|segment| cache.segment_header(segment)),
+    )?;
 
     // Skip corrupt segments, because another segment may contain the same changes.
     let intact: Vec<_> = candidates
@@ -259,16 +263,16 @@ fn segments_between(
 
 /// Resolves `now` across all timelines, given the result for the newest timeline. Returns `None` if
 /// the changes of the currently backed up cluster are not archived.
-fn resolve_now(
-    cache: &ClusterCache,
+fn resolve_newest_recovery_point(
+    cache: &ClusterBackupCache,
     timelines: &[Timeline],
     cluster_id: Option<ClusterId>,
     result: Result<FoundMoment, Error>,
-) -> Decision<Option<FoundMoment>> {
+) -> CacheQueryResult<Option<FoundMoment>> {
     let latest = cluster_id.map_or_else(SnapshotName::latest, SnapshotName::latest_of);
-    let latest = match cache.resolve(&latest)? {
+    let latest = match cache.resolve_snapshot_name(&latest)? {
         Ok(latest) => Some(*latest),
-        Err(error) if is_unusable(error) => None,
+        Err(error) if is_corrupt_or_unsigned(error) => None,
         Err(error) => return Err(error.clone().into()),
     };
 
@@ -290,27 +294,27 @@ fn resolve_now(
         return Ok(None);
     }
 
-    let point = extend_to_farthest(cache, timelines, result?)?;
+    let point = extend_to_highest_revision(cache, timelines, result?)?;
     let set_back = staleness::detect_rollback(cache, timelines, &point)?;
     Ok(Some(FoundMoment { set_back, ..point }))
 }
 
 /// Returns `point`, or the end of an earlier, overlapping timeline if that has a later revision.
-fn extend_to_farthest(
-    cache: &ClusterCache,
+fn extend_to_highest_revision(
+    cache: &ClusterBackupCache,
     timelines: &[Timeline],
     mut point: FoundMoment,
-) -> Decision<FoundMoment> {
+) -> CacheQueryResult<FoundMoment> {
     let earlier = timelines.iter().rev().skip(1);
     for timeline in earlier
-        .take_while(|timeline| timeline.continued_by.is_some())
+        .take_while(|timeline| timeline.continuation_snapshot.is_some())
         .take(MAX_OVERLAPPING_TIMELINES)
     {
-        let last = staleness::last_change(cache, timeline.id)?;
+        let last = staleness::last_change_of_timeline(cache, timeline.id)?;
         if last.is_some_and(|last| last.revision > point.revision)
-            && overlaps_next(cache, timeline)?
+            && overlaps_next_timeline(cache, timeline)?
             && let Ok(farther) =
-                split_pending_reads(find_in_timeline(cache, timeline, MomentName::Now))?
+                separate_cache_misses(find_in_timeline(cache, timeline, MomentName::Now))?
         {
             point = farther;
         }
@@ -321,57 +325,67 @@ fn extend_to_farthest(
 /// Returns `true` if an agent kept archiving the same cluster into `timeline` after the next
 /// timeline had started. Those changes may be the only copy. Changes that were received earlier can
 /// be from before an undetected rollback.
-fn overlaps_next(cache: &ClusterCache, timeline: &Timeline) -> Decision<bool> {
-    let Some(next) = timeline.continued_by.filter(|_| timeline.replaced_at.is_none()) else {
+fn overlaps_next_timeline(
+    cache: &ClusterBackupCache,
+    timeline: &Timeline,
+) -> CacheQueryResult<bool> {
+    let Some(next) = timeline.continuation_snapshot.filter(|_| timeline.replaced_at.is_none())
+    else {
         return Ok(false);
     };
-    let last = staleness::last_change(cache, timeline.id)?;
+    let last = staleness::last_change_of_timeline(cache, timeline.id)?;
     if !last.is_some_and(|last| last.revision > next.revision() && last.at >= next.time()) {
         return Ok(false);
     }
 
-    let Some(snapshot) = member_manifest(cache, timeline, &next)? else { return Ok(false) };
-    Ok(has_common_rows(cache, timeline, snapshot, next.revision())? != Some(false))
+    let Some(snapshot) = manifest_if_same_cluster(cache, timeline, &next)? else {
+        return Ok(false);
+    };
+    Ok(snapshot_matches_timeline(cache, timeline, snapshot, next.revision())? != Some(false))
 }
 
 /// Finds the newest snapshot at exactly `revision`. Such a snapshot may belong to no timeline, for
 /// example if it was taken right after a restore.
 fn find_exact_snapshot(
-    cache: &ClusterCache,
+    cache: &ClusterBackupCache,
     timelines: &[Timeline],
     revision: Revision,
-) -> Result<Option<FoundMoment>, UnreadObjects> {
+) -> Result<Option<FoundMoment>, UncachedObjects> {
     let Some(newest) = timelines.last() else { return Ok(None) };
     // An older snapshot with a higher revision shows the state before a rollback.
-    let is_current =
-        |id: &SnapshotId| id.time() >= newest.base.time() || revision <= newest.base.revision();
+    let is_current = |id: &SnapshotId| {
+        id.time() >= newest.base_snapshot.time() || revision <= newest.base_snapshot.revision()
+    };
     let matching =
         cache.snapshots()?.ids.iter().filter(|id| id.revision() == revision && is_current(id));
     let Some(id) = matching.max_by_key(|id| id.time()) else { return Ok(None) };
 
     let name = MomentName::Revision(revision);
-    let is_from_member = member_manifest(cache, newest, id)?.is_some();
+    let is_from_member = manifest_if_same_cluster(cache, newest, id)?.is_some();
     Ok(is_from_member.then(|| FoundMoment::from_snapshot(newest.id, *id, name)))
 }
 
 /// Fails if `point` was requested by revision, lies before a rollback, and the cluster has reused
 /// that revision with different records.
 fn reject_ambiguous_revision(
-    cache: &ClusterCache,
+    cache: &ClusterBackupCache,
     timelines: &[Timeline],
     point: FoundMoment,
-) -> Decision<FoundMoment> {
+) -> CacheQueryResult<FoundMoment> {
     let MomentName::Revision(revision) = point.name else { return Ok(point) };
     let Some(timeline) = timelines.iter().find(|timeline| timeline.id == point.history) else {
         return Ok(point);
     };
 
-    let next = timelines.iter().find(|next| timeline.replaced_at == Some(next.base.time()));
+    let next =
+        timelines.iter().find(|next| timeline.replaced_at == Some(next.base_snapshot.time()));
     let next = next.filter(|next| next.id.cluster_id == timeline.id.cluster_id);
     let Some(next) = next else { return Ok(point) };
 
-    let Some(next_manifest) = member_manifest(cache, next, &next.base)? else { return Ok(point) };
-    match has_common_rows(cache, timeline, next_manifest, revision)? {
+    let Some(next_manifest) = manifest_if_same_cluster(cache, next, &next.base_snapshot)? else {
+        return Ok(point);
+    };
+    match snapshot_matches_timeline(cache, timeline, next_manifest, revision)? {
         Some(false) => {
             let at = point.at.unwrap_or(point.base.time());
             Err(Error::SetBack { wanted: point.name, at }.into())
@@ -387,13 +401,13 @@ fn reject_ambiguous_revision(
 /// Fails if the match may not be the intended state, because it belongs to another etcd cluster
 /// that was saved under the same name, or is a revision from before a rollback.
 fn find_in_other_timelines(
-    cache: &ClusterCache,
+    cache: &ClusterBackupCache,
     timelines: &[Timeline],
     searched: HistoryId,
     wanted: MomentName,
-) -> Decision<Option<FoundMoment>> {
+) -> CacheQueryResult<Option<FoundMoment>> {
     for timeline in timelines.iter().rev().filter(|timeline| timeline.id != searched) {
-        let Ok(point) = split_pending_reads(find_in_timeline(cache, timeline, wanted))? else {
+        let Ok(point) = separate_cache_misses(find_in_timeline(cache, timeline, wanted))? else {
             continue;
         };
         let cluster_id = timeline.id.cluster_id;
@@ -401,7 +415,7 @@ fn find_in_other_timelines(
             return Err(Error::OtherCluster { wanted, cluster_id }.into());
         }
 
-        if matches!(wanted, MomentName::At(_)) || overlaps_next(cache, timeline)? {
+        if matches!(wanted, MomentName::At(_)) || overlaps_next_timeline(cache, timeline)? {
             return Ok(Some(point));
         }
         let at = point.at.unwrap_or(point.base.time());
@@ -431,13 +445,13 @@ mod tests {
         let id = |cluster, number| HistoryId { cluster_id: ClusterId(cluster), number };
         let timeline_ids = vec![id(7, 0), id(7, 1), id(8, 0)];
         match object {
-            ObjectRequest::Histories => ObjectContent::Histories(timeline_ids),
-            ObjectRequest::Snapshots => {
+            ObjectRequest::TimelineListing => ObjectContent::TimelineListing(timeline_ids),
+            ObjectRequest::SnapshotListing => {
                 let ids = vec![snapshot(3), snapshot(2), snapshot(1)];
-                ObjectContent::Snapshots(Arc::new(Listing { ids, ..Listing::default() }))
+                ObjectContent::SnapshotListing(Arc::new(Listing { ids, ..Listing::default() }))
             }
-            ObjectRequest::Segments(id) => ObjectContent::Segments(*id, Vec::new()),
-            ObjectRequest::Record(id) => {
+            ObjectRequest::SegmentListing(id) => ObjectContent::SegmentListing(*id, Vec::new()),
+            ObjectRequest::TimelineRecord(id) => {
                 let index = timeline_ids.iter().position(|candidate| candidate == id).unwrap();
                 let base = snapshot(i64::try_from(index).unwrap() + 1);
                 let after = index.checked_sub(1).and_then(|before| timeline_ids.get(before));
@@ -455,7 +469,7 @@ mod tests {
                     }),
                     by: String::new(),
                 };
-                ObjectContent::Record(*id, Ok((record, true)))
+                ObjectContent::TimelineRecord(*id, Ok((record, true)))
             }
             other => panic!("{other:?} was not to be read"),
         }
@@ -466,13 +480,13 @@ mod tests {
     #[test]
     fn search_requests_only_the_objects_it_needs() {
         let now = DateTime::UNIX_EPOCH + TimeDelta::hours(9);
-        let mut cache = ClusterCache::new(ClusterName::default(), "a".to_owned(), now, false);
+        let mut cache = ClusterBackupCache::new(ClusterName::default(), "a".to_owned(), now, false);
         let mut batch_sizes = Vec::new();
 
         let result = loop {
-            match find(&cache, None, MomentName::At(DateTime::UNIX_EPOCH), None) {
-                Err(DecisionError::Unread(unread)) => {
-                    let objects = unread.into_objects();
+            match find_recovery_point(&cache, None, MomentName::At(DateTime::UNIX_EPOCH), None) {
+                Err(CacheQueryError::NeedsObjects(unread)) => {
+                    let objects = unread.into_requests();
                     batch_sizes.push(objects.len());
                     objects.iter().for_each(|object| cache.add(simulate_read(object)));
                 }
@@ -482,7 +496,7 @@ mod tests {
 
         // First the list of timelines, and then the records of all three.
         assert_eq!(batch_sizes, [1, 3]);
-        let Err(DecisionError::Failed(Error::NotCovered { before: None, after, .. })) = result
+        let Err(CacheQueryError::Failed(Error::NotCovered { before: None, after, .. })) = result
         else {
             panic!("{result:?}");
         };

@@ -6,48 +6,52 @@ use etcdr_repository::{Error as RepositoryError, SnapshotName};
 use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterId, Revision};
 
-use super::Decision;
+use super::CacheQueryResult;
 use super::recovery_point::{FoundMoment, LastChange, MomentName};
-use super::revision_times::newest_head;
-use super::timelines::{Timeline, Transition};
+use super::revision_times::newest_intact_segment_header;
+use super::timelines::{Timeline, TimelineTransition};
 use crate::Error;
-use crate::setup::trust::known::{ClusterCache, is_unusable};
-use crate::setup::trust::memory::changes::{MissingChanges, SeenArchive, compare_with_local_state};
+use crate::setup::trust::known::{ClusterBackupCache, is_corrupt_or_unsigned};
+use crate::setup::trust::memory::changes::{
+    MissingChanges, SeenChangeArchive, compare_with_local_state,
+};
 
 /// The maximum number of timelines that are searched for a rollback.
 const MAX_SEARCHED_TIMELINES: usize = 16;
 
 /// The cluster state that a restore would use in place of the requested recovery point.
 #[derive(Debug, Clone, Copy)]
-struct ClusterPosition {
+struct FallbackClusterState {
     cluster_id: Option<ClusterId>,
     revision: Revision,
-    at: DateTime<Utc>,
+    time: DateTime<Utc>,
 }
 
-impl ClusterPosition {
-    fn from_point(point: &FoundMoment) -> Self {
+impl FallbackClusterState {
+    fn from_recovery_point(point: &FoundMoment) -> Self {
         let snapshot_time = point.base.time();
         Self {
             cluster_id: Some(point.history.cluster_id),
             revision: point.revision,
-            at: point.at.map_or(snapshot_time, |at| at.max(snapshot_time)),
+            time: point.at.map_or(snapshot_time, |at| at.max(snapshot_time)),
         }
     }
 
     /// Returns `true` if the missing changes came after this position and are needed to reach
     /// `name`.
     fn is_missing_changes(self, missing: &MissingChanges, name: MomentName) -> bool {
-        let Self { cluster_id, revision, at } = self;
+        let Self { cluster_id, revision, time: at } = self;
         let is_exact = name == MomentName::Revision(revision);
-        !is_exact && missing.may_lead_to(name) && !missing.is_before(cluster_id, revision, at)
+        !is_exact
+            && missing.may_precede_recovery_point(name)
+            && !missing.is_before(cluster_id, revision, at)
     }
 }
 
 impl MissingChanges {
     /// Returns `true` if the recovery point `name` lies after the start of the timeline of these
     /// changes.
-    fn may_lead_to(&self, name: MomentName) -> bool {
+    fn may_precede_recovery_point(&self, name: MomentName) -> bool {
         match name {
             MomentName::Now => true,
             MomentName::Revision(revision) => revision > self.base.revision(),
@@ -56,7 +60,7 @@ impl MissingChanges {
     }
 
     /// Returns `true` if the recovery point `name` lies within these missing changes.
-    fn covers(&self, name: MomentName) -> bool {
+    fn covers_recovery_point(&self, name: MomentName) -> bool {
         match name {
             MomentName::Now => true,
             MomentName::Revision(revision) => (self.first..=self.last).contains(&revision),
@@ -67,7 +71,7 @@ impl MissingChanges {
 
 /// Returns `true` if `result` may lead to an older state than requested: the newest remaining
 /// point, or the snapshot before the requested point. Other errors have their own cause.
-fn may_be_older(name: MomentName, result: &Result<Option<FoundMoment>, Error>) -> bool {
+fn may_restore_older_state(name: MomentName, result: &Result<Option<FoundMoment>, Error>) -> bool {
     match result {
         Ok(Some(_)) => name == MomentName::Now,
         Ok(None) => true,
@@ -79,33 +83,33 @@ fn may_be_older(name: MomentName, result: &Result<Option<FoundMoment>, Error>) -
 /// been deleted. In that case, `result` would be an older state, and this fails with
 /// [`Error::Gone`].
 pub(super) fn reject_if_changes_missing(
-    cache: &ClusterCache,
-    seen: &SeenArchive,
+    cache: &ClusterBackupCache,
+    seen: &SeenChangeArchive,
     (name, cluster_id): (MomentName, Option<ClusterId>),
     result: Result<Option<FoundMoment>, Error>,
-) -> Decision<Option<FoundMoment>> {
-    let is_possibly_older = may_be_older(name, &result);
+) -> CacheQueryResult<Option<FoundMoment>> {
+    let is_possibly_older = may_restore_older_state(name, &result);
     if !is_possibly_older && result.is_err() {
         return Ok(result?);
     }
 
     // Compare even if nothing can be missing, because the caller records the comparison in the
     // local state.
-    let mut missing = compare_with_local_state(cache, seen)?.missing;
+    let mut missing = compare_with_local_state(cache, seen)?.missing_changes;
     missing.retain(|changes| cluster_id.is_none_or(|id| id == changes.history.cluster_id));
     if missing.is_empty() || !is_possibly_older {
         return Ok(result?);
     }
 
     let fallback = match &result {
-        Ok(Some(point)) => Some(ClusterPosition::from_point(point)),
-        Ok(None) => fallback_snapshot(cache, name, cluster_id)?,
+        Ok(Some(point)) => Some(FallbackClusterState::from_recovery_point(point)),
+        Ok(None) => fallback_snapshot_state(cache, name, cluster_id)?,
         Err(_) => None,
     };
     let is_needed = |changes: &MissingChanges| match (&result, fallback) {
-        (Err(_), _) => changes.covers(name),
+        (Err(_), _) => changes.covers_recovery_point(name),
         (Ok(_), Some(fallback)) => fallback.is_missing_changes(changes, name),
-        (Ok(_), None) => changes.may_lead_to(name),
+        (Ok(_), None) => changes.may_precede_recovery_point(name),
     };
     let Some(lost) = missing.into_iter().find(is_needed) else { return Ok(result?) };
 
@@ -118,16 +122,16 @@ pub(super) fn reject_if_changes_missing(
 }
 
 /// Returns the position of the snapshot that `name` resolves to if no changes are archived.
-fn fallback_snapshot(
-    cache: &ClusterCache,
+fn fallback_snapshot_state(
+    cache: &ClusterBackupCache,
     name: MomentName,
     cluster_id: Option<ClusterId>,
-) -> Decision<Option<ClusterPosition>> {
+) -> CacheQueryResult<Option<FallbackClusterState>> {
     let suffix = cluster_id.map(|id| format!("@{id}")).unwrap_or_default();
     let name: SnapshotName = format!("{name}{suffix}").parse().map_err(Error::from)?;
-    let id = match cache.resolve(&name)? {
+    let id = match cache.resolve_snapshot_name(&name)? {
         Ok(id) => id,
-        Err(error) if is_unusable(error) => return Ok(None),
+        Err(error) if is_corrupt_or_unsigned(error) => return Ok(None),
         Err(error) if matches!(**error, RepositoryError::UnknownSnapshot { .. }) => {
             return Ok(None);
         }
@@ -135,10 +139,10 @@ fn fallback_snapshot(
     };
 
     let loaded = cache.manifest(id)?.as_ref().map_err(Clone::clone)?;
-    Ok(Some(ClusterPosition {
+    Ok(Some(FallbackClusterState {
         cluster_id: loaded.manifest.cluster_id,
         revision: id.revision(),
-        at: id.time(),
+        time: id.time(),
     }))
 }
 
@@ -148,20 +152,20 @@ fn fallback_snapshot(
 /// The cluster ID does not reveal a rollback, because an etcd that starts on an empty directory
 /// with the same flags has the same ID.
 pub(super) fn detect_rollback(
-    cache: &ClusterCache,
+    cache: &ClusterBackupCache,
     timelines: &[Timeline],
     point: &FoundMoment,
-) -> Decision<Option<LastChange>> {
+) -> CacheQueryResult<Option<LastChange>> {
     let index = timelines.iter().position(|timeline| timeline.id == point.history);
     let timelines = timelines.get(..=index.unwrap_or_default()).unwrap_or_default();
 
     for pair in timelines.windows(2).rev().take(MAX_SEARCHED_TIMELINES) {
         let [previous, timeline] = pair else { continue };
-        let Some(last) = last_change(cache, previous.id)? else { continue };
-        match Transition::classify(timeline, &last) {
-            Transition::Continued => {}
-            Transition::Restored => break,
-            Transition::RolledBack => {
+        let Some(last) = last_change_of_timeline(cache, previous.id)? else { continue };
+        match TimelineTransition::classify(timeline, &last) {
+            TimelineTransition::Continued => {}
+            TimelineTransition::Restored => break,
+            TimelineTransition::RolledBack => {
                 let should_report = last.should_report_loss(Some(point.revision), cache.now);
                 return Ok(should_report.then_some(last));
             }
@@ -171,13 +175,13 @@ pub(super) fn detect_rollback(
 }
 
 /// Returns the last change of a timeline, or `None` if the timeline has no changes.
-pub(super) fn last_change(
-    cache: &ClusterCache,
+pub(super) fn last_change_of_timeline(
+    cache: &ClusterBackupCache,
     history: HistoryId,
-) -> Decision<Option<LastChange>> {
+) -> CacheQueryResult<Option<LastChange>> {
     // Any name other than `now` works here. `now` would fail if the newest segment is corrupt.
     let any_revision = MomentName::Revision(Revision(0));
-    let head = newest_head(cache, cache.segments(history)?, any_revision)?;
+    let head = newest_intact_segment_header(cache, cache.segments(history)?, any_revision)?;
     let cluster_id = history.cluster_id;
     Ok(head.map(|head| LastChange { cluster_id, revision: head.last, at: head.to }))
 }

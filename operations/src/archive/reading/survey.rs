@@ -12,12 +12,14 @@ use etcdr_schemas::stream::{HistoryId, HistoryRecord, SegmentHead};
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 use futures_util::{StreamExt as _, stream};
 
-use super::timeline_records::{ResolvedRecord, resolve_record, resolve_record_or_unsigned};
+use super::timeline_records::{
+    ResolvedTimelineRecord, read_or_rebuild_record, resolve_record_or_unsigned,
+};
 use super::timelines::{Timeline, sort_chronologically};
-use crate::setup::trust::known::{CacheLoader, UnreadObjects};
+use crate::setup::trust::known::{BackupCacheLoader, UncachedObjects};
 
 /// The number of segment headers that are read concurrently.
-const READ_CONCURRENCY: usize = 16;
+const HEADER_READ_CONCURRENCY: usize = 16;
 
 /// A timeline with its stored segments.
 #[derive(Debug, Clone)]
@@ -57,14 +59,14 @@ pub async fn survey(
     cluster: &ClusterName,
 ) -> Result<Vec<SurveyedHistory>, RepositoryError> {
     let no_identities = Identities::none();
-    let reader = CacheLoader::new(repository, cluster, &no_identities);
+    let reader = BackupCacheLoader::new(repository, cluster, &no_identities);
     // The result does not depend on the current time.
     let mut cache = reader.empty_cache(DateTime::<Utc>::MIN_UTC);
-    let read = reader.decide(&mut cache, |cache| {
-        UnreadObjects::collect_all(cache.histories()?.iter().map(|id| {
+    let read = reader.load_until_decided(&mut cache, |cache| {
+        UncachedObjects::collect_all(cache.timeline_ids()?.iter().map(|id| {
             let listed = cache.segments(*id)?;
             let resolved = if listed.is_empty() {
-                resolve_record(cache, *id)?
+                read_or_rebuild_record(cache, *id)?
             } else {
                 resolve_record_or_unsigned(cache, *id)?
             };
@@ -85,16 +87,16 @@ pub async fn survey(
     let deletion_log = repository.ledger(cluster).await?;
 
     let mut surveyed = Vec::new();
-    for ((ResolvedRecord { record, problem }, listed), timeline) in
+    for ((ResolvedTimelineRecord { record, stored_record_problem: problem }, listed), timeline) in
         listings.into_iter().zip(timelines)
     {
         surveyed.push(SurveyedHistory {
             record,
             lost: problem,
-            segments: read_heads(repository, listed).await?,
-            held: held_revisions(&holds, timeline.id),
+            segments: read_segment_headers(repository, listed).await?,
+            held: revisions_protected_by_holds(&holds, timeline.id),
             pruned_until: deletion_log.changes_until(timeline.id),
-            agreed_until: timeline.agreed_until,
+            agreed_until: timeline.last_valid_revision,
         });
     }
     Ok(surveyed)
@@ -104,7 +106,7 @@ pub async fn survey(
 ///
 /// # Errors
 /// Fails if the storage backend is unavailable.
-pub(crate) async fn read_heads(
+pub(crate) async fn read_segment_headers(
     repository: &Repository,
     listed: Vec<ListedSegment>,
 ) -> Result<Vec<SurveyedSegment>, RepositoryError> {
@@ -113,7 +115,7 @@ pub(crate) async fn read_heads(
             let head = repository.segment_head(&listed).await;
             (listed, head)
         })
-        .buffered(READ_CONCURRENCY);
+        .buffered(HEADER_READ_CONCURRENCY);
 
     let mut segments = Vec::new();
     while let Some((listed, head)) = heads.next().await {
@@ -132,7 +134,10 @@ pub(crate) async fn read_heads(
 }
 
 /// Returns the last revision that each hold protects in the given timeline.
-fn held_revisions(holds: &BTreeMap<SnapshotId, HoldState>, history: HistoryId) -> Vec<Revision> {
+fn revisions_protected_by_holds(
+    holds: &BTreeMap<SnapshotId, HoldState>,
+    history: HistoryId,
+) -> Vec<Revision> {
     let held_ranges = holds.values().filter_map(|state| match state {
         HoldState::Holds(hold) => Some(hold.moments()),
         _ => None,

@@ -12,9 +12,9 @@ use etcdr_schemas::stream::{
 };
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 
-use crate::setup::trust::known::{CacheLoader, ClusterCache, UnreadObjects};
+use crate::setup::trust::known::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
 
-pub(crate) use crate::setup::trust::known::{is_corruption, is_unusable};
+pub(crate) use crate::setup::trust::known::{is_corrupt_or_unsigned, is_corruption};
 
 /// The tolerated difference between the clocks of two hosts.
 const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::minutes(10);
@@ -25,14 +25,14 @@ const MAX_MANIFEST_READS: usize = 16;
 
 /// A timeline record that was either read from the repository or reconstructed.
 #[derive(Debug, Clone)]
-pub(crate) struct ResolvedRecord {
+pub(crate) struct ResolvedTimelineRecord {
     /// The stored record, or its reconstruction if the stored record is unusable.
     pub(crate) record: HistoryRecord,
     /// The reason why the stored record is unusable, or `None` if it is valid.
-    pub(crate) problem: Option<String>,
+    pub(crate) stored_record_problem: Option<String>,
 }
 
-/// Reads the record of a timeline from the repository. See [`resolve_record`].
+/// Reads the record of a timeline from the repository. See [`read_or_rebuild_record`].
 ///
 /// # Errors
 /// Fails if the storage backend is unavailable.
@@ -40,25 +40,28 @@ pub(crate) async fn read_timeline_record(
     repository: &Repository,
     cluster: &ClusterName,
     history: HistoryId,
-) -> Result<Option<ResolvedRecord>, RepositoryError> {
+) -> Result<Option<ResolvedTimelineRecord>, RepositoryError> {
     let no_identities = Identities::none();
-    let reader = CacheLoader::new(repository, cluster, &no_identities);
+    let reader = BackupCacheLoader::new(repository, cluster, &no_identities);
     // The result does not depend on the current time.
     let mut cache = reader.empty_cache(DateTime::<Utc>::MIN_UTC);
-    reader.decide(&mut cache, |cache| resolve_record(cache, history)).await
+    reader.load_until_decided(&mut cache, |cache| read_or_rebuild_record(cache, history)).await
 }
 
 /// Returns the record of a timeline, reconstructing it if necessary.
 ///
 /// Returns `None` if the record is missing, corrupt or lacks a required signature, and there is no
 /// intact segment to reconstruct it from.
-pub(crate) fn resolve_record(
-    cache: &ClusterCache,
+pub(crate) fn read_or_rebuild_record(
+    cache: &ClusterBackupCache,
     history: HistoryId,
-) -> Result<Option<ResolvedRecord>, UnreadObjects> {
-    let (mut unsigned, problem) = match cache.record(history)? {
+) -> Result<Option<ResolvedTimelineRecord>, UncachedObjects> {
+    let (mut unsigned, problem) = match cache.timeline_record(history)? {
         Ok((record, true)) => {
-            return Ok(Some(ResolvedRecord { record: record.clone(), problem: None }));
+            return Ok(Some(ResolvedTimelineRecord {
+                record: record.clone(),
+                stored_record_problem: None,
+            }));
         }
         Ok((record, false)) => {
             let problem = "the record is unsigned and does not match the archived changes";
@@ -71,7 +74,7 @@ pub(crate) fn resolve_record(
     };
 
     for segment in cache.segments(history)?.iter().take(MAX_SEGMENT_READS) {
-        let Ok(head) = cache.head(segment)? else { continue };
+        let Ok(head) = cache.segment_header(segment)? else { continue };
         // Anyone with write access can create an unsigned record, so it must match the signed
         // segment header. Headers written by some versions do not include the timeline's beginning.
         let matches_head = |record: &HistoryRecord| {
@@ -81,12 +84,17 @@ pub(crate) fn resolve_record(
             head.begun.as_ref().is_none_or(is_same_beginning)
         };
         if let Some(record) = unsigned.take_if(|record| matches_head(record)) {
-            return Ok(Some(ResolvedRecord { record: record.clone(), problem: None }));
+            return Ok(Some(ResolvedTimelineRecord {
+                record: record.clone(),
+                stored_record_problem: None,
+            }));
         }
 
         let beginning = match head.begun.clone() {
             Some(beginning) => beginning,
-            None => HistoryBeginning { base: infer_base(cache, history, head)?, after: None },
+            None => {
+                HistoryBeginning { base: infer_base_snapshot(cache, history, head)?, after: None }
+            }
         };
         let record = HistoryRecord {
             format: STREAM_FORMAT,
@@ -97,36 +105,36 @@ pub(crate) fn resolve_record(
             after: beginning.after,
             by: head.writer.agent.clone(),
         };
-        return Ok(Some(ResolvedRecord { record, problem: Some(problem) }));
+        return Ok(Some(ResolvedTimelineRecord { record, stored_record_problem: Some(problem) }));
     }
     Ok(None)
 }
 
-/// Like [`resolve_record`], but falls back to an unsigned record, so that the timeline's segments
-/// can still be reported.
+/// Like [`read_or_rebuild_record`], but falls back to an unsigned record, so that the timeline's
+/// segments can still be reported.
 pub(super) fn resolve_record_or_unsigned(
-    cache: &ClusterCache,
+    cache: &ClusterBackupCache,
     history: HistoryId,
-) -> Result<Option<ResolvedRecord>, UnreadObjects> {
-    if let Some(resolved) = resolve_record(cache, history)? {
+) -> Result<Option<ResolvedTimelineRecord>, UncachedObjects> {
+    if let Some(resolved) = read_or_rebuild_record(cache, history)? {
         return Ok(Some(resolved));
     }
 
-    let stored = cache.record(history)?.as_ref().ok();
+    let stored = cache.timeline_record(history)?.as_ref().ok();
     Ok(stored.map(|(record, _)| {
         let problem = Some("the record is not signed".to_owned());
-        ResolvedRecord { record: record.clone(), problem }
+        ResolvedTimelineRecord { record: record.clone(), stored_record_problem: problem }
     }))
 }
 
 /// Infers the base snapshot of a timeline from the header of its first segment, because earlier
 /// versions store the base only in the timeline record. The first change directly follows the base
 /// snapshot, unless it has expired.
-fn infer_base(
-    cache: &ClusterCache,
+fn infer_base_snapshot(
+    cache: &ClusterBackupCache,
     history: HistoryId,
     head: &SegmentHead,
-) -> Result<SnapshotId, UnreadObjects> {
+) -> Result<SnapshotId, UncachedObjects> {
     let preceding_revision = Revision(head.first.0 - 1);
     let mut candidates = cache.snapshots()?.ids.clone();
     candidates.retain(|id| {

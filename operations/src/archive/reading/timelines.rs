@@ -10,12 +10,12 @@ use etcdr_schemas::stream::{HistoryId, HistoryRecord};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 use super::recovery_point::LastChange;
-use super::timeline_records::resolve_record;
-use crate::setup::trust::known::{ClusterCache, UnreadObjects};
+use super::timeline_records::read_or_rebuild_record;
+use crate::setup::trust::known::{ClusterBackupCache, UncachedObjects};
 
 /// The minimum revision increase that indicates a restore with a revision bump. Rollbacks before
 /// such a restore are no longer reported.
-const MIN_RESTORE_BUMP: i64 = 100_000_000;
+const MIN_RESTORE_REVISION_BUMP: i64 = 100_000_000;
 /// If a cluster still changes this long after another cluster's timeline started, both clusters are
 /// considered to be running.
 const CONCURRENT_CLUSTER_THRESHOLD: TimeDelta = TimeDelta::minutes(1);
@@ -25,32 +25,33 @@ const CONCURRENT_CLUSTER_THRESHOLD: TimeDelta = TimeDelta::minutes(1);
 pub(crate) struct Timeline {
     pub(crate) id: HistoryId,
     /// The snapshot that the timeline starts from.
-    pub(crate) base: SnapshotId,
+    pub(crate) base_snapshot: SnapshotId,
     /// The base snapshot of the next timeline, or `None` if this timeline is the newest.
-    pub(crate) next_base: Option<SnapshotId>,
+    pub(crate) next_base_snapshot: Option<SnapshotId>,
     /// The base snapshot of the next timeline, if that timeline continues this one: it belongs to
     /// the same etcd cluster, which was not rolled back. The two timelines may overlap.
-    pub(super) continued_by: Option<SnapshotId>,
+    pub(super) continuation_snapshot: Option<SnapshotId>,
     /// The start time of the first later timeline whose data diverged from its predecessor.
     pub(crate) replaced_at: Option<DateTime<Utc>>,
     /// The last valid revision. Later revisions came from a member whose data differed from the
     /// majority's.
-    pub(crate) agreed_until: Revision,
+    pub(crate) last_valid_revision: Revision,
     /// Whether etcd had different records than the previous timeline, or a lower revision, when
     /// this timeline started.
-    pub(crate) has_diverged: bool,
+    pub(crate) diverged_from_previous: bool,
 }
 
 impl Timeline {
     /// Returns the timelines stored under the cluster name, oldest first. With `cluster_id`,
     /// returns only the timelines of that etcd cluster.
     pub(crate) fn load_all(
-        cache: &ClusterCache,
+        cache: &ClusterBackupCache,
         cluster_id: Option<ClusterId>,
-    ) -> Result<Vec<Self>, UnreadObjects> {
-        let ids = cache.histories()?.iter();
+    ) -> Result<Vec<Self>, UncachedObjects> {
+        let ids = cache.timeline_ids()?.iter();
         let ids = ids.filter(|history| cluster_id.is_none_or(|id| id == history.cluster_id));
-        let resolved = UnreadObjects::collect_all(ids.map(|id| resolve_record(cache, *id)))?;
+        let resolved =
+            UncachedObjects::collect_all(ids.map(|id| read_or_rebuild_record(cache, *id)))?;
 
         let mut records: Vec<_> =
             resolved.into_iter().flatten().map(|resolved| resolved.record).collect();
@@ -64,48 +65,48 @@ impl Timeline {
             let later = records.get(index + 1..).unwrap_or_default();
             Self {
                 id: record.history,
-                base: record.base,
-                next_base: later.first().map(|next| next.base),
-                continued_by: later
+                base_snapshot: record.base,
+                next_base_snapshot: later.first().map(|next| next.base),
+                continuation_snapshot: later
                     .first()
-                    .filter(|next| is_same_lineage(record, next))
+                    .filter(|next| shares_revision_history(record, next))
                     .filter(|next| {
                         next.after.as_ref().is_none_or(|after| after.agreed_until.is_none())
                     })
                     .map(|next| next.base),
                 replaced_at: later
                     .iter()
-                    .find(|next| has_diverged(next))
+                    .find(|next| diverged_from_previous(next))
                     .map(|next| next.base.time()),
-                agreed_until: last_agreed_revision(record.history, later),
-                has_diverged: has_diverged(record),
+                last_valid_revision: last_agreed_revision(record.history, later),
+                diverged_from_previous: diverged_from_previous(record),
             }
         };
         records.iter().enumerate().map(to_timeline).collect()
     }
 
-    pub(crate) fn window(&self) -> TimeWindow {
-        TimeWindow::new(self.base, self.next_base)
+    pub(crate) fn time_window(&self) -> TimelineTimeWindow {
+        TimelineTimeWindow::new(self.base_snapshot, self.next_base_snapshot)
     }
 }
 
 /// Returns `true` if each revision identifies the same state in a timeline and in the next one.
-pub(super) fn is_same_lineage(record: &HistoryRecord, next: &HistoryRecord) -> bool {
-    record.history.cluster_id == next.history.cluster_id && !has_diverged(next)
+pub(super) fn shares_revision_history(record: &HistoryRecord, next: &HistoryRecord) -> bool {
+    record.history.cluster_id == next.history.cluster_id && !diverged_from_previous(next)
 }
 
-fn has_diverged(record: &HistoryRecord) -> bool {
+fn diverged_from_previous(record: &HistoryRecord) -> bool {
     record.after.as_ref().is_some_and(|after| after.apart)
 }
 
 /// The period from a timeline's base snapshot to the base snapshot of the next timeline.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct TimeWindow {
+pub(crate) struct TimelineTimeWindow {
     start: DateTime<Utc>,
     end: Option<DateTime<Utc>>,
 }
 
-impl TimeWindow {
+impl TimelineTimeWindow {
     pub(crate) fn new(base: SnapshotId, next: Option<SnapshotId>) -> Self {
         let start = base.time();
         // Ignore an end before the start, because a clock may have been set back.
@@ -113,7 +114,7 @@ impl TimeWindow {
     }
 
     /// Returns the snapshots that were taken within the window.
-    pub(crate) fn select(&self, snapshots: &[SnapshotId]) -> Vec<SnapshotId> {
+    pub(crate) fn snapshots_within(&self, snapshots: &[SnapshotId]) -> Vec<SnapshotId> {
         snapshots.iter().filter(|id| self.contains(id)).copied().collect()
     }
 
@@ -132,7 +133,7 @@ fn last_agreed_revision(history: HistoryId, later: &[&HistoryRecord]) -> Revisio
 
 /// The number of passes that propagate ordering constraints between the timelines of different etcd
 /// clusters.
-const SORT_PASSES: usize = 8;
+const TIMELINE_SORT_PASSES: usize = 8;
 
 /// Sorts timelines by the time of their base snapshots.
 ///
@@ -142,7 +143,7 @@ pub(super) fn sort_chronologically<T>(items: &mut [T], get_record: impl Fn(&T) -
     items.sort_by_key(|item| get_record(item).history);
 
     let mut sort_keys = BTreeMap::new();
-    for _ in 0..SORT_PASSES {
+    for _ in 0..TIMELINE_SORT_PASSES {
         let mut previous_id: Option<HistoryId> = None;
         for record in items.iter().map(&get_record) {
             let id = record.history;
@@ -168,7 +169,7 @@ pub(super) fn sort_chronologically<T>(items: &mut [T], get_record: impl Fn(&T) -
 }
 
 /// The relation between a timeline and the previous one.
-pub(super) enum Transition {
+pub(super) enum TimelineTransition {
     /// No data was lost: the timeline includes the previous one's data, or both clusters are
     /// running.
     Continued,
@@ -178,20 +179,20 @@ pub(super) enum Transition {
     RolledBack,
 }
 
-impl Transition {
+impl TimelineTransition {
     /// Classifies the start of `timeline`, given the last change of the previous timeline.
     pub(crate) fn classify(timeline: &Timeline, last: &LastChange) -> Self {
         let is_loss_confirmed = if timeline.id.cluster_id == last.cluster_id {
             // Another agent may extend the previous timeline until it notices the new one, so a
             // lower revision alone does not indicate a rollback.
-            timeline.has_diverged
+            timeline.diverged_from_previous
         } else {
             // If two running clusters share one name, neither has lost data.
-            last.at <= timeline.base.time() + CONCURRENT_CLUSTER_THRESHOLD
+            last.at <= timeline.base_snapshot.time() + CONCURRENT_CLUSTER_THRESHOLD
         };
 
-        match timeline.base.revision().0.saturating_sub(last.revision.0) {
-            MIN_RESTORE_BUMP.. => Self::Restored,
+        match timeline.base_snapshot.revision().0.saturating_sub(last.revision.0) {
+            MIN_RESTORE_REVISION_BUMP.. => Self::Restored,
             ..0 if is_loss_confirmed => Self::RolledBack,
             _ => Self::Continued,
         }
@@ -268,7 +269,7 @@ mod tests {
 
     #[test]
     fn window_ignores_an_end_before_its_start() {
-        let window = |from, to| TimeWindow::new(snapshot(from), Some(snapshot(to)));
+        let window = |from, to| TimelineTimeWindow::new(snapshot(from), Some(snapshot(to)));
         assert!(window(5, 9).contains(&snapshot(8)) && !window(5, 9).contains(&snapshot(9)));
         assert!(window(9, 5).contains(&snapshot(9)));
     }
@@ -309,18 +310,18 @@ mod tests {
             let id = HistoryId { cluster_id, number: 1 };
             let timeline = Timeline {
                 id,
-                base,
-                next_base: None,
-                continued_by: None,
+                base_snapshot: base,
+                next_base_snapshot: None,
+                continuation_snapshot: None,
                 replaced_at: None,
-                agreed_until: Revision(i64::MAX),
-                has_diverged,
+                last_valid_revision: Revision(i64::MAX),
+                diverged_from_previous: has_diverged,
             };
 
-            let actual = match Transition::classify(&timeline, &last) {
-                Transition::Continued => "on",
-                Transition::Restored => "restored",
-                Transition::RolledBack => "set back",
+            let actual = match TimelineTransition::classify(&timeline, &last) {
+                TimelineTransition::Continued => "on",
+                TimelineTransition::Restored => "restored",
+                TimelineTransition::RolledBack => "set back",
             };
             assert_eq!(actual, expected, "{name}");
         }

@@ -15,9 +15,9 @@ use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 
 use crate::archive::reading::coverage::{RevisionSpan, contiguous_ranges};
-use crate::archive::reading::survey::read_heads;
+use crate::archive::reading::survey::read_segment_headers;
 use crate::archive::reading::timelines::Timeline;
-use crate::setup::trust::known::{CacheLoader, UnreadObjects};
+use crate::setup::trust::known::{BackupCacheLoader, UncachedObjects};
 
 /// The object keys of the segments that no retained recovery point needs.
 pub type OldSegments = BTreeSet<String>;
@@ -43,13 +43,13 @@ struct BaseSnapshot {
 /// A timeline with its segments and base snapshots.
 #[derive(Debug)]
 pub(super) struct TimelineContents {
-    pub(super) history: HistoryId,
+    pub(super) timeline_id: HistoryId,
     /// The segments, sorted by first revision.
     pub(super) segments: Vec<ListedSegment>,
     /// The base snapshots, sorted by revision.
-    bases: Vec<BaseSnapshot>,
+    base_snapshots: Vec<BaseSnapshot>,
     /// Whether this is the newest timeline of its etcd cluster.
-    is_newest: bool,
+    is_newest_of_cluster: bool,
 }
 
 /// Lists the timelines of a cluster with their segments and base snapshots, oldest first.
@@ -63,11 +63,11 @@ pub(super) async fn list_timeline_contents(
     now: DateTime<Utc>,
 ) -> Result<Vec<TimelineContents>, RepositoryError> {
     let no_identities = Identities::none();
-    let reader = CacheLoader::new(repository, cluster, &no_identities);
+    let reader = BackupCacheLoader::new(repository, cluster, &no_identities);
     let mut cache = reader.empty_cache(now);
-    let listing = reader.decide(&mut cache, |cache| {
+    let listing = reader.load_until_decided(&mut cache, |cache| {
         let timelines = Timeline::load_all(cache, None)?;
-        let segments = UnreadObjects::collect_all(
+        let segments = UncachedObjects::collect_all(
             timelines.iter().map(|timeline| cache.segments(timeline.id)),
         )?;
         let segments: Vec<_> = segments.into_iter().map(<[_]>::to_vec).collect();
@@ -78,12 +78,14 @@ pub(super) async fn list_timeline_contents(
     let mut contents = Vec::new();
     for ((index, timeline), segments) in timelines.iter().enumerate().zip(segments) {
         let history = timeline.id;
-        let window = timeline.window();
+        let window = timeline.time_window();
         let is_in_timeline = |candidate: &&Candidate| {
             let is_from_member =
                 candidate.cluster_id == Some(history.cluster_id) && !candidate.imported;
             let id = candidate.id;
-            is_from_member && window.contains(&id) && id.revision() >= timeline.base.revision()
+            is_from_member
+                && window.contains(&id)
+                && id.revision() >= timeline.base_snapshot.revision()
         };
         let to_base = |candidate: &Candidate| {
             let id = candidate.id;
@@ -91,16 +93,16 @@ pub(super) async fn list_timeline_contents(
             let available_at = stored_at.map_or(id.time(), |stored_at| id.time().max(*stored_at));
             BaseSnapshot { id, available_at, is_intact: candidate.proof.is_healthy() }
         };
-        let bases = exclude_after_rollback(
+        let bases = exclude_bases_after_rollback(
             snapshots.candidates.iter().filter(is_in_timeline).map(to_base).collect(),
         );
 
         let mut later = timelines.iter().skip(index + 1);
         contents.push(TimelineContents {
-            history,
+            timeline_id: history,
             segments,
-            bases,
-            is_newest: !later.any(|later| later.id.cluster_id == history.cluster_id),
+            base_snapshots: bases,
+            is_newest_of_cluster: !later.any(|later| later.id.cluster_id == history.cluster_id),
         });
     }
     Ok(contents)
@@ -108,7 +110,7 @@ pub(super) async fn list_timeline_contents(
 
 /// Removes the snapshots that were taken after a rollback, which have a lower revision than an
 /// earlier snapshot. Returns the rest sorted by revision.
-fn exclude_after_rollback(mut bases: Vec<BaseSnapshot>) -> Vec<BaseSnapshot> {
+fn exclude_bases_after_rollback(mut bases: Vec<BaseSnapshot>) -> Vec<BaseSnapshot> {
     bases.sort_unstable_by_key(|base| base.id.time());
 
     let mut highest = Revision(0);
@@ -124,23 +126,25 @@ fn exclude_after_rollback(mut bases: Vec<BaseSnapshot>) -> Vec<BaseSnapshot> {
 impl TimelineContents {
     /// Returns the revision up to which no recovery point after `since` needs the changes, or
     /// `None` if all changes are needed.
-    pub(super) fn expired_until(&self, since: DateTime<Utc>) -> Option<Revision> {
-        let older = self.bases.iter().filter(|base| base.is_intact && base.available_at <= since);
+    pub(super) fn last_expired_revision(&self, since: DateTime<Utc>) -> Option<Revision> {
+        let older =
+            self.base_snapshots.iter().filter(|base| base.is_intact && base.available_at <= since);
         older.map(|base| base.id.revision()).max()
     }
 
     /// Returns the snapshots that the changes depend on: the first usable snapshot of each
     /// contiguous range in `ranges`, and the newest snapshot.
-    fn required_bases(&self, ranges: &[RevisionSpan]) -> Vec<SnapshotId> {
+    fn required_base_snapshots(&self, ranges: &[RevisionSpan]) -> Vec<SnapshotId> {
         let first_base_of = |(first, last): &RevisionSpan| {
             let is_usable =
                 |base: &&BaseSnapshot| (first.0 - 1..=last.0).contains(&base.id.revision().0);
-            let usable_bases = || self.bases.iter().filter(is_usable);
+            let usable_bases = || self.base_snapshots.iter().filter(is_usable);
             usable_bases().find(|base| base.is_intact).or_else(|| usable_bases().next())
         };
 
-        let newest = self.bases.iter().rfind(|base| base.is_intact).or(self.bases.last());
-        let newest = newest.filter(|_| self.is_newest || !ranges.is_empty());
+        let newest =
+            self.base_snapshots.iter().rfind(|base| base.is_intact).or(self.base_snapshots.last());
+        let newest = newest.filter(|_| self.is_newest_of_cluster || !ranges.is_empty());
         ranges.iter().filter_map(first_base_of).chain(newest).map(|base| base.id).collect()
     }
 }
@@ -161,10 +165,10 @@ pub async fn required_snapshots(
     for mut timeline in list_timeline_contents(repository, cluster, snapshots, now).await? {
         let mut segments = std::mem::take(&mut timeline.segments);
         segments.retain(|segment| !expired.is_some_and(|expired| expired.contains(segment.key())));
-        let segments = read_heads(repository, segments).await?;
+        let segments = read_segment_headers(repository, segments).await?;
         let heads = segments.iter().filter_map(|segment| segment.head.as_ref().ok());
         let ranges = contiguous_ranges(heads.map(|head| (head.first, head.last)));
-        required.extend(timeline.required_bases(&ranges));
+        required.extend(timeline.required_base_snapshots(&ranges));
     }
 
     // If a snapshot was re-encrypted to other recipients, keep its replacement instead.
@@ -204,7 +208,7 @@ mod tests {
             // Keeping one snapshot too many only costs storage space.
             (vec![(1, 10), (2, 50), (3, 20), (4, 60)], vec![10, 50, 60]),
         ] {
-            let remaining = exclude_after_rollback(taken.iter().map(base).collect());
+            let remaining = exclude_bases_after_rollback(taken.iter().map(base).collect());
             assert!(remaining.iter().map(|base| base.id.revision().0).eq(expected), "{taken:?}");
         }
     }

@@ -15,31 +15,35 @@ use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 use serde_json::Map;
 
 use super::dependencies::{KnownSnapshots, OldSegments, list_timeline_contents};
-use super::holds::{extend_for_archive, is_archive_hold, new_archive_hold};
+use super::holds::{extend_hold_for_archive, is_archive_hold, new_archive_hold};
 use crate::archive::reading::coverage;
 use crate::archive::reading::timeline_records::is_corruption;
 
 /// The period for which changes are retained, which determines how long base snapshots are held.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct RetentionWindow {
+pub(crate) struct ArchiveRetentionWindow {
     /// The start of the period in which every point in time must be restorable.
-    since: DateTime<Utc>,
+    restorable_since: DateTime<Utc>,
     /// The additional time for which a base snapshot and its changes are kept, because snapshots
     /// can be a day apart.
-    margin: TimeDelta,
+    base_snapshot_margin: TimeDelta,
     now: DateTime<Utc>,
 }
 
-impl RetentionWindow {
+impl ArchiveRetentionWindow {
     pub(crate) fn new(keep: Span, now: DateTime<Utc>) -> Self {
         let keep = TimeDelta::from_std(keep.0).unwrap_or(TimeDelta::days(7));
-        Self { since: now - keep, margin: keep / 4 + TimeDelta::days(1), now }
+        Self {
+            restorable_since: now - keep,
+            base_snapshot_margin: keep / 4 + TimeDelta::days(1),
+            now,
+        }
     }
 
     /// Returns `true` if it is time to place a hold on the newest snapshot, given the time of the
     /// previous hold.
     pub(crate) fn is_hold_due(&self, last_hold_at: Option<DateTime<Utc>>) -> bool {
-        let interval = (self.now - self.since) / 8;
+        let interval = (self.now - self.restorable_since) / 8;
         last_hold_at.is_none_or(|last_hold_at| self.now - last_hold_at >= interval)
     }
 
@@ -52,10 +56,10 @@ impl RetentionWindow {
         snapshot: SnapshotId,
         by: &str,
     ) -> Result<(), RepositoryError> {
-        let until = self.now + (self.now - self.since) + self.margin;
+        let until = self.now + (self.now - self.restorable_since) + self.base_snapshot_margin;
         let update = |state| match state {
             Some(HoldState::Holds(hold)) if !is_archive_hold(&hold) => {
-                Some(extend_for_archive(hold, Some(until)))
+                Some(extend_hold_for_archive(hold, Some(until)))
             }
             None | Some(HoldState::Expired(_) | HoldState::Holds(_)) => {
                 Some(new_archive_hold(snapshot, Some(by), self.now, until))
@@ -93,21 +97,23 @@ pub async fn prune(
     let modified =
         timelines.iter().flat_map(|timeline| &timeline.segments).map(|segment| segment.modified);
     let last_stored = modified.chain(snapshots.inventory.objects.stored_at.values().copied()).max();
-    let since = RetentionWindow::new(keep, last_stored.map_or(now, |stored| stored.min(now))).since;
+    let since =
+        ArchiveRetentionWindow::new(keep, last_stored.map_or(now, |stored| stored.min(now)))
+            .restorable_since;
     let holds = repository.holds(cluster, now).await?;
     let deletion_log = repository.ledger(cluster).await?;
 
     let mut stats = PrunedStream::default();
     let mut expired_keys = OldSegments::new();
     for (position, timeline) in timelines.iter().enumerate() {
-        let history = timeline.history;
+        let history = timeline.timeline_id;
         let segments = &timeline.segments;
         let later = timelines
             .iter()
             .skip(position + 1)
-            .filter(|later| later.expired_until(since).is_some());
+            .filter(|later| later.last_expired_revision(since).is_some());
         let is_superseded =
-            later.clone().any(|later| later.history.cluster_id == history.cluster_id);
+            later.clone().any(|later| later.timeline_id.cluster_id == history.cluster_id);
         if segments.is_empty() && !dry_run && later.count() > 0 {
             repository.delete_history(cluster, history).await?;
         }
@@ -118,14 +124,21 @@ pub async fn prune(
         let cutoff = if is_superseded {
             Some(Revision(i64::MAX))
         } else {
-            timeline.expired_until(since).max(pruned_until)
+            timeline.last_expired_revision(since).max(pruned_until)
         };
         let cutoff = cutoff.unwrap_or_default();
         let held_ranges = held_segment_ranges(segments, history, &holds);
         let merged = find_merged_segments(repository, segments).await?;
 
-        let (mut expired, delete_until) =
-            select_expired(repository, segments, cutoff, &merged, &held_ranges, &mut stats).await?;
+        let (mut expired, delete_until) = select_expired_segments(
+            repository,
+            segments,
+            cutoff,
+            &merged,
+            &held_ranges,
+            &mut stats,
+        )
+        .await?;
         expired_keys.extend(expired.iter().map(|(_, segment)| segment.key().to_owned()));
         if dry_run || expired.is_empty() {
             continue;
@@ -133,7 +146,7 @@ pub async fn prune(
 
         if delete_until > Revision(0) {
             let until = pruned_until.map_or(delete_until, |pruned| pruned.max(delete_until));
-            if !log_deletion(repository, cluster, history, until, now).await? {
+            if !record_in_deletion_log(repository, cluster, history, until, now).await? {
                 stats.withheld += expired.len() as u64;
                 continue;
             }
@@ -155,7 +168,7 @@ pub async fn prune(
 /// A segment is selected if its index is in `merged`, or if it ends at or before `cutoff` and is
 /// not held. Returns the selected segments with their indexes, and the last revision whose changes
 /// are deleted, which is 0 if only merged short segments are selected.
-async fn select_expired<'a>(
+async fn select_expired_segments<'a>(
     repository: &Repository,
     segments: &'a [ListedSegment],
     cutoff: Revision,
@@ -167,14 +180,14 @@ async fn select_expired<'a>(
     let mut delete_until = Revision(0);
     for (index, segment) in segments.iter().enumerate() {
         if merged.contains(&index) {
-            count_segment(stats, segment, Some(false));
+            add_segment_to_prune_stats(stats, segment, Some(false));
             expired.push((index, segment));
             continue;
         }
 
-        let end = segment_end(repository, segments, index, cutoff).await?;
+        let end = segment_last_revision(repository, segments, index, cutoff).await?;
         let is_held = held_ranges.iter().any(|range| range.contains(&index));
-        count_segment(stats, segment, (end <= cutoff).then_some(is_held));
+        add_segment_to_prune_stats(stats, segment, (end <= cutoff).then_some(is_held));
         if end <= cutoff && !is_held {
             expired.push((index, segment));
             delete_until = delete_until.max(end);
@@ -185,7 +198,11 @@ async fn select_expired<'a>(
 
 /// Adds a segment to the prune statistics. `is_held` is `None` if the segment has not expired, and
 /// otherwise indicates whether a hold protects it.
-fn count_segment(stats: &mut PrunedStream, segment: &ListedSegment, is_held: Option<bool>) {
+fn add_segment_to_prune_stats(
+    stats: &mut PrunedStream,
+    segment: &ListedSegment,
+    is_held: Option<bool>,
+) {
     let (count, bytes) = match is_held {
         Some(false) => (&mut stats.deleted, &mut stats.deleted_bytes),
         Some(true) | None => (&mut stats.kept, &mut stats.kept_bytes),
@@ -201,7 +218,7 @@ fn count_segment(stats: &mut PrunedStream, segment: &ListedSegment, is_held: Opt
 
 /// Records in the deletion log that changes up to `until` will be deleted, so that an audit does
 /// not report them as lost. Returns `false` if the write is not permitted.
-async fn log_deletion(
+async fn record_in_deletion_log(
     repository: &Repository,
     cluster: &ClusterName,
     history: HistoryId,
@@ -261,7 +278,7 @@ async fn find_merged_segments(
 ///
 /// The start of the next segment of the same kind gives an upper bound. The header is read only if
 /// that bound is inconclusive, because there may be a gap between the two segments.
-async fn segment_end(
+async fn segment_last_revision(
     repository: &Repository,
     segments: &[ListedSegment],
     index: usize,
@@ -330,18 +347,21 @@ mod tests {
             let mut holds = Vec::new();
             for hour in (0..2000).step_by(interval_hours) {
                 let now = DateTime::UNIX_EPOCH + TimeDelta::hours(hour);
-                let retention = RetentionWindow::new(keep, now);
+                let retention = ArchiveRetentionWindow::new(keep, now);
                 if retention.is_hold_due(last_hold_at) {
                     last_hold_at = Some(now);
-                    holds.push((now, now + (now - retention.since) + retention.margin));
+                    holds.push((
+                        now,
+                        now + (now - retention.restorable_since) + retention.base_snapshot_margin,
+                    ));
                 }
 
                 let is_held_base = |(from, to): &(DateTime<Utc>, DateTime<Utc>)| {
-                    *from <= retention.since
+                    *from <= retention.restorable_since
                         && *to > now
-                        && *from >= retention.since - retention.margin
+                        && *from >= retention.restorable_since - retention.base_snapshot_margin
                 };
-                if retention.since > DateTime::UNIX_EPOCH {
+                if retention.restorable_since > DateTime::UNIX_EPOCH {
                     assert!(holds.iter().any(is_held_base), "{keep} {interval_hours} {now}");
                 }
             }

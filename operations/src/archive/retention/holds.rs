@@ -59,7 +59,7 @@ pub async fn hold(
     let Some(moments) = requested.stream.and_then(|stream| stream.moments) else { return Ok(hold) };
     // A prune writes the deletion log before it deletes changes, but keeps changes that another
     // holder protects.
-    let others = holders(&hold).into_iter().filter(|holder| holder.by != requested.by);
+    let others = list_holders(&hold).into_iter().filter(|holder| holder.by != requested.by);
     let is_held_by_others = others
         .filter_map(|holder| holder.moments)
         .any(|held| held.history == moments.history && held.last >= moments.last);
@@ -76,7 +76,7 @@ pub async fn hold(
 ///
 /// # Errors
 /// Fails if the storage backend fails.
-pub(crate) async fn copy_hold(
+pub(crate) async fn copy_hold_if_stronger(
     repository: &Repository,
     cluster: &ClusterName,
     source_hold: Hold,
@@ -165,7 +165,7 @@ fn matching_holders(
     predicate: impl Fn(&Holder) -> bool,
 ) -> Vec<HoldEntry> {
     let candidates = match state {
-        HoldState::Holds(hold) if !is_archive_hold(&hold) => holders(&hold),
+        HoldState::Holds(hold) if !is_archive_hold(&hold) => list_holders(&hold),
         _ => Vec::new(),
     };
     let to_held = |holder: Holder| HoldEntry {
@@ -189,14 +189,14 @@ pub async fn release(
 ) -> Result<Option<Hold>, RepositoryError> {
     let remove_holder = |state| {
         let Some(HoldState::Holds(hold)) = state else { return None };
-        let mut others = holders(&hold);
+        let mut others = list_holders(&hold);
         let last_revision = |holder: &Holder| holder.moments.map(|moments| moments.last);
         others.retain(|other| other.by != released.by || last_revision(other) != released.last);
 
         let needed_until = hold.stream.and_then(|stream| stream.needed_until);
         let needed_until = needed_until.filter(|until| *until > now);
         match combine_holders(others, &hold) {
-            Some(hold) => Some(extend_for_archive(hold, needed_until)),
+            Some(hold) => Some(extend_hold_for_archive(hold, needed_until)),
             None => Some(match needed_until {
                 Some(until) => new_archive_hold(released.snapshot, None, now, until),
                 // Expire the hold rather than delete it, because another holder may be added
@@ -233,20 +233,20 @@ pub(super) fn new_archive_hold(
 /// new entry replaces the old one.
 fn merge_holds(existing: Hold, requested: Hold) -> Hold {
     if is_archive_hold(&existing) {
-        return extend_for_archive(requested, existing.expires_at);
+        return extend_hold_for_archive(requested, existing.expires_at);
     }
 
     let needed_until = existing.stream.and_then(|stream| stream.needed_until);
-    let mut merged = holders(&existing);
-    let added = holders(&requested);
+    let mut merged = list_holders(&existing);
+    let added = list_holders(&requested);
     let identity = |holder: &Holder| (holder.by.clone(), holder.moments);
     merged.retain(|old| added.iter().all(|new| identity(new) != identity(old)));
     merged.extend(added);
-    extend_for_archive(combine_holders(merged, &requested).unwrap_or(requested), needed_until)
+    extend_hold_for_archive(combine_holders(merged, &requested).unwrap_or(requested), needed_until)
 }
 
 /// Returns the holders of `hold`. A hold without a list of holders describes a single holder.
-fn holders(hold: &Hold) -> Vec<Holder> {
+fn list_holders(hold: &Hold) -> Vec<Holder> {
     if !hold.holders.is_empty() {
         return hold.holders.clone();
     }
@@ -294,7 +294,7 @@ fn combine_holders(holders: Vec<Holder>, hold: &Hold) -> Option<Hold> {
 
 /// Extends a user's hold so that it lasts at least until `until`, the time up to which the archive
 /// needs the snapshot.
-pub(super) fn extend_for_archive(hold: Hold, until: Option<DateTime<Utc>>) -> Hold {
+pub(super) fn extend_hold_for_archive(hold: Hold, until: Option<DateTime<Utc>>) -> Hold {
     let Some(until) = until else { return hold };
     let stream = hold.stream.unwrap_or_default();
     Hold {

@@ -23,18 +23,18 @@ use crate::archive::reading::finder::FoundMoment;
 pub use crate::deprecated::older_accounts;
 
 /// The interval at which the member's authentication state is polled.
-const POLL_INTERVAL: Duration = Duration::from_secs(10);
+const AUTH_STATE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum time between two snapshots that are triggered by account changes.
-const MIN_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(300);
+const MIN_AUTH_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Tracks whether the cluster's users and roles have changed since the last snapshot.
 #[derive(Debug, Default)]
-pub struct Accounts(Mutex<TrackedAccounts>);
+pub struct Accounts(Mutex<TrackedAuthState>);
 
 #[derive(Debug, Default, Clone, Copy)]
-struct TrackedAccounts {
+struct TrackedAuthState {
     /// The authentication state that the member reported for the last snapshot.
-    saved: Option<AccountsState>,
+    in_last_snapshot: Option<AccountsState>,
     /// The member's current authentication state.
     current: Option<AccountsState>,
     /// The time of the last snapshot that an account change triggered.
@@ -45,16 +45,16 @@ impl Accounts {
     /// Returns the authentication state of the last snapshot, and the member's state if it differs.
     #[must_use]
     pub fn seen(&self) -> SeenAccounts {
-        let TrackedAccounts { saved, current, .. } = self.get();
+        let TrackedAuthState { in_last_snapshot: saved, current, .. } = self.tracked_auth_state();
         let changed = current.filter(|_| saved.is_some() && saved != current);
         SeenAccounts { saved, changed }
     }
 
-    fn get(&self) -> TrackedAccounts {
+    fn tracked_auth_state(&self) -> TrackedAuthState {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn set(&self, tracked: TrackedAccounts) {
+    fn set_tracked_auth_state(&self, tracked: TrackedAuthState) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = tracked;
     }
 
@@ -65,29 +65,29 @@ impl Accounts {
     /// initially read from the segment headers.
     pub async fn follow(&self, archiver: &Archiver<'_>) -> Infallible {
         loop {
-            match self.check_for_changes(archiver).await {
+            match self.check_for_auth_changes(archiver).await {
                 Ok(()) => {}
                 Err(error) => tracing::debug!(%error, "cannot check users and roles for changes"),
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(AUTH_STATE_POLL_INTERVAL).await;
         }
     }
 
     /// Polls the member once, and takes a snapshot if its accounts have changed.
-    async fn check_for_changes(&self, archiver: &Archiver<'_>) -> Result<(), Error> {
-        let (client, status) = archiver.connect(None).await?;
+    async fn check_for_auth_changes(&self, archiver: &Archiver<'_>) -> Result<(), Error> {
+        let (client, status) = archiver.connect_to_member(None).await?;
         let (enabled, revision) = client.auth_revision().await?;
         let current = Some(AccountsState { enabled, revision });
-        let mut tracked = TrackedAccounts { current, ..self.get() };
-        self.set(tracked);
+        let mut tracked = TrackedAuthState { current, ..self.tracked_auth_state() };
+        self.set_tracked_auth_state(tracked);
 
-        if tracked.saved == current {
+        if tracked.in_last_snapshot == current {
             return Ok(());
         }
 
         // Only the agent that writes the archive takes the snapshot. The other agents read the
         // saved state from the newest segment.
-        if tracked.saved.is_none() || (archiver.rank)() > 0 {
+        if tracked.in_last_snapshot.is_none() || (archiver.rank)() > 0 {
             let repository = archiver.settings.open().await?;
             let cluster = &archiver.settings.config.cluster;
             let newest_segment =
@@ -99,17 +99,18 @@ impl Accounts {
                 Some(newest) => repository.segment_head(&newest).await?.accounts,
                 None => None,
             };
-            tracked.saved = recorded.or(tracked.saved).or(current);
-            self.set(tracked);
+            tracked.in_last_snapshot = recorded.or(tracked.in_last_snapshot).or(current);
+            self.set_tracked_auth_state(tracked);
         }
 
-        let is_snapshot_allowed =
-            tracked.last_snapshot_at.is_none_or(|time| time.elapsed() >= MIN_SNAPSHOT_INTERVAL);
-        if tracked.saved != current && is_snapshot_allowed && (archiver.rank)() == 0 {
+        let is_snapshot_allowed = tracked
+            .last_snapshot_at
+            .is_none_or(|time| time.elapsed() >= MIN_AUTH_SNAPSHOT_INTERVAL);
+        if tracked.in_last_snapshot != current && is_snapshot_allowed && (archiver.rank)() == 0 {
             tracing::info!("users or roles changed; taking a snapshot to save them");
             match (archiver.take_base)().await {
-                Ok(_) => self.set(TrackedAccounts {
-                    saved: current,
+                Ok(_) => self.set_tracked_auth_state(TrackedAuthState {
+                    in_last_snapshot: current,
                     current,
                     last_snapshot_at: Some(Instant::now()),
                 }),

@@ -40,7 +40,7 @@ pub struct ArchiveProgress {
 }
 
 /// The maximum number of other members that are queried. etcd recommends at most seven members.
-const MAX_MEMBERS: usize = 32;
+const MAX_QUERIED_MEMBERS: usize = 32;
 
 /// A callback that takes the base snapshot for a timeline, or returns a message that explains why
 /// it cannot.
@@ -50,9 +50,9 @@ pub type TakeBase<'a> = dyn Fn() -> BoxFuture<'a, Result<SnapshotId, String>> + 
 pub type PruneChanges<'a> = dyn Fn() -> BoxFuture<'a, ()> + Send + Sync + 'a;
 
 /// The minimum time between two base snapshots.
-const MIN_BASE_INTERVAL: Duration = Duration::from_secs(10);
+const MIN_BASE_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(10);
 /// The pause after a base snapshot, as a multiple of the time that the snapshot took.
-const BASE_PAUSE_FACTOR: u32 = 10;
+const BASE_SNAPSHOT_PAUSE_FACTOR: u32 = 10;
 
 /// Limits the rate of base snapshots, so that a timeline that ends repeatedly does not cause
 /// back-to-back snapshots.
@@ -78,8 +78,10 @@ impl BaseSnapshotThrottle {
 
         let started_at = Instant::now();
         let result = snapshot.await;
-        *not_before =
-            Some(Instant::now() + MIN_BASE_INTERVAL.max(started_at.elapsed() * BASE_PAUSE_FACTOR));
+        *not_before = Some(
+            Instant::now()
+                + MIN_BASE_SNAPSHOT_INTERVAL.max(started_at.elapsed() * BASE_SNAPSHOT_PAUSE_FACTOR),
+        );
         result
     }
 }
@@ -131,7 +133,7 @@ pub struct Archiver<'a> {
 
 impl Archiver<'_> {
     /// Returns the agent and member to record as the writer in a segment header.
-    pub(super) fn writer_info(&self, status: &Status) -> SegmentWriter {
+    pub(super) fn segment_writer_info(&self, status: &Status) -> SegmentWriter {
         SegmentWriter {
             agent: self.agent.to_owned(),
             instance: self.instance.to_owned(),
@@ -144,11 +146,11 @@ impl Archiver<'_> {
     ///
     /// The last configured member is returned even without a leader, because the watch then reports
     /// that error.
-    pub(super) async fn connect(
+    pub(super) async fn connect_to_member(
         &self,
         outvoted: Option<MemberId>,
     ) -> Result<(Client, Status), Error> {
-        let (client, status) = self.connect_configured().await?;
+        let (client, status) = self.connect_to_endpoints().await?;
         let Some(outvoted) = outvoted.filter(|outvoted| *outvoted == status.member_id) else {
             return Ok((client, status));
         };
@@ -180,7 +182,7 @@ impl Archiver<'_> {
 
     /// Tries the configured endpoints in order, and falls back to the other members if the last
     /// endpoint does not respond.
-    async fn connect_configured(&self) -> Result<(Client, Status), Error> {
+    async fn connect_to_endpoints(&self) -> Result<(Client, Status), Error> {
         let mut members = self.settings.endpoints()?.into_iter().peekable();
         loop {
             let member = members.next().map_or_else(|| self.settings.own_member(), Ok)?;
@@ -214,7 +216,7 @@ pub(super) async fn other_voting_members(client: &Client, own_id: MemberId) -> V
     let leader = client.status().await.ok().and_then(|status| status.leader);
 
     let others = members.into_iter().filter(|member| member.id != own_id && !member.learner);
-    let mut others: Vec<_> = others.take(MAX_MEMBERS).collect();
+    let mut others: Vec<_> = others.take(MAX_QUERIED_MEMBERS).collect();
     others.sort_by_key(|member| Some(member.id) == leader);
     others
 }
@@ -224,20 +226,20 @@ pub(super) async fn other_voting_members(client: &Client, own_id: MemberId) -> V
 pub(super) struct ArchiveSession {
     pub repository: Repository,
     pub client: Client,
-    pub status: Status,
+    pub member_status: Status,
 }
 
 /// The position at which a writer continues a timeline.
 #[derive(Clone)]
 pub(super) struct ResumePosition {
-    pub(super) history: HistoryId,
+    pub(super) timeline: HistoryId,
     /// The base snapshot of the timeline's newest recovery point.
-    pub(super) base: SnapshotId,
+    pub(super) base_snapshot: SnapshotId,
     /// The revision before the first one that the writer handles.
     pub(super) start_after: Revision,
     /// The header of the newest stored segment, which follows `start_after`. The writer compares
     /// this segment with the member's records.
-    pub(super) newest_head: Option<SegmentHead>,
+    pub(super) newest_segment_header: Option<SegmentHead>,
 }
 
 /// Returns the newest of `histories` that belongs to the watched etcd cluster.

@@ -17,17 +17,17 @@ pub struct Backlog(Option<ArchiveWriter>);
 impl Backlog {
     /// Takes over the unwritten changes of a watch that has ended. `error` is the failure that
     /// ended the watch, or `None` if the watch was stopped.
-    pub(super) fn adopt(&mut self, writer: ArchiveWriter, error: Option<&Error>) {
-        if error.is_none_or(is_timeline_continued) {
+    pub(super) fn take_unwritten_changes(&mut self, writer: ArchiveWriter, error: Option<&Error>) {
+        if error.is_none_or(changes_belong_to_timeline) {
             self.0 = Some(writer);
         }
     }
 
     /// Makes one attempt to store the changes. Returns `false` if they must wait for the storage
     /// backend.
-    pub(super) async fn store(&mut self, archiver: &Archiver<'_>) -> bool {
+    pub(super) async fn try_store_changes(&mut self, archiver: &Archiver<'_>) -> bool {
         let Some(writer) = &mut self.0 else { return true };
-        match writer.drain(archiver).await {
+        match writer.write_remaining_records(archiver).await {
             Ok(()) if writer.unwritten_range().is_some() => return false,
             Ok(()) => {}
             Err(error) => log_lost_changes(writer, &error),
@@ -59,7 +59,7 @@ impl fmt::Debug for Backlog {
 
 /// Returns `true` if the changes that were read before `error` belong to the timeline. Changes from
 /// a member with different data would corrupt the timeline.
-const fn is_timeline_continued(error: &Error) -> bool {
+const fn changes_belong_to_timeline(error: &Error) -> bool {
     !matches!(error, Error::Parted { .. } | Error::Outvoted { .. })
 }
 

@@ -21,33 +21,33 @@ use crate::{Clock, Error};
 /// backlog repeatedly while a watch catches up, which delays writes (docs/format.md, "Timelines").
 pub(super) const MAX_CATCH_UP_REVISIONS: i64 = 5000;
 /// The memory that a buffered record uses in addition to its message.
-const ROW_OVERHEAD_BYTES: usize = 64;
+const RECORD_OVERHEAD_BYTES: usize = 64;
 /// The minimum time between two entries in a segment's table of receive times.
-const TIME_RESOLUTION_MILLIS: u64 = 10;
+const RECEIVE_TIME_RESOLUTION_MILLIS: u64 = 10;
 /// Buffered changes are written early once they exceed `stream.memory` divided by this value.
-const EARLY_FLUSH_DIVISOR: u64 = 8;
+const EARLY_FLUSH_MEMORY_DIVISOR: u64 = 8;
 /// The interval at which a reader checks the clock to detect that it was suspended.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+const SUSPEND_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A longer gap between heartbeats means that the host was suspended. The reader then receives
 /// changes later than they were made.
-const SUSPEND_THRESHOLD: TimeDelta = TimeDelta::seconds(5);
+const HOST_SUSPEND_THRESHOLD: TimeDelta = TimeDelta::seconds(5);
 
 /// An MVCC record received from a watch.
 #[derive(Debug, Clone)]
-pub(super) struct ReceivedRow {
+pub(super) struct ReceivedMvccRecord {
     /// The revision, sub revision and tombstone flag of the record.
     pub key: RowKey,
     /// The encoded `KeyValue`, as etcd stores it.
-    message: Bytes,
+    encoded_key_value: Bytes,
     /// The time at which the record was received, in Unix milliseconds.
-    millis: u64,
+    received_at_millis: u64,
     is_late: bool,
 }
 
-impl ReceivedRow {
+impl ReceivedMvccRecord {
     /// Returns the time at which the record was received.
     pub(super) fn received_at(&self) -> DateTime<Utc> {
-        let millis = i64::try_from(self.millis).unwrap_or_default();
+        let millis = i64::try_from(self.received_at_millis).unwrap_or_default();
         DateTime::from_timestamp_millis(millis).unwrap_or_default()
     }
 
@@ -59,20 +59,20 @@ impl ReceivedRow {
 
     /// Returns the ID of the lease attached to a put, or `None` for a deletion or a put without a
     /// lease.
-    pub(super) fn lease(&self) -> Option<i64> {
-        let lease = KeyValue::parse(&self.message)?.lease;
+    pub(super) fn lease_id(&self) -> Option<i64> {
+        let lease = KeyValue::parse(&self.encoded_key_value)?.lease;
         (!self.key.tombstone && lease != 0).then_some(lease)
     }
 }
 
 /// An ordered buffer of MVCC records that contains only complete revisions.
 #[derive(Debug, Default, Clone)]
-pub(super) struct RowBuffer {
-    rows: Vec<ReceivedRow>,
-    bytes: usize,
+pub(super) struct MvccRecordBuffer {
+    records: Vec<ReceivedMvccRecord>,
+    memory_bytes: usize,
 }
 
-impl RowBuffer {
+impl MvccRecordBuffer {
     /// Appends the changes of one watch response. Changes up to revision `caught_up` predate the
     /// watch and are marked as late.
     ///
@@ -80,70 +80,75 @@ impl RowBuffer {
     ///
     /// # Errors
     /// Fails if a change is not a valid `KeyValue` message. The buffer is then left unchanged.
-    fn receive(
+    fn append_watch_changes(
         &mut self,
         changes: Vec<Change>,
         now: DateTime<Utc>,
         caught_up: Revision,
     ) -> Result<(), EngineError> {
         let millis = u64::try_from(now.timestamp_millis()).unwrap_or_default();
-        let original_len = self.rows.len();
-        let original_bytes = self.bytes;
+        let original_len = self.records.len();
+        let original_bytes = self.memory_bytes;
 
         for Change { deletes, message } in changes {
             let Some(row) = KeyValue::parse(&message) else {
                 // The remaining records get stored, so they must not end within a revision.
-                self.rows.truncate(original_len);
-                self.bytes = original_bytes;
+                self.records.truncate(original_len);
+                self.memory_bytes = original_bytes;
                 return Err(EngineError::Stream {
                     problem: "etcd sent a change that is not a valid KeyValue message",
                 });
             };
 
-            let previous = self.rows.last().filter(|last| last.key.main == row.mod_revision);
+            let previous = self.records.last().filter(|last| last.key.main == row.mod_revision);
             let sub = previous.map_or(0, |last| last.key.sub + 1);
             let key = RowKey { main: row.mod_revision, sub, tombstone: deletes };
             let is_late = key.main <= caught_up;
             // A deletion is stored as its key alone.
             let message = if deletes { deletion(row.key).into() } else { message.clone() };
-            self.push(ReceivedRow { key, message, millis, is_late });
+            self.push(ReceivedMvccRecord {
+                key,
+                encoded_key_value: message,
+                received_at_millis: millis,
+                is_late,
+            });
         }
         Ok(())
     }
 
-    fn push(&mut self, row: ReceivedRow) {
-        self.bytes += row.message.len() + ROW_OVERHEAD_BYTES;
-        self.rows.push(row);
+    fn push(&mut self, row: ReceivedMvccRecord) {
+        self.memory_bytes += row.encoded_key_value.len() + RECORD_OVERHEAD_BYTES;
+        self.records.push(row);
     }
 
     /// Appends the records of `later`, which must follow the records in this buffer.
     pub(super) fn append(&mut self, later: Self) {
-        later.rows.into_iter().for_each(|row| self.push(row));
+        later.records.into_iter().for_each(|row| self.push(row));
     }
 
     /// Returns the memory that the records use, in bytes.
     pub(super) const fn memory_bytes(&self) -> usize {
-        self.bytes
+        self.memory_bytes
     }
 
-    pub(super) fn as_slice(&self) -> &[ReceivedRow] {
-        &self.rows
+    pub(super) fn as_slice(&self) -> &[ReceivedMvccRecord] {
+        &self.records
     }
 
     pub(super) fn first_revision(&self) -> Option<Revision> {
-        self.rows.first().map(|row| row.key.main)
+        self.records.first().map(|row| row.key.main)
     }
 
     pub(super) fn last_revision(&self) -> Option<Revision> {
-        self.rows.last().map(|row| row.key.main)
+        self.records.last().map(|row| row.key.main)
     }
 
     /// Returns the revision at which the records reach `max_bytes` in total, or the last revision
     /// if they are smaller.
     pub(super) fn last_revision_within(&self, max_bytes: usize) -> Option<Revision> {
         let mut bytes = 0;
-        let reached = self.rows.iter().find(|row| {
-            bytes += row.message.len() + ROW_OVERHEAD_BYTES;
+        let reached = self.records.iter().find(|row| {
+            bytes += row.encoded_key_value.len() + RECORD_OVERHEAD_BYTES;
             bytes >= max_bytes
         });
         reached.map(|row| row.key.main).or(self.last_revision())
@@ -151,17 +156,17 @@ impl RowBuffer {
 
     /// Removes and returns the records up to and including revision `last`.
     pub(super) fn take_until(&mut self, last: Revision) -> Self {
-        let count = self.rows.partition_point(|row| row.key.main <= last);
+        let count = self.records.partition_point(|row| row.key.main <= last);
         let mut taken = Self::default();
-        self.rows.drain(..count).for_each(|row| taken.push(row));
-        self.bytes -= taken.bytes;
+        self.records.drain(..count).for_each(|row| taken.push(row));
+        self.memory_bytes -= taken.memory_bytes;
         taken
     }
 
     /// Returns a copy of the records after `revision`.
     pub(super) fn clone_after(&self, revision: Revision) -> Self {
         let mut copy = Self::default();
-        let rows = self.rows.iter().filter(|row| row.key.main > revision);
+        let rows = self.records.iter().filter(|row| row.key.main > revision);
         rows.for_each(|row| copy.push(row.clone()));
         copy
     }
@@ -169,7 +174,7 @@ impl RowBuffer {
     /// Returns a copy of the records up to and including revision `last`. The messages are shared
     /// rather than copied.
     pub(super) fn clone_until(&self, last: Revision) -> Self {
-        let rows = self.rows.iter().take_while(|row| row.key.main <= last);
+        let rows = self.records.iter().take_while(|row| row.key.main <= last);
         let mut copy = Self::default();
         rows.for_each(|row| copy.push(row.clone()));
         copy
@@ -198,11 +203,11 @@ impl RowBuffer {
         recipients: Option<Recipients>,
         key: Option<&SigningKey>,
     ) -> Result<SealedSegment, Error> {
-        let from = self.rows.first().map(ReceivedRow::received_at).unwrap_or_default();
-        let to = self.rows.last().map(ReceivedRow::received_at).unwrap_or_default();
+        let from = self.records.first().map(ReceivedMvccRecord::received_at).unwrap_or_default();
+        let to = self.records.last().map(ReceivedMvccRecord::received_at).unwrap_or_default();
         let first = self.first_revision();
         let last = self.last_revision();
-        let late = self.rows.iter().all(ReceivedRow::is_late);
+        let late = self.records.iter().all(ReceivedMvccRecord::is_late);
 
         let compress = move || {
             let mut packed = PackedBlocks::new()?;
@@ -233,15 +238,15 @@ impl RowBuffer {
     ) -> Result<EncodedSegment, Error> {
         let mut encoder = Encoder::default();
         let mut times = Vec::<ReceiveTime>::new();
-        for row in &self.rows {
-            encoder.row(row.key, &row.message)?;
+        for row in &self.records {
+            encoder.row(row.key, &row.encoded_key_value)?;
             encoder.full_blocks().try_for_each(|block| write_block(&block))?;
 
             let revision = row.key.main;
-            let millis = row.millis;
+            let millis = row.received_at_millis;
             let needs_entry = times.last().is_none_or(|previous| {
                 previous.revision < revision
-                    && millis >= previous.millis.saturating_add(TIME_RESOLUTION_MILLIS)
+                    && millis >= previous.millis.saturating_add(RECEIVE_TIME_RESOLUTION_MILLIS)
             });
             if needs_entry {
                 times.push(ReceiveTime { revision, millis, late: row.is_late });
@@ -256,18 +261,18 @@ impl RowBuffer {
 
 /// The state of the batch of changes that a reader is collecting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum BatchStatus {
+pub(super) enum ChangeBatchStatus {
     /// The batch is still collecting changes.
-    Open,
+    Collecting,
     /// The batch must be written now.
-    Ready,
+    ReadyToWrite,
 }
 
 /// Reads an etcd watch into a buffer while other work runs, so that etcd never waits for the agent.
 pub(super) struct WatchReader<'a> {
     /// The watch, or `None` once it has failed. The records that were already read remain buffered.
     watch: Option<Watch>,
-    /// A watch failure that [`WatchReader::run_to_completion`] saved for the next read.
+    /// A watch failure that [`WatchReader::read_during_deferring_error`] saved for the next read.
     deferred_error: Option<Error>,
     clock: &'a Clock,
     /// The maximum size of the buffered records.
@@ -275,13 +280,13 @@ pub(super) struct WatchReader<'a> {
     /// The revision before the first one that this reader provides.
     pub(super) start_after: Revision,
     /// The cluster's revision when the watch was created. Changes up to this revision are late.
-    caught_up: Revision,
+    revision_at_creation: Revision,
     /// The last revision that has been received.
-    last_received: Revision,
-    rows: RowBuffer,
-    heartbeat: Interval,
+    last_received_revision: Revision,
+    records: MvccRecordBuffer,
+    suspend_check_timer: Interval,
     /// The time of the last heartbeat or received change.
-    last_heartbeat: DateTime<Utc>,
+    last_awake_at: DateTime<Utc>,
     /// Whether the reader was suspended and has not caught up since.
     was_suspended: bool,
 }
@@ -299,21 +304,21 @@ impl<'a> WatchReader<'a> {
             clock,
             max_buffered_bytes,
             start_after,
-            caught_up: Revision(0),
-            last_received: start_after,
-            rows: RowBuffer::default(),
-            heartbeat: interval(HEARTBEAT_INTERVAL),
-            last_heartbeat: clock(),
+            revision_at_creation: Revision(0),
+            last_received_revision: start_after,
+            records: MvccRecordBuffer::default(),
+            suspend_check_timer: interval(SUSPEND_CHECK_INTERVAL),
+            last_awake_at: clock(),
             was_suspended: false,
         }
     }
 
     /// Records a heartbeat, detects whether the reader was suspended since the previous one, and
     /// returns the current time.
-    fn record_heartbeat(&mut self) -> DateTime<Utc> {
+    fn detect_suspension(&mut self) -> DateTime<Utc> {
         let now = (self.clock)();
-        self.was_suspended |= now - self.last_heartbeat > SUSPEND_THRESHOLD;
-        self.last_heartbeat = now;
+        self.was_suspended |= now - self.last_awake_at > HOST_SUSPEND_THRESHOLD;
+        self.last_awake_at = now;
         now
     }
 
@@ -337,7 +342,10 @@ impl<'a> WatchReader<'a> {
 
     /// Like [`WatchReader::read_during`], but `work` continues if the watch fails, and the next
     /// read returns that failure. Use this for work without which the records cannot be stored.
-    pub(super) async fn run_to_completion<T>(&mut self, work: impl Future<Output = T>) -> T {
+    pub(super) async fn read_during_deferring_error<T>(
+        &mut self,
+        work: impl Future<Output = T>,
+    ) -> T {
         tokio::pin!(work);
         match self.read_during(&mut work).await {
             Ok(output) => output,
@@ -355,8 +363,8 @@ impl<'a> WatchReader<'a> {
     /// See [`WatchReader::read_during`].
     pub(super) async fn read_batch(
         &mut self,
-        timer: impl Future<Output = BatchStatus>,
-    ) -> Result<BatchStatus, Error> {
+        timer: impl Future<Output = ChangeBatchStatus>,
+    ) -> Result<ChangeBatchStatus, Error> {
         tokio::pin!(timer);
         loop {
             tokio::select! {
@@ -364,8 +372,10 @@ impl<'a> WatchReader<'a> {
                 status = &mut timer => return Ok(status),
                 result = self.read_next() => result?,
             }
-            if self.rows.memory_bytes() as u64 > self.max_buffered_bytes / EARLY_FLUSH_DIVISOR {
-                return Ok(BatchStatus::Ready);
+            if self.records.memory_bytes() as u64
+                > self.max_buffered_bytes / EARLY_FLUSH_MEMORY_DIVISOR
+            {
+                return Ok(ChangeBatchStatus::ReadyToWrite);
             }
         }
     }
@@ -376,7 +386,7 @@ impl<'a> WatchReader<'a> {
     /// # Errors
     /// See [`WatchReader::read_during`].
     pub(super) async fn read_until(&mut self, revision: Revision) -> Result<(), Error> {
-        while self.last_received < revision {
+        while self.last_received_revision < revision {
             self.read_next().await?;
         }
         // The reader has caught up, so later receive times are accurate again.
@@ -393,22 +403,23 @@ impl<'a> WatchReader<'a> {
 
         let response = tokio::select! {
             biased;
-            _ = self.heartbeat.tick() => {
-                self.record_heartbeat();
+            _ = self.suspend_check_timer.tick() => {
+                self.detect_suspension();
                 return Ok(());
             }
             response = watch.next() => response,
         };
-        let received = response.map_err(Error::from).and_then(|response| self.receive(response));
+        let received =
+            response.map_err(Error::from).and_then(|response| self.handle_watch_event(response));
         if received.is_err() {
             self.watch = None;
         }
         received
     }
 
-    fn receive(&mut self, response: WatchEvent) -> Result<(), Error> {
+    fn handle_watch_event(&mut self, response: WatchEvent) -> Result<(), Error> {
         match response {
-            WatchEvent::Begun { revision, .. } => self.caught_up = revision,
+            WatchEvent::Begun { revision, .. } => self.revision_at_creation = revision,
             WatchEvent::Compacted(revision) => {
                 return Err(Error::NoBase {
                     why: format!("etcd has compacted all revisions before revision {revision}"),
@@ -419,15 +430,16 @@ impl<'a> WatchReader<'a> {
                 return Err(Error::NoBase { why: why.to_owned() });
             }
             WatchEvent::Changes(changes) => {
-                let now = self.record_heartbeat();
+                let now = self.detect_suspension();
                 let caught_up =
-                    if self.was_suspended { Revision(i64::MAX) } else { self.caught_up };
-                self.rows.receive(changes, now, caught_up)?;
-                self.last_received = self.rows.last_revision().unwrap_or(self.last_received);
+                    if self.was_suspended { Revision(i64::MAX) } else { self.revision_at_creation };
+                self.records.append_watch_changes(changes, now, caught_up)?;
+                self.last_received_revision =
+                    self.records.last_revision().unwrap_or(self.last_received_revision);
             }
         }
 
-        if self.rows.memory_bytes() as u64 > self.max_buffered_bytes {
+        if self.records.memory_bytes() as u64 > self.max_buffered_bytes {
             let why = "the changes waiting to be uploaded exceed `stream.memory`";
             return Err(Error::NoBase { why: why.to_owned() });
         }
@@ -436,23 +448,23 @@ impl<'a> WatchReader<'a> {
 
     /// Returns the number of revisions up to `current` that have not been received yet.
     pub(super) fn revisions_behind(&self, current: Revision) -> i64 {
-        current.0.saturating_sub(self.last_received.0)
+        current.0.saturating_sub(self.last_received_revision.0)
     }
 
     /// Returns the records that have been received and not yet taken.
-    pub(super) const fn rows(&self) -> &RowBuffer {
-        &self.rows
+    pub(super) const fn records(&self) -> &MvccRecordBuffer {
+        &self.records
     }
 
     /// Discards the records up to and including revision `until`, and moves `start_after` there.
     pub(super) fn discard_until(&mut self, until: Revision) {
-        self.rows.take_until(until);
+        self.records.take_until(until);
         self.start_after = until;
     }
 
     /// Removes and returns all buffered records.
-    pub(super) fn take_rows(&mut self) -> RowBuffer {
-        std::mem::take(&mut self.rows)
+    pub(super) fn take_records(&mut self) -> MvccRecordBuffer {
+        std::mem::take(&mut self.records)
     }
 }
 
@@ -468,7 +480,7 @@ mod tests {
         Change { deletes, message: message.into() }
     }
 
-    impl RowBuffer {
+    impl MvccRecordBuffer {
         /// Creates a buffer with one put for each revision, attached to `lease`.
         pub(in crate::archive) fn from_leased_puts(
             revisions: RangeInclusive<u8>,
@@ -479,26 +491,31 @@ mod tests {
                 Change { deletes: false, message: message.into() }
             };
             let mut rows = Self::default();
-            rows.receive(revisions.map(put).collect(), DateTime::UNIX_EPOCH, Revision(0)).unwrap();
+            rows.append_watch_changes(
+                revisions.map(put).collect(),
+                DateTime::UNIX_EPOCH,
+                Revision(0),
+            )
+            .unwrap();
             rows
         }
     }
 
     #[test]
     fn malformed_response_leaves_no_partial_revision() {
-        let mut rows = RowBuffer::from_leased_puts(2..=3, 1);
+        let mut rows = MvccRecordBuffer::from_leased_puts(2..=3, 1);
         let bytes = rows.memory_bytes();
         let malformed = Change { deletes: false, message: vec![0xff].into() };
 
         let changes = vec![change(4, false), malformed];
-        assert!(rows.receive(changes, DateTime::UNIX_EPOCH, Revision(0)).is_err());
+        assert!(rows.append_watch_changes(changes, DateTime::UNIX_EPOCH, Revision(0)).is_err());
 
         assert_eq!((rows.last_revision(), rows.memory_bytes()), (Some(Revision(3)), bytes));
     }
 
     #[test]
     fn size_limit_selects_at_least_one_whole_revision() {
-        let rows = RowBuffer::from_leased_puts(2..=5, 1);
+        let rows = MvccRecordBuffer::from_leased_puts(2..=5, 1);
         let row_bytes = rows.memory_bytes() / 4;
         for (limit, last) in
             [(0, 2), (row_bytes, 2), (row_bytes + 1, 3), (4 * row_bytes, 5), (usize::MAX, 5)]
@@ -509,18 +526,22 @@ mod tests {
 
     #[test]
     fn buffer_assigns_sub_revisions_and_splits_between_revisions() {
-        let mut rows = RowBuffer::default();
+        let mut rows = MvccRecordBuffer::default();
         let now = DateTime::from_timestamp(1_796_000_000, 0).unwrap();
-        rows.receive(vec![change(7, false), change(8, false), change(8, true)], now, Revision(7))
-            .unwrap();
-        rows.receive(vec![change(9, false)], now, Revision(7)).unwrap();
+        rows.append_watch_changes(
+            vec![change(7, false), change(8, false), change(8, true)],
+            now,
+            Revision(7),
+        )
+        .unwrap();
+        rows.append_watch_changes(vec![change(9, false)], now, Revision(7)).unwrap();
 
         let positions: Vec<_> =
             rows.as_slice().iter().map(|row| (row.key.main.0, row.key.sub)).collect();
         assert_eq!(positions, [(7, 0), (8, 0), (8, 1), (9, 0)]);
         assert!(rows.as_slice()[0].is_late() && !rows.as_slice()[1].is_late());
 
-        let sum = |rows: &RowBuffer| rows.encode("", &mut |_| Ok(())).unwrap().sum;
+        let sum = |rows: &MvccRecordBuffer| rows.encode("", &mut |_| Ok(())).unwrap().sum;
         let total_bytes = rows.memory_bytes();
         let total_sum = sum(&rows);
         let copied = rows.clone_until(Revision(8));
@@ -536,8 +557,8 @@ mod tests {
 
         // Encoding detects a missing revision.
         let mut with_gap = first.clone();
-        with_gap.rows.remove(1);
-        with_gap.rows.remove(1);
+        with_gap.records.remove(1);
+        with_gap.records.remove(1);
         assert!(with_gap.encode("", &mut |_| Ok(())).is_err());
     }
 }

@@ -11,12 +11,12 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::archiver::{ArchiveSession, Archiver, ResumePosition};
 use super::backlog::Backlog;
-use super::changes::{BatchStatus, WatchReader};
-use super::offline_start::OfflineReader;
+use super::changes::{ChangeBatchStatus, WatchReader};
+use super::offline_start::StorageOutageReader;
 use super::segment_writer::ArchiveWriter;
-use super::spool::{Spool, is_storage_outage};
-use super::timeline_start::{ActiveTimeline, StartReason};
-use super::witness::{Witness, WitnessQueue};
+use super::spool::{SegmentSpool, is_storage_outage};
+use super::timeline_start::{ActiveTimeline, NewTimelineReason};
+use super::witness::{CrossCheckQueue, SegmentCrossChecker};
 use crate::Error;
 use crate::archive::reading::timeline_records::is_corruption;
 
@@ -35,26 +35,26 @@ const MEMBER_DOWN_BACKOFF: Backoff =
     Backoff { first: Duration::from_secs(1), most: Duration::from_secs(3) };
 /// The number of failures that a standby does not report while it waits for another agent to start
 /// the timeline.
-const MAX_SILENT_FAILURES: u32 = 4;
+const MAX_UNREPORTED_FAILURES: u32 = 4;
 /// The timeout for receiving the changes up to the cluster's current revision.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+const WATCH_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for reading the remaining changes when the archiver is stopped.
-const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout for reading responses that had already arrived when the watch was abandoned.
 const BUFFERED_READ_TIMEOUT: Duration = Duration::from_millis(100);
 /// The timeout for fetching the last TTLs from a member that may be gone.
-const LAST_LEASES_TIMEOUT: Duration = Duration::from_secs(1);
+const FINAL_TTL_FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of attempts to create a writer before the watch is abandoned.
-const MAX_OPEN_ATTEMPTS: u32 = 5;
+const MAX_WRITER_OPEN_ATTEMPTS: u32 = 5;
 /// The pause while another agent may start the timeline, and between attempts to store a backlog.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const ARCHIVE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The member, if any, whose data differs from the majority's and that must not be watched again.
 #[derive(Default)]
 struct OutvotedMember {
     member: Option<MemberId>,
     /// A description of the mismatch, kept until a new timeline has started on another member.
-    mismatch: Option<String>,
+    mismatch_description: Option<String>,
 }
 
 /// A signal that becomes `true` when the archiver must stop.
@@ -101,14 +101,14 @@ impl<'a> Archiver<'a> {
         while !*stop.borrow() && stop.has_changed().is_ok() {
             let started_at = Instant::now();
             let Err(error) = self.archive_timelines(backlog, &mut stop, &mut outvoted).await else {
-                sleep_unless_stopped(POLL_INTERVAL, &mut stop).await;
+                sleep_unless_stopped(ARCHIVE_RETRY_INTERVAL, &mut stop).await;
                 continue;
             };
 
             // The preceding agent normally starts the shared timeline, but it may be down.
             if matches!(error, Error::NoBase { .. })
                 && (self.rank)() > 0
-                && failures < MAX_SILENT_FAILURES
+                && failures < MAX_UNREPORTED_FAILURES
             {
                 tracing::debug!(%error, "waiting for another agent to start the timeline");
             } else {
@@ -118,7 +118,7 @@ impl<'a> Archiver<'a> {
             // Agents may start before `etcdr init`, and must not be backing off when it has run.
             if error.is_missing() {
                 failures = 0;
-                sleep_unless_stopped(POLL_INTERVAL, &mut stop).await;
+                sleep_unless_stopped(ARCHIVE_RETRY_INTERVAL, &mut stop).await;
                 continue;
             }
 
@@ -143,29 +143,33 @@ impl<'a> Archiver<'a> {
             started = self.open_timeline(outvoted, &mut offline) => started,
             () = wait_for_stop(stop) => Ok(None),
         };
-        self.spool_offline(&mut offline).await;
+        self.spool_offline_changes(&mut offline).await;
         let Some((mut session, mut timeline)) = started? else { return Ok(()) };
 
         loop {
-            outvoted.mismatch = None;
-            let Err(error) = self.archive_watch(&session, timeline, backlog, stop).await else {
+            outvoted.mismatch_description = None;
+            let Err(error) = self.archive_watched_changes(&session, timeline, backlog, stop).await
+            else {
                 return Ok(());
             };
 
             let reason = match &error {
-                Error::NoBase { why } => StartReason::Gap(why.clone()),
-                Error::Parted { .. } => StartReason::Diverged(error.to_string()),
+                Error::NoBase { why } => NewTimelineReason::RevisionGap(why.clone()),
+                Error::Parted { .. } => NewTimelineReason::Diverged(error.to_string()),
                 Error::Outvoted { member, .. } => {
-                    *outvoted =
-                        OutvotedMember { member: Some(*member), mismatch: Some(error.to_string()) };
-                    StartReason::Outvoted(error.to_string())
+                    *outvoted = OutvotedMember {
+                        member: Some(*member),
+                        mismatch_description: Some(error.to_string()),
+                    };
+                    NewTimelineReason::MemberOutvoted(error.to_string())
                 }
                 _ => return Err(error),
             };
 
             let start_next = async {
-                if outvoted.mismatch.is_some() {
-                    (session.client, session.status) = self.connect(outvoted.member).await?;
+                if outvoted.mismatch_description.is_some() {
+                    (session.client, session.member_status) =
+                        self.connect_to_member(outvoted.member).await?;
                 }
                 // The repository may have been initialized again.
                 session.repository = self.open_repository(false).await?;
@@ -189,10 +193,10 @@ impl<'a> Archiver<'a> {
     async fn open_timeline(
         &'a self,
         outvoted: &OutvotedMember,
-        offline: &mut Option<OfflineReader<'a>>,
+        offline: &mut Option<StorageOutageReader<'a>>,
     ) -> Result<Option<(ArchiveSession, ActiveTimeline<'a>)>, Error> {
-        let mut spool = Spool::open(self.settings)?;
-        let (client, status) = match self.connect(outvoted.member).await {
+        let mut spool = SegmentSpool::open(self.settings)?;
+        let (client, status) = match self.connect_to_member(outvoted.member).await {
             Err(error) => {
                 self.upload_spool_without_member(&mut spool).await;
                 return Err(error);
@@ -200,9 +204,9 @@ impl<'a> Archiver<'a> {
             connected => connected?,
         };
 
-        *offline = self.read_offline(&client, &status, &spool).await?;
+        *offline = self.open_watch_from_spool(&client, &status, &spool).await?;
         let repository = match offline {
-            Some(offline) => self.open_while_reading(offline, &mut spool).await?,
+            Some(offline) => self.spool_until_repository_opens(offline, &mut spool).await?,
             None => self.open_repository(!spool.is_empty()).await?,
         };
 
@@ -224,32 +228,32 @@ impl<'a> Archiver<'a> {
             None => upload.await?,
         };
 
-        let session = ArchiveSession { repository, client, status };
-        let reason = match (&outvoted.mismatch, upload_failure) {
+        let session = ArchiveSession { repository, client, member_status: status };
+        let reason = match (&outvoted.mismatch_description, upload_failure) {
             (Some(why), _) => {
                 *offline = None;
-                StartReason::Outvoted(why.clone())
+                NewTimelineReason::MemberOutvoted(why.clone())
             }
-            (None, Some(why)) => StartReason::Gap(why),
-            (None, None) => match self.join_timeline(&session, offline).await {
+            (None, Some(why)) => NewTimelineReason::RevisionGap(why),
+            (None, None) => match self.resume_newest_timeline(&session, offline).await {
                 Ok(timeline) => return Ok(Some((session, timeline))),
-                Err(error) => self.start_reason_for(&session, error).await?,
+                Err(error) => self.new_timeline_reason(&session, error).await?,
             },
         };
-        self.spool_offline(offline).await;
+        self.spool_offline_changes(offline).await;
         Ok(self.start_timeline(&session, reason).await?.map(|timeline| (session, timeline)))
     }
 
     /// Converts an error from joining a timeline into the reason for starting a new one. Returns
     /// the error if a new timeline would not resolve it.
-    async fn start_reason_for(
+    async fn new_timeline_reason(
         &self,
         session: &ArchiveSession,
         error: Error,
-    ) -> Result<StartReason, Error> {
+    ) -> Result<NewTimelineReason, Error> {
         match error {
-            Error::NoBase { why } => Ok(StartReason::Gap(why)),
-            Error::Parted { .. } => Ok(StartReason::Diverged(error.to_string())),
+            Error::NoBase { why } => Ok(NewTimelineReason::RevisionGap(why)),
+            Error::Parted { .. } => Ok(NewTimelineReason::Diverged(error.to_string())),
             Error::Repository(error) if is_corruption(&error) => {
                 let why = format!("the change archive is corrupt ({error})");
                 if self.has_many_recent_timelines(session).await? {
@@ -258,7 +262,7 @@ impl<'a> Archiver<'a> {
                     );
                     return Err(Error::NoBase { why });
                 }
-                Ok(StartReason::Gap(why))
+                Ok(NewTimelineReason::RevisionGap(why))
             }
             error => Err(error),
         }
@@ -266,10 +270,10 @@ impl<'a> Archiver<'a> {
 
     /// Spools the changes that were read while the storage backend was unavailable, and ends that
     /// watch.
-    async fn spool_offline(&self, offline: &mut Option<OfflineReader<'a>>) {
+    async fn spool_offline_changes(&self, offline: &mut Option<StorageOutageReader<'a>>) {
         let Some(reader) = offline else { return };
         let spool_changes =
-            async { self.spool_new_changes(reader, &mut Spool::open(self.settings)?).await };
+            async { self.spool_new_changes(reader, &mut SegmentSpool::open(self.settings)?).await };
         if let Err(error) = spool_changes.await {
             tracing::error!(%error, "cannot spool changes that were read from etcd");
         }
@@ -278,7 +282,7 @@ impl<'a> Archiver<'a> {
 
     /// Uploads the spool while no member responds, because the spool may be the only remaining copy
     /// of its changes.
-    async fn upload_spool_without_member(&self, spool: &mut Spool) {
+    async fn upload_spool_without_member(&self, spool: &mut SegmentSpool) {
         if spool.is_empty() {
             return;
         }
@@ -291,7 +295,7 @@ impl<'a> Archiver<'a> {
 
     /// Archives the changes of one watch. However the watch ends, its changes are stored before
     /// this returns, or left in `backlog` if the archiver is stopped.
-    async fn archive_watch(
+    async fn archive_watched_changes(
         &'a self,
         session: &ArchiveSession,
         timeline: ActiveTimeline<'_>,
@@ -300,7 +304,7 @@ impl<'a> Archiver<'a> {
     ) -> Result<(), Error> {
         let ActiveTimeline { position, mut reader } = timeline;
         let (mut writer, witness_queue) =
-            reader.run_to_completion(self.open_writer(session, position, stop)).await?;
+            reader.read_during_deferring_error(self.open_writer(session, position, stop)).await?;
 
         let has_witness = self.settings.config.stream.witness;
         let result = tokio::select! {
@@ -308,20 +312,23 @@ impl<'a> Archiver<'a> {
                 Err(error)
             }
             () = wait_for_stop(stop) => Ok(()),
-            never = self.run_witness(session, witness_queue), if has_witness => match never {},
+            never = self.cross_check_segments(session, witness_queue), if has_witness => match never {},
         };
 
         // Failures no longer matter: the records that were read are stored either way.
         if result.is_ok() {
-            let _ = timeout(STOP_TIMEOUT, self.catch_up(&session.client, &mut reader, &mut writer))
-                .await;
+            let _ = timeout(
+                FINAL_READ_TIMEOUT,
+                self.catch_up_with_cluster(&session.client, &mut reader, &mut writer),
+            )
+            .await;
         }
         let _ = reader.read_during(sleep(BUFFERED_READ_TIMEOUT)).await;
-        writer.add(reader.take_rows());
+        writer.queue_records(reader.take_records());
         drop(reader);
-        let _ = timeout(LAST_LEASES_TIMEOUT, writer.leases.fetch_ttls(&session.client)).await;
+        let _ = timeout(FINAL_TTL_FETCH_TIMEOUT, writer.leases.fetch_ttls(&session.client)).await;
 
-        backlog.adopt(writer, result.as_ref().err());
+        backlog.take_unwritten_changes(writer, result.as_ref().err());
         self.store_backlog(backlog, stop).await;
         result
     }
@@ -333,18 +340,18 @@ impl<'a> Archiver<'a> {
         session: &ArchiveSession,
         position: ResumePosition,
         stop: &mut StopSignal,
-    ) -> Result<(ArchiveWriter, WitnessQueue), Error> {
+    ) -> Result<(ArchiveWriter, CrossCheckQueue), Error> {
         let mut attempts = 0;
         loop {
-            let (witness, witness_queue) = Witness::new();
+            let (witness, witness_queue) = SegmentCrossChecker::new();
             attempts += 1;
             match ArchiveWriter::new(self, session.clone(), position.clone(), witness).await {
                 Err(Error::Repository(error))
                     if is_storage_outage(&error)
-                        && attempts < MAX_OPEN_ATTEMPTS
+                        && attempts < MAX_WRITER_OPEN_ATTEMPTS
                         && !*stop.borrow() =>
                 {
-                    sleep_unless_stopped(POLL_INTERVAL, stop).await;
+                    sleep_unless_stopped(ARCHIVE_RETRY_INTERVAL, stop).await;
                 }
                 writer => return Ok((writer?, witness_queue)),
             }
@@ -353,13 +360,13 @@ impl<'a> Archiver<'a> {
 
     /// Stores the backlog, and retries until the archiver is stopped.
     async fn store_backlog(&self, backlog: &mut Backlog, stop: &mut StopSignal) {
-        if backlog.store(self).await {
+        if backlog.try_store_changes(self).await {
             return;
         }
         tracing::warn!("the storage backend is unavailable; buffering changes in memory");
         while !*stop.borrow() && stop.has_changed().is_ok() {
-            sleep_unless_stopped(POLL_INTERVAL, stop).await;
-            if backlog.store(self).await {
+            sleep_unless_stopped(ARCHIVE_RETRY_INTERVAL, stop).await;
+            if backlog.try_store_changes(self).await {
                 return;
             }
         }
@@ -377,17 +384,17 @@ impl<'a> Archiver<'a> {
         loop {
             let timer = async {
                 tokio::select! {
-                    _ = flush_interval.tick() => BatchStatus::Ready,
-                    () = sleep(LEASE_POLL_INTERVAL) => BatchStatus::Open,
+                    _ = flush_interval.tick() => ChangeBatchStatus::ReadyToWrite,
+                    () = sleep(LEASE_POLL_INTERVAL) => ChangeBatchStatus::Collecting,
                 }
             };
-            if reader.read_batch(timer).await? == BatchStatus::Open {
-                writer.leases.track(reader.rows());
+            if reader.read_batch(timer).await? == ChangeBatchStatus::Collecting {
+                writer.leases.queue_referenced_leases(reader.records());
                 reader.read_during(writer.leases.fetch_ttls(client)).await?;
                 continue;
             }
 
-            let current = self.catch_up(client, reader, writer).await?;
+            let current = self.catch_up_with_cluster(client, reader, writer).await?;
             reader.read_during(writer.flush(self)).await??;
             let behind = reader.revisions_behind(current);
             if behind > MAX_WATCH_LAG_REVISIONS {
@@ -402,7 +409,7 @@ impl<'a> Archiver<'a> {
     ///
     /// Without this step, a busy cluster would almost always be one change ahead, and there would
     /// be no time up to which the archive is known to be complete.
-    async fn catch_up(
+    async fn catch_up_with_cluster(
         &self,
         client: &Client,
         reader: &mut WatchReader<'_>,
@@ -411,12 +418,12 @@ impl<'a> Archiver<'a> {
         let requested_at = (self.clock)();
         let current = reader.read_during(client.current_revision()).await??;
         // Changes that do not arrive in time remain in etcd for the next interval or run.
-        if let Ok(result) = timeout(CATCH_UP_TIMEOUT, reader.read_until(current)).await {
+        if let Ok(result) = timeout(WATCH_CATCH_UP_TIMEOUT, reader.read_until(current)).await {
             result?;
         }
 
-        writer.add(reader.take_rows());
-        writer.observe(current, requested_at);
+        writer.queue_records(reader.take_records());
+        writer.record_cluster_revision(current, requested_at);
         Ok(current)
     }
 }

@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use etcdr_node::Client;
 use etcdr_schemas::Revision;
 
-use super::changes::{ReceivedRow, RowBuffer};
+use super::changes::{MvccRecordBuffer, ReceivedMvccRecord};
 use crate::archive::reading::metadata::{self, LeaseState};
 
 /// The maximum number of TTL requests in one batch, which limits the load on the member.
-const MAX_REQUESTS_PER_BATCH: usize = 1000;
+const MAX_TTL_REQUESTS_PER_BATCH: usize = 1000;
 /// The maximum number of leases in the TTL cache, and in the queue of pending requests.
 const MAX_TRACKED_LEASES: usize = 1 << 18;
 
@@ -20,7 +20,7 @@ const MAX_TRACKED_LEASES: usize = 1 << 18;
 pub(super) struct LeaseTracker {
     states: BTreeMap<i64, LeaseState>,
     /// Leases that changes refer to and whose TTL has not been fetched yet.
-    pending: BTreeSet<i64>,
+    awaiting_ttl: BTreeSet<i64>,
     /// Leases whose TTL was fetched after the last segment was built. The next segment includes
     /// them, because the segment that refers to them may already have been written.
     newly_fetched: BTreeSet<i64>,
@@ -31,15 +31,17 @@ pub(super) struct LeaseTracker {
 impl LeaseTracker {
     /// Queues the leases that `rows` refer to, so that their TTLs can be fetched while the member
     /// is still available. Skips records that were already scanned.
-    pub(super) fn track(&mut self, rows: &RowBuffer) {
+    pub(super) fn queue_referenced_leases(&mut self, rows: &MvccRecordBuffer) {
         let scanned_count =
             rows.as_slice().partition_point(|row| row.key.main <= self.scanned_until);
-        for lease in rows.as_slice().iter().skip(scanned_count).filter_map(ReceivedRow::lease) {
+        for lease in
+            rows.as_slice().iter().skip(scanned_count).filter_map(ReceivedMvccRecord::lease_id)
+        {
             // Clients can choose lease IDs, so an ID that has ended may have been granted again.
             let is_granted = matches!(self.states.get(&lease), Some(LeaseState::Granted(_)));
-            if !is_granted && self.pending.len() < MAX_TRACKED_LEASES {
+            if !is_granted && self.awaiting_ttl.len() < MAX_TRACKED_LEASES {
                 self.states.remove(&lease);
-                self.pending.insert(lease);
+                self.awaiting_ttl.insert(lease);
             }
         }
         self.scanned_until = self.scanned_until.max(rows.last_revision().unwrap_or_default());
@@ -47,23 +49,23 @@ impl LeaseTracker {
 
     /// Returns the JSON lines for the leases that `rows` refer to, and for earlier leases whose TTL
     /// has since been fetched. Fetches missing TTLs first if `client` is given.
-    pub(super) async fn metadata_lines(
+    pub(super) async fn segment_metadata_lines(
         &mut self,
-        rows: &RowBuffer,
+        rows: &MvccRecordBuffer,
         client: Option<&Client>,
     ) -> String {
-        self.track(rows);
+        self.queue_referenced_leases(rows);
 
         let mut first_uses = BTreeMap::new();
         for row in rows.as_slice() {
-            if let Some(lease) = row.lease() {
+            if let Some(lease) = row.lease_id() {
                 first_uses.entry(lease).or_insert(row.key.main);
             }
         }
 
         let uncached = first_uses.keys().filter(|lease| !self.states.contains_key(lease));
-        let free_slots = MAX_TRACKED_LEASES.saturating_sub(self.pending.len());
-        self.pending.extend(uncached.take(free_slots));
+        let free_slots = MAX_TRACKED_LEASES.saturating_sub(self.awaiting_ttl.len());
+        self.awaiting_ttl.extend(uncached.take(free_slots));
         if let Some(client) = client {
             self.fetch_ttls(client).await;
         }
@@ -77,7 +79,7 @@ impl LeaseTracker {
         let mut lines = String::new();
         for (lease, revision) in first_uses {
             if let Some(state) = self.states.get(&lease) {
-                lines.push_str(&metadata::lease_line(revision, lease, *state));
+                lines.push_str(&metadata::lease_metadata_line(revision, lease, *state));
             }
         }
         lines
@@ -90,15 +92,15 @@ impl LeaseTracker {
             self.newly_fetched.clear();
         }
 
-        for _ in 0..MAX_REQUESTS_PER_BATCH {
-            let Some(lease) = self.pending.first().copied() else { return };
+        for _ in 0..MAX_TTL_REQUESTS_PER_BATCH {
+            let Some(lease) = self.awaiting_ttl.first().copied() else { return };
             let Ok(ttl) = client.granted_ttl(lease).await else { return };
-            self.record(lease, ttl.map_or(LeaseState::Ended, LeaseState::Granted));
+            self.record_lease_state(lease, ttl.map_or(LeaseState::Ended, LeaseState::Granted));
         }
     }
 
-    fn record(&mut self, lease: i64, state: LeaseState) {
-        self.pending.remove(&lease);
+    fn record_lease_state(&mut self, lease: i64, state: LeaseState) {
+        self.awaiting_ttl.remove(&lease);
         self.states.insert(lease, state);
         self.newly_fetched.insert(lease);
     }
@@ -112,14 +114,14 @@ mod tests {
     fn reused_lease_id_is_requested_again_after_lease_ended() {
         for (state, is_requested) in [(LeaseState::Ended, true), (LeaseState::Granted(5), false)] {
             let mut leases = LeaseTracker::default();
-            leases.track(&RowBuffer::from_leased_puts(2..=2, 7));
-            leases.record(7, state);
+            leases.queue_referenced_leases(&MvccRecordBuffer::from_leased_puts(2..=2, 7));
+            leases.record_lease_state(7, state);
 
-            leases.track(&RowBuffer::from_leased_puts(2..=2, 7));
-            assert!(leases.pending.is_empty(), "{state:?}: the same change");
+            leases.queue_referenced_leases(&MvccRecordBuffer::from_leased_puts(2..=2, 7));
+            assert!(leases.awaiting_ttl.is_empty(), "{state:?}: the same change");
 
-            leases.track(&RowBuffer::from_leased_puts(3..=3, 7));
-            assert_eq!(leases.pending.contains(&7), is_requested, "{state:?}");
+            leases.queue_referenced_leases(&MvccRecordBuffer::from_leased_puts(3..=3, 7));
+            assert_eq!(leases.awaiting_ttl.contains(&7), is_requested, "{state:?}");
             assert_eq!(leases.states.contains_key(&7), !is_requested, "{state:?}");
         }
     }

@@ -25,24 +25,24 @@ const MIN_HASH_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Schedules HashKV comparisons and chooses the revision to hash.
 #[derive(Debug)]
-pub(super) struct HashChecker {
+pub(super) struct MemberHashChecker {
     /// The time at which the members must next compute a hash.
-    next_due: Instant,
+    next_hash_due_at: Instant,
     /// The time at which the members last computed a hash.
-    last_computed: Option<Instant>,
+    last_computed_at: Option<Instant>,
     /// A compact revision whose hash the members have cached.
-    cached_revision: Option<Revision>,
+    cached_hash_revision: Option<Revision>,
     /// The last revision of the newest segment that differed from the changes on another member.
     mismatch_until: Option<Revision>,
 }
 
-impl HashChecker {
+impl MemberHashChecker {
     /// Creates a checker that makes the members compute a hash once per `interval`.
     pub(super) fn new(interval: Duration) -> Self {
         Self {
-            next_due: Instant::now() + interval.min(MIN_HASH_INTERVAL),
-            last_computed: None,
-            cached_revision: None,
+            next_hash_due_at: Instant::now() + interval.min(MIN_HASH_INTERVAL),
+            last_computed_at: None,
+            cached_hash_revision: None,
             mismatch_until: None,
         }
     }
@@ -52,7 +52,7 @@ impl HashChecker {
     /// For the previous compaction, a member either returns a cached hash or rejects the request.
     /// For the newest compaction, the member might have to compute the hash.
     pub(super) fn record_compaction(&mut self, previous: Option<Revision>) {
-        self.cached_revision = previous.or(self.cached_revision);
+        self.cached_hash_revision = previous.or(self.cached_hash_revision);
     }
 
     /// Records that another member had different changes up to `revision`, and schedules an early
@@ -61,8 +61,8 @@ impl HashChecker {
         if revision > self.mismatch_until {
             self.mismatch_until = revision;
             let earliest =
-                self.last_computed.map_or_else(Instant::now, |time| time + MIN_HASH_INTERVAL);
-            self.next_due = self.next_due.min(earliest);
+                self.last_computed_at.map_or_else(Instant::now, |time| time + MIN_HASH_INTERVAL);
+            self.next_hash_due_at = self.next_hash_due_at.min(earliest);
         }
     }
 
@@ -78,12 +78,12 @@ impl HashChecker {
         last: Revision,
     ) -> Result<Option<StreamHash>, Error> {
         let options = &archiver.settings.own_member()?;
-        let is_due = Instant::now() >= self.next_due;
+        let is_due = Instant::now() >= self.next_hash_due_at;
 
         let comparison = if is_due {
-            collect_hashes(client, options, last, |_| true).await
-        } else if let Some(cached_revision) = self.cached_revision.take() {
-            collect_hashes(client, options, cached_revision, caches_compaction_hashes).await
+            collect_member_hashes(client, options, last, |_| true).await
+        } else if let Some(cached_revision) = self.cached_hash_revision.take() {
+            collect_member_hashes(client, options, cached_revision, caches_compaction_hashes).await
         } else {
             None
         };
@@ -91,8 +91,8 @@ impl HashChecker {
 
         if is_due {
             let now = Instant::now();
-            self.last_computed = Some(now);
-            self.next_due = now + archiver.settings.config.stream.prove.0;
+            self.last_computed_at = Some(now);
+            self.next_hash_due_at = now + archiver.settings.config.stream.prove.0;
         }
 
         (archiver.compared)(&reported);
@@ -110,7 +110,7 @@ impl HashChecker {
 /// it computes a hash. Other members are skipped unless `is_supported` accepts their version.
 ///
 /// Returns the watched member's ID with the result, or `None` if that member returns no hash.
-async fn collect_hashes(
+async fn collect_member_hashes(
     client: &Client,
     options: &ConnectOptions,
     revision: Revision,
@@ -119,7 +119,7 @@ async fn collect_hashes(
     let reply = client.hash_kv(Some(revision)).await;
     let reply = reply.inspect_err(|error| tracing::debug!(%error, "cannot get the HashKV")).ok()?;
     let own_id = reply.member_id;
-    let mut answers = vec![answer_from_reply(&reply)];
+    let mut answers = vec![to_hash_response(&reply)];
 
     for member in other_voting_members(client, own_id).await {
         let request = async {
@@ -130,7 +130,7 @@ async fn collect_hashes(
             hash_at(&client, revision).await.ok()
         };
         match timeout(ETCD_QUERY_TIMEOUT, request).await {
-            Ok(Some(reply)) => answers.push(answer_from_reply(&reply)),
+            Ok(Some(reply)) => answers.push(to_hash_response(&reply)),
             _ => tracing::debug!(
                 member = %member.id,
                 "skipping the hash comparison for this member"
@@ -140,8 +140,8 @@ async fn collect_hashes(
 
     // The majority determines the correct hash. Without a majority, the watched member does.
     let verdict = compare_hashes(revision, own_id, &answers);
-    let right = *verdict.groups_to_save(own_id).first()?.first()?;
-    let reported = verdict.for_source(right).hash_kv?;
+    let right = *verdict.member_groups_to_save(own_id).first()?.first()?;
+    let reported = verdict.for_source_member(right).hash_kv?;
     for other in &reported.dissented {
         let other = other.member_id;
         tracing::error!(
@@ -156,7 +156,7 @@ async fn collect_hashes(
     Some((own_id, StreamHash { revision, compact_revision, hash, agreed, dissented }))
 }
 
-fn answer_from_reply(reply: &HashKvReply) -> HashResponse {
+fn to_hash_response(reply: &HashKvReply) -> HashResponse {
     let HashKvReply { member_id, compact_revision, hash, .. } = *reply;
     HashResponse { member: member_id, result: Ok(MemberHash { compact_revision, hash }) }
 }

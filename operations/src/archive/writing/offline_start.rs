@@ -14,22 +14,22 @@ use tokio::time::sleep;
 use super::archiver::Archiver;
 use super::changes::{MAX_CATCH_UP_REVISIONS, WatchReader};
 use super::leases::LeaseTracker;
-use super::spool::{Spool, is_storage_outage};
+use super::spool::{SegmentSpool, is_storage_outage};
 use crate::Error;
 use crate::archive::reading::metadata::CompactionLog;
 use crate::setup::trust;
 
 /// A watch that starts at the newest spooled segment, used while the repository is unavailable.
-pub(super) struct OfflineReader<'a> {
+pub(super) struct StorageOutageReader<'a> {
     /// Buffers the changes of the newest spooled segment, for a later comparison, and all changes
     /// after it.
     pub(super) reader: WatchReader<'a>,
-    newest_head: SegmentHead,
+    newest_spooled_header: SegmentHead,
     /// Whether the member's changes are known to match the newest spooled segment. The cluster ID
     /// is not sufficient, because a restored cluster can have the same ID.
-    is_verified: bool,
+    member_matches_spool: bool,
     client: Client,
-    status: Status,
+    member_status: Status,
     leases: LeaseTracker,
     compactions: CompactionLog,
 }
@@ -37,14 +37,14 @@ pub(super) struct OfflineReader<'a> {
 impl<'a> Archiver<'a> {
     /// Opens a watch at the start of the newest spooled segment. Returns `None` if that segment is
     /// absent, belongs to another cluster, is too far behind or has been compacted in etcd.
-    pub(super) async fn read_offline(
+    pub(super) async fn open_watch_from_spool(
         &self,
         client: &Client,
         status: &Status,
-        spool: &Spool,
-    ) -> Result<Option<OfflineReader<'a>>, Error> {
+        spool: &SegmentSpool,
+    ) -> Result<Option<StorageOutageReader<'a>>, Error> {
         let is_same_cluster = |head: &SegmentHead| head.history.cluster_id == status.cluster_id;
-        let Some(newest_head) = spool.newest_head().filter(is_same_cluster) else {
+        let Some(newest_head) = spool.newest_segment_header().filter(is_same_cluster) else {
             return Ok(None);
         };
 
@@ -58,23 +58,23 @@ impl<'a> Archiver<'a> {
         }
 
         let mut compactions = CompactionLog::default();
-        compactions.refresh(client).await?;
-        Ok(Some(OfflineReader {
+        compactions.refresh_from_etcd(client).await?;
+        Ok(Some(StorageOutageReader {
             reader: self.open_watch(client, after).await?,
-            newest_head,
-            is_verified: false,
+            newest_spooled_header: newest_head,
+            member_matches_spool: false,
             client: client.clone(),
-            status: status.clone(),
+            member_status: status.clone(),
             leases: LeaseTracker::default(),
             compactions,
         }))
     }
 
     /// Opens the repository as soon as the storage backend responds, and spools changes until then.
-    pub(super) async fn open_while_reading(
+    pub(super) async fn spool_until_repository_opens(
         &self,
-        offline: &mut OfflineReader<'a>,
-        spool: &mut Spool,
+        offline: &mut StorageOutageReader<'a>,
+        spool: &mut SegmentSpool,
     ) -> Result<Repository, Error> {
         let mut opening = std::pin::pin!(self.open_repository(true));
         loop {
@@ -96,44 +96,45 @@ impl<'a> Archiver<'a> {
     /// Writes the changes received after the newest spooled segment to the spool.
     pub(super) async fn spool_new_changes(
         &self,
-        offline: &mut OfflineReader<'a>,
-        spool: &mut Spool,
+        offline: &mut StorageOutageReader<'a>,
+        spool: &mut SegmentSpool,
     ) -> Result<(), Error> {
-        offline.compactions.refresh(&offline.client).await?;
+        offline.compactions.refresh_from_etcd(&offline.client).await?;
 
-        if !offline.is_verified {
+        if !offline.member_matches_spool {
             // On a mismatch, spool nothing. Once the storage backend responds, the mismatch is
             // detected again and a new timeline starts.
-            let newest_head = &offline.newest_head;
-            let member_rows = offline.reader.rows().clone_until(newest_head.last);
-            offline.is_verified = member_rows.last_revision() == Some(newest_head.last)
+            let newest_head = &offline.newest_spooled_header;
+            let member_rows = offline.reader.records().clone_until(newest_head.last);
+            offline.member_matches_spool = member_rows.last_revision() == Some(newest_head.last)
                 && member_rows.checksum().await? == newest_head.sum;
-            if !offline.is_verified {
+            if !offline.member_matches_spool {
                 return Ok(());
             }
         }
 
-        let rows = offline.reader.rows().clone_after(offline.newest_head.last);
+        let rows = offline.reader.records().clone_after(offline.newest_spooled_header.last);
         let (Some(first), Some(last)) = (rows.first_revision(), rows.last_revision()) else {
             return Ok(());
         };
 
-        let mut metadata = offline.leases.metadata_lines(&rows, Some(&offline.client)).await;
+        let mut metadata =
+            offline.leases.segment_metadata_lines(&rows, Some(&offline.client)).await;
         metadata.push_str(&offline.compactions.metadata_lines(first, last));
         let head = SegmentHead {
             kind: SegmentKind::Live,
             until: None,
-            writer: self.writer_info(&offline.status),
+            writer: self.segment_writer_info(&offline.member_status),
             hash_kv: None,
-            ..offline.newest_head.clone()
+            ..offline.newest_spooled_header.clone()
         };
 
         let recipients = trust::known_recipients(self.settings)?;
         let key = self.settings.signing_key()?;
         let segment = rows.into_segment(head, metadata, recipients, key.as_ref()).await?;
         if spool.push(&segment) {
-            offline.reader.discard_until(offline.newest_head.last);
-            offline.newest_head = segment.head().clone();
+            offline.reader.discard_until(offline.newest_spooled_header.last);
+            offline.newest_spooled_header = segment.header().clone();
         }
         Ok(())
     }

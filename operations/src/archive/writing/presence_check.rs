@@ -15,27 +15,27 @@ use crate::Error;
 
 /// The timeout for checking that objects exist. A slower storage backend is treated as unavailable,
 /// and its objects are not considered missing.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const OBJECT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for opening the repository, which takes several requests.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(8);
+const REPOSITORY_OPEN_TIMEOUT: Duration = Duration::from_secs(8);
 /// The interval for checking the repository, the timeline record and the base snapshot.
-const BASE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const BASE_SNAPSHOT_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval for checking every segment since the base snapshot.
-const VERIFY_INTERVAL: Duration = Duration::from_secs(15 * 60);
+const ALL_SEGMENTS_CHECK_INTERVAL: Duration = Duration::from_secs(15 * 60);
 
 /// Checks that the objects on which a writer's next segment depends still exist.
 #[derive(Debug)]
-pub(super) struct PresenceCheck {
+pub(super) struct ArchivePresenceCheck {
     cluster: ClusterName,
-    history: HistoryId,
-    base: SnapshotId,
+    timeline: HistoryId,
+    base_snapshot: SnapshotId,
     /// The first revision of the newest stored live segment, and whether it is encrypted.
     newest_segment: Option<(Revision, bool)>,
     /// The time at which the repository, the timeline record and the base snapshot were last
     /// checked.
     base_checked_at: Instant,
     /// The time at which every segment since the base snapshot was last checked.
-    verified_at: Instant,
+    all_segments_checked_at: Instant,
     state: ArchiveState,
 }
 
@@ -51,16 +51,16 @@ enum ArchiveState {
     ChangesLost,
 }
 
-impl PresenceCheck {
+impl ArchivePresenceCheck {
     pub(super) fn new(cluster: ClusterName, history: HistoryId, base: SnapshotId) -> Self {
         let now = Instant::now();
         Self {
             cluster,
-            history,
-            base,
+            timeline: history,
+            base_snapshot: base,
             newest_segment: None,
             base_checked_at: now,
-            verified_at: now,
+            all_segments_checked_at: now,
             state: ArchiveState::Present,
         }
     }
@@ -71,17 +71,17 @@ impl PresenceCheck {
     }
 
     /// Returns `true` if stored changes must no longer be reported as archived.
-    pub(super) const fn is_lost(&self) -> bool {
+    pub(super) const fn has_lost_changes(&self) -> bool {
         matches!(self.state, ArchiveState::RepositoryDeleted | ArchiveState::ChangesLost)
     }
 
     /// Records the newest live segment in the repository.
-    pub(super) const fn record_segment(&mut self, first: Revision, is_encrypted: bool) {
+    pub(super) const fn record_newest_segment(&mut self, first: Revision, is_encrypted: bool) {
         self.newest_segment = Some((first, is_encrypted));
     }
 
     /// Records that the repository can be opened.
-    pub(super) const fn record_repository(&mut self) {
+    pub(super) const fn mark_repository_available(&mut self) {
         match self.state {
             ArchiveState::Unavailable => self.state = ArchiveState::Present,
             ArchiveState::RepositoryDeleted => self.state = ArchiveState::ChangesLost,
@@ -100,9 +100,11 @@ impl PresenceCheck {
         repository: &Repository,
         durable: Revision,
     ) -> Result<(), Error> {
-        let checks_base =
-            !self.has_repository() || self.base_checked_at.elapsed() >= BASE_CHECK_INTERVAL;
-        let Ok(probe_result) = timeout(PROBE_TIMEOUT, self.probe(repository, checks_base)).await
+        let checks_base = !self.has_repository()
+            || self.base_checked_at.elapsed() >= BASE_SNAPSHOT_CHECK_INTERVAL;
+        let Ok(probe_result) =
+            timeout(OBJECT_LOOKUP_TIMEOUT, self.required_objects_exist(repository, checks_base))
+                .await
         else {
             return Ok(());
         };
@@ -116,16 +118,16 @@ impl PresenceCheck {
         }
         let (Ok(is_present), true) = (probe_result, is_open) else { return Ok(()) };
         self.base_checked_at = Instant::now();
-        if is_present && self.verified_at.elapsed() < VERIFY_INTERVAL {
+        if is_present && self.all_segments_checked_at.elapsed() < ALL_SEGMENTS_CHECK_INTERVAL {
             return Ok(());
         }
 
         // Merging and pruning also delete objects, so only a full check confirms a loss.
-        match archiver.verify_restorable(repository, self.history).await {
+        match archiver.verify_timeline_restorable(repository, self.timeline).await {
             Ok(newest) if is_present || newest.revision >= durable => {
-                self.base = newest.base;
+                self.base_snapshot = newest.base;
                 self.newest_segment = self.newest_segment.filter(|_| is_present);
-                self.verified_at = Instant::now();
+                self.all_segments_checked_at = Instant::now();
                 Ok(())
             }
             Ok(_) => Err(self.report_loss(archiver, "archived changes were deleted".to_owned())),
@@ -135,8 +137,9 @@ impl PresenceCheck {
     }
 
     /// Checks the newest stored object with a single request, for a writer that is about to stop.
-    pub(super) async fn check_newest(&mut self, repository: &Repository) {
-        let probe_result = timeout(PROBE_TIMEOUT, self.probe(repository, false)).await;
+    pub(super) async fn check_newest_object(&mut self, repository: &Repository) {
+        let probe_result =
+            timeout(OBJECT_LOOKUP_TIMEOUT, self.required_objects_exist(repository, false)).await;
         if self.state == ArchiveState::Present && matches!(probe_result, Ok(Ok(false))) {
             self.state = ArchiveState::ChangesLost;
         }
@@ -144,12 +147,12 @@ impl PresenceCheck {
 
     /// Returns `true` if the newest segment exists and, with `checks_base`, also the timeline
     /// record and the base snapshot. Without a segment, the timeline record is always checked.
-    async fn probe(
+    async fn required_objects_exist(
         &self,
         repository: &Repository,
         checks_base: bool,
     ) -> Result<bool, RepositoryError> {
-        let Self { cluster, history, base, newest_segment, .. } = self;
+        let Self { cluster, timeline: history, base_snapshot: base, newest_segment, .. } = self;
         let has_segment = async {
             let Some((first, is_encrypted)) = *newest_segment else { return Ok(true) };
             Ok(repository.live_segment(cluster, *history, first, is_encrypted).await?.is_some())
@@ -171,7 +174,7 @@ impl PresenceCheck {
         archiver: &Archiver<'_>,
         repository: &Repository,
     ) -> Result<bool, Error> {
-        match timeout(OPEN_TIMEOUT, archiver.settings.open()).await {
+        match timeout(REPOSITORY_OPEN_TIMEOUT, archiver.settings.open()).await {
             Ok(Ok(opened)) if is_same_repository(&opened, repository) => {
                 self.state = ArchiveState::Present;
                 return Ok(true);

@@ -19,18 +19,18 @@ use serde_json::Map;
 use tokio::time::{Instant, timeout};
 
 use super::archiver::{ArchiveProgress, ArchiveSession, Archiver, ResumePosition, newest_timeline};
-use super::changes::RowBuffer;
-use super::housekeeping::Housekeeper;
+use super::changes::MvccRecordBuffer;
+use super::housekeeping::ArchiveRetention;
 use super::leases::LeaseTracker;
-use super::member_hashes::HashChecker;
-use super::merge_buffer::MergeBuffer;
-use super::presence_check::{PresenceCheck, is_same_repository};
-use super::spool::{Spool, try_request};
-use super::witness::Witness;
+use super::member_hashes::MemberHashChecker;
+use super::merge_buffer::SegmentMergeBuffer;
+use super::presence_check::{ArchivePresenceCheck, is_same_repository};
+use super::spool::{SegmentSpool, try_storage_request};
+use super::witness::SegmentCrossChecker;
 use crate::Error;
 use crate::archive::reading::metadata::CompactionLog;
 use crate::archive::reading::timeline_records::{
-    ResolvedRecord, is_corruption, read_timeline_record,
+    ResolvedTimelineRecord, is_corruption, read_timeline_record,
 };
 use crate::backup::capture::caches_compaction_hashes;
 use crate::setup::state::SeenChanges;
@@ -39,16 +39,16 @@ use crate::setup::trust::memory::Memory;
 
 /// The maximum size of the records in one segment. Without it, a backlog could exceed what readers
 /// accept in one object.
-const MAX_SEGMENT_ROW_BYTES: usize = 64 << 20;
+const MAX_SEGMENT_RECORD_BYTES: usize = 64 << 20;
 /// The maximum number of segments that one flush tries to write. Each conflict with another agent
 /// uses one attempt.
 const MAX_WRITE_ATTEMPTS: usize = 8;
 /// A standby writes without delay once its records exceed `stream.memory` divided by this value.
-const STANDBY_MEMORY_DIVISOR: u64 = 2;
+const STANDBY_FLUSH_MEMORY_DIVISOR: u64 = 2;
 /// The interval at which the recipients and the signing key are reloaded.
 const KEY_RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 /// The timeout for reopening the repository, including reading its recipients.
-const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
+const REPOSITORY_REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Writes the changes of one watch. It outlives the watch until all of them are stored.
 pub(super) struct ArchiveWriter {
@@ -56,30 +56,30 @@ pub(super) struct ArchiveWriter {
     repository: Repository,
     keys: SegmentKeys,
     client: Client,
-    status: Status,
-    history: HistoryId,
+    member_status: Status,
+    timeline: HistoryId,
     /// The base snapshot and predecessor from the timeline record, copied into each segment header.
-    beginning: Option<HistoryBeginning>,
+    timeline_beginning: Option<HistoryBeginning>,
     /// The records that have not been written yet.
-    pending: RowBuffer,
+    pending_records: MvccRecordBuffer,
     /// The time since which no agent has written any of the pending records.
     pending_since: Option<Instant>,
     /// The segments that have been written locally but not uploaded yet.
-    spool: Spool,
+    spool: SegmentSpool,
     /// The records that have been written and await the next merge.
-    merge_buffer: MergeBuffer,
-    housekeeper: Housekeeper,
+    merge_buffer: SegmentMergeBuffer,
+    retention: ArchiveRetention,
     /// The header of a stored segment that is compared once all of its records have been received.
-    newest_head: Option<SegmentHead>,
+    header_to_compare: Option<SegmentHead>,
     /// Whether this agent wrote the last segment. If not, other agents may have written more
     /// segments.
-    wrote_last: bool,
+    wrote_last_segment: bool,
     /// Whether the watch has ended. If so, etcd may be gone, and the writer does not wait for other
     /// agents.
     is_draining: bool,
     /// The last revision that the cluster reported, and the time of that request.
-    observed: Option<(Revision, DateTime<Utc>)>,
-    presence: PresenceCheck,
+    last_cluster_revision: Option<(Revision, DateTime<Utc>)>,
+    presence_check: ArchivePresenceCheck,
     /// The last revision that was written to the repository or the spool.
     written_revision: Revision,
     /// The last revision that is stored in the repository.
@@ -90,16 +90,16 @@ pub(super) struct ArchiveWriter {
     compactions: CompactionLog,
     /// The authentication state, if it differed from the last snapshot's at any time since the last
     /// merge.
-    changed_accounts: Option<AccountsState>,
-    hash_checker: HashChecker,
-    witness: Witness,
+    changed_auth_state: Option<AccountsState>,
+    hash_checker: MemberHashChecker,
+    cross_checker: SegmentCrossChecker,
     /// The last revision up to which segments from another member matched this member's records.
-    compared_until: Option<Revision>,
+    peer_matched_until: Option<Revision>,
 }
 
 /// The extent to which other agents have already stored this writer's pending records.
 #[derive(Debug, Clone, Copy)]
-enum PeerSegments {
+enum PeerSegmentStatus {
     /// No other agent has stored the pending records.
     Absent,
     /// Another agent's segment extends beyond the records that this agent has received.
@@ -110,27 +110,27 @@ enum PeerSegments {
 
 /// The inputs for deciding whether this agent writes its pending records now.
 #[derive(Debug, Clone, Copy)]
-struct WriteSchedule {
+struct SegmentWriteSchedule {
     /// The number of agents that take precedence over this one.
-    rank: usize,
+    agents_ahead: usize,
     /// The time for which no agent has written any of the records.
-    age: Duration,
+    unwritten_for: Duration,
     /// Whether waiting could lose the records, because the watch has ended or memory is running
     /// out.
     is_urgent: bool,
 }
 
-impl WriteSchedule {
+impl SegmentWriteSchedule {
     /// Returns `true` if this agent must write the records now. Each agent that takes precedence
     /// gets two intervals to write them first.
-    fn is_due(self, peer_segments: PeerSegments, interval: Duration) -> bool {
-        let intervals = u32::try_from(self.rank).unwrap_or(u32::MAX).saturating_mul(2);
+    fn is_due(self, peer_segments: PeerSegmentStatus, interval: Duration) -> bool {
+        let intervals = u32::try_from(self.agents_ahead).unwrap_or(u32::MAX).saturating_mul(2);
         match peer_segments {
-            PeerSegments::Ahead => false,
+            PeerSegmentStatus::Ahead => false,
             _ if self.is_urgent => true,
-            PeerSegments::Absent => self.age >= interval.saturating_mul(intervals),
+            PeerSegmentStatus::Absent => self.unwritten_for >= interval.saturating_mul(intervals),
             // Duplicates from another agent are detected once the storage backend responds.
-            PeerSegments::Unknown => self.rank == 0,
+            PeerSegmentStatus::Unknown => self.agents_ahead == 0,
         }
     }
 }
@@ -140,10 +140,15 @@ impl ArchiveWriter {
         archiver: &Archiver<'_>,
         session: ArchiveSession,
         position: ResumePosition,
-        witness: Witness,
+        witness: SegmentCrossChecker,
     ) -> Result<Self, Error> {
-        let ArchiveSession { repository, client, status } = session;
-        let ResumePosition { history, base, start_after, newest_head } = position;
+        let ArchiveSession { repository, client, member_status: status } = session;
+        let ResumePosition {
+            timeline: history,
+            base_snapshot: base,
+            start_after,
+            newest_segment_header: newest_head,
+        } = position;
         let cluster = archiver.settings.config.cluster.clone();
         let keys = SegmentKeys::load(archiver, &repository).await?;
         let resolved = read_timeline_record(&repository, &cluster, history).await?;
@@ -162,87 +167,90 @@ impl ArchiveWriter {
         }
 
         Ok(Self {
-            presence: PresenceCheck::new(cluster.clone(), history, base),
+            presence_check: ArchivePresenceCheck::new(cluster.clone(), history, base),
             cluster,
             repository,
             keys,
             client,
-            status,
-            history,
-            beginning: resolved.map(|ResolvedRecord { record, .. }| HistoryBeginning {
-                base: record.base,
-                after: record.after,
+            member_status: status,
+            timeline: history,
+            timeline_beginning: resolved.map(|ResolvedTimelineRecord { record, .. }| {
+                HistoryBeginning { base: record.base, after: record.after }
             }),
-            pending: RowBuffer::default(),
+            pending_records: MvccRecordBuffer::default(),
             pending_since: None,
-            spool: Spool::open(archiver.settings)?,
-            merge_buffer: MergeBuffer::default(),
-            housekeeper: Housekeeper::new(),
-            newest_head,
-            wrote_last: false,
+            spool: SegmentSpool::open(archiver.settings)?,
+            merge_buffer: SegmentMergeBuffer::default(),
+            retention: ArchiveRetention::new(),
+            header_to_compare: newest_head,
+            wrote_last_segment: false,
             is_draining: false,
-            observed: None,
+            last_cluster_revision: None,
             written_revision: start_after,
             durable_revision: start_after,
             complete_until: None,
             leases: LeaseTracker::default(),
             compactions: CompactionLog::default(),
-            changed_accounts: None,
-            hash_checker: HashChecker::new(archiver.settings.config.stream.prove.0),
-            witness,
-            compared_until: None,
+            changed_auth_state: None,
+            hash_checker: MemberHashChecker::new(archiver.settings.config.stream.prove.0),
+            cross_checker: witness,
+            peer_matched_until: None,
         })
     }
 
     /// Queues records for writing, skipping revisions that are already written or are in the base
     /// snapshot.
-    pub(super) fn add(&mut self, mut rows: RowBuffer) {
+    pub(super) fn queue_records(&mut self, mut rows: MvccRecordBuffer) {
         rows.take_until(self.written_revision);
-        self.leases.track(&rows);
-        self.pending.append(rows);
+        self.leases.queue_referenced_leases(&rows);
+        self.pending_records.append(rows);
     }
 
     /// Records that the cluster was at revision `current` at the time `requested_at`.
-    pub(super) const fn observe(&mut self, current: Revision, requested_at: DateTime<Utc>) {
-        self.observed = Some((current, requested_at));
+    pub(super) const fn record_cluster_revision(
+        &mut self,
+        current: Revision,
+        requested_at: DateTime<Utc>,
+    ) {
+        self.last_cluster_revision = Some((current, requested_at));
     }
 
     /// Returns the first and last revision of the records that exist only in memory.
     pub(super) fn unwritten_range(&self) -> Option<(Revision, Revision)> {
-        self.pending.first_revision().zip(self.pending.last_revision())
+        self.pending_records.first_revision().zip(self.pending_records.last_revision())
     }
 
     /// Writes the pending records if it is this agent's turn, and reports the archive's progress.
     ///
     /// This method is cancel safe, because records stay in memory until they are stored.
     pub(super) async fn flush(&mut self, archiver: &Archiver<'_>) -> Result<(), Error> {
-        self.refresh_compaction().await?;
+        self.refresh_compact_revision().await?;
         self.keys.reload_if_due(archiver).await?;
 
-        if !self.spool.is_paused() {
+        if !self.spool.is_upload_paused() {
             let checked =
-                self.presence.check(archiver, &self.repository, self.durable_revision).await;
+                self.presence_check.check(archiver, &self.repository, self.durable_revision).await;
             checked.inspect_err(|_| self.save_durable_revision(archiver))?;
         }
 
         // The agent that this one took over from may have restarted and started a new timeline.
-        if self.wrote_last && (archiver.rank)() > 0 && !self.spool.is_paused() {
-            self.confirm_timeline().await?;
+        if self.wrote_last_segment && (archiver.rank)() > 0 && !self.spool.is_upload_paused() {
+            self.confirm_timeline_is_newest().await?;
         }
         self.upload_spool().await?;
         self.leases.fetch_ttls(&self.client).await;
 
         self.write_pending(archiver).await?;
-        if let Some((current, requested_at)) = self.observed
+        if let Some((current, requested_at)) = self.last_cluster_revision
             && current <= self.durable_revision
-            && self.presence.has_repository()
+            && self.presence_check.has_repository()
         {
             self.complete_until = Some(requested_at);
         }
         self.merge_if_due(archiver).await?;
         self.report_progress(archiver);
 
-        if self.pending.memory_bytes() as u64 > archiver.settings.config.stream.memory.0 {
+        if self.pending_records.memory_bytes() as u64 > archiver.settings.config.stream.memory.0 {
             return Err(Error::NoBase {
                 why: "uploads to the storage backend cannot keep up with the changes".to_owned(),
             });
@@ -253,11 +261,11 @@ impl ArchiveWriter {
     /// Saves the last stored revision in the local state. Otherwise the local state would contain
     /// only the result of the last listing, and the loss of later changes would never be reported.
     fn save_durable_revision(&self, archiver: &Archiver<'_>) {
-        let Some(beginning) = &self.beginning else { return };
-        Memory::from_settings(archiver.settings).note_changes(SeenChanges {
+        let Some(beginning) = &self.timeline_beginning else { return };
+        Memory::from_settings(archiver.settings).record_uploaded_changes(SeenChanges {
             repository_id: self.repository.id().to_owned(),
             cluster: self.cluster.clone(),
-            history: self.history,
+            history: self.timeline,
             base: beginning.base,
             last: self.durable_revision,
             at: (archiver.clock)(),
@@ -270,21 +278,24 @@ impl ArchiveWriter {
     ///
     /// # Errors
     /// Fails only if a retry cannot help.
-    pub(super) async fn drain(&mut self, archiver: &Archiver<'_>) -> Result<(), Error> {
+    pub(super) async fn write_remaining_records(
+        &mut self,
+        archiver: &Archiver<'_>,
+    ) -> Result<(), Error> {
         let is_retry = std::mem::replace(&mut self.is_draining, true);
         if self.unwritten_range().is_none() {
             return Ok(());
         }
 
-        let skips_store = self.spool.should_bypass_store() || !self.presence.has_repository();
+        let skips_store = self.spool.should_bypass_store() || !self.presence_check.has_repository();
         if !is_retry {
             if !skips_store {
-                self.presence.check_newest(&self.repository).await;
+                self.presence_check.check_newest_object(&self.repository).await;
             }
             self.write_pending(archiver).await?;
         }
         if self.unwritten_range().is_some() && (skips_store || is_retry) {
-            self.reopen(archiver).await?;
+            self.reopen_storage(archiver).await?;
             if let Err(error) = self.upload_spool().await {
                 tracing::warn!(%error, "cannot upload spooled changes");
             }
@@ -296,19 +307,19 @@ impl ArchiveWriter {
 
     /// Opens the spool and the repository with the current configuration, which may have new
     /// credentials.
-    async fn reopen(&mut self, archiver: &Archiver<'_>) -> Result<(), Error> {
-        if let Ok(spool) = Spool::open(archiver.settings) {
+    async fn reopen_storage(&mut self, archiver: &Archiver<'_>) -> Result<(), Error> {
+        if let Ok(spool) = SegmentSpool::open(archiver.settings) {
             self.spool = spool;
         }
-        match timeout(REOPEN_TIMEOUT, archiver.settings.open()).await {
+        match timeout(REPOSITORY_REOPEN_TIMEOUT, archiver.settings.open()).await {
             Ok(Ok(opened)) if is_same_repository(&opened, &self.repository) => {
                 self.repository = opened;
-                self.presence.record_repository();
+                self.presence_check.mark_repository_available();
             }
             Ok(Ok(_)) => {
                 return Err(Error::NoBase { why: "the repository was replaced".to_owned() });
             }
-            Ok(Err(_)) | Err(_) => self.spool.pause(),
+            Ok(Err(_)) | Err(_) => self.spool.pause_uploads(),
         }
         Ok(())
     }
@@ -316,16 +327,16 @@ impl ArchiveWriter {
     /// Returns the number of agents that take precedence over this one. The agent that wrote the
     /// last segment has rank 0 until another agent writes, because agents with a better rank may
     /// not exist.
-    fn rank(&self, archiver: &Archiver<'_>) -> usize {
-        if self.wrote_last { 0 } else { (archiver.rank)() }
+    fn agents_ahead(&self, archiver: &Archiver<'_>) -> usize {
+        if self.wrote_last_segment { 0 } else { (archiver.rank)() }
     }
 
     /// Fetches the cluster's compact revision, and notifies the hash checker if it has advanced.
-    async fn refresh_compaction(&mut self) -> Result<(), Error> {
-        let previous = self.compactions.latest();
-        if self.compactions.refresh(&self.client).await? {
+    async fn refresh_compact_revision(&mut self) -> Result<(), Error> {
+        let previous = self.compactions.latest_compact_revision();
+        if self.compactions.refresh_from_etcd(&self.client).await? {
             self.hash_checker.record_compaction(
-                previous.filter(|_| caches_compaction_hashes(&self.status.version)),
+                previous.filter(|_| caches_compaction_hashes(&self.member_status.version)),
             );
         }
         Ok(())
@@ -333,27 +344,28 @@ impl ArchiveWriter {
 
     /// Reports the archive's progress to the caller, unless stored changes have been lost.
     fn report_progress(&self, archiver: &Archiver<'_>) {
-        if self.presence.is_lost() {
+        if self.presence_check.has_lost_changes() {
             return;
         }
-        let last_received = self.pending.last_revision().unwrap_or(self.written_revision);
-        let current =
-            self.observed.map_or(last_received, |(current, _)| current.max(last_received));
+        let last_received = self.pending_records.last_revision().unwrap_or(self.written_revision);
+        let current = self
+            .last_cluster_revision
+            .map_or(last_received, |(current, _)| current.max(last_received));
         (archiver.hear)(ArchiveProgress {
-            history: self.history,
+            history: self.timeline,
             durable: self.durable_revision,
             behind: (current.0 - self.durable_revision.0).max(0),
             until: self.complete_until,
-            writes: self.rank(archiver) == 0,
-            compared: self.compared_until.max(self.witness.progress().matched_until),
+            writes: self.agents_ahead(archiver) == 0,
+            compared: self.peer_matched_until.max(self.cross_checker.progress().matched_until),
         });
     }
 
     /// Uploads spooled segments and advances the durable revision.
     async fn upload_spool(&mut self) -> Result<(), Error> {
-        if self.presence.has_repository()
+        if self.presence_check.has_repository()
             && let Some((history, last)) = self.spool.upload(&self.repository).await?
-            && history == self.history
+            && history == self.timeline
         {
             self.durable_revision = self.durable_revision.max(last);
         }
@@ -363,8 +375,8 @@ impl ArchiveWriter {
     /// Writes the records that no other agent has written, if they are due.
     async fn write_pending(&mut self, archiver: &Archiver<'_>) -> Result<(), Error> {
         for _ in 0..MAX_WRITE_ATTEMPTS {
-            let peer_segments = if self.wrote_last {
-                PeerSegments::Absent
+            let peer_segments = if self.wrote_last_segment {
+                PeerSegmentStatus::Absent
             } else {
                 match self.adopt_peer_segments(archiver).await {
                     Err(Error::Repository(error)) if self.is_draining && is_corruption(&error) => {
@@ -378,12 +390,12 @@ impl ArchiveWriter {
             }
 
             let config = &archiver.settings.config.stream;
-            let schedule = WriteSchedule {
-                rank: self.rank(archiver),
-                age: self.pending_since.get_or_insert_with(Instant::now).elapsed(),
+            let schedule = SegmentWriteSchedule {
+                agents_ahead: self.agents_ahead(archiver),
+                unwritten_for: self.pending_since.get_or_insert_with(Instant::now).elapsed(),
                 is_urgent: self.is_draining
-                    || self.pending.memory_bytes() as u64
-                        > config.memory.0 / STANDBY_MEMORY_DIVISOR,
+                    || self.pending_records.memory_bytes() as u64
+                        > config.memory.0 / STANDBY_FLUSH_MEMORY_DIVISOR,
             };
             if !(schedule.is_due(peer_segments, config.interval.0)
                 && self.write_live_segment(archiver).await?)
@@ -396,29 +408,32 @@ impl ArchiveWriter {
 
     /// Writes one live segment. Returns `false` if neither the repository nor the spool accepts it.
     async fn write_live_segment(&mut self, archiver: &Archiver<'_>) -> Result<bool, Error> {
-        let Some(last) = self.pending.last_revision_within(MAX_SEGMENT_ROW_BYTES) else {
+        let Some(last) = self.pending_records.last_revision_within(MAX_SEGMENT_RECORD_BYTES) else {
             return Ok(false);
         };
         let hash = if self.is_draining {
             None
         } else {
-            self.hash_checker.record_mismatch(self.witness.progress().mismatch_until);
+            self.hash_checker.record_mismatch(self.cross_checker.progress().mismatch_until);
             self.hash_checker.compare_if_due(&self.client, archiver, last).await?
         };
 
-        let until = self.observed.filter(|(current, _)| *current <= last).map(|(_, time)| time);
-        self.changed_accounts = (archiver.accounts)().changed.or(self.changed_accounts);
-        let rows = self.pending.clone_until(last);
+        let until = self
+            .last_cluster_revision
+            .filter(|(current, _)| *current <= last)
+            .map(|(_, time)| time);
+        self.changed_auth_state = (archiver.accounts)().changed.or(self.changed_auth_state);
+        let rows = self.pending_records.clone_until(last);
         let segment =
             self.build_segment(archiver, SegmentKind::Live, rows, until, hash.clone()).await?;
 
         let mut stored = None;
-        if !self.spool.should_bypass_store() && self.presence.has_repository() {
-            stored = self.store(&segment).await?;
+        if !self.spool.should_bypass_store() && self.presence_check.has_repository() {
+            stored = self.upload_segment(&segment).await?;
             match stored {
-                Some(true) => self.record_segment(segment.head()),
+                Some(true) => self.record_stored_segment(segment.header()),
                 Some(false) => {}
-                None => self.spool.pause(),
+                None => self.spool.pause_uploads(),
             }
         }
         if stored.is_none() && !self.spool.push(&segment) {
@@ -427,9 +442,9 @@ impl ArchiveWriter {
             return Ok(false);
         }
 
-        self.wrote_last = stored != Some(false);
-        if self.wrote_last {
-            self.witness.submit(segment.head());
+        self.wrote_last_segment = stored != Some(false);
+        if self.wrote_last_segment {
+            self.cross_checker.queue_segment(segment.header());
             self.mark_written(archiver, last, hash);
         }
         Ok(true)
@@ -442,11 +457,11 @@ impl ArchiveWriter {
         archiver: &Archiver<'_>,
         corruption: Error,
     ) -> Result<(), Error> {
-        let Some(last) = self.pending.last_revision() else { return Ok(()) };
+        let Some(last) = self.pending_records.last_revision() else { return Ok(()) };
         let pack = self
-            .build_segment(archiver, SegmentKind::Pack, self.pending.clone(), None, None)
+            .build_segment(archiver, SegmentKind::Pack, self.pending_records.clone(), None, None)
             .await?;
-        match self.store(&pack).await? {
+        match self.upload_segment(&pack).await? {
             Some(true) => self.mark_written(archiver, last, None),
             Some(false) => return Err(corruption),
             None => {}
@@ -454,16 +469,16 @@ impl ArchiveWriter {
         Ok(())
     }
 
-    fn record_segment(&mut self, head: &SegmentHead) {
+    fn record_stored_segment(&mut self, head: &SegmentHead) {
         if head.kind == SegmentKind::Live {
-            self.presence.record_segment(head.first, self.keys.recipients.is_some());
+            self.presence_check.record_newest_segment(head.first, self.keys.recipients.is_some());
         }
     }
 
     /// Marks the records up to revision `last` as written. This is the only place where records
     /// leave `pending`.
     fn mark_written(&mut self, archiver: &Archiver<'_>, last: Revision, hash: Option<StreamHash>) {
-        let rows = self.pending.take_until(last);
+        let rows = self.pending_records.take_until(last);
         self.written_revision = last;
         if self.spool.is_empty() {
             self.durable_revision = last;
@@ -471,16 +486,16 @@ impl ArchiveWriter {
         self.pending_since = None;
         // Only one agent merges. If that agent fails, its successor starts merging with the first
         // segment that it writes itself.
-        if self.rank(archiver) == 0 || !self.merge_buffer.is_empty() {
+        if self.agents_ahead(archiver) == 0 || !self.merge_buffer.is_empty() {
             self.merge_buffer.add(rows, hash);
         }
     }
 
     /// Uploads a segment. Returns `Some(false)` if another segment already starts at the same
     /// revision, and `None` if the storage backend is unavailable.
-    async fn store(&self, segment: &SealedSegment) -> Result<Option<bool>, Error> {
+    async fn upload_segment(&self, segment: &SealedSegment) -> Result<Option<bool>, Error> {
         let size = segment.bytes().len() as u64;
-        Ok(try_request(size, self.repository.write_segment(segment)).await?)
+        Ok(try_storage_request(size, self.repository.write_segment(segment)).await?)
     }
 
     /// Compares the pending records with the segments that other agents have stored, and marks the
@@ -492,12 +507,12 @@ impl ArchiveWriter {
     async fn adopt_peer_segments(
         &mut self,
         archiver: &Archiver<'_>,
-    ) -> Result<PeerSegments, Error> {
+    ) -> Result<PeerSegmentStatus, Error> {
         while let Some((first, last)) = self.unwritten_range() {
-            let head = match self.newest_head.clone().filter(|head| head.first == first) {
+            let head = match self.header_to_compare.clone().filter(|head| head.first == first) {
                 Some(head) => head,
-                None if self.spool.is_paused() => return Ok(PeerSegments::Unknown),
-                None => match try_request(0, self.stored_head(first)).await? {
+                None if self.spool.is_upload_paused() => return Ok(PeerSegmentStatus::Unknown),
+                None => match try_storage_request(0, self.read_segment_header(first)).await? {
                     Some(Some(head)) => {
                         if head.writer.instance != archiver.instance {
                             (archiver.heard_other)();
@@ -506,11 +521,13 @@ impl ArchiveWriter {
                     }
                     // A newer timeline may start after these records, so they still belong to this
                     // one.
-                    Some(None) if self.is_draining || self.confirm_timeline().await? => break,
-                    Some(None) => return Ok(PeerSegments::Unknown),
+                    Some(None) if self.is_draining || self.confirm_timeline_is_newest().await? => {
+                        break;
+                    }
+                    Some(None) => return Ok(PeerSegmentStatus::Unknown),
                     None => {
-                        self.spool.pause();
-                        return Ok(PeerSegments::Unknown);
+                        self.spool.pause_uploads();
+                        return Ok(PeerSegmentStatus::Unknown);
                     }
                 },
             };
@@ -519,12 +536,12 @@ impl ArchiveWriter {
                 if self.is_draining {
                     self.mark_written(archiver, head.last, None);
                 }
-                self.newest_head = Some(head);
-                return Ok(PeerSegments::Ahead);
+                self.header_to_compare = Some(head);
+                return Ok(PeerSegmentStatus::Ahead);
             }
 
-            if self.pending.clone_until(head.last).checksum().await? != head.sum {
-                let our_member = self.status.member_id;
+            if self.pending_records.clone_until(head.last).checksum().await? != head.sum {
+                let our_member = self.member_status.member_id;
                 let their_member = head.writer.member;
                 let what = format!(
                     "the changes on member {our_member} differ from those archived from member \
@@ -533,22 +550,28 @@ impl ArchiveWriter {
                 return Err(Error::Parted { what, first });
             }
 
-            if head.writer.member != self.status.member_id {
-                self.compared_until = Some(head.last);
+            if head.writer.member != self.member_status.member_id {
+                self.peer_matched_until = Some(head.last);
             }
             // A standby always has newer records pending, so the other agent's header determines
             // the time up to which the archive is complete.
             self.complete_until = self.complete_until.max(head.until.or(Some(head.to)));
-            self.record_segment(&head);
+            self.record_stored_segment(&head);
             self.mark_written(archiver, head.last, head.hash_kv);
         }
-        Ok(PeerSegments::Absent)
+        Ok(PeerSegmentStatus::Absent)
     }
 
     /// Reads the header of the live segment that starts at revision `first`, if there is one.
-    async fn stored_head(&self, first: Revision) -> Result<Option<SegmentHead>, RepositoryError> {
+    async fn read_segment_header(
+        &self,
+        first: Revision,
+    ) -> Result<Option<SegmentHead>, RepositoryError> {
         let is_encrypted = self.keys.recipients.is_some();
-        match self.repository.live_segment(&self.cluster, self.history, first, is_encrypted).await?
+        match self
+            .repository
+            .live_segment(&self.cluster, self.timeline, first, is_encrypted)
+            .await?
         {
             Some(segment) => self.repository.segment_head(&segment).await.map(Some),
             None => Ok(None),
@@ -561,10 +584,11 @@ impl ArchiveWriter {
     /// # Errors
     /// Returns [`Error::Replaced`] if a newer timeline exists, because all agents of a cluster must
     /// write the same timeline.
-    async fn confirm_timeline(&self) -> Result<bool, Error> {
-        let recorded = try_request(0, self.repository.recorded_histories(&self.cluster)).await?;
-        match recorded.map(|histories| newest_timeline(histories, &self.status)) {
-            Some(Some(newest)) if newest > self.history => Err(Error::Replaced { newest }),
+    async fn confirm_timeline_is_newest(&self) -> Result<bool, Error> {
+        let recorded =
+            try_storage_request(0, self.repository.recorded_histories(&self.cluster)).await?;
+        match recorded.map(|histories| newest_timeline(histories, &self.member_status)) {
+            Some(Some(newest)) if newest > self.timeline => Err(Error::Replaced { newest }),
             newest => Ok(newest.is_some()),
         }
     }
@@ -573,10 +597,10 @@ impl ArchiveWriter {
     /// deletes obsolete segments.
     async fn merge_if_due(&mut self, archiver: &Archiver<'_>) -> Result<(), Error> {
         let config = &archiver.settings.config.stream;
-        let is_due = self.merge_buffer.is_due(config)
+        let is_due = self.merge_buffer.is_merge_due(config)
             && self.spool.is_empty()
-            && self.presence.has_repository();
-        if !(is_due && self.confirm_timeline().await?) {
+            && self.presence_check.has_repository();
+        if !(is_due && self.confirm_timeline_is_newest().await?) {
             // If the buffer fills up before the storage backend responds, the short segments stay
             // unmerged.
             self.merge_buffer.clear_if_full(config);
@@ -584,12 +608,13 @@ impl ArchiveWriter {
         }
 
         let Some(batch) = self.merge_buffer.take() else { return Ok(()) };
-        let until = self.complete_until.filter(|_| self.durable_revision == batch.last);
-        let segment =
-            self.build_segment(archiver, SegmentKind::Pack, batch.rows, until, batch.hash).await?;
-        self.changed_accounts = None;
+        let until = self.complete_until.filter(|_| self.durable_revision == batch.last_revision);
+        let segment = self
+            .build_segment(archiver, SegmentKind::Pack, batch.records, until, batch.hash_kv)
+            .await?;
+        self.changed_auth_state = None;
 
-        let failure = match self.store(&segment).await {
+        let failure = match self.upload_segment(&segment).await {
             Ok(Some(_)) => None,
             Ok(None) => Some("the storage backend is unavailable".to_owned()),
             Err(error) => Some(error.to_string()),
@@ -599,14 +624,14 @@ impl ArchiveWriter {
             return Ok(());
         }
 
-        if self.rank(archiver) == 0 {
+        if self.agents_ahead(archiver) == 0 {
             let repository = &self.repository;
-            let housekeeper = &mut self.housekeeper;
+            let housekeeper = &mut self.retention;
             let cleanup = async {
                 // Another agent may have stored a shorter merged segment under the same key.
                 let stored = repository.stored_segment_head(&segment).await?;
-                let merged_range = (batch.first, stored.last.min(batch.last));
-                housekeeper.run_after_merge(archiver, repository, self.history, merged_range).await
+                let merged_range = (batch.first_revision, stored.last.min(batch.last_revision));
+                housekeeper.run_after_merge(archiver, repository, self.timeline, merged_range).await
             };
             if let Err(error) = cleanup.await {
                 tracing::debug!(%error, "cannot delete old segments");
@@ -620,7 +645,7 @@ impl ArchiveWriter {
 /// while a watch is running.
 struct SegmentKeys {
     pub recipients: Option<Recipients>,
-    pub signing: Option<SigningKey>,
+    pub signing_key: Option<SigningKey>,
     loaded_at: Instant,
 }
 
@@ -628,7 +653,7 @@ impl SegmentKeys {
     async fn load(archiver: &Archiver<'_>, repository: &Repository) -> Result<Self, Error> {
         let chosen = trust::recipients(archiver.settings, repository, (archiver.clock)()).await?;
         let signing = archiver.settings.signing_key()?;
-        Ok(Self { recipients: chosen.recipients, signing, loaded_at: Instant::now() })
+        Ok(Self { recipients: chosen.recipients, signing_key: signing, loaded_at: Instant::now() })
     }
 
     /// Reloads the keys if the reload interval has elapsed. The old recipients stay in use while
@@ -639,7 +664,7 @@ impl SegmentKeys {
         }
 
         self.loaded_at = Instant::now();
-        self.signing = archiver.settings.signing_key()?;
+        self.signing_key = archiver.settings.signing_key()?;
 
         let chosen = async {
             // Reopen the repository, because an open handle keeps the recipients that it was opened
@@ -647,7 +672,7 @@ impl SegmentKeys {
             let repository = archiver.settings.open().await?;
             trust::recipients(archiver.settings, &repository, (archiver.clock)()).await
         };
-        if let Ok(Ok(chosen)) = timeout(REOPEN_TIMEOUT, chosen).await {
+        if let Ok(Ok(chosen)) = timeout(REPOSITORY_REOPEN_TIMEOUT, chosen).await {
             self.recipients = chosen.recipients;
         }
         Ok(())
@@ -661,12 +686,12 @@ impl ArchiveWriter {
         &mut self,
         archiver: &Archiver<'_>,
         kind: SegmentKind,
-        rows: RowBuffer,
+        rows: MvccRecordBuffer,
         until: Option<DateTime<Utc>>,
         hash_kv: Option<StreamHash>,
     ) -> Result<SealedSegment, Error> {
         let client = Some(&self.client).filter(|_| !self.is_draining);
-        let mut metadata = self.leases.metadata_lines(&rows, client).await;
+        let mut metadata = self.leases.segment_metadata_lines(&rows, client).await;
         if let Some((first, last)) = rows.first_revision().zip(rows.last_revision()) {
             metadata.push_str(&self.compactions.metadata_lines(first, last));
         }
@@ -675,7 +700,7 @@ impl ArchiveWriter {
             format: STREAM_FORMAT,
             kind,
             cluster: self.cluster.clone(),
-            history: self.history,
+            history: self.timeline,
             repository_id: Some(self.repository.id().to_owned()),
             first: self.written_revision,
             last: self.written_revision,
@@ -685,7 +710,7 @@ impl ArchiveWriter {
             to: DateTime::UNIX_EPOCH,
             until,
             late: false,
-            writer: archiver.writer_info(&self.status),
+            writer: archiver.segment_writer_info(&self.member_status),
             body: SegmentBody {
                 stored_size: 0,
                 stored_sha256: Sha256Digest::of(b""),
@@ -694,18 +719,18 @@ impl ArchiveWriter {
             },
             hash_kv,
             accounts: (archiver.accounts)().saved,
-            changed_accounts: self.changed_accounts,
-            begun: self.beginning.clone(),
+            changed_accounts: self.changed_auth_state,
+            begun: self.timeline_beginning.clone(),
             extra: Map::new(),
         };
         let recipients = self.keys.recipients.clone();
-        rows.into_segment(head, metadata, recipients, self.keys.signing.as_ref()).await
+        rows.into_segment(head, metadata, recipients, self.keys.signing_key.as_ref()).await
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::PeerSegments::{Absent, Ahead, Unknown};
+    use super::PeerSegmentStatus::{Absent, Ahead, Unknown};
     use super::*;
 
     #[test]
@@ -727,7 +752,11 @@ mod tests {
             (usize::MAX, 0, true, Absent, true),
         ];
         for (rank, age, is_urgent, peer_segments, is_due) in cases {
-            let schedule = WriteSchedule { rank, age: Duration::from_secs(age), is_urgent };
+            let schedule = SegmentWriteSchedule {
+                agents_ahead: rank,
+                unwritten_for: Duration::from_secs(age),
+                is_urgent,
+            };
             let actual = schedule.is_due(peer_segments, Duration::from_secs(5));
             assert_eq!(actual, is_due, "{schedule:?} {peer_segments:?}");
         }

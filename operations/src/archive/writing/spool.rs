@@ -16,16 +16,16 @@ use tokio::time::{Instant, timeout};
 
 use crate::Error;
 use crate::archive::reading::coverage;
-use crate::archive::reading::survey::read_heads;
+use crate::archive::reading::survey::read_segment_headers;
 use crate::setup::settings::Settings;
 
 /// The base timeout of a storage request, after which its segment is spooled instead.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+const STORAGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// The time between two attempts to upload the spool. New changes are spooled in the meantime.
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const UPLOAD_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The transfer rate assumed for a slow storage backend, used to extend the timeout for large
 /// segments.
-const MIN_BYTES_PER_SECOND: u64 = 100 << 10;
+const SLOW_STORAGE_BYTES_PER_SECOND: u64 = 100 << 10;
 /// The maximum number of retries for reading a spooled file, with a pause before each. A read can
 /// fail temporarily, for example if the agent has too many open files.
 const MAX_READ_RETRIES: u32 = 12;
@@ -34,11 +34,12 @@ const MAX_READ_RETRIES: u32 = 12;
 ///
 /// Returns `None` if the request times out or is rejected, for example because the storage is full
 /// or the credentials have expired. The changes must then wait until the problem is fixed.
-pub(super) async fn try_request<T>(
+pub(super) async fn try_storage_request<T>(
     bytes: u64,
     request: impl Future<Output = Result<T, RepositoryError>>,
 ) -> Result<Option<T>, RepositoryError> {
-    let time_limit = REQUEST_TIMEOUT + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
+    let time_limit =
+        STORAGE_REQUEST_TIMEOUT + Duration::from_secs(bytes / SLOW_STORAGE_BYTES_PER_SECOND);
     match timeout(time_limit, request).await {
         Ok(Err(error)) if is_storage_outage(&error) => {
             tracing::debug!(%error, "archiving is waiting for the storage backend");
@@ -67,7 +68,7 @@ struct SpooledFile {
 
 /// A queue of segment files on the local disk that await upload, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Spool {
+pub(super) struct SegmentSpool {
     /// The spool directory, or `None` if the spool is disabled or the host has no local state
     /// (`agent.state_dir`).
     dir: Option<PathBuf>,
@@ -82,7 +83,7 @@ pub(super) struct Spool {
     signing_key: Option<SigningKey>,
 }
 
-impl Spool {
+impl SegmentSpool {
     /// Opens the spool and lists the files that await upload.
     pub(super) fn open(settings: &Settings) -> Result<Self, Error> {
         let max_bytes = settings.config.stream.spool.0;
@@ -133,24 +134,24 @@ impl Spool {
     /// Returns `true` if new segments must go to the spool, because older segments are still
     /// spooled or a storage request has recently failed.
     pub(super) fn should_bypass_store(&self) -> bool {
-        !self.is_empty() || self.is_paused()
+        !self.is_empty() || self.is_upload_paused()
     }
 
     /// Returns `true` if a storage request has recently failed and the retry is not due yet.
-    pub(super) fn is_paused(&self) -> bool {
+    pub(super) fn is_upload_paused(&self) -> bool {
         self.retry_at.is_some_and(|retry_at| Instant::now() < retry_at)
     }
 
     /// Postpones storage requests after a failure.
-    pub(super) fn pause(&mut self) {
-        self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
+    pub(super) fn pause_uploads(&mut self) {
+        self.retry_at = Some(Instant::now() + UPLOAD_RETRY_INTERVAL);
     }
 
     /// Returns the header of the newest spooled segment, or `None` if there is none or it is
     /// unreadable.
-    pub(super) fn newest_head(&self) -> Option<SegmentHead> {
+    pub(super) fn newest_segment_header(&self) -> Option<SegmentHead> {
         let newest = self.files.back()?;
-        Some(self.read_segment(newest).ok()?.head().clone())
+        Some(self.read_segment(newest).ok()?.header().clone())
     }
 
     fn read_segment(&self, file: &SpooledFile) -> Result<SealedSegment, Error> {
@@ -199,7 +200,7 @@ impl Spool {
         repository: &Repository,
     ) -> Result<Option<(HistoryId, Revision)>, Error> {
         let mut last_uploaded = None;
-        if self.is_paused() {
+        if self.is_upload_paused() {
             return Ok(last_uploaded);
         }
 
@@ -209,40 +210,41 @@ impl Spool {
                 Err(Error::Io(error)) if self.read_failures < MAX_READ_RETRIES => {
                     tracing::warn!(%error, file = file.name, "cannot read spooled changes");
                     self.read_failures += 1;
-                    self.pause();
+                    self.pause_uploads();
                     return Ok(last_uploaded);
                 }
                 Err(error) => {
-                    let path = self.set_aside(&file, "unread");
+                    let path = self.quarantine_file(&file, "unread");
                     let why = format!("cannot read {} ({error})", path.display());
                     return Err(Error::NoBase { why });
                 }
             };
             self.read_failures = 0;
 
-            let head = segment.head();
-            let is_created = try_request(file.size, repository.write_segment(&segment)).await?;
+            let head = segment.header();
+            let is_created =
+                try_storage_request(file.size, repository.write_segment(&segment)).await?;
             let Some(is_created) = is_created else {
-                self.pause();
+                self.pause_uploads();
                 return Ok(last_uploaded);
             };
 
             let segment_end = (head.history, head.last);
-            if !is_created && !is_fully_stored(repository, head).await? {
+            if !is_created && !is_segment_fully_stored(repository, head).await? {
                 // Another agent has stored a shorter segment under this key, so use the key of a
                 // merged segment.
                 let first = head.first;
                 let pack = segment.into_pack(self.signing_key.as_ref())?;
-                match try_request(file.size, repository.write_segment(&pack)).await? {
+                match try_storage_request(file.size, repository.write_segment(&pack)).await? {
                     None => {
-                        self.pause();
+                        self.pause_uploads();
                         return Ok(last_uploaded);
                     }
                     Some(true) => {}
                     // An earlier attempt may have succeeded without a response.
-                    Some(false) if is_fully_stored(repository, pack.head()).await? => {}
+                    Some(false) if is_segment_fully_stored(repository, pack.header()).await? => {}
                     Some(false) => {
-                        let path = self.set_aside(&file, "unsent");
+                        let path = self.quarantine_file(&file, "unsent");
                         let why = format!(
                             "cannot upload {}: the change archive already has shorter segments \
                              that start at revision {first}",
@@ -268,7 +270,7 @@ impl Spool {
     /// Removes the oldest file from the queue so that it does not block later files, and returns
     /// its path. The file is renamed rather than deleted, because it may be the only copy of its
     /// changes.
-    fn set_aside(&mut self, file: &SpooledFile, reason: &str) -> PathBuf {
+    fn quarantine_file(&mut self, file: &SpooledFile, reason: &str) -> PathBuf {
         self.read_failures = 0;
         self.files.pop_front();
 
@@ -294,13 +296,16 @@ impl Spool {
 }
 
 /// Returns `true` if the repository contains every revision of the segment described by `head`.
-async fn is_fully_stored(repository: &Repository, head: &SegmentHead) -> Result<bool, Error> {
+async fn is_segment_fully_stored(
+    repository: &Repository,
+    head: &SegmentHead,
+) -> Result<bool, Error> {
     let before = Revision(head.first.0 - 1);
     let listed = repository.segments(&head.cluster, head.history).await?;
     let candidates =
         listed.get(coverage::candidate_segments(&listed, before, head.last)).unwrap_or_default();
 
-    let stored = read_heads(repository, candidates.to_vec()).await?;
+    let stored = read_segment_headers(repository, candidates.to_vec()).await?;
     let heads = stored.iter().filter_map(|segment| segment.head.as_ref().ok());
     let ranges: Vec<_> = heads.map(|head| (head.first, head.last)).collect();
     Ok(coverage::find_path(&ranges, before, head.last).is_ok())
@@ -315,7 +320,7 @@ mod tests {
     use etcdr_schemas::{MemberId, Sha256Digest};
 
     use super::*;
-    use crate::archive::writing::changes::RowBuffer;
+    use crate::archive::writing::changes::MvccRecordBuffer;
 
     async fn segment(kind: SegmentKind, revisions: RangeInclusive<u8>) -> SealedSegment {
         let head = serde_json::json!({
@@ -326,7 +331,7 @@ mod tests {
             "body": { "stored_size": 0, "stored_sha256": Sha256Digest::of(b""), "frames": 0 },
         });
         let head = serde_json::from_value(head).unwrap();
-        RowBuffer::from_leased_puts(revisions, 1)
+        MvccRecordBuffer::from_leased_puts(revisions, 1)
             .into_segment(head, String::new(), None, None)
             .await
             .unwrap()
@@ -352,12 +357,14 @@ mod tests {
             }
             let spooled = segment(Live, 10..=20).await;
             let path = Some(dir.path().to_owned());
-            let mut spool = Spool { dir: path, max_bytes: u64::MAX, ..Spool::default() };
+            let mut spool =
+                SegmentSpool { dir: path, max_bytes: u64::MAX, ..SegmentSpool::default() };
             assert!(spool.push(&spooled));
 
             let result = spool.upload(&repository).await;
 
-            let listed = repository.segments(&spooled.head().cluster, spooled.head().history).await;
+            let listed =
+                repository.segments(&spooled.header().cluster, spooled.header().history).await;
             assert_eq!(listed.unwrap().len(), objects, "{name}");
             assert_eq!(dir.path().read_dir().unwrap().count(), files, "{name}");
             assert_eq!(result.is_ok(), files == 0, "{name}: {result:?}");
@@ -378,11 +385,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("1"), "the only changes").unwrap();
         std::fs::write(dir.path().join("2"), "the next ones").unwrap();
-        let mut spool = Spool { dir: Some(dir.path().to_owned()), ..Spool::default() };
+        let mut spool =
+            SegmentSpool { dir: Some(dir.path().to_owned()), ..SegmentSpool::default() };
         spool.list_files().unwrap();
 
         let first = spool.files[0].clone();
-        assert_eq!(spool.set_aside(&first, "unread"), dir.path().join(".unread-1"));
+        assert_eq!(spool.quarantine_file(&first, "unread"), dir.path().join(".unread-1"));
         let contents = std::fs::read(dir.path().join(".unread-1")).unwrap();
         assert_eq!(contents, b"the only changes");
 

@@ -6,14 +6,14 @@ use etcdr_schemas::stream::{HistoryId, SegmentHead};
 
 use super::archiver::{ArchiveSession, Archiver, ResumePosition, newest_timeline};
 use super::changes::MAX_CATCH_UP_REVISIONS;
-use super::offline_start::OfflineReader;
+use super::offline_start::StorageOutageReader;
 use super::timeline_start::ActiveTimeline;
 use crate::Error;
-use crate::archive::reading::base_snapshots::{is_continuation, log_position};
+use crate::archive::reading::base_snapshots::{can_follow_in_same_raft_log, raft_log_position};
 use crate::archive::reading::finder::Finder;
 use crate::archive::reading::recovery_point::{FoundMoment, MomentName};
 use crate::archive::reading::timeline_records::{
-    ResolvedRecord, is_corruption, read_timeline_record,
+    ResolvedTimelineRecord, is_corruption, read_timeline_record,
 };
 
 /// The maximum number of segments before the newest one that are compared with the member.
@@ -28,12 +28,12 @@ impl<'a> Archiver<'a> {
     /// The watch starts at the first revision of the newest segment, so that the segment's records
     /// can be compared with the member's. `offline` may have read those records already. It is
     /// consumed only on success.
-    pub(super) async fn join_timeline(
+    pub(super) async fn resume_newest_timeline(
         &self,
         session: &ArchiveSession,
-        offline: &mut Option<OfflineReader<'a>>,
+        offline: &mut Option<StorageOutageReader<'a>>,
     ) -> Result<ActiveTimeline<'a>, Error> {
-        let ArchiveSession { repository, client, status } = session;
+        let ArchiveSession { repository, client, member_status: status } = session;
         let cluster = &self.settings.config.cluster;
         let no_base = |why: String| Err(Error::NoBase { why });
 
@@ -63,7 +63,7 @@ impl<'a> Archiver<'a> {
                 (base, base)
             }
         };
-        let base = self.verify_restorable(repository, history).await?.base;
+        let base = self.verify_timeline_restorable(repository, history).await?.base;
 
         // This read is linearizable, so a member that lags briefly is not mistaken for a rollback.
         let current = client.current_revision().await?;
@@ -73,7 +73,10 @@ impl<'a> Archiver<'a> {
         }
         let raft_index = client.status().await?.raft_index;
         if let Ok(base) = repository.manifest(cluster, &base).await
-            && !is_continuation(log_position(&base.manifest), (current, Some(raft_index)))
+            && !can_follow_in_same_raft_log(
+                raft_log_position(&base.manifest),
+                (current, Some(raft_index)),
+            )
         {
             let what = "the cluster has a new Raft log".to_owned();
             return Err(Error::Parted { what, first: Revision(base.manifest.revision.0 + 1) });
@@ -84,8 +87,13 @@ impl<'a> Archiver<'a> {
             self.compare_earlier_segments(session, &segments, newest_head, compacted).await?;
         }
 
-        let position = ResumePosition { history, base, start_after, newest_head };
-        if let Some(OfflineReader { reader, .. }) =
+        let position = ResumePosition {
+            timeline: history,
+            base_snapshot: base,
+            start_after,
+            newest_segment_header: newest_head,
+        };
+        if let Some(StorageOutageReader { reader, .. }) =
             offline.take_if(|offline| offline.reader.start_after <= start_after)
         {
             return Ok(ActiveTimeline { position, reader });
@@ -143,9 +151,9 @@ impl<'a> Archiver<'a> {
         }
 
         for SegmentHead { first, last, sum, writer, .. } in heads.into_iter().rev() {
-            let member_rows = reader.rows().clone_after(Revision(first.0 - 1)).clone_until(last);
+            let member_rows = reader.records().clone_after(Revision(first.0 - 1)).clone_until(last);
             if member_rows.checksum().await? != sum {
-                let our_member = session.status.member_id;
+                let our_member = session.member_status.member_id;
                 let their_member = writer.member;
                 let what = format!(
                     "the changes on member {our_member} differ from those archived from member \
@@ -159,7 +167,7 @@ impl<'a> Archiver<'a> {
 
     /// Returns the newest recovery point of a timeline, and fails if that point cannot be reached
     /// from a snapshot. Also rewrites the timeline record if it is missing or corrupt.
-    pub(super) async fn verify_restorable(
+    pub(super) async fn verify_timeline_restorable(
         &self,
         repository: &Repository,
         history: HistoryId,
@@ -168,7 +176,7 @@ impl<'a> Archiver<'a> {
         let now = (self.clock)();
         let cluster = &self.settings.config.cluster;
 
-        if let Some(ResolvedRecord { record, problem: Some(why) }) =
+        if let Some(ResolvedTimelineRecord { record, stored_record_problem: Some(why) }) =
             read_timeline_record(repository, cluster, history).await?
             && (self.rank)() == 0
         {

@@ -11,7 +11,7 @@ use super::changes::WatchReader;
 use crate::Error;
 use crate::archive::reading::finder::Finder;
 use crate::archive::reading::timeline_records::{is_corruption, read_timeline_record};
-use crate::archive::retention::expiration::RetentionWindow;
+use crate::archive::retention::expiration::ArchiveRetentionWindow;
 use crate::setup::settings::{Settings, query_secondaries_in_background};
 
 /// The maximum number of segment headers searched for the last hash that the members agreed on.
@@ -29,13 +29,13 @@ pub(super) struct ActiveTimeline<'a> {
 }
 
 /// The reason for starting a new timeline. Each variant holds a description for the user.
-pub(super) enum StartReason {
+pub(super) enum NewTimelineReason {
     /// Revisions are missing between the previous timeline and the cluster's current state.
-    Gap(String),
+    RevisionGap(String),
     /// The cluster's records differ from those in the previous timeline.
     Diverged(String),
     /// The previous timeline was archived from a member whose data differs from the majority's.
-    Outvoted(String),
+    MemberOutvoted(String),
 }
 
 impl<'a> Archiver<'a> {
@@ -85,7 +85,7 @@ impl<'a> Archiver<'a> {
         let cluster = &self.settings.config.cluster;
         let now = (self.clock)();
         let mut histories = session.repository.histories(cluster).await?;
-        histories.retain(|history| history.cluster_id == session.status.cluster_id);
+        histories.retain(|history| history.cluster_id == session.member_status.cluster_id);
 
         let Some(earlier) = histories.iter().rev().nth(MAX_TIMELINES_PER_HOUR) else {
             return Ok(false);
@@ -102,10 +102,11 @@ impl<'a> Archiver<'a> {
     pub(super) async fn start_timeline(
         &self,
         session: &ArchiveSession,
-        reason: StartReason,
+        reason: NewTimelineReason,
     ) -> Result<Option<ActiveTimeline<'a>>, Error> {
         // A standby whose member differs must not replace the timeline of a healthy writer.
-        if let StartReason::Diverged(message) | StartReason::Outvoted(message) = &reason
+        if let NewTimelineReason::Diverged(message) | NewTimelineReason::MemberOutvoted(message) =
+            &reason
             && (self.rank)() > 0
         {
             return Err(Error::NoBase { why: message.clone() });
@@ -121,13 +122,14 @@ impl<'a> Archiver<'a> {
     async fn create_timeline(
         &self,
         session: &ArchiveSession,
-        reason: StartReason,
+        reason: NewTimelineReason,
     ) -> Result<ActiveTimeline<'a>, Error> {
-        let ArchiveSession { repository, client, status } = session;
-        let has_diverged = matches!(reason, StartReason::Diverged(_));
-        let was_outvoted = matches!(reason, StartReason::Outvoted(_));
-        let (StartReason::Gap(why) | StartReason::Diverged(why) | StartReason::Outvoted(why)) =
-            reason;
+        let ArchiveSession { repository, client, member_status: status } = session;
+        let has_diverged = matches!(reason, NewTimelineReason::Diverged(_));
+        let was_outvoted = matches!(reason, NewTimelineReason::MemberOutvoted(_));
+        let (NewTimelineReason::RevisionGap(why)
+        | NewTimelineReason::Diverged(why)
+        | NewTimelineReason::MemberOutvoted(why)) = reason;
 
         // List the timelines before taking the snapshot, because another agent may start the same
         // timeline in the meantime.
@@ -148,9 +150,10 @@ impl<'a> Archiver<'a> {
 
         // Changes are copied between repositories, so a timeline ID must be unique across all of
         // them.
-        let replica_lookup = newest_in_replicas(self.settings, status.cluster_id, (self.clock)());
+        let replica_lookup =
+            newest_timeline_in_replicas(self.settings, status.cluster_id, (self.clock)());
         let (base, replica_newest) =
-            reader.run_to_completion(join((self.take_base)(), replica_lookup)).await;
+            reader.read_during_deferring_error(join((self.take_base)(), replica_lookup)).await;
         let base = base.map_err(|why| Error::NoBase { why })?;
         let newest = primary_newest.max(replica_newest.map(|(history, _)| history));
         if base.revision() < watch_start {
@@ -166,7 +169,7 @@ impl<'a> Archiver<'a> {
         };
         let (reached, now) = match (primary_newest, replica_newest) {
             (None, Some((_, reached))) => {
-                (reached, reader.run_to_completion(client.current_revision()).await?)
+                (reached, reader.read_during_deferring_error(client.current_revision()).await?)
             }
             _ => (primary_reached, watch_start),
         };
@@ -196,17 +199,21 @@ impl<'a> Archiver<'a> {
                 why: "another agent has already started a new timeline".to_owned(),
             });
         }
-        self.hold_base(repository, base).await;
+        self.hold_base_snapshot(repository, base).await;
 
-        let position =
-            ResumePosition { history, base, start_after: base.revision(), newest_head: None };
+        let position = ResumePosition {
+            timeline: history,
+            base_snapshot: base,
+            start_after: base.revision(),
+            newest_segment_header: None,
+        };
         Ok(ActiveTimeline { position, reader })
     }
 
     /// Protects the base snapshot of a new timeline from pruning. A failure is only logged.
-    async fn hold_base(&self, repository: &Repository, base: SnapshotId) {
+    async fn hold_base_snapshot(&self, repository: &Repository, base: SnapshotId) {
         let config = &self.settings.config;
-        let retention = RetentionWindow::new(config.stream.keep, (self.clock)());
+        let retention = ArchiveRetentionWindow::new(config.stream.keep, (self.clock)());
         if let Err(error) =
             retention.hold_snapshot(repository, &config.cluster, base, self.agent).await
         {
@@ -225,12 +232,12 @@ async fn last_archived_revision(
 ) -> Result<Revision, Error> {
     let no_identities = Identities::default();
     let finder = Finder::new(repository, cluster, &no_identities, now);
-    Ok(finder.last_change_in(history).await?.map(|last| last.revision).unwrap_or_default())
+    Ok(finder.last_change_in_timeline(history).await?.map(|last| last.revision).unwrap_or_default())
 }
 
 /// Returns the newest timeline of an etcd cluster in the secondary repositories, with its last
 /// archived revision.
-async fn newest_in_replicas(
+async fn newest_timeline_in_replicas(
     settings: &Settings,
     cluster_id: ClusterId,
     now: DateTime<Utc>,

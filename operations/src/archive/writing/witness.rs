@@ -15,9 +15,9 @@ use super::archiver::{ArchiveSession, Archiver, other_voting_members};
 use crate::Error;
 
 /// The time for which one member serves as the witness before the next member takes over.
-const ROTATION_INTERVAL: Duration = Duration::from_secs(3600);
+const MEMBER_ROTATION_INTERVAL: Duration = Duration::from_secs(3600);
 /// The delay after a witness fails to respond.
-const RETRY_DELAY: Duration = Duration::from_secs(10);
+const CROSS_CHECK_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The maximum number of segments queued for comparison. New segments are skipped while the queue
 /// is full.
 const MAX_QUEUED_SEGMENTS: usize = 64;
@@ -25,14 +25,14 @@ const MAX_QUEUED_SEGMENTS: usize = 64;
 /// The revision range and checksum of a written segment.
 #[derive(Debug, Clone, Copy)]
 struct SegmentSummary {
-    first: Revision,
-    last: Revision,
-    sum: RowSum,
+    first_revision: Revision,
+    last_revision: Revision,
+    records_checksum: RowSum,
 }
 
 /// The results of comparing written segments with the witness.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct WitnessProgress {
+pub(super) struct CrossCheckProgress {
     /// The last revision of the newest segment whose records matched those of the witness.
     pub matched_until: Option<Revision>,
     /// The last revision of the newest segment whose records differed from those of the witness.
@@ -40,42 +40,46 @@ pub(super) struct WitnessProgress {
 }
 
 /// The writer's handle for submitting segments to the comparison task and reading its results.
-pub(super) struct Witness {
+pub(super) struct SegmentCrossChecker {
     segments: mpsc::Sender<SegmentSummary>,
-    progress: watch::Receiver<WitnessProgress>,
+    progress: watch::Receiver<CrossCheckProgress>,
 }
 
-/// The comparison task's end of the channels of a [`Witness`].
-pub(super) struct WitnessQueue {
+/// The comparison task's end of the channels of a [`SegmentCrossChecker`].
+pub(super) struct CrossCheckQueue {
     segments: mpsc::Receiver<SegmentSummary>,
-    progress: watch::Sender<WitnessProgress>,
+    progress: watch::Sender<CrossCheckProgress>,
 }
 
-impl Witness {
-    pub(super) fn new() -> (Self, WitnessQueue) {
+impl SegmentCrossChecker {
+    pub(super) fn new() -> (Self, CrossCheckQueue) {
         let (segments_tx, segments_rx) = mpsc::channel(MAX_QUEUED_SEGMENTS);
-        let (progress_tx, progress_rx) = watch::channel(WitnessProgress::default());
+        let (progress_tx, progress_rx) = watch::channel(CrossCheckProgress::default());
 
         let witness = Self { segments: segments_tx, progress: progress_rx };
-        (witness, WitnessQueue { segments: segments_rx, progress: progress_tx })
+        (witness, CrossCheckQueue { segments: segments_rx, progress: progress_tx })
     }
 
     /// Queues a written segment for comparison, without waiting for the result.
-    pub(super) fn submit(&self, SegmentHead { first, last, sum, .. }: &SegmentHead) {
-        let _ = self.segments.try_send(SegmentSummary { first: *first, last: *last, sum: *sum });
+    pub(super) fn queue_segment(&self, SegmentHead { first, last, sum, .. }: &SegmentHead) {
+        let _ = self.segments.try_send(SegmentSummary {
+            first_revision: *first,
+            last_revision: *last,
+            records_checksum: *sum,
+        });
     }
 
-    pub(super) fn progress(&self) -> WitnessProgress {
+    pub(super) fn progress(&self) -> CrossCheckProgress {
         *self.progress.borrow()
     }
 }
 
 impl Archiver<'_> {
     /// Compares written segments with the changes on the other members, using each member in turn.
-    pub(super) async fn run_witness(
+    pub(super) async fn cross_check_segments(
         &self,
         session: &ArchiveSession,
-        mut queue: WitnessQueue,
+        mut queue: CrossCheckQueue,
     ) -> Infallible {
         let mut turn = 0;
         loop {
@@ -84,7 +88,7 @@ impl Archiver<'_> {
                     %error,
                     "cannot compare changes with this member; trying the next one"
                 );
-                sleep(RETRY_DELAY).await;
+                sleep(CROSS_CHECK_RETRY_DELAY).await;
             }
             turn += 1;
         }
@@ -95,29 +99,35 @@ impl Archiver<'_> {
         &self,
         session: &ArchiveSession,
         turn: usize,
-        queue: &mut WitnessQueue,
+        queue: &mut CrossCheckQueue,
     ) -> Result<(), Error> {
         let Some(mut segment) = queue.segments.recv().await else { return pending().await };
 
-        let mut members = other_voting_members(&session.client, session.status.member_id).await;
+        let mut members =
+            other_voting_members(&session.client, session.member_status.member_id).await;
         let member_count = members.len().max(1);
         members.rotate_left(turn % member_count);
         let Some((client, status)) = self.connect_to_any(members).await? else {
-            sleep(RETRY_DELAY).await;
+            sleep(CROSS_CHECK_RETRY_DELAY).await;
             return Ok(());
         };
 
-        let mut reader = self.open_watch(&client, Revision(segment.first.0 - 1)).await?;
+        let mut reader = self.open_watch(&client, Revision(segment.first_revision.0 - 1)).await?;
         let started_at = Instant::now();
-        while started_at.elapsed() < ROTATION_INTERVAL {
-            let SegmentSummary { first, last, sum } = segment;
+        while started_at.elapsed() < MEMBER_ROTATION_INTERVAL {
+            let SegmentSummary {
+                first_revision: first,
+                last_revision: last,
+                records_checksum: sum,
+            } = segment;
             reader.read_until(last).await?;
-            let witness_rows = reader.rows().clone_after(Revision(first.0 - 1)).clone_until(last);
+            let witness_rows =
+                reader.records().clone_after(Revision(first.0 - 1)).clone_until(last);
             reader.discard_until(last);
             let is_match = reader.read_during(witness_rows.checksum()).await?? == sum;
 
             if !is_match {
-                let one = session.status.member_id;
+                let one = session.member_status.member_id;
                 let other = status.member_id;
                 tracing::error!(
                     %one,

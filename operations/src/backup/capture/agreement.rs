@@ -16,12 +16,12 @@ use super::query::FailedQuery;
 pub(crate) struct HashResponse {
     pub(crate) member: MemberId,
     /// The member's hash, or the reason why there is none.
-    pub(crate) result: Result<MemberHash, MissingHash>,
+    pub(crate) result: Result<MemberHash, MissingHashReason>,
 }
 
 /// The reason why a member has no hash to compare.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum MissingHash {
+pub(crate) enum MissingHashReason {
     /// The request failed unexpectedly, which needs attention.
     Failed(FailedQuery),
     /// The member cannot or need not provide a hash, or is already known to be unreachable.
@@ -45,12 +45,12 @@ pub(crate) struct HashVerdict {
     /// The queries that failed unexpectedly.
     pub(crate) failed_queries: Vec<FailedQuery>,
     /// The members with comparable hashes, grouped by hash. The largest group comes first.
-    groups: Vec<HashGroup>,
+    groups: Vec<SameHashGroup>,
 }
 
 /// A group of members that returned the same hash.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct HashGroup {
+struct SameHashGroup {
     hash: MemberHash,
     members: Vec<MemberId>,
 }
@@ -71,7 +71,7 @@ impl HashVerdict {
     ///
     /// If there is a majority, this is only the majority. Otherwise it is every group, starting
     /// with the one that contains `source`. The list is empty if no hashes were compared.
-    pub(crate) fn groups_to_save(&self, source: MemberId) -> Vec<Vec<MemberId>> {
+    pub(crate) fn member_groups_to_save(&self, source: MemberId) -> Vec<Vec<MemberId>> {
         let groups = self.groups.iter().map(|group| group.members.clone());
         if self.has_majority() {
             return groups.take(1).collect();
@@ -83,7 +83,7 @@ impl HashVerdict {
     }
 
     /// Returns this verdict as it applies to a snapshot taken from `source`.
-    pub(crate) fn for_source(&self, source: MemberId) -> Self {
+    pub(crate) fn for_source_member(&self, source: MemberId) -> Self {
         let mut verdict = self.clone();
         let Some(hash_kv) = &mut verdict.hash_kv else { return verdict };
 
@@ -92,7 +92,7 @@ impl HashVerdict {
             let others = self.groups.iter().filter(|other| *other != group);
             hash_kv.hash = group.hash.hash;
             hash_kv.agreed = group.members.clone();
-            hash_kv.dissented = others.flat_map(HashGroup::dissents).collect();
+            hash_kv.dissented = others.flat_map(SameHashGroup::mismatch_entries).collect();
         }
 
         verdict.suspect_reasons = self.describe_mismatches(hash_kv.revision, source);
@@ -110,8 +110,8 @@ impl HashVerdict {
         };
 
         if has_majority && largest.members.contains(&source) {
-            let dissents = others.iter().flat_map(HashGroup::dissents);
-            return dissents.map(|dissent| describe_dissent(revision, &dissent)).collect();
+            let dissents = others.iter().flat_map(SameHashGroup::mismatch_entries);
+            return dissents.map(|dissent| describe_hash_mismatch(revision, &dissent)).collect();
         }
 
         let opponents = if has_majority {
@@ -119,7 +119,7 @@ impl HashVerdict {
         } else {
             "other members, and there is no majority"
         };
-        let describe_group = |group: &HashGroup| {
+        let describe_group = |group: &SameHashGroup| {
             let member_ids: Vec<_> = group.members.iter().map(ToString::to_string).collect();
             let member_ids = member_ids.join(", ");
             format!("{member_ids}: {}", group.hash.hash)
@@ -132,9 +132,9 @@ impl HashVerdict {
     }
 }
 
-impl HashGroup {
+impl SameHashGroup {
     /// Returns a mismatch entry for each member of this group.
-    fn dissents(&self) -> impl Iterator<Item = Dissent> {
+    fn mismatch_entries(&self) -> impl Iterator<Item = Dissent> {
         let hash = self.hash.hash;
         self.members.iter().map(move |member| Dissent { member_id: *member, hash })
     }
@@ -152,12 +152,12 @@ pub(crate) fn compare_hashes(
     for response in responses {
         match &response.result {
             Ok(hash) => members_by_hash.entry(*hash).or_default().push(response.member),
-            Err(MissingHash::Failed(failure)) => {
+            Err(MissingHashReason::Failed(failure)) => {
                 failed_queries.push(failure.clone());
                 let reason = failure.reason.clone();
                 unknown.push(Unasked { member_id: response.member, reason });
             }
-            Err(MissingHash::Skipped(reason)) => {
+            Err(MissingHashReason::Skipped(reason)) => {
                 unknown.push(Unasked { member_id: response.member, reason: reason.clone() });
             }
         }
@@ -168,10 +168,10 @@ pub(crate) fn compare_hashes(
     };
 
     let top_members = members_by_hash.remove(&top_hash).unwrap_or_default();
-    let mut groups = vec![HashGroup { hash: top_hash, members: top_members }];
+    let mut groups = vec![SameHashGroup { hash: top_hash, members: top_members }];
     for (hash, members) in members_by_hash {
         if hash.compact_revision == top_hash.compact_revision {
-            groups.push(HashGroup { hash, members });
+            groups.push(SameHashGroup { hash, members });
         } else {
             let reason = format!(
                 "the member was compacted at a different revision ({}), so its hash is not \
@@ -184,16 +184,17 @@ pub(crate) fn compare_hashes(
     }
 
     let agreed = groups.first().map(|group| group.members.clone()).unwrap_or_default();
-    let dissented: Vec<_> = groups.iter().skip(1).flat_map(HashGroup::dissents).collect();
+    let dissented: Vec<_> =
+        groups.iter().skip(1).flat_map(SameHashGroup::mismatch_entries).collect();
     let MemberHash { compact_revision, hash } = top_hash;
     let hash_kv = HashKv { revision, compact_revision, hash, agreed, dissented, unknown };
     let verdict =
         HashVerdict { hash_kv: Some(hash_kv), suspect_reasons: Vec::new(), failed_queries, groups };
-    verdict.for_source(source)
+    verdict.for_source_member(source)
 }
 
 /// Describes a member whose hash differs from the saved majority's hash.
-fn describe_dissent(revision: Revision, dissent: &Dissent) -> String {
+fn describe_hash_mismatch(revision: Revision, dissent: &Dissent) -> String {
     format!(
         "HashKV mismatch at revision {revision}: member {} reports {} and disagrees with the \
          majority. This snapshot contains the majority's data",
@@ -214,7 +215,7 @@ fn most_common_hash(
 
 #[cfg(test)]
 mod tests {
-    use super::super::query::OptionalQuery;
+    use super::super::query::OptionalEtcdQuery;
     use super::*;
 
     fn response(member: u64, compact_revision: i64, hash: u32) -> HashResponse {
@@ -251,9 +252,9 @@ mod tests {
     fn majority_is_saved_and_the_mismatching_member_is_reported() {
         let responses = [response(1, 4, 77), response(2, 4, 78), response(3, 4, 77)];
         let verdict = compare_hashes(Revision(9), MemberId(2), &responses);
-        assert_eq!(verdict.groups_to_save(MemberId(2)), [[MemberId(1), MemberId(3)]]);
+        assert_eq!(verdict.member_groups_to_save(MemberId(2)), [[MemberId(1), MemberId(3)]]);
 
-        let majority_verdict = verdict.for_source(MemberId(3));
+        let majority_verdict = verdict.for_source_member(MemberId(3));
         let hash_kv = majority_verdict.hash_kv.as_ref().unwrap();
         assert_eq!((hash_kv.hash, hash_kv.agreed.len()), (77, 2));
         assert_eq!(hash_kv.dissented, [Dissent { member_id: MemberId(2), hash: 78 }]);
@@ -268,10 +269,10 @@ mod tests {
         let verdict =
             compare_hashes(Revision(9), MemberId(2), &[response(1, -1, 1), response(2, -1, 2)]);
         assert!(!verdict.has_majority());
-        assert_eq!(verdict.groups_to_save(MemberId(2)), [[MemberId(2)], [MemberId(1)]]);
+        assert_eq!(verdict.member_groups_to_save(MemberId(2)), [[MemberId(2)], [MemberId(1)]]);
 
         for (member, hash) in [(1, 1), (2, 2)] {
-            let group_verdict = verdict.for_source(MemberId(member));
+            let group_verdict = verdict.for_source_member(MemberId(member));
             assert_eq!(group_verdict.hash_kv.unwrap().hash, hash);
             assert!(
                 group_verdict.suspect_reasons[0].contains("no majority"),
@@ -292,9 +293,12 @@ mod tests {
 
     #[test]
     fn failed_query_is_not_counted_as_agreement() {
-        let failure = FailedQuery::new(OptionalQuery::HashKv(MemberId(1)), "connection refused");
-        let response =
-            HashResponse { member: MemberId(1), result: Err(MissingHash::Failed(failure.clone())) };
+        let failure =
+            FailedQuery::new(OptionalEtcdQuery::HashKv(MemberId(1)), "connection refused");
+        let response = HashResponse {
+            member: MemberId(1),
+            result: Err(MissingHashReason::Failed(failure.clone())),
+        };
         let verdict = compare_hashes(Revision(9), MemberId(1), &[response]);
         assert!(verdict.hash_kv.is_none());
         assert_eq!(verdict.failed_queries, [failure]);

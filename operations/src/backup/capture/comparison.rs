@@ -9,19 +9,19 @@ use etcdr_schemas::manifest::{
 };
 use etcdr_schemas::{ClusterId, ClusterName, SnapshotId};
 
-use super::agreement::{self, HashVerdict, MissingHash};
-use super::hash_requests::{self, HashCandidate};
+use super::agreement::{self, HashVerdict, MissingHashReason};
+use super::hash_requests::{self, MemberToHash};
 use super::health::ClusterHealth;
-use super::policy::{self, AgreementPolicy, ComparisonPlan};
+use super::policy::{self, AgreementPolicy, HashComparisonPlan};
 use super::source::SourceMember;
 
 /// The comparison state that the cluster's most recent snapshot manifest records.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct PreviousComparison {
+pub(crate) struct PreviousHashComparison {
     /// The most recent full comparison.
-    pub(crate) last_full: Option<FullAgreement>,
+    pub(crate) last_full_comparison: Option<FullAgreement>,
     /// The members that had no cached hash for the latest compaction, and had to compute one.
-    pub(crate) computed: Option<ComputedHashes>,
+    pub(crate) uncached_hashes: Option<ComputedHashes>,
 }
 
 /// The number of recent manifests to search. The newest one may belong to another etcd cluster with
@@ -34,11 +34,11 @@ const MANIFEST_READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Reads the comparison state from the newest snapshot of the etcd cluster `cluster_id`. Returns an
 /// empty state if there is no such snapshot or the read fails.
-pub(crate) async fn load_previous(
+pub(crate) async fn load_previous_comparison(
     repository: &Repository,
     name: &ClusterName,
     cluster_id: Option<ClusterId>,
-) -> PreviousComparison {
+) -> PreviousHashComparison {
     let read = async {
         let ids = repository.list(name).await.ok()?.ids;
         let recent_ids: Vec<SnapshotId> = ids.into_iter().take(MAX_SEARCHED_SNAPSHOTS).collect();
@@ -47,57 +47,57 @@ pub(crate) async fn load_previous(
         let is_same_cluster =
             |manifest: &Manifest| cluster_id.is_some() && manifest.cluster_id == cluster_id;
         let newest = manifests.into_iter().map(|loaded| loaded.manifest).find(is_same_cluster)?;
-        Some(PreviousComparison::from_manifest(&newest))
+        Some(PreviousHashComparison::from_manifest(&newest))
     };
     tokio::time::timeout(MANIFEST_READ_TIMEOUT, read).await.ok().flatten().unwrap_or_default()
 }
 
-impl PreviousComparison {
+impl PreviousHashComparison {
     fn from_manifest(manifest: &Manifest) -> Self {
         let computed = manifest.agreement.as_ref().and_then(|agreement| agreement.computed.clone());
-        Self { last_full: manifest.last_full(), computed }
+        Self { last_full_comparison: manifest.last_full(), uncached_hashes: computed }
     }
 }
 
 /// The method and the result of comparing the members' hashes.
 #[derive(Debug, Clone)]
-pub(crate) struct Comparison {
+pub(crate) struct HashComparison {
     pub(crate) verdict: HashVerdict,
     method: AgreementKind,
     /// The reason why the comparison was skipped, or used cached hashes instead of a full HashKV.
-    reason: Option<String>,
+    method_reason: Option<String>,
     /// The most recent full comparison before this one.
-    last_full: Option<FullAgreement>,
+    last_full_comparison: Option<FullAgreement>,
     /// The members that had no cached hash for the latest compaction, and had to compute one.
-    computed: Option<ComputedHashes>,
+    uncached_hashes: Option<ComputedHashes>,
     /// The time that the slowest member took in a full comparison. `None` unless every reachable
     /// voter was compared, so that a partial comparison does not count as done.
-    slowest_duration: Option<Duration>,
+    slowest_hash_duration: Option<Duration>,
 }
 
 /// Compares the members' hashes, using the method that `policy` selects.
-pub(crate) async fn compare_members(
+pub(crate) async fn compare_member_hashes(
     source: &SourceMember,
     health: &ClusterHealth,
     policy: &AgreementPolicy,
-    previous: PreviousComparison,
+    previous: PreviousHashComparison,
     now: DateTime<Utc>,
-) -> Comparison {
+) -> HashComparison {
     let bytes_in_use = source.status().map_or(0, |status| status.db_size_in_use);
-    let last_full = previous.last_full.as_ref();
-    let ComparisonPlan { method, reason } =
-        policy::plan_comparison(policy, last_full, bytes_in_use, now);
+    let last_full = previous.last_full_comparison.as_ref();
+    let HashComparisonPlan { method, method_reason: reason } =
+        policy::plan_hash_comparison(policy, last_full, bytes_in_use, now);
     let expected_stall = policy::estimate_write_stall(last_full, bytes_in_use);
 
-    let empty = Comparison {
+    let empty = HashComparison {
         verdict: HashVerdict::default(),
         method: AgreementKind::None,
-        reason,
-        last_full: previous.last_full,
-        computed: previous.computed,
-        slowest_duration: None,
+        method_reason: reason,
+        last_full_comparison: previous.last_full_comparison,
+        uncached_hashes: previous.uncached_hashes,
+        slowest_hash_duration: None,
     };
-    let skipped = |reason: String| Comparison { reason: Some(reason), ..empty.clone() };
+    let skipped = |reason: String| HashComparison { method_reason: Some(reason), ..empty.clone() };
 
     if method == AgreementKind::None {
         return empty;
@@ -109,7 +109,7 @@ pub(crate) async fn compare_members(
         return skipped(quorum.to_string());
     }
 
-    let candidates = hash_requests::hash_candidates(source, health);
+    let candidates = hash_requests::members_to_hash(source, health);
     match method {
         AgreementKind::Full => {
             // If the linearizable read failed, every member should still have the source's
@@ -121,11 +121,12 @@ pub(crate) async fn compare_members(
             responses.extend(unreachable_responses(health));
 
             let verdict = agreement::compare_hashes(revision, status.member_id, &responses);
-            let slowest_duration = is_complete(&verdict, &candidates).then_some(slowest);
+            let slowest_duration =
+                all_candidates_compared(&verdict, &candidates).then_some(slowest);
             if verdict.hash_kv.is_some() {
-                Comparison { verdict, method, slowest_duration, ..empty }
+                HashComparison { verdict, method, slowest_hash_duration: slowest_duration, ..empty }
             } else {
-                Comparison { verdict, ..skipped("no member returned its HashKV".to_owned()) }
+                HashComparison { verdict, ..skipped("no member returned its HashKV".to_owned()) }
             }
         }
         _ => compare_cached_hashes(source, health, &candidates, empty).await,
@@ -133,9 +134,9 @@ pub(crate) async fn compare_members(
 }
 
 /// Returns `true` if every reachable member that serves HashKV was compared.
-fn is_complete(verdict: &HashVerdict, candidates: &[HashCandidate<'_>]) -> bool {
+fn all_candidates_compared(verdict: &HashVerdict, candidates: &[MemberToHash<'_>]) -> bool {
     let Some(hash_kv) = &verdict.hash_kv else { return false };
-    let was_compared = |candidate: &HashCandidate<'_>| {
+    let was_compared = |candidate: &MemberToHash<'_>| {
         hash_kv.agreed.contains(&candidate.member)
             || hash_kv.dissented.iter().any(|dissent| dissent.member_id == candidate.member)
     };
@@ -146,7 +147,7 @@ fn is_complete(verdict: &HashVerdict, candidates: &[HashCandidate<'_>]) -> bool 
 fn unreachable_responses(health: &ClusterHealth) -> impl Iterator<Item = agreement::HashResponse> {
     health.failed_queries.iter().filter_map(|failure| {
         let member = failure.unreachable_member()?;
-        let result = Err(MissingHash::Skipped(failure.reason.clone()));
+        let result = Err(MissingHashReason::Skipped(failure.reason.clone()));
         Some(agreement::HashResponse { member, result })
     })
 }
@@ -156,15 +157,15 @@ fn unreachable_responses(health: &ClusterHealth) -> impl Iterator<Item = agreeme
 async fn compare_cached_hashes(
     source: &SourceMember,
     health: &ClusterHealth,
-    candidates: &[HashCandidate<'_>],
-    empty: Comparison,
-) -> Comparison {
+    candidates: &[MemberToHash<'_>],
+    empty: HashComparison,
+) -> HashComparison {
     let skipped = |reason: &str| {
-        let reason = match &empty.reason {
+        let reason = match &empty.method_reason {
             Some(policy_reason) => format!("{policy_reason}; {reason}"),
             None => reason.to_owned(),
         };
-        Comparison { reason: Some(reason), ..empty.clone() }
+        HashComparison { method_reason: Some(reason), ..empty.clone() }
     };
 
     let Some(source_id) = source.member_id() else { return empty };
@@ -172,7 +173,7 @@ async fn compare_cached_hashes(
     if voters < 2 {
         return skipped("there is no other member to compare with");
     }
-    if candidates.iter().all(|candidate| candidate.cached_skip_reason().is_some()) {
+    if candidates.iter().all(|candidate| candidate.cached_hash_skip_reason().is_some()) {
         return skipped(
             "the members do not cache compaction hashes (this requires etcd 3.5.10 or later)",
         );
@@ -186,30 +187,42 @@ async fn compare_cached_hashes(
         Err(failure) => {
             let comparison = skipped("the compaction revision is unknown");
             let verdict = HashVerdict::from_failed_query(failure);
-            return Comparison { verdict, ..comparison };
+            return HashComparison { verdict, ..comparison };
         }
     };
 
-    let hashes =
-        hash_requests::query_cached_hashes(candidates, compact_revision, empty.computed.as_ref())
-            .await;
+    let hashes = hash_requests::query_cached_hashes(
+        candidates,
+        compact_revision,
+        empty.uncached_hashes.as_ref(),
+    )
+    .await;
     let mut responses = hashes.responses;
     responses.extend(unreachable_responses(health));
 
     let verdict = agreement::compare_hashes(hashes.revision, source_id, &responses);
-    let computed = hashes.computed;
+    let computed = hashes.uncached_hashes;
     if verdict.hash_kv.is_some() {
-        Comparison { verdict, method: AgreementKind::Cached, computed, ..empty }
+        HashComparison {
+            verdict,
+            method: AgreementKind::Cached,
+            uncached_hashes: computed,
+            ..empty
+        }
     } else {
-        Comparison { verdict, computed, ..skipped("no member has a cached hash") }
+        HashComparison {
+            verdict,
+            uncached_hashes: computed,
+            ..skipped("no member has a cached hash")
+        }
     }
 }
 
-impl Comparison {
+impl HashComparison {
     /// Returns this comparison as it applies to a snapshot taken from `source`.
-    pub(crate) fn for_source(&self, source: &SourceMember) -> Self {
+    pub(crate) fn for_source_member(&self, source: &SourceMember) -> Self {
         let verdict = match source.member_id() {
-            Some(member) => self.verdict.for_source(member),
+            Some(member) => self.verdict.for_source_member(member),
             None => self.verdict.clone(),
         };
         Self { verdict, ..self.clone() }
@@ -222,7 +235,14 @@ impl Comparison {
         started_at: DateTime<Utc>,
         db_size_in_use: Option<u64>,
     ) -> (Option<HashKv>, Agreement) {
-        let Self { verdict, method, reason, last_full, computed, slowest_duration } = self;
+        let Self {
+            verdict,
+            method,
+            method_reason: reason,
+            last_full_comparison: last_full,
+            uncached_hashes: computed,
+            slowest_hash_duration: slowest_duration,
+        } = self;
         let hashes = verdict.hash_kv;
 
         let current_full = slowest_duration.map(|slowest| FullAgreement {

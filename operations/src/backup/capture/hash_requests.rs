@@ -19,15 +19,16 @@ use etcdr_schemas::manifest::ComputedHashes;
 use etcdr_schemas::{EtcdVersion, MemberId, Revision};
 use tokio::time::{Instant, sleep};
 
-use super::agreement::{HashResponse, MemberHash, MissingHash};
+use super::agreement::{HashResponse, MemberHash, MissingHashReason};
 use super::health::ClusterHealth;
 use super::query::{
-    ETCD_QUERY_TIMEOUT, FailedQuery, OptionalQuery, run_query, run_query_with_timeout,
+    ETCD_QUERY_TIMEOUT, FailedQuery, OptionalEtcdQuery, run_optional_query,
+    run_optional_query_within,
 };
 use super::source::SourceMember;
 
 /// A reachable member whose hash may be requested.
-pub(crate) struct HashCandidate<'a> {
+pub(crate) struct MemberToHash<'a> {
     pub(crate) member: MemberId,
     client: &'a Client,
     is_leader: bool,
@@ -42,21 +43,21 @@ const MIN_HASH_CACHE_VERSION: EtcdVersion = EtcdVersion { major: 3, minor: 5, pa
 /// The maximum number of retries while a follower has not yet reached the requested revision.
 const MAX_CATCH_UP_RETRIES: u32 = 20;
 /// The delay between retries while a follower catches up to the requested revision.
-const CATCH_UP_INTERVAL: Duration = Duration::from_millis(50);
+const CATCH_UP_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns the reachable members in query order: the source first, except that the leader is always
 /// last.
-pub(crate) fn hash_candidates<'a>(
+pub(crate) fn members_to_hash<'a>(
     source: &'a SourceMember,
     health: &'a ClusterHealth,
-) -> Vec<HashCandidate<'a>> {
+) -> Vec<MemberToHash<'a>> {
     let source_member = source.status().map(|status| (&source.client, status));
-    let others = health.others.iter().map(|member| (&member.client, &member.status));
+    let others = health.other_members.iter().map(|member| (&member.client, &member.status));
 
-    let mut candidates: Vec<HashCandidate<'_>> = source_member
+    let mut candidates: Vec<MemberToHash<'_>> = source_member
         .into_iter()
         .chain(others)
-        .map(|(client, status)| HashCandidate {
+        .map(|(client, status)| MemberToHash {
             member: status.member_id,
             client,
             is_leader: status.is_leader(),
@@ -71,7 +72,7 @@ pub(crate) fn hash_candidates<'a>(
 /// Requests each member's full hash at `revision`. Returns the responses, and the duration of the
 /// slowest successful request.
 pub(crate) async fn query_full_hashes(
-    candidates: &[HashCandidate<'_>],
+    candidates: &[MemberToHash<'_>],
     revision: Revision,
     timeout: Duration,
 ) -> (Vec<HashResponse>, Duration) {
@@ -81,12 +82,12 @@ pub(crate) async fn query_full_hashes(
     for candidate in candidates {
         let start = Instant::now();
         let result = match candidate.skip_reason() {
-            Some(reason) => Err(MissingHash::Skipped(reason)),
+            Some(reason) => Err(MissingHashReason::Skipped(reason)),
             None => {
-                let query = OptionalQuery::HashKv(candidate.member);
+                let query = OptionalEtcdQuery::HashKv(candidate.member);
                 let request = hash_at(candidate.client, revision);
-                let reply = run_query_with_timeout(query, timeout, request).await;
-                reply.map(to_member_hash).map_err(MissingHash::Failed)
+                let reply = run_optional_query_within(query, timeout, request).await;
+                reply.map(to_member_hash).map_err(MissingHashReason::Failed)
             }
         };
 
@@ -100,12 +101,12 @@ pub(crate) async fn query_full_hashes(
 
 /// The members' hashes for one compaction.
 #[derive(Debug, Default)]
-pub(crate) struct CachedHashes {
+pub(crate) struct CompactionHashes {
     /// The revision of the compaction whose hashes were requested.
     pub(crate) revision: Revision,
     pub(crate) responses: Vec<HashResponse>,
     /// The members that had no cached hash for the latest compaction, and had to compute one.
-    pub(crate) computed: Option<ComputedHashes>,
+    pub(crate) uncached_hashes: Option<ComputedHashes>,
 }
 
 /// Requests the members' cached compaction hashes, avoiding requests that are known to make a
@@ -114,10 +115,10 @@ pub(crate) struct CachedHashes {
 /// `compact_revision` is the latest compaction. `previously_computed` lists the members that had to
 /// compute a hash for an earlier snapshot.
 pub(crate) async fn query_cached_hashes(
-    candidates: &[HashCandidate<'_>],
+    candidates: &[MemberToHash<'_>],
     compact_revision: Revision,
     previously_computed: Option<&ComputedHashes>,
-) -> CachedHashes {
+) -> CompactionHashes {
     let is_known_uncached = |member| {
         previously_computed.is_some_and(|computed| {
             computed.revision == compact_revision && computed.members.contains(&member)
@@ -129,7 +130,7 @@ pub(crate) async fn query_cached_hashes(
     let mut uncached_members = Vec::new();
     let mut preceding_compaction = None;
     for candidate in candidates {
-        let mut skip_reason = candidate.cached_skip_reason();
+        let mut skip_reason = candidate.cached_hash_skip_reason();
         if skip_reason.is_none() && is_known_uncached(candidate.member) {
             uncached_members.push(candidate.member);
             skip_reason = Some(format!(
@@ -137,7 +138,7 @@ pub(crate) async fn query_cached_hashes(
             ));
         }
         let result = match skip_reason {
-            Some(reason) => Err(MissingHash::Skipped(reason)),
+            Some(reason) => Err(MissingHashReason::Skipped(reason)),
             None => candidate.query_compaction_hash(compact_revision).await,
         };
 
@@ -159,22 +160,26 @@ pub(crate) async fn query_cached_hashes(
     let computed = (!uncached_members.is_empty())
         .then_some(ComputedHashes { revision: compact_revision, members: uncached_members });
     let Some(revision) = preceding_compaction else {
-        return CachedHashes { revision: compact_revision, responses: latest_responses, computed };
+        return CompactionHashes {
+            revision: compact_revision,
+            responses: latest_responses,
+            uncached_hashes: computed,
+        };
     };
 
     // Query all members at the preceding compaction.
     let mut responses = Vec::new();
     for candidate in candidates {
-        let result = match candidate.cached_skip_reason() {
-            Some(reason) => Err(MissingHash::Skipped(reason)),
+        let result = match candidate.cached_hash_skip_reason() {
+            Some(reason) => Err(MissingHashReason::Skipped(reason)),
             None => candidate.query_compaction_hash(revision).await,
         };
         responses.push(HashResponse { member: candidate.member, result });
     }
-    CachedHashes { revision, responses, computed }
+    CompactionHashes { revision, responses, uncached_hashes: computed }
 }
 
-impl HashCandidate<'_> {
+impl MemberToHash<'_> {
     /// Returns the reason why this member cannot serve HashKV, if any. Learners serve only status
     /// requests, serializable reads and snapshots.
     fn skip_reason(&self) -> Option<String> {
@@ -187,15 +192,18 @@ impl HashCandidate<'_> {
     }
 
     /// Returns the reason why this member cannot provide a cached hash, if any.
-    pub(crate) fn cached_skip_reason(&self) -> Option<String> {
+    pub(crate) fn cached_hash_skip_reason(&self) -> Option<String> {
         let too_old = || format!("etcd {} does not cache compaction hashes", self.version);
         self.skip_reason().or_else(|| (!caches_compaction_hashes(&self.version)).then(too_old))
     }
 
     /// Requests the hash of the compaction at `revision`. The member responds from its cache, but
     /// may compute the hash if this is the latest compaction.
-    async fn query_compaction_hash(&self, revision: Revision) -> Result<MemberHash, MissingHash> {
-        let query = OptionalQuery::HashKv(self.member);
+    async fn query_compaction_hash(
+        &self,
+        revision: Revision,
+    ) -> Result<MemberHash, MissingHashReason> {
+        let query = OptionalEtcdQuery::HashKv(self.member);
         let request = async {
             match self.client.hash_kv(Some(revision)).await {
                 Ok(reply) => Ok(Some(reply)),
@@ -204,12 +212,12 @@ impl HashCandidate<'_> {
             }
         };
 
-        match run_query(query, request).await {
+        match run_optional_query(query, request).await {
             Ok(Some(reply)) => Ok(to_member_hash(reply)),
-            Ok(None) => Err(MissingHash::Skipped(format!(
+            Ok(None) => Err(MissingHashReason::Skipped(format!(
                 "the member has no cached hash for the compaction at revision {revision}"
             ))),
-            Err(failure) => Err(MissingHash::Failed(failure)),
+            Err(failure) => Err(MissingHashReason::Failed(failure)),
         }
     }
 }
@@ -236,7 +244,7 @@ pub async fn hash_at(client: &Client, revision: Revision) -> Result<HashKvReply,
                 if message.contains("future") && retries < MAX_CATCH_UP_RETRIES =>
             {
                 retries += 1;
-                sleep(CATCH_UP_INTERVAL).await;
+                sleep(CATCH_UP_RETRY_INTERVAL).await;
             }
             result => return result,
         }
@@ -247,7 +255,8 @@ pub async fn hash_at(client: &Client, revision: Revision) -> Result<HashKvReply,
 pub(crate) async fn query_compact_revision(
     source: &SourceMember,
 ) -> Result<Option<Revision>, FailedQuery> {
-    run_query(OptionalQuery::CompactRevision, source.client.compact_revision(None)).await
+    run_optional_query(OptionalEtcdQuery::CompactRevision, source.client.compact_revision(None))
+        .await
 }
 
 /// Returns the timeout for one member's full hash, given the expected duration of the request.

@@ -8,7 +8,7 @@ use etcdr_schemas::manifest::{Alarm, Member};
 use etcdr_schemas::{MemberId, Notice, NoticeKind, Quorum, Revision};
 use futures_util::future::join_all;
 
-use super::query::{ETCD_QUERY_TIMEOUT, FailedQuery, OptionalQuery, run_query};
+use super::query::{ETCD_QUERY_TIMEOUT, FailedQuery, OptionalEtcdQuery, run_optional_query};
 use super::quorum::{self, ReadOutcome, VoterResponses};
 use super::source::SourceMember;
 use super::v2_store;
@@ -17,7 +17,7 @@ use super::v2_store;
 const MAX_CLIENT_URLS: usize = 8;
 
 /// The maximum number of members to query. etcd recommends at most seven members.
-const MAX_MEMBERS: usize = 32;
+const MAX_QUERIED_MEMBERS: usize = 32;
 
 /// The state of the cluster immediately before a snapshot.
 pub(crate) struct ClusterHealth {
@@ -30,13 +30,13 @@ pub(crate) struct ClusterHealth {
     /// The quorum status, or `None` if it could not be determined.
     pub(crate) quorum: Option<Quorum>,
     /// The members that responded, excluding the source member.
-    pub(crate) others: Vec<ReachableMember>,
+    pub(crate) other_members: Vec<ReachableMember>,
     /// The queries that failed.
     pub(crate) failed_queries: Vec<FailedQuery>,
     /// Whether the source member did not respond to any query, not even with a rejection.
     pub(crate) is_source_unresponsive: bool,
     /// Whether the source member has keys in etcd's v2 store.
-    pub(crate) v2_keys: bool,
+    pub(crate) has_v2_keys: bool,
     /// Warnings about v2 keys, alarms and errors that the source member reports.
     pub(crate) warnings: Vec<Notice>,
 }
@@ -93,7 +93,7 @@ pub(crate) async fn query_health(source: &SourceMember) -> ClusterHealth {
         query_linearizable_revision(source),
         query_alarms(source),
         // A linearizable list would need quorum, and a slightly stale list is good enough.
-        run_query(OptionalQuery::Members, source.client.member_list(false)),
+        run_optional_query(OptionalEtcdQuery::Members, source.client.member_list(false)),
         v2_store::has_v2_keys(source),
     );
 
@@ -119,7 +119,7 @@ pub(crate) async fn query_health(source: &SourceMember) -> ClusterHealth {
     failures.extend(member_failures);
 
     let status = source.status();
-    let mut warnings = Vec::from_iter(v2_keys.then(v2_store::warning));
+    let mut warnings = Vec::from_iter(v2_keys.then(v2_store::v2_keys_not_saved_warning));
     let alarms = alarms.unwrap_or_else(|| status.map(reported_alarms).unwrap_or_default());
     warnings.extend(alarms.iter().map(Alarm::notice));
     for error in status.map_or(&[][..], |status| &status.errors) {
@@ -134,10 +134,10 @@ pub(crate) async fn query_health(source: &SourceMember) -> ClusterHealth {
         members,
         alarms,
         quorum,
-        others,
+        other_members: others,
         failed_queries: failures,
         is_source_unresponsive: is_unresponsive,
-        v2_keys,
+        has_v2_keys: v2_keys,
         warnings,
     }
 }
@@ -146,8 +146,14 @@ pub(crate) async fn query_health(source: &SourceMember) -> ClusterHealth {
 /// read would only time out.
 async fn query_linearizable_revision(source: &SourceMember) -> Result<Revision, FailedQuery> {
     match source.has_leader() {
-        Some(false) => Err(FailedQuery::new(OptionalQuery::LinearizableRead, NO_LEADER_REASON)),
-        _ => run_query(OptionalQuery::LinearizableRead, source.client.current_revision()).await,
+        Some(false) => Err(FailedQuery::new(OptionalEtcdQuery::LinearizableRead, NO_LEADER_REASON)),
+        _ => {
+            run_optional_query(
+                OptionalEtcdQuery::LinearizableRead,
+                source.client.current_revision(),
+            )
+            .await
+        }
     }
 }
 
@@ -155,8 +161,8 @@ async fn query_linearizable_revision(source: &SourceMember) -> Result<Revision, 
 /// requires consensus.
 async fn query_alarms(source: &SourceMember) -> Result<Vec<Alarm>, FailedQuery> {
     match source.has_leader() {
-        Some(false) => Err(FailedQuery::new(OptionalQuery::Alarms, NO_LEADER_REASON)),
-        _ => run_query(OptionalQuery::Alarms, source.client.alarms()).await,
+        Some(false) => Err(FailedQuery::new(OptionalEtcdQuery::Alarms, NO_LEADER_REASON)),
+        _ => run_optional_query(OptionalEtcdQuery::Alarms, source.client.alarms()).await,
     }
 }
 
@@ -210,9 +216,10 @@ async fn query_other_members(
     members: &[Member],
 ) -> (Vec<ReachableMember>, Vec<FailedQuery>) {
     let source_id = source.member_id();
-    let others = members.iter().filter(|member| Some(member.id) != source_id).take(MAX_MEMBERS);
+    let others =
+        members.iter().filter(|member| Some(member.id) != source_id).take(MAX_QUERIED_MEMBERS);
     let queries = others.map(|member| async move {
-        let query = OptionalQuery::MemberStatus(member.id);
+        let query = OptionalEtcdQuery::MemberStatus(member.id);
         let request = async {
             let (client, options) = connect_to_member(member, &source.options).await?;
             let status = client.status().await?;

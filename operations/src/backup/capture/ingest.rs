@@ -20,40 +20,40 @@ use super::{Pace, Stages};
 use crate::Error;
 
 /// The destination and options for storing snapshot data.
-pub(crate) struct IngestTarget<'a> {
+pub(crate) struct SnapshotUploadTarget<'a> {
     pub(crate) repository: &'a Repository,
     pub(crate) cluster: &'a ClusterName,
     /// The compression and encryption options.
-    pub(crate) seal: SealOptions,
+    pub(crate) encoding_options: SealOptions,
     /// The time that becomes part of the snapshot ID.
     pub(crate) started_at: DateTime<Utc>,
     /// The random part of the snapshot ID.
-    pub(crate) nonce: u32,
+    pub(crate) snapshot_id_nonce: u32,
     /// The limits on the rate and duration of the stream, or `None` for no limits.
-    pub(crate) pace: Option<&'a Pace>,
+    pub(crate) stream_throttle: Option<&'a Pace>,
 }
 
 /// Snapshot data that has been stored and verified, and is ready for a manifest.
-pub(crate) struct IngestedImage {
+pub(crate) struct UploadedSnapshot {
     pub(crate) id: SnapshotId,
     /// The stored object, which has been read back.
-    pub(crate) verified: ProvenImage,
+    pub(crate) verified_object: ProvenImage,
     /// The checksum and metadata that were extracted from the stream.
-    pub(crate) scanned: ScannedSnapshot,
-    pub(crate) timing: IngestTiming,
+    pub(crate) scan_result: ScannedSnapshot,
+    pub(crate) timing: SnapshotUploadTiming,
 }
 
 /// The durations of streaming, uploading and reading back the snapshot data.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct IngestTiming {
+pub(crate) struct SnapshotUploadTiming {
     stream: Duration,
     upload: Duration,
     read_back: Duration,
 }
 
-impl IngestTiming {
+impl SnapshotUploadTiming {
     /// Returns `stages` with these three durations filled in.
-    pub(crate) const fn into_stages(self, stages: Stages) -> Stages {
+    pub(crate) const fn fill_stage_durations(self, stages: Stages) -> Stages {
         let Self { stream, upload, read_back } = self;
         Stages { stream, upload, read_back, ..stages }
     }
@@ -64,21 +64,28 @@ impl IngestTiming {
 ///
 /// The upload is completed only if the scanner finds a complete snapshot with a matching checksum.
 /// An error leaves nothing behind, except for an orphaned object if the cleanup also fails.
-pub(crate) async fn store_stream<E: Into<Error>>(
-    target: IngestTarget<'_>,
+pub(crate) async fn store_snapshot_stream<E: Into<Error>>(
+    target: SnapshotUploadTarget<'_>,
     stream: impl Stream<Item = Result<Bytes, E>>,
     progress: &Arc<dyn Progress>,
-) -> Result<IngestedImage, Error> {
-    let IngestTarget { repository, cluster, seal, started_at, nonce, pace } = target;
-    let tap = ScanTap {
+) -> Result<UploadedSnapshot, Error> {
+    let SnapshotUploadTarget {
+        repository,
+        cluster,
+        encoding_options: seal,
+        started_at,
+        snapshot_id_nonce: nonce,
+        stream_throttle: pace,
+    } = target;
+    let tap = UploadScanner {
         scanner: SnapshotScanner::new(),
-        index: Some(IndexWriter::default()),
-        scanned: None,
+        key_index_writer: Some(IndexWriter::default()),
+        scan_result: None,
     };
 
     let start = Instant::now();
     let mut upload = repository.begin_image(cluster, seal, started_at, nonce, tap).await?;
-    let copy = copy_stream(&mut upload, stream, progress, pace);
+    let copy = write_stream_to_upload(&mut upload, stream, progress, pace);
     let copy_result = match pace {
         Some(pace) => pace.with_time_limit(copy).await,
         None => copy.await,
@@ -91,7 +98,7 @@ pub(crate) async fn store_stream<E: Into<Error>>(
     let stream_elapsed = start.elapsed();
     let (staged, tap) = upload.finish().await.map_err(unwrap_scanner_error)?;
     progress.end();
-    let scanned = tap.scanned.ok_or(RepositoryError::Stopped)?;
+    let scanned = tap.scan_result.ok_or(RepositoryError::Stopped)?;
 
     // The ID contains the revision found in the data. The revision that etcd reported earlier may
     // be outdated, because writes continue during a snapshot.
@@ -103,12 +110,12 @@ pub(crate) async fn store_stream<E: Into<Error>>(
     // storage backend returns, which may differ from those that were sent.
     match repository.read_back(&stored).await {
         Ok(verified) => {
-            let timing = IngestTiming {
+            let timing = SnapshotUploadTiming {
                 stream: stream_elapsed,
                 upload: upload_elapsed.saturating_sub(stream_elapsed),
                 read_back: start.elapsed().saturating_sub(upload_elapsed),
             };
-            Ok(IngestedImage { id, verified, scanned, timing })
+            Ok(UploadedSnapshot { id, verified_object: verified, scan_result: scanned, timing })
         }
         Err(error) => {
             // Report the read-back error even if the cleanup fails. An orphaned object is harmless.
@@ -119,8 +126,8 @@ pub(crate) async fn store_stream<E: Into<Error>>(
 }
 
 /// Writes every chunk of `stream` to `upload`, reporting progress and applying the rate limits.
-async fn copy_stream<E: Into<Error>>(
-    upload: &mut ImageUpload<ScanTap>,
+async fn write_stream_to_upload<E: Into<Error>>(
+    upload: &mut ImageUpload<UploadScanner>,
     stream: impl Stream<Item = Result<Bytes, E>>,
     progress: &Arc<dyn Progress>,
     pace: Option<&Pace>,
@@ -143,15 +150,15 @@ async fn copy_stream<E: Into<Error>>(
 
 /// Scans the data during an upload to verify etcd's checksum and extract the metadata for the
 /// manifest.
-struct ScanTap {
+struct UploadScanner {
     scanner: SnapshotScanner,
     /// The writer of the key index, or `None` once it has stopped producing entries.
-    index: Option<IndexWriter>,
+    key_index_writer: Option<IndexWriter>,
     /// The result of the scan, available after the last chunk.
-    scanned: Option<ScannedSnapshot>,
+    scan_result: Option<ScannedSnapshot>,
 }
 
-impl Tap for ScanTap {
+impl Tap for UploadScanner {
     fn feed(&mut self, chunk: &[u8]) -> Result<(), BoxError> {
         Ok(self.scanner.push(chunk)?)
     }
@@ -160,16 +167,16 @@ impl Tap for ScanTap {
         self.scanner.sha256_state()
     }
 
-    fn index(&mut self, frame: &[u8]) -> Option<Vec<u8>> {
-        let entries = self.index.as_mut()?.push(frame);
+    fn key_index_entries(&mut self, frame: &[u8]) -> Option<Vec<u8>> {
+        let entries = self.key_index_writer.as_mut()?.push(frame);
         if entries.is_none() {
-            self.index = None;
+            self.key_index_writer = None;
         }
         entries
     }
 
     fn finish(&mut self) -> Result<(), BoxError> {
-        self.scanned = Some(std::mem::take(&mut self.scanner).finish()?);
+        self.scan_result = Some(std::mem::take(&mut self.scanner).finish()?);
         Ok(())
     }
 }

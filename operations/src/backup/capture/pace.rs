@@ -14,10 +14,10 @@ use etcdr_schemas::config::{BackOff, CaptureConfig};
 use tokio::time::Instant;
 
 use crate::Error;
-use limit::{PauseController, RateLimiter};
+use limit::{RateLimiter, StreamPauseScheduler};
 
 /// The maximum time to sleep before checking the limits again, because a pause may end early.
-const MAX_SLEEP: Duration = Duration::from_millis(50);
+const MAX_THROTTLE_SLEEP: Duration = Duration::from_millis(50);
 
 /// The throttle for one snapshot stream. It is shared by the stream's reader, which waits on it,
 /// and the latency monitor, which starts pauses.
@@ -26,19 +26,19 @@ pub struct Pace {
     back_off: BackOff,
     metrics_url: Option<String>,
     /// The maximum time for which etcd's read transaction may stay open.
-    max_hold: Duration,
+    max_stream_duration: Duration,
     /// The reference point for all times that are passed to the [`limit`] types.
     created_at: Instant,
-    state: Mutex<PaceState>,
+    state: Mutex<StreamThrottleState>,
 }
 
 /// The mutable part of a [`Pace`].
 #[derive(Debug)]
-struct PaceState {
+struct StreamThrottleState {
     rate_limiter: Option<RateLimiter>,
-    pauses: PauseController,
+    pauses: StreamPauseScheduler,
     /// The time at which the stream was opened, and its total size in bytes.
-    opened: Option<(Instant, u64)>,
+    start_time_and_size: Option<(Instant, u64)>,
     received_bytes: u64,
     /// The time for which the stream was open, or `None` until the last byte has arrived.
     final_duration: Option<Duration>,
@@ -50,19 +50,25 @@ impl Pace {
     #[must_use]
     pub fn new(config: &CaptureConfig, metrics_url: Option<String>) -> Arc<Self> {
         let max_hold = config.max_hold.0;
-        let state = PaceState {
+        let state = StreamThrottleState {
             rate_limiter: config.rate_limit.map(|limit| RateLimiter::new(limit.0)),
             // Pauses may use at most half of `max_hold`, so that enough time remains for the
             // stream.
-            pauses: PauseController::new(&config.back_off, max_hold / 2),
-            opened: None,
+            pauses: StreamPauseScheduler::new(&config.back_off, max_hold / 2),
+            start_time_and_size: None,
             received_bytes: 0,
             final_duration: None,
         };
 
         let back_off = config.back_off.clone();
         let state = Mutex::new(state);
-        Arc::new(Self { back_off, metrics_url, max_hold, created_at: Instant::now(), state })
+        Arc::new(Self {
+            back_off,
+            metrics_url,
+            max_stream_duration: max_hold,
+            created_at: Instant::now(),
+            state,
+        })
     }
 
     /// Returns the time for which the stream, and thus etcd's read transaction, has been open.
@@ -70,7 +76,7 @@ impl Pace {
     #[must_use]
     pub fn stream_duration(&self) -> Duration {
         let state = self.lock();
-        let elapsed_so_far = || state.opened.map(|(opened_at, _)| opened_at.elapsed());
+        let elapsed_so_far = || state.start_time_and_size.map(|(opened_at, _)| opened_at.elapsed());
         state.final_duration.or_else(elapsed_so_far).unwrap_or_default()
     }
 
@@ -81,9 +87,9 @@ impl Pace {
     }
 
     /// Starts the stream's timer. Call this immediately before requesting the snapshot.
-    pub(crate) fn start_timer(&self) {
+    pub(crate) fn start_stream_timer(&self) {
         let mut state = self.lock();
-        state.opened = Some((Instant::now(), u64::MAX));
+        state.start_time_and_size = Some((Instant::now(), u64::MAX));
         state.received_bytes = 0;
         state.final_duration = None;
     }
@@ -91,8 +97,9 @@ impl Pace {
     /// Records the total size of the stream in bytes, once etcd has reported it.
     pub(crate) fn set_total_bytes(&self, total: u64) {
         let mut state = self.lock();
-        let opened_at = state.opened.map_or_else(Instant::now, |(opened_at, _)| opened_at);
-        state.opened = Some((opened_at, total));
+        let opened_at =
+            state.start_time_and_size.map_or_else(Instant::now, |(opened_at, _)| opened_at);
+        state.start_time_and_size = Some((opened_at, total));
     }
 
     /// Records that `bytes` bytes were received, and waits until the limits allow reading more.
@@ -101,7 +108,7 @@ impl Pace {
             let mut state = self.lock();
             let now = self.created_at.elapsed();
             state.received_bytes = state.received_bytes.saturating_add(bytes);
-            if let Some((opened_at, total)) = state.opened
+            if let Some((opened_at, total)) = state.start_time_and_size
                 && state.received_bytes >= total
             {
                 // etcd has closed its transaction, so there is no reason to throttle any longer.
@@ -118,7 +125,7 @@ impl Pace {
             let Some(wait) = resume_at.checked_sub(now).filter(|wait| !wait.is_zero()) else {
                 return;
             };
-            tokio::time::sleep(wait.min(MAX_SLEEP)).await;
+            tokio::time::sleep(wait.min(MAX_THROTTLE_SLEEP)).await;
         }
     }
 
@@ -141,21 +148,22 @@ impl Pace {
     /// Returns an error once `max_hold` has elapsed. Never completes if the stream has ended by
     /// then.
     async fn wait_for_timeout(&self) -> Error {
-        let opened_at = self.lock().opened.map_or(self.created_at, |(opened_at, _)| opened_at);
-        let remaining = self.max_hold.saturating_sub(opened_at.elapsed());
+        let opened_at =
+            self.lock().start_time_and_size.map_or(self.created_at, |(opened_at, _)| opened_at);
+        let remaining = self.max_stream_duration.saturating_sub(opened_at.elapsed());
         tokio::time::sleep(remaining).await;
 
         let (received_bytes, total) = {
             let state = self.lock();
-            (state.received_bytes, state.opened.map_or(0, |(_, total)| total))
+            (state.received_bytes, state.start_time_and_size.map_or(0, |(_, total)| total))
         };
         if received_bytes >= total {
             std::future::pending::<()>().await;
         }
-        Error::HeldTooLong { limit: self.max_hold, taken: received_bytes, total }
+        Error::HeldTooLong { limit: self.max_stream_duration, taken: received_bytes, total }
     }
 
-    fn lock(&self) -> MutexGuard<'_, PaceState> {
+    fn lock(&self) -> MutexGuard<'_, StreamThrottleState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -37,16 +37,16 @@ impl AgreementPolicy {
 
 /// The comparison method chosen for one snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ComparisonPlan {
+pub(crate) struct HashComparisonPlan {
     pub(crate) method: AgreementKind,
     /// The reason why the policy did not choose a full comparison. `None` if it did, or if the user
     /// chose the method.
-    pub(crate) reason: Option<String>,
+    pub(crate) method_reason: Option<String>,
 }
 
 /// The assumed duration of a full HashKV per GiB in use, until the cluster's own duration has been
 /// measured. In a benchmark, 1.35 GB in use blocked writes for 0.54 s.
-const STALL_PER_GIB: Duration = Duration::from_millis(400);
+const WRITE_STALL_PER_GIB: Duration = Duration::from_millis(400);
 const GIB: u64 = 1 << 30;
 
 /// Estimates the time for which a full HashKV blocks writes on the slowest member, by scaling the
@@ -61,7 +61,7 @@ pub(crate) fn estimate_write_stall(
         Some((sample_millis, sample_bytes)) if sample_bytes >= GIB / 16 => {
             (u128::from(sample_millis), sample_bytes)
         }
-        _ => (STALL_PER_GIB.as_millis(), GIB),
+        _ => (WRITE_STALL_PER_GIB.as_millis(), GIB),
     };
 
     let millis = sample_millis.saturating_mul(u128::from(bytes_in_use)) / u128::from(sample_bytes);
@@ -69,17 +69,18 @@ pub(crate) fn estimate_write_stall(
 }
 
 /// Chooses the comparison method. `bytes_in_use` is the used size of the source member's database.
-pub(crate) fn plan_comparison(
+pub(crate) fn plan_hash_comparison(
     policy: &AgreementPolicy,
     last_full: Option<&FullAgreement>,
     bytes_in_use: u64,
     now: DateTime<Utc>,
-) -> ComparisonPlan {
+) -> HashComparisonPlan {
     if let Some(method) = policy.asked {
-        return ComparisonPlan { method, reason: None };
+        return HashComparisonPlan { method, method_reason: None };
     }
 
-    let cached = |reason| ComparisonPlan { method: AgreementKind::Cached, reason: Some(reason) };
+    let cached =
+        |reason| HashComparisonPlan { method: AgreementKind::Cached, method_reason: Some(reason) };
     // If the last comparison is dated in the future, its age is unknown and a new one is due.
     let age = last_full.and_then(|last| (now - last.at).to_std().ok());
     // After a mismatch, keep running full comparisons until the members match again.
@@ -99,7 +100,7 @@ pub(crate) fn plan_comparison(
         ));
     }
 
-    ComparisonPlan { method: AgreementKind::Full, reason: None }
+    HashComparisonPlan { method: AgreementKind::Full, method_reason: None }
 }
 
 #[cfg(test)]
@@ -154,12 +155,13 @@ mod tests {
 
         for (requested, in_window, last, in_use, expected) in table {
             let policy = policy(requested, in_window);
-            let plan = plan_comparison(&policy, last.as_ref(), in_use, DateTime::UNIX_EPOCH);
+            let plan = plan_hash_comparison(&policy, last.as_ref(), in_use, DateTime::UNIX_EPOCH);
             assert_eq!(
                 plan.method, expected,
                 "{requested:?} {in_window} {last:?} {in_use} {plan:?}"
             );
-            let is_explained = requested.is_some() || plan.method == Full || plan.reason.is_some();
+            let is_explained =
+                requested.is_some() || plan.method == Full || plan.method_reason.is_some();
             assert!(is_explained, "{plan:?}");
         }
     }

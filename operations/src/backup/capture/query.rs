@@ -15,7 +15,7 @@ pub const ETCD_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An optional etcd query that accompanies a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OptionalQuery {
+pub(crate) enum OptionalEtcdQuery {
     /// The status of the source member.
     Status,
     /// The list of cluster members.
@@ -32,9 +32,9 @@ pub(crate) enum OptionalQuery {
     HashKv(MemberId),
 }
 
-impl OptionalQuery {
+impl OptionalEtcdQuery {
     /// Returns the code that identifies this query in a manifest.
-    const fn code(self) -> &'static str {
+    const fn manifest_code(self) -> &'static str {
         match self {
             Self::Status => "status",
             Self::Members => "members",
@@ -74,7 +74,7 @@ impl OptionalQuery {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FailedQuery {
     /// The query that failed.
-    pub(crate) query: OptionalQuery,
+    pub(crate) query: OptionalEtcdQuery,
     /// The error message.
     pub(crate) reason: String,
     /// Whether etcd rejected the request, in which case a retry would not help.
@@ -83,22 +83,22 @@ pub(crate) struct FailedQuery {
 
 impl FailedQuery {
     /// Creates a failure that is not a rejection by etcd.
-    pub(crate) fn new(question: OptionalQuery, reason: impl Into<String>) -> Self {
+    pub(crate) fn new(question: OptionalEtcdQuery, reason: impl Into<String>) -> Self {
         Self { query: question, reason: reason.into(), is_rejected: false }
     }
 
     /// Returns the ID of the unreachable member if this failure is from a member status query.
     pub(crate) fn unreachable_member(&self) -> Option<MemberId> {
         match self.query {
-            OptionalQuery::MemberStatus(member) => Some(member),
+            OptionalEtcdQuery::MemberStatus(member) => Some(member),
             _ => None,
         }
     }
 
     /// Converts this failure to an entry of the manifest's `unasked` list.
     pub(crate) fn to_manifest_entry(&self) -> UnaskedQuestion {
-        let reason = self.reason.chars().take(MAX_REASON_CHARS).collect();
-        let question = self.query.code().to_owned();
+        let reason = self.reason.chars().take(MAX_FAILURE_REASON_CHARS).collect();
+        let question = self.query.manifest_code().to_owned();
         UnaskedQuestion { question, member_id: self.query.member(), reason }
     }
 
@@ -109,26 +109,26 @@ impl FailedQuery {
 }
 
 /// The maximum length of a failure reason in a manifest, in characters.
-const MAX_REASON_CHARS: usize = 500;
+const MAX_FAILURE_REASON_CHARS: usize = 500;
 
 /// Awaits `request` for at most [`ETCD_QUERY_TIMEOUT`], and attributes any failure to `query`.
-pub(crate) async fn run_query<T>(
-    query: OptionalQuery,
+pub(crate) async fn run_optional_query<T>(
+    query: OptionalEtcdQuery,
     request: impl Future<Output = Result<T, NodeError>>,
 ) -> Result<T, FailedQuery> {
-    run_query_with_timeout(query, ETCD_QUERY_TIMEOUT, request).await
+    run_optional_query_within(query, ETCD_QUERY_TIMEOUT, request).await
 }
 
 /// Awaits `request` for at most `timeout`, and attributes any failure to `query`.
-pub(crate) async fn run_query_with_timeout<T>(
-    query: OptionalQuery,
+pub(crate) async fn run_optional_query_within<T>(
+    query: OptionalEtcdQuery,
     timeout: Duration,
     request: impl Future<Output = Result<T, NodeError>>,
 ) -> Result<T, FailedQuery> {
     match tokio::time::timeout(timeout, request).await {
         Ok(Ok(response)) => Ok(response),
         Ok(Err(error)) => {
-            let is_rejected = is_rejection(&error);
+            let is_rejected = is_rejected_by_server(&error);
             Err(FailedQuery { query, reason: error.to_string(), is_rejected })
         }
         Err(_) => {
@@ -139,7 +139,7 @@ pub(crate) async fn run_query_with_timeout<T>(
 }
 
 /// Returns `true` if etcd, or a proxy in front of it, responded and rejected the request.
-fn is_rejection(error: &NodeError) -> bool {
+fn is_rejected_by_server(error: &NodeError) -> bool {
     match error {
         NodeError::Unauthenticated { .. } | NodeError::Denied { .. } => true,
         NodeError::Rpc { .. } | NodeError::InvalidReply { .. } => true,

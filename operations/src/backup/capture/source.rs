@@ -7,7 +7,7 @@ use etcdr_schemas::MemberId;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
-use super::query::{FailedQuery, OptionalQuery, run_query};
+use super::query::{FailedQuery, OptionalEtcdQuery, run_optional_query};
 use crate::Error;
 
 /// The time to wait for the remaining endpoints after the first one has connected, so that an
@@ -61,7 +61,7 @@ impl SourceMember {
 ///
 /// # Errors
 /// Returns the error of the first endpoint if no connection succeeds.
-pub(crate) async fn choose_member(
+pub(crate) async fn choose_source_member(
     endpoints: Vec<ConnectOptions>,
     max_lag: u64,
 ) -> Result<SourceMember, Error> {
@@ -103,7 +103,7 @@ pub(crate) async fn choose_member(
         .into_iter()
         // Ties are broken by the order in which the endpoints were given.
         .min_by_key(|(index, source)| {
-            (preference_key(source.status(), highest_revision, max_lag), *index)
+            (member_preference_key(source.status(), highest_revision, max_lag), *index)
         })
         .map(|(_, source)| source)
         .ok_or_else(|| first_error.unwrap_or(Error::NoEndpoint))
@@ -112,7 +112,7 @@ pub(crate) async fn choose_member(
 /// Connects to an endpoint and queries its status. Only a failed connection is an error.
 async fn connect(options: ConnectOptions) -> Result<SourceMember, etcdr_node::Error> {
     let client = Client::connect(&options).await?;
-    let status = run_query(OptionalQuery::Status, client.status()).await;
+    let status = run_optional_query(OptionalEtcdQuery::Status, client.status()).await;
     Ok(SourceMember { client, options, status })
 }
 
@@ -126,7 +126,11 @@ async fn connect(options: ConnectOptions) -> Result<SourceMember, etcdr_node::Er
 /// 4. reports no errors;
 /// 5. is at most `max_lag` revisions behind `highest_revision`;
 /// 6. is a follower, because the leader is busier.
-fn preference_key(status: Option<&Status>, highest_revision: i64, max_lag: u64) -> [bool; 6] {
+fn member_preference_key(
+    status: Option<&Status>,
+    highest_revision: i64,
+    max_lag: u64,
+) -> [bool; 6] {
     let Some(status) = status else { return [true; 6] };
     let lag = u64::try_from(highest_revision.saturating_sub(status.revision.0)).unwrap_or(0);
     [
@@ -167,7 +171,7 @@ mod tests {
     fn lagging_follower_is_chosen_after_the_leader() {
         let leader = member_status(2000, true);
         let follower = member_status(900, false);
-        let key = |status, max_lag| preference_key(Some(status), 2000, max_lag);
+        let key = |status, max_lag| member_preference_key(Some(status), 2000, max_lag);
         let prefers_follower = |max_lag| key(&follower, max_lag) < key(&leader, max_lag);
 
         assert!(prefers_follower(1100), "as far behind as it may be: the follower");

@@ -11,7 +11,7 @@ use super::source::SourceMember;
 /// The last minor version of etcd 3 that can serve the v2 API.
 const LAST_MINOR_WITH_V2: u16 = 5;
 /// The v2 API's error code for a request without credentials when v2 authentication is enabled.
-const UNAUTHORIZED_CODE: u64 = 110;
+const V2_UNAUTHORIZED_CODE: u64 = 110;
 
 /// Returns `true` if the member serves the v2 API and has keys in it. A failed request yields
 /// `false`, because most members do not serve that API and a gRPC proxy cannot.
@@ -31,11 +31,11 @@ pub(super) async fn has_v2_keys(source: &SourceMember) -> bool {
 fn indicates_v2_usage(body: &[u8]) -> bool {
     let response: Value = serde_json::from_slice(body).unwrap_or_default();
     response.pointer("/node/nodes/0").is_some()
-        || response.get("errorCode").and_then(Value::as_u64) == Some(UNAUTHORIZED_CODE)
+        || response.get("errorCode").and_then(Value::as_u64) == Some(V2_UNAUTHORIZED_CODE)
 }
 
 /// Returns the warning that snapshots do not include v2 keys.
-pub(super) fn warning() -> Notice {
+pub(super) fn v2_keys_not_saved_warning() -> Notice {
     NoticeKind::EtcdV2Keys.with(
         "the cluster has keys in etcd's v2 store, which snapshots do not include. Back up these \
          keys separately, or move them to the v3 API",
@@ -44,7 +44,7 @@ pub(super) fn warning() -> Notice {
 
 /// Returns the warning for a snapshot whose cluster had v2 keys when it was saved.
 pub(crate) fn v2_keys_warning(manifest: &Manifest) -> Option<Notice> {
-    manifest.source.v2_keys.then(warning)
+    manifest.source.v2_keys.then(v2_keys_not_saved_warning)
 }
 
 #[cfg(test)]

@@ -19,26 +19,26 @@ use crate::Error;
 /// host's files quickly.
 const MAX_SEARCHED_SNAPSHOTS: usize = 100;
 /// The time after which the search is repeated, even if the matching snapshot still exists.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(3600);
+const SNAPSHOT_SEARCH_INTERVAL: Duration = Duration::from_secs(3600);
 /// Each snapshot in this period doubles the pause before the next one.
-const BACKOFF_WINDOW: Duration = Duration::from_secs(24 * 3600);
+const SNAPSHOT_BACKOFF_WINDOW: Duration = Duration::from_secs(24 * 3600);
 /// The maximum pause between two attempts.
-const MAX_PAUSE: Duration = Duration::from_secs(6 * 3600);
+const MAX_SNAPSHOT_BACKOFF: Duration = Duration::from_secs(6 * 3600);
 /// The maximum number of times that the pause is doubled.
-const MAX_DOUBLINGS: usize = 16;
+const MAX_BACKOFF_DOUBLINGS: usize = 16;
 
 /// Tracks whether a recent snapshot contains the current files of an agent's host.
 #[derive(Debug, Default)]
 pub struct Coverage {
-    covering: Option<CoveringSnapshot>,
-    backoff: Backoff,
+    matching_snapshot: Option<SnapshotWithHostFiles>,
+    backoff: ExtraSnapshotBackoff,
     /// Whether a snapshot was requested and no search has checked its outcome yet.
-    is_attempt_unconfirmed: bool,
+    is_snapshot_unconfirmed: bool,
 }
 
 /// A snapshot that contains the host files with the given fingerprint.
 #[derive(Debug, Clone, Copy)]
-struct CoveringSnapshot {
+struct SnapshotWithHostFiles {
     id: SnapshotId,
     fingerprint: Sha256Digest,
     found_at: Instant,
@@ -64,9 +64,10 @@ impl Coverage {
         let fingerprint = collected.fingerprint();
 
         let now = Instant::now();
-        let unchanged = self.covering.filter(|covering| covering.fingerprint == fingerprint);
+        let unchanged =
+            self.matching_snapshot.filter(|covering| covering.fingerprint == fingerprint);
         if let Some(covering) = unchanged
-            && now - covering.found_at < SEARCH_INTERVAL
+            && now - covering.found_at < SNAPSHOT_SEARCH_INTERVAL
             && repository.has_manifest(cluster, &covering.id).await?
         {
             return Ok(false);
@@ -80,23 +81,24 @@ impl Coverage {
         // A search reads many manifests, so during a pause it runs only once, to check the last
         // attempt.
         let is_allowed = self.backoff.allows_attempt(now, min_pause);
-        if !is_allowed && !self.is_attempt_unconfirmed {
+        if !is_allowed && !self.is_snapshot_unconfirmed {
             return Ok(false);
         }
 
-        let id = find_snapshot(repository, cluster, fingerprint).await?;
-        self.covering = id.map(|id| CoveringSnapshot { id, fingerprint, found_at: now });
+        let id = find_snapshot_with_files(repository, cluster, fingerprint).await?;
+        self.matching_snapshot =
+            id.map(|id| SnapshotWithHostFiles { id, fingerprint, found_at: now });
         let is_due = is_allowed && id.is_none();
         if is_due {
             self.backoff.record_attempt(now);
         }
-        self.is_attempt_unconfirmed = is_due;
+        self.is_snapshot_unconfirmed = is_due;
         Ok(is_due)
     }
 }
 
 /// Returns the newest snapshot that has an intact host file archive with this fingerprint.
-async fn find_snapshot(
+async fn find_snapshot_with_files(
     repository: &Repository,
     cluster: &ClusterName,
     fingerprint: Sha256Digest,
@@ -124,21 +126,23 @@ async fn find_snapshot(
 /// An exponential backoff that limits extra snapshots when files change constantly or cannot be
 /// saved.
 #[derive(Debug, Default)]
-struct Backoff {
+struct ExtraSnapshotBackoff {
     /// The times of recent attempts, oldest first.
     attempts: VecDeque<Instant>,
 }
 
-impl Backoff {
+impl ExtraSnapshotBackoff {
     fn allows_attempt(&self, now: Instant, min_pause: Duration) -> bool {
         let Some(last) = self.attempts.back() else { return true };
-        let recent = self.attempts.iter().filter(|time| now - **time < BACKOFF_WINDOW).count();
-        let pause = min_pause.saturating_mul(1 << recent.saturating_sub(1)).min(MAX_PAUSE);
+        let recent =
+            self.attempts.iter().filter(|time| now - **time < SNAPSHOT_BACKOFF_WINDOW).count();
+        let pause =
+            min_pause.saturating_mul(1 << recent.saturating_sub(1)).min(MAX_SNAPSHOT_BACKOFF);
         now - *last >= pause
     }
 
     fn record_attempt(&mut self, now: Instant) {
-        if self.attempts.len() > MAX_DOUBLINGS {
+        if self.attempts.len() > MAX_BACKOFF_DOUBLINGS {
             self.attempts.pop_front();
         }
         self.attempts.push_back(now);
@@ -158,7 +162,7 @@ mod tests {
     /// Returns the minutes at which a snapshot is allowed if one is always needed.
     fn attempt_minutes(minutes: u64, is_pruned: bool) -> Vec<u64> {
         let start = Instant::now();
-        let mut backoff = Backoff::default();
+        let mut backoff = ExtraSnapshotBackoff::default();
         let mut allowed = Vec::new();
         for minute in 0..minutes {
             let now = start + Duration::from_secs(minute * 60);

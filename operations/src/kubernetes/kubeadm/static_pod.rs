@@ -13,9 +13,10 @@ use serde_json::Value;
 
 const MAX_MANIFEST_BYTES: u64 = 1 << 20;
 /// Limits what `$(VARIABLE)` references can expand to.
-const MAX_WORD_BYTES: usize = 64 << 10;
+const MAX_EXPANDED_ARG_BYTES: usize = 64 << 10;
 /// The names of kubeadm's containers, which are also the names of their executables.
-const PROGRAMS: [&str; 4] = ["etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler"];
+const CONTROL_PLANE_PROGRAMS: [&str; 4] =
+    ["etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler"];
 
 /// The manifest of a static pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,11 +24,11 @@ pub struct StaticPod {
     /// The original text of the manifest.
     text: String,
     /// The parsed manifest.
-    document: Value,
+    parsed_manifest: Value,
     /// The JSON pointer to the main container.
-    container: String,
+    container_json_pointer: String,
     /// The command and its arguments, with variables expanded.
-    words: Vec<String>,
+    command_line: Vec<String>,
     /// The flags from the environment, followed by those from the command line.
     flags: Vec<(String, String)>,
 }
@@ -60,21 +61,28 @@ impl StaticPod {
         let source = text.trim_start_matches('\u{feff}');
         let document: Value =
             serde_json::from_str(source).ok().or_else(|| serde_saphyr::from_str(source).ok())?;
-        let pointer = main_container(&document);
+        let pointer = main_container_pointer(&document);
         let container = document.pointer(&pointer).unwrap_or(&Value::Null);
 
         let variables: Vec<_> = array_items(&container["env"])
             .filter_map(|entry| Some((entry["name"].as_str()?, entry["value"].as_str()?)))
             .collect();
-        let words: Vec<_> =
-            command(container).map(|word| expand_variables(word, &variables)).collect();
+        let words: Vec<_> = container_command_line(container)
+            .map(|word| expand_variables(word, &variables))
+            .collect();
         let from_environment = variables.iter().filter_map(|(name, value)| {
             let flag = name.strip_prefix("ETCD_")?.to_lowercase().replace('_', "-");
             Some((flag, expand_variables(value, &variables)))
         });
         let flags = from_environment.chain(parse_flags(&words)).collect();
 
-        Some(Self { text: text.to_owned(), document, container: pointer, words, flags })
+        Some(Self {
+            text: text.to_owned(),
+            parsed_manifest: document,
+            container_json_pointer: pointer,
+            command_line: words,
+            flags,
+        })
     }
 
     /// Returns the text of the manifest.
@@ -92,18 +100,19 @@ impl StaticPod {
 
     /// Returns the arguments that the container's process is started with.
     pub(crate) fn arguments(&self) -> Vec<String> {
-        self.words.iter().skip(1).cloned().collect()
+        self.command_line.iter().skip(1).cloned().collect()
     }
 
     /// Returns the name of the pod.
     pub(crate) fn name(&self) -> Option<&str> {
-        self.document["metadata"]["name"].as_str()
+        self.parsed_manifest["metadata"]["name"].as_str()
     }
 
     /// Maps a path in the container to the host. Returns `None` unless the path is on a `hostPath`
     /// volume. A container without any mounts is assumed to share the host's file system.
     pub(crate) fn host_path(&self, path: &Path) -> Option<PathBuf> {
-        let container = self.document.pointer(&self.container).unwrap_or(&Value::Null);
+        let container =
+            self.parsed_manifest.pointer(&self.container_json_pointer).unwrap_or(&Value::Null);
         let mounts = &container["volumeMounts"];
         if array_items(mounts).next().is_none() {
             return path.is_absolute().then(|| path.to_owned());
@@ -125,13 +134,13 @@ impl StaticPod {
     }
 
     /// Returns the path in a flag's value, mapped to the host.
-    pub(crate) fn path_flag(&self, name: &str) -> Option<PathBuf> {
+    pub(crate) fn host_path_from_flag(&self, name: &str) -> Option<PathBuf> {
         self.host_path(Path::new(self.flag(name)?))
     }
 
     /// Returns the host paths of the keys, certificates and configuration files that the flags
     /// name.
-    pub(crate) fn files(&self) -> impl Iterator<Item = PathBuf> {
+    pub(crate) fn referenced_files(&self) -> impl Iterator<Item = PathBuf> {
         let is_file = |name: &str| {
             let suffixes = ["file", "config", "certificate", "key"];
             suffixes.iter().any(|suffix| name.ends_with(suffix)) && !name.contains("log")
@@ -149,7 +158,7 @@ impl StaticPod {
     }
 
     fn volumes(&self) -> impl Iterator<Item = &Value> {
-        array_items(&self.document["spec"]["volumes"])
+        array_items(&self.parsed_manifest["spec"]["volumes"])
     }
 
     /// Returns a copy of this manifest with the flag `name` set to `new_value`. A new flag is
@@ -160,11 +169,11 @@ impl StaticPod {
     #[must_use]
     pub fn with_flag(&self, name: &str, new_value: &str, after: &str) -> Option<Self> {
         let anchor = [name, after].into_iter().find(|flag| self.flag(flag).is_some())?;
-        let mut document = self.document.clone();
-        set_flag(document.pointer_mut(&self.container)?, name, new_value, after)?;
+        let mut document = self.parsed_manifest.clone();
+        set_flag(document.pointer_mut(&self.container_json_pointer)?, name, new_value, after)?;
 
-        Self::parse(&edit_lines(&self.text, name, new_value, anchor))
-            .filter(|edited| edited.document == document)
+        Self::parse(&set_flag_in_text(&self.text, name, new_value, anchor))
+            .filter(|edited| edited.parsed_manifest == document)
             .or_else(|| Self::parse(&serde_json::to_string_pretty(&document).ok()?))
     }
 }
@@ -175,24 +184,27 @@ fn array_items(list: &Value) -> impl Iterator<Item = &Value> {
 }
 
 /// Returns the JSON pointer to the control-plane container, ignoring sidecars.
-fn main_container(document: &Value) -> String {
+fn main_container_pointer(document: &Value) -> String {
     // A bare list of arguments is treated as the container itself.
     if document.is_array() {
         return String::new();
     }
 
     let containers = || array_items(&document["spec"]["containers"]);
-    let is_program = |word: &str| PROGRAMS.contains(&word.rsplit('/').next().unwrap_or(word));
+    let is_program =
+        |word: &str| CONTROL_PLANE_PROGRAMS.contains(&word.rsplit('/').next().unwrap_or(word));
     let index = containers()
         .position(|container| container["name"].as_str().is_some_and(is_program))
         .or_else(|| {
-            containers().position(|container| command(container).next().is_some_and(is_program))
+            containers().position(|container| {
+                container_command_line(container).next().is_some_and(is_program)
+            })
         });
     format!("/spec/containers/{}", index.unwrap_or(0))
 }
 
 /// Returns a container's command, followed by its arguments.
-fn command(container: &Value) -> impl Iterator<Item = &str> {
+fn container_command_line(container: &Value) -> impl Iterator<Item = &str> {
     let lists = [container, &container["command"], &container["args"]];
     lists.into_iter().flat_map(array_items).filter_map(Value::as_str)
 }
@@ -207,7 +219,7 @@ fn expand_variables(word: &str, variables: &[(&str, &str)]) -> String {
             Some([variables.iter().rfind(|(variable, _)| *variable == name)?.1, rest])
         });
         expanded.extend(
-            replacement.filter(|_| expanded.len() < MAX_WORD_BYTES).unwrap_or(["$(", part]),
+            replacement.filter(|_| expanded.len() < MAX_EXPANDED_ARG_BYTES).unwrap_or(["$(", part]),
         );
     }
     expanded
@@ -279,11 +291,11 @@ fn flag_occurrences(words: &[Value], name: &str) -> Vec<Range<usize>> {
 
 /// Sets a flag by editing the manifest's text. Replaces the value on the line of the flag `anchor`,
 /// or adds a line after it if `name` is a different flag.
-fn edit_lines(text: &str, name: &str, new_value: &str, anchor: &str) -> String {
+fn set_flag_in_text(text: &str, name: &str, new_value: &str, anchor: &str) -> String {
     let mut edited = String::new();
     for line in text.split_inclusive('\n') {
         let mut line = line.to_owned();
-        match value_range(&line, anchor) {
+        match flag_value_range(&line, anchor) {
             Some(range) if anchor == name => line.replace_range(range, new_value),
             Some(_) => {
                 let indent = " ".repeat(line.len() - line.trim_start().len());
@@ -297,7 +309,7 @@ fn edit_lines(text: &str, name: &str, new_value: &str, anchor: &str) -> String {
 }
 
 /// Locates the value in a line such as `- --name=value # comment`.
-fn value_range(line: &str, name: &str) -> Option<Range<usize>> {
+fn flag_value_range(line: &str, name: &str) -> Option<Range<usize>> {
     let item = line.trim_start().strip_prefix("- ")?.trim_start();
     let flag = item.trim_start_matches(['"', '\'']).strip_prefix("--")?;
     let rest = flag.strip_prefix(name)?.strip_prefix('=')?;
@@ -339,7 +351,7 @@ mod tests {
             assert_eq!(removed, usize::from(pod.flag(name).is_some()), "{name}");
         }
         assert_eq!(pod.with_flag("a", "b", "c"), None);
-        assert_eq!(pod.files().collect::<Vec<_>>(), [Path::new("/no/such/server.crt")]);
+        assert_eq!(pod.referenced_files().collect::<Vec<_>>(), [Path::new("/no/such/server.crt")]);
     }
 
     #[test]

@@ -17,8 +17,8 @@ use etcdr_schemas::{AuditId, ClusterName, Diagnose as _, ExitCode, SnapshotId};
 use futures_util::{StreamExt, stream};
 
 use super::findings::Findings;
-use super::history::{self, AuditHistory};
-use super::manifest_facts::{self, ClusterFacts};
+use super::history::{self, EarlierAudits};
+use super::manifest_facts::{self, AuditedSnapshots};
 use super::verifier::{self, AuditQueue};
 use super::{
     AuditRequest, Error, Limits, choose, compare, kinds, recipients, secondaries, sequence,
@@ -31,30 +31,30 @@ use crate::snapshots::verify;
 const MAX_CONCURRENT_RECHECKS: usize = 16;
 
 /// The state of an audit before any snapshot data is read.
-pub(super) struct Baseline {
+pub(super) struct MetadataAudit {
     /// The report fields that stay the same throughout the run.
-    template: AuditReport,
+    report_template: AuditReport,
     pub(super) settings: AuditSettings,
-    pub(super) facts: ClusterFacts,
+    pub(super) facts: AuditedSnapshots,
     /// The findings from the checks that need no snapshot data.
     findings: Findings,
     /// The time at which each snapshot last passed an earlier audit.
-    verified: BTreeMap<SnapshotId, DateTime<Utc>>,
+    last_verified_at: BTreeMap<SnapshotId, DateTime<Utc>>,
     /// The snapshots that earlier audits found corrupt.
-    damaged: BTreeSet<SnapshotId>,
+    corrupt_snapshots: BTreeSet<SnapshotId>,
     limits: Limits,
     /// The sequence number of the last report of the resumed audit, or 0 for a new audit.
-    pub(super) sequence: u32,
+    pub(super) last_report_number: u32,
 }
 
 /// An audit that is ready to verify snapshot data.
 pub(super) struct PreparedAudit {
-    pub(super) baseline: Baseline,
+    pub(super) baseline: MetadataAudit,
     pub(super) queue: AuditQueue,
 }
 
 /// Checks the listing and manifests, reads earlier reports, and selects the snapshots to verify.
-pub(super) async fn prepare(
+pub(super) async fn prepare_audit(
     repository: &Repository,
     request: &AuditRequest,
     now: DateTime<Utc>,
@@ -64,13 +64,21 @@ pub(super) async fn prepare(
 
     let ids = facts.ids();
     let resume = request.resume.then_some(&request.selection);
-    let query = history::HistoryQuery { ids: &ids, resume, now };
+    let query =
+        history::EarlierAuditsQuery { snapshot_ids: &ids, selection_to_resume: resume, now };
     let names = objects.reports.iter().rev().copied();
     let history = history::read(repository, cluster, names, query).await?;
-    let damaged =
-        history.proofs().into_iter().filter(|(_, proof)| *proof == VerificationStatus::Damaged);
+    let damaged = history
+        .verification_statuses()
+        .into_iter()
+        .filter(|(_, proof)| *proof == VerificationStatus::Damaged);
     let damaged = damaged.map(|(id, _)| id).collect();
-    let AuditHistory { verified, unfinished, findings: report_findings, .. } = history;
+    let EarlierAudits {
+        last_verified_at: verified,
+        resumable_report: unfinished,
+        findings: report_findings,
+        ..
+    } = history;
     findings.extend(report_findings);
 
     if repository.write_condition() == WriteCondition::NotKept {
@@ -87,7 +95,7 @@ pub(super) async fn prepare(
             (report, queue)
         }
         None => {
-            let settings = request.selection.settings(request.seed);
+            let settings = request.selection.audit_settings(request.seed);
             let pending = choose::select_snapshots(&ids, &settings, &verified).into();
             let template = new_report(repository, request, settings, now);
             (template, AuditQueue { pending, ..AuditQueue::default() })
@@ -99,8 +107,8 @@ pub(super) async fn prepare(
             snapshots: ids.len() as u64,
             objects: objects.count,
             bytes: objects.bytes,
-            pruned: facts.pruned,
-            readers: recipients::count_by_recipient(
+            pruned: facts.pruned_count,
+            readers: recipients::count_snapshots_by_recipient(
                 &facts.manifests,
                 &request.recipients,
                 &repository.info().recipients,
@@ -114,8 +122,16 @@ pub(super) async fn prepare(
 
     let settings = template.settings.clone();
     let limits = request.limits;
-    let baseline =
-        Baseline { template, settings, facts, findings, verified, damaged, limits, sequence };
+    let baseline = MetadataAudit {
+        report_template: template,
+        settings,
+        facts,
+        findings,
+        last_verified_at: verified,
+        corrupt_snapshots: damaged,
+        limits,
+        last_report_number: sequence,
+    };
     Ok(PreparedAudit { baseline, queue })
 }
 
@@ -151,9 +167,9 @@ async fn check_metadata(
     repository: &Repository,
     request: &AuditRequest,
     now: DateTime<Utc>,
-) -> Result<(ClusterObjects, ClusterFacts, Findings), Error> {
+) -> Result<(ClusterObjects, AuditedSnapshots, Findings), Error> {
     let cluster = &request.cluster;
-    let mut facts = ClusterFacts::default();
+    let mut facts = AuditedSnapshots::default();
     let mut findings = Findings::default();
     let inventory = Inventory::read(repository, cluster, |id, examined| {
         let (fact, manifest_findings) = manifest_facts::check_manifest(cluster, *id, examined);
@@ -170,10 +186,16 @@ async fn check_metadata(
         fact.stored_at = inventory.objects.stored_at.get(&fact.id).copied();
     }
 
-    findings.extend(missing_snapshots(repository, request, &inventory.objects, now).await?);
+    findings.extend(missing_snapshot_findings(repository, request, &inventory.objects, now).await?);
     let listed = &repository.info().recipients;
-    findings.extend(recipients::findings(cluster, &facts.manifests, &request.recipients, listed));
-    recheck_objects(repository, cluster, &inventory.objects, &mut facts, &mut findings).await?;
+    findings.extend(recipients::recipient_findings(
+        cluster,
+        &facts.manifests,
+        &request.recipients,
+        listed,
+    ));
+    recheck_mismatched_objects(repository, cluster, &inventory.objects, &mut facts, &mut findings)
+        .await?;
 
     // Read the deletion log after the manifests, so that it includes any deletions since the
     // listing.
@@ -186,34 +208,42 @@ async fn check_metadata(
         }
     };
     let gone = compare::deleted_during_audit(&inventory.objects.ids, &facts, ledger.as_ref());
-    findings.extend(gone.iter().map(compare::gone_finding));
+    findings.extend(gone.iter().map(compare::deleted_snapshot_finding));
 
     let grace = Grace { now, age: request.limits.grace };
-    let orphans = compare::orphans(&inventory, grace);
-    recheck_orphans(repository, cluster, orphans, &gone, &mut findings).await?;
-    findings.extend(compare::leftover_findings(cluster, &inventory, grace));
-    findings.count_unlisted(
+    let orphans = compare::orphaned_snapshot_data(&inventory, grace);
+    recheck_orphaned_data(repository, cluster, orphans, &gone, &mut findings).await?;
+    findings.extend(compare::leftover_object_findings(cluster, &inventory, grace));
+    findings.add_unlisted_count(
         kinds::OBJECT_UNKNOWN.code,
         compare::unlisted_unknown_key_count(&inventory.objects),
     );
 
-    findings.extend(sequence::findings(cluster, &facts.manifests, ledger.as_ref(), now));
+    findings.extend(sequence::manifest_sequence_findings(
+        cluster,
+        &facts.manifests,
+        ledger.as_ref(),
+        now,
+    ));
     findings.extend(check_change_archive(repository, request, &inventory.objects, now).await);
 
-    let secondary_only =
-        secondaries::compare(&request.secondaries, &inventory.objects.ids, ledger.as_ref());
+    let secondary_only = secondaries::find_secondary_only_snapshots(
+        &request.secondaries,
+        &inventory.objects.ids,
+        ledger.as_ref(),
+    );
     findings.extend(secondary_only.findings);
     facts.only_in_secondaries = secondary_only.newest;
     if let Some(ledger) = ledger {
-        facts.pruned = sequence::deleted_chains(&facts.manifests, &ledger).count();
-        findings.extend(ledger.unusable_pages.into_iter().map(verify::unusable_page_finding));
+        facts.pruned_count = sequence::deleted_chain_links(&facts.manifests, &ledger).count();
+        findings.extend(ledger.unusable_pages.into_iter().map(verify::deletion_log_page_finding));
     }
     Ok((inventory.objects, facts, findings))
 }
 
 /// Reports each of `orphans` that still exists and still has no manifest. Data of the snapshots in
 /// `gone`, which were deleted during the audit, is skipped.
-async fn recheck_orphans(
+async fn recheck_orphaned_data(
     repository: &Repository,
     cluster: &ClusterName,
     orphans: Vec<OrphanImage>,
@@ -229,7 +259,9 @@ async fn recheck_orphans(
             };
             // Since the listing, the save may have committed, or a prune may have deleted the data.
             let exists = repository.stored_image(cluster, &orphan.key).await?.is_some();
-            Ok::<_, Error>((exists && !has_manifest).then(|| compare::orphan_finding(&orphan)))
+            Ok::<_, Error>(
+                (exists && !has_manifest).then(|| compare::orphaned_data_finding(&orphan)),
+            )
         })
         .buffered(MAX_CONCURRENT_RECHECKS);
     while let Some(finding) = rechecks.next().await {
@@ -239,7 +271,7 @@ async fn recheck_orphans(
 }
 
 /// Reports the snapshots that are in this host's local state but have disappeared.
-async fn missing_snapshots(
+async fn missing_snapshot_findings(
     repository: &Repository,
     request: &AuditRequest,
     objects: &ClusterObjects,
@@ -288,16 +320,16 @@ async fn check_change_archive(
 
 /// Rechecks the snapshot data and chunk lists that are missing from the listing or have the wrong
 /// size. A save or a prune may have run between the listing and the reading of the manifests.
-async fn recheck_objects(
+async fn recheck_mismatched_objects(
     repository: &Repository,
     cluster: &ClusterName,
     objects: &ClusterObjects,
-    facts: &mut ClusterFacts,
+    facts: &mut AuditedSnapshots,
     findings: &mut Findings,
 ) -> Result<(), Error> {
-    let mut checked = stream::iter(compare::image_mismatches(objects, facts))
+    let mut checked = stream::iter(compare::snapshot_data_mismatches(objects, facts))
         .map(|mismatch| async move {
-            let object = repository.stored_image(cluster, &mismatch.image).await?;
+            let object = repository.stored_image(cluster, &mismatch.object_key).await?;
             let has_manifest = repository.has_manifest(cluster, &mismatch.id).await?;
             let finding = compare::confirm_mismatch(&mismatch, object, has_manifest);
             Ok::<_, Error>((mismatch.id, finding))
@@ -305,7 +337,7 @@ async fn recheck_objects(
         .buffered(MAX_CONCURRENT_RECHECKS);
     while let Some(checked) = checked.next().await {
         if let (id, Some(finding)) = checked? {
-            facts.damaged_images.insert(id);
+            facts.with_damaged_data.insert(id);
             findings.add(finding);
         }
     }
@@ -327,15 +359,15 @@ async fn recheck_objects(
     Ok(())
 }
 
-impl Baseline {
+impl MetadataAudit {
     /// Returns the usable snapshots, with the results of this audit and of earlier audits applied.
-    fn candidates(
+    fn usable_snapshots(
         &self,
         verified: &BTreeMap<SnapshotId, DateTime<Utc>>,
         results: &[AuditResult],
         now: DateTime<Utc>,
     ) -> Vec<Candidate> {
-        let mut damaged = self.damaged.clone();
+        let mut damaged = self.corrupt_snapshots.clone();
         for result in results {
             match result.outcome {
                 AuditOutcome::Damaged => _ = damaged.insert(result.id),
@@ -344,7 +376,7 @@ impl Baseline {
             }
         }
 
-        let mut candidates = self.facts.candidates(now);
+        let mut candidates = self.facts.restore_candidates(now);
         for candidate in &mut candidates {
             if damaged.contains(&candidate.id) {
                 candidate.proof = VerificationStatus::Damaged;
@@ -356,13 +388,13 @@ impl Baseline {
     }
 
     /// Builds the report for the audit's current progress.
-    pub(super) fn report(
+    pub(super) fn build_report(
         &self,
         queue: &AuditQueue,
         state: AuditState,
         now: DateTime<Utc>,
     ) -> AuditReport {
-        let mut verified = self.verified.clone();
+        let mut verified = self.last_verified_at.clone();
         for result in &queue.results {
             let is_deep = result.passed.is_some_and(|level| level >= Level::Object);
             if result.outcome == AuditOutcome::Good && is_deep {
@@ -372,9 +404,10 @@ impl Baseline {
 
         let mut findings = self.findings.clone();
         let facts = &self.facts;
-        let cluster = &self.template.cluster;
-        let candidates = self.candidates(&verified, &queue.results, now);
-        let with_secondaries = secondaries::with_snapshots(&candidates, &facts.only_in_secondaries);
+        let cluster = &self.report_template.cluster;
+        let candidates = self.usable_snapshots(&verified, &queue.results, now);
+        let with_secondaries =
+            secondaries::merge_secondary_snapshots(&candidates, &facts.only_in_secondaries);
         findings.extend(sequence::staleness_findings(
             cluster,
             &with_secondaries,
@@ -383,7 +416,7 @@ impl Baseline {
         ));
 
         let never_verified =
-            facts.usable().filter(|fact| !verified.contains_key(&fact.id)).count() as u64;
+            facts.usable_manifests().filter(|fact| !verified.contains_key(&fact.id)).count() as u64;
         if never_verified > 0 {
             let message = format!(
                 "{} never passed an audit at level object or deeper",
@@ -392,17 +425,18 @@ impl Baseline {
             findings.add(kinds::UNVERIFIED.at(cluster.to_string(), message));
         }
         findings.extend(queue.abort_reason.clone());
-        findings.extend(queue.gone.iter().map(compare::gone_finding));
+        findings.extend(queue.deleted_during_audit.iter().map(compare::deleted_snapshot_finding));
 
         let inventory = AuditInventory {
-            newest: newest_matching(&candidates, |_| true),
-            newest_verified: newest_matching(&candidates, |candidate| {
+            newest: newest_matching_snapshot(&candidates, |_| true),
+            newest_verified: newest_matching_snapshot(&candidates, |candidate| {
                 verified.contains_key(&candidate.id)
             }),
             never_verified,
-            ..self.template.inventory.clone()
+            ..self.report_template.inventory.clone()
         };
-        let report = AuditReport { state, written_at: now, inventory, ..self.template.clone() };
+        let report =
+            AuditReport { state, written_at: now, inventory, ..self.report_template.clone() };
         finish_report(report, queue, &findings)
     }
 }
@@ -426,7 +460,7 @@ pub(super) fn finish_report(
         _ => AuditVerdict::Good,
     };
 
-    let mut counts = findings.counts().clone();
+    let mut counts = findings.counts_by_code().clone();
     for finding in results.iter().flat_map(|result| &result.findings) {
         let count = counts.entry(finding.code.clone()).or_default();
         *count = count.saturating_add(1);
@@ -437,7 +471,7 @@ pub(super) fn finish_report(
 }
 
 /// Returns the newest snapshot of the current etcd cluster that matches `predicate`.
-fn newest_matching(
+fn newest_matching_snapshot(
     candidates: &[Candidate],
     predicate: impl Fn(&Candidate) -> bool,
 ) -> Option<SnapshotId> {

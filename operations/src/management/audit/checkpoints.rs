@@ -21,17 +21,17 @@ pub enum Destination {
 /// A checkpoint is due after the requested interval, or after a twentieth of the elapsed run time
 /// if that is longer. A killed audit repeats at most that much work, and the number of reports
 /// grows logarithmically with the run time.
-pub(super) struct Checkpoints<'a> {
+pub(super) struct AuditCheckpointWriter<'a> {
     repository: &'a Repository,
     destination: &'a Destination,
     interval: Duration,
     started_at: DateTime<Utc>,
     last_written_at: DateTime<Utc>,
-    sequence: u32,
+    last_report_number: u32,
     has_failed: bool,
 }
 
-impl<'a> Checkpoints<'a> {
+impl<'a> AuditCheckpointWriter<'a> {
     /// Creates a writer. `sequence` is the number of the audit's last report, or 0 if there is
     /// none.
     pub(super) fn new(
@@ -47,7 +47,7 @@ impl<'a> Checkpoints<'a> {
             interval,
             started_at,
             last_written_at: started_at,
-            sequence,
+            last_report_number: sequence,
             has_failed: false,
         }
     }
@@ -56,7 +56,8 @@ impl<'a> Checkpoints<'a> {
     pub(super) fn is_due(&self, now: DateTime<Utc>) -> bool {
         let elapsed_since = |then: DateTime<Utc>| now.signed_duration_since(then);
         let interval = self.interval.max(elapsed_since(self.started_at) / 20);
-        let has_spare_sequence = self.sequence.saturating_add(1) < AuditReportName::MAX_SEQUENCE;
+        let has_spare_sequence =
+            self.last_report_number.saturating_add(1) < AuditReportName::MAX_SEQUENCE;
         matches!(self.destination, Destination::Repository(_))
             && !self.has_failed
             && has_spare_sequence
@@ -66,7 +67,7 @@ impl<'a> Checkpoints<'a> {
     /// Writes a checkpoint. A failure is logged and disables further checkpoints.
     pub(super) async fn save_progress(&mut self, report: AuditReport, now: DateTime<Utc>) {
         self.last_written_at = now;
-        if let Err(error) = self.write(report).await {
+        if let Err(error) = self.write_report(report).await {
             tracing::warn!(%error, "cannot save the audit's progress");
             self.has_failed = true;
         }
@@ -76,13 +77,16 @@ impl<'a> Checkpoints<'a> {
     ///
     /// # Errors
     /// Fails if the report cannot be stored.
-    pub(super) async fn write(&mut self, mut report: AuditReport) -> Result<u32, RepositoryError> {
-        let sequence = self.sequence.saturating_add(1);
+    pub(super) async fn write_report(
+        &mut self,
+        mut report: AuditReport,
+    ) -> Result<u32, RepositoryError> {
+        let sequence = self.last_report_number.saturating_add(1);
         let Destination::Repository(key) = self.destination else { return Ok(sequence) };
 
         report.sequence = sequence;
         reports::write(self.repository, report, key.as_ref()).await?;
-        self.sequence = sequence;
+        self.last_report_number = sequence;
         Ok(sequence)
     }
 }

@@ -22,7 +22,7 @@ pub struct Selection {
 
 impl Selection {
     /// Returns the settings for a new audit, with defaults for the unset options.
-    pub(super) fn settings(&self, fresh_seed: u64) -> AuditSettings {
+    pub(super) fn audit_settings(&self, fresh_seed: u64) -> AuditSettings {
         AuditSettings {
             level: self.level.unwrap_or(Level::Object),
             order: self.order.unwrap_or(AuditOrder::Newest),
@@ -70,7 +70,7 @@ pub(super) fn select_snapshots(
     let count = sample_size(settings.sample, ids.len());
     let mut chosen = ids.to_vec();
     if count < chosen.len() {
-        chosen.sort_by_cached_key(|id| sample_rank(&settings.seed, id));
+        chosen.sort_by_cached_key(|id| sample_sort_key(&settings.seed, id));
         chosen.truncate(count);
     }
 
@@ -84,13 +84,13 @@ pub(super) fn select_snapshots(
 }
 
 /// Returns a pseudorandom sort key. The snapshots with the lowest keys form the sample.
-fn sample_rank(seed: &str, id: &SnapshotId) -> Sha256Digest {
+fn sample_sort_key(seed: &str, id: &SnapshotId) -> Sha256Digest {
     Sha256Digest::of(format!("{seed} {id}").as_bytes())
 }
 
 /// Returns the number of stored bytes that a verification at `level` is expected to read: the whole
 /// snapshot data once for each level above `manifest`.
-pub(super) fn read_cost(level: Level, stored_size: u64) -> u64 {
+pub(super) fn verification_read_bytes(level: Level, stored_size: u64) -> u64 {
     let passes =
         Level::ALL.iter().filter(|other| **other > Level::Manifest && **other <= level).count();
     stored_size.saturating_mul(passes as u64)
@@ -109,18 +109,18 @@ pub struct Budget {
 
 impl Budget {
     /// Returns `true` if a verification that reads `cost` bytes may start at `now`.
-    pub(super) fn allows(&self, cost: u64, now: DateTime<Utc>) -> bool {
+    pub(super) fn allows_read(&self, cost: u64, now: DateTime<Utc>) -> bool {
         self.bytes.is_none_or(|remaining| cost <= remaining)
             && self.until.is_none_or(|until| now < until)
     }
 
     /// Returns `true` if any bytes have been read.
-    pub(super) const fn was_used(&self) -> bool {
+    pub(super) const fn has_read_bytes(&self) -> bool {
         self.used > 0
     }
 
     /// Deducts `cost` bytes from the budget.
-    pub(super) fn spend(&mut self, cost: u64) {
+    pub(super) fn deduct_bytes(&mut self, cost: u64) {
         self.used = self.used.saturating_add(cost);
         self.bytes = self.bytes.map(|remaining| remaining.saturating_sub(cost));
     }
@@ -143,7 +143,7 @@ mod tests {
     fn settings(order: AuditOrder, sample: AuditSample, seed: u64) -> AuditSettings {
         let selection =
             Selection { order: Some(order), sample: Some(sample), ..Selection::default() };
-        selection.settings(seed)
+        selection.audit_settings(seed)
     }
 
     #[test]
@@ -187,10 +187,10 @@ mod tests {
 
     #[test]
     fn read_cost_depends_on_the_level() {
-        assert_eq!(read_cost(Level::Manifest, 100), 0);
-        assert_eq!(read_cost(Level::Object, 100), 100);
-        assert_eq!(read_cost(Level::Content, 100), 200);
-        assert_eq!(read_cost(Level::Structure, u64::MAX), u64::MAX);
+        assert_eq!(verification_read_bytes(Level::Manifest, 100), 0);
+        assert_eq!(verification_read_bytes(Level::Object, 100), 100);
+        assert_eq!(verification_read_bytes(Level::Content, 100), 200);
+        assert_eq!(verification_read_bytes(Level::Structure, u64::MAX), u64::MAX);
     }
 
     #[test]
@@ -256,10 +256,10 @@ mod tests {
             let mut budget = Budget { bytes: Some(limit), ..Budget::default() };
             let mut spent = 0;
             for cost in costs {
-                if !budget.allows(cost, DateTime::UNIX_EPOCH) {
+                if !budget.allows_read(cost, DateTime::UNIX_EPOCH) {
                     break;
                 }
-                budget.spend(cost);
+                budget.deduct_bytes(cost);
                 spent += cost;
             }
             prop_assert!(spent <= limit);

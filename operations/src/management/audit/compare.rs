@@ -9,31 +9,32 @@ use etcdr_schemas::report::Finding;
 use etcdr_schemas::{ClusterName, SnapshotId};
 
 use super::kinds;
-use super::manifest_facts::ClusterFacts;
+use super::manifest_facts::AuditedSnapshots;
 
 /// A snapshot whose data, according to the listing, is missing or has the wrong size.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct ImageMismatch {
+pub(super) struct SnapshotDataMismatch {
     pub(super) id: SnapshotId,
     /// The object key of the snapshot data.
-    pub(super) image: Box<str>,
+    pub(super) object_key: Box<str>,
     /// The size in the manifest, in bytes.
     pub(super) expected_size: u64,
 }
 
 /// Returns the snapshots whose data is missing from the listing or has the wrong size.
-pub(super) fn image_mismatches(
+pub(super) fn snapshot_data_mismatches(
     objects: &ClusterObjects,
-    facts: &ClusterFacts,
-) -> Vec<ImageMismatch> {
+    facts: &AuditedSnapshots,
+) -> Vec<SnapshotDataMismatch> {
     let usable = facts.manifests.iter().filter_map(|fact| Some((fact.id, fact.details()?)));
     usable
         .filter(|(_, details)| {
-            objects.images.get(&details.image).map(|image| image.size) != Some(details.stored_size)
+            objects.images.get(&details.data_object_key).map(|image| image.size)
+                != Some(details.stored_size)
         })
-        .map(|(id, details)| ImageMismatch {
+        .map(|(id, details)| SnapshotDataMismatch {
             id,
-            image: details.image.clone(),
+            object_key: details.data_object_key.clone(),
             expected_size: details.stored_size,
         })
         .collect()
@@ -43,7 +44,7 @@ pub(super) fn image_mismatches(
 /// with the expected size.
 pub(super) fn chunk_list_mismatches(
     objects: &ClusterObjects,
-    facts: &ClusterFacts,
+    facts: &AuditedSnapshots,
 ) -> Vec<(SnapshotId, u64)> {
     let expected =
         facts.manifests.iter().filter_map(|fact| Some((fact.id, fact.details()?.chunk_list_size?)));
@@ -55,11 +56,11 @@ pub(super) fn chunk_list_mismatches(
 /// Returns a finding if a second lookup confirms `mismatch`. `stored` is the snapshot data that the
 /// lookup found, and `has_manifest` is whether the manifest still exists.
 pub(super) fn confirm_mismatch(
-    mismatch: &ImageMismatch,
+    mismatch: &SnapshotDataMismatch,
     stored: Option<StoredObject>,
     has_manifest: bool,
 ) -> Option<Finding> {
-    let place = mismatch.image.to_string();
+    let place = mismatch.object_key.to_string();
     let expected_size = mismatch.expected_size;
     match stored {
         _ if !has_manifest => None,
@@ -80,7 +81,7 @@ pub(super) fn confirm_mismatch(
 
 /// Returns the snapshot data that no manifest refers to and that is older than the grace period.
 /// Data that may belong to an unusable manifest is excluded.
-pub(super) fn orphans(inventory: &Inventory, grace: Grace) -> Vec<OrphanImage> {
+pub(super) fn orphaned_snapshot_data(inventory: &Inventory, grace: Grace) -> Vec<OrphanImage> {
     let images = inventory.orphans(grace).images.into_iter();
     images.filter(|image| image.old && image.certainty != Certainty::Unknown).collect()
 }
@@ -88,7 +89,7 @@ pub(super) fn orphans(inventory: &Inventory, grace: Grace) -> Vec<OrphanImage> {
 /// Returns the listed snapshots that another command deleted before their manifests could be read.
 pub(super) fn deleted_during_audit(
     listed: &[SnapshotId],
-    facts: &ClusterFacts,
+    facts: &AuditedSnapshots,
     ledger: Option<&Ledger>,
 ) -> BTreeSet<SnapshotId> {
     let Some(ledger) = ledger else { return BTreeSet::new() };
@@ -97,12 +98,12 @@ pub(super) fn deleted_during_audit(
 }
 
 /// Returns the finding for a snapshot that was deliberately deleted during the audit.
-pub(super) fn gone_finding(id: &SnapshotId) -> Finding {
+pub(super) fn deleted_snapshot_finding(id: &SnapshotId) -> Finding {
     kinds::GONE.at(id.to_string(), "the snapshot was deliberately deleted during the audit")
 }
 
 /// Returns the finding for orphaned snapshot data or an uncommitted upload.
-pub(super) fn orphan_finding(orphan: &OrphanImage) -> Finding {
+pub(super) fn orphaned_data_finding(orphan: &OrphanImage) -> Finding {
     let size = orphan.size;
     match orphan.snapshot {
         Some(_) => kinds::IMAGE_ORPHAN
@@ -114,7 +115,7 @@ pub(super) fn orphan_finding(orphan: &OrphanImage) -> Finding {
 }
 
 /// Returns the findings for signatures and chunk lists without a manifest, and for unknown objects.
-pub(super) fn leftover_findings(
+pub(super) fn leftover_object_findings(
     cluster: &ClusterName,
     inventory: &Inventory,
     grace: Grace,
@@ -151,7 +152,7 @@ mod tests {
     use etcdr_schemas::{Revision, Sha256Digest};
     use proptest::prelude::*;
 
-    use super::super::manifest_facts::{ManifestDetails, ManifestFacts, ManifestState};
+    use super::super::manifest_facts::{AuditedManifest, ManifestDetails, ManifestState};
     use super::*;
 
     fn minute(minutes: i64) -> DateTime<Utc> {
@@ -167,19 +168,19 @@ mod tests {
         layout::image(&cluster, &id(n), &etcdr_schemas::manifest::Codec::default()).as_ref().into()
     }
 
-    fn facts(sizes: &BTreeMap<u32, u64>) -> ClusterFacts {
-        let manifests = sizes.iter().rev().map(|(n, size)| ManifestFacts {
+    fn facts(sizes: &BTreeMap<u32, u64>) -> AuditedSnapshots {
+        let manifests = sizes.iter().rev().map(|(n, size)| AuditedManifest {
             id: id(*n),
             sha256: None,
             stored_at: None,
             state: ManifestState::Usable(ManifestDetails {
-                image: key(*n),
+                data_object_key: key(*n),
                 stored_size: *size,
                 chunk_list_size: None,
-                previous: None,
-                replaces: None,
+                previous_manifest_sha256: None,
+                replaced_snapshot: None,
                 repository_id: None,
-                is_captured: true,
+                is_taken_by_etcdr: true,
                 taken_at: None,
                 is_suspect: false,
                 revision: Revision((*n).into()),
@@ -187,7 +188,7 @@ mod tests {
                 recipients: Box::default(),
             }),
         });
-        ClusterFacts { manifests: manifests.collect(), ..ClusterFacts::default() }
+        AuditedSnapshots { manifests: manifests.collect(), ..AuditedSnapshots::default() }
     }
 
     /// Builds an inventory from the sizes in the manifests and in the listing. All objects are
@@ -242,17 +243,17 @@ mod tests {
             let inventory = inventory(&expected, &listed);
             let facts = facts(&expected);
 
-            let mismatches = image_mismatches(&inventory.objects, &facts);
+            let mismatches = snapshot_data_mismatches(&inventory.objects, &facts);
             let mismatched: BTreeSet<SnapshotId> =
                 mismatches.iter().map(|mismatch| mismatch.id).collect();
             let differing = expected.iter().filter(|(n, size)| listed.get(n) != Some(size));
             prop_assert_eq!(mismatched, differing.map(|(n, _)| id(*n)).collect::<BTreeSet<_>>());
 
             let orphaned: BTreeSet<_> =
-                orphans(&inventory, grace(60)).into_iter().map(|orphan| orphan.snapshot).collect();
+                orphaned_snapshot_data(&inventory, grace(60)).into_iter().map(|orphan| orphan.snapshot).collect();
             let extra = listed.keys().filter(|n| !expected.contains_key(n));
             prop_assert_eq!(orphaned, extra.map(|n| Some(id(*n))).collect::<BTreeSet<_>>());
-            prop_assert!(orphans(&inventory, grace(20)).is_empty());
+            prop_assert!(orphaned_snapshot_data(&inventory, grace(20)).is_empty());
         }
     }
 
@@ -262,16 +263,16 @@ mod tests {
         let mut inventory = inventory(&sizes, &sizes);
         inventory.entries.remove(&id(2));
         inventory.incomplete = true;
-        assert_eq!(orphans(&inventory, grace(60)), []);
+        assert_eq!(orphaned_snapshot_data(&inventory, grace(60)), []);
 
         // The data of another snapshot that has no manifest at all is still an orphan.
         inventory.entries.remove(&id(1));
         inventory.objects.ids.retain(|listed| *listed != id(1));
-        assert_eq!(orphans(&inventory, grace(60)).len(), 1);
+        assert_eq!(orphaned_snapshot_data(&inventory, grace(60)).len(), 1);
 
         // A manifest that could not be read might refer to any data, so nothing is an orphan.
         inventory.unread = true;
-        assert_eq!(orphans(&inventory, grace(60)), []);
+        assert_eq!(orphaned_snapshot_data(&inventory, grace(60)), []);
     }
 
     #[test]
@@ -282,8 +283,8 @@ mod tests {
         inventory.objects.signatures.insert(id(2), signature);
         let counts_after = |inventory: &Inventory, minutes| {
             let leftovers =
-                leftover_findings(&ClusterName::default(), inventory, grace(minutes)).len();
-            (orphans(inventory, grace(minutes)).len(), leftovers)
+                leftover_object_findings(&ClusterName::default(), inventory, grace(minutes)).len();
+            (orphaned_snapshot_data(inventory, grace(minutes)).len(), leftovers)
         };
 
         // A year has passed on the local clock, but only ten minutes on the storage backend's
@@ -301,7 +302,7 @@ mod tests {
 
     #[test]
     fn mismatch_is_reported_only_if_the_recheck_confirms_it() {
-        let mismatch = ImageMismatch { id: id(1), image: key(1), expected_size: 5 };
+        let mismatch = SnapshotDataMismatch { id: id(1), object_key: key(1), expected_size: 5 };
         let stored = |size| Some(StoredObject { size, modified: minute(0) });
         let code = |stored, has_manifest| {
             confirm_mismatch(&mismatch, stored, has_manifest).map(|finding| finding.code)

@@ -14,20 +14,20 @@ use etcdr_schemas::report::{
 };
 use etcdr_schemas::{Diagnose, ExitCode, NoProgress, NoticeKind, Progress};
 
-use super::checkpoints::Checkpoints;
+use super::checkpoints::AuditCheckpointWriter;
 use super::findings::Findings;
-use super::history::{self, AuditHistory};
+use super::history::{self, EarlierAudits};
 use super::verifier::{AuditQueue, MAX_FINDINGS_PER_SNAPSHOT};
 use super::{AuditRequest, Audited, Budget, Error, Stop, baseline, choose, kinds, sequence};
 use crate::Clock;
 use crate::snapshots::files::{
-    ClusterFiles, Fetcher, FoundFile, FreshnessCheck, MAX_FILES, MAX_OPTIONAL_BYTES,
-    MAX_RECENT_FILES, ReadBudget, target_age,
+    ClusterFiles, Fetcher, FileFetchBudget, FoundFile, FreshnessCheck, MAX_COMPARISON_TOTAL_BYTES,
+    MAX_FILES, MAX_RECENT_FILES, configured_target_age,
 };
 use crate::snapshots::verify;
 
 /// A file that is still being written.
-const INCOMPLETE: FindingKind = FindingKind {
+const FILE_INCOMPLETE: FindingKind = FindingKind {
     code: "file.incomplete",
     severity: Severity::Notice,
     advice: "Run the audit again later. If the file is still incomplete, check the job that writes \
@@ -35,7 +35,7 @@ const INCOMPLETE: FindingKind = FindingKind {
     commands: &[],
 };
 /// A file that cannot be read on this host.
-const UNREADABLE: FindingKind = FindingKind {
+const FILE_UNREADABLE: FindingKind = FindingKind {
     code: "file.unreadable",
     severity: Severity::Warning,
     advice: "Fix the reported problem and run the audit again. The file's contents were not \
@@ -43,7 +43,7 @@ const UNREADABLE: FindingKind = FindingKind {
     commands: &[],
 };
 /// Objects that were not examined.
-const LEFT_OUT: FindingKind = FindingKind {
+const OBJECTS_NOT_EXAMINED: FindingKind = FindingKind {
     code: "file.left_out",
     severity: Severity::Notice,
     advice: "If the skipped objects include snapshots, point the repository URL at the directory \
@@ -59,7 +59,7 @@ const STALE_DATA: FindingKind = FindingKind {
     commands: &[],
 };
 /// A newer file that may be a backup was skipped.
-const SKIPPED: FindingKind = FindingKind {
+const NEWER_FILE_SKIPPED: FindingKind = FindingKind {
     code: "file.skipped",
     severity: Severity::Warning,
     advice: "Check the job that wrote the file. If the file is not a backup, move it to another \
@@ -89,11 +89,17 @@ pub async fn run_on_files(
     stop: &mut Stop,
 ) -> Result<Audited, Error> {
     let started_at = clock();
-    let (mut audit, mut queue) = FileAudit::prepare(fetcher, reports, request, started_at).await?;
-    let level = audit.template.settings.level;
-    let sequence = audit.template.sequence;
-    let mut checkpoints =
-        Checkpoints::new(reports, &request.destination, request.checkpoint, started_at, sequence);
+    let (mut audit, mut queue) =
+        ExternalSnapshotAudit::prepare(fetcher, reports, request, started_at).await?;
+    let level = audit.report_template.settings.level;
+    let sequence = audit.report_template.sequence;
+    let mut checkpoints = AuditCheckpointWriter::new(
+        reports,
+        &request.destination,
+        request.checkpoint,
+        started_at,
+        sequence,
+    );
 
     let no_progress: Arc<dyn Progress> = Arc::new(NoProgress);
     let quiet_fetcher = Fetcher { progress: &no_progress, ..fetcher };
@@ -105,7 +111,7 @@ pub async fn run_on_files(
         // In a resumed audit, a pending file may have been deleted in the meantime.
         let mut files = audit.listing.files.iter_mut().enumerate();
         if let Some((position, file)) = files.find(|(_, file)| file.has_id(id)) {
-            if !budget.allows(file.facts.size, clock()) {
+            if !budget.allows_read(file.facts.size, clock()) {
                 break AuditState::OutOfBudget;
             }
 
@@ -113,9 +119,9 @@ pub async fn run_on_files(
             let result = tokio::select! {
                 biased;
                 () = stop.wait() => break AuditState::Interrupted,
-                result = verify_file(quiet_fetcher, file, level, freshness, clock) => result,
+                result = verify_external_snapshot(quiet_fetcher, file, level, freshness, clock) => result,
             };
-            budget.spend(file.facts.size);
+            budget.deduct_bytes(file.facts.size);
             fetcher.progress.advance(file.facts.size);
             queue.bytes_read = queue.bytes_read.saturating_add(file.facts.size);
             match result {
@@ -131,35 +137,44 @@ pub async fn run_on_files(
         queue.pending.pop_front();
         let now = clock();
         if checkpoints.is_due(now) {
-            checkpoints.save_progress(audit.report(&queue, AuditState::Running, now), now).await;
+            checkpoints
+                .save_progress(audit.build_report(&queue, AuditState::Running, now), now)
+                .await;
         }
     };
     fetcher.progress.end();
 
-    let may_read = state == AuditState::Complete && budget.allows(MAX_OPTIONAL_BYTES, clock());
-    let read_budget = ReadBudget::new(0, if may_read { MAX_OPTIONAL_BYTES } else { 0 });
+    let may_read =
+        state == AuditState::Complete && budget.allows_read(MAX_COMPARISON_TOTAL_BYTES, clock());
+    let read_budget =
+        FileFetchBudget::new(0, if may_read { MAX_COMPARISON_TOTAL_BYTES } else { 0 });
     audit
-        .check_freshness(&mut freshness, &read_budget, target_age(fetcher.settings), clock())
+        .check_freshness(
+            &mut freshness,
+            &read_budget,
+            configured_target_age(fetcher.settings),
+            clock(),
+        )
         .await;
 
-    let report = audit.report(&queue, state, clock());
+    let report = audit.build_report(&queue, state, clock());
     let (report, _) = super::write_final_report(report, request, budget, checkpoints).await;
     Ok(Audited { report, resumed: sequence > 0, key: None })
 }
 
 /// The state of an audit of external snapshots before any file is downloaded.
-struct FileAudit<'a> {
+struct ExternalSnapshotAudit<'a> {
     request: &'a AuditRequest,
     listing: ClusterFiles,
-    history: AuditHistory,
+    earlier_audits: EarlierAudits,
     /// The report fields that stay the same throughout the run.
-    template: AuditReport,
+    report_template: AuditReport,
     notes: Vec<String>,
     /// The findings that concern the cluster's files as a whole.
     cluster_findings: Vec<Finding>,
 }
 
-impl<'a> FileAudit<'a> {
+impl<'a> ExternalSnapshotAudit<'a> {
     /// Lists the files, reads earlier reports, and selects the files to verify.
     async fn prepare(
         Fetcher { repository, .. }: Fetcher<'_>,
@@ -172,13 +187,14 @@ impl<'a> FileAudit<'a> {
 
         let resume = request.resume.then_some(&request.selection);
         let names = reports.reports(&request.cluster).await?.into_iter().map(|(name, _)| name);
-        let query = history::HistoryQuery { ids: &ids, resume, now };
+        let query =
+            history::EarlierAuditsQuery { snapshot_ids: &ids, selection_to_resume: resume, now };
         let mut history = history::read(reports, &request.cluster, names, query).await?;
 
-        let mut template = history.unfinished.take().unwrap_or_else(|| {
-            let mut settings = request.selection.settings(request.seed);
+        let mut template = history.resumable_report.take().unwrap_or_else(|| {
+            let mut settings = request.selection.audit_settings(request.seed);
             settings.level = request.selection.level.unwrap_or(Level::Structure);
-            let pending = choose::select_snapshots(&ids, &settings, &history.verified);
+            let pending = choose::select_snapshots(&ids, &settings, &history.last_verified_at);
             AuditReport { pending, ..baseline::new_report(reports, request, settings, now) }
         });
 
@@ -192,7 +208,14 @@ impl<'a> FileAudit<'a> {
 
         let queue = AuditQueue::take_from(&mut template);
         Ok((
-            Self { request, listing, history, template, notes, cluster_findings: Vec::new() },
+            Self {
+                request,
+                listing,
+                earlier_audits: history,
+                report_template: template,
+                notes,
+                cluster_findings: Vec::new(),
+            },
             queue,
         ))
     }
@@ -201,14 +224,15 @@ impl<'a> FileAudit<'a> {
     async fn check_freshness(
         &mut self,
         check: &mut FreshnessCheck<'_>,
-        read_budget: &ReadBudget,
+        read_budget: &FileFetchBudget,
         target_age: TimeDelta,
         now: DateTime<Utc>,
     ) {
         let listing = &self.listing;
         let max_age = self.request.limits.max_age;
         let mut notices = check.run(listing, max_age.unwrap_or(target_age), read_budget).await;
-        notices.extend(listing.age_note(target_age, now).filter(|_| max_age.is_none()));
+        notices
+            .extend(listing.outdated_snapshot_note(target_age, now).filter(|_| max_age.is_none()));
 
         let place = listing.cluster.as_str();
         for notice in notices {
@@ -222,15 +246,20 @@ impl<'a> FileAudit<'a> {
         // A file that is still being written is reported separately.
         let skipped = listing.skipped_notices(now).into_iter();
         for notice in skipped.filter(|notice| !notice.is(NoticeKind::ExternalNotExamined)) {
-            let kind = if notice.is_warning() { SKIPPED } else { LEFT_OUT };
+            let kind = if notice.is_warning() { NEWER_FILE_SKIPPED } else { OBJECTS_NOT_EXAMINED };
             self.cluster_findings.push(kind.at(place, notice.text));
         }
     }
 
     /// Builds the report for the audit's current progress.
-    fn report(&self, queue: &AuditQueue, state: AuditState, now: DateTime<Utc>) -> AuditReport {
+    fn build_report(
+        &self,
+        queue: &AuditQueue,
+        state: AuditState,
+        now: DateTime<Utc>,
+    ) -> AuditReport {
         let cluster = &self.request.cluster;
-        let candidates = self.candidates(queue, now);
+        let candidates = self.usable_snapshots(queue, now);
 
         let mut findings = Findings::default();
         findings.extend(sequence::staleness_findings(
@@ -243,7 +272,8 @@ impl<'a> FileAudit<'a> {
             findings.add(kinds::STALE.at(cluster.as_str(), "no snapshot files found"));
         }
 
-        findings.extend(self.notes.iter().map(|note| LEFT_OUT.at(cluster.as_str(), note)));
+        findings
+            .extend(self.notes.iter().map(|note| OBJECTS_NOT_EXAMINED.at(cluster.as_str(), note)));
         findings.extend(queue.abort_reason.clone());
         findings.extend(self.cluster_findings.iter().cloned());
         // Problems that show in a file's first bytes are reported even if the file is not in the
@@ -267,15 +297,16 @@ impl<'a> FileAudit<'a> {
             newest: newest(VerificationStatus::is_healthy),
             newest_verified: newest(|proof| proof == VerificationStatus::Audited),
             never_verified: unverified.count() as u64,
-            ..self.template.inventory.clone()
+            ..self.report_template.inventory.clone()
         };
-        let report = AuditReport { state, written_at: now, inventory, ..self.template.clone() };
+        let report =
+            AuditReport { state, written_at: now, inventory, ..self.report_template.clone() };
         baseline::finish_report(report, queue, &findings)
     }
 
     /// Returns the complete files, with the results of this audit and of earlier audits applied.
-    fn candidates(&self, queue: &AuditQueue, now: DateTime<Utc>) -> Vec<Candidate> {
-        let mut proofs = self.history.proofs();
+    fn usable_snapshots(&self, queue: &AuditQueue, now: DateTime<Utc>) -> Vec<Candidate> {
+        let mut proofs = self.earlier_audits.verification_statuses();
         proofs.extend(queue.results.iter().filter_map(|result| match result.outcome {
             AuditOutcome::Good => Some((result.id, VerificationStatus::Audited)),
             AuditOutcome::Damaged => Some((result.id, VerificationStatus::Damaged)),
@@ -304,7 +335,7 @@ impl<'a> FileAudit<'a> {
 /// # Errors
 /// Fails on a transient error, such as an unreachable storage backend, which would affect the next
 /// file too.
-async fn verify_file(
+async fn verify_external_snapshot(
     fetcher: Fetcher<'_>,
     file: &mut FoundFile,
     level: Level,
@@ -313,7 +344,7 @@ async fn verify_file(
 ) -> Result<Option<AuditResult>, Error> {
     let fetched = fetcher.fetch(file).await;
     if let (Ok(fetched), Some(freshness)) = (&fetched, freshness) {
-        freshness.record(fetched).await;
+        freshness.cache_revision(fetched).await;
     }
 
     let (mut findings, passed) = match fetched {
@@ -346,8 +377,8 @@ fn error_finding(file: &FoundFile, error: &impl Diagnose) -> Finding {
     let kind = match error.exit_code() {
         ExitCode::Damaged => verify::CONTENT_DAMAGED,
         ExitCode::Key => kinds::KEY,
-        ExitCode::NotCovered => INCOMPLETE,
-        _ => UNREADABLE,
+        ExitCode::NotCovered => FILE_INCOMPLETE,
+        _ => FILE_UNREADABLE,
     };
     let name = &file.facts.name;
     kind.at(name, error.to_string().replacen(name, "the file", 1))

@@ -11,14 +11,14 @@ const MAX_LISTED_PER_CODE: u64 = 1_000;
 #[derive(Debug, Clone, Default)]
 pub(super) struct Findings {
     list: Vec<Finding>,
-    counts: BTreeMap<String, u64>,
+    counts_by_code: BTreeMap<String, u64>,
     worst_severity: Option<Severity>,
 }
 
 impl Findings {
     pub(super) fn add(&mut self, finding: Finding) {
         self.worst_severity = self.worst_severity.max(Some(finding.severity));
-        let count = self.counts.entry(finding.code.clone()).or_default();
+        let count = self.counts_by_code.entry(finding.code.clone()).or_default();
         *count = count.saturating_add(1);
         if *count <= MAX_LISTED_PER_CODE {
             self.list.push(finding);
@@ -30,9 +30,9 @@ impl Findings {
     }
 
     /// Adds `unlisted` to the count for `code`, without storing any findings.
-    pub(super) fn count_unlisted(&mut self, code: &str, unlisted: u64) {
+    pub(super) fn add_unlisted_count(&mut self, code: &str, unlisted: u64) {
         if unlisted > 0 {
-            let count = self.counts.entry(code.to_owned()).or_default();
+            let count = self.counts_by_code.entry(code.to_owned()).or_default();
             *count = count.saturating_add(unlisted);
         }
     }
@@ -41,8 +41,8 @@ impl Findings {
         &self.list
     }
 
-    pub(super) const fn counts(&self) -> &BTreeMap<String, u64> {
-        &self.counts
+    pub(super) const fn counts_by_code(&self) -> &BTreeMap<String, u64> {
+        &self.counts_by_code
     }
 
     pub(super) const fn worst_severity(&self) -> Option<Severity> {
@@ -62,7 +62,7 @@ mod tests {
         findings.add(kinds::IMAGE_MISSING.at("y", "gone"));
 
         assert_eq!(findings.list().len(), 1_001);
-        assert_eq!(findings.counts()["image.part"], 5_000);
+        assert_eq!(findings.counts_by_code()["image.part"], 5_000);
         assert_eq!(findings.worst_severity(), Some(Severity::Damage));
     }
 }

@@ -13,25 +13,25 @@ use etcdr_schemas::{AuditId, ClusterName, SnapshotId};
 
 use super::choose::Selection;
 use super::kinds;
-use crate::management::reports::{self, PersistedReport, ReportOrigin, ReportReadError};
+use crate::management::reports::{self, PersistedReport, ReportLocation, ReportReadError};
 
 /// The maximum number of reports to read, newest first. A snapshot that appears only in older
 /// reports is treated as never verified.
-const MAX_REPORTS: usize = 200;
+const MAX_REPORTS_TO_READ: usize = 200;
 
 /// The minimum number of reports to read, even if every snapshot already has a result. An audit
 /// that started earlier may have ended later.
-const MIN_REPORTS: usize = 8;
+const MIN_REPORTS_TO_READ: usize = 8;
 
 /// The results of earlier audits.
 #[derive(Debug, Default)]
-pub(super) struct AuditHistory {
+pub(super) struct EarlierAudits {
     /// The time at which each snapshot last passed an audit at level `object` or deeper.
-    pub(super) verified: BTreeMap<SnapshotId, DateTime<Utc>>,
+    pub(super) last_verified_at: BTreeMap<SnapshotId, DateTime<Utc>>,
     /// The time at which each snapshot was last found corrupt.
-    damaged: BTreeMap<SnapshotId, DateTime<Utc>>,
+    last_found_corrupt_at: BTreeMap<SnapshotId, DateTime<Utc>>,
     /// The report of the newest audit that matches the selection to resume, if it is unfinished.
-    pub(super) unfinished: Option<AuditReport>,
+    pub(super) resumable_report: Option<AuditReport>,
     /// The findings about reports that are corrupt or lack a valid signature.
     pub(super) findings: Vec<Finding>,
 }
@@ -45,17 +45,19 @@ pub(super) async fn read(
     repository: &Repository,
     cluster: &ClusterName,
     names: impl Iterator<Item = AuditReportName>,
-    query: HistoryQuery<'_>,
-) -> Result<AuditHistory, RepositoryError> {
-    let mut history = AuditHistory::default();
-    let mut is_resume_decided = query.resume.is_none();
+    query: EarlierAuditsQuery<'_>,
+) -> Result<EarlierAudits, RepositoryError> {
+    let mut history = EarlierAudits::default();
+    let mut is_resume_decided = query.selection_to_resume.is_none();
     let mut last_audit: Option<AuditId> = None;
-    let mut remaining = MAX_REPORTS;
+    let mut remaining = MAX_REPORTS_TO_READ;
 
     for name in names {
-        let has_read_enough = is_resume_decided && remaining <= MAX_REPORTS - MIN_REPORTS;
+        let has_read_enough =
+            is_resume_decided && remaining <= MAX_REPORTS_TO_READ - MIN_REPORTS_TO_READ;
         if remaining == 0
-            || (has_read_enough && query.ids.iter().all(|id| history.verified.contains_key(id)))
+            || (has_read_enough
+                && query.snapshot_ids.iter().all(|id| history.last_verified_at.contains_key(id)))
         {
             break;
         }
@@ -68,7 +70,7 @@ pub(super) async fn read(
             Ok(Some(report)) => report,
             Ok(None) => continue,
             Err(error) => {
-                let (kind, message) = classify_error(error)?;
+                let (kind, message) = classify_report_error(error)?;
                 let key = layout::report(cluster, name).to_string();
                 history.findings.push(kind.at(key, message));
                 continue;
@@ -76,13 +78,25 @@ pub(super) async fn read(
         };
 
         last_audit = Some(name.audit);
-        record_times(&mut history.verified, &report, query.now, is_good);
-        record_times(&mut history.damaged, &report, query.now, is_damaged);
+        record_latest_result_times(
+            &mut history.last_verified_at,
+            &report,
+            query.now,
+            passed_data_verification,
+        );
+        record_latest_result_times(
+            &mut history.last_found_corrupt_at,
+            &report,
+            query.now,
+            is_damaged,
+        );
         if !is_resume_decided
-            && query.resume.is_some_and(|selection| selection.matches(&report.settings))
+            && query
+                .selection_to_resume
+                .is_some_and(|selection| selection.matches(&report.settings))
         {
             is_resume_decided = true;
-            history.unfinished = (report.state != AuditState::Complete).then_some(report);
+            history.resumable_report = (report.state != AuditState::Complete).then_some(report);
         }
     }
     Ok(history)
@@ -90,29 +104,29 @@ pub(super) async fn read(
 
 /// The information to look for in earlier audit reports.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct HistoryQuery<'a> {
+pub(super) struct EarlierAuditsQuery<'a> {
     /// The snapshots whose last verification is needed.
-    pub(super) ids: &'a [SnapshotId],
+    pub(super) snapshot_ids: &'a [SnapshotId],
     /// The selection that an audit must match to be resumed, or `None` to resume no audit.
-    pub(super) resume: Option<&'a Selection>,
+    pub(super) selection_to_resume: Option<&'a Selection>,
     /// The current time. Later timestamps in reports are clamped to it.
     pub(super) now: DateTime<Utc>,
 }
 
-impl AuditHistory {
+impl EarlierAudits {
     /// Returns the result of the last audit that checked each snapshot.
-    pub(super) fn proofs(&self) -> BTreeMap<SnapshotId, VerificationStatus> {
-        let good = self.verified.keys().map(|id| (*id, VerificationStatus::Audited));
-        let damaged = self.damaged.iter().filter(|(id, damaged_at)| {
+    pub(super) fn verification_statuses(&self) -> BTreeMap<SnapshotId, VerificationStatus> {
+        let good = self.last_verified_at.keys().map(|id| (*id, VerificationStatus::Audited));
+        let damaged = self.last_found_corrupt_at.iter().filter(|(id, damaged_at)| {
             // If both results have the same time, treat the snapshot as corrupt.
-            self.verified.get(id).is_none_or(|verified_at| verified_at <= *damaged_at)
+            self.last_verified_at.get(id).is_none_or(|verified_at| verified_at <= *damaged_at)
         });
         good.chain(damaged.map(|(id, _)| (*id, VerificationStatus::Damaged))).collect()
     }
 }
 
 /// Records in `times` the latest time at which each snapshot had a result that matches `predicate`.
-fn record_times(
+fn record_latest_result_times(
     times: &mut BTreeMap<SnapshotId, DateTime<Utc>>,
     report: &AuditReport,
     now: DateTime<Utc>,
@@ -126,7 +140,7 @@ fn record_times(
 }
 
 /// Returns `true` if the snapshot passed at level `object` or deeper.
-fn is_good(result: &AuditResult) -> bool {
+fn passed_data_verification(result: &AuditResult) -> bool {
     result.outcome == AuditOutcome::Good
         && result.passed.is_some_and(|level| level >= Level::Object)
 }
@@ -138,8 +152,8 @@ fn is_damaged(result: &AuditResult) -> bool {
 impl PersistedReport for AuditReport {
     type Name = AuditReportName;
 
-    fn origin(&self) -> ReportOrigin<'_, AuditReportName> {
-        ReportOrigin {
+    fn origin(&self) -> ReportLocation<'_, AuditReportName> {
+        ReportLocation {
             name: AuditReportName { audit: self.audit, sequence: self.sequence },
             cluster: &self.cluster,
             repository_id: &self.repository_id,
@@ -151,7 +165,7 @@ impl PersistedReport for AuditReport {
 ///
 /// # Errors
 /// Returns the storage backend's error if the report could not be read at all.
-pub(super) fn classify_error(
+pub(super) fn classify_report_error(
     error: ReportReadError,
 ) -> Result<(FindingKind, String), RepositoryError> {
     let text = error.to_string();

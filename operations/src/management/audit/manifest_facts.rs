@@ -15,7 +15,7 @@ use super::kinds;
 
 /// The summary of a manifest that stays in memory during an audit, about 300 bytes.
 #[derive(Debug, Clone)]
-pub(super) struct ManifestFacts {
+pub(super) struct AuditedManifest {
     pub(super) id: SnapshotId,
     pub(super) state: ManifestState,
     /// The SHA-256 of the stored manifest, or `None` if the manifest could not be read.
@@ -25,7 +25,7 @@ pub(super) struct ManifestFacts {
 }
 
 /// The maximum number of recipients retained per snapshot: one more than a valid snapshot can have.
-const MAX_RECIPIENTS: usize = 65;
+const MAX_RETAINED_RECIPIENTS: usize = 65;
 
 /// The result of reading and validating a manifest.
 #[derive(Debug, Clone)]
@@ -36,27 +36,27 @@ pub(super) enum ManifestState {
     Damaged,
     /// The manifest may be intact, but its format is unsupported or a required signature is
     /// missing.
-    Refused,
+    UnsupportedOrUnsigned,
     /// The storage backend failed to return the manifest.
-    Unread,
+    ReadFailed,
 }
 
 /// The fields of a usable manifest that an audit needs.
 #[derive(Debug, Clone)]
 pub(super) struct ManifestDetails {
     /// The object key of the snapshot data.
-    pub(super) image: Box<str>,
+    pub(super) data_object_key: Box<str>,
     pub(super) stored_size: u64,
     /// The size of the chunk list in bytes, or `None` if the manifest refers to no chunk list.
     pub(super) chunk_list_size: Option<u64>,
     /// The SHA-256 of the previous manifest in the chain.
-    pub(super) previous: Option<Sha256Digest>,
+    pub(super) previous_manifest_sha256: Option<Sha256Digest>,
     /// The snapshot that this one replaced in a key rotation.
-    pub(super) replaces: Option<SnapshotId>,
+    pub(super) replaced_snapshot: Option<SnapshotId>,
     /// The ID of the repository in which the snapshot was originally saved.
     pub(super) repository_id: Option<Box<str>>,
     /// Whether etcdr took the snapshot from etcd, rather than importing it from a file.
-    pub(super) is_captured: bool,
+    pub(super) is_taken_by_etcdr: bool,
     /// The time at which an imported snapshot was taken, if known.
     pub(super) taken_at: Option<DateTime<Utc>>,
     pub(super) is_suspect: bool,
@@ -66,31 +66,35 @@ pub(super) struct ManifestDetails {
     pub(super) recipients: Box<[Box<str>]>,
 }
 
-impl ManifestFacts {
+impl AuditedManifest {
     pub(super) const fn details(&self) -> Option<&ManifestDetails> {
         match &self.state {
             ManifestState::Usable(details) => Some(details),
-            ManifestState::Damaged | ManifestState::Refused | ManifestState::Unread => None,
+            ManifestState::Damaged
+            | ManifestState::UnsupportedOrUnsigned
+            | ManifestState::ReadFailed => None,
         }
     }
 
     /// Returns the time at which the snapshot was taken, checked for plausibility against `now`.
-    pub(super) fn taken(&self, now: DateTime<Utc>) -> SnapshotTime {
+    pub(super) fn snapshot_time(&self, now: DateTime<Utc>) -> SnapshotTime {
         match self.details() {
-            Some(details) if !details.is_captured => SnapshotTime::imported(details.taken_at, now),
+            Some(details) if !details.is_taken_by_etcdr => {
+                SnapshotTime::imported(details.taken_at, now)
+            }
             _ => SnapshotTime::captured(&self.id, self.stored_at, now),
         }
     }
 
     /// Returns the fields that determine the newest snapshot, or `None` if the manifest is
     /// unusable.
-    pub(super) fn candidate(&self, now: DateTime<Utc>) -> Option<Candidate> {
+    pub(super) fn to_candidate(&self, now: DateTime<Utc>) -> Option<Candidate> {
         let details = self.details()?;
         Some(Candidate {
             id: self.id,
-            taken: self.taken(now),
+            taken: self.snapshot_time(now),
             cluster_id: details.cluster_id,
-            imported: !details.is_captured,
+            imported: !details.is_taken_by_etcdr,
             stored_size: details.stored_size,
             proof: if details.is_suspect {
                 VerificationStatus::Suspect
@@ -106,9 +110,9 @@ pub(super) fn check_manifest(
     cluster: &ClusterName,
     id: SnapshotId,
     examined: &Result<ExaminedManifest, RepositoryError>,
-) -> (ManifestFacts, Vec<Finding>) {
+) -> (AuditedManifest, Vec<Finding>) {
     let key = layout::manifest(cluster, &id).to_string();
-    let fact = |state, sha256| ManifestFacts { id, state, sha256, stored_at: None };
+    let fact = |state, sha256| AuditedManifest { id, state, sha256, stored_at: None };
 
     let examined = match examined {
         Ok(examined) => examined,
@@ -118,7 +122,7 @@ pub(super) fn check_manifest(
         }
         Err(error) => {
             let finding = kinds::UNCHECKED.at(key, error.to_string());
-            return (fact(ManifestState::Unread, None), vec![finding]);
+            return (fact(ManifestState::ReadFailed, None), vec![finding]);
         }
     };
 
@@ -126,7 +130,9 @@ pub(super) fn check_manifest(
     // The contents of a manifest without a valid signature are not read.
     if let Err(error) = &examined.signature {
         let (kind, state) = match error {
-            RepositoryError::Unsigned { .. } => (kinds::SIGNATURE_MISSING, ManifestState::Refused),
+            RepositoryError::Unsigned { .. } => {
+                (kinds::SIGNATURE_MISSING, ManifestState::UnsupportedOrUnsigned)
+            }
             RepositoryError::OtherRepository { .. } => {
                 (kinds::MANIFEST_REPOSITORY, ManifestState::Damaged)
             }
@@ -137,16 +143,16 @@ pub(super) fn check_manifest(
 
     match &examined.manifest {
         Ok(manifest) => {
-            let mut findings = name_findings(cluster, id, manifest, &key);
+            let mut findings = key_mismatch_findings(cluster, id, manifest, &key);
             if !findings.is_empty() {
                 return (fact(ManifestState::Damaged, sha256), findings);
             }
-            findings.extend(recorded_findings(manifest, &key));
+            findings.extend(recorded_problem_findings(manifest, &key));
             (fact(ManifestState::Usable(extract_details(manifest)), sha256), findings)
         }
         Err(error @ ManifestError::UnknownFormat(_)) => {
             let finding = kinds::MANIFEST_FORMAT.at(key, error.to_string());
-            (fact(ManifestState::Refused, sha256), vec![finding])
+            (fact(ManifestState::UnsupportedOrUnsigned, sha256), vec![finding])
         }
         Err(error) => {
             let finding = kinds::MANIFEST_UNREADABLE.at(key, error.to_string());
@@ -157,13 +163,13 @@ pub(super) fn check_manifest(
 
 fn extract_details(manifest: &Manifest) -> ManifestDetails {
     ManifestDetails {
-        image: manifest.image.key.as_str().into(),
+        data_object_key: manifest.image.key.as_str().into(),
         stored_size: manifest.image.stored_size,
         chunk_list_size: manifest.image.pieces.as_ref().map(|list| list.size),
-        previous: manifest.previous_manifest_sha256,
-        replaces: manifest.replaces,
+        previous_manifest_sha256: manifest.previous_manifest_sha256,
+        replaced_snapshot: manifest.replaces,
         repository_id: manifest.repository_id.as_deref().map(Into::into),
-        is_captured: manifest.kind == ImageKind::Full,
+        is_taken_by_etcdr: manifest.kind == ImageKind::Full,
         taken_at: manifest.taken_at,
         is_suspect: !manifest.suspect.is_empty(),
         revision: manifest.revision,
@@ -171,7 +177,7 @@ fn extract_details(manifest: &Manifest) -> ManifestDetails {
         recipients: match &manifest.image.codec.encryption {
             Some(Encryption::Age { recipients }) => recipients
                 .iter()
-                .take(MAX_RECIPIENTS)
+                .take(MAX_RETAINED_RECIPIENTS)
                 .map(|recipient| recipient.as_str().into())
                 .collect(),
             None => Box::default(),
@@ -181,7 +187,7 @@ fn extract_details(manifest: &Manifest) -> ManifestDetails {
 
 /// Returns a finding if a manifest is stored under another snapshot's key or refers to another
 /// snapshot's objects.
-fn name_findings(
+fn key_mismatch_findings(
     cluster: &ClusterName,
     id: SnapshotId,
     manifest: &Manifest,
@@ -222,7 +228,7 @@ fn name_findings(
 
 /// Returns the findings for problems that the manifest itself records: suspect reasons, hash
 /// mismatches and inconsistent times.
-fn recorded_findings(manifest: &Manifest, key: &str) -> Vec<Finding> {
+fn recorded_problem_findings(manifest: &Manifest, key: &str) -> Vec<Finding> {
     let mut findings = Vec::new();
     for reason in manifest.suspect.iter().take(5) {
         let reason: String = reason.chars().take(400).collect();
@@ -247,19 +253,19 @@ fn recorded_findings(manifest: &Manifest, key: &str) -> Vec<Finding> {
 
 /// The facts about all snapshots of a cluster that are known without reading snapshot data.
 #[derive(Debug, Clone, Default)]
-pub(super) struct ClusterFacts {
+pub(super) struct AuditedSnapshots {
     /// The summary of each manifest, newest first.
-    pub(super) manifests: Vec<ManifestFacts>,
+    pub(super) manifests: Vec<AuditedManifest>,
     /// The snapshots whose data is missing or has the wrong size.
-    pub(super) damaged_images: BTreeSet<SnapshotId>,
+    pub(super) with_damaged_data: BTreeSet<SnapshotId>,
     /// The number of snapshots that were deliberately deleted.
-    pub(super) pruned: u64,
+    pub(super) pruned_count: u64,
     /// The newest snapshots that exist only in a secondary repository.
     pub(super) only_in_secondaries: Vec<Candidate>,
 }
 
-impl ClusterFacts {
-    pub(super) fn get(&self, id: &SnapshotId) -> Option<&ManifestFacts> {
+impl AuditedSnapshots {
+    pub(super) fn get(&self, id: &SnapshotId) -> Option<&AuditedManifest> {
         let index = self.manifests.binary_search_by(|fact| id.cmp(&fact.id)).ok()?;
         self.manifests.get(index)
     }
@@ -269,16 +275,16 @@ impl ClusterFacts {
     }
 
     /// Returns the usable snapshots, in the form needed to determine the newest one.
-    pub(super) fn candidates(&self, now: DateTime<Utc>) -> Vec<Candidate> {
-        self.usable().filter_map(|fact| fact.candidate(now)).collect()
+    pub(super) fn restore_candidates(&self, now: DateTime<Utc>) -> Vec<Candidate> {
+        self.usable_manifests().filter_map(|fact| fact.to_candidate(now)).collect()
     }
 
     /// Returns the snapshots that have a valid manifest and data of the right size.
-    pub(super) fn usable(&self) -> impl Iterator<Item = &ManifestFacts> {
-        let is_usable = |fact: &&ManifestFacts| fact.details().is_some();
+    pub(super) fn usable_manifests(&self) -> impl Iterator<Item = &AuditedManifest> {
+        let is_usable = |fact: &&AuditedManifest| fact.details().is_some();
         self.manifests
             .iter()
             .filter(is_usable)
-            .filter(|fact| !self.damaged_images.contains(&fact.id))
+            .filter(|fact| !self.with_damaged_data.contains(&fact.id))
     }
 }

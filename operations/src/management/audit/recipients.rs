@@ -11,7 +11,7 @@ use etcdr_schemas::ClusterName;
 use etcdr_schemas::report::{AuditReader, Finding};
 
 use super::kinds;
-use super::manifest_facts::{ManifestDetails, ManifestFacts};
+use super::manifest_facts::{AuditedManifest, ManifestDetails};
 use crate::setup::trust::TrustedRecipients;
 
 /// The maximum number of distinct recipients that are counted.
@@ -19,15 +19,15 @@ const MAX_COUNTED_RECIPIENTS: usize = 100;
 
 /// Counts the snapshots that each recipient can decrypt. `listed` contains the recipients in
 /// `etcdr.json`, which are considered current if there is no trusted list.
-pub(super) fn count_by_recipient(
-    facts: &[ManifestFacts],
+pub(super) fn count_snapshots_by_recipient(
+    facts: &[AuditedManifest],
     trusted: &TrustedRecipients,
     listed: &[String],
 ) -> Vec<AuditReader> {
     let current = trusted.lists.first().map_or(listed, Vec::as_slice);
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
     for recipient in
-        facts.iter().filter_map(ManifestFacts::details).flat_map(|details| &details.recipients)
+        facts.iter().filter_map(AuditedManifest::details).flat_map(|details| &details.recipients)
     {
         if counts.len() < MAX_COUNTED_RECIPIENTS || counts.contains_key(recipient.as_ref()) {
             *counts.entry(recipient).or_default() += 1;
@@ -44,9 +44,9 @@ pub(super) fn count_by_recipient(
 
 /// Returns the findings about unexpected recipients. `listed` contains the recipients in
 /// `etcdr.json`.
-pub(super) fn findings(
+pub(super) fn recipient_findings(
     cluster: &ClusterName,
-    facts: &[ManifestFacts],
+    facts: &[AuditedManifest],
     trusted: &TrustedRecipients,
     listed: &[String],
 ) -> Vec<Finding> {
@@ -55,7 +55,7 @@ pub(super) fn findings(
         findings.push(kinds::REPOSITORY_CHANGED.at(layout::REPOSITORY, distrust.clone()));
     }
 
-    let snapshots = in_storage_order(facts);
+    let snapshots = manifests_in_storage_order(facts);
     // Without a trusted list, the oldest snapshot defines the expected recipients.
     let oldest = snapshots.first().map(|(_, details)| to_set(&details.recipients));
     let expected_sets: Vec<_> = match trusted.lists.as_slice() {
@@ -78,7 +78,12 @@ pub(super) fn findings(
         }
         if !is_expected {
             let place = layout::manifest(cluster, &fact.id).to_string();
-            findings.push(mismatch_finding(&actual, expected_sets.first(), &details.image, place));
+            findings.push(recipient_mismatch_finding(
+                &actual,
+                expected_sets.first(),
+                &details.data_object_key,
+                place,
+            ));
         }
         previous = Some(actual);
     }
@@ -98,11 +103,13 @@ pub(super) fn findings(
 
 /// Returns the usable snapshots in the order in which they were stored. The ID of an imported
 /// snapshot contains the time of its data, so its storage time is used instead.
-fn in_storage_order(facts: &[ManifestFacts]) -> Vec<(&ManifestFacts, &ManifestDetails)> {
+fn manifests_in_storage_order(
+    facts: &[AuditedManifest],
+) -> Vec<(&AuditedManifest, &ManifestDetails)> {
     let mut snapshots: Vec<_> =
         facts.iter().filter_map(|fact| Some((fact, fact.details()?))).collect();
     snapshots.sort_by_key(|(fact, details)| {
-        let stored = fact.stored_at.filter(|_| !details.is_captured);
+        let stored = fact.stored_at.filter(|_| !details.is_taken_by_etcdr);
         (stored.unwrap_or(fact.id.time()), fact.id)
     });
     snapshots
@@ -123,7 +130,7 @@ fn format_recipients(recipients: &BTreeSet<&str>) -> String {
 }
 
 /// Returns the finding for a snapshot that is unencrypted or has unexpected recipients.
-fn mismatch_finding(
+fn recipient_mismatch_finding(
     actual: &BTreeSet<&str>,
     expected: Option<&BTreeSet<&str>>,
     image: &str,
@@ -164,7 +171,7 @@ mod tests {
 
     /// Builds snapshots from a list of words, oldest first. Each letter is a recipient, and `-` is
     /// an unencrypted snapshot.
-    fn facts(snapshots: &str) -> Vec<ManifestFacts> {
+    fn facts(snapshots: &str) -> Vec<AuditedManifest> {
         let words = snapshots.split_whitespace().enumerate();
         let mut facts: Vec<_> = words
             .map(|(n, word)| {
@@ -173,20 +180,20 @@ mod tests {
                 let recipients =
                     letters(word.trim_matches('-')).into_iter().map(Into::into).collect();
                 let details = ManifestDetails {
-                    image: "x".into(),
+                    data_object_key: "x".into(),
                     stored_size: 1,
                     chunk_list_size: None,
-                    previous: None,
-                    replaces: None,
+                    previous_manifest_sha256: None,
+                    replaced_snapshot: None,
                     repository_id: None,
-                    is_captured: true,
+                    is_taken_by_etcdr: true,
                     taken_at: None,
                     is_suspect: false,
                     revision: Revision(1),
                     cluster_id: None,
                     recipients,
                 };
-                ManifestFacts {
+                AuditedManifest {
                     id: SnapshotId::new(time, Revision(1), u32::try_from(n).unwrap()),
                     state: ManifestState::Usable(details),
                     sha256: None,
@@ -226,7 +233,8 @@ mod tests {
             let lists = trusted.split_whitespace().map(letters).collect();
             let trusted = TrustedRecipients { lists, distrust: None };
             let facts = facts(snapshots);
-            let reported = findings(&ClusterName::default(), &facts, &trusted, &letters(listed));
+            let reported =
+                recipient_findings(&ClusterName::default(), &facts, &trusted, &letters(listed));
 
             let mut places: Vec<String> = reported
                 .iter()
@@ -244,7 +252,8 @@ mod tests {
 
         let distrust =
             TrustedRecipients { lists: vec![letters("a")], distrust: Some("x".to_owned()) };
-        let reported = findings(&ClusterName::default(), &facts("a"), &distrust, &letters("ax"));
+        let reported =
+            recipient_findings(&ClusterName::default(), &facts("a"), &distrust, &letters("ax"));
         assert_eq!(reported.len(), 1);
         assert_eq!(reported[0].code, kinds::REPOSITORY_CHANGED.code);
     }

@@ -21,7 +21,7 @@ pub(super) struct SecondaryOnlySnapshots {
 }
 
 /// Finds the snapshots that exist only in a secondary repository.
-pub(super) fn compare(
+pub(super) fn find_secondary_only_snapshots(
     secondaries: &[SecondarySnapshots],
     listed: &[SnapshotId],
     ledger: Option<&Ledger>,
@@ -46,7 +46,10 @@ pub(super) fn compare(
 
 /// Adds the snapshots of secondary repositories to the audited ones. Snapshots of another etcd
 /// cluster are excluded, because they must not make stale backups look fresh.
-pub(super) fn with_snapshots(audited: &[Candidate], others: &[Candidate]) -> Vec<Candidate> {
+pub(super) fn merge_secondary_snapshots(
+    audited: &[Candidate],
+    others: &[Candidate],
+) -> Vec<Candidate> {
     let current = Clusters::from_snapshots(audited).current;
     let related = others.iter().filter(|other| audited.is_empty() || other.cluster_id == current);
     audited.iter().chain(related).copied().collect()

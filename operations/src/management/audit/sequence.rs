@@ -11,7 +11,7 @@ use etcdr_schemas::report::Finding;
 use etcdr_schemas::{ClusterId, ClusterName, Revision, Sha256Digest, SnapshotId};
 
 use super::kinds;
-use super::manifest_facts::{ManifestDetails, ManifestFacts, ManifestState};
+use super::manifest_facts::{AuditedManifest, ManifestDetails, ManifestState};
 
 /// The age limits that an audit checks.
 #[derive(Debug, Clone, Copy)]
@@ -34,17 +34,17 @@ impl Default for Limits {
 ///
 /// Without a deletion log, deliberate gaps are indistinguishable from data loss, so no gaps are
 /// reported.
-pub(super) fn findings(
+pub(super) fn manifest_sequence_findings(
     cluster: &ClusterName,
-    facts: &[ManifestFacts],
+    facts: &[AuditedManifest],
     ledger: Option<&Ledger>,
     now: DateTime<Utc>,
 ) -> Vec<Finding> {
-    let manifest_key = |fact: &ManifestFacts| layout::manifest(cluster, &fact.id).to_string();
-    let mut findings = chain_findings(facts, ledger, now, &manifest_key);
-    findings.extend(neighbor_findings(facts, now, &manifest_key));
+    let manifest_key = |fact: &AuditedManifest| layout::manifest(cluster, &fact.id).to_string();
+    let mut findings = manifest_chain_findings(facts, ledger, now, &manifest_key);
+    findings.extend(consecutive_snapshot_findings(facts, now, &manifest_key));
 
-    let candidates: Vec<_> = facts.iter().filter_map(|fact| fact.candidate(now)).collect();
+    let candidates: Vec<_> = facts.iter().filter_map(|fact| fact.to_candidate(now)).collect();
     let interleaved = Clusters::from_snapshots(&candidates).interleaved;
     if !interleaved.is_empty() {
         let ids: Vec<_> = interleaved.iter().map(ToString::to_string).collect();
@@ -53,7 +53,9 @@ pub(super) fn findings(
         findings.push(kinds::CLUSTERS_INTERLEAVE.at(cluster.to_string(), message));
     }
 
-    for fact in facts.iter().filter(|fact| matches!(fact.taken(now), SnapshotTime::Ahead { .. })) {
+    for fact in
+        facts.iter().filter(|fact| matches!(fact.snapshot_time(now), SnapshotTime::Ahead { .. }))
+    {
         let stored = fact.stored_at.map(|time| format!(" (stored at {time})")).unwrap_or_default();
         let message = format!(
             "the snapshot is dated {}{stored}, but the current time is {now}",
@@ -65,17 +67,17 @@ pub(super) fn findings(
 }
 
 /// Returns the chain links that the deletion log records for snapshots that are not in `facts`.
-pub(super) fn deleted_chains(facts: &[ManifestFacts], ledger: &Ledger) -> DeletedChains {
+pub(super) fn deleted_chain_links(facts: &[AuditedManifest], ledger: &Ledger) -> DeletedChains {
     ledger.deleted_chains(&|id| facts.binary_search_by(|fact| id.cmp(&fact.id)).is_ok())
 }
 
 /// The part of one etcd cluster's manifest chain that has been visited so far.
 #[derive(Default)]
-struct ChainState {
+struct ManifestChainState {
     /// The time of the oldest snapshot in the chain.
-    oldest: Option<DateTime<Utc>>,
+    oldest_snapshot_time: Option<DateTime<Utc>>,
     /// The position of the last visited manifest, counted among all manifests from the oldest.
-    last_position: Option<usize>,
+    last_manifest_index: Option<usize>,
 }
 
 /// Checks the manifest chain for breaks, forks and restarts.
@@ -84,57 +86,59 @@ struct ChainState {
 /// predecessor may be missing if the deletion log accounts for it. The oldest manifest's
 /// predecessor may always be missing, because its deletion may predate the log. Imported snapshots
 /// are not part of the chain.
-fn chain_findings(
-    facts: &[ManifestFacts],
+fn manifest_chain_findings(
+    facts: &[AuditedManifest],
     ledger: Option<&Ledger>,
     now: DateTime<Utc>,
-    manifest_key: &dyn Fn(&ManifestFacts) -> String,
+    manifest_key: &dyn Fn(&AuditedManifest) -> String,
 ) -> Vec<Finding> {
     let by_digest: BTreeMap<Sha256Digest, SnapshotId> =
         facts.iter().filter_map(|fact| Some((fact.sha256?, fact.id))).collect();
     // A manifest that could not be read may be the missing link.
-    let is_unread =
-        |fact: &ManifestFacts| fact.sha256.is_none() && matches!(fact.state, ManifestState::Unread);
+    let is_unread = |fact: &AuditedManifest| {
+        fact.sha256.is_none() && matches!(fact.state, ManifestState::ReadFailed)
+    };
     let is_incomplete = ledger.is_none() || facts.iter().any(is_unread);
-    let deleted = ledger.map(|ledger| deleted_chains(facts, ledger)).unwrap_or_default();
+    let deleted = ledger.map(|ledger| deleted_chain_links(facts, ledger)).unwrap_or_default();
 
     // A re-encrypted snapshot has the same predecessor as the snapshot that it replaces.
     let replaced: BTreeSet<SnapshotId> =
-        facts.iter().filter_map(|fact| fact.details()?.replaces).collect();
+        facts.iter().filter_map(|fact| fact.details()?.replaced_snapshot).collect();
     // Successors are tracked per repository, because after a failover each repository continues
     // from the last snapshot that both had.
     let mut successors: BTreeMap<(Sha256Digest, Option<&str>), SnapshotId> = BTreeMap::new();
-    let mut chains: BTreeMap<Option<ClusterId>, ChainState> = BTreeMap::new();
+    let mut chains: BTreeMap<Option<ClusterId>, ManifestChainState> = BTreeMap::new();
     let mut findings = Vec::new();
 
     // Iterate oldest first, so that a fork is reported at the later of the two successors.
     for (position, fact) in facts.iter().rev().enumerate() {
         let Some(details) = fact.details() else { continue };
-        if !details.is_captured && details.previous.is_none() {
+        if !details.is_taken_by_etcdr && details.previous_manifest_sha256.is_none() {
             continue;
         }
 
         // A snapshot dated in the future has its own finding, and its position in the chain is
         // unknown.
-        let is_in_future = matches!(fact.taken(now), SnapshotTime::Ahead { .. });
+        let is_in_future = matches!(fact.snapshot_time(now), SnapshotTime::Ahead { .. });
         let chain = chains.entry(details.cluster_id).or_default();
         // Compare times rather than IDs, because IDs do not order saves within the same second.
-        let oldest = *chain.oldest.get_or_insert(fact.id.time());
+        let oldest = *chain.oldest_snapshot_time.get_or_insert(fact.id.time());
         let is_oldest = oldest == fact.id.time();
 
-        let Some(previous) = details.previous else {
+        let Some(previous) = details.previous_manifest_sha256 else {
             // A save searches only the last `WINDOW` manifests for its predecessor.
-            let is_in_window =
-                chain.last_position.is_some_and(|last_position| position - last_position <= WINDOW);
+            let is_in_window = chain
+                .last_manifest_index
+                .is_some_and(|last_position| position - last_position <= WINDOW);
             if !is_oldest && is_in_window && !is_in_future {
                 let message = "the manifest does not refer to a previous manifest, although older \
                                snapshots exist";
                 findings.push(kinds::CHAIN_RESTART.at(manifest_key(fact), message));
             }
-            chain.last_position = Some(position);
+            chain.last_manifest_index = Some(position);
             continue;
         };
-        chain.last_position = Some(position);
+        chain.last_manifest_index = Some(position);
 
         let exists = |digest: &Sha256Digest| by_digest.contains_key(digest);
         let is_explained = exists(&previous) || deleted.explains(&previous, exists, Some(oldest));
@@ -167,16 +171,16 @@ fn chain_findings(
 ///
 /// Imported snapshots are ignored because they can come from anywhere. Snapshots dated in the
 /// future are ignored because their position is unknown.
-fn neighbor_findings(
-    facts: &[ManifestFacts],
+fn consecutive_snapshot_findings(
+    facts: &[AuditedManifest],
     now: DateTime<Utc>,
-    manifest_key: &dyn Fn(&ManifestFacts) -> String,
+    manifest_key: &dyn Fn(&AuditedManifest) -> String,
 ) -> Vec<Finding> {
-    let dated = facts.iter().filter(|fact| fact.taken(now).time().is_some());
+    let dated = facts.iter().filter(|fact| fact.snapshot_time(now).time().is_some());
     let captured = dated.filter_map(|fact| Some((fact, fact.details()?)));
-    let captured: Vec<_> = captured.filter(|(_, details)| details.is_captured).collect();
+    let captured: Vec<_> = captured.filter(|(_, details)| details.is_taken_by_etcdr).collect();
 
-    let mut newer: BTreeMap<Option<ClusterId>, (&ManifestFacts, Revision)> = BTreeMap::new();
+    let mut newer: BTreeMap<Option<ClusterId>, (&AuditedManifest, Revision)> = BTreeMap::new();
     let mut findings = Vec::new();
     for (index, (fact, details)) in captured.iter().enumerate() {
         let next = newer.insert(details.cluster_id, (fact, details.revision));
@@ -288,7 +292,7 @@ mod tests {
     use etcdr_repository::newest::SKEW;
 
     /// Returns a chain of `count` snapshots taken one minute apart, newest first.
-    fn chain_of(count: u8) -> Vec<ManifestFacts> {
+    fn chain_of(count: u8) -> Vec<AuditedManifest> {
         (0..count).rev().map(|n| fact(n, n.checked_sub(1))).collect()
     }
 
@@ -301,23 +305,23 @@ mod tests {
     }
 
     /// Returns the facts of snapshot `n`, whose predecessor is snapshot `previous`.
-    fn fact(n: u8, previous: Option<u8>) -> ManifestFacts {
+    fn fact(n: u8, previous: Option<u8>) -> AuditedManifest {
         let revision = Revision(100 + i64::from(n));
         let details = ManifestDetails {
-            image: "x".into(),
+            data_object_key: "x".into(),
             stored_size: 1,
             chunk_list_size: None,
-            previous: previous.map(digest),
-            replaces: None,
+            previous_manifest_sha256: previous.map(digest),
+            replaced_snapshot: None,
             repository_id: None,
-            is_captured: true,
+            is_taken_by_etcdr: true,
             taken_at: None,
             is_suspect: false,
             revision,
             cluster_id: Some(ClusterId(7)),
             recipients: Box::default(),
         };
-        ManifestFacts {
+        AuditedManifest {
             id: SnapshotId::new(time(n), revision, n.into()),
             state: ManifestState::Usable(details),
             sha256: Some(digest(n)),
@@ -325,23 +329,24 @@ mod tests {
         }
     }
 
-    fn edit_details(fact: &mut ManifestFacts, edit: impl FnOnce(&mut ManifestDetails)) {
+    fn edit_details(fact: &mut AuditedManifest, edit: impl FnOnce(&mut ManifestDetails)) {
         if let ManifestState::Usable(details) = &mut fact.state {
             edit(details);
         }
     }
 
-    fn finding_codes(facts: &[ManifestFacts]) -> Vec<String> {
+    fn finding_codes(facts: &[AuditedManifest]) -> Vec<String> {
         finding_codes_with(facts, &Ledger::default())
     }
 
-    fn finding_codes_with(facts: &[ManifestFacts], ledger: &Ledger) -> Vec<String> {
-        let findings = findings(&ClusterName::default(), facts, Some(ledger), time(200));
+    fn finding_codes_with(facts: &[AuditedManifest], ledger: &Ledger) -> Vec<String> {
+        let findings =
+            manifest_sequence_findings(&ClusterName::default(), facts, Some(ledger), time(200));
         findings.into_iter().map(|finding| finding.code).collect()
     }
 
     /// A modification of an intact chain.
-    type Defect = fn(&mut Vec<ManifestFacts>);
+    type Defect = fn(&mut Vec<AuditedManifest>);
 
     #[test]
     fn each_chain_defect_yields_exactly_its_codes() {
@@ -351,8 +356,10 @@ mod tests {
                 "the first of two of one second has the greater id",
                 |facts| {
                     facts[3].id = SnapshotId::new(time(0), Revision(101), 1);
-                    edit_details(&mut facts[3], |details| details.previous = None);
-                    edit_details(&mut facts[4], |details| details.previous = Some(digest(1)));
+                    edit_details(&mut facts[3], |details| details.previous_manifest_sha256 = None);
+                    edit_details(&mut facts[4], |details| {
+                        details.previous_manifest_sha256 = Some(digest(1));
+                    });
                 },
                 &[],
             ),
@@ -360,7 +367,9 @@ mod tests {
                 "two of one second, and one that follows the earlier",
                 |facts| {
                     facts[1].id = SnapshotId::new(time(2), Revision(103), 3);
-                    edit_details(&mut facts[0], |details| details.previous = Some(digest(2)));
+                    edit_details(&mut facts[0], |details| {
+                        details.previous_manifest_sha256 = Some(digest(2));
+                    });
                 },
                 &[],
             ),
@@ -373,17 +382,23 @@ mod tests {
             ),
             (
                 "one unread",
-                |facts| (facts[2].sha256, facts[2].state) = (None, ManifestState::Unread),
+                |facts| (facts[2].sha256, facts[2].state) = (None, ManifestState::ReadFailed),
                 &[],
             ),
             (
                 "two after one",
-                |facts| edit_details(&mut facts[0], |details| details.previous = Some(digest(2))),
+                |facts| {
+                    edit_details(&mut facts[0], |details| {
+                        details.previous_manifest_sha256 = Some(digest(2));
+                    });
+                },
                 &["manifest.chain.fork"],
             ),
             (
                 "begins anew",
-                |facts| edit_details(&mut facts[0], |details| details.previous = None),
+                |facts| {
+                    edit_details(&mut facts[0], |details| details.previous_manifest_sha256 = None);
+                },
                 &["manifest.chain.restart"],
             ),
             (
@@ -395,7 +410,7 @@ mod tests {
                 "an import between",
                 |facts| {
                     edit_details(&mut facts[1], |details| {
-                        (details.revision, details.is_captured) = (Revision(3), false);
+                        (details.revision, details.is_taken_by_etcdr) = (Revision(3), false);
                     });
                 },
                 &[],
@@ -420,7 +435,7 @@ mod tests {
                         });
                     }
                     edit_details(&mut facts[1], |details| {
-                        (details.previous, details.revision) = (None, Revision(3));
+                        (details.previous_manifest_sha256, details.revision) = (None, Revision(3));
                     });
                     edit_details(&mut facts[0], |details| details.revision = Revision(4));
                 },
@@ -431,11 +446,16 @@ mod tests {
                 |facts| {
                     for (index, previous) in [(1, Some(digest(1))), (3, None)] {
                         edit_details(&mut facts[index], |details| {
-                            (details.cluster_id, details.previous) = (Some(ClusterId(8)), previous);
+                            (details.cluster_id, details.previous_manifest_sha256) =
+                                (Some(ClusterId(8)), previous);
                         });
                     }
-                    edit_details(&mut facts[0], |details| details.previous = Some(digest(2)));
-                    edit_details(&mut facts[2], |details| details.previous = Some(digest(0)));
+                    edit_details(&mut facts[0], |details| {
+                        details.previous_manifest_sha256 = Some(digest(2));
+                    });
+                    edit_details(&mut facts[2], |details| {
+                        details.previous_manifest_sha256 = Some(digest(0));
+                    });
                 },
                 &[
                     "snapshot.cluster.changed",
@@ -449,9 +469,12 @@ mod tests {
                 "an old file was imported, and the oldest before it was deleted without a ledger",
                 |facts| {
                     edit_details(&mut facts[4], |details| {
-                        (details.is_captured, details.previous) = (false, None);
+                        (details.is_taken_by_etcdr, details.previous_manifest_sha256) =
+                            (false, None);
                     });
-                    edit_details(&mut facts[3], |details| details.previous = Some(digest(99)));
+                    edit_details(&mut facts[3], |details| {
+                        details.previous_manifest_sha256 = Some(digest(99));
+                    });
                 },
                 &[],
             ),
@@ -459,9 +482,12 @@ mod tests {
                 "a file imported between is no link",
                 |facts| {
                     edit_details(&mut facts[2], |details| {
-                        (details.is_captured, details.previous) = (false, None);
+                        (details.is_taken_by_etcdr, details.previous_manifest_sha256) =
+                            (false, None);
                     });
-                    edit_details(&mut facts[1], |details| details.previous = Some(digest(1)));
+                    edit_details(&mut facts[1], |details| {
+                        details.previous_manifest_sha256 = Some(digest(1));
+                    });
                 },
                 &[],
             ),
@@ -499,11 +525,11 @@ mod tests {
     }
 
     /// Returns a deletion log with an entry for each snapshot in `deleted`.
-    fn ledger(deleted: &[ManifestFacts]) -> Ledger {
-        let entry = |fact: &ManifestFacts| LedgerEntry {
+    fn ledger(deleted: &[AuditedManifest]) -> Ledger {
+        let entry = |fact: &AuditedManifest| LedgerEntry {
             id: fact.id,
             manifest_sha256: fact.sha256.unwrap(),
-            previous_manifest_sha256: fact.details().unwrap().previous,
+            previous_manifest_sha256: fact.details().unwrap().previous_manifest_sha256,
             cluster_id: None,
             imported: false,
             never_here: false,
@@ -525,20 +551,22 @@ mod tests {
         assert_eq!(finding_codes_with(&facts, &log), Vec::<String>::new());
 
         // Two successors of a pruned snapshot are still a fork.
-        edit_details(&mut facts[0], |details| details.previous = Some(digest(2)));
+        edit_details(&mut facts[0], |details| details.previous_manifest_sha256 = Some(digest(2)));
         assert_eq!(finding_codes_with(&facts, &log), ["manifest.chain.fork"]);
 
         // If the deletion log cannot be read, gaps are not reported.
         let mut facts = chain_of(5);
         facts.remove(2);
-        assert!(findings(&ClusterName::default(), &facts, None, time(200)).is_empty());
+        assert!(
+            manifest_sequence_findings(&ClusterName::default(), &facts, None, time(200)).is_empty()
+        );
     }
 
     #[test]
     fn snapshots_from_the_future_are_reported_beyond_the_skew() {
         let facts = chain_of(5);
         let count_future = |now| {
-            let findings = findings(&ClusterName::default(), &facts, None, now);
+            let findings = manifest_sequence_findings(&ClusterName::default(), &facts, None, now);
             findings.iter().filter(|finding| finding.code == "snapshot.clock.future").count()
         };
         assert_eq!(count_future(time(4) - SKEW), 0);
@@ -554,9 +582,9 @@ mod tests {
             max_verified_age: Some(Duration::seconds(verified_age)),
             ..Limits::default()
         };
-        let to_candidates = |facts: &[ManifestFacts]| -> Vec<Candidate> {
+        let to_candidates = |facts: &[AuditedManifest]| -> Vec<Candidate> {
             let mut candidates: Vec<_> =
-                facts.iter().filter_map(|fact| fact.candidate(time(6))).collect();
+                facts.iter().filter_map(|fact| fact.to_candidate(time(6))).collect();
             let second = candidates.iter_mut().find(|candidate| candidate.id == fact(1, None).id);
             second.into_iter().for_each(|candidate| candidate.proof = VerificationStatus::Audited);
             candidates
@@ -627,7 +655,7 @@ mod tests {
         ) {
             // Fate 0 is lost, 1 is pruned, and anything greater is present.
             let chain = chain_of(30);
-            let with_fate = |predicate: fn(u8) -> bool| -> Vec<ManifestFacts> {
+            let with_fate = |predicate: fn(u8) -> bool| -> Vec<AuditedManifest> {
                 let matching = chain.iter().zip(&fates).filter(|(_, fate)| predicate(**fate));
                 matching.map(|(fact, _)| fact.clone()).collect()
             };
@@ -650,7 +678,7 @@ mod tests {
         fn each_gap_is_reported_once(removed in prop::collection::btree_set(0usize..30, 0..30)) {
             let chain = chain_of(30);
             let kept = chain.iter().enumerate().filter(|(index, _)| !removed.contains(index));
-            let facts: Vec<ManifestFacts> = kept.map(|(_, fact)| fact.clone()).collect();
+            let facts: Vec<AuditedManifest> = kept.map(|(_, fact)| fact.clone()).collect();
             let present: Vec<usize> = (0..30).filter(|index| !removed.contains(index)).collect();
             let gaps = present.windows(2).filter(|pair| pair[1] != pair[0] + 1).count();
 
@@ -663,7 +691,7 @@ mod tests {
     #[test]
     fn successor_in_another_repository_is_not_a_fork() {
         let mut facts = chain_of(5);
-        edit_details(&mut facts[0], |details| details.previous = Some(digest(2)));
+        edit_details(&mut facts[0], |details| details.previous_manifest_sha256 = Some(digest(2)));
         edit_details(&mut facts[1], |details| details.repository_id = Some("second".into()));
         assert_eq!(finding_codes(&facts), [""; 0]);
         edit_details(&mut facts[0], |details| details.repository_id = Some("second".into()));

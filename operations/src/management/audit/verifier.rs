@@ -13,7 +13,7 @@ use etcdr_schemas::report::{
 use etcdr_schemas::{ClusterName, Diagnose, ExitCode, NoProgress, Progress, SnapshotId};
 
 use super::choose::{self, Budget};
-use super::manifest_facts::{ClusterFacts, ManifestState};
+use super::manifest_facts::{AuditedSnapshots, ManifestState};
 use super::{Stop, kinds};
 use crate::snapshots::verify;
 use crate::{Clock, Error};
@@ -25,13 +25,13 @@ pub(super) const MAX_FINDINGS_PER_SNAPSHOT: usize = 20;
 const MAX_CONSECUTIVE_FAILURES: u32 = 3;
 
 /// The context for verifying the snapshots of one cluster.
-pub(super) struct Verifier<'a> {
+pub(super) struct AuditVerifier<'a> {
     pub(super) repository: &'a Repository,
     pub(super) cluster: &'a ClusterName,
     pub(super) level: Level,
     pub(super) identities: &'a Identities,
     pub(super) scratch_dir: Option<&'a Path>,
-    pub(super) facts: &'a ClusterFacts,
+    pub(super) audited_snapshots: &'a AuditedSnapshots,
     pub(super) clock: &'a Clock,
     pub(super) progress: &'a Arc<dyn Progress>,
 }
@@ -43,7 +43,7 @@ pub(super) struct AuditQueue {
     pub(super) pending: VecDeque<SnapshotId>,
     pub(super) bytes_read: u64,
     /// The snapshots that another command deleted before they were verified.
-    pub(super) gone: Vec<SnapshotId>,
+    pub(super) deleted_during_audit: Vec<SnapshotId>,
     /// The finding that explains why the audit ended early, if the storage backend became
     /// unreachable.
     pub(super) abort_reason: Option<Finding>,
@@ -61,7 +61,7 @@ impl AuditQueue {
     }
 }
 
-impl Verifier<'_> {
+impl AuditVerifier<'_> {
     /// Verifies pending snapshots until none remain, the budget is exhausted, or the audit is
     /// stopped. Calls `on_progress` after each snapshot.
     pub(super) async fn run(
@@ -73,8 +73,8 @@ impl Verifier<'_> {
     ) -> AuditState {
         let mut consecutive_failures = 0;
         while let Some(&id) = queue.pending.front() {
-            let cost = self.cost(&id);
-            if !budget.allows(cost, (self.clock)()) {
+            let cost = self.bytes_to_read(&id);
+            if !budget.allows_read(cost, (self.clock)()) {
                 return AuditState::OutOfBudget;
             }
 
@@ -86,7 +86,7 @@ impl Verifier<'_> {
             queue.pending.pop_front();
 
             // A snapshot that was deleted in the meantime gets no result.
-            let is_good = check.as_ref().is_none_or(SnapshotCheck::is_good);
+            let is_good = check.as_ref().is_none_or(SnapshotVerification::has_passed);
             if !is_good
                 && self
                     .repository
@@ -94,11 +94,11 @@ impl Verifier<'_> {
                     .await
                     .unwrap_or(false)
             {
-                queue.gone.push(id);
-            } else if let Some(SnapshotCheck { result, is_transient_failure }) = check {
+                queue.deleted_during_audit.push(id);
+            } else if let Some(SnapshotVerification { result, is_transient_failure }) = check {
                 consecutive_failures =
                     if is_transient_failure { consecutive_failures + 1 } else { 0 };
-                budget.spend(result.bytes);
+                budget.deduct_bytes(result.bytes);
                 queue.bytes_read = queue.bytes_read.saturating_add(result.bytes);
                 self.progress.advance(result.bytes);
                 queue.results.push(result);
@@ -114,7 +114,7 @@ impl Verifier<'_> {
                      in a row: {cause}"
                 );
                 queue.abort_reason = Some(kinds::UNCHECKED.at(self.cluster.to_string(), message));
-                requeue_last(queue, consecutive_failures);
+                requeue_last_results(queue, consecutive_failures);
                 return AuditState::Interrupted;
             }
         }
@@ -122,25 +122,28 @@ impl Verifier<'_> {
     }
 
     /// Returns the number of stored bytes that verifying a snapshot will read.
-    pub(super) fn cost(&self, id: &SnapshotId) -> u64 {
-        let intact =
-            self.facts.get(id).filter(|fact| !self.facts.damaged_images.contains(&fact.id));
+    pub(super) fn bytes_to_read(&self, id: &SnapshotId) -> u64 {
+        let intact = self
+            .audited_snapshots
+            .get(id)
+            .filter(|fact| !self.audited_snapshots.with_damaged_data.contains(&fact.id));
         let details = intact.and_then(|fact| fact.details());
-        details.map_or(0, |details| choose::read_cost(self.level, details.stored_size))
+        details
+            .map_or(0, |details| choose::verification_read_bytes(self.level, details.stored_size))
     }
 
     /// Verifies one snapshot. Returns `None` if the snapshot is not among the audited manifests.
-    async fn verify_snapshot(&self, id: &SnapshotId) -> Option<SnapshotCheck> {
-        let fact = self.facts.get(id)?;
+    async fn verify_snapshot(&self, id: &SnapshotId) -> Option<SnapshotVerification> {
+        let fact = self.audited_snapshots.get(id)?;
         let from_metadata = |outcome, passed| {
-            Some(SnapshotCheck::from_result(self.new_result(id, outcome, passed)))
+            Some(SnapshotVerification::from_result(self.new_result(id, outcome, passed)))
         };
         match &fact.state {
             ManifestState::Damaged => return from_metadata(AuditOutcome::Damaged, None),
-            ManifestState::Refused | ManifestState::Unread => {
+            ManifestState::UnsupportedOrUnsigned | ManifestState::ReadFailed => {
                 return from_metadata(AuditOutcome::Unchecked, None);
             }
-            ManifestState::Usable(_) if self.facts.damaged_images.contains(id) => {
+            ManifestState::Usable(_) if self.audited_snapshots.with_damaged_data.contains(id) => {
                 return from_metadata(AuditOutcome::Damaged, Some(Level::Manifest));
             }
             ManifestState::Usable(_) if self.level == Level::Manifest => {
@@ -153,7 +156,7 @@ impl Verifier<'_> {
         // changed.
         let loaded = match self.repository.manifest(self.cluster, id).await {
             Ok(loaded) => loaded,
-            Err(error) => return Some(self.check_from_error(id, None, &error)),
+            Err(error) => return Some(self.verification_from_error(id, None, &error)),
         };
 
         let no_progress: Arc<dyn Progress> = Arc::new(NoProgress);
@@ -167,18 +170,20 @@ impl Verifier<'_> {
         let mut check = match outcome {
             Ok(()) => {
                 let verdict = verify::verdict::<Error>(&report.findings, Ok(()));
-                SnapshotCheck::from_result(self.new_result(id, verdict.outcome(), passed))
+                SnapshotVerification::from_result(self.new_result(id, verdict.outcome(), passed))
             }
-            Err(error) => self.check_from_error(id, passed, &error),
+            Err(error) => self.verification_from_error(id, passed, &error),
         };
 
         let result = &mut check.result;
         // A level that failed has read all or most of the data. A level that could not run has not.
         let last_read_level = match result.outcome {
             AuditOutcome::Good | AuditOutcome::Unchecked => passed.unwrap_or(Level::Manifest),
-            AuditOutcome::Damaged => next_level(passed.unwrap_or(Level::Manifest)).min(self.level),
+            AuditOutcome::Damaged => {
+                next_deeper_level(passed.unwrap_or(Level::Manifest)).min(self.level)
+            }
         };
-        result.bytes = choose::read_cost(last_read_level, manifest.image.stored_size);
+        result.bytes = choose::verification_read_bytes(last_read_level, manifest.image.stored_size);
 
         let mut findings = report.findings;
         // Keep the most severe findings.
@@ -189,12 +194,12 @@ impl Verifier<'_> {
     }
 
     /// Builds the result for a verification that could not run, or that found the manifest corrupt.
-    fn check_from_error(
+    fn verification_from_error(
         &self,
         id: &SnapshotId,
         passed: Option<Level>,
         error: &(impl Diagnose + ?Sized),
-    ) -> SnapshotCheck {
+    ) -> SnapshotVerification {
         let text: String = error.to_string().chars().take(600).collect();
         let place = id.to_string();
         let verdict = verify::verdict(&[], Err(error));
@@ -206,7 +211,7 @@ impl Verifier<'_> {
 
         let mut result = self.new_result(id, verdict.outcome(), passed);
         result.findings.push(finding);
-        SnapshotCheck { result, is_transient_failure: !error.is_permanent() }
+        SnapshotVerification { result, is_transient_failure: !error.is_permanent() }
     }
 
     fn new_result(
@@ -221,29 +226,29 @@ impl Verifier<'_> {
 }
 
 /// The result of verifying one snapshot.
-struct SnapshotCheck {
+struct SnapshotVerification {
     result: AuditResult,
     /// Whether the verification failed with an error that a retry may resolve.
     is_transient_failure: bool,
 }
 
-impl SnapshotCheck {
+impl SnapshotVerification {
     const fn from_result(result: AuditResult) -> Self {
         Self { result, is_transient_failure: false }
     }
 
-    fn is_good(&self) -> bool {
+    fn has_passed(&self) -> bool {
         self.result.outcome == AuditOutcome::Good
     }
 }
 
 /// Returns the next deeper level, or `level` itself if it is the deepest.
-fn next_level(level: Level) -> Level {
+fn next_deeper_level(level: Level) -> Level {
     Level::ALL.into_iter().find(|other| *other > level).unwrap_or(level)
 }
 
 /// Moves the last `count` results back to the pending snapshots, so that `--resume` retries them.
-fn requeue_last(queue: &mut AuditQueue, count: u32) {
+fn requeue_last_results(queue: &mut AuditQueue, count: u32) {
     let keep = queue.results.len().saturating_sub(count as usize);
     for result in queue.results.split_off(keep).into_iter().rev() {
         queue.pending.push_front(result.id);

@@ -19,23 +19,23 @@ const MAX_AUDIT_REPORTS: usize = 3;
 
 /// The results of a cluster's recent drills and its last audit.
 #[derive(Debug, Default)]
-pub(super) struct CheckResults {
+pub(super) struct DrillAndAuditResults {
     /// The newest valid drill report.
-    drill: Option<DrillReport>,
+    newest_drill: Option<DrillReport>,
     /// The time and verdict of the last audit.
-    audit: Option<(DateTime<Utc>, AuditVerdict)>,
+    last_audit: Option<(DateTime<Utc>, AuditVerdict)>,
     /// The snapshots that a drill restored, with the time of the drill, newest first.
-    proven: Vec<(SnapshotId, DateTime<Utc>)>,
+    drilled_snapshots: Vec<(SnapshotId, DateTime<Utc>)>,
     /// The snapshots that were found corrupt, with the time and a description of the failed check.
-    damaged: Vec<(SnapshotId, DateTime<Utc>, &'static str)>,
+    corrupt_snapshots: Vec<(SnapshotId, DateTime<Utc>, &'static str)>,
 }
 
 /// A reader of drill and audit reports.
 #[derive(Clone, Copy)]
-pub(super) struct CheckReader<'a> {
+pub(super) struct DrillAndAuditReader<'a> {
     pub(super) repository: &'a Repository,
     /// Additional public keys that may sign drill reports.
-    pub(super) keys: &'a [PublicKey],
+    pub(super) drill_public_keys: &'a [PublicKey],
     pub(super) now: DateTime<Utc>,
 }
 
@@ -50,7 +50,7 @@ pub async fn mark_files(
 ) -> Result<(), crate::Error> {
     let repository = settings.open_reports_or_empty().await?;
     let keys = settings.drill_public_keys()?;
-    let reader = CheckReader { repository: &repository, keys: &keys, now };
+    let reader = DrillAndAuditReader { repository: &repository, drill_public_keys: &keys, now };
 
     let overview = repository.overview(&files.cluster).await?;
     let results =
@@ -59,7 +59,7 @@ pub async fn mark_files(
     Ok(())
 }
 
-impl CheckReader<'_> {
+impl DrillAndAuditReader<'_> {
     /// Reads drill reports, newest first, until `max_successes` successful restores are found. Then
     /// reads the last audit report.
     pub(super) async fn read_results(
@@ -67,12 +67,12 @@ impl CheckReader<'_> {
         cluster: &ClusterName,
         overview: &Overview,
         max_successes: usize,
-    ) -> Result<CheckResults, Error> {
-        let Self { repository, keys, now } = *self;
-        let mut results = CheckResults::default();
+    ) -> Result<DrillAndAuditResults, Error> {
+        let Self { repository, drill_public_keys: keys, now } = *self;
+        let mut results = DrillAndAuditResults::default();
 
         for (drill, stored_at) in overview.drills.iter().rev().take(drill_reports::MAX_REPORTS) {
-            if results.proven.len() >= max_successes {
+            if results.drilled_snapshots.len() >= max_successes {
                 break;
             }
             let listed = [(*drill, *stored_at)];
@@ -98,10 +98,10 @@ impl CheckReader<'_> {
     }
 }
 
-impl CheckResults {
+impl DrillAndAuditResults {
     fn add_drill(&mut self, report: DrillReport) {
         let ended_at = report.ended_at;
-        self.proven.extend(report.proven().map(|proven| (proven.snapshot.id, ended_at)));
+        self.drilled_snapshots.extend(report.proven().map(|proven| (proven.snapshot.id, ended_at)));
 
         let failed = report.scenarios.iter().filter(|run| run.verdict == DrillVerdict::BackupBad);
         // If a point-in-time recovery failed, the archived changes may be at fault rather than the
@@ -109,19 +109,21 @@ impl CheckResults {
         let failed = failed
             .filter_map(|run| run.snapshot.as_ref())
             .filter(|snapshot| snapshot.moment.is_none());
-        self.damaged.extend(failed.map(|snapshot| (snapshot.id, ended_at, "it failed a drill")));
-        self.drill.get_or_insert(report);
+        self.corrupt_snapshots
+            .extend(failed.map(|snapshot| (snapshot.id, ended_at, "it failed a drill")));
+        self.newest_drill.get_or_insert(report);
     }
 
     fn add_audit(&mut self, report: &AuditReport) {
-        self.audit = Some((report.written_at, report.verdict));
+        self.last_audit = Some((report.written_at, report.verdict));
         let failed = report.results.iter().filter(|result| result.outcome == AuditOutcome::Damaged);
-        self.damaged.extend(failed.map(|result| (result.id, result.at, "it failed an audit")));
+        self.corrupt_snapshots
+            .extend(failed.map(|result| (result.id, result.at, "it failed an audit")));
     }
 
     /// Returns `true` if a drill or an audit found the snapshot corrupt.
     pub(super) fn is_damaged(&self, id: &SnapshotId) -> bool {
-        self.damaged.iter().any(|(damaged, ..)| damaged == id)
+        self.corrupt_snapshots.iter().any(|(damaged, ..)| damaged == id)
     }
 
     /// Marks each file as corrupt or as successfully drilled. Results from before the file's last
@@ -129,9 +131,12 @@ impl CheckResults {
     pub(super) fn apply_to_files(&self, files: &mut ClusterFiles) {
         for file in files.files.iter_mut().filter(|file| file.facts.reason.is_none()) {
             let applies = |id, time| file.has_id(id) && time >= file.modified();
-            let proven_at =
-                self.proven.iter().find(|(id, time)| applies(id, *time)).map(|(_, time)| *time);
-            let mut failures = self.damaged.iter();
+            let proven_at = self
+                .drilled_snapshots
+                .iter()
+                .find(|(id, time)| applies(id, *time))
+                .map(|(_, time)| *time);
+            let mut failures = self.corrupt_snapshots.iter();
             match failures.find(|(id, time, _)| applies(id, *time) && Some(*time) > proven_at) {
                 Some((.., reason)) => file.mark_unusable(FileState::Damaged, (*reason).to_owned()),
                 None => file.facts.proven_at = proven_at,
@@ -141,13 +146,13 @@ impl CheckResults {
 
     /// Adds the drill and audit results, and the resulting problems, to a cluster's status.
     pub(super) fn apply_to_status(&self, status: &mut ClusterStatus) {
-        status.proven_at = self.proven.first().map(|(_, time)| *time);
-        (status.audited_at, status.audit) = self.audit.unzip();
+        status.proven_at = self.drilled_snapshots.first().map(|(_, time)| *time);
+        (status.audited_at, status.audit) = self.last_audit.unzip();
         if status.audit == Some(AuditVerdict::Damaged) {
             status.add(ProblemKind::Damaged, "the last audit found corruption");
         }
 
-        let Some(drill) = &self.drill else { return };
+        let Some(drill) = &self.newest_drill else { return };
         status.drilled_at = Some(drill.started_at);
         status.drill = Some(drill.verdict);
         let outcome = drill.deciding_run().map_or(&drill.summary, |run| &run.summary);

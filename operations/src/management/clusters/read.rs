@@ -13,11 +13,11 @@ use etcdr_schemas::{
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::check_results::{CheckReader, CheckResults};
+use super::check_results::{DrillAndAuditReader, DrillAndAuditResults};
 use crate::setup::settings::Settings;
 use crate::snapshots::files::{
-    ClusterFiles, Error, Fetcher, FileRepository, FreshnessCheck, MAX_OPTIONAL_BYTES,
-    MAX_RECENT_FILES, ReadBudget, target_age,
+    ClusterFiles, Error, Fetcher, FileFetchBudget, FileRepository, FreshnessCheck,
+    MAX_COMPARISON_TOTAL_BYTES, MAX_RECENT_FILES, configured_target_age,
 };
 
 /// The maximum number of clusters that are read concurrently.
@@ -26,12 +26,12 @@ const MAX_CONCURRENT_CLUSTERS: usize = 16;
 const MAX_CLUSTERS: usize = 20_000;
 /// The minimum number of manifests to read. It takes three to detect two etcd clusters that
 /// alternate.
-const MIN_MANIFESTS: usize = 3;
+const MIN_MANIFESTS_TO_READ: usize = 3;
 /// The maximum number of earlier snapshots whose sizes are compared with the newest snapshot.
-const MAX_COMPARED_SIZES: usize = 7;
+const MAX_COMPARED_SNAPSHOT_SIZES: usize = 7;
 
 /// Returns the status of every cluster in a repository, and notes about anything that was skipped.
-pub(super) async fn read_clusters(
+pub(super) async fn read_cluster_statuses(
     settings: &Settings,
     now: DateTime<Utc>,
 ) -> Result<(Vec<ClusterStatus>, Vec<Notice>), Error> {
@@ -64,36 +64,38 @@ pub(super) async fn read_clusters(
         clusters.push(settings.config.cluster.clone());
     }
 
-    let reader = CheckReader { repository: &repository, keys: &keys, now };
+    let reader = DrillAndAuditReader { repository: &repository, drill_public_keys: &keys, now };
     // Without a state directory there is no place to unpack a file, and no cache for its revision.
     let scratch =
         settings.state().ok().flatten().map(|state| state.path_of("")).filter(|dir| dir.is_dir());
-    let budget = &ReadBudget::new(0, if scratch.is_some() { MAX_OPTIONAL_BYTES } else { 0 });
+    let budget =
+        &FileFetchBudget::new(0, if scratch.is_some() { MAX_COMPARISON_TOTAL_BYTES } else { 0 });
     let scratch = &scratch.unwrap_or_default();
     let progress: &Arc<dyn Progress> = &(Arc::new(NoProgress) as _);
-    let files = files.as_ref().map(|repository| FileReader {
+    let files = files.as_ref().map(|repository| ExternalSnapshotReader {
         fetcher: Fetcher { repository, settings, scratch, progress },
-        budget,
+        download_budget: budget,
     });
 
-    let statuses = stream::iter(clusters).map(|cluster| read_cluster(reader, files, cluster));
+    let statuses =
+        stream::iter(clusters).map(|cluster| read_cluster_status(reader, files, cluster));
     Ok((statuses.buffered(MAX_CONCURRENT_CLUSTERS).try_collect().await?, notes))
 }
 
 /// A reader of external snapshots, with one download budget for all clusters of a repository.
 #[derive(Clone, Copy)]
-struct FileReader<'a> {
+struct ExternalSnapshotReader<'a> {
     fetcher: Fetcher<'a>,
-    budget: &'a ReadBudget,
+    download_budget: &'a FileFetchBudget,
 }
 
 /// Reads the status of one cluster.
 ///
 /// A transient error ends the survey. A permanent error, such as a denied request, may affect only
 /// this cluster and is recorded in its status.
-async fn read_cluster(
-    reader: CheckReader<'_>,
-    files: Option<FileReader<'_>>,
+async fn read_cluster_status(
+    reader: DrillAndAuditReader<'_>,
+    files: Option<ExternalSnapshotReader<'_>>,
     cluster: ClusterName,
 ) -> Result<ClusterStatus, Error> {
     let mut status = ClusterStatus { cluster, seen_at: reader.now, ..ClusterStatus::default() };
@@ -118,8 +120,8 @@ async fn read_cluster(
 
 /// Fills in `status` from a cluster's external snapshots.
 async fn read_external_snapshots(
-    files: FileReader<'_>,
-    checks: &CheckResults,
+    files: ExternalSnapshotReader<'_>,
+    checks: &DrillAndAuditResults,
     status: &mut ClusterStatus,
 ) -> Result<(), Error> {
     let mut listing =
@@ -130,7 +132,7 @@ async fn read_external_snapshots(
     status.snapshots = listing.complete().count() as u64 + listing.older;
     status.bytes = listing.bytes;
     let faults = listing.complete().take(MAX_RECENT_FILES).filter_map(|file| file.check().err());
-    report_unreadable(status, &faults.map(|error| error.to_string()).collect::<Vec<_>>());
+    report_unreadable_snapshots(status, &faults.map(|error| error.to_string()).collect::<Vec<_>>());
 
     let facts = listing.files.iter().map(|file| &file.facts);
     let mut usable = facts.filter(|file| file.state == FileState::Listed);
@@ -145,20 +147,21 @@ async fn read_external_snapshots(
         Some(_) => file.db_size,
         None => (file.form == newest.form).then_some(file.size),
     });
-    check_shrinkage(status, newest.db_size.unwrap_or(newest.size), earlier_sizes);
+    check_snapshot_shrinkage(status, newest.db_size.unwrap_or(newest.size), earlier_sizes);
     Ok(())
 }
 
 /// Adds the notices about stale data and skipped objects to `status`, with a problem for each
 /// warning.
 async fn check_freshness(
-    files: FileReader<'_>,
+    files: ExternalSnapshotReader<'_>,
     listing: &ClusterFiles,
     status: &mut ClusterStatus,
 ) {
-    let max_age = target_age(files.fetcher.settings);
-    let stale =
-        FreshnessCheck::new(files.fetcher, listing).run(listing, max_age, files.budget).await;
+    let max_age = configured_target_age(files.fetcher.settings);
+    let stale = FreshnessCheck::new(files.fetcher, listing)
+        .run(listing, max_age, files.download_budget)
+        .await;
     let skipped = listing.skipped_notices(status.seen_at);
 
     for (kind, notices) in [(ProblemKind::Stale, stale), (ProblemKind::Unreadable, skipped)] {
@@ -172,9 +175,9 @@ async fn check_freshness(
 
 /// Fills in `status` from a cluster's newest manifests and change archive.
 async fn read_snapshots(
-    reader: CheckReader<'_>,
+    reader: DrillAndAuditReader<'_>,
     overview: &Overview,
-    checks: &CheckResults,
+    checks: &DrillAndAuditResults,
     status: &mut ClusterStatus,
 ) -> Result<(), Error> {
     status.snapshots = overview.snapshots;
@@ -182,7 +185,7 @@ async fn read_snapshots(
     let cluster = status.cluster.clone();
     let recent = RecentSnapshots::new(reader.repository, &cluster, &overview.listing, reader.now);
 
-    let window = recent.order().get(..WINDOW).unwrap_or(recent.order());
+    let window = recent.ids_newest_first().get(..WINDOW).unwrap_or(recent.ids_newest_first());
     // The revisions of one etcd cluster never decrease. If the snapshot IDs show a decrease, read
     // every manifest in the window.
     let revisions_increase =
@@ -191,11 +194,11 @@ async fn read_snapshots(
     let mut faults = Vec::new();
     let mut has_restorable = false;
     for (index, id) in window.iter().enumerate() {
-        if revisions_increase && has_restorable && index >= MIN_MANIFESTS {
+        if revisions_increase && has_restorable && index >= MIN_MANIFESTS_TO_READ {
             break;
         }
         let Some(mut snapshot) = recent.load_snapshot(id).await? else { continue };
-        if let Some(fault) = snapshot_fault(&snapshot, overview) {
+        if let Some(fault) = unrestorable_reason(&snapshot, overview) {
             faults.push(format!("{id}: {fault}"));
             continue;
         }
@@ -206,7 +209,7 @@ async fn read_snapshots(
             snapshot.candidate.proof.is_healthy() && snapshot.candidate.taken.time().is_some();
         usable.push(snapshot.candidate);
     }
-    report_unreadable(status, &faults);
+    report_unreadable_snapshots(status, &faults);
 
     let entry = window.first().and_then(|id| overview.listing.shown.get(id));
     status.unsigned = entry.is_some_and(|entry| entry.signature.is_none());
@@ -232,7 +235,7 @@ async fn read_snapshots(
     let is_earlier = |key: &str| layout::parse_image_id(key).is_some_and(|id| id < newest.id);
     let mut sizes: Vec<_> = images
         .filter(|(key, _)| is_earlier(key))
-        .take(MAX_COMPARED_SIZES)
+        .take(MAX_COMPARED_SNAPSHOT_SIZES)
         .map(|(_, size)| *size)
         .collect();
     // Without delete permission, snapshot data keeps its staging key, which contains no snapshot
@@ -240,14 +243,14 @@ async fn read_snapshots(
     if sizes.is_empty() {
         sizes.extend(earlier_sizes);
     }
-    check_shrinkage(status, newest.stored_size, sizes.into_iter());
+    check_snapshot_shrinkage(status, newest.stored_size, sizes.into_iter());
 
     status.archived_until = read_archived_until(reader, overview, newest.cluster_id).await;
     Ok(())
 }
 
 /// Returns the reason why a snapshot cannot be restored, judging by its manifest and the listing.
-fn snapshot_fault(snapshot: &RecentSnapshot, overview: &Overview) -> Option<&'static str> {
+fn unrestorable_reason(snapshot: &RecentSnapshot, overview: &Overview) -> Option<&'static str> {
     let Some(image) = snapshot.loaded.as_ref().map(|loaded| &loaded.manifest.image) else {
         let unsigned = "the manifest is not signed by a trusted key";
         return Some(if snapshot.distrusted { unsigned } else { "the manifest is unusable" });
@@ -259,7 +262,7 @@ fn snapshot_fault(snapshot: &RecentSnapshot, overview: &Overview) -> Option<&'st
 /// Returns the time up to which changes are archived, according to the newest segments. Gaps before
 /// those segments are left for an audit to find.
 async fn read_archived_until(
-    reader: CheckReader<'_>,
+    reader: DrillAndAuditReader<'_>,
     overview: &Overview,
     cluster_id: Option<ClusterId>,
 ) -> Option<DateTime<Utc>> {
@@ -276,7 +279,7 @@ async fn read_archived_until(
 }
 
 /// Records the number of unreadable snapshots, and adds a problem that describes the first one.
-fn report_unreadable(status: &mut ClusterStatus, faults: &[String]) {
+fn report_unreadable_snapshots(status: &mut ClusterStatus, faults: &[String]) {
     status.unreadable = faults.len() as u64;
     match faults {
         [] => {}
@@ -291,12 +294,12 @@ fn report_unreadable(status: &mut ClusterStatus, faults: &[String]) {
 ///
 /// With the median, one large snapshot does not raise an alert, and one small snapshot does not
 /// clear it.
-fn check_shrinkage(
+fn check_snapshot_shrinkage(
     status: &mut ClusterStatus,
     newest_size: u64,
     earlier_sizes: impl Iterator<Item = u64>,
 ) {
-    let mut earlier_sizes: Vec<_> = earlier_sizes.take(MAX_COMPARED_SIZES).collect();
+    let mut earlier_sizes: Vec<_> = earlier_sizes.take(MAX_COMPARED_SNAPSHOT_SIZES).collect();
     earlier_sizes.sort_unstable();
 
     let Some(&median) = earlier_sizes.get(earlier_sizes.len() / 2) else { return };

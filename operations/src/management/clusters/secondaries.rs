@@ -53,7 +53,7 @@ pub async fn add_secondaries(primary: &mut Survey, settings: &Settings, now: Dat
             }
 
             let status = primary.clusters.iter_mut().find(|status| status.cluster == *cluster);
-            if status.is_some_and(|status| update_if_newer(status, &snapshot)) {
+            if status.is_some_and(|status| update_newest_snapshot(status, &snapshot)) {
                 primary.repository.add_notice(NoticeKind::ReplicaNewest.with(format!(
                     "the latest snapshot of {cluster} is in repository {repository}"
                 )));
@@ -63,7 +63,7 @@ pub async fn add_secondaries(primary: &mut Survey, settings: &Settings, now: Dat
 }
 
 /// Makes `snapshot` the cluster's newest snapshot if it is newer. Returns `true` if it was.
-fn update_if_newer(status: &mut ClusterStatus, snapshot: &Candidate) -> bool {
+fn update_newest_snapshot(status: &mut ClusterStatus, snapshot: &Candidate) -> bool {
     let is_newer = snapshot.taken.time() > status.taken_at;
     if is_newer {
         status.newest = Some(snapshot.id.to_string());

@@ -11,7 +11,9 @@ use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
 use etcdr_schemas::{ClusterName, Diagnose as _, Revision};
 
 use super::Error;
-use crate::archive::timeline_records::{ResolvedRecord, is_corruption, read_timeline_record};
+use crate::archive::timeline_records::{
+    ResolvedTimelineRecord, is_corruption, read_timeline_record,
+};
 
 /// The parameters of a copy of a cluster's change archive.
 pub struct CopyChanges<'a> {
@@ -32,7 +34,7 @@ pub struct CopiedUntil {
     pub last: Revision,
     /// Whether the newest segment is encrypted, which determines the object key of the next
     /// segment.
-    encrypted: bool,
+    is_newest_segment_encrypted: bool,
 }
 
 impl CopyChanges<'_> {
@@ -70,7 +72,12 @@ impl CopyChanges<'_> {
         let mut copied = CopiedChanges::default();
         loop {
             let first = Revision(until.last.0.saturating_add(1));
-            let next = self.from.live_segment(self.cluster, until.history, first, until.encrypted);
+            let next = self.from.live_segment(
+                self.cluster,
+                until.history,
+                first,
+                until.is_newest_segment_encrypted,
+            );
             let Some(next) = next.await.map_err(Error::CopySource)? else { return Ok(copied) };
             let result = self.copy_segment(&next, &mut copied).await;
             let head = result.map_err(|error| self.map_transfer_error(error))?;
@@ -97,7 +104,7 @@ impl CopyChanges<'_> {
             let source_record = read_timeline_record(from, cluster, history)
                 .await
                 .map_err(TransferError::Source)?;
-            let Some(ResolvedRecord { record, .. }) = source_record else { continue };
+            let Some(ResolvedTimelineRecord { record, .. }) = source_record else { continue };
 
             // Once a timeline differs between the repositories, so do all later timelines of that
             // etcd cluster.
@@ -121,7 +128,7 @@ impl CopyChanges<'_> {
             }
 
             let listed = from.segments(cluster, history).await.map_err(TransferError::Source)?;
-            let newest = NewestHeads::read(from, &listed).await?;
+            let newest = NewestSegmentHeaders::read(from, &listed).await?;
             for segment in self.segments_to_copy(history, &listed, &newest).await? {
                 if !should_continue() {
                     return Ok((copied, None));
@@ -147,7 +154,7 @@ impl CopyChanges<'_> {
 
             let last = newest.last_revision().unwrap_or(record.base.revision());
             let encrypted = listed.last().is_some_and(ListedSegment::is_encrypted);
-            until = Some(CopiedUntil { history, last, encrypted });
+            until = Some(CopiedUntil { history, last, is_newest_segment_encrypted: encrypted });
         }
         Ok((copied, until))
     }
@@ -210,7 +217,7 @@ impl CopyChanges<'_> {
         &self,
         history: HistoryId,
         listed: &'s [ListedSegment],
-        newest: &NewestHeads,
+        newest: &NewestSegmentHeaders,
     ) -> Result<Vec<&'s ListedSegment>, TransferError> {
         let in_target =
             self.to.segments(self.cluster, history).await.map_err(TransferError::Target)?;
@@ -220,9 +227,9 @@ impl CopyChanges<'_> {
         // Skip the short segments that the newest merged segment contains. Those of older merged
         // segments have already been deleted.
         let is_merged = |segment: &ListedSegment| {
-            let pack = newest.pack.as_ref();
+            let pack = newest.merged.as_ref();
             segment.kind == SegmentKind::Live
-                && pack.is_some_and(|pack| pack_contains(pack, segment))
+                && pack.is_some_and(|pack| merged_segment_contains(pack, segment))
         };
 
         let is_in_target =
@@ -260,7 +267,7 @@ impl CopyChanges<'_> {
     async fn delete_merged_segments(&self, pack: &SegmentHead) -> Result<(), TransferError> {
         let live = self.to.segments_of(self.cluster, pack.history, SegmentKind::Live).await;
         let live = live.map_err(TransferError::Target)?;
-        for segment in live.iter().filter(|segment| pack_contains(pack, segment)) {
+        for segment in live.iter().filter(|segment| merged_segment_contains(pack, segment)) {
             // A leftover short segment is harmless.
             let _ = self.to.delete_segment(segment).await;
         }
@@ -270,7 +277,7 @@ impl CopyChanges<'_> {
     fn map_transfer_error(&self, error: TransferError) -> Error {
         match error {
             TransferError::Source(error) => Error::CopySource(error),
-            TransferError::Target(error) => Error::copy_target(self.to, error),
+            TransferError::Target(error) => Error::from_copy_target_error(self.to, error),
         }
     }
 }
@@ -281,19 +288,19 @@ fn add_to_totals(copied: &mut CopiedChanges, segment: &ListedSegment) {
 }
 
 /// Returns `true` if `segment` starts within the revision range of the merged segment `pack`.
-fn pack_contains(pack: &SegmentHead, segment: &ListedSegment) -> bool {
+fn merged_segment_contains(pack: &SegmentHead, segment: &ListedSegment) -> bool {
     (pack.first..=pack.last).contains(&segment.first)
 }
 
 /// The headers of the newest segments in a listing. A corrupt header is treated as absent.
-struct NewestHeads {
+struct NewestSegmentHeaders {
     /// The header of the newest merged segment.
-    pack: Option<SegmentHead>,
+    merged: Option<SegmentHead>,
     /// The header of the last listed segment of any kind.
     last_listed: Option<SegmentHead>,
 }
 
-impl NewestHeads {
+impl NewestSegmentHeaders {
     async fn read(from: &Repository, listed: &[ListedSegment]) -> Result<Self, TransferError> {
         let read_head = async |segment: Option<&ListedSegment>| {
             let Some(segment) = segment else { return Ok(None) };
@@ -304,10 +311,10 @@ impl NewestHeads {
         };
 
         let pack = listed.iter().rfind(|segment| segment.kind == SegmentKind::Pack);
-        Ok(Self { pack: read_head(pack).await?, last_listed: read_head(listed.last()).await? })
+        Ok(Self { merged: read_head(pack).await?, last_listed: read_head(listed.last()).await? })
     }
 
     fn last_revision(&self) -> Option<Revision> {
-        self.pack.iter().chain(&self.last_listed).map(|head| head.last).max()
+        self.merged.iter().chain(&self.last_listed).map(|head| head.last).max()
     }
 }

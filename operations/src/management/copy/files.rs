@@ -100,13 +100,13 @@ impl CopyFiles<'_> {
             Wanted::Named(ids) => ids.contains(&file.facts.id),
         });
 
-        let times: BTreeSet<_> = wanted.clone().map(recorded_time).collect();
+        let times: BTreeSet<_> = wanted.clone().map(file_time_for_manifest).collect();
         let mut ids = self.to.list(self.cluster).await?.ids;
         // If a file's time is unknown, its snapshot ID has the time of the import, so any ID may
         // match.
         ids.retain(|id| times.contains(&Some(id.time())) || times.contains(&None));
         let (manifests, _unusable) = self.to.manifests(self.cluster, &ids).await;
-        Ok(wanted.map(|file| (file, report_row(file, &manifests, &deleted_times))).collect())
+        Ok(wanted.map(|file| (file, file_report_entry(file, &manifests, &deleted_times))).collect())
     }
 
     /// Imports a downloaded file into the destination, and returns the new snapshot ID.
@@ -170,13 +170,13 @@ impl CopyFiles<'_> {
 }
 
 /// Returns a file's time as a manifest would record it, or `None` if the time is unknown.
-fn recorded_time(FoundFile { facts, .. }: &FoundFile) -> Option<DateTime<Utc>> {
+fn file_time_for_manifest(FoundFile { facts, .. }: &FoundFile) -> Option<DateTime<Utc>> {
     facts.taken_at.map(|_| facts.id.time())
 }
 
 /// Builds the report row for a file, given the destination's manifests and the times of its deleted
 /// snapshots.
-fn report_row(
+fn file_report_entry(
     file: &FoundFile,
     manifests: &[LoadedManifest],
     deleted_times: &BTreeSet<DateTime<Utc>>,
@@ -184,7 +184,8 @@ fn report_row(
     let name_suffix = format!("/{}", file.facts.name.rsplit('/').next().unwrap_or_default());
     let mut manifests = manifests.iter().map(|loaded| &loaded.manifest);
     let copy = manifests.find(|manifest| {
-        manifest.taken_at == recorded_time(file) && manifest.source.endpoint.ends_with(&name_suffix)
+        manifest.taken_at == file_time_for_manifest(file)
+            && manifest.source.endpoint.ends_with(&name_suffix)
     });
     let (id, outcome) = match copy {
         Some(copy) => (copy.id, CopyOutcome::There),

@@ -24,10 +24,10 @@ pub enum Wanted {
 /// The snapshots of one cluster in the source and destination repositories.
 #[derive(Debug, Clone)]
 pub struct Survey {
-    source: Inventory,
-    target: ClusterObjects,
+    source_inventory: Inventory,
+    target_objects: ClusterObjects,
     /// The snapshots that were deliberately deleted from the destination.
-    deleted: BTreeSet<SnapshotId>,
+    deleted_from_target: BTreeSet<SnapshotId>,
 }
 
 impl Survey {
@@ -45,7 +45,7 @@ impl Survey {
     ) -> Result<Self, Error> {
         let location = to.location().to_string();
         let source = match previous {
-            Some(previous) => previous.source.read_again(from, cluster).await,
+            Some(previous) => previous.source_inventory.read_again(from, cluster).await,
             None => from.inventory(cluster).await,
         };
         let source = source.map_err(Error::CopySource)?;
@@ -63,7 +63,7 @@ impl Survey {
         } else {
             to.ledger(cluster).await.map_err(target_error)?.deleted_ids()
         };
-        Ok(Self { source, target, deleted })
+        Ok(Self { source_inventory: source, target_objects: target, deleted_from_target: deleted })
     }
 
     /// Returns the state in the destination of each selected snapshot, newest first.
@@ -78,18 +78,18 @@ impl Survey {
         let is_wanted = |id: &SnapshotId| match wanted {
             Wanted::All => true,
             Wanted::Since(time) => {
-                let stored_at = self.source.objects.stored_at.get(id).copied();
+                let stored_at = self.source_inventory.objects.stored_at.get(id).copied();
                 let saved_at = if id.time() > now { stored_at.unwrap_or(now) } else { id.time() };
                 saved_at >= *time
             }
             Wanted::Named(ids) => ids.contains(id),
         };
 
-        let trusted = self.source.entries.iter().rev().filter(|(_, entry)| entry.trusted);
+        let trusted = self.source_inventory.entries.iter().rev().filter(|(_, entry)| entry.trusted);
         let rows = trusted.filter(|(id, _)| is_wanted(id)).map(|(id, entry)| {
             let outcome = if in_target.contains(id) {
                 CopyOutcome::There
-            } else if self.deleted.contains(id) && !is_named {
+            } else if self.deleted_from_target.contains(id) && !is_named {
                 CopyOutcome::DeletedThere
             } else {
                 CopyOutcome::Missing
@@ -104,23 +104,23 @@ impl Survey {
     #[must_use]
     pub fn ids_in_target(&self) -> BTreeSet<SnapshotId> {
         let has_image = |id: &&SnapshotId| {
-            self.source.entries.get(id).is_none_or(|entry| {
-                let image = self.target.images.get(&entry.image);
+            self.source_inventory.entries.get(id).is_none_or(|entry| {
+                let image = self.target_objects.images.get(&entry.image);
                 image.is_some_and(|image| image.size == entry.stored_size)
             })
         };
-        self.target.ids.iter().filter(has_image).copied().collect()
+        self.target_objects.ids.iter().filter(has_image).copied().collect()
     }
 
     /// Returns `(old, new)` for each snapshot in the destination that a re-encrypted snapshot has
     /// replaced in the source.
-    pub(super) fn replaced(&self) -> impl Iterator<Item = (SnapshotId, SnapshotId)> {
-        let entries = self.source.entries.iter();
+    pub(super) fn replaced_snapshots(&self) -> impl Iterator<Item = (SnapshotId, SnapshotId)> {
+        let entries = self.source_inventory.entries.iter();
         let trusted = entries.filter(|(_, entry)| entry.trusted);
         let pairs = trusted.filter_map(|(new, entry)| Some((entry.replaces?, *new)));
         let point_in_time = |id: &SnapshotId| (id.time(), id.revision());
         pairs.filter(move |(old, new)| {
-            point_in_time(old) == point_in_time(new) && self.target.ids.contains(old)
+            point_in_time(old) == point_in_time(new) && self.target_objects.ids.contains(old)
         })
     }
 
@@ -128,25 +128,25 @@ impl Survey {
     #[must_use]
     pub fn count_in_target(&self) -> u64 {
         let in_target = self.ids_in_target();
-        self.source.entries.keys().filter(|id| in_target.contains(id)).count() as u64
+        self.source_inventory.entries.keys().filter(|id| in_target.contains(id)).count() as u64
     }
 
     /// Returns the IDs of the repositories in which the source's snapshots were originally saved.
     #[must_use]
     pub fn origin_repository_ids(&self) -> BTreeSet<&str> {
-        let trusted = self.source.entries.values().filter(|entry| entry.trusted);
+        let trusted = self.source_inventory.entries.values().filter(|entry| entry.trusted);
         trusted.filter_map(|entry| entry.home.as_deref()).collect()
     }
 
     /// Returns the unusable manifests in the source.
     #[must_use]
     pub fn unusable(&self) -> &[Unusable] {
-        &self.source.unusable
+        &self.source_inventory.unusable
     }
 
     /// Returns the inventory of the source.
     #[must_use]
     pub const fn inventory(&self) -> &Inventory {
-        &self.source
+        &self.source_inventory
     }
 }

@@ -27,13 +27,13 @@ use etcdr_schemas::{
 };
 use serde_json::Map;
 
-use super::survey::RotationSurvey;
+use super::survey::KeyRotationPlan;
 use super::{Error, changes};
 use crate::Clock;
 use crate::setup::trust::memory::Memory;
 
 /// The number of snapshots whose deletion is logged together.
-const BATCH_SIZE: usize = 16;
+const SNAPSHOTS_PER_BATCH: usize = 16;
 
 /// The parameters of a key rotation.
 pub struct RotateRequest<'a> {
@@ -77,8 +77,8 @@ impl RotateRequest<'_> {
     pub async fn plan(&self) -> Result<KeyRotateReport, Error> {
         let mut report = self.empty_report(true);
         for cluster in self.clusters {
-            let survey = RotationSurvey::read(self.repository, cluster, self.recipients).await?;
-            add_survey(&mut report, cluster, &survey);
+            let survey = KeyRotationPlan::read(self.repository, cluster, self.recipients).await?;
+            add_snapshots_to_report(&mut report, cluster, &survey);
 
             let segments =
                 changes::segments_to_rotate(self.repository, cluster, self.recipients).await?;
@@ -98,16 +98,16 @@ impl RotateRequest<'_> {
         let mut report = self.empty_report(false);
         let mut surveys = Vec::new();
         for cluster in self.clusters {
-            let survey = RotationSurvey::read(self.repository, cluster, self.recipients).await?;
+            let survey = KeyRotationPlan::read(self.repository, cluster, self.recipients).await?;
             let is_signed = self.repository.checks_signatures()
                 || !survey.inventory.objects.signatures.is_empty();
-            if is_signed && self.signing_key.is_none() && !survey.due.is_empty() {
+            if is_signed && self.signing_key.is_none() && !survey.to_reencrypt.is_empty() {
                 return Err(Error::NoSigningKey);
             }
             if let Some(newest) = survey.newest_if_foreign_copy().filter(|_| !self.are_named) {
                 return Err(Error::CopiedForOthers { newest });
             }
-            add_survey(&mut report, cluster, &survey);
+            add_snapshots_to_report(&mut report, cluster, &survey);
             surveys.push((cluster, survey));
         }
         self.check_keys().await?;
@@ -118,17 +118,17 @@ impl RotateRequest<'_> {
         for (cluster, survey) in surveys {
             let rows = report.snapshots.iter_mut().filter(|row| row.cluster == *cluster);
             let rows: Vec<_> = rows.filter(|row| row.outcome == RotateOutcome::Due).collect();
-            let rotation = ClusterRotation {
+            let rotation = ClusterKeyRotation {
                 request: self,
                 cluster,
-                survey,
+                plan: survey,
                 clock,
                 progress,
-                new_checksums: BTreeMap::new(),
+                new_manifest_checksums: BTreeMap::new(),
             };
-            failure = rotation.rotate_all(rows).await.err();
+            failure = rotation.reencrypt_snapshots(rows).await.err();
             if failure.is_none() {
-                failure = self.rotate_archive(cluster, &mut report.changes).await.err();
+                failure = self.reencrypt_change_archive(cluster, &mut report.changes).await.err();
             }
             if failure.is_some() {
                 break;
@@ -178,7 +178,7 @@ impl RotateRequest<'_> {
     }
 
     /// Re-encrypts the segments of a cluster's change archive, and adds them to `total`.
-    async fn rotate_archive(
+    async fn reencrypt_change_archive(
         &self,
         cluster: &ClusterName,
         total: &mut RotatedChanges,
@@ -195,7 +195,7 @@ impl RotateRequest<'_> {
                 }
                 Ok(false) => {}
                 Err(error) => {
-                    classify_error(error)?;
+                    classify_rotation_error(error)?;
                     total.left += 1;
                 }
             }
@@ -205,9 +205,13 @@ impl RotateRequest<'_> {
 }
 
 /// Adds a cluster's snapshots to the report, with a warning for each unusable manifest.
-fn add_survey(report: &mut KeyRotateReport, cluster: &ClusterName, survey: &RotationSurvey) {
-    let rows = survey.due.iter().map(|id| (id, RotateOutcome::Due));
-    let rows = rows.chain(survey.plain.iter().rev().map(|id| (id, RotateOutcome::Plain)));
+fn add_snapshots_to_report(
+    report: &mut KeyRotateReport,
+    cluster: &ClusterName,
+    survey: &KeyRotationPlan,
+) {
+    let rows = survey.to_reencrypt.iter().map(|id| (id, RotateOutcome::Due));
+    let rows = rows.chain(survey.unencrypted.iter().rev().map(|id| (id, RotateOutcome::Plain)));
     report.snapshots.extend(rows.map(|(id, outcome)| RotatedSnapshot {
         cluster: cluster.clone(),
         id: *id,
@@ -217,7 +221,7 @@ fn add_survey(report: &mut KeyRotateReport, cluster: &ClusterName, survey: &Rota
         reason: None,
     }));
 
-    report.current = report.current.saturating_add(survey.current_count);
+    report.current = report.current.saturating_add(survey.up_to_date_count);
 
     let unusable = survey.inventory.unusable.iter();
     report.add_notices(unusable.map(|manifest| {
@@ -227,7 +231,9 @@ fn add_survey(report: &mut KeyRotateReport, cluster: &ClusterName, survey: &Rota
 
 /// Converts an error that affects only one snapshot or segment into an outcome and a reason. Any
 /// other error, such as a storage backend failure, is returned unchanged.
-fn classify_error(error: RepositoryError) -> Result<(RotateOutcome, String), RepositoryError> {
+fn classify_rotation_error(
+    error: RepositoryError,
+) -> Result<(RotateOutcome, String), RepositoryError> {
     let outcome = match error.diagnosis().code {
         _ if matches!(error, RepositoryError::UnknownSnapshot { .. }) => RotateOutcome::Gone,
         _ if error.store_fault().is_some_and(|fault| fault != StoreFault::Archived) => {
@@ -241,29 +247,29 @@ fn classify_error(error: RepositoryError) -> Result<(RotateOutcome, String), Rep
 }
 
 /// The re-encryption of one cluster's snapshots.
-struct ClusterRotation<'a> {
+struct ClusterKeyRotation<'a> {
     request: &'a RotateRequest<'a>,
     cluster: &'a ClusterName,
-    survey: RotationSurvey,
+    plan: KeyRotationPlan,
     clock: &'a Clock,
     progress: &'a dyn Progress,
     /// The SHA-256 of each rewritten manifest, by the SHA-256 of the manifest that it replaces.
-    new_checksums: BTreeMap<Sha256Digest, Sha256Digest>,
+    new_manifest_checksums: BTreeMap<Sha256Digest, Sha256Digest>,
 }
 
-impl ClusterRotation<'_> {
+impl ClusterKeyRotation<'_> {
     /// Re-encrypts the snapshots in batches, and records each outcome in its row.
-    async fn rotate_all(
+    async fn reencrypt_snapshots(
         mut self,
         mut rows: Vec<&mut RotatedSnapshot>,
     ) -> Result<(), RepositoryError> {
-        for batch in rows.chunks_mut(BATCH_SIZE) {
+        for batch in rows.chunks_mut(SNAPSHOTS_PER_BATCH) {
             let mut written = Vec::new();
             let mut failure = None;
             for (index, row) in batch.iter_mut().enumerate() {
-                match self.write_replacement(&row.id).await {
+                match self.write_reencrypted_snapshot(&row.id).await {
                     Ok(new) => written.push((index, new)),
-                    Err(error) => match classify_error(error) {
+                    Err(error) => match classify_rotation_error(error) {
                         Ok((outcome, reason)) => {
                             (row.outcome, row.reason) = (outcome, Some(reason));
                         }
@@ -277,7 +283,7 @@ impl ClusterRotation<'_> {
 
             // Delete the replaced snapshots even after a failure, because their replacements are
             // committed.
-            let deleted = self.delete_replaced(batch, &written).await;
+            let deleted = self.delete_replaced_snapshots(batch, &written).await;
             failure.map_or(deleted, Err)?;
         }
         Ok(())
@@ -285,7 +291,7 @@ impl ClusterRotation<'_> {
 
     /// Writes a copy of `old` that is encrypted to the new recipients. Returns the new manifest,
     /// read back as a restore would read it.
-    async fn write_replacement(
+    async fn write_reencrypted_snapshot(
         &mut self,
         old: &SnapshotId,
     ) -> Result<LoadedManifest, RepositoryError> {
@@ -293,7 +299,7 @@ impl ClusterRotation<'_> {
         let loaded = repository.manifest(self.cluster, old).await?;
         let image = &loaded.manifest.image;
         if let Some(new) = self.find_earlier_replacement(old, &loaded.manifest).await? {
-            self.new_checksums.insert(loaded.sha256, new.sha256);
+            self.new_manifest_checksums.insert(loaded.sha256, new.sha256);
             return Ok(new);
         }
 
@@ -312,7 +318,7 @@ impl ClusterRotation<'_> {
             files,
             tool_version: self.request.tool_version.to_owned(),
             previous_manifest_sha256: previous
-                .map(|digest| *self.new_checksums.get(&digest).unwrap_or(&digest)),
+                .map(|digest| *self.new_manifest_checksums.get(&digest).unwrap_or(&digest)),
             replaces: Some(*old),
             ..loaded.manifest
         };
@@ -329,7 +335,7 @@ impl ClusterRotation<'_> {
         }
 
         let new = repository.manifest(self.cluster, &id).await?;
-        self.new_checksums.insert(loaded.sha256, new.sha256);
+        self.new_manifest_checksums.insert(loaded.sha256, new.sha256);
         Ok(new)
     }
 
@@ -371,7 +377,7 @@ impl ClusterRotation<'_> {
         manifest: &Manifest,
     ) -> Result<Option<LoadedManifest>, RepositoryError> {
         let RotateRequest { repository, identities, .. } = *self.request;
-        let Some(id) = self.survey.replacements.get(old) else { return Ok(None) };
+        let Some(id) = self.plan.existing_replacements.get(old) else { return Ok(None) };
         let point_in_time = |id: &SnapshotId| (id.time(), id.revision());
         if point_in_time(id) != point_in_time(old) {
             return Ok(None);
@@ -445,7 +451,7 @@ impl ClusterRotation<'_> {
 
     /// Deletes the snapshots in `batch` that have been replaced. `written` contains the index and
     /// new manifest of each.
-    async fn delete_replaced(
+    async fn delete_replaced_snapshots(
         &mut self,
         batch: &mut [&mut RotatedSnapshot],
         written: &[(usize, LoadedManifest)],
@@ -457,13 +463,13 @@ impl ClusterRotation<'_> {
         for (index, new) in written {
             let Some(row) = batch.get(*index) else { continue };
             // Audits must link the old snapshot's successor to the new manifest.
-            if let Some(entry) = self.survey.inventory.entries.get_mut(&row.id) {
+            if let Some(entry) = self.plan.inventory.entries.get_mut(&row.id) {
                 entry.previous = Some(new.sha256);
             }
             deletions.push((row.id, format!("{} has the same content", new.manifest.id)));
         }
 
-        let inventory = &self.survey.inventory;
+        let inventory = &self.plan.inventory;
         let recorded =
             repository.record_pruned(self.cluster, inventory, deletions, None, now).await?;
 

@@ -6,27 +6,27 @@ use etcdr_repository::{Error, ExaminedManifest, Inventory, Recipients, Repositor
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{ClusterName, SnapshotId};
 
-use super::image_recipients;
+use super::snapshot_data_recipients;
 
 /// The snapshots of a cluster, grouped by whether they are encrypted to the new recipients.
 #[derive(Debug, Default)]
-pub(super) struct RotationSurvey {
+pub(super) struct KeyRotationPlan {
     pub(super) inventory: Inventory,
     /// The snapshots that need to be re-encrypted, oldest first.
-    pub(super) due: Vec<SnapshotId>,
+    pub(super) to_reencrypt: Vec<SnapshotId>,
     /// The unencrypted snapshots.
-    pub(super) plain: Vec<SnapshotId>,
+    pub(super) unencrypted: Vec<SnapshotId>,
     /// The number of snapshots that are already encrypted to the new recipients.
-    pub(super) current_count: u64,
+    pub(super) up_to_date_count: u64,
     /// The newest snapshot, and whether it was copied from another repository and has other
     /// recipients.
-    newest: Option<(SnapshotId, bool)>,
+    newest_snapshot: Option<(SnapshotId, bool)>,
     /// The re-encrypted snapshots that an earlier run wrote, by the ID of the snapshot they
     /// replace.
-    pub(super) replacements: BTreeMap<SnapshotId, SnapshotId>,
+    pub(super) existing_replacements: BTreeMap<SnapshotId, SnapshotId>,
 }
 
-impl RotationSurvey {
+impl KeyRotationPlan {
     /// Reads all manifests of a cluster. Unusable manifests appear only in the inventory.
     pub(super) async fn read(
         repository: &Repository,
@@ -39,33 +39,33 @@ impl RotationSurvey {
         let mut survey = Self::default();
         let inventory = Inventory::read(repository, cluster, |id, examined| {
             let Some(manifest) = trusted_manifest(examined) else { return };
-            let recipients = image_recipients(&manifest.image);
+            let recipients = snapshot_data_recipients(&manifest.image);
             let is_copy = manifest.repository_id.as_ref().is_some_and(|origin| origin != own_id);
             let is_foreign_copy =
                 is_copy && !recipients.is_empty() && recipient_set(recipients) != wanted;
-            survey.newest = survey.newest.max(Some((*id, is_foreign_copy)));
+            survey.newest_snapshot = survey.newest_snapshot.max(Some((*id, is_foreign_copy)));
 
             match recipients {
-                [] => survey.plain.push(*id),
+                [] => survey.unencrypted.push(*id),
                 recipients if recipient_set(recipients) == wanted => {
-                    survey.current_count = survey.current_count.saturating_add(1);
-                    survey.replacements.extend(manifest.replaces.map(|old| (old, *id)));
+                    survey.up_to_date_count = survey.up_to_date_count.saturating_add(1);
+                    survey.existing_replacements.extend(manifest.replaces.map(|old| (old, *id)));
                 }
-                _ => survey.due.push(*id),
+                _ => survey.to_reencrypt.push(*id),
             }
         });
         survey.inventory = inventory.await?;
 
         let entries = &survey.inventory.entries;
-        survey.due.retain(|id| entries.contains_key(id));
-        survey.due.reverse();
+        survey.to_reencrypt.retain(|id| entries.contains_key(id));
+        survey.to_reencrypt.reverse();
         Ok(survey)
     }
 
     /// Returns the newest snapshot if it was copied from another repository and has other
     /// recipients. In that case, the recipients of the source repository may have changed.
     pub(super) fn newest_if_foreign_copy(&self) -> Option<SnapshotId> {
-        self.newest.filter(|(_, is_foreign_copy)| *is_foreign_copy).map(|(id, _)| id)
+        self.newest_snapshot.filter(|(_, is_foreign_copy)| *is_foreign_copy).map(|(id, _)| id)
     }
 
     /// Returns the stored size of a snapshot's data in bytes, or 0 for an unknown snapshot.

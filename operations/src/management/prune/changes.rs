@@ -10,12 +10,12 @@ use crate::setup::settings::{Error, Settings};
 /// Deletes the archived changes that are older than `stream.keep`. The process that writes the
 /// archive calls this function. Failures are only logged.
 pub async fn delete_expired_changes(settings: &Settings, now: DateTime<Utc>) {
-    if let Err(error) = try_delete(settings, now).await {
+    if let Err(error) = try_delete_expired_changes(settings, now).await {
         tracing::debug!(%error, "cannot delete expired changes");
     }
 }
 
-async fn try_delete(settings: &Settings, now: DateTime<Utc>) -> Result<(), Error> {
+async fn try_delete_expired_changes(settings: &Settings, now: DateTime<Utc>) -> Result<(), Error> {
     let Config { cluster, stream, .. } = &settings.config;
     let repository = settings.open().await?;
 

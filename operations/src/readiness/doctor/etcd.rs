@@ -12,17 +12,20 @@ use etcdr_schemas::{MemberId, Message, Revision, Subcommand, message};
 
 use super::ConfigChecker;
 use crate::backup::capture::health::{self, ClusterHealth};
-use crate::backup::capture::query::{ETCD_QUERY_TIMEOUT, FailedQuery, OptionalQuery, run_query};
+use crate::backup::capture::query::{
+    ETCD_QUERY_TIMEOUT, FailedQuery, OptionalEtcdQuery, run_optional_query,
+};
 use crate::backup::capture::source::SourceMember;
 use crate::backup::capture::{policy, source};
 
 /// The timeout for the first bytes of a snapshot stream. The check reads no further.
-const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
+const SNAPSHOT_FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ConfigChecker<'_> {
     pub(super) async fn check_etcd(&mut self) {
-        let connected =
-            async { source::choose_member(vec![self.settings.own_member()?], u64::MAX).await };
+        let connected = async {
+            source::choose_source_member(vec![self.settings.own_member()?], u64::MAX).await
+        };
         let source = match connected.await {
             Ok(source) => source,
             Err(error) => {
@@ -38,22 +41,22 @@ impl ConfigChecker<'_> {
             Ok(status) => {
                 self.record_passed("etcd.connect", describe_member(&source.client, status));
             }
-            Err(no_answer) => self.record_optional_failure("etcd.connect", no_answer),
+            Err(no_answer) => self.record_failed_query("etcd.connect", no_answer),
         }
 
         let health = health::query_health(&source).await;
         self.check_members(&source, &health);
         self.check_alarms(&health);
-        self.check_permissions(&source.client).await;
-        self.check_full_comparison(&source);
+        self.check_etcd_permissions(&source.client).await;
+        self.check_hash_comparison_policy(&source);
         self.check_metrics().await;
     }
 
     /// Records a warning for a failed request that a snapshot does not depend on.
-    fn record_optional_failure(&mut self, name: &str, no_answer: &FailedQuery) {
+    fn record_failed_query(&mut self, name: &str, no_answer: &FailedQuery) {
         let advice = "Snapshots are still taken. Each snapshot lists the missing information \
                     in its `unasked` field.";
-        self.record(name, Checked::Warning, no_answer.render_text(), Some(advice.into()));
+        self.record_result(name, Checked::Warning, no_answer.render_text(), Some(advice.into()));
     }
 
     /// Checks that the cluster has quorum and that every member is reachable.
@@ -61,18 +64,20 @@ impl ConfigChecker<'_> {
         if let Some(quorum_loss) = health.lost_quorum() {
             let advice = "Start the unreachable members. Until then, snapshots are still taken, \
                 but marked as suspect.";
-            self.record(
+            self.record_result(
                 "etcd.quorum",
                 Checked::Warning,
                 quorum_loss.to_string(),
                 Some(advice.into()),
             );
-        } else if let Some(no_answer) = failed_query(health, OptionalQuery::LinearizableRead) {
-            self.record_optional_failure("etcd.quorum", no_answer);
+        } else if let Some(no_answer) =
+            find_failed_query(health, OptionalEtcdQuery::LinearizableRead)
+        {
+            self.record_failed_query("etcd.quorum", no_answer);
         }
 
-        if let Some(no_answer) = failed_query(health, OptionalQuery::Members) {
-            return self.record_optional_failure("etcd.members", no_answer);
+        if let Some(no_answer) = find_failed_query(health, OptionalEtcdQuery::Members) {
+            return self.record_failed_query("etcd.members", no_answer);
         }
 
         let member_name = |id: MemberId| {
@@ -98,7 +103,7 @@ impl ConfigChecker<'_> {
                 counted(count, "member"),
                 unreachable.join("; ")
             );
-            self.record("etcd.members", Checked::Warning, detail, Some(advice.into()));
+            self.record_result("etcd.members", Checked::Warning, detail, Some(advice.into()));
         }
     }
 
@@ -112,9 +117,9 @@ impl ConfigChecker<'_> {
             // Space cannot be reclaimed while another alarm is active.
             let most_urgent = health.alarms.iter().min_by_key(|alarm| alarm.is_no_space());
             let advice = most_urgent.map(etcdr_schemas::manifest::Alarm::advice);
-            self.record("etcd.alarms", Checked::Warning, active.join(", "), advice);
-        } else if let Some(no_answer) = failed_query(health, OptionalQuery::Alarms) {
-            self.record_optional_failure("etcd.alarms", no_answer);
+            self.record_result("etcd.alarms", Checked::Warning, active.join(", "), advice);
+        } else if let Some(no_answer) = find_failed_query(health, OptionalEtcdQuery::Alarms) {
+            self.record_failed_query("etcd.alarms", no_answer);
         } else {
             self.record_passed("etcd.alarms", "no active alarms");
         }
@@ -124,9 +129,11 @@ impl ConfigChecker<'_> {
     ///
     /// Both calls require the root role if authentication is enabled, but a snapshot can be taken
     /// without HashKV. Only the first bytes of the snapshot are read.
-    async fn check_permissions(&mut self, client: &Client) {
-        let hash_permission = run_query(OptionalQuery::Status, check_hash_permission(client)).await;
-        let stall_timeout = self.settings.config.etcd.stall_timeout.0.min(FIRST_BYTES_TIMEOUT);
+    async fn check_etcd_permissions(&mut self, client: &Client) {
+        let hash_permission =
+            run_optional_query(OptionalEtcdQuery::Status, check_hash_permission(client)).await;
+        let stall_timeout =
+            self.settings.config.etcd.stall_timeout.0.min(SNAPSHOT_FIRST_BYTES_TIMEOUT);
         match (client.snapshot(stall_timeout).await, hash_permission) {
             (Err(error), _) => self.record_failed("etcd.rights", &error),
             (Ok(stream), Ok(())) => {
@@ -144,13 +151,13 @@ impl ConfigChecker<'_> {
                     "the Snapshot call is permitted, but HashKV failed: {}",
                     no_answer.reason
                 );
-                self.record("etcd.rights", Checked::Warning, detail, Some(advice.into()));
+                self.record_result("etcd.rights", Checked::Warning, detail, Some(advice.into()));
             }
         }
     }
 
     /// Warns if the configuration never allows a full comparison of the members' data.
-    fn check_full_comparison(&mut self, source: &SourceMember) {
+    fn check_hash_comparison_policy(&mut self, source: &SourceMember) {
         let Some(status) = source.status() else { return };
         let config = &self.settings.config.agreement;
         let stall = policy::estimate_write_stall(None, status.db_size_in_use);
@@ -170,7 +177,7 @@ impl ConfigChecker<'_> {
                 Subcommand::SnapshotSave.args(["--agreement", "full"]),
                 "."
             ];
-            self.record("etcd.agreement", Checked::Warning, detail, Some(advice));
+            self.record_result("etcd.agreement", Checked::Warning, detail, Some(advice));
         }
     }
 
@@ -195,7 +202,7 @@ impl ConfigChecker<'_> {
 
         let advice = "Set etcd.metrics_url to one of etcd's --listen-metrics-urls, or set \
              maintenance.quota.";
-        self.record("etcd.metrics", Checked::Warning, failure, Some(advice.into()));
+        self.record_result("etcd.metrics", Checked::Warning, failure, Some(advice.into()));
     }
 }
 
@@ -216,7 +223,7 @@ fn describe_member(client: &Client, status: &Status) -> String {
 }
 
 /// Returns the failure of the given health query, or `None` if the query did not fail.
-fn failed_query(health: &ClusterHealth, question: OptionalQuery) -> Option<&FailedQuery> {
+fn find_failed_query(health: &ClusterHealth, question: OptionalEtcdQuery) -> Option<&FailedQuery> {
     health.failed_queries.iter().find(|no_answer| no_answer.query == question)
 }
 

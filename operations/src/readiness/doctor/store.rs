@@ -17,7 +17,7 @@ use crate::snapshots::files::FileRepository;
 
 /// The largest difference between the clocks of this host and the storage backend that causes no
 /// warning.
-const MAX_SKEW_SECONDS: i64 = 60;
+const MAX_CLOCK_SKEW_SECONDS: i64 = 60;
 
 impl ConfigChecker<'_> {
     /// Checks the primary repository, and returns it if it can be opened.
@@ -86,7 +86,7 @@ impl ConfigChecker<'_> {
 
             let name = format!("watched.{}", config.display_name());
             match listed.await.map(|clusters| clusters.len()) {
-                Ok(0) => self.record(
+                Ok(0) => self.record_result(
                     &name,
                     Checked::Warning,
                     "no snapshots",
@@ -126,7 +126,7 @@ impl ConfigChecker<'_> {
                 relations.push((other, relation));
             }
             let detail = format!("{} is reachable", repository.location());
-            self.record_secondary(&check, name, detail, relations);
+            self.record_secondary_result(&check, name, detail, relations);
         }
 
         for name in alias::preceding_repositories(settings, "") {
@@ -135,13 +135,18 @@ impl ConfigChecker<'_> {
                 "this repository is inside repository {other}, so both would be lost together"
             );
             let advice = "Move one of the repositories to another disk or bucket.";
-            self.record(&format!("places.{name}"), Checked::Warning, detail, Some(advice.into()));
+            self.record_result(
+                &format!("places.{name}"),
+                Checked::Warning,
+                detail,
+                Some(advice.into()),
+            );
         }
     }
 
     /// Records the result for the secondary repository `name`, given its `relations` to the
     /// repositories that precede it in the configuration.
-    fn record_secondary(
+    fn record_secondary_result(
         &mut self,
         check: &str,
         name: &str,
@@ -167,7 +172,7 @@ impl ConfigChecker<'_> {
             }
         }
 
-        self.record(check, result, detail, None);
+        self.record_result(check, result, detail, None);
     }
 
     /// Writes a test object to check conditional writes, deletion and clock skew. Locks and
@@ -178,7 +183,7 @@ impl ConfigChecker<'_> {
         match write_condition::probe(repository, cluster, by, now).await {
             Ok(probed) => {
                 self.check_conditional_writes(probed.kept, repository.write_condition());
-                self.check_deletion(probed.deleted);
+                self.check_delete_permission(probed.deleted);
                 match probed.stored_at {
                     Some(stored_at) => self.check_clock_skew((now - stored_at).num_seconds()),
                     None => self.record_skipped("clock.skew", "no test object was written"),
@@ -200,13 +205,13 @@ impl ConfigChecker<'_> {
         if recorded == WriteCondition::NotKept {
             let detail = "the storage backend does not support conditional writes, so etcdr checks \
                           whether an object exists before writing it";
-            self.record("store.create", Checked::Warning, detail, Some(advice.into()));
+            self.record_result("store.create", Checked::Warning, detail, Some(advice.into()));
         } else if is_supported {
             self.record_passed("store.create", "conditional writes are supported");
         } else {
             let detail = "the storage backend ignored a conditional write and overwrote an object, \
                 but the repository was initialized to rely on conditional writes";
-            self.record("store.create", Checked::Failed, detail, Some(advice.into()));
+            self.record_result("store.create", Checked::Failed, detail, Some(advice.into()));
         }
     }
 
@@ -214,7 +219,7 @@ impl ConfigChecker<'_> {
     ///
     /// A save works without this permission, and then leaves the snapshot data under its initial
     /// object key.
-    fn check_deletion(&mut self, deleted: Result<(), Error>) {
+    fn check_delete_permission(&mut self, deleted: Result<(), Error>) {
         let is_pruning_scheduled = self.settings.config.prune.cron.is_some();
         match deleted {
             Ok(()) => self.record_passed("store.delete", "objects can be deleted"),
@@ -223,17 +228,17 @@ impl ConfigChecker<'_> {
                 let advice = "This is fine for credentials that are only used to take backups. Use \
                             credentials with delete permission for pruning.";
                 let detail = format!("cannot delete objects: {error}");
-                self.record("store.delete", Checked::Passed, detail, Some(advice.into()));
+                self.record_result("store.delete", Checked::Passed, detail, Some(advice.into()));
             }
         }
     }
 
     fn check_clock_skew(&mut self, skew_seconds: i64) {
-        if skew_seconds.abs() > MAX_SKEW_SECONDS {
+        if skew_seconds.abs() > MAX_CLOCK_SKEW_SECONDS {
             let detail =
                 format!("this host's clock differs from the storage backend's by {skew_seconds} s");
             let advice = "Synchronize this host's clock. Schedules and snapshot ages depend on it.";
-            self.record("clock.skew", Checked::Warning, detail, Some(advice.into()));
+            self.record_result("clock.skew", Checked::Warning, detail, Some(advice.into()));
         } else {
             self.record_passed("clock.skew", "this host's clock matches the storage backend's");
         }

@@ -8,14 +8,14 @@ use etcdr_schemas::{Diagnose, ExitCode, Message, Subcommand, message};
 
 /// The reason why a scenario ended early.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Abort {
+pub(super) struct ScenarioAbort {
     /// The name of the check that could not run, or whose failure prevents the remaining checks.
-    pub(super) check: &'static str,
+    pub(super) check_name: &'static str,
     pub(super) expected: String,
     pub(super) found: String,
-    pub(super) blame: Blame,
+    pub(super) cause: AbortCause,
     /// The exit code of a drill that ends with this abort.
-    pub(super) code: ExitCode,
+    pub(super) exit_code: ExitCode,
     /// Advice on what to do next.
     pub(super) advice: Message,
     /// Additional diagnostic text, such as an etcd log.
@@ -24,14 +24,14 @@ pub(super) struct Abort {
 
 /// The cause of an abort.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Blame {
+pub(super) enum AbortCause {
     /// The backup is bad.
     Backup,
     /// Something other than the backup failed, so there is no verdict on the backup.
     Environment,
 }
 
-impl Abort {
+impl ScenarioAbort {
     /// Creates an abort that blames the environment and gives no verdict on the backup.
     pub(super) fn inconclusive(
         check: &'static str,
@@ -40,11 +40,11 @@ impl Abort {
         advice: impl Into<Message>,
     ) -> Self {
         Self {
-            check,
+            check_name: check,
             expected: expected.into(),
             found: found.into(),
-            blame: Blame::Environment,
-            code: ExitCode::Failed,
+            cause: AbortCause::Environment,
+            exit_code: ExitCode::Failed,
             advice: advice.into(),
             detail: String::new(),
         }
@@ -63,8 +63,8 @@ impl Abort {
             "."
         ];
         Self {
-            blame: Blame::Backup,
-            code: ExitCode::Damaged,
+            cause: AbortCause::Backup,
+            exit_code: ExitCode::Damaged,
             ..Self::inconclusive(check, expected, found, advice)
         }
     }
@@ -81,18 +81,18 @@ impl Abort {
             ExitCode::Damaged => Self::bad_backup(check, expected, found),
             code => {
                 let abort = Self::inconclusive(check, expected, found, diagnosis.advice());
-                Self { code, ..abort }
+                Self { exit_code: code, ..abort }
             }
         }
     }
 
     /// Converts the abort into a check result for the report.
-    pub(super) fn to_check(&self) -> DrillCheck {
+    pub(super) fn to_drill_check(&self) -> DrillCheck {
         DrillCheck {
-            name: self.check.to_owned(),
-            outcome: match self.blame {
-                Blame::Backup => DrillOutcome::Failed,
-                Blame::Environment => DrillOutcome::Unchecked,
+            name: self.check_name.to_owned(),
+            outcome: match self.cause {
+                AbortCause::Backup => DrillOutcome::Failed,
+                AbortCause::Environment => DrillOutcome::Unchecked,
             },
             expected: self.expected.clone(),
             found: self.found.clone(),
@@ -100,14 +100,14 @@ impl Abort {
                 .into_iter()
                 .filter(|text| !text.is_empty())
                 .reduce(|advice, detail| format!("{advice}\n{detail}")),
-            skipped: (self.blame == Blame::Environment).then_some(false),
+            skipped: (self.cause == AbortCause::Environment).then_some(false),
         }
     }
 
     pub(super) const fn verdict(&self) -> DrillVerdict {
-        match self.blame {
-            Blame::Backup => DrillVerdict::BackupBad,
-            Blame::Environment => DrillVerdict::NotCarriedOut,
+        match self.cause {
+            AbortCause::Backup => DrillVerdict::BackupBad,
+            AbortCause::Environment => DrillVerdict::NotCarriedOut,
         }
     }
 }
@@ -127,7 +127,7 @@ fn format_with_causes(error: &(impl Diagnose + ?Sized)) -> String {
 }
 
 /// Summarizes a member's failure in one line, using its last log line as the reason.
-pub(super) fn summarize_failure(error: &NodeError) -> String {
+pub(super) fn summarize_member_failure(error: &NodeError) -> String {
     let (text, log) = match error {
         NodeError::Died { member, status, log } => {
             (format!("member {member} exited unexpectedly ({status})"), log)
@@ -142,12 +142,12 @@ pub(super) fn summarize_failure(error: &NodeError) -> String {
     let parsed: Option<serde_json::Value> = serde_json::from_str(last_line).ok();
     let field = |name: &str| parsed.as_ref()?.get(name)?.as_str().map(str::to_owned);
     let reason = field("error").or_else(|| field("msg")).unwrap_or_else(|| last_line.to_owned());
-    let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
+    let reason: String = reason.chars().take(MAX_LOG_LINE_CHARS).collect();
     if reason.is_empty() { text } else { format!("{text}: {reason}") }
 }
 
 /// The maximum number of characters of a log line to include in a summary.
-const MAX_REASON_CHARS: usize = 300;
+const MAX_LOG_LINE_CHARS: usize = 300;
 
 /// The etcd log messages that indicate a problem with the host rather than the data.
 const HOST_FAILURE_MESSAGES: [&str; 6] = [
@@ -188,7 +188,7 @@ mod tests {
             ("panic: oh", ": panic: oh"),
             ("", ""),
         ] {
-            assert_eq!(summarize_failure(&died(log)), format!("{text}{reason}"));
+            assert_eq!(summarize_member_failure(&died(log)), format!("{text}{reason}"));
         }
     }
 

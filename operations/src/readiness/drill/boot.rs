@@ -11,32 +11,33 @@ use etcdr_schemas::Diagnose as _;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::DrillStage;
 
-use super::abort::{Abort, is_host_failure, summarize_failure};
+use super::abort::{ScenarioAbort, is_host_failure, summarize_member_failure};
 use super::defects::Defect;
-use super::injection::{encode_message, insert_record};
+use super::injection::{encode_protobuf_message, insert_record};
 use super::names;
 use super::runner::{RestoredCluster, ScenarioRunner, database_path};
 
-/// The base timeout for a member to become ready. [`ready_timeout`] adds time for the database
-/// size.
+/// The base timeout for a member to become ready. [`member_ready_timeout`] adds time for the
+/// database size.
 const BASE_READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The rate at which a starting member is assumed to read its database from a slow disk.
 const SLOW_READ_BYTES_PER_SECOND: u64 = 20 << 20;
 /// The shorter timeout that applies when an injected defect has frozen a member.
 const FROZEN_MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The name of the member that starts on an empty data directory to test the etcd binary.
-const CONTROL_MEMBER: &str = "control";
+const EMPTY_TEST_MEMBER_NAME: &str = "control";
 
 /// The file name of the script that restarts the members of a kept sandbox.
-const START_SCRIPT: &str = "start.sh";
+const START_SCRIPT_NAME: &str = "start.sh";
 const START_SCRIPT_HEADER: &str = "#!/bin/sh\n# Starts the members of this drill, until Ctrl-C.\n\
                           cd \"$(dirname \"$0\")\" || exit 1\ntrap 'kill 0' INT TERM\n";
 
 /// The root password in the sandbox. The drill does not have the passwords of the backed-up
 /// cluster, and a fixed one is safe because only the current user can access the sandbox.
-const PASSWORD: &str = "drill";
-/// The bcrypt hash of [`PASSWORD`].
-const PASSWORD_HASH: &[u8] = b"$2a$04$etcdrDrillSandboxRoot.mO3RRV8TCHiuFPu2eNrc8i7jk.BsOIa";
+const SANDBOX_ROOT_PASSWORD: &str = "drill";
+/// The bcrypt hash of [`SANDBOX_ROOT_PASSWORD`].
+const SANDBOX_ROOT_PASSWORD_HASH: &[u8] =
+    b"$2a$04$etcdrDrillSandboxRoot.mO3RRV8TCHiuFPu2eNrc8i7jk.BsOIa";
 const ROOT_USER: &str = "root";
 
 impl ScenarioRunner<'_> {
@@ -44,7 +45,7 @@ impl ScenarioRunner<'_> {
     pub(super) async fn check_member_ids(
         &mut self,
         restored: &RestoredCluster,
-    ) -> Result<(), Abort> {
+    ) -> Result<(), ScenarioAbort> {
         let plan = &restored.receipt.plan;
         let expected =
             format!("{} of cluster {}", counted(self.member_count, "member"), plan.cluster_id);
@@ -74,9 +75,12 @@ impl ScenarioRunner<'_> {
     }
 
     /// Starts the members and waits until all of them serve requests.
-    pub(super) async fn boot(&mut self, restored: &RestoredCluster) -> Result<LocalCluster, Abort> {
+    pub(super) async fn boot_cluster(
+        &mut self,
+        restored: &RestoredCluster,
+    ) -> Result<LocalCluster, ScenarioAbort> {
         self.inject_member_difference().await?;
-        if restored.records.auth_enabled {
+        if restored.leases_and_auth.auth_enabled {
             self.reset_root_password().await?;
         }
 
@@ -86,9 +90,9 @@ impl ScenarioRunner<'_> {
             .iter()
             .map(|name| MemberSpec::new(*name, self.data_dir(name)))
             .collect();
-        self.timer.enter(DrillStage::Boot);
-        let started = self.start_members(&restored.binary, &specs, &options).await;
-        self.timer.enter(DrillStage::Checks);
+        self.timer.enter_stage(DrillStage::Boot);
+        let started = self.start_members(&restored.etcd_binary, &specs, &options).await;
+        self.timer.enter_stage(DrillStage::Checks);
 
         match started {
             Ok(cluster) => {
@@ -99,7 +103,9 @@ impl ScenarioRunner<'_> {
                 }
                 Ok(cluster)
             }
-            Err(error) => Err(self.diagnose_boot_failure(error, &restored.binary, &options).await),
+            Err(error) => {
+                Err(self.diagnose_boot_failure(error, &restored.etcd_binary, &options).await)
+            }
         }
     }
 
@@ -113,7 +119,7 @@ impl ScenarioRunner<'_> {
         let script = format!("{START_SCRIPT_HEADER}{lines}wait\n");
 
         if self.request.keep
-            && let Err(error) = std::fs::write(self.sandbox_dir.join(START_SCRIPT), script)
+            && let Err(error) = std::fs::write(self.sandbox_dir.join(START_SCRIPT_NAME), script)
         {
             tracing::warn!(%error, "cannot write the sandbox's start script");
         }
@@ -135,7 +141,7 @@ impl ScenarioRunner<'_> {
             cluster.wait_up(index).await?;
         }
 
-        self.timer.enter(DrillStage::Healthy);
+        self.timer.enter_stage(DrillStage::Healthy);
         for index in 0..specs.len() {
             cluster.wait_ready(index).await?;
         }
@@ -150,7 +156,7 @@ impl ScenarioRunner<'_> {
         error: NodeError,
         binary: &EtcdBinary,
         options: &ClusterOptions,
-    ) -> Abort {
+    ) -> ScenarioAbort {
         let check = match error {
             NodeError::NotReady { .. } => names::HEALTHY,
             _ => names::BOOT,
@@ -159,15 +165,21 @@ impl ScenarioRunner<'_> {
         let is_unrelated_to_data = is_host_failure(&error)
             || !matches!(error, NodeError::Died { .. } | NodeError::NotReady { .. });
         let advice = error.diagnosis().advice();
-        let abort = Abort {
+        let abort = ScenarioAbort {
             detail: error.to_string(),
-            ..Abort::inconclusive(check, &*expected, summarize_failure(&error), advice)
+            ..ScenarioAbort::inconclusive(
+                check,
+                &*expected,
+                summarize_member_failure(&error),
+                advice,
+            )
         };
         if is_unrelated_to_data {
             return abort;
         }
 
-        let control = [MemberSpec::new(CONTROL_MEMBER, self.data_dir(CONTROL_MEMBER))];
+        let control =
+            [MemberSpec::new(EMPTY_TEST_MEMBER_NAME, self.data_dir(EMPTY_TEST_MEMBER_NAME))];
         match LocalCluster::start(binary, &control, options).await {
             Ok(control) => {
                 let _ = control.stop().await;
@@ -175,14 +187,17 @@ impl ScenarioRunner<'_> {
                     "{}; the same etcd binary works with an empty data directory",
                     abort.found
                 );
-                Abort { detail: abort.detail, ..Abort::bad_backup(check, expected, found) }
+                ScenarioAbort {
+                    detail: abort.detail,
+                    ..ScenarioAbort::bad_backup(check, expected, found)
+                }
             }
             Err(control_error) => {
                 let advice = "Fix the etcd installation first. etcd also fails to start with an \
                             empty data directory.";
                 let detail =
                     format!("{}\nWith an empty data directory: {control_error}", abort.detail);
-                Abort { advice: advice.into(), detail, ..abort }
+                ScenarioAbort { advice: advice.into(), detail, ..abort }
             }
         }
     }
@@ -190,12 +205,12 @@ impl ScenarioRunner<'_> {
     fn cluster_options(&self, restored: &RestoredCluster) -> ClusterOptions {
         let db_size = restored.manifest.db_size;
         let mut connect = ConnectOptions::new(String::new());
-        if restored.records.auth_enabled {
+        if restored.leases_and_auth.auth_enabled {
             connect.user = Some(ROOT_USER.to_owned());
-            connect.password = Some(PASSWORD.to_owned());
+            connect.password = Some(SANDBOX_ROOT_PASSWORD.to_owned());
         }
 
-        let mut extra_args = vec![quota_flag(db_size)];
+        let mut extra_args = vec![backend_quota_flag(db_size)];
         match self.request.defect {
             Some(Defect::EtcdDies) => extra_args.push("--no-such-flag".to_owned()),
             Some(Defect::DiskFull) => extra_args = vec!["--quota-backend-bytes=1".to_owned()],
@@ -206,7 +221,7 @@ impl ScenarioRunner<'_> {
             ready_timeout: if self.has_defect(Defect::EtcdHangs) {
                 FROZEN_MEMBER_TIMEOUT
             } else {
-                ready_timeout(db_size)
+                member_ready_timeout(db_size)
             },
             token: "etcdr-drill".to_owned(),
             connect,
@@ -218,12 +233,13 @@ impl ScenarioRunner<'_> {
         }
     }
 
-    /// Sets root's password to [`PASSWORD`] in every restored database.
-    async fn reset_root_password(&self) -> Result<(), Abort> {
+    /// Sets root's password to [`SANDBOX_ROOT_PASSWORD`] in every restored database.
+    async fn reset_root_password(&self) -> Result<(), ScenarioAbort> {
         for name in self.member_names() {
             let db = database_path(&self.data_dir(name));
             let name = ROOT_USER.as_bytes();
-            let user = encode_message(&[(1, name), (2, PASSWORD_HASH), (3, name)]);
+            let user =
+                encode_protobuf_message(&[(1, name), (2, SANDBOX_ROOT_PASSWORD_HASH), (3, name)]);
             let record = (name.to_vec(), user);
             self.run_blocking(move || insert_record(&db, buckets::AUTH_USERS, record)).await?;
         }
@@ -232,12 +248,12 @@ impl ScenarioRunner<'_> {
 }
 
 /// Returns the time that a member with a database of `db_size` bytes has to become ready.
-pub(super) const fn ready_timeout(db_size: u64) -> Duration {
+pub(super) const fn member_ready_timeout(db_size: u64) -> Duration {
     BASE_READY_TIMEOUT.saturating_add(Duration::from_secs(db_size / SLOW_READ_BYTES_PER_SECOND))
 }
 
 /// Returns a quota flag that leaves the database room to grow, even if it exceeds etcd's
 /// recommended maximum of 8 GiB.
-pub(super) fn quota_flag(db_size: u64) -> String {
+pub(super) fn backend_quota_flag(db_size: u64) -> String {
     format!("--quota-backend-bytes={}", db_size.saturating_mul(2).max(8 << 30))
 }

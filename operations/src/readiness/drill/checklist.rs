@@ -4,15 +4,20 @@ use std::fmt::Display;
 
 use etcdr_schemas::report::{DrillCheck, DrillOutcome, DrillVerdict};
 
-use super::abort::Abort;
+use super::abort::ScenarioAbort;
 
 /// The results of the checks so far, in the order in which they ran.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Checklist(Vec<DrillCheck>);
+pub(super) struct DrillCheckResults(Vec<DrillCheck>);
 
-impl Checklist {
+impl DrillCheckResults {
     /// Records a check that passes if `expected` and `found` format to the same text.
-    pub(super) fn compare(&mut self, name: &str, expected: impl Display, found: impl Display) {
+    pub(super) fn record_comparison(
+        &mut self,
+        name: &str,
+        expected: impl Display,
+        found: impl Display,
+    ) {
         let expected = expected.to_string();
         let found = found.to_string();
         self.record(name, expected == found, expected, found);
@@ -31,18 +36,13 @@ impl Checklist {
     }
 
     /// Records a check that was skipped because there was nothing to compare.
-    pub(super) fn record_unchecked(
-        &mut self,
-        name: &str,
-        expected: impl Into<String>,
-        reason: &str,
-    ) {
+    pub(super) fn record_skipped(&mut self, name: &str, expected: impl Into<String>, reason: &str) {
         let found = "not compared".to_owned();
         self.add(name, DrillOutcome::Unchecked, expected.into(), found, Some(reason.to_owned()));
     }
 
     /// Attaches a note to the most recently recorded check.
-    pub(super) fn annotate_last(&mut self, note: impl Into<String>) {
+    pub(super) fn annotate_last_check(&mut self, note: impl Into<String>) {
         if let Some(last) = self.0.last_mut() {
             last.note = Some(note.into());
         }
@@ -54,8 +54,8 @@ impl Checklist {
     }
 
     /// Records the check that ended the scenario early.
-    pub(super) fn record_abort(&mut self, abort: &Abort) {
-        self.0.push(abort.to_check());
+    pub(super) fn record_abort(&mut self, abort: &ScenarioAbort) {
+        self.0.push(abort.to_drill_check());
     }
 
     fn add(

@@ -13,7 +13,7 @@ use etcdr_node::{Client, Error as NodeError, LocalCluster};
 use etcdr_schemas::Diagnose as _;
 use tokio::time::Instant;
 
-use super::abort::{Abort, is_host_failure, summarize_failure};
+use super::abort::{ScenarioAbort, is_host_failure, summarize_member_failure};
 use super::runner::{RestoredCluster, ScenarioRunner};
 
 /// A running restored cluster, together with the data that it is expected to contain.
@@ -33,60 +33,65 @@ impl ScenarioRunner<'_> {
         restored: &'a RestoredCluster,
         cluster: LocalCluster,
         started_at: Instant,
-    ) -> Result<RunningCluster<'a>, Abort> {
+    ) -> Result<RunningCluster<'a>, ScenarioAbort> {
         let mut live = RunningCluster { cluster, restored, clients: Vec::new(), started_at };
         for index in 0..self.member_names().len() {
             let client = live.cluster.client(index).await;
             live.clients.push(client.map_err(|error| {
-                request_failure(super::names::HEALTHY, "a response from etcd", &error)
+                failed_request_abort(super::names::HEALTHY, "a response from etcd", &error)
             })?);
         }
 
-        self.check_contents(&mut live).await?;
-        self.run_probes(&live).await?;
-        self.check_workload(&mut live).await?;
+        self.check_cluster_contents(&mut live).await?;
+        self.run_user_probes(&live).await?;
+        self.run_modifying_checks(&mut live).await?;
         Ok(live)
     }
 }
 
 impl RunningCluster<'_> {
     /// Returns the client of the first member.
-    pub(super) fn first_client(&self) -> Result<&Client, Abort> {
-        let no_members =
-            || Abort::inconclusive(super::names::HEALTHY, "a running member", "no members", "");
+    pub(super) fn first_client(&self) -> Result<&Client, ScenarioAbort> {
+        let no_members = || {
+            ScenarioAbort::inconclusive(super::names::HEALTHY, "a running member", "no members", "")
+        };
         self.clients.first().ok_or_else(no_members)
     }
 
     /// Converts an error during a check into an abort.
     ///
     /// The backup is blamed only if a member has exited for a reason other than a host failure.
-    pub(super) async fn classify_error(
+    pub(super) async fn error_to_abort(
         &mut self,
         check: &'static str,
         expected: &str,
         error: &NodeError,
-    ) -> Abort {
+    ) -> ScenarioAbort {
         for index in 0..self.clients.len() {
             if let Err(exit_error) = self.cluster.check_alive(index).await {
                 return if is_host_failure(&exit_error) {
-                    request_failure(check, expected, &exit_error)
+                    failed_request_abort(check, expected, &exit_error)
                 } else {
-                    Abort::bad_backup(check, expected, summarize_failure(&exit_error))
+                    ScenarioAbort::bad_backup(
+                        check,
+                        expected,
+                        summarize_member_failure(&exit_error),
+                    )
                 };
             }
         }
-        request_failure(check, expected, error)
+        failed_request_abort(check, expected, error)
     }
 }
 
 /// Creates an inconclusive abort, because a failed request is no evidence of a bad backup.
-fn request_failure(check: &'static str, expected: &str, error: &NodeError) -> Abort {
+fn failed_request_abort(check: &'static str, expected: &str, error: &NodeError) -> ScenarioAbort {
     let advice = error.diagnosis().advice();
-    Abort::inconclusive(check, expected, summarize_failure(error), advice)
+    ScenarioAbort::inconclusive(check, expected, summarize_member_failure(error), advice)
 }
 
 /// Returns the `ETCDCTL_USER` variable for the cluster, or `None` if authentication is disabled.
-pub(super) fn etcdctl_user_variable(cluster: &LocalCluster) -> Option<(OsString, OsString)> {
+pub(super) fn etcdctl_user_env_var(cluster: &LocalCluster) -> Option<(OsString, OsString)> {
     let options = cluster.connect_options(0).ok()?;
     let credentials = format!("{}:{}", options.user?, options.password?);
     Some(("ETCDCTL_USER".into(), credentials.into()))

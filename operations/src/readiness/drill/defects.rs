@@ -100,7 +100,7 @@ pub struct DefectFacts {
 }
 
 /// Describes a defect that must make the `Latest` scenario report a bad backup.
-const fn entry(
+const fn bad_backup_defect(
     defect: Defect,
     name: &'static str,
     what: &'static str,
@@ -112,12 +112,12 @@ const fn entry(
 }
 
 /// Marks a defect as a fault of the environment, which must never produce a verdict on the backup.
-const fn inconclusive(facts: DefectFacts) -> DefectFacts {
+const fn as_environment_defect(facts: DefectFacts) -> DefectFacts {
     DefectFacts { verdict: DrillVerdict::NotCarriedOut, ..facts }
 }
 
 /// Assigns a defect to a scenario other than `Latest`.
-const fn in_scenario(scenario: DrillScenario, facts: DefectFacts) -> DefectFacts {
+const fn assign_to_scenario(scenario: DrillScenario, facts: DefectFacts) -> DefectFacts {
     DefectFacts { scenario, ..facts }
 }
 
@@ -126,109 +126,189 @@ pub const ALL: [DefectFacts; 34] = {
     use Defect::*;
     use DrillScenario::{CorruptLatest, LostKey, MemberLoss, NewVersion, QuorumLoss};
     [
-        inconclusive(entry(
+        as_environment_defect(bad_backup_defect(
             NoSandbox,
             "no-sandbox",
             "the sandbox cannot be created",
             names::SANDBOX,
         )),
-        inconclusive(entry(NoEtcd, "no-etcd", "the etcd binary is missing", names::BINARY)),
-        inconclusive(entry(
+        as_environment_defect(bad_backup_defect(
+            NoEtcd,
+            "no-etcd",
+            "the etcd binary is missing",
+            names::BINARY,
+        )),
+        as_environment_defect(bad_backup_defect(
             NoSnapshot,
             "no-snapshot",
             "the snapshot does not exist",
             names::OPENED,
         )),
-        inconclusive(entry(
+        as_environment_defect(bad_backup_defect(
             TooLarge,
             "too-large",
             "the database exceeds the size limit",
             names::SIZE,
         )),
-        inconclusive(entry(
+        as_environment_defect(bad_backup_defect(
             NoSpace,
             "no-space",
             "the sandbox has too little disk space",
             names::SPACE,
         )),
-        inconclusive(entry(NoMemory, "no-memory", "the host has too little memory", names::MEMORY)),
-        inconclusive(entry(TimeLimit, "time-limit", "the time limit is exceeded", names::TIME)),
-        entry(ImageByte, "image-byte", "a byte of the snapshot data is flipped", names::CONTENT),
-        entry(
+        as_environment_defect(bad_backup_defect(
+            NoMemory,
+            "no-memory",
+            "the host has too little memory",
+            names::MEMORY,
+        )),
+        as_environment_defect(bad_backup_defect(
+            TimeLimit,
+            "time-limit",
+            "the time limit is exceeded",
+            names::TIME,
+        )),
+        bad_backup_defect(
+            ImageByte,
+            "image-byte",
+            "a byte of the snapshot data is flipped",
+            names::CONTENT,
+        ),
+        bad_backup_defect(
             RowRemoved,
             "row-removed",
             "a record is removed before etcd starts",
             names::HASH_SAVED,
         ),
-        entry(
+        bad_backup_defect(
             ForeignMember,
             "foreign-member",
             "a member comes from a different restore",
             names::IDENTITY,
         ),
-        entry(WrongToken, "wrong-token", "a member has a different cluster token", names::IDENTITY),
-        inconclusive(entry(EtcdDies, "etcd-dies", "etcd exits on startup", names::BOOT)),
-        entry(LogDamaged, "log-damaged", "a member's WAL is corrupt", names::BOOT),
-        entry(EtcdHangs, "etcd-hangs", "etcd never becomes healthy", names::HEALTHY),
-        entry(MemberAdded, "member-added", "the cluster has an extra member", names::VOTERS),
-        entry(MemberDiffers, "member-differs", "a member has inconsistent data", names::HASH_LIVE),
-        entry(KeyDeleted, "key-deleted", "a key is deleted", names::KEYS),
-        entry(LeaseDropped, "lease-dropped", "a lease is dropped", names::LEASES),
-        entry(UserDropped, "user-dropped", "a user is dropped", names::AUTH),
-        entry(AlarmRaised, "alarm-raised", "an alarm is raised", names::ALARMS),
-        entry(RevisionNotRaised, "revision", "the revision is not bumped", names::COMPACTED),
-        entry(ExpectedKeyMissing, "expected-key", "an expected key is missing", names::EXPECT_KEY),
-        entry(
+        bad_backup_defect(
+            WrongToken,
+            "wrong-token",
+            "a member has a different cluster token",
+            names::IDENTITY,
+        ),
+        as_environment_defect(bad_backup_defect(
+            EtcdDies,
+            "etcd-dies",
+            "etcd exits on startup",
+            names::BOOT,
+        )),
+        bad_backup_defect(LogDamaged, "log-damaged", "a member's WAL is corrupt", names::BOOT),
+        bad_backup_defect(EtcdHangs, "etcd-hangs", "etcd never becomes healthy", names::HEALTHY),
+        bad_backup_defect(
+            MemberAdded,
+            "member-added",
+            "the cluster has an extra member",
+            names::VOTERS,
+        ),
+        bad_backup_defect(
+            MemberDiffers,
+            "member-differs",
+            "a member has inconsistent data",
+            names::HASH_LIVE,
+        ),
+        bad_backup_defect(KeyDeleted, "key-deleted", "a key is deleted", names::KEYS),
+        bad_backup_defect(LeaseDropped, "lease-dropped", "a lease is dropped", names::LEASES),
+        bad_backup_defect(UserDropped, "user-dropped", "a user is dropped", names::AUTH),
+        bad_backup_defect(AlarmRaised, "alarm-raised", "an alarm is raised", names::ALARMS),
+        bad_backup_defect(
+            RevisionNotRaised,
+            "revision",
+            "the revision is not bumped",
+            names::COMPACTED,
+        ),
+        bad_backup_defect(
+            ExpectedKeyMissing,
+            "expected-key",
+            "an expected key is missing",
+            names::EXPECT_KEY,
+        ),
+        bad_backup_defect(
             ExpectedPrefixSmall,
             "expected-prefix",
             "a prefix has too few keys",
             names::EXPECT_PREFIX,
         ),
-        entry(CommandFails, "command", "a custom check command fails", names::EXEC),
-        inconclusive(entry(DiskFull, "disk-full", "the members' disk is full", names::WRITE)),
-        entry(QuorumLost, "quorum-lost", "two of three members are lost", names::FAILOVER),
-        inconclusive(entry(
+        bad_backup_defect(CommandFails, "command", "a custom check command fails", names::EXEC),
+        as_environment_defect(bad_backup_defect(
+            DiskFull,
+            "disk-full",
+            "the members' disk is full",
+            names::WRITE,
+        )),
+        bad_backup_defect(
+            QuorumLost,
+            "quorum-lost",
+            "two of three members are lost",
+            names::FAILOVER,
+        ),
+        as_environment_defect(bad_backup_defect(
             EtcdKilled,
             "etcd-killed",
             "etcd is killed during defragmentation",
             names::DEFRAGMENT,
         )),
-        entry(
+        bad_backup_defect(
             SnapshotByte,
             "snapshot-byte",
             "a byte of the restored cluster's new snapshot is flipped",
             names::SNAPSHOT,
         ),
-        entry(
+        bad_backup_defect(
             KubernetesValue,
             "kubernetes-value",
             "a Kubernetes object cannot be decoded",
             names::KUBERNETES,
         ),
-        in_scenario(
+        assign_to_scenario(
             MemberLoss,
-            entry(
+            bad_backup_defect(
                 NotPromoted,
                 "not-promoted",
                 "the replacement member is never promoted",
                 names::MEMBER,
             ),
         ),
-        in_scenario(
+        assign_to_scenario(
             QuorumLoss,
-            entry(QuorumKept, "quorum-kept", "the cluster keeps its quorum", names::QUORUM),
+            bad_backup_defect(
+                QuorumKept,
+                "quorum-kept",
+                "the cluster keeps its quorum",
+                names::QUORUM,
+            ),
         ),
-        in_scenario(
+        assign_to_scenario(
             NewVersion,
-            entry(NotUpgraded, "not-upgraded", "one member is not upgraded", names::UPGRADE),
+            bad_backup_defect(
+                NotUpgraded,
+                "not-upgraded",
+                "one member is not upgraded",
+                names::UPGRADE,
+            ),
         ),
-        in_scenario(
+        assign_to_scenario(
             CorruptLatest,
-            entry(ImageSound, "image-sound", "the snapshot data is left intact", names::DAMAGE),
+            bad_backup_defect(
+                ImageSound,
+                "image-sound",
+                "the snapshot data is left intact",
+                names::DAMAGE,
+            ),
         ),
-        in_scenario(
+        assign_to_scenario(
             LostKey,
-            entry(KeyAtHand, "key-at-hand", "the decryption key is still available", names::KEY),
+            bad_backup_defect(
+                KeyAtHand,
+                "key-at-hand",
+                "the decryption key is still available",
+                names::KEY,
+            ),
         ),
     ]
 };
@@ -241,7 +321,7 @@ impl Defect {
     }
 
     /// Returns the number of members that this defect requires, or `None` if any number works.
-    pub(super) const fn required_members(self) -> Option<u32> {
+    pub(super) const fn required_member_count(self) -> Option<u32> {
         match self {
             Self::QuorumLost => Some(3),
             _ => None,

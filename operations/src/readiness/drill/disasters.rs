@@ -8,7 +8,7 @@ use etcdr_repository::{Identities, keys};
 use etcdr_schemas::config::Config;
 use etcdr_schemas::{ExitCode, TargetVersion};
 
-use super::abort::{Abort, Blame};
+use super::abort::{AbortCause, ScenarioAbort};
 use super::defects::Defect;
 use super::names;
 use super::runner::ScenarioRunner;
@@ -23,35 +23,35 @@ const EXPECTED_KEY_ERROR: &str = "detection of the missing decryption key before
 
 impl ScenarioRunner<'_> {
     /// Restores the snapshot for the next older etcd minor version that is installed.
-    pub(super) async fn run_old_version(&mut self) -> Result<(), Abort> {
-        let saved_minor = self.saved_minor().await?;
-        let minors = self.binaries.iter().map(|binary| binary.version().minor);
+    pub(super) async fn run_old_version_scenario(&mut self) -> Result<(), ScenarioAbort> {
+        let saved_minor = self.backup_minor_version().await?;
+        let minors = self.etcd_binaries.iter().map(|binary| binary.version().minor);
         let older = minors.filter(|minor| *minor < saved_minor).max();
         self.target_version = Some(self.require_target_version(
             older,
             &format!("an etcd version older than 3.{saved_minor}"),
         )?);
-        self.run_basic_restore().await
+        self.run_basic_scenario().await
     }
 
     /// Restores the snapshot, and upgrades the cluster to the next newer etcd minor version.
-    pub(super) async fn run_new_version(&mut self) -> Result<(), Abort> {
-        let saved_minor = self.saved_minor().await?;
-        let minors = self.binaries.iter().map(|binary| binary.version().minor);
+    pub(super) async fn run_new_version_scenario(&mut self) -> Result<(), ScenarioAbort> {
+        let saved_minor = self.backup_minor_version().await?;
+        let minors = self.etcd_binaries.iter().map(|binary| binary.version().minor);
         let newer = minors.filter(|minor| *minor > saved_minor).min();
         let expected = format!("an etcd version newer than 3.{saved_minor}");
         let newer = self.require_target_version(newer, &expected)?.minor();
 
-        let restored = self.restore().await?;
-        let mut cluster = self.boot(&restored).await?;
+        let restored = self.restore_with_fallback().await?;
+        let mut cluster = self.boot_cluster(&restored).await?;
 
-        let binary = self.binaries.iter().filter(|binary| binary.version().minor == newer);
+        let binary = self.etcd_binaries.iter().filter(|binary| binary.version().minor == newer);
         let binary = binary.max_by_key(|binary| binary.version()).cloned();
-        let binary = binary.unwrap_or_else(|| restored.binary.clone());
+        let binary = binary.unwrap_or_else(|| restored.etcd_binary.clone());
         let upgraded = self.upgrade_members(&mut cluster, &binary).await;
         let expected = format!("all members on {} with unchanged data", binary.version());
-        let (passed, found) =
-            upgraded.map_err(|error| Abort::from_error(names::UPGRADE, &*expected, &error))?;
+        let (passed, found) = upgraded
+            .map_err(|error| ScenarioAbort::from_error(names::UPGRADE, &*expected, &error))?;
         self.checks.record(names::UPGRADE, passed, expected, found);
         let _ = cluster.stop().await;
         Ok(())
@@ -94,7 +94,7 @@ impl ScenarioRunner<'_> {
 
     /// Corrupts one byte of the snapshot data as it is read, and checks that the restore detects
     /// it. With fallback, then restores the previous snapshot.
-    pub(super) async fn run_corrupt_latest(&mut self) -> Result<(), Abort> {
+    pub(super) async fn run_corrupt_latest_scenario(&mut self) -> Result<(), ScenarioAbort> {
         let (manifest, _) = self.open_snapshot(None).await?;
         let intact = self.repository.clone();
         if !self.has_defect(Defect::ImageSound) {
@@ -102,7 +102,7 @@ impl ScenarioRunner<'_> {
         }
 
         match self.restore_snapshot(None).await {
-            Err(abort) if abort.blame == Blame::Backup => {
+            Err(abort) if abort.cause == AbortCause::Backup => {
                 self.checks.record(names::DAMAGE, true, EXPECTED_CORRUPTION_ERROR, abort.found);
             }
             Err(other) => return Err(other),
@@ -123,7 +123,7 @@ impl ScenarioRunner<'_> {
         let Some(previous) = self.previous_snapshot(&manifest.id).await? else {
             let advice = "Take another snapshot and run the drill again.";
             let found = "no earlier snapshot";
-            return Err(Abort::inconclusive(
+            return Err(ScenarioAbort::inconclusive(
                 names::OPENED,
                 "an earlier snapshot to fall back to",
                 found,
@@ -133,29 +133,30 @@ impl ScenarioRunner<'_> {
 
         self.timer.restart();
         let restored = self.restore_snapshot(Some(previous)).await?;
-        self.boot_and_check(&restored).await
+        self.boot_and_check_cluster(&restored).await
     }
 
     /// Replaces the decryption keys with a new one, and checks that opening the snapshot fails with
     /// a key error.
-    pub(super) async fn run_lost_key(&mut self) -> Result<(), Abort> {
+    pub(super) async fn run_lost_key_scenario(&mut self) -> Result<(), ScenarioAbort> {
         if !self.has_defect(Defect::KeyAtHand) {
             let generated = keys::generate();
             let unrelated =
                 Identities::parse(&generated.identity_file, "the drill's generated key");
-            self.identities = unrelated
-                .map_err(|error| Abort::from_error(names::KEY, EXPECTED_KEY_ERROR, &error))?;
+            self.identities = unrelated.map_err(|error| {
+                ScenarioAbort::from_error(names::KEY, EXPECTED_KEY_ERROR, &error)
+            })?;
         }
 
         match self.open_snapshot(None).await {
-            Err(abort) if abort.code == ExitCode::Key => {
+            Err(abort) if abort.exit_code == ExitCode::Key => {
                 self.checks.record(names::KEY, true, EXPECTED_KEY_ERROR, abort.found);
                 Ok(())
             }
             Err(other) => Err(other),
             Ok((manifest, _)) if manifest.image.codec.encryption.is_none() => {
                 let found = "an unencrypted snapshot, which needs no decryption key";
-                Err(Abort::inconclusive(names::KEY, EXPECTED_KEY_ERROR, found, ""))
+                Err(ScenarioAbort::inconclusive(names::KEY, EXPECTED_KEY_ERROR, found, ""))
             }
             Ok(_) => {
                 self.checks.record(
@@ -171,7 +172,7 @@ impl ScenarioRunner<'_> {
 
     /// Restores without the configuration file, using only the repository URL, the decryption keys,
     /// the cluster name and the storage credentials.
-    pub(super) async fn run_lost_config(&mut self) -> Result<(), Abort> {
+    pub(super) async fn run_lost_config_scenario(&mut self) -> Result<(), ScenarioAbort> {
         let original = &self.settings.config;
         let mut config = Config::default();
         config.repository.url.clone_from(&original.repository.url);
@@ -187,27 +188,27 @@ impl ScenarioRunner<'_> {
         let opened = settings
             .open()
             .await
-            .map_err(|error| Abort::from_error(names::OPENED, expected, &error))?;
+            .map_err(|error| ScenarioAbort::from_error(names::OPENED, expected, &error))?;
         self.repository = opened;
 
         let identities = original.restore.identities.iter();
         let identities: String = identities.map(|file| format!(" --identity {file}")).collect();
-        self.observations.commands.push(format!(
+        self.observations.recovery_commands.push(format!(
             "etcdr restore latest --config /dev/null --repository {} --cluster {}{identities} \
              --all-members DIR --initial-cluster NAME=PEER_URL,…",
             repository.url, self.request.cluster
         ));
-        self.run_basic_restore().await
+        self.run_basic_scenario().await
     }
 
     /// Simulates the loss of the primary repository, and restores from the first reachable
     /// secondary one.
-    pub(super) async fn run_repository_loss(&mut self) -> Result<(), Abort> {
+    pub(super) async fn run_repository_loss_scenario(&mut self) -> Result<(), ScenarioAbort> {
         let expected = "a copy in a secondary repository";
         let advice =
             "Configure a secondary repository under `repositories` and copy snapshots to it.";
         let found = "no secondary repository in the configuration";
-        let mut abort = Abort::inconclusive(names::OPENED, expected, found, advice);
+        let mut abort = ScenarioAbort::inconclusive(names::OPENED, expected, found, advice);
 
         let instance = format!("{:016x}", self.caller.nonce);
         let now = (self.caller.clock)();
@@ -218,10 +219,10 @@ impl ScenarioRunner<'_> {
                 Ok(repository) => {
                     self.repository = repository;
                     let command = format!("etcdr restore latest --repository {}", copy.name);
-                    self.observations.commands.push(command);
-                    return self.run_basic_restore().await;
+                    self.observations.recovery_commands.push(command);
+                    return self.run_basic_scenario().await;
                 }
-                Err(error) => abort = Abort::from_error(names::OPENED, expected, &error),
+                Err(error) => abort = ScenarioAbort::from_error(names::OPENED, expected, &error),
             }
         }
         Err(abort)
@@ -229,12 +230,12 @@ impl ScenarioRunner<'_> {
 
     /// Returns the etcd minor version of the backup, or the newest installed one if the backup does
     /// not record it.
-    async fn saved_minor(&mut self) -> Result<u16, Abort> {
+    async fn backup_minor_version(&mut self) -> Result<u16, ScenarioAbort> {
         let (manifest, _) = self.open_snapshot(None).await?;
         let version = manifest.source.server_version.as_deref().and_then(|text| text.parse().ok());
         let version: Option<etcdr_schemas::EtcdVersion> = version;
         Ok(version.map_or_else(
-            || self.binaries.iter().map(|binary| binary.version().minor).max().unwrap_or(0),
+            || self.etcd_binaries.iter().map(|binary| binary.version().minor).max().unwrap_or(0),
             |version| version.minor,
         ))
     }
@@ -244,16 +245,16 @@ impl ScenarioRunner<'_> {
         &self,
         minor: Option<u16>,
         expected: &str,
-    ) -> Result<TargetVersion, Abort> {
+    ) -> Result<TargetVersion, ScenarioAbort> {
         let supported = TargetVersion::ALL.into_iter();
         let target =
             minor.and_then(|minor| supported.clone().find(|version| version.minor() == minor));
         target.ok_or_else(|| {
             let installed: Vec<_> =
-                self.binaries.iter().map(|binary| binary.version().to_string()).collect();
+                self.etcd_binaries.iter().map(|binary| binary.version().to_string()).collect();
             let advice =
                 "Use --etcd-bin-dir DIR to specify a directory that contains that version of etcd.";
-            Abort::inconclusive(
+            ScenarioAbort::inconclusive(
                 names::BINARY,
                 expected,
                 format!("only {}", installed.join(", ")),

@@ -10,7 +10,7 @@ use etcdr_restore_engine::plan::SLACK_PER_MEMBER;
 use etcdr_restore_engine::restore::free_space;
 use etcdr_schemas::manifest::Manifest;
 
-use super::abort::Abort;
+use super::abort::ScenarioAbort;
 use super::defects::Defect;
 use super::names;
 use super::request::Limits;
@@ -21,7 +21,7 @@ const IDLE_MEMBER_MEMORY_BYTES: u64 = 64 << 20;
 /// The assumed rate of downloading, writing and reading back data on a slow disk.
 const SLOW_DISK_BYTES_PER_SECOND: u64 = 50 << 20;
 /// The time for startup and checks, regardless of the database size.
-const BASE_DURATION: Duration = Duration::from_secs(5);
+const STARTUP_AND_CHECKS_DURATION: Duration = Duration::from_secs(5);
 /// The disk space reserved for each live member on the same disk, in addition to its database size.
 const LIVE_MEMBER_HEADROOM_BYTES: u64 = 1 << 30;
 
@@ -33,8 +33,8 @@ pub(super) struct ResourceEstimate {
     /// The disk space that the sandbox needs.
     disk_bytes: u64,
     /// The memory of all members that the kernel cannot reclaim, in bytes.
-    memory: u64,
-    time: Duration,
+    memory_bytes: u64,
+    duration: Duration,
 }
 
 impl ResourceEstimate {
@@ -57,15 +57,21 @@ impl ResourceEstimate {
             db_size,
             disk_bytes: database_bytes.saturating_add(SLACK_PER_MEMBER.saturating_mul(members)),
             // A member needs memory for its key index and for the data that it reads at startup.
-            memory: IDLE_MEMBER_MEMORY_BYTES.saturating_add(used_bytes / 2).saturating_mul(members),
-            time: BASE_DURATION.saturating_add(Duration::from_secs(seconds)),
+            memory_bytes: IDLE_MEMBER_MEMORY_BYTES
+                .saturating_add(used_bytes / 2)
+                .saturating_mul(members),
+            duration: STARTUP_AND_CHECKS_DURATION.saturating_add(Duration::from_secs(seconds)),
         }
     }
 
     /// Aborts if the estimate exceeds `limits` or the resources of the host.
-    pub(super) fn check(&self, limits: &Limits, host: &HostResources) -> Result<(), Abort> {
+    pub(super) fn check_within_limits(
+        &self,
+        limits: &Limits,
+        host: &HostResources,
+    ) -> Result<(), ScenarioAbort> {
         let abort = |name, expected: String, found: String, advice: &'static str| {
-            Err(Abort::inconclusive(name, expected, found, advice))
+            Err(ScenarioAbort::inconclusive(name, expected, found, advice))
         };
 
         if let Some(max) = limits.db_size.filter(|max| self.db_size > *max) {
@@ -74,16 +80,16 @@ impl ResourceEstimate {
             return abort(names::SIZE, expected, found, "Increase --max-size.");
         }
 
-        let available = host.disk_bytes.saturating_sub(host.reserved_bytes);
+        let available = host.free_disk_bytes.saturating_sub(host.reserved_disk_bytes);
         if self.disk_bytes > available {
-            let reserved_text = match host.reserved_bytes {
+            let reserved_text = match host.reserved_disk_bytes {
                 0 => String::new(),
                 bytes => format!(
                     ", of which {} is reserved for the live etcd on that disk",
                     ByteSize(bytes)
                 ),
             };
-            let found = format!("{} free{reserved_text}", ByteSize(host.disk_bytes));
+            let found = format!("{} free{reserved_text}", ByteSize(host.free_disk_bytes));
             let advice = "Use --sandbox DIR to choose a directory on another disk, or \
                         run the drill with one member.";
             return abort(
@@ -94,20 +100,20 @@ impl ResourceEstimate {
             );
         }
 
-        let expected = format!("{} of memory", ByteSize(self.memory));
-        if let Some(max) = limits.memory.filter(|max| self.memory > *max) {
+        let expected = format!("{} of memory", ByteSize(self.memory_bytes));
+        if let Some(max) = limits.memory.filter(|max| self.memory_bytes > *max) {
             let found = format!("a limit of {}", ByteSize(max));
             return abort(names::MEMORY, expected, found, "Increase --max-memory.");
         }
-        if let Some(free) = host.memory.filter(|free| self.memory > *free) {
+        if let Some(free) = host.free_memory_bytes.filter(|free| self.memory_bytes > *free) {
             let advice =
                 "Run the drill on a host with more memory, or run it with only one member.";
             return abort(names::MEMORY, expected, format!("{} free", ByteSize(free)), advice);
         }
 
-        if self.time > limits.time {
+        if self.duration > limits.time {
             let expected = format!("completion within {} s", limits.time.as_secs());
-            let found = format!("an estimated duration of {} s", self.time.as_secs());
+            let found = format!("an estimated duration of {} s", self.duration.as_secs());
             return abort(names::TIME, expected, found, "Increase --max-time.");
         }
         Ok(())
@@ -118,8 +124,8 @@ impl ResourceEstimate {
         format!(
             "the drill needs up to {} of disk space, {} of memory and {} s",
             ByteSize(self.disk_bytes),
-            ByteSize(self.memory),
-            self.time.as_secs()
+            ByteSize(self.memory_bytes),
+            self.duration.as_secs()
         )
     }
 }
@@ -128,34 +134,34 @@ impl ResourceEstimate {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct HostResources {
     /// The free space on the sandbox's file system.
-    pub(super) disk_bytes: u64,
+    pub(super) free_disk_bytes: u64,
     /// The part of the free space that is reserved for live etcd members.
-    pub(super) reserved_bytes: u64,
+    pub(super) reserved_disk_bytes: u64,
     /// The available memory in bytes, or `None` if it is unknown.
-    pub(super) memory: Option<u64>,
+    pub(super) free_memory_bytes: Option<u64>,
 }
 
 impl HostResources {
     /// Measures the available resources. A value that cannot be read does not prevent the drill.
     pub(super) fn measure(sandbox: &Path) -> Self {
         Self {
-            disk_bytes: free_space(sandbox).unwrap_or(u64::MAX),
-            reserved_bytes: bytes_reserved_for_live_members(sandbox),
-            memory: free_memory(),
+            free_disk_bytes: free_space(sandbox).unwrap_or(u64::MAX),
+            reserved_disk_bytes: bytes_reserved_for_live_members(sandbox),
+            free_memory_bytes: available_memory_bytes(),
         }
     }
 }
 
 /// Reduces the limits or the host's resources if `defect` calls for it.
-pub(super) fn with_defect(
+pub(super) fn inject_resource_defect(
     defect: Option<Defect>,
     limits: Limits,
     host: HostResources,
 ) -> (Limits, HostResources) {
     match defect {
         Some(Defect::TooLarge) => (Limits { db_size: Some(1), ..limits }, host),
-        Some(Defect::NoSpace) => (limits, HostResources { disk_bytes: 0, ..host }),
-        Some(Defect::NoMemory) => (limits, HostResources { memory: Some(0), ..host }),
+        Some(Defect::NoSpace) => (limits, HostResources { free_disk_bytes: 0, ..host }),
+        Some(Defect::NoMemory) => (limits, HostResources { free_memory_bytes: Some(0), ..host }),
         _ => (limits, host),
     }
 }
@@ -175,12 +181,12 @@ fn bytes_reserved_for_live_members(sandbox: &Path) -> u64 {
 /// Returns `true` if a path component names a sandbox. Members of other drills do not count as live
 /// members.
 fn is_sandbox_name(component: std::path::Component<'_>) -> bool {
-    component.as_os_str().to_string_lossy().starts_with(super::sandbox::PREFIX)
+    component.as_os_str().to_string_lossy().starts_with(super::sandbox::SANDBOX_NAME_PREFIX)
 }
 
 /// Returns the smaller of the system's available memory and the rest of the cgroup's limit, in
 /// bytes.
-fn free_memory() -> Option<u64> {
+fn available_memory_bytes() -> Option<u64> {
     let system = fs::read_to_string("/proc/meminfo").ok().and_then(|text| {
         let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
         Some(line.split_whitespace().next()?.parse::<u64>().ok()? << 10)
@@ -212,24 +218,28 @@ mod tests {
         let estimate = ResourceEstimate {
             db_size: gib(2),
             disk_bytes: gib(10),
-            memory: gib(4),
-            time: Duration::from_secs(90),
+            memory_bytes: gib(4),
+            duration: Duration::from_secs(90),
         };
         let limits = Limits::default();
-        let host = HostResources { disk_bytes: gib(20), reserved_bytes: 0, memory: Some(gib(8)) };
-        assert_eq!(estimate.check(&limits, &host), Ok(()));
+        let host = HostResources {
+            free_disk_bytes: gib(20),
+            reserved_disk_bytes: 0,
+            free_memory_bytes: Some(gib(8)),
+        };
+        assert_eq!(estimate.check_within_limits(&limits, &host), Ok(()));
 
         let cases = [
             (Limits { db_size: Some(gib(1)), ..limits }, host, names::SIZE),
             (Limits { memory: Some(gib(1)), ..limits }, host, names::MEMORY),
             (Limits { time: Duration::from_secs(60), ..limits }, host, names::TIME),
-            (limits, HostResources { disk_bytes: gib(9), ..host }, names::SPACE),
-            (limits, HostResources { reserved_bytes: gib(11), ..host }, names::SPACE),
-            (limits, HostResources { memory: Some(gib(3)), ..host }, names::MEMORY),
+            (limits, HostResources { free_disk_bytes: gib(9), ..host }, names::SPACE),
+            (limits, HostResources { reserved_disk_bytes: gib(11), ..host }, names::SPACE),
+            (limits, HostResources { free_memory_bytes: Some(gib(3)), ..host }, names::MEMORY),
         ];
         for (limits, host, name) in cases {
-            let abort = estimate.check(&limits, &host).unwrap_err();
-            assert_eq!(abort.check, name, "{abort:?}");
+            let abort = estimate.check_within_limits(&limits, &host).unwrap_err();
+            assert_eq!(abort.check_name, name, "{abort:?}");
         }
     }
 

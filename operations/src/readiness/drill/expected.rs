@@ -17,13 +17,13 @@ use etcdr_schemas::report::{Contents, OfflineHash};
 use etcdr_schemas::{NoProgress, Progress, ReadAt};
 
 /// The number of threads that scan a database.
-const WORKERS: usize = 2;
+const DB_SCAN_THREADS: usize = 2;
 /// The maximum number of prefixes whose key counts are compared.
 const MAX_COMPARED_PREFIXES: usize = 20;
 /// The number of path segments in a prefix, as in `/registry/pods/`.
 const PREFIX_DEPTH: u32 = 2;
 /// The limit that makes the scan report every prefix that it counts separately.
-const ALL_PREFIXES: usize = usize::MAX;
+const ALL_PREFIXES_LIMIT: usize = usize::MAX;
 
 /// The numbers of live keys in a database.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,20 +34,20 @@ pub(super) struct KeyCounts {
 }
 
 /// Reads the leases, users and roles from snapshot data.
-pub(super) fn read_records(image: impl ReadAt) -> Result<Records> {
+pub(super) fn read_leases_and_auth(image: impl ReadAt) -> Result<Records> {
     records(&Db::open(image)?)
 }
 
 /// Computes the HashKV of a restored database at the revisions recorded in `saved`.
-pub(super) fn compute_hash(db: &Path, saved: &HashKv) -> Result<OfflineHash> {
+pub(super) fn compute_hash_kv(db: &Path, saved: &HashKv) -> Result<OfflineHash> {
     let db = Db::open(LocalFile::open(db)?)?.with_scratch_dir(db.parent());
-    scan::hash_kv_before_bump(&db, saved.revision, saved.compact_revision, WORKERS)
+    scan::hash_kv_before_bump(&db, saved.revision, saved.compact_revision, DB_SCAN_THREADS)
 }
 
 /// Counts the live keys by prefix. The result has no prefixes if the scan could only estimate the
 /// counts.
 pub(super) fn count_keys(db: &Path, total: u64, progress: &Arc<dyn Progress>) -> Result<KeyCounts> {
-    let options = Options { meta: None, prefix_depth: PREFIX_DEPTH, top: ALL_PREFIXES };
+    let options = Options { meta: None, prefix_depth: PREFIX_DEPTH, top: ALL_PREFIXES_LIMIT };
     let subject = db.display().to_string();
     let form = Form::RawDatabase;
     let file = LocalFile::open(db)?;
@@ -55,13 +55,13 @@ pub(super) fn count_keys(db: &Path, total: u64, progress: &Arc<dyn Progress>) ->
 
     let is_estimated = report.keys.is_none_or(|keys| keys.estimated);
     let by_prefix =
-        report.prefixes.filter(|_| !is_estimated).map(|prefixes| range_counts(&prefixes));
+        report.prefixes.filter(|_| !is_estimated).map(|prefixes| key_counts_per_prefix(&prefixes));
     Ok(KeyCounts { total, by_prefix: by_prefix.unwrap_or_default() })
 }
 
 /// Returns the number of keys that a range request finds under each prefix, which includes the keys
 /// of longer prefixes.
-fn range_counts(prefixes: &Prefixes) -> Vec<(String, u64)> {
+fn key_counts_per_prefix(prefixes: &Prefixes) -> Vec<(String, u64)> {
     if prefixes.others.is_some() {
         return Vec::new();
     }
@@ -82,9 +82,10 @@ fn range_counts(prefixes: &Prefixes) -> Vec<(String, u64)> {
 
 /// Counts the Kubernetes values that cannot be decoded. Returns `None` if the database has no
 /// Kubernetes objects.
-pub(super) fn count_undecodable(db: &Path) -> Result<Option<u64>> {
+pub(super) fn count_undecodable_values(db: &Path) -> Result<Option<u64>> {
     let file = LocalFile::open(db)?;
-    let examined = semantic::examine_with(&file, None, WORKERS.into(), db.parent(), &NoProgress)?;
+    let examined =
+        semantic::examine_with(&file, None, DB_SCAN_THREADS.into(), db.parent(), &NoProgress)?;
 
     let contents = examined.semantic.and_then(|semantic| semantic.contents);
     let count_unknown = |contents: &Contents| {
@@ -116,8 +117,8 @@ mod tests {
         ];
         let prefixes = Prefixes { by_count: entries.to_vec(), ..Prefixes::default() };
         let expected = [("/registry/pods/".to_owned(), 5), ("/registry/".to_owned(), 7)];
-        assert_eq!(range_counts(&prefixes), expected);
+        assert_eq!(key_counts_per_prefix(&prefixes), expected);
         let others = Some(facts("", 1));
-        assert_eq!(range_counts(&Prefixes { others, ..prefixes }), []);
+        assert_eq!(key_counts_per_prefix(&Prefixes { others, ..prefixes }), []);
     }
 }

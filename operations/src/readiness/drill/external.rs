@@ -13,7 +13,7 @@ use etcdr_schemas::manifest::{Codec, Image, Manifest};
 use etcdr_schemas::report::{DrillScenario, DrillStage, DrilledSnapshot};
 use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, SnapshotId};
 
-use super::abort::{Abort, Blame};
+use super::abort::{AbortCause, ScenarioAbort};
 use super::estimate::{HostResources, ResourceEstimate};
 use super::names;
 use super::request::{Choice, DrillRequest};
@@ -21,8 +21,8 @@ use super::runner::ScenarioRunner;
 use crate::backup::import;
 use crate::recovery::restore::{self, OpenedSource};
 use crate::snapshots::files::{
-    ClusterFiles, Error, FetchedFile, Fetcher, FileRepository, FoundFile, FreshnessCheck,
-    MAX_FILES, MAX_OPTIONAL_BYTES, MAX_RECENT_FILES, ReadBudget, target_age,
+    ClusterFiles, Error, FetchedFile, Fetcher, FileFetchBudget, FileRepository, FoundFile,
+    FreshnessCheck, MAX_COMPARISON_TOTAL_BYTES, MAX_FILES, MAX_RECENT_FILES, configured_target_age,
 };
 
 const EXPECTED_READABLE_FILE: &str = "a readable snapshot file";
@@ -30,7 +30,7 @@ const EXPECTED_FRESH_DATA: &str = "current cluster data in the latest file";
 const EXPECTED_COMPLETE_FILE: &str = "a complete snapshot";
 
 /// Rejects the options and scenarios that only work with etcdr's own repositories.
-pub(super) fn check_request(request: &DrillRequest) -> Result<(), Error> {
+pub(super) fn reject_unsupported_options(request: &DrillRequest) -> Result<(), Error> {
     use DrillScenario::{CorruptLatest, LostConfig, LostKey, StoreLoss};
     if request.defect.is_some() {
         return Err(Error::NeedsManifest("--break".to_owned()));
@@ -47,39 +47,44 @@ pub(super) fn check_request(request: &DrillRequest) -> Result<(), Error> {
 
 impl ScenarioRunner<'_> {
     /// Downloads and opens the external snapshot `id`, or the requested one if `id` is `None`.
-    pub(super) async fn open_file(
+    pub(super) async fn open_external_snapshot(
         &mut self,
         repository: &FileRepository,
         id: Option<SnapshotId>,
-    ) -> Result<(Manifest, OpenedSource), Abort> {
-        let is_latest = id.is_none() && self.choice == Choice::Named(SnapshotName::latest());
+    ) -> Result<(Manifest, OpenedSource), ScenarioAbort> {
+        let is_latest =
+            id.is_none() && self.recovery_point_choice == Choice::Named(SnapshotName::latest());
         let cluster_files = repository.examine_files(
             &self.request.cluster,
             if is_latest { MAX_RECENT_FILES } else { MAX_FILES },
         );
-        let mut cluster_files = cluster_files.await.map_err(open_failure)?;
+        let mut cluster_files = cluster_files.await.map_err(file_open_abort)?;
         let name = self.requested_file_name(&cluster_files, id);
 
-        let facts = &cluster_files.find(&name).map_err(open_failure)?.facts;
+        let facts = &cluster_files.find(&name).map_err(file_open_abort)?.facts;
         if facts.reason.is_none() {
             let size = facts.db_size.unwrap_or(facts.size);
             let estimate = ResourceEstimate::from_db_size(size, size, self.member_count);
-            estimate.check(&self.request.limits, &HostResources::measure(&self.sandbox_dir))?;
+            estimate.check_within_limits(
+                &self.request.limits,
+                &HostResources::measure(&self.sandbox_dir),
+            )?;
         }
 
-        self.timer.enter(DrillStage::Fetch);
+        self.timer.enter_stage(DrillStage::Fetch);
         let settings = self.settings;
         let scratch_dir = self.sandbox_dir.clone();
         let caller = self.caller;
         let fetcher =
             Fetcher { repository, settings, scratch: &scratch_dir, progress: &caller.progress };
-        let fetched = fetcher.fetch_among(&mut cluster_files, &name).await;
+        let fetched = fetcher.resolve_and_fetch(&mut cluster_files, &name).await;
         // Record the file even if it is corrupt, so that the report names it.
         self.observations.snapshot = cluster_files.find(&name).ok().map(to_drilled_snapshot);
-        let fetched = fetched.map_err(open_failure)?;
+        let fetched = fetched.map_err(file_open_abort)?;
         let opened = restore::open_fetched(&fetched, false).await;
-        let opened = opened
-            .map_err(|error| Abort::from_error(names::CONTENT, EXPECTED_COMPLETE_FILE, &error))?;
+        let opened = opened.map_err(|error| {
+            ScenarioAbort::from_error(names::CONTENT, EXPECTED_COMPLETE_FILE, &error)
+        })?;
 
         let mut manifest = self.build_manifest(&fetched.file, opened.source());
         let path = fetched.path();
@@ -94,31 +99,32 @@ impl ScenarioRunner<'_> {
             .warnings
             .extend(repository.notices().into_iter().map(Notice::into_warning));
         self.checks.record(names::OPENED, true, EXPECTED_READABLE_FILE, fetched.file.describe());
-        self.check_freshness(fetcher, &cluster_files, &fetched, is_latest).await;
+        self.check_file_freshness(fetcher, &cluster_files, &fetched, is_latest).await;
         self.fetched_file = Some(fetched);
         Ok((manifest, opened))
     }
 
     /// Warns if the choice of file is uncertain and, for `latest`, if the backups are stale.
-    async fn check_freshness(
+    async fn check_file_freshness(
         &mut self,
         fetcher: Fetcher<'_>,
         cluster_files: &ClusterFiles,
         fetched: &FetchedFile,
         is_latest: bool,
     ) {
-        self.timer.enter(DrillStage::Checks);
+        self.timer.enter_stage(DrillStage::Checks);
         let is_conflict = |notice: &Notice| notice.is(NoticeKind::ExternalTimeConflict);
         let mut notices: Vec<_> = fetched.notices().into_iter().filter(is_conflict).collect();
 
         if is_latest {
             let now = (self.caller.clock)();
-            let max_age = target_age(self.settings);
+            let max_age = configured_target_age(self.settings);
             let mut check = FreshnessCheck::new(fetcher, cluster_files);
-            check.record(fetched).await;
-            let mut staleness =
-                check.run(cluster_files, max_age, &ReadBudget::new(1, MAX_OPTIONAL_BYTES)).await;
-            staleness.extend(cluster_files.age_note(max_age, now));
+            check.cache_revision(fetched).await;
+            let mut staleness = check
+                .run(cluster_files, max_age, &FileFetchBudget::new(1, MAX_COMPARISON_TOTAL_BYTES))
+                .await;
+            staleness.extend(cluster_files.outdated_snapshot_note(max_age, now));
             self.observations.warnings.extend(staleness.clone());
             notices.extend(staleness);
             // A file that is still being written is expected; a failed or unreadable one is not.
@@ -130,7 +136,7 @@ impl ScenarioRunner<'_> {
             if notice.is_warning() {
                 self.checks.record_warning(names::FRESH, EXPECTED_FRESH_DATA, notice.text);
             } else {
-                self.checks.record_unchecked(names::FRESH, EXPECTED_FRESH_DATA, &notice.text);
+                self.checks.record_skipped(names::FRESH, EXPECTED_FRESH_DATA, &notice.text);
             }
         }
     }
@@ -142,7 +148,7 @@ impl ScenarioRunner<'_> {
         cluster_files: &ClusterFiles,
         id: Option<SnapshotId>,
     ) -> SnapshotName {
-        let id = match (&self.choice, id) {
+        let id = match (&self.recovery_point_choice, id) {
             (Choice::Named(name), None) => return name.clone(),
             (Choice::Random, None) => {
                 let index = self.caller.nonce % cluster_files.complete().count().max(1) as u64;
@@ -181,34 +187,34 @@ impl ScenarioRunner<'_> {
         const EXPECTED_CHECKSUM: &str = "data that matches etcd's checksum at the end of the file";
         match form {
             FileFormat::Snapshot => {
-                self.checks.compare(names::CONTENT, EXPECTED_CHECKSUM, EXPECTED_CHECKSUM);
+                self.checks.record_comparison(names::CONTENT, EXPECTED_CHECKSUM, EXPECTED_CHECKSUM);
             }
             FileFormat::RawDatabase => {
                 let reason = "the file has no checksum, so a modified value would go undetected";
-                self.checks.record_unchecked(names::CONTENT, EXPECTED_CHECKSUM, reason);
+                self.checks.record_skipped(names::CONTENT, EXPECTED_CHECKSUM, reason);
             }
         }
     }
 
     /// Returns the ID of the external snapshot that precedes `id`.
-    pub(super) async fn previous_file(
+    pub(super) async fn previous_external_snapshot(
         &self,
         repository: &FileRepository,
         id: &SnapshotId,
-    ) -> Result<Option<SnapshotId>, Abort> {
+    ) -> Result<Option<SnapshotId>, ScenarioAbort> {
         let cluster_files = repository
             .examine_files(&self.request.cluster, MAX_FILES)
             .await
-            .map_err(open_failure)?;
+            .map_err(file_open_abort)?;
         Ok(cluster_files.before(id).map(|file| file.facts.id))
     }
 }
 
 /// Converts an error from opening a file into an abort. Corruption fails the content check.
-fn open_failure(error: Error) -> Abort {
-    match Abort::from_error(names::OPENED, EXPECTED_READABLE_FILE, &error) {
-        abort if abort.blame == Blame::Backup => {
-            Abort::from_error(names::CONTENT, EXPECTED_COMPLETE_FILE, &error)
+fn file_open_abort(error: Error) -> ScenarioAbort {
+    match ScenarioAbort::from_error(names::OPENED, EXPECTED_READABLE_FILE, &error) {
+        abort if abort.cause == AbortCause::Backup => {
+            ScenarioAbort::from_error(names::CONTENT, EXPECTED_COMPLETE_FILE, &error)
         }
         abort => abort,
     }

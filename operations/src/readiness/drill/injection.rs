@@ -16,7 +16,7 @@ use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::{Error, Result, buckets};
 use etcdr_schemas::{NoProgress, Revision};
 
-use super::abort::Abort;
+use super::abort::ScenarioAbort;
 use super::defects::Defect;
 use super::names;
 use super::runner::{RestoredCluster, ScenarioRunner, database_path};
@@ -35,7 +35,7 @@ impl ScenarioRunner<'_> {
     pub(super) async fn inject_file_defect(
         &mut self,
         restored: &RestoredCluster,
-    ) -> Result<(), Abort> {
+    ) -> Result<(), ScenarioAbort> {
         let Some(defect) = self.request.defect else { return Ok(()) };
         if matches!(defect, Defect::ForeignMember | Defect::WrongToken) {
             return self.replace_with_foreign_member(restored).await;
@@ -49,8 +49,10 @@ impl ScenarioRunner<'_> {
             self.run_blocking(move || match defect {
                 Defect::RowRemoved => remove_newest_record(&db),
                 Defect::KeyDeleted => delete_key(&db, bumped_revision),
-                Defect::LeaseDropped => drop_lease(&db),
-                Defect::UserDropped => drop_record(&db, buckets::AUTH_USERS, &extra_user()),
+                Defect::LeaseDropped => remove_or_add_lease(&db),
+                Defect::UserDropped => {
+                    remove_or_add_record(&db, buckets::AUTH_USERS, &extra_user_record())
+                }
                 Defect::AlarmRaised => {
                     insert_record(&db, buckets::ALARM, (no_space_alarm_key(member_id), Vec::new()))
                 }
@@ -64,7 +66,7 @@ impl ScenarioRunner<'_> {
 
     /// Injects [`Defect::MemberDiffers`] after the offline checks, so that only the running members
     /// reveal it.
-    pub(super) async fn inject_member_difference(&mut self) -> Result<(), Abort> {
+    pub(super) async fn inject_member_difference(&mut self) -> Result<(), ScenarioAbort> {
         if !self.has_defect(Defect::MemberDiffers) {
             return Ok(());
         }
@@ -78,9 +80,9 @@ impl ScenarioRunner<'_> {
     async fn replace_with_foreign_member(
         &self,
         restored: &RestoredCluster,
-    ) -> std::result::Result<(), Abort> {
+    ) -> std::result::Result<(), ScenarioAbort> {
         let abort = |error: &dyn etcdr_schemas::Diagnose| {
-            Abort::from_error(names::IDENTITY, "successful injection of the defect", error)
+            ScenarioAbort::from_error(names::IDENTITY, "successful injection of the defect", error)
         };
         let manifest = &restored.manifest;
         let opened = restore::open_image(&self.repository, manifest, &self.identities).await;
@@ -106,7 +108,7 @@ impl ScenarioRunner<'_> {
         let target = self.data_dir(last_member);
         let moved = fs::remove_dir_all(&target).and_then(|()| fs::rename(&foreign_dir, &target));
         moved.map_err(|error| {
-            Abort::inconclusive(
+            ScenarioAbort::inconclusive(
                 names::IDENTITY,
                 "successful injection of the defect",
                 error.to_string(),
@@ -127,7 +129,7 @@ fn remove_newest_record(path: &Path) -> Result<()> {
 fn delete_key(path: &Path, bumped_revision: Revision) -> Result<()> {
     let Some((_, key)) = newest_live_record(path)? else { return Ok(()) };
     let tombstone = RowKey { tombstone: true, ..RowKey::put(Revision(bumped_revision.0 - 1), 0) };
-    insert_record(path, buckets::KEY, (tombstone.encode(), encode_message(&[(1, &key)])))
+    insert_record(path, buckets::KEY, (tombstone.encode(), encode_protobuf_message(&[(1, &key)])))
 }
 
 /// Returns the bbolt key and the etcd key of the newest MVCC record that is still live.
@@ -157,18 +159,24 @@ fn newest_live_record(path: &Path) -> Result<Option<(Vec<u8>, Vec<u8>)>> {
 
 /// Removes the lease with the longest TTL, or adds a lease if all existing ones could expire during
 /// the drill.
-fn drop_lease(path: &Path) -> Result<()> {
+fn remove_or_add_lease(path: &Path) -> Result<()> {
     let leases = records(&Db::open(LocalFile::open(path)?)?)?.leases;
     let longest =
         leases.into_iter().max_by_key(|(_, ttl)| *ttl).filter(|(_, ttl)| *ttl > MAX_DRILL_SECONDS);
-    let Some((id, _)) = longest else { return insert_record(path, buckets::LEASE, extra_lease()) };
+    let Some((id, _)) = longest else {
+        return insert_record(path, buckets::LEASE, extra_lease_record());
+    };
     let remove = [(buckets::LEASE.to_vec(), [id.to_be_bytes().to_vec()].into())].into();
     apply(path, &Patch { remove, ..Patch::default() }).map(drop)
 }
 
 /// Removes the first record other than `root` from a small bucket, or inserts `extra_record` if
 /// there is none.
-fn drop_record(path: &Path, bucket: &[u8], extra_record: &(Vec<u8>, Vec<u8>)) -> Result<()> {
+fn remove_or_add_record(
+    path: &Path,
+    bucket: &[u8],
+    extra_record: &(Vec<u8>, Vec<u8>),
+) -> Result<()> {
     let db = Db::open(LocalFile::open(path)?)?;
     let mut first = None;
     if let Some(bucket) = db.bucket(bucket)? {
@@ -193,12 +201,12 @@ pub(super) fn insert_record(path: &Path, bucket: &[u8], record: (Vec<u8>, Vec<u8
 
 /// Corrupts one byte near the start of every WAL segment.
 fn corrupt_wal(dir: &Path) -> Result<()> {
-    const OFFSET: u64 = 40;
+    const CORRUPTED_BYTE_OFFSET: u64 = 40;
     for path in etcdr_restore_engine::wal::segment_names(dir)? {
         let damaged = OpenOptions::new().read(true).write(true).open(&path).and_then(|file| {
             let mut byte = [0];
-            file.read_exact_at(&mut byte, OFFSET)?;
-            file.write_all_at(&[byte[0] ^ 1], OFFSET)
+            file.read_exact_at(&mut byte, CORRUPTED_BYTE_OFFSET)?;
+            file.write_all_at(&[byte[0] ^ 1], CORRUPTED_BYTE_OFFSET)
         });
         damaged.map_err(|source| Error::Local { action: "change", path, source })?;
     }
@@ -206,7 +214,7 @@ fn corrupt_wal(dir: &Path) -> Result<()> {
 }
 
 /// Encodes a protobuf message from pairs of a small field number and a byte string.
-pub(super) fn encode_message(fields: &[(u8, &[u8])]) -> Vec<u8> {
+pub(super) fn encode_protobuf_message(fields: &[(u8, &[u8])]) -> Vec<u8> {
     let mut encoded = Vec::new();
     for (number, value) in fields {
         encoded.push(number << 3 | 2);
@@ -228,13 +236,13 @@ fn push_varint(buffer: &mut Vec<u8>, mut number: u64) {
     }
 }
 
-fn extra_lease() -> (Vec<u8>, Vec<u8>) {
+fn extra_lease_record() -> (Vec<u8>, Vec<u8>) {
     // A lease with ID 7 and a TTL of one hour.
     (7u64.to_be_bytes().to_vec(), vec![0x08, 7, 0x10, 0x90, 0x1c])
 }
 
-fn extra_user() -> (Vec<u8>, Vec<u8>) {
-    (EXTRA_USER_NAME.to_vec(), encode_message(&[(1, EXTRA_USER_NAME)]))
+fn extra_user_record() -> (Vec<u8>, Vec<u8>) {
+    (EXTRA_USER_NAME.to_vec(), encode_protobuf_message(&[(1, EXTRA_USER_NAME)]))
 }
 
 /// Encodes the key under which etcd stores a member's NOSPACE alarm.

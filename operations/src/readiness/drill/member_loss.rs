@@ -8,7 +8,7 @@ use etcdr_schemas::Diagnose as _;
 use etcdr_schemas::plural::counted;
 use tokio::time::Instant;
 
-use super::abort::Abort;
+use super::abort::ScenarioAbort;
 use super::defects::Defect;
 use super::names;
 use super::runner::{MEMBER_NAMES, RestoredCluster, ScenarioRunner};
@@ -16,29 +16,30 @@ use super::runner::{MEMBER_NAMES, RestoredCluster, ScenarioRunner};
 /// The index and name of the first member to be lost.
 const LOST_MEMBER: (usize, &str) = (2, "c");
 /// The timeout for a membership change to be accepted, and for a new member to catch up.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval between attempts of an etcdctl command.
-const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+const ETCDCTL_RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// The timeout for one attempt of an etcdctl command.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
-const EXPECTED_REPLACEMENT: &str = "three voting members with identical data";
-const EXPECTED_REJECTION: &str = "a rejected write with two of three members down";
+const ETCDCTL_TIMEOUT: Duration = Duration::from_secs(30);
+const EXPECTED_MEMBER_REPLACED: &str = "three voting members with identical data";
+const EXPECTED_WRITE_REJECTED: &str = "a rejected write with two of three members down";
 
 impl ScenarioRunner<'_> {
     /// Destroys one of three members, and replaces it with the etcdctl commands that an operator
     /// would run.
-    pub(super) async fn run_member_loss(&mut self) -> Result<(), Abort> {
+    pub(super) async fn run_member_loss_scenario(&mut self) -> Result<(), ScenarioAbort> {
         self.member_count = 3;
-        let restored = self.restore().await?;
-        let mut cluster = self.boot(&restored).await?;
+        let restored = self.restore_with_fallback().await?;
+        let mut cluster = self.boot_cluster(&restored).await?;
 
         self.destroy_member(&mut cluster, LOST_MEMBER).await?;
         let (lost_index, name) = LOST_MEMBER;
         // The lost member may have been the leader, so wait for an election.
         for index in 0..lost_index {
             let ready = cluster.wait_ready(index).await;
-            ready
-                .map_err(|error| Abort::from_error(names::MEMBER, EXPECTED_REPLACEMENT, &error))?;
+            ready.map_err(|error| {
+                ScenarioAbort::from_error(names::MEMBER, EXPECTED_MEMBER_REPLACED, &error)
+            })?;
         }
 
         let plan = &restored.receipt.plan;
@@ -50,29 +51,30 @@ impl ScenarioRunner<'_> {
         let add_command = format!("member add {name} --learner --peer-urls=unix://{name}:2380");
         self.run_etcdctl(&restored, &cluster, &add_command).await?;
         let to_abort = |error: &etcdr_node::Error| {
-            Abort::from_error(names::MEMBER, EXPECTED_REPLACEMENT, error)
+            ScenarioAbort::from_error(names::MEMBER, EXPECTED_MEMBER_REPLACED, error)
         };
         let joined = cluster.join(&MemberSpec::new(name, self.data_dir(name)));
         let joined = joined.map_err(|error| to_abort(&error))?;
         let command_line = cluster.command_lines().last().unwrap_or_default();
-        self.observations.commands.push(command_line.join(" "));
+        self.observations.recovery_commands.push(command_line.join(" "));
         cluster.wait_up(joined).await.map_err(|error| to_abort(&error))?;
         if !self.has_defect(Defect::NotPromoted) {
             self.promote_learner(&restored, &cluster).await?;
         }
 
-        let (passed, found) = compare_voters(&cluster).await.map_err(|error| to_abort(&error))?;
-        self.checks.record(names::MEMBER, passed, EXPECTED_REPLACEMENT, found);
+        let (passed, found) =
+            compare_voter_hashes(&cluster).await.map_err(|error| to_abort(&error))?;
+        self.checks.record(names::MEMBER, passed, EXPECTED_MEMBER_REPLACED, found);
         let _ = cluster.stop().await;
         Ok(())
     }
 
     /// Destroys two of three members, checks that the remaining one rejects writes, and then
     /// restores the cluster from the snapshot.
-    pub(super) async fn run_quorum_loss(&mut self) -> Result<(), Abort> {
+    pub(super) async fn run_quorum_loss_scenario(&mut self) -> Result<(), ScenarioAbort> {
         self.member_count = 3;
-        let restored = self.restore().await?;
-        let mut cluster = self.boot(&restored).await?;
+        let restored = self.restore_with_fallback().await?;
+        let mut cluster = self.boot_cluster(&restored).await?;
 
         self.destroy_member(&mut cluster, LOST_MEMBER).await?;
         if !self.has_defect(Defect::QuorumKept) {
@@ -80,7 +82,7 @@ impl ScenarioRunner<'_> {
         }
         let is_rejected = self.rejects_writes(&cluster).await;
         let found = if is_rejected { "write rejected" } else { "write accepted" };
-        self.checks.record(names::QUORUM, is_rejected, EXPECTED_REJECTION, found);
+        self.checks.record(names::QUORUM, is_rejected, EXPECTED_WRITE_REJECTED, found);
         drop(cluster);
 
         // Recover in a separate directory. Only this second restore counts toward the recovery
@@ -88,10 +90,15 @@ impl ScenarioRunner<'_> {
         self.sandbox_dir = self.sandbox_dir.join("2");
         let created = std::fs::create_dir(&self.sandbox_dir);
         created.map_err(|error| {
-            Abort::inconclusive(names::SANDBOX, "a second sandbox directory", error.to_string(), "")
+            ScenarioAbort::inconclusive(
+                names::SANDBOX,
+                "a second sandbox directory",
+                error.to_string(),
+                "",
+            )
         })?;
         self.timer.restart();
-        self.run_basic_restore().await
+        self.run_basic_scenario().await
     }
 
     /// Kills a member, and removes its data directory.
@@ -99,12 +106,14 @@ impl ScenarioRunner<'_> {
         &self,
         cluster: &mut LocalCluster,
         (index, name): (usize, &str),
-    ) -> Result<(), Abort> {
+    ) -> Result<(), ScenarioAbort> {
         let expected = "a simulated member failure";
         let killed = cluster.kill_member(index).await;
-        killed.map_err(|error| Abort::from_error(names::MEMBER, expected, &error))?;
+        killed.map_err(|error| ScenarioAbort::from_error(names::MEMBER, expected, &error))?;
         let removed = std::fs::remove_dir_all(self.data_dir(name));
-        removed.map_err(|error| Abort::inconclusive(names::MEMBER, expected, error.to_string(), ""))
+        removed.map_err(|error| {
+            ScenarioAbort::inconclusive(names::MEMBER, expected, error.to_string(), "")
+        })
     }
 
     /// Returns `true` if a write through the first member fails.
@@ -124,14 +133,14 @@ impl ScenarioRunner<'_> {
         restored: &RestoredCluster,
         cluster: &LocalCluster,
         args: &str,
-    ) -> Result<(), Abort> {
-        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    ) -> Result<(), ScenarioAbort> {
+        let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT;
         loop {
             match self.try_etcdctl(restored, cluster, args).await {
                 Err(abort) if Instant::now() >= deadline => return Err(abort),
-                Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
+                Err(_) => tokio::time::sleep(ETCDCTL_RETRY_INTERVAL).await,
                 Ok(()) => {
-                    self.observations.commands.push(format!("etcdctl {args}"));
+                    self.observations.recovery_commands.push(format!("etcdctl {args}"));
                     return Ok(());
                 }
             }
@@ -144,12 +153,17 @@ impl ScenarioRunner<'_> {
         restored: &RestoredCluster,
         cluster: &LocalCluster,
         args: &str,
-    ) -> Result<(), Abort> {
+    ) -> Result<(), ScenarioAbort> {
         let expected = format!("exit code 0 from `etcdctl {args}`");
-        let Some(tool) = restored.binary.tool(Tool::Etcdctl) else {
+        let Some(tool) = restored.etcd_binary.tool(Tool::Etcdctl) else {
             let advice =
                 "Install etcdctl in the same directory as etcd (Debian package: etcd-client).";
-            return Err(Abort::inconclusive(names::MEMBER, expected, "no etcdctl binary", advice));
+            return Err(ScenarioAbort::inconclusive(
+                names::MEMBER,
+                expected,
+                "no etcdctl binary",
+                advice,
+            ));
         };
 
         let path = tool.parent().map(|dir| dir.as_os_str().to_owned()).unwrap_or_default();
@@ -159,14 +173,14 @@ impl ScenarioRunner<'_> {
             ("ETCDCTL_API".into(), "3".into()),
             ("ETCDCTL_ENDPOINTS".into(), endpoint.into()),
         ];
-        environment.extend(super::checks::etcdctl_user_variable(cluster));
+        environment.extend(super::checks::etcdctl_user_env_var(cluster));
 
         let command = format!("etcdctl {args}");
         let surroundings =
             SpawnOptions { dir: Some(self.sandbox_dir.clone()), ..SpawnOptions::default() };
-        let exit = shell(OsStr::new(&command), &environment, &surroundings, COMMAND_TIMEOUT).await;
+        let exit = shell(OsStr::new(&command), &environment, &surroundings, ETCDCTL_TIMEOUT).await;
         let exit = exit.map_err(|error| {
-            Abort::inconclusive(
+            ScenarioAbort::inconclusive(
                 names::MEMBER,
                 &*expected,
                 error.to_string(),
@@ -180,7 +194,7 @@ impl ScenarioRunner<'_> {
         // The last line is the error. The earlier lines are etcdctl's log.
         let last_line = exit.said.lines().last().unwrap_or_default();
         let advice = "Run the drill again with ETCDR_LOG=debug for details.";
-        Err(Abort::inconclusive(names::MEMBER, expected, last_line, advice))
+        Err(ScenarioAbort::inconclusive(names::MEMBER, expected, last_line, advice))
     }
 
     /// Promotes the learner, if there is one, to a voting member once it has caught up.
@@ -188,11 +202,11 @@ impl ScenarioRunner<'_> {
         &mut self,
         restored: &RestoredCluster,
         cluster: &LocalCluster,
-    ) -> Result<(), Abort> {
+    ) -> Result<(), ScenarioAbort> {
         let members = async { cluster.client(0).await?.member_list(true).await };
-        let members = members
-            .await
-            .map_err(|error| Abort::from_error(names::MEMBER, EXPECTED_REPLACEMENT, &error))?;
+        let members = members.await.map_err(|error| {
+            ScenarioAbort::from_error(names::MEMBER, EXPECTED_MEMBER_REPLACED, &error)
+        })?;
         let learner = members.iter().find(|member| member.learner);
         let Some(id) = learner.map(|member| member.id) else { return Ok(()) };
         self.run_etcdctl(restored, cluster, &format!("member promote {id}")).await
@@ -201,7 +215,7 @@ impl ScenarioRunner<'_> {
 
 /// Returns whether the cluster has three voters with the same HashKV, and a description of its
 /// state.
-async fn compare_voters(cluster: &LocalCluster) -> Result<(bool, String), etcdr_node::Error> {
+async fn compare_voter_hashes(cluster: &LocalCluster) -> Result<(bool, String), etcdr_node::Error> {
     let members = cluster.client(0).await?.member_list(true).await?;
     let voters = members.iter().filter(|member| !member.learner).count();
     if voters != MEMBER_NAMES.len() {
@@ -218,7 +232,7 @@ async fn compare_voters(cluster: &LocalCluster) -> Result<(bool, String), etcdr_
     for index in 0..cluster.endpoints().len() {
         let client = cluster.client(index).await?;
         // The member may still be applying the last entries.
-        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT;
         while client.status().await?.revision < revision && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }

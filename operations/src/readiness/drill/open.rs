@@ -20,7 +20,7 @@ use etcdr_schemas::report::OpenReport;
 use etcdr_schemas::{HasNotices as _, Message, Notice, NoticeLevel};
 use tokio::task::spawn_blocking;
 
-use super::boot::{quota_flag, ready_timeout};
+use super::boot::{backend_quota_flag, member_ready_timeout};
 use super::request::{Caller, EtcdChoice};
 use super::runner::database_path;
 use super::sandbox::{Sandbox, clean};
@@ -42,7 +42,7 @@ const MEMBER_NAME: &str = "open";
 /// The minimum TTL of the leases in the copy: one year.
 const MIN_LEASE_TTL_SECONDS: i64 = 365 * 86_400;
 /// The interval between checks on a child process.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The options for opening a recovery point.
 pub struct OpenRequest {
@@ -79,8 +79,12 @@ pub async fn open(
     request: &OpenRequest,
     caller: &Caller,
 ) -> Result<TemporaryCluster, Error> {
-    let binary =
-        request.etcd.locate().await?.into_iter().max_by_key(etcdr_node::EtcdBinary::version);
+    let binary = request
+        .etcd
+        .locate_binaries()
+        .await?
+        .into_iter()
+        .max_by_key(etcdr_node::EtcdBinary::version);
     let binary = binary.ok_or_else(|| {
         Error::unfit(
             "cannot find an etcd binary",
@@ -100,12 +104,13 @@ pub async fn open(
     let progress = Arc::clone(&caller.progress);
     let plan = planned.carry_out(clock, progress, &caller.stop).await?.plan;
     let db_path = database_path(&data_dir);
-    let db_size =
-        spawn_blocking(move || prepare_database(&db_path)).await.map_err(Error::from)??;
+    let db_size = spawn_blocking(move || extend_leases_and_disable_auth(&db_path))
+        .await
+        .map_err(Error::from)??;
 
     let options = ClusterOptions {
-        ready_timeout: ready_timeout(db_size),
-        extra_args: vec![quota_flag(db_size)],
+        ready_timeout: member_ready_timeout(db_size),
+        extra_args: vec![backend_quota_flag(db_size)],
         sockets: request.socket.then(|| sandbox.path().to_owned()),
         starter: caller.starter.clone(),
         ..ClusterOptions::default()
@@ -117,12 +122,14 @@ pub async fn open(
     let mut warnings = plan.notices_at(NoticeLevel::Warning);
     let mut api_server = None;
     if let Some(server_request) = &request.api_server {
-        let copy =
-            isolation::KubernetesData::isolate(etcd.client(0).await?, &server_request.encryption)
-                .await?;
+        let copy = isolation::SandboxKubernetesData::isolate(
+            etcd.client(0).await?,
+            &server_request.encryption,
+        )
+        .await?;
         warnings.extend(copy.check_secrets_readable().await?);
         let mut server =
-            ApiServer::start(server_request, &endpoint, copy.prefix, sandbox.path(), caller)?;
+            ApiServer::start(server_request, &endpoint, copy.key_prefix, sandbox.path(), caller)?;
         warnings.extend(server.grant_read_access(&copy).await?);
         api_server = Some(server);
     }
@@ -148,10 +155,10 @@ impl TemporaryCluster {
                 return error.into();
             }
             let Some(api_server) = &mut self.api_server else {
-                tokio::time::sleep(POLL_INTERVAL).await;
+                tokio::time::sleep(PROCESS_POLL_INTERVAL).await;
                 continue;
             };
-            if let Err(error) = api_server.expect_alive_for(POLL_INTERVAL).await {
+            if let Err(error) = api_server.expect_alive_for(PROCESS_POLL_INTERVAL).await {
                 return error;
             }
         }
@@ -171,7 +178,7 @@ fn restore_options(data_dir: &Path, caller: &Caller) -> Result<RestoreOptions, E
 }
 
 /// Extends the lease TTLs and disables authentication. Returns the database size in bytes.
-fn prepare_database(path: &Path) -> etcdr_restore_engine::Result<u64> {
+fn extend_leases_and_disable_auth(path: &Path) -> etcdr_restore_engine::Result<u64> {
     let db = Db::open(LocalFile::open(path)?)?;
     let leases = records(&db)?
         .leases

@@ -8,46 +8,46 @@ use etcdr_schemas::report::{
 };
 use etcdr_schemas::{ExitCode, Message, Notice};
 
-use super::abort::Abort;
-use super::checklist::Checklist;
-use super::runner::Observations;
+use super::abort::ScenarioAbort;
+use super::checklist::DrillCheckResults;
+use super::runner::ScenarioObservations;
 use super::steps::{self, StageTimer};
 
 /// The raw results of a scenario, before the verdict is computed.
 #[derive(Debug)]
-pub(super) struct ScenarioRecord {
+pub(super) struct RawScenarioResults {
     pub(super) scenario: DrillScenario,
     pub(super) member_count: u32,
     pub(super) timer: StageTimer,
-    pub(super) checks: Checklist,
-    pub(super) observations: Observations,
+    pub(super) checks: DrillCheckResults,
+    pub(super) observations: ScenarioObservations,
     /// The reason why the scenario ended early, if it did.
-    pub(super) abort: Option<Abort>,
+    pub(super) abort: Option<ScenarioAbort>,
     /// The path of the sandbox, if it was kept.
-    pub(super) kept: Option<PathBuf>,
+    pub(super) kept_sandbox: Option<PathBuf>,
 }
 
 /// The evaluated result of a scenario.
 pub(super) struct ScenarioOutcome {
-    pub(super) run: DrillRun,
-    pub(super) code: ExitCode,
+    pub(super) run_report: DrillRun,
+    pub(super) exit_code: ExitCode,
     /// Advice on what to do next, if any action is needed.
     pub(super) advice: Option<Message>,
     pub(super) warnings: Vec<Notice>,
-    pub(super) kept: Option<PathBuf>,
+    pub(super) kept_sandbox: Option<PathBuf>,
 }
 
-impl ScenarioRecord {
+impl RawScenarioResults {
     /// Creates an empty record and starts its timer.
     pub(super) fn new(scenario: DrillScenario, member_count: u32) -> Self {
         Self {
             scenario,
             member_count,
             timer: StageTimer::new(),
-            checks: Checklist::default(),
-            observations: Observations::default(),
+            checks: DrillCheckResults::default(),
+            observations: ScenarioObservations::default(),
             abort: None,
-            kept: None,
+            kept_sandbox: None,
         }
     }
 
@@ -70,7 +70,12 @@ impl ScenarioRecord {
         let run = DrillRun {
             scenario: self.scenario,
             verdict,
-            summary: summarize(verdict, self.observations.snapshot.as_ref(), &checks, rto_seconds),
+            summary: summarize_verdict(
+                verdict,
+                self.observations.snapshot.as_ref(),
+                &checks,
+                rto_seconds,
+            ),
             snapshot: self.observations.snapshot,
             etcd_version: self.observations.etcd_version,
             members: self.member_count,
@@ -78,7 +83,7 @@ impl ScenarioRecord {
             steps,
             rto_seconds,
             rpo: self.observations.rpo,
-            commands: self.observations.commands,
+            commands: self.observations.recovery_commands,
         };
 
         let code = match verdict {
@@ -86,21 +91,27 @@ impl ScenarioRecord {
             DrillVerdict::ProvenWithWarnings => ExitCode::Warnings,
             DrillVerdict::BackupBad => ExitCode::Damaged,
             DrillVerdict::NotCarriedOut => {
-                self.abort.as_ref().map_or(ExitCode::Failed, |abort| abort.code)
+                self.abort.as_ref().map_or(ExitCode::Failed, |abort| abort.exit_code)
             }
         };
         let advice = match (&self.abort, verdict) {
             (Some(abort), _) => Some(abort.advice.clone()).filter(|advice| !advice.is_empty()),
-            (None, DrillVerdict::BackupBad) => Some(Abort::bad_backup("", "", "").advice),
+            (None, DrillVerdict::BackupBad) => Some(ScenarioAbort::bad_backup("", "", "").advice),
             (None, _) => None,
         };
-        ScenarioOutcome { run, code, advice, warnings: self.observations.warnings, kept: self.kept }
+        ScenarioOutcome {
+            run_report: run,
+            exit_code: code,
+            advice,
+            warnings: self.observations.warnings,
+            kept_sandbox: self.kept_sandbox,
+        }
     }
 }
 
 /// Summarizes the verdict in one line. The summary of an inconclusive drill must not read like a
 /// verdict on the backup.
-fn summarize(
+fn summarize_verdict(
     verdict: DrillVerdict,
     snapshot: Option<&DrilledSnapshot>,
     checks: &[DrillCheck],

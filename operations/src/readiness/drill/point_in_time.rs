@@ -11,7 +11,7 @@ use etcdr_schemas::manifest::{HashKv, Manifest};
 use etcdr_schemas::report::{DrillStage, History};
 use etcdr_schemas::stream::StreamHash;
 
-use super::abort::Abort;
+use super::abort::ScenarioAbort;
 use super::runner::ScenarioRunner;
 use super::{expected, names};
 use crate::archive::finder::Finder;
@@ -21,16 +21,16 @@ use crate::setup::trust::memory::Memory;
 use crate::snapshots::resolve::{Query, Stored};
 
 /// The `expected` text of the check that the requested point in time is available.
-const EXPECTED_AVAILABLE: &str = "an available recovery point";
+const EXPECTED_POINT_AVAILABLE: &str = "an available recovery point";
 /// The `expected` text of the check on the archive's segments.
 const EXPECTED_INTACT_ARCHIVE: &str = "intact archived changes";
 /// The `expected` text of the check on the HashKV of a point in time.
-const EXPECTED_HASH: &str = "the HashKV recorded from a live member";
+const EXPECTED_MATCHING_HASH: &str = "the HashKV recorded from a live member";
 
 impl ScenarioRunner<'_> {
     /// Resolves the name to drill. With `fallback`, changes that have disappeared from the archive
     /// are a warning, and the rest of the archive is used.
-    pub(super) async fn resolve(
+    pub(super) async fn resolve_recovery_point(
         &mut self,
         name: &SnapshotName,
         now: DateTime<Utc>,
@@ -38,19 +38,24 @@ impl ScenarioRunner<'_> {
         // Opening the source repeats these notices, and adds them to the receipt.
         let notices = &mut Vec::new();
         let query = Query::new(name, !self.request.moments);
-        let finder_with_state = self.finder(now).with_memory(Memory::from_settings(self.settings));
+        let finder_with_state =
+            self.recovery_point_finder(now).with_memory(Memory::from_settings(self.settings));
 
         match query.find(&finder_with_state, notices).await {
             Err(error @ Error::Gone { .. }) if self.request.fallback => {
-                self.checks.record_warning(names::OPENED, EXPECTED_AVAILABLE, error.to_string());
-                query.find(&self.finder(now), notices).await
+                self.checks.record_warning(
+                    names::OPENED,
+                    EXPECTED_POINT_AVAILABLE,
+                    error.to_string(),
+                );
+                query.find(&self.recovery_point_finder(now), notices).await
             }
             result => result,
         }
     }
 
     /// Returns a finder for the drill's cluster that does not consult this host's local state.
-    pub(super) fn finder(&self, now: DateTime<Utc>) -> Finder<'_> {
+    pub(super) fn recovery_point_finder(&self, now: DateTime<Utc>) -> Finder<'_> {
         Finder::new(&self.repository, &self.request.cluster, &self.identities, now)
     }
 
@@ -81,36 +86,41 @@ impl ScenarioRunner<'_> {
     ///
     /// Returns the manifest that a snapshot of that point would have, the opened source, and the
     /// database file.
-    pub(super) async fn build_point_in_time(
+    pub(super) async fn build_point_in_time_database(
         &mut self,
         point: &FoundMoment,
         manifest: Manifest,
-    ) -> Result<(Manifest, OpenedSource, Option<WrittenMoment>), Abort> {
-        self.timer.enter(DrillStage::Fetch);
+    ) -> Result<(Manifest, OpenedSource, Option<WrittenMoment>), ScenarioAbort> {
+        self.timer.enter_stage(DrillStage::Fetch);
         let now = (self.caller.clock)();
         let path = self.sandbox_dir.join("moment.db");
         let file = &|| Ok(OutFile::create(&path)?);
         let build = BuildOptions { history: History::Current, file, progress: self.progress() };
-        let opened = restore::open(&self.finder(now), Restorable::Moment(point, build)).await;
+        let opened =
+            restore::open(&self.recovery_point_finder(now), Restorable::Moment(point, build)).await;
         let is_hash_mismatch = |error: &Error| match error {
             Error::Damaged { source, .. } => matches!(**source, Error::Differs { .. }),
             _ => false,
         };
         let (opened, built) = opened.map_err(|error| {
             if is_hash_mismatch(&error) {
-                Abort::from_error(names::HASH_SAVED, EXPECTED_HASH, &error)
+                ScenarioAbort::from_error(names::HASH_SAVED, EXPECTED_MATCHING_HASH, &error)
             } else {
-                Abort::from_error(names::CONTENT, EXPECTED_INTACT_ARCHIVE, &error)
+                ScenarioAbort::from_error(names::CONTENT, EXPECTED_INTACT_ARCHIVE, &error)
             }
         })?;
 
         let Some(written) = built.map(|built| built.written) else {
             return Ok((manifest, opened, None));
         };
-        self.checks.compare(names::CONTENT, EXPECTED_INTACT_ARCHIVE, EXPECTED_INTACT_ARCHIVE);
+        self.checks.record_comparison(
+            names::CONTENT,
+            EXPECTED_INTACT_ARCHIVE,
+            EXPECTED_INTACT_ARCHIVE,
+        );
         if let Some(StreamHash { revision, hash, .. }) = &written.proven {
             let text = format!("{hash} at revision {revision}");
-            self.checks.compare(names::HASH_SAVED, &text, &text);
+            self.checks.record_comparison(names::HASH_SAVED, &text, &text);
         }
 
         // The restore drops older revisions, so compute the hash as if etcd had compacted up to
@@ -126,7 +136,7 @@ impl ScenarioRunner<'_> {
         };
         let hash_request = hash_kv.clone();
         let hash =
-            self.run_blocking(move || expected::compute_hash(&path, &hash_request)).await?.hash;
+            self.run_blocking(move || expected::compute_hash_kv(&path, &hash_request)).await?.hash;
 
         let manifest = Manifest {
             db_size: written.size,
@@ -142,7 +152,7 @@ impl ScenarioRunner<'_> {
     pub(super) fn point_in_time_restore_options(
         &self,
         manifest: &Manifest,
-    ) -> Result<RestoreOptions, Abort> {
+    ) -> Result<RestoreOptions, ScenarioAbort> {
         let mut options = self.restore_options(manifest)?;
         options.command = format!("etcdr restore @r{}", manifest.revision);
         options.selection.history = History::Current;
@@ -152,12 +162,12 @@ impl ScenarioRunner<'_> {
 
 /// Creates the abort for a point in time that cannot be found. If archived changes have
 /// disappeared, the backup is bad.
-pub(super) fn point_not_found(error: &Error) -> Abort {
+pub(super) fn missing_recovery_point_abort(error: &Error) -> ScenarioAbort {
     match error {
         Error::Gone { .. } => {
-            Abort::bad_backup(names::OPENED, EXPECTED_AVAILABLE, error.to_string())
+            ScenarioAbort::bad_backup(names::OPENED, EXPECTED_POINT_AVAILABLE, error.to_string())
         }
-        _ => Abort::from_error(names::OPENED, EXPECTED_AVAILABLE, error),
+        _ => ScenarioAbort::from_error(names::OPENED, EXPECTED_POINT_AVAILABLE, error),
     }
 }
 

@@ -89,7 +89,7 @@ pub struct EtcdChoice {
 
 impl EtcdChoice {
     /// Returns all etcd binaries in the configured locations.
-    pub(super) async fn locate(&self) -> Result<Vec<EtcdBinary>, etcdr_node::Error> {
+    pub(super) async fn locate_binaries(&self) -> Result<Vec<EtcdBinary>, etcdr_node::Error> {
         if self.dirs.is_empty() {
             return Ok(vec![EtcdBinary::locate(None, self.path.as_deref()).await?]);
         }

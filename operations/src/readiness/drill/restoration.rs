@@ -17,14 +17,14 @@ use etcdr_schemas::{
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
-use super::abort::{Abort, Blame};
+use super::abort::{AbortCause, ScenarioAbort};
 use super::defects::{self, Defect, INJECTED_TIME_LIMIT};
-use super::estimate::{HostResources, ResourceEstimate, with_defect};
-use super::point_in_time::{point_not_found, provisional_manifest};
+use super::estimate::{HostResources, ResourceEstimate, inject_resource_defect};
+use super::point_in_time::{missing_recovery_point_abort, provisional_manifest};
 use super::request::Choice;
 use super::runner::{
-    EXPECTED_INTACT, EXPECTED_READABLE, RestoredCluster, ScenarioRunner, database_path,
-    worker_failure,
+    EXPECTED_INTACT_SNAPSHOT, EXPECTED_READABLE_DATABASE, RestoredCluster, ScenarioRunner,
+    database_path, failed_task_abort,
 };
 use super::{expected, names};
 use crate::Error;
@@ -38,11 +38,11 @@ use crate::snapshots::resolve::Stored;
 impl ScenarioRunner<'_> {
     /// Restores the requested snapshot into the sandbox. If fallback is enabled, a corrupt snapshot
     /// is replaced by the previous one.
-    pub(super) async fn restore(&mut self) -> Result<RestoredCluster, Abort> {
+    pub(super) async fn restore_with_fallback(&mut self) -> Result<RestoredCluster, ScenarioAbort> {
         let mut fallback_id = None;
         loop {
             let abort = match self.restore_snapshot(fallback_id.take()).await {
-                Err(abort) if self.request.fallback && abort.blame == Blame::Backup => abort,
+                Err(abort) if self.request.fallback && abort.cause == AbortCause::Backup => abort,
                 other => return other,
             };
 
@@ -52,7 +52,7 @@ impl ScenarioRunner<'_> {
             let Some(previous) = self.previous_snapshot(&id).await? else { return Err(abort) };
             let found =
                 format!("{id} is corrupt, so {previous} was restored instead: {}", abort.found);
-            self.checks.record_warning(abort.check, &abort.expected, found);
+            self.checks.record_warning(abort.check_name, &abort.expected, found);
             fallback_id = Some(previous);
         }
     }
@@ -61,16 +61,16 @@ impl ScenarioRunner<'_> {
     pub(super) async fn previous_snapshot(
         &self,
         id: &SnapshotId,
-    ) -> Result<Option<SnapshotId>, Abort> {
-        if let Some(files) = self.files {
-            return self.previous_file(files, id).await;
+    ) -> Result<Option<SnapshotId>, ScenarioAbort> {
+        if let Some(files) = self.external_repository {
+            return self.previous_external_snapshot(files, id).await;
         }
 
         let now = (self.caller.clock)();
         let cluster = &self.request.cluster;
         let previous = restore::previous_snapshot(&self.repository, cluster, id, now).await;
         previous.map_err(|error| {
-            Abort::from_error(names::OPENED, "an earlier snapshot to fall back to", &error)
+            ScenarioAbort::from_error(names::OPENED, "an earlier snapshot to fall back to", &error)
         })
     }
 
@@ -78,68 +78,76 @@ impl ScenarioRunner<'_> {
     pub(super) async fn restore_snapshot(
         &mut self,
         id: Option<SnapshotId>,
-    ) -> Result<RestoredCluster, Abort> {
-        self.timer.enter(DrillStage::List);
+    ) -> Result<RestoredCluster, ScenarioAbort> {
+        self.timer.enter_stage(DrillStage::List);
         if self.has_defect(Defect::ImageByte) {
             let (manifest, _) = self.open_snapshot(id).await?;
             self.repository = self.repository.clone().with_damaged_image(&manifest.image);
         }
 
         let (manifest, opened) = self.open_snapshot(id).await?;
-        let binary = self.choose_etcd(&manifest)?;
+        let binary = self.choose_etcd_binary(&manifest)?;
         // A random recovery point does not indicate the potential data loss.
-        if !matches!(self.choice, Choice::Random) {
+        if !matches!(self.recovery_point_choice, Choice::Random) {
             self.observations.rpo = Some(self.measure_data_loss(&manifest).await);
         }
         self.check_resources(&manifest)?;
 
-        let (manifest, opened, written) = match self.moment.take() {
-            Some(point) => self.build_point_in_time(&point, manifest).await?,
+        let (manifest, opened, written) = match self.point_in_time.take() {
+            Some(point) => self.build_point_in_time_database(&point, manifest).await?,
             None => (manifest, opened, None),
         };
         let lacks_recorded_hash = written.as_ref().is_some_and(|written| written.proven.is_none());
-        let records = self.read_saved_records(&manifest, written.as_ref()).await?;
+        let records = self.read_saved_leases_and_auth(&manifest, written.as_ref()).await?;
 
-        self.timer.enter(DrillStage::Write);
+        self.timer.enter_stage(DrillStage::Write);
         let options = match &written {
             Some(_) => self.point_in_time_restore_options(&manifest)?,
             None => self.restore_options(&manifest)?,
         };
         let form = opened.source().form;
-        let planned = opened.plan(options).map_err(|error| self.restore_failure(&error))?;
+        let planned = opened.plan(options).map_err(|error| self.failed_restore_abort(&error))?;
         let clock = Arc::clone(&self.caller.clock);
         let progress = self.timer.wrap_progress(self.progress());
         let receipt = planned.carry_out(clock, progress, &self.caller.stop).await;
-        let receipt = receipt.map_err(|error| self.restore_failure(&error))?;
+        let receipt = receipt.map_err(|error| self.failed_restore_abort(&error))?;
         self.observations.warnings.extend(receipt.plan.notices_at(NoticeLevel::Warning));
 
         if self.fetched_file.take().is_some() {
             self.record_checksum_check(form);
         } else if written.is_none() {
             let sha256 = manifest.image.plain_sha256;
-            self.checks.compare(names::CONTENT, sha256, receipt.source_sha256);
+            self.checks.record_comparison(names::CONTENT, sha256, receipt.source_sha256);
         }
 
-        self.timer.enter(DrillStage::Checks);
-        self.report_missing_keys(&receipt);
+        self.timer.enter_stage(DrillStage::Checks);
+        self.warn_if_empty_or_v2_keys(&receipt);
         let first_dir = self.data_dir(self.member_names().first().copied().unwrap_or_default());
         let db = database_path(&first_dir);
         let total = receipt.live_keys;
         let progress = Arc::clone(self.progress());
         let keys = self.run_blocking(move || expected::count_keys(&db, total, &progress)).await?;
         let undecodable_values = if self.request.kubernetes {
-            self.run_blocking(move || expected::count_undecodable(&database_path(&first_dir)))
-                .await?
+            self.run_blocking(move || {
+                expected::count_undecodable_values(&database_path(&first_dir))
+            })
+            .await?
         } else {
             None
         };
 
-        let restored =
-            RestoredCluster { manifest, receipt, records, keys, undecodable_values, binary };
+        let restored = RestoredCluster {
+            manifest,
+            receipt,
+            leases_and_auth: records,
+            key_counts: keys,
+            undecodable_values,
+            etcd_binary: binary,
+        };
         self.inject_file_defect(&restored).await?;
         self.check_saved_hash(&restored).await?;
         if lacks_recorded_hash {
-            self.checks.annotate_last(
+            self.checks.annotate_last_check(
                 "the data was compared only with the archived changes, because no HashKV was \
                  recorded before this recovery point",
             );
@@ -150,7 +158,7 @@ impl ScenarioRunner<'_> {
 
     /// Warns if the snapshot is empty or omits v2 keys. A restore can match its snapshot and still
     /// lack the cluster's data.
-    fn report_missing_keys(&mut self, receipt: &RestoreReceipt) {
+    fn warn_if_empty_or_v2_keys(&mut self, receipt: &RestoreReceipt) {
         for notice in receipt.plan.notices() {
             if notice.is(NoticeKind::EtcdV2Keys) {
                 self.checks.record_warning(names::KEYS, "all of the cluster's keys", notice.text);
@@ -165,34 +173,40 @@ impl ScenarioRunner<'_> {
     pub(super) async fn open_snapshot(
         &mut self,
         id: Option<SnapshotId>,
-    ) -> Result<(Manifest, OpenedSource), Abort> {
-        if let Some(files) = self.files {
+    ) -> Result<(Manifest, OpenedSource), ScenarioAbort> {
+        if let Some(files) = self.external_repository {
             self.fetched_file = None;
-            return self.open_file(files, id).await;
+            return self.open_external_snapshot(files, id).await;
         }
 
         let now = (self.caller.clock)();
         let name = match id {
             Some(id) => id.into(),
-            None => self.requested_name(now).await?,
+            None => self.requested_recovery_point(now).await?,
         };
         let abort = |error: &dyn Diagnose| match error.exit_code() {
-            ExitCode::Damaged => Abort::from_error(names::CONTENT, EXPECTED_INTACT, error),
-            _ => Abort::from_error(names::OPENED, format!("access to snapshot {name}"), error),
+            ExitCode::Damaged => {
+                ScenarioAbort::from_error(names::CONTENT, EXPECTED_INTACT_SNAPSHOT, error)
+            }
+            _ => ScenarioAbort::from_error(
+                names::OPENED,
+                format!("access to snapshot {name}"),
+                error,
+            ),
         };
 
-        self.moment = None;
-        let id = match self.resolve(&name, now).await {
+        self.point_in_time = None;
+        let id = match self.resolve_recovery_point(&name, now).await {
             Ok(Stored::Snapshot(snapshot)) => snapshot.id,
-            Ok(Stored::PointInTime(point)) => self.moment.insert(point).base,
+            Ok(Stored::PointInTime(point)) => self.point_in_time.insert(point).base,
             Err(error @ Error::Repository(_)) => return Err(abort(&error)),
-            Err(error) => return Err(point_not_found(&error)),
+            Err(error) => return Err(missing_recovery_point_abort(&error)),
         };
 
         let repository = &self.repository;
         let cluster = &self.request.cluster;
         let loaded = repository.manifest(cluster, &id).await.map_err(|error| abort(&error))?;
-        let manifest = match &self.moment {
+        let manifest = match &self.point_in_time {
             Some(point) => provisional_manifest(loaded.manifest, point),
             None => loaded.manifest,
         };
@@ -200,16 +214,17 @@ impl ScenarioRunner<'_> {
         // Record the snapshot first, so that the report names it even if its data is corrupt.
         self.observations.snapshot = Some(DrilledSnapshot {
             id,
-            moment: self.moment.as_ref().map(|point| point.lasting_name().to_string()),
+            moment: self.point_in_time.as_ref().map(|point| point.lasting_name().to_string()),
             file: None,
             revision: manifest.revision,
-            taken_at: taken_at(&manifest),
+            taken_at: snapshot_taken_at(&manifest),
             cluster_id: manifest.cluster_id,
             db_size: manifest.db_size,
         });
 
-        let finder = self.finder(now).with_memory(Memory::from_settings(self.settings));
-        let snapshot = if self.moment.is_some() { id.into() } else { name.clone() };
+        let finder =
+            self.recovery_point_finder(now).with_memory(Memory::from_settings(self.settings));
+        let snapshot = if self.point_in_time.is_some() { id.into() } else { name.clone() };
         let opened = restore::open(&finder, Restorable::Snapshot(&snapshot)).await;
         let (opened, _) = opened.map_err(|error| abort(&error))?;
         self.checks.record(
@@ -222,25 +237,31 @@ impl ScenarioRunner<'_> {
     }
 
     /// Returns the name of the recovery point to restore, choosing one at random if requested.
-    async fn requested_name(&self, now: DateTime<Utc>) -> Result<SnapshotName, Abort> {
+    async fn requested_recovery_point(
+        &self,
+        now: DateTime<Utc>,
+    ) -> Result<SnapshotName, ScenarioAbort> {
         let latest = SnapshotName::latest();
         if self.has_defect(Defect::NoSnapshot) {
             return Ok(defects::nonexistent_snapshot_name().unwrap_or(latest));
         }
 
-        let Choice::Random = self.choice else {
-            let Choice::Named(name) = &self.choice else { return Ok(latest) };
+        let Choice::Random = self.recovery_point_choice else {
+            let Choice::Named(name) = &self.recovery_point_choice else { return Ok(latest) };
             return Ok(name.clone());
         };
-        if let Some(time) =
-            self.random_restorable_time(now).await.map_err(|error| point_not_found(&error))?
+        if let Some(time) = self
+            .random_restorable_time(now)
+            .await
+            .map_err(|error| missing_recovery_point_abort(&error))?
         {
             return Ok(SnapshotName::at(time));
         }
 
         let listing = self.repository.list(&self.request.cluster).await;
-        let listing = listing
-            .map_err(|error| Abort::from_error(names::OPENED, "a list of snapshots", &error))?;
+        let listing = listing.map_err(|error| {
+            ScenarioAbort::from_error(names::OPENED, "a list of snapshots", &error)
+        })?;
 
         // Exclude snapshots dated in the future, which a restore would not choose.
         let ids: Vec<_> = listing.ids.iter().filter(|id| id.time() <= now).collect();
@@ -251,22 +272,22 @@ impl ScenarioRunner<'_> {
     }
 
     /// Aborts if the estimated resources exceed the limits or the capacity of the host.
-    fn check_resources(&self, manifest: &Manifest) -> Result<(), Abort> {
+    fn check_resources(&self, manifest: &Manifest) -> Result<(), ScenarioAbort> {
         let estimate = ResourceEstimate::from_manifest(manifest, self.member_count);
         tracing::info!("{}", estimate.describe());
         let limits = self.request.limits;
         let host = HostResources::measure(&self.sandbox_dir);
-        let (limits, host) = with_defect(self.request.defect, limits, host);
-        estimate.check(&limits, &host)
+        let (limits, host) = inject_resource_defect(self.request.defect, limits, host);
+        estimate.check_within_limits(&limits, &host)
     }
 
     /// Selects the etcd binary for the backup, and records the choice as a check.
-    fn choose_etcd(&mut self, manifest: &Manifest) -> Result<EtcdBinary, Abort> {
+    fn choose_etcd_binary(&mut self, manifest: &Manifest) -> Result<EtcdBinary, ScenarioAbort> {
         let saved_minor =
             manifest.source.server_version.as_deref().and_then(|text| text.parse().ok());
         let saved_minor = saved_minor.map(|version: etcdr_schemas::EtcdVersion| version.minor);
         let requested_minor = self.target_version.map(TargetVersion::minor);
-        let chosen = select_binary(&self.binaries, requested_minor, saved_minor);
+        let chosen = select_etcd_binary(&self.etcd_binaries, requested_minor, saved_minor);
 
         let expected = match (requested_minor, saved_minor) {
             (Some(minor), _) => format!("etcd 3.{minor}"),
@@ -277,11 +298,11 @@ impl ScenarioRunner<'_> {
         };
         let Some(binary) = chosen else {
             let versions: Vec<_> =
-                self.binaries.iter().map(|binary| binary.version().to_string()).collect();
+                self.etcd_binaries.iter().map(|binary| binary.version().to_string()).collect();
             let advice =
                 "Use --etcd-bin-dir DIR to specify a directory that contains that version of etcd.";
             let found = format!("only {}", versions.join(", "));
-            return Err(Abort::inconclusive(names::BINARY, expected, found, advice));
+            return Err(ScenarioAbort::inconclusive(names::BINARY, expected, found, advice));
         };
 
         self.checks.record(names::BINARY, true, expected, binary.version().to_string());
@@ -291,40 +312,44 @@ impl ScenarioRunner<'_> {
 
     /// Reads the leases, users and roles from the backup. For a stored snapshot, this downloads
     /// only a few pages.
-    async fn read_saved_records(
+    async fn read_saved_leases_and_auth(
         &self,
         manifest: &Manifest,
         written: Option<&WrittenMoment>,
-    ) -> Result<Records, Abort> {
-        self.timer.enter(DrillStage::Checks);
+    ) -> Result<Records, ScenarioAbort> {
+        self.timer.enter_stage(DrillStage::Checks);
         let fetched = self.fetched_file.as_ref().map(FetchedFile::path);
         if let Some(path) = written.map(WrittenMoment::path).or(fetched) {
             return self
-                .run_blocking(move || expected::read_records(LocalFile::open(&path)?))
+                .run_blocking(move || expected::read_leases_and_auth(LocalFile::open(&path)?))
                 .await;
         }
 
         let image = self.repository.open_image(&manifest.image, &self.identities).await;
         let image = image
-            .map_err(|error| Abort::from_error(names::OPENED, EXPECTED_READABLE, &error))?
+            .map_err(|error| {
+                ScenarioAbort::from_error(names::OPENED, EXPECTED_READABLE_DATABASE, &error)
+            })?
             .random();
-        let records = spawn_blocking(move || expected::read_records(image)).await;
-        let records = records.map_err(|error| worker_failure(&error))?;
-        records.map_err(|error| Abort::from_error(names::CONTENT, EXPECTED_READABLE, &error))
+        let records = spawn_blocking(move || expected::read_leases_and_auth(image)).await;
+        let records = records.map_err(|error| failed_task_abort(&error))?;
+        records.map_err(|error| {
+            ScenarioAbort::from_error(names::CONTENT, EXPECTED_READABLE_DATABASE, &error)
+        })
     }
 
-    fn restore_failure(&self, error: &Error) -> Abort {
-        Abort::from_error(names::CONTENT, EXPECTED_INTACT, error)
+    fn failed_restore_abort(&self, error: &Error) -> ScenarioAbort {
+        ScenarioAbort::from_error(names::CONTENT, EXPECTED_INTACT_SNAPSHOT, error)
     }
 
     /// Checks that the restored data has the HashKV that was recorded from the live members.
-    async fn check_saved_hash(&mut self, restored: &RestoredCluster) -> Result<(), Abort> {
+    async fn check_saved_hash(&mut self, restored: &RestoredCluster) -> Result<(), ScenarioAbort> {
         let Some(saved) = restored.manifest.hash_kv.clone() else {
-            let reason = match self.files {
+            let reason = match self.external_repository {
                 Some(_) => "external snapshots have no manifest, so no HashKV was recorded",
                 None => "the snapshot manifest contains no HashKV",
             };
-            self.checks.record_unchecked(
+            self.checks.record_skipped(
                 names::HASH_SAVED,
                 "the HashKV recorded from the live members",
                 reason,
@@ -337,8 +362,8 @@ impl ScenarioRunner<'_> {
         let recorded = saved.clone();
         let first_member = self.member_names().first().copied().unwrap_or_default();
         let db = database_path(&self.data_dir(first_member));
-        let computed = self.run_blocking(move || expected::compute_hash(&db, &recorded)).await?;
-        self.checks.compare(names::HASH_SAVED, expected, describe(computed.hash));
+        let computed = self.run_blocking(move || expected::compute_hash_kv(&db, &recorded)).await?;
+        self.checks.record_comparison(names::HASH_SAVED, expected, describe(computed.hash));
         Ok(())
     }
 
@@ -365,7 +390,7 @@ impl ScenarioRunner<'_> {
 
         let backups = Backups {
             secondary: None,
-            snapshot_at: taken_at(manifest),
+            snapshot_at: snapshot_taken_at(manifest),
             archived_until: last_change.map(|change| change.at),
         };
         let is_up_to_date = last_change.is_some() && revisions_ahead == Some(0);
@@ -382,31 +407,34 @@ impl ScenarioRunner<'_> {
         manifest: &Manifest,
         now: DateTime<Utc>,
     ) -> Option<LastChange> {
-        let Choice::Named(name) = &self.choice else { return None };
+        let Choice::Named(name) = &self.recovery_point_choice else { return None };
         if !name.is_latest() && !name.is_now() {
             return None;
         }
-        let last_change = self.finder(now).archived_until().await.ok().flatten()?;
+        let last_change = self.recovery_point_finder(now).archived_until().await.ok().flatten()?;
         let is_after_snapshot = last_change.revision >= manifest.revision;
         (is_after_snapshot && Some(last_change.cluster_id) == manifest.cluster_id)
             .then_some(last_change)
     }
 
     /// Runs the basic scenario: the whole cluster is lost and is restored from a backup.
-    pub(super) async fn run_basic_restore(&mut self) -> Result<(), Abort> {
-        let restored = self.restore().await?;
-        self.boot_and_check(&restored).await
+    pub(super) async fn run_basic_scenario(&mut self) -> Result<(), ScenarioAbort> {
+        let restored = self.restore_with_fallback().await?;
+        self.boot_and_check_cluster(&restored).await
     }
 
     /// Starts the restored cluster, runs all checks, and stops the cluster.
-    pub(super) async fn boot_and_check(&mut self, restored: &RestoredCluster) -> Result<(), Abort> {
+    pub(super) async fn boot_and_check_cluster(
+        &mut self,
+        restored: &RestoredCluster,
+    ) -> Result<(), ScenarioAbort> {
         if self.has_defect(Defect::TimeLimit) {
-            let boot = timeout(INJECTED_TIME_LIMIT, self.boot(restored)).await;
-            return boot.map_err(|_| time_limit_exceeded(INJECTED_TIME_LIMIT))?.map(drop);
+            let boot = timeout(INJECTED_TIME_LIMIT, self.boot_cluster(restored)).await;
+            return boot.map_err(|_| time_limit_abort(INJECTED_TIME_LIMIT))?.map(drop);
         }
 
         let started_at = Instant::now();
-        let cluster = self.boot(restored).await?;
+        let cluster = self.boot_cluster(restored).await?;
         let live = self.run_checks(restored, cluster, started_at).await?;
         // Members that do not stop in time are killed.
         let _ = live.cluster.stop().await;
@@ -415,7 +443,7 @@ impl ScenarioRunner<'_> {
 }
 
 /// Returns the time at which the snapshot was taken, or `None` for an import with an unknown time.
-fn taken_at(manifest: &Manifest) -> Option<DateTime<Utc>> {
+fn snapshot_taken_at(manifest: &Manifest) -> Option<DateTime<Utc>> {
     match manifest.kind {
         ImageKind::Full => Some(manifest.started_at),
         ImageKind::Imported => manifest.taken_at,
@@ -424,7 +452,7 @@ fn taken_at(manifest: &Manifest) -> Option<DateTime<Utc>> {
 
 /// Selects the newest binary of `requested_minor`. If no version was requested, prefers
 /// `saved_minor`, then the next newer minor version, and then the newest binary.
-fn select_binary(
+fn select_etcd_binary(
     binaries: &[EtcdBinary],
     requested_minor: Option<u16>,
     saved_minor: Option<u16>,
@@ -449,8 +477,8 @@ fn select_binary(
 }
 
 /// Creates the abort for a scenario that exceeded its time limit.
-pub(super) fn time_limit_exceeded(limit: std::time::Duration) -> Abort {
+pub(super) fn time_limit_abort(limit: std::time::Duration) -> ScenarioAbort {
     let expected = format!("completion within {} s", limit.as_secs());
     let advice = "Increase --max-time.";
-    Abort::inconclusive(names::TIME, expected, "time limit exceeded", advice)
+    ScenarioAbort::inconclusive(names::TIME, expected, "time limit exceeded", advice)
 }

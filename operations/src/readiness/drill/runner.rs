@@ -14,8 +14,8 @@ use etcdr_schemas::report::{DrillRpo, DrilledSnapshot, RestoreReceipt};
 use etcdr_schemas::{Notice, Progress, TargetVersion};
 use tokio::task::spawn_blocking;
 
-use super::abort::Abort;
-use super::checklist::Checklist;
+use super::abort::ScenarioAbort;
+use super::checklist::DrillCheckResults;
 use super::defects::Defect;
 use super::expected::KeyCounts;
 use super::names;
@@ -36,35 +36,35 @@ pub(super) struct ScenarioRunner<'a> {
     pub(super) repository: Repository,
     /// The source of external snapshots, if the drill tests those. `repository` then has no
     /// snapshots.
-    pub(super) files: Option<&'a FileRepository>,
+    pub(super) external_repository: Option<&'a FileRepository>,
     /// The most recently opened external snapshot.
     pub(super) fetched_file: Option<FetchedFile>,
     pub(super) identities: Identities,
     /// The directory that holds the data directories and temporary files.
     pub(super) sandbox_dir: PathBuf,
     /// The recovery point to restore.
-    pub(super) choice: Choice,
+    pub(super) recovery_point_choice: Choice,
     /// The most recently opened point in time, or `None` if a snapshot was opened.
-    pub(super) moment: Option<FoundMoment>,
+    pub(super) point_in_time: Option<FoundMoment>,
     /// The number of members in the restored cluster.
     pub(super) member_count: u32,
     /// The etcd minor version to restore for, or `None` to choose one based on the backup.
     pub(super) target_version: Option<TargetVersion>,
     /// All available etcd binaries.
-    pub(super) binaries: Vec<EtcdBinary>,
+    pub(super) etcd_binaries: Vec<EtcdBinary>,
     pub(super) timer: StageTimer,
-    pub(super) checks: Checklist,
-    pub(super) observations: Observations,
+    pub(super) checks: DrillCheckResults,
+    pub(super) observations: ScenarioObservations,
 }
 
 /// The information that a scenario reports in addition to its check results.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Observations {
+pub(super) struct ScenarioObservations {
     pub(super) snapshot: Option<DrilledSnapshot>,
     pub(super) etcd_version: Option<String>,
     pub(super) rpo: Option<DrillRpo>,
     /// The commands that an operator would run to perform the same recovery.
-    pub(super) commands: Vec<String>,
+    pub(super) recovery_commands: Vec<String>,
     /// The warnings that `restore` would print, and the notices of the drill itself.
     pub(super) warnings: Vec<Notice>,
 }
@@ -75,12 +75,12 @@ pub(super) struct RestoredCluster {
     pub(super) manifest: Manifest,
     pub(super) receipt: RestoreReceipt,
     /// The leases, users and roles in the backup.
-    pub(super) records: Records,
-    pub(super) keys: KeyCounts,
+    pub(super) leases_and_auth: Records,
+    pub(super) key_counts: KeyCounts,
     /// The number of undecodable Kubernetes values. `None` if the check is disabled or the backup
     /// has no Kubernetes objects.
     pub(super) undecodable_values: Option<u64>,
-    pub(super) binary: EtcdBinary,
+    pub(super) etcd_binary: EtcdBinary,
 }
 
 impl ScenarioRunner<'_> {
@@ -105,13 +105,18 @@ impl ScenarioRunner<'_> {
     pub(super) async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> etcdr_restore_engine::Result<T> + Send + 'static,
-    ) -> Result<T, Abort> {
-        let result = spawn_blocking(work).await.map_err(|error| worker_failure(&error))?;
-        result.map_err(|error| Abort::from_error(names::CONTENT, EXPECTED_READABLE, &error))
+    ) -> Result<T, ScenarioAbort> {
+        let result = spawn_blocking(work).await.map_err(|error| failed_task_abort(&error))?;
+        result.map_err(|error| {
+            ScenarioAbort::from_error(names::CONTENT, EXPECTED_READABLE_DATABASE, &error)
+        })
     }
 
     /// Returns the options that `etcdr restore --all-members DIR` uses by default.
-    pub(super) fn restore_options(&self, manifest: &Manifest) -> Result<RestoreOptions, Abort> {
+    pub(super) fn restore_options(
+        &self,
+        manifest: &Manifest,
+    ) -> Result<RestoreOptions, ScenarioAbort> {
         let urls: Vec<_> = self
             .member_names()
             .iter()
@@ -127,7 +132,9 @@ impl ScenarioRunner<'_> {
         };
         let options = RestoreOptions::new(
             format!("etcdr restore {}", manifest.id),
-            cluster.map_err(|error| Abort::from_error(names::CONTENT, EXPECTED_INTACT, &error))?,
+            cluster.map_err(|error| {
+                ScenarioAbort::from_error(names::CONTENT, EXPECTED_INTACT_SNAPSHOT, &error)
+            })?,
             format!("etcdr-drill-{:016x}", self.caller.nonce),
             self.member_names().iter().map(target).collect(),
             (self.caller.clock)(),
@@ -145,18 +152,18 @@ pub(super) fn database_path(data_dir: &Path) -> PathBuf {
 }
 
 /// Creates the abort for a blocking task that panicked or was canceled.
-pub(super) fn worker_failure(error: &tokio::task::JoinError) -> Abort {
+pub(super) fn failed_task_abort(error: &tokio::task::JoinError) -> ScenarioAbort {
     let advice = "Run the drill again with ETCDR_LOG=debug for details.";
-    Abort::inconclusive(
+    ScenarioAbort::inconclusive(
         names::CONTENT,
-        EXPECTED_READABLE,
+        EXPECTED_READABLE_DATABASE,
         format!("a worker thread failed: {error}"),
         advice,
     )
 }
 
 /// The `expected` text of a check that fails on corrupt snapshot data.
-pub(super) const EXPECTED_INTACT: &str = "intact snapshot data";
+pub(super) const EXPECTED_INTACT_SNAPSHOT: &str = "intact snapshot data";
 
 /// The `expected` text of a check that fails on an unreadable database.
-pub(super) const EXPECTED_READABLE: &str = "a readable database";
+pub(super) const EXPECTED_READABLE_DATABASE: &str = "a readable database";

@@ -10,13 +10,13 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::abort::Abort;
+use super::abort::ScenarioAbort;
 use super::names;
 
 /// The name prefix of all sandbox directories.
-pub(super) const PREFIX: &str = "etcdr-drill-";
+pub(super) const SANDBOX_NAME_PREFIX: &str = "etcdr-drill-";
 /// The name of the file that marks a sandbox as kept for inspection.
-const KEEP_MARKER: &str = "KEPT";
+const KEEP_MARKER_FILE: &str = "KEPT";
 /// The maximum length of a Unix socket path, excluding the terminating NUL.
 const MAX_SOCKET_PATH_BYTES: usize = 107;
 /// The longest socket path relative to the sandbox.
@@ -36,23 +36,28 @@ pub(super) struct Sandbox {
 
 impl Sandbox {
     /// Creates and locks a sandbox with mode 0700 under `root`.
-    pub(super) fn create(root: &Path, name: &str) -> Result<Self, Abort> {
+    pub(super) fn create(root: &Path, name: &str) -> Result<Self, ScenarioAbort> {
         let to_abort = |error: io::Error| {
             let advice = "Choose another directory with --sandbox DIR.";
-            Abort::inconclusive(names::SANDBOX, expected_text(root), error.to_string(), advice)
+            ScenarioAbort::inconclusive(
+                names::SANDBOX,
+                describe_expected_sandbox(root),
+                error.to_string(),
+                advice,
+            )
         };
 
         fs::create_dir_all(root).map_err(to_abort)?;
         let root = root.canonicalize().map_err(to_abort)?;
         reject_data_directory(&root)?;
 
-        let path = root.join(format!("{PREFIX}{name}"));
+        let path = root.join(format!("{SANDBOX_NAME_PREFIX}{name}"));
         let length = path.as_os_str().len() + LONGEST_SOCKET_SUFFIX.len();
         if length > MAX_SOCKET_PATH_BYTES {
             let found = format!("socket paths of {length} bytes, which is too long");
             let expected = format!("socket paths of at most {MAX_SOCKET_PATH_BYTES} bytes");
             let advice = "Use --sandbox DIR to choose a directory with a shorter path.";
-            return Err(Abort::inconclusive(names::SANDBOX, expected, found, advice));
+            return Err(ScenarioAbort::inconclusive(names::SANDBOX, expected, found, advice));
         }
 
         DirBuilder::new().mode(0o700).create(&path).map_err(to_abort)?;
@@ -72,7 +77,7 @@ impl Sandbox {
 
     /// Keeps the sandbox until `etcdr drill --clean` removes it.
     pub(super) fn keep(&mut self) {
-        self.keep = fs::write(self.path.join(KEEP_MARKER), "").is_ok();
+        self.keep = fs::write(self.path.join(KEEP_MARKER_FILE), "").is_ok();
     }
 }
 
@@ -84,19 +89,19 @@ impl Drop for Sandbox {
     }
 }
 
-fn expected_text(root: &Path) -> String {
+fn describe_expected_sandbox(root: &Path) -> String {
     format!("a private directory in {}", root.display())
 }
 
 /// Fails if `root` is inside an etcd data directory, where a sandbox would be mistaken for etcd's
 /// own files.
-fn reject_data_directory(root: &Path) -> Result<(), Abort> {
+fn reject_data_directory(root: &Path) -> Result<(), ScenarioAbort> {
     let is_data_dir =
         |dir: &&Path| dir.join("member/snap").is_dir() || dir.join("snap/db").is_file();
     let Some(data_dir) = root.ancestors().find(is_data_dir) else { return Ok(()) };
     let found = format!("{} is an etcd data directory", data_dir.display());
     let advice = "Use --sandbox DIR to choose a path outside the data directory.";
-    Err(Abort::inconclusive(names::SANDBOX, expected_text(root), found, advice))
+    Err(ScenarioAbort::inconclusive(names::SANDBOX, describe_expected_sandbox(root), found, advice))
 }
 
 /// Removes a directory, and retries while exiting processes still create files in it.
@@ -127,11 +132,14 @@ pub async fn clean(root: &Path, include_kept: bool) -> Vec<PathBuf> {
 
     for entry in fs::read_dir(&root).into_iter().flatten().flatten() {
         let path = entry.path();
-        let has_sandbox_name = entry.file_name().to_string_lossy().starts_with(PREFIX);
+        let has_sandbox_name = entry.file_name().to_string_lossy().starts_with(SANDBOX_NAME_PREFIX);
         // `DirEntry::metadata` does not follow symbolic links.
         let is_own_dir =
             entry.metadata().is_ok_and(|meta| meta.is_dir() && Some(meta.uid()) == own_uid);
-        if !has_sandbox_name || !is_own_dir || (!include_kept && path.join(KEEP_MARKER).exists()) {
+        if !has_sandbox_name
+            || !is_own_dir
+            || (!include_kept && path.join(KEEP_MARKER_FILE).exists())
+        {
             continue;
         }
 

@@ -7,14 +7,14 @@ use etcdr_repository::Repository;
 use etcdr_schemas::report::DrillScenario;
 use tokio::time::timeout;
 
-use super::abort::Abort;
-use super::checklist::Checklist;
+use super::abort::ScenarioAbort;
+use super::checklist::DrillCheckResults;
 use super::defects::Defect;
 use super::names;
-use super::outcome::ScenarioRecord;
+use super::outcome::RawScenarioResults;
 use super::request::{Caller, Choice, DrillRequest};
-use super::restoration::time_limit_exceeded;
-use super::runner::{Observations, ScenarioRunner};
+use super::restoration::time_limit_abort;
+use super::runner::{ScenarioObservations, ScenarioRunner};
 use super::sandbox::Sandbox;
 use super::steps::StageTimer;
 use crate::setup::settings::Settings;
@@ -29,7 +29,7 @@ pub(super) struct DrillContext<'a> {
     pub(super) repository: &'a Repository,
     /// The source of external snapshots, if the drill tests those. `repository` then has no
     /// snapshots.
-    pub(super) files: Option<&'a FileRepository>,
+    pub(super) external_snapshots: Option<&'a FileRepository>,
 }
 
 /// Runs one scenario in a new sandbox called `name`. The members and the sandbox are cleaned up
@@ -38,32 +38,32 @@ pub(super) async fn run(
     context: DrillContext<'_>,
     scenario: DrillScenario,
     name: &str,
-) -> ScenarioRecord {
-    let mut record = ScenarioRecord::new(scenario, context.request.members);
+) -> RawScenarioResults {
+    let mut record = RawScenarioResults::new(scenario, context.request.members);
     let mut sandbox = match create_sandbox(context.request, name) {
         Ok(sandbox) => sandbox,
-        Err(abort) => return ScenarioRecord { abort: Some(abort), ..record },
+        Err(abort) => return RawScenarioResults { abort: Some(abort), ..record },
     };
     let mut runner = match create_runner(context, &sandbox, &record.timer).await {
         Ok(runner) => runner,
-        Err(abort) => return ScenarioRecord { abort: Some(abort), ..record },
+        Err(abort) => return RawScenarioResults { abort: Some(abort), ..record },
     };
 
     let limit = context.request.limits.time;
     let outcome = timeout(limit, runner.run_scenario(scenario)).await;
-    record.abort = outcome.unwrap_or_else(|_| Err(time_limit_exceeded(limit))).err();
+    record.abort = outcome.unwrap_or_else(|_| Err(time_limit_abort(limit))).err();
     record.member_count = runner.member_count;
     record.checks = runner.checks;
     record.observations = runner.observations;
 
     if context.request.keep {
         sandbox.keep();
-        record.kept = Some(sandbox.path().to_owned());
+        record.kept_sandbox = Some(sandbox.path().to_owned());
     }
     record
 }
 
-fn create_sandbox(request: &DrillRequest, name: &str) -> Result<Sandbox, Abort> {
+fn create_sandbox(request: &DrillRequest, name: &str) -> Result<Sandbox, ScenarioAbort> {
     match request.defect {
         Some(Defect::NoSandbox) => Sandbox::create(Path::new("/proc/etcdr"), name),
         _ => Sandbox::create(&request.sandbox, name),
@@ -71,29 +71,35 @@ fn create_sandbox(request: &DrillRequest, name: &str) -> Result<Sandbox, Abort> 
 }
 
 async fn create_runner<'a>(
-    DrillContext { settings, request, caller, repository, files }: DrillContext<'a>,
+    DrillContext { settings, request, caller, repository, external_snapshots: files }: DrillContext<
+        'a,
+    >,
     sandbox: &Sandbox,
     timer: &StageTimer,
-) -> Result<ScenarioRunner<'a>, Abort> {
+) -> Result<ScenarioRunner<'a>, ScenarioAbort> {
     let identities = settings.identities();
     let mut runner = ScenarioRunner {
         settings,
         request,
         caller,
         repository: repository.clone(),
-        identities: identities
-            .map_err(|error| Abort::from_error(names::OPENED, "a usable decryption key", &error))?,
+        identities: identities.map_err(|error| {
+            ScenarioAbort::from_error(names::OPENED, "a usable decryption key", &error)
+        })?,
         sandbox_dir: sandbox.path().to_owned(),
-        choice: request.snapshot.clone(),
-        moment: None,
-        files,
+        recovery_point_choice: request.snapshot.clone(),
+        point_in_time: None,
+        external_repository: files,
         fetched_file: None,
-        member_count: request.defect.and_then(Defect::required_members).unwrap_or(request.members),
+        member_count: request
+            .defect
+            .and_then(Defect::required_member_count)
+            .unwrap_or(request.members),
         target_version: request.etcd.minor,
-        binaries: locate_binaries(request, sandbox.path()).await?,
+        etcd_binaries: locate_etcd_binaries(request, sandbox.path()).await?,
         timer: timer.clone(),
-        checks: Checklist::default(),
-        observations: Observations::default(),
+        checks: DrillCheckResults::default(),
+        observations: ScenarioObservations::default(),
     };
 
     let sandbox_dir = sandbox.path().display().to_string();
@@ -103,34 +109,35 @@ async fn create_runner<'a>(
 
 /// Finds the etcd binaries. [`Defect::NoEtcd`] searches `empty_dir` instead, so that the search
 /// fails.
-async fn locate_binaries(
+async fn locate_etcd_binaries(
     request: &DrillRequest,
     empty_dir: &Path,
-) -> Result<Vec<EtcdBinary>, Abort> {
-    let abort =
-        |error: etcdr_node::Error| Abort::from_error(names::BINARY, "an etcd binary", &error);
+) -> Result<Vec<EtcdBinary>, ScenarioAbort> {
+    let abort = |error: etcdr_node::Error| {
+        ScenarioAbort::from_error(names::BINARY, "an etcd binary", &error)
+    };
     if request.defect == Some(Defect::NoEtcd) {
         return EtcdBinary::locate_all(empty_dir).await.map_err(abort);
     }
-    request.etcd.locate().await.map_err(abort)
+    request.etcd.locate_binaries().await.map_err(abort)
 }
 
 impl ScenarioRunner<'_> {
-    async fn run_scenario(&mut self, scenario: DrillScenario) -> Result<(), Abort> {
+    async fn run_scenario(&mut self, scenario: DrillScenario) -> Result<(), ScenarioAbort> {
         match scenario {
-            DrillScenario::Latest => self.run_basic_restore().await,
+            DrillScenario::Latest => self.run_basic_scenario().await,
             DrillScenario::RandomSecond => {
-                self.choice = Choice::Random;
-                self.run_basic_restore().await
+                self.recovery_point_choice = Choice::Random;
+                self.run_basic_scenario().await
             }
-            DrillScenario::MemberLoss => self.run_member_loss().await,
-            DrillScenario::QuorumLoss => self.run_quorum_loss().await,
-            DrillScenario::OldVersion => self.run_old_version().await,
-            DrillScenario::NewVersion => self.run_new_version().await,
-            DrillScenario::CorruptLatest => self.run_corrupt_latest().await,
-            DrillScenario::LostKey => self.run_lost_key().await,
-            DrillScenario::LostConfig => self.run_lost_config().await,
-            DrillScenario::StoreLoss => self.run_repository_loss().await,
+            DrillScenario::MemberLoss => self.run_member_loss_scenario().await,
+            DrillScenario::QuorumLoss => self.run_quorum_loss_scenario().await,
+            DrillScenario::OldVersion => self.run_old_version_scenario().await,
+            DrillScenario::NewVersion => self.run_new_version_scenario().await,
+            DrillScenario::CorruptLatest => self.run_corrupt_latest_scenario().await,
+            DrillScenario::LostKey => self.run_lost_key_scenario().await,
+            DrillScenario::LostConfig => self.run_lost_config_scenario().await,
+            DrillScenario::StoreLoss => self.run_repository_loss_scenario().await,
         }
     }
 }

@@ -16,14 +16,18 @@ pub(super) struct StageTimer(Arc<Mutex<StageDurations>>);
 #[derive(Debug)]
 struct StageDurations {
     /// The time spent in each stage, up to the last stage change.
-    spent: BTreeMap<DrillStage, Duration>,
-    current: DrillStage,
+    time_by_stage: BTreeMap<DrillStage, Duration>,
+    current_stage: DrillStage,
     entered_at: Instant,
 }
 
 impl StageDurations {
     fn new() -> Self {
-        Self { spent: BTreeMap::new(), current: DrillStage::List, entered_at: Instant::now() }
+        Self {
+            time_by_stage: BTreeMap::new(),
+            current_stage: DrillStage::List,
+            entered_at: Instant::now(),
+        }
     }
 }
 
@@ -33,13 +37,13 @@ impl StageTimer {
     }
 
     /// Ends the current stage and starts `stage`.
-    pub(super) fn enter(&self, stage: DrillStage) {
+    pub(super) fn enter_stage(&self, stage: DrillStage) {
         let mut durations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let previous = durations.current;
+        let previous = durations.current_stage;
         let elapsed = durations.entered_at.elapsed();
-        *durations.spent.entry(previous).or_default() += elapsed;
+        *durations.time_by_stage.entry(previous).or_default() += elapsed;
         durations.entered_at = Instant::now();
-        durations.current = stage;
+        durations.current_stage = stage;
     }
 
     /// Discards all measurements, so that the recovery time starts now.
@@ -50,8 +54,8 @@ impl StageTimer {
 
     /// Returns the time spent in each stage so far, in stage order.
     pub(super) fn report(&self) -> Vec<DrillStep> {
-        let current = self.0.lock().unwrap_or_else(PoisonError::into_inner).current;
-        self.enter(current);
+        let current = self.0.lock().unwrap_or_else(PoisonError::into_inner).current_stage;
+        self.enter_stage(current);
 
         let durations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let step = |(step, spent): (&DrillStage, &Duration)| DrillStep {
@@ -59,12 +63,12 @@ impl StageTimer {
             // Round to milliseconds for readability.
             seconds: (spent.as_secs_f64() * 1000.0).round() / 1000.0,
         };
-        durations.spent.iter().map(step).collect()
+        durations.time_by_stage.iter().map(step).collect()
     }
 
     /// Wraps `inner` so that the progress of a restore also switches this timer's stage.
     pub(super) fn wrap_progress(&self, inner: &Arc<dyn Progress>) -> Arc<dyn Progress> {
-        Arc::new(TimedProgress { timer: self.clone(), inner: Arc::clone(inner) })
+        Arc::new(StageTimingProgress { timer: self.clone(), inner: Arc::clone(inner) })
     }
 }
 
@@ -78,14 +82,14 @@ pub(super) fn recovery_seconds(steps: &[DrillStep]) -> Option<f64> {
 }
 
 /// A progress reporter that maps the stages of a restore to drill stages and times them.
-struct TimedProgress {
+struct StageTimingProgress {
     timer: StageTimer,
     inner: Arc<dyn Progress>,
 }
 
-impl Progress for TimedProgress {
+impl Progress for StageTimingProgress {
     fn begin(&self, stage: &'static str, total: Option<u64>) {
-        self.timer.enter(match stage {
+        self.timer.enter_stage(match stage {
             "write" => DrillStage::Fetch,
             "structure" | "check" => DrillStage::Prove,
             _ => DrillStage::Write,
@@ -98,7 +102,7 @@ impl Progress for TimedProgress {
     }
 
     fn end(&self) {
-        self.timer.enter(DrillStage::Write);
+        self.timer.enter_stage(DrillStage::Write);
         self.inner.end();
     }
 }
@@ -112,14 +116,14 @@ mod tests {
         let timer = StageTimer::new();
         let advance = async |seconds| tokio::time::advance(Duration::from_secs(seconds)).await;
         advance(1).await;
-        timer.enter(DrillStage::Checks);
+        timer.enter_stage(DrillStage::Checks);
         advance(50).await;
-        timer.enter(DrillStage::Boot);
+        timer.enter_stage(DrillStage::Boot);
         advance(2).await;
         assert_eq!(recovery_seconds(&timer.report()), None);
-        timer.enter(DrillStage::Healthy);
+        timer.enter_stage(DrillStage::Healthy);
         advance(4).await;
-        timer.enter(DrillStage::Checks);
+        timer.enter_stage(DrillStage::Checks);
         advance(3).await;
 
         let report = timer.report();

@@ -179,7 +179,7 @@ fn require_healthy(members: &[ObservedMember]) -> Result<Vec<(MemberId, &MemberS
 
     let newest = states.iter().map(|(_, state)| state.revision).max().unwrap_or(Revision(0));
     for (id, state) in &states {
-        if let Some(lag) = excessive_lag(newest, state.revision) {
+        if let Some(lag) = excessive_revision_lag(newest, state.revision) {
             return Err(Refusal::Behind(*id, lag));
         }
     }
@@ -191,7 +191,7 @@ fn require_healthy(members: &[ObservedMember]) -> Result<Vec<(MemberId, &MemberS
 }
 
 /// Returns the number of revisions by which `member` is behind `newest`, if it exceeds [`MAX_LAG`].
-pub(super) fn excessive_lag(newest: Revision, member: Revision) -> Option<u64> {
+pub(super) fn excessive_revision_lag(newest: Revision, member: Revision) -> Option<u64> {
     let lag = u64::try_from(newest.0.saturating_sub(member.0)).unwrap_or(0);
     (lag > MAX_LAG).then_some(lag)
 }
@@ -214,29 +214,29 @@ pub fn compaction_revision(current: Revision, keep: u64) -> Option<Revision> {
 
 /// The maximum number of samples. At this limit, every second sample is dropped and the sampling
 /// interval grows, so a month of samples takes no more memory than an hour.
-const MAX_SAMPLES: usize = 256;
+const MAX_SIZE_SAMPLES: usize = 256;
 
 /// The minimum number of samples for a forecast.
-const MIN_SAMPLES: usize = 8;
+const MIN_FORECAST_SAMPLES: usize = 8;
 
 /// The minimum time that the samples must span for a forecast.
-const MIN_SPAN_SECONDS: i64 = 600;
+const MIN_SAMPLE_SPAN_SECONDS: i64 = 600;
 
 /// The fraction by which the file must shrink to be treated as defragmented, which discards the
 /// samples.
-const SHRINK_THRESHOLD: f64 = 0.05;
+const DEFRAGMENTED_SHRINK_FRACTION: f64 = 0.05;
 
 /// The maximum length of a forecast, as a multiple of the time that its samples span. Ten minutes
 /// of growth support a forecast for the next hour, but not for the next week.
-const MAX_EXTRAPOLATION: f64 = 10.0;
+const MAX_EXTRAPOLATION_FACTOR: f64 = 10.0;
 
 /// A history of database sizes that predicts when the database will reach its quota.
 #[derive(Debug, Clone, Default)]
 pub struct Forecast {
     /// Pairs of a Unix time in seconds and a size in bytes, in chronological order.
-    samples: Vec<(i64, u64)>,
+    size_samples: Vec<(i64, u64)>,
     /// The minimum time between two stored samples.
-    min_spacing_seconds: i64,
+    min_sample_gap_seconds: i64,
     latest_size: Option<u64>,
 }
 
@@ -247,28 +247,32 @@ impl Forecast {
         let now = now.timestamp();
         let has_shrunk = self
             .latest_size
-            .is_some_and(|last| (size as f64) < last as f64 * (1.0 - SHRINK_THRESHOLD));
-        let clock_went_back = self.samples.last().is_some_and(|(last, _)| now < *last);
+            .is_some_and(|last| (size as f64) < last as f64 * (1.0 - DEFRAGMENTED_SHRINK_FRACTION));
+        let clock_went_back = self.size_samples.last().is_some_and(|(last, _)| now < *last);
         if has_shrunk || clock_went_back {
-            self.samples.clear();
-            self.min_spacing_seconds = 0;
+            self.size_samples.clear();
+            self.min_sample_gap_seconds = 0;
         }
 
         self.latest_size = Some(size);
-        if self.samples.last().is_some_and(|(last, _)| now - last < self.min_spacing_seconds.max(1))
+        if self
+            .size_samples
+            .last()
+            .is_some_and(|(last, _)| now - last < self.min_sample_gap_seconds.max(1))
         {
             return;
         }
-        self.samples.push((now, size));
+        self.size_samples.push((now, size));
 
-        if self.samples.len() >= MAX_SAMPLES {
+        if self.size_samples.len() >= MAX_SIZE_SAMPLES {
             let mut keep = false;
-            self.samples.retain(|_| {
+            self.size_samples.retain(|_| {
                 keep = !keep;
                 keep
             });
-            let span = self.span_seconds();
-            self.min_spacing_seconds = span / i64::try_from(self.samples.len()).unwrap_or(1);
+            let span = self.sample_span_seconds();
+            self.min_sample_gap_seconds =
+                span / i64::try_from(self.size_samples.len()).unwrap_or(1);
         }
     }
 
@@ -289,13 +293,13 @@ impl Forecast {
         }
 
         let seconds = (quota - size) as f64 / self.growth_rate()?;
-        let is_supported = seconds <= self.span_seconds() as f64 * MAX_EXTRAPOLATION;
+        let is_supported = seconds <= self.sample_span_seconds() as f64 * MAX_EXTRAPOLATION_FACTOR;
         Duration::try_from_secs_f64(seconds).ok().filter(|_| is_supported)
     }
 
     /// Returns the time between the first and the last sample.
-    fn span_seconds(&self) -> i64 {
-        match (self.samples.first(), self.samples.last()) {
+    fn sample_span_seconds(&self) -> i64 {
+        match (self.size_samples.first(), self.size_samples.last()) {
             (Some((first, _)), Some((last, _))) => last - first,
             _ => 0,
         }
@@ -304,17 +308,19 @@ impl Forecast {
     /// Returns the growth in bytes per second. The database must still be growing in the later half
     /// of the samples, so that an initial load is not extrapolated.
     fn growth_rate(&self) -> Option<f64> {
-        if self.samples.len() < MIN_SAMPLES || self.span_seconds() < MIN_SPAN_SECONDS {
+        if self.size_samples.len() < MIN_FORECAST_SAMPLES
+            || self.sample_span_seconds() < MIN_SAMPLE_SPAN_SECONDS
+        {
             return None;
         }
-        let recent = self.samples.get(self.samples.len() / 2..)?;
-        Some(significant_slope(&self.samples)?.min(significant_slope(recent)?))
+        let recent = self.size_samples.get(self.size_samples.len() / 2..)?;
+        Some(significant_growth_rate(&self.size_samples)?.min(significant_growth_rate(recent)?))
     }
 }
 
 /// Returns the least-squares slope of the samples in bytes per second, if it is positive and more
 /// than twice its standard error.
-fn significant_slope(samples: &[(i64, u64)]) -> Option<f64> {
+fn significant_growth_rate(samples: &[(i64, u64)]) -> Option<f64> {
     let (first_time, first_size) = *samples.first()?;
     let count = samples.len() as f64;
     let points = || {
@@ -600,10 +606,13 @@ mod tests {
     #[test]
     fn forecast_limits_its_samples_and_tolerates_clock_jumps() {
         let mut forecast = observe_sizes(30 * 86_400, 15, |second| GIB + second.unsigned_abs());
-        assert!(forecast.samples.len() < MAX_SAMPLES && forecast.samples.len() >= MAX_SAMPLES / 2);
-        assert!(forecast.span_seconds() > 29 * 86_400);
+        assert!(
+            forecast.size_samples.len() < MAX_SIZE_SAMPLES
+                && forecast.size_samples.len() >= MAX_SIZE_SAMPLES / 2
+        );
+        assert!(forecast.sample_span_seconds() > 29 * 86_400);
         forecast.observe(test_time(0), GIB + 5);
-        assert_eq!((forecast.samples.len(), forecast.time_until_quota(8 * GIB)), (1, None));
+        assert_eq!((forecast.size_samples.len(), forecast.time_until_quota(8 * GIB)), (1, None));
         forecast.observe(DateTime::<Utc>::MAX_UTC, u64::MAX);
         forecast.observe(DateTime::<Utc>::MIN_UTC, 0);
         assert_eq!(forecast.time_until_quota(1), None);

@@ -12,7 +12,7 @@ use crate::setup::state::write_json;
 
 /// The content of the JSON file that is written next to the moved data.
 #[derive(Debug, Serialize)]
-struct MoveNote<'a> {
+struct MovedDataNote<'a> {
     moved_at: DateTime<Utc>,
     /// The reason for the move.
     why: &'a str,
@@ -52,7 +52,7 @@ pub fn move_aside(
     }
 
     let from = moves.iter().map(|(from, _)| from.clone()).collect();
-    let note = MoveNote { moved_at: now, why: reason, from, member: record };
+    let note = MovedDataNote { moved_at: now, why: reason, from, member: record };
     // Write the note first. A note without data is harmless, but data without a note may get
     // deleted.
     write_json(&data_dir.join(format!("member.{timestamp}.json")), &note)?;

@@ -78,7 +78,7 @@ pub struct Examination<'a> {
 }
 
 /// Builds a [`Condition::Unchecked`] from a description of the problem and advice.
-fn unchecked(reason: impl Into<String>, advice: impl Into<Message>) -> Condition {
+fn unchecked_condition(reason: impl Into<String>, advice: impl Into<Message>) -> Condition {
     let (next, next_parts) = advice.into().into_fields();
     Condition::Unchecked { why: reason.into(), next, next_parts }
 }
@@ -94,7 +94,7 @@ impl Examination<'_> {
             }
             Err(error) => {
                 let reason = format!("cannot access {}: {error}", dir.display());
-                return unchecked(
+                return unchecked_condition(
                     reason,
                     "Check the owner, permissions and mount of the data directory.",
                 );
@@ -106,10 +106,13 @@ impl Examination<'_> {
             Ok(false) => {}
             Ok(true) => {
                 let reason = format!("another etcd process is using {}", dir.display());
-                return unchecked(reason, "Stop that process. The supervisor starts etcd itself.");
+                return unchecked_condition(
+                    reason,
+                    "Stop that process. The supervisor starts etcd itself.",
+                );
             }
             Err(error) => {
-                return unchecked(
+                return unchecked_condition(
                     error.to_string(),
                     "Check that the data directory is mounted and readable.",
                 );
@@ -123,8 +126,8 @@ impl Examination<'_> {
         };
         match result {
             Ok(checked) => self.classify_data(checked),
-            Err(error) if is_corruption(&error) => Condition::Damaged(error.to_string()),
-            Err(error) => unchecked(
+            Err(error) if is_missing_or_corrupt(&error) => Condition::Damaged(error.to_string()),
+            Err(error) => unchecked_condition(
                 error.to_string(),
                 "Check that the data directory and the WAL are mounted and readable.",
             ),
@@ -146,7 +149,7 @@ impl Examination<'_> {
             return Condition::Lost(format!("the data of member {member} is missing from {dir}"));
         }
 
-        unchecked(
+        unchecked_condition(
             format!("{} is not on the disk that previously held this member's data", dir.display()),
             message![
                 "Mount the original disk. If it is permanently lost, run ",
@@ -192,14 +195,14 @@ impl Examination<'_> {
             let etcd = self.etcd;
             let details = &members_mismatch.message;
             let reason = format!("etcd {etcd} would start with the wrong member list: {details}");
-            return unchecked(reason, members_mismatch.advice.clone());
+            return unchecked_condition(reason, members_mismatch.advice.clone());
         }
 
         let cluster_version = checked.cluster_version;
         let intact = Condition::Sound { remark: non_fatal_finding(checked) };
         let Some(data_version) = cluster_version else { return intact };
         match self.version_conflict(data_version) {
-            Some(rule) => unchecked(
+            Some(rule) => unchecked_condition(
                 format!(
                     "etcd {} cannot start on data from version {data_version}: {rule}",
                     self.etcd
@@ -253,7 +256,7 @@ const fn starts_without_raft_snapshot(version: EtcdVersion) -> bool {
 }
 
 /// Returns `true` if the error means that a file is missing or corrupt, rather than unreadable.
-fn is_corruption(error: &EngineError) -> bool {
+fn is_missing_or_corrupt(error: &EngineError) -> bool {
     match error {
         EngineError::Wal { .. } | EngineError::Snap { .. } => true,
         EngineError::Local { source, .. } => source.kind() == ErrorKind::NotFound,

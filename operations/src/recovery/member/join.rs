@@ -42,13 +42,13 @@ pub struct RejoiningMember {
 #[derive(Debug)]
 pub struct OtherMembers {
     /// The connection options, which are reused for each member's endpoint.
-    connect: ConnectOptions,
+    connect_options: ConnectOptions,
     client: Client,
     cluster_id: ClusterId,
     leader: Option<MemberId>,
     members: Vec<Member>,
     /// The members that respond and report a leader.
-    serving: BTreeSet<MemberId>,
+    serving_ids: BTreeSet<MemberId>,
 }
 
 /// A step in the process of rejoining a cluster.
@@ -149,7 +149,7 @@ impl fmt::Display for Obstacle {
 }
 
 /// Returns the number of members that form a majority of `voters`.
-const fn quorum(voters: usize) -> usize {
+const fn quorum_size(voters: usize) -> usize {
     voters / 2 + 1
 }
 
@@ -194,7 +194,7 @@ pub fn next_step(
 
         // The cluster needs a quorum both to commit the removal and to keep serving afterward.
         let current_voters = remaining_voters + usize::from(!lost.learner);
-        let needed = quorum(current_voters).max(quorum(remaining_voters));
+        let needed = quorum_size(current_voters).max(quorum_size(remaining_voters));
         return if serving_voters >= needed {
             Ok(Step::Remove(lost.id))
         } else {
@@ -209,7 +209,7 @@ pub fn next_step(
                 member: listed.id,
                 cluster,
                 members: members.to_vec(),
-                initial_cluster: initial_cluster(members, listed.id, &own.name),
+                initial_cluster: format_initial_cluster(members, listed.id, &own.name),
             })
         } else {
             Err(Obstacle::UrlsTaken(listed.id))
@@ -221,10 +221,10 @@ pub fn next_step(
     }
 
     let (voters, serving_voters) = count_voters(None);
-    if serving_voters >= quorum(voters) {
+    if serving_voters >= quorum_size(voters) {
         Ok(Step::Add)
     } else {
-        Err(Obstacle::TooFew { serving: serving_voters, needed: quorum(voters) })
+        Err(Obstacle::TooFew { serving: serving_voters, needed: quorum_size(voters) })
     }
 }
 
@@ -237,7 +237,7 @@ fn has_peer_urls(member: &Member, sorted_urls: &[String]) -> bool {
 
 /// Builds the value of `--initial-cluster`. Other members that have not started have no name yet,
 /// so their ID is used instead.
-fn initial_cluster(members: &[Member], own_id: MemberId, own_name: &str) -> String {
+fn format_initial_cluster(members: &[Member], own_id: MemberId, own_name: &str) -> String {
     let pairs = members.iter().flat_map(|member| {
         let name = match member.name.as_str() {
             _ if member.id == own_id => own_name.to_owned(),
@@ -297,12 +297,12 @@ impl OtherMembers {
         let serving = join_all(checks).await.into_iter().flatten().collect();
 
         Ok(Self {
-            connect: connect.clone(),
+            connect_options: connect.clone(),
             client,
             cluster_id: status.cluster_id,
             leader: status.leader,
             members,
-            serving,
+            serving_ids: serving,
         })
     }
 
@@ -311,7 +311,7 @@ impl OtherMembers {
     /// # Errors
     /// Returns the [`Obstacle`] that prevents the next step.
     pub fn next(&self, own: &RejoiningMember) -> Result<Step, Obstacle> {
-        next_step(own, self.cluster_id, &self.members, &self.serving)
+        next_step(own, self.cluster_id, &self.members, &self.serving_ids)
     }
 
     /// Applies a step by removing the old member or adding a learner. Does nothing for
@@ -346,7 +346,7 @@ impl OtherMembers {
 
     /// Returns the step that will follow once the member `own.lost` has been stopped.
     pub(crate) fn next_step_once_stopped(&self, own: &RejoiningMember) -> Result<Step, Obstacle> {
-        let mut serving = self.serving.clone();
+        let mut serving = self.serving_ids.clone();
         serving.retain(|id| Some(*id) != own.lost);
         next_step(own, self.cluster_id, &self.members, &serving)
     }
@@ -386,7 +386,7 @@ impl OtherMembers {
     async fn connect_to_leader(&self) -> Option<Client> {
         let leader = self.members.iter().find(|member| Some(member.id) == self.leader)?;
         for url in &leader.client_urls {
-            let connect = self.connect.with_endpoint(url);
+            let connect = self.connect_options.with_endpoint(url);
             let connection = tokio::time::timeout(QUERY_TIMEOUT, Client::connect(&connect)).await;
             if let Ok(Ok(client)) = connection {
                 return Some(client);
@@ -413,8 +413,8 @@ impl OtherMembers {
             return Err(Obstacle::Alone);
         }
 
-        let serving = voter_ids.iter().filter(|id| self.serving.contains(id)).count();
-        let needed = quorum(voter_ids.len());
+        let serving = voter_ids.iter().filter(|id| self.serving_ids.contains(id)).count();
+        let needed = quorum_size(voter_ids.len());
         if serving < needed { Err(Obstacle::TooFew { serving, needed }) } else { Ok(()) }
     }
 }

@@ -41,7 +41,7 @@ pub struct PointInTimeImport<'a> {
 impl PointInTimeImport<'_> {
     /// Builds the point in time that `query` selects, saves it as a snapshot, and returns the
     /// snapshot's ID. If `query` selects an existing snapshot, returns that snapshot's ID instead.
-    pub(super) async fn save(
+    pub(super) async fn save_as_snapshot(
         &self,
         finder: &Finder<'_>,
         query: Query<'_>,

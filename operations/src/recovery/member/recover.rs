@@ -31,7 +31,7 @@ pub use crate::Error;
 use crate::archive::Finder;
 use crate::recovery::restore::{self, PlannedRestore, Restorable};
 use crate::setup::trust::memory::Memory;
-use crate::snapshots::resolve::{Query, Stored, find_snapshot, select};
+use crate::snapshots::resolve::{Query, Stored, find_snapshot, select_repository};
 use crate::support::stop::StopFlag;
 
 #[doc(hidden)]
@@ -60,7 +60,7 @@ pub struct Proposal {
 /// A replacement member has the same name as its predecessor, and the predecessor's declaration
 /// does not apply to it. For each name, the newest member list therefore takes precedence. The
 /// lists are ordered by Raft index first, because the clocks of the hosts may differ.
-fn voters_and_undeclared(losses: &[LossDeclaration]) -> (Vec<Member>, Vec<Member>) {
+fn all_and_undeclared_voters(losses: &[LossDeclaration]) -> (Vec<Member>, Vec<Member>) {
     let mut newest_first: Vec<_> = losses.iter().collect();
     newest_first.sort_by_key(|loss| std::cmp::Reverse((loss.raft_index, loss.declared_at)));
 
@@ -115,7 +115,7 @@ impl ProposalRequest<'_> {
         }
 
         let losses = self.repository.losses(self.cluster, self.lost).await?;
-        let (voters, undeclared) = voters_and_undeclared(&losses);
+        let (voters, undeclared) = all_and_undeclared_voters(&losses);
         let declared = voters.len() - undeclared.len();
         let are_rest_given_up =
             undeclared.iter().all(|member| self.given_up.contains(&member.name));
@@ -131,7 +131,7 @@ impl ProposalRequest<'_> {
         let members =
             voters.iter().filter(|member| !undeclared.contains(member)).cloned().collect();
         let given_up = undeclared.into_iter().map(|member| member.name).collect();
-        let mut proposal = self.build_proposal(members, given_up).await?;
+        let mut proposal = self.plan_new_cluster(members, given_up).await?;
 
         let restored = proposal.plan.snapshot.revision();
         let newer_survivors = survivors.iter().filter(|survivor| survivor.revision > restored);
@@ -144,7 +144,7 @@ impl ProposalRequest<'_> {
     }
 
     /// Selects the snapshot, and plans its restore as a new cluster of `members`.
-    async fn build_proposal(
+    async fn plan_new_cluster(
         &self,
         members: Vec<Member>,
         given_up: Vec<String>,
@@ -161,7 +161,7 @@ impl ProposalRequest<'_> {
         let name = SnapshotName::from(snapshot);
         let open = || restore::open(&finder, Restorable::Snapshot(&name));
         let (opened, _) = open().await?;
-        let history = history_to_restore(repository, cluster, &snapshot).await?;
+        let history = revision_history_to_restore(repository, cluster, &snapshot).await?;
         let options_with_bump = |bump| {
             let options =
                 restore_options(&members, &self.token, bump, Path::new("/no/such"), "", self.now);
@@ -218,8 +218,9 @@ impl ProposalRequest<'_> {
     async fn newer_replica_warning(&self) -> Option<Notice> {
         let name = self.snapshot.clone().unwrap_or(SnapshotName::now_of(self.lost));
         let settings = self.folding.settings;
-        let secondary =
-            Box::pin(select(settings, Query::new(&name, false), self.now)).await.secondary?;
+        let secondary = Box::pin(select_repository(settings, Query::new(&name, false), self.now))
+            .await
+            .secondary?;
 
         let copy = Subcommand::Copy.args(["--all", "--repository"]).value(&secondary);
         let copy = copy.args(["--to"]).value(settings.config.repository.display_name());
@@ -242,7 +243,9 @@ impl ProposalRequest<'_> {
         let id = match query.find(finder, &mut lookup_notices).await? {
             Stored::Snapshot(snapshot) => snapshot.id,
             Stored::PointInTime(point) if point.revision == point.base.revision() => point.base,
-            Stored::PointInTime(_) => return self.folding.save(finder, query, notices).await,
+            Stored::PointInTime(_) => {
+                return self.folding.save_as_snapshot(finder, query, notices).await;
+            }
         };
         notices.extend(lookup_notices);
         Ok(id)
@@ -263,7 +266,7 @@ impl ProposalRequest<'_> {
         let query = Query::new(&now, false);
         let saved = match query.find(finder, &mut Vec::new()).await {
             Ok(Stored::PointInTime(point)) if point.revision > latest.revision() => {
-                self.folding.save(finder, query, notices).await
+                self.folding.save_as_snapshot(finder, query, notices).await
             }
             Ok(_) => Ok(latest),
             Err(error) => Err(error),
@@ -278,7 +281,7 @@ impl ProposalRequest<'_> {
 /// Returns the revision history to restore from a snapshot. From an imported snapshot, only the
 /// current version of each key is restored, because a snapshot built from archived changes may
 /// contain more history than fits into etcd's quota.
-async fn history_to_restore(
+async fn revision_history_to_restore(
     repository: &Repository,
     cluster: &ClusterName,
     snapshot: &SnapshotId,
@@ -371,8 +374,9 @@ impl PreparedRestore {
         let bump = Bump::By(plan.bump);
         let options =
             restore_options(&plan.members, &plan.token, bump, &staging_dir, own_name, now)?;
-        let selection =
-            selection_with_history(history_to_restore(repository, cluster, &plan.snapshot).await?);
+        let selection = selection_with_history(
+            revision_history_to_restore(repository, cluster, &plan.snapshot).await?,
+        );
         let planned = opened.plan(RestoreOptions { selection, ..options })?;
 
         let cluster_id = planned.report().cluster_id;
@@ -460,7 +464,7 @@ mod tests {
     #[test]
     fn undeclared_voters_include_replacements_and_exclude_learners() {
         let undeclared = |losses: &[LossDeclaration]| {
-            let (voters, undeclared) = voters_and_undeclared(losses);
+            let (voters, undeclared) = all_and_undeclared_voters(losses);
             (voters.len(), undeclared.iter().map(|member| member.id.0).collect::<Vec<_>>())
         };
 

@@ -9,15 +9,15 @@ use etcdr_node::{Client, Error as NodeError};
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::pb::etcd as pb;
 
-use crate::support::key_prefix::kind_prefix;
+use crate::support::key_prefix::resource_kind_prefix;
 
-const SCAN_TIMEOUT: Duration = Duration::from_secs(300);
+const KEYSPACE_SCAN_TIMEOUT: Duration = Duration::from_secs(300);
 /// The maximum number of keys per request. etcd builds the whole response in memory.
 const MAX_PAGE_KEYS: i64 = 256;
 /// The page size stops growing at this many bytes, well below the client's limit for a response.
-const MAX_GROWING_PAGE_BYTES: u64 = 1 << 20;
+const PAGE_GROWTH_LIMIT_BYTES: u64 = 1 << 20;
 /// The maximum number of prefixes in memory. At this limit, the smaller half is dropped.
-const MAX_PREFIXES: usize = 4096;
+const MAX_TRACKED_PREFIXES: usize = 4096;
 const MAX_PREFIX_BYTES: usize = 256;
 const MAX_REPORTED_PREFIXES: usize = 5;
 /// The approximate number of bytes that the database needs per key, in addition to the key and its
@@ -26,7 +26,7 @@ const KEY_OVERHEAD_BYTES: u64 = 64;
 
 /// The space used by the current keys and their values.
 #[derive(Debug, Default)]
-pub(super) struct Usage {
+pub(super) struct KeyspaceUsage {
     bytes_by_prefix: BTreeMap<Vec<u8>, u64>,
     /// The estimated size of all keys in the database, including the overhead per key.
     stored_bytes: u64,
@@ -34,8 +34,8 @@ pub(super) struct Usage {
 
 /// Measures all keys. Returns `None` if the scan fails or times out. That is not an error, because
 /// the sizes only explain an outcome that is already known.
-pub(super) async fn measure(client: &Client) -> Option<Usage> {
-    let cause = match tokio::time::timeout(SCAN_TIMEOUT, scan(client)).await {
+pub(super) async fn measure_keyspace(client: &Client) -> Option<KeyspaceUsage> {
+    let cause = match tokio::time::timeout(KEYSPACE_SCAN_TIMEOUT, scan_keyspace(client)).await {
         Ok(Ok(usage)) => return Some(usage),
         Ok(Err(error)) => error.to_string(),
         Err(elapsed) => elapsed.to_string(),
@@ -45,7 +45,7 @@ pub(super) async fn measure(client: &Client) -> Option<Usage> {
 }
 
 /// Reads all keys in pages of increasing size, and adds up their sizes.
-async fn scan(client: &Client) -> Result<Usage, NodeError> {
+async fn scan_keyspace(client: &Client) -> Result<KeyspaceUsage, NodeError> {
     // As the start and the end of a range, a zero byte selects all keys.
     let unbounded = Bytes::from_static(&[0]);
     let mut request = pb::RangeRequest {
@@ -56,7 +56,7 @@ async fn scan(client: &Client) -> Result<Usage, NodeError> {
         ..Default::default()
     };
 
-    let mut usage = Usage::default();
+    let mut usage = KeyspaceUsage::default();
     loop {
         let page = match client.range(request.clone()).await {
             Ok(page) => page,
@@ -70,18 +70,18 @@ async fn scan(client: &Client) -> Result<Usage, NodeError> {
 
         let bytes_before = usage.stored_bytes;
         for pair in &page.kvs {
-            usage.add(&pair.key, pair.value.len());
+            usage.add_key(&pair.key, pair.value.len());
         }
 
         let Some(last) = page.kvs.last().filter(|_| page.more) else { return Ok(usage) };
         request.key = [last.key.as_ref(), &[0]].concat().into();
-        if usage.stored_bytes - bytes_before < MAX_GROWING_PAGE_BYTES {
+        if usage.stored_bytes - bytes_before < PAGE_GROWTH_LIMIT_BYTES {
             request.limit = (request.limit * 2).min(MAX_PAGE_KEYS);
         }
     }
 }
 
-impl Usage {
+impl KeyspaceUsage {
     /// Returns `true` if the current keys alone fill a database of `quota` bytes. This allows a
     /// quarter of the database for partly filled pages.
     pub(super) const fn fills_quota(&self, quota: u64) -> bool {
@@ -98,15 +98,17 @@ impl Usage {
         largest.map(|(prefix, bytes)| (name(&prefix), bytes)).collect()
     }
 
-    fn add(&mut self, key: &[u8], value_bytes: usize) {
-        if self.bytes_by_prefix.len() >= MAX_PREFIXES {
-            self.bytes_by_prefix =
-                largest_entries(std::mem::take(&mut self.bytes_by_prefix), MAX_PREFIXES / 2)
-                    .collect();
+    fn add_key(&mut self, key: &[u8], value_bytes: usize) {
+        if self.bytes_by_prefix.len() >= MAX_TRACKED_PREFIXES {
+            self.bytes_by_prefix = largest_entries(
+                std::mem::take(&mut self.bytes_by_prefix),
+                MAX_TRACKED_PREFIXES / 2,
+            )
+            .collect();
         }
 
         let bytes = (key.len() + value_bytes) as u64;
-        let prefix = kind_prefix(key).iter().copied().take(MAX_PREFIX_BYTES).collect();
+        let prefix = resource_kind_prefix(key).iter().copied().take(MAX_PREFIX_BYTES).collect();
         let sum = self.bytes_by_prefix.entry(prefix).or_default();
         *sum = sum.saturating_add(bytes);
         self.stored_bytes = self.stored_bytes.saturating_add(bytes + KEY_OVERHEAD_BYTES);
@@ -129,15 +131,15 @@ mod tests {
 
     #[test]
     fn largest_prefixes_survive_eviction() {
-        let mut usage = Usage::default();
-        usage.add(b"/registry/secrets/a/x", 1000);
-        usage.add(b"/registry/secrets/b/x", 1000);
-        for number in 0..3 * MAX_PREFIXES {
-            usage.add(format!("/small/{number}/x").as_bytes(), 1);
+        let mut usage = KeyspaceUsage::default();
+        usage.add_key(b"/registry/secrets/a/x", 1000);
+        usage.add_key(b"/registry/secrets/b/x", 1000);
+        for number in 0..3 * MAX_TRACKED_PREFIXES {
+            usage.add_key(format!("/small/{number}/x").as_bytes(), 1);
         }
-        usage.add(b"blob", 500);
+        usage.add_key(b"blob", 500);
 
-        assert!(usage.bytes_by_prefix.len() <= MAX_PREFIXES);
+        assert!(usage.bytes_by_prefix.len() <= MAX_TRACKED_PREFIXES);
         let largest = usage.largest_prefixes();
         let expected = [("/registry/secrets/".to_owned(), 2042), ("(no prefix)".to_owned(), 504)];
         assert_eq!(largest[..2], expected);

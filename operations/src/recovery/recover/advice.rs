@@ -5,19 +5,19 @@ use etcdr_schemas::message::{SuggestedCommand, quote};
 use etcdr_schemas::report::RecoverInstruction;
 
 use super::backups::describe_deleted_objects;
-use super::diagnosis::{Situation, failed_peers, newer_peer, stale_peers};
-use super::facts::Facts;
-use super::files::is_server_token;
+use super::diagnosis::{Situation, failed_peers, peer_with_newer_data, running_former_peers};
+use super::facts::RecoveryFacts;
+use super::files::is_k3s_or_rke2_token;
 use super::members::{MemberState, Peer};
-use super::platform::{Platform, general_instruction};
+use super::platform::{EtcdPlatform, instruction_without_host};
 use super::request::{Action, JoinOptions, Request};
 use crate::archive::MomentName;
-use crate::kubernetes::kubeadm::{Host, is_shared};
+use crate::kubernetes::kubeadm::{Host, is_shared_across_hosts};
 
 /// A builder of the instructions that fix a diagnosed situation.
-pub(super) struct Adviser<'a> {
+pub(super) struct RecoveryAdviser<'a> {
     pub(super) request: &'a Request,
-    pub(super) facts: &'a Facts,
+    pub(super) facts: &'a RecoveryFacts,
 }
 
 /// Creates an instruction to run a single command on the named host.
@@ -29,12 +29,12 @@ pub(super) fn host_instruction(
     RecoverInstruction { host: Some(host.to_owned()), why: why.into(), commands: vec![command] }
 }
 
-impl Adviser<'_> {
+impl RecoveryAdviser<'_> {
     /// Returns the instructions to follow instead of a restore. The first instruction always has a
     /// command.
     pub(super) fn advise(&self, situation: Situation) -> Vec<RecoverInstruction> {
         let facts = self.facts;
-        let serving_url = facts.serving_peer().map_or("", |(peer, _)| peer.url());
+        let serving_url = facts.serving_peer().map_or("", |(peer, _)| peer.client_url());
 
         match situation {
             Situation::QuorumLost | Situation::EmptyCluster => Vec::new(),
@@ -51,31 +51,31 @@ impl Adviser<'_> {
                            may be serving stale data. Join it to the restored cluster now. Any \
                            writes that exist only on this member will remain in its old data \
                            directory:";
-                stale_peers(facts)
+                running_former_peers(facts)
                     .map(|peer| self.rejoin_peer_instruction(peer, why, true))
                     .collect()
             }
-            Situation::NoSpace => self.on_this_host(
+            Situation::NoSpace => self.instructions_for_this_host(
                 "etcd has reached its quota and refuses writes. No data is lost. Compact the \
                  history, defragment the members and disarm the alarm:",
-                self.request.render_confirmed(&Action::ReclaimSpace),
+                self.request.render_confirmed_command(&Action::ReclaimSpace),
             ),
             Situation::CorruptAlarm => self.advise_on_corrupt_alarm(),
             Situation::MemberLost => {
                 let why = "The cluster is serving requests without this member. Leave the other \
                            hosts running, and rejoin the cluster with a copy of their data:";
-                vec![self.rejoin_instruction(&facts.name, serving_url, why, false)]
+                vec![self.rejoin_instruction(&facts.member_name, serving_url, why, false)]
             }
             Situation::Replaced => {
                 let why = "A recovery replaced this host's cluster, so this host's API server may \
                            be serving stale data. Join the restored cluster now. Any writes that \
                            exist only on this host remain in its old data directory:";
-                vec![self.rejoin_instruction(&facts.name, serving_url, why, true)]
+                vec![self.rejoin_instruction(&facts.member_name, serving_url, why, true)]
             }
-            Situation::Stopped => self.on_this_host(
+            Situation::Stopped => self.instructions_for_this_host(
                 "This host was stopped for a recovery, but the cluster is serving requests. Start \
                  this host again:",
-                self.request.render_confirmed(&Action::Undo),
+                self.request.render_confirmed_command(&Action::Undo),
             ),
             Situation::NoSavedFiles => self.kubeadm_rebuild_steps(),
             _ => self
@@ -85,15 +85,23 @@ impl Adviser<'_> {
     }
 
     /// Returns a single instruction to run `command` on this host.
-    fn on_this_host(&self, why: impl Into<String>, command: String) -> Vec<RecoverInstruction> {
-        vec![host_instruction(&self.facts.name, why, command)]
+    fn instructions_for_this_host(
+        &self,
+        why: impl Into<String>,
+        command: String,
+    ) -> Vec<RecoverInstruction> {
+        vec![host_instruction(&self.facts.member_name, why, command)]
     }
 
     /// Returns the client URL of this host's member, or the placeholder `URL` if it is unknown.
-    fn own_url(&self) -> String {
-        let listed =
-            self.facts.declarations.own_member.as_ref().and_then(|own| own.client_urls.first());
-        let configured = self.facts.host.as_ref().map(Host::client_url);
+    fn own_client_url(&self) -> String {
+        let listed = self
+            .facts
+            .stop_declarations
+            .own_member
+            .as_ref()
+            .and_then(|own| own.client_urls.first());
+        let configured = self.facts.kubeadm_host.as_ref().map(Host::client_url);
         configured.or(listed.cloned()).unwrap_or_else(|| "URL".to_owned())
     }
 
@@ -105,7 +113,7 @@ impl Adviser<'_> {
         rollback: bool,
     ) -> RecoverInstruction {
         let why = format!("{} {}. {why}", peer.member.name, peer.state.describe());
-        self.rejoin_instruction(&peer.member.name, &self.own_url(), &why, rollback)
+        self.rejoin_instruction(&peer.member.name, &self.own_client_url(), &why, rollback)
     }
 
     /// Returns the instruction that replaces the member on `host` with a new member of the cluster
@@ -118,18 +126,19 @@ impl Adviser<'_> {
         rollback: bool,
     ) -> RecoverInstruction {
         let facts = self.facts;
-        if facts.host.is_some() {
+        if facts.kubeadm_host.is_some() {
             let options = JoinOptions { rollback, ..JoinOptions::default() };
-            let command = self.request.render_confirmed(&Action::Join(url.to_owned(), options));
+            let command =
+                self.request.render_confirmed_command(&Action::Join(url.to_owned(), options));
             return host_instruction(host, why, command);
         }
 
-        let steps = match Platform::detect(&facts.data_dir, facts.backups.files.as_ref()) {
-            Platform::Systemd => {
+        let steps = match EtcdPlatform::detect(&facts.data_dir, facts.backups.host_files.as_ref()) {
+            EtcdPlatform::Systemd => {
                 "follow docs/how-to/restore-one-member.md, or use `kubeadm join --control-plane` \
                  on a kubeadm host"
             }
-            Platform::K3s | Platform::Rke2 => {
+            EtcdPlatform::K3s | EtcdPlatform::Rke2 => {
                 "delete its Node, stop its service, move server/db aside, and start the service \
                  with `server:` set to a healthy host (untested)"
             }
@@ -141,7 +150,7 @@ impl Adviser<'_> {
     /// Returns the instruction that undeletes a recent mass deletion, or that searches for deleted
     /// objects if there was none.
     fn undelete_instruction(&self) -> RecoverInstruction {
-        let (why, command) = match &self.facts.backups.deletion {
+        let (why, command) = match &self.facts.backups.recent_mass_deletion {
             Some(deletion) => {
                 let point = MomentName::Revision(deletion.before);
                 let undelete = Subcommand::Undelete.command().value(point);
@@ -158,14 +167,14 @@ impl Adviser<'_> {
                 Subcommand::StreamHistory.args(["/", "--prefix", "--within", "1h"]),
             ),
         };
-        host_instruction(&self.facts.name, why, self.request.render(command))
+        host_instruction(&self.facts.member_name, why, self.request.render_command(command))
     }
 
     /// Returns the instructions for a CORRUPT alarm, which names the member whose hash differs.
     /// That member is replaced only if an intact majority remains to copy the data from.
     fn advise_on_corrupt_alarm(&self) -> Vec<RecoverInstruction> {
         let facts = self.facts;
-        let Some(own) = facts.own_state.status() else { return Vec::new() };
+        let Some(own) = facts.own_member_state.status() else { return Vec::new() };
         let is_corrupt =
             |id| own.alarms.iter().any(|alarm| alarm.kind == "CORRUPT" && alarm.member_id == id);
         let (corrupt, intact): (Vec<_>, Vec<_>) =
@@ -181,10 +190,10 @@ impl Adviser<'_> {
                     .map(|member| self.rejoin_instruction(&member.name, url, why, false))
                     .collect()
             }
-            None => self.on_this_host(
+            None => self.instructions_for_this_host(
                 "etcd has raised a CORRUPT alarm, and etcdr cannot confirm that a majority of the \
                  members is intact. List the sources that you can restore from:",
-                self.request.render(Subcommand::Recover.args(["--restore"])),
+                self.request.render_command(Subcommand::Recover.args(["--restore"])),
             ),
         }
     }
@@ -192,24 +201,24 @@ impl Adviser<'_> {
     /// Returns the instructions for a situation in which a restore on this host could do harm, or
     /// `None` for any other situation.
     fn advise_on_risky_restore(&self, situation: Situation) -> Option<Vec<RecoverInstruction>> {
-        let render = |command| self.request.render(command);
+        let render = |command| self.request.render_command(command);
         let diagnose_again = render(Subcommand::Recover.command());
-        let can_restore_files = !self.facts.health.restorable_files.is_empty();
+        let can_restore_files = !self.facts.host_health.restorable_files.is_empty();
 
         Some(match situation {
-            Situation::Behind => self.on_this_host(
+            Situation::Behind => self.instructions_for_this_host(
                 "A member is serving an older revision than this cluster had already reached, \
                  probably because of a manual restore. Restoring again would discard all writes \
                  made since that restore. Compare the two timelines:",
                 render(Subcommand::Timeline.command()),
             ),
-            Situation::OtherCluster => self.on_this_host(
+            Situation::OtherCluster => self.instructions_for_this_host(
                 "The backups are from a different Kubernetes cluster than the one running here. \
                  Check --repository and --cluster:",
                 render(Subcommand::Status.args(["--all-clusters"])),
             ),
             Situation::PeerIsNewer => {
-                let (peer, status) = newer_peer(self.facts)?;
+                let (peer, status) = peer_with_newer_data(self.facts)?;
                 let why = format!(
                     "{} has newer data than this host and the backups, up to revision {}. Start \
                      the recovery on that host:",
@@ -217,17 +226,17 @@ impl Adviser<'_> {
                 );
                 vec![host_instruction(&peer.member.name, why, diagnose_again)]
             }
-            Situation::PeersUnqueryable if can_restore_files => self.on_this_host(
+            Situation::PeersUnqueryable if can_restore_files => self.instructions_for_this_host(
                 "etcd is running but cannot be queried, so the cluster may be healthy. Restore \
                  this host's certificates first:",
-                self.request.render_confirmed(&Action::RestoreFiles),
+                self.request.render_confirmed_command(&Action::RestoreFiles),
             ),
-            Situation::PeersUnqueryable => self.on_this_host(
+            Situation::PeersUnqueryable => self.instructions_for_this_host(
                 "etcd is running but cannot be queried, so the cluster may be healthy. Restore \
                  this host's etcd client certificate first, or run this command on another host:",
                 diagnose_again,
             ),
-            Situation::ArchiveAdvancing => vec![general_instruction(
+            Situation::ArchiveAdvancing => vec![instruction_without_host(
                 "The change archive is still advancing, so the cluster is running somewhere that \
                  this host cannot reach. Check the network, and run this command on another host:",
                 [diagnose_again],
@@ -239,30 +248,33 @@ impl Adviser<'_> {
     /// Returns the instructions for a problem of the host itself, such as missing files or a full
     /// disk.
     fn advise_on_host_problem(&self, situation: Situation) -> Vec<RecoverInstruction> {
-        let health = &self.facts.health;
+        let health = &self.facts.host_health;
         let kubernetes_dir = self.request.manifests.parent().unwrap_or(&self.request.manifests);
         let kubernetes_dir = quote(&kubernetes_dir.to_string_lossy());
 
         match situation {
-            Situation::FilesLost => self.on_this_host(
+            Situation::FilesLost => self.instructions_for_this_host(
                 "Restore the missing host files first:",
-                self.request.render_confirmed(&Action::RestoreFiles),
+                self.request.render_confirmed_command(&Action::RestoreFiles),
             ),
-            Situation::FilesMissing if health.missing_files.iter().any(|file| is_shared(file)) => {
-                self.on_this_host(
+            Situation::FilesMissing
+                if health.missing_files.iter().any(|file| is_shared_across_hosts(file)) =>
+            {
+                self.instructions_for_this_host(
                     "etcd and the API server cannot start without the missing files, and newly \
                      generated files would not match the cluster. Copy the missing files from \
                      another control-plane host or from a backup. To see which files remain:",
                     format!("ls -lR {kubernetes_dir}/pki"),
                 )
             }
-            Situation::FilesMissing => self.on_this_host(
+            Situation::FilesMissing => self.instructions_for_this_host(
                 "Certificates are missing, but their CAs are present. Regenerate the \
                  certificates. Add --config if this cluster has a kubeadm configuration file:",
                 "kubeadm init phase certs all".to_owned(),
             ),
             Situation::OtherAuthorities => {
-                let token = health.mismatched_ca_files.iter().find(|file| is_server_token(file));
+                let token =
+                    health.mismatched_ca_files.iter().find(|file| is_k3s_or_rke2_token(file));
                 let (why, path) = match token {
                     Some(token) => (
                         "This host's server token differs from the saved token, so it cannot \
@@ -278,20 +290,23 @@ impl Adviser<'_> {
                         kubernetes_dir,
                     ),
                 };
-                let diagnose_again = self.request.render(Subcommand::Recover.command());
-                self.on_this_host(why, format!("mv -T {path} {path}.new && {diagnose_again}"))
+                let diagnose_again = self.request.render_command(Subcommand::Recover.command());
+                self.instructions_for_this_host(
+                    why,
+                    format!("mv -T {path} {path}.new && {diagnose_again}"),
+                )
             }
-            Situation::KubeletStopped => self.on_this_host(
+            Situation::KubeletStopped => self.instructions_for_this_host(
                 "Static pods cannot start without the kubelet. Restart it:",
                 "systemctl restart kubelet".to_owned(),
             ),
-            Situation::CertificatesExpired => self.on_this_host(
+            Situation::CertificatesExpired => self.instructions_for_this_host(
                 "Expired certificates stop the cluster, but do not affect its data. Renew the \
                  certificates, then restart the static pods by moving their manifests out of the \
                  manifests directory for 20 seconds:",
                 "kubeadm certs renew all".to_owned(),
             ),
-            _ => self.on_this_host(
+            _ => self.instructions_for_this_host(
                 "etcd cannot write to a full disk, but its data is not affected. Free up space:",
                 format!("df -h {}", quote(&self.facts.data_dir.to_string_lossy())),
             ),
@@ -301,8 +316,8 @@ impl Adviser<'_> {
     /// Returns the steps that rebuild a kubeadm host whose own files are not in any snapshot.
     fn kubeadm_rebuild_steps(&self) -> Vec<RecoverInstruction> {
         let facts = self.facts;
-        let restore_files = self.request.render_confirmed(&Action::RestoreFiles);
-        let mut steps = self.on_this_host(
+        let restore_files = self.request.render_confirmed_command(&Action::RestoreFiles);
+        let mut steps = self.instructions_for_this_host(
             "No snapshot contains the files that are specific to this host. Restore the CAs and \
              keys that all hosts share:",
             restore_files,
@@ -310,8 +325,8 @@ impl Adviser<'_> {
 
         // Running `kubeadm init` while another member is serving would create a second cluster.
         let may_be_serving = |peer: &Peer| match peer.state {
-            MemberState::Refused => false,
-            MemberState::Unreachable => !self.request.declares_stopped(&peer.member.name),
+            MemberState::ConnectionRefused => false,
+            MemberState::Unreachable => !self.request.declares_member_stopped(&peer.member.name),
             _ => true,
         };
         if !facts.is_archive_advancing && !facts.peers.iter().any(may_be_serving) {
@@ -320,18 +335,18 @@ impl Adviser<'_> {
                        CAs:";
             let commands = vec![
                 "kubeadm init --config YOUR-KUBEADM.yaml".to_owned(),
-                self.request.render(Subcommand::Recover.command()),
+                self.request.render_command(Subcommand::Recover.command()),
             ];
             steps.push(RecoverInstruction {
                 commands,
-                ..host_instruction(&facts.name, why, String::new())
+                ..host_instruction(&facts.member_name, why, String::new())
             });
             return steps;
         }
 
         let serving = facts.serving_peer();
         if serving.is_none() {
-            steps.push(general_instruction(
+            steps.push(instruction_without_host(
                 "Recover the cluster on another control-plane host first. If all other \
                  control-plane hosts are permanently lost, run this command again with \
                  --others-stopped.",
@@ -345,7 +360,7 @@ impl Adviser<'_> {
     /// Returns the steps that remove this host's old member and Node, and add the host again with
     /// `kubeadm join`.
     fn kubeadm_join_steps(&self, serving: Option<&Peer>) -> [RecoverInstruction; 2] {
-        let name = &self.facts.name;
+        let name = &self.facts.member_name;
         let members = serving.and_then(|peer| peer.state.status()).map(|status| &status.members);
         let old_member = members.into_iter().flatten().find(|member| member.name == *name);
 

@@ -15,24 +15,24 @@ use crate::kubernetes::kubeadm::Host;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum size of a certificate, key or kubeconfig file.
-const MAX_FILE_BYTES: u64 = 1 << 20;
+const MAX_CREDENTIAL_FILE_BYTES: u64 = 1 << 20;
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
 
 /// A client for this host's API server that tries each available client certificate in turn.
-pub(super) struct ApiServer {
+pub(super) struct ApiServerClient {
     url: String,
     /// One HTTP client per client certificate, in order of preference.
-    clients: Vec<Client>,
+    http_clients: Vec<Client>,
 }
 
-impl ApiServer {
+impl ApiServerClient {
     /// Creates a client from the certificates on this host.
     ///
     /// `admin.conf` is preferred. The certificate that the API server uses for kubelets is the last
     /// resort, because newer Kubernetes versions give it few permissions.
     pub(super) fn new(host: &Host, kubernetes_dir: &Path) -> Result<Self, BoxError> {
         let (url, ca_file) = host.api_url().ok_or("its manifest has no --client-ca-file")?;
-        let ca_certificates = Certificate::from_pem_bundle(&read_file(&ca_file)?)?;
+        let ca_certificates = Certificate::from_pem_bundle(&read_credential_file(&ca_file)?)?;
 
         let kubeconfigs = ["admin.conf", "super-admin.conf"].map(|name| kubernetes_dir.join(name));
         let from_kubeconfigs = kubeconfigs.iter().filter_map(|path| kubeconfig_identity(path));
@@ -49,7 +49,7 @@ impl ApiServer {
         if clients.is_empty() {
             return Err(format!("{} has no client certificate", kubeconfigs[0].display()).into());
         }
-        Ok(Self { url, clients })
+        Ok(Self { url, http_clients: clients })
     }
 
     /// Sends a GET request and returns the response body. If the API server rejects a client
@@ -57,7 +57,7 @@ impl ApiServer {
     pub(super) async fn get(&self, path: &str) -> Result<Vec<u8>, BoxError> {
         let mut last_error = BoxError::from("no client certificate");
 
-        for client in &self.clients {
+        for client in &self.http_clients {
             let result = client.get(format!("{}{path}", self.url)).send().await;
             let mut response = result.map_err(|error| root_cause(&error))?;
             let status = response.status();
@@ -90,15 +90,15 @@ fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
 
 /// Reads a certificate, a key or a kubeconfig. An oversized file is truncated, and then fails to
 /// parse.
-fn read_file(path: &Path) -> io::Result<Vec<u8>> {
+fn read_credential_file(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
+    File::open(path)?.take(MAX_CREDENTIAL_FILE_BYTES).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
 /// Returns the certificate and key of a kubeconfig's current user, as PEM.
 fn kubeconfig_identity(path: &Path) -> Option<Vec<u8>> {
-    let text = String::from_utf8(read_file(path).ok()?).ok()?;
+    let text = String::from_utf8(read_credential_file(path).ok()?).ok()?;
     let config: Value = serde_saphyr::from_str(&text).ok()?;
 
     let find_entry = |list: &str, name: &Value| {
@@ -110,14 +110,15 @@ fn kubeconfig_identity(path: &Path) -> Option<Vec<u8>> {
 
     let read_credential = |field: &str| match user[format!("{field}-data")].as_str() {
         Some(encoded) => STANDARD.decode(encoded).ok(),
-        None => read_file(&path.with_file_name(user[field].as_str()?)).ok(),
+        None => read_credential_file(&path.with_file_name(user[field].as_str()?)).ok(),
     };
     Some([read_credential("client-certificate")?, read_credential("client-key")?].join(&b'\n'))
 }
 
 /// Returns the client certificate and key that the API server uses for kubelets, as PEM.
 fn kubelet_client_identity(host: &Host) -> Option<Vec<u8>> {
-    let read = |flag| read_file(&host.api_server.as_ref()?.path_flag(flag)?).ok();
+    let read =
+        |flag| read_credential_file(&host.api_server.as_ref()?.host_path_from_flag(flag)?).ok();
     Some([read("kubelet-client-certificate")?, read("kubelet-client-key")?].join(&b'\n'))
 }
 
@@ -129,7 +130,10 @@ mod tests {
 
     #[test]
     fn read_file_stops_at_size_limit() {
-        assert_eq!(read_file(Path::new("/dev/zero")).unwrap().len() as u64, MAX_FILE_BYTES);
+        assert_eq!(
+            read_credential_file(Path::new("/dev/zero")).unwrap().len() as u64,
+            MAX_CREDENTIAL_FILE_BYTES
+        );
     }
 
     #[test]

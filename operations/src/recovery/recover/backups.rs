@@ -24,34 +24,34 @@ use crate::snapshots::get::KeySource;
 use crate::support::this_host;
 
 /// The maximum age of a mass deletion that is considered recent.
-const MAX_DELETION_AGE: TimeDelta = TimeDelta::hours(6);
+const MAX_MASS_DELETION_AGE: TimeDelta = TimeDelta::hours(6);
 /// The maximum number of etcd clusters to compare if several save under one cluster name.
-const MAX_CLUSTERS: usize = 8;
+const MAX_COMPARED_CLUSTERS: usize = 8;
 /// The maximum number of snapshots to search for host files if this host has lost some.
-const MAX_SNAPSHOTS_SEARCHED: usize = 200;
+const MAX_SNAPSHOTS_IF_FILES_MISSING: usize = 200;
 /// The maximum number of snapshots to search for host files if none appear to be missing.
-const MAX_SNAPSHOTS_SEARCHED_IF_COMPLETE: usize = 5;
+const MAX_SNAPSHOTS_IF_FILES_PRESENT: usize = 5;
 
 /// The backups that are available for a recovery.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Backups {
+pub(super) struct AvailableBackups {
     /// The newest recovery point and the last one before any rollback, highest revision first.
-    pub(super) points: Vec<RecoverMoment>,
+    pub(super) recovery_points: Vec<RecoverMoment>,
     /// The last mass deletion, if it is recent.
-    pub(super) deletion: Option<MassDeletion>,
+    pub(super) recent_mass_deletion: Option<MassDeletion>,
     /// The last change in the change archive.
-    pub(super) last_change: Option<LastChange>,
+    pub(super) last_archived_change: Option<LastChange>,
     /// The manifest of the newest snapshot taken before etcd lost any data.
-    pub(super) snapshot: Option<Manifest>,
+    pub(super) snapshot_manifest: Option<Manifest>,
     /// The UID of the `kube-system` namespace in `snapshot`.
     pub(super) cluster_uid: Option<String>,
     /// The saved host files that apply to this host.
-    pub(super) files: Option<SavedFiles>,
+    pub(super) host_files: Option<SavedFiles>,
     /// Sentences for the report about drills and read errors.
     pub(super) notes: Vec<String>,
 }
 
-impl Backups {
+impl AvailableBackups {
     /// Reads the backups from the repository. After an error, the result contains a note about the
     /// error and everything that was read before it.
     pub(super) async fn read(context: &Context<'_>, host: Option<&Host>) -> Self {
@@ -65,19 +65,19 @@ impl Backups {
     }
 
     /// Returns the highest revision in the backups.
-    pub(super) fn revision(&self) -> Option<Revision> {
-        self.points.iter().filter_map(|point| point.revision).max()
+    pub(super) fn highest_revision(&self) -> Option<Revision> {
+        self.recovery_points.iter().filter_map(|point| point.revision).max()
     }
 
     /// Returns all recovery points to offer, including the one before a mass deletion.
-    pub(super) fn offered_points(&self) -> Vec<RecoverMoment> {
-        let before_deletion = self.deletion.as_ref().map(|deletion| RecoverMoment {
+    pub(super) fn offered_recovery_points(&self) -> Vec<RecoverMoment> {
+        let before_deletion = self.recent_mass_deletion.as_ref().map(|deletion| RecoverMoment {
             name: MomentName::Revision(deletion.before).to_string(),
             at: deletion.at,
             revision: Some(deletion.before),
             what: format!("before {} were deleted", describe_deleted_objects(deletion)),
         });
-        self.points.iter().cloned().chain(before_deletion).collect()
+        self.recovery_points.iter().cloned().chain(before_deletion).collect()
     }
 
     /// Fills in the fields one by one, and stops at the first error.
@@ -97,13 +97,13 @@ impl Backups {
         let finder = Finder::new(&repository, cluster, &identities, now)
             .with_memory(Memory::from_settings(settings));
         let mut snapshot_id = newest.went_back_from.unwrap_or(newest.id);
-        self.points = recovery_points(&finder, last_period, newest).await;
+        self.recovery_points = recovery_points(&finder, last_period, newest).await;
 
         // `now` is ambiguous while several etcd clusters take turns saving under this cluster name.
         if snapshots.iter().all(|summary| summary.other_cluster) {
-            let candidates = newest_of_each_cluster(&finder, &snapshots).await?;
+            let candidates = newest_manifest_per_cluster(&finder, &snapshots).await?;
             let is_own = |member: &Member| match host {
-                Some(host) => host.is_member(member),
+                Some(host) => host.runs_member(member),
                 None => {
                     member.peer_urls.iter().any(|url| this_host::has_url(&context.host_name, url))
                 }
@@ -112,16 +112,16 @@ impl Backups {
                 .iter()
                 .map(|manifest| (manifest.revision, &manifest.members[..]))
                 .collect();
-            if let Some(chosen) =
-                find_successor(&clusters, is_own).and_then(|index| candidates.get(index))
+            if let Some(chosen) = find_successor_or_own_cluster(&clusters, is_own)
+                .and_then(|index| candidates.get(index))
             {
                 snapshot_id = chosen.id;
-                self.points = vec![newest_point_of_cluster(&finder, chosen).await];
+                self.recovery_points = vec![newest_cluster_recovery_point(&finder, chosen).await];
             }
         }
 
-        self.last_change = finder.last_change().await.unwrap_or_default();
-        self.deletion = recent_deletion(&finder).await;
+        self.last_archived_change = finder.last_change().await.unwrap_or_default();
+        self.recent_mass_deletion = find_recent_mass_deletion(&finder).await;
         self.notes.push(match snapshots.iter().filter_map(|summary| summary.proven_at).max() {
             Some(drilled_at) => {
                 format!("The last successful drill ran at {}", drilled_at.format("%F %T UTC"))
@@ -129,7 +129,7 @@ impl Backups {
             None => "No drill has tested these backups".to_owned(),
         });
 
-        self.snapshot = Some(repository.manifest(cluster, &snapshot_id).await?.manifest);
+        self.snapshot_manifest = Some(repository.manifest(cluster, &snapshot_id).await?.manifest);
         settings.identities()?;
         match KeySource::snapshot(&finder, &snapshot_id).await {
             Ok(keys) => self.cluster_uid = cluster_uid(keys).await,
@@ -137,7 +137,8 @@ impl Backups {
         }
 
         if !identities.is_empty() {
-            self.files = find_saved_files(context, &repository, &finder, &snapshots, host).await?;
+            self.host_files =
+                find_saved_host_files(context, &repository, &finder, &snapshots, host).await?;
         }
         Ok(())
     }
@@ -161,7 +162,7 @@ async fn recovery_points(
         name: MomentName::Now.to_string(),
         at: last_period.to,
         revision: last_period.last,
-        what: describe_newest(last_period.to, finder.now),
+        what: describe_newest_backup(last_period.to, finder.now),
     };
 
     let before_rollback = match finder.find(MomentName::Now, None).await {
@@ -187,14 +188,14 @@ async fn recovery_points(
 
 /// Returns the manifest of the newest snapshot of each etcd cluster, for the clusters that saved
 /// most recently.
-async fn newest_of_each_cluster(
+async fn newest_manifest_per_cluster(
     finder: &Finder<'_>,
     snapshots: &[SnapshotSummary],
 ) -> Result<Vec<Manifest>, Error> {
     let mut newest: Vec<Manifest> = Vec::new();
     for summary in snapshots.iter().filter(|summary| summary.cluster_id.is_some()) {
         let is_new = newest.iter().all(|manifest| manifest.cluster_id != summary.cluster_id);
-        if is_new && newest.len() < MAX_CLUSTERS {
+        if is_new && newest.len() < MAX_COMPARED_CLUSTERS {
             newest.push(finder.repository.manifest(finder.cluster, &summary.id).await?.manifest);
         }
     }
@@ -206,7 +207,7 @@ async fn newest_of_each_cluster(
 ///
 /// A restored cluster reuses a peer URL of the cluster that it replaces, and has a higher revision.
 /// A clone at other addresses does not replace any cluster.
-fn find_successor(
+fn find_successor_or_own_cluster(
     clusters: &[(Revision, &[Member])],
     is_own: impl Fn(&Member) -> bool,
 ) -> Option<usize> {
@@ -223,7 +224,7 @@ fn find_successor(
 }
 
 /// Returns the newest recovery point of an etcd cluster, given that cluster's newest snapshot.
-async fn newest_point_of_cluster(finder: &Finder<'_>, snapshot: &Manifest) -> RecoverMoment {
+async fn newest_cluster_recovery_point(finder: &Finder<'_>, snapshot: &Manifest) -> RecoverMoment {
     let point = finder.find(MomentName::Now, snapshot.cluster_id).await.ok().flatten();
     let point_time = point.as_ref().and_then(|point| point.at).unwrap_or(snapshot.id.time());
     let name = snapshot.cluster_id.map_or(snapshot.id.into(), SnapshotName::now_of);
@@ -232,12 +233,12 @@ async fn newest_point_of_cluster(finder: &Finder<'_>, snapshot: &Manifest) -> Re
         name: name.to_string(),
         at: point_time,
         revision: Some(point.map_or(snapshot.revision, |point| point.revision)),
-        what: describe_newest(point_time, finder.now),
+        what: describe_newest_backup(point_time, finder.now),
     }
 }
 
 /// Describes the newest backup and its age.
-fn describe_newest(point_time: DateTime<Utc>, now: DateTime<Utc>) -> String {
+fn describe_newest_backup(point_time: DateTime<Utc>, now: DateTime<Utc>) -> String {
     let backups = data_loss::Backups { snapshot_at: Some(point_time), ..Default::default() };
     match potential_data_loss([backups], now) {
         Some(loss) => format!("the newest backup, {} s old", loss.period.as_secs()),
@@ -245,15 +246,15 @@ fn describe_newest(point_time: DateTime<Utc>, now: DateTime<Utc>) -> String {
     }
 }
 
-/// Returns the last mass deletion within [`MAX_DELETION_AGE`], if any.
-async fn recent_deletion(finder: &Finder<'_>) -> Option<MassDeletion> {
+/// Returns the last mass deletion within [`MAX_MASS_DELETION_AGE`], if any.
+async fn find_recent_mass_deletion(finder: &Finder<'_>) -> Option<MassDeletion> {
     // This fails without a decryption key. The error is ignored, because the note about the newest
     // snapshot reports the same problem.
-    last_mass_deletion(&deletion_history(finder, finder.now - MAX_DELETION_AGE).await.ok()?)
+    last_mass_deletion(&deletion_history(finder, finder.now - MAX_MASS_DELETION_AGE).await.ok()?)
 }
 
 /// Searches the newest snapshots for the host files that apply to this host.
-async fn find_saved_files(
+async fn find_saved_host_files(
     context: &Context<'_>,
     repository: &Repository,
     finder: &Finder<'_>,
@@ -262,7 +263,7 @@ async fn find_saved_files(
 ) -> Result<Option<SavedFiles>, Error> {
     let is_complete = host.is_some_and(|host| host.missing_files().is_empty());
     let limit =
-        if is_complete { MAX_SNAPSHOTS_SEARCHED_IF_COMPLETE } else { MAX_SNAPSHOTS_SEARCHED };
+        if is_complete { MAX_SNAPSHOTS_IF_FILES_PRESENT } else { MAX_SNAPSHOTS_IF_FILES_MISSING };
     let ids = snapshots.iter().map(|summary| summary.id).take(limit);
 
     let is_this_host = |saved: &Host| match host {
@@ -298,7 +299,7 @@ mod tests {
 
         for (own, expected) in [("a", 1), ("b", 1), ("x", 2), ("unknown", 2)] {
             assert_eq!(
-                find_successor(&clusters, |member| member.peer_urls == [own]),
+                find_successor_or_own_cluster(&clusters, |member| member.peer_urls == [own]),
                 Some(expected)
             );
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use etcdr_node::ProcessFilter;
 
 use super::host_control::Recovery;
-use super::wait::{OnEvent, Wait};
+use super::wait::{EventCallback, PollTimer};
 use crate::Error;
 
 /// The maximum time to wait for the restarts. It allows a new kubelet to start a container after
@@ -15,7 +15,7 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The names of the components, grouped by whether their restart was confirmed.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Restarts {
+pub(super) struct ComponentRestarts {
     /// The components that run only new processes.
     pub(super) restarted: Vec<String>,
     /// The components that still run an old process, or no process at all.
@@ -23,10 +23,13 @@ pub(super) struct Restarts {
 }
 
 /// Restarts the controller manager, the scheduler and the kubelet of a control-plane host.
-pub(super) async fn restart(recovery: &Recovery, on_event: OnEvent<'_>) -> Result<Restarts, Error> {
-    let mut programs = recovery.controllers()?;
+pub(super) async fn restart_controllers_and_kubelet(
+    recovery: &Recovery,
+    on_event: EventCallback<'_>,
+) -> Result<ComponentRestarts, Error> {
+    let mut programs = recovery.controller_process_filters()?;
     if programs.is_empty() {
-        return Ok(Restarts::default());
+        return Ok(ComponentRestarts::default());
     }
 
     programs.push(ProcessFilter::in_host_network("kubelet"));
@@ -35,9 +38,9 @@ pub(super) async fn restart(recovery: &Recovery, on_event: OnEvent<'_>) -> Resul
     recovery.restart_controllers()?;
     recovery.restart_kubelet().await;
 
-    let mut wait = Wait::start(on_event);
+    let mut wait = PollTimer::start(on_event);
     loop {
-        let mut restarts = Restarts::default();
+        let mut restarts = ComponentRestarts::default();
         for (filter, previous_pids) in programs.iter().zip(&old_pids) {
             restarts.add(&filter.program, previous_pids, &filter.pids());
         }
@@ -51,7 +54,7 @@ pub(super) async fn restart(recovery: &Recovery, on_event: OnEvent<'_>) -> Resul
     }
 }
 
-impl Restarts {
+impl ComponentRestarts {
     /// Records a component as restarted if it is running and none of its old processes remain, and
     /// as pending otherwise.
     fn add(&mut self, program: &str, old_pids: &[i32], pids: &[i32]) {
@@ -76,7 +79,7 @@ mod tests {
             (&[], &[], false),
         ];
         for (old_pids, pids, expected) in cases {
-            let mut restarts = Restarts::default();
+            let mut restarts = ComponentRestarts::default();
             restarts.add("kubelet", old_pids, pids);
             let outcome = (restarts.restarted.len(), restarts.pending.len());
             assert_eq!(outcome, if expected { (1, 0) } else { (0, 1) }, "{old_pids:?} {pids:?}");

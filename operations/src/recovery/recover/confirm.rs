@@ -6,15 +6,18 @@ use etcdr_node::{Client, Error as NodeError};
 use etcdr_schemas::report::OfflineHash;
 use etcdr_schemas::{ClusterId, Revision};
 
-use super::api_server::ApiServer;
+use super::api_server::ApiServerClient;
 use super::error::RecoverError;
-use super::wait::{OnEvent, POD_TIMEOUT, Wait};
+use super::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
 use crate::Error;
 use crate::kubernetes::kubeadm::Host;
 
 /// Waits until this host's member serves linearizable reads, and returns a client for it.
-pub(super) async fn wait_for_etcd(host: &Host, on_event: OnEvent<'_>) -> Result<Client, Error> {
-    let mut wait = Wait::start(on_event);
+pub(super) async fn wait_for_etcd(
+    host: &Host,
+    on_event: EventCallback<'_>,
+) -> Result<Client, Error> {
+    let mut wait = PollTimer::start(on_event);
     let waiting_for = "etcd to serve requests";
 
     loop {
@@ -26,7 +29,7 @@ pub(super) async fn wait_for_etcd(host: &Host, on_event: OnEvent<'_>) -> Result<
             Ok(client) => return Ok(client),
             Err(error) => error,
         };
-        if !wait.sleep_before_retry(POD_TIMEOUT, waiting_for).await {
+        if !wait.sleep_before_retry(POD_START_STOP_TIMEOUT, waiting_for).await {
             return Err(Error::PodSilent { program: "etcd", reason: error.to_string() });
         }
     }
@@ -38,7 +41,7 @@ pub(super) async fn check_cluster_identity(
     cluster_id: ClusterId,
     revision: Revision,
 ) -> Result<(), Error> {
-    let status = client.status().await.map_err(unconfirmed_error)?;
+    let status = client.status().await.map_err(unconfirmed_recovery_error)?;
     if status.cluster_id == cluster_id && status.revision >= revision {
         return Ok(());
     }
@@ -56,7 +59,7 @@ pub(super) async fn compare_hash_kv(client: &Client, expected: OfflineHash) -> R
         Err(NodeError::Revision { .. }) => client.hash_kv(None).await,
         other => other,
     };
-    let response = response.map_err(unconfirmed_error)?;
+    let response = response.map_err(unconfirmed_recovery_error)?;
 
     if response.revision > expected.revision {
         return Ok(false);
@@ -70,7 +73,7 @@ pub(super) async fn compare_hash_kv(client: &Client, expected: OfflineHash) -> R
 
 /// Wraps an error that occurred after the data directory was replaced in
 /// [`RecoverError::Unconfirmed`].
-pub(super) fn unconfirmed_error(error: impl std::fmt::Display) -> Error {
+pub(super) fn unconfirmed_recovery_error(error: impl std::fmt::Display) -> Error {
     RecoverError::Unconfirmed(error.to_string()).into()
 }
 
@@ -78,16 +81,17 @@ pub(super) fn unconfirmed_error(error: impl std::fmt::Display) -> Error {
 pub(super) async fn wait_for_api_server(
     host: &Host,
     kubernetes_dir: &Path,
-    on_event: OnEvent<'_>,
-) -> Result<ApiServer, Error> {
-    let api_server = ApiServer::new(host, kubernetes_dir)
-        .map_err(|error| unconfirmed_error(format!("cannot query the API server: {error}")))?;
+    on_event: EventCallback<'_>,
+) -> Result<ApiServerClient, Error> {
+    let api_server = ApiServerClient::new(host, kubernetes_dir).map_err(|error| {
+        unconfirmed_recovery_error(format!("cannot query the API server: {error}"))
+    })?;
 
-    let mut wait = Wait::start(on_event);
+    let mut wait = PollTimer::start(on_event);
     let waiting_for = "the API server to become ready";
     for path in ["/readyz", "/api/v1/secrets?limit=20"] {
         while let Err(error) = wait.run_attempt(waiting_for, api_server.get(path)).await {
-            if !wait.sleep_before_retry(POD_TIMEOUT, waiting_for).await {
+            if !wait.sleep_before_retry(POD_START_STOP_TIMEOUT, waiting_for).await {
                 let reason = error.to_string();
                 return Err(Error::PodSilent { program: "the API server", reason });
             }

@@ -68,14 +68,14 @@ pub enum Event<'a> {
 
 impl Context<'_> {
     /// Reports a notice to the caller.
-    pub(super) fn notify(&self, notice: &Notice) {
+    pub(super) fn report_notice(&self, notice: &Notice) {
         (self.on_event)(Event::Notice(notice));
     }
 
     /// Reports the warnings among `notices` to the caller, and ignores the notes.
-    pub(super) fn warn(&self, notices: &[Notice]) {
+    pub(super) fn report_warnings(&self, notices: &[Notice]) {
         for notice in notices.iter().filter(|notice| notice.is_warning()) {
-            self.notify(notice);
+            self.report_notice(notice);
         }
     }
 

@@ -11,11 +11,11 @@ use crate::Error;
 use crate::setup::settings::Settings;
 
 /// The age at which a declaration expires, because the host may have been started manually since.
-const MAX_DECLARATION_AGE: TimeDelta = TimeDelta::hours(12);
+const MAX_STOP_DECLARATION_AGE: TimeDelta = TimeDelta::hours(12);
 
 /// The cluster and the members whose stop declarations are read and written.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Declarations {
+pub(super) struct StopDeclarations {
     /// The ID of the etcd cluster, or `None` if it is unknown.
     pub(super) cluster_id: Option<ClusterId>,
     /// This host's member, or `None` if it is unknown.
@@ -24,10 +24,10 @@ pub(super) struct Declarations {
     pub(super) other_members: Vec<Member>,
 }
 
-impl Declarations {
+impl StopDeclarations {
     /// Declares that this host's member has stopped. Returns `false` if the member is unknown, or
     /// if other hosts would not trust the declaration.
-    pub(super) async fn declare(
+    pub(super) async fn declare_own_member_stopped(
         &self,
         settings: &Settings,
         now: DateTime<Utc>,
@@ -58,7 +58,7 @@ impl Declarations {
         }
 
         repository.declare_loss(&settings.config.cluster, &loss, signing_key.as_ref()).await?;
-        Ok(self.read(settings, now).await?.contains(&own.id))
+        Ok(self.read_stopped_members(settings, now).await?.contains(&own.id))
     }
 
     /// Deletes this host's declaration from the repository.
@@ -71,7 +71,7 @@ impl Declarations {
     }
 
     /// Returns the IDs of the members whose declarations have not expired.
-    pub(super) async fn read(
+    pub(super) async fn read_stopped_members(
         &self,
         settings: &Settings,
         now: DateTime<Utc>,
@@ -79,7 +79,7 @@ impl Declarations {
         let Some(cluster_id) = self.cluster_id else { return Ok(Vec::new()) };
         let losses = settings.open().await?.losses(&settings.config.cluster, cluster_id).await?;
         let valid =
-            losses.iter().filter(|loss| (now - loss.declared_at).abs() < MAX_DECLARATION_AGE);
+            losses.iter().filter(|loss| (now - loss.declared_at).abs() < MAX_STOP_DECLARATION_AGE);
         Ok(valid.map(|loss| loss.member_id).collect())
     }
 }

@@ -11,14 +11,14 @@ use etcdr_schemas::manifest::{Alarm, Manifest, Member};
 use etcdr_schemas::report::{Instead, OfflineHash, RecoverMoment};
 use etcdr_schemas::{ClusterId, MemberId, RaftIndex, Revision, Term};
 
-use super::advice::Adviser;
-use super::api_server::ApiServer;
-use super::declarations::Declarations;
+use super::advice::RecoveryAdviser;
+use super::api_server::ApiServerClient;
+use super::declarations::StopDeclarations;
 use super::diagnosis::{Situation, diagnose};
-use super::facts::Facts;
-use super::health::{HostHealth, free_bytes};
+use super::facts::RecoveryFacts;
+use super::health::{HostHealth, free_disk_bytes};
 use super::host_control::Recovery;
-use super::join::{Join, check_join};
+use super::join::{ClusterJoin, check_can_join_cluster};
 use super::local::{LocalDatabase, revision_of};
 use super::members::{self, MemberState, MemberStatus, Peer};
 use super::request::Request;
@@ -48,7 +48,7 @@ pub struct Answer {
 impl Answer {
     fn of(state: &MemberState) -> Option<Self> {
         let MemberStatus { cluster_id, member_id, alarms, members, .. } = state.status()?.clone();
-        let revision = state.serving().map(|status| status.revision);
+        let revision = state.status_if_serving().map(|status| status.revision);
         Some(Self { cluster_id, member_id, revision, alarms, members })
     }
 }
@@ -62,7 +62,7 @@ pub struct Members {
     /// The other members, each with its status if it responds.
     pub others: Vec<(Member, Option<Answer>)>,
     peers: Vec<Peer>,
-    declarations: Declarations,
+    declarations: StopDeclarations,
 }
 
 impl Members {
@@ -72,7 +72,7 @@ impl Members {
         host: Option<&Host>,
         snapshot: Option<&Manifest>,
     ) -> Self {
-        let state = members::query(connect).await;
+        let state = members::query_member_state(connect).await;
         let own = Answer::of(&state).ok_or_else(|| format!("etcd {}", state.describe()));
         let status = state.status();
 
@@ -85,7 +85,9 @@ impl Members {
                 || status.is_some_and(|status| status.member_id == member.id)
         };
         let (own_members, others): (Vec<_>, Vec<_>) =
-            members::merge(live.into_iter().chain(saved)).into_iter().partition(is_own);
+            members::merge_member_lists(live.into_iter().chain(saved))
+                .into_iter()
+                .partition(is_own);
 
         let peers = members::query_peers(connect, others.clone()).await;
         let cluster_id = snapshot.and_then(|snapshot| snapshot.cluster_id);
@@ -97,7 +99,7 @@ impl Members {
                 .map(|peer| (peer.member.clone(), Answer::of(&peer.state)))
                 .collect(),
             peers,
-            declarations: Declarations {
+            declarations: StopDeclarations {
                 cluster_id,
                 own_member: own_members.into_iter().next(),
                 other_members: others,
@@ -142,7 +144,7 @@ impl Members {
         settings: &Settings,
         now: DateTime<Utc>,
     ) -> Result<bool, Error> {
-        self.declarations.declare(settings, now).await
+        self.declarations.declare_own_member_stopped(settings, now).await
     }
 
     /// Deletes the record that this host's member has stopped.
@@ -162,7 +164,7 @@ impl Members {
         settings: &Settings,
         now: DateTime<Utc>,
     ) -> Result<Vec<MemberId>, Error> {
-        self.declarations.read(settings, now).await
+        self.declarations.read_stopped_members(settings, now).await
     }
 
     /// Checks that no other member is running.
@@ -174,11 +176,11 @@ impl Members {
         let confirmed = self.peers.iter().filter(|peer| is_confirmed(&peer.member));
         let give_up = confirmed.map(|peer| peer.member.name.clone()).collect();
 
-        let mut facts = Facts::new(String::new(), PathBuf::new());
+        let mut facts = RecoveryFacts::new(String::new(), PathBuf::new());
         facts.peers.clone_from(&self.peers);
         facts.peers.sort_by(|first, second| first.member.name.cmp(&second.member.name));
-        let task = super::plan::Task::Restore(Vec::new());
-        super::plan::check_peers(&Request { give_up, ..Request::default() }, &facts, &task)
+        let task = super::plan::RecoveryTask::Restore(Vec::new());
+        super::plan::check_no_split_brain(&Request { give_up, ..Request::default() }, &facts, &task)
     }
 }
 
@@ -254,14 +256,14 @@ impl Survey {
             missing: Vec::new(),
             restorable: Vec::new(),
             other_authorities: Vec::new(),
-            free: free_bytes(data_dir).unwrap_or(u64::MAX),
+            free: free_disk_bytes(data_dir).unwrap_or(u64::MAX),
             kubelet: true,
         }
     }
 
     /// Checks a kubeadm host for expired certificates, missing files and a stopped kubelet.
     pub fn add_host(&mut self, host: &Host, now: DateTime<Utc>) {
-        let mut health = self.facts().health;
+        let mut health = self.facts().host_health;
         health.check_kubeadm_host(host, now);
         self.kubelet = matches!(self.etcd, Etcd::Serves { .. }) || !health.is_kubelet_stopped;
         (self.expired, self.missing) = (health.expired_certificates, health.missing_files);
@@ -282,17 +284,17 @@ impl Survey {
         if let Ok(own) = &members.own {
             facts.database.iter_mut().for_each(|data| data.cluster_id = Some(own.cluster_id));
             if let MemberState::Serving(status) | MemberState::NoQuorum(status) =
-                &mut facts.own_state
+                &mut facts.own_member_state
             {
                 status.cluster_id = own.cluster_id;
             }
         }
-        findings::describe_facts(&Facts { peers: members.peers.clone(), ..facts })
+        findings::describe_facts(&RecoveryFacts { peers: members.peers.clone(), ..facts })
     }
 
-    /// Converts the survey into [`Facts`], with neutral values for the fields that it does not
-    /// record.
-    fn facts(&self) -> Facts {
+    /// Converts the survey into [`RecoveryFacts`], with neutral values for the fields that it does
+    /// not record.
+    fn facts(&self) -> RecoveryFacts {
         let status = |revision, alarms| MemberStatus {
             cluster_id: ClusterId(0),
             member_id: MemberId(0),
@@ -305,40 +307,41 @@ impl Survey {
         };
         let etcd = "[--name=etcd, --data-dir=/, --initial-advertise-peer-urls=]";
 
-        let mut facts = Facts::new(String::new(), self.data_dir.clone());
-        facts.host = StaticPod::parse(etcd).and_then(|pod| Host::new(pod, None).ok());
+        let mut facts = RecoveryFacts::new(String::new(), self.data_dir.clone());
+        facts.kubeadm_host = StaticPod::parse(etcd).and_then(|pod| Host::new(pod, None).ok());
         facts.database = self.data.map(|revision| LocalDatabase {
             path: self.data_dir.join(DATABASE),
             revision: Some(revision),
             ..LocalDatabase::default()
         });
-        facts.health = HostHealth {
+        facts.host_health = HostHealth {
             expired_certificates: self.expired.clone(),
             missing_files: self.missing.clone(),
             restorable_files: self.restorable.clone(),
             needs_restorable_files: !self.restorable.is_empty(),
             mismatched_ca_files: self.other_authorities.clone(),
-            free_bytes: Some(self.free),
+            free_disk_bytes: Some(self.free),
             is_kubelet_stopped: !self.kubelet,
             ..HostHealth::default()
         };
         let (name, what, at) = (String::new(), String::new(), DateTime::UNIX_EPOCH);
-        facts.backups.points = vec![RecoverMoment { name, at, revision: self.known, what }];
+        facts.backups.recovery_points =
+            vec![RecoverMoment { name, at, revision: self.known, what }];
 
         match &self.etcd {
             Etcd::Serves { revision, alarms } => {
-                facts.own_state = MemberState::Serving(status(*revision, alarms.clone()));
+                facts.own_member_state = MemberState::Serving(status(*revision, alarms.clone()));
             }
             Etcd::NoQuorum => {
                 let revision = self.data.unwrap_or_default();
-                facts.own_state = MemberState::NoQuorum(status(revision, Vec::new()));
+                facts.own_member_state = MemberState::NoQuorum(status(revision, Vec::new()));
             }
             Etcd::ServesElsewhere(url) | Etcd::Replaced(url) => {
                 let (name, peer_urls, client_urls) = (url.clone(), Vec::new(), vec![url.clone()]);
                 let member =
                     Member { id: MemberId(0), name, peer_urls, client_urls, learner: false };
                 let state = MemberState::Serving(status(Revision(i64::MAX), Vec::new()));
-                facts.peers.push(Peer { member, state, is_former: false });
+                facts.peers.push(Peer { member, state, is_former_member: false });
             }
             Etcd::Down(_) => {}
         }
@@ -357,7 +360,7 @@ pub fn advice(survey: &Survey, undelete: Option<&str>) -> Option<Instead> {
 
     let request = Request { manifests: MANIFESTS.into(), ..Request::default() };
     let mut instead = super::to_alternative(
-        Adviser { request: &request, facts: &facts }.advise(situation).first()?,
+        RecoveryAdviser { request: &request, facts: &facts }.advise(situation).first()?,
     );
     if let Some(command) = undelete.filter(|_| situation == Situation::Healthy) {
         command.clone_into(&mut instead.command);
@@ -371,9 +374,9 @@ pub async fn checklist(host: &Host) -> Vec<String> {
     if host.api_url().is_none() {
         return Vec::new();
     }
-    match ApiServer::new(host, Recovery::new(Path::new(MANIFESTS)).kubernetes_dir()) {
+    match ApiServerClient::new(host, Recovery::new(Path::new(MANIFESTS)).kubernetes_dir()) {
         Ok(api_server) => super::checklist::run(host, &api_server).await,
-        Err(error) => vec![super::checklist::manual_checklist(host, &error)],
+        Err(error) => vec![super::checklist::manual_checklist_advice(host, &error)],
     }
 }
 
@@ -436,11 +439,18 @@ impl Recovery {
         now: DateTime<Utc>,
     ) -> Result<(), Error> {
         let on_event = &|_: super::context::Event<'_>| {};
-        check_join(host, &host.connect_options(), url, &ExpectedCluster::default(), on_event)
-            .await?;
+        check_can_join_cluster(
+            host,
+            &host.connect_options(),
+            url,
+            &ExpectedCluster::default(),
+            on_event,
+        )
+        .await?;
         self.stop_pods(host, on_event).await?;
 
-        let join = Join { recovery: self, host, url, cluster_id: None, on_event };
+        let join =
+            ClusterJoin { host_control: self, host, cluster_url: url, cluster_id: None, on_event };
         join.retire_old_member(now).await?;
         join.become_voter(now).await
     }
@@ -452,7 +462,13 @@ impl Recovery {
     #[deprecated(note = "use `recover::run`")]
     pub async fn promote(&self, host: &Host, url: &str) -> Result<(), Error> {
         let started = self.journal()?.map_or(DateTime::UNIX_EPOCH, |journal| journal.began_at);
-        let join = Join { recovery: self, host, url, cluster_id: None, on_event: &|_| {} };
+        let join = ClusterJoin {
+            host_control: self,
+            host,
+            cluster_url: url,
+            cluster_id: None,
+            on_event: &|_| {},
+        };
         join.become_voter(started).await?;
         confirm::wait_for_etcd(host, &|_| {}).await.map(drop)
     }

@@ -1,8 +1,8 @@
-//! Diagnoses the cluster and this host from the [`Facts`], without side effects.
+//! Diagnoses the cluster and this host from the [`RecoveryFacts`], without side effects.
 
-use super::facts::Facts;
+use super::facts::RecoveryFacts;
 use super::members::{MemberState, MemberStatus, Peer};
-use crate::kubernetes::kubeadm::is_shared;
+use crate::kubernetes::kubeadm::is_shared_across_hosts;
 
 /// The diagnosis of the cluster and this host. If several situations apply, the diagnosis is the
 /// one that must be fixed first.
@@ -105,17 +105,17 @@ impl Situation {
 }
 
 /// Returns the situation that must be fixed first.
-pub(super) fn diagnose(facts: &Facts) -> Situation {
+pub(super) fn diagnose(facts: &RecoveryFacts) -> Situation {
     // Check this first, because the API server of a replaced host may be serving stale data.
-    if is_replaced(facts) {
+    if is_own_cluster_replaced(facts) {
         return Situation::Replaced;
     }
     if let Some(problem) = diagnose_host(facts) {
         return problem;
     }
 
-    match (facts.own_serving(), facts.serving_peer()) {
-        (Some(own_status), _) => diagnose_serving(facts, own_status),
+    match (facts.own_status_if_serving(), facts.serving_peer()) {
+        (Some(own_status), _) => diagnose_serving_cluster(facts, own_status),
         (None, Some(_)) if facts.is_stopped_with_original_data && has_usable_data(facts) => {
             Situation::Stopped
         }
@@ -125,34 +125,39 @@ pub(super) fn diagnose(facts: &Facts) -> Situation {
 }
 
 /// Returns `true` if a peer serves a different etcd cluster at a higher revision than this host's.
-fn is_replaced(facts: &Facts) -> bool {
+fn is_own_cluster_replaced(facts: &RecoveryFacts) -> bool {
     facts.serving_peer().is_some_and(|(_, peer_status)| {
-        let own_revision = facts.own_serving().map(|own| own.revision).max(facts.local_revision());
+        let own_revision =
+            facts.own_status_if_serving().map(|own| own.revision).max(facts.local_revision());
         facts.own_cluster_id().is_some_and(|own_id| own_id != peer_status.cluster_id)
             && own_revision.is_some_and(|revision| revision < peer_status.revision)
     })
 }
 
 /// Returns `true` if this host's member could rejoin its cluster with its existing data.
-fn has_usable_data(facts: &Facts) -> bool {
+fn has_usable_data(facts: &RecoveryFacts) -> bool {
     facts.local_revision().is_some() && !facts.serves_wrong_data()
 }
 
 /// Returns the most urgent problem of the host itself, or `None` if there is none.
-fn diagnose_host(facts: &Facts) -> Option<Situation> {
-    let health = &facts.health;
+fn diagnose_host(facts: &RecoveryFacts) -> Option<Situation> {
+    let health = &facts.host_health;
     let has_only_shared_files =
-        facts.backups.files.as_ref().is_some_and(|saved| saved.is_from_other_host);
+        facts.backups.host_files.as_ref().is_some_and(|saved| saved.is_from_other_host);
     // Without usable data, the host needs a restore or a join. Both also restore the host files and
     // start the kubelet.
     let are_files_the_cause = has_usable_data(facts) || !health.missing_files.is_empty();
-    let needs_kubelet = facts.own_state.serving().is_none() && !health.needs_restorable_files;
+    let needs_kubelet =
+        facts.own_member_state.status_if_serving().is_none() && !health.needs_restorable_files;
 
     let problems = [
-        (facts.host.is_none() && has_only_shared_files, Situation::NoSavedFiles),
-        (health.missing_files.iter().any(|file| is_shared(file)), Situation::FilesMissing),
+        (facts.kubeadm_host.is_none() && has_only_shared_files, Situation::NoSavedFiles),
         (
-            !health.mismatched_ca_files.is_empty() && facts.own_serving().is_none(),
+            health.missing_files.iter().any(|file| is_shared_across_hosts(file)),
+            Situation::FilesMissing,
+        ),
+        (
+            !health.mismatched_ca_files.is_empty() && facts.own_status_if_serving().is_none(),
             Situation::OtherAuthorities,
         ),
         (health.needs_restorable_files && are_files_the_cause, Situation::FilesLost),
@@ -165,8 +170,8 @@ fn diagnose_host(facts: &Facts) -> Option<Situation> {
 }
 
 /// Diagnoses a cluster in which this host's member serves the current data.
-fn diagnose_serving(facts: &Facts, own_status: &MemberStatus) -> Situation {
-    if stale_peers(facts).next().is_some() {
+fn diagnose_serving_cluster(facts: &RecoveryFacts, own_status: &MemberStatus) -> Situation {
+    if running_former_peers(facts).next().is_some() {
         Situation::StalePeers
     } else if own_status.alarms.iter().any(|alarm| alarm.kind == "CORRUPT") {
         Situation::CorruptAlarm
@@ -174,7 +179,7 @@ fn diagnose_serving(facts: &Facts, own_status: &MemberStatus) -> Situation {
         Situation::NoSpace
     } else if failed_peers(facts).next().is_some() {
         Situation::PeerDown
-    } else if facts.backups.deletion.is_some() {
+    } else if facts.backups.recent_mass_deletion.is_some() {
         Situation::ObjectsDeleted
     } else {
         Situation::Healthy
@@ -182,17 +187,17 @@ fn diagnose_serving(facts: &Facts, own_status: &MemberStatus) -> Situation {
 }
 
 /// Returns the peers that still run etcd although they are no longer members.
-pub(super) fn stale_peers(facts: &Facts) -> impl Iterator<Item = &Peer> {
-    facts.peers.iter().filter(|peer| peer.is_former && peer.state.is_running())
+pub(super) fn running_former_peers(facts: &RecoveryFacts) -> impl Iterator<Item = &Peer> {
+    facts.peers.iter().filter(|peer| peer.is_former_member && peer.state.is_running())
 }
 
 /// Returns the members that are down, or that serve different data than this host.
-pub(super) fn failed_peers(facts: &Facts) -> impl Iterator<Item = &Peer> {
+pub(super) fn failed_peers(facts: &RecoveryFacts) -> impl Iterator<Item = &Peer> {
     facts.current_peers().filter(|peer| match &peer.state {
         MemberState::Serving(status) => {
-            facts.is_foreign(status.cluster_uid.as_deref())
-                || !status.members.iter().any(|member| member.name == facts.name)
-                    && facts.host.is_some()
+            facts.is_foreign_cluster(status.cluster_uid.as_deref())
+                || !status.members.iter().any(|member| member.name == facts.member_name)
+                    && facts.kubeadm_host.is_some()
         }
         MemberState::Unqueryable(_) => false,
         _ => true,
@@ -201,25 +206,25 @@ pub(super) fn failed_peers(facts: &Facts) -> impl Iterator<Item = &Peer> {
 
 /// Returns the responding peer with the highest revision, if that revision is higher than any that
 /// this host can restore. The peer does not need to have quorum.
-pub(super) fn newer_peer(facts: &Facts) -> Option<(&Peer, &MemberStatus)> {
+pub(super) fn peer_with_newer_data(facts: &RecoveryFacts) -> Option<(&Peer, &MemberStatus)> {
     let responding = facts.peers.iter().filter_map(|peer| Some((peer, peer.state.status()?)));
     let newer = responding.filter(|(_, status)| {
-        !facts.is_foreign(status.cluster_uid.as_deref())
+        !facts.is_foreign_cluster(status.cluster_uid.as_deref())
             && Some(status.revision) > facts.max_restorable_revision()
     });
     newer.max_by_key(|(_, status)| status.revision)
 }
 
 /// Diagnoses a cluster in which no member is known to be serving the current data.
-fn diagnose_outage(facts: &Facts) -> Situation {
-    let serving = || facts.member_states().filter_map(MemberState::serving);
+fn diagnose_outage(facts: &RecoveryFacts) -> Situation {
+    let serving = || facts.member_states().filter_map(MemberState::status_if_serving);
     let is_this_cluster = |status: &MemberStatus| {
         status.cluster_uid.is_some() && status.cluster_uid.as_deref() == facts.cluster_uid()
     };
 
     // A cluster that was started by accident has a low revision. Foreign data that is not behind
     // the backups therefore belongs to an unrelated cluster.
-    let own_and_backups = facts.own_state.serving().zip(facts.backup_revision());
+    let own_and_backups = facts.own_member_state.status_if_serving().zip(facts.backup_revision());
     if own_and_backups.is_some_and(|(own, backup_revision)| own.revision >= backup_revision) {
         Situation::OtherCluster
     } else if serving().any(is_this_cluster) {
@@ -228,7 +233,7 @@ fn diagnose_outage(facts: &Facts) -> Situation {
         Situation::PeersUnqueryable
     } else if facts.is_archive_advancing {
         Situation::ArchiveAdvancing
-    } else if newer_peer(facts).is_some() {
+    } else if peer_with_newer_data(facts).is_some() {
         Situation::PeerIsNewer
     } else if serving().next().is_some() {
         Situation::EmptyCluster

@@ -6,27 +6,27 @@ use etcdr_restore_engine::kubernetes::{Encoding, encoding};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use tokio::task::spawn_blocking;
 
-use super::facts::Facts;
-use super::host_control::file_error;
+use super::facts::RecoveryFacts;
+use super::host_control::host_file_error;
 use crate::Error;
 use crate::kubernetes::kubeadm::Host;
 use crate::snapshots::get::{EncryptionConfig, KeySource};
 
 /// The maximum number of undecryptable objects that are kept in memory.
-const MAX_UNREADABLE_OBJECTS: usize = 200_000;
+const MAX_UNDECRYPTABLE_OBJECTS: usize = 200_000;
 
 /// Reads the API server's `EncryptionConfiguration` from this host, or from the saved files if the
 /// file is missing. Returns the default if the API server does not use one.
-pub(super) fn load_config(facts: &Facts) -> Result<EncryptionConfig, Error> {
-    let path = facts.host.as_ref().and_then(Host::encryption_config_on_host);
+pub(super) fn load_encryption_config(facts: &RecoveryFacts) -> Result<EncryptionConfig, Error> {
+    let path = facts.kubeadm_host.as_ref().and_then(Host::encryption_config_on_host);
     let Some(path) = path else { return Ok(EncryptionConfig::default()) };
 
-    let saved = facts.backups.files.as_ref().and_then(|saved| saved.content(&path));
+    let saved = facts.backups.host_files.as_ref().and_then(|saved| saved.content(&path));
     let config = match saved.filter(|_| !path.exists()) {
         Some(bytes) => EncryptionConfig::parse(&String::from_utf8_lossy(bytes)),
         None => EncryptionConfig::read(&path),
     };
-    config.map_err(file_error(&path))
+    config.map_err(host_file_error(&path))
 }
 
 /// Checks that `config` can decrypt every current value in `keys`. Each value is actually
@@ -43,7 +43,7 @@ pub(super) async fn check_decryptable(
             let needed_key = if row_key.tombstone {
                 None
             } else {
-                missing_key(&config, record.key, record.value)
+                missing_encryption_key(&config, record.key, record.value)
             };
             Some(((record.key.to_vec(), needed_key), record.key.len()))
         };
@@ -51,13 +51,16 @@ pub(super) async fn check_decryptable(
         // Records arrive in revision order, so a newer version of a key replaces an unreadable
         // older one.
         let mut unreadable = BTreeMap::new();
-        keys.rows()?.select(&check_record, &mut |(key, needed_key)| match needed_key {
-            Some(needed_key) if unreadable.len() < MAX_UNREADABLE_OBJECTS => {
-                unreadable.insert(key, needed_key);
-            }
-            Some(_) => {}
-            None => drop(unreadable.remove(&key)),
-        })?;
+        keys.open_mvcc_records()?.select(
+            &check_record,
+            &mut |(key, needed_key)| match needed_key {
+                Some(needed_key) if unreadable.len() < MAX_UNDECRYPTABLE_OBJECTS => {
+                    unreadable.insert(key, needed_key);
+                }
+                Some(_) => {}
+                None => drop(unreadable.remove(&key)),
+            },
+        )?;
         Ok::<_, Error>(unreadable)
     };
 
@@ -73,7 +76,7 @@ pub(super) async fn check_decryptable(
 
 /// Returns the provider and the encryption key that a value needs, or `None` if `config` can read
 /// the value or the value is not checked.
-fn missing_key(config: &EncryptionConfig, key: &[u8], value: &[u8]) -> Option<String> {
+fn missing_encryption_key(config: &EncryptionConfig, key: &[u8], value: &[u8]) -> Option<String> {
     // Secrets are the only unencrypted values that are checked, because the API server itself lists
     // them.
     let is_checked = value.starts_with(b"k8s:enc:") || key.starts_with(b"/registry/secrets/");

@@ -7,10 +7,10 @@ use etcdr_schemas::{ClusterId, Diagnose, Diagnosis, Message, Revision, Subcomman
 
 use crate::Error;
 
-const UNCHANGED: &str = "Nothing was stopped or replaced.";
-const DATA_KEPT: &str = "This host's data was not replaced.";
-const FIX_AND_REPEAT: &str = "Fix the cause, then run the command again.";
-pub(crate) const NOTHING_DELETED: &str = "Nothing was deleted. Any data that was replaced has \
+const NOTHING_CHANGED_NOTE: &str = "Nothing was stopped or replaced.";
+const DATA_KEPT_NOTE: &str = "This host's data was not replaced.";
+const FIX_AND_REPEAT_ADVICE: &str = "Fix the cause, then run the command again.";
+pub(crate) const NOTHING_DELETED_NOTE: &str = "Nothing was deleted. Any data that was replaced has \
     been moved aside and is kept next to the new data.";
 
 /// The reason why a recovery cannot proceed.
@@ -107,20 +107,20 @@ impl Diagnose for RecoverError {
         let (code, safe, next) = match self {
             Self::UnsupportedManifest(_) => (
                 NotCovered,
-                UNCHANGED,
+                NOTHING_CHANGED_NOTE,
                 "Fix the static pod manifest, or restore manually by following \
                  docs/how-to/restore-kubernetes.md."
                     .into(),
             ),
             Self::DuplicateManifest(_) => (
                 NotCovered,
-                UNCHANGED,
+                NOTHING_CHANGED_NOTE,
                 "Move the duplicate out of the static pod manifest directory, then run the command \
                  again.".into(),
             ),
             Self::NoSource => (
                 NotCovered,
-                UNCHANGED,
+                NOTHING_CHANGED_NOTE,
                 message![
                     "Check the value of --repository, or use --from DIR to restore from a copy of \
                      a data directory. ",
@@ -128,23 +128,23 @@ impl Diagnose for RecoverError {
                     " shows what can be recovered from a corrupt data directory."
                 ],
             ),
-            Self::NoDatabase(_) => (NotCovered, UNCHANGED, list_sources_advice()),
-            Self::CorruptSource { .. } => (Damaged, UNCHANGED, list_sources_advice()),
+            Self::NoDatabase(_) => (NotCovered, NOTHING_CHANGED_NOTE, list_sources_advice()),
+            Self::CorruptSource { .. } => (Damaged, NOTHING_CHANGED_NOTE, list_sources_advice()),
             Self::CannotJoin { .. } => (
                 Failed,
-                NOTHING_DELETED,
+                NOTHING_DELETED_NOTE,
                 "Check that the URL is correct and that etcd is serving requests there, then run \
                  the command again."
                     .into(),
             ),
             Self::WrongCluster { .. } => (
                 NotCovered,
-                DATA_KEPT,
+                DATA_KEPT_NOTE,
                 message!["Run ", Subcommand::Recover, " on that host to see what that host needs."],
             ),
             Self::NewerLocalData { data_dir, .. } => (
                 NotCovered,
-                DATA_KEPT,
+                DATA_KEPT_NOTE,
                 message![
                     "To keep these writes, restore this host instead: ",
                     Subcommand::Recover.args(["--restore", "--from"]).value(data_dir.display()),
@@ -153,12 +153,12 @@ impl Diagnose for RecoverError {
             ),
             Self::NotRestoredData { .. } => (
                 Failed,
-                NOTHING_DELETED,
+                NOTHING_DELETED_NOTE,
                 "Check which directory etcd.yaml mounts, and make sure that no other etcd process \
                  uses the same ports. Then run the command again."
                     .into(),
             ),
-            Self::Unconfirmed(_) => (Failed, NOTHING_DELETED, FIX_AND_REPEAT.into()),
+            Self::Unconfirmed(_) => (Failed, NOTHING_DELETED_NOTE, FIX_AND_REPEAT_ADVICE.into()),
             Self::QuotaTooSmall { suggested_quota, .. } => (
                 Failed,
                 "No keys were deleted. Any NOSPACE alarm is still active.",
@@ -176,7 +176,7 @@ impl Diagnose for RecoverError {
 
 /// Wraps a lower layer's error that occurred while the control plane was stopped. Its own statement
 /// of what is safe, such as "nothing was changed", covers only the step that failed.
-pub(super) fn after_stop(error: Error) -> Error {
+pub(super) fn wrap_error_while_stopped(error: Error) -> Error {
     match error {
         Error::Node(_)
         | Error::Engine(_)

@@ -14,29 +14,31 @@ use etcdr_schemas::{NoticeKind, Revision, Subcommand};
 
 use super::advice::host_instruction;
 use super::checklist::run as run_checklist;
-use super::components::{self, Restarts};
+use super::components::{self, ComponentRestarts};
 use super::confirm;
 use super::context::{Context, Event};
 use super::error::RecoverError;
-use super::facts::Facts;
-use super::findings::{describe_source, format_paths};
+use super::facts::RecoveryFacts;
+use super::findings::{describe_restore_source, format_paths};
 use super::host_control::Recovery;
-use super::join::{Join, identify_cluster};
+use super::join::{ClusterJoin, identify_cluster};
 use super::journal::{Journal, Origin, RecoveryPhase, receipt};
 use super::local::{database_in, revision_of};
 use super::members::is_same_host;
-use super::plan::{RestoreSource, SourceData, Task, check_peers, join_options};
-use super::platform::general_instruction;
-use super::preflight::preflight;
+use super::plan::{
+    RecoveryTask, RestoreSource, SourceLocation, check_no_split_brain, join_options,
+};
+use super::platform::instruction_without_host;
+use super::preflight::run_preflight_checks;
 use super::probe::connect_options;
 use super::replay;
 use super::request::{Action, JoinOptions, Request};
 use super::restore::restore_in_place;
-use super::save::save;
+use super::save::save_snapshot;
 use super::space::reclaim_space;
 use super::steps::StepRecorder;
 use super::target::ExpectedCluster;
-use super::wait::{POD_TIMEOUT, Wait};
+use super::wait::{POD_START_STOP_TIMEOUT, PollTimer};
 use crate::Error;
 use crate::kubernetes::kubeadm::Host;
 use crate::recovery::restore::OpenedSource;
@@ -49,30 +51,30 @@ const AGENT_START_TIMEOUT: Duration = Duration::from_secs(45);
 const PEER_JOIN_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The state of a recovery that is being executed (`--yes`).
-pub(super) struct Execution<'a> {
+pub(super) struct RecoveryRun<'a> {
     pub(super) request: &'a Request,
     pub(super) context: &'a Context<'a>,
-    pub(super) facts: &'a Facts,
-    pub(super) recovery: &'a Recovery,
+    pub(super) facts: &'a RecoveryFacts,
+    pub(super) host_control: &'a Recovery,
     pub(super) steps: StepRecorder<'a>,
     pub(super) report: RecoverReport,
 }
 
-impl Execution<'_> {
+impl RecoveryRun<'_> {
     /// Executes the task, and returns the completed report.
-    pub(super) async fn run(mut self, mut task: Task) -> Result<RecoverReport, Error> {
+    pub(super) async fn run(mut self, mut task: RecoveryTask) -> Result<RecoverReport, Error> {
         let Self { request, context, facts, .. } = self;
-        if task == Task::ReclaimSpace {
+        if task == RecoveryTask::ReclaimSpace {
             let (connect, _credentials) = connect_options(context, facts)?;
             reclaim_space(context, facts, connect, &self.steps).await?;
             return Ok(RecoverReport { steps: self.steps.finish(), running: true, ..self.report });
         }
 
-        let _lock = self.recovery.lock().await?;
-        if self.recovery.journal()? != facts.journal {
+        let _lock = self.host_control.lock().await?;
+        if self.host_control.journal()? != facts.journal {
             return Err(Error::RecoveryRuns);
         }
-        check_peers(request, facts, &task)?;
+        check_no_split_brain(request, facts, &task)?;
 
         // Restoring `now` must include the new snapshot, so it is saved first. A name such as
         // `latest~1` must keep referring to the snapshot that the operator saw, so it is resolved
@@ -81,86 +83,91 @@ impl Execution<'_> {
         if saves_first {
             self.save_current_data(&task).await;
         }
-        preflight(request, context, facts, &mut task).await?;
-        if let Task::Restore(sources) = &task {
+        run_preflight_checks(request, context, facts, &mut task).await?;
+        if let RecoveryTask::Restore(sources) = &task {
             self.steps.record("Verified the source, the encryption keys and the disk space");
             for source in sources {
-                (context.on_event)(Event::Info(&describe_source(facts, source)));
-                self.report.source = Some(source.report(facts));
+                (context.on_event)(Event::Info(&describe_restore_source(facts, source)));
+                self.report.source = Some(source.to_report(facts));
             }
         }
         if !saves_first {
             self.save_current_data(&task).await;
         }
 
-        if !matches!(task, Task::Stop | Task::AlreadyJoined) {
-            self.restore_files().await?;
+        if !matches!(task, RecoveryTask::StopPods | RecoveryTask::AlreadyJoined) {
+            self.restore_host_files().await?;
         }
-        if let Some(host) = &facts.host {
+        if let Some(host) = &facts.kubeadm_host {
             Box::pin(self.run_on_host(host, task)).await?;
         }
         Ok(RecoverReport { steps: self.steps.finish(), ..self.report })
     }
 
     /// Executes the part of the task that needs a kubeadm host.
-    async fn run_on_host(&mut self, host: &Host, task: Task) -> Result<(), Error> {
+    async fn run_on_host(&mut self, host: &Host, task: RecoveryTask) -> Result<(), Error> {
         let journal = match task {
-            Task::Restore(sources) => {
+            RecoveryTask::Restore(sources) => {
                 self.new_restore_journal(host, sources.first().ok_or(RecoverError::NoSource)?)
             }
-            Task::Join(url, join) => {
+            RecoveryTask::JoinCluster(url, join) => {
                 Journal { join, ..self.new_journal(host, Origin::Cluster(url)) }
             }
-            Task::Continue(journal) => *journal,
-            Task::AlreadyJoined => {
-                self.confirm_api_server(host, false).await?;
+            RecoveryTask::ResumeInterrupted(journal) => *journal,
+            RecoveryTask::AlreadyJoined => {
+                self.start_control_plane(host, false).await?;
                 self.report.running = true;
                 return Ok(());
             }
-            Task::RestoreFiles => return self.start_restored_manifests(host).await,
-            Task::Stop => return self.stop(host).await,
-            Task::Start => return self.start(host).await,
-            Task::ReclaimSpace => return Ok(()),
+            RecoveryTask::RestoreHostFiles => return self.start_restored_static_pods(host).await,
+            RecoveryTask::StopPods => return self.stop_pods_and_declare(host).await,
+            RecoveryTask::StartPods => return self.resume_stopped_host(host).await,
+            RecoveryTask::ReclaimSpace => return Ok(()),
         };
 
-        self.recovery.write_journal(&journal)?;
-        self.run_phases(host, journal).await
+        self.host_control.write_journal(&journal)?;
+        self.run_remaining_phases(host, journal).await
     }
 
     /// Saves a snapshot of the writes that are not in any backup yet, unless the current data is
     /// itself the source of the restore.
-    async fn save_current_data(&self, task: &Task) {
+    async fn save_current_data(&self, task: &RecoveryTask) {
         let facts = self.facts;
-        let (Task::Restore(sources), Some(host)) = (task, &facts.host) else { return };
+        let (RecoveryTask::Restore(sources), Some(host)) = (task, &facts.kubeadm_host) else {
+            return;
+        };
 
         // Skip a member that is behind the backups, because its outdated data would become the
         // newest backup.
-        let has_newest_data = facts.own_state.status().is_some()
+        let has_newest_data = facts.own_member_state.status().is_some()
             && facts.local_revision().is_some()
             && facts.local_revision() >= facts.backup_revision();
         if !has_newest_data || sources.iter().any(|source| source.is_data_dir(facts)) {
             return;
         }
 
-        match save(self.context, &host.connect_options(), Duration::ZERO).await {
+        match save_snapshot(self.context, &host.connect_options(), Duration::ZERO).await {
             Ok(()) => self.steps.record("Saved a snapshot of the current data"),
-            Err(reason) => self.context.notify(&NoticeKind::RecoverSaveFailed.with(format!(
-                "cannot save a snapshot of the current data (the data is still kept in the old \
+            Err(reason) => {
+                self.context.report_notice(&NoticeKind::RecoverSaveFailed.with(format!(
+                    "cannot save a snapshot of the current data (the data is still kept in the old \
                  data directory): {reason}"
-            ))),
+                )));
+            }
         }
     }
 
     /// Restores the missing host files, and restarts the kubelet if its kubeconfig was among them.
-    async fn restore_files(&self) -> Result<(), Error> {
-        let Some(saved) = &self.facts.backups.files else { return Ok(()) };
-        let count = self.recovery.restore_missing_files(&saved.files)?;
+    async fn restore_host_files(&self) -> Result<(), Error> {
+        let Some(saved) = &self.facts.backups.host_files else { return Ok(()) };
+        let count = self.host_control.restore_missing_files(&saved.files)?;
         if count == 0 {
             return Ok(());
         }
 
-        if self.facts.health.restorable_files.iter().any(|file| file.ends_with("kubelet.conf")) {
-            self.recovery.restart_kubelet().await;
+        if self.facts.host_health.restorable_files.iter().any(|file| file.ends_with("kubelet.conf"))
+        {
+            self.host_control.restart_kubelet().await;
         }
         let files = counted(count, "host file");
         self.steps.record(format!("Restored {files} from snapshot {}", saved.snapshot));
@@ -168,61 +175,66 @@ impl Execution<'_> {
     }
 
     /// Starts the restored static pods of a host that had lost its files but not its data.
-    async fn start_restored_manifests(&mut self, host: &Host) -> Result<(), Error> {
+    async fn start_restored_static_pods(&mut self, host: &Host) -> Result<(), Error> {
         let can_start =
             self.facts.local_revision().is_some() && self.facts.unfinished_journal().is_none();
-        if can_start && self.recovery.has_restored_manifests() {
-            self.unpark(host).await?;
+        if can_start && self.host_control.has_restored_manifests() {
+            self.start_parked_pods(host).await?;
         }
 
-        let command = self.request.render(Subcommand::Recover.command());
+        let command = self.request.render_command(Subcommand::Recover.command());
         self.add_instruction(host_instruction(&host.name, "Check the host again:", command));
         Ok(())
     }
 
     /// Stops etcd and the API server, and records in the repository that this host has stopped.
-    async fn stop(&mut self, host: &Host) -> Result<(), Error> {
+    async fn stop_pods_and_declare(&mut self, host: &Host) -> Result<(), Error> {
         let context = self.context;
         self.stop_pods(host).await?;
 
-        let declared = self.facts.declarations.declare(context.settings, (context.clock)()).await;
+        let declared = self
+            .facts
+            .stop_declarations
+            .declare_own_member_stopped(context.settings, (context.clock)())
+            .await;
         if let Err(error) = &declared {
             let text =
                 format!("cannot record in the repository that this host has stopped: {error}");
-            context.notify(&NoticeKind::RecoverStopNotRecorded.with(text));
+            context.report_notice(&NoticeKind::RecoverStopNotRecorded.with(text));
         }
 
         let others_stopped_flag = (!declared.unwrap_or(false)).then_some("--others-stopped");
-        let restore =
-            self.request.render(Subcommand::Recover.args(others_stopped_flag).args(["--yes"]));
+        let restore = self
+            .request
+            .render_command(Subcommand::Recover.args(others_stopped_flag).args(["--yes"]));
         let why = "Once all other hosts are stopped, run this on the host that you want to \
                    restore. It prints the command for joining this host to the restored cluster:";
-        self.add_instruction(general_instruction(why, [restore]));
+        self.add_instruction(instruction_without_host(why, [restore]));
 
-        let undo = self.request.render_confirmed(&Action::Undo);
+        let undo = self.request.render_confirmed_command(&Action::Undo);
         self.add_instruction(host_instruction(&host.name, "Or start this host again:", undo));
         Ok(())
     }
 
     /// Withdraws the record that this host has stopped, and starts its pods again.
-    async fn start(&self, host: &Host) -> Result<(), Error> {
-        if let Err(error) = self.facts.declarations.withdraw(self.context.settings).await
-            && self.facts.backups.snapshot.is_some()
+    async fn resume_stopped_host(&self, host: &Host) -> Result<(), Error> {
+        if let Err(error) = self.facts.stop_declarations.withdraw(self.context.settings).await
+            && self.facts.backups.snapshot_manifest.is_some()
         {
             let text = format!("this host may still be recorded as stopped: {error}");
-            self.context.notify(&NoticeKind::RecoverResumeNotRecorded.with(text));
+            self.context.report_notice(&NoticeKind::RecoverResumeNotRecorded.with(text));
         }
-        self.unpark(host).await
+        self.start_parked_pods(host).await
     }
 
     /// Starts the pods with unchanged manifests, and waits for the etcd process. etcd may still
     /// need the other members before it can serve.
-    async fn unpark(&self, host: &Host) -> Result<(), Error> {
-        self.recovery.unpark_manifests()?;
+    async fn start_parked_pods(&self, host: &Host) -> Result<(), Error> {
+        self.host_control.unpark_manifests()?;
 
-        let mut wait = Wait::start(self.context.on_event);
-        while !host.etcd_process().is_running() {
-            if !wait.sleep_before_retry(POD_TIMEOUT, "the kubelet to start etcd").await {
+        let mut wait = PollTimer::start(self.context.on_event);
+        while !host.etcd_process_filter().is_running() {
+            if !wait.sleep_before_retry(POD_START_STOP_TIMEOUT, "the kubelet to start etcd").await {
                 let reason = "no etcd process is running".to_owned();
                 return Err(Error::PodSilent { program: "etcd", reason });
             }
@@ -232,7 +244,7 @@ impl Execution<'_> {
     }
 
     async fn stop_pods(&self, host: &Host) -> Result<(), Error> {
-        self.recovery.stop_pods(host, self.context.on_event).await?;
+        self.host_control.stop_pods(host, self.context.on_event).await?;
         self.steps.record("Stopped etcd and the API server");
         Ok(())
     }
@@ -251,11 +263,11 @@ impl Execution<'_> {
     /// Creates the journal for a restore of `source`.
     fn new_restore_journal(&self, host: &Host, source: &RestoreSource) -> Journal {
         let facts = self.facts;
-        let highest_revision = facts.highest_revision().max(source.revision);
-        let (origin, replay) = match &source.data {
-            SourceData::Backup(name) => (Origin::Moment(name.to_string()), None),
-            SourceData::Database { file, replay, .. } => {
-                (database_origin(file.clone(), highest_revision), replay.clone())
+        let highest_revision = facts.highest_seen_revision().max(source.revision);
+        let (origin, replay) = match &source.location {
+            SourceLocation::Backup(name) => (Origin::Moment(name.to_string()), None),
+            SourceLocation::Database { file, replay, .. } => {
+                (journal_origin_for_database(file.clone(), highest_revision), replay.clone())
             }
         };
 
@@ -271,30 +283,34 @@ impl Execution<'_> {
     }
 
     /// Runs the phases of a restore or a join that the journal does not record as completed.
-    async fn run_phases(&mut self, host: &Host, mut journal: Journal) -> Result<(), Error> {
+    async fn run_remaining_phases(
+        &mut self,
+        host: &Host,
+        mut journal: Journal,
+    ) -> Result<(), Error> {
         let is_restore = !matches!(journal.origin, Origin::Cluster(_));
         match journal.origin.clone() {
             _ if journal.done == RecoveryPhase::Confirmed => {
-                self.recovery.unpark_manifests()?;
+                self.host_control.unpark_manifests()?;
                 confirm::wait_for_etcd(host, self.context.on_event).await?;
             }
-            Origin::Cluster(url) => Box::pin(self.join(host, &url, &mut journal)).await?,
-            _ => Box::pin(self.restore(host, &mut journal)).await?,
+            Origin::Cluster(url) => Box::pin(self.join_cluster(host, &url, &mut journal)).await?,
+            _ => Box::pin(self.restore_and_start_etcd(host, &mut journal)).await?,
         }
 
-        self.confirm_api_server(host, is_restore).await?;
+        self.start_control_plane(host, is_restore).await?;
         if is_restore {
             self.report_missing_members(host, &journal).await;
         }
 
-        match save(self.context, &host.connect_options(), AGENT_START_TIMEOUT).await {
+        match save_snapshot(self.context, &host.connect_options(), AGENT_START_TIMEOUT).await {
             Ok(()) => self.steps.record("Saved a snapshot"),
             Err(reason) => self.report.next.push(format!(
                 "Save a snapshot manually, because the automatic snapshot failed: {reason}"
             )),
         }
 
-        let mounts = &self.facts.health.missing_mounts;
+        let mounts = &self.facts.host_health.missing_mounts;
         if !mounts.is_empty() {
             let advice = format!(
                 "Provide these hostPath volumes, which static pods need: {}",
@@ -304,32 +320,41 @@ impl Execution<'_> {
         }
 
         self.report.running = true;
-        self.record_phase(&mut journal, RecoveryPhase::Started)
+        self.record_completed_phase(&mut journal, RecoveryPhase::Started)
     }
 
     /// Records in the journal that `phase` has been completed.
-    fn record_phase(&self, journal: &mut Journal, phase: RecoveryPhase) -> Result<(), Error> {
+    fn record_completed_phase(
+        &self,
+        journal: &mut Journal,
+        phase: RecoveryPhase,
+    ) -> Result<(), Error> {
         journal.done = phase;
-        self.recovery.write_journal(journal)
+        self.host_control.write_journal(journal)
     }
 
     /// Restores the data directory, starts etcd on it, and confirms that etcd serves the restored
     /// data.
-    async fn restore(&mut self, host: &Host, journal: &mut Journal) -> Result<(), Error> {
-        let Self { context, recovery, .. } = *self;
+    async fn restore_and_start_etcd(
+        &mut self,
+        host: &Host,
+        journal: &mut Journal,
+    ) -> Result<(), Error> {
+        let Self { context, host_control: recovery, .. } = *self;
         let mut restore_receipt = receipt(host, journal);
 
         if journal.done == RecoveryPhase::Decided {
             self.stop_pods(host).await?;
-            Box::pin(self.stage_source(host, journal)).await?;
+            Box::pin(self.stage_source_database(host, journal)).await?;
             if restore_receipt.is_none() {
                 let work = Box::pin(restore_in_place(context, host, journal));
-                restore_receipt =
-                    Some(Wait::start(context.on_event).run_attempt("the restore", work).await?);
+                restore_receipt = Some(
+                    PollTimer::start(context.on_event).run_attempt("the restore", work).await?,
+                );
             }
 
             journal.before = journal.moved_aside(host);
-            self.record_phase(journal, RecoveryPhase::Restored)?;
+            self.record_completed_phase(journal, RecoveryPhase::Restored)?;
             self.steps.record(format!("Restored {}", host.data_dir.display()));
         }
 
@@ -349,7 +374,7 @@ impl Execution<'_> {
         .await?;
 
         let is_compared = confirm::compare_hash_kv(&client, restore_receipt.hash_kv).await?;
-        self.record_phase(journal, RecoveryPhase::Confirmed)?;
+        self.record_completed_phase(journal, RecoveryPhase::Confirmed)?;
         if is_compared {
             self.steps.record("Started etcd, and confirmed its cluster ID, revision and HashKV");
         } else {
@@ -364,16 +389,20 @@ impl Execution<'_> {
     /// Replays the source's WAL, and copies the source database out of the data directory. The
     /// restore moves that directory aside, and must be able to find its source again if the process
     /// is killed.
-    async fn stage_source(&mut self, host: &Host, journal: &mut Journal) -> Result<(), Error> {
+    async fn stage_source_database(
+        &mut self,
+        host: &Host,
+        journal: &mut Journal,
+    ) -> Result<(), Error> {
         let Origin::Database { path, bump } = &journal.origin else { return Ok(()) };
         let revision_gap = bump.saturating_sub(DEFAULT_BUMP_MARGIN);
 
         let mut replayed = None;
         if let Some(replay) = &journal.replay {
-            let work = replay::build_database(self.context, replay, Some(&host.data_dir));
-            let mut wait = Wait::start(self.context.on_event);
+            let work = replay::build_database_from_wal(self.context, replay, Some(&host.data_dir));
+            let mut wait = PollTimer::start(self.context.on_event);
             let opened = wait.run_attempt("the replay of the WAL", work).await?;
-            let warnings = replay::warnings(&opened).into_iter();
+            let warnings = replay::wal_replay_warnings(&opened).into_iter();
             self.report
                 .next
                 .extend(warnings.map(|notice| format!("Check your data: {}", notice.text)));
@@ -381,31 +410,42 @@ impl Execution<'_> {
         }
 
         let in_data_dir = database_in(&host.data_dir).filter(|own_path| own_path == path);
-        let replayed_file = replayed.as_ref().and_then(OpenedSource::written_file);
+        let replayed_file = replayed.as_ref().and_then(OpenedSource::written_database_path);
         if let Some(database) = replayed_file.or(in_data_dir.as_deref()) {
-            let copy = self.recovery.copy_database(database)?;
+            let copy = self.host_control.copy_database(database)?;
             // Journals written by earlier versions record the bump, but not the highest revision.
             let highest = journal
                 .highest_revision
                 .or(revision_of(&copy).and_then(|revision| revision.checked_add(revision_gap)));
-            journal.origin = database_origin(copy, highest);
+            journal.origin = journal_origin_for_database(copy, highest);
         }
 
         journal.replay = None;
-        self.recovery.write_journal(journal)
+        self.host_control.write_journal(journal)
     }
 
     /// Replaces this host's member with a new member of the cluster at `url`, and confirms that it
     /// serves.
-    async fn join(&self, host: &Host, url: &str, journal: &mut Journal) -> Result<(), Error> {
-        let Self { context, recovery, .. } = *self;
+    async fn join_cluster(
+        &self,
+        host: &Host,
+        url: &str,
+        journal: &mut Journal,
+    ) -> Result<(), Error> {
+        let Self { context, host_control: recovery, .. } = *self;
         let on_event = context.on_event;
-        let mut join = Join { recovery, host, url, cluster_id: journal.joined_cluster, on_event };
+        let mut join = ClusterJoin {
+            host_control: recovery,
+            host,
+            cluster_url: url,
+            cluster_id: journal.joined_cluster,
+            on_event,
+        };
 
         if journal.done == RecoveryPhase::Decided {
             self.stop_pods(host).await?;
             if journal.join.wait && self.facts.local_revision().is_some() {
-                let undo = self.request.render_confirmed(&Action::Undo);
+                let undo = self.request.render_confirmed_command(&Action::Undo);
                 on_event(Event::Info(&format!("To cancel, press Ctrl-C and run: {undo}")));
             }
 
@@ -426,7 +466,7 @@ impl Execution<'_> {
             journal.joined_cluster = join.cluster_id;
             join.retire_old_member((context.clock)()).await?;
             journal.before = journal.moved_aside(host);
-            self.record_phase(journal, RecoveryPhase::Restored)?;
+            self.record_completed_phase(journal, RecoveryPhase::Restored)?;
             self.steps.record(format!(
                 "Found cluster {}, and moved the old data aside",
                 target.cluster_id
@@ -438,17 +478,17 @@ impl Execution<'_> {
         if let Some(cluster_id) = join.cluster_id {
             confirm::check_cluster_identity(&client, cluster_id, Revision(0)).await?;
         }
-        join.disarm_stale_alarms().await.map_err(confirm::unconfirmed_error)?;
+        join.disarm_stale_alarms().await.map_err(confirm::unconfirmed_recovery_error)?;
 
-        self.record_phase(journal, RecoveryPhase::Confirmed)?;
+        self.record_completed_phase(journal, RecoveryPhase::Confirmed)?;
         self.steps.record("Joined the cluster as a voting member");
         Ok(())
     }
 
     /// Starts the API server and waits until it is ready, then restarts the other control-plane
     /// components. After a restore, also runs the post-restore checklist.
-    async fn confirm_api_server(&mut self, host: &Host, is_restore: bool) -> Result<(), Error> {
-        let recovery = self.recovery;
+    async fn start_control_plane(&mut self, host: &Host, is_restore: bool) -> Result<(), Error> {
+        let recovery = self.host_control;
         let mut api_server = None;
         if host.api_server.is_some() {
             recovery.install_api_server_manifest()?;
@@ -458,8 +498,8 @@ impl Execution<'_> {
             self.steps.record("The API server is ready, and can list Secrets");
         }
 
-        let Restarts { restarted, pending } =
-            components::restart(recovery, self.context.on_event).await?;
+        let ComponentRestarts { restarted, pending } =
+            components::restart_controllers_and_kubelet(recovery, self.context.on_event).await?;
         if !restarted.is_empty() {
             self.steps.record(format!("Restarted {}", restarted.join(", ")));
         }
@@ -485,7 +525,7 @@ impl Execution<'_> {
                 receipt(host, journal).into_iter().flat_map(|receipt| receipt.plan.join_commands);
             join_commands.map(|join_command| join_command.member).collect()
         };
-        let mut wait = Wait::start(self.context.on_event);
+        let mut wait = PollTimer::start(self.context.on_event);
 
         let missing: Vec<String> = loop {
             let members = current_members(host).await;
@@ -510,7 +550,7 @@ impl Execution<'_> {
             self.add_instruction(host_instruction(
                 &name,
                 why,
-                self.request.render_confirmed(&join),
+                self.request.render_confirmed_command(&join),
             ));
         }
     }
@@ -525,7 +565,7 @@ impl Execution<'_> {
 
 /// Returns the origin for a local database, with a revision bump that raises the database to one
 /// bump margin above `highest`.
-fn database_origin(path: PathBuf, highest: Option<Revision>) -> Origin {
+fn journal_origin_for_database(path: PathBuf, highest: Option<Revision>) -> Origin {
     let revision = revision_of(&path).unwrap_or_default();
     let gap = highest.unwrap_or_default().0.saturating_sub(revision.0).max(0);
     Origin::Database { path, bump: gap.saturating_add(DEFAULT_BUMP_MARGIN) }

@@ -8,7 +8,9 @@ use etcdr_node::ConnectOptions;
 use etcdr_repository::{Error as RepositoryError, FileContent, HostFile, Identities, Repository};
 use etcdr_schemas::{ClusterName, SnapshotId};
 
-use crate::kubernetes::kubeadm::{API_SERVER, ETCD, Host, StaticPod, is_authority, is_shared};
+use crate::kubernetes::kubeadm::{
+    API_SERVER, ETCD, Host, StaticPod, is_authority, is_shared_across_hosts,
+};
 
 /// The host files from a snapshot that apply to this host.
 #[derive(Debug, Clone)]
@@ -86,15 +88,16 @@ impl SavedFiles {
             |name| StaticPod::from_host_file(files.iter().find(|file| file.path.ends_with(name))?);
         let host = saved_pod(ETCD).and_then(|etcd| Host::new(etcd, saved_pod(API_SERVER)).ok());
         let etcd_credentials =
-            host.as_ref().and_then(|host| find_credentials(&host.connect_options(), &files));
+            host.as_ref().and_then(|host| find_saved_tls_files(&host.connect_options(), &files));
 
         let other_host = host.as_ref().filter(|host| !is_this_host(host));
         if let Some(other_host) = other_host {
-            let referenced = other_host.api_server.iter().flat_map(StaticPod::files);
-            let shared = referenced.filter(|path| is_shared(path));
-            let shared: Vec<_> = shared.map(|path| real_path(&files, &path)).collect();
+            let referenced = other_host.api_server.iter().flat_map(StaticPod::referenced_files);
+            let shared = referenced.filter(|path| is_shared_across_hosts(path));
+            let shared: Vec<_> = shared.map(|path| resolve_saved_symlinks(&files, &path)).collect();
             files.retain(|file| {
-                let is_pki_link = file.path.ends_with("pki") && file_bytes(file).is_none();
+                let is_pki_link =
+                    file.path.ends_with("pki") && regular_file_content(file).is_none();
                 is_authority(&file.path) || shared.contains(&file.path) || is_pki_link
             });
         }
@@ -106,7 +109,7 @@ impl SavedFiles {
 
     /// Returns the saved content of the regular file at `path`, or `None` if it was not saved.
     pub(super) fn content(&self, path: &Path) -> Option<&[u8]> {
-        file_bytes(find_file(&self.files, path)?)
+        regular_file_content(find_saved_file(&self.files, path)?)
     }
 
     /// Returns the CA files, service account keys and server tokens on this host that differ from
@@ -114,22 +117,27 @@ impl SavedFiles {
     #[must_use]
     pub fn mismatched_ca_files(&self) -> Vec<PathBuf> {
         let differs = |file: &&HostFile| {
-            let is_token = is_server_token(&file.path);
+            let is_token = is_k3s_or_rke2_token(&file.path);
             if !(is_token || is_authority(&file.path)) || !file.path.is_file() {
                 return false;
             }
 
-            let (Some(saved), Ok(on_disk)) = (file_bytes(file), fs::read(&file.path)) else {
+            let (Some(saved), Ok(on_disk)) = (regular_file_content(file), fs::read(&file.path))
+            else {
                 return false;
             };
-            if is_token { token_secret(&on_disk) != token_secret(saved) } else { on_disk != saved }
+            if is_token {
+                server_token_secret(&on_disk) != server_token_secret(saved)
+            } else {
+                on_disk != saved
+            }
         };
         self.files.iter().filter(differs).map(|file| file.path.clone()).collect()
     }
 }
 
 /// Returns the content of a saved file, or `None` if it is a symbolic link.
-pub(super) fn file_bytes(file: &HostFile) -> Option<&[u8]> {
+pub(super) fn regular_file_content(file: &HostFile) -> Option<&[u8]> {
     match &file.content {
         FileContent::Bytes(bytes) => Some(bytes),
         FileContent::Link(_) => None,
@@ -138,7 +146,7 @@ pub(super) fn file_bytes(file: &HostFile) -> Option<&[u8]> {
 
 /// Resolves `path` through a saved symbolic link to a directory, such as kubespray's link from
 /// `pki` to `ssl`. Files are saved under their real paths only.
-fn real_path(files: &[HostFile], path: &Path) -> PathBuf {
+fn resolve_saved_symlinks(files: &[HostFile], path: &Path) -> PathBuf {
     let through_link = files.iter().find_map(|file| {
         let FileContent::Link(target) = &file.content else { return None };
         Some(file.path.with_file_name(target).join(path.strip_prefix(&file.path).ok()?))
@@ -147,14 +155,14 @@ fn real_path(files: &[HostFile], path: &Path) -> PathBuf {
 }
 
 /// Returns the saved file at `path`, following saved symbolic links.
-fn find_file<'f>(files: &'f [HostFile], path: &Path) -> Option<&'f HostFile> {
-    let path = real_path(files, path);
+fn find_saved_file<'f>(files: &'f [HostFile], path: &Path) -> Option<&'f HostFile> {
+    let path = resolve_saved_symlinks(files, path);
     files.iter().find(|file| file.path == path)
 }
 
 /// Returns the saved CA certificate, client certificate and key that `connect` refers to.
-fn find_credentials(connect: &ConnectOptions, files: &[HostFile]) -> Option<[HostFile; 3]> {
-    let saved = |path: &Option<PathBuf>| find_file(files, path.as_ref()?).cloned();
+fn find_saved_tls_files(connect: &ConnectOptions, files: &[HostFile]) -> Option<[HostFile; 3]> {
+    let saved = |path: &Option<PathBuf>| find_saved_file(files, path.as_ref()?).cloned();
     Some([saved(&connect.cacert)?, saved(&connect.cert)?, saved(&connect.key)?])
 }
 
@@ -168,12 +176,12 @@ fn was_saved_during_recovery(files: &[HostFile]) -> bool {
 }
 
 /// Returns `true` if `path` is the token with which k3s or RKE2 encrypts its bootstrap data.
-pub(super) fn is_server_token(path: &Path) -> bool {
+pub(super) fn is_k3s_or_rke2_token(path: &Path) -> bool {
     path.ends_with("k3s/server/token") || path.ends_with("rke2/server/token")
 }
 
 /// Returns the secret part of a server token, whose long form is `K10<CA hash>::<user>:<secret>`.
-fn token_secret(token: &[u8]) -> String {
+fn server_token_secret(token: &[u8]) -> String {
     let token = String::from_utf8_lossy(token);
     let token = token.trim();
     let long_form = token.strip_prefix("K10").and_then(|rest| rest.splitn(4, ':').nth(3));
@@ -228,7 +236,11 @@ mod tests {
         ];
         for (path, is_found) in [("/k/pki/ca.crt", true), ("/k/ssl/ca.crt", true), ("/k/a", false)]
         {
-            assert_eq!(find_file(&files, Path::new(path)), is_found.then_some(&files[1]), "{path}");
+            assert_eq!(
+                find_saved_file(&files, Path::new(path)),
+                is_found.then_some(&files[1]),
+                "{path}"
+            );
         }
     }
 

@@ -1,4 +1,4 @@
-//! Describes the [`Facts`] in sentences for the report, without side effects.
+//! Describes the [`RecoveryFacts`] in sentences for the report, without side effects.
 
 use std::borrow::Borrow;
 use std::path::PathBuf;
@@ -6,16 +6,16 @@ use std::path::PathBuf;
 use etcdr_schemas::report::{RecoverMember, RecoverReport};
 
 use super::diagnosis::Situation;
-use super::facts::Facts;
+use super::facts::RecoveryFacts;
 use super::local::LocalDatabase;
 use super::members::MemberState;
 use super::plan::RestoreSource;
-use super::target::is_restored_above;
+use super::target::was_restored_after_revision;
 
 /// Builds the parts of the report that do not depend on the plan.
-pub(super) fn build_report(facts: &Facts, situation: Situation) -> RecoverReport {
+pub(super) fn build_diagnosis_report(facts: &RecoveryFacts, situation: Situation) -> RecoverReport {
     RecoverReport {
-        host: facts.name.clone(),
+        host: facts.member_name.clone(),
         situation: situation.code().to_owned(),
         found: describe_facts(facts),
         members: member_reports(facts),
@@ -24,12 +24,12 @@ pub(super) fn build_report(facts: &Facts, situation: Situation) -> RecoverReport
 }
 
 /// Describes the members, the local database and the host, with one sentence per finding.
-pub(super) fn describe_facts(facts: &Facts) -> Vec<String> {
+pub(super) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
     let mut findings =
-        vec![format!("etcd on this host {}", describe_member(facts, &facts.own_state))];
+        vec![format!("etcd on this host {}", describe_member(facts, &facts.own_member_state))];
     for peer in &facts.peers {
         let former_clause =
-            if peer.is_former { ", which is outside the current cluster," } else { "" };
+            if peer.is_former_member { ", which is outside the current cluster," } else { "" };
         findings.push(format!(
             "{}{former_clause} {}",
             peer.member.name,
@@ -51,14 +51,14 @@ pub(super) fn describe_facts(facts: &Facts) -> Vec<String> {
             .push(format!("Its WAL ends at term {term}, index {index} of cluster {cluster_id}"));
     }
 
-    findings.extend(describe_host(facts));
+    findings.extend(describe_host_problems(facts));
     if let Some(journal) = facts.unfinished_journal() {
         let started = journal.began_at.format("%F %T UTC");
         findings.push(format!("A recovery that started at {started} has not finished"));
     } else if facts.is_stopped_with_original_data {
         findings.push("This host was stopped for a recovery; --undo starts it again".to_owned());
     }
-    if facts.are_backups_of_clone {
+    if facts.are_backups_from_clone {
         findings.push("The newest backups are from a clone at other addresses".to_owned());
     }
     findings.extend(facts.backups.notes.iter().cloned());
@@ -66,7 +66,7 @@ pub(super) fn describe_facts(facts: &Facts) -> Vec<String> {
 }
 
 /// Describes a member's state, revision and alarms, in a phrase that follows the member's name.
-fn describe_member(facts: &Facts, state: &MemberState) -> String {
+fn describe_member(facts: &RecoveryFacts, state: &MemberState) -> String {
     let Some(status) = state.status() else { return state.describe() };
     let mut text = format!("{} at revision {}", state.describe(), status.revision);
 
@@ -75,9 +75,11 @@ fn describe_member(facts: &Facts, state: &MemberState) -> String {
     }
     let newer_backup =
         facts.backup_revision().filter(|backup_revision| status.revision < *backup_revision);
-    if facts.is_foreign(status.cluster_uid.as_deref()) {
+    if facts.is_foreign_cluster(status.cluster_uid.as_deref()) {
         text += ", with the data of another Kubernetes cluster";
-    } else if let Some(backup_revision) = newer_backup.filter(|_| state.serving().is_some()) {
+    } else if let Some(backup_revision) =
+        newer_backup.filter(|_| state.status_if_serving().is_some())
+    {
         text += &format!(", but the backups reach revision {backup_revision}");
     }
 
@@ -91,8 +93,8 @@ fn describe_member(facts: &Facts, state: &MemberState) -> String {
 }
 
 /// Describes the problems of this host, with one sentence per problem.
-fn describe_host(facts: &Facts) -> Vec<String> {
-    let health = &facts.health;
+fn describe_host_problems(facts: &RecoveryFacts) -> Vec<String> {
+    let health = &facts.host_health;
     let lists = [
         ("Expired certificates", &health.expired_certificates),
         ("Missing files that are not in any snapshot", &health.missing_files),
@@ -105,24 +107,24 @@ fn describe_host(facts: &Facts) -> Vec<String> {
     let mut findings: Vec<_> =
         lists.map(|(label, files)| format!("{label}: {}", format_paths(files))).collect();
 
-    if let Some(free) = health.free_bytes.filter(|_| health.is_disk_full()) {
+    if let Some(free) = health.free_disk_bytes.filter(|_| health.is_disk_full()) {
         let directory = facts.data_dir.display();
         findings
             .push(format!("The disk that contains {directory} is full ({} KiB free)", free >> 10));
     }
-    if health.is_kubelet_stopped && facts.own_state.serving().is_none() {
+    if health.is_kubelet_stopped && facts.own_member_state.status_if_serving().is_none() {
         findings.push("The kubelet is not running".to_owned());
     }
-    if facts.host.is_none() {
+    if facts.kubeadm_host.is_none() {
         findings.push("This host has no etcd.yaml from kubeadm".to_owned());
     }
     findings
 }
 
 /// Describes the condition of a local database, and compares its revision with the backups.
-fn describe_database(facts: &Facts, database: &LocalDatabase) -> String {
+fn describe_database(facts: &RecoveryFacts, database: &LocalDatabase) -> String {
     let directory = database.directory().display();
-    let snapshot = database.replayed().and_then(|replayed| replayed.snapshot);
+    let snapshot = database.wal_replay_summary().and_then(|replayed| replayed.base_snapshot);
     let state = match (&database.corruption, database.restorable_revision(), snapshot) {
         (Some(corruption), None, _) => {
             return format!("{directory} has no usable database: {corruption}");
@@ -135,7 +137,7 @@ fn describe_database(facts: &Facts, database: &LocalDatabase) -> String {
     let revision = database.restorable_revision().unwrap_or_default();
     let lead = facts.backup_revision().map(|backup| revision.0.saturating_sub(backup.0));
     let comparison = match lead {
-        _ if facts.is_foreign(database.cluster_uid.as_deref()) => {
+        _ if facts.is_foreign_cluster(database.cluster_uid.as_deref()) => {
             ", of another Kubernetes cluster".to_owned()
         }
         None => String::new(),
@@ -147,22 +149,22 @@ fn describe_database(facts: &Facts, database: &LocalDatabase) -> String {
 }
 
 /// Describes the databases on this host that `--from` accepts.
-pub(super) fn describe_local_databases(facts: &Facts) -> Vec<String> {
+pub(super) fn describe_local_databases(facts: &RecoveryFacts) -> Vec<String> {
     let databases = facts.database.iter().chain(&facts.database_copies);
     databases.map(|database| describe_database(facts, database)).collect()
 }
 
 /// Describes the source of a restore, and the revisions that restoring it discards.
-pub(super) fn describe_source(facts: &Facts, source: &RestoreSource) -> String {
+pub(super) fn describe_restore_source(facts: &RecoveryFacts, source: &RestoreSource) -> String {
     let name = source.name();
     let Some(revision) = source.revision else {
         return format!("The source is {name}. Restoring it discards any later writes");
     };
     let highest = facts.max_restorable_revision().unwrap_or_default();
 
-    let loss = match source.revisions_given_up(facts) {
+    let loss = match source.discarded_revision_count(facts) {
         0 => "the most recent data known to this host".to_owned(),
-        _ if is_restored_above(highest, revision) => {
+        _ if was_restored_after_revision(highest, revision) => {
             format!(
                 "which predates a restore, so restoring it discards all later writes up to \
                  revision {highest}"
@@ -175,7 +177,7 @@ pub(super) fn describe_source(facts: &Facts, source: &RestoreSource) -> String {
 }
 
 /// Returns the report entries for this host's member and its peers.
-fn member_reports(facts: &Facts) -> Vec<RecoverMember> {
+fn member_reports(facts: &RecoveryFacts) -> Vec<RecoverMember> {
     let describe = |name: &str, state: &MemberState| RecoverMember {
         name: name.to_owned(),
         state: state.code().to_owned(),
@@ -185,8 +187,10 @@ fn member_reports(facts: &Facts) -> Vec<RecoverMember> {
         raft_index: state.status().map(|status| status.raft_index),
     };
 
-    let mut own = describe(&facts.name, &facts.own_state);
-    if let Some(data) = facts.database.as_ref().filter(|_| facts.own_state.status().is_none()) {
+    let mut own = describe(&facts.member_name, &facts.own_member_state);
+    if let Some(data) =
+        facts.database.as_ref().filter(|_| facts.own_member_state.status().is_none())
+    {
         own.cluster_id = data.cluster_id;
         own.revision = data.intact_revision();
         (own.raft_term, own.raft_index) = data.raft_position.unzip();

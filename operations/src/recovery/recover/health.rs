@@ -8,7 +8,7 @@ use etcdr_restore_engine::restore::free_space;
 
 use super::files::SavedFiles;
 use super::host_control::Recovery;
-use super::local::list_entries;
+use super::local::list_paths_with_prefix;
 use crate::kubernetes::kubeadm::{API_SERVER, ETCD, Host, StaticPod};
 
 /// The free space in bytes below which a disk is considered full.
@@ -34,7 +34,7 @@ pub(super) struct HostHealth {
     /// The extra manifests that define the pod of etcd or the API server, such as `etcd.yaml.bak`.
     pub(super) duplicate_manifests: Vec<PathBuf>,
     /// The free space in bytes on the disk of the data directory, or `None` if it cannot be read.
-    pub(super) free_bytes: Option<u64>,
+    pub(super) free_disk_bytes: Option<u64>,
     pub(super) is_kubelet_stopped: bool,
 }
 
@@ -55,7 +55,7 @@ impl HostHealth {
             restorable_files: restorable.iter().map(|file| file.path.clone()).collect(),
             needs_restorable_files: !restorable.is_empty(),
             mismatched_ca_files: saved.map(SavedFiles::mismatched_ca_files).unwrap_or_default(),
-            free_bytes: free_bytes(data_dir),
+            free_disk_bytes: free_disk_bytes(data_dir),
             ..Self::default()
         };
 
@@ -95,7 +95,7 @@ impl HostHealth {
     }
 
     pub(super) fn is_disk_full(&self) -> bool {
-        self.free_bytes.is_some_and(|free| free < MIN_FREE_BYTES)
+        self.free_disk_bytes.is_some_and(|free| free < MIN_FREE_BYTES)
     }
 
     /// Returns the required `hostPath` volumes of `pods` that neither exist nor can be restored.
@@ -115,7 +115,7 @@ impl HostHealth {
 
 /// Returns the free space in bytes on the disk that contains `directory`, or that will contain it
 /// once it is created.
-pub(super) fn free_bytes(directory: &Path) -> Option<u64> {
+pub(super) fn free_disk_bytes(directory: &Path) -> Option<u64> {
     free_space(directory.ancestors().find(|ancestor| ancestor.is_dir())?).ok()
 }
 
@@ -125,7 +125,8 @@ fn read_static_pods(manifests: &Path) -> Vec<(PathBuf, StaticPod)> {
     let is_hidden = |path: &Path| {
         path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
     };
-    let files = list_entries(manifests, "").filter(|path| path.is_file() && !is_hidden(path));
+    let files =
+        list_paths_with_prefix(manifests, "").filter(|path| path.is_file() && !is_hidden(path));
     files.filter_map(|path| StaticPod::read(&path).ok().flatten().map(|pod| (path, pod))).collect()
 }
 

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use super::error::RecoverError;
 use super::journal::{Journal, RecoveryPhase};
-use super::wait::{OnEvent, POD_TIMEOUT, Wait};
+use super::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
 use crate::Error;
 use crate::backup::host_files;
 use crate::kubernetes::kubeadm::{API_SERVER, ETCD, Host, StaticPod};
@@ -27,7 +27,7 @@ use crate::setup::state;
 
 /// The name of the marker file that exists while manifests are parked because they were restored
 /// from a snapshot.
-const RESTORED_MARKER_FILE: &str = "manifests-restored";
+const RESTORED_MANIFESTS_MARKER_FILE: &str = "manifests-restored";
 /// The time between SIGTERM and SIGKILL for the API server, which would otherwise wait a minute for
 /// its clients.
 const API_SERVER_GRACE_PERIOD: Duration = Duration::from_secs(3);
@@ -36,10 +36,10 @@ const ETCD_GRACE_PERIOD: Duration = Duration::from_secs(15);
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum time to wait for the recovery lock. A run that was just killed releases the lock
 /// within this time.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+const RECOVERY_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns a function that converts an I/O error into an [`Error::HostFile`] for `path`.
-pub(super) fn file_error(path: &Path) -> impl FnOnce(io::Error) -> Error + use<> {
+pub(super) fn host_file_error(path: &Path) -> impl FnOnce(io::Error) -> Error + use<> {
     let path = path.to_owned();
     move |source| Error::HostFile { path, source }
 }
@@ -48,9 +48,9 @@ pub(super) fn file_error(path: &Path) -> impl FnOnce(io::Error) -> Error + use<>
 #[derive(Debug)]
 pub struct Recovery {
     /// The static pod manifests directory.
-    manifests: PathBuf,
+    manifests_dir: PathBuf,
     /// The directory that contains the parked manifests and the journal.
-    directory: PathBuf,
+    recovery_dir: PathBuf,
 }
 
 impl Recovery {
@@ -58,12 +58,12 @@ impl Recovery {
     #[must_use]
     pub fn new(manifests: &Path) -> Self {
         let directory = manifests.parent().unwrap_or(Path::new("/")).join("etcdr-recovery");
-        Self { manifests: manifests.to_owned(), directory }
+        Self { manifests_dir: manifests.to_owned(), recovery_dir: directory }
     }
 
     /// Returns the directory that contains the manifests directory and the kubeconfig files.
     pub(super) fn kubernetes_dir(&self) -> &Path {
-        self.directory.parent().unwrap_or(&self.directory)
+        self.recovery_dir.parent().unwrap_or(&self.recovery_dir)
     }
 
     /// Reads this host's configuration from its static pod manifests, whether they are parked or
@@ -72,11 +72,11 @@ impl Recovery {
     /// # Errors
     /// Returns an error if a manifest cannot be read or is not supported.
     pub fn host(&self) -> Result<Option<Host>, Error> {
-        Host::read(&[&self.manifests, &self.directory]).map_err(|error| match error.kind() {
+        Host::read(&[&self.manifests_dir, &self.recovery_dir]).map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => {
                 RecoverError::UnsupportedManifest(error.to_string()).into()
             }
-            _ => file_error(&self.manifests)(error),
+            _ => host_file_error(&self.manifests_dir)(error),
         })
     }
 
@@ -85,8 +85,8 @@ impl Recovery {
     /// # Errors
     /// Returns an error if the journal cannot be read.
     pub fn journal(&self) -> Result<Option<Journal>, Error> {
-        let path = self.directory.join("journal.json");
-        state::read_json(&path).map_err(file_error(&path))
+        let path = self.recovery_dir.join("journal.json");
+        state::read_json(&path).map_err(host_file_error(&path))
     }
 
     /// Writes the journal, replacing the previous one.
@@ -94,8 +94,8 @@ impl Recovery {
     /// # Errors
     /// Returns an error if the journal cannot be written.
     pub fn write_journal(&self, journal: &Journal) -> Result<(), Error> {
-        let path = self.directory.join("journal.json");
-        state::write_json(&path, journal).map_err(file_error(&path))
+        let path = self.recovery_dir.join("journal.json");
+        state::write_json(&path, journal).map_err(host_file_error(&path))
     }
 
     /// Acquires the lock that excludes other recoveries on this host. The lock is held until the
@@ -105,17 +105,17 @@ impl Recovery {
     /// Returns [`Error::RecoveryRuns`] if another recovery holds the lock, and [`Error::HostFile`]
     /// if the lock file cannot be created.
     pub async fn lock(&self) -> Result<File, Error> {
-        let path = self.directory.join("lock");
+        let path = self.recovery_dir.join("lock");
         let open = || {
-            fs::create_dir_all(&self.manifests)?;
-            DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+            fs::create_dir_all(&self.manifests_dir)?;
+            DirBuilder::new().recursive(true).mode(0o700).create(&self.recovery_dir)?;
             File::create(&path)
         };
-        let lock = open().map_err(file_error(&path))?;
+        let lock = open().map_err(host_file_error(&path))?;
 
-        let mut wait = Wait::start(&|_| {});
+        let mut wait = PollTimer::start(&|_| {});
         while matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) {
-            if !wait.sleep_before_retry(LOCK_TIMEOUT, "the lock").await {
+            if !wait.sleep_before_retry(RECOVERY_LOCK_TIMEOUT, "the lock").await {
                 return Err(Error::RecoveryRuns);
             }
         }
@@ -126,8 +126,9 @@ impl Recovery {
     /// are restored as parked manifests, because etcd would start an empty cluster without its
     /// data.
     fn restore_destination(&self, path: &Path) -> PathBuf {
-        let parked = [ETCD, API_SERVER].into_iter().find(|name| path == self.manifests.join(name));
-        parked.map_or_else(|| path.to_owned(), |name| self.directory.join(name))
+        let parked =
+            [ETCD, API_SERVER].into_iter().find(|name| path == self.manifests_dir.join(name));
+        parked.map_or_else(|| path.to_owned(), |name| self.recovery_dir.join(name))
     }
 
     /// Returns `true` if a saved file is missing on this host.
@@ -136,7 +137,7 @@ impl Recovery {
         let is_absent = |path: &Path| {
             path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
         };
-        let is_recovery_state = file.path.starts_with(&self.directory);
+        let is_recovery_state = file.path.starts_with(&self.recovery_dir);
         !is_recovery_state
             && is_absent(&file.path)
             && is_absent(&self.restore_destination(&file.path))
@@ -150,15 +151,15 @@ impl Recovery {
     pub fn restore_missing_files(&self, files: &[HostFile]) -> Result<usize, Error> {
         let mut missing: Vec<_> = files.iter().filter(|file| self.lacks(file)).collect();
         // Write the manifests last, so that the pods start with their keys in place.
-        missing.sort_by_key(|file| file.path.starts_with(&self.manifests));
+        missing.sort_by_key(|file| file.path.starts_with(&self.manifests_dir));
 
-        if missing.iter().any(|file| file.path == self.manifests.join(ETCD)) {
-            let marker = self.directory.join(RESTORED_MARKER_FILE);
+        if missing.iter().any(|file| file.path == self.manifests_dir.join(ETCD)) {
+            let marker = self.recovery_dir.join(RESTORED_MANIFESTS_MARKER_FILE);
             outfile::replace(&marker, b"").map_err(Error::HostWrite)?;
         }
         for file in &missing {
             let result = host_files::write(file, &self.restore_destination(&file.path));
-            result.map_err(file_error(&file.path))?;
+            result.map_err(host_file_error(&file.path))?;
         }
         Ok(missing.len())
     }
@@ -166,13 +167,13 @@ impl Recovery {
     /// Returns `true` if etcd's manifest is parked.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
-        self.directory.join(ETCD).exists() && !self.manifests.join(ETCD).exists()
+        self.recovery_dir.join(ETCD).exists() && !self.manifests_dir.join(ETCD).exists()
     }
 
     /// Returns `true` if the manifests are parked only because they were restored from a snapshot.
     #[must_use]
     pub fn has_restored_manifests(&self) -> bool {
-        self.is_stopped() && self.directory.join(RESTORED_MARKER_FILE).exists()
+        self.is_stopped() && self.recovery_dir.join(RESTORED_MANIFESTS_MARKER_FILE).exists()
     }
 
     /// Copies a database of the stopped host into the journal's directory, and returns the path of
@@ -184,7 +185,7 @@ impl Recovery {
         let target = self.copied_database();
         let mut output = outfile::OutFile::in_place_of(&target).map_err(Error::HostWrite)?;
         let result = File::open(database).and_then(|mut input| io::copy(&mut input, &mut output));
-        result.map_err(file_error(database))?;
+        result.map_err(host_file_error(database))?;
         output.commit().map_err(Error::HostWrite)?;
         Ok(target)
     }
@@ -192,29 +193,34 @@ impl Recovery {
     /// Returns the path that [`Recovery::copy_database`] writes to.
     #[must_use]
     pub fn copied_database(&self) -> PathBuf {
-        self.directory.join("survivor.db")
+        self.recovery_dir.join("survivor.db")
     }
 
     /// Stops the API server and etcd, and returns once both have exited.
-    pub(super) async fn stop_pods(&self, host: &Host, on_event: OnEvent<'_>) -> Result<(), Error> {
+    pub(super) async fn stop_pods(
+        &self,
+        host: &Host,
+        on_event: EventCallback<'_>,
+    ) -> Result<(), Error> {
         // Ignore errors, because the marker usually does not exist.
-        let _ = fs::remove_file(self.directory.join(RESTORED_MARKER_FILE));
+        let _ = fs::remove_file(self.recovery_dir.join(RESTORED_MANIFESTS_MARKER_FILE));
         for name in [API_SERVER, ETCD] {
-            move_if_present(&self.manifests.join(name), &self.directory.join(name))?;
+            move_if_present(&self.manifests_dir.join(name), &self.recovery_dir.join(name))?;
         }
 
         // A kubelet that has not reached an API server since it started ignores removed manifests
         // (kubernetes/kubernetes#112814), and would restart the containers. A restarted kubelet has
         // no record of these pods, and so applies no crash back-off when they return.
         let restart = self.restart_kubelet();
-        Wait::start(on_event).run_attempt("the kubelet to restart", restart).await;
+        PollTimer::start(on_event).run_attempt("the kubelet to restart", restart).await;
 
-        if let Some(process) = host.api_server_process() {
+        if let Some(process) = host.api_server_process_filter() {
             stop_process(&process, API_SERVER_GRACE_PERIOD, || false, "kube-apiserver", on_event)
                 .await?;
         }
         let is_locked = || is_in_use(&host.data_dir).unwrap_or(false);
-        stop_process(&host.etcd_process(), ETCD_GRACE_PERIOD, is_locked, "etcd", on_event).await
+        stop_process(&host.etcd_process_filter(), ETCD_GRACE_PERIOD, is_locked, "etcd", on_event)
+            .await
     }
 
     /// Restarts the kubelet, if this host has one.
@@ -237,14 +243,16 @@ impl Recovery {
     /// Installs a manifest that starts etcd as a member of `initial_cluster`. Leaves the active
     /// manifest unchanged if it already has these settings.
     pub(super) fn install_etcd_manifest(&self, initial_cluster: &str) -> Result<(), Error> {
-        let active = self.manifests.join(ETCD);
-        let parked = self.directory.join(ETCD);
+        let active = self.manifests_dir.join(ETCD);
+        let parked = self.recovery_dir.join(ETCD);
         let source = if active.exists() { &active } else { &parked };
-        let Some(pod) = StaticPod::read(source).map_err(file_error(source))? else { return Ok(()) };
+        let Some(pod) = StaticPod::read(source).map_err(host_file_error(source))? else {
+            return Ok(());
+        };
 
-        let edited = edit_for_cluster(&pod, initial_cluster)?;
+        let edited = pod_for_existing_cluster(&pod, initial_cluster)?;
         if *source == parked || edited != pod {
-            let staged = self.directory.join("etcd.new.yaml");
+            let staged = self.recovery_dir.join("etcd.new.yaml");
             outfile::replace(&staged, edited.text().as_bytes()).map_err(Error::HostWrite)?;
             let install = || {
                 let original = fs::metadata(source)?;
@@ -252,23 +260,23 @@ impl Recovery {
                 chown(&staged, Some(original.uid()), Some(original.gid()))?;
                 fs::rename(&staged, &active)
             };
-            install().map_err(file_error(source))?;
+            install().map_err(host_file_error(source))?;
         }
 
         // Keep the original manifest, so that the operator can compare it with the edited one.
-        move_if_present(&parked, &self.directory.join("etcd.before.yaml"))
+        move_if_present(&parked, &self.recovery_dir.join("etcd.before.yaml"))
     }
 
     /// Starts the API server by moving its parked manifest back.
     pub(super) fn install_api_server_manifest(&self) -> Result<(), Error> {
-        move_if_present(&self.directory.join(API_SERVER), &self.manifests.join(API_SERVER))
+        move_if_present(&self.recovery_dir.join(API_SERVER), &self.manifests_dir.join(API_SERVER))
     }
 
     /// Starts etcd and the API server by moving their manifests back unchanged. If the current
     /// recovery has not replaced any data, marks its journal as finished.
     pub(super) fn unpark_manifests(&self) -> Result<(), Error> {
         self.install_api_server_manifest()?;
-        move_if_present(&self.directory.join(ETCD), &self.manifests.join(ETCD))?;
+        move_if_present(&self.recovery_dir.join(ETCD), &self.manifests_dir.join(ETCD))?;
 
         match self.journal()? {
             Some(journal) if journal.done == RecoveryPhase::Decided => {
@@ -284,18 +292,18 @@ impl Recovery {
     /// # Errors
     /// Returns an error if a manifest cannot be read.
     pub fn restart_controllers(&self) -> Result<bool, Error> {
-        let controllers = self.controllers()?;
+        let controllers = self.controller_process_filters()?;
         controllers.iter().for_each(ProcessFilter::terminate);
         Ok(!controllers.is_empty())
     }
 
     /// Returns process filters for the controller manager and the scheduler, if they run as static
     /// pods.
-    pub(super) fn controllers(&self) -> Result<Vec<ProcessFilter>, Error> {
+    pub(super) fn controller_process_filters(&self) -> Result<Vec<ProcessFilter>, Error> {
         let mut controllers = Vec::new();
         for program in ["kube-controller-manager", "kube-scheduler"] {
-            let path = self.manifests.join(format!("{program}.yaml"));
-            if let Some(pod) = StaticPod::read(&path).map_err(file_error(&path))? {
+            let path = self.manifests_dir.join(format!("{program}.yaml"));
+            if let Some(pod) = StaticPod::read(&path).map_err(host_file_error(&path))? {
                 let arguments = Some(pod.arguments());
                 controllers
                     .push(ProcessFilter { arguments, ..ProcessFilter::in_host_network(program) });
@@ -307,7 +315,10 @@ impl Recovery {
 
 /// Returns etcd's manifest, edited to start a member of an existing cluster. Such a member does not
 /// start an empty cluster if it loses its data again.
-pub(super) fn edit_for_cluster(pod: &StaticPod, initial_cluster: &str) -> Result<StaticPod, Error> {
+pub(super) fn pod_for_existing_cluster(
+    pod: &StaticPod,
+    initial_cluster: &str,
+) -> Result<StaticPod, Error> {
     let edited = pod
         .with_flag("initial-cluster", initial_cluster, "name")
         .and_then(|pod| pod.with_flag("initial-cluster-state", "existing", "initial-cluster"));
@@ -328,16 +339,16 @@ async fn stop_process(
     grace_period: Duration,
     is_busy: impl Fn() -> bool,
     program: &'static str,
-    on_event: OnEvent<'_>,
+    on_event: EventCallback<'_>,
 ) -> Result<(), Error> {
-    let mut wait = Wait::start(on_event);
+    let mut wait = PollTimer::start(on_event);
     process.terminate();
 
     while process.is_running() || is_busy() {
         if wait.elapsed() > grace_period {
             process.kill();
         }
-        if !wait.sleep_before_retry(POD_TIMEOUT, &format!("{program} to exit")).await {
+        if !wait.sleep_before_retry(POD_START_STOP_TIMEOUT, &format!("{program} to exit")).await {
             return Err(Error::StillRuns { program });
         }
     }
@@ -345,7 +356,7 @@ async fn stop_process(
 }
 
 fn move_if_present(from: &Path, to: &Path) -> Result<(), Error> {
-    if from.exists() { fs::rename(from, to).map_err(file_error(from)) } else { Ok(()) }
+    if from.exists() { fs::rename(from, to).map_err(host_file_error(from)) } else { Ok(()) }
 }
 
 #[cfg(test)]
@@ -357,13 +368,13 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let recovery = Recovery::new(&root.path().join("manifests"));
         assert!(recovery.host().unwrap().is_none());
-        for directory in [&recovery.manifests, &recovery.directory] {
+        for directory in [&recovery.manifests_dir, &recovery.recovery_dir] {
             fs::create_dir(directory).unwrap();
         }
 
         let etcd = "spec: {containers: [{command: [etcd, --name=a, --data-dir=/d, \
             --force-new-cluster, '--initial-advertise-peer-urls=http://a:1']}]}";
-        fs::write(recovery.directory.join(ETCD), etcd).unwrap();
+        fs::write(recovery.recovery_dir.join(ETCD), etcd).unwrap();
         assert!(recovery.is_stopped());
         assert_eq!(recovery.host().unwrap().unwrap().name, "a");
 
@@ -375,6 +386,9 @@ mod tests {
             let flags = ["initial-cluster", "initial-cluster-state", "force-new-cluster"];
             assert_eq!(flags.map(|name| pod.flag(name)), [cluster, "existing", "false"].map(Some));
         }
-        assert_eq!(fs::read_to_string(recovery.directory.join("etcd.before.yaml")).unwrap(), etcd);
+        assert_eq!(
+            fs::read_to_string(recovery.recovery_dir.join("etcd.before.yaml")).unwrap(),
+            etcd
+        );
     }
 }

@@ -5,35 +5,40 @@ use etcdr_schemas::Subcommand;
 use etcdr_schemas::report::RecoverInstruction;
 
 use super::advice::host_instruction;
-use super::facts::Facts;
+use super::facts::RecoveryFacts;
 use super::journal::{Origin, RecoveryPhase};
 use super::local::{LocalDatabase, WalReplay};
 use super::members::{MemberState, Peer};
 use super::plan::{
-    ChoiceReason, Plan, RestoreSource, SourceData, Task, join_options, needs_declaration,
+    RecoveryPlan, RecoveryTask, RestoreSource, SourceChoiceReason, SourceLocation, join_options,
+    needs_stop_declaration,
 };
-use super::platform::{ManualRestore, Platform, general_instruction};
+use super::platform::{EtcdPlatform, ManualRestore, instruction_without_host};
 use super::request::{Action, Request};
 
 /// Returns the commands that execute a plan whose preflight checks have passed.
-pub(super) fn for_plan(request: &Request, facts: &Facts, plan: &Plan) -> Vec<RecoverInstruction> {
+pub(super) fn plan_instructions(
+    request: &Request,
+    facts: &RecoveryFacts,
+    plan: &RecoveryPlan,
+) -> Vec<RecoverInstruction> {
     let why = match &plan.task {
-        Task::Restore(sources) => {
+        RecoveryTask::Restore(sources) => {
             let Some(source) = sources.first() else { return Vec::new() };
             return restore_instructions(request, facts, plan, source);
         }
-        Task::AlreadyJoined => return Vec::new(),
-        Task::Continue(_) => "To continue the recovery:",
+        RecoveryTask::AlreadyJoined => return Vec::new(),
+        RecoveryTask::ResumeInterrupted(_) => "To continue the recovery:",
         _ => "To proceed:",
     };
 
-    let command = render_with_declarations(request, &request.action, request.force, &[], false);
-    vec![host_instruction(&facts.name, why, command)]
+    let command = render_with_peer_flags(request, &request.action, request.force, &[], false);
+    vec![host_instruction(&facts.member_name, why, command)]
 }
 
 /// Renders the command for `action`, with the `--give-up` and `--others-stopped` flags from both
 /// the request and the arguments.
-fn render_with_declarations(
+fn render_with_peer_flags(
     request: &Request,
     action: &Action,
     force: bool,
@@ -46,35 +51,40 @@ fn render_with_declarations(
     }
 
     let others_stopped = request.others_stopped || others_stopped;
-    request.render(command.args(others_stopped.then_some("--others-stopped")).args(["--yes"]))
+    request
+        .render_command(command.args(others_stopped.then_some("--others-stopped")).args(["--yes"]))
 }
 
 /// Returns one command per host for a restore. The command for this host names the source
 /// explicitly, because running the other hosts' commands changes which source would be chosen.
 fn restore_instructions(
     request: &Request,
-    facts: &Facts,
-    plan: &Plan,
+    facts: &RecoveryFacts,
+    plan: &RecoveryPlan,
     source: &RestoreSource,
 ) -> Vec<RecoverInstruction> {
-    let Some(host) = &facts.host else {
+    let Some(host) = &facts.kubeadm_host else {
         return manual_restore_instructions(request, facts, source);
     };
 
     let is_joining = |peer: &&Peer| {
         let is_given_up = request.give_up.contains(&peer.member.name);
         peer.state.is_running()
-            || peer.state == MemberState::Refused && !peer.is_former && !is_given_up
+            || peer.state == MemberState::ConnectionRefused
+                && !peer.is_former_member
+                && !is_given_up
     };
     let (joining, not_joining): (Vec<_>, Vec<_>) = facts.peers.iter().partition(is_joining);
-    let is_undeclared = |peer: &&Peer| needs_declaration(request, facts, peer);
+    let is_undeclared = |peer: &&Peer| needs_stop_declaration(request, facts, peer);
     let give_up: Vec<_> = not_joining.into_iter().filter(is_undeclared).collect();
 
     let join = Action::Join(host.client_url(), join_options(request, facts, source));
     let join_why = "Stop this host, wait for the restored cluster, and join that cluster:";
     let mut instructions: Vec<_> = joining
         .iter()
-        .map(|peer| host_instruction(&peer.member.name, join_why, request.render_confirmed(&join)))
+        .map(|peer| {
+            host_instruction(&peer.member.name, join_why, request.render_confirmed_command(&join))
+        })
         .collect();
 
     let mut why = String::new();
@@ -92,17 +102,17 @@ fn restore_instructions(
         "Once the other hosts have stopped, restore this host:"
     };
 
-    let action = if request.action == Action::Undo { Action::Undo } else { source.action() };
+    let action = if request.action == Action::Undo { Action::Undo } else { source.to_action() };
     let force = request.force || action != Action::Undo && !plan.situation.needs_restore();
-    let command = render_with_declarations(request, &action, force, &give_up, !joining.is_empty());
-    instructions.push(host_instruction(&facts.name, why, command));
+    let command = render_with_peer_flags(request, &action, force, &give_up, !joining.is_empty());
+    instructions.push(host_instruction(&facts.member_name, why, command));
     instructions
 }
 
 /// Returns the manual restore steps for a host without kubeadm's static pods.
 fn manual_restore_instructions(
     request: &Request,
-    facts: &Facts,
+    facts: &RecoveryFacts,
     source: &RestoreSource,
 ) -> Vec<RecoverInstruction> {
     let is_uncorrupted = |database: &LocalDatabase| database.corruption.is_none();
@@ -111,71 +121,82 @@ fn manual_restore_instructions(
     let verify = Subcommand::Verify.command();
     let restore = Subcommand::Restore.command();
 
-    let (verify, restore) = match &source.data {
-        SourceData::Backup(name) => (Some(verify.value(name)), restore.value(name)),
-        SourceData::Database {
+    let (verify, restore) = match &source.location {
+        SourceLocation::Backup(name) => (Some(verify.value(name)), restore.value(name)),
+        SourceLocation::Database {
             replay: Some(WalReplay { snapshot: Some(id), wal_dir, .. }),
             ..
         } => {
             (Some(verify.value(id)), restore.value(id).args(["--replay"]).value(wal_dir.display()))
         }
-        SourceData::Database { file, directory, .. } => (
+        SourceLocation::Database { file, directory, .. } => (
             is_intact.then(|| verify.args(["--file"]).value(file.display())),
             restore.args(["--file"]).value(directory.display()),
         ),
     };
-    let has_lost_files = !facts.health.restorable_files.is_empty();
+    let has_lost_files = !facts.host_health.restorable_files.is_empty();
 
     let restore = ManualRestore {
-        host: &facts.name,
+        host_name: &facts.member_name,
         data_dir: &facts.data_dir,
-        verify,
-        restore,
-        backup: if let SourceData::Backup(name) = &source.data { Some(name) } else { None },
+        verify_command: verify,
+        base_restore_command: restore,
+        backup_name: if let SourceLocation::Backup(name) = &source.location {
+            Some(name)
+        } else {
+            None
+        },
         is_intact_data_dir: is_intact && source.is_data_dir(facts),
         is_kubernetes: facts.cluster_uid().is_some(),
-        restore_files: has_lost_files.then(|| request.render_confirmed(&Action::RestoreFiles)),
-        render: &|command| request.render(command),
+        restore_files_command: has_lost_files
+            .then(|| request.render_confirmed_command(&Action::RestoreFiles)),
+        render_command: &|command| request.render_command(command),
     };
-    restore.instructions(Platform::detect(&facts.data_dir, facts.backups.files.as_ref()))
+    restore.instructions(EtcdPlatform::detect(&facts.data_dir, facts.backups.host_files.as_ref()))
 }
 
 /// Returns the instructions for choosing a source: the reason for the choice, and one command per
 /// source. Each command previews that restore and prints the commands that execute it.
-pub(super) fn for_source_choice(
+pub(super) fn source_choice_instructions(
     request: &Request,
-    facts: &Facts,
-    choice_reason: ChoiceReason,
+    facts: &RecoveryFacts,
+    choice_reason: SourceChoiceReason,
 ) -> Vec<RecoverInstruction> {
     let reason = match choice_reason {
-        ChoiceReason::CorruptAlarm => {
+        SourceChoiceReason::CorruptAlarm => {
             "etcd raised a CORRUPT alarm, so the newest data may be corrupt."
         }
-        ChoiceReason::MassDeletion => {
+        SourceChoiceReason::MassDeletion => {
             "Many objects were deleted recently, so they are missing from the newest data."
         }
-        ChoiceReason::BackupsOfClone => "The newest backups are from a clone at other addresses.",
-        ChoiceReason::EmptyBase => {
+        SourceChoiceReason::BackupsFromClone => {
+            "The newest backups are from a clone at other addresses."
+        }
+        SourceChoiceReason::WalNeedsEmptyBase => {
             "The database is lost, but its WAL seems to contain the cluster's whole history. Use \
              the WAL only if no data was ever restored into this cluster."
         }
-        ChoiceReason::LockedWal => {
+        SourceChoiceReason::LockedWal => {
             let why = "etcd is running on a corrupt database, and its WAL may contain writes that \
                        are not in any backup. Stop etcd so that the WAL can be examined:";
-            let diagnose_again = request.render(Action::Recover.command());
-            let stop = request.render_confirmed(&Action::Stop);
-            return vec![host_instruction(&facts.name, why, format!("{stop} && {diagnose_again}"))];
+            let diagnose_again = request.render_command(Action::Recover.command());
+            let stop = request.render_confirmed_command(&Action::Stop);
+            return vec![host_instruction(
+                &facts.member_name,
+                why,
+                format!("{stop} && {diagnose_again}"),
+            )];
         }
     };
 
-    let local = facts.database.iter().filter(|_| facts.restorable_revision().is_some());
-    let backups = facts.backups.offered_points().into_iter();
+    let local = facts.database.iter().filter(|_| facts.local_restorable_revision().is_some());
+    let backups = facts.backups.offered_recovery_points().into_iter();
     let actions = local
         .map(|data| Action::RestoreDirectory(data.directory().to_owned()))
         .chain(backups.filter_map(|point| point.name.parse().ok()).map(Action::RestoreBackup));
     let preview = |action: Action| {
         let command = action.command().args(request.force.then_some("--restore"));
-        general_instruction("Or:", [request.render(command)])
+        instruction_without_host("Or:", [request.render_command(command)])
     };
 
     let mut choices: Vec<_> = actions.map(preview).collect();
@@ -186,7 +207,7 @@ pub(super) fn for_source_choice(
 }
 
 /// Returns the descriptions of a task's steps, which `--dry-run` prints.
-pub(super) fn dry_run_steps(facts: &Facts, task: &Task) -> Vec<String> {
+pub(super) fn dry_run_steps(facts: &RecoveryFacts, task: &RecoveryTask) -> Vec<String> {
     const STOP_STEP: &str =
         "Move the manifests away, restart the kubelet, and stop etcd and the API server";
     let directory = facts.data_dir.display();
@@ -206,19 +227,19 @@ pub(super) fn dry_run_steps(facts: &Facts, task: &Task) -> Vec<String> {
         ]
     };
 
-    let files = facts.health.restorable_files.iter();
+    let files = facts.host_health.restorable_files.iter();
     let mut steps: Vec<_> = files.map(|file| format!("Restore {}", file.display())).collect();
     steps.extend(match task {
-        Task::RestoreFiles => return steps,
-        Task::AlreadyJoined => return Vec::new(),
-        Task::Stop => {
+        RecoveryTask::RestoreHostFiles => return steps,
+        RecoveryTask::AlreadyJoined => return Vec::new(),
+        RecoveryTask::StopPods => {
             return vec![
                 STOP_STEP.to_owned(),
                 "Record in the repository that this host has stopped".to_owned(),
             ];
         }
-        Task::Start => return vec!["Move the manifests back unchanged".to_owned()],
-        Task::ReclaimSpace => {
+        RecoveryTask::StartPods => return vec!["Move the manifests back unchanged".to_owned()],
+        RecoveryTask::ReclaimSpace => {
             let steps = [
                 "Save a snapshot, if possible",
                 "Compact the history, up to the last archived revision if continuous backup is \
@@ -228,12 +249,14 @@ pub(super) fn dry_run_steps(facts: &Facts, task: &Task) -> Vec<String> {
             ];
             return steps.map(str::to_owned).to_vec();
         }
-        Task::Restore(sources) => {
+        RecoveryTask::Restore(sources) => {
             restore_steps(&sources.first().map(RestoreSource::name).unwrap_or_default())
         }
-        Task::Join(url, _) => join_steps(url),
-        Task::Continue(journal) if journal.done == RecoveryPhase::Confirmed => Vec::new(),
-        Task::Continue(journal) => {
+        RecoveryTask::JoinCluster(url, _) => join_steps(url),
+        RecoveryTask::ResumeInterrupted(journal) if journal.done == RecoveryPhase::Confirmed => {
+            Vec::new()
+        }
+        RecoveryTask::ResumeInterrupted(journal) => {
             let mut all_steps = match &journal.origin {
                 Origin::Moment(name) => restore_steps(name),
                 Origin::Database { path, .. } => restore_steps(&path.to_string_lossy()),

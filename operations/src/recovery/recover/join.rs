@@ -10,55 +10,56 @@ use etcdr_node::{Client, ConnectOptions};
 use etcdr_schemas::{ClusterId, Revision};
 
 use super::error::RecoverError;
-use super::host_control::{Recovery, file_error};
+use super::host_control::{Recovery, host_file_error};
 use super::members::{self, MemberState, MemberStatus};
-use super::target::{ExpectedCluster, Rejection};
-use super::wait::{OnEvent, POD_TIMEOUT, Wait};
+use super::target::{ExpectedCluster, JoinRejection};
+use super::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
 use crate::Error;
 use crate::kubernetes::kubeadm::Host;
 use crate::recovery::member::aside::move_aside;
 use crate::recovery::member::join::{Obstacle, OtherMembers, RejoiningMember, Step};
 
 /// The maximum time that `--wait` waits for the restored cluster to appear.
-const RESTORE_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
+const RESTORED_CLUSTER_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
 /// The maximum time that a learner, on this host or another, may take to receive all data.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3600);
+const LEARNER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The maximum time that the preflight checks wait for the cluster to be able to accept a member.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The process of joining this host to the cluster at `url`.
-pub(super) struct Join<'a> {
-    pub(super) recovery: &'a Recovery,
+pub(super) struct ClusterJoin<'a> {
+    pub(super) host_control: &'a Recovery,
     pub(super) host: &'a Host,
     /// The client URL of a member of the cluster to join.
-    pub(super) url: &'a str,
+    pub(super) cluster_url: &'a str,
     /// The ID of the cluster at `url`, or `None` until it has been identified.
     pub(super) cluster_id: Option<ClusterId>,
-    pub(super) on_event: OnEvent<'a>,
+    pub(super) on_event: EventCallback<'a>,
 }
 
 /// Runs the checks for a join that are possible before this host is stopped.
-pub(super) async fn check_join(
+pub(super) async fn check_can_join_cluster(
     host: &Host,
     connect: &ConnectOptions,
     url: &str,
     expectation: &ExpectedCluster,
-    on_event: OnEvent<'_>,
+    on_event: EventCallback<'_>,
 ) -> Result<(), Error> {
     let connect = connect.with_endpoint(url);
     connect.check()?;
     if host.client_url() == url {
-        return Err(cannot_join(url, "that URL belongs to this host's own member"));
+        return Err(cannot_join_error(url, "that URL belongs to this host's own member"));
     }
 
-    let local_writes_check = expectation.check_local_writes(expectation.options.seed_revision);
-    local_writes_check.map_err(|rejection| expectation.error(rejection, url))?;
-    if expectation.options.wait {
+    let local_writes_check =
+        expectation.check_no_newer_local_writes(expectation.join_options.seed_revision);
+    local_writes_check.map_err(|rejection| expectation.rejection_error(rejection, url))?;
+    if expectation.join_options.wait {
         return Ok(());
     }
 
     let target = identify_cluster(&connect, expectation, on_event).await?;
-    let mut wait = Wait::start(on_event);
+    let mut wait = PollTimer::start(on_event);
     loop {
         let obstacle = match query_membership(&connect, host, Some(target.cluster_id)).await {
             Ok((others, own_member)) => others.next_step_once_stopped(&own_member).err(),
@@ -66,7 +67,9 @@ pub(super) async fn check_join(
         };
         match obstacle {
             None | Some(Obstacle::AnotherLearner(_)) => return Ok(()),
-            Some(obstacle) => wait_or_fail(&mut wait, PREFLIGHT_TIMEOUT, url, &obstacle).await?,
+            Some(obstacle) => {
+                wait_out_obstacle(&mut wait, PREFLIGHT_TIMEOUT, url, &obstacle).await?;
+            }
         }
     }
 }
@@ -76,21 +79,23 @@ pub(super) async fn check_join(
 pub(super) async fn identify_cluster(
     connect: &ConnectOptions,
     expectation: &ExpectedCluster,
-    on_event: OnEvent<'_>,
+    on_event: EventCallback<'_>,
 ) -> Result<MemberStatus, Error> {
     let url = &connect.endpoint;
-    let is_waiting = expectation.options.wait;
-    let timeout = if is_waiting { RESTORE_TIMEOUT } else { PREFLIGHT_TIMEOUT };
+    let is_waiting = expectation.join_options.wait;
+    let timeout = if is_waiting { RESTORED_CLUSTER_TIMEOUT } else { PREFLIGHT_TIMEOUT };
 
-    let mut wait = Wait::start(on_event);
+    let mut wait = PollTimer::start(on_event);
     loop {
-        let (reason, is_final) = match members::query(connect).await {
+        let (reason, is_final) = match members::query_member_state(connect).await {
             MemberState::Serving(status) => match compact_revision(connect).await {
                 Err(error) => (error.to_string(), false),
                 Ok(compacted) => match expectation.check_cluster(&status, compacted) {
                     Ok(()) => return Ok(status),
-                    Err(Rejection::WrongCluster(reason)) if is_waiting => (reason, false),
-                    Err(rejection) => return Err(expectation.error(rejection, url).into()),
+                    Err(JoinRejection::WrongCluster(reason)) if is_waiting => (reason, false),
+                    Err(rejection) => {
+                        return Err(expectation.rejection_error(rejection, url).into());
+                    }
                 },
             },
             state => {
@@ -103,7 +108,7 @@ pub(super) async fn identify_cluster(
         if is_final
             || !wait.sleep_before_retry(timeout, &format!("{cluster} at {url}: {reason}")).await
         {
-            return Err(cannot_join(url, reason));
+            return Err(cannot_join_error(url, reason));
         }
     }
 }
@@ -138,15 +143,15 @@ async fn query_membership(
 
 /// Sleeps before the next attempt, or returns an error if the obstacle is permanent or has
 /// outlasted the timeout.
-async fn wait_or_fail(
-    wait: &mut Wait<'_>,
+async fn wait_out_obstacle(
+    wait: &mut PollTimer<'_>,
     timeout: Duration,
     url: &str,
     obstacle: &Obstacle,
 ) -> Result<(), Error> {
     let (timeout, waiting_for) = match obstacle {
         Obstacle::AnotherLearner(id) => (
-            CATCH_UP_TIMEOUT,
+            LEARNER_CATCH_UP_TIMEOUT,
             format!("member {id} to finish joining; etcd admits only one learner at a time"),
         ),
         _ => (timeout, format!("the cluster to accept this member: {obstacle}")),
@@ -155,44 +160,45 @@ async fn wait_or_fail(
     if obstacle.is_transient() && wait.sleep_before_retry(timeout, &waiting_for).await {
         return Ok(());
     }
-    Err(cannot_join(url, obstacle.to_string()))
+    Err(cannot_join_error(url, obstacle.to_string()))
 }
 
-fn cannot_join(url: &str, reason: impl Into<String>) -> Error {
+fn cannot_join_error(url: &str, reason: impl Into<String>) -> Error {
     RecoverError::CannotJoin { url: url.to_owned(), reason: reason.into() }.into()
 }
 
 /// The state of a join after one attempt to advance it.
 enum JoinProgress {
     /// A membership change was applied.
-    Advanced,
+    MembershipChanged,
     /// The kubelet has not started the new member yet.
-    Starting,
+    MemberStarting,
     /// The learner has started, but is not ready to be promoted yet.
     CatchingUp,
     /// The new member is a voting member, so the join is complete.
-    Voting,
+    BecameVoter,
 }
 
-impl Join<'_> {
+impl ClusterJoin<'_> {
     /// Returns the options for connecting to the cluster to join.
-    fn connect(&self) -> ConnectOptions {
-        self.host.connect_options().with_endpoint(self.url)
+    fn connect_options(&self) -> ConnectOptions {
+        self.host.connect_options().with_endpoint(self.cluster_url)
     }
 
     /// Removes this host's old member from the cluster, and moves its data aside. etcd on this host
     /// must already be stopped.
     pub(super) async fn retire_old_member(&self, now: DateTime<Utc>) -> Result<(), Error> {
-        let mut wait = Wait::start(self.on_event);
+        let mut wait = PollTimer::start(self.on_event);
         while let Err(obstacle) = self.remove_old_member().await {
-            wait_or_fail(&mut wait, POD_TIMEOUT, self.url, &obstacle).await?;
+            wait_out_obstacle(&mut wait, POD_START_STOP_TIMEOUT, self.cluster_url, &obstacle)
+                .await?;
         }
         self.move_data_aside(now)
     }
 
     async fn remove_old_member(&self) -> Result<(), Obstacle> {
         let (others, own_member) =
-            query_membership(&self.connect(), self.host, self.cluster_id).await?;
+            query_membership(&self.connect_options(), self.host, self.cluster_id).await?;
         if own_member.lost.is_none() {
             return Ok(());
         }
@@ -203,29 +209,32 @@ impl Join<'_> {
         let Host { data_dir, wal_dir, .. } = self.host;
         let reason = "the member joined a cluster, which gives it its data";
         let moved = move_aside(data_dir, wal_dir.as_deref(), reason, None, now);
-        moved.map(drop).map_err(file_error(data_dir))
+        moved.map(drop).map_err(host_file_error(data_dir))
     }
 
     /// Adds this host as a learner, starts etcd, and promotes the learner once it has caught up.
     pub(super) async fn become_voter(&self, now: DateTime<Utc>) -> Result<(), Error> {
-        let mut wait = Wait::start(self.on_event);
+        let mut wait = PollTimer::start(self.on_event);
         // The timeout restarts while the learner is catching up or is queued behind another
         // learner.
         let mut stalled_since = wait.elapsed();
 
         loop {
-            let progress = self.advance(now).await?;
+            let progress = self.run_next_step(now).await?;
             if matches!(progress, Ok(JoinProgress::CatchingUp) | Err(Obstacle::AnotherLearner(_))) {
                 stalled_since = wait.elapsed();
             }
-            let timeout = (stalled_since + POD_TIMEOUT).min(2 * CATCH_UP_TIMEOUT);
+            let timeout =
+                (stalled_since + POD_START_STOP_TIMEOUT).min(2 * LEARNER_CATCH_UP_TIMEOUT);
 
             let waiting_for = match progress {
-                Ok(JoinProgress::Voting) => return Ok(()),
-                Ok(JoinProgress::Advanced | JoinProgress::Starting) => "the kubelet to start etcd",
+                Ok(JoinProgress::BecameVoter) => return Ok(()),
+                Ok(JoinProgress::MembershipChanged | JoinProgress::MemberStarting) => {
+                    "the kubelet to start etcd"
+                }
                 Ok(JoinProgress::CatchingUp) => "etcd to receive the cluster's data",
                 Err(obstacle) => {
-                    wait_or_fail(&mut wait, timeout, self.url, &obstacle).await?;
+                    wait_out_obstacle(&mut wait, timeout, self.cluster_url, &obstacle).await?;
                     continue;
                 }
             };
@@ -238,9 +247,12 @@ impl Join<'_> {
 
     /// Performs the next step of the join. The outer error is fatal, whereas the inner [`Obstacle`]
     /// may be retried.
-    async fn advance(&self, now: DateTime<Utc>) -> Result<Result<JoinProgress, Obstacle>, Error> {
+    async fn run_next_step(
+        &self,
+        now: DateTime<Utc>,
+    ) -> Result<Result<JoinProgress, Obstacle>, Error> {
         let (others, own_member) =
-            match query_membership(&self.connect(), self.host, self.cluster_id).await {
+            match query_membership(&self.connect_options(), self.host, self.cluster_id).await {
                 Ok(reply) => reply,
                 Err(obstacle) => return Ok(Err(obstacle)),
             };
@@ -253,31 +265,31 @@ impl Join<'_> {
         if let Some(member) =
             others.member_with_peer_urls(&own_member).filter(|_| own_member.lost.is_some())
         {
-            if self.recovery.is_stopped() {
-                self.recovery.unpark_manifests()?;
+            if self.host_control.is_stopped() {
+                self.host_control.unpark_manifests()?;
             }
             if !member.learner {
-                return Ok(Ok(JoinProgress::Voting));
+                return Ok(Ok(JoinProgress::BecameVoter));
             }
             if others.promote(member.id).await.is_ok() {
-                return Ok(Ok(JoinProgress::Advanced));
+                return Ok(Ok(JoinProgress::MembershipChanged));
             }
             return Ok(Ok(self.learner_progress().await));
         }
 
         Ok(match others.next(&own_member) {
             Ok(Step::Start { initial_cluster, .. }) => {
-                self.recovery.install_etcd_manifest(&initial_cluster)?;
+                self.host_control.install_etcd_manifest(&initial_cluster)?;
                 Ok(self.learner_progress().await)
             }
             Ok(step) => {
                 // If etcd is still running, it belongs to a learner that was removed. The next
                 // learner cannot use that data.
-                if !self.recovery.is_stopped() {
-                    self.recovery.stop_pods(self.host, self.on_event).await?;
+                if !self.host_control.is_stopped() {
+                    self.host_control.stop_pods(self.host, self.on_event).await?;
                     self.move_data_aside(now)?;
                 }
-                others.carry_out(&step, &own_member).await.map(|()| JoinProgress::Advanced)
+                others.carry_out(&step, &own_member).await.map(|()| JoinProgress::MembershipChanged)
             }
             Err(obstacle) => Err(obstacle),
         })
@@ -286,15 +298,19 @@ impl Join<'_> {
     /// Returns the learner's progress, based on whether its process is running. The member list
     /// does not show this, because a learner has no name until it has received all data.
     async fn learner_progress(&self) -> JoinProgress {
-        let process = self.host.etcd_process();
+        let process = self.host.etcd_process_filter();
         let is_running = tokio::task::spawn_blocking(move || process.is_running()).await;
-        if is_running.unwrap_or(false) { JoinProgress::CatchingUp } else { JoinProgress::Starting }
+        if is_running.unwrap_or(false) {
+            JoinProgress::CatchingUp
+        } else {
+            JoinProgress::MemberStarting
+        }
     }
 
     /// Disarms the CORRUPT alarms of members that no longer exist. These alarms would otherwise
     /// block all writes.
     pub(super) async fn disarm_stale_alarms(&self) -> Result<(), Error> {
-        let client = Client::connect(&self.connect()).await?;
+        let client = Client::connect(&self.connect_options()).await?;
         let members = client.member_list(true).await?;
 
         for alarm in client.alarms().await? {

@@ -23,7 +23,7 @@ use crate::snapshots::resolve::DATABASE;
 /// The maximum number of entries per directory that are searched for databases.
 const MAX_DIR_ENTRIES: usize = 1000;
 /// The maximum number of database copies to list. Each listed copy is read in full.
-const MAX_COPIES: usize = 8;
+const MAX_DATABASE_COPIES: usize = 8;
 
 /// An etcd database on this host, with the results of examining it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -38,18 +38,18 @@ pub(super) struct LocalDatabase {
     /// The members that the database lists. Their IDs are not filled in.
     pub(super) members: Vec<Member>,
     pub(super) cluster_id: Option<ClusterId>,
-    /// The UID of the `kube-system` namespace. Set by [`LocalDatabase::check`].
+    /// The UID of the `kube-system` namespace. Set by [`LocalDatabase::check_integrity`].
     pub(super) cluster_uid: Option<String>,
     /// The WAL directory, or `None` if it does not exist.
     pub(super) wal_dir: Option<PathBuf>,
-    /// The last Raft term and index in the WAL. Set by [`LocalDatabase::read_wal`].
+    /// The last Raft term and index in the WAL. Set by [`LocalDatabase::read_wal_metadata`].
     pub(super) raft_position: Option<(Term, RaftIndex)>,
-    pub(super) wal: WalState,
+    pub(super) wal: WalReplayState,
 }
 
 /// The result of trying to replay the WAL of a data directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) enum WalState {
+pub(super) enum WalReplayState {
     /// No replay has been attempted.
     #[default]
     NotExamined,
@@ -58,18 +58,18 @@ pub(super) enum WalState {
     /// There is no database on which the WAL can be replayed.
     Unusable,
     /// The replay succeeded.
-    Replayed(ReplaySummary),
+    Replayed(WalReplaySummary),
 }
 
 /// The summary of a successful WAL replay.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct ReplaySummary {
+pub(super) struct WalReplaySummary {
     /// The kind of database on which the WAL was replayed.
     pub(super) base: SalvageBase,
     /// The snapshot on which the WAL was replayed, if the base is a snapshot.
-    pub(super) snapshot: Option<SnapshotId>,
+    pub(super) base_snapshot: Option<SnapshotId>,
     /// The revision that the replay reached.
-    pub(super) revision: Revision,
+    pub(super) reached_revision: Revision,
 }
 
 /// The parameters for replaying the WAL of a data directory.
@@ -92,7 +92,7 @@ impl LocalDatabase {
         let wal_dir = default_wal_dir.filter(|wal| path.ends_with("snap/db") && wal.is_dir());
         let mut database = Self { wal_dir, path, ..Self::default() };
 
-        match inspect(&database.path) {
+        match inspect_database(&database.path) {
             Ok(source) => {
                 database.revision = Some(source.facts.revision);
                 database.load_members_and_alarms(&source);
@@ -132,7 +132,7 @@ impl LocalDatabase {
 
     /// Checks every page of the database, and reads the Kubernetes cluster's UID. A database that
     /// opens successfully may still be corrupt.
-    pub(super) async fn check(&mut self) {
+    pub(super) async fn check_integrity(&mut self) {
         if self.corruption.is_some() {
             return;
         }
@@ -150,7 +150,7 @@ impl LocalDatabase {
     }
 
     /// Reads the cluster ID and the last Raft term and index from the WAL.
-    pub(super) async fn read_wal(&mut self) {
+    pub(super) async fn read_wal_metadata(&mut self) {
         let Some(wal_dir) = self.wal_dir.clone() else { return };
         if let Ok(Some(position)) =
             spawn_blocking(move || Survey::from_dir(&wal_dir).position()).await
@@ -166,27 +166,29 @@ impl LocalDatabase {
     }
 
     /// Returns the summary of the WAL replay, or `None` if the WAL has not been replayed.
-    pub(super) const fn replayed(&self) -> Option<&ReplaySummary> {
-        if let WalState::Replayed(replayed) = &self.wal { Some(replayed) } else { None }
+    pub(super) const fn wal_replay_summary(&self) -> Option<&WalReplaySummary> {
+        if let WalReplayState::Replayed(replayed) = &self.wal { Some(replayed) } else { None }
     }
 
     /// Returns the revision that a restore of this directory reaches, including its WAL.
     pub(super) fn restorable_revision(&self) -> Option<Revision> {
-        self.replayed().map(|replayed| replayed.revision).or(self.intact_revision())
+        self.wal_replay_summary()
+            .map(|replayed| replayed.reached_revision)
+            .or(self.intact_revision())
     }
 
     /// Returns `true` if the WAL can only be replayed on an empty database.
-    pub(super) fn needs_empty_base(&self) -> bool {
-        self.replayed().is_some_and(|replayed| replayed.base == SalvageBase::Empty)
+    pub(super) fn wal_needs_empty_base(&self) -> bool {
+        self.wal_replay_summary().is_some_and(|replayed| replayed.base == SalvageBase::Empty)
     }
 
     /// Returns the parameters for replaying the WAL, or `None` if there is no usable WAL.
-    pub(super) fn wal_replay(&self) -> Option<WalReplay> {
+    pub(super) fn wal_replay_parameters(&self) -> Option<WalReplay> {
         Some(WalReplay {
             directory: self.directory().to_owned(),
-            wal_dir: self.wal_dir.clone().filter(|_| self.wal != WalState::Unusable)?,
-            snapshot: self.replayed().and_then(|replayed| replayed.snapshot),
-            allow_empty_base: self.needs_empty_base(),
+            wal_dir: self.wal_dir.clone().filter(|_| self.wal != WalReplayState::Unusable)?,
+            snapshot: self.wal_replay_summary().and_then(|replayed| replayed.base_snapshot),
+            allow_empty_base: self.wal_needs_empty_base(),
         })
     }
 
@@ -199,7 +201,7 @@ impl LocalDatabase {
     }
 }
 
-fn inspect(database: &Path) -> etcdr_restore_engine::Result<RestoreSource> {
+fn inspect_database(database: &Path) -> etcdr_restore_engine::Result<RestoreSource> {
     RestoreSource::inspect(String::new(), LocalFile::open(database)?, None, true)
 }
 
@@ -225,11 +227,16 @@ pub(super) async fn cluster_uid(keys: KeySource) -> Option<String> {
 
 /// Finds and checks the databases on this host other than the member's own, highest revision first.
 /// These include the backups that `kubeadm upgrade` leaves in `kubernetes_dir`.
-pub(super) async fn find_copies(data_dir: &Path, kubernetes_dir: &Path) -> Vec<LocalDatabase> {
+pub(super) async fn find_database_copies(
+    data_dir: &Path,
+    kubernetes_dir: &Path,
+) -> Vec<LocalDatabase> {
     let mut paths = databases(data_dir);
-    for backup in list_entries(&kubernetes_dir.join("tmp"), "kubeadm-backup-etcd-") {
+    for backup in list_paths_with_prefix(&kubernetes_dir.join("tmp"), "kubeadm-backup-etcd-") {
         paths.extend(database_in(&backup));
-        paths.extend(list_entries(&backup, "").filter_map(|directory| database_in(&directory)));
+        paths.extend(
+            list_paths_with_prefix(&backup, "").filter_map(|directory| database_in(&directory)),
+        );
     }
 
     paths.sort();
@@ -239,9 +246,9 @@ pub(super) async fn find_copies(data_dir: &Path, kubernetes_dir: &Path) -> Vec<L
 
     let mut copies: Vec<_> = paths.into_iter().map(LocalDatabase::open).collect();
     copies.sort_by_key(|copy| Reverse(copy.revision));
-    copies.truncate(MAX_COPIES);
+    copies.truncate(MAX_DATABASE_COPIES);
     for copy in &mut copies {
-        copy.check().await;
+        copy.check_integrity().await;
     }
     copies
 }
@@ -251,9 +258,9 @@ pub(super) async fn find_copies(data_dir: &Path, kubernetes_dir: &Path) -> Vec<L
 #[must_use]
 pub fn databases(data_dir: &Path) -> Vec<PathBuf> {
     let name = data_dir.file_name().unwrap_or_default().to_string_lossy();
-    let candidates = list_entries(&data_dir.with_file_name(""), &name)
-        .chain(list_entries(data_dir, ""))
-        .chain(list_entries(&data_dir.join("member"), ""));
+    let candidates = list_paths_with_prefix(&data_dir.with_file_name(""), &name)
+        .chain(list_paths_with_prefix(data_dir, ""))
+        .chain(list_paths_with_prefix(&data_dir.join("member"), ""));
 
     let mut paths: Vec<_> = candidates.filter_map(|path| database_in(&path)).collect();
     paths.sort();
@@ -263,7 +270,7 @@ pub fn databases(data_dir: &Path) -> Vec<PathBuf> {
 
 /// Lists the directory entries whose name starts with `prefix`, skipping the staging directories of
 /// unfinished restores.
-pub(super) fn list_entries(
+pub(super) fn list_paths_with_prefix(
     directory: &Path,
     prefix: &str,
 ) -> impl Iterator<Item = PathBuf> + use<> {
@@ -286,5 +293,5 @@ pub fn database_in(path: &Path) -> Option<PathBuf> {
 /// Returns the revision of a database file, or `None` if the file cannot be read.
 #[must_use]
 pub fn revision_of(database: &Path) -> Option<Revision> {
-    Some(inspect(database).ok()?.facts.revision)
+    Some(inspect_database(database).ok()?.facts.revision)
 }

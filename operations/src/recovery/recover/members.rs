@@ -19,7 +19,7 @@ use tokio::time::timeout;
 pub(super) const KUBE_SYSTEM_KEY: &str = "/registry/namespaces/kube-system";
 
 /// The maximum number of members in a merged member list.
-const MAX_MEMBERS: usize = 32;
+const MAX_MERGED_MEMBERS: usize = 32;
 const TCP_CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The status that a member reports about itself and its cluster.
@@ -51,7 +51,7 @@ pub(super) enum MemberState {
     /// certificate.
     Unqueryable(String),
     /// The member's host is up, but refuses the connection.
-    Refused,
+    ConnectionRefused,
     /// The member's host is down or behind a network partition.
     Unreachable,
 }
@@ -66,13 +66,13 @@ impl MemberState {
     }
 
     /// Returns the member's status if it serves linearizable reads.
-    pub(super) const fn serving(&self) -> Option<&MemberStatus> {
+    pub(super) const fn status_if_serving(&self) -> Option<&MemberStatus> {
         if let Self::Serving(status) = self { Some(status) } else { None }
     }
 
     /// Returns `true` if a process is listening on the member's port.
     pub(super) const fn is_running(&self) -> bool {
-        !matches!(self, Self::Refused | Self::Unreachable)
+        !matches!(self, Self::ConnectionRefused | Self::Unreachable)
     }
 
     /// Returns the stable code that identifies this state in reports.
@@ -82,7 +82,7 @@ impl MemberState {
             Self::NoQuorum(_) => "no_quorum",
             Self::NotReady => "not_ready",
             Self::Unqueryable(_) => "unqueryable",
-            Self::Refused => "refused",
+            Self::ConnectionRefused => "refused",
             Self::Unreachable => "unreachable",
         }
     }
@@ -94,7 +94,7 @@ impl MemberState {
             Self::NoQuorum(_) => "is running without quorum".to_owned(),
             Self::NotReady => "is running, but not serving requests".to_owned(),
             Self::Unqueryable(reason) => format!("is running, but cannot be queried: {reason}"),
-            Self::Refused => "is not running (connection refused)".to_owned(),
+            Self::ConnectionRefused => "is not running (connection refused)".to_owned(),
             Self::Unreachable => "is unreachable".to_owned(),
         }
     }
@@ -106,12 +106,12 @@ pub(super) struct Peer {
     pub(super) member: Member,
     pub(super) state: MemberState,
     /// `true` if the member is no longer part of the cluster. A restore removes all other members.
-    pub(super) is_former: bool,
+    pub(super) is_former_member: bool,
 }
 
 impl Peer {
     /// Returns the member's first client URL, or an empty string if it has none.
-    pub(super) fn url(&self) -> &str {
+    pub(super) fn client_url(&self) -> &str {
         self.member.client_urls.first().map_or("", String::as_str)
     }
 }
@@ -123,11 +123,13 @@ pub(super) fn is_same_host(first: &Member, second: &Member) -> bool {
 }
 
 /// Merges member lists, keeping the first entry for each host.
-pub(super) fn merge(listed: impl IntoIterator<Item = Member>) -> Vec<Member> {
+pub(super) fn merge_member_lists(listed: impl IntoIterator<Item = Member>) -> Vec<Member> {
     let mut merged: Vec<Member> = Vec::new();
     // Skip members without a name, because they have never started.
     for member in listed.into_iter().filter(|member| !member.name.is_empty()) {
-        if merged.len() < MAX_MEMBERS && !merged.iter().any(|other| is_same_host(other, &member)) {
+        if merged.len() < MAX_MERGED_MEMBERS
+            && !merged.iter().any(|other| is_same_host(other, &member))
+        {
             merged.push(member);
         }
     }
@@ -138,18 +140,18 @@ pub(super) fn merge(listed: impl IntoIterator<Item = Member>) -> Vec<Member> {
 pub(super) async fn query_peers(connect: &ConnectOptions, members: Vec<Member>) -> Vec<Peer> {
     let query_peer = async |member: Member| {
         let state = match member.client_urls.first() {
-            Some(url) => query(&connect.with_endpoint(url)).await,
+            Some(url) => query_member_state(&connect.with_endpoint(url)).await,
             None => MemberState::Unreachable,
         };
-        Peer { member, state, is_former: false }
+        Peer { member, state, is_former_member: false }
     };
     join_all(members.into_iter().map(query_peer)).await
 }
 
 /// Queries the state of the member at `connect.endpoint`.
-pub(super) async fn query(connect: &ConnectOptions) -> MemberState {
+pub(super) async fn query_member_state(connect: &ConnectOptions) -> MemberState {
     // Without certificates, the client fails before it connects, so check the port separately.
-    if let Some(state) = closed_port_state(&connect.endpoint).await {
+    if let Some(state) = state_if_port_closed(&connect.endpoint).await {
         return state;
     }
 
@@ -157,11 +159,11 @@ pub(super) async fn query(connect: &ConnectOptions) -> MemberState {
         Ok(state) => state,
         Err(NodeError::Timeout { .. } | NodeError::Unavailable { .. }) => MemberState::NotReady,
         Err(NodeError::Connect { .. }) if connect.endpoint.starts_with("unix") => {
-            MemberState::Refused
+            MemberState::ConnectionRefused
         }
         // Check the port again, because an etcd in a crash loop may have exited since the first
         // check.
-        Err(error) => closed_port_state(&connect.endpoint)
+        Err(error) => state_if_port_closed(&connect.endpoint)
             .await
             .unwrap_or_else(|| MemberState::Unqueryable(error.to_string())),
     }
@@ -169,7 +171,7 @@ pub(super) async fn query(connect: &ConnectOptions) -> MemberState {
 
 /// Returns `Refused` or `Unreachable` if a TCP connection to the endpoint fails. Returns `None` if
 /// the port is open, or if the endpoint is not a TCP address.
-async fn closed_port_state(endpoint: &str) -> Option<MemberState> {
+async fn state_if_port_closed(endpoint: &str) -> Option<MemberState> {
     if endpoint.starts_with("unix") {
         return None;
     }
@@ -181,7 +183,7 @@ async fn closed_port_state(endpoint: &str) -> Option<MemberState> {
     match timeout(TCP_CONNECT_TIMEOUT, TcpStream::connect(address)).await {
         Ok(Ok(_)) => None,
         Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => {
-            Some(MemberState::Refused)
+            Some(MemberState::ConnectionRefused)
         }
         Ok(Err(_)) | Err(_) => Some(MemberState::Unreachable),
     }
@@ -246,14 +248,17 @@ mod tests {
             ConnectOptions::new(format!("https://{}", listener.local_addr().unwrap()));
         connect.dial_timeout = Duration::from_millis(200);
         connect.cacert = Some("/no/such/ca.crt".into());
-        assert_eq!(query(&connect).await.code(), "unqueryable");
+        assert_eq!(query_member_state(&connect).await.code(), "unqueryable");
 
         let mut plain = ConnectOptions::new(connect.endpoint.replace("https", "http"));
         (plain.dial_timeout, plain.command_timeout) = (connect.dial_timeout, connect.dial_timeout);
-        assert_eq!(query(&plain).await.code(), "not_ready");
+        assert_eq!(query_member_state(&plain).await.code(), "not_ready");
 
         // Nothing listens on port 1.
-        assert_eq!(query(&connect.with_endpoint("https://127.0.0.1:1")).await.code(), "refused");
+        assert_eq!(
+            query_member_state(&connect.with_endpoint("https://127.0.0.1:1")).await.code(),
+            "refused"
+        );
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Plans a recovery from the request and the [`Facts`], without side effects.
+//! Plans a recovery from the request and the [`RecoveryFacts`], without side effects.
 
 use std::cmp::Reverse;
 use std::path::PathBuf;
@@ -9,64 +9,64 @@ use etcdr_schemas::report::RecoverSource;
 
 use super::diagnosis::{Situation, diagnose};
 use super::error::RecoverError;
-use super::facts::Facts;
+use super::facts::RecoveryFacts;
 use super::journal::{Journal, Origin, RecoveryPhase};
-use super::local::{LocalDatabase, WalReplay, WalState};
+use super::local::{LocalDatabase, WalReplay, WalReplayState};
 use super::members::Peer;
 use super::request::{Action, JoinOptions, Mode, Request};
-use super::target::is_restored_above;
+use super::target::was_restored_after_revision;
 use crate::Error;
 
 /// The diagnosis, and the task that a run with `--yes` would execute.
 #[derive(Debug, Clone)]
-pub(super) struct Plan {
+pub(super) struct RecoveryPlan {
     pub(super) situation: Situation,
-    pub(super) task: Task,
+    pub(super) task: RecoveryTask,
     /// The reason not to execute the task, or `None` if it may be executed.
-    pub(super) objection: Option<Objection>,
+    pub(super) objection: Option<TaskObjection>,
 }
 
 /// The work that a recovery performs on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Task {
+pub(super) enum RecoveryTask {
     /// Restore the first source that passes verification.
     Restore(Vec<RestoreSource>),
     /// Join the cluster at the given client URL as a new member.
-    Join(String, JoinOptions),
+    JoinCluster(String, JoinOptions),
     /// Continue an interrupted recovery.
-    Continue(Box<Journal>),
+    ResumeInterrupted(Box<Journal>),
     /// Only confirm that the host works, because the requested join has already happened.
     AlreadyJoined,
     /// Restore the missing host files.
-    RestoreFiles,
+    RestoreHostFiles,
     /// Stop etcd and the API server.
-    Stop,
+    StopPods,
     /// Start a stopped host again with its existing data.
-    Start,
+    StartPods,
     /// Compact and defragment the cluster to clear a NOSPACE alarm.
     ReclaimSpace,
 }
 
 /// A reason not to execute the planned task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Objection {
+pub(super) enum TaskObjection {
     /// The task would not fix the diagnosed situation.
     WrongRemedy,
     /// The newest data may be part of the problem, so the operator must choose a source.
-    ChoiceRequired(ChoiceReason),
+    SourceChoiceRequired(SourceChoiceReason),
 }
 
 /// The reason why the operator must choose a source, instead of restoring the newest data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ChoiceReason {
+pub(super) enum SourceChoiceReason {
     /// etcd has raised a CORRUPT alarm, so the newest data may be corrupt.
     CorruptAlarm,
     /// Many objects were deleted recently, so they are missing from the newest data.
     MassDeletion,
     /// The newest backups come from a clone of the cluster at other addresses.
-    BackupsOfClone,
+    BackupsFromClone,
     /// The WAL reaches the highest revision, but only if it is replayed on an empty database.
-    EmptyBase,
+    WalNeedsEmptyBase,
     /// The database is corrupt, and its WAL cannot be replayed while etcd is running.
     LockedWal,
 }
@@ -74,14 +74,14 @@ pub(super) enum ChoiceReason {
 /// A backup or a local database that can be restored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RestoreSource {
-    pub(super) data: SourceData,
+    pub(super) location: SourceLocation,
     /// The revision of the data, or `None` if it is not known yet.
     pub(super) revision: Option<Revision>,
 }
 
 /// The location of the data to restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum SourceData {
+pub(super) enum SourceLocation {
     /// A snapshot or a point in time in the repository.
     Backup(SnapshotName),
     /// A database on this host, with the WAL to replay on it, if any.
@@ -92,35 +92,37 @@ impl RestoreSource {
     fn from_database(database: &LocalDatabase, revision: Option<Revision>) -> Self {
         let file = database.path.clone();
         let directory = database.directory().to_owned();
-        let replay = database.wal_replay();
-        Self { data: SourceData::Database { file, directory, replay }, revision }
+        let replay = database.wal_replay_parameters();
+        Self { location: SourceLocation::Database { file, directory, replay }, revision }
     }
 
     /// Returns the action that selects exactly this source.
-    pub(super) fn action(&self) -> Action {
-        match &self.data {
-            SourceData::Backup(name) => Action::RestoreBackup(name.clone()),
-            SourceData::Database { directory, .. } => Action::RestoreDirectory(directory.clone()),
+    pub(super) fn to_action(&self) -> Action {
+        match &self.location {
+            SourceLocation::Backup(name) => Action::RestoreBackup(name.clone()),
+            SourceLocation::Database { directory, .. } => {
+                Action::RestoreDirectory(directory.clone())
+            }
         }
     }
 
     /// Returns the name of the backup or the path of the directory, for messages.
     pub(super) fn name(&self) -> String {
-        match &self.data {
-            SourceData::Backup(name) => name.to_string(),
-            SourceData::Database { directory, .. } => directory.display().to_string(),
+        match &self.location {
+            SourceLocation::Backup(name) => name.to_string(),
+            SourceLocation::Database { directory, .. } => directory.display().to_string(),
         }
     }
 
     /// Returns `true` if this source is the database in this host's data directory.
-    pub(super) fn is_data_dir(&self, facts: &Facts) -> bool {
+    pub(super) fn is_data_dir(&self, facts: &RecoveryFacts) -> bool {
         let own_path = facts.database.as_ref().map(|data| &data.path);
-        matches!(&self.data, SourceData::Database { file, .. } if Some(file) == own_path)
+        matches!(&self.location, SourceLocation::Database { file, .. } if Some(file) == own_path)
     }
 
     /// Returns the number of restorable revisions that are newer than this source, and that
     /// restoring it would discard.
-    pub(super) fn revisions_given_up(&self, facts: &Facts) -> u64 {
+    pub(super) fn discarded_revision_count(&self, facts: &RecoveryFacts) -> u64 {
         let revisions = facts.max_restorable_revision().zip(self.revision);
         let difference =
             revisions.map_or(0, |(highest, source)| highest.0.saturating_sub(source.0));
@@ -128,88 +130,95 @@ impl RestoreSource {
     }
 
     /// Returns the description of this source for the report.
-    pub(super) fn report(&self, facts: &Facts) -> RecoverSource {
-        let revisions_given_up = self.revisions_given_up(facts);
+    pub(super) fn to_report(&self, facts: &RecoveryFacts) -> RecoverSource {
+        let revisions_given_up = self.discarded_revision_count(facts);
         RecoverSource { name: self.name(), revision: self.revision, revisions_given_up }
     }
 }
 
 /// Diagnoses the host, chooses the task for the request, and determines any objection to it.
-pub(super) fn plan(request: &Request, facts: &Facts) -> Result<Plan, Error> {
+pub(super) fn plan_recovery(
+    request: &Request,
+    facts: &RecoveryFacts,
+) -> Result<RecoveryPlan, Error> {
     let situation = diagnose(facts);
     let mut task = choose_task(request, facts)?;
 
     let is_wrong_remedy = match &task {
-        Task::Restore(_) => request.action != Action::Undo && !situation.needs_restore(),
+        RecoveryTask::Restore(_) => request.action != Action::Undo && !situation.needs_restore(),
         // Guard against replacing a healthy member by mistake.
-        Task::Join(_, options) => {
+        RecoveryTask::JoinCluster(_, options) => {
             let is_expected = matches!(situation, Situation::Replaced | Situation::CorruptAlarm);
-            facts.own_serving().is_some() && !is_expected && !options.wait
+            facts.own_status_if_serving().is_some() && !is_expected && !options.wait
         }
         _ => false,
     };
 
     let objection = match &mut task {
-        Task::Restore(sources) if is_wrong_remedy && !request.force => {
+        RecoveryTask::Restore(sources) if is_wrong_remedy && !request.force => {
             // A dry run against a cluster that needs no restore is a rehearsal, which should test
             // the backups.
             if request.mode == Mode::DryRun && sources.len() > 1 {
-                sources.retain(|source| matches!(source.data, SourceData::Backup(_)));
+                sources.retain(|source| matches!(source.location, SourceLocation::Backup(_)));
             }
-            Some(Objection::WrongRemedy)
+            Some(TaskObjection::WrongRemedy)
         }
-        _ if is_wrong_remedy && !request.force => Some(Objection::WrongRemedy),
-        Task::Restore(sources) if request.action == Action::Recover => {
-            choice_reason(facts, sources.first()).map(Objection::ChoiceRequired)
+        _ if is_wrong_remedy && !request.force => Some(TaskObjection::WrongRemedy),
+        RecoveryTask::Restore(sources) if request.action == Action::Recover => {
+            source_choice_reason(facts, sources.first()).map(TaskObjection::SourceChoiceRequired)
         }
         _ => None,
     };
 
-    Ok(Plan { situation, task, objection })
+    Ok(RecoveryPlan { situation, task, objection })
 }
 
 /// Returns the task that the request selects. Resuming a matching journal takes precedence.
-fn choose_task(request: &Request, facts: &Facts) -> Result<Task, Error> {
+fn choose_task(request: &Request, facts: &RecoveryFacts) -> Result<RecoveryTask, Error> {
     if let Some(journal) = journal_to_continue(request, facts) {
-        return Ok(Task::Continue(Box::new(journal)));
+        return Ok(RecoveryTask::ResumeInterrupted(Box::new(journal)));
     }
 
     let requested = facts.requested_database.as_ref();
     let restore_requested = |database: &LocalDatabase| match database.restorable_revision() {
         Some(revision) => {
-            Ok(Task::Restore(vec![RestoreSource::from_database(database, Some(revision))]))
+            Ok(RecoveryTask::Restore(vec![RestoreSource::from_database(database, Some(revision))]))
         }
         None => Err(RecoverError::NoDatabase(database.directory().to_owned()).into()),
     };
 
     match &request.action {
-        Action::Recover => Ok(Task::Restore(ranked_sources(facts))),
+        Action::Recover => Ok(RecoveryTask::Restore(ranked_restore_sources(facts))),
         Action::RestoreBackup(name) => {
-            let data = SourceData::Backup(name.clone());
-            Ok(Task::Restore(vec![RestoreSource { data, revision: name.revision() }]))
+            let data = SourceLocation::Backup(name.clone());
+            Ok(RecoveryTask::Restore(vec![RestoreSource {
+                location: data,
+                revision: name.revision(),
+            }]))
         }
         Action::RestoreDirectory(directory) => {
             restore_requested(requested.ok_or(RecoverError::NoDatabase(directory.clone()))?)
         }
-        Action::Undo if facts.is_stopped_with_original_data => Ok(Task::Start),
+        Action::Undo if facts.is_stopped_with_original_data => Ok(RecoveryTask::StartPods),
         Action::Undo => restore_requested(requested.ok_or(Error::NothingToUndo)?),
         Action::Join(url, options) => {
             let seed_revision = options.seed_revision.filter(|_| !request.force);
-            if let (Some(status), Some(seed_revision)) = (facts.own_serving(), seed_revision)
-                && is_restored_above(status.revision, seed_revision)
+            if let (Some(status), Some(seed_revision)) =
+                (facts.own_status_if_serving(), seed_revision)
+                && was_restored_after_revision(status.revision, seed_revision)
             {
-                return Ok(Task::AlreadyJoined);
+                return Ok(RecoveryTask::AlreadyJoined);
             }
-            Ok(Task::Join(url.clone(), *options))
+            Ok(RecoveryTask::JoinCluster(url.clone(), *options))
         }
-        Action::RestoreFiles => Ok(Task::RestoreFiles),
-        Action::Stop => Ok(Task::Stop),
-        Action::ReclaimSpace => Ok(Task::ReclaimSpace),
+        Action::RestoreFiles => Ok(RecoveryTask::RestoreHostFiles),
+        Action::Stop => Ok(RecoveryTask::StopPods),
+        Action::ReclaimSpace => Ok(RecoveryTask::ReclaimSpace),
     }
 }
 
 /// Returns the journal of an interrupted recovery, if the request resumes it and it can be resumed.
-fn journal_to_continue(request: &Request, facts: &Facts) -> Option<Journal> {
+fn journal_to_continue(request: &Request, facts: &RecoveryFacts) -> Option<Journal> {
     let journal = facts.unfinished_journal()?;
     let key = request.action.journal_key();
     let is_requested = request.action == Action::Recover || key.is_some() && key == journal.request;
@@ -225,16 +234,16 @@ fn journal_to_continue(request: &Request, facts: &Facts) -> Option<Journal> {
 
 /// Returns the sources that may be chosen automatically, highest revision first. Copies of a data
 /// directory are never chosen automatically.
-fn ranked_sources(facts: &Facts) -> Vec<RestoreSource> {
-    let backup = facts.backups.points.first().and_then(|point| {
-        let data = SourceData::Backup(point.name.parse().ok()?);
-        Some(RestoreSource { data, revision: point.revision })
+fn ranked_restore_sources(facts: &RecoveryFacts) -> Vec<RestoreSource> {
+    let backup = facts.backups.recovery_points.first().and_then(|point| {
+        let data = SourceLocation::Backup(point.name.parse().ok()?);
+        Some(RestoreSource { location: data, revision: point.revision })
     });
     let local = facts
         .database
         .as_ref()
-        .filter(|database| !facts.serves_wrong_data() && !database.needs_empty_base())
-        .zip(facts.restorable_revision())
+        .filter(|database| !facts.serves_wrong_data() && !database.wal_needs_empty_base())
+        .zip(facts.local_restorable_revision())
         .map(|(database, revision)| RestoreSource::from_database(database, Some(revision)));
 
     // If the revisions are equal, the backup stays first, because it has checksums.
@@ -244,23 +253,29 @@ fn ranked_sources(facts: &Facts) -> Vec<RestoreSource> {
 }
 
 /// Returns the reason why `best` must not be restored automatically, or `None` if it may be.
-fn choice_reason(facts: &Facts, best: Option<&RestoreSource>) -> Option<ChoiceReason> {
+fn source_choice_reason(
+    facts: &RecoveryFacts,
+    best: Option<&RestoreSource>,
+) -> Option<SourceChoiceReason> {
     let database = facts.database.as_ref();
-    let has_more_on_empty_base = database.is_some_and(LocalDatabase::needs_empty_base)
-        && facts.restorable_revision() > best.and_then(|source| source.revision);
+    let has_more_on_empty_base = database.is_some_and(LocalDatabase::wal_needs_empty_base)
+        && facts.local_restorable_revision() > best.and_then(|source| source.revision);
     let has_source = best.is_some();
 
     let reasons = [
         (
             database.is_some_and(|database| {
-                database.wal == WalState::Locked && database.corruption.is_some()
+                database.wal == WalReplayState::Locked && database.corruption.is_some()
             }),
-            ChoiceReason::LockedWal,
+            SourceChoiceReason::LockedWal,
         ),
-        (has_source && facts.has_corrupt_alarm(), ChoiceReason::CorruptAlarm),
-        (has_source && facts.backups.deletion.is_some(), ChoiceReason::MassDeletion),
-        (has_source && facts.are_backups_of_clone, ChoiceReason::BackupsOfClone),
-        (has_more_on_empty_base, ChoiceReason::EmptyBase),
+        (has_source && facts.has_corrupt_alarm(), SourceChoiceReason::CorruptAlarm),
+        (
+            has_source && facts.backups.recent_mass_deletion.is_some(),
+            SourceChoiceReason::MassDeletion,
+        ),
+        (has_source && facts.are_backups_from_clone, SourceChoiceReason::BackupsFromClone),
+        (has_more_on_empty_base, SourceChoiceReason::WalNeedsEmptyBase),
     ];
     reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
 }
@@ -268,14 +283,14 @@ fn choice_reason(facts: &Facts, best: Option<&RestoreSource>) -> Option<ChoiceRe
 /// Returns the options with which the other hosts join a cluster restored from `source`.
 pub(super) fn join_options(
     request: &Request,
-    facts: &Facts,
+    facts: &RecoveryFacts,
     source: &RestoreSource,
 ) -> JoinOptions {
     let is_source_explicit = request.action != Action::Recover;
     // A cluster that is still serving accepts more writes before it stops.
-    let rollback = facts.own_serving().is_some()
+    let rollback = facts.own_status_if_serving().is_some()
         || facts.serving_peer().is_some()
-        || is_source_explicit && source.revisions_given_up(facts) > 0;
+        || is_source_explicit && source.discarded_revision_count(facts) > 0;
 
     let seed_revision = if rollback {
         facts.max_restorable_revision().max(source.revision)
@@ -286,27 +301,37 @@ pub(super) fn join_options(
 }
 
 /// Returns `true` if a peer must still be declared stopped before this host may restore.
-pub(super) fn needs_declaration(request: &Request, facts: &Facts, peer: &Peer) -> bool {
-    !peer.is_former
-        && !request.declares_stopped(&peer.member.name)
-        && !facts.declared_stopped.contains(&peer.member.id)
+pub(super) fn needs_stop_declaration(
+    request: &Request,
+    facts: &RecoveryFacts,
+    peer: &Peer,
+) -> bool {
+    !peer.is_former_member
+        && !request.declares_member_stopped(&peer.member.name)
+        && !facts.members_declared_stopped.contains(&peer.member.id)
 }
 
 /// Returns an error if starting etcd on this host could create a second live cluster.
 ///
 /// A peer that does not respond must still be declared stopped, because it may be running behind a
 /// network partition. A peer that responds is an error even if it has been declared stopped.
-pub(super) fn check_peers(request: &Request, facts: &Facts, task: &Task) -> Result<(), Error> {
+pub(super) fn check_no_split_brain(
+    request: &Request,
+    facts: &RecoveryFacts,
+    task: &RecoveryTask,
+) -> Result<(), Error> {
     let already_declared = match task {
-        Task::Restore(_) => &[][..],
+        RecoveryTask::Restore(_) => &[][..],
         // Once the restored etcd has been started, responding members may have joined it.
-        Task::Continue(journal)
+        RecoveryTask::ResumeInterrupted(journal)
             if !matches!(journal.origin, Origin::Cluster(_))
-                && (journal.done == RecoveryPhase::Decided || facts.is_parked) =>
+                && (journal.done == RecoveryPhase::Decided || facts.is_etcd_manifest_parked) =>
         {
             &journal.stopped
         }
-        Task::Start | Task::RestoreFiles => return check_not_replaced(facts, task),
+        RecoveryTask::StartPods | RecoveryTask::RestoreHostFiles => {
+            return check_cluster_not_replaced(facts, task);
+        }
         _ => return Ok(()),
     };
 
@@ -321,16 +346,18 @@ pub(super) fn check_peers(request: &Request, facts: &Facts, task: &Task) -> Resu
     }
 
     let undeclared = peer_names_where(&|peer| {
-        needs_declaration(request, facts, peer) && !already_declared.contains(&peer.member.name)
+        needs_stop_declaration(request, facts, peer)
+            && !already_declared.contains(&peer.member.name)
     });
     if undeclared.is_empty() { Ok(()) } else { Err(Error::OthersUnconfirmed(undeclared)) }
 }
 
 /// Returns an error if the task would start etcd on old data while a peer runs a restored cluster.
-fn check_not_replaced(facts: &Facts, task: &Task) -> Result<(), Error> {
+fn check_cluster_not_replaced(facts: &RecoveryFacts, task: &RecoveryTask) -> Result<(), Error> {
     // Restoring host files starts etcd only if the static pod manifests are among the files.
-    let starts_etcd =
-        *task == Task::Start || facts.health.needs_restorable_files || facts.is_parked;
+    let starts_etcd = *task == RecoveryTask::StartPods
+        || facts.host_health.needs_restorable_files
+        || facts.is_etcd_manifest_parked;
     let replacement = facts.peers.iter().find(|peer| {
         peer.state.status().is_some_and(|status| {
             facts.own_cluster_id().is_some_and(|own_id| own_id != status.cluster_id)
@@ -339,7 +366,7 @@ fn check_not_replaced(facts: &Facts, task: &Task) -> Result<(), Error> {
     });
 
     match replacement.filter(|_| starts_etcd && facts.local_revision().is_some()) {
-        Some(peer) => Err(Error::RestoredAt(peer.url().to_owned())),
+        Some(peer) => Err(Error::RestoredAt(peer.client_url().to_owned())),
         None => Ok(()),
     }
 }

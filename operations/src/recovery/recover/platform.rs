@@ -7,7 +7,7 @@ use etcdr_schemas::Subcommand;
 use etcdr_schemas::message::{SuggestedCommand, quote};
 use etcdr_schemas::report::RecoverInstruction;
 
-use super::files::{SavedFiles, is_server_token};
+use super::files::{SavedFiles, is_k3s_or_rke2_token};
 
 /// The default etcd data directories of Linux packages and Kubernetes distributions.
 const DEFAULT_DATA_DIRS: [&str; 4] = [
@@ -19,7 +19,7 @@ const DEFAULT_DATA_DIRS: [&str; 4] = [
 
 /// The way that etcd is run on a host without kubeadm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Platform {
+pub(super) enum EtcdPlatform {
     /// etcd runs as its own systemd service.
     Systemd,
     /// etcd is embedded in k3s.
@@ -28,10 +28,10 @@ pub(super) enum Platform {
     Rke2,
 }
 
-impl Platform {
+impl EtcdPlatform {
     /// Detects the platform from the path of the data directory or of the saved server token.
     pub(super) fn detect(data_dir: &Path, saved: Option<&SavedFiles>) -> Self {
-        let paths = || std::iter::once(data_dir).chain(saved_token(saved));
+        let paths = || std::iter::once(data_dir).chain(saved_server_token_path(saved));
         let has_component =
             |name: &str| paths().any(|path| path.iter().any(|component| component == name));
         if has_component("k3s") {
@@ -45,14 +45,14 @@ impl Platform {
 }
 
 /// Returns the path of the k3s or RKE2 server token among the saved files.
-fn saved_token(saved: Option<&SavedFiles>) -> Option<&Path> {
-    saved?.files.iter().map(|file| file.path.as_path()).find(|path| is_server_token(path))
+fn saved_server_token_path(saved: Option<&SavedFiles>) -> Option<&Path> {
+    saved?.files.iter().map(|file| file.path.as_path()).find(|path| is_k3s_or_rke2_token(path))
 }
 
 /// Detects the data directory of a host without static pods, from the saved server token or the
 /// directories that exist.
 pub(super) fn default_data_dir(saved: Option<&SavedFiles>) -> PathBuf {
-    if let Some(token) = saved_token(saved) {
+    if let Some(token) = saved_server_token_path(saved) {
         return token.with_file_name("db/etcd");
     }
 
@@ -68,51 +68,54 @@ pub(super) fn default_data_dir(saved: Option<&SavedFiles>) -> PathBuf {
 /// The inputs for describing a restore that the operator runs manually.
 pub(super) struct ManualRestore<'a> {
     /// The name of this host.
-    pub(super) host: &'a str,
+    pub(super) host_name: &'a str,
     pub(super) data_dir: &'a Path,
     /// The command that verifies the source, or `None` if the source is known to be corrupt.
-    pub(super) verify: Option<SuggestedCommand>,
+    pub(super) verify_command: Option<SuggestedCommand>,
     /// The `etcdr restore` command, with the arguments that select the source.
-    pub(super) restore: SuggestedCommand,
+    pub(super) base_restore_command: SuggestedCommand,
     /// The name of the source if it is a backup, or `None` for a local database.
-    pub(super) backup: Option<&'a SnapshotName>,
+    pub(super) backup_name: Option<&'a SnapshotName>,
     /// `true` if the source is this host's data directory, and its database is intact.
     pub(super) is_intact_data_dir: bool,
     /// `true` if the data belongs to a Kubernetes cluster.
     pub(super) is_kubernetes: bool,
     /// The command that restores missing host files, if there are any.
-    pub(super) restore_files: Option<String>,
+    pub(super) restore_files_command: Option<String>,
     /// The function that adds this run's global arguments to a command and renders it.
-    pub(super) render: &'a dyn Fn(SuggestedCommand) -> String,
+    pub(super) render_command: &'a dyn Fn(SuggestedCommand) -> String,
 }
 
 impl ManualRestore<'_> {
     /// Returns the restore steps for `platform`, in order.
-    pub(super) fn instructions(&self, platform: Platform) -> Vec<RecoverInstruction> {
+    pub(super) fn instructions(&self, platform: EtcdPlatform) -> Vec<RecoverInstruction> {
         match platform {
-            Platform::Systemd => self.systemd_steps(),
-            Platform::K3s => self.rancher_steps("k3s", "k3s", "k3s-agent"),
-            Platform::Rke2 => self.rancher_steps("rke2", "rke2-server", "rke2-agent"),
+            EtcdPlatform::Systemd => self.systemd_steps(),
+            EtcdPlatform::K3s => self.k3s_or_rke2_steps("k3s", "k3s", "k3s-agent"),
+            EtcdPlatform::Rke2 => self.k3s_or_rke2_steps("rke2", "rke2-server", "rke2-agent"),
         }
     }
 
-    fn on_this_host(&self, why: &str, commands: Vec<String>) -> RecoverInstruction {
-        RecoverInstruction { host: Some(self.host.to_owned()), why: why.to_owned(), commands }
+    fn instruction_for_this_host(&self, why: &str, commands: Vec<String>) -> RecoverInstruction {
+        RecoverInstruction { host: Some(self.host_name.to_owned()), why: why.to_owned(), commands }
     }
 
     /// Returns the command that restores the source into the data directory.
     fn restore_command(&self) -> String {
-        let restore = self.restore.clone().args(["--data-dir"]).value(self.data_dir.display());
+        let restore =
+            self.base_restore_command.clone().args(["--data-dir"]).value(self.data_dir.display());
         let restore = restore.args(self.is_kubernetes.then_some("--kubernetes"));
-        (self.render)(restore.args(["--replace", "--warnings-ok"]))
+        (self.render_command)(restore.args(["--replace", "--warnings-ok"]))
     }
 
     /// Returns the steps for an etcd that runs as its own systemd service.
     fn systemd_steps(&self) -> Vec<RecoverInstruction> {
         let directory = quote(&self.data_dir.to_string_lossy());
-        let verify =
-            self.verify.clone().map(|verify| (self.render)(verify.args(["--warnings-ok"])));
-        let commands = self.restore_files.iter().cloned().chain(verify).chain([
+        let verify = self
+            .verify_command
+            .clone()
+            .map(|verify| (self.render_command)(verify.args(["--warnings-ok"])));
+        let commands = self.restore_files_command.iter().cloned().chain(verify).chain([
             "systemctl stop etcd".to_owned(),
             self.restore_command(),
             format!("test -d {directory}/member"),
@@ -124,25 +127,25 @@ impl ManualRestore<'_> {
         let start_kubernetes = "Start the API servers. Restart every controller manager, \
             scheduler and kubelet, because their caches are newer than the restored data.";
         let steps = [
-            self.is_kubernetes.then(|| general_instruction(stop_kubernetes, [])),
-            Some(general_instruction(
+            self.is_kubernetes.then(|| instruction_without_host(stop_kubernetes, [])),
+            Some(instruction_without_host(
                 "On every other etcd host:",
                 ["systemctl stop etcd".to_owned()],
             )),
-            Some(self.on_this_host("Restore this member:", commands.collect())),
-            Some(general_instruction(
+            Some(self.instruction_for_this_host("Restore this member:", commands.collect())),
+            Some(instruction_without_host(
                 "Add the other members one at a time, with the commands that the restore prints. \
                  Start each one with an empty data directory.",
                 [],
             )),
-            self.is_kubernetes.then(|| general_instruction(start_kubernetes, [])),
+            self.is_kubernetes.then(|| instruction_without_host(start_kubernetes, [])),
         ];
         steps.into_iter().flatten().collect()
     }
 
     /// Returns the steps for k3s or RKE2, whose servers run as `unit` and whose agents run as
     /// `agent_unit`.
-    fn rancher_steps(
+    fn k3s_or_rke2_steps(
         &self,
         program: &str,
         unit: &str,
@@ -156,15 +159,15 @@ impl ManualRestore<'_> {
         // Stopping RKE2's unit leaves its static pods running, including etcd.
         stop.extend((program == "rke2").then(|| "rke2-killall.sh".to_owned()));
 
-        let mut prepare: Vec<_> = self.restore_files.iter().cloned().collect();
+        let mut prepare: Vec<_> = self.restore_files_command.iter().cloned().collect();
         let mut reset = format!("{program} server --cluster-reset");
-        if let Some(name) = self.backup {
+        if let Some(name) = self.backup_name {
             let export = Subcommand::SnapshotExport.command().value(name);
-            prepare.push((self.render)(export.args([EXPORT_PATH, "--warnings-ok"])));
+            prepare.push((self.render_command)(export.args([EXPORT_PATH, "--warnings-ok"])));
             reset += &format!(" --cluster-reset-restore-path={EXPORT_PATH} --etcd-s3=false");
         }
         // Without a snapshot, the reset keeps the data that is in the directory.
-        let needs_restore = self.backup.is_none() && !self.is_intact_data_dir;
+        let needs_restore = self.backup_name.is_none() && !self.is_intact_data_dir;
         let restore = needs_restore.then(|| self.restore_command());
 
         let untested = format!(
@@ -181,32 +184,32 @@ impl ManualRestore<'_> {
         let start = format!("systemctl start {unit}");
 
         let mut steps = vec![
-            self.on_this_host(&untested, prepare),
-            general_instruction("On every server, including this one:", stop),
-            self.on_this_host(
+            self.instruction_for_this_host(&untested, prepare),
+            instruction_without_host("On every server, including this one:", stop),
+            self.instruction_for_this_host(
                 &reset_why,
                 restore.into_iter().chain([reset, start.clone()]).collect(),
             ),
-            general_instruction(
+            instruction_without_host(
                 rejoin_why,
                 [format!("mv -T {db_dir} {db_dir}.$(date +%s)"), start],
             ),
-            general_instruction(
+            instruction_without_host(
                 "The reset does not bump the revision. On every agent node:",
                 [format!("systemctl restart {agent_unit}")],
             ),
         ];
-        let remove = self.backup.map(|_| format!("rm {EXPORT_PATH}"));
-        let save = (self.render)(Subcommand::SnapshotSave.command());
+        let remove = self.backup_name.map(|_| format!("rm {EXPORT_PATH}"));
+        let save = (self.render_command)(Subcommand::SnapshotSave.command());
         let why = "Delete any exported file, which contains every Secret, and take a snapshot:";
-        steps.push(self.on_this_host(why, remove.into_iter().chain([save]).collect()));
+        steps.push(self.instruction_for_this_host(why, remove.into_iter().chain([save]).collect()));
         steps
     }
 }
 
 /// Creates an instruction that is not tied to one host. The explanation `why` tells the operator
 /// where to run the commands.
-pub(super) fn general_instruction(
+pub(super) fn instruction_without_host(
     why: &str,
     commands: impl IntoIterator<Item = String>,
 ) -> RecoverInstruction {

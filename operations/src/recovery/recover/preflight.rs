@@ -7,16 +7,16 @@ use etcdr_schemas::{Diagnose as _, ExitCode, HasNotices as _, NoticeKind};
 use super::context::Context;
 use super::encryption;
 use super::error::RecoverError;
-use super::facts::Facts;
+use super::facts::RecoveryFacts;
 use super::health::MIN_FREE_BYTES;
-use super::host_control::edit_for_cluster;
-use super::join::check_join;
-use super::plan::{RestoreSource, SourceData, Task};
+use super::host_control::pod_for_existing_cluster;
+use super::join::check_can_join_cluster;
+use super::plan::{RecoveryTask, RestoreSource, SourceLocation};
 use super::probe::connect_options;
 use super::replay;
 use super::request::{Action, Request};
 use super::target::ExpectedCluster;
-use super::wait::Wait;
+use super::wait::PollTimer;
 use crate::Error;
 use crate::archive::{BuiltMoment, MomentName};
 use crate::kubernetes::kubeadm::Host;
@@ -24,41 +24,46 @@ use crate::recovery::restore::{Fallback, OpenedSource};
 use crate::snapshots::resolve::{self, BuildOptions, Reference};
 
 /// The maximum number of corrupt sources to skip before giving up.
-const MAX_FALLBACKS: usize = 5;
+const MAX_SOURCE_FALLBACKS: usize = 5;
 
 /// Checks that a task can succeed. For a restore, replaces the candidate sources with a single
 /// verified source, under a name that keeps referring to the same data.
-pub(super) async fn preflight(
+pub(super) async fn run_preflight_checks(
     request: &Request,
     context: &Context<'_>,
-    facts: &Facts,
-    task: &mut Task,
+    facts: &RecoveryFacts,
+    task: &mut RecoveryTask,
 ) -> Result<(), Error> {
-    if matches!(task, Task::Restore(sources) if sources.is_empty()) {
+    if matches!(task, RecoveryTask::Restore(sources) if sources.is_empty()) {
         return Err(RecoverError::NoSource.into());
     }
-    let Some(host) = &facts.host else { return Ok(()) };
-    if matches!(task, Task::Restore(_) | Task::Join(..) | Task::Continue(_) | Task::Stop)
-        && let Some(copy) = facts.health.duplicate_manifests.first()
+    let Some(host) = &facts.kubeadm_host else { return Ok(()) };
+    if matches!(
+        task,
+        RecoveryTask::Restore(_)
+            | RecoveryTask::JoinCluster(..)
+            | RecoveryTask::ResumeInterrupted(_)
+            | RecoveryTask::StopPods
+    ) && let Some(copy) = facts.host_health.duplicate_manifests.first()
     {
         return Err(RecoverError::DuplicateManifest(copy.clone()).into());
     }
 
     match task {
-        Task::Restore(sources) => {
+        RecoveryTask::Restore(sources) => {
             check_host(facts, host)?;
             let may_fall_back = request.action == Action::Recover;
             let verification =
                 first_intact_source(context, facts, std::mem::take(sources), may_fall_back);
-            let mut wait = Wait::start(context.on_event);
+            let mut wait = PollTimer::start(context.on_event);
             *sources =
                 vec![wait.run_attempt("the verification of the source", verification).await?];
         }
-        Task::Join(url, options) => {
+        RecoveryTask::JoinCluster(url, options) => {
             check_host(facts, host)?;
             let (connect, _credentials) = connect_options(context, facts)?;
             let expectation = ExpectedCluster::new(facts, *options, request.force);
-            check_join(host, &connect, url, &expectation, context.on_event).await?;
+            check_can_join_cluster(host, &connect, url, &expectation, context.on_event).await?;
         }
         _ => {}
     }
@@ -67,18 +72,18 @@ pub(super) async fn preflight(
 
 /// Checks that no host files are missing, that etcd's manifest can be edited, and that the disk is
 /// not full.
-fn check_host(facts: &Facts, host: &Host) -> Result<(), Error> {
-    if let Some(file) = facts.health.missing_files.first() {
+fn check_host(facts: &RecoveryFacts, host: &Host) -> Result<(), Error> {
+    if let Some(file) = facts.host_health.missing_files.first() {
         return Err(Error::MissingFile(file.clone()));
     }
-    edit_for_cluster(&host.etcd, &host.single_member_initial_cluster())?;
-    check_space(facts, 0)
+    pod_for_existing_cluster(&host.etcd, &host.single_member_initial_cluster())?;
+    check_disk_space(facts, 0)
 }
 
 /// Checks that the disk has space for a database of `database_bytes`, plus a minimum reserve.
-fn check_space(facts: &Facts, database_bytes: u64) -> Result<(), Error> {
+fn check_disk_space(facts: &RecoveryFacts, database_bytes: u64) -> Result<(), Error> {
     let needed = database_bytes.saturating_add(MIN_FREE_BYTES);
-    match facts.health.free_bytes {
+    match facts.host_health.free_disk_bytes {
         Some(free) if free < needed => Err(Error::NoRoom { needed, free }),
         _ => Ok(()),
     }
@@ -88,13 +93,13 @@ fn check_space(facts: &Facts, database_bytes: u64) -> Result<(), Error> {
 /// only if `may_fall_back` is `true`.
 async fn first_intact_source(
     context: &Context<'_>,
-    facts: &Facts,
+    facts: &RecoveryFacts,
     mut sources: Vec<RestoreSource>,
     may_fall_back: bool,
 ) -> Result<RestoreSource, Error> {
     let mut last_error = Error::from(RecoverError::NoSource);
 
-    for _ in 0..=MAX_FALLBACKS {
+    for _ in 0..=MAX_SOURCE_FALLBACKS {
         if sources.is_empty() {
             break;
         }
@@ -108,7 +113,7 @@ async fn first_intact_source(
         sources.extend(older_backup(context, &source, &last_error).await);
         if !sources.is_empty() {
             let text = format!("skipping {}: {last_error}", source.name());
-            context.notify(&NoticeKind::RecoverSourceSkipped.with(text));
+            context.report_notice(&NoticeKind::RecoverSourceSkipped.with(text));
         }
     }
     Err(last_error)
@@ -121,32 +126,33 @@ async fn older_backup(
     corrupt: &RestoreSource,
     error: &Error,
 ) -> Option<RestoreSource> {
-    let SourceData::Backup(name) = &corrupt.data else { return None };
+    let SourceLocation::Backup(name) = &corrupt.location else { return None };
     let mut fallback = Fallback::new(name.clone(), false);
 
     let scratch = std::env::temp_dir();
     let has_older = fallback.step_back(context.settings, error, &scratch, (context.clock)()).await;
-    context.warn(&fallback.notices());
-    has_older
-        .ok()?
-        .then_some(RestoreSource { data: SourceData::Backup(fallback.name), revision: None })
+    context.report_warnings(&fallback.notices());
+    has_older.ok()?.then_some(RestoreSource {
+        location: SourceLocation::Backup(fallback.name),
+        revision: None,
+    })
 }
 
 /// Verifies every record of a source, and checks the disk space and the encryption keys. Returns
 /// the source with its pinned name and its verified revision.
 async fn verify_source(
     context: &Context<'_>,
-    facts: &Facts,
+    facts: &RecoveryFacts,
     source: &RestoreSource,
 ) -> Result<RestoreSource, Error> {
     let resolver = context.resolver(context.settings);
     let new_file = context.new_file;
     let new_file = move || new_file(None);
     let replayed = replay_wal(context, facts, source).await?;
-    let reference = match &source.data {
-        SourceData::Backup(name) => Reference::Name(name.clone()),
-        SourceData::Database { file, .. } => {
-            let replayed_file = replayed.as_ref().and_then(OpenedSource::written_file);
+    let reference = match &source.location {
+        SourceLocation::Backup(name) => Reference::Name(name.clone()),
+        SourceLocation::Database { file, .. } => {
+            let replayed_file = replayed.as_ref().and_then(OpenedSource::written_database_path);
             Reference::Path(replayed_file.unwrap_or(file).to_owned())
         }
     };
@@ -154,9 +160,9 @@ async fn verify_source(
     let progress = &resolver.progress;
     let options = BuildOptions { history: History::All, file: &new_file, progress };
     let resolution = resolver.build(&reference, options).await;
-    context.warn(&resolution.notices);
+    context.report_warnings(&resolution.notices);
     let built = resolution.result?;
-    let pinned = pinned_name(&built).map(SourceData::Backup);
+    let pinned = stable_snapshot_name(&built).map(SourceLocation::Backup);
 
     let mut report = resolver.verify(built, Level::Semantic, &new_file, &context.stop).await?;
     if let Reference::Path(file) = &reference
@@ -172,36 +178,38 @@ async fn verify_source(
         return Err(RecoverError::CorruptSource { name: source.name(), finding }.into());
     }
 
-    check_space(facts, report.plain_size.unwrap_or_default())?;
-    if facts.host.as_ref().is_some_and(|host| host.api_server.is_some()) {
-        let config = encryption::load_config(facts)?;
+    check_disk_space(facts, report.plain_size.unwrap_or_default())?;
+    if facts.kubeadm_host.as_ref().is_some_and(|host| host.api_server.is_some()) {
+        let config = encryption::load_encryption_config(facts)?;
         let resolved = resolver.find(&reference).await.result?;
         let keys = resolver.unchecked_keys(resolved, &new_file).await?;
         encryption::check_decryptable(config, keys.source).await?;
     }
 
-    let revision = match source.data {
-        SourceData::Backup(_) => report.revision,
-        SourceData::Database { .. } => report.revision.max(source.revision),
+    let revision = match source.location {
+        SourceLocation::Backup(_) => report.revision,
+        SourceLocation::Database { .. } => report.revision.max(source.revision),
     };
-    Ok(RestoreSource { data: pinned.unwrap_or_else(|| source.data.clone()), revision })
+    Ok(RestoreSource { location: pinned.unwrap_or_else(|| source.location.clone()), revision })
 }
 
 /// Replays the WAL of a local source. Returns `None` if the probe did not replay that WAL, for
 /// example because etcd is running on it.
 async fn replay_wal(
     context: &Context<'_>,
-    facts: &Facts,
+    facts: &RecoveryFacts,
     source: &RestoreSource,
 ) -> Result<Option<OpenedSource>, Error> {
-    let SourceData::Database { replay: Some(replay), .. } = &source.data else { return Ok(None) };
+    let SourceLocation::Database { replay: Some(replay), .. } = &source.location else {
+        return Ok(None);
+    };
     let database = facts.requested_database.as_ref().or(facts.database.as_ref());
-    if database.is_none_or(|database| database.replayed().is_none()) {
+    if database.is_none_or(|database| database.wal_replay_summary().is_none()) {
         return Ok(None);
     }
 
-    let opened = replay::build_database(context, replay, None).await?;
-    context.warn(&replay::warnings(&opened));
+    let opened = replay::build_database_from_wal(context, replay, None).await?;
+    context.report_warnings(&replay::wal_replay_warnings(&opened));
     Ok(Some(opened))
 }
 
@@ -211,7 +219,7 @@ fn first_corruption(report: &VerifyReport) -> Option<&Finding> {
 
 /// Returns a name that keeps referring to the same data, unlike `now` and `latest`. Returns `None`
 /// if the source should keep its original name.
-fn pinned_name(source: &resolve::Source<BuiltMoment>) -> Option<SnapshotName> {
+fn stable_snapshot_name(source: &resolve::Source<BuiltMoment>) -> Option<SnapshotName> {
     match source {
         resolve::Source::Snapshot(_, snapshot) => Some(snapshot.id.into()),
         // Pin only the newest revision. The number of a revision in an older timeline could also

@@ -1,4 +1,4 @@
-//! Collects the [`Facts`] without changing anything on the host.
+//! Collects the [`RecoveryFacts`] without changing anything on the host.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -11,11 +11,11 @@ use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{MemberId, NoticeKind};
 
-use super::backups::Backups;
+use super::backups::AvailableBackups;
 use super::context::Context;
-use super::declarations::Declarations;
-use super::facts::Facts;
-use super::files::file_bytes;
+use super::declarations::StopDeclarations;
+use super::facts::RecoveryFacts;
+use super::files::regular_file_content;
 use super::health::HostHealth;
 use super::host_control::Recovery;
 use super::local::{self, LocalDatabase};
@@ -23,7 +23,7 @@ use super::members::{self, MemberState, is_same_host};
 use super::platform::default_data_dir;
 use super::replay;
 use super::request::{Action, Request};
-use super::wait::Wait;
+use super::wait::PollTimer;
 use crate::Error;
 use crate::archive::{Finder, LastChange};
 use crate::kubernetes::kubeadm::Host;
@@ -35,53 +35,54 @@ const MAX_LAST_CHANGE_AGE: TimeDelta = TimeDelta::seconds(75);
 const ARCHIVE_WATCH_TIMEOUT: Duration = Duration::from_secs(11);
 
 /// Examines this host, the backups and the members, and returns the results.
-pub(super) async fn probe(
+pub(super) async fn gather_facts(
     request: &Request,
     context: &Context<'_>,
     recovery: &Recovery,
-) -> Result<Facts, Error> {
-    let mut wait = Wait::start(context.on_event);
+) -> Result<RecoveryFacts, Error> {
+    let mut wait = PollTimer::start(context.on_event);
     let host = recovery.host()?;
 
     // Revisions only increase. Query the members after reading the backups, so that a healthy
     // member never appears to be behind them.
-    let backups = wait.run_attempt("the repository", Backups::read(context, host.as_ref())).await;
-    let mut facts = read_host(request, context, recovery, host, backups)?;
+    let backups =
+        wait.run_attempt("the repository", AvailableBackups::read(context, host.as_ref())).await;
+    let mut facts = read_host_facts(request, context, recovery, host, backups)?;
 
     // Without a backup or a readable database, only the WAL shows that there are other members.
     if let Some(data) = facts.database.as_mut().filter(|data| data.members.is_empty())
-        && facts.backups.snapshot.is_none()
+        && facts.backups.snapshot_manifest.is_none()
     {
-        wait.run_attempt("the replay of the WAL", replay::examine(context, data)).await;
+        wait.run_attempt("the replay of the WAL", replay::try_wal_replay(context, data)).await;
     }
 
     let (connect, _credentials) = connect_options(context, &facts)?;
-    let mut wait = Wait::start(context.on_event);
+    let mut wait = PollTimer::start(context.on_event);
     wait.run_attempt("the members to respond", read_members(context, &connect, &mut facts)).await;
 
-    let mut wait = Wait::start(context.on_event);
+    let mut wait = PollTimer::start(context.on_event);
     let check = Box::pin(check_local_databases(request, context, recovery, &mut facts));
     wait.run_attempt("the check of the local databases", check).await;
-    drop_peers_of_clone(&mut facts);
+    drop_cloned_cluster_peers(&mut facts);
 
     if facts.current_peers().any(|peer| !peer.state.is_running()) {
-        facts.declared_stopped = read_declarations(context, &facts).await;
+        facts.members_declared_stopped = read_stop_declarations(context, &facts).await;
     }
     if let Some(last_change) = last_change_to_watch(request, context, &facts) {
-        facts.is_archive_advancing = watch_archive(context, last_change).await;
+        facts.is_archive_advancing = wait_for_new_archived_change(context, last_change).await;
     }
     Ok(facts)
 }
 
 /// Builds the facts from this host's manifests, data directory and journal.
-fn read_host(
+fn read_host_facts(
     request: &Request,
     context: &Context<'_>,
     recovery: &Recovery,
     host: Option<Host>,
-    backups: Backups,
-) -> Result<Facts, Error> {
-    let saved_files = backups.files.as_ref();
+    backups: AvailableBackups,
+) -> Result<RecoveryFacts, Error> {
+    let saved_files = backups.host_files.as_ref();
     let host = host.or_else(|| saved_files?.host.clone());
     let name = host.as_ref().map_or(&context.host_name, |host| &host.name).clone();
     let data_dir = match (&host, &request.data_dir) {
@@ -117,17 +118,17 @@ fn read_host(
         _ => None,
     };
 
-    Ok(Facts {
+    Ok(RecoveryFacts {
         is_stopped_with_original_data: is_untouched
             && data.as_ref().is_some_and(|data| data.revision.is_some()),
-        is_parked: recovery.is_stopped(),
+        is_etcd_manifest_parked: recovery.is_stopped(),
         requested_database: requested,
-        host,
-        health,
+        kubeadm_host: host,
+        host_health: health,
         database: data,
         backups,
         journal,
-        ..Facts::new(name, data_dir)
+        ..RecoveryFacts::new(name, data_dir)
     })
 }
 
@@ -137,22 +138,22 @@ fn read_host(
 /// files. These files exist until the returned handles are dropped.
 pub(super) fn connect_options(
     context: &Context<'_>,
-    facts: &Facts,
+    facts: &RecoveryFacts,
 ) -> Result<(ConnectOptions, Vec<OutFile>), Error> {
-    let mut connect = match &facts.host {
+    let mut connect = match &facts.kubeadm_host {
         Some(host) => host.connect_options(),
         None => context.settings.own_member()?,
     };
 
     let paths = [&mut connect.cacert, &mut connect.cert, &mut connect.key];
     let has_credentials = paths.iter().all(|path| path.as_deref().is_some_and(Path::exists));
-    let saved = facts.backups.files.as_ref().and_then(|saved| saved.etcd_credentials.as_ref());
+    let saved = facts.backups.host_files.as_ref().and_then(|saved| saved.etcd_credentials.as_ref());
     let replacements = saved.filter(|_| !has_credentials).into_iter().flatten();
 
     let mut handles = Vec::new();
     for (path, file) in paths.into_iter().zip(replacements) {
         let mut handle = (context.new_file)(None)?;
-        handle.write_all(file_bytes(file).unwrap_or_default())?;
+        handle.write_all(regular_file_content(file).unwrap_or_default())?;
         handle.flush()?;
         *path = Some(handle.current_path());
         handles.push(handle);
@@ -163,31 +164,31 @@ pub(super) fn connect_options(
 /// Queries this host's member, and every member listed in the backups, on disk, in the journal or
 /// by another member. This host's member list is not enough, because a member that has lost its
 /// data may have started a new cluster.
-async fn read_members(context: &Context<'_>, connect: &ConnectOptions, facts: &mut Facts) {
-    let is_own = |member: &Member| match &facts.host {
-        Some(host) => host.is_member(member) || member.name == host.name,
+async fn read_members(context: &Context<'_>, connect: &ConnectOptions, facts: &mut RecoveryFacts) {
+    let is_own = |member: &Member| match &facts.kubeadm_host {
+        Some(host) => host.runs_member(member) || member.name == host.name,
         None => is_on_this_host(&context.host_name, connect, member),
     };
 
-    let snapshot = facts.backups.snapshot.as_ref();
+    let snapshot = facts.backups.snapshot_manifest.as_ref();
     let in_snapshot = snapshot.map(|snapshot| snapshot.members.clone()).unwrap_or_default();
     let on_disk = facts.database.as_ref().map(|data| data.members.clone()).unwrap_or_default();
-    let mut listed = members::merge(in_snapshot.into_iter().chain(on_disk));
+    let mut listed = members::merge_member_lists(in_snapshot.into_iter().chain(on_disk));
     if listed.is_empty() {
-        listed = facts.host.as_ref().map(Host::members).unwrap_or_default();
+        listed = facts.kubeadm_host.as_ref().map(Host::members).unwrap_or_default();
     }
 
     let in_journal = facts.journal.iter().flat_map(|journal| journal.peers.clone());
-    let mut others = members::merge(listed.iter().cloned().chain(in_journal));
+    let mut others = members::merge_member_lists(listed.iter().cloned().chain(in_journal));
     others.retain(|member| !is_own(member));
 
     let (own_state, mut peers) =
-        tokio::join!(members::query(connect), members::query_peers(connect, others));
+        tokio::join!(members::query_member_state(connect), members::query_peers(connect, others));
 
     // Running members also list the members that were added after the last snapshot.
     let states = std::iter::once(&own_state).chain(peers.iter().map(|peer| &peer.state));
     let live = states.filter_map(MemberState::status).flat_map(|status| status.members.clone());
-    listed = members::merge(listed.into_iter().chain(live));
+    listed = members::merge_member_lists(listed.into_iter().chain(live));
     let is_new = |member: &&Member| {
         !is_own(member) && !peers.iter().any(|peer| is_same_host(&peer.member, member))
     };
@@ -204,19 +205,21 @@ async fn read_members(context: &Context<'_>, connect: &ConnectOptions, facts: &m
     });
     peers.sort_by(|first, second| first.member.name.cmp(&second.member.name));
 
-    facts.declarations = Declarations {
+    facts.stop_declarations = StopDeclarations {
         cluster_id: snapshot.and_then(|snapshot| snapshot.cluster_id).or(own_ids.map(|ids| ids.0)),
         own_member: listed.iter().find(|member| is_own(member)).cloned(),
         other_members: peers.iter().map(|peer| peer.member.clone()).collect(),
     };
-    (facts.own_state, facts.peers) = (own_state, peers);
+    (facts.own_member_state, facts.peers) = (own_state, peers);
 
     // The member list of a serving cluster is authoritative.
     let peer_status = facts.serving_peer().map(|(_, status)| status);
-    let current_members =
-        peer_status.or(facts.own_serving()).map_or(listed, |status| status.members.clone());
+    let current_members = peer_status
+        .or(facts.own_status_if_serving())
+        .map_or(listed, |status| status.members.clone());
     for peer in &mut facts.peers {
-        peer.is_former = !current_members.iter().any(|member| is_same_host(member, &peer.member));
+        peer.is_former_member =
+            !current_members.iter().any(|member| is_same_host(member, &peer.member));
     }
 }
 
@@ -233,39 +236,40 @@ async fn check_local_databases(
     request: &Request,
     context: &Context<'_>,
     recovery: &Recovery,
-    facts: &mut Facts,
+    facts: &mut RecoveryFacts,
 ) {
     let may_restore = match request.action {
         Action::RestoreBackup(_) | Action::RestoreDirectory(_) | Action::Undo => true,
-        Action::Recover => request.force || facts.own_serving().is_none(),
+        Action::Recover => request.force || facts.own_status_if_serving().is_none(),
         Action::Join(..) => false,
         Action::RestoreFiles | Action::Stop | Action::ReclaimSpace => return,
     };
 
-    let is_serving = facts.own_state.serving().is_some();
+    let is_serving = facts.own_member_state.status_if_serving().is_some();
     if let Some(data) = facts.database.as_mut().filter(|_| may_restore || !is_serving) {
-        data.check().await;
-        data.read_wal().await;
+        data.check_integrity().await;
+        data.read_wal_metadata().await;
     }
 
     let is_restore_explicit = request.force || request.action != Action::Recover;
     if !may_restore || !is_restore_explicit && facts.serving_peer().is_some() {
         return;
     }
-    facts.database_copies = local::find_copies(&facts.data_dir, recovery.kubernetes_dir()).await;
+    facts.database_copies =
+        local::find_database_copies(&facts.data_dir, recovery.kubernetes_dir()).await;
 
     // A member that is running on an intact database has already applied its WAL.
-    let is_running = facts.own_state.is_running();
+    let is_running = facts.own_member_state.is_running();
     if let Some(data) =
         facts.database.as_mut().filter(|data| !is_running || data.corruption.is_some())
     {
-        replay::examine(context, data).await;
+        replay::try_wal_replay(context, data).await;
     }
 
     if let Some(requested) = &mut facts.requested_database {
         match facts.database.as_ref().filter(|data| data.path == requested.path) {
             Some(data) => requested.clone_from(data),
-            None => replay::examine(context, requested).await,
+            None => replay::try_wal_replay(context, requested).await,
         }
     }
 }
@@ -276,39 +280,47 @@ async fn check_local_databases(
 /// A clone that was restored at other addresses may save backups under the same cluster name. It
 /// does not replace this cluster, so a host that has its own data ignores the clone's members and
 /// revisions.
-fn drop_peers_of_clone(facts: &mut Facts) {
-    let (Some(snapshot), Some(data)) = (&facts.backups.snapshot, &facts.database) else { return };
-    let uid = facts.own_state.status().map_or(&data.cluster_uid, |status| &status.cluster_uid);
+fn drop_cloned_cluster_peers(facts: &mut RecoveryFacts) {
+    let (Some(snapshot), Some(data)) = (&facts.backups.snapshot_manifest, &facts.database) else {
+        return;
+    };
+    let uid =
+        facts.own_member_state.status().map_or(&data.cluster_uid, |status| &status.cluster_uid);
     let in_journal = facts.journal.iter().flat_map(|journal| &journal.peers);
     let own_members: Vec<_> = data.members.iter().chain(in_journal).collect();
     let is_own_member = |member: &Member| own_members.iter().any(|own| is_same_host(own, member));
 
-    facts.are_backups_of_clone = uid.is_some()
+    facts.are_backups_from_clone = uid.is_some()
         && *uid == facts.backups.cluster_uid
         && !own_members.is_empty()
         && !snapshot.members.is_empty()
         && !snapshot.members.iter().any(is_own_member);
-    if !facts.are_backups_of_clone {
+    if !facts.are_backups_from_clone {
         return;
     }
 
     facts.peers.retain(|peer| is_own_member(&peer.member));
     for peer in &mut facts.peers {
-        peer.is_former = !data.members.iter().any(|member| is_same_host(member, &peer.member));
+        peer.is_former_member =
+            !data.members.iter().any(|member| is_same_host(member, &peer.member));
     }
 }
 
 /// Returns the members that have recorded in the repository that they are stopped. A read error is
 /// reported as a notice.
-async fn read_declarations(context: &Context<'_>, facts: &Facts) -> Vec<MemberId> {
-    if facts.backups.snapshot.is_none() {
+async fn read_stop_declarations(context: &Context<'_>, facts: &RecoveryFacts) -> Vec<MemberId> {
+    if facts.backups.snapshot_manifest.is_none() {
         return Vec::new();
     }
-    facts.declarations.read(context.settings, (context.clock)()).await.unwrap_or_else(|error| {
-        let text = format!("cannot determine which hosts have stopped: {error}");
-        context.notify(&NoticeKind::RecoverStopsUnreadable.with(text));
-        Vec::new()
-    })
+    facts
+        .stop_declarations
+        .read_stopped_members(context.settings, (context.clock)())
+        .await
+        .unwrap_or_else(|error| {
+            let text = format!("cannot determine which hosts have stopped: {error}");
+            context.report_notice(&NoticeKind::RecoverStopsUnreadable.with(text));
+            Vec::new()
+        })
 }
 
 /// Returns the last archived change if the change archive should be watched, because the
@@ -316,13 +328,13 @@ async fn read_declarations(context: &Context<'_>, facts: &Facts) -> Vec<MemberId
 fn last_change_to_watch(
     request: &Request,
     context: &Context<'_>,
-    facts: &Facts,
+    facts: &RecoveryFacts,
 ) -> Option<LastChange> {
-    let may_serve_elsewhere = facts.own_state.serving().is_none()
+    let may_serve_elsewhere = facts.own_member_state.status_if_serving().is_none()
         && facts.serving_peer().is_none()
         && facts.peers.iter().any(|peer| peer.state == MemberState::Unreachable);
     let may_restore = !request.force
-        && !facts.are_backups_of_clone
+        && !facts.are_backups_from_clone
         && matches!(
             request.action,
             Action::Recover | Action::RestoreBackup(_) | Action::RestoreDirectory(_)
@@ -332,18 +344,18 @@ fn last_change_to_watch(
         |last_change: &LastChange| (context.clock)() - last_change.at < MAX_LAST_CHANGE_AGE;
     facts
         .backups
-        .last_change
+        .last_archived_change
         .filter(|last_change| may_serve_elsewhere && may_restore && is_recent(last_change))
 }
 
 /// Watches the change archive, and returns `true` if it stores a change that was received after the
 /// watch started.
-async fn watch_archive(context: &Context<'_>, last_change: LastChange) -> bool {
+async fn wait_for_new_archived_change(context: &Context<'_>, last_change: LastChange) -> bool {
     let Ok(repository) = context.settings.open().await else { return false };
     let identities = Identities::none();
     let started = (context.clock)();
 
-    let mut wait = Wait::start(context.on_event);
+    let mut wait = PollTimer::start(context.on_event);
     let waiting_for = "new changes in the archive, in case the unreachable members are serving";
     while wait.sleep_before_retry(ARCHIVE_WATCH_TIMEOUT, waiting_for).await {
         let finder =

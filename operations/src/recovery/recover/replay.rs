@@ -9,8 +9,8 @@ use etcdr_schemas::report::{History, SalvageBase};
 use etcdr_schemas::{Notice, NoticeKind, SnapshotId};
 
 use super::context::Context;
-use super::local::{LocalDatabase, ReplaySummary, WalReplay, WalState, cluster_uid};
-use super::wait::Wait;
+use super::local::{LocalDatabase, WalReplay, WalReplayState, WalReplaySummary, cluster_uid};
+use super::wait::PollTimer;
 use crate::Error;
 use crate::recovery::restore::{OpenedSource, open_with_replay};
 use crate::recovery::salvage::ReplayOptions;
@@ -19,11 +19,11 @@ use crate::snapshots::resolve::{BuildOptions, Reference, Source};
 
 /// The maximum time to wait for etcd's file locks. An etcd in a crash loop holds them for less than
 /// this.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+const ETCD_FILE_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Replays the WAL, and returns the resulting database. Any temporary file is created on the same
 /// disk as `near`.
-pub(super) async fn build_database(
+pub(super) async fn build_database_from_wal(
     context: &Context<'_>,
     replay: &WalReplay,
     near: Option<&Path>,
@@ -41,7 +41,7 @@ pub(super) async fn build_database(
         allow_data_loss: false,
     };
 
-    let mut wait = Wait::start(&|_| {});
+    let mut wait = PollTimer::start(&|_| {});
     loop {
         let build_options = BuildOptions {
             history: History::All,
@@ -52,20 +52,20 @@ pub(super) async fn build_database(
         let result =
             Box::pin(open_with_replay(&resolver, source, false, &options, &create_file)).await;
 
-        let is_busy = result.as_ref().is_err_and(is_locked);
-        if !is_busy || !wait.sleep_before_retry(LOCK_TIMEOUT, "the lock").await {
+        let is_busy = result.as_ref().is_err_and(is_file_lock_error);
+        if !is_busy || !wait.sleep_before_retry(ETCD_FILE_LOCK_TIMEOUT, "the lock").await {
             return Ok(result?.0);
         }
     }
 }
 
-const fn is_locked(error: &Error) -> bool {
+const fn is_file_lock_error(error: &Error) -> bool {
     matches!(error, Error::Engine(EngineError::Busy { .. }))
 }
 
 /// Returns the warnings from a replay, except the warning that the backups are newer. The
 /// description of the source already covers that case.
-pub(super) fn warnings(opened: &OpenedSource) -> Vec<Notice> {
+pub(super) fn wal_replay_warnings(opened: &OpenedSource) -> Vec<Notice> {
     let is_relevant =
         |notice: &&Notice| notice.is_warning() && !notice.is(NoticeKind::SalvageBackupNewer);
     opened.notices().iter().filter(is_relevant).cloned().collect()
@@ -73,17 +73,18 @@ pub(super) fn warnings(opened: &OpenedSource) -> Vec<Notice> {
 
 /// Replays the WAL of a stopped member on the base that recovers the most data, and stores the
 /// result in `database`.
-pub(super) async fn examine(context: &Context<'_>, database: &mut LocalDatabase) {
-    let Some(replay) = database.wal_replay().filter(|_| database.wal == WalState::NotExamined)
+pub(super) async fn try_wal_replay(context: &Context<'_>, database: &mut LocalDatabase) {
+    let Some(replay) =
+        database.wal_replay_parameters().filter(|_| database.wal == WalReplayState::NotExamined)
     else {
         return;
     };
-    database.read_wal().await;
+    database.read_wal_metadata().await;
 
     let local_replay = WalReplay { allow_empty_base: true, ..replay.clone() };
-    let local_result = match build_database(context, &local_replay, None).await {
-        Err(error) if is_locked(&error) => {
-            database.wal = WalState::Locked;
+    let local_result = match build_database_from_wal(context, &local_replay, None).await {
+        Err(error) if is_file_lock_error(&error) => {
+            database.wal = WalReplayState::Locked;
             return;
         }
         result => result.ok(),
@@ -91,32 +92,40 @@ pub(super) async fn examine(context: &Context<'_>, database: &mut LocalDatabase)
     let mut best = local_result.and_then(|opened| Some((summarize_replay(&opened, None)?, opened)));
 
     let is_complete = best.as_ref().is_some_and(|(local, opened)| {
-        local.base == SalvageBase::Database && warnings(opened).is_empty()
+        local.base == SalvageBase::Database && wal_replay_warnings(opened).is_empty()
     });
     if !is_complete
         && let Some(id) = newest_snapshot(context, database).await
         && let Ok(opened) =
-            build_database(context, &WalReplay { snapshot: Some(id), ..replay }, None).await
+            build_database_from_wal(context, &WalReplay { snapshot: Some(id), ..replay }, None)
+                .await
         && let Some(on_snapshot) = summarize_replay(&opened, Some(id))
-        && prefers_snapshot(best.as_ref().map(|(local, _)| local), &on_snapshot)
+        && is_snapshot_replay_better(best.as_ref().map(|(local, _)| local), &on_snapshot)
     {
         best = Some((on_snapshot, opened));
     }
 
     let Some((replayed, opened)) = best else {
-        database.wal = WalState::Unusable;
+        database.wal = WalReplayState::Unusable;
         return;
     };
     database.load_members_and_alarms(opened.source());
-    if let Some(keys) = opened.written_file().and_then(|file| KeySource::file(file).ok()) {
+    if let Some(keys) = opened.written_database_path().and_then(|file| KeySource::file(file).ok()) {
         database.cluster_uid = cluster_uid(keys).await;
     }
-    database.wal = WalState::Replayed(replayed);
+    database.wal = WalReplayState::Replayed(replayed);
 }
 
-fn summarize_replay(opened: &OpenedSource, snapshot: Option<SnapshotId>) -> Option<ReplaySummary> {
+fn summarize_replay(
+    opened: &OpenedSource,
+    snapshot: Option<SnapshotId>,
+) -> Option<WalReplaySummary> {
     let salvage = opened.salvage()?;
-    Some(ReplaySummary { base: salvage.base, snapshot, revision: salvage.revision })
+    Some(WalReplaySummary {
+        base: salvage.base,
+        base_snapshot: snapshot,
+        reached_revision: salvage.revision,
+    })
 }
 
 /// Returns the newest snapshot of the etcd cluster that `database` belongs to.
@@ -132,10 +141,13 @@ async fn newest_snapshot(context: &Context<'_>, database: &LocalDatabase) -> Opt
 ///
 /// The replay that reaches the higher revision wins. On a tie, an intact local database wins. A
 /// corrupt or empty local base loses the tie, because a snapshot has checksums.
-fn prefers_snapshot(local: Option<&ReplaySummary>, on_snapshot: &ReplaySummary) -> bool {
+fn is_snapshot_replay_better(
+    local: Option<&WalReplaySummary>,
+    on_snapshot: &WalReplaySummary,
+) -> bool {
     local.is_none_or(|local| match local.base {
-        SalvageBase::Database => on_snapshot.revision > local.revision,
-        _ => on_snapshot.revision >= local.revision,
+        SalvageBase::Database => on_snapshot.reached_revision > local.reached_revision,
+        _ => on_snapshot.reached_revision >= local.reached_revision,
     })
 }
 
@@ -148,8 +160,11 @@ mod tests {
     #[test]
     fn snapshot_is_preferred_to_corrupt_base_at_same_revision() {
         use SalvageBase::{Database, Empty, OlderMetaPage, Snapshot};
-        let replayed =
-            |base, revision| ReplaySummary { base, snapshot: None, revision: Revision(revision) };
+        let replayed = |base, revision| WalReplaySummary {
+            base,
+            base_snapshot: None,
+            reached_revision: Revision(revision),
+        };
         let cases = [
             (Database, 9, false),
             (Database, 8, true),
@@ -160,7 +175,7 @@ mod tests {
         for (base, revision, expected) in cases {
             let local = replayed(base, revision);
             assert_eq!(
-                prefers_snapshot(Some(&local), &replayed(Snapshot, 9)),
+                is_snapshot_replay_better(Some(&local), &replayed(Snapshot, 9)),
                 expected,
                 "{local:?}"
             );

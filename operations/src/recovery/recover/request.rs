@@ -116,7 +116,7 @@ impl Action {
 
 impl Request {
     /// Renders a command with the arguments that select the same repository and paths as this run.
-    pub(super) fn render(&self, command: SuggestedCommand) -> String {
+    pub(super) fn render_command(&self, command: SuggestedCommand) -> String {
         let mut command = self.global_arguments.iter().fold(command, SuggestedCommand::value);
 
         if command.is(Subcommand::Recover) {
@@ -132,12 +132,12 @@ impl Request {
     }
 
     /// Renders the command that executes `action`, including `--yes`.
-    pub(super) fn render_confirmed(&self, action: &Action) -> String {
-        self.render(action.command().args(["--yes"]))
+    pub(super) fn render_confirmed_command(&self, action: &Action) -> String {
+        self.render_command(action.command().args(["--yes"]))
     }
 
     /// Returns `true` if the operator has declared that the named member is stopped.
-    pub(super) fn declares_stopped(&self, member: &str) -> bool {
+    pub(super) fn declares_member_stopped(&self, member: &str) -> bool {
         self.others_stopped || self.give_up.iter().any(|name| name == member)
     }
 }

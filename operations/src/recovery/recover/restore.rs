@@ -76,6 +76,6 @@ pub(super) async fn restore_in_place(
     let mut notices = receipt.plan.notices();
     let wal_notice_kinds = [NoticeKind::RestoreOldWalElsewhere, NoticeKind::RestoreOldWalNotFound];
     notices.retain(|notice| !wal_notice_kinds.iter().any(|kind| notice.is(*kind)));
-    context.warn(&notices);
+    context.report_warnings(&notices);
     Ok(receipt)
 }

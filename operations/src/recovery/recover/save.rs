@@ -7,22 +7,22 @@ use etcdr_node::ConnectOptions;
 use etcdr_schemas::{NoProgress, Notice, NoticeKind, Progress};
 
 use super::context::{AgentFailure, Context};
-use super::wait::Wait;
+use super::wait::PollTimer;
 use crate::Error;
 use crate::backup::capture::{self, AlwaysCommit, SaveOutcome, SaveRequest};
 use crate::setup::trust;
 use crate::setup::trust::memory::Memory;
 
 /// Saves a snapshot and reports its warnings. Returns the error message if the save fails.
-pub(super) async fn save(
+pub(super) async fn save_snapshot(
     context: &Context<'_>,
     connect: &ConnectOptions,
     agent_timeout: Duration,
 ) -> Result<(), String> {
-    let mut notices = save_with_fallback(context, connect, agent_timeout).await?;
+    let mut notices = save_via_agent_or_directly(context, connect, agent_timeout).await?;
     // Drop the notices about alarms, because the findings already list them.
     notices.retain(|notice| !notice.is(NoticeKind::EtcdAlarm));
-    context.warn(&notices);
+    context.report_warnings(&notices);
     Ok(())
 }
 
@@ -30,14 +30,14 @@ pub(super) async fn save(
 ///
 /// The agent is tried first, because it has the signing key and credentials with write permission.
 /// If the direct save fails too, this function waits up to `agent_timeout` for the agent to start.
-async fn save_with_fallback(
+async fn save_via_agent_or_directly(
     context: &Context<'_>,
     connect: &ConnectOptions,
     agent_timeout: Duration,
 ) -> Result<Vec<Notice>, String> {
     let config = &context.settings.config;
-    let mut wait = Wait::start(context.on_event);
-    let direct_save = || Box::pin(save_directly(context, connect));
+    let mut wait = PollTimer::start(context.on_event);
+    let direct_save = || Box::pin(save_snapshot_directly(context, connect));
     if config.agent.state_dir.is_none() {
         return wait
             .run_attempt("a snapshot", direct_save())
@@ -67,7 +67,7 @@ async fn save_with_fallback(
 }
 
 /// Saves a snapshot from this process, without the agent.
-async fn save_directly(
+async fn save_snapshot_directly(
     context: &Context<'_>,
     connect: &ConnectOptions,
 ) -> Result<Vec<Notice>, Error> {

@@ -10,17 +10,17 @@ use etcdr_schemas::{NoticeKind, Revision};
 
 use super::context::Context;
 use super::error::RecoverError;
-use super::facts::Facts;
-use super::save::save;
+use super::facts::RecoveryFacts;
+use super::save::save_snapshot;
 use super::steps::StepRecorder;
-use super::wait::Wait;
+use super::wait::PollTimer;
 use crate::Error;
 use crate::archive::Finder;
 use crate::recovery::reclaim::{self, Outcome};
 use crate::support::byte_size::ByteSize;
 
 /// The maximum time to wait for the change archive to store the current revision.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+const ARCHIVE_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// A change archive that is behind and has stored nothing for this long is considered stopped.
 const MAX_ARCHIVE_IDLE_TIME: TimeDelta = TimeDelta::minutes(10);
 
@@ -28,38 +28,43 @@ const MAX_ARCHIVE_IDLE_TIME: TimeDelta = TimeDelta::minutes(10);
 /// the cluster.
 pub(super) async fn reclaim_space(
     context: &Context<'_>,
-    facts: &Facts,
+    facts: &RecoveryFacts,
     connect: ConnectOptions,
     steps: &StepRecorder<'_>,
 ) -> Result<(), Error> {
     let current_revision = Client::connect(&connect).await?.current_revision().await?;
 
-    match save(context, &connect, Duration::ZERO).await {
+    match save_snapshot(context, &connect, Duration::ZERO).await {
         Ok(()) => steps.record("Saved a snapshot"),
         Err(reason) => {
             let text = format!("cannot save a snapshot before compacting: {reason}");
-            context.notify(&NoticeKind::RecoverSaveFailed.with(text));
+            context.report_notice(&NoticeKind::RecoverSaveFailed.with(text));
         }
     }
 
-    let archived =
-        archived_revision(context, facts, current_revision).await.unwrap_or_else(|reason| {
+    let archived = wait_for_archived_revision(context, facts, current_revision)
+        .await
+        .unwrap_or_else(|reason| {
             let text =
                 format!("compacting anyway, which may leave a gap in the change archive: {reason}");
-            context.notify(&NoticeKind::RecoverArchiveIgnored.with(text));
+            context.report_notice(&NoticeKind::RecoverArchiveIgnored.with(text));
             None
         });
 
-    let quota_flag = facts.host.as_ref().and_then(|host| host.etcd.flag("quota-backend-bytes"));
+    let quota_flag =
+        facts.kubeadm_host.as_ref().and_then(|host| host.etcd.flag("quota-backend-bytes"));
     let quota = quota_flag.and_then(|bytes| bytes.parse().ok()).filter(|bytes| *bytes > 0);
 
     let request = reclaim::Request { connect, archived, quota };
     let record = |step| steps.record(step);
     let work = reclaim::reclaim(&request, &context.stop, &record);
-    match Wait::start(context.on_event).run_attempt("compaction and defragmentation", work).await? {
+    match PollTimer::start(context.on_event)
+        .run_attempt("compaction and defragmentation", work)
+        .await?
+    {
         Outcome::Reclaimed => Ok(()),
         Outcome::LiveDataFillsQuota { quota, size, largest_prefixes } => {
-            Err(quota_too_small(quota, size, &largest_prefixes).into())
+            Err(quota_too_small_error(quota, size, &largest_prefixes).into())
         }
     }
 }
@@ -68,19 +73,19 @@ pub(super) async fn reclaim_space(
 ///
 /// Returns `None` if this cluster has no change archive. Returns an error message if the archive
 /// cannot be read or has stopped, in which case compaction may leave a gap in it.
-async fn archived_revision(
+async fn wait_for_archived_revision(
     context: &Context<'_>,
-    facts: &Facts,
+    facts: &RecoveryFacts,
     current_revision: Revision,
 ) -> Result<Option<Revision>, String> {
     let settings = context.settings;
-    if facts.backups.last_change.is_none() && !settings.config.stream.enabled {
+    if facts.backups.last_archived_change.is_none() && !settings.config.stream.enabled {
         return Ok(None);
     }
     let repository = settings.open().await.map_err(|error| error.to_string())?;
     let identities = Identities::none();
 
-    let mut wait = Wait::start(context.on_event);
+    let mut wait = PollTimer::start(context.on_event);
     loop {
         let now = (context.clock)();
         let finder = Finder::new(&repository, &settings.config.cluster, &identities, now);
@@ -95,7 +100,7 @@ async fn archived_revision(
         if last_change.revision >= current_revision {
             return Ok(Some(last_change.revision));
         }
-        if !wait.sleep_before_retry(CATCH_UP_TIMEOUT, &waiting_for).await {
+        if !wait.sleep_before_retry(ARCHIVE_CATCH_UP_TIMEOUT, &waiting_for).await {
             let reason = format!("the change archive stopped at revision {}", last_change.revision);
             return if now - last_change.at < MAX_ARCHIVE_IDLE_TIME {
                 Ok(Some(last_change.revision))
@@ -107,7 +112,7 @@ async fn archived_revision(
 }
 
 /// Builds the error for a database that still fills its quota, and suggests a larger quota.
-fn quota_too_small(quota: u64, size: u64, prefixes: &[(String, u64)]) -> RecoverError {
+fn quota_too_small_error(quota: u64, size: u64, prefixes: &[(String, u64)]) -> RecoverError {
     let sizes: Vec<_> =
         prefixes.iter().map(|(prefix, bytes)| format!("{prefix} ({})", ByteSize(*bytes))).collect();
 

@@ -6,18 +6,18 @@ use etcdr_schemas::report::RecoverStep;
 use tokio::time::Instant;
 
 use super::context::Event;
-use super::wait::OnEvent;
+use super::wait::EventCallback;
 
 /// A list of completed steps that also reports each step to the caller as soon as it finishes.
 pub(super) struct StepRecorder<'a> {
-    on_event: OnEvent<'a>,
+    on_event: EventCallback<'a>,
     /// The time at which the current step started, and the steps completed so far.
     state: Mutex<(Instant, Vec<RecoverStep>)>,
 }
 
 impl<'a> StepRecorder<'a> {
     /// Creates an empty list, and starts timing the first step.
-    pub(super) fn start(on_event: OnEvent<'a>) -> Self {
+    pub(super) fn start(on_event: EventCallback<'a>) -> Self {
         Self { on_event, state: Mutex::new((Instant::now(), Vec::new())) }
     }
 

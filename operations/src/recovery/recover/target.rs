@@ -6,7 +6,7 @@ use etcdr_restore_engine::plan::DEFAULT_BUMP_MARGIN;
 use etcdr_schemas::{ClusterId, Revision};
 
 use super::error::RecoverError;
-use super::facts::Facts;
+use super::facts::RecoveryFacts;
 use super::members::MemberStatus;
 use super::request::JoinOptions;
 
@@ -15,16 +15,16 @@ use super::request::JoinOptions;
 /// A restore raises the revision by a margin that ordinary writes cannot add during a recovery. The
 /// result is therefore `false` for the old cluster, for an earlier restore and for an empty
 /// cluster.
-pub(super) fn is_restored_above(revision: Revision, seed_revision: Revision) -> bool {
+pub(super) fn was_restored_after_revision(revision: Revision, seed_revision: Revision) -> bool {
     revision.0.saturating_sub(seed_revision.0) >= DEFAULT_BUMP_MARGIN / 2
 }
 
 /// The criteria that a cluster must meet before this host joins it.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ExpectedCluster {
-    pub(super) options: JoinOptions,
+    pub(super) join_options: JoinOptions,
     /// `true` to accept a cluster whose data is outdated.
-    pub(super) force: bool,
+    pub(super) allow_outdated: bool,
     /// The peer URLs of this host's member.
     pub(super) peer_urls: Vec<String>,
     pub(super) data_dir: PathBuf,
@@ -40,7 +40,7 @@ pub(super) struct ExpectedCluster {
 
 /// The reason not to join a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Rejection {
+pub(super) enum JoinRejection {
     /// The cluster is not the expected one, although the expected one may still appear at the URL.
     WrongCluster(String),
     /// This host has writes that the restored cluster lacks.
@@ -48,11 +48,11 @@ pub(super) enum Rejection {
 }
 
 impl ExpectedCluster {
-    pub(super) fn new(facts: &Facts, options: JoinOptions, force: bool) -> Self {
-        let urls = facts.host.iter().flat_map(|host| host.peer_urls.split(','));
+    pub(super) fn new(facts: &RecoveryFacts, options: JoinOptions, force: bool) -> Self {
+        let urls = facts.kubeadm_host.iter().flat_map(|host| host.peer_urls.split(','));
         Self {
-            options,
-            force,
+            join_options: options,
+            allow_outdated: force,
             peer_urls: urls.map(str::to_owned).collect(),
             data_dir: facts.data_dir.clone(),
             cluster_uid: facts.cluster_uid().map(str::to_owned),
@@ -63,12 +63,12 @@ impl ExpectedCluster {
     }
 
     /// Converts the rejection of the cluster at `url` into an error.
-    pub(super) fn error(&self, rejection: Rejection, url: &str) -> RecoverError {
+    pub(super) fn rejection_error(&self, rejection: JoinRejection, url: &str) -> RecoverError {
         match rejection {
-            Rejection::WrongCluster(reason) => {
+            JoinRejection::WrongCluster(reason) => {
                 RecoverError::WrongCluster { url: url.into(), reason }
             }
-            Rejection::NewerLocalData { local, seed } => {
+            JoinRejection::NewerLocalData { local, seed } => {
                 RecoverError::NewerLocalData { local, seed, data_dir: self.data_dir.clone() }
             }
         }
@@ -76,10 +76,13 @@ impl ExpectedCluster {
 
     /// Returns an error if this host has writes after revision `seed`, unless the operator has
     /// passed `--rollback`.
-    pub(super) fn check_local_writes(&self, seed: Option<Revision>) -> Result<(), Rejection> {
+    pub(super) fn check_no_newer_local_writes(
+        &self,
+        seed: Option<Revision>,
+    ) -> Result<(), JoinRejection> {
         match self.local_revision.zip(seed) {
-            Some((local, seed)) if local > seed && !self.options.rollback => {
-                Err(Rejection::NewerLocalData { local, seed })
+            Some((local, seed)) if local > seed && !self.join_options.rollback => {
+                Err(JoinRejection::NewerLocalData { local, seed })
             }
             _ => Ok(()),
         }
@@ -91,9 +94,9 @@ impl ExpectedCluster {
         &self,
         target: &MemberStatus,
         compacted: Option<Revision>,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), JoinRejection> {
         if let Some(reason) = self.mismatch_reason(target) {
-            return Err(Rejection::WrongCluster(reason));
+            return Err(JoinRejection::WrongCluster(reason));
         }
         if self.local_cluster_id == Some(target.cluster_id) {
             return Ok(());
@@ -104,7 +107,7 @@ impl ExpectedCluster {
         // estimate of the seed revision more lenient.
         let estimate = compacted.map(|compacted| compacted.0.saturating_sub(DEFAULT_BUMP_MARGIN));
         let estimate = estimate.filter(|seed| *seed > 0).map_or(target.revision, Revision);
-        self.check_local_writes(self.options.seed_revision.or(Some(estimate)))
+        self.check_no_newer_local_writes(self.join_options.seed_revision.or(Some(estimate)))
     }
 
     /// Returns the reason why `target` is not the expected cluster, or `None` if it is.
@@ -120,7 +123,7 @@ impl ExpectedCluster {
         let min_revision = self.backup_revision.max(self.local_revision.filter(|_| has_same_id));
         if let Some(min_revision) = min_revision
             && target.revision < min_revision
-            && !self.force
+            && !self.allow_outdated
         {
             return Some(format!(
                 "its data is outdated: the cluster had already reached revision {min_revision}"
@@ -130,10 +133,10 @@ impl ExpectedCluster {
         let lists_this_host_as_voter = target.members.iter().any(|member| {
             !member.learner && member.peer_urls.iter().any(|url| self.peer_urls.contains(url))
         });
-        let is_restored = match self.options.seed_revision {
-            Some(seed) => is_restored_above(target.revision, seed),
+        let is_restored = match self.join_options.seed_revision {
+            Some(seed) => was_restored_after_revision(target.revision, seed),
             // A restored cluster has a new ID, and has none of the old members.
-            None => !(self.options.wait && (has_same_id || lists_this_host_as_voter)),
+            None => !(self.join_options.wait && (has_same_id || lists_this_host_as_voter)),
         };
         (!is_restored).then(|| "it has not been restored yet".into())
     }

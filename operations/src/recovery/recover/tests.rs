@@ -8,20 +8,25 @@ use etcdr_schemas::manifest::{Alarm, Member};
 use etcdr_schemas::report::{RecoverMoment, SalvageBase};
 use etcdr_schemas::{ClusterId, Diagnose as _, MemberId, RaftIndex, Revision, SnapshotId, Term};
 
-use super::advice::Adviser;
+use super::advice::RecoveryAdviser;
 use super::diagnosis::{Situation, diagnose};
-use super::error::{RecoverError, after_stop};
-use super::facts::Facts;
+use super::error::{RecoverError, wrap_error_while_stopped};
+use super::facts::RecoveryFacts;
 use super::files::SavedFiles;
-use super::findings::describe_source;
+use super::findings::describe_restore_source;
 use super::instructions;
 use super::journal::{Journal, Origin, RecoveryPhase};
-use super::local::{LocalDatabase, ReplaySummary, WalState};
-use super::members::MemberState::{NoQuorum, NotReady, Refused, Serving, Unqueryable, Unreachable};
+use super::local::{LocalDatabase, WalReplayState, WalReplaySummary};
+use super::members::MemberState::{
+    ConnectionRefused, NoQuorum, NotReady, Serving, Unqueryable, Unreachable,
+};
 use super::members::{MemberStatus, Peer};
-use super::plan::{ChoiceReason, Objection, RestoreSource, SourceData, Task, check_peers, plan};
+use super::plan::{
+    RecoveryTask, RestoreSource, SourceChoiceReason, SourceLocation, TaskObjection,
+    check_no_split_brain, plan_recovery,
+};
 use super::request::{Action, JoinOptions, Mode, Request};
-use super::target::{ExpectedCluster, Rejection};
+use super::target::{ExpectedCluster, JoinRejection};
 use crate::Error;
 use crate::archive::MassDeletion;
 use crate::kubernetes::kubeadm::{Host, MANIFESTS, StaticPod};
@@ -32,7 +37,7 @@ const NEW_CLUSTER_ID: ClusterId = ClusterId(0xb);
 const RESTORED_REVISION: i64 = 1_000_000_100;
 
 /// A modification of the facts of the healthy cluster.
-type FactsChange = fn(&mut Facts);
+type FactsChange = fn(&mut RecoveryFacts);
 
 fn member(number: u64) -> Member {
     Member {
@@ -82,19 +87,22 @@ fn database(directory: &str, revision: i64) -> LocalDatabase {
     }
 }
 
-fn healthy_facts() -> Facts {
+fn healthy_facts() -> RecoveryFacts {
     let etcd = "[--name=cp1, --data-dir=/d, '--initial-advertise-peer-urls=https://cp1:2380', \
         '--advertise-client-urls=https://cp1:2379']";
-    let peer =
-        |number| Peer { member: member(number), state: Serving(status(100)), is_former: false };
+    let peer = |number| Peer {
+        member: member(number),
+        state: Serving(status(100)),
+        is_former_member: false,
+    };
 
-    let mut facts = Facts::new("cp1".into(), "/d".into());
-    facts.host = Some(Host::new(StaticPod::parse(etcd).unwrap(), None).unwrap());
+    let mut facts = RecoveryFacts::new("cp1".into(), "/d".into());
+    facts.kubeadm_host = Some(Host::new(StaticPod::parse(etcd).unwrap(), None).unwrap());
     facts.database = Some(database("/d", 100));
-    facts.own_state = Serving(status(100));
+    facts.own_member_state = Serving(status(100));
     facts.peers = vec![peer(2), peer(3)];
     facts.backups.cluster_uid = Some("ours".into());
-    facts.backups.points = vec![RecoverMoment {
+    facts.backups.recovery_points = vec![RecoverMoment {
         name: "now".into(),
         at: DateTime::UNIX_EPOCH,
         revision: Some(Revision(90)),
@@ -104,7 +112,7 @@ fn healthy_facts() -> Facts {
 }
 
 /// Returns the facts of the healthy cluster after applying `changes`.
-fn facts_with(changes: &[FactsChange]) -> Facts {
+fn facts_with(changes: &[FactsChange]) -> RecoveryFacts {
     let mut facts = healthy_facts();
     changes.iter().for_each(|change| change(&mut facts));
     facts
@@ -118,30 +126,34 @@ fn pki_paths(name: &str) -> Vec<PathBuf> {
     vec![Path::new("/etc/kubernetes/pki").join(name)]
 }
 
-fn set_alarm(facts: &mut Facts, member: u64, kind: &str) {
+fn set_alarm(facts: &mut RecoveryFacts, member: u64, kind: &str) {
     let alarms = vec![Alarm { member_id: MemberId(member), kind: kind.into() }];
-    facts.own_state = Serving(MemberStatus { alarms, ..status(100) });
+    facts.own_member_state = Serving(MemberStatus { alarms, ..status(100) });
 }
 
-fn set_wal_replayed(facts: &mut Facts, base: SalvageBase, revision: i64) {
-    let replayed = ReplaySummary { base, snapshot: None, revision: Revision(revision) };
-    facts.database.as_mut().unwrap().wal = WalState::Replayed(replayed);
+fn set_wal_replayed(facts: &mut RecoveryFacts, base: SalvageBase, revision: i64) {
+    let replayed =
+        WalReplaySummary { base, base_snapshot: None, reached_revision: Revision(revision) };
+    facts.database.as_mut().unwrap().wal = WalReplayState::Replayed(replayed);
 }
 
-const DOWN: FactsChange = |f| f.own_state = Refused;
-const NO_DATA: FactsChange = |f| (f.own_state, f.database) = (Refused, None);
+const DOWN: FactsChange = |f| f.own_member_state = ConnectionRefused;
+const NO_DATA: FactsChange = |f| (f.own_member_state, f.database) = (ConnectionRefused, None);
 const CORRUPT: FactsChange = |f| f.database.as_mut().unwrap().corruption = Some("page 7".into());
-const PEERS_DOWN: FactsChange = |f| f.peers.iter_mut().for_each(|peer| peer.state = Refused);
+const PEERS_DOWN: FactsChange =
+    |f| f.peers.iter_mut().for_each(|peer| peer.state = ConnectionRefused);
 const PEERS_LOST: FactsChange = |f| f.peers.iter_mut().for_each(|peer| peer.state = Unreachable);
 const NO_BACKUPS: FactsChange = |f| f.backups = Default::default();
 const EMPTY: FactsChange = |f| {
-    f.own_state = Serving(empty_cluster_status(1));
+    f.own_member_state = Serving(empty_cluster_status(1));
     f.database = Some(LocalDatabase { cluster_uid: Some("new".into()), ..database("/d", 7) });
 };
-const LOST_FILES: FactsChange =
-    |f| (f.health.restorable_files, f.health.needs_restorable_files) = (pki_paths("ca.crt"), true);
+const LOST_FILES: FactsChange = |f| {
+    (f.host_health.restorable_files, f.host_health.needs_restorable_files) =
+        (pki_paths("ca.crt"), true);
+};
 const DELETION: FactsChange = |f| {
-    f.backups.deletion = Some(MassDeletion {
+    f.backups.recent_mass_deletion = Some(MassDeletion {
         before: Revision(50),
         at: DateTime::UNIX_EPOCH,
         keys: vec!["/registry/namespaces/shop".into()],
@@ -149,8 +161,8 @@ const DELETION: FactsChange = |f| {
     });
 };
 const ONLY_SHARED_FILES: FactsChange = |f| {
-    (f.host, f.database, f.own_state) = (None, None, Refused);
-    f.backups.files = Some(SavedFiles {
+    (f.kubeadm_host, f.database, f.own_member_state) = (None, None, ConnectionRefused);
+    f.backups.host_files = Some(SavedFiles {
         snapshot: SnapshotId::new(DateTime::UNIX_EPOCH, Revision(1), 1),
         host: None,
         files: Vec::new(),
@@ -160,8 +172,8 @@ const ONLY_SHARED_FILES: FactsChange = |f| {
 };
 
 /// Returns the advice as lines of `host: command`.
-fn advice(facts: &Facts, request: &Request) -> String {
-    let instructions = Adviser { request, facts }.advise(diagnose(facts));
+fn advice(facts: &RecoveryFacts, request: &Request) -> String {
+    let instructions = RecoveryAdviser { request, facts }.advise(diagnose(facts));
     let lines = instructions.iter().flat_map(|step| {
         let host = step.host.as_deref().unwrap_or("?");
         step.commands.iter().map(move |command| format!("{host}: {command}"))
@@ -186,15 +198,15 @@ fn serving_cluster_is_never_restored() {
     let rejoin_cp3 = "cp3: etcdr recover --join https://cp1:2379 --yes";
     let replaced = "cp1: etcdr recover --join https://cp3:2379 --rollback --yes";
     let excludes_cp3: FactsChange = |f| {
-        (f.own_state, f.database) =
+        (f.own_member_state, f.database) =
             (Serving(restored_cluster_status(1)), Some(database("/d", RESTORED_REVISION)));
-        f.peers.iter_mut().for_each(|peer| peer.is_former = true);
+        f.peers.iter_mut().for_each(|peer| peer.is_former_member = true);
         f.peers[0].state = Unreachable;
     };
     let stale = "cp3: etcdr recover --join https://cp1:2379 --rollback --yes";
     let clone: FactsChange = |f| {
-        f.backups.points[0].revision = Some(Revision(RESTORED_REVISION));
-        f.are_backups_of_clone = true;
+        f.backups.recovery_points[0].revision = Some(Revision(RESTORED_REVISION));
+        f.are_backups_from_clone = true;
     };
 
     check_diagnoses(&[
@@ -208,7 +220,7 @@ fn serving_cluster_is_never_restored() {
         (&[|f| set_alarm(f, 3, "CORRUPT")], CorruptAlarm, rejoin_cp3),
         (&[|f| set_alarm(f, 0, "CORRUPT")], CorruptAlarm, "cp1: etcdr recover --restore"),
         (&[NO_DATA], MemberLost, rejoin),
-        (&[NO_DATA, LOST_FILES, |f| f.health.is_kubelet_stopped = true], MemberLost, rejoin),
+        (&[NO_DATA, LOST_FILES, |f| f.host_health.is_kubelet_stopped = true], MemberLost, rejoin),
         (&[DOWN, CORRUPT], MemberLost, rejoin),
         (&[EMPTY], MemberLost, rejoin),
         (&[EMPTY, NO_BACKUPS], MemberLost, rejoin),
@@ -237,15 +249,16 @@ fn outage_needs_restore_only_without_other_cause() {
     let files = "cp1: etcdr recover --files --yes";
     let unqueryable: FactsChange = |f| f.peers[0].state = Unqueryable("no certificate".into());
     let other_cluster: FactsChange = |f| {
-        f.own_state = Serving(MemberStatus { revision: Revision(500), ..empty_cluster_status(1) });
+        f.own_member_state =
+            Serving(MemberStatus { revision: Revision(500), ..empty_cluster_status(1) });
     };
     let rolled_back: FactsChange =
-        |f| (f.own_state, f.database) = (Serving(status(40)), Some(database("/d", 40)));
+        |f| (f.own_member_state, f.database) = (Serving(status(40)), Some(database("/d", 40)));
 
     check_diagnoses(&[
         (&[DOWN, PEERS_DOWN], QuorumLost, ""),
-        (&[|f| f.own_state = NotReady, PEERS_LOST], QuorumLost, ""),
-        (&[|f| f.own_state = NoQuorum(status(100)), PEERS_LOST], QuorumLost, ""),
+        (&[|f| f.own_member_state = NotReady, PEERS_LOST], QuorumLost, ""),
+        (&[|f| f.own_member_state = NoQuorum(status(100)), PEERS_LOST], QuorumLost, ""),
         (&[NO_DATA, PEERS_DOWN, LOST_FILES], QuorumLost, ""),
         (&[EMPTY, PEERS_DOWN], EmptyCluster, ""),
         (
@@ -287,23 +300,27 @@ fn host_problems_are_fixed_without_restore() {
     let cases: [(FactsChange, _, _); 9] = [
         (LOST_FILES, FilesLost, "cp1: etcdr recover --files --yes"),
         (
-            |f| f.health.expired_certificates = pki_paths("a.crt"),
+            |f| f.host_health.expired_certificates = pki_paths("a.crt"),
             CertificatesExpired,
             "cp1: kubeadm certs renew all",
         ),
-        (|f| f.health.free_bytes = Some(100), DiskFull, "cp1: df -h /d"),
-        (|f| f.health.is_kubelet_stopped = true, KubeletStopped, "cp1: systemctl restart kubelet"),
+        (|f| f.host_health.free_disk_bytes = Some(100), DiskFull, "cp1: df -h /d"),
         (
-            |f| f.health.missing_files = pki_paths("a.key"),
+            |f| f.host_health.is_kubelet_stopped = true,
+            KubeletStopped,
+            "cp1: systemctl restart kubelet",
+        ),
+        (
+            |f| f.host_health.missing_files = pki_paths("a.key"),
             FilesMissing,
             "cp1: kubeadm init phase certs all",
         ),
         // New CAs or keys would invalidate every node, token and Secret.
-        (|f| f.health.missing_files = pki_paths("front-proxy-ca.crt"), FilesMissing, list),
-        (|f| f.health.missing_files = pki_paths("sa.pub"), FilesMissing, list),
-        (|f| f.health.missing_files = pki_paths("encryption.yaml"), FilesMissing, list),
+        (|f| f.host_health.missing_files = pki_paths("front-proxy-ca.crt"), FilesMissing, list),
+        (|f| f.host_health.missing_files = pki_paths("sa.pub"), FilesMissing, list),
+        (|f| f.host_health.missing_files = pki_paths("encryption.yaml"), FilesMissing, list),
         (
-            |f| f.health.mismatched_ca_files = pki_paths("ca.crt"),
+            |f| f.host_health.mismatched_ca_files = pki_paths("ca.crt"),
             OtherAuthorities,
             "cp1: mv -T /etc/kubernetes /etc/kubernetes.new && etcdr recover",
         ),
@@ -339,10 +356,10 @@ fn kubeadm_init_is_never_printed_while_a_peer_may_be_serving() {
 fn default_source_is_newest_intact_data_of_this_cluster() {
     let copy: FactsChange =
         |f| f.database_copies = vec![database("/etc/kubernetes/tmp/kubeadm-backup", 999)];
-    let locked: FactsChange = |f| f.database.as_mut().unwrap().wal = WalState::Locked;
+    let locked: FactsChange = |f| f.database.as_mut().unwrap().wal = WalReplayState::Locked;
     let foreign: FactsChange = |f| f.database.as_mut().unwrap().cluster_uid = Some("other".into());
     let alarm: FactsChange = |f| f.database.as_mut().unwrap().has_corrupt_alarm = true;
-    let cases: [(&[FactsChange], &[&str], Option<ChoiceReason>); 17] = [
+    let cases: [(&[FactsChange], &[&str], Option<SourceChoiceReason>); 17] = [
         (&[], &["/d", "now"], None),
         (&[copy], &["/d", "now"], None),
         (&[|f| f.database = Some(database("/d", 90))], &["now", "/d"], None),
@@ -353,31 +370,39 @@ fn default_source_is_newest_intact_data_of_this_cluster() {
         (
             &[CORRUPT, |f| set_wal_replayed(f, SalvageBase::Empty, 95)],
             &["now"],
-            Some(ChoiceReason::EmptyBase),
+            Some(SourceChoiceReason::WalNeedsEmptyBase),
         ),
         (
             &[CORRUPT, NO_BACKUPS, |f| set_wal_replayed(f, SalvageBase::Empty, 9)],
             &[],
-            Some(ChoiceReason::EmptyBase),
+            Some(SourceChoiceReason::WalNeedsEmptyBase),
         ),
-        (&[CORRUPT, locked], &["now"], Some(ChoiceReason::LockedWal)),
+        (&[CORRUPT, locked], &["now"], Some(SourceChoiceReason::LockedWal)),
         (&[foreign], &["now"], None),
         (&[EMPTY], &["now"], None),
         (&[NO_BACKUPS], &["/d"], None),
         (&[NO_BACKUPS, NO_DATA, copy], &[], None),
-        (&[alarm], &["/d", "now"], Some(ChoiceReason::CorruptAlarm)),
-        (&[DELETION], &["/d", "now"], Some(ChoiceReason::MassDeletion)),
-        (&[|f| f.are_backups_of_clone = true], &["/d", "now"], Some(ChoiceReason::BackupsOfClone)),
+        (&[alarm], &["/d", "now"], Some(SourceChoiceReason::CorruptAlarm)),
+        (&[DELETION], &["/d", "now"], Some(SourceChoiceReason::MassDeletion)),
+        (
+            &[|f| f.are_backups_from_clone = true],
+            &["/d", "now"],
+            Some(SourceChoiceReason::BackupsFromClone),
+        ),
     ];
     for (index, (changes, expected, choice_reason)) in cases.into_iter().enumerate() {
         let facts = facts_with(&[&[DOWN, PEERS_DOWN], changes].concat());
-        let planned = plan(&request(Action::Recover), &facts).unwrap();
-        let Task::Restore(sources) = planned.task else { panic!("row {index}") };
+        let planned = plan_recovery(&request(Action::Recover), &facts).unwrap();
+        let RecoveryTask::Restore(sources) = planned.task else { panic!("row {index}") };
         assert_eq!(sources.iter().map(RestoreSource::name).collect::<Vec<_>>(), expected);
-        assert_eq!(planned.objection, choice_reason.map(Objection::ChoiceRequired), "row {index}");
+        assert_eq!(
+            planned.objection,
+            choice_reason.map(TaskObjection::SourceChoiceRequired),
+            "row {index}"
+        );
 
         let chosen = request(Action::RestoreBackup("@r50".parse().unwrap()));
-        assert_eq!(plan(&chosen, &facts).unwrap().objection, None, "row {index}");
+        assert_eq!(plan_recovery(&chosen, &facts).unwrap().objection, None, "row {index}");
     }
 }
 
@@ -388,8 +413,8 @@ fn source_is_called_most_recent_only_if_its_revision_is_known() {
     let cases = [(Some(highest), true), (Some(Revision(highest.0 - 1)), false), (None, false)];
 
     for (revision, is_most_recent) in cases {
-        let data = SourceData::Backup("latest~3".parse().unwrap());
-        let text = describe_source(&facts, &RestoreSource { data, revision });
+        let data = SourceLocation::Backup("latest~3".parse().unwrap());
+        let text = describe_restore_source(&facts, &RestoreSource { location: data, revision });
         assert_eq!(text.contains("most recent"), is_most_recent, "{text}");
         assert_eq!(text.contains("discards"), !is_most_recent, "{text}");
     }
@@ -406,7 +431,7 @@ fn errors_after_the_stop_do_not_claim_that_nothing_changed() {
 
     for (error, is_wrapped) in cases {
         let before = error().diagnosis();
-        let after = after_stop(error());
+        let after = wrap_error_while_stopped(error());
         assert_eq!(after.to_string(), error().to_string());
         assert_eq!(after.diagnosis().safe.contains("moved aside"), is_wrapped, "{after}");
         assert_eq!(after.diagnosis().with_safe(before.safe.clone()), before);
@@ -416,9 +441,9 @@ fn errors_after_the_stop_do_not_claim_that_nothing_changed() {
 #[test]
 fn dry_run_on_healthy_cluster_tests_backups() {
     let request = Request { mode: Mode::DryRun, ..request(Action::Recover) };
-    let planned = plan(&request, &healthy_facts()).unwrap();
-    assert_eq!(planned.objection, Some(Objection::WrongRemedy));
-    let Task::Restore(sources) = planned.task else { panic!() };
+    let planned = plan_recovery(&request, &healthy_facts()).unwrap();
+    assert_eq!(planned.objection, Some(TaskObjection::WrongRemedy));
+    let RecoveryTask::Restore(sources) = planned.task else { panic!() };
     assert_eq!(sources.iter().map(RestoreSource::name).collect::<Vec<_>>(), ["now"]);
 }
 
@@ -438,9 +463,9 @@ fn restore_prints_one_command_per_host_with_pinned_source() {
         let facts = facts_with(changes);
         let global_arguments = vec!["--repository".into(), "a b".into()];
         let request = Request { global_arguments, ..request(action) };
-        let planned = plan(&request, &facts).unwrap();
+        let planned = plan_recovery(&request, &facts).unwrap();
 
-        let printed = instructions::for_plan(&request, &facts, &planned).into_iter();
+        let printed = instructions::plan_instructions(&request, &facts, &planned).into_iter();
         let printed: Vec<_> = printed.map(|step| (step.host.unwrap(), step.commands)).collect();
         let joins = join_flags
             .iter()
@@ -451,21 +476,23 @@ fn restore_prints_one_command_per_host_with_pinned_source() {
             });
         assert_eq!(printed, expected.collect::<Vec<_>>());
 
-        let Task::Restore(sources) = planned.task else { panic!("{seed}") };
-        assert_eq!(sources[0].revisions_given_up(&facts), given_up, "{seed}");
+        let RecoveryTask::Restore(sources) = planned.task else { panic!("{seed}") };
+        assert_eq!(sources[0].discarded_revision_count(&facts), given_up, "{seed}");
     }
 }
 
 #[test]
 fn restore_requires_peers_to_be_down_and_declared_stopped() {
     let declared = Request { others_stopped: true, ..request(Action::Recover) };
-    let check =
-        |request: &Request, facts: &Facts| check_peers(request, facts, &Task::Restore(vec![]));
+    let check = |request: &Request, facts: &RecoveryFacts| {
+        check_no_split_brain(request, facts, &RecoveryTask::Restore(vec![]))
+    };
 
     for state in [Serving(status(1)), NoQuorum(status(1)), NotReady, Unqueryable(String::new())] {
         for is_former in [false, true] {
             let mut facts = facts_with(&[DOWN, PEERS_DOWN]);
-            facts.peers[1] = Peer { member: member(3), state: state.clone(), is_former };
+            facts.peers[1] =
+                Peer { member: member(3), state: state.clone(), is_former_member: is_former };
             let result = check(&declared, &facts);
             assert!(
                 matches!(&result, Err(Error::OthersRun(names)) if names == &["cp3"]),
@@ -481,7 +508,7 @@ fn restore_requires_peers_to_be_down_and_declared_stopped() {
         let partly = Request { give_up: vec!["cp2".into()], ..request(Action::Recover) };
         let result = check(&partly, &facts);
         assert!(matches!(result, Err(Error::OthersUnconfirmed(names)) if names == ["cp3"]));
-        facts.declared_stopped = vec![MemberId(3)];
+        facts.members_declared_stopped = vec![MemberId(3)];
         check(&partly, &facts).unwrap();
     }
 }
@@ -503,13 +530,17 @@ fn same_request_resumes_journal() {
     for (done, action, changes, is_continued) in cases {
         let mut facts = facts_with(changes);
         let (key, origin) = (join(rollback).journal_key(), Origin::Cluster(url()));
-        let host = facts.host.as_ref().unwrap();
+        let host = facts.kubeadm_host.as_ref().unwrap();
         let journal = Journal::new(host, key, origin, String::new(), DateTime::UNIX_EPOCH);
         facts.journal = Some(Journal { done, ..journal });
 
-        let task = plan(&request(action.clone()), &facts).unwrap().task;
-        assert_eq!(matches!(task, Task::Continue(_)), is_continued, "{done:?} {action:?}");
-        if let Task::Continue(journal) = task {
+        let task = plan_recovery(&request(action.clone()), &facts).unwrap().task;
+        assert_eq!(
+            matches!(task, RecoveryTask::ResumeInterrupted(_)),
+            is_continued,
+            "{done:?} {action:?}"
+        );
+        if let RecoveryTask::ResumeInterrupted(journal) = task {
             assert_eq!(journal.join.rollback, action != Action::Recover);
         }
     }
@@ -553,8 +584,8 @@ fn host_joins_only_expected_cluster() {
             (target.revision.0 >= RESTORED_REVISION).then_some(Revision(RESTORED_REVISION));
         let verdict = match expectation.check_cluster(&target, compacted) {
             Ok(()) => "join",
-            Err(Rejection::WrongCluster(_)) => "wrong",
-            Err(Rejection::NewerLocalData { .. }) => "newer",
+            Err(JoinRejection::WrongCluster(_)) => "wrong",
+            Err(JoinRejection::NewerLocalData { .. }) => "newer",
         };
         assert_eq!(verdict, expected, "row {index}");
     }
@@ -577,10 +608,17 @@ fn manual_steps_match_platform() {
         ),
     ];
     for (data_dir, in_order) in cases {
-        let facts =
-            Facts { host: None, data_dir: data_dir.into(), ..facts_with(&[NO_DATA, PEERS_DOWN]) };
+        let facts = RecoveryFacts {
+            kubeadm_host: None,
+            data_dir: data_dir.into(),
+            ..facts_with(&[NO_DATA, PEERS_DOWN])
+        };
         let request = request(Action::Recover);
-        let steps = instructions::for_plan(&request, &facts, &plan(&request, &facts).unwrap());
+        let steps = instructions::plan_instructions(
+            &request,
+            &facts,
+            &plan_recovery(&request, &facts).unwrap(),
+        );
         let text: String =
             steps.into_iter().map(|step| step.why + &step.commands.join("\n")).collect();
 

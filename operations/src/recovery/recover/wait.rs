@@ -7,30 +7,30 @@ use tokio::time::{Instant, sleep};
 use super::context::Event;
 
 /// The maximum time that a pod may take to stop or to become ready.
-pub(crate) const POD_TIMEOUT: Duration = Duration::from_secs(180);
+pub(crate) const POD_START_STOP_TIMEOUT: Duration = Duration::from_secs(180);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The minimum time before a wait is reported, and between reports of different reasons.
-const MIN_REPORT_INTERVAL: Duration = Duration::from_secs(4);
+const MIN_WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(4);
 /// The interval at which an unchanged reason is reported again.
-const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
+const WAIT_REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A callback that receives the progress events of a recovery.
-pub(super) type OnEvent<'a> = &'a (dyn Fn(Event<'_>) + Sync);
+pub(super) type EventCallback<'a> = &'a (dyn Fn(Event<'_>) + Sync);
 
 /// The timer of a polling loop, which reports the reason for the wait if it takes long.
-pub(super) struct Wait<'a> {
-    on_event: OnEvent<'a>,
+pub(super) struct PollTimer<'a> {
+    on_event: EventCallback<'a>,
     started_at: Instant,
     reported_at: Instant,
     /// The reason that was last reported, or an empty string before the first report.
-    reason: String,
+    reported_reason: String,
 }
 
-impl<'a> Wait<'a> {
-    pub(super) fn start(on_event: OnEvent<'a>) -> Self {
+impl<'a> PollTimer<'a> {
+    pub(super) fn start(on_event: EventCallback<'a>) -> Self {
         let now = Instant::now();
-        Self { on_event, started_at: now, reported_at: now, reason: String::new() }
+        Self { on_event, started_at: now, reported_at: now, reported_reason: String::new() }
     }
 
     pub(super) fn elapsed(&self) -> Duration {
@@ -48,12 +48,15 @@ impl<'a> Wait<'a> {
             return false;
         }
 
-        let interval =
-            if self.reason == waiting_for { REMINDER_INTERVAL } else { MIN_REPORT_INTERVAL };
+        let interval = if self.reported_reason == waiting_for {
+            WAIT_REMINDER_INTERVAL
+        } else {
+            MIN_WAIT_REPORT_INTERVAL
+        };
         if self.reported_at.elapsed() >= interval {
             (self.on_event)(Event::Waiting(waiting_for));
             self.reported_at = Instant::now();
-            waiting_for.clone_into(&mut self.reason);
+            waiting_for.clone_into(&mut self.reported_reason);
         }
 
         sleep(POLL_INTERVAL).await;
@@ -68,14 +71,14 @@ impl<'a> Wait<'a> {
         work: impl Future<Output = T>,
     ) -> T {
         tokio::pin!(work);
-        if self.reason.is_empty() {
+        if self.reported_reason.is_empty() {
             tokio::select! {
                 result = &mut work => return result,
-                () = tokio::time::sleep_until(self.started_at + MIN_REPORT_INTERVAL) => {}
+                () = tokio::time::sleep_until(self.started_at + MIN_WAIT_REPORT_INTERVAL) => {}
             }
             (self.on_event)(Event::Waiting(waiting_for));
             self.reported_at = Instant::now();
-            waiting_for.clone_into(&mut self.reason);
+            waiting_for.clone_into(&mut self.reported_reason);
         }
         work.await
     }
@@ -92,7 +95,7 @@ mod tests {
         for (seconds, expected) in [(2, 0), (10, 1), (100, 2)] {
             let reports = Mutex::new(0);
             let on_event = |_: Event<'_>| *reports.lock().unwrap() += 1;
-            let mut wait = Wait::start(&on_event);
+            let mut wait = PollTimer::start(&on_event);
             while wait.sleep_before_retry(Duration::from_secs(seconds), "etcd").await {}
             assert_eq!(*reports.lock().unwrap(), expected, "{seconds} s");
         }

@@ -10,7 +10,7 @@ use etcdr_restore_engine::stream::RestoreSource;
 use etcdr_schemas::{Notice, SnapshotId};
 use tokio::task::spawn_blocking;
 
-use super::{Chunks, Error, OpenedSource};
+use super::{Error, OpenedSource, SnapshotChunks};
 use crate::snapshots::files::FetchedFile;
 use crate::snapshots::resolve::{database_path, wal_notices};
 
@@ -36,7 +36,8 @@ pub async fn open_file_with(
 ) -> Result<OpenedSource, Error> {
     let database = database_path(path.clone())?;
     let label = database.display().to_string();
-    let mut opened = open_with_label(database.clone(), label, skip_hash_check, identities).await?;
+    let mut opened =
+        open_labeled_file(database.clone(), label, skip_hash_check, identities).await?;
 
     let wal_warnings = spawn_blocking(move || wal_notices(&path)).await?;
     opened.add_notices(wal_warnings.into_iter().map(Notice::into_warning));
@@ -46,10 +47,10 @@ pub async fn open_file_with(
 
 /// Opens a member's database and ignores its WAL.
 pub(super) async fn open_database(path: PathBuf, label: String) -> Result<OpenedSource, Error> {
-    open_with_label(path, label, false, Identities::none()).await
+    open_labeled_file(path, label, false, Identities::none()).await
 }
 
-async fn open_with_label(
+async fn open_labeled_file(
     path: PathBuf,
     label: String,
     skip_hash_check: bool,
@@ -57,10 +58,11 @@ async fn open_with_label(
 ) -> Result<OpenedSource, Error> {
     let inspect_path = path.clone();
     let inspect_identities = identities.clone();
-    let inspect = move || inspect_file(label, &inspect_path, skip_hash_check, &inspect_identities);
+    let inspect =
+        move || inspect_snapshot_file(label, &inspect_path, skip_hash_check, &inspect_identities);
     let source = spawn_blocking(inspect).await??;
 
-    let chunks: Chunks = Box::new(unpack::open_with(&path, &identities)?);
+    let chunks: SnapshotChunks = Box::new(unpack::open_with(&path, &identities)?);
     Ok(OpenedSource::new(source, SourceBytes::Chunks(chunks)))
 }
 
@@ -84,7 +86,7 @@ pub async fn open_fetched(
 
 /// Reads the metadata of a snapshot file. A plain file is read with random access. A compressed or
 /// encrypted file must be read in full, both here and again during the restore.
-fn inspect_file(
+fn inspect_snapshot_file(
     label: String,
     path: &Path,
     skip_hash_check: bool,

@@ -26,10 +26,10 @@ use super::file::open_database;
 use super::{OpenedSource, open_source};
 use crate::Error;
 use crate::archive::{BuiltMoment, MakeFile};
-use crate::recovery::salvage::backups::Backups;
-use crate::recovery::salvage::base_selection::BaseSelection;
+use crate::recovery::salvage::backups::NewestBackups;
+use crate::recovery::salvage::base_selection::ReplayBaseSelection;
 use crate::recovery::salvage::member_dir::MemberDir;
-use crate::recovery::salvage::{ReplayOptions, notices, select_base};
+use crate::recovery::salvage::{ReplayOptions, notices, select_base_database};
 use crate::snapshots::resolve::{Resolver, Source};
 
 const WRITE_BUFFER_BYTES: usize = 1 << 20;
@@ -51,10 +51,10 @@ pub async fn open_with_replay(
     options: &ReplayOptions,
     new_file: &MakeFile<'_>,
 ) -> Result<(OpenedSource, Option<BuiltMoment>), Error> {
-    let job = ReplayJob { resolver, new_file };
+    let job = WalReplayJob { resolver, create_temporary_file: new_file };
     let opened = match (source, &options.wal) {
         (Source::DataDirectory(path), wal) => {
-            job.open_directory(&MemberDir::new(&path, wal.as_deref()), options).await?
+            job.replay_on_best_base(&MemberDir::new(&path, wal.as_deref()), options).await?
         }
         (Source::PointInTime(..), Some(wal)) => {
             let reason = "a point in time has no Raft index; specify a snapshot, such as `latest`";
@@ -64,7 +64,7 @@ pub async fn open_with_replay(
         }
         (source, Some(wal)) => {
             let (snapshot, _) = open_source(resolver, source, false).await?;
-            job.open_snapshot(snapshot, &MemberDir::new(wal, Some(wal))).await?
+            job.replay_on_snapshot(snapshot, &MemberDir::new(wal, Some(wal))).await?
         }
         (Source::File(path), None)
             if options.allow_data_loss && job.is_corrupt_but_readable(&path).await? =>
@@ -77,33 +77,36 @@ pub async fn open_with_replay(
 }
 
 /// The context shared by the steps of a replay.
-struct ReplayJob<'a> {
+struct WalReplayJob<'a> {
     resolver: &'a Resolver<'a>,
-    new_file: &'a MakeFile<'a>,
+    create_temporary_file: &'a MakeFile<'a>,
 }
 
-impl ReplayJob<'_> {
+impl WalReplayJob<'_> {
     /// Opens a data directory, using the base database that recovers the most data.
-    async fn open_directory(
+    async fn replay_on_best_base(
         &self,
         dir: &MemberDir,
         options: &ReplayOptions,
     ) -> Result<OpenedSource, Error> {
-        if !dir.wal.exists() && dir.snap_dbs().is_empty() {
+        if !dir.wal.exists() && dir.snap_db_files().is_empty() {
             // If this is not a data directory at all, fail with the error for the missing database.
             LocalFile::open(&dir.database)?;
         }
 
         let scratch = self.scratch_dir()?;
-        let selection = select_base(dir, options, &scratch, &self.resolver.progress).await?;
+        let selection =
+            select_base_database(dir, options, &scratch, &self.resolver.progress).await?;
 
-        let replayed_revision = selection.replay.as_ref().map(|replay| replay.report().revision);
+        let replayed_revision =
+            selection.best_replay.as_ref().map(|replay| replay.report().revision);
         let records_recover_more = selection.newest_readable_revision > replayed_revision;
         let mut opened = if options.allow_data_loss && records_recover_more {
-            let wal = selection.wal;
-            self.open_readable_records(&dir.database, wal, selection.rejected).await?
+            let wal = selection.wal_survey;
+            self.open_readable_records(&dir.database, wal, selection.rejected_bases).await?
         } else {
-            self.open_replay_result(selection, dir, dir.path.display().to_string(), scratch).await?
+            self.open_replayed_database(selection, dir, dir.path.display().to_string(), scratch)
+                .await?
         };
 
         let dir = dir.clone();
@@ -113,13 +116,15 @@ impl ReplayJob<'_> {
     }
 
     /// Replays the WAL in `dir` on a snapshot.
-    async fn open_snapshot(
+    async fn replay_on_snapshot(
         &self,
         snapshot: OpenedSource,
         dir: &MemberDir,
     ) -> Result<OpenedSource, Error> {
-        let OpenedSource { source, bytes, highest_seen, mut notices, .. } = snapshot;
-        let mut copy = (self.new_file)()?;
+        let OpenedSource {
+            source, bytes, highest_seen_revision: highest_seen, mut notices, ..
+        } = snapshot;
+        let mut copy = (self.create_temporary_file)()?;
         let scratch = copy.dir().to_owned();
 
         // The replay reads the snapshot several times, so it works on a verified local copy.
@@ -127,7 +132,7 @@ impl ReplayJob<'_> {
         let replay_scratch = scratch.clone();
         let progress = Arc::clone(&self.resolver.progress);
         let replay = move || {
-            replay_dir.require_stopped()?;
+            replay_dir.require_etcd_stopped()?;
             let path = match bytes {
                 SourceBytes::File(path) => path,
                 SourceBytes::Chunks(chunks) => {
@@ -135,53 +140,58 @@ impl ReplayJob<'_> {
                     copy.current_path()
                 }
             };
-            BaseSelection::from_snapshot(&path, &replay_dir, &replay_scratch, progress.as_ref())
+            ReplayBaseSelection::from_snapshot(
+                &path,
+                &replay_dir,
+                &replay_scratch,
+                progress.as_ref(),
+            )
         };
         let selection = spawn_blocking(replay).await??;
 
-        let mut opened = self.open_replay_result(selection, dir, source.label, scratch).await?;
-        opened.highest_seen = opened.highest_seen.max(highest_seen);
+        let mut opened = self.open_replayed_database(selection, dir, source.label, scratch).await?;
+        opened.highest_seen_revision = opened.highest_seen_revision.max(highest_seen);
         // The comparison with the backups has already reported any later changes.
         notices.retain(|notice| !notice.is(NoticeKind::RestoreLaterChanges));
         Ok(opened.with_leading_notices(notices))
     }
 
     /// Checks a replay against the backups, then writes and opens the resulting database.
-    async fn open_replay_result(
+    async fn open_replayed_database(
         &self,
-        mut selection: BaseSelection,
+        mut selection: ReplayBaseSelection,
         dir: &MemberDir,
         label: String,
         scratch: PathBuf,
     ) -> Result<OpenedSource, Error> {
-        let no_base_error = |selection: &BaseSelection| EngineError::NoBase {
+        let no_base_error = |selection: &ReplayBaseSelection| EngineError::NoBase {
             path: dir.path.clone(),
-            reason: notices::format_rejections(&selection.rejected),
+            reason: notices::format_rejected_bases(&selection.rejected_bases),
             has_readable_records: selection.newest_readable_revision.is_some(),
         };
-        let mut replay = selection.replay.take().ok_or_else(|| no_base_error(&selection))?;
+        let mut replay = selection.best_replay.take().ok_or_else(|| no_base_error(&selection))?;
 
         let mut unchecked_notices = Vec::new();
-        let backups = self.find_backups(&selection.wal, &mut unchecked_notices).await;
+        let backups = self.find_backups(&selection.wal_survey, &mut unchecked_notices).await;
         let mut is_contradicted = Ok(false);
         if let Some(backups) = &backups {
-            (replay, is_contradicted) = backups.check_uncommitted(replay).await?;
+            (replay, is_contradicted) = backups.check_uncommitted_revisions(replay).await?;
         }
-        selection.replay = Some(replay);
+        selection.best_replay = Some(replay);
         match is_contradicted {
             Ok(false) => {}
             Ok(true) => {
                 let progress = Arc::clone(&self.resolver.progress);
                 let replay_committed =
-                    move || selection.without_uncommitted(&scratch, progress.as_ref());
+                    move || selection.replay_committed_only(&scratch, progress.as_ref());
                 selection = spawn_blocking(replay_committed).await??;
             }
-            Err(error) => unchecked_notices.push(notices::backups_unchecked(&error)),
+            Err(error) => unchecked_notices.push(notices::unchecked_backups_notice(&error)),
         }
 
-        let salvage = selection.report();
+        let salvage = selection.salvage_report();
         let (salvage, replay) =
-            salvage.zip(selection.replay.take()).ok_or_else(|| no_base_error(&selection))?;
+            salvage.zip(selection.best_replay.take()).ok_or_else(|| no_base_error(&selection))?;
         let mut opened = if salvage.base == SalvageBase::Database && !replay.has_changes() {
             open_database(dir.database.clone(), label).await?
         } else {
@@ -189,9 +199,9 @@ impl ReplayJob<'_> {
             let (file, content) = self.write_temporary_file(write).await?;
             open_written_database(file, content, label).await?
         };
-        opened.add_notices(notices::for_replay(&salvage, &selection.wal));
+        opened.add_notices(notices::wal_replay_notices(&salvage, &selection.wal_survey));
         opened.add_notices(unchecked_notices);
-        Ok(with_salvage(opened, salvage, backups.as_ref()))
+        Ok(attach_salvage_report(opened, salvage, backups.as_ref()))
     }
 
     /// Copies the readable records of a corrupt database to a new database, and opens that.
@@ -223,9 +233,9 @@ impl ReplayJob<'_> {
 
         let mut opened =
             open_written_database(file, records.content, database.display().to_string()).await?;
-        opened.add_notices(notices::for_readable_records(&salvage, &records));
+        opened.add_notices(notices::readable_records_notices(&salvage, &records));
         let backups = self.find_backups(&wal, &mut opened.notices).await;
-        Ok(with_salvage(opened, salvage, backups.as_ref()))
+        Ok(attach_salvage_report(opened, salvage, backups.as_ref()))
     }
 
     /// Returns `true` if `path` is an uncompressed database that is corrupt but has readable
@@ -254,23 +264,23 @@ impl ReplayJob<'_> {
 
     /// Finds the backups of the cluster that the WAL belongs to. Errors are only added to
     /// `notices`, because an unreadable repository must not prevent a salvage.
-    async fn find_backups(&self, wal: &Survey, notices: &mut Vec<Notice>) -> Option<Backups> {
+    async fn find_backups(&self, wal: &Survey, notices: &mut Vec<Notice>) -> Option<NewestBackups> {
         let cluster_id = wal.position()?.cluster_id;
-        let backups = match Box::pin(Backups::find(self.resolver, Some(cluster_id))).await {
+        let backups = match Box::pin(NewestBackups::find(self.resolver, Some(cluster_id))).await {
             Ok(backups) => backups?,
             Err(error) => {
-                notices.push(notices::backups_unchecked(&error));
+                notices.push(notices::unchecked_backups_notice(&error));
                 return None;
             }
         };
 
-        notices.extend(backups.archive_error().map(notices::backups_unchecked));
+        notices.extend(backups.archive_error().map(notices::unchecked_backups_notice));
         Some(backups)
     }
 
     /// Returns the directory in which temporary files are created.
     fn scratch_dir(&self) -> Result<PathBuf, Error> {
-        Ok((self.new_file)()?.dir().to_owned())
+        Ok((self.create_temporary_file)()?.dir().to_owned())
     }
 
     /// Creates a temporary file, and fills it by calling `write` on a blocking thread.
@@ -278,7 +288,7 @@ impl ReplayJob<'_> {
         &self,
         write: impl FnOnce(BufferedOutFile, &dyn Progress) -> WriteResult<T> + Send + 'static,
     ) -> Result<(OutFile, T), Error> {
-        let out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, (self.new_file)()?);
+        let out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, (self.create_temporary_file)()?);
         let progress = Arc::clone(&self.resolver.progress);
         let work = move || {
             let (out, value) = write(out, progress.as_ref())?;
@@ -315,21 +325,21 @@ async fn open_written_database(
 }
 
 /// Attaches the salvage report to `opened`, with a warning if the backups have later revisions.
-fn with_salvage(
+fn attach_salvage_report(
     mut opened: OpenedSource,
     salvage: Salvage,
-    backups: Option<&Backups>,
+    backups: Option<&NewestBackups>,
 ) -> OpenedSource {
-    let newest = backups.map(Backups::newest);
+    let newest = backups.map(NewestBackups::newest_recovery_point);
     if let Some((name, revision)) = newest.filter(|(_, revision)| *revision > salvage.revision) {
-        opened.add_notices([notices::backup_is_newer(&name, revision, salvage.revision)]);
-        opened.highest_seen = Some(revision);
+        opened.add_notices([notices::newer_backup_notice(&name, revision, salvage.revision)]);
+        opened.highest_seen_revision = Some(revision);
     }
 
     // Clients may have seen the lost revisions.
     let last_lost = salvage.lost_revisions.last().map(|lost| lost.last);
     OpenedSource {
-        highest_seen: opened.highest_seen.max(last_lost),
+        highest_seen_revision: opened.highest_seen_revision.max(last_lost),
         salvage: Some(salvage),
         ..opened
     }

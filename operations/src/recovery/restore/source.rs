@@ -10,14 +10,16 @@ use etcdr_schemas::{
 };
 
 use super::{
-    OpenedSource, open_fetched, open_file_with, open_stored_snapshot, open_written_moment,
+    OpenedSource, open_fetched, open_file_with, open_stored_snapshot, open_written_point_in_time,
     previous_snapshot,
 };
 use crate::Error;
 use crate::archive::{BuiltMoment, Finder, FoundMoment, MomentName};
 use crate::setup::settings::Settings;
 use crate::snapshots::files::{Fetcher, FileRepository, MAX_FILES};
-use crate::snapshots::resolve::{BuildOptions, Query, Resolver, Source, Stored, base_warnings};
+use crate::snapshots::resolve::{
+    BuildOptions, Query, Resolver, Source, Stored, base_snapshot_warnings,
+};
 
 /// A snapshot or a point in time to restore from a repository.
 #[derive(Clone, Copy)]
@@ -47,7 +49,7 @@ pub async fn open_source(
         Source::PointInTime(repository, built) => (repository, Stored::PointInTime(built)),
         Source::External(file) => return Ok((open_fetched(&file, skip_hash_check).await?, None)),
         Source::File(path) | Source::DataDirectory(path) => {
-            let identities = resolver.identities_for(&path)?;
+            let identities = resolver.load_identities_for(&path)?;
             return Ok((open_file_with(path, skip_hash_check, identities).await?, None));
         }
     };
@@ -76,7 +78,7 @@ pub async fn open(
         Restorable::Moment(moment, BuildOptions { history, file, progress }) => {
             let written = finder.write(moment, history, file()?, Arc::clone(progress)).await?;
             let built = BuiltMoment::new(moment.clone(), written);
-            notices = [base_warnings(finder, moment).await?, built.notices()].concat();
+            notices = [base_snapshot_warnings(finder, moment).await?, built.notices()].concat();
             Stored::PointInTime(built)
         }
     };
@@ -92,7 +94,7 @@ async fn open_in_repository(
     Ok(match stored {
         Stored::Snapshot(snapshot) => (open_stored_snapshot(finder, &snapshot).await?, None),
         Stored::PointInTime(built) => {
-            (open_written_moment(finder, &built.written, &built.found).await?, Some(built))
+            (open_written_point_in_time(finder, &built.written, &built.found).await?, Some(built))
         }
     })
 }

@@ -13,7 +13,7 @@ const REJOIN_ADVICE: &str =
 
 /// Returns the recommended command, with a description of the data that it would lose. `can_start`
 /// is `true` if etcd can start on the directory as it is.
-pub(super) fn next_step(
+pub(super) fn recommend_next_step(
     dir: &MemberDir,
     can_start: bool,
     assessment: &Assessment,
@@ -35,8 +35,8 @@ pub(super) fn next_step(
     }
 
     let backups = backups.as_ref().ok().and_then(Option::as_ref);
-    let Some((command, outcome)) = best_command(dir, assessment, backups) else {
-        let reasons = notices::format_rejections(&assessment.rejected_bases);
+    let Some((command, outcome)) = best_restore_command(dir, assessment, backups) else {
+        let reasons = notices::format_rejected_bases(&assessment.rejected_bases);
         let outcome = format!(
             " The data cannot be recovered from this directory alone ({reasons}). Use another \
              member's data directory, or a snapshot."
@@ -62,7 +62,7 @@ fn is_wal_missing_or_outdated(assessment: &Assessment) -> bool {
 
 /// Returns the restore command that recovers the most data and a description of its outcome, or
 /// `None` if nothing can be recovered.
-fn best_command(
+fn best_restore_command(
     dir: &MemberDir,
     assessment: &Assessment,
     backups: Option<&BackupSummary>,
@@ -71,7 +71,7 @@ fn best_command(
     let from_directory = Subcommand::Restore.args(["--file"]).value(dir.path.display());
 
     // A verified snapshot is a better base than the older meta page or an empty database.
-    let replayable = backups.and_then(|backups| backups.replayable.as_ref());
+    let replayable = backups.and_then(|backups| backups.replayable_snapshot.as_ref());
     let replayable = replayable.filter(|(_, tail)| {
         local.is_none_or(|local| {
             let is_last_resort =
@@ -82,9 +82,10 @@ fn best_command(
 
     let snapshot_recovers_more = replayable
         .is_some_and(|(_, tail)| local.is_none_or(|local| tail.last > local.last_index.0));
-    let newer_backup = backups.map(|backups| &backups.newest).filter(|(_, revision)| {
-        !snapshot_recovers_more && local.is_none_or(|local| local.revision < *revision)
-    });
+    let newer_backup =
+        backups.map(|backups| &backups.newest_recovery_point).filter(|(_, revision)| {
+            !snapshot_recovers_more && local.is_none_or(|local| local.revision < *revision)
+        });
 
     if let Some((name, revision)) = newer_backup {
         let outcome = format!(
@@ -123,15 +124,15 @@ fn best_command(
 }
 
 fn describe_local_recovery(salvage: &Salvage) -> String {
-    let loss = if notices::is_lossless(salvage) {
+    let loss = if notices::is_replay_lossless(salvage) {
         "No write that reached this member's WAL is lost.".to_owned()
     } else {
-        notices::describe_loss(salvage)
+        notices::describe_lost_writes(salvage)
             .unwrap_or_else(|| "The database is damaged, so some writes may be missing.".to_owned())
     };
     let source = match salvage.base {
         SalvageBase::Empty => "the WAL alone".to_owned(),
-        base => format!("{} and the WAL", notices::base_name(base)),
+        base => format!("{} and the WAL", notices::replay_base_name(base)),
     };
     format!("This recovers revision {} from {source}. {loss}", salvage.revision)
 }

@@ -17,7 +17,7 @@ use crate::archive::{Finder, MomentName};
 use crate::snapshots::resolve::Resolver;
 
 /// The newest backups of one etcd cluster in the configured repository.
-pub(crate) struct Backups {
+pub(crate) struct NewestBackups {
     repository: Repository,
     cluster: ClusterName,
     cluster_id: Option<ClusterId>,
@@ -26,20 +26,20 @@ pub(crate) struct Backups {
     /// The manifest of the newest snapshot.
     snapshot: Manifest,
     /// The last revision of the change archive, if there is one.
-    archived: Result<Option<Revision>, Error>,
+    last_archived_revision: Result<Option<Revision>, Error>,
 }
 
 /// The recovery options that the backups offer.
 #[derive(Debug, Clone)]
 pub(crate) struct BackupSummary {
     /// The name and the revision of the newest recovery point.
-    pub(crate) newest: (String, Revision),
+    pub(crate) newest_recovery_point: (String, Revision),
     /// The newest snapshot and the WAL entries that follow it, if the WAL covers the snapshot's
     /// Raft index.
-    pub(crate) replayable: Option<(SnapshotId, Tail)>,
+    pub(crate) replayable_snapshot: Option<(SnapshotId, Tail)>,
 }
 
-impl Backups {
+impl NewestBackups {
     /// Finds the newest snapshot and archived revision of the etcd cluster. Returns `None` if no
     /// repository is configured, or if the repository has no snapshot of the cluster.
     pub(crate) async fn find(
@@ -54,7 +54,7 @@ impl Backups {
         let repository = settings.open().await?;
         let cluster = settings.config.cluster.clone();
 
-        let latest: SnapshotName = format!("latest{}", cluster_suffix(cluster_id)).parse()?;
+        let latest: SnapshotName = format!("latest{}", cluster_id_suffix(cluster_id)).parse()?;
         let id = match repository.resolve(&cluster, &latest, now).await {
             Err(RepositoryError::UnknownSnapshot { .. }) => return Ok(None),
             id => id?,
@@ -66,15 +66,23 @@ impl Backups {
         let finder = Finder::new(&repository, &cluster, &identities, now);
         let archived = finder.find(MomentName::Now, cluster_id).await;
         let archived = archived.map(|point| point.map(|point| point.revision));
-        Ok(Some(Self { repository, cluster, cluster_id, identities, now, snapshot, archived }))
+        Ok(Some(Self {
+            repository,
+            cluster,
+            cluster_id,
+            identities,
+            now,
+            snapshot,
+            last_archived_revision: archived,
+        }))
     }
 
     /// Returns the name and the revision of the newest recovery point.
-    pub(crate) fn newest(&self) -> (String, Revision) {
-        let archived = self.archived.as_ref().ok().copied().flatten();
+    pub(crate) fn newest_recovery_point(&self) -> (String, Revision) {
+        let archived = self.last_archived_revision.as_ref().ok().copied().flatten();
         match archived.filter(|archived| *archived > self.snapshot.revision) {
             Some(revision) => {
-                (format!("@r{revision}{}", cluster_suffix(self.cluster_id)), revision)
+                (format!("@r{revision}{}", cluster_id_suffix(self.cluster_id)), revision)
             }
             None => (self.snapshot.id.to_string(), self.snapshot.revision),
         }
@@ -82,7 +90,7 @@ impl Backups {
 
     /// Returns the error from reading the change archive, if any. The snapshots remain usable.
     pub(crate) fn archive_error(&self) -> Option<&Error> {
-        self.archived.as_ref().err()
+        self.last_archived_revision.as_ref().err()
     }
 
     /// Returns the newest recovery point, and the snapshot on which `wal` can be replayed.
@@ -90,18 +98,18 @@ impl Backups {
         let index = self.snapshot.raft_index.filter(|index| index.0 > 0);
         let tail = index.map(|index| wal.tail(index.0)).filter(|tail| tail.covered_from.is_some());
         BackupSummary {
-            newest: self.newest(),
-            replayable: tail.map(|tail| (self.snapshot.id, tail)),
+            newest_recovery_point: self.newest_recovery_point(),
+            replayable_snapshot: tail.map(|tail| (self.snapshot.id, tail)),
         }
     }
 
     /// Checks the replay's uncommitted revisions against the backups. Returns the replay, together
     /// with `true` if a backup has different records for those revisions.
-    pub(crate) async fn check_uncommitted(
+    pub(crate) async fn check_uncommitted_revisions(
         &self,
         replay: Replay,
     ) -> Result<(Replay, Result<bool, Error>), Error> {
-        let last_revision = replay.report().revision.min(self.newest().1);
+        let last_revision = replay.report().revision.min(self.newest_recovery_point().1);
         if last_revision <= replay.committed_revision() {
             return Ok((replay, Ok(false)));
         }
@@ -114,7 +122,7 @@ impl Backups {
                 None => None,
             };
             let image = self.repository.open_image(&self.snapshot.image, &self.identities).await?;
-            Ok((image.random(), moment.map(|moment| finder.segment_rows(&moment))))
+            Ok((image.random(), moment.map(|moment| finder.segment_record_source(&moment))))
         };
         let (image, changes) = match opened.await {
             Ok(opened) => opened,
@@ -141,6 +149,6 @@ impl Backups {
 }
 
 /// Returns the `@ID` suffix that restricts a snapshot name to one etcd cluster.
-fn cluster_suffix(cluster_id: Option<ClusterId>) -> String {
+fn cluster_id_suffix(cluster_id: Option<ClusterId>) -> String {
     cluster_id.map_or_else(String::new, |id| format!("@{id}"))
 }

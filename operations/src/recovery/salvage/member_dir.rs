@@ -8,7 +8,7 @@ use etcdr_restore_engine::{Error, Result};
 
 /// The maximum number of `*.snap.db` files to consider. There are normally few, because etcd
 /// deletes each one after applying it.
-const MAX_SNAP_DBS: usize = 5;
+const MAX_SNAP_DB_FILES: usize = 5;
 
 /// The paths of a member's database and WAL.
 #[derive(Debug, Clone)]
@@ -23,18 +23,18 @@ impl MemberDir {
     /// Locates the files under `path`. `wal` overrides the WAL's location, and is either a WAL
     /// directory or a data directory that contains one.
     pub(crate) fn new(path: &Path, wal: Option<&Path>) -> Self {
-        let default_wal = |dir: &Path| member_path(dir).join("wal");
+        let default_wal = |dir: &Path| member_dir_path(dir).join("wal");
         let wal = match wal {
-            Some(dir) if member_path(dir).exists() => default_wal(dir),
+            Some(dir) if member_dir_path(dir).exists() => default_wal(dir),
             Some(dir) => dir.to_owned(),
             None => default_wal(path),
         };
-        Self { path: path.to_owned(), database: member_path(path).join("snap/db"), wal }
+        Self { path: path.to_owned(), database: member_dir_path(path).join("snap/db"), wal }
     }
 
     /// Returns `true` if the WAL is outside the data directory.
     pub(crate) fn has_separate_wal(&self) -> bool {
-        self.wal != member_path(&self.path).join("wal")
+        self.wal != member_dir_path(&self.path).join("wal")
     }
 
     /// Returns `true` if a process has locked the database or the WAL.
@@ -43,7 +43,7 @@ impl MemberDir {
     }
 
     /// Returns an error if etcd is running on the directory.
-    pub(crate) fn require_stopped(&self) -> Result<()> {
+    pub(crate) fn require_etcd_stopped(&self) -> Result<()> {
         if self.is_in_use()? {
             return Err(Error::Busy { path: self.path.clone(), by: "etcd is running on it" });
         }
@@ -51,23 +51,23 @@ impl MemberDir {
     }
 
     /// Returns the `*.snap.db` files that the member has received from the leader, newest first.
-    pub(crate) fn snap_dbs(&self) -> Vec<PathBuf> {
+    pub(crate) fn snap_db_files(&self) -> Vec<PathBuf> {
         let entries =
-            member_path(&self.path).join("snap").read_dir().into_iter().flatten().flatten();
+            member_dir_path(&self.path).join("snap").read_dir().into_iter().flatten().flatten();
         let mut paths = Vec::new();
         for entry in
             entries.filter(|entry| entry.file_name().as_encoded_bytes().ends_with(b".snap.db"))
         {
             paths.push(entry.path());
             paths.sort_by(|a, b| b.cmp(a));
-            paths.truncate(MAX_SNAP_DBS);
+            paths.truncate(MAX_SNAP_DB_FILES);
         }
         paths
     }
 }
 
 /// Returns the `member` directory of `dir`, or `dir` itself if it already is a member directory.
-fn member_path(dir: &Path) -> PathBuf {
+fn member_dir_path(dir: &Path) -> PathBuf {
     let inner = dir.join("member");
     let is_member = !inner.exists() && (dir.join("snap").is_dir() || dir.join("wal").is_dir());
     if is_member { dir.to_owned() } else { inner }

@@ -14,8 +14,8 @@ fn format_entry_count(count: u64) -> String {
 }
 
 /// Returns the notices for a WAL replay: the base, the replayed entries and any loss.
-pub(crate) fn for_replay(salvage: &Salvage, wal: &Survey) -> Vec<Notice> {
-    let mut notices = Vec::from_iter(base_warning(salvage));
+pub(crate) fn wal_replay_notices(salvage: &Salvage, wal: &Survey) -> Vec<Notice> {
+    let mut notices = Vec::from_iter(replay_base_warning(salvage));
 
     let replayed = salvage.last_index.0 - salvage.base_index.0;
     if replayed > 0 {
@@ -34,7 +34,7 @@ pub(crate) fn for_replay(salvage: &Salvage, wal: &Survey) -> Vec<Notice> {
         )));
     }
 
-    match (describe_loss(salvage), wal.first_damage()) {
+    match (describe_lost_writes(salvage), wal.first_damage()) {
         (Some(loss), _) => notices.push(NoticeKind::SalvageStopped.with(loss)),
         (None, Some(damage)) => notices.push(NoticeKind::SalvageWalDamaged.with(format!(
             "The WAL is damaged, but only in a part that is not needed: {}. Check the disk.",
@@ -46,7 +46,7 @@ pub(crate) fn for_replay(salvage: &Salvage, wal: &Survey) -> Vec<Notice> {
 }
 
 /// Describes the writes that a replay does not recover. Returns `None` if nothing can be missing.
-pub(super) fn describe_loss(salvage: &Salvage) -> Option<String> {
+pub(super) fn describe_lost_writes(salvage: &Salvage) -> Option<String> {
     let stop = salvage.stop.as_ref().map(|stop| {
         let remainder = match stop.entries_left {
             0 => "Any later writes are lost".to_owned(),
@@ -62,7 +62,7 @@ pub(super) fn describe_loss(salvage: &Salvage) -> Option<String> {
         format!(
             "Revisions {} exist only in the corrupt database. To recover the readable records \
              from that database, pass --allow-data-loss.",
-            format_ranges(&salvage.lost_revisions)
+            format_revision_ranges(&salvage.lost_revisions)
         )
     });
     [stop, lost_revisions]
@@ -72,9 +72,10 @@ pub(super) fn describe_loss(salvage: &Salvage) -> Option<String> {
 }
 
 /// Returns a warning if the base is neither the member's intact database nor a snapshot.
-fn base_warning(salvage: &Salvage) -> Option<Notice> {
+fn replay_base_warning(salvage: &Salvage) -> Option<Notice> {
     // The warning already names the database, so its reason needs no label.
-    let cause = format_reasons(&salvage.rejected_bases, |base| base != SalvageBase::Database);
+    let cause =
+        format_rejection_reasons(&salvage.rejected_bases, |base| base != SalvageBase::Database);
     let is_rejected = |base| salvage.rejected_bases.iter().any(|rejected| rejected.base == base);
     let problem = match salvage.base {
         SalvageBase::Snapshot => return None,
@@ -94,32 +95,35 @@ fn base_warning(salvage: &Salvage) -> Option<Notice> {
         }
         base if is_rejected(SalvageBase::Database) => format!(
             "The database is corrupt or unusable, so it is rebuilt from {} and the WAL.",
-            base_name(base)
+            replay_base_name(base)
         ),
         base => {
             format!(
                 "The database is outdated, so it is rebuilt from {} and the WAL.",
-                base_name(base)
+                replay_base_name(base)
             )
         }
     };
 
     let outcome =
-        if is_lossless(salvage) { " No write in this member's WAL was lost." } else { "" };
+        if is_replay_lossless(salvage) { " No write in this member's WAL was lost." } else { "" };
     let cause = if cause.is_empty() { cause } else { format!(" Cause: {cause}.") };
     Some(NoticeKind::SalvageBase.with(format!("{problem}{outcome}{cause}")))
 }
 
 /// Returns `true` if the replay recovered every write in the WAL. A base that is used despite its
 /// rejection may itself lack writes.
-pub(super) fn is_lossless(salvage: &Salvage) -> bool {
+pub(super) fn is_replay_lossless(salvage: &Salvage) -> bool {
     let is_base_rejected =
         salvage.rejected_bases.iter().any(|rejected| rejected.base == salvage.base);
-    describe_loss(salvage).is_none() && !is_base_rejected
+    describe_lost_writes(salvage).is_none() && !is_base_rejected
 }
 
 /// Returns the notices for a restore that keeps only the readable records of a corrupt database.
-pub(crate) fn for_readable_records(salvage: &Salvage, records: &ReadableRecords) -> Vec<Notice> {
+pub(crate) fn readable_records_notices(
+    salvage: &Salvage,
+    records: &ReadableRecords,
+) -> Vec<Notice> {
     let mut text = format!(
         "Only the readable records of the corrupt database are restored, up to revision {}. Keys \
          may be missing, deleted or outdated objects may reappear, and a value on a damaged page \
@@ -127,8 +131,10 @@ pub(crate) fn for_readable_records(salvage: &Salvage, records: &ReadableRecords)
         records.revision
     );
     if !records.lost_revisions.is_empty() {
-        text +=
-            &format!(" Lost or incomplete revisions: {}.", format_ranges(&records.lost_revisions));
+        text += &format!(
+            " Lost or incomplete revisions: {}.",
+            format_revision_ranges(&records.lost_revisions)
+        );
     }
     if records.is_end_lost {
         text += &format!(" Any revisions after {} are lost.", records.revision);
@@ -150,7 +156,7 @@ pub(crate) fn for_readable_records(salvage: &Salvage, records: &ReadableRecords)
 }
 
 /// Returns a notice that the backup `name` has a higher revision than the salvaged data.
-pub(crate) fn backup_is_newer(name: &str, backup: Revision, restored: Revision) -> Notice {
+pub(crate) fn newer_backup_notice(name: &str, backup: Revision, restored: Revision) -> Notice {
     NoticeKind::SalvageBackupNewer.with(message![
         format!(
             "This member's data ends at revision {restored}, but the backups reach revision \
@@ -162,29 +168,36 @@ pub(crate) fn backup_is_newer(name: &str, backup: Revision, restored: Revision) 
 }
 
 /// Returns a notice that `error` prevented the comparison with the backups.
-pub(crate) fn backups_unchecked(error: &Error) -> Notice {
+pub(crate) fn unchecked_backups_notice(error: &Error) -> Notice {
     NoticeKind::SalvageBackupsUnchecked
         .with(format!("Cannot check whether the backups have later writes: {error}"))
 }
 
 /// Formats the rejected bases with their reasons. Bases in the same file can have the same reason,
 /// which is listed only once.
-pub(crate) fn format_rejections(rejected: &[RejectedBase]) -> String {
-    format_reasons(rejected, |_| true)
+pub(crate) fn format_rejected_bases(rejected: &[RejectedBase]) -> String {
+    format_rejection_reasons(rejected, |_| true)
 }
 
 /// Joins the distinct reasons, labeling each with its base if `needs_label` returns `true`.
-fn format_reasons(rejected: &[RejectedBase], needs_label: fn(SalvageBase) -> bool) -> String {
+fn format_rejection_reasons(
+    rejected: &[RejectedBase],
+    needs_label: fn(SalvageBase) -> bool,
+) -> String {
     let mut seen = BTreeSet::new();
     let distinct = rejected.iter().filter(|base| seen.insert(&base.reason));
     let reasons = distinct.map(|RejectedBase { base, reason }| {
-        if needs_label(*base) { format!("{}: {reason}", base_name(*base)) } else { reason.clone() }
+        if needs_label(*base) {
+            format!("{}: {reason}", replay_base_name(*base))
+        } else {
+            reason.clone()
+        }
     });
     reasons.collect::<Vec<_>>().join("; ")
 }
 
 /// Returns the name of a base for use in messages.
-pub(super) const fn base_name(base: SalvageBase) -> &'static str {
+pub(super) const fn replay_base_name(base: SalvageBase) -> &'static str {
     match base {
         SalvageBase::Database => "the database",
         SalvageBase::DatabaseWithoutFreelist => "the database without its freelist",
@@ -196,7 +209,7 @@ pub(super) const fn base_name(base: SalvageBase) -> &'static str {
     }
 }
 
-fn format_ranges(ranges: &[RevisionRange]) -> String {
+fn format_revision_ranges(ranges: &[RevisionRange]) -> String {
     let text = |RevisionRange { first, last }: &RevisionRange| {
         if first == last { first.to_string() } else { format!("{first} to {last}") }
     };
@@ -240,7 +253,7 @@ mod tests {
         ];
 
         for (salvage, is_lossless) in cases {
-            let text = base_warning(&salvage).unwrap().text;
+            let text = replay_base_warning(&salvage).unwrap().text;
             assert_eq!(text.contains("No write in this member's WAL"), is_lossless, "{text}");
             assert!(text.ends_with("bad page."), "{text}");
         }

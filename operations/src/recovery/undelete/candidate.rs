@@ -10,18 +10,18 @@ use super::keys::RegistryRoot;
 use crate::snapshots::get::EncryptionConfig;
 
 /// An object from the recovery point that the preflight considers for writing.
-pub(super) struct Candidate<'a> {
+pub(super) struct UndeleteCandidate<'a> {
     pub(super) object: &'a Object,
     /// The parsed Kubernetes key, or `None` for a plain etcd key.
-    pub(super) location: Option<(RegistryRoot, ObjectKey<'a>)>,
+    pub(super) parsed_key: Option<(RegistryRoot, ObjectKey<'a>)>,
     pub(super) content: ObjectContent,
 }
 
-impl<'a> Candidate<'a> {
+impl<'a> UndeleteCandidate<'a> {
     pub(super) fn new(object: &'a Object, encryption: &EncryptionConfig) -> Self {
         Self {
             object,
-            location: RegistryRoot::from_key(&object.key).zip(ObjectKey::parse(&object.key)),
+            parsed_key: RegistryRoot::from_key(&object.key).zip(ObjectKey::parse(&object.key)),
             content: ObjectContent::new(&object.key, &object.value, encryption),
         }
     }
@@ -32,7 +32,7 @@ impl<'a> Candidate<'a> {
 
     /// Returns `true` if the object is of the given built-in resource type, such as `services`.
     pub(super) fn is_resource(&self, resource: &str) -> bool {
-        self.location.is_some_and(|(_, name)| name.group.is_none() && name.resource == resource)
+        self.parsed_key.is_some_and(|(_, name)| name.group.is_none() && name.resource == resource)
     }
 }
 
@@ -43,9 +43,9 @@ pub(super) struct ObjectContent {
     /// time.
     pub(super) checksum: Sha256Digest,
     /// Whether the value is a Kubernetes object that etcdr cannot decode (KMS-encrypted or CBOR).
-    pub(super) is_opaque: bool,
+    pub(super) is_undecodable: bool,
     /// The decoded fields, or `None` if the value is not a decodable Kubernetes object.
-    pub(super) facts: Option<Box<ObjectFacts>>,
+    pub(super) decoded_fields: Option<Box<ObjectFacts>>,
 }
 
 impl ObjectContent {
@@ -58,31 +58,31 @@ impl ObjectContent {
         let is_kubernetes_object = || !matches!(encoding(plaintext), Encoding::Unknown { .. });
         Self {
             checksum: Sha256Digest::of(plaintext),
-            is_opaque: name.is_some() && facts.is_none() && is_kubernetes_object(),
-            facts: facts.map(Box::new),
+            is_undecodable: name.is_some() && facts.is_none() && is_kubernetes_object(),
+            decoded_fields: facts.map(Box::new),
         }
     }
 
     /// Returns the object's UID, or an empty string if the UID is unknown.
     pub(super) fn uid(&self) -> &str {
-        self.facts.as_ref().map_or("", |facts| &facts.uid)
+        self.decoded_fields.as_ref().map_or("", |facts| &facts.uid)
     }
 
     pub(super) fn is_terminating(&self) -> bool {
-        self.facts.as_ref().is_some_and(|facts| facts.is_terminating)
+        self.decoded_fields.as_ref().is_some_and(|facts| facts.is_terminating)
     }
 
     pub(super) fn owners(&self) -> &[Owner] {
-        self.facts.as_ref().map_or(&[], |facts| &facts.owners)
+        self.decoded_fields.as_ref().map_or(&[], |facts| &facts.owners)
     }
 
     pub(super) fn details(&self) -> &Details {
         static NO_DETAILS: Details = Details::None;
-        self.facts.as_ref().map_or(&NO_DETAILS, |facts| &facts.details)
+        self.decoded_fields.as_ref().map_or(&NO_DETAILS, |facts| &facts.details)
     }
 
     /// Returns `true` if the UIDs are equal and neither value is opaque.
     pub(super) fn has_same_uid(&self, other: &Self) -> bool {
-        !self.is_opaque && !other.is_opaque && self.uid() == other.uid()
+        !self.is_undecodable && !other.is_undecodable && self.uid() == other.uid()
     }
 }

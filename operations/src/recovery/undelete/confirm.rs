@@ -58,9 +58,9 @@ impl<'p> Outcome<'p> {
         .await?;
 
         for write in written {
-            let Some(state) = self.states.get_mut(&write.position) else { continue };
+            let Some(state) = self.write_states.get_mut(&write.verdict_index) else { continue };
             let create_revision =
-                write.previous.map(|previous| previous.create_revision).or(state.revision);
+                write.replaced_version.map(|previous| previous.create_revision).or(state.revision);
             (state.result, state.reason) =
                 check_written_object(live.get(&write.object.key), create_revision);
         }

@@ -17,18 +17,23 @@ use etcdr_schemas::report::UnreadRevisions;
 use serde::{Deserialize, Serialize};
 
 use super::identity::SourceIdentity;
-use super::{Object, Objects, Origin};
+use super::{InclusionReason, Object, Objects};
 use crate::snapshots::get::MAX_BUFFERED_BYTES;
 
 const MAGIC_V1: &[u8; 17] = b"etcdr undelete 1\n";
 const MAGIC: &[u8; 17] = b"etcdr undelete 2\n";
 const MAX_HEADER_BYTES: usize = 4 << 20;
-const ORIGINS: [Origin; 5] =
-    [Origin::Dependency, Origin::Kind, Origin::Name, Origin::Bulk, Origin::Omitted];
+const INCLUSION_REASONS: [InclusionReason; 5] = [
+    InclusionReason::Dependency,
+    InclusionReason::RequestedKind,
+    InclusionReason::RequestedName,
+    InclusionReason::BulkSelection,
+    InclusionReason::SkippedAsManaged,
+];
 
 /// The JSON header, which has the fields of [`Objects`] with a count in place of the objects.
 #[derive(Serialize, Deserialize)]
-struct Header {
+struct ObjectsFileHeader {
     from: String,
     objects: usize,
     unread: Vec<UnreadRevisions>,
@@ -44,7 +49,7 @@ impl Objects {
     /// # Errors
     /// Fails if `out` cannot be written.
     pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
-        let header = Header {
+        let header = ObjectsFileHeader {
             from: self.from.clone(),
             objects: self.all.len(),
             unread: self.unread.clone(),
@@ -52,11 +57,11 @@ impl Objects {
             identity: self.identity.clone(),
         };
 
-        let mut checksummed = Checksummed::new(&mut *out);
+        let mut checksummed = ChecksummedStream::new(&mut *out);
         checksummed.write_all(MAGIC)?;
         write_length_prefixed(&mut checksummed, &serde_json::to_vec(&header)?)?;
         for object in &self.all {
-            checksummed.write_all(&[object.origin as u8])?;
+            checksummed.write_all(&[object.inclusion_reason as u8])?;
             write_length_prefixed(&mut checksummed, &object.key)?;
             write_length_prefixed(&mut checksummed, &object.value)?;
         }
@@ -70,7 +75,7 @@ impl Objects {
     /// # Errors
     /// Fails if `input` cannot be read, or if it is truncated, corrupt or in another format.
     pub fn read(input: &mut dyn Read) -> io::Result<Self> {
-        let mut checksummed = Checksummed::new(&mut *input);
+        let mut checksummed = ChecksummedStream::new(&mut *input);
         let magic = read_array(&mut checksummed)?;
         if magic != *MAGIC && magic != *MAGIC_V1 {
             return Err(invalid_data_error(
@@ -79,7 +84,7 @@ impl Objects {
         }
 
         let header = read_length_prefixed(&mut checksummed, MAX_HEADER_BYTES)?;
-        let Header { from, objects, unread, not_found, identity } =
+        let ObjectsFileHeader { from, objects, unread, not_found, identity } =
             serde_json::from_slice(&header)?;
         let all = read_objects(&mut checksummed, objects)?;
 
@@ -98,26 +103,26 @@ fn read_objects(input: &mut dyn Read, count: usize) -> io::Result<Vec<Object>> {
     let mut remaining_bytes = MAX_BUFFERED_BYTES;
     for _ in 0..count {
         let [discriminant] = read_array(input)?;
-        let origin = ORIGINS.into_iter().find(|origin| *origin as u8 == discriminant);
+        let origin = INCLUSION_REASONS.into_iter().find(|origin| *origin as u8 == discriminant);
         let origin = origin.ok_or_else(|| invalid_data_error("an object has an unknown origin"))?;
         let key = read_length_prefixed(input, remaining_bytes)?;
         let value = read_length_prefixed(input, remaining_bytes - key.len())?;
 
         let object_bytes = Object::estimated_memory_bytes(key.len() + value.len());
         remaining_bytes = remaining_bytes.checked_sub(object_bytes).ok_or_else(too_large_error)?;
-        objects.push(Object { key: key.into(), value: value.into(), origin });
+        objects.push(Object { key: key.into(), value: value.into(), inclusion_reason: origin });
     }
     Ok(objects)
 }
 
 /// A reader or writer that counts and hashes the bytes that pass through it.
-struct Checksummed<T> {
+struct ChecksummedStream<T> {
     inner: T,
     length: u64,
     hash: RunningSha256,
 }
 
-impl<T> Checksummed<T> {
+impl<T> ChecksummedStream<T> {
     const fn new(inner: T) -> Self {
         Self { inner, length: 0, hash: RunningSha256::new() }
     }
@@ -133,7 +138,7 @@ impl<T> Checksummed<T> {
     }
 }
 
-impl<W: Write> Write for Checksummed<W> {
+impl<W: Write> Write for ChecksummedStream<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let count = self.inner.write(bytes)?;
         self.update(&bytes[..count]);
@@ -145,7 +150,7 @@ impl<W: Write> Write for Checksummed<W> {
     }
 }
 
-impl<R: Read> Read for Checksummed<R> {
+impl<R: Read> Read for ChecksummedStream<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
         self.update(&buffer[..count]);
@@ -199,10 +204,11 @@ mod tests {
 
     #[test]
     fn any_truncation_or_changed_byte_is_detected() {
-        let object = |origin| Object { key: vec![0xff].into(), value: "v".into(), origin };
+        let object =
+            |origin| Object { key: vec![0xff].into(), value: "v".into(), inclusion_reason: origin };
         let objects = Objects {
             from: "@r5".into(),
-            all: ORIGINS.map(object).into(),
+            all: INCLUSION_REASONS.map(object).into(),
             not_found: vec!["cm/a".into()],
             ..Objects::default()
         };
@@ -226,7 +232,11 @@ mod tests {
         let file =
             b"etcdr undelete 1\n\0\0\0\0\0\0\0\x26{\"from\":\"@r5\",\"objects\":1,\"unread\":[]}\
             \x01\0\0\0\0\0\0\0\x01k\0\0\0\0\0\0\0\x01v";
-        let object = Object { key: "k".into(), value: "v".into(), origin: Origin::Kind };
+        let object = Object {
+            key: "k".into(),
+            value: "v".into(),
+            inclusion_reason: InclusionReason::RequestedKind,
+        };
         assert_eq!(try_read(file).unwrap().all, [object]);
     }
 }

@@ -14,11 +14,11 @@ use etcdr_schemas::ClusterId;
 use etcdr_schemas::report::undelete::{ClusterRelation, UndeleteTarget};
 use serde::{Deserialize, Serialize};
 
-use super::live::get;
+use super::live::get_key_value;
 use crate::snapshots::get::{DatabaseReader, EncryptionConfig, Error, KeyMatches};
 
 /// The maximum number of keys that are sampled to identify a cluster.
-const MAX_SAMPLES: usize = 32;
+const MAX_SAMPLED_KEYS: usize = 32;
 /// The maximum length of a sampled key or a UID.
 const MAX_SAMPLE_KEY_BYTES: usize = 256;
 
@@ -45,7 +45,8 @@ impl SourceIdentity {
     ) -> Result<Self, Error> {
         for key in PREFIXES.map(|prefix| format!("{prefix}namespaces/kube-system")) {
             let key_bytes = key.as_bytes();
-            let Some(version) = matches.keys.get(key_bytes).or(matches.containers.get(key_bytes))
+            let Some(version) =
+                matches.keys.get(key_bytes).or(matches.namespaces_and_crds.get(key_bytes))
             else {
                 continue;
             };
@@ -55,7 +56,7 @@ impl SourceIdentity {
                 return Ok(Self { system_namespace: Some((key, uid)), ..Self::default() });
             }
         }
-        Ok(Self { samples: sample_keys(rows)?, ..Self::default() })
+        Ok(Self { samples: sample_key_fingerprints(rows)?, ..Self::default() })
     }
 
     /// Compares the backup with a live cluster, and returns how the two are related.
@@ -70,15 +71,15 @@ impl SourceIdentity {
     ) -> Result<UndeleteTarget, etcdr_node::Error> {
         let mut shares_data = None;
         if let Some((key, uid)) = &self.system_namespace
-            && let Some(live) = get(client, key.clone().into()).await?
+            && let Some(live) = get_key_value(client, key.clone().into()).await?
         {
             let live_uid = encryption.metadata(&live.key, &live.value).uid;
             shares_data = (!live_uid.is_empty()).then(|| live_uid == *uid);
         }
 
-        for (key, fingerprint) in self.samples.iter().take(MAX_SAMPLES) {
+        for (key, fingerprint) in self.samples.iter().take(MAX_SAMPLED_KEYS) {
             // Ignore errors, because the etcd user may not have permission to read this key.
-            let live = get(client, key.clone().into()).await.ok().flatten();
+            let live = get_key_value(client, key.clone().into()).await.ok().flatten();
             if live.is_some_and(|live| {
                 (live.create_revision, live.mod_revision, live.value.len()) == *fingerprint
             }) {
@@ -88,13 +89,13 @@ impl SourceIdentity {
         }
 
         let has_same_id = self.cluster_id.map(|id| id == cluster_id);
-        let relation = classify_relation(has_same_id, shares_data);
+        let relation = classify_cluster_relation(has_same_id, shares_data);
         Ok(UndeleteTarget { endpoint: client.endpoint().to_owned(), cluster_id, relation })
     }
 }
 
 /// Classifies a live cluster by its ID and its data. `None` means that there is no evidence.
-const fn classify_relation(
+const fn classify_cluster_relation(
     has_same_id: Option<bool>,
     shares_data: Option<bool>,
 ) -> ClusterRelation {
@@ -106,8 +107,10 @@ const fn classify_relation(
     }
 }
 
-/// Returns up to [`MAX_SAMPLES`] of the least recently modified keys, with their fingerprints.
-fn sample_keys(rows: &Rows<DatabaseReader>) -> Result<Vec<(Vec<u8>, KeyFingerprint)>, Error> {
+/// Returns up to [`MAX_SAMPLED_KEYS`] of the least recently modified keys, with their fingerprints.
+fn sample_key_fingerprints(
+    rows: &Rows<DatabaseReader>,
+) -> Result<Vec<(Vec<u8>, KeyFingerprint)>, Error> {
     let to_sample = |row_key: RowKey, row: &KeyValue<'_>| {
         let fingerprint = (!row_key.tombstone).then_some((
             row.create_revision.0,
@@ -121,7 +124,7 @@ fn sample_keys(rows: &Rows<DatabaseReader>) -> Result<Vec<(Vec<u8>, KeyFingerpri
     let mut samples = BTreeMap::new();
     rows.select(&to_sample, &mut |(key, fingerprint)| {
         samples.remove(&key);
-        if let Some(fingerprint) = fingerprint.filter(|_| samples.len() < MAX_SAMPLES) {
+        if let Some(fingerprint) = fingerprint.filter(|_| samples.len() < MAX_SAMPLED_KEYS) {
             samples.insert(key, fingerprint);
         }
     })?;
@@ -145,7 +148,11 @@ mod tests {
             (None, None, ClusterRelation::Unknown),
         ];
         for (has_same_id, shares_data, expected) in cases {
-            assert_eq!(classify_relation(has_same_id, shares_data), expected, "{has_same_id:?}");
+            assert_eq!(
+                classify_cluster_relation(has_same_id, shares_data),
+                expected,
+                "{has_same_id:?}"
+            );
         }
     }
 }

@@ -7,12 +7,12 @@ use etcdr_schemas::escape::{key_text, shortened};
 
 // The directories in which the API server stores each resource, relative to the registry root.
 pub(super) const SERVICE_ACCOUNTS: &str = "serviceaccounts";
-pub(super) const VOLUME_CLAIMS: &str = "persistentvolumeclaims";
-pub(super) const VOLUMES: &str = "persistentvolumes";
+pub(super) const PERSISTENT_VOLUME_CLAIMS: &str = "persistentvolumeclaims";
+pub(super) const PERSISTENT_VOLUMES: &str = "persistentvolumes";
 pub(super) const SERVICES: &str = "services/specs";
 pub(super) const SERVICE_CIDRS: &str = "servicecidrs";
 pub(super) const IP_ADDRESSES: &str = "ipaddresses";
-pub(super) const RANGES: &str = "ranges";
+pub(super) const ALLOCATION_RANGES: &str = "ranges";
 
 /// The key prefix under which an API server stores the built-in kinds, such as `/registry/`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -93,7 +93,7 @@ pub(super) fn find_owner_kind<'k>(
 }
 
 /// Returns the keys of an object's containers: the namespace and the CRD that it needs to exist.
-pub(super) fn container_keys(key: &[u8]) -> Vec<Bytes> {
+pub(super) fn namespace_and_crd_keys(key: &[u8]) -> Vec<Bytes> {
     let Some((root, object)) = RegistryRoot::from_key(key).zip(ObjectKey::parse(key)) else {
         return Vec::new();
     };
@@ -103,14 +103,14 @@ pub(super) fn container_keys(key: &[u8]) -> Vec<Bytes> {
 
 /// Returns the key prefixes of a StatefulSet's PersistentVolumeClaims. The key of each claim is one
 /// of these prefixes followed by an ordinal.
-pub(super) fn claim_prefixes(
+pub(super) fn pvc_key_prefixes(
     root: RegistryRoot,
     stateful_set: &ObjectKey<'_>,
     templates: &[String],
 ) -> Vec<Bytes> {
     let prefix = |template| {
         root.key(
-            VOLUME_CLAIMS,
+            PERSISTENT_VOLUME_CLAIMS,
             stateful_set.namespace,
             &format!("{template}-{}-", stateful_set.name),
         )
@@ -118,8 +118,8 @@ pub(super) fn claim_prefixes(
     templates.iter().map(prefix).collect()
 }
 
-/// Returns `true` if `key` consists of `prefix` and an ordinal. See [`claim_prefixes`].
-pub(super) fn is_claim_with_prefix(key: &[u8], prefix: &[u8]) -> bool {
+/// Returns `true` if `key` consists of `prefix` and an ordinal. See [`pvc_key_prefixes`].
+pub(super) fn is_pvc_key_with_prefix(key: &[u8], prefix: &[u8]) -> bool {
     let is_ordinal = |rest: &[u8]| !rest.is_empty() && rest.iter().all(u8::is_ascii_digit);
     key.strip_prefix(prefix).is_some_and(is_ordinal)
 }

@@ -12,10 +12,10 @@ use etcdr_schemas::report::undelete::PreviousVersion;
 use futures_util::{StreamExt as _, stream};
 
 use super::MAX_CONCURRENT_REQUESTS;
-use super::candidate::{Candidate, ObjectContent};
+use super::candidate::{ObjectContent, UndeleteCandidate};
 use super::keys::{
-    IP_ADDRESSES, RANGES, RegistryRoot, SERVICE_ACCOUNTS, SERVICE_CIDRS, SERVICES, VOLUME_CLAIMS,
-    VOLUMES, container_keys, find_owner_kind,
+    ALLOCATION_RANGES, IP_ADDRESSES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, RegistryRoot,
+    SERVICE_ACCOUNTS, SERVICE_CIDRS, SERVICES, find_owner_kind, namespace_and_crd_keys,
 };
 use crate::snapshots::get::EncryptionConfig;
 
@@ -24,15 +24,15 @@ const MAX_KEYS_PER_PAGE: i64 = 10_000;
 
 /// The objects in the live cluster that are related to the candidates.
 #[derive(Default)]
-pub(super) struct LiveState {
+pub(super) struct LiveClusterState {
     pub(super) objects: BTreeMap<Bytes, LiveObject>,
     /// The built-in kinds, and the custom kinds of the owners' API groups.
     pub(super) kinds: Vec<ObjectKind>,
     /// Maps the UID of each live object that a replacement would remove to the key of one of its
     /// dependents.
-    pub(super) dependents: HashMap<String, Bytes>,
+    pub(super) dependent_key_by_uid: HashMap<String, Bytes>,
     /// The number of possible dependents that could not be decoded.
-    pub(super) opaque_dependents: usize,
+    pub(super) undecodable_dependent_count: usize,
 }
 
 /// The revisions and the decoded content of a key in the live cluster.
@@ -52,12 +52,12 @@ impl LiveObject {
     }
 }
 
-impl LiveState {
+impl LiveClusterState {
     /// Reads the live objects that are related to `candidates`. If `replace` is set, also searches
     /// for the dependents of the objects that would be replaced.
     pub(super) async fn read(
         client: &Client,
-        candidates: &[Candidate<'_>],
+        candidates: &[UndeleteCandidate<'_>],
         replace: bool,
         encryption: &EncryptionConfig,
     ) -> Result<Self, Error> {
@@ -67,10 +67,10 @@ impl LiveState {
         let with_values = candidates.iter().filter(|candidate| !candidate.object.is_omitted());
         let mut keys: BTreeSet<_> =
             with_values.flat_map(|candidate| related_keys(candidate, &live.kinds)).collect();
-        for root in
-            distinct_roots(candidates.iter().filter(|candidate| candidate.is_resource("services")))
-        {
-            for directory in [SERVICES, SERVICE_CIDRS, RANGES] {
+        for root in distinct_registry_roots(
+            candidates.iter().filter(|candidate| candidate.is_resource("services")),
+        ) {
+            for directory in [SERVICES, SERVICE_CIDRS, ALLOCATION_RANGES] {
                 keys.extend(list_keys(client, root.directory_prefix(directory), |_| true).await?);
             }
         }
@@ -89,7 +89,7 @@ impl LiveState {
     }
 
     /// Returns the loaded objects whose keys start with `prefix`.
-    pub(super) fn with_prefix(
+    pub(super) fn objects_with_prefix(
         &self,
         prefix: Bytes,
     ) -> impl Iterator<Item = (&Bytes, &ObjectContent)> {
@@ -102,7 +102,7 @@ impl LiveState {
     async fn read_custom_kinds(
         &mut self,
         client: &Client,
-        candidates: &[Candidate<'_>],
+        candidates: &[UndeleteCandidate<'_>],
         encryption: &EncryptionConfig,
     ) -> Result<(), Error> {
         let owners = candidates.iter().flat_map(|candidate| candidate.content.owners());
@@ -116,7 +116,7 @@ impl LiveState {
             let name = ObjectKey::parse(key).and_then(|object| object.name.split_once('.'));
             name.is_some_and(|(_, group)| groups.contains(group))
         };
-        for root in distinct_roots(candidates.iter()) {
+        for root in distinct_registry_roots(candidates.iter()) {
             let keys =
                 list_keys(client, root.directory_prefix(CRD_KEY_PREFIX), is_in_owner_group).await?;
             get_each_key(client, keys, |stored| {
@@ -135,14 +135,14 @@ impl LiveState {
     async fn read_dependents(
         &mut self,
         client: &Client,
-        candidates: &[Candidate<'_>],
+        candidates: &[UndeleteCandidate<'_>],
         encryption: &EncryptionConfig,
     ) -> Result<(), Error> {
         let mut replaced_uids = BTreeSet::new();
         let mut scopes = BTreeSet::new();
         for candidate in candidates.iter().filter(|candidate| !candidate.is_resource("namespaces"))
         {
-            if let Some((_, name)) = candidate.location
+            if let Some((_, name)) = candidate.parsed_key
                 && let Some(live) = self.objects.get(candidate.key())
                 && !live.content.uid().is_empty()
                 && !live.content.has_same_uid(&candidate.content)
@@ -161,14 +161,14 @@ impl LiveState {
                 is_in_scope && object.resource != "events"
             })
         };
-        for root in distinct_roots(candidates.iter()) {
+        for root in distinct_registry_roots(candidates.iter()) {
             let keys = list_keys(client, root.prefix().into(), may_be_dependent).await?;
             get_each_key(client, keys, |stored| {
                 let content = ObjectContent::new(&stored.key, &stored.value, encryption);
-                self.opaque_dependents += usize::from(content.is_opaque);
+                self.undecodable_dependent_count += usize::from(content.is_undecodable);
                 for uid in dependency_uids(&content).filter(|uid| replaced_uids.contains(uid)) {
                     let key = || Bytes::copy_from_slice(&stored.key);
-                    self.dependents.entry(uid.to_owned()).or_insert_with(key);
+                    self.dependent_key_by_uid.entry(uid.to_owned()).or_insert_with(key);
                 }
             })
             .await?;
@@ -187,17 +187,17 @@ pub(super) fn dependency_uids(content: &ObjectContent) -> impl Iterator<Item = &
     content.owners().iter().map(|owner| owner.uid.as_str()).chain(account)
 }
 
-fn distinct_roots<'a>(
-    candidates: impl Iterator<Item = &'a Candidate<'a>>,
+fn distinct_registry_roots<'a>(
+    candidates: impl Iterator<Item = &'a UndeleteCandidate<'a>>,
 ) -> BTreeSet<RegistryRoot> {
-    candidates.filter_map(|candidate| Some(candidate.location?.0)).collect()
+    candidates.filter_map(|candidate| Some(candidate.parsed_key?.0)).collect()
 }
 
 /// Returns a candidate's own key and the keys that the preflight rules look up for the candidate.
-fn related_keys(candidate: &Candidate<'_>, kinds: &[ObjectKind]) -> Vec<Bytes> {
+fn related_keys(candidate: &UndeleteCandidate<'_>, kinds: &[ObjectKind]) -> Vec<Bytes> {
     let mut keys = vec![candidate.key().clone()];
-    let Some((root, name)) = candidate.location else { return keys };
-    keys.extend(container_keys(candidate.key()));
+    let Some((root, name)) = candidate.parsed_key else { return keys };
+    keys.extend(namespace_and_crd_keys(candidate.key()));
 
     for owner in candidate.content.owners() {
         keys.extend(root.owner_keys(name.namespace, owner, kinds));
@@ -209,9 +209,14 @@ fn related_keys(candidate: &Candidate<'_>, kinds: &[ObjectKind]) -> Vec<Bytes> {
 
     match candidate.content.details() {
         Details::Volume(volume) => {
-            keys.extend(volume.claim.iter().map(|claim| root.reference_key(VOLUME_CLAIMS, claim)));
+            keys.extend(
+                volume
+                    .claim
+                    .iter()
+                    .map(|claim| root.reference_key(PERSISTENT_VOLUME_CLAIMS, claim)),
+            );
         }
-        Details::Claim { volume, .. } => keys.push(root.key(VOLUMES, None, volume)),
+        Details::Claim { volume, .. } => keys.push(root.key(PERSISTENT_VOLUMES, None, volume)),
         Details::Token(account) => keys.push(root.reference_key(SERVICE_ACCOUNTS, account)),
         Details::Service(service) => {
             let ips = service.cluster_ips.iter();
@@ -226,7 +231,10 @@ fn related_keys(candidate: &Candidate<'_>, kinds: &[ObjectKind]) -> Vec<Bytes> {
 }
 
 /// Reads the current version of a key, or returns `None` if the key does not exist.
-pub(super) async fn get(client: &Client, key: Bytes) -> Result<Option<pb::KeyValue>, Error> {
+pub(super) async fn get_key_value(
+    client: &Client,
+    key: Bytes,
+) -> Result<Option<pb::KeyValue>, Error> {
     Ok(client.range(pb::RangeRequest { key, ..Default::default() }).await?.kvs.pop())
 }
 
@@ -237,7 +245,7 @@ pub(super) async fn get_each_key(
     mut visit: impl FnMut(pb::KeyValue),
 ) -> Result<(), Error> {
     let mut responses =
-        stream::iter(keys).map(|key| get(client, key)).buffered(MAX_CONCURRENT_REQUESTS);
+        stream::iter(keys).map(|key| get_key_value(client, key)).buffered(MAX_CONCURRENT_REQUESTS);
     while let Some(response) = responses.next().await {
         response?.into_iter().for_each(&mut visit);
     }

@@ -9,10 +9,10 @@ use etcdr_schemas::Revision;
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::undelete::{ObjectVerdict, PreviousVersion, Reason, Verdict};
 
-use super::candidate::Candidate;
-use super::keys::{VOLUMES, container_keys};
-use super::live::LiveState;
-use super::preflight::{self, Decision};
+use super::candidate::UndeleteCandidate;
+use super::keys::{PERSISTENT_VOLUMES, namespace_and_crd_keys};
+use super::live::LiveClusterState;
+use super::preflight::{self, CandidateDecision};
 use super::{Object, schedule};
 use crate::snapshots::get::EncryptionConfig;
 
@@ -26,19 +26,19 @@ pub struct PendingWrite {
     /// The mod revision of the live value to replace, or `None` if the key does not exist.
     pub replaces: Option<Revision>,
     /// The version of the live value to replace.
-    pub(super) previous: Option<PreviousVersion>,
+    pub(super) replaced_version: Option<PreviousVersion>,
     pub(super) stage: usize,
-    pub(super) transaction: usize,
+    pub(super) transaction_number: usize,
     /// The transactions that this write depends on. If one of them conflicts, this write is
     /// skipped.
-    pub(super) requires: Vec<usize>,
+    pub(super) required_transactions: Vec<usize>,
     /// The index of this object in [`Plan::verdicts`].
-    pub(super) position: usize,
+    pub(super) verdict_index: usize,
     /// Whether the key and the value both belong to a Kubernetes object.
     pub(super) is_kubernetes_object: bool,
     pub(super) has_owners: bool,
     /// The volume whose disk Kubernetes would erase if this object were deleted again.
-    pub(super) erases_volume: Option<String>,
+    pub(super) volume_erased_on_delete: Option<String>,
 }
 
 /// The planned writes of an undelete, and the verdict for each object.
@@ -69,9 +69,9 @@ impl Plan {
         encryption: &EncryptionConfig,
     ) -> Result<Self, Error> {
         let candidates: Vec<_> =
-            objects.iter().map(|object| Candidate::new(object, encryption)).collect();
-        let live = LiveState::read(client, &candidates, options.replace, encryption).await?;
-        let decisions = preflight::decide(&candidates, &live, options);
+            objects.iter().map(|object| UndeleteCandidate::new(object, encryption)).collect();
+        let live = LiveClusterState::read(client, &candidates, options.replace, encryption).await?;
+        let decisions = preflight::decide_candidates(&candidates, &live, options);
         Ok(Self::new(&candidates, &live, &decisions))
     }
 
@@ -89,41 +89,50 @@ impl Plan {
         Self::preflight(client, objects, Options { replace, force: false }, encryption).await
     }
 
-    fn new(candidates: &[Candidate<'_>], live: &LiveState, decisions: &[Decision]) -> Self {
-        let stages = schedule::assign_stages(candidates, decisions);
+    fn new(
+        candidates: &[UndeleteCandidate<'_>],
+        live: &LiveClusterState,
+        decisions: &[CandidateDecision],
+    ) -> Self {
+        let stages = schedule::assign_write_stages(candidates, decisions);
         let terminating: BTreeSet<_> = candidates
             .iter()
             .filter(|candidate| candidate.content.is_terminating())
-            .map(Candidate::key)
+            .map(UndeleteCandidate::key)
             .collect();
 
         let mut plan = Self::default();
         for (candidate, decision) in candidates.iter().zip(decisions) {
             let key = candidate.key();
-            if decision.is_unneeded {
+            if decision.is_unneeded_dependency {
                 continue;
             }
 
             if decision.verdict.is_write() {
                 let previous = live.objects.get(key).map(|object| object.version);
-                let requires = decision.requires.iter().map(|index| decisions[*index].transaction);
+                let requires = decision
+                    .required_candidates
+                    .iter()
+                    .map(|index| decisions[*index].transaction_number);
                 plan.lost.push(PendingWrite {
                     object: candidate.object.clone(),
                     replaces: previous.map(|version| version.mod_revision),
-                    previous,
-                    stage: stages[decision.transaction],
-                    transaction: decision.transaction,
-                    requires: requires.collect(),
-                    position: plan.verdicts.len(),
-                    is_kubernetes_object: candidate.content.facts.is_some()
-                        || candidate.content.is_opaque,
+                    replaced_version: previous,
+                    stage: stages[decision.transaction_number],
+                    transaction_number: decision.transaction_number,
+                    required_transactions: requires.collect(),
+                    verdict_index: plan.verdicts.len(),
+                    is_kubernetes_object: candidate.content.decoded_fields.is_some()
+                        || candidate.content.is_undecodable,
                     has_owners: !candidate.content.owners().is_empty(),
-                    erases_volume: volume_erased_on_delete(candidate, live),
+                    volume_erased_on_delete: volume_erased_on_delete(candidate, live),
                 });
             }
 
             let was_terminating = terminating.contains(key)
-                || container_keys(key).iter().any(|container| terminating.contains(container));
+                || namespace_and_crd_keys(key)
+                    .iter()
+                    .any(|container| terminating.contains(container));
             if decision.verdict == Verdict::Blocked && was_terminating {
                 plan.being_deleted.push(key_text(key));
             }
@@ -132,14 +141,15 @@ impl Plan {
             plan.verdicts.push(object_verdict(key, decision.verdict, decision.reasons.clone()));
         }
 
-        plan.lost.sort_by_key(|write| (write.stage, write.transaction));
-        plan.terminating = plan.terminating_containers(live);
+        plan.lost.sort_by_key(|write| (write.stage, write.transaction_number));
+        plan.terminating = plan.terminating_namespaces_and_crds(live);
         plan
     }
 
     /// Returns the keys of the terminating namespaces and CRDs that objects would be written into.
-    fn terminating_containers(&self, live: &LiveState) -> Vec<String> {
-        let containers = self.lost.iter().flat_map(|write| container_keys(&write.object.key));
+    fn terminating_namespaces_and_crds(&self, live: &LiveClusterState) -> Vec<String> {
+        let containers =
+            self.lost.iter().flat_map(|write| namespace_and_crd_keys(&write.object.key));
         let terminating = containers.filter(|key| {
             live.objects.get(key).is_some_and(|object| object.content.is_terminating())
         });
@@ -177,18 +187,21 @@ pub(super) fn object_verdict(key: &[u8], verdict: Verdict, reasons: Vec<Reason>)
 }
 
 /// Returns the name of the volume whose disk Kubernetes would erase if the candidate were deleted.
-fn volume_erased_on_delete(candidate: &Candidate<'_>, live: &LiveState) -> Option<String> {
-    let (root, name) = candidate.location?;
+fn volume_erased_on_delete(
+    candidate: &UndeleteCandidate<'_>,
+    live: &LiveClusterState,
+) -> Option<String> {
+    let (root, name) = candidate.parsed_key?;
     let (name, details) = match candidate.content.details() {
         Details::Claim { volume, .. } => {
-            let live = live.objects.get(&root.key(VOLUMES, None, volume))?;
+            let live = live.objects.get(&root.key(PERSISTENT_VOLUMES, None, volume))?;
             (volume.as_str(), live.content.details())
         }
         details => (name.name, details),
     };
 
     let Details::Volume(volume) = details else { return None };
-    let is_released_on_delete = candidate.is_resource(VOLUMES)
+    let is_released_on_delete = candidate.is_resource(PERSISTENT_VOLUMES)
         || volume.claim.as_ref().is_none_or(|claim| claim.uid == candidate.content.uid());
     (is_released_on_delete && volume.is_erased_on_release()).then(|| name.to_owned())
 }

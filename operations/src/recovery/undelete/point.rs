@@ -10,17 +10,17 @@ use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
 use etcdr_schemas::{ClusterId, Diagnose as _, ExitCode, Notice, NoticeKind, Revision};
 use tokio::task::spawn_blocking;
 
-use super::keys::container_keys;
-use crate::archive::{Finder, MomentName, lifecycle_history, start_of_last_deletion};
+use super::keys::namespace_and_crd_keys;
+use crate::archive::{Finder, MomentName, read_object_lifecycle_history, start_of_last_deletion};
 use crate::snapshots::get::{
     self, EncryptionConfig, Error, KeySearch, KeySource, MAX_BUFFERED_BYTES, Values,
 };
 
 /// The periods of the change archive to search. They start short because most deletions are recent.
-const SEARCH_PERIODS: [TimeDelta; 4] =
+const ARCHIVE_SEARCH_PERIODS: [TimeDelta; 4] =
     [TimeDelta::hours(1), TimeDelta::days(1), TimeDelta::days(7), TimeDelta::MAX];
 /// The maximum number of snapshots to search.
-const MAX_SNAPSHOTS: usize = 100;
+const MAX_SNAPSHOTS_SEARCHED: usize = 100;
 const TIME_FORMAT: &str = "%Y-%m-%d %H:%M:%S UTC";
 
 /// A recovery point that was chosen automatically.
@@ -49,7 +49,7 @@ pub async fn choose_point(
     snapshot_only: bool,
     encryption: &EncryptionConfig,
 ) -> Result<Option<ChosenPoint>, Error> {
-    let search = PointSearch { finder, selector, encryption };
+    let search = RecoveryPointSearch { finder, selector, encryption };
     if !snapshot_only && let Some(point) = search.search_archive().await? {
         return Ok(Some(point));
     }
@@ -57,7 +57,7 @@ pub async fn choose_point(
 }
 
 /// A search for a recovery point that contains the selected objects.
-struct PointSearch<'a> {
+struct RecoveryPointSearch<'a> {
     finder: &'a Finder<'a>,
     selector: &'a Selector,
     encryption: &'a EncryptionConfig,
@@ -65,19 +65,20 @@ struct PointSearch<'a> {
 
 /// The share of the requested names that a recovery point contains, excluding terminating objects.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Coverage {
+enum RequestedNamesFound {
     #[default]
     None,
     Some,
     All,
 }
 
-impl PointSearch<'_> {
+impl RecoveryPointSearch<'_> {
     /// Searches the change archive for the revision before the objects were deleted. Falls back to
     /// the end of the archive if that contains all of the objects.
     async fn search_archive(&self) -> Result<Option<ChosenPoint>, Error> {
         let Self { finder, .. } = self;
-        let Some(end) = default_if_unusable(finder.find(MomentName::Now, None).await)? else {
+        let Some(end) = default_if_corrupt_or_missing(finder.find(MomentName::Now, None).await)?
+        else {
             return Ok(None);
         };
 
@@ -89,10 +90,10 @@ impl PointSearch<'_> {
         }
 
         let names = selector.split();
-        for period in SEARCH_PERIODS {
+        for period in ARCHIVE_SEARCH_PERIODS {
             let since =
                 finder.now.checked_sub_signed(period).unwrap_or(DateTime::<Utc>::UNIX_EPOCH);
-            let history = lifecycle_history(finder, &selector, since).await?;
+            let history = read_object_lifecycle_history(finder, &selector, since).await?;
             let deletions = start_of_last_deletion(&history, &names);
 
             let is_whole_archive = history.since > since || period == TimeDelta::MAX;
@@ -108,11 +109,11 @@ impl PointSearch<'_> {
         }
 
         // The deletion may be too recent to be archived.
-        let coverage = self.coverage_at(end.revision, end.history.cluster_id).await?;
+        let coverage = self.names_found_at_revision(end.revision, end.history.cluster_id).await?;
         let reason = "the end of the change archive, because the archive records no deletion of \
                       these objects";
         let point = || ChosenPoint::new(format!("@r{}", end.revision), reason);
-        Ok((coverage == Coverage::All).then(point))
+        Ok((coverage == RequestedNamesFound::All).then(point))
     }
 
     /// Returns the recovery point just before `deletion`, or `None` if it has none of the objects.
@@ -122,7 +123,9 @@ impl PointSearch<'_> {
         history: &KeyHistoryReport,
     ) -> Result<Option<ChosenPoint>, Error> {
         let revision = Revision(deletion.revision.0.saturating_sub(1));
-        if self.coverage_at(revision, deletion.cluster_id).await? == Coverage::None {
+        if self.names_found_at_revision(revision, deletion.cluster_id).await?
+            == RequestedNamesFound::None
+        {
             return Ok(None);
         }
 
@@ -150,14 +153,15 @@ impl PointSearch<'_> {
         let listing = finder.repository.list(finder.cluster).await?;
 
         let mut partial_match = None;
-        for id in listing.ids.iter().take(MAX_SNAPSHOTS) {
-            let coverage = async { self.coverage(KeySource::snapshot(finder, id).await?).await };
+        for id in listing.ids.iter().take(MAX_SNAPSHOTS_SEARCHED) {
+            let coverage =
+                async { self.names_found_in(KeySource::snapshot(finder, id).await?).await };
             let point = |reason| ChosenPoint::new(id.to_string(), reason);
-            match default_if_unusable(coverage.await)? {
-                Coverage::All => {
+            match default_if_corrupt_or_missing(coverage.await)? {
+                RequestedNamesFound::All => {
                     return Ok(Some(point("the newest snapshot that contains these objects")));
                 }
-                Coverage::Some if partial_match.is_none() => {
+                RequestedNamesFound::Some if partial_match.is_none() => {
                     partial_match =
                         Some(point("the newest snapshot that contains some of these objects"));
                 }
@@ -167,22 +171,24 @@ impl PointSearch<'_> {
         Ok(partial_match)
     }
 
-    async fn coverage_at(
+    async fn names_found_at_revision(
         &self,
         revision: Revision,
         cluster_id: ClusterId,
-    ) -> Result<Coverage, Error> {
+    ) -> Result<RequestedNamesFound, Error> {
         let coverage = async {
             match self.finder.find(MomentName::Revision(revision), Some(cluster_id)).await? {
-                Some(point) => self.coverage(KeySource::moment(self.finder, &point).await?).await,
-                None => Ok(Coverage::None),
+                Some(point) => {
+                    self.names_found_in(KeySource::moment(self.finder, &point).await?).await
+                }
+                None => Ok(RequestedNamesFound::None),
             }
         };
-        default_if_unusable(coverage.await)
+        default_if_corrupt_or_missing(coverage.await)
     }
 
     /// Reads `source` to determine how many of the requested names it contains.
-    async fn coverage(&self, source: KeySource) -> Result<Coverage, Error> {
+    async fn names_found_in(&self, source: KeySource) -> Result<RequestedNamesFound, Error> {
         let mut selector = self.selector.clone();
         let encryption = self.encryption.clone();
 
@@ -195,25 +201,31 @@ impl PointSearch<'_> {
                 .keys
                 .iter()
                 .any(|(key, version)| !encryption.metadata(key, &version.value).is_being_deleted());
-            return Ok(if is_active { Coverage::All } else { Coverage::None });
+            return Ok(if is_active {
+                RequestedNamesFound::All
+            } else {
+                RequestedNamesFound::None
+            });
         }
 
         spawn_blocking(move || {
             let search = KeySearch {
                 values: Values::Single,
-                max_bytes: MAX_BUFFERED_BYTES,
+                max_buffered_bytes: MAX_BUFFERED_BYTES,
                 omits_value: &|_| true,
                 skips_version: &|row| encryption.metadata(row.key, row.value).is_being_deleted(),
             };
-            let matches = search.run(&source.rows()?, selector)?;
+            let matches = search.run(&source.open_mvcc_records()?, selector)?;
 
             let is_terminating = |key: &[u8]| {
-                let version = matches.keys.get(key).or(matches.containers.get(key));
+                let version = matches.keys.get(key).or(matches.namespaces_and_crds.get(key));
                 version.is_some_and(|version| version.is_skipped)
             };
             let is_restorable = |key: &[u8]| {
                 !is_terminating(key)
-                    && !container_keys(key).iter().any(|container| is_terminating(container))
+                    && !namespace_and_crd_keys(key)
+                        .iter()
+                        .any(|container| is_terminating(container))
             };
             let is_covered = |name: &&Selector| {
                 matches.keys.keys().any(|key| name.matches(key) && is_restorable(key))
@@ -221,9 +233,9 @@ impl PointSearch<'_> {
 
             let names = matches.selector.split();
             Ok(match names.iter().filter(is_covered).count() {
-                0 => Coverage::None,
-                count if count == names.len() => Coverage::All,
-                _ => Coverage::Some,
+                0 => RequestedNamesFound::None,
+                count if count == names.len() => RequestedNamesFound::All,
+                _ => RequestedNamesFound::Some,
             })
         })
         .await?
@@ -231,7 +243,7 @@ impl PointSearch<'_> {
 }
 
 /// Converts the error for a corrupt or missing recovery point into an empty result.
-fn default_if_unusable<T: Default>(result: Result<T, Error>) -> Result<T, Error> {
+fn default_if_corrupt_or_missing<T: Default>(result: Result<T, Error>) -> Result<T, Error> {
     match result {
         Err(Error::NotCovered { .. }) => Ok(T::default()),
         Err(error) if error.exit_code() == ExitCode::Damaged => Ok(T::default()),

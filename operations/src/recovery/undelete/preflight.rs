@@ -11,10 +11,10 @@ use etcdr_restore_engine::kubernetes::facts::Details;
 use etcdr_restore_engine::kubernetes::{ObjectKey, is_internal};
 use etcdr_schemas::report::undelete::{Reason, ReasonCode, Verdict};
 
-use super::candidate::{Candidate, ObjectContent};
-use super::keys::{RegistryRoot, SERVICES, container_keys, describe_key};
-use super::live::{LiveObject, LiveState};
-use super::{Origin, skip};
+use super::candidate::{ObjectContent, UndeleteCandidate};
+use super::keys::{RegistryRoot, SERVICES, describe_key, namespace_and_crd_keys};
+use super::live::{LiveClusterState, LiveObject};
+use super::{InclusionReason, skip};
 
 mod definitions;
 mod owners;
@@ -26,7 +26,7 @@ mod workloads;
 
 /// The number of rounds after which any write that still has dependencies is blocked. Each round
 /// propagates a block one step along a dependency chain.
-const MAX_ROUNDS: usize = 32;
+const MAX_RULE_ROUNDS: usize = 32;
 
 /// The flags that affect verdicts.
 #[derive(Debug, Clone, Copy, Default)]
@@ -39,27 +39,27 @@ pub struct Options {
 
 /// The result of the preflight for one candidate.
 #[derive(Debug, Clone)]
-pub(super) struct Decision {
+pub(super) struct CandidateDecision {
     pub(super) verdict: Verdict,
     pub(super) reasons: Vec<Reason>,
     /// The indexes of the candidates that must be written before this one or together with it.
-    pub(super) requires: Vec<usize>,
+    pub(super) required_candidates: Vec<usize>,
     /// The transaction number. Writes with the same number are committed together.
-    pub(super) transaction: usize,
+    pub(super) transaction_number: usize,
     /// Whether the candidate is a dependency that no write needs. If so, it is neither written nor
     /// reported.
-    pub(super) is_unneeded: bool,
+    pub(super) is_unneeded_dependency: bool,
 }
 
 /// Returns one decision for each candidate.
-pub(super) fn decide(
-    candidates: &[Candidate<'_>],
-    live: &LiveState,
+pub(super) fn decide_candidates(
+    candidates: &[UndeleteCandidate<'_>],
+    live: &LiveClusterState,
     options: Options,
-) -> Vec<Decision> {
-    let mut preflight = Preflight::new(candidates, live, options);
+) -> Vec<CandidateDecision> {
+    let mut preflight = UndeletePreflight::new(candidates, live, options);
     let mut round = 0;
-    while preflight.apply_rules(round >= MAX_ROUNDS) {
+    while preflight.apply_rules(round >= MAX_RULE_ROUNDS) {
         round += 1;
     }
     preflight.drop_unneeded_dependencies();
@@ -67,47 +67,47 @@ pub(super) fn decide(
 }
 
 /// The inputs of the rules, and the decisions so far.
-struct Preflight<'a> {
-    candidates: &'a [Candidate<'a>],
-    live: &'a LiveState,
+struct UndeletePreflight<'a> {
+    candidates: &'a [UndeleteCandidate<'a>],
+    live: &'a LiveClusterState,
     options: Options,
     /// The index of each candidate, by etcd key.
     index_by_key: BTreeMap<&'a [u8], usize>,
     /// The index of each candidate, by UID.
     index_by_uid: HashMap<&'a str, usize>,
-    allocations: services::Allocations<'a>,
-    decisions: Vec<Decision>,
+    service_allocations: services::ServiceAllocations<'a>,
+    decisions: Vec<CandidateDecision>,
 }
 
 /// The Kubernetes object that a rule examines.
 #[derive(Clone, Copy)]
-struct Subject<'a> {
-    root: RegistryRoot,
+struct CheckedObject<'a> {
+    registry_root: RegistryRoot,
     name: ObjectKey<'a>,
     key: &'a [u8],
     content: &'a ObjectContent,
     /// The live object that this object would replace.
-    replaced: Option<&'a LiveObject>,
+    replaced_object: Option<&'a LiveObject>,
 }
 
 /// The results of applying the rules to one object.
 #[derive(Default)]
 struct RuleFindings {
     /// The reasons why the object must not be written.
-    blocks: Vec<Reason>,
+    blocking_reasons: Vec<Reason>,
     /// The warnings and notes that do not block the write.
     remarks: Vec<Reason>,
     /// The indexes of the writes that the object depends on.
-    requires: Vec<usize>,
+    required_writes: Vec<usize>,
     /// The indexes of the required writes that are owners of the object.
-    owners: Vec<usize>,
+    owner_writes: Vec<usize>,
     /// The index of the volume's claim or of the claim's volume, if that object is also written.
-    binding: Option<usize>,
+    bound_pv_or_pvc_write: Option<usize>,
 }
 
 impl RuleFindings {
     fn block(&mut self, code: ReasonCode, text: impl Into<String>) {
-        self.blocks.push(Reason::warning(code, text));
+        self.blocking_reasons.push(Reason::warning(code, text));
     }
 
     fn warn(&mut self, code: ReasonCode, text: impl Into<String>) {
@@ -125,8 +125,12 @@ impl RuleFindings {
     }
 }
 
-impl<'a> Preflight<'a> {
-    fn new(candidates: &'a [Candidate<'a>], live: &'a LiveState, options: Options) -> Self {
+impl<'a> UndeletePreflight<'a> {
+    fn new(
+        candidates: &'a [UndeleteCandidate<'a>],
+        live: &'a LiveClusterState,
+        options: Options,
+    ) -> Self {
         let indexed = candidates.iter().zip(0..);
         let with_uid = indexed.clone().filter(|(candidate, _)| !candidate.content.uid().is_empty());
         let mut preflight = Self {
@@ -137,14 +141,20 @@ impl<'a> Preflight<'a> {
             index_by_uid: with_uid
                 .map(|(candidate, index)| (candidate.content.uid(), index))
                 .collect(),
-            allocations: services::Allocations::new(live),
+            service_allocations: services::ServiceAllocations::new(live),
             decisions: Vec::new(),
         };
 
         let initial_decision = |(candidate, transaction)| {
             let (verdict, reason) = preflight.initial_verdict(candidate);
             let reasons = Vec::from_iter(reason);
-            Decision { verdict, reasons, requires: Vec::new(), transaction, is_unneeded: false }
+            CandidateDecision {
+                verdict,
+                reasons,
+                required_candidates: Vec::new(),
+                transaction_number: transaction,
+                is_unneeded_dependency: false,
+            }
         };
         preflight.decisions = candidates.iter().zip(0..).map(initial_decision).collect();
         preflight
@@ -152,10 +162,10 @@ impl<'a> Preflight<'a> {
 
     /// Returns the verdict that does not depend on other candidates' verdicts. `--force` cannot
     /// override it.
-    fn initial_verdict(&self, candidate: &Candidate<'_>) -> (Verdict, Option<Reason>) {
-        let origin = candidate.object.origin;
+    fn initial_verdict(&self, candidate: &UndeleteCandidate<'_>) -> (Verdict, Option<Reason>) {
+        let origin = candidate.object.inclusion_reason;
         if is_internal(candidate.key()) {
-            let warning = origin == Origin::Name;
+            let warning = origin == InclusionReason::RequestedName;
             let text =
                 "it is internal state of the API server, which an undelete never writes".to_owned();
             let verdict = if warning { Verdict::Blocked } else { Verdict::Skipped };
@@ -166,9 +176,9 @@ impl<'a> Preflight<'a> {
         }
 
         let live = self.live.objects.get(candidate.key());
-        if let Some(verdict) =
-            live.and_then(|live| replacement::verdict_if_kept(candidate, live, self.options))
-        {
+        if let Some(verdict) = live.and_then(|live| {
+            replacement::verdict_if_live_object_kept(candidate, live, self.options)
+        }) {
             return verdict;
         }
         if candidate.content.is_terminating() {
@@ -181,18 +191,21 @@ impl<'a> Preflight<'a> {
     }
 
     /// Returns the reason to skip a candidate that Kubernetes manages or may manage.
-    fn skip_reason(&self, candidate: &Candidate<'_>) -> Option<Reason> {
-        let (root, name) = candidate.location?;
-        let is_managed = match candidate.object.origin {
-            Origin::Omitted => true,
-            Origin::Bulk if candidate.content.is_opaque && skip::is_usually_managed(&name) => {
+    fn skip_reason(&self, candidate: &UndeleteCandidate<'_>) -> Option<Reason> {
+        let (root, name) = candidate.parsed_key?;
+        let is_managed = match candidate.object.inclusion_reason {
+            InclusionReason::SkippedAsManaged => true,
+            InclusionReason::BulkSelection
+                if candidate.content.is_undecodable && skip::usually_has_controller(&name) =>
+            {
                 let text = "etcdr cannot decode it to check whether a controller recreates it; to \
                             restore it, specify it by name";
                 return Some(Reason::note(ReasonCode::Unchecked, text));
             }
-            Origin::Bulk => {
-                skip::is_managed(&name, || candidate.content.facts.as_deref().cloned())
-                    || candidate.is_resource("endpoints") && self.has_managed_endpoints(root, &name)
+            InclusionReason::BulkSelection => {
+                skip::is_managed_by_kubernetes(&name, || {
+                    candidate.content.decoded_fields.as_deref().cloned()
+                }) || candidate.is_resource("endpoints") && self.has_managed_endpoints(root, &name)
             }
             _ => false,
         };
@@ -213,37 +226,41 @@ impl<'a> Preflight<'a> {
     /// Applies the rules to every remaining write. Returns `true` if any write was blocked or
     /// skipped.
     fn apply_rules(&mut self, exceeds_max_rounds: bool) -> bool {
-        let writes = (0..self.candidates.len()).filter(|index| self.is_written(*index));
-        let findings: BTreeMap<_, _> = writes.map(|index| (index, self.examine(index))).collect();
-        let groups = transactions::group_writes(self.candidates, &findings);
+        let writes = (0..self.candidates.len()).filter(|index| self.will_be_written(*index));
+        let findings: BTreeMap<_, _> =
+            writes.map(|index| (index, self.check_candidate(index))).collect();
+        let groups = transactions::group_into_transactions(self.candidates, &findings);
 
         let mut dropped = Vec::new();
         for (index, mut object_findings) in findings {
-            let origin = self.candidates[index].object.origin;
-            if self.options.force && origin == Origin::Name {
+            let origin = self.candidates[index].object.inclusion_reason;
+            if self.options.force && origin == InclusionReason::RequestedName {
                 let overridden =
                     |block: Reason| Reason::note(block.code, format!("forced: {}", block.text));
                 object_findings.remarks.extend(
-                    std::mem::take(&mut object_findings.blocks).into_iter().map(overridden),
+                    std::mem::take(&mut object_findings.blocking_reasons)
+                        .into_iter()
+                        .map(overridden),
                 );
             }
-            if exceeds_max_rounds && !object_findings.requires.is_empty() {
+            if exceeds_max_rounds && !object_findings.required_writes.is_empty() {
                 object_findings
                     .block(ReasonCode::Dependency, "its chain of dependencies is too long");
             }
 
-            let is_skipped = origin == Origin::Bulk && owners::are_all_owners_skipped(self, index);
+            let is_skipped = origin == InclusionReason::BulkSelection
+                && owners::are_all_owners_skipped(self, index);
             let decision = &mut self.decisions[index];
-            decision.requires = object_findings.requires;
-            decision.transaction = groups.transaction_of(index);
+            decision.required_candidates = object_findings.required_writes;
+            decision.transaction_number = groups.transaction_of(index);
             decision.reasons = if is_skipped {
                 dropped.push((index, Verdict::Skipped));
                 vec![Reason::note(ReasonCode::ControllerManaged, "its owner is skipped")]
-            } else if object_findings.blocks.is_empty() {
+            } else if object_findings.blocking_reasons.is_empty() {
                 object_findings.remarks
             } else {
                 dropped.push((index, Verdict::Blocked));
-                object_findings.blocks
+                object_findings.blocking_reasons
             };
         }
 
@@ -262,11 +279,11 @@ impl<'a> Preflight<'a> {
     }
 
     /// Applies every rule to the candidate at `index`.
-    fn examine(&self, index: usize) -> RuleFindings {
+    fn check_candidate(&self, index: usize) -> RuleFindings {
         let mut findings = RuleFindings::default();
-        let Some(subject) = self.subject(index) else { return findings };
+        let Some(subject) = self.checked_object(index) else { return findings };
 
-        if subject.content.is_opaque {
+        if subject.content.is_undecodable {
             let text = "it cannot be decoded (KMS or CBOR), so it was not checked";
             // Writing a PersistentVolume or a Job without checking it can destroy data.
             if matches!(subject.name.resource, "persistentvolumes" | "jobs") {
@@ -276,17 +293,17 @@ impl<'a> Preflight<'a> {
             }
         }
 
-        for container in container_keys(subject.key) {
-            self.require(&container, &mut findings);
+        for container in namespace_and_crd_keys(subject.key) {
+            self.require_dependency(&container, &mut findings);
         }
 
         let rules = [
-            replacement::check,
-            owners::check,
-            storage::check,
-            services::check,
-            definitions::check,
-            workloads::check,
+            replacement::check_replacement_rules,
+            owners::check_ownership_rules,
+            storage::check_storage_rules,
+            services::check_service_rules,
+            definitions::check_crd_rules,
+            workloads::check_workload_rules,
         ];
         for rule in rules {
             rule(self, subject, &mut findings);
@@ -297,19 +314,20 @@ impl<'a> Preflight<'a> {
     /// Marks a dependency as unneeded unless a requested write requires it or shares its
     /// transaction. Blocked dependencies remain in the report if any requested object is blocked.
     fn drop_unneeded_dependencies(&mut self) {
-        let is_requested =
-            |index: &usize| self.candidates[*index].object.origin != Origin::Dependency;
+        let is_requested = |index: &usize| {
+            self.candidates[*index].object.inclusion_reason != InclusionReason::Dependency
+        };
         let indexes = 0..self.candidates.len();
-        let writes = || indexes.clone().filter(|index| self.is_written(*index));
-        let transaction_of = |index: usize| self.decisions[index].transaction;
+        let writes = || indexes.clone().filter(|index| self.will_be_written(*index));
+        let transaction_of = |index: usize| self.decisions[index].transaction_number;
 
         let mut needed: HashSet<_> = writes().filter(is_requested).map(transaction_of).collect();
         // Two passes cover the longest chain: a requested object, its claim, and the claim's
         // namespace.
         for _ in 0..2 {
             let needed_writes = writes().filter(|index| needed.contains(&transaction_of(*index)));
-            let required =
-                needed_writes.flat_map(|index| self.decisions[index].requires.iter().copied());
+            let required = needed_writes
+                .flat_map(|index| self.decisions[index].required_candidates.iter().copied());
             needed.extend(required.map(transaction_of).collect::<Vec<_>>());
         }
 
@@ -317,31 +335,37 @@ impl<'a> Preflight<'a> {
         let is_any_blocked = indexes.clone().filter(is_requested).any(is_blocked);
         let is_needed = |index: &usize| {
             is_requested(index)
-                || self.is_written(*index) && needed.contains(&transaction_of(*index))
+                || self.will_be_written(*index) && needed.contains(&transaction_of(*index))
                 || is_any_blocked && is_blocked(*index)
         };
         for index in indexes.clone().filter(|index| !is_needed(index)).collect::<Vec<_>>() {
-            self.decisions[index].is_unneeded = true;
+            self.decisions[index].is_unneeded_dependency = true;
         }
     }
 
     // Queries for the rules.
 
     /// Returns the candidate at `index` as the subject of a rule, or `None` for a plain key.
-    fn subject(&self, index: usize) -> Option<Subject<'a>> {
+    fn checked_object(&self, index: usize) -> Option<CheckedObject<'a>> {
         let candidate = &self.candidates[index];
-        let (root, name) = candidate.location?;
+        let (root, name) = candidate.parsed_key?;
         let replaced = self.live.objects.get(candidate.key());
-        Some(Subject { root, name, key: candidate.key(), content: &candidate.content, replaced })
+        Some(CheckedObject {
+            registry_root: root,
+            name,
+            key: candidate.key(),
+            content: &candidate.content,
+            replaced_object: replaced,
+        })
     }
 
-    fn is_written(&self, index: usize) -> bool {
+    fn will_be_written(&self, index: usize) -> bool {
         self.decisions[index].verdict.is_write()
     }
 
     /// Returns the index of the candidate that will be written to `key`, if any.
-    fn find_write(&self, key: &[u8]) -> Option<usize> {
-        self.index_by_key.get(key).copied().filter(|index| self.is_written(*index))
+    fn find_write_index(&self, key: &[u8]) -> Option<usize> {
+        self.index_by_key.get(key).copied().filter(|index| self.will_be_written(*index))
     }
 
     fn has_verdict(&self, key: &[u8], verdict: Verdict) -> bool {
@@ -353,15 +377,15 @@ impl<'a> Preflight<'a> {
     }
 
     /// Returns the content that `key` will have after all remaining writes.
-    fn future_content(&self, key: &[u8]) -> Option<&'a ObjectContent> {
-        let written = self.find_write(key).map(|index| &self.candidates[index].content);
+    fn content_after_writes(&self, key: &[u8]) -> Option<&'a ObjectContent> {
+        let written = self.find_write_index(key).map(|index| &self.candidates[index].content);
         written.or_else(|| self.live_content(key))
     }
 
     /// Records that the subject depends on `key`. The subject is ordered after the write to `key`,
     /// and is blocked if that write is blocked and the live cluster lacks the key.
-    fn require(&self, key: &[u8], findings: &mut RuleFindings) {
-        findings.requires.extend(self.find_write(key));
+    fn require_dependency(&self, key: &[u8], findings: &mut RuleFindings) {
+        findings.required_writes.extend(self.find_write_index(key));
         if self.has_verdict(key, Verdict::Blocked) && self.live_content(key).is_none() {
             findings.block_for_dependency(key);
         }

@@ -63,22 +63,22 @@ impl Plan {
         report.revision_before = Some(before);
         report.in_progress = outcome.is_none();
         if let Some(outcome) = outcome {
-            self.add_results(&mut report, outcome);
+            self.add_results_to_report(&mut report, outcome);
         }
 
         let mut deletions = Vec::new();
         for write in &self.lost {
-            let state = outcome.and_then(|outcome| outcome.states.get(&write.position));
+            let state = outcome.and_then(|outcome| outcome.write_states.get(&write.verdict_index));
             let may_exist = match state.map(|state| state.result) {
                 Some(WriteResult::Conflict) => false,
-                Some(WriteResult::DeletedAgain) => write.previous.is_some(),
+                Some(WriteResult::DeletedAgain) => write.replaced_version.is_some(),
                 Some(_) => true,
                 None => outcome.is_none(),
             };
             let revision = state.and_then(|state| state.revision);
 
             let name = ObjectKey::parse(&write.object.key).filter(is_safe_for_kubectl);
-            match name.filter(|_| write.is_kubernetes_object && write.previous.is_none()) {
+            match name.filter(|_| write.is_kubernetes_object && write.replaced_version.is_none()) {
                 _ if !may_exist => {}
                 Some(name) => {
                     deletions.push(KubectlDeletion {
@@ -90,28 +90,28 @@ impl Plan {
                 None => report.undo_entries.push(UndoEntry {
                     key: STANDARD.encode(&write.object.key),
                     revision,
-                    previous: write.previous,
+                    previous: write.replaced_version,
                     value_checksum: revision.is_none().then(|| value_checksum(&write.object.value)),
                 }),
             }
         }
 
         report.undo_commands.extend((!report.undo_entries.is_empty()).then(|| tools.undo.clone()));
-        report.undo_commands.extend(kubectl_commands(&deletions, &tools.kubectl));
-        report.undo_limits = undo_limits(&report.undo_entries, &deletions, before);
+        report.undo_commands.extend(kubectl_delete_commands(&deletions, &tools.kubectl));
+        report.undo_limits = undo_caveats(&report.undo_entries, &deletions, before);
         report
     }
 
     /// Adds the result of each write, and the totals, to `report`.
-    fn add_results(&self, report: &mut UndeleteReport, outcome: &Outcome<'_>) {
+    fn add_results_to_report(&self, report: &mut UndeleteReport, outcome: &Outcome<'_>) {
         let mut not_restored = Vec::new();
         for write in &self.lost {
-            let state = outcome.states.get(&write.position);
+            let state = outcome.write_states.get(&write.verdict_index);
             let result = state.map_or(WriteResult::NotWritten, |state| state.result);
             if !matches!(result, WriteResult::Written | WriteResult::Confirmed) {
                 not_restored.push(&*write.object.key);
             }
-            if let Some(object) = report.objects.get_mut(write.position) {
+            if let Some(object) = report.objects.get_mut(write.verdict_index) {
                 object.result = Some(result);
                 object.reasons.extend(state.and_then(|state| state.reason.clone()));
             }
@@ -145,15 +145,16 @@ struct KubectlDeletion<'p> {
 
 impl KubectlDeletion<'_> {
     /// Returns `true` for a namespace or a CRD, whose deletion also deletes the objects in it.
-    fn is_container(&self) -> bool {
+    fn is_namespace_or_crd(&self) -> bool {
         self.name.is_namespace() || self.name.is_definition()
     }
 }
 
 /// Returns the kubectl commands that delete the created objects, with namespaces and CRDs last.
-fn kubectl_commands(deletions: &[KubectlDeletion<'_>], kubectl: &str) -> Vec<String> {
+fn kubectl_delete_commands(deletions: &[KubectlDeletion<'_>], kubectl: &str) -> Vec<String> {
     // Retain the volumes first, because the undo must not erase a disk that already existed.
-    let volumes = deletions.iter().filter_map(|deletion| deletion.write.erases_volume.as_deref());
+    let volumes =
+        deletions.iter().filter_map(|deletion| deletion.write.volume_erased_on_delete.as_deref());
     let retain = r#"'{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}'"#;
     let mut commands: Vec<_> = volumes
         .filter(|volume| is_safe_argument(volume))
@@ -165,7 +166,7 @@ fn kubectl_commands(deletions: &[KubectlDeletion<'_>], kubectl: &str) -> Vec<Str
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for deletion in deletions {
         let KubectlDeletion { name, .. } = deletion;
-        let group = (deletion.is_container(), name.full_resource(), name.namespace);
+        let group = (deletion.is_namespace_or_crd(), name.full_resource(), name.namespace);
         groups.entry(group).or_default().push(deletion);
     }
 
@@ -190,7 +191,7 @@ fn kubectl_commands(deletions: &[KubectlDeletion<'_>], kubectl: &str) -> Vec<Str
 }
 
 /// Returns the caveats that apply to the undo instructions.
-fn undo_limits(
+fn undo_caveats(
     entries: &[UndoEntry],
     deletions: &[KubectlDeletion<'_>],
     before: Revision,
@@ -217,7 +218,7 @@ fn undo_limits(
                 .to_owned(),
         );
     }
-    if deletions.iter().any(KubectlDeletion::is_container) {
+    if deletions.iter().any(KubectlDeletion::is_namespace_or_crd) {
         limits.push(
             "Deleting a namespace or a CRD also deletes any objects that have been added to it \
              since the undelete."

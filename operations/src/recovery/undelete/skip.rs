@@ -23,7 +23,7 @@ const ENDPOINT_SLICE_CONTROLLERS: [&str; 2] =
 
 /// Returns `true` if Kubernetes manages the object. Related objects are not considered. `decode` is
 /// called only if the key is not enough to decide.
-pub(super) fn is_managed(
+pub(super) fn is_managed_by_kubernetes(
     name: &ObjectKey<'_>,
     decode: impl FnOnce() -> Option<ObjectFacts>,
 ) -> bool {
@@ -49,7 +49,7 @@ pub(super) fn is_managed(
 }
 
 /// Returns `true` if objects of this kind usually have a controller.
-pub(super) fn is_usually_managed(name: &ObjectKey<'_>) -> bool {
+pub(super) fn usually_has_controller(name: &ObjectKey<'_>) -> bool {
     name.group.is_none()
         && (DERIVED_RESOURCES.contains(&name.resource) || name.resource == "endpoints")
 }

@@ -8,15 +8,15 @@ use etcdr_restore_engine::mvcc::KeyValue;
 use etcdr_restore_engine::scan::Rows;
 use tokio::task::spawn_blocking;
 
-use super::candidate::Candidate;
+use super::candidate::UndeleteCandidate;
 use super::identity::SourceIdentity;
-use super::keys::{claim_prefixes, container_keys, is_claim_with_prefix};
-use super::{Object, Objects, Origin, skip};
+use super::keys::{is_pvc_key_with_prefix, namespace_and_crd_keys, pvc_key_prefixes};
+use super::{InclusionReason, Object, Objects, skip};
 use crate::snapshots::get::{
     DatabaseReader, EncryptionConfig, Error, KeyMatches, KeySearch, KeySource, MAX_BUFFERED_BYTES,
     Values,
 };
-use crate::support::key_prefix::kind_prefix;
+use crate::support::key_prefix::resource_kind_prefix;
 
 /// Reads the selected objects, their namespaces and CRDs, and the PersistentVolumeClaims of
 /// StatefulSets.
@@ -35,7 +35,11 @@ pub async fn read_objects(
     encryption: EncryptionConfig,
 ) -> Result<(Objects, KeyMatches), Error> {
     spawn_blocking(move || {
-        let reader = ObjectReader { rows: source.rows()?, all_kinds, encryption };
+        let reader = ObjectReader {
+            mvcc_records: source.open_mvcc_records()?,
+            include_all_kinds: all_kinds,
+            encryption,
+        };
         reader.read(selector)
     })
     .await?
@@ -60,8 +64,8 @@ pub async fn read(
 
 /// A blocking reader of objects from the records of a recovery point.
 struct ObjectReader {
-    rows: Rows<DatabaseReader>,
-    all_kinds: bool,
+    mvcc_records: Rows<DatabaseReader>,
+    include_all_kinds: bool,
     encryption: EncryptionConfig,
 }
 
@@ -69,26 +73,29 @@ impl ObjectReader {
     fn read(&self, selector: Selector) -> Result<(Objects, KeyMatches), Error> {
         let mut matches = self.search(selector)?;
         let names = matches.selector.split();
-        let mut objects = BoundedObjects::default();
+        let mut objects = MemoryLimitedObjects::default();
 
         for (key, version) in &mut matches.keys {
-            let origin =
-                if version.is_omitted { Origin::Omitted } else { self.origin(&names, key) };
+            let origin = if version.is_value_omitted {
+                InclusionReason::SkippedAsManaged
+            } else {
+                self.inclusion_reason(&names, key)
+            };
             objects.add(key, std::mem::take(&mut version.value), origin)?;
         }
         if !matches.selector.is_whole_namespace() {
-            self.add_claims(&matches, &mut objects)?;
+            self.add_stateful_set_pvcs(&matches, &mut objects)?;
         }
-        self.add_containers(&matches, &mut objects)?;
+        self.add_namespaces_and_crds(&matches, &mut objects)?;
 
         let unmatched =
             names.iter().filter(|name| !matches.keys.keys().any(|key| name.matches(key)));
         let objects = Objects {
             from: String::new(),
-            all: objects.all,
+            all: objects.objects,
             unread: matches.unread.clone(),
             not_found: unmatched.map(Selector::to_string).collect(),
-            identity: SourceIdentity::read(&self.rows, &matches, &self.encryption)?,
+            identity: SourceIdentity::read(&self.mvcc_records, &matches, &self.encryption)?,
         };
         Ok((objects, matches))
     }
@@ -97,44 +104,50 @@ impl ObjectReader {
     fn search(&self, selector: Selector) -> Result<KeyMatches, Error> {
         let Self { encryption, .. } = self;
         let names = selector.split();
-        let includes_all = self.all_kinds;
+        let includes_all = self.include_all_kinds;
 
         let omits_value = |row: &KeyValue<'_>| {
             let Some(name) = ObjectKey::parse(row.key) else { return false };
             let decode = || ObjectFacts::decode(&name, &encryption.open(row.key, row.value)?);
             !includes_all
-                && selection_origin(&names, row.key) == Origin::Bulk
-                && skip::is_managed(&name, decode)
+                && most_specific_inclusion_reason(&names, row.key) == InclusionReason::BulkSelection
+                && skip::is_managed_by_kubernetes(&name, decode)
         };
         let search = KeySearch {
             values: Values::All,
-            max_bytes: MAX_BUFFERED_BYTES,
+            max_buffered_bytes: MAX_BUFFERED_BYTES,
             omits_value: &omits_value,
             skips_version: &|row| encryption.metadata(row.key, row.value).is_being_deleted(),
         };
-        search.run(&self.rows, selector)
+        search.run(&self.mvcc_records, selector)
     }
 
-    /// Like [`selection_origin`], but treats a bulk selection as a selection by kind if `all_kinds`
-    /// is set.
-    fn origin(&self, names: &[Selector], key: &[u8]) -> Origin {
-        match selection_origin(names, key) {
-            Origin::Bulk if self.all_kinds => Origin::Kind,
+    /// Like [`most_specific_inclusion_reason`], but treats a bulk selection as a selection by kind
+    /// if `all_kinds` is set.
+    fn inclusion_reason(&self, names: &[Selector], key: &[u8]) -> InclusionReason {
+        match most_specific_inclusion_reason(names, key) {
+            InclusionReason::BulkSelection if self.include_all_kinds => {
+                InclusionReason::RequestedKind
+            }
             origin => origin,
         }
     }
 
     /// Adds the PersistentVolumeClaims of the selected StatefulSets. A StatefulSet that is restored
     /// without its claims would create new, empty ones.
-    fn add_claims(&self, matches: &KeyMatches, objects: &mut BoundedObjects) -> Result<(), Error> {
+    fn add_stateful_set_pvcs(
+        &self,
+        matches: &KeyMatches,
+        objects: &mut MemoryLimitedObjects,
+    ) -> Result<(), Error> {
         let mut prefixes = Vec::new();
-        for object in &objects.all {
+        for object in &objects.objects {
             if ObjectKey::parse(&object.key).is_some_and(|name| name.resource == "statefulsets")
-                && let candidate = Candidate::new(object, &self.encryption)
-                && let Some((root, name)) = candidate.location
+                && let candidate = UndeleteCandidate::new(object, &self.encryption)
+                && let Some((root, name)) = candidate.parsed_key
                 && let Details::StatefulSet(templates) = candidate.content.details()
             {
-                prefixes.extend(claim_prefixes(root, &name, templates));
+                prefixes.extend(pvc_key_prefixes(root, &name, templates));
             }
         }
 
@@ -147,26 +160,27 @@ impl ObjectReader {
         let keys = prefixes.iter().map(|prefix| prefix.to_vec()).collect();
         let claims = self.search(Selector { keys, prefix: true, ..Selector::default() })?;
         for (key, version) in claims.keys {
-            let is_claim = prefixes.iter().any(|prefix| is_claim_with_prefix(&key, prefix));
+            let is_claim = prefixes.iter().any(|prefix| is_pvc_key_with_prefix(&key, prefix));
             if is_claim && !matches.keys.contains_key(&key) {
-                objects.add(&key, version.value, Origin::Dependency)?;
+                objects.add(&key, version.value, InclusionReason::Dependency)?;
             }
         }
         Ok(())
     }
 
     /// Adds the namespaces and CRDs that the selected objects need.
-    fn add_containers(
+    fn add_namespaces_and_crds(
         &self,
         matches: &KeyMatches,
-        objects: &mut BoundedObjects,
+        objects: &mut MemoryLimitedObjects,
     ) -> Result<(), Error> {
-        let needed: BTreeSet<_> = matches.keys.keys().flat_map(|key| container_keys(key)).collect();
+        let needed: BTreeSet<_> =
+            matches.keys.keys().flat_map(|key| namespace_and_crd_keys(key)).collect();
         for key in needed {
-            if let Some(version) = matches.containers.get(&*key)
-                && let Some(value) = self.rows.value(version.at)?
+            if let Some(version) = matches.namespaces_and_crds.get(&*key)
+                && let Some(value) = self.mvcc_records.value(version.at)?
             {
-                objects.add(&key, value, Origin::Dependency)?;
+                objects.add(&key, value, InclusionReason::Dependency)?;
             }
         }
         Ok(())
@@ -174,17 +188,17 @@ impl ObjectReader {
 }
 
 /// Returns the most specific way in which the requested names select a key.
-fn selection_origin(names: &[Selector], key: &[u8]) -> Origin {
-    let mut origin = Origin::Bulk;
+fn most_specific_inclusion_reason(names: &[Selector], key: &[u8]) -> InclusionReason {
+    let mut origin = InclusionReason::BulkSelection;
     for name in names.iter().filter(|name| name.matches(key)) {
         let is_exact_key = !name.prefix && name.keys.iter().any(|exact| exact == key);
         if is_exact_key || name.is_single() {
-            return Origin::Name;
+            return InclusionReason::RequestedName;
         }
         if !name.objects.is_empty()
             || name.keys.iter().any(|prefix| prefix_selects_kind(prefix, key))
         {
-            origin = Origin::Kind;
+            origin = InclusionReason::RequestedKind;
         }
     }
     origin
@@ -193,23 +207,27 @@ fn selection_origin(names: &[Selector], key: &[u8]) -> Origin {
 /// Returns `true` if `prefix` includes the whole resource name in `key`, or if `key` is a plain
 /// key.
 fn prefix_selects_kind(prefix: &[u8], key: &[u8]) -> bool {
-    ObjectKey::parse(key).is_none() || prefix.len() + 1 >= kind_prefix(key).len()
+    ObjectKey::parse(key).is_none() || prefix.len() + 1 >= resource_kind_prefix(key).len()
 }
 
 /// A list of objects whose estimated memory use is limited to [`MAX_BUFFERED_BYTES`].
 #[derive(Default)]
-struct BoundedObjects {
-    all: Vec<Object>,
+struct MemoryLimitedObjects {
+    objects: Vec<Object>,
     memory_bytes: usize,
 }
 
-impl BoundedObjects {
-    fn add(&mut self, key: &[u8], value: Vec<u8>, origin: Origin) -> Result<(), Error> {
+impl MemoryLimitedObjects {
+    fn add(&mut self, key: &[u8], value: Vec<u8>, origin: InclusionReason) -> Result<(), Error> {
         self.memory_bytes += Object::estimated_memory_bytes(key.len() + value.len());
         if self.memory_bytes > MAX_BUFFERED_BYTES {
             return Err(Error::TooMuch { most: MAX_BUFFERED_BYTES });
         }
-        self.all.push(Object { key: key.to_vec().into(), value: value.into(), origin });
+        self.objects.push(Object {
+            key: key.to_vec().into(),
+            value: value.into(),
+            inclusion_reason: origin,
+        });
         Ok(())
     }
 }
@@ -234,19 +252,22 @@ mod tests {
         };
         let key = "/registry/pods/shop/web";
         let cases = [
-            (objects(&[]), Origin::Bulk),
-            (objects(&["pods", "secret/web"]), Origin::Kind),
-            (objects(&["pods", "pod/web"]), Origin::Name),
-            (Selector { all_namespaces: true, ..objects(&["pod/web"]) }, Origin::Kind),
-            (prefix("/registry/"), Origin::Bulk),
-            (prefix("/registry/pod"), Origin::Bulk),
-            (prefix("/registry/pods"), Origin::Kind),
-            (prefix(key), Origin::Kind),
-            (Selector { prefix: false, ..prefix(key) }, Origin::Name),
+            (objects(&[]), InclusionReason::BulkSelection),
+            (objects(&["pods", "secret/web"]), InclusionReason::RequestedKind),
+            (objects(&["pods", "pod/web"]), InclusionReason::RequestedName),
+            (
+                Selector { all_namespaces: true, ..objects(&["pod/web"]) },
+                InclusionReason::RequestedKind,
+            ),
+            (prefix("/registry/"), InclusionReason::BulkSelection),
+            (prefix("/registry/pod"), InclusionReason::BulkSelection),
+            (prefix("/registry/pods"), InclusionReason::RequestedKind),
+            (prefix(key), InclusionReason::RequestedKind),
+            (Selector { prefix: false, ..prefix(key) }, InclusionReason::RequestedName),
         ];
         for (selector, expected) in cases {
             assert_eq!(
-                selection_origin(&selector.split(), key.as_bytes()),
+                most_specific_inclusion_reason(&selector.split(), key.as_bytes()),
                 expected,
                 "{selector:?}"
             );

@@ -14,11 +14,11 @@ use etcdr_schemas::{Revision, Sha256Digest};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::MAX_CONCURRENT_REQUESTS;
-use super::live::get;
+use super::live::get_key_value;
 use super::plan::object_verdict;
 
 /// The maximum number of later updates that an undo searches through to find an unconfirmed write.
-const MAX_LATER_VERSIONS: i64 = 100;
+const MAX_KEY_VERSIONS_SEARCHED: i64 = 100;
 
 /// The settings of an undo.
 #[derive(Debug, Clone, Copy)]
@@ -45,11 +45,11 @@ pub async fn undo(
 
 /// The state of a live key, relative to the write that a receipt entry records.
 #[derive(Debug, PartialEq, Eq)]
-enum KeyState {
+enum KeyStateSinceWrite {
     /// The write did not happen, or the key that it created has been deleted.
-    Original,
+    AsBeforeWrite,
     /// The key has the written value, or is a Kubernetes object that was updated from that value.
-    Written,
+    AsWritten,
     /// Another client has changed, deleted or recreated the key.
     ChangedSince,
 }
@@ -69,9 +69,9 @@ async fn revert_entry(
         return blocked("the receipt contains an invalid key");
     }
 
-    let live = get(client, key.clone()).await?;
-    let state = key_state(entry, live.as_ref(), options.before);
-    if state == KeyState::Original {
+    let live = get_key_value(client, key.clone()).await?;
+    let state = key_state_since_write(entry, live.as_ref(), options.before);
+    if state == KeyStateSinceWrite::AsBeforeWrite {
         return Ok(verdict(Verdict::Present));
     }
 
@@ -86,11 +86,11 @@ async fn revert_entry(
             _ => {}
         }
     }
-    let Some(live) = live.filter(|_| state == KeyState::Written) else {
+    let Some(live) = live.filter(|_| state == KeyStateSinceWrite::AsWritten) else {
         return blocked("another client has since changed or deleted it");
     };
 
-    if !is_own_write(client, entry, &live).await? {
+    if !was_written_by_undelete(client, entry, &live).await? {
         return blocked("it may have been written by another client, not by the undelete");
     }
 
@@ -116,14 +116,22 @@ async fn revert_entry(
 }
 
 /// Compares a live key with a receipt entry. `before` is etcd's revision before the undelete.
-fn key_state(entry: &UndoEntry, live: Option<&pb::KeyValue>, before: Revision) -> KeyState {
+fn key_state_since_write(
+    entry: &UndoEntry,
+    live: Option<&pb::KeyValue>,
+    before: Revision,
+) -> KeyStateSinceWrite {
     let Some(live) = live else {
-        return if entry.previous.is_some() { KeyState::ChangedSince } else { KeyState::Original };
+        return if entry.previous.is_some() {
+            KeyStateSinceWrite::ChangedSince
+        } else {
+            KeyStateSinceWrite::AsBeforeWrite
+        };
     };
 
     let (is_same_generation, next_version) = match entry.previous {
         Some(previous) if live.mod_revision == previous.mod_revision.0 => {
-            return KeyState::Original;
+            return KeyStateSinceWrite::AsBeforeWrite;
         }
         Some(previous) => {
             (live.create_revision == previous.create_revision.0, previous.version.saturating_add(1))
@@ -138,9 +146,9 @@ fn key_state(entry: &UndoEntry, live: Option<&pb::KeyValue>, before: Revision) -
     // prevent an undo.
     let is_kubernetes_object = ObjectKey::parse(&live.key).is_some();
     if is_same_generation && (is_kubernetes_object || live.version == next_version) {
-        KeyState::Written
+        KeyStateSinceWrite::AsWritten
     } else {
-        KeyState::ChangedSince
+        KeyStateSinceWrite::ChangedSince
     }
 }
 
@@ -155,7 +163,7 @@ pub(super) fn value_checksum(value: &[u8]) -> u16 {
 /// After a timeout or a kill, the write may never have happened, and another client may have
 /// written the key instead. In that case the entry has a checksum, which is compared with the
 /// version that the write would have created.
-async fn is_own_write(
+async fn was_written_by_undelete(
     client: &Client,
     entry: &UndoEntry,
     live: &pb::KeyValue,
@@ -164,7 +172,7 @@ async fn is_own_write(
     let written_version = entry.previous.map_or(1, |previous| previous.version.saturating_add(1));
 
     let mut stored = live.clone();
-    for _ in 0..live.version.saturating_sub(written_version).min(MAX_LATER_VERSIONS) {
+    for _ in 0..live.version.saturating_sub(written_version).min(MAX_KEY_VERSIONS_SEARCHED) {
         let revision = stored.mod_revision.saturating_sub(1);
         let Some(earlier) = get_at_revision(client, live.key.clone(), revision).await? else {
             break;

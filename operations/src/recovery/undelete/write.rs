@@ -25,7 +25,7 @@ pub struct Outcome<'p> {
     pub refused: Option<(String, Error)>,
     /// The state of each attempted write, keyed by its index in [`Plan::verdicts`]. A write that
     /// etcd rejected has no entry, so that an undo does not touch its key.
-    pub(super) states: HashMap<usize, WriteState>,
+    pub(super) write_states: HashMap<usize, WriteState>,
 }
 
 /// The result of one attempted write.
@@ -46,16 +46,17 @@ impl Plan {
         let error_count = &AtomicUsize::new(0);
 
         for stage in self.lost.chunk_by(|write, next| write.stage == next.stage) {
-            let transactions = stage.chunk_by(|write, next| write.transaction == next.transaction);
+            let transactions =
+                stage.chunk_by(|write, next| write.transaction_number == next.transaction_number);
             let (ready, blocked): (Vec<_>, Vec<_>) = transactions.partition(|writes| {
                 !writes
                     .iter()
-                    .flat_map(|write| &write.requires)
+                    .flat_map(|write| &write.required_transactions)
                     .any(|required| conflicted.contains(required))
             });
 
             for write in blocked.into_iter().flatten() {
-                conflicted.insert(write.transaction);
+                conflicted.insert(write.transaction_number);
                 let text =
                     "another client wrote an object that this object needs; run the command again";
                 outcome.add_conflict(write, Reason::warning(ReasonCode::Dependency, text));
@@ -77,7 +78,7 @@ impl Plan {
             let mut commits = stream::iter(commits).buffered(MAX_CONCURRENT_REQUESTS);
             while let Some((writes, committed)) = commits.next().await {
                 if matches!(committed, Ok(None)) {
-                    conflicted.extend(writes.iter().map(|write| write.transaction));
+                    conflicted.extend(writes.iter().map(|write| write.transaction_number));
                 }
                 outcome.record_commit(writes, committed);
             }
@@ -111,7 +112,7 @@ impl<'p> Outcome<'p> {
                 for write in writes {
                     self.back.push(write);
                     let state = WriteState { result: WriteResult::Written, revision, reason: None };
-                    self.states.insert(write.position, state);
+                    self.write_states.insert(write.verdict_index, state);
                 }
             }
             Ok(None) => {
@@ -130,7 +131,7 @@ impl<'p> Outcome<'p> {
                 for write in uncertain {
                     let result = WriteResult::NotWritten;
                     let state = WriteState { result, revision: None, reason: None };
-                    self.states.insert(write.position, state);
+                    self.write_states.insert(write.verdict_index, state);
                 }
             }
         }
@@ -140,6 +141,6 @@ impl<'p> Outcome<'p> {
         self.overtaken += 1;
         let state =
             WriteState { result: WriteResult::Conflict, revision: None, reason: Some(reason) };
-        self.states.insert(write.position, state);
+        self.write_states.insert(write.verdict_index, state);
     }
 }

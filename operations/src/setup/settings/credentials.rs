@@ -18,14 +18,14 @@ pub(super) struct CredentialsError {
 }
 
 /// The prefixes of the variables that configure a storage backend.
-const STORAGE_PREFIXES: [&str; 3] = ["AWS_", "GOOGLE_", "AZURE_"];
+const STORAGE_VARIABLE_PREFIXES: [&str; 3] = ["AWS_", "GOOGLE_", "AZURE_"];
 
 /// The keys of an AWS profile whose environment variables have a different name.
-const PROFILE_KEY_ALIASES: [(&str, &str); 2] =
+const AWS_PROFILE_KEY_ALIASES: [(&str, &str); 2] =
     [("REGION", "AWS_REGION"), ("ENDPOINT_URL", "AWS_ENDPOINT_URL")];
 
 /// The keys of an AWS profile that refer to credentials outside the profile.
-const UNSUPPORTED_PROFILE_KEYS: [&str; 6] = [
+const UNSUPPORTED_AWS_PROFILE_KEYS: [&str; 6] = [
     "CREDENTIAL_PROCESS",
     "CREDENTIAL_SOURCE",
     "ROLE_ARN",
@@ -41,7 +41,7 @@ const UNSUPPORTED_PROFILE_KEYS: [&str; 6] = [
 pub(super) fn parse_credentials(text: &str) -> Result<BTreeMap<String, String>, CredentialsError> {
     let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
 
-    let profiles = text.lines().filter_map(profile_name);
+    let profiles = text.lines().filter_map(aws_profile_name);
     let selected_profile = match profiles.collect::<Vec<_>>().as_slice() {
         [] => None,
         [only] => Some((*only).to_owned()),
@@ -49,24 +49,25 @@ pub(super) fn parse_credentials(text: &str) -> Result<BTreeMap<String, String>, 
         names => {
             let reason =
                 format!("found the profiles {}, but none is named `default`", names.join(", "));
-            let line = text.lines().position(|line| profile_name(line).is_some());
+            let line = text.lines().position(|line| aws_profile_name(line).is_some());
             return Err(CredentialsError { line: line.unwrap_or(0) + 1, reason });
         }
     };
 
-    let mut parser = Parser { lines: text.lines(), line_number: 0, variables: BTreeMap::new() };
+    let mut parser =
+        CredentialsParser { lines: text.lines(), line_number: 0, variables: BTreeMap::new() };
     let mut is_selected = true;
     while let Some(line) = parser.next_line() {
-        match profile_name(line) {
+        match aws_profile_name(line) {
             Some(name) => is_selected = Some(name) == selected_profile.as_deref(),
             None if is_selected => parser.parse_line(line, selected_profile.is_some())?,
             None => {}
         }
     }
 
-    let Parser { variables, .. } = parser;
+    let CredentialsParser { variables, .. } = parser;
     let is_storage_variable =
-        |name: &String| STORAGE_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+        |name: &String| STORAGE_VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
     if variables.is_empty() || variables.keys().any(is_storage_variable) {
         return Ok(variables);
     }
@@ -80,20 +81,20 @@ pub(super) fn parse_credentials(text: &str) -> Result<BTreeMap<String, String>, 
 }
 
 /// Returns the profile name if `line` is a header such as `[default]` or `[profile backup]`.
-fn profile_name(line: &str) -> Option<&str> {
+fn aws_profile_name(line: &str) -> Option<&str> {
     let name = line.trim().strip_prefix('[')?.strip_suffix(']')?.trim();
     Some(name.strip_prefix("profile ").unwrap_or(name).trim())
 }
 
 /// A line-by-line parser that collects the variables of a credentials file.
-struct Parser<'a> {
+struct CredentialsParser<'a> {
     lines: Lines<'a>,
     /// The number of the most recently read line, starting at 1.
     line_number: usize,
     variables: BTreeMap<String, String>,
 }
 
-impl<'a> Parser<'a> {
+impl<'a> CredentialsParser<'a> {
     fn next_line(&mut self) -> Option<&'a str> {
         self.line_number += 1;
         self.lines.next()
@@ -134,14 +135,14 @@ impl<'a> Parser<'a> {
             return Err(self.error("expected NAME=value or a comment"));
         };
         let name = name.to_ascii_uppercase();
-        if in_profile && UNSUPPORTED_PROFILE_KEYS.contains(&name.as_str()) {
+        if in_profile && UNSUPPORTED_AWS_PROFILE_KEYS.contains(&name.as_str()) {
             return Err(self.error(format!(
                 "{name} is not supported; run `aws configure export-credentials --format env` to \
                  get the resulting credentials"
             )));
         }
 
-        let alias = PROFILE_KEY_ALIASES.iter().find(|(key, _)| in_profile && *key == name);
+        let alias = AWS_PROFILE_KEY_ALIASES.iter().find(|(key, _)| in_profile && *key == name);
         let name = alias.map_or(name, |(_, name)| (*name).to_owned());
         let value = self.parse_value(&name, value)?;
         self.variables.insert(name, value);

@@ -21,7 +21,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// the cause of a failure is reported instead of the timeout.
 const RETRY_TIMEOUT: Span = Span::seconds(3);
 /// The time for which an unreachable repository is not contacted again.
-const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
+const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The repositories that were recently unreachable, so that a command waits for each only once.
 /// Clones share the list.
@@ -30,7 +30,7 @@ pub struct Unreachable(Arc<Mutex<BTreeMap<String, Instant>>>);
 
 impl Unreachable {
     fn contains(&self, name: &str) -> bool {
-        self.lock().get(name).is_some_and(|since| since.elapsed() < UNREACHABLE_TIMEOUT)
+        self.lock().get(name).is_some_and(|since| since.elapsed() < UNREACHABLE_BACKOFF)
     }
 
     fn insert(&self, name: &str) {
@@ -54,7 +54,7 @@ pub(crate) async fn query_secondaries<T, F: Future<Output = Result<T, Error>>>(
             // Progress messages about retries would look like trouble with the primary repository.
             let secondary =
                 Settings { watch: StoreWatch::default(), ..settings.at(&replica.name)? };
-            let repository = connect(&secondary, CONNECT_TIMEOUT).await?;
+            let repository = open_with_timeout(&secondary, CONNECT_TIMEOUT).await?;
             let result = timeout(QUERY_TIMEOUT, query(repository)).await;
             result.unwrap_or_else(|_| Err(mark_unreachable(&secondary)))
         };
@@ -66,11 +66,14 @@ pub(crate) async fn query_secondaries<T, F: Future<Output = Result<T, Error>>>(
 /// Opens the repository that `settings` selects. Returns `None` on failure, early enough to fail
 /// over to a secondary repository.
 pub(crate) async fn open_primary(settings: &Settings) -> Option<Repository> {
-    connect(settings, QUERY_TIMEOUT).await.ok()
+    open_with_timeout(settings, QUERY_TIMEOUT).await.ok()
 }
 
 /// Opens the repository within `open_timeout`. Fails immediately if it was recently unreachable.
-async fn connect(settings: &Settings, open_timeout: Duration) -> Result<Repository, Error> {
+async fn open_with_timeout(
+    settings: &Settings,
+    open_timeout: Duration,
+) -> Result<Repository, Error> {
     let name = settings.config.repository.display_name();
     if settings.unreachable.contains(name) {
         return Err(Error::NoResponse);

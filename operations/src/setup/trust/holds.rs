@@ -23,7 +23,7 @@ impl Memory {
         existing: &[SnapshotId],
         holds: &BTreeMap<SnapshotId, HoldState>,
     ) -> Vec<SnapshotId> {
-        let held = self.read_seen().held.into_iter();
+        let held = self.read_seen_snapshots().held.into_iter();
         let ids = held.filter(|snapshot| snapshot.cluster == *cluster).map(|snapshot| snapshot.id);
         ids.filter(|id| existing.contains(id) && !holds.contains_key(id)).collect()
     }
@@ -34,7 +34,7 @@ impl Memory {
         let held = held.map(|(id, _)| HeldSnapshot { cluster: cluster.clone(), id: *id });
         let held: BTreeSet<_> = held.take(MAX_RECORDED_HOLDS).collect();
 
-        self.update_seen(|seen| {
+        self.update_seen_snapshots(|seen| {
             let others = seen.held.iter().filter(|snapshot| snapshot.cluster != *cluster).cloned();
             let updated: BTreeSet<_> = others.take(MAX_RECORDED_HOLDS).chain(held).collect();
             let is_changed = updated != seen.held;
@@ -45,7 +45,7 @@ impl Memory {
 
     /// Removes the record of a hold that was released on this host.
     pub fn forget_hold(&self, id: &SnapshotId) {
-        self.update_seen(|seen| {
+        self.update_seen_snapshots(|seen| {
             let old_len = seen.held.len();
             seen.held.retain(|snapshot| snapshot.id != *id);
             seen.held.len() < old_len

@@ -1,10 +1,10 @@
 //! Caches the objects read from a cluster's repository, so that decisions can be pure functions.
 //!
-//! A decision takes a [`ClusterCache`], and returns either a result or the objects that it still
-//! needs ([`UnreadObjects`]). [`CacheLoader::decide`] reads those objects and calls the decision
-//! again. As a result, each object is read at most once, and decisions can be tested without a
-//! storage backend. Concurrent deletions by agents are handled in one place, by refreshing the
-//! listings.
+//! A decision takes a [`ClusterBackupCache`], and returns either a result or the objects that it
+//! still needs ([`UncachedObjects`]). [`BackupCacheLoader::load_until_decided`] reads those objects
+//! and calls the decision again. As a result, each object is read at most once, and decisions can
+//! be tested without a storage backend. Concurrent deletions by agents are handled in one place, by
+//! refreshing the listings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,8 +22,8 @@ mod bodies;
 mod reader;
 
 pub use bodies::NextChange;
-pub(crate) use bodies::{ReceiveTimes, Row};
-pub(crate) use reader::CacheLoader;
+pub(crate) use bodies::{ChangeReceiveTimes, RawMvccRecord};
+pub(crate) use reader::BackupCacheLoader;
 
 /// The contents of an object, or the error that makes the object unusable.
 pub(crate) type CachedRead<T> = Result<T, Arc<RepositoryError>>;
@@ -35,65 +35,65 @@ pub(crate) fn is_corruption(error: &RepositoryError) -> bool {
 
 /// Returns `true` if the error means that a manifest is corrupt or lacks a required signature. The
 /// caller then falls back to other snapshots.
-pub(crate) fn is_unusable(error: &RepositoryError) -> bool {
+pub(crate) fn is_corrupt_or_unsigned(error: &RepositoryError) -> bool {
     is_corruption(error) || error.exit_code() == ExitCode::Key
 }
 
 /// The objects that a decision needs and that are not cached yet. They are read concurrently.
 #[derive(Debug)]
-pub(crate) struct UnreadObjects(Vec<ObjectRequest>);
+pub(crate) struct UncachedObjects(Vec<ObjectRequest>);
 
 /// An item of a cluster's repository data that a decision can request.
 #[derive(Debug, Clone)]
 pub(crate) enum ObjectRequest {
     /// The listing of snapshots.
-    Snapshots,
+    SnapshotListing,
     /// The listing of timelines.
-    Histories,
+    TimelineListing,
     /// The deletion log.
-    Ledger,
+    DeletionLog,
     /// The listing of a timeline's segments.
-    Segments(HistoryId),
+    SegmentListing(HistoryId),
     /// The record that describes the start of a timeline.
-    Record(HistoryId),
+    TimelineRecord(HistoryId),
     /// The manifest of a snapshot.
     Manifest(SnapshotId),
     /// The ID of the snapshot that a name such as `latest` resolves to.
-    Named(SnapshotName),
+    SnapshotIdForName(SnapshotName),
     /// The header of a segment.
-    Head(ListedSegment),
+    SegmentHeader(ListedSegment),
     /// The times at which a segment's changes were received.
-    Times(ListedSegment),
+    ReceiveTimes(ListedSegment),
     /// The MVCC records up to a revision, from the last block of a segment that has any.
-    LastRows(ListedSegment, Revision),
+    LastMvccRecords(ListedSegment, Revision),
     /// A check of whether a snapshot contains the given MVCC records.
-    SharedRows {
+    MvccRecordsInSnapshot {
         snapshot: SnapshotId,
         image: Box<Image>,
         /// The snapshot's compact revision. Records up to this revision may be absent.
         compacted: Revision,
-        rows: Vec<Row>,
+        rows: Vec<RawMvccRecord>,
     },
 }
 
 /// The result of reading an [`ObjectRequest`], together with its cache key.
 pub(crate) enum ObjectContent {
-    Snapshots(Arc<Listing>),
-    Histories(Vec<HistoryId>),
-    Ledger(Ledger),
-    Segments(HistoryId, Vec<ListedSegment>),
-    Record(HistoryId, CachedRead<(HistoryRecord, bool)>),
+    SnapshotListing(Arc<Listing>),
+    TimelineListing(Vec<HistoryId>),
+    DeletionLog(Ledger),
+    SegmentListing(HistoryId, Vec<ListedSegment>),
+    TimelineRecord(HistoryId, CachedRead<(HistoryRecord, bool)>),
     Manifest(SnapshotId, Box<CachedRead<LoadedManifest>>),
-    Named(String, CachedRead<SnapshotId>),
-    Head(String, Box<CachedRead<SegmentHead>>),
-    Times(String, CachedRead<ReceiveTimes>),
-    LastRows((String, Revision), CachedRead<Vec<Row>>),
-    SharedRows((SnapshotId, Vec<RowKey>), CachedRead<Option<bool>>),
+    SnapshotIdForName(String, CachedRead<SnapshotId>),
+    SegmentHeader(String, Box<CachedRead<SegmentHead>>),
+    ReceiveTimes(String, CachedRead<ChangeReceiveTimes>),
+    LastMvccRecords((String, Revision), CachedRead<Vec<RawMvccRecord>>),
+    MvccRecordsInSnapshot((SnapshotId, Vec<RowKey>), CachedRead<Option<bool>>),
 }
 
-impl UnreadObjects {
+impl UncachedObjects {
     /// Returns the objects to read.
-    pub(crate) fn into_objects(self) -> Vec<ObjectRequest> {
+    pub(crate) fn into_requests(self) -> Vec<ObjectRequest> {
         self.0
     }
 
@@ -117,8 +117,8 @@ impl UnreadObjects {
 
 /// A cache of the objects that have been read from one cluster's part of a repository.
 ///
-/// Each accessor returns [`UnreadObjects`] if its object is not cached yet.
-pub(crate) struct ClusterCache {
+/// Each accessor returns [`UncachedObjects`] if its object is not cached yet.
+pub(crate) struct ClusterBackupCache {
     /// The cluster name.
     pub(crate) name: ClusterName,
     /// The repository ID.
@@ -133,19 +133,19 @@ pub(crate) struct ClusterCache {
     /// being rebuilt.
     pub(crate) damaged_segments: BTreeSet<String>,
     snapshots: Option<Arc<Listing>>,
-    histories: Option<Vec<HistoryId>>,
-    ledger: Option<Ledger>,
+    timeline_ids: Option<Vec<HistoryId>>,
+    deletion_log: Option<Ledger>,
     segments: BTreeMap<HistoryId, Vec<ListedSegment>>,
-    records: BTreeMap<HistoryId, CachedRead<(HistoryRecord, bool)>>,
+    timeline_records: BTreeMap<HistoryId, CachedRead<(HistoryRecord, bool)>>,
     manifests: BTreeMap<SnapshotId, CachedRead<LoadedManifest>>,
-    resolved_names: BTreeMap<String, CachedRead<SnapshotId>>,
-    heads: BTreeMap<String, CachedRead<SegmentHead>>,
-    times: BTreeMap<String, CachedRead<ReceiveTimes>>,
-    last_rows: BTreeMap<(String, Revision), CachedRead<Vec<Row>>>,
-    shared_rows: BTreeMap<(SnapshotId, Vec<RowKey>), CachedRead<Option<bool>>>,
+    snapshot_ids_by_name: BTreeMap<String, CachedRead<SnapshotId>>,
+    segment_headers: BTreeMap<String, CachedRead<SegmentHead>>,
+    receive_times: BTreeMap<String, CachedRead<ChangeReceiveTimes>>,
+    last_mvcc_records: BTreeMap<(String, Revision), CachedRead<Vec<RawMvccRecord>>>,
+    mvcc_records_in_snapshot: BTreeMap<(SnapshotId, Vec<RowKey>), CachedRead<Option<bool>>>,
 }
 
-impl ClusterCache {
+impl ClusterBackupCache {
     /// Creates an empty cache.
     pub(crate) fn new(
         name: ClusterName,
@@ -161,143 +161,159 @@ impl ClusterCache {
             damaged_snapshots: BTreeSet::new(),
             damaged_segments: BTreeSet::new(),
             snapshots: None,
-            histories: None,
-            ledger: None,
+            timeline_ids: None,
+            deletion_log: None,
             segments: BTreeMap::new(),
-            records: BTreeMap::new(),
+            timeline_records: BTreeMap::new(),
             manifests: BTreeMap::new(),
-            resolved_names: BTreeMap::new(),
-            heads: BTreeMap::new(),
-            times: BTreeMap::new(),
-            last_rows: BTreeMap::new(),
-            shared_rows: BTreeMap::new(),
+            snapshot_ids_by_name: BTreeMap::new(),
+            segment_headers: BTreeMap::new(),
+            receive_times: BTreeMap::new(),
+            last_mvcc_records: BTreeMap::new(),
+            mvcc_records_in_snapshot: BTreeMap::new(),
         }
     }
 
     /// Clears the listings and other data that can change, and keeps the immutable objects.
     pub(crate) fn forget_listings(&mut self) {
         self.snapshots = None;
-        self.histories = None;
-        self.ledger = None;
+        self.timeline_ids = None;
+        self.deletion_log = None;
         self.segments.clear();
-        self.records.clear();
-        self.resolved_names.clear();
+        self.timeline_records.clear();
+        self.snapshot_ids_by_name.clear();
     }
 
     /// Inserts the result of a read into the cache.
     pub(crate) fn add(&mut self, content: ObjectContent) {
         match content {
-            ObjectContent::Snapshots(listing) => self.snapshots = Some(listing),
-            ObjectContent::Histories(ids) => self.histories = Some(ids),
-            ObjectContent::Ledger(ledger) => self.ledger = Some(ledger),
-            ObjectContent::Segments(id, segments) => drop(self.segments.insert(id, segments)),
-            ObjectContent::Record(id, record) => drop(self.records.insert(id, record)),
+            ObjectContent::SnapshotListing(listing) => self.snapshots = Some(listing),
+            ObjectContent::TimelineListing(ids) => self.timeline_ids = Some(ids),
+            ObjectContent::DeletionLog(ledger) => self.deletion_log = Some(ledger),
+            ObjectContent::SegmentListing(id, segments) => drop(self.segments.insert(id, segments)),
+            ObjectContent::TimelineRecord(id, record) => {
+                drop(self.timeline_records.insert(id, record));
+            }
             ObjectContent::Manifest(id, manifest) => drop(self.manifests.insert(id, *manifest)),
-            ObjectContent::Named(name, id) => drop(self.resolved_names.insert(name, id)),
-            ObjectContent::Head(key, head) => drop(self.heads.insert(key, *head)),
-            ObjectContent::Times(key, times) => drop(self.times.insert(key, times)),
-            ObjectContent::LastRows(key, rows) => drop(self.last_rows.insert(key, rows)),
-            ObjectContent::SharedRows(key, shared) => drop(self.shared_rows.insert(key, shared)),
+            ObjectContent::SnapshotIdForName(name, id) => {
+                drop(self.snapshot_ids_by_name.insert(name, id));
+            }
+            ObjectContent::SegmentHeader(key, head) => {
+                drop(self.segment_headers.insert(key, *head));
+            }
+            ObjectContent::ReceiveTimes(key, times) => drop(self.receive_times.insert(key, times)),
+            ObjectContent::LastMvccRecords(key, rows) => {
+                drop(self.last_mvcc_records.insert(key, rows));
+            }
+            ObjectContent::MvccRecordsInSnapshot(key, shared) => {
+                drop(self.mvcc_records_in_snapshot.insert(key, shared));
+            }
         }
     }
 
     /// Returns the listing of the cluster's snapshots.
-    pub(crate) fn snapshots(&self) -> Result<&Arc<Listing>, UnreadObjects> {
-        self.snapshots.as_ref().ok_or_else(|| UnreadObjects(vec![ObjectRequest::Snapshots]))
+    pub(crate) fn snapshots(&self) -> Result<&Arc<Listing>, UncachedObjects> {
+        self.snapshots.as_ref().ok_or_else(|| UncachedObjects(vec![ObjectRequest::SnapshotListing]))
     }
 
     /// Returns the IDs of the cluster's timelines, in ascending order.
-    pub(crate) fn histories(&self) -> Result<&[HistoryId], UnreadObjects> {
-        self.histories.as_deref().ok_or_else(|| UnreadObjects(vec![ObjectRequest::Histories]))
+    pub(crate) fn timeline_ids(&self) -> Result<&[HistoryId], UncachedObjects> {
+        self.timeline_ids
+            .as_deref()
+            .ok_or_else(|| UncachedObjects(vec![ObjectRequest::TimelineListing]))
     }
 
     /// Returns the deletion log. It is read after the listings, so that it accounts for everything
     /// that was pruned from them.
-    pub(crate) fn ledger(&self) -> Result<&Ledger, UnreadObjects> {
-        self.ledger.as_ref().ok_or_else(|| UnreadObjects(vec![ObjectRequest::Ledger]))
+    pub(crate) fn deletion_log(&self) -> Result<&Ledger, UncachedObjects> {
+        self.deletion_log.as_ref().ok_or_else(|| UncachedObjects(vec![ObjectRequest::DeletionLog]))
     }
 
     /// Returns the segments of a timeline, ordered by first revision. Merged segments (packs) come
     /// first.
-    pub(crate) fn segments(&self, history: HistoryId) -> Result<&[ListedSegment], UnreadObjects> {
+    pub(crate) fn segments(&self, history: HistoryId) -> Result<&[ListedSegment], UncachedObjects> {
         let cached = self.segments.get(&history).map(Vec::as_slice);
-        cached.ok_or_else(|| UnreadObjects(vec![ObjectRequest::Segments(history)]))
+        cached.ok_or_else(|| UncachedObjects(vec![ObjectRequest::SegmentListing(history)]))
     }
 
     /// Returns the record of a timeline, and whether the record is trusted on its own. If a public
     /// key is configured, only a signed record is.
-    pub(crate) fn record(
+    pub(crate) fn timeline_record(
         &self,
         id: HistoryId,
-    ) -> Result<&CachedRead<(HistoryRecord, bool)>, UnreadObjects> {
-        self.records.get(&id).ok_or_else(|| UnreadObjects(vec![ObjectRequest::Record(id)]))
+    ) -> Result<&CachedRead<(HistoryRecord, bool)>, UncachedObjects> {
+        self.timeline_records
+            .get(&id)
+            .ok_or_else(|| UncachedObjects(vec![ObjectRequest::TimelineRecord(id)]))
     }
 
     /// Returns the manifest of a snapshot.
     pub(crate) fn manifest(
         &self,
         id: &SnapshotId,
-    ) -> Result<&CachedRead<LoadedManifest>, UnreadObjects> {
-        self.manifests.get(id).ok_or_else(|| UnreadObjects(vec![ObjectRequest::Manifest(*id)]))
+    ) -> Result<&CachedRead<LoadedManifest>, UncachedObjects> {
+        self.manifests.get(id).ok_or_else(|| UncachedObjects(vec![ObjectRequest::Manifest(*id)]))
     }
 
     /// Returns the ID of the snapshot that `name` resolves to.
-    pub(crate) fn resolve(
+    pub(crate) fn resolve_snapshot_name(
         &self,
         name: &SnapshotName,
-    ) -> Result<&CachedRead<SnapshotId>, UnreadObjects> {
+    ) -> Result<&CachedRead<SnapshotId>, UncachedObjects> {
         self.snapshots()?;
-        let cached = self.resolved_names.get(&name.to_string());
-        cached.ok_or_else(|| UnreadObjects(vec![ObjectRequest::Named(name.clone())]))
+        let cached = self.snapshot_ids_by_name.get(&name.to_string());
+        cached.ok_or_else(|| UncachedObjects(vec![ObjectRequest::SnapshotIdForName(name.clone())]))
     }
 
     /// Returns the header of a segment.
-    pub(crate) fn head(
+    pub(crate) fn segment_header(
         &self,
         segment: &ListedSegment,
-    ) -> Result<&CachedRead<SegmentHead>, UnreadObjects> {
-        self.heads
+    ) -> Result<&CachedRead<SegmentHead>, UncachedObjects> {
+        self.segment_headers
             .get(segment.key())
-            .ok_or_else(|| UnreadObjects(vec![ObjectRequest::Head(segment.clone())]))
+            .ok_or_else(|| UncachedObjects(vec![ObjectRequest::SegmentHeader(segment.clone())]))
     }
 
     /// Returns the times at which a segment's changes were received.
-    pub(crate) fn times(
+    pub(crate) fn receive_times(
         &self,
         segment: &ListedSegment,
-    ) -> Result<&CachedRead<ReceiveTimes>, UnreadObjects> {
-        self.times
+    ) -> Result<&CachedRead<ChangeReceiveTimes>, UncachedObjects> {
+        self.receive_times
             .get(segment.key())
-            .ok_or_else(|| UnreadObjects(vec![ObjectRequest::Times(segment.clone())]))
+            .ok_or_else(|| UncachedObjects(vec![ObjectRequest::ReceiveTimes(segment.clone())]))
     }
 
     /// Returns the MVCC records up to revision `up_to`, from the last block of `segment` that has
     /// any.
-    pub(crate) fn last_rows(
+    pub(crate) fn last_mvcc_records(
         &self,
         segment: &ListedSegment,
         up_to: Revision,
-    ) -> Result<&CachedRead<Vec<Row>>, UnreadObjects> {
-        let cached = self.last_rows.get(&(segment.key().to_owned(), up_to));
-        cached.ok_or_else(|| UnreadObjects(vec![ObjectRequest::LastRows(segment.clone(), up_to)]))
+    ) -> Result<&CachedRead<Vec<RawMvccRecord>>, UncachedObjects> {
+        let cached = self.last_mvcc_records.get(&(segment.key().to_owned(), up_to));
+        cached.ok_or_else(|| {
+            UncachedObjects(vec![ObjectRequest::LastMvccRecords(segment.clone(), up_to)])
+        })
     }
 
     /// Returns whether a snapshot contains the given MVCC records. The result is `None` if this
     /// cannot be determined because etcd had compacted them.
-    pub(crate) fn shares_rows(
+    pub(crate) fn snapshot_has_mvcc_records(
         &self,
         loaded: &LoadedManifest,
-        rows: Vec<Row>,
-    ) -> Result<&CachedRead<Option<bool>>, UnreadObjects> {
+        rows: Vec<RawMvccRecord>,
+    ) -> Result<&CachedRead<Option<bool>>, UncachedObjects> {
         let manifest = &loaded.manifest;
         let row_keys = rows.iter().map(|(key, _)| *key).collect();
-        if let Some(shared) = self.shared_rows.get(&(manifest.id, row_keys)) {
+        if let Some(shared) = self.mvcc_records_in_snapshot.get(&(manifest.id, row_keys)) {
             return Ok(shared);
         }
 
         let image = Box::new(manifest.image.clone());
         let compacted = manifest.compact_revision.unwrap_or_default();
-        Err(UnreadObjects(vec![ObjectRequest::SharedRows {
+        Err(UncachedObjects(vec![ObjectRequest::MvccRecordsInSnapshot {
             snapshot: manifest.id,
             image,
             compacted,

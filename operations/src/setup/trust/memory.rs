@@ -99,19 +99,19 @@ impl Missing {
 
 /// The current state of a previously seen snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum SnapshotState {
+enum SeenSnapshotState {
     Unchanged,
     Fault(Fault),
 }
 
 /// Returns the problem to report for a previously seen snapshot. If a newer snapshot exists, the
 /// old one is assumed to have been pruned, and nothing is reported.
-fn evaluate_snapshot(
+fn seen_snapshot_problem(
     seen: &SeenSnapshot,
-    state: SnapshotState,
+    state: SeenSnapshotState,
     newest: Option<SnapshotId>,
 ) -> Option<Missing> {
-    let SnapshotState::Fault(fault) = state else { return None };
+    let SeenSnapshotState::Fault(fault) = state else { return None };
 
     // Compare only the times, because IDs do not order two snapshots from the same second.
     let is_superseded = newest.is_some_and(|id| id != seen.id && id.time() >= seen.id.time());
@@ -129,7 +129,7 @@ fn evaluate_snapshot(
 /// No operation depends on this record, so failures to read or write it are only logged.
 #[derive(Debug, Clone, Default)]
 pub struct Memory {
-    folder: Option<StateFolder>,
+    state_folder: Option<StateFolder>,
     /// The retention period of the change archive.
     archive_retention: Span,
 }
@@ -142,7 +142,7 @@ impl Memory {
             tracing::debug!(%error, "no state directory is available");
             None
         });
-        Self { folder, archive_retention: settings.config.stream.keep }
+        Self { state_folder: folder, archive_retention: settings.config.stream.keep }
     }
 
     /// Records the latest of `snapshots` for each etcd cluster.
@@ -156,7 +156,7 @@ impl Memory {
     ) {
         let to_entry =
             |loaded: &LoadedManifest| to_seen_snapshot(&loaded.manifest, loaded.sha256, now);
-        self.record_all(snapshots.into_iter().filter_map(to_entry).collect());
+        self.record_seen_snapshots(snapshots.into_iter().filter_map(to_entry).collect());
     }
 
     /// Records snapshots that this host has just saved.
@@ -166,11 +166,11 @@ impl Memory {
             let sha256 = Sha256Digest::of(&manifest.to_json().ok()?);
             to_seen_snapshot(manifest, sha256, now)
         });
-        self.record_all(entries.collect());
+        self.record_seen_snapshots(entries.collect());
     }
 
-    fn record_all(&self, snapshots: Vec<SeenSnapshot>) {
-        self.update_seen(|seen| {
+    fn record_seen_snapshots(&self, snapshots: Vec<SeenSnapshot>) {
+        self.update_seen_snapshots(|seen| {
             let mut is_changed = false;
             for snapshot in snapshots {
                 is_changed |= seen.note(snapshot);
@@ -181,13 +181,13 @@ impl Memory {
 
     /// Removes the records of snapshots that this host deletes deliberately.
     pub fn forget(&self, ids: &[SnapshotId]) {
-        self.update_seen(|seen| seen.forget(ids));
+        self.update_seen_snapshots(|seen| seen.forget(ids));
     }
 
     /// Reads the recorded snapshots and holds. Logs a failure and returns an empty record.
-    pub(super) fn read_seen(&self) -> crate::setup::state::SeenSnapshots {
+    pub(super) fn read_seen_snapshots(&self) -> crate::setup::state::SeenSnapshots {
         let seen =
-            self.folder.as_ref().map(StateFolder::seen).transpose().unwrap_or_else(|error| {
+            self.state_folder.as_ref().map(StateFolder::seen).transpose().unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot read the snapshot records in the local state");
                 None
             });
@@ -196,11 +196,11 @@ impl Memory {
 
     /// Applies `update` to the recorded snapshots and holds, and writes them if it returns `true`.
     /// Failures are logged.
-    pub(super) fn update_seen(
+    pub(super) fn update_seen_snapshots(
         &self,
         update: impl FnOnce(&mut crate::setup::state::SeenSnapshots) -> bool,
     ) {
-        let Some(folder) = &self.folder else { return };
+        let Some(folder) = &self.state_folder else { return };
         if let Err(error) = folder.change_seen(update) {
             tracing::debug!(%error, "cannot write the snapshot records to the local state");
         }
@@ -212,14 +212,14 @@ impl Memory {
     /// # Errors
     /// Fails if the local state cannot be read or written.
     pub fn accept(&self, id: &SnapshotId) -> std::io::Result<bool> {
-        let Some(folder) = &self.folder else { return Ok(false) };
+        let Some(folder) = &self.state_folder else { return Ok(false) };
 
         let mut was_recorded = false;
         folder.change_seen(|seen| {
             was_recorded = seen.forget(&[*id]);
             was_recorded
         })?;
-        Ok(self.accept_changes(id)? || was_recorded)
+        Ok(self.accept_lost_changes(id)? || was_recorded)
     }
 
     /// Returns the snapshots and archived changes of `cluster` that this host has seen, but that
@@ -234,19 +234,19 @@ impl Memory {
         listing: &Listing,
         now: DateTime<Utc>,
     ) -> Result<Vec<Missing>, Error> {
-        let seen = self.read_seen();
+        let seen = self.read_seen_snapshots();
         let mut missing = Vec::new();
         let mut recent = RecentSnapshots::new(repository, cluster, listing, now);
 
         for snapshot in seen.for_cluster(cluster) {
-            let state = check_snapshot(repository, listing, snapshot).await?;
+            let state = check_seen_snapshot(repository, listing, snapshot).await?;
             let newest = match state {
-                SnapshotState::Unchanged => None,
-                SnapshotState::Fault(_) => {
-                    find_newest_usable(&mut recent, snapshot.cluster_id).await?
+                SeenSnapshotState::Unchanged => None,
+                SeenSnapshotState::Fault(_) => {
+                    find_newest_trusted_snapshot(&mut recent, snapshot.cluster_id).await?
                 }
             };
-            missing.extend(evaluate_snapshot(snapshot, state, newest));
+            missing.extend(seen_snapshot_problem(snapshot, state, newest));
         }
 
         let missing_changes = self.missing_changes(repository, cluster, now).await?;
@@ -279,32 +279,32 @@ fn to_seen_snapshot(
 }
 
 /// Compares a previously seen snapshot with its current manifest and the listing.
-async fn check_snapshot(
+async fn check_seen_snapshot(
     repository: &Repository,
     listing: &Listing,
     snapshot: &SeenSnapshot,
-) -> Result<SnapshotState, Error> {
+) -> Result<SeenSnapshotState, Error> {
     let is_listed = listing.ids.contains(&snapshot.id);
     Ok(match repository.manifest(&snapshot.cluster, &snapshot.id).await {
         Ok(loaded) if loaded.sha256 == snapshot.manifest_sha256 => {
             if is_listed {
-                SnapshotState::Unchanged
+                SeenSnapshotState::Unchanged
             } else {
-                SnapshotState::Fault(Fault::Unlisted)
+                SeenSnapshotState::Fault(Fault::Unlisted)
             }
         }
-        Ok(_) => SnapshotState::Fault(Fault::Changed),
-        Err(Error::UnknownSnapshot { .. }) => SnapshotState::Fault(Fault::Gone),
+        Ok(_) => SeenSnapshotState::Fault(Fault::Changed),
+        Err(Error::UnknownSnapshot { .. }) => SeenSnapshotState::Fault(Fault::Gone),
         Err(error) if error.store_fault().is_some_and(StoreFault::is_transient) => {
             return Err(error);
         }
-        Err(_) => SnapshotState::Fault(Fault::Unusable),
+        Err(_) => SeenSnapshotState::Fault(Fault::Unusable),
     })
 }
 
 /// Returns the newest trusted snapshot that was taken from the etcd cluster `cluster_id`, ignoring
 /// imported snapshots.
-async fn find_newest_usable(
+async fn find_newest_trusted_snapshot(
     recent: &mut RecentSnapshots<'_>,
     cluster_id: Option<ClusterId>,
 ) -> Result<Option<SnapshotId>, Error> {
@@ -342,15 +342,15 @@ mod tests {
             manifest_sha256: Sha256Digest::of(b"x"),
             seen_at: DateTime::UNIX_EPOCH,
         };
-        let gone = SnapshotState::Fault(Fault::Gone);
-        let changed = SnapshotState::Fault(Fault::Changed);
-        let unusable = SnapshotState::Fault(Fault::Unusable);
-        let unlisted = SnapshotState::Fault(Fault::Unlisted);
+        let gone = SeenSnapshotState::Fault(Fault::Gone);
+        let changed = SeenSnapshotState::Fault(Fault::Changed);
+        let unusable = SeenSnapshotState::Fault(Fault::Unusable);
+        let unlisted = SeenSnapshotState::Fault(Fault::Unlisted);
 
         // The snapshot's state, the newest trusted snapshot, and whether a problem is reported.
         let cases = [
-            (SnapshotState::Unchanged, Some(id(100, 1)), false),
-            (SnapshotState::Unchanged, None, false),
+            (SeenSnapshotState::Unchanged, Some(id(100, 1)), false),
+            (SeenSnapshotState::Unchanged, None, false),
             (gone, None, true),
             (gone, Some(id(99, 2)), true),
             (gone, Some(id(100, 2)), false),
@@ -364,7 +364,7 @@ mod tests {
         ];
 
         for (index, (state, newest, is_reported)) in cases.into_iter().enumerate() {
-            let problem = evaluate_snapshot(&seen, state, newest);
+            let problem = seen_snapshot_problem(&seen, state, newest);
             assert_eq!(problem.is_some(), is_reported, "row {index}");
             if let Some(problem) = problem {
                 let advice = if state == unlisted { "in a minute" } else { "--missing" };

@@ -169,7 +169,7 @@ pub fn decide(
     };
 
     match (local_state, signature) {
-        (PinState::Pin(pin), _) => Ok(decide_with_pin(pin, listed, signature, &new_pin())),
+        (PinState::Pin(pin), _) => Ok(choose_pinned_or_listed(pin, listed, signature, &new_pin())),
         (_, InfoSignature::Bad { reason }) => Err(Untrusted(format!(
             "its signature is invalid ({reason}), and this host has no earlier record of the \
              repository"
@@ -189,13 +189,13 @@ pub fn decide(
 
 /// Decides between the pinned recipients and those in `etcdr.json`. `new_pin` is recorded if a
 /// changed list is accepted.
-fn decide_with_pin(
+fn choose_pinned_or_listed(
     pin: &Pin,
     listed: &ListedRecipients,
     signature: &InfoSignature,
     new_pin: &Pin,
 ) -> Decision {
-    let mut change = diff_against_pin(pin, listed);
+    let mut change = diff_against_pinned_recipients(pin, listed);
     let use_pinned = |change, updated_pin| Decision {
         recipients: pin.recipients.clone(),
         anchor: Anchor::Pin,
@@ -236,7 +236,7 @@ fn decide_with_pin(
     }
 }
 
-fn diff_against_pin(pin: &Pin, listed: &ListedRecipients) -> Change {
+fn diff_against_pinned_recipients(pin: &Pin, listed: &ListedRecipients) -> Change {
     let to_set = |list: &[String]| list.iter().cloned().collect::<BTreeSet<_>>();
     let pinned = to_set(&pin.recipients);
     let current = to_set(&listed.recipients);

@@ -70,13 +70,13 @@ pub async fn live(
     progress: &Arc<dyn Progress>,
 ) -> Result<SavedLive, Error> {
     let LiveRequest { endpoints, max_lag, stall_timeout, pace } = request;
-    let source = source::choose_member(endpoints, max_lag).await?;
+    let source = source::choose_source_member(endpoints, max_lag).await?;
     let health = health::query_health(&source).await;
     let has_quorum = health.lost_quorum().is_none();
     let _watching =
         has_quorum.then(|| pace.start_latency_monitor(&source.client, &source.options)).flatten();
 
-    pace.start_timer();
+    pace.start_stream_timer();
     let stream = source.open_snapshot_stream(health.is_source_unresponsive, stall_timeout).await?;
     pace.set_total_bytes(stream.total());
     progress.begin("saving", Some(stream.total()));
@@ -84,12 +84,15 @@ pub async fn live(
     let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let writer_progress = Arc::clone(progress);
     let writer = spawn_blocking(move || {
-        let mut chunks =
-            ScanningChunks { receiver, scanner: Some(SnapshotScanner::new()), scanned: None };
+        let mut chunks = VerifyingChunkIterator {
+            receiver,
+            scanner: Some(SnapshotScanner::new()),
+            scan_result: None,
+        };
         write_chunks(&mut chunks, destination, writer_progress.as_ref())?;
-        chunks.scanned.ok_or_else(|| Error::Io(wrap_in_io_error(Interrupted)))
+        chunks.scan_result.ok_or_else(|| Error::Io(wrap_in_io_error(Interrupted)))
     });
-    let sent = pace.with_time_limit(forward_stream(stream, sender, &pace)).await;
+    let sent = pace.with_time_limit(forward_snapshot_stream(stream, sender, &pace)).await;
     let written = writer.await?;
     // Report a stream error first, because it is the cause of any truncated file.
     let server_version = sent?;
@@ -113,14 +116,14 @@ pub async fn live(
 
 /// A chunk, or `None` for the end of etcd's stream. A closed channel without this marker means that
 /// the transfer was interrupted.
-type StreamItem = Option<Bytes>;
+type ChunkOrEnd = Option<Bytes>;
 
 /// Forwards the snapshot stream to the writer thread, and returns the version that etcd reported.
 ///
 /// Stops without an error if the writer has exited, because the writer reports its own error.
-async fn forward_stream(
+async fn forward_snapshot_stream(
     mut stream: SnapshotStream,
-    sender: mpsc::Sender<StreamItem>,
+    sender: mpsc::Sender<ChunkOrEnd>,
     pace: &Pace,
 ) -> Result<Option<String>, Error> {
     while let Some(chunk) = stream.next().await {
@@ -136,15 +139,15 @@ async fn forward_stream(
 
 /// An iterator that verifies snapshot chunks as it yields them. It ends with an error unless the
 /// snapshot is complete and valid.
-struct ScanningChunks {
-    receiver: mpsc::Receiver<StreamItem>,
+struct VerifyingChunkIterator {
+    receiver: mpsc::Receiver<ChunkOrEnd>,
     /// The scanner, or `None` once the stream has ended.
     scanner: Option<SnapshotScanner>,
     /// The result of the scan, once the whole snapshot has been verified.
-    scanned: Option<ScannedSnapshot>,
+    scan_result: Option<ScannedSnapshot>,
 }
 
-impl Iterator for ScanningChunks {
+impl Iterator for VerifyingChunkIterator {
     type Item = io::Result<Bytes>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -157,7 +160,7 @@ impl Iterator for ScanningChunks {
             }
             Some(None) => match scanner.finish() {
                 Ok(scanned) => {
-                    self.scanned = Some(scanned);
+                    self.scan_result = Some(scanned);
                     None
                 }
                 Err(error) => Some(Err(wrap_in_io_error(error))),
@@ -180,15 +183,15 @@ mod tests {
     const SNAPSHOT: &str = "../restore-engine/tests/data/history-3.5.30.db";
 
     /// Writes `items` to `path`, and returns the result and whether the file exists.
-    fn write_items(items: Vec<StreamItem>, path: &Path) -> (Result<u64, Error>, bool) {
+    fn write_items(items: Vec<ChunkOrEnd>, path: &Path) -> (Result<u64, Error>, bool) {
         let (sender, receiver) = mpsc::channel(items.len().max(1));
         items.into_iter().for_each(|item| sender.try_send(item).unwrap());
         drop(sender);
         let scanner = Some(SnapshotScanner::new());
-        let mut chunks = ScanningChunks { receiver, scanner, scanned: None };
+        let mut chunks = VerifyingChunkIterator { receiver, scanner, scan_result: None };
         let destination = Destination::file(path.to_owned()).unwrap();
         let written = write_chunks(&mut chunks, destination, &NoProgress);
-        assert_eq!(written.is_ok(), chunks.scanned.is_some());
+        assert_eq!(written.is_ok(), chunks.scan_result.is_some());
         (written, path.exists())
     }
 

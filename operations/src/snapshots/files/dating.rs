@@ -14,7 +14,7 @@ use etcdr_repository::unpack::{Head, ListedFile};
 use etcdr_schemas::report::TimeSource;
 
 use super::names;
-use super::stamps::{self, Layout, Precision, Timestamp};
+use super::stamps::{self, DateLayout, FileNameTimestamp, TimestampPrecision};
 use crate::backup::import::TakenAt;
 
 /// The largest amount by which a local time can be ahead of UTC.
@@ -22,25 +22,25 @@ pub(super) const MAX_AHEAD_OF_UTC: TimeDelta = TimeDelta::hours(14);
 /// The largest amount by which a local time can be behind UTC.
 pub(super) const MAX_BEHIND_UTC: TimeDelta = TimeDelta::hours(12);
 /// The maximum time between naming a snapshot and writing its last byte.
-const MAX_SAVE_TIME: TimeDelta = TimeDelta::hours(1);
+const MAX_SNAPSHOT_SAVE_DURATION: TimeDelta = TimeDelta::hours(1);
 /// Every UTC offset is a multiple of this many seconds.
 const UTC_OFFSET_STEP_SECONDS: i64 = 15 * 60;
 
 /// A listed file, with the timestamps parsed from its name.
 #[derive(Debug, Clone)]
 pub(super) struct DatedFile {
-    pub(super) listed: ListedFile,
+    pub(super) listed_file: ListedFile,
     /// The possible interpretations of the timestamp in the name. There is exactly one unless the
     /// timestamp is missing or ambiguous.
-    pub(super) stamps: Vec<Timestamp>,
-    /// The key from [`names::series_key`], or `None` unless there is exactly one timestamp.
-    pub(super) series: Option<String>,
-    pub(super) named: NamedTime,
+    pub(super) name_timestamps: Vec<FileNameTimestamp>,
+    /// The key from [`names::backup_series_key`], or `None` unless there is exactly one timestamp.
+    pub(super) series_key: Option<String>,
+    pub(super) time_from_name: FileNameTime,
 }
 
 /// The result of comparing the timestamp in a file's name with its modification time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum NamedTime {
+pub(super) enum FileNameTime {
     /// The name has a time zone, or the modification times reveal it.
     Known(DateTime<Utc>),
     /// The name has no zone and the file is a later copy, so UTC is assumed.
@@ -53,21 +53,30 @@ pub(super) enum NamedTime {
 }
 
 /// Dates the files of one cluster, and returns them with the newest first.
-pub(super) fn date_files(files: Vec<ListedFile>, now: DateTime<Utc>) -> Vec<DatedFile> {
+pub(super) fn infer_file_times(files: Vec<ListedFile>, now: DateTime<Utc>) -> Vec<DatedFile> {
     let undated = |listed: ListedFile| {
-        let mut stamps = stamps::parse(&listed.name);
+        let mut stamps = stamps::parse_timestamps(&listed.name);
         stamps.retain(|stamp| stamp.time <= now + MAX_AHEAD_OF_UTC);
-        DatedFile { listed, stamps, series: None, named: NamedTime::Unusable }
+        DatedFile {
+            listed_file: listed,
+            name_timestamps: stamps,
+            series_key: None,
+            time_from_name: FileNameTime::Unusable,
+        }
     };
     let mut files: Vec<_> = files.into_iter().map(undated).collect();
-    resolve_ambiguous_stamps(&mut files, now);
+    resolve_ambiguous_timestamps(&mut files, now);
 
-    files.sort_by(|a, b| a.series.cmp(&b.series).then(b.name_order().cmp(&a.name_order())));
-    for series in files.chunk_by_mut(|a, b| a.series == b.series) {
-        date_series(series, now);
+    files.sort_by(|a, b| {
+        a.series_key.cmp(&b.series_key).then(b.name_time_sort_key().cmp(&a.name_time_sort_key()))
+    });
+    for series in files.chunk_by_mut(|a, b| a.series_key == b.series_key) {
+        infer_series_times(series, now);
     }
 
-    files.sort_by_cached_key(|file| Reverse((file.listed_time(now), file.name_order())));
+    files.sort_by_cached_key(|file| {
+        Reverse((file.taken_at_from_listing(now), file.name_time_sort_key()))
+    });
     files
 }
 
@@ -76,59 +85,71 @@ pub(super) fn date_files(files: Vec<ListedFile>, now: DateTime<Utc>) -> Vec<Date
 /// A backup job uses a single date layout. Among files with the same name pattern, the layout that
 /// is possible for the most files wins. Ties go to the layout that the most modification times
 /// confirm.
-fn resolve_ambiguous_stamps(files: &mut [DatedFile], now: DateTime<Utc>) {
-    let mut votes: BTreeMap<(String, Layout), (u64, u64)> = BTreeMap::new();
+fn resolve_ambiguous_timestamps(files: &mut [DatedFile], now: DateTime<Utc>) {
+    let mut votes: BTreeMap<(String, DateLayout), (u64, u64)> = BTreeMap::new();
     for file in files.iter() {
         let modified = file.plausible_modified_time(now).unwrap_or(now);
-        for stamp in &file.stamps {
-            let key = (names::pattern(&file.listed.name), stamp.layout);
+        for stamp in &file.name_timestamps {
+            let key = (names::mask_digits(&file.listed_file.name), stamp.layout);
             let (possible, confirmed) = votes.entry(key).or_default();
             *possible += u64::from(stamp.time <= modified + MAX_AHEAD_OF_UTC + SKEW);
-            *confirmed += u64::from(fits_any_zone(stamp, modified));
+            *confirmed += u64::from(fits_any_time_zone(stamp, modified));
         }
     }
 
     for file in files {
-        if file.stamps.len() > 1 {
-            let pattern = names::pattern(&file.listed.name);
-            let score = |stamp: &Timestamp| votes.get(&(pattern.clone(), stamp.layout)).copied();
-            let best = file.stamps.iter().map(score).max();
-            file.stamps.retain(|stamp| Some(score(stamp)) == best);
-            file.stamps.dedup_by_key(|stamp| stamp.time);
+        if file.name_timestamps.len() > 1 {
+            let pattern = names::mask_digits(&file.listed_file.name);
+            let score =
+                |stamp: &FileNameTimestamp| votes.get(&(pattern.clone(), stamp.layout)).copied();
+            let best = file.name_timestamps.iter().map(score).max();
+            file.name_timestamps.retain(|stamp| Some(score(stamp)) == best);
+            file.name_timestamps.dedup_by_key(|stamp| stamp.time);
         }
-        file.series = file.stamp().map(|stamp| names::series_key(&file.listed.name, &stamp.span));
+        file.series_key = file
+            .name_timestamp()
+            .map(|stamp| names::backup_series_key(&file.listed_file.name, &stamp.span_in_name));
     }
 }
 
 /// Returns `true` if some time zone makes `stamp` consistent with the modification time.
-fn fits_any_zone(stamp: &Timestamp, modified: DateTime<Utc>) -> bool {
-    let max_delay =
-        if stamp.precision == Precision::Day { TimeDelta::days(1) } else { MAX_SAVE_TIME };
+fn fits_any_time_zone(stamp: &FileNameTimestamp, modified: DateTime<Utc>) -> bool {
+    let max_delay = if stamp.precision == TimestampPrecision::Day {
+        TimeDelta::days(1)
+    } else {
+        MAX_SNAPSHOT_SAVE_DURATION
+    };
     (-MAX_AHEAD_OF_UTC - SKEW..=MAX_BEHIND_UTC + max_delay).contains(&(modified - stamp.time))
 }
 
 /// The times of the next newer file in a series.
 #[derive(Clone, Copy)]
-struct Successor {
+struct NextFileTimes {
     /// The time in the file's name.
-    named: DateTime<Utc>,
+    time_in_name: DateTime<Utc>,
     /// The time at which the file was taken.
-    taken: DateTime<Utc>,
+    taken_at: DateTime<Utc>,
     /// The offset to add to the times in the names to get UTC, if known.
-    offset: Option<TimeDelta>,
+    offset_to_utc: Option<TimeDelta>,
 }
 
 /// Dates the files of one series, which must be sorted newest first by name.
-fn date_series(files: &mut [DatedFile], now: DateTime<Utc>) {
-    let mut successor: Option<Successor> = None;
+fn infer_series_times(files: &mut [DatedFile], now: DateTime<Utc>) {
+    let mut successor: Option<NextFileTimes> = None;
     let mut rest = files;
 
     while let Some((file, older)) = rest.split_first_mut() {
-        if let Some(stamp) = file.stamp().cloned() {
-            let (named, offset) = date_file(file, &stamp, older.first(), successor, now);
-            file.named = named;
-            if let Some(taken) = file.listed_time(now).filter(|_| named != NamedTime::Unusable) {
-                successor = Some(Successor { named: stamp.time, taken, offset });
+        if let Some(stamp) = file.name_timestamp().cloned() {
+            let (named, offset) = infer_file_time(file, &stamp, older.first(), successor, now);
+            file.time_from_name = named;
+            if let Some(taken) =
+                file.taken_at_from_listing(now).filter(|_| named != FileNameTime::Unusable)
+            {
+                successor = Some(NextFileTimes {
+                    time_in_name: stamp.time,
+                    taken_at: taken,
+                    offset_to_utc: offset,
+                });
             }
         }
         rest = older;
@@ -136,53 +157,56 @@ fn date_series(files: &mut [DatedFile], now: DateTime<Utc>) {
 }
 
 /// Returns the time of one file and, if known, the offset that converts its name to UTC.
-fn date_file(
+fn infer_file_time(
     file: &DatedFile,
-    stamp: &Timestamp,
+    stamp: &FileNameTimestamp,
     predecessor: Option<&DatedFile>,
-    successor: Option<Successor>,
+    successor: Option<NextFileTimes>,
     now: DateTime<Utc>,
-) -> (NamedTime, Option<TimeDelta>) {
+) -> (FileNameTime, Option<TimeDelta>) {
     // A snapshot cannot have been taken after its file was written.
     let latest = file.plausible_modified_time(now).unwrap_or(now) + SKEW;
-    let if_possible = |time: DateTime<Utc>, named: fn(DateTime<Utc>) -> NamedTime| {
-        if time <= latest { named(time) } else { NamedTime::Unusable }
+    let if_possible = |time: DateTime<Utc>, named: fn(DateTime<Utc>) -> FileNameTime| {
+        if time <= latest { named(time) } else { FileNameTime::Unusable }
     };
-    if stamp.precision == Precision::Instant {
-        return (if_possible(stamp.time, NamedTime::Known), None);
+    if stamp.precision == TimestampPrecision::Instant {
+        return (if_possible(stamp.time, FileNameTime::Known), None);
     }
 
     if let Some(modified) =
-        file.plausible_modified_time(now).filter(|modified| fits_any_zone(stamp, *modified))
+        file.plausible_modified_time(now).filter(|modified| fits_any_time_zone(stamp, *modified))
     {
         let steps =
             (modified + SKEW - stamp.time).num_seconds().div_euclid(UTC_OFFSET_STEP_SECONDS);
-        let in_order = successor
-            .is_none_or(|next| modified + min_write_gap(stamp.time, next.named) <= next.taken);
+        let in_order = successor.is_none_or(|next| {
+            modified + min_modified_time_gap(stamp.time, next.time_in_name) <= next.taken_at
+        });
         let copied_together = predecessor.is_some_and(|before| {
-            let gap = before.stamp().map(|earlier| min_write_gap(earlier.time, stamp.time));
-            Some((modified - before.listed.modified).abs()) < gap
+            let gap = before
+                .name_timestamp()
+                .map(|earlier| min_modified_time_gap(earlier.time, stamp.time));
+            Some((modified - before.listed_file.modified).abs()) < gap
         });
         // A name that is ahead of the modification time is local, even if the file is a copy.
         if in_order && (!copied_together || steps <= 0) {
             let offset = TimeDelta::seconds(steps * UTC_OFFSET_STEP_SECONDS);
             return match stamp.precision {
-                Precision::Day => (NamedTime::MatchesModifiedTime, None),
-                _ if steps == 0 => (NamedTime::Known(stamp.time), Some(offset)),
-                _ => (NamedTime::MatchesModifiedTime, Some(offset)),
+                TimestampPrecision::Day => (FileNameTime::MatchesModifiedTime, None),
+                _ if steps == 0 => (FileNameTime::Known(stamp.time), Some(offset)),
+                _ => (FileNameTime::MatchesModifiedTime, Some(offset)),
             };
         }
     }
 
-    match successor.and_then(|next| next.offset) {
-        Some(offset) => (if_possible(stamp.time + offset, NamedTime::Known), Some(offset)),
-        None => (if_possible(stamp.time, NamedTime::AssumedUtc), None),
+    match successor.and_then(|next| next.offset_to_utc) {
+        Some(offset) => (if_possible(stamp.time + offset, FileNameTime::Known), Some(offset)),
+        None => (if_possible(stamp.time, FileNameTime::AssumedUtc), None),
     }
 }
 
 /// Returns the minimum expected gap between the modification times of two files with these name
 /// timestamps. A smaller gap means that they were copied together.
-fn min_write_gap(earlier: DateTime<Utc>, later: DateTime<Utc>) -> TimeDelta {
+fn min_modified_time_gap(earlier: DateTime<Utc>, later: DateTime<Utc>) -> TimeDelta {
     ((later - earlier) / 2).min(SKEW)
 }
 
@@ -196,50 +220,54 @@ impl DatedFile {
         let modified = self.plausible_modified_time(now);
         let latest = modified.unwrap_or(now) + SKEW;
         // Use a zip entry's local time only if no time zone explains the modification time.
-        let is_copy = |local: &DateTime<Utc>| latest - *local > MAX_BEHIND_UTC + MAX_SAVE_TIME;
+        let is_copy =
+            |local: &DateTime<Utc>| latest - *local > MAX_BEHIND_UTC + MAX_SNAPSHOT_SAVE_DURATION;
         let local = head.local_time.map(|time| time.and_utc()).filter(is_copy);
         let recorded =
-            head.time.or(local).filter(|time| is_plausible(*time, now) && *time <= latest);
+            head.time.or(local).filter(|time| is_plausible_time(*time, now) && *time <= latest);
         let from_object = modified.map(|time| (time, TimeSource::Object));
 
-        match self.named {
-            NamedTime::Known(time) => Some((time, TimeSource::Name)),
-            NamedTime::AssumedUtc(time) => {
+        match self.time_from_name {
+            FileNameTime::Known(time) => Some((time, TimeSource::Name)),
+            FileNameTime::AssumedUtc(time) => {
                 let shows_zone = |recorded: &DateTime<Utc>| {
                     let is_utc = (-SKEW..SKEW * 2).contains(&(*recorded - time));
-                    !is_utc && self.stamp().is_some_and(|stamp| fits_any_zone(stamp, *recorded))
+                    !is_utc
+                        && self
+                            .name_timestamp()
+                            .is_some_and(|stamp| fits_any_time_zone(stamp, *recorded))
                 };
                 let recorded = recorded.filter(shows_zone);
                 Some(recorded.map_or((time, TimeSource::Name), |time| (time, TimeSource::Metadata)))
             }
-            NamedTime::MatchesModifiedTime => from_object,
-            NamedTime::Unusable => {
+            FileNameTime::MatchesModifiedTime => from_object,
+            FileNameTime::Unusable => {
                 recorded.map(|time| (time, TimeSource::Metadata)).or(from_object)
             }
         }
     }
 
     /// Returns the time at which the snapshot was taken, without using the file's header.
-    pub(super) fn listed_time(&self, now: DateTime<Utc>) -> Option<DateTime<Utc>> {
+    pub(super) fn taken_at_from_listing(&self, now: DateTime<Utc>) -> Option<DateTime<Utc>> {
         self.taken_at(&Head::default(), now).map(|(time, _)| time)
     }
 
     /// Returns the timestamp in the name, or `None` if it is missing or ambiguous.
-    pub(super) fn stamp(&self) -> Option<&Timestamp> {
-        self.stamps.first().filter(|_| self.stamps.len() == 1)
+    pub(super) fn name_timestamp(&self) -> Option<&FileNameTimestamp> {
+        self.name_timestamps.first().filter(|_| self.name_timestamps.len() == 1)
     }
 
     /// Returns a sort key: the time in the name, followed by the modification time.
-    pub(super) fn name_order(&self) -> (Option<DateTime<Utc>>, DateTime<Utc>) {
-        (self.stamp().map(|stamp| stamp.time), self.listed.modified)
+    pub(super) fn name_time_sort_key(&self) -> (Option<DateTime<Utc>>, DateTime<Utc>) {
+        (self.name_timestamp().map(|stamp| stamp.time), self.listed_file.modified)
     }
 
     fn plausible_modified_time(&self, now: DateTime<Utc>) -> Option<DateTime<Utc>> {
-        Some(self.listed.modified).filter(|time| is_plausible(*time, now))
+        Some(self.listed_file.modified).filter(|time| is_plausible_time(*time, now))
     }
 }
 
-fn is_plausible(time: DateTime<Utc>, now: DateTime<Utc>) -> bool {
+fn is_plausible_time(time: DateTime<Utc>, now: DateTime<Utc>) -> bool {
     TakenAt::from_modification_time(Some(time), now) != TakenAt::Unknown
 }
 
@@ -260,7 +288,7 @@ pub(super) mod tests {
             size: 1,
             path: None,
         };
-        date_files(files.iter().map(listed).collect(), hour(now))
+        infer_file_times(files.iter().map(listed).collect(), hour(now))
     }
 
     #[test]
@@ -291,8 +319,9 @@ pub(super) mod tests {
         for (case, files) in cases {
             let listed: Vec<_> = files.iter().rev().map(|file| (file.0, file.1)).collect();
             let actual = dated(&listed, 100);
-            let actual =
-                actual.iter().map(|file| (&*file.listed.name, file.listed_time(hour(100))));
+            let actual = actual
+                .iter()
+                .map(|file| (&*file.listed_file.name, file.taken_at_from_listing(hour(100))));
             let expected = files.iter().map(|file| (file.0, Some(hour(file.2))));
             assert_eq!(actual.collect::<Vec<_>>(), expected.collect::<Vec<_>>(), "{case}");
         }

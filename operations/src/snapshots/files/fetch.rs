@@ -13,7 +13,7 @@ use etcdr_schemas::report::{FileState, VerifyReport};
 use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, HasNotices as _, Notice, Progress};
 use futures_util::StreamExt as _;
 
-use super::identify::classify_truncated;
+use super::identify::classify_truncated_file;
 use super::{ClusterFiles, Error, FileRepository, FoundFile, MAX_FILES, MAX_RECENT_FILES};
 use crate::setup::settings::Settings;
 use crate::snapshots::verify;
@@ -45,7 +45,7 @@ pub struct FetchedFile {
     /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
     /// The temporary copy, or `None` for a plain local file, which is read in place.
-    temporary: Option<OutFile>,
+    temporary_copy: Option<OutFile>,
 }
 
 etcdr_schemas::has_notices!(FetchedFile { passed_over: Warning, notes: Note });
@@ -54,8 +54,8 @@ impl FetchedFile {
     /// Returns the path of the plain file, which is valid as long as this value exists.
     #[must_use]
     pub fn path(&self) -> PathBuf {
-        let temporary = self.temporary.as_ref().map(OutFile::current_path);
-        temporary.or_else(|| self.file.dated.listed.path.clone()).unwrap_or_default()
+        let temporary = self.temporary_copy.as_ref().map(OutFile::current_path);
+        temporary.or_else(|| self.file.dated_file.listed_file.path.clone()).unwrap_or_default()
     }
 
     /// Verifies the file from level `content` up.
@@ -95,13 +95,16 @@ impl Fetcher<'_> {
         name: &SnapshotName,
     ) -> Result<FetchedFile, Error> {
         let min_complete = if name.is_latest() { MAX_RECENT_FILES } else { MAX_FILES };
-        self.fetch_among(&mut self.repository.examine_files(cluster, min_complete).await?, name)
-            .await
+        self.resolve_and_fetch(
+            &mut self.repository.examine_files(cluster, min_complete).await?,
+            name,
+        )
+        .await
     }
 
     /// Fetches the file that `name` refers to among `cluster_files`. A file that turns out to be
     /// incomplete is marked, and the name is resolved again.
-    pub(crate) async fn fetch_among(
+    pub(crate) async fn resolve_and_fetch(
         &self,
         cluster_files: &mut ClusterFiles,
         name: &SnapshotName,
@@ -137,9 +140,10 @@ impl Fetcher<'_> {
     /// check, because they appear only once they are complete.
     pub async fn mark_incomplete(&self, cluster_files: &mut ClusterFiles) {
         for file in &mut cluster_files.files {
-            let is_recently_modified = classify_truncated(&file.dated.listed, self.repository.now)
-                == FileState::Incomplete;
-            if !is_recently_modified || file.dated.listed.path.is_none() {
+            let is_recently_modified =
+                classify_truncated_file(&file.dated_file.listed_file, self.repository.now)
+                    == FileState::Incomplete;
+            if !is_recently_modified || file.dated_file.listed_file.path.is_none() {
                 break;
             }
             match self.fetch(file).await {
@@ -158,15 +162,15 @@ impl Fetcher<'_> {
     pub async fn fetch(&self, file: &FoundFile) -> Result<FetchedFile, Error> {
         file.check()?;
         let fetched = self.fetch_plain(file).await;
-        if self.repository.folder.has_changed(&file.dated.listed).await {
+        if self.repository.folder.has_changed(&file.dated_file.listed_file).await {
             let reason = "it changed or was deleted during the download".to_owned();
             return Err(file.unusable_error(FileState::Incomplete, reason));
         }
-        fetched.map_err(|error| self.attribute_error(file, error))
+        fetched.map_err(|error| self.attribute_error_to_file(file, error))
     }
 
     async fn fetch_plain(&self, file: &FoundFile) -> Result<FetchedFile, Error> {
-        let temporary = match file.dated.listed.path {
+        let temporary = match file.dated_file.listed_file.path {
             Some(_) => None,
             None => Some(self.download(file).await?),
         };
@@ -175,10 +179,10 @@ impl Fetcher<'_> {
             passed_over: Vec::new(),
             notes: Vec::new(),
             notices: Vec::new(),
-            temporary,
+            temporary_copy: temporary,
         };
 
-        let out = self.create_temporary(file, "plain");
+        let out = self.create_temporary_file(file, "plain");
         let settings = self.settings.clone();
         let stop = StopOnDrop::default();
         let flag = stop.0.clone();
@@ -190,7 +194,7 @@ impl Fetcher<'_> {
             let load_identities = || settings.identities();
             let identities = unpack::identities_for(&path, load_identities)?;
             Ok(FetchedFile {
-                temporary: Some(unpack_into(&path, &identities, out?, &flag)?),
+                temporary_copy: Some(decrypt_and_decompress(&path, &identities, out?, &flag)?),
                 ..stored
             })
         })
@@ -198,9 +202,9 @@ impl Fetcher<'_> {
     }
 
     async fn download(&self, file: &FoundFile) -> Result<OutFile, Error> {
-        let mut out = self.create_temporary(file, "stored")?;
-        let mut chunks = self.repository.folder.download(&file.dated.listed).await?;
-        self.progress.begin("downloading", Some(file.dated.listed.size));
+        let mut out = self.create_temporary_file(file, "stored")?;
+        let mut chunks = self.repository.folder.download(&file.dated_file.listed_file).await?;
+        self.progress.begin("downloading", Some(file.dated_file.listed_file.size));
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk?;
             self.progress.advance(chunk.len() as u64);
@@ -212,13 +216,17 @@ impl Fetcher<'_> {
         Ok(out)
     }
 
-    fn create_temporary(&self, file: &FoundFile, suffix: &str) -> Result<OutFile, EngineError> {
+    fn create_temporary_file(
+        &self,
+        file: &FoundFile,
+        suffix: &str,
+    ) -> Result<OutFile, EngineError> {
         OutFile::create(&self.scratch.join(format!("etcdr-{}-{suffix}", file.facts.id)))
     }
 
     /// Rewrites an error that `file` caused, so that it names the original file instead of a
     /// temporary one.
-    fn attribute_error(&self, file: &FoundFile, error: Error) -> Error {
+    fn attribute_error_to_file(&self, file: &FoundFile, error: Error) -> Error {
         use RepositoryError::{Archive, Damaged, NoIdentity, WrongIdentity};
         let is_truncated = match &error {
             Error::Repository(error) => unpack::is_truncated(error),
@@ -226,7 +234,7 @@ impl Fetcher<'_> {
             _ => false,
         };
 
-        let state = classify_truncated(&file.dated.listed, self.repository.now);
+        let state = classify_truncated_file(&file.dated_file.listed_file, self.repository.now);
         match error {
             // age cannot distinguish a truncated chunk from a modified one.
             Error::Repository(Damaged { reason, .. }) if file.facts.form == "age" => {
@@ -234,7 +242,7 @@ impl Fetcher<'_> {
             }
             _ if is_truncated => file.unusable_error(
                 state,
-                format!("it is truncated after {} bytes", file.dated.listed.size),
+                format!("it is truncated after {} bytes", file.dated_file.listed_file.size),
             ),
             Error::Repository(NoIdentity { .. } | WrongIdentity { .. }) => {
                 Error::LockedFile(file.facts.name.clone())
@@ -255,7 +263,7 @@ impl Fetcher<'_> {
 
 /// Decrypts and decompresses `path` into `out`. Fails early if the data is not a database or is
 /// much longer than its database.
-fn unpack_into(
+fn decrypt_and_decompress(
     path: &Path,
     identities: &Identities,
     mut out: OutFile,

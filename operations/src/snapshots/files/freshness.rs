@@ -19,16 +19,16 @@ use etcdr_schemas::report::FileState;
 use etcdr_schemas::{MemberId, Notice, NoticeKind, Revision};
 use serde::{Deserialize, Serialize};
 
-use super::series::stopped_series;
+use super::series::stopped_series_warnings;
 use super::{ClusterFiles, FetchedFile, Fetcher, FoundFile, MAX_RECENT_FILES, names};
 use crate::setup::settings::Settings;
 use crate::setup::state;
 
 /// The maximum size of a file or database that is fetched only to compare its revision.
-const MAX_OPTIONAL_FILE_BYTES: u64 = 128 << 20;
+const MAX_COMPARISON_FILE_BYTES: u64 = 128 << 20;
 /// The maximum number of bytes that one command fetches from one repository only to compare
 /// revisions.
-pub(crate) const MAX_OPTIONAL_BYTES: u64 = 512 << 20;
+pub(crate) const MAX_COMPARISON_TOTAL_BYTES: u64 = 512 << 20;
 /// The maximum number of files per cluster whose revisions are cached.
 const MAX_CACHED_REVISIONS: usize = 64;
 /// The minimum time between two snapshots for their revisions to be expected to differ. Kubernetes
@@ -37,18 +37,18 @@ const MIN_COMPARISON_INTERVAL: TimeDelta = TimeDelta::minutes(1);
 
 /// The limit on the files that a freshness check may fetch.
 #[derive(Debug)]
-pub(crate) struct ReadBudget {
+pub(crate) struct FileFetchBudget {
     /// The remaining number of files that may be fetched regardless of size or encryption.
-    required_files: AtomicU64,
+    unconditional_files_left: AtomicU64,
     /// The remaining number of bytes for further small, unencrypted files.
-    optional_bytes: AtomicU64,
+    optional_bytes_left: AtomicU64,
 }
 
-impl ReadBudget {
+impl FileFetchBudget {
     pub(crate) const fn new(required_files: u64, optional_bytes: u64) -> Self {
         Self {
-            required_files: AtomicU64::new(required_files),
-            optional_bytes: AtomicU64::new(optional_bytes),
+            unconditional_files_left: AtomicU64::new(required_files),
+            optional_bytes_left: AtomicU64::new(optional_bytes),
         }
     }
 
@@ -59,8 +59,9 @@ impl ReadBudget {
             remaining.fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract).is_ok()
         };
         let size = facts.db_size.unwrap_or(0).max(facts.size);
-        let is_cheap = size <= MAX_OPTIONAL_FILE_BYTES && !facts.form.contains("age");
-        try_take(&self.required_files, 1) || is_cheap && try_take(&self.optional_bytes, size)
+        let is_cheap = size <= MAX_COMPARISON_FILE_BYTES && !facts.form.contains("age");
+        try_take(&self.unconditional_files_left, 1)
+            || is_cheap && try_take(&self.optional_bytes_left, size)
     }
 }
 
@@ -82,7 +83,7 @@ pub(crate) struct FreshnessCheck<'a> {
     fetcher: Fetcher<'a>,
     cache_file: Option<PathBuf>,
     /// The cached revisions, most recently modified file first.
-    cache: Vec<FileRevision>,
+    cached_revisions: Vec<FileRevision>,
 }
 
 impl<'a> FreshnessCheck<'a> {
@@ -93,23 +94,23 @@ impl<'a> FreshnessCheck<'a> {
             state_dir.path_of(&format!("revisions/{}.json", cluster_files.cluster))
         });
         let cache = cache_file.as_ref().and_then(|file| state::read_json(file).ok().flatten());
-        Self { fetcher, cache_file, cache: cache.unwrap_or_default() }
+        Self { fetcher, cache_file, cached_revisions: cache.unwrap_or_default() }
     }
 
     /// Caches the revision of a file that has already been fetched.
-    pub(crate) async fn record(&mut self, fetched: &FetchedFile) {
-        if self.cached(&fetched.file).is_some() {
+    pub(crate) async fn cache_revision(&mut self, fetched: &FetchedFile) {
+        if self.cached_revision(&fetched.file).is_some() {
             return;
         }
 
         let path = fetched.path();
         let file = fetched.file.clone();
         let read = tokio::task::spawn_blocking(move || read_revision(&path, &file)).await;
-        self.cache.extend(read.ok().flatten());
-        self.cache.sort_by_key(|entry| Reverse(entry.modified));
+        self.cached_revisions.extend(read.ok().flatten());
+        self.cached_revisions.sort_by_key(|entry| Reverse(entry.modified));
 
         // Only the cache file is limited. Older entries stay in memory for this check.
-        let newest: Vec<_> = self.cache.iter().take(MAX_CACHED_REVISIONS).collect();
+        let newest: Vec<_> = self.cached_revisions.iter().take(MAX_CACHED_REVISIONS).collect();
         if let Some(Err(error)) =
             self.cache_file.as_ref().map(|file| state::write_json(file, &newest))
         {
@@ -123,29 +124,31 @@ impl<'a> FreshnessCheck<'a> {
         &mut self,
         cluster_files: &ClusterFiles,
         max_age: TimeDelta,
-        budget: &ReadBudget,
+        budget: &FileFetchBudget,
     ) -> Vec<Notice> {
         let usable: Vec<_> = cluster_files
             .files
             .iter()
             .filter(|file| file.facts.state == FileState::Listed)
             .collect();
-        let listed = usable.iter().map(|file| &file.dated).chain(&cluster_files.unexamined);
-        let mut notices = stopped_series(listed, max_age, self.fetcher.repository.now);
+        let listed = usable.iter().map(|file| &file.dated_file).chain(&cluster_files.unexamined);
+        let mut notices = stopped_series_warnings(listed, max_age, self.fetcher.repository.now);
 
         let Some(newest) = usable.first() else { return notices };
         let mut seen_series = BTreeSet::new();
         for (position, file) in usable.iter().enumerate().take(MAX_RECENT_FILES) {
-            let series = file.dated.series.as_deref();
+            let series = file.dated_file.series_key.as_deref();
             let is_active = newest.facts.id.time() - file.facts.id.time() <= max_age
-                && series.is_some_and(|series| !names::is_manual(series));
+                && series.is_some_and(|series| !names::is_manual_series(series));
             if !seen_series.insert(series) || position > 0 && !is_active {
                 continue;
             }
 
             let older = usable.iter().copied().skip(position + 1);
-            let mut earlier: Vec<_> =
-                older.clone().filter(|other| other.dated.series == file.dated.series).collect();
+            let mut earlier: Vec<_> = older
+                .clone()
+                .filter(|other| other.dated_file.series_key == file.dated_file.series_key)
+                .collect();
             if earlier.is_empty() && position == 0 {
                 earlier.extend(older);
             }
@@ -160,7 +163,7 @@ impl<'a> FreshnessCheck<'a> {
         &mut self,
         file: &FoundFile,
         earlier: &[&FoundFile],
-        budget: &ReadBudget,
+        budget: &FileFetchBudget,
     ) -> Option<Notice> {
         let not_compared = || {
             NoticeKind::ExternalNotCompared.with(format!(
@@ -176,19 +179,20 @@ impl<'a> FreshnessCheck<'a> {
 
         let is_overwritten =
             |entry: &&FileRevision| entry.name == newest.name && entry.modified < newest.modified;
-        let mut history: Vec<_> = self.cache.iter().filter(is_overwritten).cloned().collect();
+        let mut history: Vec<_> =
+            self.cached_revisions.iter().filter(is_overwritten).cloned().collect();
 
         for other in earlier.iter().take(MAX_RECENT_FILES) {
             if history.last().is_some_and(|last| last.revision != newest.revision) {
                 break;
             }
             let Some(entry) = self.load_revision(other, budget).await else {
-                return revision_notice(&newest, &history)
+                return stale_revision_notice(&newest, &history)
                     .or_else(|| history.is_empty().then(not_compared));
             };
             // A file from another series may be from another cluster, or taken at the same time.
-            let same_series =
-                file.dated.series.is_some() && other.dated.series == file.dated.series;
+            let same_series = file.dated_file.series_key.is_some()
+                && other.dated_file.series_key == file.dated_file.series_key;
             let same_cluster = entry.members.iter().any(|member| newest.members.contains(member));
             if same_series
                 || same_cluster && newest.taken_at - entry.taken_at >= MIN_COMPARISON_INTERVAL
@@ -196,34 +200,38 @@ impl<'a> FreshnessCheck<'a> {
                 history.push(entry);
             }
         }
-        revision_notice(&newest, &history)
+        stale_revision_notice(&newest, &history)
     }
 
     /// Returns the revision of a file from the cache, or fetches the file if the budget allows.
     async fn load_revision(
         &mut self,
         file: &FoundFile,
-        budget: &ReadBudget,
+        budget: &FileFetchBudget,
     ) -> Option<FileRevision> {
-        if self.cached(file).is_none() && budget.try_reserve(file) {
+        if self.cached_revision(file).is_none() && budget.try_reserve(file) {
             match self.fetcher.fetch(file).await {
-                Ok(fetched) => self.record(&fetched).await,
+                Ok(fetched) => self.cache_revision(&fetched).await,
                 Err(error) => tracing::debug!(%error, "cannot read the revision of a file"),
             }
         }
-        let entry = self.cached(file)?.clone();
+        let entry = self.cached_revision(file)?.clone();
         Some(FileRevision { taken_at: file.facts.id.time(), ..entry })
     }
 
-    fn cached(&self, file: &FoundFile) -> Option<&FileRevision> {
+    fn cached_revision(&self, file: &FoundFile) -> Option<&FileRevision> {
         let key = (&file.facts.name, file.facts.size, file.modified());
-        self.cache.iter().find(|entry| (&entry.name, entry.size, entry.modified) == key)
+        self.cached_revisions.iter().find(|entry| (&entry.name, entry.size, entry.modified) == key)
     }
 }
 
 impl ClusterFiles {
     /// Returns a note if the newest complete file is older than `max_age`.
-    pub(crate) fn age_note(&self, max_age: TimeDelta, now: DateTime<Utc>) -> Option<Notice> {
+    pub(crate) fn outdated_snapshot_note(
+        &self,
+        max_age: TimeDelta,
+        now: DateTime<Utc>,
+    ) -> Option<Notice> {
         let newest = self.complete().next()?;
         (now - newest.facts.taken_at? > max_age).then(|| {
             NoticeKind::ExternalOld.with(format!(
@@ -235,13 +243,13 @@ impl ClusterFiles {
 }
 
 /// Returns the `watch.files_target_age` setting.
-pub(crate) fn target_age(settings: &Settings) -> TimeDelta {
+pub(crate) fn configured_target_age(settings: &Settings) -> TimeDelta {
     TimeDelta::from_std(settings.config.watch.files_target_age.0).unwrap_or(TimeDelta::MAX)
 }
 
 /// Returns a notice if the revision of `newest` has decreased or stayed the same. `history` lists
 /// the earlier files, newest first.
-fn revision_notice(newest: &FileRevision, history: &[FileRevision]) -> Option<Notice> {
+fn stale_revision_notice(newest: &FileRevision, history: &[FileRevision]) -> Option<Notice> {
     let FileRevision { name, revision, .. } = newest;
     let unchanged = history.iter().take_while(|earlier| earlier.revision == *revision);
     let before = history.get(unchanged.clone().count());
@@ -279,7 +287,8 @@ fn read_revision(path: &Path, file: &FoundFile) -> Option<FileRevision> {
 
     let mut has_heartbeats = false;
     let scanned = db.scan(&db.bucket(buckets::KEY).ok()??, &mut |_, record| {
-        has_heartbeats = mvcc::key_of(record).and_then(ObjectKey::parse).is_some_and(is_heartbeat);
+        has_heartbeats =
+            mvcc::key_of(record).and_then(ObjectKey::parse).is_some_and(is_heartbeat_lease);
         Ok(if has_heartbeats { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     });
     scanned.ok()?;
@@ -296,7 +305,7 @@ fn read_revision(path: &Path, file: &FoundFile) -> Option<FileRevision> {
 }
 
 /// Returns `true` for the leases of kubelets, control plane leader elections and API servers.
-fn is_heartbeat(key: ObjectKey<'_>) -> bool {
+fn is_heartbeat_lease(key: ObjectKey<'_>) -> bool {
     matches!(
         (key.resource, key.namespace),
         ("leases", Some("kube-node-lease" | "kube-system")) | ("masterleases", _)

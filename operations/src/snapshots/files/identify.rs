@@ -19,14 +19,18 @@ pub(super) fn is_snapshot(file: &ListedFile, head: &Head) -> bool {
 }
 
 /// Builds the report entry for a file, including its ID, format and state.
-pub(super) fn describe(dated: &DatedFile, head: &Head, now: DateTime<Utc>) -> SnapshotFile {
-    let file = &dated.listed;
+pub(super) fn describe_snapshot_file(
+    dated: &DatedFile,
+    head: &Head,
+    now: DateTime<Utc>,
+) -> SnapshotFile {
+    let file = &dated.listed_file;
     let db_size = database_size(head);
-    let (state, reason) = find_problem(file, head, db_size, now).unzip();
+    let (state, reason) = find_file_problem(file, head, db_size, now).unzip();
     let (taken_at, time_from) = dated.taken_at(head, now).unzip();
 
     let time = taken_at.unwrap_or_default();
-    let hash = names::hash(&format!("{} {} {}", file.name, file.size, time.timestamp()));
+    let hash = names::sha256_prefix(&format!("{} {} {}", file.name, file.size, time.timestamp()));
     let form = db_size.map(|_| "db").into_iter().chain(head.layers.iter().rev().copied());
     SnapshotFile {
         id: SnapshotId::new(time, Revision(0), hash),
@@ -67,18 +71,18 @@ fn looks_like_backup(file: &ListedFile, head: &Head) -> bool {
 }
 
 /// Returns the state and the reason if the listing or the header shows that a file is unusable.
-fn find_problem(
+fn find_file_problem(
     file: &ListedFile,
     head: &Head,
     db_size: Option<u64>,
     now: DateTime<Utc>,
 ) -> Option<(FileState, String)> {
-    if names::is_unfinished(&file.name) {
+    if names::is_partial_file(&file.name) {
         return Some((FileState::Incomplete, "it still has its temporary name".to_owned()));
     }
 
     let size = file.size;
-    let truncated_state = classify_truncated(file, now);
+    let truncated_state = classify_truncated_file(file, now);
     match (&head.content, db_size) {
         _ if size == 0 => Some((truncated_state, "it is empty".to_owned())),
         (_, Some(db_size)) if head.layers.is_empty() && size < db_size => {
@@ -100,7 +104,7 @@ fn find_problem(
 }
 
 /// Classifies a truncated file as incomplete if it was modified recently, and as corrupt otherwise.
-pub(super) fn classify_truncated(file: &ListedFile, now: DateTime<Utc>) -> FileState {
+pub(super) fn classify_truncated_file(file: &ListedFile, now: DateTime<Utc>) -> FileState {
     if (now - file.modified).abs() < WRITE_GRACE_PERIOD {
         FileState::Incomplete
     } else {

@@ -19,72 +19,77 @@ const MAX_REPORTED_SERIES: usize = 8;
 ///
 /// A series has stopped if its newest file is older than the newest file overall by more than both
 /// `max_age` and twice its own interval.
-pub(super) fn stopped_series<'a>(
+pub(super) fn stopped_series_warnings<'a>(
     files: impl Iterator<Item = &'a DatedFile>,
     max_age: TimeDelta,
     now: DateTime<Utc>,
 ) -> Vec<Notice> {
-    let mut by_key: BTreeMap<&str, Series<'_>> = BTreeMap::new();
+    let mut by_key: BTreeMap<&str, BackupFileSeries<'_>> = BTreeMap::new();
     for file in files {
-        if let (Some(key), Some(time)) = (&file.series, file.listed_time(now)) {
+        if let (Some(key), Some(time)) = (&file.series_key, file.taken_at_from_listing(now)) {
             by_key
                 .entry(key)
-                .or_insert(Series { key, newest: file, times: Vec::new() })
-                .times
+                .or_insert(BackupFileSeries {
+                    name_pattern: key,
+                    newest_file: file,
+                    taken_times: Vec::new(),
+                })
+                .taken_times
                 .push(time);
         }
     }
 
-    let Some(most_recent) = by_key.values().max_by_key(|series| series.last_time()) else {
+    let Some(most_recent) = by_key.values().max_by_key(|series| series.last_taken_at()) else {
         return Vec::new();
     };
-    let single_file_count = by_key.values().filter(|series| series.times.len() == 1).count();
+    let single_file_count = by_key.values().filter(|series| series.taken_times.len() == 1).count();
 
-    let is_scheduled = |series: &Series<'_>| match series.times.len() {
-        _ if names::is_manual(series.key) => false,
-        1 if names::is_scheduled_by_k3s(&series.newest.listed.name) => true,
+    let is_scheduled = |series: &BackupFileSeries<'_>| match series.taken_times.len() {
+        _ if names::is_manual_series(series.name_pattern) => false,
+        1 if names::is_scheduled_by_k3s(&series.newest_file.listed_file.name) => true,
         1 => {
             single_file_count <= MAX_SINGLE_FILE_SERIES
-                && names::are_peers(series.key, most_recent.key)
+                && names::is_same_job_on_other_host(series.name_pattern, most_recent.name_pattern)
         }
         _ => true,
     };
-    let has_stopped = |series: &Series<'_>| {
-        let interval = series.interval().or(most_recent.interval()).unwrap_or_default();
-        most_recent.last_time() - series.last_time() > max_age.max(interval * 2)
+    let has_stopped = |series: &BackupFileSeries<'_>| {
+        let interval =
+            series.latest_interval().or(most_recent.latest_interval()).unwrap_or_default();
+        most_recent.last_taken_at() - series.last_taken_at() > max_age.max(interval * 2)
     };
 
     let stopped = by_key.values().filter(|series| is_scheduled(series) && has_stopped(series));
-    let warning = |series: &Series<'_>| {
+    let warning = |series: &BackupFileSeries<'_>| {
         NoticeKind::ExternalSeriesStopped.with(format!(
             "no new file has followed {} in its series since {}, although {} is newer. Check the \
              host or backup job that writes this series. If it has been retired, move its files \
              elsewhere",
-            series.newest.listed.name,
-            series.last_time().format("%Y-%m-%d %H:%M UTC"),
-            most_recent.newest.listed.name
+            series.newest_file.listed_file.name,
+            series.last_taken_at().format("%Y-%m-%d %H:%M UTC"),
+            most_recent.newest_file.listed_file.name
         ))
     };
     stopped.take(MAX_REPORTED_SERIES).map(warning).collect()
 }
 
 /// The files written by one host or backup job.
-struct Series<'a> {
-    key: &'a str,
-    newest: &'a DatedFile,
+struct BackupFileSeries<'a> {
+    name_pattern: &'a str,
+    newest_file: &'a DatedFile,
     /// The times at which the files were taken, newest first.
-    times: Vec<DateTime<Utc>>,
+    taken_times: Vec<DateTime<Utc>>,
 }
 
-impl Series<'_> {
-    fn last_time(&self) -> DateTime<Utc> {
-        self.times.first().copied().unwrap_or_default()
+impl BackupFileSeries<'_> {
+    fn last_taken_at(&self) -> DateTime<Utc> {
+        self.taken_times.first().copied().unwrap_or_default()
     }
 
     /// Returns the time between the two newest files. Older files are ignored because retention
     /// thins them out.
-    fn interval(&self) -> Option<TimeDelta> {
-        self.times.get(1).map(|previous| self.last_time() - *previous)
+    fn latest_interval(&self) -> Option<TimeDelta> {
+        self.taken_times.get(1).map(|previous| self.last_taken_at() - *previous)
     }
 }
 
@@ -117,7 +122,8 @@ mod tests {
             let names: Vec<_> = files.iter().map(|(text, days)| name(text, -24 * days)).collect();
             let listed = names.iter().zip(files).map(|(name, (_, days))| (&**name, -24 * days));
             let dated_files = dated(&listed.collect::<Vec<_>>(), 0);
-            let warnings = stopped_series(dated_files.iter(), TimeDelta::hours(26), hour(0));
+            let warnings =
+                stopped_series_warnings(dated_files.iter(), TimeDelta::hours(26), hour(0));
             assert_eq!(warnings.len(), expected, "{files:?}");
         }
     }

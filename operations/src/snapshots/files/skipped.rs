@@ -8,7 +8,7 @@ use etcdr_schemas::report::FileState;
 use etcdr_schemas::{Notice, NoticeKind};
 
 use super::dating::DatedFile;
-use super::identify::classify_truncated;
+use super::identify::classify_truncated_file;
 use super::{ClusterFiles, FoundFile, MAX_RECENT_FILES};
 
 /// An object that is neither recognized as a snapshot nor known to be something else.
@@ -17,17 +17,23 @@ pub(super) struct UnrecognizedFile {
     name: String,
     time: Option<DateTime<Utc>>,
     /// The reason why the object could still be a backup, or `None` if its content rules that out.
-    backup_hint: Option<String>,
+    possible_backup_reason: Option<String>,
 }
 
 impl UnrecognizedFile {
     pub(super) fn new(file: &DatedFile, head: &Head, now: DateTime<Utc>) -> Self {
         let backup_hint = match &head.content {
-            _ if file.listed.size == 0 && !file.stamps.is_empty() => Some("it is empty".to_owned()),
+            _ if file.listed_file.size == 0 && !file.name_timestamps.is_empty() => {
+                Some("it is empty".to_owned())
+            }
             Content::Unsupported(reason) => Some(reason.clone()),
             _ => None,
         };
-        Self { name: file.listed.name.clone(), time: file.listed_time(now), backup_hint }
+        Self {
+            name: file.listed_file.name.clone(),
+            time: file.taken_at_from_listing(now),
+            possible_backup_reason: backup_hint,
+        }
     }
 }
 
@@ -40,17 +46,19 @@ impl ClusterFiles {
         let unfinished =
             self.files.iter().take_while(is_unfinished).take(MAX_RECENT_FILES).map(|file| {
                 let name = &file.facts.name;
-                if classify_truncated(&file.dated.listed, now) == FileState::Incomplete {
+                if classify_truncated_file(&file.dated_file.listed_file, now)
+                    == FileState::Incomplete
+                {
                     NoticeKind::ExternalNotExamined.with(format!("{name} is still being written"))
                 } else {
                     NoticeKind::ExternalSkipped.with(format!("{name} was never completed"))
                 }
             });
-        unfinished.chain(self.unrecognized_notices(self.complete().next(), None)).collect()
+        unfinished.chain(self.unrecognized_file_notices(self.complete().next(), None)).collect()
     }
 
     /// Returns warnings for the unusable files that are newer than `chosen`, up to `until`.
-    pub(super) fn unusable_newer_notices(
+    pub(super) fn newer_unusable_file_notices(
         &self,
         chosen: &FoundFile,
         until: Option<DateTime<Utc>>,
@@ -63,7 +71,7 @@ impl ClusterFiles {
 
     /// Returns notices for unrecognized objects and delta snapshots. An object causes a warning if
     /// it may be a backup taken after `chosen` and no later than `until`.
-    pub(super) fn unrecognized_notices(
+    pub(super) fn unrecognized_file_notices(
         &self,
         chosen: Option<&FoundFile>,
         until: Option<DateTime<Utc>>,
@@ -72,7 +80,7 @@ impl ClusterFiles {
         let after = chosen.and_then(|file| file.facts.taken_at).map(|time| time + SKEW);
         let newer = self.unrecognized.iter().find_map(|file| {
             let is_in_range = file.time > after && (until.is_none() || file.time <= until);
-            Some((&file.name, file.backup_hint.as_ref().filter(|_| is_in_range)?))
+            Some((&file.name, file.possible_backup_reason.as_ref().filter(|_| is_in_range)?))
         });
         let newer = newer.map(|(name, backup_hint)| {
             NoticeKind::ExternalSkipped
@@ -86,11 +94,11 @@ impl ClusterFiles {
                 newest.name
             ))
         });
-        let deltas = (self.deltas > 0).then(|| {
+        let deltas = (self.delta_snapshot_count > 0).then(|| {
             NoticeKind::ExternalDeltasIgnored.with(format!(
                 "ignoring {} (Incr-…): a restore does not include changes made after the full \
                  snapshot",
-                counted(self.deltas, "Gardener delta snapshot")
+                counted(self.delta_snapshot_count, "Gardener delta snapshot")
             ))
         });
         [newer, unrecognized, deltas].into_iter().flatten().collect()

@@ -8,27 +8,27 @@ use std::ops::Range;
 use chrono::{DateTime, Month, NaiveDate, NaiveTime, TimeDelta, Utc};
 
 /// The plausible years of a snapshot, starting with etcd's first release.
-pub(super) const YEARS: Range<i32> = 2013..2100;
+pub(super) const PLAUSIBLE_YEARS: Range<i32> = 2013..2100;
 /// The plausible Unix times. Ten-digit numbers from 2013000000 up are read as a date and an hour
 /// instead.
-const UNIX_SECONDS: Range<i64> = 1_356_998_400..2_013_000_000;
+const PLAUSIBLE_UNIX_SECONDS: Range<i64> = 1_356_998_400..2_013_000_000;
 const DATE_SEPARATORS: [char; 5] = ['-', '_', '.', '/', ' '];
 const TIME_SEPARATORS: [char; 9] = ['-', '_', '.', '/', ' ', ':', 'T', 'h', 'm'];
 
 /// One interpretation of the timestamp in a file name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Timestamp {
+pub(super) struct FileNameTimestamp {
     /// The parsed time. A time without a zone is treated as UTC.
     pub(super) time: DateTime<Utc>,
-    pub(super) precision: Precision,
-    pub(super) layout: Layout,
+    pub(super) precision: TimestampPrecision,
+    pub(super) layout: DateLayout,
     /// The byte range of the timestamp in the name.
-    pub(super) span: Range<usize>,
+    pub(super) span_in_name: Range<usize>,
 }
 
 /// The accuracy with which a timestamp identifies a point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Precision {
+pub(super) enum TimestampPrecision {
     /// Unix time, or a time of day with a zone.
     Instant,
     /// A time of day without a zone.
@@ -39,7 +39,7 @@ pub(super) enum Precision {
 
 /// The order of the date fields in a timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Layout {
+pub(super) enum DateLayout {
     Unix,
     YearFirst,
     DayFirst,
@@ -48,23 +48,23 @@ pub(super) enum Layout {
 
 /// Returns all interpretations of the timestamp in a file's name or, if it has none, in its
 /// directory names.
-pub(super) fn parse(name: &str) -> Vec<Timestamp> {
+pub(super) fn parse_timestamps(name: &str) -> Vec<FileNameTimestamp> {
     let mut end = name.len();
     for part in name.rsplit('/') {
         let start = end.saturating_sub(part.len());
-        let stamps = parse_last_stamp(part, start);
+        let stamps = parse_last_timestamp(part, start);
         if !stamps.is_empty() {
             return stamps;
         }
         end = start.saturating_sub(1);
     }
-    parse_last_stamp(name, 0)
+    parse_last_timestamp(name, 0)
 }
 
 /// Returns the interpretations of the last timestamp in `text`, with `offset` added to their spans.
 ///
 /// Only the last one is used, because it follows the node name, which may itself contain a date.
-fn parse_last_stamp(text: &str, offset: usize) -> Vec<Timestamp> {
+fn parse_last_timestamp(text: &str, offset: usize) -> Vec<FileNameTimestamp> {
     let mut stamps = Vec::new();
     let mut previous = '/';
     for (start, character) in text.char_indices() {
@@ -72,19 +72,21 @@ fn parse_last_stamp(text: &str, offset: usize) -> Vec<Timestamp> {
             || character.is_ascii_alphabetic() && !previous.is_ascii_alphabetic();
         previous = character;
         let Some(field) = text.get(start..).filter(|_| starts_field) else { continue };
-        for layout in [Layout::Unix, Layout::YearFirst, Layout::DayFirst, Layout::MonthFirst] {
-            let mut rest = Cursor(field);
-            if let Some((time, precision)) = rest.parse_stamp(layout) {
+        for layout in
+            [DateLayout::Unix, DateLayout::YearFirst, DateLayout::DayFirst, DateLayout::MonthFirst]
+        {
+            let mut rest = TimestampParser(field);
+            if let Some((time, precision)) = rest.parse_timestamp(layout) {
                 let span = offset + start..offset + text.len() - rest.0.len();
-                stamps.push(Timestamp { time, precision, layout, span });
+                stamps.push(FileNameTimestamp { time, precision, layout, span_in_name: span });
             }
         }
     }
 
-    let end = stamps.iter().map(|stamp| stamp.span.end).max();
-    stamps.retain(|stamp| Some(stamp.span.end) == end);
+    let end = stamps.iter().map(|stamp| stamp.span_in_name.end).max();
+    stamps.retain(|stamp| Some(stamp.span_in_name.end) == end);
     // In `2024-04-19-2030`, `04-19-2030` is not a second date.
-    if stamps.first().is_some_and(|first| first.layout <= Layout::YearFirst) {
+    if stamps.first().is_some_and(|first| first.layout <= DateLayout::YearFirst) {
         stamps.truncate(1);
     }
     stamps
@@ -93,24 +95,31 @@ fn parse_last_stamp(text: &str, offset: usize) -> Vec<Timestamp> {
 /// A parser over the remaining text of a name. After a method returns `None`, the position is
 /// unspecified.
 #[derive(Clone, Copy)]
-struct Cursor<'a>(&'a str);
+struct TimestampParser<'a>(&'a str);
 
-impl Cursor<'_> {
-    fn parse_stamp(&mut self, layout: Layout) -> Option<(DateTime<Utc>, Precision)> {
-        if layout == Layout::Unix {
-            return Some((self.parse_unix_time()?, Precision::Instant));
+impl TimestampParser<'_> {
+    fn parse_timestamp(
+        &mut self,
+        layout: DateLayout,
+    ) -> Option<(DateTime<Utc>, TimestampPrecision)> {
+        if layout == DateLayout::Unix {
+            return Some((self.parse_unix_time()?, TimestampPrecision::Instant));
         }
         let date = self.parse_date(layout)?;
-        let (time_of_day, precision) =
-            self.attempt(Self::parse_time_of_day).unwrap_or((NaiveTime::MIN, Precision::Day));
+        let (time_of_day, precision) = self
+            .try_parse(Self::parse_time_of_day)
+            .unwrap_or((NaiveTime::MIN, TimestampPrecision::Day));
         if self.digit_count() > 0 {
             return None;
         }
 
         let time = date.and_time(time_of_day).and_utc();
-        let zone =
-            if precision == Precision::WallClock { self.attempt(Self::parse_zone) } else { None };
-        Some(zone.map_or((time, precision), |offset| (time - offset, Precision::Instant)))
+        let zone = if precision == TimestampPrecision::WallClock {
+            self.try_parse(Self::parse_utc_offset)
+        } else {
+            None
+        };
+        Some(zone.map_or((time, precision), |offset| (time - offset, TimestampPrecision::Instant)))
     }
 
     /// Parses a Unix time in seconds, as k3s, RKE2 and Gardener write it, or in milliseconds.
@@ -119,19 +128,19 @@ impl Cursor<'_> {
             self.digit_count().checked_sub(10).filter(|extra| matches!(extra, 0 | 3))?;
         let seconds = i64::from(self.parse_number(10)?);
         self.0 = self.0.get(millisecond_digits..)?;
-        DateTime::from_timestamp(seconds, 0).filter(|_| UNIX_SECONDS.contains(&seconds))
+        DateTime::from_timestamp(seconds, 0).filter(|_| PLAUSIBLE_UNIX_SECONDS.contains(&seconds))
     }
 
     /// Parses a date. Both separators must be the same, so that `2026_01-02` in `25-12-2026_01-02`
     /// is not read as a date.
-    fn parse_date(&mut self, layout: Layout) -> Option<NaiveDate> {
+    fn parse_date(&mut self, layout: DateLayout) -> Option<NaiveDate> {
         let first = match layout {
-            Layout::Unix | Layout::YearFirst => self.parse_number(4)?,
-            Layout::DayFirst => self.parse_short_number()?,
-            Layout::MonthFirst => self.parse_month()?,
+            DateLayout::Unix | DateLayout::YearFirst => self.parse_number(4)?,
+            DateLayout::DayFirst => self.parse_short_number()?,
+            DateLayout::MonthFirst => self.parse_month()?,
         };
         let separator = self.eat_one_of(&DATE_SEPARATORS);
-        let second = if layout == Layout::MonthFirst {
+        let second = if layout == DateLayout::MonthFirst {
             self.parse_short_number()?
         } else {
             self.parse_month()?
@@ -141,16 +150,16 @@ impl Cursor<'_> {
         }
 
         let (year, month, day) = match layout {
-            Layout::Unix | Layout::YearFirst if separator.is_none() => {
+            DateLayout::Unix | DateLayout::YearFirst if separator.is_none() => {
                 (first, second, self.parse_number(2)?)
             }
-            Layout::Unix | Layout::YearFirst => (first, second, self.parse_short_number()?),
+            DateLayout::Unix | DateLayout::YearFirst => (first, second, self.parse_short_number()?),
             // In `node-1-2-20240419`, `1-2-2024` is not a date.
             _ if separator.is_some() && self.digit_count() != 4 => return None,
-            Layout::DayFirst => (self.parse_number(4)?, second, first),
-            Layout::MonthFirst => (self.parse_number(4)?, first, second),
+            DateLayout::DayFirst => (self.parse_number(4)?, second, first),
+            DateLayout::MonthFirst => (self.parse_number(4)?, first, second),
         };
-        let year = year.try_into().ok().filter(|year| YEARS.contains(year))?;
+        let year = year.try_into().ok().filter(|year| PLAUSIBLE_YEARS.contains(year))?;
         NaiveDate::from_ymd_opt(year, month, day)
     }
 
@@ -164,23 +173,24 @@ impl Cursor<'_> {
         name.parse().ok().map(|month: Month| month.number_from_month())
     }
 
-    fn parse_time_of_day(&mut self) -> Option<(NaiveTime, Precision)> {
+    fn parse_time_of_day(&mut self) -> Option<(NaiveTime, TimestampPrecision)> {
         let hour = self.parse_time_field()?;
-        let minute = self.attempt(Self::parse_time_field);
+        let minute = self.try_parse(Self::parse_time_field);
         // After the minutes, `-05:00` is a zone.
         let second =
-            self.attempt(|rest| rest.parse_time_field().filter(|_| !rest.0.starts_with(':')));
+            self.try_parse(|rest| rest.parse_time_field().filter(|_| !rest.0.starts_with(':')));
         if second.is_some() {
-            self.attempt(Self::skip_fraction);
+            self.try_parse(Self::skip_fraction);
         }
-        let hour = match self.attempt(|rest| rest.parse_word(&["AM", "PM"])) {
+        let hour = match self.try_parse(|rest| rest.parse_word(&["AM", "PM"])) {
             Some("AM") => hour % 12,
             Some(_) => hour % 12 + 12,
             None => hour,
         };
 
         let time = NaiveTime::from_hms_opt(hour, minute.unwrap_or(0), second.unwrap_or(0))?;
-        let precision = if minute.is_some() { Precision::WallClock } else { Precision::Day };
+        let precision =
+            if minute.is_some() { TimestampPrecision::WallClock } else { TimestampPrecision::Day };
         (self.digit_count() == 0).then_some((time, precision))
     }
 
@@ -198,13 +208,13 @@ impl Cursor<'_> {
 
     /// Parses `Z`, `UTC`, `+02`, `+0200`, `+02:00` or `-05:00`. Rejects `-0500`, which may be a
     /// counter.
-    fn parse_zone(&mut self) -> Option<TimeDelta> {
-        let utc = self.attempt(|rest| rest.parse_word(&["Z", "UTC", "GMT"]));
-        let offset = self.attempt(|rest| {
+    fn parse_utc_offset(&mut self) -> Option<TimeDelta> {
+        let utc = self.try_parse(|rest| rest.parse_word(&["Z", "UTC", "GMT"]));
+        let offset = self.try_parse(|rest| {
             let is_west = rest.eat_one_of(&['+', '-'])? == '-';
             let hours = rest.parse_short_number().filter(|hours| *hours <= 14)?;
             let has_colon = rest.0.starts_with(':');
-            let minutes = rest.attempt(Self::parse_time_field).filter(|minutes| *minutes < 60);
+            let minutes = rest.try_parse(Self::parse_time_field).filter(|minutes| *minutes < 60);
             let offset = TimeDelta::minutes((hours * 60 + minutes.unwrap_or(0)).into());
             let is_valid = rest.digit_count() == 0 && (has_colon || !is_west);
             is_valid.then_some(if is_west { -offset } else { offset })
@@ -222,7 +232,7 @@ impl Cursor<'_> {
     }
 
     /// Runs `parser`, and leaves the position unchanged if it fails.
-    fn attempt<T>(&mut self, parser: impl FnOnce(&mut Self) -> Option<T>) -> Option<T> {
+    fn try_parse<T>(&mut self, parser: impl FnOnce(&mut Self) -> Option<T>) -> Option<T> {
         let mut rest = *self;
         let value = parser(&mut rest)?;
         *self = rest;
@@ -295,17 +305,22 @@ mod tests {
             ("17/etcd-3.5.30-99999999.db", &[]),
         ];
         for (name, expected) in cases {
-            let text =
-                |stamp: &Timestamp| format!("{} {:?}", stamp.time.naive_utc(), stamp.precision);
-            assert_eq!(parse(name).iter().map(text).collect::<Vec<_>>(), expected, "{name}");
+            let text = |stamp: &FileNameTimestamp| {
+                format!("{} {:?}", stamp.time.naive_utc(), stamp.precision)
+            };
+            assert_eq!(
+                parse_timestamps(name).iter().map(text).collect::<Vec<_>>(),
+                expected,
+                "{name}"
+            );
         }
     }
 
     proptest::proptest! {
         #[test]
         fn spans_are_within_the_name(name in "(20[0-9]{2}|[01][0-9]|[-+:/TZ]|Dec|.){0,40}") {
-            for stamp in parse(&name) {
-                assert!(name.get(stamp.span).is_some());
+            for stamp in parse_timestamps(&name) {
+                assert!(name.get(stamp.span_in_name).is_some());
             }
         }
     }

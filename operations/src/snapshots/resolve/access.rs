@@ -10,7 +10,7 @@ use etcdr_schemas::report::{FileState, History, InspectReport, Level, VerifyRepo
 use etcdr_schemas::{ClusterId, NoProgress, Notice, NoticeKind, Progress, SnapshotId};
 use tokio::task::spawn_blocking;
 
-use super::local::{PlainFile, database_path, wal_notices};
+use super::local::{PlainDatabaseFile, database_path, wal_notices};
 use super::{BuildOptions, Reference, Resolution, Resolver, Source};
 use crate::Error;
 use crate::archive::{BuiltMoment, FoundMoment, MakeFile};
@@ -103,7 +103,7 @@ impl Resolver<'_> {
         stop: &StopFlag,
     ) -> Result<VerifyReport, Error> {
         let level = options.level;
-        let identities = self.identities_for(path)?;
+        let identities = self.load_identities_for(path)?;
         let chunks = stop.guard(unpack::open_with(path, &identities)?);
         if level <= Level::Content || unpack::is_plain(path)? {
             return verify::file(path, chunks, options, &self.progress).await;
@@ -115,7 +115,7 @@ impl Resolver<'_> {
             return Ok(VerifyReport { level, ..content });
         }
 
-        let plain = PlainFile::open(path, &identities, new_file).await?;
+        let plain = PlainDatabaseFile::open(path, &identities, new_file).await?;
         let chunks = stop.guard(unpack::open(&plain.path())?);
         let report = verify::file(&plain.path(), chunks, options, &self.progress).await?;
         Ok(VerifyReport { subject: path.display().to_string(), ..report })
@@ -156,7 +156,9 @@ impl Resolver<'_> {
                 self.inspect_file(fetched.path(), fetched.file.facts.name.clone(), options).await
             }
             Source::File(path) => {
-                let plain = PlainFile::open(&path, &self.identities_for(&path)?, new_file).await?;
+                let plain =
+                    PlainDatabaseFile::open(&path, &self.load_identities_for(&path)?, new_file)
+                        .await?;
                 self.inspect_file(plain.path(), path.display().to_string(), options).await
             }
             Source::DataDirectory(path) => {
@@ -186,9 +188,9 @@ impl Resolver<'_> {
         let Resolution { result, secondary, mut notices } = self.build(reference, options).await;
 
         let result = match result {
-            Ok(source) => self.checked_keys(source, new_file, &mut notices).await,
+            Ok(source) => self.open_verified_keyspace(source, new_file, &mut notices).await,
             // No intact snapshot leads to the point in time, but the corrupt one may have the keys.
-            Err(error) if has_unreadable_base(&error) => {
+            Err(error) if is_base_snapshot_unreadable(&error) => {
                 notices.push(NoticeKind::GetCorruptBase.with(error.to_string()));
                 let source = self.find(reference).await.result;
                 let keys = async { self.unchecked_keys(source?, new_file).await };
@@ -199,7 +201,7 @@ impl Resolver<'_> {
         Resolution { result, secondary, notices }
     }
 
-    async fn checked_keys(
+    async fn open_verified_keyspace(
         &self,
         source: Source<BuiltMoment>,
         new_file: &MakeFile<'_>,
@@ -215,14 +217,14 @@ impl Resolver<'_> {
             }
             Source::External(fetched) => {
                 verify_checksum(&fetched.path(), &fetched.file.facts.name, notices).await?;
-                external_keys(&fetched)
+                open_external_keyspace(&fetched)
             }
             Source::File(path) | Source::DataDirectory(path) => {
                 let label = path.display().to_string();
                 let database = database_path(path.clone())?;
                 notices.extend(wal_notices(&path));
 
-                let plain = self.plain_file(&database, new_file).await?;
+                let plain = self.open_plain_database(&database, new_file).await?;
                 verify_checksum(&plain.path(), &label, notices).await?;
                 Ok(Keys::new(KeySource::file(&plain.path())?, label))
             }
@@ -253,33 +255,37 @@ impl Resolver<'_> {
                 let keys = KeySource::moment(&opened.finder(&identities), &point).await?;
                 Ok(Keys::from_point_in_time(keys, &point))
             }
-            Source::External(fetched) => external_keys(&fetched),
+            Source::External(fetched) => open_external_keyspace(&fetched),
             Source::File(path) | Source::DataDirectory(path) => {
                 let label = path.display().to_string();
-                let plain = self.plain_file(&database_path(path)?, new_file).await?;
+                let plain = self.open_plain_database(&database_path(path)?, new_file).await?;
                 Ok(Keys::new(KeySource::file(&plain.path())?, label))
             }
         }
     }
 
-    async fn plain_file(&self, path: &Path, new_file: &MakeFile<'_>) -> Result<PlainFile, Error> {
-        PlainFile::open(path, &self.identities_for(path)?, new_file).await
+    async fn open_plain_database(
+        &self,
+        path: &Path,
+        new_file: &MakeFile<'_>,
+    ) -> Result<PlainDatabaseFile, Error> {
+        PlainDatabaseFile::open(path, &self.load_identities_for(path)?, new_file).await
     }
 
     /// Loads the decryption keys if the file at `path` is encrypted.
-    pub(crate) fn identities_for(&self, path: &Path) -> Result<Identities, Error> {
+    pub(crate) fn load_identities_for(&self, path: &Path) -> Result<Identities, Error> {
         unpack::identities_for(path, || self.settings.identities())
     }
 }
 
-fn external_keys(fetched: &FetchedFile) -> Result<Keys, Error> {
+fn open_external_keyspace(fetched: &FetchedFile) -> Result<Keys, Error> {
     let label = format!("{:08x}", fetched.file.facts.id.nonce());
     Ok(Keys::new(KeySource::file(&fetched.path())?, label))
 }
 
 /// Returns `true` if pages of the base snapshot are unreadable. A HashKV mismatch does not qualify,
 /// because any of the keys could then be wrong.
-fn has_unreadable_base(error: &Error) -> bool {
+fn is_base_snapshot_unreadable(error: &Error) -> bool {
     let Error::Damaged { source, .. } = error else { return false };
     matches!(**source, Error::Engine(EngineError::Read { .. } | EngineError::Page { .. }))
 }

@@ -19,12 +19,12 @@ use crate::archive::MakeFile;
 pub const DATABASE: &str = "member/snap/db";
 
 /// A database file that supports random access: either the original or a temporary unpacked copy.
-pub(super) enum PlainFile {
+pub(super) enum PlainDatabaseFile {
     Original(PathBuf),
     Unpacked(OutFile),
 }
 
-impl PlainFile {
+impl PlainDatabaseFile {
     /// Decompresses and decrypts `path` into a temporary file, unless it is already a plain file.
     pub(super) async fn open(
         path: &Path,

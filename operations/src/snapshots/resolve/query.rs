@@ -11,7 +11,7 @@ use etcdr_schemas::{ClusterId, HasNotices as _, Notice, NoticeKind, Progress, Sn
 use crate::Error;
 use crate::archive::{BuiltMoment, Finder, FoundMoment, MakeFile, MomentName};
 use crate::setup::trust::memory::Missing;
-use crate::snapshots::anomalies::{self, Anomaly};
+use crate::snapshots::anomalies::{self, SnapshotAnomaly};
 use crate::support::byte_size::ByteSize;
 
 /// A snapshot name to resolve, with the options for searching the change archive.
@@ -95,7 +95,8 @@ impl<'a> Query<'a> {
             && let Some(recovery_point) = finder.find(point, self.cluster_id).await?
         {
             // Ignore a corrupt base snapshot here. The code that reads it reports the error.
-            notices.extend(base_warnings(finder, &recovery_point).await.unwrap_or_default());
+            notices
+                .extend(base_snapshot_warnings(finder, &recovery_point).await.unwrap_or_default());
             notices.extend(recovery_point.rollback_warning());
             return Ok(Stored::PointInTime(recovery_point));
         }
@@ -118,7 +119,7 @@ impl<'a> Query<'a> {
                 finder.build(point, self.cluster_id, history, file, progress).await?
         {
             notices.extend(describe_point_in_time(self.name, &built));
-            notices.extend(base_warnings(finder, &built.found).await?);
+            notices.extend(base_snapshot_warnings(finder, &built.found).await?);
             notices.extend(built.notices());
             return Ok(Stored::PointInTime(built));
         }
@@ -148,11 +149,12 @@ impl<'a> Query<'a> {
         let Some(manifest) = &snapshot.manifest else { return Ok(snapshot) };
 
         let anomalies =
-            anomalies::detect(finder.repository, &snapshot.listing, manifest, finder.now).await;
-        notices.extend(anomalies.iter().map(Anomaly::notice));
+            anomalies::detect_anomalies(finder.repository, &snapshot.listing, manifest, finder.now)
+                .await;
+        notices.extend(anomalies.iter().map(SnapshotAnomaly::notice));
         if anomalies.is_empty() && name.is_latest() {
             // Ignore errors, because a faulty change archive does not make the snapshot unusable.
-            let archive = Finder { memory: None, ..*finder };
+            let archive = Finder { local_state: None, ..*finder };
             let newest = archive.find(MomentName::Now, None).await.ok().flatten();
             notices.extend(newest.and_then(|newest| newest.rollback_warning()));
         }
@@ -171,7 +173,7 @@ pub async fn find_snapshot(
     notices: &mut Vec<Notice>,
 ) -> Result<StoredSnapshot, Error> {
     let Finder { repository, cluster, now, .. } = *finder;
-    let memory = finder.memory.clone().unwrap_or_default();
+    let memory = finder.local_state.clone().unwrap_or_default();
 
     let listing = repository.list(cluster).await?;
     let missing = memory.missing(repository, cluster, &listing, now).await?;
@@ -187,7 +189,7 @@ pub async fn find_snapshot(
 }
 
 /// Returns the warnings about the snapshot that a point in time is built from.
-pub(crate) async fn base_warnings(
+pub(crate) async fn base_snapshot_warnings(
     finder: &Finder<'_>,
     point: &FoundMoment,
 ) -> Result<Vec<Notice>, Error> {
@@ -195,15 +197,15 @@ pub(crate) async fn base_warnings(
     let listing = repository.list(cluster).await?;
     let base = repository.manifest(cluster, &point.base).await?.manifest;
 
-    let anomalies = anomalies::detect(repository, &listing, &base, now).await;
+    let anomalies = anomalies::detect_anomalies(repository, &listing, &base, now).await;
     let warnings = anomalies.iter().filter_map(|anomaly| match anomaly {
-        Anomaly::StartedEmpty { .. } => Some(anomaly.notice()),
-        Anomaly::Suspect(reason) => Some(
+        SnapshotAnomaly::ClusterStartedEmpty { .. } => Some(anomaly.notice()),
+        SnapshotAnomaly::MarkedSuspect(reason) => Some(
             NoticeKind::SnapshotSuspect
                 .with(format!("the base snapshot {} is suspect: {reason}", base.id)),
         ),
         // The change archive reports a rollback more precisely.
-        Anomaly::RevisionDecreased { .. } => None,
+        SnapshotAnomaly::RevisionDecreased { .. } => None,
     });
     Ok(warnings.collect())
 }

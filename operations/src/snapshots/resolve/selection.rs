@@ -1,8 +1,8 @@
 //! Selects the repository that has the newest match for a relative name.
 //!
 //! After a failover, the newest snapshots exist only in a secondary repository. All repositories
-//! are probed at once, and [`choose`] compares the results. The primary repository wins every tie,
-//! and reports its own error if no repository has a match.
+//! are probed at once, and [`choose_among_matches`] compares the results. The primary repository
+//! wins every tie, and reports its own error if no repository has a match.
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{
@@ -29,35 +29,35 @@ pub struct Selection {
 }
 
 impl Selection {
-    pub(super) fn primary(name: &SnapshotName) -> Self {
+    pub(super) fn primary_repository(name: &SnapshotName) -> Self {
         Self { secondary: None, name: name.clone(), notices: Vec::new() }
     }
 }
 
 /// The best match for a name in one repository. For `latest~N`, it is the match for `latest`.
 #[derive(Debug, Clone)]
-struct Match {
+struct RecoveryPointMatch {
     /// The snapshot, or the base of the point in time.
     snapshot: Candidate,
     /// The Unix time in seconds, which is the precision of snapshot IDs.
-    time: i64,
+    unix_seconds: i64,
     revision: Revision,
     /// Whether the change archive covers the name exactly.
     is_point_in_time: bool,
     /// For `latest~N`, the newest N + 1 snapshots.
-    recent: Vec<Candidate>,
+    recent_snapshots: Vec<Candidate>,
 }
 
 /// The result of probing the primary repository.
 #[derive(Debug)]
-enum PrimaryResult {
-    Match(Match),
+enum PrimaryLookupResult {
+    Match(RecoveryPointMatch),
     /// The repository cannot be read, so it may have newer data than the others.
     Unavailable,
     /// No snapshot matches.
-    Empty,
+    NoMatchingSnapshot,
     /// The change archive does not cover the name, so an older snapshot is not a valid substitute.
-    NotCovered,
+    NotInChangeArchive,
     /// The lookup failed for a reason that a secondary repository must not hide, such as
     /// corruption.
     Failed,
@@ -65,28 +65,32 @@ enum PrimaryResult {
 
 /// A secondary repository that has a match.
 #[derive(Debug)]
-struct SecondaryMatch {
+struct SecondaryRepositoryMatch {
     name: String,
     /// Whether the agents copy snapshots to this repository. If not, it may contain an unrelated
     /// etcd cluster under the same name.
     is_copy_target: bool,
-    best_match: Match,
+    best_match: RecoveryPointMatch,
 }
 
 /// The outcome of comparing the matches in all repositories.
 #[derive(Debug, Default)]
 struct RepositoryChoice<'a> {
-    secondary: Option<&'a SecondaryMatch>,
+    secondary: Option<&'a SecondaryRepositoryMatch>,
     /// For `latest~N`, the snapshot in the combined list.
     snapshot: Option<Candidate>,
     /// Repositories whose match is newer by time and older by revision, or the reverse.
-    diverged: Vec<&'a SecondaryMatch>,
+    diverged_secondaries: Vec<&'a SecondaryRepositoryMatch>,
 }
 
 /// Probes all configured repositories and selects one.
-pub(crate) async fn select(settings: &Settings, query: Query<'_>, now: DateTime<Utc>) -> Selection {
+pub(crate) async fn select_repository(
+    settings: &Settings,
+    query: Query<'_>,
+    now: DateTime<Utc>,
+) -> Selection {
     let config = &settings.config;
-    let mut selection = Selection::primary(query.name);
+    let mut selection = Selection::primary_repository(query.name);
     let has_primary = !config.repository.url.is_empty() && !config.repository.has_files();
     if !query.name.is_relative() || !has_primary || config.copies().next().is_none() {
         return selection;
@@ -95,9 +99,14 @@ pub(crate) async fn select(settings: &Settings, query: Query<'_>, now: DateTime<
     // Only the times of archived changes need decryption. A bad key is reported later.
     let needs_identities = query.is_point_in_time() && !query.name.is_now();
     let identities = needs_identities.then(|| settings.identities().ok()).flatten();
-    let probe = Probe { cluster: &config.cluster, query, identities: identities.as_ref(), now };
+    let probe = RecoveryPointLookup {
+        cluster: &config.cluster,
+        query,
+        identities: identities.as_ref(),
+        now,
+    };
     let ((primary, repository), replies) = tokio::join!(
-        probe.primary(settings),
+        probe.run_on_primary(settings),
         query_secondaries(settings, |repository| async move { probe.run(&repository).await })
     );
 
@@ -107,15 +116,15 @@ pub(crate) async fn select(settings: &Settings, query: Query<'_>, now: DateTime<
             Ok(best_match) => {
                 let is_copied_to = config.copies().any(|copy| copy.name == name && copy.copy);
                 let is_copy_target = is_copied_to && config.has_etcd();
-                matches.push(SecondaryMatch { name, is_copy_target, best_match });
+                matches.push(SecondaryRepositoryMatch { name, is_copy_target, best_match });
             }
-            Err(error) if has_no_match(&error) => {}
+            Err(error) if is_no_match_error(&error) => {}
             Err(error) => selection.notices.push(secondaries::unreachable_notice(&name, &error)),
         }
     }
 
-    let choice = choose(&primary, &matches, query.name.before_latest());
-    for secondary in &choice.diverged {
+    let choice = choose_among_matches(&primary, &matches, query.name.before_latest());
+    for secondary in &choice.diverged_secondaries {
         // If the primary repository has this snapshot too, its ordering already accounts for it.
         let id = &secondary.best_match.snapshot.id;
         let is_shared = match &repository {
@@ -123,34 +132,36 @@ pub(crate) async fn select(settings: &Settings, query: Query<'_>, now: DateTime<
             None => false,
         };
         if !is_shared {
-            selection.notices.push(diverged_warning(secondary));
+            selection.notices.push(diverged_secondary_warning(secondary));
         }
     }
 
     if let Some(snapshot) = choice.snapshot {
         selection.name = SnapshotName::from(snapshot.id);
     }
-    if let Some(SecondaryMatch { name, .. }) = choice.secondary {
-        let unavailable = matches!(primary, PrimaryResult::Unavailable);
+    if let Some(SecondaryRepositoryMatch { name, .. }) = choice.secondary {
+        let unavailable = matches!(primary, PrimaryLookupResult::Unavailable);
         let unavailable = unavailable.then(|| config.repository.display_name());
-        selection.notices.push(selected_notice(query.name, name, unavailable));
+        selection.notices.push(secondary_selected_notice(query.name, name, unavailable));
         selection.secondary = Some(name.clone());
     }
     selection
 }
 
 /// Chooses the newest match, or the snapshot that is `offset` positions older.
-fn choose<'a>(
-    primary: &PrimaryResult,
-    secondaries: &'a [SecondaryMatch],
+fn choose_among_matches<'a>(
+    primary: &PrimaryLookupResult,
+    secondaries: &'a [SecondaryRepositoryMatch],
     offset: usize,
 ) -> RepositoryChoice<'a> {
     let primary_match = match primary {
-        PrimaryResult::Match(best_match) => Some(best_match),
-        PrimaryResult::Failed => return RepositoryChoice::default(),
-        PrimaryResult::Unavailable | PrimaryResult::Empty | PrimaryResult::NotCovered => None,
+        PrimaryLookupResult::Match(best_match) => Some(best_match),
+        PrimaryLookupResult::Failed => return RepositoryChoice::default(),
+        PrimaryLookupResult::Unavailable
+        | PrimaryLookupResult::NoMatchingSnapshot
+        | PrimaryLookupResult::NotInChangeArchive => None,
     };
-    let needs_archive = matches!(primary, PrimaryResult::NotCovered);
+    let needs_archive = matches!(primary, PrimaryLookupResult::NotInChangeArchive);
 
     let mut choice = RepositoryChoice::default();
     let mut best = primary_match;
@@ -163,7 +174,7 @@ fn choose<'a>(
             continue;
         }
         if best.is_some_and(|best| have_diverged(best, secondary_match)) {
-            choice.diverged.push(secondary);
+            choice.diverged_secondaries.push(secondary);
             continue;
         }
         if best.is_none_or(|best| is_newer(secondary_match, best)) {
@@ -176,7 +187,7 @@ fn choose<'a>(
     match best {
         Some(best) if offset > 0 => {
             let (secondary, snapshot) =
-                count_back(primary_match, &consistent, best.cluster_id(), offset);
+                find_nth_newest_snapshot(primary_match, &consistent, best.cluster_id(), offset);
             RepositoryChoice { secondary, snapshot, ..choice }
         }
         _ => choice,
@@ -184,14 +195,15 @@ fn choose<'a>(
 }
 
 /// Finds `latest~N` among the snapshots of all repositories, counting each copy once.
-fn count_back<'a>(
-    primary: Option<&Match>,
-    secondaries: &[&'a SecondaryMatch],
+fn find_nth_newest_snapshot<'a>(
+    primary: Option<&RecoveryPointMatch>,
+    secondaries: &[&'a SecondaryRepositoryMatch],
     cluster_id: Option<ClusterId>,
     offset: usize,
-) -> (Option<&'a SecondaryMatch>, Option<Candidate>) {
-    let primary_snapshots = primary.map_or(&[][..], |best_match| &best_match.recent);
-    let secondary_snapshots = secondaries.iter().flat_map(|secondary| &secondary.best_match.recent);
+) -> (Option<&'a SecondaryRepositoryMatch>, Option<Candidate>) {
+    let primary_snapshots = primary.map_or(&[][..], |best_match| &best_match.recent_snapshots);
+    let secondary_snapshots =
+        secondaries.iter().flat_map(|secondary| &secondary.best_match.recent_snapshots);
     let mut snapshots: Vec<Candidate> =
         primary_snapshots.iter().chain(secondary_snapshots).copied().collect();
     // A snapshot with a corrupt manifest has no cluster ID, and keeps its place.
@@ -203,16 +215,23 @@ fn count_back<'a>(
     let Some(wanted) = snapshots.get(offset) else { return (None, None) };
     let contains_wanted =
         |snapshots: &[Candidate]| snapshots.iter().any(|other| other.id == wanted.id);
-    let secondary =
-        secondaries.iter().find(|secondary| contains_wanted(&secondary.best_match.recent));
+    let secondary = secondaries
+        .iter()
+        .find(|secondary| contains_wanted(&secondary.best_match.recent_snapshots));
     (secondary.filter(|_| !contains_wanted(primary_snapshots)).copied(), Some(*wanted))
 }
 
-impl Match {
+impl RecoveryPointMatch {
     fn from_snapshot(snapshot: Candidate, recent: Vec<Candidate>) -> Self {
         // A snapshot with an unknown or future date counts as the oldest.
         let time = snapshot.taken.time().map_or(i64::MIN, |time| time.timestamp());
-        Self { snapshot, time, revision: snapshot.id.revision(), is_point_in_time: false, recent }
+        Self {
+            snapshot,
+            unix_seconds: time,
+            revision: snapshot.id.revision(),
+            is_point_in_time: false,
+            recent_snapshots: recent,
+        }
     }
 
     const fn cluster_id(&self) -> Option<ClusterId> {
@@ -220,7 +239,7 @@ impl Match {
     }
 }
 
-fn are_different_clusters(a: &Match, b: &Match) -> bool {
+fn are_different_clusters(a: &RecoveryPointMatch, b: &RecoveryPointMatch) -> bool {
     a.cluster_id().zip(b.cluster_id()).is_some_and(|(a, b)| a != b)
 }
 
@@ -228,19 +247,26 @@ fn are_different_clusters(a: &Match, b: &Match) -> bool {
 ///
 /// Either the cluster lost data or was rolled back in between, or a clock was wrong. Only the user
 /// can decide which match is the right one.
-fn have_diverged(a: &Match, b: &Match) -> bool {
-    a.time < b.time && a.revision > b.revision || a.time > b.time && a.revision < b.revision
+fn have_diverged(a: &RecoveryPointMatch, b: &RecoveryPointMatch) -> bool {
+    a.unix_seconds < b.unix_seconds && a.revision > b.revision
+        || a.unix_seconds > b.unix_seconds && a.revision < b.revision
 }
 
 /// Returns `true` if `other` is newer than `best`, assuming that they have not diverged. Of two
 /// snapshots at the same revision, the later one is newer.
-fn is_newer(other: &Match, best: &Match) -> bool {
+fn is_newer(other: &RecoveryPointMatch, best: &RecoveryPointMatch) -> bool {
     let are_snapshots = !other.is_point_in_time && !best.is_point_in_time;
     other.revision > best.revision
-        || are_snapshots && other.revision == best.revision && other.time > best.time
+        || are_snapshots
+            && other.revision == best.revision
+            && other.unix_seconds > best.unix_seconds
 }
 
-fn selected_notice(name: &SnapshotName, secondary: &str, unavailable: Option<&str>) -> Notice {
+fn secondary_selected_notice(
+    name: &SnapshotName,
+    secondary: &str,
+    unavailable: Option<&str>,
+) -> Notice {
     let summary = format!("using repository {secondary} for `{name}`");
     match unavailable {
         Some(primary) => NoticeKind::ReplicaFailover
@@ -251,7 +277,9 @@ fn selected_notice(name: &SnapshotName, secondary: &str, unavailable: Option<&st
     }
 }
 
-fn diverged_warning(SecondaryMatch { name, best_match, .. }: &SecondaryMatch) -> Notice {
+fn diverged_secondary_warning(
+    SecondaryRepositoryMatch { name, best_match, .. }: &SecondaryRepositoryMatch,
+) -> Notice {
     NoticeKind::ReplicaNotUsed.with(message![
         format!(
             "repository {name} has a different timeline, at revision {} (snapshot {}). Either the \
@@ -263,7 +291,7 @@ fn diverged_warning(SecondaryMatch { name, best_match, .. }: &SecondaryMatch) ->
     ])
 }
 
-fn has_no_match(error: &Error) -> bool {
+fn is_no_match_error(error: &Error) -> bool {
     is_not_found(error) || matches!(error, Error::NotCovered { .. })
 }
 
@@ -274,33 +302,36 @@ const fn is_not_found(error: &Error) -> bool {
 
 /// Looks up a name without downloading any snapshot.
 #[derive(Clone, Copy)]
-struct Probe<'a> {
+struct RecoveryPointLookup<'a> {
     cluster: &'a ClusterName,
     query: Query<'a>,
     identities: Option<&'a Identities>,
     now: DateTime<Utc>,
 }
 
-impl Probe<'_> {
+impl RecoveryPointLookup<'_> {
     /// Probes the primary repository. Also returns the repository, unless it is unavailable.
-    async fn primary(self, settings: &Settings) -> (PrimaryResult, Option<Repository>) {
+    async fn run_on_primary(
+        self,
+        settings: &Settings,
+    ) -> (PrimaryLookupResult, Option<Repository>) {
         let Some(repository) = secondaries::open_primary(settings).await else {
-            return (PrimaryResult::Unavailable, None);
+            return (PrimaryLookupResult::Unavailable, None);
         };
         let primary = match self.run(&repository).await {
-            Ok(best_match) => PrimaryResult::Match(best_match),
-            Err(error) if is_not_found(&error) => PrimaryResult::Empty,
-            Err(Error::NotCovered { .. }) => PrimaryResult::NotCovered,
+            Ok(best_match) => PrimaryLookupResult::Match(best_match),
+            Err(error) if is_not_found(&error) => PrimaryLookupResult::NoMatchingSnapshot,
+            Err(Error::NotCovered { .. }) => PrimaryLookupResult::NotInChangeArchive,
             Err(Error::Repository(error)) if error.store_fault().is_some() => {
-                return (PrimaryResult::Unavailable, None);
+                return (PrimaryLookupResult::Unavailable, None);
             }
-            Err(_) => PrimaryResult::Failed,
+            Err(_) => PrimaryLookupResult::Failed,
         };
         (primary, Some(repository))
     }
 
     /// Returns the best match in one repository.
-    async fn run(self, repository: &Repository) -> Result<Match, Error> {
+    async fn run(self, repository: &Repository) -> Result<RecoveryPointMatch, Error> {
         let Self { cluster, query, now, .. } = self;
         let no_identities = Identities::none();
         let finder =
@@ -326,10 +357,10 @@ impl Probe<'_> {
         let manifest = repository.manifest(cluster, &id).await?.manifest;
         let snapshot =
             Candidate::from_manifest(&manifest, listing.stored_at.get(&id).copied(), now);
-        let snapshot_match = Match::from_snapshot(snapshot, recent);
+        let snapshot_match = RecoveryPointMatch::from_snapshot(snapshot, recent);
         Ok(match point {
-            Some(point) => Match {
-                time: point.at.map_or(snapshot_match.time, |time| time.timestamp()),
+            Some(point) => RecoveryPointMatch {
+                unix_seconds: point.at.map_or(snapshot_match.unix_seconds, |time| time.timestamp()),
                 revision: point.revision,
                 is_point_in_time: true,
                 ..snapshot_match
@@ -358,21 +389,21 @@ mod tests {
         }
     }
 
-    fn snapshot(second: i64, revision: i64) -> Match {
-        Match::from_snapshot(candidate(second, revision), Vec::new())
+    fn snapshot(second: i64, revision: i64) -> RecoveryPointMatch {
+        RecoveryPointMatch::from_snapshot(candidate(second, revision), Vec::new())
     }
 
-    fn point(second: i64, revision: i64) -> Match {
-        Match { is_point_in_time: true, ..snapshot(second, revision) }
+    fn point(second: i64, revision: i64) -> RecoveryPointMatch {
+        RecoveryPointMatch { is_point_in_time: true, ..snapshot(second, revision) }
     }
 
-    fn in_other_cluster(mut best_match: Match) -> Match {
+    fn in_other_cluster(mut best_match: RecoveryPointMatch) -> RecoveryPointMatch {
         best_match.snapshot.cluster_id = Some(ClusterId(2));
         best_match
     }
 
-    fn secondaries(matches: Vec<Match>) -> Vec<SecondaryMatch> {
-        let secondary = |(name, best_match): (&str, Match)| SecondaryMatch {
+    fn secondaries(matches: Vec<RecoveryPointMatch>) -> Vec<SecondaryRepositoryMatch> {
+        let secondary = |(name, best_match): (&str, RecoveryPointMatch)| SecondaryRepositoryMatch {
             name: name.to_owned(),
             is_copy_target: name == "a",
             best_match,
@@ -382,7 +413,7 @@ mod tests {
 
     #[test]
     fn the_newest_consistent_match_is_chosen() {
-        let primary_match = || PrimaryResult::Match(snapshot(5, 5));
+        let primary_match = || PrimaryLookupResult::Match(snapshot(5, 5));
         // The primary, the matches in a and b, the choice, and the repositories that diverge.
         let cases = [
             (primary_match(), vec![snapshot(4, 4), snapshot(5, 5)], "", ""),
@@ -390,7 +421,7 @@ mod tests {
             (primary_match(), vec![snapshot(5, 6)], "a", ""),
             (primary_match(), vec![snapshot(6, 5)], "a", ""),
             (primary_match(), vec![point(6, 5)], "", ""),
-            (PrimaryResult::Match(point(5, 5)), vec![snapshot(6, 5)], "", ""),
+            (PrimaryLookupResult::Match(point(5, 5)), vec![snapshot(6, 5)], "", ""),
             (primary_match(), vec![snapshot(6, 6), point(7, 7)], "b", ""),
             (primary_match(), vec![snapshot(7, 7), snapshot(6, 6)], "a", ""),
             (primary_match(), vec![snapshot(6, 1), snapshot(4, 9)], "", "ab"),
@@ -398,23 +429,31 @@ mod tests {
             (primary_match(), vec![in_other_cluster(snapshot(6, 6))], "a", ""),
             (primary_match(), vec![snapshot(5, 5), in_other_cluster(snapshot(6, 6))], "", ""),
             (primary_match(), vec![snapshot(5, 5), in_other_cluster(snapshot(6, 1))], "", ""),
-            (PrimaryResult::Unavailable, vec![snapshot(1, 1), snapshot(1, 1)], "a", ""),
-            (PrimaryResult::Empty, vec![snapshot(1, 1), snapshot(2, 2)], "b", ""),
-            (PrimaryResult::NotCovered, vec![snapshot(9, 9)], "", ""),
-            (PrimaryResult::NotCovered, vec![snapshot(9, 9), point(6, 6)], "b", ""),
-            (PrimaryResult::Failed, vec![snapshot(9, 9)], "", ""),
+            (PrimaryLookupResult::Unavailable, vec![snapshot(1, 1), snapshot(1, 1)], "a", ""),
+            (
+                PrimaryLookupResult::NoMatchingSnapshot,
+                vec![snapshot(1, 1), snapshot(2, 2)],
+                "b",
+                "",
+            ),
+            (PrimaryLookupResult::NotInChangeArchive, vec![snapshot(9, 9)], "", ""),
+            (PrimaryLookupResult::NotInChangeArchive, vec![snapshot(9, 9), point(6, 6)], "b", ""),
+            (PrimaryLookupResult::Failed, vec![snapshot(9, 9)], "", ""),
         ];
         for (row, (primary, matches, chosen, diverged)) in cases.into_iter().enumerate() {
             let secondaries = secondaries(matches);
-            let choice = choose(&primary, &secondaries, 0);
+            let choice = choose_among_matches(&primary, &secondaries, 0);
 
             assert_eq!(
                 choice.secondary.map_or("", |secondary| &secondary.name),
                 chosen,
                 "row {row}"
             );
-            let names: String =
-                choice.diverged.iter().map(|secondary| secondary.name.as_str()).collect();
+            let names: String = choice
+                .diverged_secondaries
+                .iter()
+                .map(|secondary| secondary.name.as_str())
+                .collect();
             assert_eq!(names, diverged, "row {row}");
         }
     }
@@ -423,14 +462,14 @@ mod tests {
     fn latest_n_counts_each_snapshot_of_all_repositories_once() {
         let listed = |seconds: &[i64]| {
             let recent: Vec<_> = seconds.iter().map(|second| candidate(*second, *second)).collect();
-            Match::from_snapshot(recent[0], recent)
+            RecoveryPointMatch::from_snapshot(recent[0], recent)
         };
-        let primary = PrimaryResult::Match(listed(&[7, 3, 2]));
+        let primary = PrimaryLookupResult::Match(listed(&[7, 3, 2]));
         let secondaries = secondaries(vec![listed(&[9, 7, 5, 3]), listed(&[3, 1])]);
 
         let expected = [(1, "", 7), (2, "a", 5), (3, "", 3), (4, "", 2), (5, "b", 1)];
         for (offset, repository, second) in expected {
-            let choice = choose(&primary, &secondaries, offset);
+            let choice = choose_among_matches(&primary, &secondaries, offset);
             assert_eq!(
                 choice.secondary.map_or("", |secondary| &secondary.name),
                 repository,
@@ -438,7 +477,7 @@ mod tests {
             );
             assert_eq!(choice.snapshot.unwrap().id.time().timestamp(), second, "latest~{offset}");
         }
-        let beyond = choose(&primary, &secondaries, 6);
+        let beyond = choose_among_matches(&primary, &secondaries, 6);
         assert!(beyond.secondary.is_none() && beyond.snapshot.is_none());
     }
 }

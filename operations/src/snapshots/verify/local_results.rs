@@ -20,7 +20,7 @@ const MAX_RECORDED_SNAPSHOTS: usize = 2000;
 /// an empty set if the record cannot be read.
 #[must_use]
 pub fn verified_snapshots(settings: &Settings) -> BTreeSet<SnapshotId> {
-    let read = record_path(settings).map(|path| state::read_json(&path)).transpose();
+    let read = results_file_path(settings).map(|path| state::read_json(&path)).transpose();
     let verified = read.unwrap_or_else(|error| {
         tracing::debug!(%error, "cannot read earlier verification results");
         None
@@ -31,7 +31,7 @@ pub fn verified_snapshots(settings: &Settings) -> BTreeSet<SnapshotId> {
 /// Records the result of verifying a snapshot. A write error is only logged, because nothing
 /// depends on the record.
 pub fn remember(settings: &Settings, id: &SnapshotId, report: &VerifyReport) {
-    let Some(path) = record_path(settings) else { return };
+    let Some(path) = results_file_path(settings) else { return };
 
     let mut verified = verified_snapshots(settings);
     let changed = match report.ok {
@@ -49,7 +49,7 @@ pub fn remember(settings: &Settings, id: &SnapshotId, report: &VerifyReport) {
     }
 }
 
-fn record_path(settings: &Settings) -> Option<PathBuf> {
+fn results_file_path(settings: &Settings) -> Option<PathBuf> {
     let state_dir = settings.state().ok().flatten()?;
     Some(state_dir.pin_file().with_file_name("verified.json"))
 }

@@ -17,16 +17,16 @@ use super::{CronFields, ScheduleError};
 const MAX_SEARCHED_DAYS: usize = 9 * 366;
 
 /// The hour set in which all 24 bits are set.
-const EVERY_HOUR: u64 = (1 << 24) - 1;
+const ALL_HOURS_MASK: u64 = (1 << 24) - 1;
 
 /// A five-field cron expression in a time zone.
 #[derive(Debug, Clone)]
-pub(super) struct Calendar {
+pub(super) struct CronCalendar {
     fields: CronFields,
     zone: Zone,
 }
 
-impl Calendar {
+impl CronCalendar {
     /// Creates a calendar, rejecting expressions that never match, such as February 30.
     pub(super) fn new(fields: CronFields, zone: Zone) -> Result<Self, ScheduleError> {
         let calendar = Self { fields, zone };
@@ -41,14 +41,14 @@ impl Calendar {
     }
 
     /// Returns the first tick that is later than `after`.
-    pub(super) fn next_after(&self, after: DateTime<Utc>) -> Option<DateTime<Utc>> {
+    pub(super) fn next_run_after(&self, after: DateTime<Utc>) -> Option<DateTime<Utc>> {
         let today = self.zone.local(after).date_naive();
         let mut dates = today.pred_opt()?.iter_days().take(MAX_SEARCHED_DAYS);
         let first_tick_on = |date: NaiveDate| {
-            self.occurrences()
+            self.local_time_occurrences()
                 .iter()
                 .filter_map(|occurrence| {
-                    self.ticks_on(date, *occurrence).find(|tick| *tick > after)
+                    self.run_times_on(date, *occurrence).find(|tick| *tick > after)
                 })
                 .min()
         };
@@ -64,12 +64,14 @@ impl Calendar {
     }
 
     /// Returns the last tick that is not later than `now`.
-    pub(super) fn last_at_or_before(&self, now: DateTime<Utc>) -> Option<DateTime<Utc>> {
+    pub(super) fn last_run_at_or_before(&self, now: DateTime<Utc>) -> Option<DateTime<Utc>> {
         let today = self.zone.local(now).date_naive();
         let mut date = today.succ_opt()?;
         let last_tick_on = |date: NaiveDate| {
-            let ticks =
-                self.occurrences().iter().flat_map(|occurrence| self.ticks_on(date, *occurrence));
+            let ticks = self
+                .local_time_occurrences()
+                .iter()
+                .flat_map(|occurrence| self.run_times_on(date, *occurrence));
             ticks.filter(|tick| *tick <= now).max()
         };
 
@@ -90,7 +92,7 @@ impl Calendar {
         let matches_day = in_set(fields.days, date.day());
         let matches_weekday = in_set(fields.weekdays, date.weekday().num_days_from_sunday());
 
-        let matches_day_fields = if fields.matches_either_day {
+        let matches_day_fields = if fields.matches_day_or_weekday {
             matches_day || matches_weekday
         } else {
             matches_day && matches_weekday
@@ -99,20 +101,20 @@ impl Calendar {
     }
 
     /// Returns the occurrences of a local time at which this schedule ticks.
-    const fn occurrences(&self) -> &'static [Occurrence] {
-        if self.fields.hours == EVERY_HOUR {
-            &[Occurrence::First, Occurrence::Second]
+    const fn local_time_occurrences(&self) -> &'static [LocalTimeOccurrence] {
+        if self.fields.hours == ALL_HOURS_MASK {
+            &[LocalTimeOccurrence::First, LocalTimeOccurrence::Second]
         } else {
-            &[Occurrence::FirstOrAfterGap]
+            &[LocalTimeOccurrence::FirstOrAfterDstGap]
         }
     }
 
     /// Returns the ticks on a local date for one kind of occurrence, in order. The times within a
     /// skipped hour may yield the same tick.
-    fn ticks_on(
+    fn run_times_on(
         &self,
         date: NaiveDate,
-        occurrence: Occurrence,
+        occurrence: LocalTimeOccurrence,
     ) -> impl Iterator<Item = DateTime<Utc>> {
         let CronFields { minutes, hours, .. } = self.fields;
         let hours = if self.matches_date(date) { hours } else { 0 };
@@ -127,22 +129,29 @@ impl Calendar {
 
 /// A rule for converting a local time to UTC when the clock skips or repeats that time.
 #[derive(Clone, Copy)]
-enum Occurrence {
+enum LocalTimeOccurrence {
     /// The first or only occurrence of the local time. A skipped time has none.
     First,
     /// The first or only occurrence of the local time, or the end of the gap if the time is
     /// skipped.
-    FirstOrAfterGap,
+    FirstOrAfterDstGap,
     /// The second occurrence of a repeated local time.
     Second,
 }
 
 /// Converts a local time to UTC. Returns `None` if the time has no such occurrence.
-fn to_utc(zone: &Zone, time: NaiveDateTime, occurrence: Occurrence) -> Option<DateTime<Utc>> {
+fn to_utc(
+    zone: &Zone,
+    time: NaiveDateTime,
+    occurrence: LocalTimeOccurrence,
+) -> Option<DateTime<Utc>> {
     match (zone.resolve_local_time(time)?, occurrence) {
-        (LocalTimeMapping::Twice(_, second), Occurrence::Second) => Some(second),
-        (_, Occurrence::Second) | (LocalTimeMapping::Never(_), Occurrence::First) => None,
+        (LocalTimeMapping::Twice(_, second), LocalTimeOccurrence::Second) => Some(second),
+        (_, LocalTimeOccurrence::Second)
+        | (LocalTimeMapping::Never(_), LocalTimeOccurrence::First) => None,
         (LocalTimeMapping::Once(first) | LocalTimeMapping::Twice(first, _), _) => Some(first),
-        (LocalTimeMapping::Never(gap_end), Occurrence::FirstOrAfterGap) => Some(gap_end),
+        (LocalTimeMapping::Never(gap_end), LocalTimeOccurrence::FirstOrAfterDstGap) => {
+            Some(gap_end)
+        }
     }
 }

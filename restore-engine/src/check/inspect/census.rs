@@ -14,7 +14,7 @@ use etcdr_schemas::{MemberId, RaftIndex, Revision, Term};
 use prost::Message;
 use serde::Deserialize;
 
-use super::keys::{KeyCounter, LeafStats, MAX_SAMPLED_KEYS, PrefixInterner};
+use super::keys::{KeyPrefixInterner, KeyStatsCollector, LeafStats, MAX_SAMPLED_KEYS};
 use crate::check::structure::PageObserver;
 use crate::findings;
 use crate::format::bolt::page::{ELEMENT, HEADER, Node};
@@ -25,29 +25,29 @@ use crate::format::mvcc::{CrcCombiner, RowKey, RunningCrc};
 
 /// The statistics collected from a database for an inspection report.
 #[derive(Debug)]
-pub(super) struct Census {
+pub(super) struct DatabaseStats {
     /// The name and space usage of each bucket seen so far.
-    buckets: Vec<(Vec<u8>, BucketUsage)>,
+    buckets: Vec<(Vec<u8>, BucketSpaceUsage)>,
     page_size: u64,
-    keys: KeyCounter,
-    records: SmallBucketRecords,
+    key_stats: KeyStatsCollector,
+    small_bucket_records: SmallBucketRecords,
     /// The CRC of all bucket names and records so far, which arrive in order.
-    sum: RunningCrc,
-    combine: CrcCombiner,
+    records_crc: RunningCrc,
+    crc_combiner: CrcCombiner,
     /// The number of pages in the root bucket.
-    root_pages: u64,
+    root_bucket_pages: u64,
 }
 
-impl Census {
+impl DatabaseStats {
     pub(super) fn new(page_size: u32) -> Self {
         Self {
             buckets: Vec::new(),
             page_size: u64::from(page_size),
-            keys: KeyCounter::new(MAX_SAMPLED_KEYS),
-            records: SmallBucketRecords::default(),
-            sum: RunningCrc::default(),
-            combine: CrcCombiner::new(),
-            root_pages: 0,
+            key_stats: KeyStatsCollector::new(MAX_SAMPLED_KEYS),
+            small_bucket_records: SmallBucketRecords::default(),
+            records_crc: RunningCrc::default(),
+            crc_combiner: CrcCombiner::new(),
+            root_bucket_pages: 0,
         }
     }
 
@@ -55,44 +55,44 @@ impl Census {
     pub(super) fn add_leaf(&mut self, leaf: &LeafStats) {
         let Some((name, usage)) = self.buckets.last_mut() else { return };
         usage.add_leaf(leaf, self.page_size);
-        self.sum = self.combine.join(self.sum, leaf.sum);
+        self.records_crc = self.crc_combiner.combine(self.records_crc, leaf.records_crc);
         if name == buckets::KEY {
-            return self.keys.add_leaf(leaf);
+            return self.key_stats.add_leaf(leaf);
         }
 
-        let rows = Node::parse(&leaf.page_bytes).into_iter().flat_map(Node::rows);
+        let rows = Node::parse(&leaf.page_copy).into_iter().flat_map(Node::rows);
         for row in rows.map_while(Result::ok) {
-            self.records.add_record(name, row.key, row.value);
+            self.small_bucket_records.add_record(name, row.key, row.value);
         }
     }
 
     /// Returns the number of readable records in all buckets.
-    pub(super) fn row_count(&self) -> u64 {
-        self.buckets.iter().map(|(_, usage)| usage.row_count()).sum()
+    pub(super) fn record_count(&self) -> u64 {
+        self.buckets.iter().map(|(_, usage)| usage.record_count()).sum()
     }
 
     /// Estimates the size of a defragmented copy of the database, including its leaf, branch, meta
     /// and root pages.
     pub(super) fn estimate_defragmented_bytes(&self) -> u64 {
         let bucket_pages =
-            |(_, usage): &(_, BucketUsage)| usage.estimate_defragmented_pages(self.page_size);
+            |(_, usage): &(_, BucketSpaceUsage)| usage.estimate_defragmented_pages(self.page_size);
         let leaf_pages: u64 = self.buckets.iter().map(bucket_pages).sum();
         // A branch has more than 100 children. The meta pages and the freelist take three pages.
-        (leaf_pages + leaf_pages / 100 + 3 + self.root_pages).saturating_mul(self.page_size)
+        (leaf_pages + leaf_pages / 100 + 3 + self.root_bucket_pages).saturating_mul(self.page_size)
     }
 
     /// Writes the collected statistics to `report`, listing at most `top` prefixes and lease TTLs.
     pub(super) fn fill_report(
         self,
         report: &mut InspectReport,
-        prefixes: PrefixInterner,
+        prefixes: KeyPrefixInterner,
         top: usize,
         db_size: u64,
     ) {
-        let total_rows = self.row_count();
-        let totals = self.keys.finish();
+        let total_rows = self.record_count();
+        let totals = self.key_stats.finish();
         let mut keys = totals.facts;
-        self.records.fill_report(report, &mut keys, top);
+        self.small_bucket_records.fill_report(report, &mut keys, top);
 
         let compact_revision = keys.scheduled_compact_revision.max(keys.finished_compact_revision);
         keys.compact_revision = compact_revision;
@@ -101,7 +101,7 @@ impl Census {
 
         let total_keys = keys.live_keys + u64::from(totals.is_empty_key_live);
         report.status = Some(StatusFacts {
-            hash: self.sum.crc(),
+            hash: self.records_crc.crc(),
             revision: totals.newest_revision.map_or(0, |revision| revision.0),
             total_rows,
             total_keys: (!keys.estimated).then_some(total_keys),
@@ -116,14 +116,14 @@ impl Census {
     }
 }
 
-impl PageObserver for Census {
+impl PageObserver for DatabaseStats {
     fn observe_root_page(&mut self, page_count: u64) {
-        self.root_pages += page_count;
+        self.root_bucket_pages += page_count;
     }
 
     fn observe_bucket(&mut self, bucket: &Bucket) {
-        self.sum.feed(&bucket.name);
-        self.buckets.push((bucket.name.clone(), BucketUsage::new(bucket)));
+        self.records_crc.update(&bucket.name);
+        self.buckets.push((bucket.name.clone(), BucketSpaceUsage::new(bucket)));
     }
 
     fn observe_branch(&mut self, page_count: u64, depth: u32) {
@@ -138,17 +138,17 @@ impl PageObserver for Census {
 /// The maximum number of records listed per bucket.
 const MAX_LISTED_RECORDS: usize = 1024;
 /// The maximum number of distinct lease TTLs that are counted.
-const MAX_TTLS: usize = 4096;
+const MAX_DISTINCT_LEASE_TTLS: usize = 4096;
 /// The maximum size of a key or value that is parsed in a bucket other than `key`.
-const MAX_RECORD_BYTES: usize = 64 * 1024;
+const MAX_PARSED_RECORD_BYTES: usize = 64 * 1024;
 /// The maximum number of malformed records reported.
-const MAX_FINDINGS: usize = 20;
+const MAX_MALFORMED_RECORD_FINDINGS: usize = 20;
 /// The maximum number of bytes of a record's key shown in a finding.
 const MAX_DISPLAYED_KEY_BYTES: usize = 64;
 
 /// The JSON value of a record in the `members` bucket.
 #[derive(Debug, Deserialize)]
-struct MemberRow {
+struct MemberRecordJson {
     id: u64,
     #[serde(rename = "peerURLs", default)]
     peer_urls: Vec<String>,
@@ -177,14 +177,14 @@ pub(super) struct SmallBucketRecords {
 impl SmallBucketRecords {
     /// Adds a record from a bucket other than `key`, and reports it if it is malformed.
     pub(super) fn add_record(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) {
-        let result = if key.len().max(value.len()) > MAX_RECORD_BYTES {
+        let result = if key.len().max(value.len()) > MAX_PARSED_RECORD_BYTES {
             Err("the record is larger than any record that etcd writes to this bucket")
         } else {
             self.parse_record(bucket, key, value)
         };
 
         if let Err(problem) = result
-            && self.findings.len() < MAX_FINDINGS
+            && self.findings.len() < MAX_MALFORMED_RECORD_FINDINGS
         {
             let key = display(key.get(..MAX_DISPLAYED_KEY_BYTES).unwrap_or(key));
             let place = format!("bucket {}, record {key}", display(bucket));
@@ -199,7 +199,7 @@ impl SmallBucketRecords {
         value: &[u8],
     ) -> Result<(), &'static str> {
         match bucket {
-            buckets::META => self.parse_meta(key, value),
+            buckets::META => self.parse_meta_record(key, value),
             buckets::MEMBERS => self.parse_member(key, value),
             buckets::MEMBERS_REMOVED => self.parse_removed_member(key),
             buckets::CLUSTER => self.parse_cluster_record(key, value),
@@ -218,7 +218,7 @@ impl SmallBucketRecords {
         }
     }
 
-    fn parse_meta(&mut self, key: &[u8], value: &[u8]) -> Result<(), &'static str> {
+    fn parse_meta_record(&mut self, key: &[u8], value: &[u8]) -> Result<(), &'static str> {
         use crate::format::buckets::meta;
         match key {
             meta::CONSISTENT_INDEX => {
@@ -237,7 +237,7 @@ impl SmallBucketRecords {
     }
 
     fn parse_member(&mut self, key: &[u8], value: &[u8]) -> Result<(), &'static str> {
-        let row: MemberRow =
+        let row: MemberRecordJson =
             serde_json::from_slice(value).map_err(|_| "the value is not valid member JSON")?;
         parse_member_id(key)?;
 
@@ -279,7 +279,9 @@ impl SmallBucketRecords {
 
         self.lease_count += 1;
         let ttl = lease.ttl.unwrap_or_default();
-        if self.leases_by_ttl.len() < MAX_TTLS || self.leases_by_ttl.contains_key(&ttl) {
+        if self.leases_by_ttl.len() < MAX_DISTINCT_LEASE_TTLS
+            || self.leases_by_ttl.contains_key(&ttl)
+        {
             *self.leases_by_ttl.entry(ttl).or_default() += 1;
         }
         Ok(())
@@ -322,7 +324,7 @@ impl SmallBucketRecords {
         self.cluster.removed.sort();
         let ids: Vec<_> = self.cluster.members.iter().map(|member| member.id).collect();
         if !ids.is_empty() {
-            self.cluster.id = Some(membership::cluster_id(&ids));
+            self.cluster.id = Some(membership::compute_cluster_id(&ids));
             self.cluster.id_from = Some("members".to_owned());
         }
 
@@ -364,30 +366,36 @@ fn parse_member_id(key: &[u8]) -> Result<MemberId, &'static str> {
 // The space usage of each bucket, before and after defragmentation.
 
 /// The maximum number of bytes of a bucket name shown in the report.
-const MAX_DISPLAYED_NAME_BYTES: usize = 64;
+const MAX_DISPLAYED_BUCKET_NAME_BYTES: usize = 64;
 /// The percentage to which defragmentation fills each page (FORMATS.md 1.8).
 const DEFRAG_FILL_PERCENT: u64 = 90;
 
 /// The space usage of one bucket.
 #[derive(Debug)]
-pub(super) struct BucketUsage {
+pub(super) struct BucketSpaceUsage {
     facts: BucketFacts,
     /// The size of the records, with their element headers, in leaves that fit in one page.
-    small_leaf_bytes: u64,
+    single_page_leaf_bytes: u64,
     /// The number of pages taken by leaves that have overflow pages.
-    large_leaf_pages: u64,
+    multi_page_leaf_pages: u64,
     /// The bytes in use in all leaves, including page and element headers.
     used_bytes: u64,
     /// The total size of all leaf pages.
     allocated_bytes: u64,
 }
 
-impl BucketUsage {
+impl BucketSpaceUsage {
     pub(super) fn new(bucket: &Bucket) -> Self {
-        let name = bucket.name.get(..MAX_DISPLAYED_NAME_BYTES).unwrap_or(&bucket.name);
+        let name = bucket.name.get(..MAX_DISPLAYED_BUCKET_NAME_BYTES).unwrap_or(&bucket.name);
         let inline = matches!(bucket.root, Root::Inline { .. });
         let facts = BucketFacts { name: display(name), inline, ..BucketFacts::default() };
-        Self { facts, small_leaf_bytes: 0, large_leaf_pages: 0, used_bytes: 0, allocated_bytes: 0 }
+        Self {
+            facts,
+            single_page_leaf_bytes: 0,
+            multi_page_leaf_pages: 0,
+            used_bytes: 0,
+            allocated_bytes: 0,
+        }
     }
 
     /// Counts a branch that spans `page_count` physical pages and has `depth` levels above it.
@@ -398,7 +406,7 @@ impl BucketUsage {
     }
 
     pub(super) fn add_leaf(&mut self, leaf: &LeafStats, page_size: u64) {
-        self.facts.rows += leaf.rows;
+        self.facts.rows += leaf.record_count;
         self.facts.key_bytes += leaf.key_bytes;
         self.facts.value_bytes += leaf.value_bytes;
         if self.facts.inline {
@@ -410,24 +418,24 @@ impl BucketUsage {
         self.facts.overflow_pages += page_count.saturating_sub(1);
         self.facts.depth = self.facts.depth.max(1);
 
-        let payload_bytes = leaf.rows * ELEMENT as u64 + leaf.key_bytes + leaf.value_bytes;
+        let payload_bytes = leaf.record_count * ELEMENT as u64 + leaf.key_bytes + leaf.value_bytes;
         self.used_bytes += HEADER as u64 + payload_bytes;
         self.allocated_bytes += leaf.size;
         if page_count == 1 {
-            self.small_leaf_bytes += payload_bytes;
+            self.single_page_leaf_bytes += payload_bytes;
         } else {
-            self.large_leaf_pages += page_count;
+            self.multi_page_leaf_pages += page_count;
         }
     }
 
-    pub(super) fn row_count(&self) -> u64 {
+    pub(super) fn record_count(&self) -> u64 {
         self.facts.rows
     }
 
     /// Estimates the number of leaf pages that the bucket needs after defragmentation.
     pub(super) fn estimate_defragmented_pages(&self, page_size: u64) -> u64 {
         let bytes_per_page = page_size.saturating_sub(HEADER as u64) * DEFRAG_FILL_PERCENT / 100;
-        self.small_leaf_bytes.div_ceil(bytes_per_page.max(1)) + self.large_leaf_pages
+        self.single_page_leaf_bytes.div_ceil(bytes_per_page.max(1)) + self.multi_page_leaf_pages
     }
 
     pub(super) fn into_facts(mut self) -> BucketFacts {

@@ -16,8 +16,8 @@ use crate::format::bolt::page_reader::LeafVisitor;
 use crate::format::buckets::display;
 use crate::format::mvcc::{RowKey, RunningCrc, key_of};
 use crate::scan::fingerprint::{
-    Fingerprint, IdentityHasher, InternCache, KeyPartition, NameInterner, NameLimits, TableKey,
-    retain_and_rehash,
+    FingerprintTableKey, IdentityHasher, InternCache, KeyFingerprint, KeyPartition, NameInterner,
+    NameInternerLimits, retain_and_rehash,
 };
 
 /// The maximum number of keys in the sample, which fills a hash map of 2^21 slots (80 MiB).
@@ -25,84 +25,94 @@ pub(super) const MAX_SAMPLED_KEYS: usize = (1 << 21) / 8 * 7 - 1;
 
 /// The newest record of a key seen so far.
 #[derive(Debug, Clone, Copy)]
-struct NewestRow {
-    main: i64,
-    sub: u32,
+struct NewestKeyRecord {
+    main_revision: i64,
+    sub_revision: u32,
     size: u32,
-    prefix: PrefixId,
+    prefix: KeyPrefixId,
     is_tombstone: bool,
 }
 
 /// Accumulates statistics about the records of the `key` bucket.
 #[derive(Debug)]
-pub(super) struct KeyCounter {
+pub(super) struct KeyStatsCollector {
     facts: KeyFacts,
     newest_revision: Option<Revision>,
-    sample: KeySample<NewestRow>,
-    empty_key: TableKey,
+    sampled_keys: KeySample<NewestKeyRecord>,
+    empty_key_fingerprint: FingerprintTableKey,
     /// The newest record of the empty key, which a revision bump writes. It is tracked separately,
     /// because clients cannot read that key.
-    empty_key_row: Option<NewestRow>,
-    prefix_counts: PrefixCounts,
+    empty_key_record: Option<NewestKeyRecord>,
+    prefix_counts: UsageByKeyPrefix,
 }
 
 /// The final statistics for the `key` bucket.
 #[derive(Debug)]
-pub(super) struct KeyTotals {
+pub(super) struct KeyBucketStats {
     pub(super) facts: KeyFacts,
     /// The highest revision of any record.
     pub(super) newest_revision: Option<Revision>,
     /// Whether the empty key is live. It is not included in the count of live keys.
     pub(super) is_empty_key_live: bool,
-    pub(super) prefix_counts: PrefixCounts,
+    pub(super) prefix_counts: UsageByKeyPrefix,
 }
 
-impl KeyCounter {
+impl KeyStatsCollector {
     pub(super) fn new(capacity: usize) -> Self {
         Self {
             facts: KeyFacts::default(),
             newest_revision: None,
-            sample: KeySample::new(capacity),
-            empty_key: Fingerprint::from_key(b"").table_key,
-            empty_key_row: None,
-            prefix_counts: PrefixCounts::default(),
+            sampled_keys: KeySample::new(capacity),
+            empty_key_fingerprint: KeyFingerprint::from_key(b"").table_key,
+            empty_key_record: None,
+            prefix_counts: UsageByKeyPrefix::default(),
         }
     }
 
     /// Counts the records of a leaf.
     pub(super) fn add_leaf(&mut self, leaf: &LeafStats) {
         let facts = &mut self.facts;
-        facts.revisions += leaf.rows;
+        facts.revisions += leaf.record_count;
         facts.bytes += leaf.key_bytes + leaf.value_bytes;
-        facts.malformed += leaf.malformed_rows;
-        leaf.key_rows.iter().for_each(|row| self.add_row(row));
+        facts.malformed += leaf.malformed_records;
+        leaf.key_records.iter().for_each(|row| self.add_record(row));
     }
 
-    fn add_row(&mut self, row: &KeyRow) {
-        let main = Revision(row.main);
+    fn add_record(&mut self, row: &KeyRecordSummary) {
+        let main = Revision(row.main_revision);
         let size = u64::from(row.size);
         let facts = &mut self.facts;
         facts.largest_row = facts.largest_row.max(size);
         facts.deletions += u64::from(row.is_tombstone);
         facts.oldest_row = Some(facts.oldest_row.map_or(main, |oldest| oldest.min(main)));
         self.newest_revision = self.newest_revision.max(Some(main));
-        self.prefix_counts.add_row(row.prefix, size);
+        self.prefix_counts.add_record(row.prefix, size);
 
-        let KeyRow { key, main, sub, size, prefix, is_tombstone } = *row;
-        let newest = NewestRow { main, sub, size, prefix, is_tombstone };
+        let KeyRecordSummary {
+            key_fingerprint: key,
+            main_revision: main,
+            sub_revision: sub,
+            size,
+            prefix,
+            is_tombstone,
+        } = *row;
+        let newest =
+            NewestKeyRecord { main_revision: main, sub_revision: sub, size, prefix, is_tombstone };
         // The leaves of a corrupt tree may arrive out of order.
-        let is_newer = |existing: &NewestRow| (existing.main, existing.sub) >= (main, sub);
-        if key != self.empty_key {
-            self.sample.insert(key, newest, is_newer);
-        } else if !self.empty_key_row.as_ref().is_some_and(is_newer) {
-            self.empty_key_row = Some(newest);
+        let is_newer = |existing: &NewestKeyRecord| {
+            (existing.main_revision, existing.sub_revision) >= (main, sub)
+        };
+        if key != self.empty_key_fingerprint {
+            self.sampled_keys.insert(key, newest, is_newer);
+        } else if !self.empty_key_record.as_ref().is_some_and(is_newer) {
+            self.empty_key_record = Some(newest);
         }
     }
 
     /// Computes the totals, scaling the live counts up if the keys were sampled.
-    pub(super) fn finish(self) -> KeyTotals {
-        let Self { mut facts, sample, mut prefix_counts, .. } = self;
-        let halvings = sample.halvings();
+    pub(super) fn finish(self) -> KeyBucketStats {
+        let Self { mut facts, sampled_keys: sample, mut prefix_counts, .. } = self;
+        let halvings = sample.times_halved();
         let keys_per_sample = 1 << halvings;
 
         for newest in sample.values().filter(|newest| !newest.is_tombstone) {
@@ -113,8 +123,13 @@ impl KeyCounter {
         }
 
         facts.estimated = halvings > 0;
-        let is_empty_key_live = self.empty_key_row.is_some_and(|newest| !newest.is_tombstone);
-        KeyTotals { facts, newest_revision: self.newest_revision, is_empty_key_live, prefix_counts }
+        let is_empty_key_live = self.empty_key_record.is_some_and(|newest| !newest.is_tombstone);
+        KeyBucketStats {
+            facts,
+            newest_revision: self.newest_revision,
+            is_empty_key_live,
+            prefix_counts,
+        }
     }
 }
 
@@ -126,7 +141,7 @@ const MAX_COPIED_LEAF_BYTES: u64 = 4 << 20;
 /// Extracts [`LeafStats`] from each leaf page.
 #[derive(Debug)]
 pub(super) struct LeafStatsVisitor {
-    pub(super) prefixes: PrefixInterner,
+    pub(super) prefixes: KeyPrefixInterner,
 }
 
 /// The statistics of one leaf page.
@@ -134,32 +149,32 @@ pub(super) struct LeafStatsVisitor {
 pub(super) struct LeafStats {
     /// The size of the logical page in bytes, including overflow pages.
     pub(super) size: u64,
-    pub(super) rows: u64,
+    pub(super) record_count: u64,
     pub(super) key_bytes: u64,
     pub(super) value_bytes: u64,
     /// The CRC of the records in the leaf.
-    pub(super) sum: RunningCrc,
+    pub(super) records_crc: RunningCrc,
     /// The parsed records, if the leaf belongs to the `key` bucket.
-    pub(super) key_rows: Vec<KeyRow>,
+    pub(super) key_records: Vec<KeyRecordSummary>,
     /// The number of records of the `key` bucket that cannot be parsed.
-    pub(super) malformed_rows: u64,
+    pub(super) malformed_records: u64,
     /// The total size of the malformed records.
     pub(super) malformed_bytes: u64,
     /// A copy of the page, if the leaf belongs to a bucket other than `key`.
-    pub(super) page_bytes: Vec<u8>,
+    pub(super) page_copy: Vec<u8>,
 }
 
 /// A summary of one record of the `key` bucket.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct KeyRow {
+pub(super) struct KeyRecordSummary {
     /// A 64-bit fingerprint of the etcd key. Keys that collide are counted as one; with a million
     /// keys, this happens in one of 30 million databases.
-    pub(super) key: TableKey,
-    pub(super) main: i64,
-    pub(super) sub: u32,
+    pub(super) key_fingerprint: FingerprintTableKey,
+    pub(super) main_revision: i64,
+    pub(super) sub_revision: u32,
     /// The combined size of the bbolt key and value, in bytes.
     pub(super) size: u32,
-    pub(super) prefix: PrefixId,
+    pub(super) prefix: KeyPrefixId,
     pub(super) is_tombstone: bool,
 }
 
@@ -169,52 +184,52 @@ impl LeafVisitor for LeafStatsVisitor {
 
     fn visit_leaf(&self, cache: &mut InternCache, _: u64, node: &Node<'_>) -> (LeafStats, usize) {
         let mut leaf = LeafStats { size: node.size(), ..LeafStats::default() };
-        leaf.key_rows.reserve_exact(usize::from(node.count()));
+        leaf.key_records.reserve_exact(usize::from(node.count()));
 
         for row in node.rows().map_while(Result::ok) {
-            let size = leaf.count_row(row.key, row.value);
+            let size = leaf.count_record(row.key, row.value);
             match (RowKey::parse(row.key), key_of(row.value)) {
-                (Some(row_key), Some(key)) => leaf.key_rows.push(KeyRow {
-                    key: Fingerprint::from_key(key).table_key,
-                    main: row_key.main.0,
-                    sub: u32::try_from(row_key.sub).unwrap_or(u32::MAX),
+                (Some(row_key), Some(key)) => leaf.key_records.push(KeyRecordSummary {
+                    key_fingerprint: KeyFingerprint::from_key(key).table_key,
+                    main_revision: row_key.main.0,
+                    sub_revision: u32::try_from(row_key.sub).unwrap_or(u32::MAX),
                     size: u32::try_from(size).unwrap_or(u32::MAX),
                     prefix: self.prefixes.intern_prefix(cache, key),
                     is_tombstone: row_key.tombstone,
                 }),
                 _ => {
-                    leaf.malformed_rows += 1;
+                    leaf.malformed_records += 1;
                     leaf.malformed_bytes += size;
                 }
             }
         }
 
-        let heap_bytes = leaf.key_rows.capacity() * size_of::<KeyRow>();
+        let heap_bytes = leaf.key_records.capacity() * size_of::<KeyRecordSummary>();
         (leaf, heap_bytes)
     }
 
-    fn visit_other_leaf(&self, node: &Node<'_>) -> Option<(LeafStats, usize)> {
+    fn visit_non_key_bucket_leaf(&self, node: &Node<'_>) -> Option<(LeafStats, usize)> {
         let mut leaf = LeafStats { size: node.size(), ..LeafStats::default() };
         for row in node.rows().map_while(Result::ok) {
-            leaf.count_row(row.key, row.value);
+            leaf.count_record(row.key, row.value);
         }
 
         if node.size() <= MAX_COPIED_LEAF_BYTES {
-            leaf.page_bytes = node.bytes().to_vec();
+            leaf.page_copy = node.bytes().to_vec();
         }
-        let heap_bytes = leaf.page_bytes.len();
+        let heap_bytes = leaf.page_copy.len();
         Some((leaf, heap_bytes))
     }
 }
 
 impl LeafStats {
     /// Adds a record to the counts and the CRC, and returns its size in bytes.
-    fn count_row(&mut self, key: &[u8], value: &[u8]) -> u64 {
-        self.rows += 1;
+    fn count_record(&mut self, key: &[u8], value: &[u8]) -> u64 {
+        self.record_count += 1;
         self.key_bytes += key.len() as u64;
         self.value_bytes += value.len() as u64;
-        self.sum.feed(key);
-        self.sum.feed(value);
+        self.records_crc.update(key);
+        self.records_crc.update(value);
         (key.len() + value.len()) as u64
     }
 }
@@ -222,41 +237,41 @@ impl LeafStats {
 // Counts by key prefix, in a table of bounded size.
 
 /// The maximum number of prefixes that are counted separately.
-const MAX_PREFIXES: usize = 64 * 1024;
+const MAX_COUNTED_KEY_PREFIXES: usize = 64 * 1024;
 /// The maximum total size of the stored prefixes.
 const MAX_TOTAL_PREFIX_BYTES: usize = 8 << 20;
 /// The maximum length of one prefix.
 const MAX_PREFIX_BYTES: usize = 512;
 
 /// The ID of an interned prefix. ID 0 represents all prefixes that are not counted separately.
-pub(super) type PrefixId = u32;
+pub(super) type KeyPrefixId = u32;
 
 /// A thread-safe table that assigns an ID to each key prefix.
 #[derive(Debug)]
-pub(super) struct PrefixInterner {
+pub(super) struct KeyPrefixInterner {
     /// The number of path segments in a prefix.
-    depth: u32,
+    segment_count: u32,
     names: NameInterner,
 }
 
-impl PrefixInterner {
+impl KeyPrefixInterner {
     pub(super) fn new(depth: u32) -> Self {
-        let limits = NameLimits {
-            max_names: MAX_PREFIXES,
+        let limits = NameInternerLimits {
+            max_names: MAX_COUNTED_KEY_PREFIXES,
             max_name_bytes: MAX_PREFIX_BYTES,
             max_total_bytes: MAX_TOTAL_PREFIX_BYTES,
         };
-        Self { depth, names: NameInterner::new(limits) }
+        Self { segment_count: depth, names: NameInterner::new(limits) }
     }
 
     /// Returns the ID of the prefix of `key`.
-    pub(super) fn intern_prefix(&self, cache: &mut InternCache, key: &[u8]) -> PrefixId {
-        self.names.intern(cache, self.prefix(key)).map_or(0, |id| id + 1)
+    pub(super) fn intern_prefix(&self, cache: &mut InternCache, key: &[u8]) -> KeyPrefixId {
+        self.names.intern(cache, self.prefix_of(key)).map_or(0, |id| id + 1)
     }
 
     /// Returns the first `depth` path segments of a key, including the trailing slash. A shorter
     /// key is cut after its last slash, and a key without slashes has the empty prefix.
-    fn prefix<'a>(&self, key: &'a [u8]) -> &'a [u8] {
+    fn prefix_of<'a>(&self, key: &'a [u8]) -> &'a [u8] {
         let mut end = 0;
         let mut segments = 0;
         for (position, _) in key.iter().enumerate().filter(|(_, byte)| **byte == b'/') {
@@ -264,11 +279,11 @@ impl PrefixInterner {
             if position > 0 {
                 segments += 1;
             }
-            if segments > self.depth || position >= MAX_PREFIX_BYTES {
+            if segments > self.segment_count || position >= MAX_PREFIX_BYTES {
                 break;
             }
             end = position + 1;
-            if segments == self.depth {
+            if segments == self.segment_count {
                 break;
             }
         }
@@ -278,7 +293,7 @@ impl PrefixInterner {
 
 /// The key, record and byte counts for one prefix.
 #[derive(Debug, Clone, Copy, Default)]
-struct PrefixCount {
+struct KeyPrefixUsage {
     live_keys: u64,
     live_bytes: u64,
     revisions: u64,
@@ -287,19 +302,19 @@ struct PrefixCount {
 
 /// The counts for all prefixes, indexed by prefix ID.
 #[derive(Debug, Default)]
-pub(super) struct PrefixCounts(Vec<PrefixCount>);
+pub(super) struct UsageByKeyPrefix(Vec<KeyPrefixUsage>);
 
-impl PrefixCounts {
-    fn get_mut(&mut self, id: PrefixId) -> Option<&mut PrefixCount> {
+impl UsageByKeyPrefix {
+    fn get_mut(&mut self, id: KeyPrefixId) -> Option<&mut KeyPrefixUsage> {
         let id = id as usize;
-        if self.0.len() <= id && id <= MAX_PREFIXES {
-            self.0.resize(id + 1, PrefixCount::default());
+        if self.0.len() <= id && id <= MAX_COUNTED_KEY_PREFIXES {
+            self.0.resize(id + 1, KeyPrefixUsage::default());
         }
         self.0.get_mut(id)
     }
 
     /// Counts one record of `bytes` bytes under the prefix `id`.
-    pub(super) fn add_row(&mut self, id: PrefixId, bytes: u64) {
+    pub(super) fn add_record(&mut self, id: KeyPrefixId, bytes: u64) {
         if let Some(count) = self.get_mut(id) {
             count.revisions += 1;
             count.bytes += bytes;
@@ -307,7 +322,7 @@ impl PrefixCounts {
     }
 
     /// Counts `keys` live keys under the prefix `id`. One sampled key can represent several keys.
-    pub(super) fn add_live_keys(&mut self, id: PrefixId, keys: u64, bytes: u64) {
+    pub(super) fn add_live_keys(&mut self, id: KeyPrefixId, keys: u64, bytes: u64) {
         if let Some(count) = self.get_mut(id) {
             count.live_keys = count.live_keys.saturating_add(keys);
             count.live_bytes = count.live_bytes.saturating_add(bytes);
@@ -315,10 +330,10 @@ impl PrefixCounts {
     }
 
     /// Builds the report, which lists the `top` prefixes by number of records and by size.
-    pub(super) fn into_report(self, prefixes: PrefixInterner, top: usize) -> Prefixes {
-        let to_facts = |prefix: String, id: PrefixId| {
+    pub(super) fn into_report(self, prefixes: KeyPrefixInterner, top: usize) -> Prefixes {
+        let to_facts = |prefix: String, id: KeyPrefixId| {
             let count = self.0.get(id as usize).copied().unwrap_or_default();
-            let PrefixCount { live_keys, live_bytes, revisions, bytes } = count;
+            let KeyPrefixUsage { live_keys, live_bytes, revisions, bytes } = count;
             PrefixFacts { prefix, live_keys, live_bytes, revisions, bytes }
         };
 
@@ -338,7 +353,7 @@ impl PrefixCounts {
         by_count.truncate(top);
 
         let others = Some(to_facts(String::new(), 0)).filter(|others| others.revisions > 0);
-        Prefixes { depth: prefixes.depth, count, by_count, by_bytes, others }
+        Prefixes { depth: prefixes.segment_count, count, by_count, by_bytes, others }
     }
 }
 
@@ -349,21 +364,26 @@ impl PrefixCounts {
 /// counts double.
 #[derive(Debug)]
 pub(crate) struct KeySample<V> {
-    map: HashMap<TableKey, V, BuildHasherDefault<IdentityHasher>>,
-    part: KeyPartition,
+    map: HashMap<FingerprintTableKey, V, BuildHasherDefault<IdentityHasher>>,
+    sampled_partition: KeyPartition,
     capacity: usize,
 }
 
 impl<V> KeySample<V> {
     /// Creates a sample that includes every key until there are more than `capacity` keys.
     pub(crate) fn new(capacity: usize) -> Self {
-        Self { map: HashMap::default(), part: KeyPartition::ALL, capacity }
+        Self { map: HashMap::default(), sampled_partition: KeyPartition::ALL, capacity }
     }
 
     /// Sets the value of a key, unless the key is outside the sample or `is_newer` returns `true`
     /// for its current value.
-    pub(crate) fn insert(&mut self, key: TableKey, value: V, is_newer: impl FnOnce(&V) -> bool) {
-        if !self.part.contains(key) {
+    pub(crate) fn insert(
+        &mut self,
+        key: FingerprintTableKey,
+        value: V,
+        is_newer: impl FnOnce(&V) -> bool,
+    ) {
+        if !self.sampled_partition.contains(key) {
             return;
         }
 
@@ -379,16 +399,16 @@ impl<V> KeySample<V> {
         }
 
         // No database has enough records to reach the limit on halvings.
-        while self.map.len() > self.capacity && self.part.halve().is_some() {
-            let part = self.part;
+        while self.map.len() > self.capacity && self.sampled_partition.split_off_half().is_some() {
+            let part = self.sampled_partition;
             retain_and_rehash(&mut self.map, |key| part.contains(*key));
         }
     }
 
     /// Returns the number of times that the sample was halved. Each sampled key represents
     /// `2^halvings` keys.
-    pub(crate) const fn halvings(&self) -> u32 {
-        self.part.halvings()
+    pub(crate) const fn times_halved(&self) -> u32 {
+        self.sampled_partition.halving_count()
     }
 
     /// Returns the values in no particular order.
@@ -404,17 +424,24 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::scan::fingerprint::Fingerprint;
+    use crate::scan::fingerprint::KeyFingerprint;
 
     fn single_row_leaf(main: i64, key: &str, is_tombstone: bool) -> LeafStats {
-        let key = Fingerprint::from_key(key.as_bytes()).table_key;
-        let row = KeyRow { key, main, sub: 0, size: 10, prefix: 1, is_tombstone };
-        LeafStats { rows: 1, key_bytes: 10, key_rows: vec![row], ..LeafStats::default() }
+        let key = KeyFingerprint::from_key(key.as_bytes()).table_key;
+        let row = KeyRecordSummary {
+            key_fingerprint: key,
+            main_revision: main,
+            sub_revision: 0,
+            size: 10,
+            prefix: 1,
+            is_tombstone,
+        };
+        LeafStats { record_count: 1, key_bytes: 10, key_records: vec![row], ..LeafStats::default() }
     }
 
     #[test]
     fn sampled_count_is_accurate_and_marked_as_estimate() {
-        let mut keys = KeyCounter::new(20_000);
+        let mut keys = KeyStatsCollector::new(20_000);
         for number in 0..200_000 {
             keys.add_leaf(&single_row_leaf(number + 2, &format!("/k/{number}"), false));
         }
@@ -427,7 +454,7 @@ mod tests {
 
     #[test]
     fn empty_key_is_counted_separately() {
-        let mut keys = KeyCounter::new(MAX_SAMPLED_KEYS);
+        let mut keys = KeyStatsCollector::new(MAX_SAMPLED_KEYS);
         keys.add_leaf(&single_row_leaf(5, "", false));
         keys.add_leaf(&single_row_leaf(2, "/a", false));
 
@@ -448,10 +475,10 @@ mod tests {
             }).collect();
             let scatter = 0x9e37_79b9_7f4a_7c15_u64.cast_signed();
             leaves.sort_by_key(|leaf| {
-                leaf.key_rows[0].main.wrapping_mul(scatter) ^ order.cast_signed()
+                leaf.key_records[0].main_revision.wrapping_mul(scatter) ^ order.cast_signed()
             });
 
-            let mut keys = KeyCounter::new(MAX_SAMPLED_KEYS);
+            let mut keys = KeyStatsCollector::new(MAX_SAMPLED_KEYS);
             leaves.iter().for_each(|leaf| keys.add_leaf(leaf));
 
             let facts = keys.finish().facts;
@@ -475,19 +502,19 @@ mod tests {
             ("", 2, ""),
         ];
         for (key, depth, expected) in cases {
-            let prefix = PrefixInterner::new(depth).prefix(key.as_bytes());
+            let prefix = KeyPrefixInterner::new(depth).prefix_of(key.as_bytes());
             assert_eq!(prefix, expected.as_bytes(), "{key} at {depth}");
         }
     }
 
     #[test]
     fn prefixes_over_limit_are_counted_together() {
-        let prefixes = PrefixInterner::new(1);
-        let mut counts = PrefixCounts::default();
+        let prefixes = KeyPrefixInterner::new(1);
+        let mut counts = UsageByKeyPrefix::default();
         let mut cache = InternCache::default();
-        for number in 0..MAX_PREFIXES + 10 {
+        for number in 0..MAX_COUNTED_KEY_PREFIXES + 10 {
             let id = prefixes.intern_prefix(&mut cache, format!("{number}/").as_bytes());
-            counts.add_row(id, 7);
+            counts.add_record(id, 7);
             counts.add_live_keys(id, 1, 7);
         }
 
@@ -495,7 +522,7 @@ mod tests {
 
         let others = report.others.unwrap();
         assert_eq!((others.revisions, others.bytes, others.live_keys), (10, 70, 10));
-        assert_eq!((report.count, report.by_count.len()), (MAX_PREFIXES as u64, 3));
+        assert_eq!((report.count, report.by_count.len()), (MAX_COUNTED_KEY_PREFIXES as u64, 3));
     }
 
     #[test]
@@ -503,11 +530,11 @@ mod tests {
         let max_capacity = 1024 / 8 * 7;
         let mut sample = KeySample::new(max_capacity - 1);
         for key in 0u32..60_000 {
-            sample.insert(Fingerprint::from_key(&key.to_be_bytes()).table_key, (), |()| false);
+            sample.insert(KeyFingerprint::from_key(&key.to_be_bytes()).table_key, (), |()| false);
             assert!(sample.map.capacity() <= max_capacity, "{key}: {}", sample.map.capacity());
         }
 
-        let estimate = sample.values().count() << sample.halvings();
-        assert!(sample.halvings() > 3 && estimate.abs_diff(60_000) < 9000, "{estimate}");
+        let estimate = sample.values().count() << sample.times_halved();
+        assert!(sample.times_halved() > 3 && estimate.abs_diff(60_000) < 9000, "{estimate}");
     }
 }

@@ -5,12 +5,12 @@ use etcdr_schemas::Revision;
 use etcdr_schemas::report::Tally;
 
 use super::kinds;
-use super::row::{HistoryFacts, NO_NAMESPACE, RowFindings, encoding_label, lease_label};
+use super::row::{KeyRecordFacts, NO_NAMESPACE_LABEL, RecordFindings, encoding_label, lease_label};
 use crate::format::mvcc::RowKey;
-use crate::scan::keys::{LastRow, RowAnalyzer, RowSummary};
+use crate::scan::keys::{KeyHistoryAnalyzer, KeyRecordSummary, LastKeyRecord};
 
 /// Checks the records of each key against each other, and counts the live keys.
-pub(super) struct HistoryCheck {
+pub(super) struct KeyHistoryCheck {
     /// The revision after which no record has been removed, or -1 if there was no compaction.
     pub(super) compact_revision: i64,
     /// The revision of the last finished compaction, up to which superseded records must have been
@@ -18,37 +18,37 @@ pub(super) struct HistoryCheck {
     pub(super) finished_compact_revision: i64,
 }
 
-/// The findings of a [`HistoryCheck`], and its counts of live keys.
+/// The findings of a [`KeyHistoryCheck`], and its counts of live keys.
 #[derive(Debug, Default)]
-pub(super) struct HistoryTally {
-    pub(super) row_findings: RowFindings,
-    pub(super) live: Tally,
+pub(super) struct KeyHistoryTally {
+    pub(super) record_findings: RecordFindings,
+    pub(super) live_keys: Tally,
     /// The live keys by Kubernetes resource, or by prefix for other keys.
-    pub(super) classes: TallyById,
-    pub(super) namespaces: TallyById,
-    pub(super) encodings: TallyById,
+    pub(super) by_resource_or_prefix: KeyTallyByNameId,
+    pub(super) by_namespace: KeyTallyByNameId,
+    pub(super) by_encoding: KeyTallyByNameId,
     /// The number of live keys that are attached to an existing lease.
     pub(super) leased_keys: u64,
     /// The live keys that are attached to a lease that does not exist, by lease.
-    pub(super) missing_leases: TallyById,
+    pub(super) by_missing_lease: KeyTallyByNameId,
 }
 
 /// Key and byte counts, indexed by the small integer ID of an interned name.
 #[derive(Debug, Default)]
-pub(super) struct TallyById {
+pub(super) struct KeyTallyByNameId {
     pub(super) by_id: Vec<Tally>,
     /// The counts for names that have no ID.
-    pub(super) other: Tally,
+    pub(super) without_id: Tally,
 }
 
-impl TallyById {
+impl KeyTallyByNameId {
     /// An upper bound on the IDs, which exceeds all name limits in [`super::row`].
     const MAX_IDS: usize = 8192;
 
     fn add(&mut self, id: u16, tally: Tally) {
         let id = usize::from(id);
         if id >= Self::MAX_IDS {
-            return self.other.add(tally);
+            return self.without_id.add(tally);
         }
 
         if self.by_id.len() <= id {
@@ -63,136 +63,141 @@ impl TallyById {
         for (id, tally) in (0u16..).zip(other.by_id) {
             self.add(id, tally);
         }
-        self.other.add(other.other);
+        self.without_id.add(other.without_id);
     }
 }
 
-impl RowAnalyzer for HistoryCheck {
-    type Facts = HistoryFacts;
-    type Tally = HistoryTally;
-    const NEEDS_ALL_ROWS: bool = true;
+impl KeyHistoryAnalyzer for KeyHistoryCheck {
+    type Facts = KeyRecordFacts;
+    type Tally = KeyHistoryTally;
+    const NEEDS_ALL_RECORDS: bool = true;
 
     fn visit_row(
         &self,
-        history: &mut HistoryTally,
-        previous: Option<&LastRow<HistoryFacts>>,
-        row: &RowSummary<HistoryFacts>,
+        history: &mut KeyHistoryTally,
+        previous: Option<&LastKeyRecord<KeyRecordFacts>>,
+        row: &KeyRecordSummary<KeyRecordFacts>,
     ) {
-        if row.facts.is_ignored {
+        if row.analyzer_fields.changes_no_key {
             return;
         }
 
-        let previous = previous.filter(|previous| !previous.facts.is_ignored);
+        let previous = previous.filter(|previous| !previous.analyzer_fields.changes_no_key);
         if let Some(previous) = previous {
-            self.check_superseded(history, previous, row);
+            self.check_superseded_record(history, previous, row);
         }
 
         // At or below the compact revision, earlier records of the key may have been removed.
-        let has_full_history = row.main > self.compact_revision;
-        if row.tombstone {
-            if has_full_history && previous.is_none_or(|previous| previous.tombstone) {
+        let has_full_history = row.main_revision > self.compact_revision;
+        if row.is_tombstone {
+            if has_full_history && previous.is_none_or(|previous| previous.is_tombstone) {
                 let message = || "the record deletes a key that did not exist".to_owned();
-                history.row_findings.add(kinds::TOMBSTONE_ORPHAN, row_key(row), message);
+                history.record_findings.add(kinds::TOMBSTONE_ORPHAN, row_key(row), message);
             }
-        } else if let Some(problem) =
-            check_generation(previous, &row.facts, row.main, has_full_history)
-        {
-            history.row_findings.add(kinds::GENERATION, row_key(row), || problem);
+        } else if let Some(problem) = check_put_follows_previous(
+            previous,
+            &row.analyzer_fields,
+            row.main_revision,
+            has_full_history,
+        ) {
+            history.record_findings.add(kinds::GENERATION, row_key(row), || problem);
         }
     }
 
-    fn has_no_findings(&self, history: &HistoryTally) -> bool {
-        history.row_findings.is_empty()
+    fn has_no_findings(&self, history: &KeyHistoryTally) -> bool {
+        history.record_findings.is_empty()
     }
 
-    fn finish_key(&self, history: &mut HistoryTally, last: &LastRow<HistoryFacts>) {
-        let facts = &last.facts;
-        if facts.is_ignored {
+    fn finish_key(&self, history: &mut KeyHistoryTally, last: &LastKeyRecord<KeyRecordFacts>) {
+        let facts = &last.analyzer_fields;
+        if facts.changes_no_key {
             return;
         }
 
         let row = RowKey {
-            main: Revision(last.main),
-            sub: i64::from(last.sub),
-            tombstone: last.tombstone,
+            main: Revision(last.main_revision),
+            sub: i64::from(last.sub_revision),
+            tombstone: last.is_tombstone,
         };
-        if last.tombstone {
+        if last.is_tombstone {
             // A tombstone at exactly the compact revision is kept until the next compaction.
-            if last.main < self.finished_compact_revision {
+            if last.main_revision < self.finished_compact_revision {
                 let message = || {
                     format!(
                         "this deletion should have been removed by the compaction at revision {}",
                         self.finished_compact_revision
                     )
                 };
-                history.row_findings.add(kinds::LEFTOVER, row, message);
+                history.record_findings.add(kinds::LEFTOVER, row, message);
             }
             return;
         }
 
         let tally = Tally { keys: 1, bytes: u64::from(facts.value_bytes) };
-        history.live.add(tally);
-        history.classes.add(facts.class, tally);
-        if facts.namespace != NO_NAMESPACE {
-            history.namespaces.add(facts.namespace, tally);
+        history.live_keys.add(tally);
+        history.by_resource_or_prefix.add(facts.resource_or_prefix_label, tally);
+        if facts.namespace_label != NO_NAMESPACE_LABEL {
+            history.by_namespace.add(facts.namespace_label, tally);
         }
-        history.encodings.add(facts.encoding, tally);
-        if facts.encoding == encoding_label::UNKNOWN {
-            history.row_findings.add(kinds::KUBERNETES_VALUE, row, String::new);
+        history.by_encoding.add(facts.encoding_label, tally);
+        if facts.encoding_label == encoding_label::UNKNOWN {
+            history.record_findings.add(kinds::KUBERNETES_VALUE, row, String::new);
         }
 
-        match facts.lease {
+        match facts.lease_label {
             lease_label::NONE => {}
             lease_label::EXISTS => history.leased_keys += 1,
             label => {
-                history.missing_leases.add(label - lease_label::FIRST_MISSING, tally);
+                history.by_missing_lease.add(label - lease_label::FIRST_MISSING_LEASE, tally);
                 let message = || "the key is attached to a lease that does not exist".to_owned();
-                history.row_findings.add(kinds::LEASE_DANGLING, row, message);
+                history.record_findings.add(kinds::LEASE_DANGLING, row, message);
             }
         }
     }
 
-    fn merge(&self, total: &mut HistoryTally, other: HistoryTally) {
-        total.row_findings.merge(other.row_findings);
-        total.live.add(other.live);
-        total.classes.merge(other.classes);
-        total.namespaces.merge(other.namespaces);
-        total.encodings.merge(other.encodings);
+    fn merge(&self, total: &mut KeyHistoryTally, other: KeyHistoryTally) {
+        total.record_findings.merge(other.record_findings);
+        total.live_keys.add(other.live_keys);
+        total.by_resource_or_prefix.merge(other.by_resource_or_prefix);
+        total.by_namespace.merge(other.by_namespace);
+        total.by_encoding.merge(other.by_encoding);
         total.leased_keys += other.leased_keys;
-        total.missing_leases.merge(other.missing_leases);
+        total.by_missing_lease.merge(other.by_missing_lease);
     }
 }
 
-impl HistoryCheck {
+impl KeyHistoryCheck {
     /// Reports `previous` if a finished compaction should have removed it in favor of `row`.
-    fn check_superseded(
+    fn check_superseded_record(
         &self,
-        history: &mut HistoryTally,
-        previous: &LastRow<HistoryFacts>,
-        row: &RowSummary<HistoryFacts>,
+        history: &mut KeyHistoryTally,
+        previous: &LastKeyRecord<KeyRecordFacts>,
+        row: &KeyRecordSummary<KeyRecordFacts>,
     ) {
-        if row.main > self.finished_compact_revision {
+        if row.main_revision > self.finished_compact_revision {
             return;
         }
 
         let previous_key = RowKey {
-            main: Revision(previous.main),
-            sub: i64::from(previous.sub),
-            tombstone: previous.tombstone,
+            main: Revision(previous.main_revision),
+            sub: i64::from(previous.sub_revision),
+            tombstone: previous.is_tombstone,
         };
         let message = || {
             format!(
                 "this version was overwritten at revision {} and should have been removed by the \
                  compaction at revision {}",
-                row.main, self.finished_compact_revision
+                row.main_revision, self.finished_compact_revision
             )
         };
-        history.row_findings.add(kinds::LEFTOVER, previous_key, message);
+        history.record_findings.add(kinds::LEFTOVER, previous_key, message);
     }
 }
 
-fn row_key(row: &RowSummary<HistoryFacts>) -> RowKey {
-    let RowSummary { main, sub, tombstone, .. } = *row;
+fn row_key(row: &KeyRecordSummary<KeyRecordFacts>) -> RowKey {
+    let KeyRecordSummary {
+        main_revision: main, sub_revision: sub, is_tombstone: tombstone, ..
+    } = *row;
     RowKey { main: Revision(main), sub: i64::from(sub), tombstone }
 }
 
@@ -200,27 +205,30 @@ fn row_key(row: &RowSummary<HistoryFacts>) -> RowKey {
 /// the problem, if any.
 ///
 /// The single-record check has already verified that version 1 occurs only at the create revision.
-fn check_generation(
-    previous: Option<&LastRow<HistoryFacts>>,
-    facts: &HistoryFacts,
+fn check_put_follows_previous(
+    previous: Option<&LastKeyRecord<KeyRecordFacts>>,
+    facts: &KeyRecordFacts,
     main: i64,
     has_full_history: bool,
 ) -> Option<String> {
-    let HistoryFacts { version, create_revision, .. } = *facts;
+    let KeyRecordFacts { version, create_revision, .. } = *facts;
     let problem = match previous {
         None if has_full_history && version != 1 => "the key has no earlier version".to_owned(),
         None => return None,
-        Some(previous) if previous.tombstone => {
-            let starts_generation =
-                if has_full_history { version == 1 } else { create_revision > previous.main };
+        Some(previous) if previous.is_tombstone => {
+            let starts_generation = if has_full_history {
+                version == 1
+            } else {
+                create_revision > previous.main_revision
+            };
             if starts_generation {
                 return None;
             }
-            format!("the key was deleted at revision {}", previous.main)
+            format!("the key was deleted at revision {}", previous.main_revision)
         }
         Some(previous) => {
-            let previous_version = previous.facts.version;
-            let previous_create = previous.facts.create_revision;
+            let previous_version = previous.analyzer_fields.version;
+            let previous_create = previous.analyzer_fields.create_revision;
             let is_consistent = if has_full_history {
                 Some(version) == previous_version.checked_add(1)
                     && create_revision == previous_create
@@ -243,33 +251,43 @@ fn check_generation(
 }
 
 /// Checks that no revision or sub-revision is missing after the compact revision.
-pub(super) struct OrderCheck {
+pub(super) struct RevisionGapCheck {
     compact_revision: i64,
-    last_main: i64,
-    last_sub: u32,
+    last_main_revision: i64,
+    last_sub_revision: u32,
 }
 
-impl OrderCheck {
+impl RevisionGapCheck {
     /// Creates the check. `compact_revision` is -1 if the database has never been compacted.
     pub(super) fn new(compact_revision: i64) -> Self {
         // The first write to a new etcd cluster has revision 2.
-        Self { compact_revision, last_main: compact_revision.max(Revision::FIRST.0), last_sub: 0 }
+        Self {
+            compact_revision,
+            last_main_revision: compact_revision.max(Revision::FIRST.0),
+            last_sub_revision: 0,
+        }
     }
 
     /// Reports any gap between the previous record and `row`.
-    pub(super) fn check_row(
+    pub(super) fn check_record(
         &mut self,
-        row: &RowSummary<HistoryFacts>,
-        row_findings: &mut RowFindings,
+        row: &KeyRecordSummary<KeyRecordFacts>,
+        row_findings: &mut RecordFindings,
     ) {
-        let RowSummary { main, sub, tombstone, .. } = *row;
+        let KeyRecordSummary {
+            main_revision: main,
+            sub_revision: sub,
+            is_tombstone: tombstone,
+            ..
+        } = *row;
         if main <= self.compact_revision {
             return;
         }
 
         let row_key = || RowKey { main: Revision(main), sub: i64::from(sub), tombstone };
-        let last_main = self.last_main;
-        let expected_sub = if main == last_main { self.last_sub.saturating_add(1) } else { 0 };
+        let last_main = self.last_main_revision;
+        let expected_sub =
+            if main == last_main { self.last_sub_revision.saturating_add(1) } else { 0 };
         if sub != expected_sub {
             row_findings.add(kinds::ROW_SUB, row_key(), || {
                 format!(
@@ -284,7 +302,7 @@ impl OrderCheck {
             });
         }
 
-        self.last_main = main;
-        self.last_sub = sub;
+        self.last_main_revision = main;
+        self.last_sub_revision = sub;
     }
 }

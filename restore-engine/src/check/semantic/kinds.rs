@@ -6,7 +6,7 @@ use etcdr_schemas::report::{FindingKind, Severity};
 use crate::findings::{CORRUPT_SNAPSHOT_ADVICE, kinds};
 
 const NO_ACTION_ADVICE: &str = "No action is needed.";
-const COMPARE_ADVICE: &str = "Compare the HashKV of the live members with `etcdctl endpoint hashkv \
+const COMPARE_HASH_KV_ADVICE: &str = "Compare the HashKV of the live members with `etcdctl endpoint hashkv \
      --cluster`. One of them may have lost a write.";
 const RESTORE_ADVICE: &str =
     "Restore with `etcdr restore`, which rewrites this record. Other tools may leave it unchanged.";
@@ -17,9 +17,9 @@ kinds! {
     /// The mod revision stored in a record differs from the revision of the record.
     ROW_REVISION = "mvcc.row.revision", Damage, CORRUPT_SNAPSHOT_ADVICE;
     /// A sub-revision is missing from a transaction.
-    ROW_SUB = "mvcc.row.sub", Warning, COMPARE_ADVICE;
+    ROW_SUB = "mvcc.row.sub", Warning, COMPARE_HASH_KV_ADVICE;
     /// A revision after the compact revision has no record.
-    REVISION_GAP = "mvcc.revision.gap", Warning, COMPARE_ADVICE;
+    REVISION_GAP = "mvcc.revision.gap", Warning, COMPARE_HASH_KV_ADVICE;
     /// An empty record that a restore wrote to bump the revision.
     ROW_BUMP = "mvcc.row.bump", Notice, NO_ACTION_ADVICE;
     /// A record has an empty key.

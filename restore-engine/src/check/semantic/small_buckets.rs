@@ -16,13 +16,13 @@ use super::kinds;
 use crate::format::bolt::{Bucket, Db};
 use crate::format::buckets::{self, meta};
 use crate::format::facts::ImageFacts;
-use crate::format::fields::{Fields, Value};
+use crate::format::fields::{ProtobufFields, ProtobufValue};
 use crate::format::membership::MemberRow;
 use crate::scan::key_hash::NEVER_COMPACTED;
 use crate::{Result, findings};
 
 /// The maximum number of lease IDs kept in memory. Each takes 8 bytes.
-const MAX_LEASES: usize = 4 << 20;
+const MAX_TRACKED_LEASE_IDS: usize = 4 << 20;
 /// The maximum number of findings listed per bucket. Further findings are only counted.
 const MAX_FINDINGS_PER_BUCKET: u64 = 20;
 /// The maximum number of bytes of a key or bucket name shown in a finding.
@@ -32,7 +32,7 @@ const MAX_AUTH_ENTRIES: usize = 64 * 1024;
 
 /// A summary of the buckets other than `key`, with the problems found in them.
 #[derive(Debug, Default)]
-pub(super) struct SmallBuckets {
+pub(super) struct SmallBucketSummary {
     /// The IDs of all leases in ascending order, or `None` if there are too many.
     pub(super) lease_ids: Option<Vec<i64>>,
     pub(super) lease_count: u64,
@@ -44,23 +44,27 @@ pub(super) struct SmallBuckets {
 type RecordProblem = (FindingKind, String);
 
 /// Reads and checks all buckets except `key` and `meta`.
-pub(super) fn read<R: ReadAt>(db: &Db<R>, all_buckets: &[Bucket]) -> Result<SmallBuckets> {
-    read_with_lease_limit(db, all_buckets, MAX_LEASES)
+pub(super) fn read_small_buckets<R: ReadAt>(
+    db: &Db<R>,
+    all_buckets: &[Bucket],
+) -> Result<SmallBucketSummary> {
+    read_with_lease_limit(db, all_buckets, MAX_TRACKED_LEASE_IDS)
 }
 
 fn read_with_lease_limit<R: ReadAt>(
     db: &Db<R>,
     all_buckets: &[Bucket],
     max_leases: usize,
-) -> Result<SmallBuckets> {
-    let mut small_buckets = SmallBuckets { lease_ids: Some(Vec::new()), ..SmallBuckets::default() };
-    let mut auth = AuthChecker::default();
+) -> Result<SmallBucketSummary> {
+    let mut small_buckets =
+        SmallBucketSummary { lease_ids: Some(Vec::new()), ..SmallBucketSummary::default() };
+    let mut auth = AuthBucketChecker::default();
     let mut member_count = 0u64;
 
     for bucket in all_buckets {
         if !buckets::ALL.contains(&bucket.name.as_slice()) {
             let message = "this bucket is not used by any supported etcd version".to_owned();
-            let place = format_location(&bucket.name, None);
+            let place = format_record_location(&bucket.name, None);
             small_buckets.findings.push(kinds::BUCKET_UNKNOWN.at(place, message));
             continue;
         }
@@ -79,13 +83,13 @@ fn read_with_lease_limit<R: ReadAt>(
                 }
                 buckets::MEMBERS_REMOVED => check_removed_member(key),
                 buckets::CLUSTER => check_cluster_record(key, value),
-                // `RowChecker` handles the `key` bucket, and `MetaChecker` the `meta` bucket.
+                // `RowChecker` handles the `key` bucket, and `MetaBucketChecker` the `meta` bucket.
                 _ => return Ok(ControlFlow::Break(())),
             };
             if let Some((kind, message)) = problem {
                 problem_count += 1;
                 if problem_count <= MAX_FINDINGS_PER_BUCKET {
-                    let place = format_location(&bucket.name, Some(key));
+                    let place = format_record_location(&bucket.name, Some(key));
                     small_buckets.findings.push(kind.at(place, message));
                 }
             }
@@ -95,7 +99,7 @@ fn read_with_lease_limit<R: ReadAt>(
         if problem_count > MAX_FINDINGS_PER_BUCKET {
             let omitted = problem_count - MAX_FINDINGS_PER_BUCKET;
             let message = format!("{} not shown", counted(omitted, "more finding"));
-            let place = format_location(&bucket.name, None);
+            let place = format_record_location(&bucket.name, None);
             small_buckets.findings.push(kinds::MORE.at(place, message));
         }
     }
@@ -111,7 +115,7 @@ fn read_with_lease_limit<R: ReadAt>(
     Ok(small_buckets)
 }
 
-fn format_location(bucket: &[u8], key: Option<&[u8]>) -> String {
+fn format_record_location(bucket: &[u8], key: Option<&[u8]>) -> String {
     let display =
         |bytes: &[u8]| buckets::display(bytes.get(..MAX_DISPLAYED_KEY_BYTES).unwrap_or(bytes));
     match key {
@@ -122,7 +126,7 @@ fn format_location(bucket: &[u8], key: Option<&[u8]>) -> String {
 
 /// Checks a record of the `lease` bucket, and adds its ID to `small_buckets`.
 fn check_lease(
-    small_buckets: &mut SmallBuckets,
+    small_buckets: &mut SmallBucketSummary,
     max_leases: usize,
     key: &[u8],
     value: &[u8],
@@ -163,10 +167,10 @@ fn check_lease(
 fn check_alarm(key: &[u8]) -> Option<RecordProblem> {
     let mut member = 0;
     let mut alarm = 0;
-    for field in Fields::new(key) {
+    for field in ProtobufFields::new(key) {
         match field {
-            Some((1, Value::Varint(id))) => member = id,
-            Some((2, Value::Varint(kind))) => alarm = kind,
+            Some((1, ProtobufValue::Varint(id))) => member = id,
+            Some((2, ProtobufValue::Varint(kind))) => alarm = kind,
             Some((1 | 2, _)) | None => {
                 return Some((kinds::ALARM_ROW, "the key is not a valid alarm".to_owned()));
             }
@@ -231,7 +235,7 @@ fn check_cluster_record(key: &[u8], value: &[u8]) -> Option<RecordProblem> {
 
 /// Checks the users, roles and authentication settings, and the references between them.
 #[derive(Default)]
-struct AuthChecker {
+struct AuthBucketChecker {
     is_enabled: bool,
     user_count: u64,
     role_count: u64,
@@ -239,13 +243,13 @@ struct AuthChecker {
     /// The role name and user name of each role granted to a user.
     role_grants: Vec<(Vec<u8>, Vec<u8>)>,
     has_root_user: bool,
-    root_has_role: bool,
+    root_user_has_root_role: bool,
 }
 
 /// The name of both the root user and the root role.
-const ROOT_NAME: &[u8] = b"root";
+const ROOT_USER_AND_ROLE_NAME: &[u8] = b"root";
 
-impl AuthChecker {
+impl AuthBucketChecker {
     fn check_setting(&mut self, key: &[u8], value: &[u8]) -> Option<RecordProblem> {
         let is_valid = match key {
             b"authEnabled" => {
@@ -263,11 +267,12 @@ impl AuthChecker {
     fn check_user(&mut self, key: &[u8], value: &[u8]) -> Option<RecordProblem> {
         self.user_count += 1;
         let mut name: &[u8] = b"";
-        for field in Fields::new(value) {
+        for field in ProtobufFields::new(value) {
             match field {
-                Some((1, Value::Bytes(bytes))) => name = bytes,
-                Some((3, Value::Bytes(role))) => {
-                    self.root_has_role |= key == ROOT_NAME && role == ROOT_NAME;
+                Some((1, ProtobufValue::Bytes(bytes))) => name = bytes,
+                Some((3, ProtobufValue::Bytes(role))) => {
+                    self.root_user_has_root_role |=
+                        key == ROOT_USER_AND_ROLE_NAME && role == ROOT_USER_AND_ROLE_NAME;
                     if self.role_grants.len() < MAX_AUTH_ENTRIES {
                         self.role_grants.push((role.to_vec(), key.to_vec()));
                     }
@@ -279,7 +284,7 @@ impl AuthChecker {
             }
         }
 
-        self.has_root_user |= key == ROOT_NAME;
+        self.has_root_user |= key == ROOT_USER_AND_ROLE_NAME;
         (name != key).then(|| {
             (kinds::AUTH_ROW, "the user name in the value does not match the key".to_owned())
         })
@@ -292,11 +297,11 @@ impl AuthChecker {
         }
 
         let mut name: &[u8] = b"";
-        for field in Fields::new(value) {
+        for field in ProtobufFields::new(value) {
             match field {
-                Some((1, Value::Bytes(bytes))) => name = bytes,
-                Some((2, Value::Bytes(permission)))
-                    if Fields::new(permission).all(|field| field.is_some()) => {}
+                Some((1, ProtobufValue::Bytes(bytes))) => name = bytes,
+                Some((2, ProtobufValue::Bytes(permission)))
+                    if ProtobufFields::new(permission).all(|field| field.is_some()) => {}
                 Some((1 | 2, _)) | None => {
                     return Some((kinds::AUTH_ROW, "the value is not a valid role".to_owned()));
                 }
@@ -311,7 +316,7 @@ impl AuthChecker {
 
     /// Stores the authentication summary in `small_buckets`, and reports missing roles and a
     /// missing root user.
-    fn finish(self, small_buckets: &mut SmallBuckets) {
+    fn finish(self, small_buckets: &mut SmallBucketSummary) {
         small_buckets.auth = AuthSummary {
             enabled: self.is_enabled,
             users: self.user_count,
@@ -320,10 +325,9 @@ impl AuthChecker {
 
         let has_all_roles = self.roles.len() < MAX_AUTH_ENTRIES;
         // The root role is built in, so it is valid even without a record.
-        let dangling_grants = self
-            .role_grants
-            .iter()
-            .filter(|(role, _)| has_all_roles && role != ROOT_NAME && !self.roles.contains(role));
+        let dangling_grants = self.role_grants.iter().filter(|(role, _)| {
+            has_all_roles && role != ROOT_USER_AND_ROLE_NAME && !self.roles.contains(role)
+        });
 
         let mut reported_roles = BTreeSet::new();
         for (role, user) in dangling_grants {
@@ -332,11 +336,11 @@ impl AuthChecker {
             }
             let message =
                 format!("the user has role {}, which does not exist", buckets::display(role));
-            let place = format_location(buckets::AUTH_USERS, Some(user));
+            let place = format_record_location(buckets::AUTH_USERS, Some(user));
             small_buckets.findings.push(kinds::AUTH_ROLE_MISSING.at(place, message));
         }
 
-        if self.is_enabled && !(self.has_root_user && self.root_has_role) {
+        if self.is_enabled && !(self.has_root_user && self.root_user_has_root_role) {
             let message = "authentication is enabled, but there is no root user with the root role"
                 .to_owned();
             small_buckets.findings.push(kinds::AUTH_ROOT_MISSING.at("bucket auth", message));
@@ -346,7 +350,7 @@ impl AuthChecker {
 
 /// Checks the records of the `meta` bucket against each other, against the `key` bucket and against
 /// the snapshot manifest.
-pub(super) struct MetaChecker<'a> {
+pub(super) struct MetaBucketChecker<'a> {
     pub(super) facts: &'a ImageFacts,
     pub(super) manifest: Option<&'a Manifest>,
 }
@@ -358,7 +362,7 @@ struct ConfStateJson {
     voters: Vec<u64>,
 }
 
-impl MetaChecker<'_> {
+impl MetaBucketChecker<'_> {
     /// Returns the compact revision that HashKV uses, or -1 if there was no compaction.
     pub(super) fn compact_revision(&self) -> i64 {
         self.facts.compact_revision.map_or(NEVER_COMPACTED, |revision| revision.0)
@@ -371,7 +375,7 @@ impl MetaChecker<'_> {
 
     /// Returns the HashKV value that the snapshot manifest records from the live members, if any.
     /// Returns a finding instead if that value cannot be computed from this database.
-    pub(super) fn expected_hash(&self) -> Option<Result<OfflineHash, Finding>> {
+    pub(super) fn expected_hash_kv(&self) -> Option<Result<OfflineHash, Finding>> {
         let hash = self.manifest?.hash_kv.as_ref()?;
         let compact = self.compact_revision();
         let not_comparable = |reason: String| {
@@ -410,7 +414,7 @@ impl MetaChecker<'_> {
         all_buckets: &[Bucket],
     ) -> Result<Vec<Finding>> {
         let mut findings = Vec::new();
-        self.check_manifest(&mut findings);
+        self.compare_with_manifest(&mut findings);
         self.check_compaction(&mut findings);
 
         let place = |key: &[u8]| format!("bucket meta, record {}", buckets::display(key));
@@ -502,7 +506,7 @@ impl MetaChecker<'_> {
     }
 
     /// Reports each value in the snapshot manifest that differs from the database.
-    fn check_manifest(&self, findings: &mut Vec<Finding>) {
+    fn compare_with_manifest(&self, findings: &mut Vec<Finding>) {
         let Some(manifest) = self.manifest else { return };
         let facts = self.facts;
         let or_none = |value: Option<String>| value.unwrap_or_else(|| "none".to_owned());
@@ -548,7 +552,7 @@ impl MetaChecker<'_> {
 
 /// Converts the error for an unreadable or duplicate record into a finding. Returns `None` for
 /// other errors.
-pub(super) fn row_error_to_finding(error: &crate::Error) -> Option<Finding> {
+pub(super) fn record_error_to_finding(error: &crate::Error) -> Option<Finding> {
     let crate::Error::Row { bucket, key, .. } = error else { return None };
     let place = format!("bucket {bucket}, record {key}");
     let kind =

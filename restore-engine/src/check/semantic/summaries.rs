@@ -8,7 +8,7 @@ use std::path::Path;
 use etcdr_schemas::{ReadAt, Revision};
 use prost::encoding::encode_varint;
 
-use super::row::{CheckedLeaf, HistoryFacts, NameCaches, RowChecker, RowFindings};
+use super::row::{CheckedLeaf, KeyRecordChecker, KeyRecordFacts, RecordFindings, StatsNameCaches};
 use crate::Result;
 use crate::check::structure::Outline;
 use crate::disk::scratch::ScratchFile;
@@ -17,16 +17,16 @@ use crate::format::bolt::db::ReadWindow;
 use crate::format::bolt::page::Node;
 use crate::format::bolt::page_reader::LeafVisitor;
 use crate::format::mvcc::{RowKey, RunningCrc};
-use crate::scan::rows::LeafRows;
-use crate::scan::table::{RowSummary, decode_varints};
-use crate::stream::intake::{DatabaseLayout, Sink};
+use crate::scan::rows::LeafRecordSummary;
+use crate::scan::table::{KeyRecordSummary, decode_varints};
+use crate::stream::intake::{DatabaseLayout, DatabaseSink};
 
 /// The combined memory use above which the summaries and the outline are abandoned. This is enough
 /// for 8 GB of pods without a scratch file. It excludes the key table and the buffers.
-const MAX_MEMORY_BYTES: usize = 140 << 20;
+const MAX_SUMMARY_MEMORY_BYTES: usize = 140 << 20;
 
 /// The minimum size of a read from the scratch file, which covers about a dozen leaves.
-const READ_AHEAD_BYTES: u64 = 2 << 10;
+const SCRATCH_READ_AHEAD_BYTES: u64 = 2 << 10;
 /// The maximum size of the varint that precedes each summary and holds its length.
 const MAX_LENGTH_PREFIX_BYTES: u64 = 5;
 
@@ -38,7 +38,7 @@ pub(super) struct LeafSummaries {
     scratch: ScratchFile,
     spilled_bytes: u64,
     /// The summaries that have not been spilled to the scratch file.
-    bytes: Vec<u8>,
+    unspilled_summaries: Vec<u8>,
     /// The number of bytes in memory above which the summaries are spilled to the scratch file.
     spill_threshold: usize,
 }
@@ -46,50 +46,56 @@ pub(super) struct LeafSummaries {
 impl LeafSummaries {
     fn new(spill_threshold: usize, scratch_dir: Option<&Path>) -> Self {
         let scratch = ScratchFile::new(scratch_dir);
-        Self { offsets: Vec::new(), scratch, spilled_bytes: 0, bytes: Vec::new(), spill_threshold }
+        Self {
+            offsets: Vec::new(),
+            scratch,
+            spilled_bytes: 0,
+            unspilled_summaries: Vec::new(),
+            spill_threshold,
+        }
     }
 
     /// Stores the summary of a leaf. Returns `None` if the leaf has a finding or cannot be
     /// represented exactly.
     fn insert(&mut self, page: u64, leaf: &CheckedLeaf, buffer: &mut Vec<u8>) -> Option<()> {
-        let CheckedLeaf { summary: leaf, row_findings } = leaf;
-        let offset = self.spilled_bytes + self.bytes.len() as u64;
+        let CheckedLeaf { summary: leaf, record_findings: row_findings } = leaf;
+        let offset = self.spilled_bytes + self.unspilled_summaries.len() as u64;
         let index_entry = (page.try_into().ok()?, offset.try_into().ok()?);
-        let is_exact = leaf.rows.iter().all(|row| row.sub < u32::MAX);
+        let is_exact = leaf.records.iter().all(|row| row.sub_revision < u32::MAX);
         if leaf.error.is_some() || !row_findings.is_empty() || !is_exact {
             return None;
         }
 
         buffer.clear();
         let header = [
-            leaf.sum.crc().into(),
-            leaf.sum.len(),
-            leaf.compacted_rows.into(),
-            leaf.has_later_rows.into(),
-            leaf.rows.len() as u64,
+            leaf.checksum.crc().into(),
+            leaf.checksum.len(),
+            leaf.compacted_record_count.into(),
+            leaf.has_records_past_bound.into(),
+            leaf.records.len() as u64,
         ];
         header.into_iter().for_each(|number| encode_varint(number, buffer));
 
         let mut previous_revision = 0;
-        for row in &leaf.rows {
-            row.encode(std::mem::replace(&mut previous_revision, row.main), buffer);
+        for row in &leaf.records {
+            row.encode(std::mem::replace(&mut previous_revision, row.main_revision), buffer);
         }
 
         self.offsets.push(index_entry);
-        encode_varint(buffer.len() as u64, &mut self.bytes);
-        self.bytes.extend_from_slice(buffer);
+        encode_varint(buffer.len() as u64, &mut self.unspilled_summaries);
+        self.unspilled_summaries.extend_from_slice(buffer);
         Some(())
     }
 
     /// Moves the summaries from memory to the scratch file if they exceed the spill threshold.
     fn spill_if_needed(&mut self) {
-        if self.bytes.len() <= self.spill_threshold {
+        if self.unspilled_summaries.len() <= self.spill_threshold {
             return;
         }
 
-        if self.scratch.append(&self.bytes).is_some() {
-            self.spilled_bytes += self.bytes.len() as u64;
-            self.bytes.clear();
+        if self.scratch.append(&self.unspilled_summaries).is_some() {
+            self.spilled_bytes += self.unspilled_summaries.len() as u64;
+            self.unspilled_summaries.clear();
         } else {
             self.spill_threshold = usize::MAX;
         }
@@ -97,23 +103,28 @@ impl LeafSummaries {
 
     /// Returns the summary of a leaf, or `None` if there is none or the scratch file cannot be
     /// read. The caller then reads the leaf itself.
-    fn get(&self, page: u64, window: &mut ReadWindow) -> Option<LeafRows<HistoryFacts>> {
+    fn get(&self, page: u64, window: &mut ReadWindow) -> Option<LeafRecordSummary<KeyRecordFacts>> {
         let index = self.offsets.binary_search_by_key(&page, |(page, _)| (*page).into()).ok()?;
-        let bytes = &mut self.bytes_at(self.offsets.get(index)?.1.into(), window)?;
+        let bytes = &mut self.summary_bytes_at(self.offsets.get(index)?.1.into(), window)?;
         let [_, crc, len, compacted_rows, has_later_rows, count] = decode_varints(bytes)?;
 
-        let mut leaf = LeafRows {
-            rows: Vec::with_capacity(u16::try_from(count).ok()?.into()),
-            sum: RunningCrc::new(crc.try_into().ok()?, len),
-            compacted_rows: compacted_rows.try_into().ok()?,
-            has_later_rows: has_later_rows == 1,
-            ..LeafRows::default()
+        let mut leaf = LeafRecordSummary {
+            records: Vec::with_capacity(u16::try_from(count).ok()?.into()),
+            checksum: RunningCrc::new(crc.try_into().ok()?, len),
+            compacted_record_count: compacted_rows.try_into().ok()?,
+            has_records_past_bound: has_later_rows == 1,
+            ..LeafRecordSummary::default()
         };
 
         let mut previous_revision = 0;
         for _ in 0..count {
-            let RowSummary { fingerprint, main, sub, tombstone, facts } =
-                RowSummary::decode(previous_revision, bytes)?;
+            let KeyRecordSummary {
+                fingerprint,
+                main_revision: main,
+                sub_revision: sub,
+                is_tombstone: tombstone,
+                analyzer_fields: facts,
+            } = KeyRecordSummary::decode(previous_revision, bytes)?;
             leaf.push(
                 RowKey { main: Revision(main), sub: sub.into(), tombstone },
                 fingerprint,
@@ -125,9 +136,9 @@ impl LeafSummaries {
     }
 
     /// Returns a slice that starts with the complete summary at offset `start`.
-    fn bytes_at<'a>(&'a self, start: u64, window: &'a mut ReadWindow) -> Option<&'a [u8]> {
+    fn summary_bytes_at<'a>(&'a self, start: u64, window: &'a mut ReadWindow) -> Option<&'a [u8]> {
         if let Some(start) = start.checked_sub(self.spilled_bytes) {
-            return self.bytes.get(start.try_into().ok()?..);
+            return self.unspilled_summaries.get(start.try_into().ok()?..);
         }
         let [len] =
             decode_varints(&mut self.read_spilled(start, MAX_LENGTH_PREFIX_BYTES, window)?)?;
@@ -143,32 +154,34 @@ impl LeafSummaries {
     ) -> Option<&'a [u8]> {
         let remaining = self.spilled_bytes - start;
         if window.slice(start, len.min(remaining)).is_none() {
-            window.fill(&self.scratch, start, len.max(READ_AHEAD_BYTES).min(remaining)).ok()?;
+            window
+                .fill(&self.scratch, start, len.max(SCRATCH_READ_AHEAD_BYTES).min(remaining))
+                .ok()?;
         }
         window.slice(start, len.min(remaining))
     }
 }
 
 /// A sink that builds the outline and the leaf summaries from a stream of database bytes.
-pub(super) struct Summarizer<'a> {
-    checker: RowChecker<'a>,
-    cache: NameCaches,
+pub(super) struct LeafSummarySink<'a> {
+    checker: KeyRecordChecker<'a>,
+    cache: StatsNameCaches,
     outline: Outline,
     summaries: LeafSummaries,
     buffer: Vec<u8>,
 }
 
-impl<'a> Summarizer<'a> {
+impl<'a> LeafSummarySink<'a> {
     /// Creates a summarizer that spills to a file in `scratch_dir` when the summaries exceed
     /// `spill_threshold` bytes.
     pub(super) fn new(
-        checker: RowChecker<'a>,
+        checker: KeyRecordChecker<'a>,
         spill_threshold: usize,
         scratch_dir: Option<&Path>,
     ) -> Self {
         Self {
             checker,
-            cache: NameCaches::default(),
+            cache: StatsNameCaches::default(),
             outline: Outline::default(),
             summaries: LeafSummaries::new(spill_threshold, scratch_dir),
             buffer: Vec::new(),
@@ -179,26 +192,26 @@ impl<'a> Summarizer<'a> {
     /// abandoned.
     pub(super) fn finish(mut self) -> Option<(Db<Outline>, LeafSummaries)> {
         self.summaries.offsets.sort_unstable();
-        Some((self.outline.open()?, self.summaries))
+        Some((self.outline.into_database()?, self.summaries))
     }
 }
 
-impl Sink for Summarizer<'_> {
+impl DatabaseSink for LeafSummarySink<'_> {
     fn begin(&mut self, shape: &DatabaseLayout) -> Result<()> {
         self.outline.begin(shape)
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
-        self.outline.push(bytes, &mut |header, node| {
+        self.outline.push_pages(bytes, &mut |header, node| {
             let (leaf, _) = self.checker.visit_leaf(&mut self.cache, header.id, node);
             self.summaries.insert(header.id, &leaf, &mut self.buffer);
         });
         self.summaries.spill_if_needed();
 
-        let summary_bytes =
-            self.summaries.bytes.len() + size_of_val(self.summaries.offsets.as_slice());
+        let summary_bytes = self.summaries.unspilled_summaries.len()
+            + size_of_val(self.summaries.offsets.as_slice());
         let outline_bytes = self.outline.memory_bytes();
-        if outline_bytes.is_none_or(|bytes| bytes + summary_bytes > MAX_MEMORY_BYTES) {
+        if outline_bytes.is_none_or(|bytes| bytes + summary_bytes > MAX_SUMMARY_MEMORY_BYTES) {
             self.outline = Outline::default();
             self.summaries = LeafSummaries::new(0, None);
         }
@@ -208,15 +221,15 @@ impl Sink for Summarizer<'_> {
 
 /// Checks the leaves of `db`. If `summaries` is set, visits the leaves of the outline instead, and
 /// reads `db` only for leaves without a summary.
-pub(super) struct SummaryVisitor<'a, R> {
-    pub(super) checker: RowChecker<'a>,
+pub(super) struct LeafCheckVisitor<'a, R> {
+    pub(super) checker: KeyRecordChecker<'a>,
     pub(super) db: &'a Db<R>,
     pub(super) summaries: Option<&'a LeafSummaries>,
 }
 
-impl<R: ReadAt> LeafVisitor for SummaryVisitor<'_, R> {
+impl<R: ReadAt> LeafVisitor for LeafCheckVisitor<'_, R> {
     /// The name caches, a read buffer for the database, and a read buffer for the scratch file.
-    type ThreadCache = (NameCaches, ReadWindow, ReadWindow);
+    type ThreadCache = (StatsNameCaches, ReadWindow, ReadWindow);
     type Out = CheckedLeaf;
 
     fn visit_leaf(
@@ -231,12 +244,14 @@ impl<R: ReadAt> LeafVisitor for SummaryVisitor<'_, R> {
 
         let summary = match summaries.get(page, scratch_window) {
             Some(summary) => summary,
-            None => match self.db.load(db_window, page, 0) {
+            None => match self.db.load_node(db_window, page, 0) {
                 Ok(real_node) => return self.checker.visit_leaf(cache, page, &real_node),
-                Err(error) => LeafRows { error: Some(error), ..LeafRows::default() },
+                Err(error) => {
+                    LeafRecordSummary { error: Some(error), ..LeafRecordSummary::default() }
+                }
             },
         };
         let heap_bytes = summary.heap_bytes();
-        (CheckedLeaf { summary, row_findings: RowFindings::default() }, heap_bytes)
+        (CheckedLeaf { summary, record_findings: RecordFindings::default() }, heap_bytes)
     }
 }

@@ -3,15 +3,15 @@
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::Finding;
 
-use super::TreeId;
-use super::page::Cutoff;
+use super::BucketTreeId;
+use super::page::UnreadablePageTail;
 use crate::findings;
 use crate::format::bolt::Problem;
 use crate::format::buckets::display;
 use crate::format::mvcc::RowKey;
 
 /// The maximum number of findings listed. Further findings are only counted.
-const MAX_FINDINGS: usize = 100;
+const MAX_LISTED_FINDINGS: usize = 100;
 
 /// The findings of the structural check, and the subtrees that they made unreadable.
 #[derive(Debug)]
@@ -47,22 +47,22 @@ impl FindingCollector {
     }
 
     /// Reports a problem in a page of a B+tree.
-    pub(super) fn add_tree_problem(&mut self, page: u64, tree: TreeId, problem: Problem) {
-        let suffix = self.bucket_suffix(tree);
+    pub(super) fn add_tree_problem(&mut self, page: u64, tree: BucketTreeId, problem: Problem) {
+        let suffix = self.bucket_location_suffix(tree);
         self.add_finding(page, suffix, problem);
     }
 
     /// Reports the unreadable remainder of a page, if there is one. `bounds` is the key range of
     /// the whole page.
-    pub(super) fn add_cutoff(
+    pub(super) fn add_unreadable_tail(
         &mut self,
         page: u64,
-        tree: TreeId,
-        cutoff: Option<&Cutoff>,
+        tree: BucketTreeId,
+        cutoff: Option<&UnreadablePageTail>,
         bounds: LostKeyRange<'_>,
     ) {
         let Some(cutoff) = cutoff else { return };
-        let bounds = bounds.after(cutoff.last_readable_key.as_deref(), cutoff.is_in_leaf);
+        let bounds = bounds.after_key(cutoff.last_readable_key.as_deref(), cutoff.is_in_leaf);
         self.add_lost_subtree(page, tree, cutoff.problem, bounds);
     }
 
@@ -70,7 +70,7 @@ impl FindingCollector {
     pub(super) fn add_lost_subtree(
         &mut self,
         page: u64,
-        tree: TreeId,
+        tree: BucketTreeId,
         problem: Problem,
         bounds: LostKeyRange<'_>,
     ) {
@@ -84,19 +84,19 @@ impl FindingCollector {
         &mut self,
         page: u64,
         parent: u64,
-        tree: TreeId,
+        tree: BucketTreeId,
         problem: Problem,
         bounds: LostKeyRange<'_>,
     ) {
         self.record_lost_subtree(tree, bounds);
-        let suffix = format!(" below page {parent}{}", self.bucket_suffix(tree));
+        let suffix = format!(" below page {parent}{}", self.bucket_location_suffix(tree));
         self.add_finding(page, suffix, problem);
     }
 
     /// Records a lost subtree and links it to the next finding that is added.
-    fn record_lost_subtree(&mut self, tree: TreeId, bounds: LostKeyRange<'_>) {
+    fn record_lost_subtree(&mut self, tree: BucketTreeId, bounds: LostKeyRange<'_>) {
         self.lost_subtree_count += 1;
-        if self.listed.len() < MAX_FINDINGS {
+        if self.listed.len() < MAX_LISTED_FINDINGS {
             self.lost_subtrees.push(LostSubtree::new(self.listed.len(), tree, bounds));
         }
     }
@@ -112,7 +112,12 @@ impl FindingCollector {
         &mut self.lost_subtrees
     }
 
-    pub(super) fn add_tree_problems(&mut self, page: u64, tree: TreeId, problems: &[Problem]) {
+    pub(super) fn add_tree_problems(
+        &mut self,
+        page: u64,
+        tree: BucketTreeId,
+        problems: &[Problem],
+    ) {
         for problem in problems {
             self.add_tree_problem(page, tree, *problem);
         }
@@ -134,7 +139,7 @@ impl FindingCollector {
     }
 
     /// Formats the part of a finding's location that names the bucket.
-    fn bucket_suffix(&self, tree: TreeId) -> String {
+    fn bucket_location_suffix(&self, tree: BucketTreeId) -> String {
         let name = tree.bucket_index().and_then(|bucket_index| self.bucket_names.get(bucket_index));
         name.map_or_else(
             || ", root bucket".to_owned(),
@@ -143,7 +148,7 @@ impl FindingCollector {
     }
 
     fn add_finding(&mut self, page: u64, suffix: String, problem: Problem) {
-        if self.listed.len() >= MAX_FINDINGS {
+        if self.listed.len() >= MAX_LISTED_FINDINGS {
             self.omitted_count += 1;
             return;
         }
@@ -160,7 +165,7 @@ impl FindingCollector {
 // unreadable.
 
 /// The maximum number of bytes of a boundary key that are stored and displayed.
-const MAX_BOUND_BYTES: usize = 80;
+const MAX_BOUNDARY_KEY_BYTES: usize = 80;
 
 /// A range of keys that cannot be read. A bound of `None` means that the range is open at that end.
 #[derive(Debug, Clone, Copy)]
@@ -173,7 +178,7 @@ pub(super) struct LostKeyRange<'a> {
 
 impl<'a> LostKeyRange<'a> {
     /// The range that covers an entire tree.
-    pub(super) const ALL: Self = Self { lower: None, upper: None, is_in_leaf: false };
+    pub(super) const WHOLE_TREE: Self = Self { lower: None, upper: None, is_in_leaf: false };
 
     /// Creates the range of one child of a branch, from `lower` (inclusive) to `upper` (exclusive).
     pub(super) const fn new(lower: Option<&'a [u8]>, upper: Option<&'a [u8]>) -> Self {
@@ -181,7 +186,7 @@ impl<'a> LostKeyRange<'a> {
     }
 
     /// Returns the part of this range that follows `key`.
-    pub(super) fn after(self, key: Option<&'a [u8]>, is_in_leaf: bool) -> Self {
+    pub(super) fn after_key(self, key: Option<&'a [u8]>, is_in_leaf: bool) -> Self {
         Self { lower: key.or(self.lower), is_in_leaf, ..self }
     }
 }
@@ -190,19 +195,19 @@ impl<'a> LostKeyRange<'a> {
 #[derive(Debug)]
 pub(super) struct LostSubtree {
     finding_index: usize,
-    tree: TreeId,
+    tree: BucketTreeId,
     lower: Option<Vec<u8>>,
     upper: Option<Vec<u8>>,
     is_in_leaf: bool,
     /// The number of stray pages that may belong to the subtree.
     page_count: u64,
     /// Whether `page_count` excludes free pages. Otherwise, it is an upper bound.
-    is_exact: bool,
+    is_page_count_exact: bool,
 }
 
 impl LostSubtree {
-    pub(super) fn new(finding_index: usize, tree: TreeId, bounds: LostKeyRange<'_>) -> Self {
-        let truncate = |key: &[u8]| key.get(..MAX_BOUND_BYTES).unwrap_or(key).to_vec();
+    pub(super) fn new(finding_index: usize, tree: BucketTreeId, bounds: LostKeyRange<'_>) -> Self {
+        let truncate = |key: &[u8]| key.get(..MAX_BOUNDARY_KEY_BYTES).unwrap_or(key).to_vec();
         let lower = bounds.lower.map(truncate);
         let upper = bounds.upper.map(truncate);
         Self {
@@ -212,14 +217,14 @@ impl LostSubtree {
             upper,
             is_in_leaf: bounds.is_in_leaf,
             page_count: 0,
-            is_exact: false,
+            is_page_count_exact: false,
         }
     }
 
     /// Sets whether lost pages can be distinguished from free pages. If not, the page count is an
     /// upper bound.
-    pub(super) const fn set_exact(&mut self, is_exact: bool) {
-        self.is_exact = is_exact;
+    pub(super) const fn set_page_count_exact(&mut self, is_exact: bool) {
+        self.is_page_count_exact = is_exact;
     }
 
     /// Adds to the number of stray pages that may belong to this subtree.
@@ -232,35 +237,36 @@ impl LostSubtree {
     }
 
     /// Returns `true` if a stray page that starts with `first_key` may belong to this subtree.
-    pub(super) fn may_contain(&self, first_key: &[u8], lists_buckets: bool) -> bool {
+    pub(super) fn may_contain_page(&self, first_key: &[u8], lists_buckets: bool) -> bool {
         let in_bounds = self.lower.as_deref().is_none_or(|lower| first_key >= lower)
             && self.upper.as_deref().is_none_or(|upper| first_key < upper);
         let is_revision = RowKey::parse(first_key).is_some();
 
         !self.is_in_leaf
             && in_bounds
-            && (self.tree.is_root() || is_revision == self.tree.is_key_bucket() && !lists_buckets)
+            && (self.tree.is_root_bucket()
+                || is_revision == self.tree.is_key_bucket() && !lists_buckets)
     }
 
     /// Returns the description of the lost keys that is appended to the finding's message.
     pub(super) fn message_suffix(&self) -> String {
-        let mut text = format!("; unreadable as a result: {}", self.describe_range());
+        let mut text = format!("; unreadable as a result: {}", self.describe_key_range());
         if self.page_count > 0 {
-            let qualifier = if self.is_exact { "" } else { "at most " };
+            let qualifier = if self.is_page_count_exact { "" } else { "at most " };
             let plural_suffix = if self.page_count == 1 { "" } else { "s" };
             text.push_str(&format!(" ({qualifier}{} child page{plural_suffix})", self.page_count));
         }
         text
     }
 
-    fn describe_range(&self) -> String {
+    fn describe_key_range(&self) -> String {
         let noun = match self.tree {
-            tree if tree.is_root() => "buckets",
+            tree if tree.is_root_bucket() => "buckets",
             tree if tree.is_key_bucket() => "revisions",
             _ => "keys",
         };
         let preposition = if self.is_in_leaf { "after" } else { "from" };
-        let format_key = |key: &Vec<u8>| self.format_bound(key);
+        let format_key = |key: &Vec<u8>| self.format_boundary_key(key);
         match (self.lower.as_ref().map(format_key), self.upper.as_ref().map(format_key)) {
             (None, None) => format!("all {noun}"),
             (Some(lower), None) => format!("{noun} {preposition} {lower} onward"),
@@ -271,7 +277,7 @@ impl LostSubtree {
         }
     }
 
-    fn format_bound(&self, key: &[u8]) -> String {
+    fn format_boundary_key(&self, key: &[u8]) -> String {
         match RowKey::parse(key).filter(|_| self.tree.is_key_bucket()) {
             Some(RowKey { main, sub: 0, .. }) => main.to_string(),
             Some(RowKey { main, sub, .. }) => format!("{main}/{sub}"),

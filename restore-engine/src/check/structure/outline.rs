@@ -15,15 +15,15 @@ use std::ops::ControlFlow;
 
 use etcdr_schemas::{NoProgress, ReadAt, Revision};
 
-use super::page::{TreeId, check_leaf};
+use super::page::{BucketTreeId, check_leaf};
 use super::{Structure, check_with_visitor};
 use crate::Result;
 use crate::format::bolt::page::{ELEMENT, HEADER, Header, LEAF, Node};
-use crate::format::bolt::page_reader::NoopVisitor;
+use crate::format::bolt::page_reader::NoopLeafVisitor;
 use crate::format::bolt::{Db, ScanBudget};
 use crate::format::mvcc::RowKey;
-use crate::stream::intake::{DatabaseLayout, Sink};
-use crate::stream::leaves::{LeafScanner, VisitLeaf, is_revision_leaf};
+use crate::stream::intake::{DatabaseLayout, DatabaseSink};
+use crate::stream::leaves::{KeyBucketLeafScanner, VisitLeaf, looks_like_key_bucket_leaf};
 
 /// The memory use above which an outline is abandoned. The outline for 8 GB of pods needs half of
 /// this.
@@ -31,15 +31,15 @@ const MAX_OUTLINE_BYTES: usize = 128 << 20;
 
 /// The number of bits for the sub-revision in a packed key. One more bit holds the tombstone flag.
 /// A leaf with larger numbers must be checked on the real pages.
-const SUB_BITS: u32 = 20;
+const SUB_REVISION_BITS: u32 = 20;
 
 /// The outline of a leaf of the `key` bucket that passed the single-page checks.
 #[derive(Debug)]
 struct LeafOutline {
     page: u32,
-    overflow: u32,
+    overflow_pages: u32,
     /// The first and last key, each packed as main revision, sub-revision and tombstone flag.
-    packed_keys: [u64; 2],
+    first_and_last_key: [u64; 2],
 }
 
 /// A compact representation of a database that is sufficient for the structural check.
@@ -51,11 +51,11 @@ pub struct Outline {
     /// The outlined leaves, which are sorted by page number when the outline is opened.
     leaves: Vec<LeafOutline>,
     /// The pages that are kept in full, by page number.
-    full_pages: BTreeMap<u64, PackedPage>,
+    full_pages: BTreeMap<u64, CompressedPage>,
     full_page_bytes: usize,
     /// The first page number after the logical page that is currently being kept in full.
-    full_pages_end: u64,
-    scanner: LeafScanner,
+    current_full_page_end: u64,
+    scanner: KeyBucketLeafScanner,
 }
 
 impl Outline {
@@ -67,33 +67,33 @@ impl Outline {
     /// database is intact.
     #[must_use]
     pub fn structure(self) -> Option<Structure> {
-        let db = self.open()?;
+        let db = self.into_database()?;
         let budget = ScanBudget { answers: Self::RESULT_BUDGET_BYTES, ..1.into() };
         let ignore_leaves = &mut |_| Ok(ControlFlow::Continue(()));
 
         let findings =
-            check_with_visitor(&db, budget, &NoProgress, &NoopVisitor, ignore_leaves).ok()?;
+            check_with_visitor(&db, budget, &NoProgress, &NoopLeafVisitor, ignore_leaves).ok()?;
         Structure::from_findings(&db, findings)
             .ok()
             .filter(|structure| structure.findings.is_empty())
     }
 
     /// Opens the outline as a database. Returns `None` if it was abandoned or cannot be opened.
-    pub(crate) fn open(mut self) -> Option<Db<Self>> {
+    pub(crate) fn into_database(mut self) -> Option<Db<Self>> {
         self.leaves.sort_unstable_by_key(|leaf| leaf.page);
         Db::open(self).ok()
     }
 
     /// Adds whole pages to the outline, and calls `visit` for each leaf of the `key` bucket that
     /// passes the single-page checks.
-    pub(crate) fn push(&mut self, bytes: &[u8], visit: &mut VisitLeaf<'_>) {
-        if self.try_push(bytes, visit).is_none() {
+    pub(crate) fn push_pages(&mut self, bytes: &[u8], visit: &mut VisitLeaf<'_>) {
+        if self.try_push_pages(bytes, visit).is_none() {
             *self = Self::default();
         }
     }
 
     /// Adds whole pages. Returns `None` if the outline must be abandoned.
-    fn try_push(&mut self, bytes: &[u8], visit: &mut VisitLeaf<'_>) -> Option<()> {
+    fn try_push_pages(&mut self, bytes: &[u8], visit: &mut VisitLeaf<'_>) -> Option<()> {
         self.scanner.push(bytes, &mut |header, node| {
             if let Some(leaf) = LeafOutline::from_node(header, node) {
                 self.leaves.push(leaf);
@@ -108,13 +108,14 @@ impl Outline {
             // A logical page is kept in full or not at all, because a partial one could hide a
             // defect.
             if let Some(header) = Header::parse(page).filter(|header| header.id == id)
-                && (id < self.full_pages_end || !is_revision_leaf(&header, page))
+                && (id < self.current_full_page_end || !looks_like_key_bucket_leaf(&header, page))
             {
-                self.full_pages_end = self.full_pages_end.max(id + u64::from(header.overflow) + 1);
+                self.current_full_page_end =
+                    self.current_full_page_end.max(id + u64::from(header.overflow) + 1);
             }
-            if id < self.full_pages_end {
-                let page = PackedPage::pack(page);
-                self.full_page_bytes += page.bytes.len() + 2 * size_of::<(u64, PackedPage)>();
+            if id < self.current_full_page_end {
+                let page = CompressedPage::compress(page);
+                self.full_page_bytes += page.bytes.len() + 2 * size_of::<(u64, CompressedPage)>();
                 self.full_pages.insert(id, page);
             }
         }
@@ -130,7 +131,7 @@ impl Outline {
     /// Writes the contents of page `id` into `page`, which must be zeroed.
     fn fill_page(&self, id: u64, page: &mut [u8]) {
         if let Some(packed) = self.full_pages.get(&id) {
-            packed.unpack(page);
+            packed.decompress_into(page);
         } else if let Ok(index) = self.leaves.binary_search_by_key(&id, |leaf| leaf.page.into()) {
             let bytes = self.leaves.get(index).map(LeafOutline::encode).unwrap_or_default();
             page.iter_mut().zip(bytes).for_each(|(to, from)| *to = from);
@@ -141,34 +142,39 @@ impl Outline {
 impl LeafOutline {
     /// Outlines a leaf. Returns `None` if it has a defect or a number that is too large to pack.
     fn from_node(header: Header, node: &Node<'_>) -> Option<Self> {
-        let defects = check_leaf(node, TreeId::new(0, true), None, None);
-        if defects.cutoff.is_some() || !defects.problems.is_empty() {
+        let defects = check_leaf(node, BucketTreeId::new(0, true), None, None);
+        if defects.unreadable_tail.is_some() || !defects.problems.is_empty() {
             return None;
         }
 
         let pack_key = |index| {
             let key = RowKey::parse(node.row(index).ok()?.key)?;
-            let main = u64::try_from(key.main.0).ok()?.checked_mul(2 << SUB_BITS)?;
-            let sub = u64::try_from(key.sub).ok().filter(|sub| sub >> SUB_BITS == 0)?;
+            let main = u64::try_from(key.main.0).ok()?.checked_mul(2 << SUB_REVISION_BITS)?;
+            let sub = u64::try_from(key.sub).ok().filter(|sub| sub >> SUB_REVISION_BITS == 0)?;
             Some(main | sub << 1 | u64::from(key.tombstone))
         };
 
         let packed_keys = [pack_key(0)?, pack_key(header.count.checked_sub(1)?)?];
-        Some(Self { page: header.id.try_into().ok()?, overflow: header.overflow, packed_keys })
+        Some(Self {
+            page: header.id.try_into().ok()?,
+            overflow_pages: header.overflow,
+            first_and_last_key: packed_keys,
+        })
     }
 
     /// Encodes the start of a leaf page that contains only the first and last key, with empty
     /// values.
     fn encode(&self) -> Vec<u8> {
-        let count = if self.packed_keys[0] == self.packed_keys[1] { 1 } else { 2 };
-        let keys = self.packed_keys.map(|key| {
-            let main = Revision((key >> (SUB_BITS + 1)).cast_signed());
-            let sub = ((key >> 1) % (1 << SUB_BITS)).cast_signed();
+        let count = if self.first_and_last_key[0] == self.first_and_last_key[1] { 1 } else { 2 };
+        let keys = self.first_and_last_key.map(|key| {
+            let main = Revision((key >> (SUB_REVISION_BITS + 1)).cast_signed());
+            let sub = ((key >> 1) % (1 << SUB_REVISION_BITS)).cast_signed();
             RowKey { main, sub, tombstone: key & 1 == 1 }.encode()
         });
         let keys = keys.iter().take(count.into());
 
-        let header = Header { id: self.page.into(), flags: LEAF, count, overflow: self.overflow };
+        let header =
+            Header { id: self.page.into(), flags: LEAF, count, overflow: self.overflow_pages };
         let mut bytes = Vec::with_capacity(HEADER + 2 * (ELEMENT + RowKey::LEN + 1));
         bytes.extend(header.encode());
 
@@ -190,13 +196,13 @@ impl LeafOutline {
 /// bytes is stored as a mask of the bytes that differ from the previous element or key, followed by
 /// only those bytes.
 #[derive(Debug)]
-struct PackedPage {
+struct CompressedPage {
     keys_offset: usize,
     bytes: Box<[u8]>,
 }
 
-impl PackedPage {
-    fn pack(page: &[u8]) -> Self {
+impl CompressedPage {
+    fn compress(page: &[u8]) -> Self {
         let count = Header::parse(page).map_or(0, |header| usize::from(header.count));
         let keys_offset = HEADER + count * ELEMENT;
 
@@ -212,7 +218,7 @@ impl PackedPage {
         Self { keys_offset, bytes: bytes.as_slice().into() }
     }
 
-    fn unpack(&self, page: &mut [u8]) {
+    fn decompress_into(&self, page: &mut [u8]) {
         let mut bytes = self.bytes.iter().copied();
         let mut mask = 0;
         for offset in 0..page.len() {
@@ -233,17 +239,17 @@ impl PackedPage {
     }
 }
 
-impl Sink for Outline {
+impl DatabaseSink for Outline {
     fn begin(&mut self, shape: &DatabaseLayout) -> Result<()> {
         self.page_size = shape.meta.page_size as usize;
         // The two meta pages are kept in full.
-        self.full_pages_end = 2;
-        self.scanner = LeafScanner::new(self.page_size);
+        self.current_full_page_end = 2;
+        self.scanner = KeyBucketLeafScanner::new(self.page_size);
         Ok(())
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
-        self.push(bytes, &mut |_, _| {});
+        self.push_pages(bytes, &mut |_, _| {});
         Ok(())
     }
 }
@@ -284,7 +290,7 @@ mod tests {
         // The 1001-byte chunks are not aligned with the pages, so their headers are arbitrary.
         for page in file.chunks(4096).chain(file.chunks(1001)) {
             let mut unpacked = vec![0; page.len()];
-            PackedPage::pack(page).unpack(&mut unpacked);
+            CompressedPage::compress(page).decompress_into(&mut unpacked);
             assert_eq!(unpacked, page);
         }
     }

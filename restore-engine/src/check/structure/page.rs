@@ -7,10 +7,10 @@ use crate::format::mvcc::RowKey;
 
 /// The maximum size of a branch page. bbolt splits a branch that exceeds one page, so even 32 KiB
 /// keys cannot produce a branch this large.
-const MAX_BRANCH_BYTES: u64 = 4 << 20;
+const MAX_BRANCH_PAGE_BYTES: u64 = 4 << 20;
 
 /// A problem that makes the rest of a page unreadable.
-pub(super) struct Cutoff {
+pub(super) struct UnreadablePageTail {
     pub(super) problem: Problem,
     /// The last key before the problem. In a branch, the subtree under this key is still readable.
     pub(super) last_readable_key: Option<Vec<u8>>,
@@ -19,7 +19,7 @@ pub(super) struct Cutoff {
     pub(super) is_in_leaf: bool,
 }
 
-impl Cutoff {
+impl UnreadablePageTail {
     /// Creates a cutoff that makes the entire page unusable.
     const fn whole_page(problem: Problem) -> Self {
         Self { problem, last_readable_key: None, is_in_leaf: false }
@@ -27,8 +27,8 @@ impl Cutoff {
 }
 
 /// The result of checking one page.
-pub(super) struct PageResult<O> {
-    pub(super) cutoff: Option<Cutoff>,
+pub(super) struct PageCheckResult<O> {
+    pub(super) unreadable_tail: Option<UnreadablePageTail>,
     pub(super) problems: Vec<Problem>,
     pub(super) content: PageContent<O>,
 }
@@ -40,28 +40,28 @@ pub(super) enum PageContent<O> {
     /// A leaf page, with the result of the visitor.
     Leaf(O),
     /// A leaf page of the root bucket, with the buckets that it lists.
-    Buckets(Vec<Result<Bucket, Problem>>),
+    RootBucketLeaf(Vec<Result<Bucket, Problem>>),
     /// A branch page, with its children.
-    Branch(Children),
+    Branch(BranchChildren),
 }
 
 /// The children of a branch page, each with the lower bound of its keys.
 #[derive(Default)]
-pub(super) struct Children {
+pub(super) struct BranchChildren {
     /// The page number of each child, and the offset in `keys` at which its key ends.
-    items: Vec<(u64, usize)>,
+    pages_and_key_ends: Vec<(u64, usize)>,
     keys: Vec<u8>,
 }
 
-impl Children {
+impl BranchChildren {
     fn push(&mut self, child: u64, key: &[u8]) {
         self.keys.extend_from_slice(key);
-        self.items.push((child, self.keys.len()));
+        self.pages_and_key_ends.push((child, self.keys.len()));
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &[u8])> {
         let mut start = 0;
-        self.items.iter().map(move |&(child, end)| {
+        self.pages_and_key_ends.iter().map(move |&(child, end)| {
             let key = self.keys.get(start..end).unwrap_or_default();
             start = end;
             (child, key)
@@ -73,45 +73,50 @@ impl Children {
 pub(super) fn check_page<L: LeafVisitor>(
     visitor: &L,
     cache: &mut L::ThreadCache,
-    batch: &PageBatch,
+    batch: &PendingPageBatch,
     index: usize,
     depth: u32,
     node: &Node<'_>,
-) -> (PageResult<L::Out>, usize) {
-    let mut result =
-        PageResult { cutoff: None, problems: Vec::new(), content: PageContent::Skipped };
+) -> (PageCheckResult<L::Out>, usize) {
+    let mut result = PageCheckResult {
+        unreadable_tail: None,
+        problems: Vec::new(),
+        content: PageContent::Skipped,
+    };
     let Some(item) = batch.get(index) else { return (result, 0) };
-    let (lower, upper) = batch.bounds(item);
+    let (lower, upper) = batch.key_bounds(item);
 
     let mut heap_bytes = 0;
     if depth > 0 && node.count() == 0 {
-        result.cutoff = Some(Cutoff::whole_page(Problem::Empty));
+        result.unreadable_tail = Some(UnreadablePageTail::whole_page(Problem::Empty));
     } else if node.is_leaf() {
         let defects = check_leaf(node, item.tree, lower, upper);
-        result.cutoff = defects.cutoff;
+        result.unreadable_tail = defects.unreadable_tail;
         result.problems = defects.problems;
 
-        let output = if item.tree.is_root() {
-            result.content = PageContent::Buckets(parse_buckets(item.page, node));
+        let output = if item.tree.is_root_bucket() {
+            result.content = PageContent::RootBucketLeaf(parse_buckets(item.page, node));
             None
         } else if item.tree.is_key_bucket() {
             Some(visitor.visit_leaf(cache, item.page, node))
         } else {
-            visitor.visit_other_leaf(node)
+            visitor.visit_non_key_bucket_leaf(node)
         };
         if let Some((output, output_bytes)) = output {
             result.content = PageContent::Leaf(output);
             heap_bytes = output_bytes;
         }
     } else if depth + 1 >= MAX_DEPTH {
-        result.cutoff = Some(Cutoff::whole_page(Problem::Depth(MAX_DEPTH)));
-    } else if node.size() > MAX_BRANCH_BYTES {
-        result.cutoff = Some(Cutoff::whole_page(Problem::PageSize(node.size())));
+        result.unreadable_tail = Some(UnreadablePageTail::whole_page(Problem::Depth(MAX_DEPTH)));
+    } else if node.size() > MAX_BRANCH_PAGE_BYTES {
+        result.unreadable_tail =
+            Some(UnreadablePageTail::whole_page(Problem::PageSize(node.size())));
     } else if node.count() == 0 {
-        result.cutoff = Some(Cutoff::whole_page(Problem::Empty));
+        result.unreadable_tail = Some(UnreadablePageTail::whole_page(Problem::Empty));
     } else {
         let children = check_branch(node, lower, upper, &mut result);
-        heap_bytes = children.items.len() * size_of::<(u64, usize)>() + children.keys.len();
+        heap_bytes =
+            children.pages_and_key_ends.len() * size_of::<(u64, usize)>() + children.keys.len();
         result.content = PageContent::Branch(children);
     }
 
@@ -125,10 +130,10 @@ fn check_branch<O>(
     node: &Node<'_>,
     lower: Option<&[u8]>,
     upper: Option<&[u8]>,
-    result: &mut PageResult<O>,
-) -> Children {
+    result: &mut PageCheckResult<O>,
+) -> BranchChildren {
     let mut order = KeyOrderChecker::new(lower, upper);
-    let mut children = Children::default();
+    let mut children = BranchChildren::default();
 
     for (index, child) in (0..).zip(node.children()) {
         match child {
@@ -137,7 +142,7 @@ fn check_branch<O>(
                 children.push(child.child, child.key);
             }
             Err(problem) => {
-                result.cutoff = Some(Cutoff {
+                result.unreadable_tail = Some(UnreadablePageTail {
                     problem,
                     last_readable_key: order.last_key(),
                     is_in_leaf: false,
@@ -147,7 +152,7 @@ fn check_branch<O>(
         }
     }
 
-    if result.cutoff.is_none() && !node.has_contiguous_data(children.keys.len()) {
+    if result.unreadable_tail.is_none() && !node.has_contiguous_data(children.keys.len()) {
         result.problems.push(Problem::Gap);
     }
     result.problems.extend(order.finish());
@@ -163,21 +168,21 @@ fn parse_buckets(page: u64, node: &Node<'_>) -> Vec<Result<Bucket, Problem>> {
 
 /// The problems found in a leaf page.
 pub(super) struct LeafProblems {
-    pub(super) cutoff: Option<Cutoff>,
+    pub(super) unreadable_tail: Option<UnreadablePageTail>,
     pub(super) problems: Vec<Problem>,
 }
 
 /// Checks the elements of a leaf page, whose keys must be at least `lower` and less than `upper`.
 pub(super) fn check_leaf(
     node: &Node<'_>,
-    tree: TreeId,
+    tree: BucketTreeId,
     lower: Option<&[u8]>,
     upper: Option<&[u8]>,
 ) -> LeafProblems {
     let mut order = KeyOrderChecker::new(lower, upper);
     let mut cutoff = None;
     let mut data_bytes = 0;
-    let mut elements = ElementChecker::new(tree);
+    let mut elements = LeafElementChecker::new(tree);
 
     for (index, row) in (0..).zip(node.rows()) {
         match row {
@@ -187,8 +192,11 @@ pub(super) fn check_leaf(
                 elements.check_element(index, row);
             }
             Err(problem) => {
-                cutoff =
-                    Some(Cutoff { problem, last_readable_key: order.last_key(), is_in_leaf: true });
+                cutoff = Some(UnreadablePageTail {
+                    problem,
+                    last_readable_key: order.last_key(),
+                    is_in_leaf: true,
+                });
                 break;
             }
         }
@@ -198,43 +206,49 @@ pub(super) fn check_leaf(
     let mut problems = order.finish();
     problems.extend(elements.first_problem);
     problems.extend(has_gap.then_some(Problem::Gap));
-    LeafProblems { cutoff, problems }
+    LeafProblems { unreadable_tail: cutoff, problems }
 }
 
 /// Checks that the keys of a page are in order and within the bounds set by its parent. Each kind
 /// of problem is reported at most once per page.
 struct KeyOrderChecker<'a> {
-    lower: Option<&'a [u8]>,
-    upper: Option<&'a [u8]>,
-    last: Option<(u16, &'a [u8])>,
+    lower_bound: Option<&'a [u8]>,
+    upper_bound: Option<&'a [u8]>,
+    last_index_and_key: Option<(u16, &'a [u8])>,
     order_problem: Option<Problem>,
     is_below_lower_bound: bool,
 }
 
 impl<'a> KeyOrderChecker<'a> {
     fn new(lower: Option<&'a [u8]>, upper: Option<&'a [u8]>) -> Self {
-        Self { lower, upper, last: None, order_problem: None, is_below_lower_bound: false }
+        Self {
+            lower_bound: lower,
+            upper_bound: upper,
+            last_index_and_key: None,
+            order_problem: None,
+            is_below_lower_bound: false,
+        }
     }
 
     fn check_key(&mut self, index: u16, key: &'a [u8]) {
-        match self.last {
-            None => self.is_below_lower_bound = self.lower.is_some_and(|lower| key < lower),
+        match self.last_index_and_key {
+            None => self.is_below_lower_bound = self.lower_bound.is_some_and(|lower| key < lower),
             Some((_, last)) if key <= last => {
                 self.order_problem = self.order_problem.or(Some(Problem::KeyOrder(index)));
             }
             Some(_) => {}
         }
-        self.last = Some((index, key));
+        self.last_index_and_key = Some((index, key));
     }
 
     fn last_key(&self) -> Option<Vec<u8>> {
-        self.last.map(|(_, key)| key.to_vec())
+        self.last_index_and_key.map(|(_, key)| key.to_vec())
     }
 
     /// Returns the problems found.
     fn finish(self) -> Vec<Problem> {
         // If the keys are in order, only the last one needs to be compared with the upper bound.
-        let above_upper = match (self.last, self.upper) {
+        let above_upper = match (self.last_index_and_key, self.upper_bound) {
             (Some((index, key)), Some(upper)) if key >= upper => {
                 Some(Problem::KeyBeyondNext(index))
             }
@@ -247,18 +261,18 @@ impl<'a> KeyOrderChecker<'a> {
 
 /// Checks that the elements of a leaf are valid for its bucket. Only the first problem in a page is
 /// reported.
-struct ElementChecker {
-    tree: TreeId,
+struct LeafElementChecker {
+    tree: BucketTreeId,
     first_problem: Option<Problem>,
 }
 
-impl ElementChecker {
-    const fn new(tree: TreeId) -> Self {
+impl LeafElementChecker {
+    const fn new(tree: BucketTreeId) -> Self {
         Self { tree, first_problem: None }
     }
 
     fn check_element(&mut self, index: u16, row: page::LeafElement<'_>) {
-        if self.tree.is_root() || self.first_problem.is_some() {
+        if self.tree.is_root_bucket() || self.first_problem.is_some() {
             return;
         }
 
@@ -282,21 +296,21 @@ const MAX_BATCH_KEY_BYTES: usize = 16 << 20;
 
 /// Identifies the B+tree that a page belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct TreeId {
+pub(super) struct BucketTreeId {
     bucket_index: u16,
     is_key_bucket: bool,
 }
 
-impl TreeId {
+impl BucketTreeId {
     /// The tree of the root bucket, which lists all other buckets.
-    pub(super) const ROOT: Self = Self { bucket_index: u16::MAX, is_key_bucket: false };
+    pub(super) const ROOT_BUCKET: Self = Self { bucket_index: u16::MAX, is_key_bucket: false };
 
     pub(super) const fn new(bucket_index: u16, is_key_bucket: bool) -> Self {
         Self { bucket_index, is_key_bucket }
     }
 
-    pub(super) fn is_root(self) -> bool {
-        self == Self::ROOT
+    pub(super) fn is_root_bucket(self) -> bool {
+        self == Self::ROOT_BUCKET
     }
 
     pub(super) const fn is_key_bucket(self) -> bool {
@@ -305,18 +319,18 @@ impl TreeId {
 
     /// Returns the position of the bucket in the root bucket, or `None` for the root bucket itself.
     pub(super) fn bucket_index(self) -> Option<usize> {
-        (!self.is_root()).then_some(usize::from(self.bucket_index))
+        (!self.is_root_bucket()).then_some(usize::from(self.bucket_index))
     }
 }
 
-/// The location of a key in the key buffer of a [`PageBatch`].
+/// The location of a key in the key buffer of a [`PendingPageBatch`].
 #[derive(Debug, Clone, Copy)]
-struct KeySpan {
+struct KeyBufferSpan {
     start: u32,
     len: u32,
 }
 
-impl KeySpan {
+impl KeyBufferSpan {
     /// The empty span, which represents a missing bound.
     const NONE: Self = Self { start: 0, len: 0 };
 }
@@ -325,34 +339,39 @@ impl KeySpan {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PendingPage {
     pub(super) page: u64,
-    pub(super) tree: TreeId,
-    lower: KeySpan,
-    upper: KeySpan,
+    pub(super) tree: BucketTreeId,
+    lower_bound: KeyBufferSpan,
+    upper_bound: KeyBufferSpan,
 }
 
 /// A batch of pages that are waiting to be checked. Each boundary key is stored once, because the
 /// lower bound of a page is the upper bound of its left sibling.
 #[derive(Debug, Default)]
-pub(super) struct PageBatch {
+pub(super) struct PendingPageBatch {
     items: Vec<PendingPage>,
-    keys: Vec<u8>,
+    boundary_keys: Vec<u8>,
     /// Whether the upper bound of the most recently added page is still unknown.
-    is_last_page_open: bool,
+    needs_last_upper_bound: bool,
 }
 
-impl PageBatch {
+impl PendingPageBatch {
     /// Appends a page. Its lower bound becomes the upper bound of its left sibling.
-    pub(super) fn push(&mut self, page: u64, tree: TreeId, lower: Option<&[u8]>) {
-        let lower = lower.map_or(KeySpan::NONE, |key| self.store_key(key));
+    pub(super) fn push(&mut self, page: u64, tree: BucketTreeId, lower: Option<&[u8]>) {
+        let lower = lower.map_or(KeyBufferSpan::NONE, |key| self.store_key(key));
         self.set_last_upper_bound(lower);
-        self.items.push(PendingPage { page, tree, lower, upper: KeySpan::NONE });
-        self.is_last_page_open = true;
+        self.items.push(PendingPage {
+            page,
+            tree,
+            lower_bound: lower,
+            upper_bound: KeyBufferSpan::NONE,
+        });
+        self.needs_last_upper_bound = true;
     }
 
     /// Skips a child that will not be checked. Its lower bound still becomes the upper bound of its
     /// left sibling.
-    pub(super) fn skip(&mut self, lower: &[u8]) {
-        if self.is_last_page_open {
+    pub(super) fn skip_child(&mut self, lower: &[u8]) {
+        if self.needs_last_upper_bound {
             let lower = self.store_key(lower);
             self.set_last_upper_bound(lower);
         }
@@ -360,25 +379,25 @@ impl PageBatch {
 
     /// Ends the children of a branch. The last child inherits the upper bound of the branch.
     pub(super) fn end_branch(&mut self, upper: Option<&[u8]>) {
-        if self.is_last_page_open {
-            let upper = upper.map_or(KeySpan::NONE, |key| self.store_key(key));
+        if self.needs_last_upper_bound {
+            let upper = upper.map_or(KeyBufferSpan::NONE, |key| self.store_key(key));
             self.set_last_upper_bound(upper);
         }
     }
 
-    fn set_last_upper_bound(&mut self, upper: KeySpan) {
-        if self.is_last_page_open
+    fn set_last_upper_bound(&mut self, upper: KeyBufferSpan) {
+        if self.needs_last_upper_bound
             && let Some(last) = self.items.last_mut()
         {
-            last.upper = upper;
+            last.upper_bound = upper;
         }
-        self.is_last_page_open = false;
+        self.needs_last_upper_bound = false;
     }
 
-    fn store_key(&mut self, key: &[u8]) -> KeySpan {
-        let span = u32::try_from(self.keys.len()).ok().zip(u32::try_from(key.len()).ok());
-        self.keys.extend_from_slice(key);
-        span.map_or(KeySpan::NONE, |(start, len)| KeySpan { start, len })
+    fn store_key(&mut self, key: &[u8]) -> KeyBufferSpan {
+        let span = u32::try_from(self.boundary_keys.len()).ok().zip(u32::try_from(key.len()).ok());
+        self.boundary_keys.extend_from_slice(key);
+        span.map_or(KeyBufferSpan::NONE, |(start, len)| KeyBufferSpan { start, len })
     }
 
     pub(super) fn len(&self) -> usize {
@@ -389,26 +408,26 @@ impl PageBatch {
     /// and the keys may each use up to `max_bytes`.
     pub(super) fn is_full(&self, max_bytes: usize) -> bool {
         self.items.len() >= MAX_BATCH_PAGES.min(max_bytes / size_of::<PendingPage>())
-            || self.keys.len() >= MAX_BATCH_KEY_BYTES.min(max_bytes)
+            || self.boundary_keys.len() >= MAX_BATCH_KEY_BYTES.min(max_bytes)
     }
 
     pub(super) fn get(&self, index: usize) -> Option<&PendingPage> {
         self.items.get(index)
     }
 
-    pub(super) fn pages(&self) -> Vec<u64> {
+    pub(super) fn page_ids(&self) -> Vec<u64> {
         self.items.iter().map(|item| item.page).collect()
     }
 
     /// Returns the inclusive lower bound and the exclusive upper bound of a page's keys.
-    pub(super) fn bounds(&self, item: &PendingPage) -> (Option<&[u8]>, Option<&[u8]>) {
-        (self.key_at(item.lower), self.key_at(item.upper))
+    pub(super) fn key_bounds(&self, item: &PendingPage) -> (Option<&[u8]>, Option<&[u8]>) {
+        (self.key_at(item.lower_bound), self.key_at(item.upper_bound))
     }
 
-    fn key_at(&self, span: KeySpan) -> Option<&[u8]> {
+    fn key_at(&self, span: KeyBufferSpan) -> Option<&[u8]> {
         let start = usize::try_from(span.start).ok()?;
         let end = start.checked_add(usize::try_from(span.len).ok()?)?;
-        self.keys.get(start..end).filter(|key| !key.is_empty())
+        self.boundary_keys.get(start..end).filter(|key| !key.is_empty())
     }
 }
 

@@ -13,22 +13,22 @@ use crate::format::bolt::db::ReadWindow;
 use crate::format::bolt::page::{
     self, BRANCH, BUCKET_FLAG, ELEMENT, FREELIST, HEADER, Header, LEAF,
 };
-use crate::format::bolt::{Db, Problem, read as read_bytes};
+use crate::format::bolt::{Db, Problem, read_at_offset as read_bytes};
 use crate::format::buckets;
 use crate::format::mvcc::RowKey;
 
 /// The size of each read when scanning for stray pages.
 const READ_CHUNK_BYTES: u64 = 1 << 20;
 /// The maximum number of candidate root pages reported.
-const MAX_ROOTS: usize = 16;
+const MAX_ROOT_PAGE_CANDIDATES: usize = 16;
 
 /// A summary of the pages that no B+tree references.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct StrayPages {
+pub(crate) struct UnreachablePages {
     /// The number of stray pages that look like B+tree pages, including their overflow pages.
     pub(crate) tree_pages: u64,
     /// The number of records on stray pages that look like leaves of the `key` bucket.
-    pub(crate) key_bucket_rows: u64,
+    pub(crate) key_bucket_records: u64,
     /// The highest revision on the stray leaves of the `key` bucket.
     pub(crate) newest_revision: Option<Revision>,
     /// The stray pages that look like the root, because they are leaves that list etcd's buckets.
@@ -36,16 +36,16 @@ pub(crate) struct StrayPages {
 }
 
 /// An unreferenced page that looks like a B+tree page.
-struct StrayPage<'a> {
+struct UnreachablePage<'a> {
     header: Header,
     first_key: &'a [u8],
     /// Whether the page is a leaf that lists etcd's buckets.
-    lists_buckets: bool,
+    is_root_bucket_leaf: bool,
     /// The highest revision on the page, if it looks like a leaf of the `key` bucket.
     newest_revision: Option<Revision>,
 }
 
-impl<'a> StrayPage<'a> {
+impl<'a> UnreachablePage<'a> {
     /// Parses one physical page. Returns `None` unless it looks like the start of a leaf or a
     /// branch.
     fn parse(id: u64, bytes: &'a [u8]) -> Option<Self> {
@@ -67,7 +67,7 @@ impl<'a> StrayPage<'a> {
         } else {
             None
         };
-        Some(Self { header, first_key, lists_buckets, newest_revision })
+        Some(Self { header, first_key, is_root_bucket_leaf: lists_buckets, newest_revision })
     }
 }
 
@@ -85,31 +85,31 @@ fn parse_element(bytes: &[u8], index: usize, is_leaf: bool) -> Option<(u32, &[u8
 }
 
 /// Scans the stray pages, and counts for each lost subtree the pages that may belong to it.
-pub(super) fn count_lost_pages<R: ReadAt>(
+pub(super) fn count_lost_subtree_pages<R: ReadAt>(
     db: &Db<R>,
     used_pages: &PageBitmap,
     free_pages: Option<&PageBitmap>,
     findings: &mut FindingCollector,
-) -> Result<StrayPages> {
-    let mut strays = StrayPages::default();
+) -> Result<UnreachablePages> {
+    let mut strays = UnreachablePages::default();
     let should_skip = |page| {
         used_pages.contains(page) || free_pages.is_some_and(|free_pages| free_pages.contains(page))
     };
 
     let lost_subtrees = findings.lost_subtrees_mut();
-    lost_subtrees.iter_mut().for_each(|subtree| subtree.set_exact(free_pages.is_some()));
-    let mut attribute_page = |stray: &StrayPage<'_>| {
+    lost_subtrees.iter_mut().for_each(|subtree| subtree.set_page_count_exact(free_pages.is_some()));
+    let mut attribute_page = |stray: &UnreachablePage<'_>| {
         let page_count = u64::from(stray.header.overflow) + 1;
         for subtree in lost_subtrees
             .iter_mut()
-            .filter(|subtree| subtree.may_contain(stray.first_key, stray.lists_buckets))
+            .filter(|subtree| subtree.may_contain_page(stray.first_key, stray.is_root_bucket_leaf))
         {
             subtree.add_pages(page_count);
         }
     };
 
     let page_count = db.meta().high_water_mark;
-    scan_pages(
+    scan_for_tree_pages(
         db.source(),
         db.page_size(),
         page_count,
@@ -124,21 +124,24 @@ pub(super) fn count_lost_pages<R: ReadAt>(
 ///
 /// # Errors
 /// Fails if the file cannot be read.
-pub(crate) fn scan_stray_pages<R: ReadAt>(source: &R, page_size: u32) -> Result<StrayPages> {
-    let mut strays = StrayPages::default();
+pub(crate) fn scan_all_pages_as_unreachable<R: ReadAt>(
+    source: &R,
+    page_size: u32,
+) -> Result<UnreachablePages> {
+    let mut strays = UnreachablePages::default();
     let page_count = source.size() / u64::from(page_size.max(1));
-    scan_pages(source, page_size, page_count, &|_| false, &mut strays, &mut |_| {})?;
+    scan_for_tree_pages(source, page_size, page_count, &|_| false, &mut strays, &mut |_| {})?;
     Ok(strays)
 }
 
 /// Adds each page that looks like a B+tree page to `strays`, and passes it to `visit`.
-fn scan_pages<R: ReadAt>(
+fn scan_for_tree_pages<R: ReadAt>(
     source: &R,
     page_size: u32,
     page_count: u64,
     should_skip: &dyn Fn(u64) -> bool,
-    strays: &mut StrayPages,
-    visit: &mut dyn FnMut(&StrayPage<'_>),
+    strays: &mut UnreachablePages,
+    visit: &mut dyn FnMut(&UnreachablePage<'_>),
 ) -> Result<()> {
     let page_bytes = u64::from(page_size.max(1));
     let pages_per_read = (READ_CHUNK_BYTES / page_bytes).max(1);
@@ -152,7 +155,7 @@ fn scan_pages<R: ReadAt>(
             read_bytes(source, &mut bytes, start * page_bytes)?;
             let pages = bytes.chunks(usize::try_from(page_bytes).unwrap_or(usize::MAX));
             for (id, page) in (start..end).zip(pages).filter(|(id, _)| !should_skip(*id)) {
-                if let Some(stray) = StrayPage::parse(id, page) {
+                if let Some(stray) = UnreachablePage::parse(id, page) {
                     strays.add_page(id, &stray, page_count);
                     visit(&stray);
                 }
@@ -163,17 +166,17 @@ fn scan_pages<R: ReadAt>(
     Ok(())
 }
 
-impl StrayPages {
-    fn add_page(&mut self, id: u64, stray: &StrayPage<'_>, page_count: u64) {
+impl UnreachablePages {
+    fn add_page(&mut self, id: u64, stray: &UnreachablePage<'_>, page_count: u64) {
         let spanned_pages = (u64::from(stray.header.overflow) + 1).min(page_count - id);
         self.tree_pages = self.tree_pages.saturating_add(spanned_pages);
 
         if stray.newest_revision.is_some() {
-            self.key_bucket_rows =
-                self.key_bucket_rows.saturating_add(u64::from(stray.header.count));
+            self.key_bucket_records =
+                self.key_bucket_records.saturating_add(u64::from(stray.header.count));
             self.newest_revision = self.newest_revision.max(stray.newest_revision);
         }
-        if stray.lists_buckets && self.root_candidates.len() < MAX_ROOTS {
+        if stray.is_root_bucket_leaf && self.root_candidates.len() < MAX_ROOT_PAGE_CANDIDATES {
             self.root_candidates.push(id);
         }
     }
@@ -182,7 +185,7 @@ impl StrayPages {
 // Checks of the stored freelist. On Linux, etcd does not store a freelist.
 
 /// The element count in a freelist header that indicates that the first entry holds the real count.
-const EXTENDED_COUNT_MARKER: u16 = 0xFFFF;
+const FREELIST_EXTENDED_COUNT_MARKER: u16 = 0xFFFF;
 /// The number of freelist entries read at a time.
 const FREELIST_ENTRIES_PER_READ: u64 = 8192;
 
@@ -195,7 +198,7 @@ pub(super) fn read_freelist<R: ReadAt>(
     findings: &mut FindingCollector,
 ) -> Result<Option<PageBitmap>> {
     let Some(id) = db.meta().freelist else { return Ok(None) };
-    let (header, len) = match db.load_logical(window, id, 0)? {
+    let (header, len) = match db.load_raw_page(window, id, 0)? {
         Ok((header, _)) if header.flags != FREELIST => {
             findings.add_page_problem(id, Problem::Kind(header.flags));
             return Ok(None);
@@ -214,7 +217,7 @@ pub(super) fn read_freelist<R: ReadAt>(
     let mut offset = id * u64::from(db.page_size()) + HEADER as u64;
     let mut capacity = (len - HEADER as u64) / 8;
     let mut count = u64::from(header.count);
-    if header.count == EXTENDED_COUNT_MARKER {
+    if header.count == FREELIST_EXTENDED_COUNT_MARKER {
         let mut raw = [0; 8];
         read_bytes(db.source(), &mut raw, offset)?;
         count = u64::from_le_bytes(raw);
@@ -267,7 +270,7 @@ fn read_freelist_entries<R: ReadAt>(
 }
 
 /// Reports each page that is both used and free, or neither.
-pub(super) fn compare_freelist(
+pub(super) fn check_pages_used_or_free(
     free_pages: &PageBitmap,
     used_pages: &PageBitmap,
     findings: &mut FindingCollector,

@@ -13,24 +13,24 @@ use super::meta::{self, Meta, MetaPages};
 use super::page::{
     self, BUCKET_FLAG, BUCKET_HEADER, HEADER, Header, MAX_DEPTH, MAX_LOGICAL_PAGE, Node,
 };
-use super::{Problem, read};
+use super::{Problem, read_at_offset};
 use crate::{Error, Result};
 
 /// The maximum number of buckets in a database. etcd has 10.
 pub(crate) const MAX_BUCKETS: usize = 1024;
 /// The maximum size of an inline bucket. bbolt inlines up to a quarter of a page, and a page is at
 /// most 64 KiB.
-const MAX_INLINE_BYTES: usize = 64 * 1024;
+const MAX_INLINE_BUCKET_BYTES: usize = 64 * 1024;
 /// A callback that receives the key and value of a record, and returns whether to continue.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>> + 'a;
 /// A callback that receives a leaf and its page ID, and returns whether to continue.
-type VisitLeaf<'a> = dyn FnMut(u64, &Node<'_>) -> Result<ControlFlow<()>> + 'a;
+type LeafCallback<'a> = dyn FnMut(u64, &Node<'_>) -> Result<ControlFlow<()>> + 'a;
 
 /// A bbolt database that is open for reading.
 #[derive(Debug)]
 pub struct Db<R> {
     source: R,
-    metas: MetaPages,
+    meta_pages: MetaPages,
     size: u64,
     scratch_dir: Option<PathBuf>,
 }
@@ -66,11 +66,11 @@ impl<R: ReadAt> Db<R> {
     /// Returns [`Error::NotBolt`] if there is no valid meta page, or if the meta page refers to
     /// pages that the file does not contain.
     pub fn open(source: R) -> Result<Self> {
-        let metas = meta::discover(&source)?;
+        let metas = meta::find_meta_pages(&source)?;
         let not_bolt = |problem| Error::NotBolt { problem };
-        metas.chosen.check(Some(source.size())).map_err(not_bolt)?;
-        let size = metas.chosen.database_size().ok_or(not_bolt(Problem::NoMeta))?;
-        Ok(Self { source, metas, size, scratch_dir: None })
+        metas.active.check_page_bounds(Some(source.size())).map_err(not_bolt)?;
+        let size = metas.active.database_size().ok_or(not_bolt(Problem::NoMeta))?;
+        Ok(Self { source, meta_pages: metas, size, scratch_dir: None })
     }
 
     /// Opens a corrupt or truncated database, using meta page `page` (0 or 1) or else the newest
@@ -84,19 +84,19 @@ impl<R: ReadAt> Db<R> {
     /// Returns [`Error::NotBolt`] if no meta page is valid, and [`Error::Request`] if the requested
     /// one is invalid.
     pub fn open_damaged(source: R, page: Option<usize>) -> Result<(Self, Option<Problem>)> {
-        let mut metas = meta::discover(&source)?;
+        let mut metas = meta::find_meta_pages(&source)?;
         if let Some(page) = page {
-            let not_valid = || Error::request(format!("meta page {page} is not valid"));
-            metas.chosen = metas.pair.get(page).copied().flatten().ok_or_else(not_valid)?;
+            let not_valid = || Error::invalid_request(format!("meta page {page} is not valid"));
+            metas.active = metas.valid_pages.get(page).copied().flatten().ok_or_else(not_valid)?;
         }
 
-        let problem = metas.chosen.check(Some(source.size())).err();
-        let pages = source.size() / u64::from(metas.chosen.page_size);
-        let meta = &mut metas.chosen;
+        let problem = metas.active.check_page_bounds(Some(source.size())).err();
+        let pages = source.size() / u64::from(metas.active.page_size);
+        let meta = &mut metas.active;
         meta.high_water_mark = meta.high_water_mark.min(pages);
         meta.freelist = meta.freelist.filter(|id| *id < meta.high_water_mark);
         let size = meta.database_size().unwrap_or_default();
-        Ok((Self { source, metas, size, scratch_dir: None }, problem))
+        Ok((Self { source, meta_pages: metas, size, scratch_dir: None }, problem))
     }
 
     /// Lets scans spill to an unnamed file in `dir` when they run out of memory. Without a
@@ -113,7 +113,7 @@ impl<R: ReadAt> Db<R> {
     /// Returns the page size in bytes.
     #[must_use]
     pub const fn page_size(&self) -> u32 {
-        self.metas.chosen.page_size
+        self.meta_pages.active.page_size
     }
 
     /// Returns the size of the database in bytes, up to the high-water mark.
@@ -125,7 +125,7 @@ impl<R: ReadAt> Db<R> {
     /// Returns the meta page that is in use.
     #[must_use]
     pub const fn meta(&self) -> &Meta {
-        &self.metas.chosen
+        &self.meta_pages.active
     }
 
     /// Returns the underlying reader.
@@ -134,8 +134,8 @@ impl<R: ReadAt> Db<R> {
         &self.source
     }
 
-    pub(crate) const fn metas(&self) -> &MetaPages {
-        &self.metas
+    pub(crate) const fn meta_pages(&self) -> &MetaPages {
+        &self.meta_pages
     }
 
     /// Returns all buckets, sorted by name.
@@ -144,7 +144,7 @@ impl<R: ReadAt> Db<R> {
     /// Fails if a page of the root bucket is corrupt.
     pub fn buckets(&self) -> Result<Vec<Bucket>> {
         let mut buckets = Vec::new();
-        self.walk(self.meta().root, &mut |page, node| {
+        self.walk_subtree(self.meta().root, &mut |page, node| {
             for (index, row) in (0..).zip(node.rows()) {
                 let row = row.map_err(|problem| self.page_error(page, problem))?;
                 let bucket = parse_bucket(page, index, row);
@@ -206,7 +206,7 @@ impl<R: ReadAt> Db<R> {
             }
             Ok(None)
         };
-        self.descend(bucket, choose_child, find_value)
+        self.descend_to_leaf(bucket, choose_child, find_value)
     }
 
     /// Returns the key and value of the last record in a bucket, or `None` if the bucket is empty.
@@ -222,7 +222,7 @@ impl<R: ReadAt> Db<R> {
             }
             None => Ok(None),
         };
-        self.descend(bucket, |node| last_index(node).ok_or(Problem::Empty), read_last_row)
+        self.descend_to_leaf(bucket, |node| last_index(node).ok_or(Problem::Empty), read_last_row)
     }
 
     /// Descends from the root of a bucket by following `choose_child`, and calls `read_leaf` on the
@@ -230,7 +230,7 @@ impl<R: ReadAt> Db<R> {
     ///
     /// An empty page below the root is an error. bbolt never leaves one behind, and it could hide
     /// the record being searched for.
-    fn descend<T>(
+    fn descend_to_leaf<T>(
         &self,
         bucket: &Bucket,
         choose_child: impl Fn(&Node<'_>) -> Result<u16, Problem>,
@@ -239,14 +239,14 @@ impl<R: ReadAt> Db<R> {
         let mut id = match &bucket.root {
             Root::Page(id) => *id,
             Root::Inline { page, image } => {
-                let result = inline_node(image).and_then(|node| read_leaf(&node));
+                let result = parse_inline_bucket_page(image).and_then(|node| read_leaf(&node));
                 return result.map_err(|problem| self.page_error(*page, problem));
             }
         };
 
         let mut window = ReadWindow::default();
         for depth in 0..MAX_DEPTH {
-            let node = self.load(&mut window, id, 0)?;
+            let node = self.load_node(&mut window, id, 0)?;
             let to_error = |problem| self.page_error(id, problem);
             if depth > 0 && node.count() == 0 {
                 return Err(to_error(Problem::Empty));
@@ -261,20 +261,21 @@ impl<R: ReadAt> Db<R> {
     }
 
     /// Calls `visit` for each leaf of a bucket, in key order.
-    pub(crate) fn walk_bucket(&self, bucket: &Bucket, visit: &mut VisitLeaf<'_>) -> Result<()> {
+    pub(crate) fn walk_bucket(&self, bucket: &Bucket, visit: &mut LeafCallback<'_>) -> Result<()> {
         match &bucket.root {
-            Root::Page(root) => self.walk(*root, visit),
+            Root::Page(root) => self.walk_subtree(*root, visit),
             Root::Inline { page, image } => {
-                let node = inline_node(image).map_err(|problem| self.page_error(*page, problem))?;
+                let node = parse_inline_bucket_page(image)
+                    .map_err(|problem| self.page_error(*page, problem))?;
                 visit(*page, &node).map(|_| ())
             }
         }
     }
 
     /// Calls `visit` for each leaf below the page `root`, in key order.
-    fn walk(&self, root: u64, visit: &mut VisitLeaf<'_>) -> Result<()> {
+    fn walk_subtree(&self, root: u64, visit: &mut LeafCallback<'_>) -> Result<()> {
         let mut window = ReadWindow::default();
-        let mut path = vec![Siblings { ids: vec![root], next: 0 }];
+        let mut path = vec![ChildPageCursor { ids: vec![root], next: 0 }];
         // A page occurs at most once in a tree, so reading more pages than the file has indicates a
         // cycle.
         let mut pages_left = self.meta().high_water_mark;
@@ -285,8 +286,8 @@ impl<R: ReadAt> Db<R> {
                 continue;
             };
 
-            let read_ahead = level.read_ahead(id) * u64::from(self.page_size());
-            let node = self.load(&mut window, id, read_ahead)?;
+            let read_ahead = level.read_ahead_page_count(id) * u64::from(self.page_size());
+            let node = self.load_node(&mut window, id, read_ahead)?;
             let pages = node.size() / u64::from(self.page_size());
             pages_left = pages_left
                 .checked_sub(pages)
@@ -306,7 +307,7 @@ impl<R: ReadAt> Db<R> {
             if ids.is_empty() {
                 return Err(self.page_error(id, Problem::Empty));
             }
-            path.push(Siblings { ids, next: 0 });
+            path.push(ChildPageCursor { ids, next: 0 });
             if path.len() > MAX_DEPTH as usize {
                 return Err(self.page_error(id, Problem::Depth(MAX_DEPTH)));
             }
@@ -322,7 +323,7 @@ impl<R: ReadAt> Db<R> {
 }
 
 /// Parses the page of an inline bucket, which must be a leaf.
-pub(crate) fn inline_node(image: &[u8]) -> Result<Node<'_>, Problem> {
+pub(crate) fn parse_inline_bucket_page(image: &[u8]) -> Result<Node<'_>, Problem> {
     let node = Node::parse(image)?;
     if node.is_leaf() { Ok(node) } else { Err(Problem::Kind(page::BRANCH)) }
 }
@@ -343,7 +344,7 @@ pub(crate) fn parse_bucket(
     let root = page::u64_at(row.value, 0).ok_or(invalid)?;
     let image = row.value.get(BUCKET_HEADER..).ok_or(invalid)?;
     let root = match root {
-        0 if image.len() >= HEADER && image.len() <= MAX_INLINE_BYTES => {
+        0 if image.len() >= HEADER && image.len() <= MAX_INLINE_BUCKET_BYTES => {
             Root::Inline { page, image: image.to_vec() }
         }
         id if id != 0 && image.is_empty() => Root::Page(id),
@@ -353,12 +354,12 @@ pub(crate) fn parse_bucket(
 }
 
 /// A cursor over the child page IDs of one branch.
-struct Siblings {
+struct ChildPageCursor {
     ids: Vec<u64>,
     next: usize,
 }
 
-impl Siblings {
+impl ChildPageCursor {
     fn next_id(&mut self) -> Option<u64> {
         let id = self.ids.get(self.next).copied();
         self.next += 1;
@@ -366,7 +367,7 @@ impl Siblings {
     }
 
     /// Returns the number of pages from `id` onward that are worth reading together.
-    fn read_ahead(&self, id: u64) -> u64 {
+    fn read_ahead_page_count(&self, id: u64) -> u64 {
         read_ahead_pages(id, self.ids.get(self.next..).unwrap_or_default().iter().copied())
     }
 }
@@ -376,39 +377,39 @@ impl Siblings {
 impl<R: ReadAt> Db<R> {
     /// Loads the logical page `id` into `window` and parses it. `read_ahead` is the number of bytes
     /// worth reading from the start of the page.
-    pub(crate) fn load<'w>(
+    pub(crate) fn load_node<'w>(
         &self,
         window: &'w mut ReadWindow,
         id: u64,
         read_ahead: u64,
     ) -> Result<Node<'w>> {
-        match self.try_load(window, id, read_ahead)? {
+        match self.try_load_node(window, id, read_ahead)? {
             Ok(node) => Ok(node),
             Err(problem) => Err(self.page_error(id, problem)),
         }
     }
 
-    /// Like [`Self::load`], but returns a defect as the inner error, so that the caller can
+    /// Like [`Self::load_node`], but returns a defect as the inner error, so that the caller can
     /// continue.
-    pub(crate) fn try_load<'w>(
+    pub(crate) fn try_load_node<'w>(
         &self,
         window: &'w mut ReadWindow,
         id: u64,
         read_ahead: u64,
     ) -> Result<Result<Node<'w>, Problem>> {
-        self.load_with_budget(window, id, read_ahead, &AtomicU64::new(u64::MAX))
+        self.load_node_with_budget(window, id, read_ahead, &AtomicU64::new(u64::MAX))
     }
 
-    /// Like [`Self::try_load`], but subtracts the pages from `budget`. The budget is checked before
-    /// the overflow pages are read, so that a cycle through a huge page stays cheap.
-    pub(crate) fn load_with_budget<'w>(
+    /// Like [`Self::try_load_node`], but subtracts the pages from `budget`. The budget is checked
+    /// before the overflow pages are read, so that a cycle through a huge page stays cheap.
+    pub(crate) fn load_node_with_budget<'w>(
         &self,
         window: &'w mut ReadWindow,
         id: u64,
         read_ahead: u64,
         budget: &AtomicU64,
     ) -> Result<Result<Node<'w>, Problem>> {
-        let len = match self.load_logical_with_budget(window, id, read_ahead, budget)? {
+        let len = match self.load_raw_page_with_budget(window, id, read_ahead, budget)? {
             Ok((_, len)) => len,
             Err(problem) => return Ok(Err(problem)),
         };
@@ -417,16 +418,16 @@ impl<R: ReadAt> Db<R> {
     }
 
     /// Loads the logical page `id` into `window`, and returns its header and its length in bytes.
-    pub(crate) fn load_logical(
+    pub(crate) fn load_raw_page(
         &self,
         window: &mut ReadWindow,
         id: u64,
         read_ahead: u64,
     ) -> Result<Result<(Header, u64), Problem>> {
-        self.load_logical_with_budget(window, id, read_ahead, &AtomicU64::new(u64::MAX))
+        self.load_raw_page_with_budget(window, id, read_ahead, &AtomicU64::new(u64::MAX))
     }
 
-    fn load_logical_with_budget(
+    fn load_raw_page_with_budget(
         &self,
         window: &mut ReadWindow,
         id: u64,
@@ -489,14 +490,14 @@ fn logical_page_len(
 /// The maximum size of a single read of neighboring pages.
 const MAX_READ_AHEAD_BYTES: u64 = 256 * 1024;
 /// The largest distance between two wanted pages that are read together instead of with a seek.
-const MAX_GAP_PAGES: u64 = 16;
+const MAX_READ_AHEAD_GAP_PAGES: u64 = 16;
 
 /// A buffer that holds the most recently read range of a database file.
 #[derive(Debug, Default)]
 pub(crate) struct ReadWindow {
     bytes: Vec<u8>,
     /// The file offset of the first buffered byte.
-    start: u64,
+    file_offset: u64,
     /// The number of valid bytes in `bytes`.
     len: usize,
 }
@@ -504,7 +505,7 @@ pub(crate) struct ReadWindow {
 impl ReadWindow {
     /// Returns `len` bytes at the file offset `offset`, or `None` if they are not buffered.
     pub(crate) fn slice(&self, offset: u64, len: u64) -> Option<&[u8]> {
-        let start = usize::try_from(offset.checked_sub(self.start)?).ok()?;
+        let start = usize::try_from(offset.checked_sub(self.file_offset)?).ok()?;
         let end = start.checked_add(usize::try_from(len).ok()?)?;
         self.bytes.get(..self.len)?.get(start..end)
     }
@@ -525,8 +526,8 @@ impl ReadWindow {
         }
 
         self.len = 0;
-        read(source, self.bytes.get_mut(..len).unwrap_or_default(), offset)?;
-        self.start = offset;
+        read_at_offset(source, self.bytes.get_mut(..len).unwrap_or_default(), offset)?;
+        self.file_offset = offset;
         self.len = len;
         Ok(())
     }
@@ -538,7 +539,7 @@ pub(crate) fn read_ahead_pages(first: u64, following: impl Iterator<Item = u64>)
     let max_pages = MAX_READ_AHEAD_BYTES / 1024;
     let mut last = first;
     for id in following {
-        if id <= last || id - last > MAX_GAP_PAGES || id - first >= max_pages {
+        if id <= last || id - last > MAX_READ_AHEAD_GAP_PAGES || id - first >= max_pages {
             break;
         }
         last = id;

@@ -3,15 +3,15 @@
 use etcdr_schemas::ReadAt;
 
 use super::page::{self, HEADER, Header, MAX_PAGE_SIZE, MIN_PAGE_SIZE};
-use super::{Problem, read};
+use super::{Problem, read_at_offset};
 use crate::{Error, Result};
 
-const MAGIC: u32 = 0xED0C_DAED;
-const VERSION: u32 = 2;
+const BOLT_MAGIC: u32 = 0xED0C_DAED;
+const BOLT_FORMAT_VERSION: u32 = 2;
 /// The freelist page ID that indicates that no freelist is stored.
-const NO_FREELIST: u64 = u64::MAX;
+const NO_FREELIST_PAGE_ID: u64 = u64::MAX;
 /// The number of bytes in use at the start of a meta page: the page header and the meta fields.
-pub(crate) const META_BYTES: usize = 80;
+pub(crate) const META_PAGE_USED_BYTES: usize = 80;
 
 /// The contents of a bbolt meta page.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -35,9 +35,9 @@ impl Meta {
     pub fn parse(page: &[u8]) -> Option<Self> {
         let meta = Self::parse_unchecked(page)?;
         let size = meta.page_size;
-        let is_valid = page::u32_at(page, 16)? == MAGIC
-            && page::u32_at(page, 20)? == VERSION
-            && page::u64_at(page, 72)? == checksum(page.get(16..72)?)
+        let is_valid = page::u32_at(page, 16)? == BOLT_MAGIC
+            && page::u32_at(page, 20)? == BOLT_FORMAT_VERSION
+            && page::u64_at(page, 72)? == meta_page_checksum(page.get(16..72)?)
             && size.is_power_of_two()
             && (MIN_PAGE_SIZE..=MAX_PAGE_SIZE).contains(&size);
         is_valid.then_some(meta)
@@ -48,7 +48,7 @@ impl Meta {
         Some(Self {
             page_size: page::u32_at(page, 24)?,
             root: page::u64_at(page, 32)?,
-            freelist: page::u64_at(page, 48).filter(|id| *id != NO_FREELIST),
+            freelist: page::u64_at(page, 48).filter(|id| *id != NO_FREELIST_PAGE_ID),
             high_water_mark: page::u64_at(page, 56)?,
             txid: page::u64_at(page, 64)?,
         })
@@ -56,19 +56,19 @@ impl Meta {
 
     /// Encodes the first 80 bytes of meta page `id`, which is 0 or 1.
     #[must_use]
-    pub fn encode(&self, id: u64) -> [u8; META_BYTES] {
-        let mut bytes = [0; META_BYTES];
+    pub fn encode(&self, id: u64) -> [u8; META_PAGE_USED_BYTES] {
+        let mut bytes = [0; META_PAGE_USED_BYTES];
         let header = Header { id, flags: page::META, count: 0, overflow: 0 };
         bytes[..HEADER].copy_from_slice(&header.encode());
-        bytes[16..20].copy_from_slice(&MAGIC.to_le_bytes());
-        bytes[20..24].copy_from_slice(&VERSION.to_le_bytes());
+        bytes[16..20].copy_from_slice(&BOLT_MAGIC.to_le_bytes());
+        bytes[20..24].copy_from_slice(&BOLT_FORMAT_VERSION.to_le_bytes());
         bytes[24..28].copy_from_slice(&self.page_size.to_le_bytes());
         bytes[32..40].copy_from_slice(&self.root.to_le_bytes());
-        bytes[48..56].copy_from_slice(&self.freelist.unwrap_or(NO_FREELIST).to_le_bytes());
+        bytes[48..56].copy_from_slice(&self.freelist.unwrap_or(NO_FREELIST_PAGE_ID).to_le_bytes());
         bytes[56..64].copy_from_slice(&self.high_water_mark.to_le_bytes());
         bytes[64..72].copy_from_slice(&self.txid.to_le_bytes());
 
-        let sum = checksum(&bytes[16..72]);
+        let sum = meta_page_checksum(&bytes[16..72]);
         bytes[72..].copy_from_slice(&sum.to_le_bytes());
         bytes
     }
@@ -82,7 +82,7 @@ impl Meta {
 
     /// Checks that the page IDs are in range and, if `file_size` is known, that the file is large
     /// enough.
-    pub(crate) fn check(&self, file_size: Option<u64>) -> Result<(), Problem> {
+    pub(crate) fn check_page_bounds(&self, file_size: Option<u64>) -> Result<(), Problem> {
         let pages = file_size.map_or(u64::MAX, |size| size / u64::from(self.page_size));
         let high_water_mark = self.high_water_mark;
         if high_water_mark > pages || self.database_size().is_none() {
@@ -99,7 +99,7 @@ impl Meta {
 }
 
 /// Computes the 64-bit FNV-1a hash that bbolt uses as the meta checksum.
-fn checksum(bytes: &[u8]) -> u64 {
+fn meta_page_checksum(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xCBF2_9CE4_8422_2325, |sum, byte| {
         (sum ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01B3)
     })
@@ -110,17 +110,17 @@ fn checksum(bytes: &[u8]) -> u64 {
 pub(crate) struct MetaPages {
     /// The meta page in use: the valid one with the higher transaction ID, unless the caller
     /// selected the other.
-    pub(crate) chosen: Meta,
+    pub(crate) active: Meta,
     /// Meta pages 0 and 1. An invalid page is `None`.
-    pub(crate) pair: [Option<Meta>; 2],
+    pub(crate) valid_pages: [Option<Meta>; 2],
     /// Whether each meta page is valid.
-    pub(crate) valid: [bool; 2],
+    pub(crate) is_valid: [bool; 2],
     /// Whether each meta page has a page header with the correct ID and flags.
     pub(crate) has_valid_header: [bool; 2],
 }
 
 /// Finds the meta pages of a file with any page size. The page IDs in them are not validated.
-pub(crate) fn discover<R: ReadAt + ?Sized>(source: &R) -> Result<MetaPages> {
+pub(crate) fn find_meta_pages<R: ReadAt + ?Sized>(source: &R) -> Result<MetaPages> {
     let size = source.size();
     let too_short = Error::NotBolt { problem: Problem::TooShort { size } };
     if size < 2 * u64::from(MIN_PAGE_SIZE) {
@@ -132,7 +132,7 @@ pub(crate) fn discover<R: ReadAt + ?Sized>(source: &R) -> Result<MetaPages> {
     let second_page = match first {
         Some(meta) if size < 2 * u64::from(meta.page_size) => return Err(too_short),
         Some(meta) => Some(read_meta_bytes(source, u64::from(meta.page_size))?),
-        None => find_second_meta(source)?,
+        None => find_second_meta_page(source)?,
     };
     let pages = [Some(first_page), second_page];
     let metas = pages.map(|page| page.and_then(|page| Meta::parse(&page)));
@@ -148,31 +148,31 @@ pub(crate) fn discover<R: ReadAt + ?Sized>(source: &R) -> Result<MetaPages> {
     };
 
     Ok(MetaPages {
-        chosen: chosen.ok_or(Error::NotBolt { problem: Problem::NoMeta })?,
-        pair: [first, second],
-        valid: [first.is_some(), second.is_some()],
+        active: chosen.ok_or(Error::NotBolt { problem: Problem::NoMeta })?,
+        valid_pages: [first, second],
+        is_valid: [first.is_some(), second.is_some()],
         has_valid_header: [has_meta_header(pages[0], 0), has_meta_header(pages[1], 1)],
     })
 }
 
-/// Returns the fields of each meta page and whether that page is valid. Unlike [`discover`], this
-/// accepts a file without a valid meta page.
-pub(crate) fn read_both_metas<R: ReadAt + ?Sized>(source: &R) -> Result<Vec<(Meta, bool)>> {
-    if source.size() < META_BYTES as u64 {
+/// Returns the fields of each meta page and whether that page is valid. Unlike [`find_meta_pages`],
+/// this accepts a file without a valid meta page.
+pub(crate) fn read_both_meta_pages<R: ReadAt + ?Sized>(source: &R) -> Result<Vec<(Meta, bool)>> {
+    if source.size() < META_PAGE_USED_BYTES as u64 {
         return Ok(Vec::new());
     }
 
     let first = read_meta_bytes(source, 0)?;
     let page_size = match Meta::parse(&first) {
         Some(meta) => meta.page_size,
-        None => find_second_meta(source)?
+        None => find_second_meta_page(source)?
             .and_then(|page| Meta::parse(&page))
             .map_or(4096, |meta| meta.page_size),
     };
 
     let mut metas =
         vec![(Meta::parse_unchecked(&first).unwrap_or_default(), Meta::parse(&first).is_some())];
-    if source.size() >= u64::from(page_size) + META_BYTES as u64 {
+    if source.size() >= u64::from(page_size) + META_PAGE_USED_BYTES as u64 {
         let second = read_meta_bytes(source, u64::from(page_size))?;
         let is_valid = Meta::parse(&second).is_some_and(|meta| meta.page_size == page_size);
         metas.push((Meta::parse_unchecked(&second).unwrap_or_default(), is_valid));
@@ -181,14 +181,16 @@ pub(crate) fn read_both_metas<R: ReadAt + ?Sized>(source: &R) -> Result<Vec<(Met
 }
 
 /// Returns `true` if `page` starts with the page header of meta page `id`.
-fn has_meta_header(page: Option<[u8; META_BYTES]>, id: u64) -> bool {
+fn has_meta_header(page: Option<[u8; META_PAGE_USED_BYTES]>, id: u64) -> bool {
     let header = page.and_then(|page| Header::parse(&page));
     header.is_some_and(|header| header.id == id && header.flags == page::META)
 }
 
 /// Searches for the second meta page by trying each possible page size. This is necessary when the
 /// first meta page is corrupt, because only a valid meta page records the page size.
-fn find_second_meta<R: ReadAt + ?Sized>(source: &R) -> Result<Option<[u8; META_BYTES]>> {
+fn find_second_meta_page<R: ReadAt + ?Sized>(
+    source: &R,
+) -> Result<Option<[u8; META_PAGE_USED_BYTES]>> {
     let mut size = MIN_PAGE_SIZE;
     while size <= MAX_PAGE_SIZE && source.size() >= 2 * u64::from(size) {
         let page = read_meta_bytes(source, u64::from(size))?;
@@ -200,9 +202,12 @@ fn find_second_meta<R: ReadAt + ?Sized>(source: &R) -> Result<Option<[u8; META_B
     Ok(None)
 }
 
-fn read_meta_bytes<R: ReadAt + ?Sized>(source: &R, offset: u64) -> Result<[u8; META_BYTES]> {
-    let mut page = [0; META_BYTES];
-    read(source, &mut page, offset)?;
+fn read_meta_bytes<R: ReadAt + ?Sized>(
+    source: &R,
+    offset: u64,
+) -> Result<[u8; META_PAGE_USED_BYTES]> {
+    let mut page = [0; META_PAGE_USED_BYTES];
+    read_at_offset(source, &mut page, offset)?;
     Ok(page)
 }
 
@@ -232,7 +237,7 @@ mod tests {
 
     #[test]
     fn every_flipped_bit_is_detected() {
-        for bit in 16 * 8..META_BYTES * 8 {
+        for bit in 16 * 8..META_PAGE_USED_BYTES * 8 {
             let mut bytes = real_meta_page();
             bytes[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(Meta::parse(&bytes), None, "bit {bit}");
@@ -246,29 +251,30 @@ mod tests {
             let file = |first_txid: u64, second_txid: u64| {
                 let page_len = usize::try_from(page_size).unwrap();
                 let mut file = vec![0; 3 * page_len];
-                file[..META_BYTES].copy_from_slice(&meta(first_txid).encode(0));
-                file[page_len..page_len + META_BYTES].copy_from_slice(&meta(second_txid).encode(1));
+                file[..META_PAGE_USED_BYTES].copy_from_slice(&meta(first_txid).encode(0));
+                file[page_len..page_len + META_PAGE_USED_BYTES]
+                    .copy_from_slice(&meta(second_txid).encode(1));
                 file
             };
 
-            assert_eq!(discover(&file(7, 6)).unwrap().chosen.txid, 7);
-            assert_eq!(discover(&file(7, 8)).unwrap().chosen.txid, 8);
+            assert_eq!(find_meta_pages(&file(7, 6)).unwrap().active.txid, 7);
+            assert_eq!(find_meta_pages(&file(7, 8)).unwrap().active.txid, 8);
 
             let mut broken = file(9, 8);
             broken[20] ^= 1;
-            let metas = discover(&broken).unwrap();
-            assert_eq!((metas.chosen.txid, metas.valid), (8, [false, true]));
+            let metas = find_meta_pages(&broken).unwrap();
+            assert_eq!((metas.active.txid, metas.is_valid), (8, [false, true]));
         }
     }
 
     #[test]
     fn page_ids_outside_the_file_are_rejected() {
         let good = Meta::parse(&real_meta_page()).unwrap();
-        assert_eq!(good.check(Some(5 * 4096)), Ok(()));
-        assert!(good.check(Some(5 * 4096 - 1)).is_err());
-        assert!(Meta { root: 5, ..good }.check(None).is_err());
-        assert!(Meta { root: 1, ..good }.check(None).is_err());
-        assert!(Meta { freelist: Some(9), ..good }.check(None).is_err());
-        assert!(Meta { high_water_mark: u64::MAX, ..good }.check(None).is_err());
+        assert_eq!(good.check_page_bounds(Some(5 * 4096)), Ok(()));
+        assert!(good.check_page_bounds(Some(5 * 4096 - 1)).is_err());
+        assert!(Meta { root: 5, ..good }.check_page_bounds(None).is_err());
+        assert!(Meta { root: 1, ..good }.check_page_bounds(None).is_err());
+        assert!(Meta { freelist: Some(9), ..good }.check_page_bounds(None).is_err());
+        assert!(Meta { high_water_mark: u64::MAX, ..good }.check_page_bounds(None).is_err());
     }
 }

@@ -163,13 +163,13 @@ impl<'a> Node<'a> {
     /// Returns an iterator over the records of a leaf, in stored order. Stop at the first error.
     pub fn rows(self) -> impl Iterator<Item = Result<LeafElement<'a>, Problem>> {
         let mut data_end = self.data_start();
-        (0..self.header.count).map(move |index| self.parse_row(index, &mut data_end))
+        (0..self.header.count).map(move |index| self.parse_leaf_element(index, &mut data_end))
     }
 
     /// Returns an iterator over the children of a branch, in stored order.
     pub fn children(self) -> impl Iterator<Item = Result<BranchElement<'a>, Problem>> {
         let mut data_end = self.data_start();
-        (0..self.header.count).map(move |index| self.parse_child(index, &mut data_end))
+        (0..self.header.count).map(move |index| self.parse_branch_element(index, &mut data_end))
     }
 
     /// Returns the record at `index` in a leaf.
@@ -177,7 +177,7 @@ impl<'a> Node<'a> {
     /// # Errors
     /// Fails if the element points outside the page, or its key has an invalid length.
     pub fn row(&self, index: u16) -> Result<LeafElement<'a>, Problem> {
-        self.parse_row(index, &mut self.data_start())
+        self.parse_leaf_element(index, &mut self.data_start())
     }
 
     /// Returns the child at `index` in a branch.
@@ -185,7 +185,7 @@ impl<'a> Node<'a> {
     /// # Errors
     /// See [`Self::row`].
     pub fn child(&self, index: u16) -> Result<BranchElement<'a>, Problem> {
-        self.parse_child(index, &mut self.data_start())
+        self.parse_branch_element(index, &mut self.data_start())
     }
 
     /// Returns `true` if the keys and values, `data_len` bytes in total, directly follow the
@@ -226,7 +226,11 @@ impl<'a> Node<'a> {
     ///
     /// The element's data must not start before `data_end`. bbolt writes the data in order, and
     /// enforcing this prevents a small page from referring to the same large range many times.
-    fn parse_row(&self, index: u16, data_end: &mut usize) -> Result<LeafElement<'a>, Problem> {
+    fn parse_leaf_element(
+        &self,
+        index: u16,
+        data_end: &mut usize,
+    ) -> Result<LeafElement<'a>, Problem> {
         let invalid = Problem::Element(index);
         let element = self.element_offset(index).ok_or(invalid)?;
         let field = |offset| u32_at(self.bytes, element + offset).ok_or(invalid);
@@ -242,8 +246,12 @@ impl<'a> Node<'a> {
         Ok(LeafElement { flags, key, value })
     }
 
-    /// Like [`Self::parse_row`], but for a branch element.
-    fn parse_child(&self, index: u16, data_end: &mut usize) -> Result<BranchElement<'a>, Problem> {
+    /// Like [`Self::parse_leaf_element`], but for a branch element.
+    fn parse_branch_element(
+        &self,
+        index: u16,
+        data_end: &mut usize,
+    ) -> Result<BranchElement<'a>, Problem> {
         let invalid = Problem::Element(index);
         let element = self.element_offset(index).ok_or(invalid)?;
         let pos = u32_at(self.bytes, element).ok_or(invalid)?;

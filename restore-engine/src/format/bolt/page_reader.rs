@@ -15,14 +15,14 @@ use etcdr_schemas::{Diagnose as _, ExitCode, NoProgress, Progress, ReadAt};
 
 use super::db::{ReadWindow, read_ahead_pages};
 use super::page::{MAX_DEPTH, Node};
-use super::{Bucket, Db, Problem, Root, inline_node};
+use super::{Bucket, Db, Problem, Root, parse_inline_bucket_page};
 use crate::{Error, Result};
 
 /// The size of the file region that one thread reads. It equals the frame size of stored snapshot
 /// data, so that no two threads decompress the same frame.
-const REGION_BYTES: u64 = 4 << 20;
+const THREAD_READ_REGION_BYTES: u64 = 4 << 20;
 /// The minimum number of pages in a request that justifies a second thread.
-const MIN_PARALLEL_PAGES: usize = 64;
+const MIN_PAGES_FOR_PARALLEL_READ: usize = 64;
 
 /// The limits on threads and memory for one scan of a database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,12 +39,13 @@ pub struct ScanBudget {
 }
 
 /// The default memory limits, which allow a typical 16 GiB database to be scanned in one pass.
-const DEFAULT_BUDGET: ScanBudget = ScanBudget { workers: 1, answers: 24 << 20, table: 48 << 20 };
+const DEFAULT_SCAN_BUDGET: ScanBudget =
+    ScanBudget { workers: 1, answers: 24 << 20, table: 48 << 20 };
 
 impl From<usize> for ScanBudget {
     /// Creates a budget with `workers` threads and the default memory limits.
     fn from(workers: usize) -> Self {
-        Self { workers, ..DEFAULT_BUDGET }
+        Self { workers, ..DEFAULT_SCAN_BUDGET }
     }
 }
 
@@ -58,20 +59,20 @@ pub(crate) struct PageReader<'a, R> {
     pages_left: AtomicU64,
     /// Whether a corrupt frame of snapshot data marks its pages as unreadable instead of failing
     /// the read.
-    tolerates_damage: bool,
+    tolerates_corrupt_frames: bool,
 }
 
 /// The number of pages to request at once for each tree level, adapted so that the results fit in
 /// the memory budget.
 #[derive(Debug, Default)]
-pub(crate) struct RequestSizes(Vec<usize>);
+pub(crate) struct PageRequestSizes(Vec<usize>);
 
 /// The size of the first and smallest request, which is enough to estimate the size of a result.
 const MIN_REQUEST_PAGES: usize = 16;
 /// The maximum number of pages in one request.
 const MAX_REQUEST_PAGES: usize = 256 * 1024;
 
-impl RequestSizes {
+impl PageRequestSizes {
     /// Returns the number of pages to request at `depth`.
     pub(crate) fn pages_at_depth(&self, depth: u32) -> usize {
         let size = usize::try_from(depth).ok().and_then(|depth| self.0.get(depth));
@@ -79,7 +80,12 @@ impl RequestSizes {
     }
 
     /// Adjusts the request size at `depth` to the average size of `results`.
-    pub(crate) fn adjust<T>(&mut self, budget: ScanBudget, depth: u32, results: &PageResults<T>) {
+    pub(crate) fn adjust_to_results<T>(
+        &mut self,
+        budget: ScanBudget,
+        depth: u32,
+        results: &PageReadResults<T>,
+    ) {
         let bytes_per_result = results.memory_bytes / results.values.len().max(1) + 1;
         let request_pages =
             (budget.answers / 4 * 3 / bytes_per_result).clamp(MIN_REQUEST_PAGES, MAX_REQUEST_PAGES);
@@ -95,7 +101,7 @@ impl RequestSizes {
 }
 
 /// The results of one request for pages.
-pub(crate) struct PageResults<T> {
+pub(crate) struct PageReadResults<T> {
     /// One result per page, in the requested order. The list may end before the last page.
     pub(crate) values: Vec<Result<T, Problem>>,
     /// The memory that the results occupy.
@@ -103,25 +109,25 @@ pub(crate) struct PageResults<T> {
 }
 
 /// The result of parsing one page.
-struct PageResult<T> {
+struct PageReadResult<T> {
     /// The position of the page in the request.
-    index: usize,
+    request_index: usize,
     /// The number of pages read, including overflow pages.
-    pages: u64,
+    pages_read: u64,
     memory_bytes: usize,
     value: Result<T, Problem>,
 }
 
 /// The state of a request that the reader threads share.
-struct SharedRequest {
+struct SharedPageRequest {
     /// The index of the next group of pages to read.
-    next_group: AtomicUsize,
+    next_page_group: AtomicUsize,
     /// Results at this index and later are discarded.
-    index_limit: AtomicUsize,
+    first_discarded_index: AtomicUsize,
     /// The memory that the results of all threads occupy.
     memory_bytes: AtomicUsize,
     /// Set when a thread fails, so that the other threads stop.
-    stop: AtomicBool,
+    should_stop: AtomicBool,
 }
 
 impl<'a, R: ReadAt> PageReader<'a, R> {
@@ -137,7 +143,7 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
             budget: ScanBudget { workers: budget.workers.max(1), ..budget },
             progress,
             pages_left,
-            tolerates_damage: false,
+            tolerates_corrupt_frames: false,
         }
     }
 
@@ -147,44 +153,45 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
     /// returns a result and that result's heap size in bytes. If the memory budget runs out, only
     /// the first results are returned, but always at least one. The caller must request the
     /// remaining pages again.
-    pub(crate) fn read<S: Default, T: Send>(
+    pub(crate) fn read_pages<S: Default, T: Send>(
         &self,
         pages: &[u64],
         parse: &(dyn Fn(&mut S, usize, &Node<'_>) -> (T, usize) + Sync),
-    ) -> Result<PageResults<T>> {
+    ) -> Result<PageReadResults<T>> {
         let mut file_order: Vec<(u64, usize)> =
             pages.iter().copied().enumerate().map(|(index, page)| (page, index)).collect();
         file_order.sort_unstable();
-        let region_of =
-            |page: u64| page.saturating_mul(u64::from(self.db.page_size())) / REGION_BYTES;
+        let region_of = |page: u64| {
+            page.saturating_mul(u64::from(self.db.page_size())) / THREAD_READ_REGION_BYTES
+        };
         let groups: Vec<&[(u64, usize)]> =
             file_order.chunk_by(|a, b| region_of(a.0) == region_of(b.0)).collect();
 
-        let shared = SharedRequest {
-            next_group: AtomicUsize::new(0),
-            index_limit: AtomicUsize::new(pages.len()),
+        let shared = SharedPageRequest {
+            next_page_group: AtomicUsize::new(0),
+            first_discarded_index: AtomicUsize::new(pages.len()),
             memory_bytes: AtomicUsize::new(0),
-            stop: AtomicBool::new(false),
+            should_stop: AtomicBool::new(false),
         };
         let work = || {
-            let results = self.read_groups(&groups, &shared, parse);
+            let results = self.read_page_groups(&groups, &shared, parse);
             if results.is_err() {
-                shared.stop.store(true, Relaxed);
+                shared.should_stop.store(true, Relaxed);
             }
             results
         };
-        let threads = if pages.len() < MIN_PARALLEL_PAGES {
+        let threads = if pages.len() < MIN_PAGES_FOR_PARALLEL_READ {
             1
         } else {
             self.budget.workers.min(groups.len())
         };
         let mut results = run_on_threads(threads, &work)?;
 
-        let index_limit = shared.index_limit.load(Relaxed);
+        let index_limit = shared.first_discarded_index.load(Relaxed);
         self.discard_results(&mut results, &shared, index_limit);
-        results.sort_unstable_by_key(|result| result.index);
+        results.sort_unstable_by_key(|result| result.request_index);
         let memory_bytes = shared.memory_bytes.load(Relaxed);
-        Ok(PageResults {
+        Ok(PageReadResults {
             values: results.into_iter().map(|result| result.value).collect(),
             memory_bytes,
         })
@@ -192,25 +199,25 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
 
     /// Runs on each reader thread, and reads groups of pages until none are left. Each group holds
     /// the page IDs and request indexes for one file region.
-    fn read_groups<S: Default, T>(
+    fn read_page_groups<S: Default, T>(
         &self,
         groups: &[&[(u64, usize)]],
-        shared: &SharedRequest,
+        shared: &SharedPageRequest,
         parse: &(dyn Fn(&mut S, usize, &Node<'_>) -> (T, usize) + Sync),
-    ) -> Result<Vec<PageResult<T>>> {
+    ) -> Result<Vec<PageReadResult<T>>> {
         let mut window = ReadWindow::default();
         let mut cache = S::default();
         let mut results = Vec::new();
 
-        while let Some(group) = groups.get(shared.next_group.fetch_add(1, Relaxed)) {
+        while let Some(group) = groups.get(shared.next_page_group.fetch_add(1, Relaxed)) {
             // After a corrupt frame, skip the rest of its pages instead of fetching the frame
             // again.
             let mut is_damaged = false;
             for (position, &(page, index)) in group.iter().enumerate() {
-                if shared.stop.load(Relaxed) {
+                if shared.should_stop.load(Relaxed) {
                     return Ok(results);
                 }
-                if index >= shared.index_limit.load(Relaxed) {
+                if index >= shared.first_discarded_index.load(Relaxed) {
                     continue;
                 }
 
@@ -220,7 +227,7 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
                 let loaded = if is_damaged {
                     Err(Problem::Unreadable)
                 } else {
-                    self.load(&mut window, page, read_ahead)?
+                    self.load_node(&mut window, page, read_ahead)?
                 };
                 is_damaged = matches!(loaded, Err(Problem::Unreadable));
 
@@ -233,12 +240,20 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
                         })?;
                         let pages = node.size() / u64::from(self.db.page_size());
                         let (value, heap_bytes) = parse(&mut cache, index, &node);
-                        let memory_bytes = heap_bytes + size_of::<PageResult<T>>();
-                        PageResult { index, pages, memory_bytes, value: Ok(value) }
+                        let memory_bytes = heap_bytes + size_of::<PageReadResult<T>>();
+                        PageReadResult {
+                            request_index: index,
+                            pages_read: pages,
+                            memory_bytes,
+                            value: Ok(value),
+                        }
                     }
-                    Err(problem) => {
-                        PageResult { index, pages: 0, memory_bytes: 0, value: Err(problem) }
-                    }
+                    Err(problem) => PageReadResult {
+                        request_index: index,
+                        pages_read: 0,
+                        memory_bytes: 0,
+                        value: Err(problem),
+                    },
                 };
 
                 let total_bytes = shared.memory_bytes.fetch_add(result.memory_bytes, Relaxed)
@@ -254,14 +269,16 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
 
     /// Loads one page. If `tolerates_damage` is set, a corrupt frame yields
     /// [`Problem::Unreadable`].
-    fn load<'w>(
+    fn load_node<'w>(
         &self,
         window: &'w mut ReadWindow,
         page: u64,
         read_ahead: u64,
     ) -> Result<Result<Node<'w>, Problem>> {
-        match self.db.load_with_budget(window, page, read_ahead, &self.pages_left) {
-            Err(error) if self.tolerates_damage && error.exit_code() == ExitCode::Damaged => {
+        match self.db.load_node_with_budget(window, page, read_ahead, &self.pages_left) {
+            Err(error)
+                if self.tolerates_corrupt_frames && error.exit_code() == ExitCode::Damaged =>
+            {
                 Ok(Err(Problem::Unreadable))
             }
             loaded => loaded,
@@ -271,15 +288,20 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
     /// Repeatedly discards the later half of the results until the rest fits the memory budget. The
     /// first results are kept, because the caller consumes them in order and requests the rest
     /// again.
-    fn shrink_to_budget<T>(&self, results: &mut Vec<PageResult<T>>, shared: &SharedRequest) {
+    fn shrink_to_budget<T>(
+        &self,
+        results: &mut Vec<PageReadResult<T>>,
+        shared: &SharedPageRequest,
+    ) {
         // Another thread may have lowered the limit already.
-        self.discard_results(results, shared, shared.index_limit.load(Relaxed));
+        self.discard_results(results, shared, shared.first_discarded_index.load(Relaxed));
         while shared.memory_bytes.load(Relaxed) > self.budget.answers {
-            let index_limit = shared.index_limit.load(Relaxed);
+            let index_limit = shared.first_discarded_index.load(Relaxed);
             if index_limit <= 1 {
                 return;
             }
-            let previous_limit = shared.index_limit.fetch_min(index_limit.div_ceil(2), Relaxed);
+            let previous_limit =
+                shared.first_discarded_index.fetch_min(index_limit.div_ceil(2), Relaxed);
             self.discard_results(results, shared, previous_limit.min(index_limit.div_ceil(2)));
         }
     }
@@ -287,15 +309,15 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
     /// Drops the results at `index_limit` and later, and refunds their memory and pages.
     fn discard_results<T>(
         &self,
-        results: &mut Vec<PageResult<T>>,
-        shared: &SharedRequest,
+        results: &mut Vec<PageReadResult<T>>,
+        shared: &SharedPageRequest,
         index_limit: usize,
     ) {
         results.retain(|result| {
-            let keep = result.index < index_limit;
+            let keep = result.request_index < index_limit;
             if !keep {
                 shared.memory_bytes.fetch_sub(result.memory_bytes, Relaxed);
-                self.pages_left.fetch_add(result.pages, Relaxed);
+                self.pages_left.fetch_add(result.pages_read, Relaxed);
             }
             keep
         });
@@ -362,19 +384,19 @@ pub(crate) trait LeafVisitor: Sync {
 
     /// Processes a leaf of a bucket other than `key`. Only the structural check calls this, and
     /// most visitors ignore such leaves.
-    fn visit_other_leaf(&self, _: &Node<'_>) -> Option<(Self::Out, usize)> {
+    fn visit_non_key_bucket_leaf(&self, _: &Node<'_>) -> Option<(Self::Out, usize)> {
         None
     }
 }
 
 /// A callback that receives batches of page IDs and leaf results in key order, and returns whether
 /// to continue.
-pub(crate) type ConsumeLeaves<'a, O> = dyn FnMut(Vec<(u64, O)>) -> Result<ControlFlow<()>> + 'a;
+pub(crate) type LeafBatchConsumer<'a, O> = dyn FnMut(Vec<(u64, O)>) -> Result<ControlFlow<()>> + 'a;
 
 /// A visitor that ignores all leaves.
-pub(crate) struct NoopVisitor;
+pub(crate) struct NoopLeafVisitor;
 
-impl LeafVisitor for NoopVisitor {
+impl LeafVisitor for NoopLeafVisitor {
     type ThreadCache = ();
     type Out = ();
 
@@ -392,25 +414,28 @@ pub(crate) fn walk_leaves<R: ReadAt, L: LeafVisitor>(
     bucket: &Bucket,
     budget: impl Into<ScanBudget>,
     visitor: &L,
-    consume: &mut ConsumeLeaves<'_, L::Out>,
+    consume: &mut LeafBatchConsumer<'_, L::Out>,
 ) -> Result<()> {
     match &bucket.root {
         Root::Inline { page, image } => {
-            let node = inline_node(image).map_err(|problem| db.page_error(*page, problem))?;
+            let node =
+                parse_inline_bucket_page(image).map_err(|problem| db.page_error(*page, problem))?;
             let (output, _) = visitor.visit_leaf(&mut L::ThreadCache::default(), *page, &node);
             consume(vec![(*page, output)]).map(|_| ())
         }
         Root::Page(root) => {
             let tolerates_damage = visitor.corrupt_page_substitute().is_some();
-            let reader =
-                PageReader { tolerates_damage, ..PageReader::new(db, budget, &NoProgress) };
+            let reader = PageReader {
+                tolerates_corrupt_frames: tolerates_damage,
+                ..PageReader::new(db, budget, &NoProgress)
+            };
             let preloaded = PreloadedPages::read(&reader, visitor)?;
             let mut walker = TreeWalker {
                 reader,
                 preloaded,
-                request_sizes: RequestSizes::default(),
+                request_sizes: PageRequestSizes::default(),
                 visitor,
-                consume,
+                consume_leaves: consume,
             };
             walker.walk_level(&[*root], 0).map(|_| ())
         }
@@ -418,15 +443,15 @@ pub(crate) fn walk_leaves<R: ReadAt, L: LeafVisitor>(
 }
 
 /// The number of collected child pages at which the walk descends to the next level.
-const MAX_PENDING_CHILDREN: usize = 256 * 1024;
+const MAX_PENDING_CHILD_PAGES: usize = 256 * 1024;
 
 /// The state of a [`walk_leaves`] over a bucket that is not inline.
 struct TreeWalker<'a, 'b, R, L: LeafVisitor> {
     reader: PageReader<'a, R>,
     preloaded: PreloadedPages<L::Out>,
-    request_sizes: RequestSizes,
+    request_sizes: PageRequestSizes,
     visitor: &'a L,
-    consume: &'a mut ConsumeLeaves<'b, L::Out>,
+    consume_leaves: &'a mut LeafBatchConsumer<'b, L::Out>,
 }
 
 /// The result for a leaf, or the child page IDs of a branch.
@@ -466,27 +491,32 @@ impl<R: ReadAt, L: LeafVisitor> TreeWalker<'_, '_, R, L> {
                     // A valid tree has all its leaves on one level. Flushing the earlier branches
                     // keeps the key order even if it does not.
                     VisitedPage::Leaf(output) => {
-                        if self.flush(&mut Vec::new(), &mut children, depth)?.is_break() {
+                        if self
+                            .flush_leaves_and_children(&mut Vec::new(), &mut children, depth)?
+                            .is_break()
+                        {
                             return Ok(ControlFlow::Break(()));
                         }
                         leaves.push((*page, output));
                     }
                     VisitedPage::Branch(page_ids) => {
                         children.extend(page_ids);
-                        let is_full = children.len() >= MAX_PENDING_CHILDREN;
+                        let is_full = children.len() >= MAX_PENDING_CHILD_PAGES;
                         if (is_full || !leaves.is_empty())
-                            && self.flush(&mut leaves, &mut children, depth)?.is_break()
+                            && self
+                                .flush_leaves_and_children(&mut leaves, &mut children, depth)?
+                                .is_break()
                         {
                             return Ok(ControlFlow::Break(()));
                         }
                     }
                 }
             }
-            if !leaves.is_empty() && (self.consume)(leaves)?.is_break() {
+            if !leaves.is_empty() && (self.consume_leaves)(leaves)?.is_break() {
                 return Ok(ControlFlow::Break(()));
             }
         }
-        self.flush(&mut Vec::new(), &mut children, depth)
+        self.flush_leaves_and_children(&mut Vec::new(), &mut children, depth)
     }
 
     /// Returns the results for the first pages of `pages`, at least one, using preloaded results
@@ -504,9 +534,9 @@ impl<R: ReadAt, L: LeafVisitor> TreeWalker<'_, '_, R, L> {
             let page = unloaded.get(index).copied().unwrap_or_default();
             visit_page(visitor, cache, page, node, depth)
         };
-        let results = self.reader.read(&unloaded, &visit)?;
+        let results = self.reader.read_pages(&unloaded, &visit)?;
         if !unloaded.is_empty() {
-            self.request_sizes.adjust(self.reader.budget, depth, &results);
+            self.request_sizes.adjust_to_results(self.reader.budget, depth, &results);
         }
 
         let mut results = results.values.into_iter();
@@ -518,13 +548,13 @@ impl<R: ReadAt, L: LeafVisitor> TreeWalker<'_, '_, R, L> {
     }
 
     /// Passes the collected leaves to the consumer, and then walks the collected children.
-    fn flush(
+    fn flush_leaves_and_children(
         &mut self,
         leaves: &mut Vec<(u64, L::Out)>,
         children: &mut Vec<u64>,
         depth: u32,
     ) -> Result<ControlFlow<()>> {
-        if !leaves.is_empty() && (self.consume)(std::mem::take(leaves))?.is_break() {
+        if !leaves.is_empty() && (self.consume_leaves)(std::mem::take(leaves))?.is_break() {
             return Ok(ControlFlow::Break(()));
         }
         if children.is_empty() {
@@ -535,10 +565,10 @@ impl<R: ReadAt, L: LeafVisitor> TreeWalker<'_, '_, R, L> {
 }
 
 /// The results for the pages of one file region, sorted by page ID. Each can be taken once.
-type RegionResults<O> = Vec<(u64, Option<VisitedPage<O>>)>;
+type PreloadedRegion<O> = Vec<(u64, Option<VisitedPage<O>>)>;
 
 /// The results computed before the walk starts, keyed by the first page ID of their region.
-struct PreloadedPages<O>(BTreeMap<u64, RegionResults<O>>);
+struct PreloadedPages<O>(BTreeMap<u64, PreloadedRegion<O>>);
 
 impl<O: Send> PreloadedPages<O> {
     /// Visits pages in file order until the visitor's preload budget is used up.
@@ -550,7 +580,7 @@ impl<O: Send> PreloadedPages<O> {
         let bytes_left = AtomicUsize::new(visitor.preload_bytes());
         let page_size = u64::from(db.page_size());
         let end = db.meta().high_water_mark;
-        let region_pages = (REGION_BYTES / page_size).max(1);
+        let region_pages = (THREAD_READ_REGION_BYTES / page_size).max(1);
         let next_region = AtomicU64::new(0);
         // Allow twice the page count, because free pages can overlap pages that are in use.
         let reader = PageReader { pages_left: AtomicU64::new(end.saturating_mul(2)), ..*reader };
@@ -567,8 +597,11 @@ impl<O: Send> PreloadedPages<O> {
                 for page in (first..end.min(first + region_pages))
                     .take_while(|_| bytes_left.load(Relaxed) > 0)
                 {
-                    let loaded =
-                        reader.load(&mut window, page, (first + region_pages - page) * page_size);
+                    let loaded = reader.load_node(
+                        &mut window,
+                        page,
+                        (first + region_pages - page) * page_size,
+                    );
                     let node = match loaded.inspect_err(|_| bytes_left.store(0, Relaxed))? {
                         Ok(node) => node,
                         Err(Problem::Unreadable) => break,
@@ -659,7 +692,7 @@ mod tests {
         for workers in [1, 2, 5] {
             let reader = PageReader::new(&db, workers, &NoProgress);
             let results =
-                reader.read(&pages, &|(): &mut (), index, _: &Node<'_>| (index, 1)).unwrap();
+                reader.read_pages(&pages, &|(): &mut (), index, _: &Node<'_>| (index, 1)).unwrap();
             let indexes: Vec<_> = results.values.into_iter().map(Result::unwrap).collect();
             assert_eq!(indexes, (0..pages.len()).collect::<Vec<_>>(), "{workers}");
         }
@@ -677,7 +710,7 @@ mod tests {
                 let parse = |(): &mut (), index, _: &Node<'_>| {
                     (start + index, ScanBudget::from(1).answers / 10)
                 };
-                let results = reader.read(&pages[start..], &parse).unwrap().values;
+                let results = reader.read_pages(&pages[start..], &parse).unwrap().values;
                 assert!(!results.is_empty() && results.len() <= 10, "{}", results.len());
                 for (index, result) in (start..).zip(&results) {
                     assert_eq!(result.as_ref().unwrap(), &index);
@@ -694,7 +727,8 @@ mod tests {
         let db = Db::open(database()).unwrap();
         let reader = PageReader::new(&db, 2, &NoProgress);
         let pages = vec![5; 5000];
-        let results = reader.read(&pages, &|(): &mut (), _, _: &Node<'_>| ((), 1)).unwrap().values;
+        let results =
+            reader.read_pages(&pages, &|(): &mut (), _, _: &Node<'_>| ((), 1)).unwrap().values;
         let ok_count = results.iter().filter(|result| result.is_ok()).count() as u64;
         assert!(ok_count <= db.meta().high_water_mark, "{ok_count}");
         assert!(results.contains(&Err(Problem::Shared)));

@@ -14,18 +14,19 @@ use std::io::{BufWriter, Seek, SeekFrom};
 use std::ops::ControlFlow;
 use std::path::Path;
 
-use super::db::{ReadWindow, inline_node};
+use super::db::{ReadWindow, parse_inline_bucket_page};
 use super::meta::Meta;
 use super::page::BUCKET_FLAG;
 use super::writer::{
-    PageWriter, Tree, TreeBuilder, encode_bucket_value, max_inline_bytes, write_metas,
+    PageWriter, TreeBuilder, TreeRoot, encode_bucket_value, max_inline_bucket_bytes,
+    write_meta_pages,
 };
 use super::{Bucket, Db, Problem, Root};
 use crate::disk::local::LocalFile;
 use crate::{Error, Result};
 
 /// The page ID and first key of each child of a branch.
-type Children = Vec<(u64, Vec<u8>)>;
+type BranchChildren = Vec<(u64, Vec<u8>)>;
 /// The key and value of a record.
 pub type Row = (Vec<u8>, Vec<u8>);
 
@@ -62,7 +63,7 @@ pub fn apply(path: &Path, patch: &Patch) -> Result<Meta> {
 
     let out = BufWriter::with_capacity(1 << 16, file);
     let out = PageWriter::new(out, db.page_size(), db.meta().high_water_mark);
-    let mut patcher = Patcher { db: &db, patch, out };
+    let mut patcher = PatchWriter { db: &db, patch, out };
     let root = patcher.write_buckets()?;
 
     let high_water_mark = patcher.out.next_page_id();
@@ -76,7 +77,7 @@ pub fn apply(path: &Path, patch: &Patch) -> Result<Meta> {
     let mut file: File = file.map_err(|error| local_error("write")(error.into_error()))?;
     // Write the new root to both meta pages. Otherwise, a reader that falls back to the older one
     // would see the members and revision of the original cluster.
-    write_metas(&mut file, &meta)?;
+    write_meta_pages(&mut file, &meta)?;
 
     let size = meta.database_size().ok_or(Error::NotBolt { problem: Problem::NoMeta })?;
     // Remove a snapshot's trailing checksum, or a raw copy's preallocated space.
@@ -85,13 +86,13 @@ pub fn apply(path: &Path, patch: &Patch) -> Result<Meta> {
 }
 
 /// Writes the new pages for a [`Patch`].
-struct Patcher<'a> {
+struct PatchWriter<'a> {
     db: &'a Db<LocalFile>,
     patch: &'a Patch,
     out: PageWriter<BufWriter<File>>,
 }
 
-impl Patcher<'_> {
+impl PatchWriter<'_> {
     /// Writes all changed buckets and a new root bucket, and returns the ID of the new root page.
     fn write_buckets(&mut self) -> Result<u64> {
         let mut existing: BTreeMap<Vec<u8>, Bucket> = BTreeMap::new();
@@ -108,19 +109,19 @@ impl Patcher<'_> {
             let tree = self.write_bucket(&name, existing.remove(&name))?;
             let value = encode_bucket_value(&tree);
             root.push(&mut self.out, BUCKET_FLAG, &name, &value)
-                .map_err(|error| error.in_bucket(&name))?;
+                .map_err(|error| error.into_bucket_error(&name))?;
         }
 
         // The inline limit is 0 because the meta page must point to a real page for the root
         // bucket.
         match root.finish(&mut self.out, 0)? {
-            Tree::Page(root) => Ok(root),
-            Tree::Inline(_) => Err(Error::NotBolt { problem: Problem::Root(0) }),
+            TreeRoot::Page(root) => Ok(root),
+            TreeRoot::Inline(_) => Err(Error::NotBolt { problem: Problem::Root(0) }),
         }
     }
 
     /// Writes the patched tree of one bucket. Returns the old tree if the bucket is unchanged.
-    fn write_bucket(&mut self, name: &[u8], old: Option<Bucket>) -> Result<Tree> {
+    fn write_bucket(&mut self, name: &[u8], old: Option<Bucket>) -> Result<TreeRoot> {
         let mut append: Vec<(&[u8], &[u8])> = Vec::new();
         for (bucket, key, value) in &self.patch.append {
             if bucket == name {
@@ -130,8 +131,8 @@ impl Patcher<'_> {
 
         let mut tree = TreeBuilder::default();
         match (self.patch.replace.get(name), old) {
-            (None, old) if self.needs_merge(name) => {
-                self.merge_rows(&mut tree, name, old.as_ref())?;
+            (None, old) if self.inserts_or_removes_records(name) => {
+                self.merge_records(&mut tree, name, old.as_ref())?;
             }
             (Some(rows), _) => {
                 let mut rows: Vec<&Row> = rows.iter().collect();
@@ -140,31 +141,32 @@ impl Patcher<'_> {
             }
             (None, Some(old)) if append.is_empty() => {
                 return Ok(match old.root {
-                    Root::Page(id) => Tree::Page(id),
-                    Root::Inline { image, .. } => Tree::Inline(image),
+                    Root::Page(id) => TreeRoot::Page(id),
+                    Root::Inline { image, .. } => TreeRoot::Inline(image),
                 });
             }
             // Appending rewrites only the right edge of the tree. This matters for the `key`
             // bucket, which can hold gigabytes and gains a single record in a revision bump.
-            (None, Some(old)) => self.continue_tree(&mut tree, &old)?,
+            (None, Some(old)) => self.prepare_tree_for_append(&mut tree, &old)?,
             (None, None) => {}
         }
 
         for (key, value) in append {
-            tree.push(&mut self.out, 0, key, value).map_err(|error| error.in_bucket(name))?;
+            tree.push(&mut self.out, 0, key, value)
+                .map_err(|error| error.into_bucket_error(name))?;
         }
-        let max_inline = max_inline_bytes(self.out.page_size());
+        let max_inline = max_inline_bucket_bytes(self.out.page_size());
         tree.finish(&mut self.out, max_inline)
     }
 
     /// Returns `true` if the patch inserts or removes records in the bucket `name`.
-    fn needs_merge(&self, name: &[u8]) -> bool {
+    fn inserts_or_removes_records(&self, name: &[u8]) -> bool {
         self.patch.insert.contains_key(name) || self.patch.remove.contains_key(name)
     }
 
     /// Adds the remaining records of `old` and the inserted records to `tree`, in key order. An
     /// inserted record replaces an old record with the same key.
-    fn merge_rows(
+    fn merge_records(
         &mut self,
         tree: &mut TreeBuilder,
         name: &[u8],
@@ -176,7 +178,7 @@ impl Patcher<'_> {
         let remove = self.patch.remove.get(name).unwrap_or(&no_removals);
         let out = &mut self.out;
         let mut push = |key: &[u8], value: &[u8]| {
-            tree.push(out, 0, key, value).map_err(|error| error.in_bucket(name))
+            tree.push(out, 0, key, value).map_err(|error| error.into_bucket_error(name))
         };
 
         if let Some(old) = old {
@@ -198,22 +200,22 @@ impl Patcher<'_> {
     }
 
     /// Prepares `tree` for appending to `bucket`, without reading any leaf other than the last.
-    fn continue_tree(&mut self, tree: &mut TreeBuilder, bucket: &Bucket) -> Result<()> {
+    fn prepare_tree_for_append(&mut self, tree: &mut TreeBuilder, bucket: &Bucket) -> Result<()> {
         let root = match &bucket.root {
             Root::Page(root) => *root,
             Root::Inline { page, image } => {
                 let to_error = |problem| self.db.page_error(*page, problem);
-                for row in inline_node(image).map_err(to_error)?.rows() {
+                for row in parse_inline_bucket_page(image).map_err(to_error)?.rows() {
                     let row = row.map_err(to_error)?;
                     tree.push(&mut self.out, row.flags, row.key, row.value)
-                        .map_err(|error| error.in_bucket(&bucket.name))?;
+                        .map_err(|error| error.into_bucket_error(&bucket.name))?;
                 }
                 return Ok(());
             }
         };
 
         let Some((last_key, _)) = self.db.last(bucket)? else { return Ok(()) };
-        let (first_key, mut edge) = self.read_right_edge(root)?;
+        let (first_key, mut edge) = self.read_path_to_last_leaf(root)?;
         if edge.is_empty() {
             edge.push(vec![(root, first_key)]);
         }
@@ -232,19 +234,19 @@ impl Patcher<'_> {
             }
         }
 
-        tree.resume_after(last_key);
+        tree.resume_after_key(last_key);
         Ok(())
     }
 
     /// Returns the first key of the last leaf, and the children of each branch on the path to that
     /// leaf, starting at the root.
-    fn read_right_edge(&self, root: u64) -> Result<(Vec<u8>, Vec<Children>)> {
+    fn read_path_to_last_leaf(&self, root: u64) -> Result<(Vec<u8>, Vec<BranchChildren>)> {
         let mut window = ReadWindow::default();
         let mut edge = Vec::new();
         let mut id = root;
         while edge.len() < super::page::MAX_DEPTH as usize {
             let to_error = |problem| self.db.page_error(id, problem);
-            let node = self.db.try_load(&mut window, id, 0)?.map_err(to_error)?;
+            let node = self.db.try_load_node(&mut window, id, 0)?.map_err(to_error)?;
             if node.is_leaf() {
                 return Ok((node.row(0).map_err(to_error)?.key.to_vec(), edge));
             }

@@ -9,7 +9,7 @@ use crate::findings::CORRUPT_SNAPSHOT_ADVICE;
 #[non_exhaustive]
 #[expect(missing_docs, reason = "each variant's sentence is its message")]
 pub enum Problem {
-    #[error("{}", describe_too_short(*size))]
+    #[error("{}", describe_file_too_short(*size))]
     TooShort { size: u64 },
     #[error("neither meta page is valid")]
     NoMeta,
@@ -81,7 +81,7 @@ pub enum Problem {
     Revision(u16),
 }
 
-fn describe_too_short(size: u64) -> String {
+fn describe_file_too_short(size: u64) -> String {
     match size {
         0 => "the file is empty".to_owned(),
         _ => format!(

@@ -70,7 +70,7 @@ impl<W: Write + Seek> Writer<W> {
             let bucket = String::new();
             return Err(Error::Rows { bucket, problem: "no bucket is open" });
         };
-        tree.push(&mut self.out, 0, key, value).map_err(|error| error.in_bucket(name))
+        tree.push(&mut self.out, 0, key, value).map_err(|error| error.into_bucket_error(name))
     }
 
     /// Writes the remaining pages and the meta pages. Returns the output, positioned at the end of
@@ -81,7 +81,7 @@ impl<W: Write + Seek> Writer<W> {
     pub fn finish(mut self) -> Result<W> {
         self.finish_bucket()?;
         let tree = std::mem::take(&mut self.root_bucket).finish(&mut self.out, 0)?;
-        let Tree::Page(root) = tree else {
+        let TreeRoot::Page(root) = tree else {
             return Err(Error::Limit { what: "bytes in a page", limit: MAX_LOGICAL_PAGE });
         };
 
@@ -89,23 +89,23 @@ impl<W: Write + Seek> Writer<W> {
         let high_water_mark = self.out.next_page_id();
         let meta = Meta { page_size, root, freelist: None, high_water_mark, txid: FIRST_TXID };
         let mut out = self.out.into_inner();
-        write_metas(&mut out, &meta)?;
+        write_meta_pages(&mut out, &meta)?;
         Ok(out)
     }
 
     /// Writes the rest of the current bucket, if any, and adds the bucket to the root bucket.
     fn finish_bucket(&mut self) -> Result<()> {
         let Some((name, tree)) = self.current_bucket.take() else { return Ok(()) };
-        let tree = tree.finish(&mut self.out, max_inline_bytes(self.page_size as usize))?;
+        let tree = tree.finish(&mut self.out, max_inline_bucket_bytes(self.page_size as usize))?;
         self.root_bucket
             .push(&mut self.out, BUCKET_FLAG, &name, &encode_bucket_value(&tree))
-            .map_err(|error| error.in_bucket(&name))
+            .map_err(|error| error.into_bucket_error(&name))
     }
 }
 
 /// Writes `meta` to both meta pages, with the transaction IDs `meta.txid` and `meta.txid - 1`.
 /// Leaves `out` positioned at the end of the database.
-pub(crate) fn write_metas<W: Write + Seek>(out: &mut W, meta: &Meta) -> Result<()> {
+pub(crate) fn write_meta_pages<W: Write + Seek>(out: &mut W, meta: &Meta) -> Result<()> {
     let page_size = u64::from(meta.page_size);
     for txid in [meta.txid.saturating_sub(1), meta.txid] {
         // bbolt writes transaction T to meta page T mod 2. As in a snapshot from etcd, both pages
@@ -166,7 +166,10 @@ impl<W: Write> PageWriter<W> {
             .map_err(|_| Error::Limit { what: "bytes in a page", limit: MAX_LOGICAL_PAGE })?;
 
         self.buffer.clear();
-        page.encode_head(&mut self.buffer, Header { id, flags, count: page.count(), overflow });
+        page.encode_header_and_elements(
+            &mut self.buffer,
+            Header { id, flags, count: page.element_count(), overflow },
+        );
         let head_len = self.buffer.len();
         self.buffer.resize(pages * self.page_size - page.data.len(), 0);
         let (head, padding) = self.buffer.split_at(head_len);
@@ -191,11 +194,11 @@ struct PageBuilder {
 #[derive(Debug, Clone, Copy)]
 struct PendingElement {
     /// The offset of the key in [`PageBuilder::data`].
-    start: usize,
+    key_offset: usize,
     key_size: u32,
     value_size: u32,
     /// The element flags in a leaf, or the child page ID in a branch.
-    flags_or_child: u64,
+    flags_or_child_page: u64,
 }
 
 impl PageBuilder {
@@ -213,11 +216,16 @@ impl PageBuilder {
 
         self.data.extend_from_slice(key);
         self.data.extend_from_slice(value);
-        self.elements.push(PendingElement { start, key_size, value_size, flags_or_child });
+        self.elements.push(PendingElement {
+            key_offset: start,
+            key_size,
+            value_size,
+            flags_or_child_page: flags_or_child,
+        });
         Ok(())
     }
 
-    fn count(&self) -> u16 {
+    fn element_count(&self) -> u16 {
         u16::try_from(self.elements.len()).unwrap_or(u16::MAX)
     }
 
@@ -234,15 +242,15 @@ impl PageBuilder {
         let pages = used.div_ceil(page_size);
         let capacity = pages * page_size;
         let unused = capacity - used;
-        self.count() > 0
-            && !self.fits(row_len, capacity)
+        self.element_count() > 0
+            && !self.has_room_for(row_len, capacity)
             && (unused <= capacity / 8
                 || pages >= MAX_LEAF_GROWTH_PAGES
-                || !self.fits(row_len, usize::MAX))
+                || !self.has_room_for(row_len, usize::MAX))
     }
 
     /// Returns `true` if the page can take another element of `row_len` bytes within `limit` bytes.
-    fn fits(&self, row_len: usize, limit: usize) -> bool {
+    fn has_room_for(&self, row_len: usize, limit: usize) -> bool {
         self.encoded_len() + ELEMENT + row_len <= limit
             && self.elements.len() < usize::from(u16::MAX - 1)
     }
@@ -250,8 +258,8 @@ impl PageBuilder {
     /// Removes the last element of a branch, and returns its child page ID and key.
     fn pop(&mut self) -> Option<(u64, Vec<u8>)> {
         let element = self.elements.pop()?;
-        let key = self.data.split_off(element.start);
-        Some((element.flags_or_child, key))
+        let key = self.data.split_off(element.key_offset);
+        Some((element.flags_or_child_page, key))
     }
 
     fn first_key(&self) -> Vec<u8> {
@@ -266,15 +274,15 @@ impl PageBuilder {
     }
 
     /// Appends the page header and the element array to `out`. The keys and values follow them.
-    fn encode_head(&self, out: &mut Vec<u8>, header: Header) {
+    fn encode_header_and_elements(&self, out: &mut Vec<u8>, header: Header) {
         out.extend_from_slice(&header.encode());
         for (index, element) in self.elements.iter().enumerate() {
             // `pos` is the distance from the start of the element to its key, not an offset in the
             // page.
-            let pos = (self.elements.len() - index) * ELEMENT + element.start;
+            let pos = (self.elements.len() - index) * ELEMENT + element.key_offset;
             let pos = u32::try_from(pos).unwrap_or(u32::MAX).to_le_bytes();
             if header.flags == LEAF {
-                let flags = u32::try_from(element.flags_or_child).unwrap_or_default();
+                let flags = u32::try_from(element.flags_or_child_page).unwrap_or_default();
                 out.extend_from_slice(&flags.to_le_bytes());
                 out.extend_from_slice(&pos);
                 out.extend_from_slice(&element.key_size.to_le_bytes());
@@ -282,7 +290,7 @@ impl PageBuilder {
             } else {
                 out.extend_from_slice(&pos);
                 out.extend_from_slice(&element.key_size.to_le_bytes());
-                out.extend_from_slice(&element.flags_or_child.to_le_bytes());
+                out.extend_from_slice(&element.flags_or_child_page.to_le_bytes());
             }
         }
     }
@@ -292,13 +300,13 @@ impl PageBuilder {
 #[derive(Debug, Default)]
 pub(crate) struct TreeBuilder {
     /// The unfinished page at each level. Level 0 is the leaf, and the higher levels are branches.
-    levels: Vec<PageBuilder>,
+    unfinished_pages: Vec<PageBuilder>,
     /// The most recently added key. The next key must sort after it.
     last_key: Vec<u8>,
 }
 
 /// The root of a finished tree.
-pub(crate) enum Tree {
+pub(crate) enum TreeRoot {
     /// A single leaf that was not written, encoded for storage in an inline bucket.
     Inline(Vec<u8>),
     /// The ID of the tree's root page.
@@ -313,30 +321,31 @@ impl TreeBuilder {
         flag: u32,
         key: &[u8],
         value: &[u8],
-    ) -> Result<(), RowError> {
+    ) -> Result<(), PushRecordError> {
         if key.is_empty() || key.len() > MAX_KEY_BYTES as usize {
-            return Err(RowError::Invalid("a key is empty or too long"));
+            return Err(PushRecordError::InvalidKey("a key is empty or too long"));
         }
         if !self.last_key.is_empty() && key <= self.last_key.as_slice() {
-            return Err(RowError::Invalid("keys are not in strictly ascending order"));
+            return Err(PushRecordError::InvalidKey("keys are not in strictly ascending order"));
         }
         key.clone_into(&mut self.last_key);
 
-        if self.levels.is_empty() {
-            self.levels.push(PageBuilder::default());
+        if self.unfinished_pages.is_empty() {
+            self.unfinished_pages.push(PageBuilder::default());
         }
         let row_len = key.len() + value.len();
-        if self.levels.first().is_some_and(|leaf| leaf.is_full(row_len, out.page_size())) {
-            self.flush(out, 0)?;
+        if self.unfinished_pages.first().is_some_and(|leaf| leaf.is_full(row_len, out.page_size()))
+        {
+            self.flush_level(out, 0)?;
         }
-        if let Some(leaf) = self.levels.first_mut() {
+        if let Some(leaf) = self.unfinished_pages.first_mut() {
             leaf.push(u64::from(flag), key, value)?;
         }
         Ok(())
     }
 
     /// Requires all further keys to sort after `key`.
-    pub(crate) fn resume_after(&mut self, key: Vec<u8>) {
+    pub(crate) fn resume_after_key(&mut self, key: Vec<u8>) {
         self.last_key = key;
     }
 
@@ -346,37 +355,37 @@ impl TreeBuilder {
         mut self,
         out: &mut PageWriter<W>,
         inline_limit_bytes: usize,
-    ) -> Result<Tree> {
-        if self.levels.is_empty() {
-            self.levels.push(PageBuilder::default());
+    ) -> Result<TreeRoot> {
+        if self.unfinished_pages.is_empty() {
+            self.unfinished_pages.push(PageBuilder::default());
         }
 
-        if let [leaf] = self.levels.as_slice()
+        if let [leaf] = self.unfinished_pages.as_slice()
             && leaf.encoded_len() <= inline_limit_bytes
         {
             let mut image = Vec::new();
-            let header = Header { id: 0, flags: LEAF, count: leaf.count(), overflow: 0 };
-            leaf.encode_head(&mut image, header);
+            let header = Header { id: 0, flags: LEAF, count: leaf.element_count(), overflow: 0 };
+            leaf.encode_header_and_elements(&mut image, header);
             image.extend_from_slice(&leaf.data);
-            return Ok(Tree::Inline(image));
+            return Ok(TreeRoot::Inline(image));
         }
 
         let mut level = 0;
         loop {
-            let is_top = level + 1 == self.levels.len();
-            let Some(page) = self.levels.get(level) else { break };
+            let is_top = level + 1 == self.unfinished_pages.len();
+            let Some(page) = self.unfinished_pages.get(level) else { break };
             if is_top {
                 // If the top branch has a single child, that child is the root.
                 if level > 0
                     && let [only] = page.elements.as_slice()
                 {
-                    return Ok(Tree::Page(only.flags_or_child));
+                    return Ok(TreeRoot::Page(only.flags_or_child_page));
                 }
                 let flags = if level == 0 { LEAF } else { BRANCH };
-                return out.write_page(flags, page).map(Tree::Page);
+                return out.write_page(flags, page).map(TreeRoot::Page);
             }
-            if page.count() > 0 {
-                self.flush(out, level)?;
+            if page.element_count() > 0 {
+                self.flush_level(out, level)?;
             }
             level += 1;
         }
@@ -384,8 +393,8 @@ impl TreeBuilder {
     }
 
     /// Writes the unfinished page at `level`, and adds it to its parent.
-    fn flush<W: Write>(&mut self, out: &mut PageWriter<W>, level: usize) -> Result<()> {
-        let Some(page) = self.levels.get_mut(level) else { return Ok(()) };
+    fn flush_level<W: Write>(&mut self, out: &mut PageWriter<W>, level: usize) -> Result<()> {
+        let Some(page) = self.unfinished_pages.get_mut(level) else { return Ok(()) };
         let id = out.write_page(if level == 0 { LEAF } else { BRANCH }, page)?;
         let key = page.first_key();
         page.clear();
@@ -403,25 +412,25 @@ impl TreeBuilder {
         child: u64,
         key: &[u8],
     ) -> Result<()> {
-        while self.levels.len() <= level {
-            self.levels.push(PageBuilder::default());
+        while self.unfinished_pages.len() <= level {
+            self.unfinished_pages.push(PageBuilder::default());
         }
 
         let page_size = out.page_size();
-        let Some(branch) = self.levels.get_mut(level) else { return Ok(()) };
+        let Some(branch) = self.unfinished_pages.get_mut(level) else { return Ok(()) };
         // Every branch needs at least two children, even if the keys are as large as a page. A full
         // branch therefore passes its last child on to the next branch.
-        if branch.count() > 2 && !branch.fits(key.len(), page_size) {
+        if branch.element_count() > 2 && !branch.has_room_for(key.len(), page_size) {
             let last_child = branch.pop();
-            self.flush(out, level)?;
+            self.flush_level(out, level)?;
             if let (Some((last_id, last_key)), Some(branch)) =
-                (last_child, self.levels.get_mut(level))
+                (last_child, self.unfinished_pages.get_mut(level))
             {
                 branch.push(last_id, &last_key, &[])?;
             }
         }
 
-        match self.levels.get_mut(level) {
+        match self.unfinished_pages.get_mut(level) {
             Some(branch) => branch.push(child, key, &[]),
             None => Ok(()),
         }
@@ -429,34 +438,34 @@ impl TreeBuilder {
 }
 
 /// An error from adding a record to a [`TreeBuilder`].
-pub(crate) enum RowError {
+pub(crate) enum PushRecordError {
     /// The key has an invalid length or is out of order.
-    Invalid(&'static str),
+    InvalidKey(&'static str),
     /// Writing failed, or a size limit was exceeded.
     Other(Error),
 }
 
-impl From<Error> for RowError {
+impl From<Error> for PushRecordError {
     fn from(error: Error) -> Self {
         Self::Other(error)
     }
 }
 
-impl RowError {
+impl PushRecordError {
     /// Converts this error to an [`Error`], naming the bucket if the record was invalid.
-    pub(crate) fn in_bucket(self, name: &[u8]) -> Error {
+    pub(crate) fn into_bucket_error(self, name: &[u8]) -> Error {
         match self {
-            Self::Invalid(problem) => Error::Rows { bucket: display(name), problem },
+            Self::InvalidKey(problem) => Error::Rows { bucket: display(name), problem },
             Self::Other(error) => error,
         }
     }
 }
 
 /// Encodes a tree as the value of its entry in the root bucket.
-pub(crate) fn encode_bucket_value(tree: &Tree) -> Vec<u8> {
+pub(crate) fn encode_bucket_value(tree: &TreeRoot) -> Vec<u8> {
     let (root, image) = match tree {
-        Tree::Inline(image) => (0, image.as_slice()),
-        Tree::Page(id) => (*id, [].as_slice()),
+        TreeRoot::Inline(image) => (0, image.as_slice()),
+        TreeRoot::Page(id) => (*id, [].as_slice()),
     };
 
     let mut value = Vec::with_capacity(BUCKET_HEADER + image.len());
@@ -467,6 +476,6 @@ pub(crate) fn encode_bucket_value(tree: &Tree) -> Vec<u8> {
 }
 
 /// Returns the maximum size of an inline bucket. bbolt inlines up to a quarter of a page.
-pub(crate) const fn max_inline_bytes(page_size: usize) -> usize {
+pub(crate) const fn max_inline_bucket_bytes(page_size: usize) -> usize {
     page_size / 4
 }

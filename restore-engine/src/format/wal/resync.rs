@@ -10,40 +10,40 @@ use etcdr_schemas::ReadAt as _;
 use super::{FrameLength, LENGTH_FIELD_BYTES, MAX_RECORD_BYTES};
 use crate::disk::local::LocalFile;
 use crate::error::{Error, Result};
-use crate::format::fields::{Fields, Value};
+use crate::format::fields::{ProtobufFields, ProtobufValue};
 
 /// The size of each read during a search.
-const CHUNK_BYTES: usize = 1 << 16;
-static ZEROS: [u8; CHUNK_BYTES] = [0; CHUNK_BYTES];
+const SEARCH_CHUNK_BYTES: usize = 1 << 16;
+static ZEROS: [u8; SEARCH_CHUNK_BYTES] = [0; SEARCH_CHUNK_BYTES];
 /// The size of the length field plus the longest encoding of a record's type and checksum.
-const PREFIX_BYTES: usize = LENGTH_FIELD_BYTES + 8;
+const FRAME_PREFIX_BYTES: usize = LENGTH_FIELD_BYTES + 8;
 /// The maximum number of bytes to checksum in one segment before the search gives up.
-const MAX_CHECKED_BYTES: u64 = 256 << 20;
+const MAX_CHECKSUMMED_BYTES: u64 = 256 << 20;
 
 /// The position at which a WAL record starts.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RecordPosition {
     pub(super) offset: u64,
     /// The running checksum before the record.
-    pub(super) crc: u32,
+    pub(super) preceding_crc: u32,
 }
 
 /// Searches a corrupt WAL segment for intact records.
-pub(super) struct RecordFinder<'a> {
+pub(super) struct IntactRecordFinder<'a> {
     file: &'a LocalFile,
     path: PathBuf,
-    checked_bytes: u64,
+    checksummed_bytes: u64,
 }
 
-impl<'a> RecordFinder<'a> {
+impl<'a> IntactRecordFinder<'a> {
     pub(super) fn new(file: &'a LocalFile, path: &Path) -> Self {
-        Self { file, path: path.to_owned(), checked_bytes: 0 }
+        Self { file, path: path.to_owned(), checksummed_bytes: 0 }
     }
 
     /// Returns `true` if any byte from `offset` onward is nonzero.
     pub(super) fn has_data_after(&self, offset: u64) -> Result<bool> {
-        for start in (offset..self.file.size()).step_by(CHUNK_BYTES) {
-            if !ZEROS.starts_with(&self.read(start, CHUNK_BYTES as u64)?) {
+        for start in (offset..self.file.size()).step_by(SEARCH_CHUNK_BYTES) {
+            if !ZEROS.starts_with(&self.read_up_to(start, SEARCH_CHUNK_BYTES as u64)?) {
                 return Ok(true);
             }
         }
@@ -52,13 +52,14 @@ impl<'a> RecordFinder<'a> {
 
     /// Returns the first verified record that starts after `offset`.
     pub(super) fn next_record(&mut self, offset: u64) -> Result<Option<RecordPosition>> {
-        for start in (offset..self.file.size()).step_by(CHUNK_BYTES) {
-            let chunk = self.read(start, (CHUNK_BYTES + PREFIX_BYTES) as u64)?;
-            if ZEROS.starts_with(chunk.get(..CHUNK_BYTES).unwrap_or(&chunk)) {
+        for start in (offset..self.file.size()).step_by(SEARCH_CHUNK_BYTES) {
+            let chunk = self.read_up_to(start, (SEARCH_CHUNK_BYTES + FRAME_PREFIX_BYTES) as u64)?;
+            if ZEROS.starts_with(chunk.get(..SEARCH_CHUNK_BYTES).unwrap_or(&chunk)) {
                 continue;
             }
 
-            for chunk_offset in (0..chunk.len().min(CHUNK_BYTES)).step_by(LENGTH_FIELD_BYTES) {
+            for chunk_offset in (0..chunk.len().min(SEARCH_CHUNK_BYTES)).step_by(LENGTH_FIELD_BYTES)
+            {
                 let Some((length, crc)) = chunk.get(chunk_offset..).and_then(parse_frame_prefix)
                 else {
                     continue;
@@ -67,11 +68,11 @@ impl<'a> RecordFinder<'a> {
                     + (chunk_offset + LENGTH_FIELD_BYTES) as u64
                     + length.record
                     + length.padding;
-                if self.checked_bytes > MAX_CHECKED_BYTES {
+                if self.checksummed_bytes > MAX_CHECKSUMMED_BYTES {
                     return Ok(None);
                 }
-                if self.verify_record(RecordPosition { offset, crc })? {
-                    return Ok(Some(RecordPosition { offset, crc }));
+                if self.verify_record(RecordPosition { offset, preceding_crc: crc })? {
+                    return Ok(Some(RecordPosition { offset, preceding_crc: crc }));
                 }
             }
         }
@@ -80,21 +81,21 @@ impl<'a> RecordFinder<'a> {
 
     /// Returns `true` if a record with data and a matching checksum starts at `position`.
     fn verify_record(&mut self, position: RecordPosition) -> Result<bool> {
-        let prefix = self.read(position.offset, PREFIX_BYTES as u64)?;
+        let prefix = self.read_up_to(position.offset, FRAME_PREFIX_BYTES as u64)?;
         let Some((length, crc)) = parse_frame_prefix(&prefix) else { return Ok(false) };
 
-        let record = self.read(position.offset + LENGTH_FIELD_BYTES as u64, length.record)?;
-        self.checked_bytes += record.len() as u64;
-        Ok(match Fields::new(&record).nth(2) {
-            Some(Some((3, Value::Bytes(data)))) if !data.is_empty() => {
-                crc32c::crc32c_append(position.crc, data) == crc
+        let record = self.read_up_to(position.offset + LENGTH_FIELD_BYTES as u64, length.record)?;
+        self.checksummed_bytes += record.len() as u64;
+        Ok(match ProtobufFields::new(&record).nth(2) {
+            Some(Some((3, ProtobufValue::Bytes(data)))) if !data.is_empty() => {
+                crc32c::crc32c_append(position.preceding_crc, data) == crc
             }
             _ => false,
         })
     }
 
     /// Reads `len` bytes at `offset`, or fewer if the file ends first.
-    fn read(&self, offset: u64, len: u64) -> Result<Vec<u8>> {
+    fn read_up_to(&self, offset: u64, len: u64) -> Result<Vec<u8>> {
         let len = len.min(self.file.size().saturating_sub(offset));
         let mut bytes = vec![0; usize::try_from(len).unwrap_or_default()];
         let result = self.file.read_exact_at(&mut bytes, offset);
@@ -114,9 +115,9 @@ fn parse_frame_prefix(bytes: &[u8]) -> Option<(FrameLength, u32)> {
         return None;
     }
 
-    let mut fields = Fields::new(record);
+    let mut fields = ProtobufFields::new(record);
     match (fields.next()??, fields.next()??) {
-        ((1, Value::Varint(1..=5)), (2, Value::Varint(crc))) => {
+        ((1, ProtobufValue::Varint(1..=5)), (2, ProtobufValue::Varint(crc))) => {
             Some((length, crc.try_into().ok()?))
         }
         _ => None,

@@ -16,7 +16,7 @@ use etcdr_schemas::report::{ReplayStop, StopReason, WalPosition};
 use etcdr_schemas::{ClusterId, MemberId, RaftIndex, Term};
 use prost::Message as _;
 
-use super::resync::{RecordFinder, RecordPosition};
+use super::resync::{IntactRecordFinder, RecordPosition};
 use super::{ENTRY_CONF_CHANGE, RESTORE_TERM, RecordKind, Segment, list_segments};
 use crate::disk::local::{LocalFile, is_locked_for_writing};
 use crate::error::{Error, Result};
@@ -24,20 +24,20 @@ use crate::error::{Error, Result};
 /// The size at which etcd starts a new WAL segment.
 const FULL_SEGMENT_BYTES: u64 = 64_000_000;
 /// The size at which a span ends, so that reading can start close to any entry.
-const MAX_SPAN_BYTES: u64 = 1 << 20;
-const MAX_SPANS: usize = 200_000;
-const MAX_RUNS: usize = 1000;
+const MAX_ENTRY_SPAN_BYTES: u64 = 1 << 20;
+const MAX_ENTRY_SPANS: usize = 200_000;
+const MAX_ENTRY_SEQUENCES: usize = 1000;
 const MAX_MEMBERS: usize = 10_000;
 
 /// The result of scanning a WAL: the locations of its readable entries, and any breaks.
 #[derive(Debug, Default)]
 pub struct Survey {
-    segments: Vec<PathBuf>,
+    segment_paths: Vec<PathBuf>,
     metadata: Option<WalMetadata>,
     /// The finished runs, in file order.
-    runs: Vec<EntryRun>,
+    finished_sequences: Vec<WalEntrySequence>,
     /// The run that is being read. After the scan, this is the last run.
-    current: EntryRun,
+    current_sequence: WalEntrySequence,
     span_count: usize,
     /// The index of the first membership change for each member.
     members: BTreeMap<MemberId, u64>,
@@ -46,29 +46,29 @@ pub struct Survey {
 
 /// Consecutive entries with an unbroken checksum chain.
 #[derive(Debug, Default)]
-struct EntryRun {
+struct WalEntrySequence {
     /// The index and term of the leader's snapshot that this run continues from.
-    snapshot: Option<(u64, u64)>,
-    spans: Vec<Span>,
+    leader_snapshot: Option<(u64, u64)>,
+    spans: Vec<WalEntrySpan>,
     /// The highest commit index recorded up to the end of this run.
-    commit: u64,
+    commit_index: u64,
     /// Whether this run was found by searching past corruption and has not reached the end of a
     /// segment. Such a run could be part of a stored value that contains WAL records.
-    is_unanchored: bool,
+    may_be_embedded_in_value: bool,
     /// The break that ended this run, if any.
-    end: Option<Damage>,
+    ended_by: Option<Damage>,
 }
 
 /// Consecutive entries of one term in one segment.
 #[derive(Debug, Clone, Copy)]
-struct Span {
+struct WalEntrySpan {
     /// The index of the first entry.
-    first: u64,
+    first_index: u64,
     /// The index of the last entry.
-    last: u64,
+    last_index: u64,
     term: u64,
-    /// The position of the segment in [`Survey::segments`].
-    segment: usize,
+    /// The position of the segment in [`Survey::segment_paths`].
+    segment_index: usize,
     start: RecordPosition,
 }
 
@@ -94,7 +94,7 @@ pub struct Tail {
     /// it.
     pub covered_from: Option<u64>,
     /// The position of that run in the survey.
-    run: usize,
+    sequence_index: usize,
 }
 
 impl Survey {
@@ -103,14 +103,16 @@ impl Survey {
     pub fn from_dir(dir: &Path) -> Self {
         let mut survey = Self::default();
         match list_segments(dir) {
-            Ok(segments) => survey.segments = segments.into_iter().map(|(_, path)| path).collect(),
-            Err(error) => survey.current.end = Some(Damage::from_error(&error)),
+            Ok(segments) => {
+                survey.segment_paths = segments.into_iter().map(|(_, path)| path).collect();
+            }
+            Err(error) => survey.current_sequence.ended_by = Some(Damage::from_error(&error)),
         }
 
         let mut crc = 0;
-        for segment in 0..survey.segments.len() {
+        for segment in 0..survey.segment_paths.len() {
             crc = survey.read_segment(segment, crc).unwrap_or_else(|error| {
-                survey.end_run(Damage::from_error(&error));
+                survey.end_sequence(Damage::from_error(&error));
                 0
             });
         }
@@ -128,20 +130,21 @@ impl Survey {
     #[must_use]
     pub fn position(&self) -> Option<WalPosition> {
         let metadata = self.metadata?;
-        let (index, term) = self.anchored_runs().rev().find_map(|(_, run)| run.last())?;
+        let (index, term) =
+            self.trusted_sequences().rev().find_map(|(_, run)| run.last_index_and_term())?;
         Some(WalPosition {
             member_id: MemberId(metadata.node_id),
             cluster_id: ClusterId(metadata.cluster_id),
             last_term: Term(term),
             last_index: RaftIndex(index),
-            commit: RaftIndex(self.current.commit),
+            commit: RaftIndex(self.current_sequence.commit_index),
         })
     }
 
     /// Returns the first damage in the log. A gap left by a leader's snapshot is not damage.
     #[must_use]
     pub fn first_damage(&self) -> Option<&Damage> {
-        let ends = self.all_runs().filter_map(|run| run.end.as_ref());
+        let ends = self.all_sequences().filter_map(|run| run.ended_by.as_ref());
         ends.into_iter().find(|damage| damage.reason != StopReason::Gap)
     }
 
@@ -172,24 +175,35 @@ impl Survey {
     #[must_use]
     pub fn tail(&self, index: u64) -> Tail {
         let next = index.saturating_add(1);
-        let starts_early_enough =
-            |(_, run): &(usize, &EntryRun)| run.first().is_some_and(|first| first <= next);
-        let Some((run_index, run)) = self.anchored_runs().rev().find(starts_early_enough) else {
-            let damage = Some(self.explain_missing_start(next));
-            return Tail { last: index, commit: 0, damage, covered_from: None, run: usize::MAX };
+        let starts_early_enough = |(_, run): &(usize, &WalEntrySequence)| {
+            run.first_index().is_some_and(|first| first <= next)
+        };
+        let Some((run_index, run)) = self.trusted_sequences().rev().find(starts_early_enough)
+        else {
+            let damage = Some(self.explain_missing_entry(next));
+            return Tail {
+                last: index,
+                commit: 0,
+                damage,
+                covered_from: None,
+                sequence_index: usize::MAX,
+            };
         };
 
         // Uncommitted entries are obsolete from the point where a later run overwrites them. A
         // snapshot from the leader replaces all of them.
-        let later_runs = || self.all_runs().skip(run_index + 1);
+        let later_runs = || self.all_sequences().skip(run_index + 1);
         let first_overwritten = match later_runs().next() {
-            Some(EntryRun { snapshot: Some(_), .. }) => Some(0),
-            _ => later_runs().filter_map(EntryRun::first).min(),
+            Some(WalEntrySequence { leader_snapshot: Some(_), .. }) => Some(0),
+            _ => later_runs().filter_map(WalEntrySequence::first_index).min(),
         };
         let valid_to = first_overwritten.map_or(u64::MAX, |first| first.saturating_sub(1));
-        let last = run.last().map_or(0, |(last, _)| last).min(valid_to.max(run.commit).max(index));
+        let last = run
+            .last_index_and_term()
+            .map_or(0, |(last, _)| last)
+            .min(valid_to.max(run.commit_index).max(index));
 
-        let committed = index.max(run.commit);
+        let committed = index.max(run.commit_index);
         let ends_early = || {
             Damage::gap(format!(
                 "the WAL ends at entry {last}, but entries up to {committed} were committed"
@@ -197,17 +211,17 @@ impl Survey {
         };
         Tail {
             last: last.max(index),
-            commit: run.commit,
-            damage: run.end.clone().or_else(|| (last < committed).then(ends_early)),
-            covered_from: run.first().filter(|_| last >= index),
-            run: run_index,
+            commit: run.commit_index,
+            damage: run.ended_by.clone().or_else(|| (last < committed).then(ends_early)),
+            covered_from: run.first_index().filter(|_| last >= index),
+            sequence_index: run_index,
         }
     }
 
     /// Returns the term of entry `index`, or `None` if the entry is not in the run of `tail`.
     #[must_use]
     pub fn term_at(&self, tail: &Tail, index: u64) -> Option<u64> {
-        self.all_runs().nth(tail.run)?.term_at(index)
+        self.all_sequences().nth(tail.sequence_index)?.term_at(index)
     }
 
     /// Describes a replay that stops after entry `index`.
@@ -231,15 +245,15 @@ impl Survey {
         range: RangeInclusive<u64>,
         visit: &mut dyn FnMut(&Entry) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
-        let spans = self.all_runs().nth(tail.run).map_or(&[][..], |run| &run.spans);
+        let spans = self.all_sequences().nth(tail.sequence_index).map_or(&[][..], |run| &run.spans);
         for span in spans {
-            let last = span.last.min(*range.end());
-            if last < span.first.max(*range.start()) {
+            let last = span.last_index.min(*range.end());
+            if last < span.first_index.max(*range.start()) {
                 continue;
             }
 
-            let mut segment = self.open_segment(span.segment, span.start)?;
-            for index in span.first..=last {
+            let mut segment = self.open_segment(span.segment_index, span.start)?;
+            for index in span.first_index..=last {
                 let entry = read_entry(&mut segment, index)?;
                 if range.contains(&index) && visit(&entry)?.is_break() {
                     return Ok(());
@@ -249,26 +263,30 @@ impl Survey {
         Ok(())
     }
 
-    fn all_runs(&self) -> impl Iterator<Item = &EntryRun> {
-        self.runs.iter().chain([&self.current])
+    fn all_sequences(&self) -> impl Iterator<Item = &WalEntrySequence> {
+        self.finished_sequences.iter().chain([&self.current_sequence])
     }
 
     /// Returns the runs that are known to be real WAL records, each with its position.
-    fn anchored_runs(&self) -> impl DoubleEndedIterator<Item = (usize, &EntryRun)> {
-        let runs = self.runs.iter().enumerate().chain([(self.runs.len(), &self.current)]);
-        runs.filter(|(_, run)| !run.is_unanchored)
+    fn trusted_sequences(&self) -> impl DoubleEndedIterator<Item = (usize, &WalEntrySequence)> {
+        let runs = self
+            .finished_sequences
+            .iter()
+            .enumerate()
+            .chain([(self.finished_sequences.len(), &self.current_sequence)]);
+        runs.filter(|(_, run)| !run.may_be_embedded_in_value)
     }
 
     /// Explains why no run contains entry `next`.
-    fn explain_missing_start(&self, next: u64) -> Damage {
-        let first = self.anchored_runs().filter_map(|(_, run)| run.first()).min();
+    fn explain_missing_entry(&self, next: u64) -> Damage {
+        let first = self.trusted_sequences().filter_map(|(_, run)| run.first_index()).min();
         let starts_late = first.map(|first| {
             Damage::gap(format!(
                 "the WAL starts at entry {first}, but the replay must start at entry {next}"
             ))
         });
-        let at_start = self.all_runs().next().filter(|run| run.first().is_none());
-        let damage = at_start.and_then(|run| run.end.clone());
+        let at_start = self.all_sequences().next().filter(|run| run.first_index().is_none());
+        let damage = at_start.and_then(|run| run.ended_by.clone());
         damage.or(starts_late).unwrap_or_else(|| Damage::gap("the WAL has no entries".to_owned()))
     }
 
@@ -277,15 +295,18 @@ impl Survey {
         segment_index: usize,
         start: RecordPosition,
     ) -> Result<Segment<BufReader<File>>> {
-        let path = self.segments.get(segment_index).cloned().unwrap_or_default();
+        let path = self.segment_paths.get(segment_index).cloned().unwrap_or_default();
         let to_error = |source| Error::io("read", &path, source);
         let mut file = File::open(&path).map_err(to_error)?;
         let size = file.metadata().map_err(to_error)?.len();
         file.seek(SeekFrom::Start(start.offset)).map_err(to_error)?;
 
         let input = BufReader::with_capacity(1 << 16, file);
-        let is_last = segment_index + 1 == self.segments.len();
-        Ok(Segment { offset: start.offset, ..Segment::new(input, path, size, start.crc, is_last) })
+        let is_last = segment_index + 1 == self.segment_paths.len();
+        Ok(Segment {
+            next_frame_offset: start.offset,
+            ..Segment::new(input, path, size, start.preceding_crc, is_last)
+        })
     }
 }
 
@@ -294,21 +315,21 @@ impl Survey {
 impl Survey {
     /// Reads every intact part of a segment. Returns the checksum at its end, or 0 after damage.
     fn read_segment(&mut self, segment_index: usize, crc: u32) -> Result<u32> {
-        let mut start = RecordPosition { offset: 0, crc };
+        let mut start = RecordPosition { offset: 0, preceding_crc: crc };
         let mut segment = self.open_segment(segment_index, start)?;
         let file = LocalFile::open(&segment.path)?;
-        let mut finder = RecordFinder::new(&file, &segment.path);
+        let mut finder = IntactRecordFinder::new(&file, &segment.path);
 
         loop {
             let damage = match self.read_records(segment_index, &mut segment, &mut start) {
-                Ok(()) => damage_at_end(&segment, &finder)?,
+                Ok(()) => damage_at_segment_end(&segment, &finder)?,
                 Err(error) => Some(Damage::from_error(&error)),
             };
             let Some(damage) = damage else {
-                self.current.is_unanchored = false;
-                if segment.is_last && segment.offset >= FULL_SEGMENT_BYTES {
+                self.current_sequence.may_be_embedded_in_value = false;
+                if segment.is_last_in_wal && segment.next_frame_offset >= FULL_SEGMENT_BYTES {
                     let path = segment.path.display();
-                    self.end_run(Damage::gap(format!("the segment after {path} is missing")));
+                    self.end_sequence(Damage::gap(format!("the segment after {path} is missing")));
                 }
                 return Ok(segment.crc);
             };
@@ -316,13 +337,14 @@ impl Survey {
             if damage.reason == StopReason::TornRecord
                 && !finder.has_data_after(segment.frame_end)?
             {
-                self.current.is_unanchored = false;
+                self.current_sequence.may_be_embedded_in_value = false;
             }
-            self.end_run(damage);
-            let next = if self.is_full() { None } else { finder.next_record(start.offset)? };
+            self.end_sequence(damage);
+            let next =
+                if self.is_at_size_limit() { None } else { finder.next_record(start.offset)? };
             let Some(next) = next else { return Ok(0) };
 
-            self.current.is_unanchored = true;
+            self.current_sequence.may_be_embedded_in_value = true;
             segment = self.open_segment(segment_index, next)?;
         }
     }
@@ -336,7 +358,8 @@ impl Survey {
         start: &mut RecordPosition,
     ) -> Result<()> {
         loop {
-            *start = RecordPosition { offset: segment.offset, crc: segment.crc };
+            *start =
+                RecordPosition { offset: segment.next_frame_offset, preceding_crc: segment.crc };
             let Some((kind, data)) = segment.next_record()? else { return Ok(()) };
             self.add_record(kind, data, segment_index, *start).map_err(|reason| Error::Wal {
                 path: segment.path.clone(),
@@ -354,7 +377,7 @@ impl Survey {
         start: RecordPosition,
     ) -> Result<(), &'static str> {
         let malformed = |_| "the record cannot be decoded";
-        if self.is_full() {
+        if self.is_at_size_limit() {
             return Err("the WAL is too fragmented");
         }
         match kind {
@@ -363,7 +386,7 @@ impl Survey {
                 let metadata = WalMetadata::decode(data).map_err(malformed)?;
                 if *self.metadata.get_or_insert(metadata) != metadata {
                     // Stop the survey, because later records cannot be attributed to either member.
-                    self.span_count = MAX_SPANS;
+                    self.span_count = MAX_ENTRY_SPANS;
                     return Err("the segment belongs to another member");
                 }
             }
@@ -371,7 +394,8 @@ impl Survey {
                 let state = HardState::decode(data).map_err(malformed)?;
                 // A new cluster holds no election in term 1, but a restore records a vote.
                 self.is_from_restore |= state.term == RESTORE_TERM && state.vote != 0;
-                self.current.commit = self.current.commit.max(state.commit);
+                self.current_sequence.commit_index =
+                    self.current_sequence.commit_index.max(state.commit);
             }
             RecordKind::Snapshot => {
                 self.add_snapshot(&WalSnapshot::decode(data).map_err(malformed)?);
@@ -400,26 +424,32 @@ impl Survey {
 
         // A member takes its own snapshots only at entries that it has. Any other snapshot came
         // from the leader.
-        let is_own = mark.index <= self.current.commit
-            || self.current.term_at(mark.index) == Some(mark.term);
+        let is_own = mark.index <= self.current_sequence.commit_index
+            || self.current_sequence.term_at(mark.index) == Some(mark.term);
         if !is_own {
             let message = format!(
                 "the member received a raft snapshot from the leader instead of \
                  the entries up to {}",
                 mark.index
             );
-            self.split_run(message);
-            self.current.snapshot = Some((mark.index, mark.term));
+            self.end_sequence_at_gap(message);
+            self.current_sequence.leader_snapshot = Some((mark.index, mark.term));
         }
     }
 
     fn add_entry(&mut self, entry: &Entry, segment: usize, start: RecordPosition) {
         let index = entry.index;
-        if self.current.snapshot.is_some_and(|(snapshot, _)| index <= snapshot) {
-            self.abandon_snapshot();
+        if self.current_sequence.leader_snapshot.is_some_and(|(snapshot, _)| index <= snapshot) {
+            self.discard_leader_snapshot();
         }
-        if let Some((last, _)) = self.current.last().filter(|(last, _)| index - 1 > *last) {
-            self.split_run(format!("entries {} to {} are not in the WAL", last + 1, index - 1));
+        if let Some((last, _)) =
+            self.current_sequence.last_index_and_term().filter(|(last, _)| index - 1 > *last)
+        {
+            self.end_sequence_at_gap(format!(
+                "entries {} to {} are not in the WAL",
+                last + 1,
+                index - 1
+            ));
         }
         if entry.r#type == ENTRY_CONF_CHANGE
             && let Ok(change) = ConfChange::decode(entry.data.clone().unwrap_or_default())
@@ -428,32 +458,43 @@ impl Survey {
         }
 
         // An entry replaces the existing entry with the same index and all later entries.
-        let spans = &mut self.current.spans;
-        let is_overwrite = spans.last().is_some_and(|span| span.last >= index);
-        spans.truncate(spans.partition_point(|span| span.first < index));
+        let spans = &mut self.current_sequence.spans;
+        let is_overwrite = spans.last().is_some_and(|span| span.last_index >= index);
+        spans.truncate(spans.partition_point(|span| span.first_index < index));
         if let Some(span) = spans.last_mut() {
             let extends_span = !is_overwrite
                 && span.term == entry.term
-                && span.segment == segment
-                && start.offset - span.start.offset < MAX_SPAN_BYTES;
-            span.last = if extends_span { index } else { index - 1 };
+                && span.segment_index == segment
+                && start.offset - span.start.offset < MAX_ENTRY_SPAN_BYTES;
+            span.last_index = if extends_span { index } else { index - 1 };
             if extends_span {
                 return;
             }
         }
-        spans.push(Span { first: index, last: index, term: entry.term, segment, start });
+        spans.push(WalEntrySpan {
+            first_index: index,
+            last_index: index,
+            term: entry.term,
+            segment_index: segment,
+            start,
+        });
         self.span_count += 1;
     }
 
     /// Discards the leader's snapshot and resumes the previous run, because the member restarted
     /// before it had committed the snapshot.
-    fn abandon_snapshot(&mut self) {
-        self.current.snapshot = None;
-        let was_split = |run: &mut EntryRun| run.end.as_ref().is_some_and(Damage::is_gap);
-        if self.current.spans.is_empty()
-            && let Some(previous) = self.runs.pop_if(was_split)
+    fn discard_leader_snapshot(&mut self) {
+        self.current_sequence.leader_snapshot = None;
+        let was_split =
+            |run: &mut WalEntrySequence| run.ended_by.as_ref().is_some_and(Damage::is_gap);
+        if self.current_sequence.spans.is_empty()
+            && let Some(previous) = self.finished_sequences.pop_if(was_split)
         {
-            self.current = EntryRun { end: None, commit: self.current.commit, ..previous };
+            self.current_sequence = WalEntrySequence {
+                ended_by: None,
+                commit_index: self.current_sequence.commit_index,
+                ..previous
+            };
         }
     }
 
@@ -464,46 +505,49 @@ impl Survey {
     }
 
     /// Ends the current run because entries are missing, although the checksum chain is intact.
-    fn split_run(&mut self, message: String) {
-        if self.current.first().is_some() {
-            let is_unanchored = self.current.is_unanchored;
-            self.end_run(Damage::gap(message));
-            self.current.is_unanchored = is_unanchored;
+    fn end_sequence_at_gap(&mut self, message: String) {
+        if self.current_sequence.first_index().is_some() {
+            let is_unanchored = self.current_sequence.may_be_embedded_in_value;
+            self.end_sequence(Damage::gap(message));
+            self.current_sequence.may_be_embedded_in_value = is_unanchored;
         }
     }
 
-    fn end_run(&mut self, damage: Damage) {
-        if self.runs.len() < MAX_RUNS {
-            let next = EntryRun { commit: self.current.commit, ..EntryRun::default() };
-            let ended = std::mem::replace(&mut self.current, next);
-            self.runs.push(EntryRun { end: Some(damage), ..ended });
+    fn end_sequence(&mut self, damage: Damage) {
+        if self.finished_sequences.len() < MAX_ENTRY_SEQUENCES {
+            let next = WalEntrySequence {
+                commit_index: self.current_sequence.commit_index,
+                ..WalEntrySequence::default()
+            };
+            let ended = std::mem::replace(&mut self.current_sequence, next);
+            self.finished_sequences.push(WalEntrySequence { ended_by: Some(damage), ..ended });
         } else {
-            self.current.end = Some(damage);
+            self.current_sequence.ended_by = Some(damage);
         }
     }
 
     /// Returns `true` if the survey has reached its limit on runs or spans.
-    fn is_full(&self) -> bool {
-        self.runs.len() >= MAX_RUNS || self.span_count >= MAX_SPANS
+    fn is_at_size_limit(&self) -> bool {
+        self.finished_sequences.len() >= MAX_ENTRY_SEQUENCES || self.span_count >= MAX_ENTRY_SPANS
     }
 }
 
-impl EntryRun {
+impl WalEntrySequence {
     /// Returns the index at which the run starts, or `None` if it is empty.
-    fn first(&self) -> Option<u64> {
-        let after_snapshot = self.snapshot.map(|(index, _)| index.saturating_add(1));
-        after_snapshot.or(self.spans.first().map(|span| span.first))
+    fn first_index(&self) -> Option<u64> {
+        let after_snapshot = self.leader_snapshot.map(|(index, _)| index.saturating_add(1));
+        after_snapshot.or(self.spans.first().map(|span| span.first_index))
     }
 
     /// Returns the index and term of the run's last entry, or of its snapshot if it has no entries.
-    fn last(&self) -> Option<(u64, u64)> {
-        self.spans.last().map(|span| (span.last, span.term)).or(self.snapshot)
+    fn last_index_and_term(&self) -> Option<(u64, u64)> {
+        self.spans.last().map(|span| (span.last_index, span.term)).or(self.leader_snapshot)
     }
 
     fn term_at(&self, index: u64) -> Option<u64> {
-        let span = self.spans.get(self.spans.partition_point(|span| span.last < index));
-        let entry_term = span.filter(|span| span.first <= index).map(|span| span.term);
-        let snapshot = self.snapshot.filter(|(snapshot_index, _)| *snapshot_index == index);
+        let span = self.spans.get(self.spans.partition_point(|span| span.last_index < index));
+        let entry_term = span.filter(|span| span.first_index <= index).map(|span| span.term);
+        let snapshot = self.leader_snapshot.filter(|(snapshot_index, _)| *snapshot_index == index);
         entry_term.or(snapshot.map(|(_, term)| term))
     }
 }
@@ -527,8 +571,11 @@ impl Damage {
 }
 
 /// Returns the break at the position where a segment's reader stopped, or `None` for a clean end.
-fn damage_at_end<R>(segment: &Segment<R>, finder: &RecordFinder<'_>) -> Result<Option<Damage>> {
-    let offset = segment.offset;
+fn damage_at_segment_end<R>(
+    segment: &Segment<R>,
+    finder: &IntactRecordFinder<'_>,
+) -> Result<Option<Damage>> {
+    let offset = segment.next_frame_offset;
     let (reason, problem) = if segment.torn.is_some() {
         (StopReason::TornRecord, format!("has a torn record at byte {offset}"))
     } else if finder.has_data_after(offset)? {

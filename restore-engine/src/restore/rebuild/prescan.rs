@@ -13,10 +13,10 @@ use super::too_many_keys_error;
 use crate::error::{Error, Result};
 use crate::format::bolt::{Bucket, Db, patch};
 use crate::format::buckets;
-use crate::kubernetes::is_registration;
-use crate::scan::fingerprint::{Fingerprint, KeyPartition, retain_and_rehash};
-use crate::scan::hash::NewestRows;
-use crate::scan::rows::{Row, for_each_row};
+use crate::kubernetes::is_api_server_lease_key;
+use crate::scan::fingerprint::{KeyFingerprint, KeyPartition, retain_and_rehash};
+use crate::scan::hash::LiveRecordSet;
+use crate::scan::rows::{Row, for_each_key_record};
 
 /// The maximum number of keys with an expired lease. This is the most that fit in a hash set of
 /// 2^21 slots (36 MiB).
@@ -25,22 +25,22 @@ const MAX_EXPIRED_KEYS: usize = (1 << 21) / 8 * 7 - 1;
 const MAX_EXPIRED_LEASES: usize = 1 << 20;
 /// The maximum number of API server leases. Each API server has one or two, which it renews every
 /// few seconds.
-const MAX_SERVER_LEASES: usize = 1 << 16;
+const MAX_API_SERVER_LEASES: usize = 1 << 16;
 
 /// The results of scanning a database before a rebuild.
 #[derive(Default)]
-pub(crate) struct Prescan {
+pub(crate) struct RebuildPrescan {
     /// The set of live records, or `None` if the plan does not need it.
-    newest: Option<NewestRows>,
+    live_records: Option<LiveRecordSet>,
     /// The keys that are attached to expired leases.
-    expired_keys: HashSet<Fingerprint>,
+    expired_keys: HashSet<KeyFingerprint>,
     /// The IDs of the expired leases, in ascending unsigned order.
     expired_leases: Vec<i64>,
     /// The leases with which Kubernetes API servers registered themselves.
-    server_leases: BTreeSet<i64>,
+    api_server_leases: BTreeSet<i64>,
 }
 
-impl Prescan {
+impl RebuildPrescan {
     /// Scans the database as many times as `plan` requires. A plan that keeps everything needs no
     /// scan.
     ///
@@ -62,7 +62,7 @@ impl Prescan {
             || plan.kubernetes
             || !prescan.expired_leases.is_empty();
         if needs_live_records {
-            prescan.newest = Some(NewestRows::scan(db, key_bucket)?);
+            prescan.live_records = Some(LiveRecordSet::scan(db, key_bucket)?);
         }
         if plan.kubernetes || !prescan.expired_leases.is_empty() {
             prescan.scan_key_leases(db, key_bucket, plan.kubernetes)?;
@@ -77,13 +77,13 @@ impl Prescan {
         key_bucket: &Bucket,
         kubernetes: bool,
     ) -> Result<()> {
-        let mut tracker = LeaseTracker::new(MAX_TRACKED_KEYS);
+        let mut tracker = KeyLeaseTracker::new(MAX_LEASED_KEYS_PER_PASS);
         loop {
-            for_each_row(db, key_bucket, &mut |row| {
-                if !tracker.observe(row.kv.key, self.expired_lease(&row)) {
+            for_each_key_record(db, key_bucket, &mut |row| {
+                if !tracker.observe_record(row.kv.key, self.expired_lease(&row)) {
                     return Err(too_many_keys_error());
                 }
-                if kubernetes { self.record_server_lease(&row) } else { Ok(()) }
+                if kubernetes { self.record_api_server_lease(&row) } else { Ok(()) }
             })?;
             self.collect_expired_keys(&mut tracker)?;
             if !tracker.next_pass() {
@@ -97,7 +97,7 @@ impl Prescan {
         lease.filter(|lease| self.is_lease_expired(*lease))
     }
 
-    fn collect_expired_keys(&mut self, tracker: &mut LeaseTracker) -> Result<()> {
+    fn collect_expired_keys(&mut self, tracker: &mut KeyLeaseTracker) -> Result<()> {
         for (key, _) in tracker.drain() {
             self.expired_keys.insert(key);
             if self.expired_keys.len() > MAX_EXPIRED_KEYS {
@@ -108,11 +108,11 @@ impl Prescan {
         Ok(())
     }
 
-    fn record_server_lease(&mut self, row: &Row<'_>) -> Result<()> {
-        if row.kv.lease != 0 && is_registration(row.kv.key) {
-            self.server_leases.insert(row.kv.lease);
-            if self.server_leases.len() > MAX_SERVER_LEASES {
-                let limit = MAX_SERVER_LEASES as u64;
+    fn record_api_server_lease(&mut self, row: &Row<'_>) -> Result<()> {
+        if row.kv.lease != 0 && is_api_server_lease_key(row.kv.key) {
+            self.api_server_leases.insert(row.kv.lease);
+            if self.api_server_leases.len() > MAX_API_SERVER_LEASES {
+                let limit = MAX_API_SERVER_LEASES as u64;
                 return Err(Error::Limit { what: "API server leases", limit });
             }
         }
@@ -121,12 +121,12 @@ impl Prescan {
 
     /// Returns whether a record is the newest for its key and not a tombstone, or `None` if the
     /// plan did not require this information.
-    pub(super) fn is_live(&self, row: &Row<'_>) -> Option<bool> {
-        self.newest.as_ref().map(|newest| newest.is_newest(row.index))
+    pub(super) fn is_live_record(&self, row: &Row<'_>) -> Option<bool> {
+        self.live_records.as_ref().map(|newest| newest.is_newest(row.index))
     }
 
     pub(super) fn is_key_expired(&self, key: &[u8]) -> bool {
-        !self.expired_keys.is_empty() && self.expired_keys.contains(&Fingerprint::from_key(key))
+        !self.expired_keys.is_empty() && self.expired_keys.contains(&KeyFingerprint::from_key(key))
     }
 
     pub(super) fn is_lease_expired(&self, lease: i64) -> bool {
@@ -135,8 +135,8 @@ impl Prescan {
             .is_ok()
     }
 
-    pub(super) fn is_server_lease(&self, lease: i64) -> bool {
-        self.server_leases.contains(&lease)
+    pub(super) fn is_api_server_lease(&self, lease: i64) -> bool {
+        self.api_server_leases.contains(&lease)
     }
 }
 
@@ -154,7 +154,7 @@ fn find_expired_leases<R: ReadAt>(db: &Db<R>, expiry: &PlannedExpiry) -> Result<
             let bucket = buckets::display(buckets::LEASE);
             return Err(Error::Row { bucket, key, problem: "the record is not a valid lease" });
         };
-        if is_expired(&lease, expiry) {
+        if has_lease_expired(&lease, expiry) {
             expired_leases.push(id);
             if expired_leases.len() > MAX_EXPIRED_LEASES {
                 let limit = MAX_EXPIRED_LEASES as u64;
@@ -166,7 +166,7 @@ fn find_expired_leases<R: ReadAt>(db: &Db<R>, expiry: &PlannedExpiry) -> Result<
     Ok(expired_leases)
 }
 
-fn is_expired(lease: &Lease, expiry: &PlannedExpiry) -> bool {
+fn has_lease_expired(lease: &Lease, expiry: &PlannedExpiry) -> bool {
     let remaining = lease.remaining_ttl.filter(|seconds| *seconds > 0);
     let seconds = remaining.or(lease.ttl).unwrap_or_default();
     let expires_at =
@@ -182,7 +182,7 @@ fn is_expired(lease: &Lease, expiry: &PlannedExpiry) -> bool {
 
 /// The TTL of a recreated lease: ten years. Its keys did not expire in the source, so the restore
 /// must not cause their deletion.
-const REPLACEMENT_TTL_SECONDS: i64 = 10 * 365 * 86_400;
+const RECREATED_LEASE_TTL_SECONDS: i64 = 10 * 365 * 86_400;
 
 /// The maximum number of lease IDs cached in memory (8 MiB). Other leases are looked up in the
 /// database.
@@ -202,7 +202,7 @@ pub(super) struct LeaseIndex<'a, R> {
     /// The first lease IDs in the bucket, in ascending unsigned order.
     cached_ids: Vec<i64>,
     /// Whether `cached_ids` contains every lease in the database.
-    is_complete: bool,
+    has_all_ids_cached: bool,
 }
 
 impl<'a, R: ReadAt> LeaseIndex<'a, R> {
@@ -224,7 +224,7 @@ impl<'a, R: ReadAt> LeaseIndex<'a, R> {
                 Ok(ControlFlow::Continue(()))
             })?;
         }
-        Ok(Self { db, bucket, cached_ids, is_complete })
+        Ok(Self { db, bucket, cached_ids, has_all_ids_cached: is_complete })
     }
 
     pub(super) fn contains(&self, id: i64) -> Result<bool> {
@@ -237,7 +237,7 @@ impl<'a, R: ReadAt> LeaseIndex<'a, R> {
             return Ok(true);
         }
         match &self.bucket {
-            Some(bucket) if !self.is_complete => {
+            Some(bucket) if !self.has_all_ids_cached => {
                 Ok(self.db.get(bucket, &encode_lease_id(id))?.is_some())
             }
             _ => Ok(false),
@@ -263,10 +263,10 @@ pub(crate) fn find_missing_leases<R: ReadAt>(db: &Db<R>) -> Result<MissingLeases
     let mut missing_leases = MissingLeases::new();
     let Some(key_bucket) = db.bucket(buckets::KEY)? else { return Ok(missing_leases) };
 
-    let mut tracker = LeaseTracker::new(MAX_TRACKED_KEYS);
+    let mut tracker = KeyLeaseTracker::new(MAX_LEASED_KEYS_PER_PASS);
     loop {
-        for_each_row(db, &key_bucket, &mut |row| {
-            track_record(&mut tracker, &row, missing_lease(&leases, &row)?)
+        for_each_key_record(db, &key_bucket, &mut |row| {
+            track_record_lease(&mut tracker, &row, missing_lease(&leases, &row)?)
         })?;
         count_keys_by_lease(&mut tracker, &mut missing_leases)?;
         if !tracker.next_pass() {
@@ -288,17 +288,17 @@ pub(super) fn missing_lease<R: ReadAt>(
 }
 
 /// Passes a record to `tracker`, and fails if there are too many keys to track.
-pub(super) fn track_record(
-    tracker: &mut LeaseTracker,
+pub(super) fn track_record_lease(
+    tracker: &mut KeyLeaseTracker,
     row: &Row<'_>,
     lease: Option<i64>,
 ) -> Result<()> {
-    if tracker.observe(row.kv.key, lease) { Ok(()) } else { Err(too_many_keys_error()) }
+    if tracker.observe_record(row.kv.key, lease) { Ok(()) } else { Err(too_many_keys_error()) }
 }
 
 /// Drains the current pass of `tracker`, and adds the number of keys per lease to `key_counts`.
 pub(super) fn count_keys_by_lease(
-    tracker: &mut LeaseTracker,
+    tracker: &mut KeyLeaseTracker,
     key_counts: &mut MissingLeases,
 ) -> Result<()> {
     for (_, lease) in tracker.drain() {
@@ -316,7 +316,8 @@ pub(crate) fn replacement_lease_records(
     missing_leases: &MissingLeases,
 ) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let lease_record = |id: i64| {
-        let lease = Lease { id: Some(id), ttl: Some(REPLACEMENT_TTL_SECONDS), remaining_ttl: None };
+        let lease =
+            Lease { id: Some(id), ttl: Some(RECREATED_LEASE_TTL_SECONDS), remaining_ttl: None };
         let (key, value): patch::Row = (encode_lease_id(id).to_vec(), lease.encode_to_vec());
         (key, value)
     };
@@ -330,7 +331,7 @@ pub(crate) fn missing_leases_report(missing_leases: &MissingLeases) -> Option<Da
     (!missing_leases.is_empty()).then(|| DanglingLeases {
         count: missing_leases.len() as u64,
         keys: missing_leases.values().sum(),
-        ttl_seconds: REPLACEMENT_TTL_SECONDS,
+        ttl_seconds: RECREATED_LEASE_TTL_SECONDS,
         ids,
     })
 }
@@ -341,64 +342,71 @@ pub(crate) fn missing_leases_report(missing_leases: &MissingLeases) -> Option<Da
 // exist, and a tombstone has no lease. The caller chooses which leases to track. When the table is
 // full, half of the keys are deferred to another pass over the records.
 
-/// The capacity of a [`LeaseTracker`]. This is the most keys that fit in a hash map of 2^18 slots
-/// (9 MiB).
-pub(crate) const MAX_TRACKED_KEYS: usize = (1 << 18) / 8 * 7 - 1;
+/// The capacity of a [`KeyLeaseTracker`]. This is the most keys that fit in a hash map of 2^18
+/// slots (9 MiB).
+pub(crate) const MAX_LEASED_KEYS_PER_PASS: usize = (1 << 18) / 8 * 7 - 1;
 
 /// A bounded map from keys to their current leases, filled in one or more passes over the records.
 #[derive(Debug)]
-pub(crate) struct LeaseTracker {
-    table: HashMap<Fingerprint, i64>,
+pub(crate) struct KeyLeaseTracker {
+    lease_by_key: HashMap<KeyFingerprint, i64>,
     /// The partition of the keys that the current pass covers.
-    part: KeyPartition,
+    current_partition: KeyPartition,
     /// The partitions that are deferred to later passes.
-    pending_parts: Vec<KeyPartition>,
+    pending_partitions: Vec<KeyPartition>,
     capacity: usize,
 }
 
-impl LeaseTracker {
+impl KeyLeaseTracker {
     pub(crate) fn new(capacity: usize) -> Self {
-        Self { table: HashMap::new(), part: KeyPartition::ALL, pending_parts: Vec::new(), capacity }
+        Self {
+            lease_by_key: HashMap::new(),
+            current_partition: KeyPartition::ALL,
+            pending_partitions: Vec::new(),
+            capacity,
+        }
     }
 
     /// Processes the next record in revision order. `lease` is `None` if the record has no lease to
     /// track. Returns `false` if there are too many keys to partition further.
     #[must_use]
-    pub(crate) fn observe(&mut self, key: &[u8], lease: Option<i64>) -> bool {
-        if lease.is_none() && self.table.is_empty() {
+    pub(crate) fn observe_record(&mut self, key: &[u8], lease: Option<i64>) -> bool {
+        if lease.is_none() && self.lease_by_key.is_empty() {
             return true;
         }
 
-        let fingerprint = Fingerprint::from_key(key);
+        let fingerprint = KeyFingerprint::from_key(key);
         let Some(lease) = lease else {
-            self.table.remove(&fingerprint);
+            self.lease_by_key.remove(&fingerprint);
             return true;
         };
-        if !self.part.contains(fingerprint.table_key) {
+        if !self.current_partition.contains(fingerprint.table_key) {
             return true;
         }
 
-        self.table.insert(fingerprint, lease);
-        while self.table.len() > self.capacity {
-            let Some(other) = self.part.halve() else { return false };
-            self.pending_parts.push(other);
-            let part = self.part;
-            retain_and_rehash(&mut self.table, |fingerprint| part.contains(fingerprint.table_key));
+        self.lease_by_key.insert(fingerprint, lease);
+        while self.lease_by_key.len() > self.capacity {
+            let Some(other) = self.current_partition.split_off_half() else { return false };
+            self.pending_partitions.push(other);
+            let part = self.current_partition;
+            retain_and_rehash(&mut self.lease_by_key, |fingerprint| {
+                part.contains(fingerprint.table_key)
+            });
         }
         true
     }
 
     /// Ends the current pass and returns its keys and leases in arbitrary order.
-    pub(crate) fn drain(&mut self) -> impl Iterator<Item = (Fingerprint, i64)> {
-        std::mem::take(&mut self.table).into_iter()
+    pub(crate) fn drain(&mut self) -> impl Iterator<Item = (KeyFingerprint, i64)> {
+        std::mem::take(&mut self.lease_by_key).into_iter()
     }
 
     /// Starts the next pass. Returns `false` if no more passes are needed.
     #[must_use]
     pub(crate) fn next_pass(&mut self) -> bool {
-        match self.pending_parts.pop() {
+        match self.pending_partitions.pop() {
             Some(part) => {
-                self.part = part;
+                self.current_partition = part;
                 true
             }
             None => false,
@@ -433,7 +441,7 @@ mod tests {
         for (lease, elapsed, expected) in cases {
             let expiry =
                 PlannedExpiry { taken_at: timestamp(1000), now: timestamp(1000 + elapsed) };
-            assert_eq!(is_expired(&lease, &expiry), expected, "{lease:?} after {elapsed}");
+            assert_eq!(has_lease_expired(&lease, &expiry), expected, "{lease:?} after {elapsed}");
         }
     }
 
@@ -450,7 +458,7 @@ mod tests {
 
         for limit in [0, 1, 100, 501, MAX_CACHED_LEASES] {
             let leases = LeaseIndex::load_with_limit(&db, limit).unwrap();
-            assert_eq!(leases.is_complete, limit >= 501);
+            assert_eq!(leases.has_all_ids_cached, limit >= 501);
             for id in 0..1500 {
                 assert_eq!(leases.contains(id).unwrap(), id % 3 == 0, "{id} of {limit}");
             }
@@ -461,16 +469,20 @@ mod tests {
     #[test]
     fn tracker_capacity_stays_bounded_after_repeated_splits() {
         let max_capacity = 1024 / 8 * 7;
-        let mut tracker = LeaseTracker::new(max_capacity - 1);
+        let mut tracker = KeyLeaseTracker::new(max_capacity - 1);
         for key in 0u32..60_000 {
-            assert!(tracker.observe(&key.to_be_bytes(), Some(1)));
+            assert!(tracker.observe_record(&key.to_be_bytes(), Some(1)));
             assert!(
-                tracker.table.capacity() <= max_capacity,
+                tracker.lease_by_key.capacity() <= max_capacity,
                 "{key}: {}",
-                tracker.table.capacity()
+                tracker.lease_by_key.capacity()
             );
         }
-        assert!(tracker.part.halvings() > 3, "{}", tracker.part.halvings());
+        assert!(
+            tracker.current_partition.halving_count() > 3,
+            "{}",
+            tracker.current_partition.halving_count()
+        );
     }
 
     proptest! {
@@ -488,11 +500,11 @@ mod tests {
                 *expected.entry(*lease).or_insert(0) += 1;
             }
 
-            let mut tracker = LeaseTracker::new(capacity);
+            let mut tracker = KeyLeaseTracker::new(capacity);
             let mut actual = BTreeMap::new();
             loop {
                 for (key, lease) in &rows {
-                    prop_assert!(tracker.observe(&[*key], *lease));
+                    prop_assert!(tracker.observe_record(&[*key], *lease));
                 }
                 for (_, lease) in tracker.drain() {
                     *actual.entry(lease).or_insert(0) += 1;

@@ -18,10 +18,11 @@ use crate::options::OutputFormat;
 use crate::output;
 
 /// The words that YAML 1.1 reads as a boolean or as null.
-const RESERVED_WORDS: [&str; 9] = ["y", "n", "yes", "no", "on", "off", "true", "false", "null"];
+const YAML_RESERVED_WORDS: [&str; 9] =
+    ["y", "n", "yes", "no", "on", "off", "true", "false", "null"];
 
 /// Prints every object that can be decoded. Returns `true` if any object had to be skipped.
-pub(super) fn print(
+pub(super) fn print_decoded_objects(
     search: &KeyMatches,
     encryption: &EncryptionConfig,
     format: OutputFormat,
@@ -29,7 +30,7 @@ pub(super) fn print(
     let mut manifests = Vec::new();
     let mut errors = Vec::new();
     for (key, version) in &search.keys {
-        match decode(key, &version.value, encryption) {
+        match decode_kubernetes_object(key, &version.value, encryption) {
             Ok(manifest) => manifests.push(manifest),
             Err(error) => errors.push(error),
         }
@@ -55,7 +56,11 @@ pub(super) fn print(
 }
 
 /// Decrypts a stored value if necessary, and converts it into a Kubernetes manifest.
-fn decode(key: &[u8], value: &[u8], encryption: &EncryptionConfig) -> Result<Value, CliError> {
+fn decode_kubernetes_object(
+    key: &[u8],
+    value: &[u8],
+    encryption: &EncryptionConfig,
+) -> Result<Value, CliError> {
     let decrypted = encryption.open(key, value);
     let plaintext = decrypted.as_deref().unwrap_or(value);
     if let Some(manifest) = ObjectKey::parse(key).and_then(|name| to_manifest(&name, plaintext)) {
@@ -87,13 +92,13 @@ fn decode(key: &[u8], value: &[u8], encryption: &EncryptionConfig) -> Result<Val
 
 fn to_yaml(manifest: &Value) -> String {
     let mut text = String::new();
-    write_value(&mut text, manifest, 0, "");
+    write_yaml_value(&mut text, manifest, 0, "");
     text
 }
 
 /// Writes a value as YAML, followed by a newline. `separator` precedes a scalar; if it is empty, a
 /// collection starts on the current line. The JSON parser has already bounded the recursion depth.
-fn write_value(text: &mut String, value: &Value, indent: usize, separator: &str) {
+fn write_yaml_value(text: &mut String, value: &Value, indent: usize, separator: &str) {
     let start_item = |text: &mut String, index: usize| {
         if index == 0 && !separator.is_empty() {
             text.push('\n');
@@ -107,15 +112,15 @@ fn write_value(text: &mut String, value: &Value, indent: usize, separator: &str)
         Value::Object(fields) if !fields.is_empty() => {
             for (index, (name, field)) in fields.iter().enumerate() {
                 start_item(text, index);
-                *text += &(inline_string(name) + ":");
-                write_value(text, field, indent + 2, " ");
+                *text += &(format_inline_yaml_string(name) + ":");
+                write_yaml_value(text, field, indent + 2, " ");
             }
         }
         Value::Array(items) if !items.is_empty() => {
             for (index, item) in items.iter().enumerate() {
                 start_item(text, index);
                 text.push_str("- ");
-                write_value(text, item, indent + 2, "");
+                write_yaml_value(text, item, indent + 2, "");
             }
         }
         Value::String(string) if can_use_literal_block(string) => {
@@ -125,7 +130,9 @@ fn write_value(text: &mut String, value: &Value, indent: usize, separator: &str)
                 *text += &format!("{}{line}\n", " ".repeat(indent));
             }
         }
-        Value::String(string) => *text += &format!("{separator}{}\n", inline_string(string)),
+        Value::String(string) => {
+            *text += &format!("{separator}{}\n", format_inline_yaml_string(string));
+        }
         scalar => *text += &format!("{separator}{scalar}\n"),
     }
 }
@@ -135,15 +142,15 @@ fn can_use_literal_block(string: &str) -> bool {
     string.contains('\n')
         && !string.starts_with(char::is_whitespace)
         && !string.ends_with("\n\n")
-        && !string.contains(|c| c != '\n' && needs_escape(c))
+        && !string.contains(|c| c != '\n' && needs_yaml_escape(c))
         && !string.lines().any(|line| line.ends_with(' '))
 }
 
 /// Formats a string as a single-line YAML scalar, quoted unless it is an ordinary word.
-fn inline_string(string: &str) -> String {
+fn format_inline_yaml_string(string: &str) -> String {
     let is_word = string.starts_with(|c: char| c.is_ascii_alphabetic())
         && string.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c))
-        && !RESERVED_WORDS.iter().any(|word| word.eq_ignore_ascii_case(string));
+        && !YAML_RESERVED_WORDS.iter().any(|word| word.eq_ignore_ascii_case(string));
     if is_word {
         return string.to_owned();
     }
@@ -154,14 +161,14 @@ fn inline_string(string: &str) -> String {
             '"' | '\\' => quoted.extend(['\\', c]),
             '\n' => quoted.push_str("\\n"),
             '\t' => quoted.push_str("\\t"),
-            _ if needs_escape(c) => _ = write!(quoted, "\\U{:08x}", u32::from(c)),
+            _ if needs_yaml_escape(c) => _ = write!(quoted, "\\U{:08x}", u32::from(c)),
             _ => quoted.push(c),
         }
     }
     quoted + "\""
 }
 
-fn needs_escape(c: char) -> bool {
+fn needs_yaml_escape(c: char) -> bool {
     is_hidden(c) || matches!(c, '\u{feff}' | '\u{fffe}' | '\u{ffff}')
 }
 

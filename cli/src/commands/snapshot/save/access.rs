@@ -3,7 +3,7 @@
 use etcdr_node::SrvDiscovery;
 use etcdr_operations::OperationKind;
 
-use crate::commands::etcdctl_compat::parse_bool;
+use crate::commands::etcdctl_compat::parse_go_bool;
 use crate::context;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
@@ -23,7 +23,7 @@ pub(super) struct AccessFlags {
     /// certificates [default: true]
     #[arg(long, value_name = "BOOL", env = "ETCDCTL_INSECURE_DISCOVERY")]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    #[arg(value_parser = |text: &str| parse_bool(text).ok_or("expected true or false"))]
+    #[arg(value_parser = |text: &str| parse_go_bool(text).ok_or("expected true or false"))]
     insecure_discovery: Option<bool>,
 
     /// Authentication token to use instead of a user and password. Prefer the environment variable,
@@ -35,7 +35,7 @@ pub(super) struct AccessFlags {
 
 impl AccessFlags {
     /// Returns a copy of `global` with the authentication token and the discovered endpoints.
-    pub(super) async fn apply(self, global: &Global) -> Result<Global> {
+    pub(super) async fn apply_to_global_options(self, global: &Global) -> Result<Global> {
         let mut global = global.clone();
         global.settings.typed.token = self.auth_jwt_token;
 
@@ -47,7 +47,7 @@ impl AccessFlags {
             };
             let query_id = u16::from_le_bytes(context::random_bytes()?);
             let discovered = global.settings.discover_endpoints(&discovery, query_id).await;
-            discovered.map_err(Failure::during(OperationKind::Save))?;
+            discovered.map_err(Failure::during_operation(OperationKind::Save))?;
         }
         Ok(global)
     }

@@ -12,12 +12,12 @@ use etcdr_schemas::{ExitCode, HasNotices as _};
 use tokio::task::JoinSet;
 
 use crate::exit::CliError;
-use crate::failure::{Context as _, Failure, Result};
+use crate::failure::{Failure, FailureContext as _, Result};
 use crate::options::{Global, OutputFormat};
 use crate::{output, progress};
 
 /// The flags that apply only when saving to a repository or through an agent, as (clap ID, flag).
-const REPOSITORY_FLAGS: [(&str, &str); 10] = [
+const REPOSITORY_ONLY_FLAGS: [(&str, &str); 10] = [
     ("repository", "--repository"),
     ("named_cluster", "--cluster"),
     ("identity", "--identity"),
@@ -39,7 +39,7 @@ pub(super) fn reject_ignored_flags(matches: &ArgMatches) -> Result<(), CliError>
     }
 
     let is_on_command_line = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
-    let Some((_, flag)) = REPOSITORY_FLAGS.into_iter().find(|(id, _)| is_on_command_line(id))
+    let Some((_, flag)) = REPOSITORY_ONLY_FLAGS.into_iter().find(|(id, _)| is_on_command_line(id))
     else {
         return Ok(());
     };
@@ -50,7 +50,7 @@ pub(super) fn reject_ignored_flags(matches: &ArgMatches) -> Result<(), CliError>
 }
 
 /// Takes a snapshot and writes it to `file`, or to stdout if `file` is `-`.
-pub(super) async fn save(global: &Global, file: PathBuf) -> Result<ExitCode> {
+pub(super) async fn save_snapshot_to_file(global: &Global, file: PathBuf) -> Result<ExitCode> {
     let to_stdout = file == Path::new("-");
     // Replace an existing file, because a nightly job may write to the same path on every run.
     let destination = if to_stdout {
@@ -75,8 +75,8 @@ pub(super) async fn save(global: &Global, file: PathBuf) -> Result<ExitCode> {
         .join_next()
         .await
         .context("the snapshot task exited unexpectedly")?
-        .map_err(Failure::other)?;
-    let saved = saved.map_err(Failure::during(OperationKind::Save))?;
+        .map_err(Failure::from_undiagnosed_error)?;
+    let saved = saved.map_err(Failure::during_operation(OperationKind::Save))?;
 
     let notices = saved.notices();
     output::print_notices(&notices, global.quiet);

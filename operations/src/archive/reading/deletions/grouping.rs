@@ -13,70 +13,76 @@ use std::collections::{BTreeMap, BTreeSet};
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::report::KeyChange;
 
-use super::removals::Removal;
+use super::removals::KeyRemoval;
 
 /// The minimum number of keys in a mass deletion that does not include a namespace.
 const MASS_DELETION_THRESHOLD: usize = 10;
 /// The longest pause between two deletions of a script or controller in one namespace.
-pub(super) const SAME_NAMESPACE_GAP: TimeDelta = TimeDelta::seconds(10);
+pub(super) const MAX_GAP_WITHIN_NAMESPACE: TimeDelta = TimeDelta::seconds(10);
 /// The longest pause between two requests of one command. client-go sends five a second.
-const SAME_COMMAND_GAP: TimeDelta = TimeDelta::seconds(1);
+const MAX_GAP_WITHIN_COMMAND: TimeDelta = TimeDelta::seconds(1);
 /// The longest time between the deletion of a PersistentVolumeClaim and the deletion of its volume
 /// by the provisioner.
-const VOLUME_RECLAIM_GAP: TimeDelta = TimeDelta::minutes(5);
+const MAX_VOLUME_RECLAIM_DELAY: TimeDelta = TimeDelta::minutes(5);
 
 /// A set of removals that are attributed to one command.
 #[derive(Debug)]
 pub(super) struct DeletionGroup<'h> {
     /// The first change of the earliest removal.
-    pub(super) start: &'h KeyChange,
+    pub(super) first_change: &'h KeyChange,
     /// The time of the last deletion request, excluding deletions caused by a terminating namespace
     /// or CustomResourceDefinition.
-    last_request: DateTime<Utc>,
-    removals: Vec<Removal<'h>>,
+    last_delete_request_at: DateTime<Utc>,
+    removals: Vec<KeyRemoval<'h>>,
 }
 
 impl<'h> DeletionGroup<'h> {
-    fn new(first: Removal<'h>) -> Self {
-        Self { start: first.start, last_request: first.start.at, removals: vec![first] }
+    fn new(first: KeyRemoval<'h>) -> Self {
+        Self {
+            first_change: first.first_change,
+            last_delete_request_at: first.first_change.at,
+            removals: vec![first],
+        }
     }
 
     pub(super) fn keys(&self) -> BTreeSet<&'h str> {
-        self.removals.iter().map(Removal::key).collect()
+        self.removals.iter().map(KeyRemoval::key).collect()
     }
 
-    pub(super) fn is_mass(&self) -> bool {
-        self.has_namespace() || self.keys().len() >= MASS_DELETION_THRESHOLD
+    pub(super) fn is_mass_deletion(&self) -> bool {
+        self.deletes_namespace() || self.keys().len() >= MASS_DELETION_THRESHOLD
     }
 
     /// Returns the namespace if all removals belong to the same one.
-    pub(super) fn namespace(&self) -> Option<&'h str> {
+    pub(super) fn common_namespace(&self) -> Option<&'h str> {
         let first = self.removals.first()?.namespace()?;
         self.removals.iter().all(|removal| removal.namespace() == Some(first)).then_some(first)
     }
 
-    fn has_namespace(&self) -> bool {
-        self.removals.iter().any(Removal::is_namespace)
+    fn deletes_namespace(&self) -> bool {
+        self.removals.iter().any(KeyRemoval::is_namespace)
     }
 
     /// Returns `true` if the namespace or CustomResourceDefinition that started this group still
     /// existed when `removal` started.
-    fn was_terminating_at(&self, removal: &Removal<'_>) -> bool {
-        let end = self.removals.first().and_then(|container| container.end);
-        end.is_none_or(|end| removal.start.revision <= end.revision)
+    fn was_terminating_at(&self, removal: &KeyRemoval<'_>) -> bool {
+        let end = self.removals.first().and_then(|container| container.final_change);
+        end.is_none_or(|end| removal.first_change.revision <= end.revision)
     }
 }
 
 /// Groups `removals`, which must be sorted by start revision. The groups are in the same order.
-pub(super) fn group_removals(removals: Vec<Removal<'_>>) -> Vec<DeletionGroup<'_>> {
+pub(super) fn group_removals(removals: Vec<KeyRemoval<'_>>) -> Vec<DeletionGroup<'_>> {
     let mut commands: Vec<(DateTime<Utc>, Vec<DeletionGroup<'_>>)> = Vec::new();
     for group in group_by_scope(without_reclaimed_volumes(removals)) {
         match commands.last_mut() {
-            Some((last_request, groups)) if group.start.at - *last_request <= SAME_COMMAND_GAP => {
-                *last_request = group.last_request.max(*last_request);
+            Some((last_request, groups))
+                if group.first_change.at - *last_request <= MAX_GAP_WITHIN_COMMAND =>
+            {
+                *last_request = group.last_delete_request_at.max(*last_request);
                 groups.push(group);
             }
-            _ => commands.push((group.last_request, vec![group])),
+            _ => commands.push((group.last_delete_request_at, vec![group])),
         }
     }
     commands.into_iter().filter_map(|(_, groups)| merge_groups(groups)).collect()
@@ -84,16 +90,16 @@ pub(super) fn group_removals(removals: Vec<Removal<'_>>) -> Vec<DeletionGroup<'_
 
 /// Drops the PersistentVolumes that were deleted shortly after a claim. They would otherwise look
 /// like a separate, later deletion.
-fn without_reclaimed_volumes(mut removals: Vec<Removal<'_>>) -> Vec<Removal<'_>> {
+fn without_reclaimed_volumes(mut removals: Vec<KeyRemoval<'_>>) -> Vec<KeyRemoval<'_>> {
     let mut last_claim: Option<DateTime<Utc>> = None;
     removals.retain(|removal| match removal.object.map(|object| object.resource) {
         Some("persistentvolumeclaims") => {
-            last_claim = last_claim.max(Some(removal.end.unwrap_or(removal.start).at));
+            last_claim =
+                last_claim.max(Some(removal.final_change.unwrap_or(removal.first_change).at));
             true
         }
-        Some("persistentvolumes") => {
-            last_claim.is_none_or(|claim| removal.start.at - claim > VOLUME_RECLAIM_GAP)
-        }
+        Some("persistentvolumes") => last_claim
+            .is_none_or(|claim| removal.first_change.at - claim > MAX_VOLUME_RECLAIM_DELAY),
         _ => true,
     });
     removals
@@ -101,24 +107,26 @@ fn without_reclaimed_volumes(mut removals: Vec<Removal<'_>>) -> Vec<Removal<'_>>
 
 /// The scope from which an open group accepts further removals.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum GroupScope<'h> {
+enum DeletionGroupScope<'h> {
     /// The objects in a terminating namespace.
     TerminatingNamespace(&'h str),
     /// The objects of a terminating CustomResourceDefinition, identified by the full resource name.
-    TerminatingDefinition(String),
+    TerminatingCrd(String),
     /// Individual delete requests in a namespace, or in the cluster scope if `None`.
-    Requests(Option<&'h str>),
+    DeleteRequests(Option<&'h str>),
 }
 
 /// Groups removals by terminating container, or else by namespace and time (rules 1 and 2 in the
 /// module documentation).
-fn group_by_scope(removals: Vec<Removal<'_>>) -> Vec<DeletionGroup<'_>> {
+fn group_by_scope(removals: Vec<KeyRemoval<'_>>) -> Vec<DeletionGroup<'_>> {
     let mut groups: Vec<DeletionGroup<'_>> = Vec::new();
-    let mut open_groups: BTreeMap<GroupScope<'_>, usize> = BTreeMap::new();
+    let mut open_groups: BTreeMap<DeletionGroupScope<'_>, usize> = BTreeMap::new();
     for removal in removals {
         let containers = removal.object.into_iter().flat_map(|object| {
-            let namespace = object.namespace.map(GroupScope::TerminatingNamespace);
-            namespace.into_iter().chain([GroupScope::TerminatingDefinition(object.full_resource())])
+            let namespace = object.namespace.map(DeletionGroupScope::TerminatingNamespace);
+            namespace
+                .into_iter()
+                .chain([DeletionGroupScope::TerminatingCrd(object.full_resource())])
         });
         let container =
             containers.filter_map(|scope| open_groups.get(&scope).copied()).find(|index| {
@@ -130,16 +138,21 @@ fn group_by_scope(removals: Vec<Removal<'_>>) -> Vec<DeletionGroup<'_>> {
         }
 
         let scope = match removal.object {
-            Some(object) if object.is_namespace() => GroupScope::TerminatingNamespace(object.name),
-            Some(object) if object.is_definition() => {
-                GroupScope::TerminatingDefinition(object.name.to_owned())
+            Some(object) if object.is_namespace() => {
+                DeletionGroupScope::TerminatingNamespace(object.name)
             }
-            _ => GroupScope::Requests(removal.namespace()),
+            Some(object) if object.is_definition() => {
+                DeletionGroupScope::TerminatingCrd(object.name.to_owned())
+            }
+            _ => DeletionGroupScope::DeleteRequests(removal.namespace()),
         };
-        let open_index = open_groups.get(&scope).filter(|_| !removal.is_container());
+        let open_index = open_groups.get(&scope).filter(|_| !removal.cascades_to_other_objects());
         match open_index.and_then(|index| groups.get_mut(*index)) {
-            Some(group) if removal.start.at - group.last_request <= SAME_NAMESPACE_GAP => {
-                group.last_request = removal.start.at;
+            Some(group)
+                if removal.first_change.at - group.last_delete_request_at
+                    <= MAX_GAP_WITHIN_NAMESPACE =>
+            {
+                group.last_delete_request_at = removal.first_change.at;
                 group.removals.push(removal);
             }
             _ => {
@@ -154,11 +167,12 @@ fn group_by_scope(removals: Vec<Removal<'_>>) -> Vec<DeletionGroup<'_>> {
 /// Merges the groups of one command. If the command deletes a namespace, small groups elsewhere are
 /// considered unrelated and dropped.
 fn merge_groups(mut groups: Vec<DeletionGroup<'_>>) -> Option<DeletionGroup<'_>> {
-    if groups.iter().any(DeletionGroup::has_namespace) {
-        groups.retain(DeletionGroup::is_mass);
+    if groups.iter().any(DeletionGroup::deletes_namespace) {
+        groups.retain(DeletionGroup::is_mass_deletion);
     }
     groups.into_iter().reduce(|mut merged, group| {
-        merged.last_request = merged.last_request.max(group.last_request);
+        merged.last_delete_request_at =
+            merged.last_delete_request_at.max(group.last_delete_request_at);
         merged.removals.extend(group.removals);
         merged
     })

@@ -5,14 +5,16 @@ use etcdr_restore_engine::kubernetes::{ObjectKey, PREFIXES, Selector};
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
 
 use super::grouping::group_removals;
-use super::removals::{Removal, find_removals, is_routine};
-use super::{MAX_CHANGES, split_timelines};
+use super::removals::{KeyRemoval, find_key_removals, is_routinely_deleted};
+use super::{MAX_DELETION_HISTORY_CHANGES, split_history_at_restores};
 use crate::Error;
 use crate::archive::reading::finder::Finder;
-use crate::archive::reading::key_history::{ChangeFilter, HistoryQuestion, filtered_history};
+use crate::archive::reading::key_history::{
+    HistoryQuestion, KeyChangeFilter, filtered_key_history,
+};
 
 /// Reads the changes that [`start_of_last_deletion`] needs.
-pub(crate) async fn lifecycle_history(
+pub(crate) async fn read_object_lifecycle_history(
     finder: &Finder<'_>,
     selector: &Selector,
     since: DateTime<Utc>,
@@ -20,7 +22,7 @@ pub(crate) async fn lifecycle_history(
     let spans_kinds = selector.is_whole_namespace()
         || PREFIXES.iter().any(|prefix| selector.matches(prefix.as_bytes()));
     let predicate: fn(&KeyChange) -> bool = if spans_kinds {
-        |change| is_lifecycle_change(change) && !is_routine(&change.key)
+        |change| is_lifecycle_change(change) && !is_routinely_deleted(&change.key)
     } else {
         is_lifecycle_change
     };
@@ -32,7 +34,12 @@ pub(crate) async fn lifecycle_history(
     }
 
     let query = HistoryQuestion { selector, since, to: None };
-    filtered_history(finder, query, ChangeFilter { predicate, max_changes: MAX_CHANGES }).await
+    filtered_key_history(
+        finder,
+        query,
+        KeyChangeFilter { predicate, max_changes: MAX_DELETION_HISTORY_CHANGES },
+    )
+    .await
 }
 
 /// Returns `true` if a change creates or deletes an object, marks it for deletion, or modifies a
@@ -49,30 +56,33 @@ pub(crate) fn start_of_last_deletion<'h>(
     names: &[Selector],
 ) -> Vec<&'h KeyChange> {
     let starts = |timeline| {
-        let removals = find_removals(timeline);
+        let removals = find_key_removals(timeline);
         names.iter().filter_map(|name| last_deletion_start(&removals, name)).collect::<Vec<_>>()
     };
-    split_timelines(history).map(starts).find(|starts| !starts.is_empty()).unwrap_or_default()
+    split_history_at_restores(history)
+        .map(starts)
+        .find(|starts| !starts.is_empty())
+        .unwrap_or_default()
 }
 
 /// Returns the first change of the last deletion that matches `name`.
-fn last_deletion_start<'h>(removals: &[Removal<'h>], name: &Selector) -> Option<&'h KeyChange> {
+fn last_deletion_start<'h>(removals: &[KeyRemoval<'h>], name: &Selector) -> Option<&'h KeyChange> {
     let mut matching: Vec<_> =
         removals.iter().filter(|removal| name.matches(removal.key().as_bytes())).copied().collect();
     let last = *matching.last()?;
-    let ends_before = |namespace: &Removal<'_>, removal: &Removal<'_>| {
-        namespace.end.is_some_and(|end| end.revision < removal.start.revision)
+    let ends_before = |namespace: &KeyRemoval<'_>, removal: &KeyRemoval<'_>| {
+        namespace.final_change.is_some_and(|end| end.revision < removal.first_change.revision)
     };
 
     // A namespace is emptied before it is removed.
     let namespace = removals.iter().rfind(|removal| {
         removal.is_namespace()
             && removal.namespace() == last.namespace()
-            && removal.start.revision <= last.start.revision
+            && removal.first_change.revision <= last.first_change.revision
     });
     match namespace {
         Some(namespace) if name.namespace.is_some() && !ends_before(namespace, &last) => {
-            return Some(namespace.start);
+            return Some(namespace.first_change);
         }
         Some(namespace) if name.namespace.is_some() => {
             matching.retain(|removal| ends_before(namespace, removal));
@@ -81,9 +91,9 @@ fn last_deletion_start<'h>(removals: &[Removal<'h>], name: &Selector) -> Option<
     }
 
     if name.is_single() {
-        Some(last.start)
+        Some(last.first_change)
     } else {
-        group_removals(matching).pop().map(|last| last.start)
+        group_removals(matching).pop().map(|last| last.first_change)
     }
 }
 
@@ -146,8 +156,8 @@ mod tests {
                 ..Selector::default()
             };
             let changes = parse_changes(script);
-            let start =
-                last_deletion_start(&find_removals(&changes), &name).map(|start| start.revision.0);
+            let start = last_deletion_start(&find_key_removals(&changes), &name)
+                .map(|start| start.revision.0);
             assert_eq!(start, expected, "{object}: {script}");
         }
     }

@@ -194,7 +194,7 @@ fn finds_revision_before_last_mass_deletion() {
                 assert_eq!(last_deletion(&history).unwrap().before, deletion.before, "{name}");
             }
 
-            history.changes.retain(is_relevant);
+            history.changes.retain(can_belong_to_mass_deletion);
             assert_eq!(last_mass_deletion(&history), deletion, "{name}, filtered");
         }
     }
@@ -234,7 +234,7 @@ fn last_deletion_prefers_non_routine_deletions() {
 
 #[test]
 fn routine_resources_are_matched_with_their_group() {
-    assert!(is_routine("/registry/services/endpoints/a/web"));
-    assert!(!is_routine("/registry/example.com/jobs/a/x"));
-    assert!(!is_routine("/registry/secrets/a/bootstrap-token-x"));
+    assert!(is_routinely_deleted("/registry/services/endpoints/a/web"));
+    assert!(!is_routinely_deleted("/registry/example.com/jobs/a/x"));
+    assert!(!is_routinely_deleted("/registry/secrets/a/bootstrap-token-x"));
 }

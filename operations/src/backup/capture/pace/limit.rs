@@ -7,7 +7,7 @@ use std::time::Duration;
 use etcdr_schemas::config::BackOff;
 
 /// The maximum amount of unused time that the stream may catch up on after a delay.
-const MAX_BURST: Duration = Duration::from_millis(100);
+const MAX_BURST_DURATION: Duration = Duration::from_millis(100);
 
 /// A limit on bytes per second. In any period `t`, it admits at most `rate * (t + 0.1 s)` bytes
 /// plus one chunk.
@@ -28,10 +28,10 @@ impl RateLimiter {
         let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(self.bytes_per_second);
         let cost = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
 
-        // Credit at most `MAX_BURST` of unused time, so that the stream does not run at full speed
-        // after a long idle period.
+        // Credit at most `MAX_BURST_DURATION` of unused time, so that the stream does not run at
+        // full speed after a long idle period.
         self.next_read_at =
-            self.next_read_at.max(now.saturating_sub(MAX_BURST)).saturating_add(cost);
+            self.next_read_at.max(now.saturating_sub(MAX_BURST_DURATION)).saturating_add(cost);
         self.next_read_at
     }
 }
@@ -63,31 +63,31 @@ impl LatencySample {
 /// Each pause has a maximum length, and the stream makes progress between pauses. The total is
 /// limited too, because a long-running read transaction also harms etcd.
 #[derive(Debug, Clone)]
-pub(super) struct PauseController {
+pub(super) struct StreamPauseScheduler {
     max_pause: Duration,
     /// The minimum time between the end of one pause and the start of the next.
-    min_gap: Duration,
+    min_time_between_pauses: Duration,
     /// The maximum total length of all pauses.
-    budget: Duration,
+    max_total_pause: Duration,
     /// The total length of all pauses, including the rest of the current one.
     total_paused: Duration,
     /// The time at which the current or most recent pause ends.
     pause_end: Duration,
 }
 
-impl PauseController {
+impl StreamPauseScheduler {
     pub(super) fn new(limits: &BackOff, budget: Duration) -> Self {
         Self {
             max_pause: limits.max_pause.0,
-            min_gap: limits.every.0,
-            budget,
+            min_time_between_pauses: limits.every.0,
+            max_total_pause: budget,
             total_paused: Duration::ZERO,
             pause_end: Duration::ZERO,
         }
     }
 
     /// Records whether the member is slow at time `now`. Returns `true` if this starts a new pause.
-    pub(super) fn observe(&mut self, is_slow: bool, now: Duration) -> bool {
+    pub(super) fn pause_if_slow(&mut self, is_slow: bool, now: Duration) -> bool {
         if now < self.pause_end {
             if !is_slow {
                 // End the pause early, and return the unused time to the budget.
@@ -99,9 +99,9 @@ impl PauseController {
 
         // Let the stream run between pauses. Otherwise, the backup of a member that is always slow
         // would never finish.
-        let is_gap_over =
-            self.total_paused.is_zero() || now >= self.pause_end.saturating_add(self.min_gap);
-        let pause = self.max_pause.min(self.budget.saturating_sub(self.total_paused));
+        let is_gap_over = self.total_paused.is_zero()
+            || now >= self.pause_end.saturating_add(self.min_time_between_pauses);
+        let pause = self.max_pause.min(self.max_total_pause.saturating_sub(self.total_paused));
         if !is_slow || !is_gap_over || pause.is_zero() {
             return false;
         }
@@ -154,7 +154,7 @@ mod tests {
                 for (time, bytes) in &reads[index..] {
                     // The bytes read before the last chunk are within the limit.
                     let period = *time - *start;
-                    let max_bytes = (period + MAX_BURST).as_secs_f64() * rate as f64 + 1.0;
+                    let max_bytes = (period + MAX_BURST_DURATION).as_secs_f64() * rate as f64 + 1.0;
                     prop_assert!(total_bytes as f64 <= max_bytes, "{total_bytes} in {:?}", period);
                     total_bytes += bytes;
                 }
@@ -168,7 +168,7 @@ mod tests {
         ) {
             let limits =
                 BackOff { max_pause: Span(ms(300)), every: Span(ms(100)), ..BackOff::default() };
-            let mut pauses = PauseController::new(&limits, ms(budget));
+            let mut pauses = StreamPauseScheduler::new(&limits, ms(budget));
             let mut waited = Duration::ZERO;
             let mut previous = Duration::ZERO;
 
@@ -177,7 +177,7 @@ mod tests {
                 if previous < pauses.pause_end() {
                     waited += pauses.pause_end().min(now).saturating_sub(previous);
                 }
-                pauses.observe(is_slow, now);
+                pauses.pause_if_slow(is_slow, now);
                 prop_assert!(pauses.pause_end() <= now + ms(300));
                 prop_assert_eq!(pauses.total_paused(now), waited);
                 previous = now;
@@ -204,21 +204,21 @@ mod tests {
     fn pause_ends_when_latency_recovers_and_pauses_have_a_minimum_gap() {
         let limits =
             BackOff { max_pause: Span(ms(500)), every: Span(ms(100)), ..BackOff::default() };
-        let mut pauses = PauseController::new(&limits, ms(10_000));
+        let mut pauses = StreamPauseScheduler::new(&limits, ms(10_000));
 
-        assert!(!pauses.observe(false, ms(0)));
-        assert!(pauses.observe(true, ms(100)));
+        assert!(!pauses.pause_if_slow(false, ms(0)));
+        assert!(pauses.pause_if_slow(true, ms(100)));
         assert_eq!(pauses.pause_end(), ms(600));
-        assert!(!pauses.observe(true, ms(200)));
-        assert!(!pauses.observe(false, ms(300)));
+        assert!(!pauses.pause_if_slow(true, ms(200)));
+        assert!(!pauses.pause_if_slow(false, ms(300)));
         assert_eq!((pauses.pause_end(), pauses.total_paused(ms(300))), (ms(300), ms(200)));
-        assert!(!pauses.observe(true, ms(350)), "too soon");
-        assert!(pauses.observe(true, ms(400)));
+        assert!(!pauses.pause_if_slow(true, ms(350)), "too soon");
+        assert!(pauses.pause_if_slow(true, ms(400)));
         assert!(
-            !pauses.observe(true, ms(900)),
+            !pauses.pause_if_slow(true, ms(900)),
             "it goes on for a while, even if nothing gets better"
         );
-        assert!(pauses.observe(true, ms(1000)));
+        assert!(pauses.pause_if_slow(true, ms(1000)));
     }
 
     #[test]

@@ -15,7 +15,7 @@ fn capture_config(bytes_per_second: Option<u64>, max_hold_ms: u64) -> CaptureCon
 #[tokio::test(start_paused = true)]
 async fn rate_limit_delays_the_stream_and_its_duration_is_recorded() {
     let pace = Pace::new(&capture_config(Some(1000), 60_000), None);
-    pace.start_timer();
+    pace.start_stream_timer();
     pace.set_total_bytes(5000);
 
     let work = async {
@@ -40,7 +40,7 @@ async fn rate_limit_delays_the_stream_and_its_duration_is_recorded() {
 #[tokio::test(start_paused = true)]
 async fn max_hold_aborts_a_stalled_stream_but_not_a_slow_upload() {
     let pace = Pace::new(&capture_config(None, 2000), None);
-    pace.start_timer();
+    pace.start_stream_timer();
     pace.set_total_bytes(100);
 
     let stalled_stream = async {
@@ -51,7 +51,7 @@ async fn max_hold_aborts_a_stalled_stream_but_not_a_slow_upload() {
     assert!(matches!(error, Error::HeldTooLong { taken: 99, total: 100, .. }), "{error}");
 
     let pace = Pace::new(&capture_config(None, 2000), None);
-    pace.start_timer();
+    pace.start_stream_timer();
     pace.set_total_bytes(100);
 
     let slow_upload = async {
@@ -66,15 +66,15 @@ async fn max_hold_aborts_a_stalled_stream_but_not_a_slow_upload() {
 #[tokio::test(start_paused = true)]
 async fn pause_blocks_the_stream_and_can_end_early() {
     let pace = Pace::new(&capture_config(None, 60_000), None);
-    pace.start_timer();
+    pace.start_stream_timer();
     pace.set_total_bytes(u64::MAX);
-    assert!(pace.lock().pauses.observe(true, Duration::ZERO));
+    assert!(pace.lock().pauses.pause_if_slow(true, Duration::ZERO));
 
     let start = Instant::now();
     let stream = pace.throttle(1);
     let monitor = async {
         tokio::time::sleep(Duration::from_secs(2)).await;
-        pace.lock().pauses.observe(false, pace.created_at.elapsed());
+        pace.lock().pauses.pause_if_slow(false, pace.created_at.elapsed());
     };
     tokio::join!(stream, monitor);
 

@@ -14,9 +14,9 @@ use super::limit::LatencySample;
 const FSYNC_QUANTILE: f64 = 0.99;
 
 /// A handle to a running latency monitor. Dropping the handle stops the monitor.
-pub(crate) struct MonitorGuard(JoinHandle<()>);
+pub(crate) struct LatencyMonitorGuard(JoinHandle<()>);
 
-impl Drop for MonitorGuard {
+impl Drop for LatencyMonitorGuard {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -29,20 +29,20 @@ impl Pace {
         self: &Arc<Self>,
         client: &Client,
         options: &ConnectOptions,
-    ) -> Option<MonitorGuard> {
+    ) -> Option<LatencyMonitorGuard> {
         let monitor = LatencyMonitor {
-            pace: Arc::clone(self),
+            stream_throttle: Arc::clone(self),
             client: client.clone(),
             options: options.clone(),
             previous_metrics: None,
         };
-        self.back_off.enabled.then(|| MonitorGuard(tokio::spawn(monitor.run())))
+        self.back_off.enabled.then(|| LatencyMonitorGuard(tokio::spawn(monitor.run())))
     }
 }
 
 /// The background task that samples a member's latency and reports it to a [`Pace`].
 struct LatencyMonitor {
-    pace: Arc<Pace>,
+    stream_throttle: Arc<Pace>,
     client: Client,
     options: ConnectOptions,
     previous_metrics: Option<Metrics>,
@@ -50,13 +50,13 @@ struct LatencyMonitor {
 
 impl LatencyMonitor {
     async fn run(mut self) {
-        let interval = self.pace.back_off.every.0.max(Duration::from_millis(10));
+        let interval = self.stream_throttle.back_off.every.0.max(Duration::from_millis(10));
         loop {
             if let Some(reading) = self.sample_latency().await {
-                let is_slow = reading.exceeds_limit(&self.pace.back_off);
+                let is_slow = reading.exceeds_limit(&self.stream_throttle.back_off);
                 let is_pause_started = {
-                    let now = self.pace.created_at.elapsed();
-                    self.pace.lock().pauses.observe(is_slow, now)
+                    let now = self.stream_throttle.created_at.elapsed();
+                    self.stream_throttle.lock().pauses.pause_if_slow(is_slow, now)
                 };
                 if is_pause_started {
                     tracing::info!(?reading, "etcd latency has increased; throttling the snapshot");
@@ -70,7 +70,7 @@ impl LatencyMonitor {
     /// unavailable. The first scrape yields `None`, because the metrics are cumulative since the
     /// member started.
     async fn sample_latency(&mut self) -> Option<LatencySample> {
-        match Metrics::read(&self.options, self.pace.metrics_url.as_deref()).await {
+        match Metrics::read(&self.options, self.stream_throttle.metrics_url.as_deref()).await {
             Ok(metrics) => {
                 let previous = self.previous_metrics.replace(metrics.clone())?;
                 let recent_fsyncs = metrics.wal_fsync.since(&previous.wal_fsync)?;
@@ -93,7 +93,8 @@ impl LatencyMonitor {
     /// counts as instantaneous, so that it does not delay what may be the last chance of a backup.
     async fn measure_read_latency(&self) -> Option<Duration> {
         let start = Instant::now();
-        let timeout = self.pace.back_off.latency.0.saturating_mul(4).max(Duration::from_secs(1));
+        let timeout =
+            self.stream_throttle.back_off.latency.0.saturating_mul(4).max(Duration::from_secs(1));
         match tokio::time::timeout(timeout, self.client.current_revision()).await {
             Ok(Ok(_)) => Some(start.elapsed()),
             Ok(Err(_)) => Some(Duration::ZERO),

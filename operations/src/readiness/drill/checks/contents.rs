@@ -8,7 +8,7 @@ use etcdr_schemas::manifest::Member;
 use etcdr_schemas::pb::etcd::RangeRequest;
 use etcdr_schemas::plural::counted;
 
-use super::super::abort::Abort;
+use super::super::abort::ScenarioAbort;
 use super::super::defects::Defect;
 use super::super::names;
 use super::super::runner::ScenarioRunner;
@@ -24,17 +24,17 @@ const LEASE_GRACE_SECONDS: i64 = 2;
 impl ScenarioRunner<'_> {
     /// Runs the read-only checks of membership, hashes, keys, leases, authentication, alarms and
     /// compaction.
-    pub(super) async fn check_contents(
+    pub(super) async fn check_cluster_contents(
         &mut self,
         live: &mut RunningCluster<'_>,
-    ) -> Result<(), Abort> {
+    ) -> Result<(), ScenarioAbort> {
         if self.has_defect(Defect::MemberAdded) {
             inject_extra_member(live).await;
         }
 
         let outcomes = [
-            (names::VOTERS, self.check_voters(live).await),
-            (names::HASH_LIVE, self.check_hashes(live).await),
+            (names::VOTERS, self.check_voting_members(live).await),
+            (names::HASH_LIVE, self.check_member_hashes(live).await),
             (names::KEYS, self.check_key_counts(live).await),
             (names::LEASES, self.check_leases(live).await),
             (names::AUTH, self.check_auth(live).await),
@@ -44,14 +44,14 @@ impl ScenarioRunner<'_> {
 
         for (check, outcome) in outcomes {
             if let Err(error) = outcome {
-                return Err(live.classify_error(check, "a response from etcd", &error).await);
+                return Err(live.error_to_abort(check, "a response from etcd", &error).await);
             }
         }
         Ok(())
     }
 
     /// Checks that every member reports the planned membership, without learners.
-    async fn check_voters(&mut self, live: &RunningCluster<'_>) -> Result<(), NodeError> {
+    async fn check_voting_members(&mut self, live: &RunningCluster<'_>) -> Result<(), NodeError> {
         let planned = live.restored.receipt.plan.members.iter();
         let planned: BTreeSet<_> =
             planned.map(|member| format!("{} {}", member.name, member.id)).collect();
@@ -69,12 +69,12 @@ impl ScenarioRunner<'_> {
             }
         }
 
-        self.checks.compare(names::VOTERS, join_names(&planned), join_names(&actual));
+        self.checks.record_comparison(names::VOTERS, join_names(&planned), join_names(&actual));
         Ok(())
     }
 
     /// Checks that every member reports the HashKV that was computed from the restored files.
-    async fn check_hashes(&mut self, live: &RunningCluster<'_>) -> Result<(), NodeError> {
+    async fn check_member_hashes(&mut self, live: &RunningCluster<'_>) -> Result<(), NodeError> {
         let computed = live.restored.receipt.hash_kv;
         let expected = format!("{} at revision {}", computed.hash, computed.revision);
 
@@ -88,7 +88,7 @@ impl ScenarioRunner<'_> {
             if reply.revision != computed.revision {
                 let reason = "a lease expired after startup, and this etcd version can only \
                      hash the current revision";
-                self.checks.record_unchecked(names::HASH_LIVE, expected, reason);
+                self.checks.record_skipped(names::HASH_LIVE, expected, reason);
                 return Ok(());
             }
             hashes.push((name, reply.hash));
@@ -102,7 +102,7 @@ impl ScenarioRunner<'_> {
 
     /// Checks the number of live keys at the restored revision, in total and by prefix.
     async fn check_key_counts(&mut self, live: &RunningCluster<'_>) -> Result<(), NodeError> {
-        let expected = &live.restored.keys;
+        let expected = &live.restored.key_counts;
         let revision = live.restored.receipt.hash_kv.revision;
         let Some(client) = live.clients.first() else { return Ok(()) };
 
@@ -127,7 +127,7 @@ impl ScenarioRunner<'_> {
         };
         let expected_text = counted(expected.total, "live key");
         self.checks.record(names::KEYS, passed, expected_text, found);
-        self.checks.annotate_last(format!(
+        self.checks.annotate_last_check(format!(
             "also compared the key counts of {}",
             counted(prefix_count, "prefix")
         ));
@@ -137,7 +137,7 @@ impl ScenarioRunner<'_> {
     /// Checks that the leases match the backup. A lease may be missing only if its TTL has elapsed
     /// since startup.
     async fn check_leases(&mut self, live: &RunningCluster<'_>) -> Result<(), NodeError> {
-        let expected = &live.restored.records.leases;
+        let expected = &live.restored.leases_and_auth.leases;
         let Some(client) = live.clients.first() else { return Ok(()) };
         let alive: BTreeSet<i64> = client.lease_ids().await?.into_iter().collect();
 
@@ -168,12 +168,12 @@ impl ScenarioRunner<'_> {
         let found = if differences.is_empty() {
             counted(alive.len(), "lease")
         } else {
-            join_truncated(&differences)
+            join_first_differences(&differences)
         };
         let expected_text = format!("{} with unchanged TTLs", counted(expected.len(), "lease"));
         self.checks.record(names::LEASES, differences.is_empty(), expected_text, found);
         if expired > 0 {
-            self.checks.annotate_last(format!(
+            self.checks.annotate_last_check(format!(
                 "{} expired normally after startup",
                 counted(expired, "lease")
             ));
@@ -183,7 +183,7 @@ impl ScenarioRunner<'_> {
 
     /// Checks that the users, the roles and the authentication setting match the backup.
     async fn check_auth(&mut self, live: &RunningCluster<'_>) -> Result<(), NodeError> {
-        let expected = &live.restored.records;
+        let expected = &live.restored.leases_and_auth;
         let Some(client) = live.clients.first() else { return Ok(()) };
 
         let mut users = BTreeMap::new();
@@ -226,7 +226,7 @@ impl ScenarioRunner<'_> {
         let alarms = client.alarms().await?;
         let kinds: Vec<_> = alarms.iter().map(|alarm| alarm.kind.as_str()).collect();
         let found = if kinds.is_empty() { "no alarms".to_owned() } else { kinds.join(", ") };
-        self.checks.compare(names::ALARMS, "no alarms", found);
+        self.checks.record_comparison(names::ALARMS, "no alarms", found);
         Ok(())
     }
 
@@ -286,14 +286,14 @@ async fn is_auth_enabled(live: &RunningCluster<'_>) -> Result<bool, NodeError> {
 async fn inject_extra_member(live: &RunningCluster<'_>) {
     let endpoint = live.cluster.endpoints().into_iter().next().unwrap_or_default();
     let mut args = vec![format!("--endpoints={endpoint}")];
-    let user = super::etcdctl_user_variable(&live.cluster);
+    let user = super::etcdctl_user_env_var(&live.cluster);
     args.extend(user.map(|(_, user)| format!("--user={}", user.to_string_lossy())));
     args.extend(
         ["member", "add", "x", "--learner", "--peer-urls=unix://x:2380"].map(str::to_owned),
     );
 
     let timeout = std::time::Duration::from_secs(10);
-    let added = live.restored.binary.run(Tool::Etcdctl, args, timeout).await;
+    let added = live.restored.etcd_binary.run(Tool::Etcdctl, args, timeout).await;
     tracing::debug!(?added, "tried to add a member to inject a defect");
 }
 
@@ -302,7 +302,7 @@ fn join_names(names: &BTreeSet<String>) -> String {
 }
 
 /// Joins the first few differences, and appends the number of omitted ones.
-fn join_truncated(differences: &[String]) -> String {
+fn join_first_differences(differences: &[String]) -> String {
     let omitted = differences.len().saturating_sub(MAX_LISTED_DIFFERENCES);
     let listed = differences
         .get(..differences.len().min(MAX_LISTED_DIFFERENCES))

@@ -7,7 +7,7 @@ use etcdr_node::{Error as NodeError, SpawnOptions, shell};
 use etcdr_schemas::Revision;
 use etcdr_schemas::pb::etcd::RangeRequest;
 
-use super::super::abort::Abort;
+use super::super::abort::ScenarioAbort;
 use super::super::defects::Defect;
 use super::super::names;
 use super::super::request::{ExpectedPrefix, Probes};
@@ -16,28 +16,32 @@ use super::RunningCluster;
 use super::contents::count_keys;
 
 /// The timeout for each user-defined command.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
+const PROBE_COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 /// A key that should not exist in any cluster, used to inject defects.
 const NONEXISTENT_KEY: &str = "/etcdr/drill/nobody-has-this-key";
 
 impl ScenarioRunner<'_> {
-    pub(super) async fn run_probes(&mut self, live: &RunningCluster<'_>) -> Result<(), Abort> {
-        let probes = with_defect(&self.request.probes, self.request.defect);
+    pub(super) async fn run_user_probes(
+        &mut self,
+        live: &RunningCluster<'_>,
+    ) -> Result<(), ScenarioAbort> {
+        let probes = inject_probe_defect(&self.request.probes, self.request.defect);
         let revision = live.restored.receipt.hash_kv.revision;
         let client = live.first_client()?;
 
         for key in &probes.keys {
             let is_present = key_exists(client, key, revision).await;
             let is_present = is_present
-                .map_err(|error| super::request_failure(names::EXPECT_KEY, key, &error))?;
+                .map_err(|error| super::failed_request_abort(names::EXPECT_KEY, key, &error))?;
             let found = if is_present { "present" } else { "missing" };
             self.checks.record(names::EXPECT_KEY, is_present, format!("key {key}"), found);
         }
 
         for ExpectedPrefix { prefix, min, max } in &probes.prefixes {
             let key_count = count_keys(client, prefix, revision).await;
-            let key_count = key_count
-                .map_err(|error| super::request_failure(names::EXPECT_PREFIX, prefix, &error))?;
+            let key_count = key_count.map_err(|error| {
+                super::failed_request_abort(names::EXPECT_PREFIX, prefix, &error)
+            })?;
             let max_text = if *max == u64::MAX { String::new() } else { max.to_string() };
             let expected = format!("{min}..{max_text} keys with prefix {prefix}");
             let passed = (*min..=*max).contains(&key_count);
@@ -61,7 +65,7 @@ impl ScenarioRunner<'_> {
         let endpoints = live.cluster.endpoints().join(",");
         environment.push(("ETCDCTL_API".into(), "3".into()));
         environment.push(("ETCDCTL_ENDPOINTS".into(), endpoints.into()));
-        environment.extend(super::etcdctl_user_variable(&live.cluster));
+        environment.extend(super::etcdctl_user_env_var(&live.cluster));
         let surroundings = SpawnOptions {
             dir: Some(self.sandbox_dir.clone()),
             starter: self.caller.starter.clone(),
@@ -69,7 +73,7 @@ impl ScenarioRunner<'_> {
             ..SpawnOptions::default()
         };
 
-        let exit = shell(command, &environment, &surroundings, COMMAND_TIMEOUT).await;
+        let exit = shell(command, &environment, &surroundings, PROBE_COMMAND_TIMEOUT).await;
         let expected = format!("exit code 0 from `{}`", command.to_string_lossy());
         let (passed, found, output) = match exit {
             Ok(exit) => {
@@ -83,7 +87,7 @@ impl ScenarioRunner<'_> {
 
         self.checks.record(names::EXEC, passed, expected, found);
         if !output.is_empty() {
-            self.checks.annotate_last(output);
+            self.checks.annotate_last_check(output);
         }
     }
 }
@@ -103,7 +107,7 @@ async fn key_exists(
 }
 
 /// Returns a copy of `probes`, extended by a failing probe if `defect` calls for one.
-fn with_defect(probes: &Probes, defect: Option<Defect>) -> Probes {
+fn inject_probe_defect(probes: &Probes, defect: Option<Defect>) -> Probes {
     let mut probes = probes.clone();
     match defect {
         Some(Defect::ExpectedKeyMissing) => probes.keys.push(NONEXISTENT_KEY.to_owned()),

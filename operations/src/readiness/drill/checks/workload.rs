@@ -15,7 +15,7 @@ use futures_util::StreamExt as _;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::Instant;
 
-use super::super::abort::Abort;
+use super::super::abort::ScenarioAbort;
 use super::super::defects::Defect;
 use super::super::runner::ScenarioRunner;
 use super::super::{expected, names};
@@ -25,30 +25,32 @@ use crate::snapshots::verify;
 /// The etcd key that the drill writes.
 const TEST_KEY: &str = "/etcdr/drill";
 /// The Kubernetes-style key under which an undecodable value is injected.
-const KUBERNETES_KEY: &str = "/registry/pods/etcdr-drill/broken";
+const UNDECODABLE_VALUE_KEY: &str = "/registry/pods/etcdr-drill/broken";
 /// The timeout for electing a new leader, and for a restarted member to catch up.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The shorter write timeout that applies when an injected defect has removed quorum.
-const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
+const NO_QUORUM_WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum time that a snapshot stream may deliver no data.
-const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl ScenarioRunner<'_> {
     /// Runs the checks that modify the cluster.
-    pub(super) async fn check_workload(
+    pub(super) async fn run_modifying_checks(
         &mut self,
         live: &mut RunningCluster<'_>,
-    ) -> Result<(), Abort> {
-        if let Err(error) = self.check_write(live).await {
+    ) -> Result<(), ScenarioAbort> {
+        if let Err(error) = self.check_write_replication(live).await {
             return Err(match error {
                 // etcd responded, but rejected the write.
-                NodeError::Rpc { .. } | NodeError::Unavailable { .. } => Abort::inconclusive(
-                    names::WRITE,
-                    "a successful write",
-                    error.to_string(),
-                    DISK_FULL_ADVICE,
-                ),
-                other => live.classify_error(names::WRITE, "a successful write", &other).await,
+                NodeError::Rpc { .. } | NodeError::Unavailable { .. } => {
+                    ScenarioAbort::inconclusive(
+                        names::WRITE,
+                        "a successful write",
+                        error.to_string(),
+                        DISK_FULL_ADVICE,
+                    )
+                }
+                other => live.error_to_abort(names::WRITE, "a successful write", &other).await,
             });
         }
 
@@ -56,11 +58,14 @@ impl ScenarioRunner<'_> {
             self.check_failover(live).await?;
         }
         self.check_defragmentation(live).await?;
-        self.check_backup(live).await
+        self.check_new_snapshot(live).await
     }
 
     /// Checks that a write is visible on every member and has a revision above the bumped one.
-    async fn check_write(&mut self, live: &RunningCluster<'_>) -> Result<(), NodeError> {
+    async fn check_write_replication(
+        &mut self,
+        live: &RunningCluster<'_>,
+    ) -> Result<(), NodeError> {
         let Some(first) = live.clients.first() else { return Ok(()) };
         let value = format!("{:016x}", self.caller.nonce);
         let revision = first.writer().put(TEST_KEY, value.clone(), 0).await?;
@@ -94,19 +99,19 @@ impl ScenarioRunner<'_> {
 
     /// Kills one member to simulate a power failure. Checks that writes still succeed, and that the
     /// member catches up after a restart.
-    async fn check_failover(&mut self, live: &mut RunningCluster<'_>) -> Result<(), Abort> {
+    async fn check_failover(&mut self, live: &mut RunningCluster<'_>) -> Result<(), ScenarioAbort> {
         const EXPECTED: &str =
             "successful writes with one member down, and that member catching up";
         let mut timeout = ELECTION_TIMEOUT;
         let mut killed = live.cluster.kill_member(0).await;
         if self.has_defect(Defect::QuorumLost) {
             killed = killed.and(live.cluster.kill_member(1).await);
-            timeout = NO_QUORUM_TIMEOUT;
+            timeout = NO_QUORUM_WRITE_TIMEOUT;
         }
-        killed.map_err(|error| super::request_failure(names::FAILOVER, EXPECTED, &error))?;
+        killed.map_err(|error| super::failed_request_abort(names::FAILOVER, EXPECTED, &error))?;
 
         let outcome = async {
-            let write_revision = write_with_retry(live, 2, timeout).await?;
+            let write_revision = write_test_key_with_retry(live, 2, timeout).await?;
             live.cluster.start_member(0).await?;
             let client = live.cluster.client(0).await?;
             let deadline = Instant::now() + ELECTION_TIMEOUT;
@@ -136,22 +141,27 @@ impl ScenarioRunner<'_> {
             }
             Err(error @ (NodeError::Timeout { .. } | NodeError::Unavailable { .. })) => {
                 self.checks.record(names::FAILOVER, false, EXPECTED, error.to_string());
-                Err(Abort::bad_backup(
+                Err(ScenarioAbort::bad_backup(
                     names::FAILOVER,
                     EXPECTED,
                     "failed writes with two of three members",
                 ))
             }
-            Err(error) => Err(live.classify_error(names::FAILOVER, EXPECTED, &error).await),
+            Err(error) => Err(live.error_to_abort(names::FAILOVER, EXPECTED, &error).await),
         }
     }
 
     /// Checks that every member responds after defragmentation.
-    async fn check_defragmentation(&mut self, live: &mut RunningCluster<'_>) -> Result<(), Abort> {
+    async fn check_defragmentation(
+        &mut self,
+        live: &mut RunningCluster<'_>,
+    ) -> Result<(), ScenarioAbort> {
         const EXPECTED: &str = "a working database after defragmentation";
         if self.has_defect(Defect::EtcdKilled) {
             let killed = live.cluster.kill_member(0).await;
-            killed.map_err(|error| super::request_failure(names::DEFRAGMENT, EXPECTED, &error))?;
+            killed.map_err(|error| {
+                super::failed_request_abort(names::DEFRAGMENT, EXPECTED, &error)
+            })?;
         }
 
         let mut sizes = Vec::new();
@@ -164,7 +174,7 @@ impl ScenarioRunner<'_> {
             match outcome.await {
                 Ok(status) => sizes.push(status.db_size.to_string()),
                 Err(error) => {
-                    return Err(live.classify_error(names::DEFRAGMENT, EXPECTED, &error).await);
+                    return Err(live.error_to_abort(names::DEFRAGMENT, EXPECTED, &error).await);
                 }
             }
         }
@@ -176,21 +186,24 @@ impl ScenarioRunner<'_> {
 
     /// Checks that a valid snapshot can be taken, because a cluster without backups is not usable
     /// in production.
-    async fn check_backup(&mut self, live: &mut RunningCluster<'_>) -> Result<(), Abort> {
+    async fn check_new_snapshot(
+        &mut self,
+        live: &mut RunningCluster<'_>,
+    ) -> Result<(), ScenarioAbort> {
         const EXPECTED: &str = "a new snapshot that passes verification at level structure";
         let path = self.sandbox_dir.join("again.db");
         if self.has_defect(Defect::KubernetesValue)
             && let Ok(client) = live.first_client()
         {
-            let _ = client.writer().put(KUBERNETES_KEY, "no object", 0).await;
+            let _ = client.writer().put(UNDECODABLE_VALUE_KEY, "no object", 0).await;
         }
 
         if let Err(error) = save_snapshot(live, &path).await {
             return Err(match error {
-                SaveError::Node(error) => {
-                    live.classify_error(names::SNAPSHOT, EXPECTED, &error).await
+                SnapshotSaveError::Etcd(error) => {
+                    live.error_to_abort(names::SNAPSHOT, EXPECTED, &error).await
                 }
-                SaveError::Local(error) => Abort::inconclusive(
+                SnapshotSaveError::LocalFile(error) => ScenarioAbort::inconclusive(
                     names::SNAPSHOT,
                     EXPECTED,
                     error.to_string(),
@@ -208,7 +221,7 @@ impl ScenarioRunner<'_> {
         }
 
         let abort = |error: &dyn etcdr_schemas::Diagnose| {
-            Abort::from_error(names::SNAPSHOT, EXPECTED, error)
+            ScenarioAbort::from_error(names::SNAPSHOT, EXPECTED, error)
         };
         let chunks = unpack::open(&path).map_err(|error| abort(&error))?;
         let verified = verify::file(&path, chunks, Level::Structure, self.progress()).await;
@@ -229,17 +242,17 @@ impl ScenarioRunner<'_> {
         &mut self,
         live: &RunningCluster<'_>,
         path: PathBuf,
-    ) -> Result<(), Abort> {
+    ) -> Result<(), ScenarioAbort> {
         let Some(before) = live.restored.undecodable_values else {
             let reason = "the snapshot contains no Kubernetes objects";
-            self.checks.record_unchecked(names::KUBERNETES, "decodable Kubernetes objects", reason);
+            self.checks.record_skipped(names::KUBERNETES, "decodable Kubernetes objects", reason);
             return Ok(());
         };
 
-        let after = self.run_blocking(move || expected::count_undecodable(&path)).await?;
+        let after = self.run_blocking(move || expected::count_undecodable_values(&path)).await?;
         let describe = |count: u64| counted(count, "undecodable value");
         let found = after.map_or("no Kubernetes objects".to_owned(), describe);
-        self.checks.compare(names::KUBERNETES, describe(before), found);
+        self.checks.record_comparison(names::KUBERNETES, describe(before), found);
         Ok(())
     }
 }
@@ -254,7 +267,7 @@ async fn read_test_key(client: &Client) -> Result<Vec<u8>, NodeError> {
 }
 
 /// Writes through the member at `index`, and retries until the write succeeds or `timeout` elapses.
-async fn write_with_retry(
+async fn write_test_key_with_retry(
     live: &RunningCluster<'_>,
     index: usize,
     timeout: Duration,
@@ -273,22 +286,25 @@ async fn write_with_retry(
 }
 
 /// A failure to save a snapshot of the restored cluster.
-enum SaveError {
+enum SnapshotSaveError {
     /// etcd did not deliver the snapshot.
-    Node(NodeError),
+    Etcd(NodeError),
     /// The local file could not be written.
-    Local(std::io::Error),
+    LocalFile(std::io::Error),
 }
 
 /// Writes a snapshot of the first member to a file.
-async fn save_snapshot(live: &RunningCluster<'_>, path: &Path) -> Result<(), SaveError> {
-    let client = live.cluster.client(0).await.map_err(SaveError::Node)?;
-    let mut stream = client.snapshot(STALL_TIMEOUT).await.map_err(SaveError::Node)?;
-    let mut file = tokio::fs::File::create(path).await.map_err(SaveError::Local)?;
+async fn save_snapshot(live: &RunningCluster<'_>, path: &Path) -> Result<(), SnapshotSaveError> {
+    let client = live.cluster.client(0).await.map_err(SnapshotSaveError::Etcd)?;
+    let mut stream =
+        client.snapshot(SNAPSHOT_STALL_TIMEOUT).await.map_err(SnapshotSaveError::Etcd)?;
+    let mut file = tokio::fs::File::create(path).await.map_err(SnapshotSaveError::LocalFile)?;
     while let Some(chunk) = stream.next().await {
-        file.write_all(&chunk.map_err(SaveError::Node)?).await.map_err(SaveError::Local)?;
+        file.write_all(&chunk.map_err(SnapshotSaveError::Etcd)?)
+            .await
+            .map_err(SnapshotSaveError::LocalFile)?;
     }
-    file.flush().await.map_err(SaveError::Local)
+    file.flush().await.map_err(SnapshotSaveError::LocalFile)
 }
 
 /// Corrupts a file by flipping one bit of its middle byte.

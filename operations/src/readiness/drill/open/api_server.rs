@@ -11,8 +11,8 @@ use reqwest::{Method, StatusCode};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::isolation::{KubernetesData, READ_ONLY_USER, WRITE_REJECTED_MESSAGE};
-use super::{Error, POLL_INTERVAL};
+use super::isolation::{READ_ONLY_USER, SandboxKubernetesData, WRITE_REJECTED_MESSAGE};
+use super::{Error, PROCESS_POLL_INTERVAL};
 use crate::readiness::drill::request::Caller;
 use crate::snapshots::get::EncryptionConfig;
 
@@ -59,9 +59,9 @@ pub struct ApiServerRequest {
 
 /// A kube-apiserver process, which is stopped on drop.
 pub(super) struct ApiServer {
-    program: HelperProcess,
+    process: HelperProcess,
     url: String,
-    token: String,
+    bearer_token: String,
     dir: PathBuf,
 }
 
@@ -96,7 +96,7 @@ impl ApiServer {
         let surroundings =
             SpawnOptions { dir: Some(dir.clone()), starter, ..SpawnOptions::default() };
         let program = HelperProcess::start(&request.program, &flags, &surroundings)?;
-        Ok(Self { program, url, token, dir })
+        Ok(Self { process: program, url, bearer_token: token, dir })
     }
 
     /// Waits until the read-only user can read, enables dry runs, and confirms that real writes are
@@ -105,7 +105,7 @@ impl ApiServer {
     /// Returns a warning if the API server is too old to allow dry runs safely.
     pub(super) async fn grant_read_access(
         &mut self,
-        store: &KubernetesData<'_>,
+        store: &SandboxKubernetesData<'_>,
     ) -> Result<Option<Notice>, Error> {
         // Informers never sync if Secrets cannot be decrypted, but everything else is still
         // readable.
@@ -124,7 +124,7 @@ impl ApiServer {
             ));
         }
 
-        store.put_role(true).await?;
+        store.put_read_only_role(true).await?;
         // The patch is empty, so it is harmless if it arrives before the policy takes effect.
         self.poll_until(Method::PATCH, "/api/v1/namespaces/default", |_, body| {
             body.contains(WRITE_REJECTED_MESSAGE)
@@ -140,7 +140,7 @@ impl ApiServer {
             "apiVersion": "v1",
             "kind": "Config",
             "clusters": [{"name": READ_ONLY_USER, "cluster": cluster}],
-            "users": [{"name": READ_ONLY_USER, "user": {"token": self.token}}],
+            "users": [{"name": READ_ONLY_USER, "user": {"token": self.bearer_token}}],
             "contexts": [{
                 "name": READ_ONLY_USER,
                 "context": {"cluster": READ_ONLY_USER, "user": READ_ONLY_USER},
@@ -155,11 +155,11 @@ impl ApiServer {
 
     /// Waits for `duration`, and fails if the API server exits in the meantime.
     pub(super) async fn expect_alive_for(&mut self, duration: Duration) -> Result<(), Error> {
-        let Ok(status) = timeout(duration, self.program.wait_for_exit()).await else {
+        let Ok(status) = timeout(duration, self.process.wait_for_exit()).await else {
             return Ok(());
         };
         // Give the last log lines time to arrive through the pipe.
-        sleep(POLL_INTERVAL).await;
+        sleep(PROCESS_POLL_INTERVAL).await;
         Err(self.error_with_log(&format!("exited ({})", status?)))
     }
 
@@ -183,7 +183,7 @@ impl ApiServer {
                     self.error_with_log(&format!("is not ready ({method} {path}: {last_result})"))
                 );
             }
-            self.expect_alive_for(POLL_INTERVAL).await?;
+            self.expect_alive_for(PROCESS_POLL_INTERVAL).await?;
         }
     }
 
@@ -200,13 +200,13 @@ impl ApiServer {
         if method == Method::PATCH {
             request = request.header("content-type", "application/merge-patch+json").body("{}");
         }
-        let response = request.bearer_auth(&self.token).send().await?;
+        let response = request.bearer_auth(&self.bearer_token).send().await?;
         Ok((response.status(), response.text().await?))
     }
 
     /// Creates an error that includes the API server's last log line.
     fn error_with_log(&self, problem: &str) -> Error {
-        let log = self.program.last_lines();
+        let log = self.process.last_lines();
         let last_line = log.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("(no output)");
         let advice = "Use a kube-apiserver binary that matches the cluster's version. Pass \
                     any extra kube-apiserver flags after `--`.";

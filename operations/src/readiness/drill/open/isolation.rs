@@ -25,19 +25,19 @@ const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
 const ADMISSION_GROUP: &str = "admissionregistration.k8s.io";
 /// The number of values per range request. A response is limited to 4 MiB, and one CRD can take 1.5
 /// MiB.
-const PAGE_SIZE: i64 = 2;
+const RANGE_PAGE_SIZE: i64 = 2;
 
 /// The Kubernetes data in the sandbox's etcd.
-pub(super) struct KubernetesData<'a> {
+pub(super) struct SandboxKubernetesData<'a> {
     client: Client,
     encryption: &'a EncryptionConfig,
     /// The prefix of all Kubernetes keys, such as `/registry/`.
-    pub(super) prefix: &'static str,
+    pub(super) key_prefix: &'static str,
     /// The built-in API groups and the groups that CRDs define.
-    groups: BTreeSet<String>,
+    api_groups: BTreeSet<String>,
 }
 
-impl<'a> KubernetesData<'a> {
+impl<'a> SandboxKubernetesData<'a> {
     /// Removes webhook configurations, conversion webhooks and remote APIServices, and allows the
     /// read-only user to get, list and watch.
     pub(super) async fn isolate(
@@ -45,18 +45,18 @@ impl<'a> KubernetesData<'a> {
         encryption: &'a EncryptionConfig,
     ) -> Result<Self, Error> {
         let groups = ObjectKind::built_in().map(|kind| kind.group).collect();
-        let mut store = Self { client, encryption, prefix: "", groups };
-        store.prefix = store.find_prefix().await?;
+        let mut store = Self { client, encryption, key_prefix: "", api_groups: groups };
+        store.key_prefix = store.find_key_prefix().await?;
 
         for kind in ["mutatingwebhookconfigurations/", "validatingwebhookconfigurations/"] {
             let (start, end) = store.key_range(kind);
             store.client.writer().delete_range(start, end).await?;
         }
-        store.remove_remote_services().await?;
+        store.remove_remote_api_services().await?;
         store.remove_conversion_webhooks().await?;
 
         store.put_admission_policy().await?;
-        store.put_role(false).await?;
+        store.put_read_only_role(false).await?;
         let binding = json!({
             "roleRef": {"apiGroup": RBAC_GROUP, "kind": "ClusterRole", "name": READ_ONLY_USER},
             "subjects": [{"apiGroup": RBAC_GROUP, "kind": "User", "name": READ_ONLY_USER}],
@@ -81,9 +81,9 @@ impl<'a> KubernetesData<'a> {
     /// `allow_dry_runs`, the role therefore grants the write verbs, and the admission policy
     /// rejects everything but dry runs. The admission API group is excluded, because policies do
     /// not apply to it.
-    pub(super) async fn put_role(&self, allow_dry_runs: bool) -> Result<(), Error> {
+    pub(super) async fn put_read_only_role(&self, allow_dry_runs: bool) -> Result<(), Error> {
         let groups: Vec<_> = self
-            .groups
+            .api_groups
             .iter()
             .filter(|group| ![ADMISSION_GROUP, "*"].contains(&group.as_str()))
             .collect();
@@ -139,8 +139,11 @@ impl<'a> KubernetesData<'a> {
         object["kind"] = kind.into();
         object["metadata"] =
             json!({"name": READ_ONLY_USER, "uid": format!("{READ_ONLY_USER}-{plural}")});
-        self.put_unencrypted(format!("{}{plural}/{READ_ONLY_USER}", self.prefix).into(), &object)
-            .await
+        self.put_unencrypted(
+            format!("{}{plural}/{READ_ONLY_USER}", self.key_prefix).into(),
+            &object,
+        )
+        .await
     }
 
     /// Stores `object` as unencrypted JSON. Fails if the API server would be unable to read it.
@@ -158,7 +161,7 @@ impl<'a> KubernetesData<'a> {
     }
 
     /// Returns the first known Kubernetes key prefix that contains namespaces.
-    async fn find_prefix(&self) -> Result<&'static str, Error> {
+    async fn find_key_prefix(&self) -> Result<&'static str, Error> {
         for prefix in PREFIXES {
             if !self.read_page(&format!("{prefix}namespaces/"), &[]).await?.is_empty() {
                 return Ok(prefix);
@@ -171,7 +174,7 @@ impl<'a> KubernetesData<'a> {
     }
 
     /// Deletes the APIServices that refer to a service or cannot be decrypted.
-    async fn remove_remote_services(&self) -> Result<(), Error> {
+    async fn remove_remote_api_services(&self) -> Result<(), Error> {
         let directory = "apiregistration.k8s.io/apiservices/";
         let mut page = self.read_page(directory, &[]).await?;
         while !page.is_empty() {
@@ -193,7 +196,7 @@ impl<'a> KubernetesData<'a> {
             for entry in &page {
                 let value = self.encryption.open(&entry.key, &entry.value).unwrap_or_default();
                 let Some(kind) = ObjectKind::defined_by(&value) else { continue };
-                self.groups.insert(kind.group);
+                self.api_groups.insert(kind.group);
                 let mut definition: Value = serde_json::from_slice(&value).unwrap_or_default();
                 let conversion = definition.pointer_mut("/spec/conversion");
                 if let Some(conversion) =
@@ -218,15 +221,19 @@ impl<'a> KubernetesData<'a> {
         let (start, end) = self.key_range(directory);
         let key =
             previous_page.last().map_or(start.into(), |last| [&last.key[..], &[0]].concat()).into();
-        let request =
-            pb::RangeRequest { key, range_end: end.into(), limit: PAGE_SIZE, ..Default::default() };
+        let request = pb::RangeRequest {
+            key,
+            range_end: end.into(),
+            limit: RANGE_PAGE_SIZE,
+            ..Default::default()
+        };
         Ok(self.client.range(request).await?.kvs)
     }
 
     /// Returns the start and end of the key range under `directory`. The end uses `0`, the byte
     /// that follows `/`.
     fn key_range(&self, directory: &str) -> (String, String) {
-        let name = format!("{}{}", self.prefix, directory.trim_end_matches('/'));
+        let name = format!("{}{}", self.key_prefix, directory.trim_end_matches('/'));
         (format!("{name}/"), format!("{name}0"))
     }
 }

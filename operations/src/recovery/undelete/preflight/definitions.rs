@@ -6,32 +6,41 @@
 use etcdr_restore_engine::kubernetes::facts::{Definition, Details};
 use etcdr_schemas::report::undelete::ReasonCode;
 
-use super::{Preflight, RuleFindings, Subject};
+use super::{CheckedObject, RuleFindings, UndeletePreflight};
 use crate::recovery::undelete::keys::describe_key;
 
 /// Checks a CRD against the live CRD that it replaces, or a custom resource against its CRD.
-pub(super) fn check(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &mut RuleFindings) {
+pub(super) fn check_crd_rules(
+    preflight: &UndeletePreflight<'_>,
+    subject: CheckedObject<'_>,
+    findings: &mut RuleFindings,
+) {
     if let Details::Definition(restored) = subject.content.details() {
-        if let Some(Details::Definition(live)) = subject.replaced.map(|live| live.content.details())
+        if let Some(Details::Definition(live)) =
+            subject.replaced_object.map(|live| live.content.details())
         {
-            check_replacement(restored, live, findings);
+            check_crd_replacement(restored, live, findings);
         }
         return;
     }
 
     // The kinds of aggregated API servers also have a group in their keys, but have no CRD.
-    let Some(key) = subject.root.crd_key(&subject.name) else { return };
-    let Some(content) = preflight.future_content(&key) else { return };
+    let Some(key) = subject.registry_root.crd_key(&subject.name) else { return };
+    let Some(content) = preflight.content_after_writes(&key) else { return };
     if let Details::Definition(definition) = content.details() {
-        check_resource(subject, definition, findings);
-    } else if content.is_opaque {
+        check_custom_resource(subject, definition, findings);
+    } else if content.is_undecodable {
         findings.warn(ReasonCode::Unchecked, format!("{} cannot be decoded", describe_key(&key)));
     }
 }
 
 /// Blocks a custom resource whose version, kind or scope does not match its CRD.
-fn check_resource(subject: Subject<'_>, definition: &Definition, findings: &mut RuleFindings) {
-    let Some(facts) = &subject.content.facts else { return };
+fn check_custom_resource(
+    subject: CheckedObject<'_>,
+    definition: &Definition,
+    findings: &mut RuleFindings,
+) {
+    let Some(facts) = &subject.content.decoded_fields else { return };
     let mut block = |problem: String| {
         let text = format!("{problem}, so every request to list this kind would fail");
         findings.block(ReasonCode::DefinitionMismatch, text);
@@ -55,7 +64,7 @@ fn check_resource(subject: Subject<'_>, definition: &Definition, findings: &mut 
 }
 
 /// Blocks a restored CRD that is incompatible with the objects stored under the live CRD.
-fn check_replacement(restored: &Definition, live: &Definition, findings: &mut RuleFindings) {
+fn check_crd_replacement(restored: &Definition, live: &Definition, findings: &mut RuleFindings) {
     let mut stored = live.stored_versions.iter();
     if let Some(version) = stored.find(|version| !restored.versions.contains(version)) {
         let text = format!("it lacks version {version}, in which live objects may be stored");

@@ -7,14 +7,14 @@ use etcdr_restore_engine::kubernetes::facts::{Details, Owner, Reference};
 use etcdr_schemas::escape::shortened;
 use etcdr_schemas::report::undelete::{ReasonCode, Verdict};
 
-use super::{Preflight, RuleFindings, Subject};
+use super::{CheckedObject, RuleFindings, UndeletePreflight};
 use crate::recovery::undelete::candidate::ObjectContent;
 use crate::recovery::undelete::keys::{SERVICE_ACCOUNTS, describe_key, find_owner_kind};
 
 /// The state of an object's owner after all remaining writes.
 enum OwnerState {
     /// The owner will be restored from the candidate with this index.
-    Written(usize),
+    WillBeWritten(usize),
     /// The owner exists in the live cluster.
     Live,
     /// The owner cannot be checked, for the given reason.
@@ -24,19 +24,24 @@ enum OwnerState {
 }
 
 /// Checks that the subject's owners and, for a token Secret, its ServiceAccount will exist.
-pub(super) fn check(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &mut RuleFindings) {
+pub(super) fn check_ownership_rules(
+    preflight: &UndeletePreflight<'_>,
+    subject: CheckedObject<'_>,
+    findings: &mut RuleFindings,
+) {
     check_owners(preflight, subject, findings);
     if let Details::Token(account) = subject.content.details() {
-        check_account(preflight, subject, account, findings);
+        check_token_service_account(preflight, subject, account, findings);
     }
 }
 
 /// Returns `true` if a candidate has owners and all of them are skipped, as with the ephemeral
 /// PersistentVolumeClaim of a skipped pod.
-pub(super) fn are_all_owners_skipped(preflight: &Preflight<'_>, index: usize) -> bool {
-    let Some(subject) = preflight.subject(index) else { return false };
+pub(super) fn are_all_owners_skipped(preflight: &UndeletePreflight<'_>, index: usize) -> bool {
+    let Some(subject) = preflight.checked_object(index) else { return false };
     let is_skipped = |owner: &Owner| {
-        let keys = subject.root.owner_keys(subject.name.namespace, owner, &preflight.live.kinds);
+        let keys =
+            subject.registry_root.owner_keys(subject.name.namespace, owner, &preflight.live.kinds);
         keys.iter().any(|key| preflight.has_verdict(key, Verdict::Skipped))
             && matches!(owner_state(preflight, subject, owner), OwnerState::Gone(_))
     };
@@ -44,16 +49,20 @@ pub(super) fn are_all_owners_skipped(preflight: &Preflight<'_>, index: usize) ->
     !owners.is_empty() && owners.iter().all(is_skipped)
 }
 
-fn check_owners(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &mut RuleFindings) {
+fn check_owners(
+    preflight: &UndeletePreflight<'_>,
+    subject: CheckedObject<'_>,
+    findings: &mut RuleFindings,
+) {
     let owners = subject.content.owners();
     let mut missing = Vec::new();
     for owner in owners {
         let owner_label =
             || format!("its owner {} {}", shortened(&owner.kind), shortened(&owner.name));
         match owner_state(preflight, subject, owner) {
-            OwnerState::Written(index) => {
-                findings.requires.push(index);
-                findings.owners.push(index);
+            OwnerState::WillBeWritten(index) => {
+                findings.required_writes.push(index);
+                findings.owner_writes.push(index);
             }
             OwnerState::Live => {}
             OwnerState::Unknown(reason) => {
@@ -81,23 +90,28 @@ fn check_owners(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &mut 
     }
 }
 
-fn owner_state(preflight: &Preflight<'_>, subject: Subject<'_>, owner: &Owner) -> OwnerState {
+fn owner_state(
+    preflight: &UndeletePreflight<'_>,
+    subject: CheckedObject<'_>,
+    owner: &Owner,
+) -> OwnerState {
     let candidate = preflight.index_by_uid.get(owner.uid.as_str()).copied();
-    if let Some(index) = candidate.filter(|index| preflight.is_written(*index)) {
-        return OwnerState::Written(index);
+    if let Some(index) = candidate.filter(|index| preflight.will_be_written(*index)) {
+        return OwnerState::WillBeWritten(index);
     }
 
     let kinds = &preflight.live.kinds;
-    let keys = subject.root.owner_keys(subject.name.namespace, owner, kinds);
-    let future_owner = keys.iter().find_map(|key| Some((key, preflight.future_content(key)?)));
-    let api_service = preflight.live_content(&subject.root.api_service_key(owner));
+    let keys = subject.registry_root.owner_keys(subject.name.namespace, owner, kinds);
+    let future_owner =
+        keys.iter().find_map(|key| Some((key, preflight.content_after_writes(key)?)));
+    let api_service = preflight.live_content(&subject.registry_root.api_service_key(owner));
     let backends = api_service.map(ObjectContent::details);
     let is_aggregated = find_owner_kind(owner, kinds).is_none()
         && matches!(backends, Some(Details::Backends(services)) if !services.is_empty());
 
     match future_owner {
-        Some((key, content)) if content.is_opaque => match preflight.find_write(key) {
-            Some(index) => OwnerState::Written(index),
+        Some((key, content)) if content.is_undecodable => match preflight.find_write_index(key) {
+            Some(index) => OwnerState::WillBeWritten(index),
             None => OwnerState::Unknown("it cannot be decoded"),
         },
         Some((_, content)) if content.uid() != owner.uid => {
@@ -112,18 +126,18 @@ fn owner_state(preflight: &Preflight<'_>, subject: Subject<'_>, owner: &Owner) -
 }
 
 /// Blocks a token Secret if the token controller would delete it for lack of its ServiceAccount.
-fn check_account(
-    preflight: &Preflight<'_>,
-    subject: Subject<'_>,
+fn check_token_service_account(
+    preflight: &UndeletePreflight<'_>,
+    subject: CheckedObject<'_>,
     account: &Reference,
     findings: &mut RuleFindings,
 ) {
-    let key = subject.root.reference_key(SERVICE_ACCOUNTS, account);
-    findings.requires.extend(preflight.find_write(&key));
+    let key = subject.registry_root.reference_key(SERVICE_ACCOUNTS, account);
+    findings.required_writes.extend(preflight.find_write_index(&key));
 
-    let problem = match preflight.future_content(&key) {
+    let problem = match preflight.content_after_writes(&key) {
         None => "does not exist",
-        Some(content) if content.is_opaque => {
+        Some(content) if content.is_undecodable => {
             let text = format!("its service account {} cannot be decoded", describe_key(&key));
             return findings.warn(ReasonCode::Unchecked, text);
         }

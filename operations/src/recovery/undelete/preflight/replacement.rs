@@ -2,11 +2,12 @@
 
 use etcdr_schemas::report::undelete::{Reason, ReasonCode, Verdict};
 
-use super::{Options, Preflight, RuleFindings, Subject};
-use crate::recovery::undelete::Origin;
-use crate::recovery::undelete::candidate::Candidate;
+use super::{CheckedObject, Options, RuleFindings, UndeletePreflight};
+use crate::recovery::undelete::InclusionReason;
+use crate::recovery::undelete::candidate::UndeleteCandidate;
 use crate::recovery::undelete::keys::{
-    SERVICE_ACCOUNTS, VOLUME_CLAIMS, VOLUMES, describe_key, is_created_with_namespace,
+    PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, SERVICE_ACCOUNTS, describe_key,
+    is_created_with_namespace,
 };
 use crate::recovery::undelete::live::LiveObject;
 
@@ -14,13 +15,13 @@ const TERMINATING_MESSAGE: &str = "the live object is terminating; retry when it
 
 /// Returns the verdict for a candidate whose live object is kept, or `None` if the live object is
 /// to be replaced.
-pub(super) fn verdict_if_kept(
-    candidate: &Candidate<'_>,
+pub(super) fn verdict_if_live_object_kept(
+    candidate: &UndeleteCandidate<'_>,
     live: &LiveObject,
     options: Options,
 ) -> Option<(Verdict, Option<Reason>)> {
-    let origin = candidate.object.origin;
-    if origin == Origin::Dependency {
+    let origin = candidate.object.inclusion_reason;
+    if origin == InclusionReason::Dependency {
         return Some((Verdict::Present, None));
     }
     if live.content.is_terminating() && !options.replace {
@@ -47,14 +48,19 @@ pub(super) fn verdict_if_kept(
     } else {
         (ReasonCode::Differs, "the live value differs; add --replace to overwrite it")
     };
-    let reason = Reason { code, warning: origin == Origin::Name, text: text.to_owned() };
+    let reason =
+        Reason { code, warning: origin == InclusionReason::RequestedName, text: text.to_owned() };
     Some((Verdict::Present, Some(reason)))
 }
 
 /// Checks that it is safe to replace the live object. Controllers treat a changed UID as a deletion
 /// of the live object.
-pub(super) fn check(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &mut RuleFindings) {
-    let Some(live) = subject.replaced else { return };
+pub(super) fn check_replacement_rules(
+    preflight: &UndeletePreflight<'_>,
+    subject: CheckedObject<'_>,
+    findings: &mut RuleFindings,
+) {
+    let Some(live) = subject.replaced_object else { return };
     if live.content.is_terminating() {
         findings.block(ReasonCode::Terminating, TERMINATING_MESSAGE);
     }
@@ -62,7 +68,7 @@ pub(super) fn check(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &
         return;
     }
 
-    let is_uid_unknown = live.content.is_opaque || subject.content.is_opaque;
+    let is_uid_unknown = live.content.is_undecodable || subject.content.is_undecodable;
     let cause = if is_uid_unknown {
         "the UIDs cannot be compared"
     } else {
@@ -71,21 +77,21 @@ pub(super) fn check(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &
     let is_unmodified_default =
         is_created_with_namespace(&subject.name) && live.version.version == 1;
     let consequence = match (subject.name.group, subject.name.resource) {
-        (None, VOLUME_CLAIMS) => Some("release the volume of the live claim"),
-        (None, VOLUMES) => Some("break the binding of the live volume"),
+        (None, PERSISTENT_VOLUME_CLAIMS) => Some("release the volume of the live claim"),
+        (None, PERSISTENT_VOLUMES) => Some("break the binding of the live volume"),
         (None, SERVICE_ACCOUNTS) if !is_unmodified_default => {
             Some("invalidate the live service account's tokens")
         }
         _ => None,
     };
 
-    let opaque_count = preflight.live.opaque_dependents;
+    let opaque_count = preflight.live.undecodable_dependent_count;
     if let Some(consequence) = consequence {
         findings.block(ReasonCode::Recreated, format!("{cause}; replacing it would {consequence}"));
-    } else if let Some(dependent) = preflight.live.dependents.get(live.content.uid()) {
+    } else if let Some(dependent) = preflight.live.dependent_key_by_uid.get(live.content.uid()) {
         let text = format!("{cause}; replacing it would delete {}", describe_key(dependent));
         findings.block(ReasonCode::Recreated, text);
-    } else if live.content.is_opaque && !subject.content.is_opaque {
+    } else if live.content.is_undecodable && !subject.content.is_undecodable {
         findings.warn(ReasonCode::Unchecked, format!("{cause}: the live object is not readable"));
     } else if opaque_count > 0 && !is_unmodified_default {
         let text = format!("{cause}, and {opaque_count} possible dependents cannot be decoded");

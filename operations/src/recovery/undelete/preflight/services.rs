@@ -11,37 +11,37 @@ use etcdr_restore_engine::kubernetes::ObjectKey;
 use etcdr_restore_engine::kubernetes::facts::{Details, Service};
 use etcdr_schemas::report::undelete::ReasonCode;
 
-use super::{Preflight, RuleFindings, Subject};
+use super::{CheckedObject, RuleFindings, UndeletePreflight};
 use crate::recovery::undelete::candidate::ObjectContent;
 use crate::recovery::undelete::keys::{
-    IP_ADDRESSES, RANGES, SERVICE_CIDRS, SERVICES, describe_key,
+    ALLOCATION_RANGES, IP_ADDRESSES, SERVICE_CIDRS, SERVICES, describe_key,
 };
-use crate::recovery::undelete::live::LiveState;
+use crate::recovery::undelete::live::LiveClusterState;
 
 /// The ClusterIPs and node ports in use, each with the keys of the live Services that use it.
 #[derive(Default)]
-pub(super) struct Allocations<'a> {
-    ips: HashMap<IpAddr, Vec<&'a [u8]>>,
-    ports: HashMap<u64, Vec<&'a [u8]>>,
+pub(super) struct ServiceAllocations<'a> {
+    services_by_cluster_ip: HashMap<IpAddr, Vec<&'a [u8]>>,
+    services_by_node_port: HashMap<u64, Vec<&'a [u8]>>,
     /// The number of live Services that cannot be decoded.
-    opaque_services: usize,
+    undecodable_service_count: usize,
 }
 
-impl<'a> Allocations<'a> {
-    pub(super) fn new(live: &'a LiveState) -> Self {
+impl<'a> ServiceAllocations<'a> {
+    pub(super) fn new(live: &'a LiveClusterState) -> Self {
         let mut allocations = Self::default();
         for (key, object) in &live.objects {
             if let Details::Service(service) = object.content.details() {
                 for ip in &service.cluster_ips {
-                    allocations.ips.entry(*ip).or_default().push(key);
+                    allocations.services_by_cluster_ip.entry(*ip).or_default().push(key);
                 }
                 for port in &service.node_ports {
-                    allocations.ports.entry(*port).or_default().push(key);
+                    allocations.services_by_node_port.entry(*port).or_default().push(key);
                 }
-            } else if object.content.is_opaque {
+            } else if object.content.is_undecodable {
                 let is_service =
                     ObjectKey::parse(key).is_some_and(|name| name.resource == "services");
-                allocations.opaque_services += usize::from(is_service);
+                allocations.undecodable_service_count += usize::from(is_service);
             }
         }
         allocations
@@ -49,37 +49,43 @@ impl<'a> Allocations<'a> {
 }
 
 /// Checks a Service for conflicts, and checks that the Services that the subject needs will exist.
-pub(super) fn check(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &mut RuleFindings) {
-    let Subject { root, name, .. } = subject;
+pub(super) fn check_service_rules(
+    preflight: &UndeletePreflight<'_>,
+    subject: CheckedObject<'_>,
+    findings: &mut RuleFindings,
+) {
+    let CheckedObject { registry_root: root, name, .. } = subject;
     match subject.content.details() {
-        Details::Service(service) => check_service(preflight, subject, service, findings),
+        Details::Service(service) => {
+            check_ips_and_node_ports(preflight, subject, service, findings);
+        }
         Details::Backends(services) => {
             for key in services.iter().map(|service| root.reference_key(SERVICES, service)) {
-                findings.requires.extend(preflight.find_write(&key));
-                if preflight.future_content(&key).is_none() {
+                findings.required_writes.extend(preflight.find_write_index(&key));
+                if preflight.content_after_writes(&key).is_none() {
                     let service = describe_key(&key);
                     let text = format!("{service} does not exist, so API requests would fail");
                     findings.block(ReasonCode::BackendMissing, text);
                 }
             }
-            findings.blocks.dedup();
+            findings.blocking_reasons.dedup();
         }
         _ if (name.group, name.resource) == (None, "endpoints") => {
-            preflight.require(&root.key(SERVICES, name.namespace, name.name), findings);
+            preflight.require_dependency(&root.key(SERVICES, name.namespace, name.name), findings);
         }
         _ => {}
     }
 }
 
 /// Blocks a Service whose ClusterIPs or node ports are in use or outside the allowed ranges.
-fn check_service(
-    preflight: &Preflight<'_>,
-    subject: Subject<'_>,
+fn check_ips_and_node_ports(
+    preflight: &UndeletePreflight<'_>,
+    subject: CheckedObject<'_>,
     service: &Service,
     findings: &mut RuleFindings,
 ) {
     // The addresses and ports of the live version of this Service are already allocated to it.
-    let allocated = match subject.replaced.map(|live| live.content.details()) {
+    let allocated = match subject.replaced_object.map(|live| live.content.details()) {
         Some(Details::Service(live)) => live,
         _ => &Service::default(),
     };
@@ -93,7 +99,7 @@ fn check_service(
 
     let cidrs = service_cidrs(preflight, subject);
     for ip in &ips {
-        if let Some(holder) = ip_holder(preflight, subject, **ip) {
+        if let Some(holder) = describe_ip_holder(preflight, subject, **ip) {
             findings.block(
                 ReasonCode::AddressConflict,
                 format!("ClusterIP {ip} is now used by {holder}"),
@@ -106,7 +112,12 @@ fn check_service(
 
     let range = node_port_range(preflight, subject);
     for port in ports {
-        if let Some(holder) = preflight.allocations.ports.get(port).and_then(|keys| keys.first()) {
+        if let Some(holder) = preflight
+            .service_allocations
+            .services_by_node_port
+            .get(port)
+            .and_then(|keys| keys.first())
+        {
             let text = format!("node port {port} is now used by {}", describe_key(holder));
             findings.block(ReasonCode::AddressConflict, text);
         } else if let Some((first, last)) = range.filter(|(from, to)| port < from || port > to) {
@@ -115,7 +126,7 @@ fn check_service(
         }
     }
 
-    let opaque_count = preflight.allocations.opaque_services;
+    let opaque_count = preflight.service_allocations.undecodable_service_count;
     if opaque_count > 0 {
         let text = format!("{opaque_count} live Services cannot be decoded to check for conflicts");
         findings.warn(ReasonCode::Unchecked, text);
@@ -134,15 +145,21 @@ fn check_service(
 }
 
 /// Describes the live object that uses `ip`. An IPAddress of the subject itself is ignored.
-fn ip_holder(preflight: &Preflight<'_>, subject: Subject<'_>, ip: IpAddr) -> Option<String> {
-    if let Some(service) = preflight.allocations.ips.get(&ip).and_then(|keys| keys.first()) {
+fn describe_ip_holder(
+    preflight: &UndeletePreflight<'_>,
+    subject: CheckedObject<'_>,
+    ip: IpAddr,
+) -> Option<String> {
+    if let Some(service) =
+        preflight.service_allocations.services_by_cluster_ip.get(&ip).and_then(|keys| keys.first())
+    {
         return Some(describe_key(service));
     }
 
-    let key = subject.root.key(IP_ADDRESSES, None, &ip.to_string());
+    let key = subject.registry_root.key(IP_ADDRESSES, None, &ip.to_string());
     match preflight.live_content(&key)?.details() {
         Details::IpAddress(parent)
-            if subject.root.reference_key(SERVICES, parent) == subject.key =>
+            if subject.registry_root.reference_key(SERVICES, parent) == subject.key =>
         {
             None
         }
@@ -153,27 +170,38 @@ fn ip_holder(preflight: &Preflight<'_>, subject: Subject<'_>, ip: IpAddr) -> Opt
 
 /// Returns the service CIDRs from the ServiceCIDR objects or, if the cluster has none, from the
 /// allocation bitmaps.
-fn service_cidrs<'a>(preflight: &Preflight<'a>, subject: Subject<'_>) -> Vec<&'a str> {
-    let objects = preflight.live.with_prefix(subject.root.directory_prefix(SERVICE_CIDRS));
-    let cidrs: Vec<_> = objects.flat_map(|(_, content)| ranges(content)).collect();
+fn service_cidrs<'a>(
+    preflight: &UndeletePreflight<'a>,
+    subject: CheckedObject<'_>,
+) -> Vec<&'a str> {
+    let objects =
+        preflight.live.objects_with_prefix(subject.registry_root.directory_prefix(SERVICE_CIDRS));
+    let cidrs: Vec<_> = objects.flat_map(|(_, content)| allocation_ranges(content)).collect();
     if !cidrs.is_empty() {
         return cidrs;
     }
 
-    let keys =
-        ["serviceips", "secondaryserviceips"].map(|name| subject.root.key(RANGES, None, name));
-    keys.iter().filter_map(|key| preflight.live_content(key)).flat_map(ranges).collect()
+    let keys = ["serviceips", "secondaryserviceips"]
+        .map(|name| subject.registry_root.key(ALLOCATION_RANGES, None, name));
+    keys.iter().filter_map(|key| preflight.live_content(key)).flat_map(allocation_ranges).collect()
 }
 
 /// Returns the first and the last allowed node port, as recorded in the allocation bitmap.
-fn node_port_range(preflight: &Preflight<'_>, subject: Subject<'_>) -> Option<(u64, u64)> {
-    let bitmap = preflight.live_content(&subject.root.key(RANGES, None, "servicenodeports"))?;
-    let (first, last) = ranges(bitmap).next()?.split_once('-')?;
+fn node_port_range(
+    preflight: &UndeletePreflight<'_>,
+    subject: CheckedObject<'_>,
+) -> Option<(u64, u64)> {
+    let bitmap = preflight.live_content(&subject.registry_root.key(
+        ALLOCATION_RANGES,
+        None,
+        "servicenodeports",
+    ))?;
+    let (first, last) = allocation_ranges(bitmap).next()?.split_once('-')?;
     Some((first.parse().ok()?, last.parse().ok()?))
 }
 
 /// Returns the non-empty ranges of a ServiceCIDR or an allocation bitmap.
-fn ranges(content: &ObjectContent) -> impl Iterator<Item = &str> {
+fn allocation_ranges(content: &ObjectContent) -> impl Iterator<Item = &str> {
     let ranges = match content.details() {
         Details::Ranges(ranges) => ranges.as_slice(),
         _ => &[],

@@ -7,24 +7,29 @@
 use etcdr_restore_engine::kubernetes::facts::{Details, Reference, Volume};
 use etcdr_schemas::report::undelete::{ReasonCode, Verdict};
 
-use super::{Preflight, RuleFindings, Subject};
+use super::{CheckedObject, RuleFindings, UndeletePreflight};
 use crate::recovery::undelete::candidate::ObjectContent;
 use crate::recovery::undelete::keys::{
-    VOLUME_CLAIMS, VOLUMES, claim_prefixes, describe_key, is_claim_with_prefix,
+    PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, describe_key, is_pvc_key_with_prefix,
+    pvc_key_prefixes,
 };
 
 /// Checks the binding of a volume or a claim, and makes a StatefulSet depend on its claims.
-pub(super) fn check(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &mut RuleFindings) {
+pub(super) fn check_storage_rules(
+    preflight: &UndeletePreflight<'_>,
+    subject: CheckedObject<'_>,
+    findings: &mut RuleFindings,
+) {
     match subject.content.details() {
-        Details::Volume(volume) => check_volume(preflight, subject, volume, findings),
-        Details::Claim { volume, .. } => check_claim(preflight, subject, volume, findings),
+        Details::Volume(volume) => check_persistent_volume(preflight, subject, volume, findings),
+        Details::Claim { volume, .. } => check_pvc(preflight, subject, volume, findings),
         Details::StatefulSet(templates) => {
-            for prefix in claim_prefixes(subject.root, &subject.name, templates) {
+            for prefix in pvc_key_prefixes(subject.registry_root, &subject.name, templates) {
                 let keys =
                     preflight.index_by_key.range::<&[u8], _>(&&*prefix..).map(|(key, _)| *key);
                 keys.take_while(|key| key.starts_with(&prefix))
-                    .filter(|key| is_claim_with_prefix(key, &prefix))
-                    .for_each(|claim| preflight.require(claim, findings));
+                    .filter(|key| is_pvc_key_with_prefix(key, &prefix))
+                    .for_each(|claim| preflight.require_dependency(claim, findings));
             }
         }
         _ => {}
@@ -32,26 +37,28 @@ pub(super) fn check(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &
 }
 
 /// Blocks a volume that Kubernetes would reclaim, or whose replacement would break a live binding.
-fn check_volume(
-    preflight: &Preflight<'_>,
-    subject: Subject<'_>,
+fn check_persistent_volume(
+    preflight: &UndeletePreflight<'_>,
+    subject: CheckedObject<'_>,
     volume: &Volume,
     findings: &mut RuleFindings,
 ) {
-    if let Some(Details::Volume(live)) = subject.replaced.map(|live| live.content.details())
+    if let Some(Details::Volume(live)) = subject.replaced_object.map(|live| live.content.details())
         && let Some(holder) = live.claim.as_ref().filter(|_| live.phase == "Bound")
         && volume.claim.as_ref().is_none_or(|claim| claim.uid != holder.uid)
     {
-        let holder = describe_key(&subject.root.reference_key(VOLUME_CLAIMS, holder));
+        let holder =
+            describe_key(&subject.registry_root.reference_key(PERSISTENT_VOLUME_CLAIMS, holder));
         findings.block(ReasonCode::VolumeBinding, format!("the live volume is bound to {holder}"));
     }
 
     let mut problem = None;
     if let Some(claim) = &volume.claim {
-        let key = subject.root.reference_key(VOLUME_CLAIMS, claim);
-        findings.binding = preflight.find_write(&key);
-        problem = claim_problem(preflight.future_content(&key), claim, subject.name.name)
-            .map(|problem| format!("its claim {} {problem}", describe_key(&key)));
+        let key = subject.registry_root.reference_key(PERSISTENT_VOLUME_CLAIMS, claim);
+        findings.bound_pv_or_pvc_write = preflight.find_write_index(&key);
+        problem =
+            pvc_binding_problem(preflight.content_after_writes(&key), claim, subject.name.name)
+                .map(|problem| format!("its claim {} {problem}", describe_key(&key)));
         if problem.is_some() && preflight.has_verdict(&key, Verdict::Blocked) {
             return findings.block_for_dependency(&key);
         }
@@ -72,14 +79,14 @@ fn check_volume(
         let text =
             format!("{problem}, so Kubernetes would reclaim the volume (reclaim policy {policy})");
         findings.block(ReasonCode::VolumeReclaim, text);
-    } else if subject.replaced.is_none() {
+    } else if subject.replaced_object.is_none() {
         let text = format!("its reclaim policy is {policy}, so the disk may already be gone");
         findings.note(ReasonCode::VolumeReclaim, text);
     }
 }
 
 /// Returns the reason why `claim` does not keep the volume bound, or `None` if it does.
-fn claim_problem(
+fn pvc_binding_problem(
     claim: Option<&ObjectContent>,
     expected: &Reference,
     volume_name: &str,
@@ -100,27 +107,29 @@ fn claim_problem(
 
 /// Blocks a claim whose replacement would change a live binding or whose volume is blocked. Warns
 /// if the claim's volume is unusable.
-fn check_claim(
-    preflight: &Preflight<'_>,
-    subject: Subject<'_>,
+fn check_pvc(
+    preflight: &UndeletePreflight<'_>,
+    subject: CheckedObject<'_>,
     volume_name: &str,
     findings: &mut RuleFindings,
 ) {
-    if let Some(live) = subject.replaced.filter(|live| live.content.has_same_uid(subject.content))
+    if let Some(live) =
+        subject.replaced_object.filter(|live| live.content.has_same_uid(subject.content))
         && let Details::Claim { volume: bound_volume, .. } = live.content.details()
         && !bound_volume.is_empty()
         && bound_volume != volume_name
     {
-        let volume = describe_key(&subject.root.key(VOLUMES, None, bound_volume));
+        let volume =
+            describe_key(&subject.registry_root.key(PERSISTENT_VOLUMES, None, bound_volume));
         findings.block(ReasonCode::VolumeBinding, format!("the live claim is bound to {volume}"));
     }
     if volume_name.is_empty() {
         return;
     }
 
-    let key = subject.root.key(VOLUMES, None, volume_name);
-    findings.binding = preflight.find_write(&key);
-    let Some(problem) = volume_problem(preflight.future_content(&key), subject.content.uid())
+    let key = subject.registry_root.key(PERSISTENT_VOLUMES, None, volume_name);
+    findings.bound_pv_or_pvc_write = preflight.find_write_index(&key);
+    let Some(problem) = volume_problem(preflight.content_after_writes(&key), subject.content.uid())
     else {
         return;
     };

@@ -19,13 +19,13 @@ const FORCE: Options = Options { replace: true, force: true };
 struct TestObject {
     path: String,
     json: Value,
-    origin: Origin,
+    origin: InclusionReason,
     version: i64,
 }
 
 fn object(path: &str, uid: &str) -> TestObject {
     let json = json!({"metadata": {"uid": uid, "ownerReferences": []}});
-    TestObject { path: path.to_owned(), json, origin: Origin::Bulk, version: 2 }
+    TestObject { path: path.to_owned(), json, origin: InclusionReason::BulkSelection, version: 2 }
 }
 
 impl TestObject {
@@ -52,7 +52,7 @@ impl TestObject {
         Self { json: format!("k8s:enc:kms:v2:vault:{}", self.json).into(), ..self }
     }
 
-    fn origin(self, origin: Origin) -> Self {
+    fn origin(self, origin: InclusionReason) -> Self {
         Self { origin, ..self }
     }
 
@@ -63,7 +63,7 @@ impl TestObject {
     fn to_object(&self) -> Object {
         let value = self.json.as_str().map_or_else(|| self.json.to_string(), str::to_owned);
         let key = format!("/registry/{}", self.path);
-        Object { key: key.into(), value: value.into(), origin: self.origin }
+        Object { key: key.into(), value: value.into(), inclusion_reason: self.origin }
     }
 }
 
@@ -72,25 +72,26 @@ fn run_preflight(
     options: Options,
     backup: &[TestObject],
     cluster: &[TestObject],
-) -> (Vec<Decision>, Vec<usize>) {
+) -> (Vec<CandidateDecision>, Vec<usize>) {
     let encryption = EncryptionConfig::default();
-    let mut live = LiveState { kinds: ObjectKind::built_in().collect(), ..LiveState::default() };
+    let mut live =
+        LiveClusterState { kinds: ObjectKind::built_in().collect(), ..LiveClusterState::default() };
     for stored in cluster {
         let Object { key, value, .. } = stored.to_object();
         live.kinds.extend(ObjectKind::defined_by(&value));
         let row = pb::KeyValue { key, value, version: stored.version, ..Default::default() };
         let object = LiveObject::new(&row, &encryption);
-        live.dependents
+        live.dependent_key_by_uid
             .extend(dependency_uids(&object.content).map(|uid| (uid.into(), row.key.clone())));
         live.objects.insert(row.key, object);
     }
 
     let objects: Vec<_> = backup.iter().map(TestObject::to_object).collect();
     let candidates: Vec<_> =
-        objects.iter().map(|object| Candidate::new(object, &encryption)).collect();
-    let decisions = decide(&candidates, &live, options);
-    let stages = schedule::assign_stages(&candidates, &decisions);
-    let stages = decisions.iter().map(|decision| stages[decision.transaction]).collect();
+        objects.iter().map(|object| UndeleteCandidate::new(object, &encryption)).collect();
+    let decisions = decide_candidates(&candidates, &live, options);
+    let stages = schedule::assign_write_stages(&candidates, &decisions);
+    let stages = decisions.iter().map(|decision| stages[decision.transaction_number]).collect();
     (decisions, stages)
 }
 
@@ -101,12 +102,16 @@ fn run_preflight(
 #[track_caller]
 fn check(options: Options, backup: &[(TestObject, &str)], cluster: &[TestObject]) {
     let (objects, expected): (Vec<_>, Vec<_>) = backup.iter().cloned().unzip();
-    let summary = |decision: &Decision| {
+    let summary = |decision: &CandidateDecision| {
         let code = |reason: &Reason| {
             format!(" {:?}{}", reason.code, if reason.warning { "!" } else { "" })
         };
         let reasons: String = decision.reasons.iter().map(code).collect();
-        if decision.is_unneeded { "-".into() } else { format!("{:?}{reasons}", decision.verdict) }
+        if decision.is_unneeded_dependency {
+            "-".into()
+        } else {
+            format!("{:?}{reasons}", decision.verdict)
+        }
     };
 
     let (decisions, _) = run_preflight(options, &objects, cluster);
@@ -192,7 +197,7 @@ fn replacement_is_blocked_if_other_objects_rely_on_the_live_uid() {
     check(NO_FLAGS, &[(web("old"), "Present Recreated")], &[web("new")]);
     check(
         NO_FLAGS,
-        &[(web("a").origin(Origin::Name), "Present Differs!")],
+        &[(web("a").origin(InclusionReason::RequestedName), "Present Differs!")],
         &[web("a").with("x", 1)],
     );
 }
@@ -246,7 +251,7 @@ fn claim_is_written_or_blocked_together_with_its_owners_and_volume() {
     let (decisions, _) = run_preflight(NO_FLAGS, &backup, &[]);
     assert!(decisions.iter().all(|decision| decision.verdict == Verdict::Create));
     assert_eq!(
-        decisions.iter().map(|decision| decision.transaction).collect::<Vec<_>>(),
+        decisions.iter().map(|decision| decision.transaction_number).collect::<Vec<_>>(),
         [0, 0, 0, 0, 4]
     );
 
@@ -265,7 +270,7 @@ fn claim_is_written_or_blocked_together_with_its_owners_and_volume() {
 
     // The claim is a dependency of a StatefulSet that is already present, but the restored volume
     // also needs the claim.
-    let dependency = claim("c", "disk").origin(Origin::Dependency);
+    let dependency = claim("c", "disk").origin(InclusionReason::Dependency);
     let for_volume = [
         (volume("Delete", "Bound", "c"), "Create VolumeReclaim"),
         (dependency.clone(), "Create"),
@@ -334,7 +339,7 @@ fn custom_resource_must_match_its_crd() {
         (definition(&["v1"]).encrypted(), "Create Unchecked!"),
     ];
     for (live, expected) in cases {
-        let needed = definition(&["v1"]).origin(Origin::Dependency);
+        let needed = definition(&["v1"]).origin(InclusionReason::Dependency);
         check(REPLACE, &[(custom_resource("v1"), expected), (needed, "-")], &[live]);
     }
 
@@ -417,15 +422,21 @@ fn only_objects_managed_by_kubernetes_are_skipped() {
         (pod.clone(), "Create"),
         (pod.encrypted(), "Skipped Unchecked"),
         (managed.clone(), skipped),
-        (managed.clone().origin(Origin::Kind), "Blocked OwnerMissing!"),
+        (managed.clone().origin(InclusionReason::RequestedKind), "Blocked OwnerMissing!"),
         (object("replicasets/shop/r", "r"), "Create"),
         (slice("endpointslice-controller.k8s.io"), skipped),
         (slice("staff"), "Create"),
         (object("events/shop/e", "e"), skipped),
         (object("ipaddresses/10.0.0.1", "i"), skipped),
         (object("services/endpoints/default/kubernetes", "e"), skipped),
-        (object("masterleases/10.0.0.1", "").origin(Origin::Kind), "Skipped InternalKey"),
-        (object("ranges/serviceips", "").origin(Origin::Name), "Blocked InternalKey!"),
+        (
+            object("masterleases/10.0.0.1", "").origin(InclusionReason::RequestedKind),
+            "Skipped InternalKey",
+        ),
+        (
+            object("ranges/serviceips", "").origin(InclusionReason::RequestedName),
+            "Blocked InternalKey!",
+        ),
     ];
     for case in cases {
         check(FORCE, &[case], &[]);
@@ -441,18 +452,21 @@ fn only_objects_managed_by_kubernetes_are_skipped() {
 
 #[test]
 fn blocks_propagate_and_force_overrides_them_only_for_named_objects() {
-    let namespace = object("namespaces/shop", "n").origin(Origin::Dependency);
+    let namespace = object("namespaces/shop", "n").origin(InclusionReason::Dependency);
     let job = |origin| object("jobs/shop/j", "j").origin(origin);
     let child = object("configmaps/shop/a", "a").owned_by("batch/v1 Job j j");
 
     let blocked = [
         (namespace.clone(), "-"),
-        (job(Origin::Kind), "Blocked RunsAgain!"),
+        (job(InclusionReason::RequestedKind), "Blocked RunsAgain!"),
         (child.clone(), "Blocked OwnerMissing!"),
     ];
     check(FORCE, &blocked, &[]);
-    let forced =
-        [(namespace.clone(), "Create"), (job(Origin::Name), "Create RunsAgain"), (child, "Create")];
+    let forced = [
+        (namespace.clone(), "Create"),
+        (job(InclusionReason::RequestedName), "Create RunsAgain"),
+        (child, "Create"),
+    ];
     check(FORCE, &forced, &[]);
 
     let secret = object("secrets/shop/s", "s");
@@ -461,7 +475,11 @@ fn blocks_propagate_and_force_overrides_them_only_for_named_objects() {
         (secret.clone(), "Blocked Dependency!"),
     ];
     check(NO_FLAGS, &too_late, &[]);
-    check(FORCE, &[(secret.terminating().origin(Origin::Name), "Blocked Terminating!")], &[]);
+    check(
+        FORCE,
+        &[(secret.terminating().origin(InclusionReason::RequestedName), "Blocked Terminating!")],
+        &[],
+    );
 }
 
 #[test]
@@ -481,5 +499,5 @@ fn objects_are_written_after_their_dependencies() {
     assert!(decisions.iter().all(|decision| decision.verdict == Verdict::Create));
     // The namespace moves to the stage of its `default` ServiceAccount, which delays its contents.
     assert_eq!(stages, [1, 2, 3, 4, 4, 4, 5, 2, 1]);
-    assert_eq!(decisions[8].transaction, decisions[0].transaction);
+    assert_eq!(decisions[8].transaction_number, decisions[0].transaction_number);
 }

@@ -8,8 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use etcdr_schemas::report::undelete::{Reason, ReasonCode};
 
 use super::RuleFindings;
-use crate::recovery::undelete::candidate::Candidate;
-use crate::recovery::undelete::keys::{VOLUME_CLAIMS, VOLUMES, is_created_with_namespace};
+use crate::recovery::undelete::candidate::UndeleteCandidate;
+use crate::recovery::undelete::keys::{
+    PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, is_created_with_namespace,
+};
 
 /// etcd's default `--max-txn-ops`.
 const MAX_TXN_OPERATIONS: usize = 128;
@@ -26,22 +28,25 @@ pub(super) struct TransactionGroups {
 
 /// Groups the writes into transactions. `findings` has one entry per write, keyed by candidate
 /// index.
-pub(super) fn group_writes(
-    candidates: &[Candidate<'_>],
+pub(super) fn group_into_transactions(
+    candidates: &[UndeleteCandidate<'_>],
     findings: &BTreeMap<usize, RuleFindings>,
 ) -> TransactionGroups {
     let mut groups = TransactionGroups { parents: (0..candidates.len()).collect() };
 
     // Group each claim with its volume, and with the direct and indirect owners of both.
     let is_storage = |index: &usize| {
-        candidates[*index].is_resource(VOLUME_CLAIMS) || candidates[*index].is_resource(VOLUMES)
+        candidates[*index].is_resource(PERSISTENT_VOLUME_CLAIMS)
+            || candidates[*index].is_resource(PERSISTENT_VOLUMES)
     };
     let mut pending: Vec<_> = findings.keys().copied().filter(is_storage).collect();
     let mut seen: BTreeSet<_> = pending.iter().copied().collect();
     while let Some(index) = pending.pop() {
         let Some(object_findings) = findings.get(&index) else { continue };
-        for other in object_findings.owners.iter().chain(&object_findings.binding) {
-            groups.join(index, *other);
+        for other in
+            object_findings.owner_writes.iter().chain(&object_findings.bound_pv_or_pvc_write)
+        {
+            groups.merge(index, *other);
             pending.extend(seen.insert(*other).then_some(*other));
         }
     }
@@ -50,12 +55,12 @@ pub(super) fn group_writes(
     // `default` ServiceAccount within milliseconds, without the pull secrets and without the UID
     // that tokens refer to.
     for (index, object_findings) in findings {
-        let name = candidates[*index].location.map(|(_, name)| name);
+        let name = candidates[*index].parsed_key.map(|(_, name)| name);
         if name.is_some_and(|name| is_created_with_namespace(&name))
-            && let [namespace] = object_findings.requires[..]
+            && let [namespace] = object_findings.required_writes[..]
             && candidates[namespace].is_resource("namespaces")
         {
-            groups.join(*index, namespace);
+            groups.merge(*index, namespace);
         }
     }
 
@@ -74,7 +79,10 @@ impl TransactionGroups {
 
     /// Returns the index of each candidate whose transaction exceeds etcd's limits, with the
     /// reason.
-    pub(super) fn find_oversized(&self, candidates: &[Candidate<'_>]) -> Vec<(usize, Reason)> {
+    pub(super) fn find_oversized(
+        &self,
+        candidates: &[UndeleteCandidate<'_>],
+    ) -> Vec<(usize, Reason)> {
         let mut totals = vec![(0, 0); candidates.len()];
         for (candidate, transaction) in candidates.iter().zip(&self.parents) {
             let (count, bytes) = &mut totals[*transaction];
@@ -102,7 +110,7 @@ impl TransactionGroups {
     }
 
     /// Merges the sets that contain the two candidates.
-    fn join(&mut self, first: usize, second: usize) {
+    fn merge(&mut self, first: usize, second: usize) {
         let first = self.find_root(first);
         let second = self.find_root(second);
         self.parents[first.max(second)] = first.min(second);

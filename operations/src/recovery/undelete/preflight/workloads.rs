@@ -3,10 +3,14 @@
 use etcdr_restore_engine::kubernetes::facts::Details;
 use etcdr_schemas::report::undelete::ReasonCode;
 
-use super::{Preflight, RuleFindings, Subject};
+use super::{CheckedObject, RuleFindings, UndeletePreflight};
 
 /// Blocks an unfinished Job, and adds a note to an active CronJob or an unfinished pod.
-pub(super) fn check(_: &Preflight<'_>, subject: Subject<'_>, findings: &mut RuleFindings) {
+pub(super) fn check_workload_rules(
+    _: &UndeletePreflight<'_>,
+    subject: CheckedObject<'_>,
+    findings: &mut RuleFindings,
+) {
     match subject.content.details() {
         Details::Job { is_finished: false } => findings.block(
             ReasonCode::RunsAgain,

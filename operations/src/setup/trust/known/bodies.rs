@@ -13,7 +13,7 @@ use etcdr_schemas::{Diagnose as _, ExitCode, Revision};
 use tokio::task::spawn_blocking;
 
 /// An MVCC record as etcd stores it: the revision key and the encoded key-value message.
-pub(crate) type Row = (RowKey, Vec<u8>);
+pub(crate) type RawMvccRecord = (RowKey, Vec<u8>);
 
 /// The first archived change after a point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,9 +26,9 @@ pub struct NextChange {
 
 /// The times at which the changes of one segment were received, in revision order.
 #[derive(Debug, Default)]
-pub(crate) struct ReceiveTimes(Vec<ReceiveTime>);
+pub(crate) struct ChangeReceiveTimes(Vec<ReceiveTime>);
 
-impl ReceiveTimes {
+impl ChangeReceiveTimes {
     /// Appends the times stored in a segment block.
     pub(crate) fn append_block(&mut self, block: &[u8]) -> Result<(), EngineError> {
         self.0.extend(segment::times(block)?);
@@ -45,11 +45,11 @@ impl ReceiveTimes {
 
     /// Returns the time at which `revision` was received.
     pub(crate) fn received_at(&self, revision: Revision) -> Option<DateTime<Utc>> {
-        self.change(revision).map(|change| change.at)
+        self.change_at_revision(revision).map(|change| change.at)
     }
 
     /// Returns the time at which `revision` was received, and whether it was received late.
-    pub(crate) fn change(&self, revision: Revision) -> Option<NextChange> {
+    pub(crate) fn change_at_revision(&self, revision: Revision) -> Option<NextChange> {
         let next_index = self.0.partition_point(|entry| entry.revision <= revision);
         let entry = next_index.checked_sub(1).and_then(|index| self.0.get(index))?;
         let at = DateTime::from_timestamp_millis(i64::try_from(entry.millis).ok()?)?;
@@ -58,12 +58,12 @@ impl ReceiveTimes {
 }
 
 /// Reads the receive times of a segment. They are stored in the blocks after the MVCC records.
-pub(super) async fn read_times(
+pub(super) async fn read_receive_times(
     key: String,
     segment: Arc<OpenSegment>,
-) -> Result<ReceiveTimes, RepositoryError> {
+) -> Result<ChangeReceiveTimes, RepositoryError> {
     let read = move || {
-        let mut times = ReceiveTimes::default();
+        let mut times = ChangeReceiveTimes::default();
         let mut block = Vec::new();
         for index in (0..segment.blocks()).rev() {
             segment.unpack(index, &mut block)?;
@@ -78,11 +78,11 @@ pub(super) async fn read_times(
 }
 
 /// Reads the MVCC records up to revision `up_to`, from the last block of a segment that has any.
-pub(super) async fn read_last_rows(
+pub(super) async fn read_last_mvcc_records(
     key: String,
     segment: Arc<OpenSegment>,
     up_to: Revision,
-) -> Result<Vec<Row>, RepositoryError> {
+) -> Result<Vec<RawMvccRecord>, RepositoryError> {
     let read = move || {
         let mut block = Vec::new();
         let mut rows = Vec::new();
@@ -104,24 +104,26 @@ pub(super) async fn read_last_rows(
     run_blocking(read).await
 }
 
-/// Checks whether snapshot data contains `rows`, for [`super::ClusterCache::shares_rows`]. Corrupt
-/// snapshot data is reported later, when a point in time is rebuilt from it.
-pub(super) async fn check_shared_rows(
+/// Checks whether snapshot data contains `rows`, for
+/// [`super::ClusterCache::snapshot_has_mvcc_records`]. Corrupt snapshot data is reported later,
+/// when a point in time is rebuilt from it.
+pub(super) async fn check_records_in_snapshot(
     key: String,
     image: RandomImage,
-    rows: Vec<Row>,
+    rows: Vec<RawMvccRecord>,
     compacted: Revision,
 ) -> Result<Option<bool>, RepositoryError> {
     run_blocking(move || {
-        compare_rows(&rows, image, compacted).map_err(|error| to_repository_error(error, &key))
+        compare_mvcc_records(&rows, image, compacted)
+            .map_err(|error| to_repository_error(error, &key))
     })
     .await
 }
 
 /// Compares `rows` with the records in a snapshot. Returns `Some(false)` if a record differs or is
 /// missing despite not being compacted, and `None` if no record could be compared.
-fn compare_rows(
-    rows: &[Row],
+fn compare_mvcc_records(
+    rows: &[RawMvccRecord],
     image: RandomImage,
     compacted: Revision,
 ) -> Result<Option<bool>, EngineError> {

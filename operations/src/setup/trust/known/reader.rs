@@ -11,7 +11,9 @@ use etcdr_schemas::ClusterName;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::Mutex;
 
-use super::{CachedRead, ClusterCache, ObjectContent, ObjectRequest, UnreadObjects, bodies};
+use super::{
+    CachedRead, ClusterBackupCache, ObjectContent, ObjectRequest, UncachedObjects, bodies,
+};
 
 /// The maximum number of objects to read concurrently.
 const MAX_CONCURRENT_READS: usize = 16;
@@ -20,46 +22,51 @@ const MAX_CONCURRENT_READS: usize = 16;
 /// merged or deleted.
 const MAX_LISTING_REFRESHES: usize = 10;
 
-/// Fills a [`ClusterCache`] with objects from one cluster's part of a repository.
-pub(crate) struct CacheLoader<'a> {
+/// Fills a [`ClusterBackupCache`] with objects from one cluster's part of a repository.
+pub(crate) struct BackupCacheLoader<'a> {
     pub(crate) repository: &'a Repository,
     pub(crate) cluster: &'a ClusterName,
     /// The decryption keys for snapshots and segments.
     pub(crate) identities: &'a Identities,
     /// The most recently opened segment and its object key. A read of a segment's times is often
     /// followed by a read of its records.
-    last_segment: Mutex<Option<(String, Arc<OpenSegment>)>>,
+    last_opened_segment: Mutex<Option<(String, Arc<OpenSegment>)>>,
 }
 
-impl<'a> CacheLoader<'a> {
+impl<'a> BackupCacheLoader<'a> {
     pub(crate) fn new(
         repository: &'a Repository,
         cluster: &'a ClusterName,
         identities: &'a Identities,
     ) -> Self {
-        Self { repository, cluster, identities, last_segment: Mutex::default() }
+        Self { repository, cluster, identities, last_opened_segment: Mutex::default() }
     }
 
     /// Creates an empty cache for this reader's cluster.
-    pub(crate) fn empty_cache(&self, now: DateTime<Utc>) -> ClusterCache {
+    pub(crate) fn empty_cache(&self, now: DateTime<Utc>) -> ClusterBackupCache {
         let repository_id = self.repository.id().to_owned();
-        ClusterCache::new(self.cluster.clone(), repository_id, now, !self.identities.is_empty())
+        ClusterBackupCache::new(
+            self.cluster.clone(),
+            repository_id,
+            now,
+            !self.identities.is_empty(),
+        )
     }
 
     /// Calls `decide` repeatedly, reading the objects that it requests, until it returns a result.
     ///
     /// # Errors
     /// Fails if the storage backend is unreachable, or if listed objects keep disappearing.
-    pub(crate) async fn decide<T>(
+    pub(crate) async fn load_until_decided<T>(
         &self,
-        cache: &mut ClusterCache,
-        decide: impl Fn(&ClusterCache) -> Result<T, UnreadObjects>,
+        cache: &mut ClusterBackupCache,
+        decide: impl Fn(&ClusterBackupCache) -> Result<T, UncachedObjects>,
     ) -> Result<T, RepositoryError> {
         let mut refreshes = 0;
         loop {
             let objects = match decide(cache) {
                 Ok(decision) => return Ok(decision),
-                Err(unread) => unread.into_objects(),
+                Err(unread) => unread.into_requests(),
             };
 
             match self.read_into_cache(cache, objects).await {
@@ -79,7 +86,7 @@ impl<'a> CacheLoader<'a> {
     /// Reads `objects` concurrently and adds them to `cache`.
     async fn read_into_cache(
         &self,
-        cache: &mut ClusterCache,
+        cache: &mut ClusterBackupCache,
         objects: Vec<ObjectRequest>,
     ) -> Result<(), RepositoryError> {
         let listing = cache.snapshots().ok().cloned().unwrap_or_default();
@@ -105,17 +112,19 @@ impl<'a> CacheLoader<'a> {
         let cluster = self.cluster;
 
         Ok(match object {
-            ObjectRequest::Snapshots => {
-                ObjectContent::Snapshots(Arc::new(repository.list(cluster).await?))
+            ObjectRequest::SnapshotListing => {
+                ObjectContent::SnapshotListing(Arc::new(repository.list(cluster).await?))
             }
-            ObjectRequest::Histories => {
-                ObjectContent::Histories(repository.histories(cluster).await?)
+            ObjectRequest::TimelineListing => {
+                ObjectContent::TimelineListing(repository.histories(cluster).await?)
             }
-            ObjectRequest::Ledger => ObjectContent::Ledger(repository.ledger(cluster).await?),
-            ObjectRequest::Segments(id) => {
-                ObjectContent::Segments(id, repository.segments(cluster, id).await?)
+            ObjectRequest::DeletionLog => {
+                ObjectContent::DeletionLog(repository.ledger(cluster).await?)
             }
-            ObjectRequest::Record(id) => {
+            ObjectRequest::SegmentListing(id) => {
+                ObjectContent::SegmentListing(id, repository.segments(cluster, id).await?)
+            }
+            ObjectRequest::TimelineRecord(id) => {
                 let record = match repository.history(cluster, id).await {
                     // A missing record is not fatal, because the segments contain the same
                     // information.
@@ -124,46 +133,59 @@ impl<'a> CacheLoader<'a> {
                     }
                     record => propagate_storage_error(record)?,
                 };
-                ObjectContent::Record(id, record)
+                ObjectContent::TimelineRecord(id, record)
             }
             ObjectRequest::Manifest(id) => {
                 let manifest = repository.manifest(cluster, &id).await;
                 ObjectContent::Manifest(id, Box::new(propagate_storage_error(manifest)?))
             }
-            ObjectRequest::Named(name) => {
+            ObjectRequest::SnapshotIdForName(name) => {
                 let resolved = repository.resolve_in(cluster, listing, &name, now).await;
                 let id = propagate_storage_error(resolved)?.map(|resolved| resolved.id);
-                ObjectContent::Named(name.to_string(), id)
+                ObjectContent::SnapshotIdForName(name.to_string(), id)
             }
-            ObjectRequest::Head(segment) => {
+            ObjectRequest::SegmentHeader(segment) => {
                 let head = propagate_storage_error(repository.segment_head(&segment).await)?;
-                ObjectContent::Head(segment.key().to_owned(), Box::new(head))
+                ObjectContent::SegmentHeader(segment.key().to_owned(), Box::new(head))
             }
-            ObjectRequest::Times(segment) => {
+            ObjectRequest::ReceiveTimes(segment) => {
                 let key = segment.key().to_owned();
                 let read = async {
-                    bodies::read_times(key.clone(), self.open_segment(&segment).await?).await
-                };
-                ObjectContent::Times(key.clone(), propagate_storage_error(read.await)?)
-            }
-            ObjectRequest::LastRows(segment, up_to) => {
-                let key = segment.key().to_owned();
-                let read = async {
-                    bodies::read_last_rows(key.clone(), self.open_segment(&segment).await?, up_to)
+                    bodies::read_receive_times(key.clone(), self.open_segment(&segment).await?)
                         .await
                 };
-                ObjectContent::LastRows((key.clone(), up_to), propagate_storage_error(read.await)?)
+                ObjectContent::ReceiveTimes(key.clone(), propagate_storage_error(read.await)?)
             }
-            ObjectRequest::SharedRows { snapshot, image, compacted, rows } => {
+            ObjectRequest::LastMvccRecords(segment, up_to) => {
+                let key = segment.key().to_owned();
+                let read = async {
+                    bodies::read_last_mvcc_records(
+                        key.clone(),
+                        self.open_segment(&segment).await?,
+                        up_to,
+                    )
+                    .await
+                };
+                ObjectContent::LastMvccRecords(
+                    (key.clone(), up_to),
+                    propagate_storage_error(read.await)?,
+                )
+            }
+            ObjectRequest::MvccRecordsInSnapshot { snapshot, image, compacted, rows } => {
                 let row_keys = rows.iter().map(|(row_key, _)| *row_key).collect();
                 let read = async {
                     let image_reader =
                         repository.open_image(&image, self.identities).await?.random();
-                    bodies::check_shared_rows(image.key.clone(), image_reader, rows, compacted)
-                        .await
+                    bodies::check_records_in_snapshot(
+                        image.key.clone(),
+                        image_reader,
+                        rows,
+                        compacted,
+                    )
+                    .await
                 };
                 let shared_rows = propagate_storage_error(read.await)?;
-                ObjectContent::SharedRows((snapshot, row_keys), shared_rows)
+                ObjectContent::MvccRecordsInSnapshot((snapshot, row_keys), shared_rows)
             }
         })
     }
@@ -173,7 +195,7 @@ impl<'a> CacheLoader<'a> {
         &self,
         segment: &ListedSegment,
     ) -> Result<Arc<OpenSegment>, RepositoryError> {
-        let mut cached = self.last_segment.lock().await;
+        let mut cached = self.last_opened_segment.lock().await;
         if let Some((_, opened)) = cached.as_ref().filter(|(key, _)| key == segment.key()) {
             return Ok(Arc::clone(opened));
         }

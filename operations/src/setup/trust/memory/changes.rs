@@ -15,7 +15,7 @@ use etcdr_schemas::{
 
 use super::Memory;
 use crate::setup::state::{SeenChanges, StateFolder};
-use crate::setup::trust::known::{CacheLoader, ClusterCache, UnreadObjects};
+use crate::setup::trust::known::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
 
 /// A range of archived changes that is missing although retention has not deleted it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,7 +75,7 @@ type RevisionRange = (Revision, Revision);
 #[derive(Debug, Clone, Copy)]
 struct ArchivedChange {
     /// The revision of the timeline's base snapshot.
-    base: Revision,
+    base_snapshot_revision: Revision,
     revision: Revision,
     received_at: DateTime<Utc>,
 }
@@ -85,13 +85,13 @@ struct ArchivedChange {
 ///
 /// `ranges` contains the revisions of the neighboring segments. A change is not missing if
 /// retention has deleted it (up to `pruned_until`), or if it was received before `retained_since`.
-fn find_gap(
+fn find_revision_gap(
     change: ArchivedChange,
     ranges: &[RevisionRange],
     pruned_until: Option<Revision>,
     retained_since: DateTime<Utc>,
 ) -> Option<(Revision, Revision)> {
-    let ArchivedChange { base, revision, received_at } = change;
+    let ArchivedChange { base_snapshot_revision: base, revision, received_at } = change;
     let is_present = ranges.iter().any(|(first, last)| (*first..=*last).contains(&revision));
     if is_present || received_at < retained_since || pruned_until >= Some(revision) {
         return None;
@@ -105,23 +105,23 @@ fn find_gap(
 
 /// A timeline that exists in the repository, with its listed segments.
 struct Timeline<'a> {
-    history: HistoryId,
+    timeline_id: HistoryId,
     /// The snapshot that the timeline starts from.
-    base: SnapshotId,
+    base_snapshot: SnapshotId,
     segments: &'a [ListedSegment],
 }
 
 /// A change that must exist in the archive, with the revisions of the segments around it.
-struct ExpectedChange {
+struct ExpectedArchivedChange {
     /// The timeline ID and the base snapshot.
     timeline: (HistoryId, SnapshotId),
     change: ArchivedChange,
-    ranges: Vec<RevisionRange>,
+    adjacent_segment_ranges: Vec<RevisionRange>,
 }
 
 /// The archived changes that this host has seen, as loaded from the local state.
 #[derive(Debug, Clone)]
-pub(crate) struct SeenArchive {
+pub(crate) struct SeenChangeArchive {
     /// The entries for all clusters, including those from an earlier repository at the same URL.
     entries: Vec<SeenChanges>,
     /// The start of the retention period. Older changes need not exist.
@@ -132,7 +132,7 @@ pub(crate) struct SeenArchive {
 #[derive(Debug)]
 pub(crate) struct ArchiveComparison {
     /// The changes that are missing.
-    pub(crate) missing: Vec<MissingChanges>,
+    pub(crate) missing_changes: Vec<MissingChanges>,
     /// The entries to store in the local state.
     updated_entries: Vec<SeenChanges>,
 }
@@ -151,33 +151,38 @@ impl Memory {
     ) -> Result<Vec<MissingChanges>, Error> {
         let no_identities = Identities::none();
         let seen = self.read_seen_archive(now);
-        let reader = CacheLoader::new(repository, cluster, &no_identities);
+        let reader = BackupCacheLoader::new(repository, cluster, &no_identities);
 
         let mut cache = reader.empty_cache(now);
-        let comparison =
-            reader.decide(&mut cache, |cache| compare_with_local_state(cache, &seen)).await?;
-        self.record_comparison(&seen, &comparison);
-        Ok(comparison.missing)
+        let comparison = reader
+            .load_until_decided(&mut cache, |cache| compare_with_local_state(cache, &seen))
+            .await?;
+        self.record_archive_comparison(&seen, &comparison);
+        Ok(comparison.missing_changes)
     }
 
     /// Reads the archived changes that this host has seen. Logs a failure and returns an empty
     /// record.
-    pub(crate) fn read_seen_archive(&self, now: DateTime<Utc>) -> SeenArchive {
+    pub(crate) fn read_seen_archive(&self, now: DateTime<Utc>) -> SeenChangeArchive {
         let retention = TimeDelta::from_std(self.archive_retention.0).unwrap_or(TimeDelta::MAX);
         let retained_since = now.checked_sub_signed(retention).unwrap_or(DateTime::<Utc>::MIN_UTC);
 
-        let result = self.folder.as_ref().map(StateFolder::changes).transpose();
+        let result = self.state_folder.as_ref().map(StateFolder::changes).transpose();
         let entries = result.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read the change archive records in the local state");
             None
         });
-        SeenArchive { entries: entries.unwrap_or_default(), retained_since }
+        SeenChangeArchive { entries: entries.unwrap_or_default(), retained_since }
     }
 
     /// Writes the updated entries of `comparison` to the local state if they differ from
     /// `previous`.
-    pub(crate) fn record_comparison(&self, previous: &SeenArchive, comparison: &ArchiveComparison) {
-        let Some(folder) = &self.folder else { return };
+    pub(crate) fn record_archive_comparison(
+        &self,
+        previous: &SeenChangeArchive,
+        comparison: &ArchiveComparison,
+    ) {
+        let Some(folder) = &self.state_folder else { return };
         if comparison.updated_entries != previous.entries
             && let Err(error) = folder.write_changes(comparison.updated_entries.clone())
         {
@@ -187,7 +192,7 @@ impl Memory {
 
     /// Records changes that this host has uploaded, unless later changes of the same timeline are
     /// already recorded.
-    pub(crate) fn note_changes(&self, stored: SeenChanges) {
+    pub(crate) fn record_uploaded_changes(&self, stored: SeenChanges) {
         let previous = self.read_seen_archive(stored.at);
         let is_same_timeline = |entry: &&mut SeenChanges| {
             (&entry.repository_id, &entry.cluster) == (&stored.repository_id, &stored.cluster)
@@ -200,16 +205,16 @@ impl Memory {
             Some(existing) => *existing = SeenChanges { accepted: existing.accepted, ..stored },
             None => entries.push(stored),
         }
-        self.record_comparison(
+        self.record_archive_comparison(
             &previous,
-            &ArchiveComparison { missing: Vec::new(), updated_entries: entries },
+            &ArchiveComparison { missing_changes: Vec::new(), updated_entries: entries },
         );
     }
 
     /// Accepts the loss of the archived changes after the snapshot `base`. Returns `false` if none
     /// were recorded.
-    pub(super) fn accept_changes(&self, base: &SnapshotId) -> std::io::Result<bool> {
-        let Some(folder) = &self.folder else { return Ok(false) };
+    pub(super) fn accept_lost_changes(&self, base: &SnapshotId) -> std::io::Result<bool> {
+        let Some(folder) = &self.state_folder else { return Ok(false) };
         let mut entries = folder.changes()?;
 
         let mut was_recorded = false;
@@ -228,9 +233,9 @@ impl Memory {
 
 /// Compares a cluster's change archive with the changes that this host has seen.
 pub(crate) fn compare_with_local_state(
-    cache: &ClusterCache,
-    archive: &SeenArchive,
-) -> Result<ArchiveComparison, UnreadObjects> {
+    cache: &ClusterBackupCache,
+    archive: &SeenChangeArchive,
+) -> Result<ArchiveComparison, UncachedObjects> {
     let is_same_cluster = |entry: &SeenChanges| {
         (entry.repository_id.as_str(), &entry.cluster)
             == (cache.repository_id.as_str(), &cache.name)
@@ -242,23 +247,25 @@ pub(crate) fn compare_with_local_state(
     seen.retain(|entry| entry.at >= retained_since);
 
     let timelines = timelines_to_check(cache, &seen)?;
-    let expected = expected_changes(cache, &timelines, &seen)?;
-    let mut missing = collect_missing(&expected, None, retained_since);
+    let expected = expected_archived_changes(cache, &timelines, &seen)?;
+    let mut missing = collect_missing_changes(&expected, None, retained_since);
     if !missing.is_empty() {
         // Read the deletion log only when needed, to exclude changes that retention has deleted.
-        missing = collect_missing(&expected, Some(cache.ledger()?), retained_since);
+        missing = collect_missing_changes(&expected, Some(cache.deletion_log()?), retained_since);
     }
     let has_gap = |id| missing.iter().any(|changes| (changes.history, changes.base) == id);
 
-    let latest_heads =
-        UnreadObjects::collect_all(timelines.iter().map(|timeline| timeline.latest_head(cache)))?;
+    let latest_heads = UncachedObjects::collect_all(
+        timelines.iter().map(|timeline| timeline.latest_segment_header(cache)),
+    )?;
     for (timeline, latest_head) in timelines.iter().zip(latest_heads) {
-        let recorded = seen.iter().find(|entry| entry.timeline_key() == timeline.id());
+        let recorded =
+            seen.iter().find(|entry| entry.timeline_key() == timeline.id_and_base_snapshot());
         let current = latest_head.map(|head| SeenChanges {
             repository_id: cache.repository_id.clone(),
             cluster: cache.name.clone(),
-            history: timeline.history,
-            base: timeline.base,
+            history: timeline.timeline_id,
+            base: timeline.base_snapshot,
             last: head.last,
             // The writer's clock may be ahead of this host's.
             at: head.to.min(cache.now),
@@ -267,7 +274,7 @@ pub(crate) fn compare_with_local_state(
 
         // Keep the entry for missing changes until they reappear, are accepted or expire. Also keep
         // it if the latest segment is unreadable, because that segment may be deleted later.
-        updated_entries.extend(if has_gap(timeline.id()) {
+        updated_entries.extend(if has_gap(timeline.id_and_base_snapshot()) {
             recorded.cloned().or(current)
         } else {
             current.or(recorded.cloned())
@@ -275,70 +282,84 @@ pub(crate) fn compare_with_local_state(
     }
 
     let exists = |entry: &SeenChanges| {
-        timelines.iter().any(|timeline| timeline.id() == entry.timeline_key())
+        timelines.iter().any(|timeline| timeline.id_and_base_snapshot() == entry.timeline_key())
     };
     let should_keep =
         |entry: &SeenChanges| !exists(entry) && (entry.accepted || has_gap(entry.timeline_key()));
     updated_entries.extend(seen.into_iter().filter(should_keep));
     updated_entries.sort_by_key(|entry| std::cmp::Reverse((entry.at, entry.history)));
-    Ok(ArchiveComparison { missing, updated_entries })
+    Ok(ArchiveComparison { missing_changes: missing, updated_entries })
 }
 
 /// Returns the changes that must exist: the first change of each timeline, and the last one that
 /// this host has seen.
-fn expected_changes(
-    cache: &ClusterCache,
+fn expected_archived_changes(
+    cache: &ClusterBackupCache,
     timelines: &[Timeline<'_>],
     seen: &[SeenChanges],
-) -> Result<Vec<ExpectedChange>, UnreadObjects> {
+) -> Result<Vec<ExpectedArchivedChange>, UncachedObjects> {
     let mut changes = Vec::new();
     for timeline in timelines {
-        let base = timeline.base.revision();
-        let recorded = seen.iter().find(|entry| entry.timeline_key() == timeline.id());
+        let base = timeline.base_snapshot.revision();
+        let recorded =
+            seen.iter().find(|entry| entry.timeline_key() == timeline.id_and_base_snapshot());
         let is_accepted = recorded.is_some_and(|entry| entry.accepted);
 
         let first = (!timeline.segments.is_empty() && !is_accepted)
-            .then_some((Revision(base.0 + 1), timeline.base.time()));
+            .then_some((Revision(base.0 + 1), timeline.base_snapshot.time()));
         let last = recorded.filter(|entry| entry.last > base).map(|entry| (entry.last, entry.at));
         for (revision, received_at) in first.into_iter().chain(last) {
-            changes.push((timeline, ArchivedChange { base, revision, received_at }));
+            changes.push((
+                timeline,
+                ArchivedChange { base_snapshot_revision: base, revision, received_at },
+            ));
         }
     }
 
     let with_ranges = changes.into_iter().map(|(timeline, change)| {
-        let ranges = timeline.ranges_around(cache, change.revision)?;
-        Ok(ExpectedChange { timeline: timeline.id(), change, ranges })
+        let ranges = timeline.segment_ranges_around(cache, change.revision)?;
+        Ok(ExpectedArchivedChange {
+            timeline: timeline.id_and_base_snapshot(),
+            change,
+            adjacent_segment_ranges: ranges,
+        })
     });
-    let mut expected = UnreadObjects::collect_all(with_ranges)?;
+    let mut expected = UncachedObjects::collect_all(with_ranges)?;
 
     // Add the last seen change of each timeline that no longer exists.
     let exists = |entry: &&SeenChanges| {
-        timelines.iter().any(|timeline| timeline.id() == entry.timeline_key())
+        timelines.iter().any(|timeline| timeline.id_and_base_snapshot() == entry.timeline_key())
     };
     let deleted = seen.iter().filter(|entry| !exists(entry) && entry.last > entry.base.revision());
-    expected.extend(deleted.map(|entry| ExpectedChange {
+    expected.extend(deleted.map(|entry| ExpectedArchivedChange {
         timeline: entry.timeline_key(),
         change: ArchivedChange {
-            base: entry.base.revision(),
+            base_snapshot_revision: entry.base.revision(),
             revision: entry.last,
             received_at: entry.at,
         },
-        ranges: Vec::new(),
+        adjacent_segment_ranges: Vec::new(),
     }));
     Ok(expected)
 }
 
 /// Returns one range of missing revisions for each affected timeline, excluding changes that the
 /// deletion log accounts for.
-fn collect_missing(
-    expected: &[ExpectedChange],
+fn collect_missing_changes(
+    expected: &[ExpectedArchivedChange],
     ledger: Option<&Ledger>,
     retained_since: DateTime<Utc>,
 ) -> Vec<MissingChanges> {
     let mut missing = Vec::<MissingChanges>::new();
-    for ExpectedChange { timeline: (history, base), change, ranges } in expected {
+    for ExpectedArchivedChange {
+        timeline: (history, base),
+        change,
+        adjacent_segment_ranges: ranges,
+    } in expected
+    {
         let pruned_until = ledger.and_then(|ledger| ledger.changes_until(*history));
-        let Some((first, last)) = find_gap(*change, ranges, pruned_until, retained_since) else {
+        let Some((first, last)) = find_revision_gap(*change, ranges, pruned_until, retained_since)
+        else {
             continue;
         };
 
@@ -359,10 +380,10 @@ fn collect_missing(
 /// Returns the existing timelines that this host has seen, and the latest timeline of each etcd
 /// cluster.
 fn timelines_to_check<'a>(
-    cache: &'a ClusterCache,
+    cache: &'a ClusterBackupCache,
     seen: &[SeenChanges],
-) -> Result<Vec<Timeline<'a>>, UnreadObjects> {
-    let listed_ids = cache.histories()?;
+) -> Result<Vec<Timeline<'a>>, UncachedObjects> {
+    let listed_ids = cache.timeline_ids()?;
     let mut selected_ids: BTreeSet<_> = seen.iter().map(|entry| entry.history).collect();
     selected_ids.retain(|history| listed_ids.contains(history));
 
@@ -375,7 +396,7 @@ fn timelines_to_check<'a>(
 
     let load_timeline = |history| {
         let segments = cache.segments(history)?;
-        let (record_base, is_trusted) = match cache.record(history)? {
+        let (record_base, is_trusted) = match cache.timeline_record(history)? {
             Ok((record, is_trusted)) => (Some(record.base), *is_trusted),
             Err(_) => (None, false),
         };
@@ -383,17 +404,16 @@ fn timelines_to_check<'a>(
         // The first segment also names the base snapshot. Older etcdr versions signed segments, but
         // not timeline records.
         let segment_base = match segments.first().filter(|_| !is_trusted) {
-            Some(first) => {
-                usable_head(cache, first)?.and_then(|head| Some(head.begun.as_ref()?.base))
-            }
+            Some(first) => usable_segment_header(cache, first)?
+                .and_then(|head| Some(head.begun.as_ref()?.base)),
             None => None,
         };
         let seen_base = seen.iter().find(|entry| entry.history == history).map(|entry| entry.base);
 
         let base = segment_base.or(record_base).or(seen_base);
-        Ok(base.map(|base| Timeline { history, base, segments }))
+        Ok(base.map(|base| Timeline { timeline_id: history, base_snapshot: base, segments }))
     };
-    Ok(UnreadObjects::collect_all(selected_ids.into_iter().map(load_timeline))?
+    Ok(UncachedObjects::collect_all(selected_ids.into_iter().map(load_timeline))?
         .into_iter()
         .flatten()
         .collect())
@@ -401,32 +421,32 @@ fn timelines_to_check<'a>(
 
 /// Returns the header of a segment, or `None` if the header is corrupt or lacks a required
 /// signature.
-fn usable_head<'a>(
-    cache: &'a ClusterCache,
+fn usable_segment_header<'a>(
+    cache: &'a ClusterBackupCache,
     segment: &ListedSegment,
-) -> Result<Option<&'a SegmentHead>, UnreadObjects> {
-    Ok(cache.head(segment)?.as_ref().ok())
+) -> Result<Option<&'a SegmentHead>, UncachedObjects> {
+    Ok(cache.segment_header(segment)?.as_ref().ok())
 }
 
 impl Timeline<'_> {
-    const fn id(&self) -> (HistoryId, SnapshotId) {
-        (self.history, self.base)
+    const fn id_and_base_snapshot(&self) -> (HistoryId, SnapshotId) {
+        (self.timeline_id, self.base_snapshot)
     }
 
     /// Returns the revision ranges of the segments on either side of `revision`.
     ///
     /// An unreadable segment is assumed to contain the revision, because it is reported as corrupt
     /// rather than as missing.
-    fn ranges_around(
+    fn segment_ranges_around(
         &self,
-        cache: &ClusterCache,
+        cache: &ClusterBackupCache,
         revision: Revision,
-    ) -> Result<Vec<RevisionRange>, UnreadObjects> {
+    ) -> Result<Vec<RevisionRange>, UncachedObjects> {
         let mut ranges = Vec::new();
         for kind in [SegmentKind::Pack, SegmentKind::Live] {
             let segments = || self.segments.iter().filter(|segment| segment.kind == kind);
             if let Some(previous) = segments().rfind(|segment| segment.first <= revision) {
-                let last = usable_head(cache, previous)?.map(|head| head.last);
+                let last = usable_segment_header(cache, previous)?.map(|head| head.last);
                 ranges.push((previous.first, last.unwrap_or(Revision(i64::MAX))));
             }
             if let Some(next) = segments().find(|segment| segment.first > revision) {
@@ -437,15 +457,16 @@ impl Timeline<'_> {
     }
 
     /// Returns the header of the segment that ends at the highest revision.
-    fn latest_head<'a>(
+    fn latest_segment_header<'a>(
         &self,
-        cache: &'a ClusterCache,
-    ) -> Result<Option<&'a SegmentHead>, UnreadObjects> {
+        cache: &'a ClusterBackupCache,
+    ) -> Result<Option<&'a SegmentHead>, UncachedObjects> {
         let last_of_kind = |kind| self.segments.iter().rfind(|segment| segment.kind == kind);
         let last_segments =
             [SegmentKind::Pack, SegmentKind::Live].into_iter().filter_map(last_of_kind);
-        let heads =
-            UnreadObjects::collect_all(last_segments.map(|segment| usable_head(cache, segment)))?;
+        let heads = UncachedObjects::collect_all(
+            last_segments.map(|segment| usable_segment_header(cache, segment)),
+        )?;
 
         Ok(heads
             .into_iter()
@@ -484,11 +505,11 @@ mod tests {
             let to_range = |(first, last): (i64, i64)| (Revision(first), Revision(last));
             let ranges: Vec<_> = ranges.iter().copied().map(to_range).collect();
             let change = ArchivedChange {
-                base: Revision(10),
+                base_snapshot_revision: Revision(10),
                 revision: Revision(50),
                 received_at: at_hour(hour),
             };
-            let gap = find_gap(change, &ranges, pruned.map(Revision), at_hour(100));
+            let gap = find_revision_gap(change, &ranges, pruned.map(Revision), at_hour(100));
             assert_eq!(gap, expected.map(to_range), "{name}");
         }
     }
