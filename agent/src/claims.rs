@@ -72,16 +72,16 @@ pub(crate) async fn acquire_run_lock<'a>(
     repository: &'a Repository,
     slot: Slot,
     identity: &'a AgentIdentity,
-    terms: LockParameters,
+    parameters: LockParameters,
     clock: &'a etcdr_operations::Clock,
     mut on_other_holder: impl FnMut(&ClaimRecord),
 ) -> Result<LockAcquisition<'a>, Error> {
-    let mut held = HeldRunLock::new(repository, slot, identity, terms, clock);
-    let interval = lock_poll_interval(terms.takeover_period);
+    let mut held = HeldRunLock::new(repository, slot, identity, parameters, clock);
+    let interval = lock_poll_interval(parameters.takeover_period);
     // The first agent starts immediately, and each later agent waits one more takeover period. A
     // less suitable member is therefore used only after the better ones have failed.
-    let may_claim_at = terms.peers_inactive_since
-        + terms.takeover_period * u32::try_from(terms.agent_rank).unwrap_or(99);
+    let may_claim_at = parameters.peers_inactive_since
+        + parameters.takeover_period * u32::try_from(parameters.agent_rank).unwrap_or(99);
     let mut last_seen: Option<(u32, Instant)> = None;
 
     loop {
@@ -106,13 +106,13 @@ pub(crate) async fn acquire_run_lock<'a>(
                 }
 
                 // Give higher-priority agents the first chance.
-                let stagger = interval * u32::try_from(terms.agent_rank.min(8)).unwrap_or(8);
+                let stagger = interval * u32::try_from(parameters.agent_rank.min(8)).unwrap_or(8);
                 let delay = match (record.stage.is_open(), is_own) {
                     // No work is running under this agent's own open lock, so resume at once.
                     (true, true) => Duration::ZERO,
                     // Either another agent holds the lock and is presumed alive for one takeover
                     // period, or this agent failed and lets the others try for that long.
-                    (true, false) | (false, true) => terms.takeover_period + stagger,
+                    (true, false) | (false, true) => parameters.takeover_period + stagger,
                     // Another agent released the lock, so the next agent may try at once.
                     (false, false) => stagger,
                 };
@@ -146,12 +146,12 @@ pub(crate) async fn acquire_unscheduled_lock<'a>(
     repository: &'a Repository,
     slot: Slot,
     identity: &'a AgentIdentity,
-    terms: LockParameters,
+    parameters: LockParameters,
     clock: &'a etcdr_operations::Clock,
 ) -> Result<HeldRunLock<'a>, Error> {
     // Object keys store the time in whole seconds.
     let slot = Slot { tick: slot.tick.trunc_subsecs(0), ..slot };
-    let mut held = HeldRunLock::new(repository, slot, identity, terms, clock);
+    let mut held = HeldRunLock::new(repository, slot, identity, parameters, clock);
 
     for _ in 0..MAX_UNSCHEDULED_LOCK_ATTEMPTS {
         if held.try_write_record(0, ClaimStage::Working).await? {
@@ -180,12 +180,12 @@ impl<'a> HeldRunLock<'a> {
         repository: &'a Repository,
         slot: Slot,
         identity: &'a AgentIdentity,
-        terms: LockParameters,
+        parameters: LockParameters,
         clock: &'a etcdr_operations::Clock,
     ) -> Self {
         let state = Mutex::default();
         let is_expired = AtomicBool::new(false);
-        Self { repository, slot, identity, parameters: terms, clock, state, is_expired }
+        Self { repository, slot, identity, parameters, clock, state, is_expired }
     }
 
     /// Renews the lock periodically, and returns only when the lock is lost. There are three

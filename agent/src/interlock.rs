@@ -244,13 +244,13 @@ impl LockLivenessTracker {
     pub(crate) fn observe_open_locks(&mut self, open_claims: &[(Slot, Claim)], now: Instant) {
         let observations = open_claims.iter().map(|(slot, claim)| {
             let key = lock_slot_key(slot);
-            let number = claim.number;
+            let record_number = claim.number;
             let observation = match self.observations.get(&key) {
-                Some(previous) if previous.record_number == number => *previous,
+                Some(previous) if previous.record_number == record_number => *previous,
                 // Only a renewal shows that the holder is alive. A lock that is seen for the first
                 // time may belong to an agent that died long ago.
                 previous => LockObservation {
-                    record_number: number,
+                    record_number,
                     unchanged_since: now,
                     was_renewed: previous.is_some(),
                 },

@@ -73,9 +73,8 @@ impl Log {
                 for recipients in self.filter_new_messages("used", used.collect()) {
                     info!(recipients, "encryption recipients for new snapshots");
                 }
-                for text in
-                    self.filter_new_messages("recipients", changed.iter().cloned().collect())
-                {
+                let changes = changed.iter().cloned().collect();
+                for text in self.filter_new_messages("recipients", changes) {
                     error!(text, "repository metadata changed unexpectedly");
                 }
                 for note in self.filter_new_messages("note", note.iter().cloned().collect()) {
@@ -83,9 +82,8 @@ impl Log {
                 }
             }
             Event::OtherRecipients(others) => {
-                for text in self
-                    .filter_new_messages("others", others.iter().map(ToString::to_string).collect())
-                {
+                let texts = others.iter().map(ToString::to_string).collect();
+                for text in self.filter_new_messages("others", texts) {
                     warn!(text, "agents encrypt to different recipients");
                 }
             }
@@ -100,31 +98,18 @@ impl Log {
                     error!(text, "a snapshot is missing");
                 }
             }
-            Event::Stream(update) => {
-                let errors = match update {
-                    ArchiveUpdate::Failed(error) | ArchiveUpdate::Lost(error) => {
-                        vec![error.clone()]
-                    }
-                    ArchiveUpdate::Archived(_) | ArchiveUpdate::Off => Vec::new(),
-                    ArchiveUpdate::Kept(_) | ArchiveUpdate::Compared(_) => return,
-                };
-                for error in self.filter_new_messages("stream", errors) {
-                    warn!(error, "cannot archive changes");
-                }
-            }
+            Event::Stream(update) => self.log_new_archive_error(update),
             Event::Copies(replica) => {
                 let failure = replica.failure.iter().map(|failure| failure.error.clone()).collect();
-                for error in
-                    self.filter_new_messages(&format!("copies {}", replica.repository), failure)
-                {
+                let subject = format!("copies {}", replica.repository);
+                for error in self.filter_new_messages(&subject, failure) {
                     warn!(repository = replica.repository, error, "cannot replicate snapshots");
                 }
             }
             Event::ChangesCopied(changes) => {
                 let failure = changes.error.iter().cloned().collect();
-                for error in
-                    self.filter_new_messages(&format!("changes {}", changes.repository), failure)
-                {
+                let subject = format!("changes {}", changes.repository);
+                for error in self.filter_new_messages(&subject, failure) {
                     warn!(
                         repository = changes.repository,
                         error, "cannot replicate the change archive"
@@ -132,6 +117,18 @@ impl Log {
                 }
             }
             other => log_event(other),
+        }
+    }
+
+    /// Logs the error in a change archive update, unless it repeats the previous one.
+    fn log_new_archive_error(&self, update: &ArchiveUpdate) {
+        let errors = match update {
+            ArchiveUpdate::Failed(error) | ArchiveUpdate::Lost(error) => vec![error.clone()],
+            ArchiveUpdate::Archived(_) | ArchiveUpdate::Off => Vec::new(),
+            ArchiveUpdate::Kept(_) | ArchiveUpdate::Compared(_) => return,
+        };
+        for error in self.filter_new_messages("stream", errors) {
+            warn!(error, "cannot archive changes");
         }
     }
 

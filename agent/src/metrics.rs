@@ -90,6 +90,11 @@ fn register_metric<M: Metric + Clone>(registry: &mut Registry, name: &'static st
     metric
 }
 
+/// Registers a metric that starts at its default value, and returns the metric.
+fn register_default<M: Metric + Clone + Default>(registry: &mut Registry, name: &'static str) -> M {
+    register_metric(registry, name, M::default())
+}
+
 /// Returns the resident memory of this process (VmRSS) in bytes, or `None` if it is unavailable.
 #[must_use]
 pub fn resident_memory() -> Option<u64> {

@@ -53,7 +53,7 @@ struct BackupMonitor {
 /// reports.
 pub async fn serve(
     settings: Settings,
-    outside: AgentEnvironment,
+    environment: AgentEnvironment,
     stop: &StopFlag,
 ) -> Result<(), Error> {
     for repository_settings in clusters::repositories(&settings) {
@@ -72,7 +72,7 @@ pub async fn serve(
         stop.request_grace_period(SANDBOX_TEARDOWN_TIMEOUT + Duration::from_secs(2));
 
     let monitor = BackupMonitor {
-        environment: outside,
+        environment,
         latest_scan: watch::Sender::default(),
         scan_requested: Notify::new(),
     };

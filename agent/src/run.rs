@@ -384,7 +384,7 @@ struct ConfigReloader {
 /// Unless the reload was requested explicitly, an unchanged result is not reported again.
 fn reload_config(
     shared: &SharedState,
-    ConfigReloader { load, on_reloaded: configured, last_problems }: &mut ConfigReloader,
+    ConfigReloader { load, on_reloaded, last_problems }: &mut ConfigReloader,
     is_requested: bool,
 ) {
     match load() {
@@ -398,7 +398,7 @@ fn reload_config(
 
             if is_requested || !is_unchanged {
                 warn_if_restart_required(&shared.settings().config, &new.config);
-                configured(&new.config);
+                on_reloaded(&new.config);
                 shared.settings.send_replace(Arc::new(new));
                 shared.emit_event(&Event::Reloaded);
             }

@@ -320,19 +320,15 @@ impl ReloadingTlsConfig {
     /// # Errors
     /// Returns [`Error::File`] if a file cannot be read, or [`Error::Listen`] if the files do not
     /// form a valid TLS configuration.
-    pub(super) fn load(files: [PathBuf; 3], address: &str) -> Result<Self, Error> {
-        let contents = read_pem_files(&files)?;
-        let config = build_tls_server_config(&contents).map_err(|error| Error::Listen {
+    pub(super) fn load(pem_paths: [PathBuf; 3], address: &str) -> Result<Self, Error> {
+        let pem_contents = read_pem_files(&pem_paths)?;
+        let config = build_tls_server_config(&pem_contents).map_err(|error| Error::Listen {
             address: address.to_owned(),
             reason: error.to_string(),
         })?;
         Ok(Self {
-            pem_paths: files,
-            loaded: Mutex::new(LoadedTlsConfig {
-                pem_contents: contents,
-                config,
-                last_error: None,
-            }),
+            pem_paths,
+            loaded: Mutex::new(LoadedTlsConfig { pem_contents, config, last_error: None }),
         })
     }
 

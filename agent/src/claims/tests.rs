@@ -40,10 +40,10 @@ fn slot() -> Slot {
 async fn acquire_as<'a>(
     store: &'a Repository,
     identity: &'a AgentIdentity,
-    rank: usize,
+    agent_rank: usize,
 ) -> LockAcquisition<'a> {
     let terms = LockParameters {
-        agent_rank: rank,
+        agent_rank,
         peers_inactive_since: Instant::now(),
         local_member: None,
         takeover_period: TAKEOVER,

@@ -22,7 +22,7 @@ fn slot(schedule: &str) -> Slot {
     Slot { lineage: lineage(Some(7)), schedule: schedule.to_owned(), tick: clock() }
 }
 
-fn terms() -> LockParameters {
+fn lock_parameters() -> LockParameters {
     LockParameters {
         agent_rank: 0,
         peers_inactive_since: Instant::now(),
@@ -36,7 +36,7 @@ async fn acquire_lock<'a>(
     identity: &'a AgentIdentity,
     schedule: &str,
 ) -> HeldRunLock<'a> {
-    claims::acquire_unscheduled_lock(store, slot(schedule), identity, terms(), &clock)
+    claims::acquire_unscheduled_lock(store, slot(schedule), identity, lock_parameters(), &clock)
         .await
         .unwrap()
 }
@@ -78,16 +78,19 @@ async fn locks_conflict_unless_they_belong_to_another_cluster() {
         let store = repository().await;
         let other = agent(2);
         let capture = Slot { lineage: lineage(cluster), ..slot("hourly") };
-        let held = claims::acquire_unscheduled_lock(&store, capture, &other, terms(), &clock)
-            .await
-            .unwrap();
+        let held =
+            claims::acquire_unscheduled_lock(&store, capture, &other, lock_parameters(), &clock)
+                .await
+                .unwrap();
         let open = find_conflicting_locks(&store, &slot(DEFRAGMENT_LOCK_NAME)).await.unwrap();
         assert_eq!(!open.is_empty(), conflicts, "a capture of {cluster:?}");
         held.mark_run_complete(Vec::new()).await.unwrap();
 
         let round = Slot { lineage: lineage(cluster), ..slot(DEFRAGMENT_LOCK_NAME) };
         let _held =
-            claims::acquire_unscheduled_lock(&store, round, &other, terms(), &clock).await.unwrap();
+            claims::acquire_unscheduled_lock(&store, round, &other, lock_parameters(), &clock)
+                .await
+                .unwrap();
         let wait_result =
             tokio::time::timeout(TAKEOVER / 2, wait_as_snapshot(&store, &Mutex::default())).await;
         assert_eq!(wait_result.is_err(), conflicts, "a round of {cluster:?}");
@@ -262,6 +265,28 @@ async fn defragmentation_lock_expires_without_renewal() {
     assert!(matches!(round.mark_run_complete(Vec::new()).await, Err(Error::ClaimLost { .. })));
 }
 
+/// Returns four pseudorandom delays for each of five agents: before acquiring the lock, before
+/// checking for conflicts, before starting the work, and for the work itself.
+fn random_agent_delays(seed: u64) -> Vec<[Duration; 4]> {
+    let mut random = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    let mut random_delay = move |max_millis: u64| {
+        random ^= random << 13;
+        random ^= random >> 7;
+        random ^= random << 17;
+        Duration::from_millis(random % max_millis)
+    };
+    (0..5)
+        .map(|_| {
+            [
+                random_delay(20_000),
+                random_delay(3_000),
+                random_delay(3_000),
+                random_delay(90_000) + TAKEOVER / 4,
+            ]
+        })
+        .collect()
+}
+
 /// Three agents repeatedly take snapshots and two agents defragment, with random delays between
 /// their reads and writes. Counters of the running tasks verify that the two kinds never overlap.
 #[tokio::test(start_paused = true)]
@@ -271,24 +296,7 @@ async fn snapshots_and_defragmentation_never_overlap_under_random_timing() {
         let store = repository().await;
         let agents: Vec<_> = (0..5).map(agent).collect();
         let (capturing, defragmenting) = (AtomicUsize::new(0), AtomicUsize::new(0));
-
-        let mut random = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15);
-        let mut random_delay = move |max_millis: u64| {
-            random ^= random << 13;
-            random ^= random >> 7;
-            random ^= random << 17;
-            Duration::from_millis(random % max_millis)
-        };
-        let agent_delays: Vec<[Duration; 4]> = (0..5)
-            .map(|_| {
-                [
-                    random_delay(20_000),
-                    random_delay(3_000),
-                    random_delay(3_000),
-                    random_delay(90_000) + TAKEOVER / 4,
-                ]
-            })
-            .collect();
+        let agent_delays = random_agent_delays(seed);
 
         let agent_tasks =
             agents.iter().zip(&agent_delays).enumerate().map(|(index, (identity, delays))| {

@@ -14,7 +14,7 @@ use prometheus_client::registry::Registry;
 
 use super::{
     LOCK_OUTCOMES, OutcomeLabels, RepositoryLabels, ScheduleOutcomeLabels, SnapshotStageLabels,
-    TaskLabels, VerificationLabels, register_metric, verification_labels,
+    TaskLabels, VerificationLabels, register_default, register_metric, verification_labels,
 };
 use crate::event::{Event, PruneSummary, ScheduleState};
 use etcdr_operations::capture::Stages;
@@ -78,7 +78,7 @@ impl EventMetrics {
             |constructor: fn() -> Histogram| StageHistograms::new_with_constructor(constructor);
         let counters = Self {
             labeled_schedules: Mutex::default(),
-            snapshots: register_metric(registry, "etcdr_snapshots_total", Family::default()),
+            snapshots: register_default(registry, "etcdr_snapshots_total"),
             snapshot_stage_seconds: register_metric(
                 registry,
                 "etcdr_capture_stage_seconds",
@@ -94,85 +94,36 @@ impl EventMetrics {
                 "etcdr_read_transaction_seconds",
                 duration_histogram(),
             ),
-            lock_outcomes: register_metric(registry, "etcdr_claims_total", Family::default()),
-            hash_mismatches: register_metric(registry, "etcdr_dissents_total", Counter::default()),
-            verifications: register_metric(
-                registry,
-                "etcdr_verifications_total",
-                Family::default(),
-            ),
-            prunes: register_metric(registry, "etcdr_prunes_total", Family::default()),
-            pruned_snapshots: register_metric(
-                registry,
-                "etcdr_pruned_snapshots_total",
-                Counter::default(),
-            ),
-            pruned_orphans: register_metric(
-                registry,
-                "etcdr_pruned_orphans_total",
-                Counter::default(),
-            ),
-            pruned_bytes: register_metric(registry, "etcdr_pruned_bytes_total", Counter::default()),
-            undeletable_objects: register_metric(
-                registry,
-                "etcdr_prune_withheld_objects_total",
-                Counter::default(),
-            ),
-            defragmentations: register_metric(
-                registry,
-                "etcdr_defragmentations_total",
-                Family::default(),
-            ),
+            lock_outcomes: register_default(registry, "etcdr_claims_total"),
+            hash_mismatches: register_default(registry, "etcdr_dissents_total"),
+            verifications: register_default(registry, "etcdr_verifications_total"),
+            prunes: register_default(registry, "etcdr_prunes_total"),
+            pruned_snapshots: register_default(registry, "etcdr_pruned_snapshots_total"),
+            pruned_orphans: register_default(registry, "etcdr_pruned_orphans_total"),
+            pruned_bytes: register_default(registry, "etcdr_pruned_bytes_total"),
+            undeletable_objects: register_default(registry, "etcdr_prune_withheld_objects_total"),
+            defragmentations: register_default(registry, "etcdr_defragmentations_total"),
             defragmentation_seconds: register_metric(
                 registry,
                 "etcdr_defragmentation_seconds",
                 duration_histogram(),
             ),
-            reclaimed_bytes: register_metric(
+            reclaimed_bytes: register_default(
                 registry,
                 "etcdr_defragmentation_reclaimed_bytes_total",
-                Counter::default(),
             ),
-            compactions: register_metric(registry, "etcdr_compactions_total", Family::default()),
-            store_errors: register_metric(registry, "etcdr_store_errors_total", Counter::default()),
-            task_panics: register_metric(registry, "etcdr_task_panics_total", Family::default()),
-            heartbeats: register_metric(registry, "etcdr_heartbeats_total", Family::default()),
-            config_reloads: register_metric(
-                registry,
-                "etcdr_config_reloads_total",
-                Family::default(),
-            ),
-            repository_changed: register_metric(
-                registry,
-                "etcdr_repository_changed",
-                Gauge::default(),
-            ),
-            missing_snapshots: register_metric(
-                registry,
-                "etcdr_snapshots_missing",
-                Gauge::default(),
-            ),
-            conditional_write_support: register_metric(
-                registry,
-                "etcdr_store_keeps_condition",
-                Family::default(),
-            ),
-            clock_skew_seconds: register_metric(
-                registry,
-                "etcdr_clock_skew_seconds",
-                Gauge::default(),
-            ),
-            name_conflicts: register_metric(
-                registry,
-                "etcdr_name_conflicts_total",
-                Counter::default(),
-            ),
-            copied_snapshots: register_metric(
-                registry,
-                "etcdr_copied_snapshots_total",
-                Family::default(),
-            ),
-            copied_bytes: register_metric(registry, "etcdr_copied_bytes_total", Family::default()),
+            compactions: register_default(registry, "etcdr_compactions_total"),
+            store_errors: register_default(registry, "etcdr_store_errors_total"),
+            task_panics: register_default(registry, "etcdr_task_panics_total"),
+            heartbeats: register_default(registry, "etcdr_heartbeats_total"),
+            config_reloads: register_default(registry, "etcdr_config_reloads_total"),
+            repository_changed: register_default(registry, "etcdr_repository_changed"),
+            missing_snapshots: register_default(registry, "etcdr_snapshots_missing"),
+            conditional_write_support: register_default(registry, "etcdr_store_keeps_condition"),
+            clock_skew_seconds: register_default(registry, "etcdr_clock_skew_seconds"),
+            name_conflicts: register_default(registry, "etcdr_name_conflicts_total"),
+            copied_snapshots: register_default(registry, "etcdr_copied_snapshots_total"),
+            copied_bytes: register_default(registry, "etcdr_copied_bytes_total"),
         };
         counters.init_known_series();
         counters

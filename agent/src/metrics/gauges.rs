@@ -13,7 +13,7 @@ use prometheus_client::registry::Registry;
 
 use super::{
     AlarmLabels, BuildInfoLabels, CertificateLabels, ClusterLabels, DrillStepLabels, MemberLabels,
-    OutcomeLabels, RepositoryLabels, ScheduleLabels, UrgencyLabels, register_metric,
+    OutcomeLabels, RepositoryLabels, ScheduleLabels, UrgencyLabels, register_default,
 };
 
 type FloatGauge = Gauge<f64, AtomicU64>;
@@ -77,25 +77,13 @@ struct ChangeArchiveGauges {
 impl ChangeArchiveGauges {
     fn new(registry: &mut Registry) -> Self {
         Self {
-            revision: register_metric(registry, "etcdr_stream_revision", Family::default()),
-            revisions_behind: register_metric(
-                registry,
-                "etcdr_stream_behind_revisions",
-                Family::default(),
-            ),
-            age_seconds: register_metric(registry, "etcdr_stream_age_seconds", Family::default()),
-            gap_seconds: register_metric(registry, "etcdr_stream_gap_seconds", Family::default()),
-            hash_revision: register_metric(
-                registry,
-                "etcdr_stream_hash_revision",
-                Family::default(),
-            ),
-            hash_members: register_metric(registry, "etcdr_stream_hash_members", Family::default()),
-            compared_revision: register_metric(
-                registry,
-                "etcdr_stream_compared_revision",
-                Family::default(),
-            ),
+            revision: register_default(registry, "etcdr_stream_revision"),
+            revisions_behind: register_default(registry, "etcdr_stream_behind_revisions"),
+            age_seconds: register_default(registry, "etcdr_stream_age_seconds"),
+            gap_seconds: register_default(registry, "etcdr_stream_gap_seconds"),
+            hash_revision: register_default(registry, "etcdr_stream_hash_revision"),
+            hash_members: register_default(registry, "etcdr_stream_hash_members"),
+            compared_revision: register_default(registry, "etcdr_stream_compared_revision"),
         }
     }
 
@@ -138,19 +126,11 @@ struct ReplicaGauges {
 impl ReplicaGauges {
     fn new(registry: &mut Registry) -> Self {
         Self {
-            lag: register_metric(registry, "etcdr_copy_lag_seconds", Family::default()),
-            target_lag: register_metric(registry, "etcdr_copy_within_seconds", Family::default()),
-            missing_snapshots: register_metric(
-                registry,
-                "etcdr_copy_missing_snapshots",
-                Family::default(),
-            ),
-            archive_age: register_metric(
-                registry,
-                "etcdr_copy_stream_age_seconds",
-                Family::default(),
-            ),
-            up: register_metric(registry, "etcdr_copy_up", Family::default()),
+            lag: register_default(registry, "etcdr_copy_lag_seconds"),
+            target_lag: register_default(registry, "etcdr_copy_within_seconds"),
+            missing_snapshots: register_default(registry, "etcdr_copy_missing_snapshots"),
+            archive_age: register_default(registry, "etcdr_copy_stream_age_seconds"),
+            up: register_default(registry, "etcdr_copy_up"),
         }
     }
 
@@ -178,120 +158,65 @@ impl ReplicaGauges {
 impl StatusGauges {
     pub(super) fn new(registry: &mut Registry) -> Self {
         Self {
-            newest_snapshot_timestamp: register_metric(
+            newest_snapshot_timestamp: register_default(
                 registry,
                 "etcdr_newest_restorable_snapshot_timestamp_seconds",
-                Gauge::default(),
             ),
-            newest_snapshot_age: register_metric(
+            newest_snapshot_age: register_default(
                 registry,
                 "etcdr_newest_restorable_snapshot_age_seconds",
-                Gauge::default(),
             ),
-            target_snapshot_age: register_metric(
-                registry,
-                "etcdr_target_age_seconds",
-                Gauge::default(),
-            ),
-            within_target_age: register_metric(registry, "etcdr_on_target", Gauge::default()),
-            ready: register_metric(registry, "etcdr_ready", Gauge::default()),
-            alive: register_metric(registry, "etcdr_alive", Gauge::default()),
-            repository_snapshots: register_metric(
-                registry,
-                "etcdr_repository_snapshots",
-                Family::default(),
-            ),
-            repository_bytes: register_metric(
-                registry,
-                "etcdr_repository_bytes",
-                Family::default(),
-            ),
-            repository_unlisted_bytes: register_metric(
+            target_snapshot_age: register_default(registry, "etcdr_target_age_seconds"),
+            within_target_age: register_default(registry, "etcdr_on_target"),
+            ready: register_default(registry, "etcdr_ready"),
+            alive: register_default(registry, "etcdr_alive"),
+            repository_snapshots: register_default(registry, "etcdr_repository_snapshots"),
+            repository_bytes: register_default(registry, "etcdr_repository_bytes"),
+            repository_unlisted_bytes: register_default(
                 registry,
                 "etcdr_repository_unlisted_bytes",
-                Family::default(),
             ),
-            store_up: register_metric(registry, "etcdr_store_up", Gauge::default()),
-            store_waiting_seconds: register_metric(
-                registry,
-                "etcdr_store_waiting_seconds",
-                Gauge::default(),
-            ),
-            live_clusters: register_metric(registry, "etcdr_live_clusters", Family::default()),
-            snapshot_in_progress: register_metric(registry, "etcdr_capturing", Gauge::default()),
-            next_run_timestamp: register_metric(
+            store_up: register_default(registry, "etcdr_store_up"),
+            store_waiting_seconds: register_default(registry, "etcdr_store_waiting_seconds"),
+            live_clusters: register_default(registry, "etcdr_live_clusters"),
+            snapshot_in_progress: register_default(registry, "etcdr_capturing"),
+            next_run_timestamp: register_default(
                 registry,
                 "etcdr_schedule_next_run_timestamp_seconds",
-                Family::default(),
             ),
-            schedule_paused: register_metric(registry, "etcdr_schedule_paused", Family::default()),
-            inconsistent_members: register_metric(
-                registry,
-                "etcdr_members_dissenting",
-                Gauge::default(),
-            ),
-            last_consistency_check_at: register_metric(
+            schedule_paused: register_default(registry, "etcdr_schedule_paused"),
+            inconsistent_members: register_default(registry, "etcdr_members_dissenting"),
+            last_consistency_check_at: register_default(
                 registry,
                 "etcdr_last_full_comparison_timestamp_seconds",
-                Family::default(),
             ),
-            last_verification_ok: register_metric(
-                registry,
-                "etcdr_last_verify_ok",
-                Family::default(),
-            ),
-            last_verification_at: register_metric(
-                registry,
-                "etcdr_last_verify_timestamp_seconds",
-                Family::default(),
-            ),
-            last_passed_drill_at: register_metric(
+            last_verification_ok: register_default(registry, "etcdr_last_verify_ok"),
+            last_verification_at: register_default(registry, "etcdr_last_verify_timestamp_seconds"),
+            last_passed_drill_at: register_default(
                 registry,
                 "etcdr_last_proven_restore_timestamp_seconds",
-                Family::default(),
             ),
-            drill_step_seconds: register_metric(
-                registry,
-                "etcdr_drill_rto_seconds",
-                Family::default(),
-            ),
-            drill_outcome: register_metric(registry, "etcdr_drill_outcome", Family::default()),
-            quorum: register_metric(registry, "etcdr_quorum", Family::default()),
-            member_up: register_metric(registry, "etcdr_member_up", Family::default()),
-            db_size: register_metric(registry, "etcdr_member_db_size_bytes", Family::default()),
-            db_size_in_use: register_metric(
-                registry,
-                "etcdr_member_db_in_use_bytes",
-                Family::default(),
-            ),
-            alarms: register_metric(registry, "etcdr_alarms", Family::default()),
-            quota_bytes: register_metric(registry, "etcdr_quota_bytes", Family::default()),
-            quota_db_size_bytes: register_metric(
-                registry,
-                "etcdr_quota_db_size_bytes",
-                Family::default(),
-            ),
-            seconds_until_quota: register_metric(
-                registry,
-                "etcdr_quota_left_seconds",
-                Family::default(),
-            ),
+            drill_step_seconds: register_default(registry, "etcdr_drill_rto_seconds"),
+            drill_outcome: register_default(registry, "etcdr_drill_outcome"),
+            quorum: register_default(registry, "etcdr_quorum"),
+            member_up: register_default(registry, "etcdr_member_up"),
+            db_size: register_default(registry, "etcdr_member_db_size_bytes"),
+            db_size_in_use: register_default(registry, "etcdr_member_db_in_use_bytes"),
+            alarms: register_default(registry, "etcdr_alarms"),
+            quota_bytes: register_default(registry, "etcdr_quota_bytes"),
+            quota_db_size_bytes: register_default(registry, "etcdr_quota_db_size_bytes"),
+            seconds_until_quota: register_default(registry, "etcdr_quota_left_seconds"),
             archive: ChangeArchiveGauges::new(registry),
-            certificate_expiry: register_metric(
+            certificate_expiry: register_default(
                 registry,
                 "etcdr_certificate_expiry_timestamp_seconds",
-                Family::default(),
             ),
             replicas: ReplicaGauges::new(registry),
-            config_rejected: register_metric(registry, "etcdr_config_refused", Gauge::default()),
-            warnings: register_metric(registry, "etcdr_warnings", Family::default()),
-            resident_memory_bytes: register_metric(
-                registry,
-                "etcdr_resident_memory_bytes",
-                Family::default(),
-            ),
-            cluster_info: register_metric(registry, "etcdr_cluster_info", Family::default()),
-            build_info: register_metric(registry, "etcdr_build_info", Family::default()),
+            config_rejected: register_default(registry, "etcdr_config_refused"),
+            warnings: register_default(registry, "etcdr_warnings"),
+            resident_memory_bytes: register_default(registry, "etcdr_resident_memory_bytes"),
+            cluster_info: register_default(registry, "etcdr_cluster_info"),
+            build_info: register_default(registry, "etcdr_build_info"),
         }
     }
 
@@ -339,11 +264,7 @@ impl StatusGauges {
         let has_quorum = report.quorum.map(|quorum| f64::from(u8::from(quorum.held)));
         set_optional_gauge(&self.quorum, has_quorum);
 
-        let quota = report.quota.as_ref();
-        set_optional_gauge(&self.quota_bytes, quota.map(|quota| quota.quota as f64));
-        set_optional_gauge(&self.quota_db_size_bytes, quota.map(|quota| quota.size as f64));
-        let left = quota.map(|quota| quota.seconds_left.map_or(f64::INFINITY, |left| left as f64));
-        set_optional_gauge(&self.seconds_until_quota, left);
+        self.set_quota_gauges(report);
 
         self.archive.set_from_report(report);
         self.certificate_expiry.clear();
@@ -377,6 +298,14 @@ impl StatusGauges {
                 .get_or_create(&UrgencyLabels { urgency })
                 .set(saturating_i64(matching.count()));
         }
+    }
+
+    fn set_quota_gauges(&self, report: &StatusReport) {
+        let quota = report.quota.as_ref();
+        set_optional_gauge(&self.quota_bytes, quota.map(|quota| quota.quota as f64));
+        set_optional_gauge(&self.quota_db_size_bytes, quota.map(|quota| quota.size as f64));
+        let left = quota.map(|quota| quota.seconds_left.map_or(f64::INFINITY, |left| left as f64));
+        set_optional_gauge(&self.seconds_until_quota, left);
     }
 
     fn set_snapshot_age_gauges(&self, report: &StatusReport) {

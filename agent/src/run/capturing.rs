@@ -260,7 +260,9 @@ async fn save_under_lock(
     let result = tokio::select! {
         result = work => result,
         // If the lock is lost, stop immediately, because another agent will perform this run.
-        () = held.renew_until_lost() => Err(report_aborted_snapshot(shared, schedule, held.lost_error())),
+        () = held.renew_until_lost() => {
+            Err(report_aborted_snapshot(shared, schedule, held.lost_error()))
+        }
         () = shared.wait_for_shutdown(ShutdownPhase::Aborting) => {
             Err(report_aborted_snapshot(shared, schedule, Error::Stopping))
         }
@@ -437,8 +439,8 @@ async fn save_snapshot(
     let schedule = trigger.schedule.clone();
     shared.emit_event(&Event::CaptureBegan { schedule: schedule.clone() });
 
-    let SnapshotDestination { repository, secondary_name: secondary } = destination;
-    let (recipients, warnings) = if secondary.is_some() {
+    let SnapshotDestination { repository, secondary_name } = destination;
+    let (recipients, warnings) = if secondary_name.is_some() {
         (shared.primary_repository_state.recipients(&settings)?, Vec::new())
     } else {
         let chosen = trust::resolve_recipients(shared, &settings, repository).await?;
@@ -457,7 +459,7 @@ async fn save_snapshot(
     let mut saved = save.await.map_err(Into::into)?;
 
     for snapshot in &saved {
-        emit_snapshot_saved(shared, &schedule, snapshot, secondary.is_some());
+        emit_snapshot_saved(shared, &schedule, snapshot, secondary_name.is_some());
     }
 
     // If the members disagree, there are several snapshots, and none of them can cover another

@@ -464,8 +464,9 @@ pub(in crate::run) async fn replicate_change_archive(
             error: None,
         };
         if let Some(newest) = newest {
+            let copy = copy_archive_to_replica(&shared, &settings, &name, newest, &mut copier);
             let copied = tokio::select! {
-                copied = copy_archive_to_replica(&shared, &settings, &name, newest, &mut copier) => copied,
+                copied = copy => copied,
                 () = shared.wait_for_shutdown(ShutdownPhase::Draining) => return,
             };
             failures = if matches!(copied, Ok(true)) { 0 } else { failures + 1 };

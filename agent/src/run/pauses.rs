@@ -107,7 +107,7 @@ pub(super) fn needs_frequent_refresh(shared: &SharedState) -> bool {
 pub(super) async fn set_paused_cluster_wide(
     shared: &SharedState,
     schedule: Option<&str>,
-    pause: bool,
+    should_pause: bool,
 ) -> Result<Vec<String>, Error> {
     let settings = shared.settings();
     let lineage = monitor::resolve_cluster_identity(shared).await;
@@ -118,7 +118,7 @@ pub(super) async fn set_paused_cluster_wide(
     let configured: Vec<_> =
         settings.config.schedules.iter().map(|schedule| schedule.name.clone()).collect();
     let request =
-        SchedulePauseRequest { schedule, should_pause: pause, configured_schedules: &configured };
+        SchedulePauseRequest { schedule, should_pause, configured_schedules: &configured };
     let repository = settings.open().await?;
     let now = (shared.clock)();
     let changed = write_pause_change(&repository, &lineage, &shared.identity, request, now).await?;
@@ -246,13 +246,12 @@ fn apply_pause_request(
     agent: &str,
     now: DateTime<Utc>,
 ) -> (Vec<SharedPause>, Vec<String>) {
-    let SchedulePauseRequest { schedule, should_pause: pause, configured_schedules: configured } =
-        request;
+    let SchedulePauseRequest { schedule, should_pause, configured_schedules: configured } = request;
     let unchanged = || (current.to_vec(), Vec::new());
     let global_pause = current.iter().find(|pause| pause.schedule.is_none());
     let new_pause = |schedule| SharedPause { schedule, by: agent.to_owned(), since: now };
 
-    match (pause, schedule) {
+    match (should_pause, schedule) {
         (true, None) if global_pause.is_some() => unchanged(),
         (true, None) => (vec![new_pause(None)], schedule_names_or_placeholder(configured.to_vec())),
         (true, Some(name)) => {

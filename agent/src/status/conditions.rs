@@ -42,22 +42,22 @@ pub(super) enum WarningCause {
 }
 
 /// Defines a kind of condition that puts backups at risk.
-const fn urgent_kind(code: &'static str, advice: fn() -> Message) -> WarningKind {
+const fn urgent_kind(code: &'static str, default_advice: fn() -> Message) -> WarningKind {
     WarningKind {
         code,
         is_urgent: true,
-        default_advice: advice,
+        default_advice,
         expires_after_seconds: None,
         explained_causes: &[],
     }
 }
 
 /// Defines a kind of condition that does not put backups at risk.
-const fn non_urgent_kind(code: &'static str, advice: fn() -> Message) -> WarningKind {
+const fn non_urgent_kind(code: &'static str, default_advice: fn() -> Message) -> WarningKind {
     WarningKind {
         code,
         is_urgent: false,
-        default_advice: advice,
+        default_advice,
         expires_after_seconds: None,
         explained_causes: &[],
     }
@@ -99,8 +99,8 @@ impl WarningKind {
     }
 
     /// Sets the causes that this kind of condition accounts for.
-    const fn with_explained_causes(self, explains: &'static [WarningCause]) -> Self {
-        Self { explained_causes: explains, ..self }
+    const fn with_explained_causes(self, explained_causes: &'static [WarningCause]) -> Self {
+        Self { explained_causes, ..self }
     }
 
     /// Returns the possible causes of every condition of this kind.

@@ -169,11 +169,11 @@ pub(crate) fn summarize_data_loss(report: &StatusReport) -> DataLossSummary {
     let is_gone = report.store.as_ref().is_some_and(|store| store.gone);
     let repositories = restorable_backups(report, is_gone);
     if let Some(loss) = potential_data_loss(repositories.iter().copied(), report.at) {
-        let basis = describe_recovery_point(&loss, &repositories, report.at);
-        return DataLossSummary { amount: span(loss.period.as_secs()), explanation: basis };
+        let explanation = describe_recovery_point(&loss, &repositories, report.at);
+        return DataLossSummary { amount: span(loss.period.as_secs()), explanation };
     }
 
-    let (amount, basis) = if is_gone {
+    let (amount, explanation) = if is_gone {
         ("everything", "the repository was not found")
     } else if report.newest.id.is_some() {
         ("unknown", "the newest snapshot has no reliable timestamp")
@@ -182,7 +182,7 @@ pub(crate) fn summarize_data_loss(report: &StatusReport) -> DataLossSummary {
     } else {
         ("everything", "there is no restorable snapshot")
     };
-    DataLossSummary { amount: amount.to_owned(), explanation: basis.to_owned() }
+    DataLossSummary { amount: amount.to_owned(), explanation: explanation.to_owned() }
 }
 
 fn describe_recovery_point(

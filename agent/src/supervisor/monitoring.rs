@@ -23,7 +23,7 @@ const LEAVE_CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_ELECTION_TIME: Duration = Duration::from_secs(10);
 
 /// The event that ended the monitoring of a member.
-enum MemberMonitorOutcome {
+enum MonitorOutcome {
     /// etcd exited. The string describes how.
     Exited(String),
     /// An operator submitted a request.
@@ -47,8 +47,10 @@ impl SupervisorLoop {
         let mut last_served_at = Instant::now();
         let outcome = loop {
             tokio::select! {
-                exit_status = member.wait_for_exit() => break MemberMonitorOutcome::Exited(exit_status),
-                order = self.wait_for_operator_request() => break MemberMonitorOutcome::OperatorRequest(order),
+                exit_status = member.wait_for_exit() => break MonitorOutcome::Exited(exit_status),
+                order = self.wait_for_operator_request() => {
+                    break MonitorOutcome::OperatorRequest(order);
+                }
                 health = self.wait_and_probe_member() => {
                     let warning = match health {
                         MemberHealth::Serving(warning) => {
@@ -59,7 +61,9 @@ impl SupervisorLoop {
                             if last_served_at.elapsed() < MAX_ELECTION_TIME => continue,
                         MemberHealth::Leaderless(warning) => Some(warning),
                         MemberHealth::Unknown => continue,
-                        MemberHealth::LeftOutOfRecovery(next) => break MemberMonitorOutcome::LeftOutOfRecovery(next),
+                        MemberHealth::LeftOutOfRecovery(next) => {
+                            break MonitorOutcome::LeftOutOfRecovery(next);
+                        }
                     };
                     let (reason, advice) = self.running_status(warning);
                     if !self.is_status_unchanged(NodePhase::Running, &reason) {
@@ -70,18 +74,18 @@ impl SupervisorLoop {
         };
 
         match outcome {
-            MemberMonitorOutcome::Exited(exit_status) => {
+            MonitorOutcome::Exited(exit_status) => {
                 self.handle_etcd_exit(&exit_status, started_at.elapsed())
             }
-            MemberMonitorOutcome::LeftOutOfRecovery(next) => {
+            MonitorOutcome::LeftOutOfRecovery(next) => {
                 tracing::warn!(
                     "the cluster was recovered without this member; rejoining as a new member"
                 );
                 member.stop(self.supervisor.settings.config.node.grace.0).await;
                 next
             }
-            MemberMonitorOutcome::OperatorRequest(Order::Leave) => self.leave_cluster(member).await,
-            MemberMonitorOutcome::OperatorRequest(order) => {
+            MonitorOutcome::OperatorRequest(Order::Leave) => self.leave_cluster(member).await,
+            MonitorOutcome::OperatorRequest(order) => {
                 let order = format!("{order:?}");
                 tracing::warn!(order, "ignoring the request because etcd is running");
                 SupervisorAction::MonitorMember(member)

@@ -409,6 +409,8 @@ impl SupervisorLoop {
 
 /// The interval between attempts to rejoin or recover the cluster.
 const REJOIN_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The advice that is reported when the preparation of the new member fails.
+const FIX_ERROR_ADVICE: &str = "Fix the reported error. The supervisor retries automatically.";
 
 impl SupervisorLoop {
     /// Rejoins the cluster as a new member, or takes part in a recovery if the cluster cannot add
@@ -452,10 +454,7 @@ impl SupervisorLoop {
                     let ids = (member, cluster);
                     return match self.prepare_new_member(reason, record.as_ref(), ids, members) {
                         Ok(()) => SupervisorAction::StartEtcd(StartMode::Joining(initial_cluster)),
-                        Err(error) => self.retry_soon(
-                            &error.to_string(),
-                            "Fix the reported error. The supervisor retries automatically.",
-                        ),
+                        Err(error) => self.retry_soon(&error.to_string(), FIX_ERROR_ADVICE),
                     };
                 }
                 Ok(step) => tracing::info!(?step, "completed a step of rejoining the cluster"),

@@ -42,16 +42,13 @@ pub(super) struct Args {
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let path = std::env::var_os("PATH");
-        let binary = EtcdBinary::locate(self.etcd_bin_dir.as_deref(), path.as_deref()).await?;
+        let etcd_binary = EtcdBinary::locate(self.etcd_bin_dir.as_deref(), path.as_deref()).await?;
 
         let dir = tempfile::Builder::new().prefix("etcdr-demo-").tempdir()?;
         DEMO_DIR.get_or_init(|| dir.path().to_owned());
 
-        let setup = DemoSetup {
-            key_count: self.keys,
-            etcd_binary: binary,
-            root_dir: dir.path().to_owned(),
-        };
+        let setup =
+            DemoSetup { key_count: self.keys, etcd_binary, root_dir: dir.path().to_owned() };
         let report = steps::run(&setup, global.quiet).await?;
         dir.close().context("cannot remove the demo's temporary directory")?;
 

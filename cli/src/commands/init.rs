@@ -17,9 +17,9 @@ use crate::overrides::ConfigOverrides;
 use crate::{context, output};
 
 /// The warning for a storage backend that does not support conditional writes.
-const NO_CONDITIONAL_WRITES_WARNING: &str = "the storage backend does not support conditional writes \
-    (If-None-Match, or hard links on a file system). Make sure that only one agent or job writes \
-    to this repository at a time.";
+const NO_CONDITIONAL_WRITES_WARNING: &str = "the storage backend does not support conditional \
+    writes (If-None-Match, or hard links on a file system). Make sure that only one agent or job \
+    writes to this repository at a time.";
 
 /// Returns the warning for a recipient list that is not signed with the configured operator key.
 fn unsigned_recipients_warning() -> Message {

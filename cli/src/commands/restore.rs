@@ -71,7 +71,8 @@ pub(super) struct Args {
 
     /// How far to bump the revision. With `auto`, it ends up above the cluster's highest known
     /// revision. N adds N and requires --mark-compacted, and 0 leaves it unchanged
-    #[arg(long, value_name = "auto|N|0", default_value = "auto", value_parser = parse_revision_bump)]
+    #[arg(long, value_name = "auto|N|0", default_value = "auto")]
+    #[arg(value_parser = parse_revision_bump)]
     bump_revision: Bump,
 
     /// Mark all revisions before the bumped one as compacted; implied by --bump-revision auto

@@ -145,7 +145,7 @@ impl Args {
         &self,
         global: &Global,
         etcd: &TargetEtcdConnection,
-        ObjectsToRestore { objects, repeatable_command: pinned_command, .. }: &ObjectsToRestore,
+        ObjectsToRestore { objects, repeatable_command, .. }: &ObjectsToRestore,
         encryption: &EncryptionConfig,
         stop: &StopFlag,
     ) -> Result<bool> {
@@ -158,7 +158,7 @@ impl Args {
         let mut completion = Ok(());
         if !self.yes {
             report.pinned_command =
-                pinned_command.clone().map(|command| with_yes_flag(command).to_string());
+                repeatable_command.clone().map(|command| with_yes_flag(command).to_string());
         } else if plan.lost.is_empty() {
             report.back = Some(0);
             report.revision_before = Some(status.revision);

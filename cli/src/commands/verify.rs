@@ -147,12 +147,8 @@ impl Args {
         };
 
         let result = run_verification(global, &reference, self.moment, level, &stop).await;
-        let VerificationOutcome {
-            report,
-            lowest_applicable_level: first_level,
-            has_warnings,
-            global,
-        } = result.map_err(|failure| self.suggest_level_without_key(global, failure))?;
+        let VerificationOutcome { report, lowest_level, has_warnings, global } =
+            result.map_err(|failure| self.suggest_level_without_key(global, failure))?;
         let global = &global;
 
         let code = exit_code::with_warnings(exit_code::of_verification(&report), has_warnings);
@@ -166,7 +162,7 @@ impl Args {
             output::print_stderr(" safe: Nothing was changed. Other snapshots are not affected.");
             output::print_stderr(format!(" next: {}", verify::use_another()));
         }
-        output::print(global.output, report, |report| render_text(report, first_level))?;
+        output::print(global.output, report, |report| render_text(report, lowest_level))?;
         Ok(code)
     }
 
@@ -196,7 +192,7 @@ impl Args {
 struct VerificationOutcome {
     report: VerifyReport,
     /// The lowest level that applies: only a snapshot has a manifest and a stored object.
-    lowest_applicable_level: Level,
+    lowest_level: Level,
     /// Whether resolving the snapshot name produced a warning.
     has_warnings: bool,
     /// The settings of the repository that was checked.
@@ -232,9 +228,9 @@ async fn run_verification(
         BuildOptions { history: History::All, file: create_file, progress: &resolver.progress };
     let mut resolution = resolver.build(&reference, options).await;
 
-    let mut first_level = Level::Content;
+    let mut lowest_level = Level::Content;
     if let Ok(Source::Snapshot(..)) = resolution.result {
-        first_level = Level::Manifest;
+        lowest_level = Level::Manifest;
         // Drop the notices that the report already lists as findings.
         let is_finding = |notice: &Notice| {
             notice.is(NoticeKind::SnapshotSuspect) || notice.is(NoticeKind::RevisionWentBack)
@@ -254,7 +250,7 @@ async fn run_verification(
             resolver.verify(resolved.value, level, create_file, stop).await?
         }
     };
-    Ok(VerificationOutcome { report, lowest_applicable_level: first_level, has_warnings, global })
+    Ok(VerificationOutcome { report, lowest_level, has_warnings, global })
 }
 
 /// Prints the notes on how a point in time was verified. Other commands hide them by default, but
@@ -330,9 +326,9 @@ fn print_findings(findings: &[Finding]) {
     }
 }
 
-/// Renders the result of each level from `first_level` on, the verdict, and the contents.
-fn render_text(report: &VerifyReport, first_level: Level) -> String {
-    let is_requested = |level: &&Level| (first_level..=report.level).contains(*level);
+/// Renders the result of each level from `lowest_level` on, the verdict, and the contents.
+fn render_text(report: &VerifyReport, lowest_level: Level) -> String {
+    let is_requested = |level: &&Level| (lowest_level..=report.level).contains(*level);
     let mut lines = Vec::new();
     // A level is checked only if all earlier levels have passed.
     let mut has_failed = false;

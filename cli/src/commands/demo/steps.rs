@@ -148,9 +148,9 @@ async fn query_keyspace_summary(
         ..RangeRequest::default()
     };
 
-    let keys = client.range(count_all_keys).await?.count;
+    let key_count = client.range(count_all_keys).await?.count;
     let hash = client.hash_kv(Some(revision)).await?.hash;
-    Ok(KeyspaceSummary { revision, hash, key_count: keys })
+    Ok(KeyspaceSummary { revision, hash, key_count })
 }
 
 /// Generates a key pair and creates a repository that is encrypted to it.

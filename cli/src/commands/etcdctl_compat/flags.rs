@@ -140,8 +140,8 @@ impl SnapshotSubcommand {
 }
 
 impl EtcdctlFlag {
-    const fn new(name: &'static str, kind: FlagValueKind, scope: FlagScope) -> Self {
-        Self { name, short: None, value_kind: kind, scope }
+    const fn new(name: &'static str, value_kind: FlagValueKind, scope: FlagScope) -> Self {
+        Self { name, short: None, value_kind, scope }
     }
 
     const fn short(self, letter: u8) -> Self {

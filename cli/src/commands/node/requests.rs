@@ -84,13 +84,13 @@ pub(super) struct Sure {
 }
 
 /// The explanation that `etcdr node replace` prints without `--yes`.
-const REPLACE_MEMBER_PREVIEW: &str = "This abandons the member's data. The supervisor performs each of \
-    these steps only if the other members keep quorum after it:\n1. Remove the old member from the \
-    cluster.\n2. Add a new member as a learner.\n3. Move the old data aside, and start etcd with \
-    an empty data directory.\n4. Promote the learner once it has caught up.";
+const REPLACE_MEMBER_PREVIEW: &str = "This abandons the member's data. The supervisor performs \
+    each of these steps only if the other members keep quorum after it:\n1. Remove the old member \
+    from the cluster.\n2. Add a new member as a learner.\n3. Move the old data aside, and start \
+    etcd with an empty data directory.\n4. Promote the learner once it has caught up.";
 /// The explanation that `etcdr node leave` prints without `--yes`.
-const LEAVE_CLUSTER_PREVIEW: &str = "This permanently removes the member from its cluster, provided that \
-    the other members keep quorum. etcd then stops, and its data is moved aside.";
+const LEAVE_CLUSTER_PREVIEW: &str = "This permanently removes the member from its cluster, \
+    provided that the other members keep quorum. etcd then stops, and its data is moved aside.";
 
 impl Request {
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {

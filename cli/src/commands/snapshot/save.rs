@@ -60,7 +60,8 @@ pub(in crate::commands) struct Args {
 
     /// Maximum bytes per second to read from etcd, such as 50MiB [config: capture.rate_limit]
     /// [default: unlimited]
-    #[arg(long, value_name = "SIZE", help_heading = "Load on etcd", value_parser = parse_transfer_rate)]
+    #[arg(long, value_name = "SIZE", help_heading = "Load on etcd")]
+    #[arg(value_parser = parse_transfer_rate)]
     rate_limit: Option<Size>,
 
     /// Consistency check of the members before the snapshot [default: full if the last full check

@@ -41,18 +41,22 @@ impl UndeleteReceiptWriter {
         plan: &Plan,
         preview: &UndeleteReport,
     ) -> Result<Self> {
-        let is_printed = args.prints_receipt();
-        let is_remote = args.transfer.reads_stdin();
+        let prints_to_stdout = args.prints_receipt();
+        let is_user_remote = args.transfer.reads_stdin();
         let mut store = Self {
             path: PathBuf::new(),
-            prints_to_stdout: is_printed,
-            is_user_remote: is_remote,
+            prints_to_stdout,
+            is_user_remote,
             connection_flags: [etcd.command_line_flags(global)?, args.etcd.login_flags()].concat(),
-            kubectl_command: if is_remote { "kubectl".to_owned() } else { etcd.kubectl_command() },
+            kubectl_command: if is_user_remote {
+                "kubectl".to_owned()
+            } else {
+                etcd.kubectl_command()
+            },
             revision_before_writes: etcd.initial_status.revision,
         };
         let paths = match &args.receipt {
-            Some(dash) if is_printed => {
+            Some(dash) if prints_to_stdout => {
                 [default_receipt_paths(global), vec![dash.clone()]].concat()
             }
             Some(path) => vec![context::absolute_path(path)?],
@@ -70,7 +74,7 @@ impl UndeleteReceiptWriter {
             store.path = path;
             match store.write(&store.build_receipt(plan, preview.clone(), None)) {
                 Ok(()) => {
-                    if !global.quiet && !is_printed {
+                    if !global.quiet && !prints_to_stdout {
                         output::print_stderr(format!(
                             "stored the receipt in {}",
                             store.path.display()

@@ -66,8 +66,9 @@ pub(super) async fn read_objects_to_restore(
     objects.from = if name.starts_with("@r") && label.starts_with("@r") { name } else { label };
     objects.identity.cluster_id = cluster_id;
     let words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
-    let pinned_command = command_with_recovery_point(words.collect(), named_source, &objects.from);
-    Ok(ObjectsToRestore { objects, exit_code: code, repeatable_command: pinned_command })
+    let repeatable_command =
+        command_with_recovery_point(words.collect(), named_source, &objects.from);
+    Ok(ObjectsToRestore { objects, exit_code: code, repeatable_command })
 }
 
 /// Returns `true` if the first argument names the source, rather than the first object or key.

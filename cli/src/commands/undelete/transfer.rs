@@ -181,11 +181,11 @@ fn corrupt_export_error(what: String) -> CliError {
 impl ExportDestination {
     /// Writes the objects and prints the report. Returns `true` if a requested name was not found.
     pub(super) async fn export(self, global: &Global, request: ObjectsToRestore) -> Result<bool> {
-        let ObjectsToRestore { objects, repeatable_command: pinned_command, .. } = request;
+        let ObjectsToRestore { objects, repeatable_command, .. } = request;
         let exported = objects.all.iter().filter(|object| !object.is_omitted());
         let mut report = UndeleteReport {
             lost: group_by_kind(exported.map(|object| &*object.key)),
-            pinned_command: pinned_command.map(|command| command.to_string()),
+            pinned_command: repeatable_command.map(|command| command.to_string()),
             ..Plan::default().preview(&objects)
         };
         if let Self::File { name, .. } = &self {
