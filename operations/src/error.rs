@@ -587,7 +587,10 @@ pub enum Error {
     )]
     OtherManifest,
     /// The kubelet did not stop a pod in time.
-    #[error("{program} is still running {} s after it was told to stop", POD_START_STOP_TIMEOUT.as_secs())]
+    #[error(
+        "{program} is still running {} s after it was told to stop",
+        POD_START_STOP_TIMEOUT.as_secs()
+    )]
     StillRuns {
         /// The name of the program that is still running.
         program: &'static str,

@@ -382,10 +382,9 @@ impl SnapshotSaveContext<'_> {
         gate: &G,
     ) -> Result<SaveOutcome, G::Error> {
         let StoredSnapshotData { ingested, started_at, stream_duration } = image;
-        let UploadedSnapshot { id, verified_object: verified, scan_result: scanned, timing } =
-            ingested;
+        let UploadedSnapshot { id, verified_object, scan_result, timing } = ingested;
         let health = self.health;
-        let facts = scanned.facts;
+        let facts = scan_result.facts;
 
         let mismatches = comparison.verdict.suspect_reasons.iter().cloned();
         let suspect: Vec<_> = mismatches.chain(health.suspect_reasons(facts.revision)).collect();
@@ -423,7 +422,7 @@ impl SnapshotSaveContext<'_> {
             started_at,
             taken_at: None,
             finished_at: (self.clock)(),
-            image: verified.describe(scanned.plain_sha256),
+            image: verified_object.describe(scan_result.plain_sha256),
             files,
             hash_kv,
             agreement: Some(agreement),
@@ -440,11 +439,9 @@ impl SnapshotSaveContext<'_> {
 
         let commit_start = Instant::now();
         let Committed { manifest, succession } =
-            self.commit_manifest(manifest, verified, gate).await?;
-        let mut stages = Stages {
-            commit: commit_start.elapsed(),
-            ..timing.fill_stage_durations(self.stage_durations)
-        };
+            self.commit_manifest(manifest, verified_object, gate).await?;
+        let mut stages = timing.fill_stage_durations(self.stage_durations);
+        stages.commit = commit_start.elapsed();
         stages.stream = stream_duration.unwrap_or(stages.stream);
 
         let without_quorum = health.lost_quorum().is_some();

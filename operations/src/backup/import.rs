@@ -115,13 +115,13 @@ pub async fn import(
         snapshot_id_nonce: request.nonce,
         stream_throttle: None,
     };
-    let UploadedSnapshot { id, verified_object: verified, scan_result: scanned, .. } =
+    let UploadedSnapshot { id, verified_object, scan_result, .. } =
         ingest::store_snapshot_stream(target, stream, progress).await?;
     let form = reader.await.ok().flatten();
 
-    let facts = scanned.facts;
+    let facts = scan_result.facts;
     let origin = identify_cluster(repository, &request.cluster, &facts.membership, clock()).await;
-    let image = verified.describe(scanned.plain_sha256);
+    let image = verified_object.describe(scan_result.plain_sha256);
     let manifest = Manifest {
         cluster_id: origin.cluster_id,
         started_at,

@@ -369,8 +369,9 @@ impl SnapshotDeleter<'_> {
         // The deletion log is written first, because an audit reports an unexplained gap in the
         // manifest chain. If the process is killed, a log entry for a manifest that still exists is
         // harmless.
-        let Self { repository, cluster, inventory, agent_name: by, now } = *self;
-        let recorded = repository.record_pruned(cluster, inventory, deletions, by, now).await?;
+        let Self { repository, cluster, inventory, agent_name, now } = *self;
+        let recorded =
+            repository.record_pruned(cluster, inventory, deletions, agent_name, now).await?;
         self.delete_manifests(snapshots, &recorded).await
     }
 

@@ -120,7 +120,8 @@ async fn open_stored_snapshot(
     let highest = repository.highest_revision(cluster, &snapshot.listing).await?;
     let archive = Finder::new(repository, cluster, identities, now);
     let last_change = archive.last_change().await.unwrap_or_default();
-    let highest_seen = highest.revision.max(last_change.map(|last_change| last_change.revision));
+    let highest_seen_revision =
+        highest.revision.max(last_change.map(|last_change| last_change.revision));
 
     let later_change = last_change.filter(|last_change| {
         snapshot.is_latest
@@ -133,7 +134,7 @@ async fn open_stored_snapshot(
         later_change.as_ref().map(later_changes_notice),
     ];
     let notices = notices.into_iter().flatten().collect();
-    Ok(OpenedSource { highest_seen_revision: highest_seen, notices, ..opened })
+    Ok(OpenedSource { highest_seen_revision, notices, ..opened })
 }
 
 /// Returns a notice that the change archive has changes that are newer than the snapshot.

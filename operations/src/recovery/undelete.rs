@@ -107,6 +107,7 @@ enum InclusionReason {
     RequestedName = 2,
     /// The object is in a requested namespace, or under a prefix that spans several kinds.
     BulkSelection = 3,
-    /// Like `Bulk`, but Kubernetes manages the object, so it is skipped and its value is not read.
+    /// Like `BulkSelection`, but Kubernetes manages the object, so it is skipped and its value is
+    /// not read.
     SkippedAsManaged = 4,
 }

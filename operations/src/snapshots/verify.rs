@@ -270,30 +270,26 @@ async fn verify_data_levels(
     let is_object_verified =
         matches!(&content_pass, Some(Ok(pass)) if pass.content.sha256.is_some());
     verify_object_level(repository, manifest, is_object_verified, verification, progress).await?;
-    let SnapshotReadResult { snapshot_data: sealed, content, database_verdict: examined } =
-        match content_pass.filter(|_| verification.should_run_level(Level::Content)) {
-            None => return Ok(()),
-            Some(Ok(pass)) => pass,
-            Some(Err(error)) => {
-                return verification.record_error(
-                    CONTENT_DAMAGED,
-                    Level::Content,
-                    &image.key,
-                    error,
-                );
-            }
-        };
+    let SnapshotReadResult { snapshot_data, content, database_verdict } = match content_pass
+        .filter(|_| verification.should_run_level(Level::Content))
+    {
+        None => return Ok(()),
+        Some(Ok(pass)) => pass,
+        Some(Err(error)) => {
+            return verification.record_error(CONTENT_DAMAGED, Level::Content, &image.key, error);
+        }
+    };
     verification.record_level(Level::Content, content.findings);
 
     if verification.should_run_level(Level::Structure) {
-        let reader = sealed.random();
+        let reader = snapshot_data.random();
         let progress = Arc::clone(progress);
         let options = verification.options();
         let manifest = manifest.clone();
         let second_pass =
             move || check_database(reader, &options, Some(&manifest), progress.as_ref());
-        let examined = spawn_blocking(move || examined.map_or_else(second_pass, Ok));
-        verification.record_database_levels(examined.await?, &image.key)?;
+        let verdict = spawn_blocking(move || database_verdict.map_or_else(second_pass, Ok));
+        verification.record_database_levels(verdict.await?, &image.key)?;
     }
     Ok(())
 }
@@ -379,20 +375,20 @@ async fn read_snapshot_content(
 ) -> Result<SnapshotReadResult, Error> {
     let image = &manifest.image;
     let manifest = manifest.clone();
-    let sealed = repository.open_image(image, identities).await?;
+    let snapshot_data = repository.open_image(image, identities).await?;
     let progress = Arc::clone(progress);
     let size = image.plain_size;
     let sha256 = image.plain_sha256;
     let expected = move |checked| Some(ExpectedChecksum { size, sha256, checked });
 
     let read = move || {
-        let mut chunks = sealed.chunks();
+        let mut chunks = snapshot_data.chunks();
         let by_reader = expected(HashVerifier::ByReader);
-        let (mut content, examined) = match level {
+        let (mut content, database_verdict) = match level {
             Level::Semantic => semantic::examine_stream(
                 &mut chunks,
                 by_reader,
-                &sealed.random(),
+                &snapshot_data.random(),
                 Some(&manifest),
                 check_thread_count().into(),
                 scratch_dir.as_deref(),
@@ -413,11 +409,13 @@ async fn read_snapshot_content(
 
         // This level must verify etcd's own checksum. If the checksum was not confirmed, read the
         // data again so that the engine reports the reason.
-        let has_digest = content.form == Some(FileFormat::Snapshot) && sealed.ends_with_digest();
+        let has_digest =
+            content.form == Some(FileFormat::Snapshot) && snapshot_data.ends_with_digest();
         if content.findings.is_empty() && !has_digest {
-            content = engine::content(sealed.chunks(), expected(HashVerifier::Here), &*progress)?;
+            content =
+                engine::content(snapshot_data.chunks(), expected(HashVerifier::Here), &*progress)?;
         }
-        Ok(SnapshotReadResult { snapshot_data: sealed, content, database_verdict: examined })
+        Ok(SnapshotReadResult { snapshot_data, content, database_verdict })
     };
     spawn_blocking(read).await?
 }

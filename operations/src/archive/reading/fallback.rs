@@ -106,18 +106,14 @@ impl Finder<'_> {
                         return Err(first_error.unwrap_or(error));
                     }
 
-                    skip_notices.push(
-                        NoticeKind::ArchiveSnapshotSkipped.with(format!(
-                            "skipping snapshot {base} and using another one: {error}"
-                        )),
-                    );
+                    let message =
+                        format!("skipping snapshot {base} and using another one: {error}");
+                    skip_notices.push(NoticeKind::ArchiveSnapshotSkipped.with(message));
                     search.cache.damaged_snapshots.insert(*base);
                 }
                 Error::DamagedSegment { key, .. } => {
-                    skip_notices.push(
-                        NoticeKind::ArchiveSegmentSkipped
-                            .with(format!("skipping segment {key} and using others: {error}")),
-                    );
+                    let message = format!("skipping segment {key} and using others: {error}");
+                    skip_notices.push(NoticeKind::ArchiveSegmentSkipped.with(message));
                     search.cache.damaged_segments.insert(key.clone());
                 }
                 Error::NotCovered { before, .. } => {

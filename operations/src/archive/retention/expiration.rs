@@ -127,18 +127,12 @@ pub async fn prune(
             timeline.last_expired_revision(since).max(pruned_until)
         };
         let cutoff = cutoff.unwrap_or_default();
-        let held_ranges = held_segment_ranges(segments, history, &holds);
+        let held = held_segment_ranges(segments, history, &holds);
         let merged = find_merged_segments(repository, segments).await?;
 
-        let (mut expired, delete_until) = select_expired_segments(
-            repository,
-            segments,
-            cutoff,
-            &merged,
-            &held_ranges,
-            &mut stats,
-        )
-        .await?;
+        let (mut expired, delete_until) =
+            select_expired_segments(repository, segments, cutoff, &merged, &held, &mut stats)
+                .await?;
         expired_keys.extend(expired.iter().map(|(_, segment)| segment.key().to_owned()));
         if dry_run || expired.is_empty() {
             continue;
@@ -152,9 +146,9 @@ pub async fn prune(
             }
 
             // Read the holds again. Any hold placed after this point sees the deletion in the log.
-            let held_ranges =
+            let held =
                 held_segment_ranges(segments, history, &repository.holds(cluster, now).await?);
-            let is_held = |index: &usize| held_ranges.iter().any(|range| range.contains(index));
+            let is_held = |index: &usize| held.iter().any(|range| range.contains(index));
             expired.retain(|(index, _)| merged.contains(index) || !is_held(index));
         }
         let to_delete = expired.into_iter().map(|(_, segment)| segment);

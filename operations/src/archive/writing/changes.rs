@@ -86,7 +86,7 @@ impl MvccRecordBuffer {
         now: DateTime<Utc>,
         caught_up: Revision,
     ) -> Result<(), EngineError> {
-        let millis = u64::try_from(now.timestamp_millis()).unwrap_or_default();
+        let received_at_millis = u64::try_from(now.timestamp_millis()).unwrap_or_default();
         let original_len = self.records.len();
         let original_bytes = self.memory_bytes;
 
@@ -109,7 +109,7 @@ impl MvccRecordBuffer {
             self.push(ReceivedMvccRecord {
                 key,
                 encoded_key_value: message,
-                received_at_millis: millis,
+                received_at_millis,
                 is_late,
             });
         }

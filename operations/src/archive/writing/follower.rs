@@ -312,7 +312,9 @@ impl<'a> Archiver<'a> {
                 Err(error)
             }
             () = wait_for_stop(stop) => Ok(()),
-            never = self.cross_check_segments(session, witness_queue), if has_witness => match never {},
+            never = self.cross_check_segments(session, witness_queue), if has_witness => {
+                match never {}
+            }
         };
 
         // Failures no longer matter: the records that were read are stored either way.

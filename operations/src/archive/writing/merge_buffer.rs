@@ -60,19 +60,14 @@ impl SegmentMergeBuffer {
 
     /// Empties the buffer and returns its contents, or `None` if it has no records.
     pub(super) fn take(&mut self) -> Option<MergedSegmentContents> {
-        let first = self.records.first_revision()?;
-        let last = self.records.last_revision()?;
-        let Self { records: rows, hash_kv: hash, .. } = std::mem::take(self);
-        Some(MergedSegmentContents {
-            first_revision: first,
-            last_revision: last,
-            records: rows,
-            hash_kv: hash,
-        })
+        let first_revision = self.records.first_revision()?;
+        let last_revision = self.records.last_revision()?;
+        let Self { records, hash_kv, .. } = std::mem::take(self);
+        Some(MergedSegmentContents { first_revision, last_revision, records, hash_kv })
     }
 }
 
-/// The contents of one merged segment, covering the revisions `first..=last`.
+/// The contents of one merged segment, covering the revisions `first_revision..=last_revision`.
 #[derive(Debug)]
 pub(super) struct MergedSegmentContents {
     pub first_revision: Revision,

@@ -476,7 +476,7 @@ impl ArchiveWriter {
     }
 
     /// Marks the records up to revision `last` as written. This is the only place where records
-    /// leave `pending`.
+    /// leave `pending_records`.
     fn mark_written(&mut self, archiver: &Archiver<'_>, last: Revision, hash: Option<StreamHash>) {
         let rows = self.pending_records.take_until(last);
         self.written_revision = last;
@@ -652,8 +652,8 @@ struct SegmentKeys {
 impl SegmentKeys {
     async fn load(archiver: &Archiver<'_>, repository: &Repository) -> Result<Self, Error> {
         let chosen = trust::recipients(archiver.settings, repository, (archiver.clock)()).await?;
-        let signing = archiver.settings.signing_key()?;
-        Ok(Self { recipients: chosen.recipients, signing_key: signing, loaded_at: Instant::now() })
+        let signing_key = archiver.settings.signing_key()?;
+        Ok(Self { recipients: chosen.recipients, signing_key, loaded_at: Instant::now() })
     }
 
     /// Reloads the keys if the reload interval has elapsed. The old recipients stay in use while
@@ -751,9 +751,9 @@ mod tests {
             (2, 0, true, Ahead, false),
             (usize::MAX, 0, true, Absent, true),
         ];
-        for (rank, age, is_urgent, peer_segments, is_due) in cases {
+        for (agents_ahead, age, is_urgent, peer_segments, is_due) in cases {
             let schedule = SegmentWriteSchedule {
-                agents_ahead: rank,
+                agents_ahead,
                 unwritten_for: Duration::from_secs(age),
                 is_urgent,
             };

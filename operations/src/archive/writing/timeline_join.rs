@@ -1,8 +1,8 @@
 //! Continues an existing timeline after checking that the member has the same changes.
 
 use etcdr_repository::{Identities, ListedSegment, Repository, StoreFault};
-use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{HistoryId, SegmentHead};
+use etcdr_schemas::{Revision, SnapshotId};
 
 use super::archiver::{ArchiveSession, Archiver, ResumePosition, newest_timeline};
 use super::changes::MAX_CATCH_UP_REVISIONS;
@@ -33,11 +33,12 @@ impl<'a> Archiver<'a> {
         session: &ArchiveSession,
         offline: &mut Option<StorageOutageReader<'a>>,
     ) -> Result<ActiveTimeline<'a>, Error> {
-        let ArchiveSession { repository, client, member_status: status } = session;
+        let ArchiveSession { repository, client, member_status } = session;
         let cluster = &self.settings.config.cluster;
         let no_base = |why: String| Err(Error::NoBase { why });
 
-        let Some(history) = newest_timeline(repository.histories(cluster).await?, status) else {
+        let Some(history) = newest_timeline(repository.histories(cluster).await?, member_status)
+        else {
             return no_base("no changes have been archived for this cluster".to_owned());
         };
         // Undoing a restore brings back the old cluster, which then needs a new timeline to become
@@ -64,23 +65,7 @@ impl<'a> Archiver<'a> {
             }
         };
         let base = self.verify_timeline_restorable(repository, history).await?.base;
-
-        // This read is linearizable, so a member that lags briefly is not mistaken for a rollback.
-        let current = client.current_revision().await?;
-        if current < last {
-            let what = format!("the cluster went back from revision {last} to {current}");
-            return Err(Error::Parted { what, first: Revision(current.0 + 1) });
-        }
-        let raft_index = client.status().await?.raft_index;
-        if let Ok(base) = repository.manifest(cluster, &base).await
-            && !can_follow_in_same_raft_log(
-                raft_log_position(&base.manifest),
-                (current, Some(raft_index)),
-            )
-        {
-            let what = "the cluster has a new Raft log".to_owned();
-            return Err(Error::Parted { what, first: Revision(base.manifest.revision.0 + 1) });
-        }
+        let current = self.check_not_rolled_back(session, base, last).await?;
 
         let compacted = client.compact_revision(None).await?.unwrap_or_default();
         if let Some(newest_head) = &newest_head {
@@ -113,6 +98,37 @@ impl<'a> Archiver<'a> {
         let reader = self.open_watch(client, start_after).await?;
         *offline = None;
         Ok(ActiveTimeline { position, reader })
+    }
+
+    /// Returns the cluster's current revision. Fails if the cluster is behind the archived revision
+    /// `last`, or if its Raft log does not continue the log of the snapshot `base`.
+    async fn check_not_rolled_back(
+        &self,
+        session: &ArchiveSession,
+        base: SnapshotId,
+        last: Revision,
+    ) -> Result<Revision, Error> {
+        let ArchiveSession { repository, client, .. } = session;
+        let cluster = &self.settings.config.cluster;
+
+        // This read is linearizable, so a member that lags briefly is not mistaken for a rollback.
+        let current = client.current_revision().await?;
+        if current < last {
+            let what = format!("the cluster went back from revision {last} to {current}");
+            return Err(Error::Parted { what, first: Revision(current.0 + 1) });
+        }
+
+        let raft_index = client.status().await?.raft_index;
+        if let Ok(base) = repository.manifest(cluster, &base).await
+            && !can_follow_in_same_raft_log(
+                raft_log_position(&base.manifest),
+                (current, Some(raft_index)),
+            )
+        {
+            let what = "the cluster has a new Raft log".to_owned();
+            return Err(Error::Parted { what, first: Revision(base.manifest.revision.0 + 1) });
+        }
+        Ok(current)
     }
 
     /// Compares the segments before the newest one with the member's records.

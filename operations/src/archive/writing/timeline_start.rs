@@ -124,7 +124,7 @@ impl<'a> Archiver<'a> {
         session: &ArchiveSession,
         reason: NewTimelineReason,
     ) -> Result<ActiveTimeline<'a>, Error> {
-        let ArchiveSession { repository, client, member_status: status } = session;
+        let ArchiveSession { repository, client, member_status } = session;
         let has_diverged = matches!(reason, NewTimelineReason::Diverged(_));
         let was_outvoted = matches!(reason, NewTimelineReason::MemberOutvoted(_));
         let (NewTimelineReason::RevisionGap(why)
@@ -134,7 +134,7 @@ impl<'a> Archiver<'a> {
         // List the timelines before taking the snapshot, because another agent may start the same
         // timeline in the meantime.
         let cluster = &self.settings.config.cluster;
-        let primary_newest = newest_timeline(repository.histories(cluster).await?, status);
+        let primary_newest = newest_timeline(repository.histories(cluster).await?, member_status);
 
         // Read the archive before querying etcd. Other agents extend the old timeline until they
         // notice the new one, so etcd was rolled back only if it is behind what had been archived
@@ -151,7 +151,7 @@ impl<'a> Archiver<'a> {
         // Changes are copied between repositories, so a timeline ID must be unique across all of
         // them.
         let replica_lookup =
-            newest_timeline_in_replicas(self.settings, status.cluster_id, (self.clock)());
+            newest_timeline_in_replicas(self.settings, member_status.cluster_id, (self.clock)());
         let (base, replica_newest) =
             reader.read_during_deferring_error(join((self.take_base)(), replica_lookup)).await;
         let base = base.map_err(|why| Error::NoBase { why })?;
@@ -162,7 +162,7 @@ impl<'a> Archiver<'a> {
         }
 
         let number = newest.map_or(0, |newest| newest.number.saturating_add(1));
-        let history = HistoryId { cluster_id: status.cluster_id, number };
+        let history = HistoryId { cluster_id: member_status.cluster_id, number };
         let previous = match newest {
             None => self.last_timeline(repository).await?,
             newest => newest,
@@ -194,20 +194,30 @@ impl<'a> Archiver<'a> {
             after: previous.map(|history| HistoryAfter { history, why, apart, agreed_until }),
             by: self.agent.to_owned(),
         };
-        if !repository.begin_history(&record).await? {
+        let position = self.write_timeline_record(repository, &record).await?;
+        Ok(ActiveTimeline { position, reader })
+    }
+
+    /// Writes the record of a new timeline, places a hold on its base snapshot, and returns the
+    /// position at which archiving starts.
+    async fn write_timeline_record(
+        &self,
+        repository: &Repository,
+        record: &HistoryRecord,
+    ) -> Result<ResumePosition, Error> {
+        if !repository.begin_history(record).await? {
             return Err(Error::NoBase {
                 why: "another agent has already started a new timeline".to_owned(),
             });
         }
-        self.hold_base_snapshot(repository, base).await;
+        self.hold_base_snapshot(repository, record.base).await;
 
-        let position = ResumePosition {
-            timeline: history,
-            base_snapshot: base,
-            start_after: base.revision(),
+        Ok(ResumePosition {
+            timeline: record.history,
+            base_snapshot: record.base,
+            start_after: record.base.revision(),
             newest_segment_header: None,
-        };
-        Ok(ActiveTimeline { position, reader })
+        })
     }
 
     /// Protects the base snapshot of a new timeline from pruning. A failure is only logged.

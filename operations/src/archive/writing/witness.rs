@@ -115,16 +115,13 @@ impl Archiver<'_> {
         let mut reader = self.open_watch(&client, Revision(segment.first_revision.0 - 1)).await?;
         let started_at = Instant::now();
         while started_at.elapsed() < MEMBER_ROTATION_INTERVAL {
-            let SegmentSummary {
-                first_revision: first,
-                last_revision: last,
-                records_checksum: sum,
-            } = segment;
+            let SegmentSummary { first_revision: first, last_revision: last, records_checksum } =
+                segment;
             reader.read_until(last).await?;
             let witness_rows =
                 reader.records().clone_after(Revision(first.0 - 1)).clone_until(last);
             reader.discard_until(last);
-            let is_match = reader.read_during(witness_rows.checksum()).await?? == sum;
+            let is_match = reader.read_during(witness_rows.checksum()).await?? == records_checksum;
 
             if !is_match {
                 let one = session.member_status.member_id;

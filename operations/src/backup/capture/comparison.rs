@@ -54,8 +54,9 @@ pub(crate) async fn load_previous_comparison(
 
 impl PreviousHashComparison {
     fn from_manifest(manifest: &Manifest) -> Self {
-        let computed = manifest.agreement.as_ref().and_then(|agreement| agreement.computed.clone());
-        Self { last_full_comparison: manifest.last_full(), uncached_hashes: computed }
+        let uncached_hashes =
+            manifest.agreement.as_ref().and_then(|agreement| agreement.computed.clone());
+        Self { last_full_comparison: manifest.last_full(), uncached_hashes }
     }
 }
 
@@ -201,20 +202,11 @@ async fn compare_cached_hashes(
     responses.extend(unreachable_responses(health));
 
     let verdict = agreement::compare_hashes(hashes.revision, source_id, &responses);
-    let computed = hashes.uncached_hashes;
+    let uncached_hashes = hashes.uncached_hashes;
     if verdict.hash_kv.is_some() {
-        HashComparison {
-            verdict,
-            method: AgreementKind::Cached,
-            uncached_hashes: computed,
-            ..empty
-        }
+        HashComparison { verdict, method: AgreementKind::Cached, uncached_hashes, ..empty }
     } else {
-        HashComparison {
-            verdict,
-            uncached_hashes: computed,
-            ..skipped("no member has a cached hash")
-        }
+        HashComparison { verdict, uncached_hashes, ..skipped("no member has a cached hash") }
     }
 }
 

@@ -157,13 +157,13 @@ pub(crate) async fn query_cached_hashes(
         }
     }
 
-    let computed = (!uncached_members.is_empty())
+    let uncached_hashes = (!uncached_members.is_empty())
         .then_some(ComputedHashes { revision: compact_revision, members: uncached_members });
     let Some(revision) = preceding_compaction else {
         return CompactionHashes {
             revision: compact_revision,
             responses: latest_responses,
-            uncached_hashes: computed,
+            uncached_hashes,
         };
     };
 
@@ -176,7 +176,7 @@ pub(crate) async fn query_cached_hashes(
         };
         responses.push(HashResponse { member: candidate.member, result });
     }
-    CompactionHashes { revision, responses, uncached_hashes: computed }
+    CompactionHashes { revision, responses, uncached_hashes }
 }
 
 impl MemberToHash<'_> {

@@ -72,7 +72,7 @@ pub(crate) async fn store_snapshot_stream<E: Into<Error>>(
     let SnapshotUploadTarget {
         repository,
         cluster,
-        encoding_options: seal,
+        encoding_options,
         started_at,
         snapshot_id_nonce: nonce,
         stream_throttle: pace,
@@ -84,7 +84,8 @@ pub(crate) async fn store_snapshot_stream<E: Into<Error>>(
     };
 
     let start = Instant::now();
-    let mut upload = repository.begin_image(cluster, seal, started_at, nonce, tap).await?;
+    let mut upload =
+        repository.begin_image(cluster, encoding_options, started_at, nonce, tap).await?;
     let copy = write_stream_to_upload(&mut upload, stream, progress, pace);
     let copy_result = match pace {
         Some(pace) => pace.with_time_limit(copy).await,
@@ -98,24 +99,24 @@ pub(crate) async fn store_snapshot_stream<E: Into<Error>>(
     let stream_elapsed = start.elapsed();
     let (staged, tap) = upload.finish().await.map_err(unwrap_scanner_error)?;
     progress.end();
-    let scanned = tap.scan_result.ok_or(RepositoryError::Stopped)?;
+    let scan_result = tap.scan_result.ok_or(RepositoryError::Stopped)?;
 
     // The ID contains the revision found in the data. The revision that etcd reported earlier may
     // be outdated, because writes continue during a snapshot.
-    let id = SnapshotId::new(started_at, scanned.facts.revision, nonce);
+    let id = SnapshotId::new(started_at, scan_result.facts.revision, nonce);
     let stored = repository.publish_image(staged, &id).await?;
     let upload_elapsed = start.elapsed();
 
     // Read the object back before a manifest refers to it. A restore gets the bytes that the
     // storage backend returns, which may differ from those that were sent.
     match repository.read_back(&stored).await {
-        Ok(verified) => {
+        Ok(verified_object) => {
             let timing = SnapshotUploadTiming {
                 stream: stream_elapsed,
                 upload: upload_elapsed.saturating_sub(stream_elapsed),
                 read_back: start.elapsed().saturating_sub(upload_elapsed),
             };
-            Ok(UploadedSnapshot { id, verified_object: verified, scan_result: scanned, timing })
+            Ok(UploadedSnapshot { id, verified_object, scan_result, timing })
         }
         Err(error) => {
             // Report the read-back error even if the cleanup fails. An orphaned object is harmless.

@@ -68,17 +68,11 @@ pub(super) async fn prepare_audit(
         history::EarlierAuditsQuery { snapshot_ids: &ids, selection_to_resume: resume, now };
     let names = objects.reports.iter().rev().copied();
     let history = history::read(repository, cluster, names, query).await?;
-    let damaged = history
-        .verification_statuses()
-        .into_iter()
-        .filter(|(_, proof)| *proof == VerificationStatus::Damaged);
-    let damaged = damaged.map(|(id, _)| id).collect();
-    let EarlierAudits {
-        last_verified_at: verified,
-        resumable_report: unfinished,
-        findings: report_findings,
-        ..
-    } = history;
+    let statuses = history.verification_statuses().into_iter();
+    let damaged = statuses.filter(|(_, status)| *status == VerificationStatus::Damaged);
+    let corrupt_snapshots = damaged.map(|(id, _)| id).collect();
+    let EarlierAudits { last_verified_at, resumable_report, findings: report_findings, .. } =
+        history;
     findings.extend(report_findings);
 
     if repository.write_condition() == WriteCondition::NotKept {
@@ -88,15 +82,15 @@ pub(super) async fn prepare_audit(
             .extend([kinds::STORE_UNCONDITIONAL.at(repository.location().to_string(), message)]);
     }
 
-    let sequence = unfinished.as_ref().map_or(0, |report| report.sequence);
-    let (template, queue) = match unfinished {
+    let last_report_number = resumable_report.as_ref().map_or(0, |report| report.sequence);
+    let (template, queue) = match resumable_report {
         Some(mut report) => {
             let queue = AuditQueue::take_from(&mut report);
             (report, queue)
         }
         None => {
             let settings = request.selection.audit_settings(request.seed);
-            let pending = choose::select_snapshots(&ids, &settings, &verified).into();
+            let pending = choose::select_snapshots(&ids, &settings, &last_verified_at).into();
             let template = new_report(repository, request, settings, now);
             (template, AuditQueue { pending, ..AuditQueue::default() })
         }
@@ -127,10 +121,10 @@ pub(super) async fn prepare_audit(
         settings,
         facts,
         findings,
-        last_verified_at: verified,
-        corrupt_snapshots: damaged,
+        last_verified_at,
+        corrupt_snapshots,
         limits,
-        last_report_number: sequence,
+        last_report_number,
     };
     Ok(PreparedAudit { baseline, queue })
 }

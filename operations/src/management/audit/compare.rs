@@ -249,8 +249,8 @@ mod tests {
             let differing = expected.iter().filter(|(n, size)| listed.get(n) != Some(size));
             prop_assert_eq!(mismatched, differing.map(|(n, _)| id(*n)).collect::<BTreeSet<_>>());
 
-            let orphaned: BTreeSet<_> =
-                orphaned_snapshot_data(&inventory, grace(60)).into_iter().map(|orphan| orphan.snapshot).collect();
+            let orphans = orphaned_snapshot_data(&inventory, grace(60));
+            let orphaned: BTreeSet<_> = orphans.into_iter().map(|orphan| orphan.snapshot).collect();
             let extra = listed.keys().filter(|n| !expected.contains_key(n));
             prop_assert_eq!(orphaned, extra.map(|n| Some(id(*n))).collect::<BTreeSet<_>>());
             prop_assert!(orphaned_snapshot_data(&inventory, grace(20)).is_empty());

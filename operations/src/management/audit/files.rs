@@ -116,10 +116,11 @@ pub async fn run_on_files(
             }
 
             let freshness = (position < MAX_RECENT_FILES).then_some(&mut freshness);
+            let verify = verify_external_snapshot(quiet_fetcher, file, level, freshness, clock);
             let result = tokio::select! {
                 biased;
                 () = stop.wait() => break AuditState::Interrupted,
-                result = verify_external_snapshot(quiet_fetcher, file, level, freshness, clock) => result,
+                result = verify => result,
             };
             budget.deduct_bytes(file.facts.size);
             fetcher.progress.advance(file.facts.size);
@@ -137,9 +138,8 @@ pub async fn run_on_files(
         queue.pending.pop_front();
         let now = clock();
         if checkpoints.is_due(now) {
-            checkpoints
-                .save_progress(audit.build_report(&queue, AuditState::Running, now), now)
-                .await;
+            let report = audit.build_report(&queue, AuditState::Running, now);
+            checkpoints.save_progress(report, now).await;
         }
     };
     fetcher.progress.end();
@@ -148,14 +148,8 @@ pub async fn run_on_files(
         state == AuditState::Complete && budget.allows_read(MAX_COMPARISON_TOTAL_BYTES, clock());
     let read_budget =
         FileFetchBudget::new(0, if may_read { MAX_COMPARISON_TOTAL_BYTES } else { 0 });
-    audit
-        .check_freshness(
-            &mut freshness,
-            &read_budget,
-            configured_target_age(fetcher.settings),
-            clock(),
-        )
-        .await;
+    let target_age = configured_target_age(fetcher.settings);
+    audit.check_freshness(&mut freshness, &read_budget, target_age, clock()).await;
 
     let report = audit.build_report(&queue, state, clock());
     let (report, _) = super::write_final_report(report, request, budget, checkpoints).await;

@@ -35,6 +35,10 @@ use crate::setup::trust::memory::Memory;
 use crate::snapshots::files::FetchedFile;
 use crate::snapshots::resolve::Stored;
 
+/// The note on the hash check of a recovery point that has no recorded `HashKV`.
+const NO_RECORDED_HASH_NOTE: &str = "the data was compared only with the archived changes, because \
+    no HashKV was recorded before this recovery point";
+
 impl ScenarioRunner<'_> {
     /// Restores the requested snapshot into the sandbox. If fallback is enabled, a corrupt snapshot
     /// is replaced by the previous one.
@@ -86,7 +90,7 @@ impl ScenarioRunner<'_> {
         }
 
         let (manifest, opened) = self.open_snapshot(id).await?;
-        let binary = self.choose_etcd_binary(&manifest)?;
+        let etcd_binary = self.choose_etcd_binary(&manifest)?;
         // A random recovery point does not indicate the potential data loss.
         if !matches!(self.recovery_point_choice, Choice::Random) {
             self.observations.rpo = Some(self.measure_data_loss(&manifest).await);
@@ -98,7 +102,7 @@ impl ScenarioRunner<'_> {
             None => (manifest, opened, None),
         };
         let lacks_recorded_hash = written.as_ref().is_some_and(|written| written.proven.is_none());
-        let records = self.read_saved_leases_and_auth(&manifest, written.as_ref()).await?;
+        let leases_and_auth = self.read_saved_leases_and_auth(&manifest, written.as_ref()).await?;
 
         self.timer.enter_stage(DrillStage::Write);
         let options = match &written {
@@ -126,12 +130,11 @@ impl ScenarioRunner<'_> {
         let db = database_path(&first_dir);
         let total = receipt.live_keys;
         let progress = Arc::clone(self.progress());
-        let keys = self.run_blocking(move || expected::count_keys(&db, total, &progress)).await?;
+        let key_counts =
+            self.run_blocking(move || expected::count_keys(&db, total, &progress)).await?;
         let undecodable_values = if self.request.kubernetes {
-            self.run_blocking(move || {
-                expected::count_undecodable_values(&database_path(&first_dir))
-            })
-            .await?
+            let count = move || expected::count_undecodable_values(&database_path(&first_dir));
+            self.run_blocking(count).await?
         } else {
             None
         };
@@ -139,18 +142,15 @@ impl ScenarioRunner<'_> {
         let restored = RestoredCluster {
             manifest,
             receipt,
-            leases_and_auth: records,
-            key_counts: keys,
+            leases_and_auth,
+            key_counts,
             undecodable_values,
-            etcd_binary: binary,
+            etcd_binary,
         };
         self.inject_file_defect(&restored).await?;
         self.check_saved_hash(&restored).await?;
         if lacks_recorded_hash {
-            self.checks.annotate_last_check(
-                "the data was compared only with the archived changes, because no HashKV was \
-                 recorded before this recovery point",
-            );
+            self.checks.annotate_last_check(NO_RECORDED_HASH_NOTE);
         }
         self.check_member_ids(&restored).await?;
         Ok(restored)

@@ -43,7 +43,7 @@ pub(super) struct AvailableBackups {
     pub(super) last_archived_change: Option<LastChange>,
     /// The manifest of the newest snapshot taken before etcd lost any data.
     pub(super) snapshot_manifest: Option<Manifest>,
-    /// The UID of the `kube-system` namespace in `snapshot`.
+    /// The UID of the `kube-system` namespace in the snapshot of `snapshot_manifest`.
     pub(super) cluster_uid: Option<String>,
     /// The saved host files that apply to this host.
     pub(super) host_files: Option<SavedFiles>,

@@ -340,7 +340,7 @@ impl RecoveryRun<'_> {
         host: &Host,
         journal: &mut Journal,
     ) -> Result<(), Error> {
-        let Self { context, host_control: recovery, .. } = *self;
+        let Self { context, host_control, .. } = *self;
         let mut restore_receipt = receipt(host, journal);
 
         if journal.done == RecoveryPhase::Decided {
@@ -359,12 +359,12 @@ impl RecoveryRun<'_> {
         }
 
         // Ignore errors, because the copy exists only if this host's own database was restored.
-        let _ = fs::remove_file(recovery.copied_database());
+        let _ = fs::remove_file(host_control.copied_database());
 
         let missing_receipt =
             || RecoverError::Unconfirmed("the receipt of the restore is missing".into());
         let restore_receipt = restore_receipt.ok_or_else(missing_receipt)?;
-        recovery.install_etcd_manifest(&host.single_member_initial_cluster())?;
+        host_control.install_etcd_manifest(&host.single_member_initial_cluster())?;
         let client = confirm::wait_for_etcd(host, context.on_event).await?;
         confirm::check_cluster_identity(
             &client,
@@ -432,10 +432,10 @@ impl RecoveryRun<'_> {
         url: &str,
         journal: &mut Journal,
     ) -> Result<(), Error> {
-        let Self { context, host_control: recovery, .. } = *self;
+        let Self { context, host_control, .. } = *self;
         let on_event = context.on_event;
         let mut join = ClusterJoin {
-            host_control: recovery,
+            host_control,
             host,
             cluster_url: url,
             cluster_id: journal.joined_cluster,
@@ -488,18 +488,19 @@ impl RecoveryRun<'_> {
     /// Starts the API server and waits until it is ready, then restarts the other control-plane
     /// components. After a restore, also runs the post-restore checklist.
     async fn start_control_plane(&mut self, host: &Host, is_restore: bool) -> Result<(), Error> {
-        let recovery = self.host_control;
+        let host_control = self.host_control;
         let mut api_server = None;
         if host.api_server.is_some() {
-            recovery.install_api_server_manifest()?;
-            let directory = recovery.kubernetes_dir();
+            host_control.install_api_server_manifest()?;
+            let directory = host_control.kubernetes_dir();
             api_server =
                 Some(confirm::wait_for_api_server(host, directory, self.context.on_event).await?);
             self.steps.record("The API server is ready, and can list Secrets");
         }
 
         let ComponentRestarts { restarted, pending } =
-            components::restart_controllers_and_kubelet(recovery, self.context.on_event).await?;
+            components::restart_controllers_and_kubelet(host_control, self.context.on_event)
+                .await?;
         if !restarted.is_empty() {
             self.steps.record(format!("Restarted {}", restarted.join(", ")));
         }

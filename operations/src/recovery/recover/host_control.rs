@@ -57,8 +57,8 @@ impl Recovery {
     /// Creates a handle for the host whose static pod manifests are in `manifests`.
     #[must_use]
     pub fn new(manifests: &Path) -> Self {
-        let directory = manifests.parent().unwrap_or(Path::new("/")).join("etcdr-recovery");
-        Self { manifests_dir: manifests.to_owned(), recovery_dir: directory }
+        let recovery_dir = manifests.parent().unwrap_or(Path::new("/")).join("etcdr-recovery");
+        Self { manifests_dir: manifests.to_owned(), recovery_dir }
     }
 
     /// Returns the directory that contains the manifests directory and the kubeconfig files.

@@ -26,13 +26,13 @@ const LEARNER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The maximum time that the preflight checks wait for the cluster to be able to accept a member.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The process of joining this host to the cluster at `url`.
+/// The process of joining this host to the cluster at `cluster_url`.
 pub(super) struct ClusterJoin<'a> {
     pub(super) host_control: &'a Recovery,
     pub(super) host: &'a Host,
     /// The client URL of a member of the cluster to join.
     pub(super) cluster_url: &'a str,
-    /// The ID of the cluster at `url`, or `None` until it has been identified.
+    /// The ID of the cluster at `cluster_url`, or `None` until it has been identified.
     pub(super) cluster_id: Option<ClusterId>,
     pub(super) on_event: EventCallback<'a>,
 }

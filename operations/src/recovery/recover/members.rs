@@ -36,8 +36,8 @@ pub(super) struct MemberStatus {
     pub(super) members: Vec<Member>,
 }
 
-/// The state of a member, as seen from this host. Only `Refused` and `Unreachable` suggest that the
-/// member is down.
+/// The state of a member, as seen from this host. Only `ConnectionRefused` and `Unreachable`
+/// suggest that the member is down.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum MemberState {
     /// The member serves linearizable reads.
@@ -169,8 +169,8 @@ pub(super) async fn query_member_state(connect: &ConnectOptions) -> MemberState 
     }
 }
 
-/// Returns `Refused` or `Unreachable` if a TCP connection to the endpoint fails. Returns `None` if
-/// the port is open, or if the endpoint is not a TCP address.
+/// Returns `ConnectionRefused` or `Unreachable` if a TCP connection to the endpoint fails. Returns
+/// `None` if the port is open, or if the endpoint is not a TCP address.
 async fn state_if_port_closed(endpoint: &str) -> Option<MemberState> {
     if endpoint.starts_with("unix") {
         return None;

@@ -190,11 +190,8 @@ fn choose_task(request: &Request, facts: &RecoveryFacts) -> Result<RecoveryTask,
     match &request.action {
         Action::Recover => Ok(RecoveryTask::Restore(ranked_restore_sources(facts))),
         Action::RestoreBackup(name) => {
-            let data = SourceLocation::Backup(name.clone());
-            Ok(RecoveryTask::Restore(vec![RestoreSource {
-                location: data,
-                revision: name.revision(),
-            }]))
+            let location = SourceLocation::Backup(name.clone());
+            Ok(RecoveryTask::Restore(vec![RestoreSource { location, revision: name.revision() }]))
         }
         Action::RestoreDirectory(directory) => {
             restore_requested(requested.ok_or(RecoverError::NoDatabase(directory.clone()))?)
@@ -236,8 +233,8 @@ fn journal_to_continue(request: &Request, facts: &RecoveryFacts) -> Option<Journ
 /// directory are never chosen automatically.
 fn ranked_restore_sources(facts: &RecoveryFacts) -> Vec<RestoreSource> {
     let backup = facts.backups.recovery_points.first().and_then(|point| {
-        let data = SourceLocation::Backup(point.name.parse().ok()?);
-        Some(RestoreSource { location: data, revision: point.revision })
+        let location = SourceLocation::Backup(point.name.parse().ok()?);
+        Some(RestoreSource { location, revision: point.revision })
     });
     let local = facts
         .database

@@ -121,9 +121,7 @@ impl WalReplayJob<'_> {
         snapshot: OpenedSource,
         dir: &MemberDir,
     ) -> Result<OpenedSource, Error> {
-        let OpenedSource {
-            source, bytes, highest_seen_revision: highest_seen, mut notices, ..
-        } = snapshot;
+        let OpenedSource { source, bytes, highest_seen_revision, mut notices, .. } = snapshot;
         let mut copy = (self.create_temporary_file)()?;
         let scratch = copy.dir().to_owned();
 
@@ -150,7 +148,7 @@ impl WalReplayJob<'_> {
         let selection = spawn_blocking(replay).await??;
 
         let mut opened = self.open_replayed_database(selection, dir, source.label, scratch).await?;
-        opened.highest_seen_revision = opened.highest_seen_revision.max(highest_seen);
+        opened.highest_seen_revision = opened.highest_seen_revision.max(highest_seen_revision);
         // The comparison with the backups has already reported any later changes.
         notices.retain(|notice| !notice.is(NoticeKind::RestoreLaterChanges));
         Ok(opened.with_leading_notices(notices))

@@ -123,7 +123,7 @@ impl ObjectReader {
     }
 
     /// Like [`most_specific_inclusion_reason`], but treats a bulk selection as a selection by kind
-    /// if `all_kinds` is set.
+    /// if `include_all_kinds` is set.
     fn inclusion_reason(&self, names: &[Selector], key: &[u8]) -> InclusionReason {
         match most_specific_inclusion_reason(names, key) {
             InclusionReason::BulkSelection if self.include_all_kinds => {
@@ -218,7 +218,12 @@ struct MemoryLimitedObjects {
 }
 
 impl MemoryLimitedObjects {
-    fn add(&mut self, key: &[u8], value: Vec<u8>, origin: InclusionReason) -> Result<(), Error> {
+    fn add(
+        &mut self,
+        key: &[u8],
+        value: Vec<u8>,
+        inclusion_reason: InclusionReason,
+    ) -> Result<(), Error> {
         self.memory_bytes += Object::estimated_memory_bytes(key.len() + value.len());
         if self.memory_bytes > MAX_BUFFERED_BYTES {
             return Err(Error::TooMuch { most: MAX_BUFFERED_BYTES });
@@ -226,7 +231,7 @@ impl MemoryLimitedObjects {
         self.objects.push(Object {
             key: key.to_vec().into(),
             value: value.into(),
-            inclusion_reason: origin,
+            inclusion_reason,
         });
         Ok(())
     }

@@ -142,12 +142,12 @@ fn infer_series_times(files: &mut [DatedFile], now: DateTime<Utc>) {
         if let Some(stamp) = file.name_timestamp().cloned() {
             let (named, offset) = infer_file_time(file, &stamp, older.first(), successor, now);
             file.time_from_name = named;
-            if let Some(taken) =
+            if let Some(taken_at) =
                 file.taken_at_from_listing(now).filter(|_| named != FileNameTime::Unusable)
             {
                 successor = Some(NextFileTimes {
                     time_in_name: stamp.time,
-                    taken_at: taken,
+                    taken_at,
                     offset_to_utc: offset,
                 });
             }

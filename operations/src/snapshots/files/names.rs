@@ -294,7 +294,9 @@ mod tests {
         #[test]
         fn cluster_name_never_contains_a_slash(name in "(20[0-9]{2}|[0-9]{2}|[-+:/T]|.){0,40}") {
             let _ = is_snapshot_name(&name);
-            let _ = stamps::parse_timestamps(&name).first().map(|stamp| backup_series_key(&name, &stamp.span_in_name));
+            let _ = stamps::parse_timestamps(&name)
+                .first()
+                .map(|stamp| backup_series_key(&name, &stamp.span_in_name));
             assert!(!cluster_name_from_path(&name).as_str().contains('/'));
         }
     }

@@ -76,11 +76,11 @@ pub(super) struct StreamPauseScheduler {
 }
 
 impl StreamPauseScheduler {
-    pub(super) fn new(limits: &BackOff, budget: Duration) -> Self {
+    pub(super) fn new(limits: &BackOff, max_total_pause: Duration) -> Self {
         Self {
             max_pause: limits.max_pause.0,
             min_time_between_pauses: limits.every.0,
-            max_total_pause: budget,
+            max_total_pause,
             total_paused: Duration::ZERO,
             pause_end: Duration::ZERO,
         }

@@ -189,7 +189,7 @@ impl<'a> SandboxKubernetesData<'a> {
         Ok(())
     }
 
-    /// Disables the conversion webhooks of all CRDs, and adds their API groups to `groups`.
+    /// Disables the conversion webhooks of all CRDs, and adds their API groups to `api_groups`.
     async fn remove_conversion_webhooks(&mut self) -> Result<(), Error> {
         let mut page = self.read_page(CRD_KEY_PREFIX, &[]).await?;
         while !page.is_empty() {

@@ -105,8 +105,8 @@ pub(super) async fn read_last_mvcc_records(
 }
 
 /// Checks whether snapshot data contains `rows`, for
-/// [`super::ClusterCache::snapshot_has_mvcc_records`]. Corrupt snapshot data is reported later,
-/// when a point in time is rebuilt from it.
+/// [`super::ClusterBackupCache::snapshot_has_mvcc_records`]. Corrupt snapshot data is reported
+/// later, when a point in time is rebuilt from it.
 pub(super) async fn check_records_in_snapshot(
     key: String,
     image: RandomImage,

@@ -108,8 +108,8 @@ impl<'a> BackupCacheLoader<'a> {
         listing: &Listing,
         now: DateTime<Utc>,
     ) -> Result<ObjectContent, RepositoryError> {
-        let repository = self.repository;
-        let cluster = self.cluster;
+        let Self { repository, cluster, .. } = *self;
+        let is_missing = |error: &RepositoryError| error.store_fault() == Some(StoreFault::Missing);
 
         Ok(match object {
             ObjectRequest::SnapshotListing => {
@@ -128,9 +128,7 @@ impl<'a> BackupCacheLoader<'a> {
                 let record = match repository.history(cluster, id).await {
                     // A missing record is not fatal, because the segments contain the same
                     // information.
-                    Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
-                        Err(Arc::new(error))
-                    }
+                    Err(error) if is_missing(&error) => Err(Arc::new(error)),
                     record => propagate_storage_error(record)?,
                 };
                 ObjectContent::TimelineRecord(id, record)
@@ -151,38 +149,26 @@ impl<'a> BackupCacheLoader<'a> {
             ObjectRequest::ReceiveTimes(segment) => {
                 let key = segment.key().to_owned();
                 let read = async {
-                    bodies::read_receive_times(key.clone(), self.open_segment(&segment).await?)
-                        .await
+                    let opened = self.open_segment(&segment).await?;
+                    bodies::read_receive_times(key.clone(), opened).await
                 };
                 ObjectContent::ReceiveTimes(key.clone(), propagate_storage_error(read.await)?)
             }
             ObjectRequest::LastMvccRecords(segment, up_to) => {
                 let key = segment.key().to_owned();
                 let read = async {
-                    bodies::read_last_mvcc_records(
-                        key.clone(),
-                        self.open_segment(&segment).await?,
-                        up_to,
-                    )
-                    .await
+                    let opened = self.open_segment(&segment).await?;
+                    bodies::read_last_mvcc_records(key.clone(), opened, up_to).await
                 };
-                ObjectContent::LastMvccRecords(
-                    (key.clone(), up_to),
-                    propagate_storage_error(read.await)?,
-                )
+                let records = propagate_storage_error(read.await)?;
+                ObjectContent::LastMvccRecords((key, up_to), records)
             }
             ObjectRequest::MvccRecordsInSnapshot { snapshot, image, compacted, rows } => {
                 let row_keys = rows.iter().map(|(row_key, _)| *row_key).collect();
                 let read = async {
-                    let image_reader =
-                        repository.open_image(&image, self.identities).await?.random();
-                    bodies::check_records_in_snapshot(
-                        image.key.clone(),
-                        image_reader,
-                        rows,
-                        compacted,
-                    )
-                    .await
+                    let reader = repository.open_image(&image, self.identities).await?.random();
+                    let key = image.key.clone();
+                    bodies::check_records_in_snapshot(key, reader, rows, compacted).await
                 };
                 let shared_rows = propagate_storage_error(read.await)?;
                 ObjectContent::MvccRecordsInSnapshot((snapshot, row_keys), shared_rows)
