@@ -326,6 +326,12 @@ const CHECK_COPY_ADVICE: &str =
 const CHECK_DISK_ADVICE: &str = "Check the file permissions, the available disk space and the \
     health of the disk, then retry.";
 
+const CHOOSE_REVISION_ADVICE: &str = "Choose a revision in the available range, or use a \
+    snapshot that contains the revision you need.";
+const STOP_PROCESS_ADVICE: &str = "Stop the process that is using this path, then retry.";
+const FREE_SPACE_ADVICE: &str = "Free up disk space, or restore to a different file system.";
+const CHECK_HOST_ADVICE: &str = "Check this host for disk or memory errors.";
+
 const CHOOSE_TARGET_ADVICE: &str = "Choose another directory, or pass --replace to move the \
     existing data aside. etcdr never deletes that data.";
 
@@ -398,12 +404,9 @@ impl Diagnose for Error {
                 Diagnosis::permanent(Failed, DATABASE_UNCHANGED, REPORT_BUG_ADVICE)
             }
             Self::Rows { .. } => Diagnosis::permanent(Failed, SOURCE_UNCHANGED, REPORT_BUG_ADVICE),
-            Self::NotCovered { .. } => Diagnosis::permanent(
-                NotCovered,
-                DATABASE_UNCHANGED,
-                "Choose a revision in the available range, or use a snapshot that contains the \
-                 revision you need.",
-            ),
+            Self::NotCovered { .. } => {
+                Diagnosis::permanent(NotCovered, DATABASE_UNCHANGED, CHOOSE_REVISION_ADVICE)
+            }
             Self::Newer { newest, .. } => {
                 Diagnosis::permanent(Failed, NO_FILES_MOVED, downgrade_advice(*newest))
             }
@@ -414,21 +417,13 @@ impl Diagnose for Error {
             Self::Layout { obstacle } => {
                 Diagnosis::permanent(Failed, NO_FILES_MOVED, obstacle.advice())
             }
-            Self::Busy { .. } => Diagnosis::transient(
-                Claimed,
-                NO_FILES_MOVED,
-                "Stop the process that is using this path, then retry.",
-            ),
-            Self::NoSpace { .. } => Diagnosis::transient(
-                Failed,
-                TARGET_UNCHANGED,
-                "Free up disk space, or restore to a different file system.",
-            ),
-            Self::SelfCheck { .. } => Diagnosis::permanent(
-                Failed,
-                TARGET_UNCHANGED,
-                "Check this host for disk or memory errors.",
-            ),
+            Self::Busy { .. } => Diagnosis::transient(Claimed, NO_FILES_MOVED, STOP_PROCESS_ADVICE),
+            Self::NoSpace { .. } => {
+                Diagnosis::transient(Failed, TARGET_UNCHANGED, FREE_SPACE_ADVICE)
+            }
+            Self::SelfCheck { .. } => {
+                Diagnosis::permanent(Failed, TARGET_UNCHANGED, CHECK_HOST_ADVICE)
+            }
         }
     }
 }

@@ -186,14 +186,15 @@ impl CompactedRecordFilter {
             LiveRecordSet::scan_for_each_limit(base, bucket, &marks, &mut read_source)?.into_iter();
 
         let newest_for_hash = hash_marks.and_then(|_| newest.next());
-        let hash = hashed.map(|(at, compact)| StreamingHashKv::new(at, compact, newest_for_hash));
+        let hash_kv =
+            hashed.map(|(at, compact)| StreamingHashKv::new(at, compact, newest_for_hash));
         // If no key is live, a compaction removes nothing from the hash.
         let compacted = compacted.zip(newest.next()).filter(|(_, newest)| newest.has_live_keys());
         let track_leases_after = if at < snapshot { Revision(0) } else { snapshot };
         Ok(Self {
             target_revision: at,
             compaction: compacted,
-            hash_kv: hash,
+            hash_kv,
             track_leases_after,
             lease_usage: LeaseUsage::default(),
             next_record_index: 0,

@@ -1,7 +1,7 @@
 //! Sequential processing of snapshot data: splitting it, limiting its size and hashing it.
 //!
-//! All callers share the `Splitter` in `intake`. Each caller provides a `DatabaseSink` that
-//! consumes the bytes of the database.
+//! All callers share the `DatabaseExtractor` in `intake`. Each caller provides a `DatabaseSink`
+//! that consumes the bytes of the database.
 
 use std::io;
 

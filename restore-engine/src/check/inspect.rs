@@ -540,8 +540,8 @@ pub(crate) struct BadSectorReader<R> {
 }
 
 impl<R: ReadAt> BadSectorReader<R> {
-    pub(crate) fn new(inner: R, is_damage: IsDamage) -> Self {
-        Self { inner, is_damage_error: is_damage, unreadable_ranges: Mutex::default() }
+    pub(crate) fn new(inner: R, is_damage_error: IsDamage) -> Self {
+        Self { inner, is_damage_error, unreadable_ranges: Mutex::default() }
     }
 
     /// Returns a finding for each unreadable range encountered so far.

@@ -197,11 +197,11 @@ impl<'a, R: ReadAt> SemanticCheck<'a, R> {
     fn new(
         db: &'a Db<R>,
         metadata: &'a DatabaseMetadata,
-        meta_checker: &'a MetaBucketChecker<'a>,
+        meta_bucket_checker: &'a MetaBucketChecker<'a>,
         budget: ScanBudget,
     ) -> Self {
         let mut findings = Vec::new();
-        let expected_hash = match meta_checker.expected_hash_kv() {
+        let expected_hash_kv = match meta_bucket_checker.expected_hash_kv() {
             Some(Ok(hash)) => Some(hash),
             Some(Err(finding)) => {
                 findings.push(finding);
@@ -210,21 +210,21 @@ impl<'a, R: ReadAt> SemanticCheck<'a, R> {
             None => None,
         };
 
-        let revision = expected_hash.map_or(metadata.facts.revision, |hash| hash.revision);
-        let extent = ScanRevisionBounds {
+        let revision = expected_hash_kv.map_or(metadata.facts.revision, |hash| hash.revision);
+        let scan_extent = ScanRevisionBounds {
             revision,
-            compact_revision: meta_checker.compact_revision(),
+            compact_revision: meta_bucket_checker.compact_revision(),
             reads_past_revision: true,
         };
-        let names = StatsNameTables::default();
+        let name_tables = StatsNameTables::default();
         Self {
             db,
             metadata,
-            meta_bucket_checker: meta_checker,
+            meta_bucket_checker,
             budget,
-            scan_extent: extent,
-            name_tables: names,
-            expected_hash_kv: expected_hash,
+            scan_extent,
+            name_tables,
+            expected_hash_kv,
             findings,
         }
     }

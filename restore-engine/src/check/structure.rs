@@ -114,11 +114,11 @@ pub(crate) fn check_with_observer<R: ReadAt, L: LeafVisitor>(
     let result = checker.run();
     progress.end();
 
-    result.map(|strays| StructureCheckResult {
+    result.map(|unreachable_pages| StructureCheckResult {
         used_pages: checker.used_pages.count(),
         lost_subtrees: checker.findings.lost_subtree_count(),
         findings: checker.findings.into_findings(),
-        unreachable_pages: strays,
+        unreachable_pages,
     })
 }
 

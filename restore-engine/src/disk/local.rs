@@ -278,7 +278,7 @@ impl FileOpenMonitor {
     /// Fails if a directory cannot be read.
     pub(crate) fn start(dirs: &[PathBuf]) -> Result<Self> {
         let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).ok();
-        let mut files = BTreeSet::new();
+        let mut monitored_files = BTreeSet::new();
 
         for dir in dirs.iter().filter(|dir| dir.is_dir()) {
             let to_error = |source| Error::io("read", dir, source);
@@ -287,7 +287,7 @@ impl FileOpenMonitor {
                 if is_etcd_data_file(&path)
                     && let Ok(metadata) = path.metadata()
                 {
-                    files.insert((metadata.dev(), metadata.ino()));
+                    monitored_files.insert((metadata.dev(), metadata.ino()));
                 }
             }
 
@@ -296,7 +296,7 @@ impl FileOpenMonitor {
                 let _ = inotify::add_watch(events, dir, WatchFlags::OPEN | WatchFlags::ONLYDIR);
             }
         }
-        Ok(Self { inotify: events, monitored_files: files })
+        Ok(Self { inotify: events, monitored_files })
     }
 
     /// Returns `true` if an etcd data file was opened after monitoring started, or is open in

@@ -303,7 +303,7 @@ impl<'a> Txn<'a> {
 
 impl<'a> TxnCompare<'a> {
     fn decode(message: ProtobufMessage<'a>) -> Option<Self> {
-        let relation = match message.u64_field(1) {
+        let operator = match message.u64_field(1) {
             0 => CompareOperator::Equal,
             1 => CompareOperator::Greater,
             2 => CompareOperator::Less,
@@ -318,7 +318,7 @@ impl<'a> TxnCompare<'a> {
             4 => CompareTarget::Lease(message.i64_field(8)),
             _ => return None,
         };
-        Some(Self { range: message.key_range(3, 64)?, operator: relation, target })
+        Some(Self { range: message.key_range(3, 64)?, operator, target })
     }
 }
 

@@ -49,10 +49,10 @@ fn compare_states_in_passes<R: ReadAt>(
     let groups = KindGroupRegistry::default();
     let mut counts = BTreeMap::<u16, KindChanges>::new();
     let mut next_hash = Some(0);
-    while let Some(first) = next_hash {
+    while let Some(first_key_hash) = next_hash {
         let mut table = ValueChecksumTable {
             by_key_hash: HashMap::new(),
-            first_key_hash: first,
+            first_key_hash,
             last_key_hash: u64::MAX,
             capacity,
         };
@@ -106,12 +106,12 @@ struct ValueChecksumTable {
 }
 
 impl ValueChecksumTable {
-    fn put(&mut self, is_newest: bool, (hash, group, sum): (u64, u16, u32)) {
+    fn put(&mut self, is_newest: bool, (hash, kind_group_id, sum): (u64, u16, u32)) {
         if !(self.first_key_hash..=self.last_key_hash).contains(&hash) {
             return;
         }
         let absent = ValueChecksums {
-            kind_group_id: group,
+            kind_group_id,
             restored: ABSENT_KEY_CHECKSUM,
             newest: ABSENT_KEY_CHECKSUM,
         };

@@ -44,17 +44,11 @@ pub(crate) const COMPACT_REV_KEY: &str = "compact_rev_key";
 const fn key_rule(
     prefix: &'static str,
     description: &'static str,
-    since: &'static str,
-    treatment: RestoreKeyAction,
-    source: &'static str,
+    since_kubernetes_version: &'static str,
+    action: RestoreKeyAction,
+    upstream_source_path: &'static str,
 ) -> RestoreKeyRule {
-    RestoreKeyRule {
-        prefix,
-        description,
-        since_kubernetes_version: since,
-        action: treatment,
-        upstream_source_path: source,
-    }
+    RestoreKeyRule { prefix, description, since_kubernetes_version, action, upstream_source_path }
 }
 
 /// The rules for all Kubernetes keys that a restore excludes or counts.
@@ -77,8 +71,10 @@ pub(crate) const RESTORE_KEY_RULES: [RestoreKeyRule; 16] = {
             "1.12, by default 1.14", CountForChecklist("node leases"), "pkg/kubelet/kubelet.go"),
         key_rule("events/", "events, lease 1 h", "1.0",
             CountForChecklist("events"), "pkg/registry/core/event/storage/storage.go"),
-        key_rule("minions/", "nodes", "1.0", CountForChecklist("nodes"), "pkg/registry/core/node/storage"),
-        key_rule("pods/", "pods", "1.0", CountForChecklist("pods"), "pkg/registry/core/pod/storage"),
+        key_rule("minions/", "nodes", "1.0",
+            CountForChecklist("nodes"), "pkg/registry/core/node/storage"),
+        key_rule("pods/", "pods", "1.0",
+            CountForChecklist("pods"), "pkg/registry/core/pod/storage"),
         key_rule("validatingwebhookconfigurations/", "webhooks that may refuse writes", "1.9",
             CountForChecklist("webhooks"), "pkg/registry/admissionregistration"),
         key_rule("mutatingwebhookconfigurations/", "webhooks that may change writes", "1.9",
@@ -89,14 +85,17 @@ pub(crate) const RESTORE_KEY_RULES: [RestoreKeyRule; 16] = {
         key_rule("persistentvolumes/", "volumes of the provider", "1.0",
             CountForChecklist("persistentvolumes"), "pkg/registry/core/persistentvolume/storage"),
         key_rule("volumeattachments/", "which volume is attached to which node", "1.9",
-            CountForChecklist("volumeattachments"), "pkg/registry/storage/volumeattachment/storage"),
+            CountForChecklist("volumeattachments"),
+            "pkg/registry/storage/volumeattachment/storage"),
         key_rule("certificatesigningrequests/", "requests for certificates, removed within a day",
             "1.4", CountForChecklist("certificatesigningrequests"), "pkg/registry/certificates"),
         key_rule("secrets/kube-system/bootstrap-token-", "tokens of nodes that join, which expire",
-            "1.6", CountForChecklist("bootstrap tokens"), "staging/src/k8s.io/cluster-bootstrap/token/api"),
+            "1.6", CountForChecklist("bootstrap tokens"),
+            "staging/src/k8s.io/cluster-bootstrap/token/api"),
         // The only key that is not under one of the prefixes.
         key_rule(COMPACT_REV_KEY, "the revision that API servers compacted last", "1.6",
-            CountForChecklist(COMPACT_REV_KEY), "staging/src/k8s.io/apiserver/pkg/storage/etcd3/compact.go"),
+            CountForChecklist(COMPACT_REV_KEY),
+            "staging/src/k8s.io/apiserver/pkg/storage/etcd3/compact.go"),
     ]
 };
 

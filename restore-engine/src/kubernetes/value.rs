@@ -265,7 +265,8 @@ impl CborReader<'_> {
             return (!matches!(parent, CborContainer::RemainingItems(_)))
                 .then_some(CborToken::Break);
         }
-        if matches!(parent, CborContainer::StringChunks(chunk_type) if chunk_type != major || info == 31)
+        if let CborContainer::StringChunks(chunk_type) = parent
+            && (chunk_type != major || info == 31)
         {
             return None;
         }

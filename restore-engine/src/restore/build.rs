@@ -74,18 +74,18 @@ pub(super) fn copy_and_patch_database(
         }
     };
 
-    let mut changes = patch_cluster_metadata(plan, db_path, progress)?;
+    let mut change_descriptions = patch_cluster_metadata(plan, db_path, progress)?;
     let mut verification = verify::verify_database(&file, db_path, None, progress)?;
 
-    let dangling = rebuild::missing_leases_report(&verification.missing_leases);
-    if let Some(dangling) = &dangling {
+    let dangling_leases = rebuild::missing_leases_report(&verification.missing_leases);
+    if let Some(dangling_leases) = &dangling_leases {
         let insert = [(
             buckets::LEASE.to_vec(),
             rebuild::replacement_lease_records(&verification.missing_leases),
         )]
         .into();
         patch::apply(db_path, &Patch { insert, ..Patch::default() })?;
-        changes.push(describe_lease_repair(dangling));
+        change_descriptions.push(describe_lease_repair(dangling_leases));
         // Verify again, because the patch wrote new pages.
         verification = verify::verify_database(&file, db_path, None, progress)?;
     }
@@ -94,9 +94,9 @@ pub(super) fn copy_and_patch_database(
     Ok(BuiltDatabase {
         source_sha256,
         verification,
-        change_descriptions: changes,
+        change_descriptions,
         rebuild_summary: None,
-        dangling_leases: dangling,
+        dangling_leases,
         kubernetes_facts: None,
     })
 }
@@ -145,15 +145,15 @@ pub(super) fn rebuild_database(
         roles_dropped: changes.roles_dropped,
         ..outcome.summary
     };
-    let dangling = rebuild::missing_leases_report(&outcome.missing_leases);
+    let dangling_leases = rebuild::missing_leases_report(&outcome.missing_leases);
     changes.descriptions.extend(describe_rebuild(&rebuilt));
-    changes.descriptions.extend(dangling.as_ref().map(describe_lease_repair));
+    changes.descriptions.extend(dangling_leases.as_ref().map(describe_lease_repair));
     Ok(BuiltDatabase {
         source_sha256,
         verification,
         change_descriptions: changes.descriptions,
         rebuild_summary: Some(rebuilt),
-        dangling_leases: dangling,
+        dangling_leases,
         kubernetes_facts: outcome.kubernetes_facts,
     })
 }

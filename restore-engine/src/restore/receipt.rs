@@ -171,11 +171,11 @@ const RESTORE_OTHERS_HEADING: &str =
     "Before starting any member, restore each of the other members on its own host";
 const START_ETCD_HEADING: &str = "Stop every member of the old cluster, then start etcd";
 const UNDO_HEADING: &str = "To undo this restore, stop etcd and run";
-const ADD_MEMBERS_HEADING: &str = "Once etcd is running, add the other members one at a time. Start each \
-    one with an empty data\ndirectory and the settings that `member add` prints, then run \
-    `etcdctl member promote`";
-const COPY_DATA_DIRS_HEADING: &str = "Copy each directory to the same path on its member's host, where it \
-                            must not exist yet";
+const ADD_MEMBERS_HEADING: &str = "Once etcd is running, add the other members one at a time. \
+    Start each one with an empty data\ndirectory and the settings that `member add` prints, then \
+    run `etcdctl member promote`";
+const COPY_DATA_DIRS_HEADING: &str = "Copy each directory to the same path on its member's host, \
+    where it must not exist yet";
 
 /// Formats each command as a `member: command` line.
 fn member_command_lines(commands: &[MemberCommand]) -> impl Iterator<Item = String> {

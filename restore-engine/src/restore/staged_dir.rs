@@ -89,20 +89,20 @@ impl StagedDir {
             &moved_aside_note_path(&aside),
             &moved_aside_note_text(plan, &moved),
         )?;
-        let exchange = match self.target_dir.state {
+        let pending_swap = match self.target_dir.state {
             TargetDirState::OccupiedUnmovable => {
                 self.move_old_entries_aside(disk, &aside, renames)?
             }
             _ => self.plan_dir_swap(&self.staging_dir.content_dir, path, &aside),
         };
 
-        if let Some(exchange) = &exchange {
-            self.write_swap_marker(disk, exchange)?;
-            renames.rename(&exchange.staged_path, &exchange.aside_path)?;
+        if let Some(pending_swap) = &pending_swap {
+            self.write_swap_marker(disk, pending_swap)?;
+            renames.rename(&pending_swap.staged_path, &pending_swap.aside_path)?;
         } else if self.target_dir.state == TargetDirState::Occupied {
             renames.rename(path, &aside)?;
         }
-        Ok(ClearedTarget { moved_aside: Some(moved), pending_swap: exchange })
+        Ok(ClearedTarget { moved_aside: Some(moved), pending_swap })
     }
 
     /// Moves aside the entries of a directory that cannot be renamed, except for an entry that will

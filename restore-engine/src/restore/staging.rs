@@ -82,7 +82,7 @@ impl RestoreStaging {
 
     /// Checks that the targets may be written, and creates the staging directories.
     pub(super) fn prepare(disk: &Disk, plan: &Plan) -> Result<Self> {
-        let (layouts, remarks) = examine_targets(plan)?;
+        let (layouts, target_notices) = examine_targets(plan)?;
         let mut staging = Self {
             disk: disk.clone(),
             timestamp: plan.stamp(),
@@ -90,7 +90,7 @@ impl RestoreStaging {
             created_dirs: Vec::new(),
             members: Vec::new(),
             layouts: Vec::new(),
-            target_notices: remarks,
+            target_notices,
             cleanup_messages: Vec::new(),
         };
         if let Some(common_dir) = common_parent(plan, &layouts) {
@@ -115,10 +115,9 @@ impl RestoreStaging {
             let data_dir = content.join(target.data_dir.file_name().unwrap_or_default());
             let relative_wal_dir = target.wal_dir.as_ref();
             let relative_wal_dir =
-                relative_wal_dir.and_then(|wal| wal.strip_prefix(&target.data_dir).ok());
-            let wal = data_dir.join(relative_wal_dir.unwrap_or(Path::new(WAL_DIR)));
-            self.members
-                .push(StagedMemberPaths { snap_dir: data_dir.join(SNAP_DIR), wal_dir: wal });
+                relative_wal_dir.and_then(|wal_dir| wal_dir.strip_prefix(&target.data_dir).ok());
+            let wal_dir = data_dir.join(relative_wal_dir.unwrap_or(Path::new(WAL_DIR)));
+            self.members.push(StagedMemberPaths { snap_dir: data_dir.join(SNAP_DIR), wal_dir });
         }
         Ok(())
     }
@@ -141,18 +140,18 @@ impl RestoreStaging {
                 let (index, rest) = layout.find_containing_dir(path)?;
                 Some(contents.get(index)?.join(rest))
             };
-            let snap = staged_path(Path::new(SNAP_DIR));
+            let snap_dir = staged_path(Path::new(SNAP_DIR));
             // An external WAL directory is always last in the list.
-            let wal = match &layout.relative_wal_dir {
+            let wal_dir = match &layout.relative_wal_dir {
                 Some(relative_path) => staged_path(relative_path),
                 None => contents.last().cloned(),
             };
-            let (Some(snap), Some(wal)) = (snap, wal) else {
+            let (Some(snap_dir), Some(wal_dir)) = (snap_dir, wal_dir) else {
                 return Err(Error::invalid_request(
                     "cannot determine a member's target directory".to_owned(),
                 ));
             };
-            self.members.push(StagedMemberPaths { snap_dir: snap, wal_dir: wal });
+            self.members.push(StagedMemberPaths { snap_dir, wal_dir });
         }
 
         self.layouts = layouts;
@@ -167,7 +166,7 @@ impl RestoreStaging {
         &mut self,
         target_dir: TargetDir,
         template_dir: Option<&Path>,
-        holds_entire_member: bool,
+        holds_database_and_wal: bool,
     ) -> Result<PathBuf> {
         let root = if matches!(
             target_dir.state,
@@ -192,7 +191,7 @@ impl RestoreStaging {
         self.staged_dirs.push(StagedDir {
             target_dir,
             attribute_source_dir: template_dir.map(Path::to_path_buf),
-            holds_database_and_wal: holds_entire_member,
+            holds_database_and_wal,
             staging_dir: LockedStagingDir { root, content_dir: content.clone(), _lock: lock },
         });
         Ok(content)
@@ -252,14 +251,14 @@ impl RestoreStaging {
         for dir in self.staged_dirs.iter().rev() {
             // Clear all targets before filling any. If one cannot be moved aside, the restore fails
             // before any new data is visible.
-            let ClearedTarget { moved_aside: moved, pending_swap: exchange } =
+            let ClearedTarget { moved_aside: moved, pending_swap } =
                 dir.move_old_data_aside(&self.disk, plan, &mut renames)?;
             moved_aside.extend(moved);
-            exchanges.push(exchange);
+            exchanges.push(pending_swap);
         }
 
-        for (dir, exchange) in self.staged_dirs.iter().zip(exchanges.iter().rev()) {
-            match exchange {
+        for (dir, pending_swap) in self.staged_dirs.iter().zip(exchanges.iter().rev()) {
+            match pending_swap {
                 Some(PendingDirSwap {
                     aside_path: aside,
                     target_path: path,
@@ -290,10 +289,10 @@ impl RestoreStaging {
         }
         self.staged_dirs.clear();
         self.created_dirs.clear();
-        let notices = std::mem::take(&mut self.cleanup_messages);
+        let cleanup_messages = std::mem::take(&mut self.cleanup_messages);
         Ok(InstallOutcome {
             moved_aside,
-            cleanup_messages: notices,
+            cleanup_messages,
             target_notices: std::mem::take(&mut self.target_notices),
         })
     }
@@ -398,7 +397,7 @@ impl OldDataGuard {
 
         // Start watching before locking. A process that opens the database earlier gets the lock,
         // and one that opens it later is detected.
-        let watch = FileOpenMonitor::start(&dirs)?;
+        let open_monitor = FileOpenMonitor::start(&dirs)?;
         let mut locks = Vec::new();
         for (path, file) in databases {
             let by = "etcd is running and holds a lock on it";
@@ -406,7 +405,7 @@ impl OldDataGuard {
         }
 
         let data_dirs = layouts.iter().map(|layout| layout.data_dir.clone()).collect();
-        Ok(Self { _locks: locks, open_monitor: watch, data_dirs })
+        Ok(Self { _locks: locks, open_monitor, data_dirs })
     }
 
     /// Checks that no other process opened the old files. Call this after the renames.

@@ -273,7 +273,7 @@ fn is_mount_or_symlink(path: &Path) -> Result<bool> {
 fn examine_dir(
     relative_path: Option<PathBuf>,
     path: PathBuf,
-    pinned_entries: Vec<OsString>,
+    unmovable_entries: Vec<OsString>,
     is_pinned_dir: bool,
 ) -> Result<TargetDir> {
     if !exists(&path)? {
@@ -281,7 +281,7 @@ fn examine_dir(
             relative_path,
             path,
             state: TargetDirState::Absent,
-            unmovable_entries: pinned_entries,
+            unmovable_entries,
         });
     }
     if !path.is_dir() {
@@ -289,13 +289,13 @@ fn examine_dir(
     }
 
     let occupied =
-        data_entries(&path)?.iter().any(|entry| !is_unmovable_entry(&pinned_entries, entry));
+        data_entries(&path)?.iter().any(|entry| !is_unmovable_entry(&unmovable_entries, entry));
     let state = match occupied {
         false => TargetDirState::Empty,
         true if is_pinned_dir || !can_be_renamed(&path)? => TargetDirState::OccupiedUnmovable,
         true => TargetDirState::Occupied,
     };
-    Ok(TargetDir { relative_path, path, state, unmovable_entries: pinned_entries })
+    Ok(TargetDir { relative_path, path, state, unmovable_entries })
 }
 
 /// Returns `true` if the file name of `entry` is one of `pinned_entries`.

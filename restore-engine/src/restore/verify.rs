@@ -81,18 +81,13 @@ pub(super) fn verify_database(
 
     let leases_unchecked =
         record_findings.iter().any(|finding| finding.code == kinds::LEASES_UNCHECKED.code);
-    let dangling = match contents.leases.dangling_keys {
+    let missing_leases = match contents.leases.dangling_keys {
         0 if !leases_unchecked => MissingLeases::new(),
         _ => rebuild::find_missing_leases(&db)?,
     };
     findings
         .extend(record_findings.into_iter().filter(|finding| finding.severity == Severity::Damage));
-    Ok(DatabaseVerification {
-        hash_kv,
-        live_keys: contents.live.keys,
-        findings,
-        missing_leases: dangling,
-    })
+    Ok(DatabaseVerification { hash_kv, live_keys: contents.live.keys, findings, missing_leases })
 }
 
 /// Checks the page structure of a database, and fails if it is corrupt.

@@ -254,16 +254,15 @@ impl CandidateWalEntries {
         }
         self.has_writes |= matches!(request, RaftRequest::Kv(_)) && request.can_change_data();
 
-        let mut matching_revisions = 0;
+        let mut matching_revision_mask = 0;
         for (bit, rows) in newest.revisions.iter().enumerate() {
-            matching_revisions |=
+            matching_revision_mask |=
                 u8::from(rows.iter().all(|row| row.can_result_from(request))) << bit;
         }
         let is_unconditional = matches!(request, RaftRequest::Kv(KvOperation::Put(put))
             if put.lease == 0 && !put.ignore_value && !put.ignore_lease);
-        if matching_revisions != 0 || is_unconditional {
-            self.entries
-                .push_back(CandidateWalEntry { index, matching_revision_mask: matching_revisions });
+        if matching_revision_mask != 0 || is_unconditional {
+            self.entries.push_back(CandidateWalEntry { index, matching_revision_mask });
         }
         if self.entries.len() > MAX_CANDIDATE_ENTRIES {
             self.entries.pop_front();

@@ -87,13 +87,12 @@ impl WalEntryApplier<'_> {
             return Ok(());
         }
 
-        let ReplayState { buckets, passwords, revision, compact_revision: compacted, .. } =
-            &mut *self.state;
+        let ReplayState { buckets, passwords, revision, compact_revision, .. } = &mut *self.state;
         match request {
             RaftRequest::NoEffect | RaftRequest::Kv(_) => Ok(()),
             RaftRequest::Compact { revision: requested } => {
                 if *requested <= revision.0 {
-                    *compacted = (*compacted).max(*requested);
+                    *compact_revision = (*compact_revision).max(*requested);
                 }
                 Ok(())
             }

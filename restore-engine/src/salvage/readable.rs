@@ -269,14 +269,18 @@ struct KeyRecordMerger {
 
 impl KeyRecordMerger {
     /// Finds every leaf in the file that contains records of the `key` bucket, reachable or not.
-    fn scan<R: ReadAt>(db: &Db<R>, bucket: Option<&Bucket>, compacted: Revision) -> Result<Self> {
+    fn scan<R: ReadAt>(
+        db: &Db<R>,
+        bucket: Option<&Bucket>,
+        compact_revision: Revision,
+    ) -> Result<Self> {
         let mut rows = Self {
             leaves: Vec::new(),
             pending_records: BTreeMap::new(),
             pending_bytes: 0,
             damaged_ranges: Vec::new(),
             revision_gaps: Vec::new(),
-            compact_revision: compacted,
+            compact_revision,
             last_written: RowKey::put(Revision::FIRST, 0),
         };
         let reachable = rows.find_reachable_leaves(db, bucket)?;

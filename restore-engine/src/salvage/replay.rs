@@ -246,12 +246,11 @@ impl Replay {
     }
 
     fn digest(&self) -> Sha256Digest {
-        let ReplayState {
-            revision, compact_revision: compacted, new_records: spool, buckets, ..
-        } = &self.state;
+        let ReplayState { revision, compact_revision: compacted, new_records, buckets, .. } =
+            &self.state;
         let mut sha = RunningSha256::new();
         let summary =
-            format!("{:?} {:?} {revision} {compacted}", self.base.sum(), spool.checksum());
+            format!("{:?} {:?} {revision} {compacted}", self.base.sum(), new_records.checksum());
         sha.update(summary.as_bytes());
         for (bucket, rows) in buckets.buckets() {
             for part in rows.iter().flat_map(|(key, value)| [*bucket, key, value]) {
@@ -359,12 +358,11 @@ impl Replay {
 
     fn apply_batch(
         &mut self,
-        keys: LiveKeys,
+        live_keys: LiveKeys,
         last: u64,
         context: &ReplayContext<'_>,
     ) -> ApplyEntryResult {
-        let mut applier =
-            WalEntryApplier { base: &self.base, state: &mut self.state, live_keys: keys };
+        let mut applier = WalEntryApplier { base: &self.base, state: &mut self.state, live_keys };
         let mut outcome = Ok(());
         context.wal.read(context.tail, self.last_index + 1..=last, &mut |entry| {
             context.check_interrupt()?;

@@ -134,7 +134,7 @@ impl LiveRecordSet {
         let Some(revision) = marks.iter().map(|marks| Revision(marks.as_of_revision)).max() else {
             return Ok(Vec::new());
         };
-        let extent = ScanRevisionBounds {
+        let scan_bounds = ScanRevisionBounds {
             revision,
             compact_revision: NEVER_COMPACTED,
             reads_past_revision: false,
@@ -144,11 +144,11 @@ impl LiveRecordSet {
         let table_bytes = ScanBudget::from(DEFAULT_SCAN_WORKERS).table / marks.len();
         let new_set = |marks: &LiveRecordLimits| {
             let keys = LastRecordTracker::new(NoopAnalyzer, *marks, table_bytes, db.scratch_dir());
-            Self(MultiPassHashKv::new(keys, extent, DEFAULT_SCAN_WORKERS))
+            Self(MultiPassHashKv::new(keys, scan_bounds, DEFAULT_SCAN_WORKERS))
         };
         let mut sets: Vec<_> = marks.iter().map(new_set).collect();
 
-        let visitor = LeafSummarizer { scan_bounds: extent, tracks_keys: true };
+        let visitor = LeafSummarizer { scan_bounds, tracks_keys: true };
         loop {
             walk_leaves(db, bucket, DEFAULT_SCAN_WORKERS, &visitor, &mut |mut leaves| {
                 let flow = check_leaf_errors(&mut leaves)?;
@@ -221,25 +221,25 @@ impl StreamingHashKv {
         })
     }
 
-    /// Starts a hash at `revision`. `newest` is the result of a scan with the limits from
+    /// Starts a hash at `revision`. `live_records` is the result of a scan with the limits from
     /// [`StreamingHashKv::required_live_record_limits`].
     pub(crate) fn new(
         revision: Revision,
         compact_revision: i64,
-        newest: Option<LiveRecordSet>,
+        live_records: Option<LiveRecordSet>,
     ) -> Self {
-        let mut sum = RunningCrc::default();
-        sum.update(buckets::KEY);
+        let mut checksum = RunningCrc::default();
+        checksum.update(buckets::KEY);
 
-        let newest = newest.filter(LiveRecordSet::has_live_keys);
+        let live_records = live_records.filter(LiveRecordSet::has_live_keys);
         Self {
             scan_bounds: ScanRevisionBounds {
                 revision,
                 compact_revision,
                 reads_past_revision: false,
             },
-            live_records: newest,
-            checksum: sum,
+            live_records,
+            checksum,
         }
     }
 
@@ -357,23 +357,24 @@ impl KeyBucketScan {
     }
 
     /// Scans the `key` bucket in as many passes as needed. Afterward,
-    /// [`MultiPassHashKv::is_newest`] is valid for records up to the revision `marks.marked`.
+    /// [`MultiPassHashKv::is_newest`] is valid for records up to the revision
+    /// `marks.max_record_revision`.
     pub(crate) fn run_with_limits<R: ReadAt>(
         db: &Db<R>,
         bucket: &Bucket,
-        extent: ScanRevisionBounds,
+        scan_bounds: ScanRevisionBounds,
         workers: usize,
         tracks_keys: bool,
         marks: LiveRecordLimits,
     ) -> Result<Self> {
-        let visitor = LeafSummarizer { scan_bounds: extent, tracks_keys };
+        let visitor = LeafSummarizer { scan_bounds, tracks_keys };
         let keys = LastRecordTracker::new(
             NoopAnalyzer,
             marks,
             ScanBudget::from(workers).table,
             db.scratch_dir(),
         );
-        let hasher = MultiPassHashKv::new(keys, extent, workers);
+        let hasher = MultiPassHashKv::new(keys, scan_bounds, workers);
         let mut scan = Self { empty_key_is_live: false, hasher };
 
         loop {

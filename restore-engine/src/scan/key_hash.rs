@@ -97,13 +97,13 @@ pub(crate) struct MultiPassHashKv<A: KeyHistoryAnalyzer> {
 
 impl<A: KeyHistoryAnalyzer> MultiPassHashKv<A> {
     pub(crate) fn new(
-        keys: LastRecordTracker<A>,
-        extent: ScanRevisionBounds,
+        key_tracker: LastRecordTracker<A>,
+        scan_bounds: ScanRevisionBounds,
         workers: usize,
     ) -> Self {
         Self {
-            key_tracker: keys,
-            scan_bounds: extent,
+            key_tracker,
+            scan_bounds,
             workers,
             crc_combiner: CrcCombiner::new(),
             is_first_pass: true,
@@ -189,7 +189,7 @@ impl<A: KeyHistoryAnalyzer> MultiPassHashKv<A> {
     }
 
     /// Returns `true` if the record at `index` is the newest record of a live key. The result is
-    /// only valid for records up to [`super::keys::MarkLimits::max_record_revision`].
+    /// only valid for records up to [`super::keys::LiveRecordLimits::max_record_revision`].
     pub(crate) fn is_newest(&self, index: u32) -> bool {
         self.key_tracker.is_newest(index)
     }
@@ -327,7 +327,7 @@ impl<A: KeyHistoryAnalyzer> HashKvRecordFilter<'_, A> {
         walk_leaves(db, bucket, self.hasher.workers, &RecordChecksumVisitor, &mut |leaves| {
             for (_, rows) in leaves {
                 let rows = rows?;
-                // The remaining leaves are already included in `tail_sum`.
+                // The remaining leaves are already included in `uncompacted_checksum`.
                 if rows
                     .first()
                     .is_some_and(|(key, _)| key.main.0 > self.hasher.scan_bounds.compact_revision)

@@ -151,9 +151,9 @@ impl<A: KeyHistoryAnalyzer> LastRecordTracker<A> {
 
     fn with_capacity(
         analyzer: A,
-        marks: LiveRecordLimits,
-        capacity: usize,
-        scratch: ScratchFile,
+        live_record_limits: LiveRecordLimits,
+        shard_capacity: usize,
+        spill_file: ScratchFile,
     ) -> Self {
         let new_shard = |_| KeyShard {
             last_records: LastKeyRecordTable::default(),
@@ -171,11 +171,11 @@ impl<A: KeyHistoryAnalyzer> LastRecordTracker<A> {
         let shards = (0..KEY_SHARD_COUNT).map(new_shard).collect();
         Self {
             analyzer,
-            live_record_limits: marks,
-            shard_capacity: capacity,
+            live_record_limits,
+            shard_capacity,
             shards,
             live_record_bitmap: Vec::new(),
-            spill_file: scratch,
+            spill_file,
             next_record_index: 0,
         }
     }
@@ -382,25 +382,15 @@ impl<A: KeyHistoryAnalyzer> KeyShard<A> {
             return Ok(());
         };
 
-        let KeyRecordSummary {
-            main_revision: main,
-            sub_revision: sub,
-            is_tombstone: tombstone,
-            analyzer_fields: facts,
-            ..
-        } = *row;
-        let last = LastKeyRecord {
-            main_revision: main,
-            sub_revision: sub,
-            index,
-            is_tombstone: tombstone,
-            analyzer_fields: facts,
-        };
+        let KeyRecordSummary { main_revision, sub_revision, is_tombstone, analyzer_fields, .. } =
+            *row;
+        let last =
+            LastKeyRecord { main_revision, sub_revision, index, is_tombstone, analyzer_fields };
         let previous = self.last_records.insert(row.fingerprint.table_key, last);
 
         let revision = context.live_record_limits.as_of_revision;
-        if let Some(previous) =
-            previous.filter(|previous| previous.main_revision <= revision && main > revision)
+        if let Some(previous) = previous
+            .filter(|previous| previous.main_revision <= revision && main_revision > revision)
         {
             self.live_keys += mark_newest_record(
                 &previous,
@@ -614,11 +604,12 @@ mod tests {
                 is_tombstone: *tombstone,
                 analyzer_fields: *key,
             }).collect();
-            let marks = LiveRecordLimits { as_of_revision: revision, max_record_revision: revision };
+            let limits =
+                LiveRecordLimits { as_of_revision: revision, max_record_revision: revision };
             let dir = disk_backed_tempdir();
             let scratch = ScratchFile::new(spills.then(|| dir.path()));
             let analyzer = CountingAnalyzer { silent };
-            let mut keys = LastRecordTracker::with_capacity(analyzer, marks, capacity, scratch);
+            let mut keys = LastRecordTracker::with_capacity(analyzer, limits, capacity, scratch);
 
             let mut passes = 0;
             loop {

@@ -191,15 +191,15 @@ impl<F> LeafRecordSummary<F> {
     }
 
     /// Appends a record without adding it to the checksum.
-    pub(crate) fn push(&mut self, key: RowKey, fingerprint: KeyFingerprint, facts: F) {
-        let sub = u32::try_from(key.sub).unwrap_or(u32::MAX);
+    pub(crate) fn push(&mut self, key: RowKey, fingerprint: KeyFingerprint, analyzer_fields: F) {
+        let sub_revision = u32::try_from(key.sub).unwrap_or(u32::MAX);
         let RowKey { main, tombstone, .. } = key;
         self.records.push(KeyRecordSummary {
             fingerprint,
             main_revision: main.0,
-            sub_revision: sub,
+            sub_revision,
             is_tombstone: tombstone,
-            analyzer_fields: facts,
+            analyzer_fields,
         });
         self.revision_range = Some((self.revision_range.map_or(key, |(first, _)| first), key));
     }

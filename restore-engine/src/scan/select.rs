@@ -163,7 +163,7 @@ struct SelectedLeafRecords<T> {
     revision_range: (Revision, Revision),
 }
 
-/// Applies a [`Choose`] callback to the records of each leaf page, up to the revision `up_to`.
+/// Applies a [`Choose`] callback to the records of each leaf page, up to `max_revision`.
 struct RecordSelectionVisitor<'a, T> {
     select_record: &'a Choose<'a, T>,
     max_revision: Revision,
@@ -174,7 +174,7 @@ impl<T: Send> LeafVisitor for RecordSelectionVisitor<'_, T> {
     type Out = Option<SelectedLeafRecords<T>>;
 
     fn visit_leaf(&self, (): &mut (), _: u64, node: &Node<'_>) -> (Self::Out, usize) {
-        let mut rows = Vec::new();
+        let mut records = Vec::new();
         let mut revision_range = None;
         let mut heap_bytes = 0;
 
@@ -191,14 +191,14 @@ impl<T: Send> LeafVisitor for RecordSelectionVisitor<'_, T> {
             if (row_key.main <= self.max_revision && !kv.key.is_empty())
                 && let Some((selected, selected_bytes)) = (self.select_record)(row_key, &kv)
             {
-                rows.push(selected);
+                records.push(selected);
                 heap_bytes += selected_bytes;
             }
         }
 
-        heap_bytes += rows.capacity() * size_of::<T>();
+        heap_bytes += records.capacity() * size_of::<T>();
         let revision_range = revision_range.unwrap_or((Revision(1), Revision(1)));
-        (Some(SelectedLeafRecords { records: rows, revision_range }), heap_bytes)
+        (Some(SelectedLeafRecords { records, revision_range }), heap_bytes)
     }
 
     fn corrupt_page_substitute(&self) -> Option<Self::Out> {

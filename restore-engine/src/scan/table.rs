@@ -76,7 +76,7 @@ impl<F: AnalyzerFields> KeyRecordSummary<F> {
     /// Appends the encoded summary, about 22 bytes, to `out`. The revision is stored as an offset
     /// from `base`.
     pub(crate) fn encode(&self, base: i64, out: &mut Vec<u8>) {
-        let NumericAnalyzerFields { create_revision, version, value_bytes, analyzer_bits: labels } =
+        let NumericAnalyzerFields { create_revision, version, value_bytes, analyzer_bits } =
             self.analyzer_fields.to_numbers();
         let numbers = [
             self.main_revision.wrapping_sub(base).cast_unsigned(),
@@ -84,7 +84,7 @@ impl<F: AnalyzerFields> KeyRecordSummary<F> {
             self.main_revision.wrapping_sub(create_revision).cast_unsigned(),
             version.cast_unsigned(),
             value_bytes.into(),
-            labels,
+            analyzer_bits,
         ];
 
         numbers.into_iter().for_each(|number| encode_varint(number, out));
@@ -93,21 +93,21 @@ impl<F: AnalyzerFields> KeyRecordSummary<F> {
 
     /// Decodes a summary written by [`Self::encode`], and advances `bytes` past it.
     pub(crate) fn decode(base: i64, bytes: &mut &[u8]) -> Option<Self> {
-        let [revision_offset, sub_and_flag, age, version, value_bytes, labels] =
+        let [revision_offset, sub_and_flag, age, version, value_bytes, analyzer_bits] =
             decode_varints(bytes)?;
-        let main = base.wrapping_add(revision_offset.cast_signed());
+        let main_revision = base.wrapping_add(revision_offset.cast_signed());
         let numbers = NumericAnalyzerFields {
-            create_revision: main.wrapping_sub(age.cast_signed()),
+            create_revision: main_revision.wrapping_sub(age.cast_signed()),
             version: version.cast_signed(),
             value_bytes: value_bytes.try_into().ok()?,
-            analyzer_bits: labels,
+            analyzer_bits,
         };
 
         let (fingerprint, rest) = bytes.split_first_chunk()?;
         *bytes = rest;
         Some(Self {
             fingerprint: KeyFingerprint::from_bytes(*fingerprint),
-            main_revision: main,
+            main_revision,
             sub_revision: (sub_and_flag >> 1).try_into().ok()?,
             is_tombstone: sub_and_flag & 1 == 1,
             analyzer_fields: F::from_numbers(numbers),
@@ -173,7 +173,7 @@ impl PackedKeyRecord {
 
     /// Packs a record. Returns `None` if one of its numbers is too large.
     fn pack<F: AnalyzerFields>(row: &LastKeyRecord<F>) -> Option<Self> {
-        let NumericAnalyzerFields { create_revision, version, value_bytes, analyzer_bits: labels } =
+        let NumericAnalyzerFields { create_revision, version, value_bytes, analyzer_bits } =
             row.analyzer_fields.to_numbers();
 
         let mut low = BitPacker::default();
@@ -185,7 +185,7 @@ impl PackedKeyRecord {
         let mut high = BitPacker::default();
         high.push(row.index, bits::RECORD_INDEX_WIDTH)?;
         high.push(row.sub_revision, bits::SUB_REVISION_WIDTH)?;
-        high.push(labels, bits::ANALYZER_BITS_WIDTH)?;
+        high.push(analyzer_bits, bits::ANALYZER_BITS_WIDTH)?;
         high.push(u8::from(row.is_tombstone), 1)?;
 
         Some(Self {
@@ -205,28 +205,22 @@ impl PackedKeyRecord {
 
         let mut low = BitPacker { packed: u128::from_le_bytes(self.low_bits), used_bits: 0 };
         // The conversions cannot fail, because each field was packed from the same type.
-        let main = i64::try_from(low.pop(bits::MAIN_REVISION_WIDTH)).ok()?;
+        let main_revision = i64::try_from(low.pop(bits::MAIN_REVISION_WIDTH)).ok()?;
         let create_revision = i64::try_from(low.pop(bits::CREATE_REVISION_WIDTH)).ok()?;
         let version = i64::try_from(low.pop(bits::VERSION_WIDTH)).ok()?;
         let value_bytes = u32::try_from(low.pop(bits::VALUE_SIZE_WIDTH)).ok()?;
         let index = u32::try_from(high.pop(bits::RECORD_INDEX_WIDTH)).ok()?;
-        let sub = u32::try_from(high.pop(bits::SUB_REVISION_WIDTH)).ok()?;
-        let labels = u64::try_from(high.pop(bits::ANALYZER_BITS_WIDTH)).ok()?;
-        let tombstone = high.pop(1) == 1;
+        let sub_revision = u32::try_from(high.pop(bits::SUB_REVISION_WIDTH)).ok()?;
+        let analyzer_bits = u64::try_from(high.pop(bits::ANALYZER_BITS_WIDTH)).ok()?;
+        let is_tombstone = high.pop(1) == 1;
 
-        let facts = F::from_numbers(NumericAnalyzerFields {
+        let analyzer_fields = F::from_numbers(NumericAnalyzerFields {
             create_revision,
             version,
             value_bytes,
-            analyzer_bits: labels,
+            analyzer_bits,
         });
-        Some(LastKeyRecord {
-            main_revision: main,
-            sub_revision: sub,
-            index,
-            is_tombstone: tombstone,
-            analyzer_fields: facts,
-        })
+        Some(LastKeyRecord { main_revision, sub_revision, index, is_tombstone, analyzer_fields })
     }
 }
 
@@ -322,26 +316,16 @@ pub(crate) mod tests {
     }
 
     fn arb_row() -> impl Strategy<Value = LastKeyRecord<NumericAnalyzerFields>> {
-        let sub = prop_oneof![0u32..10, 0xfff0u32..0x1_000f, any::<u32>()];
+        let sub_revision = prop_oneof![0u32..10, 0xfff0u32..0x1_000f, any::<u32>()];
         let value_bytes = prop_oneof![0u32..10, (1u32 << 24) - 2..(1 << 24) + 2, any::<u32>()];
-        let labels = 0u64..1 << 46;
-        let rest = (sub, any::<u32>(), any::<bool>(), value_bytes, labels);
+        let analyzer_bits = 0u64..1 << 46;
+        let rest = (sub_revision, any::<u32>(), any::<bool>(), value_bytes, analyzer_bits);
         (arb_number(), arb_number(), arb_number(), rest).prop_map(
-            |(main, create_revision, version, rest)| {
-                let (sub, index, tombstone, value_bytes, labels) = rest;
-                let facts = NumericAnalyzerFields {
-                    create_revision,
-                    version,
-                    value_bytes,
-                    analyzer_bits: labels,
-                };
-                LastKeyRecord {
-                    main_revision: main,
-                    sub_revision: sub,
-                    index,
-                    is_tombstone: tombstone,
-                    analyzer_fields: facts,
-                }
+            |(main_revision, create_revision, version, rest)| {
+                let (sub_revision, index, is_tombstone, value_bytes, analyzer_bits) = rest;
+                let analyzer_fields =
+                    NumericAnalyzerFields { create_revision, version, value_bytes, analyzer_bits };
+                LastKeyRecord { main_revision, sub_revision, index, is_tombstone, analyzer_fields }
             },
         )
     }
@@ -349,19 +333,35 @@ pub(crate) mod tests {
     proptest! {
         #[test]
         fn row_summary_round_trips(row in arb_row(), base in arb_number(), key: Vec<u8>) {
-            let LastKeyRecord { main_revision: main, sub_revision: sub, is_tombstone: tombstone, analyzer_fields: facts, .. } = row;
+            let LastKeyRecord { main_revision, sub_revision, is_tombstone, analyzer_fields, .. } =
+                row;
             let fingerprint = KeyFingerprint::from_key(&key);
             let mut bytes = Vec::new();
-            KeyRecordSummary { fingerprint, main_revision: main, sub_revision: sub, is_tombstone: tombstone, analyzer_fields: facts }.encode(base, &mut bytes);
+            let summary = KeyRecordSummary {
+                fingerprint,
+                main_revision,
+                sub_revision,
+                is_tombstone,
+                analyzer_fields,
+            };
+            summary.encode(base, &mut bytes);
 
-            let decoded = KeyRecordSummary::<NumericAnalyzerFields>::decode(base, &mut bytes.as_slice()).unwrap();
-            let fields = (decoded.main_revision, decoded.sub_revision, decoded.is_tombstone, decoded.analyzer_fields);
-            prop_assert_eq!(fields, (main, sub, tombstone, facts));
+            let decode = |mut encoded: &[u8]| {
+                KeyRecordSummary::<NumericAnalyzerFields>::decode(base, &mut encoded)
+            };
+            let decoded = decode(&bytes).unwrap();
+            let fields = (
+                decoded.main_revision,
+                decoded.sub_revision,
+                decoded.is_tombstone,
+                decoded.analyzer_fields,
+            );
+            prop_assert_eq!(fields, (main_revision, sub_revision, is_tombstone, analyzer_fields));
             prop_assert_eq!(decoded.fingerprint.table_key, fingerprint.table_key);
             prop_assert_eq!(decoded.fingerprint.shard(), fingerprint.shard());
 
             bytes.pop();
-            let truncated = KeyRecordSummary::<NumericAnalyzerFields>::decode(base, &mut bytes.as_slice());
+            let truncated = decode(&bytes);
             prop_assert!(truncated.is_none());
         }
 
@@ -384,8 +384,9 @@ pub(crate) mod tests {
             table.retain(part);
             model.retain(|key, _| part.contains(KeyFingerprint::from_key(&[*key]).table_key));
 
-            let sort_key =
-                |row: &LastKeyRecord<NumericAnalyzerFields>| (row.main_revision, row.index, row.analyzer_fields.create_revision);
+            let sort_key = |row: &LastKeyRecord<NumericAnalyzerFields>| {
+                (row.main_revision, row.index, row.analyzer_fields.create_revision)
+            };
             let mut actual: Vec<_> = table.drain().collect();
             let mut expected: Vec<_> = model.into_values().collect();
             actual.sort_by_key(sort_key);
@@ -435,7 +436,7 @@ pub(crate) mod tests {
         assert_eq!(TABLE_ENTRY_BYTES, 37);
 
         let mut table = LastKeyRecordTable::default();
-        let facts = NumericAnalyzerFields {
+        let analyzer_fields = NumericAnalyzerFields {
             create_revision: (1 << 40) - 1,
             version: (1 << 24) - 1,
             value_bytes: (1 << 24) - 1,
@@ -447,7 +448,7 @@ pub(crate) mod tests {
             sub_revision: 0xffff,
             index: u32::MAX,
             is_tombstone: true,
-            analyzer_fields: facts,
+            analyzer_fields,
         };
         let slot = KeyFingerprint::from_key(b"key").table_key;
 

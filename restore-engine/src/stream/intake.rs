@@ -45,13 +45,13 @@ impl DatabaseFileReceiver {
     /// Prepares to receive a file. If `expected` is given, the file must not exceed its size.
     pub(crate) fn new(expected: Option<ExpectedChecksum>) -> Self {
         let max_bytes = expected.map_or(u64::MAX, |expected| expected.size);
-        let digest = match expected {
+        let digest_source = match expected {
             None | Some(ExpectedChecksum { checked: HashVerifier::Here, .. }) => {
                 DigestSource::Computed(HashingThread::start())
             }
             Some(ExpectedChecksum { sha256, .. }) => DigestSource::Provided(sha256),
         };
-        Self { extractor: DatabaseExtractor::for_any_format(max_bytes), digest_source: digest }
+        Self { extractor: DatabaseExtractor::for_any_format(max_bytes), digest_source }
     }
 
     /// Processes the next chunk, and passes its database bytes to `sink`.
@@ -70,13 +70,13 @@ impl DatabaseFileReceiver {
     /// # Errors
     /// Fails if the file is not a database or is truncated.
     pub(crate) fn finish(self, sink: &mut dyn DatabaseSink) -> Result<ReceivedDatabaseFile> {
-        let (size, shape) = self.extractor.finish(sink)?;
+        let (size, layout) = self.extractor.finish(sink)?;
         Ok(match self.digest_source {
             DigestSource::Provided(sha256) => {
-                ReceivedDatabaseFile { size, sha256, trailer: None, layout: shape }
+                ReceivedDatabaseFile { size, sha256, trailer: None, layout }
             }
             DigestSource::Computed(hasher) => {
-                ReceivedDatabaseFile::from_digests(size, shape, hasher.finish()?)
+                ReceivedDatabaseFile::from_digests(size, layout, hasher.finish()?)
             }
         })
     }
@@ -84,9 +84,9 @@ impl DatabaseFileReceiver {
 
 impl ReceivedDatabaseFile {
     /// Creates the description of a complete file that was hashed while it was received.
-    pub(crate) fn from_digests(size: u64, shape: DatabaseLayout, digests: FileDigests) -> Self {
-        let FileDigests { whole_file: whole, without_trailer, trailer } = digests;
-        Self { size, sha256: whole, trailer: Some((trailer, without_trailer)), layout: shape }
+    pub(crate) fn from_digests(size: u64, layout: DatabaseLayout, digests: FileDigests) -> Self {
+        let FileDigests { whole_file, without_trailer, trailer } = digests;
+        Self { size, sha256: whole_file, trailer: Some((trailer, without_trailer)), layout }
     }
 
     /// Returns the file format, which determines whether the file ends with etcd's checksum.
@@ -456,7 +456,7 @@ impl SnapshotFileHasher {
         whole.update(&self.unhashed_tail);
 
         let mut trailer = [0; CHECKSUM_TRAILER_BYTES];
-        // `tail` is shorter only if the whole file is, and the trailer is then never used.
+        // `unhashed_tail` is shorter only if the whole file is, and the trailer is then never used.
         trailer.iter_mut().zip(&self.unhashed_tail).for_each(|(to, from)| *to = *from);
         FileDigests {
             whole_file: whole.finish(),

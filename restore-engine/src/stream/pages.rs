@@ -81,7 +81,7 @@ pub(super) struct PageSummaryCollector {
     metadata_leaves: HashMap<u64, MetadataLeaf>,
     /// The bytes of the root page and its overflow pages.
     root_page_bytes: Vec<u8>,
-    /// The number of bytes to collect in `root_bytes`.
+    /// The number of bytes to collect in `root_page_bytes`.
     root_page_len: usize,
 }
 

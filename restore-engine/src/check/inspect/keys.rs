@@ -79,28 +79,28 @@ impl KeyStatsCollector {
     }
 
     fn add_record(&mut self, row: &KeyRecordSummary) {
-        let main = Revision(row.main_revision);
+        let main_revision = Revision(row.main_revision);
         let size = u64::from(row.size);
         let facts = &mut self.facts;
         facts.largest_row = facts.largest_row.max(size);
         facts.deletions += u64::from(row.is_tombstone);
-        facts.oldest_row = Some(facts.oldest_row.map_or(main, |oldest| oldest.min(main)));
-        self.newest_revision = self.newest_revision.max(Some(main));
+        facts.oldest_row =
+            Some(facts.oldest_row.map_or(main_revision, |oldest| oldest.min(main_revision)));
+        self.newest_revision = self.newest_revision.max(Some(main_revision));
         self.prefix_counts.add_record(row.prefix, size);
 
         let KeyRecordSummary {
             key_fingerprint: key,
-            main_revision: main,
-            sub_revision: sub,
+            main_revision,
+            sub_revision,
             size,
             prefix,
             is_tombstone,
         } = *row;
-        let newest =
-            NewestKeyRecord { main_revision: main, sub_revision: sub, size, prefix, is_tombstone };
+        let newest = NewestKeyRecord { main_revision, sub_revision, size, prefix, is_tombstone };
         // The leaves of a corrupt tree may arrive out of order.
         let is_newer = |existing: &NewestKeyRecord| {
-            (existing.main_revision, existing.sub_revision) >= (main, sub)
+            (existing.main_revision, existing.sub_revision) >= (main_revision, sub_revision)
         };
         if key != self.empty_key_fingerprint {
             self.sampled_keys.insert(key, newest, is_newer);
@@ -111,11 +111,11 @@ impl KeyStatsCollector {
 
     /// Computes the totals, scaling the live counts up if the keys were sampled.
     pub(super) fn finish(self) -> KeyBucketStats {
-        let Self { mut facts, sampled_keys: sample, mut prefix_counts, .. } = self;
-        let halvings = sample.times_halved();
+        let Self { mut facts, sampled_keys, mut prefix_counts, .. } = self;
+        let halvings = sampled_keys.times_halved();
         let keys_per_sample = 1 << halvings;
 
-        for newest in sample.values().filter(|newest| !newest.is_tombstone) {
+        for newest in sampled_keys.values().filter(|newest| !newest.is_tombstone) {
             let bytes = u64::from(newest.size) << halvings;
             facts.live_keys += keys_per_sample;
             facts.live_bytes = facts.live_bytes.saturating_add(bytes);
@@ -255,13 +255,13 @@ pub(super) struct KeyPrefixInterner {
 }
 
 impl KeyPrefixInterner {
-    pub(super) fn new(depth: u32) -> Self {
+    pub(super) fn new(segment_count: u32) -> Self {
         let limits = NameInternerLimits {
             max_names: MAX_COUNTED_KEY_PREFIXES,
             max_name_bytes: MAX_PREFIX_BYTES,
             max_total_bytes: MAX_TOTAL_PREFIX_BYTES,
         };
-        Self { segment_count: depth, names: NameInterner::new(limits) }
+        Self { segment_count, names: NameInterner::new(limits) }
     }
 
     /// Returns the ID of the prefix of `key`.
@@ -269,8 +269,8 @@ impl KeyPrefixInterner {
         self.names.intern(cache, self.prefix_of(key)).map_or(0, |id| id + 1)
     }
 
-    /// Returns the first `depth` path segments of a key, including the trailing slash. A shorter
-    /// key is cut after its last slash, and a key without slashes has the empty prefix.
+    /// Returns the first `segment_count` path segments of a key, including the trailing slash. A
+    /// shorter key is cut after its last slash, and a key without slashes has the empty prefix.
     fn prefix_of<'a>(&self, key: &'a [u8]) -> &'a [u8] {
         let mut end = 0;
         let mut segments = 0;
@@ -426,11 +426,11 @@ mod tests {
     use super::*;
     use crate::scan::fingerprint::KeyFingerprint;
 
-    fn single_row_leaf(main: i64, key: &str, is_tombstone: bool) -> LeafStats {
+    fn single_row_leaf(main_revision: i64, key: &str, is_tombstone: bool) -> LeafStats {
         let key = KeyFingerprint::from_key(key.as_bytes()).table_key;
         let row = KeyRecordSummary {
             key_fingerprint: key,
-            main_revision: main,
+            main_revision,
             sub_revision: 0,
             size: 10,
             prefix: 1,

@@ -195,10 +195,8 @@ impl KeyHistoryCheck {
 }
 
 fn row_key(row: &KeyRecordSummary<KeyRecordFacts>) -> RowKey {
-    let KeyRecordSummary {
-        main_revision: main, sub_revision: sub, is_tombstone: tombstone, ..
-    } = *row;
-    RowKey { main: Revision(main), sub: i64::from(sub), tombstone }
+    let KeyRecordSummary { main_revision, sub_revision, is_tombstone: tombstone, .. } = *row;
+    RowKey { main: Revision(main_revision), sub: i64::from(sub_revision), tombstone }
 }
 
 /// Checks that a put is consistent with the previous record of its key. Returns a description of

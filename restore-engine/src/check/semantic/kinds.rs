@@ -6,8 +6,8 @@ use etcdr_schemas::report::{FindingKind, Severity};
 use crate::findings::{CORRUPT_SNAPSHOT_ADVICE, kinds};
 
 const NO_ACTION_ADVICE: &str = "No action is needed.";
-const COMPARE_HASH_KV_ADVICE: &str = "Compare the HashKV of the live members with `etcdctl endpoint hashkv \
-     --cluster`. One of them may have lost a write.";
+const COMPARE_HASH_KV_ADVICE: &str = "Compare the HashKV of the live members with \
+    `etcdctl endpoint hashkv --cluster`. One of them may have lost a write.";
 const RESTORE_ADVICE: &str =
     "Restore with `etcdr restore`, which rewrites this record. Other tools may leave it unchanged.";
 

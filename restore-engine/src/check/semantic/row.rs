@@ -86,50 +86,48 @@ impl AnalyzerFields for KeyRecordFacts {
             create_revision,
             version,
             value_bytes,
-            resource_or_prefix_label: class,
-            namespace_label: namespace,
-            encoding_label: encoding,
-            lease_label: lease,
-            changes_no_key: is_ignored,
+            resource_or_prefix_label,
+            namespace_label,
+            encoding_label,
+            lease_label,
+            changes_no_key,
         } = self;
-        let labels = [class, namespace, encoding, lease];
-        let labels = labels
+        let analyzer_bits =
+            [resource_or_prefix_label, namespace_label, encoding_label, lease_label];
+        let analyzer_bits = analyzer_bits
             .iter()
             .zip(PACKED_LABEL_BITS)
-            .fold(u64::from(is_ignored), |packed, (label, bits)| {
+            .fold(u64::from(changes_no_key), |packed, (label, bits)| {
                 packed << bits | u64::from(label.wrapping_add(2))
             });
-        NumericAnalyzerFields { create_revision, version, value_bytes, analyzer_bits: labels }
+        NumericAnalyzerFields { create_revision, version, value_bytes, analyzer_bits }
     }
 
     fn from_numbers(numbers: NumericAnalyzerFields) -> Self {
-        let NumericAnalyzerFields {
-            create_revision,
-            version,
-            value_bytes,
-            analyzer_bits: mut labels,
-        } = numbers;
+        let NumericAnalyzerFields { create_revision, version, value_bytes, mut analyzer_bits } =
+            numbers;
         let [class_bits, namespace_bits, encoding_bits, lease_bits] = PACKED_LABEL_BITS;
         let mut pop_label = |bits: u32| {
-            let label = u16::try_from(labels & ((1 << bits) - 1)).unwrap_or(UNINTERNED_NAME_LABEL);
-            labels >>= bits;
+            let label =
+                u16::try_from(analyzer_bits & ((1 << bits) - 1)).unwrap_or(UNINTERNED_NAME_LABEL);
+            analyzer_bits >>= bits;
             label.wrapping_sub(2)
         };
 
         // The labels are unpacked in the reverse order of packing.
-        let lease = pop_label(lease_bits);
-        let encoding = pop_label(encoding_bits);
-        let namespace = pop_label(namespace_bits);
-        let class = pop_label(class_bits);
+        let lease_label = pop_label(lease_bits);
+        let encoding_label = pop_label(encoding_bits);
+        let namespace_label = pop_label(namespace_bits);
+        let resource_or_prefix_label = pop_label(class_bits);
         Self {
             create_revision,
             version,
             value_bytes,
-            resource_or_prefix_label: class,
-            namespace_label: namespace,
-            encoding_label: encoding,
-            lease_label: lease,
-            changes_no_key: labels == 1,
+            resource_or_prefix_label,
+            namespace_label,
+            encoding_label,
+            lease_label,
+            changes_no_key: analyzer_bits == 1,
         }
     }
 }
@@ -217,11 +215,11 @@ impl LeafVisitor for KeyRecordChecker<'_> {
         node: &Node<'_>,
     ) -> (CheckedLeaf, usize) {
         let page_error = |problem| Error::Page { page, offset: 0, problem };
-        let mut row_findings = RecordFindings::default();
+        let mut record_findings = RecordFindings::default();
         let mut read_facts = |key: RowKey, element: &LeafElement<'_>| {
             let mut report = |kind: FindingKind, message: String| {
                 if self.is_first_pass {
-                    row_findings.add(kind, key, || message);
+                    record_findings.add(kind, key, || message);
                 }
             };
             Ok(self.check_record(cache, key, element, &mut report))
@@ -229,8 +227,8 @@ impl LeafVisitor for KeyRecordChecker<'_> {
 
         let summary =
             LeafRecordSummary::from_node(node, self.scan_extent, page_error, Some(&mut read_facts));
-        let heap_bytes = summary.heap_bytes() + row_findings.heap_bytes();
-        (CheckedLeaf { summary, record_findings: row_findings }, heap_bytes)
+        let heap_bytes = summary.heap_bytes() + record_findings.heap_bytes();
+        (CheckedLeaf { summary, record_findings }, heap_bytes)
     }
 }
 
@@ -273,14 +271,15 @@ impl KeyRecordChecker<'_> {
     }
 
     fn extract_facts(&self, cache: &mut StatsNameCaches, kv: &KeyValue<'_>) -> KeyRecordFacts {
-        let (class, namespace, encoding) = self.classify_record(cache, kv);
+        let (resource_or_prefix_label, namespace_label, encoding_label) =
+            self.classify_record(cache, kv);
         KeyRecordFacts {
             create_revision: kv.create_revision.0,
             version: kv.version,
             value_bytes: u32::try_from(kv.value.len()).unwrap_or(u32::MAX),
-            resource_or_prefix_label: class,
-            namespace_label: namespace,
-            encoding_label: encoding,
+            resource_or_prefix_label,
+            namespace_label,
+            encoding_label,
             lease_label: self.classify_lease(cache, kv.lease),
             changes_no_key: false,
         }
@@ -426,13 +425,18 @@ pub(super) struct RecordFindings(BTreeMap<&'static str, FindingsOfKind>);
 
 impl RecordFindings {
     /// Counts a finding. `message` is called only if the finding is among those that are kept.
-    pub(super) fn add(&mut self, kind: FindingKind, row: RowKey, message: impl FnOnce() -> String) {
+    pub(super) fn add(
+        &mut self,
+        kind: FindingKind,
+        revision_key: RowKey,
+        message: impl FnOnce() -> String,
+    ) {
         let group = self.of_kind_mut(kind);
         group.count += 1;
         if group.earliest.len() < MAX_FINDINGS_PER_KIND
-            || group.earliest.last().is_some_and(|last| row < last.revision_key)
+            || group.earliest.last().is_some_and(|last| revision_key < last.revision_key)
         {
-            group.insert(RecordFinding { revision_key: row, message: message() });
+            group.insert(RecordFinding { revision_key, message: message() });
         }
     }
 
@@ -545,10 +549,10 @@ mod tests {
             UNINTERNED_NAME_LABEL,
         ];
 
-        for class in classes {
-            for namespace in namespaces {
+        for resource_or_prefix_label in classes {
+            for namespace_label in namespaces {
                 for encoding in encodings {
-                    for (lease, is_ignored) in leases.into_iter().zip([false, true, false]) {
+                    for (lease, changes_no_key) in leases.into_iter().zip([false, true, false]) {
                         let create_revision = 7;
                         let version = 3;
                         let value_bytes = 100;
@@ -556,11 +560,11 @@ mod tests {
                             create_revision,
                             version,
                             value_bytes,
-                            resource_or_prefix_label: class,
-                            namespace_label: namespace,
+                            resource_or_prefix_label,
+                            namespace_label,
                             encoding_label: encoding,
                             lease_label: lease,
-                            changes_no_key: is_ignored,
+                            changes_no_key,
                         };
                         let numbers = facts.to_numbers();
                         assert!(numbers.analyzer_bits < 1 << 46, "{facts:?}");

@@ -83,7 +83,8 @@ fn read_with_lease_limit<R: ReadAt>(
                 }
                 buckets::MEMBERS_REMOVED => check_removed_member(key),
                 buckets::CLUSTER => check_cluster_record(key, value),
-                // `RowChecker` handles the `key` bucket, and `MetaBucketChecker` the `meta` bucket.
+                // `KeyRecordChecker` handles the `key` bucket, and `MetaBucketChecker` the `meta`
+                // bucket.
                 _ => return Ok(ControlFlow::Break(())),
             };
             if let Some((kind, message)) = problem {

@@ -58,11 +58,11 @@ impl LeafSummaries {
     /// Stores the summary of a leaf. Returns `None` if the leaf has a finding or cannot be
     /// represented exactly.
     fn insert(&mut self, page: u64, leaf: &CheckedLeaf, buffer: &mut Vec<u8>) -> Option<()> {
-        let CheckedLeaf { summary: leaf, record_findings: row_findings } = leaf;
+        let CheckedLeaf { summary: leaf, record_findings } = leaf;
         let offset = self.spilled_bytes + self.unspilled_summaries.len() as u64;
         let index_entry = (page.try_into().ok()?, offset.try_into().ok()?);
         let is_exact = leaf.records.iter().all(|row| row.sub_revision < u32::MAX);
-        if leaf.error.is_some() || !row_findings.is_empty() || !is_exact {
+        if leaf.error.is_some() || !record_findings.is_empty() || !is_exact {
             return None;
         }
 
@@ -120,17 +120,17 @@ impl LeafSummaries {
         for _ in 0..count {
             let KeyRecordSummary {
                 fingerprint,
-                main_revision: main,
-                sub_revision: sub,
+                main_revision,
+                sub_revision,
                 is_tombstone: tombstone,
-                analyzer_fields: facts,
+                analyzer_fields,
             } = KeyRecordSummary::decode(previous_revision, bytes)?;
             leaf.push(
-                RowKey { main: Revision(main), sub: sub.into(), tombstone },
+                RowKey { main: Revision(main_revision), sub: sub_revision.into(), tombstone },
                 fingerprint,
-                facts,
+                analyzer_fields,
             );
-            previous_revision = main;
+            previous_revision = main_revision;
         }
         Some(leaf)
     }

@@ -154,11 +154,11 @@ impl LeafOutline {
             Some(main | sub << 1 | u64::from(key.tombstone))
         };
 
-        let packed_keys = [pack_key(0)?, pack_key(header.count.checked_sub(1)?)?];
+        let first_and_last_key = [pack_key(0)?, pack_key(header.count.checked_sub(1)?)?];
         Some(Self {
             page: header.id.try_into().ok()?,
             overflow_pages: header.overflow,
-            first_and_last_key: packed_keys,
+            first_and_last_key,
         })
     }
 

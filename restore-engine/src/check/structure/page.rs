@@ -180,7 +180,7 @@ pub(super) fn check_leaf(
     upper: Option<&[u8]>,
 ) -> LeafProblems {
     let mut order = KeyOrderChecker::new(lower, upper);
-    let mut cutoff = None;
+    let mut unreadable_tail = None;
     let mut data_bytes = 0;
     let mut elements = LeafElementChecker::new(tree);
 
@@ -192,7 +192,7 @@ pub(super) fn check_leaf(
                 elements.check_element(index, row);
             }
             Err(problem) => {
-                cutoff = Some(UnreadablePageTail {
+                unreadable_tail = Some(UnreadablePageTail {
                     problem,
                     last_readable_key: order.last_key(),
                     is_in_leaf: true,
@@ -202,11 +202,11 @@ pub(super) fn check_leaf(
         }
     }
 
-    let has_gap = cutoff.is_none() && !node.has_contiguous_data(data_bytes);
+    let has_gap = unreadable_tail.is_none() && !node.has_contiguous_data(data_bytes);
     let mut problems = order.finish();
     problems.extend(elements.first_problem);
     problems.extend(has_gap.then_some(Problem::Gap));
-    LeafProblems { unreadable_tail: cutoff, problems }
+    LeafProblems { unreadable_tail, problems }
 }
 
 /// Checks that the keys of a page are in order and within the bounds set by its parent. Each kind
@@ -220,10 +220,10 @@ struct KeyOrderChecker<'a> {
 }
 
 impl<'a> KeyOrderChecker<'a> {
-    fn new(lower: Option<&'a [u8]>, upper: Option<&'a [u8]>) -> Self {
+    fn new(lower_bound: Option<&'a [u8]>, upper_bound: Option<&'a [u8]>) -> Self {
         Self {
-            lower_bound: lower,
-            upper_bound: upper,
+            lower_bound,
+            upper_bound,
             last_index_and_key: None,
             order_problem: None,
             is_below_lower_bound: false,
@@ -356,15 +356,10 @@ pub(super) struct PendingPageBatch {
 
 impl PendingPageBatch {
     /// Appends a page. Its lower bound becomes the upper bound of its left sibling.
-    pub(super) fn push(&mut self, page: u64, tree: BucketTreeId, lower: Option<&[u8]>) {
-        let lower = lower.map_or(KeyBufferSpan::NONE, |key| self.store_key(key));
-        self.set_last_upper_bound(lower);
-        self.items.push(PendingPage {
-            page,
-            tree,
-            lower_bound: lower,
-            upper_bound: KeyBufferSpan::NONE,
-        });
+    pub(super) fn push(&mut self, page: u64, tree: BucketTreeId, lower_bound: Option<&[u8]>) {
+        let lower_bound = lower_bound.map_or(KeyBufferSpan::NONE, |key| self.store_key(key));
+        self.set_last_upper_bound(lower_bound);
+        self.items.push(PendingPage { page, tree, lower_bound, upper_bound: KeyBufferSpan::NONE });
         self.needs_last_upper_bound = true;
     }
 

@@ -57,17 +57,18 @@ impl<'a> UnreachablePage<'a> {
         let last_index = usize::from(header.count.checked_sub(1)?);
         let is_leaf = header.flags == LEAF;
         let (flags, first_key) = parse_element(bytes, 0, is_leaf)?;
-        let lists_buckets = is_leaf && flags == BUCKET_FLAG && buckets::ALL.contains(&first_key);
+        let is_root_bucket_leaf =
+            is_leaf && flags == BUCKET_FLAG && buckets::ALL.contains(&first_key);
 
         let parse_revision = |key| RowKey::parse(key).map(|row| row.main);
-        let newest_revision = if is_leaf && !lists_buckets {
+        let newest_revision = if is_leaf && !is_root_bucket_leaf {
             let last =
                 parse_element(bytes, last_index, is_leaf).and_then(|(_, key)| parse_revision(key));
             parse_revision(first_key).map(|first| last.unwrap_or(first))
         } else {
             None
         };
-        Some(Self { header, first_key, is_root_bucket_leaf: lists_buckets, newest_revision })
+        Some(Self { header, first_key, is_root_bucket_leaf, newest_revision })
     }
 }
 

@@ -238,12 +238,12 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
                             let offset = page.saturating_mul(self.db.page_size().into());
                             Error::Read { offset, source }
                         })?;
-                        let pages = node.size() / u64::from(self.db.page_size());
+                        let pages_read = node.size() / u64::from(self.db.page_size());
                         let (value, heap_bytes) = parse(&mut cache, index, &node);
                         let memory_bytes = heap_bytes + size_of::<PageReadResult<T>>();
                         PageReadResult {
                             request_index: index,
-                            pages_read: pages,
+                            pages_read,
                             memory_bytes,
                             value: Ok(value),
                         }
@@ -267,7 +267,7 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
         Ok(results)
     }
 
-    /// Loads one page. If `tolerates_damage` is set, a corrupt frame yields
+    /// Loads one page. If `tolerates_corrupt_frames` is set, a corrupt frame yields
     /// [`Problem::Unreadable`].
     fn load_node<'w>(
         &self,
@@ -405,7 +405,8 @@ impl LeafVisitor for NoopLeafVisitor {
     }
 }
 
-/// Runs `visitor` on each leaf of a bucket, and passes the results to `consume` in key order.
+/// Runs `visitor` on each leaf of a bucket, and passes the results to `consume_leaves` in key
+/// order.
 ///
 /// The database does not need to have passed the structural check. A corrupt page is an error,
 /// unless the visitor provides a substitute result.
@@ -414,28 +415,26 @@ pub(crate) fn walk_leaves<R: ReadAt, L: LeafVisitor>(
     bucket: &Bucket,
     budget: impl Into<ScanBudget>,
     visitor: &L,
-    consume: &mut LeafBatchConsumer<'_, L::Out>,
+    consume_leaves: &mut LeafBatchConsumer<'_, L::Out>,
 ) -> Result<()> {
     match &bucket.root {
         Root::Inline { page, image } => {
             let node =
                 parse_inline_bucket_page(image).map_err(|problem| db.page_error(*page, problem))?;
             let (output, _) = visitor.visit_leaf(&mut L::ThreadCache::default(), *page, &node);
-            consume(vec![(*page, output)]).map(|_| ())
+            consume_leaves(vec![(*page, output)]).map(|_| ())
         }
         Root::Page(root) => {
-            let tolerates_damage = visitor.corrupt_page_substitute().is_some();
-            let reader = PageReader {
-                tolerates_corrupt_frames: tolerates_damage,
-                ..PageReader::new(db, budget, &NoProgress)
-            };
+            let tolerates_corrupt_frames = visitor.corrupt_page_substitute().is_some();
+            let reader =
+                PageReader { tolerates_corrupt_frames, ..PageReader::new(db, budget, &NoProgress) };
             let preloaded = PreloadedPages::read(&reader, visitor)?;
             let mut walker = TreeWalker {
                 reader,
                 preloaded,
                 request_sizes: PageRequestSizes::default(),
                 visitor,
-                consume_leaves: consume,
+                consume_leaves,
             };
             walker.walk_level(&[*root], 0).map(|_| ())
         }

@@ -202,13 +202,13 @@ struct PendingElement {
 }
 
 impl PageBuilder {
-    fn push(&mut self, flags_or_child: u64, key: &[u8], value: &[u8]) -> Result<()> {
+    fn push(&mut self, flags_or_child_page: u64, key: &[u8], value: &[u8]) -> Result<()> {
         let size = |bytes: &[u8]| u32::try_from(bytes.len()).ok();
         let too_large = Error::Limit { what: "bytes in a record", limit: MAX_LOGICAL_PAGE };
         let (Some(key_size), Some(value_size)) = (size(key), size(value)) else {
             return Err(too_large);
         };
-        let start = self.data.len();
+        let key_offset = self.data.len();
         let len = self.encoded_len() + ELEMENT + key.len() + value.len();
         if len as u64 > MAX_LOGICAL_PAGE - u64::from(MAX_PAGE_SIZE) {
             return Err(too_large);
@@ -217,10 +217,10 @@ impl PageBuilder {
         self.data.extend_from_slice(key);
         self.data.extend_from_slice(value);
         self.elements.push(PendingElement {
-            key_offset: start,
+            key_offset,
             key_size,
             value_size,
-            flags_or_child_page: flags_or_child,
+            flags_or_child_page,
         });
         Ok(())
     }

@@ -60,7 +60,8 @@ impl<'a> IntactRecordFinder<'a> {
 
             for chunk_offset in (0..chunk.len().min(SEARCH_CHUNK_BYTES)).step_by(LENGTH_FIELD_BYTES)
             {
-                let Some((length, crc)) = chunk.get(chunk_offset..).and_then(parse_frame_prefix)
+                let Some((length, preceding_crc)) =
+                    chunk.get(chunk_offset..).and_then(parse_frame_prefix)
                 else {
                     continue;
                 };
@@ -71,8 +72,8 @@ impl<'a> IntactRecordFinder<'a> {
                 if self.checksummed_bytes > MAX_CHECKSUMMED_BYTES {
                     return Ok(None);
                 }
-                if self.verify_record(RecordPosition { offset, preceding_crc: crc })? {
-                    return Ok(Some(RecordPosition { offset, preceding_crc: crc }));
+                if self.verify_record(RecordPosition { offset, preceding_crc })? {
+                    return Ok(Some(RecordPosition { offset, preceding_crc }));
                 }
             }
         }

@@ -314,8 +314,8 @@ impl Survey {
 
 impl Survey {
     /// Reads every intact part of a segment. Returns the checksum at its end, or 0 after damage.
-    fn read_segment(&mut self, segment_index: usize, crc: u32) -> Result<u32> {
-        let mut start = RecordPosition { offset: 0, preceding_crc: crc };
+    fn read_segment(&mut self, segment_index: usize, preceding_crc: u32) -> Result<u32> {
+        let mut start = RecordPosition { offset: 0, preceding_crc };
         let mut segment = self.open_segment(segment_index, start)?;
         let file = LocalFile::open(&segment.path)?;
         let mut finder = IntactRecordFinder::new(&file, &segment.path);
@@ -437,7 +437,7 @@ impl Survey {
         }
     }
 
-    fn add_entry(&mut self, entry: &Entry, segment: usize, start: RecordPosition) {
+    fn add_entry(&mut self, entry: &Entry, segment_index: usize, start: RecordPosition) {
         let index = entry.index;
         if self.current_sequence.leader_snapshot.is_some_and(|(snapshot, _)| index <= snapshot) {
             self.discard_leader_snapshot();
@@ -464,7 +464,7 @@ impl Survey {
         if let Some(span) = spans.last_mut() {
             let extends_span = !is_overwrite
                 && span.term == entry.term
-                && span.segment_index == segment
+                && span.segment_index == segment_index
                 && start.offset - span.start.offset < MAX_ENTRY_SPAN_BYTES;
             span.last_index = if extends_span { index } else { index - 1 };
             if extends_span {
@@ -475,7 +475,7 @@ impl Survey {
             first_index: index,
             last_index: index,
             term: entry.term,
-            segment_index: segment,
+            segment_index,
             start,
         });
         self.span_count += 1;

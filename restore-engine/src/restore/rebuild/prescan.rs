@@ -213,18 +213,18 @@ impl<'a, R: ReadAt> LeaseIndex<'a, R> {
     fn load_with_limit(db: &'a Db<R>, limit: usize) -> Result<Self> {
         let bucket = db.bucket(buckets::LEASE)?;
         let mut cached_ids = Vec::new();
-        let mut is_complete = true;
+        let mut has_all_ids_cached = true;
         if let Some(bucket) = &bucket {
             db.scan(bucket, &mut |key, _| {
                 if cached_ids.len() == limit {
-                    is_complete = false;
+                    has_all_ids_cached = false;
                     return Ok(ControlFlow::Break(()));
                 }
                 cached_ids.extend(decode_lease_id(key));
                 Ok(ControlFlow::Continue(()))
             })?;
         }
-        Ok(Self { db, bucket, cached_ids, has_all_ids_cached: is_complete })
+        Ok(Self { db, bucket, cached_ids, has_all_ids_cached })
     }
 
     pub(super) fn contains(&self, id: i64) -> Result<bool> {
