@@ -72,7 +72,7 @@ impl GrpcConnection {
                 ),
             })?;
 
-        let context = RpcErrorContext {
+        let error_context = RpcErrorContext {
             endpoint: target.display_endpoint.clone(),
             user: auth.credentials().map(|credentials| credentials.name.clone()),
             has_client_cert: options.cert.is_some(),
@@ -80,13 +80,10 @@ impl GrpcConnection {
             last_tls_fault: dialer.last_fault(),
         };
         let ping_interval = options.keepalive_time.max(MIN_KEEPALIVE_INTERVAL);
-        let channel = open_channel(&target, dialer, &context, ping_interval).await?;
+        let channel = open_channel(&target, dialer, &error_context, ping_interval).await?;
 
-        let shared = SharedConnectionState {
-            error_context: context,
-            auth,
-            command_timeout: options.command_timeout,
-        };
+        let shared =
+            SharedConnectionState { error_context, auth, command_timeout: options.command_timeout };
         let connection = Self { channel, shared: Arc::new(shared) };
         connection.try_initial_login().await?;
         Ok(connection)

@@ -293,25 +293,25 @@ const WRITE_UNCERTAIN_NOTE: &str = "The request may have been applied despite th
 
 const CHECK_DISCOVERY_ADVICE: &str =
     "Check --discovery-srv and the domain's SRV records, or pass --endpoints instead.";
-const CHECK_ADDRESS_ADVICE: &str = "Check that etcd is running and that the host and port are correct \
-     (clients use port 2379, not 2380).";
-const CHECK_CONNECTION_ADVICE: &str = "Retry the command. If the error persists, check the endpoint's \
-    scheme (http:// or https://), find out whether etcd requires a client certificate, and look \
-    for errors in etcd's log.";
+const CHECK_ADDRESS_ADVICE: &str = "Check that etcd is running and that the host and port are \
+     correct (clients use port 2379, not 2380).";
+const CHECK_CONNECTION_ADVICE: &str = "Retry the command. If the error persists, check the \
+     endpoint's scheme (http:// or https://), find out whether etcd requires a client certificate, \
+     and look for errors in etcd's log.";
 const CHECK_LEADER_ADVICE: &str = "Check that etcd has a leader and is not overloaded, then retry.";
 const PASS_CREDENTIALS_ADVICE: &str =
     "Pass --user and --password for an etcd user that has the root role.";
-const GRANT_ROOT_ROLE_ADVICE: &str = "Use an etcd user that has the root role, because etcd requires this \
-     role for snapshot and hash requests. To grant the role, run `etcdctl user grant-role NAME \
-     root`.";
-const INSTALL_ETCD_ADVICE: &str = "Install etcd, or specify the directory that contains its binaries \
-     with --etcd-bin-dir. For the supervisor, set node.etcd_bin_dir instead.";
+const GRANT_ROOT_ROLE_ADVICE: &str = "Use an etcd user that has the root role, because etcd \
+     requires this role for snapshot and hash requests. To grant the role, run `etcdctl user \
+     grant-role NAME root`.";
+const INSTALL_ETCD_ADVICE: &str = "Install etcd, or specify the directory that contains its \
+     binaries with --etcd-bin-dir. For the supervisor, set node.etcd_bin_dir instead.";
 const CHECK_ETCD_LOG_ADVICE: &str = "Check etcd's log for details.";
 const CHECK_LOG_ABOVE_ADVICE: &str = "Check the log lines above for the cause.";
 const RETRY_SNAPSHOT_ADVICE: &str =
     "Retry, or connect to another etcd member. Check etcd's log for the cause.";
-const CHECK_PROXY_ADVICE: &str = "Try another etcd member, and check whether a proxy in front of etcd is \
-    altering the snapshot stream.";
+const CHECK_PROXY_ADVICE: &str = "Try another etcd member, and check whether a proxy in front of \
+     etcd is altering the snapshot stream.";
 
 /// The RPCs that modify keys, leases or the membership.
 const MUTATING_RPC_NAMES: [&str; 9] = [

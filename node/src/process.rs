@@ -153,11 +153,11 @@ impl ChildProcess {
             reason: error.to_string(),
         })?;
 
-        let tail = OutputTail::default();
+        let stderr_tail = OutputTail::default();
         if let Some(stderr) = child.stderr.take() {
-            tokio::spawn(tail.clone().read_from(stderr));
+            tokio::spawn(stderr_tail.clone().read_from(stderr));
         }
-        Ok(Self { child, stderr_tail: tail })
+        Ok(Self { child, stderr_tail })
     }
 
     /// Returns the process ID, or `None` once the process has been reaped.

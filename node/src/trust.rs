@@ -356,13 +356,13 @@ impl<'c> CertificateSignatureParts<'c> {
         let (_, content, _) =
             split_der_value(certificate).filter(|(tag, ..)| *tag == DER_TAG_SEQUENCE)?;
         let (_, _, rest) = split_der_value(content)?;
-        let message = content.get(..content.len() - rest.len())?;
+        let tbs_certificate = content.get(..content.len() - rest.len())?;
         let (_, algorithm, rest) = split_der_value(rest)?;
         let (_, bits, _) = split_der_value(rest).filter(|(tag, ..)| *tag == DER_TAG_BIT_STRING)?;
 
         // A bit string starts with its number of unused bits, which must be 0 for a signature.
         let signature = bits.strip_prefix(&[0])?;
-        Some(Self { tbs_certificate: message, algorithm, signature })
+        Some(Self { tbs_certificate, algorithm, signature })
     }
 }
 

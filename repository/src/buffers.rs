@@ -16,9 +16,9 @@ pub(crate) struct BufferPool {
 }
 
 impl BufferPool {
-    /// Creates a pool that keeps at most `max_idle` unused buffers.
-    pub(crate) fn new(max_idle: usize) -> Self {
-        Self { idle_buffers: Arc::default(), max_idle_buffers: max_idle }
+    /// Creates a pool that keeps at most `max_idle_buffers` unused buffers.
+    pub(crate) fn new(max_idle_buffers: usize) -> Self {
+        Self { idle_buffers: Arc::default(), max_idle_buffers }
     }
 
     /// Returns an empty buffer with at least `capacity` bytes of capacity, reusing one if possible.

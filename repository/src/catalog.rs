@@ -290,7 +290,7 @@ pub struct RecentSnapshots<'a> {
     /// All snapshot IDs, newest first, except that those dated in the future come last.
     ids_newest_first: Vec<SnapshotId>,
     loaded_snapshots: Vec<RecentSnapshot>,
-    /// The number of IDs in `order` that have been processed.
+    /// The number of IDs in `ids_newest_first` that have been processed.
     processed_id_count: usize,
 }
 
@@ -318,13 +318,13 @@ impl<'a> RecentSnapshots<'a> {
         let mut candidates: Vec<_> =
             listing.ids.iter().map(|id| candidate_from_listing(listing, id, now)).collect();
         newest::sort(&mut candidates);
-        let order = candidates.into_iter().map(|candidate| candidate.id).collect();
+        let ids_newest_first = candidates.into_iter().map(|candidate| candidate.id).collect();
         Self {
             repository,
             cluster,
             listing,
             now,
-            ids_newest_first: order,
+            ids_newest_first,
             loaded_snapshots: Vec::new(),
             processed_id_count: 0,
         }

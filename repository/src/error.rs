@@ -456,8 +456,8 @@ impl Error {
 
 /// The default statement about which data is safe.
 const SNAPSHOTS_UNMODIFIED_NOTE: &str = "No snapshots were modified.";
-const SNAPSHOT_MAY_EXIST_NOTE: &str = "No earlier snapshots were modified. If the new snapshot appears \
-     in the snapshot list, it is complete.";
+const SNAPSHOT_MAY_EXIST_NOTE: &str = "No earlier snapshots were modified. If the new snapshot \
+     appears in the snapshot list, it is complete.";
 const NO_DATA_USED_NOTE: &str =
     "No data from the affected object was used, and nothing was changed.";
 

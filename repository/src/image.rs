@@ -120,10 +120,10 @@ impl<T: Tap> ImageUpload<T> {
         let encryptor = bridge::spawn_blocking(&handle, move || {
             recipients.as_ref().map(Recipients::encryptor).transpose()
         });
-        let workers = options.workers.clamp(1, 16);
-        let buffers = FrameBufferPools::new(workers);
+        let worker_count = options.workers.clamp(1, 16);
+        let buffers = FrameBufferPools::new(worker_count);
         let setup = EncodingPipelineSetup {
-            worker_count: workers,
+            worker_count,
             compressor_factory: seal::zstd_worker_factory(
                 options.level.clamp(1, 19),
                 buffers.clone(),
@@ -146,8 +146,9 @@ impl<T: Tap> ImageUpload<T> {
         };
 
         let pipeline = seal::start_pipeline(&handle, setup, tap, route);
-        let upload = handle.spawn(upload::upload_parts(store, key.clone(), parts, retry_policy));
-        let stages = UploadTasks { pipeline, spool_task, upload_task: upload };
+        let upload_task =
+            handle.spawn(upload::upload_parts(store, key.clone(), parts, retry_policy));
+        let stages = UploadTasks { pipeline, spool_task, upload_task };
         Ok(Self {
             tasks: Some(stages),
             pending_frame: Vec::new(),
@@ -203,14 +204,14 @@ impl<T: Tap> ImageUpload<T> {
         let Some(stages) = self.tasks.take() else { return Err(Error::Stopped) };
         // If the pipeline has already stopped, joining the stages returns the cause.
         let _ = stages.pipeline.input.send(PipelineInput::End).await;
-        let (tap, plain_size, sealed) = join_upload_tasks(stages).await?;
+        let (tap, plain_size, stored_checksums) = join_upload_tasks(stages).await?;
 
         let description = SnapshotDataInfo {
             cluster: self.cluster.clone(),
             key: self.key.clone(),
             codec: self.codec.clone(),
             plain_size,
-            stored_checksums: sealed,
+            stored_checksums,
         };
         Ok((StagedImage(description), tap))
     }
@@ -235,19 +236,19 @@ async fn stop_upload_tasks<T>(stages: Option<UploadTasks<T>>) -> Result<()> {
 /// When one stage fails, the others end with [`Error::Stopped`]. The original error is returned.
 async fn join_upload_tasks<T>(stages: UploadTasks<T>) -> Result<(T, u64, StoredObjectChecksums)> {
     let UploadTasks {
-        pipeline: EncodingPipeline { input, inspect_task: tap_task, write_task: seal_task },
+        pipeline: EncodingPipeline { input, inspect_task, write_task },
         spool_task,
-        upload_task: upload,
+        upload_task,
     } = stages;
     drop(input);
 
-    let tap_result = tap_task.join().await;
-    let seal_result = seal_task.join().await;
+    let tap_result = inspect_task.join().await;
+    let seal_result = write_task.join().await;
     let spool_result = match spool_task {
         Some(spool_task) => spool_task.join().await,
         None => Ok(()),
     };
-    let upload_result = flatten_join_result(upload.await);
+    let upload_result = flatten_join_result(upload_task.await);
 
     match (upload_result, spool_result, seal_result, tap_result) {
         (Ok(()), Ok(()), Ok(sealed), Ok((tap, size))) => Ok((tap, size, sealed)),
@@ -327,14 +328,13 @@ impl ProvenImage {
     /// Hashing the data a second time here would slow a save down by a third.
     #[must_use]
     pub fn describe(&self, plain_sha256: Sha256Digest) -> Image {
-        let SnapshotDataInfo { key, codec, plain_size, stored_checksums: sealed, .. } =
-            &self.data_info;
+        let SnapshotDataInfo { key, codec, plain_size, stored_checksums, .. } = &self.data_info;
         Image {
             key: key.to_string(),
             plain_size: *plain_size,
             plain_sha256,
-            stored_size: sealed.stored_size,
-            stored_sha256: sealed.stored_sha256,
+            stored_size: stored_checksums.stored_size,
+            stored_sha256: stored_checksums.stored_sha256,
             codec: codec.clone(),
             pieces: Some(self.chunk_list.clone()),
         }

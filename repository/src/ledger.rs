@@ -252,7 +252,7 @@ impl Ledger {
     }
 
     /// Adds an entry. Pages are read newest first, so the first entry for a manifest wins. However,
-    /// an entry for a deletion from this repository always replaces a `never_here` entry.
+    /// an entry for a deletion from this repository always replaces an `only_in_source` entry.
     fn add_entry(&mut self, entry: &LedgerEntry) {
         let deleted = DeletedSnapshotEntry {
             id: entry.id,
@@ -274,24 +274,25 @@ impl Ledger {
         let remaining = MAX_DELETION_LOG_ENTRIES.saturating_sub(self.deleted_snapshots.len());
         if page.snapshots.len() + page.changes.len() > remaining {
             let reason = format!(
-                "this page was skipped because the deletion log has more than {MAX_DELETION_LOG_ENTRIES} \
-                 entries"
+                "this page was skipped because the deletion log has more than \
+                 {MAX_DELETION_LOG_ENTRIES} entries"
             );
             self.unusable_pages.push(Unusable { key: key.to_string(), reason });
             return;
         }
 
-        let digests = page.snapshots.iter().map(|entry| entry.manifest_sha256).collect();
+        let manifest_checksums = page.snapshots.iter().map(|entry| entry.manifest_sha256).collect();
         page.snapshots.iter().for_each(|entry| self.add_entry(entry));
         page.changes.iter().for_each(|changes| self.pruned_changes.record(changes));
-        let changes = page.changes.iter().map(|entry| (entry.history, entry.until)).collect();
-        let ListedDeletionLogPage { object: stored, signature } = listed;
+        let pruned_changes =
+            page.changes.iter().map(|entry| (entry.history, entry.until)).collect();
+        let ListedDeletionLogPage { object, signature } = listed;
         self.pages.push(DeletionLogPageSummary {
             key,
-            object: stored,
+            object,
             signature,
-            manifest_checksums: digests,
-            pruned_changes: changes,
+            manifest_checksums,
+            pruned_changes,
         });
     }
 }
@@ -351,11 +352,12 @@ impl Repository {
             other => other?,
         };
 
-        let DeletionLogListing { pages, orphaned_signatures: lone_signatures } = listing;
-        ledger.orphaned_signatures = lone_signatures;
+        let DeletionLogListing { pages, orphaned_signatures } = listing;
+        ledger.orphaned_signatures = orphaned_signatures;
         if let Some((key, _)) = pages.get(MAX_DELETION_LOG_PAGES) {
             let reason = format!(
-                "older pages were skipped because the deletion log has more than {MAX_DELETION_LOG_PAGES} pages"
+                "older pages were skipped because the deletion log has more than \
+                 {MAX_DELETION_LOG_PAGES} pages"
             );
             ledger.unusable_pages.push(Unusable { key: key.to_string(), reason });
         }
@@ -418,11 +420,11 @@ impl Repository {
 
         while let Some(entry) = entries.next().await {
             let entry = entry?;
-            let stored = StoredObject { size: entry.size, modified: entry.last_modified };
+            let object = StoredObject { size: entry.size, modified: entry.last_modified };
             if layout::is_ledger_page(cluster, &entry.location) {
-                pages.insert(entry.location, stored);
+                pages.insert(entry.location, object);
             } else if let Some(page) = layout::signed_ledger_page(cluster, &entry.location) {
-                signatures.insert(page, stored);
+                signatures.insert(page, object);
             }
             for listed in [&mut pages, &mut signatures] {
                 if listed.len() > MAX_DELETION_LOG_PAGES.saturating_add(1) {
@@ -433,16 +435,16 @@ impl Repository {
 
         let newest_first = pages.into_iter().rev();
         let pages = newest_first
-            .map(|(key, stored)| {
+            .map(|(key, object)| {
                 let signature = signatures.remove(&key);
-                (key, ListedDeletionLogPage { object: stored, signature })
+                (key, ListedDeletionLogPage { object, signature })
             })
             .collect();
-        let lone_signatures = signatures
+        let orphaned_signatures = signatures
             .into_iter()
-            .map(|(page, stored)| (layout::signature_of(&page), stored))
+            .map(|(page, object)| (layout::signature_of(&page), object))
             .collect();
-        Ok(DeletionLogListing { pages, orphaned_signatures: lone_signatures })
+        Ok(DeletionLogListing { pages, orphaned_signatures })
     }
 }
 

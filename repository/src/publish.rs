@@ -91,10 +91,10 @@ impl Repository {
     /// # Errors
     /// Returns [`Error::AlreadyExists`] if snapshot data with this ID already exists.
     pub async fn publish_image(&self, image: StagedImage, id: &SnapshotId) -> Result<StoredImage> {
-        let described = image.0;
+        let data_info = image.0;
         let id = *id;
-        let target = layout::image(&described.cluster, &id, &described.codec);
-        let from = &described.key;
+        let target = layout::image(&data_info.cluster, &id, &data_info.codec);
+        let from = &data_info.key;
 
         // Object stores cannot rename, so this is a copy followed by a delete. If the delete is
         // forbidden or frees no space, the data would be stored twice. The staging key works just
@@ -104,10 +104,10 @@ impl Repository {
                 key = %from,
                 "leaving the snapshot data under its upload name to avoid storing it twice"
             );
-            return Ok(StoredImage { data_info: described, id });
+            return Ok(StoredImage { data_info, id });
         }
 
-        match self.copy_if_absent(from, &target, described.stored_checksums.stored_size).await {
+        match self.copy_if_absent(from, &target, data_info.stored_checksums.stored_size).await {
             Err(error) if error.store_fault() == Some(StoreFault::Exists) => {
                 Err(Error::AlreadyExists { key: target.to_string() })
             }
@@ -127,7 +127,7 @@ impl Repository {
                         "cannot rename the uploaded snapshot data; keeping its current name"
                     );
                 }
-                Ok(StoredImage { data_info: described, id })
+                Ok(StoredImage { data_info, id })
             }
             Ok(()) => {
                 if let Err(error) = self.delete_object(from).await {
@@ -137,7 +137,7 @@ impl Repository {
                         "cannot delete the temporary copy of the snapshot data"
                     );
                 }
-                Ok(StoredImage { data_info: SnapshotDataInfo { key: target, ..described }, id })
+                Ok(StoredImage { data_info: SnapshotDataInfo { key: target, ..data_info }, id })
             }
         }
     }
@@ -151,22 +151,23 @@ impl Repository {
     /// Returns [`Error::ImageMissing`], [`Error::SizeMismatch`], [`Error::DigestMismatch`] or
     /// [`Error::Store`].
     pub async fn read_back(&self, stored: &StoredImage) -> Result<ProvenImage> {
-        let image = stored.data_info.clone();
-        let pieces = &image.stored_checksums.chunk_checksums;
+        let data_info = stored.data_info.clone();
+        let pieces = &data_info.stored_checksums.chunk_checksums;
 
         let object =
-            self.open_object(image.key.clone(), image.stored_checksums.stored_size).await?;
-        let object = StoredSnapshotObject::new(object, image.key.as_ref(), Some(pieces.clone()));
+            self.open_object(data_info.key.clone(), data_info.stored_checksums.stored_size).await?;
+        let object =
+            StoredSnapshotObject::new(object, data_info.key.as_ref(), Some(pieces.clone()));
         let mut stream = object.stream(&Handle::current());
         while let Some(piece) = stream.next().await {
             piece?;
         }
 
-        let key = layout::pieces(&image.cluster, &stored.id);
+        let key = layout::pieces(&data_info.cluster, &stored.id);
         let text = Bytes::from(pieces.to_text());
         self.create_object(&key, &text).await?;
         let pieces = pieces.to_manifest_reference(key.to_string(), &text);
-        Ok(ProvenImage { data_info: image, chunk_list: pieces })
+        Ok(ProvenImage { data_info, chunk_list: pieces })
     }
 
     /// Commits a snapshot by writing its signature and then its manifest, each with a conditional

@@ -143,7 +143,7 @@ impl Repository {
         location: &Location,
         info: RepositoryInfo,
         info_bytes: Bytes,
-        patience: RetryPolicy,
+        retry_policy: RetryPolicy,
     ) -> Self {
         Self {
             store,
@@ -155,7 +155,7 @@ impl Repository {
             copy_record_cache: Arc::default(),
             public_key: None,
             signer: None,
-            retry_policy: patience,
+            retry_policy,
             ignores_write_condition: false,
             manifest_cache: None,
             delete_permission: Arc::default(),

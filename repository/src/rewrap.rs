@@ -59,23 +59,19 @@ impl Repository {
         (identities, recipients): (&Identities, &Recipients),
         progress: &dyn Progress,
     ) -> Result<ProvenImage> {
-        let (stored, _) = self.open_verifying_reader(old).await?;
-        let old_header = read_age_header(&stored, old).await?;
+        let (old_object, _) = self.open_verifying_reader(old).await?;
+        let old_header = read_age_header(&old_object, old).await?;
         let key =
             decrypt_file_key(&old_header, &old.key, require_encryption(old)?, identities).await?;
         let new_recipients = recipients.clone();
         let wrapping = bridge::spawn_blocking(&Handle::current(), move || {
             build_age_header(&new_recipients, &key)
         });
-        let header = wrapping.join().await?;
+        let new_header = wrapping.join().await?;
 
         let key = layout::staging(cluster, id.time(), id.nonce());
-        let input = HeaderReplacement {
-            new_header: header,
-            old_header_len: old_header.len(),
-            old_object: stored,
-        };
-        let sealed = self.write_with_new_age_header(&key, input, progress).await?;
+        let input = HeaderReplacement { new_header, old_header_len: old_header.len(), old_object };
+        let stored_checksums = self.write_with_new_age_header(&key, input, progress).await?;
 
         let encryption = Encryption::Age { recipients: recipients.texts().to_vec() };
         let staged = StagedImage(SnapshotDataInfo {
@@ -83,7 +79,7 @@ impl Repository {
             key,
             codec: Codec { encryption: Some(encryption), ..old.codec.clone() },
             plain_size: old.plain_size,
-            stored_checksums: sealed,
+            stored_checksums,
         });
 
         let stored = self.publish_image(staged, id).await?;
@@ -104,8 +100,7 @@ impl Repository {
         input: HeaderReplacement,
         progress: &dyn Progress,
     ) -> Result<StoredObjectChecksums> {
-        let HeaderReplacement { new_header: header, mut old_header_len, old_object: stored } =
-            input;
+        let HeaderReplacement { new_header, mut old_header_len, old_object } = input;
         let handle = Handle::current();
         let (writer, parts) =
             upload::upload_part_channel(UploadPartSize::for_location(&self.location));
@@ -117,7 +112,7 @@ impl Repository {
         let writing = bridge::spawn_blocking(&handle, move || {
             let mut sink = HashingWriter::new(writer, true);
             let io_error = |error| Error::from_io("the snapshot data", error);
-            sink.write_all(&header).map_err(io_error)?;
+            sink.write_all(&new_header).map_err(io_error)?;
             while let Some(chunk) = chunks.blocking_recv() {
                 match chunk {
                     Some(chunk) => sink.write_all(&chunk).map_err(io_error)?,
@@ -129,7 +124,7 @@ impl Repository {
         });
 
         let download = async {
-            let mut stream = stored.stream(&handle);
+            let mut stream = old_object.stream(&handle);
             while let Some(chunk) = stream.next().await {
                 let mut chunk = chunk?;
                 progress.advance(chunk.len() as u64);

@@ -318,26 +318,31 @@ impl Repository {
         bytes: &[u8],
     ) -> Result<(SegmentHead, usize)> {
         let corrupt = |reason: &str| Error::damaged(&segment.key, reason.to_owned());
-        let SegmentPreamble { header: head, signed_bytes, signature, body_offset } =
+        let SegmentPreamble { header, signed_bytes, signature, body_offset } =
             SegmentPreamble::read(&segment.key, bytes)?;
         if let Some(public) = &self.public_key {
             let text = STANDARD.decode(signature).map_err(|_| corrupt("it is not signed"))?;
             let verified =
-                public.verify(&sealed::segment_signature_subject(&head), signed_bytes, &text);
+                public.verify(&sealed::segment_signature_subject(&header), signed_bytes, &text);
             verified.map_err(|error| corrupt(&format!("invalid signature: {error}")))?;
         }
 
-        let is_consistent = head.format == STREAM_FORMAT
-            && head.first == segment.first
-            && head.kind == segment.kind
-            && head.first <= head.last;
-        let expected_key =
-            layout::stream_segment(&head.cluster, head.history, head.kind, head.first, false);
+        let is_consistent = header.format == STREAM_FORMAT
+            && header.first == segment.first
+            && header.kind == segment.kind
+            && header.first <= header.last;
+        let expected_key = layout::stream_segment(
+            &header.cluster,
+            header.history,
+            header.kind,
+            header.first,
+            false,
+        );
         if !is_consistent || !segment.key.as_ref().starts_with(expected_key.as_ref()) {
             return Err(corrupt("its header belongs to another segment"));
         }
-        self.check_segment_origin(segment, &head).await?;
-        Ok((head, body_offset))
+        self.check_segment_origin(segment, &header).await?;
+        Ok((header, body_offset))
     }
 
     /// Applies [`Repository::check_origin_repository`] to a segment.

@@ -57,8 +57,8 @@ impl SignatureSubject {
     }
 
     pub(crate) fn report<N: ReportName>(cluster: &ClusterName, name: N) -> Self {
-        let text = format!("{} {cluster} {name}", N::WRITTEN_BY);
-        Self { trusted_comment: text, timestamp: parse_leading_time(&name.to_string()) }
+        let trusted_comment = format!("{} {cluster} {name}", N::WRITTEN_BY);
+        Self { trusted_comment, timestamp: parse_leading_time(&name.to_string()) }
     }
 
     /// Returns the subject of a change archive segment. `description` contains the cluster,
@@ -69,8 +69,9 @@ impl SignatureSubject {
 
     /// Returns the subject of a timeline record in the repository with the given ID.
     pub(crate) fn timeline_record(repository_id: &str, record: &HistoryRecord) -> Self {
-        let text = format!("etcdr history {repository_id} {} {}", record.cluster, record.history);
-        Self { trusted_comment: text, timestamp: Some(record.begun_at) }
+        let trusted_comment =
+            format!("etcdr history {repository_id} {} {}", record.cluster, record.history);
+        Self { trusted_comment, timestamp: Some(record.begun_at) }
     }
 
     /// Returns the subject of a data loss declaration or a recovery plan.
@@ -88,8 +89,9 @@ impl SignatureSubject {
 
     /// Returns the subject of `etcdr.json`. `signed_at` is in seconds since the Unix epoch.
     pub(crate) fn repository_info(repository_id: &str, signed_at: i64) -> Self {
-        let text = format!("{}{signed_at}", Self::repository_comment_prefix(repository_id));
-        Self { trusted_comment: text, timestamp: DateTime::from_timestamp(signed_at, 0) }
+        let trusted_comment =
+            format!("{}{signed_at}", Self::repository_comment_prefix(repository_id));
+        Self { trusted_comment, timestamp: DateTime::from_timestamp(signed_at, 0) }
     }
 
     fn repository_comment_prefix(repository_id: &str) -> String {
@@ -235,12 +237,11 @@ impl PublicKey {
         Self(vec![TrustedKey { key, retired_at: None }])
     }
 
-    /// Adds the keys in `other` to the trusted keys. If `until` is set, they are trusted only for
-    /// objects dated before that time.
+    /// Adds the keys in `other` to the trusted keys. If `retired_at` is set, they are trusted only
+    /// for objects dated before that time.
     #[must_use]
-    pub fn or(mut self, other: Self, until: Option<DateTime<Utc>>) -> Self {
-        self.0
-            .extend(other.0.into_iter().map(|trusted| TrustedKey { retired_at: until, ..trusted }));
+    pub fn or(mut self, other: Self, retired_at: Option<DateTime<Utc>>) -> Self {
+        self.0.extend(other.0.into_iter().map(|trusted| TrustedKey { retired_at, ..trusted }));
         self
     }
 
@@ -329,9 +330,9 @@ impl PublicKey {
         let signature = SignatureBox::from_string(text)?;
 
         let mut last_error = SignatureError::NotMinisign;
-        for TrustedKey { key, retired_at: until } in &self.0 {
+        for TrustedKey { key, retired_at } in &self.0 {
             match minisign::verify(key, &signature, Cursor::new(bytes), true, false, false) {
-                Ok(()) => return Ok((signature.trusted_comment()?, *until)),
+                Ok(()) => return Ok((signature.trusted_comment()?, *retired_at)),
                 Err(error) => last_error = error.into(),
             }
         }
@@ -445,8 +446,8 @@ mod tests {
             assert!(public.verify_repository_info("ffff", b"text", &signature).is_err());
         }
 
-        let text = "timestamp:1800000000\tfile:1.json\thashed".to_owned();
-        let manual = SignatureSubject { trusted_comment: text, timestamp: None };
+        let trusted_comment = "timestamp:1800000000\tfile:1.json\thashed".to_owned();
+        let manual = SignatureSubject { trusted_comment, timestamp: None };
         let signature = secret.sign(&manual, b"text").unwrap().into_bytes();
         public.verify(&subjects[0], b"text", &signature).unwrap();
     }

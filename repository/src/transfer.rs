@@ -85,8 +85,8 @@ impl Repository {
     /// copied.
     pub async fn original(&self, cluster: &ClusterName, id: &SnapshotId) -> Result<SourceSnapshot> {
         let loaded = self.manifest(cluster, id).await?;
-        let bytes = self.read_manifest_bytes(cluster, id).await?;
-        if Sha256Digest::of(&bytes) != loaded.sha256 {
+        let raw_manifest = self.read_manifest_bytes(cluster, id).await?;
+        if Sha256Digest::of(&raw_manifest) != loaded.sha256 {
             let key = layout::manifest(cluster, id);
             return Err(Error::damaged(key, "it changed while it was being read"));
         }
@@ -101,7 +101,7 @@ impl Repository {
             Err(Error::Damaged { .. }) => None,
             Err(error) => return Err(error),
         };
-        Ok(SourceSnapshot { manifest: loaded.manifest, raw_manifest: bytes, signature })
+        Ok(SourceSnapshot { manifest: loaded.manifest, raw_manifest, signature })
     }
 
     /// Copies a snapshot from `source` into this repository, and returns the number of bytes
@@ -265,10 +265,10 @@ impl Repository {
 
     /// Checks that the copy will pass this repository's signature and origin checks.
     async fn check_copy_is_trusted(&self, original: &SourceSnapshot) -> Result<()> {
-        let SourceSnapshot { manifest, raw_manifest: bytes, signature } = original;
+        let SourceSnapshot { manifest, raw_manifest, signature } = original;
         if let Some(key) = &self.public_key {
             let signature = signature.as_ref().ok_or(Error::Unsigned { id: manifest.id })?;
-            key.verify_manifest(&manifest.id, bytes, signature)?;
+            key.verify_manifest(&manifest.id, raw_manifest, signature)?;
         }
         self.check_manifest_origin(&manifest.cluster, &manifest.id, manifest).await
     }
@@ -279,7 +279,7 @@ impl Repository {
         original: &SourceSnapshot,
         objects: &[ReferencedObject],
     ) -> Result<()> {
-        let SourceSnapshot { manifest, raw_manifest: bytes, signature } = original;
+        let SourceSnapshot { manifest, raw_manifest, signature } = original;
         let (cluster, id) = (&manifest.cluster, &manifest.id);
         if let Some(signature) = signature {
             let key = layout::signature(cluster, id);
@@ -292,7 +292,7 @@ impl Repository {
         }
 
         let manifest_key = layout::manifest(cluster, id);
-        let created = self.create_object(&manifest_key, bytes).await;
+        let created = self.create_object(&manifest_key, raw_manifest).await;
         if created
             .as_ref()
             .is_err_and(|error| error.store_fault() == Some(StoreFault::NotAsWritten))

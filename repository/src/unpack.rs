@@ -225,7 +225,8 @@ impl FileToUnpack<'_> {
             };
         }
         Err(self.archive_error(format!(
-            "the file has more than {MAX_FORMAT_LAYERS} layers of compression, encryption or archiving"
+            "the file has more than {MAX_FORMAT_LAYERS} layers of compression, encryption or \
+             archiving"
         )))
     }
 

@@ -108,7 +108,8 @@ const MONITOR_ONLY_ENDPOINT: &str = "none";
 
 /// Returns the JSON Schema of the `etcd` setting, which is either a section or `none`.
 fn etcd_setting_schema(generator: &mut SchemaGenerator) -> Schema {
-    json_schema!({ "anyOf": [generator.subschema_for::<EtcdConfig>(), { "const": MONITOR_ONLY_ENDPOINT }] })
+    let section = generator.subschema_for::<EtcdConfig>();
+    json_schema!({ "anyOf": [section, { "const": MONITOR_ONLY_ENDPOINT }] })
 }
 
 /// The connection to etcd. Certificates and the password are reloaded for every connection, so

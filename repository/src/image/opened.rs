@@ -46,20 +46,20 @@ pub(crate) struct OpenedSnapshotData {
 impl OpenedSnapshotData {
     /// Reads the age header at the start of the object and the seek table at its end.
     pub(crate) async fn open(
-        stored: StoredSnapshotObject,
+        stored_object: StoredSnapshotObject,
         image: Image,
         identities: Identities,
     ) -> Result<Self> {
         let handle = Handle::current();
         let frame_size = validated_frame_size(&image)?;
         // Box the future, because the compiler limits how deeply futures can be nested.
-        let header = Box::pin(read_age_header(&stored, &image)).await?;
+        let age_header = Box::pin(read_age_header(&stored_object, &image)).await?;
 
         let mut opened = Self {
-            stored_object: stored,
+            stored_object,
             manifest_image: image,
             identities,
-            age_header: header,
+            age_header,
             seek_table: SeekTable::default(),
             frame_size,
             runtime: handle.clone(),
@@ -113,16 +113,16 @@ impl OpenedSnapshotData {
             self.open_compressed_reader(Arc::new(AtomicU64::new(SEEK_TABLE_READ_BYTES)))?;
 
         // In an age file, this seek authenticates the last age chunk and therefore the length.
-        let packed_size = packed.seek(SeekFrom::End(0)).map_err(to_error)?;
+        let compressed_size = packed.seek(SeekFrom::End(0)).map_err(to_error)?;
         let expected = ExpectedFrameLayout {
             object_key: &image.key,
             plain_size: image.plain_size,
             frame_size: self.frame_size,
-            compressed_size: packed_size,
+            compressed_size,
         };
 
         let mut read_last = |size: u64| -> Result<Vec<u8>> {
-            let offset = packed_size.checked_sub(size).ok_or_else(|| {
+            let offset = compressed_size.checked_sub(size).ok_or_else(|| {
                 Error::damaged(&image.key, "it is too short to contain a seek table")
             })?;
             packed.seek(SeekFrom::Start(offset)).map_err(to_error)?;
@@ -198,7 +198,7 @@ impl<R: Read + Seek> Seek for CompressedDataReader<R> {
     }
 }
 
-/// A blocking, seekable reader for a stored object, with one read-ahead window.
+/// A blocking, seekable reader for a stored object, with one read-ahead buffer.
 pub(crate) struct SeekableObjectReader {
     stored_object: StoredSnapshotObject,
     runtime: Handle,
@@ -211,25 +211,25 @@ pub(crate) struct SeekableObjectReader {
 impl SeekableObjectReader {
     /// Creates a reader that starts at `position`.
     ///
-    /// `read_ahead` is the number of bytes to fetch when a read misses the window. It is shared, so
-    /// that it can be changed while the reader is wrapped in other readers.
+    /// `read_ahead_bytes` is the number of bytes to fetch when a read misses the buffer. It is
+    /// shared, so that it can be changed while the reader is wrapped in other readers.
     pub(crate) fn new(
-        stored: StoredSnapshotObject,
-        handle: Handle,
+        stored_object: StoredSnapshotObject,
+        runtime: Handle,
         position: u64,
-        read_ahead: Arc<AtomicU64>,
+        read_ahead_bytes: Arc<AtomicU64>,
     ) -> Self {
         Self {
-            stored_object: stored,
-            runtime: handle,
+            stored_object,
+            runtime,
             position,
             buffer: Bytes::new(),
             buffer_offset: 0,
-            read_ahead_bytes: read_ahead,
+            read_ahead_bytes,
         }
     }
 
-    /// Returns the bytes of the window from the current position onward.
+    /// Returns the bytes of the buffer from the current position onward.
     fn buffered(&self) -> &[u8] {
         let skip = self.position.checked_sub(self.buffer_offset);
         let skip = skip.and_then(|skip| usize::try_from(skip).ok()).unwrap_or(usize::MAX);
@@ -240,7 +240,7 @@ impl SeekableObjectReader {
         let stored = self.stored_object.clone();
         let position = self.position;
         let read_ahead = self.read_ahead_bytes.load(Ordering::Relaxed).max(1);
-        // Free the old window first, so that two windows are never in memory at once.
+        // Free the old buffer first, so that two buffers are never in memory at once.
         self.buffer = Bytes::new();
         let fetch = async move { stored.fetch_range_containing(position, read_ahead).await };
         (self.buffer_offset, self.buffer) = bridge::block_on(&self.runtime, fetch)?;
@@ -348,12 +348,16 @@ pub(crate) struct StoredSnapshotObject {
 }
 
 impl StoredSnapshotObject {
-    /// Wraps `object`. `key` identifies the snapshot data in errors.
-    pub(crate) fn new(object: RangeReader, key: &str, pieces: Option<ChunkChecksumList>) -> Self {
+    /// Wraps `range_reader`. `key` identifies the snapshot data in errors.
+    pub(crate) fn new(
+        range_reader: RangeReader,
+        key: &str,
+        chunk_checksums: Option<ChunkChecksumList>,
+    ) -> Self {
         Self {
-            range_reader: object,
+            range_reader,
             key: key.into(),
-            chunk_checksums: pieces,
+            chunk_checksums,
             chunk_cache: Arc::default(),
             prefetch_enabled: Arc::new(true.into()),
         }

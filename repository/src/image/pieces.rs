@@ -132,7 +132,7 @@ pub(crate) struct ChunkChecksumList {
 impl ChunkChecksumList {
     /// Verifies the checksum list `text` against the manifest, and parses it.
     pub(crate) fn parse(image: &Image, list: &PieceList, text: &[u8]) -> Result<Self> {
-        let division = ChunkLayout::from_manifest(image, list)?;
+        let layout = ChunkLayout::from_manifest(image, list)?;
         let found = Sha256Digest::of(text);
         if found != list.sha256 {
             return Err(Error::DigestMismatch {
@@ -147,7 +147,7 @@ impl ChunkChecksumList {
         let digests = lines.filter_map(|line| {
             std::str::from_utf8(line.get(..Sha256Digest::LEN * 2)?).ok()?.parse().ok()
         });
-        let pieces = Self { layout: division, digests: digests.collect() };
+        let pieces = Self { layout, digests: digests.collect() };
 
         // A valid list is reproduced exactly when it is encoded again.
         if pieces.to_text() != text {

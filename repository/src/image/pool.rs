@@ -49,7 +49,7 @@ pub(crate) fn start_workers<I: Send + 'static, O: Send + 'static>(
 ) -> (JobSubmitter<I, O>, ResultCollector<O>) {
     // The channel is unbuffered: a queued frame costs 4 MiB, and a queue did not speed up saves.
     let (jobs, queue) = sync_channel::<WorkerJob<I, O>>(0);
-    let (order, results) = sync_channel(max_ahead);
+    let (result_queue, results) = sync_channel(max_ahead);
     let queue = Arc::new(Mutex::new(queue));
 
     for _ in 0..workers {
@@ -62,7 +62,7 @@ pub(crate) fn start_workers<I: Send + 'static, O: Send + 'static>(
         });
     }
 
-    (JobSubmitter { jobs, result_queue: order }, ResultCollector(results))
+    (JobSubmitter { jobs, result_queue }, ResultCollector(results))
 }
 
 fn run_worker<I, O>(queue: &Mutex<Receiver<WorkerJob<I, O>>>, factory: &WorkerFactory<I, O>) {

@@ -87,16 +87,16 @@ impl Drop for FrameDecompressionGuard<'_> {
 }
 
 impl RandomImage {
-    pub(crate) fn new(opened: Arc<OpenedSnapshotData>) -> Self {
-        let mut frame_offsets = Vec::with_capacity(opened.seek_table.frames().len());
+    pub(crate) fn new(opened_data: Arc<OpenedSnapshotData>) -> Self {
+        let mut frame_offsets = Vec::with_capacity(opened_data.seek_table.frames().len());
         let mut offset = 0u64;
-        for frame in opened.seek_table.frames() {
+        for frame in opened_data.seek_table.frames() {
             frame_offsets.push(offset);
             offset = offset.saturating_add(u64::from(frame.compressed_size));
         }
 
         Self {
-            opened_data: opened,
+            opened_data,
             frame_offsets,
             cache: Mutex::default(),
             decompression_finished: Condvar::new(),
@@ -152,11 +152,12 @@ impl RandomImage {
     }
 
     fn open_reader(&self) -> Result<FrameReader> {
-        let read_ahead = Arc::new(AtomicU64::new(64 << 10));
-        let packed = self.opened_data.open_compressed_reader(Arc::clone(&read_ahead))?;
+        let read_ahead_bytes = Arc::new(AtomicU64::new(64 << 10));
+        let compressed_reader =
+            self.opened_data.open_compressed_reader(Arc::clone(&read_ahead_bytes))?;
         Ok(FrameReader {
-            compressed_reader: packed,
-            read_ahead_bytes: read_ahead,
+            compressed_reader,
+            read_ahead_bytes,
             decompressor: FrameDecompressor::new()?,
             compressed_bytes: Vec::new(),
         })
@@ -166,21 +167,21 @@ impl RandomImage {
         let key = &self.opened_data.manifest_image.key;
         let to_error = |error| Error::from_io(key, error);
         let missing_frame = || Error::damaged(key, format!("frame {index} is missing"));
-        let &SeekTableEntry { compressed_size: packed, plain_size: plain } =
+        let &SeekTableEntry { compressed_size, plain_size } =
             self.opened_data.seek_table.frames().get(index).ok_or_else(missing_frame)?;
         let &start = self.frame_offsets.get(index).ok_or_else(missing_frame)?;
 
         // Fetch the frame in one request, with a margin for age's chunk boundaries on both sides.
         reader
             .read_ahead_bytes
-            .store(u64::from(packed).saturating_add(160 << 10), Ordering::Relaxed);
+            .store(u64::from(compressed_size).saturating_add(160 << 10), Ordering::Relaxed);
         reader.compressed_reader.seek(SeekFrom::Start(start)).map_err(to_error)?;
         // The size is bounded, because the seek table was validated when the data was opened.
-        reader.compressed_bytes.resize(packed as usize, 0);
+        reader.compressed_bytes.resize(compressed_size as usize, 0);
         reader.compressed_reader.read_exact(&mut reader.compressed_bytes).map_err(to_error)?;
 
-        let mut frame = self.buffer_pool.take(plain as usize);
-        reader.decompressor.decompress(key, &reader.compressed_bytes, plain, &mut frame)?;
+        let mut frame = self.buffer_pool.take(plain_size as usize);
+        reader.decompressor.decompress(key, &reader.compressed_bytes, plain_size, &mut frame)?;
         Ok(self.buffer_pool.to_pooled_bytes(frame))
     }
 

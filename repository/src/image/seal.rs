@@ -171,12 +171,12 @@ pub(crate) fn start_pipeline<T: Tap, S: CommitOnCloseWriter + Send + 'static>(
     );
 
     let packed_buffers = setup.buffers.compressed;
-    let tap_task =
+    let inspect_task =
         bridge::spawn_blocking(handle, move || inspect_and_submit_frames(frames, tap, submitter));
-    let seal_task = bridge::spawn_blocking(handle, move || {
+    let write_task = bridge::spawn_blocking(handle, move || {
         encrypt_and_write_frames(&collector, setup.encryptor, sink, &packed_buffers)
     });
-    EncodingPipeline { input, inspect_task: tap_task, write_task: seal_task }
+    EncodingPipeline { input, inspect_task, write_task }
 }
 
 /// Returns a factory for compression workers. Each worker has its own zstd context, and writes
@@ -192,28 +192,16 @@ pub(crate) fn zstd_worker_factory(
         }
 
         let buffers = buffers.clone();
-        Ok(Box::new(
-            move |UncompressedFrame {
-                      bytes: plain,
-                      sha256_states: states,
-                      key_index_entries: index,
-                  }| {
-                let states = SectionHashStates::from_slice(&states)
-                    .filter(|_| plain.len() == FRAME_SIZE as usize);
-                let mut bytes =
-                    buffers.compressed.take(zstd::zstd_safe::compress_bound(plain.len()));
-                compressor.compress_to_buffer(&plain, &mut bytes).map_err(Error::Compress)?;
-                let size = u32::try_from(plain.len())
-                    .map_err(|_| Error::Worker("a frame is too large".to_owned()))?;
-                buffers.uncompressed.recycle(plain);
-                Ok(CompressedFrame {
-                    sha256_states: states,
-                    key_index_entries: index,
-                    bytes,
-                    uncompressed_size: size,
-                })
-            },
-        ))
+        Ok(Box::new(move |UncompressedFrame { bytes: plain, sha256_states, key_index_entries }| {
+            let sha256_states = SectionHashStates::from_slice(&sha256_states)
+                .filter(|_| plain.len() == FRAME_SIZE as usize);
+            let mut bytes = buffers.compressed.take(zstd::zstd_safe::compress_bound(plain.len()));
+            compressor.compress_to_buffer(&plain, &mut bytes).map_err(Error::Compress)?;
+            let uncompressed_size = u32::try_from(plain.len())
+                .map_err(|_| Error::Worker("a frame is too large".to_owned()))?;
+            buffers.uncompressed.recycle(plain);
+            Ok(CompressedFrame { sha256_states, key_index_entries, bytes, uncompressed_size })
+        }))
     })
 }
 
@@ -252,17 +240,13 @@ fn inspect_and_submit_frames<T: Tap>(
         };
         size = size.saturating_add(bytes.len() as u64);
 
-        let mut states = Vec::new();
+        let mut sha256_states = Vec::new();
         for section in bytes.chunks(HASH_SECTION_BYTES) {
-            states.extend(tap.sha256_state());
+            sha256_states.extend(tap.sha256_state());
             tap.feed(section).map_err(Error::Tap)?;
         }
-        let index = tap.key_index_entries(&bytes);
-        submitter.submit(UncompressedFrame {
-            bytes,
-            sha256_states: states,
-            key_index_entries: index,
-        })?;
+        let key_index_entries = tap.key_index_entries(&bytes);
+        submitter.submit(UncompressedFrame { bytes, sha256_states, key_index_entries })?;
     }
 
     tap.finish().map_err(Error::Tap)?;
@@ -301,10 +285,9 @@ fn encrypt_and_write_frames<S: CommitOnCloseWriter>(
             skippable.extend(index.next_index_part(skippable.len() + packed.bytes.len(), is_last));
         }
 
-        let size = u32::try_from(skippable.len() + packed.bytes.len()).map_err(|_| too_large())?;
-        if !table
-            .push(SeekTableEntry { compressed_size: size, plain_size: packed.uncompressed_size })
-        {
+        let compressed_size =
+            u32::try_from(skippable.len() + packed.bytes.len()).map_err(|_| too_large())?;
+        if !table.push(SeekTableEntry { compressed_size, plain_size: packed.uncompressed_size }) {
             return Err(too_large());
         }
 
@@ -375,9 +358,9 @@ impl<S: CommitOnCloseWriter> HashingWriter<S> {
     pub(crate) fn close(self) -> Result<StoredObjectChecksums> {
         let stored_size = self.size;
         let stored_sha256 = self.hasher.finish();
-        let pieces = self.chunk_hasher.finish().map_err(age_header_error)?;
+        let chunk_checksums = self.chunk_hasher.finish().map_err(age_header_error)?;
         self.inner.close()?;
-        Ok(StoredObjectChecksums { stored_size, stored_sha256, chunk_checksums: pieces })
+        Ok(StoredObjectChecksums { stored_size, stored_sha256, chunk_checksums })
     }
 }
 
@@ -474,26 +457,23 @@ mod tests {
         let buffers = FrameBufferPools::new(2);
         let factory = zstd_worker_factory(1, buffers.clone());
         let frames = Arc::new(Mutex::new(0));
-        let compress: WorkerFactory<UncompressedFrame, CompressedFrame> = Arc::new(move || {
-            let mut worker = factory()?;
-            let frames = Arc::clone(&frames);
-            Ok(Box::new(move |frame| {
-                let mut frame_count = frames.lock().unwrap();
-                *frame_count += 1;
-                if *frame_count > fail_at_frame {
-                    return Err(Error::Compress(io::ErrorKind::OutOfMemory.into()));
-                }
-                worker(frame)
-            }))
-        });
+        let compressor_factory: WorkerFactory<UncompressedFrame, CompressedFrame> =
+            Arc::new(move || {
+                let mut worker = factory()?;
+                let frames = Arc::clone(&frames);
+                Ok(Box::new(move |frame| {
+                    let mut frame_count = frames.lock().unwrap();
+                    *frame_count += 1;
+                    if *frame_count > fail_at_frame {
+                        return Err(Error::Compress(io::ErrorKind::OutOfMemory.into()));
+                    }
+                    worker(frame)
+                }))
+            });
 
-        let setup = EncodingPipelineSetup {
-            worker_count: 2,
-            compressor_factory: compress,
-            encryptor,
-            buffers,
-        };
-        let EncodingPipeline { input, inspect_task: tap_task, write_task: seal_task } =
+        let setup =
+            EncodingPipelineSetup { worker_count: 2, compressor_factory, encryptor, buffers };
+        let EncodingPipeline { input, inspect_task, write_task } =
             start_pipeline(&Handle::current(), setup, (), sink);
         for frame in data.chunks(FRAME_SIZE as usize) {
             if input.send(PipelineInput::Frame(frame.to_vec())).await.is_err() {
@@ -502,8 +482,8 @@ mod tests {
         }
 
         let _ = input.send(PipelineInput::End).await;
-        let sealed = seal_task.join().await;
-        assert!(sealed.is_err() || tap_task.join().await.is_ok());
+        let sealed = write_task.join().await;
+        assert!(sealed.is_err() || inspect_task.join().await.is_ok());
         sealed
     }
 

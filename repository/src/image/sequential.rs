@@ -102,9 +102,9 @@ fn decompression_worker_factory(
             let mut plain = buffers.uncompressed.take(frame.uncompressed_size as usize);
             decompressor.decompress(&key, &frame.bytes, frame.uncompressed_size, &mut plain)?;
             let states = SectionHashStates::parse_from_frame_start(&frame.bytes);
-            let hashed = states.and_then(|states| states.hash_frame(&plain));
+            let hash_states = states.and_then(|states| states.hash_frame(&plain));
             buffers.compressed.recycle(frame.bytes);
-            Ok(UncompressedFrame { bytes: plain, hash_states: hashed })
+            Ok(UncompressedFrame { bytes: plain, hash_states })
         }))
     })
 }
@@ -140,17 +140,17 @@ fn split_frames(
     let mut packed =
         CompressedDataReader::open(&opened.manifest_image, &opened.identities, header, reader)?;
 
-    for &SeekTableEntry { compressed_size: size, plain_size: plain } in opened.seek_table.frames() {
-        let mut bytes = buffers.take(size as usize);
+    for &SeekTableEntry { compressed_size, plain_size } in opened.seek_table.frames() {
+        let mut bytes = buffers.take(compressed_size as usize);
         let bytes_read =
-            (&mut packed).take(size.into()).read_to_end(&mut bytes).map_err(to_error)?;
-        if bytes_read != size as usize {
+            (&mut packed).take(compressed_size.into()).read_to_end(&mut bytes).map_err(to_error)?;
+        if bytes_read != compressed_size as usize {
             return Err(Error::damaged(
                 &opened.manifest_image.key,
                 "it is truncated in the middle of a frame",
             ));
         }
-        submitter.submit(CompressedFrame { bytes, uncompressed_size: plain })?;
+        submitter.submit(CompressedFrame { bytes, uncompressed_size: plain_size })?;
     }
 
     // The rest is the seek table, which was parsed earlier. Reading to the end authenticates the
@@ -200,9 +200,9 @@ fn send_frames_in_order(
 
     loop {
         let next = match frames.next() {
-            Ok(Some(UncompressedFrame { bytes, hash_states: hashed })) => {
+            Ok(Some(UncompressedFrame { bytes, hash_states })) => {
                 hasher_before_last.clone_from(&hasher);
-                FrameHashStates::advance_hasher(hashed, &bytes, &mut hasher);
+                FrameHashStates::advance_hasher(hash_states, &bytes, &mut hasher);
                 last_frame = Some(buffers.to_pooled_bytes(bytes));
                 frames_left = frames_left.saturating_sub(1);
                 last_frame.take_if(|_| frames_left > 0).map(Ok)
@@ -245,14 +245,8 @@ struct HashingObjectReader {
 impl HashingObjectReader {
     fn new(opened: &OpenedSnapshotData, digest: Arc<OnceLock<Sha256Digest>>) -> Self {
         let chunks = Some(opened.stream_stored_bytes());
-        let handle = opened.runtime.clone();
-        Self {
-            chunks,
-            runtime: handle,
-            current_chunk: Bytes::new(),
-            hasher: RunningSha256::new(),
-            digest,
-        }
+        let runtime = opened.runtime.clone();
+        Self { chunks, runtime, current_chunk: Bytes::new(), hasher: RunningSha256::new(), digest }
     }
 
     /// Waits for the next chunk. There is no queue, because the stream already reads ahead and each

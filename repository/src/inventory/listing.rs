@@ -341,11 +341,8 @@ pub(super) fn summarize_manifest(
         Ok(examined) => examined,
         Err(error) => {
             // An oversized object is an invalid manifest rather than a storage error.
-            let unread = !matches!(error, Error::Damaged { .. });
-            return ManifestSummary {
-                read_failed: unread,
-                ..incomplete_summary(error.to_string())
-            };
+            let read_failed = !matches!(error, Error::Damaged { .. });
+            return ManifestSummary { read_failed, ..incomplete_summary(error.to_string()) };
         }
     };
     let manifest = match &examined.manifest {

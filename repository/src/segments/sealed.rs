@@ -52,7 +52,7 @@ impl SealedSegment {
     /// Returns [`Error::Encrypt`] or [`Error::BadKey`], or [`Error::Worker`] if the segment exceeds
     /// a limit that readers enforce.
     pub async fn seal(
-        mut head: SegmentHead,
+        mut header: SegmentHead,
         blocks: PackedBlocks,
         recipients: Option<Recipients>,
         signing_key: Option<&SigningKey>,
@@ -60,14 +60,14 @@ impl SealedSegment {
         blocks.check_limits()?;
 
         let encrypted = recipients.is_some();
-        head.body.recipients = recipients.as_ref().map(header_recipients).unwrap_or_default();
-        head.body.frames = u32::try_from(blocks.seek_table.frames().len()).unwrap_or(u32::MAX);
+        header.body.recipients = recipients.as_ref().map(header_recipients).unwrap_or_default();
+        header.body.frames = u32::try_from(blocks.seek_table.frames().len()).unwrap_or(u32::MAX);
 
         let encoding = bridge::spawn_blocking(&Handle::current(), move || {
             blocks.into_segment_body(recipients)
         });
-        let bytes = assemble_segment(&mut head, &encoding.join().await?, signing_key)?;
-        Ok(Self { key: segment_key(&head, encrypted), bytes, header: head })
+        let bytes = assemble_segment(&mut header, &encoding.join().await?, signing_key)?;
+        Ok(Self { key: segment_key(&header, encrypted), bytes, header })
     }
 
     /// Parses a segment that was buffered in a local file with the given name.
@@ -75,11 +75,11 @@ impl SealedSegment {
     /// # Errors
     /// Returns [`Error::Damaged`] if the bytes are not a valid segment, or do not match `name`.
     pub fn from_file(name: &str, bytes: Bytes) -> Result<Self> {
-        let SegmentPreamble { header: head, body_offset, .. } =
+        let SegmentPreamble { header, body_offset, .. } =
             SegmentPreamble::read(&Path::from(name), &bytes)?;
         let body_size = bytes.len().saturating_sub(body_offset) as u64;
         let segment =
-            Self { key: segment_key(&head, name.ends_with(ENCRYPTED_SUFFIX)), bytes, header: head };
+            Self { key: segment_key(&header, name.ends_with(ENCRYPTED_SUFFIX)), bytes, header };
         if segment.file_name() != name || segment.header.body.stored_size != body_size {
             return Err(Error::damaged(
                 Path::from(name),
@@ -99,12 +99,12 @@ impl SealedSegment {
     pub fn into_pack(self, signing_key: Option<&SigningKey>) -> Result<Self> {
         let body_offset = SegmentPreamble::read(&self.key, &self.bytes)?.body_offset;
         let body = self.bytes.slice(body_offset..);
-        let mut head = SegmentHead { kind: SegmentKind::Pack, ..self.header };
-        let bytes = assemble_segment(&mut head, &body, signing_key)?;
+        let mut header = SegmentHead { kind: SegmentKind::Pack, ..self.header };
+        let bytes = assemble_segment(&mut header, &body, signing_key)?;
         Ok(Self {
-            key: segment_key(&head, self.key.as_ref().ends_with(ENCRYPTED_SUFFIX)),
+            key: segment_key(&header, self.key.as_ref().ends_with(ENCRYPTED_SUFFIX)),
             bytes,
-            header: head,
+            header,
         })
     }
 
@@ -170,7 +170,7 @@ impl<'a> SegmentPreamble<'a> {
         if slice(0, magic_end) != SEGMENT_MAGIC.as_bytes() {
             return Err(corrupt("it is not in a recognized segment format"));
         }
-        let head: SegmentHead = serde_json::from_slice(slice(magic_end, head_end))
+        let header: SegmentHead = serde_json::from_slice(slice(magic_end, head_end))
             .map_err(|error| corrupt(&format!("cannot parse its header: {error}")))?;
 
         // Older versions left the checksum line empty.
@@ -181,7 +181,7 @@ impl<'a> SegmentPreamble<'a> {
 
         let signed_bytes = slice(0, head_end);
         let signature = slice(head_end, signature_end).trim_ascii();
-        Ok(Self { header: head, signed_bytes, signature, body_offset })
+        Ok(Self { header, signed_bytes, signature, body_offset })
     }
 }
 
@@ -364,7 +364,7 @@ impl OpenSegment {
     ) -> Result<Self> {
         let frame_count = body_info.frames;
         let corrupt = |reason: &str| Error::damaged(&key, reason.to_owned());
-        let packed = if key.as_ref().ends_with(".age") {
+        let compressed_body = if key.as_ref().ends_with(".age") {
             let from_io = |error| Error::from_io(key.as_ref(), error);
             let mut reader = identities.decrypt(
                 AgeFileReader::open(&body[..]).map_err(from_io)?,
@@ -381,11 +381,13 @@ impl OpenSegment {
         // The body ends with the seek table: an 8-byte header, 8 bytes per frame and a 9-byte
         // footer.
         let count = frame_count as usize;
-        let table_offset =
-            packed.len().checked_sub(count * 8 + 17).filter(|_| frame_count <= MAX_SEGMENT_FRAMES);
+        let table_offset = compressed_body
+            .len()
+            .checked_sub(count * 8 + 17)
+            .filter(|_| frame_count <= MAX_SEGMENT_FRAMES);
         let table_offset = table_offset.ok_or_else(|| corrupt("it has no seek table"))?;
         let entries =
-            packed.get(table_offset + 8..table_offset + 8 + count * 8).unwrap_or_default();
+            compressed_body.get(table_offset + 8..table_offset + 8 + count * 8).unwrap_or_default();
 
         let mut offset = 0usize;
         let frames = entries.chunks_exact(8).map(|entry| {
@@ -404,7 +406,7 @@ impl OpenSegment {
 
         let sizes: Vec<_> = frames.iter().map(|frame| frame.plain_size).collect();
         check_block_sizes(&sizes).map_err(corrupt)?;
-        Ok(Self { key, compressed_body: packed, blocks: frames, next_block_index: 0 })
+        Ok(Self { key, compressed_body, blocks: frames, next_block_index: 0 })
     }
 
     /// Returns the number of blocks in the segment.

@@ -59,13 +59,13 @@ impl RangeReader {
             });
         }
 
-        let range_bytes = range_size.bytes();
+        let bytes_per_request = range_size.bytes();
         Ok(Self {
             store,
             key,
             size: expected_size,
             retry_policy,
-            bytes_per_request: range_bytes,
+            bytes_per_request,
             simulated_damage_offset: None,
         })
     }
@@ -104,7 +104,8 @@ impl RangeReader {
         .await
     }
 
-    /// Flips the bit at `corrupt_offset` if it falls within `bytes`, which were read at `start`.
+    /// Flips the bit at `simulated_damage_offset` if it falls within `bytes`, which were read at
+    /// `start`.
     fn apply_simulated_damage(&self, bytes: Bytes, start: u64) -> Bytes {
         let index = self
             .simulated_damage_offset

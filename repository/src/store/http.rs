@@ -72,15 +72,10 @@ type ClientCacheKey = [Option<String>; 2];
 impl StoreHttpConnector {
     pub(crate) const fn new(
         timeouts: HttpTimeouts,
-        metadata_skip_reason: ImdsSkipReason,
-        skipped_keys: Option<Arc<AtomicU64>>,
+        imds_skip_reason: ImdsSkipReason,
+        invalid_key_count: Option<Arc<AtomicU64>>,
     ) -> Self {
-        Self {
-            timeouts,
-            imds_skip_reason: metadata_skip_reason,
-            invalid_key_count: skipped_keys,
-            clients: Mutex::new(Vec::new()),
-        }
+        Self { timeouts, imds_skip_reason, invalid_key_count, clients: Mutex::new(Vec::new()) }
     }
 }
 
@@ -95,13 +90,13 @@ impl HttpConnector for StoreHttpConnector {
 
         let inner = build_client(options)?;
         let timeouts = self.timeouts.clone();
-        let metadata_skip_reason = self.imds_skip_reason.clone();
-        let skipped_keys = self.invalid_key_count.clone();
+        let imds_skip_reason = self.imds_skip_reason.clone();
+        let invalid_key_count = self.invalid_key_count.clone();
         let client = HttpClient::new(TimeoutHttpClient {
             inner,
             timeouts,
-            imds_skip_reason: metadata_skip_reason,
-            invalid_key_count: skipped_keys,
+            imds_skip_reason,
+            invalid_key_count,
         });
         clients.push((cache_key, client.clone()));
         Ok(client)

@@ -48,14 +48,14 @@ impl RetryPolicy {
     /// `first_pause`.
     #[must_use]
     pub fn new(first_pause: Duration, retry_duration: Duration) -> Self {
-        let watch = StoreWatch::default();
+        let slow_request_watch = StoreWatch::default();
         let request_timeout = Duration::from_secs(120);
         let backoff = Backoff { first: first_pause, most: MAX_RETRY_DELAY };
         Self {
             backoff,
             retry_duration,
             request_timeout,
-            slow_request_watch: watch,
+            slow_request_watch,
             store_has_responded: Arc::default(),
         }
     }
@@ -65,9 +65,9 @@ impl RetryPolicy {
     pub(crate) fn with_timeout_and_watch(
         self,
         request_timeout: Duration,
-        watch: StoreWatch,
+        slow_request_watch: StoreWatch,
     ) -> Self {
-        Self { request_timeout, slow_request_watch: watch, ..self }
+        Self { request_timeout, slow_request_watch, ..self }
     }
 
     /// Returns the time for which `error` is retried, which is zero for a permanent error.

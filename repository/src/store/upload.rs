@@ -86,7 +86,7 @@ pub(crate) fn upload_part_channel(
     part_size: UploadPartSize,
 ) -> (UploadPartWriter, UploadPartReceiver) {
     let (parts, part_receiver) = mpsc::channel(1);
-    let (permit_sender, permits) = blocking_mpsc::sync_channel(MAX_BUFFERED_PARTS);
+    let (permit_sender, buffer_permits) = blocking_mpsc::sync_channel(MAX_BUFFERED_PARTS);
     for _ in 0..MAX_BUFFERED_PARTS {
         // Sending cannot fail, because the channel has capacity for every permit.
         let _ = permit_sender.try_send(());
@@ -95,7 +95,7 @@ pub(crate) fn upload_part_channel(
     let buffer_pool = BufferPool::new(MAX_BUFFERED_PARTS);
     let writer = UploadPartWriter {
         parts,
-        buffer_permits: permits,
+        buffer_permits,
         buffer: Vec::new(),
         part_size,
         target_part_bytes: 0,

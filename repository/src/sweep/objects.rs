@@ -221,8 +221,8 @@ impl Repository {
         let ledger = self.ledger(cluster).await?;
         let mut needed = ledger.entries_needed_by_chain(inventory, oldest);
         if objects.has_copies {
-            needed
-                .extend(ledger.manifests_deleted_since(grace.now - REPLICA_DELETION_LOG_RETENTION));
+            let cutoff = grace.now - REPLICA_DELETION_LOG_RETENTION;
+            needed.extend(ledger.manifests_deleted_since(cutoff));
         }
 
         let mut changes = ledger.pruned_changes.clone();
@@ -240,10 +240,8 @@ impl Repository {
 
         let old_pages =
             ledger.pages.iter().filter(|page| grace.passed(objects, page.object.modified));
-        let (needed_pages, obsolete_pages): (
-            Vec<&DeletionLogPageSummary>,
-            Vec<&DeletionLogPageSummary>,
-        ) = old_pages.partition(|page| page.has_needed_entries(&needed, &changes));
+        let (needed_pages, obsolete_pages): (Vec<_>, Vec<_>) =
+            old_pages.partition(|page| page.has_needed_entries(&needed, &changes));
         self.delete_garbage(cluster, log_pages_to_garbage(&obsolete_pages), options, swept).await?;
 
         let signatures = ledger.orphaned_signatures.iter();
@@ -257,11 +255,8 @@ impl Repository {
         let loses_signatures =
             self.signer.is_none() && small_pages.iter().any(|page| page.signature.is_some());
         // If the backend refuses deletes, merging would only add more pages.
-        if small_pages.len() < MIN_LOG_PAGES_TO_MERGE
-            || options.dry_run
-            || swept.withheld > 0
-            || loses_signatures
-        {
+        let cannot_merge = options.dry_run || swept.withheld > 0 || loses_signatures;
+        if small_pages.len() < MIN_LOG_PAGES_TO_MERGE || cannot_merge {
             return Ok(());
         }
 
@@ -282,9 +277,8 @@ impl Repository {
         // A merged page has the key of an old page if both have the same contents and timestamp.
         small_pages.retain(|page| !written.contains(&page.key));
         // An interruption before this step only leaves duplicate entries in the log.
-        self.delete_garbage(cluster, log_pages_to_garbage(&small_pages), options, swept)
-            .await
-            .map(drop)
+        let merged_pages = log_pages_to_garbage(&small_pages);
+        self.delete_garbage(cluster, merged_pages, options, swept).await.map(drop)
     }
 
     /// Reads `pages`, and returns their `needed` entries without duplicates, oldest snapshot first.

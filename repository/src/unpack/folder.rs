@@ -176,13 +176,15 @@ impl Folder {
     /// Returns [`Error::RepositoryMissing`] if the directory does not exist, and
     /// [`Error::BadVariable`] or [`Error::BadStoreSettings`] if the storage settings are invalid.
     pub async fn open(location: &Location, options: &StoreOptions) -> Result<Self> {
-        let skipped_keys = Arc::default();
-        let options =
-            StoreOptions { skipped_keys: Some(Arc::clone(&skipped_keys)), ..options.clone() };
+        let skipped_object_count = Arc::default();
+        let options = StoreOptions {
+            skipped_keys: Some(Arc::clone(&skipped_object_count)),
+            ..options.clone()
+        };
         let store = store::open_store(location, &options, false).await?.store;
         let location = location.clone();
         let retry_policy = store::retry_policy(&options);
-        Ok(Self { store, location, retry_policy, skipped_object_count: skipped_keys })
+        Ok(Self { store, location, retry_policy, skipped_object_count })
     }
 
     /// Returns the location of the directory or bucket.

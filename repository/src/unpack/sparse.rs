@@ -32,10 +32,10 @@ impl SparseFileMap {
     }
 
     /// Returns a reader for the whole file, given a reader for its stored extents.
-    pub(super) fn fill_holes(mut self, stored: impl Read) -> impl Read {
+    pub(super) fn fill_holes(mut self, stored_data: impl Read) -> impl Read {
         self.extents.reverse();
         SparseFileReader {
-            stored_data: stored,
+            stored_data,
             remaining_extents: self.extents,
             position: 0,
             size: self.size,

@@ -150,7 +150,7 @@ impl<R: Read> TarReader<R> {
             sparse_name,
             mut sparse_size,
             sparse_map,
-            is_sparse_map_in_data: map_in_data,
+            is_sparse_map_in_data,
         } = extensions;
         let name = sparse_name.or(name).unwrap_or_else(|| header.path_bytes().into_owned());
 
@@ -162,7 +162,7 @@ impl<R: Read> TarReader<R> {
             sparse_size = Some(self.read_gnu_sparse_map(header, &mut numbers)?);
         }
         let end = self.position_after(size.map_or_else(|| header.entry_size(), Ok)?)?;
-        if map_in_data {
+        if is_sparse_map_in_data {
             self.read_pax_sparse_map(&mut numbers)?;
         }
 

@@ -380,16 +380,16 @@ impl LogFormat {
 /// Converts each value in `document` to the type that its setting expects, if the meaning is
 /// unambiguous. Other values are left unchanged, so that [`parse`] reports them.
 ///
-/// `source_text` returns the original text of the value at a path, if YAML parsing has lost it.
+/// `yaml_text_at` returns the original text of the value at a path, if YAML parsing has lost it.
 /// For example, YAML reads `3.10` as the number 3.1 and `no` as `false`, even where a name is
 /// expected.
 #[must_use]
 pub fn normalize_values(
     mut document: Value,
-    source_text: &dyn Fn(&str) -> Option<String>,
+    yaml_text_at: &dyn Fn(&str) -> Option<String>,
 ) -> Value {
     let schema = schema_for!(Config).to_value();
-    let normalizer = SettingTypeConverter { root_schema: &schema, yaml_text_at: source_text };
+    let normalizer = SettingTypeConverter { root_schema: &schema, yaml_text_at };
 
     normalizer.normalize(&schema, &mut document, &mut String::new());
     document
