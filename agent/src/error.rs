@@ -33,8 +33,8 @@ pub enum Error {
     /// The lock was not acquired for the etcd cluster that the member belongs to, typically because
     /// the cluster ID was still unknown.
     #[error(
-        "the agent acquired the lock for this scheduled run before it had determined the etcd \
-         cluster ID ({cluster_id})"
+        "the agent acquired the lock for this scheduled run before the current etcd cluster ID \
+         ({cluster_id}) was known"
     )]
     OtherCluster {
         /// The ID of the member's etcd cluster.

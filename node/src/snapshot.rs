@@ -228,8 +228,8 @@ enum SnapshotMessageError {
     #[error("the reported database size is zero")]
     EmptyDatabase,
     #[error(
-        "the byte counts are inconsistent: the server sent {len} bytes, but its count of \
-         remaining bytes changed from {before} to {remaining}"
+        "inconsistent byte counts: the server sent {len} bytes, but the number of bytes it \
+         reported as remaining went from {before} to {remaining}"
     )]
     InconsistentRemaining { len: u64, before: u64, remaining: u64 },
     #[error(

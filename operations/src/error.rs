@@ -108,8 +108,8 @@ pub enum Error {
     // Saving.
     /// The snapshot transfer kept etcd's read transaction open for longer than allowed.
     #[error(
-        "the snapshot transfer from etcd exceeded the time limit of {} s after only \
-         {taken} of {}",
+        "the snapshot transfer from etcd exceeded the time limit of {} s with only {taken} bytes \
+         of {} received",
         limit.as_secs_f32(), ByteCount(*total)
     )]
     HeldTooLong {
@@ -359,8 +359,8 @@ pub enum Error {
     },
     /// A member's data has diverged from the change archive.
     #[error(
-        "the data diverges at revision {first}, because the cluster was restored or its members \
-         are inconsistent: {what}"
+        "etcd's data diverges from the change archive at revision {first}, either because the \
+         cluster was restored or because its members are inconsistent: {what}"
     )]
     Parted {
         /// A description of the divergence, including the members involved.
@@ -377,7 +377,7 @@ pub enum Error {
         revision: Revision,
     },
     /// The cluster's other agents have switched to a newer timeline.
-    #[error("the change archive now continues on a newer timeline, {newest}")]
+    #[error("the change archive has switched to a newer timeline ({newest})")]
     Replaced {
         /// The ID of the newer timeline.
         newest: HistoryId,
@@ -447,8 +447,8 @@ pub enum Error {
     },
     /// The HashKV of the rebuilt data differs from the HashKV that a member reported.
     #[error(
-        "hash mismatch at revision {revision}: the rebuilt data has HashKV {found}, but a member \
-         reported {expected}"
+        "hash mismatch at revision {revision}: the HashKV of the rebuilt data is {found}, but a \
+         member reported {expected}"
     )]
     Differs {
         /// The revision at which the hashes were compared.
@@ -501,8 +501,8 @@ pub enum Error {
     NoCondition,
     /// Some voting members have not declared that they lost their data.
     #[error(
-        "only {declared} of {voters} voting members have declared that they lost their data; \
-         declarations are missing from {}{}",
+        "only {declared} of {voters} voting members have declared their data lost; declarations \
+         are missing from {}{}",
         silent.join(", "),
         survivors.iter().map(|survivor| format!("; {survivor}")).collect::<String>()
     )]
@@ -517,7 +517,10 @@ pub enum Error {
         survivors: Vec<Survivor>,
     },
     /// The restore would create a different etcd cluster than the recovery plan specifies.
-    #[error("the restore would create cluster {found}, but the recovery plan specifies {planned}")]
+    #[error(
+        "the restored cluster would have ID {found}, but the recovery plan specifies \
+             {planned}"
+    )]
     PlanDiffers {
         /// The ID of the cluster that the restore would create.
         found: ClusterId,
@@ -544,7 +547,7 @@ pub enum Error {
     )]
     RestoredAt(String),
     /// The listed members do not respond, and may still be running behind a network partition.
-    #[error("cannot tell whether etcd is stopped on {}", .0.join(", "))]
+    #[error("cannot confirm that etcd is stopped on {}", .0.join(", "))]
     OthersUnconfirmed(Vec<String>),
     /// The API server lacks the listed encryption-at-rest keys.
     #[error(
@@ -582,13 +585,13 @@ pub enum Error {
     HostWrite(etcdr_restore_engine::Error),
     /// The flags in etcd's static pod manifest cannot be edited.
     #[error(
-        "cannot set --initial-cluster in the static pod manifest etcd.yaml: etcdr cannot edit \
-         etcd's flags in that file"
+        "cannot set --initial-cluster in the static pod manifest etcd.yaml: etcd's flags are not \
+         in a format that etcdr can edit"
     )]
     OtherManifest,
     /// The kubelet did not stop a pod in time.
     #[error(
-        "{program} is still running {} s after it was told to stop",
+        "{program} is still running {} s after etcdr tried to stop it",
         POD_START_STOP_TIMEOUT.as_secs()
     )]
     StillRuns {

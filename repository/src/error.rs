@@ -139,9 +139,7 @@ pub enum Error {
         known: Vec<ClusterName>,
     },
     /// A cluster has more snapshots than a listing can hold.
-    #[error(
-        "cluster {cluster} has more than {limit} snapshots, which is the most that etcdr supports"
-    )]
+    #[error("cluster {cluster} exceeds etcdr's limit of {limit} snapshots per cluster")]
     TooManySnapshots {
         /// The name of the cluster.
         cluster: ClusterName,
@@ -308,7 +306,7 @@ pub enum Error {
     },
 
     /// A manifest refers to snapshot data that does not exist.
-    #[error("the snapshot data {key} is missing")]
+    #[error("the snapshot data object {key} is missing")]
     ImageMissing {
         /// The object key of the snapshot data.
         key: String,
@@ -543,8 +541,7 @@ const INVALID_VARIABLE_ADVICE: &str = "Correct the variable in the environment o
      repository.credentials_file. An empty value is treated as unset.";
 const STORE_SETTINGS_ADVICE: &str = "Check the AWS_*, GOOGLE_* and AZURE_* variables.";
 const REPORT_BUG_ADVICE: &str = "Check the AWS_*, GOOGLE_* and AZURE_* variables and the storage \
-     endpoint. Please report this error as a bug, even if one of these settings turns out to be \
-     wrong.";
+     endpoint. Report this error as a bug, even if it was caused by an incorrect setting.";
 
 fn uncertain_commit_advice() -> Message {
     message![

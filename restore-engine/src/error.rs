@@ -244,7 +244,7 @@ pub enum Error {
         has_readable_records: bool,
     },
     /// A WAL does not continue the snapshot that it was to be replayed on.
-    #[error("cannot replay the WAL in {} on this snapshot: {reason}", path.display())]
+    #[error("cannot replay the WAL in {} on top of this snapshot: {reason}", path.display())]
     WalMismatch {
         /// The WAL directory.
         path: PathBuf,

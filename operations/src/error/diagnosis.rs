@@ -81,7 +81,7 @@ impl Diagnose for Error {
             Self::Io(source) => transient_diagnosis(
                 Failed,
                 DATA_UNMODIFIED,
-                "Check that the disk has no errors and enough free space, then run the command \
+                "Check that the disk is healthy and has enough free space, then run the command \
                  again.",
             )
             .caused_by(source),
@@ -258,18 +258,19 @@ impl Diagnose for Error {
             Self::UntriedRecipients { .. } => permanent_diagnosis(
                 Key,
                 NOTHING_CHANGED,
-                "Pass a new recipient's decryption key with another --identity FILE, so that etcdr \
-                 can test each re-encrypted snapshot before deleting the original. If you need to \
-                 keep that key off this host, pass --untried to skip the test.",
+                "Add another --identity FILE with the decryption key for one of the new \
+                 recipients, so that etcdr can test each re-encrypted snapshot before deleting \
+                 the original. If you need to keep that key off this host, pass --untried to \
+                 skip the test.",
             ),
             // The advice has no copyable command, because such a command would act on this
             // repository.
             Self::CopiedForOthers { .. } => permanent_diagnosis(
                 Key,
                 NOTHING_CHANGED,
-                "Use --to to specify the primary repository's recipients. Otherwise, the snapshots \
-                 would be re-encrypted to an old key. To see those recipients, run `key list` \
-                 without the --repository flag.",
+                "Specify the primary repository's recipients with --to, or the snapshots will be \
+                 re-encrypted to an old key. To list the primary repository's recipients, run \
+                 `key list` without the --repository flag.",
             ),
             Self::NoSigningKey => permanent_diagnosis(
                 Key,

@@ -115,7 +115,7 @@ pub(crate) async fn read<R: PersistedReport>(
 enum ReportParseError {
     #[error("not a valid report: {0}")]
     Malformed(#[from] serde_json::Error),
-    #[error("unsupported report schema {schema:.60}, expected {expected}")]
+    #[error("unsupported report schema {schema:.60}: expected {expected}")]
     UnsupportedSchema { schema: String, expected: String },
 }
 

@@ -571,8 +571,8 @@ const ACCESS_DENIED_FAULT: StoreFaultInfo = permanent_fault(
 );
 const NOT_PERMITTED_FAULT: StoreFaultInfo = permanent_fault(
     "access denied by the file system",
-    "Check the directory's owner and mode (`ls -ld`), the user that etcdr runs as, and whether \
-     the directory is immutable (`lsattr -d`).",
+    "Check that the directory's owner and mode (`ls -ld`) give access to the user that runs \
+     etcdr, and that the directory is not immutable (`lsattr -d`).",
 );
 const BAD_CREDENTIALS_FAULT: StoreFaultInfo = permanent_fault(
     "invalid credentials",
@@ -581,7 +581,7 @@ const BAD_CREDENTIALS_FAULT: StoreFaultInfo = permanent_fault(
 );
 const EXPIRED_CREDENTIALS_FAULT: StoreFaultInfo = permanent_fault(
     "the credentials have expired",
-    "Renew the credentials. Session tokens expire within hours, so for the agent, either use \
+    "Renew the credentials. Session tokens expire within hours. If you run the agent, use \
      credentials that refresh automatically, or keep repository.credentials_file up to date.",
 );
 const NO_CREDENTIALS_FAULT: StoreFaultInfo = permanent_fault(
@@ -642,7 +642,7 @@ const STORAGE_FULL_FAULT: StoreFaultInfo = StoreFaultInfo {
 };
 const READ_ONLY_FAULT: StoreFaultInfo = permanent_fault(
     "the file system is mounted read-only",
-    "Check `dmesg` for disk errors, which cause the kernel to remount a file system read-only. \
+    "Check `dmesg` for disk errors, which can cause the kernel to remount a file system read-only. \
      Then remount the file system read-write.",
 );
 const NO_HARD_LINKS_FAULT: StoreFaultInfo = permanent_fault(
@@ -687,8 +687,8 @@ const CA_AS_SERVER_CERT_FAULT: StoreFaultInfo = permanent_fault(
 );
 const REQUEST_REJECTED_FAULT: StoreFaultInfo = permanent_fault(
     "the storage backend rejected the request",
-    "Check the endpoint and the bucket name, and see the storage backend's response in the error \
-     message.",
+    "Check the endpoint and the bucket name. For details, see the storage backend's response in \
+     the error message.",
 );
 const STORE_UNREACHABLE_FAULT: StoreFaultInfo = transient_fault(
     "the storage backend is unreachable",

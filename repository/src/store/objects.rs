@@ -349,11 +349,11 @@ const MAX_KEY_REPEATS: u32 = 2;
 /// The reason why a listing is considered endless.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum EndlessListingError {
-    #[error("{key} was listed repeatedly within the first {entries} results")]
+    #[error("{key} appeared repeatedly in the first {entries} results of the listing")]
     RepeatedKey { key: Path, entries: u64 },
-    #[error("more than {MAX_LISTING_ENTRIES} objects were listed")]
+    #[error("the listing exceeded the limit of {MAX_LISTING_ENTRIES} objects")]
     TooManyEntries,
-    #[error("still listing objects after {} min ({entries} so far)",
+    #[error("the listing did not finish within {} min ({entries} objects listed)",
         LISTING_TIMEOUT.as_secs() / 60)]
     TimedOut { entries: u64 },
 }

@@ -123,7 +123,7 @@ impl Args {
         let to = to.map_err(|cause| {
             CliError::usage(
                 format!("invalid value for --to: {cause}"),
-                "Pass a valid time to --to.",
+                "Specify a valid time with --to.",
             )
         })?;
 
@@ -134,7 +134,7 @@ impl Args {
         if to.is_some_and(|to| to <= since) {
             return Err(CliError::usage(
                 "--to must be later than --from",
-                "Set --to to a later time.",
+                "Specify a later time with --to.",
             ));
         }
         Ok(HistoryQuestion { selector, since, to })

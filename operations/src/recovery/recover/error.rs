@@ -34,7 +34,7 @@ pub enum RecoverError {
     #[error("cannot restore {}: it contains no readable database", .0.display())]
     NoDatabase(PathBuf),
     /// The source of the restore failed verification.
-    #[error("cannot restore {name}: it is corrupt: {finding}")]
+    #[error("cannot restore {name} because it is corrupt: {finding}")]
     CorruptSource {
         /// The name of the backup or the path of the directory.
         name: String,
@@ -154,8 +154,8 @@ impl Diagnose for RecoverError {
             Self::NotRestoredData { .. } => (
                 Failed,
                 NOTHING_DELETED_NOTE,
-                "Check which directory etcd.yaml mounts, and make sure that no other etcd process \
-                 uses the same ports. Then run the command again."
+                "Check which data directory is mounted in etcd.yaml, and make sure that no other \
+                 etcd process uses the same ports. Then run the command again."
                     .into(),
             ),
             Self::Unconfirmed(_) => (Failed, NOTHING_DELETED_NOTE, FIX_AND_REPEAT_ADVICE.into()),

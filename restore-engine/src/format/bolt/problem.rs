@@ -17,7 +17,10 @@ pub enum Problem {
     OneMeta,
     #[error("the meta page has an invalid page header")]
     MetaHeader,
-    #[error("the meta page records {high_water_mark} pages, but the file contains only {pages}")]
+    #[error(
+        "the meta page specifies a database size of {high_water_mark} pages, but the file \
+             contains only {pages}"
+    )]
     HighWaterMark { high_water_mark: u64, pages: u64 },
     #[error("the meta page points to an invalid root page ({0})")]
     Root(u64),
@@ -41,7 +44,7 @@ pub enum Problem {
     Unreadable,
     #[error("the page is empty, but it must contain at least one entry")]
     Empty,
-    #[error("the B+ tree references the page, but the snapshot stream contains no matching page")]
+    #[error("the page is referenced by the B+ tree, but was not found in the snapshot stream")]
     Lost,
     #[error("entry {0} on the page points to data outside the page")]
     Element(u16),
@@ -65,7 +68,7 @@ pub enum Problem {
     NestedBucket(u16),
     #[error("the database exceeds the limit of {0} buckets")]
     Buckets(usize),
-    #[error("the freelist's entry count is too large for the pages that the freelist occupies")]
+    #[error("the freelist declares more entries than its pages can hold")]
     FreelistCount,
     #[error("the freelist contains page {0}, which is out of range")]
     FreelistRange(u64),

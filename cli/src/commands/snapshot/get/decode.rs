@@ -82,8 +82,8 @@ fn decode_kubernetes_object(
         },
         _ => CliError::usage(
             describe(
-                "only ConfigMaps, Secrets and objects stored as JSON are supported, and they must \
-                 not be encrypted with KMS",
+                "only ConfigMaps, Secrets and JSON-encoded objects can be decoded, and only if \
+                 they are not encrypted with KMS",
             ),
             message!["Run ", Subcommand::Open, " to read objects of any kind with kubectl."],
         ),
