@@ -591,86 +591,78 @@ impl Diagnose for Error {
         use ExitCode::{Claimed, Damaged, Failed, Key, NotCovered, RepositoryMissing, Usage};
 
         match self {
-            Self::BadLocation { .. } => permanent_diagnosis(Usage, LOCATION_ADVICE),
-            Self::ParentMissing { .. } => permanent_diagnosis(Failed, MISSING_PARENT_ADVICE),
+            Self::BadLocation { .. } => permanent(Usage, LOCATION_ADVICE),
+            Self::ParentMissing { .. } => permanent(Failed, MISSING_PARENT_ADVICE),
             Self::RepositoryMissing { .. } => {
-                permanent_diagnosis(RepositoryMissing, missing_repository_advice())
+                permanent(RepositoryMissing, missing_repository_advice())
                     .with_safe(NOTHING_CHANGED_NOTE)
             }
             Self::AlreadyRepository { .. } => {
-                permanent_diagnosis(Failed, EXISTING_REPOSITORY_ADVICE)
-                    .with_safe(NOTHING_CHANGED_NOTE)
+                permanent(Failed, EXISTING_REPOSITORY_ADVICE).with_safe(NOTHING_CHANGED_NOTE)
             }
             Self::UnknownFormat { .. }
             | Self::Manifest { source: ManifestError::UnknownFormat(_), .. } => {
-                permanent_diagnosis(Failed, UPGRADE_ADVICE)
+                permanent(Failed, UPGRADE_ADVICE)
             }
-            Self::NoRecipients => permanent_diagnosis(Usage, missing_recipient_advice()),
-            Self::BadRecipient { .. } => permanent_diagnosis(Usage, invalid_recipient_advice()),
-            Self::BadName { .. } => permanent_diagnosis(Usage, SNAPSHOT_NAME_ADVICE),
+            Self::NoRecipients => permanent(Usage, missing_recipient_advice()),
+            Self::BadRecipient { .. } => permanent(Usage, invalid_recipient_advice()),
+            Self::BadName { .. } => permanent(Usage, SNAPSHOT_NAME_ADVICE),
             Self::UnknownSnapshot { .. } | Self::AmbiguousSnapshot { .. } => {
-                permanent_diagnosis(NotCovered, snapshot_id_advice())
+                permanent(NotCovered, snapshot_id_advice())
             }
-            Self::TwoClusters { .. } => permanent_diagnosis(NotCovered, ambiguous_cluster_advice()),
-            Self::UnknownCluster { .. } => permanent_diagnosis(NotCovered, UNKNOWN_CLUSTER_ADVICE),
+            Self::TwoClusters { .. } => permanent(NotCovered, ambiguous_cluster_advice()),
+            Self::UnknownCluster { .. } => permanent(NotCovered, UNKNOWN_CLUSTER_ADVICE),
             Self::BadPolicy { .. } => {
-                permanent_diagnosis(Usage, "Correct the retention rules; see docs/cli.md.")
+                permanent(Usage, "Correct the retention rules; see docs/cli.md.")
             }
-            Self::TooManySnapshots { .. } => permanent_diagnosis(
+            Self::TooManySnapshots { .. } => permanent(
                 Failed,
                 "Use a separate --cluster name for each etcd cluster, and prune old snapshots.",
             ),
-            Self::AlreadyExists { .. } => permanent_diagnosis(
-                Claimed,
-                "Before you retry, check what the other process wrote.",
-            ),
+            Self::AlreadyExists { .. } => {
+                permanent(Claimed, "Before you retry, check what the other process wrote.")
+            }
             Self::NoIdentity { .. } | Self::WrongIdentity { .. } => {
-                permanent_diagnosis(Key, DECRYPTION_KEY_ADVICE)
+                permanent(Key, DECRYPTION_KEY_ADVICE)
             }
-            Self::BadKey { .. } => permanent_diagnosis(Key, key_file_advice()),
-            Self::UntrustedRecipients { .. } => {
-                permanent_diagnosis(Key, untrusted_recipients_advice())
-            }
-            Self::Unsigned { .. } | Self::BadSignature { .. } => {
-                permanent_diagnosis(Key, SIGNATURE_ADVICE)
-            }
-            Self::Encrypt { .. } => permanent_diagnosis(Key, encryption_failure_advice()),
-            Self::BadReportSignature { .. } => {
-                permanent_diagnosis(Damaged, changed_report_advice())
-            }
+            Self::BadKey { .. } => permanent(Key, key_file_advice()),
+            Self::UntrustedRecipients { .. } => permanent(Key, untrusted_recipients_advice()),
+            Self::Unsigned { .. } | Self::BadSignature { .. } => permanent(Key, SIGNATURE_ADVICE),
+            Self::Encrypt { .. } => permanent(Key, encryption_failure_advice()),
+            Self::BadReportSignature { .. } => permanent(Damaged, changed_report_advice()),
             Self::ImageMissing { .. } | Self::Manifest { .. } => {
-                permanent_diagnosis(Damaged, damaged_snapshot_advice())
+                permanent(Damaged, damaged_snapshot_advice())
             }
             Self::OtherRepository { .. }
             | Self::SizeMismatch { .. }
             | Self::DigestMismatch { .. }
             | Self::Damaged { .. } => {
-                permanent_diagnosis(Damaged, damaged_snapshot_advice()).with_safe(NO_DATA_USED_NOTE)
+                permanent(Damaged, damaged_snapshot_advice()).with_safe(NO_DATA_USED_NOTE)
             }
             Self::CommitUnsure { .. } => {
-                transient_diagnosis(uncertain_commit_advice()).with_safe(SNAPSHOT_MAY_EXIST_NOTE)
+                transient(uncertain_commit_advice()).with_safe(SNAPSHOT_MAY_EXIST_NOTE)
             }
             Self::Store { fault, .. } => diagnose_store_fault(*fault),
-            Self::BadVariable { .. } => permanent_diagnosis(Usage, INVALID_VARIABLE_ADVICE),
-            Self::BadStoreSettings { .. } => permanent_diagnosis(Usage, STORE_SETTINGS_ADVICE),
+            Self::BadVariable { .. } => permanent(Usage, INVALID_VARIABLE_ADVICE),
+            Self::BadStoreSettings { .. } => permanent(Usage, STORE_SETTINGS_ADVICE),
             Self::BucketMissing { .. } => {
-                permanent_diagnosis(RepositoryMissing, StoreFault::NoBucket.info().advice())
+                permanent(RepositoryMissing, StoreFault::NoBucket.info().advice())
                     .with_safe(NOTHING_CHANGED_NOTE)
             }
-            Self::Panicked { .. } => permanent_diagnosis(Failed, REPORT_BUG_ADVICE),
-            Self::File { .. } => permanent_diagnosis(Failed, UNREADABLE_FILE_ADVICE),
-            Self::Archive { .. } => permanent_diagnosis(Failed, FILE_FORMAT_ADVICE),
-            Self::Tap(_) | Self::Compress(_) => permanent_diagnosis(Failed, RETRY_ADVICE),
-            Self::Stopped | Self::Worker(_) => transient_diagnosis(RETRY_ADVICE),
+            Self::Panicked { .. } => permanent(Failed, REPORT_BUG_ADVICE),
+            Self::File { .. } => permanent(Failed, UNREADABLE_FILE_ADVICE),
+            Self::Archive { .. } => permanent(Failed, FILE_FORMAT_ADVICE),
+            Self::Tap(_) | Self::Compress(_) => permanent(Failed, RETRY_ADVICE),
+            Self::Stopped | Self::Worker(_) => transient(RETRY_ADVICE),
         }
     }
 }
 
-fn permanent_diagnosis(code: ExitCode, advice: impl Into<Message>) -> Diagnosis {
+fn permanent(code: ExitCode, advice: impl Into<Message>) -> Diagnosis {
     Diagnosis::permanent(code, SNAPSHOTS_UNMODIFIED_NOTE, advice)
 }
 
-fn transient_diagnosis(advice: impl Into<Message>) -> Diagnosis {
+fn transient(advice: impl Into<Message>) -> Diagnosis {
     Diagnosis::transient(ExitCode::Failed, SNAPSHOTS_UNMODIFIED_NOTE, advice)
 }
 

@@ -187,7 +187,7 @@ impl Host {
         self.api_server.as_ref()?.host_path_from_flag("encryption-provider-config")
     }
 
-    /// Returns the files that the flags of etcd and the API server name and that do not exist.
+    /// Returns the missing files among those referenced by the flags of etcd and the API server.
     #[must_use]
     pub fn missing_files(&self) -> Vec<PathBuf> {
         let mut missing: Vec<_> = self
