@@ -231,7 +231,7 @@ fn undelete_rejected_error(rejection: Rejection) -> CliError {
     let safe = "Nothing was changed.".into();
     match rejection {
         Rejection::ForceWithoutNames => CliError::usage(
-            "--force applies only to objects that are named individually",
+            "--force applies only to objects that you specify by name",
             "Specify each object as KIND/NAME, or by its key.",
         ),
         Rejection::Terminating(key) => CliError {

@@ -128,8 +128,8 @@ impl Diagnose for Interrupted {
     fn diagnosis(&self) -> Diagnosis {
         Diagnosis::permanent(
             ExitCode::Interrupted,
-            "Completed steps remain in effect. A snapshot is listed only once its manifest is \
-             written, and restored data is moved into place only once it is complete.",
+            "Completed steps remain in effect. A snapshot is listed only after its manifest is \
+             written, and restored data is moved into place only after it is complete.",
             "Run the same command again.",
         )
     }

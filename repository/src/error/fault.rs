@@ -566,7 +566,7 @@ const NO_BUCKET_FAULT: StoreFaultInfo = permanent_fault(
 );
 const ACCESS_DENIED_FAULT: StoreFaultInfo = permanent_fault(
     "permission denied",
-    "Check the permissions of the credentials: they must allow access to this bucket and prefix. \
+    "Make sure that the credentials grant access to this bucket and prefix. \
      The required permissions are listed in docs/how-to/save-to-s3.md.",
 );
 const NOT_PERMITTED_FAULT: StoreFaultInfo = permanent_fault(

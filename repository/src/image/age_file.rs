@@ -16,7 +16,7 @@ pub(crate) const MAX_HEADER_BYTES: usize = (MAX_RECIPIENTS + 1) * MAX_RECIPIENT_
 
 /// The error for an age header that is incomplete or too large.
 #[derive(Debug, thiserror::Error)]
-#[error("the age header is incomplete or longer than {MAX_HEADER_BYTES} bytes")]
+#[error("the age encryption header is incomplete or longer than {MAX_HEADER_BYTES} bytes")]
 pub(crate) struct AgeHeaderError;
 
 /// Returns the length of the age header at the start of `file`, or `None` if it is incomplete.
