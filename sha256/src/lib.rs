@@ -11,8 +11,8 @@
 //! assert!(Sha256Digest::of(b"abc").to_string().starts_with("ba7816bf"));
 //! ```
 
-mod avx2;
 #[cfg(target_arch = "x86_64")]
+mod avx2;
 mod deprecated;
 
 use std::array::from_fn;
