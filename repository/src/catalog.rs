@@ -414,7 +414,7 @@ impl<'a> RecentSnapshots<'a> {
 
     /// Returns all snapshot IDs, newest first, except that those dated in the future come last.
     #[must_use]
-    pub fn ids_newest_first(&self) -> &[SnapshotId] {
+    pub fn order(&self) -> &[SnapshotId] {
         &self.ids_newest_first
     }
 

@@ -385,7 +385,7 @@ impl SealedImage {
         self.opened_data.has_sha256_trailer.get() == Some(&true)
     }
 
-    /// Passes the entries created by [`Tap::key_index_entries`] to `visit`, in order. Blocks the
+    /// Passes the entries created by [`Tap::index`] to `visit`, in order. Blocks the
     /// current thread.
     ///
     /// Returns `None` if there is no index, the index cannot be read, or `visit` returns `None`.

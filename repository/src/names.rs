@@ -366,10 +366,8 @@ impl Repository {
 
         let Some(id) = selected else {
             // If a matching snapshot was skipped as untrusted, load it again to report that error.
-            let mut matching = recent
-                .ids_newest_first()
-                .iter()
-                .filter(|id| selector_matches_id(&name.selector, id));
+            let mut matching =
+                recent.order().iter().filter(|id| selector_matches_id(&name.selector, id));
             if let Some(id) = matching.find(|id| recent.is_distrusted(id)) {
                 self.manifest(cluster, id).await?;
             }
@@ -443,7 +441,7 @@ impl Resolved {
 
 /// Returns the loaded snapshots that are newer than `id` but failed verification.
 fn newer_untrusted_ids(recent: &RecentSnapshots<'_>, id: &SnapshotId) -> Vec<SnapshotId> {
-    let newer = recent.ids_newest_first().iter().take_while(|other| *other != id);
+    let newer = recent.order().iter().take_while(|other| *other != id);
     newer.filter(|other| recent.is_distrusted(other)).copied().collect()
 }
 
@@ -530,8 +528,7 @@ async fn find_by_time_or_revision(
     let names_cluster = name.cluster_id.is_some();
     let selects_by_time = matches!(name.selector, SnapshotSelector::AtTime(_));
 
-    for id in recent.ids_newest_first().iter().filter(|id| selector_matches_id(&name.selector, id))
-    {
+    for id in recent.order().iter().filter(|id| selector_matches_id(&name.selector, id)) {
         let Some(snapshot) = recent.load_snapshot(id).await? else { continue };
         let candidate = &snapshot.candidate;
 

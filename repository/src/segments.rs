@@ -152,7 +152,7 @@ impl Repository {
     /// # Errors
     /// Returns the same errors as [`Repository::segment_head`].
     pub async fn stored_segment_head(&self, segment: &SealedSegment) -> Result<SegmentHead> {
-        let SegmentHead { kind, first, .. } = *segment.header();
+        let SegmentHead { kind, first, .. } = *segment.head();
         let key = segment.key().clone();
         let size = MAX_HEAD_BYTES as u64;
         let modified = DateTime::<Utc>::MIN_UTC;

@@ -162,7 +162,7 @@ async fn newest_restorable_snapshot(
     recent: &RecentSnapshots<'_>,
     cluster_id: Option<ClusterId>,
 ) -> Result<Option<Candidate>, Error> {
-    for id in recent.ids_newest_first().iter().take(WINDOW) {
+    for id in recent.order().iter().take(WINDOW) {
         let Some(snapshot) = recent.load_snapshot(id).await? else { continue };
         let Some(loaded) = &snapshot.loaded else { continue };
         let candidate = snapshot.candidate;

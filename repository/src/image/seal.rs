@@ -49,7 +49,7 @@ pub trait Tap: Send + 'static {
 
     /// Returns the key index entries for a whole frame that has just been fed. After one `None`,
     /// the snapshot data is stored without an index.
-    fn key_index_entries(&mut self, _: &[u8]) -> Option<Vec<u8>> {
+    fn index(&mut self, _: &[u8]) -> Option<Vec<u8>> {
         None
     }
 
@@ -245,7 +245,7 @@ fn inspect_and_submit_frames<T: Tap>(
             sha256_states.extend(tap.sha256_state());
             tap.feed(section).map_err(Error::Tap)?;
         }
-        let key_index_entries = tap.key_index_entries(&bytes);
+        let key_index_entries = tap.index(&bytes);
         submitter.submit(UncompressedFrame { bytes, sha256_states, key_index_entries })?;
     }
 

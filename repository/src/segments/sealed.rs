@@ -117,7 +117,7 @@ impl SealedSegment {
 
     /// Returns the segment's header.
     #[must_use]
-    pub const fn header(&self) -> &SegmentHead {
+    pub const fn head(&self) -> &SegmentHead {
         &self.header
     }
 

@@ -134,7 +134,7 @@ impl<'a> Archiver<'a> {
         let segment = rows.into_segment(head, metadata, recipients, key.as_ref()).await?;
         if spool.push(&segment) {
             offline.reader.discard_until(offline.newest_spooled_header.last);
-            offline.newest_spooled_header = segment.header().clone();
+            offline.newest_spooled_header = segment.head().clone();
         }
         Ok(())
     }

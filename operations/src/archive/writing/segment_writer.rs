@@ -431,7 +431,7 @@ impl ArchiveWriter {
         if !self.spool.should_bypass_store() && self.presence_check.has_repository() {
             stored = self.upload_segment(&segment).await?;
             match stored {
-                Some(true) => self.record_stored_segment(segment.header()),
+                Some(true) => self.record_stored_segment(segment.head()),
                 Some(false) => {}
                 None => self.spool.pause_uploads(),
             }
@@ -444,7 +444,7 @@ impl ArchiveWriter {
 
         self.wrote_last_segment = stored != Some(false);
         if self.wrote_last_segment {
-            self.cross_checker.queue_segment(segment.header());
+            self.cross_checker.queue_segment(segment.head());
             self.mark_written(archiver, last, hash);
         }
         Ok(true)

@@ -151,7 +151,7 @@ impl SegmentSpool {
     /// unreadable.
     pub(super) fn newest_segment_header(&self) -> Option<SegmentHead> {
         let newest = self.files.back()?;
-        Some(self.read_segment(newest).ok()?.header().clone())
+        Some(self.read_segment(newest).ok()?.head().clone())
     }
 
     fn read_segment(&self, file: &SpooledFile) -> Result<SealedSegment, Error> {
@@ -221,7 +221,7 @@ impl SegmentSpool {
             };
             self.read_failures = 0;
 
-            let head = segment.header();
+            let head = segment.head();
             let is_created =
                 try_storage_request(file.size, repository.write_segment(&segment)).await?;
             let Some(is_created) = is_created else {
@@ -242,7 +242,7 @@ impl SegmentSpool {
                     }
                     Some(true) => {}
                     // An earlier attempt may have succeeded without a response.
-                    Some(false) if is_segment_fully_stored(repository, pack.header()).await? => {}
+                    Some(false) if is_segment_fully_stored(repository, pack.head()).await? => {}
                     Some(false) => {
                         let path = self.quarantine_file(&file, "unsent");
                         let why = format!(
@@ -363,8 +363,7 @@ mod tests {
 
             let result = spool.upload(&repository).await;
 
-            let listed =
-                repository.segments(&spooled.header().cluster, spooled.header().history).await;
+            let listed = repository.segments(&spooled.head().cluster, spooled.head().history).await;
             assert_eq!(listed.unwrap().len(), objects, "{name}");
             assert_eq!(dir.path().read_dir().unwrap().count(), files, "{name}");
             assert_eq!(result.is_ok(), files == 0, "{name}: {result:?}");

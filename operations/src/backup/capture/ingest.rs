@@ -168,7 +168,7 @@ impl Tap for UploadScanner {
         self.scanner.sha256_state()
     }
 
-    fn key_index_entries(&mut self, frame: &[u8]) -> Option<Vec<u8>> {
+    fn index(&mut self, frame: &[u8]) -> Option<Vec<u8>> {
         let entries = self.key_index_writer.as_mut()?.push(frame);
         if entries.is_none() {
             self.key_index_writer = None;

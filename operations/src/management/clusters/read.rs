@@ -185,7 +185,7 @@ async fn read_snapshots(
     let cluster = status.cluster.clone();
     let recent = RecentSnapshots::new(reader.repository, &cluster, &overview.listing, reader.now);
 
-    let window = recent.ids_newest_first().get(..WINDOW).unwrap_or(recent.ids_newest_first());
+    let window = recent.order().get(..WINDOW).unwrap_or(recent.order());
     // The revisions of one etcd cluster never decrease. If the snapshot IDs show a decrease, read
     // every manifest in the window.
     let revisions_increase =
