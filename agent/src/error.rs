@@ -33,8 +33,8 @@ pub enum Error {
     /// The lock was not acquired for the etcd cluster that the member belongs to, typically because
     /// the cluster ID was still unknown.
     #[error(
-        "the agent acquired the lock for this scheduled run before the current etcd cluster ID \
-         ({cluster_id}) was known"
+        "the lock for this scheduled run was not acquired for the current etcd cluster \
+         ({cluster_id})"
     )]
     OtherCluster {
         /// The ID of the member's etcd cluster.
@@ -176,7 +176,7 @@ impl Diagnose for Error {
             ),
             Self::PauseContended => Diagnosis::transient(
                 ExitCode::Claimed,
-                "Any existing pauses were left unchanged.",
+                "No schedule was paused or resumed.",
                 message![
                     "Run ",
                     Subcommand::Status,

@@ -108,8 +108,8 @@ pub enum Error {
     // Saving.
     /// The snapshot transfer kept etcd's read transaction open for longer than allowed.
     #[error(
-        "the snapshot transfer from etcd exceeded the time limit of {} s with only {taken} bytes \
-         of {} received",
+        "the snapshot transfer from etcd exceeded the time limit of {} s after receiving only \
+         {taken} of {}",
         limit.as_secs_f32(), ByteCount(*total)
     )]
     HeldTooLong {
@@ -462,7 +462,7 @@ pub enum Error {
     // Drills.
     /// The drill could not start because the repository is missing or unreachable, so there is no
     /// report.
-    #[error("cannot run the drill, so there is no verdict on the backup: {0}")]
+    #[error("cannot run the drill, so the backup is still untested: {0}")]
     NoDrill(#[source] Box<Self>),
     /// The drill was stopped by a signal.
     #[error("the drill was interrupted; its temporary resources have been cleaned up")]
@@ -543,7 +543,7 @@ pub enum Error {
     OthersRun(Vec<String>),
     /// The cluster was already restored on the host with this URL.
     #[error(
-        "refusing to start etcd on its old data: the cluster was restored on another host ({0})"
+        "refusing to start etcd with its old data: the cluster was restored on another host ({0})"
     )]
     RestoredAt(String),
     /// The listed members do not respond, and may still be running behind a network partition.

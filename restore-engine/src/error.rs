@@ -133,8 +133,8 @@ pub enum Error {
     },
     /// The source was written by a newer etcd than this version of etcdr supports.
     #[error(
-        "the source has {what} {version}, but this version of etcdr only supports etcd up to \
-         {newest}"
+        "the database has {what} {version}, but this release of etcdr only supports etcd up to \
+         version {newest}"
     )]
     Newer {
         /// The kind of version: `storage version` or `cluster version`.

@@ -107,7 +107,7 @@ pub enum LedgerError {
     #[error("unsupported deletion log format {0}: this version of etcdr reads format {FORMAT}")]
     UnknownFormat(u64),
     /// The data is not a valid page, or the page belongs to another cluster.
-    #[error("invalid file in the log of deleted snapshots: {0}")]
+    #[error("invalid deletion log file: {0}")]
     Malformed(String),
 }
 

@@ -161,10 +161,10 @@ fn every_metric_is_documented() {
          so an alert on the age also fires in those cases. With continuous backup,\n\
          `etcdr_stream_age_seconds` is the potential data loss.\n\
          \n\
-         Label cardinality is bounded. Outcomes, stages, levels and kinds are fixed sets.\n\
-         `schedule` is a schedule name from the configuration, `on-demand` for manual snapshots,\n\
-         or `other` after the first 64 names. `member` is an etcd member ID, and its series\n\
-         disappear when the member is removed.\n\
+         Every label has a limited number of values. The `schedule` label is the name of a\n\
+         configured schedule, or `on-demand` for a manual snapshot. If there are more than 64\n\
+         names, the remaining ones are reported as `other`. The `member` label is an etcd\n\
+         member ID, and a member's series disappear when it is removed from the cluster.\n\
          \n\
          | Name | Type | Labels | Description |\n\
          |---|---|---|---|\n",

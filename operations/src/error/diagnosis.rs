@@ -139,9 +139,9 @@ impl Diagnose for Error {
                 NOTHING_CHANGED_OR_DELETED,
                 format!(
                     "Make sure that repository {other} is readable, or remove it from the \
-                     configuration if it is permanently lost. Then run the command again. If both \
-                     repositories have the same ID, etcdr also needs permission to write a test \
-                     object under claims/_check/."
+                     configuration if it is permanently lost. If it has the same ID as the \
+                     current repository, also allow etcdr to write a test object under \
+                     claims/_check/. Then run the command again."
                 ),
             ),
             Self::HeldTooLong { .. } => transient_diagnosis(
@@ -184,7 +184,7 @@ impl Diagnose for Error {
             Self::Exists { .. } => permanent_diagnosis(
                 Failed,
                 "The existing file was not modified.",
-                "Choose another path, or move the existing file away.",
+                "Choose another path, or rename the existing file.",
             ),
             Self::AuditInterrupted => {
                 transient_diagnosis(Interrupted, BACKUPS_UNMODIFIED, "Run the same command again.")
@@ -241,7 +241,7 @@ impl Diagnose for Error {
             Self::OtherHistory { .. } => permanent_diagnosis(
                 Failed,
                 COPIES_INTACT,
-                "Copy to a different directory or prefix on that storage backend.",
+                "Choose a different directory or prefix as the destination of the copy.",
             ),
             Self::UnsignedCopy { .. } => permanent_diagnosis(
                 Key,
@@ -524,8 +524,8 @@ fn file_or_address_advice(source: &io::Error) -> &'static str {
              in the configuration."
         }
         ErrorKind::PermissionDenied => {
-            "Give the user that runs etcdr access to this path or address, or change the path or \
-             address in the configuration."
+            "Make sure that etcdr has permission to use this path or address, or configure a \
+             different one."
         }
         _ => {
             "Check that the path exists and that its contents are valid, or correct the path in \

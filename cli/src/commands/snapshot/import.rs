@@ -67,7 +67,8 @@ impl Args {
             Some(TakenAtFlag::Unknown) => Ok(TakenAt::Unknown),
             Some(TakenAtFlag::Time(time)) if time > now + SKEW => Err(CliError::usage(
                 format!("--taken-at {time} is in the future"),
-                "Pass the time when the snapshot was taken, or `--taken-at unknown`.",
+                "Set --taken-at to the time when the snapshot was taken. If you do not know that \
+                 time, use `--taken-at unknown`.",
             )
             .into()),
             Some(TakenAtFlag::Time(time)) => Ok(TakenAt::Said(time)),

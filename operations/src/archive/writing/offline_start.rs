@@ -155,7 +155,8 @@ impl<'a> Archiver<'a> {
         loop {
             match self.settings.open().await {
                 Err(error) if !error.is_permanent() || has_spooled_changes && is_outage(&error) => {
-                    tracing::debug!(%error, "archiving is waiting for the storage backend");
+                    tracing::debug!(%error, "cannot archive changes until the storage backend \
+                        responds");
                     sleep(Duration::from_secs(1)).await;
                 }
                 opened => return Ok(opened?.with_signer(self.settings.signing_key()?)),

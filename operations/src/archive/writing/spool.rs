@@ -42,7 +42,7 @@ pub(super) async fn try_storage_request<T>(
         STORAGE_REQUEST_TIMEOUT + Duration::from_secs(bytes / SLOW_STORAGE_BYTES_PER_SECOND);
     match timeout(time_limit, request).await {
         Ok(Err(error)) if is_storage_outage(&error) => {
-            tracing::debug!(%error, "archiving is waiting for the storage backend");
+            tracing::debug!(%error, "cannot archive changes until the storage backend responds");
             Ok(None)
         }
         Ok(result) => result.map(Some),

@@ -161,7 +161,7 @@ impl Diagnose for RecoverError {
             Self::Unconfirmed(_) => (Failed, NOTHING_DELETED_NOTE, FIX_AND_REPEAT_ADVICE.into()),
             Self::QuotaTooSmall { suggested_quota, .. } => (
                 Failed,
-                "No keys were deleted. Any NOSPACE alarm is still active.",
+                "No keys were deleted. If a NOSPACE alarm was raised, it is still active.",
                 message![
                     "Set ",
                     Message::code(format!("--quota-backend-bytes={suggested_quota}")),
