@@ -28,6 +28,8 @@ pub struct Node {
     config_path: PathBuf,
     log_path: PathBuf,
     process: Option<BackgroundProcess>,
+    /// The status that the previous supervisor left behind, until the current one replaces it.
+    previous_status: Value,
 }
 
 impl Node {
@@ -100,6 +102,7 @@ impl Node {
             config_path,
             log_path,
             process: None,
+            previous_status: Value::Null,
         };
         node.write_config();
         node
@@ -148,9 +151,16 @@ impl Node {
 
     fn spawn(&mut self, mut command: Command) {
         self.process = None;
+        self.previous_status = self.status();
         let earlier_log = self.log();
         std::fs::write(self.log_path.with_extension("old"), earlier_log).expect("a log file");
         self.process = Some(BackgroundProcess::start(&mut command, &self.log_path));
+    }
+
+    /// Sends SIGHUP, which is expected to replace the supervisor with a new one.
+    pub fn reload(&mut self) {
+        self.previous_status = self.status();
+        self.process().signal("HUP");
     }
 
     /// Runs an `etcdr node` subcommand with this node's configuration.
@@ -203,12 +213,14 @@ impl Node {
         cmdline.contains(&self.data_dir().display().to_string()).then_some(pid)
     }
 
-    /// Waits until the node is in `phase` and the reason in its status contains `reason`.
+    /// Waits until the current supervisor is in `phase` and the reason in its status contains
+    /// `reason`.
     #[track_caller]
     pub fn wait_for_phase(&self, phase: &str, reason: &str) {
         let is_in_phase = || {
             let status = self.status();
-            status["phase"] == phase
+            status != self.previous_status
+                && status["phase"] == phase
                 && status["why"].as_str().is_some_and(|text| text.contains(reason))
         };
         wait_until(&format!("{} is {phase}: {reason}", self.name), is_in_phase, || {

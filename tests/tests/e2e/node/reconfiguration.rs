@@ -204,7 +204,7 @@ fn reload_switches_to_the_new_binary_and_keeps_etcd_running() {
             assert!(running_binary().ends_with("(deleted)"), "{}", running_binary());
 
             let before = start_count(&node);
-            node.process().signal("HUP");
+            node.reload();
             let is_reloaded = || start_count(&node) > before && running_binary() == installed;
             wait_until("the new program runs", is_reloaded, || node.log());
             node.wait_for_phase("running", "");
@@ -226,7 +226,8 @@ fn reload_switches_to_the_new_binary_and_keeps_etcd_running() {
         wait_until("the reload is refused", is_rejected, || node.log());
         node.config = valid_config;
         node.write_config();
-        assert!(node.process().is_running() && node.etcd_pid() == Some(etcd_pid));
+        assert!(node.process().is_running(), "{}", node.log());
+        assert_eq!(node.etcd_pid(), Some(etcd_pid), "{:#}\n{}", node.status(), node.log());
 
         node.stop();
         assert!(!Path::new(&format!("/proc/{etcd_pid}")).exists(), "etcd ends with its node");
