@@ -213,10 +213,7 @@ impl SupervisorLoop {
             } => self.replace_member(&reason, &endpoints, is_requested, recovered_cluster).await,
             SupervisorAction::RetryAfter { reason, advice, delay } => {
                 self.report_status(NodePhase::Waiting, &reason, advice, None);
-                match tokio::time::timeout(delay, self.wait_for_operator_request()).await {
-                    Ok(order) => self.handle_operator_request(order),
-                    Err(_) => SupervisorAction::CheckDataDir,
-                }
+                self.sleep_unless_requested(delay).await.unwrap_or(SupervisorAction::CheckDataDir)
             }
             SupervisorAction::AwaitOperator { reason, advice } => {
                 self.report_status(NodePhase::Resting, &reason, advice, None);
@@ -236,6 +233,13 @@ impl SupervisorLoop {
             }
             sleep(OPERATOR_REQUEST_POLL_INTERVAL).await;
         }
+    }
+
+    /// Sleeps for `delay` while etcd is not running. If an operator submits a request in the
+    /// meantime, returns early with the action for that request.
+    async fn sleep_unless_requested(&mut self, delay: Duration) -> Option<SupervisorAction> {
+        let order = tokio::time::timeout(delay, self.wait_for_operator_request()).await.ok()?;
+        Some(self.handle_operator_request(order))
     }
 
     /// Returns the action for an operator request that arrives while etcd is not running.

@@ -458,16 +458,6 @@ impl SupervisorLoop {
                     };
                 }
                 Ok(step) => tracing::info!(?step, "completed a step of rejoining the cluster"),
-                Err(obstacle)
-                    if self.is_recovery_enabled()
-                        && self.needs_cluster_recovery(&obstacle, previous) =>
-                {
-                    if let Some(next) = self.try_recover_cluster(reason, &obstacle, previous).await
-                    {
-                        return next;
-                    }
-                    sleep(REJOIN_POLL_INTERVAL).await;
-                }
                 // The recovered cluster may have been lost and recovered again.
                 Err(obstacle @ (Obstacle::NoCluster(_) | Obstacle::OtherCluster(_)))
                     if recovered_cluster.is_some() =>
@@ -475,18 +465,38 @@ impl SupervisorLoop {
                     let reason = format!("{reason}; {obstacle}");
                     return self.retry_with_backoff(reason, Message::default());
                 }
-                Err(obstacle) if obstacle.is_transient() => {
-                    let reason = format!("{reason}; {obstacle}");
-                    self.report_status(NodePhase::Joining, &reason, "", None);
-                    sleep(REJOIN_POLL_INTERVAL).await;
-                }
                 Err(obstacle) => {
-                    let advice = rejoin_obstacle_advice(&obstacle).to_owned();
-                    let reason = format!("{reason}; {obstacle}");
-                    return SupervisorAction::AwaitOperator { reason, advice };
+                    if let Some(next) = self.handle_obstacle(reason, &obstacle, previous).await {
+                        return next;
+                    }
                 }
             }
         }
+    }
+
+    /// Returns the action to take when `obstacle` keeps the member from rejoining. Returns `None`,
+    /// after a delay, if the caller should try again.
+    async fn handle_obstacle(
+        &mut self,
+        reason: &str,
+        obstacle: &Obstacle,
+        previous: Option<&MemberRecord>,
+    ) -> Option<SupervisorAction> {
+        if self.is_recovery_enabled() && self.needs_cluster_recovery(obstacle, previous) {
+            if let Some(next) = self.try_recover_cluster(reason, obstacle, previous).await {
+                return Some(next);
+            }
+        } else if obstacle.is_transient() {
+            self.report_status(NodePhase::Joining, &format!("{reason}; {obstacle}"), "", None);
+        } else {
+            return Some(SupervisorAction::AwaitOperator {
+                reason: format!("{reason}; {obstacle}"),
+                advice: rejoin_obstacle_advice(obstacle),
+            });
+        }
+
+        // The obstacle may persist until an operator supplies an endpoint or restores the data.
+        self.sleep_unless_requested(REJOIN_POLL_INTERVAL).await
     }
 
     /// Determines the next step of rejoining the cluster, and has the other members perform their

@@ -116,6 +116,7 @@ subcommands! {
     NodeRecover = "node.recover", ["node", "recover"];
     NodeReplace = "node.replace", ["node", "replace"];
     NodeRetry = "node.retry", ["node", "retry"];
+    NodeStatus = "node.status", ["node", "status"];
     Open = "open", ["open"];
     Prune = "prune", ["prune"];
     Recover = "recover", ["recover"];

@@ -560,6 +560,54 @@ fn operator_can_replace_a_member_and_remove_another() {
         .flatten()
         .any(|entry| entry.file_name().to_string_lossy().starts_with("member."));
     assert!(has_moved_data, "its data were moved aside");
+
+    // A stopped member cannot leave, but it can rejoin, as the error of `replace` advises.
+    nodes[1]
+        .run_subcommand(&backup, &["leave", "--yes"])
+        .assert_code(1)
+        .assert_stderr("etcdctl member remove");
+    nodes[1].run_subcommand(&backup, &["replace", "--yes"]).assert_ok();
+    let has_rejoined = || voter_ids(version, &nodes[0]).len() == 3;
+    wait_until("the member is a voter again", has_rejoined, || nodes[1].log());
+}
+
+/// A member with corrupt data and no record of its peers cannot rejoin without an operator's help.
+#[test]
+#[ignore = "extended: slow"]
+fn requests_are_processed_while_the_member_cannot_rejoin() {
+    let backup = BackupFixture::new();
+    let version = versions::newest();
+    let mut nodes = start_three_nodes(&backup, version, "join");
+    let old_id = wait_for_member_id(&nodes[2]);
+    nodes[2].stop();
+    corrupt_first_wal_segment(&nodes[2]);
+    fs::remove_file(nodes[2].state_file("member.json")).unwrap();
+    nodes[2].start(&backup);
+    nodes[2].wait_for_phase("joining", "no record");
+
+    let replace = ["replace", "--endpoint", &nodes[0].client_url, "--yes"];
+    nodes[2].run_subcommand(&backup, &replace).assert_ok();
+    let is_replaced = || {
+        let voters = voter_ids(version, &nodes[0]);
+        voters.len() == 3 && !voters.contains(&old_id)
+    };
+    wait_until("there are three voters again", is_replaced, || nodes[2].log());
+}
+
+#[test]
+fn unreadable_status_does_not_block_a_request() {
+    let backup = BackupFixture::new();
+    let node = Node::new_cluster(&backup, versions::newest(), &["a"]).remove(0);
+    fs::create_dir_all(node.state_file("")).unwrap();
+    fs::write(node.state_file("status.json"), "{").unwrap();
+
+    let requests: [&[&str]; 4] =
+        [&["retry"], &["adopt"], &["replace", "--yes"], &["leave", "--yes"]];
+    for request in requests {
+        node.run_subcommand(&backup, request).assert_code(1).assert_stderr("status.json");
+        let order = fs::read_to_string(node.state_file("order.json")).unwrap();
+        assert!(order.contains(request[0]), "{request:?}: {order}");
+    }
 }
 
 /// The table of phase transitions in `docs/node.md` matches the code.

@@ -3,6 +3,7 @@
 //! A request to the supervisor (an `Order`) is a file in its state directory. If the supervisor is
 //! not running, it processes the request when it starts.
 
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
@@ -17,7 +18,9 @@ use etcdr_operations::stop::StopFlag;
 use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::report::{NodeStatus, NodeStatusReport};
-use etcdr_schemas::{ExitCode, HasNotices as _, NodePhase, NoticeKind, Subcommand, message};
+use etcdr_schemas::{
+    ExitCode, HasNotices as _, Message, NodePhase, NoticeKind, Subcommand, message,
+};
 
 use crate::exit::CliError;
 use crate::failure::Result;
@@ -110,9 +113,13 @@ impl Request {
             Self::Leave { .. } => return print_preview(LEAVE_CLUSTER_PREVIEW),
         };
 
-        let status = state_dir.status()?.filter(is_supervisor_running);
+        // An unreadable status must not block the request, which may be what repairs the node.
+        let status = state_dir.status().ok().flatten().filter(is_supervisor_running);
         if status.is_some_and(|status| order.is_rejected_in(status.phase)) {
-            return Err(running_member_error().into());
+            let is_leave = order == Order::Leave;
+            return Err(
+                if is_leave { stopped_member_error() } else { running_member_error() }.into()
+            );
         }
 
         let expected_phase =
@@ -132,6 +139,30 @@ fn running_member_error() -> CliError {
             Subcommand::NodeLeave.args(["--yes"]),
             ", then run this command again."
         ],
+        code: ExitCode::Failed,
+    }
+}
+
+fn stopped_member_error() -> CliError {
+    CliError {
+        what: "cannot leave the cluster because etcd is not running on this host".to_owned(),
+        safe: "Nothing was changed.".into(),
+        next: message![
+            "Run ",
+            Subcommand::NodeStatus,
+            " to see why etcd is not running. To remove a stopped member, run ",
+            Message::code("etcdctl member remove"),
+            " against one of the other members."
+        ],
+        code: ExitCode::Failed,
+    }
+}
+
+fn unreadable_status_error(state_dir: &NodeFolder, error: &io::Error) -> CliError {
+    CliError {
+        what: format!("cannot read status.json in {}: {error}", state_dir.path().display()),
+        safe: "The request was submitted, and the supervisor will still process it.".into(),
+        next: "Check the supervisor's log for the result.".into(),
         code: ExitCode::Failed,
     }
 }
@@ -345,7 +376,9 @@ async fn follow_supervisor_request(
 ) -> Result<ExitCode> {
     let mut last_printed = None;
     while !stop.is_raised() {
-        let Some(status) = state_dir.status()?.filter(is_supervisor_running) else {
+        let status =
+            state_dir.status().map_err(|error| unreadable_status_error(state_dir, &error))?;
+        let Some(status) = status.filter(is_supervisor_running) else {
             output::print_stderr(
                 "the supervisor is not running; it will process this request when it starts",
             );

@@ -66,10 +66,16 @@ pub enum Order {
 
 impl Order {
     /// Returns `true` if a supervisor in `phase` would discard this request, although the operator
-    /// expects a change. A running member must leave its cluster before it can be replaced.
+    /// expects a change. A running member must leave its cluster before it can be replaced, and
+    /// only a running member can leave.
     #[must_use]
     pub fn is_rejected_in(&self, phase: NodePhase) -> bool {
-        matches!(self, Self::Replace { .. }) && phase == NodePhase::Running
+        use NodePhase::{Joining, Recovering, Resting, Running, Waiting};
+        match self {
+            Self::Replace { .. } => phase == Running,
+            Self::Leave => matches!(phase, Joining | Recovering | Waiting | Resting),
+            Self::Retry | Self::Adopt => false,
+        }
     }
 }
 
