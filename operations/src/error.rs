@@ -532,9 +532,9 @@ pub enum Error {
     /// A recovery cannot proceed.
     #[error(transparent)]
     Recover(#[from] RecoverError),
-    /// A step of a recovery failed while the control plane was stopped.
+    /// A step of a recovery failed after the recovery had begun to change the host.
     #[error(transparent)]
-    AfterStop(Box<Error>),
+    DuringRecovery(Box<Error>),
     /// Another recovery holds the lock.
     #[error("another `etcdr recover` is running on this host")]
     RecoveryRuns,

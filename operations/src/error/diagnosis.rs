@@ -13,7 +13,7 @@ use etcdr_schemas::{Diagnose, Diagnosis, Message, Revision, Subcommand, message}
 
 use super::Error;
 use crate::archive::MomentName;
-use crate::recovery::recover;
+use crate::recovery::recover::NOTHING_DELETED_NOTE;
 use crate::snapshots::verify::use_another;
 use crate::support::stop;
 
@@ -428,7 +428,7 @@ impl Diagnose for Error {
                  recovery plan was forged: delete its `plan.json` file from the repository.",
             ),
             Self::Recover(error) => error.diagnosis(),
-            Self::AfterStop(error) => error.diagnosis().with_safe(recover::NOTHING_DELETED_NOTE),
+            Self::DuringRecovery(error) => error.diagnosis().with_safe(NOTHING_DELETED_NOTE),
             Self::RecoveryRuns => permanent_diagnosis(
                 Claimed,
                 NOTHING_STOPPED,
@@ -479,29 +479,29 @@ impl Diagnose for Error {
             ),
             Self::HostFile { .. } | Self::HostWrite(_) => permanent_diagnosis(
                 Failed,
-                OLD_DATA_MOVED_ASIDE,
+                NOTHING_DELETED_NOTE,
                 "Fix the file, then run the command again.",
             ),
             Self::OtherManifest => permanent_diagnosis(
                 Failed,
-                OLD_DATA_MOVED_ASIDE,
+                NOTHING_DELETED_NOTE,
                 "Restore manually, following docs/how-to/restore-kubernetes.md.",
             ),
             Self::StillRuns { .. } | Self::PodSilent { .. } => permanent_diagnosis(
                 Failed,
-                OLD_DATA_MOVED_ASIDE,
+                NOTHING_DELETED_NOTE,
                 "Check `journalctl -u kubelet` and the pod's log in /var/log/pods. Then run the \
                  command again to continue.",
             ),
             Self::Join { .. } => permanent_diagnosis(
                 Failed,
-                OLD_DATA_MOVED_ASIDE,
+                NOTHING_DELETED_NOTE,
                 "Check that the URL is correct and that etcd is serving requests there, then run \
                  the command again.",
             ),
             Self::OtherData { .. } => permanent_diagnosis(
                 Failed,
-                OLD_DATA_MOVED_ASIDE,
+                NOTHING_DELETED_NOTE,
                 "Find out which data directory etcd uses. The API server is still stopped.",
             ),
         }
@@ -575,8 +575,6 @@ const SANDBOX_REMOVED: &str =
 const ETCD_NOT_STARTED: &str = "Nothing was changed, and etcd was not started.";
 const OLD_DATA_KEPT: &str = "No existing data was deleted, and etcd was not started.";
 const NOTHING_STOPPED: &str = "Nothing was stopped or replaced.";
-const OLD_DATA_MOVED_ASIDE: &str = "Nothing was deleted. Any data that was replaced has been \
-    moved aside and is kept next to the new data.";
 
 fn list_files_advice() -> Message {
     message!["Run ", Subcommand::SnapshotList, " to see the files and their IDs."]

@@ -151,16 +151,14 @@ pub async fn run_with_diagnosis(
     let steps = StepRecorder::start(context.on_event);
     let execution =
         RecoveryRun { request, context, facts: &facts, host_control: &recovery, steps, report };
-    let report = Box::pin(execution.run(plan.task)).await.map_err(|error| {
-        if !recovery.is_stopped() || facts.is_etcd_manifest_parked {
-            return error;
+    let report = Box::pin(execution.run(plan.task)).await.inspect_err(|_| {
+        if recovery.is_stopped() && !facts.is_etcd_manifest_parked {
+            (context.on_event)(Event::Info(&format!(
+                "etcd's static pod manifest has been moved away. Repeat the command to continue \
+                 the recovery. To undo it instead, run: {}",
+                request.render_command(Action::Undo.command())
+            )));
         }
-        (context.on_event)(Event::Info(&format!(
-            "etcd's static pod manifest has been moved away. Repeat the command to continue the \
-             recovery. To undo it instead, run: {}",
-            request.render_command(Action::Undo.command())
-        )));
-        error::wrap_error_while_stopped(error)
     })?;
 
     let has_work_left = report.running && !report.next.is_empty();

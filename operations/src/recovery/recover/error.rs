@@ -174,19 +174,15 @@ impl Diagnose for RecoverError {
     }
 }
 
-/// Wraps a lower layer's error that occurred while the control plane was stopped. Its own statement
-/// of what is safe, such as "nothing was changed", covers only the step that failed.
-pub(super) fn wrap_error_while_stopped(error: Error) -> Error {
+/// Wraps an error that occurred after the recovery began to change the host. The error's own
+/// statement of what is safe, such as "nothing was changed", covers only the step that failed.
+pub(super) fn wrap_error_after_changes(error: Error) -> Error {
     match error {
-        Error::Node(_)
-        | Error::Engine(_)
-        | Error::Repository(_)
-        | Error::Io(_)
-        | Error::Worker(_)
-        | Error::Local { .. }
-        | Error::Damaged { .. }
-        | Error::DamagedSegment { .. } => Error::AfterStop(Box::new(error)),
-        _ => error,
+        // These errors give a stronger guarantee: the data was not replaced.
+        Error::Recover(RecoverError::WrongCluster { .. } | RecoverError::NewerLocalData { .. }) => {
+            error
+        }
+        _ => Error::DuringRecovery(Box::new(error)),
     }
 }
 

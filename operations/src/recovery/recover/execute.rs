@@ -17,7 +17,7 @@ use super::checklist::run as run_checklist;
 use super::components::{self, ComponentRestarts};
 use super::confirm;
 use super::context::{Context, Event};
-use super::error::RecoverError;
+use super::error::{RecoverError, wrap_error_after_changes};
 use super::facts::RecoveryFacts;
 use super::findings::{describe_restore_source, format_paths};
 use super::host_control::Recovery;
@@ -95,13 +95,19 @@ impl RecoveryRun<'_> {
             self.save_current_data(&task).await;
         }
 
+        Box::pin(self.change_host(task)).await.map_err(wrap_error_after_changes)?;
+        Ok(RecoverReport { steps: self.steps.finish(), ..self.report })
+    }
+
+    /// Executes the part of the task that changes this host's files, data or pods.
+    async fn change_host(&mut self, task: RecoveryTask) -> Result<(), Error> {
         if !matches!(task, RecoveryTask::StopPods | RecoveryTask::AlreadyJoined) {
             self.restore_host_files().await?;
         }
-        if let Some(host) = &facts.kubeadm_host {
-            Box::pin(self.run_on_host(host, task)).await?;
+        match &self.facts.kubeadm_host {
+            Some(host) => self.run_on_host(host, task).await,
+            None => Ok(()),
         }
-        Ok(RecoverReport { steps: self.steps.finish(), ..self.report })
     }
 
     /// Executes the part of the task that needs a kubeadm host.

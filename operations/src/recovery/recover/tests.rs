@@ -10,7 +10,7 @@ use etcdr_schemas::{ClusterId, Diagnose as _, MemberId, RaftIndex, Revision, Sna
 
 use super::advice::RecoveryAdviser;
 use super::diagnosis::{Situation, diagnose};
-use super::error::{RecoverError, wrap_error_while_stopped};
+use super::error::{RecoverError, wrap_error_after_changes};
 use super::facts::RecoveryFacts;
 use super::files::SavedFiles;
 use super::findings::describe_restore_source;
@@ -422,16 +422,17 @@ fn source_is_called_most_recent_only_if_its_revision_is_known() {
 
 #[test]
 fn errors_after_the_stop_do_not_claim_that_nothing_changed() {
-    let cases: [(fn() -> Error, bool); 3] = [
+    let cases: [(fn() -> Error, bool); 5] = [
         (|| std::io::Error::other("disk failure").into(), true),
         (|| etcdr_restore_engine::Error::Stopped.into(), true),
-        // The errors of a recovery already state what is safe.
-        (|| RecoverError::NoDatabase("/d".into()).into(), false),
+        (|| Error::NothingToUndo, true),
+        (|| RecoverError::NoDatabase("/d".into()).into(), true),
+        (|| RecoverError::WrongCluster { url: "u".into(), reason: "r".into() }.into(), false),
     ];
 
     for (error, is_wrapped) in cases {
         let before = error().diagnosis();
-        let after = wrap_error_while_stopped(error());
+        let after = wrap_error_after_changes(error());
         assert_eq!(after.to_string(), error().to_string());
         assert_eq!(after.diagnosis().safe.contains("moved aside"), is_wrapped, "{after}");
         assert_eq!(after.diagnosis().with_safe(before.safe.clone()), before);

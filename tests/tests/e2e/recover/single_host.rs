@@ -126,6 +126,35 @@ fn recovery_killed_after_any_step_can_be_resumed_or_undone() {
     });
 }
 
+/// The restore step fails without moving a file, but by then etcd has been stopped. The second run
+/// resumes the recovery, and finds etcd already stopped.
+#[test]
+#[ignore = "extended: slow"]
+fn failure_after_etcd_was_stopped_does_not_claim_that_nothing_changed() {
+    run_isolated(|| {
+        let host = Host::new();
+        host.put("one");
+        let id = host.save();
+        host.put("two");
+
+        let other_restore = host.backup.path(".etcd.etcdr-partial-other");
+        fs::create_dir(&other_restore).unwrap();
+        let lock = fs::File::open(&other_restore).unwrap();
+        lock.lock().unwrap();
+
+        let args = ["--to", &id, "--restore", "--yes"];
+        for _ in 0..2 {
+            let failed = host.run(&args).assert_stderr(&other_restore);
+            failed.assert_stderr(wording("recover.nothing-deleted"));
+            assert!(!host.manifest().exists());
+        }
+
+        drop(lock);
+        host.run(&args).assert_ok();
+        assert_eq!(host.value(), "one");
+    });
+}
+
 #[test]
 fn new_host_gets_its_missing_files_back_and_keeps_existing_ones() {
     run_isolated(|| {
