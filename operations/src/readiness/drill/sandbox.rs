@@ -4,7 +4,7 @@
 //! its directory while it runs. An unlocked directory was left by a killed drill, so the next drill
 //! removes it and stops the processes that still use it.
 
-use std::fs::{self, DirBuilder, File, TryLockError};
+use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
@@ -144,7 +144,7 @@ pub async fn clean(root: &Path, include_kept: bool) -> Vec<PathBuf> {
         }
 
         let Ok(lock) = File::open(&path) else { continue };
-        if matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) {
+        if lock.try_lock().is_err() {
             continue;
         }
         etcdr_node::end_processes_in(&path).await;

@@ -103,7 +103,7 @@ impl Recovery {
     ///
     /// # Errors
     /// Returns [`Error::RecoveryRuns`] if another recovery holds the lock, and [`Error::HostFile`]
-    /// if the lock file cannot be created.
+    /// if the lock file cannot be created or locked.
     pub async fn lock(&self) -> Result<File, Error> {
         let path = self.recovery_dir.join("lock");
         let open = || {
@@ -114,12 +114,16 @@ impl Recovery {
         let lock = open().map_err(host_file_error(&path))?;
 
         let mut wait = PollTimer::start(&|_| {});
-        while matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) {
+        loop {
+            match lock.try_lock() {
+                Ok(()) => return Ok(lock),
+                Err(TryLockError::Error(error)) => return Err(host_file_error(&path)(error)),
+                Err(TryLockError::WouldBlock) => {}
+            }
             if !wait.sleep_before_retry(RECOVERY_LOCK_TIMEOUT, "the lock").await {
                 return Err(Error::RecoveryRuns);
             }
         }
-        Ok(lock)
     }
 
     /// Returns the path to which a saved file is restored. The manifests of etcd and the API server
