@@ -262,6 +262,12 @@ pub enum Error {
         /// A description of the corruption.
         reason: String,
     },
+    /// A restore failed while it was moving data into place, and could not undo its renames.
+    #[error("the restore failed and could not be rolled back: {cause}")]
+    RollbackFailed {
+        /// The error that failed the restore.
+        cause: Box<Error>,
+    },
 }
 
 fn describe_wrong_length(expected: u64, actual: u64) -> String {
@@ -306,6 +312,8 @@ const SOURCE_UNCHANGED: &str = "The source and all existing files are unchanged.
 const TARGET_UNCHANGED: &str =
     "The target directory is unchanged, and any temporary files were removed.";
 const NO_FILES_MOVED: &str = "No existing files were changed or moved.";
+const OLD_DATA_MAY_HAVE_MOVED: &str = "No existing data was deleted, but it may have been moved to \
+    a path that contains `.etcdr-moved-`.";
 
 fn use_other_snapshot_advice() -> Message {
     message![
@@ -331,6 +339,9 @@ const CHOOSE_REVISION_ADVICE: &str = "Choose a revision in the available range, 
 const STOP_PROCESS_ADVICE: &str = "Stop the process that is using this path, then retry.";
 const FREE_SPACE_ADVICE: &str = "Free up disk space, or restore to a different file system.";
 const CHECK_HOST_ADVICE: &str = "Check this host for disk or memory errors.";
+
+const CHECK_TARGET_ADVICE: &str = "Do not start etcd, because its data directory may be missing or \
+    incomplete. Check the disk, then run the restore again with --replace.";
 
 const CHOOSE_TARGET_ADVICE: &str = "Choose another directory, or pass --replace to move the \
     existing data aside. etcdr never deletes that data.";
@@ -423,6 +434,9 @@ impl Diagnose for Error {
             }
             Self::SelfCheck { .. } => {
                 Diagnosis::permanent(Failed, TARGET_UNCHANGED, CHECK_HOST_ADVICE)
+            }
+            Self::RollbackFailed { .. } => {
+                Diagnosis::permanent(Failed, OLD_DATA_MAY_HAVE_MOVED, CHECK_TARGET_ADVICE)
             }
         }
     }

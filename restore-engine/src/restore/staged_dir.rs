@@ -211,7 +211,6 @@ pub(super) fn find_unswapped_new_dir(parent_dir: &Path, stage: &Path) -> Option<
 pub(super) struct RenameUndoLog {
     disk: Disk,
     changes: Vec<UndoableFileChange>,
-    committed: bool,
 }
 
 /// A file system change that can be undone.
@@ -226,7 +225,7 @@ enum UndoableFileChange {
 
 impl RenameUndoLog {
     pub(super) fn new(disk: &Disk) -> Self {
-        Self { disk: disk.clone(), changes: Vec::new(), committed: false }
+        Self { disk: disk.clone(), changes: Vec::new() }
     }
 
     /// Renames `from` to the unused path `to`, and logs the change.
@@ -269,19 +268,19 @@ impl RenameUndoLog {
 
     /// Makes the logged changes permanent.
     pub(super) fn commit(mut self) {
-        self.committed = true;
+        self.changes.clear();
     }
-}
 
-impl Drop for RenameUndoLog {
-    fn drop(&mut self) {
-        if self.committed {
-            return;
-        }
+    /// Undoes the logged changes after `cause` has failed the restore. Returns the error to report.
+    pub(super) fn roll_back(mut self, cause: Error) -> Error {
+        if self.undo_changes() { cause } else { Error::RollbackFailed { cause: Box::new(cause) } }
+    }
 
+    /// Undoes and forgets the logged changes. Returns `true` if all of them were undone.
+    fn undo_changes(&mut self) -> bool {
         let mut all_undone = true;
         // Undo in reverse order, so that the new data leaves a target before the old data returns.
-        for change in self.changes.iter().rev() {
+        for change in std::mem::take(&mut self.changes).iter().rev() {
             // If a rename cannot be undone, keep the data under its other name, along with its
             // note. No data is deleted.
             all_undone &= match change {
@@ -295,6 +294,13 @@ impl Drop for RenameUndoLog {
                 }
             };
         }
+        all_undone
+    }
+}
+
+impl Drop for RenameUndoLog {
+    fn drop(&mut self) {
+        self.undo_changes();
     }
 }
 

@@ -246,40 +246,10 @@ impl RestoreStaging {
 
         // Declared after `guard`, so that a rollback completes before a waiting etcd gets the lock.
         let mut renames = RenameUndoLog::new(&self.disk);
-        let mut moved_aside = Vec::new();
-        let mut exchanges = Vec::new();
-        for dir in self.staged_dirs.iter().rev() {
-            // Clear all targets before filling any. If one cannot be moved aside, the restore fails
-            // before any new data is visible.
-            let ClearedTarget { moved_aside: moved, pending_swap } =
-                dir.move_old_data_aside(&self.disk, plan, &mut renames)?;
-            moved_aside.extend(moved);
-            exchanges.push(pending_swap);
-        }
-
-        for (dir, pending_swap) in self.staged_dirs.iter().zip(exchanges.iter().rev()) {
-            match pending_swap {
-                Some(PendingDirSwap {
-                    aside_path: aside,
-                    target_path: path,
-                    staged_path: built,
-                }) => renames.swap_paths(aside, path, built)?,
-                None => dir.rename_into_place(&mut renames)?,
-            }
-        }
-        guard.require_not_opened()?;
-
-        for dir in &self.staged_dirs {
-            // A rename is durable once both directories are synced. The staging directory is either
-            // in the target's parent or in the target itself.
-            self.disk.sync_dir(containing_dir(&dir.target_dir.path))?;
-            if dir.target_dir.path.exists() {
-                self.disk.sync_dir(&dir.target_dir.path)?;
-            }
-        }
-        for dir in &self.created_dirs {
-            self.disk.sync_dir(containing_dir(dir))?;
-        }
+        let moved_aside = match self.replace_targets(plan, &guard, &mut renames) {
+            Ok(moved_aside) => moved_aside,
+            Err(error) => return Err(renames.roll_back(error)),
+        };
         renames.commit();
 
         // The restore has succeeded, so ignore failures to remove the empty staging directories.
@@ -295,6 +265,51 @@ impl RestoreStaging {
             cleanup_messages,
             target_notices: std::mem::take(&mut self.target_notices),
         })
+    }
+
+    /// Moves the old data aside, renames the staged data into place, and syncs the renames. Returns
+    /// the data that was moved aside.
+    fn replace_targets(
+        &self,
+        plan: &Plan,
+        guard: &OldDataGuard,
+        renames: &mut RenameUndoLog,
+    ) -> Result<Vec<MovedAside>> {
+        let mut moved_aside = Vec::new();
+        let mut exchanges = Vec::new();
+        for dir in self.staged_dirs.iter().rev() {
+            // Clear all targets before filling any. If one cannot be moved aside, the restore fails
+            // before any new data is visible.
+            let ClearedTarget { moved_aside: moved, pending_swap } =
+                dir.move_old_data_aside(&self.disk, plan, renames)?;
+            moved_aside.extend(moved);
+            exchanges.push(pending_swap);
+        }
+
+        for (dir, pending_swap) in self.staged_dirs.iter().zip(exchanges.iter().rev()) {
+            match pending_swap {
+                Some(PendingDirSwap {
+                    aside_path: aside,
+                    target_path: path,
+                    staged_path: built,
+                }) => renames.swap_paths(aside, path, built)?,
+                None => dir.rename_into_place(renames)?,
+            }
+        }
+        guard.require_not_opened()?;
+
+        for dir in &self.staged_dirs {
+            // A rename is durable once both directories are synced. The staging directory is either
+            // in the target's parent or in the target itself.
+            self.disk.sync_dir(containing_dir(&dir.target_dir.path))?;
+            if dir.target_dir.path.exists() {
+                self.disk.sync_dir(&dir.target_dir.path)?;
+            }
+        }
+        for dir in &self.created_dirs {
+            self.disk.sync_dir(containing_dir(dir))?;
+        }
+        Ok(moved_aside)
     }
 
     /// Checks that etcd was not started and the targets did not change during the restore, which

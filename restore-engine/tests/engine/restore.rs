@@ -706,6 +706,11 @@ fn old_data_survives_a_kill_or_an_error_at_any_step() {
             if supports_exchange || !is_killed {
                 assert!(has_old_data(&data_dir) || is_complete(&data_dir), "{context}: a hole");
             }
+            if let Err(error) = &result
+                && !has_old_data(&data_dir)
+            {
+                assert!(matches!(error, Error::RollbackFailed { .. }), "{context}: {error}");
+            }
             if !is_killed && result.is_err() {
                 assert!(has_old_data(&data_dir), "{context}");
                 let names: Vec<_> = fs::read_dir(dir.path()).unwrap().collect();
