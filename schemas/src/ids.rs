@@ -195,7 +195,7 @@ macro_rules! define_run_id {
         $(#[$doc])*
         ///
         /// An ID such as `20261122T070000Z-1a2b3c4d` consists of the start time (UTC, whole
-        /// seconds) and 8 random hex digits. IDs sort by time as text.
+        /// seconds) and 8 hex digits that make it unique. IDs sort by time as text.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name {
             time: DateTime<Utc>,
@@ -208,6 +208,16 @@ macro_rules! define_run_id {
             pub fn new(time: DateTime<Utc>, nonce: u32) -> Self {
                 let time = DateTime::from_timestamp(time.timestamp(), 0).unwrap_or(time);
                 Self { time, nonce }
+            }
+
+            /// Creates the ID of a run that starts at `time`. The milliseconds take the 10 highest
+            /// bits of the nonce, so that runs which start in the same second also sort by time.
+            #[must_use]
+            pub fn generate(time: DateTime<Utc>, random: u32) -> Self {
+                const RANDOM_BITS: u32 = 22;
+                // A leap second has more than 999 milliseconds.
+                let milliseconds = time.timestamp_subsec_millis().min(999);
+                Self::new(time, (milliseconds << RANDOM_BITS) | (random % (1 << RANDOM_BITS)))
             }
 
             /// Returns the time at which the run started.
@@ -398,6 +408,16 @@ mod tests {
             prop_assert_eq!(
                 audit(a).to_string().cmp(&audit(b).to_string()), audit(a).cmp(&audit(b)));
             prop_assert_eq!(audit(a).to_string().parse::<AuditId>().unwrap(), audit(a));
+        }
+
+        #[test]
+        fn runs_within_one_second_sort_by_time(
+            start in 0i64..2000, delay in 1i64..1000, random: (u32, u32),
+        ) {
+            let id = |milliseconds, random| {
+                DrillId::generate(DateTime::from_timestamp_millis(milliseconds).unwrap(), random)
+            };
+            prop_assert!(id(start, random.0) < id(start + delay, random.1));
         }
     }
 }

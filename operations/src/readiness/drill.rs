@@ -127,7 +127,7 @@ pub async fn run(
         tracing::info!(path = %path.display(), "removed the sandbox of an aborted drill");
     }
 
-    let drill = DrillId::new(
+    let drill = DrillId::generate(
         started_at,
         caller.nonce.to_le_bytes().first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes)),
     );

@@ -137,7 +137,7 @@ pub(super) fn new_report(
     now: DateTime<Utc>,
 ) -> AuditReport {
     AuditReport {
-        audit: AuditId::new(now, request.nonce),
+        audit: AuditId::generate(now, request.nonce),
         sequence: 0,
         repository_id: repository.id().to_owned(),
         cluster: request.cluster.clone(),

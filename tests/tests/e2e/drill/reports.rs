@@ -47,8 +47,6 @@ fn drill_reports_are_stored_and_rendered_as_text_html_and_junit() {
     assert!(text.contains("failures=\"0\" errors=\"0\""), "{text}");
     assert!(text.contains("classname=\"etcdr.drill.latest\" name=\"hashkv.members\""), "{text}");
 
-    // Drill IDs have a resolution of one second, and are ordered at random within it.
-    std::thread::sleep(std::time::Duration::from_secs(1));
     let second = backup.run_json(&["--config", &config_file, "drill"]);
     // This report is unsigned, so a configuration with a public key does not trust it.
     backup.run_json(&["drill"]);
