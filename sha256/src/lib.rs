@@ -89,7 +89,7 @@ impl FromStr for Sha256Digest {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let error = || ParseDigestError(text.chars().take(80).collect());
-        if text.len() != 64 || !text.is_ascii() {
+        if text.len() != 64 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(error());
         }
 
@@ -328,7 +328,7 @@ mod tests {
 
     #[test]
     fn invalid_hex_is_rejected() {
-        let cases = ["", "00", &"g".repeat(64), &"é".repeat(32), &"0".repeat(65)];
+        let cases = ["", "00", &"g".repeat(64), &"é".repeat(32), &"+f".repeat(32), &"0".repeat(65)];
         for text in cases {
             assert!(text.parse::<Sha256Digest>().is_err(), "{text:?}");
         }
