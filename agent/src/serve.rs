@@ -103,10 +103,6 @@ pub async fn serve(
     let (commands, command_receiver) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
     let stopping = stop.request_grace_period(settings.config.agent.grace.0 + SHUTDOWN_GRACE_MARGIN);
     spawn_reload_on_sighup(stop, commands.clone());
-    notify(Notice::Ready);
-    if let Some(timeout) = outside.watchdog {
-        spawn_watchdog_notifier(timeout, Arc::clone(&status), Arc::clone(&notify));
-    }
 
     let (shutdown_sender, shutdown) = watch::channel(false);
     let context = ServerContext {
@@ -117,6 +113,10 @@ pub async fn serve(
         clock: &clock,
     };
     let servers = context.spawn_servers(&shutdown).await?;
+    notify(Notice::Ready);
+    if let Some(timeout) = outside.watchdog {
+        spawn_watchdog_notifier(timeout, Arc::clone(&status), Arc::clone(&notify));
+    }
 
     let status_for_liveness = Arc::clone(&status);
     let status_for_limits = Arc::clone(&status);

@@ -388,6 +388,29 @@ fn agent_notifies_systemd_of_readiness_liveness_and_shutdown() {
     assert_eq!(agent.process().wait(), 0, "{}", agent.log());
 }
 
+#[test]
+fn agent_that_cannot_listen_does_not_notify_systemd_of_readiness() {
+    let mut backup = BackupFixture::new();
+    let path = backup.path("notify");
+    let notify_socket = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
+    notify_socket.set_nonblocking(true).unwrap();
+    backup.set_env("NOTIFY_SOCKET", &path);
+
+    let occupied_port = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = occupied_port.local_addr().unwrap().to_string();
+    let mut agent = Agent::new(&backup, "unit", &format!("http://{address}"), "@hourly");
+    agent.config["agent"]["http"] = json!(address);
+    agent.write_config();
+    agent.start(&backup);
+    assert_ne!(agent.process().wait(), 0);
+    assert!(agent.log().contains(&format!("listen on {address}")), "{}", agent.log());
+
+    let mut buffer = [0; 4096];
+    while let Ok(length) = notify_socket.recv(&mut buffer) {
+        assert!(!String::from_utf8_lossy(&buffer[..length]).contains("READY=1"));
+    }
+}
+
 mod timing {
     use super::*;
 
