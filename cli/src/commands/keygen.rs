@@ -124,8 +124,14 @@ fn generate_key_files(dir: &Path, identity: AgePair) -> Result<KeygenReport> {
         return Err(error.into());
     }
 
-    remove_if_present([marker].into_iter())
-        .context("the keys were written, but the marker file .etcdr-keygen cannot be removed")?;
+    remove_if_present([marker.clone()].into_iter()).map_err(|error| CliError {
+        what: format!("cannot remove {}: {error}", marker.display()),
+        safe: "Existing keys are never overwritten.".into(),
+        next: "Do not use the new keys, because the next keygen in this directory will delete \
+               them. Check the disk, then run the command again."
+            .into(),
+        code: ExitCode::Failed,
+    })?;
 
     let written = written.iter().map(|path| path.display().to_string()).collect();
     Ok(KeygenReport {
