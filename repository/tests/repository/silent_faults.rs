@@ -271,7 +271,7 @@ async fn ignored_delete_is_not_reported_as_deleted() {
     fixture.store.inject_fault(SilentFault::IgnoreDelete, "/images/", "");
     let swept = fixture.repository.sweep(&cluster, &inventory, options).await.unwrap();
     assert!(fixture.store.clear_fault() > 0);
-    assert_eq!((swept.withheld, swept.objects.len()), (1, swept.objects.len()), "{swept:?}");
+    assert_eq!(swept.withheld, 1, "{swept:?}");
     assert!(swept.objects.iter().any(|object| object.outcome == Some(PruneOutcome::Withheld)));
 }
 
