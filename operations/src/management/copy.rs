@@ -121,7 +121,8 @@ impl CopyRequest<'_> {
                 CopyOutcome::There | CopyOutcome::Gone | CopyOutcome::Incomplete => continue,
             };
             *count = count.saturating_add(1);
-            if matches!(row.outcome, CopyOutcome::Copied) || dry_run {
+            if row.outcome == CopyOutcome::Copied || dry_run && row.outcome == CopyOutcome::Missing
+            {
                 totals.copied_bytes = totals.copied_bytes.saturating_add(row.stored_size);
             }
         }

@@ -225,8 +225,10 @@ fn replica_is_pruned_independently_and_its_manifest_chain_stays_valid() {
     let prune = ["prune", "--keep-last", "1", "--repository", "usb"];
     fixture.backup.run(&prune).assert_ok();
     assert_eq!(fixture.ids("usb"), [ids[5].clone(), ids[1].clone()]);
+    let planned = fixture.copy_totals(&["--all", "--to", "usb", "--dry-run"]);
     let repeated = fixture.copy_totals(&["--all", "--to", "usb"]);
     assert_eq!((&repeated["copied"], &repeated["deleted_there"]), (&json!(0), &json!(3)));
+    assert_eq!(planned, repeated, "a dry run must not count the size of skipped snapshots");
     assert_eq!(fixture.ids("primary").len(), 5);
     assert_eq!(fixture.copy_totals(&[&ids[2], "--to", "usb"])["copied"], 1, "it was named");
     assert_eq!(chain_findings("usb"), [""; 0]);
