@@ -152,7 +152,7 @@ impl Args {
                 audit::last(&repository, &files::cluster_for_reports(global).await?).await?;
             output::print_stderr(format!("{key}:"));
             let code = exit_code::of_audit(&report, false);
-            output::print(global.output, report, render::render_report)?;
+            output::print(global.output, report, |report| render::render_report(report, true))?;
             return Ok(code);
         }
 
@@ -195,7 +195,9 @@ impl Args {
             output::print_stderr(advice.to_string());
         }
 
-        output::print(global.output, report, render::render_report)?;
+        output::print(global.output, report, |report| {
+            render::render_report(report, !self.no_report)
+        })?;
         Ok(code)
     }
 
@@ -266,7 +268,9 @@ impl Args {
         }
 
         let code = exit_code::of_audits(&codes, !findings.is_empty());
-        output::print(global.output, AuditSet { audits, findings }, render::render_reports)?;
+        output::print(global.output, AuditSet { audits, findings }, |set| {
+            render::render_reports(set, !self.no_report)
+        })?;
         Ok(code)
     }
 

@@ -52,8 +52,9 @@ pub(super) fn print_findings(report: &AuditReport) {
     }
 }
 
-/// Renders the report of one audit as a table of snapshots followed by a summary.
-pub(super) fn render_report(report: &AuditReport) -> String {
+/// Renders the report of one audit as a table of snapshots followed by a summary. An audit
+/// that is incomplete can be resumed only if its report `is_stored`.
+pub(super) fn render_report(report: &AuditReport, is_stored: bool) -> String {
     let mut lines = Vec::new();
 
     let has_findings =
@@ -79,14 +80,16 @@ pub(super) fn render_report(report: &AuditReport) -> String {
     }
 
     lines.extend(
-        summary_lines(report).iter().map(|line| text_wrap::wrap_indented_for_stdout(line, 2)),
+        summary_lines(report, is_stored)
+            .iter()
+            .map(|line| text_wrap::wrap_indented_for_stdout(line, 2)),
     );
     lines.join("\n")
 }
 
 /// Renders the audit reports of all clusters.
-pub(super) fn render_reports(set: &AuditSet) -> String {
-    let audits: Vec<_> = set.audits.iter().map(render_report).collect();
+pub(super) fn render_reports(set: &AuditSet, is_stored: bool) -> String {
+    let audits: Vec<_> = set.audits.iter().map(|report| render_report(report, is_stored)).collect();
     if audits.is_empty() {
         "no clusters found in this repository or shard".to_owned()
     } else {
@@ -128,7 +131,7 @@ fn snapshot_table_row(
 
 /// Returns the summary lines: the verdict, the totals, and notes on former recipients and deleted
 /// data.
-fn summary_lines(report: &AuditReport) -> Vec<String> {
+fn summary_lines(report: &AuditReport, is_stored: bool) -> Vec<String> {
     let totals = &report.totals;
     let inventory = &report.inventory;
     let verdict = match report.verdict {
@@ -136,7 +139,7 @@ fn summary_lines(report: &AuditReport) -> Vec<String> {
         AuditVerdict::Warnings => "needs attention",
         AuditVerdict::Damaged => "DAMAGED",
     };
-    let state = describe_audit_progress(report);
+    let state = describe_audit_progress(report, is_stored);
     let id_or_none = |id: Option<etcdr_schemas::SnapshotId>| {
         id.map_or_else(|| "none".to_owned(), |id| id.to_string())
     };
@@ -193,18 +196,13 @@ fn summary_lines(report: &AuditReport) -> Vec<String> {
 }
 
 /// Describes whether the audit is complete, and otherwise how many snapshots remain.
-fn describe_audit_progress(report: &AuditReport) -> String {
-    let remaining = report.pending.len();
-    match report.state {
-        AuditState::Complete => "audit complete".to_owned(),
-        AuditState::OutOfBudget => {
-            format!("size or time limit reached, {remaining} remaining: continue with --resume")
-        }
-        AuditState::Interrupted => {
-            format!("interrupted, {remaining} remaining: continue with --resume")
-        }
-        AuditState::Running => {
-            format!("killed or still running, {remaining} remaining: continue with --resume")
-        }
-    }
+fn describe_audit_progress(report: &AuditReport, is_stored: bool) -> String {
+    let state = match report.state {
+        AuditState::Complete => return "audit complete".to_owned(),
+        AuditState::OutOfBudget => "size or time limit reached",
+        AuditState::Interrupted => "interrupted",
+        AuditState::Running => "killed or still running",
+    };
+    let advice = if is_stored { ": continue with --resume" } else { "" };
+    format!("{state}, {} remaining{advice}", report.pending.len())
 }

@@ -159,6 +159,12 @@ fn sample_is_reproducible_from_its_seed_and_budgets_are_respected() {
 
     let timed_out = backup.run(&["audit", "--max-time", "1ms", "-o", "json"]).assert_code(3).json();
     assert_eq!(timed_out["state"], "out_of_budget");
+
+    // Only an audit that stores its report can be resumed.
+    for (flags, is_resumable) in [(&[][..], true), (&["--no-report"], false)] {
+        let output = backup.run(&[&["audit", "--max-time", "1ms"], flags].concat()).assert_code(3);
+        assert_eq!(output.stdout_text().contains("--resume"), is_resumable, "{output:?}");
+    }
 }
 
 #[test]
