@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
-use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::proxy::{Fault, Proxy};
 use etcdr_tests::s3::{RequestFilter, S3Server};
 use etcdr_tests::source::SourceSnapshot;
@@ -140,8 +139,6 @@ fn sample_is_reproducible_from_its_seed_and_budgets_are_respected() {
     let full_audit = backup.run_json(&["audit"]);
     let bytes = full_audit["totals"]["bytes_read"].as_u64().unwrap();
     let limit = (bytes / 3).to_string();
-    // Audit names have a resolution of one second, and the newest reports are read first.
-    wait_for_next_second();
     let partial_audit =
         backup.run_json(&["audit", "--max-bytes", &limit, "--order", "oldest-verified"]);
     assert_eq!(partial_audit["state"], "out_of_budget");
@@ -150,7 +147,6 @@ fn sample_is_reproducible_from_its_seed_and_budgets_are_respected() {
     // The snapshots that the budget did not cover have the oldest verification, so the next audit
     // starts with them.
     let pending = snapshot_ids(&partial_audit, "pending");
-    wait_for_next_second();
     let next_audit =
         backup.run_json(&["audit", "--max-bytes", &limit, "--order", "oldest-verified"]);
     let verified: Vec<_> = snapshot_ids(&next_audit, "results");
