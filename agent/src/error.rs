@@ -33,8 +33,8 @@ pub enum Error {
     /// The lock was not acquired for the etcd cluster that the member belongs to, typically because
     /// the cluster ID was still unknown.
     #[error(
-        "the lock for this scheduled run was not acquired for the current etcd cluster \
-         ({cluster_id})"
+        "the agent holds a lock for this scheduled run, but that lock does not apply to etcd \
+         cluster {cluster_id}"
     )]
     OtherCluster {
         /// The ID of the member's etcd cluster.

@@ -228,8 +228,8 @@ enum SnapshotMessageError {
     #[error("the reported database size is zero")]
     EmptyDatabase,
     #[error(
-        "inconsistent byte counts: the server sent {len} bytes, but the number of bytes it \
-         reported as remaining went from {before} to {remaining}"
+        "inconsistent byte counts: the server reported {before} bytes remaining, sent {len} \
+         bytes, and then reported {remaining} bytes remaining"
     )]
     InconsistentRemaining { len: u64, before: u64, remaining: u64 },
     #[error(

@@ -108,8 +108,7 @@ pub enum Error {
     // Saving.
     /// The snapshot transfer kept etcd's read transaction open for longer than allowed.
     #[error(
-        "the snapshot transfer from etcd exceeded the time limit of {} s after receiving only \
-         {taken} of {}",
+        "the snapshot transfer from etcd exceeded the time limit of {} s (received {taken} of {})",
         limit.as_secs_f32(), ByteCount(*total)
     )]
     HeldTooLong {
@@ -204,7 +203,7 @@ pub enum Error {
         why: String,
     },
     /// The snapshot is protected because a restore would use it.
-    #[error("cannot delete snapshot {id} because a restore would use it: {why}")]
+    #[error("cannot delete snapshot {id} because it is needed for recovery: {why}")]
     NewestSnapshot {
         /// The ID of the snapshot.
         id: SnapshotId,
@@ -212,7 +211,7 @@ pub enum Error {
         why: &'static str,
     },
     /// The snapshot's manifest is unusable, so the effect of deleting the snapshot is unknown.
-    #[error("cannot tell what would be deleted: snapshot {id} has an unusable manifest")]
+    #[error("cannot safely delete snapshot {id} because its manifest is unreadable or invalid")]
     UnusableManifest {
         /// The ID of the snapshot.
         id: SnapshotId,
@@ -240,15 +239,18 @@ pub enum Error {
     /// No signing key is available for the copy record, so hosts that verify signatures would
     /// reject the copies.
     #[error(
-        "cannot copy to {location} without a signing key: hosts that verify signatures reject \
-         backups from another repository unless a signed record authorizes the copy"
+        "cannot copy to {location} without a signing key, because hosts that verify signatures \
+         would reject the copied backups"
     )]
     UnsignedCopy {
         /// The URL of the destination.
         location: String,
     },
     /// The destination has a timeline with the same ID but different changes.
-    #[error("timeline {history} already exists in {location}, but contains different changes")]
+    #[error(
+        "timeline {history} already exists in {location}, and its contents differ from those \
+             in the source repository"
+    )]
     OtherHistory {
         /// The URL of the destination.
         location: String,
@@ -377,7 +379,10 @@ pub enum Error {
         revision: Revision,
     },
     /// The cluster's other agents have switched to a newer timeline.
-    #[error("the change archive has switched to a newer timeline ({newest})")]
+    #[error(
+        "cannot continue archiving to the current timeline because a newer timeline \
+             ({newest}) has been started"
+    )]
     Replaced {
         /// The ID of the newer timeline.
         newest: HistoryId,
@@ -418,7 +423,10 @@ pub enum Error {
     },
     /// The recovery point predates a rollback. The cluster has since either not reached that
     /// revision, or reached it with different data.
-    #[error("{wanted} refers to the state of the cluster before a rollback")]
+    #[error(
+        "{wanted} is not in the cluster's current history, because the cluster was rolled \
+             back to an earlier revision"
+    )]
     SetBack {
         /// The requested recovery point.
         wanted: MomentName,
@@ -501,8 +509,8 @@ pub enum Error {
     NoCondition,
     /// Some voting members have not declared that they lost their data.
     #[error(
-        "only {declared} of {voters} voting members have declared their data lost; declarations \
-         are missing from {}{}",
+        "only {declared} of {voters} voting members have declared their data lost; still waiting \
+         for {}{}",
         silent.join(", "),
         survivors.iter().map(|survivor| format!("; {survivor}")).collect::<String>()
     )]

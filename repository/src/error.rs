@@ -541,7 +541,8 @@ const INVALID_VARIABLE_ADVICE: &str = "Correct the variable in the environment o
      repository.credentials_file. An empty value is treated as unset.";
 const STORE_SETTINGS_ADVICE: &str = "Check the AWS_*, GOOGLE_* and AZURE_* variables.";
 const REPORT_BUG_ADVICE: &str = "Check the AWS_*, GOOGLE_* and AZURE_* variables and the storage \
-     endpoint. Report this error as a bug, even if it was caused by an incorrect setting.";
+     endpoint. Please also report this error as a bug, because an incorrect setting should not \
+     cause a crash.";
 
 fn uncertain_commit_advice() -> Message {
     message![

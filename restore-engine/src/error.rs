@@ -308,7 +308,7 @@ impl Error {
 // Sentences that several diagnoses use to state which data is safe.
 
 const DATABASE_UNCHANGED: &str = "The database was not modified.";
-const SOURCE_UNCHANGED: &str = "The source and all existing files are unchanged.";
+const SOURCE_UNCHANGED: &str = "No existing files were modified.";
 const TARGET_UNCHANGED: &str =
     "The target directory is unchanged, and any temporary files were removed.";
 const NO_FILES_MOVED: &str = "No existing files were changed or moved.";
@@ -382,7 +382,8 @@ impl Diagnose for Error {
                 Diagnosis::transient(Failed, SOURCE_UNCHANGED, CHECK_DISK_ADVICE).caused_by(source)
             }
             Self::Source { source } => {
-                let advice = "Check the source and the network connection, then retry.";
+                let advice = "Check that the backup is readable and that the network connection \
+                              works, then retry.";
                 Diagnosis::transient(Failed, TARGET_UNCHANGED, advice).caused_by(source)
             }
             Self::NotBolt { .. } | Self::NotEtcd { .. } => {

@@ -159,7 +159,8 @@ fn every_metric_is_documented() {
          is restorable if it exists, is not marked suspect, and has not been found corrupt. The\n\
          age is `+Inf` if there is no such snapshot or the repository has not been listed yet,\n\
          so an alert on the age also fires in those cases. With continuous backup,\n\
-         `etcdr_stream_age_seconds` is the potential data loss.\n\
+         `etcdr_stream_age_seconds` shows how many seconds of recent writes a restore\n\
+         could lose.\n\
          \n\
          Every label has a limited number of values. The `schedule` label is the name of a\n\
          configured schedule, or `on-demand` for a manual snapshot. If there are more than 64\n\

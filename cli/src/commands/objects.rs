@@ -61,7 +61,11 @@ impl ObjectFlags {
         let key_count = words.iter().filter(|word| *prefix || word.starts_with('/')).count();
         if key_count > 0 && (key_count < words.len() || only_objects) {
             let next = "Pass either Kubernetes objects or etcd keys (which start with /).";
-            return Err(CliError::usage("cannot combine Kubernetes objects and etcd keys", next));
+            return Err(CliError::usage(
+                "cannot select both Kubernetes objects and etcd keys in \
+                                        one command",
+                next,
+            ));
         }
 
         let mut objects = Vec::new();

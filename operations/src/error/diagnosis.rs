@@ -114,8 +114,8 @@ impl Diagnose for Error {
             Self::NotOperator => permanent_diagnosis(
                 Key,
                 NOTHING_CHANGED_OR_DELETED,
-                "Pass the private operator key with --signing-key FILE. Run this command on a \
-                 host that does not take backups, and keep the key file on that host.",
+                "Pass the operator's private key with --signing-key FILE. Do not copy that key \
+                 to the hosts that take backups; run this command on a separate host.",
             ),
             Self::OneRepository { name, other } => permanent_diagnosis(
                 Config,
@@ -139,9 +139,9 @@ impl Diagnose for Error {
                 NOTHING_CHANGED_OR_DELETED,
                 format!(
                     "Make sure that repository {other} is readable, or remove it from the \
-                     configuration if it is permanently lost. If it has the same ID as the \
-                     current repository, also allow etcdr to write a test object under \
-                     claims/_check/. Then run the command again."
+                     configuration if it is permanently lost. Also check that your credentials \
+                     can write under claims/_check/, where etcdr stores a test object to tell \
+                     repositories apart."
                 ),
             ),
             Self::HeldTooLong { .. } => transient_diagnosis(
@@ -168,8 +168,8 @@ impl Diagnose for Error {
             Self::Packed { .. } => permanent_diagnosis(
                 Usage,
                 "The file was not modified.",
-                "Pass --level content to verify the file as it is. For a deeper check, either \
-                 extract the file first, or import it and verify the imported snapshot.",
+                "Use --level content to verify the file without extracting it. For a deeper \
+                 check, extract or import the file first.",
             ),
             Self::Ambiguous(_) => permanent_diagnosis(
                 Usage,
@@ -252,8 +252,8 @@ impl Diagnose for Error {
             Self::NoIdentity => permanent_diagnosis(
                 Key,
                 NOTHING_CHANGED,
-                "Pass --identity FILE twice: once with an old recipient's decryption key, and once \
-                 with a new recipient's.",
+                "Pass --identity FILE twice: once with the old decryption key and once with the \
+                 new one.",
             ),
             Self::UntriedRecipients { .. } => permanent_diagnosis(
                 Key,
@@ -268,9 +268,9 @@ impl Diagnose for Error {
             Self::CopiedForOthers { .. } => permanent_diagnosis(
                 Key,
                 NOTHING_CHANGED,
-                "Specify the primary repository's recipients with --to, or the snapshots will be \
-                 re-encrypted to an old key. To list the primary repository's recipients, run \
-                 `key list` without the --repository flag.",
+                "Run `key list` without --repository to show the primary repository's \
+                 recipients, then pass those recipients with --to. Otherwise, the snapshots \
+                 would be re-encrypted to an old key.",
             ),
             Self::NoSigningKey => permanent_diagnosis(
                 Key,
@@ -337,8 +337,8 @@ impl Diagnose for Error {
             Self::Parted { .. } => transient_diagnosis(
                 NotCovered,
                 DATA_UNMODIFIED,
-                "If the cluster was not restored, compare its members with `etcdctl endpoint \
-                 hashkv --cluster`.",
+                "This is expected after a restore. Otherwise, run `etcdctl endpoint hashkv \
+                 --cluster` to check that all members have the same data.",
             ),
             Self::Outvoted { .. } => transient_diagnosis(
                 NotCovered,
@@ -425,7 +425,8 @@ impl Diagnose for Error {
                 Failed,
                 ETCD_NOT_STARTED,
                 "Use the same version of etcdr on all hosts. If the versions already match, the \
-                 recovery plan was forged: delete its `plan.json` file from the repository.",
+                 recovery plan may have been tampered with. In that case, delete its `plan.json` \
+                 file from the repository.",
             ),
             Self::Recover(error) => error.diagnosis(),
             Self::DuringRecovery(error) => error.diagnosis().with_safe(NOTHING_DELETED_NOTE),
@@ -502,7 +503,8 @@ impl Diagnose for Error {
             Self::OtherData { .. } => permanent_diagnosis(
                 Failed,
                 NOTHING_DELETED_NOTE,
-                "Find out which data directory etcd uses. The API server is still stopped.",
+                "Check that etcd.yaml mounts the restored data directory. The API server has not \
+                 been started yet.",
             ),
         }
     }
@@ -524,8 +526,8 @@ fn file_or_address_advice(source: &io::Error) -> &'static str {
              in the configuration."
         }
         ErrorKind::PermissionDenied => {
-            "Make sure that etcdr has permission to use this path or address, or configure a \
-             different one."
+            "Run etcdr as a user that has the required permissions, or change this setting in \
+             the configuration."
         }
         _ => {
             "Check that the path exists and that its contents are valid, or correct the path in \

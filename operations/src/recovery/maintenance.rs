@@ -181,7 +181,7 @@ enum DefragmentError {
     #[error(transparent)]
     EtcdRequest(#[from] NodeError),
     #[error(
-        "the member was defragmented, but is still {} behind after {after} s",
+        "the member was defragmented, but is still {} behind the cluster after {after} s",
         counted(*.0, "revision"), after = CATCH_UP_TIMEOUT.as_secs())]
     StillLagging(u64),
     #[error(

@@ -478,7 +478,7 @@ pub enum ScheduleError {
         name: &'static str,
     },
     /// A field contains a question mark.
-    #[error("invalid {name} {field:?}: ? is not supported; use * to match any value")]
+    #[error("invalid {name} {field:?}: `?` is not supported; use `*` to match any value")]
     AnyMark {
         /// The text of the field.
         field: String,

@@ -680,10 +680,9 @@ const TLS_CERTIFICATE_FAULT: StoreFaultInfo = permanent_fault(
 );
 const CA_AS_SERVER_CERT_FAULT: StoreFaultInfo = permanent_fault(
     "the storage backend presented a CA certificate (CA:TRUE) as its server certificate",
-    "Issue a server certificate for the storage backend. You can either sign it with the CA or \
-     create a self-signed one with `openssl req -x509` and `-addext \
-     basicConstraints=critical,CA:FALSE`. Then pass the CA certificate or the self-signed \
-     certificate with --store-cacert FILE.",
+    "Give the storage backend a server certificate, and pass the certificate of its issuer with \
+     --store-cacert FILE. To create a self-signed server certificate, run `openssl req -x509` \
+     with `-addext basicConstraints=critical,CA:FALSE`.",
 );
 const REQUEST_REJECTED_FAULT: StoreFaultInfo = permanent_fault(
     "the storage backend rejected the request",

@@ -429,7 +429,10 @@ impl<S: ObjectStore> ObjectStore for DeniedToNotFoundStore<S> {
 
 /// The cause of a "not found" error that was inferred from a listing after access was denied.
 #[derive(Debug, thiserror::Error)]
-#[error("access was denied, and the object does not appear in the bucket listing")]
+#[error(
+    "the object is assumed not to exist, because reading it was denied and it is not in the \
+         bucket listing"
+)]
 struct InferredNotFoundError;
 
 // Upload checksums, which are sent unless the backend rejects them.

@@ -349,7 +349,10 @@ const MAX_KEY_REPEATS: u32 = 2;
 /// The reason why a listing is considered endless.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum EndlessListingError {
-    #[error("{key} appeared repeatedly in the first {entries} results of the listing")]
+    #[error(
+        "the storage backend keeps listing the same object ({key}); stopped after {entries} \
+             results"
+    )]
     RepeatedKey { key: Path, entries: u64 },
     #[error("the listing exceeded the limit of {MAX_LISTING_ENTRIES} objects")]
     TooManyEntries,

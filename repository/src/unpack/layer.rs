@@ -227,8 +227,7 @@ impl<R: Read> Read for OutputLimitedReader<R> {
 /// The error for a file that decompresses to more than a plausible backup would.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the decompressed data is suspiciously large for a backup (more than {MAX_EXPANSION_RATIO} \
-     times the compressed size, plus 512 MiB); if you trust the file, decompress it manually and \
-     use the result"
+    "the decompressed data is suspiciously large for a backup (over {MAX_EXPANSION_RATIO} times \
+     the compressed size); if you trust the file, decompress it manually and try again"
 )]
 pub(super) struct OutputBudgetExceeded;

@@ -22,8 +22,8 @@ pub enum RecoverError {
     UnsupportedManifest(String),
     /// A second manifest, at this path, would make the kubelet keep running a stopped pod.
     #[error(
-        "cannot stop the control plane: the kubelet would still run a pod from the duplicate \
-         manifest {}",
+        "cannot stop the control plane: the static pod manifest {} is a duplicate and would keep \
+         the pod running",
         .0.display()
     )]
     DuplicateManifest(PathBuf),

@@ -58,7 +58,7 @@ pub enum Problem {
     KeyOrder(u16),
     #[error("the page's first key sorts before the start key recorded in its parent page")]
     KeyBelowParent,
-    #[error("entry {0} on the page has a key that belongs on the next page")]
+    #[error("the key of entry {0} is outside the page's key range")]
     KeyBeyondNext(u16),
     #[error("entry {0} on the page has an invalid bucket header")]
     BucketHeader(u16),
