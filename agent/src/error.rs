@@ -19,7 +19,7 @@ pub enum Error {
     Admin(#[from] crate::admin::Error),
     /// The agent lost the lock for a run that it was performing.
     #[error(
-        "lost the lock for the {tick} run of schedule {schedule}: either another agent took over \
+        "lost the lock for schedule {schedule} (run due at {tick}): either another agent took over \
          the run, or the lock was not renewed in time"
     )]
     ClaimLost {
@@ -33,7 +33,7 @@ pub enum Error {
     /// The lock was not acquired for the etcd cluster that the member belongs to, typically because
     /// the cluster ID was still unknown.
     #[error(
-        "the agent holds a lock for this scheduled run, but that lock does not apply to etcd \
+        "cannot take the scheduled snapshot because the agent does not hold the lock for etcd \
          cluster {cluster_id}"
     )]
     OtherCluster {

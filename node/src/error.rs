@@ -386,8 +386,11 @@ impl Diagnose for Error {
             Self::BinaryMissing { .. } => {
                 permanent_diagnosis(INSTALL_ETCD_ADVICE).with_safe(DATA_DIRS_KEPT_NOTE)
             }
-            Self::Run { .. } => permanent_diagnosis("Check that the binary runs on this host.")
-                .with_safe(DATA_DIRS_KEPT_NOTE),
+            Self::Run { .. } => permanent_diagnosis(
+                "Check that the program is executable and \
+                was built for this platform.",
+            )
+            .with_safe(DATA_DIRS_KEPT_NOTE),
             Self::Died { .. } => {
                 permanent_diagnosis(CHECK_LOG_ABOVE_ADVICE).with_safe(DATA_DIRS_KEPT_NOTE)
             }

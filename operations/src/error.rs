@@ -65,7 +65,10 @@ pub enum Error {
         location: String,
     },
     /// The operation needs a running etcd member, but the configuration sets `etcd: none`.
-    #[error("this command requires a live etcd, but the configuration sets `etcd: none`")]
+    #[error(
+        "this command requires a running etcd cluster, but the configuration sets `etcd: \
+             none`"
+    )]
     NoEtcd,
     /// A repository did not respond within the time allowed for comparing repositories.
     #[error("the repository did not respond in time")]
@@ -371,7 +374,10 @@ pub enum Error {
         first: Revision,
     },
     /// The data of the watched member differs from the data of the majority.
-    #[error("the data on member {member} differs from that of the majority at revision {revision}")]
+    #[error(
+        "member {member} is inconsistent with the majority of the cluster at revision \
+             {revision}"
+    )]
     Outvoted {
         /// The ID of the watched member.
         member: MemberId,
@@ -509,7 +515,7 @@ pub enum Error {
     NoCondition,
     /// Some voting members have not declared that they lost their data.
     #[error(
-        "only {declared} of {voters} voting members have declared their data lost; still waiting \
+        "only {declared} of {voters} voting members have reported data loss; still waiting \
          for {}{}",
         silent.join(", "),
         survivors.iter().map(|survivor| format!("; {survivor}")).collect::<String>()
@@ -564,7 +570,7 @@ pub enum Error {
     )]
     UnknownKeys(Vec<String>),
     /// A file that the control plane needs is missing, and no snapshot contains it.
-    #[error("{} is missing, and no snapshot contains it", .0.display())]
+    #[error("the required file {} is missing, and no snapshot has a copy of it", .0.display())]
     MissingFile(PathBuf),
     /// There is not enough disk space for both the old and the restored data.
     #[error(
@@ -599,7 +605,7 @@ pub enum Error {
     OtherManifest,
     /// The kubelet did not stop a pod in time.
     #[error(
-        "{program} is still running {} s after etcdr tried to stop it",
+        "{program} did not stop within {} seconds",
         POD_START_STOP_TIMEOUT.as_secs()
     )]
     StillRuns {
@@ -627,7 +633,7 @@ pub enum Error {
     },
     /// etcd is running on data other than the restored data.
     #[error(
-        "etcd is running on the wrong data: its HashKV at revision {revision} is {found} \
+        "etcd is serving unexpected data: its HashKV at revision {revision} is {found} \
          instead of {wanted}"
     )]
     OtherData {

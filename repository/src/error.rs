@@ -95,7 +95,7 @@ pub enum Error {
         reason: String,
     },
     /// No snapshot matches the name.
-    #[error("cluster {cluster} has no snapshot {name}{}", ClosestMatchesSuffix(nearest))]
+    #[error("snapshot {name} not found in cluster {cluster}{}", ClosestMatchesSuffix(nearest))]
     UnknownSnapshot {
         /// The name of the cluster that was searched.
         cluster: ClusterName,
@@ -117,7 +117,8 @@ pub enum Error {
         first: Vec<SnapshotId>,
     },
     /// A snapshot name is ambiguous, because several etcd clusters use the same cluster name.
-    #[error("{} save snapshots under the same cluster name ({cluster}), so {name} is ambiguous: {}",
+    #[error("snapshot name {name} is ambiguous because {} use the same cluster name ({cluster}): \
+             {}",
         ClusterCount(clusters.len()), NewestSnapshotPerCluster(clusters))]
     TwoClusters {
         /// The shared cluster name.
@@ -471,9 +472,9 @@ fn invalid_recipient_advice() -> Message {
     ]
 }
 
-const SNAPSHOT_NAME_ADVICE: &str = "Use now, latest, latest~2, a full or partial snapshot ID, a \
-     time (@2026-11-22T07:00:00Z) or a revision (@r12345). If several etcd clusters share the \
-     same cluster name, use now@<cluster ID>.";
+const SNAPSHOT_NAME_ADVICE: &str = "Specify `now`, `latest`, `latest~2`, a full or partial \
+     snapshot ID, a time (@2026-11-22T07:00:00Z) or a revision (@r12345). If several etcd \
+     clusters share the same cluster name, use now@<cluster ID>.";
 
 fn ambiguous_cluster_advice() -> Message {
     message![

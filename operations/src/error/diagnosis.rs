@@ -139,9 +139,8 @@ impl Diagnose for Error {
                 NOTHING_CHANGED_OR_DELETED,
                 format!(
                     "Make sure that repository {other} is readable, or remove it from the \
-                     configuration if it is permanently lost. Also check that your credentials \
-                     can write under claims/_check/, where etcdr stores a test object to tell \
-                     repositories apart."
+                     configuration if it is permanently lost. This check may also need write \
+                     access to the claims/_check/ prefix."
                 ),
             ),
             Self::HeldTooLong { .. } => transient_diagnosis(
@@ -268,9 +267,9 @@ impl Diagnose for Error {
             Self::CopiedForOthers { .. } => permanent_diagnosis(
                 Key,
                 NOTHING_CHANGED,
-                "Run `key list` without --repository to show the primary repository's \
-                 recipients, then pass those recipients with --to. Otherwise, the snapshots \
-                 would be re-encrypted to an old key.",
+                "To avoid re-encrypting the snapshots to an old key, run this command again with \
+                 --to set to the primary repository's recipients. You can list them by running \
+                 `key list` without --repository.",
             ),
             Self::NoSigningKey => permanent_diagnosis(
                 Key,
@@ -562,8 +561,8 @@ const SNAPSHOT_MAYBE_SAVED: &str = "etcd and all earlier snapshots are unchanged
     snapshot appears in the list of snapshots, it is complete.";
 const BACKUPS_UNMODIFIED: &str = "No backups were modified. An audit only writes its own reports.";
 const NOTHING_DELETED: &str = "Nothing was deleted.";
-const LISTED_SNAPSHOTS_INTACT: &str = "The snapshots that are still listed were not modified. \
-    etcdr only removed data that had already been selected for deletion.";
+const LISTED_SNAPSHOTS_INTACT: &str = "The remaining snapshots were not modified. Only data that \
+                                       was due to be deleted may have been removed.";
 const COPIES_INTACT: &str = "The source repository was not modified. Anything already copied is \
     intact, and partially copied snapshots are never listed.";
 const ROTATION_RESUMABLE: &str = "Every snapshot still exists, encrypted to either the old or the \

@@ -181,11 +181,12 @@ enum DefragmentError {
     #[error(transparent)]
     EtcdRequest(#[from] NodeError),
     #[error(
-        "the member was defragmented, but is still {} behind the cluster after {after} s",
+        "the member was defragmented, but did not catch up within {after} seconds (it is still \
+         {} behind)",
         counted(*.0, "revision"), after = CATCH_UP_TIMEOUT.as_secs())]
     StillLagging(u64),
     #[error(
-        "the member was defragmented, but has not caught up after {after} s: {0}",
+        "the member was defragmented, but did not catch up within {after} seconds: {0}",
         after = CATCH_UP_TIMEOUT.as_secs()
     )]
     NotServing(NodeError),

@@ -128,8 +128,8 @@ impl Diagnose for Interrupted {
     fn diagnosis(&self) -> Diagnosis {
         Diagnosis::permanent(
             ExitCode::Interrupted,
-            "Completed steps remain in effect. A snapshot is listed only after its manifest is \
-             written, and restored data is moved into place only after it is complete.",
+            "Completed steps remain in effect. An unfinished snapshot is not listed, and an \
+             unfinished restore is not moved into place.",
             "Run the same command again.",
         )
     }

@@ -651,8 +651,7 @@ const NO_HARD_LINKS_FAULT: StoreFaultInfo = permanent_fault(
 );
 const BAD_PATH_FAULT: StoreFaultInfo = permanent_fault(
     "invalid path",
-    "Check that the repository path is a directory and that none of its components is a regular \
-     file.",
+    "Check that the repository path and all of its parents are directories.",
 );
 const STALE_FILE_HANDLE_FAULT: StoreFaultInfo =
     transient_fault("stale network file handle", "Remount the network file system.");
@@ -680,9 +679,9 @@ const TLS_CERTIFICATE_FAULT: StoreFaultInfo = permanent_fault(
 );
 const CA_AS_SERVER_CERT_FAULT: StoreFaultInfo = permanent_fault(
     "the storage backend presented a CA certificate (CA:TRUE) as its server certificate",
-    "Give the storage backend a server certificate, and pass the certificate of its issuer with \
+    "Configure the storage backend with a server certificate, and pass the CA certificate with \
      --store-cacert FILE. To create a self-signed server certificate, run `openssl req -x509` \
-     with `-addext basicConstraints=critical,CA:FALSE`.",
+     with `-addext basicConstraints=critical,CA:FALSE`, and pass that certificate instead.",
 );
 const REQUEST_REJECTED_FAULT: StoreFaultInfo = permanent_fault(
     "the storage backend rejected the request",

@@ -430,8 +430,7 @@ impl<S: ObjectStore> ObjectStore for DeniedToNotFoundStore<S> {
 /// The cause of a "not found" error that was inferred from a listing after access was denied.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the object is assumed not to exist, because reading it was denied and it is not in the \
-         bucket listing"
+    "object not found (access was denied, but the bucket listing shows that it does not exist)"
 )]
 struct InferredNotFoundError;
 

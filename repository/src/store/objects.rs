@@ -350,13 +350,13 @@ const MAX_KEY_REPEATS: u32 = 2;
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum EndlessListingError {
     #[error(
-        "the storage backend keeps listing the same object ({key}); stopped after {entries} \
-             results"
+        "the storage backend repeatedly returned the same key ({key}) in a listing, which was \
+         aborted after {entries} results"
     )]
     RepeatedKey { key: Path, entries: u64 },
     #[error("the listing exceeded the limit of {MAX_LISTING_ENTRIES} objects")]
     TooManyEntries,
-    #[error("the listing did not finish within {} min ({entries} objects listed)",
+    #[error("listing the repository did not finish within {} minutes ({entries} objects listed)",
         LISTING_TIMEOUT.as_secs() / 60)]
     TimedOut { entries: u64 },
 }

@@ -22,8 +22,7 @@ pub enum RecoverError {
     UnsupportedManifest(String),
     /// A second manifest, at this path, would make the kubelet keep running a stopped pod.
     #[error(
-        "cannot stop the control plane: the static pod manifest {} is a duplicate and would keep \
-         the pod running",
+        "cannot stop the control plane because {} is a second manifest for one of its static pods",
         .0.display()
     )]
     DuplicateManifest(PathBuf),

@@ -62,7 +62,10 @@ pub enum Problem {
     KeyBeyondNext(u16),
     #[error("entry {0} on the page has an invalid bucket header")]
     BucketHeader(u16),
-    #[error("entry {0} on the page is a plain key, but the root bucket can contain only buckets")]
+    #[error(
+        "entry {0} on the page is a key-value pair, but the root bucket may only contain \
+             nested buckets"
+    )]
     PlainInRoot(u16),
     #[error("entry {0} on the page is a nested bucket, which etcd never creates")]
     NestedBucket(u16),
