@@ -932,7 +932,7 @@ mod tests {
             let error = require_supported_version("storage version", text.as_bytes())
                 .unwrap_err()
                 .to_string();
-            assert!(error.contains("up to 3.7"), "{error}");
+            assert!(error.contains("up to version 3.7"), "{error}");
         }
         for text in ["3.4.0", "3.6.0", "3.7.9", "2.3.8", "", "\u{0}", "later"] {
             require_supported_version("storage version", text.as_bytes()).unwrap();

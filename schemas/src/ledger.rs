@@ -212,8 +212,8 @@ mod tests {
             (&other_cluster, json.as_slice(), "belongs to cluster default"),
             (&cluster, newer_format.as_bytes(), "format 2"),
             (&cluster, too_many.as_slice(), "more than 1000"),
-            (&cluster, b"{", "invalid file"),
-            (&cluster, b"[]", "invalid file"),
+            (&cluster, b"{", "invalid deletion log file"),
+            (&cluster, b"[]", "invalid deletion log file"),
         ] {
             let error = LedgerPage::from_json(cluster, bytes).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");

@@ -71,7 +71,7 @@ pub enum RecoverError {
     },
     /// etcd started, but not on the restored data.
     #[error(
-        "etcd is running on the wrong data: it reports cluster {} at revision {}, but the \
+        "etcd is serving unexpected data: it reports cluster {} at revision {}, but the \
          restore created cluster {} at revision {}",
         found.0, found.1, expected.0, expected.1
     )]

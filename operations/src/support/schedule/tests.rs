@@ -171,7 +171,7 @@ fn invalid_expressions_are_rejected_with_a_reason() {
         ("0 0 15W * *", "L, W and #"),
         ("0 0 * * 5L", "L, W and #"),
         ("0 0 * * 5#2", "L, W and #"),
-        ("0 0 ? * 1", "use *"),
+        ("0 0 ? * 1", "use `*`"),
         ("60 0 * * *", "invalid cron expression"),
         ("0 24 * * *", "invalid cron expression"),
         ("0 0 0 * *", "invalid cron expression"),
