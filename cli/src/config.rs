@@ -123,8 +123,8 @@ pub(crate) fn reject_inline_decryption_key(matches: &ArgMatches) -> Result<(), C
         && values.filter_map(|value| value.to_str()).any(Identities::is_inline_key)
     {
         return Err(CliError::usage(
-            "--identity expects a file path, but was given the decryption key itself, which may \
-             have exposed the key to other users of this host",
+            "the decryption key may have been exposed on the command line: --identity expects a \
+             file path, not the key itself",
             "Store the key in a file that only you can read, or in the ETCDR_IDENTITY environment \
              variable. If this host has other users, replace the key, because they may have seen \
              it.",

@@ -614,7 +614,8 @@ pub enum Error {
     },
     /// A pod did not start or did not become ready in time.
     #[error(
-        "{program} is still not ready {} s after its static pod manifest was restored: {reason}",
+        "{program} did not become ready within {} seconds after its static pod was enabled: \
+         {reason}",
         POD_START_STOP_TIMEOUT.as_secs()
     )]
     PodSilent {

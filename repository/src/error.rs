@@ -163,7 +163,7 @@ pub enum Error {
 
     /// The data is encrypted, but no decryption key was given.
     #[error(
-        "cannot decrypt {key}: no decryption key was given; the data is encrypted to {}",
+        "cannot decrypt {key} because no decryption key was given (the data is encrypted to {})",
         CommaSeparated(recipients)
     )]
     NoIdentity {

@@ -312,8 +312,8 @@ const SOURCE_UNCHANGED: &str = "No existing files were modified.";
 const TARGET_UNCHANGED: &str =
     "The target directory is unchanged, and any temporary files were removed.";
 const NO_FILES_MOVED: &str = "No existing files were changed or moved.";
-const OLD_DATA_MAY_HAVE_MOVED: &str = "No existing data was deleted, but it may have been moved to \
-    a path that contains `.etcdr-moved-`.";
+const OLD_DATA_MAY_HAVE_MOVED: &str = "The old data was not deleted, but it may have been moved. \
+                                       Look for a directory with `.etcdr-moved-` in its name.";
 
 fn use_other_snapshot_advice() -> Message {
     message![
@@ -346,9 +346,10 @@ const CHECK_TARGET_ADVICE: &str = "Do not start etcd, because its data directory
 const CHOOSE_TARGET_ADVICE: &str = "Choose another directory, or pass --replace to move the \
     existing data aside. etcdr never deletes that data.";
 
-const WAL_MISMATCH_ADVICE: &str = "Use the newest snapshot of the cluster that wrote the WAL. The \
-    snapshot must have been taken after the cluster was last restored. Alternatively, restore this \
-    snapshot without --replay.";
+const WAL_MISMATCH_ADVICE: &str = "Use the newest snapshot from the same cluster as the WAL, or \
+                                   restore this snapshot without --replay. If the cluster has \
+                                   been restored before, the snapshot must be newer than that \
+                                   restore.";
 
 fn no_base_snapshot_advice(has_readable_records: bool) -> Message {
     let last_resort = " If you have no backup, pass --allow-data-loss to recover the records that \

@@ -144,7 +144,8 @@ impl SupervisorLoop {
                     // etcd rejects membership changes until all members have been connected for a
                     // few seconds.
                     Err(obstacle) if obstacle.is_transient() && Instant::now() < deadline => {
-                        tracing::info!(%obstacle, "cannot leave the cluster yet; retrying");
+                        tracing::info!(%obstacle, "cannot remove this member from the cluster \
+                            yet; retrying");
                         sleep(MEMBER_PROBE_INTERVAL).await;
                     }
                     result => break result,

@@ -163,9 +163,9 @@ fn every_metric_is_documented() {
          could lose.\n\
          \n\
          Every label has a limited number of values. The `schedule` label is the name of a\n\
-         configured schedule, or `on-demand` for a manual snapshot. If there are more than 64\n\
-         names, the remaining ones are reported as `other`. The `member` label is an etcd\n\
-         member ID, and a member's series disappear when it is removed from the cluster.\n\
+         configured schedule, or `on-demand` for a manual snapshot. After the first 64 schedules,\n\
+         further schedules are reported as `other`. The `member` label is an etcd\n\
+         member ID. When a member leaves the cluster, its series are removed.\n\
          \n\
          | Name | Type | Labels | Description |\n\
          |---|---|---|---|\n",

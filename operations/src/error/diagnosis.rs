@@ -138,9 +138,9 @@ impl Diagnose for Error {
                 Failed,
                 NOTHING_CHANGED_OR_DELETED,
                 format!(
-                    "Make sure that repository {other} is readable, or remove it from the \
-                     configuration if it is permanently lost. This check may also need write \
-                     access to the claims/_check/ prefix."
+                    "Make sure that etcdr can read repository {other} and can write to the \
+                     claims/_check/ prefix. If that repository is permanently lost, remove it \
+                     from the configuration."
                 ),
             ),
             Self::HeldTooLong { .. } => transient_diagnosis(
@@ -267,9 +267,9 @@ impl Diagnose for Error {
             Self::CopiedForOthers { .. } => permanent_diagnosis(
                 Key,
                 NOTHING_CHANGED,
-                "To avoid re-encrypting the snapshots to an old key, run this command again with \
-                 --to set to the primary repository's recipients. You can list them by running \
-                 `key list` without --repository.",
+                "Run this command again, and specify the primary repository's recipients with \
+                 --to so that an old key is not used. To list those recipients, run `key list` \
+                 without --repository.",
             ),
             Self::NoSigningKey => permanent_diagnosis(
                 Key,
@@ -561,8 +561,8 @@ const SNAPSHOT_MAYBE_SAVED: &str = "etcd and all earlier snapshots are unchanged
     snapshot appears in the list of snapshots, it is complete.";
 const BACKUPS_UNMODIFIED: &str = "No backups were modified. An audit only writes its own reports.";
 const NOTHING_DELETED: &str = "Nothing was deleted.";
-const LISTED_SNAPSHOTS_INTACT: &str = "The remaining snapshots were not modified. Only data that \
-                                       was due to be deleted may have been removed.";
+const LISTED_SNAPSHOTS_INTACT: &str = "The remaining snapshots were not modified. Some of the \
+                                       selected data may already have been deleted.";
 const COPIES_INTACT: &str = "The source repository was not modified. Anything already copied is \
     intact, and partially copied snapshots are never listed.";
 const ROTATION_RESUMABLE: &str = "Every snapshot still exists, encrypted to either the old or the \

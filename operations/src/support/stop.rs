@@ -128,8 +128,8 @@ impl Diagnose for Interrupted {
     fn diagnosis(&self) -> Diagnosis {
         Diagnosis::permanent(
             ExitCode::Interrupted,
-            "Completed steps remain in effect. An unfinished snapshot is not listed, and an \
-             unfinished restore is not moved into place.",
+            "Completed steps remain in effect. No partial snapshot was added to the repository, \
+             and no partially restored data was moved into place.",
             "Run the same command again.",
         )
     }

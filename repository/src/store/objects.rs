@@ -350,8 +350,8 @@ const MAX_KEY_REPEATS: u32 = 2;
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum EndlessListingError {
     #[error(
-        "the storage backend repeatedly returned the same key ({key}) in a listing, which was \
-         aborted after {entries} results"
+        "stopped listing objects after {entries} results because the storage backend repeatedly \
+         returned the same key ({key})"
     )]
     RepeatedKey { key: Path, entries: u64 },
     #[error("the listing exceeded the limit of {MAX_LISTING_ENTRIES} objects")]

@@ -9,7 +9,7 @@ use crate::Error;
 
 const NOTHING_CHANGED_NOTE: &str = "Nothing was stopped or replaced.";
 const DATA_KEPT_NOTE: &str = "This host's data was not replaced.";
-const FIX_AND_REPEAT_ADVICE: &str = "Fix the cause, then run the command again.";
+const FIX_AND_REPEAT_ADVICE: &str = "Fix the underlying problem, then run the command again.";
 pub(crate) const NOTHING_DELETED_NOTE: &str = "Nothing was deleted. Any data that was replaced has \
     been moved aside and is kept next to the new data.";
 
@@ -22,7 +22,7 @@ pub enum RecoverError {
     UnsupportedManifest(String),
     /// A second manifest, at this path, would make the kubelet keep running a stopped pod.
     #[error(
-        "cannot stop the control plane because {} is a second manifest for one of its static pods",
+        "cannot stop the control plane because there is a duplicate static pod manifest: {}",
         .0.display()
     )]
     DuplicateManifest(PathBuf),

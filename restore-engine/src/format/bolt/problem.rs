@@ -32,7 +32,7 @@ pub enum Problem {
     WrongId(u64),
     #[error("the page is neither a branch nor a leaf (flags {0:#06x})")]
     Kind(u16),
-    #[error("the page's {0} overflow pages would extend past the end of the database")]
+    #[error("the page extends past the end of the database ({0} overflow pages)")]
     Overflow(u32),
     #[error("the page is {0} bytes long, which is larger than any page that etcd can write")]
     PageSize(u64),
@@ -46,13 +46,13 @@ pub enum Problem {
     Empty,
     #[error("the page is referenced by the B+ tree, but was not found in the snapshot stream")]
     Lost,
-    #[error("entry {0} on the page points to data outside the page")]
+    #[error("entry {0} points to data outside the page")]
     Element(u16),
     #[error("the page's keys and values are not contiguous, so a count or length field is corrupt")]
     Gap,
-    #[error("entry {index} on the page has invalid flags ({flags:#x})")]
+    #[error("entry {index} has invalid flags ({flags:#x})")]
     ElementFlags { index: u16, flags: u32 },
-    #[error("entry {index} on the page has an invalid key length ({size} bytes)")]
+    #[error("entry {index} has an invalid key length ({size} bytes)")]
     KeySize { index: u16, size: u32 },
     #[error("the page's keys are out of order at entry {0}")]
     KeyOrder(u16),
@@ -60,14 +60,14 @@ pub enum Problem {
     KeyBelowParent,
     #[error("the key of entry {0} is outside the page's key range")]
     KeyBeyondNext(u16),
-    #[error("entry {0} on the page has an invalid bucket header")]
+    #[error("entry {0} has an invalid bucket header")]
     BucketHeader(u16),
     #[error(
-        "entry {0} on the page is a key-value pair, but the root bucket may only contain \
+        "entry {0} is a key-value pair, but the root bucket may only contain \
              nested buckets"
     )]
     PlainInRoot(u16),
-    #[error("entry {0} on the page is a nested bucket, which etcd never creates")]
+    #[error("entry {0} is a nested bucket, which etcd never creates")]
     NestedBucket(u16),
     #[error("the database exceeds the limit of {0} buckets")]
     Buckets(usize),
@@ -83,7 +83,7 @@ pub enum Problem {
     FreelistReachable,
     #[error("the page is not in use, but it is missing from the freelist")]
     Unreachable,
-    #[error("entry {0} on the page has a key that is not a valid etcd revision")]
+    #[error("entry {0} has a key that is not a valid etcd revision")]
     Revision(u16),
 }
 
