@@ -19,8 +19,8 @@ pub enum Error {
     Admin(#[from] crate::admin::Error),
     /// The agent lost the lock for a run that it was performing.
     #[error(
-        "lost the lock for the run of schedule {schedule} at {tick}: either another agent took \
-         over the run, or the lock was not renewed in time"
+        "lost the lock for the scheduled run at {tick} ({schedule}) because another agent took \
+         over or the lock was not renewed in time"
     )]
     ClaimLost {
         /// The name of the schedule.
@@ -165,8 +165,8 @@ impl Diagnose for Error {
             ),
             Self::PauseUnsure { .. } => Diagnosis::transient(
                 ExitCode::Failed,
-                "The agent continues to take snapshots, unless it saw a cluster-wide pause in \
-                 the last few minutes.",
+                "Snapshots continue as scheduled. If a schedule was paused, the agent resumes it \
+                 within a few minutes.",
                 "Check that the storage backend is reachable.",
             ),
             Self::ClusterUnknown => Diagnosis::transient(

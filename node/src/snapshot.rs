@@ -232,9 +232,7 @@ enum SnapshotMessageError {
          bytes, and then reported {remaining} bytes remaining"
     )]
     InconsistentRemaining { len: u64, before: u64, remaining: u64 },
-    #[error(
-        "the server had already sent the entire database, but reported that {0} bytes remained"
-    )]
+    #[error("the server reported {0} bytes remaining after the end of the database")]
     RemainingAfterDatabase(u64),
     #[error("the checksum is {0} bytes long instead of {SHA256_TRAILER_LEN}")]
     ChecksumLength(u64),

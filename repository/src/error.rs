@@ -117,7 +117,7 @@ pub enum Error {
         first: Vec<SnapshotId>,
     },
     /// A snapshot name is ambiguous, because several etcd clusters use the same cluster name.
-    #[error("snapshot name {name} is ambiguous because {} use the same cluster name ({cluster}): \
+    #[error("snapshot name {name} is ambiguous because the cluster name {cluster} is used by {}: \
              {}",
         ClusterCount(clusters.len()), NewestSnapshotPerCluster(clusters))]
     TwoClusters {
@@ -210,8 +210,8 @@ pub enum Error {
     },
     /// An object belongs to another repository, and no valid record shows that it was copied here.
     #[error(
-        "{what} belongs to repository {found}, not to this repository ({expected}), and there is \
-         no valid record that it was copied here"
+        "{what} belongs to repository {found}, not to this repository ({expected}), and is not \
+         an authorized copy"
     )]
     OtherRepository {
         /// A description of the object.

@@ -346,10 +346,9 @@ const CHECK_TARGET_ADVICE: &str = "Do not start etcd, because its data directory
 const CHOOSE_TARGET_ADVICE: &str = "Choose another directory, or pass --replace to move the \
     existing data aside. etcdr never deletes that data.";
 
-const WAL_MISMATCH_ADVICE: &str = "Use the newest snapshot from the same cluster as the WAL, or \
-                                   restore this snapshot without --replay. If the cluster has \
-                                   been restored before, the snapshot must be newer than that \
-                                   restore.";
+const WAL_MISMATCH_ADVICE: &str = "Use the newest snapshot of the cluster that this WAL belongs \
+                                   to, or omit --replay. Snapshots from before the cluster was \
+                                   last restored cannot be used with this WAL.";
 
 fn no_base_snapshot_advice(has_readable_records: bool) -> Message {
     let last_resort = " If you have no backup, pass --allow-data-loss to recover the records that \
@@ -446,9 +445,9 @@ impl Diagnose for Error {
 
 fn downgrade_advice(newest: TargetVersion) -> String {
     format!(
-        "Upgrade etcdr. Alternatively, restore the snapshot with the matching etcdutl version, \
-         start etcd, run `etcdctl downgrade enable {newest}`, wait for the downgrade to finish, \
-         and take a new snapshot."
+        "Upgrade etcdr. Alternatively, restore the snapshot with the etcd version that created \
+         it, and run `etcdctl downgrade enable {newest}`. When the downgrade has finished, take \
+         a new snapshot."
     )
 }
 
@@ -541,7 +540,7 @@ impl Obstacle {
             ),
             Self::LogOutdated { data_dir, .. } => format!(
                 "Pass the same --wal-dir that etcd uses, so that the old WAL is moved aside too. \
-                 If etcd runs without --wal-dir, pass --wal-dir {}.",
+                 If etcd uses the default WAL directory, pass --wal-dir {}.",
                 quoted_wal_dir(data_dir)
             ),
             Self::Mount { .. } => {

@@ -114,8 +114,9 @@ impl Diagnose for Error {
             Self::NotOperator => permanent_diagnosis(
                 Key,
                 NOTHING_CHANGED_OR_DELETED,
-                "Pass the operator's private key with --signing-key FILE. Do not copy that key \
-                 to the hosts that take backups; run this command on a separate host.",
+                "Pass the private key that matches repository.operator_key with --signing-key \
+                 FILE. Do not copy that key to the hosts that take backups; run this command on \
+                 a separate host.",
             ),
             Self::OneRepository { name, other } => permanent_diagnosis(
                 Config,
@@ -138,9 +139,9 @@ impl Diagnose for Error {
                 Failed,
                 NOTHING_CHANGED_OR_DELETED,
                 format!(
-                    "Make sure that etcdr can read repository {other} and can write to the \
-                     claims/_check/ prefix. If that repository is permanently lost, remove it \
-                     from the configuration."
+                    "Make sure that etcdr has read and write access to this repository and can \
+                     read repository {other}. If {other} is permanently lost, remove it from the \
+                     configuration."
                 ),
             ),
             Self::HeldTooLong { .. } => transient_diagnosis(
@@ -246,7 +247,7 @@ impl Diagnose for Error {
                 Key,
                 COPIES_INTACT,
                 "Pass --signing-key FILE or set repository.signing_key. The key is only needed \
-                 once, to sign the record that authorizes copies from the source repository.",
+                 for the first copy of each cluster.",
             ),
             Self::NoIdentity => permanent_diagnosis(
                 Key,
@@ -257,19 +258,18 @@ impl Diagnose for Error {
             Self::UntriedRecipients { .. } => permanent_diagnosis(
                 Key,
                 NOTHING_CHANGED,
-                "Add another --identity FILE with the decryption key for one of the new \
-                 recipients, so that etcdr can test each re-encrypted snapshot before deleting \
-                 the original. If you need to keep that key off this host, pass --untried to \
-                 skip the test.",
+                "Also pass the new decryption key with --identity FILE. etcdr needs it to test \
+                 each re-encrypted snapshot before deleting the original. To skip this test, \
+                 pass --untried.",
             ),
             // The advice has no copyable command, because such a command would act on this
             // repository.
             Self::CopiedForOthers { .. } => permanent_diagnosis(
                 Key,
                 NOTHING_CHANGED,
-                "Run this command again, and specify the primary repository's recipients with \
-                 --to so that an old key is not used. To list those recipients, run `key list` \
-                 without --repository.",
+                "This repository's recipients may be out of date. Use --to to specify the \
+                 primary repository's recipients instead. To list them, run `key list` without \
+                 --repository.",
             ),
             Self::NoSigningKey => permanent_diagnosis(
                 Key,
@@ -559,10 +559,11 @@ const SNAPSHOT_NOT_SAVED: &str =
     "No snapshot was saved. etcd and all earlier snapshots are unchanged.";
 const SNAPSHOT_MAYBE_SAVED: &str = "etcd and all earlier snapshots are unchanged. If the new \
     snapshot appears in the list of snapshots, it is complete.";
-const BACKUPS_UNMODIFIED: &str = "No backups were modified. An audit only writes its own reports.";
+const BACKUPS_UNMODIFIED: &str = "No backups were modified. An audit writes nothing except its \
+                                  reports.";
 const NOTHING_DELETED: &str = "Nothing was deleted.";
-const LISTED_SNAPSHOTS_INTACT: &str = "The remaining snapshots were not modified. Some of the \
-                                       selected data may already have been deleted.";
+const LISTED_SNAPSHOTS_INTACT: &str = "Some of the selected snapshots may already have been \
+                                       deleted. All other snapshots are unchanged.";
 const COPIES_INTACT: &str = "The source repository was not modified. Anything already copied is \
     intact, and partially copied snapshots are never listed.";
 const ROTATION_RESUMABLE: &str = "Every snapshot still exists, encrypted to either the old or the \

@@ -680,8 +680,8 @@ const TLS_CERTIFICATE_FAULT: StoreFaultInfo = permanent_fault(
 const CA_AS_SERVER_CERT_FAULT: StoreFaultInfo = permanent_fault(
     "the storage backend presented a CA certificate (CA:TRUE) as its server certificate",
     "Configure the storage backend with a server certificate, and pass the CA certificate with \
-     --store-cacert FILE. Alternatively, use a self-signed certificate for both, and create it \
-     with `openssl req -x509` and `-addext basicConstraints=critical,CA:FALSE`.",
+     --store-cacert FILE. If the server certificate is self-signed, regenerate it with `openssl \
+     req -x509` and `-addext basicConstraints=critical,CA:FALSE`.",
 );
 const REQUEST_REJECTED_FAULT: StoreFaultInfo = permanent_fault(
     "the storage backend rejected the request",

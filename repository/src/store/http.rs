@@ -429,9 +429,7 @@ impl<S: ObjectStore> ObjectStore for DeniedToNotFoundStore<S> {
 
 /// The cause of a "not found" error that was inferred from a listing after access was denied.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "object not found (access was denied, but the bucket listing shows that it does not exist)"
-)]
+#[error("the object does not exist according to the bucket listing (the read request was denied)")]
 struct InferredNotFoundError;
 
 // Upload checksums, which are sent unless the backend rejects them.

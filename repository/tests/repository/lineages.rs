@@ -238,7 +238,7 @@ async fn two_active_clusters_make_names_ambiguous_without_a_cluster_id() {
         for id in [&fixture.ids[1], &fixture.ids[2]] {
             assert!(text.contains(&id.to_string()), "{text}");
         }
-        assert!(text.contains("two etcd clusters use the same cluster name (default)"), "{text}");
+        assert!(text.contains("the cluster name default is used by two etcd clusters"), "{text}");
     }
 
     assert_eq!(fixture.resolve_index("latest@7").await.unwrap(), 2);

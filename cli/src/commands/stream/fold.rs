@@ -41,9 +41,12 @@ impl Args {
         let name = &self.name;
         if MomentName::from_snapshot_name(name).is_none() {
             let what = format!("{name} is already a snapshot");
-            return Err(
-                CliError::usage(what, "Pass a point in time: @TIME, @rREVISION or now.").into()
-            );
+            return Err(CliError::usage(
+                what,
+                "Specify a point in time as `@TIME`, `@rREVISION` or \
+                                       `now`.",
+            )
+            .into());
         }
 
         let repository = global.open_repository().await?;

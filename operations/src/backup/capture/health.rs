@@ -258,7 +258,7 @@ pub enum ReachError {
     #[error(transparent)]
     Node(#[from] NodeError),
     /// A different member responded at the URL. Contains the URL and that member's ID.
-    #[error("member {1} responded at {0} instead of the expected member")]
+    #[error("endpoint {0} returned an unexpected member ID ({1})")]
     Other(String, MemberId),
     /// The member did not respond within the timeout.
     #[error("timed out after {} s", ETCD_QUERY_TIMEOUT.as_secs())]
