@@ -217,8 +217,7 @@ impl SupervisorLoop {
             }
             SupervisorAction::AwaitOperator { reason, advice } => {
                 self.report_status(NodePhase::Resting, &reason, advice, None);
-                let order = self.wait_for_operator_request().await;
-                self.handle_operator_request(order)
+                self.wait_for_requested_action().await
             }
         }
     }
@@ -238,38 +237,41 @@ impl SupervisorLoop {
     /// Sleeps for `delay` while etcd is not running. If an operator submits a request in the
     /// meantime, returns early with the action for that request.
     async fn sleep_unless_requested(&mut self, delay: Duration) -> Option<SupervisorAction> {
-        let order = tokio::time::timeout(delay, self.wait_for_operator_request()).await.ok()?;
-        Some(self.handle_operator_request(order))
+        tokio::time::timeout(delay, self.wait_for_requested_action()).await.ok()
     }
 
-    /// Returns the action for an operator request that arrives while etcd is not running.
-    fn handle_operator_request(&mut self, order: Order) -> SupervisorAction {
+    /// Waits for an operator request that applies while etcd is not running, and returns its
+    /// action.
+    async fn wait_for_requested_action(&mut self) -> SupervisorAction {
+        let action = loop {
+            match self.wait_for_operator_request().await {
+                Order::Retry => break SupervisorAction::CheckDataDir,
+                Order::Adopt => break self.adopt_data_dir(),
+                Order::Replace { endpoints } => {
+                    break SupervisorAction::ReplaceMember {
+                        reason: "an operator requested the replacement of this member".to_owned(),
+                        endpoints,
+                        is_requested: true,
+                        recovered_cluster: None,
+                    };
+                }
+                Order::Leave => {
+                    tracing::warn!("ignoring the request to leave because etcd is not running");
+                }
+            }
+        };
         self.failure_streak = None;
-        match order {
-            Order::Retry => SupervisorAction::CheckDataDir,
-            Order::Adopt => match self.state_dir.remove_record() {
-                Ok(()) => SupervisorAction::CheckDataDir,
-                Err(error) => self.retry_soon(
-                    &error.to_string(),
-                    "Check that node.state_dir is readable and writable.",
-                ),
-            },
-            Order::Replace { endpoints } => {
-                let reason = "an operator requested the replacement of this member".to_owned();
-                SupervisorAction::ReplaceMember {
-                    reason,
-                    endpoints,
-                    is_requested: true,
-                    recovered_cluster: None,
-                }
-            }
-            Order::Leave => {
-                let advice = message!["Start the member first with ", Subcommand::NodeRetry, "."];
-                SupervisorAction::AwaitOperator {
-                    reason: "the member cannot leave the cluster while it is stopped".to_owned(),
-                    advice,
-                }
-            }
+        action
+    }
+
+    /// Removes the member record, so that the next check accepts the data directory as it is.
+    fn adopt_data_dir(&self) -> SupervisorAction {
+        match self.state_dir.remove_record() {
+            Ok(()) => SupervisorAction::CheckDataDir,
+            Err(error) => self.retry_soon(
+                &error.to_string(),
+                "Check that node.state_dir is readable and writable.",
+            ),
         }
     }
 

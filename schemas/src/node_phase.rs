@@ -74,6 +74,7 @@ pub const TRANSITIONS: &[(NodePhase, &str, NodePhase)] = &[
     (Waiting, "the retry delay has elapsed", Checking),
     (Resting, "an operator runs `etcdr node retry`", Checking),
     (Resting, "an operator runs `etcdr node replace`", Joining),
+    (Resting, "`etcdr node adopt` cannot update the state directory", Waiting),
 ];
 
 impl NodePhase {

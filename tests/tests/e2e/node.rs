@@ -582,7 +582,12 @@ fn requests_are_processed_while_the_member_cannot_rejoin() {
     nodes[2].stop();
     corrupt_first_wal_segment(&nodes[2]);
     fs::remove_file(nodes[2].state_file("member.json")).unwrap();
+    nodes[2].run_subcommand(&backup, &["leave", "--yes"]).assert_ok();
     nodes[2].start(&backup);
+
+    // The queued request to leave is discarded, and does not end the attempts to rejoin.
+    let is_ignored = || nodes[2].log().contains(wording("node.leave-ignored"));
+    wait_until("the request is ignored", is_ignored, || nodes[2].log());
     nodes[2].wait_for_phase("joining", "no record");
 
     let replace = ["replace", "--endpoint", &nodes[0].client_url, "--yes"];

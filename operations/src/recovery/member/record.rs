@@ -70,10 +70,10 @@ impl Order {
     /// only a running member can leave.
     #[must_use]
     pub fn is_rejected_in(&self, phase: NodePhase) -> bool {
-        use NodePhase::{Joining, Recovering, Resting, Running, Waiting};
         match self {
-            Self::Replace { .. } => phase == Running,
-            Self::Leave => matches!(phase, Joining | Recovering | Waiting | Resting),
+            Self::Replace { .. } => phase == NodePhase::Running,
+            // A supervisor that is stopping leaves the request to its successor.
+            Self::Leave => !matches!(phase, NodePhase::Running | NodePhase::Stopping),
             Self::Retry | Self::Adopt => false,
         }
     }
