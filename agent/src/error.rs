@@ -165,8 +165,8 @@ impl Diagnose for Error {
             ),
             Self::PauseUnsure { .. } => Diagnosis::transient(
                 ExitCode::Failed,
-                "Snapshots continue as scheduled. If a schedule was paused, the agent resumes it \
-                 within a few minutes.",
+                "Snapshots continue, even for paused schedules, until the agent can read the \
+                 pause state again.",
                 "Check that the storage backend is reachable.",
             ),
             Self::ClusterUnknown => Diagnosis::transient(
@@ -177,7 +177,7 @@ impl Diagnose for Error {
             ),
             Self::PauseContended => Diagnosis::transient(
                 ExitCode::Claimed,
-                "No schedule was paused or resumed.",
+                "No snapshots were affected. The request may or may not have taken effect.",
                 message![
                     "Run ",
                     Subcommand::Status,

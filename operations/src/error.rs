@@ -429,10 +429,7 @@ pub enum Error {
     },
     /// The recovery point predates a rollback. The cluster has since either not reached that
     /// revision, or reached it with different data.
-    #[error(
-        "{wanted} is not in the cluster's current history, because the cluster was rolled \
-             back to an earlier revision"
-    )]
+    #[error("{wanted} refers to a state that was discarded when the cluster was rolled back")]
     SetBack {
         /// The requested recovery point.
         wanted: MomentName,
@@ -476,7 +473,7 @@ pub enum Error {
     // Drills.
     /// The drill could not start because the repository is missing or unreachable, so there is no
     /// report.
-    #[error("cannot run the drill, so the backup is still untested: {0}")]
+    #[error("cannot run the drill, so the backup was not verified: {0}")]
     NoDrill(#[source] Box<Self>),
     /// The drill was stopped by a signal.
     #[error("the drill was interrupted; its temporary resources have been cleaned up")]

@@ -340,8 +340,9 @@ const STOP_PROCESS_ADVICE: &str = "Stop the process that is using this path, the
 const FREE_SPACE_ADVICE: &str = "Free up disk space, or restore to a different file system.";
 const CHECK_HOST_ADVICE: &str = "Check this host for disk or memory errors.";
 
-const CHECK_TARGET_ADVICE: &str = "Do not start etcd, because its data directory may be missing or \
-    incomplete. Check the disk, then run the restore again with --replace.";
+const CHECK_TARGET_ADVICE: &str = "Do not start etcd, because its data directory may be missing \
+    or incomplete. Check the disk, then run the command again. If you used `etcdr restore`, add \
+    --replace.";
 
 const CHOOSE_TARGET_ADVICE: &str = "Choose another directory, or pass --replace to move the \
     existing data aside. etcdr never deletes that data.";
@@ -445,9 +446,9 @@ impl Diagnose for Error {
 
 fn downgrade_advice(newest: TargetVersion) -> String {
     format!(
-        "Upgrade etcdr. Alternatively, restore the snapshot with the etcd version that created \
-         it, and run `etcdctl downgrade enable {newest}`. When the downgrade has finished, take \
-         a new snapshot."
+        "Upgrade etcdr. Alternatively, restore the snapshot with etcdutl from the etcd release \
+         that created it. Then start etcd and run `etcdctl downgrade enable {newest}`. When the \
+         downgrade has finished, take a new snapshot."
     )
 }
 

@@ -139,9 +139,9 @@ impl Diagnose for Error {
                 Failed,
                 NOTHING_CHANGED_OR_DELETED,
                 format!(
-                    "Make sure that etcdr has read and write access to this repository and can \
-                     read repository {other}. If {other} is permanently lost, remove it from the \
-                     configuration."
+                    "Make sure that etcdr can read repository {other}, and can write a test \
+                     object under claims/_check/ in this repository. If {other} is permanently \
+                     lost, remove it from the configuration."
                 ),
             ),
             Self::HeldTooLong { .. } => transient_diagnosis(
@@ -246,8 +246,8 @@ impl Diagnose for Error {
             Self::UnsignedCopy { .. } => permanent_diagnosis(
                 Key,
                 COPIES_INTACT,
-                "Pass --signing-key FILE or set repository.signing_key. The key is only needed \
-                 for the first copy of each cluster.",
+                "Pass --signing-key FILE or set repository.signing_key. The key is needed only \
+                 the first time that you copy a cluster from this source repository.",
             ),
             Self::NoIdentity => permanent_diagnosis(
                 Key,
@@ -259,8 +259,8 @@ impl Diagnose for Error {
                 Key,
                 NOTHING_CHANGED,
                 "Also pass the new decryption key with --identity FILE. etcdr needs it to test \
-                 each re-encrypted snapshot before deleting the original. To skip this test, \
-                 pass --untried.",
+                 each re-encrypted snapshot before deleting the original. If that key must not \
+                 be stored on this host, pass --untried to skip the test.",
             ),
             // The advice has no copyable command, because such a command would act on this
             // repository.

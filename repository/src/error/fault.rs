@@ -681,7 +681,8 @@ const CA_AS_SERVER_CERT_FAULT: StoreFaultInfo = permanent_fault(
     "the storage backend presented a CA certificate (CA:TRUE) as its server certificate",
     "Configure the storage backend with a server certificate, and pass the CA certificate with \
      --store-cacert FILE. If the server certificate is self-signed, regenerate it with `openssl \
-     req -x509` and `-addext basicConstraints=critical,CA:FALSE`.",
+     req -x509` and `-addext basicConstraints=critical,CA:FALSE`, and use it as the CA \
+     certificate too.",
 );
 const REQUEST_REJECTED_FAULT: StoreFaultInfo = permanent_fault(
     "the storage backend rejected the request",

@@ -164,7 +164,7 @@ fn summarize_verdict(
                 let found = check.found.lines().next().unwrap_or_default();
                 format!("{}: {found} (expected {})", check.name, check.expected)
             });
-            format!("inconclusive (the backup is still untested): {reason}")
+            format!("inconclusive (the backup was not verified): {reason}")
         }
     }
 }
