@@ -162,10 +162,11 @@ fn every_metric_is_documented() {
          `etcdr_stream_age_seconds` shows how many seconds of recent writes a restore\n\
          could lose.\n\
          \n\
-         Every label has a limited number of values. The `schedule` label is the name of a\n\
-         configured schedule, or `on-demand` for a manual snapshot. After the first 64 schedules,\n\
-         further schedules are reported as `other`. The `member` label is an etcd\n\
-         member ID. When a member leaves the cluster, its series are removed.\n\
+         Every label has a limited number of values. The labels for outcomes, stages, levels and\n\
+         kinds have fixed values. The `schedule` label is the name of a configured schedule, or\n\
+         `on-demand` for an unscheduled snapshot. After the first 64 schedules, further schedules\n\
+         are reported as `other`. The `member` label is an etcd member ID. When a member leaves\n\
+         the cluster, its series are removed.\n\
          \n\
          | Name | Type | Labels | Description |\n\
          |---|---|---|---|\n",
