@@ -165,8 +165,8 @@ impl Diagnose for Error {
             ),
             Self::PauseUnsure { .. } => Diagnosis::transient(
                 ExitCode::Failed,
-                "Snapshots continue, even for paused schedules, until the agent can read the \
-                 pause state again.",
+                "The agent keeps taking snapshots, even for paused schedules, until it can check \
+                 for pauses again.",
                 "Check that the storage backend is reachable.",
             ),
             Self::ClusterUnknown => Diagnosis::transient(

@@ -275,7 +275,7 @@ impl Diagnose for Error {
                 Key,
                 NOTHING_CHANGED,
                 "Pass --signing-key FILE or set repository.signing_key. Hosts that verify \
-                 signatures would reject unsigned snapshots.",
+                 signatures reject unsigned snapshots.",
             ),
             Self::RepositoryChanged { .. } => permanent_diagnosis(
                 Failed,
@@ -569,7 +569,7 @@ const COPIES_INTACT: &str = "The source repository was not modified. Anything al
 const ROTATION_RESUMABLE: &str = "Every snapshot still exists, encrypted to either the old or the \
     new recipients. Run the command again to resume.";
 const FILES_UNMODIFIED: &str = "The snapshot files were not modified.";
-const DATA_UNMODIFIED: &str = "The repository and etcd were not modified.";
+const DATA_UNMODIFIED: &str = "Neither the repository nor etcd was modified.";
 const DRILL_CLEANED_UP: &str = "The repository and the live cluster were not modified. A drill \
     leaves no files behind unless you pass --keep.";
 const SANDBOX_REMOVED: &str =
