@@ -128,8 +128,8 @@ impl Diagnose for Interrupted {
     fn diagnosis(&self) -> Diagnosis {
         Diagnosis::permanent(
             ExitCode::Interrupted,
-            "Completed steps remain in effect. No partial snapshot was added to the repository, \
-             and no partially restored data was moved into place.",
+            "Completed steps remain in effect. A partially uploaded snapshot is never listed, \
+             and partially restored data is never moved into place.",
             "Run the same command again.",
         )
     }
