@@ -52,6 +52,9 @@ const RETRY_BACKOFF: Backoff =
 /// The maximum delay between retries.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
 
+/// The advice for a failure to read or write the state directory.
+const STATE_DIR_ADVICE: &str = "Check that node.state_dir is readable and writable.";
+
 /// The configuration and dependencies of a supervisor. Start it with [`Supervisor::run`].
 pub struct Supervisor {
     /// The `node` configuration, and the settings for connecting to etcd and the repository.
@@ -268,10 +271,7 @@ impl SupervisorLoop {
     fn adopt_data_dir(&self) -> SupervisorAction {
         match self.state_dir.remove_record() {
             Ok(()) => SupervisorAction::CheckDataDir,
-            Err(error) => self.retry_soon(
-                &error.to_string(),
-                "Check that node.state_dir is readable and writable.",
-            ),
+            Err(error) => self.retry_soon(&error.to_string(), STATE_DIR_ADVICE),
         }
     }
 
@@ -363,10 +363,7 @@ impl SupervisorLoop {
         if let Some(content) = &command_line.file
             && let Err(error) = self.state_dir.write_etcd_file(content)
         {
-            return self.retry_soon(
-                &error.to_string(),
-                "Check that node.state_dir is readable and writable.",
-            );
+            return self.retry_soon(&error.to_string(), STATE_DIR_ADVICE);
         }
 
         let node = &self.supervisor.settings.config.node;

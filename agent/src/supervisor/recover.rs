@@ -27,7 +27,7 @@ use etcdr_schemas::{
 use tokio::time::sleep;
 
 use super::monitoring::other_members_client_urls;
-use super::{SupervisorAction, SupervisorLoop, create_data_dir};
+use super::{STATE_DIR_ADVICE, SupervisorAction, SupervisorLoop, create_data_dir};
 use crate::Error;
 
 /// The delay after a failure to replay the change archive. It is long because each attempt reads
@@ -431,10 +431,7 @@ impl SupervisorLoop {
                 tracing::warn!(%error, "discarding the member's unreadable local state");
                 None
             }
-            Err(error) => {
-                let advice = "Check that node.state_dir is readable and writable.";
-                return self.retry_soon(&error.to_string(), advice);
-            }
+            Err(error) => return self.retry_soon(&error.to_string(), STATE_DIR_ADVICE),
         };
 
         let recorded_urls = record.iter().flat_map(other_members_client_urls);

@@ -113,18 +113,16 @@ impl CopyRequest<'_> {
         let mut totals = CopyTotals { there: survey.count_in_target(), ..CopyTotals::default() };
         for row in &snapshots {
             let count = match row.outcome {
-                CopyOutcome::Copied => &mut totals.copied,
-                CopyOutcome::Missing if dry_run => &mut totals.copied,
-                CopyOutcome::Missing => &mut totals.missing,
+                CopyOutcome::Missing if !dry_run => &mut totals.missing,
+                CopyOutcome::Missing | CopyOutcome::Copied => {
+                    totals.copied_bytes = totals.copied_bytes.saturating_add(row.stored_size);
+                    &mut totals.copied
+                }
                 CopyOutcome::DeletedThere => &mut totals.deleted_there,
                 CopyOutcome::Damaged | CopyOutcome::Refused => &mut totals.damaged,
                 CopyOutcome::There | CopyOutcome::Gone | CopyOutcome::Incomplete => continue,
             };
             *count = count.saturating_add(1);
-            if row.outcome == CopyOutcome::Copied || dry_run && row.outcome == CopyOutcome::Missing
-            {
-                totals.copied_bytes = totals.copied_bytes.saturating_add(row.stored_size);
-            }
         }
 
         CopyReport {
