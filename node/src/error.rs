@@ -387,8 +387,7 @@ impl Diagnose for Error {
                 permanent_diagnosis(INSTALL_ETCD_ADVICE).with_safe(DATA_DIRS_KEPT_NOTE)
             }
             Self::Run { .. } => permanent_diagnosis(
-                "Check that the program is executable and \
-                was built for this platform.",
+                "Check that the program is executable and was built for this platform.",
             )
             .with_safe(DATA_DIRS_KEPT_NOTE),
             Self::Died { .. } => {

@@ -66,8 +66,7 @@ pub enum Error {
     },
     /// The operation needs a running etcd member, but the configuration sets `etcd: none`.
     #[error(
-        "this command requires a running etcd cluster, but the configuration sets `etcd: \
-             none`"
+        "this command requires a running etcd cluster, but the configuration sets `etcd: none`"
     )]
     NoEtcd,
     /// A repository did not respond within the time allowed for comparing repositories.
@@ -252,7 +251,7 @@ pub enum Error {
     /// The destination has a timeline with the same ID but different changes.
     #[error(
         "timeline {history} already exists in {location}, and its contents differ from those \
-             in the source repository"
+         in the source repository"
     )]
     OtherHistory {
         /// The URL of the destination.
@@ -375,8 +374,7 @@ pub enum Error {
     },
     /// The data of the watched member differs from the data of the majority.
     #[error(
-        "member {member} is inconsistent with the majority of the cluster at revision \
-             {revision}"
+        "member {member} is inconsistent with the majority of the cluster at revision {revision}"
     )]
     Outvoted {
         /// The ID of the watched member.
@@ -387,7 +385,7 @@ pub enum Error {
     /// The cluster's other agents have switched to a newer timeline.
     #[error(
         "cannot continue archiving to the current timeline because a newer timeline \
-             ({newest}) has been started"
+         ({newest}) has been started"
     )]
     Replaced {
         /// The ID of the newer timeline.

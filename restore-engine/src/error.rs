@@ -313,7 +313,7 @@ const TARGET_UNCHANGED: &str =
     "The target directory is unchanged, and any temporary files were removed.";
 const NO_FILES_MOVED: &str = "No existing files were changed or moved.";
 const OLD_DATA_MAY_HAVE_MOVED: &str = "The old data was not deleted, but it may have been moved. \
-                                       Look for a directory with `.etcdr-moved-` in its name.";
+    Look for a directory with `.etcdr-moved-` in its name.";
 
 fn use_other_snapshot_advice() -> Message {
     message![
@@ -348,8 +348,8 @@ const CHOOSE_TARGET_ADVICE: &str = "Choose another directory, or pass --replace 
     existing data aside. etcdr never deletes that data.";
 
 const WAL_MISMATCH_ADVICE: &str = "Use the newest snapshot of the cluster that this WAL belongs \
-                                   to, or omit --replay. Snapshots from before the cluster was \
-                                   last restored cannot be used with this WAL.";
+    to, or omit --replay. Snapshots from before the cluster was \
+    last restored cannot be used with this WAL.";
 
 fn no_base_snapshot_advice(has_readable_records: bool) -> Message {
     let last_resort = " If you have no backup, pass --allow-data-loss to recover the records that \

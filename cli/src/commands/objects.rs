@@ -62,8 +62,7 @@ impl ObjectFlags {
         if key_count > 0 && (key_count < words.len() || only_objects) {
             let next = "Pass either Kubernetes objects or etcd keys (which start with /).";
             return Err(CliError::usage(
-                "cannot select both Kubernetes objects and etcd keys in \
-                                        one command",
+                "cannot select both Kubernetes objects and etcd keys in one command",
                 next,
             ));
         }

@@ -559,11 +559,11 @@ const SNAPSHOT_NOT_SAVED: &str =
     "No snapshot was saved. etcd and all earlier snapshots are unchanged.";
 const SNAPSHOT_MAYBE_SAVED: &str = "etcd and all earlier snapshots are unchanged. If the new \
     snapshot appears in the list of snapshots, it is complete.";
-const BACKUPS_UNMODIFIED: &str = "No backups were modified. An audit writes nothing except its \
-                                  reports.";
+const BACKUPS_UNMODIFIED: &str =
+    "No backups were modified. An audit writes nothing except its reports.";
 const NOTHING_DELETED: &str = "Nothing was deleted.";
 const LISTED_SNAPSHOTS_INTACT: &str = "Some of the selected snapshots may already have been \
-                                       deleted. All other snapshots are unchanged.";
+    deleted. All other snapshots are unchanged.";
 const COPIES_INTACT: &str = "The source repository was not modified. Anything already copied is \
     intact, and partially copied snapshots are never listed.";
 const ROTATION_RESUMABLE: &str = "Every snapshot still exists, encrypted to either the old or the \

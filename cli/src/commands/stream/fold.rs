@@ -43,8 +43,7 @@ impl Args {
             let what = format!("{name} is already a snapshot");
             return Err(CliError::usage(
                 what,
-                "Specify a point in time as `@TIME`, `@rREVISION` or \
-                                       `now`.",
+                "Specify a point in time as `@TIME`, `@rREVISION` or `now`.",
             )
             .into());
         }

@@ -62,10 +62,7 @@ pub enum Problem {
     KeyBeyondNext(u16),
     #[error("entry {0} has an invalid bucket header")]
     BucketHeader(u16),
-    #[error(
-        "entry {0} is a key-value pair, but the root bucket may only contain \
-             nested buckets"
-    )]
+    #[error("entry {0} is a key-value pair, but the root bucket may only contain nested buckets")]
     PlainInRoot(u16),
     #[error("entry {0} is a nested bucket, which etcd never creates")]
     NestedBucket(u16),
