@@ -29,5 +29,5 @@ jobs:
           init-shell: none
           generate-run-shell: false
           post-cleanup: none
-      # make setup, make lint, make test, make test-extended
+      # make test as a new user, then make setup, make lint and make test-all
       - run: .ci/run
