@@ -27,17 +27,24 @@ fn restore_writes_the_same_directory_as_etcdutl() {
         ("--initial-cluster-token= --data-dir d snapshot restore FILE", "d"),
     ];
 
+    // etcd 3.4 has no etcdutl, and its etcdctl rejects some of these lines.
+    let etcdutl = Some(newest().tool("etcdutl")).filter(|path| path.exists());
+    if etcdutl.is_none() {
+        etcdr_tests::skip::record_unless_ci("the comparison needs etcdutl, from etcd 3.5 or later");
+    }
+
     let backup = unconfigured_fixture();
     let etcdutl_dir = tempfile::tempdir().unwrap();
     for (line, directory) in cases {
         let line = line.replace("FILE", &file);
         let args: Vec<_> = line.split(' ').collect();
-        run_to_exit(command(newest().restore_tool()).args(&args).current_dir(&etcdutl_dir), &[])
-            .assert_ok();
+        let database = Path::new(directory).join("member/snap/db");
         backup.run(&args).assert_ok();
+        assert!(backup.dir().join(&database).is_file(), "{line}");
 
-        for root in [etcdutl_dir.path(), backup.dir()] {
-            assert!(root.join(directory).join("member/snap/db").is_file(), "{line}");
+        if let Some(etcdutl) = &etcdutl {
+            run_to_exit(command(etcdutl).args(&args).current_dir(&etcdutl_dir), &[]).assert_ok();
+            assert!(etcdutl_dir.path().join(&database).is_file(), "{line}");
         }
     }
 }
