@@ -43,6 +43,7 @@ lint:
 	cargo clippy --workspace --all-targets --locked -- -D warnings
 	cargo clippy --workspace --no-default-features --features etcdr-tests/shared-build --locked \
 		-- -D warnings
+	scripts/check-api
 	scripts/lint-tools
 	scripts/lint-scripts
 	scripts/check-arm64
