@@ -18,7 +18,7 @@ use response::StoreErrorResponse;
 mod fault;
 pub(crate) mod response;
 
-pub(crate) use fault::RequestTimeout;
+pub(crate) use fault::{RepositoryGone, RequestTimeout};
 pub use fault::StoreFault;
 
 /// An error from a caller's [`crate::Tap`], which is passed through unchanged.
@@ -387,6 +387,13 @@ impl Error {
         key: impl std::fmt::Display,
         source: object_store::Error,
     ) -> Self {
+        if let object_store::Error::Generic { source, .. } = &source
+            && let Some(gone @ RepositoryGone(path)) = source.downcast_ref()
+        {
+            let location = format!("file://{}", path.display());
+            return Self::RepositoryMissing { location, detail: gone.to_string() };
+        }
+
         let fault = StoreFault::from_error(&source);
         Self::Store {
             operation,

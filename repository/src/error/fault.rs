@@ -85,6 +85,11 @@ pub enum StoreFault {
 #[error("no response within {} s", .0.as_secs())]
 pub(crate) struct RequestTimeout(pub(crate) Duration);
 
+/// A write to a local repository, at the given path, that has disappeared since it was opened.
+#[derive(Debug, thiserror::Error)]
+#[error("the directory was moved, deleted or unmounted while it was in use")]
+pub(crate) struct RepositoryGone(pub(crate) std::path::PathBuf);
+
 /// The path at which the S3 client requests an instance metadata token if no credentials are set.
 const IMDS_TOKEN_PATH: &str = "/latest/api/token";
 

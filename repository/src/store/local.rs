@@ -5,17 +5,23 @@
 //! All writers therefore use the same modes, and a repository created by an earlier version stays
 //! as readable as it was.
 //!
+//! A write never recreates a repository whose directory was moved, deleted or unmounted.
+//!
 //! A small reserve file makes it possible to log deletions when the disk is full.
 
 use std::fmt;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
+};
 use std::path::{Path as FsPath, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
 use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
@@ -24,7 +30,7 @@ use object_store::{
     PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UploadPart,
 };
 
-use crate::error::StoreFault;
+use crate::error::{RepositoryGone, StoreFault};
 use crate::layout;
 
 /// The name of the file that reserves disk space. It is not an object, and listings omit it.
@@ -66,6 +72,8 @@ pub(super) struct LocalStore {
     inner: Arc<LocalFileSystem>,
     root: Arc<FsPath>,
     modes: FileModes,
+    /// Whether `etcdr.json` has been seen. Before `init` writes it, only the directory must exist.
+    is_initialized: Arc<AtomicBool>,
 }
 
 impl fmt::Display for LocalStore {
@@ -77,7 +85,67 @@ impl fmt::Display for LocalStore {
 impl LocalStore {
     pub(super) fn new(inner: LocalFileSystem, root: &FsPath, group_readable: bool) -> Self {
         let modes = FileModes::from_repository(root, group_readable);
-        Self { inner: Arc::new(inner), root: root.into(), modes }
+        let is_initialized = Arc::new(root.join(layout::REPOSITORY).exists().into());
+        Self { inner: Arc::new(inner), root: root.into(), modes, is_initialized }
+    }
+
+    /// Runs `write`, which creates a file at or next to `key`, only while the repository exists.
+    ///
+    /// `LocalFileSystem` creates every missing directory of a path, including the repository's own.
+    /// A check before the write cannot rule that out, so a write that turns out to have gone to
+    /// another directory is undone.
+    async fn write_if_present<T>(
+        &self,
+        key: &Path,
+        write: impl Future<Output = Result<T>>,
+        abort: impl FnOnce(T) -> BoxFuture<'static, Result<()>>,
+    ) -> Result<T> {
+        let directory = self.directory_id();
+        self.check_present()?;
+        self.create_parent_directories(key);
+
+        let written = write.await;
+        let Err(error) = self.check_present() else { return written };
+        if self.directory_id() != directory {
+            if let Ok(written) = written {
+                drop(abort(written).await);
+            }
+            self.remove_stray_object(key);
+        }
+        Err(error)
+    }
+
+    /// Fails if the repository has disappeared. Other errors are left for the write to report.
+    fn check_present(&self) -> Result<()> {
+        let is_missing = |path: &FsPath| matches!(path.try_exists(), Ok(false));
+        if !is_missing(&self.root.join(layout::REPOSITORY)) {
+            self.is_initialized.store(true, Ordering::Relaxed);
+        } else if self.is_initialized.load(Ordering::Relaxed) || is_missing(&self.root) {
+            let source = Box::new(RepositoryGone(self.root.to_path_buf()));
+            return Err(object_store::Error::Generic { store: "etcdr", source });
+        }
+        Ok(())
+    }
+
+    /// Returns the device and inode of the directory that is now at the repository's path.
+    fn directory_id(&self) -> Option<(u64, u64)> {
+        fs::metadata(&self.root).ok().map(|metadata| (metadata.dev(), metadata.ino()))
+    }
+
+    /// Removes an object that was written in place of a repository, and its empty parents. The root
+    /// stays, because it may be a mount point.
+    fn remove_stray_object(&self, key: &Path) {
+        let file = self.object_path(key);
+        drop(fs::remove_file(&file));
+        for directory in file.ancestors().skip(1).take_while(|path| *path != &*self.root) {
+            drop(fs::remove_dir(directory));
+        }
+    }
+
+    fn object_path(&self, key: &Path) -> PathBuf {
+        let mut file: PathBuf = self.root.to_path_buf();
+        file.extend(key.parts().map(|part| part.as_ref().to_owned()));
+        file
     }
 
     /// Creates the parent directories of `key`, so that they are private before the object is
@@ -99,9 +167,7 @@ impl LocalStore {
 
     /// Applies the repository's file mode to a newly written object.
     fn set_object_mode(&self, key: &Path) {
-        let mut file: PathBuf = self.root.to_path_buf();
-        file.extend(key.parts().map(|part| part.as_ref().to_owned()));
-        set_mode(&file, self.modes.file);
+        set_mode(&self.object_path(key), self.modes.file);
     }
 
     fn space_reserve_path(&self) -> PathBuf {
@@ -136,11 +202,21 @@ impl LocalStore {
         body: PutPayload,
         options: PutOptions,
     ) -> Result<PutResult> {
-        self.create_parent_directories(key);
-        let result = self.inner.put_opts(key, body, options).await?;
+        let put = self.inner.put_opts(key, body, options);
+        let result = self.write_if_present(key, put, abort_nothing).await?;
         self.set_object_mode(key);
         Ok(result)
     }
+}
+
+/// Aborts a write that has no temporary file.
+fn abort_nothing<T>(_: T) -> BoxFuture<'static, Result<()>> {
+    Box::pin(async { Ok(()) })
+}
+
+/// Aborts a multipart upload, which removes its temporary file.
+fn abort_upload(mut upload: Box<dyn MultipartUpload>) -> BoxFuture<'static, Result<()>> {
+    Box::pin(async move { upload.abort().await })
 }
 
 /// Sets the mode of `path`. A failure is only logged, because the file system may not support
@@ -192,8 +268,8 @@ impl ObjectStore for LocalStore {
         key: &Path,
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        self.create_parent_directories(key);
-        let inner = self.inner.put_multipart_opts(key, options).await?;
+        let begin = self.inner.put_multipart_opts(key, options);
+        let inner = self.write_if_present(key, begin, abort_upload).await?;
         Ok(Box::new(LocalUpload { inner, store: self.clone(), key: key.clone() }))
     }
 
@@ -223,8 +299,7 @@ impl ObjectStore for LocalStore {
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        self.create_parent_directories(to);
-        self.inner.copy_opts(from, to, options).await?;
+        self.write_if_present(to, self.inner.copy_opts(from, to, options), abort_nothing).await?;
         self.set_object_mode(to);
         Ok(())
     }
@@ -252,5 +327,73 @@ impl MultipartUpload for LocalUpload {
 
     async fn abort(&mut self) -> Result<()> {
         self.inner.abort().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{FutureExt as _, poll};
+    use object_store::ObjectStoreExt as _;
+
+    use super::*;
+    use crate::Error;
+
+    type Write = for<'a> fn(&'a LocalStore, &'a Path) -> BoxFuture<'a, Result<()>>;
+
+    const WRITES: [(&str, Write); 3] = [
+        ("put", |store, key| async { store.put(key, "data".into()).await.map(drop) }.boxed()),
+        ("upload", |store, key| {
+            async {
+                let mut upload = store.put_multipart(key).await?;
+                upload.put_part("data".into()).await?;
+                upload.complete().await.map(drop)
+            }
+            .boxed()
+        }),
+        ("copy", |store, key| async { store.copy(&layout::REPOSITORY.into(), key).await }.boxed()),
+    ];
+
+    /// Moves a repository away before or during a write, and checks that the write fails and
+    /// leaves nothing behind. With `is_mount_point`, an empty directory takes its place.
+    async fn check(name: &str, write: Write, is_during_write: bool, is_mount_point: bool) {
+        let context = format!("{name}, during: {is_during_write}, mount point: {is_mount_point}");
+        let parent = tempfile::tempdir().unwrap();
+        let root = parent.path().join("repository");
+        fs::create_dir(&root).unwrap();
+        fs::write(root.join(layout::REPOSITORY), "{}").unwrap();
+        let store = LocalStore::new(LocalFileSystem::new_with_prefix(&root).unwrap(), &root, false);
+
+        // The write cannot reach the disk while the only blocking thread is occupied.
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        tokio::task::spawn_blocking(move || released.recv());
+        let key = Path::from("default/locks/one");
+        let mut writing = write(&store, &key);
+        if is_during_write {
+            assert!(poll!(&mut writing).is_pending());
+        }
+        fs::rename(&root, parent.path().join("away")).unwrap();
+        if is_mount_point {
+            fs::create_dir(&root).unwrap();
+        }
+        drop(release);
+
+        let error = Error::from_store_error("write", &key, writing.await.expect_err(&context));
+        assert!(matches!(error, Error::RepositoryMissing { .. }), "{context}: {error}");
+        assert_eq!(root.read_dir().map_or(0, Iterator::count), 0, "{context}");
+        if !is_during_write {
+            assert_eq!(root.exists(), is_mount_point, "{context}");
+        }
+    }
+
+    #[test]
+    fn write_does_not_recreate_a_repository_that_disappeared() {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.max_blocking_threads(1).build().unwrap();
+        for (name, write) in WRITES {
+            for is_during_write in [true, false] {
+                runtime.block_on(check(name, write, is_during_write, false));
+                runtime.block_on(check(name, write, is_during_write, true));
+            }
+        }
     }
 }
