@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::backup::BackupFixture;
 use crate::etcd::free_port;
 use crate::fleet::wait_until;
-use crate::process::{BackgroundProcess, CommandOutput, run, wrap_command};
+use crate::process::{BackgroundProcess, CommandOutput, send_signal, wrap_command};
 use crate::versions::EtcdVersion;
 
 /// An `etcdr node` process and its configuration. Dropping it kills etcdr and its etcd.
@@ -186,7 +186,7 @@ impl Node {
     /// Kills the node's etcd with SIGKILL, and waits for it to exit.
     pub fn kill_etcd(&self) {
         if let Some(pid) = self.etcd_pid() {
-            run(Path::new("/bin/kill"), &["-9".to_owned(), pid.to_string()]);
+            send_signal(pid, "KILL");
             wait_until(
                 "etcd is gone",
                 || !Path::new(&format!("/proc/{pid}/exe")).exists(),
@@ -286,7 +286,7 @@ impl Drop for Node {
         self.process = None;
         std::thread::sleep(Duration::from_millis(1));
         if let Some(pid) = self.etcd_pid() {
-            run(Path::new("/bin/kill"), &["-9".to_owned(), pid.to_string()]);
+            send_signal(pid, "KILL");
         }
     }
 }

@@ -135,6 +135,22 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
+/// Sends a signal, such as `TERM`, to a process. On a minimal Debian, `kill` is only a builtin.
+pub fn send_signal(pid: impl fmt::Display, name: &str) -> CommandOutput {
+    run(Path::new("/bin/sh"), &["-c", &format!("kill -s {name} {pid}")])
+}
+
+/// Returns the IDs of the processes whose command line contains `text`.
+#[must_use]
+pub fn find_processes(text: &str) -> Vec<u32> {
+    let has_text = |pid: &u32| {
+        let command_line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        String::from_utf8_lossy(&command_line).contains(text)
+    };
+    let entries = Path::new("/proc").read_dir().into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(has_text).collect()
+}
+
 /// Returns a command that runs `inner` through the command `wrapper`, with the same environment and
 /// working directory.
 #[must_use]
@@ -283,7 +299,7 @@ impl BackgroundProcess {
 
     /// Sends the signal `name`, such as `INT`, to the process.
     pub fn signal(&self, name: &str) {
-        run(Path::new("/bin/kill"), &[format!("-{name}"), self.id().to_string()]).assert_ok();
+        send_signal(self.id(), name).assert_ok();
     }
 }
 

@@ -14,7 +14,7 @@ use std::path::Path;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::fleet::wait_until;
 use etcdr_tests::node::Node;
-use etcdr_tests::process::{CommandOutput, run};
+use etcdr_tests::process::{CommandOutput, run, send_signal};
 use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{self, EtcdVersion};
 use etcdr_tests::wording::{wording, wording_with};
@@ -468,7 +468,7 @@ fn unresponsive_etcd_is_killed_after_the_grace_period() {
     wait_until_serving(version, &node);
 
     let pid = node.etcd_pid().unwrap();
-    run(Path::new("/bin/kill"), &["-STOP".to_owned(), pid.to_string()]).assert_ok();
+    send_signal(pid, "STOP").assert_ok();
     node.stop();
     assert!(!Path::new(&format!("/proc/{pid}")).exists());
 }

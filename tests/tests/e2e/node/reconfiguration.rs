@@ -11,7 +11,7 @@ use etcdr_tests::backup::{BackupFixture, etcdr_binary};
 use etcdr_tests::etcd::free_port;
 use etcdr_tests::fleet::wait_until;
 use etcdr_tests::node::Node;
-use etcdr_tests::process::run;
+use etcdr_tests::process::find_processes;
 use etcdr_tests::versions::{self, EtcdVersion};
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::{Value, json};
@@ -251,9 +251,8 @@ fn stop_during_supervisor_startup_also_stops_etcd() {
 
         let has_exited = !Path::new(&format!("/proc/{etcd_pid}/exe")).exists();
         assert!(has_exited, "after {delay} ms, etcd runs on: {}", node.log());
-        let remaining_processes =
-            run(Path::new("/usr/bin/pgrep"), &["-f", &node.data_dir().display().to_string()]);
-        assert_eq!(remaining_processes.stdout_text(), "", "after {delay} ms");
+        let remaining_processes = find_processes(&node.data_dir().display().to_string());
+        assert!(remaining_processes.is_empty(), "after {delay} ms: {remaining_processes:?}");
 
         node.start(&backup);
         node.wait_for_phase("running", "");

@@ -15,7 +15,7 @@ use etcdr_tests::etcd::free_port;
 use etcdr_tests::fleet::wait_until;
 use etcdr_tests::network::{Bridge, Namespace};
 use etcdr_tests::process::{
-    BackgroundProcess, CommandOutput, command, run, run_to_exit, wrap_command,
+    BackgroundProcess, CommandOutput, command, run_to_exit, send_signal, wrap_command,
 };
 use etcdr_tests::versions::newest;
 use serde_json::{Value, json};
@@ -365,7 +365,7 @@ impl Host {
             let command = fs::read(process.path().join("cmdline")).unwrap_or_default();
             if command.split(|byte| *byte == 0).any(|word| word == flag.as_bytes()) {
                 let id = process.file_name().into_string().unwrap();
-                run(Path::new("kill"), &["-9", &id]).assert_ok();
+                send_signal(id, "KILL").assert_ok();
             }
         }
         let is_empty = || self.ctl(&["get", "a"]).code == 0 && self.value().is_empty();
