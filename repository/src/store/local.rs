@@ -320,7 +320,9 @@ impl MultipartUpload for LocalUpload {
     }
 
     async fn complete(&mut self) -> Result<PutResult> {
-        let result = self.inner.complete().await?;
+        let completed = self.inner.complete().await;
+        self.store.check_present()?;
+        let result = completed?;
         self.store.set_object_mode(&self.key);
         Ok(result)
     }
