@@ -147,16 +147,28 @@ async fn broken_connection_is_reported_as_truncation_with_a_cause() {
 async fn silent_streams_and_empty_blobs_are_reported_as_stalls() {
     let silent =
         || stream::iter(valid_messages().into_iter().take(3)).chain(stream::pending()).boxed();
-    let empty = || {
+    // The server shares its thread with the client, so an early flood would delay the valid blobs.
+    let valid_blobs_read = Arc::new(tokio::sync::Notify::new());
+    let start_flood = Arc::clone(&valid_blobs_read);
+    let empty = move || {
         let empty = stream::repeat_with(|| message(DB_BYTES - (3 << 15), 0));
-        stream::iter(valid_messages().into_iter().take(3)).chain(empty).boxed()
+        let flood = Arc::clone(&start_flood).notified_owned().map(move |()| empty).flatten_stream();
+        stream::iter(valid_messages().into_iter().take(3)).chain(flood).boxed()
     };
     let never_responds = || stream::pending().boxed();
 
     let error = read_snapshot(&start_server(silent, LONG_LIFETIME).await).await.unwrap_err();
     assert!(matches!(error, Error::SnapshotStalled { got: 98304, .. }), "{error}");
-    let error = read_snapshot(&start_server(empty, LONG_LIFETIME).await).await.unwrap_err();
+
+    let client = Client::connect(&start_server(empty, LONG_LIFETIME).await).await.unwrap();
+    let mut blobs = client.snapshot(STALL_TIMEOUT).await.unwrap();
+    for _ in 0..3 {
+        blobs.next().await.unwrap().unwrap();
+    }
+    valid_blobs_read.notify_one();
+    let error = blobs.next().await.unwrap().unwrap_err();
     assert!(matches!(error, Error::SnapshotStalled { got: 98304, .. }), "{error}");
+
     let error =
         read_snapshot(&start_server(never_responds, LONG_LIFETIME).await).await.unwrap_err();
     assert!(matches!(error, Error::SnapshotStalled { got: 0, .. }), "{error}");
