@@ -69,6 +69,7 @@ pub mod config;
 pub mod hold;
 pub mod ledger;
 pub mod level;
+pub mod lineage;
 pub mod manifest;
 pub mod node_phase;
 pub mod notice;

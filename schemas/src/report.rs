@@ -99,7 +99,7 @@ pub use stream::{
     HashedRevision, KeyChange, KeyHistoryReport, PrunedStream, StreamLag, StreamPart, StreamReport,
     StreamStatus, StreamVerifyReport,
 };
-pub use timeline::{PeriodKind, TimelinePeriod, TimelineReport};
+pub use timeline::{BreakReport, PeriodKind, TimelinePeriod, TimelineReport, WithBreaks};
 pub use trust::{KnownRepository, RepositoryStateReport, SeenNewest};
 pub use verify::{Verdict, VerifyReport};
 pub use version::{FormatVersions, VersionReport};

@@ -86,6 +86,7 @@ fn check_report_schema<T: JsonSchema + Named>() {
 #[test]
 fn json_schemas_match_their_types() {
     check_schema::<Manifest>("json/manifest.v1.json");
+    check_schema::<etcdr_schemas::lineage::LineageRecord>("json/manifest-lineage.v1.json");
     check_schema::<Config>("json/config.v1.json");
     check_schema::<ClaimRecord>("json/claim.v1.json");
     check_schema::<PauseRecord>("json/pause.v1.json");
@@ -96,7 +97,7 @@ fn json_schemas_match_their_types() {
     check_report_schema::<report::InitReport>();
     check_report_schema::<report::KeygenReport>();
     check_report_schema::<report::SnapshotReport>();
-    check_report_schema::<report::SnapshotList>();
+    check_report_schema::<report::WithBreaks<report::SnapshotList>>();
     check_report_schema::<report::ExportReport>();
     check_report_schema::<report::SavedFileReport>();
     check_report_schema::<report::SnapshotStatusReport>();
@@ -104,7 +105,7 @@ fn json_schemas_match_their_types() {
     check_report_schema::<report::StreamVerifyReport>();
     check_report_schema::<report::KeyHistoryReport>();
     check_report_schema::<report::StoredKeysReport>();
-    check_report_schema::<report::TimelineReport>();
+    check_report_schema::<report::WithBreaks<report::TimelineReport>>();
     check_report_schema::<report::RecoverReport>();
     check_report_schema::<report::UndeleteReport>();
     check_report_schema::<report::OpenReport>();

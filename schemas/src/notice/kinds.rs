@@ -176,6 +176,8 @@ notice_kinds! {
     KeysIdentityMismatch = "keys.identity_mismatch", Note;
     /// The signing key is missing or does not match the public key.
     KeysSigningMismatch = "keys.signing_mismatch", Warning;
+    /// A restore, rollback, reset or fork separates the backup from earlier ones.
+    LineageBreak = "lineage.break", Note;
     /// The reason why a listed snapshot is marked as damaged.
     ListCorrupt = "list.corrupt", Note;
     /// `latest` is ambiguous because several etcd clusters use the name.

@@ -105,8 +105,8 @@ pub struct SnapshotSummary {
     /// Why the snapshot cannot be restored; absent if no corruption has been found.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub damaged: Option<String>,
-    /// An earlier snapshot of the same etcd cluster that has a higher revision. Its presence means
-    /// that the cluster was rolled back by a restore or by data loss.
+    /// The last snapshot of the same etcd cluster before a rollback, reset or fork. It is present
+    /// while this snapshot has a lower revision than that one, or the loss is still reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub went_back_from: Option<SnapshotId>,
     /// Whether the snapshot has passed an audit or a drill, in addition to the read-back check when

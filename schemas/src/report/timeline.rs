@@ -4,7 +4,9 @@ use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::Named;
 use crate::ids::{ClusterName, SnapshotId};
+use crate::lineage::{Break, BreakKind};
 use crate::revision::Revision;
 
 /// The report of `etcdr timeline`.
@@ -58,4 +60,70 @@ pub enum PeriodKind {
     Changes,
     /// A gap in the change archive. Only snapshots, if any, can be restored.
     Gap,
+}
+
+/// A report, together with the breaks between the lineages of the backups that it lists.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct WithBreaks<T> {
+    /// The report itself.
+    #[serde(flatten)]
+    pub report: T,
+    /// The breaks, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub breaks: Vec<BreakReport>,
+}
+
+impl<T> WithBreaks<T> {
+    /// Adds the breaks to a report.
+    #[must_use]
+    pub const fn new(report: T, breaks: Vec<BreakReport>) -> Self {
+        Self { report, breaks }
+    }
+}
+
+impl<T: Named> Named for WithBreaks<T> {
+    const THING: &'static str = T::THING;
+}
+
+/// A break between two lineages, with the backups on either side.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct BreakReport {
+    /// The break.
+    #[serde(flatten)]
+    pub origin: Break,
+    /// The oldest remaining snapshot after the break.
+    pub first_snapshot: SnapshotId,
+    /// The newest healthy snapshot on the other side of the break; absent if none remains.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_snapshot: Option<SnapshotId>,
+    /// The name of the last archived change on the other side, if it is newer than `last_snapshot`.
+    /// Only `etcdr timeline` sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_change: Option<String>,
+}
+
+impl BreakReport {
+    /// Creates the report of a break from the snapshots on either side.
+    #[must_use]
+    pub const fn new(
+        origin: Break,
+        first_snapshot: SnapshotId,
+        last_snapshot: Option<SnapshotId>,
+    ) -> Self {
+        Self { origin, first_snapshot, last_snapshot, last_change: None }
+    }
+
+    /// Names the last backup on the other side of the break, as a clause.
+    #[must_use]
+    pub fn other_side(&self) -> String {
+        let is_fork = self.origin.kind == BreakKind::Fork;
+        let side = if is_fork { "on the other side" } else { "before that" };
+        match (&self.last_change, self.last_snapshot) {
+            (Some(change), _) => format!("the last point {side} is {change}"),
+            (None, Some(snapshot)) => format!("the last snapshot {side} is {snapshot}"),
+            (None, None) => format!("no snapshot {side} remains"),
+        }
+    }
 }
