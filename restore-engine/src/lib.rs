@@ -90,6 +90,7 @@ mod disk;
 mod format;
 pub mod index;
 pub mod kubernetes;
+pub mod lineage;
 pub mod plan;
 pub mod replay;
 pub mod restore;

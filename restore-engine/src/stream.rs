@@ -17,6 +17,7 @@ use scanner::ImageFactsSink;
 pub(crate) mod intake;
 pub(crate) mod leaves;
 mod pages;
+mod records;
 mod scanner;
 
 pub use intake::{ExpectedChecksum, FileFormat, HashVerifier};

@@ -188,11 +188,11 @@ pub(crate) struct BucketRoots {
     pub(crate) has_removed_members: bool,
 }
 
-/// The root page ID of the `key` bucket or, if the bucket is inline, its last revision.
+/// The root page ID of the `key` bucket or, if the bucket is inline, its page and last revision.
 #[derive(Debug, Clone)]
 pub(crate) enum KeyBucketRoot {
     Page(u64),
-    Inline(Option<Revision>),
+    Inline { image: Vec<u8>, last: Option<Revision> },
 }
 
 /// The root page ID of the `meta` bucket or, if the bucket is inline, its markers.
@@ -273,14 +273,17 @@ pub(crate) fn parse_member_id(key: &[u8]) -> Option<MemberId> {
 }
 
 fn read_key_bucket_root(bucket: &Bucket) -> Result<KeyBucketRoot, Problem> {
-    let leaf = match &bucket.root {
+    let image = match &bucket.root {
         Root::Page(id) => return Ok(KeyBucketRoot::Page(*id)),
-        Root::Inline { image, .. } => parse_inline_bucket_page(image)?,
+        Root::Inline { image, .. } => image,
     };
 
-    let Some(last) = leaf.count().checked_sub(1) else { return Ok(KeyBucketRoot::Inline(None)) };
-    let row = RowKey::parse(leaf.row(last)?.key).ok_or(Problem::Revision(last))?;
-    Ok(KeyBucketRoot::Inline(Some(row.main)))
+    let leaf = parse_inline_bucket_page(image)?;
+    let last = match leaf.count().checked_sub(1) {
+        Some(last) => Some(RowKey::parse(leaf.row(last)?.key).ok_or(Problem::Revision(last))?.main),
+        None => None,
+    };
+    Ok(KeyBucketRoot::Inline { image: image.clone(), last })
 }
 
 fn read_meta_bucket_root(bucket: &Bucket) -> Result<MetaBucketRoot> {

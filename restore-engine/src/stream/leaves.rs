@@ -4,7 +4,9 @@
 //! scanner therefore visits every page that has the correct ID and looks like such a leaf. This
 //! includes free pages, and stored values that imitate a page.
 
-use crate::format::bolt::page::{ELEMENT, HEADER, Header, LEAF, MAX_LOGICAL_PAGE, Node, u32_at};
+use crate::format::bolt::page::{
+    BRANCH, ELEMENT, HEADER, Header, LEAF, MAX_LOGICAL_PAGE, Node, u32_at,
+};
 use crate::format::mvcc::RowKey;
 
 /// The maximum number of leaves that may extend past the end of a chunk. At most one of them is in
@@ -20,6 +22,8 @@ pub(crate) type VisitLeaf<'a> = dyn FnMut(Header, &Node<'_>) + 'a;
 #[derive(Debug, Default)]
 pub(crate) struct KeyBucketLeafScanner {
     page_size: usize,
+    /// Whether the bucket's branches are visited as well.
+    includes_branches: bool,
     next_page: u64,
     /// The bytes received so far and the full length of each incomplete leaf.
     partial_leaves: Vec<(Vec<u8>, usize)>,
@@ -33,6 +37,11 @@ pub(crate) struct KeyBucketLeafScanner {
 impl KeyBucketLeafScanner {
     pub(crate) fn new(page_size: usize) -> Self {
         Self { page_size, ..Self::default() }
+    }
+
+    /// Makes the scanner also visit the pages that look like branches of the `key` bucket.
+    pub(crate) fn with_branches(self) -> Self {
+        Self { includes_branches: true, ..self }
     }
 
     /// Scans the next whole pages, and calls `visit` for each leaf that is complete.
@@ -61,10 +70,11 @@ impl KeyBucketLeafScanner {
             let id = self.next_page;
             self.next_page += 1;
             let header = Header::parse(rest).filter(|header| header.id == id);
-            let Some(header) = header.filter(|header| looks_like_key_bucket_leaf(header, rest))
-            else {
-                continue;
+            let is_wanted = |header: &Header| {
+                looks_like_key_bucket_leaf(header, rest)
+                    || self.includes_branches && starts_with_revision(header, rest, BRANCH)
             };
+            let Some(header) = header.filter(is_wanted) else { continue };
 
             let len = self.count_leaf(&header)?;
             match rest.get(..len) {
@@ -94,6 +104,12 @@ impl KeyBucketLeafScanner {
 
 /// Returns `true` if the page is a leaf whose first key has the length of a revision.
 pub(crate) fn looks_like_key_bucket_leaf(header: &Header, page: &[u8]) -> bool {
-    let key_size = u32_at(page, HEADER + 8).unwrap_or_default() as usize;
-    header.flags == LEAF && header.count > 0 && (RowKey::LEN..=RowKey::LEN + 1).contains(&key_size)
+    starts_with_revision(header, page, LEAF)
+}
+
+/// Returns `true` if the page is of the given kind, and its first key has the length of a revision.
+fn starts_with_revision(header: &Header, page: &[u8], kind: u16) -> bool {
+    let key_size_offset = if kind == LEAF { HEADER + 8 } else { HEADER + 4 };
+    let key_size = u32_at(page, key_size_offset).unwrap_or_default() as usize;
+    header.flags == kind && header.count > 0 && (RowKey::LEN..=RowKey::LEN + 1).contains(&key_size)
 }

@@ -334,7 +334,7 @@ impl PageSummaryCollector {
     pub(super) fn image_facts(&self, meta: &Meta, db_size: u64) -> Result<ImageFacts> {
         let roots = self.bucket_roots()?;
         let last_row = match roots.key_bucket.ok_or_else(missing_key_bucket_error)? {
-            KeyBucketRoot::Inline(revision) => revision,
+            KeyBucketRoot::Inline { last, .. } => last,
             KeyBucketRoot::Page(root) => self.last_revision(root)?,
         };
 
@@ -364,7 +364,7 @@ impl PageSummaryCollector {
     }
 
     /// Reads the bucket roots from the root page or, if it is a branch, from its children.
-    fn bucket_roots(&self) -> Result<BucketRoots> {
+    pub(super) fn bucket_roots(&self) -> Result<BucketRoots> {
         let to_error = |problem| self.page_error(self.root_page_id, problem);
         let header = Header::parse(&self.root_page_bytes)
             .ok_or_else(|| self.missing_page_error(self.root_page_id))?;
@@ -426,8 +426,8 @@ impl PageSummaryCollector {
 
 // Compact storage for the page summaries.
 //
-// This is the only memory that grows with the database, so each page normally takes four bytes. A
-// typical 8 GiB database has two million pages and needs 8 MiB.
+// This memory grows with the database, so each page normally takes four bytes. A typical 8 GiB
+// database has two million pages and needs 8 MiB.
 
 /// The number of page summaries that are allocated together.
 const PAGE_SUMMARIES_PER_CHUNK: usize = 8192;

@@ -2,14 +2,17 @@
 
 use std::fmt;
 
-use etcdr_schemas::{Sha256Digest, Sha256State};
+use etcdr_schemas::lineage::RecordRange;
+use etcdr_schemas::{Revision, Sha256Digest, Sha256State};
 
 use super::intake::{
     DatabaseExtractor, DatabaseLayout, DatabaseSink, ReceivedDatabaseFile, SnapshotFileHasher,
 };
 use super::pages::PageSummaryCollector;
+use super::records::RecordCollector;
 use crate::error::{Error, Result};
 use crate::format::facts::ImageFacts;
+use crate::lineage::Measured;
 
 /// The result of scanning a complete, intact snapshot file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,6 +60,16 @@ impl SnapshotScanner {
         }
     }
 
+    /// Makes the scanner also read the evidence about the database's lineage, including the
+    /// `wanted` ranges of other states. `expected` is a revision that the cluster had just reached.
+    ///
+    /// This uses about 20 more bytes of memory per database page, and at most 64 MiB.
+    #[must_use]
+    pub fn measuring(mut self, expected: Revision, wanted: Vec<RecordRange>) -> Self {
+        self.facts_sink.request = Some((expected, wanted));
+        self
+    }
+
     /// Returns the expected size of the file in bytes, or `None` until 128 KiB have been pushed.
     #[must_use]
     pub fn expected_size(&self) -> Option<u64> {
@@ -87,29 +100,50 @@ impl SnapshotScanner {
     /// Returns [`Error::Length`] if the file is truncated, and [`Error::Digest`] if it does not
     /// match etcd's checksum. Returns other errors if the revision cannot be read from its pages.
     pub fn finish(self) -> Result<ScannedSnapshot> {
-        let Self { extractor: splitter, hasher: sha, facts_sink: mut facts } = self;
-        let (size, shape) = splitter.finish(&mut facts)?;
+        self.finish_measuring().map(|(scanned, _)| scanned)
+    }
+
+    /// Like [`Self::finish`], but also returns the evidence that [`Self::measuring`] asked for,
+    /// unless the database is too large or malformed.
+    ///
+    /// # Errors
+    /// See [`Self::finish`].
+    pub fn finish_measuring(self) -> Result<(ScannedSnapshot, Option<Measured>)> {
+        let Self { extractor: splitter, hasher: sha, facts_sink: mut sink } = self;
+        let (size, shape) = splitter.finish(&mut sink)?;
         let received = ReceivedDatabaseFile::from_digests(size, shape, sha.finish());
         received.verify_checksums(None, false)?;
 
-        let facts = facts.finish()?;
-        Ok(ScannedSnapshot { plain_size: size, plain_sha256: received.sha256, facts })
+        let facts = sink.finish()?;
+        let measured = sink.into_measured(&facts);
+        Ok((ScannedSnapshot { plain_size: size, plain_sha256: received.sha256, facts }, measured))
     }
 }
 
 /// A sink that extracts [`ImageFacts`] from the pages of a database as they arrive.
 #[derive(Debug, Default)]
-pub(super) struct ImageFactsSink(Option<(DatabaseLayout, Box<PageSummaryCollector>)>);
+pub(super) struct ImageFactsSink {
+    pages: Option<(DatabaseLayout, Box<PageSummaryCollector>)>,
+    /// The arguments of [`SnapshotScanner::measuring`], until the page size is known.
+    request: Option<(Revision, Vec<RecordRange>)>,
+    records: Option<Box<RecordCollector>>,
+}
 
 impl DatabaseSink for ImageFactsSink {
     fn begin(&mut self, shape: &DatabaseLayout) -> Result<()> {
-        self.0 = Some((*shape, Box::new(PageSummaryCollector::new(&shape.meta))));
+        self.pages = Some((*shape, Box::new(PageSummaryCollector::new(&shape.meta))));
+        self.records = self.request.take().map(|(expected, wanted)| {
+            Box::new(RecordCollector::new(shape.meta.page_size as usize, expected, &wanted))
+        });
         Ok(())
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
-        if let Some((_, tracker)) = &mut self.0 {
+        if let Some((_, tracker)) = &mut self.pages {
             tracker.push(bytes);
+        }
+        if let Some(records) = &mut self.records {
+            records.push(bytes);
         }
         Ok(())
     }
@@ -122,7 +156,12 @@ impl ImageFactsSink {
     /// Fails if the revision cannot be read from the pages.
     pub(super) fn finish(&self) -> Result<ImageFacts> {
         let empty_file_error = || Error::Length { expected: Sha256Digest::LEN as u64, actual: 0 };
-        let (shape, tracker) = self.0.as_ref().ok_or_else(empty_file_error)?;
+        let (shape, tracker) = self.pages.as_ref().ok_or_else(empty_file_error)?;
         tracker.image_facts(&shape.meta, shape.db_size)
+    }
+
+    fn into_measured(self, facts: &ImageFacts) -> Option<Measured> {
+        let (_, tracker) = self.pages?;
+        self.records?.finish(&tracker.bucket_roots().ok()?.key_bucket?, facts)
     }
 }

@@ -8,6 +8,7 @@ mod database;
 mod flips;
 mod inspect;
 mod layouts;
+mod lineage;
 mod rebuild;
 mod restore;
 mod salvage;
