@@ -12,7 +12,9 @@ use etcdr_operations::archive::{ArchiveProgress, ArchivedTimes};
 use etcdr_operations::capture::{LineageRemarks, Stages};
 use etcdr_operations::drill_reports::StoredDrills;
 use etcdr_operations::key_pairs::KeyFault;
-use etcdr_repository::{Candidate, Clusters, DeletedSnapshot, ImageBytes, StoreWait};
+use etcdr_repository::{
+    Candidate, Clusters, DeletedSnapshot, ImageBytes, SnapshotStates, StoreWait,
+};
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::manifest::{Alarm, Manifest};
 use etcdr_schemas::pause::SharedPause;
@@ -327,6 +329,8 @@ pub struct CatalogSummary {
     pub newest: Vec<ListedSnapshot>,
     /// The etcd clusters that have snapshots under this cluster name.
     pub clusters: Clusters,
+    /// The evidence about the lineages of the snapshots in `newest`.
+    pub states: SnapshotStates,
 }
 
 /// A snapshot in a listing of the repository.

@@ -128,7 +128,7 @@ impl Pages {
 }
 
 async fn status_page(State(pages): State<Pages>) -> Html<String> {
-    Html(render(&pages.status.report(pages.now())))
+    Html(page::render_with_breaks(&pages.status.report(pages.now()), &pages.status.breaks()))
 }
 
 /// Serves the report of the last drill, as `etcdr drill --last --html FILE` writes it.

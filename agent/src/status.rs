@@ -12,7 +12,7 @@ use chrono::{DateTime, Utc};
 use etcdr_operations::drill_reports::StoredDrills;
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::config::Config;
-use etcdr_schemas::report::{DrillStatus, DrillVerdict, StatusReport, StatusWarning};
+use etcdr_schemas::report::{BreakReport, DrillStatus, DrillVerdict, StatusReport, StatusWarning};
 use etcdr_schemas::units::Span;
 
 use crate::event::Event;
@@ -193,6 +193,11 @@ impl AgentStatus {
     #[must_use]
     pub fn drills(&self) -> Arc<StoredDrills> {
         Arc::clone(&self.state().drills)
+    }
+
+    /// Returns the breaks between the lineages of the recent snapshots, oldest first.
+    pub(crate) fn breaks(&self) -> Vec<BreakReport> {
+        self.state().snapshot_history.lineages().breaks()
     }
 
     fn state(&self) -> MutexGuard<'_, ObservedState> {

@@ -39,9 +39,9 @@ groups:
         annotations:
           summary: etcd cluster {{ $labels.etcd_cluster }} was rolled back to an earlier revision
           runbook: >-
-            An earlier backup has a higher revision than the cluster. Either etcd was restored or it
-            lost data. Run `etcdr status` to identify that backup, and protect the earlier snapshot
-            from pruning with `etcdr snapshot hold` until you know the cause.
+            The cluster lacks data that was backed up. etcd restarted empty, was rolled back or has
+            split in two. Run `etcdr status` to find the last backup before that, which pruning
+            keeps until you delete it by name.
       - alert: EtcdBackupNobodyReady
         expr: >-
           max by (etcd_cluster) (etcdr_ready

@@ -65,9 +65,9 @@ tests:
             exp_annotations:
               summary: etcd cluster orders was rolled back to an earlier revision
               runbook: >-
-                An earlier backup has a higher revision than the cluster. Either etcd was restored
-                or it lost data. Run `etcdr status` to identify that backup, and protect the earlier
-                snapshot from pruning with `etcdr snapshot hold` until you know the cause.
+                The cluster lacks data that was backed up. etcd restarted empty, was rolled back or
+                has split in two. Run `etcdr status` to find the last backup before that, which
+                pruning keeps until you delete it by name.
   - name: one agent that reports a consistency check is enough for its cluster
     interval: 4m
     input_series:

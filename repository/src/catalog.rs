@@ -14,6 +14,7 @@ use object_store::ObjectMeta;
 use crate::cache::Stamp;
 use crate::error::{Error, Result, StoreFault};
 use crate::layout;
+use crate::lineages::SnapshotStates;
 use crate::newest::{self, Candidate, Clusters, SnapshotTime, VerificationStatus, WINDOW};
 use crate::repository::{MAX_SNAPSHOTS, Repository};
 use crate::sign::MAX_MINISIGN_FILE_BYTES;
@@ -430,6 +431,19 @@ impl<'a> RecentSnapshots<'a> {
     #[must_use]
     pub fn clusters(&self) -> Clusters {
         Clusters::from_snapshots(&self.candidates())
+    }
+
+    /// Returns the usable manifests loaded so far, in the order of their IDs, newest first.
+    pub fn manifests(&self) -> impl Iterator<Item = &Manifest> {
+        self.loaded_snapshots
+            .iter()
+            .filter_map(|snapshot| Some(&snapshot.loaded.as_ref()?.manifest))
+    }
+
+    /// Returns the evidence about the lineages in the usable manifests loaded so far.
+    #[must_use]
+    pub fn states(&self) -> SnapshotStates {
+        self.manifests().collect()
     }
 
     /// Returns the snapshots loaded so far whose manifests are usable.

@@ -2,6 +2,7 @@
 
 use chrono::{DateTime, Utc};
 use etcdr_schemas::claim::ClaimRecord;
+use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::recovery::RecoveryPlan;
 use etcdr_schemas::stream::{HistoryRecord, SegmentHead, SegmentKind};
@@ -9,6 +10,7 @@ use etcdr_schemas::{AuditId, ClusterId, ClusterName, Revision, SnapshotId};
 use object_store::path::Path;
 
 use crate::catalog::RecentSnapshot;
+use crate::lineages::{Lineages, SnapshotStates};
 use crate::unpack::Head;
 use crate::{
     AuditReportName, Candidate, Clusters, Error, HoldState, Identities, Ledger, Listing,
@@ -76,20 +78,54 @@ pub fn time_of(text: &str) -> Option<DateTime<Utc>> {
     crate::names::parse_datetime(text)
 }
 
-/// Renamed to [`crate::newest::find_rollback_before`].
-#[deprecated(note = "renamed to `find_rollback_before`")]
-pub fn went_back<'a>(sorted: &'a [Candidate], snapshot: &Candidate) -> Option<&'a Candidate> {
-    crate::newest::find_rollback_before(sorted, snapshot)
+/// Returns the last snapshot before a rollback that left `snapshot` at a lower revision.
+#[deprecated(note = "use `Lineages::loss_before`, which also uses the evidence in the manifests")]
+#[must_use]
+pub fn find_rollback_before<'a>(
+    sorted: &'a [Candidate],
+    snapshot: &Candidate,
+) -> Option<&'a Candidate> {
+    let is_earlier = |other: &&Candidate| {
+        other.id != snapshot.id
+            && other.cluster_id.is_some()
+            && other.cluster_id == snapshot.cluster_id
+    };
+    let candidates: Vec<_> = sorted.iter().filter(is_earlier).chain([snapshot]).copied().collect();
+    let lineages = Lineages::new(&candidates, &SnapshotStates::default());
+    let loss = lineages.loss_before(&snapshot.id, snapshot.id.time())?;
+    sorted.iter().find(|other| loss.is_behind && other.id == loss.last)
 }
 
-/// Renamed to [`crate::newest::find_snapshot_above_revision`].
-#[deprecated(note = "renamed to `find_snapshot_above_revision`")]
+/// Returns the last snapshot of an etcd cluster if the cluster's current `revision` is lower.
+#[deprecated(note = "use `Lineages::loss_before_live`")]
+#[must_use]
+pub fn find_snapshot_above_revision(
+    sorted: &[Candidate],
+    cluster_id: ClusterId,
+    revision: Revision,
+) -> Option<&Candidate> {
+    let live = State::new(Some(cluster_id), revision, None).current();
+    let lineages = Lineages::new(sorted, &SnapshotStates::default());
+    let loss = lineages.loss_before_live(&live, DateTime::UNIX_EPOCH)?;
+    sorted.iter().find(|other| loss.is_behind && other.id == loss.last)
+}
+
+/// Renamed to [`find_rollback_before`].
+#[deprecated(note = "use `Lineages::loss_before`")]
+#[expect(deprecated, reason = "forwards to the later name")]
+pub fn went_back<'a>(sorted: &'a [Candidate], snapshot: &Candidate) -> Option<&'a Candidate> {
+    find_rollback_before(sorted, snapshot)
+}
+
+/// Renamed to [`find_snapshot_above_revision`].
+#[deprecated(note = "use `Lineages::loss_before_live`")]
+#[expect(deprecated, reason = "forwards to the later name")]
 pub fn beyond(
     sorted: &[Candidate],
     cluster_id: ClusterId,
     revision: Revision,
 ) -> Option<&Candidate> {
-    crate::newest::find_snapshot_above_revision(sorted, cluster_id, revision)
+    find_snapshot_above_revision(sorted, cluster_id, revision)
 }
 
 /// Renamed to [`crate::SweepSummary`].

@@ -13,6 +13,7 @@ use futures_util::{StreamExt, stream};
 
 use crate::error::{Error, Result};
 use crate::layout;
+use crate::lineages::SnapshotStates;
 use crate::newest::{self, Candidate, VerificationStatus};
 use crate::repository::Repository;
 
@@ -26,7 +27,7 @@ pub use listing::{
 /// The number of concurrent manifest reads.
 const MANIFEST_READ_CONCURRENCY: usize = 16;
 
-/// All objects under a cluster's prefix, with a summary of each manifest. Uses about 300 bytes per
+/// All objects under a cluster's prefix, with a summary of each manifest. Uses about 1 KiB per
 /// snapshot.
 #[derive(Debug, Clone, Default)]
 pub struct Inventory {
@@ -34,6 +35,8 @@ pub struct Inventory {
     pub objects: ClusterObjects,
     /// The summaries of the readable manifests.
     pub entries: BTreeMap<SnapshotId, ManifestEntry>,
+    /// The evidence about the lineages in the trusted manifests.
+    pub states: SnapshotStates,
     /// The unusable manifests, each with the reason.
     pub unusable: Vec<Unusable>,
     /// Whether any manifest could not be read or parsed. Such a manifest may reference any snapshot
@@ -79,6 +82,7 @@ impl Inventory {
         let mut fresh = Self {
             objects,
             entries: entries.map(|(id, entry)| (*id, entry.clone())).collect(),
+            states: self.states.clone(),
             unusable: self.unusable.clone(),
             incomplete: self.incomplete,
             unread: self.unread,
@@ -106,6 +110,11 @@ impl Inventory {
             let Some(examined) = examined.transpose() else { continue };
             on_manifest(&id, &examined);
             let summary = listing::summarize_manifest(cluster, &id, &examined);
+            if let Ok(ExaminedManifest { manifest: Ok(manifest), .. }) = &examined
+                && summary.entry.as_ref().is_some_and(|entry| entry.trusted)
+            {
+                self.states.insert(manifest);
+            }
             self.incomplete |= summary.has_unknown_references;
             self.unread |= summary.read_failed;
             self.entries.extend(summary.entry.map(|entry| (id, entry)));

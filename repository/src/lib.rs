@@ -110,6 +110,7 @@ pub mod chain;
 pub mod claims;
 mod copies;
 pub mod inventory;
+pub mod lineages;
 pub mod names;
 pub mod newest;
 mod overview;
@@ -149,6 +150,7 @@ pub use inventory::{ClusterObjects, ExaminedManifest, Grace, ImageBytes, Invento
 pub use keys::{Identities, Recipients};
 pub use layout::{AuditReportName, ReportName};
 pub use ledger::{DeletedSnapshot, Ledger, Origin, RecordedDeletions};
+pub use lineages::{Lineages, Loss, Predecessors, SnapshotStates};
 pub use names::{Resolved, SnapshotName};
 pub use newest::{Candidate, SnapshotTime, VerificationStatus};
 pub use newest::{Clusters, Lineage, Succession};

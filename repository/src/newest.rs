@@ -11,11 +11,13 @@ use std::collections::BTreeSet;
 
 use chrono::{DateTime, Duration, Utc};
 use etcdr_schemas::manifest::{ImageKind, Manifest};
-use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
+use etcdr_schemas::{ClusterId, ClusterName, SnapshotId};
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Proof, Taken, beyond, went_back};
+pub use crate::deprecated::{
+    Proof, Taken, beyond, find_rollback_before, find_snapshot_above_revision, went_back,
+};
 
 /// The tolerated clock skew between hosts. A time up to this far in the future is treated as now.
 pub const SKEW: Duration = Duration::minutes(5);
@@ -210,62 +212,6 @@ pub fn restorable(snapshots: &[Candidate], cluster_id: Option<ClusterId>) -> Opt
     newest(snapshots, |snapshot| snapshot.cluster_id == cluster_id && snapshot.proof.is_healthy())
 }
 
-/// Detects whether the etcd cluster was rolled back before `snapshot` was taken.
-///
-/// Returns an earlier healthy snapshot with a higher revision, if there is one. Without this check,
-/// the newest snapshot would hide the data loss. `sorted` must be ordered newest first, as by
-/// [`sort`].
-///
-/// Only the [`WINDOW`] snapshots before `snapshot` are compared, so that a deliberate restore under
-/// the same cluster ID is not reported forever. Snapshots that started less than [`SKEW`] apart are
-/// no evidence of a rollback, because they may have read etcd in the opposite order.
-#[must_use]
-pub fn find_rollback_before<'a>(
-    sorted: &'a [Candidate],
-    snapshot: &Candidate,
-) -> Option<&'a Candidate> {
-    let cluster_id = snapshot.cluster_id?;
-    let taken_at = snapshot.taken.time()?;
-    let skew_cutoff = taken_at.checked_sub_signed(SKEW)?;
-    if snapshot.imported {
-        return None;
-    }
-
-    let find_higher_before = |cutoff: DateTime<Utc>| {
-        let earlier = sorted.iter().filter(move |other| {
-            let is_comparable = other.cluster_id == Some(cluster_id) && !other.imported;
-            is_comparable && other.taken.time().is_some_and(|time| time < cutoff)
-        });
-        let is_higher = |other: &&Candidate| {
-            other.proof.is_healthy() && other.id.revision() > snapshot.id.revision()
-        };
-        earlier.take(WINDOW).filter(is_higher).max_by_key(|other| other.id.revision())
-    };
-
-    // Once the rollback is certain, search again without the margin, because the last snapshot
-    // before the rollback contains most of the lost data.
-    find_higher_before(skew_cutoff).and_then(|_| find_higher_before(taken_at))
-}
-
-/// Detects whether an etcd cluster that is currently at `revision` has been rolled back.
-///
-/// Returns the healthy snapshot with the highest revision among the cluster's newest [`WINDOW`], if
-/// that revision is above `revision`. `sorted` must be ordered newest first.
-#[must_use]
-pub fn find_snapshot_above_revision(
-    sorted: &[Candidate],
-    cluster_id: ClusterId,
-    revision: Revision,
-) -> Option<&Candidate> {
-    let of_cluster = sorted
-        .iter()
-        .filter(|snapshot| snapshot.cluster_id == Some(cluster_id) && !snapshot.imported);
-    let healthy = of_cluster.take(WINDOW).filter(|snapshot| snapshot.proof.is_healthy());
-    healthy
-        .max_by_key(|snapshot| snapshot.id.revision())
-        .filter(|snapshot| snapshot.id.revision() > revision)
-}
-
 /// Returns the snapshots that retention must keep because a restore would use them, with reasons.
 ///
 /// For each etcd cluster, these are the newest healthy snapshot and the newest one that passed an
@@ -422,6 +368,7 @@ mod tests {
     }
 
     #[test]
+    #[expect(deprecated, reason = "the wrapper must keep its behavior")]
     fn rollback_is_detected_within_the_window() {
         let snapshot_at = |minutes: i64, revision: i64, cluster: u64| {
             let id = SnapshotId::new(time_at(60 * minutes), Revision(revision), 0);

@@ -8,7 +8,8 @@
 //!
 //! A snapshot is kept if any rule selects it. If there is a size limit, the oldest snapshots are
 //! then deleted until the rest fit. Held snapshots are never deleted, and neither are each
-//! cluster's newest healthy snapshot and its newest snapshot that passed an audit.
+//! cluster's newest healthy snapshot, its newest snapshot that passed an audit, and the last
+//! healthy snapshot of every lineage that has ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +20,7 @@ use etcdr_schemas::{ClusterId, SnapshotId, Zone};
 
 use crate::error::{Error, Result};
 use crate::holds::HoldState;
+use crate::lineages::Lineages;
 use crate::newest::{self, Candidate, SnapshotTime};
 
 /// A validated retention policy, with a known time zone and a nonzero size limit, if any.
@@ -26,6 +28,8 @@ use crate::newest::{self, Candidate, SnapshotTime};
 pub struct Policy {
     retention: Retention,
     zone: Zone,
+    /// The snapshots with which a lineage ends.
+    lineage_ends: BTreeSet<SnapshotId>,
 }
 
 /// The decision to keep or delete a snapshot, with its reasons.
@@ -61,7 +65,14 @@ impl Policy {
         if retention.max_total_size.is_some_and(|size| size.0 == 0) {
             return Err(bad_policy("max_total_size must be greater than zero".to_owned()));
         }
-        Ok(Self { retention: retention.clone(), zone })
+        Ok(Self { retention: retention.clone(), zone, lineage_ends: BTreeSet::new() })
+    }
+
+    /// Returns the policy, extended to keep the last snapshot of each lineage that has ended. It is
+    /// the only copy of the data that a rollback or a reset discarded.
+    #[must_use]
+    pub fn keeping_ended(&self, lineages: &Lineages) -> Self {
+        Self { lineage_ends: lineages.last_snapshots(), ..self.clone() }
     }
 
     /// Returns `true` if the policy has a keep rule or a size limit, and can therefore delete
@@ -112,7 +123,7 @@ pub fn decide(
     snapshots.dedup_by_key(|candidate| candidate.id);
 
     let mut reasons: KeepReasons = BTreeMap::new();
-    let protected = protect_snapshots(&mut reasons, &snapshots, holds);
+    let protected = protect_snapshots(&mut reasons, policy, &snapshots, holds);
 
     let mut clusters: BTreeMap<Option<ClusterId>, Vec<Candidate>> = BTreeMap::new();
     for candidate in &snapshots {
@@ -230,6 +241,7 @@ fn add_keep_reason(reasons: &mut KeepReasons, id: SnapshotId, rule: PruneRule, d
 /// Adds reasons for the snapshots that must never be deleted, and returns their IDs.
 fn protect_snapshots(
     reasons: &mut KeepReasons,
+    policy: &Policy,
     snapshots: &[Candidate],
     holds: &BTreeMap<SnapshotId, HoldState>,
 ) -> BTreeSet<SnapshotId> {
@@ -240,6 +252,10 @@ fn protect_snapshots(
     }
     for (id, detail) in newest::protected(snapshots) {
         add_keep_reason(reasons, id, PruneRule::NewestVerified, detail.to_owned());
+    }
+    for id in &policy.lineage_ends {
+        let detail = "last snapshot before a restore, rollback or reset".to_owned();
+        add_keep_reason(reasons, *id, PruneRule::NewestVerified, detail);
     }
     reasons.keys().copied().collect()
 }

@@ -1,7 +1,7 @@
 //! Renders the status page. The most important information comes first, and no state is conveyed by
 //! color alone.
 
-use etcdr_schemas::report::{CopyStatus, MemberStatus, StatusReport};
+use etcdr_schemas::report::{BreakReport, CopyStatus, MemberStatus, StatusReport};
 
 use super::format::{bytes, moment, relative, span};
 use super::headline;
@@ -12,6 +12,11 @@ use crate::status::health;
 /// Renders the status page as a complete HTML document.
 #[must_use]
 pub fn render(report: &StatusReport) -> String {
+    render_with_breaks(report, &[])
+}
+
+/// Renders the status page with a table of the breaks between lineages.
+pub(super) fn render_with_breaks(report: &StatusReport, breaks: &[BreakReport]) -> String {
     let health = report.health.clone().unwrap_or_else(|| health(report, None));
 
     let mut html = Html::default();
@@ -29,6 +34,7 @@ pub fn render(report: &StatusReport) -> String {
     headline::write_warnings(&mut html, report, &health);
     write_summary_cards(&mut html, report);
     write_snapshot_history(&mut html, report);
+    write_breaks(&mut html, breaks);
     changes::write_change_archive_section(&mut html, report);
     html.push_markup("<div class=\"two\">");
     write_members(&mut html, report);
@@ -94,6 +100,22 @@ fn write_snapshot_history(html: &mut Html, report: &StatusReport) {
         html.push_text_between("</td><td class=\"num wide\">", duration, "</td></tr>");
     }
     html.push_markup("</tbody></table></div></details></section>");
+}
+
+fn write_breaks(html: &mut Html, breaks: &[BreakReport]) {
+    if breaks.is_empty() {
+        return;
+    }
+
+    html.push_markup("<section><h2>Breaks in the history</h2><div class=\"scroll\"><table>");
+    html.push_markup("<thead><tr><th scope=\"col\">First seen</th><th scope=\"col\">Event</th>");
+    html.push_markup("</tr></thead><tbody>");
+    for report in breaks.iter().rev().take(20) {
+        html.push_text_between("<tr><td class=\"when\">", moment(report.origin.seen_at), "</td>");
+        html.push_text_between("<td>", report.origin.kind, "; ");
+        html.push_text_between("", report.other_side(), "</td></tr>");
+    }
+    html.push_markup("</tbody></table></div></section>");
 }
 
 fn write_footer(html: &mut Html, report: &StatusReport) {

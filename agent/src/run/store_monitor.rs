@@ -313,7 +313,7 @@ async fn summarize_repository(
     let snapshots = objects.ids.len() as u64;
     let images = objects.image_bytes();
     let deleted = cache.deleted_snapshots.clone();
-    Ok(CatalogSummary { snapshots, images, deleted, newest, clusters })
+    Ok(CatalogSummary { snapshots, images, deleted, newest, clusters, states: recent.states() })
 }
 
 /// Returns `true` if the snapshot data of `manifest` exists with the expected size. Data that is

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_repository::{Candidate, Clusters, VerificationStatus, newest};
+use etcdr_repository::{Candidate, Clusters, Lineages, SnapshotStates, VerificationStatus, newest};
 use etcdr_schemas::report::{TimelineEntry, TimelineOutcome};
-use etcdr_schemas::{ClusterId, Revision, SnapshotId};
+use etcdr_schemas::{ClusterId, SnapshotId};
 
 use crate::event::{CapturedSnapshot, CatalogSummary, ListedSnapshot};
 
@@ -26,6 +26,8 @@ pub(super) struct SnapshotHistory {
     entries: Vec<TimelineEntry>,
     /// The known snapshots. Stored separately because failures can push snapshots out of `entries`.
     known_snapshots: BTreeMap<SnapshotId, Candidate>,
+    /// The evidence about the lineages of the known snapshots.
+    states: SnapshotStates,
     /// The snapshots that this agent has found to be corrupt.
     corrupt_ids: BTreeSet<SnapshotId>,
     clusters: Clusters,
@@ -61,11 +63,9 @@ impl SnapshotHistory {
         self.known_snapshots.contains_key(id) && self.failover_snapshot != Some(*id) || is_deleted()
     }
 
-    /// Returns an earlier snapshot with a higher revision than `snapshot`, which indicates a
-    /// rollback.
-    pub(super) fn snapshot_before_rollback(&self, snapshot: &Candidate) -> Option<SnapshotId> {
-        newest::find_rollback_before(&self.sorted_known_snapshots(), snapshot)
-            .map(|earlier| earlier.id)
+    /// Groups the known snapshots into lineages.
+    pub(super) fn lineages(&self) -> Lineages {
+        Lineages::new(&self.sorted_known_snapshots(), &self.states)
     }
 
     /// Returns the ID of an etcd cluster's newest snapshot if that snapshot is known to be corrupt.
@@ -77,17 +77,6 @@ impl SnapshotHistory {
         newest
             .filter(|candidate| candidate.proof == VerificationStatus::Damaged)
             .map(|candidate| candidate.id)
-    }
-
-    /// Returns a snapshot with a higher revision than the cluster's current `revision`, which
-    /// indicates a rollback.
-    pub(super) fn snapshot_ahead_of(
-        &self,
-        cluster_id: ClusterId,
-        revision: Revision,
-    ) -> Option<SnapshotId> {
-        newest::find_snapshot_above_revision(&self.sorted_known_snapshots(), cluster_id, revision)
-            .map(|earlier| earlier.id)
     }
 
     fn sorted_known_snapshots(&self) -> Vec<Candidate> {
@@ -140,6 +129,8 @@ impl SnapshotHistory {
         self.last_saved = Some((manifest.id, now));
         self.failover_snapshot = captured.failed_over.then_some(manifest.id);
         self.insert_known_snapshot(candidate);
+        self.states.insert(manifest);
+        self.states.retain(|id| self.known_snapshots.contains_key(id));
     }
 
     fn build_entry(&self, candidate: &Candidate, schedule: Option<&str>) -> TimelineEntry {
@@ -264,6 +255,8 @@ impl SnapshotHistory {
                 existing.outcome = entry.outcome;
             }
         }
+        self.states.extend(&catalog.states);
+        self.states.retain(|id| self.known_snapshots.contains_key(id));
     }
 
     /// Returns the time of the newest known snapshot that was taken for `schedule`.

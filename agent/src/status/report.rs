@@ -5,7 +5,8 @@ use std::time::Duration;
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::archive::LastChange;
 use etcdr_repository::newest::{SKEW, order};
-use etcdr_repository::{Candidate, SnapshotTime};
+use etcdr_repository::{Candidate, Loss, SnapshotTime};
+use etcdr_schemas::lineage::BreakKind;
 use etcdr_schemas::report::{
     CopyStatus, MemberStatus, NewestStatus, ScheduleStatus, StatusReport, StatusWarning,
     StoreStatus,
@@ -31,12 +32,16 @@ pub(super) fn build_report(
 ) -> StatusReport {
     let reasons = not_ready_reasons(state, alive, now);
     let (newest_snapshot, repository) = newest_in_any_repository(state);
-    let newest = NewestStatus { repository, ..newest_snapshot_status(state, newest_snapshot, now) };
+    let lineages = state.snapshot_history.lineages();
+    let loss = newest_snapshot.and_then(|snapshot| lineages.loss_before(&snapshot.id, now));
+    let loss = loss.filter(|loss| loss.is_active);
+    let newest =
+        NewestStatus { repository, ..newest_snapshot_status(state, newest_snapshot, loss, now) };
     let drills = super::drill_status(state, now);
 
     let mut warnings = Vec::new();
     warnings.extend(snapshot_overdue_warning(agent, state, newest_snapshot, &newest, now));
-    warnings.extend(rollback_warning(state, &newest, now));
+    warnings.extend(rollback_warning(state, &newest, loss, now));
     warnings.extend(audit_corruption_warning(state, now));
     warnings.extend(replication_warnings(state, now));
     warnings.extend(drills.as_ref().and_then(|drills| super::drill_warning(agent, drills, now)));
@@ -235,15 +240,15 @@ fn newest_in_any_repository(state: &ObservedState) -> (Option<Candidate>, Option
 fn newest_snapshot_status(
     state: &ObservedState,
     snapshot: Option<Candidate>,
+    loss: Option<Loss>,
     now: DateTime<Utc>,
 ) -> NewestStatus {
     let id = snapshot.map(|snapshot| snapshot.id);
     let age =
         snapshot.and_then(|snapshot| snapshot.taken.age(now)).and_then(|age| age.to_std().ok());
     let target = state.limits.target_age;
-    let went_back_from =
-        snapshot.and_then(|snapshot| state.snapshot_history.snapshot_before_rollback(&snapshot));
-    let went_back_from = went_back_from.or(state.confirmed_rollback.map(|(earlier, _)| earlier));
+    let not_yet_saved = state.confirmed_rollback.map(|(earlier, _)| earlier);
+    let went_back_from = loss.map(|loss| loss.last).or(not_yet_saved);
 
     let is_rolled_back = went_back_from.is_some() || last_rolled_back_change(state, now).is_some();
     NewestStatus {
@@ -275,6 +280,7 @@ fn last_rolled_back_change(state: &ObservedState, now: DateTime<Utc>) -> Option<
 fn rollback_warning(
     state: &ObservedState,
     newest: &NewestStatus,
+    loss: Option<Loss>,
     now: DateTime<Utc>,
 ) -> Option<StatusWarning> {
     let (earlier_revision, since, recovery_point) =
@@ -295,10 +301,15 @@ fn rollback_warning(
         _ => String::new(),
     };
 
+    let event = match loss.map(|loss| loss.origin.kind) {
+        Some(BreakKind::Reset) => "The etcd cluster restarted with no data",
+        Some(BreakKind::Fork) => "The etcd cluster split into two with different data",
+        _ => "The etcd cluster was rolled back",
+    };
     let time = format_time(since);
     let text = message![
         format!(
-            "The etcd cluster was rolled back. At {time} it was at revision \
+            "{event}. At {time} it was at revision \
              {earlier_revision}{current_state}. To restore the earlier state, run "
         ),
         Subcommand::Restore.command().value(recovery_point),

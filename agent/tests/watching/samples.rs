@@ -124,7 +124,13 @@ pub fn catalog(newest: Vec<ListedSnapshot>, snapshots: u64) -> Event {
     let candidates: Vec<_> = newest.iter().map(|snapshot| snapshot.candidate).collect();
     let images = ImageBytes { listed: snapshots * (118 << 20), ..ImageBytes::default() };
     let clusters = Clusters::from_snapshots(&candidates);
-    Event::Catalog(CatalogSummary { snapshots, images, deleted: Vec::new(), newest, clusters })
+    Event::Catalog(CatalogSummary {
+        snapshots,
+        images,
+        newest,
+        clusters,
+        ..CatalogSummary::default()
+    })
 }
 
 /// Returns a replication event. The replica's newest snapshot is `newest_minutes` old, and a newer

@@ -3,7 +3,7 @@
 use chrono::{DateTime, Utc};
 use etcdr_operations::{archive, drill_reports, timeline};
 use etcdr_repository::SnapshotName;
-use etcdr_schemas::report::{PeriodKind, TimelinePeriod, TimelineReport};
+use etcdr_schemas::report::{BreakReport, PeriodKind, TimelinePeriod, TimelineReport, WithBreaks};
 use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
 
 use crate::failure::Result;
@@ -27,7 +27,8 @@ impl Args {
         let repository = global.open_repository().await?;
         let cluster = &global.cluster;
         let now = context::now();
-        let (mut periods, _) = timeline::read(&global.settings, &repository, now).await?;
+        let timeline::Backups { mut periods, breaks, .. } =
+            timeline::read_backups(&global.settings, &repository, now).await?;
 
         let max_reports = drill_reports::MAX_REPORTS;
         match drill_reports::read_for_cluster(
@@ -48,7 +49,7 @@ impl Args {
 
         let code = if periods.is_empty() { ExitCode::Warnings } else { ExitCode::Done };
         let report = TimelineReport { cluster: cluster.clone(), at: now, periods };
-        output::print(global.output, report, render_text)?;
+        output::print(global.output, WithBreaks::new(report, breaks), render_text)?;
         Ok(code)
     }
 }
@@ -64,7 +65,7 @@ async fn print_note_if_replica_is_newer(global: &Global) {
     output::print_notices(&[NoticeKind::ReplicaNewest.with(text)], global.quiet);
 }
 
-fn render_text(report: &TimelineReport) -> String {
+fn render_text(WithBreaks { report, breaks, .. }: &WithBreaks<TimelineReport>) -> String {
     if report.periods.is_empty() {
         return format!("cluster {} has no recovery points", report.cluster);
     }
@@ -76,10 +77,21 @@ fn render_text(report: &TimelineReport) -> String {
 
     let columns = [("FROM (UTC)", 0), ("TO", 0), ("REVISIONS", 1), ("RECOVERY POINTS", 0)];
     let table = output::render_table(columns, &rows);
-    match report.periods.last().map(|last| last.kind) {
+    let table = match report.periods.last().map(|last| last.kind) {
         Some(PeriodKind::Changes) => format!("{table}\n{}", super::stream::archive_end_note()),
         _ => table,
-    }
+    };
+    table + &render_breaks(breaks)
+}
+
+/// Returns the text that follows a table of backups: one paragraph for each break between them.
+pub(super) fn render_breaks(breaks: &[BreakReport]) -> String {
+    let render = |report: &BreakReport| {
+        let origin = report.origin;
+        let time = origin.seen_at.format("%Y-%m-%d %H:%M:%S");
+        format!("\n\n{time}  {}\n  {}", origin.kind, report.other_side())
+    };
+    breaks.iter().map(render).collect()
 }
 
 /// Returns the table row for a period. `timeline_end` is the end time of the last period.

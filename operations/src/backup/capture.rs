@@ -10,9 +10,11 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use etcdr_node::ConnectOptions;
 use etcdr_repository::{
-    Committed, ProvenImage, Recipients, Repository, SealOptions, SigningKey, Succession,
+    Committed, Predecessors, ProvenImage, Recipients, Repository, SealOptions, SigningKey,
+    Succession,
 };
 use etcdr_restore_engine::facts::ImageFacts;
+use etcdr_restore_engine::stream::SnapshotScanner;
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::claim::Trigger;
 use etcdr_schemas::config::CaptureConfig;
@@ -28,7 +30,7 @@ use crate::backup::host_files;
 use crate::setup::settings::Settings;
 use crate::support::schedule::in_window;
 use crate::{Clock, Error};
-use comparison::HashComparison;
+use comparison::{HashComparison, PreviousHashComparison};
 use health::ClusterHealth;
 use ingest::{SnapshotUploadTarget, UploadedSnapshot};
 use query::{FailedQuery, OptionalEtcdQuery, run_optional_query};
@@ -53,6 +55,7 @@ mod comparison;
 mod hash_requests;
 pub(crate) mod health;
 pub(crate) mod ingest;
+mod lineage;
 mod pace;
 pub(crate) mod policy;
 pub(crate) mod query;
@@ -208,10 +211,11 @@ pub async fn save<G: Gate>(
     let examine_start = Instant::now();
     let source = source::choose_source_member(request.endpoints.clone(), request.max_lag).await?;
     let cluster_id = source.status().map(|status| status.cluster_id);
-    let (health, previous) = tokio::join!(
-        health::query_health(&source),
-        comparison::load_previous_comparison(repository, &request.cluster, cluster_id),
-    );
+    // The earlier snapshots are read before the linearizable read, so that the new snapshot must
+    // include all of them unless the history broke.
+    let recent = lineage::read_recent_manifests(repository, &request.cluster, clock()).await;
+    let health = health::query_health(&source).await;
+    let previous = PreviousHashComparison::find(&recent, cluster_id);
     let examine = examine_start.elapsed();
 
     let mut context = SnapshotSaveContext {
@@ -220,6 +224,7 @@ pub async fn save<G: Gate>(
         clock,
         progress,
         health: &health,
+        predecessors: Predecessors::select(&recent, cluster_id),
         stage_durations: Stages { examine, ..Stages::default() },
     };
 
@@ -319,6 +324,7 @@ struct SnapshotSaveContext<'a> {
     clock: &'a Clock,
     progress: &'a Arc<dyn Progress>,
     health: &'a ClusterHealth,
+    predecessors: Predecessors,
     stage_durations: Stages,
 }
 
@@ -356,6 +362,8 @@ impl SnapshotSaveContext<'_> {
         pace.inspect(|pace| pace.set_total_bytes(stream.total()));
         self.progress.begin("saving", Some(stream.total()));
 
+        let reported = source.status().map(|status| status.revision).unwrap_or_default();
+        let revision = self.health.revision.max(reported);
         let nonce_offset = u32::try_from(index).unwrap_or(u32::MAX);
         let target = SnapshotUploadTarget {
             repository: self.repository,
@@ -364,6 +372,7 @@ impl SnapshotSaveContext<'_> {
             started_at,
             snapshot_id_nonce: self.request.nonce.wrapping_add(nonce_offset),
             stream_throttle: pace,
+            scanner: SnapshotScanner::new().measuring(revision, self.predecessors.ranges()),
         };
         let ingested = ingest::store_snapshot_stream(target, stream, self.progress).await?;
         Ok(StoredSnapshotData {
@@ -382,7 +391,7 @@ impl SnapshotSaveContext<'_> {
         gate: &G,
     ) -> Result<SaveOutcome, G::Error> {
         let StoredSnapshotData { ingested, started_at, stream_duration } = image;
-        let UploadedSnapshot { id, verified_object, scan_result, timing } = ingested;
+        let UploadedSnapshot { id, verified_object, scan_result, measured, timing } = ingested;
         let health = self.health;
         let facts = scan_result.facts;
 
@@ -436,6 +445,8 @@ impl SnapshotSaveContext<'_> {
             replaces: None,
             extra: serde_json::Map::new(),
         };
+
+        let manifest = lineage::assign(manifest, measured, &self.predecessors);
 
         let commit_start = Instant::now();
         let Committed { manifest, succession } =

@@ -9,6 +9,7 @@ use etcdr_repository::newest::SKEW;
 use etcdr_repository::{Committed, RecentSnapshots, Repository, SealOptions, SigningKey};
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::facts::{ImageFacts, Membership};
+use etcdr_restore_engine::stream::SnapshotScanner;
 use etcdr_restore_engine::stream::{FileFormat, as_snapshot_file};
 use etcdr_schemas::manifest::{self, Image, ImageKind, Manifest, Source};
 use etcdr_schemas::{
@@ -114,6 +115,7 @@ pub async fn import(
         started_at,
         snapshot_id_nonce: request.nonce,
         stream_throttle: None,
+        scanner: SnapshotScanner::new(),
     };
     let UploadedSnapshot { id, verified_object, scan_result, .. } =
         ingest::store_snapshot_stream(target, stream, progress).await?;

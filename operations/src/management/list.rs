@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{
-    Candidate, Clusters, Error, HoldState, Inventory, PublicKey, Repository, SnapshotTime,
-    VerificationStatus, newest,
+    Candidate, Clusters, Error, HoldState, Inventory, Lineages, PublicKey, Repository,
+    SnapshotTime, VerificationStatus, newest,
 };
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::report::{SnapshotList, SnapshotSummary, Unusable};
@@ -55,6 +55,20 @@ pub async fn snapshots(
     drill_keys: &[PublicKey],
     now: DateTime<Utc>,
 ) -> Result<Listed, Error> {
+    Ok(snapshots_with_lineages(repository, cluster, memory, drill_keys, now).await?.0)
+}
+
+/// Lists the snapshots like [`snapshots`], and also groups them into lineages.
+///
+/// # Errors
+/// See [`snapshots`].
+pub async fn snapshots_with_lineages(
+    repository: &Repository,
+    cluster: &ClusterName,
+    memory: &Memory,
+    drill_keys: &[PublicKey],
+    now: DateTime<Utc>,
+) -> Result<(Listed, Lineages), Error> {
     let mut manifests: BTreeMap<SnapshotId, ManifestSummary> = BTreeMap::new();
     let inventory = Inventory::read(repository, cluster, |id, examined| {
         if let Ok(examined) = examined
@@ -80,7 +94,8 @@ pub async fn snapshots(
     let clusters = Clusters::from_snapshots(newest::window(&candidates));
     let mut snapshots = Vec::new();
     let mut image_lookups = 0;
-    for (index, candidate) in candidates.iter().enumerate() {
+    let lineages = Lineages::new(&candidates, &inventory.states);
+    for candidate in &candidates {
         let Some(manifest) = manifests.remove(&candidate.id) else { continue };
         let proof = proofs.get(&candidate.id);
         let listed = inventory.objects.images.get(manifest.data_object_key.as_str());
@@ -97,9 +112,10 @@ pub async fn snapshots(
             (proof == Some(&VerificationStatus::Damaged)).then_some(FAILED_AUDIT_REASON)
         };
         let held = holds.get(&candidate.id).and_then(HoldState::hold_description);
-        let earlier = candidates.get(index + 1..).unwrap_or_default();
-        let went_back_from =
-            newest::find_rollback_before(earlier, candidate).map(|earlier| earlier.id);
+        let loss = lineages.loss_before(&candidate.id, now);
+        let loss =
+            loss.filter(|loss| loss.is_reported() && loss.cluster_id == candidate.cluster_id);
+        let went_back_from = loss.map(|loss| loss.last);
         let proven_at = drills.get(&candidate.id).copied();
         let verified = proof == Some(&VerificationStatus::Audited) || proven_at.is_some();
         let entry = manifest.into_list_entry(candidate, damaged, &clusters, held);
@@ -118,7 +134,8 @@ pub async fn snapshots(
 
     let listing = inventory.objects.listing();
     let missing = memory.missing(repository, cluster, &listing, now).await?;
-    Ok(Listed { list, notes: Vec::new(), notices: Vec::new(), missing }.with_notices(notes))
+    let listed = Listed { list, notes: Vec::new(), notices: Vec::new(), missing };
+    Ok((listed.with_notices(notes), lineages))
 }
 
 /// Returns the value in `result`. On error, adds a note about `subject` and returns the default.

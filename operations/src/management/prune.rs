@@ -19,8 +19,8 @@ use chrono::{DateTime, Duration, Utc};
 use etcdr_repository::retention::{self, Policy, Verdict};
 use etcdr_repository::sweep::{MAX_LISTED, SweepOptions};
 use etcdr_repository::{
-    Candidate, Error as RepositoryError, HoldState, Inventory, RecordedDeletions, Repository,
-    StoreFault, SweepSummary, newest,
+    Candidate, Error as RepositoryError, HoldState, Inventory, Lineages, RecordedDeletions,
+    Repository, StoreFault, SweepSummary, newest,
 };
 use etcdr_schemas::config::Retention;
 use etcdr_schemas::plural::counted;
@@ -194,7 +194,8 @@ fn decide_snapshot_retention(
     holds: &BTreeMap<SnapshotId, HoldState>,
 ) -> Vec<Verdict> {
     let replaced = inventory.take_replaced(&mut candidates);
-    let mut verdicts = retention::decide(policy, &candidates, holds);
+    let policy = policy.keeping_ended(&Lineages::new(&candidates, &inventory.states));
+    let mut verdicts = retention::decide(&policy, &candidates, holds);
     verdicts.extend(replaced.iter().map(|(old, new)| retention::replaced(old, new, holds)));
     verdicts.sort_unstable_by_key(|verdict| Reverse(verdict.candidate.id));
     verdicts

@@ -193,9 +193,9 @@ pub async fn snapshot(
     findings.extend(anomalies.iter().filter_map(|anomaly| {
         let kind = match anomaly {
             SnapshotAnomaly::MarkedSuspect(_) => SUSPECT,
-            SnapshotAnomaly::RevisionDecreased { .. } => REVISION_BACK,
-            // This anomaly is reported during a restore instead.
-            SnapshotAnomaly::ClusterStartedEmpty { .. } => return None,
+            SnapshotAnomaly::AfterLoss(loss) if loss.is_reported() => REVISION_BACK,
+            // These anomalies are reported when the name is resolved instead.
+            SnapshotAnomaly::AfterLoss(_) | SnapshotAnomaly::AfterOtherCluster(..) => return None,
         };
         Some(kind.at(id.to_string(), anomaly.to_string()))
     }));

@@ -19,6 +19,7 @@ mod examples;
 mod external_snapshots;
 mod inspect;
 mod key;
+mod lineages;
 mod node;
 mod open;
 mod packaging;

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::Alarm;
 use etcdr_schemas::report::{CertificateStatus, QuotaStatus};
 use etcdr_schemas::{ClusterId, Quorum};
@@ -34,7 +35,7 @@ impl ObservedState {
         self.inconsistent_members.retain(|id| members.iter().any(|member| member.id == *id));
 
         self.local_cluster_id = cluster_of(members).or(self.local_cluster_id);
-        self.detect_rollback();
+        self.detect_rollback(now);
 
         let all_unreachable = self.members.iter().all(|member| member.state.is_err());
         let all_of_several_unreachable = all_unreachable && self.members.len() > 1;
@@ -94,13 +95,15 @@ impl ObservedState {
     ///
     /// This reveals a cluster that was started on empty or outdated disks long before its next
     /// snapshot would.
-    fn detect_rollback(&mut self) {
+    fn detect_rollback(&mut self, now: DateTime<Utc>) {
         let states = self.members.iter().filter_map(|member| member.state.as_ref().ok());
         let leader = states.into_iter().find(|state| state.leader);
         let (Some(leader), Some(cluster_id)) = (leader, self.local_cluster_id) else { return };
 
         let revision = leader.revision;
-        let snapshot_ahead = self.snapshot_history.snapshot_ahead_of(cluster_id, revision);
+        let live = State::new(Some(cluster_id), revision, None).current();
+        let loss = self.snapshot_history.lineages().loss_before_live(&live, now);
+        let snapshot_ahead = loss.map(|loss| loss.last);
         let previous = std::mem::replace(&mut self.suspected_rollback, snapshot_ahead);
         let confirmed = snapshot_ahead.filter(|_| previous == snapshot_ahead);
         self.confirmed_rollback = confirmed.map(|earlier| (earlier, revision));

@@ -4,9 +4,12 @@ use etcdr_operations::list::{self, Listed};
 use etcdr_operations::trust::memory::Memory;
 use etcdr_operations::{clusters, verify};
 use etcdr_schemas::plural::counted;
-use etcdr_schemas::report::{FileList, FileState, SnapshotFile, SnapshotList, SnapshotSummary};
+use etcdr_schemas::report::{
+    FileList, FileState, SnapshotFile, SnapshotList, SnapshotSummary, WithBreaks,
+};
 use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind};
 
+use crate::commands::timeline::render_breaks;
 use crate::failure::Result;
 use crate::files::ExternalSnapshots;
 use crate::options::Global;
@@ -43,7 +46,8 @@ impl Args {
         let cluster = &global.cluster;
         let drill_keys = global.settings.drill_public_keys()?;
 
-        let listed = list::snapshots(&repository, cluster, &memory, &drill_keys, now).await?;
+        let (listed, lineages) =
+            list::snapshots_with_lineages(&repository, cluster, &memory, &drill_keys, now).await?;
         let notes = listed.notices();
         let Listed { mut list, missing, .. } = listed;
 
@@ -73,7 +77,7 @@ impl Args {
 
         let is_intact = list.unusable.is_empty() && missing.is_empty();
         let code = if is_intact { ExitCode::Done } else { ExitCode::Warnings };
-        output::print(global.output, list, render_text)?;
+        output::print(global.output, WithBreaks::new(list, lineages.breaks()), render_text)?;
         Ok(code)
     }
 }
@@ -105,7 +109,7 @@ fn notes_below_table(list: &SnapshotList) -> Vec<Notice> {
     notes
 }
 
-fn render_text(list: &SnapshotList) -> String {
+fn render_text(WithBreaks { report: list, breaks, .. }: &WithBreaks<SnapshotList>) -> String {
     let ids = ShortSnapshotIds::new(list.snapshots.iter().map(|snapshot| &snapshot.id));
     let rows = list.snapshots.iter().map(|snapshot| {
         let taken = snapshot.taken_at.map(|time| time.format("%Y-%m-%d %H:%M:%S").to_string());
@@ -129,7 +133,7 @@ fn render_text(list: &SnapshotList) -> String {
         ("ETCD", 4),
         ("REMARKS", 0),
     ];
-    output::render_table(columns, &rows.collect::<Vec<_>>())
+    output::render_table(columns, &rows.collect::<Vec<_>>()) + &render_breaks(breaks)
 }
 
 /// Returns the text of a snapshot's REMARKS column.

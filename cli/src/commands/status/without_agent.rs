@@ -9,6 +9,7 @@ use etcdr_operations::timeline;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::config::EtcdConfig;
 use etcdr_schemas::manifest::{Alarm, Encryption};
+use etcdr_schemas::report::BreakReport;
 use etcdr_schemas::{Notice, NoticeKind, Subcommand, message};
 
 use crate::failure::{Failure, Result};
@@ -63,7 +64,8 @@ async fn latest_recovery_point_notes(
     let repository = global.open_repository().await?;
     let cluster = &global.cluster;
     let now = context::now();
-    let (periods, snapshots) = timeline::read(&global.settings, &repository, now).await?;
+    let timeline::Backups { periods, snapshots, lineages, breaks, .. } =
+        timeline::read_backups(&global.settings, &repository, now).await?;
     let Some(until) = periods.last().map(|last| last.to) else {
         let text = format!("{agent_problem}; cluster {cluster} has no recovery points");
         return Ok(vec![NoticeKind::StatusNoRecoveryPoint.with(text)]);
@@ -81,6 +83,14 @@ async fn latest_recovery_point_notes(
         text = message![text, ". If the cluster is lost, ", restore, " restores it"];
     }
     let mut notes = vec![NoticeKind::StatusLatestRecoveryPoint.with(text)];
+
+    let loss = snapshots.first().and_then(|newest| lineages.loss_before(&newest.id, now));
+    let is_active = |report: &&BreakReport| {
+        loss.is_some_and(|loss| loss.is_active && loss.origin == report.origin)
+    };
+    notes.extend(breaks.iter().find(is_active).map(|report| {
+        NoticeKind::RevisionWentBack.with(format!("{}; {}", report.origin, report.other_side()))
+    }));
 
     let needs_key = etcd != EtcdAvailability::Serving && !has_decryption_key(global);
     if let Some(newest) = snapshots.first().filter(|_| needs_key) {

@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::Repository;
 use etcdr_schemas::manifest::{
     Agreement, AgreementKind, ComputedHashes, FullAgreement, HashKv, Manifest,
 };
-use etcdr_schemas::{ClusterId, ClusterName, SnapshotId};
+use etcdr_schemas::{ClusterId, SnapshotId};
 
 use super::agreement::{self, HashVerdict, MissingHashReason};
 use super::hash_requests::{self, MemberToHash};
@@ -24,35 +23,15 @@ pub(crate) struct PreviousHashComparison {
     pub(crate) uncached_hashes: Option<ComputedHashes>,
 }
 
-/// The number of recent manifests to search. The newest one may belong to another etcd cluster with
-/// the same cluster name.
-const MAX_SEARCHED_SNAPSHOTS: usize = 8;
-
-/// The timeout for reading recent manifests. If it expires, the members are compared as if there
-/// were no earlier snapshots.
-const MANIFEST_READ_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Reads the comparison state from the newest snapshot of the etcd cluster `cluster_id`. Returns an
-/// empty state if there is no such snapshot or the read fails.
-pub(crate) async fn load_previous_comparison(
-    repository: &Repository,
-    name: &ClusterName,
-    cluster_id: Option<ClusterId>,
-) -> PreviousHashComparison {
-    let read = async {
-        let ids = repository.list(name).await.ok()?.ids;
-        let recent_ids: Vec<SnapshotId> = ids.into_iter().take(MAX_SEARCHED_SNAPSHOTS).collect();
-        let (manifests, _) = repository.manifests(name, &recent_ids).await;
-
-        let is_same_cluster =
-            |manifest: &Manifest| cluster_id.is_some() && manifest.cluster_id == cluster_id;
-        let newest = manifests.into_iter().map(|loaded| loaded.manifest).find(is_same_cluster)?;
-        Some(PreviousHashComparison::from_manifest(&newest))
-    };
-    tokio::time::timeout(MANIFEST_READ_TIMEOUT, read).await.ok().flatten().unwrap_or_default()
-}
-
 impl PreviousHashComparison {
+    /// Returns the comparison state of the newest snapshot of the etcd cluster `cluster_id`, or an
+    /// empty state if there is none. `recent` is ordered newest first.
+    pub(crate) fn find(recent: &[Manifest], cluster_id: Option<ClusterId>) -> Self {
+        let is_same_cluster =
+            |manifest: &&Manifest| cluster_id.is_some() && manifest.cluster_id == cluster_id;
+        recent.iter().find(is_same_cluster).map(Self::from_manifest).unwrap_or_default()
+    }
+
     fn from_manifest(manifest: &Manifest) -> Self {
         let uncached_hashes =
             manifest.agreement.as_ref().and_then(|agreement| agreement.computed.clone());

@@ -11,6 +11,7 @@ use etcdr_repository::{
 };
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::index::IndexWriter;
+use etcdr_restore_engine::lineage::Measured;
 use etcdr_restore_engine::stream::{ScannedSnapshot, SnapshotScanner};
 use etcdr_schemas::{ClusterName, Progress, Sha256State, SnapshotId};
 use futures_util::{Stream, StreamExt as _, pin_mut};
@@ -31,6 +32,8 @@ pub(crate) struct SnapshotUploadTarget<'a> {
     pub(crate) snapshot_id_nonce: u32,
     /// The limits on the rate and duration of the stream, or `None` for no limits.
     pub(crate) stream_throttle: Option<&'a Pace>,
+    /// The scanner that the data passes through.
+    pub(crate) scanner: SnapshotScanner,
 }
 
 /// Snapshot data that has been stored and verified, and is ready for a manifest.
@@ -40,6 +43,8 @@ pub(crate) struct UploadedSnapshot {
     pub(crate) verified_object: ProvenImage,
     /// The checksum and metadata that were extracted from the stream.
     pub(crate) scan_result: ScannedSnapshot,
+    /// The evidence about the snapshot's lineage, if the scanner was asked for it.
+    pub(crate) measured: Option<Measured>,
     pub(crate) timing: SnapshotUploadTiming,
 }
 
@@ -76,9 +81,10 @@ pub(crate) async fn store_snapshot_stream<E: Into<Error>>(
         started_at,
         snapshot_id_nonce: nonce,
         stream_throttle: pace,
+        scanner,
     } = target;
     let tap = UploadScanner {
-        scanner: SnapshotScanner::new(),
+        scanner,
         key_index_writer: Some(IndexWriter::default()),
         scan_result: None,
     };
@@ -99,7 +105,7 @@ pub(crate) async fn store_snapshot_stream<E: Into<Error>>(
     let stream_elapsed = start.elapsed();
     let (staged, tap) = upload.finish().await.map_err(unwrap_scanner_error)?;
     progress.end();
-    let scan_result = tap.scan_result.ok_or(RepositoryError::Stopped)?;
+    let (scan_result, measured) = tap.scan_result.ok_or(RepositoryError::Stopped)?;
 
     // The ID contains the revision found in the data. The revision that etcd reported earlier may
     // be outdated, because writes continue during a snapshot.
@@ -116,7 +122,7 @@ pub(crate) async fn store_snapshot_stream<E: Into<Error>>(
                 upload: upload_elapsed.saturating_sub(stream_elapsed),
                 read_back: start.elapsed().saturating_sub(upload_elapsed),
             };
-            Ok(UploadedSnapshot { id, verified_object, scan_result, timing })
+            Ok(UploadedSnapshot { id, verified_object, scan_result, measured, timing })
         }
         Err(error) => {
             // Report the read-back error even if the cleanup fails. An orphaned object is harmless.
@@ -156,7 +162,7 @@ struct UploadScanner {
     /// The writer of the key index, or `None` once it has stopped producing entries.
     key_index_writer: Option<IndexWriter>,
     /// The result of the scan, available after the last chunk.
-    scan_result: Option<ScannedSnapshot>,
+    scan_result: Option<(ScannedSnapshot, Option<Measured>)>,
 }
 
 impl Tap for UploadScanner {
@@ -177,7 +183,7 @@ impl Tap for UploadScanner {
     }
 
     fn finish(&mut self) -> Result<(), BoxError> {
-        self.scan_result = Some(std::mem::take(&mut self.scanner).finish()?);
+        self.scan_result = Some(std::mem::take(&mut self.scanner).finish_measuring()?);
         Ok(())
     }
 }

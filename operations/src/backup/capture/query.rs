@@ -34,7 +34,7 @@ pub(crate) enum OptionalEtcdQuery {
 
 impl OptionalEtcdQuery {
     /// Returns the code that identifies this query in a manifest.
-    const fn manifest_code(self) -> &'static str {
+    pub(super) const fn manifest_code(self) -> &'static str {
         match self {
             Self::Status => "status",
             Self::Members => "members",

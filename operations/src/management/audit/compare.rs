@@ -179,6 +179,7 @@ mod tests {
                 chunk_list_size: None,
                 previous_manifest_sha256: None,
                 replaced_snapshot: None,
+                state: None,
                 repository_id: None,
                 is_taken_by_etcdr: true,
                 taken_at: None,

@@ -6,6 +6,7 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::{
     Candidate, Error as RepositoryError, ExaminedManifest, SnapshotTime, VerificationStatus, layout,
 };
+use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::{Encryption, ImageKind, Manifest, ManifestError};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::Finding;
@@ -13,7 +14,7 @@ use etcdr_schemas::{ClusterId, ClusterName, Revision, Sha256Digest, SnapshotId};
 
 use super::kinds;
 
-/// The summary of a manifest that stays in memory during an audit, about 300 bytes.
+/// The summary of a manifest that stays in memory during an audit, about 1 KiB.
 #[derive(Debug, Clone)]
 pub(super) struct AuditedManifest {
     pub(super) id: SnapshotId,
@@ -64,6 +65,8 @@ pub(super) struct ManifestDetails {
     pub(super) cluster_id: Option<ClusterId>,
     /// The recipients of the snapshot data. Empty if the data is not encrypted.
     pub(super) recipients: Box<[Box<str>]>,
+    /// The evidence about the snapshot's lineage, without the ranges of its fingerprint.
+    pub(super) state: Option<Box<State>>,
 }
 
 impl AuditedManifest {
@@ -162,7 +165,10 @@ pub(super) fn check_manifest(
 }
 
 fn extract_details(manifest: &Manifest) -> ManifestDetails {
+    let mut state = State::from_manifest(manifest);
+    state.fingerprint.ranges = Vec::new();
     ManifestDetails {
+        state: Some(Box::new(state)),
         data_object_key: manifest.image.key.as_str().into(),
         stored_size: manifest.image.stored_size,
         chunk_list_size: manifest.image.pieces.as_ref().map(|list| list.size),

@@ -6,8 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use chrono::{DateTime, Duration, Utc};
 use etcdr_repository::ledger::{DeletedChains, Ledger};
 use etcdr_repository::newest::WINDOW;
-use etcdr_repository::{Candidate, Clusters, SnapshotTime, VerificationStatus, layout, newest};
-use etcdr_schemas::report::Finding;
+use etcdr_repository::{
+    Candidate, Clusters, Lineages, SnapshotStates, SnapshotTime, VerificationStatus, layout, newest,
+};
+use etcdr_schemas::report::{BreakReport, Finding, Severity};
 use etcdr_schemas::{ClusterId, ClusterName, Revision, Sha256Digest, SnapshotId};
 
 use super::kinds;
@@ -42,9 +44,11 @@ pub(super) fn manifest_sequence_findings(
 ) -> Vec<Finding> {
     let manifest_key = |fact: &AuditedManifest| layout::manifest(cluster, &fact.id).to_string();
     let mut findings = manifest_chain_findings(facts, ledger, now, &manifest_key);
-    findings.extend(consecutive_snapshot_findings(facts, now, &manifest_key));
-
     let candidates: Vec<_> = facts.iter().filter_map(|fact| fact.to_candidate(now)).collect();
+    let lineages = Lineages::new(&candidates, &snapshot_states(facts));
+    findings.extend(consecutive_snapshot_findings(facts, &lineages, now, &manifest_key));
+    findings.extend(loss_findings(cluster, &candidates, &lineages, now));
+
     let interleaved = Clusters::from_snapshots(&candidates).interleaved;
     if !interleaved.is_empty() {
         let ids: Vec<_> = interleaved.iter().map(ToString::to_string).collect();
@@ -64,6 +68,40 @@ pub(super) fn manifest_sequence_findings(
         findings.push(kinds::CLOCK_FUTURE.at(manifest_key(fact), message));
     }
     findings
+}
+
+fn snapshot_states(facts: &[AuditedManifest]) -> SnapshotStates {
+    let mut states = SnapshotStates::default();
+    for fact in facts {
+        if let Some(ManifestDetails { state: Some(state), is_suspect, .. }) = fact.details() {
+            states.insert_state(fact.id, (**state).clone(), *is_suspect);
+        }
+    }
+    states
+}
+
+/// Reports the rollbacks, resets and forks within an etcd cluster. Retention keeps the snapshot
+/// before each of them, so they are warnings only while the alarm is active.
+fn loss_findings(
+    cluster: &ClusterName,
+    candidates: &[Candidate],
+    lineages: &Lineages,
+    now: DateTime<Utc>,
+) -> Vec<Finding> {
+    let to_finding = |report: BreakReport| {
+        let first = candidates.iter().find(|candidate| candidate.id == report.first_snapshot)?;
+        let is_loss = report.origin.kind.is_loss() && report.last_snapshot.is_some();
+        if !is_loss || report.origin.previous_cluster_id != first.cluster_id {
+            return None;
+        }
+
+        let message = format!("{}; {}", report.origin, report.other_side());
+        let key = layout::manifest(cluster, &first.id).to_string();
+        let finding = kinds::REVISION_BACK.at(key, message);
+        let is_active = lineages.loss_before(&first.id, now).is_some_and(|loss| loss.is_active);
+        Some(if is_active { finding } else { Finding { severity: Severity::Notice, ..finding } })
+    };
+    lineages.breaks().into_iter().filter_map(to_finding).collect()
 }
 
 /// Returns the chain links that the deletion log records for snapshots that are not in `facts`.
@@ -167,12 +205,13 @@ fn manifest_chain_findings(
 }
 
 /// Reports changes of the etcd cluster ID between consecutive snapshots, and revision regressions
-/// within one etcd cluster.
+/// within one lineage.
 ///
 /// Imported snapshots are ignored because they can come from anywhere. Snapshots dated in the
 /// future are ignored because their position is unknown.
 fn consecutive_snapshot_findings(
     facts: &[AuditedManifest],
+    lineages: &Lineages,
     now: DateTime<Utc>,
     manifest_key: &dyn Fn(&AuditedManifest) -> String,
 ) -> Vec<Finding> {
@@ -184,6 +223,7 @@ fn consecutive_snapshot_findings(
     let mut findings = Vec::new();
     for (index, (fact, details)) in captured.iter().enumerate() {
         let next = newer.insert(details.cluster_id, (fact, details.revision));
+        let next = next.filter(|(next, _)| !lineages.are_apart(&next.id, &fact.id));
         if let Some((next, revision)) = next.filter(|(_, revision)| *revision < details.revision) {
             let message = format!(
                 "the snapshot is at revision {revision}, but the earlier snapshot {} is at \
@@ -313,6 +353,7 @@ mod tests {
             chunk_list_size: None,
             previous_manifest_sha256: previous.map(digest),
             replaced_snapshot: None,
+            state: None,
             repository_id: None,
             is_taken_by_etcdr: true,
             taken_at: None,

@@ -15,6 +15,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::check_results::{DrillAndAuditReader, DrillAndAuditResults};
 use crate::setup::settings::Settings;
+use crate::snapshots::anomalies::find_loss;
 use crate::snapshots::files::{
     ClusterFiles, Error, Fetcher, FileFetchBudget, FileRepository, FreshnessCheck,
     MAX_COMPARISON_TOTAL_BYTES, MAX_RECENT_FILES, configured_target_age,
@@ -191,6 +192,7 @@ async fn read_snapshots(
     let revisions_increase =
         window.is_sorted_by(|newer, older| newer.revision() >= older.revision());
     let mut usable = Vec::new();
+    let mut manifests = Vec::new();
     let mut faults = Vec::new();
     let mut has_restorable = false;
     for (index, id) in window.iter().enumerate() {
@@ -208,6 +210,7 @@ async fn read_snapshots(
         has_restorable |=
             snapshot.candidate.proof.is_healthy() && snapshot.candidate.taken.time().is_some();
         usable.push(snapshot.candidate);
+        manifests.extend(snapshot.loaded.map(|loaded| loaded.manifest));
     }
     report_unreadable_snapshots(status, &faults);
 
@@ -226,6 +229,14 @@ async fn read_snapshots(
     status.newest = Some(newest.id.to_string());
     status.taken_at = newest.taken.time();
     status.newest_bytes = Some(newest.stored_size);
+    if let Some(manifest) = manifests.iter().find(|manifest| manifest.id == newest.id)
+        && let Some(loss) =
+            find_loss(reader.repository, &overview.listing, manifest, reader.now).await
+        && loss.is_active
+    {
+        let text = format!("{}; the data that it lost is in snapshot {}", loss.origin, loss.last);
+        status.add(ProblemKind::Stale, text);
+    }
 
     let earlier_sizes = usable
         .iter()

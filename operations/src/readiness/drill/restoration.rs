@@ -9,6 +9,7 @@ use etcdr_node::{Client, EtcdBinary};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::check::Records;
 use etcdr_restore_engine::local::LocalFile;
+use etcdr_schemas::lineage::{State, relate};
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::report::{DrillRpo, DrillStage, DrilledSnapshot, RestoreReceipt};
 use etcdr_schemas::{
@@ -374,7 +375,9 @@ impl ScenarioRunner<'_> {
         let last_change = self.last_archived_change(manifest, now).await;
         let revision = last_change.map_or(manifest.revision, |change| change.revision);
 
+        let saved = State::from_manifest(manifest);
         let mut revisions_ahead: Option<i64> = None;
+        let mut has_break = false;
         // Without a cluster ID, there is no way to confirm that an endpoint is the same cluster.
         let endpoints = manifest.cluster_id.and_then(|_| self.settings.endpoints().ok());
         for options in endpoints.unwrap_or_default() {
@@ -382,11 +385,16 @@ impl ScenarioRunner<'_> {
             if let Ok(status) = status.await
                 && Some(status.cluster_id) == manifest.cluster_id
             {
+                let mut live =
+                    State::new(manifest.cluster_id, status.revision, Some(status.raft_index));
+                live.is_current = status.leader == Some(status.member_id);
+                has_break |= relate(&saved, &live).is_break();
                 revisions_ahead =
                     revisions_ahead.max(Some(status.revision.0.saturating_sub(revision.0)));
             }
         }
-        let revisions_ahead = revisions_ahead.map(|count| count.max(0));
+        // Across a break, the difference between two revisions is not a number of writes.
+        let revisions_ahead = revisions_ahead.map(|count| count.max(0)).filter(|_| !has_break);
 
         let backups = Backups {
             secondary: None,

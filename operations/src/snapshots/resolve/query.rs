@@ -151,8 +151,10 @@ impl<'a> Query<'a> {
         let anomalies =
             anomalies::detect_anomalies(finder.repository, &snapshot.listing, manifest, finder.now)
                 .await;
-        notices.extend(anomalies.iter().map(SnapshotAnomaly::notice));
-        if anomalies.is_empty() && name.is_latest() {
+        notices.extend(anomalies.iter().map(|anomaly| anomaly.notice(name.is_relative())));
+        // The change archive may have a later point before a rollback than the snapshots do.
+        let is_same_cluster = |anomaly| matches!(anomaly, &SnapshotAnomaly::AfterLoss(_));
+        if anomalies.iter().all(is_same_cluster) && name.is_latest() {
             // Ignore errors, because a faulty change archive does not make the snapshot unusable.
             let archive = Finder { local_state: None, ..*finder };
             let newest = archive.find(MomentName::Now, None).await.ok().flatten();
@@ -199,13 +201,13 @@ pub(crate) async fn base_snapshot_warnings(
 
     let anomalies = anomalies::detect_anomalies(repository, &listing, &base, now).await;
     let warnings = anomalies.iter().filter_map(|anomaly| match anomaly {
-        SnapshotAnomaly::ClusterStartedEmpty { .. } => Some(anomaly.notice()),
+        SnapshotAnomaly::AfterOtherCluster(..) => Some(anomaly.notice(true)),
         SnapshotAnomaly::MarkedSuspect(reason) => Some(
             NoticeKind::SnapshotSuspect
                 .with(format!("the base snapshot {} is suspect: {reason}", base.id)),
         ),
         // The change archive reports a rollback more precisely.
-        SnapshotAnomaly::RevisionDecreased { .. } => None,
+        SnapshotAnomaly::AfterLoss(_) => None,
     });
     Ok(warnings.collect())
 }

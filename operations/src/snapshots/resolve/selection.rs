@@ -8,6 +8,7 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::{
     Candidate, Error as RepositoryError, Identities, Repository, SnapshotName, newest,
 };
+use etcdr_schemas::lineage::{BreakKind, State, relate};
 use etcdr_schemas::{ClusterId, ClusterName, Message, Notice, NoticeKind, Revision, message};
 
 use super::Query;
@@ -39,6 +40,8 @@ impl Selection {
 struct RecoveryPointMatch {
     /// The snapshot, or the base of the point in time.
     snapshot: Candidate,
+    /// The evidence in the manifest of `snapshot`.
+    state: Box<State>,
     /// The Unix time in seconds, which is the precision of snapshot IDs.
     unix_seconds: i64,
     revision: Revision,
@@ -227,6 +230,7 @@ impl RecoveryPointMatch {
         let time = snapshot.taken.time().map_or(i64::MIN, |time| time.timestamp());
         Self {
             snapshot,
+            state: Box::default(),
             unix_seconds: time,
             revision: snapshot.id.revision(),
             is_point_in_time: false,
@@ -243,13 +247,17 @@ fn are_different_clusters(a: &RecoveryPointMatch, b: &RecoveryPointMatch) -> boo
     a.cluster_id().zip(b.cluster_id()).is_some_and(|(a, b)| a != b)
 }
 
-/// Returns `true` if the later match has the lower revision.
+/// Returns `true` if the later match has the lower revision, or if `other` would replace `best`
+/// although data was lost between them.
 ///
 /// Either the cluster lost data or was rolled back in between, or a clock was wrong. Only the user
 /// can decide which match is the right one.
-fn have_diverged(a: &RecoveryPointMatch, b: &RecoveryPointMatch) -> bool {
-    a.unix_seconds < b.unix_seconds && a.revision > b.revision
-        || a.unix_seconds > b.unix_seconds && a.revision < b.revision
+fn have_diverged(best: &RecoveryPointMatch, other: &RecoveryPointMatch) -> bool {
+    let (earlier, later) =
+        if best.unix_seconds <= other.unix_seconds { (best, other) } else { (other, best) };
+    let went_back = earlier.unix_seconds < later.unix_seconds && later.revision < earlier.revision;
+    let kind = relate(&earlier.state, &later.state).break_kind(&earlier.state, &later.state);
+    went_back || kind.is_some_and(BreakKind::is_loss) && is_newer(other, best)
 }
 
 /// Returns `true` if `other` is newer than `best`, assuming that they have not diverged. Of two
@@ -357,7 +365,9 @@ impl RecoveryPointLookup<'_> {
         let manifest = repository.manifest(cluster, &id).await?.manifest;
         let snapshot =
             Candidate::from_manifest(&manifest, listing.stored_at.get(&id).copied(), now);
-        let snapshot_match = RecoveryPointMatch::from_snapshot(snapshot, recent);
+        let state = Box::new(State::from_manifest(&manifest));
+        let snapshot_match =
+            RecoveryPointMatch { state, ..RecoveryPointMatch::from_snapshot(snapshot, recent) };
         Ok(match point {
             Some(point) => RecoveryPointMatch {
                 unix_seconds: point.at.map_or(snapshot_match.unix_seconds, |time| time.timestamp()),

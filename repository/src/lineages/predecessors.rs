@@ -1,0 +1,128 @@
+//! Assigns a new snapshot to a lineage by comparing it with the snapshots before it.
+
+use etcdr_schemas::SnapshotId;
+use etcdr_schemas::lineage::{
+    Break, Check, Fingerprint, LineageRecord, MAX_CHECKS, RecordRange, Relation, State, relate,
+};
+use etcdr_schemas::manifest::{ImageKind, Manifest};
+use etcdr_schemas::{ClusterId, Revision};
+
+/// The last snapshots of the most recent lineages. They must be read before the new snapshot
+/// starts, which orders them before it without relying on a clock.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct Predecessors(Vec<State>);
+
+impl Predecessors {
+    /// Selects the predecessors of a snapshot of `cluster_id` from manifests, newest first.
+    #[must_use]
+    pub fn select<'a>(
+        manifests: impl IntoIterator<Item = &'a Manifest>,
+        cluster_id: Option<ClusterId>,
+    ) -> Self {
+        let is_evidence =
+            |manifest: &&Manifest| manifest.kind == ImageKind::Full && manifest.suspect.is_empty();
+        let states = manifests.into_iter().filter(is_evidence).map(State::from_manifest);
+        Self::from_states(states, cluster_id)
+    }
+
+    pub(super) fn from_states(
+        states: impl Iterator<Item = State>,
+        cluster_id: Option<ClusterId>,
+    ) -> Self {
+        let lineage_of = |state: &State| (state.cluster_id, state.record().map(|record| record.id));
+        let progress_of =
+            |state: &State| state.record().map(|record| (state.revision, record.number));
+
+        let mut tips: Vec<State> = Vec::new();
+        for state in states {
+            match tips.iter_mut().find(|tip| lineage_of(tip) == lineage_of(&state)) {
+                // Snapshots from the same second, or from a wrong clock, are listed out of order.
+                Some(tip) if progress_of(&state) > progress_of(tip) => *tip = state,
+                Some(_) => {}
+                None => tips.push(state),
+            }
+        }
+        move_successor_first(&mut tips);
+
+        // Other etcd clusters that share the cluster name must not displace this one.
+        let own = State::new(cluster_id, Revision::FIRST, None);
+        if let Some(position) = tips.iter().position(|tip| !tip.is_other_cluster(&own))
+            && position >= MAX_CHECKS
+        {
+            tips.swap(position, MAX_CHECKS - 1);
+        }
+        tips.truncate(MAX_CHECKS);
+        Self(tips)
+    }
+
+    /// Returns the ranges that the new snapshot must measure.
+    #[must_use]
+    pub fn ranges(&self) -> Vec<RecordRange> {
+        self.0.iter().flat_map(|tip| &tip.fingerprint.ranges).copied().collect()
+    }
+
+    /// Returns the lineage record for snapshot `id`. `state` has measured [`Self::ranges`], and
+    /// `fingerprint` is the part of it that may be stored.
+    #[must_use]
+    pub fn assign(&self, id: SnapshotId, state: &State, fingerprint: Fingerprint) -> LineageRecord {
+        let compare = |tip| {
+            let tip: &State = tip;
+            let (snapshot, record) = tip.snapshot.as_ref()?;
+            let lineage = record.as_ref().map(|record| record.id);
+            Some((tip, Check::new(*snapshot, lineage, relate(tip, state))))
+        };
+        let compared: Vec<_> = self.0.iter().filter_map(compare).collect();
+        let mut record = LineageRecord::first(id, fingerprint);
+        record.checks = compared.iter().map(|(_, check)| *check).collect();
+
+        // Every state continues an empty one, so that is no reason to prefer an older lineage.
+        let has_all_data = |(tip, check): &&(&State, Check)| {
+            tip.revision > Revision::FIRST && check.verdict.shared_until >= Some(tip.revision)
+        };
+        let mut own_cluster = compared.iter().filter(|(tip, _)| !tip.is_other_cluster(state));
+        let continued = own_cluster
+            .clone()
+            .filter(has_all_data)
+            .find(|(_, check)| check.verdict.relation == Relation::Continues);
+        let closest = own_cluster.next();
+
+        let ended = match continued.or(closest).filter(|(_, check)| !check.verdict.is_break()) {
+            Some((tip, _)) => {
+                if let Some(previous) = tip.record() {
+                    record.id = previous.id;
+                    record.number = previous.number.saturating_add(1);
+                    record.origin = previous.origin;
+                }
+                // The first save of this lineage may not have seen the snapshots before it.
+                let is_missed = |(other, check): &&(&State, Check)| {
+                    let is_older = check.snapshot.time() < record.id.started_at();
+                    let is_recorded = other.record().is_some() && tip.record().is_some();
+                    let was_unchecked = tip.record().is_some_and(|tip| tip.checks.is_empty());
+                    is_older && is_recorded && was_unchecked && check.verdict.is_break()
+                };
+                compared.iter().find(is_missed).filter(|_| record.origin.is_none())
+            }
+            None => compared.iter().find(has_all_data).or(closest).or(compared.first()),
+        };
+        if let Some((tip, check)) = ended {
+            record.origin = Break::from_check(check, (tip, state), record.id.started_at());
+        }
+        record
+    }
+}
+
+/// Moves a snapshot ahead of the first one if it was compared with that one, and so came later. IDs
+/// order snapshots only to the second, and only if the clocks were right.
+fn move_successor_first(tips: &mut [State]) {
+    let follows = |later: &State, earlier: &State| {
+        let checks = later.record().map_or(&[][..], |record| &record.checks);
+        let earlier_id = earlier.snapshot.as_ref().map(|(id, _)| *id);
+        checks.iter().any(|check| Some(check.snapshot) == earlier_id)
+    };
+    if let Some(first) = tips.first()
+        && let Some(position) = tips.iter().position(|tip| follows(tip, first))
+    {
+        tips.swap(0, position);
+    }
+}

@@ -1,0 +1,179 @@
+//! Tables of snapshot sequences, and the lineages and alarms that follow from them.
+
+use etcdr_schemas::lineage::{Fingerprint, LineageRecord};
+use etcdr_schemas::{RaftIndex, Revision};
+
+use super::*;
+use crate::newest::SnapshotTime;
+
+fn minute(minute: i64) -> DateTime<Utc> {
+    DateTime::from_timestamp(1_800_000_000 + minute * 60, 0).unwrap()
+}
+
+/// A snapshot's minute, etcd cluster, revision and raft index.
+type Counters = (i64, u64, i64, u64);
+
+/// A repository that is filled as saves would fill it.
+#[derive(Default, Clone)]
+struct Snapshots {
+    candidates: Vec<Candidate>,
+    states: SnapshotStates,
+}
+
+impl Snapshots {
+    fn add(&mut self, counters: Counters, record: impl Fn(&State) -> Option<LineageRecord>) {
+        let (at, cluster, revision, index) = counters;
+        let id = SnapshotId::new(minute(at), Revision(revision), 0);
+        let mut state = State::new(Some(ClusterId(cluster)), id.revision(), Some(RaftIndex(index)));
+        state.snapshot = Some((id, None));
+        state.snapshot = Some((id, record(&state)));
+        self.candidates.push(Candidate {
+            id,
+            taken: SnapshotTime::At(id.time()),
+            cluster_id: state.cluster_id,
+            imported: false,
+            stored_size: 1,
+            proof: VerificationStatus::ReadBack,
+        });
+        self.states.insert_state(id, state, false);
+    }
+
+    /// Adds a snapshot as an older version would have.
+    fn add_unrecorded(&mut self, counters: Counters) {
+        self.add(counters, |_| None);
+    }
+
+    /// Adds a snapshot whose save saw the first `seen` snapshots.
+    fn save_seeing(&mut self, seen: usize, counters: Counters) {
+        let earlier = self.candidates[..seen].iter().rev();
+        let earlier = earlier.map(|candidate| self.states.get(&candidate.id).unwrap().clone());
+        let predecessors = Predecessors::from_states(earlier, Some(ClusterId(counters.1)));
+        self.add(counters, |state| {
+            let (id, _) = state.snapshot.as_ref()?;
+            Some(predecessors.assign(*id, &state.clone().current(), Fingerprint::default()))
+        });
+    }
+
+    fn save(&mut self, counters: Counters) {
+        self.save_seeing(self.candidates.len(), counters);
+    }
+
+    fn lineages(&self) -> Lineages {
+        Lineages::new(&self.candidates, &self.states)
+    }
+
+    /// Returns the revisions of the snapshots that end a lineage.
+    fn ends(&self) -> Vec<i64> {
+        self.lineages().last_snapshots().iter().map(|id| id.revision().0).collect()
+    }
+
+    /// Returns the revision that the alarm for the last snapshot points to, if it is active.
+    fn alarm(&self, minutes_later: i64) -> Option<i64> {
+        let newest = self.candidates.last().unwrap().id;
+        let now = newest.time() + TimeDelta::minutes(minutes_later);
+        let loss = self.lineages().loss_before(&newest, now).filter(|loss| loss.is_active);
+        loss.map(|loss| loss.last.revision().0)
+    }
+}
+
+#[test]
+fn breaks_end_lineages_and_losses_raise_the_alarm() {
+    const BUMPED: i64 = 1_000_000_100;
+    // The snapshots after one at revision 100, the revisions that end a lineage, and the alarm if
+    // the saves recorded their lineages and if they did not.
+    type Case = (&'static str, &'static [Counters], &'static [i64], Option<i64>, Option<i64>);
+    let cases: [Case; 9] = [
+        ("writes", &[(60, 1, 150, 260)], &[], None, None),
+        ("reset", &[(60, 1, 1, 4), (120, 1, 5, 9)], &[100], Some(100), Some(100)),
+        ("reset, overtaken", &[(60, 1, 1, 4), (120, 1, 150, 155)], &[100], Some(100), None),
+        ("overtaken at once", &[(60, 1, 150, 155)], &[100], Some(100), None),
+        (
+            "reset twice",
+            &[(60, 1, 1, 4), (70, 1, 9, 14), (80, 1, 1, 4)],
+            &[100, 9],
+            Some(100),
+            Some(100),
+        ),
+        ("restored", &[(60, 2, BUMPED, 4)], &[100], None, None),
+        ("bumped rollback", &[(60, 1, BUMPED, 4)], &[100], Some(100), None),
+        (
+            "reset, then restored",
+            &[(60, 1, 1, 4), (70, 1, 9, 14), (80, 1, BUMPED, 4)],
+            &[100, 9],
+            None,
+            None,
+        ),
+        ("two live clusters", &[(60, 2, 9, 14), (70, 1, 150, 260)], &[9, 150], None, None),
+    ];
+    for (name, later, ends, alarm, alarm_after_upgrade) in cases {
+        let (mut recorded, mut unrecorded) = (Snapshots::default(), Snapshots::default());
+        for counters in [(0, 1, 100, 200)].iter().chain(later) {
+            recorded.save(*counters);
+            unrecorded.add_unrecorded(*counters);
+        }
+        assert_eq!((&*recorded.ends(), recorded.alarm(0)), (ends, alarm), "{name}");
+        let found = (&*unrecorded.ends(), unrecorded.alarm(0));
+        assert_eq!(found, (ends, alarm_after_upgrade), "{name}, by an older version");
+    }
+}
+
+#[test]
+fn alarm_clears_after_a_day_or_32_snapshots_even_if_they_were_pruned() {
+    let mut overtaken = Snapshots::default();
+    [(0, 1, 100, 200), (60, 1, 150, 155)].into_iter().for_each(|counters| overtaken.save(counters));
+    assert_eq!((overtaken.alarm(1400), overtaken.alarm(1500)), (Some(100), None));
+
+    let mut behind = Snapshots::default();
+    behind.save((0, 1, 100, 200));
+    for number in 1..=33 {
+        behind.save((60 * number, 1, 1, 4));
+        behind.candidates.drain(1..behind.candidates.len() - 1);
+        assert_eq!(behind.alarm(10_000), (number <= 32).then_some(100), "snapshot {number}");
+        assert_eq!(behind.lineages().breaks().len(), 1, "the mark stays");
+    }
+}
+
+#[test]
+fn two_names_for_one_history_are_one_lineage() {
+    // Two agents save at the same time after a reset.
+    let mut snapshots = Snapshots::default();
+    snapshots.save((0, 1, 100, 200));
+    snapshots.save_seeing(1, (60, 1, 2, 5));
+    snapshots.save_seeing(1, (61, 1, 3, 6));
+    snapshots.save((120, 1, 9, 12));
+    assert_eq!((snapshots.ends(), snapshots.alarm(0)), (vec![100], Some(100)));
+    assert_eq!(snapshots.lineages().breaks().len(), 1);
+
+    // A snapshot is saved in an empty repository during a failover, and is copied back.
+    snapshots.save_seeing(0, (180, 1, 20, 23));
+    snapshots.save((240, 1, 30, 33));
+    assert_eq!((snapshots.ends(), snapshots.alarm(0)), (vec![100], Some(100)));
+}
+
+#[test]
+fn wrong_clock_neither_causes_nor_hides_a_break() {
+    let mut continued = Snapshots::default();
+    [(0, 1, 100, 200), (-120, 1, 150, 260), (60, 1, 160, 270)]
+        .into_iter()
+        .for_each(|counters| continued.save(counters));
+    assert_eq!((continued.ends(), continued.alarm(0)), (vec![], None));
+
+    let mut reset = Snapshots::default();
+    reset.save((0, 1, 100, 200));
+    reset.save((-120, 1, 1, 4));
+    reset.save((60, 1, 5, 9));
+    assert_eq!((reset.ends(), reset.alarm(0)), (vec![100], Some(100)));
+}
+
+#[test]
+fn suspect_and_imported_snapshots_start_no_break() {
+    for is_imported in [false, true] {
+        let mut snapshots = Snapshots::default();
+        snapshots.add_unrecorded((0, 1, 100, 200));
+        snapshots.add_unrecorded((60, 1, 5, 9));
+        snapshots.candidates[1].imported = is_imported;
+        snapshots.states.0.get_mut(&snapshots.candidates[1].id).unwrap().1 = !is_imported;
+        snapshots.add_unrecorded((120, 1, 150, 260));
+        assert_eq!(snapshots.lineages().breaks(), []);
+    }
+}
