@@ -36,7 +36,7 @@ pub(crate) struct ArchivedRepository {
     held_id: &'static str,
 }
 
-const ARCHIVED_REPOSITORIES: [ArchivedRepository; 3] = [
+const ARCHIVED_REPOSITORIES: [ArchivedRepository; 4] = [
     // Signed, with an agent's locks, a hold, a prune and an audit.
     ArchivedRepository {
         dir_name: "snapshots",
@@ -70,6 +70,20 @@ const ARCHIVED_REPOSITORIES: [ArchivedRepository; 3] = [
         held_id: "20261223T041527Z-r00000000000000000011-1af5786a",
     },
     WITH_HOST_FILES,
+    // Signed, with archived changes, and without lineage records.
+    ArchivedRepository {
+        dir_name: "before-lineages",
+        recovery_points: &[
+            ("20261227T065052Z-r00000000000000000005-04ff798d", 1_951_740_623),
+            ("latest", 3_984_571_101),
+            ("@r7", 1_425_236_877),
+            ("@r8", 1_182_428_889),
+            ("now", 1_045_259_232),
+        ],
+        snapshot_count: 3,
+        pruned_count: 1,
+        held_id: "20261227T065052Z-r00000000000000000005-04ff798d",
+    },
 ];
 
 /// A signed repository with archived changes, host files and key indexes. Its hashes were reported
