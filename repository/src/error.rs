@@ -18,8 +18,8 @@ use response::StoreErrorResponse;
 mod fault;
 pub(crate) mod response;
 
-pub(crate) use fault::{RepositoryGone, RequestTimeout};
 pub use fault::StoreFault;
+pub(crate) use fault::{RepositoryGone, RequestTimeout};
 
 /// An error from a caller's [`crate::Tap`], which is passed through unchanged.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;

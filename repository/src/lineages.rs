@@ -1,4 +1,4 @@
-//! Groups a cluster's snapshots into lineages, and determines which breaks must be reported.
+//! Groups a cluster's snapshots into lineages.
 //!
 //! These functions are pure. A save records its verdicts in the new manifest ([`Predecessors`]), and
 //! every reader derives the same [`Lineages`] from the manifests. Snapshots without such a record
@@ -7,20 +7,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_schemas::lineage::{Break, BreakKind, Check, Evidence, LineageId, State, relate};
+use chrono::{DateTime, Utc};
+use etcdr_schemas::SnapshotId;
+use etcdr_schemas::lineage::{Break, BreakKind, Check, LineageId, State, relate};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::BreakReport;
-use etcdr_schemas::{ClusterId, SnapshotId};
 
 use crate::newest::{self, Candidate, SKEW, VerificationStatus, WINDOW};
 
+mod losses;
 mod predecessors;
 
+pub use losses::{LOSS_WARNING_PERIOD, Loss};
 pub use predecessors::Predecessors;
 
-/// The time for which a loss is still reported although the cluster has passed the lost revision.
-pub const LOSS_WARNING_PERIOD: TimeDelta = TimeDelta::days(1);
+/// The number of most recently started lineages in which a snapshot's predecessor is searched.
+const MAX_SEARCHED_LINEAGES: usize = 64;
 
 /// The evidence from the manifests of some snapshots.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -76,7 +78,10 @@ impl<'a> FromIterator<&'a Manifest> for SnapshotStates {
 pub struct Lineages {
     /// The lineages in the order of their first snapshots.
     runs: Vec<Run>,
-    run_of_snapshot: BTreeMap<SnapshotId, usize>,
+    /// Each snapshot's lineage, and the number of snapshots in it up to that one, including pruned
+    /// ones.
+    run_of_snapshot: BTreeMap<SnapshotId, (usize, u64)>,
+    run_of_name: BTreeMap<LineageId, usize>,
 }
 
 /// One lineage.
@@ -90,6 +95,14 @@ struct Run {
     parent: Option<usize>,
     /// The snapshots, oldest first. Never empty.
     members: Vec<Member>,
+    /// The index in `members` of the newest snapshot that is not suspect, or else of the first.
+    tip: usize,
+    /// The number of snapshots that were saved, including pruned ones.
+    snapshot_count: u64,
+    /// The healthy snapshot with the most recent data.
+    last_healthy: Option<SnapshotId>,
+    /// Whether a save recorded `origin`, rather than a reader deriving it from the counters.
+    is_origin_recorded: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -98,24 +111,6 @@ struct Member {
     state: State,
     /// Whether the snapshot may be inconsistent or out of date, so that it proves nothing.
     is_suspect: bool,
-}
-
-/// A break that may have lost data, with the last snapshot that contains that data.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Loss {
-    /// The break.
-    pub origin: Break,
-    /// The newest healthy snapshot on the other side of the break.
-    pub last: SnapshotId,
-    /// The etcd cluster ID of `last`.
-    pub cluster_id: Option<ClusterId>,
-    /// Whether the snapshot that was asked about is one of the first [`WINDOW`] after the break and
-    /// has a lower revision than `last`.
-    pub is_behind: bool,
-    /// Whether the alarm is active. It clears when the cluster is restored, after [`WINDOW`]
-    /// snapshots, or when both [`LOSS_WARNING_PERIOD`] and the lost revision have been passed.
-    pub is_active: bool,
 }
 
 impl Lineages {
@@ -146,13 +141,22 @@ impl Lineages {
             lineages.add(index, member);
         }
 
-        // A wrong clock can date a lineage before its parent, so the parents are found last.
-        let parents: Vec<_> =
-            (0..lineages.runs.len()).map(|index| lineages.find_parent(index)).collect();
-        for (run, parent) in lineages.runs.iter_mut().zip(parents) {
-            run.parent = parent;
-        }
+        (0..lineages.runs.len()).for_each(|index| lineages.complete(index));
         lineages
+    }
+
+    /// Fills in what depends on later snapshots. A wrong clock can date a lineage before its parent.
+    fn complete(&mut self, index: usize) {
+        let parent = self.find_parent(index);
+        let runs = self.runs.get(index).zip(parent.and_then(|parent| self.runs.get(parent)));
+        let is_fork = runs.is_some_and(|(run, parent)| run.is_fork_of(parent));
+
+        let Some(run) = self.runs.get_mut(index) else { return };
+        run.parent = parent;
+        run.last_healthy = run.find_last_healthy(|_| true);
+        if let Some(origin) = run.origin.as_mut().filter(|_| is_fork) {
+            origin.kind = BreakKind::Fork;
+        }
     }
 
     /// Returns the lineage that `member` joins, or else the break that starts its own, if one is
@@ -161,12 +165,11 @@ impl Lineages {
         &self,
         member: &Member,
         following: &[Member],
-        apart: &BTreeSet<(LineageId, LineageId)>,
+        apart: &NamesApart,
     ) -> Result<usize, Option<Box<Break>>> {
         let name = member.name();
-        let is_named = |run: &Run| name.is_some_and(|name| run.names.contains(&name));
-        if let Some(index) = self.runs.iter().rposition(is_named) {
-            return Ok(index);
+        if let Some(index) = name.and_then(|name| self.run_of_name.get(&name)) {
+            return Ok(*index);
         }
 
         // A later save may have found the break, if this one could not read the earlier manifests.
@@ -181,7 +184,10 @@ impl Lineages {
 
         // A lineage that started after the declared break may be another name for this one.
         let is_parent = |origin: Break| run.start() <= origin.previous.time();
-        let is_apart = |own| run.names.iter().any(|other| apart.contains(&(own, *other)));
+        let is_apart = |own| {
+            let mut others = apart.get(&own).into_iter().flatten();
+            others.any(|other| self.run_of_name.get(other) == Some(&index))
+        };
         if declared.is_some_and(is_parent) || name.is_some_and(is_apart) {
             return Err(declared.map(Box::new));
         }
@@ -191,44 +197,55 @@ impl Lineages {
         }
     }
 
-    /// Returns the lineage with the newest snapshot among those that `accepts`.
+    /// Returns the recent lineage with the newest snapshot among those that `accepts`.
     fn latest_run(&self, accepts: impl Fn(&Run) -> bool) -> Option<(usize, &Run)> {
-        let runs = self.runs.iter().enumerate().filter(|(_, run)| accepts(run));
-        runs.max_by_key(|(_, run)| run.end())
+        let runs = self.runs.iter().enumerate().rev().take(MAX_SEARCHED_LINEAGES);
+        runs.filter(|(_, run)| accepts(run)).max_by_key(|(index, run)| (run.end(), *index))
     }
 
     /// Returns the lineage that was ended by the origin of lineage `index`.
     fn find_parent(&self, index: usize) -> Option<usize> {
         let origin = self.runs.get(index)?.origin?;
-        let is_named = |run: &Run| origin.parent.is_some_and(|name| run.names.contains(&name));
-        let is_unnamed = |run: &Run| {
+        let is_unnamed = |(_, run): &(usize, &Run)| {
             run.names.is_empty()
                 && run.tip().candidate.cluster_id == origin.previous_cluster_id
                 && run.start() <= origin.previous.time()
         };
-        let by_snapshot = self.run_of_snapshot.get(&origin.previous).copied();
-        let parent = by_snapshot
-            .or_else(|| self.runs.iter().rposition(is_named))
-            .or_else(|| self.runs.iter().rposition(is_unnamed));
+        let mut earlier =
+            self.runs.iter().enumerate().take(index).rev().take(MAX_SEARCHED_LINEAGES);
+        let parent = self
+            .index_of(&origin.previous)
+            .or_else(|| self.run_of_name.get(&origin.parent?).copied())
+            .or_else(|| earlier.find(is_unnamed).map(|(index, _)| index));
         parent.filter(|parent| *parent != index)
     }
 
     fn add(&mut self, index: usize, member: &Member) {
         let Some(run) = self.runs.get_mut(index) else { return };
-        run.names.extend(member.name());
+        if !member.is_suspect {
+            run.tip = run.members.len();
+        }
         run.members.push(member.clone());
-        self.run_of_snapshot.insert(member.candidate.id, index);
+        run.snapshot_count = run.snapshot_count.max(member.number()).saturating_add(1);
+        self.run_of_snapshot.insert(member.candidate.id, (index, run.snapshot_count));
+
+        let Some(record) = member.state.record() else { return };
+        run.names.insert(record.id);
+        self.run_of_name.insert(record.id, index);
+        // A suspect snapshot may have come first, which records no origin.
+        run.origin =
+            run.origin.or(record.origin.filter(|origin| origin.previous.time() < run.start()));
+        run.is_origin_recorded |= record.origin.is_some();
     }
 
-    fn run_of(&self, id: &SnapshotId) -> Option<&Run> {
-        self.runs.get(*self.run_of_snapshot.get(id)?)
+    fn index_of(&self, id: &SnapshotId) -> Option<usize> {
+        self.run_of_snapshot.get(id).map(|(index, _)| *index)
     }
 
     /// Returns `true` if a break is known to separate two snapshots.
     #[must_use]
     pub fn are_apart(&self, a: &SnapshotId, b: &SnapshotId) -> bool {
-        let runs = self.run_of_snapshot.get(a).zip(self.run_of_snapshot.get(b));
-        runs.is_some_and(|(a, b)| a != b)
+        self.index_of(a).zip(self.index_of(b)).is_some_and(|(a, b)| a != b)
     }
 
     /// Returns the snapshots that retention must keep because a lineage ends with them.
@@ -240,9 +257,9 @@ impl Lineages {
         let current = current.filter(|index| !is_parent(index));
         let mut last = BTreeSet::new();
         for (_, run) in self.runs.iter().enumerate().filter(|(index, _)| Some(*index) != current) {
-            last.extend(run.last_healthy(|_| true));
+            last.extend(run.last_healthy);
             // An older version may have saved the first snapshots after the break without seeing it.
-            last.extend(run.last_healthy(|member| member.name().is_some()));
+            last.extend(run.find_last_healthy(|member| member.name().is_some()));
         }
         last
     }
@@ -251,8 +268,8 @@ impl Lineages {
     #[must_use]
     pub fn breaks(&self) -> Vec<BreakReport> {
         let to_report = |run: &Run| {
-            let last = self.parent_of(run).and_then(|parent| parent.last_healthy(|_| true));
-            Some(BreakReport::new(self.origin_of(run)?, run.members.first()?.candidate.id, last))
+            let last = self.parent_of(run).and_then(|parent| parent.last_healthy);
+            Some(BreakReport::new(run.origin?, run.members.first()?.candidate.id, last))
         };
         self.runs.iter().filter_map(to_report).collect()
     }
@@ -260,150 +277,12 @@ impl Lineages {
     fn parent_of(&self, run: &Run) -> Option<&Run> {
         self.runs.get(run.parent?)
     }
-
-    /// Returns the break that started a lineage. Only later snapshots can show that it was a fork.
-    fn origin_of(&self, run: &Run) -> Option<Break> {
-        let mut origin = run.origin?;
-        if let Some(parent) = self.parent_of(run)
-            && !parent.tip().state.is_other_cluster(&run.tip().state)
-            && let since = run.start().max(origin.previous.time())
-            && parent.members.iter().any(|other| since < other.time() && other.time() < run.end())
-            && origin.kind == BreakKind::Rollback
-        {
-            origin.kind = BreakKind::Fork;
-        }
-        Some(origin)
-    }
-
-    /// Returns the loss that a user of snapshot `id` must know about: the most recent one before
-    /// the snapshot, unless the cluster has been restored since.
-    #[must_use]
-    pub fn loss_before(&self, id: &SnapshotId, now: DateTime<Utc>) -> Option<Loss> {
-        let mut run = self.run_of(id)?;
-        let mut saved_since = run.snapshots_until(id);
-        let mut chosen: Option<Loss> = None;
-        for _ in 0..WINDOW {
-            let Some((origin, parent)) = self.origin_of(run).zip(self.parent_of(run)) else {
-                break;
-            };
-            if !origin.kind.is_loss() || self.answers_loss(run, parent) {
-                break;
-            }
-
-            if let Some(last) = parent.last_healthy(|_| true) {
-                let loss = Loss {
-                    origin,
-                    last,
-                    cluster_id: parent.tip().candidate.cluster_id,
-                    is_behind: saved_since <= WINDOW as u64 && id.revision() < last.revision(),
-                    is_active: self.is_alarm_active(run, parent, last, now),
-                };
-                // If etcd restarted empty twice, the data is on the far side of the first break.
-                let replaces_empty = parent.origin.is_some_and(|of| of.kind == BreakKind::Reset);
-                if chosen.is_none() || loss.is_reported() {
-                    chosen = Some(loss);
-                }
-                if loss.is_reported() && !replaces_empty {
-                    break;
-                }
-            }
-            saved_since = saved_since.saturating_add(parent.snapshot_count());
-            run = parent;
-        }
-        chosen.or_else(|| self.fork_from(id, now))
-    }
-
-    /// Returns the active fork that split off from the lineage of snapshot `id`.
-    fn fork_from(&self, id: &SnapshotId, now: DateTime<Utc>) -> Option<Loss> {
-        let index = self.run_of_snapshot.get(id).copied();
-        let child = self.runs.iter().rfind(|run| run.parent == index)?;
-        let origin = self.origin_of(child).filter(|origin| origin.kind == BreakKind::Fork)?;
-        (id.time() >= child.start()).then_some(Loss {
-            origin,
-            last: child.last_healthy(|_| true)?,
-            cluster_id: child.tip().candidate.cluster_id,
-            is_behind: false,
-            is_active: self.is_fork_active(child, self.run_of(id)?, now),
-        })
-    }
-
-    /// Returns `true` if `run` began with a restore in response to the loss that began `parent`.
-    fn answers_loss(&self, run: &Run, parent: &Run) -> bool {
-        let is_restore = run.origin.is_some_and(|origin| origin.evidence == Evidence::RevisionBump);
-        let is_recent_loss = |origin: Break| {
-            origin.kind.is_loss() && run.start() - origin.seen_at < LOSS_WARNING_PERIOD
-        };
-        is_restore && self.origin_of(parent).is_some_and(is_recent_loss)
-    }
-
-    fn is_alarm_active(
-        &self,
-        run: &Run,
-        parent: &Run,
-        last: SnapshotId,
-        now: DateTime<Utc>,
-    ) -> bool {
-        let Some(origin) = self.origin_of(run) else { return false };
-        if origin.kind == BreakKind::Fork {
-            return self.is_fork_active(run, parent, now);
-        }
-
-        // Follow the later losses back from the newest lineage. A restore ends the search.
-        let mut current = self.latest_run(|_| true).map(|(_, current)| current);
-        let mut saved_since = 0_u64;
-        while let Some(later) = current.filter(|later| !std::ptr::eq(*later, run))
-            && saved_since <= WINDOW as u64
-        {
-            saved_since = saved_since.saturating_add(later.snapshot_count());
-            let is_loss = later.origin.is_some_and(|origin| origin.kind.is_loss());
-            current = self.parent_of(later).filter(|its| is_loss && !self.answers_loss(later, its));
-        }
-
-        // Older versions stopped reporting a rollback once the revision had been passed.
-        let is_recorded = run.members.iter().any(Member::has_recorded_origin);
-        let is_recent = is_recorded && now - origin.seen_at < LOSS_WARNING_PERIOD;
-        current.is_some()
-            && parent.end() <= run.start().max(origin.previous.time())
-            && saved_since.saturating_add(run.snapshot_count()) <= WINDOW as u64
-            && (is_recent || run.tip().state.revision < last.revision())
-    }
-
-    /// Returns `true` if both sides of a fork were backed up recently, and nothing came after them.
-    fn is_fork_active(&self, run: &Run, parent: &Run, now: DateTime<Utc>) -> bool {
-        let is_newest = self.runs.last().is_some_and(|last| std::ptr::eq(last, run));
-        is_newest && now - run.end().min(parent.end()) < LOSS_WARNING_PERIOD
-    }
-
-    /// Returns the loss that separates a live cluster from the newest snapshots of its etcd cluster,
-    /// if no snapshot has been taken since.
-    #[must_use]
-    pub fn loss_before_live(&self, live: &State, now: DateTime<Utc>) -> Option<Loss> {
-        let (_, run) = self.latest_run(|run| run.tip().candidate.cluster_id == live.cluster_id)?;
-        let last = run.last_healthy(|_| true)?;
-        let state = &run.members.iter().rfind(|member| member.candidate.id == last)?.state;
-
-        let check = Check::new(last, run.names.first().copied(), relate(state, live));
-        let origin = Break::from_check(&check, (state, live), now)?;
-        let is_behind = live.revision < last.revision();
-        let loss = Loss { origin, last, cluster_id: live.cluster_id, is_behind, is_active: true };
-        origin.kind.is_loss().then_some(loss)
-    }
-}
-
-impl Loss {
-    /// Returns `true` if the loss calls for a warning rather than a note.
-    #[must_use]
-    pub const fn is_reported(&self) -> bool {
-        self.is_active || self.is_behind
-    }
 }
 
 impl Run {
-    /// Returns the newest snapshot that is not suspect, or else the newest.
     #[expect(clippy::expect_used, reason = "a lineage is created together with its first snapshot")]
     fn tip(&self) -> &Member {
-        let trusted = self.members.iter().rfind(|member| !member.is_suspect);
-        trusted.or(self.members.last()).expect("a lineage has a snapshot")
+        self.members.get(self.tip).expect("a lineage has a snapshot")
     }
 
     fn start(&self) -> DateTime<Utc> {
@@ -414,7 +293,7 @@ impl Run {
         self.tip().time()
     }
 
-    fn last_healthy(&self, accepts: impl Fn(&Member) -> bool) -> Option<SnapshotId> {
+    fn find_last_healthy(&self, accepts: impl Fn(&Member) -> bool) -> Option<SnapshotId> {
         let healthy = self.members.iter().filter(|member| member.candidate.proof.is_healthy());
         let last = healthy.filter(|member| accepts(member)).max_by(|a, b| {
             // Within a lineage, the revision orders snapshots even if a clock was wrong.
@@ -424,15 +303,16 @@ impl Run {
         last.map(|member| member.candidate.id)
     }
 
-    /// Returns the number of snapshots that were saved up to `id`, including pruned ones.
-    fn snapshots_until(&self, id: &SnapshotId) -> u64 {
-        let mut members = self.members.iter().zip(1..);
-        let found = members.find(|(member, _)| member.candidate.id == *id);
-        found.map_or(0, |(member, count)| member.number().saturating_add(1).max(count))
-    }
-
-    fn snapshot_count(&self) -> u64 {
-        self.members.last().map_or(0, |last| self.snapshots_until(&last.candidate.id))
+    /// Returns `true` if `parent` was still being backed up between two snapshots of this lineage.
+    fn is_fork_of(&self, parent: &Self) -> bool {
+        let Some(origin) = self.origin.filter(|origin| origin.kind == BreakKind::Rollback) else {
+            return false;
+        };
+        let since = self.start().max(origin.previous.time());
+        let next =
+            parent.members.get(parent.members.partition_point(|other| other.time() <= since));
+        !parent.tip().state.is_other_cluster(&self.tip().state)
+            && next.is_some_and(|next| next.time() < self.end())
     }
 
     /// Returns the break that the manifests show between this lineage and `member`.
@@ -473,10 +353,6 @@ impl Member {
         self.state.record().map_or(0, |record| record.number)
     }
 
-    fn has_recorded_origin(&self) -> bool {
-        self.state.record().is_some_and(|record| record.origin.is_some())
-    }
-
     fn time(&self) -> DateTime<Utc> {
         self.candidate.taken.ordering_time().unwrap_or(self.candidate.id.time())
     }
@@ -500,16 +376,19 @@ impl Member {
     }
 }
 
-/// Returns the pairs of names between which some save found a break, in both orders.
-fn names_found_apart(members: &[Member]) -> BTreeSet<(LineageId, LineageId)> {
-    let mut pairs = BTreeSet::new();
+/// For each name, the names from which some save found it to be separated by a break.
+type NamesApart = BTreeMap<LineageId, BTreeSet<LineageId>>;
+
+fn names_found_apart(members: &[Member]) -> NamesApart {
+    let mut apart = NamesApart::new();
     for record in members.iter().filter_map(|member| member.state.record()) {
         let broken = record.checks.iter().filter(|check| check.verdict.is_break());
         for other in broken.filter_map(|check| check.lineage) {
-            pairs.extend([(record.id, other), (other, record.id)]);
+            apart.entry(record.id).or_default().insert(other);
+            apart.entry(other).or_default().insert(record.id);
         }
     }
-    pairs
+    apart
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! Tables of snapshot sequences, and the lineages and alarms that follow from them.
 
+use chrono::TimeDelta;
 use etcdr_schemas::lineage::{Fingerprint, LineageRecord};
-use etcdr_schemas::{RaftIndex, Revision};
+use etcdr_schemas::{ClusterId, RaftIndex, Revision};
 
 use super::*;
 use crate::newest::SnapshotTime;
