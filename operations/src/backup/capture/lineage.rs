@@ -13,7 +13,7 @@ use super::query::OptionalEtcdQuery;
 
 /// The timeout for reading the recent manifests. If it expires, the snapshot is taken as if there
 /// were no earlier ones, and the next save makes up for the comparison.
-const MANIFEST_READ_TIMEOUT: Duration = Duration::from_secs(5);
+const MANIFEST_READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Reads the newest usable manifests, newest first. Returns none if the read fails.
 pub(super) async fn read_recent_manifests(
