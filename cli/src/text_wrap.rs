@@ -46,7 +46,7 @@ fn label_width(line: &str) -> usize {
 
 /// Wraps `line` to `width` columns with a hanging indent. The line is unchanged if the width is
 /// unknown or too small.
-fn wrap_with_indent(line: &str, width: Option<usize>, indent: usize) -> String {
+pub(crate) fn wrap_with_indent(line: &str, width: Option<usize>, indent: usize) -> String {
     let Some(width) = width.filter(|width| *width >= MIN_WRAP_COLUMNS) else {
         return line.to_owned();
     };

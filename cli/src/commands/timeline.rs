@@ -10,7 +10,8 @@ use crate::failure::Result;
 use crate::options::Global;
 use crate::resolve::{MomentFlags, RecoveryPointLookup};
 use crate::short_ids::ShortSnapshotIds;
-use crate::{context, output};
+use crate::text_wrap::wrap_with_indent;
+use crate::{context, output, table};
 
 /// List the available recovery points
 ///
@@ -89,7 +90,8 @@ pub(super) fn render_breaks(breaks: &[BreakReport]) -> String {
     let render = |report: &BreakReport| {
         let origin = report.origin;
         let time = origin.seen_at.format("%Y-%m-%d %H:%M:%S");
-        format!("\n\n{time}  {}\n  {}", origin.kind, report.other_side())
+        let text = format!("{time}  {}; {}", origin.kind, report.other_side());
+        format!("\n\n{}", wrap_with_indent(&text, table::max_width(), 2))
     };
     breaks.iter().map(render).collect()
 }

@@ -14,7 +14,7 @@ use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::process::run_to_exit;
 use etcdr_tests::s3::{RequestFilter, S3Server};
 use etcdr_tests::versions;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::one_member_cluster;
 use history::History;
@@ -104,9 +104,7 @@ fn agent_reports_a_reset_that_has_overtaken_until_the_cluster_is_restored() {
     history.write(60);
 
     let start_agent = |history: &History| {
-        let mut agent = Agent::new(&backup, "one", history.cluster().endpoint(), "* * * * * *");
-        agent.config["retention"] = json!({"keep_last": 1});
-        agent.write_config();
+        let mut agent = Agent::new(&backup, "one", history.cluster().endpoint(), "@every 5s");
         agent.start(&backup);
         agent
     };
