@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use chrono::{DateTime, NaiveDateTime, Utc};
+use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{
     ClusterId, ClusterName, Notice, NoticeKind, Revision, SnapshotId, Subcommand, message,
 };
@@ -40,6 +41,8 @@ enum SnapshotSelector {
     AtTime(DateTime<Utc>),
     /// `@r<revision>`: the newest snapshot at or below this revision.
     AtRevision(Revision),
+    /// `@r<revision>@<timeline>`: this revision of one timeline of the change archive.
+    InTimeline(Revision, HistoryId),
     /// `now`: the most recent recovery point in the change archive, rather than a snapshot.
     Now,
     /// A full or partial snapshot ID, or the name of a file in a `files+` repository.
@@ -77,6 +80,32 @@ impl SnapshotName {
         Self { selector: SnapshotSelector::AtTime(time), cluster_id: None }
     }
 
+    /// Returns `@rREVISION@TIMELINE`. A rollback reuses revisions, but never within a timeline, so
+    /// this name means the same data on every host and at any later time.
+    #[must_use]
+    pub const fn in_timeline(revision: Revision, timeline: HistoryId) -> Self {
+        let selector = SnapshotSelector::InTimeline(revision, timeline);
+        Self { selector, cluster_id: Some(timeline.cluster_id) }
+    }
+
+    /// Returns the name of `revision` within the timeline or etcd cluster that this name selects.
+    #[must_use]
+    pub const fn with_revision(&self, revision: Revision) -> Self {
+        match self.timeline() {
+            Some(timeline) => Self::in_timeline(revision, timeline),
+            None => Self {
+                selector: SnapshotSelector::AtRevision(revision),
+                cluster_id: self.cluster_id,
+            },
+        }
+    }
+
+    /// Returns the timeline of an `@rREVISION@TIMELINE` name, or `None` for other names.
+    #[must_use]
+    pub const fn timeline(&self) -> Option<HistoryId> {
+        if let SnapshotSelector::InTimeline(_, id) = &self.selector { Some(*id) } else { None }
+    }
+
     /// Returns the time of an `@TIME` name, or `None` for other names.
     #[must_use]
     pub const fn time(&self) -> Option<DateTime<Utc>> {
@@ -86,7 +115,9 @@ impl SnapshotName {
     /// Returns the revision of an `@rREVISION` name, or `None` for other names.
     #[must_use]
     pub const fn revision(&self) -> Option<Revision> {
-        if let SnapshotSelector::AtRevision(revision) = &self.selector {
+        if let SnapshotSelector::AtRevision(revision) | SnapshotSelector::InTimeline(revision, _) =
+            &self.selector
+        {
             Some(*revision)
         } else {
             None
@@ -111,7 +142,7 @@ impl SnapshotName {
         self.part().is_none()
     }
 
-    /// Returns the etcd cluster ID from the name's `@ID` suffix, if it has one.
+    /// Returns the etcd cluster ID from the name's `@ID` or `@TIMELINE` suffix, if it has one.
     #[must_use]
     pub const fn cluster_id(&self) -> Option<ClusterId> {
         self.cluster_id
@@ -137,6 +168,7 @@ impl SnapshotName {
             SnapshotSelector::Latest(_)
             | SnapshotSelector::AtTime(_)
             | SnapshotSelector::AtRevision(_)
+            | SnapshotSelector::InTimeline(..)
             | SnapshotSelector::Now => None,
         }
     }
@@ -203,16 +235,22 @@ impl SnapshotName {
             return Ok(Self { selector, cluster_id: id.map(parse_cluster_id).transpose()? });
         }
 
+        let parse_revision =
+            |n: &str| n.parse().map_err(|_| invalid("expected a revision number after @r"));
+        if let Some((revision, id)) = text.strip_prefix("@r").and_then(|rest| rest.split_once('@'))
+            && id.contains('-')
+        {
+            let timeline = id.parse::<HistoryId>().map_err(|error| invalid(&error.to_string()))?;
+            return Ok(Self::in_timeline(parse_revision(revision)?, timeline));
+        }
+
         if let Some(rest) = text.strip_prefix('@') {
             let (point, id) = match rest.split_once('@') {
                 Some((point, id)) => (point, Some(parse_cluster_id(id)?)),
                 None => (rest, None),
             };
             let selector = match point.strip_prefix('r') {
-                Some(revision) => {
-                    let invalid_revision = |_| invalid("expected a revision number after @r");
-                    SnapshotSelector::AtRevision(revision.parse().map_err(invalid_revision)?)
-                }
+                Some(revision) => SnapshotSelector::AtRevision(parse_revision(revision)?),
                 None => {
                     SnapshotSelector::AtTime(parse_time(point).map_err(|reason| invalid(&reason))?)
                 }
@@ -275,6 +313,7 @@ impl fmt::Display for SnapshotName {
                 write!(f, "@{}", time.format("%Y-%m-%dT%H:%M:%S%.fZ"))?;
             }
             SnapshotSelector::AtRevision(revision) => write!(f, "@r{revision}")?,
+            SnapshotSelector::InTimeline(revision, id) => return write!(f, "@r{revision}@{id}"),
             SnapshotSelector::Now => f.write_str("now")?,
             SnapshotSelector::IdOrFileName(text) => f.write_str(text)?,
         }
@@ -302,7 +341,8 @@ pub fn parse_datetime(text: &str) -> Option<DateTime<Utc>> {
 }
 
 impl Repository {
-    /// Resolves a name to a snapshot ID.
+    /// Resolves a name to a snapshot ID. A name with a timeline matches nothing here, because only
+    /// the change archive shows which snapshots belong to a timeline.
     ///
     /// # Errors
     /// Returns [`Error::UnknownSnapshot`] or [`Error::AmbiguousSnapshot`], which list the closest
@@ -361,7 +401,7 @@ impl Repository {
             }
             // Without a change archive, `now` means `latest`.
             SnapshotSelector::Now => find_nth_latest_snapshot(&mut recent, 0, cluster_id).await?,
-            SnapshotSelector::IdOrFileName(_) => None,
+            SnapshotSelector::InTimeline(..) | SnapshotSelector::IdOrFileName(_) => None,
         };
 
         let Some(id) = selected else {
@@ -400,6 +440,7 @@ fn selector_matches_id(selector: &SnapshotSelector, id: &SnapshotId) -> bool {
         SnapshotSelector::Latest(_) | SnapshotSelector::Now => true,
         SnapshotSelector::AtTime(time) => id.time() <= *time,
         SnapshotSelector::AtRevision(revision) => id.revision() <= *revision,
+        SnapshotSelector::InTimeline(..) => false,
         SnapshotSelector::IdOrFileName(part) => id.to_string().contains(part),
     }
 }
@@ -570,7 +611,7 @@ fn closest_matching_ids(ids: &[SnapshotId], selector: &SnapshotSelector) -> Vec<
     match selector {
         SnapshotSelector::Latest(_) | SnapshotSelector::Now => ids.reverse(),
         SnapshotSelector::AtTime(time) => ids.sort_by_key(|id| (id.time() - *time).abs()),
-        SnapshotSelector::AtRevision(revision) => {
+        SnapshotSelector::AtRevision(revision) | SnapshotSelector::InTimeline(revision, _) => {
             ids.sort_by_key(|id| id.revision().0.abs_diff(revision.0));
         }
         // The sort is stable, so equally close IDs stay in order, newest first.
@@ -609,6 +650,7 @@ mod tests {
             ("@2026-11-22T12:00+0530", "@2026-11-22T06:30:00Z"),
             ("@r12345", "@r12345"),
             ("@r12345@1f", "@r12345@1f"),
+            ("@r31@1c45a069f3a1d796-0002", "@r31@1c45a069f3a1d796-0002"),
             ("deadbeef", "deadbeef"),
         ];
         for (text, printed) in cases {
@@ -651,6 +693,9 @@ mod tests {
             "@yesterday",
             "@r-5",
             "@r5@",
+            "@r5@1f-2",
+            "@r@1c45a069f3a1d796-0002",
+            "now@1c45a069f3a1d796-0002",
             "../x",
             "x\0",
         ];

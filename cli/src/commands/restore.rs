@@ -175,9 +175,9 @@ impl Args {
         let (mut opened, built) = self.open_restore_source(global, reference).await?;
         opened.add_notices(earlier_notices);
 
-        let command =
-            command::restore_command_for_other_host(self.file.as_deref(), opened.source(), global)?
-                + &self.replay.flags_for_other_host(self.file.as_deref(), self.source_wal_dir())?;
+        let name = pinned_source_name(&opened.source().label, built.as_ref());
+        let command = command::restore_command_for_other_host(self.file.as_deref(), &name, global)?
+            + &self.replay.flags_for_other_host(self.file.as_deref(), self.source_wal_dir())?;
         let members = self.targets.resolve_membership(&opened.source().members, self.replace)?;
         opened.add_notices(members.inferred_values_notice.clone());
 
@@ -234,12 +234,7 @@ impl Args {
         if self.dry_run {
             let preflight = planned.preflight();
             let mut report = planned.into_report();
-            // The plan identifies a point in time by its revision, which is ambiguous between
-            // clusters.
-            let source = match reference {
-                Reference::Name(name) if built.is_some() => name.to_string(),
-                _ => report.source.clone(),
-            };
+            let source = pinned_source_name(&report.source, built.as_ref());
             let selection =
                 self.content.to_content_selection(self.revision_history_to_keep(built.is_some()));
             // The comparison reads the source by its name, which does not include a replay.
@@ -379,6 +374,12 @@ impl Args {
             )
         })
     }
+}
+
+/// Returns a name that always means the restored data. `label` identifies a point in time only by
+/// its revision, which a rollback reuses.
+fn pinned_source_name(label: &str, built: Option<&BuiltMoment>) -> String {
+    built.map_or_else(|| label.to_owned(), |built| built.found.pinned_name())
 }
 
 /// Returns `true` if the replay left the source's data as it was.

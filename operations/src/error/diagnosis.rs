@@ -14,6 +14,7 @@ use etcdr_schemas::{Diagnose, Diagnosis, Message, Revision, Subcommand, message}
 use super::Error;
 use crate::archive::MomentName;
 use crate::recovery::recover::NOTHING_DELETED_NOTE;
+use crate::setup::trust::memory::changes::MissingChanges;
 use crate::snapshots::verify::use_another;
 use crate::support::stop;
 
@@ -360,10 +361,10 @@ impl Diagnose for Error {
                      nearest snapshot at or before this point, if one exists."
                 ],
             ),
-            Self::Gone { wanted, before, .. } => permanent_diagnosis(
+            Self::Gone { wanted, before, gone } => permanent_diagnosis(
                 NotCovered,
                 DATA_UNMODIFIED,
-                lost_recovery_point_advice(wanted, *before),
+                lost_recovery_point_advice(wanted, *before, gone),
             ),
             Self::OtherCluster { wanted, cluster_id } => permanent_diagnosis(
                 NotCovered,
@@ -536,9 +537,17 @@ fn file_or_address_advice(source: &io::Error) -> &'static str {
 }
 
 /// Returns the advice for a recovery point whose changes have disappeared.
-fn lost_recovery_point_advice(wanted: &str, before: Option<Revision>) -> Message {
+fn lost_recovery_point_advice(
+    wanted: &str,
+    before: Option<Revision>,
+    gone: &MissingChanges,
+) -> Message {
     let alternative = match before {
-        Some(before) => format!("Use `@r{before}`, the latest remaining recovery point, or run "),
+        Some(before) => {
+            let pinned = gone.pin_earlier_revision(before);
+            let name = pinned.map_or_else(|| format!("@r{before}"), |name| name.to_string());
+            format!("Use `{name}`, the latest remaining recovery point, or run ")
+        }
         None if wanted == MomentName::Now.to_string() => {
             "Use `latest` for the latest snapshot, or run ".to_owned()
         }

@@ -43,10 +43,10 @@ pub async fn find_replicas(
         let snapshot_count = repository.list(cluster).await?.ids.len();
 
         let id = match query.find(&finder, &mut Vec::new()).await {
-            Ok(Stored::PointInTime(_)) => return Ok((snapshot_count, name.to_string())),
+            Ok(Stored::PointInTime(point)) => return Ok((snapshot_count, point.pinned_name())),
             Ok(Stored::Snapshot(snapshot)) => snapshot.id,
             // The nearest snapshot still helps if the change archive does not cover the name.
-            Err(_) => repository.resolve(cluster, name, now).await?,
+            Err(_) => repository.resolve(cluster, &finder.snapshot_name(name).await?, now).await?,
         };
         // A snapshot with an untrusted or corrupt manifest does not help.
         repository.manifest(cluster, &id).await?;

@@ -71,13 +71,14 @@ fn get_returns_exact_bytes_of_deleted_keys() {
     }
 
     // The suggested revision precedes the first deletion among the selected keys.
-    let hint = format!("`etcdr snapshot get {point_in_time} /shop/ --prefix`");
+    let pinned = |revision| crate::stream::pinned_name(&backup, revision);
+    let hint = format!("`etcdr snapshot get {} /shop/ --prefix`", pinned(last_put));
     backup.run(&["stream", "history", "/shop/", "--prefix"]).assert_ok().assert_stderr(&hint);
     backup
         .run(&["stream", "history", "/shop/"])
         .assert_ok()
         .assert_stderr(wording("history.add-prefix"));
-    let hint = format!("`etcdr snapshot get @r{} /shop/1`", last_put + 1);
+    let hint = format!("`etcdr snapshot get {} /shop/1`", pinned(last_put + 1));
     backup.run(&["stream", "history", "/shop/1"]).assert_ok().assert_stderr(&hint);
 
     // An unknown cluster is an error, not a cluster without changes.

@@ -145,6 +145,14 @@ pub(crate) fn restore_exact(backup: &BackupFixture, source: &str, target_name: &
     backup.run_json(&[&["restore", source, "--data-dir", &dir], &flags[..]].concat())
 }
 
+/// Returns the pinned name of `revision` in the newest timeline.
+#[track_caller]
+pub(crate) fn pinned_name(backup: &BackupFixture, revision: i64) -> String {
+    let status = backup.run_json(&["stream", "status"]);
+    let newest = status["parts"].as_array().unwrap().last().unwrap();
+    format!("@r{revision}@{}", newest["history"].as_str().unwrap())
+}
+
 /// Grants a 30-minute lease, and returns the `--lease` flag that attaches a key to it.
 pub(crate) fn grant_lease(cluster: &Cluster) -> String {
     grant_lease_with_ttl(cluster, 1800)

@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use etcdr_restore_engine::quote;
-use etcdr_restore_engine::stream::RestoreSource;
 use etcdr_schemas::config::EXTERNAL_URL_PREFIX;
 
 use crate::context::absolute_path;
@@ -12,11 +11,12 @@ use crate::options::{Global, is_reusable_key_file};
 
 /// Returns an `etcdr restore` command that restores the same source on another host.
 ///
-/// The command names the snapshot by ID, because `latest` may change. It passes all settings as
-/// flags, because the other host may have a different environment.
+/// `pinned_name` must be a snapshot ID or a revision with its timeline, because the meaning of any
+/// other name can change. The command passes all settings as flags, because the other host may have
+/// a different environment.
 pub(super) fn restore_command_for_other_host(
     file: Option<&Path>,
-    source: &RestoreSource,
+    pinned_name: &str,
     global: &Global,
 ) -> Result<String> {
     if let Some(file) = file {
@@ -24,7 +24,7 @@ pub(super) fn restore_command_for_other_host(
     }
 
     let config = &global.settings.config;
-    let mut words = vec!["etcdr restore".to_owned(), quote(&source.label)];
+    let mut words = vec!["etcdr restore".to_owned(), quote(pinned_name)];
     if let Some(file) = global.config_path() {
         words.push(format!("--config {}", quote_absolute_path(&file)?));
     }

@@ -11,7 +11,10 @@ use etcdr_operations::get::{self, KeyMatches, KeySource, Values};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::{ObjectKey, PREFIXES, Selector};
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
-use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, SuggestedCommand, message};
+use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::{
+    ExitCode, Notice, NoticeKind, Revision, Subcommand, SuggestedCommand, message,
+};
 
 use crate::commands::objects::{self, ObjectFlags};
 use crate::exit::CliError;
@@ -92,7 +95,8 @@ impl Args {
             let reason = explain_empty_history(&finder, query, snapshot_search).await?;
             reason.map(|text| NoticeKind::HistoryEmpty.with(text))
         } else {
-            undelete_hint(&report, &query.selector)
+            let timeline = timeline_of_last_deletion(&finder, &report).await?;
+            timeline.and_then(|timeline| undelete_hint(&report, &query.selector, timeline))
         };
 
         let damaged = report.damaged.clone();
@@ -194,19 +198,40 @@ async fn explain_empty_history(
     }))
 }
 
+/// Returns the timeline that contains the first change of the last deletion.
+async fn timeline_of_last_deletion(
+    finder: &Finder<'_>,
+    report: &KeyHistoryReport,
+) -> Result<Option<HistoryId>> {
+    let first_change = last_deletion(report).and_then(|Deletion { cluster_id, before, .. }| {
+        let revision = Revision(before.0.saturating_add(1));
+        let mut changes = report.changes.iter();
+        let is_first = |change: &&KeyChange| {
+            (change.cluster_id, change.revision) == (cluster_id, revision)
+                && (change.deleted || change.deleting)
+        };
+        changes.rfind(is_first)
+    });
+    let Some(change) = first_change else { return Ok(None) };
+
+    let name = finder.pin_change(Some(change.cluster_id), change.revision, change.at).await?;
+    Ok(name.and_then(|name| name.timeline()))
+}
+
 /// Returns a hint with the commands that show and restore the data from before the last deletion.
-fn undelete_hint(report: &KeyHistoryReport, selector: &Selector) -> Option<Notice> {
+fn undelete_hint(
+    report: &KeyHistoryReport,
+    selector: &Selector,
+    timeline: HistoryId,
+) -> Option<Notice> {
     let matches_several = !selector.is_single();
     if !matches_several && !report.changes.last()?.deleted {
         return None;
     }
 
-    let Deletion { cluster_id, before, keys } = last_deletion(report)?;
-    // Revisions repeat across etcd clusters, so name the cluster unless it is the latest one.
-    let other_cluster = Some(cluster_id).filter(|id| report.newest != Some(*id));
-    let cluster_suffix = other_cluster.map(|id| format!("@{id}")).unwrap_or_default();
+    let Deletion { before, keys, .. } = last_deletion(report)?;
     let command = |subcommand: Subcommand, args: &[String]| {
-        let command = subcommand.command().value(format!("@r{before}{cluster_suffix}"));
+        let command = subcommand.command().value(SnapshotName::in_timeline(before, timeline));
         args.iter().fold(command, SuggestedCommand::value)
     };
 
@@ -315,7 +340,7 @@ fn column_width(rows: &[[String; 5]], column: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use etcdr_schemas::{ClusterId, ClusterName, Revision};
+    use etcdr_schemas::{ClusterId, ClusterName};
 
     use super::*;
 
@@ -362,8 +387,9 @@ mod tests {
                 newest: Some(ClusterId(1)),
             };
             let selector = Selector { keys: vec!["a".into()], prefix, ..Selector::default() };
-            let note = undelete_hint(&report, &selector).unwrap().text;
-            assert!(note.contains(&format!("get @r{expected} ")), "{rows:?}: {note}");
+            let timeline = HistoryId { cluster_id: ClusterId(1), number: 2 };
+            let note = undelete_hint(&report, &selector, timeline).unwrap().text;
+            assert!(note.contains(&format!("get @r{expected}@{timeline} ")), "{rows:?}: {note}");
         }
     }
 }

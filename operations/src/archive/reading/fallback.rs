@@ -11,7 +11,7 @@ use etcdr_schemas::{ClusterId, HasNotices as _, Notice, NoticeKind, Progress, Re
 
 use super::builder::WrittenMoment;
 use super::finder::Finder;
-use super::recovery_point::{FoundMoment, MomentName};
+use super::recovery_point::{FoundMoment, MomentName, SearchScope};
 use crate::Error;
 
 /// The maximum number of corrupt objects that are skipped for one recovery point.
@@ -63,6 +63,19 @@ impl Finder<'_> {
         create_file: &MakeFile<'_>,
         progress: &Arc<dyn Progress>,
     ) -> Result<Option<BuiltMoment>, Error> {
+        let scope = SearchScope::Cluster(cluster_id);
+        self.build_in_scope(name, scope, history, create_file, progress).await
+    }
+
+    /// Like [`Finder::build`], but can also be limited to one timeline.
+    pub(crate) async fn build_in_scope(
+        &self,
+        name: MomentName,
+        scope: SearchScope,
+        history: History,
+        create_file: &MakeFile<'_>,
+        progress: &Arc<dyn Progress>,
+    ) -> Result<Option<BuiltMoment>, Error> {
         let mut search = self.start_search();
         let mut skip_notices = Vec::new();
         let mut first_error = None;
@@ -71,7 +84,7 @@ impl Finder<'_> {
 
         loop {
             let attempt = async {
-                let Some(found) = search.find_recovery_point(name, cluster_id).await? else {
+                let Some(found) = search.find_recovery_point(name, scope).await? else {
                     return Ok(None);
                 };
                 let written =

@@ -1,10 +1,12 @@
 //! Finds recovery points in a repository.
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{Identities, Repository};
+use etcdr_repository::{Identities, Repository, SnapshotName};
 use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterId, ClusterName, Revision};
 
+use super::base_snapshots::find_base_snapshot;
+use super::recovery_point::SearchScope;
 use super::revision_times::{newest_intact_segment_header, timeline_complete_until};
 use super::timelines::Timeline;
 use super::{CacheQueryResult, search, separate_cache_misses, staleness};
@@ -91,10 +93,50 @@ impl<'a> Finder<'a> {
         name: MomentName,
         cluster_id: Option<ClusterId>,
     ) -> Result<Option<FoundMoment>, Error> {
+        self.find_in_scope(name, SearchScope::Cluster(cluster_id)).await
+    }
+
+    /// Like [`Finder::find`], but can also be limited to one timeline.
+    pub(crate) async fn find_in_scope(
+        &self,
+        name: MomentName,
+        scope: SearchScope,
+    ) -> Result<Option<FoundMoment>, Error> {
         let mut search = self.start_search();
-        let result = search.find_recovery_point(name, cluster_id).await;
+        let result = search.find_recovery_point(name, scope).await;
         drop(search);
         result.map_err(Error::unwrap_shared_object_error)
+    }
+
+    /// Returns the pinned name of the change with this revision that was archived at `at`, or
+    /// `None` if no timeline has such a change.
+    ///
+    /// # Errors
+    /// Fails if the storage backend is unavailable.
+    pub async fn pin_change(
+        &self,
+        cluster_id: Option<ClusterId>,
+        revision: Revision,
+        at: DateTime<Utc>,
+    ) -> Result<Option<SnapshotName>, Error> {
+        let find = |cache: &_| search::find_timeline_of_point(cache, cluster_id, (revision, at));
+        let history = self.run_cache_query(find).await?;
+        Ok(history.map(|history| SnapshotName::in_timeline(revision, history)))
+    }
+
+    /// Replaces a pinned name with the ID of its timeline's last snapshot at or before that
+    /// revision. Returns the name unchanged if it has no timeline or there is no such snapshot.
+    pub(crate) async fn snapshot_name(&self, name: &SnapshotName) -> Result<SnapshotName, Error> {
+        let Some((history, revision)) = name.timeline().zip(name.revision()) else {
+            return Ok(name.clone());
+        };
+        let find = |cache: &ClusterBackupCache| {
+            let timelines = Timeline::load_all(cache, Some(history.cluster_id))?;
+            let timeline = timelines.iter().find(|timeline| timeline.id == history);
+            timeline.map_or(Ok(None), |timeline| find_base_snapshot(cache, timeline, revision))
+        };
+        let id = Box::pin(self.run_cache_query(find)).await?;
+        Ok(id.map_or_else(|| name.clone(), SnapshotName::from))
     }
 
     /// Finds a recovery point in the given timeline.
@@ -175,13 +217,11 @@ impl ArchiveSearchSession<'_> {
     pub(crate) async fn find_recovery_point(
         &mut self,
         name: MomentName,
-        cluster_id: Option<ClusterId>,
+        scope: SearchScope,
     ) -> Result<Option<FoundMoment>, Error> {
         let seen = self.local_state.map(|memory| memory.read_seen_archive(self.cache.now));
         let result = self
-            .run_cache_query(|cache| {
-                search::find_recovery_point(cache, seen.as_ref(), name, cluster_id)
-            })
+            .run_cache_query(|cache| search::find_recovery_point(cache, seen.as_ref(), name, scope))
             .await;
 
         if let (Some(memory), Some(seen)) = (self.local_state, &seen)

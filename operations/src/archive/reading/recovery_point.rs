@@ -50,6 +50,31 @@ impl fmt::Display for MomentName {
     }
 }
 
+/// The timelines in which a recovery point is searched.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SearchScope {
+    /// The timelines of one etcd cluster, or of all of them.
+    Cluster(Option<ClusterId>),
+    /// The timeline that a pinned name specifies.
+    Timeline(HistoryId),
+}
+
+impl SearchScope {
+    pub(crate) const fn cluster_id(self) -> Option<ClusterId> {
+        match self {
+            Self::Cluster(cluster_id) => cluster_id,
+            Self::Timeline(history) => Some(history.cluster_id),
+        }
+    }
+
+    pub(crate) fn includes(self, history: HistoryId) -> bool {
+        match self {
+            Self::Cluster(cluster_id) => cluster_id.is_none_or(|id| id == history.cluster_id),
+            Self::Timeline(own) => own == history,
+        }
+    }
+}
+
 /// A recovery point that has been located in the repository.
 #[derive(Debug, Clone)]
 pub struct FoundMoment {
@@ -73,6 +98,8 @@ pub struct FoundMoment {
     pub set_back: Option<LastChange>,
     /// The segments to replay on the base snapshot, in order.
     pub(crate) segments: Vec<(ListedSegment, SegmentHead)>,
+    /// Whether the recovery point is a snapshot that is not known to belong to `history`.
+    pub(super) is_outside_timeline: bool,
 }
 
 impl FoundMoment {
@@ -92,11 +119,23 @@ impl FoundMoment {
             newest: base.revision(),
             set_back: None,
             segments: Vec::new(),
+            is_outside_timeline: false,
         }
     }
 
-    /// Returns a name that always refers to this recovery point. `now` is replaced with the
-    /// revision, because its meaning changes over time.
+    /// Returns the name to use in a printed command. It means this data on every host and at any
+    /// later time, even after the cluster has reused the revision.
+    #[must_use]
+    pub fn pinned_name(&self) -> String {
+        if self.is_outside_timeline {
+            self.base.to_string()
+        } else {
+            SnapshotName::in_timeline(self.revision, self.history).to_string()
+        }
+    }
+
+    /// Returns the requested name for a report, with `now` replaced by the revision. A rollback can
+    /// change its meaning, so a command needs [`Self::pinned_name`].
     #[must_use]
     pub fn lasting_name(&self) -> MomentName {
         match self.name {

@@ -13,7 +13,7 @@
 //! 1. *Choose the timeline.* This is the newest timeline that had started by the requested point.
 //!    If it does not contain the point, an older one may. A time identifies one state of a cluster,
 //!    but a revision can identify two. An ambiguous revision is rejected with an error that
-//!    explains how to name the other state.
+//!    explains how to name the other state. A pinned name specifies the timeline itself.
 //! 2. *Determine the revision.* A time resolves to the last revision received by then
 //!    ([`super::revision_times`]). A time after the last change is accepted only if an agent
 //!    confirmed that the archive was complete then, or if a later snapshot has the same revision.
@@ -29,6 +29,7 @@
 //!
 //! A corrupt object never hides other objects, and a wrong clock never reorders revisions.
 
+use chrono::{DateTime, Utc};
 use etcdr_repository::{ListedSegment, SnapshotName};
 use etcdr_schemas::stream::{HistoryId, SegmentHead};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
@@ -37,7 +38,7 @@ use super::base_snapshots::{
     find_base_snapshot, find_later_snapshot, is_outside_timelines, manifest_if_same_cluster,
     snapshot_matches_timeline, source_cluster_id,
 };
-use super::recovery_point::{FoundMoment, MomentName};
+use super::recovery_point::{FoundMoment, MomentName, SearchScope};
 use super::revision_times::{
     ensure_no_changes_until, last_revision_at_time, newest_intact_segment_header,
     segment_receive_times, timeline_complete_until,
@@ -52,6 +53,9 @@ use crate::setup::trust::memory::changes::SeenChangeArchive;
 /// newest timeline.
 const MAX_OVERLAPPING_TIMELINES: usize = 4;
 
+/// The maximum number of segment headers that are read to find a revision in a timeline.
+const MAX_SEARCHED_SEGMENTS: usize = 16;
+
 /// Finds a recovery point in the newest timeline that can contain it, or returns `None` if nothing
 /// is archived. `seen` is this host's local state, used to detect that required changes were
 /// deleted.
@@ -59,11 +63,16 @@ pub(super) fn find_recovery_point(
     cache: &ClusterBackupCache,
     seen: Option<&SeenChangeArchive>,
     name: MomentName,
-    cluster_id: Option<ClusterId>,
+    scope: SearchScope,
 ) -> CacheQueryResult<Option<FoundMoment>> {
-    let result = separate_cache_misses(find_in_repository(cache, name, cluster_id))?;
+    let result = separate_cache_misses(match scope {
+        SearchScope::Cluster(cluster_id) => find_in_repository(cache, name, cluster_id),
+        SearchScope::Timeline(history) => find_timeline(cache, history, name)
+            .and_then(|timeline| find_in_timeline_or_snapshot(cache, &timeline, name))
+            .map(Some),
+    })?;
     match seen {
-        Some(seen) => staleness::reject_if_changes_missing(cache, seen, (name, cluster_id), result),
+        Some(seen) => staleness::reject_if_changes_missing(cache, seen, (name, scope), result),
         None => Ok(result?),
     }
 }
@@ -84,30 +93,14 @@ fn find_in_repository(
         return Ok(None);
     };
 
-    let result = separate_cache_misses(find_in_timeline(cache, timeline, name))?;
-    if name == MomentName::Now {
-        return resolve_newest_recovery_point(cache, &timelines, cluster_id, result);
-    }
-
-    let (from_later_snapshot, not_covered) = match result {
-        Err(Error::NotCovered { wanted, before, after }) => match name {
-            MomentName::Revision(revision) => {
-                let later = find_later_snapshot(cache, timeline, revision)?;
-                let after = later.map(|(_, first)| first).or(after);
-                let exact = later.filter(|(_, first)| *first == revision);
-                let point = exact.map(|(id, _)| FoundMoment {
-                    revision,
-                    ..FoundMoment::from_snapshot(timeline.id, id, name)
-                });
-                (point, Error::NotCovered { wanted, before, after })
-            }
-            _ => (None, Error::NotCovered { wanted, before, after }),
-        },
+    let result = separate_cache_misses(find_in_timeline_or_snapshot(cache, timeline, name))?;
+    let not_covered = match result {
+        _ if name == MomentName::Now => {
+            return resolve_newest_recovery_point(cache, &timelines, cluster_id, result);
+        }
+        Err(error @ Error::NotCovered { .. }) => error,
         result => return reject_ambiguous_revision(cache, &timelines, result?).map(Some),
     };
-    if let Some(point) = from_later_snapshot {
-        return reject_ambiguous_revision(cache, &timelines, point).map(Some);
-    }
 
     if let MomentName::Revision(revision) = name
         && let Some(point) = find_exact_snapshot(cache, &timelines, revision)?
@@ -126,13 +119,72 @@ pub(super) fn find_by_timeline_id(
     history: HistoryId,
     name: MomentName,
 ) -> CacheQueryResult<FoundMoment> {
+    find_in_timeline(cache, &find_timeline(cache, history, name)?, name)
+}
+
+/// Returns the timeline with the given ID, or an error that reports `wanted` as not covered.
+fn find_timeline(
+    cache: &ClusterBackupCache,
+    history: HistoryId,
+    wanted: MomentName,
+) -> CacheQueryResult<Timeline> {
     let timelines = Timeline::load_all(cache, Some(history.cluster_id))?;
-    match timelines.iter().find(|timeline| timeline.id == history) {
-        Some(timeline) => find_in_timeline(cache, timeline, name),
-        None => {
-            let wanted = name.to_string();
-            Err(Error::NotCovered { wanted, before: None, after: None }.into())
+    timelines.into_iter().find(|timeline| timeline.id == history).ok_or_else(|| {
+        let wanted = format!("{wanted}@{history}");
+        Error::NotCovered { wanted, before: None, after: None }.into()
+    })
+}
+
+/// Returns the timeline that recorded `point`, as a change or as its base snapshot.
+pub(super) fn find_timeline_of_point(
+    cache: &ClusterBackupCache,
+    cluster_id: Option<ClusterId>,
+    (revision, at): (Revision, DateTime<Utc>),
+) -> CacheQueryResult<Option<HistoryId>> {
+    let before = Revision(revision.0.saturating_sub(1));
+    for timeline in Timeline::load_all(cache, cluster_id)?.iter().rev() {
+        let base = timeline.base_snapshot;
+        if (base.revision(), base.time()) == (revision, at) {
+            return Ok(Some(timeline.id));
         }
+
+        // Receive times are stored in whole milliseconds.
+        let has_point = |head: &SegmentHead| {
+            let period = head.from.timestamp_millis()..=head.to.timestamp_millis();
+            (head.first..=head.last).contains(&revision) && period.contains(&at.timestamp_millis())
+        };
+        let listed = cache.segments(timeline.id)?;
+        let candidates = listed.get(coverage::candidate_segments(listed, before, revision));
+        for segment in candidates.unwrap_or_default().iter().rev().take(MAX_SEARCHED_SEGMENTS) {
+            if cache.segment_header(segment)?.as_ref().is_ok_and(has_point) {
+                return Ok(Some(timeline.id));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Finds a recovery point in one timeline. A revision that its segments do not cover may still be
+/// in the history of a later snapshot.
+fn find_in_timeline_or_snapshot(
+    cache: &ClusterBackupCache,
+    timeline: &Timeline,
+    name: MomentName,
+) -> CacheQueryResult<FoundMoment> {
+    match (separate_cache_misses(find_in_timeline(cache, timeline, name))?, name) {
+        (Err(Error::NotCovered { wanted, before, after }), MomentName::Revision(revision)) => {
+            match find_later_snapshot(cache, timeline, revision)? {
+                Some((id, first)) if first == revision => {
+                    let point = FoundMoment::from_snapshot(timeline.id, id, name);
+                    Ok(FoundMoment { revision, ..point })
+                }
+                later => {
+                    let after = later.map(|(_, first)| first).or(after);
+                    Err(Error::NotCovered { wanted, before, after }.into())
+                }
+            }
+        }
+        (result, _) => Ok(result?),
     }
 }
 
@@ -362,7 +414,8 @@ fn find_exact_snapshot(
 
     let name = MomentName::Revision(revision);
     let is_from_member = manifest_if_same_cluster(cache, newest, id)?.is_some();
-    Ok(is_from_member.then(|| FoundMoment::from_snapshot(newest.id, *id, name)))
+    let point = FoundMoment::from_snapshot(newest.id, *id, name);
+    Ok(is_from_member.then_some(FoundMoment { is_outside_timeline: true, ..point }))
 }
 
 /// Fails if `point` was requested by revision, lies before a rollback, and the cluster has reused
@@ -428,7 +481,7 @@ fn find_in_other_timelines(
 mod tests {
     use std::sync::Arc;
 
-    use chrono::{DateTime, TimeDelta};
+    use chrono::TimeDelta;
     use etcdr_repository::Listing;
     use etcdr_schemas::ClusterName;
     use etcdr_schemas::stream::{HistoryAfter, HistoryRecord, STREAM_FORMAT};
@@ -484,7 +537,8 @@ mod tests {
         let mut batch_sizes = Vec::new();
 
         let result = loop {
-            match find_recovery_point(&cache, None, MomentName::At(DateTime::UNIX_EPOCH), None) {
+            let name = MomentName::At(DateTime::UNIX_EPOCH);
+            match find_recovery_point(&cache, None, name, SearchScope::Cluster(None)) {
                 Err(CacheQueryError::NeedsObjects(unread)) => {
                     let objects = unread.into_requests();
                     batch_sizes.push(objects.len());

@@ -7,7 +7,7 @@ use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterId, Revision};
 
 use super::CacheQueryResult;
-use super::recovery_point::{FoundMoment, LastChange, MomentName};
+use super::recovery_point::{FoundMoment, LastChange, MomentName, SearchScope};
 use super::revision_times::newest_intact_segment_header;
 use super::timelines::{Timeline, TimelineTransition};
 use crate::Error;
@@ -49,6 +49,13 @@ impl FallbackClusterState {
 }
 
 impl MissingChanges {
+    /// Returns the pinned name of `revision` if it precedes these changes in their timeline.
+    pub(crate) fn pin_earlier_revision(&self, revision: Revision) -> Option<SnapshotName> {
+        // The timeline may have disappeared together with its first changes.
+        let is_in_timeline = self.base.revision() < revision && revision < self.first;
+        is_in_timeline.then(|| SnapshotName::in_timeline(revision, self.history))
+    }
+
     /// Returns `true` if the recovery point `name` lies after the start of the timeline of these
     /// changes.
     fn may_precede_recovery_point(&self, name: MomentName) -> bool {
@@ -85,7 +92,7 @@ fn may_restore_older_state(name: MomentName, result: &Result<Option<FoundMoment>
 pub(super) fn reject_if_changes_missing(
     cache: &ClusterBackupCache,
     seen: &SeenChangeArchive,
-    (name, cluster_id): (MomentName, Option<ClusterId>),
+    (name, scope): (MomentName, SearchScope),
     result: Result<Option<FoundMoment>, Error>,
 ) -> CacheQueryResult<Option<FoundMoment>> {
     let is_possibly_older = may_restore_older_state(name, &result);
@@ -96,14 +103,14 @@ pub(super) fn reject_if_changes_missing(
     // Compare even if nothing can be missing, because the caller records the comparison in the
     // local state.
     let mut missing = compare_with_local_state(cache, seen)?.missing_changes;
-    missing.retain(|changes| cluster_id.is_none_or(|id| id == changes.history.cluster_id));
+    missing.retain(|changes| scope.includes(changes.history));
     if missing.is_empty() || !is_possibly_older {
         return Ok(result?);
     }
 
     let fallback = match &result {
         Ok(Some(point)) => Some(FallbackClusterState::from_recovery_point(point)),
-        Ok(None) => fallback_snapshot_state(cache, name, cluster_id)?,
+        Ok(None) => fallback_snapshot_state(cache, name, scope.cluster_id())?,
         Err(_) => None,
     };
     let is_needed = |changes: &MissingChanges| match (&result, fallback) {

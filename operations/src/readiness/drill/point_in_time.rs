@@ -152,9 +152,10 @@ impl ScenarioRunner<'_> {
     pub(super) fn point_in_time_restore_options(
         &self,
         manifest: &Manifest,
+        point: &FoundMoment,
     ) -> Result<RestoreOptions, ScenarioAbort> {
         let mut options = self.restore_options(manifest)?;
-        options.command = format!("etcdr restore @r{}", manifest.revision);
+        options.command = format!("etcdr restore {}", point.pinned_name());
         options.selection.history = History::Current;
         Ok(options)
     }

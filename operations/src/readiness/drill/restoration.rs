@@ -98,16 +98,17 @@ impl ScenarioRunner<'_> {
         }
         self.check_resources(&manifest)?;
 
-        let (manifest, opened, written) = match self.point_in_time.take() {
-            Some(point) => self.build_point_in_time_database(&point, manifest).await?,
+        let point = self.point_in_time.take();
+        let (manifest, opened, written) = match &point {
+            Some(point) => self.build_point_in_time_database(point, manifest).await?,
             None => (manifest, opened, None),
         };
         let lacks_recorded_hash = written.as_ref().is_some_and(|written| written.proven.is_none());
         let leases_and_auth = self.read_saved_leases_and_auth(&manifest, written.as_ref()).await?;
 
         self.timer.enter_stage(DrillStage::Write);
-        let options = match &written {
-            Some(_) => self.point_in_time_restore_options(&manifest)?,
+        let options = match &point {
+            Some(point) => self.point_in_time_restore_options(&manifest, point)?,
             None => self.restore_options(&manifest)?,
         };
         let form = opened.source().form;

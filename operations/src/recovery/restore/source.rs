@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{Error as RepositoryError, SnapshotName};
+use etcdr_repository::{Error as RepositoryError, Identities, SnapshotName};
 use etcdr_schemas::{
     Diagnose as _, ExitCode, HasNotices as _, NoProgress, Notice, NoticeKind, Progress, SnapshotId,
 };
@@ -167,11 +167,13 @@ impl Fallback {
         | Error::Gone { before: Some(before), .. } = error
             && has_existed
         {
-            return self.fall_back_from_archive(
-                &format!("revision {before}"),
-                &format!("@r{before}"),
-                error,
-            );
+            let pinned = match error {
+                Error::Gone { gone, .. } => gone.pin_earlier_revision(*before),
+                _ => None,
+            };
+            let name = pinned.unwrap_or_else(|| self.name.with_revision(*before));
+            self.fall_back_from_archive(&format!("revision {before}"), name, error);
+            return Ok(true);
         }
 
         let repository = settings.open().await?;
@@ -179,13 +181,17 @@ impl Fallback {
             && !self.snapshot_only
             && (matches!(error, Error::Gone { .. })
                 || !repository.histories(cluster).await?.is_empty());
-        let id = match repository.resolve(cluster, &self.name, now).await {
+        let identities = Identities::none();
+        let finder = Finder::new(&repository, cluster, &identities, now);
+        let name = finder.snapshot_name(&self.name).await?;
+        let id = match repository.resolve(cluster, &name, now).await {
             Err(RepositoryError::UnknownSnapshot { .. }) => return Ok(false),
             id => id?,
         };
 
         if is_point_in_time {
-            return self.fall_back_from_archive(&format!("snapshot {id}"), &id.to_string(), error);
+            self.fall_back_from_archive(&format!("snapshot {id}"), id.into(), error);
+            return Ok(true);
         }
         if !is_damaged {
             return Ok(false);
@@ -199,19 +205,13 @@ impl Fallback {
 
     /// Moves to the recovery point `name`, because later archived changes are unusable. The new
     /// notice replaces any earlier notices.
-    fn fall_back_from_archive(
-        &mut self,
-        description: &str,
-        name: &str,
-        error: &Error,
-    ) -> Result<bool, Error> {
-        self.name = name.parse()?;
+    fn fall_back_from_archive(&mut self, description: &str, name: SnapshotName, error: &Error) {
+        self.name = name;
         self.set_notices(vec![
             NoticeKind::FallbackEarlierRevision.with(format!(
                 "restoring {description} instead, so later changes are lost: {error}"
             )),
         ]);
-        Ok(true)
     }
 
     /// Moves from the corrupt snapshot `id` to the `previous` one. Returns `false` if there is

@@ -41,7 +41,7 @@ impl Keys {
     }
 
     fn from_point_in_time(source: KeySource, point: &FoundMoment) -> Self {
-        let keys = Self::new(source, format!("@r{}", point.revision));
+        let keys = Self::new(source, point.pinned_name());
         Self { cluster_id: Some(point.history.cluster_id), ..keys }
     }
 }

@@ -9,7 +9,7 @@ use etcdr_schemas::report::History;
 use etcdr_schemas::{ClusterId, HasNotices as _, Notice, NoticeKind, Progress, SnapshotId};
 
 use crate::Error;
-use crate::archive::{BuiltMoment, Finder, FoundMoment, MakeFile, MomentName};
+use crate::archive::{BuiltMoment, Finder, FoundMoment, MakeFile, MomentName, SearchScope};
 use crate::setup::trust::memory::Missing;
 use crate::snapshots::anomalies::{self, SnapshotAnomaly};
 use crate::support::byte_size::ByteSize;
@@ -82,6 +82,12 @@ impl<'a> Query<'a> {
         self.point_in_time.is_some()
     }
 
+    /// Returns the timelines in which a point in time is searched.
+    pub(super) fn scope(&self) -> SearchScope {
+        let all = SearchScope::Cluster(self.cluster_id);
+        self.name.timeline().map_or(all, SearchScope::Timeline)
+    }
+
     /// Resolves the name, and appends the warnings and notes to `notices`.
     ///
     /// # Errors
@@ -92,7 +98,7 @@ impl<'a> Query<'a> {
         notices: &mut Vec<Notice>,
     ) -> Result<Stored<FoundMoment>, Error> {
         if let Some(point) = self.point_in_time
-            && let Some(recovery_point) = finder.find(point, self.cluster_id).await?
+            && let Some(recovery_point) = finder.find_in_scope(point, self.scope()).await?
         {
             // Ignore a corrupt base snapshot here. The code that reads it reports the error.
             notices
@@ -116,7 +122,7 @@ impl<'a> Query<'a> {
     ) -> Result<Stored<BuiltMoment>, Error> {
         if let Some(point) = self.point_in_time
             && let Some(built) =
-                finder.build(point, self.cluster_id, history, file, progress).await?
+                finder.build_in_scope(point, self.scope(), history, file, progress).await?
         {
             notices.extend(describe_point_in_time(self.name, &built));
             notices.extend(base_snapshot_warnings(finder, &built.found).await?);
@@ -181,6 +187,7 @@ pub async fn find_snapshot(
     let missing = memory.missing(repository, cluster, &listing, now).await?;
     notices.extend(missing.iter().map(Missing::notice));
 
+    let name = &finder.snapshot_name(name).await?;
     let resolved = repository.resolve_in(cluster, &listing, name, now).await?;
     notices.extend(resolved.notice());
 

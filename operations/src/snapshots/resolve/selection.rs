@@ -345,7 +345,7 @@ impl RecoveryPointLookup<'_> {
         let finder =
             Finder::new(repository, cluster, self.identities.unwrap_or(&no_identities), now);
         let point = match query.point_in_time {
-            Some(point) => Box::pin(finder.find(point, query.cluster_id)).await?,
+            Some(point) => Box::pin(finder.find_in_scope(point, query.scope())).await?,
             None => None,
         };
 
@@ -359,7 +359,10 @@ impl RecoveryPointLookup<'_> {
                     query.cluster_id.map_or_else(SnapshotName::latest, SnapshotName::latest_of);
                 repository.resolve_in(cluster, &listing, &latest, now).await?.id
             }
-            None => repository.resolve_in(cluster, &listing, query.name, now).await?.id,
+            None => {
+                let name = finder.snapshot_name(query.name).await?;
+                repository.resolve_in(cluster, &listing, &name, now).await?.id
+            }
         };
 
         let manifest = repository.manifest(cluster, &id).await?.manifest;

@@ -56,7 +56,8 @@ fn suggested_undelete_uses_revision_before_namespace_deletion_timestamp() {
     assert!(history.changes.iter().all(|change| !change.key.contains("/events/")));
     assert_eq!(deletion.before.0, before);
     assert_eq!(deletion.keys, ["/registry/namespaces/shop", "/registry/secrets/shop/db"]);
-    backup.run(&["stream", "history", "/"]).assert_ok().assert_stderr(&format!("get @r{before} "));
+    let hint = format!("get {} ", super::pinned_name(&backup, before));
+    backup.run(&["stream", "history", "/"]).assert_ok().assert_stderr(&hint);
 
     // Selecting by namespace and selecting by prefix restore the same objects.
     let by_prefix = MassDeletion { namespace: None, ..deletion.clone() };

@@ -59,8 +59,9 @@ fn undelete_selects_archived_revision_before_deletion_started() {
     backup.set_env("COLUMNS", "80");
     let history =
         |flags: &[&str]| backup.run(&[&["stream", "history", "/"], flags].concat()).assert_ok();
-    let table =
-        history(&[]).assert_stderr(&format!("undelete @r{before_namespace} -n shop")).stdout_text();
+    let hint =
+        format!("undelete {} -n shop", crate::stream::pinned_name(&backup, before_namespace));
+    let table = history(&[]).assert_stderr(&hint).stdout_text();
     let mut rows = table.lines().filter(|line| line.starts_with("@r"));
     assert!(rows.all(|row| row.chars().count() <= 80), "{table}");
     assert!(table.contains("long-name") && !table.contains("leader"), "{table}");
