@@ -10,6 +10,7 @@ use crate::Error;
 use crate::setup::trust::known::UncachedObjects;
 
 pub(super) mod base_snapshots;
+pub(super) mod breaks;
 pub(super) mod builder;
 pub mod check;
 pub mod coverage;

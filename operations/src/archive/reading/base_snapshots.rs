@@ -12,22 +12,27 @@ use std::collections::BTreeSet;
 
 use etcdr_repository::{Error as RepositoryError, ListedSegment, LoadedManifest};
 use etcdr_restore_engine::mvcc::KeyValue;
+use etcdr_schemas::lineage::{State, relate};
 use etcdr_schemas::manifest::Manifest;
-use etcdr_schemas::{ClusterId, RaftIndex, Revision, SnapshotId};
+use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 use super::CacheQueryResult;
+use super::breaks::{break_since, leaves_timeline};
 use super::timelines::Timeline;
 use crate::setup::trust::known::{
-    ClusterBackupCache, RawMvccRecord, UncachedObjects, is_corruption,
+    ClusterBackupCache, RawMvccRecord, UncachedObjects, digest_each_revision, is_corruption,
 };
 
 /// The maximum number of manifests that are read for one recovery point. Imported snapshots are
 /// skipped, because they may not belong to the timeline.
 const MAX_MANIFEST_READS: usize = 16;
 
-/// The number of keys whose last change is compared. One key is not enough, because it may be
-/// written with the same value repeatedly.
-const MAX_COMPARED_KEYS: usize = 4;
+/// The number of newest records that are compared.
+const MAX_COMPARED_RECORDS: usize = 32;
+
+/// Older records are compared too until they cover this many keys, because a heartbeat writes the
+/// same value to one key in both histories.
+const MIN_COMPARED_KEYS: usize = 4;
 
 /// The maximum number of segments that are read to find records for a comparison.
 const MAX_SEGMENT_READS: usize = 16;
@@ -63,12 +68,7 @@ pub(super) fn find_base_snapshot(
         if *id == timeline.base_snapshot {
             return Ok(Some(*id));
         }
-        if let Some(first) = first_manifest
-            && !can_follow_in_same_raft_log(
-                raft_log_position(&first.manifest),
-                raft_log_position(&loaded.manifest),
-            )
-        {
+        if is_other_lineage(timeline, first_manifest, loaded) {
             continue;
         }
 
@@ -99,21 +99,30 @@ pub(super) fn is_outside_timelines(
         return Ok(false);
     }
 
-    let start = manifest_if_same_cluster(cache, timeline, &timeline.base_snapshot)?
-        .map(|base| raft_log_position(&base.manifest));
-    // Check both directions, because two snapshots from the same second can be in either order. A
-    // new etcd 3.4 cluster may not have recorded a Raft index yet.
-    let position = raft_log_position(&loaded.manifest);
-    let is_other_log = |start: RaftLogPosition| {
-        let has_indexes = start.1.is_some() && position.1.is_some();
-        has_indexes
-            && !can_follow_in_same_raft_log(start, position)
-            && !can_follow_in_same_raft_log(position, start)
-    };
-    if start.is_some_and(is_other_log) {
+    // Check both directions, because two snapshots from the same second can be in either order.
+    let start = manifest_if_same_cluster(cache, timeline, &timeline.base_snapshot)?;
+    let precedes_start = start.is_some_and(|start| {
+        let state = State::from_manifest(&loaded.manifest);
+        id.time() == timeline.base_snapshot.time()
+            && break_since(timeline.base_snapshot, &state).is_none()
+            && !leaves_timeline(&state, &State::from_manifest(&start.manifest))
+    });
+    if is_other_lineage(timeline, start, loaded) && !precedes_start {
         return Ok(true);
     }
     Ok(snapshot_matches_timeline(cache, timeline, loaded, id.revision())? == Some(false))
+}
+
+/// Returns `true` if the manifests show a break between a timeline and a later snapshot. `base` is
+/// a snapshot of that timeline, if one remains.
+fn is_other_lineage(
+    timeline: &Timeline,
+    base: Option<&LoadedManifest>,
+    later: &LoadedManifest,
+) -> bool {
+    let later = State::from_manifest(&later.manifest);
+    break_since(timeline.base_snapshot, &later).is_some()
+        || base.is_some_and(|base| leaves_timeline(&State::from_manifest(&base.manifest), &later))
 }
 
 /// Returns the manifest of a snapshot, if the snapshot is usable and was taken from a member of the
@@ -152,14 +161,8 @@ pub(super) fn find_later_snapshot(
 
     for id in later.into_iter().take(MAX_MANIFEST_READS) {
         let Some(loaded) = manifest_if_same_cluster(cache, timeline, &id)? else { continue };
-        let is_in_timeline = match base_manifest {
-            Some(base_manifest) => can_follow_in_same_raft_log(
-                raft_log_position(&base_manifest.manifest),
-                raft_log_position(&loaded.manifest),
-            ),
-            None => window.contains(&id),
-        };
-        let is_in_timeline = is_in_timeline
+        let is_in_timeline = (base_manifest.is_some() || window.contains(&id))
+            && !is_other_lineage(timeline, base_manifest, loaded)
             && snapshot_matches_timeline(cache, timeline, loaded, id.revision())? != Some(false);
         let first = loaded.manifest.compact_revision.unwrap_or(Revision(1)).max(revision);
         if is_in_timeline && first <= id.revision() {
@@ -169,8 +172,7 @@ pub(super) fn find_later_snapshot(
     Ok(None)
 }
 
-/// Returns whether a snapshot contains the timeline's newest records up to revision `up_to`, for a
-/// sample of keys.
+/// Returns whether a snapshot contains the timeline's newest records up to revision `up_to`.
 ///
 /// Returns `None` if the records cannot be compared, because they cannot be decrypted, are corrupt
 /// or have been compacted.
@@ -181,26 +183,37 @@ pub(super) fn snapshot_matches_timeline(
     up_to: Revision,
 ) -> CacheQueryResult<Option<bool>> {
     // Records from an outvoted member are not in the snapshots of the other members.
-    let rows = newest_key_records(cache, timeline, up_to.min(timeline.last_valid_revision))?;
+    let up_to = up_to.min(timeline.last_valid_revision);
+    let rows = newest_records(cache, timeline, up_to)?;
     if rows.is_empty() {
         return Ok(None);
     }
 
-    match cache.snapshot_has_mvcc_records(loaded, rows)? {
-        Ok(shared) => Ok(*shared),
+    // Only the records are related here, so both states get the same counters.
+    let mut archived = State::new(None, up_to, None);
+    let mut snapshot = archived.clone();
+    archived.fingerprint.ranges =
+        digest_each_revision(rows.iter().map(|(key, message)| (*key, Some(message.as_slice()))));
+    snapshot.compact_revision = loaded.manifest.compact_revision;
+    let row_keys = rows.iter().map(|(row_key, _)| *row_key).collect();
+    snapshot.fingerprint.ranges = match cache.snapshot_record_digests(loaded, row_keys)? {
+        Ok(digests) => digests.clone(),
         // The error is reported when the recovery point is built.
-        Err(error) if is_unreadable(error) => Ok(None),
-        Err(error) => Err(error.clone().into()),
-    }
+        Err(error) if is_unreadable(error) => return Ok(None),
+        Err(error) => return Err(error.clone().into()),
+    };
+
+    let verdict = relate(&archived, &snapshot);
+    Ok(if verdict.is_break() { Some(false) } else { verdict.shared_until.map(|_| true) })
 }
 
-/// Returns the newest record up to revision `up_to` for each of a few recently changed keys.
-fn newest_key_records(
+/// Returns the newest records up to revision `up_to`, from the last block of each segment.
+fn newest_records(
     cache: &ClusterBackupCache,
     timeline: &Timeline,
     up_to: Revision,
 ) -> CacheQueryResult<Vec<RawMvccRecord>> {
-    let mut rows = Vec::new();
+    let mut rows = Vec::<RawMvccRecord>::new();
     let mut keys = BTreeSet::new();
     let is_usable = |segment: &&ListedSegment| {
         let can_decrypt = !segment.is_encrypted() || cache.has_decryption_key;
@@ -216,11 +229,14 @@ fn newest_key_records(
         };
         for (row_key, message) in last_rows.iter().rev() {
             let key = KeyValue::parse(message).map(|row| row.key.to_vec());
-            if keys.len() < MAX_COMPARED_KEYS && keys.insert(key) {
+            let adds_key = keys.len() < MIN_COMPARED_KEYS && keys.insert(key);
+            // A merged segment repeats the records of short segments.
+            let is_new = rows.iter().all(|(other, _)| other != row_key);
+            if is_new && (adds_key || rows.len() < MAX_COMPARED_RECORDS) {
                 rows.push((*row_key, message.clone()));
             }
         }
-        if keys.len() == MAX_COMPARED_KEYS {
+        if keys.len() == MIN_COMPARED_KEYS {
             break;
         }
     }
@@ -245,56 +261,4 @@ fn was_timeline_ahead_of_snapshot(
     };
     let head = cache.segment_header(segment)?.as_ref();
     Ok(head.is_ok_and(|head| head.last >= next && head.to < id.time()))
-}
-
-/// The revision of a cluster, and its Raft index if known.
-type RaftLogPosition = (Revision, Option<RaftIndex>);
-
-pub(crate) fn raft_log_position(manifest: &Manifest) -> RaftLogPosition {
-    (manifest.revision, manifest.raft_index)
-}
-
-/// Returns `true` if the cluster can have progressed from `earlier` to `later` within one Raft log.
-///
-/// Each revision needs at least one log entry. A restored cluster starts a new log even if it keeps
-/// its ID, and its revisions then identify different states.
-pub(crate) fn can_follow_in_same_raft_log(
-    earlier: RaftLogPosition,
-    later: RaftLogPosition,
-) -> bool {
-    let (earlier_revision, earlier_index) = earlier;
-    let (later_revision, Some(later_index)) = later else { return false };
-    // A new etcd 3.4 cluster may not have recorded a Raft index yet.
-    let earlier_index = earlier_index.unwrap_or_default();
-
-    let entries = i64::try_from(later_index.0.saturating_sub(earlier_index.0)).unwrap_or(i64::MAX);
-    later_revision >= earlier_revision
-        && later_index >= earlier_index
-        && entries >= later_revision.0 - earlier_revision.0
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn restored_cluster_is_not_a_continuation() {
-        let position = |revision, index| (Revision(revision), Some(RaftIndex(index)));
-        for (earlier, later, expected) in [
-            (position(31, 40), position(31, 40), true),
-            (position(31, 40), position(90, 99), true),
-            (position(31, 40), position(90, 98), false),
-            // The cluster has a new Raft log and a bumped revision.
-            (position(31, 40), position(90, 63), false),
-            (position(31, 40), position(1_000_000_032, 90), false),
-            (position(31, 40), position(30, 90), false),
-            (position(31, 40), (Revision(90), None), false),
-        ] {
-            assert_eq!(
-                can_follow_in_same_raft_log(earlier, later),
-                expected,
-                "{earlier:?} {later:?}"
-            );
-        }
-    }
 }

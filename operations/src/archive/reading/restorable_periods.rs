@@ -4,13 +4,14 @@ use std::ops::Range;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Error as RepositoryError, Identities, ListedSegment, Repository};
+use etcdr_schemas::lineage::State;
 use etcdr_schemas::report::{
     DrillHistory, DrilledSnapshot, PeriodKind, SnapshotSummary, StreamPart, TimelinePeriod,
 };
 use etcdr_schemas::stream::{HistoryRecord, SegmentHead};
 use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
 
-use super::base_snapshots::can_follow_in_same_raft_log;
+use super::breaks::leaves_timeline;
 use super::recovery_point::LastChange;
 use super::survey::SurveyedHistory;
 use super::timeline_records::read_or_rebuild_record;
@@ -246,10 +247,10 @@ fn revisions_in_next_snapshot(
     };
     let base = snapshots.iter().filter(is_earlier).max_by_key(|snapshot| snapshot.revision)?;
 
-    if !can_follow_in_same_raft_log(
-        (base.revision, base.raft_index),
-        (next.revision, next.raft_index),
-    ) {
+    let state = |snapshot: &SnapshotSummary| {
+        State::new(snapshot.cluster_id, snapshot.revision, snapshot.raft_index)
+    };
+    if leaves_timeline(&state(base), &state(next)) {
         return None;
     }
     let first = next.compact_revision.unwrap_or_default().max(Revision(before.0 + 1));

@@ -1,6 +1,7 @@
 //! Continues an existing timeline after checking that the member has the same changes.
 
 use etcdr_repository::{Identities, ListedSegment, Repository, StoreFault};
+use etcdr_schemas::lineage::State;
 use etcdr_schemas::stream::{HistoryId, SegmentHead};
 use etcdr_schemas::{Revision, SnapshotId};
 
@@ -9,7 +10,7 @@ use super::changes::MAX_CATCH_UP_REVISIONS;
 use super::offline_start::StorageOutageReader;
 use super::timeline_start::ActiveTimeline;
 use crate::Error;
-use crate::archive::reading::base_snapshots::{can_follow_in_same_raft_log, raft_log_position};
+use crate::archive::reading::breaks::leaves_timeline;
 use crate::archive::reading::finder::Finder;
 use crate::archive::reading::recovery_point::{FoundMoment, MomentName};
 use crate::archive::reading::timeline_records::{
@@ -118,12 +119,9 @@ impl<'a> Archiver<'a> {
             return Err(Error::Parted { what, first: Revision(current.0 + 1) });
         }
 
-        let raft_index = client.status().await?.raft_index;
+        let live = State::new(None, current, Some(client.status().await?.raft_index));
         if let Ok(base) = repository.manifest(cluster, &base).await
-            && !can_follow_in_same_raft_log(
-                raft_log_position(&base.manifest),
-                (current, Some(raft_index)),
-            )
+            && leaves_timeline(&State::from_manifest(&base.manifest), &live)
         {
             let what = "the cluster has a new Raft log".to_owned();
             return Err(Error::Parted { what, first: Revision(base.manifest.revision.0 + 1) });

@@ -2,6 +2,7 @@
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Identities, Repository};
+use etcdr_schemas::lineage::{State, relate};
 use etcdr_schemas::stream::{HistoryAfter, HistoryId, HistoryRecord, STREAM_FORMAT, StreamHash};
 use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
 use futures_util::future::join;
@@ -9,6 +10,7 @@ use futures_util::future::join;
 use super::archiver::{ArchiveSession, Archiver, ResumePosition, newest_timeline};
 use super::changes::WatchReader;
 use crate::Error;
+use crate::archive::reading::breaks::break_since;
 use crate::archive::reading::finder::Finder;
 use crate::archive::reading::timeline_records::{is_corruption, read_timeline_record};
 use crate::archive::retention::expiration::ArchiveRetentionWindow;
@@ -175,7 +177,11 @@ impl<'a> Archiver<'a> {
         };
 
         // A new cluster ID indicates a restore, and a lower revision indicates a rollback.
-        let apart = has_diverged || newest.is_none() || reached > now;
+        let mut apart = has_diverged || newest.is_none() || reached > now;
+        if let Some(previous) = newest.filter(|_| !apart && !was_outvoted) {
+            let check = starts_new_lineage(repository, cluster, previous, base);
+            apart = reader.read_during_deferring_error(check).await?;
+        }
         let agreed_until = match previous.filter(|_| was_outvoted) {
             Some(previous) => Some(self.last_agreed_revision(repository, previous).await?),
             None => None,
@@ -230,6 +236,28 @@ impl<'a> Archiver<'a> {
             tracing::warn!(%error, snapshot = %base, "cannot place a hold on the base snapshot");
         }
     }
+}
+
+/// Returns `true` if the manifests show a break between the timeline `previous` and the snapshot
+/// `base`. They can do so after etcd has compacted every record that a watch could compare.
+async fn starts_new_lineage(
+    repository: &Repository,
+    cluster: &ClusterName,
+    previous: HistoryId,
+    base: SnapshotId,
+) -> Result<bool, Error> {
+    let Some(previous) = read_timeline_record(repository, cluster, previous).await? else {
+        return Ok(false);
+    };
+    let read_state = async |id| {
+        let loaded = repository.manifest(cluster, &id).await.ok();
+        loaded.map(|loaded| State::from_manifest(&loaded.manifest))
+    };
+    let Some(later) = read_state(base).await else { return Ok(false) };
+
+    let earlier = read_state(previous.record.base).await;
+    Ok(break_since(previous.record.base, &later).is_some()
+        || earlier.is_some_and(|earlier| relate(&earlier, &later).is_break()))
 }
 
 /// Returns the last archived revision of a timeline, ignoring segments that are unreadable or lack

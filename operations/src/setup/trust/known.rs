@@ -14,6 +14,7 @@ use etcdr_repository::{
     Error as RepositoryError, Ledger, ListedSegment, Listing, LoadedManifest, SnapshotName,
 };
 use etcdr_restore_engine::mvcc::RowKey;
+use etcdr_schemas::lineage::RecordRange;
 use etcdr_schemas::manifest::Image;
 use etcdr_schemas::stream::{HistoryId, HistoryRecord, SegmentHead};
 use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, Revision, SnapshotId};
@@ -22,7 +23,7 @@ mod bodies;
 mod reader;
 
 pub use bodies::NextChange;
-pub(crate) use bodies::{ChangeReceiveTimes, RawMvccRecord};
+pub(crate) use bodies::{ChangeReceiveTimes, RawMvccRecord, digest_each_revision};
 pub(crate) use reader::BackupCacheLoader;
 
 /// The contents of an object, or the error that makes the object unusable.
@@ -66,14 +67,8 @@ pub(crate) enum ObjectRequest {
     ReceiveTimes(ListedSegment),
     /// The MVCC records up to a revision, from the last block of a segment that has any.
     LastMvccRecords(ListedSegment, Revision),
-    /// A check of whether a snapshot contains the given MVCC records.
-    MvccRecordsInSnapshot {
-        snapshot: SnapshotId,
-        image: Box<Image>,
-        /// The snapshot's compact revision. Records up to this revision may be absent.
-        compacted: Revision,
-        rows: Vec<RawMvccRecord>,
-    },
+    /// The digests of a snapshot's MVCC records with the given revision keys.
+    MvccRecordsInSnapshot { snapshot: SnapshotId, image: Box<Image>, row_keys: Vec<RowKey> },
 }
 
 /// The result of reading an [`ObjectRequest`], together with its cache key.
@@ -88,7 +83,7 @@ pub(crate) enum ObjectContent {
     SegmentHeader(String, Box<CachedRead<SegmentHead>>),
     ReceiveTimes(String, CachedRead<ChangeReceiveTimes>),
     LastMvccRecords((String, Revision), CachedRead<Vec<RawMvccRecord>>),
-    MvccRecordsInSnapshot((SnapshotId, Vec<RowKey>), CachedRead<Option<bool>>),
+    MvccRecordsInSnapshot((SnapshotId, Vec<RowKey>), CachedRead<Vec<RecordRange>>),
 }
 
 impl UncachedObjects {
@@ -142,7 +137,7 @@ pub(crate) struct ClusterBackupCache {
     segment_headers: BTreeMap<String, CachedRead<SegmentHead>>,
     receive_times: BTreeMap<String, CachedRead<ChangeReceiveTimes>>,
     last_mvcc_records: BTreeMap<(String, Revision), CachedRead<Vec<RawMvccRecord>>>,
-    mvcc_records_in_snapshot: BTreeMap<(SnapshotId, Vec<RowKey>), CachedRead<Option<bool>>>,
+    mvcc_records_in_snapshot: BTreeMap<(SnapshotId, Vec<RowKey>), CachedRead<Vec<RecordRange>>>,
 }
 
 impl ClusterBackupCache {
@@ -298,26 +293,20 @@ impl ClusterBackupCache {
         })
     }
 
-    /// Returns whether a snapshot contains the given MVCC records. The result is `None` if this
-    /// cannot be determined because etcd had compacted them.
-    pub(crate) fn snapshot_has_mvcc_records(
+    /// Returns a digest per revision of those `row_keys` that a snapshot contains.
+    pub(crate) fn snapshot_record_digests(
         &self,
         loaded: &LoadedManifest,
-        rows: Vec<RawMvccRecord>,
-    ) -> Result<&CachedRead<Option<bool>>, UncachedObjects> {
-        let manifest = &loaded.manifest;
-        let row_keys = rows.iter().map(|(key, _)| *key).collect();
-        if let Some(shared) = self.mvcc_records_in_snapshot.get(&(manifest.id, row_keys)) {
-            return Ok(shared);
+        row_keys: Vec<RowKey>,
+    ) -> Result<&CachedRead<Vec<RecordRange>>, UncachedObjects> {
+        let key = (loaded.manifest.id, row_keys);
+        if let Some(digests) = self.mvcc_records_in_snapshot.get(&key) {
+            return Ok(digests);
         }
 
-        let image = Box::new(manifest.image.clone());
-        let compacted = manifest.compact_revision.unwrap_or_default();
-        Err(UncachedObjects(vec![ObjectRequest::MvccRecordsInSnapshot {
-            snapshot: manifest.id,
-            image,
-            compacted,
-            rows,
-        }]))
+        let (snapshot, row_keys) = key;
+        let image = Box::new(loaded.manifest.image.clone());
+        let request = ObjectRequest::MvccRecordsInSnapshot { snapshot, image, row_keys };
+        Err(UncachedObjects(vec![request]))
     }
 }

@@ -1,14 +1,17 @@
 //! Reads receive times and MVCC records from the bodies of segments and snapshots.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, OpenSegment, RandomImage};
 use etcdr_restore_engine::bolt::Db;
+use etcdr_restore_engine::lineage::RecordSum;
 use etcdr_restore_engine::mvcc::RowKey;
 use etcdr_restore_engine::segment::{self, Decoder, ReceiveTime};
 use etcdr_restore_engine::{Error as EngineError, buckets};
 use etcdr_schemas::diagnose::take_wrapped_error;
+use etcdr_schemas::lineage::RecordRange;
 use etcdr_schemas::{Diagnose as _, ExitCode, Revision};
 use tokio::task::spawn_blocking;
 
@@ -104,41 +107,38 @@ pub(super) async fn read_last_mvcc_records(
     run_blocking(read).await
 }
 
-/// Checks whether snapshot data contains `rows`, for
-/// [`super::ClusterBackupCache::snapshot_has_mvcc_records`]. Corrupt snapshot data is reported
-/// later, when a point in time is rebuilt from it.
-pub(super) async fn check_records_in_snapshot(
+/// Looks up `row_keys` in snapshot data, and returns a digest per revision. Corrupt snapshot data
+/// is reported later, when a point in time is rebuilt from it.
+pub(super) async fn digest_snapshot_records(
     key: String,
     image: RandomImage,
-    rows: Vec<RawMvccRecord>,
-    compacted: Revision,
-) -> Result<Option<bool>, RepositoryError> {
-    run_blocking(move || {
-        compare_mvcc_records(&rows, image, compacted)
-            .map_err(|error| to_repository_error(error, &key))
-    })
-    .await
+    row_keys: Vec<RowKey>,
+) -> Result<Vec<RecordRange>, RepositoryError> {
+    let read = move || -> Result<_, EngineError> {
+        let db = Db::open(image)?;
+        let Some(bucket) = db.bucket(buckets::KEY)? else { return Ok(Vec::new()) };
+
+        let mut rows = Vec::new();
+        for row_key in row_keys {
+            rows.push((row_key, db.get(&bucket, &row_key.encode())?));
+        }
+        Ok(digest_each_revision(rows.iter().map(|(key, message)| (*key, message.as_deref()))))
+    };
+    run_blocking(move || read().map_err(|error| to_repository_error(error, &key))).await
 }
 
-/// Compares `rows` with the records in a snapshot. Returns `Some(false)` if a record differs or is
-/// missing despite not being compacted, and `None` if no record could be compared.
-fn compare_mvcc_records(
-    rows: &[RawMvccRecord],
-    image: RandomImage,
-    compacted: Revision,
-) -> Result<Option<bool>, EngineError> {
-    let db = Db::open(image)?;
-    let Some(bucket) = db.bucket(buckets::KEY)? else { return Ok(None) };
-
-    let mut is_match = None;
+/// Returns one range for each revision in `rows`. A record without a message counts as absent.
+pub(crate) fn digest_each_revision<'a>(
+    rows: impl IntoIterator<Item = (RowKey, Option<&'a [u8]>)>,
+) -> Vec<RecordRange> {
+    let mut sums = BTreeMap::<Revision, RecordSum>::new();
     for (row_key, message) in rows {
-        match db.get(&bucket, &row_key.encode())? {
-            Some(stored) if stored == *message => is_match = Some(true),
-            None if row_key.main <= compacted => {}
-            _ => return Ok(Some(false)),
+        let sum = sums.entry(row_key.main).or_default();
+        if let Some(message) = message {
+            sum.add(row_key, message);
         }
     }
-    Ok(is_match)
+    sums.into_iter().map(|(revision, sum)| sum.to_range(revision, revision, true)).collect()
 }
 
 async fn run_blocking<T: Send + 'static>(

@@ -163,15 +163,14 @@ impl<'a> BackupCacheLoader<'a> {
                 let records = propagate_storage_error(read.await)?;
                 ObjectContent::LastMvccRecords((key, up_to), records)
             }
-            ObjectRequest::MvccRecordsInSnapshot { snapshot, image, compacted, rows } => {
-                let row_keys = rows.iter().map(|(row_key, _)| *row_key).collect();
+            ObjectRequest::MvccRecordsInSnapshot { snapshot, image, row_keys } => {
                 let read = async {
                     let reader = repository.open_image(&image, self.identities).await?.random();
                     let key = image.key.clone();
-                    bodies::check_records_in_snapshot(key, reader, rows, compacted).await
+                    bodies::digest_snapshot_records(key, reader, row_keys.clone()).await
                 };
-                let shared_rows = propagate_storage_error(read.await)?;
-                ObjectContent::MvccRecordsInSnapshot((snapshot, row_keys), shared_rows)
+                let digests = propagate_storage_error(read.await)?;
+                ObjectContent::MvccRecordsInSnapshot((snapshot, row_keys), digests)
             }
         })
     }
