@@ -230,7 +230,7 @@ fn cases() -> Vec<Case> {
                 ("t65", "33 of 7-1: 33 + 0, next 70"),
                 ("t71", "35 of 7-1: 33 + 1, at 71, next 72"),
             ],
-            143,
+            155,
         ),
         case(
             "set back by etcd's restore, and only saved",
@@ -261,7 +261,7 @@ fn cases() -> Vec<Case> {
                 ("t35", "36 of 7-0: 20 + 3, at 35, next 36"),
                 ("t65", "45 of 7-1: 45 + 0, next 70"),
             ],
-            112,
+            121,
         ),
         case(
             "set back by an older disk, and only saved",

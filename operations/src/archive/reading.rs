@@ -3,8 +3,8 @@
 //! [`finder`] is the entry point. It reads the repository, and leaves every decision to pure
 //! functions: `search` runs the steps, `timelines` orders the timelines, `revision_times` maps a
 //! time to a revision, `base_snapshots` chooses the snapshot to start from, [`coverage`] selects
-//! the segments, and `staleness` detects that a later state is missing. `builder` then writes the
-//! database, and `fallback` skips corrupt snapshots and segments.
+//! the segments, `losses` finds rollbacks, and `staleness` detects deleted changes. `builder` then
+//! writes the database, and `fallback` skips corrupt snapshots and segments.
 
 use crate::Error;
 use crate::setup::trust::known::UncachedObjects;
@@ -19,6 +19,7 @@ pub(super) mod fallback;
 pub mod finder;
 pub(super) mod gaps;
 pub(super) mod key_history;
+mod losses;
 pub(super) mod metadata;
 pub(super) mod recovery_point;
 pub(super) mod restorable_periods;

@@ -123,8 +123,10 @@ async fn open_stored_snapshot(
     let highest_seen_revision =
         highest.revision.max(last_change.map(|last_change| last_change.revision));
 
+    // A higher revision from before the snapshot belongs to a history that was rolled back.
     let later_change = last_change.filter(|last_change| {
         snapshot.is_latest
+            && last_change.at >= snapshot.id.time()
             && Some(last_change.cluster_id) == manifest.cluster_id
             && last_change.revision > snapshot.id.revision()
     });

@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-use chrono::{DateTime, TimeDelta, Utc};
+use chrono::{DateTime, Utc};
+use etcdr_repository::lineages::LOSS_WARNING_PERIOD;
 use etcdr_repository::{ListedSegment, SnapshotName};
 use etcdr_schemas::stream::{HistoryId, SegmentHead};
 use etcdr_schemas::{ClusterId, Notice, NoticeKind, Revision, SnapshotId};
@@ -10,10 +11,6 @@ use etcdr_schemas::{ClusterId, Notice, NoticeKind, Revision, SnapshotId};
 use crate::backup::import::TakenAt;
 
 pub use crate::setup::trust::known::NextChange;
-
-/// The time for which a rollback is still reported even if the cluster has passed the lost
-/// revision.
-const ROLLBACK_WARNING_PERIOD: TimeDelta = TimeDelta::days(1);
 
 /// A recovery point as specified by the user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,6 +97,24 @@ pub struct FoundMoment {
     pub(crate) segments: Vec<(ListedSegment, SegmentHead)>,
     /// Whether the recovery point is a snapshot that is not known to belong to `history`.
     pub(super) is_outside_timeline: bool,
+    /// The data across a rollback or reset that the user may have meant, and whether the alarm for
+    /// that loss is active.
+    pub(super) other_side: Option<Box<(OtherSide, bool)>>,
+}
+
+/// The side of a rollback or reset that a name did not resolve to.
+#[derive(Debug, Clone)]
+pub(super) enum OtherSide {
+    /// The data before the loss.
+    Before {
+        last: LastChange,
+        /// The pinned name of `last`.
+        name: SnapshotName,
+        /// The pinned name of the requested revision, if that side has it too.
+        same_revision: Option<SnapshotName>,
+    },
+    /// The pinned name of the requested revision after the loss.
+    After(SnapshotName),
 }
 
 impl FoundMoment {
@@ -120,6 +135,7 @@ impl FoundMoment {
             set_back: None,
             segments: Vec::new(),
             is_outside_timeline: false,
+            other_side: None,
         }
     }
 
@@ -179,16 +195,31 @@ impl FoundMoment {
         TakenAt::Said(self.at.unwrap_or_else(|| self.base.time()))
     }
 
-    /// Returns a warning if the cluster was rolled back, because the user may want the state from
-    /// before the rollback rather than the newest one.
-    pub(crate) fn rollback_warning(&self) -> Option<Notice> {
-        let lost = self.set_back?;
-        Some(NoticeKind::RevisionWentBack.with(format!(
-            "the cluster was rolled back from revision {}. To restore its state from before the \
-             rollback, use `{}`",
-            lost.revision,
-            lost.name(self.history.cluster_id)
-        )))
+    /// Returns a notice if the user may want the other side of a rollback or reset. It is a warning
+    /// while the alarm is active, and a note afterward.
+    pub(crate) fn rollback_notice(&self) -> Option<Notice> {
+        let (other_side, is_active) = self.other_side.as_deref()?;
+        let text = match other_side {
+            OtherSide::Before { last, name, same_revision } => {
+                let revision = self.revision;
+                let same_revision = same_revision
+                    .as_ref()
+                    .map(|name| format!(", or `{name}` for its earlier revision {revision}"));
+                format!(
+                    "the cluster was rolled back from revision {}. To restore its state from \
+                     before the rollback, use `{name}`{}",
+                    last.revision,
+                    same_revision.unwrap_or_default()
+                )
+            }
+            OtherSide::After(name) => format!(
+                "{} resolves to the state before the cluster was rolled back. To restore that \
+                 revision from after the rollback, use `{name}`",
+                self.name
+            ),
+        };
+        let kind = if *is_active { NoticeKind::RevisionWentBack } else { NoticeKind::LineageBreak };
+        Some(kind.with(text))
     }
 }
 
@@ -209,7 +240,7 @@ impl LastChange {
     /// day old.
     #[must_use]
     pub fn should_report_loss(&self, reached: Option<Revision>, now: DateTime<Utc>) -> bool {
-        Some(self.revision) > reached || now - self.at < ROLLBACK_WARNING_PERIOD
+        Some(self.revision) > reached || now - self.at < LOSS_WARNING_PERIOD
     }
 
     /// Returns the name that selects this change as a recovery point, given the ID of the etcd

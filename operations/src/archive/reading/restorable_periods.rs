@@ -12,10 +12,12 @@ use etcdr_schemas::stream::{HistoryRecord, SegmentHead};
 use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
 
 use super::breaks::leaves_timeline;
+use super::losses::find_loss;
 use super::recovery_point::LastChange;
+use super::separate_cache_misses;
 use super::survey::SurveyedHistory;
 use super::timeline_records::read_or_rebuild_record;
-use super::timelines::{Timeline, TimelineTransition, sort_chronologically};
+use super::timelines::{Timeline, sort_chronologically};
 use crate::setup::trust::known::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
 
 /// Returns the restorable periods, the individual snapshots and the gaps in chronological order.
@@ -154,8 +156,9 @@ fn compute_archived_times(
 
     periods.extend(find_gaps_between_periods(&all_periods));
     periods.sort_by_key(|period| (period.from, period.to));
-    let parts: Vec<_> = parts.into_iter().map(|(_, part)| part).collect();
-    Ok(ArchivedTimes { periods, lost: find_rollback(&timelines, &parts) })
+    let loss = separate_cache_misses(find_loss(cache, &timelines))?.ok().flatten();
+    let lost = timelines.last().zip(loss).map(|(newest, loss)| (newest.id.cluster_id, loss.last));
+    Ok(ArchivedTimes { periods, lost })
 }
 
 /// Returns the range of a timeline, based only on its first and last segment.
@@ -197,23 +200,6 @@ fn first_intact_segment_header<'a>(
         }
     }
     Ok(None)
-}
-
-/// Returns the current etcd cluster ID and the last change before the most recent rollback, unless
-/// the cluster has been restored since.
-fn find_rollback(timelines: &[Timeline], parts: &[StreamPart]) -> Option<(ClusterId, LastChange)> {
-    let current_id = timelines.last()?.id.cluster_id;
-    let transitions = parts.iter().zip(timelines.iter().skip(1));
-    for (part, timeline) in transitions.rev() {
-        let cluster_id = part.history.cluster_id;
-        let last = LastChange { cluster_id, revision: part.last, at: part.to };
-        match TimelineTransition::classify(timeline, &last) {
-            TimelineTransition::Continued => {}
-            TimelineTransition::Restored => break,
-            TimelineTransition::RolledBack => return Some((current_id, last)),
-        }
-    }
-    None
 }
 
 /// Returns the gaps between `periods`, which must be in chronological order.

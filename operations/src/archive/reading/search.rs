@@ -23,14 +23,15 @@
 //! 4. *Select the segments* that lead from the snapshot to the revision without a gap
 //!    ([`super::coverage`]).
 //!
-//! A final check detects whether the result is older than the user intended: the cluster may have
-//! been rolled back, may be backed up without an archive, or may have lost changes that this host
-//! has seen ([`super::staleness`]).
+//! A final check detects whether the result is not what the user intended: the cluster may have
+//! been rolled back ([`super::losses`]), may be backed up without an archive, or may have lost
+//! changes that this host has seen ([`super::staleness`]).
 //!
 //! A corrupt object never hides other objects, and a wrong clock never reorders revisions.
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{ListedSegment, SnapshotName};
+use etcdr_schemas::lineage::State;
 use etcdr_schemas::stream::{HistoryId, SegmentHead};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
@@ -44,7 +45,9 @@ use super::revision_times::{
     segment_receive_times, timeline_complete_until,
 };
 use super::timelines::Timeline;
-use super::{CacheQueryError, CacheQueryResult, coverage, separate_cache_misses, staleness};
+use super::{
+    CacheQueryError, CacheQueryResult, coverage, losses, separate_cache_misses, staleness,
+};
 use crate::Error;
 use crate::setup::trust::known::{ClusterBackupCache, UncachedObjects, is_corrupt_or_unsigned};
 use crate::setup::trust::memory::changes::SeenChangeArchive;
@@ -99,18 +102,23 @@ fn find_in_repository(
             return resolve_newest_recovery_point(cache, &timelines, cluster_id, result);
         }
         Err(error @ Error::NotCovered { .. }) => error,
-        result => return reject_ambiguous_revision(cache, &timelines, result?).map(Some),
+        result => {
+            let point = losses::add_preceding_loss(cache, &timelines, result?)?;
+            return reject_ambiguous_revision(cache, &timelines, point).map(Some);
+        }
     };
 
-    if let MomentName::Revision(revision) = name
-        && let Some(point) = find_exact_snapshot(cache, &timelines, revision)?
-    {
-        return Ok(Some(point));
-    }
-    match find_in_other_timelines(cache, &timelines, timeline.id, name)? {
-        Some(point) => Ok(Some(point)),
-        None => Err(not_covered.into()),
-    }
+    let snapshot = match name {
+        MomentName::Revision(revision) => find_exact_snapshot(cache, &timelines, revision)?,
+        _ => None,
+    };
+    let point = match snapshot {
+        Some(point) => point,
+        None => {
+            find_in_other_timelines(cache, &timelines, timeline.id, name)?.ok_or(not_covered)?
+        }
+    };
+    losses::add_preceding_loss(cache, &timelines, point).map(Some)
 }
 
 /// Finds a recovery point in the timeline with the given ID.
@@ -347,8 +355,7 @@ fn resolve_newest_recovery_point(
     }
 
     let point = extend_to_highest_revision(cache, timelines, result?)?;
-    let set_back = staleness::detect_rollback(cache, timelines, &point)?;
-    Ok(Some(FoundMoment { set_back, ..point }))
+    losses::add_preceding_loss(cache, timelines, point).map(Some)
 }
 
 /// Returns `point`, or the end of an earlier, overlapping timeline if that has a later revision.
@@ -419,7 +426,8 @@ fn find_exact_snapshot(
 }
 
 /// Fails if `point` was requested by revision, lies before a rollback, and the cluster has reused
-/// that revision with different records.
+/// that revision with different records. If the records cannot be compared, the point is returned
+/// with the name of the other state.
 fn reject_ambiguous_revision(
     cache: &ClusterBackupCache,
     timelines: &[Timeline],
@@ -442,6 +450,10 @@ fn reject_ambiguous_revision(
         Some(false) => {
             let at = point.at.unwrap_or(point.base.time());
             Err(Error::SetBack { wanted: point.name, at }.into())
+        }
+        None if point.other_side.is_none() => {
+            let base = State::from_manifest(&next_manifest.manifest);
+            losses::add_reused_revision(cache, timelines, (next, &base), point)
         }
         _ => Ok(point),
     }

@@ -1,5 +1,5 @@
-//! Detects that a recovery point is older than the user intended, because the cluster was rolled
-//! back or archived changes were deleted.
+//! Detects that a recovery point is older than the user intended, because archived changes were
+//! deleted.
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, SnapshotName};
@@ -9,15 +9,11 @@ use etcdr_schemas::{ClusterId, Revision};
 use super::CacheQueryResult;
 use super::recovery_point::{FoundMoment, LastChange, MomentName, SearchScope};
 use super::revision_times::newest_intact_segment_header;
-use super::timelines::{Timeline, TimelineTransition};
 use crate::Error;
 use crate::setup::trust::known::{ClusterBackupCache, is_corrupt_or_unsigned};
 use crate::setup::trust::memory::changes::{
     MissingChanges, SeenChangeArchive, compare_with_local_state,
 };
-
-/// The maximum number of timelines that are searched for a rollback.
-const MAX_SEARCHED_TIMELINES: usize = 16;
 
 /// The cluster state that a restore would use in place of the requested recovery point.
 #[derive(Debug, Clone, Copy)]
@@ -151,34 +147,6 @@ fn fallback_snapshot_state(
         revision: id.revision(),
         time: id.time(),
     }))
-}
-
-/// Returns the last change before a rollback, if the rollback is recent or the cluster has not yet
-/// regained that revision.
-///
-/// The cluster ID does not reveal a rollback, because an etcd that starts on an empty directory
-/// with the same flags has the same ID.
-pub(super) fn detect_rollback(
-    cache: &ClusterBackupCache,
-    timelines: &[Timeline],
-    point: &FoundMoment,
-) -> CacheQueryResult<Option<LastChange>> {
-    let index = timelines.iter().position(|timeline| timeline.id == point.history);
-    let timelines = timelines.get(..=index.unwrap_or_default()).unwrap_or_default();
-
-    for pair in timelines.windows(2).rev().take(MAX_SEARCHED_TIMELINES) {
-        let [previous, timeline] = pair else { continue };
-        let Some(last) = last_change_of_timeline(cache, previous.id)? else { continue };
-        match TimelineTransition::classify(timeline, &last) {
-            TimelineTransition::Continued => {}
-            TimelineTransition::Restored => break,
-            TimelineTransition::RolledBack => {
-                let should_report = last.should_report_loss(Some(point.revision), cache.now);
-                return Ok(should_report.then_some(last));
-            }
-        }
-    }
-    Ok(None)
 }
 
 /// Returns the last change of a timeline, or `None` if the timeline has no changes.

@@ -6,16 +6,15 @@
 use std::collections::BTreeMap;
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_schemas::lineage::{Evidence, State, relate};
 use etcdr_schemas::stream::{HistoryId, HistoryRecord};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
+use super::breaks::break_since;
 use super::recovery_point::LastChange;
 use super::timeline_records::read_or_rebuild_record;
 use crate::setup::trust::known::{ClusterBackupCache, UncachedObjects};
 
-/// The minimum revision increase that indicates a restore with a revision bump. Rollbacks before
-/// such a restore are no longer reported.
-const MIN_RESTORE_REVISION_BUMP: i64 = 100_000_000;
 /// If a cluster still changes this long after another cluster's timeline started, both clusters are
 /// considered to be running.
 const CONCURRENT_CLUSTER_THRESHOLD: TimeDelta = TimeDelta::minutes(1);
@@ -169,20 +168,30 @@ pub(super) fn sort_chronologically<T>(items: &mut [T], get_record: impl Fn(&T) -
 }
 
 /// The relation between a timeline and the previous one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TimelineTransition {
     /// No data was lost: the timeline includes the previous one's data, or both clusters are
     /// running.
     Continued,
-    /// The cluster was restored with a revision bump.
+    /// The cluster was restored as a new cluster, or with all the data that had been archived.
     Restored,
     /// The timeline lacks data that the previous timeline had.
-    RolledBack,
+    RolledBack {
+        /// Whether a restore raised the revision.
+        is_bumped: bool,
+    },
 }
 
 impl TimelineTransition {
-    /// Classifies the start of `timeline`, given the last change of the previous timeline.
-    pub(crate) fn classify(timeline: &Timeline, last: &LastChange) -> Self {
-        let is_loss_confirmed = if timeline.id.cluster_id == last.cluster_id {
+    /// Classifies the start of `timeline`, given the previous timeline's base snapshot and last
+    /// change. `base` is the state of the timeline's own base snapshot, if its manifest is usable.
+    pub(super) fn classify(
+        timeline: &Timeline,
+        base: Option<&State>,
+        (previous_base, last): (SnapshotId, &LastChange),
+    ) -> Self {
+        let is_same_cluster = timeline.id.cluster_id == last.cluster_id;
+        let is_confirmed = if is_same_cluster {
             // Another agent may extend the previous timeline until it notices the new one, so a
             // lower revision alone does not indicate a rollback.
             timeline.diverged_from_previous
@@ -191,10 +200,31 @@ impl TimelineTransition {
             last.at <= timeline.base_snapshot.time() + CONCURRENT_CLUSTER_THRESHOLD
         };
 
-        match timeline.base_snapshot.revision().0.saturating_sub(last.revision.0) {
-            MIN_RESTORE_REVISION_BUMP.. => Self::Restored,
-            ..0 if is_loss_confirmed => Self::RolledBack,
-            _ => Self::Continued,
+        let earlier = State::new(Some(last.cluster_id), last.revision, None);
+        let revision = timeline.base_snapshot.revision();
+        let mut later = State::new(Some(timeline.id.cluster_id), revision, None);
+        later.is_current = is_confirmed;
+        later.fingerprint.last_bump = base.and_then(|base| base.fingerprint.last_bump);
+        let evidence = relate(&earlier, &later).evidence;
+        let is_bumped = evidence == Evidence::RevisionBump && revision > last.revision;
+
+        // Versions that store no lineage reported only a lower revision, and an upgrade must not
+        // raise an alarm for an old break.
+        let is_recorded = base.is_some_and(|base| base.record().is_some());
+        let origin = base.and_then(|base| break_since(previous_base, base));
+        let lacks_nothing = origin.is_some_and(|origin| origin.shared_until >= Some(last.revision));
+        let is_loss = if is_same_cluster {
+            is_recorded && !lacks_nothing && last.revision > Revision::FIRST
+        } else {
+            !is_bumped && origin.is_some_and(|origin| origin.kind.is_loss())
+        };
+
+        if evidence == Evidence::RevisionDecreased || is_confirmed && is_loss {
+            Self::RolledBack { is_bumped }
+        } else if is_bumped || is_confirmed && is_same_cluster && lacks_nothing {
+            Self::Restored
+        } else {
+            Self::Continued
         }
     }
 }
@@ -318,10 +348,10 @@ mod tests {
                 diverged_from_previous: has_diverged,
             };
 
-            let actual = match TimelineTransition::classify(&timeline, &last) {
+            let actual = match TimelineTransition::classify(&timeline, None, (base, &last)) {
                 TimelineTransition::Continued => "on",
                 TimelineTransition::Restored => "restored",
-                TimelineTransition::RolledBack => "set back",
+                TimelineTransition::RolledBack { .. } => "set back",
             };
             assert_eq!(actual, expected, "{name}");
         }

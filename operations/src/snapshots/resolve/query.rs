@@ -97,13 +97,16 @@ impl<'a> Query<'a> {
         finder: &Finder<'_>,
         notices: &mut Vec<Notice>,
     ) -> Result<Stored<FoundMoment>, Error> {
-        if let Some(point) = self.point_in_time
-            && let Some(recovery_point) = finder.find_in_scope(point, self.scope()).await?
-        {
+        let found = match self.point_in_time {
+            Some(point) => finder.find_in_scope(point, self.scope()).await,
+            None => Ok(None),
+        };
+        notices.extend(self.discarded_revision_note(finder, found.as_ref().err()).await);
+        if let Some(recovery_point) = found? {
             // Ignore a corrupt base snapshot here. The code that reads it reports the error.
             notices
                 .extend(base_snapshot_warnings(finder, &recovery_point).await.unwrap_or_default());
-            notices.extend(recovery_point.rollback_warning());
+            notices.extend(recovery_point.rollback_notice());
             return Ok(Stored::PointInTime(recovery_point));
         }
         self.resolve_snapshot(finder, notices).await.map(Stored::Snapshot)
@@ -120,16 +123,35 @@ impl<'a> Query<'a> {
         BuildOptions { history, file, progress }: BuildOptions<'_>,
         notices: &mut Vec<Notice>,
     ) -> Result<Stored<BuiltMoment>, Error> {
-        if let Some(point) = self.point_in_time
-            && let Some(built) =
-                finder.build_in_scope(point, self.scope(), history, file, progress).await?
-        {
+        let built = match self.point_in_time {
+            Some(point) => {
+                finder.build_in_scope(point, self.scope(), history, file, progress).await
+            }
+            None => Ok(None),
+        };
+        notices.extend(self.discarded_revision_note(finder, built.as_ref().err()).await);
+        if let Some(built) = built? {
             notices.extend(describe_point_in_time(self.name, &built));
             notices.extend(base_snapshot_warnings(finder, &built.found).await?);
             notices.extend(built.notices());
             return Ok(Stored::PointInTime(built));
         }
         self.resolve_snapshot(finder, notices).await.map(Stored::Snapshot)
+    }
+
+    /// Returns the pinned name of a revision that was refused because it precedes a rollback. The
+    /// error can only suggest its time, which several revisions may share.
+    async fn discarded_revision_note(
+        &self,
+        finder: &Finder<'_>,
+        error: Option<&Error>,
+    ) -> Option<Notice> {
+        let Error::SetBack { wanted: MomentName::Revision(revision), at } = error? else {
+            return None;
+        };
+        let name = Box::pin(finder.pin_change(self.cluster_id, *revision, *at)).await.ok()??;
+        let text = format!("revision {revision} from before the rollback is `{name}`");
+        Some(NoticeKind::LineageBreak.with(text))
     }
 
     /// Resolves the name to a snapshot.
@@ -164,7 +186,9 @@ impl<'a> Query<'a> {
             // Ignore errors, because a faulty change archive does not make the snapshot unusable.
             let archive = Finder { local_state: None, ..*finder };
             let newest = archive.find(MomentName::Now, None).await.ok().flatten();
-            notices.extend(newest.and_then(|newest| newest.rollback_warning()));
+            notices.extend(
+                newest.and_then(|newest| newest.rollback_notice()).filter(Notice::is_warning),
+            );
         }
         Ok(snapshot)
     }
