@@ -3,17 +3,19 @@
 //!
 //! A recovery point consists of a snapshot and the changes after it. Changes can therefore be
 //! deleted once an intact snapshot includes them and is older than the oldest retained recovery
-//! point.
+//! point. The changes after the last snapshot of an ended lineage never expire, because no later
+//! snapshot includes them.
 
 use std::collections::BTreeSet;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{
-    Candidate, Error as RepositoryError, Identities, Inventory, ListedSegment, Repository,
+    Candidate, Error as RepositoryError, Identities, Inventory, Lineages, ListedSegment, Repository,
 };
 use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 
+use crate::archive::reading::breaks::break_since;
 use crate::archive::reading::coverage::{RevisionSpan, contiguous_ranges};
 use crate::archive::reading::survey::read_segment_headers;
 use crate::archive::reading::timelines::Timeline;
@@ -48,8 +50,13 @@ pub(super) struct TimelineContents {
     pub(super) segments: Vec<ListedSegment>,
     /// The base snapshots, sorted by revision.
     base_snapshots: Vec<BaseSnapshot>,
-    /// Whether this is the newest timeline of its etcd cluster.
-    is_newest_of_cluster: bool,
+    /// Whether this is the newest timeline of its lineage.
+    is_newest_of_lineage: bool,
+    /// If the etcd cluster has since started another lineage: the last snapshot of this one. It is
+    /// kept with the changes after it.
+    pub(super) last_snapshot: Option<SnapshotId>,
+    /// Whether the timeline's record is needed to find the end of a lineage that is being kept.
+    pub(super) marks_break: bool,
 }
 
 /// Lists the timelines of a cluster with their segments and base snapshots, oldest first.
@@ -75,37 +82,85 @@ pub(super) async fn list_timeline_contents(
     });
     let (timelines, segments) = listing.await?;
 
-    let mut contents = Vec::new();
-    for ((index, timeline), segments) in timelines.iter().enumerate().zip(segments) {
-        let history = timeline.id;
-        let window = timeline.time_window();
-        let is_in_timeline = |candidate: &&Candidate| {
-            let is_from_member =
-                candidate.cluster_id == Some(history.cluster_id) && !candidate.imported;
-            let id = candidate.id;
-            is_from_member
-                && window.contains(&id)
-                && id.revision() >= timeline.base_snapshot.revision()
-        };
-        let to_base = |candidate: &Candidate| {
-            let id = candidate.id;
-            let stored_at = snapshots.inventory.objects.stored_at.get(&id);
-            let available_at = stored_at.map_or(id.time(), |stored_at| id.time().max(*stored_at));
-            BaseSnapshot { id, available_at, is_intact: candidate.proof.is_healthy() }
-        };
-        let bases = exclude_bases_after_rollback(
-            snapshots.candidates.iter().filter(is_in_timeline).map(to_base).collect(),
-        );
+    let lineages = Lineages::new(snapshots.candidates, &snapshots.inventory.states);
+    let to_contents = |(timeline, segments): (&Timeline, _)| TimelineContents {
+        timeline_id: timeline.id,
+        segments,
+        base_snapshots: find_base_snapshots(timeline, snapshots, &lineages),
+        is_newest_of_lineage: false,
+        last_snapshot: None,
+        marks_break: false,
+    };
+    let mut contents: Vec<_> = timelines.iter().zip(segments).map(to_contents).collect();
 
-        let mut later = timelines.iter().skip(index + 1);
-        contents.push(TimelineContents {
-            timeline_id: history,
-            segments,
-            base_snapshots: bases,
-            is_newest_of_cluster: !later.any(|later| later.id.cluster_id == history.cluster_id),
-        });
+    let cluster_ids: BTreeSet<_> =
+        timelines.iter().map(|timeline| timeline.id.cluster_id).collect();
+    for cluster_id in cluster_ids {
+        let pairs = timelines.iter().zip(&mut contents);
+        let own = pairs.filter(|(timeline, _)| timeline.id.cluster_id == cluster_id);
+        mark_ends_of_lineages(own, &lineages);
     }
     Ok(contents)
+}
+
+/// Returns the snapshots that the changes of `timeline` can be replayed on, sorted by revision.
+fn find_base_snapshots(
+    timeline: &Timeline,
+    KnownSnapshots { inventory, candidates }: KnownSnapshots<'_>,
+    lineages: &Lineages,
+) -> Vec<BaseSnapshot> {
+    let first = timeline.base_snapshot;
+    let window = timeline.time_window();
+    let is_in_timeline = |candidate: &&Candidate| {
+        let id = candidate.id;
+        let origin = inventory.states.get(&id).and_then(|state| break_since(first, state));
+        candidate.cluster_id == Some(timeline.id.cluster_id)
+            && !candidate.imported
+            && window.contains(&id)
+            && id.revision() >= first.revision()
+            && origin.is_none()
+            && !lineages.are_apart(&first, &id)
+    };
+    let to_base = |candidate: &Candidate| {
+        let id = candidate.id;
+        let stored_at = inventory.objects.stored_at.get(&id);
+        let available_at = stored_at.map_or(id.time(), |stored_at| id.time().max(*stored_at));
+        BaseSnapshot { id, available_at, is_intact: candidate.proof.is_healthy() }
+    };
+    exclude_bases_after_rollback(candidates.iter().filter(is_in_timeline).map(to_base).collect())
+}
+
+/// Divides the timelines of one etcd cluster, oldest first, into lineages, and marks what must be
+/// kept of those that have ended.
+fn mark_ends_of_lineages<'a>(
+    timelines: impl Iterator<Item = (&'a Timeline, &'a mut TimelineContents)>,
+    lineages: &Lineages,
+) {
+    let mut current: Vec<&mut TimelineContents> = Vec::new();
+    for (timeline, contents) in timelines {
+        let earlier = current.iter().rev().find_map(|earlier| earlier.base_snapshots.last());
+        let later = contents.base_snapshots.first();
+        let is_seen_in_snapshots = earlier
+            .zip(later)
+            .is_some_and(|(earlier, later)| lineages.are_apart(&earlier.id, &later.id));
+
+        if is_seen_in_snapshots || timeline.diverged_from_previous {
+            let bases = current.iter().map(|ended| ended.last_base(is_seen_in_snapshots));
+            let last = bases.flatten().max_by_key(|base| (base.is_intact, base.id.revision()));
+            contents.marks_break = last.is_some();
+            for (position, ended) in current.drain(..).rev().enumerate() {
+                ended.last_snapshot = last.map(|last| last.id);
+                ended.is_newest_of_lineage = position == 0;
+                let is_last = |base: &BaseSnapshot| Some(base.id) == ended.last_snapshot;
+                ended.marks_break |= ended.base_snapshots.iter().any(is_last);
+            }
+        }
+        current.push(contents);
+    }
+
+    if let Some(newest) = current.last_mut() {
+        newest.is_newest_of_lineage = true;
+    }
 }
 
 /// Removes the snapshots that were taken after a rollback, which have a lower revision than an
@@ -124,6 +179,23 @@ fn exclude_bases_after_rollback(mut bases: Vec<BaseSnapshot>) -> Vec<BaseSnapsho
 }
 
 impl TimelineContents {
+    /// Returns the last base snapshot, preferring an intact one.
+    ///
+    /// If only the archive shows the break, a snapshot from after the last segment may already be
+    /// on its far side, and is chosen only if there is no other.
+    fn last_base(&self, is_break_seen_in_snapshots: bool) -> Option<BaseSnapshot> {
+        let archived_until = self.segments.iter().map(|segment| segment.modified).max();
+        let precedes_break = |base: &BaseSnapshot| {
+            is_break_seen_in_snapshots || archived_until.is_none_or(|end| base.available_at <= end)
+        };
+        let rank = |base: &BaseSnapshot| {
+            let is_certain = precedes_break(base);
+            let revision = base.id.revision().0;
+            (base.is_intact, is_certain, if is_certain { revision } else { -revision })
+        };
+        self.base_snapshots.iter().copied().max_by_key(rank)
+    }
+
     /// Returns the revision up to which no recovery point after `since` needs the changes, or
     /// `None` if all changes are needed.
     pub(super) fn last_expired_revision(&self, since: DateTime<Utc>) -> Option<Revision> {
@@ -133,7 +205,7 @@ impl TimelineContents {
     }
 
     /// Returns the snapshots that the changes depend on: the first usable snapshot of each
-    /// contiguous range in `ranges`, and the newest snapshot.
+    /// contiguous range in `ranges`, the newest snapshot, and the last one of an ended lineage.
     fn required_base_snapshots(&self, ranges: &[RevisionSpan]) -> Vec<SnapshotId> {
         let first_base_of = |(first, last): &RevisionSpan| {
             let is_usable =
@@ -144,8 +216,9 @@ impl TimelineContents {
 
         let newest =
             self.base_snapshots.iter().rfind(|base| base.is_intact).or(self.base_snapshots.last());
-        let newest = newest.filter(|_| self.is_newest_of_cluster || !ranges.is_empty());
-        ranges.iter().filter_map(first_base_of).chain(newest).map(|base| base.id).collect()
+        let newest = newest.filter(|_| self.is_newest_of_lineage || !ranges.is_empty());
+        let bases = ranges.iter().filter_map(first_base_of).chain(newest);
+        bases.map(|base| base.id).chain(self.last_snapshot).collect()
     }
 }
 

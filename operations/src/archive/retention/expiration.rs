@@ -72,9 +72,9 @@ impl ArchiveRetentionWindow {
 
 /// Deletes the changes in all timelines of a cluster that no recovery point within `keep` needs.
 ///
-/// Changes are kept regardless of their age if a hold protects them or no intact snapshot includes
-/// them. Returns the statistics and the keys of the expired segments, or `None` if the cluster has
-/// no timelines.
+/// Changes are kept regardless of their age if a hold protects them, no intact snapshot includes
+/// them, or they follow the last snapshot of an ended lineage. Returns the statistics and the keys
+/// of the expired segments, or `None` if the cluster has no timelines.
 ///
 /// # Errors
 /// Fails if the storage backend fails. Only expired changes have been deleted in that case, and the
@@ -114,19 +114,17 @@ pub async fn prune(
             .filter(|later| later.last_expired_revision(since).is_some());
         let is_superseded =
             later.clone().any(|later| later.timeline_id.cluster_id == history.cluster_id);
-        if segments.is_empty() && !dry_run && later.count() > 0 {
+        if segments.is_empty() && !timeline.marks_break && !dry_run && later.count() > 0 {
             repository.delete_history(cluster, history).await?;
         }
 
         // Changes that a hold protected until now may be older than changes that are already
         // deleted.
         let pruned_until = deletion_log.changes_until(history);
-        let cutoff = if is_superseded {
-            Some(Revision(i64::MAX))
-        } else {
-            timeline.last_expired_revision(since).max(pruned_until)
-        };
-        let cutoff = cutoff.unwrap_or_default();
+        let end = timeline.last_snapshot.map_or(Revision(i64::MAX), |last| last.revision());
+        let expired_until =
+            if is_superseded { Some(end) } else { timeline.last_expired_revision(since) };
+        let cutoff = expired_until.min(Some(end)).max(pruned_until).unwrap_or_default();
         let held = held_segment_ranges(segments, history, &holds);
         let merged = find_merged_segments(repository, segments).await?;
 
