@@ -90,8 +90,9 @@ impl Accounts {
         if tracked.in_last_snapshot.is_none() || (archiver.rank)() > 0 {
             let repository = archiver.settings.open().await?;
             let cluster = &archiver.settings.config.cluster;
+            let histories = repository.histories(cluster).await?;
             let newest_segment =
-                match newest_timeline(repository.histories(cluster).await?, &status) {
+                match newest_timeline(&repository, cluster, histories, status.cluster_id).await? {
                     Some(history) => repository.segments(cluster, history).await?.pop(),
                     None => None,
                 };

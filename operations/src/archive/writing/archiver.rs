@@ -4,15 +4,16 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_node::{Client, Status};
-use etcdr_repository::Repository;
+use etcdr_repository::{Error as RepositoryError, Repository};
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::stream::{AccountsState, HistoryId, SegmentHead, SegmentWriter, StreamHash};
-use etcdr_schemas::{MemberId, Revision, SnapshotId};
+use etcdr_schemas::{ClusterId, ClusterName, MemberId, Revision, SnapshotId};
 use futures_util::future::BoxFuture;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::changes::WatchReader;
+use crate::archive::timeline_records::read_timeline_record;
 use crate::backup::capture::connect_to_member;
 use crate::setup::settings::Settings;
 use crate::{Clock, Error};
@@ -41,6 +42,9 @@ pub struct ArchiveProgress {
 
 /// The maximum number of other members that are queried. etcd recommends at most seven members.
 const MAX_QUERIED_MEMBERS: usize = 32;
+
+/// The highest timeline number that is respected although nothing usable is stored under it.
+const MAX_STRAY_TIMELINE_NUMBER: u16 = 9999;
 
 /// A callback that takes the base snapshot for a timeline, or returns a message that explains why
 /// it cannot.
@@ -242,9 +246,38 @@ pub(super) struct ResumePosition {
     pub(super) newest_segment_header: Option<SegmentHead>,
 }
 
-/// Returns the newest of `histories` that belongs to the watched etcd cluster.
-pub(super) fn newest_timeline(histories: Vec<HistoryId>, status: &Status) -> Option<HistoryId> {
-    histories.into_iter().rev().find(|history| history.cluster_id == status.cluster_id)
+/// Returns the newest of `histories`, which must be sorted, that belongs to an etcd cluster.
+///
+/// An unusable timeline counts too, so that its successor gets a higher number. It is ignored only
+/// if it jumps beyond [`MAX_STRAY_TIMELINE_NUMBER`], because one stray object could otherwise use
+/// up all numbers.
+pub(super) async fn newest_timeline(
+    repository: &Repository,
+    cluster: &ClusterName,
+    histories: Vec<HistoryId>,
+    cluster_id: ClusterId,
+) -> Result<Option<HistoryId>, RepositoryError> {
+    let mut newest = None::<HistoryId>;
+    for history in histories.into_iter().filter(|history| history.cluster_id == cluster_id) {
+        if history.number <= MAX_STRAY_TIMELINE_NUMBER
+            || newest.is_some_and(|newest| history.number.abs_diff(newest.number) == 1)
+            || read_timeline_record(repository, cluster, history).await?.is_some()
+        {
+            newest = Some(history);
+        }
+    }
+    Ok(newest)
+}
+
+impl ArchiveSession {
+    /// Returns the newest timeline of the watched etcd cluster.
+    pub(super) async fn newest_timeline(
+        &self,
+        cluster: &ClusterName,
+    ) -> Result<Option<HistoryId>, RepositoryError> {
+        let histories = self.repository.histories(cluster).await?;
+        newest_timeline(&self.repository, cluster, histories, self.member_status.cluster_id).await
+    }
 }
 
 impl<'a> Archiver<'a> {

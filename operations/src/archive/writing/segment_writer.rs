@@ -585,9 +585,12 @@ impl ArchiveWriter {
     /// Returns [`Error::Replaced`] if a newer timeline exists, because all agents of a cluster must
     /// write the same timeline.
     async fn confirm_timeline_is_newest(&self) -> Result<bool, Error> {
-        let recorded =
-            try_storage_request(0, self.repository.recorded_histories(&self.cluster)).await?;
-        match recorded.map(|histories| newest_timeline(histories, &self.member_status)) {
+        let Self { repository, cluster, timeline, .. } = self;
+        let find_newest = async {
+            let recorded = repository.recorded_histories(cluster).await?;
+            newest_timeline(repository, cluster, recorded, timeline.cluster_id).await
+        };
+        match try_storage_request(0, Box::pin(find_newest)).await? {
             Some(Some(newest)) if newest > self.timeline => Err(Error::Replaced { newest }),
             newest => Ok(newest.is_some()),
         }

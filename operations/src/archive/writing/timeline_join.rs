@@ -5,7 +5,7 @@ use etcdr_schemas::lineage::State;
 use etcdr_schemas::stream::{HistoryId, SegmentHead};
 use etcdr_schemas::{Revision, SnapshotId};
 
-use super::archiver::{ArchiveSession, Archiver, ResumePosition, newest_timeline};
+use super::archiver::{ArchiveSession, Archiver, ResumePosition};
 use super::changes::MAX_CATCH_UP_REVISIONS;
 use super::offline_start::StorageOutageReader;
 use super::timeline_start::ActiveTimeline;
@@ -34,12 +34,11 @@ impl<'a> Archiver<'a> {
         session: &ArchiveSession,
         offline: &mut Option<StorageOutageReader<'a>>,
     ) -> Result<ActiveTimeline<'a>, Error> {
-        let ArchiveSession { repository, client, member_status } = session;
+        let ArchiveSession { repository, client, .. } = session;
         let cluster = &self.settings.config.cluster;
         let no_base = |why: String| Err(Error::NoBase { why });
 
-        let Some(history) = newest_timeline(repository.histories(cluster).await?, member_status)
-        else {
+        let Some(history) = session.newest_timeline(cluster).await? else {
             return no_base("no changes have been archived for this cluster".to_owned());
         };
         // Undoing a restore brings back the old cluster, which then needs a new timeline to become

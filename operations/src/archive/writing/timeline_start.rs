@@ -136,7 +136,7 @@ impl<'a> Archiver<'a> {
         // List the timelines before taking the snapshot, because another agent may start the same
         // timeline in the meantime.
         let cluster = &self.settings.config.cluster;
-        let primary_newest = newest_timeline(repository.histories(cluster).await?, member_status);
+        let primary_newest = session.newest_timeline(cluster).await?;
 
         // Read the archive before querying etcd. Other agents extend the old timeline until they
         // notice the new one, so etcd was rolled back only if it is behind what had been archived
@@ -163,8 +163,7 @@ impl<'a> Archiver<'a> {
             return Err(Error::NoBase { why });
         }
 
-        let number = newest.map_or(0, |newest| newest.number.saturating_add(1));
-        let history = HistoryId { cluster_id: member_status.cluster_id, number };
+        let history = next_timeline_id(member_status.cluster_id, newest)?;
         let previous = match newest {
             None => self.last_timeline(repository).await?,
             newest => newest,
@@ -238,6 +237,15 @@ impl<'a> Archiver<'a> {
     }
 }
 
+/// Returns the ID of the timeline after `newest`.
+fn next_timeline_id(cluster_id: ClusterId, newest: Option<HistoryId>) -> Result<HistoryId, Error> {
+    let Some(newest) = newest else { return Ok(HistoryId { cluster_id, number: 0 }) };
+    let number = newest.number.checked_add(1).ok_or_else(|| Error::NoBase {
+        why: format!("timeline {newest} has the highest possible number; use another cluster name"),
+    })?;
+    Ok(HistoryId { cluster_id, number })
+}
+
 /// Returns `true` if the manifests show a break between the timeline `previous` and the snapshot
 /// `base`. They can do so after etcd has compacted every record that a watch could compare.
 async fn starts_new_lineage(
@@ -282,9 +290,9 @@ async fn newest_timeline_in_replicas(
 ) -> Option<(HistoryId, Revision)> {
     let cluster = &settings.config.cluster;
     let lookups = query_secondaries_in_background(settings, |replica| async move {
-        let mut histories = replica.histories(cluster).await?;
-        histories.retain(|history| history.cluster_id == cluster_id);
-        let Some(newest) = histories.last().copied() else { return Ok(None) };
+        let histories = replica.histories(cluster).await?;
+        let newest = newest_timeline(&replica, cluster, histories, cluster_id).await?;
+        let Some(newest) = newest else { return Ok(None) };
 
         // The timeline's ID must not be reused, even if its segments are unreadable.
         let reached =
