@@ -148,6 +148,7 @@ impl<'a> Archiver<'a> {
 
         loop {
             outvoted.mismatch_description = None;
+            let ended = Some(timeline.position.timeline);
             let Err(error) = self.archive_watched_changes(&session, timeline, backlog, stop).await
             else {
                 return Ok(());
@@ -173,7 +174,7 @@ impl<'a> Archiver<'a> {
                 }
                 // The repository may have been initialized again.
                 session.repository = self.open_repository(false).await?;
-                self.start_timeline(&session, reason).await
+                self.start_timeline(&session, ended, reason).await
             };
             let next = tokio::select! {
                 biased;
@@ -229,19 +230,21 @@ impl<'a> Archiver<'a> {
         };
 
         let session = ArchiveSession { repository, client, member_status: status };
+        let newest = session.newest_timeline(&self.settings.config.cluster).await?;
         let reason = match (&outvoted.mismatch_description, upload_failure) {
             (Some(why), _) => {
                 *offline = None;
                 NewTimelineReason::MemberOutvoted(why.clone())
             }
             (None, Some(why)) => NewTimelineReason::RevisionGap(why),
-            (None, None) => match self.resume_newest_timeline(&session, offline).await {
+            (None, None) => match self.resume_newest_timeline(&session, newest, offline).await {
                 Ok(timeline) => return Ok(Some((session, timeline))),
                 Err(error) => self.new_timeline_reason(&session, error).await?,
             },
         };
         self.spool_offline_changes(offline).await;
-        Ok(self.start_timeline(&session, reason).await?.map(|timeline| (session, timeline)))
+        let timeline = self.start_timeline(&session, newest, reason).await?;
+        Ok(timeline.map(|timeline| (session, timeline)))
     }
 
     /// Converts an error from joining a timeline into the reason for starting a new one. Returns

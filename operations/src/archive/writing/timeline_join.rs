@@ -24,7 +24,7 @@ const MAX_COMPARED_SEGMENTS: usize = 16;
 const MAX_COMPARED_REVISIONS: i64 = 2000;
 
 impl<'a> Archiver<'a> {
-    /// Continues the newest timeline of the cluster.
+    /// Continues `newest`, the newest timeline of the cluster.
     ///
     /// The watch starts at the first revision of the newest segment, so that the segment's records
     /// can be compared with the member's. `offline` may have read those records already. It is
@@ -32,13 +32,14 @@ impl<'a> Archiver<'a> {
     pub(super) async fn resume_newest_timeline(
         &self,
         session: &ArchiveSession,
+        newest: Option<HistoryId>,
         offline: &mut Option<StorageOutageReader<'a>>,
     ) -> Result<ActiveTimeline<'a>, Error> {
         let ArchiveSession { repository, client, .. } = session;
         let cluster = &self.settings.config.cluster;
         let no_base = |why: String| Err(Error::NoBase { why });
 
-        let Some(history) = session.newest_timeline(cluster).await? else {
+        let Some(history) = newest else {
             return no_base("no changes have been archived for this cluster".to_owned());
         };
         // Undoing a restore brings back the old cluster, which then needs a new timeline to become

@@ -24,6 +24,8 @@ const MAX_SEARCHED_HEADERS: usize = 1000;
 /// unreadable.
 const MAX_TIMELINES_PER_HOUR: usize = 4;
 
+const ALREADY_STARTED: &str = "another agent has already started a new timeline";
+
 /// A timeline that is open for writing, with a watch positioned at its end.
 pub(super) struct ActiveTimeline<'a> {
     pub(super) position: ResumePosition,
@@ -38,6 +40,13 @@ pub(super) enum NewTimelineReason {
     Diverged(String),
     /// The previous timeline was archived from a member whose data differs from the majority's.
     MemberOutvoted(String),
+}
+
+impl NewTimelineReason {
+    fn into_description(self) -> String {
+        let (Self::RevisionGap(why) | Self::Diverged(why) | Self::MemberOutvoted(why)) = self;
+        why
+    }
 }
 
 impl<'a> Archiver<'a> {
@@ -96,14 +105,15 @@ impl<'a> Archiver<'a> {
         Ok(record.is_some_and(|resolved| now - resolved.record.begun_at < TimeDelta::hours(1)))
     }
 
-    /// Starts a timeline from a new snapshot. Returns `None` while it is another agent's turn to
-    /// start one.
+    /// Starts a timeline from a new snapshot, because `reason` ended the timeline `ended`. Returns
+    /// `None` while it is another agent's turn to start one, or if another agent has done so.
     ///
     /// The watch is opened before the snapshot is taken, so that no revision is missed however long
     /// the snapshot takes.
     pub(super) async fn start_timeline(
         &self,
         session: &ArchiveSession,
+        ended: Option<HistoryId>,
         reason: NewTimelineReason,
     ) -> Result<Option<ActiveTimeline<'a>>, Error> {
         // A standby whose member differs must not replace the timeline of a healthy writer.
@@ -117,26 +127,29 @@ impl<'a> Archiver<'a> {
         if !(self.may_begin)().await {
             return Ok(None);
         }
-        self.create_timeline(session, reason).await.map(Some)
+
+        // The reason does not apply to a timeline that has started since. Try to join that one.
+        let newest = session.newest_timeline(&self.settings.config.cluster).await?;
+        if newest > ended {
+            return Ok(None);
+        }
+        next_timeline_id(session.member_status.cluster_id, newest)?;
+        self.create_timeline(session, newest, reason).await.map(Some)
     }
 
-    /// Opens a watch, takes the base snapshot and writes the timeline record.
+    /// Opens a watch, takes the base snapshot and writes the timeline record. `primary_newest` is
+    /// the newest timeline in the primary repository.
     async fn create_timeline(
         &self,
         session: &ArchiveSession,
+        primary_newest: Option<HistoryId>,
         reason: NewTimelineReason,
     ) -> Result<ActiveTimeline<'a>, Error> {
         let ArchiveSession { repository, client, member_status } = session;
         let has_diverged = matches!(reason, NewTimelineReason::Diverged(_));
         let was_outvoted = matches!(reason, NewTimelineReason::MemberOutvoted(_));
-        let (NewTimelineReason::RevisionGap(why)
-        | NewTimelineReason::Diverged(why)
-        | NewTimelineReason::MemberOutvoted(why)) = reason;
-
-        // List the timelines before taking the snapshot, because another agent may start the same
-        // timeline in the meantime.
+        let why = reason.into_description();
         let cluster = &self.settings.config.cluster;
-        let primary_newest = session.newest_timeline(cluster).await?;
 
         // Read the archive before querying etcd. Other agents extend the old timeline until they
         // notice the new one, so etcd was rolled back only if it is behind what had been archived
@@ -161,6 +174,13 @@ impl<'a> Archiver<'a> {
         if base.revision() < watch_start {
             let why = format!("snapshot {base} is older than the revision where the watch started");
             return Err(Error::NoBase { why });
+        }
+
+        // A secondary repository may already have a copy of a timeline that another agent started
+        // during the snapshot. The conditional write would not detect that one.
+        let listed = reader.read_during_deferring_error(session.newest_timeline(cluster)).await?;
+        if listed > primary_newest {
+            return Err(Error::NoBase { why: ALREADY_STARTED.to_owned() });
         }
 
         let history = next_timeline_id(member_status.cluster_id, newest)?;
@@ -211,9 +231,7 @@ impl<'a> Archiver<'a> {
         record: &HistoryRecord,
     ) -> Result<ResumePosition, Error> {
         if !repository.begin_history(record).await? {
-            return Err(Error::NoBase {
-                why: "another agent has already started a new timeline".to_owned(),
-            });
+            return Err(Error::NoBase { why: ALREADY_STARTED.to_owned() });
         }
         self.hold_base_snapshot(repository, record.base).await;
 
