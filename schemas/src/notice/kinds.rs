@@ -50,6 +50,8 @@ notice_kinds! {
     ArchiveChangesMissing = "archive.changes_missing", Warning;
     /// The latest recovery point cannot be restored.
     ArchiveNotRestorable = "archive.not_restorable", Warning;
+    /// An unsigned timeline record was used, and no signed segment confirms it.
+    ArchiveRecordUnverified = "archive.record_unverified", Note;
     /// A corrupt segment of the change archive was skipped.
     ArchiveSegmentSkipped = "archive.segment_skipped", Warning;
     /// A corrupt base snapshot was skipped.

@@ -17,7 +17,7 @@ use etcdr_schemas::{Diagnose as _, ExitCode, MemberId, Progress, SnapshotId, Sub
 use super::finder::Finder;
 use super::recovery_point::MomentName;
 use super::survey::{SurveyedHistory, SurveyedSegment, survey};
-use super::timeline_records::is_corruption;
+use super::timeline_records::{describe_unverified_record, is_corruption, read_timeline_record};
 use super::timelines::Timeline;
 use crate::Error;
 use crate::setup::trust::memory::changes::MissingChanges;
@@ -97,7 +97,16 @@ pub const ENDED: FindingKind = FindingKind {
     commands: &[(Subcommand::Status, &[])],
 };
 
-/// All kinds of findings that this module reports.
+/// A timeline record has no valid signature, and the segments have no copy of it.
+const UNVERIFIED_RECORD: FindingKind = FindingKind {
+    code: "stream.record_unverified",
+    severity: Severity::Notice,
+    advice: "No action is needed if an older version started this timeline. Otherwise, find out \
+             who changed the timeline record.",
+    commands: &[],
+};
+
+/// The kinds of findings that this module reports whether or not a public key is configured.
 pub const KINDS: [FindingKind; 8] =
     [DAMAGED, LOST_RECORD, HOLE, DIFFERS, DISSENT, MISSING, UNANCHORED, ENDED];
 
@@ -129,6 +138,13 @@ pub async fn check(
         proven: Vec::new(),
         findings: check_headers(&histories, &snapshots),
     };
+    for history in histories.iter().map(|history| history.record.history) {
+        let resolved = read_timeline_record(repository, cluster, history).await?;
+        if resolved.is_some_and(|resolved| resolved.is_unverified) {
+            let message = describe_unverified_record(history);
+            report.findings.push(UNVERIFIED_RECORD.at(history.to_string(), message));
+        }
+    }
     if let Some(memory) = &finder.local_state {
         let missing_changes = memory.missing_changes(repository, cluster, now).await?;
         let findings = missing_change_findings(&missing_changes, &report.findings);

@@ -42,7 +42,7 @@ etcdr_schemas::has_notices!(BuiltMoment { warnings: Warning, notes: Note });
 impl BuiltMoment {
     /// Creates the result, with a warning if the cluster was rolled back.
     pub(crate) fn new(found: FoundMoment, written: WrittenMoment) -> Self {
-        let notices = found.rollback_notice().into_iter().chain(written.lease_notices());
+        let notices = found.notices().into_iter().chain(written.lease_notices());
         Self { found, written, warnings: Vec::new(), notes: Vec::new(), notices: Vec::new() }
             .with_notices(notices)
     }

@@ -8,6 +8,7 @@ use etcdr_repository::{ListedSegment, SnapshotName};
 use etcdr_schemas::stream::{HistoryId, SegmentHead};
 use etcdr_schemas::{ClusterId, Notice, NoticeKind, Revision, SnapshotId};
 
+use super::timeline_records::describe_unverified_record;
 use crate::backup::import::TakenAt;
 
 pub use crate::setup::trust::known::NextChange;
@@ -97,6 +98,8 @@ pub struct FoundMoment {
     pub(crate) segments: Vec<(ListedSegment, SegmentHead)>,
     /// Whether the recovery point is a snapshot that is not known to belong to `history`.
     pub(super) is_outside_timeline: bool,
+    /// Whether nothing signed confirms the record of `history`, although a public key is set.
+    pub(super) is_record_unverified: bool,
     /// The data across a rollback or reset that the user may have meant, and whether the alarm for
     /// that loss is active.
     pub(super) other_side: Option<Box<(OtherSide, bool)>>,
@@ -135,6 +138,7 @@ impl FoundMoment {
             set_back: None,
             segments: Vec::new(),
             is_outside_timeline: false,
+            is_record_unverified: false,
             other_side: None,
         }
     }
@@ -193,6 +197,14 @@ impl FoundMoment {
     #[must_use]
     pub fn taken_at(&self) -> TakenAt {
         TakenAt::Said(self.at.unwrap_or_else(|| self.base.time()))
+    }
+
+    /// Returns the warnings and notes about the timeline of this recovery point.
+    pub(crate) fn notices(&self) -> Vec<Notice> {
+        let unverified = self.is_record_unverified.then(|| {
+            NoticeKind::ArchiveRecordUnverified.with(describe_unverified_record(self.history))
+        });
+        self.rollback_notice().into_iter().chain(unverified).collect()
     }
 
     /// Returns a notice if the user may want the other side of a rollback or reset. It is a warning

@@ -44,6 +44,7 @@ use super::revision_times::{
     ensure_no_changes_until, last_revision_at_time, newest_intact_segment_header,
     segment_receive_times, timeline_complete_until,
 };
+use super::timeline_records::read_or_rebuild_record;
 use super::timelines::Timeline;
 use super::{
     CacheQueryError, CacheQueryResult, coverage, losses, separate_cache_misses, staleness,
@@ -68,12 +69,17 @@ pub(super) fn find_recovery_point(
     name: MomentName,
     scope: SearchScope,
 ) -> CacheQueryResult<Option<FoundMoment>> {
-    let result = separate_cache_misses(match scope {
+    let mut result = separate_cache_misses(match scope {
         SearchScope::Cluster(cluster_id) => find_in_repository(cache, name, cluster_id),
         SearchScope::Timeline(history) => find_timeline(cache, history, name)
             .and_then(|timeline| find_in_timeline_or_snapshot(cache, &timeline, name))
             .map(Some),
     })?;
+    if let Ok(Some(point)) = &mut result {
+        let resolved = read_or_rebuild_record(cache, point.history)?;
+        point.is_record_unverified = resolved.is_some_and(|resolved| resolved.is_unverified);
+    }
+
     match seen {
         Some(seen) => staleness::reject_if_changes_missing(cache, seen, (name, scope), result),
         None => Ok(result?),

@@ -87,8 +87,10 @@ pub async fn survey(
     let deletion_log = repository.ledger(cluster).await?;
 
     let mut surveyed = Vec::new();
-    for ((ResolvedTimelineRecord { record, stored_record_problem: problem }, listed), timeline) in
-        listings.into_iter().zip(timelines)
+    for (
+        (ResolvedTimelineRecord { record, stored_record_problem: problem, .. }, listed),
+        timeline,
+    ) in listings.into_iter().zip(timelines)
     {
         surveyed.push(SurveyedHistory {
             record,

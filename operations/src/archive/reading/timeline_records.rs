@@ -30,6 +30,9 @@ pub(crate) struct ResolvedTimelineRecord {
     pub(crate) record: HistoryRecord,
     /// The reason why the stored record is unusable, or `None` if it is valid.
     pub(crate) stored_record_problem: Option<String>,
+    /// Whether the record was accepted without a required signature, and without a signed segment
+    /// header to compare it with.
+    pub(crate) is_unverified: bool,
 }
 
 /// Reads the record of a timeline from the repository. See [`read_or_rebuild_record`].
@@ -61,6 +64,7 @@ pub(crate) fn read_or_rebuild_record(
             return Ok(Some(ResolvedTimelineRecord {
                 record: record.clone(),
                 stored_record_problem: None,
+                is_unverified: false,
             }));
         }
         Ok((record, false)) => {
@@ -87,6 +91,7 @@ pub(crate) fn read_or_rebuild_record(
             return Ok(Some(ResolvedTimelineRecord {
                 record: record.clone(),
                 stored_record_problem: None,
+                is_unverified: head.begun.is_none(),
             }));
         }
 
@@ -105,9 +110,21 @@ pub(crate) fn read_or_rebuild_record(
             after: beginning.after,
             by: head.writer.agent.clone(),
         };
-        return Ok(Some(ResolvedTimelineRecord { record, stored_record_problem: Some(problem) }));
+        return Ok(Some(ResolvedTimelineRecord {
+            record,
+            stored_record_problem: Some(problem),
+            is_unverified: false,
+        }));
     }
     Ok(None)
+}
+
+/// Describes a timeline record that is [`ResolvedTimelineRecord::is_unverified`].
+pub(super) fn describe_unverified_record(history: HistoryId) -> String {
+    format!(
+        "the record of timeline {history} has no valid signature, and its segments are too old to \
+         confirm it"
+    )
 }
 
 /// Like [`read_or_rebuild_record`], but falls back to an unsigned record, so that the timeline's
@@ -123,7 +140,11 @@ pub(super) fn resolve_record_or_unsigned(
     let stored = cache.timeline_record(history)?.as_ref().ok();
     Ok(stored.map(|(record, _)| {
         let problem = Some("the record is not signed".to_owned());
-        ResolvedTimelineRecord { record: record.clone(), stored_record_problem: problem }
+        ResolvedTimelineRecord {
+            record: record.clone(),
+            stored_record_problem: problem,
+            is_unverified: false,
+        }
     }))
 }
 

@@ -190,7 +190,7 @@ impl<'a> Archiver<'a> {
         let now = (self.clock)();
         let cluster = &self.settings.config.cluster;
 
-        if let Some(ResolvedTimelineRecord { record, stored_record_problem: Some(why) }) =
+        if let Some(ResolvedTimelineRecord { record, stored_record_problem: Some(why), .. }) =
             read_timeline_record(repository, cluster, history).await?
             && (self.rank)() == 0
         {

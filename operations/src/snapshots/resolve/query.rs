@@ -106,7 +106,7 @@ impl<'a> Query<'a> {
             // Ignore a corrupt base snapshot here. The code that reads it reports the error.
             notices
                 .extend(base_snapshot_warnings(finder, &recovery_point).await.unwrap_or_default());
-            notices.extend(recovery_point.rollback_notice());
+            notices.extend(recovery_point.notices());
             return Ok(Stored::PointInTime(recovery_point));
         }
         self.resolve_snapshot(finder, notices).await.map(Stored::Snapshot)
