@@ -69,8 +69,11 @@ impl<'a> Archiver<'a> {
         let current = self.check_not_rolled_back(session, base, last).await?;
 
         let compacted = client.compact_revision(None).await?.unwrap_or_default();
-        if let Some(newest_head) = &newest_head {
-            self.compare_earlier_segments(session, &segments, newest_head, compacted).await?;
+        match &newest_head {
+            Some(head) => {
+                self.compare_earlier_segments(session, &segments, head, compacted).await?;
+            }
+            None => self.compare_base_snapshot(session, base).await?,
         }
 
         let position = ResumePosition {
@@ -127,6 +130,29 @@ impl<'a> Archiver<'a> {
             return Err(Error::Parted { what, first: Revision(base.manifest.revision.0 + 1) });
         }
         Ok(current)
+    }
+
+    /// Compares the member's HashKV with the one that it reported for the snapshot `base`. This is
+    /// the only evidence about a timeline without changes.
+    ///
+    /// An upgrade of etcd can also change the hash, so a mismatch only calls for a new timeline.
+    /// The lineage of its base snapshot shows whether there was a break.
+    async fn compare_base_snapshot(
+        &self,
+        ArchiveSession { repository, client, member_status }: &ArchiveSession,
+        base: SnapshotId,
+    ) -> Result<(), Error> {
+        let loaded = repository.manifest(&self.settings.config.cluster, &base).await.ok();
+        let saved = loaded.and_then(|loaded| loaded.manifest.hash_kv);
+        if let Some(saved) = saved.filter(|saved| saved.agreed.contains(&member_status.member_id))
+            && let Ok(live) = client.hash_kv(Some(saved.revision)).await
+            && live.compact_revision == saved.compact_revision
+            && live.hash != saved.hash
+        {
+            let why = format!("the member's data differs from that of snapshot {base}");
+            return Err(Error::NoBase { why });
+        }
+        Ok(())
     }
 
     /// Compares the segments before the newest one with the member's records.
