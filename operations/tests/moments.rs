@@ -13,10 +13,11 @@ mod world;
 
 use chrono::{DateTime, Utc};
 use etcdr_operations::archive::{self, Error, Finder, FoundMoment, Gaps, HistoryQuestion};
-use etcdr_repository::{Error as RepositoryError, Identities};
+use etcdr_operations::resolve::{Query, Stored};
+use etcdr_repository::{Error as RepositoryError, Identities, PublicKey, SigningKey, sign};
 use etcdr_restore_engine::kubernetes::Selector;
-use etcdr_schemas::Revision;
-use etcdr_schemas::report::PeriodKind;
+use etcdr_schemas::report::{Level, PeriodKind};
+use etcdr_schemas::{NoProgress, Revision, SnapshotId};
 
 use world::Step::{
     Archive, BeginTimeline, Delete, FlipBit, Import, Overwrite, RecordLocalState, Save,
@@ -587,6 +588,51 @@ async fn lookup_succeeds_while_an_agent_merges_segments() {
         fixture.merge_on_next_read(live(OLD, 0, 21..=30, 10).packed()).await;
         assert_eq!(summarize(fixture.find(name).await), expected, "{name}");
     }
+}
+
+/// Resolves a name as a command does. Returns the base snapshot and revision, and the notice codes.
+async fn resolve(fixture: &TestRepository, name: &str) -> ((SnapshotId, Revision), Vec<String>) {
+    let identities = Identities::none();
+    let finder = Finder::new(&fixture.repository, &fixture.cluster, &identities, world::now());
+    let mut notices = Vec::new();
+    let found = Query::new(&name.parse().unwrap(), false).find(&finder, &mut notices).await;
+    let position = match found.unwrap() {
+        Stored::Snapshot(snapshot) => (snapshot.id, snapshot.id.revision()),
+        Stored::PointInTime(point) => (point.base, point.revision),
+    };
+    (position, notices.into_iter().map(|notice| notice.code.to_string()).collect())
+}
+
+#[tokio::test]
+async fn pinned_name_resolves_to_the_point_that_it_came_from() {
+    for case in cases() {
+        let fixture = TestRepository::build(&case.steps).await;
+        for (name, _) in &case.lookups {
+            let Ok(Some(point)) = fixture.find(name).await else { continue };
+            let (position, _) = resolve(&fixture, &point.pinned_name()).await;
+            assert_eq!(position, (point.base, point.revision), "{}: {name}", case.name);
+        }
+    }
+}
+
+#[tokio::test]
+async fn unsigned_record_that_no_segment_confirms_is_used_with_a_note() {
+    let pair = sign::generate().unwrap();
+    let signer = SigningKey::parse(&pair.secret_file, "a test").unwrap();
+    let mut fixture = TestRepository::build_signed(&one_timeline(), Some(signer)).await;
+    assert_eq!(resolve(&fixture, "now").await.1, Vec::<String>::new());
+
+    let public_key = PublicKey::parse(&pair.public_file, "a test").unwrap();
+    fixture.repository = fixture.repository.with_public_key(public_key);
+    let ((_, revision), codes) = resolve(&fixture, "now").await;
+    assert_eq!((revision.0, codes), (40, vec!["archive.record_unverified".to_owned()]));
+
+    let identities = Identities::none();
+    let finder = Finder::new(&fixture.repository, &fixture.cluster, &identities, world::now());
+    let progress = std::sync::Arc::new(NoProgress) as _;
+    let report = archive::check::check(&finder, Level::Manifest, &progress).await.unwrap();
+    assert!(report.ok);
+    assert!(report.findings.iter().map(|finding| &finding.code).eq(["stream.record_unverified"]));
 }
 
 /// Returns the gaps as three views report them: missing revisions in `stream status`, missing

@@ -11,7 +11,7 @@ use etcdr_operations::archive::{Error, Finder, FoundMoment, MomentName};
 use etcdr_operations::settings::Settings;
 use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::{
-    Identities, Location, PackedBlocks, Repository, SealOptions, SealedSegment,
+    Identities, Location, PackedBlocks, Repository, SealOptions, SealedSegment, SigningKey,
 };
 use etcdr_restore_engine::bolt::writer::Writer;
 use etcdr_restore_engine::mvcc::RowKey;
@@ -261,6 +261,8 @@ pub(crate) struct TestRepository {
     state_dir: TempDir,
     last_snapshot: Option<SnapshotId>,
     nonce: u32,
+    /// The key that signs manifests and segments, but not timeline records.
+    signer: Option<SigningKey>,
 }
 
 /// Returns the time `second` seconds after the start of the test timeline.
@@ -276,6 +278,11 @@ pub(crate) fn now() -> DateTime<Utc> {
 impl TestRepository {
     /// Creates a repository and applies `steps` to it.
     pub(crate) async fn build(steps: &[Step]) -> Self {
+        Self::build_signed(steps, None).await
+    }
+
+    /// Like [`Self::build`], but signs manifests and segments as older versions did.
+    pub(crate) async fn build_signed(steps: &[Step], signer: Option<SigningKey>) -> Self {
         let store = Arc::new(RecordingStore::default());
         let info = RepositoryInfo {
             recipients: Vec::new(),
@@ -292,6 +299,7 @@ impl TestRepository {
             state_dir: tempfile::tempdir().unwrap(),
             last_snapshot: None,
             nonce: 0,
+            signer,
         };
 
         for apply_step in steps {
@@ -385,7 +393,7 @@ impl TestRepository {
             compact_revision: (compacted > 0).then_some(Revision(compacted)),
             ..test_manifest(&id, &data, image)
         };
-        repository.commit(manifest, None).await.unwrap();
+        repository.commit(manifest, self.signer.as_ref()).await.unwrap();
         self.last_snapshot = Some(id);
     }
 
@@ -461,7 +469,7 @@ impl TestRepository {
             head,
             PackedBlocks::from_blocks(&encoded.blocks).unwrap(),
             None,
-            None,
+            self.signer.as_ref(),
         )
         .await
         .unwrap();

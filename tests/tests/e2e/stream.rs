@@ -3,6 +3,7 @@
 mod backlog;
 mod deletion;
 mod faults;
+mod lineages;
 mod load;
 mod mass_deletion;
 mod outages;
