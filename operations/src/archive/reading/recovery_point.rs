@@ -98,6 +98,8 @@ pub struct FoundMoment {
     pub(crate) segments: Vec<(ListedSegment, SegmentHead)>,
     /// Whether the recovery point is a snapshot that is not known to belong to `history`.
     pub(super) is_outside_timeline: bool,
+    /// Whether the name specified the timeline, so that it cannot have meant another one.
+    pub(super) is_pinned: bool,
     /// Whether nothing signed confirms the record of `history`, although a public key is set.
     pub(super) is_record_unverified: bool,
     /// The data across a rollback or reset that the user may have meant, and whether the alarm for
@@ -138,6 +140,7 @@ impl FoundMoment {
             set_back: None,
             segments: Vec::new(),
             is_outside_timeline: false,
+            is_pinned: false,
             is_record_unverified: false,
             other_side: None,
         }
@@ -205,6 +208,12 @@ impl FoundMoment {
             NoticeKind::ArchiveRecordUnverified.with(describe_unverified_record(self.history))
         });
         self.rollback_notice().into_iter().chain(unverified).collect()
+    }
+
+    /// Returns `true` if a loss that only the snapshots show must be reported, as it must if
+    /// archiving began after that loss.
+    pub(crate) const fn needs_loss_from_snapshots(&self) -> bool {
+        !self.is_pinned && self.other_side.is_none()
     }
 
     /// Returns a notice if the user may want the other side of a rollback or reset. It is a warning

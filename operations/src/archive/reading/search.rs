@@ -77,6 +77,7 @@ pub(super) fn find_recovery_point(
     })?;
     if let Ok(Some(point)) = &mut result {
         let resolved = read_or_rebuild_record(cache, point.history)?;
+        point.is_pinned = matches!(scope, SearchScope::Timeline(_));
         point.is_record_unverified = resolved.is_some_and(|resolved| resolved.is_unverified);
     }
 

@@ -237,6 +237,9 @@ pub(crate) async fn base_snapshot_warnings(
             NoticeKind::SnapshotSuspect
                 .with(format!("the base snapshot {} is suspect: {reason}", base.id)),
         ),
+        SnapshotAnomaly::AfterLoss(loss) if loss.is_active && point.needs_loss_from_snapshots() => {
+            Some(anomaly.notice(true))
+        }
         // The change archive reports a rollback more precisely.
         SnapshotAnomaly::AfterLoss(_) => None,
     });

@@ -233,6 +233,24 @@ fn timeline_without_changes_is_not_continued_after_a_reset() {
 }
 
 #[test]
+fn reset_from_before_the_first_timeline_is_reported() {
+    let mut backup = BackupFixture::new();
+    let cluster = Cluster::new(versions::newest(), 1, Path::new(&backup.path("live")));
+    backup.use_cluster(&cluster);
+    put_keys(&cluster, "real", 4);
+    let lost = backup.save();
+
+    let cluster = restart_with(cluster, |_| ());
+    let mut agents = [archiving_agent(&backup, "one", cluster.endpoint())];
+    let last = resume_archiving(&backup, &cluster, &mut agents);
+
+    let dir = backup.path("none");
+    let report = backup.run(&dry_run("now", &dir)).assert_code(3).json();
+    assert!(notice_text(&report, WENT_BACK).contains(&lost), "{report:#}");
+    backup.run(&dry_run(&pinned_name(&backup, last), &dir)).assert_ok();
+}
+
+#[test]
 fn stray_timeline_record_does_not_stop_archiving() {
     let mut backup = BackupFixture::new();
     let signing_key = backup.path("keys/signing.key");
