@@ -8,6 +8,7 @@
 pub mod maintenance;
 pub mod member;
 pub mod reclaim;
+mod records;
 pub mod recover;
 pub mod restore;
 pub mod salvage;

@@ -62,8 +62,7 @@ pub(super) async fn read_objects_to_restore(
         return Err(objects::no_matching_keys_error(&name, &search).into());
     }
 
-    // Prefer an `@r` name to the label, because the name may include the etcd cluster ID.
-    objects.from = if name.starts_with("@r") && label.starts_with("@r") { name } else { label };
+    objects.from = label;
     objects.identity.cluster_id = cluster_id;
     let words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
     let repeatable_command =

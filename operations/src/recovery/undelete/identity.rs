@@ -4,23 +4,21 @@
 //! same peer URLs have the same ID. The data is better evidence, because a restore preserves UIDs
 //! and revisions.
 
-use std::collections::BTreeMap;
-
 use etcdr_node::Client;
 use etcdr_restore_engine::kubernetes::PREFIXES;
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::scan::Rows;
-use etcdr_schemas::ClusterId;
+use etcdr_schemas::lineage::{Evidence, State};
 use etcdr_schemas::report::undelete::{ClusterRelation, UndeleteTarget};
+use etcdr_schemas::{ClusterId, Revision};
 use serde::{Deserialize, Serialize};
 
 use super::live::get_key_value;
+use crate::recovery::records::{KeySample, KeySampler, RecordEvidence, compare_with_cluster};
 use crate::snapshots::get::{DatabaseReader, EncryptionConfig, Error, KeyMatches};
 
-/// The maximum number of keys that are sampled to identify a cluster.
-const MAX_SAMPLED_KEYS: usize = 32;
-/// The maximum length of a sampled key or a UID.
-const MAX_SAMPLE_KEY_BYTES: usize = 256;
+/// The maximum length of a UID.
+const MAX_UID_BYTES: usize = 256;
 
 /// The data that identifies the cluster that was backed up.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,8 +27,11 @@ pub struct SourceIdentity {
     pub cluster_id: Option<ClusterId>,
     /// The etcd key and the UID of the `kube-system` namespace, which cannot be deleted.
     system_namespace: Option<(String, String)>,
-    /// A sample of the least recently modified keys. It is used only if `kube-system` is missing.
+    /// The record of `kube-system`, or else a sample of the oldest and the newest records.
     samples: Vec<(Vec<u8>, KeyFingerprint)>,
+    /// The CRC-32C of each sample's value. Files from earlier versions have none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    checksums: Vec<u32>,
 }
 
 /// A key's create revision, mod revision and value length.
@@ -50,13 +51,43 @@ impl SourceIdentity {
             else {
                 continue;
             };
-            let uid =
-                encryption.metadata(key_bytes, &rows.value(version.at)?.unwrap_or_default()).uid;
-            if !uid.is_empty() && uid.len() <= MAX_SAMPLE_KEY_BYTES {
-                return Ok(Self { system_namespace: Some((key, uid)), ..Self::default() });
+            let value = rows.value(version.at)?.unwrap_or_default();
+            let uid = encryption.metadata(key_bytes, &value).uid;
+            if !uid.is_empty() && uid.len() <= MAX_UID_BYTES {
+                let message = rows.message(version.at)?.unwrap_or_default();
+                let record = KeyValue::parse(&message);
+                let sample = record.and_then(|record| to_sample(version.at, &record));
+                let system_namespace = Some((key, uid));
+                return Ok(Self { system_namespace, ..Self::from_samples(Vec::from_iter(sample)) });
             }
         }
-        Ok(Self { samples: sample_key_fingerprints(rows)?, ..Self::default() })
+
+        let mut sampler = KeySampler::default();
+        let choose = |row: RowKey, record: &KeyValue<'_>| {
+            Some(((to_sample(row, record)?, row.tombstone), record.key.len()))
+        };
+        rows.select(&choose, &mut |(sample, is_deletion)| sampler.add(sample, is_deletion))?;
+        Ok(Self::from_samples(sampler.samples()))
+    }
+
+    fn from_samples(samples: Vec<KeySample>) -> Self {
+        let checksums = samples.iter().filter_map(|sample| sample.value_checksum).collect();
+        let to_stored = |sample: KeySample| {
+            (sample.key, (sample.created.0, sample.modified.0, sample.value_bytes))
+        };
+        Self { samples: samples.into_iter().map(to_stored).collect(), checksums, ..Self::default() }
+    }
+
+    fn key_samples(&self) -> Vec<KeySample> {
+        let samples = self.samples.iter().enumerate();
+        let samples = samples.map(|(index, (key, (created, modified, value_bytes)))| KeySample {
+            key: key.clone(),
+            created: Revision(*created),
+            modified: Revision(*modified),
+            value_bytes: *value_bytes,
+            value_checksum: self.checksums.get(index).copied(),
+        });
+        samples.collect()
     }
 
     /// Compares the backup with a live cluster, and returns how the two are related.
@@ -69,66 +100,55 @@ impl SourceIdentity {
         cluster_id: ClusterId,
         encryption: &EncryptionConfig,
     ) -> Result<UndeleteTarget, etcdr_node::Error> {
-        let mut shares_data = None;
+        let samples = self.key_samples();
+        let sampled_revision = samples.iter().map(|sample| sample.modified).max();
+        let mut backup =
+            State::new(self.cluster_id, sampled_revision.unwrap_or(Revision::FIRST), None);
+
+        // The etcd user may not have permission for the linearizable read.
+        let mut live = match client.current_revision().await {
+            Ok(revision) => State::new(Some(cluster_id), revision, None).current(),
+            Err(_) => State::new(Some(cluster_id), client.status().await?.revision, None),
+        };
         if let Some((key, uid)) = &self.system_namespace
-            && let Some(live) = get_key_value(client, key.clone().into()).await?
+            && let Some(record) = get_key_value(client, key.clone().into()).await?
         {
-            let live_uid = encryption.metadata(&live.key, &live.value).uid;
-            shares_data = (!live_uid.is_empty()).then(|| live_uid == *uid);
+            backup.fingerprint.set_kube_system_uid(uid);
+            let live_uid = encryption.metadata(&record.key, &record.value).uid;
+            live.fingerprint.set_kube_system_uid(&live_uid);
         }
 
-        for (key, fingerprint) in self.samples.iter().take(MAX_SAMPLED_KEYS) {
-            // Ignore errors, because the etcd user may not have permission to read this key.
-            let live = get_key_value(client, key.clone().into()).await.ok().flatten();
-            if live.is_some_and(|live| {
-                (live.create_revision, live.mod_revision, live.value.len()) == *fingerprint
-            }) {
-                shares_data = Some(true);
-                break;
-            }
-        }
-
-        let has_same_id = self.cluster_id.map(|id| id == cluster_id);
-        let relation = classify_cluster_relation(has_same_id, shares_data);
+        let records = compare_with_cluster(&samples, client, live.revision).await;
+        let relation = classify_cluster_relation(&backup, &live, records);
         Ok(UndeleteTarget { endpoint: client.endpoint().to_owned(), cluster_id, relation })
     }
 }
 
-/// Classifies a live cluster by its ID and its data. `None` means that there is no evidence.
-const fn classify_cluster_relation(
-    has_same_id: Option<bool>,
-    shares_data: Option<bool>,
-) -> ClusterRelation {
-    match (has_same_id, shares_data) {
-        (_, Some(false)) | (Some(false), None) => ClusterRelation::Other,
-        (Some(true), _) => ClusterRelation::Source,
-        (_, Some(true)) => ClusterRelation::SameData,
-        (None, None) => ClusterRelation::Unknown,
-    }
+fn to_sample(row: RowKey, record: &KeyValue<'_>) -> Option<KeySample> {
+    KeySample::new(row, record, crc32c::crc32c(record.value))
 }
 
-/// Returns up to [`MAX_SAMPLED_KEYS`] of the least recently modified keys, with their fingerprints.
-fn sample_key_fingerprints(
-    rows: &Rows<DatabaseReader>,
-) -> Result<Vec<(Vec<u8>, KeyFingerprint)>, Error> {
-    let to_sample = |row_key: RowKey, row: &KeyValue<'_>| {
-        let fingerprint = (!row_key.tombstone).then_some((
-            row.create_revision.0,
-            row_key.main.0,
-            row.value.len(),
-        ));
-        (row.key.len() <= MAX_SAMPLE_KEY_BYTES)
-            .then(|| ((row.key.to_vec(), fingerprint), row.key.len()))
-    };
+/// Classifies a live cluster by its relation to the backup.
+fn classify_cluster_relation(
+    backup: &State,
+    live: &State,
+    records: RecordEvidence,
+) -> ClusterRelation {
+    let verdict = records.relate(backup, live);
+    let has_uids =
+        backup.fingerprint.kube_system.is_some() && live.fingerprint.kube_system.is_some();
+    let shares_data =
+        verdict.evidence != Evidence::KubernetesUid && (has_uids || records.matched.is_some());
 
-    let mut samples = BTreeMap::new();
-    rows.select(&to_sample, &mut |(key, fingerprint)| {
-        samples.remove(&key);
-        if let Some(fingerprint) = fingerprint.filter(|_| samples.len() < MAX_SAMPLED_KEYS) {
-            samples.insert(key, fingerprint);
-        }
-    })?;
-    Ok(samples.into_iter().collect())
+    if !verdict.is_break() && backup.cluster_id.is_some() {
+        ClusterRelation::Source
+    } else if shares_data {
+        ClusterRelation::SameData
+    } else if verdict.is_break() {
+        ClusterRelation::Other
+    } else {
+        ClusterRelation::Unknown
+    }
 }
 
 #[cfg(test)]
@@ -137,22 +157,42 @@ mod tests {
 
     #[test]
     fn data_outweighs_the_cluster_id() {
+        use ClusterRelation::{Other, SameData, Source, Unknown};
+        // The backup's cluster ID, the live revision and UID, and the last match and first
+        // conflict.
         let cases = [
-            (Some(true), Some(true), ClusterRelation::Source),
-            (Some(true), None, ClusterRelation::Source),
-            (Some(true), Some(false), ClusterRelation::Other),
-            (Some(false), Some(true), ClusterRelation::SameData),
-            (Some(false), None, ClusterRelation::Other),
-            (None, Some(true), ClusterRelation::SameData),
-            (None, Some(false), ClusterRelation::Other),
-            (None, None, ClusterRelation::Unknown),
+            (Some(1), 20, "ours", (None, None), Source),
+            (Some(1), 20, "", (None, None), Source),
+            (Some(1), 20, "", (Some(9), None), Source),
+            (Some(1), 20, "new", (None, None), Other),
+            // A reset, before and after the revision has overtaken the backup.
+            (Some(1), 1, "", (None, None), Other),
+            (Some(1), 20, "", (None, Some(2)), Other),
+            // A rollback.
+            (Some(1), 20, "", (Some(5), Some(6)), SameData),
+            (Some(2), 20, "ours", (None, None), SameData),
+            (Some(2), 20, "", (Some(5), None), SameData),
+            (Some(2), 20, "", (None, None), Other),
+            (None, 20, "ours", (None, None), SameData),
+            (None, 20, "new", (None, None), Other),
+            (None, 20, "", (None, None), Unknown),
         ];
-        for (has_same_id, shares_data, expected) in cases {
-            assert_eq!(
-                classify_cluster_relation(has_same_id, shares_data),
-                expected,
-                "{has_same_id:?}"
-            );
+        for (row, (id, revision, uid, (matched, conflict), expected)) in (0..).zip(cases) {
+            let mut backup = State::new(id.map(ClusterId), Revision(9), None);
+            backup.fingerprint.set_kube_system_uid("ours");
+            let mut live = State::new(Some(ClusterId(1)), Revision(revision), None).current();
+            live.fingerprint.set_kube_system_uid(uid);
+
+            let records =
+                RecordEvidence { matched: matched.map(Revision), conflict: conflict.map(Revision) };
+            assert_eq!(classify_cluster_relation(&backup, &live, records), expected, "row {row}");
         }
+    }
+
+    #[test]
+    fn samples_without_checksums_stay_readable() {
+        let stored = r#"{"system_namespace": null, "samples": [[[97], [2, 3, 4]]]}"#;
+        let samples = serde_json::from_str::<SourceIdentity>(stored).unwrap().key_samples();
+        assert_eq!((samples[0].modified, samples[0].value_checksum), (Revision(3), None));
     }
 }

@@ -7,11 +7,13 @@
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_restore_engine::kubernetes::{ObjectName, Selector};
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
-use etcdr_schemas::{ClusterId, Diagnose as _, ExitCode, Notice, NoticeKind, Revision};
+use etcdr_schemas::{Diagnose as _, ExitCode, Notice, NoticeKind, Revision};
 use tokio::task::spawn_blocking;
 
 use super::keys::namespace_and_crd_keys;
-use crate::archive::{Finder, MomentName, read_object_lifecycle_history, start_of_last_deletion};
+use crate::archive::{
+    Finder, FoundMoment, MomentName, read_object_lifecycle_history, start_of_last_deletion,
+};
 use crate::snapshots::get::{
     self, EncryptionConfig, Error, KeySearch, KeySource, MAX_BUFFERED_BYTES, Values,
 };
@@ -26,7 +28,7 @@ const TIME_FORMAT: &str = "%Y-%m-%d %H:%M:%S UTC";
 /// A recovery point that was chosen automatically.
 #[derive(Debug, Clone)]
 pub struct ChosenPoint {
-    /// A stable name for the recovery point: `@rREVISION` or a snapshot ID.
+    /// The pinned name of the recovery point: `@rREVISION@TIMELINE` or a snapshot ID.
     pub name: String,
     /// A notice that explains why this recovery point was chosen.
     pub notice: Notice,
@@ -109,10 +111,10 @@ impl RecoveryPointSearch<'_> {
         }
 
         // The deletion may be too recent to be archived.
-        let coverage = self.names_found_at_revision(end.revision, end.history.cluster_id).await?;
+        let coverage = self.names_found_at(&end).await?;
         let reason = "the end of the change archive, because the archive records no deletion of \
                       these objects";
-        let point = || ChosenPoint::new(format!("@r{}", end.revision), reason);
+        let point = || ChosenPoint::new(end.pinned_name(), reason);
         Ok((coverage == RequestedNamesFound::All).then(point))
     }
 
@@ -123,18 +125,11 @@ impl RecoveryPointSearch<'_> {
         history: &KeyHistoryReport,
     ) -> Result<Option<ChosenPoint>, Error> {
         let revision = Revision(deletion.revision.0.saturating_sub(1));
-        if self.names_found_at_revision(revision, deletion.cluster_id).await?
-            == RequestedNamesFound::None
-        {
+        let found = self.find_in_timeline_of(deletion, revision).await;
+        let Some(point) = default_if_corrupt_or_missing(found)? else { return Ok(None) };
+        if self.names_found_at(&point).await? == RequestedNamesFound::None {
             return Ok(None);
         }
-
-        let name = match history.newest {
-            Some(newest) if newest != deletion.cluster_id => {
-                format!("@r{revision}@{}", deletion.cluster_id)
-            }
-            _ => format!("@r{revision}"),
-        };
 
         let mut reason = format!("just before the deletion at {}", deletion.at.format(TIME_FORMAT));
         if let Some(until) = history.until {
@@ -144,7 +139,7 @@ impl RecoveryPointSearch<'_> {
         if has_later_gap || !history.damaged.is_empty() {
             reason += "; a later deletion may be in a missing or corrupt part of the archive";
         }
-        Ok(Some(ChosenPoint::new(name, &reason)))
+        Ok(Some(ChosenPoint::new(point.pinned_name(), &reason)))
     }
 
     /// Returns the newest snapshot that contains all of the objects or, failing that, some of them.
@@ -171,19 +166,25 @@ impl RecoveryPointSearch<'_> {
         Ok(partial_match)
     }
 
-    async fn names_found_at_revision(
+    /// Finds `revision` in the timeline that contains `change`. Other timelines may reuse the
+    /// number.
+    async fn find_in_timeline_of(
         &self,
+        change: &KeyChange,
         revision: Revision,
-        cluster_id: ClusterId,
-    ) -> Result<RequestedNamesFound, Error> {
-        let coverage = async {
-            match self.finder.find(MomentName::Revision(revision), Some(cluster_id)).await? {
-                Some(point) => {
-                    self.names_found_in(KeySource::moment(self.finder, &point).await?).await
-                }
-                None => Ok(RequestedNamesFound::None),
-            }
-        };
+    ) -> Result<Option<FoundMoment>, Error> {
+        let Self { finder, .. } = self;
+        let name = MomentName::Revision(revision);
+        let pinned = finder.pin_change(Some(change.cluster_id), change.revision, change.at).await?;
+        match pinned.and_then(|pinned| pinned.timeline()) {
+            Some(timeline) => finder.find_in_timeline(timeline, name).await.map(Some),
+            None => finder.find(name, Some(change.cluster_id)).await,
+        }
+    }
+
+    async fn names_found_at(&self, point: &FoundMoment) -> Result<RequestedNamesFound, Error> {
+        let coverage =
+            async { self.names_found_in(KeySource::moment(self.finder, point).await?).await };
         default_if_corrupt_or_missing(coverage.await)
     }
 

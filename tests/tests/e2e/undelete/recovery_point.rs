@@ -46,7 +46,8 @@ fn undelete_selects_archived_revision_before_deletion_started() {
     let cases = [("cm/old", before_old), ("cm/prices", before_namespace), ("-q", before_namespace)];
     for (arg, revision) in cases {
         let report = backup.run_json(&["undelete", arg, "-n", "shop"]);
-        let pinned = format!("etcdr undelete @r{revision} {arg} -n shop --output json --yes");
+        let point = crate::stream::pinned_name(&backup, revision);
+        let pinned = format!("etcdr undelete {point} {arg} -n shop --output json --yes");
         assert_eq!(report["pinned_command"], pinned.as_str());
     }
     backup.run(&["undelete", "cm/typo", "-n", "shop"]).assert_code(1);

@@ -168,6 +168,25 @@ fn preview_reports_how_target_cluster_relates_to_source() {
 }
 
 #[test]
+fn cluster_that_restarted_empty_is_not_the_source() {
+    let mut backup = BackupFixture::new();
+    let mut cluster = one_member_cluster(&mut backup);
+    put(&cluster, "/a", "1");
+    put(&cluster, "/b", "2");
+    backup.save();
+    cluster.kill();
+    fs::remove_dir_all(&cluster.members[0].data_dir).unwrap();
+    cluster.start_member(0);
+
+    // The new values have the same keys, sizes and revisions as the old ones.
+    for key in ["/a", "/b", "/c"] {
+        put(&cluster, key, "9");
+        let report = backup.run(&["undelete", "latest", "/b", "-o", "json"]).assert_code(3).json();
+        assert_eq!(report["target"]["relation"], "other", "{key}");
+    }
+}
+
+#[test]
 fn undo_restores_any_value_and_reports_keys_it_cannot_revert() {
     let mut backup = BackupFixture::new();
     let cluster = one_member_cluster(&mut backup);
