@@ -9,6 +9,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use etcdr_schemas::lineage::Relation;
 use etcdr_schemas::report::{
     InspectReport, RejectedBase, Salvage, SalvageAdvice, Severity, WalPosition,
 };
@@ -108,13 +109,17 @@ pub async fn add_advice(
     }
 
     let options = ReplayOptions { allow_empty_base: true, ..ReplayOptions::default() };
-    let selection =
+    let mut selection =
         select_base_database(&dir, &options, &resolver.scratch, &resolver.progress).await?;
     let assessment = Assessment::from_selection(&selection);
     let backups = NewestBackups::find(resolver, assessment.wal.map(|wal| wal.cluster_id)).await;
 
-    let summary =
-        backups.map(|backups| backups.map(|backups| backups.summary(&selection.wal_survey)));
+    let relation = match (&backups, selection.best_replay.take()) {
+        (Ok(Some(backups)), Some(replay)) => backups.relate_to(replay).await?.1,
+        _ => Relation::Unknown,
+    };
+    let summary = backups
+        .map(|backups| backups.map(|backups| backups.summary(&selection.wal_survey, relation)));
     let is_complete = assessment.salvage.as_ref().is_some_and(|salvage| salvage.stop.is_none());
     let next = advice::recommend_next_step(&dir, report.ok && is_complete, &assessment, &summary);
 

@@ -161,6 +161,28 @@ impl Replay {
         }
     }
 
+    /// Calls `visit` for each record up to [`Self::committed_revision`], in revision order.
+    ///
+    /// # Errors
+    /// Fails if the base or the temporary file cannot be read.
+    pub fn visit_committed_records(
+        &self,
+        visit: &mut dyn FnMut(RowKey, &KeyValue<'_>),
+    ) -> Result<()> {
+        for_each_key_record(self.base.db(), self.base.key_bucket(), &mut |row| {
+            visit(row.at, &row.kv);
+            Ok(())
+        })?;
+        self.state.new_records.scan(&mut |_, row, message| {
+            if let Some(record) = KeyValue::parse(message)
+                && row.main <= self.committed_revision()
+            {
+                visit(row, &record);
+            }
+            Ok(())
+        })
+    }
+
     /// Returns `true` if a snapshot of the cluster has different records for the uncommitted
     /// revisions.
     ///

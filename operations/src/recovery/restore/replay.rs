@@ -18,6 +18,7 @@ use etcdr_restore_engine::stream::{
     ExpectedChecksum, HashVerifier, RestoreSource as Image, as_snapshot_file,
 };
 use etcdr_restore_engine::wal::survey::{Damage, Survey};
+use etcdr_schemas::lineage::Relation;
 use etcdr_schemas::report::{History, RejectedBase, Salvage, SalvageBase, StopReason};
 use etcdr_schemas::{Notice, NoticeKind, Progress, Sha256Digest};
 use tokio::task::spawn_blocking;
@@ -26,7 +27,7 @@ use super::file::open_database;
 use super::{OpenedSource, open_source};
 use crate::Error;
 use crate::archive::{BuiltMoment, MakeFile};
-use crate::recovery::salvage::backups::NewestBackups;
+use crate::recovery::salvage::backups::{NewestBackups, is_other_lineage};
 use crate::recovery::salvage::base_selection::ReplayBaseSelection;
 use crate::recovery::salvage::member_dir::MemberDir;
 use crate::recovery::salvage::{ReplayOptions, notices, select_base_database};
@@ -172,8 +173,15 @@ impl WalReplayJob<'_> {
         let mut unchecked_notices = Vec::new();
         let backups = self.find_backups(&selection.wal_survey, &mut unchecked_notices).await;
         let mut is_contradicted = Ok(false);
+        let mut relation = Relation::Unknown;
         if let Some(backups) = &backups {
-            (replay, is_contradicted) = backups.check_uncommitted_revisions(replay).await?;
+            if backups.newest_recovery_point().1 > replay.committed_revision() {
+                (replay, relation) = backups.relate_to(replay).await?;
+            }
+            // The records of another lineage cannot contradict this WAL.
+            if !is_other_lineage(relation) {
+                (replay, is_contradicted) = backups.check_uncommitted_revisions(replay).await?;
+            }
         }
         selection.best_replay = Some(replay);
         match is_contradicted {
@@ -199,7 +207,7 @@ impl WalReplayJob<'_> {
         };
         opened.add_notices(notices::wal_replay_notices(&salvage, &selection.wal_survey));
         opened.add_notices(unchecked_notices);
-        Ok(attach_salvage_report(opened, salvage, backups.as_ref()))
+        Ok(attach_salvage_report(opened, salvage, backups.as_ref(), relation))
     }
 
     /// Copies the readable records of a corrupt database to a new database, and opens that.
@@ -233,7 +241,7 @@ impl WalReplayJob<'_> {
             open_written_database(file, records.content, database.display().to_string()).await?;
         opened.add_notices(notices::readable_records_notices(&salvage, &records));
         let backups = self.find_backups(&wal, &mut opened.notices).await;
-        Ok(attach_salvage_report(opened, salvage, backups.as_ref()))
+        Ok(attach_salvage_report(opened, salvage, backups.as_ref(), Relation::Unknown))
     }
 
     /// Returns `true` if `path` is an uncompressed database that is corrupt but has readable
@@ -327,10 +335,12 @@ fn attach_salvage_report(
     mut opened: OpenedSource,
     salvage: Salvage,
     backups: Option<&NewestBackups>,
+    relation: Relation,
 ) -> OpenedSource {
     let newest = backups.map(NewestBackups::newest_recovery_point);
     if let Some((name, revision)) = newest.filter(|(_, revision)| *revision > salvage.revision) {
-        opened.add_notices([notices::newer_backup_notice(&name, revision, salvage.revision)]);
+        let notice = notices::higher_backup_notice((&name, revision), salvage.revision, relation);
+        opened.add_notices([notice]);
         opened.highest_seen_revision = Some(revision);
     }
 

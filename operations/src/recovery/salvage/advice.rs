@@ -1,9 +1,10 @@
 //! Recommends the command that recovers the most data from a data directory.
 
+use etcdr_schemas::lineage::Relation;
 use etcdr_schemas::report::{Salvage, SalvageBase};
 use etcdr_schemas::{Message, Subcommand, SuggestedCommand, message};
 
-use super::backups::BackupSummary;
+use super::backups::{BackupSummary, is_other_lineage};
 use super::member_dir::MemberDir;
 use super::{Assessment, notices};
 use crate::Error;
@@ -45,14 +46,45 @@ pub(super) fn recommend_next_step(
     };
 
     // Without `--wal-dir`, a restore refuses to replace a database whose WAL may be elsewhere.
-    let mut command = command.args(["--data-dir"]).value(dir.path.display());
-    if dir.has_separate_wal() || wal_may_be_elsewhere {
-        command = command.args(["--wal-dir"]).value(dir.wal.display());
-    }
+    let complete = |command: SuggestedCommand| {
+        let mut command = command.args(["--data-dir"]).value(dir.path.display());
+        if dir.has_separate_wal() || wal_may_be_elsewhere {
+            command = command.args(["--wal-dir"]).value(dir.wal.display());
+        }
+        command.args(["--replace"])
+    };
 
     let situation = if can_start { "etcd can start on this directory." } else { REJOIN_ADVICE };
     let condition = " If the cluster has permanently lost its quorum, run ";
-    message![situation, caveats, condition, command.args(["--replace"]), ". ", outcome]
+    let advice = message![situation, caveats, condition, complete(command), ". ", outcome];
+    match backups.and_then(|backups| alternative_backup(assessment, backups)) {
+        Some((reason, command)) => message![advice, reason, complete(command), "."],
+        None => advice,
+    }
+}
+
+/// Returns the command that restores the newest backup, with its introduction, if that backup may
+/// have writes that the directory lacks but is not known to include the directory's writes.
+fn alternative_backup(
+    assessment: &Assessment,
+    backups: &BackupSummary,
+) -> Option<(String, SuggestedCommand)> {
+    let local = assessment.salvage.as_ref()?;
+    let (name, revision) = &backups.newest_recovery_point;
+    let relation = if is_other_lineage(backups.relation) {
+        "belongs to another lineage, so it lacks this directory's latest writes"
+    } else if backups.relation == Relation::Unknown && local.revision < *revision {
+        "has a higher revision, but it is unknown whether it contains this directory's writes: it \
+         may predate a rollback"
+    } else {
+        return None;
+    };
+
+    let reason = format!(
+        " The newest backup, at revision {revision}, {relation}. To restore that backup instead, \
+         run "
+    );
+    Some((reason, Subcommand::Restore.command().value(name)))
 }
 
 fn is_wal_missing_or_outdated(assessment: &Assessment) -> bool {
@@ -82,8 +114,10 @@ fn best_restore_command(
 
     let snapshot_recovers_more = replayable
         .is_some_and(|(_, tail)| local.is_none_or(|local| tail.last > local.last_index.0));
+    let continuing =
+        backups.filter(|backups| local.is_none() || backups.relation == Relation::Continues);
     let newer_backup =
-        backups.map(|backups| &backups.newest_recovery_point).filter(|(_, revision)| {
+        continuing.map(|backups| &backups.newest_recovery_point).filter(|(_, revision)| {
             !snapshot_recovers_more && local.is_none_or(|local| local.revision < *revision)
         });
 

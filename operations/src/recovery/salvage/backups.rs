@@ -1,19 +1,23 @@
 //! Compares the result of a replay with the cluster's backups.
 //!
 //! The WAL of a lagging member lacks writes that the majority has acknowledged, and a new leader
-//! may have replaced its uncommitted entries. A backup can reveal both problems.
+//! may have replaced its uncommitted entries. A backup can reveal both problems, but only if it
+//! belongs to the same lineage: a backup from before a rollback has a higher revision too.
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, Identities, Repository, SnapshotName};
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::salvage::Replay;
 use etcdr_restore_engine::wal::survey::{Survey, Tail};
+use etcdr_schemas::lineage::{Relation, State};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
 use tokio::task::spawn_blocking;
 
 use crate::Error;
-use crate::archive::{Finder, MomentName};
+use crate::archive::{Finder, FoundMoment, MomentName};
+use crate::recovery::records::{Record, RecordSummary};
+use crate::snapshots::get::KeySource;
 use crate::snapshots::resolve::Resolver;
 
 /// The newest backups of one etcd cluster in the configured repository.
@@ -25,8 +29,8 @@ pub(crate) struct NewestBackups {
     now: DateTime<Utc>,
     /// The manifest of the newest snapshot.
     snapshot: Manifest,
-    /// The last revision of the change archive, if there is one.
-    last_archived_revision: Result<Option<Revision>, Error>,
+    /// The end of the change archive, if there is one.
+    last_archived_point: Result<Option<FoundMoment>, Error>,
 }
 
 /// The recovery options that the backups offer.
@@ -34,6 +38,8 @@ pub(crate) struct NewestBackups {
 pub(crate) struct BackupSummary {
     /// The name and the revision of the newest recovery point.
     pub(crate) newest_recovery_point: (String, Revision),
+    /// The relation between the directory's data and the newest recovery point.
+    pub(crate) relation: Relation,
     /// The newest snapshot and the WAL entries that follow it, if the WAL covers the snapshot's
     /// Raft index.
     pub(crate) replayable_snapshot: Option<(SnapshotId, Tail)>,
@@ -65,7 +71,6 @@ impl NewestBackups {
         let identities = settings.identities().unwrap_or_else(|_| Identities::none());
         let finder = Finder::new(&repository, &cluster, &identities, now);
         let archived = finder.find(MomentName::Now, cluster_id).await;
-        let archived = archived.map(|point| point.map(|point| point.revision));
         Ok(Some(Self {
             repository,
             cluster,
@@ -73,33 +78,73 @@ impl NewestBackups {
             identities,
             now,
             snapshot,
-            last_archived_revision: archived,
+            last_archived_point: archived,
         }))
     }
 
     /// Returns the name and the revision of the newest recovery point.
     pub(crate) fn newest_recovery_point(&self) -> (String, Revision) {
-        let archived = self.last_archived_revision.as_ref().ok().copied().flatten();
-        match archived.filter(|archived| *archived > self.snapshot.revision) {
-            Some(revision) => {
-                (format!("@r{revision}{}", cluster_id_suffix(self.cluster_id)), revision)
-            }
+        match self.point_after_snapshot() {
+            Some(point) => (point.pinned_name(), point.revision),
             None => (self.snapshot.id.to_string(), self.snapshot.revision),
         }
     }
 
+    /// Returns the end of the change archive if it is newer than the snapshot. An archive that
+    /// ended before the snapshot can have a higher revision only if it belongs to an earlier
+    /// lineage.
+    fn point_after_snapshot(&self) -> Option<&FoundMoment> {
+        let point = self.last_archived_point.as_ref().ok()?.as_ref()?;
+        let is_later = point.base == self.snapshot.id
+            || point.at.is_none_or(|at| at >= self.snapshot.id.time());
+        (point.revision > self.snapshot.revision && is_later).then_some(point)
+    }
+
+    /// Relates the committed result of a replay to the newest recovery point, by comparing their
+    /// records. The relation is [`Relation::Continues`] if either includes the other, and
+    /// [`Relation::Unknown`] if the backup cannot be read.
+    pub(crate) async fn relate_to(&self, replay: Replay) -> Result<(Replay, Relation), Error> {
+        let finder = Finder::new(&self.repository, &self.cluster, &self.identities, self.now);
+        let read = async {
+            let source = match self.point_after_snapshot() {
+                Some(point) => KeySource::moment(&finder, point).await?,
+                None => KeySource::snapshot(&finder, &self.snapshot.id).await?,
+            };
+            RecordSummary::read(source).await
+        };
+        let Ok(saved) = Box::pin(read).await else { return Ok((replay, Relation::Unknown)) };
+        let saved_state = saved.state(State::new(None, self.newest_recovery_point().1, None));
+
+        let relate = move || {
+            let mut local = RecordSummary::default();
+            let visited =
+                replay.visit_committed_records(&mut |row, it| local.add(Record::new(row, it)));
+            let local_state = local.state(State::new(None, replay.committed_revision(), None));
+
+            let mut states = [local_state, saved_state];
+            states.sort_by_key(|state| state.revision);
+            let [earlier, later] = states;
+            let relation = local.compare(&saved).relate(&earlier, &later).relation;
+            (replay, if visited.is_ok() { relation } else { Relation::Unknown })
+        };
+        Ok(spawn_blocking(relate).await?)
+    }
+
     /// Returns the error from reading the change archive, if any. The snapshots remain usable.
     pub(crate) fn archive_error(&self) -> Option<&Error> {
-        self.last_archived_revision.as_ref().err()
+        self.last_archived_point.as_ref().err()
     }
 
     /// Returns the newest recovery point, and the snapshot on which `wal` can be replayed.
-    pub(crate) fn summary(&self, wal: &Survey) -> BackupSummary {
+    pub(crate) fn summary(&self, wal: &Survey, relation: Relation) -> BackupSummary {
         let index = self.snapshot.raft_index.filter(|index| index.0 > 0);
         let tail = index.map(|index| wal.tail(index.0)).filter(|tail| tail.covered_from.is_some());
         BackupSummary {
             newest_recovery_point: self.newest_recovery_point(),
-            replayable_snapshot: tail.map(|tail| (self.snapshot.id, tail)),
+            relation,
+            replayable_snapshot: tail
+                .filter(|_| !is_other_lineage(relation))
+                .map(|tail| (self.snapshot.id, tail)),
         }
     }
 
@@ -146,6 +191,11 @@ impl NewestBackups {
         };
         Ok(spawn_blocking(compare).await?)
     }
+}
+
+/// Returns `true` if a break separates the directory from the backups.
+pub(crate) const fn is_other_lineage(relation: Relation) -> bool {
+    matches!(relation, Relation::Diverged | Relation::Unrelated)
 }
 
 /// Returns the `@ID` suffix that restricts a snapshot name to one etcd cluster.

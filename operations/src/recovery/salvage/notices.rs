@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use etcdr_restore_engine::salvage::ReadableRecords;
 use etcdr_restore_engine::wal::survey::Survey;
+use etcdr_schemas::lineage::Relation;
 use etcdr_schemas::report::{RejectedBase, RevisionRange, Salvage, SalvageBase};
 use etcdr_schemas::{Notice, NoticeKind, Revision, Subcommand, message};
 
@@ -156,12 +157,33 @@ pub(crate) fn readable_records_notices(
 }
 
 /// Returns a notice that the backup `name` has a higher revision than the salvaged data.
-pub(crate) fn newer_backup_notice(name: &str, backup: Revision, restored: Revision) -> Notice {
-    NoticeKind::SalvageBackupNewer.with(message![
-        format!(
-            "This member's data ends at revision {restored}, but the backups reach revision \
-             {backup}. To keep the later writes, run "
+pub(crate) fn higher_backup_notice(
+    (name, backup): (&str, Revision),
+    restored: Revision,
+    relation: Relation,
+) -> Notice {
+    let (kind, comparison) = match relation {
+        Relation::Continues => (
+            NoticeKind::SalvageBackupNewer,
+            format!("but the backups reach revision {backup}. To keep the later writes"),
         ),
+        Relation::Diverged | Relation::Unrelated => (
+            NoticeKind::RevisionWentBack,
+            format!(
+                "and the newest backup, at revision {backup}, belongs to another lineage. Each has \
+                 data that the other lacks. To restore the backup"
+            ),
+        ),
+        _ => (
+            NoticeKind::SalvageBackupNewer,
+            format!(
+                "but the backups reach revision {backup}. It is unknown whether they contain this \
+                 member's writes, because they may predate a rollback. To restore the backup"
+            ),
+        ),
+    };
+    kind.with(message![
+        format!("This member's data ends at revision {restored}, {comparison}, run "),
         Subcommand::Restore.command().value(name).args(["--data-dir", "NEW-DIR"]),
         " instead."
     ])

@@ -110,6 +110,55 @@ fn a_lagging_follower_is_recovered_and_reported() {
     );
 }
 
+/// Restores a snapshot file with etcd's own tool, which keeps the member and cluster IDs.
+fn restore_with_etcd_tool(version: &EtcdVersion, snapshot: &str, member: &TestMember) {
+    let mut restorer = command(version.restore_tool());
+    restorer.env("ETCDCTL_API", "3").args(["snapshot", "restore", snapshot, "--name", "m0"]);
+    restorer.args(["--initial-cluster", &initial_cluster(std::slice::from_ref(member))]);
+    restorer
+        .args(["--initial-advertise-peer-urls", &member.peer_url, "--data-dir"])
+        .arg(&member.data_dir);
+    run_to_exit(&mut restorer, &[]).assert_ok();
+}
+
+#[test]
+fn backup_from_before_a_rollback_is_not_newer_than_the_data_directory() {
+    let mut backup = BackupFixture::new();
+    let original = crate::one_member_cluster(&mut backup);
+    put_keys(&original, "good", 10);
+    let good = backup.path("good.db");
+    original.ctl(&["snapshot", "save", &good]);
+    put_keys(&original, "bad", 30);
+    let id = backup.save();
+    let member =
+        TestMember { data_dir: backup.path("again").into(), ..original.members[0].clone() };
+    drop(original);
+
+    restore_with_etcd_tool(versions::newest(), &good, &member);
+    let lagging = lagging_database(&[]);
+    let cluster = Cluster::from_members(versions::newest(), vec![member.clone()], lagging);
+    put_keys(&cluster, "later", 10);
+    let expected = revision_and_hash(&cluster);
+    drop(cluster);
+
+    let dir = member.data_dir.to_str().unwrap();
+    let restored = RestoreOutcome::from_dir(&backup, &member.data_dir);
+    assert_eq!(restored.revision_and_hash(), expected);
+    assert_eq!(restored.notice_codes("warning"), ["revision.went_back"]);
+    try_restore(&backup, &[&id, "--replay", dir], &one_member_layout(&backup), &[]).assert_code(21);
+
+    // Without the decryption key, the relation is unknown. Both commands are offered either way.
+    for phrase in [wording("salvage.other-lineage"), wording("salvage.unknown-lineage")] {
+        let advice = backup.run_json(&["inspect", dir])["advice"].take();
+        let parts = advice["next_parts"].as_array().unwrap().iter();
+        let sources: Vec<_> =
+            parts.filter_map(|part| part["command"]["args"][0].as_str()).collect();
+        assert_eq!(sources, ["--file", &id], "{advice:#}");
+        assert!(advice["next"].as_str().unwrap().contains(phrase), "{advice:#}");
+        backup.unset_env("ETCDR_IDENTITY");
+    }
+}
+
 /// A cluster restored by etcd's own tool keeps its IDs and reuses raft indexes and terms, so its
 /// WAL must not be replayed on a snapshot from before the restore.
 fn a_restored_cluster_needs_a_snapshot_from_after_the_restore(version: &EtcdVersion) {
@@ -122,19 +171,7 @@ fn a_restored_cluster_needs_a_snapshot_from_after_the_restore(version: &EtcdVers
         TestMember { data_dir: backup.path("again").into(), ..original.members[0].clone() };
     drop(original);
 
-    let mut restorer = command(version.restore_tool());
-    restorer.env("ETCDCTL_API", "3").args([
-        "snapshot",
-        "restore",
-        &earlier_snapshot,
-        "--name",
-        "m0",
-    ]);
-    restorer.args(["--initial-cluster", &initial_cluster(std::slice::from_ref(&member))]);
-    restorer
-        .args(["--initial-advertise-peer-urls", &member.peer_url, "--data-dir"])
-        .arg(&member.data_dir);
-    run_to_exit(&mut restorer, &[]).assert_ok();
+    restore_with_etcd_tool(version, &earlier_snapshot, &member);
 
     let cluster = boot_restored(version, vec![member.clone()]);
     put_keys(&cluster, "restored", 20);
