@@ -17,11 +17,13 @@ pub use crate::snapshots::resolve::DATABASE;
 mod context;
 mod error;
 mod request;
+mod split;
 mod steps;
 mod wait;
 
 // Probing.
 mod backups;
+mod comparison;
 mod declarations;
 mod facts;
 mod files;
@@ -33,6 +35,7 @@ mod replay;
 
 // Decisions and their descriptions.
 mod advice;
+mod choice;
 mod diagnosis;
 mod findings;
 mod instructions;

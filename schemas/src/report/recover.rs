@@ -24,7 +24,7 @@ pub struct RecoverReport {
     /// What to do if a restore is not the right action.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instead: Option<Instead>,
-    /// The recovery points in the repository, highest revision first.
+    /// The recovery points in the repository, starting with the default source.
     pub moments: Vec<RecoverMoment>,
     /// The databases on this host that a recovery can start from, one sentence each.
     pub survivors: Vec<String>,
@@ -78,8 +78,8 @@ pub struct RecoverSource {
     /// The revision of the source, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<Revision>,
-    /// The number of revisions between the source and the newest known data. This includes the
-    /// revision bump of any restore in between.
+    /// The number of known changes that the source lacks. A revision bump is not counted. If a
+    /// restore lies in between, only the changes since that restore are known.
     pub revisions_given_up: u64,
 }
 

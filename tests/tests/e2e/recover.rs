@@ -1,6 +1,7 @@
 //! `etcdr recover` with real etcd and a simulated kubelet. `tests/kube` uses real hosts.
 
 mod host;
+mod lineages;
 mod other_platforms;
 mod preflight;
 mod salvage;

@@ -57,6 +57,7 @@ pub(super) fn render_recovery_preview(report: &RecoverReport, situation: Situati
     lines.push(String::new());
     let advice = match situation {
         _ if report.instead.is_none() || situation.needs_restore() => "",
+        Situation::Behind => "",
         Situation::Healthy => " No recovery is needed. To roll back anyway, use --restore.",
         _ => " A restore is not recommended; --restore overrides this.",
     };
@@ -79,7 +80,7 @@ const fn describe_cluster_situation(situation: Situation) -> &'static str {
         Situation::Stopped => "this host was stopped for a recovery",
         Situation::QuorumLost => "the cluster has no quorum",
         Situation::EmptyCluster => "a member is serving without the cluster's data",
-        Situation::Behind => "a member is serving an older revision",
+        Situation::Behind => "a member is serving without some of the cluster's writes",
         Situation::OtherCluster => "the backups are from another cluster",
         Situation::PeerIsNewer => "another host has newer data",
         Situation::PeersUnqueryable => "etcd is running but cannot be queried",

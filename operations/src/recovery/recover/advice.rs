@@ -5,13 +5,14 @@ use etcdr_schemas::message::{SuggestedCommand, quote};
 use etcdr_schemas::report::RecoverInstruction;
 
 use super::backups::describe_deleted_objects;
+use super::choice::{choose_between_backups_and_others, choose_between_clusters};
 use super::diagnosis::{Situation, failed_peers, peer_with_newer_data, running_former_peers};
 use super::facts::RecoveryFacts;
 use super::files::is_k3s_or_rke2_token;
 use super::members::{MemberState, Peer};
 use super::platform::{EtcdPlatform, instruction_without_host};
 use super::request::{Action, JoinOptions, Request};
-use crate::archive::MomentName;
+use super::split::Split;
 use crate::kubernetes::kubeadm::{Host, is_shared_across_hosts};
 
 /// A builder of the instructions that fix a diagnosed situation.
@@ -33,8 +34,31 @@ impl RecoveryAdviser<'_> {
     /// Returns the instructions to follow instead of a restore. The first instruction always has a
     /// command.
     pub(super) fn advise(&self, situation: Situation) -> Vec<RecoverInstruction> {
+        let Self { request, facts } = self;
+        let instructions = self.fix(situation);
+        let Some(Split { sides: [own, peer], .. }) = &facts.peer_split else { return instructions };
+
+        let (discarded, kept) = match situation {
+            Situation::MemberLost | Situation::Replaced => (own, peer),
+            Situation::PeerDown | Situation::StalePeers => (peer, own),
+            _ => return instructions,
+        };
+        if discarded.has_client_writes {
+            choose_between_clusters(request, facts, (discarded, kept), instructions)
+        } else {
+            instructions
+        }
+    }
+
+    /// Returns the instructions that fix a situation, even if they discard writes.
+    fn fix(&self, situation: Situation) -> Vec<RecoverInstruction> {
         let facts = self.facts;
-        let serving_url = facts.serving_peer().map_or("", |(peer, _)| peer.client_url());
+        let serving = facts.serving_peer().or(facts.serving_peer_after_loss());
+        let serving_url = serving.map_or("", |(peer, _)| peer.client_url());
+        let [own_has_writes, peer_has_writes] = facts
+            .peer_split
+            .as_ref()
+            .map_or([false; 2], |split| split.sides.each_ref().map(|side| side.has_client_writes));
 
         match situation {
             Situation::QuorumLost | Situation::EmptyCluster => Vec::new(),
@@ -42,19 +66,12 @@ impl RecoveryAdviser<'_> {
             Situation::PeerDown => {
                 let why = "If the host does not come back on its own, replace its member. The \
                            cluster continues to serve requests in the meantime:";
+                let rollback = |peer| peer_has_writes && facts.is_rival(peer);
                 failed_peers(facts)
-                    .map(|peer| self.rejoin_peer_instruction(peer, why, false))
+                    .map(|peer| self.rejoin_peer_instruction(peer, why, rollback(peer)))
                     .collect()
             }
-            Situation::StalePeers => {
-                let why = "This member still belongs to the cluster from before the recovery, and \
-                           may be serving stale data. Join it to the restored cluster now. Any \
-                           writes that exist only on this member will remain in its old data \
-                           directory:";
-                running_former_peers(facts)
-                    .map(|peer| self.rejoin_peer_instruction(peer, why, true))
-                    .collect()
-            }
+            Situation::StalePeers => self.advise_on_stale_peers(),
             Situation::NoSpace => self.instructions_for_this_host(
                 "etcd has reached its quota and refuses writes. No data is lost. Compact the \
                  history, defragment the members and disarm the alarm:",
@@ -64,7 +81,7 @@ impl RecoveryAdviser<'_> {
             Situation::MemberLost => {
                 let why = "The cluster is serving requests without this member. Leave the other \
                            hosts running, and rejoin the cluster with a copy of their data:";
-                vec![self.rejoin_instruction(&facts.member_name, serving_url, why, false)]
+                vec![self.rejoin_instruction(&facts.member_name, serving_url, why, own_has_writes)]
             }
             Situation::Replaced => {
                 let why = "A recovery replaced this host's cluster, so this host's API server may \
@@ -82,6 +99,22 @@ impl RecoveryAdviser<'_> {
                 .advise_on_risky_restore(situation)
                 .unwrap_or_else(|| self.advise_on_host_problem(situation)),
         }
+    }
+
+    /// Returns the instructions that join the running former members to this host's cluster.
+    fn advise_on_stale_peers(&self) -> Vec<RecoverInstruction> {
+        let peers = || running_former_peers(self.facts);
+        let stale = "This member still belongs to the cluster from before the recovery, and may be \
+                     serving stale data.";
+        if self.facts.peer_split.is_some() {
+            let why = format!("{stale} Join it to the restored cluster now:");
+            return peers().map(|peer| self.rejoin_peer_instruction(peer, &why, true)).collect();
+        }
+
+        let why =
+            format!("{stale} It may also have writes of its own. Compare the two sides there:");
+        let diagnose = || self.request.render_command(Subcommand::Recover.command());
+        peers().map(|peer| host_instruction(&peer.member.name, &why, diagnose())).collect()
     }
 
     /// Returns a single instruction to run `command` on this host.
@@ -152,7 +185,7 @@ impl RecoveryAdviser<'_> {
     fn undelete_instruction(&self) -> RecoverInstruction {
         let (why, command) = match &self.facts.backups.recent_mass_deletion {
             Some(deletion) => {
-                let point = MomentName::Revision(deletion.before);
+                let point = self.facts.backups.name_before(deletion);
                 let undelete = Subcommand::Undelete.command().value(point);
                 let why = format!(
                     "{} were deleted at {}. Undelete them without rolling back the cluster:",
@@ -206,6 +239,9 @@ impl RecoveryAdviser<'_> {
         let can_restore_files = !self.facts.host_health.restorable_files.is_empty();
 
         Some(match situation {
+            Situation::Behind if !self.facts.backup_splits.is_empty() => {
+                choose_between_backups_and_others(self.request, self.facts, true)
+            }
             Situation::Behind => self.instructions_for_this_host(
                 "A member is serving an older revision than this cluster had already reached, \
                  probably because of a manual restore. Restoring again would discard all writes \

@@ -1,12 +1,11 @@
 //! Reads the recovery points and the saved host files from the repository.
 
-use std::cmp::Reverse;
-
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_repository::{Repository, SnapshotName};
-use etcdr_schemas::Revision;
-use etcdr_schemas::manifest::{Manifest, Member};
+use etcdr_repository::{Loss, Repository, SnapshotName};
+use etcdr_schemas::lineage::{BreakKind, State};
+use etcdr_schemas::manifest::{ImageKind, Manifest, Member};
 use etcdr_schemas::report::{RecoverMoment, SnapshotSummary, TimelinePeriod};
+use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 use super::context::Context;
 use super::files::SavedFiles;
@@ -14,11 +13,11 @@ use super::local::cluster_uid;
 use super::members::is_same_host;
 use crate::Error;
 use crate::archive::{
-    Finder, LastChange, MassDeletion, MomentName, deletion_history, last_mass_deletion,
+    Finder, FoundMoment, LastChange, MassDeletion, MomentName, deletion_history, last_mass_deletion,
 };
 use crate::kubernetes::kubeadm::Host;
 use crate::management::data_loss::{self, potential_data_loss};
-use crate::management::timeline;
+use crate::management::timeline::{self, Backups};
 use crate::setup::trust::memory::Memory;
 use crate::snapshots::get::KeySource;
 use crate::support::this_host;
@@ -35,10 +34,21 @@ const MAX_SNAPSHOTS_IF_FILES_PRESENT: usize = 5;
 /// The backups that are available for a recovery.
 #[derive(Debug, Clone, Default)]
 pub(super) struct AvailableBackups {
-    /// The newest recovery point and the last one before any rollback, highest revision first.
+    /// The last recovery point before `loss`, if there is one, and then the newest recovery point.
     pub(super) recovery_points: Vec<RecoverMoment>,
+    /// The pinned name of the newest recovery point, which `recovery_points` calls `now`.
+    pub(super) pinned_newest: Option<String>,
+    /// The etcd cluster ID of the first recovery point, or `None` if its snapshot is imported or
+    /// suspect, and so proves nothing about the cluster's lineage.
+    pub(super) cluster_id: Option<ClusterId>,
+    /// The loss of data that the backups record, while it is reported.
+    pub(super) loss: Option<RecordedLoss>,
+    /// The highest revision of any lineage under the cluster name.
+    pub(super) highest_revision: Option<Revision>,
     /// The last mass deletion, if it is recent.
     pub(super) recent_mass_deletion: Option<MassDeletion>,
+    /// The pinned name of the revision before `recent_mass_deletion`.
+    pub(super) pinned_before_deletion: Option<String>,
     /// The last change in the change archive.
     pub(super) last_archived_change: Option<LastChange>,
     /// The manifest of the newest snapshot taken before etcd lost any data.
@@ -49,6 +59,16 @@ pub(super) struct AvailableBackups {
     pub(super) host_files: Option<SavedFiles>,
     /// Sentences for the report about drills and read errors.
     pub(super) notes: Vec<String>,
+}
+
+/// A rollback, reset or fork after which the cluster has been backed up again.
+#[derive(Debug, Clone)]
+pub(super) struct RecordedLoss {
+    pub(super) kind: BreakKind,
+    /// The time of a backup after the break.
+    pub(super) seen_at: DateTime<Utc>,
+    /// The state of the newest snapshot.
+    pub(super) newest: State,
 }
 
 impl AvailableBackups {
@@ -64,20 +84,30 @@ impl AvailableBackups {
         backups
     }
 
-    /// Returns the highest revision in the backups.
-    pub(super) fn highest_revision(&self) -> Option<Revision> {
-        self.recovery_points.iter().filter_map(|point| point.revision).max()
+    /// Returns the recovery points under their pinned names.
+    pub(super) fn pinned_recovery_points(&self) -> Vec<RecoverMoment> {
+        let mut points = self.recovery_points.clone();
+        if let Some((newest, name)) = points.last_mut().zip(self.pinned_newest.clone()) {
+            newest.name = name;
+        }
+        points
+    }
+
+    /// Returns the name of the revision before a mass deletion.
+    pub(super) fn name_before(&self, deletion: &MassDeletion) -> String {
+        let unpinned = || MomentName::Revision(deletion.before).to_string();
+        self.pinned_before_deletion.clone().unwrap_or_else(unpinned)
     }
 
     /// Returns all recovery points to offer, including the one before a mass deletion.
     pub(super) fn offered_recovery_points(&self) -> Vec<RecoverMoment> {
         let before_deletion = self.recent_mass_deletion.as_ref().map(|deletion| RecoverMoment {
-            name: MomentName::Revision(deletion.before).to_string(),
+            name: self.name_before(deletion),
             at: deletion.at,
             revision: Some(deletion.before),
             what: format!("before {} were deleted", describe_deleted_objects(deletion)),
         });
-        self.recovery_points.iter().cloned().chain(before_deletion).collect()
+        self.pinned_recovery_points().into_iter().chain(before_deletion).collect()
     }
 
     /// Fills in the fields one by one, and stops at the first error.
@@ -87,7 +117,8 @@ impl AvailableBackups {
         let now = (context.clock)();
         let repository = settings.open().await?;
 
-        let (periods, snapshots) = timeline::read(settings, &repository, now).await?;
+        let listed = timeline::read_backups(settings, &repository, now).await?;
+        let Backups { periods, snapshots, .. } = &listed;
         let (Some(last_period), Some(newest)) = (periods.last(), snapshots.first()) else {
             self.notes.push(format!("{} has no backup of {cluster}", repository.location()));
             return Ok(());
@@ -96,12 +127,14 @@ impl AvailableBackups {
         let identities = settings.identities().unwrap_or_default();
         let finder = Finder::new(&repository, cluster, &identities, now)
             .with_memory(Memory::from_settings(settings));
-        let mut snapshot_id = newest.went_back_from.unwrap_or(newest.id);
-        self.recovery_points = recovery_points(&finder, last_period, newest).await;
+        let archived = periods.iter().filter_map(|period| period.last);
+        self.highest_revision = archived.chain(snapshots.iter().map(|it| it.revision)).max();
+        let mut snapshot_id =
+            self.read_recovery_points(&finder, &listed, last_period, newest.id).await?;
 
         // `now` is ambiguous while several etcd clusters take turns saving under this cluster name.
         if snapshots.iter().all(|summary| summary.other_cluster) {
-            let candidates = newest_manifest_per_cluster(&finder, &snapshots).await?;
+            let candidates = newest_manifest_per_cluster(&finder, snapshots).await?;
             let is_own = |member: &Member| match host {
                 Some(host) => host.runs_member(member),
                 None => {
@@ -116,12 +149,12 @@ impl AvailableBackups {
                 .and_then(|index| candidates.get(index))
             {
                 snapshot_id = chosen.id;
-                self.recovery_points = vec![newest_cluster_recovery_point(&finder, chosen).await];
+                self.read_newest_point_of_cluster(&finder, chosen).await;
             }
         }
 
         self.last_archived_change = finder.last_change().await.unwrap_or_default();
-        self.recent_mass_deletion = find_recent_mass_deletion(&finder).await;
+        self.read_recent_mass_deletion(&finder).await;
         self.notes.push(match snapshots.iter().filter_map(|summary| summary.proven_at).max() {
             Some(drilled_at) => {
                 format!("The last successful drill ran at {}", drilled_at.format("%F %T UTC"))
@@ -129,7 +162,10 @@ impl AvailableBackups {
             None => "No drill has tested these backups".to_owned(),
         });
 
-        self.snapshot_manifest = Some(repository.manifest(cluster, &snapshot_id).await?.manifest);
+        let manifest = repository.manifest(cluster, &snapshot_id).await?.manifest;
+        let is_proof = manifest.suspect.is_empty() && manifest.kind != ImageKind::Imported;
+        self.cluster_id = manifest.cluster_id.filter(|_| is_proof);
+        self.snapshot_manifest = Some(manifest);
         settings.identities()?;
         match KeySource::snapshot(&finder, &snapshot_id).await {
             Ok(keys) => self.cluster_uid = cluster_uid(keys).await,
@@ -138,9 +174,81 @@ impl AvailableBackups {
 
         if !identities.is_empty() {
             self.host_files =
-                find_saved_host_files(context, &repository, &finder, &snapshots, host).await?;
+                find_saved_host_files(context, &repository, &finder, snapshots, host).await?;
         }
         Ok(())
+    }
+
+    /// Reads the newest recovery point, and the last one before a loss that is still reported.
+    /// Returns the last snapshot before that loss, or else the `newest` snapshot.
+    async fn read_recovery_points(
+        &mut self,
+        finder: &Finder<'_>,
+        listed: &Backups,
+        last_period: &TimelinePeriod,
+        newest: SnapshotId,
+    ) -> Result<SnapshotId, Error> {
+        let archived = finder.find(MomentName::Now, None).await.ok().flatten();
+        let last_snapshot = last_period.snapshots.last().map(SnapshotId::to_string);
+        self.pinned_newest = archived.as_ref().map(FoundMoment::pinned_name).or(last_snapshot);
+        self.recovery_points = vec![RecoverMoment {
+            name: MomentName::Now.to_string(),
+            at: last_period.to,
+            revision: last_period.last,
+            what: describe_newest_backup(last_period.to, finder.now),
+        }];
+
+        let rollback = archived.and_then(|point| point.set_back);
+        let loss = listed.lineages.loss_before(&newest, finder.now).filter(Loss::is_reported);
+        let (name, at, revision) = match (loss, rollback) {
+            (Some(loss), _) => last_point_of_lineage(finder, listed, loss.last).await,
+            (None, Some(last)) if last.should_report_loss(last_period.last, finder.now) => {
+                let pinned =
+                    finder.pin_change(Some(last.cluster_id), last.revision, last.at).await?;
+                (pinned.unwrap_or(SnapshotName::at(last.at)).to_string(), last.at, last.revision)
+            }
+            _ => return Ok(newest),
+        };
+
+        let (kind, seen_at) = loss
+            .map_or((BreakKind::Rollback, newest.time()), |it| (it.origin.kind, it.origin.seen_at));
+        let what = format!("the last backup before {kind}");
+        self.recovery_points.insert(0, RecoverMoment { name, at, revision: Some(revision), what });
+
+        let manifest = finder.repository.manifest(finder.cluster, &newest).await?.manifest;
+        self.loss = Some(RecordedLoss { kind, seen_at, newest: State::from_manifest(&manifest) });
+        Ok(loss.map_or(newest, |loss| loss.last))
+    }
+
+    /// Reads the newest recovery point of an etcd cluster, given that cluster's newest snapshot.
+    async fn read_newest_point_of_cluster(&mut self, finder: &Finder<'_>, snapshot: &Manifest) {
+        let point = finder.find(MomentName::Now, snapshot.cluster_id).await.ok().flatten();
+        let point_time = point.as_ref().and_then(|point| point.at).unwrap_or(snapshot.id.time());
+        let name = snapshot.cluster_id.map_or(snapshot.id.into(), SnapshotName::now_of);
+
+        self.loss = None;
+        self.pinned_newest =
+            Some(point.as_ref().map_or_else(|| snapshot.id.to_string(), FoundMoment::pinned_name));
+        self.recovery_points = vec![RecoverMoment {
+            name: name.to_string(),
+            at: point_time,
+            revision: Some(point.map_or(snapshot.revision, |point| point.revision)),
+            what: describe_newest_backup(point_time, finder.now),
+        }];
+    }
+
+    /// Reads the last mass deletion within [`MAX_MASS_DELETION_AGE`], if any.
+    async fn read_recent_mass_deletion(&mut self, finder: &Finder<'_>) {
+        // This fails without a decryption key. The error is ignored, because the note about the
+        // newest snapshot reports the same problem.
+        let history = deletion_history(finder, finder.now - MAX_MASS_DELETION_AGE).await;
+        self.recent_mass_deletion = history.ok().as_ref().and_then(last_mass_deletion);
+
+        if let Some(MassDeletion { before, at, .. }) = self.recent_mass_deletion {
+            let first = Revision(before.0.saturating_add(1));
+            let pinned = finder.pin_change(None, first, at).await.ok().flatten();
+            self.pinned_before_deletion = pinned.map(|name| name.with_revision(before).to_string());
+        }
     }
 }
 
@@ -152,38 +260,21 @@ pub(super) fn describe_deleted_objects(deletion: &MassDeletion) -> String {
     }
 }
 
-/// Returns the newest recovery point and the last one before any rollback, highest revision first.
-async fn recovery_points(
+/// Returns the pinned name, the time and the revision of the last recovery point of the lineage
+/// whose last snapshot is `id`.
+async fn last_point_of_lineage(
     finder: &Finder<'_>,
-    last_period: &TimelinePeriod,
-    newest_snapshot: &SnapshotSummary,
-) -> Vec<RecoverMoment> {
-    let newest = RecoverMoment {
-        name: MomentName::Now.to_string(),
-        at: last_period.to,
-        revision: last_period.last,
-        what: describe_newest_backup(last_period.to, finder.now),
+    listed: &Backups,
+    id: SnapshotId,
+) -> (String, DateTime<Utc>, Revision) {
+    let archived = async {
+        let report = listed.breaks.iter().rfind(|report| report.last_snapshot == Some(id))?;
+        let name: SnapshotName = report.last_change.as_ref()?.parse().ok()?;
+        let revision = name.revision()?;
+        let point = finder.find_in_timeline(name.timeline()?, MomentName::Revision(revision)).await;
+        Some((name.to_string(), point.ok()?.at.unwrap_or(id.time()), revision))
     };
-
-    let before_rollback = match finder.find(MomentName::Now, None).await {
-        Ok(Some(point)) => point
-            .set_back
-            .filter(|rollback| rollback.should_report_loss(last_period.last, finder.now))
-            .map(|rollback| {
-                (rollback.name(point.history.cluster_id), rollback.at, rollback.revision)
-            }),
-        _ => newest_snapshot.went_back_from.map(|id| (id.to_string(), id.time(), id.revision())),
-    };
-    let before_rollback = before_rollback.map(|(name, at, revision)| RecoverMoment {
-        name,
-        at,
-        revision: Some(revision),
-        what: "the last backup before etcd was rolled back".to_owned(),
-    });
-
-    let mut points: Vec<_> = before_rollback.into_iter().chain([newest]).collect();
-    points.sort_by_key(|point| Reverse(point.revision));
-    points
+    archived.await.unwrap_or_else(|| (id.to_string(), id.time(), id.revision()))
 }
 
 /// Returns the manifest of the newest snapshot of each etcd cluster, for the clusters that saved
@@ -223,20 +314,6 @@ fn find_successor_or_own_cluster(
     best.map(|(index, _)| index)
 }
 
-/// Returns the newest recovery point of an etcd cluster, given that cluster's newest snapshot.
-async fn newest_cluster_recovery_point(finder: &Finder<'_>, snapshot: &Manifest) -> RecoverMoment {
-    let point = finder.find(MomentName::Now, snapshot.cluster_id).await.ok().flatten();
-    let point_time = point.as_ref().and_then(|point| point.at).unwrap_or(snapshot.id.time());
-    let name = snapshot.cluster_id.map_or(snapshot.id.into(), SnapshotName::now_of);
-
-    RecoverMoment {
-        name: name.to_string(),
-        at: point_time,
-        revision: Some(point.map_or(snapshot.revision, |point| point.revision)),
-        what: describe_newest_backup(point_time, finder.now),
-    }
-}
-
 /// Describes the newest backup and its age.
 fn describe_newest_backup(point_time: DateTime<Utc>, now: DateTime<Utc>) -> String {
     let backups = data_loss::Backups { snapshot_at: Some(point_time), ..Default::default() };
@@ -244,13 +321,6 @@ fn describe_newest_backup(point_time: DateTime<Utc>, now: DateTime<Utc>) -> Stri
         Some(loss) => format!("the newest backup, {} s old", loss.period.as_secs()),
         None => "the newest backup, of unknown age because a clock is wrong".to_owned(),
     }
-}
-
-/// Returns the last mass deletion within [`MAX_MASS_DELETION_AGE`], if any.
-async fn find_recent_mass_deletion(finder: &Finder<'_>) -> Option<MassDeletion> {
-    // This fails without a decryption key. The error is ignored, because the note about the newest
-    // snapshot reports the same problem.
-    last_mass_deletion(&deletion_history(finder, finder.now - MAX_MASS_DELETION_AGE).await.ok()?)
 }
 
 /// Searches the newest snapshots for the host files that apply to this host.

@@ -304,6 +304,7 @@ impl Survey {
             cluster_uid: None,
             alarms,
             members: Vec::new(),
+            records: crate::recovery::records::RecordEvidence::default(),
         };
         let etcd = "[--name=etcd, --data-dir=/, --initial-advertise-peer-urls=]";
 

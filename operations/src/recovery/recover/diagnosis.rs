@@ -1,5 +1,7 @@
 //! Diagnoses the cluster and this host from the [`RecoveryFacts`], without side effects.
 
+use etcdr_schemas::lineage::{BreakKind, relate};
+
 use super::facts::RecoveryFacts;
 use super::members::{MemberState, MemberStatus, Peer};
 use crate::kubernetes::kubeadm::is_shared_across_hosts;
@@ -37,7 +39,7 @@ pub enum Situation {
     EmptyCluster,
 
     // No member is known to be serving the current data, but a restore on this host could do harm.
-    /// A member serves this cluster's data, but at a lower revision than the cluster had reached.
+    /// A member serves this cluster's data, but was rolled back or has split off.
     Behind,
     /// This host's member serves a different Kubernetes cluster than the one in the backups.
     OtherCluster,
@@ -120,17 +122,19 @@ pub(super) fn diagnose(facts: &RecoveryFacts) -> Situation {
             Situation::Stopped
         }
         (None, Some(_)) => Situation::MemberLost,
-        (None, None) => diagnose_outage(facts),
+        (None, None) => diagnose_new_lineage(facts).unwrap_or_else(|| diagnose_outage(facts)),
     }
 }
 
-/// Returns `true` if a peer serves a different etcd cluster at a higher revision than this host's.
+/// Returns `true` if a peer serves an etcd cluster that took over from this host's.
 fn is_own_cluster_replaced(facts: &RecoveryFacts) -> bool {
-    facts.serving_peer().is_some_and(|(_, peer_status)| {
-        let own_revision =
-            facts.own_status_if_serving().map(|own| own.revision).max(facts.local_revision());
-        facts.own_cluster_id().is_some_and(|own_id| own_id != peer_status.cluster_id)
-            && own_revision.is_some_and(|revision| revision < peer_status.revision)
+    let own = facts
+        .own_state()
+        .filter(|_| facts.own_status_if_serving().is_some() || facts.local_revision().is_some());
+    let peer = facts.serving_peer().and_then(|(peer, _)| peer.state.lineage_state());
+    own.zip(peer).is_some_and(|(own, peer)| {
+        let kind = relate(&own, &peer).break_kind(&own, &peer);
+        peer.is_other_cluster(&own) && kind.is_some_and(|kind| !kind.is_loss())
     })
 }
 
@@ -173,16 +177,30 @@ fn diagnose_host(facts: &RecoveryFacts) -> Option<Situation> {
 fn diagnose_serving_cluster(facts: &RecoveryFacts, own_status: &MemberStatus) -> Situation {
     if running_former_peers(facts).next().is_some() {
         Situation::StalePeers
-    } else if own_status.alarms.iter().any(|alarm| alarm.kind == "CORRUPT") {
-        Situation::CorruptAlarm
-    } else if own_status.alarms.iter().any(|alarm| alarm.kind == "NOSPACE") {
-        Situation::NoSpace
+    } else if let Some(alarm) = diagnose_alarms(own_status) {
+        alarm
     } else if failed_peers(facts).next().is_some() {
         Situation::PeerDown
     } else if facts.backups.recent_mass_deletion.is_some() {
         Situation::ObjectsDeleted
     } else {
         Situation::Healthy
+    }
+}
+
+fn diagnose_alarms(status: &MemberStatus) -> Option<Situation> {
+    let alarms = [("CORRUPT", Situation::CorruptAlarm), ("NOSPACE", Situation::NoSpace)];
+    let is_raised = |kind| status.alarms.iter().any(|alarm| alarm.kind == kind);
+    alarms.into_iter().find_map(|(kind, situation)| is_raised(kind).then_some(situation))
+}
+
+/// Returns the problem of a cluster that clients use after a loss, if it has one. That cluster may
+/// be the right one, so it is repaired whichever side the operator chooses later.
+fn diagnose_new_lineage(facts: &RecoveryFacts) -> Option<Situation> {
+    facts.backup_splits.iter().find(|split| split.needs_choice())?;
+    match facts.own_member_state.status_if_serving() {
+        Some(own) => diagnose_alarms(own),
+        None => facts.serving_peer_after_loss().map(|_| Situation::MemberLost),
     }
 }
 
@@ -195,9 +213,7 @@ pub(super) fn running_former_peers(facts: &RecoveryFacts) -> impl Iterator<Item 
 pub(super) fn failed_peers(facts: &RecoveryFacts) -> impl Iterator<Item = &Peer> {
     facts.current_peers().filter(|peer| match &peer.state {
         MemberState::Serving(status) => {
-            facts.is_foreign_cluster(status.cluster_uid.as_deref())
-                || !status.members.iter().any(|member| member.name == facts.member_name)
-                    && facts.kubeadm_host.is_some()
+            facts.lacks_backed_up_data(&peer.state) || facts.is_excluded_by(status)
         }
         MemberState::Unqueryable(_) => false,
         _ => true,
@@ -208,8 +224,8 @@ pub(super) fn failed_peers(facts: &RecoveryFacts) -> impl Iterator<Item = &Peer>
 /// this host can restore. The peer does not need to have quorum.
 pub(super) fn peer_with_newer_data(facts: &RecoveryFacts) -> Option<(&Peer, &MemberStatus)> {
     let responding = facts.peers.iter().filter_map(|peer| Some((peer, peer.state.status()?)));
-    let newer = responding.filter(|(_, status)| {
-        !facts.is_foreign_cluster(status.cluster_uid.as_deref())
+    let newer = responding.filter(|(peer, status)| {
+        !facts.lacks_backed_up_data(&peer.state)
             && Some(status.revision) > facts.max_restorable_revision()
     });
     newer.max_by_key(|(_, status)| status.revision)
@@ -217,15 +233,24 @@ pub(super) fn peer_with_newer_data(facts: &RecoveryFacts) -> Option<(&Peer, &Mem
 
 /// Diagnoses a cluster in which no member is known to be serving the current data.
 fn diagnose_outage(facts: &RecoveryFacts) -> Situation {
-    let serving = || facts.member_states().filter_map(MemberState::status_if_serving);
-    let is_this_cluster = |status: &MemberStatus| {
-        status.cluster_uid.is_some() && status.cluster_uid.as_deref() == facts.cluster_uid()
+    let serving = || facts.member_states().filter(|state| state.status_if_serving().is_some());
+    let is_this_cluster = |state: &MemberState| {
+        state.status().is_some_and(|status| match facts.cluster_uid() {
+            Some(uid) => status.cluster_uid.as_deref() == Some(uid),
+            None => {
+                status.records.matched.is_some()
+                    && facts.break_from_backups(state) != Some(BreakKind::Reset)
+            }
+        })
     };
 
-    // A cluster that was started by accident has a low revision. Foreign data that is not behind
-    // the backups therefore belongs to an unrelated cluster.
-    let own_and_backups = facts.own_member_state.status_if_serving().zip(facts.backup_revision());
-    if own_and_backups.is_some_and(|(own, backup_revision)| own.revision >= backup_revision) {
+    // A cluster that was started by accident keeps its ID, or at first has a low revision.
+    let is_unrelated = |own: &MemberStatus| {
+        Some(own.cluster_id) != facts.backups.cluster_id
+            && facts.backups.loss.is_none()
+            && facts.backup_revision().is_some_and(|revision| own.revision >= revision)
+    };
+    if facts.own_member_state.status_if_serving().is_some_and(is_unrelated) {
         Situation::OtherCluster
     } else if serving().any(is_this_cluster) {
         Situation::Behind

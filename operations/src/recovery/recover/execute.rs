@@ -36,6 +36,7 @@ use super::request::{Action, JoinOptions, Request};
 use super::restore::restore_in_place;
 use super::save::save_snapshot;
 use super::space::reclaim_space;
+use super::split::Split;
 use super::steps::StepRecorder;
 use super::target::ExpectedCluster;
 use super::wait::{POD_START_STOP_TIMEOUT, PollTimer};
@@ -80,8 +81,9 @@ impl RecoveryRun<'_> {
         // `latest~1` must keep referring to the snapshot that the operator saw, so it is resolved
         // first.
         let saves_first = matches!(&request.action, Action::RestoreBackup(name) if name.is_now());
-        if saves_first {
-            self.save_current_data(&task).await;
+        let replaces_newest_data = self.replaces_newest_data(&task);
+        if saves_first && replaces_newest_data {
+            self.save_current_data().await;
         }
         run_preflight_checks(request, context, facts, &mut task).await?;
         if let RecoveryTask::Restore(sources) = &task {
@@ -91,8 +93,9 @@ impl RecoveryRun<'_> {
                 self.report.source = Some(source.to_report(facts));
             }
         }
-        if !saves_first {
-            self.save_current_data(&task).await;
+        if replaces_newest_data && !saves_first || !replaces_newest_data && self.ends_lineage(&task)
+        {
+            self.save_current_data().await;
         }
 
         Box::pin(self.change_host(task)).await.map_err(wrap_error_after_changes)?;
@@ -135,23 +138,43 @@ impl RecoveryRun<'_> {
         self.run_remaining_phases(host, journal).await
     }
 
-    /// Saves a snapshot of the writes that are not in any backup yet, unless the current data is
-    /// itself the source of the restore.
-    async fn save_current_data(&self, task: &RecoveryTask) {
+    /// Returns `true` if the task restores other data over a member that continues the backups.
+    fn replaces_newest_data(&self, task: &RecoveryTask) -> bool {
         let facts = self.facts;
-        let (RecoveryTask::Restore(sources), Some(host)) = (task, &facts.kubeadm_host) else {
-            return;
-        };
+        let RecoveryTask::Restore(sources) = task else { return false };
 
         // Skip a member that is behind the backups, because its outdated data would become the
         // newest backup.
-        let has_newest_data = facts.own_member_state.status().is_some()
+        facts.own_member_state.status().is_some()
+            && !facts.lacks_backed_up_data(&facts.own_member_state)
             && facts.local_revision().is_some()
-            && facts.local_revision() >= facts.backup_revision();
-        if !has_newest_data || sources.iter().any(|source| source.is_data_dir(facts)) {
-            return;
-        }
+            && facts.local_revision() >= facts.backup_revision()
+            && !sources.iter().any(|source| source.is_data_dir(facts))
+    }
 
+    /// Returns `true` if the task discards a running member's side of a break, and with it the
+    /// writes of clients.
+    fn ends_lineage(&self, task: &RecoveryTask) -> bool {
+        let facts = self.facts;
+        let own_sides = || facts.splits().filter_map(Split::own_side);
+        let has_writes = own_sides().any(|side| side.has_client_writes);
+
+        facts.own_member_state.status().is_some()
+            && match task {
+                RecoveryTask::Restore(sources) => {
+                    has_writes && !sources.iter().any(|source| source.is_data_dir(facts))
+                }
+                RecoveryTask::JoinCluster(_, options) => {
+                    let is_unmeasured = own_sides().next().is_none() && facts.serves_wrong_data();
+                    options.rollback && (has_writes || is_unmeasured)
+                }
+                _ => false,
+            }
+    }
+
+    /// Saves a snapshot of the writes that are not in any backup yet.
+    async fn save_current_data(&self) {
+        let Some(host) = &self.facts.kubeadm_host else { return };
         match save_snapshot(self.context, &host.connect_options(), Duration::ZERO).await {
             Ok(()) => self.steps.record("Saved a snapshot of the current data"),
             Err(reason) => {

@@ -1,11 +1,12 @@
 //! The facts that a recovery is planned from, and the comparisons between them.
 //!
-//! Revisions are comparable only within one Kubernetes cluster. Data is *foreign* if its
-//! `kube-system` namespace has a different UID than the cluster to recover. Data is *behind* if its
-//! revision is lower than a revision in the backups or on this host's disk.
+//! Revisions are comparable only within one lineage, so data is compared with the backups through
+//! `relate`. Data is *foreign* if its `kube-system` namespace has a different UID than the cluster
+//! to recover, which can be determined even without backups.
 
 use std::path::PathBuf;
 
+use etcdr_schemas::lineage::{BreakKind, Evidence, Relation, State, relate};
 use etcdr_schemas::{ClusterId, MemberId, Revision};
 
 use super::backups::AvailableBackups;
@@ -14,6 +15,7 @@ use super::health::HostHealth;
 use super::journal::Journal;
 use super::local::LocalDatabase;
 use super::members::{MemberState, MemberStatus, Peer};
+use super::split::{Holder, Split};
 use crate::kubernetes::kubeadm::Host;
 
 /// The state of this host, the cluster and the backups.
@@ -44,6 +46,10 @@ pub(super) struct RecoveryFacts {
     pub(super) backups: AvailableBackups,
     /// `true` if the newest backups come from a clone of the cluster that uses other peer URLs.
     pub(super) are_backups_from_clone: bool,
+    /// The breaks between the backups and other data. The backups are the first side of each.
+    pub(super) backup_splits: Vec<Split>,
+    /// The comparison of this host's data, as the first side, with [`RecoveryFacts::rival_peer`].
+    pub(super) peer_split: Option<Split>,
     /// `true` if the change archive received a change although no member was found to be serving.
     pub(super) is_archive_advancing: bool,
 
@@ -72,6 +78,8 @@ impl RecoveryFacts {
             members_declared_stopped: Vec::new(),
             backups: AvailableBackups::default(),
             are_backups_from_clone: false,
+            backup_splits: Vec::new(),
+            peer_split: None,
             is_archive_advancing: false,
             journal: None,
             is_stopped_with_original_data: false,
@@ -97,9 +105,109 @@ impl RecoveryFacts {
         uid.zip(self.cluster_uid()).is_some_and(|(actual, expected)| actual != expected)
     }
 
-    /// Returns the highest revision in the backups, or `None` if the backups come from a clone.
+    /// Returns the revision of the recovery point that other data is compared with, or `None` if
+    /// the backups come from a clone.
     pub(super) fn backup_revision(&self) -> Option<Revision> {
-        self.backups.highest_revision().filter(|_| !self.are_backups_from_clone)
+        self.backups.recovery_points.first()?.revision.filter(|_| !self.are_backups_from_clone)
+    }
+
+    /// Returns the state of the recovery point at [`Self::backup_revision`].
+    pub(super) fn backup_state(&self) -> Option<State> {
+        let mut state = State::new(self.backups.cluster_id, self.backup_revision()?, None);
+        state.fingerprint.set_kube_system_uid(self.cluster_uid().unwrap_or_default());
+        Some(state)
+    }
+
+    /// Returns the state of this host's member, or else of its data directory if that is usable.
+    pub(super) fn own_state(&self) -> Option<State> {
+        self.own_member_state.lineage_state().or_else(|| {
+            let data = self.database.as_ref()?;
+            let mut state = State::new(data.cluster_id, data.restorable_revision()?, None);
+            state.fingerprint.set_kube_system_uid(data.cluster_uid.as_deref().unwrap_or_default());
+            Some(state)
+        })
+    }
+
+    /// Returns the state of the member that holds a side of a break.
+    pub(super) fn state_of(&self, holder: &Holder) -> Option<&MemberState> {
+        match holder {
+            Holder::Backup(..) => None,
+            Holder::ThisHost => Some(&self.own_member_state),
+            Holder::Peer(name) => {
+                self.peers.iter().find(|peer| peer.member.name == *name).map(|peer| &peer.state)
+            }
+        }
+    }
+
+    /// Returns the kind of the break between the backups and a member, if one is known.
+    pub(super) fn break_from_backups(&self, member: &MemberState) -> Option<BreakKind> {
+        let records = member.status()?.records;
+        let live = member.lineage_state()?;
+        let saved = self.backup_state()?;
+        let verdict = records.relate(&saved, &live);
+        let mut kind = verdict.break_kind(&saved, &live);
+
+        if self.backups.cluster_id.is_none() {
+            let proofs = [Evidence::KubernetesUid, Evidence::RevisionDecreased];
+            kind = kind.filter(|_| proofs.contains(&verdict.evidence));
+        } else if let Some(manifest) = &self.backups.snapshot_manifest {
+            // Only a snapshot has a Raft index.
+            let snapshot = State::from_manifest(manifest);
+            kind = kind.or_else(|| records.relate(&snapshot, &live).break_kind(&snapshot, &live));
+        }
+
+        // Compaction may have removed the evidence that a save found.
+        let recorded = self.backups.loss.as_ref().filter(|loss| {
+            let is_back = loss.kind == BreakKind::Reset && verdict.relation == Relation::Continues;
+            kind.is_none_or(BreakKind::is_loss)
+                && !is_back
+                && !relate(&loss.newest, &live).is_break()
+        });
+        recorded.map(|loss| loss.kind).or(kind)
+    }
+
+    /// Returns `true` if a member is foreign, or on the far side of a rollback, reset or fork.
+    pub(super) fn lacks_backed_up_data(&self, member: &MemberState) -> bool {
+        member.status().is_some_and(|status| self.is_foreign_cluster(status.cluster_uid.as_deref()))
+            || self.break_from_backups(member).is_some_and(BreakKind::is_loss)
+    }
+
+    /// Returns `true` if a peer responds, and is not in one cluster with this host's data.
+    pub(super) fn is_rival(&self, peer: &Peer) -> bool {
+        let Some(status) = peer.state.status() else { return false };
+        let own = &self.own_member_state;
+        peer.is_former_member
+            || self.own_cluster_id().is_some_and(|own_id| own_id != status.cluster_id)
+            || peer.state.status_if_serving().is_some() && self.is_excluded_by(status)
+            || own.status_if_serving().and(peer.state.status_if_serving()).is_some()
+                && self.lacks_backed_up_data(own) != self.lacks_backed_up_data(&peer.state)
+    }
+
+    /// Returns `true` if a member's cluster is known not to list this host.
+    pub(super) fn is_excluded_by(&self, status: &MemberStatus) -> bool {
+        self.kubeadm_host.is_some()
+            && !status.members.iter().any(|member| member.name == self.member_name)
+    }
+
+    /// Returns the rival that this host would join, or else the one that is furthest ahead.
+    pub(super) fn rival_peer(&self) -> Option<&Peer> {
+        let serving = self.serving_peer().map(|(peer, _)| peer).filter(|peer| self.is_rival(peer));
+        let rivals = self.peers.iter().filter(|peer| self.is_rival(peer));
+        let furthest = rivals.max_by_key(|peer| peer.state.status().map(|status| status.revision));
+        serving.filter(|_| self.own_status_if_serving().is_none()).or(furthest)
+    }
+
+    /// Returns every known break.
+    pub(super) fn splits(&self) -> impl Iterator<Item = &Split> {
+        self.backup_splits.iter().chain(&self.peer_split)
+    }
+
+    /// Returns a peer that serves on the far side of a loss, if this host is a member of that
+    /// peer's cluster and has no data of its own.
+    pub(super) fn serving_peer_after_loss(&self) -> Option<(&Peer, &MemberStatus)> {
+        let peers = self.peers.iter().filter(|peer| self.lacks_backed_up_data(&peer.state));
+        let mut serving = peers.filter_map(|peer| Some((peer, peer.state.status_if_serving()?)));
+        serving.find(|(_, status)| self.own_state().is_none() && !self.is_excluded_by(status))
     }
 
     /// Returns the revision of this host's database file, or `None` if the file is corrupt or
@@ -142,7 +250,8 @@ impl RecoveryFacts {
             self.member_states().filter_map(MemberState::status).map(|status| status.revision);
         let disk_revision =
             self.database.as_ref().and_then(|data| data.revision.max(data.restorable_revision()));
-        member_revisions.max().max(disk_revision).max(self.backups.highest_revision())
+        let saved = self.backups.highest_revision.max(self.backup_revision());
+        member_revisions.max().max(disk_revision).max(saved)
     }
 
     /// Returns the ID of the cluster that this host's data belongs to.
@@ -151,25 +260,19 @@ impl RecoveryFacts {
         running_id.or_else(|| self.database.as_ref()?.cluster_id)
     }
 
-    /// Returns the status of this host's member if it serves this cluster's data and is not behind
-    /// the backups.
+    /// Returns the status of this host's member if it serves, and continues the backups.
     pub(super) fn own_status_if_serving(&self) -> Option<&MemberStatus> {
-        self.own_member_state.status_if_serving().filter(|status| {
-            !self.is_foreign_cluster(status.cluster_uid.as_deref())
-                && Some(status.revision) >= self.backup_revision()
-        })
+        let own = &self.own_member_state;
+        own.status_if_serving().filter(|_| !self.lacks_backed_up_data(own))
     }
 
-    /// Returns the most up-to-date peer that serves this cluster's data and is not behind the
-    /// backups or this host's disk.
+    /// Returns the most up-to-date peer that serves, continues the backups, and is not behind this
+    /// host's disk.
     pub(super) fn serving_peer(&self) -> Option<(&Peer, &MemberStatus)> {
-        let serving =
-            self.peers.iter().filter_map(|peer| Some((peer, peer.state.status_if_serving()?)));
-        let eligible = serving.filter(|(_, status)| {
-            !self.is_foreign_cluster(status.cluster_uid.as_deref())
-                && Some(status.revision)
-                    >= self.backup_revision().max(self.database_file_revision())
-        });
+        let on_disk = self.database_file_revision().filter(|_| !self.serves_wrong_data());
+        let peers = self.peers.iter().filter(|peer| !self.lacks_backed_up_data(&peer.state));
+        let serving = peers.filter_map(|peer| Some((peer, peer.state.status_if_serving()?)));
+        let eligible = serving.filter(|(_, status)| Some(status.revision) >= on_disk);
 
         // Members of one etcd cluster serve the same data, so the first of them is kept.
         eligible.reduce(|best, next| {
@@ -179,7 +282,7 @@ impl RecoveryFacts {
         })
     }
 
-    /// Returns `true` if this host's member serves foreign data or is behind the backups.
+    /// Returns `true` if this host's member serves, but lacks data that was backed up.
     pub(super) fn serves_wrong_data(&self) -> bool {
         self.own_member_state.status_if_serving().is_some()
             && self.own_status_if_serving().is_none()

@@ -3,6 +3,7 @@
 use std::borrow::Borrow;
 use std::path::PathBuf;
 
+use etcdr_schemas::lineage::{BreakKind, State};
 use etcdr_schemas::report::{RecoverMember, RecoverReport};
 
 use super::diagnosis::Situation;
@@ -10,6 +11,7 @@ use super::facts::RecoveryFacts;
 use super::local::LocalDatabase;
 use super::members::MemberState;
 use super::plan::RestoreSource;
+use super::split::Split;
 use super::target::was_restored_after_revision;
 
 /// Builds the parts of the report that do not depend on the plan.
@@ -51,6 +53,8 @@ pub(super) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
             .push(format!("Its WAL ends at term {term}, index {index} of cluster {cluster_id}"));
     }
 
+    findings.extend(describe_loss(facts));
+    findings.extend(facts.splits().flat_map(Split::describe));
     findings.extend(describe_host_problems(facts));
     if let Some(journal) = facts.unfinished_journal() {
         let started = journal.began_at.format("%F %T UTC");
@@ -65,6 +69,22 @@ pub(super) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
     findings
 }
 
+/// Describes the loss of data that the backups record or a member shows, and the last recovery
+/// point before it.
+fn describe_loss(facts: &RecoveryFacts) -> Option<String> {
+    let point = facts.backups.pinned_recovery_points().into_iter().next()?;
+    let time = point.at.format("%F %T UTC");
+    let event = if let Some(loss) = &facts.backups.loss {
+        format!("Between {time} and {}, {}", loss.seen_at.format("%F %T UTC"), loss.kind)
+    } else {
+        // If the cluster serves the backed-up data, only the member is at fault.
+        let is_serving = facts.own_status_if_serving().is_some() || facts.serving_peer().is_some();
+        let mut breaks = facts.member_states().filter_map(|state| facts.break_from_backups(state));
+        format!("After {time}, {}", breaks.find(|kind| kind.is_loss() && !is_serving)?)
+    };
+    Some(format!("{event}. The last point before that is {}", point.name))
+}
+
 /// Describes a member's state, revision and alarms, in a phrase that follows the member's name.
 fn describe_member(facts: &RecoveryFacts, state: &MemberState) -> String {
     let Some(status) = state.status() else { return state.describe() };
@@ -73,14 +93,10 @@ fn describe_member(facts: &RecoveryFacts, state: &MemberState) -> String {
     if facts.own_cluster_id().is_some_and(|own_id| own_id != status.cluster_id) {
         text += &format!(", in another etcd cluster ({})", status.cluster_id);
     }
-    let newer_backup =
-        facts.backup_revision().filter(|backup_revision| status.revision < *backup_revision);
     if facts.is_foreign_cluster(status.cluster_uid.as_deref()) {
         text += ", with the data of another Kubernetes cluster";
-    } else if let Some(backup_revision) =
-        newer_backup.filter(|_| state.status_if_serving().is_some())
-    {
-        text += &format!(", but the backups reach revision {backup_revision}");
+    } else if facts.break_from_backups(state).is_some_and(BreakKind::is_loss) {
+        text += ", without some of the data that was backed up";
     }
 
     let mut alarms: Vec<_> = status.alarms.iter().map(|alarm| alarm.kind.as_str()).collect();
@@ -135,15 +151,19 @@ fn describe_database(facts: &RecoveryFacts, database: &LocalDatabase) -> String 
     };
 
     let revision = database.restorable_revision().unwrap_or_default();
-    let lead = facts.backup_revision().map(|backup| revision.0.saturating_sub(backup.0));
-    let comparison = match lead {
+    let local = State::new(None, revision, None);
+    let saved = facts.backup_revision().filter(|_| facts.splits().next().is_none());
+    let distances = saved
+        .map(|saved| State::new(None, saved, None))
+        .and_then(|saved| local.revisions_since(&saved).zip(saved.revisions_since(&local)));
+    let comparison = match distances {
         _ if facts.is_foreign_cluster(database.cluster_uid.as_deref()) => {
             ", of another Kubernetes cluster".to_owned()
         }
         None => String::new(),
-        Some(0) => ", like the backups".to_owned(),
-        Some(ahead @ 1..) => format!(", {ahead} ahead of the backups"),
-        Some(behind) => format!(", {} behind the backups", behind.unsigned_abs()),
+        Some((0, 0)) => ", like the backups".to_owned(),
+        Some((ahead, 0)) => format!(", {ahead} ahead of the backups"),
+        Some((_, behind)) => format!(", {behind} behind the backups"),
     };
     format!("{directory} {state} revision {revision}{comparison}")
 }
@@ -157,19 +177,23 @@ pub(super) fn describe_local_databases(facts: &RecoveryFacts) -> Vec<String> {
 /// Describes the source of a restore, and the revisions that restoring it discards.
 pub(super) fn describe_restore_source(facts: &RecoveryFacts, source: &RestoreSource) -> String {
     let name = source.name();
-    let Some(revision) = source.revision else {
+    if let Some(side) = source.discarded_side(facts) {
+        let changes = side.describe_changes();
+        return format!("The source is {name}. Restoring it discards {changes} on {}", side.name());
+    }
+    let Some(revision) = source.revision.filter(|_| facts.splits().next().is_none()) else {
         return format!("The source is {name}. Restoring it discards any later writes");
     };
     let highest = facts.max_restorable_revision().unwrap_or_default();
 
     let loss = match source.discarded_revision_count(facts) {
-        0 => "the most recent data known to this host".to_owned(),
         _ if was_restored_after_revision(highest, revision) => {
             format!(
                 "which predates a restore, so restoring it discards all later writes up to \
                  revision {highest}"
             )
         }
+        0 => "the most recent data known to this host".to_owned(),
         1 => "so restoring it discards 1 newer revision".to_owned(),
         count => format!("so restoring it discards {count} newer revisions"),
     };

@@ -5,6 +5,7 @@ use etcdr_schemas::Subcommand;
 use etcdr_schemas::report::RecoverInstruction;
 
 use super::advice::host_instruction;
+use super::choice::choose_between_backups_and_others;
 use super::facts::RecoveryFacts;
 use super::journal::{Origin, RecoveryPhase};
 use super::local::{LocalDatabase, WalReplay};
@@ -163,6 +164,9 @@ pub(super) fn source_choice_instructions(
     choice_reason: SourceChoiceReason,
 ) -> Vec<RecoverInstruction> {
     let reason = match choice_reason {
+        SourceChoiceReason::Split => {
+            return choose_between_backups_and_others(request, facts, request.force);
+        }
         SourceChoiceReason::CorruptAlarm => {
             "etcd raised a CORRUPT alarm, so the newest data may be corrupt."
         }

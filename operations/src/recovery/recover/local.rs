@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use etcdr_restore_engine::check::structure;
 use etcdr_restore_engine::kubernetes::Selector;
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
 use super::members::{KUBE_SYSTEM_KEY, object_uid};
+use crate::recovery::records::RecordSummary;
 use crate::snapshots::get::{self, KeySource, Values};
 use crate::snapshots::resolve::DATABASE;
 
@@ -45,6 +47,8 @@ pub(super) struct LocalDatabase {
     /// The last Raft term and index in the WAL. Set by [`LocalDatabase::read_wal_metadata`].
     pub(super) raft_position: Option<(Term, RaftIndex)>,
     pub(super) wal: WalReplayState,
+    /// The records after the replay of the WAL, if the replay changed the database.
+    pub(super) replayed_records: Option<Arc<RecordSummary>>,
 }
 
 /// The result of trying to replay the WAL of a data directory.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use etcdr_node::{Client, ConnectOptions, Error as NodeError};
 use etcdr_restore_engine::kubernetes::Metadata;
+use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::{Alarm, Member};
 use etcdr_schemas::pb::etcd::RangeRequest;
 use etcdr_schemas::{ClusterId, MemberId, RaftIndex, Revision, Term};
@@ -12,6 +13,8 @@ use futures_util::future::join_all;
 use reqwest::Url;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
+
+use crate::recovery::records::RecordEvidence;
 
 /// The etcd key of the `kube-system` namespace, whose UID identifies a Kubernetes cluster. etcd's
 /// cluster ID is not enough, because a host that loses its data bootstraps an empty cluster with
@@ -34,6 +37,8 @@ pub(super) struct MemberStatus {
     pub(super) cluster_uid: Option<String>,
     pub(super) alarms: Vec<Alarm>,
     pub(super) members: Vec<Member>,
+    /// The result of looking up samples of the backups in this member.
+    pub(super) records: RecordEvidence,
 }
 
 /// The state of a member, as seen from this host. Only `ConnectionRefused` and `Unreachable`
@@ -68,6 +73,19 @@ impl MemberState {
     /// Returns the member's status if it serves linearizable reads.
     pub(super) const fn status_if_serving(&self) -> Option<&MemberStatus> {
         if let Self::Serving(status) = self { Some(status) } else { None }
+    }
+
+    /// Returns the state of the member's data if the member responds. A member without quorum may
+    /// lag, and may not have applied the entries that its Raft index counts.
+    pub(super) fn lineage_state(&self) -> Option<State> {
+        let status = self.status()?;
+        let is_serving = self.status_if_serving().is_some();
+        let raft_index = is_serving.then_some(status.raft_index);
+
+        let mut state = State::new(Some(status.cluster_id), status.revision, raft_index);
+        state.is_current = is_serving;
+        state.fingerprint.set_kube_system_uid(status.cluster_uid.as_deref().unwrap_or_default());
+        Some(state)
     }
 
     /// Returns `true` if a process is listening on the member's port.
@@ -197,6 +215,8 @@ async fn read_status(connect: &ConnectOptions) -> Result<MemberState, NodeError>
     // A member that has just lost quorum still reports its last leader.
     let linearizable_revision =
         if response.leader.is_some() { client.current_revision().await.ok() } else { None };
+    // The Raft index must include the entry of that revision.
+    let response = if linearizable_revision.is_some() { client.status().await? } else { response };
 
     let status = MemberStatus {
         cluster_id: response.cluster_id,
@@ -207,6 +227,7 @@ async fn read_status(connect: &ConnectOptions) -> Result<MemberState, NodeError>
         cluster_uid: cluster_uid(&client).await,
         alarms: response.errors.iter().filter_map(|error| parse_alarm(error)).collect(),
         members: client.member_list(false).await.unwrap_or_default(),
+        records: RecordEvidence::default(),
     };
 
     Ok(match linearizable_revision {

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::Revision;
+use etcdr_schemas::lineage::State;
+use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::RecoverSource;
 
 use super::diagnosis::{Situation, diagnose};
@@ -14,6 +16,7 @@ use super::journal::{Journal, Origin, RecoveryPhase};
 use super::local::{LocalDatabase, WalReplay, WalReplayState};
 use super::members::Peer;
 use super::request::{Action, JoinOptions, Mode, Request};
+use super::split::{Holder, Side, Split};
 use super::target::was_restored_after_revision;
 use crate::Error;
 
@@ -59,6 +62,8 @@ pub(super) enum TaskObjection {
 /// The reason why the operator must choose a source, instead of restoring the newest data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SourceChoiceReason {
+    /// A break separates the backups from other data, and each side has writes of its own.
+    Split,
     /// etcd has raised a CORRUPT alarm, so the newest data may be corrupt.
     CorruptAlarm,
     /// Many objects were deleted recently, so they are missing from the newest data.
@@ -120,13 +125,33 @@ impl RestoreSource {
         matches!(&self.location, SourceLocation::Database { file, .. } if Some(file) == own_path)
     }
 
-    /// Returns the number of restorable revisions that are newer than this source, and that
-    /// restoring it would discard.
+    /// Returns the other side of a break, if this source is one of its sides.
+    pub(super) fn discarded_side<'a>(&self, facts: &'a RecoveryFacts) -> Option<&'a Side> {
+        let is_source = |side: &Side| match &side.holder {
+            Holder::Backup(name, _) => *name == self.name(),
+            Holder::ThisHost => self.is_data_dir(facts),
+            Holder::Peer(_) => false,
+        };
+        let others = facts.splits().filter_map(|Split { sides: [first, second], .. }| {
+            is_source(first).then_some(second).or(is_source(second).then_some(first))
+        });
+        others.max_by_key(|side| side.changes.unwrap_or(u64::MAX))
+    }
+
+    /// Returns the number of changes that restoring this source is known to discard.
     pub(super) fn discarded_revision_count(&self, facts: &RecoveryFacts) -> u64 {
-        let revisions = facts.max_restorable_revision().zip(self.revision);
-        let difference =
-            revisions.map_or(0, |(highest, source)| highest.0.saturating_sub(source.0));
-        difference.try_into().unwrap_or(0)
+        if facts.splits().next().is_some() {
+            return self.discarded_side(facts).and_then(|side| side.changes).unwrap_or(0);
+        }
+        let Some((highest, source)) = facts.max_restorable_revision().zip(self.revision) else {
+            return 0;
+        };
+
+        let snapshot = facts.backups.snapshot_manifest.as_ref().and_then(Manifest::lineage);
+        let last_bump = snapshot.and_then(|record| record.fingerprint.last_bump);
+        let [earlier, later] = [source.max(last_bump.unwrap_or(source)), highest]
+            .map(|revision| State::new(None, revision, None));
+        later.revisions_since(&earlier).unwrap_or(0)
     }
 
     /// Returns the description of this source for the report.
@@ -229,10 +254,16 @@ fn journal_to_continue(request: &Request, facts: &RecoveryFacts) -> Option<Journ
     (is_requested && (awaits_data || has_data)).then(|| Journal { join, ..journal.clone() })
 }
 
-/// Returns the sources that may be chosen automatically, highest revision first. Copies of a data
-/// directory are never chosen automatically.
+/// Returns the sources that may be chosen automatically, best first. Copies of a data directory are
+/// never chosen automatically.
 fn ranked_restore_sources(facts: &RecoveryFacts) -> Vec<RestoreSource> {
-    let backup = facts.backups.recovery_points.first().and_then(|point| {
+    // `now` can fall back to an earlier point if the newest is corrupt, but would also follow an
+    // agent to the other side of a break.
+    let points = match facts.splits().next() {
+        Some(_) => facts.backups.pinned_recovery_points(),
+        None => facts.backups.recovery_points.clone(),
+    };
+    let backup = points.first().and_then(|point| {
         let location = SourceLocation::Backup(point.name.parse().ok()?);
         Some(RestoreSource { location, revision: point.revision })
     });
@@ -242,6 +273,13 @@ fn ranked_restore_sources(facts: &RecoveryFacts) -> Vec<RestoreSource> {
         .filter(|database| !facts.serves_wrong_data() && !database.wal_needs_empty_base())
         .zip(facts.local_restorable_revision())
         .map(|(database, revision)| RestoreSource::from_database(database, Some(revision)));
+
+    // Revisions do not rank the sides of a break.
+    if let Some(split) = facts.backup_splits.iter().find(|split| split.own_side().is_some()) {
+        let [saved, own] = &split.sides;
+        let keeps_more = own.has_client_writes && !saved.has_client_writes;
+        return Vec::from_iter(local.filter(|_| keeps_more).or(backup));
+    }
 
     // If the revisions are equal, the backup stays first, because it has checksums.
     let mut sources: Vec<_> = backup.into_iter().chain(local).collect();
@@ -258,6 +296,12 @@ fn source_choice_reason(
     let has_more_on_empty_base = database.is_some_and(LocalDatabase::wal_needs_empty_base)
         && facts.local_restorable_revision() > best.and_then(|source| source.revision);
     let has_source = best.is_some();
+    let keeps_own_side = best.is_some_and(|source| source.is_data_dir(facts));
+    let discards_client_writes = facts.backup_splits.iter().any(|split| {
+        let [saved, other] = &split.sides;
+        let is_kept = keeps_own_side && other.holder == Holder::ThisHost;
+        if is_kept { saved.has_client_writes } else { other.has_client_writes }
+    });
 
     let reasons = [
         (
@@ -266,6 +310,7 @@ fn source_choice_reason(
             }),
             SourceChoiceReason::LockedWal,
         ),
+        (has_source && discards_client_writes, SourceChoiceReason::Split),
         (has_source && facts.has_corrupt_alarm(), SourceChoiceReason::CorruptAlarm),
         (
             has_source && facts.backups.recent_mass_deletion.is_some(),
@@ -284,16 +329,15 @@ pub(super) fn join_options(
     source: &RestoreSource,
 ) -> JoinOptions {
     let is_source_explicit = request.action != Action::Recover;
+    let is_older = source.revision.is_some() && source.revision < facts.max_restorable_revision();
     // A cluster that is still serving accepts more writes before it stops.
     let rollback = facts.own_status_if_serving().is_some()
         || facts.serving_peer().is_some()
-        || is_source_explicit && source.discarded_revision_count(facts) > 0;
+        || is_source_explicit && (is_older || facts.splits().next().is_some());
 
-    let seed_revision = if rollback {
-        facts.max_restorable_revision().max(source.revision)
-    } else {
-        source.revision
-    };
+    // The hosts must not mistake a cluster of another lineage for the restored one.
+    let seed_revision =
+        if rollback { facts.highest_seen_revision().max(source.revision) } else { source.revision };
     JoinOptions { wait: true, seed_revision, rollback }
 }
 

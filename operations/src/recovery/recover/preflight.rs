@@ -18,7 +18,7 @@ use super::request::{Action, Request};
 use super::target::ExpectedCluster;
 use super::wait::PollTimer;
 use crate::Error;
-use crate::archive::{BuiltMoment, MomentName};
+use crate::archive::FoundMoment;
 use crate::kubernetes::kubeadm::Host;
 use crate::recovery::restore::{Fallback, OpenedSource};
 use crate::snapshots::resolve::{self, BuildOptions, Reference};
@@ -37,7 +37,10 @@ pub(super) async fn run_preflight_checks(
     if matches!(task, RecoveryTask::Restore(sources) if sources.is_empty()) {
         return Err(RecoverError::NoSource.into());
     }
-    let Some(host) = &facts.kubeadm_host else { return Ok(()) };
+    let Some(host) = &facts.kubeadm_host else {
+        pin_unverified_source(context, task).await;
+        return Ok(());
+    };
     if matches!(
         task,
         RecoveryTask::Restore(_)
@@ -68,6 +71,22 @@ pub(super) async fn run_preflight_checks(
         _ => {}
     }
     Ok(())
+}
+
+/// Pins the backup that the manual steps restore. A name that cannot be resolved is kept, because
+/// the first of those steps reports the error.
+async fn pin_unverified_source(context: &Context<'_>, task: &mut RecoveryTask) {
+    let RecoveryTask::Restore(sources) = task else { return };
+    let Some(RestoreSource { location: SourceLocation::Backup(name), .. }) = sources.first_mut()
+    else {
+        return;
+    };
+
+    let resolver = context.resolver(context.settings);
+    let found = Box::pin(resolver.find(&Reference::Name(name.clone()))).await.result;
+    if let Some(pinned) = found.ok().and_then(|found| pinned_name(&found, |point| point)) {
+        *name = pinned;
+    }
 }
 
 /// Checks that no host files are missing, that etcd's manifest can be edited, and that the disk is
@@ -162,7 +181,7 @@ async fn verify_source(
     let resolution = resolver.build(&reference, options).await;
     context.report_warnings(&resolution.notices);
     let built = resolution.result?;
-    let pinned = stable_snapshot_name(&built).map(SourceLocation::Backup);
+    let pinned = pinned_name(&built, |built| &built.found).map(SourceLocation::Backup);
 
     let mut report = resolver.verify(built, Level::Semantic, &new_file, &context.stop).await?;
     if let Reference::Path(file) = &reference
@@ -219,19 +238,13 @@ fn first_corruption(report: &VerifyReport) -> Option<&Finding> {
 
 /// Returns a name that keeps referring to the same data, unlike `now` and `latest`. Returns `None`
 /// if the source should keep its original name.
-fn stable_snapshot_name(source: &resolve::Source<BuiltMoment>) -> Option<SnapshotName> {
+fn pinned_name<P>(
+    source: &resolve::Source<P>,
+    to_point: impl Fn(&P) -> &FoundMoment,
+) -> Option<SnapshotName> {
     match source {
         resolve::Source::Snapshot(_, snapshot) => Some(snapshot.id.into()),
-        // Pin only the newest revision. The number of a revision in an older timeline could also
-        // refer to a revision in the newer timeline.
-        resolve::Source::PointInTime(_, built)
-            if built.found.name == MomentName::Now
-                && built.found.revision == built.found.newest =>
-        {
-            format!("{}@{}", built.found.lasting_name(), built.found.history.cluster_id)
-                .parse()
-                .ok()
-        }
+        resolve::Source::PointInTime(_, point) => to_point(point).pinned_name().parse().ok(),
         _ => None,
     }
 }

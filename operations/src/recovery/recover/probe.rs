@@ -12,6 +12,7 @@ use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{MemberId, NoticeKind};
 
 use super::backups::AvailableBackups;
+use super::comparison::RecordReader;
 use super::context::Context;
 use super::declarations::StopDeclarations;
 use super::facts::RecoveryFacts;
@@ -58,12 +59,28 @@ pub(super) async fn gather_facts(
 
     let (connect, _credentials) = connect_options(context, &facts)?;
     let mut wait = PollTimer::start(context.on_event);
-    wait.run_attempt("the members to respond", read_members(context, &connect, &mut facts)).await;
+    let members = read_members(context, &connect, &mut facts);
+    let listed = wait.run_attempt("the members to respond", members).await;
+
+    let reader = RecordReader::new(context, &connect);
+    let replaces_data =
+        !matches!(request.action, Action::RestoreFiles | Action::Stop | Action::ReclaimSpace);
+    if replaces_data {
+        let mut wait = PollTimer::start(context.on_event);
+        let sampling = Box::pin(reader.sample_members(&mut facts));
+        wait.run_attempt("the comparison with the backups", sampling).await;
+    }
+    mark_former_members(&mut facts, listed);
 
     let mut wait = PollTimer::start(context.on_event);
     let check = Box::pin(check_local_databases(request, context, recovery, &mut facts));
     wait.run_attempt("the check of the local databases", check).await;
     drop_cloned_cluster_peers(&mut facts);
+    if replaces_data {
+        let mut wait = PollTimer::start(context.on_event);
+        let comparison = Box::pin(find_splits(request, &reader, &mut facts));
+        wait.run_attempt("the comparison of the data", comparison).await;
+    }
 
     if facts.current_peers().any(|peer| !peer.state.is_running()) {
         facts.members_declared_stopped = read_stop_declarations(context, &facts).await;
@@ -163,8 +180,13 @@ pub(super) fn connect_options(
 
 /// Queries this host's member, and every member listed in the backups, on disk, in the journal or
 /// by another member. This host's member list is not enough, because a member that has lost its
-/// data may have started a new cluster.
-async fn read_members(context: &Context<'_>, connect: &ConnectOptions, facts: &mut RecoveryFacts) {
+/// data may have started a new cluster. Returns the members that are listed anywhere but in the
+/// journal.
+async fn read_members(
+    context: &Context<'_>,
+    connect: &ConnectOptions,
+    facts: &mut RecoveryFacts,
+) -> Vec<Member> {
     let is_own = |member: &Member| match &facts.kubeadm_host {
         Some(host) => host.runs_member(member) || member.name == host.name,
         None => is_on_this_host(&context.host_name, connect, member),
@@ -211,8 +233,22 @@ async fn read_members(context: &Context<'_>, connect: &ConnectOptions, facts: &m
         other_members: peers.iter().map(|peer| peer.member.clone()).collect(),
     };
     (facts.own_member_state, facts.peers) = (own_state, peers);
+    listed
+}
 
-    // The member list of a serving cluster is authoritative.
+/// Finds the breaks that determine what a restore or a join would discard.
+async fn find_splits(request: &Request, reader: &RecordReader<'_>, facts: &mut RecoveryFacts) {
+    facts.peer_split = reader.find_peer_split(facts).await;
+
+    let is_serving = facts.own_status_if_serving().is_some() || facts.serving_peer().is_some();
+    if !is_serving && !matches!(request.action, Action::Join(..)) {
+        facts.backup_splits = reader.find_backup_splits(facts).await;
+    }
+}
+
+/// Marks the peers that have left the cluster. The member list of a serving cluster takes
+/// precedence over the `listed` members.
+fn mark_former_members(facts: &mut RecoveryFacts, listed: Vec<Member>) {
     let peer_status = facts.serving_peer().map(|(_, status)| status);
     let current_members = peer_status
         .or(facts.own_status_if_serving())

@@ -1,6 +1,7 @@
 //! Replays the WAL of a data directory on this host, on top of its own database or a snapshot.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use etcdr_repository::SnapshotName;
@@ -12,6 +13,7 @@ use super::context::Context;
 use super::local::{LocalDatabase, WalReplay, WalReplayState, WalReplaySummary, cluster_uid};
 use super::wait::PollTimer;
 use crate::Error;
+use crate::recovery::records::RecordSummary;
 use crate::recovery::restore::{OpenedSource, open_with_replay};
 use crate::recovery::salvage::ReplayOptions;
 use crate::snapshots::get::KeySource;
@@ -63,11 +65,12 @@ const fn is_file_lock_error(error: &Error) -> bool {
     matches!(error, Error::Engine(EngineError::Busy { .. }))
 }
 
-/// Returns the warnings from a replay, except the warning that the backups are newer. The
-/// description of the source already covers that case.
+/// Returns the warnings from a replay, except those that compare it with the backups. The
+/// description of the source already covers them.
 pub(super) fn wal_replay_warnings(opened: &OpenedSource) -> Vec<Notice> {
+    let comparisons = [NoticeKind::SalvageBackupNewer, NoticeKind::RevisionWentBack];
     let is_relevant =
-        |notice: &&Notice| notice.is_warning() && !notice.is(NoticeKind::SalvageBackupNewer);
+        |notice: &&Notice| notice.is_warning() && !comparisons.iter().any(|kind| notice.is(*kind));
     opened.notices().iter().filter(is_relevant).cloned().collect()
 }
 
@@ -110,8 +113,10 @@ pub(super) async fn try_wal_replay(context: &Context<'_>, database: &mut LocalDa
         return;
     };
     database.load_members_and_alarms(opened.source());
-    if let Some(keys) = opened.written_database_path().and_then(|file| KeySource::file(file).ok()) {
+    let open = || KeySource::file(opened.written_database_path()?).ok();
+    if let Some((keys, records)) = open().zip(open()) {
         database.cluster_uid = cluster_uid(keys).await;
+        database.replayed_records = RecordSummary::read(records).await.ok().map(Arc::new);
     }
     database.wal = WalReplayState::Replayed(replayed);
 }

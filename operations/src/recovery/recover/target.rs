@@ -30,12 +30,15 @@ pub(super) struct ExpectedCluster {
     pub(super) data_dir: PathBuf,
     /// The `kube-system` UID that the cluster must have, if known.
     pub(super) cluster_uid: Option<String>,
-    /// The highest revision in the backups.
+    /// The revision of the backups that the cluster must continue.
     pub(super) backup_revision: Option<Revision>,
     /// The revision of this host's data.
     pub(super) local_revision: Option<Revision>,
     /// The ID of the etcd cluster that this host's data belongs to.
     pub(super) local_cluster_id: Option<ClusterId>,
+    /// The revision of this host's data and the last one that the other cluster shares, if this
+    /// host is known to have writes that the other cluster lacks.
+    pub(super) unshared_writes: Option<(Revision, Revision)>,
 }
 
 /// The reason not to join a cluster.
@@ -50,13 +53,24 @@ pub(super) enum JoinRejection {
 impl ExpectedCluster {
     pub(super) fn new(facts: &RecoveryFacts, options: JoinOptions, force: bool) -> Self {
         let urls = facts.kubeadm_host.iter().flat_map(|host| host.peer_urls.split(','));
+        // A member without data may return to its own cluster, whichever lineage that serves.
+        let follows_backups = options.wait
+            || options.seed_revision.is_some()
+            || facts.serving_peer().is_some()
+            || facts.serving_peer_after_loss().is_none();
+        let unshared_writes = facts.peer_split.as_ref().and_then(|split| {
+            let own =
+                split.own_side().filter(|own| own.has_client_writes && own.changes.is_some())?;
+            Some((own.revision, split.shared_until.unwrap_or(Revision::FIRST)))
+        });
         Self {
+            unshared_writes,
             join_options: options,
             allow_outdated: force,
             peer_urls: urls.map(str::to_owned).collect(),
             data_dir: facts.data_dir.clone(),
-            cluster_uid: facts.cluster_uid().map(str::to_owned),
-            backup_revision: facts.backup_revision(),
+            cluster_uid: facts.cluster_uid().filter(|_| follows_backups).map(str::to_owned),
+            backup_revision: facts.backup_revision().filter(|_| follows_backups),
             local_revision: facts.local_revision(),
             local_cluster_id: facts.own_cluster_id(),
         }
@@ -98,6 +112,13 @@ impl ExpectedCluster {
         if let Some(reason) = self.mismatch_reason(target) {
             return Err(JoinRejection::WrongCluster(reason));
         }
+        // A seed revision is exact, whereas compaction can make shared writes appear unshared.
+        if let Some((local, seed)) = self.unshared_writes
+            && !self.join_options.rollback
+            && self.join_options.seed_revision.is_none()
+        {
+            return Err(JoinRejection::NewerLocalData { local, seed });
+        }
         if self.local_cluster_id == Some(target.cluster_id) {
             return Ok(());
         }
@@ -120,7 +141,8 @@ impl ExpectedCluster {
         }
 
         let has_same_id = self.local_cluster_id == Some(target.cluster_id);
-        let min_revision = self.backup_revision.max(self.local_revision.filter(|_| has_same_id));
+        let is_comparable = has_same_id && self.unshared_writes.is_none();
+        let min_revision = self.backup_revision.max(self.local_revision.filter(|_| is_comparable));
         if let Some(min_revision) = min_revision
             && target.revision < min_revision
             && !self.allow_outdated

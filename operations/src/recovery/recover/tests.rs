@@ -30,6 +30,9 @@ use super::target::{ExpectedCluster, JoinRejection};
 use crate::Error;
 use crate::archive::MassDeletion;
 use crate::kubernetes::kubeadm::{Host, MANIFESTS, StaticPod};
+use crate::recovery::records::RecordEvidence;
+
+mod lineages;
 
 const OLD_CLUSTER_ID: ClusterId = ClusterId(0xa);
 const NEW_CLUSTER_ID: ClusterId = ClusterId(0xb);
@@ -59,6 +62,7 @@ fn status(revision: i64) -> MemberStatus {
         cluster_uid: Some("ours".into()),
         alarms: Vec::new(),
         members: (1..=3).map(member).collect(),
+        records: RecordEvidence::default(),
     }
 }
 
@@ -102,6 +106,7 @@ fn healthy_facts() -> RecoveryFacts {
     facts.own_member_state = Serving(status(100));
     facts.peers = vec![peer(2), peer(3)];
     facts.backups.cluster_uid = Some("ours".into());
+    facts.backups.cluster_id = Some(OLD_CLUSTER_ID);
     facts.backups.recovery_points = vec![RecoverMoment {
         name: "now".into(),
         at: DateTime::UNIX_EPOCH,
@@ -236,8 +241,9 @@ fn serving_cluster_is_never_restored() {
             Replaced,
             replaced,
         ),
-        (&[excludes_cp3], StalePeers, stale),
-        (&[excludes_cp3, |f| f.peers[1].state = NotReady], StalePeers, stale),
+        (&[excludes_cp3, |f| lineages::split_from_cp3(f, [5, 0])], StalePeers, stale),
+        // A member that does not respond may have writes of its own.
+        (&[excludes_cp3, |f| f.peers[1].state = NotReady], StalePeers, "cp3: etcdr recover"),
         (&[excludes_cp3, PEERS_LOST], Healthy, history),
     ]);
 }
@@ -249,8 +255,9 @@ fn outage_needs_restore_only_without_other_cause() {
     let files = "cp1: etcdr recover --files --yes";
     let unqueryable: FactsChange = |f| f.peers[0].state = Unqueryable("no certificate".into());
     let other_cluster: FactsChange = |f| {
+        let (cluster_id, revision) = (NEW_CLUSTER_ID, Revision(500));
         f.own_member_state =
-            Serving(MemberStatus { revision: Revision(500), ..empty_cluster_status(1) });
+            Serving(MemberStatus { cluster_id, revision, ..empty_cluster_status(1) });
     };
     let rolled_back: FactsChange =
         |f| (f.own_member_state, f.database) = (Serving(status(40)), Some(database("/d", 40)));

@@ -10,6 +10,7 @@ use etcdr_tests::wording::{wording, wording_with};
 use serde_json::Value;
 
 use super::host::Host;
+use super::lineages::own_changes;
 
 /// Runs a test on three hosts. The test also receives the ID of a snapshot in which the key has the
 /// value "one".
@@ -114,6 +115,7 @@ fn survivor_keeps_its_writes_and_stale_hosts_are_detected_on_both_sides() {
         }
         hosts[1].wait_for_etcd();
         hosts[1].put("stale");
+        (0..3).for_each(|_| hosts[0].put("two"));
         let save = ["snapshot", "save", "--warnings-ok"];
         for index in [1, 0, 1] {
             run_to_exit(&mut hosts[index].etcdr(&save), &[]).assert_ok();
@@ -123,7 +125,13 @@ fn survivor_keeps_its_writes_and_stale_hosts_are_detected_on_both_sides() {
         assert_eq!(hosts[1].value(), "stale");
 
         let from_restored_side = hosts[0].wait_for_diagnosis("stale_peers");
-        hosts[1].run_suggested_command(&hosts[1].wait_for_diagnosis("replaced")).assert_ok();
+        let from_stale_side = hosts[1].wait_for_diagnosis("replaced");
+        for report in [&from_restored_side, &from_stale_side] {
+            let found = report["found"].to_string();
+            assert!([1, 3].iter().all(|n| found.contains(&own_changes(*n))), "{report:#}");
+            assert!(!report["instead"].to_string().contains("--yes"), "{report:#}");
+        }
+        hosts[1].run_suggested_command(&from_stale_side).assert_ok();
         run_to_exit(&mut hosts[2].suggested_command(&from_restored_side, &hosts[0]), &[])
             .assert_ok();
         assert_one_cluster(hosts, "two");
