@@ -74,9 +74,9 @@ def run(*command, exit_codes=(0,)):
     return done.stdout
 
 
-def wording(name):
+def wording(name, *values):
     """Returns a phrase from tests/wording.txt."""
-    return run(HERE / "wording", name).removesuffix("\n")
+    return run(HERE / "wording", name, *values).removesuffix("\n")
 
 
 def cluster(*arguments):
