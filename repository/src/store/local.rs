@@ -366,7 +366,7 @@ mod tests {
         let store = LocalStore::new(LocalFileSystem::new_with_prefix(&root).unwrap(), &root, false);
 
         // The write cannot reach the disk while the only blocking thread is occupied.
-        let (release, released) = std::sync::mpsc::channel::<()>();
+        let (release, released) = std::sync::mpsc::sync_channel::<()>(0);
         tokio::task::spawn_blocking(move || released.recv());
         let key = Path::from("default/locks/one");
         let mut writing = write(&store, &key);
