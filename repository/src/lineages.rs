@@ -1,9 +1,9 @@
 //! Groups a cluster's snapshots into lineages.
 //!
-//! These functions are pure. A save records its verdicts in the new manifest ([`Predecessors`]), and
-//! every reader derives the same [`Lineages`] from the manifests. Snapshots without such a record
-//! are placed by their counters. Consecutive snapshots of one etcd cluster belong to one lineage
-//! unless a break is proved.
+//! These functions are pure. A save records its verdicts in the new manifest ([`Predecessors`]),
+//! and every reader derives the same [`Lineages`] from the manifests. Snapshots without such a
+//! record are placed by their counters. Consecutive snapshots of one etcd cluster belong to one
+//! lineage unless a break is proved.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -145,7 +145,8 @@ impl Lineages {
         lineages
     }
 
-    /// Fills in what depends on later snapshots. A wrong clock can date a lineage before its parent.
+    /// Fills in what depends on later snapshots. A wrong clock can date a lineage before its
+    /// parent.
     fn complete(&mut self, index: usize) {
         let parent = self.find_parent(index);
         let runs = self.runs.get(index).zip(parent.and_then(|parent| self.runs.get(parent)));
@@ -258,7 +259,7 @@ impl Lineages {
         let mut last = BTreeSet::new();
         for (_, run) in self.runs.iter().enumerate().filter(|(index, _)| Some(*index) != current) {
             last.extend(run.last_healthy);
-            // An older version may have saved the first snapshots after the break without seeing it.
+            // An older version may have saved snapshots after the break without seeing it.
             last.extend(run.find_last_healthy(|member| member.name().is_some()));
         }
         last

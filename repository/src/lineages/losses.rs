@@ -117,8 +117,8 @@ impl Lineages {
         is_newest && now - run.end().min(parent.end()) < LOSS_WARNING_PERIOD
     }
 
-    /// Returns the loss that separates a live cluster from the newest snapshots of its etcd cluster,
-    /// if no snapshot has been taken since.
+    /// Returns the loss that separates a live cluster from the newest snapshots of its etcd
+    /// cluster, if no snapshot has been taken since.
     #[must_use]
     pub fn loss_before_live(&self, live: &State, now: DateTime<Utc>) -> Option<Loss> {
         let (_, run) = self.latest_run(|run| run.tip().candidate.cluster_id == live.cluster_id)?;

@@ -90,7 +90,8 @@ impl History {
         self.cluster = Some(Cluster::from_members(&self.version, members, settings));
     }
 
-    /// Kills etcd after it has committed its last batch. Later snapshot IDs sort after earlier ones.
+    /// Kills etcd after it has committed its last batch. Later snapshot IDs sort after earlier
+    /// ones.
     pub(super) fn stop(&mut self) {
         std::thread::sleep(Duration::from_millis(250));
         self.cluster = None;
