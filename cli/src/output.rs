@@ -11,7 +11,7 @@ use std::os::fd::AsFd;
 
 use etcdr_repository::StoreWait;
 use etcdr_schemas::escape::{escape, escape_all, escape_lines};
-use etcdr_schemas::report::{Named, Report};
+use etcdr_schemas::report::{BreakReport, Named, Report};
 use etcdr_schemas::secrets::{hide, hide_in_json};
 use etcdr_schemas::{Notice, NoticeLevel};
 use rustix::fs::{FileType, fstat};
@@ -199,6 +199,17 @@ pub(crate) fn render_table<const N: usize>(
     rows: &[[String; N]],
 ) -> String {
     table::render(columns, rows, table::max_width())
+}
+
+/// Returns the text that follows a table of backups: one paragraph for each break between them.
+pub(crate) fn render_breaks(breaks: &[BreakReport]) -> String {
+    let render = |report: &BreakReport| {
+        let origin = report.origin;
+        let time = origin.seen_at.format("%Y-%m-%d %H:%M:%S");
+        let text = format!("{time}  {}; {}", origin.kind, report.other_side());
+        format!("\n\n{}", text_wrap::wrap_with_indent(&text, table::max_width(), 2))
+    };
+    breaks.iter().map(render).collect()
 }
 
 /// Reports on stderr that the command is waiting for the storage backend, or that the wait is over.

@@ -3,15 +3,14 @@
 use chrono::{DateTime, Utc};
 use etcdr_operations::{archive, drill_reports, timeline};
 use etcdr_repository::SnapshotName;
-use etcdr_schemas::report::{BreakReport, PeriodKind, TimelinePeriod, TimelineReport, WithBreaks};
+use etcdr_schemas::report::{PeriodKind, TimelinePeriod, TimelineReport, WithBreaks};
 use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
 
 use crate::failure::Result;
 use crate::options::Global;
 use crate::resolve::{MomentFlags, RecoveryPointLookup};
 use crate::short_ids::ShortSnapshotIds;
-use crate::text_wrap::wrap_with_indent;
-use crate::{context, output, table};
+use crate::{context, output};
 
 /// List the available recovery points
 ///
@@ -82,18 +81,7 @@ fn render_text(WithBreaks { report, breaks, .. }: &WithBreaks<TimelineReport>) -
         Some(PeriodKind::Changes) => format!("{table}\n{}", super::stream::archive_end_note()),
         _ => table,
     };
-    table + &render_breaks(breaks)
-}
-
-/// Returns the text that follows a table of backups: one paragraph for each break between them.
-pub(super) fn render_breaks(breaks: &[BreakReport]) -> String {
-    let render = |report: &BreakReport| {
-        let origin = report.origin;
-        let time = origin.seen_at.format("%Y-%m-%d %H:%M:%S");
-        let text = format!("{time}  {}; {}", origin.kind, report.other_side());
-        format!("\n\n{}", wrap_with_indent(&text, table::max_width(), 2))
-    };
-    breaks.iter().map(render).collect()
+    table + &output::render_breaks(breaks)
 }
 
 /// Returns the table row for a period. `timeline_end` is the end time of the last period.

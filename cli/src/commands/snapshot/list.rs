@@ -9,7 +9,6 @@ use etcdr_schemas::report::{
 };
 use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind};
 
-use crate::commands::timeline::render_breaks;
 use crate::failure::Result;
 use crate::files::ExternalSnapshots;
 use crate::options::Global;
@@ -133,7 +132,7 @@ fn render_text(WithBreaks { report: list, breaks, .. }: &WithBreaks<SnapshotList
         ("ETCD", 4),
         ("REMARKS", 0),
     ];
-    output::render_table(columns, &rows.collect::<Vec<_>>()) + &render_breaks(breaks)
+    output::render_table(columns, &rows.collect::<Vec<_>>()) + &output::render_breaks(breaks)
 }
 
 /// Returns the text of a snapshot's REMARKS column.
