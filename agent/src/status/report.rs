@@ -32,9 +32,7 @@ pub(super) fn build_report(
 ) -> StatusReport {
     let reasons = not_ready_reasons(state, alive, now);
     let (newest_snapshot, repository) = newest_in_any_repository(state);
-    let lineages = state.snapshot_history.lineages();
-    let loss = newest_snapshot.and_then(|snapshot| lineages.loss_before(&snapshot.id, now));
-    let loss = loss.filter(|loss| loss.is_active);
+    let loss = newest_snapshot.and_then(|snapshot| find_active_loss(state, &snapshot, now));
     let newest =
         NewestStatus { repository, ..newest_snapshot_status(state, newest_snapshot, loss, now) };
     let drills = super::drill_status(state, now);
@@ -97,6 +95,15 @@ pub(super) fn build_report(
     warnings.truncate(MAX_REPORTED_WARNINGS);
     let report = drop_outdated_quota_forecast(StatusReport { warnings, ..report });
     StatusReport { health: Some(health(&report, agent.admin.as_deref())), ..report }
+}
+
+/// Returns the loss of data that `snapshot` follows, if it still needs attention.
+fn find_active_loss(
+    state: &ObservedState,
+    snapshot: &Candidate,
+    now: DateTime<Utc>,
+) -> Option<Loss> {
+    state.snapshot_history.lineages().loss_before(&snapshot.id, now).filter(|loss| loss.is_active)
 }
 
 /// Returns the warnings about lagging replication of snapshots, then of the change archive.

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use chrono::{DateTime, Utc};
 use etcdr_repository::catalog::RecentSnapshot;
 use etcdr_repository::newest::{self, WINDOW};
-use etcdr_repository::{Clusters, Overview, RecentSnapshots, VerificationStatus, layout};
+use etcdr_repository::{
+    Candidate, Clusters, Overview, RecentSnapshots, VerificationStatus, layout,
+};
 use etcdr_schemas::report::{ClusterStatus, FileState, ProblemKind};
 use etcdr_schemas::{
     ClusterId, ClusterName, Diagnose as _, HasNotices as _, NoProgress, Notice, NoticeKind,
@@ -238,26 +240,26 @@ async fn read_snapshots(
         status.add(ProblemKind::Stale, text);
     }
 
-    let earlier_sizes = usable
-        .iter()
-        .filter(|candidate| candidate.id < newest.id)
-        .map(|candidate| candidate.stored_size);
-    let images = overview.images.iter().rev();
-    let is_earlier = |key: &str| layout::parse_image_id(key).is_some_and(|id| id < newest.id);
-    let mut sizes: Vec<_> = images
-        .filter(|(key, _)| is_earlier(key))
-        .take(MAX_COMPARED_SNAPSHOT_SIZES)
-        .map(|(_, size)| *size)
-        .collect();
-    // Without delete permission, snapshot data keeps its staging key, which contains no snapshot
-    // ID.
-    if sizes.is_empty() {
-        sizes.extend(earlier_sizes);
-    }
+    let sizes = list_earlier_sizes(overview, &usable, newest);
     check_snapshot_shrinkage(status, newest.stored_size, sizes.into_iter());
 
     status.archived_until = read_archived_until(reader, overview, newest.cluster_id).await;
     Ok(())
+}
+
+/// Returns the stored sizes of the snapshots before `newest`, newest first.
+fn list_earlier_sizes(overview: &Overview, usable: &[Candidate], newest: &Candidate) -> Vec<u64> {
+    let is_earlier = |key: &str| layout::parse_image_id(key).is_some_and(|id| id < newest.id);
+    let images = overview.images.iter().rev().filter(|(key, _)| is_earlier(key));
+    let mut sizes: Vec<_> =
+        images.take(MAX_COMPARED_SNAPSHOT_SIZES).map(|(_, size)| *size).collect();
+    // Without delete permission, snapshot data keeps its staging key, which contains no snapshot
+    // ID.
+    if sizes.is_empty() {
+        let earlier = usable.iter().filter(|candidate| candidate.id < newest.id);
+        sizes.extend(earlier.map(|candidate| candidate.stored_size));
+    }
+    sizes
 }
 
 /// Returns the reason why a snapshot cannot be restored, judging by its manifest and the listing.
