@@ -9,8 +9,7 @@ use etcdr_repository::newest::SKEW;
 use etcdr_repository::{Committed, RecentSnapshots, Repository, SealOptions, SigningKey};
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::facts::{ImageFacts, Membership};
-use etcdr_restore_engine::stream::SnapshotScanner;
-use etcdr_restore_engine::stream::{FileFormat, as_snapshot_file};
+use etcdr_restore_engine::stream::{FileFormat, SnapshotScanner, as_snapshot_file};
 use etcdr_schemas::manifest::{self, Image, ImageKind, Manifest, Source};
 use etcdr_schemas::{
     ClusterId, ClusterName, HasNotices as _, Notice, NoticeKind, Progress, SnapshotId, Subcommand,

@@ -1,7 +1,7 @@
 //! Lists the periods of a cluster that can be restored.
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{Lineages, Repository};
+use etcdr_repository::{Lineages, Repository, SnapshotName};
 use etcdr_schemas::report::{BreakReport, SnapshotSummary, TimelinePeriod};
 
 use crate::archive::SurveyedHistory;
@@ -14,6 +14,7 @@ use crate::{Error, archive};
 ///
 /// # Errors
 /// Fails if the repository or a public key cannot be read.
+#[deprecated(note = "use `read_backups`")]
 pub async fn read(
     settings: &Settings,
     repository: &Repository,
@@ -37,10 +38,10 @@ pub struct Backups {
     pub breaks: Vec<BreakReport>,
 }
 
-/// Reads the same as [`read`], and also the breaks between the backups.
+/// Reads the restorable periods, the snapshots and the breaks between them.
 ///
 /// # Errors
-/// See [`read`].
+/// Fails if the repository or a public key cannot be read.
 pub async fn read_backups(
     settings: &Settings,
     repository: &Repository,
@@ -77,5 +78,5 @@ fn last_change_before(
     let parts = histories.iter().rfind(leads_to_last)?.parts();
     let revision = last.revision();
     let part = parts.iter().find(|part| part.first.0 - 1 <= revision.0 && revision < part.last)?;
-    Some(format!("@r{}@{}", part.last, part.history))
+    Some(SnapshotName::in_timeline(part.last, part.history).to_string())
 }

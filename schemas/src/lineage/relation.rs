@@ -117,6 +117,14 @@ pub enum Relation {
     Unknown,
 }
 
+impl Relation {
+    /// Returns `true` if the states are proved to belong to different lineages.
+    #[must_use]
+    pub const fn is_break(self) -> bool {
+        matches!(self, Self::Diverged | Self::Unrelated)
+    }
+}
+
 /// The observation that a [`Verdict`] rests on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
@@ -155,7 +163,7 @@ impl Verdict {
     /// Returns `true` if the states are proved to belong to different lineages.
     #[must_use]
     pub const fn is_break(&self) -> bool {
-        matches!(self.relation, Relation::Diverged | Relation::Unrelated)
+        self.relation.is_break()
     }
 
     /// Classifies the break between the states that were related, if there is one.

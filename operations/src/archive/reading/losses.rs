@@ -8,6 +8,7 @@ use etcdr_repository::SnapshotName;
 use etcdr_repository::lineages::LOSS_WARNING_PERIOD;
 use etcdr_schemas::Revision;
 use etcdr_schemas::lineage::{BreakKind, State};
+use etcdr_schemas::stream::HistoryId;
 
 use super::CacheQueryResult;
 use super::base_snapshots::manifest_if_same_cluster;
@@ -53,9 +54,7 @@ pub(super) fn add_preceding_loss(
     timelines: &[Timeline],
     point: FoundMoment,
 ) -> CacheQueryResult<FoundMoment> {
-    let index = timelines.iter().position(|timeline| timeline.id == point.history);
-    let until_point = timelines.get(..=index.unwrap_or_default()).unwrap_or_default();
-    let Some(loss) = find_loss(cache, until_point)? else { return Ok(point) };
+    let Some(loss) = find_loss_before(cache, timelines, point.history)? else { return Ok(point) };
 
     let is_active = is_alarm_active(cache, timelines, &point, &loss)?;
     let (previous, _) = loss.timelines;
@@ -83,12 +82,10 @@ pub(super) fn add_reused_revision(
     let is_reused = Some(point.revision) > shared_until.max(Some(Revision::FIRST))
         && Some(point.revision) >= base.compact_revision
         && point.revision <= base.revision;
-    let index = timelines.iter().position(|timeline| timeline.id == next.id);
-    let until_next = timelines.get(..=index.unwrap_or_default()).unwrap_or_default();
     if !is_reused {
         return Ok(point);
     }
-    let Some(loss) = find_loss(cache, until_next)? else { return Ok(point) };
+    let Some(loss) = find_loss_before(cache, timelines, next.id)? else { return Ok(point) };
 
     let is_active = loss.is_recorded && is_alarm_active(cache, timelines, &point, &loss)?;
     let other_side = OtherSide::After(SnapshotName::in_timeline(point.revision, next.id));
@@ -109,6 +106,16 @@ fn is_alarm_active(
         last_point_of(cache, newest)?.revision
     };
     Ok(loss.is_reported(reached, cache.now) && find_loss(cache, timelines)?.is_some())
+}
+
+/// Like [`find_loss`], but ignores the timelines after `history`.
+fn find_loss_before(
+    cache: &ClusterBackupCache,
+    timelines: &[Timeline],
+    history: HistoryId,
+) -> CacheQueryResult<Option<ArchivedLoss>> {
+    let index = timelines.iter().position(|timeline| timeline.id == history);
+    find_loss(cache, timelines.get(..=index.unwrap_or_default()).unwrap_or_default())
 }
 
 /// Returns the most recent loss between `timelines`, unless the cluster has been restored since.

@@ -103,7 +103,7 @@ impl Split {
         (Self { shared_until: shared, sides: [first, second].map(to_side) }, is_one_lineage)
     }
 
-    /// Returns `true` if either side has writes that choosing the other would discard.
+    /// Returns `true` if each side has writes that choosing the other would discard.
     pub(super) fn needs_choice(&self) -> bool {
         self.sides.iter().all(|side| side.has_client_writes)
     }

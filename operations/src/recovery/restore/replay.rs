@@ -27,7 +27,7 @@ use super::file::open_database;
 use super::{OpenedSource, open_source};
 use crate::Error;
 use crate::archive::{BuiltMoment, MakeFile};
-use crate::recovery::salvage::backups::{NewestBackups, is_other_lineage};
+use crate::recovery::salvage::backups::NewestBackups;
 use crate::recovery::salvage::base_selection::ReplayBaseSelection;
 use crate::recovery::salvage::member_dir::MemberDir;
 use crate::recovery::salvage::{ReplayOptions, notices, select_base_database};
@@ -179,7 +179,7 @@ impl WalReplayJob<'_> {
                 (replay, relation) = backups.relate_to(replay).await?;
             }
             // The records of another lineage cannot contradict this WAL.
-            if !is_other_lineage(relation) {
+            if !relation.is_break() {
                 (replay, is_contradicted) = backups.check_uncommitted_revisions(replay).await?;
             }
         }

@@ -4,7 +4,7 @@ use etcdr_schemas::lineage::Relation;
 use etcdr_schemas::report::{Salvage, SalvageBase};
 use etcdr_schemas::{Message, Subcommand, SuggestedCommand, message};
 
-use super::backups::{BackupSummary, is_other_lineage};
+use super::backups::BackupSummary;
 use super::member_dir::MemberDir;
 use super::{Assessment, notices};
 use crate::Error;
@@ -71,7 +71,7 @@ fn alternative_backup(
 ) -> Option<(String, SuggestedCommand)> {
     let local = assessment.salvage.as_ref()?;
     let (name, revision) = &backups.newest_recovery_point;
-    let relation = if is_other_lineage(backups.relation) {
+    let relation = if backups.relation.is_break() {
         "belongs to another lineage, so it lacks this directory's latest writes"
     } else if backups.relation == Relation::Unknown && local.revision < *revision {
         "has a higher revision, but it is unknown whether it contains this directory's writes: it \

@@ -143,7 +143,7 @@ impl NewestBackups {
             newest_recovery_point: self.newest_recovery_point(),
             relation,
             replayable_snapshot: tail
-                .filter(|_| !is_other_lineage(relation))
+                .filter(|_| !relation.is_break())
                 .map(|tail| (self.snapshot.id, tail)),
         }
     }
@@ -191,11 +191,6 @@ impl NewestBackups {
         };
         Ok(spawn_blocking(compare).await?)
     }
-}
-
-/// Returns `true` if a break separates the directory from the backups.
-pub(crate) const fn is_other_lineage(relation: Relation) -> bool {
-    matches!(relation, Relation::Diverged | Relation::Unrelated)
 }
 
 /// Returns the `@ID` suffix that restricts a snapshot name to one etcd cluster.
