@@ -72,9 +72,16 @@ impl Predecessors {
             let lineage = record.as_ref().map(|record| record.id);
             Some((tip, Check::new(*snapshot, lineage, relate(tip, state))))
         };
-        let compared: Vec<_> = self.0.iter().filter_map(compare).collect();
+        let mut compared: Vec<_> = self.0.iter().filter_map(compare).collect();
         let mut record = LineageRecord::first(id, fingerprint);
         record.checks = compared.iter().map(|(_, check)| *check).collect();
+
+        // A second name for one history is not a lineage that the cluster can return to.
+        let is_superseded = |check: &Check| {
+            let mut later = self.0.iter().filter_map(State::record).flat_map(|tip| &tip.checks);
+            later.any(|later| later.snapshot == check.snapshot && !later.verdict.is_break())
+        };
+        compared.retain(|(_, check)| !is_superseded(check));
 
         // Every state continues an empty one, so that is no reason to prefer an older lineage.
         let has_all_data = |(tip, check): &&(&State, Check)| {
@@ -96,10 +103,12 @@ impl Predecessors {
                 }
                 // The first save of this lineage may not have seen the snapshots before it.
                 let is_missed = |(other, check): &&(&State, Check)| {
-                    let is_older = check.snapshot.time() < record.id.started_at();
+                    // A snapshot that is dated in the future may have any age.
+                    let time = check.snapshot.time();
+                    let may_be_older = time < record.id.started_at() || time > id.time();
                     let is_recorded = other.record().is_some() && tip.record().is_some();
                     let was_unchecked = tip.record().is_some_and(|tip| tip.checks.is_empty());
-                    is_older && is_recorded && was_unchecked && check.verdict.is_break()
+                    may_be_older && is_recorded && was_unchecked && check.verdict.is_break()
                 };
                 compared.iter().find(is_missed).filter(|_| record.origin.is_none())
             }

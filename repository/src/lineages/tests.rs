@@ -1,7 +1,7 @@
 //! Tables of snapshot sequences, and the lineages and alarms that follow from them.
 
 use chrono::TimeDelta;
-use etcdr_schemas::lineage::{Fingerprint, LineageRecord};
+use etcdr_schemas::lineage::{Fingerprint, LineageRecord, RecordRange};
 use etcdr_schemas::{ClusterId, RaftIndex, Revision};
 
 use super::*;
@@ -149,6 +149,51 @@ fn two_names_for_one_history_are_one_lineage() {
     snapshots.save_seeing(0, (180, 1, 20, 23));
     snapshots.save((240, 1, 30, 33));
     assert_eq!((snapshots.ends(), snapshots.alarm(0)), (vec![100], Some(100)));
+}
+
+/// Returns the state that a save stores. Each of `ranges` starts at the first revision, and is
+/// given as its last revision and the sum of its records. The last one is the snapshot's own.
+fn save_with_records(earlier: &[&State], at: i64, ranges: &[(i64, u64)]) -> State {
+    let to_range = |&(last, sum): &(i64, u64)| {
+        RecordRange::new((Revision::FIRST, Revision(last)), false, (1, sum))
+    };
+    let id = SnapshotId::new(minute(at), Revision(ranges.last().unwrap().0), 0);
+    let mut state = State::new(Some(ClusterId(1)), id.revision(), None).current();
+    state.fingerprint.ranges = ranges.iter().map(to_range).collect();
+
+    let predecessors =
+        Predecessors::from_states(earlier.iter().copied().cloned(), state.cluster_id);
+    state.snapshot = Some((id, Some(predecessors.assign(id, &state, Fingerprint::default()))));
+    state.fingerprint.ranges.drain(..ranges.len() - 1);
+    state
+}
+
+#[test]
+fn save_after_a_failover_names_the_snapshot_whose_data_is_lost() {
+    let first = save_with_records(&[], 0, &[(50, 1)]);
+    let dated_in_future = save_with_records(&[], 900, &[(50, 1)]);
+    // A save in an empty repository gives the history a second name.
+    let failover = save_with_records(&[], 60, &[(60, 2)]);
+    let later = save_with_records(&[&failover, &first], 120, &[(50, 1), (60, 2), (100, 3)]);
+
+    type Case<'a> = (&'a str, [&'a State; 2], &'a [(i64, u64)], Option<i64>);
+    let cases: [Case<'_>; 5] = [
+        ("no break", [&later, &first], &[(50, 1), (100, 3), (150, 4)], None),
+        ("rollback past both names", [&later, &first], &[(50, 9), (100, 9), (150, 4)], Some(100)),
+        ("rollback within one name", [&later, &first], &[(50, 1), (100, 9), (150, 4)], Some(100)),
+        ("reset during the failover", [&failover, &first], &[(50, 9), (60, 2), (70, 4)], Some(50)),
+        (
+            "and a wrong clock",
+            [&failover, &dated_in_future],
+            &[(50, 9), (60, 2), (70, 4)],
+            Some(50),
+        ),
+    ];
+    let found = cases.map(|(name, earlier, ranges, _)| {
+        let origin = save_with_records(&earlier, 180, ranges).record().unwrap().origin;
+        (name, origin.map(|origin| origin.previous.revision().0))
+    });
+    assert_eq!(found, cases.map(|(name, .., lost)| (name, lost)));
 }
 
 #[test]
