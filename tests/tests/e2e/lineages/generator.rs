@@ -170,6 +170,8 @@ impl Sequence {
                 history.boot(if self.rng.below(2) == 0 { &["--force-new-cluster"] } else { &[] });
             }
             13 => {
+                // etcd derives the member ID from the time in seconds, and never reuses one.
+                wait_for_next_second();
                 let add = ["member", "add", "x", "--learner", "--peer-urls=http://127.0.0.1:1"];
                 let id = history.cluster().ctl_json(&add)["member"]["ID"].as_u64().unwrap();
                 history.cluster().ctl(&["member", "remove", &format!("{id:x}")]);
