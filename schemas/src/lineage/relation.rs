@@ -199,12 +199,16 @@ pub fn relate(earlier: &State, later: &State) -> Verdict {
     let uids = earlier.fingerprint.kube_system.as_ref().zip(later.fingerprint.kube_system.as_ref());
     let is_bumped = is_bumped_after(earlier, later) || is_bumped_after(later, earlier);
     let went_back = later.is_current && later.revision < earlier.revision;
+    let has_conflict = records.has_conflict
+        || records.has_difference
+            && !is_complete
+            && (lacks_compaction_of(later, earlier) || lacks_compaction_of(earlier, later));
 
     let observations = [
         (uids.is_some_and(|(earlier, later)| earlier != later), Evidence::KubernetesUid),
         (is_bumped && !went_back, Evidence::RevisionBump),
         (went_back, Evidence::RevisionDecreased),
-        (records.has_conflict, Evidence::Records),
+        (has_conflict, Evidence::Records),
         (has_other_raft_log(earlier, later, is_complete), Evidence::RaftLog),
         (later.is_other_cluster(earlier), Evidence::ClusterId),
     ];
@@ -258,6 +262,12 @@ fn is_bumped_after(earlier: &State, later: &State) -> bool {
         || increase >= MIN_ASSUMED_BUMP && can_follow_in_log(earlier, later) != Some(true)
 }
 
+/// Returns `true` if `state` has more writes than `other`, but not its compaction. Members apply
+/// both in the same order, so that compaction cannot explain why their records differ.
+fn lacks_compaction_of(state: &State, other: &State) -> bool {
+    state.revision > other.revision && state.compact_revision < other.compact_revision
+}
+
 /// Returns `true` if no single raft log can contain both states. `is_complete` means that `later`
 /// has all records of `earlier`.
 fn has_other_raft_log(earlier: &State, later: &State, is_complete: bool) -> bool {
@@ -306,6 +316,8 @@ fn started_empty(
 /// The result of comparing the ranges that two states have both measured.
 #[derive(Debug, Default)]
 struct RecordComparison {
+    /// Whether a range differs. Both states have then been read, with their compact revisions.
+    has_difference: bool,
     /// Whether a range differs in a way that compaction cannot explain.
     has_conflict: bool,
     /// Whether the range with the first writes of the cluster is one of those.
@@ -331,6 +343,7 @@ fn compare_records(earlier: &State, later: &State) -> RecordComparison {
             continue;
         }
 
+        comparison.has_difference = true;
         let earlier_may_lack = earlier.may_lack_records(range, later);
         let later_may_lack = later.may_lack_records(range, earlier);
         let is_explained = match other.records.cmp(&range.records) {

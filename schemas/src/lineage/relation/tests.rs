@@ -79,6 +79,8 @@ fn records_decide_unless_compaction_explains_the_difference() {
         ("different below the compaction", &earlier, compacted(later(other), 120, 120), Diverged),
         ("additional", &settled, compacted(later(more), 120, 120), Diverged),
         ("not compacted yet", &settled, compacted(later(more), 80, 10), Unknown),
+        ("a compaction that was undone", &settled, later(more), Diverged),
+        ("an older compaction", &settled, compacted(later(more), 70, 70), Diverged),
         ("both half compacted", &settled, compacted(later(other), 120, 10), Unknown),
         ("missing after the same compaction", &settled, compacted(later(fewer), 80, 80), Diverged),
     ];
