@@ -159,8 +159,8 @@ impl RecordSummary {
             let choose = |row, record: &KeyValue<'_>| {
                 Some((Record::new(row, record), record.key.len().min(MAX_KEY_BYTES)))
             };
-            let unread =
-                source.open_mvcc_records()?.select(&choose, &mut |row| summary.add(row))?;
+            let records = source.open_mvcc_records()?.with_bump_records();
+            let unread = records.select(&choose, &mut |row| summary.add(row))?;
 
             let unread_until = unread.last().map(|range| range.last.unwrap_or(Revision(i64::MAX)));
             summary.incomplete_until = summary.incomplete_until.max(unread_until);

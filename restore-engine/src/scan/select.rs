@@ -43,6 +43,7 @@ pub struct Rows<R> {
     bucket: Bucket,
     workers: usize,
     archived_changes: Option<Changes>,
+    includes_bumps: bool,
 }
 
 /// The archived changes that lead from a snapshot to a point in time.
@@ -64,7 +65,13 @@ impl<R: ReadAt> Rows<R> {
     pub fn open(source: R, changes: Option<Changes>, workers: usize) -> Result<Self> {
         let db = Db::open(source)?;
         let bucket = db.bucket(buckets::KEY)?.ok_or_else(missing_key_bucket_error)?;
-        Ok(Self { db, bucket, workers, archived_changes: changes })
+        Ok(Self { db, bucket, workers, archived_changes: changes, includes_bumps: false })
+    }
+
+    /// Also selects the records with an empty key, which a restore writes to raise the revision.
+    #[must_use]
+    pub fn with_bump_records(self) -> Self {
+        Self { includes_bumps: true, ..self }
     }
 
     /// Passes each value that `choose` returns to `take`, in revision order.
@@ -83,12 +90,15 @@ impl<R: ReadAt> Rows<R> {
         let budget = ScanBudget { answers: MAX_BUFFERED_BYTES, ..self.workers.into() };
         let mut unread = Vec::<UnreadRevisions>::new();
         let mut last_read = Revision(1);
+        let select_record = |row_key, kv: &KeyValue<'_>| {
+            (self.includes_bumps || !kv.key.is_empty()).then(|| choose(row_key, kv))?
+        };
 
         walk_leaves(
             &self.db,
             &self.bucket,
             budget,
-            &RecordSelectionVisitor { select_record: choose, max_revision: up_to },
+            &RecordSelectionVisitor { select_record: &select_record, max_revision: up_to },
             &mut |leaves| {
                 for (_, leaf) in leaves {
                     let is_full = unread.len() == MAX_UNREADABLE_RANGES;
@@ -187,8 +197,7 @@ impl<T: Send> LeafVisitor for RecordSelectionVisitor<'_, T> {
             let first = revision_range.map_or(row_key.main, |(first, _)| first);
             revision_range = Some((first, row_key.main));
 
-            // The record that a restore writes to bump the revision has an empty key.
-            if (row_key.main <= self.max_revision && !kv.key.is_empty())
+            if row_key.main <= self.max_revision
                 && let Some((selected, selected_bytes)) = (self.select_record)(row_key, &kv)
             {
                 records.push(selected);

@@ -105,3 +105,40 @@ fn reverted_disk_is_reported_while_serving_and_while_stopped() {
         assert_eq!(host.value(), "later");
     });
 }
+
+#[test]
+fn small_revision_bump_is_not_counted_as_changes() {
+    if etcdr_tests::versions::newest().number < (3, 5, 10) {
+        return eprintln!("skipped: this version of etcd cannot raise the revision");
+    }
+    run_isolated(|| {
+        let mut host = Host::new();
+        let [data_dir, file] = ["etcd", "stock.db"].map(|name| host.backup.path(name));
+        put_keys(&host, "shared", 2);
+        host.ctl(&["snapshot", "save", &file]).assert_ok();
+        put_keys(&host, "lost", 3);
+        let id = host.save();
+
+        let manifest = fs::read_to_string(host.manifest()).unwrap();
+        let is_identity = |word: &&str| {
+            ["--name=", "--initial-cluster=", "--initial-advertise-peer-urls="]
+                .iter()
+                .any(|flag| word.starts_with(flag))
+        };
+        let mut args = vec!["snapshot", "restore", &file, "--data-dir", &data_dir];
+        args.extend(["--bump-revision", "1000", "--mark-compacted"]);
+        args.extend(manifest.split_whitespace().filter(is_identity));
+        host.power_off();
+        fs::remove_dir_all(&data_dir).unwrap();
+        run(&etcdr_tests::versions::newest().restore_tool(), &args).assert_ok();
+        host.power_on();
+        host.wait_for_etcd();
+        put_keys(&host, "later", 5);
+        host.wait_for_flush();
+        assert_choice(&host, "behind", &id, [3, 5]);
+
+        host.run(&["--stop", "--yes"]).assert_ok();
+        let report = host.report(&["--yes"], 3);
+        assert!(report["found"].to_string().contains(&own_changes(5)), "{report:#}");
+    });
+}
