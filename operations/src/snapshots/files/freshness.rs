@@ -14,9 +14,10 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::kubernetes::ObjectKey;
 use etcdr_restore_engine::local::LocalFile;
-use etcdr_restore_engine::{buckets, facts, mvcc};
+use etcdr_restore_engine::{buckets, facts, lineage, mvcc};
+use etcdr_schemas::lineage::{BreakKind, Evidence, Fingerprint, State, relate};
 use etcdr_schemas::report::FileState;
-use etcdr_schemas::{MemberId, Notice, NoticeKind, Revision};
+use etcdr_schemas::{MemberId, Notice, NoticeKind, RaftIndex, Revision};
 use serde::{Deserialize, Serialize};
 
 use super::series::stopped_series_warnings;
@@ -76,6 +77,22 @@ struct FileRevision {
     members: Vec<MemberId>,
     /// Whether the snapshot has leases that a running Kubernetes cluster renews continuously.
     has_heartbeats: bool,
+    #[serde(default)]
+    raft_index: Option<RaftIndex>,
+    #[serde(default)]
+    compact_revision: Option<Revision>,
+    #[serde(default)]
+    fingerprint: Fingerprint,
+}
+
+impl FileRevision {
+    /// Returns what the file shows about its lineage. Its member may have been lagging.
+    fn state(&self) -> State {
+        let mut state = State::new(None, self.revision, self.raft_index);
+        state.compact_revision = self.compact_revision;
+        state.fingerprint = self.fingerprint.clone();
+        state
+    }
 }
 
 /// A check that the recent files of one cluster contain new data.
@@ -247,8 +264,8 @@ pub(crate) fn configured_target_age(settings: &Settings) -> TimeDelta {
     TimeDelta::from_std(settings.config.watch.files_target_age.0).unwrap_or(TimeDelta::MAX)
 }
 
-/// Returns a notice if the revision of `newest` has decreased or stayed the same. `history` lists
-/// the earlier files, newest first.
+/// Returns a notice if `newest` follows a break, or if its revision has decreased or stayed the
+/// same. `history` lists the earlier files, newest first.
 fn stale_revision_notice(newest: &FileRevision, history: &[FileRevision]) -> Option<Notice> {
     let FileRevision { name, revision, .. } = newest;
     let unchanged = history.iter().take_while(|earlier| earlier.revision == *revision);
@@ -261,6 +278,10 @@ fn stale_revision_notice(newest: &FileRevision, history: &[FileRevision]) -> Opt
             higher.taken_at.format("%Y-%m-%d %H:%M UTC"),
             higher.revision
         )));
+    }
+
+    if let Some(notice) = history.first().and_then(|previous| break_notice(previous, newest)) {
+        return Some(notice);
     }
 
     let first = unchanged
@@ -281,6 +302,23 @@ fn stale_revision_notice(newest: &FileRevision, history: &[FileRevision]) -> Opt
     })
 }
 
+/// Returns a notice if the two files are proved to belong to different lineages. Only a break that
+/// may have lost data by accident is a warning.
+fn break_notice(previous: &FileRevision, newest: &FileRevision) -> Option<Notice> {
+    let (earlier, later) = (previous.state(), newest.state());
+    let verdict = relate(&earlier, &later);
+    let kind = verdict.break_kind(&earlier, &later)?;
+    let (code, kind) = match verdict.evidence {
+        Evidence::RevisionBump => (NoticeKind::LineageBreak, BreakKind::Restore),
+        _ if kind.is_loss() => (NoticeKind::RevisionWentBack, kind),
+        _ => (NoticeKind::LineageBreak, kind),
+    };
+    Some(code.with(format!(
+        "{kind} before {} was taken; the last file before that is {}",
+        newest.name, previous.name
+    )))
+}
+
 fn read_revision(path: &Path, file: &FoundFile) -> Option<FileRevision> {
     let db = Db::open(LocalFile::open(path).ok()?).ok()?;
     let facts = facts::facts(&db).ok()?;
@@ -292,6 +330,7 @@ fn read_revision(path: &Path, file: &FoundFile) -> Option<FileRevision> {
         Ok(if has_heartbeats { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     });
     scanned.ok()?;
+    let state = lineage::measure(&db, &[]).ok()?.state;
 
     Some(FileRevision {
         name: file.facts.name.clone(),
@@ -301,6 +340,9 @@ fn read_revision(path: &Path, file: &FoundFile) -> Option<FileRevision> {
         revision: facts.revision,
         members: facts.membership.members,
         has_heartbeats,
+        raft_index: state.raft_index,
+        compact_revision: state.compact_revision,
+        fingerprint: state.fingerprint,
     })
 }
 

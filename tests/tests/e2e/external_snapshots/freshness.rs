@@ -7,6 +7,7 @@ use std::sync::OnceLock;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::{Cluster, free_port};
 use etcdr_tests::fleet::{http_get, wait_until};
+use etcdr_tests::gateway::Gateway;
 use etcdr_tests::versions;
 use serde_json::{Value, json};
 
@@ -171,4 +172,36 @@ fn drill_and_monitor_only_agent_report_stale_data() {
     }
     let page = http_get(port, "/").1;
     assert!(page.contains("idle/e-") && page.contains("same/e-"), "{page}");
+}
+
+/// The revisions and raft indexes of all files increase, so only their records show the breaks.
+#[test]
+fn break_between_two_files_is_reported_after_the_counters_have_caught_up() {
+    let (backup, dir) = external_fixture();
+    let save_after = |cluster: &Cluster, value: &str, count: usize| {
+        let gateway = Gateway::new(cluster.endpoint());
+        for number in 0..count {
+            gateway.put(&format!("/k/{number}"), value);
+        }
+        let file = backup.path("snapshot.db");
+        cluster.ctl(&["snapshot", "save", &file]);
+        fs::read(file).unwrap()
+    };
+    let start = |name| Cluster::new(versions::newest(), 1, Path::new(&backup.path(name)));
+
+    let original = start("original");
+    let first = save_after(&original, "original", 40);
+    let cases: [(&str, Vec<u8>, &[&str]); 2] = [
+        ("continued", save_after(&original, "more", 20), &[]),
+        ("reset", save_after(&start("reset"), "other", 60), &["stale", "revision.went_back"]),
+    ];
+    for (cluster, second, _) in &cases {
+        write_aged_file(&dir, &format!("{cluster}/e-@"), &first, 1);
+        write_aged_file(&dir, &format!("{cluster}/e-@"), second, 0);
+    }
+
+    let status = run_json(&backup, "status --all-clusters", 3);
+    for (cluster, _, expected) in cases {
+        assert_eq!(problems_and_notices(&status, cluster), expected, "{cluster}");
+    }
 }
