@@ -12,7 +12,7 @@ use etcdr_schemas::report::{
     StoreStatus,
 };
 use etcdr_schemas::units::Span;
-use etcdr_schemas::{Message, Subcommand, message};
+use etcdr_schemas::{Message, SnapshotId, Subcommand, message};
 
 use super::conditions::{
     ETCD_ALARM, LOCAL_MEMBER_DOWN, MAX_REPORTED_WARNINGS, QUOTA_NEAR, REPLICATION_LATE,
@@ -292,9 +292,13 @@ fn rollback_warning(
 ) -> Option<StatusWarning> {
     let (earlier_revision, since, recovery_point) =
         match (last_rolled_back_change(state, now), newest.went_back_from) {
-            (Some(lost), _) => {
+            (Some(lost), earlier) => {
+                // The last point is a snapshot if snapshots continued after archiving had stopped.
+                let is_last =
+                    |id: &SnapshotId| (id.revision(), id.time()) == (lost.revision, lost.at);
+                let snapshot = earlier.filter(is_last).map(|id| id.to_string());
                 let cluster_id = state.local_cluster_id.unwrap_or(lost.cluster_id);
-                (lost.revision, lost.at, lost.name(cluster_id))
+                (lost.revision, lost.at, snapshot.unwrap_or_else(|| lost.name(cluster_id)))
             }
             (None, Some(earlier)) => (earlier.revision(), earlier.time(), earlier.to_string()),
             (None, None) => return None,

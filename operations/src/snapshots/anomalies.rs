@@ -50,8 +50,10 @@ impl fmt::Display for SnapshotAnomaly {
                 f,
                 "this snapshot is from a new etcd cluster that was not restored from the previous \
                  one. The previous cluster had reached at least revision {}. To restore the \
-                 previous cluster, use `now@{cluster_id}`",
-                loss.last.revision()
+                 previous cluster, use snapshot {}, or `now@{cluster_id}` to add its archived \
+                 changes",
+                loss.last.revision(),
+                loss.last
             ),
         }
     }

@@ -271,7 +271,7 @@ impl LastChange {
         if self.cluster_id == current_cluster {
             MomentName::At(self.at).to_string()
         } else {
-            format!("{}@{}", MomentName::Now, self.cluster_id)
+            format!("{}@{}", MomentName::At(self.at), self.cluster_id)
         }
     }
 }

@@ -139,18 +139,24 @@ impl<'a> Query<'a> {
         self.resolve_snapshot(finder, notices).await.map(Stored::Snapshot)
     }
 
-    /// Returns the pinned name of a revision that was refused because it precedes a rollback. The
-    /// error can only suggest its time, which several revisions may share.
+    /// Returns the pinned name of a revision that was refused because it precedes a break. The
+    /// error can only suggest its time or its cluster ID, which several revisions may share.
     async fn discarded_revision_note(
         &self,
         finder: &Finder<'_>,
         error: Option<&Error>,
     ) -> Option<Notice> {
-        let Error::SetBack { wanted: MomentName::Revision(revision), at } = error? else {
-            return None;
+        let text = match *error? {
+            Error::SetBack { wanted: MomentName::Revision(revision), at } => {
+                let name = Box::pin(finder.pin_change(self.cluster_id, revision, at)).await;
+                format!("revision {revision} from before the rollback is `{}`", name.ok()??)
+            }
+            Error::OtherCluster { wanted, cluster_id } => {
+                let point = Box::pin(finder.find(wanted, Some(cluster_id))).await.ok()??;
+                format!("{wanted} of the earlier cluster is `{}`", point.pinned_name())
+            }
+            _ => return None,
         };
-        let name = Box::pin(finder.pin_change(self.cluster_id, *revision, *at)).await.ok()??;
-        let text = format!("revision {revision} from before the rollback is `{name}`");
         Some(NoticeKind::LineageBreak.with(text))
     }
 

@@ -312,7 +312,8 @@ fn an_empty_cluster_does_not_hide_the_lost_one() {
     assert_eq!(reported_hash_kv(&receipt), live_hash, "{lost_source}");
 
     let name = format!("@r{last}{}", lost_source.trim_start_matches("now"));
-    restore(&format!("@r{last}")).assert_code(21).assert_stderr(&name);
+    let refusal = restore(&format!("@r{last}")).assert_code(21).assert_stderr(&name);
+    refusal.assert_stderr(&format!("`{name}-0000`"));
     assert_eq!(reported_hash_kv(&restore_exact(&backup, &name, "revision")), live_hash);
 }
 

@@ -344,7 +344,7 @@ fn agent_suggests_restore_of_last_change_after_each_loss() {
     let dir = members[0].data_dir.clone();
     let agent = &mut agents[0];
 
-    for (loss, expected_prefix) in [("first", "@"), ("second", "now@")] {
+    for (loss, at_signs) in [("first", 1), ("second", 2)] {
         put(&cluster, loss, 20);
         let last = cluster.revision();
         wait_until("it is archived", || durable_revision(agent) >= Some(last), || agent.log());
@@ -358,7 +358,8 @@ fn agent_suggests_restore_of_last_change_after_each_loss() {
         restart_agent(agent, &backup, &cluster);
 
         let is_suggested = || {
-            suggested_recovery_point(agent).is_some_and(|name| name.starts_with(expected_prefix))
+            suggested_recovery_point(agent)
+                .is_some_and(|name| name.matches('@').count() == at_signs)
         };
         wait_until("what was lost", is_suggested, || agent.status().to_string());
         assert_eq!(agent.status()["newest"]["on_target"], false);
