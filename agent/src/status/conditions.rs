@@ -119,10 +119,11 @@ pub(super) static SNAPSHOT_OVERDUE: WarningKind =
 
 pub(super) static ROLLED_BACK: WarningKind = urgent_kind("revision.went_back", || {
     message![
-        "If etcd lost data, restore it with the command above; ",
+        "If etcd lost data, run the restore command in this warning; ",
         Subcommand::Timeline,
         " lists the available recovery points. If the rollback was intentional, this warning \
-         clears automatically after a day or after 32 more snapshots."
+         clears after 32 more snapshots, or after a day if the cluster has passed its earlier \
+         revision."
     ]
 });
 
