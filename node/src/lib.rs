@@ -48,6 +48,7 @@
 //! assert!(!error.to_string().contains("secret"));
 //! ```
 
+mod certificate;
 mod deprecated;
 mod dial;
 mod discovery;
@@ -74,6 +75,7 @@ mod procfs;
 
 pub mod error;
 
+pub use certificate::certificate_expires;
 pub use client::Client;
 pub use client::{HashKvReply, Status};
 pub use cluster::free_urls;
@@ -96,7 +98,7 @@ pub use procfs::{ask_to_end, runs};
 pub use procfs::{databases_in_use, end_processes_in};
 pub use snapshot::SnapshotStream;
 pub use tls::{client_config, private_key};
-pub use trust::{certificate_expires, client_cert_verifier};
+pub use trust::client_cert_verifier;
 pub use watch::{Change, Watch, WatchEvent};
 pub use writer::GuardedChange;
 pub use writer::Maintenance;

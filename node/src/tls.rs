@@ -1,9 +1,10 @@
 //! Builds the TLS configuration for etcd connections, and classifies TLS errors.
 
-use std::io::{self, Read};
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use etcdr_schemas::file_watch;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::pem::PemObject;
@@ -138,7 +139,10 @@ fn builder_trusting_ca_bundle(pem: &[u8]) -> Result<ConfigBuilderWithVerifier, T
 fn builder_trusting_root_store(
     roots: RootCertStore,
 ) -> Result<ConfigBuilderWithVerifier, TlsFilesError> {
-    builder_with_verifier(|builder, _| Ok(builder.with_root_certificates(roots)))
+    builder_with_verifier(|builder, provider| {
+        let verifier = trust::server_cert_verifier_with_roots(roots, Vec::new(), provider)?;
+        Ok(builder.dangerous().with_custom_certificate_verifier(verifier))
+    })
 }
 
 fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsFilesError> {
@@ -160,11 +164,8 @@ async fn load_system_roots() -> Result<RootCertStore, TlsFilesError> {
 
 async fn read_pem(path: &Path) -> Result<Vec<u8>, Error> {
     let owned_path = path.to_owned();
-    let read_task = tokio::task::spawn_blocking(move || {
-        let mut bytes = Vec::new();
-        std::fs::File::open(owned_path)?.take(MAX_PEM_BYTES + 1).read_to_end(&mut bytes)?;
-        Ok::<_, io::Error>(bytes)
-    });
+    let read_task =
+        tokio::task::spawn_blocking(move || file_watch::read(&owned_path, MAX_PEM_BYTES + 1));
     let bytes = read_task
         .await
         .unwrap_or_else(|join_error| Err(io::Error::other(join_error)))

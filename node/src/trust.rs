@@ -1,4 +1,4 @@
-//! Verifies TLS peer certificates, and reads certificate expiration times.
+//! Verifies TLS peer certificates.
 //!
 //! The verifiers accept everything that webpki accepts. They also accept a CA certificate as a
 //! peer's own certificate, if it is a configured trust anchor or is signed by one.
@@ -8,14 +8,16 @@
 //! etcdctl and curl accept them. Accepting them is safe, because the holder of a CA key could issue
 //! themselves a regular certificate anyway. The validity period, names and key usages are checked
 //! as usual, and the handshake proves that the peer has the private key.
+//!
+//! Like Go, the server verifier also accepts a wildcard directly above the last label, such as
+//! `*.etcd` for the pods behind a headless Service.
 
-use std::path::Path;
 use std::sync::Arc;
 
+use der::asn1::ObjectIdentifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, SignatureVerificationAlgorithm, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
@@ -23,13 +25,8 @@ use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, RootCertStore, SignatureScheme,
 };
 
-use crate::error::{Error, TlsFilesError};
-
-// The DER-encoded object IDs of the extended key usage extension and its usages.
-const OID_EXTENDED_KEY_USAGE: &[u8] = &[0x06, 0x03, 0x55, 0x1d, 0x25];
-const OID_ANY_KEY_USAGE: &[u8] = &[0x06, 0x04, 0x55, 0x1d, 0x25, 0x00];
-const OID_SERVER_AUTH: &[u8] = &[0x06, 0x08, 0x2b, 0x06, 0x01, 0x05, 0x05, 0x07, 0x03, 0x01];
-const OID_CLIENT_AUTH: &[u8] = &[0x06, 0x08, 0x2b, 0x06, 0x01, 0x05, 0x05, 0x07, 0x03, 0x02];
+use crate::certificate::{CLIENT_AUTH, Certificate, SERVER_AUTH};
+use crate::error::TlsFilesError;
 
 /// Creates a verifier that checks server certificates against `anchors`.
 ///
@@ -43,7 +40,16 @@ pub(crate) fn server_cert_verifier(
     for anchor in &anchors {
         roots.add(anchor.clone())?;
     }
+    server_cert_verifier_with_roots(roots, anchors, provider)
+}
 
+/// Creates a verifier that checks server certificates against `roots`. Only `anchors`, which are
+/// among them, may have issued a CA certificate to a server.
+pub(crate) fn server_cert_verifier_with_roots(
+    roots: RootCertStore,
+    anchors: Vec<CertificateDer<'static>>,
+    provider: &Arc<CryptoProvider>,
+) -> Result<Arc<dyn ServerCertVerifier>, TlsFilesError> {
     let standard = WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::clone(provider));
     Ok(Arc::new(ServerCertificateVerifier {
         webpki_verifier: standard.build()?,
@@ -93,7 +99,7 @@ impl TrustAnchors {
         &self,
         error: &rustls::Error,
         certificate: &CertificateDer<'_>,
-        usage: &[u8],
+        usage: ObjectIdentifier,
     ) -> bool {
         let rustls::Error::InvalidCertificate(reason) = error else { return false };
 
@@ -106,12 +112,12 @@ impl TrustAnchors {
             }
             _ => false,
         };
-        is_trusted && allows_extended_key_usage(certificate.as_ref(), usage)
+        is_trusted && Certificate::parse(certificate).is_some_and(|it| it.allows_usage(usage))
     }
 
     /// Returns `true` if `certificate` is signed by an anchor that has no name constraints.
     fn has_signed_certificate(&self, certificate: &CertificateDer<'_>) -> bool {
-        let Some(signed) = CertificateSignatureParts::parse(certificate.as_ref()) else {
+        let Some(signed) = Certificate::parse(certificate) else {
             return false;
         };
         let matches_algorithm = |algorithm: &&&dyn SignatureVerificationAlgorithm| {
@@ -124,9 +130,7 @@ impl TrustAnchors {
             let Ok(issuer) = webpki::EndEntityCert::try_from(anchor) else { return false };
 
             let verifies_signature = |algorithm: &&dyn SignatureVerificationAlgorithm| {
-                issuer
-                    .verify_signature(*algorithm, signed.tbs_certificate, signed.signature)
-                    .is_ok()
+                issuer.verify_signature(*algorithm, &signed.signed_data, signed.signature).is_ok()
             };
             !has_name_constraints
                 && self.algorithms.iter().filter(matches_algorithm).any(verifies_signature)
@@ -170,13 +174,24 @@ fn map_short_key_error<T>(result: Result<T, rustls::Error>) -> Result<T, rustls:
     })
 }
 
-/// Returns `true` if a certificate allows `usage`, or does not restrict its extended key usage.
-///
-/// Searching the raw bytes for object IDs is sufficient, because the certificate is an anchor or is
-/// signed by one, so an attacker cannot choose its contents.
-fn allows_extended_key_usage(certificate: &[u8], usage: &[u8]) -> bool {
-    let contains_oid = |oid: &[u8]| certificate.windows(oid.len()).any(|window| window == oid);
-    !contains_oid(OID_EXTENDED_KEY_USAGE) || contains_oid(usage) || contains_oid(OID_ANY_KEY_USAGE)
+/// Returns `true` if `error` rejects only the name, and a wildcard such as `*.etcd` matches it.
+/// rustls checks the name last, after the chain and its name constraints.
+fn matches_short_wildcard(
+    error: &rustls::Error,
+    certificate: &CertificateDer<'_>,
+    name: &ServerName<'_>,
+) -> bool {
+    use CertificateError::{NotValidForName, NotValidForNameContext};
+    let (rustls::Error::InvalidCertificate(reason), ServerName::DnsName(name)) = (error, name)
+    else {
+        return false;
+    };
+    let name = name.as_ref().strip_suffix('.').unwrap_or(name.as_ref());
+    let Some((_, parent)) = name.split_once('.') else { return false };
+
+    matches!(reason, NotValidForName | NotValidForNameContext { .. })
+        && Certificate::parse(certificate)
+            .is_some_and(|it| it.lists_dns_name(&format!("*.{parent}")))
 }
 
 /// The standard server verifier, extended with [`TrustAnchors::accepts_despite_error`].
@@ -202,18 +217,17 @@ impl ServerCertVerifier for ServerCertificateVerifier {
             ocsp_response,
             now,
         );
-        match result {
+        let result = match result {
             Err(error)
-                if self.trust_anchors.accepts_despite_error(
-                    &error,
-                    end_entity,
-                    OID_SERVER_AUTH,
-                ) =>
+                if self.trust_anchors.accepts_despite_error(&error, end_entity, SERVER_AUTH) =>
             {
-                verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
-                Ok(ServerCertVerified::assertion())
+                verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)
             }
-            result => result,
+            result => result.map(drop),
+        };
+        match result {
+            Err(error) if !matches_short_wildcard(&error, end_entity, server_name) => Err(error),
+            _ => Ok(ServerCertVerified::assertion()),
         }
     }
 
@@ -260,11 +274,7 @@ impl ClientCertVerifier for ClientCertificateVerifier {
     ) -> Result<ClientCertVerified, rustls::Error> {
         match self.webpki_verifier.verify_client_cert(end_entity, intermediates, now) {
             Err(error)
-                if self.trust_anchors.accepts_despite_error(
-                    &error,
-                    end_entity,
-                    OID_CLIENT_AUTH,
-                ) =>
+                if self.trust_anchors.accepts_despite_error(&error, end_entity, CLIENT_AUTH) =>
             {
                 Ok(ClientCertVerified::assertion())
             }
@@ -295,139 +305,13 @@ impl ClientCertVerifier for ClientCertificateVerifier {
     }
 }
 
-// DER parsing for the certificate fields that rustls does not expose: the expiration time and the
-// signature.
-
-const MAX_CERTIFICATE_FILE_BYTES: u64 = 1 << 20;
-
-// The DER tags (X.690) of the fields that are parsed.
-const DER_TAG_SEQUENCE: u8 = 0x30;
-const DER_TAG_BIT_STRING: u8 = 0x03;
-const DER_TAG_VERSION: u8 = 0xa0;
-const DER_TAG_UTC_TIME: u8 = 0x17;
-const DER_TAG_GENERALIZED_TIME: u8 = 0x18;
-
-/// Returns the expiration time of the first certificate in a PEM file, in seconds since the Unix
-/// epoch.
-///
-/// # Errors
-/// Returns [`Error::File`] if the file cannot be read, and [`Error::Config`] if it contains no
-/// certificate.
-pub fn certificate_expires(path: &Path) -> Result<i64, Error> {
-    let file_error = |source| Error::File { path: path.to_owned(), source };
-    if path.metadata().map_err(file_error)?.len() > MAX_CERTIFICATE_FILE_BYTES {
-        return Err(file_error(std::io::Error::other("the file is too large")));
-    }
-    let pem = std::fs::read(path).map_err(file_error)?;
-
-    let no_certificate =
-        || Error::Config { what: format!("{} does not contain a certificate", path.display()) };
-    let certificate = CertificateDer::from_pem_slice(&pem).map_err(|_| no_certificate())?;
-    parse_not_after(certificate.as_ref()).ok_or_else(no_certificate)
-}
-
-/// Splits off the first DER value, and returns its tag, its content and the remaining bytes.
-fn split_der_value(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
-    let (tag, rest) = der.split_first()?;
-    let (length_byte, rest) = rest.split_first()?;
-    let (length, rest) = match length_byte {
-        0..=0x7f => (usize::from(*length_byte), rest),
-        0x81..=0x84 => {
-            let (length_bytes, rest) = rest.split_at_checked(usize::from(length_byte & 0x7f))?;
-            (length_bytes.iter().fold(0, |length, byte| length << 8 | usize::from(*byte)), rest)
-        }
-        _ => return None,
-    };
-    let (content, rest) = rest.split_at_checked(length)?;
-    Some((*tag, content, rest))
-}
-
-/// The signed portion of a certificate, with the issuer's signature and its algorithm.
-pub(crate) struct CertificateSignatureParts<'c> {
-    pub(crate) tbs_certificate: &'c [u8],
-    /// An `AlgorithmIdentifier` without its tag and length.
-    pub(crate) algorithm: &'c [u8],
-    pub(crate) signature: &'c [u8],
-}
-
-impl<'c> CertificateSignatureParts<'c> {
-    /// Splits a DER certificate into `tbsCertificate`, algorithm and signature (RFC 5280, 4.1).
-    pub(crate) fn parse(certificate: &'c [u8]) -> Option<Self> {
-        let (_, content, _) =
-            split_der_value(certificate).filter(|(tag, ..)| *tag == DER_TAG_SEQUENCE)?;
-        let (_, _, rest) = split_der_value(content)?;
-        let tbs_certificate = content.get(..content.len() - rest.len())?;
-        let (_, algorithm, rest) = split_der_value(rest)?;
-        let (_, bits, _) = split_der_value(rest).filter(|(tag, ..)| *tag == DER_TAG_BIT_STRING)?;
-
-        // A bit string starts with its number of unused bits, which must be 0 for a signature.
-        let signature = bits.strip_prefix(&[0])?;
-        Some(Self { tbs_certificate, algorithm, signature })
-    }
-}
-
-/// Returns the `notAfter` time of a DER certificate, in seconds since the Unix epoch.
-fn parse_not_after(certificate: &[u8]) -> Option<i64> {
-    let split_tagged =
-        |expected_tag, der| split_der_value(der).filter(|(tag, ..)| *tag == expected_tag);
-    let (_, content, _) = split_tagged(DER_TAG_SEQUENCE, certificate)?;
-    let (_, mut fields, _) = split_tagged(DER_TAG_SEQUENCE, content)?;
-
-    // Skip the optional version, the serial number, the algorithm and the issuer (RFC 5280, 4.1).
-    if let Some((_, _, after_version)) = split_tagged(DER_TAG_VERSION, fields) {
-        fields = after_version;
-    }
-    for _ in 0..3 {
-        fields = split_der_value(fields)?.2;
-    }
-
-    let (_, validity, _) = split_tagged(DER_TAG_SEQUENCE, fields)?;
-    let (_, _, after_not_before) = split_der_value(validity)?;
-    let (tag, not_after, _) = split_der_value(after_not_before)?;
-    parse_der_time(tag, std::str::from_utf8(not_after).ok()?)
-}
-
-/// Parses `YYMMDDHHMMSSZ` (1950 to 2049) or `YYYYMMDDHHMMSSZ` into seconds since the Unix epoch.
-fn parse_der_time(tag: u8, text: &str) -> Option<i64> {
-    let digits = text.strip_suffix('Z').filter(|text| text.bytes().all(|b| b.is_ascii_digit()))?;
-    let (year, rest) = match tag {
-        DER_TAG_UTC_TIME if digits.len() == 12 => {
-            let year: i64 = digits.get(..2)?.parse().ok()?;
-            (if year < 50 { 2000 + year } else { 1900 + year }, digits.get(2..)?)
-        }
-        DER_TAG_GENERALIZED_TIME if digits.len() == 14 => {
-            (digits.get(..4)?.parse().ok()?, digits.get(4..)?)
-        }
-        _ => return None,
-    };
-
-    let two_digits = |offset: usize| rest.get(offset..offset + 2)?.parse::<i64>().ok();
-    let month = two_digits(0)?;
-    let day = two_digits(2)?;
-    let seconds = two_digits(4)? * 3600 + two_digits(6)? * 60 + two_digits(8)?;
-    Some(days_since_epoch(year, month, day) * 86_400 + seconds)
-}
-
-/// Returns the number of days from the Unix epoch to a Gregorian date.
-const fn days_since_epoch(year: i64, month: i64, day: i64) -> i64 {
-    // Count years from March, so that the leap day is the last day of the year. An era is the
-    // 400-year cycle of the calendar.
-    let year = if month <= 2 { year - 1 } else { year };
-    let era = year.div_euclid(400);
-    let year_of_era = year.rem_euclid(400);
-    let months_since_march = (month + 9) % 12;
-    let day_of_year = (153 * months_since_march + 2) / 5 + day - 1;
-
-    era * 146_097 + year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year - 719_468
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
     use rcgen::{
         BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose as Purpose, GeneralSubtree,
-        IsCa, Issuer, KeyPair, NameConstraints,
+        IsCa, Issuer, KeyPair, NameConstraints, SanType,
     };
 
     use super::*;
@@ -589,33 +473,55 @@ mod tests {
     }
 
     #[test]
-    fn expiration_is_parsed_for_any_century_and_corrupt_der_does_not_panic() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("one.pem");
-        let cases = [((2027, 1, 1), 1_798_761_600), ((2028, 2, 29), 1_835_395_200)];
-        for ((year, month, day), expected) in
-            cases.into_iter().chain([((2075, 12, 31), 3_344_976_000), ((1970, 1, 1), 0)])
-        {
-            let mut params = CertificateParams::new(vec!["a".to_owned()]).unwrap();
-            params.not_before = rcgen::date_time_ymd(1960, 1, 1);
-            params.not_after = rcgen::date_time_ymd(year, month, day);
-            let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-            std::fs::write(&path, certificate.pem()).unwrap();
-            assert_eq!(certificate_expires(&path).unwrap(), expected, "{year}");
-
-            let der = certificate.der().to_vec();
-            for offset in 0..der.len() {
-                let mut corrupt = der.clone();
-                corrupt[offset] ^= 0xff;
-                let _ = (parse_not_after(&corrupt), parse_not_after(&der[..offset]));
-                let _ = (
-                    CertificateSignatureParts::parse(&corrupt),
-                    CertificateSignatureParts::parse(&der[..offset]),
-                );
+    fn wildcard_matches_exactly_one_label_of_a_trusted_certificate() {
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let cases = [
+            ("*.etcd", "member0.etcd", "", true),
+            ("*.ETCD", "Member0.etcd.", "", true),
+            ("*.etcd", "member0.etcd", "is a CA", true),
+            ("*.etcd.svc", "member0.etcd.svc", "", true),
+            ("*.etcd", "etcd", "", false),
+            ("*.etcd", "a.member0.etcd", "", false),
+            ("*.etcd", "member0.other", "", false),
+            ("m*.etcd", "member0.etcd", "", false),
+            ("*", "etcd", "", false),
+            ("*.*", "member0.etcd", "", false),
+            ("*.0.0.1", "127.0.0.1", "", false),
+            ("*.etcd", "member0.etcd", "expired", false),
+            ("*.etcd", "member0.etcd", "untrusted", false),
+            ("*.etcd", "member0.etcd", "for clients", false),
+            ("*.etcd", "member0.etcd", "not permitted", false),
+            ("*.etcd", "member0.etcd", "excluded", false),
+        ];
+        for (pattern, host, defect, is_valid) in cases {
+            let subtree = |name: &str, applies: bool| {
+                Vec::from_iter(applies.then(|| GeneralSubtree::DnsName(name.to_owned())))
+            };
+            let constrain = |params: &mut CertificateParams| {
+                params.distinguished_name.push(rcgen::DnType::CommonName, "CA");
+                params.name_constraints = Some(NameConstraints {
+                    permitted_subtrees: subtree("example.org", defect == "not permitted"),
+                    excluded_subtrees: subtree("etcd", defect == "excluded"),
+                });
+            };
+            let (mut anchor, certificate) = ca_and_certificate(constrain, |params| {
+                params.subject_alt_names = vec![SanType::DnsName(pattern.try_into().unwrap())];
+                if defect != "is a CA" {
+                    params.is_ca = IsCa::NoCa;
+                }
+                if defect == "for clients" {
+                    params.extended_key_usages = vec![Purpose::ClientAuth];
+                }
+            });
+            if defect == "untrusted" {
+                anchor = self_signed(constrain);
             }
-        }
 
-        std::fs::write(&path, "hello").unwrap();
-        assert!(certificate_expires(&path).is_err());
+            let now = time_at_day(if defect == "expired" { IN_2027 } else { IN_2026 });
+            let name = ServerName::try_from(host).unwrap();
+            let verifier = server_cert_verifier(vec![anchor], &provider).unwrap();
+            let result = verifier.verify_server_cert(&certificate, &[], &name, &[], now);
+            assert_eq!(result.is_ok(), is_valid, "{pattern} for {host}, {defect}: {result:?}");
+        }
     }
 }

@@ -19,6 +19,7 @@
 //! - [`secrets`]: redaction of secrets from text before it is displayed, stored or sent.
 //! - [`diagnose`], [`io`]: traits that let independent crates explain errors, report progress and
 //!   read bytes at an offset.
+//! - [`file_watch`]: the timeout and the error record for an agent's local files.
 //! - [`pb`]: the protobuf messages of etcd that etcdr uses, and the messages of the agent's admin
 //!   API. The `.proto` files were written for etcdr, with etcd's field numbers. The generated code
 //!   is committed.
@@ -85,6 +86,7 @@ pub mod stream;
 pub mod backoff;
 pub mod diagnose;
 pub mod escape;
+pub mod file_watch;
 pub mod io;
 pub mod message;
 pub mod secrets;
