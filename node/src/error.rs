@@ -248,6 +248,22 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns `true` if the cause is this client's credentials or TLS settings, so that the error
+    /// is no sign that etcd is down.
+    #[must_use]
+    pub const fn is_access_problem(&self) -> bool {
+        match self {
+            // These faults are etcd's own, or also occur while it exits.
+            Self::Tls { fault, .. } => {
+                !matches!(fault, TlsFault::ServerExpired | TlsFault::NotTls | TlsFault::Other)
+            }
+            _ => matches!(
+                self,
+                Self::Unauthenticated { .. } | Self::Denied { .. } | Self::File { .. }
+            ),
+        }
+    }
+
     /// Returns `true` if a new authentication token may fix this error.
     pub(crate) const fn is_stale_auth_token(&self) -> bool {
         matches!(self, Self::Unauthenticated { stale_token: true, .. })

@@ -22,7 +22,12 @@ pub(super) fn write_change_archive_section(html: &mut Html, report: &StatusRepor
             html.push_markup(
                 "<span class=\"bad\"><span class=\"pill\">Not archiving</span></span>",
             );
-            if !report.has_warning(&["stream.late", "store.failed", "member.own_down"]) {
+            if !report.has_warning(&[
+                "stream.late",
+                "store.failed",
+                "member.own_down",
+                "member.no_access",
+            ]) {
                 html.push_text_between("<span>", error, "</span>");
             }
         }

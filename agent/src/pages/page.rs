@@ -1,6 +1,7 @@
 //! Renders the status page. The most important information comes first, and no state is conveyed by
 //! color alone.
 
+use etcdr_operations::capture::parse_alarm;
 use etcdr_schemas::report::{BreakReport, CopyStatus, MemberStatus, StatusReport};
 
 use super::format::{bytes, moment, relative, span};
@@ -456,11 +457,15 @@ const fn replica_class_and_label(replica: &CopyStatus) -> (&'static str, &'stati
 fn is_member_error_reported(report: &StatusReport, member: &MemberStatus, error: &str) -> bool {
     if member.answered {
         // etcd lists alarms among a member's errors, but the `member.errors` warning omits them.
-        return report.has_warning(&["member.errors"]) && !error.contains("alarm:");
+        return report.has_warning(&["member.errors"]) && parse_alarm(error).is_none();
     }
 
     let all_down = report.members.iter().all(|other| !other.answered);
-    report.has_warning(&[if member.own || all_down { "member.own_down" } else { "member.down" }])
+    if member.own || all_down {
+        report.has_warning(&["member.own_down", "member.no_access"])
+    } else {
+        report.has_warning(&["member.down"])
+    }
 }
 
 /// Returns `true` if a warning already reports why this replica is behind.

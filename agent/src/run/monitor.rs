@@ -72,7 +72,7 @@ async fn probe_members(shared: &SharedState) -> Vec<ObservedMember> {
 
     let probe = async {
         let members = Members::new(shared.settings().own_member()?);
-        Ok::<_, Error>(members.probe(&previous).await?)
+        Ok::<_, etcdr_operations::Error>(members.probe(&previous).await?)
     };
     let reason = match tokio::time::timeout(MEMBER_PROBE_TIMEOUT, probe).await {
         Ok(Ok(Probe { members, alarms })) => {
@@ -80,7 +80,7 @@ async fn probe_members(shared: &SharedState) -> Vec<ObservedMember> {
             shared.emit_event(&Event::Alarms(alarms));
             return members;
         }
-        Ok(Err(error)) => error.to_string(),
+        Ok(Err(error)) => ObservedMember::describe_failure(&error),
         Err(_) => format!("timed out after {} s", MEMBER_PROBE_TIMEOUT.as_secs()),
     };
 

@@ -254,6 +254,15 @@ pub(super) static LOCAL_MEMBER_DOWN: WarningKind = urgent_kind("member.own_down"
 })
 .with_explained_causes(&[WarningCause::EtcdFailure]);
 
+pub(super) static LOCAL_MEMBER_NO_ACCESS: WarningKind = urgent_kind("member.no_access", || {
+    message![
+        "Correct the credentials and certificates under etcd.*, then run ",
+        Subcommand::ConfigCheck,
+        "."
+    ]
+})
+.with_explained_causes(&[WarningCause::EtcdFailure]);
+
 /// Returns the advice to show when no member responds.
 pub(super) fn no_member_advice() -> Message {
     message![

@@ -213,6 +213,9 @@ fn no_reachable_member_reason(
     }
 
     let local = state.members.iter().find(|member| member.own);
+    if let Some(cause) = local.and_then(ObservedMember::access_problem) {
+        return Some((LOCAL_MEMBER_NO_ACCESS.code, format!("no access to etcd: {cause}")));
+    }
     let error = local
         .and_then(|local| local.state.as_ref().err())
         .map_or("no status available", String::as_str);

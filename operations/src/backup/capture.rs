@@ -40,7 +40,7 @@ pub(crate) use agreement::{HashResponse, MemberHash, compare_hashes};
 pub use attempt::{may_retry, unsigned_warning};
 pub(crate) use hash_requests::caches_compaction_hashes;
 pub use hash_requests::hash_at;
-pub use health::{ReachError, connect_to_member, reported_alarms};
+pub use health::{ReachError, connect_to_member, parse_alarm, reported_alarms};
 pub use pace::Pace;
 pub use policy::AgreementPolicy;
 pub use query::ETCD_QUERY_TIMEOUT;

@@ -276,7 +276,28 @@ pub struct ObservedMember {
     pub state: Result<MemberState, String>,
 }
 
+/// The start of the error of a member that etcdr may not query.
+const NO_ACCESS_PREFIX: &str = "no access: ";
+
 impl ObservedMember {
+    /// Returns the text to store in [`Self::state`] for a failed query.
+    #[must_use]
+    pub fn describe_failure(error: &crate::Error) -> String {
+        let is_access_problem = match error {
+            crate::Error::Node(error) => error.is_access_problem(),
+            // The password file cannot be read.
+            error => matches!(error, crate::Error::Local { .. }),
+        };
+        format!("{}{error}", if is_access_problem { NO_ACCESS_PREFIX } else { "" })
+    }
+
+    /// Returns the cause if the query failed because of etcdr's credentials or TLS settings, which
+    /// says nothing about the member's health.
+    #[must_use]
+    pub fn access_problem(&self) -> Option<&str> {
+        self.state.as_ref().err()?.strip_prefix(NO_ACCESS_PREFIX)
+    }
+
     /// Converts this entry to a [`Member`] that can be connected to. The peer URLs are left empty.
     #[must_use]
     pub fn member(&self) -> Member {
@@ -427,26 +448,10 @@ impl Members {
     }
 
     /// Queries a member's state. An error is converted to text, because it is only stored and
-    /// displayed, and no decision depends on its type.
+    /// displayed.
     async fn query_state(&self, member: &Member) -> Result<MemberState, String> {
-        self.query_status(member).await.map(state_from_status).map_err(|error| error.to_string())
-    }
-
-    /// Queries a member's status, and checks that the response is from that member.
-    async fn query_status(&self, member: &Member) -> Result<Status, ReachError> {
-        let query = async {
-            let (client, _) = capture::connect_to_member(member, &self.connect_options).await?;
-            let status = client.status().await?;
-            Ok::<_, ReachError>((client, status))
-        };
-        let response = tokio::time::timeout(ETCD_QUERY_TIMEOUT, query).await;
-        let (client, status) = response.unwrap_or(Err(ReachError::Late))?;
-
-        if status.member_id == member.id {
-            Ok(status)
-        } else {
-            Err(ReachError::Other(client.endpoint().to_owned(), status.member_id))
-        }
+        let reached = capture::health::probe_member(member, &self.connect_options).await;
+        reached.map(|reached| state_from_status(reached.status)).map_err(|error| error.to_string())
     }
 
     /// Connects to the given member.

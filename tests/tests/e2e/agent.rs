@@ -4,6 +4,7 @@
 //! fail and recover. Each scheduled run must produce one snapshot, and every snapshot must be
 //! intact.
 
+mod access;
 mod back_off;
 mod clock;
 mod conditional_writes;

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_operations::capture::parse_alarm;
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::Alarm;
 use etcdr_schemas::report::{CertificateStatus, QuotaStatus};
@@ -37,6 +38,21 @@ impl ObservedState {
         self.local_cluster_id = cluster_of(members).or(self.local_cluster_id);
         self.detect_rollback(now);
 
+        let local = self.members.iter().find(|member| member.own);
+        let access_problem = local.and_then(ObservedMember::access_problem);
+        match access_problem {
+            Some(cause) => {
+                let text = format!("The agent has no access to etcd: {cause}");
+                self.active_warnings.raise(&kinds::LOCAL_MEMBER_NO_ACCESS, "", text, now);
+                self.active_warnings.clear_kind(&kinds::LOCAL_MEMBER_DOWN);
+            }
+            None => self.active_warnings.clear_kind(&kinds::LOCAL_MEMBER_NO_ACCESS),
+        }
+        self.update_member_conditions(now);
+    }
+
+    /// Raises or clears the conditions that result from each member's response.
+    fn update_member_conditions(&mut self, now: DateTime<Utc>) {
         let all_unreachable = self.members.iter().all(|member| member.state.is_err());
         let all_of_several_unreachable = all_unreachable && self.members.len() > 1;
         for member in &self.members {
@@ -46,7 +62,7 @@ impl ObservedState {
                     self.active_warnings.clear(&kinds::MEMBER_DOWN, member.id);
                     self.active_warnings.clear(&kinds::LOCAL_MEMBER_DOWN, member.id);
                     // Alarms are reported by a separate warning.
-                    let errors = state.errors.iter().filter(|error| !error.contains("alarm:"));
+                    let errors = state.errors.iter().filter(|error| parse_alarm(error).is_none());
                     let errors: Vec<&str> = errors.map(String::as_str).collect();
                     if errors.is_empty() {
                         self.active_warnings.clear(&kinds::MEMBER_ERRORS, member.id);
@@ -64,6 +80,7 @@ impl ObservedState {
                         );
                     }
                 }
+                Err(_) if member.access_problem().is_some() => {}
                 Err(error) if member.own && all_of_several_unreachable => {
                     let text = format!("All etcd members are unreachable. Local member: {error}");
                     let advice = kinds::no_member_advice();

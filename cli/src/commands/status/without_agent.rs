@@ -24,7 +24,7 @@ enum EtcdAvailability {
     Serving,
     /// etcd cannot be queried, or has lost quorum.
     Unavailable,
-    /// etcd was not queried, because no connection is configured.
+    /// etcd was not queried, because no connection is configured or etcdr has no access.
     Unchecked,
 }
 
@@ -125,6 +125,14 @@ async fn check_etcd_availability(settings: &Settings) -> (EtcdAvailability, Vec<
     }
 
     let problem = match probe_etcd(settings).await {
+        Err(etcdr_operations::Error::Node(error)) if error.is_access_problem() => {
+            let text =
+                message![format!("no access to etcd: {error}. Run "), Subcommand::ConfigCheck];
+            return (
+                EtcdAvailability::Unchecked,
+                vec![NoticeKind::StatusEtcdUnavailable.with(text)],
+            );
+        }
         Err(error) => format!("cannot query etcd: {error}"),
         Ok(Probe { members, alarms }) => match quorum_of(&members) {
             Some(quorum) if !quorum.held => format!("etcd has {quorum}"),

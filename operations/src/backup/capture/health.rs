@@ -6,7 +6,9 @@
 use etcdr_node::{Client, ConnectOptions, Error as NodeError, Status};
 use etcdr_schemas::manifest::{Alarm, Member};
 use etcdr_schemas::{MemberId, Notice, NoticeKind, Quorum, Revision};
+use futures_util::StreamExt as _;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 
 use super::query::{ETCD_QUERY_TIMEOUT, FailedQuery, OptionalEtcdQuery, run_optional_query};
 use super::quorum::{self, ReadOutcome, VoterResponses};
@@ -14,7 +16,7 @@ use super::source::SourceMember;
 use super::v2_store;
 
 /// The maximum number of client URLs to try for each member.
-const MAX_CLIENT_URLS: usize = 8;
+pub(crate) const MAX_CLIENT_URLS: usize = 8;
 
 /// The maximum number of members to query. etcd recommends at most seven members.
 const MAX_QUERIED_MEMBERS: usize = 32;
@@ -124,7 +126,7 @@ pub(crate) async fn query_health(source: &SourceMember) -> ClusterHealth {
     warnings.extend(alarms.iter().map(Alarm::notice));
     for error in status.map_or(&[][..], |status| &status.errors) {
         // Alarms and lost quorum are reported separately.
-        if !error.contains(ALARM_PREFIX) && !error.contains("no leader") {
+        if parse_alarm(error).is_none() && !error.contains("no leader") {
             warnings.push(NoticeKind::MemberErrors.with(format!("etcd reports: {error}")));
         }
     }
@@ -168,18 +170,19 @@ async fn query_alarms(source: &SourceMember) -> Result<Vec<Alarm>, FailedQuery> 
 
 const NO_LEADER_REASON: &str = "the member has no leader";
 
-/// The prefix of the alarm type in a member's status errors (etcd's `AlarmMember` in text form).
-const ALARM_PREFIX: &str = "alarm:";
-
 /// Parses the alarms from a member's status errors. Unlike listing alarms, this needs no quorum.
 #[must_use]
 pub fn reported_alarms(status: &Status) -> Vec<Alarm> {
-    let parse_alarm = |error: &String| {
-        let (member_id, rest) = error.trim().strip_prefix("memberID:")?.split_once(' ')?;
-        let kind = rest.trim().strip_prefix(ALARM_PREFIX)?;
-        Some(Alarm { member_id: MemberId(member_id.parse().ok()?), kind: kind.to_owned() })
-    };
-    status.errors.iter().filter_map(parse_alarm).collect()
+    status.errors.iter().filter_map(|error| parse_alarm(error)).collect()
+}
+
+/// Parses etcd's `AlarmMember` in text form, such as `memberID:7 alarm:CORRUPT`. The text omits a
+/// member ID of 0, which etcd uses if it cannot tell which member is corrupt.
+#[must_use]
+pub fn parse_alarm(error: &str) -> Option<Alarm> {
+    let field = |name: &str| error.split_whitespace().find_map(|word| word.strip_prefix(name));
+    let member_id = field("memberID:").map_or(Some(0), |id| id.parse().ok())?;
+    Some(Alarm { member_id: MemberId(member_id), kind: field("alarm:")?.to_owned() })
 }
 
 /// Returns the linearizable revision or, if that read failed, the highest revision of the other
@@ -220,17 +223,7 @@ async fn query_other_members(
         members.iter().filter(|member| Some(member.id) != source_id).take(MAX_QUERIED_MEMBERS);
     let queries = others.map(|member| async move {
         let query = OptionalEtcdQuery::MemberStatus(member.id);
-        let request = async {
-            let (client, options) = connect_to_member(member, &source.options).await?;
-            let status = client.status().await?;
-            if status.member_id == member.id {
-                Ok(ReachableMember { client, options, status })
-            } else {
-                Err(ReachError::Other(options.endpoint, status.member_id))
-            }
-        };
-        let result = tokio::time::timeout(ETCD_QUERY_TIMEOUT, request).await;
-        let result = result.unwrap_or(Err(ReachError::Late));
+        let result = probe_member(member, &source.options).await;
         result.map_err(|error| FailedQuery::new(query, error.to_string()))
     });
 
@@ -268,28 +261,49 @@ pub enum ReachError {
     Removed,
 }
 
-/// Connects to a member, trying its client URLs in order.
+/// Connects to a member at whichever of its client URLs responds first.
 ///
 /// # Errors
-/// Returns the error for the last URL tried, or the reason why the member has no client URL.
+/// Returns the error of the URL that got furthest, or the reason why the member has no client URL.
 pub async fn connect_to_member(
     member: &Member,
     options: &ConnectOptions,
 ) -> Result<(Client, ConnectOptions), ReachError> {
-    let mut last_error = match member.name.as_str() {
-        "" => ReachError::NotStarted,
-        _ => ReachError::NoUrl,
-    };
+    probe_member(member, options).await.map(|reached| (reached.client, reached.options))
+}
 
+/// Queries a member's status at all of its client URLs at once, because some may be unroutable from
+/// this host, and a loopback URL may lead to another member.
+pub(crate) async fn probe_member(
+    member: &Member,
+    options: &ConnectOptions,
+) -> Result<ReachableMember, ReachError> {
+    let query = |url: &String| {
+        let options = options.with_endpoint(url);
+        tokio::time::timeout(ETCD_QUERY_TIMEOUT, async move {
+            let client = Client::connect(&options).await?;
+            let status = client.status().await?;
+            if status.member_id != member.id {
+                return Err(ReachError::Other(options.endpoint, status.member_id));
+            }
+            Ok(ReachableMember { client, options, status })
+        })
+    };
+    let mut queries = FuturesUnordered::new();
     for url in member.client_urls.iter().take(MAX_CLIENT_URLS) {
-        let mut options = options.with_endpoint(url);
-        options.dial_timeout = options.dial_timeout.min(ETCD_QUERY_TIMEOUT);
-        match Client::connect(&options).await {
-            Ok(client) => return Ok((client, options)),
-            Err(error) => last_error = error.into(),
+        queries.push(query(url));
+    }
+
+    let mut failure =
+        if member.name.is_empty() { ReachError::NotStarted } else { ReachError::NoUrl };
+    while let Some(result) = queries.next().await {
+        match result.unwrap_or(Err(ReachError::Late)) {
+            Ok(reached) => return Ok(reached),
+            Err(_) if matches!(&failure, ReachError::Node(error) if error.is_access_problem()) => {}
+            Err(error) => failure = error,
         }
     }
-    Err(last_error)
+    Err(failure)
 }
 
 #[cfg(test)]
@@ -300,7 +314,12 @@ mod tests {
 
     #[test]
     fn alarms_are_parsed_from_member_status() {
-        let errors = ["memberID:7 alarm:CORRUPT ", "etcdserver: no leader", "memberID:x alarm:Y"];
+        let errors = [
+            "memberID:7 alarm:CORRUPT ",
+            "etcdserver: no leader",
+            "memberID:x alarm:Y",
+            "alarm:CORRUPT ",
+        ];
         let status = Status {
             cluster_id: ClusterId(1),
             member_id: MemberId(1),
@@ -317,7 +336,7 @@ mod tests {
             errors: errors.map(str::to_owned).to_vec(),
         };
 
-        let alarm = Alarm { member_id: MemberId(7), kind: "CORRUPT".to_owned() };
-        assert_eq!(reported_alarms(&status), [alarm]);
+        let alarm = |id| Alarm { member_id: MemberId(id), kind: "CORRUPT".to_owned() };
+        assert_eq!(reported_alarms(&status), [alarm(7), alarm(0)]);
     }
 }

@@ -11,6 +11,7 @@ use etcdr_schemas::{MemberId, Revision, Subcommand};
 
 use super::{MemberState, ObservedMember};
 
+use crate::backup::capture::parse_alarm;
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
 pub use crate::deprecated::{Situation, compact_at, may_begin};
@@ -171,7 +172,8 @@ fn require_healthy(members: &[ObservedMember]) -> Result<Vec<(MemberId, &MemberS
         let state = member.state.as_ref();
         let state = state.map_err(|error| Refusal::Unreachable(id, error.clone()))?;
         // etcd also lists its alarms among the status errors, and NOSPACE is allowed.
-        if let Some(error) = state.errors.iter().find(|error| !error.contains("NOSPACE")) {
+        let is_nospace = |error: &str| parse_alarm(error).is_some_and(|it| it.kind == "NOSPACE");
+        if let Some(error) = state.errors.iter().find(|error| !is_nospace(error)) {
             return Err(Refusal::Complains(id, error.clone()));
         }
         states.push((id, state));

@@ -14,6 +14,7 @@ use reqwest::Url;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use crate::backup::capture::health::{MAX_CLIENT_URLS, reported_alarms};
 use crate::recovery::records::RecordEvidence;
 
 /// The etcd key of the `kube-system` namespace, whose UID identifies a Kubernetes cluster. etcd's
@@ -128,7 +129,7 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// Returns the member's first client URL, or an empty string if it has none.
+    /// Returns the client URL at which the member was observed, or an empty string if it has none.
     pub(super) fn client_url(&self) -> &str {
         self.member.client_urls.first().map_or("", String::as_str)
     }
@@ -154,16 +155,42 @@ pub(super) fn merge_member_lists(listed: impl IntoIterator<Item = Member>) -> Ve
     merged
 }
 
-/// Queries the state of all `members` concurrently.
+/// Queries the state of all `members` concurrently, at each of their client URLs.
 pub(super) async fn query_peers(connect: &ConnectOptions, members: Vec<Member>) -> Vec<Peer> {
-    let query_peer = async |member: Member| {
-        let state = match member.client_urls.first() {
-            Some(url) => query_member_state(&connect.with_endpoint(url)).await,
-            None => MemberState::Unreachable,
-        };
+    let query_peer = async |mut member: Member| {
+        let urls = member.client_urls.iter().take(MAX_CLIENT_URLS);
+        let options: Vec<_> = urls.map(|url| connect.with_endpoint(url)).collect();
+        let states = join_all(options.iter().map(query_member_state)).await;
+
+        let best = states.into_iter().enumerate().min_by_key(|(_, state)| rank(state, &member));
+        let (index, state) = best.unwrap_or((0, MemberState::Unreachable));
+        member
+            .client_urls
+            .get_mut(..=index)
+            .unwrap_or_default()
+            .rotate_right(usize::from(index > 0));
         Peer { member, state, is_former_member: false }
     };
     join_all(members.into_iter().map(query_peer)).await
+}
+
+/// Ranks the states at the client URLs of `member`, the most informative first.
+fn rank(state: &MemberState, member: &Member) -> u8 {
+    // A loopback URL leads to this host's member. After a restore, only the peer URLs still match.
+    let is_other_member = state.status().is_some_and(|status| {
+        let responder = status.members.iter().find(|listed| listed.id == status.member_id);
+        status.member_id != member.id && responder.is_some_and(|it| !is_same_host(it, member))
+    });
+    match state {
+        _ if is_other_member => 6,
+        MemberState::Serving(_) => 0,
+        MemberState::NoQuorum(_) => 1,
+        MemberState::NotReady => 2,
+        MemberState::Unqueryable(_) => 3,
+        // A refusal at one address does not prove that the member is down at an unreachable one.
+        MemberState::Unreachable => 4,
+        MemberState::ConnectionRefused => 5,
+    }
 }
 
 /// Queries the state of the member at `connect.endpoint`.
@@ -225,7 +252,7 @@ async fn read_status(connect: &ConnectOptions) -> Result<MemberState, NodeError>
         raft_term: response.raft_term,
         raft_index: response.raft_index,
         cluster_uid: cluster_uid(&client).await,
-        alarms: response.errors.iter().filter_map(|error| parse_alarm(error)).collect(),
+        alarms: reported_alarms(&response),
         members: client.member_list(false).await.unwrap_or_default(),
         records: RecordEvidence::default(),
     };
@@ -246,14 +273,6 @@ async fn cluster_uid(client: &Client) -> Option<String> {
 /// Returns the UID of a stored Kubernetes object, or `None` if the object is encrypted.
 pub(super) fn object_uid(value: &[u8]) -> Option<String> {
     Some(Metadata::parse(value).uid).filter(|uid| !uid.is_empty())
-}
-
-/// Parses an alarm such as `memberID:7 alarm:CORRUPT` from the errors in a member's status. Unlike
-/// the alarm list, the status is available without quorum.
-fn parse_alarm(error: &str) -> Option<Alarm> {
-    let field = |name: &str| error.split_whitespace().find_map(|word| word.strip_prefix(name));
-    let member_id = field("memberID:").and_then(|id| id.parse().ok()).unwrap_or(0);
-    Some(Alarm { member_id: MemberId(member_id), kind: field("alarm:")?.to_owned() })
 }
 
 #[cfg(test)]
@@ -282,16 +301,27 @@ mod tests {
         );
     }
 
-    #[test]
-    fn parse_alarm_reads_status_errors() {
-        let cases = [
-            ("memberID:7 alarm:NOSPACE ", Some((7, "NOSPACE"))),
-            ("alarm:CORRUPT", Some((0, "CORRUPT"))),
-            ("etcdserver: no leader", None),
+    #[tokio::test]
+    async fn peer_is_observed_at_whichever_client_url_responds() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (open, closed) =
+            (format!("http://{}", listener.local_addr().unwrap()), "http://127.0.0.1:1");
+        let mut connect = ConnectOptions::new(closed);
+        connect.dial_timeout = Duration::from_millis(200);
+        connect.command_timeout = connect.dial_timeout;
+
+        let cases: [(&[&str], &str, &str); 4] = [
+            (&[closed, &open], "not_ready", &open),
+            (&[&open, closed], "not_ready", &open),
+            (&[closed], "refused", closed),
+            (&[], "unreachable", ""),
         ];
-        for (error, expected) in cases {
-            let alarm = parse_alarm(error);
-            assert_eq!(alarm.as_ref().map(|alarm| (alarm.member_id.0, &*alarm.kind)), expected);
+        for (urls, code, url) in cases {
+            let client_urls = urls.iter().map(ToString::to_string).collect();
+            let (id, name, peer_urls) = (MemberId(1), "m".to_owned(), Vec::new());
+            let member = Member { id, name, peer_urls, client_urls, learner: false };
+            let peer = query_peers(&connect, vec![member]).await.remove(0);
+            assert_eq!((peer.state.code(), peer.client_url()), (code, url), "{urls:?}");
         }
     }
 }
