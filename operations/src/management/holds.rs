@@ -90,8 +90,16 @@ impl Target<'_> {
             return Ok(Release::Released { remaining: remaining.map(Box::new) });
         }
 
-        // An unreadable hold has no known owner, so it is released by snapshot ID alone.
-        if holds.is_empty() && point_in_time.is_none() && owner.is_none() {
+        // An unreadable hold has no known owner, so it is released by snapshot ID alone. A valid
+        // one that no user owns is the archive's.
+        if holds.is_empty()
+            && point_in_time.is_none()
+            && owner.is_none()
+            && !matches!(
+                repository.hold_of(cluster, &snapshot, now).await?,
+                Some(HoldState::Holds(_))
+            )
+        {
             Memory::from_settings(settings).forget_hold(&snapshot);
             if repository.release(cluster, &snapshot).await? {
                 return Ok(Release::Released { remaining: None });

@@ -360,3 +360,17 @@ fn prune_keeps_snapshot_needed_after_missing_segment() {
         live_hash
     );
 }
+
+#[test]
+fn release_leaves_the_hold_that_the_archive_placed() {
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
+    wait_for_archive(&cluster, &agents);
+    agents[0].kill();
+
+    let base = backup.snapshot_ids().remove(0);
+    let hold = backup.object_path(&format!("default/holds/{base}.json"));
+    let before = std::fs::read(&hold).unwrap();
+    backup.run(&["snapshot", "hold", &base, "--release"]).assert_code(3);
+    assert_eq!(std::fs::read(&hold).unwrap(), before);
+}
