@@ -363,6 +363,21 @@ impl Inventory {
 }
 
 impl Repository {
+    /// Like [`Inventory::orphans`], but also recognizes a deleted snapshot's data under a staging
+    /// key, where it stays on backends that cannot rename objects.
+    ///
+    /// # Errors
+    /// Returns [`Error::Store`] if the storage backend fails.
+    pub async fn orphans(
+        &self,
+        cluster: &ClusterName,
+        inventory: &Inventory,
+        grace: Grace,
+    ) -> Result<Orphans> {
+        let deletions = self.match_data_to_tombstones(cluster, inventory).await?;
+        Ok(inventory.find_orphaned_objects(&deletions, grace))
+    }
+
     /// Matches all snapshot data to tombstones. If any data is under a staging key, the tombstones
     /// are read, because only they link that key to a snapshot.
     pub(crate) async fn match_data_to_tombstones(

@@ -564,6 +564,9 @@ fn report_is_printed_even_if_it_cannot_be_stored() {
     assert_eq!(output.json()["totals"]["good"], 3);
     assert_eq!(s3.object_keys(), objects_before);
 
+    let stopped_early = backup.run(&["audit", "--max-bytes", "1"]).assert_code(3).stdout_text();
+    assert!(stopped_early.contains("remaining") && !stopped_early.contains("--resume"));
+
     backup.run(&["audit", "--no-report"]).assert_ok();
     assert_eq!(s3.object_keys(), objects_before);
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use etcdr_operations::audit::kinds;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
     AuditOutcome, AuditReader, AuditReport, AuditResult, AuditSet, AuditState, AuditVerdict,
@@ -203,6 +204,7 @@ fn describe_audit_progress(report: &AuditReport, is_stored: bool) -> String {
         AuditState::Interrupted => "interrupted",
         AuditState::Running => "killed or still running",
     };
-    let advice = if is_stored { ": continue with --resume" } else { "" };
+    let has_failed = report.findings.iter().any(|it| it.code == kinds::REPORT_UNWRITTEN.code);
+    let advice = if is_stored && !has_failed { ": continue with --resume" } else { "" };
     format!("{state}, {} remaining{advice}", report.pending.len())
 }

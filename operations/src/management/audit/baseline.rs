@@ -205,7 +205,8 @@ async fn check_metadata(
     findings.extend(gone.iter().map(compare::deleted_snapshot_finding));
 
     let grace = Grace { now, age: request.limits.grace };
-    let orphans = compare::orphaned_snapshot_data(&inventory, grace);
+    let orphans =
+        compare::orphaned_snapshot_data(repository.orphans(cluster, &inventory, grace).await?);
     recheck_orphaned_data(repository, cluster, orphans, &gone, &mut findings).await?;
     findings.extend(compare::leftover_object_findings(cluster, &inventory, grace));
     findings.add_unlisted_count(

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use etcdr_repository::inventory::{Certainty, MAX_UNKNOWN_KEYS, OrphanImage};
+use etcdr_repository::inventory::{Certainty, MAX_UNKNOWN_KEYS, OrphanImage, Orphans};
 use etcdr_repository::{ClusterObjects, Grace, Inventory, Ledger, StoredObject, layout};
 use etcdr_schemas::report::Finding;
 use etcdr_schemas::{ClusterName, SnapshotId};
@@ -81,8 +81,8 @@ pub(super) fn confirm_mismatch(
 
 /// Returns the snapshot data that no manifest refers to and that is older than the grace period.
 /// Data that may belong to an unusable manifest is excluded.
-pub(super) fn orphaned_snapshot_data(inventory: &Inventory, grace: Grace) -> Vec<OrphanImage> {
-    let images = inventory.orphans(grace).images.into_iter();
+pub(super) fn orphaned_snapshot_data(orphans: Orphans) -> Vec<OrphanImage> {
+    let images = orphans.images.into_iter();
     images.filter(|image| image.old && image.certainty != Certainty::Unknown).collect()
 }
 
@@ -250,11 +250,11 @@ mod tests {
             let differing = expected.iter().filter(|(n, size)| listed.get(n) != Some(size));
             prop_assert_eq!(mismatched, differing.map(|(n, _)| id(*n)).collect::<BTreeSet<_>>());
 
-            let orphans = orphaned_snapshot_data(&inventory, grace(60));
+            let orphans = orphaned_snapshot_data(inventory.orphans(grace(60)));
             let orphaned: BTreeSet<_> = orphans.into_iter().map(|orphan| orphan.snapshot).collect();
             let extra = listed.keys().filter(|n| !expected.contains_key(n));
             prop_assert_eq!(orphaned, extra.map(|n| Some(id(*n))).collect::<BTreeSet<_>>());
-            prop_assert!(orphaned_snapshot_data(&inventory, grace(20)).is_empty());
+            prop_assert!(orphaned_snapshot_data(inventory.orphans(grace(20))).is_empty());
         }
     }
 
@@ -264,16 +264,16 @@ mod tests {
         let mut inventory = inventory(&sizes, &sizes);
         inventory.entries.remove(&id(2));
         inventory.incomplete = true;
-        assert_eq!(orphaned_snapshot_data(&inventory, grace(60)), []);
+        assert_eq!(orphaned_snapshot_data(inventory.orphans(grace(60))), []);
 
         // The data of another snapshot that has no manifest at all is still an orphan.
         inventory.entries.remove(&id(1));
         inventory.objects.ids.retain(|listed| *listed != id(1));
-        assert_eq!(orphaned_snapshot_data(&inventory, grace(60)).len(), 1);
+        assert_eq!(orphaned_snapshot_data(inventory.orphans(grace(60))).len(), 1);
 
         // A manifest that could not be read might refer to any data, so nothing is an orphan.
         inventory.unread = true;
-        assert_eq!(orphaned_snapshot_data(&inventory, grace(60)), []);
+        assert_eq!(orphaned_snapshot_data(inventory.orphans(grace(60))), []);
     }
 
     #[test]
@@ -285,7 +285,7 @@ mod tests {
         let counts_after = |inventory: &Inventory, minutes| {
             let leftovers =
                 leftover_object_findings(&ClusterName::default(), inventory, grace(minutes)).len();
-            (orphaned_snapshot_data(inventory, grace(minutes)).len(), leftovers)
+            (orphaned_snapshot_data(inventory.orphans(grace(minutes))).len(), leftovers)
         };
 
         // A year has passed on the local clock, but only ten minutes on the storage backend's

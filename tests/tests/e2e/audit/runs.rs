@@ -258,3 +258,24 @@ fn audit_prints_a_table_and_accepts_an_empty_repository() {
         assert!(help.contains(word), "{word} is not in:\n{help}");
     }
 }
+
+/// Where objects cannot be renamed, snapshot data keeps the key under which it was uploaded.
+#[test]
+fn deleted_data_under_a_staging_key_is_not_an_abandoned_upload() {
+    let backup = BackupFixture::new();
+    let id = import_snapshots(&backup, 2).remove(0);
+    let parts: Vec<_> = id.split('-').collect();
+    let (name, staged) = (format!("{id}.db.zst.age"), format!("{}-{}.part", parts[0], parts[2]));
+    let [image, part] =
+        [&name, &staged].map(|it| backup.object_path(&format!("default/images/{it}")));
+    std::fs::rename(image, &part).unwrap();
+    let long_ago = std::time::UNIX_EPOCH + Duration::from_secs(1_700_000_000);
+    std::fs::File::open(part).unwrap().set_modified(long_ago).unwrap();
+    let manifest = backup.object_path(&format!("default/manifests/{id}.json"));
+    let text = std::fs::read_to_string(&manifest).unwrap().replace(&name, &staged);
+    std::fs::write(manifest, text).unwrap();
+
+    backup.run(&["snapshot", "delete", &id, "--yes", "--force", "--warnings-ok"]).assert_ok();
+    let report = backup.run(&["audit", "-o", "json"]).json();
+    assert!(!report["findings"].to_string().contains("\"image."), "{report:#}");
+}
