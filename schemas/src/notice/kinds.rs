@@ -144,6 +144,8 @@ notice_kinds! {
     GetFinding = "get.finding", Note;
     /// The revision and size of the printed value.
     GetKey = "get.key", Note;
+    /// Some of the requested keys or objects do not exist.
+    GetMissing = "get.missing", Note;
     /// A range of revisions cannot be read.
     GetUnreadableRevisions = "get.unreadable_revisions", Warning;
     /// The command that shows the keys before their deletion.

@@ -65,6 +65,12 @@ impl Args {
             return Err(objects::no_matching_keys_error(&self.from, &search).into());
         };
         let code = objects::warn_about_unreadable_revisions(&search.unread, code);
+        for missing in search.selector.split() {
+            if !search.keys.keys().any(|key| missing.matches(key)) {
+                let text = format!("nothing in {} matches {missing}", self.from);
+                output::print_notice(&NoticeKind::GetMissing.with(text));
+            }
+        }
 
         if self.decode {
             let host = Host::read(&[MANIFESTS.as_ref()]).ok().flatten();

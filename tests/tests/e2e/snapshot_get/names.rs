@@ -128,3 +128,17 @@ fn corrupt_snapshot_is_reported_and_readable_keys_are_returned() {
         "archived\nlast"
     );
 }
+
+#[test]
+fn missing_key_among_several_is_named_on_stderr() {
+    let mut backup = BackupFixture::new();
+    let cluster = one_member_cluster(&mut backup);
+    cluster.ctl(&["put", "/present", "x"]);
+    cluster.ctl(&["put", "/registry/secrets/default/db", "x"]);
+    backup.save();
+
+    for [present, absent] in [["/present", "/absent"], ["secret/db", "secret/other"]] {
+        let output = backup.run(&["snapshot", "get", "latest", present, absent]).assert_ok();
+        assert!(output.stderr.contains(absent) && !output.stderr.contains(present), "{output:?}");
+    }
+}
