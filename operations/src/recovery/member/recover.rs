@@ -418,6 +418,10 @@ fn install_restored_data(staging_dir: &Path, etcd: &EtcdSettings) -> io::Result<
             fs::copy(entry.path(), &destination)?;
             fs::File::open(destination)?.sync_all()?;
         }
+        // The directory's entries, and a new directory itself, must be durable before the commit.
+        for directory in wal_dir.ancestors().take(2).filter(|path| !path.as_os_str().is_empty()) {
+            fs::File::open(directory)?.sync_all()?;
+        }
         fs::remove_dir_all(staged_wal_dir)?;
     }
 
