@@ -1,12 +1,13 @@
 //! Builds the ordered checklist for an operator to follow after restoring a Kubernetes control
 //! plane, including relevant counts from the restored data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{CheckStep, EncryptionKey, KubernetesFacts};
+use etcdr_schemas::{Notice, NoticeKind};
 
-use super::key_rules::{self, COMPACT_REV_KEY, RestoreKeyAction};
+use super::key_rules::{self, COMPACT_REV_KEY, PREFIXES, RestoreKeyAction};
 use super::value::has_service;
 use super::{Encoding, encoding, merge_misparsed_key_names};
 
@@ -14,11 +15,16 @@ use super::{Encoding, encoding, merge_misparsed_key_names};
 /// few.
 const MAX_ENCRYPTION_KEYS: usize = 1000;
 
+/// The maximum number of unknown key prefixes that a warning names.
+const MAX_OTHER_PREFIXES: usize = 20;
+
 /// A collector for the object and encryption key counts that the checklist reports.
 #[derive(Debug, Default)]
 pub(crate) struct ChecklistCounter {
     object_counts: BTreeMap<&'static str, u64>,
     encryption_key_counts: BTreeMap<(String, String), u64>,
+    /// The prefixes of other API servers, recognized by their `kube-system` namespace.
+    other_prefixes: BTreeSet<String>,
 }
 
 impl ChecklistCounter {
@@ -35,6 +41,16 @@ impl ChecklistCounter {
             *self.object_counts.entry(name).or_default() += 1;
         }
 
+        if let Some(prefix) = key.strip_suffix(b"namespaces/kube-system")
+            && prefix.ends_with(b"/")
+            && !PREFIXES.iter().any(|known| prefix == known.as_bytes())
+            && super::ObjectKey::parse(key)
+                .is_none_or(|object| object.namespace != Some("namespaces"))
+            && self.other_prefixes.len() < MAX_OTHER_PREFIXES
+        {
+            self.other_prefixes.insert(prefix.escape_ascii().take(200).map(char::from).collect());
+        }
+
         // Skip unencrypted values, which `encoding` would needlessly parse in full.
         if !value.starts_with(b"k8s:enc:") {
             return;
@@ -47,6 +63,19 @@ impl ChecklistCounter {
                 *self.encryption_key_counts.entry(key).or_default() += 1;
             }
         }
+    }
+
+    /// Returns a warning if there is Kubernetes data that `--kubernetes` did not treat as such.
+    pub(crate) fn other_prefix_warning(&self) -> Option<Notice> {
+        let prefixes = Vec::from_iter(self.other_prefixes.iter().map(String::as_str));
+        let first = prefixes.first()?;
+        Some(NoticeKind::RestoreOtherEtcdPrefix.with(format!(
+            "The Kubernetes data under {} was restored unchanged, because --kubernetes does not \
+             know that --etcd-prefix. The checklist does not count it, and the old API servers \
+             stay registered until their leases expire. To omit them, restore with \
+             --exclude-prefix {first}masterleases/ and the same for any other prefix.",
+            prefixes.join(", ")
+        )))
     }
 
     pub(crate) fn finish(self) -> KubernetesFacts {

@@ -55,6 +55,7 @@ pub(super) struct BuiltDatabase {
     pub(super) rebuild_summary: Option<Rebuilt>,
     pub(super) dangling_leases: Option<DanglingLeases>,
     pub(super) kubernetes_facts: Option<KubernetesFacts>,
+    pub(super) other_prefix_warning: Option<etcdr_schemas::Notice>,
 }
 
 /// Builds the database by copying the source's pages unchanged and then patching its metadata.
@@ -98,6 +99,7 @@ pub(super) fn copy_and_patch_database(
         rebuild_summary: None,
         dangling_leases,
         kubernetes_facts: None,
+        other_prefix_warning: None,
     })
 }
 
@@ -155,6 +157,7 @@ pub(super) fn rebuild_database(
         rebuild_summary: Some(rebuilt),
         dangling_leases,
         kubernetes_facts: outcome.kubernetes_facts,
+        other_prefix_warning: outcome.other_prefix_warning,
     })
 }
 

@@ -47,6 +47,7 @@ pub(crate) struct RebuildOutcome {
     pub(crate) summary: Rebuilt,
     pub(crate) missing_leases: MissingLeases,
     pub(crate) kubernetes_facts: Option<KubernetesFacts>,
+    pub(crate) other_prefix_warning: Option<etcdr_schemas::Notice>,
     /// The checksum of the written records, for comparison when they are read back.
     pub(crate) checksum: RecordChecksum,
 }
@@ -102,6 +103,10 @@ pub(crate) fn rewrite_database<R: ReadAt, W: Write + Seek>(
     let outcome = RebuildOutcome {
         summary: rebuilder.summary,
         missing_leases: rebuilder.missing_leases,
+        other_prefix_warning: rebuilder
+            .checklist_counter
+            .as_ref()
+            .and_then(ChecklistCounter::other_prefix_warning),
         kubernetes_facts: rebuilder.checklist_counter.map(ChecklistCounter::finish),
         checksum,
     };

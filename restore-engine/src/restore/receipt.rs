@@ -77,6 +77,7 @@ fn build_receipt(plan: &Plan, outcome: RestoreOutcome) -> RestoreReceipt {
             .with(format!("{} at {}: {}", finding.code, finding.place, finding.message))
     }));
     report.add_notices(outcome.target_notices.notices());
+    report.add_notices(built.other_prefix_warning);
     // The plan only has this note if the source has no records. Add it if all keys were deleted.
     let all_deleted = built.verification.live_keys == 0 && plan.source.facts.last_row.is_some();
     report.add_notices((all_deleted && report.rebuild.is_none()).then(no_keys_note));

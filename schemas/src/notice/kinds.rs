@@ -312,6 +312,8 @@ notice_kinds! {
     RestoreOldWalNotFound = "restore.old_wal_not_found", Warning;
     /// Users and roles are older than the recovery point.
     RestoreOlderAuth = "restore.older_auth", Warning;
+    /// Kubernetes data under another `--etcd-prefix` was restored as ordinary keys.
+    RestoreOtherEtcdPrefix = "restore.other_etcd_prefix", Warning;
     /// Other members must be restored on their own hosts.
     RestoreOtherMembers = "restore.other_members", Note;
     /// The new files belong to the current user.

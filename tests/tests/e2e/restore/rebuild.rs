@@ -541,3 +541,29 @@ fn printed_member_command_includes_every_flag_that_affects_the_cluster_id() {
     // `--skip-hash-check` has no effect on a file with a valid checksum, so two cases share an ID.
     assert_eq!(ids.len(), cases.len() - 1);
 }
+
+#[test]
+fn kubernetes_restore_names_the_prefixes_that_it_does_not_know() {
+    let mut backup = BackupFixture::new();
+    let cluster = crate::one_member_cluster(&mut backup);
+    let restore = |name| {
+        backup.save();
+        backup.run(&[
+            "restore",
+            "latest",
+            "--kubernetes",
+            "--data-dir",
+            &backup.path(name),
+            "-o",
+            "json",
+        ])
+    };
+    cluster.ctl(&["put", "/registry/namespaces/kube-system", "x"]);
+    cluster.ctl(&["put", "/registry/configmaps/namespaces/kube-system", "x"]);
+    restore("standard").assert_ok();
+
+    cluster.ctl(&["put", "/tenant1/namespaces/kube-system", "x"]);
+    cluster.ctl(&["put", "/registry/tenant2/registry/namespaces/kube-system", "x"]);
+    let report = restore("tenants").assert_code(3).json().to_string();
+    assert!(report.contains("under /registry/tenant2/registry/, /tenant1/ was"), "{report}");
+}
