@@ -18,6 +18,7 @@ use crate::Error;
 use crate::setup::settings::Settings;
 use crate::setup::state::{Pin, StateFolder};
 use recipients::{Anchor, Change, Decision, ListedRecipients, PinState};
+use removed::SeenRecipients;
 
 mod endorsement;
 mod first_use;
@@ -64,6 +65,7 @@ pub async fn recipients(
 ) -> Result<RecipientChoice, Error> {
     let assessment = assess_recipients(settings, repository, now).await?;
     let write_result = assessment.write_pinned_recipients();
+    assessment.seen.store();
     assessment.into_choice(Some(write_result))
 }
 
@@ -114,6 +116,7 @@ pub struct RecipientAssessment {
     /// A warning that the recipient list looks suspicious. Only set if this host has no record of
     /// the repository.
     first_use_warning: Option<Notice>,
+    seen: SeenRecipients,
     state_folder: Option<StateFolder>,
     /// The recipients in the configuration, which take precedence over all other sources.
     configured_recipients: Option<Recipients>,
@@ -162,7 +165,10 @@ pub async fn assess_recipients(
         }
     };
 
+    let seen = folder.as_ref().filter(|_| configured.is_some());
+    let seen = seen.map(|folder| SeenRecipients::load(folder, configured_list, &listed, &kept));
     Ok(RecipientAssessment {
+        seen: seen.unwrap_or_default(),
         listed,
         signature,
         kept,
@@ -282,7 +288,8 @@ impl RecipientAssessment {
 
         let note = self.local_state_note(write_result.as_ref(), is_unencrypted);
         let warning = decision.change.as_ref().map(|change| self.change_warning(change));
-        let warning = warning.or_else(|| self.first_use_warning.clone());
+        let warning =
+            warning.or_else(|| self.first_use_warning.clone()).or_else(|| self.seen.warning());
 
         let choice = RecipientChoice {
             recipients,

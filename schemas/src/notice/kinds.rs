@@ -264,6 +264,8 @@ notice_kinds! {
     RepositoryFormerIdNotRecorded = "repository.former_id_not_recorded", Warning;
     /// None of the newest snapshots is usable on first use of the repository.
     RepositoryNoUsableSnapshot = "repository.no_usable_snapshot", Warning;
+    /// A configured recipient has been removed from `etcdr.json`.
+    RepositoryRecipientRemoved = "repository.recipient_removed", Warning;
     /// The newest snapshot's recipients differ from those in `etcdr.json`.
     RepositoryRecipientsDiffer = "repository.recipients_differ", Warning;
     /// Alarms stay active in the restored cluster.

@@ -230,3 +230,30 @@ fn only_the_operator_key_changes_the_recipients_for_all_hosts() {
     );
     show("newer").assert_code(12);
 }
+
+#[test]
+fn configured_recipient_is_reported_only_if_it_was_removed_from_the_repository() {
+    let mut backup = BackupFixture::new();
+    let _cluster = one_member_cluster(&mut backup);
+    let [(_, replacement), (_, unlisted)] =
+        ["new", "extra"].map(|it| generate_key_pair(&backup, it));
+    let leaked = backup.recipient();
+    let save_to = |recipients: [&str; 2]| {
+        let config = json!({
+            "repository": {"url": backup.repository, "recipients": recipients},
+            "agent": {"state_dir": backup.path("pinning-host")},
+        });
+        std::fs::write(backup.path("pinned.yaml"), config.to_string()).unwrap();
+        backup.run(&["snapshot", "save", "--config", &backup.path("pinned.yaml"), "-o", "json"])
+    };
+    save_to([&leaked, &unlisted]).assert_ok();
+
+    backup.run(&["key", "add", &replacement, "--warnings-ok"]).assert_ok();
+    backup.run(&["key", "remove", &leaked, "--warnings-ok"]).assert_ok();
+    for _ in 0..2 {
+        let report = save_to([&leaked, &unlisted]).assert_code(3).json();
+        let text = etcdr_tests::process::notice_text(&report, "repository.recipient_removed");
+        assert!(text.contains(&leaked) && !text.contains(&unlisted), "{text}");
+    }
+    save_to([&replacement, &unlisted]).assert_ok();
+}
