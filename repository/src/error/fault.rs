@@ -146,6 +146,7 @@ impl StoreFault {
             .or_else(|| {
                 texts.iter().find_map(|text| classify_http_status(parse_http_status(text)?))
             })
+            .or_else(|| texts.iter().find_map(|text| classify_batch_delete_failure(text)))
             .or_else(|| {
                 causes.iter().any(|cause| cause.is::<RequestTimeout>()).then_some(Unanswered)
             })
@@ -273,6 +274,16 @@ fn classify_error_message(text: &str) -> Option<StoreFault> {
 fn parse_http_status(text: &str) -> Option<u16> {
     let (_, rest) = text.split_once("non-2xx status code: ")?;
     rest.get(..3)?.parse().ok()
+}
+
+/// Classifies one delete of an Azure batch, of which object_store reports only the status. For a
+/// delete, 409 means an immutability policy, a legal hold or existing blob snapshots.
+fn classify_batch_delete_failure(text: &str) -> Option<StoreFault> {
+    let (_, failure) = text.split_once("Bulk delete request failed")?;
+    match failure.rsplit_once("(code: ")?.1.get(..3)?.parse().ok()? {
+        409 => Some(Locked),
+        status => classify_http_status(status),
+    }
 }
 
 /// Classifies a failed request for an instance metadata token as missing credentials.
@@ -757,6 +768,14 @@ mod tests {
         let text = "Error performing PUT http://169.254.169.254/latest/api/token in 1.2ms - Server \
                     returned non-2xx status code: 403 Forbidden: ";
         assert_eq!(fault_for_message(text), NoCredentials);
+    }
+
+    #[test]
+    fn failed_delete_in_an_azure_batch_is_classified_by_its_status() {
+        for (status, fault) in [(403, Denied), (409, Locked), (412, Exists), (503, Unavailable)] {
+            let text = format!("Bulk delete request failed for key a/b: Reason. (code: {status})");
+            assert_eq!(fault_for_message(&text), fault, "{status}");
+        }
     }
 
     fn fault_for_message(text: &str) -> StoreFault {
