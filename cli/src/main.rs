@@ -94,6 +94,10 @@ fn main() -> process::ExitCode {
         details::enable();
     }
 
+    if let Ok(list) = std::env::var("NO_PROXY").or_else(|_| std::env::var("no_proxy")) {
+        etcdr_repository::set_no_proxy(list);
+    }
+
     let format = cli.global.output;
     let warnings_ok = cli.global.warnings_ok;
     let global_flags = exit::collect_global_flags(&matches);

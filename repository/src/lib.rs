@@ -162,6 +162,7 @@ pub use segments::{ListedSegment, OpenSegment, PackedBlocks, SealedSegment};
 pub use sign::{PublicKey, SigningKey};
 pub use store::location::{Location, StoreOptions};
 pub use store::objects::WriteCondition;
+pub use store::proxy::{bypasses_proxy, set_no_proxy};
 pub use store::retry::RetryPolicy;
 pub use store::retry::{StoreWait, StoreWatch};
 pub use sweep::{SweepOptions, SweepSummary};

@@ -1,5 +1,6 @@
 //! Opens the storage backend at a location, with explicit timeouts, retries and limits.
 
+mod activity;
 mod azure;
 pub(crate) mod fetch;
 mod gcs;
@@ -7,6 +8,7 @@ pub(crate) mod http;
 mod local;
 pub(crate) mod location;
 pub(crate) mod objects;
+pub(crate) mod proxy;
 pub(crate) mod retry;
 pub(crate) mod unfinished;
 pub(crate) mod upload;
@@ -310,7 +312,8 @@ fn recognized_variables<K: std::str::FromStr>(
 fn build_client_options(options: &StoreOptions, plain_http: bool) -> Result<ClientOptions> {
     let client = ClientOptions::new()
         .with_connect_timeout(options.connect_timeout)
-        .with_timeout(options.request_timeout)
+        // The client in `http` applies the timeouts, because an upload may be slow but healthy.
+        .with_timeout_disabled()
         .with_allow_http(plain_http);
     let Some(path) = &options.ca_bundle else { return Ok(client) };
 

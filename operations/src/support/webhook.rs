@@ -51,7 +51,7 @@ impl From<reqwest::Error> for Error {
 /// Fails if there is no response or the status code is unsuccessful.
 pub async fn call(url: &str) -> Result<(), Error> {
     secrets::remember(url);
-    let client = build_client(redirect::Policy::default)?;
+    let client = build_client(url, redirect::Policy::default)?;
     send_request(client.get(url)).await
 }
 
@@ -75,7 +75,7 @@ pub async fn post(
 
     // Do not follow redirects. They would turn the POST into a GET, which succeeds without
     // delivering the message.
-    let client = build_client(redirect::Policy::none)?;
+    let client = build_client(url, redirect::Policy::none)?;
     let deadline = Instant::now() + retry_for;
     let mut failures = 0;
 
@@ -93,12 +93,15 @@ pub async fn post(
     }
 }
 
-/// Builds an HTTP client with the given redirect policy.
+/// Builds an HTTP client for `url` with the given redirect policy.
 ///
 /// The default client cannot be built on a system without CA certificates. The fallback trusts no
 /// CA: `http://` works, and `https://` fails in the handshake.
-fn build_client(redirect: fn() -> redirect::Policy) -> Result<Client, Error> {
-    let builder = || Client::builder().timeout(REQUEST_TIMEOUT).redirect(redirect());
+fn build_client(url: &str, redirect: fn() -> redirect::Policy) -> Result<Client, Error> {
+    let builder = || {
+        let builder = Client::builder().timeout(REQUEST_TIMEOUT).redirect(redirect());
+        if etcdr_repository::bypasses_proxy(url) { builder.no_proxy() } else { builder }
+    };
     Ok(builder().build().or_else(|_| builder().tls_certs_only([]).build())?)
 }
 

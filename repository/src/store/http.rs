@@ -7,7 +7,7 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -15,8 +15,8 @@ use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use http::{HeaderMap, Method, Uri};
 use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
-    HttpResponseBody, HttpService, ReqwestConnector,
+    HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpResponseBody, HttpService,
+    ReqwestConnector,
 };
 use object_store::path::Path;
 use object_store::retry::RetryFailure;
@@ -26,9 +26,11 @@ use object_store::{
     PutResult, Result,
 };
 
+use super::activity;
+use super::proxy::bypasses_proxy;
 use super::retry::RetryPolicy;
+use crate::error::StoreFault;
 use crate::error::response::StoreErrorResponse;
-use crate::error::{RequestTimeout, StoreFault};
 
 /// The largest request body for which the short response timeout still applies.
 const MAX_SMALL_BODY_BYTES: usize = 1 << 20;
@@ -37,7 +39,8 @@ const MAX_ERROR_BODY_BYTES: usize = 64 << 10;
 /// The timeout for reading the body of an error response.
 const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The timeouts and retry policy for HTTP requests.
+/// The timeouts and retry policy for HTTP requests. A timeout starts again whenever an upload or
+/// a download has made progress.
 #[derive(Debug, Clone)]
 pub(crate) struct HttpTimeouts {
     /// The timeout for receiving the response headers of a small request.
@@ -94,6 +97,8 @@ impl HttpConnector for StoreHttpConnector {
         let invalid_key_count = self.invalid_key_count.clone();
         let client = HttpClient::new(TimeoutHttpClient {
             inner,
+            options: options.clone(),
+            direct: OnceLock::new(),
             timeouts,
             imds_skip_reason,
             invalid_key_count,
@@ -127,6 +132,9 @@ struct NoSystemCaError;
 #[derive(Debug)]
 struct TimeoutHttpClient {
     inner: HttpClient,
+    options: ClientOptions,
+    /// A client without a proxy, which is built when it is first needed.
+    direct: OnceLock<Option<HttpClient>>,
     timeouts: HttpTimeouts,
     imds_skip_reason: ImdsSkipReason,
     invalid_key_count: Option<Arc<AtomicU64>>,
@@ -149,6 +157,26 @@ impl HttpService for TimeoutHttpClient {
 }
 
 impl TimeoutHttpClient {
+    /// Returns the client that reaches `uri`, with or without the proxy.
+    fn client_for(&self, uri: &Uri) -> &HttpClient {
+        // The only way to turn off the environment's proxy is to set one that excludes every host.
+        let build_direct = || {
+            let options = self.options.clone().with_proxy_url("http://proxy.invalid");
+            build_client(&options.with_proxy_excludes("*,0.0.0.0/0,::/0")).ok()
+        };
+        let direct =
+            bypasses_proxy(&uri.to_string()).then(|| self.direct.get_or_init(build_direct));
+        direct.and_then(Option::as_ref).unwrap_or(&self.inner)
+    }
+
+    /// Sends a request, and limits the time for reading the body of its response.
+    async fn execute(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let client = self.client_for(request.uri());
+        let expected_bytes = activity::requested_range_len(request.headers());
+        let response = client.execute(activity::with_progress_reports(request).await).await?;
+        Ok(activity::observe_response(response, expected_bytes, self.timeouts.transfer))
+    }
+
     /// Sends a request that completes a multipart upload, and retries it for a limited time.
     async fn complete_upload(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let started_at = Instant::now();
@@ -190,10 +218,8 @@ impl TimeoutHttpClient {
             } else {
                 self.timeouts.transfer
             };
-        let result = tokio::time::timeout(timeout, self.inner.execute(request)).await;
-        let result = result.unwrap_or_else(|_| {
-            Err(HttpError::new(HttpErrorKind::Timeout, RequestTimeout(timeout)))
-        });
+        let result = activity::unless_stalled(timeout, self.execute(request)).await;
+        let result = result.unwrap_or_else(|| Err(activity::timeout_error(timeout)));
 
         match result {
             Err(_) if is_metadata_service => Ok(no_credentials_response(IMDS_FAILURE_REASON)),

@@ -20,6 +20,7 @@ use futures_util::FutureExt as _;
 use object_store::retry::{RetryContext, RetryFailure};
 use tokio::time::Instant;
 
+use super::activity::unless_stalled;
 use crate::error::{Error, RequestTimeout, Result, StoreFault};
 
 /// The maximum delay between two attempts.
@@ -170,16 +171,17 @@ pub(crate) async fn with_total_timeout<T>(
     .await
 }
 
-/// Runs `request`, and converts a timeout, a panic or a backend error into an [`Error`].
+/// Runs `request`, and converts a timeout, a panic or a backend error into an [`Error`]. The
+/// timeout starts again whenever a transfer makes progress.
 async fn run_with_timeout<T>(
     timeout: Duration,
     operation: &'static str,
     key: &impl std::fmt::Display,
     request: impl Future<Output = object_store::Result<T>>,
 ) -> Result<T> {
-    match tokio::time::timeout(timeout, catch_panic(request)).await {
-        Ok(result) => result?.map_err(|source| Error::from_store_error(operation, key, source)),
-        Err(_) => {
+    match unless_stalled(timeout, catch_panic(request)).await {
+        Some(result) => result?.map_err(|source| Error::from_store_error(operation, key, source)),
+        None => {
             let source = Box::new(RequestTimeout(timeout));
             let source = object_store::Error::Generic { store: "etcdr", source };
             Err(Error::from_store_error(operation, key, source))
