@@ -20,6 +20,8 @@ use etcdr_schemas::Sha256Digest;
 use object_store::ObjectMeta;
 use object_store::path::Path as Key;
 
+use crate::ownership::write_as_directory_owner;
+
 /// The maximum size of a cached object. A manifest is about 3 KiB.
 const MAX_CACHED_OBJECT_BYTES: u64 = 64 << 10;
 /// The maximum total size of the cache for one repository.
@@ -58,7 +60,8 @@ impl ManifestCache {
     pub(crate) fn open(root: &Path, repository: &str) -> Option<Self> {
         let parent = root.join("manifests");
         let directory = parent.join(Sha256Digest::of(repository.as_bytes()).to_string());
-        DirBuilder::new().recursive(true).mode(0o700).create(&directory).ok()?;
+        let create = || DirBuilder::new().recursive(true).mode(0o700).create(&directory);
+        write_as_directory_owner(&directory, create).ok()?;
         // Do not use a directory that other users can access.
         let metadata = fs::symlink_metadata(&directory).ok()?;
         if !metadata.is_dir() || metadata.mode() & 0o077 != 0 {
@@ -79,7 +82,7 @@ impl ManifestCache {
         if total_bytes > MAX_CACHE_BYTES || object_count > MAX_CACHED_OBJECTS {
             // Start over. The next listing caches the objects that are still needed.
             fs::remove_dir_all(&directory).ok()?;
-            DirBuilder::new().mode(0o700).create(&directory).ok()?;
+            write_as_directory_owner(&directory, create).ok()?;
             total_bytes = 0;
             object_count = 0;
         }
@@ -120,7 +123,8 @@ impl ManifestCache {
         self.total_bytes.fetch_add(size, Ordering::Relaxed);
         self.object_count.fetch_add(1, Ordering::Relaxed);
         // A failed write only causes a cache miss later.
-        let _ = self.write_entry(key, stamp, bytes);
+        let write = || self.write_entry(key, stamp, bytes);
+        let _ = write_as_directory_owner(&self.entry_path(key), write);
     }
 
     fn write_entry(&self, key: &Key, stamp: Stamp, bytes: &[u8]) -> std::io::Result<()> {

@@ -130,6 +130,7 @@ pub mod sign;
 mod cache;
 mod error;
 mod files;
+mod ownership;
 
 pub use cache::Stamp;
 pub use catalog::RecentSnapshots;
@@ -155,6 +156,7 @@ pub use names::{Resolved, SnapshotName};
 pub use newest::{Candidate, SnapshotTime, VerificationStatus};
 pub use newest::{Clusters, Lineage, Succession};
 pub use overview::Overview;
+pub use ownership::write_as_directory_owner;
 pub use publish::{Committed, Discard};
 pub use reports::StoredReport;
 pub use repository::{InfoSignature, MAX_SNAPSHOTS, Repository};

@@ -10,6 +10,7 @@ pub(crate) mod location;
 pub(crate) mod objects;
 pub(crate) mod proxy;
 pub(crate) mod retry;
+mod thread_limit;
 pub(crate) mod unfinished;
 pub(crate) mod upload;
 
@@ -17,6 +18,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use chrono::{DateTime, Utc};
 use etcdr_schemas::secrets::hide_in_answer;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::client::HttpConnector as _;
@@ -24,13 +26,14 @@ use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{Certificate, ClientOptions, ObjectStore, RetryConfig};
+use object_store::{Certificate, ClientOptions, ObjectStore, ObjectStoreExt as _, RetryConfig};
 
 use crate::error::{Error, Result};
 use http::{ChecksumFallbackStore, DeniedToNotFoundStore};
 use local::{FileModes, LocalStore};
 use location::{BucketPath, Location, StoreKind, StoreOptions};
 use retry::RetryPolicy;
+use thread_limit::ThreadLimit;
 use unfinished::IncompleteUploadBackend;
 use url::Url;
 
@@ -65,19 +68,35 @@ pub(crate) async fn open_store(
         }
         connect(location, options)
     };
-    if !matches!(location.kind(), StoreKind::File(_)) {
-        return open(location, options);
-    }
+    let StoreKind::File(directory) = location.kind() else { return open(location, options) };
 
     let policy = retry_policy(options);
     retry::with_retries(&policy, || async {
         let owned_location = location.clone();
         let owned_options = options.clone();
-        let task = tokio::task::spawn_blocking(move || open(&owned_location, &owned_options));
-        let joined = retry::with_timeout(&policy, "open", location, async { Ok(task.await) });
-        joined.await?.map_err(|error| Error::Worker(error.to_string()))?
+        let limit = ThreadLimit::of(directory);
+        let task = limit.run_blocking(move || open(&owned_location, &owned_options));
+        retry::with_timeout(&policy, "open", location, task).await?
     })
     .await
+}
+
+/// Returns the current time according to the storage backend, if it reveals it. This needs no free
+/// space.
+pub(crate) async fn current_time(
+    store: &Store,
+    location: &Location,
+    policy: &RetryPolicy,
+) -> Option<DateTime<Utc>> {
+    let key = Path::from(crate::layout::REPOSITORY);
+    let StoreKind::File(directory) = location.kind() else {
+        let request = retry::with_timeout(policy, "stat", &key, store.head(&key));
+        return activity::server_time_of(request).await;
+    };
+
+    let (limit, directory) = (ThreadLimit::of(directory), directory.clone());
+    let task = limit.run_blocking(move || local::file_system_time(&directory));
+    retry::with_timeout(policy, "stat", location, task).await.ok()?
 }
 
 /// Validates the storage variables and opens the backend. A local directory must already exist.
@@ -136,11 +155,10 @@ fn create_local_directory(location: &Location, group_readable: bool) -> Result<(
 
     let mut builder = std::fs::DirBuilder::new();
     std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-    let mode =
-        std::os::unix::fs::PermissionsExt::from_mode(FileModes::new(group_readable).directory);
+    builder.create(path).map_err(|source| file_system_error("create", path, source))?;
     // Set the mode explicitly, because the umask may have removed some bits.
-    let created = builder.create(path).and_then(|()| std::fs::set_permissions(path, mode));
-    created.map_err(|source| file_system_error("create", path, source))
+    local::set_mode(path, FileModes::new(group_readable).directory);
+    Ok(())
 }
 
 /// Returns `true` if `path` is a directory, and `false` if it does not exist.

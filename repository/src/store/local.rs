@@ -5,6 +5,10 @@
 //! All writers therefore use the same modes, and a repository created by an earlier version stays
 //! as readable as it was.
 //!
+//! If root writes to another user's repository, that user owns the new files and directories.
+//!
+//! Every file system call runs on a blocking thread, within the directory's [`ThreadLimit`].
+//!
 //! A write never recreates a repository whose directory was moved, deleted or unmounted.
 //!
 //! A small reserve file makes it possible to log deletions when the disk is full.
@@ -20,23 +24,29 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
+use chrono::{DateTime, Utc};
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
-use futures_util::stream::BoxStream;
+use futures_util::stream::{self, BoxStream};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{
-    CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
-    PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UploadPart,
+    CopyOptions, GetOptions, GetResult, GetResultPayload, ListResult, MultipartUpload, ObjectMeta,
+    ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UploadPart,
 };
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
 
+use super::thread_limit::{ThreadLimit, blocking};
 use crate::error::{RepositoryGone, StoreFault};
 use crate::layout;
+use crate::ownership::give_to_directory_owner;
 
 /// The name of the file that reserves disk space. It is not an object, and listings omit it.
 const SPACE_RESERVE_FILE_NAME: &str = ".etcdr-reserve";
 /// The size of the reserve file: enough for a few deletion log pages and tombstones.
 const SPACE_RESERVE_BYTES: usize = 256 << 10;
+/// The largest range of a file that is read with one call.
+const MAX_SINGLE_READ_BYTES: u64 = 64 << 20;
 
 /// The permission bits for new files and directories in a local repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,6 +84,9 @@ pub(super) struct LocalStore {
     modes: FileModes,
     /// Whether `etcdr.json` has been seen. Before `init` writes it, only the directory must exist.
     is_initialized: Arc<AtomicBool>,
+    /// Whether `etcdr.json` belongs to a user other than root.
+    has_service_owner: bool,
+    limit: ThreadLimit,
 }
 
 impl fmt::Display for LocalStore {
@@ -86,7 +99,29 @@ impl LocalStore {
     pub(super) fn new(inner: LocalFileSystem, root: &FsPath, group_readable: bool) -> Self {
         let modes = FileModes::from_repository(root, group_readable);
         let is_initialized = Arc::new(root.join(layout::REPOSITORY).exists().into());
-        Self { inner: Arc::new(inner), root: root.into(), modes, is_initialized }
+        let has_service_owner =
+            fs::metadata(root.join(layout::REPOSITORY)).is_ok_and(|metadata| metadata.uid() != 0);
+        let (inner, limit) = (Arc::new(inner), ThreadLimit::of(root));
+        Self { inner, root: root.into(), modes, is_initialized, has_service_owner, limit }
+    }
+
+    /// Runs one operation on `key` within the thread limit.
+    async fn limited<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
+        &self,
+        key: &Path,
+        operation: impl FnOnce(Self, Path) -> F,
+    ) -> Result<T> {
+        self.limit.run(operation(self.clone(), key.clone())).await
+    }
+
+    /// Runs a step of an operation on `key` on a blocking thread.
+    async fn blocking<T: Send + 'static>(
+        &self,
+        key: &Path,
+        step: impl FnOnce(&Self, &Path) -> T + Send + 'static,
+    ) -> Result<T> {
+        let (store, key) = (self.clone(), key.clone());
+        blocking(move || step(&store, &key)).await
     }
 
     /// Runs `write`, which creates a file at or next to `key`, only while the repository exists.
@@ -100,17 +135,21 @@ impl LocalStore {
         write: impl Future<Output = Result<T>>,
         abort: impl FnOnce(T) -> BoxFuture<'static, Result<()>>,
     ) -> Result<T> {
-        let directory = self.directory_id();
-        self.check_present()?;
-        self.create_parent_directories(key);
+        let prepare = |store: &Self, key: &Path| {
+            let directory = store.directory_id();
+            store.check_present().map(|()| store.create_parent_directories(key))?;
+            Result::<_>::Ok(directory)
+        };
+        let directory = self.blocking(key, prepare).await??;
 
         let written = write.await;
-        let Err(error) = self.check_present() else { return written };
-        if self.directory_id() != directory {
+        let after = self.blocking(key, |store, _| (store.check_present(), store.directory_id()));
+        let (Err(error), directory_after) = after.await? else { return written };
+        if directory_after != directory {
             if let Ok(written) = written {
                 drop(abort(written).await);
             }
-            self.remove_stray_object(key);
+            self.blocking(key, Self::remove_stray_object).await?;
         }
         Err(error)
     }
@@ -160,14 +199,21 @@ impl LocalStore {
             let created = DirBuilder::new().mode(self.modes.directory).create(&directory);
             if created.is_ok() {
                 // The umask may have removed permissions, or an ACL may have added some.
-                set_mode(&directory, self.modes.directory);
+                self.set_mode_and_owner(&directory, self.modes.directory);
             }
         }
     }
 
-    /// Applies the repository's file mode to a newly written object.
+    /// Applies the repository's file mode and owner to a newly written object.
     fn set_object_mode(&self, key: &Path) {
-        set_mode(&self.object_path(key), self.modes.file);
+        self.set_mode_and_owner(&self.object_path(key), self.modes.file);
+    }
+
+    fn set_mode_and_owner(&self, path: &FsPath, mode: u32) {
+        set_mode(path, mode);
+        if self.has_service_owner {
+            give_to_directory_owner(&self.root, path);
+        }
     }
 
     fn space_reserve_path(&self) -> PathBuf {
@@ -186,7 +232,7 @@ impl LocalStore {
         // Write real data instead of setting the length, because a sparse file reserves no space.
         let written = created.and_then(|mut file| file.write_all(&vec![0x55; SPACE_RESERVE_BYTES]));
         match written {
-            Ok(()) => set_mode(&path, 0o600),
+            Ok(()) => self.set_mode_and_owner(&path, 0o600),
             Err(_) => drop(fs::remove_file(&path)),
         }
     }
@@ -204,9 +250,44 @@ impl LocalStore {
     ) -> Result<PutResult> {
         let put = self.inner.put_opts(key, body, options);
         let result = self.write_if_present(key, put, abort_nothing).await?;
-        self.set_object_mode(key);
+        self.blocking(key, Self::set_object_mode).await?;
         Ok(result)
     }
+
+    async fn put_using_reserve(
+        self,
+        key: Path,
+        body: PutPayload,
+        options: PutOptions,
+    ) -> Result<PutResult> {
+        let first_attempt = self.put_once(&key, body.clone(), options.clone()).await;
+        match first_attempt {
+            // Deleting snapshots frees space, but each deletion must be logged first.
+            Err(error)
+                if StoreFault::from_error(&error) == StoreFault::Full
+                    && is_deletion_record_key(&key) =>
+            {
+                if self.blocking(&key, |store, _| store.release_reserved_space()).await? {
+                    self.put_once(&key, body, options).await
+                } else {
+                    Err(error)
+                }
+            }
+            Ok(result) if !is_deletion_record_key(&key) => {
+                self.blocking(&key, |store, _| store.reserve_disk_space()).await?;
+                Ok(result)
+            }
+            other => other,
+        }
+    }
+}
+
+/// Returns the time of the file system that contains `directory`, which may be a file server's.
+pub(super) fn file_system_time(directory: &FsPath) -> Option<DateTime<Utc>> {
+    let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
+    let times = Timestamps { last_access: now, last_modification: now };
+    utimensat(CWD, directory, &times, AtFlags::empty()).ok()?;
+    Some(fs::metadata(directory).ok()?.modified().ok()?.into())
 }
 
 /// Aborts a write that has no temporary file.
@@ -221,7 +302,7 @@ fn abort_upload(mut upload: Box<dyn MultipartUpload>) -> BoxFuture<'static, Resu
 
 /// Sets the mode of `path`. A failure is only logged, because the file system may not support
 /// modes, or the file may have been deleted in the meantime.
-fn set_mode(path: &FsPath, mode: u32) {
+pub(super) fn set_mode(path: &FsPath, mode: u32) {
     if let Err(error) = fs::set_permissions(path, Permissions::from_mode(mode)) {
         tracing::debug!(path = %path.display(), %error, "cannot change the file mode");
     }
@@ -245,22 +326,7 @@ impl ObjectStore for LocalStore {
         body: PutPayload,
         options: PutOptions,
     ) -> Result<PutResult> {
-        let first_attempt = self.put_once(key, body.clone(), options.clone()).await;
-        match first_attempt {
-            // Deleting snapshots frees space, but each deletion must be logged first.
-            Err(error)
-                if StoreFault::from_error(&error) == StoreFault::Full
-                    && is_deletion_record_key(key)
-                    && self.release_reserved_space() =>
-            {
-                self.put_once(key, body, options).await
-            }
-            Ok(result) if !is_deletion_record_key(key) => {
-                self.reserve_disk_space();
-                Ok(result)
-            }
-            other => other,
-        }
+        self.limited(key, |store, key| store.put_using_reserve(key, body, options)).await
     }
 
     async fn put_multipart_opts(
@@ -268,20 +334,36 @@ impl ObjectStore for LocalStore {
         key: &Path,
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        let begin = self.inner.put_multipart_opts(key, options);
-        let inner = self.write_if_present(key, begin, abort_upload).await?;
+        let begin = |store: Self, key: Path| async move {
+            let begin = store.inner.put_multipart_opts(&key, options);
+            store.write_if_present(&key, begin, abort_upload).await
+        };
+        let inner = Some(self.limited(key, begin).await?);
         Ok(Box::new(LocalUpload { inner, store: self.clone(), key: key.clone() }))
     }
 
     async fn get_opts(&self, key: &Path, options: GetOptions) -> Result<GetResult> {
-        self.inner.get_opts(key, options).await
+        let open =
+            |store: Self, key: Path| async move { store.inner.get_opts(&key, options).await };
+        let file = self.limited(key, open).await?;
+        let (meta, range) = (file.meta.clone(), file.range.clone());
+        let (attributes, extensions) = (file.attributes.clone(), file.extensions.clone());
+
+        let chunks = if range.end.saturating_sub(range.start) <= MAX_SINGLE_READ_BYTES {
+            let limit = self.limit.clone();
+            stream::once(async move { limit.run(file.bytes()).await }).boxed()
+        } else {
+            self.limit.stream(file.into_stream())
+        };
+        let payload = GetResultPayload::Stream(chunks);
+        Ok(GetResult { payload, meta, range, attributes, extensions })
     }
 
     fn delete_stream(
         &self,
         locations: BoxStream<'static, Result<Path>>,
     ) -> BoxStream<'static, Result<Path>> {
-        self.inner.delete_stream(locations)
+        self.limit.stream(self.inner.delete_stream(locations))
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
@@ -289,46 +371,70 @@ impl ObjectStore for LocalStore {
             let visible = entry.as_ref().map_or(true, |entry| is_object_key(&entry.location));
             std::future::ready(visible)
         };
-        self.inner.list(prefix).filter(is_visible).boxed()
+        self.limit.stream(self.inner.list(prefix)).filter(is_visible).boxed()
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        let mut listing = self.inner.list_with_delimiter(prefix).await?;
+        let (inner, prefix) = (Arc::clone(&self.inner), prefix.cloned());
+        let list = async move { inner.list_with_delimiter(prefix.as_ref()).await };
+        let mut listing = self.limit.run(list).await?;
         listing.objects.retain(|object| is_object_key(&object.location));
         Ok(listing)
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        self.write_if_present(to, self.inner.copy_opts(from, to, options), abort_nothing).await?;
-        self.set_object_mode(to);
-        Ok(())
+        let from = from.clone();
+        let copy = |store: Self, to: Path| async move {
+            let copy = store.inner.copy_opts(&from, &to, options);
+            store.write_if_present(&to, copy, abort_nothing).await?;
+            store.blocking(&to, Self::set_object_mode).await
+        };
+        self.limited(to, copy).await
     }
 }
 
 /// A multipart upload that sets the object's file mode when it completes.
 #[derive(Debug)]
 struct LocalUpload {
-    inner: Box<dyn MultipartUpload>,
+    /// `None` while the upload is being completed or aborted.
+    inner: Option<Box<dyn MultipartUpload>>,
     store: LocalStore,
     key: Path,
+}
+
+impl LocalUpload {
+    fn ended_error() -> object_store::Error {
+        object_store::Error::Generic { store: "etcdr", source: "Upload aborted".into() }
+    }
 }
 
 #[async_trait]
 impl MultipartUpload for LocalUpload {
     fn put_part(&mut self, data: PutPayload) -> UploadPart {
-        self.inner.put_part(data)
+        let part = self.inner.as_mut().map(|upload| upload.put_part(data));
+        let limit = self.store.limit.clone();
+        Box::pin(async move { limit.run(part.ok_or_else(Self::ended_error)?).await })
     }
 
     async fn complete(&mut self) -> Result<PutResult> {
-        let completed = self.inner.complete().await;
-        self.store.check_present()?;
-        let result = completed?;
-        self.store.set_object_mode(&self.key);
-        Ok(result)
+        let mut upload = self.inner.take().ok_or_else(Self::ended_error)?;
+        let complete = |store: LocalStore, key: Path| async move {
+            let completed = upload.complete().await;
+            let finish = |store: &LocalStore, key: &Path| {
+                store.check_present()?;
+                completed.inspect(|_| store.set_object_mode(key))
+            };
+            Ok((store.blocking(&key, finish).await?, upload))
+        };
+        let (result, upload) = self.store.limited(&self.key, complete).await?;
+        self.inner = Some(upload);
+        result
     }
 
     async fn abort(&mut self) -> Result<()> {
-        self.inner.abort().await
+        // An upload that is dropped removes its temporary file.
+        let Some(upload) = self.inner.take() else { return Ok(()) };
+        self.store.limit.run(abort_upload(upload)).await
     }
 }
 
@@ -365,18 +471,23 @@ mod tests {
         fs::write(root.join(layout::REPOSITORY), "{}").unwrap();
         let store = LocalStore::new(LocalFileSystem::new_with_prefix(&root).unwrap(), &root, false);
 
-        // The write cannot reach the disk while the only blocking thread is occupied.
+        // The only blocking thread runs the queued calls in order. While it is occupied, the write
+        // queues its first check, so that the move comes between that check and the write itself.
         let (release, released) = std::sync::mpsc::sync_channel::<()>(0);
         tokio::task::spawn_blocking(move || released.recv());
         let key = Path::from("default/locks/one");
         let mut writing = write(&store, &key);
         if is_during_write {
             assert!(poll!(&mut writing).is_pending());
+            tokio::task::yield_now().await;
         }
-        fs::rename(&root, parent.path().join("away")).unwrap();
-        if is_mount_point {
-            fs::create_dir(&root).unwrap();
-        }
+        let (from, to) = (root.clone(), parent.path().join("away"));
+        tokio::task::spawn_blocking(move || {
+            fs::rename(&from, to).unwrap();
+            if is_mount_point {
+                fs::create_dir(&from).unwrap();
+            }
+        });
         drop(release);
 
         let error = Error::from_store_error("write", &key, writing.await.expect_err(&context));

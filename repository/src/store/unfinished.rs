@@ -20,9 +20,7 @@ use object_store::multipart::MultipartStore;
 use object_store::path::Path;
 use object_store::signer::{SignedUrlOptions, Signer};
 use serde::Deserialize;
-use tokio::runtime::Handle;
 
-use crate::bridge::spawn_blocking;
 use crate::error::{Error, Result};
 use crate::layout::{self, KeyKind};
 
@@ -73,10 +71,7 @@ impl IncompleteUploadBackend {
             Self::Unsupported => Vec::new(),
             Self::Local(root) => {
                 let directory = root.join(cluster.as_str());
-                let root = root.clone();
-                spawn_blocking(&Handle::current(), move || list_local_uploads(&root, &directory))
-                    .join()
-                    .await?
+                in_directory(root, move |root| list_local_uploads(root, &directory)).await?
             }
             Self::S3(bucket) => bucket.list(&layout::cluster(cluster)).await?,
         };
@@ -96,7 +91,10 @@ impl IncompleteUploadBackend {
         match self {
             // This backend never lists an upload, so there is nothing to abort.
             Self::Unsupported => Ok(()),
-            Self::Local(root) => remove_local_upload(root, upload),
+            Self::Local(root) => {
+                let upload = upload.clone();
+                in_directory(root, move |root| remove_local_upload(root, &upload)).await
+            }
             Self::S3(bucket) => bucket.abort(upload).await,
         }
     }
@@ -107,6 +105,16 @@ impl IncompleteUploadBackend {
 
 /// The maximum directory depth below a cluster's directory, enough for `claims/<schedule>/<tick>/`.
 const MAX_DIRECTORY_DEPTH: usize = 4;
+
+/// Runs a blocking function on the repository at `root`, within its thread limit.
+async fn in_directory<T: Send + 'static>(
+    root: &std::path::Path,
+    function: impl FnOnce(&std::path::Path) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let (limit, root) = (super::thread_limit::ThreadLimit::of(root), root.to_owned());
+    let result = limit.run_blocking(move || function(&root)).await;
+    result.map_err(|error| Error::Worker(error.to_string()))?
+}
 
 /// Lists the incomplete uploads under `directory` in the repository at `root`. A missing directory
 /// has none.

@@ -4,5 +4,7 @@ mod capabilities;
 mod error_responses;
 mod failures;
 mod full_disk;
+mod local_directories;
+mod network;
 mod system_certificates;
 mod timeouts;
