@@ -23,6 +23,7 @@ use crate::inventory::{
 };
 use crate::layout;
 use crate::repository::Repository;
+use crate::store;
 use crate::store::retry::with_retries;
 use crate::store::unfinished::IncompleteUpload;
 use objects::classify_deletion;
@@ -50,6 +51,8 @@ pub struct SweepSummary {
     /// The count and total bytes of the snapshot data objects that are still within the grace
     /// period.
     pub waiting: (u64, u64),
+    /// The time at which the grace period has ended for all of these objects.
+    pub waiting_until: Option<DateTime<Utc>>,
     /// The count and total bytes of the snapshot data objects that were kept because an unreadable
     /// manifest may reference them.
     pub unsure: (u64, u64),
@@ -62,15 +65,15 @@ pub struct SweepSummary {
 impl SweepSummary {
     /// Merges this result with the result of a later garbage collection.
     #[must_use]
-    pub fn merge(mut self, later: Self) -> Self {
+    pub fn merge(mut self, mut later: Self) -> Self {
         let remaining = MAX_LISTED.saturating_sub(self.objects.len());
-        self.objects.extend(later.objects.into_iter().take(remaining));
-        self.unusable.extend(later.unusable);
+        self.objects.extend(later.objects.drain(..).take(remaining));
+        self.unusable.append(&mut later.unusable);
         self.gone.0 = self.gone.0.saturating_add(later.gone.0);
         self.gone.1 = self.gone.1.saturating_add(later.gone.1);
 
         // Only the later result describes the objects that remain.
-        Self { waiting: later.waiting, unsure: later.unsure, withheld: later.withheld, ..self }
+        Self { objects: self.objects, unusable: self.unusable, gone: self.gone, ..later }
     }
 
     /// Adds an object to the totals and the list, unless it was already gone or is held.
@@ -124,9 +127,10 @@ impl Repository {
         inventory: &Inventory,
         options: SweepOptions,
     ) -> Result<SweepSummary> {
-        let fresh = if options.dry_run {
+        let mut fresh = if options.dry_run {
             inventory.clone()
         } else {
+            self.require_info()?;
             inventory.read_again(self, cluster).await?
         };
         let mut swept = SweepSummary {
@@ -136,8 +140,15 @@ impl Repository {
 
         let grace = options.grace_period();
         let deletions = self.match_data_to_tombstones(cluster, &fresh).await?;
-        let orphans = plan_orphan_deletion(cluster, &fresh, &deletions, grace);
+        let mut orphans = plan_orphan_deletion(cluster, &fresh, &deletions, grace);
+        // A full repository gets no new object whose time could end the grace period.
+        if !options.dry_run && orphans.first_expiry.is_some_and(|expiry| expiry <= options.now) {
+            let now = store::current_time(&self.store, &self.location, &self.retry_policy).await;
+            fresh.objects.newest = fresh.objects.newest.max(now);
+            orphans = plan_orphan_deletion(cluster, &fresh, &deletions, grace);
+        }
         swept.waiting = orphans.within_grace_period;
+        swept.waiting_until = orphans.waiting_until;
         swept.unsure = orphans.possibly_referenced;
         let kept_images =
             self.delete_garbage(cluster, orphans.snapshot_data, options, &mut swept).await?;
@@ -238,6 +249,9 @@ struct OrphanDeletionPlan {
     sidecar_objects: Vec<GarbageObject>,
     /// The count and total bytes of the snapshot data within the grace period.
     within_grace_period: (u64, u64),
+    /// The earliest and the latest end of the grace period of that data.
+    first_expiry: Option<DateTime<Utc>>,
+    waiting_until: Option<DateTime<Utc>>,
     /// The count and total bytes of the snapshot data that an unreadable manifest may reference.
     possibly_referenced: (u64, u64),
 }
@@ -262,7 +276,14 @@ fn plan_orphan_deletion(
             (Certainty::Likely | Certainty::Unknown, _) => {
                 add_to_totals(&mut plan.possibly_referenced, size);
             }
-            (Certainty::Certain, false) => add_to_totals(&mut plan.within_grace_period, size),
+            (Certainty::Certain, false) => {
+                add_to_totals(&mut plan.within_grace_period, size);
+                let written_at = inventory.objects.images.get(&key).map(|stored| stored.modified);
+                let since = written_at.max(deletions.get(&key).map(|(_, deleted_at)| *deleted_at));
+                let expiry = since.and_then(|since| since.checked_add_signed(grace.age));
+                plan.first_expiry = plan.first_expiry.into_iter().chain(expiry).min();
+                plan.waiting_until = plan.waiting_until.max(expiry);
+            }
             (Certainty::Certain, true) => {
                 let is_partial_upload = snapshot.is_none() && layout::is_staging(&key);
                 let kind = if is_partial_upload { SweptKind::Part } else { SweptKind::Image };

@@ -45,6 +45,8 @@ pub struct Quirks {
     pub blocks_images: AtomicBool,
     /// The number of uploads that `blocks_images` has blocked.
     pub blocked_images: AtomicU64,
+    /// The number of snapshot data objects at which all writes exceed the quota; 0 for no quota.
+    pub image_quota: AtomicU64,
     /// The delay before each request is handled, in milliseconds.
     pub delay_ms: AtomicU64,
     /// The number of seconds to subtract from the modification times in listings.
@@ -137,6 +139,12 @@ impl Quirks {
         }
     }
 
+    fn is_over_quota(&self, object_path: &Path) -> bool {
+        let quota = self.image_quota.load(Ordering::Relaxed);
+        let images = || object_path.ancestors().find_map(|dir| dir.join("images").read_dir().ok());
+        quota > 0 && images().is_some_and(|images| images.count() as u64 >= quota)
+    }
+
     /// Returns the error response for a request, or `None` if the server should handle it.
     /// `object_path` is the file that stores the requested object.
     pub(crate) fn intercept_request(
@@ -151,6 +159,9 @@ impl Quirks {
         let has_checksum = headers.keys().any(|name| name.as_str().starts_with("x-amz-checksum"));
         let is_write = method == Method::PUT && !headers.contains_key("x-amz-copy-source");
 
+        if is_write && self.is_over_quota(object_path) {
+            return Some(error_response(403, "QuotaExceeded", ""));
+        }
         if is_write && is_on(&self.requires_checksum) && !has_checksum {
             let message = "<Message>Content-MD5 OR x-amz-checksum- HTTP header is required for Put \
                            Object requests with Object Lock parameters</Message>";

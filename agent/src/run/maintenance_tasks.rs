@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_node::Client;
-use etcdr_operations::alias;
 use etcdr_operations::prune::{self, Rules};
 use etcdr_operations::settings::Error as SettingsError;
 use etcdr_operations::trust::memory::Memory;
+use etcdr_operations::{Error as OperationError, alias};
+use etcdr_repository::StoreFault;
+use etcdr_schemas::NoticeKind;
 use etcdr_schemas::config::{Config, CopyConfig, OnStart, PruneConfig};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -143,7 +145,13 @@ async fn run_scheduled_maintenance(
 ) -> Result<bool, Error> {
     match task {
         MaintenanceTask::Prune => {
-            run_under_lock(shared, task, tick, prune_all_repositories(shared)).await
+            let result = run_under_lock(shared, task, tick, prune_all_repositories(shared)).await;
+            if !result.as_ref().is_err_and(is_repository_full) {
+                return result;
+            }
+            // The lock only saves duplicate work, and only a prune can make space for it.
+            prune_all_repositories(shared).await;
+            Ok(true)
         }
         MaintenanceTask::Compact => run_under_lock(shared, task, tick, compact_etcd(shared)).await,
         // A defragmentation round releases its own lock when the agent stops.
@@ -152,6 +160,11 @@ async fn run_scheduled_maintenance(
         }
         MaintenanceTask::Drill => drilling::run_scheduled_drill(shared, schedule, tick).await,
     }
+}
+
+fn is_repository_full(error: &Error) -> bool {
+    matches!(error, Error::Operation(OperationError::Repository(error))
+        if error.store_fault() == Some(StoreFault::Full))
 }
 
 /// Competes for the run's lock, and runs `work` if this agent acquires it. `work` must report its
@@ -248,6 +261,9 @@ async fn prune_primary_repository(shared: &SharedState) {
         Ok(report) => {
             for warning in &report.warnings {
                 tracing::warn!(warning, "pruning finished with a warning");
+            }
+            for note in report.notices.iter().filter(|it| it.is(NoticeKind::PruneGracePeriod)) {
+                tracing::info!(note = note.text, "pruning left data within its grace period");
             }
             shared.emit_event(&Event::Pruned(PruneSummary::from(&report)));
             shared.repository_changed.notify_one();

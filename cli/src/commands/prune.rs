@@ -12,7 +12,7 @@ use etcdr_schemas::report::{
     PruneAction, PruneOutcome, PruneReport, PruneRule, PruneTotals, PrunedSnapshot,
 };
 use etcdr_schemas::units::{Size, Span};
-use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind};
+use etcdr_schemas::{ExitCode, NoticeKind};
 
 use crate::failure::{Failure, Result};
 use crate::options::Global;
@@ -48,6 +48,11 @@ pub(in crate::commands) struct Args {
     /// [default: 1d]
     #[arg(long, value_name = "TIME")]
     grace: Option<Span>,
+
+    /// If the storage is too full to log the deletions, delete the snapshots' data first, without a
+    /// grace period, and log afterwards
+    #[arg(long)]
+    delete_first: bool,
 
     /// Key for signing the deletion log (minisign secret key without a password) [config:
     /// repository.signing_key]
@@ -140,7 +145,7 @@ impl Args {
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let config = &global.settings.config;
-        prune_backups(global, &config.retention, config.prune.grace, self.dry_run).await
+        prune_backups(global, &config.retention, config.prune.grace, &self).await
     }
 }
 
@@ -149,28 +154,31 @@ async fn prune_backups(
     global: &Global,
     policy: &Retention,
     grace: Span,
-    dry_run: bool,
+    Args { dry_run, delete_first, .. }: &Args,
 ) -> Result<ExitCode> {
     let repository =
         global.open_unaliased_repository().await?.with_signer(global.settings.signing_key()?);
     let now = context::now();
-    let mode = if dry_run { Mode::DryRun } else { Mode::Execute { by: None } };
+    let mode = if *dry_run { Mode::DryRun } else { Mode::Execute { by: None } };
     let cluster = &global.cluster;
     let memory = Memory::from_settings(&global.settings);
 
     let archive_retention =
         prune::archive_retention(&global.settings, &repository, cluster, now).await?;
     let rules = Rules { retention: policy, grace, changes: archive_retention };
-    let report = prune::run(&repository, cluster, rules, &memory, now, mode)
-        .await
-        .map_err(Failure::during_operation(OperationKind::Delete))?;
+    let report = if *delete_first {
+        prune::run_deleting_first(&repository, cluster, rules, &memory, now, mode).await
+    } else {
+        prune::run(&repository, cluster, rules, &memory, now, mode).await
+    };
+    let report = report.map_err(Failure::during_operation(OperationKind::Delete))?;
 
     for unusable in &report.unusable {
         output::print_notice(
             &NoticeKind::ManifestUnusable.with(format!("{}: {}", unusable.key, unusable.reason)),
         );
     }
-    output::print_notices(&report.notices(), false);
+    output::print_notices(&report.notices, global.quiet);
     let code = exit_code::of_prune(&report);
     output::print(global.output, report, render_text)?;
     Ok(code)

@@ -29,7 +29,9 @@ use etcdr_schemas::report::{
     PrunedSnapshot,
 };
 use etcdr_schemas::units::Span;
-use etcdr_schemas::{ClusterName, HasNotices as _, Notice, NoticeKind, SnapshotId};
+use etcdr_schemas::{
+    ClusterName, HasNotices as _, Notice, NoticeKind, SnapshotId, Subcommand, message,
+};
 use futures_util::{StreamExt, stream};
 
 pub use crate::Error;
@@ -101,6 +103,42 @@ pub async fn run(
     now: DateTime<Utc>,
     mode: Mode<'_>,
 ) -> Result<PruneReport, Error> {
+    apply_policy(repository, cluster, rules, memory, now, mode, WhenFull::Fail).await
+}
+
+/// Like [`run`]. If there is no space to log the deletions, deletes the snapshots' data first,
+/// regardless of the grace period, and logs the deletions afterwards.
+///
+/// # Errors
+/// Returns the errors of [`run`]. After a failure, snapshots that the policy does not keep may be
+/// listed without their data until the next prune.
+pub async fn run_deleting_first(
+    repository: &Repository,
+    cluster: &ClusterName,
+    rules: Rules<'_>,
+    memory: &Memory,
+    now: DateTime<Utc>,
+    mode: Mode<'_>,
+) -> Result<PruneReport, Error> {
+    apply_policy(repository, cluster, rules, memory, now, mode, WhenFull::DeleteFirst).await
+}
+
+/// The action to take if there is no space for the deletion log, even after garbage collection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum WhenFull {
+    Fail,
+    DeleteFirst,
+}
+
+async fn apply_policy(
+    repository: &Repository,
+    cluster: &ClusterName,
+    rules: Rules<'_>,
+    memory: &Memory,
+    now: DateTime<Utc>,
+    mode: Mode<'_>,
+    when_full: WhenFull,
+) -> Result<PruneReport, Error> {
     let Rules { retention, grace, changes: archive_retention } = rules;
     let policy = Policy::new(retention)?;
     if !policy.has_rules() {
@@ -120,8 +158,8 @@ pub async fn run(
     let known = KnownSnapshots { inventory: &inventory, candidates: &candidates };
     // The archive is pruned before the snapshots, because a snapshot that is about to be deleted
     // may be the one that allows older changes to expire.
-    let pruned = prune_changes(repository, cluster, known, archive_retention, now, dry_run).await?;
-    let (stream, expired) = pruned.unzip();
+    let pruned = prune_changes(repository, cluster, known, archive_retention, now, dry_run).await;
+    let (stream, expired) = skip_if_full(pruned, &mut warnings)?.unzip();
     let base_snapshots =
         required_snapshots(repository, cluster, known, expired.as_ref(), now).await?;
     hold_base_snapshots(base_snapshots, &mut holds);
@@ -135,15 +173,7 @@ pub async fn run(
     if let Mode::Execute { by } = mode {
         let deleter =
             SnapshotDeleter { repository, cluster, inventory: &inventory, agent_name: by, now };
-        match deleter.delete(&mut snapshots).await {
-            // There is no space to write the deletion log. Garbage collection needs no log entry,
-            // so it can free space first.
-            Err(error) if error.store_fault() == Some(StoreFault::Full) => {
-                swept_before = repository.sweep(cluster, &inventory, options).await?;
-                deleter.delete(&mut snapshots).await?;
-            }
-            other => other?,
-        }
+        swept_before = deleter.delete_making_space(&mut snapshots, options, when_full).await?;
     }
 
     // Snapshot data is deleted last, because a manifest without its data is a corrupt snapshot.
@@ -160,7 +190,7 @@ pub async fn run(
     }
 
     let unusable = inventory.unusable.into_iter().chain(swept.unusable).collect();
-    Ok(PruneReport {
+    let mut report = PruneReport {
         cluster: cluster.clone(),
         dry_run,
         decided_at: now,
@@ -174,7 +204,41 @@ pub async fn run(
         warnings: Vec::new(),
         notices: Vec::new(),
     }
-    .with_notices(warnings))
+    .with_notices(warnings);
+    // The report has no text field for notes, so `with_notices` would drop this one.
+    report.notices.extend(swept.waiting_until.filter(|_| !dry_run).map(grace_period_note));
+    Ok(report)
+}
+
+/// Turns a lack of space while pruning the archive into a warning, so that the snapshots can still
+/// be pruned.
+fn skip_if_full<T>(
+    pruned: Result<Option<T>, RepositoryError>,
+    warnings: &mut Vec<Notice>,
+) -> Result<Option<T>, RepositoryError> {
+    match pruned {
+        Err(error) if is_full(&error) => {
+            let text = format!("archived changes were left for the next prune: {error}");
+            warnings.push(NoticeKind::PruneArchiveSkipped.with(text));
+            Ok(None)
+        }
+        result => result,
+    }
+}
+
+fn is_full(error: &RepositoryError) -> bool {
+    error.store_fault() == Some(StoreFault::Full)
+}
+
+fn grace_period_note(until: DateTime<Utc>) -> Notice {
+    NoticeKind::PruneGracePeriod.with(message![
+        format!(
+            "deleted data takes up space until the first prune after {}. To free it now, use ",
+            until.format("%Y-%m-%d %H:%M UTC")
+        ),
+        Subcommand::Prune.args(["--grace", "0s"]),
+        " while no snapshot is being saved or restored"
+    ])
 }
 
 fn deletion_denied_warning(count: u64) -> Notice {
@@ -362,6 +426,30 @@ struct SnapshotDeleter<'a> {
 }
 
 impl SnapshotDeleter<'_> {
+    /// Like [`Self::delete`], but frees space if the deletion log cannot be written. Returns the
+    /// result of the garbage collection that it ran for that, which needs no log entry.
+    async fn delete_making_space(
+        &self,
+        snapshots: &mut [PrunedSnapshot],
+        options: SweepOptions,
+        when_full: WhenFull,
+    ) -> Result<SweepSummary, RepositoryError> {
+        let Self { repository, cluster, inventory, now, .. } = *self;
+        let swept = match self.delete(snapshots).await {
+            Err(error) if is_full(&error) => repository.sweep(cluster, inventory, options).await?,
+            result => return result.map(|()| SweepSummary::default()),
+        };
+        match self.delete(snapshots).await {
+            Err(error) if is_full(&error) && when_full == WhenFull::DeleteFirst => {}
+            result => return result.map(|()| swept),
+        }
+
+        for row in snapshots.iter().rev().filter(|row| is_pending_deletion(row)) {
+            repository.delete_snapshot_data(cluster, &row.id, inventory, now).await?;
+        }
+        self.delete(snapshots).await.map(|()| swept)
+    }
+
     /// Logs and deletes the snapshots whose deletion is still pending.
     async fn delete(&self, snapshots: &mut [PrunedSnapshot]) -> Result<(), RepositoryError> {
         let deletions = snapshots.iter().filter(|row| is_pending_deletion(row));

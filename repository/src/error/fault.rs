@@ -650,9 +650,12 @@ const STORAGE_FULL_FAULT: StoreFaultInfo = StoreFaultInfo {
     is_transient: false,
     advice: FaultAdvice::WithCommand(|| {
         message![
-            "Free up storage space and run the command again. You can use ",
+            "Free up storage space and run the command again. ",
             Subcommand::Prune,
-            " for this, because it starts with the deletions that need no free space."
+            " frees what the retention policy allows. If there is no space to log its deletions, \
+             use ",
+            Subcommand::Prune.args(["--delete-first"]),
+            ", which logs them afterwards and ignores the grace period."
         ]
     }),
 };

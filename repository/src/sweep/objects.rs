@@ -86,6 +86,32 @@ impl Repository {
         Ok(PruneOutcome::Deleted)
     }
 
+    /// Deletes the data of a snapshot whose deletion cannot be logged for lack of space, unless the
+    /// snapshot is held or shares its data. It stays listed until [`Repository::delete_snapshot`].
+    ///
+    /// # Errors
+    /// Returns [`Error::Store`] if the storage backend fails.
+    pub async fn delete_snapshot_data(
+        &self,
+        cluster: &ClusterName,
+        id: &SnapshotId,
+        inventory: &Inventory,
+        now: DateTime<Utc>,
+    ) -> Result<()> {
+        let Some(entry) = inventory.entries.get(id) else { return Ok(()) };
+        let users = inventory.entries.values().filter(|other| other.image == entry.image).count();
+        let hold = self.hold_of(cluster, id, now).await?;
+        let is_held = hold.is_some_and(|hold| hold.hold_description().is_some());
+
+        if let Some(key) = layout::parse_image(cluster, &entry.image)
+            && users == 1
+            && !is_held
+        {
+            self.delete_and_verify_gone(&key).await?;
+        }
+        Ok(())
+    }
+
     /// Copies the manifest and its signature to `deleted/`. Returns `false` if the storage backend
     /// refuses the write.
     async fn write_tombstone(

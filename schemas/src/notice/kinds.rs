@@ -226,8 +226,12 @@ notice_kinds! {
     PitrNotArchived = "pitr.not_archived", Note;
     /// The revision and base snapshot of the recovery point.
     PitrResolved = "pitr.resolved", Note;
+    /// There was no space to log the deletion of archived changes.
+    PruneArchiveSkipped = "prune.archive_skipped", Warning;
     /// The storage backend denied all deletions.
     PruneDeletionDenied = "prune.deletion_denied", Warning;
+    /// The data of deleted snapshots stays until the grace period ends.
+    PruneGracePeriod = "prune.grace_period", Note;
     /// Objects were kept because they may belong to a snapshot.
     PruneObjectsKept = "prune.objects_kept", Warning;
     /// The deletion log is not signed.

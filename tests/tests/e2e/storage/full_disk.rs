@@ -2,14 +2,24 @@
 //!
 //! The file system is mounted in a user and mount namespace.
 
+use std::path::Path;
+use std::sync::atomic::Ordering;
+use std::thread::sleep;
+use std::time::Duration;
+
 use etcdr_tests::backup::BackupFixture;
-use etcdr_tests::etcd::free_port;
-use etcdr_tests::process::CommandOutput;
+use etcdr_tests::etcd::{Cluster, free_port};
+use etcdr_tests::fleet::{Agent, wait_until};
+use etcdr_tests::namespaces::run_isolated;
+use etcdr_tests::process::{CommandOutput, run};
+use etcdr_tests::s3::S3Server;
 use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
+use etcdr_tests::workload::Rng;
+use serde_json::json;
 
-use crate::{backup_with_snapshot, run_in_namespace};
+use crate::{backup_with_snapshot, one_member_cluster, run_in_namespace};
 
 /// Runs a shell script with a file system of `size` mounted at `small/`. `$1` is the etcdr binary.
 /// Returns `None` if namespaces are unavailable.
@@ -22,7 +32,7 @@ fn on_small_disk(backup: &BackupFixture, size: &str, script: &str) -> Option<Com
 #[test]
 fn a_repository_on_a_full_disk_gets_no_manifest() {
     let backup = BackupFixture::without_repository();
-    let bulk = etcdr_tests::workload::Rng(31).bytes(4 << 20);
+    let bulk = Rng(31).bytes(4 << 20);
     std::fs::write(backup.path("filler"), bulk).unwrap();
     let file = SourceSnapshot::for_version(versions::newest()).file.display().to_string();
     let recipient = backup.recipient();
@@ -51,7 +61,7 @@ fn a_repository_on_a_full_disk_gets_no_manifest() {
 #[test]
 fn on_a_full_disk_snapshots_can_be_deleted_and_pruned() {
     let backup = BackupFixture::without_repository();
-    let bulk = etcdr_tests::workload::Rng(32).bytes(8 << 20);
+    let bulk = Rng(32).bytes(8 << 20);
     std::fs::write(backup.path("filler"), bulk).unwrap();
     let file = SourceSnapshot::for_version(versions::newest()).file.display().to_string();
     let recipient = backup.recipient();
@@ -74,6 +84,79 @@ fn on_a_full_disk_snapshots_can_be_deleted_and_pruned() {
         let manifest_count = output.assert_ok().stdout_text();
         assert_eq!(manifest_count.trim(), "1", "{command}");
     }
+}
+
+/// Returns a repository with four snapshots on a disk that is then filled, and its cluster.
+fn repository_on_a_full_disk() -> (BackupFixture, Cluster) {
+    let mut backup = BackupFixture::without_repository();
+    let disk = backup.path("small");
+    std::fs::create_dir(&disk).unwrap();
+    run(Path::new("mount"), &["-t", "tmpfs", "-o", "size=8m", "none", &disk]).assert_ok();
+    backup.repository = format!("file://{disk}/repository");
+    backup.set_env("ETCDR_REPOSITORY", &backup.repository.clone());
+    backup.run(&["init", "--recipient", &backup.recipient()]).assert_ok();
+
+    let cluster = one_member_cluster(&mut backup);
+    cluster.ctl_with_stdin(&["put", "/large"], &Rng(33).bytes(600_000));
+    (0..4).for_each(|_| drop(backup.save()));
+    std::fs::write(format!("{disk}/filler"), vec![1; 8 << 20]).unwrap_err();
+    backup.run(&["snapshot", "save"]).assert_code(1).assert_stderr("etcdr prune");
+    (backup, cluster)
+}
+
+#[test]
+fn prune_on_a_full_disk_waits_for_the_grace_period_and_then_frees_space() {
+    run_isolated(|| {
+        let (backup, _cluster) = repository_on_a_full_disk();
+        let prune =
+            |grace| backup.run(&["prune", "--keep-last", "1", "--grace", grace]).assert_ok();
+        prune("1h").assert_stderr("prune --grace 0s");
+        backup.run(&["snapshot", "save"]).assert_code(1);
+
+        sleep(Duration::from_millis(2200));
+        assert!(!prune("2s").stderr.contains("--grace"));
+        backup.run(&["verify", &backup.save()]).assert_ok();
+    });
+}
+
+#[test]
+fn agent_prunes_a_full_disk_and_saves_again() {
+    run_isolated(|| {
+        let (backup, cluster) = repository_on_a_full_disk();
+        let before = backup.snapshot_ids();
+        let mut agent = Agent::new(&backup, "one", cluster.endpoint(), "@every 2s");
+        agent.config["retention"] = json!({"keep_last": 1});
+        agent.config["prune"] = json!({"cron": "@every 2s", "grace": "1s"});
+        agent.write_config();
+        agent.start(&backup);
+
+        let has_saved = || backup.snapshot_ids().iter().any(|id| !before.contains(id));
+        wait_until("the agent saves", has_saved, || agent.log());
+    });
+}
+
+#[test]
+fn bucket_over_its_quota_is_freed_only_by_the_explicit_flag() {
+    let s3 = S3Server::start();
+    let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
+    let _cluster = one_member_cluster(&mut backup);
+    let saved: Vec<_> = (0..5).map(|_| backup.save()).collect();
+    backup.run(&["snapshot", "hold", &saved[0], "--reason", "evidence"]).assert_ok();
+    backup.run(&["snapshot", "delete", &saved[1], "--yes", "--force"]).assert_ok();
+    let images = || s3.object_keys().iter().filter(|key| key.contains("/images/")).count();
+    s3.quirks.image_quota.store(3, Ordering::Relaxed);
+
+    // The deletion that is already logged expires, although the bucket gets no newer object.
+    sleep(Duration::from_millis(3200));
+    let prune = ["prune", "--keep-last", "1", "--grace", "2s"];
+    backup.run(&prune).assert_code(1).assert_stderr("prune --delete-first");
+    assert_eq!((images(), backup.snapshot_ids().len()), (4, 4));
+
+    backup.run(&[&prune[..], &["--delete-first"]].concat()).assert_ok();
+    assert_eq!((images(), backup.snapshot_ids().len()), (2, 2));
+    assert!(backup.snapshot_ids().contains(&saved[0]));
+    s3.quirks.image_quota.store(0, Ordering::Relaxed);
+    backup.run(&["audit"]).assert_ok();
 }
 
 #[test]
