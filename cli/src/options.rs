@@ -59,6 +59,10 @@ pub(crate) struct Global {
     #[arg(long, global = true, value_name = "FILE", env = "ETCDR_STORE_CACERT")]
     store_cacert: Option<PathBuf>,
 
+    /// ID of a repository whose etcdr.json is lost, to read its backups without that file
+    #[arg(long, global = true, value_name = "ID", value_parser = parse_repository_id)]
+    repository_id: Option<String>,
+
     /// Output format
     #[arg(long, short, global = true, value_enum, default_value_t = OutputFormat::Table)]
     pub(crate) output: OutputFormat,
@@ -134,6 +138,9 @@ impl Global {
         for file in &self.identity {
             add_flag("--identity", "ETCDR_IDENTITY", Some(path(file)));
         }
+        if let Some(id) = &self.repository_id {
+            arguments.extend(["--repository-id".into(), id.into()]);
+        }
 
         arguments
     }
@@ -148,7 +155,13 @@ impl Global {
         }
         overrides.set_path("--public-key", "repository.public_key", self.public_key.as_deref());
         overrides.set_path("--store-cacert", "repository.cacert", self.store_cacert.as_deref());
+        overrides.cli_only_options.repository_id.clone_from(&self.repository_id);
     }
+}
+
+fn parse_repository_id(text: &str) -> Result<String, &'static str> {
+    let is_valid = etcdr_repository::layout::is_repository_id(text);
+    is_valid.then(|| text.to_owned()).ok_or("expected 32 lowercase hex digits")
 }
 
 /// Returns `true` if another process can read the same key file at `path`.

@@ -503,7 +503,7 @@ const MISSING_PARENT_ADVICE: &str = "Check the path, or create the parent direct
 fn missing_repository_advice() -> Message {
     message![
         "Check that --repository is correct and that the repository's disk is mounted. If the \
-         repository has never existed, create it with ",
+         repository has never existed, or has lost only etcdr.json, create that file with ",
         Subcommand::Init.args(["--recipient", "AGE"]),
         "."
     ]

@@ -304,9 +304,14 @@ pub fn hold(cluster: &ClusterName, id: &SnapshotId) -> Path {
 /// Returns `None` if `repository_id` is not a valid repository ID.
 #[must_use]
 pub fn copy_record(cluster: &ClusterName, repository_id: &str) -> Option<Path> {
-    let is_lowercase_hex = |c: char| c.is_ascii_digit() || ('a'..='f').contains(&c);
-    let is_valid = repository_id.len() == 32 && repository_id.chars().all(is_lowercase_hex);
-    is_valid.then(|| Path::from(format!("{cluster}/copies/{repository_id}.json")))
+    is_repository_id(repository_id)
+        .then(|| Path::from(format!("{cluster}/copies/{repository_id}.json")))
+}
+
+/// Returns `true` if `text` has the form of a repository ID: 32 lowercase hex digits.
+#[must_use]
+pub fn is_repository_id(text: &str) -> bool {
+    text.len() == 32 && text.chars().all(|c| matches!(c, '0'..='9' | 'a'..='f'))
 }
 
 /// Returns the key of a snapshot's chunk checksums.

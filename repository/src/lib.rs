@@ -92,6 +92,7 @@ mod deprecated;
 pub mod layout;
 mod store;
 
+mod lost_info;
 mod repository;
 
 mod bridge;

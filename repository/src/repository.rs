@@ -42,7 +42,7 @@ pub struct Repository {
     pub(crate) incomplete_uploads: IncompleteUploadBackend,
     pub(crate) location: Location,
     pub(crate) info: Arc<RepositoryInfo>,
-    /// The exact bytes of `etcdr.json`, which its signature covers.
+    /// The exact bytes of `etcdr.json`, which its signature covers. Empty if the file is lost.
     info_bytes: Bytes,
     /// The repository ID to use instead of the one in `etcdr.json`, if that file is not trusted.
     trusted_repository_id: Option<Arc<str>>,
@@ -138,7 +138,7 @@ impl Repository {
         Ok(Self::new(store, location, info, bytes, patience))
     }
 
-    fn new(
+    pub(crate) fn new(
         store: Store,
         location: &Location,
         info: RepositoryInfo,
@@ -161,6 +161,18 @@ impl Repository {
             delete_permission: Arc::default(),
             simulated_damage_key: None,
         }
+    }
+
+    /// Checks that the repository was not opened with [`Repository::open_without_info`].
+    ///
+    /// # Errors
+    /// Returns [`Error::RepositoryMissing`] if it was.
+    pub fn require_info(&self) -> Result<()> {
+        if !self.info_bytes.is_empty() {
+            return Ok(());
+        }
+        let detail = format!("{} does not exist, so the backups are read-only", layout::REPOSITORY);
+        Err(Error::RepositoryMissing { location: self.location.to_string(), detail })
     }
 
     /// Returns the storage backend's support for conditional writes, as detected by `init` or
@@ -342,6 +354,7 @@ impl Repository {
     /// Fails if the disk of a local repository has been unmounted since the repository was opened.
     /// Otherwise, the write would go to the empty mount point.
     async fn writable_store(&self) -> Result<&dyn ObjectStore> {
+        self.require_info()?;
         let store = self.store.as_ref();
         if self.location.is_local() {
             let read = read_small_object(
@@ -474,6 +487,7 @@ impl Repository {
 
     /// Deletes an object. Returns `false` if the storage backend reports that it did not exist.
     pub(crate) async fn delete_object(&self, key: &Path) -> Result<bool> {
+        self.require_info()?;
         let deleted = with_retries(&self.retry_policy, || {
             with_timeout(&self.retry_policy, "delete", key, self.store.delete(key))
         });
@@ -485,6 +499,7 @@ impl Repository {
 
     /// Deletes an object like [`Repository::delete_object`], then verifies that the object is gone.
     pub(crate) async fn delete_and_verify(&self, key: &Path) -> Result<bool> {
+        self.require_info()?;
         objects::remove(self.store.as_ref(), key, &self.retry_policy).await
     }
 
@@ -494,6 +509,7 @@ impl Repository {
     /// not atomic, but the random part of a snapshot ID keeps concurrent writers from sharing a
     /// key.
     pub(crate) async fn copy_if_absent(&self, from: &Path, to: &Path, size: u64) -> Result<()> {
+        self.require_info()?;
         let conditional_copy = with_transfer_retries(&self.retry_policy, size, || {
             with_timeout(&self.retry_policy, "copy", from, self.store.copy_if_not_exists(from, to))
         });

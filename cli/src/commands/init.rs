@@ -34,7 +34,8 @@ fn unsigned_recipients_warning() -> Message {
 /// Create a repository
 ///
 /// Writes etcdr.json to the root of the repository. New snapshots are encrypted to the recipients
-/// given here, unless `snapshot save` specifies others.
+/// given here, unless `snapshot save` specifies others. If only etcdr.json was lost, the existing
+/// backups stay usable.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr init --repository /var/backups/etcd --recipient keys/recipient.txt
@@ -86,7 +87,7 @@ impl Args {
         } else {
             Recipients::parse_or_read(recipients)?.texts().to_vec()
         };
-        let info = context::new_repository_info(recipients, self.no_encryption)?;
+        let mut info = context::new_repository_info(recipients, self.no_encryption)?;
         let settings = &global.settings;
         let now = context::now();
 
@@ -99,9 +100,11 @@ impl Args {
         }
         let signing_key = signing_key.filter(|_| !lacks_operator_key);
 
-        let created =
-            Repository::init(&global.repository_location()?, &settings.store_options()?, info)
-                .await;
+        let location = global.repository_location()?;
+        let (former_id, id_notice) = settings.former_repository_id().await?;
+        info.repository_id = former_id.unwrap_or(info.repository_id);
+
+        let created = Repository::init(&location, &settings.store_options()?, info).await;
         if let Err(RepositoryError::AlreadyRepository { .. }) = created {
             // Prefer the more specific error if this is an alias of another configured repository.
             global.open_unaliased_repository().await?;
@@ -130,7 +133,7 @@ impl Args {
             conditional_writes: info.conditional_writes,
         };
 
-        let mut warnings = Vec::new();
+        let mut warnings = Vec::from_iter(id_notice);
         if lacks_operator_key {
             warnings.push(NoticeKind::InitUnsigned.with(unsigned_recipients_warning()));
         }
@@ -148,7 +151,8 @@ impl Args {
 
         output::print(global.output, report, render_text)?;
         warnings.iter().for_each(output::print_notice);
-        Ok(if warnings.is_empty() { ExitCode::Done } else { ExitCode::Warnings })
+        let has_warning = warnings.iter().any(etcdr_schemas::Notice::is_warning);
+        Ok(if has_warning { ExitCode::Warnings } else { ExitCode::Done })
     }
 }
 

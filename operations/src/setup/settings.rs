@@ -23,6 +23,7 @@ pub use crate::Error;
 use crate::setup::state::StateFolder;
 
 mod credentials;
+mod lost_info;
 pub(crate) mod secondaries;
 
 pub use secondaries::Unreachable;
@@ -77,6 +78,8 @@ pub struct CommandLineOptions {
     pub token: Option<String>,
     /// The name that the members' certificates must contain, in place of their host names.
     pub server_name: Option<String>,
+    /// The ID of a repository whose `etcdr.json` is lost.
+    pub repository_id: Option<String>,
 }
 
 impl Settings {
@@ -323,7 +326,7 @@ impl Settings {
     /// Fails if the repository cannot be opened, or if its credentials or public keys cannot be
     /// read.
     pub async fn open(&self) -> Result<Repository, Error> {
-        let result = Repository::open(&self.location()?, &self.store_options()?).await;
+        let result = lost_info::open(self, &self.location()?, &self.store_options()?).await;
         let config = &self.config.repository;
         let secondary_name = config.is_copy().then_some(config.name.as_str());
         let mut repository =

@@ -26,6 +26,7 @@ mod holds;
 pub(crate) mod known;
 pub mod memory;
 pub mod recipients;
+mod removed;
 
 pub use endorsement::{check_before_signing, record_former_id};
 
@@ -132,6 +133,11 @@ pub async fn assess_recipients(
     repository: &Repository,
     now: DateTime<Utc>,
 ) -> Result<RecipientAssessment, Error> {
+    if repository.require_info().is_err() {
+        let reason = "the file does not exist".to_owned();
+        return Err(etcdr_repository::Error::UntrustedRecipients { reason }.into());
+    }
+
     let configured = settings.recipients()?;
     let listed = listed_recipients(repository);
     let signature = match &configured {

@@ -168,6 +168,10 @@ notice_kinds! {
     ImportTakenAt = "import.taken_at", Note;
     /// The time of an imported snapshot is unknown.
     ImportTimeUnknown = "import.time_unknown", Note;
+    /// The new `etcdr.json` has the repository ID of the existing backups.
+    InitIdReused = "init.id_reused", Note;
+    /// The existing backups name different repositories, so the new repository rejects them.
+    InitIdsDiffer = "init.ids_differ", Warning;
     /// The repository is inside another repository.
     InitNested = "init.nested", Warning;
     /// The operator key has not signed the recipients.

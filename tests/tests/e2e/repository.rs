@@ -3,4 +3,5 @@
 mod concurrent_commands;
 mod crash_safety;
 mod lineages;
+mod lost_objects;
 mod tampering;
