@@ -1,6 +1,8 @@
 //! A conformance suite that runs the same tests against memory, a local disk and an S3 server.
+//! `make test-azure` adds Azurite.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::support::s3::S3Server;
 use crate::support::{
@@ -42,6 +44,17 @@ impl TestStore {
         Self { location, options: server.options(), server: Some(server), dir: None }
     }
 
+    /// Returns a new prefix in the Azurite container, if there is one.
+    fn azure() -> Option<Self> {
+        static NEXT_PREFIX: AtomicU32 = AtomicU32::new(0);
+        let container = std::env::var("ETCDR_TEST_AZURE_CONTAINER").ok()?;
+        let prefix = NEXT_PREFIX.fetch_add(1, Ordering::Relaxed);
+        let location = format!("az://{container}/conformance/{prefix}").parse().unwrap();
+        let variables = std::env::vars().filter(|(name, _)| name.starts_with("AZURE_STORAGE_"));
+        let options = StoreOptions::from_variables(variables);
+        Some(Self { location, options, server: None, dir: None })
+    }
+
     /// Counts the files that incomplete uploads have left in the backend.
     fn leftover_count(&self) -> usize {
         let image_dirs = ["default", "other"].map(|cluster| format!("repository/{cluster}/images"));
@@ -62,7 +75,8 @@ impl TestStore {
 async fn init_on_all_backends(keys: &AgeKeys) -> Vec<(Repository, Option<TestStore>)> {
     let memory = crate::support::init_test_repository(Arc::new(InMemory::new()), keys).await;
     let mut repositories = vec![(memory, None)];
-    for backend in [TestStore::disk(), TestStore::s3().await] {
+    for backend in [TestStore::disk(), TestStore::s3().await].into_iter().chain(TestStore::azure())
+    {
         let created =
             Repository::init(&backend.location, &backend.options, test_repository_info(keys))
                 .await

@@ -1,5 +1,6 @@
 //! Storage backends that fail, hang, fill up or lack features.
 
+mod azure;
 mod capabilities;
 mod error_responses;
 mod failures;
