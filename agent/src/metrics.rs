@@ -152,6 +152,11 @@ struct AlarmLabels {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct CodeLabels {
+    code: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct UrgencyLabels {
     urgency: &'static str,
 }
@@ -257,7 +262,8 @@ const fn with_labels(labels: &'static [&'static str], row: MetricDefinition) -> 
     MetricDefinition { labels, ..row }
 }
 
-/// The definitions of all agent metrics, starting with the most important.
+/// The definitions of the first 75 agent metrics, starting with the most important. [`definitions`]
+/// returns all of them.
 #[rustfmt::skip]
 pub const TABLE: [MetricDefinition; 75] = [
     gauge("etcdr_newest_restorable_snapshot_timestamp_seconds",
@@ -419,7 +425,19 @@ pub const TABLE: [MetricDefinition; 75] = [
         "Always 1; the labels are the etcdr version and the agent name")),
 ];
 
+/// The remaining metrics. [`TABLE`] cannot grow, because its length is part of its public type.
+#[rustfmt::skip]
+const FURTHER_METRICS: &[MetricDefinition] = &[
+    with_labels(&["code"], gauge("etcdr_warning_active",
+        "1 for each code of an active warning, such as store.failed or file.failed")),
+];
+
+/// Returns the definitions of all agent metrics.
+pub fn definitions() -> impl Iterator<Item = &'static MetricDefinition> {
+    TABLE.iter().chain(FURTHER_METRICS)
+}
+
 /// Returns the definition of the metric called `name`.
 fn find_metric_definition(name: &str) -> Option<&'static MetricDefinition> {
-    TABLE.iter().find(|row| row.name == name)
+    definitions().find(|row| row.name == name)
 }

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::fs::File;
-use std::io::{self, Read as _};
+use std::io;
 use std::path::Path;
 
 use etcdr_schemas::config::Problem;
+use etcdr_schemas::file_watch;
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 use serde_saphyr::Spanned;
@@ -53,8 +53,7 @@ fn first_error_line(error: &impl ToString) -> String {
 impl YamlDocument {
     /// Reads and parses the YAML file at `path`.
     pub(crate) fn read(path: &Path) -> Result<Self, YamlDocumentError> {
-        let mut bytes = Vec::new();
-        File::open(path)?.take(MAX_YAML_FILE_BYTES + 1).read_to_end(&mut bytes)?;
+        let bytes = file_watch::read(path, MAX_YAML_FILE_BYTES + 1)?;
         if bytes.len() as u64 > MAX_YAML_FILE_BYTES {
             return Err(YamlDocumentError::TooLarge);
         }

@@ -11,6 +11,7 @@ use std::os::fd::AsFd;
 
 use etcdr_repository::StoreWait;
 use etcdr_schemas::escape::{escape, escape_all, escape_lines};
+use etcdr_schemas::file_watch::{self, Access};
 use etcdr_schemas::report::{BreakReport, Named, Report};
 use etcdr_schemas::secrets::{hide, hide_in_json};
 use etcdr_schemas::{Notice, NoticeLevel};
@@ -170,20 +171,23 @@ pub(crate) fn print_stderr_raw(text: &str) {
 
 /// Returns a writer to stderr for log lines, which redacts secrets.
 pub(crate) fn log_writer() -> impl io::Write {
-    RedactingWriter(io::stderr())
+    RedactingWriter
 }
 
 /// A writer that redacts secrets in log output. Each call to `write` must contain a whole line.
-struct RedactingWriter(io::Stderr);
+struct RedactingWriter;
 
 impl io::Write for RedactingWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.0.write_all(hide(&String::from_utf8_lossy(line)).as_bytes())?;
+        let text = hide(&String::from_utf8_lossy(line)).into_owned();
+        let write = move |_: &_| io::stderr().write_all(text.as_bytes());
+        // The line is dropped, because the logger would report the error on stderr too.
+        drop(file_watch::access(Access::Write, "standard error".as_ref(), write));
         Ok(line.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.0.flush()
+        Ok(())
     }
 }
 

@@ -6,6 +6,8 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use etcdr_schemas::file_watch::{self, Access};
+
 use crate::error::{Error, Result};
 
 /// The contents of each pipe that has been read, by path.
@@ -19,6 +21,10 @@ static PIPE_CONTENTS: Mutex<BTreeMap<PathBuf, Vec<u8>>> = Mutex::new(BTreeMap::n
 /// # Errors
 /// Fails if the file cannot be read.
 pub fn read_secret_file(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
+    file_watch::access(Access::Read, path, move |path| read_file_or_pipe(path, limit))
+}
+
+fn read_file_or_pipe(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     let read = || {
         let mut bytes = Vec::new();
         File::open(path)?.take(limit).read_to_end(&mut bytes)?;

@@ -7,6 +7,7 @@ use std::fs::{File, TryLockError};
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use etcdr_schemas::file_watch::{self, Access};
 use etcdr_schemas::hold::{Hold, MAX_HOLD_BYTES};
 use etcdr_schemas::{ClusterName, Diagnose as _, SnapshotId};
 use futures_util::{StreamExt, stream};
@@ -158,7 +159,7 @@ impl Repository {
     /// case the caller proceeds without a lock.
     async fn lock_local_repository(&self) -> Option<File> {
         let StoreKind::File(path) = self.location.kind() else { return None };
-        let directory = File::open(path).ok()?;
+        let directory = file_watch::access(Access::Read, path, |path| File::open(path)).ok()?;
         for _ in 0..MAX_LOCK_ATTEMPTS {
             match directory.try_lock() {
                 Err(TryLockError::WouldBlock) => sleep(LOCK_RETRY_INTERVAL).await,

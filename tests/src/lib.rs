@@ -10,6 +10,7 @@ pub mod backup;
 pub mod certs;
 pub mod clock;
 pub mod etcd;
+pub mod file_faults;
 pub mod fleet;
 pub mod gateway;
 pub mod grpc;

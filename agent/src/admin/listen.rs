@@ -1,8 +1,8 @@
 //! Binds the admin API's Unix or TCP socket, and accepts connections on it.
 
 use std::fmt;
-use std::fs::{self, File};
-use std::io::{self, Read as _};
+use std::fs;
+use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::{
     DirBuilderExt as _, FileTypeExt as _, MetadataExt as _, PermissionsExt as _,
@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use etcdr_node::TlsFilesError;
 use etcdr_schemas::config::AdminConfig;
+use etcdr_schemas::file_watch;
 use futures_util::stream::{self, Stream};
 use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
@@ -394,19 +395,13 @@ fn read_pem_files([ca_cert, cert, key]: &[PathBuf; 3]) -> Result<[Vec<u8>; 3], E
 
 /// Reads a PEM file. Fails if the file exceeds [`MAX_PEM_BYTES`] or contains no PEM header.
 pub(super) fn read_pem_file(path: &Path) -> Result<Vec<u8>, Error> {
-    let mut bytes = Vec::new();
-    let read =
-        File::open(path).and_then(|file| file.take(MAX_PEM_BYTES + 1).read_to_end(&mut bytes));
-
-    let is_pem =
-        bytes.len() as u64 <= MAX_PEM_BYTES && bytes.windows(11).any(|part| part == b"-----BEGIN ");
-    let read = read.and_then(|_| {
-        if is_pem {
-            Ok(())
-        } else {
-            Err(io::Error::new(io::ErrorKind::InvalidData, "not a PEM file"))
-        }
-    });
-    read.map_err(|source| Error::File { path: path.to_owned(), source })?;
-    Ok(bytes)
+    let check = |bytes: Vec<u8>| {
+        let has_header = bytes.windows(11).any(|part| part == b"-----BEGIN ");
+        let is_pem = bytes.len() as u64 <= MAX_PEM_BYTES && has_header;
+        is_pem
+            .then_some(bytes)
+            .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "not a PEM file"))
+    };
+    let read = file_watch::read(path, MAX_PEM_BYTES + 1).and_then(check);
+    read.map_err(|source| Error::File { path: path.to_owned(), source })
 }

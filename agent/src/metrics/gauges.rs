@@ -12,8 +12,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 use super::{
-    AlarmLabels, BuildInfoLabels, CertificateLabels, ClusterLabels, DrillStepLabels, MemberLabels,
-    OutcomeLabels, RepositoryLabels, ScheduleLabels, UrgencyLabels, register_default,
+    AlarmLabels, BuildInfoLabels, CertificateLabels, ClusterLabels, CodeLabels, DrillStepLabels,
+    MemberLabels, OutcomeLabels, RepositoryLabels, ScheduleLabels, UrgencyLabels, register_default,
 };
 
 type FloatGauge = Gauge<f64, AtomicU64>;
@@ -57,6 +57,7 @@ pub(super) struct StatusGauges {
     replicas: ReplicaGauges,
     config_rejected: Gauge,
     warnings: Family<UrgencyLabels, Gauge>,
+    active_warnings: Family<CodeLabels, Gauge>,
     resident_memory_bytes: OptionalGauge,
     cluster_info: Family<ClusterLabels, Gauge>,
     build_info: Family<BuildInfoLabels, Gauge>,
@@ -214,6 +215,7 @@ impl StatusGauges {
             replicas: ReplicaGauges::new(registry),
             config_rejected: register_default(registry, "etcdr_config_refused"),
             warnings: register_default(registry, "etcdr_warnings"),
+            active_warnings: register_default(registry, "etcdr_warning_active"),
             resident_memory_bytes: register_default(registry, "etcdr_resident_memory_bytes"),
             cluster_info: register_default(registry, "etcdr_cluster_info"),
             build_info: register_default(registry, "etcdr_build_info"),
@@ -291,6 +293,14 @@ impl StatusGauges {
             let active =
                 report.alarms.iter().filter(|alarm| super::alarm_label(&alarm.kind) == kind);
             self.alarms.get_or_create(&AlarmLabels { kind }).set(saturating_i64(active.count()));
+        }
+        self.set_warning_gauges(report);
+    }
+
+    fn set_warning_gauges(&self, report: &StatusReport) {
+        self.active_warnings.clear();
+        for code in report.warnings.iter().map(|warning| warning.code.clone()) {
+            self.active_warnings.get_or_create(&CodeLabels { code }).set(1);
         }
         for (urgency, urgent) in [("urgent", true), ("mild", false)] {
             let matching = report.warnings.iter().filter(|warning| warning.urgent == urgent);

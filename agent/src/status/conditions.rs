@@ -369,6 +369,10 @@ pub(super) static COMPACT_FAILED: WarningKind = non_urgent_kind("compact.failed"
     message!["Check the member's health. The agent retries at the next scheduled run."]
 });
 
+pub(super) static FILE_FAILED: WarningKind = non_urgent_kind("file.failed", || {
+    message!["Check the file's disk, mount and permissions. The agent needs no restart."]
+});
+
 pub(super) static HEARTBEAT_FAILED: WarningKind = non_urgent_kind("heartbeat.failed", || {
     message!["Check that watch.heartbeat_url is correct and reachable. Snapshots are not affected."]
 });

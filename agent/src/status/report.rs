@@ -12,11 +12,11 @@ use etcdr_schemas::report::{
     StoreStatus,
 };
 use etcdr_schemas::units::Span;
-use etcdr_schemas::{Message, SnapshotId, Subcommand, message};
+use etcdr_schemas::{Message, SnapshotId, Subcommand, file_watch, message};
 
 use super::conditions::{
-    ETCD_ALARM, LOCAL_MEMBER_DOWN, MAX_REPORTED_WARNINGS, QUOTA_NEAR, REPLICATION_LATE,
-    ROLLED_BACK, SNAPSHOT_CORRUPT, SNAPSHOT_OVERDUE, STORE_FAILED,
+    ETCD_ALARM, FILE_FAILED, LOCAL_MEMBER_DOWN, LOCAL_MEMBER_NO_ACCESS, MAX_REPORTED_WARNINGS,
+    QUOTA_NEAR, REPLICATION_LATE, ROLLED_BACK, SNAPSHOT_CORRUPT, SNAPSHOT_OVERDUE, STORE_FAILED,
 };
 use super::health::{health, health_state_for_warning};
 use super::state::ObservedState;
@@ -42,6 +42,7 @@ pub(super) fn build_report(
     warnings.extend(rollback_warning(state, &newest, loss, now));
     warnings.extend(audit_corruption_warning(state, now));
     warnings.extend(replication_warnings(state, now));
+    warnings.extend(file_watch::failures().iter().map(|failure| file_warning(failure, now)));
     warnings.extend(drills.as_ref().and_then(|drills| super::drill_warning(agent, drills, now)));
     warnings.extend(state.active_warnings.to_status_warnings(now));
 
@@ -104,6 +105,12 @@ fn find_active_loss(
     now: DateTime<Utc>,
 ) -> Option<Loss> {
     state.snapshot_history.lineages().loss_before(&snapshot.id, now).filter(|loss| loss.is_active)
+}
+
+fn file_warning(failure: &file_watch::Failure, now: DateTime<Utc>) -> StatusWarning {
+    let since = now - TimeDelta::from_std(failure.duration).unwrap_or_default();
+    let text = format!("Cannot use {}: {}", failure.place.display(), failure.cause);
+    FILE_FAILED.build_warning(since, now, text)
 }
 
 /// Returns the warnings about lagging replication of snapshots, then of the change archive.

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use etcdr_agent::metrics::{CLUSTERS_TABLE, MetricDefinition, TABLE};
+use etcdr_agent::metrics::{CLUSTERS_TABLE, MetricDefinition, definitions};
 use etcdr_schemas::report::ProblemKind;
 use serde_json::Value;
 
@@ -31,11 +31,12 @@ fn metric_names(text: &str) -> BTreeSet<String> {
 }
 
 fn is_histogram(name: &str) -> bool {
-    TABLE.iter().any(|row| row.name == name && row.kind == "histogram")
+    definitions().any(|row| row.name == name && row.kind == "histogram")
 }
 
 fn unknown_metrics(text: &str) -> Vec<String> {
-    let defined: BTreeSet<&str> = TABLE.iter().chain(&CLUSTERS_TABLE).map(|row| row.name).collect();
+    let defined: BTreeSet<&str> =
+        definitions().chain(&CLUSTERS_TABLE).map(|row| row.name).collect();
     metric_names(text).into_iter().filter(|name| !defined.contains(name.as_str())).collect()
 }
 
@@ -51,7 +52,7 @@ fn unknown_labels(query: &str) -> Vec<String> {
             continue;
         };
         let Some(row) =
-            TABLE.iter().chain(&CLUSTERS_TABLE).find(|row| metric_names(name).contains(row.name))
+            definitions().chain(&CLUSTERS_TABLE).find(|row| metric_names(name).contains(row.name))
         else {
             continue;
         };
@@ -176,7 +177,7 @@ fn every_metric_is_documented() {
         let labels: Vec<String> = row.labels.iter().map(|label| format!("`{label}`")).collect();
         format!("| `{}` | {} | {} | {} |\n", row.name, row.kind, labels.join(", "), row.help)
     };
-    expected.extend(TABLE.map(format_row));
+    expected.extend(definitions().cloned().map(format_row));
     expected += "\n## Monitor-only mode\n\n\
         An agent in [monitor-only mode](agent.md#monitor-only-mode) serves these metrics\n\
         instead, and has [its own alert rules](../examples/prometheus/watch-alerts.yaml).\n\n\

@@ -10,8 +10,9 @@ use clap::parser::ValueSource;
 use etcdr_agent::{AgentEnvironment, DrillProgram, Notice};
 use etcdr_node::SpawnOptions;
 use etcdr_operations::stop::StopFlag;
-use etcdr_schemas::ExitCode;
+use etcdr_schemas::{ExitCode, file_watch};
 use sd_notify::NotifyState;
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::agent_flags;
 use crate::commands::status::AgentFiles;
@@ -154,6 +155,7 @@ impl Args {
 
         let path = global.config_path().ok_or_else(config::config_not_found_error)?;
         log_startup(global, &path);
+        file_watch::enable(wait_off_the_runtime);
         let environment =
             build_agent_environment(global, &path, notify_systemd, sd_notify::watchdog_enabled())?;
         let mut settings = (*global.settings).clone();
@@ -169,6 +171,15 @@ impl Args {
 
         tracing::info!("stopped");
         Ok(ExitCode::Done)
+    }
+}
+
+/// Waits for a slow file without delaying other tasks, whose requests to etcd would time out.
+#[expect(clippy::disallowed_methods, reason = "synchronous code reads keys and the local state")]
+fn wait_off_the_runtime(wait: &mut dyn FnMut()) {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(wait),
+        _ => wait(),
     }
 }
 

@@ -11,6 +11,7 @@ use std::path::{Component, Path, PathBuf};
 
 use etcdr_repository::{FileContent, HostFile, Recipients, Repository};
 use etcdr_restore_engine::outfile::OutFile;
+use etcdr_schemas::file_watch::{self, Access};
 use etcdr_schemas::manifest::FilesArchive;
 use etcdr_schemas::{ClusterName, Message, Notice, NoticeKind, Sha256Digest, SnapshotId, message};
 use tokio::task::spawn_blocking;
@@ -54,6 +55,16 @@ pub(crate) struct CollectedHostFiles {
 /// If they include the API server's static pod manifest, the files named in its flags are read too,
 /// because the encryption configuration has no fixed path.
 pub(crate) fn collect(paths: &[PathBuf]) -> CollectedHostFiles {
+    let paths = paths.to_vec();
+    let read = move |_: &Path| Ok(read_all(&paths));
+    file_watch::access(Access::Read, "the host files".as_ref(), read).unwrap_or_else(|error| {
+        let warning =
+            NoticeKind::FilesNotSaved.with(format!("cannot save the host files: {error}"));
+        CollectedHostFiles { warnings: vec![warning], ..CollectedHostFiles::default() }
+    })
+}
+
+fn read_all(paths: &[PathBuf]) -> CollectedHostFiles {
     let mut collected = CollectedHostFiles::default();
     for path in paths {
         collected.add_configured_path(&path.components().collect::<PathBuf>());

@@ -14,13 +14,12 @@ use etcdr_repository::{
     Error as RepositoryError, Identities, Location, PublicKey, Recipients, Repository, SealOptions,
     SigningKey, Spool, StoreOptions, StoreWatch, read_secret_file,
 };
-use etcdr_restore_engine::outfile;
 use etcdr_schemas::Sha256Digest;
 use etcdr_schemas::config::{Config, EXTERNAL_URL_PREFIX, PRIMARY, Problem, ScheduleConfig};
 use etcdr_schemas::repository::{FORMAT, RepositoryInfo};
 
 pub use crate::Error;
-use crate::setup::state::StateFolder;
+use crate::setup::state::{self, StateFolder};
 
 mod credentials;
 mod lost_info;
@@ -506,7 +505,7 @@ impl Settings {
         // Record the URL so that a user can identify the directory. This also creates the parent
         // directories.
         let url = format!("{}\n", self.storage_location()?);
-        outfile::replace(&directory.with_file_name("url"), url.as_bytes())
+        state::write_file(&directory.with_file_name("url"), url)
             .map_err(no_reports_directory_error)?;
         match Repository::init(&location, &options, self.reports_repository_info()?).await {
             Err(RepositoryError::AlreadyRepository { .. }) => {

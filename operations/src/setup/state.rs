@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, Utc};
 use etcdr_restore_engine::outfile;
+use etcdr_schemas::file_watch::{self, Access};
 use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterId, ClusterName, Revision, Sha256Digest, SnapshotId};
 use serde::de::DeserializeOwned;
@@ -279,13 +280,15 @@ pub(crate) fn read_json_with_limit<T: DeserializeOwned>(
     path: &Path,
     limit: u64,
 ) -> io::Result<Option<T>> {
-    let file = match File::open(path) {
+    let read = move |path: &Path| {
+        let mut bytes = Vec::new();
+        File::open(path)?.take(limit).read_to_end(&mut bytes)?;
+        Ok(bytes)
+    };
+    let bytes = match access_file(Access::Read, path, read) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         other => other?,
     };
-
-    let mut bytes = Vec::new();
-    file.take(limit).read_to_end(&mut bytes)?;
     serde_json::from_slice(&bytes).map(Some).map_err(io::Error::other)
 }
 
@@ -293,7 +296,26 @@ pub(crate) fn read_json_with_limit<T: DeserializeOwned>(
 pub(crate) fn write_json<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     let mut json = serde_json::to_vec_pretty(value)?;
     json.push(b'\n');
-    outfile::replace(path, &json).map_err(io::Error::other)
+    write_file(path, json)
+}
+
+/// Atomically replaces a file in the state directory, which may belong to a service user.
+pub(crate) fn write_file(path: &Path, bytes: impl AsRef<[u8]> + Send + 'static) -> io::Result<()> {
+    access_file(Access::Write, path, move |path| {
+        let write = || outfile::replace(path, bytes.as_ref());
+        etcdr_repository::write_as_directory_owner(path, write).map_err(io::Error::other)
+    })
+}
+
+/// Runs `operation` on a file in the state directory. The files of one directory hang together, so
+/// the agent waits for it only once.
+pub(crate) fn access_file<T: Send + 'static>(
+    kind: Access,
+    path: &Path,
+    operation: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let file = path.to_owned();
+    file_watch::access(kind, path.parent().unwrap_or(path), move |_| operation(&file))
 }
 
 #[cfg(test)]

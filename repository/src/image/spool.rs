@@ -18,6 +18,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
+use etcdr_schemas::file_watch::{self, Access};
+
 use crate::error::{Error, Result};
 use crate::store::upload::{CommitOnCloseWriter, UploadPartWriter};
 
@@ -73,7 +75,7 @@ impl Spool {
     /// Creates the spool file and returns its two ends. On failure, logs a warning and returns
     /// `None`, because a slow snapshot is better than no snapshot.
     pub(crate) fn open(&self) -> Option<(SpoolWriter, SpoolReader)> {
-        match create_unlinked_file(&self.directory) {
+        match file_watch::access(Access::Write, &self.directory, create_unlinked_file) {
             Ok(file) => Some(writer_and_reader(file, self.max_size)),
             Err(error) => {
                 let directory = self.directory.display();

@@ -9,6 +9,7 @@ mod back_off;
 mod clock;
 mod conditional_writes;
 mod configuration;
+mod dependencies;
 mod etcd_changes;
 mod first_start;
 mod host_files;

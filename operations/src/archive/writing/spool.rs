@@ -3,13 +3,13 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use etcdr_repository::{
     Error as RepositoryError, Repository, SealedSegment, SigningKey, StoreFault,
 };
-use etcdr_restore_engine::outfile;
+use etcdr_schemas::file_watch::{self, Access};
 use etcdr_schemas::stream::{HistoryId, MAX_SEGMENT_BYTES, SegmentHead};
 use etcdr_schemas::{Diagnose as _, Revision};
 use tokio::time::{Instant, timeout};
@@ -18,6 +18,7 @@ use crate::Error;
 use crate::archive::reading::coverage;
 use crate::archive::reading::survey::read_segment_headers;
 use crate::setup::settings::Settings;
+use crate::setup::state;
 
 /// The base timeout of a storage request, after which its segment is spooled instead.
 const STORAGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
@@ -107,21 +108,22 @@ impl SegmentSpool {
 
     fn list_files(&mut self) -> io::Result<()> {
         let Some(dir) = &self.dir else { return Ok(()) };
-        let entries = match dir.read_dir() {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            entries => entries?,
-        };
-
-        let mut files = Vec::new();
-        for entry in entries {
-            let entry = entry?;
-            let name = entry.file_name().to_string_lossy().into_owned();
-            // Hidden files are either incomplete or have been set aside.
-            if !name.starts_with('.') {
-                files.push(SpooledFile { name, size: entry.metadata()?.len() });
+        let list = |dir: &Path| {
+            let mut files = Vec::new();
+            for entry in dir.read_dir()? {
+                let entry = entry?;
+                let name = entry.file_name().to_string_lossy().into_owned();
+                // Hidden files are either incomplete or have been set aside.
+                if !name.starts_with('.') {
+                    files.push(SpooledFile { name, size: entry.metadata()?.len() });
+                }
             }
-        }
-
+            Ok(files)
+        };
+        let mut files = match file_watch::access(Access::Read, dir, list) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            files => files?,
+        };
         files.sort_by(|left, right| left.name.cmp(&right.name));
         self.files = files.into();
         Ok(())
@@ -156,10 +158,13 @@ impl SegmentSpool {
 
     fn read_segment(&self, file: &SpooledFile) -> Result<SealedSegment, Error> {
         let path = self.dir.as_deref().unwrap_or_else(|| "".as_ref()).join(&file.name);
-        if path.metadata()?.len() > MAX_SEGMENT_BYTES {
-            return Err(io::Error::from(io::ErrorKind::FileTooLarge).into());
-        }
-        Ok(SealedSegment::from_file(&file.name, std::fs::read(path)?.into())?)
+        let bytes = state::access_file(Access::Read, &path, |path| {
+            if path.metadata()?.len() > MAX_SEGMENT_BYTES {
+                return Err(io::ErrorKind::FileTooLarge.into());
+            }
+            std::fs::read(path)
+        })?;
+        Ok(SealedSegment::from_file(&file.name, bytes.into())?)
     }
 
     /// Writes a segment to the spool. Returns `false` if the spool is full, disabled or not
@@ -172,7 +177,7 @@ impl SegmentSpool {
             return false;
         };
 
-        if let Err(error) = outfile::replace(&dir.join(&name), segment.bytes()) {
+        if let Err(error) = state::write_file(&dir.join(&name), segment.bytes().to_vec()) {
             tracing::warn!(%error, "cannot write changes to the spool");
             return false;
         }
@@ -277,13 +282,16 @@ impl SegmentSpool {
         let dir = self.dir.clone().unwrap_or_default();
         let path = dir.join(&file.name);
         let aside = dir.join(format!(".{reason}-{}", file.name));
-        if std::fs::rename(&path, &aside).is_ok() { aside } else { path }
+        let rename = move |path: &Path| std::fs::rename(path, &aside).map(|()| aside);
+        state::access_file(Access::Write, &path, rename).unwrap_or(path)
     }
 
     /// Deletes the oldest file.
     fn delete_oldest(&mut self) {
         if let (Some(dir), Some(file)) = (&self.dir, self.files.pop_front())
-            && let Err(error) = std::fs::remove_file(dir.join(&file.name))
+            && let Err(error) = state::access_file(Access::Write, &dir.join(&file.name), |path| {
+                std::fs::remove_file(path)
+            })
         {
             // This is harmless: a second upload finds that the segment already exists.
             tracing::debug!(

@@ -1,0 +1,110 @@
+//! Makes the files of a running process fail, fill up or hang, through a preloaded library.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use crate::process::{command, run_to_exit};
+
+/// The library reads the current fault from `FAULT_FILE`: a letter, followed by the text that the
+/// affected paths contain. Standard error has the path `stderr`.
+const LIBRARY_SOURCE: &str = r#"
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <errno.h>
+#include <fcntl.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+#define NEXT(name, type, ...) ((type (*)(__VA_ARGS__))dlsym(RTLD_NEXT, name))
+
+static int fails(const char *path, int needs_space) {
+    for (int saved = errno; path; usleep(50000)) {
+        char fault[256] = {0};
+        int file = syscall(SYS_openat, AT_FDCWD, getenv("FAULT_FILE"), O_RDONLY | O_CLOEXEC);
+        if (file >= 0) read(file, fault, sizeof fault - 1), close(file);
+        errno = saved;
+        if (!fault[0] || !strstr(path, fault + 1)) break;
+        if (fault[0] == 'e') return errno = EIO;
+        if (fault[0] == 'f') return needs_space ? errno = ENOSPC : 0;
+    }
+    return 0;
+}
+int fault_open(const char *path, int flags, int mode) __asm__("open64");
+int fault_open(const char *path, int flags, int mode) {
+    if (fails(path, flags & O_CREAT)) return -1;
+    return NEXT("open64", int, const char *, int, ...)(path, flags, mode);
+}
+int fault_statx(int dir, const char *path, int flags, int mask, void *out) __asm__("statx");
+int fault_statx(int dir, const char *path, int flags, int mask, void *out) {
+    return fails(path, 0) ? -1 : syscall(SYS_statx, dir, path, flags, mask, out);
+}
+void *opendir(const char *path) {
+    return fails(path, 0) ? NULL : NEXT("opendir", void *, const char *)(path);
+}
+int mkdir(const char *path, mode_t mode) {
+    return fails(path, access(path, F_OK)) ? -1 : syscall(SYS_mkdirat, AT_FDCWD, path, mode);
+}
+ssize_t write(int file, const void *data, size_t size) {
+    return file == 2 && fails("stderr", 1) ? -1 : syscall(SYS_write, file, data, size);
+}"#;
+
+/// The way in which files misbehave.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FileFault {
+    /// Every access fails with an I/O error.
+    Fail,
+    /// Nothing can be created.
+    Full,
+    /// Every access blocks until the fault ends.
+    Hang,
+}
+
+/// The control over the faults of the processes that have [`FileFaults::env`].
+#[derive(Debug)]
+pub struct FileFaults {
+    library: PathBuf,
+    control_file: PathBuf,
+}
+
+impl FileFaults {
+    /// Compiles the library into `dir`. `name` distinguishes several controls in one directory.
+    ///
+    /// # Panics
+    /// Panics if the C compiler fails.
+    #[must_use]
+    pub fn new(dir: &Path, name: &str) -> Self {
+        let library = dir.join(format!("{name}.faults.so"));
+        let mut compiler = command("cc");
+        compiler.args(["-shared", "-fPIC", "-w", "-x", "c", "-", "-o"]).arg(&library);
+        run_to_exit(&mut compiler, LIBRARY_SOURCE.as_bytes()).assert_ok();
+        Self { library, control_file: dir.join(format!("{name}.fault")) }
+    }
+
+    /// Returns the assignments of the environment variables that subject a process to the faults.
+    #[must_use]
+    pub fn env(&self) -> [String; 2] {
+        [("LD_PRELOAD", &self.library), ("FAULT_FILE", &self.control_file)]
+            .map(|(name, path)| format!("{name}={}", path.display()))
+    }
+
+    /// Applies `fault` to the paths that contain `part`, and ends any other fault.
+    ///
+    /// # Panics
+    /// Panics if the control file cannot be written.
+    pub fn start(&self, fault: FileFault, part: &str) {
+        let letter = match fault {
+            FileFault::Fail => 'e',
+            FileFault::Full => 'f',
+            FileFault::Hang => 'h',
+        };
+        let staged = self.control_file.with_extension("next");
+        fs::write(&staged, format!("{letter}{part}")).expect("a control file");
+        fs::rename(staged, &self.control_file).expect("a control file");
+    }
+
+    /// Ends the fault.
+    pub fn end(&self) {
+        drop(fs::remove_file(&self.control_file));
+    }
+}
