@@ -1,6 +1,6 @@
 //! Tests that a local repository is private to its owner, regardless of the umask.
 //!
-//! There is only one test, because the umask applies to the whole process.
+//! The test runs in a process of its own, because a umask would also affect the other tests.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
@@ -65,8 +65,22 @@ fn assert_modes(root: &Path, dir_mode: u32, file_mode: u32, context: &str) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn local_repository_is_private_regardless_of_umask() {
+#[test]
+#[expect(clippy::disallowed_methods, reason = "the test starts itself again")]
+fn local_repository_is_private_regardless_of_umask() {
+    const CHILD_MARKER: &str = "ETCDR_TEST_OWN_PROCESS";
+    if std::env::var_os(CHILD_MARKER).is_some() {
+        return check_each_umask();
+    }
+
+    let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+    child.args(["--exact", std::thread::current().name().unwrap()]).env(CHILD_MARKER, "1");
+    let output = String::from_utf8(child.output().unwrap().stdout).unwrap();
+    assert!(output.contains(" 1 passed;"), "{output}");
+}
+
+#[tokio::main]
+async fn check_each_umask() {
     let keys = AgeKeys::new();
     let original_umask = rustix::process::umask(Mode::empty());
     for (umask, group_readable, dir_mode, file_mode) in [
