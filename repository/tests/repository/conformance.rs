@@ -147,7 +147,10 @@ async fn saved_snapshots_can_be_listed_and_read() {
             let data = incompressible_bytes(size, hour);
             let manifest =
                 save(&repository, hour, &data, test_seal_options(&keys), None).await.unwrap();
-            assert!(manifest.image.key.ends_with(".db.zst.age"), "{}", manifest.image.key);
+            // Azure bills for deleted objects, so the data keeps its staging key there.
+            let is_azure = repository.location().to_string().starts_with("az://");
+            let suffix = if is_azure { ".part" } else { ".db.zst.age" };
+            assert!(manifest.image.key.ends_with(suffix), "{}", manifest.image.key);
             repository.verify_object(&manifest.image, &NoProgress).await.unwrap();
             let loaded = repository.manifest(&cluster, &id_at_hour(hour)).await.unwrap();
             assert_eq!(loaded.manifest, manifest);
