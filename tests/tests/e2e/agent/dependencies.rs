@@ -22,7 +22,7 @@ use serde_json::json;
 /// warning that names the cause.
 type Dependency = (&'static str, &'static [FileFault], bool, &'static str);
 
-const DEPENDENCIES: [Dependency; 11] = [
+const DEPENDENCIES: [Dependency; 13] = [
     ("/repository", &[Fail, Full, Hang], true, "store.failed"),
     ("/second", &[Fail, Full, Hang], true, "copies.late"),
     ("-state", &[Fail, Full, Hang], true, "file.failed"),
@@ -30,6 +30,8 @@ const DEPENDENCIES: [Dependency; 11] = [
     ("stderr", &[Fail, Full, Hang], true, "file.failed"),
     ("/host-files", &[Fail, Hang], true, "capture.warning"),
     (".yaml", &[Fail, Hang], true, "config.refused"),
+    ("-heartbeat", &[Fail, Hang], true, "file.failed"),
+    ("/credentials", &[Fail, Hang], false, "file.failed"),
     ("/signing.key", &[Fail, Hang], false, "file.failed"),
     ("/recipient.txt", &[Fail, Hang], false, "file.failed"),
     ("/etcd-ca.pem", &[Fail, Hang], false, "member.no_access"),
@@ -53,6 +55,7 @@ impl Site {
         }
         fs::write(backup.path("host-files/one"), "one").unwrap();
         fs::write(backup.path("password"), "secret").unwrap();
+        fs::write(backup.path("credentials"), "AWS_EC2_METADATA_DISABLED=true").unwrap();
         fs::copy(&certs.ca, backup.path("etcd-ca.pem")).unwrap();
 
         let (dir, settings) = (backup.dir().join("live"), ClusterSettings::mutual_tls(&certs));
@@ -65,7 +68,10 @@ impl Site {
         let name = format!("agent{member}");
         let cron = format!("@every {period}");
         let mut agent = Agent::new(backup, &name, &cluster.endpoints[member], &cron);
+        let heartbeat = backup.path(&format!("{name}-heartbeat"));
+        fs::write(&heartbeat, format!("http://127.0.0.1:{}/livez", agent.port)).unwrap();
         let config = &mut agent.config;
+        config["watch"] = json!({"heartbeat_url_file": heartbeat});
         config["etcd"] = json!({
             "endpoint": cluster.endpoints[member], "cacert": backup.path("etcd-ca.pem"),
             "cert": certs.client.cert, "key": certs.client.key,
@@ -73,6 +79,7 @@ impl Site {
         });
         config["repository"] = json!({
             "url": backup.repository, "retry_for": "2s", "request_timeout": "4s",
+            "credentials_file": backup.path("credentials"),
             "signing_key": backup.path("keys/signing.key"),
             "recipients": [backup.path("keys/recipient.txt")],
         });
@@ -193,7 +200,7 @@ fn soak_under_random_faults() {
         let (fault, affected) = (faults[rng.below(faults.len())], rng.below(6));
         let hosts = agents.iter().enumerate().filter(|(host, _)| affected > 2 || affected == *host);
         hosts.for_each(|(_, (_, control))| control.start(fault, part));
-        site.cluster.ctl(&["put", &format!("/round/{rounds}"), part]);
+        site.cluster.ctl(&["put", &format!("/round/{rounds}"), "x"]);
         sleep(Duration::from_secs(5 + rng.below(30) as u64));
         agents.iter().filter(|_| rng.below(3) > 0).for_each(|(_, control)| control.end());
         rounds += 1;
