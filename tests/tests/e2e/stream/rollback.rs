@@ -365,6 +365,8 @@ fn agent_suggests_restore_of_last_change_after_each_loss() {
         assert_eq!(agent.status()["newest"]["on_target"], false);
         let name = suggested_recovery_point(agent).unwrap();
         assert_eq!(reported_hash_kv(&restore_exact(&backup, &name, loss)), hash, "{name}");
+        let is_on_page = || agent.http_get("/").1.contains(&format!("before that is {name}"));
+        wait_until("the list of breaks has the same point", is_on_page, || agent.http_get("/").1);
 
         agent.kill();
         drop(cluster);
