@@ -28,8 +28,9 @@ fn use_signing_keys(backup: &mut BackupFixture) {
 #[test]
 fn backups_without_etcdr_json_are_read_only_until_init_adopts_them() {
     let mut backup = BackupFixture::new();
-    let _cluster = one_member_cluster(&mut backup);
+    let cluster = one_member_cluster(&mut backup);
     let unsigned = backup.save();
+    cluster.ctl(&["put", "/key", "signed"]);
     use_signing_keys(&mut backup);
     let signed = backup.save();
     let id = lose_info_file(&mut backup, "repository");
