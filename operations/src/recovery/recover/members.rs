@@ -162,7 +162,8 @@ pub(super) async fn query_peers(connect: &ConnectOptions, members: Vec<Member>) 
         let options: Vec<_> = urls.map(|url| connect.with_endpoint(url)).collect();
         let states = join_all(options.iter().map(query_member_state)).await;
 
-        let best = states.into_iter().enumerate().min_by_key(|(_, state)| rank(state, &member));
+        let best =
+            states.into_iter().enumerate().min_by_key(|(at, state)| rank(state, &member, *at));
         let (index, state) = best.unwrap_or((0, MemberState::Unreachable));
         member
             .client_urls
@@ -174,15 +175,23 @@ pub(super) async fn query_peers(connect: &ConnectOptions, members: Vec<Member>) 
     join_all(members.into_iter().map(query_peer)).await
 }
 
-/// Ranks the states at the client URLs of `member`, the most informative first.
-fn rank(state: &MemberState, member: &Member) -> u8 {
+fn is_loopback(url: &str) -> bool {
+    let host = Url::parse(url).ok().and_then(|url| url.host_str().map(str::to_owned));
+    host.is_some_and(|host| matches!(&*host, "localhost" | "[::1]") || host.starts_with("127."))
+}
+
+/// Ranks the state at the client URL of `member` with this index, the most informative first.
+fn rank(state: &MemberState, member: &Member, index: usize) -> u8 {
     // A loopback URL leads to this host's member. After a restore, only the peer URLs still match.
     let is_other_member = state.status().is_some_and(|status| {
         let responder = status.members.iter().find(|listed| listed.id == status.member_id);
         status.member_id != member.id && responder.is_some_and(|it| !is_same_host(it, member))
     });
+    let may_be_other_member = state.status().is_none()
+        && member.client_urls.get(index).is_some_and(|url| is_loopback(url))
+        && !member.client_urls.iter().all(|url| is_loopback(url));
     match state {
-        _ if is_other_member => 6,
+        _ if is_other_member || may_be_other_member => 6,
         MemberState::Serving(_) => 0,
         MemberState::NoQuorum(_) => 1,
         MemberState::NotReady => 2,
@@ -299,6 +308,17 @@ mod tests {
             query_member_state(&connect.with_endpoint("https://127.0.0.1:1")).await.code(),
             "refused"
         );
+    }
+
+    #[test]
+    fn silent_port_at_a_loopback_url_is_not_attributed_to_a_remote_member() {
+        let client_urls =
+            ["https://127.0.0.1:2379", "https://10.0.0.2:2379"].map(String::from).into();
+        let (id, name, peer_urls) = (MemberId(1), "m".to_owned(), Vec::new());
+        let member = Member { id, name, peer_urls, client_urls, learner: false };
+        for remote in [MemberState::Unreachable, MemberState::ConnectionRefused] {
+            assert!(rank(&remote, &member, 1) < rank(&MemberState::NotReady, &member, 0));
+        }
     }
 
     #[tokio::test]
