@@ -113,6 +113,8 @@ fn main() -> process::ExitCode {
         // On Linux, the nice value applies to each thread separately.
         builder.on_thread_start(move || set_thread_priority(nice));
     }
+    // Idle blocking threads take turns, so with a longer wait, routine work keeps them all alive.
+    builder.thread_keep_alive(Duration::from_millis(500));
     if let Some(threads) = cli.worker_threads() {
         builder.worker_threads(threads);
     }
