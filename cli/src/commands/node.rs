@@ -80,6 +80,7 @@ impl Args {
         // The supervisor gets its own thread, which inherits this thread's priority. If one of the
         // agent's low-priority threads started etcd, etcd would inherit that low priority.
         let thread_builder = std::thread::Builder::new().name("supervisor".to_owned());
+        let thread_builder = thread_builder.stack_size(crate::THREAD_STACK_BYTES);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (alive_guard, supervisor_exited) = oneshot::channel::<()>();
         let supervisor_thread = thread_builder.spawn(move || {

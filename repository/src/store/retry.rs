@@ -179,7 +179,8 @@ async fn run_with_timeout<T>(
     key: &impl std::fmt::Display,
     request: impl Future<Output = object_store::Result<T>>,
 ) -> Result<T> {
-    match unless_stalled(timeout, catch_panic(request)).await {
+    // The box keeps the futures of all callers small, which unoptimized builds copy on the stack.
+    match unless_stalled(timeout, Box::pin(catch_panic(request))).await {
         Some(result) => result?.map_err(|source| Error::from_store_error(operation, key, source)),
         None => {
             let source = Box::new(RequestTimeout(timeout));

@@ -15,12 +15,12 @@ pub(super) async fn open(
     at: &Location,
     options: &StoreOptions,
 ) -> Result<Repository, RepositoryError> {
-    let (location, mut detail) = match Repository::open(at, options).await {
+    let (location, mut detail) = match Box::pin(Repository::open(at, options)).await {
         Err(RepositoryError::RepositoryMissing { location, detail }) => (location, detail),
         result => return result,
     };
     if let Some(id) = &settings.typed.repository_id {
-        return Repository::open_without_info(at, options, id).await;
+        return Box::pin(Repository::open_without_info(at, options, id)).await;
     }
 
     let ids = Box::pin(Repository::recorded_ids(at, options)).await.unwrap_or_default();
