@@ -166,7 +166,8 @@ fn mark_ends_of_lineages<'a>(
 /// Removes the snapshots that were taken after a rollback, which have a lower revision than an
 /// earlier snapshot. Returns the rest sorted by revision.
 fn exclude_bases_after_rollback(mut bases: Vec<BaseSnapshot>) -> Vec<BaseSnapshot> {
-    bases.sort_unstable_by_key(|base| base.id.time());
+    // IDs from the same second sort by revision, so they never look like a rollback.
+    bases.sort_unstable_by_key(|base| base.id);
 
     let mut highest = Revision(0);
     bases.retain(|base| {
@@ -274,6 +275,9 @@ mod tests {
             (vec![], vec![]),
             (vec![(1, 10), (2, 50), (3, 70)], vec![10, 50, 70]),
             (vec![(3, 70), (1, 10), (2, 50)], vec![10, 50, 70]),
+            // Snapshots from the same second, in either order.
+            (vec![(1, 10), (1, 11), (2, 12)], vec![10, 11, 12]),
+            (vec![(2, 12), (1, 11), (1, 10)], vec![10, 11, 12]),
             // An idle cluster.
             (vec![(1, 10), (2, 10), (3, 10)], vec![10, 10, 10]),
             // The cluster is rolled back to revision 10 after the second snapshot.

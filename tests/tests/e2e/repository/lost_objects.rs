@@ -100,7 +100,7 @@ fn each_kind_of_object_takes_only_its_dependents_with_it() {
     cluster.ctl(&["put", "/key", "archived"]);
     wait_for_archive(&cluster, &agents);
     agents[0].kill();
-    backup.run(&["prune", "--keep-last", "1"]).assert_ok();
+    let pruned = backup.run_json(&["prune", "--keep-last", "1"]);
     backup.run(&["audit"]).assert_ok();
 
     // A part of the keys of one kind, and the values that `latest` and `now` have without them.
@@ -130,7 +130,7 @@ fn each_kind_of_object_takes_only_its_dependents_with_it() {
         backup.set_env("XDG_STATE_HOME", &backup.path(&format!("state-{number}")));
         let paths = keys.iter().filter(|key| key.contains(kind)).map(|key| backup.object_path(key));
         let lost: Vec<_> = paths.map(|path| (fs::read(&path).unwrap(), path)).collect();
-        assert!(!lost.is_empty(), "{kind}");
+        assert!(!lost.is_empty(), "no {kind} after {pruned:#}");
         lost.iter().for_each(|(_, path)| fs::remove_file(path).unwrap());
 
         for (name, expected) in ["latest", "now"].into_iter().zip(expected) {
