@@ -311,9 +311,11 @@ fn an_empty_cluster_does_not_hide_the_lost_one() {
     let receipt = restore_exact(&backup, &lost_source, "lost");
     assert_eq!(reported_hash_kv(&receipt), live_hash, "{lost_source}");
 
-    let name = format!("@r{last}{}", lost_source.trim_start_matches("now"));
+    let lost_id = lost_source.trim_start_matches("now@");
+    let name = format!("@r{last}@{lost_id}");
     let refusal = restore(&format!("@r{last}")).assert_code(21).assert_stderr(&name);
-    refusal.assert_stderr(&format!("`{name}-0000`"));
+    // The name of a timeline has the cluster ID with its leading zeros, which etcd omits.
+    refusal.assert_stderr(&format!("`@r{last}@{lost_id:0>16}-0000`"));
     assert_eq!(reported_hash_kv(&restore_exact(&backup, &name, "revision")), live_hash);
 }
 
