@@ -7,6 +7,7 @@
 use std::path::PathBuf;
 
 use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::{Cluster, TestMember, initial_cluster};
 use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::process::{command, run_to_exit};
@@ -28,6 +29,8 @@ pub(crate) fn start_inconsistent_cluster(
         let id = save_with_value(backup, version, value);
         restore_each(backup, version, &id, members, &initial_members);
     }
+    // Snapshots from one second have no order, so the clusters could appear to alternate.
+    wait_for_next_second();
     boot_restored(version, members)
 }
 
