@@ -118,6 +118,21 @@ fn thread_count(agent: &mut Agent) -> usize {
     fs::read_dir(format!("/proc/{}/task", agent.process().id())).unwrap().count()
 }
 
+/// Returns the median thread count and memory in MiB over `period`. A single sample could fall into
+/// a snapshot, which starts threads for a moment.
+fn median_usage(agent: &mut Agent, period: Duration) -> (usize, u64) {
+    const SAMPLES: u32 = 41;
+    let sample = |_| {
+        sleep(period / SAMPLES);
+        (thread_count(agent), agent.resident_bytes() >> 20)
+    };
+    let (mut threads, mut memory): (Vec<_>, Vec<_>) = (0..SAMPLES).map(sample).unzip();
+    eprintln!("{}: threads {threads:?}", agent.name);
+    threads.sort_unstable();
+    memory.sort_unstable();
+    (threads[threads.len() / 2], memory[memory.len() / 2])
+}
+
 fn check_dependency(&(part, faults, continues, warning): &Dependency) {
     let site = Site::start(1);
     let (mut agent, control) = site.start_agent(0, "4s");
@@ -189,9 +204,9 @@ fn soak_under_random_faults() {
     let site = Site::start(3);
     let mut agents: Vec<_> = (0..3).map(|member| site.start_agent(member, "20s")).collect();
     let usage = |agents: &mut [(Agent, FileFaults)]| -> Vec<_> {
-        agents.iter_mut().map(|(it, _)| (thread_count(it), it.resident_bytes() >> 20)).collect()
+        agents.iter_mut().map(|(agent, _)| median_usage(agent, PERIOD)).collect()
     };
-    sleep(3 * PERIOD);
+    sleep(2 * PERIOD);
     let before = usage(&mut agents);
 
     let (mut rng, started, mut rounds) = (Rng(1), Instant::now(), 0);
@@ -210,7 +225,7 @@ fn soak_under_random_faults() {
     let ended = Instant::now();
     site.wait_for_snapshot(&["repository"], &agents[0].0, "after the faults");
     let resumed = ended.elapsed();
-    sleep(3 * PERIOD);
+    sleep(2 * PERIOD);
     let after = usage(&mut agents);
     eprintln!("{rounds} faults; resumed in {resumed:?}; threads, MiB: {before:?}, then {after:?}");
 
