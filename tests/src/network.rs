@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::{fs, io, thread};
 
 use crate::fleet::wait_until;
@@ -24,9 +24,29 @@ pub struct Network(Arc<Mutex<NetworkState>>);
 struct NetworkState {
     /// The pairs of node names that cannot reach each other.
     partitions: BTreeSet<[String; 2]>,
-    /// The node names, client socket and server socket of each open connection, by connection ID.
-    connections: BTreeMap<u64, ([String; 2], TcpStream, TcpStream)>,
+    /// The open connections, by connection ID.
+    connections: BTreeMap<u64, Connection>,
     last_connection_id: u64,
+}
+
+/// A connection through a proxy.
+#[derive(Debug)]
+struct Connection {
+    /// The node or storage backend behind the proxy.
+    target: String,
+    /// The ports of the caller and of the proxy.
+    ports: [u16; 2],
+    /// The calling node, once it has been looked up. The name is empty for any other caller.
+    caller: Option<String>,
+    sockets: Arc<[TcpStream; 2]>,
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        for socket in self.sockets.iter() {
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+    }
 }
 
 fn sorted_pair(first: &str, second: &str) -> [String; 2] {
@@ -53,61 +73,73 @@ impl Network {
         let network = self.clone();
         let name = name.to_owned();
         let upstream = upstream.to_owned();
+        let (sender, accepted) = mpsc::sync_channel(128);
+        thread::spawn(move || listener.incoming().flatten().try_for_each(|it| sender.send(it)));
         thread::spawn(move || {
-            for client in listener.incoming().flatten() {
-                let port = client.peer_addr().map_or(0, |address| address.port());
-                let caller = find_caller(port).unwrap_or_default();
-                if let Ok(server) = TcpStream::connect(&upstream) {
-                    // A connection across a partition is dropped.
-                    let _ = network.forward_connection(sorted_pair(&caller, &name), client, server);
-                }
+            // On a busy host, etcd redials faster than callers can be looked up one at a time.
+            while let Ok(first) = accepted.recv() {
+                let clients = std::iter::once(first).chain(accepted.try_iter());
+                let ids: Vec<_> =
+                    clients.flat_map(|client| network.connect(client, &name, &upstream)).collect();
+                network.close_partitioned_connections();
+                ids.into_iter().for_each(|id| network.forward(id));
             }
         });
         address
     }
 
-    fn forward_connection(
-        &self,
-        node_pair: [String; 2],
-        client: TcpStream,
-        server: TcpStream,
-    ) -> io::Result<()> {
-        let pipes = [
-            (client.try_clone()?, server.try_clone()?),
-            (server.try_clone()?, client.try_clone()?),
-        ];
-
+    /// Connects to `upstream` on behalf of `client`, and returns the connection ID.
+    fn connect(&self, client: TcpStream, target: &str, upstream: &str) -> io::Result<u64> {
+        let connection = Connection {
+            target: target.to_owned(),
+            ports: [client.peer_addr()?.port(), client.local_addr()?.port()],
+            caller: None,
+            sockets: Arc::new([client, TcpStream::connect(upstream)?]),
+        };
         let mut state = self.state();
-        if state.partitions.contains(&node_pair) {
-            return Ok(());
-        }
         state.last_connection_id += 1;
         let id = state.last_connection_id;
-        state.connections.insert(id, (node_pair, client, server));
-        drop(state);
+        state.connections.insert(id, connection);
+        Ok(id)
+    }
 
-        for (mut from, mut to) in pipes {
-            let network = self.clone();
+    /// Starts to copy data in both directions, unless the connection has been closed.
+    fn forward(&self, id: u64) {
+        let sockets = self.state().connections.get(&id).map(|it| Arc::clone(&it.sockets));
+        let Some(sockets) = sockets else { return };
+        for (from, to) in [(0, 1), (1, 0)] {
+            let (network, sockets) = (self.clone(), Arc::clone(&sockets));
             thread::spawn(move || {
-                let _ = io::copy(&mut from, &mut to);
-                let _ = (from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both));
+                let _ = io::copy(&mut &sockets[from], &mut &sockets[to]);
                 network.state().connections.remove(&id);
             });
         }
-        Ok(())
+    }
+
+    fn close_partitioned_connections(&self) {
+        let state = self.state();
+        if state.partitions.is_empty() {
+            return;
+        }
+        let unknown = state.connections.iter().filter(|(_, it)| it.caller.is_none());
+        let ports: BTreeMap<_, _> = unknown.map(|(id, it)| (*id, it.ports)).collect();
+        drop(state);
+        let callers = if ports.is_empty() { BTreeMap::new() } else { find_callers() };
+
+        let NetworkState { partitions, connections, .. } = &mut *self.state();
+        connections.retain(|id, Connection { target, caller, .. }| {
+            if let Some(port) = ports.get(id) {
+                *caller = Some(callers.get(port).cloned().unwrap_or_default());
+            }
+            caller.as_ref().is_none_or(|caller| !partitions.contains(&sorted_pair(caller, target)))
+        });
     }
 
     /// Partitions two nodes, or a node and a storage backend. Open connections between them are
     /// closed, and new ones are dropped.
     pub fn partition(&self, first: &str, second: &str) {
-        let node_pair = sorted_pair(first, second);
-        let mut state = self.state();
-        for (_, client, server) in
-            state.connections.values().filter(|(pair, ..)| *pair == node_pair)
-        {
-            let _ = (client.shutdown(Shutdown::Both), server.shutdown(Shutdown::Both));
-        }
-        state.partitions.insert(node_pair);
+        self.state().partitions.insert(sorted_pair(first, second));
+        self.close_partitioned_connections();
     }
 
     /// Removes all partitions.
@@ -116,30 +148,27 @@ impl Network {
     }
 }
 
-/// Returns the name of the node whose etcd or etcdr process owns the connection from `port`.
-fn find_caller(port: u16) -> Option<String> {
-    let local_address = format!("0100007F:{port:04X}");
-    let table = fs::read_to_string("/proc/net/tcp").ok()?;
-    // Most rows are closed connections, which accumulate at about a thousand per minute.
-    let matching_lines = table.lines().filter(|line| line.contains(&local_address));
-    let mut rows = matching_lines.map(|line| line.split_whitespace().collect::<Vec<_>>());
-    // A closed connection has no socket inode (column 9), and its port may have been reused.
-    let row =
-        rows.find(|row| row.get(1) == Some(&local_address.as_str()) && row.get(9) != Some(&"0"))?;
-    let socket = format!("socket:[{}]", row.get(9)?);
+/// Returns the name of the node whose etcd or etcdr process owns each connection, by its local and
+/// remote port.
+fn find_callers() -> BTreeMap<[u16; 2], String> {
+    let entries = |dir: &Path| dir.read_dir().into_iter().flatten().flatten().map(|it| it.path());
+    let mut owners = BTreeMap::new();
+    for process in entries(Path::new("/proc")) {
+        let cmdline = fs::read_to_string(process.join("cmdline")).unwrap_or_default();
+        let Some(name) = parse_node_name(&cmdline) else { continue };
+        let links = entries(&process.join("fd")).flat_map(fs::read_link);
+        owners.extend(links.map(|link| (link.display().to_string(), name.clone())));
+    }
 
-    let owns_socket = |process: &Path| {
-        let files = process.join("fd").read_dir().into_iter().flatten().flatten();
-        files
-            .filter_map(|file| file.path().read_link().ok())
-            .any(|link| link.as_os_str() == &*socket)
-    };
-
-    let mut processes = Path::new("/proc").read_dir().ok()?.flatten().map(|entry| entry.path());
-    processes.find_map(|process| {
-        let name = parse_node_name(&fs::read_to_string(process.join("cmdline")).ok()?)?;
-        owns_socket(&process).then_some(name)
-    })
+    let table = fs::read_to_string("/proc/net/tcp").unwrap_or_default();
+    // Most rows are closed connections. State 01 is an established one.
+    let rows = table.lines().filter(|line| line.contains(" 01 ")).filter_map(|line| {
+        let row: Vec<_> = line.split_whitespace().collect();
+        let port =
+            |column: usize| u16::from_str_radix(row.get(column)?.split_once(':')?.1, 16).ok();
+        Some(([port(1)?, port(2)?], owners.get(&format!("socket:[{}]", row.get(9)?))?.clone()))
+    });
+    rows.collect()
 }
 
 /// Extracts the node name `a` from the NUL-separated command line of `etcd --name=a` or `etcdr node

@@ -397,7 +397,12 @@ fn random_faults_never_lose_an_acknowledged_write() {
             "{step}: {}: {fault:?}, store away: {is_store_unreachable}",
             cluster.nodes[index].name
         );
-        wait_until(&format!("{description}: healed"), has_recovered, || cluster.nodes[index].log());
+        wait_until(&format!("{description}: healed"), has_recovered, || {
+            let node = &cluster.nodes[index];
+            format!("seed {seed}: {}\n{}", node.status()["why"], node.log())
+        });
+        // Until then, the status lacks the PID with which the next fault kills etcd.
+        cluster.nodes[index].wait_for_phase("running", "");
         cluster.nodes.iter().for_each(|node| wait_until_serving(cluster.version, node));
         cluster.network.heal();
         assert!(writers.iter().all(|writer| !writer.is_finished()), "a client was told a lie");
