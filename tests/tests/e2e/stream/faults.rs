@@ -279,6 +279,9 @@ fn large_bursts_are_archived_or_covered_by_snapshot() {
         cluster.hash_kv(deleted)[0]
     );
 
+    // A restarted agent rereads the newest segment. A large one could fill `stream.memory` first.
+    cluster.ctl(&["put", "/small", "v"]);
+    wait_for_archive(&cluster, &agents);
     agents[0].kill();
     for number in 0..60 {
         cluster
@@ -343,7 +346,9 @@ fn compaction_during_agent_start_leaves_no_unreported_gap() {
         compactor.join().unwrap();
     });
 
+    // A write during the start can end up in the base snapshot instead of the archive.
     agents[0].start(&backup);
+    wait_for_archive(&cluster, &agents);
     cluster.ctl(&["put", "/last", "1"]);
     let last = wait_for_archive(&cluster, &agents);
     assert_eq!(
