@@ -21,7 +21,7 @@ use etcdr_schemas::config::CaptureConfig;
 use etcdr_schemas::manifest::{self, FilesArchive, ImageKind, Manifest, Source as ManifestSource};
 use etcdr_schemas::{
     ClusterName, HasNotices as _, MemberId, Message, Notice, NoticeKind, Progress, SnapshotId,
-    message,
+    Subcommand, message,
 };
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
@@ -565,11 +565,12 @@ impl LineageRemarks {
                     format!(
                         "more than one etcd cluster is backed up under the name {name}: \
                          {cluster_id} (this one) and {}. If etcd restarted empty after losing its \
-                         data, restore the other cluster with now@{}. If both clusters are live, \
-                         give each its own --cluster name, or set ",
+                         data, ",
                         other_ids.join(", "),
-                        other_ids.first().map_or("ID", String::as_str)
                     ),
+                    Subcommand::Timeline,
+                    " shows the last point before that. If both clusters are live, give each its \
+                     own --cluster name, or set ",
                     Message::code("cluster"),
                     " in its configuration. Until then, ",
                     Message::code("latest"),

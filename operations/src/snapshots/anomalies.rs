@@ -46,12 +46,11 @@ impl fmt::Display for SnapshotAnomaly {
                 "{origin}, so this snapshot lacks data that was backed up. To restore that data, \
                  use snapshot {last}"
             ),
-            Self::AfterOtherCluster(loss, cluster_id) => write!(
+            Self::AfterOtherCluster(loss, _) => write!(
                 f,
                 "this snapshot is from a new etcd cluster that was not restored from the previous \
                  one. The previous cluster had reached at least revision {}. To restore the \
-                 previous cluster, use snapshot {}, or `now@{cluster_id}` to add its archived \
-                 changes",
+                 previous cluster, use snapshot {}",
                 loss.last.revision(),
                 loss.last
             ),

@@ -4,6 +4,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::lineage::{Break, BreakKind, Check, Evidence, State, relate};
 use etcdr_schemas::{ClusterId, SnapshotId};
 
+use super::predecessors::is_replaced_by;
 use super::{Lineages, Run};
 use crate::newest::WINDOW;
 
@@ -118,17 +119,21 @@ impl Lineages {
     }
 
     /// Returns the loss that separates a live cluster from the newest snapshots of its etcd
-    /// cluster, if no snapshot has been taken since.
+    /// cluster, or of the restore that replaced it, if no snapshot has been taken since.
     #[must_use]
     pub fn loss_before_live(&self, live: &State, now: DateTime<Utc>) -> Option<Loss> {
-        let (_, run) = self.latest_run(|run| run.tip().candidate.cluster_id == live.cluster_id)?;
+        let (_, own) = self.latest_run(|run| run.tip().candidate.cluster_id == live.cluster_id)?;
+        let verdict = relate(&own.tip().state, live);
+        let restored =
+            self.latest_run(|run| is_replaced_by(&own.tip().state, &run.tip().state, &verdict));
+        let run = restored.map_or(own, |(_, run)| run);
         let last = run.last_healthy?;
         let state = &run.members.iter().rfind(|member| member.candidate.id == last)?.state;
 
         let check = Check::new(last, run.names.first().copied(), relate(state, live));
         let origin = Break::from_check(&check, (state, live), now)?;
         let is_behind = live.revision < last.revision();
-        let loss = Loss { origin, last, cluster_id: live.cluster_id, is_behind, is_active: true };
+        let loss = Loss { origin, last, cluster_id: state.cluster_id, is_behind, is_active: true };
         origin.kind.is_loss().then_some(loss)
     }
 }

@@ -2,7 +2,8 @@
 
 use etcdr_schemas::SnapshotId;
 use etcdr_schemas::lineage::{
-    Break, Check, Fingerprint, LineageRecord, MAX_CHECKS, RecordRange, Relation, State, relate,
+    Break, BreakKind, Check, Fingerprint, LineageRecord, MAX_CHECKS, RecordRange, Relation, State,
+    Verdict, relate,
 };
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::{ClusterId, Revision};
@@ -92,7 +93,10 @@ impl Predecessors {
             .clone()
             .filter(has_all_data)
             .find(|(_, check)| check.verdict.relation == Relation::Continues);
-        let closest = own_cluster.next();
+        let is_replaced = |(tip, check): &&(&State, Check)| {
+            self.0.iter().any(|later| is_replaced_by(tip, later, &check.verdict))
+        };
+        let closest = own_cluster.next().filter(|own| !is_replaced(own));
 
         let ended = match continued.or(closest).filter(|(_, check)| !check.verdict.is_break()) {
             Some((tip, _)) => {
@@ -119,6 +123,18 @@ impl Predecessors {
         }
         record
     }
+}
+
+/// Returns `true` if a state with the cluster ID of `own` and this `verdict` against it must be
+/// compared with `later` instead. A restore assigns a new cluster ID, and etcd returns to the old
+/// one if it then starts without data. The data that is lost is that of the restored cluster.
+pub(super) fn is_replaced_by(own: &State, later: &State, verdict: &Verdict) -> bool {
+    let saved_at = own.snapshot.as_ref().map(|(id, _)| id.time());
+    let is_later_restore =
+        |origin: Break| origin.kind == BreakKind::Restore && Some(origin.seen_at) >= saved_at;
+    (verdict.is_break() || own.revision <= Revision::FIRST)
+        && later.is_other_cluster(own)
+        && later.record().and_then(|record| record.origin).is_some_and(is_later_restore)
 }
 
 /// Moves a snapshot ahead of the first one if it was compared with that one, and so came later. IDs

@@ -119,6 +119,30 @@ fn breaks_end_lineages_and_losses_raise_the_alarm() {
 }
 
 #[test]
+fn reset_after_a_restore_points_to_the_restored_cluster() {
+    const BUMPED: i64 = 1_000_000_100;
+    // The snapshots between one at revision 100 and the restore, and the revision after the reset.
+    let cases: [(&[Counters], i64); 4] =
+        [(&[], 1), (&[(60, 1, 1, 4)], 1), (&[(60, 1, 1, 4)], 5), (&[(60, 1, 9, 14)], 5)];
+    for (between, revision) in cases {
+        let mut snapshots = Snapshots::default();
+        let restored = [(120, 2, BUMPED, 4), (180, 2, BUMPED + 50, 60)];
+        for counters in [(0, 1, 100, 200)].iter().chain(between).chain(&restored) {
+            snapshots.save(*counters);
+        }
+        let live = State::new(Some(ClusterId(1)), Revision(revision), None).current();
+        let live_loss = snapshots.lineages().loss_before_live(&live, minute(200));
+        assert_eq!(live_loss.map(|loss| loss.last.revision().0), Some(BUMPED + 50), "{between:?}");
+
+        for at in [240, 300] {
+            snapshots.save((at, 1, revision, 9));
+            assert_eq!(snapshots.alarm(0), Some(BUMPED + 50), "{between:?}");
+            assert_eq!(snapshots.lineages().breaks().len(), between.len() + 2, "{between:?}");
+        }
+    }
+}
+
+#[test]
 fn alarm_clears_after_a_day_or_32_snapshots_even_if_they_were_pruned() {
     let mut overtaken = Snapshots::default();
     [(0, 1, 100, 200), (60, 1, 150, 155)].into_iter().for_each(|counters| overtaken.save(counters));

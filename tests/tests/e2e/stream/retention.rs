@@ -307,11 +307,11 @@ fn an_empty_cluster_does_not_hide_the_lost_one() {
     let restore = |name: &str| backup.run(&[&["restore", name, "--dry-run"], &flags[..]].concat());
     let output = restore("now").assert_code(3).assert_stderr(wording("pitr.unrelated-cluster"));
     let words = output.stderr.split(|char: char| char.is_whitespace() || char == '`');
-    let lost_source = words.clone().find(|word| word.starts_with("now@")).unwrap().to_owned();
+    let lost_source = words.clone().find(|word| word.starts_with("@r")).unwrap().to_owned();
     let receipt = restore_exact(&backup, &lost_source, "lost");
     assert_eq!(reported_hash_kv(&receipt), live_hash, "{lost_source}");
 
-    let lost_id = lost_source.trim_start_matches("now@");
+    let lost_id = lost_source.rsplit(['@', '-']).nth(1).unwrap().trim_start_matches('0');
     let name = format!("@r{last}@{lost_id}");
     let refusal = restore(&format!("@r{last}")).assert_code(21).assert_stderr(&name);
     // The name of a timeline has the cluster ID with its leading zeros, which etcd omits.

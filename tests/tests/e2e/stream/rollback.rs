@@ -366,10 +366,7 @@ fn agent_suggests_restore_of_last_change_after_each_loss() {
         let name = suggested_recovery_point(agent).unwrap();
         assert_eq!(reported_hash_kv(&restore_exact(&backup, &name, loss)), hash, "{name}");
         let is_on_page = || agent.http_get("/").1.contains(&format!("before that is {name}"));
-        // A second empty cluster continues the first one's lineage, so only the warning names it.
-        if loss == "first" {
-            wait_until("the list of breaks has the point", is_on_page, || agent.http_get("/").1);
-        }
+        wait_until("the list of breaks has the point", is_on_page, || agent.http_get("/").1);
 
         agent.kill();
         drop(cluster);
