@@ -556,6 +556,9 @@ pub enum TlsFilesError {
     /// No CA bundle was specified, and the system has no CA certificates.
     #[error("no system CA certificates were found and --cacert is not set")]
     NoAuthority,
+    /// The system's CA certificates could not be read in time.
+    #[error("cannot read the system's CA certificates: {0}")]
+    SystemCas(io::Error),
     /// The task that loads the system's CA certificates failed.
     #[error(transparent)]
     NotRead(#[from] JoinError),

@@ -153,7 +153,8 @@ fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsFil
 /// Loads the operating system's trusted CAs. Certificates that cannot be parsed are skipped, so
 /// that one outdated certificate does not prevent connecting to etcd.
 async fn load_system_roots() -> Result<RootCertStore, TlsFilesError> {
-    let loaded = tokio::task::spawn_blocking(rustls_native_certs::load_native_certs).await;
+    let load = || file_watch::read_system_cas(rustls_native_certs::load_native_certs);
+    let loaded = tokio::task::spawn_blocking(load).await?.map_err(TlsFilesError::SystemCas);
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(loaded?.certs);
     if roots.is_empty() {

@@ -110,6 +110,16 @@ pub fn read(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     })
 }
 
+/// Runs `load`, which reads the system's CA certificates, through [`access`].
+///
+/// # Errors
+/// Fails if `load` does not return in time.
+pub fn read_system_cas<T: Send + 'static>(
+    load: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
+    access(Access::Read, Path::new("the system's CA certificates"), move |_| Ok(load()))
+}
+
 /// Returns the places that are unresponsive, or whose last read or write failed.
 #[must_use]
 pub fn failures() -> Vec<Failure> {

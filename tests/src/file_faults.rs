@@ -6,12 +6,14 @@ use std::path::{Path, PathBuf};
 use crate::process::{command, run_to_exit};
 
 /// The library reads the current fault from `FAULT_FILE`: a letter, followed by the text that the
-/// affected paths contain. Standard error has the path `stderr`.
+/// affected paths contain. Standard error has the path `stderr`, and an `fsync` has the path
+/// `fsync(PATH)`.
 const LIBRARY_SOURCE: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/syscall.h>
@@ -22,7 +24,7 @@ static int fails(const char *path, int needs_space) {
     for (int saved = errno; path; usleep(50000)) {
         char fault[256] = {0};
         int file = syscall(SYS_openat, AT_FDCWD, getenv("FAULT_FILE"), O_RDONLY | O_CLOEXEC);
-        if (file >= 0) read(file, fault, sizeof fault - 1), close(file);
+        if (file >= 0) syscall(SYS_read, file, fault, sizeof fault - 1), close(file);
         errno = saved;
         if (!fault[0] || !strstr(path, fault + 1)) break;
         if (fault[0] == 'e') return errno = EIO;
@@ -45,8 +47,29 @@ void *opendir(const char *path) {
 int mkdir(const char *path, mode_t mode) {
     return fails(path, access(path, F_OK)) ? -1 : syscall(SYS_mkdirat, AT_FDCWD, path, mode);
 }
+static int open_file_fails(int file, int needs_space) {
+    char link[32], path[512] = "stderr";
+    int saved = errno;
+    int has_fault = syscall(SYS_faccessat, AT_FDCWD, getenv("FAULT_FILE"), F_OK) == 0;
+    if (has_fault && file != 2) {
+        snprintf(link, sizeof link, "/proc/self/fd/%d", file);
+        ssize_t length = readlink(link, path, sizeof path - 1);
+        path[length < 0 ? 0 : length] = 0;
+    }
+    errno = saved;
+    return has_fault && fails(path, needs_space);
+}
+int fsync(int file) {
+    char link[32], path[512] = "fsync(";
+    snprintf(link, sizeof link, "/proc/self/fd/%d", file);
+    readlink(link, path + 6, sizeof path - 8);
+    return fails(strcat(path, ")"), 0) ? -1 : syscall(SYS_fsync, file);
+}
+ssize_t read(int file, void *data, size_t size) {
+    return open_file_fails(file, 0) ? -1 : syscall(SYS_read, file, data, size);
+}
 ssize_t write(int file, const void *data, size_t size) {
-    return file == 2 && fails("stderr", 1) ? -1 : syscall(SYS_write, file, data, size);
+    return open_file_fails(file, 1) ? -1 : syscall(SYS_write, file, data, size);
 }"#;
 
 /// The way in which files misbehave.
@@ -54,7 +77,7 @@ ssize_t write(int file, const void *data, size_t size) {
 pub enum FileFault {
     /// Every access fails with an I/O error.
     Fail,
-    /// Nothing can be created.
+    /// Nothing can be created or written.
     Full,
     /// Every access blocks until the fault ends.
     Hang,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etcdr_schemas::backoff::Backoff;
-use etcdr_schemas::secrets;
+use etcdr_schemas::{file_watch, secrets};
 use reqwest::{Client, RequestBuilder, StatusCode, redirect};
 use tokio::time::{Instant, sleep};
 
@@ -98,11 +98,13 @@ pub async fn post(
 /// The default client cannot be built on a system without CA certificates. The fallback trusts no
 /// CA: `http://` works, and `https://` fails in the handshake.
 fn build_client(url: &str, redirect: fn() -> redirect::Policy) -> Result<Client, Error> {
-    let builder = || {
+    let bypasses_proxy = etcdr_repository::bypasses_proxy(url);
+    let builder = move || {
         let builder = Client::builder().timeout(REQUEST_TIMEOUT).redirect(redirect());
-        if etcdr_repository::bypasses_proxy(url) { builder.no_proxy() } else { builder }
+        if bypasses_proxy { builder.no_proxy() } else { builder }
     };
-    Ok(builder().build().or_else(|_| builder().tls_certs_only([]).build())?)
+    let built = file_watch::read_system_cas(move || builder().build().ok());
+    Ok(built.ok().flatten().map_or_else(|| builder().tls_certs_only([]).build(), Ok)?)
 }
 
 /// Sends `request`, and fails unless the response has a success status.

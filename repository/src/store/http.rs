@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
+use etcdr_schemas::file_watch;
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use http::{HeaderMap, Method, Uri};
@@ -113,15 +114,20 @@ impl HttpConnector for StoreHttpConnector {
 /// On a system without CA certificates, this fails unless plain HTTP is allowed. In that case, the
 /// client trusts no system CA, so `http://` works and `https://` fails in the handshake.
 fn build_client(options: &ClientOptions) -> Result<HttpClient> {
-    let connector = ReqwestConnector::default();
-    connector.connect(options).or_else(|_| {
-        let client = connector.connect(&options.clone().with_no_system_certificates(true))?;
-        if options.get_config_value(&ClientConfigKey::AllowHttp).as_deref() == Some("true") {
-            Ok(client)
-        } else {
-            Err(Error::Generic { store: "TLS", source: Box::new(NoSystemCaError) })
-        }
-    })
+    let connect = |options: ClientOptions| ReqwestConnector::default().connect(&options);
+    let owned_options = options.clone();
+    let source = match file_watch::read_system_cas(move || connect(owned_options)) {
+        Ok(Ok(client)) => return Ok(client),
+        Ok(Err(_)) => NoSystemCaError.into(),
+        Err(error) => format!("cannot read the system's CA certificates: {error}").into(),
+    };
+
+    let client = connect(options.clone().with_no_system_certificates(true))?;
+    if options.get_config_value(&ClientConfigKey::AllowHttp).as_deref() == Some("true") {
+        Ok(client)
+    } else {
+        Err(Error::Generic { store: "TLS", source })
+    }
 }
 
 #[derive(Debug, thiserror::Error)]

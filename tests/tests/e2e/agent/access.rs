@@ -3,7 +3,11 @@
 use std::fs;
 
 use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::certs::{CertKeyPair, Certs};
+use etcdr_tests::etcd::{Cluster, ClusterSettings};
 use etcdr_tests::fleet::{Agent, wait_until};
+use etcdr_tests::versions;
+use serde_json::json;
 
 use crate::one_member_cluster;
 
@@ -38,4 +42,42 @@ fn refused_login_is_not_reported_as_an_outage_and_ends_without_a_restart() {
     fs::write(&password_file, "right").unwrap();
     let has_recovered = || !is_reported() && !backup.snapshot_ids().is_empty();
     wait_until("the agent saves", has_recovered, || agent.log());
+}
+
+#[test]
+fn status_is_no_longer_urgent_once_an_expired_certificate_has_been_renewed() {
+    let (backup, certs) = (BackupFixture::new(), Certs::new());
+    let settings = ClusterSettings::mutual_tls(&certs);
+    let cluster =
+        Cluster::with_settings(versions::newest(), 1, &backup.dir().join("live"), settings);
+    let [cert, key] = ["client.pem", "client.key"].map(|name| backup.path(name));
+    let install = |pair: &CertKeyPair| {
+        fs::copy(&pair.cert, &cert).unwrap();
+        fs::copy(&pair.key, &key).unwrap();
+    };
+    install(&certs.client);
+
+    let mut agent = Agent::new(&backup, "one", cluster.endpoint(), "@every 24h");
+    agent.config["etcd"] =
+        json!({"endpoint": cluster.endpoint(), "cacert": certs.ca, "cert": cert, "key": key});
+    agent.write_config();
+    agent.start(&backup);
+    let status = || agent.http_get("/status.json").1;
+    wait_until("the agent saves", || !backup.snapshot_ids().is_empty(), || agent.log());
+
+    install(&certs.expired_client);
+    wait_until("the expiry is reported", || status().contains("certificate.expired"), status);
+    let address = agent.config["agent"]["admin"]["listen"].as_str().unwrap();
+    assert_ne!(backup.run(&["snapshot", "save", "--agent", address]).code, 0);
+
+    install(&certs.client);
+    let is_calm = || {
+        agent.status()["warnings"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|warning| warning["urgent"] == false)
+    };
+    wait_until("nothing is urgent", is_calm, status);
+    assert_eq!(backup.snapshot_ids().len(), 1, "no snapshot has cleared the warning");
 }

@@ -14,6 +14,7 @@ use etcdr_tests::etcd::{Cluster, ClusterSettings};
 use etcdr_tests::file_faults::FileFault::{self, Fail, Full, Hang};
 use etcdr_tests::file_faults::FileFaults;
 use etcdr_tests::fleet::{Agent, wait_until};
+use etcdr_tests::s3::S3Server;
 use etcdr_tests::workload::Rng;
 use etcdr_tests::{skip, versions};
 use serde_json::json;
@@ -22,7 +23,7 @@ use serde_json::json;
 /// warning that names the cause.
 type Dependency = (&'static str, &'static [FileFault], bool, &'static str);
 
-const DEPENDENCIES: [Dependency; 13] = [
+const DEPENDENCIES: [Dependency; 14] = [
     ("/repository", &[Fail, Full, Hang], true, "store.failed"),
     ("/second", &[Fail, Full, Hang], true, "copies.late"),
     ("-state", &[Fail, Full, Hang], true, "file.failed"),
@@ -31,12 +32,17 @@ const DEPENDENCIES: [Dependency; 13] = [
     ("/host-files", &[Fail, Hang], true, "capture.warning"),
     (".yaml", &[Fail, Hang], true, "config.refused"),
     ("-heartbeat", &[Fail, Hang], true, "file.failed"),
+    ("/etc/ssl", &[Hang], true, "file.failed"),
     ("/credentials", &[Fail, Hang], false, "file.failed"),
     ("/signing.key", &[Fail, Hang], false, "file.failed"),
     ("/recipient.txt", &[Fail, Hang], false, "file.failed"),
     ("/etcd-ca.pem", &[Fail, Hang], false, "member.no_access"),
     ("/password", &[Fail, Hang], false, "member.no_access"),
 ];
+
+/// A dependency of only those agents that run drills.
+const DRILL_SANDBOX: Dependency =
+    ("/drill-area", &[Fail, Full, Hang], true, "drill.not_carried_out");
 
 /// Two repositories, and an etcd cluster with TLS.
 struct Site {
@@ -86,6 +92,7 @@ impl Site {
         let second = format!("file://{}", backup.path("second"));
         config["repositories"] = json!([{"name": "second", "url": second, "within": "10s"}]);
         config["capture"]["spool"] = json!({"directory": backup.path("scratch")});
+        config["stream"] = json!({"enabled": true, "interval": "1s"});
         config["files"] = json!([backup.path("host-files")]);
         config["agent"]["state_dir"] = backup.path(&format!("{name}-state")).into();
         agent.write_config();
@@ -136,6 +143,17 @@ fn median_usage(agent: &mut Agent, period: Duration) -> (usize, u64) {
 fn check_dependency(&(part, faults, continues, warning): &Dependency) {
     let site = Site::start(1);
     let (mut agent, control) = site.start_agent(0, "4s");
+    if part == DRILL_SANDBOX.0 {
+        fs::create_dir(site.backup.path("drill-area")).unwrap();
+        agent.config["restore"] = json!({"identities": [site.backup.path("keys/identity.txt")]});
+        agent.config["drills"] = json!({
+            "cron": "@every 20s", "max_time": "15s", "nice": 0,
+            "sandbox": site.backup.path("drill-area"), "etcd_bin_dirs": [versions::newest().dir],
+        });
+        agent.write_config();
+        let [library, control] = control.env();
+        agent.start_wrapped(&site.backup, &["env", &library, &control]);
+    }
     site.wait_for_snapshot(&["repository"], &agent, "at first");
     let (threads, memory) = (thread_count(&mut agent), agent.resident_bytes());
     let metric = format!("etcdr_warning_active{{code=\"{warning}\"}} 1");
@@ -146,6 +164,10 @@ fn check_dependency(&(part, faults, continues, warning): &Dependency) {
         let status = |agent: &Agent| agent.http_get("/status.json").1;
         control.start(fault, part);
         wait_until(&format!("{warning} {context}"), || is_reported(&agent), || status(&agent));
+        let names_sandbox = || agent.status()["warnings"].to_string().contains(part);
+        if part == DRILL_SANDBOX.0 && !matches!(fault, Hang) {
+            wait_until(&format!("the path is named {context}"), names_sandbox, || status(&agent));
+        }
         if continues {
             site.wait_for_snapshot(&["repository", "second"], &agent, &context);
         }
@@ -162,36 +184,50 @@ fn check_dependency(&(part, faults, continues, warning): &Dependency) {
 
 #[test]
 #[ignore = "extended: slow"]
-fn each_failing_dependency_is_named_stops_nothing_else_and_needs_no_restart() {
-    scope(|threads| {
-        for dependency in &DEPENDENCIES {
-            threads.spawn(|| check_dependency(dependency));
-        }
-    });
+fn hung_system_cas_are_named_whichever_client_reads_them() {
+    let (s3, certs) = (S3Server::start(), Certs::new());
+    let on_s3 = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
+    let identity = json!({"cert": certs.client.cert, "key": certs.client.key});
+    let cases = [
+        ("storage", on_s3, ClusterSettings::default(), json!({})),
+        ("etcd", BackupFixture::new(), ClusterSettings::mutual_tls(&certs), identity),
+    ];
+    for (client, mut backup, settings, etcd) in cases {
+        let bundle = backup.path("system-cas.pem");
+        fs::copy(&certs.ca, &bundle).unwrap();
+        backup.set_env("SSL_CERT_FILE", &bundle);
+        let dir = backup.dir().join("live");
+        let cluster = Cluster::with_settings(versions::newest(), 1, &dir, settings);
+        let mut agent = Agent::new(&backup, client, cluster.endpoint(), "@every 4s");
+        agent.config["etcd"] = etcd;
+        agent.config["etcd"]["endpoint"] = cluster.endpoint().into();
+        agent.write_config();
+
+        let faults = FileFaults::new(backup.dir(), client);
+        let [library, control] = faults.env();
+        agent.start_wrapped(&backup, &["env", &library, &control]);
+        wait_until("a snapshot", || !backup.snapshot_ids().is_empty(), || agent.log());
+
+        let status = || agent.http_get("/status.json").1;
+        faults.start(Hang, &bundle);
+        wait_until("a warning", || status().contains("file.failed"), || agent.log());
+        assert_eq!(agent.http_get("/livez").0, 200, "{client}");
+        assert!(!status().contains("etcd_down"), "{}", status());
+
+        faults.end();
+        let count = backup.snapshot_ids().len();
+        wait_until("another snapshot", || backup.snapshot_ids().len() > count, || agent.log());
+        wait_until("no warning", || !status().contains("file.failed"), status);
+    }
 }
 
-/// A named pipe blocks every attempt to open it, even after the file has been replaced.
 #[test]
-#[ignore = "extended: slow"]
-fn calls_that_never_return_stay_bounded_and_do_not_outlast_the_outage() {
-    let site = Site::start(1);
-    let (mut agent, _control) = site.start_agent(0, "2s");
-    let schedule = |number| json!({"name": format!("s{number}"), "cron": "@every 8s"});
-    agent.config["schedules"] = (0..20).map(schedule).collect();
-    agent.config["repository"]["request_timeout"] = "500ms".into();
-    agent.write_config();
-    agent.start(&site.backup);
-    site.wait_for_snapshot(&["repository"], &agent, "at first");
-
-    let [info, saved] = ["repository/etcdr.json", "saved.json"].map(|name| site.backup.path(name));
-    fs::rename(&info, &saved).unwrap();
-    etcdr_tests::process::run(Path::new("mkfifo"), &[&info]).assert_ok();
-    sleep(Duration::from_secs(20));
-    site.wait_for_snapshot(&["second"], &agent, "during the outage");
-    assert!(thread_count(&mut agent) < 100, "{} threads", thread_count(&mut agent));
-
-    fs::rename(saved, info).unwrap();
-    site.wait_for_snapshot(&["repository"], &agent, "after the outage");
+#[ignore = "extended: runs only with `make test-soak`"]
+fn soak_with_a_failing_drill_sandbox() {
+    if std::env::var("ETCDR_TEST_SOAK_MINUTES").is_err() {
+        return skip::record("waits for six drills; run `make test-soak`");
+    }
+    check_dependency(&DRILL_SANDBOX);
 }
 
 #[test]
@@ -241,5 +277,45 @@ fn soak_under_random_faults() {
         eprintln!("{totals}");
         let ids = site.backup.run_json(&["snapshot", "list", "--repository", &repository]);
         assert_eq!(totals["good"], ids["snapshots"].as_array().unwrap().len());
+    }
+}
+
+/// These tests keep every core busy, so the agents of other tests would miss their schedules.
+mod timing {
+    use super::*;
+
+    #[test]
+    #[ignore = "extended: slow"]
+    fn each_failing_dependency_is_named_stops_nothing_else_and_needs_no_restart() {
+        scope(|threads| {
+            for dependency in &DEPENDENCIES {
+                threads.spawn(|| check_dependency(dependency));
+            }
+        });
+    }
+
+    /// A named pipe blocks every attempt to open it, even after the file has been replaced.
+    #[test]
+    #[ignore = "extended: slow"]
+    fn calls_that_never_return_stay_bounded_and_do_not_outlast_the_outage() {
+        let site = Site::start(1);
+        let (mut agent, _control) = site.start_agent(0, "2s");
+        let schedule = |number| json!({"name": format!("s{number}"), "cron": "@every 8s"});
+        agent.config["schedules"] = (0..20).map(schedule).collect();
+        agent.config["repository"]["request_timeout"] = "500ms".into();
+        agent.write_config();
+        agent.start(&site.backup);
+        site.wait_for_snapshot(&["repository"], &agent, "at first");
+
+        let [info, saved] =
+            ["repository/etcdr.json", "saved.json"].map(|name| site.backup.path(name));
+        fs::rename(&info, &saved).unwrap();
+        etcdr_tests::process::run(Path::new("mkfifo"), &[&info]).assert_ok();
+        sleep(Duration::from_secs(20));
+        site.wait_for_snapshot(&["second"], &agent, "during the outage");
+        assert!(thread_count(&mut agent) < 100, "{} threads", thread_count(&mut agent));
+
+        fs::rename(saved, info).unwrap();
+        site.wait_for_snapshot(&["repository"], &agent, "after the outage");
     }
 }

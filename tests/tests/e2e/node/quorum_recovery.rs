@@ -3,6 +3,7 @@
 use std::fs;
 
 use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::file_faults::{FileFault, FileFaults};
 use etcdr_tests::fleet::wait_until;
 use etcdr_tests::node::Node;
 use etcdr_tests::versions::{self, EtcdVersion};
@@ -327,4 +328,30 @@ fn forged_recovery_plan_is_reported_and_moves_no_data() {
         assert_eq!(etcdctl(version, &node, &["get", "k"]).assert_ok().stdout_text(), "k\nsaved\n");
         node.stop();
     }
+}
+
+#[test]
+#[ignore = "extended: slow"]
+fn restored_database_is_committed_only_after_an_external_wal_directory_is_synced() {
+    let mut backup = BackupFixture::new();
+    let version = versions::newest();
+    let mut node = start_recoverable_cluster(&mut backup, version, &["a"], &json!({})).remove(0);
+    kill_and_delete_data(&mut node);
+    let wal_dir = backup.path("wal");
+    node.config["node"]["flags"]["wal-dir"] = json!(wal_dir);
+    node.write_config();
+
+    let faults = FileFaults::new(backup.dir(), "a");
+    faults.start(FileFault::Fail, &format!("fsync({wal_dir})"));
+    let [library, control] = faults.env();
+    node.start_wrapped(&backup, &["env", &library, &control]);
+    node.wait_for_phase("recovering", wording("node.awaiting-plan"));
+    node.run_subcommand(&backup, &["recover", "--yes"]).assert_ok();
+    wait_until("the sync fails", || node.log().contains("os error 5"), || node.log());
+    assert!(!node.data_dir().join("member").exists());
+
+    faults.end();
+    wait_until_serving(version, &node);
+    assert_eq!(etcdctl(version, &node, &["get", "k"]).assert_ok().stdout_text(), "k\nsaved\n");
+    node.stop();
 }
