@@ -37,7 +37,7 @@ impl Settings {
     /// with a notice about it. Returns neither if there are no backups or the file exists.
     ///
     /// # Errors
-    /// Fails if the repository's settings are invalid.
+    /// Fails if the repository's settings are invalid, or its storage backend is unavailable.
     pub async fn former_repository_id(&self) -> Result<(Option<String>, Option<Notice>), Error> {
         if let Some(id) = &self.typed.repository_id {
             return Ok((Some(id.clone()), None));
@@ -48,7 +48,11 @@ impl Settings {
         let opened = Repository::open(&location, &options).await;
         let ids = match opened {
             Err(RepositoryError::RepositoryMissing { .. }) => {
-                Repository::recorded_ids(&location, &options).await.unwrap_or_default()
+                // A new ID would make every backup foreign, so an outage must not look like none.
+                match Repository::recorded_ids(&location, &options).await {
+                    Err(error) if !error.is_permanent() => return Err(error.into()),
+                    ids => ids.unwrap_or_default(),
+                }
             }
             Err(error @ RepositoryError::Store { .. }) if !error.is_permanent() => {
                 return Err(error.into());

@@ -3,6 +3,8 @@
 use std::fs;
 
 use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::quirks::RejectionRule;
+use etcdr_tests::s3::S3Server;
 use serde_json::Value;
 
 use crate::one_member_cluster;
@@ -82,6 +84,34 @@ fn init_keeps_the_id_of_a_replica_and_does_not_choose_between_two() {
     lose_info_file(&mut backup, "replica");
     let chosen = backup.run_json(&[&init[..], &["--repository-id", &id]].concat());
     assert_eq!(chosen["repository_id"], id);
+}
+
+/// With a new ID, the repository would reject every backup as foreign.
+#[test]
+fn init_does_not_mistake_an_outage_for_a_repository_without_backups() {
+    let s3 = S3Server::start();
+    let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
+    let _cluster = one_member_cluster(&mut backup);
+    let snapshot = backup.save();
+    let info_key = s3.object_keys().into_iter().find(|key| key.ends_with("etcdr.json")).unwrap();
+    fs::remove_file(s3.bucket_dir().join(&info_key)).unwrap();
+    let config = backup.path("short-retries.yaml");
+    fs::write(&config, "repository: {retry_for: 1s}").unwrap();
+    let init = ["init", "--recipient", &backup.recipient(), "--config", &config];
+
+    s3.quirks.set_rejection(Some(RejectionRule {
+        method: None,
+        uri_contains: "/manifests/",
+        status: 503,
+        code: "ServiceUnavailable",
+        extra_xml: "",
+    }));
+    assert!(!matches!(backup.run(&init).code, 0 | 3));
+    assert!(!s3.object_keys().contains(&info_key));
+
+    s3.quirks.set_rejection(None);
+    backup.run(&init).assert_ok();
+    backup.run(&["verify", &snapshot]).assert_ok();
 }
 
 #[test]
