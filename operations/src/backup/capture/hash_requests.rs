@@ -246,6 +246,14 @@ pub async fn hash_at(client: &Client, revision: Revision) -> Result<HashKvReply,
                 retries += 1;
                 sleep(CATCH_UP_RETRY_INTERVAL).await;
             }
+            // Older versions of etcd hash the compact revision only if it is the current one, and
+            // only if the request names no revision.
+            Err(error @ NodeError::Revision { .. })
+                if client.status().await.is_ok_and(|status| status.revision == revision) =>
+            {
+                let reply = client.hash_kv(None).await?;
+                return if reply.revision == revision { Ok(reply) } else { Err(error) };
+            }
             result => return result,
         }
     }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::{Cluster, ClusterSettings};
-use etcdr_tests::versions;
+use etcdr_tests::versions::{self, EtcdVersion};
 use etcdr_tests::wording::wording;
 use serde_json::Value;
 
@@ -189,3 +189,19 @@ fn cached_hashes_reveal_inconsistent_member() {
         assert_eq!(report["manifest"]["agreement"]["how"], "full", "{report}");
     }
 }
+
+/// A restored cluster is in this state until its first write.
+fn cluster_that_is_compacted_at_its_current_revision_is_hashed(version: &EtcdVersion) {
+    let mut backup = BackupFixture::new();
+    let cluster = Cluster::new(version, 1, &PathBuf::from(backup.path("live")));
+    backup.use_cluster(&cluster);
+    cluster.ctl(&["put", "/kept", "1"]);
+    for last_write in [&["put", "/a", "1"][..], &["put", "/a", "2"], &["del", "/a"]] {
+        cluster.ctl(last_write);
+        cluster.ctl(&["compact", &cluster.revision().to_string(), "--physical"]);
+        let manifest = save(&backup, &["--agreement", "full"]);
+        assert_eq!(manifest["hash_kv"]["revision"], cluster.revision(), "{manifest:#}");
+        backup.run(&["verify", "latest", "--level", "semantic"]).assert_ok();
+    }
+}
+etcdr_tests::test_each_version!(cluster_that_is_compacted_at_its_current_revision_is_hashed);
