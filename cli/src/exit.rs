@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use clap::ValueEnum as _;
 use etcdr_operations::stop::Interrupted;
-use etcdr_restore_engine::quote;
 use etcdr_schemas::diagnose::wrapped_error;
 use etcdr_schemas::report::{ErrorReport, Named as _};
 use etcdr_schemas::secrets::hide;
@@ -16,7 +15,8 @@ use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Message, MessagePart};
 
 use crate::failure::Failure;
 use crate::options::OutputFormat;
-use crate::{agent_flags, output};
+use crate::output;
+use crate::typed_flags::{self, TypedFlag};
 
 /// An error raised by the `cli` crate itself, such as invalid usage.
 #[derive(Debug, thiserror::Error)]
@@ -63,13 +63,8 @@ pub(crate) fn internal_error() -> CliError {
 
 /// Prints `error` to stderr and returns the exit code for it.
 ///
-/// `global_flags` are added to the commands that the advice suggests. If the reader of stdout
-/// closed the pipe, the command counts as successful.
-pub(crate) fn report_error(
-    error: &Failure,
-    format: OutputFormat,
-    global_flags: &[GlobalFlag],
-) -> process::ExitCode {
+/// If the reader of stdout closed the pipe, the command counts as successful.
+pub(crate) fn report_error(error: &Failure, format: OutputFormat) -> process::ExitCode {
     if error.is::<output::StdoutClosed>() {
         return process::ExitCode::from(ExitCode::Done as u8);
     }
@@ -78,7 +73,7 @@ pub(crate) fn report_error(
         return report_clap_error(help);
     }
 
-    let report = build_error_report(error, global_flags);
+    let report = build_error_report(error, typed_flags::recorded());
     let code = report.exit_code;
     if format == OutputFormat::Table {
         output::print_stderr(format!("error: {}", report.error));
@@ -94,14 +89,13 @@ pub(crate) fn report_error(
 #[derive(Clone)]
 pub(crate) struct ForcedExitHandle {
     format: OutputFormat,
-    global_flags: Vec<GlobalFlag>,
     /// Whether the command has finished and will report its own result.
     is_command_finished: Arc<Mutex<bool>>,
 }
 
 impl ForcedExitHandle {
-    pub(crate) fn new(format: OutputFormat, global_flags: Vec<GlobalFlag>) -> Self {
-        Self { format, global_flags, is_command_finished: Arc::default() }
+    pub(crate) fn new(format: OutputFormat) -> Self {
+        Self { format, is_command_finished: Arc::default() }
     }
 
     /// Records that the command has finished, so that its own result is reported.
@@ -115,64 +109,16 @@ impl ForcedExitHandle {
         // result.
         let is_finished = self.is_command_finished.lock().unwrap_or_else(PoisonError::into_inner);
         if !*is_finished {
-            report_error(&Interrupted.into(), self.format, &self.global_flags);
+            report_error(&Interrupted.into(), self.format);
             process::exit(ExitCode::Interrupted as i32);
         }
     }
 }
 
-/// A global flag that the user passed, such as `--repository usb`.
-#[derive(Debug, Clone)]
-pub(crate) struct GlobalFlag {
-    /// The flag name, including the leading dashes.
-    name: String,
-    value: String,
-}
-
-/// Adds the user's global flags to the suggested commands, which would otherwise operate on a
-/// different repository or cluster. A flag that a command already has takes precedence.
-fn with_global_flags(advice: Message, flags: &[GlobalFlag]) -> Message {
-    advice.edit_commands(|command| {
-        if !command.takes_global_flags {
-            return;
-        }
-
-        let accepted =
-            flags.iter().filter(|flag| !agent_flags::command_rejects_flag(command, &flag.name));
-        let missing: Vec<_> = accepted.filter(|flag| !command.has_flag(&flag.name)).collect();
-        for flag in missing {
-            command.args.extend([flag.name.clone(), quote(&flag.value)]);
-        }
-    })
-}
-
-/// Returns the global flags on the command line that select the configuration, repository, cluster
-/// and keys.
-pub(crate) fn collect_global_flags(matches: &clap::ArgMatches) -> Vec<GlobalFlag> {
-    let mut matches = matches;
-    while let Some((_, subcommand_matches)) = matches.subcommand() {
-        matches = subcommand_matches;
-    }
-
-    let mut flags = Vec::new();
-    for name in ["config", "repository", "cluster", "identity", "public_key", "store_cacert"] {
-        let id = if name == "cluster" { "named_cluster" } else { name };
-        if matches.value_source(id) != Some(clap::parser::ValueSource::CommandLine) {
-            continue;
-        }
-        let flag = name.replace('_', "-");
-        for value in matches.get_raw(id).into_iter().flatten() {
-            let value = value.to_string_lossy().into_owned();
-            flags.push(GlobalFlag { name: format!("--{flag}"), value });
-        }
-    }
-    flags
-}
-
 /// Reports an error for a command line that could not be parsed, in the output format that the
 /// command line requests.
 pub(crate) fn report_error_before_parsing(error: CliError) -> process::ExitCode {
-    report_error(&error.into(), requested_output_format(std::env::args_os().skip(1)), &[])
+    report_error(&error.into(), requested_output_format(std::env::args_os().skip(1)))
 }
 
 /// Reports a clap parse error, or prints the requested help. If the command line requests JSON or
@@ -230,9 +176,9 @@ pub(crate) fn exit_code_for_error(error: &Failure) -> ExitCode {
 }
 
 /// Builds the report for `error`: what happened, what is safe and what to do next.
-pub(crate) fn build_error_report(error: &Failure, global_flags: &[GlobalFlag]) -> ErrorReport {
+pub(crate) fn build_error_report(error: &Failure, flags: &[TypedFlag]) -> ErrorReport {
     let diagnosis = &error.diagnosis;
-    let advice = with_global_flags(as_sentence(&diagnosis.advice()), global_flags);
+    let advice = typed_flags::add_to_commands(as_sentence(&diagnosis.advice()), flags);
     let (next, next_parts) = advice.into_fields();
     ErrorReport {
         error: join_error_causes(error),
@@ -311,8 +257,13 @@ mod tests {
     fn global_flags_are_added_to_commands_and_never_to_text() {
         use etcdr_schemas::{Subcommand, message};
 
-        let flags = [("--config", "c.yaml"), ("--repository", "usb"), ("--cluster", "my prod")]
-            .map(|(name, value)| GlobalFlag { name: name.into(), value: value.into() });
+        let flags = [
+            ("config", "c.yaml"),
+            ("repository", "usb"),
+            ("cluster", "my prod"),
+            ("keep-last", "1"),
+        ]
+        .map(|(name, value)| TypedFlag { name, value: value.into() });
         let all_flags = "--config c.yaml --repository usb --cluster 'my prod'";
         let cases = [
             (message!["Run ", Subcommand::Audit], format!("Run `etcdr audit {all_flags}`.")),
@@ -330,6 +281,7 @@ mod tests {
                 "`etcdr init --repository b --config=d.yaml --cluster 'my prod'`.".to_owned(),
             ),
             (message![Subcommand::Keygen], "`etcdr keygen`.".to_owned()),
+            (message![Subcommand::Prune], format!("`etcdr prune {all_flags} --keep-last 1`.")),
             // The agent reads everything else from its configuration file.
             (message![Subcommand::Agent], "`etcdr agent --config c.yaml`.".to_owned()),
             (message![Subcommand::AgentResume], format!("`etcdr agent resume {all_flags}`.")),

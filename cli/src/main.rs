@@ -22,6 +22,8 @@ mod options;
 mod output;
 mod overrides;
 mod progress;
+#[cfg(test)]
+mod reference;
 mod replicas;
 mod resolve;
 mod restart;
@@ -32,6 +34,7 @@ mod signals;
 mod table;
 mod text_wrap;
 mod times;
+mod typed_flags;
 
 use std::fmt;
 use std::io::IsTerminal as _;
@@ -100,11 +103,11 @@ fn main() -> process::ExitCode {
 
     let format = cli.global.output;
     let warnings_ok = cli.global.warnings_ok;
-    let global_flags = exit::collect_global_flags(&matches);
+    typed_flags::record(&matches);
     let validation = config::reject_inline_decryption_key(&matches)
         .and_then(|()| cli.reject_ignored_flags(&matches));
     if let Err(error) = validation.and_then(|()| cli.resolve_settings()) {
-        return exit::report_error(&error.into(), format, &global_flags);
+        return exit::report_error(&error.into(), format);
     }
 
     let mut builder = tokio::runtime::Builder::new_multi_thread();
@@ -125,17 +128,17 @@ fn main() -> process::ExitCode {
 
     let runtime = match builder.enable_all().thread_stack_size(THREAD_STACK_BYTES).build() {
         Ok(runtime) => runtime,
-        Err(error) => return exit::report_error(&error.into(), format, &global_flags),
+        Err(error) => return exit::report_error(&error.into(), format),
     };
 
     std::panic::set_hook(Box::new(log_panic));
     let stop = StopFlag::default();
-    let interruption = exit::ForcedExitHandle::new(format, global_flags.clone());
+    let interruption = exit::ForcedExitHandle::new(format);
     let on_signal = interruption.clone();
     if let Err(error) =
         signals::spawn_listener(stop.clone(), move || on_signal.exit_unless_finished())
     {
-        return exit::report_error(&error.into(), format, &global_flags);
+        return exit::report_error(&error.into(), format);
     }
 
     // A panic is reported as an ordinary error, with one of etcdr's documented exit codes.
@@ -152,7 +155,7 @@ fn main() -> process::ExitCode {
     match result {
         Ok(ExitCode::Warnings) if warnings_ok => process::ExitCode::SUCCESS,
         Ok(code) => process::ExitCode::from(code as u8),
-        Err(error) => exit::report_error(&error, format, &global_flags),
+        Err(error) => exit::report_error(&error, format),
     }
 }
 

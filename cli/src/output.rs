@@ -22,7 +22,7 @@ use serde::de::DeserializeOwned;
 use crate::failure::{Failure, Result};
 use crate::options::OutputFormat;
 use crate::table::{self, Column};
-use crate::{details, text_wrap};
+use crate::{details, text_wrap, typed_flags};
 
 /// Prints a command's result to stdout in the given format.
 ///
@@ -152,7 +152,8 @@ pub(crate) fn print_notice(notice: &Notice) {
         NoticeLevel::Warning => "warning",
         NoticeLevel::Note => "note",
     };
-    print_stderr(format!("{label}: {}", notice.text));
+    let message = typed_flags::add_to_commands(notice.message(), typed_flags::recorded());
+    print_stderr(format!("{label}: {message}"));
 }
 
 /// Prints warnings, and then notes unless `quiet` is set. Routine notes need `--wide`.

@@ -135,7 +135,11 @@ fn verify_and_status_ask_for_a_key_only_where_one_is_needed() {
         let socket = dir.path().join("agent.sock");
         let (code, output) = run(&format!("status --agent unix://{}{key}", socket.display()));
         assert!(code == 1 && output.starts_with("note: no agent is running"), "{output}");
-        assert_eq!(output.contains("--identity"), asks_for_key, "{output}");
-        assert!(!output.contains("--repository") && !output.contains("restore now"), "{output}");
+        assert_eq!(output.contains("--identity FILE"), asks_for_key, "{output}");
+        // The only mention of the repository is the typed flag, repeated in the suggested command.
+        let (before, after) = output.split_once("--repository ./repository").expect(&output);
+        assert!(before.ends_with("`etcdr recover --config /dev/null "), "{output}");
+        assert!(!before.contains("--repository") && !after.contains("--repository"), "{output}");
+        assert!(!output.contains("restore now"), "{output}");
     }
 }

@@ -40,6 +40,11 @@ fn stderr_and_both_json_fields_have_the_same_notices() {
         let stderr = String::from_utf8(output.stderr).unwrap();
         let report: Value = serde_json::from_slice(&output.stdout).expect(&stderr);
 
+        // On stderr, a suggested command repeats the flags that the user typed.
+        let typed_flags = " --config /dev/null --repository ./repo";
+        assert_eq!(stderr.contains(typed_flags), args.contains("import"), "{stderr}");
+        let stderr = stderr.replace(typed_flags, "");
+
         // A restore receipt stores its notices in the plan.
         let report = report.get("plan").unwrap_or(&report);
         let notices = report["notices"].as_array().unwrap();

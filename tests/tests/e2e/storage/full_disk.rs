@@ -110,7 +110,7 @@ fn prune_on_a_full_disk_waits_for_the_grace_period_and_then_frees_space() {
         let (backup, _cluster) = repository_on_a_full_disk();
         let prune =
             |grace| backup.run(&["prune", "--keep-last", "1", "--grace", grace]).assert_ok();
-        prune("1h").assert_stderr("prune --grace 0s");
+        prune("1h").assert_stderr("`etcdr prune --grace 0s --keep-last 1`");
         backup.run(&["snapshot", "save"]).assert_code(1);
 
         sleep(Duration::from_millis(2200));
@@ -149,7 +149,10 @@ fn bucket_over_its_quota_is_freed_only_by_the_explicit_flag() {
     // The deletion that is already logged expires, although the bucket gets no newer object.
     sleep(Duration::from_millis(3200));
     let prune = ["prune", "--keep-last", "1", "--grace", "2s"];
-    backup.run(&prune).assert_code(1).assert_stderr("prune --delete-first");
+    backup
+        .run(&prune)
+        .assert_code(1)
+        .assert_stderr("prune --delete-first --keep-last 1 --grace 2s`");
     assert_eq!((images(), backup.snapshot_ids().len()), (4, 4));
 
     backup.run(&[&prune[..], &["--delete-first"]].concat()).assert_ok();
