@@ -114,9 +114,14 @@ impl WarningKind {
     }
 }
 
+/// The newest restorable snapshot is older than the target age, its age is unknown, or there is
+/// none.
 pub(super) static SNAPSHOT_OVERDUE: WarningKind =
     urgent_kind("age.over_target", || message!["Check the other active warnings for the cause."]);
 
+/// etcd restarted empty, was rolled back or has split in two. The warning includes the command that
+/// restores the earlier state, and lasts until the alarm clears. Until then, the cluster is not on
+/// target.
 pub(super) static ROLLED_BACK: WarningKind = urgent_kind("revision.went_back", || {
     message![
         "If etcd lost data, run the restore command in this warning; ",
@@ -127,6 +132,7 @@ pub(super) static ROLLED_BACK: WarningKind = urgent_kind("revision.went_back", |
     ]
 });
 
+/// The storage backend is unreachable or rejects requests.
 pub(super) static STORE_FAILED: WarningKind = urgent_kind("store.failed", || {
     message![
         "Check the storage endpoint, credentials and network. Run ",
@@ -136,6 +142,7 @@ pub(super) static STORE_FAILED: WarningKind = urgent_kind("store.failed", || {
 })
 .with_explained_causes(&[WarningCause::StorageFailure]);
 
+/// The newest snapshot exists only in a secondary repository.
 pub(super) static FAILOVER: WarningKind = non_urgent_kind("store.failover", || {
     message![
         Subcommand::Restore.args(["now"]),
@@ -144,6 +151,9 @@ pub(super) static FAILOVER: WarningKind = non_urgent_kind("store.failover", || {
     ]
 });
 
+/// The storage backend does not support conditional writes. Run only one agent. Scheduled
+/// defragmentation is disabled. etcdr tests for conditional writes during `init`, when the agent
+/// starts, and every 6 hours.
 pub(super) static NO_CONDITIONAL_WRITES: WarningKind =
     non_urgent_kind("store.unconditional", || {
         message![
@@ -157,6 +167,7 @@ pub(super) const CONDITIONAL_WRITES_UNSUPPORTED_TEXT: &str =
 pub(super) const CONDITIONAL_WRITES_BROKEN_TEXT: &str =
     "The storage backend no longer honors conditional writes: it overwrote an existing object.";
 
+/// An agent task panicked and was restarted. Clears after an hour.
 pub(super) static TASK_PANICKED: WarningKind = WarningKind {
     code: "agent.task_failed",
     is_urgent: true,
@@ -171,6 +182,7 @@ pub(super) static TASK_PANICKED: WarningKind = WarningKind {
     explained_causes: &[],
 };
 
+/// A snapshot failed. Clears with the next successful snapshot.
 pub(super) static SNAPSHOT_FAILED: WarningKind = urgent_kind("capture.failed", || {
     message![
         "The agent retries at the next scheduled run. Run ",
@@ -179,6 +191,7 @@ pub(super) static SNAPSHOT_FAILED: WarningKind = urgent_kind("capture.failed", |
     ]
 });
 
+/// The agent could not lock a scheduled run because a request to the repository failed.
 pub(super) static LOCK_FAILED: WarningKind = urgent_kind("claim.failed", || {
     message![
         "Check that the agent's credentials allow creating objects under the cluster's claims/ \
@@ -186,6 +199,7 @@ pub(super) static LOCK_FAILED: WarningKind = urgent_kind("claim.failed", || {
     ]
 });
 
+/// The last snapshot is marked suspect.
 pub(super) static SNAPSHOT_SUSPECT: WarningKind = urgent_kind("snapshot.suspect", || {
     message![
         "If you have to restore, use the previous snapshot unless you need the changes made since \
@@ -193,6 +207,7 @@ pub(super) static SNAPSHOT_SUSPECT: WarningKind = urgent_kind("snapshot.suspect"
     ]
 });
 
+/// Another etcd cluster is backed up under the same name. Give each a unique `cluster` name.
 pub(super) static MULTIPLE_CLUSTERS: WarningKind = urgent_kind("cluster.interleaved", || {
     message![
         "Give each cluster a unique ",
@@ -202,6 +217,8 @@ pub(super) static MULTIPLE_CLUSTERS: WarningKind = urgent_kind("cluster.interlea
     ]
 });
 
+/// `etcdr.json` differs from this host's local state. Snapshots are still encrypted to the
+/// previously trusted recipients.
 pub(super) static RECIPIENTS_CHANGED: WarningKind = urgent_kind("repository.changed", || {
     message![
         "Find out who changed etcdr.json in the repository. If the change was intended, accept it \
@@ -212,6 +229,8 @@ pub(super) static RECIPIENTS_CHANGED: WarningKind = urgent_kind("repository.chan
     ]
 });
 
+/// The newest snapshot that this host has seen is missing from the repository, or its manifest has
+/// changed. The warning is also raised if snapshot data or archived changes are missing.
 pub(super) static SNAPSHOTS_MISSING: WarningKind = urgent_kind("snapshots.missing", || {
     message![
         "Recover the missing data from earlier object versions in the bucket, and review who has \
@@ -221,10 +240,12 @@ pub(super) static SNAPSHOTS_MISSING: WarningKind = urgent_kind("snapshots.missin
     ]
 });
 
+/// A member's data differs from the majority.
 pub(super) static HASH_MISMATCH: WarningKind = urgent_kind("members.dissent", || {
     message!["Remove the member from the cluster, then add it back with an empty data directory."]
 });
 
+/// A snapshot is corrupt. Clears when that snapshot or a newer one passes verification.
 pub(super) static SNAPSHOT_CORRUPT: WarningKind = urgent_kind("verify.failed", || {
     message![
         "Take a new snapshot now, and check the storage backend, because it may be returning \
@@ -232,6 +253,8 @@ pub(super) static SNAPSHOT_CORRUPT: WarningKind = urgent_kind("verify.failed", |
     ]
 });
 
+/// A snapshot could not be verified, for example because the decryption key is missing. No
+/// corruption was found. Clears with the next completed verification.
 pub(super) static VERIFY_INCOMPLETE: WarningKind = non_urgent_kind("verify.unchecked", || {
     message![
         "The snapshot was read back after upload, and no corruption was found. Check \
@@ -240,10 +263,12 @@ pub(super) static VERIFY_INCOMPLETE: WarningKind = non_urgent_kind("verify.unche
     ]
 });
 
+/// Another member is unreachable.
 pub(super) static MEMBER_DOWN: WarningKind = non_urgent_kind("member.down", || {
     message!["Check that member's process, network and certificates."]
 });
 
+/// The local member is unreachable. Snapshots are taken from another member if possible.
 pub(super) static LOCAL_MEMBER_DOWN: WarningKind = urgent_kind("member.own_down", || {
     message![
         "Run ",
@@ -254,6 +279,8 @@ pub(super) static LOCAL_MEMBER_DOWN: WarningKind = urgent_kind("member.own_down"
 })
 .with_explained_causes(&[WarningCause::EtcdFailure]);
 
+/// etcd refuses the agent's login or certificate, or the agent cannot read them. This says nothing
+/// about etcd's health.
 pub(super) static LOCAL_MEMBER_NO_ACCESS: WarningKind = urgent_kind("member.no_access", || {
     message![
         "Correct the credentials and certificates under etcd.*, then run ",
@@ -273,6 +300,7 @@ pub(super) fn no_member_advice() -> Message {
     ]
 }
 
+/// The cluster has no quorum. Snapshots are still taken and are marked suspect.
 pub(super) static NO_QUORUM: WarningKind = urgent_kind("cluster.no_quorum", || {
     message![
         "Start the members that are not responding. If those members are permanently lost, run ",
@@ -287,12 +315,16 @@ pub(super) static NO_QUORUM: WarningKind = urgent_kind("cluster.no_quorum", || {
     WarningCause::EtcdFailure,
 ]);
 
+/// A member reports errors.
 pub(super) static MEMBER_ERRORS: WarningKind =
     non_urgent_kind("member.errors", || message!["Check that member's etcd log."]);
 
+/// An etcd alarm is active. With NOSPACE, etcd refuses writes until you run
+/// `etcdr recover --reclaim-space`.
 pub(super) static ETCD_ALARM: WarningKind =
     urgent_kind("etcd.alarm", || message!["Run ", Subcommand::Recover, " on an etcd host."]);
 
+/// The database is projected to reach its quota within `maintenance.quota_warning`.
 pub(super) static QUOTA_NEAR: WarningKind = non_urgent_kind("quota.soon", || {
     message![
         "Compact and defragment etcd, or raise --quota-backend-bytes. To find out what is growing, \
@@ -302,6 +334,7 @@ pub(super) static QUOTA_NEAR: WarningKind = non_urgent_kind("quota.soon", || {
     ]
 });
 
+/// The change archive is more than 2 minutes behind.
 pub(super) static ARCHIVE_LATE: WarningKind = non_urgent_kind("stream.late", || {
     message![
         "Check the etcd member and the storage backend. Until archiving resumes, newer changes are \
@@ -309,6 +342,7 @@ pub(super) static ARCHIVE_LATE: WarningKind = non_urgent_kind("stream.late", || 
     ]
 });
 
+/// A TLS certificate that this host presents expires within 30 days.
 pub(super) static CERTIFICATE_EXPIRING: WarningKind =
     non_urgent_kind("certificate.expires", || {
         message![
@@ -317,6 +351,7 @@ pub(super) static CERTIFICATE_EXPIRING: WarningKind =
         ]
     });
 
+/// A TLS certificate that this host presents has expired.
 pub(super) static CERTIFICATE_EXPIRED: WarningKind = urgent_kind("certificate.expired", || {
     message![
         "Renew the certificate and replace the file now. Connections that use the expired \
@@ -324,6 +359,7 @@ pub(super) static CERTIFICATE_EXPIRED: WarningKind = urgent_kind("certificate.ex
     ]
 });
 
+/// The last drill found a bad backup.
 pub(super) static BACKUP_BAD: WarningKind = urgent_kind("drill.backup_bad", || {
     message![
         "Take a new snapshot now, then test it with ",
@@ -336,6 +372,7 @@ pub(super) static BACKUP_BAD: WarningKind = urgent_kind("drill.backup_bad", || {
     ]
 });
 
+/// The last drill could not be completed. This does not mean that the backup is bad.
 pub(super) static DRILL_INCOMPLETE: WarningKind = non_urgent_kind("drill.not_carried_out", || {
     message![
         "This does not mean that the backup is bad. Run ",
@@ -344,6 +381,7 @@ pub(super) static DRILL_INCOMPLETE: WarningKind = non_urgent_kind("drill.not_car
     ]
 });
 
+/// No drill has passed within `drills.target_age`.
 pub(super) static DRILL_OVERDUE: WarningKind = non_urgent_kind("drill.overdue", || {
     message![
         "Check the job that runs the drills. ",
@@ -354,6 +392,7 @@ pub(super) static DRILL_OVERDUE: WarningKind = non_urgent_kind("drill.overdue", 
     ]
 });
 
+/// Pruning failed and will be retried.
 pub(super) static PRUNE_FAILED: WarningKind = non_urgent_kind("prune.failed", || {
     message![
         "Check that the agent's credentials allow listing and deleting objects. No backups are \
@@ -361,22 +400,27 @@ pub(super) static PRUNE_FAILED: WarningKind = non_urgent_kind("prune.failed", ||
     ]
 });
 
+/// Defragmentation failed and will be retried.
 pub(super) static DEFRAGMENT_FAILED: WarningKind = non_urgent_kind("defragment.failed", || {
     message!["Check the member's health. The agent retries at the next scheduled run."]
 });
 
+/// Compaction failed and will be retried.
 pub(super) static COMPACT_FAILED: WarningKind = non_urgent_kind("compact.failed", || {
     message!["Check the member's health. The agent retries at the next scheduled run."]
 });
 
+/// A local file cannot be read or written, or does not respond.
 pub(super) static FILE_FAILED: WarningKind = non_urgent_kind("file.failed", || {
     message!["Check the file's disk, mount and permissions. The agent needs no restart."]
 });
 
+/// The request to `watch.heartbeat_url` (the dead man's switch) failed.
 pub(super) static HEARTBEAT_FAILED: WarningKind = non_urgent_kind("heartbeat.failed", || {
     message!["Check that watch.heartbeat_url is correct and reachable. Snapshots are not affected."]
 });
 
+/// A changed configuration was rejected. The previous one is still in use.
 pub(super) static CONFIG_REJECTED: WarningKind = non_urgent_kind("config.refused", || {
     message![
         "The previous configuration remains in use. Fix the file (",
@@ -385,6 +429,7 @@ pub(super) static CONFIG_REJECTED: WarningKind = non_urgent_kind("config.refused
     ]
 });
 
+/// Another agent has the same name. Clears after ten minutes.
 pub(super) static DUPLICATE_AGENT_NAME: WarningKind = WarningKind {
     code: "agent.name_twice",
     is_urgent: true,
@@ -398,6 +443,7 @@ pub(super) static DUPLICATE_AGENT_NAME: WarningKind = WarningKind {
     explained_causes: &[],
 };
 
+/// This host's clock differs from the storage backend's by 10 seconds or more.
 pub(super) static CLOCK_SKEW: WarningKind = non_urgent_kind("clock.skew", || {
     message![
         "Synchronize this host's clock with NTP. Snapshot IDs and schedules depend on an \
@@ -405,7 +451,7 @@ pub(super) static CLOCK_SKEW: WarningKind = non_urgent_kind("clock.skew", || {
     ]
 });
 
-/// A clock skew so large that reported ages and snapshot timestamps are wrong.
+/// This host's clock differs from the storage backend's by 5 minutes or more.
 pub(super) static CLOCK_WRONG: WarningKind = urgent_kind("clock.skew", || {
     message![
         "Synchronize this host's clock with NTP, then restart the agent. Until then, the ages that \
@@ -415,6 +461,7 @@ pub(super) static CLOCK_WRONG: WarningKind = urgent_kind("clock.skew", || {
     ]
 });
 
+/// Replication lag exceeds `repositories[].within`.
 pub(super) static REPLICATION_LATE: WarningKind = non_urgent_kind("copies.late", || {
     message![
         "Check that the secondary repository is reachable. Snapshots are still saved to the \
@@ -424,10 +471,12 @@ pub(super) static REPLICATION_LATE: WarningKind = non_urgent_kind("copies.late",
     ]
 });
 
+/// A schedule is paused on this agent.
 pub(super) static PAUSED: WarningKind = non_urgent_kind("schedule.paused", || {
     message!["To resume scheduled snapshots on this agent, run ", Subcommand::AgentResume, "."]
 });
 
+/// A schedule is paused on all agents.
 pub(super) static PAUSED_FOR_ALL: WarningKind = non_urgent_kind("schedule.paused_for_all", || {
     message![
         "To resume scheduled snapshots, run ",
@@ -436,6 +485,7 @@ pub(super) static PAUSED_FOR_ALL: WarningKind = non_urgent_kind("schedule.paused
     ]
 });
 
+/// The last snapshot was saved with a warning.
 pub(super) static SNAPSHOT_WARNING: WarningKind = non_urgent_kind("capture.warning", || {
     message!["The snapshot was saved. Review this warning before you rely on the snapshot."]
 });
@@ -572,6 +622,11 @@ impl ActiveWarnings {
         keep: impl Fn(&str) -> bool,
     ) {
         self.0.retain(|(code, subject), _| *code != kind.code || keep(subject));
+    }
+
+    /// Clears the conditions of this kind that had this cause.
+    pub(super) fn clear_cause(&mut self, kind: &'static WarningKind, cause: WarningCause) {
+        self.0.retain(|(code, _), condition| *code != kind.code || condition.cause != Some(cause));
     }
 
     /// Clears all conditions of this kind.

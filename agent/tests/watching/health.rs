@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use chrono::TimeDelta;
-use etcdr_agent::event::{ArchiveUpdate, Event, ObservedMember};
+use etcdr_agent::event::{ArchiveUpdate, Event, FailureCause, ObservedMember};
 use etcdr_agent::pages;
 use etcdr_agent::status::{AgentStatus, health};
 use etcdr_operations::archive::ArchiveProgress;
@@ -244,6 +244,27 @@ fn most_severe_problem_determines_health_in_the_report_and_the_page() {
 
         let urgent: Vec<bool> = report.warnings.iter().map(|warning| warning.urgent).collect();
         assert!(urgent.is_sorted_by(|a, b| a >= b), "{name}: urgent things stand first");
+    }
+}
+
+#[test]
+fn snapshot_failure_is_no_longer_urgent_once_its_cause_has_ended() {
+    let cases = [
+        (members_down(&[0, 1, 2]), members_down(&[]), FailureCause::Etcd, false),
+        (certificate_expiring_in(-1), certificate_expiring_in(365), FailureCause::Etcd, false),
+        (members_down(&[0, 1, 2]), members_down(&[]), FailureCause::Other, true),
+        // Nothing shows that the cause has ended.
+        (members_down(&[]), members_down(&[]), FailureCause::Etcd, true),
+    ];
+    for (index, (fault, repair, cause, is_urgent)) in cases.into_iter().enumerate() {
+        let status = healthy_agent();
+        let error = "the TLS handshake failed".to_owned();
+        let failure = Event::CaptureFailed { schedule: None, error, cause, again: false };
+        for event in [fault, failure, repair] {
+            status.apply(&event, noon());
+        }
+        let warnings = status.report(noon()).warnings;
+        assert_eq!(warnings.iter().any(|warning| warning.urgent), is_urgent, "row {index}");
     }
 }
 

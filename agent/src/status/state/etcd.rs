@@ -20,6 +20,12 @@ impl ObservedState {
     /// Records the result of polling the members, and raises or clears the conditions of each
     /// member.
     pub(super) fn update_members(&mut self, members: &[ObservedMember], now: DateTime<Utc>) {
+        let responds = |members: &[ObservedMember]| {
+            members.iter().find(|member| member.own).map(|member| member.state.is_ok())
+        };
+        if responds(members) == Some(true) && responds(&self.members) == Some(false) {
+            self.forget_etcd_failures();
+        }
         self.members = members.iter().take(MAX_LIST_ENTRIES).cloned().collect();
         self.members_polled_at = Some(now);
 
@@ -49,6 +55,12 @@ impl ObservedState {
             None => self.active_warnings.clear_kind(&kinds::LOCAL_MEMBER_NO_ACCESS),
         }
         self.update_member_conditions(now);
+    }
+
+    /// Clears the snapshot failures that an outage of etcd caused, because it has ended. If a
+    /// missed snapshot matters, the age of the backups shows that.
+    fn forget_etcd_failures(&mut self) {
+        self.active_warnings.clear_cause(&kinds::SNAPSHOT_FAILED, WarningCause::EtcdFailure);
     }
 
     /// Raises or clears the conditions that result from each member's response.
@@ -262,6 +274,11 @@ impl ObservedState {
         certificates: &[CertificateStatus],
         now: DateTime<Utc>,
     ) {
+        // Connections that were already open may have outlived the expired certificate.
+        let has_expired = |all: &[CertificateStatus]| all.iter().any(|it| it.expires_at <= now);
+        if has_expired(&self.certificates) && !has_expired(certificates) {
+            self.forget_etcd_failures();
+        }
         self.certificates = certificates.to_vec();
         let is_in_use =
             |name: &str| certificates.iter().any(|certificate| certificate.name == name);

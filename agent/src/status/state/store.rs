@@ -224,8 +224,10 @@ fn record_archive_lag(lags: &mut Vec<StreamLag>, seconds: u64, now: DateTime<Utc
 /// warning.
 const MAX_WARNINGS_PER_KIND: usize = 5;
 
-/// The configured keys cannot restore the snapshots being saved. Each fault supplies its own
-/// advice.
+/// The configured encryption keys or signing keys do not match each other, so you cannot restore
+/// new snapshots with these keys.
+///
+/// Each fault supplies its own advice.
 static KEYS_MISMATCHED: WarningKind = WarningKind {
     code: "keys.apart",
     is_urgent: true,
@@ -234,6 +236,7 @@ static KEYS_MISMATCHED: WarningKind = WarningKind {
     explained_causes: &[],
 };
 
+/// The agents of the cluster encrypt to different recipients.
 static RECIPIENTS_DIFFER: WarningKind = WarningKind {
     code: "recipients.differ",
     is_urgent: false,
@@ -250,6 +253,8 @@ static RECIPIENTS_DIFFER: WarningKind = WarningKind {
     explained_causes: &[],
 };
 
+/// A member has had no agent for a day, although other members have one. This can happen after
+/// `kubeadm upgrade` regenerates the static pod manifests.
 static MEMBER_WITHOUT_AGENT: WarningKind = WarningKind {
     code: "member.without_agent",
     is_urgent: false,
