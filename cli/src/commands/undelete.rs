@@ -7,7 +7,7 @@ use etcdr_operations::exit_code;
 use etcdr_operations::get::EncryptionConfig;
 use etcdr_operations::kubeadm::{Host, MANIFESTS};
 use etcdr_operations::stop::StopFlag;
-use etcdr_operations::undelete::{self, Options, Outcome, Plan, Rejection};
+use etcdr_operations::undelete::{self, ExtendedOptions, Options, Outcome, Plan, Rejection};
 use etcdr_schemas::escape::shortened;
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{Diagnose as _, ExitCode, SuggestedCommand, message};
@@ -18,13 +18,15 @@ use crate::failure::Result;
 use crate::options::{EtcdFlags, Global};
 use crate::overrides::ConfigOverrides;
 use crate::resolve::MomentFlags;
-use crate::{output, signals};
+use crate::{context, output, signals};
 use connection::TargetEtcdConnection;
+use layout::Layout;
 use receipt::UndeleteReceiptWriter;
 use source::ObjectsToRestore;
 use transfer::TransferFlags;
 
 mod connection;
+mod layout;
 mod receipt;
 mod render;
 mod source;
@@ -37,6 +39,24 @@ mod undo;
 /// UIDs, so owner references and volume claims still match. Existing objects are left unchanged,
 /// and objects that controllers manage are skipped. If restoring an object would do harm, that
 /// object is blocked and the exit code is 3.
+///
+/// Exit codes:
+///
+/// - 0: The preview has no warnings, or every object was restored and still exists.
+///
+/// - 1: The recovery point has none of the objects; the receipt cannot be stored; or etcd rejected
+///   a write.
+///
+/// - 3: Nothing is missing; an object is blocked, was deleted again or has a warning; a name was
+///   not found; or the target is a different cluster.
+///
+/// - 11: Kubernetes is still deleting the namespace or the CRD.
+///
+/// - 12: Values are encrypted with a key that the API server may not have, or the `--from` input
+///   cannot be decrypted.
+///
+/// - 20: The `--from` input is truncated or corrupt; or the snapshot is corrupt, and only its
+///   readable part is used.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr undelete configmap/prices -n shop
@@ -52,6 +72,19 @@ pub(super) struct Args {
     /// Recovery point, snapshot file or data directory. A recovery point is latest, latest~N, a
     /// snapshot ID or a unique part of one, @TIME, @rREVISION or now [default: the point just
     /// before the most recent deletion]
+    ///
+    /// Unless you name a recovery point, etcdr tries the following in order, and uses the first one
+    /// that contains the objects:
+    ///
+    /// - The revision just before the objects were last deleted. etcdr finds this revision in the
+    ///   change archive. An object counts as deleted as soon as a `deletionTimestamp` is set on the
+    ///   object or its namespace. If you name several objects that were deleted at different times,
+    ///   etcdr uses the revision before the earliest of those deletions.
+    ///
+    /// - The latest revision in the change archive.
+    ///
+    /// - The newest snapshot in which the objects are not terminating. etcdr searches only the 100
+    ///   newest snapshots.
     #[arg(value_name = "NAME|FILE")]
     source: Option<String>,
 
@@ -67,23 +100,79 @@ pub(super) struct Args {
     replace: bool,
 
     /// Restore blocked objects anyway, if they are named individually
+    ///
+    /// To restore a blocked object, pass `--force` and name the object individually, either as
+    /// `KIND/NAME` or by etcd key. `--force` does not apply to the following:
+    ///
+    /// - The API server's internal keys.
+    ///
+    /// - A version of an object that is marked for deletion.
+    ///
+    /// - Objects that are blocked with `transaction_too_large`.
     #[arg(long)]
     force: bool,
 
     /// Also restore objects that controllers manage
+    ///
+    /// When you restore a whole namespace, or a prefix such as `/registry/` that contains several
+    /// kinds of objects, etcdr skips the following objects unless you pass `--all-kinds`:
+    ///
+    /// - Controller-managed Pods, ReplicaSets, ControllerRevisions, ResourceSlices and
+    ///   CSIStorageCapacities, as well as anything that is owned only by these objects. Because
+    ///   ReplicaSets are skipped, a Deployment's rollout history is not restored.
+    ///
+    /// - The Endpoints of a Service with a selector, and the EndpointSlices that Kubernetes
+    ///   manages.
+    ///
+    /// - Events, Leases, IPAddresses and VolumeAttachments.
     #[arg(long)]
     all_kinds: bool,
 
+    /// Skip keys that had a lease, such as locks, unless they are named individually
+    #[arg(long, conflicts_with_all = ["to", "undo"])]
+    skip_leased: bool,
+
+    /// Assume that kube-controller-manager has restarted since the deletion. If it has not, its
+    /// garbage collector may delete restored objects again
+    ///
+    /// etcdr restores an ownership tree without a block or a note if etcd's revision history shows
+    /// that the Lease `kube-system/kube-controller-manager` changed its holder after the tree was
+    /// deleted. Kubernetes compacts that history after 5 minutes, and etcdr reads at most 100,000
+    /// revisions of it. If the restart is older, or the controller manager runs without leader
+    /// election, pass `--assume-restarted`. That flag is also correct for a cluster that never
+    /// contained the objects.
+    #[arg(long, conflicts_with_all = ["to", "undo"])]
+    assume_restarted: bool,
+
     /// How long to watch for controllers that delete restored objects again
+    ///
+    /// After this time, etcdr reports any object that has been deleted, recreated or marked for
+    /// deletion. It cannot detect changes that controllers make later.
     #[arg(long, value_name = "TIME", default_value = "5s")]
     watch: Span,
 
     /// Where to store the receipt. With -, it is printed on stdout and the report goes to stderr
     /// [default: a new file in ~/.local/state/etcdr/receipts]
+    ///
+    /// The receipt lists etcd keys and revisions, but no values. Its `in_progress` field is true
+    /// until etcdr has recorded the results of the writes.
+    ///
+    /// If etcdr cannot write to the default directory, it uses the `receipts` directory under
+    /// `agent.state_dir`. With `--receipt -`, etcdr prints the receipt to stdout as one line of
+    /// JSON, and prints it again after each update. etcdr still saves the file if one of the
+    /// default directories is writable.
     #[arg(long, value_name = "FILE")]
     receipt: Option<PathBuf>,
 
     /// Revert the writes in a receipt; - reads it from stdin
+    ///
+    /// If `etcdr undelete` overwrote an existing Kubernetes object, `--undo` also reverts any
+    /// updates that were made to that object afterward.
+    ///
+    /// If `etcdr undelete` timed out or was killed, the receipt may not show whether a write
+    /// succeeded. `--undo` reverts such a write only if the first version that was written after
+    /// the undelete began matches the receipt's 16-bit `value_checksum`. If the version differs,
+    /// has been compacted or is more than 100 updates old, `--undo` leaves the object unchanged.
     #[arg(long, value_name = "RECEIPT")]
     #[arg(conflicts_with_all = ["source", "namespace", "transfer", "replace", "force", "receipt"])]
     undo: Option<PathBuf>,
@@ -152,8 +241,8 @@ impl Args {
         let TargetEtcdConnection { client, initial_status: status, .. } = etcd;
         let options = Options { replace: self.replace, force: self.force };
         let request = undelete::Request { objects, client, status, options, encryption };
-        let (plan, mut report) =
-            request.plan(output::print_notice).await?.map_err(undelete_rejected_error)?;
+        let planned = request.plan_with(self.extended_options(), output::print_notice).await?;
+        let (plan, mut report) = planned.map_err(undelete_rejected_error)?;
 
         let mut completion = Ok(());
         if !self.yes {
@@ -175,8 +264,9 @@ impl Args {
         }
 
         let has_warnings = plan.lost.is_empty() || report.has_warnings();
-        // A user on another host cannot open the receipt, and needs all undo commands.
-        let render_text = |report: &_| render::restore_report(report, self.transfer.reads_stdin());
+        let layout = Layout::new(global.wide);
+        let render_text =
+            |report: &_| render::restore_report(report, layout, self.transfer.reads_stdin());
         if self.prints_receipt() {
             output::print_result_to_stderr(report, render_text);
         } else {
@@ -184,6 +274,14 @@ impl Args {
         }
         completion?;
         Ok(has_warnings)
+    }
+
+    fn extended_options(&self) -> ExtendedOptions {
+        let mut extended = ExtendedOptions::default();
+        extended.now = Some(context::now());
+        extended.skip_leased = self.skip_leased;
+        extended.assume_restarted = self.assume_restarted;
+        extended
     }
 
     /// Returns `true` if the receipt goes to stdout (`--receipt -`).

@@ -14,15 +14,19 @@ use etcdr_schemas::report::UnreadRevisions;
 
 mod candidate;
 mod confirm;
+mod cron_job;
 mod file;
 mod identity;
 mod keys;
 mod live;
+mod options;
 mod plan;
 mod point;
 mod preflight;
+mod reads;
 mod receipt;
 mod request;
+mod restart;
 mod reversal;
 mod schedule;
 mod skip;
@@ -31,7 +35,8 @@ mod undo;
 mod write;
 
 pub use identity::SourceIdentity;
-pub use plan::{Options, PendingWrite, Plan};
+pub use options::{ExtendedOptions, Options};
+pub use plan::{PendingWrite, Plan};
 pub use point::{ChosenPoint, choose_point};
 pub use receipt::{UndoTools, group_by_kind};
 pub use request::{Rejection, Request};
@@ -81,6 +86,8 @@ pub struct Object {
     /// The value as etcd stored it, which may be encrypted at rest.
     value: Bytes,
     inclusion_reason: InclusionReason,
+    /// Whether the key was attached to an etcd lease.
+    had_lease: bool,
 }
 
 impl Object {

@@ -3,6 +3,8 @@
 //! The field numbers come from the `generated.proto` files in k8s.io/api, k8s.io/apimachinery and
 //! k8s.io/kube-aggregator.
 
+use chrono::{DateTime, Utc};
+
 use super::ObjectKey;
 use super::message::{FieldId, FieldValue, StoredObject};
 
@@ -106,6 +108,62 @@ pub enum Details {
     /// A webhook configuration or an APIService, with the Services that must be available for
     /// requests to succeed.
     Backends(Vec<Reference>),
+    /// A Node, with its pod CIDRs.
+    Node(Vec<String>),
+    /// A Lease, with the identity of its holder.
+    Lease(String),
+}
+
+/// The fields that determine whether Kubernetes starts a one-time task for a restored object.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Task {
+    /// A pod with the restart policy `Never` or `OnFailure`.
+    Once,
+    /// A CronJob.
+    Scheduled(CronSchedule),
+}
+
+/// The schedule of a CronJob.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CronSchedule {
+    /// The value of `spec.schedule`.
+    pub expression: String,
+    /// The value of `spec.timeZone`, or empty if the controller manager's time zone applies.
+    pub time_zone: String,
+    /// The number of seconds after which a missed run is no longer started.
+    pub starting_deadline_seconds: Option<u64>,
+    /// The time of the last run that the status records, or else the creation time.
+    pub last_scheduled: Option<DateTime<Utc>>,
+}
+
+impl Task {
+    /// Decodes a plaintext value. Returns `None` unless it is a CronJob or a pod that runs to
+    /// completion.
+    #[must_use]
+    pub fn decode(key: &ObjectKey<'_>, value: &[u8]) -> Option<Self> {
+        if key.group.is_some() || !matches!(key.resource, "cronjobs" | "pods") {
+            return None;
+        }
+        let document = StoredObject::parse(value)?;
+        let object = document.root();
+        let spec = object.get(SPEC_FIELD);
+        if key.resource == "pods" {
+            let policy = spec.get(("restartPolicy", 3)).bytes();
+            return matches!(policy, b"Never" | b"OnFailure").then_some(Self::Once);
+        }
+
+        let deadline = spec.get(("startingDeadlineSeconds", 2));
+        let last_run = object.get(STATUS_FIELD).get(("lastScheduleTime", 4)).time();
+        let created = object.get(METADATA_FIELD).get(("creationTimestamp", 8)).time();
+        Some(Self::Scheduled(CronSchedule {
+            expression: spec.get(("schedule", 1)).text(),
+            time_zone: spec.get(("timeZone", 8)).text(),
+            starting_deadline_seconds: deadline.is_present().then(|| deadline.number()),
+            last_scheduled: last_run.or(created),
+        }))
+    }
 }
 
 /// The fields of a PersistentVolume.
@@ -231,6 +289,8 @@ fn decode_kind_details(key: &ObjectKey<'_>, object: FieldValue<'_>) -> Details {
         (None, "servicecidrs") => {
             Details::Ranges(spec.list_items(("cidrs", 1)).map(FieldValue::text).collect())
         }
+        (None, "nodes") => Details::Node(decode_pod_cidrs(spec)),
+        (None, "leases") => Details::Lease(spec.get(("holderIdentity", 1)).text()),
         (None, "ranges") => Details::Ranges(vec![object.get(("range", 2)).text()]),
         (None, "validatingwebhookconfigurations" | "mutatingwebhookconfigurations") => {
             Details::Backends(
@@ -284,6 +344,15 @@ fn decode_service(spec: FieldValue<'_>) -> Service {
     let has_selector = spec.map_entries(("selector", 2)).next().is_some();
     let is_alias = spec.get(("type", 4)).bytes() == b"ExternalName";
     Service { cluster_ips, node_ports, has_managed_endpoints: has_selector && !is_alias }
+}
+
+fn decode_pod_cidrs(spec: FieldValue<'_>) -> Vec<String> {
+    // `podCIDR` repeats the first of the `podCIDRs`, which has one entry for each IP family.
+    let cidrs = spec.list_items(("podCIDRs", 7)).take(2).chain([spec.get(("podCIDR", 1))]);
+    let mut cidrs: Vec<_> = cidrs.map(FieldValue::text).filter(|cidr| !cidr.is_empty()).collect();
+    cidrs.sort_unstable();
+    cidrs.dedup();
+    cidrs
 }
 
 fn is_terminal_condition(condition: FieldValue<'_>) -> bool {
@@ -361,11 +430,66 @@ mod tests {
                 json!({"type": "kubernetes.io/service-account-token",
                     "metadata": {"annotations": {"kubernetes.io/service-account.name": "robot"}}}),
             ),
+            (
+                "minions/n",
+                message(&[(2, &message(&[(1, b"a"), (7, b"a"), (7, b"b")]))]),
+                json!({"spec": {"podCIDRs": ["a", "b"]}}),
+            ),
+            (
+                "leases/a/b",
+                message(&[(2, &message(&[(1, b"cp1")]))]),
+                json!({"spec": {"holderIdentity": "cp1"}}),
+            ),
         ];
         for (path, protobuf, json) in cases {
             let facts = decode(path, &envelope(&protobuf)).unwrap();
             assert_ne!(Some(&facts), decode(path, b"{}").as_ref(), "{path}");
             assert_eq!(Some(facts), decode(path, json.to_string().as_bytes()), "{path}");
+        }
+    }
+
+    #[test]
+    fn protobuf_and_json_yield_the_same_task() {
+        let spec = [&*message(&[(1, b"@daily"), (8, b"UTC")]), b"\x10\x05"].concat();
+        let schedule = CronSchedule {
+            expression: "@daily".into(),
+            time_zone: "UTC".into(),
+            starting_deadline_seconds: Some(5),
+            last_scheduled: DateTime::from_timestamp(9, 0),
+        };
+        let never_run =
+            CronSchedule { last_scheduled: schedule.last_scheduled, ..CronSchedule::default() };
+        let cases = [
+            (
+                "/registry/cronjobs/a/b",
+                message(&[(2, &spec), (3, &message(&[(4, b"\x08\x09")]))]),
+                json!({"status": {"lastScheduleTime": "1970-01-01T00:00:09Z"}, "spec": {
+                    "schedule": "@daily", "timeZone": "UTC", "startingDeadlineSeconds": 5}}),
+                Some(Task::Scheduled(schedule)),
+            ),
+            (
+                "/registry/cronjobs/a/b",
+                message(&[(1, &message(&[(8, b"\x08\x09")]))]),
+                json!({"metadata": {"creationTimestamp": "1970-01-01T00:00:09Z"}}),
+                Some(Task::Scheduled(never_run)),
+            ),
+            (
+                "/registry/pods/a/b",
+                message(&[(2, &message(&[(3, b"Never")]))]),
+                json!({"spec": {"restartPolicy": "OnFailure"}}),
+                Some(Task::Once),
+            ),
+            (
+                "/registry/pods/a/b",
+                message(&[(2, &message(&[(3, b"Always")]))]),
+                json!({"spec": {}}),
+                None,
+            ),
+        ];
+        for (key, protobuf, json, expected) in cases {
+            let key = ObjectKey::parse(key.as_bytes()).unwrap();
+            assert_eq!(Task::decode(&key, &envelope(&protobuf)), expected);
+            assert_eq!(Task::decode(&key, json.to_string().as_bytes()), expected);
         }
     }
 

@@ -1,5 +1,6 @@
 //! Reads the fields of a stored object through one interface for both JSON and protobuf.
 
+use chrono::{DateTime, Utc};
 use serde_json::Value as Json;
 
 use super::metadata::MAX_OBJECT_BYTES;
@@ -135,6 +136,15 @@ impl<'a> FieldValue<'a> {
             Self::Absent => None,
         }
         .unwrap_or_default()
+    }
+
+    /// Reads a `Time`, which is text in JSON and a message in protobuf.
+    pub(super) fn time(self) -> Option<DateTime<Utc>> {
+        if let Self::Json(json) = self {
+            return json.as_str()?.parse().ok();
+        }
+        let seconds = Some(self.get(("seconds", 1))).filter(|seconds| seconds.is_present())?;
+        DateTime::from_timestamp(seconds.number().try_into().ok()?, 0)
     }
 
     pub(super) fn is_true(self) -> bool {

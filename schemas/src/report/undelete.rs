@@ -21,13 +21,15 @@ pub struct UndeleteTarget {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ClusterRelation {
-    /// The cluster is the source of the backup.
+    /// The target has the same cluster ID, and nothing shows a break.
     Source,
-    /// The cluster shares data with the backup, so it is the source or was restored from it.
+    /// The target shares data with the backup, but was restored or rolled back, or the backup has
+    /// no cluster ID.
     SameData,
-    /// The cluster is unrelated to the backup.
+    /// The target shares no data with the backup, and has another ID, another `kube-system` UID, a
+    /// lower revision or different records. etcdr prints a warning.
     Other,
-    /// The backup records no cluster ID, and shares no data with the cluster.
+    /// The backup has no cluster ID, and no record could be compared.
     Unknown,
 }
 
@@ -139,35 +141,59 @@ pub enum ReasonCode {
     ControllerManaged,
     /// The live object has a different value.
     Differs,
-    /// The live object has a different UID.
+    /// The live object has a different UID. etcdr blocks replacing a PVC, a PersistentVolume (PV),
+    /// a ServiceAccount or an object with live dependents. An unmodified `default` ServiceAccount
+    /// can be replaced. If a namespace was recreated, etcdr keeps the new namespace and restores
+    /// the contents into it.
     Recreated,
-    /// The object is terminating, in the backup or in the cluster.
+    /// etcdr blocks an object that is terminating, either in the cluster or in every version in the
+    /// backup.
     Terminating,
-    /// An object that this one needs is blocked or was not written.
+    /// etcdr blocks an object that needs one that is blocked or was not written, such as a
+    /// StatefulSet whose PVC is blocked.
     Dependency,
-    /// An owner of the object does not exist.
+    /// An owner of the object does not exist. etcdr blocks an object whose owners are all missing,
+    /// terminating or recreated.
     OwnerMissing,
-    /// The ServiceAccount of a token does not exist.
+    /// The garbage collector may have cached a restored owner as deleted. etcdr blocks an ownership
+    /// tree that the garbage collector may delete again.
+    OwnerCached,
+    /// etcdr blocks a token Secret whose ServiceAccount is missing or was recreated.
     AccountMissing,
-    /// Kubernetes would reclaim or release the volume, or may have deleted its disk.
+    /// Kubernetes would reclaim or release the volume, or may have deleted its disk. etcdr blocks a
+    /// PV with the reclaim policy `Delete` or `Recycle`, unless it is `Bound` to a PVC that refers
+    /// to it and is not terminating.
     VolumeReclaim,
-    /// The write would change a live binding between a PersistentVolumeClaim and a volume.
+    /// The write would change a live binding between a PersistentVolumeClaim and a volume. etcdr
+    /// blocks it.
     VolumeBinding,
-    /// The PersistentVolumeClaim has no volume.
+    /// A restored PVC refers to a PV that is missing or may be unusable.
     ClaimLost,
-    /// The objects that must be written together exceed the limits of one transaction.
+    /// etcdr blocks objects that must be written together but exceed 128 keys or 1.5 MiB.
     TransactionTooLarge,
-    /// A ClusterIP or node port is in use or out of range.
+    /// etcdr blocks a Service whose ClusterIP, node port or `healthCheckNodePort` is in use or out
+    /// of range, and a Node whose pod CIDR overlaps that of another Node, or differs from that of
+    /// the live Node it would replace.
     AddressConflict,
     /// The API server has not allocated the Service's addresses yet.
     AddressUnallocated,
-    /// The object does not match the CustomResourceDefinition, or the reverse.
+    /// etcdr blocks a custom resource whose version, kind or scope does not match its CRD, or a CRD
+    /// that would replace the live CRD but lacks one of its stored versions.
     DefinitionMismatch,
-    /// A Job, CronJob or pod would run again.
+    /// A Job, CronJob or pod would run again. etcdr blocks a Job that had not finished. It warns
+    /// about an unfinished pod with the restart policy `Never` or `OnFailure`, and about a CronJob
+    /// that starts a Job immediately because its restored status does not record the latest
+    /// scheduled run. etcdr evaluates a schedule without a time zone in UTC.
     RunsAgain,
-    /// The Service behind a webhook or an APIService does not exist.
+    /// etcdr blocks an APIService, or a webhook that fails closed, whose Service is missing.
     BackendMissing,
-    /// A rule could not be evaluated.
+    /// The key had an etcd lease, which is not restored. The key never expires. This is a warning
+    /// if `--prefix` selected a key that is not a Kubernetes object. `--skip-leased` skips such
+    /// keys. For a key that you name individually, and for a Kubernetes object such as an Event,
+    /// `lease_dropped` is a note.
+    LeaseDropped,
+    /// A rule could not be evaluated, for example because the object is encrypted by a KMS plugin
+    /// or stored as CBOR. etcdr blocks such a PV or Job, and restores other objects with a warning.
     Unchecked,
     /// The object did not persist, or another client wrote it first.
     NotRestored,

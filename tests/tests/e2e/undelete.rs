@@ -3,6 +3,7 @@
 
 mod recovery_point;
 mod safety;
+mod stale_state;
 mod transfer;
 
 use etcdr_tests::backup::{BackupFixture, etcdr_binary};
@@ -12,6 +13,7 @@ use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::{Value, json};
 
+use crate::docs::assert_guide_shows;
 use crate::one_member_cluster;
 
 /// Flags that apply the writes and check them immediately, as there are no controllers to wait for.
@@ -92,6 +94,7 @@ fn namespace_is_restored_to_state_before_deletion_started() {
         "{preview:?}"
     );
     assert_eq!(get_value(&cluster, SHOP_KEYS[0]), "", "nothing was changed");
+    assert_guide_shows("restore-deleted-objects.md", "Read the preview", &[&preview]);
 
     let report =
         backup.run_json(&["undelete", "latest", "-n", "shop", APPLY_FLAGS[0], APPLY_FLAGS[1]]);

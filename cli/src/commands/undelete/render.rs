@@ -1,4 +1,4 @@
-//! Renders the reports of `undelete` as text. The last line is always the result.
+//! Renders the reports of `undelete` as text.
 
 use std::collections::BTreeMap;
 
@@ -9,65 +9,73 @@ use etcdr_schemas::report::undelete::{
     ClusterRelation, ObjectVerdict, UndeleteTarget, Verdict, WriteResult,
 };
 
-use crate::output;
+use super::layout::Layout;
 
 /// The maximum total size of the undo commands to print. Longer ones appear only in the receipt.
 const MAX_PRINTED_UNDO_COMMAND_BYTES: usize = 1200;
 /// The maximum number of names in a list that needs no action. JSON output has all of them.
 const MAX_NAMES_IN_ABBREVIATED_LIST: usize = 10;
 
-/// Renders a preview or the result of a restore. `show_all_commands` lifts the size limit on the
-/// undo commands.
-pub(super) fn restore_report(report: &UndeleteReport, show_all_commands: bool) -> String {
+/// Renders a preview or the result of a restore.
+///
+/// A user on another host (`is_remote`) cannot open the receipt, and therefore gets all undo
+/// commands. For that user, the last line is the result, which shows that the output is complete.
+pub(super) fn restore_report(report: &UndeleteReport, layout: Layout, is_remote: bool) -> String {
     let mut lines = vec![format!("Source: {}", report.from)];
-    lines.extend(report.target.iter().map(render_target_cluster));
-    lines.extend(render_object_statuses(&report.objects));
-    lines.extend(not_found_lines(report));
+    lines.extend(report.target.iter().map(|target| layout.paragraph(&describe_target(target))));
+    lines.extend(render_object_statuses(&report.objects, layout));
+    lines.extend(not_found_lines(report, layout));
 
     let undo_bytes: usize = report.undo_commands.iter().map(String::len).sum();
-    if undo_bytes > MAX_PRINTED_UNDO_COMMAND_BYTES && report.receipt.is_some() && !show_all_commands
-    {
+    if undo_bytes > MAX_PRINTED_UNDO_COMMAND_BYTES && report.receipt.is_some() && !is_remote {
         lines.push("To undo, run the commands in the receipt's `undo_commands` field.".to_owned());
     } else {
         lines.extend(render_commands("To undo:", &report.undo_commands));
     }
-    lines.extend(report.undo_limits.iter().cloned());
+    lines.extend(report.undo_limits.iter().map(|limit| layout.paragraph(limit)));
 
-    let receipt = report.receipt.as_ref().map(|path| format!(" Receipt: {path}"));
-    lines.push(render_result(report, "restored") + &receipt.unwrap_or_default());
+    let result = render_result(report, "restored");
+    if is_remote {
+        lines.extend(render_next_step(report));
+        lines.push(result);
+    } else {
+        lines.push(layout.paragraph(&result));
+        lines.extend(render_next_step(report));
+    }
     lines.join("\n")
 }
 
 /// Renders the report of `--undo`.
-pub(super) fn undo_report(report: &UndeleteReport) -> String {
+pub(super) fn undo_report(report: &UndeleteReport, layout: Layout) -> String {
     let endpoints = report.target.iter().map(|target| format!("Target: {}", target.endpoint));
-    let mut lines: Vec<_> = endpoints.chain(render_object_statuses(&report.objects)).collect();
+    let mut lines: Vec<_> =
+        endpoints.chain(render_object_statuses(&report.objects, layout)).collect();
     lines.extend(render_commands("To delete the created objects too:", &report.undo_commands));
     if report.objects.iter().any(ObjectVerdict::has_warnings) {
-        lines.extend(report.undo_limits.iter().cloned());
+        lines.extend(report.undo_limits.iter().map(|limit| layout.paragraph(limit)));
     }
     lines.push(render_result(report, "reverted"));
+    lines.extend(render_next_step(report));
     lines.join("\n")
 }
 
 /// Renders the report of an export to a file.
-pub(super) fn file_export_report(report: &UndeleteReport) -> String {
+pub(super) fn file_export_report(report: &UndeleteReport, layout: Layout) -> String {
     let rows = report.lost.iter().map(|group| {
-        let names: Vec<_> = group.names.iter().map(|name| shortened(name).into_owned()).collect();
+        let names = group.names.iter().map(|name| shortened(name).into_owned()).collect();
         let namespace = shortened(group.namespace.as_deref().unwrap_or_default()).into_owned();
-        [namespace, shortened(&group.kind).into_owned(), abbreviate_names(&names)]
+        ([namespace, shortened(&group.kind).into_owned()], abbreviate_names(names))
     });
-    let columns = [("NAMESPACE", 0), ("KIND", 0), ("NAMES", 0)];
-    let mut lines = vec![output::render_table(columns, &rows.collect::<Vec<_>>())];
-    lines.extend(not_found_lines(report));
+    let mut lines = vec![layout.table(["NAMESPACE", "KIND"], rows)];
+    lines.extend(not_found_lines(report, layout));
 
     let file = report.file.as_deref().unwrap_or_default();
-    lines.push(format!(
+    lines.push(layout.paragraph(&format!(
         "Result: {} written to {file}. Continue with `etcdr undelete --from {}` where etcd is \
          reachable.",
         format_object_count(report.lost.iter().map(|group| group.names.len()).sum()),
         quote(file)
-    ));
+    )));
     lines.join("\n")
 }
 
@@ -86,9 +94,7 @@ pub(super) fn format_object_count(count: usize) -> String {
     format!("{count} object{}", if count == 1 { "" } else { "s" })
 }
 
-fn render_target_cluster(
-    UndeleteTarget { endpoint, cluster_id, relation }: &UndeleteTarget,
-) -> String {
+fn describe_target(UndeleteTarget { endpoint, cluster_id, relation }: &UndeleteTarget) -> String {
     let relation = match relation {
         ClusterRelation::Source => "the source of the backup",
         ClusterRelation::SameData => "the source of the backup, or a restore of it",
@@ -98,8 +104,9 @@ fn render_target_cluster(
     format!("Target: {endpoint}, etcd cluster {cluster_id} ({relation})")
 }
 
-fn not_found_lines(report: &UndeleteReport) -> impl Iterator<Item = String> {
-    report.not_found.iter().map(|name| format!("not found in {}: {name}", report.from))
+fn not_found_lines(report: &UndeleteReport, layout: Layout) -> impl Iterator<Item = String> {
+    let line = move |name| layout.paragraph(&format!("not found in {}: {name}", report.from));
+    report.not_found.iter().map(line)
 }
 
 /// Renders `commands` below `heading`, or nothing if there are no commands.
@@ -108,8 +115,8 @@ fn render_commands(heading: &str, commands: &[String]) -> Vec<String> {
     heading.into_iter().chain(commands.iter().map(|command| format!("  {command}"))).collect()
 }
 
-/// Renders a table of the objects, followed by one line for each distinct reason.
-fn render_object_statuses(objects: &[ObjectVerdict]) -> Vec<String> {
+/// Renders a table of the objects, followed by each distinct reason.
+fn render_object_statuses(objects: &[ObjectVerdict], layout: Layout) -> Vec<String> {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     let mut reasons = BTreeMap::<_, Vec<_>>::new();
     for object in objects {
@@ -134,17 +141,16 @@ fn render_object_statuses(objects: &[ObjectVerdict]) -> Vec<String> {
 
     let rows = groups.into_iter().map(|((verdict, status, namespace, kind), names)| {
         let is_unimportant = verdict == Verdict::Present || kind == "events";
-        let names = if is_unimportant { abbreviate_names(&names) } else { names.join(", ") };
-        [status.to_owned(), namespace.into_owned(), kind.into_owned(), names]
+        let names = if is_unimportant { abbreviate_names(names) } else { names };
+        ([status.to_owned(), namespace.into_owned(), kind.into_owned()], names)
     });
-    let columns = [("STATUS", 0), ("NAMESPACE", 0), ("KIND", 0), ("NAMES", 0)];
-    let mut lines = vec![String::new(), output::render_table(columns, &rows.collect::<Vec<_>>())];
+    let table = layout.table(["STATUS", "NAMESPACE", "KIND"], rows);
+    let mut lines = vec![String::new(), table, String::new()];
 
-    lines.push(String::new());
     lines.extend(reasons.into_iter().map(|((_, label, text), names)| {
         let is_summary = matches!(label, "skipped" | "note") && names.len() > 3;
-        let subject = if is_summary { format_object_count(names.len()) } else { names.join(", ") };
-        format!("{label}: {subject}: {text}")
+        let subjects = if is_summary { vec![format_object_count(names.len())] } else { names };
+        layout.remark(label, &subjects, text)
     }));
     lines
 }
@@ -167,15 +173,15 @@ const fn status_label(object: &ObjectVerdict) -> &'static str {
     }
 }
 
-/// Joins the first few names, and counts the rest.
-fn abbreviate_names(names: &[String]) -> String {
-    match names.split_at_checked(MAX_NAMES_IN_ABBREVIATED_LIST) {
-        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
-        _ => names.join(", "),
-    }
+/// Keeps the first few names, and counts the rest.
+fn abbreviate_names(mut names: Vec<String>) -> Vec<String> {
+    let omitted = names.len().saturating_sub(MAX_NAMES_IN_ABBREVIATED_LIST);
+    names.truncate(MAX_NAMES_IN_ABBREVIATED_LIST);
+    names.extend((omitted > 0).then(|| format!("and {omitted} more")));
+    names
 }
 
-/// Renders the final `Result:` line, which counts the objects by status.
+/// Renders the `Result:` line, which counts the objects by status.
 fn render_result(report: &UndeleteReport, past_tense_verb: &str) -> String {
     let writes = report.objects.iter().filter(|object| object.verdict.is_write()).count();
     let mut parts = vec![match report.back {
@@ -191,11 +197,16 @@ fn render_result(report: &UndeleteReport, past_tense_verb: &str) -> String {
     }
     let missing = report.not_found.len();
     parts.extend((missing > 0).then(|| format!("{missing} not found")));
+    format!("Result: {}.", parts.join(", "))
+}
 
-    let advice = match (report.back, &report.pinned_command) {
-        (None, Some(command)) if writes > 0 => format!(" Nothing was changed. Run:\n  {command}"),
-        (None, None) if writes > 0 => " Nothing was changed. Add --yes to proceed.".to_owned(),
-        _ => String::new(),
-    };
-    format!("Result: {}.{advice}", parts.join(", "))
+/// Renders the path of the receipt or, for a preview with writes, the way to apply them.
+fn render_next_step(report: &UndeleteReport) -> Option<String> {
+    if report.back.is_some() || !report.objects.iter().any(|object| object.verdict.is_write()) {
+        return report.receipt.as_ref().map(|path| format!("Receipt: {path}"));
+    }
+    Some(match &report.pinned_command {
+        Some(command) => format!("Nothing was changed. Run:\n  {command}"),
+        None => "Nothing was changed. Add --yes to proceed.".to_owned(),
+    })
 }

@@ -12,6 +12,7 @@ use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::report::UndeleteReport;
 use etcdr_schemas::{Diagnose as _, ExitCode};
 
+use super::layout::Layout;
 use super::render;
 use super::source::ObjectsToRestore;
 use crate::context::run_blocking;
@@ -39,6 +40,9 @@ pub(super) struct TransferFlags {
 
     /// Public key to encrypt the --to file to; repeatable. May be a file with one per line. Decrypt
     /// with --identity
+    ///
+    /// The file is not signed, so anyone who knows the recipient's public key could forge it. For
+    /// this reason, preview the file's contents before you pass `--yes`.
     #[arg(long, value_name = "AGE", requires = "transfer", conflicts_with = "passphrase_file")]
     recipient: Vec<String>,
 
@@ -196,7 +200,9 @@ impl ExportDestination {
 
         let has_warnings = report.has_warnings();
         if report.file.is_some() {
-            output::print(global.output, report, render::file_export_report)?;
+            output::print(global.output, report, |report| {
+                render::file_export_report(report, Layout::new(global.wide))
+            })?;
         } else if !global.quiet {
             output::print_result_to_stderr(report, render::piped_export_report);
         }

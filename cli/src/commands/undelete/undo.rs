@@ -11,6 +11,7 @@ use etcdr_schemas::report::UndeleteReport;
 use etcdr_schemas::report::undelete::ObjectVerdict;
 
 use super::connection::TargetEtcdConnection;
+use super::layout::Layout;
 use super::render;
 use super::transfer::is_stdio;
 use crate::exit::CliError;
@@ -62,7 +63,9 @@ pub(super) async fn run(
     })?;
 
     let has_warnings = report.objects.iter().any(ObjectVerdict::has_warnings);
-    output::print(global.output, report, render::undo_report)?;
+    output::print(global.output, report, |report| {
+        render::undo_report(report, Layout::new(global.wide))
+    })?;
     Ok(if has_warnings { ExitCode::Warnings } else { ExitCode::Done })
 }
 

@@ -1,13 +1,24 @@
 //! Decrypts and decodes the objects to restore, extracting the fields that the preflight checks.
 
 use bytes::Bytes;
-use etcdr_restore_engine::kubernetes::facts::{Details, ObjectFacts, Owner};
+use etcdr_restore_engine::kubernetes::facts::{Details, ObjectFacts, Owner, Task};
 use etcdr_restore_engine::kubernetes::{Encoding, ObjectKey, encoding};
 use etcdr_schemas::Sha256Digest;
 
 use super::Object;
 use super::keys::RegistryRoot;
 use crate::snapshots::get::EncryptionConfig;
+
+/// The workload resources, whose controllers create pods or other workloads.
+const WORKLOAD_RESOURCES: [&str; 7] = [
+    "cronjobs",
+    "daemonsets",
+    "deployments",
+    "jobs",
+    "replicasets",
+    "replicationcontrollers",
+    "statefulsets",
+];
 
 /// An object from the recovery point that the preflight considers for writing.
 pub(super) struct UndeleteCandidate<'a> {
@@ -34,6 +45,14 @@ impl<'a> UndeleteCandidate<'a> {
     pub(super) fn is_resource(&self, resource: &str) -> bool {
         self.parsed_key.is_some_and(|(_, name)| name.group.is_none() && name.resource == resource)
     }
+
+    /// Returns `true` for a workload or a custom resource, whose controller may create dependents.
+    pub(super) fn is_workload_or_custom(&self) -> bool {
+        self.parsed_key.is_some_and(|(_, name)| {
+            name.group.is_some() && !name.is_definition()
+                || WORKLOAD_RESOURCES.contains(&name.resource)
+        })
+    }
 }
 
 /// A summary of a stored value: its checksum and its decoded fields.
@@ -46,6 +65,7 @@ pub(super) struct ObjectContent {
     pub(super) is_undecodable: bool,
     /// The decoded fields, or `None` if the value is not a decodable Kubernetes object.
     pub(super) decoded_fields: Option<Box<ObjectFacts>>,
+    pub(super) task: Option<Box<Task>>,
 }
 
 impl ObjectContent {
@@ -60,7 +80,13 @@ impl ObjectContent {
             checksum: Sha256Digest::of(plaintext),
             is_undecodable: name.is_some() && facts.is_none() && is_kubernetes_object(),
             decoded_fields: facts.map(Box::new),
+            task: name.and_then(|name| Task::decode(&name, plaintext)).map(Box::new),
         }
+    }
+
+    /// Returns `true` if the key and the value both belong to a Kubernetes object.
+    pub(super) const fn is_kubernetes_object(&self) -> bool {
+        self.decoded_fields.is_some() || self.is_undecodable
     }
 
     /// Returns the object's UID, or an empty string if the UID is unknown.

@@ -13,8 +13,9 @@ use etcdr_schemas::Revision;
 use etcdr_schemas::report::undelete::{Reason, ReasonCode, WriteResult};
 use tokio::time::{sleep, timeout};
 
-use super::live::{LiveObject, get_each_key};
+use super::live::LiveObject;
 use super::plan::PendingWrite;
+use super::reads::get_each_key;
 use super::write::Outcome;
 use crate::snapshots::get::EncryptionConfig;
 use crate::support::stop::StopFlag;

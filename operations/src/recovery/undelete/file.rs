@@ -41,6 +41,9 @@ struct ObjectsFileHeader {
     not_found: Vec<String>,
     #[serde(default)]
     identity: SourceIdentity,
+    /// The positions of the objects that had a lease. Files from earlier versions have none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    leased: Vec<usize>,
 }
 
 impl Objects {
@@ -55,6 +58,7 @@ impl Objects {
             unread: self.unread.clone(),
             not_found: self.not_found.clone(),
             identity: self.identity.clone(),
+            leased: (0..self.all.len()).filter(|index| self.all[*index].had_lease).collect(),
         };
 
         let mut checksummed = ChecksummedStream::new(&mut *out);
@@ -84,9 +88,13 @@ impl Objects {
         }
 
         let header = read_length_prefixed(&mut checksummed, MAX_HEADER_BYTES)?;
-        let ObjectsFileHeader { from, objects, unread, not_found, identity } =
+        let ObjectsFileHeader { from, objects, unread, not_found, identity, leased } =
             serde_json::from_slice(&header)?;
-        let all = read_objects(&mut checksummed, objects)?;
+        let mut all = read_objects(&mut checksummed, objects)?;
+        for index in leased {
+            let unknown_object = || invalid_data_error("the header refers to a missing object");
+            all.get_mut(index).ok_or_else(unknown_object)?.had_lease = true;
+        }
 
         if magic == *MAGIC && checksummed.trailer() != read_array::<40>(input)? {
             return Err(invalid_data_error("the file's length or checksum is incorrect"));
@@ -110,7 +118,12 @@ fn read_objects(input: &mut dyn Read, count: usize) -> io::Result<Vec<Object>> {
 
         let object_bytes = Object::estimated_memory_bytes(key.len() + value.len());
         remaining_bytes = remaining_bytes.checked_sub(object_bytes).ok_or_else(too_large_error)?;
-        objects.push(Object { key: key.into(), value: value.into(), inclusion_reason: origin });
+        objects.push(Object {
+            key: key.into(),
+            value: value.into(),
+            inclusion_reason: origin,
+            had_lease: false,
+        });
     }
     Ok(objects)
 }
@@ -204,8 +217,12 @@ mod tests {
 
     #[test]
     fn any_truncation_or_changed_byte_is_detected() {
-        let object =
-            |origin| Object { key: vec![0xff].into(), value: "v".into(), inclusion_reason: origin };
+        let object = |origin| Object {
+            key: vec![0xff].into(),
+            value: "v".into(),
+            inclusion_reason: origin,
+            had_lease: origin == InclusionReason::RequestedKind,
+        };
         let objects = Objects {
             from: "@r5".into(),
             all: INCLUSION_REASONS.map(object).into(),
@@ -236,6 +253,7 @@ mod tests {
             key: "k".into(),
             value: "v".into(),
             inclusion_reason: InclusionReason::RequestedKind,
+            had_lease: false,
         };
         assert_eq!(try_read(file).unwrap().all, [object]);
     }

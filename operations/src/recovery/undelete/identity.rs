@@ -13,7 +13,7 @@ use etcdr_schemas::report::undelete::{ClusterRelation, UndeleteTarget};
 use etcdr_schemas::{ClusterId, Revision};
 use serde::{Deserialize, Serialize};
 
-use super::live::get_key_value;
+use super::reads::get_key_value;
 use crate::recovery::records::{KeySample, KeySampler, RecordEvidence, compare_with_cluster};
 use crate::snapshots::get::{DatabaseReader, EncryptionConfig, Error, KeyMatches};
 
@@ -32,6 +32,9 @@ pub struct SourceIdentity {
     /// The CRC-32C of each sample's value. Files from earlier versions have none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     checksums: Vec<u32>,
+    /// The revision of the newest requested object. Files from earlier versions have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) newest_revision: Option<Revision>,
 }
 
 /// A key's create revision, mod revision and value length.

@@ -9,6 +9,7 @@ use etcdr_schemas::escape::{key_text, shortened};
 pub(super) const SERVICE_ACCOUNTS: &str = "serviceaccounts";
 pub(super) const PERSISTENT_VOLUME_CLAIMS: &str = "persistentvolumeclaims";
 pub(super) const PERSISTENT_VOLUMES: &str = "persistentvolumes";
+pub(super) const NODES: &str = "minions";
 pub(super) const SERVICES: &str = "services/specs";
 pub(super) const SERVICE_CIDRS: &str = "servicecidrs";
 pub(super) const IP_ADDRESSES: &str = "ipaddresses";

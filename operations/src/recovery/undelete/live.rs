@@ -9,18 +9,26 @@ use etcdr_restore_engine::kubernetes::{CRD_KEY_PREFIX, ObjectKey, ObjectKind};
 use etcdr_schemas::Revision;
 use etcdr_schemas::pb::etcd as pb;
 use etcdr_schemas::report::undelete::PreviousVersion;
-use futures_util::{StreamExt as _, stream};
 
-use super::MAX_CONCURRENT_REQUESTS;
 use super::candidate::{ObjectContent, UndeleteCandidate};
+use super::cron_job::DueRun;
 use super::keys::{
-    ALLOCATION_RANGES, IP_ADDRESSES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, RegistryRoot,
-    SERVICE_ACCOUNTS, SERVICE_CIDRS, SERVICES, find_owner_kind, namespace_and_crd_keys,
+    ALLOCATION_RANGES, IP_ADDRESSES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES,
+    RegistryRoot, SERVICE_ACCOUNTS, SERVICE_CIDRS, SERVICES, find_owner_kind,
+    namespace_and_crd_keys,
 };
+use super::options::PreflightInputs;
+use super::reads::{get_each_key, list_keys};
+use super::restart::ControllerManager;
 use crate::snapshots::get::EncryptionConfig;
 
-/// The maximum number of keys in one page of a range request.
-const MAX_KEYS_PER_PAGE: i64 = 10_000;
+/// The resources that hold addresses, each with a directory that is read to check for conflicts.
+const ADDRESS_DIRECTORIES: [(&str, &str); 4] = [
+    ("services", SERVICES),
+    ("services", SERVICE_CIDRS),
+    ("services", ALLOCATION_RANGES),
+    ("nodes", NODES),
+];
 
 /// The objects in the live cluster that are related to the candidates.
 #[derive(Default)]
@@ -33,6 +41,7 @@ pub(super) struct LiveClusterState {
     pub(super) dependent_key_by_uid: HashMap<String, Bytes>,
     /// The number of possible dependents that could not be decoded.
     pub(super) undecodable_dependent_count: usize,
+    pub(super) controller_manager: ControllerManager,
 }
 
 /// The revisions and the decoded content of a key in the live cluster.
@@ -53,12 +62,12 @@ impl LiveObject {
 }
 
 impl LiveClusterState {
-    /// Reads the live objects that are related to `candidates`. If `replace` is set, also searches
+    /// Reads the live objects that are related to `candidates`. For `--replace`, also searches
     /// for the dependents of the objects that would be replaced.
     pub(super) async fn read(
         client: &Client,
         candidates: &[UndeleteCandidate<'_>],
-        replace: bool,
+        inputs: PreflightInputs,
         encryption: &EncryptionConfig,
     ) -> Result<Self, Error> {
         let mut live = Self { kinds: ObjectKind::built_in().collect(), ..Self::default() };
@@ -67,23 +76,36 @@ impl LiveClusterState {
         let with_values = candidates.iter().filter(|candidate| !candidate.object.is_omitted());
         let mut keys: BTreeSet<_> =
             with_values.flat_map(|candidate| related_keys(candidate, &live.kinds)).collect();
-        for root in distinct_registry_roots(
-            candidates.iter().filter(|candidate| candidate.is_resource("services")),
-        ) {
-            for directory in [SERVICES, SERVICE_CIDRS, ALLOCATION_RANGES] {
+        let due_runs =
+            candidates.iter().filter_map(|candidate| DueRun::find(candidate, inputs.extended.now?));
+        keys.extend(due_runs.map(|run| run.job_key));
+        for (resource, directory) in ADDRESS_DIRECTORIES {
+            let holders = candidates.iter().filter(|candidate| candidate.is_resource(resource));
+            for root in distinct_registry_roots(holders) {
                 keys.extend(list_keys(client, root.directory_prefix(directory), |_| true).await?);
             }
         }
 
-        get_each_key(client, keys, |stored| {
+        get_each_key(client, keys.iter().cloned(), |stored| {
             // Copy the key, so that it does not keep the whole response in memory.
             let key = Bytes::copy_from_slice(&stored.key);
             live.objects.insert(key, LiveObject::new(&stored, encryption));
         })
         .await?;
 
-        if replace {
+        if inputs.options.replace {
             live.read_dependents(client, candidates, encryption).await?;
+        }
+
+        let related_by_ownership = candidates.iter().find(|candidate| {
+            candidate.is_workload_or_custom() || !candidate.content.owners().is_empty()
+        });
+        if let Some((root, _)) = related_by_ownership.and_then(|candidate| candidate.parsed_key)
+            && !inputs.extended.assume_restarted
+        {
+            let is_relevant = |key: &[u8]| keys.contains(key);
+            live.controller_manager =
+                ControllerManager::read(client, root, encryption, is_relevant).await?;
         }
         Ok(live)
     }
@@ -200,7 +222,10 @@ fn related_keys(candidate: &UndeleteCandidate<'_>, kinds: &[ObjectKind]) -> Vec<
     keys.extend(namespace_and_crd_keys(candidate.key()));
 
     for owner in candidate.content.owners() {
-        keys.extend(root.owner_keys(name.namespace, owner, kinds));
+        for owner_key in root.owner_keys(name.namespace, owner, kinds) {
+            keys.extend(namespace_and_crd_keys(&owner_key));
+            keys.push(owner_key);
+        }
         keys.push(root.api_service_key(owner));
     }
     if candidate.is_resource("endpoints") {
@@ -228,54 +253,4 @@ fn related_keys(candidate: &UndeleteCandidate<'_>, kinds: &[ObjectKind]) -> Vec<
         _ => {}
     }
     keys
-}
-
-/// Reads the current version of a key, or returns `None` if the key does not exist.
-pub(super) async fn get_key_value(
-    client: &Client,
-    key: Bytes,
-) -> Result<Option<pb::KeyValue>, Error> {
-    Ok(client.range(pb::RangeRequest { key, ..Default::default() }).await?.kvs.pop())
-}
-
-/// Reads `keys` concurrently, and calls `visit` for each key that exists.
-pub(super) async fn get_each_key(
-    client: &Client,
-    keys: impl IntoIterator<Item = Bytes>,
-    mut visit: impl FnMut(pb::KeyValue),
-) -> Result<(), Error> {
-    let mut responses =
-        stream::iter(keys).map(|key| get_key_value(client, key)).buffered(MAX_CONCURRENT_REQUESTS);
-    while let Some(response) = responses.next().await {
-        response?.into_iter().for_each(&mut visit);
-    }
-    Ok(())
-}
-
-/// Lists the keys under `prefix` that satisfy `is_wanted`. The prefix must end with a slash.
-async fn list_keys(
-    client: &Client,
-    prefix: Bytes,
-    is_wanted: impl Fn(&[u8]) -> bool,
-) -> Result<Vec<Bytes>, Error> {
-    let mut request = pb::RangeRequest {
-        // `0` follows `/` in ASCII, so this range covers the whole prefix.
-        range_end: [prefix.strip_suffix(b"/").unwrap_or(&prefix), b"0"].concat().into(),
-        key: prefix,
-        limit: MAX_KEYS_PER_PAGE,
-        keys_only: true,
-        ..Default::default()
-    };
-
-    let mut keys = Vec::new();
-    loop {
-        let page = client.range(request.clone()).await?;
-        let wanted = page.kvs.iter().filter(|stored| is_wanted(&stored.key));
-        keys.extend(wanted.map(|stored| Bytes::copy_from_slice(&stored.key)));
-
-        match page.kvs.last().filter(|last| page.more && last.key >= request.key) {
-            Some(last) => request.key = [&last.key, &b"\0"[..]].concat().into(),
-            None => return Ok(keys),
-        }
-    }
 }

@@ -12,11 +12,10 @@ use etcdr_schemas::report::undelete::{ObjectVerdict, PreviousVersion, Reason, Ve
 use super::candidate::UndeleteCandidate;
 use super::keys::{PERSISTENT_VOLUMES, namespace_and_crd_keys};
 use super::live::LiveClusterState;
+use super::options::{Options, PreflightInputs};
 use super::preflight::{self, CandidateDecision};
 use super::{Object, schedule};
 use crate::snapshots::get::EncryptionConfig;
-
-pub use super::preflight::Options;
 
 /// A planned write of one object to the live cluster.
 #[derive(Debug, Clone)]
@@ -68,10 +67,20 @@ impl Plan {
         options: Options,
         encryption: &EncryptionConfig,
     ) -> Result<Self, Error> {
+        let inputs = PreflightInputs { options, ..PreflightInputs::default() };
+        Self::preflight_with(client, objects, inputs, encryption).await
+    }
+
+    pub(super) async fn preflight_with(
+        client: &Client,
+        objects: &[Object],
+        inputs: PreflightInputs,
+        encryption: &EncryptionConfig,
+    ) -> Result<Self, Error> {
         let candidates: Vec<_> =
             objects.iter().map(|object| UndeleteCandidate::new(object, encryption)).collect();
-        let live = LiveClusterState::read(client, &candidates, options.replace, encryption).await?;
-        let decisions = preflight::decide_candidates(&candidates, &live, options);
+        let live = LiveClusterState::read(client, &candidates, inputs, encryption).await?;
+        let decisions = preflight::decide_candidates(&candidates, &live, inputs);
         Ok(Self::new(&candidates, &live, &decisions))
     }
 
@@ -122,8 +131,7 @@ impl Plan {
                     transaction_number: decision.transaction_number,
                     required_transactions: requires.collect(),
                     verdict_index: plan.verdicts.len(),
-                    is_kubernetes_object: candidate.content.decoded_fields.is_some()
-                        || candidate.content.is_undecodable,
+                    is_kubernetes_object: candidate.content.is_kubernetes_object(),
                     has_owners: !candidate.content.owners().is_empty(),
                     volume_erased_on_delete: volume_erased_on_delete(candidate, live),
                 });

@@ -14,9 +14,13 @@ use etcdr_schemas::report::undelete::{Reason, ReasonCode, Verdict};
 use super::candidate::{ObjectContent, UndeleteCandidate};
 use super::keys::{RegistryRoot, SERVICES, describe_key, namespace_and_crd_keys};
 use super::live::{LiveClusterState, LiveObject};
+use super::options::PreflightInputs;
 use super::{InclusionReason, skip};
 
 mod definitions;
+mod leases;
+mod nodes;
+mod owner_cache;
 mod owners;
 mod replacement;
 mod services;
@@ -27,15 +31,6 @@ mod workloads;
 /// The number of rounds after which any write that still has dependencies is blocked. Each round
 /// propagates a block one step along a dependency chain.
 const MAX_RULE_ROUNDS: usize = 32;
-
-/// The flags that affect verdicts.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Options {
-    /// Whether to overwrite live objects that differ from the backup.
-    pub replace: bool,
-    /// Whether to write blocked objects anyway, if they were requested by name.
-    pub force: bool,
-}
 
 /// The result of the preflight for one candidate.
 #[derive(Debug, Clone)]
@@ -55,9 +50,9 @@ pub(super) struct CandidateDecision {
 pub(super) fn decide_candidates(
     candidates: &[UndeleteCandidate<'_>],
     live: &LiveClusterState,
-    options: Options,
+    inputs: PreflightInputs,
 ) -> Vec<CandidateDecision> {
-    let mut preflight = UndeletePreflight::new(candidates, live, options);
+    let mut preflight = UndeletePreflight::new(candidates, live, inputs);
     let mut round = 0;
     while preflight.apply_rules(round >= MAX_RULE_ROUNDS) {
         round += 1;
@@ -70,7 +65,7 @@ pub(super) fn decide_candidates(
 struct UndeletePreflight<'a> {
     candidates: &'a [UndeleteCandidate<'a>],
     live: &'a LiveClusterState,
-    options: Options,
+    inputs: PreflightInputs,
     /// The index of each candidate, by etcd key.
     index_by_key: BTreeMap<&'a [u8], usize>,
     /// The index of each candidate, by UID.
@@ -82,6 +77,8 @@ struct UndeletePreflight<'a> {
 /// The Kubernetes object that a rule examines.
 #[derive(Clone, Copy)]
 struct CheckedObject<'a> {
+    /// The index of the candidate.
+    index: usize,
     registry_root: RegistryRoot,
     name: ObjectKey<'a>,
     key: &'a [u8],
@@ -129,14 +126,14 @@ impl<'a> UndeletePreflight<'a> {
     fn new(
         candidates: &'a [UndeleteCandidate<'a>],
         live: &'a LiveClusterState,
-        options: Options,
+        inputs: PreflightInputs,
     ) -> Self {
         let indexed = candidates.iter().zip(0..);
         let with_uid = indexed.clone().filter(|(candidate, _)| !candidate.content.uid().is_empty());
         let mut preflight = Self {
             candidates,
             live,
-            options,
+            inputs,
             index_by_key: indexed.map(|(candidate, index)| (&**candidate.key(), index)).collect(),
             index_by_uid: with_uid
                 .map(|(candidate, index)| (candidate.content.uid(), index))
@@ -171,13 +168,14 @@ impl<'a> UndeletePreflight<'a> {
             let verdict = if warning { Verdict::Blocked } else { Verdict::Skipped };
             return (verdict, Some(Reason { code: ReasonCode::InternalKey, warning, text }));
         }
-        if let Some(reason) = self.skip_reason(candidate) {
+        let leased = leases::skip_reason(candidate).filter(|_| self.inputs.extended.skip_leased);
+        if let Some(reason) = self.skip_reason(candidate).or(leased) {
             return (Verdict::Skipped, Some(reason));
         }
 
         let live = self.live.objects.get(candidate.key());
         if let Some(verdict) = live.and_then(|live| {
-            replacement::verdict_if_live_object_kept(candidate, live, self.options)
+            replacement::verdict_if_live_object_kept(candidate, live, self.inputs.options)
         }) {
             return verdict;
         }
@@ -234,14 +232,9 @@ impl<'a> UndeletePreflight<'a> {
         let mut dropped = Vec::new();
         for (index, mut object_findings) in findings {
             let origin = self.candidates[index].object.inclusion_reason;
-            if self.options.force && origin == InclusionReason::RequestedName {
-                let overridden =
-                    |block: Reason| Reason::note(block.code, format!("forced: {}", block.text));
-                object_findings.remarks.extend(
-                    std::mem::take(&mut object_findings.blocking_reasons)
-                        .into_iter()
-                        .map(overridden),
-                );
+            if self.is_forced(index) {
+                let blocks = std::mem::take(&mut object_findings.blocking_reasons);
+                object_findings.remarks.extend(blocks.iter().map(forced_note));
             }
             if exceeds_max_rounds && !object_findings.required_writes.is_empty() {
                 object_findings
@@ -272,6 +265,20 @@ impl<'a> UndeletePreflight<'a> {
             }
         }
 
+        // The same applies to the ownership trees that are written.
+        if dropped.is_empty() {
+            for (index, reason) in owner_cache::check_ownership_trees(self) {
+                if !reason.warning {
+                    self.decisions[index].reasons.push(reason);
+                } else if self.is_forced(index) {
+                    self.decisions[index].reasons.push(forced_note(&reason));
+                } else {
+                    self.decisions[index].reasons = vec![reason];
+                    dropped.push((index, Verdict::Blocked));
+                }
+            }
+        }
+
         for (index, verdict) in &dropped {
             self.decisions[*index].verdict = *verdict;
         }
@@ -281,6 +288,7 @@ impl<'a> UndeletePreflight<'a> {
     /// Applies every rule to the candidate at `index`.
     fn check_candidate(&self, index: usize) -> RuleFindings {
         let mut findings = RuleFindings::default();
+        findings.remarks.extend(leases::remark(&self.candidates[index]));
         let Some(subject) = self.checked_object(index) else { return findings };
 
         if subject.content.is_undecodable {
@@ -302,6 +310,7 @@ impl<'a> UndeletePreflight<'a> {
             owners::check_ownership_rules,
             storage::check_storage_rules,
             services::check_service_rules,
+            nodes::check_node_rules,
             definitions::check_crd_rules,
             workloads::check_workload_rules,
         ];
@@ -351,12 +360,19 @@ impl<'a> UndeletePreflight<'a> {
         let (root, name) = candidate.parsed_key?;
         let replaced = self.live.objects.get(candidate.key());
         Some(CheckedObject {
+            index,
             registry_root: root,
             name,
             key: candidate.key(),
             content: &candidate.content,
             replaced_object: replaced,
         })
+    }
+
+    /// Returns `true` if `--force` overrides the rules that block the candidate at `index`.
+    fn is_forced(&self, index: usize) -> bool {
+        self.inputs.options.force
+            && self.candidates[index].object.inclusion_reason == InclusionReason::RequestedName
     }
 
     fn will_be_written(&self, index: usize) -> bool {
@@ -390,6 +406,11 @@ impl<'a> UndeletePreflight<'a> {
             findings.block_for_dependency(key);
         }
     }
+}
+
+/// Converts a reason to block an object into the note that `--force` overrode it.
+fn forced_note(block: &Reason) -> Reason {
+    Reason::note(block.code, format!("forced: {}", block.text))
 }
 
 #[cfg(test)]

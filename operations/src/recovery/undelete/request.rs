@@ -6,7 +6,8 @@ use etcdr_schemas::report::undelete::ClusterRelation;
 use etcdr_schemas::{Notice, NoticeKind};
 
 use super::Objects;
-use super::plan::{Options, Plan};
+use super::options::{ExtendedOptions, Options, PreflightInputs};
+use super::plan::Plan;
 use crate::snapshots::get::EncryptionConfig;
 
 /// The objects to restore, and the cluster to restore them into.
@@ -37,6 +38,18 @@ pub enum Rejection {
 }
 
 impl Request<'_> {
+    /// Calls [`Request::plan_with`] with the default [`ExtendedOptions`].
+    ///
+    /// # Errors
+    /// Fails if a request to etcd fails.
+    #[deprecated(note = "use `Request::plan_with`")]
+    pub async fn plan(
+        self,
+        warn: impl FnOnce(&Notice),
+    ) -> Result<Result<(Plan, UndeleteReport), Rejection>, Error> {
+        self.plan_with(ExtendedOptions::default(), warn).await
+    }
+
     /// Plans the undelete and returns the plan with its preview report, or a [`Rejection`] if the
     /// whole request is unsafe. Nothing is written.
     ///
@@ -45,8 +58,9 @@ impl Request<'_> {
     ///
     /// # Errors
     /// Fails if a request to etcd fails.
-    pub async fn plan(
+    pub async fn plan_with(
         self,
+        extended: ExtendedOptions,
         warn: impl FnOnce(&Notice),
     ) -> Result<Result<(Plan, UndeleteReport), Rejection>, Error> {
         let Self { objects, client, status, options, encryption } = self;
@@ -63,7 +77,9 @@ impl Request<'_> {
             )));
         }
 
-        let plan = Plan::preflight(client, &objects.all, options, encryption).await?;
+        let newest_revision = objects.identity.newest_revision;
+        let inputs = PreflightInputs { options, extended, newest_revision };
+        let plan = Plan::preflight_with(client, &objects.all, inputs, encryption).await?;
         if let Some(key) = plan.terminating.first() {
             return Ok(Err(Rejection::Terminating(key.clone())));
         }

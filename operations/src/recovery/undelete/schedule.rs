@@ -3,18 +3,6 @@
 use super::candidate::UndeleteCandidate;
 use super::preflight::CandidateDecision;
 
-/// The workload resources. Writing one makes controllers act on other objects in its namespace.
-const WORKLOAD_RESOURCES: [&str; 8] = [
-    "cronjobs",
-    "daemonsets",
-    "deployments",
-    "jobs",
-    "pods",
-    "replicasets",
-    "replicationcontrollers",
-    "statefulsets",
-];
-
 /// The maximum length of a dependency chain to follow, because owner references may form a cycle.
 const MAX_DEPENDENCY_DEPTH: usize = 32;
 
@@ -63,7 +51,7 @@ fn earliest_write_stage(candidate: &UndeleteCandidate<'_>) -> usize {
     match candidate.parsed_key {
         Some((_, name)) if name.is_namespace() || name.is_definition() => 0,
         // Stages 2 and 3 are left for objects that depend on others, such as token Secrets.
-        Some((_, name)) if name.group.is_some() || WORKLOAD_RESOURCES.contains(&name.resource) => 4,
+        _ if candidate.is_workload_or_custom() || candidate.is_resource("pods") => 4,
         _ => 1,
     }
 }

@@ -81,12 +81,15 @@ impl ObjectReader {
             } else {
                 self.inclusion_reason(&names, key)
             };
-            objects.add(key, std::mem::take(&mut version.value), origin)?;
+            objects.add(key, std::mem::take(&mut version.value), version.lease, origin)?;
         }
         if !matches.selector.is_whole_namespace() {
             self.add_stateful_set_pvcs(&matches, &mut objects)?;
         }
         self.add_namespaces_and_crds(&matches, &mut objects)?;
+
+        let mut identity = SourceIdentity::read(&self.mvcc_records, &matches, &self.encryption)?;
+        identity.newest_revision = matches.keys.values().map(|version| version.at.main).max();
 
         let unmatched =
             names.iter().filter(|name| !matches.keys.keys().any(|key| name.matches(key)));
@@ -95,7 +98,7 @@ impl ObjectReader {
             all: objects.objects,
             unread: matches.unread.clone(),
             not_found: unmatched.map(Selector::to_string).collect(),
-            identity: SourceIdentity::read(&self.mvcc_records, &matches, &self.encryption)?,
+            identity,
         };
         Ok((objects, matches))
     }
@@ -162,7 +165,7 @@ impl ObjectReader {
         for (key, version) in claims.keys {
             let is_claim = prefixes.iter().any(|prefix| is_pvc_key_with_prefix(&key, prefix));
             if is_claim && !matches.keys.contains_key(&key) {
-                objects.add(&key, version.value, InclusionReason::Dependency)?;
+                objects.add(&key, version.value, version.lease, InclusionReason::Dependency)?;
             }
         }
         Ok(())
@@ -180,7 +183,7 @@ impl ObjectReader {
             if let Some(version) = matches.namespaces_and_crds.get(&*key)
                 && let Some(value) = self.mvcc_records.value(version.at)?
             {
-                objects.add(&key, value, InclusionReason::Dependency)?;
+                objects.add(&key, value, version.lease, InclusionReason::Dependency)?;
             }
         }
         Ok(())
@@ -222,6 +225,7 @@ impl MemoryLimitedObjects {
         &mut self,
         key: &[u8],
         value: Vec<u8>,
+        lease: i64,
         inclusion_reason: InclusionReason,
     ) -> Result<(), Error> {
         self.memory_bytes += Object::estimated_memory_bytes(key.len() + value.len());
@@ -232,6 +236,7 @@ impl MemoryLimitedObjects {
             key: key.to_vec().into(),
             value: value.into(),
             inclusion_reason,
+            had_lease: lease != 0,
         });
         Ok(())
     }

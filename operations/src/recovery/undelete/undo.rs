@@ -14,8 +14,8 @@ use etcdr_schemas::{Revision, Sha256Digest};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::MAX_CONCURRENT_REQUESTS;
-use super::live::get_key_value;
 use super::plan::object_verdict;
+use super::reads::{get_at_revision, get_key_value};
 
 /// The maximum number of later updates that an undo searches through to find an unconfirmed write.
 const MAX_KEY_VERSIONS_SEARCHED: i64 = 100;
@@ -199,18 +199,4 @@ async fn read_replaced_value(
 
     let stored = get_at_revision(client, key, revision).await?;
     Ok(stored.filter(|stored| stored.mod_revision == previous.mod_revision.0))
-}
-
-/// Reads a key at `revision`. Returns `None` if the key did not exist at that revision, or if etcd
-/// has compacted the revision.
-async fn get_at_revision(
-    client: &Client,
-    key: Bytes,
-    revision: i64,
-) -> Result<Option<pb::KeyValue>, Error> {
-    match client.range(pb::RangeRequest { key, revision, ..Default::default() }).await {
-        Ok(mut response) => Ok(response.kvs.pop()),
-        Err(Error::Revision { .. }) => Ok(None),
-        Err(error) => Err(error),
-    }
 }

@@ -24,7 +24,7 @@ pub(super) fn put_object(cluster: &Cluster, path: &str, mut fields: Value) {
 }
 
 /// Returns an object whose owner is the object at `path`.
-fn owned_by(api_version: &str, kind: &str, path: &str) -> Value {
+pub(super) fn owned_by(api_version: &str, kind: &str, path: &str) -> Value {
     let name = path.rsplit('/').next();
     let owner = json!({"apiVersion": api_version, "kind": kind, "name": name, "uid": path});
     json!({"metadata": {"ownerReferences": [owner]}})

@@ -2,7 +2,7 @@
 
 use etcdr_schemas::report::undelete::{Reason, ReasonCode, Verdict};
 
-use super::{CheckedObject, Options, RuleFindings, UndeletePreflight};
+use super::{CheckedObject, RuleFindings, UndeletePreflight};
 use crate::recovery::undelete::InclusionReason;
 use crate::recovery::undelete::candidate::UndeleteCandidate;
 use crate::recovery::undelete::keys::{
@@ -10,6 +10,7 @@ use crate::recovery::undelete::keys::{
     is_created_with_namespace,
 };
 use crate::recovery::undelete::live::LiveObject;
+use crate::recovery::undelete::options::Options;
 
 const TERMINATING_MESSAGE: &str = "the live object is terminating; retry when it is gone";
 

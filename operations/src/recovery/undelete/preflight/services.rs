@@ -209,7 +209,7 @@ fn allocation_ranges(content: &ObjectContent) -> impl Iterator<Item = &str> {
     ranges.iter().map(String::as_str).filter(|range| !range.is_empty())
 }
 
-fn is_in_cidr(ip: IpAddr, cidr: &str) -> bool {
+pub(super) fn is_in_cidr(ip: IpAddr, cidr: &str) -> bool {
     let Some((network, length)) = cidr.split_once('/') else { return false };
     let common_bits = match (ip, network.parse()) {
         (IpAddr::V4(ip), Ok(IpAddr::V4(base))) => (ip.to_bits() ^ base.to_bits()).leading_zeros(),

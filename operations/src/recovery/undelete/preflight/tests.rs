@@ -7,12 +7,20 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::recovery::undelete::live::dependency_uids;
-use crate::recovery::undelete::{Object, schedule};
+use crate::recovery::undelete::{ExtendedOptions, Object, Options, schedule};
 use crate::snapshots::get::EncryptionConfig;
 
-const NO_FLAGS: Options = Options { replace: false, force: false };
-const REPLACE: Options = Options { replace: true, force: false };
-const FORCE: Options = Options { replace: true, force: true };
+const NO_FLAGS: PreflightInputs = inputs(Options { replace: false, force: false }, true);
+const REPLACE: PreflightInputs = inputs(Options { replace: true, force: false }, true);
+const FORCE: PreflightInputs = inputs(Options { replace: true, force: true }, true);
+const NOT_RESTARTED: PreflightInputs = inputs(Options { replace: true, force: true }, false);
+
+/// Returns the inputs of a preflight at 12:30 UTC on 1970-01-02, which is minute 2190 of the epoch.
+const fn inputs(options: Options, assume_restarted: bool) -> PreflightInputs {
+    let now = chrono::DateTime::from_timestamp(2190 * 60, 0);
+    let extended = ExtendedOptions { now, skip_leased: false, assume_restarted };
+    PreflightInputs { options, extended, newest_revision: None }
+}
 
 /// A builder for a Kubernetes object that is stored under `/registry/`.
 #[derive(Clone)]
@@ -63,13 +71,18 @@ impl TestObject {
     fn to_object(&self) -> Object {
         let value = self.json.as_str().map_or_else(|| self.json.to_string(), str::to_owned);
         let key = format!("/registry/{}", self.path);
-        Object { key: key.into(), value: value.into(), inclusion_reason: self.origin }
+        Object {
+            key: key.into(),
+            value: value.into(),
+            inclusion_reason: self.origin,
+            had_lease: false,
+        }
     }
 }
 
 /// Runs the preflight, and returns the decision and the stage of each object in `backup`.
 fn run_preflight(
-    options: Options,
+    options: PreflightInputs,
     backup: &[TestObject],
     cluster: &[TestObject],
 ) -> (Vec<CandidateDecision>, Vec<usize>) {
@@ -100,7 +113,7 @@ fn run_preflight(
 /// An expectation is the verdict followed by the code of each reason, where `!` marks a warning.
 /// `-` stands for an unneeded dependency.
 #[track_caller]
-fn check(options: Options, backup: &[(TestObject, &str)], cluster: &[TestObject]) {
+fn check(options: PreflightInputs, backup: &[(TestObject, &str)], cluster: &[TestObject]) {
     let (objects, expected): (Vec<_>, Vec<_>) = backup.iter().cloned().unzip();
     let summary = |decision: &CandidateDecision| {
         let code = |reason: &Reason| {
@@ -500,4 +513,104 @@ fn objects_are_written_after_their_dependencies() {
     // The namespace moves to the stage of its `default` ServiceAccount, which delays its contents.
     assert_eq!(stages, [1, 2, 3, 4, 4, 4, 5, 2, 1]);
     assert_eq!(decisions[8].transaction_number, decisions[0].transaction_number);
+}
+
+#[test]
+fn node_requires_unused_pod_cidrs() {
+    let node = |name: &str, cidrs: &[&str]| {
+        object(&format!("minions/{name}"), name).with("spec/podCIDRs", json!(cidrs))
+    };
+    let old = node("old", &["10.0.1.0/24", "fd00:1::/64"]);
+    let blocked = "Blocked AddressConflict!";
+    let cases = [
+        (node("new", &["10.0.2.0/24", "fd00:2::/64"]), "Create"),
+        (node("new", &[]), "Create"),
+        (node("new", &["10.0.1.0/24"]), blocked),
+        (node("new", &["10.0.0.0/23"]), blocked),
+        (node("new", &["10.0.1.128/25"]), blocked),
+        (node("new", &["10.0.2.0/24", "fd00:1::/64"]), blocked),
+        (node("new", &[]).encrypted(), "Create Unchecked!"),
+        (node("old", &["10.0.2.0/24"]), blocked),
+        (old.clone().with("spec/x", 1), "Replace"),
+    ];
+    for (live, expected) in cases {
+        check(REPLACE, &[(old.clone(), expected)], &[live]);
+    }
+}
+
+#[test]
+fn workloads_that_may_repeat_a_task_get_a_warning() {
+    let cron_job = |schedule: &str| {
+        object("cronjobs/shop/c", "c")
+            .with("spec/schedule", schedule)
+            .with("status/lastScheduleTime", "1970-01-02T11:00:00Z")
+    };
+    let pod = |policy: &str| object("pods/shop/p", "p").with("spec/restartPolicy", policy);
+    let warning = "Create RunsAgain!";
+    let note = "Create RunsAgain";
+    let cases = [
+        (cron_job("0 * * * ?"), warning),
+        (cron_job("0 11 * * *"), note),
+        (cron_job("0 21 * * *"), note),
+        (cron_job("0 21 * * *").with("spec/timeZone", "Asia/Tokyo"), warning),
+        (cron_job("CRON_TZ=Asia/Tokyo 0 21 * * *"), warning),
+        (cron_job("@hourly").with("spec/startingDeadlineSeconds", 1800), warning),
+        (cron_job("@hourly").with("spec/startingDeadlineSeconds", 1799), note),
+        (cron_job("@hourly").with("spec/suspend", true), "Create"),
+        (pod("Never"), warning),
+        (pod("Always"), note),
+        (pod("Never").with("status/phase", "Succeeded"), "Create"),
+    ];
+    for case in cases {
+        check(NO_FLAGS, &[case], &[]);
+    }
+    check(NO_FLAGS, &[(cron_job("@hourly"), note)], &[object("jobs/shop/c-2160", "j")]);
+}
+
+#[test]
+fn trees_that_the_garbage_collector_would_examine_are_blocked() {
+    let blocked = "Blocked OwnerCached!";
+    let noted = "Create OwnerCached";
+    let app = object("configmaps/shop/app", "app");
+    let mouse = custom_resource("v1").owned_by("v1 ConfigMap app app");
+    let leaf = |owner: &str| object("configmaps/shop/leaf", "leaf").owned_by(owner);
+    let of_mouse = leaf("a.io/v1 Mouse m m");
+    let young_mouse = object("a.io/mice/shop/y", "y").owned_by("a.io/v1 Mouse m m");
+    let crd = definition(&["v1"]);
+    let live_crd = std::slice::from_ref(&crd);
+
+    let unrelated = (object("secrets/shop/s", "s"), "Create");
+    let deep =
+        [(app.clone(), blocked), (mouse.clone(), blocked), (of_mouse.clone(), blocked), unrelated];
+    check(NOT_RESTARTED, &deep, live_crd);
+    check(NO_FLAGS, &deep.clone().map(|(object, _)| (object, "Create")), live_crd);
+    let named = deep.map(|(object, _)| (object.origin(InclusionReason::RequestedName), noted));
+    check(NOT_RESTARTED, &named[..3], live_crd);
+
+    // The owner was never deleted, the tree has two levels, or the dependent is not written.
+    let below_app = [(mouse.clone(), noted), (of_mouse.clone(), "Create")];
+    check(NOT_RESTARTED, &below_app, &[app.clone(), crd.clone()]);
+    check(NOT_RESTARTED, &[(object("deployments/shop/web", "w"), noted)], &[]);
+    let job = (object("jobs/shop/j", "j").owned_by("a.io/v1 Mouse m m"), "Blocked RunsAgain!");
+    check(NOT_RESTARTED, &[(app.clone(), noted), (mouse.clone(), noted), job], live_crd);
+
+    // One watch delivers the objects of one kind in order, unless it starts with a list.
+    let one_kind = [(app.clone(), noted), (mouse.clone(), noted), (young_mouse.clone(), noted)];
+    check(NOT_RESTARTED, &one_kind, live_crd);
+    let listed = [(app, blocked), (mouse, blocked), (young_mouse, blocked), (crd, "Create")];
+    check(NOT_RESTARTED, &listed, &[]);
+
+    let versions = [
+        (["v1beta1", "v1"], [noted, "Create"]),
+        (["v1", "v2alpha1"], [noted, "Create"]),
+        (["v2", "v1"], [blocked; 2]),
+    ];
+    for (versions, [owner, dependent]) in versions {
+        let tree = [(custom_resource("v1"), owner), (of_mouse.clone(), dependent)];
+        check(NOT_RESTARTED, &tree, &[definition(&versions)]);
+    }
+
+    let role = object("clusterroles/r", "r").owned_by("v1 Node n n");
+    let mixed_scopes = [object("minions/n", "n"), role, leaf("v1 Node n n")];
+    check(NOT_RESTARTED, &mixed_scopes.map(|object| (object, blocked)), &[]);
 }
