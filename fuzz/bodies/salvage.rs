@@ -8,7 +8,7 @@ use etcdr_restore_engine::Error;
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::check::structure;
 use etcdr_restore_engine::salvage::{
-    Base, Condition, Replay, ReplayLimits, agreement, write_readable_records,
+    Base, Condition, Replay, ReplayLimits, compare_with_wal, write_readable_records,
 };
 use etcdr_restore_engine::wal::survey::Survey;
 use etcdr_restore_engine::wal::{Encoder, RecordKind, SEGMENT_NAME};
@@ -72,5 +72,5 @@ fn check_replay(dir: &Path, segment: &[u8]) {
     assert_eq!(base.facts().revision, report.revision);
     let condition = base.check(&NoProgress).expect("a check");
     assert!(!matches!(condition, Condition::Corrupt(_) | Condition::HasHoles(_)), "{condition:?}");
-    agreement(&base, &wal).expect("a comparison");
+    compare_with_wal(&base, &wal, &NoProgress).expect("a comparison");
 }

@@ -18,6 +18,7 @@ use crate::membership::PeerUrl;
 use crate::mvcc::KeyValue;
 use crate::outfile::OutFile;
 use crate::plan::Plan;
+use crate::salvage::{Agreement, Base};
 use crate::segment::Decoder;
 use crate::semantic::DatabaseVerdict;
 use crate::stream::ExpectedChecksum;
@@ -38,6 +39,12 @@ pub fn former_hash_kv<R: ReadAt>(
     workers: usize,
 ) -> Result<OfflineHash> {
     crate::scan::hash_kv_before_bump(db, at, compact_revision, workers)
+}
+
+/// Superseded by [`crate::salvage::compare_with_wal`].
+#[deprecated(note = "use `compare_with_wal`, which also reports what it could not compare")]
+pub fn agreement(base: &Base, wal: &Survey) -> Result<Agreement> {
+    Ok(crate::salvage::compare_with_wal(base, wal, &etcdr_schemas::NoProgress)?.agreement)
 }
 
 /// Renamed to [`crate::inspect::is_bad_sector_error`].

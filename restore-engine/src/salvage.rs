@@ -1,7 +1,7 @@
 //! Recovers a member's last writes by replaying its WAL on a database, without etcd.
 //!
 //! ```text
-//! Base::open ─▶ check ─▶ agreement with the WAL ─▶ Replay::run ─▶ write ─▶ database file
+//! Base::open ─▶ check ─▶ compare_with_wal ─▶ Replay::run ─▶ write ─▶ database file
 //! ```
 //! This module provides the steps, and the caller decides which [`Base`] to trust. A replay either
 //! reproduces etcd's behavior exactly or stops; FORMATS.md 9 lists the cases. If no base is intact,
@@ -23,7 +23,11 @@ mod replay;
 mod small_buckets;
 mod spool;
 
-pub use agreement::{Agreement, agreement};
+pub use agreement::{Agreement, Comparison, compare_with_wal};
 pub use base::{Base, Condition, is_unusable_database, newest_revision_on_any_page};
-pub use readable::{ReadableRecords, write_readable_records};
-pub use replay::{Replay, ReplayLimits};
+pub use readable::{ReadableRecords, RecordSample, write_readable_records};
+pub use replay::{Replay, ReplayLimits, SampleMatches};
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::agreement;

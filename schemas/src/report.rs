@@ -83,7 +83,7 @@ pub use restore::{
 };
 pub use salvage::{
     RejectedBase, ReplayStop, RevisionRange, Salvage, SalvageAdvice, SalvageBase, StopReason,
-    WalPosition,
+    WalPosition, WithAssumptions,
 };
 pub use snapshot::{
     ExportReport, FileList, FileState, SavedFileReport, SignatureState, SnapshotFile, SnapshotList,

@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use etcdr_operations::resolve::Reference;
 use etcdr_operations::salvage;
 use etcdr_restore_engine::inspect::Options;
-use etcdr_schemas::ExitCode;
+use etcdr_schemas::report::WithAssumptions;
 use etcdr_schemas::report::inspect::{Form, InspectReport};
+use etcdr_schemas::{ExitCode, NoticeKind};
 
 use crate::exit::CliError;
 use crate::failure::Result;
@@ -37,6 +38,18 @@ const DEFAULT_KEY_PREFIXES_SHOWN: u16 = 10;
 pub(super) struct Args {
     /// Database file, snapshot file, data directory or snapshot name. With a change archive, @TIME,
     /// @rREVISION and now select an exact point in time
+    ///
+    /// `inspect` runs the same checks as `verify --level structure`. For a local file, it also
+    /// verifies the checksum.
+    ///
+    /// Memory use does not grow with the size of the database. If the database has more than about
+    /// two million keys, `inspect` estimates the statistics for live keys from a sample. The
+    /// estimates are accurate to within a fraction of a percent, and the report marks them with
+    /// `"estimated": true`.
+    ///
+    /// `etcdr inspect` reads a snapshot directly from the repository, without writing to disk. If a
+    /// file is compressed, archived (`.gz`, `.zst`, `.zip`, `.tar`) or encrypted, etcdr first
+    /// unpacks it into the temporary directory.
     #[arg(value_name = "FILE|DIR|NAME")]
     target: PathBuf,
 
@@ -87,16 +100,20 @@ impl Args {
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let mut report = self.build_report(global).await?;
+        let mut notices = Vec::new();
         if report.form == Form::DataDirectory {
             let resolver = RecoveryPointLookup::new(global, self.moment).resolver;
             let advise =
-                salvage::add_advice(&resolver, &mut report, &self.target, self.wal_dir.as_deref());
-            Box::pin(advise).await?;
+                salvage::advise(&resolver, &mut report, &self.target, self.wal_dir.as_deref());
+            notices = Box::pin(advise).await?;
         }
 
         let code = if report.ok { ExitCode::Done } else { ExitCode::Damaged };
         let next = render::recovery_advice(&report);
-        output::print(global.output, report, render::render_text)?;
+        let report = WithAssumptions::new(report, &notices);
+        output::print(global.output, report, |it| render::render_text(&it.report))?;
+        notices.retain(|notice| notice.is(NoticeKind::SalvageAssumed));
+        output::print_notices(&notices, global.quiet);
         if code == ExitCode::Damaged {
             output::print_stderr(" safe: Nothing was changed.");
         }

@@ -3,30 +3,34 @@
 //! ```text
 //! choose a base ─▶ replay the WAL ─▶ compare with the backups ─▶ report
 //! ```
-//! The *base* is the database on which the WAL is replayed. [`assess`] and [`add_advice`] only read
+//! The *base* is the database on which the WAL is replayed. [`assess`] and [`advise`] only read
 //! the directory. [`open_with_replay`](crate::restore::open_with_replay) builds the new database.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use etcdr_schemas::lineage::Relation;
 use etcdr_schemas::report::{
-    InspectReport, RejectedBase, Salvage, SalvageAdvice, Severity, WalPosition,
+    FindingKind, InspectReport, RejectedBase, Salvage, SalvageAdvice, Severity, WalPosition,
 };
 use etcdr_schemas::{Notice, Progress, Revision};
 use tokio::task::spawn_blocking;
 
 pub use crate::Error;
 use crate::snapshots::resolve::Resolver;
-use backups::NewestBackups;
 use base_selection::ReplayBaseSelection;
 use member_dir::MemberDir;
 
 mod advice;
 pub(crate) mod backups;
 pub(crate) mod base_selection;
+mod forced;
 pub(crate) mod member_dir;
 pub(crate) mod notices;
+pub(crate) mod plan;
+
+/// The finding for a database that passes every check, but is not the result of its WAL.
+const DATABASE_CONTRADICTS_WAL: FindingKind =
+    FindingKind { code: "db.wal.conflict", severity: Severity::Damage, advice: "", commands: &[] };
 
 /// Options for replaying a WAL. By default, only the directory's own WAL and intact data are used.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -60,9 +64,8 @@ pub struct Assessment {
 impl Assessment {
     fn from_selection(selection: &ReplayBaseSelection) -> Self {
         let salvage = selection.salvage_report();
-        let notices = salvage
-            .iter()
-            .flat_map(|salvage| notices::wal_replay_notices(salvage, &selection.wal_survey));
+        let notices =
+            salvage.iter().flat_map(|salvage| notices::wal_replay_notices(salvage, selection));
         Self {
             wal: selection.wal_survey.position(),
             notices: notices.collect(),
@@ -90,38 +93,49 @@ pub async fn assess(
     Ok(Assessment::from_selection(&select_base_database(&dir, options, scratch, progress).await?))
 }
 
-/// Adds advice to a data directory's inspection report: the command that recovers the most data
-/// from the directory and the configured repository. Does nothing if etcd is running on the
-/// directory.
+/// Like [`advise`], but without the notices.
 ///
 /// # Errors
-/// Fails if a file cannot be read for a reason other than corruption.
+/// See [`advise`].
+#[deprecated(note = "use `advise`, which also returns the notices of the recommended restore")]
 pub async fn add_advice(
     resolver: &Resolver<'_>,
     report: &mut InspectReport,
     data_dir: &Path,
     wal_dir: Option<&Path>,
 ) -> Result<(), Error> {
+    advise(resolver, report, data_dir, wal_dir).await.map(drop)
+}
+
+/// Adds advice to a data directory's inspection report: the command that recovers the most data
+/// from the directory and the configured repository. Returns the notices of the WAL replay that
+/// this command would perform. Does nothing if etcd is running on the directory.
+///
+/// # Errors
+/// Fails if a file cannot be read for a reason other than corruption.
+pub async fn advise(
+    resolver: &Resolver<'_>,
+    report: &mut InspectReport,
+    data_dir: &Path,
+    wal_dir: Option<&Path>,
+) -> Result<Vec<Notice>, Error> {
     let absolute_wal_dir = wal_dir.map(std::path::absolute).transpose()?;
     let dir = MemberDir::new(&std::path::absolute(data_dir)?, absolute_wal_dir.as_deref());
     if dir.is_in_use()? {
-        return Ok(());
+        return Ok(Vec::new());
     }
 
     let options = ReplayOptions { allow_empty_base: true, ..ReplayOptions::default() };
-    let mut selection =
+    let selection =
         select_base_database(&dir, &options, &resolver.scratch, &resolver.progress).await?;
-    let assessment = Assessment::from_selection(&selection);
-    let backups = NewestBackups::find(resolver, assessment.wal.map(|wal| wal.cluster_id)).await;
+    if let Some(conflict) = &selection.database_conflict {
+        report.findings.insert(0, DATABASE_CONTRADICTS_WAL.at("member/snap/db", conflict));
+        report.ok = false;
+        report.status = None;
+    }
 
-    let relation = match (&backups, selection.best_replay.take()) {
-        (Ok(Some(backups)), Some(replay)) => backups.relate_to(replay).await?.1,
-        _ => Relation::Unknown,
-    };
-    let summary = backups
-        .map(|backups| backups.map(|backups| backups.summary(&selection.wal_survey, relation)));
-    let is_complete = assessment.salvage.as_ref().is_some_and(|salvage| salvage.stop.is_none());
-    let next = advice::recommend_next_step(&dir, report.ok && is_complete, &assessment, &summary);
+    let sources = advice::RestoreSources::plan(resolver, &dir, selection).await?;
+    let (next, notices) = sources.recommend(&dir, report.ok);
 
     // Replace the standard advice for corruption, which assumes that the file is a snapshot and
     // that a live cluster can provide a new one.
@@ -132,9 +146,9 @@ pub async fn add_advice(
     }
 
     let (next, next_parts) = next.into_fields();
-    let Assessment { wal, salvage, .. } = assessment;
-    report.advice = Some(SalvageAdvice { wal, salvage, next, next_parts });
-    Ok(())
+    let salvage = sources.local.map(|local| local.salvage);
+    report.advice = Some(SalvageAdvice { wal: sources.wal, salvage, next, next_parts });
+    Ok(notices)
 }
 
 /// Selects the best base in a data directory and replays the WAL on it, on a blocking thread.

@@ -23,7 +23,9 @@ use etcdr_schemas::{NoProgress, Progress, ReadAt};
 
 use super::error_to_finding;
 use super::file::{self, Content};
-use super::structure::{Outline, Structure, check_with_visitor, structure};
+use super::structure::{
+    Outline, Structure, check_with_visitor, is_damage_beyond_freelist, structure,
+};
 use crate::format::bolt::page_reader::walk_leaves;
 use crate::format::bolt::{Bucket, Db, Root, ScanBudget};
 use crate::format::facts::{ImageFacts, read_facts_and_key_bucket};
@@ -33,7 +35,7 @@ use crate::scan::key_hash::MultiPassHashKv;
 use crate::scan::keys::{LastRecordTracker, LiveRecordLimits};
 use crate::scan::rows::ScanRevisionBounds;
 use crate::stream::ExpectedChecksum;
-use crate::{Error, Result};
+use crate::{Error, Result, findings};
 use history::{KeyHistoryCheck, KeyHistoryTally, KeyTallyByNameId, RevisionGapCheck};
 use row::{CheckedLeaf, KeyRecordChecker, RecordFindings, StatsNameTables, encoding_label};
 use small_buckets::{MetaBucketChecker, SmallBucketSummary};
@@ -55,8 +57,7 @@ pub const MAX_KEY_TABLE_BYTES: usize = 148 << 20;
 /// The result of verifying a database at the `semantic` level.
 #[derive(Debug, Clone)]
 pub struct Semantic {
-    /// Statistics about the contents of the database, or `None` if an invalid record stopped the
-    /// scan.
+    /// Statistics about the contents of the database, or `None` if a record is unreadable.
     pub contents: Option<Contents>,
     /// The problems found.
     pub findings: Vec<Finding>,
@@ -69,7 +70,7 @@ pub struct Semantic {
 pub struct DatabaseVerdict {
     /// The result of the `structure` level.
     pub structure: Structure,
-    /// The result of the `semantic` level, or `None` if the structure is corrupt.
+    /// The result of the `semantic` level, or `None` if a page tree is corrupt.
     pub semantic: Option<Semantic>,
 }
 
@@ -260,7 +261,7 @@ impl<'a, R: ReadAt> SemanticCheck<'a, R> {
         let findings =
             check_with_visitor(tree_db, self.budget, progress, &visitor, consume_leaves)?;
         let structure = Structure::from_findings(self.db, findings)?;
-        if structure.is_damaged() {
+        if structure.findings.iter().any(is_damage_beyond_freelist) {
             return Ok(structure_only_verdict(structure));
         }
 
@@ -290,7 +291,13 @@ impl<'a, R: ReadAt> SemanticCheck<'a, R> {
                 self.findings.push(finding);
                 None
             }
-            None => Some(self.finish_scan(scan)?),
+            None => {
+                let earlier_findings = self.findings.len();
+                let contents = self.finish_scan(scan)?;
+                // The scan continues past a value that cannot be decoded, but etcd exits on it.
+                let mut of_records = self.findings.iter().skip(earlier_findings);
+                of_records.all(|finding| finding.code != findings::ROW.code).then_some(contents)
+            }
         };
 
         let semantic = Semantic { contents, findings: self.findings, sum };

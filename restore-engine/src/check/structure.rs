@@ -78,6 +78,17 @@ pub(crate) fn check_with_visitor<R: ReadAt, L: LeafVisitor>(
     Ok(result.findings)
 }
 
+/// Returns `true` if `finding` is corruption that affects more than the stored freelist. A restore
+/// discards the freelist, and etcd builds a new one.
+#[must_use]
+pub fn is_damage_beyond_freelist(finding: &Finding) -> bool {
+    let is_in_freelist = finding.code.starts_with("bolt.freelist.")
+        || [Problem::FreelistId(0), Problem::Unreachable]
+            .map(Problem::code)
+            .contains(&&*finding.code);
+    finding.severity == Severity::Damage && !is_in_freelist
+}
+
 /// The detailed result of the structural check.
 #[derive(Debug, Clone)]
 pub(crate) struct StructureCheckResult {
@@ -163,15 +174,15 @@ impl<'a, 'b, R: ReadAt, L: LeafVisitor> StructureChecker<'a, 'b, R, L> {
         let db = self.reader.db;
         self.check_meta_pages();
 
-        let mut window = ReadWindow::default();
-        let free_pages =
-            strays::read_freelist(db, &mut window, &mut self.used_pages, &mut self.findings)?;
-
         let mut roots = PendingPageBatch::default();
         self.enqueue_root_page(&mut roots, db.meta().root, BucketTreeId::ROOT_BUCKET);
         self.check_page_batch(&roots, 0)?;
         self.check_buckets()?;
 
+        // The freelist comes last, so that its findings never displace those of a tree.
+        let mut window = ReadWindow::default();
+        let free_pages =
+            strays::read_freelist(db, &mut window, &mut self.used_pages, &mut self.findings)?;
         if let Some(free_pages) = &free_pages {
             strays::check_pages_used_or_free(free_pages, &self.used_pages, &mut self.findings);
         }
@@ -502,7 +513,7 @@ impl Structure {
         match facts::facts(db) {
             Ok(facts) => structure.facts = Some(facts),
             // If the page graph is corrupt, its findings already explain this error.
-            Err(error) if !structure.is_damaged() => {
+            Err(error) if !structure.findings.iter().any(is_damage_beyond_freelist) => {
                 structure.findings.push(error_to_finding(error)?);
             }
             Err(_) => {}

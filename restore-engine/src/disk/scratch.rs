@@ -2,6 +2,26 @@
 //!
 //! The file has no name, so it disappears however the process exits. It is only an optimization: if
 //! the file is unavailable or full, the caller reads the database again instead.
+//!
+//! etcd stores one record for each revision of a key, so even a database with few keys can have
+//! millions of records. To limit its memory use when it restores or verifies a large database,
+//! etcdr moves working data to one or two temporary files:
+//!
+//! - A key index tracks the latest record of each key if the database has more than 900,000 keys.
+//!   With this index, etcdr can process up to 29 million keys in a single pass over the database.
+//!
+//! - A list of record summaries is used only during verification, and only if the database has
+//!   roughly a million records or more.
+//!
+//! The agent does not use temporary files when it verifies a snapshot that it has just taken.
+//!
+//! Each temporary file takes 20 to 30 bytes per database record, up to a maximum of 2 GiB. etcdr
+//! always leaves at least 256 MiB of the disk free, and does not put these files on tmpfs, where
+//! they would use memory. If etcdr cannot use a temporary file, it makes several passes over the
+//! database instead, which is slower but gives the same result.
+//!
+//! The temporary files contain key hashes, revisions and sizes, but not the keys or values
+//! themselves.
 
 use std::fs::File;
 use std::io;

@@ -1,8 +1,11 @@
 //! Decodes the requests in raft entries (FORMATS.md 9.1).
 
+use std::cmp::Ordering;
+
 use etcdr_schemas::pb::disk::Entry;
 
 use super::fields::{ProtobufFields, ProtobufValue};
+use super::mvcc::KeyValue;
 use super::wal::ENTRY_CONF_CHANGE;
 
 /// The maximum number of compares and operations in one request. etcd's default limit is 128 per
@@ -302,6 +305,26 @@ impl<'a> Txn<'a> {
 }
 
 impl<'a> TxnCompare<'a> {
+    /// Returns `true` if the condition holds for one key. An absent key has zero values, and fails
+    /// every comparison of its value.
+    pub(crate) fn holds_for(&self, kv: Option<&KeyValue<'_>>) -> bool {
+        let fields = kv.copied().unwrap_or_default();
+        let ordering = match self.target {
+            CompareTarget::Version(other) => fields.version.cmp(&other),
+            CompareTarget::CreateRevision(other) => fields.create_revision.0.cmp(&other),
+            CompareTarget::ModRevision(other) => fields.mod_revision.0.cmp(&other),
+            CompareTarget::Lease(other) => fields.lease.cmp(&other),
+            CompareTarget::Value(_) if kv.is_none() => return false,
+            CompareTarget::Value(other) => fields.value.cmp(other),
+        };
+        match self.operator {
+            CompareOperator::Equal => ordering == Ordering::Equal,
+            CompareOperator::NotEqual => ordering != Ordering::Equal,
+            CompareOperator::Greater => ordering == Ordering::Greater,
+            CompareOperator::Less => ordering == Ordering::Less,
+        }
+    }
+
     fn decode(message: ProtobufMessage<'a>) -> Option<Self> {
         let operator = match message.u64_field(1) {
             0 => CompareOperator::Equal,

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
-    DanglingLeases, DropReason, DroppedKeys, KubernetesFacts, PlannedRebuild, Rebuilt,
+    DanglingLeases, DropReason, DroppedKeys, Finding, KubernetesFacts, PlannedRebuild, Rebuilt,
 };
 use etcdr_schemas::{NoProgress, Progress, Sha256Digest};
 
@@ -75,7 +75,8 @@ pub(super) fn copy_and_patch_database(
         }
     };
 
-    let mut change_descriptions = patch_cluster_metadata(plan, db_path, progress)?;
+    let (mut change_descriptions, corrupt_freelist) =
+        patch_cluster_metadata(plan, db_path, progress)?;
     let mut verification = verify::verify_database(&file, db_path, None, progress)?;
 
     let dangling_leases = rebuild::missing_leases_report(&verification.missing_leases);
@@ -92,6 +93,7 @@ pub(super) fn copy_and_patch_database(
     }
 
     require_no_missing_leases(&verification, db_path)?;
+    verification.findings.extend(corrupt_freelist);
     Ok(BuiltDatabase {
         source_sha256,
         verification,
@@ -132,13 +134,15 @@ pub(super) fn rebuild_database(
 
     let mut file = disk.create_file(db_path)?;
     file.start_background_sync()?;
-    let (file, outcome, mut changes) =
+    let (file, outcome, mut changes, corrupt_freelist) =
         rewrite_and_check_source(plan, rebuild, scratch_path, outline, file, progress)?;
     // Remove the staged source now, because the other members' copies need its disk space.
     disk.remove_file(scratch_path)?;
 
-    let verification = verify::verify_database(&file, db_path, Some(outcome.checksum), progress)?;
+    let mut verification =
+        verify::verify_database(&file, db_path, Some(outcome.checksum), progress)?;
     require_no_missing_leases(&verification, db_path)?;
+    verification.findings.extend(corrupt_freelist);
 
     let bytes = db_path.metadata().map_err(|e| Error::io("access", db_path, e))?.len();
     let rebuilt = Rebuilt {
@@ -164,7 +168,7 @@ pub(super) fn rebuild_database(
 /// Rewrites the staged source to `file`, while a second thread checks the source's page structure.
 ///
 /// Records from a corrupt page tree cannot be trusted even if they decode. The check is skipped if
-/// `outline` already shows that the structure is intact.
+/// `outline` already shows that the structure is intact. The finding reports a corrupt freelist.
 fn rewrite_and_check_source(
     plan: &Plan,
     rebuild: &PlannedRebuild,
@@ -172,7 +176,7 @@ fn rewrite_and_check_source(
     outline: Outline,
     file: NewFile,
     progress: &dyn Progress,
-) -> Result<(NewFile, RebuildOutcome, DatabaseChanges)> {
+) -> Result<(NewFile, RebuildOutcome, DatabaseChanges, Option<Finding>)> {
     let db = Db::open(LocalFile::open(scratch_path)?)?.with_scratch_dir(scratch_path.parent());
     require_planned_value(
         "the revision",
@@ -185,8 +189,8 @@ fn rewrite_and_check_source(
 
     let (check_result, file, rewrite_result) = std::thread::scope(|scope| {
         let check = scope.spawn(|| match outline.structure() {
-            Some(_) => Ok(()),
-            None => verify::verify_page_structure(&db, &NoProgress).map(drop),
+            Some(_) => Ok(None),
+            None => verify::verify_page_structure(&db, &NoProgress),
         });
         let (out, write) = BackgroundWriter::new(file);
         let writer = scope.spawn(write);
@@ -200,10 +204,10 @@ fn rewrite_and_check_source(
         path: scratch_path.to_owned(),
         reason: "a worker thread stopped unexpectedly".to_owned(),
     };
-    check_result.map_err(thread_error)??;
+    let corrupt_freelist = check_result.map_err(thread_error)??;
     // Report a write error first, because a disk failure also breaks the pipe.
     let file = file.map_err(thread_error)?.map_err(|source| Error::Write { page: 0, source })?;
-    Ok((file, rewrite_result?, changes))
+    Ok((file, rewrite_result?, changes, corrupt_freelist))
 }
 
 /// Returns a description of everything that a rebuild excluded or added.
@@ -358,25 +362,26 @@ fn require_planned_value<T: PartialEq + ToString>(
 }
 
 /// Replaces the old cluster's metadata in the database at `path`. Returns a description of each
-/// change.
+/// change, and a finding if the discarded freelist was corrupt.
 fn patch_cluster_metadata(
     plan: &Plan,
     path: &Path,
     progress: &dyn Progress,
-) -> Result<Vec<String>> {
+) -> Result<(Vec<String>, Option<Finding>)> {
     let db = Db::open(LocalFile::open(path)?)?;
     require_planned_value(
         "the revision",
         &plan.source.facts.revision,
         &facts::facts(&db)?.revision,
     )?;
-    if db.meta().freelist.is_some() {
-        // The patch discards the freelist, so this is the last chance to check it.
-        verify::verify_page_structure(&db, progress)?;
-    }
+    // The patch discards the freelist, so this is the last chance to check it.
+    let corrupt_freelist = match db.meta().freelist {
+        Some(_) => verify::verify_page_structure(&db, progress)?,
+        None => None,
+    };
 
     let changes = normalize::plan_database_changes(&db, plan)?;
     drop(db);
     patch::apply(path, &changes.patch)?;
-    Ok(changes.descriptions)
+    Ok((changes.descriptions, corrupt_freelist))
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use chrono::{DateTime, Utc};
 use etcdr_schemas::escape;
 use etcdr_schemas::plural::counted;
-use etcdr_schemas::report::{MemberCommand, MovedAside, Named, RestoreReceipt};
+use etcdr_schemas::report::{MemberCommand, MovedAside, Named, RestoreReceipt, WithAssumptions};
 use etcdr_schemas::{HasNotices as _, NoticeKind};
 
 use super::build::BuiltDatabase;
@@ -39,7 +39,8 @@ pub fn receipt_paths(data_dir: &Path) -> [PathBuf; 2] {
 /// write failure only adds a warning to the returned receipt.
 pub(super) fn write_receipts(disk: &Disk, plan: &Plan, outcome: RestoreOutcome) -> RestoreReceipt {
     let mut receipt = build_receipt(plan, outcome);
-    let json = serde_json::to_vec_pretty(&receipt.clone().report()).unwrap_or_default();
+    let report = WithAssumptions::new(receipt.clone(), &receipt.plan.notices).report();
+    let json = serde_json::to_vec_pretty(&report).unwrap_or_default();
     let text = render_text(&receipt);
 
     let mut warnings = Vec::new();

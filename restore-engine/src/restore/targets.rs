@@ -423,10 +423,11 @@ fn require_wal_in_data_dir(data_dir: &Path) -> Result<()> {
 /// must not prevent its replacement.
 fn last_wal_index(wal_dir: &Path) -> Option<u64> {
     let facts = wal::read_log(wal_dir, &mut |_| Ok(())).ok()?;
-    match facts.torn {
-        None => Some(facts.entries?.1.max(facts.last_snapshot.index)),
-        Some(_) => None,
+    // A sector of zeros looks like the end of the log, but the survey finds the data after it.
+    if facts.torn.is_some() || wal::survey::Survey::from_dir(wal_dir).first_damage().is_some() {
+        return None;
     }
+    Some(facts.entries?.1.max(facts.last_snapshot.index))
 }
 
 fn database_raft_index(data_dir: &Path) -> Option<u64> {

@@ -8,7 +8,7 @@ use etcdr_schemas::{Progress, ReadAt};
 use super::rebuild::{self, MissingLeases, RecordChecksum};
 use super::staging::StagedMemberPaths;
 use crate::check::semantic::{self, DatabaseVerdict, Semantic, kinds};
-use crate::check::structure::check;
+use crate::check::structure::{check, is_damage_beyond_freelist};
 use crate::disk::durable::NewFile;
 use crate::disk::local::LocalFile;
 use crate::error::{Error, Result};
@@ -90,20 +90,26 @@ pub(super) fn verify_database(
     Ok(DatabaseVerification { hash_kv, live_keys: contents.live.keys, findings, missing_leases })
 }
 
-/// Checks the page structure of a database, and fails if it is corrupt.
+/// Checks the page structure of a source, and fails if a tree is corrupt. Returns a finding if only
+/// the stored freelist is corrupt.
 pub(super) fn verify_page_structure<R: ReadAt>(
     db: &Db<R>,
     progress: &dyn Progress,
-) -> Result<Vec<Finding>> {
+) -> Result<Option<Finding>> {
     progress.begin("check", Some(db.size()));
     let findings = check(db, progress)?;
     progress.end();
-    require_no_corruption(findings)
+
+    let mut findings = require_no_corruption(findings)?.into_iter();
+    Ok(findings.find(|finding| finding.severity == Severity::Damage).map(|finding| {
+        let message = format!("{}; the restore discards the corrupt freelist", finding.message);
+        Finding { message, ..finding }
+    }))
 }
 
-/// Returns `findings` unchanged, or an error if any finding indicates corruption.
+/// Returns `findings` unchanged, or an error if any finding indicates a corrupt tree.
 fn require_no_corruption(findings: Vec<Finding>) -> Result<Vec<Finding>> {
-    if findings.iter().any(|finding| finding.severity == Severity::Damage) {
+    if findings.iter().any(is_damage_beyond_freelist) {
         return Err(Error::Damaged { findings });
     }
     Ok(findings)

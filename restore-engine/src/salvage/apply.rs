@@ -1,6 +1,5 @@
 //! Applies requests to keys, leases and alarms, as etcd does (FORMATS.md 9.2).
 
-use std::cmp::Ordering;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -18,13 +17,12 @@ use super::spool::ReplayedRecordSpool;
 use crate::format::buckets::{ALARM, LEASE};
 use crate::format::mvcc::{KeyValue, RowKey};
 use crate::format::request::{
-    CompareOperator, CompareTarget, KvOperation, PutOperation, RaftProposal, RaftRequest,
-    TxnCompare,
+    CompareTarget, KvOperation, PutOperation, RaftProposal, RaftRequest, TxnCompare,
 };
 use crate::replay::lease_row;
 
 /// The longest lease TTL that etcd accepts.
-const MAX_LEASE_TTL_SECONDS: i64 = 9_000_000_000;
+pub(super) const MAX_LEASE_TTL_SECONDS: i64 = 9_000_000_000;
 
 // The values of `etcdserverpb.AlarmType`.
 const ALARM_NOSPACE: u64 = 1;
@@ -32,11 +30,11 @@ const ALARM_CORRUPT: u64 = 2;
 
 /// The key of a record in the `alarm` bucket.
 #[derive(Clone, Copy, PartialEq, Message)]
-struct Alarm {
+pub(super) struct Alarm {
     #[prost(uint64, tag = "1")]
-    member: u64,
+    pub(super) member: u64,
     #[prost(uint64, tag = "2")]
-    kind: u64,
+    pub(super) kind: u64,
 }
 
 /// The changes that a replay has made on top of its base.
@@ -206,31 +204,25 @@ impl WalEntryApplier<'_> {
         })
     }
 
-    /// Returns `true` if a transaction condition holds for every key in its range. If there are no
-    /// keys, it is evaluated against zero values.
+    /// Returns `true` if a transaction condition holds for every key in its range.
     fn evaluate_compare(&self, compare: &TxnCompare<'_>) -> ApplyEntryResult<bool> {
-        let mut versions =
-            self.live_keys.range(compare.range).map(|(_, version)| *version).peekable();
-        let is_absent = versions.peek().is_none();
-        if is_absent && matches!(compare.target, CompareTarget::Value(_)) {
-            return Ok(false);
+        let mut versions = self.live_keys.range(compare.range).peekable();
+        if versions.peek().is_none() {
+            return Ok(compare.holds_for(None));
         }
 
-        for version in versions.chain(is_absent.then(KeyVersion::default)) {
-            let ordering = match compare.target {
-                CompareTarget::Version(other) => version.version.cmp(&other),
-                CompareTarget::CreateRevision(other) => version.create_revision.cmp(&other),
-                CompareTarget::ModRevision(other) => version.mod_revision.cmp(&other),
-                CompareTarget::Lease(other) => version.lease.cmp(&other),
-                CompareTarget::Value(other) => self.read_value(&version)?.as_slice().cmp(other),
+        let needs_value = matches!(compare.target, CompareTarget::Value(_));
+        for (key, version) in versions {
+            let value = needs_value.then(|| self.read_value(version)).transpose()?;
+            let kv = KeyValue {
+                key,
+                create_revision: Revision(version.create_revision),
+                mod_revision: Revision(version.mod_revision),
+                version: version.version,
+                value: value.as_deref().unwrap_or_default(),
+                lease: version.lease,
             };
-            let holds = match compare.operator {
-                CompareOperator::Equal => ordering == Ordering::Equal,
-                CompareOperator::NotEqual => ordering != Ordering::Equal,
-                CompareOperator::Greater => ordering == Ordering::Greater,
-                CompareOperator::Less => ordering == Ordering::Less,
-            };
-            if !holds {
+            if !compare.holds_for(Some(&kv)) {
                 return Ok(false);
             }
         }

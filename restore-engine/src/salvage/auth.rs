@@ -17,7 +17,7 @@ use crate::format::request::{
     AuthChange, AuthenticatedUser, KeyRange, KvOperation, LoggedPassword,
 };
 
-const ROOT_USER_AND_ROLE: &[u8] = b"root";
+pub(super) const ROOT_USER_AND_ROLE: &[u8] = b"root";
 /// The maximum number of plain-text passwords in one replay. Hashing each takes about 60 ms.
 const MAX_PLAINTEXT_PASSWORDS: usize = 1000;
 const VERSION_DEPENDENT_REASON: &str =
@@ -90,7 +90,7 @@ pub(super) fn is_auth_enabled(buckets: &InMemoryBuckets) -> bool {
 }
 
 /// Returns the current auth revision, which starts at 1.
-fn auth_revision(buckets: &InMemoryBuckets) -> u64 {
+pub(super) fn auth_revision(buckets: &InMemoryBuckets) -> u64 {
     let stored = buckets.get(AUTH, REVISION).and_then(|bytes| bytes.try_into().ok());
     stored.map_or(1, u64::from_be_bytes).max(1)
 }

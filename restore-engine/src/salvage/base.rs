@@ -9,7 +9,7 @@ use etcdr_schemas::{Progress, ReadAt, Revision};
 
 use crate::check::inspect::is_bad_sector_error;
 use crate::check::semantic::{self, DatabaseVerdict, kinds};
-use crate::check::structure::scan_all_pages_as_unreachable;
+use crate::check::structure::{is_damage_beyond_freelist, scan_all_pages_as_unreachable};
 use crate::disk::local::LocalFile;
 use crate::format::bolt::meta::{self, Meta};
 use crate::format::bolt::writer::{FIRST_TXID, Writer};
@@ -17,6 +17,8 @@ use crate::format::bolt::{Bucket, Db, Problem, ScanBudget};
 use crate::format::buckets;
 use crate::format::facts::{ImageFacts, read_facts_and_key_bucket};
 use crate::format::mvcc::RowKey;
+use crate::format::request::RaftProposal;
+use crate::format::wal::survey::{Survey, Tail};
 use crate::{Error, Result};
 
 /// The page size of a new database, and of one without a valid meta page.
@@ -108,6 +110,10 @@ impl Base {
         self.sum = semantic.as_ref().map(|semantic| semantic.sum);
 
         let mut findings = structure.findings;
+        // The freelist matters only in the member's own database, because etcd would use it.
+        if self.kind != SalvageBase::Database {
+            findings.retain(|it| it.severity != Severity::Damage || is_damage_beyond_freelist(it));
+        }
         findings.extend(semantic.into_iter().flat_map(|semantic| semantic.findings));
         let describe_first = |predicate: &dyn Fn(&Finding) -> bool| {
             let finding = findings.iter().find(|finding| predicate(finding))?;
@@ -150,6 +156,18 @@ impl Base {
         self.db.meta().txid <= FIRST_TXID
     }
 
+    /// Returns the sequences of WAL entries that etcd may have applied to this base. There are
+    /// several only if a forced new cluster discarded entries that change data. The first has no
+    /// discarded entries.
+    ///
+    /// # Errors
+    /// Fails if the WAL cannot be read.
+    pub fn possible_tails(&self, wal: &Survey) -> Result<Vec<Tail>> {
+        wal.possible_tails(self.index(), &|entry| {
+            RaftProposal::decode(entry).is_none_or(|proposal| proposal.request.can_change_data())
+        })
+    }
+
     pub(super) const fn db(&self) -> &Db<Box<dyn ReadAt>> {
         &self.db
     }
@@ -160,6 +178,11 @@ impl Base {
 
     pub(super) const fn sum(&self) -> Option<RowSum> {
         self.sum
+    }
+
+    /// Returns the value of `key` in one of the small buckets.
+    pub(super) fn read_bucket_record(&self, bucket: &[u8], key: &[u8]) -> Result<Option<Vec<u8>>> {
+        self.db.bucket(bucket)?.map_or(Ok(None), |bucket| self.db.get(&bucket, key))
     }
 
     pub(super) fn get_record(&self, row: RowKey) -> Result<Option<Vec<u8>>> {

@@ -59,13 +59,13 @@ impl KeysNeededByBatch {
         self.keys.contains(kv.key) || self.leases.contains(&kv.lease) || is_in_range()
     }
 
-    fn add_lease(&mut self, id: i64) {
+    pub(super) fn add_lease(&mut self, id: i64) {
         if id != 0 && self.leases.insert(id) {
             self.memory_bytes += KEY_OVERHEAD_BYTES;
         }
     }
 
-    fn add_range(&mut self, range: KeyRange<'_>) {
+    pub(super) fn add_range(&mut self, range: KeyRange<'_>) {
         if range.is_inverted() || range.end.is_empty() && self.keys.contains(range.key) {
             return;
         }

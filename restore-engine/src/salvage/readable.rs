@@ -34,6 +34,8 @@ const RECORD_OVERHEAD_BYTES: usize = 96;
 /// The maximum number of lost revision ranges to report. Further ranges are merged into the last
 /// one.
 const MAX_LOST_REVISION_RANGES: usize = 100;
+/// The number of records in a [`RecordSample`].
+const MAX_SAMPLED_RECORDS: usize = 256;
 
 /// A summary of the records that were copied from a corrupt database.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -97,6 +99,52 @@ pub fn write_readable_records<W: Write + Seek>(
     Ok((output.writer.finish()?, records))
 }
 
+/// Checksums of the oldest and newest records on any page of a database, which may be corrupt. They
+/// show whether a replay on another base reproduces what the member stored.
+#[derive(Debug, Default)]
+pub struct RecordSample {
+    pub(super) checksums: BTreeMap<RowKey, u32>,
+}
+
+impl RecordSample {
+    /// Samples the database at `path`. The sample is empty if the file cannot be read.
+    #[must_use]
+    pub fn read(path: &Path) -> Self {
+        Self::try_read(path).unwrap_or_default()
+    }
+
+    /// Covers only the start of a record, which for a leaf's first record is on the first page.
+    pub(super) fn checksum(message: &[u8]) -> u32 {
+        crc32c::crc32c(message.get(..512).unwrap_or(message))
+    }
+
+    fn try_read(path: &Path) -> Result<Self> {
+        let file = BadSectorReader::new(LocalFile::open(path)?, is_bad_sector_error);
+        let db = open_with_root(&file, detect_page_size(&file), 2)?;
+
+        let mut oldest = BTreeMap::new();
+        let mut newest = BTreeMap::new();
+        let mut window = ReadWindow::default();
+        for page in 2..db.meta().high_water_mark.min(MAX_SALVAGED_PAGES) {
+            let leaf = db.try_load_node(&mut window, page, u64::MAX)?.ok().filter(Node::is_leaf);
+            let Some(leaf) = leaf else { continue };
+            // The overflow pages of a free leaf may have been reused.
+            let reliable = if leaf.size() > db.page_size().into() { 1 } else { usize::MAX };
+            for (row, message) in valid_key_records(leaf).take(reliable) {
+                oldest.entry(row).or_insert_with(|| Self::checksum(message));
+                if oldest.len() > MAX_SAMPLED_RECORDS / 2 {
+                    newest.extend(oldest.pop_last());
+                }
+                if newest.len() > MAX_SAMPLED_RECORDS / 2 {
+                    newest.pop_first();
+                }
+            }
+        }
+        oldest.append(&mut newest);
+        Ok(Self { checksums: oldest })
+    }
+}
+
 /// A database writer that also hashes the records it writes.
 struct HashingWriter<W> {
     writer: Writer<W>,
@@ -126,10 +174,7 @@ fn open_newest_readable_root<R: ReadAt>(
             limit: MAX_SALVAGED_PAGES,
         });
     }
-    let open = |root| {
-        let meta = Meta { page_size, root, freelist: None, high_water_mark, txid: 0 };
-        Db::open(MetaPageOverlay { file, meta })
-    };
+    let open = |root| open_with_root(file, page_size, root);
     let with_buckets = |root| {
         let db = open(root).ok()?;
         let roots = db.buckets().ok().filter(|roots| find_bucket(roots, buckets::KEY).is_some())?;
@@ -155,6 +200,17 @@ fn open_newest_readable_root<R: ReadAt>(
             .map_or(0, |(small_buckets, _)| consistent_index(&small_buckets))
     });
     newest.map_or_else(|| Ok((open(2)?, Vec::new())), Ok)
+}
+
+/// Opens the file as a database that spans all of its pages and has the given root page.
+fn open_with_root<R: ReadAt>(
+    file: &R,
+    page_size: u32,
+    root: u64,
+) -> Result<Db<MetaPageOverlay<&R>>> {
+    let high_water_mark = file.size() / u64::from(page_size);
+    let meta = Meta { page_size, root, freelist: None, high_water_mark, txid: 0 };
+    Db::open(MetaPageOverlay { file, meta })
 }
 
 fn find_bucket<'a>(roots: &'a [Bucket], name: &[u8]) -> Option<&'a Bucket> {

@@ -1,6 +1,6 @@
 //! Replays the entries after a base's consistent index, and writes the resulting database.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io::{Seek, Write};
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -13,20 +13,25 @@ use super::auth::PlaintextPasswords;
 use super::base::Base;
 use super::keys::{KeysNeededByBatch, LiveKeys, RecordLocation};
 use super::outcome::{ApplyEntryError, ApplyEntryResult};
+use super::readable::RecordSample;
 use super::small_buckets::InMemoryBuckets;
 use super::spool::ReplayedRecordSpool;
 use crate::disk::pipe::BackgroundWriter;
 use crate::format::bolt::Db;
+use crate::format::buckets::{CLUSTER, MEMBERS, MEMBERS_REMOVED};
 use crate::format::facts::read_facts_and_key_bucket;
 use crate::format::mvcc::{KeyValue, RowKey, RunningCrc, TakeRow};
 use crate::format::request::{RaftProposal, RaftRequest};
 use crate::format::wal::survey::{Damage, Survey, Tail};
 use crate::replay::{BucketRows, ReplayTarget, RowSource, replay};
+use crate::scan::fingerprint::KeyFingerprint;
 use crate::scan::rows::for_each_key_record;
 use crate::{Error, Result};
 
 /// The maximum number of uncommitted revisions to compare with a backup.
 const MAX_COMPARED_REVISIONS: i64 = 100_000;
+/// The maximum number of keys in a checksum of the live keys. They need 14 MB.
+const MAX_SUMMED_KEYS: usize = 900_000;
 
 /// The memory limits of a replay, in bytes.
 #[derive(Debug, Clone, Copy)]
@@ -44,6 +49,18 @@ impl Default for ReplayLimits {
     fn default() -> Self {
         Self { batch: 48 << 20, loaded_keys: 112 << 20, buffered_rows: 4 << 20 }
     }
+}
+
+/// The result of comparing a replay with a [`RecordSample`], as numbers of sampled records.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SampleMatches {
+    /// The records that the replay reproduced.
+    pub equal: usize,
+    /// The records whose revision the replay reached with another result.
+    pub different: usize,
+    /// The records after the replay's last revision.
+    pub later: usize,
 }
 
 /// A base database together with the changes from replaying the WAL entries that follow it.
@@ -220,6 +237,60 @@ impl Replay {
         Ok(archived.iter().any(|(revision, sum)| replayed.get(revision) != Some(sum)))
     }
 
+    /// Compares the replayed records with records that the member stored.
+    ///
+    /// # Errors
+    /// Fails if the temporary file cannot be read.
+    pub fn compare_with_sample(&self, sample: &RecordSample) -> Result<SampleMatches> {
+        let mut equal = 0;
+        self.state.new_records.scan(&mut |_, row, message| {
+            let is_equal = |checksum: &u32| *checksum == RecordSample::checksum(message);
+            let is_applied = row.main <= self.state.revision;
+            equal += usize::from(is_applied && sample.checksums.get(&row).is_some_and(is_equal));
+            Ok(())
+        })?;
+
+        let count_after =
+            |revision| sample.checksums.keys().filter(|row| row.main > revision).count();
+        let later = count_after(self.state.revision);
+        let different = count_after(self.base.facts().revision) - later - equal;
+        Ok(SampleMatches { equal, different, later })
+    }
+
+    /// Returns a checksum of the current record of every key, which is comparable between replays
+    /// on different bases. Returns `None` if there are too many keys.
+    ///
+    /// # Errors
+    /// Fails if the base or the temporary file cannot be read.
+    pub fn live_keys_checksum(&self) -> Result<Option<u64>> {
+        let mut live = HashMap::new();
+        let mut add = |row: RowKey, key: &[u8], message: &[u8]| {
+            if live.len() < MAX_SUMMED_KEYS && row.main <= self.state.revision {
+                let key = KeyFingerprint::from_key(key).table_key;
+                if row.tombstone {
+                    live.remove(&key);
+                } else {
+                    live.insert(key, crc32c::crc32c(message));
+                }
+            }
+            Ok(())
+        };
+        for_each_key_record(self.base.db(), self.base.key_bucket(), &mut |row| {
+            add(row.at, row.kv.key, row.message)
+        })?;
+        self.state.new_records.scan(&mut |_, row, message| {
+            add(row, KeyValue::parse(message).unwrap_or_default().key, message)
+        })?;
+        Ok((live.len() < MAX_SUMMED_KEYS).then(|| live.into_values().map(u64::from).sum()))
+    }
+
+    /// Returns a digest of the resulting keys, leases, alarms and auth data. It is comparable only
+    /// between replays on the same base.
+    #[must_use]
+    pub fn data_digest(&self) -> Sha256Digest {
+        self.digest_without(&[CLUSTER, MEMBERS, MEMBERS_REMOVED])
+    }
+
     /// Writes the database, and returns `out` and a digest that identifies the content.
     ///
     /// # Errors
@@ -268,13 +339,19 @@ impl Replay {
     }
 
     fn digest(&self) -> Sha256Digest {
+        self.digest_without(&[])
+    }
+
+    fn digest_without(&self, ignored_buckets: &[&[u8]]) -> Sha256Digest {
         let ReplayState { revision, compact_revision: compacted, new_records, buckets, .. } =
             &self.state;
         let mut sha = RunningSha256::new();
         let summary =
             format!("{:?} {:?} {revision} {compacted}", self.base.sum(), new_records.checksum());
         sha.update(summary.as_bytes());
-        for (bucket, rows) in buckets.buckets() {
+        for (bucket, rows) in
+            buckets.buckets().iter().filter(|(name, _)| !ignored_buckets.contains(name))
+        {
             for part in rows.iter().flat_map(|(key, value)| [*bucket, key, value]) {
                 sha.update(&(part.len() as u64).to_le_bytes());
                 sha.update(part);

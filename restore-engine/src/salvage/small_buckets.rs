@@ -29,10 +29,17 @@ pub(super) struct InMemoryBuckets {
 impl InMemoryBuckets {
     /// Reads the small buckets from `db`.
     pub(super) fn load<R: ReadAt>(db: &Db<R>) -> ApplyEntryResult<Self> {
+        let is_small = |name: &&[u8]| ![buckets::KEY, buckets::META].contains(name);
+        Self::load_buckets(db, buckets::ALL.into_iter().filter(is_small))
+    }
+
+    /// Reads the named buckets from `db`.
+    pub(super) fn load_buckets<R: ReadAt>(
+        db: &Db<R>,
+        names: impl IntoIterator<Item = &'static [u8]>,
+    ) -> ApplyEntryResult<Self> {
         let mut loaded = Self::default();
-        for name in
-            buckets::ALL.into_iter().filter(|name| ![buckets::KEY, buckets::META].contains(name))
-        {
+        for name in names {
             loaded.buckets.insert(name, BucketRows::new());
             let Some(bucket) = db.bucket(name)? else { continue };
 

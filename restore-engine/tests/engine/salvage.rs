@@ -6,7 +6,7 @@ use std::io::Cursor;
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::mvcc::{RowKey, key_of};
 use etcdr_restore_engine::salvage::{
-    Agreement, Base, Replay, ReplayLimits, agreement, write_readable_records,
+    Agreement, Base, Comparison, Replay, ReplayLimits, compare_with_wal, write_readable_records,
 };
 use etcdr_schemas::NoProgress;
 use etcdr_schemas::report::{Salvage, SalvageBase, StopReason};
@@ -187,6 +187,8 @@ fn a_base_agrees_only_with_the_wal_of_its_own_history() {
     };
     let own = puts("own");
     let base = build_member_database(&own[..12], 12, "a1", 4096);
+    // The entries up to 11 produce all records of the base, and `request` is entry 12.
+    let ends_with = |request| [&own[1..12], &[request]].concat();
     let mismatch = || Agreement::Mismatch(String::new());
 
     let cases = [
@@ -204,7 +206,15 @@ fn a_base_agrees_only_with_the_wal_of_its_own_history() {
         ),
         ("other values", &base, log(&puts("other"), 3, 5), mismatch()),
         ("other transactions", &base, log(&txns("x"), 3, 0), mismatch()),
-        ("other transactions, purged", &base, log(&txns("x"), 3, 5), Agreement::Unconfirmed),
+        ("other transactions, purged", &base, log(&txns("x"), 3, 5), mismatch()),
+        (
+            "only writes without effect",
+            &base,
+            log(&vec![delete("x", ""); 20], 3, 5),
+            Agreement::Unconfirmed,
+        ),
+        ("a lost range deletion", &base, log(&ends_with(delete("k1", "k3")), 3, 5), mismatch()),
+        ("a lost repetition", &base, log(&ends_with(put("k11", "own")), 3, 5), mismatch()),
         (
             "a lost last row",
             &build_member_database(&own[..11], 12, "a1", 4096),
@@ -224,11 +234,97 @@ fn a_base_agrees_only_with_the_wal_of_its_own_history() {
     for (name, bytes, log, expected) in cases {
         std::fs::write(&path, bytes).unwrap();
         let base = Base::open(SalvageBase::Snapshot, &path, dir.path()).unwrap().unwrap();
-        let actual = match agreement(&base, &write_and_survey(dir.path(), &log.bytes())).unwrap() {
-            Agreement::Mismatch(_) => mismatch(),
-            other => other,
-        };
+        let actual =
+            match compare_with_wal(&base, &write_and_survey(dir.path(), &log.bytes()), &NoProgress)
+                .unwrap()
+                .agreement
+            {
+                Agreement::Mismatch(_) => mismatch(),
+                other => other,
+            };
         assert_eq!(actual, expected, "{name}");
+    }
+}
+
+/// Encodes a put of the key `a` with `ignore_value`.
+fn keep(field_number: u64) -> Vec<u8> {
+    message_field(field_number, &[bytes_field(1, "a"), varint_field(5, 1)])
+}
+
+/// Compares the result of `requests` with a WAL that lacks the first `purged` of them, after
+/// flipping a bit in the last copy of the value `altered`.
+fn compare_altered(requests: &[Vec<u8>], purged: usize, altered: Option<&str>) -> Comparison {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("db");
+    let mut bytes = build_member_database(requests, requests.len() as u64, "a1", 4096);
+    if let Some(value) = altered {
+        let offset = bytes.windows(value.len()).rposition(|it| it == value.as_bytes()).unwrap();
+        bytes[offset] ^= 1;
+    }
+    std::fs::write(&path, bytes).unwrap();
+
+    let mut log = WalBuilder::new();
+    (log.term, log.index) = (3, purged as u64);
+    let log = requests[purged..].iter().fold(log, |log, it| log.append(it).commit());
+    let wal = write_and_survey(dir.path(), &log.bytes());
+    let base = Base::open(SalvageBase::Database, &path, dir.path()).unwrap().unwrap();
+    compare_with_wal(&base, &wal, &NoProgress).unwrap()
+}
+
+#[test]
+fn an_altered_value_from_an_uncertain_request_is_never_confirmed() {
+    // The condition, that no key from `p` to `q` exists, holds but cannot be reconstructed.
+    let condition = [bytes_field(3, "p"), varint_field(4, 0), bytes_field(64, "q")];
+    let branch = |field, operation| {
+        message_field(6, &[message_field(1, &condition), bytes_field(field, operation)])
+    };
+    let write = |key| branch(2, put_operation(key));
+    let unused_keep = || branch(3, keep(2));
+    let old = || branch(2, message_field(2, &[bytes_field(1, "a"), bytes_field(2, "old")]));
+    let filler = (0..40).map(|n| put(&format!("z{n}"), "later"));
+
+    // The first request is purged. The flag is `true` if the WAL proves the alteration.
+    let cases = [
+        ("an older keep", vec![old(), unused_keep(), write("b")], true),
+        ("an adjacent keep", vec![write("x"), write("y"), old(), unused_keep()], true),
+        ("a keep before the creation", vec![write("x"), write("y"), unused_keep()], true),
+        ("an adjacent keep of a purged key", vec![old(), write("y"), unused_keep()], false),
+        ("the first entry", vec![old()], false),
+    ];
+    for (name, earlier, is_proved) in cases {
+        let requests: Vec<_> =
+            earlier.into_iter().chain([write("a")]).chain(filler.clone()).collect();
+        let intact = compare_altered(&requests, 1, None);
+        assert_eq!(
+            (intact.agreement, intact.undecided_requests),
+            (Agreement::Confirmed, 0),
+            "{name}"
+        );
+
+        let altered = compare_altered(&requests, 1, Some("in a transaction"));
+        assert_eq!(matches!(altered.agreement, Agreement::Mismatch(_)), is_proved, "{name}");
+        assert!(is_proved || altered.undecided_requests > 0, "{name}");
+    }
+}
+
+#[test]
+fn an_inherited_value_is_compared_with_the_put_that_wrote_it() {
+    for inherit in [keep(4), txn(6, &[keep(2)])] {
+        let requests =
+            [put("x", "1"), put("y", "2"), put("a", "the value"), inherit, put("z", "3")];
+        // The number of purged entries, whether the value is altered, and whether that is evident.
+        let cases = [
+            (0, false, false),
+            (3, false, false),
+            (0, true, true),
+            (1, true, true),
+            (3, true, false),
+        ];
+        for (purged, is_altered, is_conflict) in cases {
+            let agreement =
+                compare_altered(&requests, purged, is_altered.then_some("the value")).agreement;
+            assert_eq!(agreement != Agreement::Confirmed, is_conflict, "{purged}: {agreement:?}");
+        }
     }
 }
 

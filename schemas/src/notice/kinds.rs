@@ -70,6 +70,8 @@ notice_kinds! {
     CommandNoChange = "command.no_change", Warning;
     /// zsh needs the directory in `fpath`.
     CompletionsZshPath = "completions.zsh_path", Note;
+    /// etcd's systemd unit would start an empty cluster after losing its data.
+    ConfigCanBootstrap = "config.can_bootstrap", Note;
     /// A flag or environment variable overrides a setting.
     ConfigOverridden = "config.overridden", Note;
     /// The deletion log of the destination is unsigned or could not be written.
@@ -338,6 +340,8 @@ notice_kinds! {
     RestoreRevisionNotBumped = "restore.revision_not_bumped", Note;
     /// A member has more than one peer URL.
     RestoreSeveralPeerUrls = "restore.several_peer_urls", Warning;
+    /// etcd's systemd unit uses another directory or user than the restored data.
+    RestoreUnitMismatch = "restore.unit_mismatch", Note;
     /// Higher revisions in unusable manifests are ignored when calculating the revision bump.
     RestoreUntrustedRevisions = "restore.untrusted_revisions", Warning;
     /// The WAL is written inside the data directory.
@@ -346,6 +350,8 @@ notice_kinds! {
     RestoreWalMoved = "restore.wal_moved", Note;
     /// The revision of the etcd cluster was rolled back.
     RevisionWentBack = "revision.went_back", Warning;
+    /// The WAL has no evidence for or against a part of the result, which is assumed to be right.
+    SalvageAssumed = "salvage.assumed", Note;
     /// A backup has later revisions than the WAL.
     SalvageBackupNewer = "salvage.backup_newer", Warning;
     /// The result of a WAL replay could not be compared with the backups.
@@ -354,6 +360,8 @@ notice_kinds! {
     SalvageBase = "salvage.base", Warning;
     /// Records of a damaged database are lost.
     SalvageDataLoss = "salvage.data_loss", Warning;
+    /// It is unknown whether etcd had applied WAL entries that `--force-new-cluster` discarded.
+    SalvageForcedNewCluster = "salvage.forced_new_cluster", Warning;
     /// WAL entries were replayed.
     SalvageReplayed = "salvage.replayed", Note;
     /// The WAL replay stopped early, so later writes may be lost.

@@ -3,9 +3,10 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::MessagePart;
+use super::Named;
 use crate::ids::{ClusterId, MemberId, RaftIndex, Term};
 use crate::revision::Revision;
+use crate::{MessagePart, Notice, NoticeKind};
 
 /// The result of replaying a WAL on a base.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -35,17 +36,19 @@ pub struct Salvage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum SalvageBase {
-    /// `member/snap/db`.
+    /// `member/snap/db`, if it is intact.
     Database,
-    /// `member/snap/db`, ignoring its corrupt freelist.
+    /// `member/snap/db`, if only its stored freelist is corrupt.
     DatabaseWithoutFreelist,
-    /// A `*.snap.db` file that the leader sent.
+    /// A `*.snap.db` file that the leader sent, if it is intact and matches the WAL.
     SnapDb,
-    /// The tree of the previous bbolt transaction.
+    /// The tree of the previous bbolt transaction, if it is intact, has no revision gaps and
+    /// matches the WAL.
     OlderMetaPage,
-    /// An empty database, for a WAL that contains the cluster's whole history.
+    /// An empty database, if the WAL starts at entry 1 and the cluster was never restored.
     Empty,
-    /// A snapshot of the same cluster.
+    /// With `--replay`: an unmodified snapshot, not a point in time, that matches the WAL.
+    /// Otherwise the command exits with code 21.
     Snapshot,
     /// Every readable record of a corrupt database. No WAL is replayed on it.
     ReadableRecords,
@@ -132,4 +135,29 @@ pub struct SalvageAdvice {
     /// `next` split into text, code and commands; absent if it is plain text.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub next_parts: Vec<MessagePart>,
+}
+
+/// A report, together with what its WAL replay assumed for lack of evidence.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct WithAssumptions<T> {
+    /// The report itself.
+    #[serde(flatten)]
+    pub report: T,
+    /// The assumptions, one sentence each; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub assumptions: Vec<String>,
+}
+
+impl<T> WithAssumptions<T> {
+    /// Adds the assumptions among `notices` to a report.
+    #[must_use]
+    pub fn new(report: T, notices: &[Notice]) -> Self {
+        let assumed = notices.iter().filter(|notice| notice.is(NoticeKind::SalvageAssumed));
+        Self { report, assumptions: assumed.map(|notice| notice.text.clone()).collect() }
+    }
+}
+
+impl<T: Named> Named for WithAssumptions<T> {
+    const THING: &'static str = T::THING;
 }

@@ -1,5 +1,6 @@
 //! `etcdr restore` and `etcdr inspect` on the data directories of killed and damaged members.
 
+mod claims;
 mod clusters;
 mod damage;
 mod history;
@@ -13,7 +14,7 @@ use etcdr_restore_engine::bolt::Meta;
 use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
 use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
 use etcdr_tests::gateway::Gateway;
-use etcdr_tests::process::{command, run_to_exit};
+use etcdr_tests::process::{CommandOutput, command, run_to_exit};
 use serde_json::Value;
 
 use crate::{reported_hash_kv, try_restore};
@@ -68,6 +69,19 @@ fn newest_meta(dir: &Path) -> (u64, Meta) {
 /// Simulates a root page that the last transaction never wrote.
 fn zero_root_page(dir: &Path) {
     overwrite(&dir.join(DATABASE_PATH), newest_meta(dir).1.root * PAGE_BYTES, &[0; 4096]);
+}
+
+/// Returns the advice of `inspect` for `dir`, and runs its first restore command, if it has one.
+fn recommended_restore(backup: &BackupFixture, dir: &Path) -> (String, Option<CommandOutput>) {
+    let report = backup.run(&["inspect", dir.to_str().unwrap(), "--output=json"]).json();
+    let parts = report["advice"]["next_parts"].as_array().into_iter().flatten();
+    let mut commands = parts.map(|part| &part["command"]);
+    let restore = commands.find(|command| command["subcommand"][0] == "restore").map(|command| {
+        let quoted = command["args"].as_array().unwrap().iter().map(|arg| arg.as_str().unwrap());
+        let args = quoted.map(|arg| arg.trim_matches('\''));
+        backup.run(&["restore", "--output=json"].into_iter().chain(args).collect::<Vec<_>>())
+    });
+    (report["advice"]["next"].as_str().unwrap().to_owned(), restore)
 }
 
 /// The outcome of a restore without a revision bump.

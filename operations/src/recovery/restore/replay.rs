@@ -30,6 +30,7 @@ use crate::archive::{BuiltMoment, MakeFile};
 use crate::recovery::salvage::backups::NewestBackups;
 use crate::recovery::salvage::base_selection::ReplayBaseSelection;
 use crate::recovery::salvage::member_dir::MemberDir;
+use crate::recovery::salvage::plan::ReplayPlan;
 use crate::recovery::salvage::{ReplayOptions, notices, select_base_database};
 use crate::snapshots::resolve::{Resolver, Source};
 
@@ -65,7 +66,7 @@ pub async fn open_with_replay(
         }
         (source, Some(wal)) => {
             let (snapshot, _) = open_source(resolver, source, false).await?;
-            job.replay_on_snapshot(snapshot, &MemberDir::new(wal, Some(wal))).await?
+            job.replay_on_snapshot(snapshot, &MemberDir::around_wal(wal)).await?
         }
         (Source::File(path), None)
             if options.allow_data_loss && job.is_corrupt_but_readable(&path).await? =>
@@ -158,46 +159,25 @@ impl WalReplayJob<'_> {
     /// Checks a replay against the backups, then writes and opens the resulting database.
     async fn open_replayed_database(
         &self,
-        mut selection: ReplayBaseSelection,
+        selection: ReplayBaseSelection,
         dir: &MemberDir,
         label: String,
         scratch: PathBuf,
     ) -> Result<OpenedSource, Error> {
-        let no_base_error = |selection: &ReplayBaseSelection| EngineError::NoBase {
-            path: dir.path.clone(),
-            reason: notices::format_rejected_bases(&selection.rejected_bases),
-            has_readable_records: selection.newest_readable_revision.is_some(),
-        };
-        let mut replay = selection.best_replay.take().ok_or_else(|| no_base_error(&selection))?;
+        if selection.best_replay.is_none() {
+            return Err(EngineError::NoBase {
+                path: dir.path.clone(),
+                reason: notices::format_rejected_bases(&selection.rejected_bases),
+                has_readable_records: selection.newest_readable_revision.is_some(),
+            }
+            .into());
+        }
 
         let mut unchecked_notices = Vec::new();
         let backups = self.find_backups(&selection.wal_survey, &mut unchecked_notices).await;
-        let mut is_contradicted = Ok(false);
-        let mut relation = Relation::Unknown;
-        if let Some(backups) = &backups {
-            if backups.newest_recovery_point().1 > replay.committed_revision() {
-                (replay, relation) = backups.relate_to(replay).await?;
-            }
-            // The records of another lineage cannot contradict this WAL.
-            if !relation.is_break() {
-                (replay, is_contradicted) = backups.check_uncommitted_revisions(replay).await?;
-            }
-        }
-        selection.best_replay = Some(replay);
-        match is_contradicted {
-            Ok(false) => {}
-            Ok(true) => {
-                let progress = Arc::clone(&self.resolver.progress);
-                let replay_committed =
-                    move || selection.replay_committed_only(&scratch, progress.as_ref());
-                selection = spawn_blocking(replay_committed).await??;
-            }
-            Err(error) => unchecked_notices.push(notices::unchecked_backups_notice(&error)),
-        }
+        let plan = ReplayPlan::new(selection, backups.as_ref(), &scratch, &self.resolver.progress);
+        let (ReplayPlan { salvage, notices, relation, .. }, replay) = Box::pin(plan).await?;
 
-        let salvage = selection.salvage_report();
-        let (salvage, replay) =
-            salvage.zip(selection.best_replay.take()).ok_or_else(|| no_base_error(&selection))?;
         let mut opened = if salvage.base == SalvageBase::Database && !replay.has_changes() {
             open_database(dir.database.clone(), label).await?
         } else {
@@ -205,9 +185,14 @@ impl WalReplayJob<'_> {
             let (file, content) = self.write_temporary_file(write).await?;
             open_written_database(file, content, label).await?
         };
-        opened.add_notices(notices::wal_replay_notices(&salvage, &selection.wal_survey));
+        opened.add_notices(notices);
         opened.add_notices(unchecked_notices);
-        Ok(attach_salvage_report(opened, salvage, backups.as_ref(), relation))
+        Ok(attach_salvage_report(
+            opened,
+            salvage,
+            backups.as_ref(),
+            relation.unwrap_or(Relation::Unknown),
+        ))
     }
 
     /// Copies the readable records of a corrupt database to a new database, and opens that.

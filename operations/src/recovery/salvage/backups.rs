@@ -4,19 +4,24 @@
 //! may have replaced its uncommitted entries. A backup can reveal both problems, but only if it
 //! belongs to the same lineage: a backup from before a rollback has a higher revision too.
 
+use std::io::Write as _;
+use std::path::Path;
+
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, Identities, Repository, SnapshotName};
 use etcdr_restore_engine::bolt::Db;
+use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::salvage::Replay;
-use etcdr_restore_engine::wal::survey::{Survey, Tail};
+use etcdr_restore_engine::stream::as_snapshot_file;
 use etcdr_schemas::lineage::{Relation, State};
 use etcdr_schemas::manifest::Manifest;
-use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
+use etcdr_schemas::{ClusterId, ClusterName, Revision};
 use tokio::task::spawn_blocking;
 
 use crate::Error;
 use crate::archive::{Finder, FoundMoment, MomentName};
 use crate::recovery::records::{Record, RecordSummary};
+use crate::setup::settings::secondaries::open_optional;
 use crate::snapshots::get::KeySource;
 use crate::snapshots::resolve::Resolver;
 
@@ -28,21 +33,9 @@ pub(crate) struct NewestBackups {
     identities: Identities,
     now: DateTime<Utc>,
     /// The manifest of the newest snapshot.
-    snapshot: Manifest,
+    pub(super) snapshot: Manifest,
     /// The end of the change archive, if there is one.
     last_archived_point: Result<Option<FoundMoment>, Error>,
-}
-
-/// The recovery options that the backups offer.
-#[derive(Debug, Clone)]
-pub(crate) struct BackupSummary {
-    /// The name and the revision of the newest recovery point.
-    pub(crate) newest_recovery_point: (String, Revision),
-    /// The relation between the directory's data and the newest recovery point.
-    pub(crate) relation: Relation,
-    /// The newest snapshot and the WAL entries that follow it, if the WAL covers the snapshot's
-    /// Raft index.
-    pub(crate) replayable_snapshot: Option<(SnapshotId, Tail)>,
 }
 
 impl NewestBackups {
@@ -57,7 +50,7 @@ impl NewestBackups {
             return Ok(None);
         }
 
-        let repository = settings.open().await?;
+        let repository = open_optional(settings).await?;
         let cluster = settings.config.cluster.clone();
 
         let latest: SnapshotName = format!("latest{}", cluster_id_suffix(cluster_id)).parse()?;
@@ -135,17 +128,22 @@ impl NewestBackups {
         self.last_archived_point.as_ref().err()
     }
 
-    /// Returns the newest recovery point, and the snapshot on which `wal` can be replayed.
-    pub(crate) fn summary(&self, wal: &Survey, relation: Relation) -> BackupSummary {
-        let index = self.snapshot.raft_index.filter(|index| index.0 > 0);
-        let tail = index.map(|index| wal.tail(index.0)).filter(|tail| tail.covered_from.is_some());
-        BackupSummary {
-            newest_recovery_point: self.newest_recovery_point(),
-            relation,
-            replayable_snapshot: tail
-                .filter(|_| !relation.is_break())
-                .map(|tail| (self.snapshot.id, tail)),
-        }
+    /// Fails unless the snapshot's data exists and can be decrypted.
+    pub(super) async fn require_readable(&self) -> Result<(), Error> {
+        self.repository.open_image(&self.snapshot.image, &self.identities).await?;
+        Ok(())
+    }
+
+    /// Copies the snapshot to a temporary file in `scratch`, and verifies its checksums.
+    pub(super) async fn download_snapshot(&self, scratch: &Path) -> Result<OutFile, Error> {
+        let image = self.repository.open_image(&self.snapshot.image, &self.identities).await?;
+        let mut copy = OutFile::create(&scratch.join(".etcdr-replay-base"))?;
+        let chunks = image.chunks();
+        let download = move || {
+            as_snapshot_file(chunks, &mut |chunk| copy.write_all(&chunk))?;
+            Ok(copy)
+        };
+        spawn_blocking(download).await?
     }
 
     /// Checks the replay's uncommitted revisions against the backups. Returns the replay, together

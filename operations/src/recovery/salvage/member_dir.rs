@@ -32,6 +32,13 @@ impl MemberDir {
         Self { path: path.to_owned(), database: member_dir_path(path).join("snap/db"), wal }
     }
 
+    /// Locates the member whose WAL is replayed on a snapshot. `wal` is a WAL directory or a data
+    /// directory.
+    pub(crate) fn around_wal(wal: &Path) -> Self {
+        let dir = Self::new(wal, Some(wal));
+        Self { database: dir.wal.with_file_name("snap").join("db"), ..dir }
+    }
+
     /// Returns `true` if the WAL is outside the data directory.
     pub(crate) fn has_separate_wal(&self) -> bool {
         self.wal != member_dir_path(&self.path).join("wal")

@@ -3,20 +3,32 @@
 use std::collections::BTreeSet;
 
 use etcdr_restore_engine::salvage::ReadableRecords;
-use etcdr_restore_engine::wal::survey::Survey;
 use etcdr_schemas::lineage::Relation;
-use etcdr_schemas::report::{RejectedBase, RevisionRange, Salvage, SalvageBase};
+use etcdr_schemas::plural::counted;
+use etcdr_schemas::report::{RejectedBase, RevisionRange, Salvage, SalvageBase, StopReason};
 use etcdr_schemas::{Notice, NoticeKind, Revision, Subcommand, message};
 
+use super::base_selection::ReplayBaseSelection;
 use crate::Error;
+
+/// The advice for a directory in which etcd can apply more entries than a restore.
+pub(crate) const START_ETCD_ADVICE: &str = "To keep those writes, start etcd on the original data \
+    directory instead. If the cluster has permanently lost its quorum, copy the directory first, \
+    and start etcd once with --force-new-cluster.";
 
 fn format_entry_count(count: u64) -> String {
     if count == 1 { "1 WAL entry".to_owned() } else { format!("{count} WAL entries") }
 }
 
-/// Returns the notices for a WAL replay: the base, the replayed entries and any loss.
-pub(crate) fn wal_replay_notices(salvage: &Salvage, wal: &Survey) -> Vec<Notice> {
-    let mut notices = Vec::from_iter(replay_base_warning(salvage));
+/// Returns the notices for a WAL replay: the base, the replayed entries, any loss, and the
+/// assumptions.
+pub(super) fn wal_replay_notices(
+    salvage: &Salvage,
+    selection: &ReplayBaseSelection,
+) -> Vec<Notice> {
+    let wal = &selection.wal_survey;
+    let is_uncertain = is_uncertain(selection);
+    let mut notices = Vec::from_iter(replay_base_warning(salvage, is_uncertain));
 
     let replayed = salvage.last_index.0 - salvage.base_index.0;
     if replayed > 0 {
@@ -36,6 +48,9 @@ pub(crate) fn wal_replay_notices(salvage: &Salvage, wal: &Survey) -> Vec<Notice>
     }
 
     match (describe_lost_writes(salvage), wal.first_damage()) {
+        (Some(loss), None) if etcd_replays_more(salvage) => {
+            notices.push(NoticeKind::SalvageStopped.with(format!("{loss} {START_ETCD_ADVICE}")));
+        }
         (Some(loss), _) => notices.push(NoticeKind::SalvageStopped.with(loss)),
         (None, Some(damage)) => notices.push(NoticeKind::SalvageWalDamaged.with(format!(
             "The WAL is damaged, but only in a part that is not needed: {}. Check the disk.",
@@ -43,7 +58,67 @@ pub(crate) fn wal_replay_notices(salvage: &Salvage, wal: &Survey) -> Vec<Notice>
         ))),
         (None, None) => {}
     }
+
+    if selection.tails.is_undecided() {
+        notices.push(NoticeKind::SalvageForcedNewCluster.with(format!(
+            "etcd was started with --force-new-cluster, which discarded the last WAL entries. \
+             Neither the database nor a backup shows whether etcd had already applied them. The \
+             result {} discarded entries. If that is wrong, later revisions are shifted and later \
+             transactions may be missing. If you can, use a snapshot from after that start.",
+            if selection.tails.includes_discarded(wal, salvage) { "includes" } else { "omits the" }
+        )));
+    }
+    let assumptions = describe_assumptions(salvage, selection).into_iter();
+    notices.extend(assumptions.map(|text| NoticeKind::SalvageAssumed.with(text)));
     notices
+}
+
+/// Returns `true` if the replay stopped at an entry that etcd applies when it starts on the intact
+/// database.
+pub(crate) fn etcd_replays_more(salvage: &Salvage) -> bool {
+    is_intact_database(salvage)
+        && salvage.stop.as_ref().is_some_and(|stop| stop.reason == StopReason::NotReproducible)
+}
+
+/// Returns `true` if the base is the member's database, and nothing was found wrong with it.
+pub(crate) fn is_intact_database(salvage: &Salvage) -> bool {
+    salvage.base == SalvageBase::Database
+        && salvage.rejected_bases.iter().all(|it| it.base != salvage.base)
+}
+
+/// Returns `true` if the WAL has entries whose effect on the result could not be established.
+pub(super) fn is_uncertain(selection: &ReplayBaseSelection) -> bool {
+    selection.tails.is_undecided()
+        || selection.comparison.as_ref().is_some_and(|it| it.undecided_requests > 0)
+}
+
+/// Describes the parts of the base for which the WAL has no evidence.
+fn describe_assumptions(salvage: &Salvage, selection: &ReplayBaseSelection) -> Vec<String> {
+    if salvage.base == SalvageBase::Empty {
+        let text = "The WAL starts at entry 1, so the cluster is assumed to have started empty. \
+                    If its first member started on a copied database, those keys are missing.";
+        return vec![text.to_owned()];
+    }
+    let Some(comparison) = &selection.comparison else { return Vec::new() };
+
+    // A snapshot has a checksum, and a missing WAL has its own warning.
+    let is_relevant =
+        salvage.base != SalvageBase::Snapshot && selection.wal_survey.position().is_some();
+    let unchecked = comparison.unchecked_revision.filter(|_| is_relevant).map(|revision| {
+        format!(
+            "The WAL does not go back far enough to confirm the records up to revision \
+             {revision}. They are assumed to be correct."
+        )
+    });
+    let undecided = (comparison.undecided_requests > 0).then(|| {
+        format!(
+            "The outcome of {} before entry {} cannot be reconstructed. The stored records are \
+             assumed to reflect that outcome.",
+            counted(comparison.undecided_requests, "request"),
+            salvage.base_index.0 + 1
+        )
+    });
+    unchecked.into_iter().chain(undecided).collect()
 }
 
 /// Describes the writes that a replay does not recover. Returns `None` if nothing can be missing.
@@ -73,7 +148,7 @@ pub(super) fn describe_lost_writes(salvage: &Salvage) -> Option<String> {
 }
 
 /// Returns a warning if the base is neither the member's intact database nor a snapshot.
-fn replay_base_warning(salvage: &Salvage) -> Option<Notice> {
+fn replay_base_warning(salvage: &Salvage, is_uncertain: bool) -> Option<Notice> {
     // The warning already names the database, so its reason needs no label.
     let cause =
         format_rejection_reasons(&salvage.rejected_bases, |base| base != SalvageBase::Database);
@@ -106,8 +181,11 @@ fn replay_base_warning(salvage: &Salvage) -> Option<Notice> {
         }
     };
 
-    let outcome =
-        if is_replay_lossless(salvage) { " No write in this member's WAL was lost." } else { "" };
+    let outcome = if is_replay_lossless(salvage) && !is_uncertain {
+        " No write in this member's WAL was lost."
+    } else {
+        ""
+    };
     let cause = if cause.is_empty() { cause } else { format!(" Cause: {cause}.") };
     Some(NoticeKind::SalvageBase.with(format!("{problem}{outcome}{cause}")))
 }
@@ -275,7 +353,7 @@ mod tests {
         ];
 
         for (salvage, is_lossless) in cases {
-            let text = replay_base_warning(&salvage).unwrap().text;
+            let text = replay_base_warning(&salvage, false).unwrap().text;
             assert_eq!(text.contains("No write in this member's WAL"), is_lossless, "{text}");
             assert!(text.ends_with("bad page."), "{text}");
         }

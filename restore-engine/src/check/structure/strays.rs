@@ -191,7 +191,7 @@ const FREELIST_EXTENDED_COUNT_MARKER: u16 = 0xFFFF;
 const FREELIST_ENTRIES_PER_READ: u64 = 8192;
 
 /// Reads the stored freelist, and marks the pages that store it as used. Returns the set of free
-/// pages, or `None` if there is no usable freelist.
+/// pages, or `None` if there is no usable freelist. The trees must already be marked as used.
 pub(super) fn read_freelist<R: ReadAt>(
     db: &Db<R>,
     window: &mut ReadWindow,
@@ -199,19 +199,20 @@ pub(super) fn read_freelist<R: ReadAt>(
     findings: &mut FindingCollector,
 ) -> Result<Option<PageBitmap>> {
     let Some(id) = db.meta().freelist else { return Ok(None) };
-    let (header, len) = match db.load_raw_page(window, id, 0)? {
-        Ok((header, _)) if header.flags != FREELIST => {
-            findings.add_page_problem(id, Problem::Kind(header.flags));
-            return Ok(None);
-        }
-        Ok(logical_page) => logical_page,
-        Err(problem) => {
-            findings.add_page_problem(id, problem);
-            return Ok(None);
-        }
-    };
+    if !(2..db.meta().high_water_mark).contains(&id) {
+        findings.add_page_problem(id, Problem::FreelistId(id));
+        return Ok(None);
+    }
 
-    for page in id..id + len / u64::from(db.page_size()) {
+    let pages = |len: u64| id..id + len / u64::from(db.page_size());
+    let is_freelist = |(header, len): &(Header, u64)| {
+        header.flags == FREELIST && !pages(*len).any(|page| used_pages.contains(page))
+    };
+    let Some((header, len)) = db.load_raw_page(window, id, 0)?.ok().filter(is_freelist) else {
+        findings.add_page_problem(id, Problem::FreelistPage);
+        return Ok(None);
+    };
+    for page in pages(len) {
         used_pages.insert(page);
     }
 

@@ -94,7 +94,7 @@ impl<R: ReadAt> Db<R> {
         let pages = source.size() / u64::from(metas.active.page_size);
         let meta = &mut metas.active;
         meta.high_water_mark = meta.high_water_mark.min(pages);
-        meta.freelist = meta.freelist.filter(|id| *id < meta.high_water_mark);
+        meta.freelist = meta.freelist.filter(|id| problem.is_none() || *id < meta.high_water_mark);
         let size = meta.database_size().unwrap_or_default();
         Ok((Self { source, meta_pages: metas, size, scratch_dir: None }, problem))
     }

@@ -80,8 +80,8 @@ impl Meta {
         self.high_water_mark.checked_mul(u64::from(self.page_size))
     }
 
-    /// Checks that the page IDs are in range and, if `file_size` is known, that the file is large
-    /// enough.
+    /// Checks that the root page is in range and, if `file_size` is known, that the file is large
+    /// enough. The records are readable without the freelist, so the structural check covers it.
     pub(crate) fn check_page_bounds(&self, file_size: Option<u64>) -> Result<(), Problem> {
         let pages = file_size.map_or(u64::MAX, |size| size / u64::from(self.page_size));
         let high_water_mark = self.high_water_mark;
@@ -91,10 +91,7 @@ impl Meta {
         if !(2..high_water_mark).contains(&self.root) {
             return Err(Problem::Root(self.root));
         }
-        match self.freelist {
-            Some(id) if !(2..high_water_mark).contains(&id) => Err(Problem::FreelistId(id)),
-            _ => Ok(()),
-        }
+        Ok(())
     }
 }
 
@@ -274,7 +271,6 @@ mod tests {
         assert!(good.check_page_bounds(Some(5 * 4096 - 1)).is_err());
         assert!(Meta { root: 5, ..good }.check_page_bounds(None).is_err());
         assert!(Meta { root: 1, ..good }.check_page_bounds(None).is_err());
-        assert!(Meta { freelist: Some(9), ..good }.check_page_bounds(None).is_err());
         assert!(Meta { high_water_mark: u64::MAX, ..good }.check_page_bounds(None).is_err());
     }
 }

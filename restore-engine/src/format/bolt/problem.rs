@@ -68,6 +68,8 @@ pub enum Problem {
     NestedBucket(u16),
     #[error("the database exceeds the limit of {0} buckets")]
     Buckets(usize),
+    #[error("the page does not contain a valid freelist")]
+    FreelistPage,
     #[error("the freelist declares more entries than its pages can hold")]
     FreelistCount,
     #[error("the freelist contains page {0}, which is out of range")]
@@ -125,6 +127,7 @@ impl Problem {
             Self::PlainInRoot(_) => "bolt.bucket.plain",
             Self::NestedBucket(_) => "bolt.bucket.nested",
             Self::Buckets(_) => "bolt.bucket.count",
+            Self::FreelistPage => "bolt.freelist.page",
             Self::FreelistCount => "bolt.freelist.count",
             Self::FreelistRange(_) => "bolt.freelist.range",
             Self::FreelistDuplicate(_) => "bolt.freelist.duplicate",

@@ -6,8 +6,10 @@
 use std::path::{Path, PathBuf};
 
 use etcdr_schemas::ReadAt as _;
+use etcdr_schemas::pb::disk::WalRecord;
+use prost::Message as _;
 
-use super::{FrameLength, LENGTH_FIELD_BYTES, MAX_RECORD_BYTES};
+use super::{FrameLength, LENGTH_FIELD_BYTES, MAX_RECORD_BYTES, RecordKind};
 use crate::disk::local::LocalFile;
 use crate::error::{Error, Result};
 use crate::format::fields::{ProtobufFields, ProtobufValue};
@@ -19,6 +21,8 @@ static ZEROS: [u8; SEARCH_CHUNK_BYTES] = [0; SEARCH_CHUNK_BYTES];
 const FRAME_PREFIX_BYTES: usize = LENGTH_FIELD_BYTES + 8;
 /// The maximum number of bytes to checksum in one segment before the search gives up.
 const MAX_CHECKSUMMED_BYTES: u64 = 256 << 20;
+/// The maximum number of frames to follow from a corrupt record to the end of its segment.
+const MAX_COUNTED_FRAMES: usize = 10_000;
 
 /// The position at which a WAL record starts.
 #[derive(Debug, Clone, Copy)]
@@ -76,6 +80,28 @@ impl<'a> IntactRecordFinder<'a> {
                     return Ok(Some(RecordPosition { offset, preceding_crc }));
                 }
             }
+        }
+        Ok(None)
+    }
+
+    /// Counts the entries from `offset` to the end of the data, without verifying their checksums.
+    /// Returns `None` unless that part consists only of well-formed entries and hard states.
+    pub(super) fn count_entries_after(&self, mut offset: u64) -> Result<Option<u64>> {
+        let mut entries = 0;
+        for _ in 0..MAX_COUNTED_FRAMES {
+            let prefix = self.read_up_to(offset, FRAME_PREFIX_BYTES as u64)?;
+            let Some((length, _)) = parse_frame_prefix(&prefix) else {
+                return Ok((!self.has_data_after(offset)?).then_some(entries));
+            };
+
+            offset += LENGTH_FIELD_BYTES as u64;
+            let record = WalRecord::decode(self.read_up_to(offset, length.record)?.as_slice());
+            match record.ok().and_then(|record| RecordKind::from_number(record.r#type)) {
+                Some(RecordKind::Entry) => entries += 1,
+                Some(RecordKind::State) => {}
+                _ => break,
+            }
+            offset += length.record + length.padding;
         }
         Ok(None)
     }

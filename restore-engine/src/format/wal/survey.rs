@@ -20,6 +20,10 @@ use super::resync::{IntactRecordFinder, RecordPosition};
 use super::{ENTRY_CONF_CHANGE, RESTORE_TERM, RecordKind, Segment, list_segments};
 use crate::disk::local::{LocalFile, is_locked_for_writing};
 use crate::error::{Error, Result};
+use crate::format::fields::ProtobufFields;
+use forced::{DiscardedEntries, Voters};
+
+mod forced;
 
 /// The size at which etcd starts a new WAL segment.
 const FULL_SEGMENT_BYTES: u64 = 64_000_000;
@@ -28,6 +32,8 @@ const MAX_ENTRY_SPAN_BYTES: u64 = 1 << 20;
 const MAX_ENTRY_SPANS: usize = 200_000;
 const MAX_ENTRY_SEQUENCES: usize = 1000;
 const MAX_MEMBERS: usize = 10_000;
+/// The memory limit for the entries that change an alarm or the authentication setting.
+const MAX_ACCESS_CHANGE_BYTES: usize = 4 << 20;
 
 /// The result of scanning a WAL: the locations of its readable entries, and any breaks.
 #[derive(Debug, Default)]
@@ -41,7 +47,9 @@ pub struct Survey {
     span_count: usize,
     /// The index of the first membership change for each member.
     members: BTreeMap<MemberId, u64>,
+    voters: Voters,
     is_from_restore: bool,
+    access_change_bytes: usize,
 }
 
 /// Consecutive entries with an unbroken checksum chain.
@@ -57,6 +65,12 @@ struct WalEntrySequence {
     may_be_embedded_in_value: bool,
     /// The break that ended this run, if any.
     ended_by: Option<Damage>,
+    /// The highest index that an entry at or after the break can have, if that is known.
+    max_index_after_break: Option<u64>,
+    /// The entries that a forced new cluster discarded, in file order.
+    discarded: Vec<DiscardedEntries>,
+    /// The entries that change an alarm or the authentication setting.
+    access_changes: Vec<Entry>,
 }
 
 /// Consecutive entries of one term in one segment.
@@ -95,6 +109,9 @@ pub struct Tail {
     pub covered_from: Option<u64>,
     /// The position of that run in the survey.
     sequence_index: usize,
+    /// The discarded entries that count as applied: the position of each group in the run, and the
+    /// index of its last applied entry.
+    applied_discarded: Vec<(usize, u64)>,
 }
 
 impl Survey {
@@ -187,6 +204,7 @@ impl Survey {
                 damage,
                 covered_from: None,
                 sequence_index: usize::MAX,
+                applied_discarded: Vec::new(),
             };
         };
 
@@ -209,19 +227,26 @@ impl Survey {
                 "the WAL ends at entry {last}, but entries up to {committed} were committed"
             ))
         };
+        // A break loses nothing if the result already contains every entry that it can hide.
+        let reached = last.max(index);
+        let is_complete = run
+            .max_index_after_break
+            .is_some_and(|max| max.max(self.current_sequence.commit_index) <= reached);
+        let damage = run.ended_by.clone().or_else(|| (last < committed).then(ends_early));
         Tail {
-            last: last.max(index),
+            last: reached,
             commit: run.commit_index,
-            damage: run.ended_by.clone().or_else(|| (last < committed).then(ends_early)),
+            damage: damage.filter(|_| !is_complete),
             covered_from: run.first_index().filter(|_| last >= index),
             sequence_index: run_index,
+            applied_discarded: Vec::new(),
         }
     }
 
     /// Returns the term of entry `index`, or `None` if the entry is not in the run of `tail`.
     #[must_use]
     pub fn term_at(&self, tail: &Tail, index: u64) -> Option<u64> {
-        self.all_sequences().nth(tail.sequence_index)?.term_at(index)
+        self.sequence(tail)?.term_at(index)
     }
 
     /// Describes a replay that stops after entry `index`.
@@ -245,22 +270,71 @@ impl Survey {
         range: RangeInclusive<u64>,
         visit: &mut dyn FnMut(&Entry) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
-        let spans = self.all_sequences().nth(tail.sequence_index).map_or(&[][..], |run| &run.spans);
-        for span in spans {
-            let last = span.last_index.min(*range.end());
-            if last < span.first_index.max(*range.start()) {
-                continue;
-            }
-
-            let mut segment = self.open_segment(span.segment_index, span.start)?;
-            for index in span.first_index..=last {
-                let entry = read_entry(&mut segment, index)?;
-                if range.contains(&index) && visit(&entry)?.is_break() {
+        let Some(run) = self.sequence(tail) else { return Ok(()) };
+        for (spans, part) in run.splice_discarded(&tail.applied_discarded, range) {
+            for span in spans {
+                if self.read_span(span, &part, &mut |entry| visit(&entry))?.is_break() {
                     return Ok(());
                 }
             }
         }
         Ok(())
+    }
+
+    /// Passes the entries of the tail's run up to index `last` to `visit`, newest first. This
+    /// includes discarded entries; see [`Self::is_contested`].
+    pub(crate) fn read_backward(
+        &self,
+        tail: &Tail,
+        last: u64,
+        visit: &mut dyn FnMut(&Entry) -> Result<ControlFlow<()>>,
+    ) -> Result<()> {
+        let spans = self.sequence(tail).map(WalEntrySequence::spans_with_discarded);
+        for (span, first) in spans.unwrap_or_default().into_iter().rev() {
+            let mut entries = Vec::new();
+            let _ = self.read_span(span, &(first..=last), &mut |entry| {
+                entries.push(entry);
+                Ok(ControlFlow::Continue(()))
+            })?;
+            for entry in entries.iter().rev() {
+                if visit(entry)?.is_break() {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the entries of the tail's run that change an alarm or the authentication setting, or
+    /// `None` if there are too many to list.
+    pub(crate) fn access_changes(&self, tail: &Tail) -> Option<&[Entry]> {
+        let run = self.sequence(tail)?;
+        (self.access_change_bytes <= MAX_ACCESS_CHANGE_BYTES).then_some(&run.access_changes)
+    }
+
+    fn read_span(
+        &self,
+        span: &WalEntrySpan,
+        range: &RangeInclusive<u64>,
+        visit: &mut dyn FnMut(Entry) -> Result<ControlFlow<()>>,
+    ) -> Result<ControlFlow<()>> {
+        let last = span.last_index.min(*range.end());
+        if last < span.first_index.max(*range.start()) {
+            return Ok(ControlFlow::Continue(()));
+        }
+
+        let mut segment = self.open_segment(span.segment_index, span.start)?;
+        for index in span.first_index..=last {
+            let entry = read_entry(&mut segment, index)?;
+            if range.contains(&index) && visit(entry)?.is_break() {
+                return Ok(ControlFlow::Break(()));
+            }
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    fn sequence(&self, tail: &Tail) -> Option<&WalEntrySequence> {
+        self.all_sequences().nth(tail.sequence_index)
     }
 
     fn all_sequences(&self) -> impl Iterator<Item = &WalEntrySequence> {
@@ -338,6 +412,17 @@ impl Survey {
                 && !finder.has_data_after(segment.frame_end)?
             {
                 self.current_sequence.may_be_embedded_in_value = false;
+            }
+            // At offset 0, a whole segment may be missing.
+            let is_in_last_records = segment.is_last_in_wal && start.offset > 0;
+            if damage.reason == StopReason::CorruptRecord
+                && is_in_last_records
+                && !self.is_at_size_limit()
+                && let Some((last, _)) = self.current_sequence.last_index_and_term()
+            {
+                let entries = finder.count_entries_after(start.offset)?;
+                self.current_sequence.max_index_after_break =
+                    entries.map(|entries| last.saturating_add(entries));
             }
             self.end_sequence(damage);
             let next =
@@ -421,6 +506,7 @@ impl Survey {
         for id in member_ids {
             self.add_member(*id, 0);
         }
+        mark.conf_state.iter().for_each(|state| self.voters.add_from_snapshot(&state.voters));
 
         // A member takes its own snapshots only at entries that it has. Any other snapshot came
         // from the leader.
@@ -451,11 +537,15 @@ impl Survey {
                 index - 1
             ));
         }
-        if entry.r#type == ENTRY_CONF_CHANGE
-            && let Ok(change) = ConfChange::decode(entry.data.clone().unwrap_or_default())
-        {
+        let change = (entry.r#type == ENTRY_CONF_CHANGE)
+            .then(|| ConfChange::decode(entry.data.clone().unwrap_or_default()).ok())
+            .flatten();
+        self.keep_discarded_entries(index, change.as_ref());
+        self.voters.add_entry(index, change.as_ref());
+        if let Some(change) = change {
             self.add_member(change.node_id, index);
         }
+        self.track_access_change(entry);
 
         // An entry replaces the existing entry with the same index and all later entries.
         let spans = &mut self.current_sequence.spans;
@@ -479,6 +569,21 @@ impl Survey {
             start,
         });
         self.span_count += 1;
+    }
+
+    fn track_access_change(&mut self, entry: &Entry) {
+        let changes = &mut self.current_sequence.access_changes;
+        while changes.pop_if(|change| change.index >= entry.index).is_some() {}
+
+        if let Some(request) = &entry.data
+            && entry.r#type != ENTRY_CONF_CHANGE
+            && is_access_change(request)
+        {
+            self.access_change_bytes += request.len() + 2 * size_of::<Entry>();
+            changes.extend(
+                (self.access_change_bytes <= MAX_ACCESS_CHANGE_BYTES).then(|| entry.clone()),
+            );
+        }
     }
 
     /// Discards the leader's snapshot and resumes the previous run, because the member restarted
@@ -568,6 +673,15 @@ impl Damage {
         };
         Self { reason, message: error.to_string() }
     }
+}
+
+/// Returns `true` if a request raises or disarms an alarm, or enables or disables authentication
+/// (FORMATS.md 9.1). An alarm request without fields only lists the alarms.
+fn is_access_change(request: &[u8]) -> bool {
+    ProtobufFields::new(request).flatten().any(|(number, body)| match number {
+        10 => body.as_bytes().is_some_and(|body| !body.is_empty()),
+        _ => matches!(number, 1000 | 1011),
+    })
 }
 
 /// Returns the break at the position where a segment's reader stopped, or `None` for a clean end.

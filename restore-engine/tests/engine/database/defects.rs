@@ -25,9 +25,6 @@ fn corrupt_meta_pages_are_detected() {
     CorruptibleDb::new()
         .with_meta(|meta| Meta { root: 1, ..meta })
         .assert_open_fails("bolt.meta.root");
-    CorruptibleDb::new()
-        .with_meta(|meta| Meta { freelist: Some(meta.high_water_mark), ..meta })
-        .assert_open_fails("bolt.meta.freelist");
     let past_end = |meta: Meta| Meta { high_water_mark: meta.high_water_mark + 1, ..meta };
     CorruptibleDb::new().with_meta(past_end).assert_open_fails("bolt.meta.high-water-mark");
 

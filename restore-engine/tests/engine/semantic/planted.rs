@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::bolt::page::FREELIST;
+use etcdr_restore_engine::bolt::{Db, Meta};
 use etcdr_restore_engine::semantic::{self};
 use etcdr_restore_engine::stream::{ExpectedChecksum, HashVerifier, SnapshotScanner};
 use etcdr_restore_engine::{Error, buckets, check, findings};
@@ -254,7 +254,7 @@ fn corrupt_leaf_key(index: u16, offset: usize, bytes: &[u8]) -> TestSnapshot {
     database.overwrite_key(leaf, index, offset, bytes).into()
 }
 
-const BUCKET_AND_FREELIST_DEFECTS: [Defect; 10] = [
+const BUCKET_AND_FREELIST_DEFECTS: [Defect; 12] = [
     defect("bolt.bucket.header", Level::Structure, || {
         corrupt_root(ELEMENTS_OFFSET + 12, &[15, 0, 0, 0])
     }),
@@ -267,6 +267,13 @@ const BUCKET_AND_FREELIST_DEFECTS: [Defect; 10] = [
     defect("bolt.page.unreachable", Level::Structure, || {
         let unused = CorruptibleDb::new().meta().high_water_mark;
         CorruptibleDb::new().with_unused_pages(2).with_freelist(&[unused]).into()
+    }),
+    defect("bolt.meta.freelist", Level::Structure, || {
+        let past_end = |meta: Meta| Meta { freelist: Some(meta.high_water_mark), ..meta };
+        CorruptibleDb::new().with_meta(past_end).into()
+    }),
+    defect("bolt.freelist.page", Level::Structure, || {
+        CorruptibleDb::new().with_meta(|meta| Meta { freelist: Some(meta.root), ..meta }).into()
     }),
     defect("bolt.freelist.duplicate", Level::Structure, || {
         with_freelist(1, |unused| vec![unused, unused])
@@ -485,11 +492,10 @@ fn all_defects() -> impl Iterator<Item = &'static Defect> {
 }
 
 /// Finding codes that other tests cover, with the file that contains each test.
-const CODES_TESTED_ELSEWHERE: [(&str, &str); 25] = [
+const CODES_TESTED_ELSEWHERE: [(&str, &str); 24] = [
     // These defects prevent the file from being opened.
     ("bolt.meta.size", "database/defects.rs"),
     ("bolt.meta.root", "database/defects.rs"),
-    ("bolt.meta.freelist", "database/defects.rs"),
     ("bolt.meta.high-water-mark", "database/defects.rs"),
     // These defects need handcrafted pages or a sparse file.
     ("bolt.page.depth", "database/defects.rs"),

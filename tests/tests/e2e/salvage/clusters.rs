@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::{
     FIRST_WAL_SEGMENT, RestoreOutcome, copy_dir, lagging_database, put_keys, revision_and_hash,
-    zero_database,
+    zero_database, zero_root_page,
 };
 use crate::stream::{archiving_agent, durable_revision, wait_for_archive};
 use crate::{assert_nothing_restored, boot_restored, one_member_layout, try_restore};
@@ -111,7 +111,7 @@ fn a_lagging_follower_is_recovered_and_reported() {
 }
 
 /// Restores a snapshot file with etcd's own tool, which keeps the member and cluster IDs.
-fn restore_with_etcd_tool(version: &EtcdVersion, snapshot: &str, member: &TestMember) {
+pub(super) fn restore_with_etcd_tool(version: &EtcdVersion, snapshot: &str, member: &TestMember) {
     let mut restorer = command(version.restore_tool());
     restorer.env("ETCDCTL_API", "3").args(["snapshot", "restore", snapshot, "--name", "m0"]);
     restorer.args(["--initial-cluster", &initial_cluster(std::slice::from_ref(member))]);
@@ -265,3 +265,35 @@ fn purged_wal_replays_only_on_recent_snapshot() {
         .assert_code(21)
         .assert_stderr(wording("salvage.wal-does-not-cover"));
 }
+
+/// Older versions discard the last entry, although the database contains it. Newer ones keep it.
+fn a_forced_new_cluster_is_replayed_exactly_or_with_a_warning(version: &EtcdVersion) {
+    let backup = BackupFixture::without_repository();
+    let cluster = Cluster::new(version, 2, backup.dir());
+    let snapshot = backup.path("before.db");
+    put_keys(&cluster, "first", 5);
+    cluster.ctl(&["snapshot", "save", &snapshot]);
+    put_keys(&cluster, "second", 5);
+    // A snapshot makes etcd commit its database, but not the commit index in the WAL.
+    cluster.ctl(&["snapshot", "save", &backup.path("after.db")]);
+    let member = cluster.members[0].clone();
+    drop(cluster);
+
+    let forced = lagging_database(&["--force-new-cluster"]);
+    let cluster = Cluster::from_members(version, vec![member.clone()], forced);
+    put_keys(&cluster, "third", 5);
+    let expected = revision_and_hash(&cluster);
+    let has_discarded = cluster.log().contains("uncommitted WAL entries");
+    drop(cluster);
+
+    let source = ["--file", &snapshot, "--replay", member.data_dir.to_str().unwrap()];
+    zero_root_page(&member.data_dir);
+    let decided = RestoreOutcome::from_source(&backup, &source);
+    assert_eq!((decided.code, decided.revision_and_hash()), (0, expected));
+
+    zero_database(&member.data_dir);
+    let undecided = RestoreOutcome::from_source(&backup, &source);
+    assert_eq!(undecided.revision_and_hash(), expected);
+    assert_eq!(undecided.notice_codes("warning") == ["salvage.forced_new_cluster"], has_discarded);
+}
+etcdr_tests::test_each_version!(a_forced_new_cluster_is_replayed_exactly_or_with_a_warning);

@@ -12,14 +12,17 @@ use etcdr_schemas::report::SalvageBase;
 use etcdr_schemas::{NoProgress, Progress, Revision};
 use etcdr_tests::backup::{BackupFixture, assert_matches_schema, files_under};
 use etcdr_tests::etcd::Cluster;
+use etcdr_tests::gateway::{Gateway, encode_base64};
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use serde_json::{Value, json};
 
 use super::{
     DATABASE_PATH, FIRST_WAL_SEGMENT, PAGE_BYTES, RestoreOutcome, copy_dir, lagging_database,
-    newest_meta, overwrite, put_keys, revision_and_hash, zero_database, zero_root_page,
+    newest_meta, overwrite, put_keys, recommended_restore, revision_and_hash, zero_database,
+    zero_root_page,
 };
+use crate::docs::assert_guide_shows;
 use crate::{assert_nothing_restored, one_member_layout, run_in_namespace, try_restore};
 
 /// A killed member with 60 keys in its WAL. Its database has the first 40 keys, and the older meta
@@ -385,4 +388,199 @@ fn source_may_be_read_only_but_must_not_be_in_use() {
             .assert_stderr(wording("restore.source-in-use"));
     }
     assert_nothing_restored(backup);
+}
+
+#[test]
+fn a_corrupt_freelist_does_not_prevent_the_restore_of_a_file() {
+    let killed = KilledMember::new(BackupFixture::without_repository());
+    let backup = &killed.backup;
+    let (page, meta) = newest_meta(&killed.dir);
+    let file = backup.path("copy.db");
+    for freelist in [meta.root, meta.high_water_mark] {
+        fs::copy(killed.dir.join(DATABASE_PATH), &file).unwrap();
+        let corrupt = Meta { freelist: Some(freelist), ..meta };
+        overwrite(Path::new(&file), page * PAGE_BYTES, &corrupt.encode(page));
+
+        backup.run(&["verify", "--file", &file]).assert_code(20);
+        for flags in [&[][..], &["--allow-data-loss"], &["--history", "current"]] {
+            let restored =
+                RestoreOutcome::from_source(backup, &[&["--file", &file], flags].concat());
+            assert_eq!((restored.code, restored.live_keys()), (3, 40), "{flags:?}");
+            assert!(restored.salvage().is_null(), "{flags:?}");
+        }
+    }
+
+    // The checksum of a snapshot also covers its freelist.
+    let snapshot = backup.path("second");
+    let meta = Meta::parse(&fs::read(&snapshot).unwrap()).unwrap();
+    overwrite(Path::new(&snapshot), 0, &Meta { freelist: Some(meta.root), ..meta }.encode(0));
+    try_restore(backup, &["--file", &snapshot], &one_member_layout(backup), &[]).assert_code(20);
+}
+
+#[test]
+fn zeros_early_in_the_wal_do_not_make_it_look_outdated() {
+    let killed = KilledMember::new(BackupFixture::without_repository());
+    let dir = killed.damaged_copy(|dir| damage_frame(dir, "first-7-end", 0, &[0; 8]));
+    let (_, restore) = recommended_restore(&killed.backup, Path::new(&dir));
+    assert_eq!(restore.unwrap().assert_code(3).json()["plan"]["revision"], 61);
+}
+
+#[test]
+fn a_corrupt_last_entry_is_no_loss_if_the_database_has_it() {
+    let backup = BackupFixture::without_repository();
+    let mut cluster = Cluster::new(versions::newest(), 1, backup.dir());
+    put_keys(&cluster, "key", 5);
+    // A snapshot makes etcd commit its database.
+    cluster.ctl(&["snapshot", "save", &backup.path("committed.db")]);
+    let expected = revision_and_hash(&cluster);
+    cluster.kill();
+    damage_frame(&cluster.members[0].data_dir, "key-4-end", 200, b"XX");
+
+    let restored = RestoreOutcome::from_dir(&backup, &cluster.members[0].data_dir);
+    assert_eq!(restored.revision_and_hash(), expected);
+    assert_eq!(restored.notice_codes("warning"), ["salvage.wal_damaged"]);
+}
+
+#[test]
+fn stale_content_in_the_last_leaf_is_detected() {
+    // The outcome of a transaction that tests a range of keys cannot be reconstructed.
+    for (tests_a_range, is_whole_leaf_stale) in [(false, true), (true, true), (true, false)] {
+        let backup = BackupFixture::without_repository();
+        let mut cluster =
+            Cluster::with_settings(versions::newest(), 1, backup.dir(), lagging_database(&[]));
+        let dir = cluster.members[0].data_dir.clone();
+        let gateway = Gateway::new(cluster.endpoint());
+        // Creates a key as Kubernetes does and commits it. Returns the database, and the offset of
+        // the value.
+        let create = |number: usize, value: &str| {
+            let key = encode_base64(format!("/k/{number}"));
+            let end =
+                encode_base64(if tests_a_range { format!("/k/{number}.") } else { String::new() });
+            let compare = json!({"key": key, "range_end": end, "target": "MOD", "mod_revision": 0});
+            let put = json!({"request_put": {"key": key, "value": encode_base64(value)}});
+            gateway.call("kv/txn", &json!({"compare": [compare], "success": [put]}));
+            gateway.call("maintenance/hash", &json!({}));
+            let database = fs::read(dir.join(DATABASE_PATH)).unwrap();
+            let offset = database.windows(value.len()).position(|it| it == value.as_bytes());
+            (database, offset.unwrap())
+        };
+        (0..29).for_each(|number| drop(create(number, &format!("value-{number}-end"))));
+        let (earlier, earlier_offset) = create(29, "value-29-end");
+        let (_, offset) = create(30, "the value of the last key");
+        let expected = revision_and_hash(&cluster);
+        cluster.kill();
+        if is_whole_leaf_stale {
+            // The first 8 bytes are the page ID.
+            let content = &earlier[earlier_offset / 4096 * 4096..][8..4096];
+            overwrite(&dir.join(DATABASE_PATH), (offset / 4096 * 4096 + 8) as u64, content);
+        } else {
+            overwrite(&dir.join(DATABASE_PATH), offset as u64, b"old");
+        }
+
+        let case = format!("range: {tests_a_range}, whole leaf: {is_whole_leaf_stale}");
+        let report = backup.run(&["inspect", dir.to_str().unwrap(), "--output=json"]);
+        assert_eq!(report.json()["findings"][0]["code"], "db.wal.conflict", "{case}");
+        report.assert_code(20);
+        let restored = RestoreOutcome::from_dir(&backup, &dir);
+        assert_eq!(restored.revision_and_hash(), expected, "{case}");
+        assert_eq!(restored.notice_codes("warning"), ["salvage.base"], "{case}");
+    }
+}
+
+#[test]
+fn inspect_recommends_etcd_if_it_keeps_more_than_a_replay() {
+    let mut backup = BackupFixture::new();
+    let mut cluster =
+        Cluster::with_settings(versions::newest(), 1, backup.dir(), lagging_database(&[]));
+    backup.use_cluster(&cluster);
+    put_keys(&cluster, "first", 10);
+    cluster.ctl(&["compact", "8", "--physical"]);
+    backup.save();
+    let read = json!({"request_range": {"key": encode_base64("/first/1"), "revision": 3}});
+    let put = json!({"request_put": {"key": encode_base64("/failed")}});
+    let _ = Gateway::new(cluster.endpoint()).send("kv/txn", &json!({"success": [read, put]}));
+    put_keys(&cluster, "second", 5);
+    cluster.kill();
+
+    let (advice, restore) = recommended_restore(&backup, &cluster.members[0].data_dir);
+    assert!(restore.is_none() && advice.contains("--force-new-cluster"), "{advice}");
+}
+
+#[test]
+fn startup_guide_shows_real_output() {
+    let KilledMember { backup, dir, .. } = KilledMember::new(BackupFixture::new());
+    zero_root_page(&dir);
+    let output = backup.run(&["inspect", dir.to_str().unwrap()]).assert_code(20);
+    assert_guide_shows("etcd-does-not-start.md", "Diagnose the data directory", &[&output]);
+}
+
+/// etcd exits at startup if it cannot decode a record, although every page is well-formed.
+#[test]
+fn an_undecodable_record_is_never_restored() {
+    let killed = KilledMember::new(BackupFixture::without_repository());
+    let backup = &killed.backup;
+    // The tag of the value gets an invalid wire type, or the number of an integer field.
+    for (tag, has_wal) in [(0x2f, true), (0x2f, false), (0x22, false)] {
+        let dir = killed.damaged_copy(|dir| {
+            let path = dir.join(DATABASE_PATH);
+            let bytes = fs::read(&path).unwrap();
+            // Create revision 9, mod revision 9 and version 1 precede the value.
+            let fields = b"\x10\x09\x18\x09\x20\x01\x2a";
+            for (offset, _) in bytes.windows(7).enumerate().filter(|(_, it)| it == fields) {
+                overwrite(&path, offset as u64 + 6, &[tag]);
+            }
+            if !has_wal {
+                remove_wal(dir);
+            }
+        });
+        let database = format!("{dir}/{DATABASE_PATH}");
+        backup.run(&["restore", "--file", &database, "--data-dir", "raw"]).assert_code(20);
+
+        let (advice, restore) = recommended_restore(backup, Path::new(&dir));
+        assert!(!advice.contains(wording("salvage.can-start")), "{advice}");
+        let receipt = restore.unwrap().assert_code(3).json();
+        let base = if has_wal { "empty" } else { "readable_records" };
+        assert_eq!(receipt["plan"]["salvage"]["base"], base, "{advice}");
+    }
+}
+
+/// Only a replay shows whether the transaction deleted the key, because its tombstone is compacted.
+#[test]
+fn a_stale_leaf_does_not_bring_back_a_deleted_key() {
+    let backup = BackupFixture::without_repository();
+    let mut cluster =
+        Cluster::with_settings(versions::newest(), 1, backup.dir(), lagging_database(&[]));
+    let dir = cluster.members[0].data_dir.clone();
+    let gateway = Gateway::new(cluster.endpoint());
+    let key = |number: usize| encode_base64(format!("/k/{number:02}"));
+    let put = |number| {
+        let value = encode_base64(format!("{number:0100}"));
+        gateway.call("kv/put", &json!({"key": key(number), "value": value}));
+    };
+    let commit = || {
+        gateway.call("maintenance/hash", &json!({}));
+        fs::read(dir.join(DATABASE_PATH)).unwrap()
+    };
+    let is_first_leaf = |page: &[u8]| page.windows(5).any(|it| it == b"/k/00");
+
+    (0..90).for_each(put);
+    let earlier = commit();
+    let compare = json!({"key": key(98), "range_end": key(99), "target": "MOD", "mod_revision": 0});
+    let delete = json!({"request_delete_range": {"key": key(1)}});
+    gateway.call("kv/txn", &json!({"compare": [compare], "success": [delete]}));
+    put(90);
+    cluster.ctl(&["compact", &cluster.revision().to_string(), "--physical"]);
+    commit();
+    put(91);
+    let current = commit();
+    cluster.kill();
+    assert_eq!(RestoreOutcome::from_dir(&backup, &dir).code, 0);
+
+    let stale = earlier.chunks(4096).find(|page| is_first_leaf(page)).unwrap();
+    for (page, _) in current.chunks(4096).enumerate().filter(|(_, page)| is_first_leaf(page)) {
+        // The first 8 bytes are the page ID.
+        overwrite(&dir.join(DATABASE_PATH), page as u64 * PAGE_BYTES + 8, &stale[8..]);
+    }
+    let restored = RestoreOutcome::from_dir(&backup, &dir);
+    assert_eq!((restored.code, restored.live_keys()), (3, 91), "{}", restored.salvage());
 }

@@ -33,8 +33,13 @@ fn replay_matches_older_etcd_versions() {
 }
 
 fn check_seeds(version: &EtcdVersion, count: usize) {
+    seeds(count).for_each(|seed| check_seed(version, seed));
+}
+
+/// Returns the seeds that the environment selects, or else the first `count`.
+pub(super) fn seeds(count: usize) -> impl Iterator<Item = u64> {
     let first = std::env::var("ETCDR_TEST_SEED").map_or(1, |seed| seed.parse().unwrap());
-    (first..).take(etcdr_tests::rounds(count)).for_each(|seed| check_seed(version, seed));
+    (first..).take(etcdr_tests::rounds(count))
 }
 
 fn check_seed(version: &EtcdVersion, seed: u64) {
@@ -111,7 +116,11 @@ fn run_history(
 }
 
 /// Starts a member, and checks that a login succeeds if and only if authentication is enabled.
-fn boot_and_log_in(version: &EtcdVersion, member: TestMember, has_auth: bool) -> Cluster {
+pub(super) fn boot_and_log_in(
+    version: &EtcdVersion,
+    member: TestMember,
+    has_auth: bool,
+) -> Cluster {
     let mut cluster = Cluster::from_members(version, vec![member], ClusterSettings::default());
     assert_eq!(Gateway::new(cluster.endpoint()).login("alice", PASSWORD).is_logged_in(), has_auth);
     if has_auth {
@@ -123,7 +132,10 @@ fn boot_and_log_in(version: &EtcdVersion, member: TestMember, has_auth: bool) ->
 /// Returns the records in the lease and auth buckets of a database.
 ///
 /// Password hashes are masked for etcd 3.4, which generates a new salt on every replay.
-fn lease_and_auth_records(database: &Path, version: &EtcdVersion) -> BTreeMap<String, String> {
+pub(super) fn lease_and_auth_records(
+    database: &Path,
+    version: &EtcdVersion,
+) -> BTreeMap<String, String> {
     const HASH_BYTES: usize = 60;
     let db = Db::open(LocalFile::open(database).unwrap()).unwrap();
     let mut records = BTreeMap::new();
