@@ -9,6 +9,11 @@ pub(crate) fn non_empty_variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
+/// Returns `true` if systemd's own variable forbids contacting the service manager.
+pub(crate) fn is_systemd_offline() -> bool {
+    non_empty_variable("SYSTEMD_OFFLINE").as_deref() == Some("1")
+}
+
 /// Returns the `ETCDR_*` and `ETCDCTL_*` variables that need trimming, with their trimmed values.
 ///
 /// Values that come from files often have surrounding spaces or newlines. Storage backend variables

@@ -3,6 +3,9 @@
 //! `-h` fits on two screens and shows a command's common flags with short descriptions. `--help`
 //! shows the full description, every flag and the examples, with the global flags last. clap's own
 //! long format is not used, because it fits only six flags on a screen.
+//!
+//! Both show only the first paragraph of a flag's doc comment. Further paragraphs appear in the man
+//! pages and in the generated reference, docs/cli.md.
 
 use clap::builder::{PossibleValue, StyledStr};
 use clap::{Arg, ArgAction, ArgGroup, Command, Id};
@@ -60,7 +63,7 @@ const RARELY_USED_FLAGS: [&str; 24] = [
 
 /// Additional flags that `-h` omits for commands whose help would otherwise exceed two screens, as
 /// (command, space-separated argument IDs).
-const RARELY_USED_FLAGS_BY_COMMAND: [(&str, &str); 3] = [
+const RARELY_USED_FLAGS_BY_COMMAND: [(&str, &str); 4] = [
     (
         "etcdr restore",
         "mark_compacted target_version snapshot_only initial_cluster_token \
@@ -72,6 +75,7 @@ const RARELY_USED_FLAGS_BY_COMMAND: [(&str, &str); 3] = [
         "snapshot_only defects shard target_version max_size max_memory max_time nice no_report \
          expect_prefix endpoints cacert cert key user",
     ),
+    ("etcdr recover", "manifests leases clients_stopped discard_v2_keys seed_revision"),
     ("etcdr undelete", "snapshot_only watch receipt recipient passphrase_file user"),
 ];
 

@@ -9,6 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
@@ -52,6 +53,14 @@ impl ProcessFilter {
             .filter(|pid| self.matches(*pid))
             .map(|pid| pid.as_raw_nonzero().get())
             .collect()
+    }
+
+    /// Returns the ID and the age of the matching process that started last.
+    #[must_use]
+    pub fn youngest(&self) -> Option<(i32, Duration)> {
+        let matching = other_process_ids().filter(|pid| self.matches(*pid));
+        let with_age = |pid: Pid| Some((pid.as_raw_nonzero().get(), process_age(pid)?));
+        matching.filter_map(with_age).min_by_key(|(_, age)| *age)
     }
 
     /// Sends SIGTERM to the matching processes.
@@ -137,6 +146,16 @@ fn read_command_line(pid: Pid) -> Vec<String> {
         let _ = file.take(MAX_COMMAND_LINE_BYTES).read_to_end(&mut bytes);
     }
     bytes.split(|byte| *byte == 0).map(|word| String::from_utf8_lossy(word).into_owned()).collect()
+}
+
+/// Returns the time since a process started. proc(5) gives the start as field 22, in hundredths of
+/// a second since boot.
+fn process_age(pid: Pid) -> Option<Duration> {
+    let stat = fs::read_to_string(proc_dir(pid).join("stat")).ok()?;
+    let ticks: u64 = stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()?;
+    let uptime = fs::read_to_string("/proc/uptime").ok()?;
+    let uptime = Duration::try_from_secs_f64(uptime.split(' ').next()?.parse().ok()?).ok()?;
+    Some(uptime.saturating_sub(Duration::from_millis(ticks.saturating_mul(10))))
 }
 
 /// Returns the device and inode numbers of a file.

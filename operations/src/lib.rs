@@ -92,6 +92,7 @@ mod recovery;
 mod setup;
 mod snapshots;
 mod support;
+pub mod systemd;
 
 pub use backup::{capture, host_files, import};
 pub use error::{Error, OperationKind};

@@ -104,7 +104,11 @@ def wipe(*hosts):
 class Host:
     def __init__(self, name):
         self.name = name
-        self.address = f"10.99.0.1{name[-1]}"
+
+    @property
+    def address(self):
+        file = OPERATOR / f"{self.name}.address"
+        return file.read_text() if file.exists() else f"10.99.0.1{self.name[-1]}"
 
     def __str__(self):
         return self.name

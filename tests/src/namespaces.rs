@@ -55,6 +55,7 @@ pub fn run_isolated(body: impl FnOnce()) {
     // The shell remains as PID 1 to reap orphans. When it exits, the kernel kills all remaining
     // processes.
     let script = r#"cp /etc/passwd /etc/group /etc/hosts "$2"
+        [ ! -d /etc/alternatives ] || cp -RP /etc/alternatives "$2"
         mount --bind "$2" /etc
         ip link set lo up
         "$0" --exact "$1" --include-ignored --nocapture

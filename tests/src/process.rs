@@ -132,6 +132,8 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default());
     command.env("AWS_EC2_METADATA_DISABLED", "true");
+    // The machine's own etcd unit is not part of any test.
+    command.env("SYSTEMD_OFFLINE", "1");
     command
 }
 

@@ -18,8 +18,18 @@ use crate::{output, text_wrap};
 #[derive(Debug, clap::Subcommand)]
 pub(in crate::commands) enum Command {
     /// Validate the configuration, and test etcd, storage, keys, clocks and restore
+    ///
+    /// Validates the file, then tests etcd (connection, permissions, members, alarms), the storage
+    /// backend (including conditional writes), clocks and keys, and checks that the decryption key
+    /// matches the current recipients. It exits with code 64 if the file is invalid, 1 if a check
+    /// fails, and 3 on warnings.
+    ///
+    /// The storage check tests whether you can list and read objects. It also writes and deletes a
+    /// small test object under `claims/_check/`. If you do not have permission to delete, the
+    /// command reports an error only if your configuration enables pruning.
     Check {
-        /// Only validate the file, without connecting to anything
+        /// Only validate the file, without connecting to anything or reading the files that it
+        /// names
         #[arg(long)]
         offline: bool,
     },
@@ -28,6 +38,10 @@ pub(in crate::commands) enum Command {
     /// Print the JSON Schema of the configuration file
     Schema,
     /// Print the effective configuration, including defaults
+    ///
+    /// Prints the configuration that an agent uses, with the defaults filled in. It also lists, on
+    /// stderr, any flags and environment variables that would override these settings when you run
+    /// a command.
     Show,
 }
 
@@ -85,6 +99,17 @@ async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
         Ok(settings) if !offline => {
             let instance = context::random_hex::<8>()?;
             report.checks = doctor::examine(&settings, &instance, &context::now).await;
+            let is_healthy = report.checks.iter().all(|check| {
+                !check.name.starts_with("etcd.")
+                    || check.result != Checked::Failed && check.name != "etcd.quorum"
+            });
+            if is_healthy && settings.config.has_etcd() && !crate::environment::is_systemd_offline()
+            {
+                let endpoint = &settings.config.etcd.endpoint;
+                etcdr_operations::systemd::bootstrap_note(endpoint, &super::agent::host_name())
+                    .iter()
+                    .for_each(output::print_notice);
+            }
         }
         Ok(_) => {}
     }

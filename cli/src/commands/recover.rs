@@ -4,11 +4,14 @@ mod render;
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Instant;
 
 use clap::ArgGroup;
 use etcdr_agent::admin::{Client, Credentials};
 use etcdr_operations::kubeadm::MANIFESTS;
-use etcdr_operations::recover::{self, Action, AgentFailure, Context, JoinOptions, Mode, Request};
+use etcdr_operations::recover::{
+    self, Action, AgentFailure, Context, JoinOptions, LeaseChoice, Mode, Options, Request,
+};
 use etcdr_operations::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::Selection;
@@ -25,15 +28,38 @@ use crate::{context, environment, output, scratch};
 
 /// The help heading of the flags for control planes with several hosts.
 const MULTIPLE_HOSTS_HEADING: &str = "Multiple hosts";
+const SYSTEMD_HEADING: &str = "etcd under systemd";
 
-/// Diagnose and recover a kubeadm control plane
+/// Diagnose and recover a kubeadm control plane or an etcd under systemd
 ///
-/// Run this as root on a control plane host. Without --yes, it changes nothing: it reports what is
+/// Run this as root on an etcd host. Without --yes, it changes nothing: it reports what is
 /// wrong, checks that the fix would work, and prints one command for each host.
 ///
 /// A restore verifies the source, stops etcd and the API server, replaces the data directory, and
 /// confirms that both serve the restored data. Nothing is deleted. To resume an interrupted
 /// recovery, run the same command again.
+///
+/// Exit codes:
+///
+/// - 0: The printed commands passed their checks, or the recovery succeeded and was confirmed.
+///
+/// - 1: A step failed or its outcome could not be confirmed, or the current keys fill the quota.
+///
+/// - 3: The cluster is healthy, a different action is recommended, you must choose a source, or a
+///   check failed; or the recovery was confirmed and follow-up tasks remain.
+///
+/// - 11: Another recovery is running on this host.
+///
+/// - 12: The API server would not be able to decrypt the source.
+///
+/// - 20: The source is corrupt.
+///
+/// - 21: Other members may be running; the cluster to join is the wrong one; a file is missing; the
+///   static pod manifest is not supported; there is nothing to undo; a declaration about clients is
+///   missing; or `--yes` was passed on a host whose etcd settings cannot be determined.
+///
+/// If a check fails, `recover` normally exits with code 3. With `--dry-run` or `--yes`, it exits
+/// with the code for the specific failure instead.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr recover
@@ -49,18 +75,74 @@ With multiple hosts, run --join on every other host, then restore the last one:
 pub(super) struct Args {
     /// Recovery point to restore. One of now, @TIME, @rREVISION, latest or a snapshot ID [default:
     /// the most recent intact data, local or backed up]
+    ///
+    /// Without this flag, etcdr chooses the source with the highest revision among this host's data
+    /// directory, the change archive and the snapshots, provided that they belong to one lineage.
+    /// It uses the database in the data directory only if every page is intact and the
+    /// `kube-system` namespace has the same UID as in the backups.
     #[arg(long, value_name = "NAME")]
     to: Option<SnapshotName>,
 
     /// Restore a copy of the database in this data directory
+    ///
+    /// When you restore from a data directory, etcdr also recovers the writes in the WAL, even if
+    /// the database is corrupt. A restore with `--from` or `--undo` does not need the repository.
     #[arg(long, value_name = "DIR")]
     from: Option<PathBuf>,
 
     /// Apply the changes
+    ///
+    /// For a restore on kubeadm, etcdr performs these steps in order:
+    ///
+    /// - Verifies the source, checks the available disk space, and tests that the keys in this
+    ///   host's `EncryptionConfiguration` can decrypt the stored values. If a value was encrypted
+    ///   by a KMS provider, etcdr checks only that the provider is configured.
+    ///
+    /// - Tries to save a snapshot of the current data, and continues with a warning if the snapshot
+    ///   fails.
+    ///
+    /// - Moves the static pod manifests for etcd and the API server to
+    ///   `/etc/kubernetes/etcdr-recovery`, restarts the kubelet, and stops etcd and the API server.
+    ///
+    /// - Restores the data into the directory that `etcd.yaml` mounts. The new revision is higher
+    ///   than any revision that clients have seen. The old data directory is moved aside, so
+    ///   nothing is deleted.
+    ///
+    /// - Starts etcd and checks its cluster ID, revision and data hash (HashKV). etcdr then starts
+    ///   the API server and waits until it is ready and can list Secrets.
+    ///
+    /// - Restarts the controller manager, the scheduler and the kubelet.
+    ///
+    /// - Tries to save a snapshot of the restored cluster.
+    ///
+    /// If the repository does not respond within four seconds, etcdr skips both snapshots, and does
+    /// not compare the WAL with the backups.
+    ///
+    /// `recover` records its progress in a journal, so that the next run can resume an interrupted
+    /// recovery. If you pass `--to`, `--from`, `--join` or `--undo`, the recovery resumes only if
+    /// the interrupted run used the same flag and value. On kubeadm, the journal is in the
+    /// `etcdr-recovery` directory, next to the static pod manifest directory.
+    ///
+    /// If the restore had already finished, repeating the command restores again, and `--undo`
+    /// reverts only that last run.
     #[arg(long)]
     yes: bool,
 
     /// Proceed even if the diagnosis recommends something else
+    ///
+    /// After a reset, a rollback or a split brain, the diagnosis counts the changes on each side:
+    ///
+    /// - The counts exclude revision bumps. After a compaction, they are estimates, because the
+    ///   records next to the break may be gone.
+    ///
+    /// - Without the decryption key, etcdr can compare a member with the backups only by its
+    ///   revision, its Raft index and the breaks that the backups record.
+    ///
+    /// - An empty Kubernetes cluster creates objects on its own, and these do not require a choice:
+    ///   everything in `kube-system`, `kube-public` and `kube-node-lease`; kinds that controllers
+    ///   create, such as Events, Pods and ReplicaSets; each namespace's built-in objects; and
+    ///   cluster-scoped objects other than Namespaces, PersistentVolumes and CRDs. If you created
+    ///   such objects yourself, they remain only in the old data directory.
     #[arg(long)]
     restore: bool,
 
@@ -69,18 +151,57 @@ pub(super) struct Args {
     undo: bool,
 
     /// Restore missing host files. Starts etcd if its manifest was missing and its data is intact
+    ///
+    /// When etcdr restores a host or joins it to a cluster, it also restores any missing host
+    /// files, such as certificates and static pod manifests. etcdr uses the most recent backup of
+    /// these files, and never overwrites a file that already exists. Of another host's files, it
+    /// restores only those that all hosts share, such as the CAs.
+    ///
+    /// If a unit's environment file contains only comments, etcdr renames it to `FILE.etcdr-before`
+    /// and restores the saved one.
     #[arg(long)]
     files: bool,
 
     /// Compact and defragment etcd, and disarm its NOSPACE alarm
+    ///
+    /// The command performs the same health checks as scheduled defragmentation, and it changes
+    /// nothing in etcd while a member is unreachable or a CORRUPT alarm is active. It works in
+    /// three steps:
+    ///
+    /// - etcdr compacts etcd to the current revision. If continuous backup is running, etcdr
+    ///   compacts only up to the last archived revision, so that no change is discarded before it
+    ///   is archived. However, if the change archive is unreachable or archiving has stopped, etcdr
+    ///   prints a warning and compacts to the current revision anyway.
+    ///
+    /// - etcdr defragments the members one at a time, ending with the leader.
+    ///
+    /// - etcdr disarms the alarm if every member's database is now far enough below the quota. The
+    ///   required margin is 16 MiB or 10% of the quota, whichever is smaller.
+    ///
+    /// After you reclaim space, the Kubernetes API server may log one failed compaction before it
+    /// continues normally.
     #[arg(long)]
     reclaim_space: bool,
 
     /// Run all checks and list the steps, even if the cluster is healthy
+    ///
+    /// The preview also shows which objects would be removed or brought back. You get the same
+    /// preview when you select the source with `--to`, `--from` or `--undo`. The list of objects
+    /// requires a repository.
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
 
     /// Directory of the static pod manifests
+    ///
+    /// `etcdr recover` reads the static pod manifests `etcd.yaml` and `kube-apiserver.yaml` from
+    /// the `--manifests` directory, or else etcd's systemd unit. It ignores systemd if
+    /// `SYSTEMD_OFFLINE` is `1`.
+    ///
+    /// During the restore, etcdr adds `--initial-cluster-state=existing` to the static pod manifest
+    /// `etcd.yaml`, so that etcd does not start an empty cluster if the data is lost again. If the
+    /// manifest does not list each flag on its own line, etcdr rewrites the manifest as JSON and
+    /// keeps the original as `/etc/kubernetes/etcdr-recovery/etcd.before.yaml`. `recover` refuses
+    /// to run if `etcd.yaml` uses `--config-file`.
     #[arg(long, value_name = "DIR", default_value = MANIFESTS)]
     manifests: PathBuf,
 
@@ -88,20 +209,78 @@ pub(super) struct Args {
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
+    /// systemd unit that runs etcd [default: detected]
+    ///
+    /// etcdr reads the member's settings from the unit, its drop-ins, its environment files and
+    /// etcd's `--config-file`. If several units run etcd, select one with `--unit`.
+    ///
+    /// If etcd does not exit within 15 seconds of the stop, etcdr kills it.
+    ///
+    /// etcdr gives the data directory to the unit's user, and enables the unit. It does not edit
+    /// your files, but adds drop-ins:
+    ///
+    /// - `/etc/systemd/system/etcd.service.d/zz-etcdr-hold.conf`: While etcd is held down, it does
+    ///   not start, even after a reboot.
+    ///
+    /// - `/run/systemd/system/etcd.service.d/zz-etcdr-join.conf`: During a join, etcd starts as a
+    ///   new member.
+    ///
+    /// - `/etc/systemd/system/etcd.service.d/etcdr-require-data.conf`: After a recovery, etcd fails
+    ///   to start without data, instead of forming an empty cluster.
+    ///
+    /// The journal is in `/var/lib/etcdr-recovery`.
+    ///
+    /// Update `etcdr-require-data.conf` if you move the data directory, and remove it before you
+    /// add the member by other means. `etcdr config check` prints the command that adds it to a
+    /// healthy cluster.
+    #[arg(long, value_name = "NAME", help_heading = SYSTEMD_HEADING)]
+    #[arg(value_parser = parse_unit_name)]
+    unit: Option<String>,
+
+    /// Keep or drop the leased keys of an older source
+    #[arg(long, value_name = "CHOICE", help_heading = SYSTEMD_HEADING)]
+    #[arg(value_parser = ["keep", "drop"])]
+    leases: Option<String>,
+
+    /// Confirm that every kube-apiserver, or with --leases drop every lease holder, is stopped
+    #[arg(long, help_heading = SYSTEMD_HEADING)]
+    clients_stopped: bool,
+
+    /// Accept that the restore loses the cluster's v2 keys
+    #[arg(long, help_heading = SYSTEMD_HEADING)]
+    discard_v2_keys: bool,
+
     /// Rejoin the cluster at URL as a new member, replacing this host's member
+    ///
+    /// etcdr removes the old member from the cluster, moves the old data aside, and adds the host
+    /// back as a learner. Once the learner has caught up, etcdr promotes it to a voting member. If
+    /// the host's Node was deleted, etcdr gives the new Node the control-plane label and taint of
+    /// the other hosts. etcdr refuses to replace a member if the remaining members would lose
+    /// quorum.
     #[arg(long, value_name = "URL", help_heading = MULTIPLE_HOSTS_HEADING)]
     join: Option<String>,
 
     /// With --join: stop etcd and the API server now, and wait for the restored cluster
+    ///
+    /// With `--wait`, a host waits up to 12 hours for the restored cluster to start. The waiting
+    /// hosts then join one at a time. To cancel the wait, press Ctrl-C and then run
+    /// `etcdr recover --undo --yes`.
     #[arg(long, requires = "join", help_heading = MULTIPLE_HOSTS_HEADING)]
     wait: bool,
 
     /// With --join: latest revision of the host being restored; it identifies the restored cluster
+    ///
+    /// Without this flag, a waiting host identifies the restored cluster by three properties: the
+    /// cluster has the same `kube-system` UID as before, has a new cluster ID, and does not list
+    /// the waiting host as a member.
     #[arg(long, value_name = "REVISION", requires = "join", help_heading = MULTIPLE_HOSTS_HEADING)]
     #[arg(value_parser = clap::value_parser!(i64).range(0..))]
     seed_revision: Option<i64>,
 
     /// With --join: join even if this host has writes that the cluster lacks
+    ///
+    /// Before it discards the writes of a running member, etcdr tries to save a snapshot of that
+    /// member. The old data directory is kept too.
     #[arg(long, requires = "join", help_heading = MULTIPLE_HOSTS_HEADING)]
     rollback: bool,
 
@@ -114,6 +293,11 @@ pub(super) struct Args {
     give_up: Vec<String>,
 
     /// Only stop etcd and the API server on this host
+    ///
+    /// etcdr also records the stop in the repository, provided that the host has write access (and
+    /// the signing key, if signatures are required). For the next 12 hours, this record confirms
+    /// that the host has stopped. If all of the other hosts have recorded their stops, you can
+    /// restore without `--others-stopped`.
     #[arg(long, help_heading = MULTIPLE_HOSTS_HEADING)]
     stop: bool,
 }
@@ -130,6 +314,8 @@ impl Args {
     }
 
     pub(super) async fn run(mut self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
+        let started = Instant::now();
+        recover::skip_unresponsive_primary(&self.action(), &global.settings).await;
         let name = self.to.clone().unwrap_or(SnapshotName::now());
         let selected = RecoveryPointLookup::new(global, MomentFlags::default())
             .select_repository(&name)
@@ -137,6 +323,7 @@ impl Args {
         let global = &selected.global;
         self.to = self.to.and(Some(selected.value));
 
+        let options = self.systemd_options();
         let request = self.into_request(global)?;
         let agent_address = &global.settings.config.agent.admin.listen;
         let save_with_agent = || save_snapshot_via_agent(agent_address.clone()).boxed_local();
@@ -151,10 +338,11 @@ impl Args {
             on_event: &render::print_recovery_event,
             stop,
         };
-        let (outcome, situation) = recover::run_with_diagnosis(&request, &context).await?;
+        let (outcome, verdict) = recover::run_with_options(&request, &options, &context).await?;
 
         let mut report = outcome.report;
         if outcome.is_executed {
+            report.milliseconds = started.elapsed().as_millis().try_into().ok();
             let undo = outcome.undo_command;
             output::print(global.output, report, |report| {
                 render::render_recovery_result(report, undo.as_deref())
@@ -173,13 +361,26 @@ impl Args {
         }
 
         output::print(global.output, report, |report| {
-            render::render_recovery_preview(report, situation)
+            render::render_recovery_preview(report, verdict)
         })?;
         outcome.warning.iter().for_each(output::print_notice);
         outcome.failure.map_or(Ok(outcome.code), |error| Err(error.into()))
     }
 
-    fn into_request(self, global: &Global) -> Result<Request> {
+    fn systemd_options(&self) -> Options {
+        let mut options = Options::default();
+        options.unit.clone_from(&self.unit);
+        options.ignores_systemd = environment::is_systemd_offline();
+        options.leases = self
+            .leases
+            .as_deref()
+            .map(|choice| if choice == "drop" { LeaseChoice::Drop } else { LeaseChoice::Keep });
+        options.clients_stopped = self.clients_stopped;
+        options.discard_v2_keys = self.discard_v2_keys;
+        options
+    }
+
+    fn action(&self) -> Action {
         let options = JoinOptions {
             wait: self.wait,
             seed_revision: self.seed_revision.map(Revision),
@@ -187,14 +388,18 @@ impl Args {
         };
         // clap allows at most one of these.
         let actions = [
-            self.to.map(Action::RestoreBackup),
-            self.from.map(Action::RestoreDirectory),
-            self.join.map(|url| Action::Join(url, options)),
+            self.to.clone().map(Action::RestoreBackup),
+            self.from.clone().map(Action::RestoreDirectory),
+            self.join.clone().map(|url| Action::Join(url, options)),
             self.undo.then_some(Action::Undo),
             self.files.then_some(Action::RestoreFiles),
             self.reclaim_space.then_some(Action::ReclaimSpace),
             self.stop.then_some(Action::Stop),
         ];
+        actions.into_iter().flatten().next().unwrap_or_default()
+    }
+
+    fn into_request(self, global: &Global) -> Result<Request> {
         let mode = match (self.yes, self.dry_run) {
             (true, _) => Mode::Execute,
             (false, true) => Mode::DryRun,
@@ -203,7 +408,7 @@ impl Args {
 
         let global_arguments = global.to_arguments().into_iter();
         Ok(Request {
-            action: actions.into_iter().flatten().next().unwrap_or_default(),
+            action: self.action(),
             mode,
             force: self.restore,
             give_up: self.give_up,
@@ -213,6 +418,13 @@ impl Args {
             global_arguments: global_arguments.map(|word| word.display().to_string()).collect(),
         })
     }
+}
+
+fn parse_unit_name(text: &str) -> Result<String, &'static str> {
+    let is_valid = |it: char| it.is_ascii_alphanumeric() || ":-_.@".contains(it);
+    (!text.is_empty() && text.chars().all(is_valid))
+        .then(|| text.to_owned())
+        .ok_or("expected the name of a unit, such as etcd.service")
 }
 
 /// Requests a snapshot from the agent at `address`, and returns the notices of the save.

@@ -18,7 +18,7 @@ use etcdr_operations::restore::{self, Fallback, OpenedSource, PlannedRestore};
 use etcdr_operations::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::{Bump, RestoreOptions};
-use etcdr_schemas::report::{History, RestorePlan, Salvage, SalvageBase};
+use etcdr_schemas::report::{History, RestorePlan, Salvage, SalvageBase, WithAssumptions};
 use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind, Revision, TargetVersion};
 use tokio::time::Instant;
 
@@ -41,6 +41,14 @@ use targets::{RestoreMembership, TargetFlags};
 /// which moves it aside.
 ///
 /// A receipt next to each data directory records what was done and how to start etcd.
+///
+/// If you restore each member on its own host, pass the same `--initial-cluster`,
+/// `--initial-cluster-token`, `--bump-revision N` and exclusion flags on every host. Do not rely on
+/// the default token and revision bump, because they can differ from one run to the next.
+///
+/// When you restore the first member, etcdr prints the complete command for each of the other
+/// members (the `member_commands` field of the restore plan). These commands refer to the snapshot
+/// by its ID instead of `latest`, and use absolute paths for the repository and any other files.
 #[derive(Debug, clap::Args)]
 #[command(group = ArgGroup::new("where").args(["data_dir", "all_members"]).required(true))]
 #[command(group = ArgGroup::new("what").args(["snapshot", "file"]).required(true))]
@@ -56,6 +64,43 @@ pub(super) struct Args {
     /// Recovery point to restore, such as latest, now or @TIME. Also accepts latest~N, a snapshot
     /// ID or a unique part of one, and @rREVISION. With a change archive, now, @TIME and @rREVISION
     /// select an exact point in time
+    ///
+    /// For a point in time:
+    ///
+    /// - Timestamps record when the agent received each change, according to the agent's clock.
+    ///
+    /// - Users, roles and the authentication setting come from the snapshot that the restore starts
+    ///   from.
+    ///
+    /// - During a restore, etcdr builds a temporary database next to the target directory, and
+    ///   deletes that database afterward. `--dry-run`, `verify` and `inspect` build the temporary
+    ///   database in `TMPDIR` instead, and `drill` builds it in the drill's sandbox.
+    ///
+    /// - Leases are restored with their original TTLs. Because etcd's watch API does not report
+    ///   TTLs, the agent looks up the TTL of each new lease separately, within about a second. A
+    ///   lease that had already ended gets a TTL of 60 seconds (`pitr.lease_ended`). A lease whose
+    ///   TTL was never recorded gets the longest known TTL, at least 1 hour
+    ///   (`pitr.lease_ttl_unknown`).
+    ///
+    /// After a break, the agents start a new timeline, and the changes from before the break stay
+    /// in the previous one. A time before the break still selects the data at that time.
+    ///
+    /// If you ask for a revision that was discarded, etcdr exits with code 21 and prints the name
+    /// that selects it, such as `@r190309@cdf818194e3a8c32-0000`. If etcdr cannot compare both
+    /// sides, it uses the earlier side and prints the name of the later one.
+    ///
+    /// A restore that raises the revision but keeps the cluster ID counts as a rollback, unless
+    /// etcdr can prove that it lost nothing or it follows another rollback within a day.
+    ///
+    /// Restoring to a point within a gap has two limitations:
+    ///
+    /// - You must specify a revision rather than a time, because etcdr has no timestamps for the
+    ///   changes in the gap.
+    ///
+    /// - Some leases may lose their original TTL, because etcdr reads the TTLs from the first
+    ///   snapshot after the gap. A lease that was active at your recovery point may have expired or
+    ///   been revoked before that snapshot was taken. If such a lease has keys attached, etcdr
+    ///   restores it with a TTL of 60 seconds.
     #[arg(value_name = "NAME")]
     snapshot: Option<SnapshotName>,
 
@@ -71,6 +116,11 @@ pub(super) struct Args {
 
     /// How far to bump the revision. With `auto`, it ends up above the cluster's highest known
     /// revision. N adds N and requires --mark-compacted, and 0 leaves it unchanged
+    ///
+    /// By default (`--bump-revision auto`), etcdr raises the revision above the highest revision
+    /// that the repository has recorded for this cluster, and marks all earlier revisions as
+    /// compacted. This forces watchers and Kubernetes informers to relist instead of keeping a
+    /// stale cache.
     #[arg(long, value_name = "auto|N|0", default_value = "auto")]
     #[arg(value_parser = parse_revision_bump)]
     bump_revision: Bump,
@@ -80,18 +130,90 @@ pub(super) struct Args {
     mark_compacted: bool,
 
     /// etcd minor version that will run on the restored data [default: compatible with 3.4 to 3.7]
+    ///
+    /// etcdr rejects a snapshot whose storage version or cluster version is above 3.7, because it
+    /// does not support that format.
+    ///
+    /// To make the data compatible with the target version, etcdr makes the same changes as an etcd
+    /// downgrade:
+    ///
+    /// - If the target version is older than 3.6, etcdr removes the `storageVersion` field.
+    ///
+    /// - If the target version is 3.6 or later and `storageVersion` is higher than the target,
+    ///   etcdr sets the field to the target version.
+    ///
+    /// - If the recorded cluster version is higher than the target version, etcdr removes the
+    ///   recorded version.
+    ///
+    /// - If a downgrade is pending, etcdr cancels it.
+    ///
+    /// Unlike an etcd downgrade, this conversion does not need to check the WAL for entries from a
+    /// newer version, because a restored member starts with a new WAL.
     #[arg(long, value_name = "3.x")]
     target_version: Option<TargetVersion>,
 
     /// Show the plan without changing anything
+    ///
+    /// The dry run also compares the backup that you are restoring with the latest recovery point
+    /// in the repository. The plan's `comparison` field shows how many objects the restore would
+    /// remove, bring back or change, grouped by kind and namespace.
+    ///
+    /// The dry-run comparison takes `--exclude-prefix` and `--only-prefix` into account, but
+    /// ignores the other exclusion flags. If etcdr cannot read one of the two backups that it
+    /// compares, it prints a note instead of the comparison.
     #[arg(long)]
     dry_run: bool,
 
     /// Move an existing data directory aside
+    ///
+    /// The output shows the new location of the old data and the command that moves it back
+    /// (`undo_command`). Before it moves the old data, etcdr records the original path, the time
+    /// and the undo instructions in a text file. The file's path is the new location of the old
+    /// data followed by `.etcdr-receipt.txt`.
+    ///
+    /// The restore fails if etcd is still using the directory. To detect a running etcd, the
+    /// command looks for the locks that etcd holds on its database and WAL files. If you pass
+    /// `--wal-dir`, it checks that directory for locks too.
+    ///
+    /// etcdr keeps the database locked while it swaps the old and new directories, so an etcd
+    /// process that starts during the swap has to wait. If any process has opened one of the old
+    /// files, etcdr undoes the swap and exits with code 11. etcdr can detect open files only on the
+    /// local host, not on other clients of a network file system.
+    ///
+    /// etcdr replaces the data atomically if all of the member's data is in one directory and the
+    /// file system supports `RENAME_EXCHANGE` (ext4, XFS, Btrfs, tmpfs). In that case, the data
+    /// directory always contains either the old data or the new data, even if etcdr is killed.
+    /// Otherwise, for example with a separate WAL directory, there is a brief period in which it
+    /// contains neither.
+    ///
+    /// The data directory can be a symbolic link or a mount point, and so can its subdirectories
+    /// `member`, `member/snap` and `member/wal`. etcdr keeps the link or mount point, and replaces
+    /// only the files in the directory. The old files move to a `.etcdr-moved-…` subdirectory. If
+    /// anything else is mounted below the data directory, even with a bind mount, the restore
+    /// fails.
+    ///
+    /// New files get the owner, mode, ACL and SELinux label of the files that they replace, and new
+    /// directories get all extended attributes of the old directories. If etcdr does not have
+    /// permission to set these attributes, it prints a warning with the command that you need to
+    /// run. If there are no old files to replace, the new files belong to the current user, and the
+    /// restore receipt includes a `chown` command to change the owner.
     #[arg(long)]
     replace: bool,
 
     /// Use the previous snapshot if this one is damaged; a warning reports the fallback
+    ///
+    /// If etcdr skips a corrupt snapshot, it prints the name of that snapshot and exits with code
+    /// 3.
+    ///
+    /// For a point in time:
+    ///
+    /// - If the base snapshot is corrupt, the restore starts from another snapshot and replays the
+    ///   changes made after that snapshot.
+    ///
+    /// - If a segment is corrupt, the restore uses another copy of the same changes if one exists.
+    ///   The last few minutes of changes are stored twice. If there is no other copy, add
+    ///   `--fallback`. etcdr then restores the last state before the corrupt segment if you asked
+    ///   for `now`, and otherwise the last snapshot before your recovery point.
     #[arg(long, conflicts_with = "file")]
     fallback: bool,
 
@@ -244,8 +366,8 @@ impl Args {
             }
 
             let notices = report.notices();
-            output::print(global.output, report, |plan| {
-                render::render_restore_plan(plan, self.replace)
+            output::print(global.output, WithAssumptions::new(report, &notices), |plan| {
+                render::render_restore_plan(&plan.report, self.replace)
             })?;
             // Print the notices last, so that the steps do not scroll them off the screen.
             print_new_notices(&notices);
@@ -261,12 +383,16 @@ impl Args {
         let notices = receipt.plan.notices();
         output::print_notices(notices.get(printed.len()..).unwrap_or_default(), global.quiet);
 
+        output::print_notices(unit_note(&receipt.plan).as_slice(), global.quiet);
+
         if self.like_etcdutl && !global.quiet {
             for member in &receipt.plan.members {
                 output::print_stderr(format!("added member {} {}", member.id, member.name));
             }
         }
-        output::print(global.output, receipt, render::render_receipt)?;
+        output::print(global.output, WithAssumptions::new(receipt, &notices), |receipt| {
+            render::render_receipt(&receipt.report)
+        })?;
         Ok(if self.like_etcdutl { ExitCode::Done } else { exit_code::of_notices(&notices) })
     }
 
@@ -380,6 +506,16 @@ impl Args {
 /// its revision, which a rollback reuses.
 fn pinned_source_name(label: &str, built: Option<&BuiltMoment>) -> String {
     built.map_or_else(|| label.to_owned(), |built| built.found.pinned_name())
+}
+
+/// Returns a note if this host's systemd unit would not start on the one member that was written.
+fn unit_note(plan: &RestorePlan) -> Option<Notice> {
+    let written: Vec<_> = plan.members.iter().filter(|it| it.data_dir.is_some()).collect();
+    let [member] = written[..] else { return None };
+    let data_dir =
+        member.data_dir.as_deref().filter(|_| !crate::environment::is_systemd_offline())?;
+    let wal_dir = member.wal_dir.as_deref().map(Path::new);
+    etcdr_operations::systemd::restore_note(data_dir.as_ref(), wal_dir, &super::agent::host_name())
 }
 
 /// Returns `true` if the replay left the source's data as it was.

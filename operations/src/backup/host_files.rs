@@ -17,6 +17,7 @@ use etcdr_schemas::{ClusterName, Message, Notice, NoticeKind, Sha256Digest, Snap
 use tokio::task::spawn_blocking;
 
 use crate::kubernetes::kubeadm::{API_SERVER, StaticPod};
+use crate::systemd::{Unit, UnitFiles};
 
 pub mod coverage;
 
@@ -53,7 +54,8 @@ pub(crate) struct CollectedHostFiles {
 /// Reads the given files, and the given directories recursively.
 ///
 /// If they include the API server's static pod manifest, the files named in its flags are read too,
-/// because the encryption configuration has no fixed path.
+/// because the encryption configuration has no fixed path. If they include etcd's systemd unit, so
+/// are its drop-ins, settings and certificates.
 pub(crate) fn collect(paths: &[PathBuf]) -> CollectedHostFiles {
     let paths = paths.to_vec();
     let read = move |_: &Path| Ok(read_all(&paths));
@@ -73,6 +75,14 @@ fn read_all(paths: &[PathBuf]) -> CollectedHostFiles {
     let api_server = collected.files.values().find(|file| file.path.ends_with(API_SERVER));
     let api_server = api_server.and_then(StaticPod::from_host_file);
     for path in api_server.iter().flat_map(StaticPod::referenced_files) {
+        collected.add_path_or_warn(&path, fs::metadata(&path));
+    }
+
+    let host_name = host_name().unwrap_or_default();
+    let names = collected.files.keys().filter_map(|path| path.file_name()?.to_str());
+    let units = names.filter(|name| name.ends_with(".service"));
+    let units = units.filter_map(|name| Unit::read(name, &UnitFiles::on_disk(&host_name)).ok()?);
+    for path in units.flat_map(|unit| unit.files()).collect::<Vec<_>>() {
         collected.add_path_or_warn(&path, fs::metadata(&path));
     }
 

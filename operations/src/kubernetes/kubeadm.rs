@@ -3,6 +3,7 @@
 //! etcd and the API server run as static pods, whose manifests specify the data directory, the keys
 //! and the addresses.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -96,13 +97,12 @@ impl Host {
     /// Returns the `--initial-cluster` value for a cluster of only this member.
     #[must_use]
     pub fn single_member_initial_cluster(&self) -> String {
-        let urls = self.peer_urls.split(',').map(|url| format!("{}={url}", self.name));
-        urls.collect::<Vec<_>>().join(",")
+        format_initial_cluster(&self.name, &self.peer_urls)
     }
 
     /// Returns `true` if `member` has one of this host's peer URLs.
     pub(crate) fn runs_member(&self, member: &Member) -> bool {
-        self.peer_urls.split(',').any(|host_url| member.peer_urls.iter().any(|url| url == host_url))
+        has_any_peer_url(member, &self.peer_urls)
     }
 
     /// Returns the client URL at which other hosts can reach this member.
@@ -134,20 +134,8 @@ impl Host {
     /// port. The list may be outdated, and has no IDs.
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
-        let endpoint = self.connect_options().endpoint;
-        let port = endpoint.rsplit_once(':').map_or("2379", |(_, port)| port);
-        let parse_member = |pair: &str| {
-            let (name, url) = pair.split_once('=')?;
-            Some(Member {
-                id: MemberId(0),
-                name: name.to_owned(),
-                peer_urls: vec![url.to_owned()],
-                client_urls: vec![format!("{}:{port}", url.rsplit_once(':')?.0)],
-                learner: false,
-            })
-        };
         let pairs = self.etcd.flag("initial-cluster").unwrap_or_default();
-        pairs.split(',').filter_map(parse_member).collect()
+        parse_initial_cluster(pairs, &self.connect_options().endpoint)
     }
 
     fn static_pods(&self) -> impl Iterator<Item = &StaticPod> {
@@ -187,17 +175,26 @@ impl Host {
         self.api_server.as_ref()?.host_path_from_flag("encryption-provider-config")
     }
 
-    /// Returns the missing files among those referenced by the flags of etcd and the API server.
+    /// Returns the files that etcd or the API server needs, and that are certain to be missing.
     #[must_use]
     pub fn missing_files(&self) -> Vec<PathBuf> {
         let mut missing: Vec<_> = self
             .static_pods()
-            .flat_map(StaticPod::referenced_files)
-            .filter(|file| !file.exists())
+            .flat_map(StaticPod::required_files)
+            .filter(|file| file.try_exists().is_ok_and(|exists| !exists))
             .collect();
         missing.sort();
         missing.dedup();
         missing
+    }
+
+    /// Returns the existing files that must be identical on every control-plane host.
+    pub(crate) fn shared_files(&self) -> Vec<PathBuf> {
+        let files = self.static_pods().flat_map(StaticPod::referenced_files);
+        let with_key =
+            |file: PathBuf| [is_authority(&file).then(|| file.with_extension("key")), Some(file)];
+        let files = files.filter(|file| is_shared_across_hosts(file)).flat_map(with_key).flatten();
+        files.filter(|file| file.exists()).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// Returns a filter that matches the etcd process that uses this data directory or this
@@ -233,8 +230,34 @@ impl Host {
     }
 }
 
+/// Returns the value of `--initial-cluster` for one member with comma-separated `peer_urls`.
+pub(crate) fn format_initial_cluster(name: &str, peer_urls: &str) -> String {
+    peer_urls.split(',').map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",")
+}
+
+/// Returns `true` if `member` has one of the comma-separated `peer_urls`.
+pub(crate) fn has_any_peer_url(member: &Member, peer_urls: &str) -> bool {
+    peer_urls.split(',').any(|wanted| member.peer_urls.iter().any(|url| url == wanted))
+}
+
+/// Returns the members in a value of `--initial-cluster`, with the client port of `endpoint`.
+pub(crate) fn parse_initial_cluster(pairs: &str, endpoint: &str) -> Vec<Member> {
+    let port = endpoint.rsplit_once(':').map_or("2379", |(_, port)| port);
+    let parse_member = |pair: &str| {
+        let (name, url) = pair.split_once('=')?;
+        Some(Member {
+            id: MemberId(0),
+            name: name.to_owned(),
+            peer_urls: vec![url.to_owned()],
+            client_urls: vec![format!("{}:{port}", url.rsplit_once(':')?.0)],
+            learner: false,
+        })
+    };
+    pairs.split(',').filter_map(parse_member).collect()
+}
+
 /// Parses one of etcd's listen URLs, whose host is an IP address or `localhost`.
-fn parse_listen_address(url: &str) -> Option<SocketAddr> {
+pub(crate) fn parse_listen_address(url: &str) -> Option<SocketAddr> {
     let (_, address) = url.trim_end_matches('/').split_once("://")?;
     address.replace("localhost", &Ipv4Addr::LOCALHOST.to_string()).parse().ok()
 }

@@ -450,7 +450,8 @@ impl Members {
     /// Queries a member's state. An error is converted to text, because it is only stored and
     /// displayed.
     async fn query_state(&self, member: &Member) -> Result<MemberState, String> {
-        let reached = capture::health::probe_member(member, &self.connect_options).await;
+        let reached =
+            capture::health::probe_member(member, &self.connect_options, ETCD_QUERY_TIMEOUT).await;
         reached.map(|reached| state_from_status(reached.status)).map_err(|error| error.to_string())
     }
 

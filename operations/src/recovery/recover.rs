@@ -1,4 +1,4 @@
-//! Recovers the control plane of a kubeadm host, and prints the steps for other hosts.
+//! Recovers a kubeadm control plane or an etcd under systemd, and prints the steps for other hosts.
 //!
 //! ```text
 //! probe ─▶ diagnose ─▶ plan ─▶ preflight ─▶ execute ─▶ confirm
@@ -15,7 +15,9 @@ pub use crate::snapshots::resolve::DATABASE;
 
 // Inputs and shared types.
 mod context;
+mod durable;
 mod error;
+mod member;
 mod request;
 mod split;
 mod steps;
@@ -25,6 +27,7 @@ mod wait;
 mod backups;
 mod comparison;
 mod declarations;
+mod deleted;
 mod facts;
 mod files;
 mod health;
@@ -32,6 +35,8 @@ mod local;
 mod members;
 mod probe;
 mod replay;
+mod startup;
+mod unit_probe;
 
 // Decisions and their descriptions.
 mod advice;
@@ -46,6 +51,7 @@ mod target;
 // Preflight, execution and confirmation.
 mod api_server;
 mod checklist;
+mod clients;
 mod components;
 mod confirm;
 mod encryption;
@@ -53,19 +59,24 @@ mod execute;
 mod host_control;
 mod join;
 mod journal;
+mod node_role;
 mod preflight;
 mod restore;
 mod save;
+mod service;
 mod space;
+mod unfinished;
+mod unit_control;
 
 mod deprecated;
 #[cfg(test)]
 mod tests;
 
+pub use backups::skip_unresponsive_primary;
 pub use context::{AgentFailure, Context, Event, NewFile, SaveWithAgent};
 #[expect(deprecated, reason = "kept for compatibility")]
 pub use deprecated::{Answer, Etcd, Members, Survey, advice, checklist, end_kubelet};
-pub use diagnosis::Situation;
+pub use diagnosis::{Situation, Verdict};
 pub(crate) use error::NOTHING_DELETED_NOTE;
 pub use error::RecoverError;
 pub use files::SavedFiles;
@@ -73,14 +84,16 @@ pub use health::MIN_FREE_BYTES;
 pub use host_control::Recovery;
 pub use journal::{Journal, Origin, RecoveryPhase, receipt};
 pub use local::{WalReplay, database_in, databases, revision_of};
-pub use request::{Action, JoinOptions, Mode, Request};
+pub use request::{Action, JoinOptions, LeaseChoice, Mode, Options, Request};
 pub(crate) use wait::POD_START_STOP_TIMEOUT;
 
 use advice::RecoveryAdviser;
+use clients::ClientImpact;
 use execute::RecoveryRun;
 use facts::RecoveryFacts;
 use plan::{RecoveryPlan, RecoveryTask, RestoreSource, TaskObjection};
 use steps::StepRecorder;
+use unfinished::UnfinishedRecovery;
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
@@ -121,22 +134,67 @@ pub async fn run_with_diagnosis(
     request: &Request,
     context: &Context<'_>,
 ) -> Result<(Outcome, Situation), Error> {
-    let recovery = Recovery::new(&request.manifests);
-    let facts = Box::pin(probe::gather_facts(request, context, &recovery)).await?;
-    let plan = plan::plan_recovery(request, &facts)?;
-    let situation = plan.situation;
-    let report = findings::build_diagnosis_report(&facts, situation);
+    let (outcome, (situation, _)) = diagnose_and_run(request, &Options::default(), context).await?;
+    Ok((outcome, situation))
+}
 
-    let is_supported = facts.kubeadm_host.is_some()
+/// Like [`run`], with the options for a systemd host. Also returns the [`Verdict`].
+///
+/// # Errors
+/// Returns the same errors as [`run`].
+pub async fn run_with_options(
+    request: &Request,
+    options: &Options,
+    context: &Context<'_>,
+) -> Result<(Outcome, Verdict), Error> {
+    let (outcome, (_, verdict)) = diagnose_and_run(request, options, context).await?;
+    Ok((outcome, verdict))
+}
+
+async fn diagnose_and_run(
+    request: &Request,
+    options: &Options,
+    context: &Context<'_>,
+) -> Result<(Outcome, (Situation, Verdict)), Error> {
+    let mut request = request.clone();
+    let unit = options.unit.iter().map(|unit| format!("{}{unit}", request::UNIT_ARGUMENT_PREFIX));
+    request.global_arguments.extend(unit);
+    let request = &request;
+
+    let (facts, recovery) = Box::pin(probe::gather_facts(request, options, context)).await?;
+    let plan = plan::plan_recovery(request, &facts)?;
+    let diagnosis = (plan.situation, plan.verdict);
+    let mut report = findings::build_diagnosis_report(&facts, plan.verdict);
+    let repetition = instructions::repetition_instruction(request, &facts);
+    report.found.extend(repetition.iter().map(|it| format!("{} {}", it.why, it.commands.concat())));
+
+    let is_supported = facts.member.is_some()
         || matches!(plan.task, RecoveryTask::RestoreHostFiles | RecoveryTask::ReclaimSpace);
     if request.mode != Mode::Execute || plan.objection.is_some() || !is_supported {
-        let mut outcome = Box::pin(preview_plan(request, context, &facts, plan, report)).await;
+        let mut outcome =
+            Box::pin(preview_plan(request, options, context, &facts, plan, report)).await;
         if request.mode == Mode::Execute && !is_supported {
             outcome.code = ExitCode::NotCovered;
         }
-        return Ok((outcome, situation));
+        return Ok((outcome, diagnosis));
     }
 
+    let execution = execute_plan(request, options, context, &facts, &recovery, plan.task, report);
+    let mut outcome = Box::pin(execution).await?;
+    outcome.report.instructions.extend(repetition);
+    Ok((outcome, diagnosis))
+}
+
+/// Prints the findings, and executes the task.
+async fn execute_plan(
+    request: &Request,
+    options: &Options,
+    context: &Context<'_>,
+    facts: &RecoveryFacts,
+    recovery: &Recovery,
+    task: RecoveryTask,
+    report: RecoverReport,
+) -> Result<Outcome, Error> {
     for finding in &report.found {
         (context.on_event)(Event::Info(finding));
     }
@@ -147,40 +205,42 @@ pub async fn run_with_diagnosis(
         )));
     }
 
-    let is_restore = match &plan.task {
+    let is_restore = match &task {
         RecoveryTask::ResumeInterrupted(journal) => !matches!(journal.origin, Origin::Cluster(_)),
         task => matches!(task, RecoveryTask::Restore(_)),
     };
     let steps = StepRecorder::start(context.on_event);
-    let execution =
-        RecoveryRun { request, context, facts: &facts, host_control: &recovery, steps, report };
-    let report = Box::pin(execution.run(plan.task)).await.inspect_err(|_| {
-        if recovery.is_stopped() && !facts.is_etcd_manifest_parked {
-            (context.on_event)(Event::Info(&format!(
-                "etcd's static pod manifest has been moved away. Repeat the command to continue \
-                 the recovery. To undo it instead, run: {}",
-                request.render_command(Action::Undo.command())
-            )));
-        }
-    })?;
+    let execution = RecoveryRun {
+        request,
+        options,
+        impact: ClientImpact::default(),
+        context,
+        facts,
+        host_control: recovery,
+        steps,
+        report,
+    };
+    let mut guard = UnfinishedRecovery { request, context, facts, recovery, is_finished: false };
+    let report = Box::pin(execution.run(task)).await?;
+    guard.is_finished = true;
 
     let has_work_left = report.running && !report.next.is_empty();
     let can_undo = is_restore && recovery.journal()?.is_some_and(|last| last.before.is_some());
-    let outcome = Outcome {
+    Ok(Outcome {
         code: if has_work_left { ExitCode::Warnings } else { ExitCode::Done },
         is_executed: true,
         undo_command: can_undo.then(|| request.render_command(Action::Undo.command())),
         failure: None,
         warning: None,
         report,
-    };
-    Ok((outcome, situation))
+    })
 }
 
 /// Runs the preflight checks without executing the plan, and adds the commands to run next to the
 /// report.
 async fn preview_plan(
     request: &Request,
+    options: &Options,
     context: &Context<'_>,
     facts: &RecoveryFacts,
     mut plan: RecoveryPlan,
@@ -188,10 +248,11 @@ async fn preview_plan(
 ) -> Outcome {
     let is_dry_run = request.mode == Mode::DryRun;
     let mut failure = None;
+    let mut impact = ClientImpact::default();
     if plan.objection.is_none() || is_dry_run {
         let mut task = plan.task.clone();
         match preflight::run_preflight_checks(request, context, facts, &mut task).await {
-            Ok(()) => plan.task = task,
+            Ok(found) => (plan.task, impact) = (task, found),
             Err(error) => failure = Some(error),
         }
     }
@@ -206,28 +267,29 @@ async fn preview_plan(
         report.source = source.map(|source: &RestoreSource| source.to_report(facts));
     }
 
-    if is_dry_run && facts.kubeadm_host.is_some() {
+    if is_dry_run && facts.member.is_some() {
         report.plan = instructions::dry_run_steps(facts, &plan.task);
     }
 
     report.instructions = match plan.objection {
         Some(TaskObjection::WrongRemedy) => {
-            RecoveryAdviser { request, facts }.advise(plan.situation)
+            RecoveryAdviser { request, facts }.advise_on_verdict(plan.verdict)
         }
         Some(TaskObjection::SourceChoiceRequired(reason)) => {
             instructions::source_choice_instructions(request, facts, reason)
         }
         None if failure.is_some() => Vec::new(),
-        None => instructions::plan_instructions(request, facts, &plan),
+        None => instructions::client_aware_instructions(request, options, facts, &plan, &impact),
     };
-    if plan.objection.is_some() {
+    let is_objected = plan.objection.is_some() || impact.needs_lease_choice(options);
+    if is_objected {
         report.instead = report.instructions.first().map(to_alternative);
-    } else if facts.kubeadm_host.is_none() {
+    } else if facts.member.is_none() {
         let host_steps = report.instructions.iter().filter(|step| step.host.is_some());
         report.next = host_steps.flat_map(|step| step.commands.clone()).collect();
     }
 
-    let is_blocked = plan.objection.is_some() || failure.is_some();
+    let is_blocked = is_objected || failure.is_some();
     let warning = failure.take_if(|_| !is_dry_run).map(|error| {
         let text =
             message![format!("the recovery would fail: {error}. "), error.diagnosis().advice()];

@@ -41,6 +41,7 @@ pub use crate::snapshots::resolve::BuildOptions;
 use crate::snapshots::resolve::{StoredSnapshot, base_snapshot_warnings};
 use crate::support::stop::{StopFlag, StoppableProgress};
 
+pub use export::export_with_bumped_revision;
 pub use file::{open_fetched, open_file, open_file_with};
 pub use replay::open_with_replay;
 pub use revision::low_revision_warning;
@@ -50,6 +51,7 @@ pub use source::{Fallback, Restorable, open, open_source};
 #[expect(deprecated, reason = "re-exports previous names")]
 pub use crate::deprecated::{Opened, Planned, snapshot_before as before};
 
+mod export;
 mod file;
 mod replay;
 mod revision;

@@ -2,7 +2,7 @@
 //! with [`live()`], from a running cluster.
 
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -48,6 +48,14 @@ impl Destination {
     #[must_use]
     pub const fn in_place_of(path: PathBuf) -> Self {
         Self(ExportSink::ReplacedFile(path))
+    }
+
+    /// Returns the path of the file, or `None` for a stream.
+    pub(crate) fn path(&self) -> Option<&Path> {
+        match &self.0 {
+            ExportSink::NewFile(path) | ExportSink::ReplacedFile(path) => Some(path),
+            ExportSink::Stream(_) => None,
+        }
     }
 
     /// Creates a destination that writes to `out`. The output must not be used until the export has
@@ -103,11 +111,20 @@ pub async fn snapshot(
 /// Fails in the same cases as [`snapshot`].
 pub async fn external(
     file: FetchedFile,
+    destination: Destination,
+    stop: &StopFlag,
+) -> Result<Exported, Error> {
+    local_file(&file.path(), file.file.facts.id, destination, stop).await
+}
+
+/// Writes a snapshot file or a raw database that was made from the snapshot `id`.
+pub(crate) async fn local_file(
+    path: &Path,
+    id: SnapshotId,
     Destination(sink): Destination,
     stop: &StopFlag,
 ) -> Result<Exported, Error> {
-    let id = file.file.facts.id;
-    let chunks = stop.guard(unpack::open(&file.path())?);
+    let chunks = stop.guard(unpack::open(path)?);
 
     let export = move || {
         let mut hasher = RunningSha256::new();

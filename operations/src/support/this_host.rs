@@ -1,5 +1,6 @@
 //! Checks whether a URL refers to this host.
 
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
 /// Returns whether the host in `url` is `host_name`, `localhost`, or an address of this host.
@@ -13,6 +14,11 @@ pub fn has_url(host_name: &str, url: &str) -> bool {
             host == "localhost" || host == host_name || host.split('.').next() == Some(host_name)
         }
     }
+}
+
+/// Returns `true` if no process on this host can listen on `address`.
+pub(crate) fn lacks_address(address: IpAddr) -> bool {
+    UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
 }
 
 /// Returns `true` if `address` is assigned to this host. Only local addresses can be bound, so this

@@ -14,6 +14,23 @@ pub struct RecoverReport {
     /// The name of this host's member.
     pub host: String,
     /// The diagnosis as a stable code, such as `quorum_lost`.
+    ///
+    /// - Serving with this member: `healthy`, `api_server_down`, `objects_deleted`, `peer_down`,
+    ///   `stale_peers`, `no_space`, `corrupt_alarm`.
+    ///
+    /// - Serving without this member: `member_lost`, `member_starting`, `replaced`, `stopped`.
+    ///
+    /// - Needs a restore: `quorum_lost`, `empty_cluster`.
+    ///
+    /// - Uncertain: `behind`, `other_cluster`, `peer_is_newer`, `peers_unqueryable`,
+    ///   `archive_advancing`.
+    ///
+    /// - The host has a problem: `address_changed`, `no_saved_files`, `files_lost`,
+    ///   `files_missing`, `other_authorities`, `kubelet_stopped`, `certificates_expired`,
+    ///   `disk_full`.
+    ///
+    /// A cluster that serves after a reset is `empty_cluster`, and one that serves after a rollback
+    /// or fork is `behind`, even if its revision has overtaken the backups.
     #[serde(default)]
     pub situation: String,
     /// The findings, one sentence each.
@@ -39,11 +56,20 @@ pub struct RecoverReport {
     pub plan: Vec<String>,
     /// The steps that were run; empty if nothing was changed.
     pub steps: Vec<RecoverStep>,
+    /// The duration of the whole command, including the diagnosis. Present if steps were run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub milliseconds: Option<u64>,
     /// Whether this host's control plane was recovered and confirmed to work.
     pub running: bool,
     /// The remaining manual steps, in order.
+    ///
+    /// If `recover` cannot confirm the restart of the controller manager, scheduler or kubelet, it
+    /// lists the restart as a follow-up task in the report's `next` field.
     pub next: Vec<String>,
     /// The commands to run next, in order, each with its host.
+    ///
+    /// If you must choose a side, `instructions` lists alternatives rather than steps, and
+    /// `instead` contains a command that changes nothing.
     #[serde(default)]
     pub instructions: Vec<RecoverInstruction>,
 }

@@ -5,5 +5,6 @@ mod lineages;
 mod other_platforms;
 mod preflight;
 mod salvage;
+mod second_day;
 mod several_hosts;
 mod single_host;

@@ -1,6 +1,6 @@
 //! Renders the progress and results of `etcdr recover` as text.
 
-use etcdr_operations::recover::{Event, Situation};
+use etcdr_operations::recover::{Event, Situation, Verdict};
 use etcdr_schemas::escape::escape;
 use etcdr_schemas::report::{RecoverInstruction, RecoverReport};
 
@@ -22,10 +22,16 @@ pub(super) fn print_recovery_event(event: Event<'_>) {
 }
 
 /// Renders a run that changed nothing. The next steps come last, so that they stay on the screen.
-pub(super) fn render_recovery_preview(report: &RecoverReport, situation: Situation) -> String {
-    let verdict = describe_cluster_situation(situation);
+pub(super) fn render_recovery_preview(report: &RecoverReport, verdict: Verdict) -> String {
+    let summary = match verdict {
+        Verdict::Situation(situation) => describe_cluster_situation(situation),
+        Verdict::ApiServerDown => "etcd is healthy, but the API server is not ready",
+        Verdict::MemberStarting => "this host's member is still starting",
+        Verdict::AddressChanged => "this host no longer has its member's IP address",
+        other => other.code(),
+    };
     let mut lines =
-        vec![text_wrap::wrap_indented_for_stdout(&format!("Host {}: {verdict}", report.host), 2)];
+        vec![text_wrap::wrap_indented_for_stdout(&format!("Host {}: {summary}", report.host), 2)];
     lines.extend(report.found.iter().map(|finding| format_list_item(finding)));
 
     // Skip the data directory itself, which is already listed among the findings.
@@ -55,10 +61,12 @@ pub(super) fn render_recovery_preview(report: &RecoverReport, situation: Situati
     }
 
     lines.push(String::new());
-    let advice = match situation {
-        _ if report.instead.is_none() || situation.needs_restore() => "",
-        Situation::Behind => "",
-        Situation::Healthy => " No recovery is needed. To roll back anyway, use --restore.",
+    let advice = match verdict {
+        _ if report.instead.is_none() || verdict.needs_restore() => "",
+        Verdict::Situation(Situation::Behind) => "",
+        Verdict::Situation(Situation::Healthy) => {
+            " No recovery is needed. To roll back anyway, use --restore."
+        }
         _ => " A restore is not recommended; --restore overrides this.",
     };
     lines.push(format!("Nothing was changed.{advice}"));
@@ -96,7 +104,7 @@ const fn describe_cluster_situation(situation: Situation) -> &'static str {
 
 /// Renders a run that made changes.
 pub(super) fn render_recovery_result(report: &RecoverReport, undo_command: Option<&str>) -> String {
-    let seconds = report.steps.iter().map(|step| step.milliseconds).sum::<u64>() / 1000;
+    let seconds = report.milliseconds.unwrap_or_default() / 1000;
     let mut lines = vec![if report.running {
         format!("Recovered {} in {seconds} s.", report.host)
     } else if report.steps.is_empty() {

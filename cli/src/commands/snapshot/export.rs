@@ -2,11 +2,13 @@
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use etcdr_operations::archive::BuiltMoment;
 use etcdr_operations::export::{self, Destination, Exported};
 use etcdr_operations::host_files;
 use etcdr_operations::resolve::{Reference, Source, StoredSnapshot};
+use etcdr_operations::restore::export_with_bumped_revision;
 use etcdr_operations::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::outfile::OutFile;
@@ -14,7 +16,7 @@ use etcdr_schemas::ExitCode;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::ExportReport;
 
-use crate::context::run_blocking;
+use crate::context::{self, run_blocking};
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
@@ -44,6 +46,11 @@ pub(in crate::commands) struct Args {
     /// Export the snapshot's host files into this new directory instead; see the `files` setting
     #[arg(long, value_name = "DIR", conflicts_with = "file")]
     files: Option<PathBuf>,
+
+    /// Raise the revision by one billion and mark it as compacted, for a restore with a tool that
+    /// cannot, such as k3s
+    #[arg(long, conflicts_with = "files")]
+    bump_revision: bool,
 
     #[command(flatten)]
     moment: MomentFlags,
@@ -143,6 +150,12 @@ impl Args {
 
         let progress = &lookup.resolver.progress;
         let (exported, revision) = match resolved.value {
+            source if self.bump_revision => {
+                let (resolver, clock) = (&lookup.resolver, Arc::new(context::now));
+                let bumped =
+                    export_with_bumped_revision(resolver, source, destination, clock, &stop);
+                Box::pin(bumped).await.map(|(exported, revision)| (exported, Some(revision)))?
+            }
             Source::Snapshot(open, StoredSnapshot { id, .. }) => {
                 let repository = &open.repository;
                 let cluster = &global.cluster;
@@ -160,12 +173,8 @@ impl Args {
                 match result {
                     Ok(exported) => (exported, None),
                     Err(error) => {
-                        return Err(replicas::with_replica_hint(
-                            &resolved.global,
-                            &self.name,
-                            error.into(),
-                        )
-                        .await);
+                        let (global, error) = (&resolved.global, error.into());
+                        return Err(replicas::with_replica_hint(global, &self.name, error).await);
                     }
                 }
             }

@@ -14,7 +14,7 @@ use etcdr_schemas::{ClusterId, Revision};
 use super::finder::Finder;
 use super::key_history::{HistoryQuestion, KeyChangeFilter, filtered_key_history};
 use crate::Error;
-use grouping::{DeletionGroup, MAX_GAP_WITHIN_NAMESPACE, group_removals};
+use grouping::{DeletionGroup, MASS_DELETION_THRESHOLD, MAX_GAP_WITHIN_NAMESPACE, group_removals};
 use removals::{KeyRemoval, can_belong_to_mass_deletion, find_key_removals, is_routinely_deleted};
 
 mod grouping;
@@ -53,6 +53,17 @@ pub struct Deletion {
 }
 
 impl MassDeletion {
+    /// Returns the deletion of only the `missing` keys, unless that is not a mass deletion.
+    pub(crate) fn reduced_to(&self, missing: Vec<String>) -> Option<Self> {
+        let namespace = self.namespace.as_ref().map(|name| format!("/namespaces/{name}"));
+        let lacks_namespace =
+            missing.iter().any(|key| namespace.as_ref().is_some_and(|it| key.ends_with(it)));
+        let is_mass_deletion = missing.len() == self.keys.len()
+            || lacks_namespace
+            || missing.len() >= MASS_DELETION_THRESHOLD;
+        is_mass_deletion.then(|| Self { keys: missing, ..self.clone() })
+    }
+
     /// Returns the unquoted arguments of `etcdr undelete @rBEFORE` that select what was deleted.
     #[must_use]
     pub fn undelete_arguments(&self) -> Vec<String> {

@@ -3,6 +3,8 @@
 //! The queries cover the member list, alarms, the linearizable revision and the status of the other
 //! members. A failed query is recorded, and does not prevent the snapshot.
 
+use std::time::Duration;
+
 use etcdr_node::{Client, ConnectOptions, Error as NodeError, Status};
 use etcdr_schemas::manifest::{Alarm, Member};
 use etcdr_schemas::{MemberId, Notice, NoticeKind, Quorum, Revision};
@@ -223,7 +225,7 @@ async fn query_other_members(
         members.iter().filter(|member| Some(member.id) != source_id).take(MAX_QUERIED_MEMBERS);
     let queries = others.map(|member| async move {
         let query = OptionalEtcdQuery::MemberStatus(member.id);
-        let result = probe_member(member, &source.options).await;
+        let result = probe_member(member, &source.options, ETCD_QUERY_TIMEOUT).await;
         result.map_err(|error| FailedQuery::new(query, error.to_string()))
     });
 
@@ -269,7 +271,15 @@ pub async fn connect_to_member(
     member: &Member,
     options: &ConnectOptions,
 ) -> Result<(Client, ConnectOptions), ReachError> {
-    probe_member(member, options).await.map(|reached| (reached.client, reached.options))
+    let reached = probe_member(member, options, ETCD_QUERY_TIMEOUT).await;
+    reached.map(|reached| (reached.client, reached.options))
+}
+
+/// Queries the status of whichever member responds at the endpoint of `options`.
+pub(crate) async fn probe_endpoint(options: ConnectOptions) -> Result<ReachableMember, NodeError> {
+    let client = Client::connect(&options).await?;
+    let status = client.status().await?;
+    Ok(ReachableMember { client, options, status })
 }
 
 /// Queries a member's status at all of its client URLs at once, because some may be unroutable from
@@ -277,16 +287,16 @@ pub async fn connect_to_member(
 pub(crate) async fn probe_member(
     member: &Member,
     options: &ConnectOptions,
+    time_limit: Duration,
 ) -> Result<ReachableMember, ReachError> {
     let query = |url: &String| {
         let options = options.with_endpoint(url);
-        tokio::time::timeout(ETCD_QUERY_TIMEOUT, async move {
-            let client = Client::connect(&options).await?;
-            let status = client.status().await?;
-            if status.member_id != member.id {
-                return Err(ReachError::Other(options.endpoint, status.member_id));
+        tokio::time::timeout(time_limit, async move {
+            let reached = probe_endpoint(options).await?;
+            if reached.status.member_id != member.id {
+                return Err(ReachError::Other(reached.options.endpoint, reached.status.member_id));
             }
-            Ok(ReachableMember { client, options, status })
+            Ok(reached)
         })
     };
     let mut queries = FuturesUnordered::new();

@@ -3,6 +3,7 @@
 //! A manifest is a Pod in YAML or JSON. Its flags name paths inside the container, which volume
 //! mounts map to the host.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::ops::Range;
@@ -10,6 +11,8 @@ use std::path::{Path, PathBuf};
 
 use etcdr_repository::{FileContent, HostFile};
 use serde_json::Value;
+
+use crate::support::file_flags;
 
 const MAX_MANIFEST_BYTES: u64 = 1 << 20;
 /// Limits what `$(VARIABLE)` references can expand to.
@@ -138,15 +141,27 @@ impl StaticPod {
         self.host_path(Path::new(self.flag(name)?))
     }
 
-    /// Returns the host paths of the keys, certificates and configuration files that the flags
+    /// Returns the host paths of the keys, certificates and configuration files that the flags may
     /// name.
     pub(crate) fn referenced_files(&self) -> impl Iterator<Item = PathBuf> {
-        let is_file = |name: &str| {
-            let suffixes = ["file", "config", "certificate", "key"];
-            suffixes.iter().any(|suffix| name.ends_with(suffix)) && !name.contains("log")
-        };
-        let files = self.flags.iter().filter(move |(name, _)| is_file(name));
-        files.filter_map(|(_, value)| self.host_path(Path::new(value)))
+        let others = self.flags.iter().filter(|(name, _)| file_flags::may_name_file(name));
+        let paths = self.required_paths().into_iter().chain(others.map(|(_, it)| it.as_str()));
+        paths
+            .filter_map(|path| self.host_path(Path::new(path)))
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+    }
+
+    /// Returns the host paths of the files without which the program is certain not to start. An
+    /// init container may create any file.
+    pub(crate) fn required_files(&self) -> impl Iterator<Item = PathBuf> {
+        let has_init = array_items(&self.parsed_manifest["spec"]["initContainers"]).count() > 0;
+        let paths = self.required_paths().into_iter().filter(move |_| !has_init);
+        paths.filter_map(|path| self.host_path(Path::new(path)))
+    }
+
+    fn required_paths(&self) -> Vec<&str> {
+        file_flags::required_files(self.flags.iter().map(|(name, it)| (&**name, &**it)))
     }
 
     /// Returns the `hostPath` volumes that the kubelet does not create if they are missing.
@@ -232,11 +247,12 @@ fn split_flag(word: &str) -> Option<(&str, Option<&str>)> {
 }
 
 /// Returns the name and value of each flag in a command line. A flag without a value is `true`.
+/// Kubernetes reads `_` in a name as `-`.
 fn parse_flags(words: &[String]) -> impl Iterator<Item = (String, String)> {
     words.iter().enumerate().filter_map(|(index, word)| {
         let (name, value) = split_flag(word)?;
         let next = words.get(index + 1).map(String::as_str).filter(|next| !next.starts_with('-'));
-        Some((name.to_owned(), value.or(next).unwrap_or("true").to_owned()))
+        Some((name.replace('_', "-"), value.or(next).unwrap_or("true").to_owned()))
     })
 }
 

@@ -1,6 +1,7 @@
 //! Moves a member's data aside, along with a note that describes it. Nothing is deleted.
 
-use std::fs;
+use std::collections::BTreeSet;
+use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -62,6 +63,12 @@ pub fn move_aside(
             fs::create_dir_all(parent)?;
         }
         fs::rename(from, to)?;
+    }
+
+    // Otherwise, a power failure could bring the old data back after the next step has run.
+    let paths = moves.iter().flat_map(|(from, to)| [from, to]);
+    for directory in paths.filter_map(|path| path.parent()).collect::<BTreeSet<_>>() {
+        File::open(directory)?.sync_all()?;
     }
     Ok(moves.into_iter().map(|(_, to)| to).collect())
 }

@@ -1,19 +1,24 @@
 //! Suggests commands for the situations that a restore would not fix, without side effects.
 
+use std::path::Path;
+
 use etcdr_schemas::Subcommand;
 use etcdr_schemas::message::{SuggestedCommand, quote};
 use etcdr_schemas::report::RecoverInstruction;
 
 use super::backups::describe_deleted_objects;
 use super::choice::{choose_between_backups_and_others, choose_between_clusters};
-use super::diagnosis::{Situation, failed_peers, peer_with_newer_data, running_former_peers};
+use super::diagnosis::{
+    Situation, Verdict, failed_peers, peer_with_newer_data, running_former_peers,
+};
 use super::facts::RecoveryFacts;
 use super::files::is_k3s_or_rke2_token;
+use super::member::LocalMember;
 use super::members::{MemberState, Peer};
 use super::platform::{EtcdPlatform, instruction_without_host};
 use super::request::{Action, JoinOptions, Request};
 use super::split::Split;
-use crate::kubernetes::kubeadm::{Host, is_shared_across_hosts};
+use crate::kubernetes::kubeadm::is_shared_across_hosts;
 
 /// A builder of the instructions that fix a diagnosed situation.
 pub(super) struct RecoveryAdviser<'a> {
@@ -31,6 +36,25 @@ pub(super) fn host_instruction(
 }
 
 impl RecoveryAdviser<'_> {
+    /// Like [`Self::advise`], for any verdict.
+    pub(super) fn advise_on_verdict(&self, verdict: Verdict) -> Vec<RecoverInstruction> {
+        match verdict {
+            Verdict::Situation(situation) => self.advise(situation),
+            Verdict::ApiServerDown if self.facts.host_health.is_kubelet_stopped => {
+                self.advise_on_host_problem(Situation::KubeletStopped)
+            }
+            Verdict::ApiServerDown => self.instructions_for_this_host(
+                "etcd needs no restore. Check kube-apiserver.yaml, and read the API server's log:",
+                "tail -n 20 /var/log/pods/kube-system_kube-apiserver-*/*/*.log".to_owned(),
+            ),
+            Verdict::MemberStarting => self.instructions_for_this_host(
+                "etcd started moments ago, and its data is intact. Check again in a minute:",
+                self.request.render_command(Subcommand::Recover.command()),
+            ),
+            Verdict::AddressChanged => self.new_address_steps(),
+        }
+    }
+
     /// Returns the instructions to follow instead of a restore. The first instruction always has a
     /// command.
     pub(super) fn advise(&self, situation: Situation) -> Vec<RecoverInstruction> {
@@ -84,7 +108,7 @@ impl RecoveryAdviser<'_> {
                 vec![self.rejoin_instruction(&facts.member_name, serving_url, why, own_has_writes)]
             }
             Situation::Replaced => {
-                let why = "A recovery replaced this host's cluster, so this host's API server may \
+                let why = "A recovery replaced this host's cluster, so this host may \
                            be serving stale data. Join the restored cluster now. Any writes that \
                            exist only on this host remain in its old data directory:";
                 vec![self.rejoin_instruction(&facts.member_name, serving_url, why, true)]
@@ -134,7 +158,7 @@ impl RecoveryAdviser<'_> {
             .own_member
             .as_ref()
             .and_then(|own| own.client_urls.first());
-        let configured = self.facts.kubeadm_host.as_ref().map(Host::client_url);
+        let configured = self.facts.member.as_ref().map(|member| member.client_url.clone());
         configured.or(listed.cloned()).unwrap_or_else(|| "URL".to_owned())
     }
 
@@ -159,13 +183,18 @@ impl RecoveryAdviser<'_> {
         rollback: bool,
     ) -> RecoverInstruction {
         let facts = self.facts;
-        if facts.kubeadm_host.is_some() {
+        if facts.member.is_some() {
             let options = JoinOptions { rollback, ..JoinOptions::default() };
             let command =
                 self.request.render_confirmed_command(&Action::Join(url.to_owned(), options));
             return host_instruction(host, why, command);
         }
+        self.manual_rejoin(host, url)
+    }
 
+    /// Returns the steps that replace the member on `host`, if etcdr cannot run them.
+    pub(super) fn manual_rejoin(&self, host: &str, url: &str) -> RecoverInstruction {
+        let facts = self.facts;
         let steps = match EtcdPlatform::detect(&facts.data_dir, facts.backups.host_files.as_ref()) {
             EtcdPlatform::Systemd => {
                 "follow docs/how-to/restore-one-member.md, or use `kubeadm join --control-plane` \
@@ -391,6 +420,52 @@ impl RecoveryAdviser<'_> {
         }
         steps.extend(self.kubeadm_join_steps(serving.map(|(peer, _)| peer)));
         steps
+    }
+
+    /// Returns the steps for a host with a new IP address. The address is in its certificates, its
+    /// manifests and its kubeconfig files, so kubeadm must set the host up again.
+    fn new_address_steps(&self) -> Vec<RecoverInstruction> {
+        let Self { request, facts } = self;
+        let old = facts.host_health.lost_address.map(|it| it.to_string()).unwrap_or_default();
+        let Some((serving, _)) = facts.serving_peer().filter(|_| facts.kubeadm_host().is_some())
+        else {
+            let why = format!(
+                "Give this host the address {old} again. Or, once the cluster is serving on \
+                 another host, replace this member. To list this host's addresses:"
+            );
+            return self.instructions_for_this_host(why, "ip address show".to_owned());
+        };
+
+        let path = |path: &Path| quote(&path.to_string_lossy());
+        let aside = |directory: &Path| quote(&format!("{}.{old}", directory.display()));
+        let config = request.manifests.parent().unwrap_or(&request.manifests);
+        let shared = facts.host_health.shared_files.iter();
+        let shared: Vec<_> =
+            shared.filter_map(|it| it.strip_prefix(config).ok()).map(path).collect();
+
+        let mut commands = vec![format!("cp -aT {} {}", path(config), aside(config))];
+        for directory in facts.member.iter().flat_map(LocalMember::directories) {
+            let [from, to] = [path(directory), aside(directory)];
+            commands.push(format!("mkdir -p {from} {to}"));
+            commands.push(format!("find {from} -mindepth 1 -maxdepth 1 -exec mv -t {to} {{}} +"));
+        }
+        commands.extend([
+            "kubeadm reset --force --skip-phases=remove-etcd-member".to_owned(),
+            format!("rm -rf {}", path(&config.join("etcdr-recovery"))),
+            format!(
+                "(cd {} && cp -a --parents {} {})",
+                aside(config),
+                shared.join(" "),
+                path(config)
+            ),
+        ]);
+
+        let why = format!(
+            "If the host cannot get the address {old} back, it must join again. Keep a copy of its \
+             data and its files, including any static pods of your own, and reset it:"
+        );
+        let reset = RecoverInstruction { host: Some(facts.member_name.clone()), why, commands };
+        [reset].into_iter().chain(self.kubeadm_join_steps(Some(serving))).collect()
     }
 
     /// Returns the steps that remove this host's old member and Node, and add the host again with

@@ -8,7 +8,8 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use etcdr_repository::BoxError;
-use reqwest::{Certificate, Client, Identity, StatusCode};
+use reqwest::header::CONTENT_TYPE;
+use reqwest::{Certificate, Client, Identity, StatusCode, Url};
 use serde_json::Value;
 
 use crate::kubernetes::kubeadm::Host;
@@ -52,16 +53,46 @@ impl ApiServerClient {
         Ok(Self { url, http_clients: clients })
     }
 
-    /// Sends a GET request and returns the response body. If the API server rejects a client
-    /// certificate, retries with the next one.
+    /// Returns a client for the API server on the same port of the host of `url`.
+    pub(super) fn on_host_of(&self, url: &str) -> Option<Self> {
+        let mut own = Url::parse(&self.url).ok()?;
+        own.set_host(Url::parse(url).ok()?.host_str()).ok()?;
+        let url = own.as_str().trim_end_matches('/').to_owned();
+        Some(Self { url, http_clients: self.http_clients.clone() })
+    }
+
+    /// Returns the reason why the API server is not ready, or `None` if it is.
+    pub(super) async fn readiness_problem(&self) -> Option<String> {
+        self.get("/readyz").await.err().map(|error| error.to_string())
+    }
+
+    /// Sends a GET request and returns the response body.
     pub(super) async fn get(&self, path: &str) -> Result<Vec<u8>, BoxError> {
+        self.send(path, None).await
+    }
+
+    /// Applies a JSON merge patch to an object.
+    pub(super) async fn patch(&self, path: &str, patch: &Value) -> Result<(), BoxError> {
+        self.send(path, Some(patch)).await.map(drop)
+    }
+
+    /// Sends a request. If the API server rejects a client certificate, retries with the next one.
+    async fn send(&self, path: &str, patch: Option<&Value>) -> Result<Vec<u8>, BoxError> {
         let mut last_error = BoxError::from("no client certificate");
+        let method = if patch.is_some() { "PATCH" } else { "GET" };
 
         for client in &self.http_clients {
-            let result = client.get(format!("{}{path}", self.url)).send().await;
-            let mut response = result.map_err(|error| root_cause(&error))?;
+            let url = format!("{}{path}", self.url);
+            let request = match patch {
+                Some(patch) => client
+                    .patch(url)
+                    .header(CONTENT_TYPE, "application/merge-patch+json")
+                    .body(patch.to_string()),
+                None => client.get(url),
+            };
+            let mut response = request.send().await.map_err(|error| root_cause(&error))?;
             let status = response.status();
-            last_error = format!("GET {path} returned {status}").into();
+            last_error = format!("{method} {path} returned {status}").into();
             if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
                 continue;
             }
@@ -73,7 +104,7 @@ impl ApiServerClient {
             while let Some(chunk) = response.chunk().await? {
                 body.extend_from_slice(&chunk);
                 if body.len() > MAX_RESPONSE_BYTES {
-                    return Err(format!("the response to GET {path} is too long").into());
+                    return Err(format!("the response to {method} {path} is too long").into());
                 }
             }
             return Ok(body);

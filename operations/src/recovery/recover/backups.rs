@@ -11,6 +11,7 @@ use super::context::Context;
 use super::files::SavedFiles;
 use super::local::cluster_uid;
 use super::members::is_same_host;
+use super::request::{Action, Mode, Request};
 use crate::Error;
 use crate::archive::{
     Finder, FoundMoment, LastChange, MassDeletion, MomentName, deletion_history, last_mass_deletion,
@@ -18,6 +19,8 @@ use crate::archive::{
 use crate::kubernetes::kubeadm::Host;
 use crate::management::data_loss::{self, potential_data_loss};
 use crate::management::timeline::{self, Backups};
+use crate::setup::settings::Settings;
+use crate::setup::settings::secondaries::{open_optional, open_promptly};
 use crate::setup::trust::memory::Memory;
 use crate::snapshots::get::KeySource;
 use crate::support::this_host;
@@ -74,11 +77,15 @@ pub(super) struct RecordedLoss {
 impl AvailableBackups {
     /// Reads the backups from the repository. After an error, the result contains a note about the
     /// error and everything that was read before it.
-    pub(super) async fn read(context: &Context<'_>, host: Option<&Host>) -> Self {
+    pub(super) async fn read(
+        request: &Request,
+        context: &Context<'_>,
+        host: Option<&Host>,
+    ) -> Self {
         let mut backups = Self::default();
         if context.settings.config.repository.url.is_empty() {
             backups.notes.push("No repository is configured".to_owned());
-        } else if let Err(error) = Box::pin(backups.try_read(context, host)).await {
+        } else if let Err(error) = Box::pin(backups.try_read(request, context, host)).await {
             backups.notes.push(format!("Cannot read the backups: {error}"));
         }
         backups
@@ -111,11 +118,16 @@ impl AvailableBackups {
     }
 
     /// Fills in the fields one by one, and stops at the first error.
-    async fn try_read(&mut self, context: &Context<'_>, host: Option<&Host>) -> Result<(), Error> {
+    async fn try_read(
+        &mut self,
+        request: &Request,
+        context: &Context<'_>,
+        host: Option<&Host>,
+    ) -> Result<(), Error> {
         let settings = context.settings;
         let cluster = &settings.config.cluster;
         let now = (context.clock)();
-        let repository = settings.open().await?;
+        let repository = open_repository(request, settings).await?;
 
         let listed = timeline::read_backups(settings, &repository, now).await?;
         let Backups { periods, snapshots, .. } = &listed;
@@ -252,6 +264,25 @@ impl AvailableBackups {
     }
 }
 
+/// Marks the primary repository as unreachable if `action` can do without it and it does not
+/// respond within a few seconds. Selecting a repository then does not wait for it.
+pub async fn skip_unresponsive_primary(action: &Action, settings: &Settings) {
+    if action.is_local() && settings.config.copies().next().is_some() {
+        drop(open_optional(settings).await);
+    }
+}
+
+/// Opens the repository, and waits for it only as long as the request depends on it.
+async fn open_repository(request: &Request, settings: &Settings) -> Result<Repository, Error> {
+    match request.action {
+        _ if request.action.is_local() => open_optional(settings).await,
+        // The operator sees the result, or the data comes from other members.
+        Action::Recover if request.mode != Mode::Execute => open_promptly(settings).await,
+        Action::Join(..) => open_promptly(settings).await,
+        _ => settings.open().await,
+    }
+}
+
 /// Describes the number and the namespace of the deleted objects.
 pub(super) fn describe_deleted_objects(deletion: &MassDeletion) -> String {
     match &deletion.namespace {
@@ -340,7 +371,9 @@ async fn find_saved_host_files(
         Some(host) => saved.peer_urls == host.peer_urls,
         None => saved.peer_urls.split(',').any(|url| this_host::has_url(&context.host_name, url)),
     };
-    Ok(SavedFiles::find(repository, finder.cluster, ids, finder.identities, is_this_host).await?)
+    let Finder { cluster, identities, .. } = *finder;
+    let name = Some(context.host_name.as_str());
+    Ok(SavedFiles::find_for_host(repository, cluster, ids, identities, is_this_host, name).await?)
 }
 
 #[cfg(test)]

@@ -8,13 +8,16 @@ use etcdr_schemas::{ClusterId, Revision};
 
 use super::api_server::ApiServerClient;
 use super::error::RecoverError;
+use super::member::LocalMember;
+use super::service::Service;
 use super::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
 use crate::Error;
 use crate::kubernetes::kubeadm::Host;
 
 /// Waits until this host's member serves linearizable reads, and returns a client for it.
 pub(super) async fn wait_for_etcd(
-    host: &Host,
+    host: &LocalMember,
+    service: &Service<'_>,
     on_event: EventCallback<'_>,
 ) -> Result<Client, Error> {
     let mut wait = PollTimer::start(on_event);
@@ -22,7 +25,7 @@ pub(super) async fn wait_for_etcd(
 
     loop {
         let attempt = async {
-            let client = Client::connect(&host.connect_options()).await?;
+            let client = Client::connect(&host.connect).await?;
             client.current_revision().await.map(|_| client)
         };
         let error = match wait.run_attempt(waiting_for, attempt).await {
@@ -30,8 +33,9 @@ pub(super) async fn wait_for_etcd(
             Err(error) => error,
         };
         if !wait.sleep_before_retry(POD_START_STOP_TIMEOUT, waiting_for).await {
-            return Err(Error::PodSilent { program: "etcd", reason: error.to_string() });
+            return Err(service.not_ready_error(error.to_string()));
         }
+        service.keep_running().await?;
     }
 }
 

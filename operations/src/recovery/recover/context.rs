@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::report::RecoverStep;
-use etcdr_schemas::{NoProgress, Notice};
+use etcdr_schemas::{Diagnose as _, NoProgress, Notice};
 use futures_util::future::LocalBoxFuture;
 
 use crate::setup::settings::Settings;
+use crate::setup::settings::secondaries::open_optional;
 use crate::snapshots::resolve::{Resolver, Scope};
 use crate::support::stop::StopFlag;
 use crate::{Clock, Error};
@@ -77,6 +78,15 @@ impl Context<'_> {
         for notice in notices.iter().filter(|notice| notice.is_warning()) {
             self.report_notice(notice);
         }
+    }
+
+    /// Returns the error if the repository does not respond within a few seconds. An optional step
+    /// is then skipped, because it would retry for minutes.
+    pub(super) async fn repository_outage(&self) -> Option<Error> {
+        if self.settings.config.repository.url.is_empty() {
+            return None;
+        }
+        open_optional(self.settings).await.err().filter(|error| !error.is_permanent())
     }
 
     /// Returns a resolver that searches only the repository selected in `settings`.

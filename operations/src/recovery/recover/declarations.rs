@@ -9,6 +9,7 @@ use etcdr_schemas::{ClusterId, MemberId, RaftIndex};
 
 use crate::Error;
 use crate::setup::settings::Settings;
+use crate::setup::settings::secondaries::open_optional;
 
 /// The age at which a declaration expires, because the host may have been started manually since.
 const MAX_STOP_DECLARATION_AGE: TimeDelta = TimeDelta::hours(12);
@@ -51,7 +52,7 @@ impl StopDeclarations {
             declared_at: now,
         };
 
-        let repository = settings.open().await?;
+        let repository = open_optional(settings).await?;
         let signing_key = settings.signing_key()?;
         if signing_key.is_none() && repository.checks_signatures() {
             return Ok(false);
@@ -66,7 +67,7 @@ impl StopDeclarations {
         let (Some(cluster_id), Some(own)) = (self.cluster_id, &self.own_member) else {
             return Ok(());
         };
-        let repository = settings.open().await?;
+        let repository = open_optional(settings).await?;
         Ok(repository.withdraw_loss(&settings.config.cluster, cluster_id, own.id).await?)
     }
 
@@ -77,7 +78,8 @@ impl StopDeclarations {
         now: DateTime<Utc>,
     ) -> Result<Vec<MemberId>, Error> {
         let Some(cluster_id) = self.cluster_id else { return Ok(Vec::new()) };
-        let losses = settings.open().await?.losses(&settings.config.cluster, cluster_id).await?;
+        let losses =
+            open_optional(settings).await?.losses(&settings.config.cluster, cluster_id).await?;
         let valid =
             losses.iter().filter(|loss| (now - loss.declared_at).abs() < MAX_STOP_DECLARATION_AGE);
         Ok(valid.map(|loss| loss.member_id).collect())

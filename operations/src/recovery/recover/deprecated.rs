@@ -20,8 +20,10 @@ use super::health::{HostHealth, free_disk_bytes};
 use super::host_control::Recovery;
 use super::join::{ClusterJoin, check_can_join_cluster};
 use super::local::{LocalDatabase, revision_of};
+use super::member::LocalMember;
 use super::members::{self, MemberState, MemberStatus, Peer};
 use super::request::Request;
+use super::service::Service;
 use super::target::ExpectedCluster;
 use super::{confirm, findings};
 use crate::Error;
@@ -309,7 +311,10 @@ impl Survey {
         let etcd = "[--name=etcd, --data-dir=/, --initial-advertise-peer-urls=]";
 
         let mut facts = RecoveryFacts::new(String::new(), self.data_dir.clone());
-        facts.kubeadm_host = StaticPod::parse(etcd).and_then(|pod| Host::new(pod, None).ok());
+        facts.member = StaticPod::parse(etcd)
+            .and_then(|pod| Host::new(pod, None).ok())
+            .as_ref()
+            .map(LocalMember::from_kubeadm);
         facts.database = self.data.map(|revision| LocalDatabase {
             path: self.data_dir.join(DATABASE),
             revision: Some(revision),
@@ -421,7 +426,9 @@ impl Recovery {
         restored: Option<OfflineHash>,
     ) -> Result<(), Error> {
         self.install_etcd_manifest(&host.single_member_initial_cluster())?;
-        let client = confirm::wait_for_etcd(host, &|_| {}).await?;
+        let host = &LocalMember::from_kubeadm(host);
+        let service = &Service::new(self, host);
+        let client = confirm::wait_for_etcd(host, service, &|_| {}).await?;
         match restored {
             Some(hash) => confirm::compare_hash_kv(&client, hash).await.map(drop),
             None => Ok(()),
@@ -440,18 +447,13 @@ impl Recovery {
         now: DateTime<Utc>,
     ) -> Result<(), Error> {
         let on_event = &|_: super::context::Event<'_>| {};
-        check_can_join_cluster(
-            host,
-            &host.connect_options(),
-            url,
-            &ExpectedCluster::default(),
-            on_event,
-        )
-        .await?;
-        self.stop_pods(host, on_event).await?;
+        let host = &LocalMember::from_kubeadm(host);
+        let service = &Service::new(self, host);
+        check_can_join_cluster(host, &host.connect, url, &ExpectedCluster::default(), on_event)
+            .await?;
+        service.stop(on_event).await?;
 
-        let join =
-            ClusterJoin { host_control: self, host, cluster_url: url, cluster_id: None, on_event };
+        let join = ClusterJoin { service, host, cluster_url: url, cluster_id: None, on_event };
         join.retire_old_member(now).await?;
         join.become_voter(now).await
     }
@@ -462,16 +464,13 @@ impl Recovery {
     /// Returns an error if the member does not catch up.
     #[deprecated(note = "use `recover::run`")]
     pub async fn promote(&self, host: &Host, url: &str) -> Result<(), Error> {
+        let host = &LocalMember::from_kubeadm(host);
+        let service = &Service::new(self, host);
         let started = self.journal()?.map_or(DateTime::UNIX_EPOCH, |journal| journal.began_at);
-        let join = ClusterJoin {
-            host_control: self,
-            host,
-            cluster_url: url,
-            cluster_id: None,
-            on_event: &|_| {},
-        };
+        let join =
+            ClusterJoin { service, host, cluster_url: url, cluster_id: None, on_event: &|_| {} };
         join.become_voter(started).await?;
-        confirm::wait_for_etcd(host, &|_| {}).await.map(drop)
+        confirm::wait_for_etcd(host, service, &|_| {}).await.map(drop)
     }
 
     /// Starts the API server, and waits until it is ready.

@@ -106,6 +106,53 @@ impl Situation {
     }
 }
 
+/// The result of a diagnosis: a [`Situation`], or a more specific finding that replaces it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Verdict {
+    /// No more specific finding applies.
+    Situation(Situation),
+    /// etcd is healthy, but this host's API server is not ready.
+    ApiServerDown,
+    /// This host's member started moments ago on intact data, and is not serving yet.
+    MemberStarting,
+    /// etcd is configured to listen on an IP address that this host does not have.
+    AddressChanged,
+}
+
+impl Verdict {
+    /// Returns the stable code that identifies this verdict in reports.
+    #[must_use]
+    pub const fn code(self) -> &'static str {
+        match self {
+            Self::Situation(situation) => situation.code(),
+            Self::ApiServerDown => "api_server_down",
+            Self::MemberStarting => "member_starting",
+            Self::AddressChanged => "address_changed",
+        }
+    }
+
+    /// Returns `true` if a restore is the remedy.
+    #[must_use]
+    pub const fn needs_restore(self) -> bool {
+        matches!(self, Self::Situation(situation) if situation.needs_restore())
+    }
+}
+
+/// Returns the verdict for a diagnosed situation.
+pub(super) fn refine(facts: &RecoveryFacts, situation: Situation) -> Verdict {
+    let is_etcd_healthy = matches!(situation, Situation::Healthy | Situation::ObjectsDeleted);
+    if facts.host_health.lost_address.is_some() && !facts.own_member_state.is_running() {
+        Verdict::AddressChanged
+    } else if situation == Situation::MemberLost && facts.is_own_member_starting {
+        Verdict::MemberStarting
+    } else if is_etcd_healthy && !facts.api_server_problems.is_empty() {
+        Verdict::ApiServerDown
+    } else {
+        Verdict::Situation(situation)
+    }
+}
+
 /// Returns the situation that must be fixed first.
 pub(super) fn diagnose(facts: &RecoveryFacts) -> Situation {
     // Check this first, because the API server of a replaced host may be serving stale data.
@@ -155,7 +202,7 @@ fn diagnose_host(facts: &RecoveryFacts) -> Option<Situation> {
         facts.own_member_state.status_if_serving().is_none() && !health.needs_restorable_files;
 
     let problems = [
-        (facts.kubeadm_host.is_none() && has_only_shared_files, Situation::NoSavedFiles),
+        (facts.member.is_none() && has_only_shared_files, Situation::NoSavedFiles),
         (
             health.missing_files.iter().any(|file| is_shared_across_hosts(file)),
             Situation::FilesMissing,

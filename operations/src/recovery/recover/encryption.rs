@@ -18,7 +18,7 @@ const MAX_UNDECRYPTABLE_OBJECTS: usize = 200_000;
 /// Reads the API server's `EncryptionConfiguration` from this host, or from the saved files if the
 /// file is missing. Returns the default if the API server does not use one.
 pub(super) fn load_encryption_config(facts: &RecoveryFacts) -> Result<EncryptionConfig, Error> {
-    let path = facts.kubeadm_host.as_ref().and_then(Host::encryption_config_on_host);
+    let path = facts.kubeadm_host().and_then(Host::encryption_config_on_host);
     let Some(path) = path else { return Ok(EncryptionConfig::default()) };
 
     let saved = facts.backups.host_files.as_ref().and_then(|saved| saved.content(&path));

@@ -1,5 +1,6 @@
 //! The errors of a recovery, with advice for each.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use etcdr_schemas::ExitCode::{Damaged, Failed, NotCovered};
@@ -10,6 +11,7 @@ use crate::Error;
 const NOTHING_CHANGED_NOTE: &str = "Nothing was stopped or replaced.";
 const DATA_KEPT_NOTE: &str = "This host's data was not replaced.";
 const FIX_AND_REPEAT_ADVICE: &str = "Fix the underlying problem, then run the command again.";
+const PREVIEW_ADVICE: &str = "Run this command again without --yes to see the options.";
 pub(crate) const NOTHING_DELETED_NOTE: &str = "Nothing was deleted. Any data that was replaced has \
     been moved aside and is kept next to the new data.";
 
@@ -26,6 +28,28 @@ pub enum RecoverError {
         .0.display()
     )]
     DuplicateManifest(PathBuf),
+    /// etcd is configured to listen on this address, which the host does not have.
+    #[error("cannot recover this host: etcd listens on {0}, which is not one of its addresses")]
+    AddressLost(IpAddr),
+    /// The systemd unit cannot run a recovered member as it is.
+    #[error("cannot recover {unit}: {reason}")]
+    UnitNotReady {
+        /// The name of the unit.
+        unit: String,
+        /// The problem that must be fixed first.
+        reason: String,
+    },
+    /// The systemd unit could not be stopped or started.
+    #[error("cannot control {unit}: {reason}")]
+    UnitFailed {
+        /// The name of the unit.
+        unit: String,
+        /// The cause of the failure.
+        reason: String,
+    },
+    /// The restore needs a decision or a declaration. Contains the flag and the reason.
+    #[error("refusing to restore without {0}")]
+    ConsentRequired(String),
     /// There is neither a backup nor an intact local database.
     #[error("cannot restore: there is no backup, and this host has no intact database")]
     NoSource,
@@ -117,16 +141,13 @@ impl Diagnose for RecoverError {
                 "Move the duplicate out of the static pod manifest directory, then run the command \
                  again.".into(),
             ),
-            Self::NoSource => (
-                NotCovered,
-                NOTHING_CHANGED_NOTE,
-                message![
-                    "Check the value of --repository, or use --from DIR to restore from a copy of \
-                     a data directory. ",
-                    Subcommand::Inspect.args(["DIR"]),
-                    " shows what can be recovered from a corrupt data directory."
-                ],
-            ),
+            Self::AddressLost(_) => (NotCovered, NOTHING_CHANGED_NOTE, diagnose_advice()),
+            Self::UnitNotReady { .. } => {
+                (NotCovered, NOTHING_CHANGED_NOTE, FIX_AND_REPEAT_ADVICE.into())
+            }
+            Self::UnitFailed { unit, .. } => (Failed, NOTHING_DELETED_NOTE, journal_advice(unit)),
+            Self::ConsentRequired(_) => (NotCovered, NOTHING_CHANGED_NOTE, PREVIEW_ADVICE.into()),
+            Self::NoSource => (NotCovered, NOTHING_CHANGED_NOTE, no_source_advice()),
             Self::NoDatabase(_) => (NotCovered, NOTHING_CHANGED_NOTE, list_sources_advice()),
             Self::CorruptSource { .. } => (Damaged, NOTHING_CHANGED_NOTE, list_sources_advice()),
             Self::CannotJoin { .. } => (
@@ -153,8 +174,8 @@ impl Diagnose for RecoverError {
             Self::NotRestoredData { .. } => (
                 Failed,
                 NOTHING_DELETED_NOTE,
-                "Check which data directory is mounted in etcd.yaml, and make sure that no other \
-                 etcd process uses the same ports. Then run the command again."
+                "Check which data directory etcd.yaml or the unit uses, and make sure that no \
+                 other etcd process uses the same ports. Then run the command again."
                     .into(),
             ),
             Self::Unconfirmed(_) => (Failed, NOTHING_DELETED_NOTE, FIX_AND_REPEAT_ADVICE.into()),
@@ -185,6 +206,24 @@ pub(super) fn wrap_error_after_changes(error: Error) -> Error {
     }
 }
 
+fn diagnose_advice() -> Message {
+    message!["Run ", Subcommand::Recover, " to see the steps."]
+}
+
 fn list_sources_advice() -> Message {
     message!["Run ", Subcommand::Recover.args(["--restore"]), " to list the other sources."]
+}
+
+fn no_source_advice() -> Message {
+    message![
+        "Check the value of --repository, or use --from DIR to restore from a copy of a data \
+         directory. ",
+        Subcommand::Inspect.args(["DIR"]),
+        " shows what can be recovered from a corrupt data directory."
+    ]
+}
+
+fn journal_advice(unit: &str) -> Message {
+    let command = Message::code(format!("journalctl -u {unit}"));
+    message!["Check ", command, ". Then run the command again to continue."]
 }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use etcdr_node::Client;
+use etcdr_repository::HostFile;
 use etcdr_restore_engine::plan::DEFAULT_BUMP_MARGIN;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::plural::counted;
@@ -14,6 +15,7 @@ use etcdr_schemas::{NoticeKind, Revision, Subcommand};
 
 use super::advice::host_instruction;
 use super::checklist::run as run_checklist;
+use super::clients::ClientImpact;
 use super::components::{self, ComponentRestarts};
 use super::confirm;
 use super::context::{Context, Event};
@@ -21,10 +23,13 @@ use super::error::{RecoverError, wrap_error_after_changes};
 use super::facts::RecoveryFacts;
 use super::findings::{describe_restore_source, format_paths};
 use super::host_control::Recovery;
+use super::host_control::host_file_error;
 use super::join::{ClusterJoin, identify_cluster};
-use super::journal::{Journal, Origin, RecoveryPhase, receipt};
-use super::local::{database_in, revision_of};
+use super::journal::{Journal, Origin, RecoveryPhase, receipt_in};
+use super::local::{LocalDatabase, WalReplayState, database_in, revision_of};
+use super::member::LocalMember;
 use super::members::is_same_host;
+use super::node_role::restore_role;
 use super::plan::{
     RecoveryTask, RestoreSource, SourceLocation, check_no_split_brain, join_options,
 };
@@ -32,18 +37,19 @@ use super::platform::instruction_without_host;
 use super::preflight::run_preflight_checks;
 use super::probe::connect_options;
 use super::replay;
-use super::request::{Action, JoinOptions, Request};
+use super::request::{Action, JoinOptions, LeaseChoice, Options, Request};
 use super::restore::restore_in_place;
 use super::save::save_snapshot;
+use super::service::Service;
 use super::space::reclaim_space;
 use super::split::Split;
 use super::steps::StepRecorder;
 use super::target::ExpectedCluster;
 use super::wait::{POD_START_STOP_TIMEOUT, PollTimer};
 use crate::Error;
-use crate::kubernetes::kubeadm::Host;
 use crate::recovery::restore::OpenedSource;
 use crate::snapshots::resolve::DATABASE;
+use crate::systemd::replaces_template;
 
 /// The maximum time to wait for the agent's pod to start after the API server is ready.
 const AGENT_START_TIMEOUT: Duration = Duration::from_secs(45);
@@ -56,7 +62,10 @@ pub(super) struct RecoveryRun<'a> {
     pub(super) request: &'a Request,
     pub(super) context: &'a Context<'a>,
     pub(super) facts: &'a RecoveryFacts,
+    pub(super) options: &'a Options,
     pub(super) host_control: &'a Recovery,
+    /// The effects of a restore on clients. Set by the preflight checks.
+    pub(super) impact: ClientImpact,
     pub(super) steps: StepRecorder<'a>,
     pub(super) report: RecoverReport,
 }
@@ -85,8 +94,11 @@ impl RecoveryRun<'_> {
         if saves_first && replaces_newest_data {
             self.save_current_data().await;
         }
-        run_preflight_checks(request, context, facts, &mut task).await?;
+        self.impact = run_preflight_checks(request, context, facts, &mut task).await?;
         if let RecoveryTask::Restore(sources) = &task {
+            if facts.unit().is_some() {
+                self.impact.check_consent(self.options)?;
+            }
             self.steps.record("Verified the source, the encryption keys and the disk space");
             for source in sources {
                 (context.on_event)(Event::Info(&describe_restore_source(facts, source)));
@@ -107,14 +119,14 @@ impl RecoveryRun<'_> {
         if !matches!(task, RecoveryTask::StopPods | RecoveryTask::AlreadyJoined) {
             self.restore_host_files().await?;
         }
-        match &self.facts.kubeadm_host {
+        match &self.facts.member {
             Some(host) => self.run_on_host(host, task).await,
             None => Ok(()),
         }
     }
 
-    /// Executes the part of the task that needs a kubeadm host.
-    async fn run_on_host(&mut self, host: &Host, task: RecoveryTask) -> Result<(), Error> {
+    /// Executes the part of the task that needs the member's settings.
+    async fn run_on_host(&mut self, host: &LocalMember, task: RecoveryTask) -> Result<(), Error> {
         let journal = match task {
             RecoveryTask::Restore(sources) => {
                 self.new_restore_journal(host, sources.first().ok_or(RecoverError::NoSource)?)
@@ -174,8 +186,8 @@ impl RecoveryRun<'_> {
 
     /// Saves a snapshot of the writes that are not in any backup yet.
     async fn save_current_data(&self) {
-        let Some(host) = &self.facts.kubeadm_host else { return };
-        match save_snapshot(self.context, &host.connect_options(), Duration::ZERO).await {
+        let Some(host) = &self.facts.member else { return };
+        match save_snapshot(self.context, &host.connect, Duration::ZERO).await {
             Ok(()) => self.steps.record("Saved a snapshot of the current data"),
             Err(reason) => {
                 self.context.report_notice(&NoticeKind::RecoverSaveFailed.with(format!(
@@ -189,6 +201,7 @@ impl RecoveryRun<'_> {
     /// Restores the missing host files, and restarts the kubelet if its kubeconfig was among them.
     async fn restore_host_files(&self) -> Result<(), Error> {
         let Some(saved) = &self.facts.backups.host_files else { return Ok(()) };
+        self.prepare_unit_files(&saved.files).await?;
         let count = self.host_control.restore_missing_files(&saved.files)?;
         if count == 0 {
             return Ok(());
@@ -203,11 +216,36 @@ impl RecoveryRun<'_> {
         Ok(())
     }
 
-    /// Starts the restored static pods of a host that had lost its files but not its data.
-    async fn start_restored_static_pods(&mut self, host: &Host) -> Result<(), Error> {
+    /// Holds a unit down before its settings are restored, because it would bootstrap with them.
+    /// Moves the package's templates out of the way.
+    async fn prepare_unit_files(&self, files: &[HostFile]) -> Result<(), Error> {
+        let health = &self.facts.host_health;
+        let Some(host) = self.facts.member.as_ref().filter(|_| health.needs_restorable_files)
+        else {
+            return Ok(());
+        };
+        let Service::Systemd(unit) = Service::new(self.host_control, host) else { return Ok(()) };
+
+        unit.hold().await?;
+        for file in files
+            .iter()
+            .filter(|file| health.restorable_files.contains(&file.path) && replaces_template(file))
+        {
+            let mut aside = file.path.clone().into_os_string();
+            aside.push(".etcdr-before");
+            fs::rename(&file.path, aside).map_err(host_file_error(&file.path))?;
+        }
+        Ok(())
+    }
+
+    /// Starts the static pods or the unit of a host that had lost its files but not its data.
+    async fn start_restored_static_pods(&mut self, host: &LocalMember) -> Result<(), Error> {
         let can_start =
             self.facts.local_revision().is_some() && self.facts.unfinished_journal().is_none();
-        if can_start && self.host_control.has_restored_manifests() {
+        let was_held_for_files = host.unit().is_some()
+            && self.facts.host_health.needs_restorable_files
+            && !self.facts.is_etcd_manifest_parked;
+        if can_start && (was_held_for_files || self.host_control.has_restored_manifests()) {
             self.start_parked_pods(host).await?;
         }
 
@@ -217,7 +255,7 @@ impl RecoveryRun<'_> {
     }
 
     /// Stops etcd and the API server, and records in the repository that this host has stopped.
-    async fn stop_pods_and_declare(&mut self, host: &Host) -> Result<(), Error> {
+    async fn stop_pods_and_declare(&mut self, host: &LocalMember) -> Result<(), Error> {
         let context = self.context;
         self.stop_pods(host).await?;
 
@@ -246,7 +284,7 @@ impl RecoveryRun<'_> {
     }
 
     /// Withdraws the record that this host has stopped, and starts its pods again.
-    async fn resume_stopped_host(&self, host: &Host) -> Result<(), Error> {
+    async fn resume_stopped_host(&self, host: &LocalMember) -> Result<(), Error> {
         if let Err(error) = self.facts.stop_declarations.withdraw(self.context.settings).await
             && self.facts.backups.snapshot_manifest.is_some()
         {
@@ -258,39 +296,43 @@ impl RecoveryRun<'_> {
 
     /// Starts the pods with unchanged manifests, and waits for the etcd process. etcd may still
     /// need the other members before it can serve.
-    async fn start_parked_pods(&self, host: &Host) -> Result<(), Error> {
-        self.host_control.unpark_manifests()?;
+    async fn start_parked_pods(&self, host: &LocalMember) -> Result<(), Error> {
+        let service = Service::new(self.host_control, host);
+        service.release().await?;
 
         let mut wait = PollTimer::start(self.context.on_event);
-        while !host.etcd_process_filter().is_running() {
-            if !wait.sleep_before_retry(POD_START_STOP_TIMEOUT, "the kubelet to start etcd").await {
+        while !service.is_running().await {
+            if !wait.sleep_before_retry(POD_START_STOP_TIMEOUT, service.start_description()).await {
                 let reason = "no etcd process is running".to_owned();
-                return Err(Error::PodSilent { program: "etcd", reason });
+                return Err(service.not_ready_error(reason));
             }
         }
         self.steps.record("Started etcd on its existing data");
         Ok(())
     }
 
-    async fn stop_pods(&self, host: &Host) -> Result<(), Error> {
-        self.host_control.stop_pods(host, self.context.on_event).await?;
-        self.steps.record("Stopped etcd and the API server");
+    async fn stop_pods(&self, host: &LocalMember) -> Result<(), Error> {
+        Service::new(self.host_control, host).stop(self.context.on_event).await?;
+        self.steps.record(match host.unit() {
+            Some(unit) => format!("Stopped {}, and held it down", unit.name),
+            None => "Stopped etcd and the API server".to_owned(),
+        });
         Ok(())
     }
 
     /// Creates the journal for a recovery from `origin`, with a new cluster token.
-    fn new_journal(&self, host: &Host, origin: Origin) -> Journal {
+    fn new_journal(&self, host: &LocalMember, origin: Origin) -> Journal {
         let context = self.context;
         let token = format!("etcdr-{:016x}", context.random);
         let key = self.request.action.journal_key();
         Journal {
             peers: self.facts.peers.iter().map(|peer| peer.member.clone()).collect(),
-            ..Journal::new(host, key, origin, token, (context.clock)())
+            ..Journal::for_data_dir(&host.data_dir, key, origin, token, (context.clock)())
         }
     }
 
     /// Creates the journal for a restore of `source`.
-    fn new_restore_journal(&self, host: &Host, source: &RestoreSource) -> Journal {
+    fn new_restore_journal(&self, host: &LocalMember, source: &RestoreSource) -> Journal {
         let facts = self.facts;
         let highest_revision = facts.highest_seen_revision().max(source.revision);
         let (origin, replay) = match &source.location {
@@ -304,8 +346,12 @@ impl RecoveryRun<'_> {
         Journal {
             stopped: facts.peers.iter().map(|peer| peer.member.name.clone()).collect(),
             repository: repository.is_copy().then(|| repository.display_name().to_owned()),
+            original: facts.original_database.clone(),
             highest_revision,
             replay,
+            is_plain_etcd: host.unit().is_some() && !self.impact.is_kubernetes,
+            drops_leased_keys: host.unit().is_some()
+                && self.options.leases == Some(LeaseChoice::Drop),
             join: JoinOptions { wait: false, ..join_options(self.request, facts, source) },
             ..self.new_journal(host, origin)
         }
@@ -314,25 +360,32 @@ impl RecoveryRun<'_> {
     /// Runs the phases of a restore or a join that the journal does not record as completed.
     async fn run_remaining_phases(
         &mut self,
-        host: &Host,
+        host: &LocalMember,
         mut journal: Journal,
     ) -> Result<(), Error> {
         let is_restore = !matches!(journal.origin, Origin::Cluster(_));
+        let service = Service::new(self.host_control, host);
         match journal.origin.clone() {
             _ if journal.done == RecoveryPhase::Confirmed => {
-                self.host_control.unpark_manifests()?;
-                confirm::wait_for_etcd(host, self.context.on_event).await?;
+                service.release().await?;
+                confirm::wait_for_etcd(host, &service, self.context.on_event).await?;
             }
             Origin::Cluster(url) => Box::pin(self.join_cluster(host, &url, &mut journal)).await?,
             _ => Box::pin(self.restore_and_start_etcd(host, &mut journal)).await?,
         }
 
+        service.finish().await?;
         self.start_control_plane(host, is_restore).await?;
+        if is_restore && host.unit().is_some() && !journal.is_plain_etcd {
+            let advice = "Start the API servers. Then restart every controller manager, scheduler \
+                and kubelet, because their caches are newer than the restored data";
+            self.report.next.push(advice.to_owned());
+        }
         if is_restore {
             self.report_missing_members(host, &journal).await;
         }
 
-        match save_snapshot(self.context, &host.connect_options(), AGENT_START_TIMEOUT).await {
+        match save_snapshot(self.context, &host.connect, AGENT_START_TIMEOUT).await {
             Ok(()) => self.steps.record("Saved a snapshot"),
             Err(reason) => self.report.next.push(format!(
                 "Save a snapshot manually, because the automatic snapshot failed: {reason}"
@@ -366,23 +419,27 @@ impl RecoveryRun<'_> {
     /// data.
     async fn restore_and_start_etcd(
         &mut self,
-        host: &Host,
+        host: &LocalMember,
         journal: &mut Journal,
     ) -> Result<(), Error> {
         let Self { context, host_control, .. } = *self;
-        let mut restore_receipt = receipt(host, journal);
+        let service = Service::new(host_control, host);
+        let mut restore_receipt = receipt_in(&host.data_dir, journal);
 
         if journal.done == RecoveryPhase::Decided {
             self.stop_pods(host).await?;
             Box::pin(self.stage_source_database(host, journal)).await?;
             if restore_receipt.is_none() {
+                if let Service::Systemd(unit) = &service {
+                    unit.prepare_directories().await?;
+                }
                 let work = Box::pin(restore_in_place(context, host, journal));
                 restore_receipt = Some(
                     PollTimer::start(context.on_event).run_attempt("the restore", work).await?,
                 );
             }
 
-            journal.before = journal.moved_aside(host);
+            journal.before = journal.moved_aside_from(&host.data_dir);
             self.record_completed_phase(journal, RecoveryPhase::Restored)?;
             self.steps.record(format!("Restored {}", host.data_dir.display()));
         }
@@ -393,8 +450,8 @@ impl RecoveryRun<'_> {
         let missing_receipt =
             || RecoverError::Unconfirmed("the receipt of the restore is missing".into());
         let restore_receipt = restore_receipt.ok_or_else(missing_receipt)?;
-        host_control.install_etcd_manifest(&host.single_member_initial_cluster())?;
-        let client = confirm::wait_for_etcd(host, context.on_event).await?;
+        service.start_restored(&host.single_member_initial_cluster()).await?;
+        let client = confirm::wait_for_etcd(host, &service, context.on_event).await?;
         confirm::check_cluster_identity(
             &client,
             restore_receipt.plan.cluster_id,
@@ -420,7 +477,7 @@ impl RecoveryRun<'_> {
     /// is killed.
     async fn stage_source_database(
         &mut self,
-        host: &Host,
+        host: &LocalMember,
         journal: &mut Journal,
     ) -> Result<(), Error> {
         let Origin::Database { path, bump } = &journal.origin else { return Ok(()) };
@@ -457,14 +514,15 @@ impl RecoveryRun<'_> {
     /// serves.
     async fn join_cluster(
         &self,
-        host: &Host,
+        host: &LocalMember,
         url: &str,
         journal: &mut Journal,
     ) -> Result<(), Error> {
         let Self { context, host_control, .. } = *self;
         let on_event = context.on_event;
+        let service = Service::new(host_control, host);
         let mut join = ClusterJoin {
-            host_control,
+            service: &service,
             host,
             cluster_url: url,
             cluster_id: journal.joined_cluster,
@@ -478,23 +536,16 @@ impl RecoveryRun<'_> {
                 on_event(Event::Info(&format!("To cancel, press Ctrl-C and run: {undo}")));
             }
 
-            // Read the revision again, because the member may have accepted more writes before it
-            // stopped.
-            let mut expectation =
-                ExpectedCluster::new(self.facts, journal.join, self.request.force);
-            let final_revision = revision_of(&host.data_dir.join(DATABASE));
-            expectation.local_revision = expectation.local_revision.and(final_revision);
-            let target = identify_cluster(
-                &host.connect_options().with_endpoint(url),
-                &expectation,
-                on_event,
-            )
-            .await?;
+            let expectation = Box::pin(self.expect_cluster(host, journal.join)).await;
+            let writes = expectation.check_no_newer_local_writes(journal.join.seed_revision);
+            writes.map_err(|rejection| expectation.rejection_error(rejection, url))?;
+            let target =
+                identify_cluster(&host.connect.with_endpoint(url), &expectation, on_event).await?;
 
             join.cluster_id = Some(target.cluster_id);
             journal.joined_cluster = join.cluster_id;
             join.retire_old_member((context.clock)()).await?;
-            journal.before = journal.moved_aside(host);
+            journal.before = journal.moved_aside_from(&host.data_dir);
             self.record_completed_phase(journal, RecoveryPhase::Restored)?;
             self.steps.record(format!(
                 "Found cluster {}, and moved the old data aside",
@@ -503,7 +554,7 @@ impl RecoveryRun<'_> {
         }
 
         join.become_voter((context.clock)()).await?;
-        let client = confirm::wait_for_etcd(host, on_event).await?;
+        let client = confirm::wait_for_etcd(host, &service, on_event).await?;
         if let Some(cluster_id) = join.cluster_id {
             confirm::check_cluster_identity(&client, cluster_id, Revision(0)).await?;
         }
@@ -514,9 +565,39 @@ impl RecoveryRun<'_> {
         Ok(())
     }
 
+    /// Returns the criteria for the cluster to join. Reads the stopped member's data again, because
+    /// it may have accepted more writes since the diagnosis, and no longer locks its WAL.
+    async fn expect_cluster(&self, host: &LocalMember, options: JoinOptions) -> ExpectedCluster {
+        let facts = self.facts;
+        let mut expectation = ExpectedCluster::new(facts, options, self.request.force);
+        let final_revision = revision_of(&host.data_dir.join(DATABASE));
+        expectation.local_revision = expectation.local_revision.and(final_revision);
+
+        let is_unexamined = facts.database.as_ref().is_some_and(|data| {
+            matches!(data.wal, WalReplayState::NotExamined | WalReplayState::Locked)
+        });
+        if is_unexamined
+            && !options.rollback
+            && facts.may_join_other_cluster(options)
+            && let Some(mut data) =
+                LocalDatabase::from_data_dir(&host.data_dir, host.wal_dir.as_deref())
+        {
+            data.check_integrity().await;
+            replay::try_wal_replay(self.context, &mut data).await;
+            let is_foreign = facts.is_foreign_cluster(data.cluster_uid.as_deref());
+            expectation.wal_revision = data.restorable_revision().filter(|_| !is_foreign);
+        }
+        expectation
+    }
+
     /// Starts the API server and waits until it is ready, then restarts the other control-plane
     /// components. After a restore, also runs the post-restore checklist.
-    async fn start_control_plane(&mut self, host: &Host, is_restore: bool) -> Result<(), Error> {
+    async fn start_control_plane(
+        &mut self,
+        host: &LocalMember,
+        is_restore: bool,
+    ) -> Result<(), Error> {
+        let Some(host) = host.kubeadm_host() else { return Ok(()) };
         let host_control = self.host_control;
         let mut api_server = None;
         if host.api_server.is_some() {
@@ -541,7 +622,17 @@ impl RecoveryRun<'_> {
             ));
         }
 
-        if let Some(api_server) = api_server.filter(|_| is_restore) {
+        let Some(api_server) = api_server else { return Ok(()) };
+        let peers: Vec<_> = self.facts.peers.iter().map(|peer| &peer.member).collect();
+        match restore_role(&api_server, &host.name, &peers, self.context.on_event).await {
+            Ok(false) => {}
+            Ok(true) => self.steps.record("Marked the Node as a control-plane node again"),
+            Err(error) => self.report.next.push(format!(
+                "Check that this host's Node has the control-plane role ({error}). To restore the \
+                 role, run: kubeadm init phase mark-control-plane"
+            )),
+        }
+        if is_restore {
             self.report.next.extend(run_checklist(host, &api_server).await);
         }
         Ok(())
@@ -549,10 +640,11 @@ impl RecoveryRun<'_> {
 
     /// Waits for the hosts that are joining, and adds the join command to the report for each host
     /// that is still missing.
-    async fn report_missing_members(&mut self, host: &Host, journal: &Journal) {
+    async fn report_missing_members(&mut self, host: &LocalMember, journal: &Journal) {
         let names_from_receipt = || {
-            let join_commands =
-                receipt(host, journal).into_iter().flat_map(|receipt| receipt.plan.join_commands);
+            let join_commands = receipt_in(&host.data_dir, journal)
+                .into_iter()
+                .flat_map(|receipt| receipt.plan.join_commands);
             join_commands.map(|join_command| join_command.member).collect()
         };
         let mut wait = PollTimer::start(self.context.on_event);
@@ -574,7 +666,7 @@ impl RecoveryRun<'_> {
             }
         };
 
-        let join = Action::Join(host.client_url(), journal.join);
+        let join = Action::Join(host.client_url.clone(), journal.join);
         for name in missing {
             let why = "Join the restored cluster, unless a join is already running on that host:";
             self.add_instruction(host_instruction(
@@ -602,7 +694,7 @@ fn journal_origin_for_database(path: PathBuf, highest: Option<Revision>) -> Orig
 }
 
 /// Returns the member list of this host's etcd, or an empty list if the request fails.
-async fn current_members(host: &Host) -> Vec<Member> {
-    let list = async { Client::connect(&host.connect_options()).await?.member_list(false).await };
+async fn current_members(host: &LocalMember) -> Vec<Member> {
+    let list = async { Client::connect(&host.connect).await?.member_list(false).await };
     list.await.unwrap_or_default()
 }

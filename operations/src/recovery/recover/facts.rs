@@ -14,18 +14,23 @@ use super::declarations::StopDeclarations;
 use super::health::HostHealth;
 use super::journal::Journal;
 use super::local::LocalDatabase;
+use super::member::LocalMember;
 use super::members::{MemberState, MemberStatus, Peer};
+use super::request::JoinOptions;
 use super::split::{Holder, Split};
 use crate::kubernetes::kubeadm::Host;
+use crate::systemd::Unit;
 
 /// The state of this host, the cluster and the backups.
 #[derive(Debug, Clone)]
 pub(super) struct RecoveryFacts {
     /// The name of this host's member, or the host name if there is no manifest for the member.
     pub(super) member_name: String,
-    /// The kubeadm configuration, from the static pod manifests on disk or in a snapshot. `None` if
-    /// there are no such manifests.
-    pub(super) kubeadm_host: Option<Host>,
+    /// The settings of this host's member, from the files on disk or in a snapshot. `None` if they
+    /// cannot be determined.
+    pub(super) member: Option<LocalMember>,
+    /// The reason why the systemd unit that runs etcd cannot be used.
+    pub(super) unit_problem: Option<String>,
     pub(super) host_health: HostHealth,
     pub(super) data_dir: PathBuf,
     /// The database in the data directory, or `None` if there is neither a database nor a WAL.
@@ -37,6 +42,10 @@ pub(super) struct RecoveryFacts {
 
     /// The state of this host's member.
     pub(super) own_member_state: MemberState,
+    /// `true` if this host's member started moments ago on intact data, and is not ready yet.
+    pub(super) is_own_member_starting: bool,
+    /// The state of each API server, in sentences. Empty unless this host's is not ready.
+    pub(super) api_server_problems: Vec<String>,
     /// The members on other hosts, sorted by name.
     pub(super) peers: Vec<Peer>,
     pub(super) stop_declarations: StopDeclarations,
@@ -55,9 +64,11 @@ pub(super) struct RecoveryFacts {
 
     /// The journal of the last recovery on this host, finished or not.
     pub(super) journal: Option<Journal>,
+    /// The database that this same command replaced when it first ran, if it is being repeated.
+    pub(super) original_database: Option<PathBuf>,
     /// `true` if this host was stopped for a recovery and still has its original data.
     pub(super) is_stopped_with_original_data: bool,
-    /// `true` if etcd's static pod manifest has been moved out of the manifests directory.
+    /// `true` if a recovery holds etcd down.
     pub(super) is_etcd_manifest_parked: bool,
 }
 
@@ -66,13 +77,16 @@ impl RecoveryFacts {
     pub(super) fn new(name: String, data_dir: PathBuf) -> Self {
         Self {
             member_name: name,
-            kubeadm_host: None,
+            member: None,
+            unit_problem: None,
             host_health: HostHealth::default(),
             data_dir,
             database: None,
             database_copies: Vec::new(),
             requested_database: None,
             own_member_state: MemberState::ConnectionRefused,
+            is_own_member_starting: false,
+            api_server_problems: Vec::new(),
             peers: Vec::new(),
             stop_declarations: StopDeclarations::default(),
             members_declared_stopped: Vec::new(),
@@ -82,9 +96,18 @@ impl RecoveryFacts {
             peer_split: None,
             is_archive_advancing: false,
             journal: None,
+            original_database: None,
             is_stopped_with_original_data: false,
             is_etcd_manifest_parked: false,
         }
+    }
+
+    pub(super) fn kubeadm_host(&self) -> Option<&Host> {
+        self.member.as_ref()?.kubeadm_host()
+    }
+
+    pub(super) fn unit(&self) -> Option<&Unit> {
+        self.member.as_ref()?.unit()
     }
 
     /// Returns the UID of the Kubernetes cluster to recover.
@@ -185,7 +208,7 @@ impl RecoveryFacts {
 
     /// Returns `true` if a member's cluster is known not to list this host.
     pub(super) fn is_excluded_by(&self, status: &MemberStatus) -> bool {
-        self.kubeadm_host.is_some()
+        self.member.is_some()
             && !status.members.iter().any(|member| member.name == self.member_name)
     }
 
@@ -195,6 +218,13 @@ impl RecoveryFacts {
         let rivals = self.peers.iter().filter(|peer| self.is_rival(peer));
         let furthest = rivals.max_by_key(|peer| peer.state.status().map(|status| status.revision));
         serving.filter(|_| self.own_status_if_serving().is_none()).or(furthest)
+    }
+
+    /// Returns `true` if a join with these options could lead into another cluster than this
+    /// host's, and so discard the writes in its WAL.
+    pub(super) fn may_join_other_cluster(&self, options: JoinOptions) -> bool {
+        let serving = self.serving_peer().map(|(_, status)| status.cluster_id);
+        options.wait || serving.is_none() || serving != self.own_cluster_id()
     }
 
     /// Returns every known break.

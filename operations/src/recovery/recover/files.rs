@@ -11,6 +11,8 @@ use etcdr_schemas::{ClusterName, SnapshotId};
 use crate::kubernetes::kubeadm::{
     API_SERVER, ETCD, Host, StaticPod, is_authority, is_shared_across_hosts,
 };
+use crate::support::this_host;
+use crate::systemd::{Unit, UnitFiles, UnitSearch};
 
 /// The host files from a snapshot that apply to this host.
 #[derive(Debug, Clone)]
@@ -41,6 +43,19 @@ impl SavedFiles {
         identities: &Identities,
         is_this_host: impl Fn(&Host) -> bool,
     ) -> Result<Option<Self>, RepositoryError> {
+        Self::find_for_host(repository, cluster, snapshots, identities, is_this_host, None).await
+    }
+
+    /// Like [`Self::find`], but also recognizes hosts without kubeadm's manifests: by the peer URLs
+    /// of their systemd unit, or else by `host_name`.
+    pub(super) async fn find_for_host(
+        repository: &Repository,
+        cluster: &ClusterName,
+        snapshots: impl Iterator<Item = SnapshotId>,
+        identities: &Identities,
+        is_this_host: impl Fn(&Host) -> bool,
+        host_name: Option<&str>,
+    ) -> Result<Option<Self>, RepositoryError> {
         let mut shared_files = None;
         let mut last_error = None;
         let mut other_hosts = BTreeSet::new();
@@ -56,12 +71,18 @@ impl SavedFiles {
             match repository.host_files(&manifest, identities).await {
                 Ok(files) if was_saved_during_recovery(&files) => {}
                 Ok(files) => {
-                    let saved = Self::for_this_host(id, files, &is_this_host);
-                    if saved.host.is_some() {
-                        return Ok(Some(saved));
+                    let mut saved = Self::for_this_host(id, files, &is_this_host);
+                    let saver = archive.host.as_deref();
+                    match host_name.and_then(|name| saved.belongs_to(name, saver)) {
+                        _ if saved.host.is_some() => return Ok(Some(saved)),
+                        Some(true) => return Ok(Some(saved)),
+                        Some(false) => saved.keep_only_cluster_secrets(),
+                        None => {}
                     }
                     other_hosts.insert(saved_by);
-                    shared_files.get_or_insert(saved);
+                    if saved.is_from_other_host || !saved.files.is_empty() {
+                        shared_files.get_or_insert(saved);
+                    }
                 }
                 Err(error @ RepositoryError::Damaged { .. }) => last_error = Some(error),
                 Err(error) => {
@@ -107,6 +128,29 @@ impl SavedFiles {
         Self { snapshot, host, files, is_from_other_host, etcd_credentials }
     }
 
+    /// Returns whether the files that the host `saver` saved belong to the host `host_name`.
+    /// Returns `None` if kubeadm's manifests decide that, or if the snapshot names no host.
+    fn belongs_to(&self, host_name: &str, saver: Option<&str>) -> Option<bool> {
+        if self.host.is_some() || self.is_from_other_host {
+            return None;
+        }
+        if let Some(unit) = saved_unit(&self.files, saver.unwrap_or_default(), None) {
+            let urls = unit.settings.peer_urls();
+            return Some(urls.split(',').any(|url| this_host::has_url(host_name, url)));
+        }
+
+        let short = |name: &str| name.split('.').next().map(str::to_lowercase);
+        Some(short(saver?) == short(host_name))
+    }
+
+    /// Drops the files of another host, except those that are the same on all hosts. A unit's files
+    /// describe one member, so other hosts have no use for any of them.
+    fn keep_only_cluster_secrets(&mut self) {
+        let has_unit = self.files.iter().any(|it| it.path.extension() == Some("service".as_ref()));
+        self.files
+            .retain(|it| is_k3s_or_rke2_token(&it.path) || is_authority(&it.path) && !has_unit);
+    }
+
     /// Returns the saved content of the regular file at `path`, or `None` if it was not saved.
     pub(super) fn content(&self, path: &Path) -> Option<&[u8]> {
         regular_file_content(find_saved_file(&self.files, path)?)
@@ -136,6 +180,12 @@ impl SavedFiles {
     }
 }
 
+/// Returns the etcd unit among the files that the host `host_name` saved.
+pub(super) fn saved_unit(files: &[HostFile], host_name: &str, name: Option<&str>) -> Option<Unit> {
+    let search = UnitSearch { name, ..UnitSearch::default() };
+    search.find(&UnitFiles::saved(host_name, files), &[]).ok()?
+}
+
 /// Returns the content of a saved file, or `None` if it is a symbolic link.
 pub(super) fn regular_file_content(file: &HostFile) -> Option<&[u8]> {
     match &file.content {
@@ -161,7 +211,10 @@ fn find_saved_file<'f>(files: &'f [HostFile], path: &Path) -> Option<&'f HostFil
 }
 
 /// Returns the saved CA certificate, client certificate and key that `connect` refers to.
-fn find_saved_tls_files(connect: &ConnectOptions, files: &[HostFile]) -> Option<[HostFile; 3]> {
+pub(super) fn find_saved_tls_files(
+    connect: &ConnectOptions,
+    files: &[HostFile],
+) -> Option<[HostFile; 3]> {
     let saved = |path: &Option<PathBuf>| find_saved_file(files, path.as_ref()?).cloned();
     Some([saved(&connect.cacert)?, saved(&connect.cert)?, saved(&connect.key)?])
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use etcdr_schemas::lineage::{BreakKind, State};
 use etcdr_schemas::report::{RecoverMember, RecoverReport};
 
-use super::diagnosis::Situation;
+use super::diagnosis::Verdict;
 use super::facts::RecoveryFacts;
 use super::local::LocalDatabase;
 use super::members::MemberState;
@@ -15,10 +15,10 @@ use super::split::Split;
 use super::target::was_restored_after_revision;
 
 /// Builds the parts of the report that do not depend on the plan.
-pub(super) fn build_diagnosis_report(facts: &RecoveryFacts, situation: Situation) -> RecoverReport {
+pub(super) fn build_diagnosis_report(facts: &RecoveryFacts, verdict: Verdict) -> RecoverReport {
     RecoverReport {
         host: facts.member_name.clone(),
-        situation: situation.code().to_owned(),
+        situation: verdict.code().to_owned(),
         found: describe_facts(facts),
         members: member_reports(facts),
         ..RecoverReport::default()
@@ -38,6 +38,8 @@ pub(super) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
             describe_member(facts, &peer.state)
         ));
     }
+
+    findings.extend(facts.api_server_problems.iter().cloned());
 
     let directory = facts.data_dir.display();
     findings.push(match &facts.database {
@@ -128,10 +130,17 @@ fn describe_host_problems(facts: &RecoveryFacts) -> Vec<String> {
         findings
             .push(format!("The disk that contains {directory} is full ({} KiB free)", free >> 10));
     }
-    if health.is_kubelet_stopped && facts.own_member_state.status_if_serving().is_none() {
+    if let Some(address) = health.lost_address {
+        findings.push(format!("etcd is configured to listen on {address}, which this host lacks"));
+    }
+    let is_working = facts.own_member_state.status_if_serving().is_some()
+        && facts.api_server_problems.is_empty();
+    if health.is_kubelet_stopped && !is_working {
         findings.push("The kubelet is not running".to_owned());
     }
-    if facts.kubeadm_host.is_none() {
+    if let Some(problem) = &facts.unit_problem {
+        findings.push(format!("etcdr cannot run the recovery on this host: {problem}"));
+    } else if facts.member.is_none() {
         findings.push("This host has no etcd.yaml from kubeadm".to_owned());
     }
     findings

@@ -1,5 +1,6 @@
 //! Detects problems of this host that a restore would not fix.
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, Utc};
@@ -10,6 +11,7 @@ use super::files::SavedFiles;
 use super::host_control::Recovery;
 use super::local::list_paths_with_prefix;
 use crate::kubernetes::kubeadm::{API_SERVER, ETCD, Host, StaticPod};
+use crate::systemd::{Unit, replaces_template};
 
 /// The free space in bytes below which a disk is considered full.
 pub const MIN_FREE_BYTES: u64 = 64 << 20;
@@ -36,6 +38,10 @@ pub(super) struct HostHealth {
     /// The free space in bytes on the disk of the data directory, or `None` if it cannot be read.
     pub(super) free_disk_bytes: Option<u64>,
     pub(super) is_kubelet_stopped: bool,
+    /// An address that etcd is configured to listen on, and that this host does not have.
+    pub(super) lost_address: Option<IpAddr>,
+    /// The files on this host that are identical on every control-plane host.
+    pub(super) shared_files: Vec<PathBuf>,
 }
 
 impl HostHealth {
@@ -71,6 +77,7 @@ impl HostHealth {
         health.needs_restorable_files =
             is_named_by_flag || health.restorable_files.iter().any(is_needed);
 
+        health.shared_files = host.shared_files();
         let pods = read_static_pods(manifests);
         health.duplicate_manifests = find_duplicate_manifests(host, &pods);
 
@@ -92,6 +99,19 @@ impl HostHealth {
         self.missing_files = host.missing_files();
         self.missing_files.retain(|path| !self.restorable_files.contains(path));
         self.is_kubelet_stopped = !ProcessFilter::in_host_network("kubelet").is_running();
+    }
+
+    /// Adapts the findings about saved files to a host whose etcd runs as `unit`.
+    pub(super) fn adapt_to_unit(&mut self, unit: &Unit, saved: Option<&SavedFiles>) {
+        let templates = saved
+            .iter()
+            .flat_map(|saved| &saved.files)
+            .filter(|file| unit.definition_files.contains(&file.path) && replaces_template(file));
+        self.restorable_files.extend(templates.map(|file| file.path.clone()));
+        self.needs_restorable_files =
+            unit.files().iter().any(|it| self.restorable_files.contains(it));
+        // etcd's CA is not part of its data, so a new one does not prevent a restore.
+        self.mismatched_ca_files.clear();
     }
 
     pub(super) fn is_disk_full(&self) -> bool {

@@ -3,9 +3,9 @@
 //! A pod is stopped by *parking* its manifest, which moves the manifest to a directory next to the
 //! manifests directory. Both directories are on one file system, so the move is atomic.
 
-use std::fs::{self, DirBuilder, File, TryLockError};
+use std::fs::{self, File, TryLockError};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, chown};
+use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -17,6 +17,7 @@ use etcdr_restore_engine::outfile;
 use tokio::process::Command;
 use tokio::time::timeout;
 
+use super::durable;
 use super::error::RecoverError;
 use super::journal::{Journal, RecoveryPhase};
 use super::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
@@ -32,7 +33,7 @@ const RESTORED_MANIFESTS_MARKER_FILE: &str = "manifests-restored";
 /// its clients.
 const API_SERVER_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// The time between SIGTERM and SIGKILL for etcd, which needs to flush its database.
-const ETCD_GRACE_PERIOD: Duration = Duration::from_secs(15);
+pub(super) const ETCD_GRACE_PERIOD: Duration = Duration::from_secs(15);
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum time to wait for the recovery lock. A run that was just killed releases the lock
 /// within this time.
@@ -59,6 +60,17 @@ impl Recovery {
     pub fn new(manifests: &Path) -> Self {
         let recovery_dir = manifests.parent().unwrap_or(Path::new("/")).join("etcdr-recovery");
         Self { manifests_dir: manifests.to_owned(), recovery_dir }
+    }
+
+    /// Creates a handle for a systemd unit. Its directory has no static pod manifests.
+    pub(super) fn for_unit(name: &str) -> Self {
+        let recovery_dir = Path::new("/var/lib/etcdr-recovery").join(name);
+        Self { manifests_dir: recovery_dir.clone(), recovery_dir }
+    }
+
+    /// Returns the directory of the journal.
+    pub(super) fn directory(&self) -> &Path {
+        &self.recovery_dir
     }
 
     /// Returns the directory that contains the manifests directory and the kubeconfig files.
@@ -107,8 +119,10 @@ impl Recovery {
     pub async fn lock(&self) -> Result<File, Error> {
         let path = self.recovery_dir.join("lock");
         let open = || {
-            fs::create_dir_all(&self.manifests_dir)?;
-            DirBuilder::new().recursive(true).mode(0o700).create(&self.recovery_dir)?;
+            if self.manifests_dir != self.recovery_dir {
+                durable::create_dirs(&self.manifests_dir, 0o755)?;
+            }
+            durable::create_dirs(&self.recovery_dir, 0o700)?;
             File::create(&path)
         };
         let lock = open().map_err(host_file_error(&path))?;
@@ -172,6 +186,11 @@ impl Recovery {
     #[must_use]
     pub fn is_stopped(&self) -> bool {
         self.recovery_dir.join(ETCD).exists() && !self.manifests_dir.join(ETCD).exists()
+    }
+
+    /// Returns `true` if the API server's manifest is parked.
+    pub(super) fn is_api_server_stopped(&self) -> bool {
+        self.recovery_dir.join(API_SERVER).exists() && !self.manifests_dir.join(API_SERVER).exists()
     }
 
     /// Returns `true` if the manifests are parked only because they were restored from a snapshot.
@@ -262,7 +281,7 @@ impl Recovery {
                 let original = fs::metadata(source)?;
                 fs::set_permissions(&staged, original.permissions())?;
                 chown(&staged, Some(original.uid()), Some(original.gid()))?;
-                fs::rename(&staged, &active)
+                durable::rename(&staged, &active)
             };
             install().map_err(host_file_error(source))?;
         }
@@ -281,7 +300,11 @@ impl Recovery {
     pub(super) fn unpark_manifests(&self) -> Result<(), Error> {
         self.install_api_server_manifest()?;
         move_if_present(&self.recovery_dir.join(ETCD), &self.manifests_dir.join(ETCD))?;
+        self.finish_untouched_journal()
+    }
 
+    /// Marks the journal as finished if its recovery has not replaced any data.
+    pub(super) fn finish_untouched_journal(&self) -> Result<(), Error> {
         match self.journal()? {
             Some(journal) if journal.done == RecoveryPhase::Decided => {
                 self.write_journal(&Journal { done: RecoveryPhase::Started, ..journal })
@@ -360,7 +383,7 @@ async fn stop_process(
 }
 
 fn move_if_present(from: &Path, to: &Path) -> Result<(), Error> {
-    if from.exists() { fs::rename(from, to).map_err(host_file_error(from)) } else { Ok(()) }
+    if from.exists() { durable::rename(from, to).map_err(host_file_error(from)) } else { Ok(()) }
 }
 
 #[cfg(test)]

@@ -4,8 +4,9 @@
 use etcdr_schemas::Subcommand;
 use etcdr_schemas::report::RecoverInstruction;
 
-use super::advice::host_instruction;
+use super::advice::{RecoveryAdviser, host_instruction};
 use super::choice::choose_between_backups_and_others;
+use super::clients::ClientImpact;
 use super::facts::RecoveryFacts;
 use super::journal::{Origin, RecoveryPhase};
 use super::local::{LocalDatabase, WalReplay};
@@ -15,7 +16,7 @@ use super::plan::{
     needs_stop_declaration,
 };
 use super::platform::{EtcdPlatform, ManualRestore, instruction_without_host};
-use super::request::{Action, Request};
+use super::request::{Action, Options, Request};
 
 /// Returns the commands that execute a plan whose preflight checks have passed.
 pub(super) fn plan_instructions(
@@ -29,12 +30,101 @@ pub(super) fn plan_instructions(
             return restore_instructions(request, facts, plan, source);
         }
         RecoveryTask::AlreadyJoined => return Vec::new(),
+        RecoveryTask::JoinCluster(url, _) if facts.member.is_none() => {
+            return vec![RecoveryAdviser { request, facts }.manual_rejoin(&facts.member_name, url)];
+        }
+        RecoveryTask::StopPods if facts.member.is_none() => {
+            let why = "Stop etcd manually. On the host that you restore, pass --others-stopped.";
+            return vec![instruction_without_host(why, [])];
+        }
         RecoveryTask::ResumeInterrupted(_) => "To continue the recovery:",
         _ => "To proceed:",
     };
 
     let command = render_with_peer_flags(request, &request.action, request.force, &[], false);
     vec![host_instruction(&facts.member_name, why, command)]
+}
+
+/// Like [`plan_instructions`], with what a restore on a systemd host requires of its clients.
+pub(super) fn client_aware_instructions(
+    request: &Request,
+    options: &Options,
+    facts: &RecoveryFacts,
+    plan: &RecoveryPlan,
+    impact: &ClientImpact,
+) -> Vec<RecoverInstruction> {
+    let mut instructions = plan_instructions(request, facts, plan);
+    if let (RecoveryTask::Restore(sources), Some(_)) = (&plan.task, facts.unit()) {
+        if let Some(source) = sources.first().filter(|_| impact.needs_lease_choice(options)) {
+            return lease_choice_instructions(request, source, impact);
+        }
+        add_client_declarations(&mut instructions, options, impact);
+    }
+    instructions
+}
+
+/// Returns the command that brings back the original data, if the request repeats a restore.
+pub(super) fn repetition_instruction(
+    request: &Request,
+    facts: &RecoveryFacts,
+) -> Option<RecoverInstruction> {
+    let original = LocalDatabase { path: facts.original_database.clone()?, ..Default::default() };
+    let command = Action::RestoreDirectory(original.directory().to_owned()).command();
+    let why = "This restore was done before, and --undo reverts only its last run. To bring back \
+               the data from before the first run:";
+    let command = request.render_command(command.args(["--restore"]));
+    Some(host_instruction(&facts.member_name, why, command))
+}
+
+/// Returns the previews between which the operator chooses if the source has old leases.
+fn lease_choice_instructions(
+    request: &Request,
+    source: &RestoreSource,
+    impact: &ClientImpact,
+) -> Vec<RecoverInstruction> {
+    let action = if request.action == Action::Undo { Action::Undo } else { source.to_action() };
+    let preview = |flag| {
+        [request.render_command(
+            action.command().args(request.force.then_some("--restore")).args([flag]),
+        )]
+    };
+    let keep = format!(
+        "The source may be older than the cluster's last state, and has leased keys: {}. A kept \
+         lease gets its full TTL again, which can revive a lock that had expired. To keep the \
+         keys, start with this preview:",
+        impact.describe_leased_keys()
+    );
+    let drop = "Or drop the keys. This frees every lock, so their holders must be stopped:";
+    vec![
+        instruction_without_host(&keep, preview("--leases=keep")),
+        instruction_without_host(drop, preview("--leases=drop")),
+    ]
+}
+
+/// Adds the declarations that a restore needs to its command, which is the last instruction.
+fn add_client_declarations(
+    instructions: &mut Vec<RecoverInstruction>,
+    options: &Options,
+    impact: &ClientImpact,
+) {
+    let clients = impact.clients_to_stop(options);
+    let declared = Options {
+        clients_stopped: clients.is_some(),
+        discard_v2_keys: impact.has_v2_keys,
+        ..options.clone()
+    };
+    let Some(restore) = instructions.last_mut() else { return };
+    for command in &mut restore.commands {
+        command.extend(declared.restore_flags().flat_map(|flag| [" ", flag]));
+    }
+
+    if impact.has_v2_keys {
+        restore.why.insert_str(0, "The cluster has v2 keys, which the restore loses. ");
+    }
+    if let Some(clients) = clients {
+        let why = format!("First stop {clients}. --clients-stopped declares that you have.");
+        instructions.insert(0, instruction_without_host(&why, []));
+    }
 }
 
 /// Renders the command for `action`, with the `--give-up` and `--others-stopped` flags from both
@@ -64,7 +154,7 @@ fn restore_instructions(
     plan: &RecoveryPlan,
     source: &RestoreSource,
 ) -> Vec<RecoverInstruction> {
-    let Some(host) = &facts.kubeadm_host else {
+    let Some(host) = &facts.member else {
         return manual_restore_instructions(request, facts, source);
     };
 
@@ -79,7 +169,7 @@ fn restore_instructions(
     let is_undeclared = |peer: &&Peer| needs_stop_declaration(request, facts, peer);
     let give_up: Vec<_> = not_joining.into_iter().filter(is_undeclared).collect();
 
-    let join = Action::Join(host.client_url(), join_options(request, facts, source));
+    let join = Action::Join(host.client_url.clone(), join_options(request, facts, source));
     let join_why = "Stop this host, wait for the restored cluster, and join that cluster:";
     let mut instructions: Vec<_> = joining
         .iter()
@@ -104,7 +194,7 @@ fn restore_instructions(
     };
 
     let action = if request.action == Action::Undo { Action::Undo } else { source.to_action() };
-    let force = request.force || action != Action::Undo && !plan.situation.needs_restore();
+    let force = request.force || action != Action::Undo && !plan.verdict.needs_restore();
     let command = render_with_peer_flags(request, &action, force, &give_up, !joining.is_empty());
     instructions.push(host_instruction(&facts.member_name, why, command));
     instructions
@@ -116,6 +206,16 @@ fn manual_restore_instructions(
     facts: &RecoveryFacts,
     source: &RestoreSource,
 ) -> Vec<RecoverInstruction> {
+    let platform = EtcdPlatform::detect(&facts.data_dir, facts.backups.host_files.as_ref());
+    let is_guessed = facts.unit_problem.is_some() || facts.database.is_none();
+    if platform == EtcdPlatform::Systemd && request.data_dir.is_none() && is_guessed {
+        let why = "etcdr cannot determine etcd's data directory, and etcd would start empty after \
+                   a restore into another one. To get the steps, pass etcd's --data-dir as DIR:";
+        let command = request.action.command().args(request.force.then_some("--restore"));
+        let command = request.render_command(command.args(["--data-dir", "DIR"]));
+        return vec![instruction_without_host(why, [command])];
+    }
+
     let is_uncorrupted = |database: &LocalDatabase| database.corruption.is_none();
     let is_intact =
         facts.requested_database.as_ref().or(facts.database.as_ref()).is_some_and(is_uncorrupted);
@@ -153,7 +253,7 @@ fn manual_restore_instructions(
             .then(|| request.render_confirmed_command(&Action::RestoreFiles)),
         render_command: &|command| request.render_command(command),
     };
-    restore.instructions(EtcdPlatform::detect(&facts.data_dir, facts.backups.host_files.as_ref()))
+    restore.instructions(platform)
 }
 
 /// Returns the instructions for choosing a source: the reason for the choice, and one command per
@@ -179,6 +279,10 @@ pub(super) fn source_choice_instructions(
         SourceChoiceReason::WalNeedsEmptyBase => {
             "The database is lost, but its WAL seems to contain the cluster's whole history. Use \
              the WAL only if no data was ever restored into this cluster."
+        }
+        SourceChoiceReason::EtcdReplaysMore => {
+            "A restore cannot replay the last writes in the WAL. To keep them, copy the data \
+             directory, and start etcd once with --force-new-cluster instead."
         }
         SourceChoiceReason::LockedWal => {
             let why = "etcd is running on a corrupt database, and its WAL may contain writes that \
@@ -212,20 +316,27 @@ pub(super) fn source_choice_instructions(
 
 /// Returns the descriptions of a task's steps, which `--dry-run` prints.
 pub(super) fn dry_run_steps(facts: &RecoveryFacts, task: &RecoveryTask) -> Vec<String> {
-    const STOP_STEP: &str =
-        "Move the manifests away, restart the kubelet, and stop etcd and the API server";
+    let (stop, release) = match facts.unit() {
+        Some(_) => {
+            ("Stop etcd, and hold it down with a drop-in", "Remove the drop-in, and start etcd")
+        }
+        None => (
+            "Move the manifests away, restart the kubelet, and stop etcd and the API server",
+            "Move the manifests back unchanged",
+        ),
+    };
     let directory = facts.data_dir.display();
     let restore_steps = |source: &str| {
         vec![
             "Check that no other member is running".to_owned(),
-            STOP_STEP.to_owned(),
+            stop.to_owned(),
             format!("Restore {source} with a revision bump, and move {directory} aside"),
             "Start etcd, and check its cluster ID, revision and HashKV".to_owned(),
         ]
     };
     let join_steps = |url: &str| {
         vec![
-            STOP_STEP.to_owned(),
+            stop.to_owned(),
             format!("Remove this member from the cluster at {url}, and move {directory} aside"),
             "Join as a learner, catch up, and become a voting member".to_owned(),
         ]
@@ -238,20 +349,13 @@ pub(super) fn dry_run_steps(facts: &RecoveryFacts, task: &RecoveryTask) -> Vec<S
         RecoveryTask::AlreadyJoined => return Vec::new(),
         RecoveryTask::StopPods => {
             return vec![
-                STOP_STEP.to_owned(),
+                stop.to_owned(),
                 "Record in the repository that this host has stopped".to_owned(),
             ];
         }
-        RecoveryTask::StartPods => return vec!["Move the manifests back unchanged".to_owned()],
+        RecoveryTask::StartPods => return vec![release.to_owned()],
         RecoveryTask::ReclaimSpace => {
-            let steps = [
-                "Save a snapshot, if possible",
-                "Compact the history, up to the last archived revision if continuous backup is \
-                 running",
-                "Defragment one member at a time",
-                "Disarm the NOSPACE alarms if every member is under its quota",
-            ];
-            return steps.map(str::to_owned).to_vec();
+            return RECLAIM_STEPS.map(str::to_owned).to_vec();
         }
         RecoveryTask::Restore(sources) => {
             restore_steps(&sources.first().map(RestoreSource::name).unwrap_or_default())
@@ -272,11 +376,21 @@ pub(super) fn dry_run_steps(facts: &RecoveryFacts, task: &RecoveryTask) -> Vec<S
         }
     });
 
-    let final_steps = [
-        "Start the API server, check /readyz, and confirm that the API server can list Secrets",
-        "Restart the controller manager, the scheduler and the kubelet",
-        "Save a snapshot",
-    ];
-    steps.extend(final_steps.map(str::to_owned));
+    steps.extend(
+        facts.kubeadm_host().into_iter().flat_map(|_| CONTROL_PLANE_STEPS.map(str::to_owned)),
+    );
+    steps.push("Save a snapshot".to_owned());
     steps
 }
+
+const RECLAIM_STEPS: [&str; 4] = [
+    "Save a snapshot, if possible",
+    "Compact the history, up to the last archived revision if continuous backup is running",
+    "Defragment one member at a time",
+    "Disarm the NOSPACE alarms if every member is under its quota",
+];
+
+const CONTROL_PLANE_STEPS: [&str; 2] = [
+    "Start the API server, check /readyz, and confirm that the API server can list Secrets",
+    "Restart the controller manager, the scheduler and the kubelet",
+];

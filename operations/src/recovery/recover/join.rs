@@ -10,12 +10,13 @@ use etcdr_node::{Client, ConnectOptions};
 use etcdr_schemas::{ClusterId, Revision};
 
 use super::error::RecoverError;
-use super::host_control::{Recovery, host_file_error};
+use super::host_control::host_file_error;
+use super::member::LocalMember;
 use super::members::{self, MemberState, MemberStatus};
+use super::service::Service;
 use super::target::{ExpectedCluster, JoinRejection};
 use super::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
 use crate::Error;
-use crate::kubernetes::kubeadm::Host;
 use crate::recovery::member::aside::move_aside;
 use crate::recovery::member::join::{Obstacle, OtherMembers, RejoiningMember, Step};
 
@@ -28,8 +29,8 @@ const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The process of joining this host to the cluster at `cluster_url`.
 pub(super) struct ClusterJoin<'a> {
-    pub(super) host_control: &'a Recovery,
-    pub(super) host: &'a Host,
+    pub(super) service: &'a Service<'a>,
+    pub(super) host: &'a LocalMember,
     /// The client URL of a member of the cluster to join.
     pub(super) cluster_url: &'a str,
     /// The ID of the cluster at `cluster_url`, or `None` until it has been identified.
@@ -39,7 +40,7 @@ pub(super) struct ClusterJoin<'a> {
 
 /// Runs the checks for a join that are possible before this host is stopped.
 pub(super) async fn check_can_join_cluster(
-    host: &Host,
+    host: &LocalMember,
     connect: &ConnectOptions,
     url: &str,
     expectation: &ExpectedCluster,
@@ -47,7 +48,7 @@ pub(super) async fn check_can_join_cluster(
 ) -> Result<(), Error> {
     let connect = connect.with_endpoint(url);
     connect.check()?;
-    if host.client_url() == url {
+    if host.client_url == url {
         return Err(cannot_join_error(url, "that URL belongs to this host's own member"));
     }
 
@@ -123,7 +124,7 @@ async fn compact_revision(connect: &ConnectOptions) -> Result<Option<Revision>, 
 /// has not started yet.
 async fn query_membership(
     connect: &ConnectOptions,
-    host: &Host,
+    host: &LocalMember,
     cluster_id: Option<ClusterId>,
 ) -> Result<(OtherMembers, RejoiningMember), Obstacle> {
     let others =
@@ -171,7 +172,7 @@ fn cannot_join_error(url: &str, reason: impl Into<String>) -> Error {
 enum JoinProgress {
     /// A membership change was applied.
     MembershipChanged,
-    /// The kubelet has not started the new member yet.
+    /// The new member has not started yet.
     MemberStarting,
     /// The learner has started, but is not ready to be promoted yet.
     CatchingUp,
@@ -182,7 +183,7 @@ enum JoinProgress {
 impl ClusterJoin<'_> {
     /// Returns the options for connecting to the cluster to join.
     fn connect_options(&self) -> ConnectOptions {
-        self.host.connect_options().with_endpoint(self.cluster_url)
+        self.host.connect.with_endpoint(self.cluster_url)
     }
 
     /// Removes this host's old member from the cluster, and moves its data aside. etcd on this host
@@ -206,7 +207,7 @@ impl ClusterJoin<'_> {
     }
 
     fn move_data_aside(&self, now: DateTime<Utc>) -> Result<(), Error> {
-        let Host { data_dir, wal_dir, .. } = self.host;
+        let LocalMember { data_dir, wal_dir, .. } = self.host;
         let reason = "the member joined a cluster, which gives it its data";
         let moved = move_aside(data_dir, wal_dir.as_deref(), reason, None, now);
         moved.map(drop).map_err(host_file_error(data_dir))
@@ -230,7 +231,7 @@ impl ClusterJoin<'_> {
             let waiting_for = match progress {
                 Ok(JoinProgress::BecameVoter) => return Ok(()),
                 Ok(JoinProgress::MembershipChanged | JoinProgress::MemberStarting) => {
-                    "the kubelet to start etcd"
+                    self.service.start_description()
                 }
                 Ok(JoinProgress::CatchingUp) => "etcd to receive the cluster's data",
                 Err(obstacle) => {
@@ -240,7 +241,7 @@ impl ClusterJoin<'_> {
             };
             if !wait.sleep_before_retry(timeout, waiting_for).await {
                 let reason = format!("timed out waiting for {waiting_for}");
-                return Err(Error::PodSilent { program: "etcd", reason });
+                return Err(self.service.not_ready_error(reason));
             }
         }
     }
@@ -265,9 +266,10 @@ impl ClusterJoin<'_> {
         if let Some(member) =
             others.member_with_peer_urls(&own_member).filter(|_| own_member.lost.is_some())
         {
-            if self.host_control.is_stopped() {
-                self.host_control.unpark_manifests()?;
+            if self.service.is_held() {
+                self.service.release().await?;
             }
+            self.service.keep_running().await?;
             if !member.learner {
                 return Ok(Ok(JoinProgress::BecameVoter));
             }
@@ -279,14 +281,14 @@ impl ClusterJoin<'_> {
 
         Ok(match others.next(&own_member) {
             Ok(Step::Start { initial_cluster, .. }) => {
-                self.host_control.install_etcd_manifest(&initial_cluster)?;
+                self.service.start_joining(&initial_cluster).await?;
                 Ok(self.learner_progress().await)
             }
             Ok(step) => {
                 // If etcd is still running, it belongs to a learner that was removed. The next
                 // learner cannot use that data.
-                if !self.host_control.is_stopped() {
-                    self.host_control.stop_pods(self.host, self.on_event).await?;
+                if !self.service.is_held() {
+                    self.service.stop(self.on_event).await?;
                     self.move_data_aside(now)?;
                 }
                 others.carry_out(&step, &own_member).await.map(|()| JoinProgress::MembershipChanged)
@@ -298,9 +300,7 @@ impl ClusterJoin<'_> {
     /// Returns the learner's progress, based on whether its process is running. The member list
     /// does not show this, because a learner has no name until it has received all data.
     async fn learner_progress(&self) -> JoinProgress {
-        let process = self.host.etcd_process_filter();
-        let is_running = tokio::task::spawn_blocking(move || process.is_running()).await;
-        if is_running.unwrap_or(false) {
+        if self.service.is_running().await {
             JoinProgress::CatchingUp
         } else {
             JoinProgress::MemberStarting

@@ -11,7 +11,7 @@ use etcdr_schemas::{ClusterId, Revision};
 use serde::{Deserialize, Serialize};
 
 use super::local::{WalReplay, database_in, databases};
-use super::request::JoinOptions;
+use super::request::{Action, JoinOptions};
 use crate::kubernetes::kubeadm::Host;
 use crate::setup::state;
 use crate::snapshots::resolve::DATABASE;
@@ -39,6 +39,9 @@ pub struct Journal {
     /// The path of the replaced database, or `None` until it has been moved aside.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub before: Option<PathBuf>,
+    /// The database that the first run replaced, if this recovery repeats an earlier command.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub original: Option<PathBuf>,
     /// The WAL that must still be replayed to obtain the database of `origin`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replay: Option<WalReplay>,
@@ -58,6 +61,12 @@ pub struct Journal {
     /// The ID of the cluster that this host joins, once that cluster has been identified.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub joined_cluster: Option<ClusterId>,
+    /// `true` if the restored data is known not to belong to Kubernetes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_plain_etcd: bool,
+    /// `true` if the restore omits the leased keys.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub drops_leased_keys: bool,
 }
 
 /// The source of a recovery's data.
@@ -101,15 +110,28 @@ impl Journal {
         token: String,
         began_at: DateTime<Utc>,
     ) -> Self {
+        Self::for_data_dir(&host.data_dir, request, origin, token, began_at)
+    }
+
+    pub(super) fn for_data_dir(
+        data_dir: &Path,
+        request: Option<String>,
+        origin: Origin,
+        token: String,
+        began_at: DateTime<Utc>,
+    ) -> Self {
         Self {
+            is_plain_etcd: false,
+            drops_leased_keys: false,
             began_at,
             request,
             origin,
-            inode: inode(&host.data_dir.join(DATABASE)),
+            inode: inode(&data_dir.join(DATABASE)),
             token,
             stopped: Vec::new(),
             done: RecoveryPhase::Decided,
             before: None,
+            original: None,
             replay: None,
             repository: None,
             peers: Vec::new(),
@@ -125,28 +147,45 @@ impl Journal {
         self.done != RecoveryPhase::Started
     }
 
+    /// Returns the database that was replaced when `action` first ran, if `action` resumes a
+    /// repetition or repeats this restore.
+    pub(super) fn original_if_repeated(&self, action: &Action) -> Option<PathBuf> {
+        let is_same = matches!(action, Action::RestoreBackup(_) | Action::RestoreDirectory(_))
+            && action.journal_key() == self.request;
+        let replaced = self.before.as_ref().filter(|_| !self.is_unfinished());
+        self.original.as_ref().or(replaced).filter(|path| is_same && path.exists()).cloned()
+    }
+
     /// Returns `true` if the data directory still contains its original database.
     #[must_use]
     pub fn is_untouched(&self, host: &Host) -> bool {
-        self.done == RecoveryPhase::Decided && self.inode == inode(&host.data_dir.join(DATABASE))
+        self.is_untouched_in(&host.data_dir)
+    }
+
+    pub(super) fn is_untouched_in(&self, data_dir: &Path) -> bool {
+        self.done == RecoveryPhase::Decided && self.inode == inode(&data_dir.join(DATABASE))
     }
 
     /// Returns the path of the database that this recovery has moved aside, if any.
     #[must_use]
     pub fn moved_aside(&self, host: &Host) -> Option<PathBuf> {
-        if self.done > RecoveryPhase::Decided || self.is_untouched(host) {
+        self.moved_aside_from(&host.data_dir)
+    }
+
+    pub(super) fn moved_aside_from(&self, data_dir: &Path) -> Option<PathBuf> {
+        if self.done > RecoveryPhase::Decided || self.is_untouched_in(data_dir) {
             return self.before.clone();
         }
 
         let old_inode = self.inode?;
-        let mut candidates = databases(&host.data_dir).into_iter();
+        let mut candidates = databases(data_dir).into_iter();
         if let Some(path) = candidates.find(|path| inode(path) == Some(old_inode)) {
             return Some(path);
         }
 
         // A defragmentation may have replaced the file, and so changed its inode, before etcd was
         // stopped.
-        let moves = receipt(host, self)?.moved_aside;
+        let moves = receipt_in(data_dir, self)?.moved_aside;
         moves.iter().find_map(|moved| database_in(Path::new(&moved.to)))
     }
 }
@@ -159,7 +198,11 @@ fn inode(path: &Path) -> Option<u64> {
 /// finished.
 #[must_use]
 pub fn receipt(host: &Host, journal: &Journal) -> Option<RestoreReceipt> {
-    let [path, _] = receipt_paths(&host.data_dir);
+    receipt_in(&host.data_dir, journal)
+}
+
+pub(super) fn receipt_in(data_dir: &Path, journal: &Journal) -> Option<RestoreReceipt> {
+    let [path, _] = receipt_paths(data_dir);
     let receipt: Report<RestoreReceipt> = state::read_json(&path).ok()??;
     (receipt.body.plan.cluster_token == journal.token).then_some(receipt.body)
 }

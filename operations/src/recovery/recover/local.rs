@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use etcdr_restore_engine::check::structure;
+use etcdr_restore_engine::check::structure::{is_damage_beyond_freelist, structure};
 use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::restore::old_member;
@@ -36,6 +36,8 @@ pub(super) struct LocalDatabase {
     pub(super) revision: Option<Revision>,
     /// A description of the first corruption found in the database, if any.
     pub(super) corruption: Option<String>,
+    /// Whether only the stored freelist is corrupt, which does not prevent a restore.
+    pub(super) has_only_corrupt_freelist: bool,
     pub(super) has_corrupt_alarm: bool,
     /// The members that the database lists. Their IDs are not filled in.
     pub(super) members: Vec<Member>,
@@ -47,6 +49,8 @@ pub(super) struct LocalDatabase {
     /// The last Raft term and index in the WAL. Set by [`LocalDatabase::read_wal_metadata`].
     pub(super) raft_position: Option<(Term, RaftIndex)>,
     pub(super) wal: WalReplayState,
+    /// Whether etcd would apply WAL entries at which every replay stops.
+    pub(super) etcd_replays_more: bool,
     /// The records after the replay of the WAL, if the replay changed the database.
     pub(super) replayed_records: Option<Arc<RecordSummary>>,
 }
@@ -145,8 +149,11 @@ impl LocalDatabase {
         // second check also finds it.
         let path = self.path.clone();
         let check = move || first_corruption(&path).and_then(|_| first_corruption(&path));
-        self.corruption =
-            spawn_blocking(check).await.unwrap_or_else(|error| Some(error.to_string()));
+        let corruption =
+            spawn_blocking(check).await.unwrap_or_else(|error| Some((error.to_string(), false)));
+        self.has_only_corrupt_freelist =
+            corruption.as_ref().is_some_and(|(_, is_freelist)| *is_freelist);
+        self.corruption = corruption.map(|(message, _)| message);
 
         if let Ok(keys) = KeySource::file(&self.path) {
             self.cluster_uid = cluster_uid(keys).await;
@@ -164,9 +171,9 @@ impl LocalDatabase {
         }
     }
 
-    /// Returns the revision of the database, or `None` if the database is corrupt.
+    /// Returns the revision of the database, or `None` if its records are corrupt.
     pub(super) fn intact_revision(&self) -> Option<Revision> {
-        self.revision.filter(|_| self.corruption.is_none())
+        self.revision.filter(|_| self.corruption.is_none() || self.has_only_corrupt_freelist)
     }
 
     /// Returns the summary of the WAL replay, or `None` if the WAL has not been replayed.
@@ -209,16 +216,17 @@ fn inspect_database(database: &Path) -> etcdr_restore_engine::Result<RestoreSour
     RestoreSource::inspect(String::new(), LocalFile::open(database)?, None, true)
 }
 
-/// Checks the structure of a database, and describes the first corruption or read error.
-fn first_corruption(database: &Path) -> Option<String> {
+/// Checks the structure of a database, and describes the first corruption or read error. The flag
+/// is `true` if only the freelist is corrupt.
+fn first_corruption(database: &Path) -> Option<(String, bool)> {
     match LocalFile::open(database).and_then(|file| structure(file, &NoProgress)) {
         Ok(checked) => {
+            let is_only_freelist = !checked.findings.iter().any(is_damage_beyond_freelist);
             let mut findings = checked.findings.into_iter();
-            findings
-                .find(|finding| finding.severity == Severity::Damage)
-                .map(|finding| finding.message)
+            let first = findings.find(|finding| finding.severity == Severity::Damage)?;
+            Some((first.message, is_only_freelist))
         }
-        Err(error) => Some(error.to_string()),
+        Err(error) => Some((error.to_string(), false)),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Queries the members of the cluster, and determines the state of each.
 
 use std::io::ErrorKind;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use etcdr_node::{Client, ConnectOptions, Error as NodeError};
@@ -14,7 +15,9 @@ use reqwest::Url;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::backup::capture::health::{MAX_CLIENT_URLS, reported_alarms};
+use crate::backup::capture::health::{
+    MAX_CLIENT_URLS, ReachError, ReachableMember, probe_endpoint, probe_member, reported_alarms,
+};
 use crate::recovery::records::RecordEvidence;
 
 /// The etcd key of the `kube-system` namespace, whose UID identifies a Kubernetes cluster. etcd's
@@ -158,66 +161,86 @@ pub(super) fn merge_member_lists(listed: impl IntoIterator<Item = Member>) -> Ve
 /// Queries the state of all `members` concurrently, at each of their client URLs.
 pub(super) async fn query_peers(connect: &ConnectOptions, members: Vec<Member>) -> Vec<Peer> {
     let query_peer = async |mut member: Member| {
-        let urls = member.client_urls.iter().take(MAX_CLIENT_URLS);
-        let options: Vec<_> = urls.map(|url| connect.with_endpoint(url)).collect();
-        let states = join_all(options.iter().map(query_member_state)).await;
-
-        let best =
-            states.into_iter().enumerate().min_by_key(|(at, state)| rank(state, &member, *at));
-        let (index, state) = best.unwrap_or((0, MemberState::Unreachable));
-        member
-            .client_urls
-            .get_mut(..=index)
-            .unwrap_or_default()
-            .rotate_right(usize::from(index > 0));
+        let (observed_at, state) = probe_peer(connect, &member).await;
+        member.client_urls.sort_by_key(|url| Some(url) != observed_at.as_ref());
         Peer { member, state, is_former_member: false }
     };
     join_all(members.into_iter().map(query_peer)).await
 }
 
-fn is_loopback(url: &str) -> bool {
-    let host = Url::parse(url).ok().and_then(|url| url.host_str().map(str::to_owned));
-    host.is_some_and(|host| matches!(&*host, "localhost" | "[::1]") || host.starts_with("127."))
+/// Returns the most informative state of `member`, and the client URL at which it was observed.
+async fn probe_peer(connect: &ConnectOptions, member: &Member) -> (Option<String>, MemberState) {
+    let urls = remote_urls(member);
+    let ports = join_all(urls.iter().map(|url| state_if_port_closed(url))).await;
+    let (open, closed): (Vec<_>, Vec<_>) =
+        urls.into_iter().zip(ports).partition(|(_, state)| state.is_none());
+    // A refusal at one address does not prove that the member is down at an unreachable one.
+    let closed = closed.into_iter().filter_map(|(url, state)| Some((Some(url), state?)));
+    let closed = closed.min_by_key(|(_, state)| *state != MemberState::Unreachable);
+
+    let client_urls: Vec<_> = open.into_iter().map(|(url, _)| url).collect();
+    let Some(first_url) = client_urls.first().cloned() else {
+        return closed.unwrap_or((None, MemberState::Unreachable));
+    };
+    let time_limit = connect.dial_timeout.saturating_add(connect.command_timeout);
+    match probe_member(&Member { client_urls, ..member.clone() }, connect, time_limit).await {
+        Ok(reached) => {
+            let url = reached.options.endpoint.clone();
+            let state = state_of(Ok(reached), &url).await;
+            (Some(url), state)
+        }
+        // After a restore, the member has another ID, and only its peer URLs still match.
+        Err(ReachError::Other(url, _)) => {
+            let state = query_member_state(&connect.with_endpoint(&url)).await;
+            let is_other_host = state.status().is_some_and(|status| {
+                let responder = status.members.iter().find(|it| it.id == status.member_id);
+                responder.is_some_and(|responder| !is_same_host(responder, member))
+            });
+            closed.filter(|_| is_other_host).unwrap_or((Some(url), state))
+        }
+        Err(ReachError::Node(error)) => {
+            let state = state_of(Err(error), &first_url).await;
+            (Some(first_url), state)
+        }
+        Err(_) => (Some(first_url), MemberState::NotReady),
+    }
 }
 
-/// Ranks the state at the client URL of `member` with this index, the most informative first.
-fn rank(state: &MemberState, member: &Member, index: usize) -> u8 {
-    // A loopback URL leads to this host's member. After a restore, only the peer URLs still match.
-    let is_other_member = state.status().is_some_and(|status| {
-        let responder = status.members.iter().find(|listed| listed.id == status.member_id);
-        status.member_id != member.id && responder.is_some_and(|it| !is_same_host(it, member))
-    });
-    let may_be_other_member = state.status().is_none()
-        && member.client_urls.get(index).is_some_and(|url| is_loopback(url))
-        && !member.client_urls.iter().all(|url| is_loopback(url));
-    match state {
-        _ if is_other_member || may_be_other_member => 6,
-        MemberState::Serving(_) => 0,
-        MemberState::NoQuorum(_) => 1,
-        MemberState::NotReady => 2,
-        MemberState::Unqueryable(_) => 3,
-        // A refusal at one address does not prove that the member is down at an unreachable one.
-        MemberState::Unreachable => 4,
-        MemberState::ConnectionRefused => 5,
-    }
+/// Returns the client URLs of a member on another host. A loopback URL leads to this host's member,
+/// so it is used only if there is no other.
+fn remote_urls(member: &Member) -> Vec<String> {
+    let is_loopback = |url: &String| {
+        let host = Url::parse(url).ok().and_then(|url| url.host_str().map(str::to_owned));
+        host.is_some_and(|host| {
+            let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+            host == "localhost" || address.is_ok_and(|address| address.is_loopback())
+        })
+    };
+    let (loopback, remote): (Vec<_>, Vec<_>) =
+        member.client_urls.iter().take(MAX_CLIENT_URLS).cloned().partition(is_loopback);
+    if remote.is_empty() { loopback } else { remote }
 }
 
 /// Queries the state of the member at `connect.endpoint`.
 pub(super) async fn query_member_state(connect: &ConnectOptions) -> MemberState {
     // Without certificates, the client fails before it connects, so check the port separately.
-    if let Some(state) = state_if_port_closed(&connect.endpoint).await {
-        return state;
+    match state_if_port_closed(&connect.endpoint).await {
+        Some(state) => state,
+        None => state_of(probe_endpoint(connect.clone()).await, &connect.endpoint).await,
     }
+}
 
-    match read_status(connect).await {
+/// Returns the state of a member whose port at `endpoint` was open, given the result of its probe.
+async fn state_of(probed: Result<ReachableMember, NodeError>, endpoint: &str) -> MemberState {
+    match async { read_status(probed?).await }.await {
         Ok(state) => state,
         Err(NodeError::Timeout { .. } | NodeError::Unavailable { .. }) => MemberState::NotReady,
-        Err(NodeError::Connect { .. }) if connect.endpoint.starts_with("unix") => {
+        Err(NodeError::Connect { .. }) if endpoint.starts_with("unix") => {
             MemberState::ConnectionRefused
         }
         // Check the port again, because an etcd in a crash loop may have exited since the first
         // check.
-        Err(error) => state_if_port_closed(&connect.endpoint)
+        Err(error) => state_if_port_closed(endpoint)
             .await
             .unwrap_or_else(|| MemberState::Unqueryable(error.to_string())),
     }
@@ -243,14 +266,19 @@ async fn state_if_port_closed(endpoint: &str) -> Option<MemberState> {
     }
 }
 
-/// Reads a member's status, and tests with a linearizable read whether the member has quorum.
-async fn read_status(connect: &ConnectOptions) -> Result<MemberState, NodeError> {
-    let client = Client::connect(connect).await?;
-    let response = client.status().await?;
+/// Completes a member's status, and tests with a linearizable read whether the member has quorum.
+async fn read_status(reached: ReachableMember) -> Result<MemberState, NodeError> {
+    let ReachableMember { client, status: response, .. } = reached;
 
     // A member that has just lost quorum still reports its last leader.
-    let linearizable_revision =
-        if response.leader.is_some() { client.current_revision().await.ok() } else { None };
+    let read = if response.leader.is_some() { Some(client.current_revision().await) } else { None };
+    let linearizable_revision = match read {
+        // Missing credentials prove nothing about the quorum.
+        Some(Err(error @ (NodeError::Unauthenticated { .. } | NodeError::Denied { .. }))) => {
+            return Err(error);
+        }
+        read => read.and_then(Result::ok),
+    };
     // The Raft index must include the entry of that revision.
     let response = if linearizable_revision.is_some() { client.status().await? } else { response };
 
@@ -312,12 +340,12 @@ mod tests {
 
     #[test]
     fn silent_port_at_a_loopback_url_is_not_attributed_to_a_remote_member() {
-        let client_urls =
-            ["https://127.0.0.1:2379", "https://10.0.0.2:2379"].map(String::from).into();
-        let (id, name, peer_urls) = (MemberId(1), "m".to_owned(), Vec::new());
-        let member = Member { id, name, peer_urls, client_urls, learner: false };
-        for remote in [MemberState::Unreachable, MemberState::ConnectionRefused] {
-            assert!(rank(&remote, &member, 1) < rank(&MemberState::NotReady, &member, 0));
+        let loopback = ["https://127.0.0.1:2379", "http://[::1]:2379", "http://localhost:2379"];
+        for remote in ["https://10.0.0.2:2379", "https://127.example.com:2379"] {
+            let client_urls = loopback.iter().chain([&remote]).map(ToString::to_string).collect();
+            let (id, name, peer_urls) = (MemberId(1), "m".to_owned(), Vec::new());
+            let member = Member { id, name, peer_urls, client_urls, learner: false };
+            assert_eq!(remote_urls(&member), [remote]);
         }
     }
 

@@ -9,7 +9,7 @@ use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::RecoverSource;
 
-use super::diagnosis::{Situation, diagnose};
+use super::diagnosis::{Situation, Verdict, diagnose, refine};
 use super::error::RecoverError;
 use super::facts::RecoveryFacts;
 use super::journal::{Journal, Origin, RecoveryPhase};
@@ -24,6 +24,7 @@ use crate::Error;
 #[derive(Debug, Clone)]
 pub(super) struct RecoveryPlan {
     pub(super) situation: Situation,
+    pub(super) verdict: Verdict,
     pub(super) task: RecoveryTask,
     /// The reason not to execute the task, or `None` if it may be executed.
     pub(super) objection: Option<TaskObjection>,
@@ -74,6 +75,8 @@ pub(super) enum SourceChoiceReason {
     WalNeedsEmptyBase,
     /// The database is corrupt, and its WAL cannot be replayed while etcd is running.
     LockedWal,
+    /// etcd itself would apply WAL entries that no restore includes.
+    EtcdReplaysMore,
 }
 
 /// A backup or a local database that can be restored.
@@ -167,10 +170,11 @@ pub(super) fn plan_recovery(
     facts: &RecoveryFacts,
 ) -> Result<RecoveryPlan, Error> {
     let situation = diagnose(facts);
+    let verdict = refine(facts, situation);
     let mut task = choose_task(request, facts)?;
 
     let is_wrong_remedy = match &task {
-        RecoveryTask::Restore(_) => request.action != Action::Undo && !situation.needs_restore(),
+        RecoveryTask::Restore(_) => request.action != Action::Undo && !verdict.needs_restore(),
         // Guard against replacing a healthy member by mistake.
         RecoveryTask::JoinCluster(_, options) => {
             let is_expected = matches!(situation, Situation::Replaced | Situation::CorruptAlarm);
@@ -195,7 +199,7 @@ pub(super) fn plan_recovery(
         _ => None,
     };
 
-    Ok(RecoveryPlan { situation, task, objection })
+    Ok(RecoveryPlan { situation, verdict, task, objection })
 }
 
 /// Returns the task that the request selects. Resuming a matching journal takes precedence.
@@ -317,6 +321,10 @@ fn source_choice_reason(
             SourceChoiceReason::MassDeletion,
         ),
         (has_source && facts.are_backups_from_clone, SourceChoiceReason::BackupsFromClone),
+        (
+            keeps_own_side && database.is_some_and(|database| database.etcd_replays_more),
+            SourceChoiceReason::EtcdReplaysMore,
+        ),
         (has_more_on_empty_base, SourceChoiceReason::WalNeedsEmptyBase),
     ];
     reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))

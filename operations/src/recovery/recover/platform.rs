@@ -132,10 +132,14 @@ impl ManualRestore<'_> {
                 "On every other etcd host:",
                 ["systemctl stop etcd".to_owned()],
             )),
-            Some(self.instruction_for_this_host("Restore this member:", commands.collect())),
+            Some(self.instruction_for_this_host(
+                "Restore this member. If etcd does not run as root, make sure that its user \
+                 owns the data directory:",
+                commands.collect(),
+            )),
             Some(instruction_without_host(
-                "Add the other members one at a time, with the commands that the restore prints. \
-                 Start each one with an empty data directory.",
+                "Add the other members with the commands that the restore prints. Start each one \
+                 with an empty data directory, and promote it before you add the next.",
                 [],
             )),
             self.is_kubernetes.then(|| instruction_without_host(start_kubernetes, [])),
@@ -163,8 +167,16 @@ impl ManualRestore<'_> {
         let mut reset = format!("{program} server --cluster-reset");
         if let Some(name) = self.backup_name {
             let export = Subcommand::SnapshotExport.command().value(name);
-            prepare.push((self.render_command)(export.args([EXPORT_PATH, "--warnings-ok"])));
-            reset += &format!(" --cluster-reset-restore-path={EXPORT_PATH} --etcd-s3=false");
+            let export = export.args([EXPORT_PATH, "--bump-revision", "--warnings-ok"]);
+            prepare.push((self.render_command)(export));
+            // On a new host, the reset would replace the token file with a random token.
+            let token = self.data_dir.ancestors().nth(2).unwrap_or(self.data_dir).join("token");
+            reset = format!(
+                "{}_TOKEN=\"$(cat {})\" {reset} --cluster-reset-restore-path={EXPORT_PATH} \
+                 --etcd-s3=false",
+                program.to_uppercase(),
+                quote(&token.to_string_lossy())
+            );
         }
         // Without a snapshot, the reset keeps the data that is in the directory.
         let needs_restore = self.backup_name.is_none() && !self.is_intact_data_dir;
@@ -195,7 +207,7 @@ impl ManualRestore<'_> {
                 [format!("mv -T {db_dir} {db_dir}.$(date +%s)"), start],
             ),
             instruction_without_host(
-                "The reset does not bump the revision. On every agent node:",
+                "On every agent node, discard the caches of the old cluster:",
                 [format!("systemctl restart {agent_unit}")],
             ),
         ];

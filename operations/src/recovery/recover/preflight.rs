@@ -1,9 +1,11 @@
 //! Checks that a plan can succeed before anything is stopped. Nothing on the host is changed.
 
 use etcdr_repository::SnapshotName;
-use etcdr_schemas::report::{Finding, History, Level, Severity, VerifyReport};
+use etcdr_restore_engine::check::structure::is_damage_beyond_freelist;
+use etcdr_schemas::report::{Finding, History, Level, VerifyReport};
 use etcdr_schemas::{Diagnose as _, ExitCode, HasNotices as _, NoticeKind};
 
+use super::clients::ClientImpact;
 use super::context::Context;
 use super::encryption;
 use super::error::RecoverError;
@@ -11,15 +13,17 @@ use super::facts::RecoveryFacts;
 use super::health::MIN_FREE_BYTES;
 use super::host_control::pod_for_existing_cluster;
 use super::join::check_can_join_cluster;
+use super::member::LocalMember;
+use super::member::Runner;
 use super::plan::{RecoveryTask, RestoreSource, SourceLocation};
 use super::probe::connect_options;
 use super::replay;
 use super::request::{Action, Request};
 use super::target::ExpectedCluster;
+use super::unit_probe::check_unit;
 use super::wait::PollTimer;
 use crate::Error;
 use crate::archive::FoundMoment;
-use crate::kubernetes::kubeadm::Host;
 use crate::recovery::restore::{Fallback, OpenedSource};
 use crate::snapshots::resolve::{self, BuildOptions, Reference};
 
@@ -33,13 +37,14 @@ pub(super) async fn run_preflight_checks(
     context: &Context<'_>,
     facts: &RecoveryFacts,
     task: &mut RecoveryTask,
-) -> Result<(), Error> {
+) -> Result<ClientImpact, Error> {
+    let mut impact = ClientImpact::default();
     if matches!(task, RecoveryTask::Restore(sources) if sources.is_empty()) {
         return Err(RecoverError::NoSource.into());
     }
-    let Some(host) = &facts.kubeadm_host else {
+    let Some(host) = &facts.member else {
         pin_unverified_source(context, task).await;
-        return Ok(());
+        return Ok(impact);
     };
     if matches!(
         task,
@@ -59,8 +64,10 @@ pub(super) async fn run_preflight_checks(
             let verification =
                 first_intact_source(context, facts, std::mem::take(sources), may_fall_back);
             let mut wait = PollTimer::start(context.on_event);
-            *sources =
-                vec![wait.run_attempt("the verification of the source", verification).await?];
+            let source;
+            (source, impact) =
+                wait.run_attempt("the verification of the source", verification).await?;
+            *sources = vec![source];
         }
         RecoveryTask::JoinCluster(url, options) => {
             check_host(facts, host)?;
@@ -68,9 +75,12 @@ pub(super) async fn run_preflight_checks(
             let expectation = ExpectedCluster::new(facts, *options, request.force);
             check_can_join_cluster(host, &connect, url, &expectation, context.on_event).await?;
         }
+        RecoveryTask::ResumeInterrupted(_) => {
+            host.unit().map(|unit| check_unit(facts, unit)).transpose()?;
+        }
         _ => {}
     }
-    Ok(())
+    Ok(impact)
 }
 
 /// Pins the backup that the manual steps restore. A name that cannot be resolved is kept, because
@@ -91,11 +101,19 @@ async fn pin_unverified_source(context: &Context<'_>, task: &mut RecoveryTask) {
 
 /// Checks that no host files are missing, that etcd's manifest can be edited, and that the disk is
 /// not full.
-fn check_host(facts: &RecoveryFacts, host: &Host) -> Result<(), Error> {
+fn check_host(facts: &RecoveryFacts, host: &LocalMember) -> Result<(), Error> {
     if let Some(file) = facts.host_health.missing_files.first() {
         return Err(Error::MissingFile(file.clone()));
     }
-    pod_for_existing_cluster(&host.etcd, &host.single_member_initial_cluster())?;
+    if let Some(address) = facts.host_health.lost_address {
+        return Err(RecoverError::AddressLost(address).into());
+    }
+    match &host.runner {
+        Runner::StaticPod(pods) => {
+            pod_for_existing_cluster(&pods.etcd, &host.single_member_initial_cluster())?;
+        }
+        Runner::Systemd(unit) => check_unit(facts, unit)?,
+    }
     check_disk_space(facts, 0)
 }
 
@@ -115,7 +133,7 @@ async fn first_intact_source(
     facts: &RecoveryFacts,
     mut sources: Vec<RestoreSource>,
     may_fall_back: bool,
-) -> Result<RestoreSource, Error> {
+) -> Result<(RestoreSource, ClientImpact), Error> {
     let mut last_error = Error::from(RecoverError::NoSource);
 
     for _ in 0..=MAX_SOURCE_FALLBACKS {
@@ -163,7 +181,7 @@ async fn verify_source(
     context: &Context<'_>,
     facts: &RecoveryFacts,
     source: &RestoreSource,
-) -> Result<RestoreSource, Error> {
+) -> Result<(RestoreSource, ClientImpact), Error> {
     let resolver = context.resolver(context.settings);
     let new_file = context.new_file;
     let new_file = move || new_file(None);
@@ -198,7 +216,7 @@ async fn verify_source(
     }
 
     check_disk_space(facts, report.plain_size.unwrap_or_default())?;
-    if facts.kubeadm_host.as_ref().is_some_and(|host| host.api_server.is_some()) {
+    if facts.kubeadm_host().is_some_and(|host| host.api_server.is_some()) {
         let config = encryption::load_encryption_config(facts)?;
         let resolved = resolver.find(&reference).await.result?;
         let keys = resolver.unchecked_keys(resolved, &new_file).await?;
@@ -209,7 +227,16 @@ async fn verify_source(
         SourceLocation::Backup(_) => report.revision,
         SourceLocation::Database { .. } => report.revision.max(source.revision),
     };
-    Ok(RestoreSource { location: pinned.unwrap_or_else(|| source.location.clone()), revision })
+    let source =
+        RestoreSource { location: pinned.unwrap_or_else(|| source.location.clone()), revision };
+    if facts.unit().is_none() {
+        return Ok((source, ClientImpact::default()));
+    }
+
+    let resolved = resolver.find(&reference).await.result?;
+    let keys = resolver.unchecked_keys(resolved, &new_file).await?;
+    let impact = ClientImpact::read(facts, &source, keys.source).await?;
+    Ok((source, impact))
 }
 
 /// Replays the WAL of a local source. Returns `None` if the probe did not replay that WAL, for
@@ -233,7 +260,7 @@ async fn replay_wal(
 }
 
 fn first_corruption(report: &VerifyReport) -> Option<&Finding> {
-    report.findings.iter().find(|finding| finding.severity == Severity::Damage)
+    report.findings.iter().find(|finding| is_damage_beyond_freelist(finding))
 }
 
 /// Returns a name that keeps referring to the same data, unlike `now` and `latest`. Returns `None`

@@ -9,26 +9,33 @@ use etcdr_node::ConnectOptions;
 use etcdr_repository::Identities;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::manifest::Member;
-use etcdr_schemas::{MemberId, NoticeKind};
+use etcdr_schemas::{MemberId, NoticeKind, Revision};
 
 use super::backups::AvailableBackups;
 use super::comparison::RecordReader;
 use super::context::Context;
 use super::declarations::StopDeclarations;
+use super::deleted::forget_undeleted_objects;
 use super::facts::RecoveryFacts;
-use super::files::regular_file_content;
+use super::files::{find_saved_tls_files, regular_file_content};
 use super::health::HostHealth;
 use super::host_control::Recovery;
+use super::journal::Journal;
 use super::local::{self, LocalDatabase};
+use super::member::LocalMember;
 use super::members::{self, MemberState, is_same_host};
 use super::platform::default_data_dir;
 use super::replay;
-use super::request::{Action, Request};
+use super::request::{Action, JoinOptions, Options, Request};
+use super::service::Service;
+use super::startup;
+use super::unit_probe::find_unit;
 use super::wait::PollTimer;
 use crate::Error;
 use crate::archive::{Finder, LastChange};
 use crate::kubernetes::kubeadm::Host;
 use crate::support::this_host;
+use crate::systemd::replaces_template;
 
 /// The change archive is watched for progress only if its last change is more recent than this.
 const MAX_LAST_CHANGE_AGE: TimeDelta = TimeDelta::seconds(75);
@@ -38,17 +45,17 @@ const ARCHIVE_WATCH_TIMEOUT: Duration = Duration::from_secs(11);
 /// Examines this host, the backups and the members, and returns the results.
 pub(super) async fn gather_facts(
     request: &Request,
+    options: &Options,
     context: &Context<'_>,
-    recovery: &Recovery,
-) -> Result<RecoveryFacts, Error> {
+) -> Result<(RecoveryFacts, Recovery), Error> {
     let mut wait = PollTimer::start(context.on_event);
-    let host = recovery.host()?;
+    let host = Recovery::new(&request.manifests).host()?;
 
     // Revisions only increase. Query the members after reading the backups, so that a healthy
     // member never appears to be behind them.
-    let backups =
-        wait.run_attempt("the repository", AvailableBackups::read(context, host.as_ref())).await;
-    let mut facts = read_host_facts(request, context, recovery, host, backups)?;
+    let backups = AvailableBackups::read(request, context, host.as_ref());
+    let backups = wait.run_attempt("the repository", backups).await;
+    let (mut facts, recovery) = read_host_facts(request, options, context, host, backups)?;
 
     // Without a backup or a readable database, only the WAL shows that there are other members.
     if let Some(data) = facts.database.as_mut().filter(|data| data.members.is_empty())
@@ -60,7 +67,15 @@ pub(super) async fn gather_facts(
     let (connect, _credentials) = connect_options(context, &facts)?;
     let mut wait = PollTimer::start(context.on_event);
     let members = read_members(context, &connect, &mut facts);
-    let listed = wait.run_attempt("the members to respond", members).await;
+    let mut listed = wait.run_attempt("the members to respond", members).await;
+    if request.action == Action::Recover {
+        if Box::pin(startup::wait_for_own_member(context, &connect, &mut facts)).await {
+            listed = Box::pin(read_members(context, &connect, &mut facts)).await;
+        }
+        facts.api_server_problems =
+            Box::pin(startup::check_api_servers(context, &facts, recovery.kubernetes_dir())).await;
+    }
+    Box::pin(forget_undeleted_objects(&connect, &mut facts)).await;
 
     let reader = RecordReader::new(context, &connect);
     let replaces_data =
@@ -73,7 +88,7 @@ pub(super) async fn gather_facts(
     mark_former_members(&mut facts, listed);
 
     let mut wait = PollTimer::start(context.on_event);
-    let check = Box::pin(check_local_databases(request, context, recovery, &mut facts));
+    let check = Box::pin(check_local_databases(request, context, &recovery, &mut facts));
     wait.run_attempt("the check of the local databases", check).await;
     drop_cloned_cluster_peers(&mut facts);
     if replaces_data {
@@ -88,19 +103,30 @@ pub(super) async fn gather_facts(
     if let Some(last_change) = last_change_to_watch(request, context, &facts) {
         facts.is_archive_advancing = wait_for_new_archived_change(context, last_change).await;
     }
-    Ok(facts)
+    Ok((facts, recovery))
 }
 
 /// Builds the facts from this host's manifests, data directory and journal.
 fn read_host_facts(
     request: &Request,
+    options: &Options,
     context: &Context<'_>,
-    recovery: &Recovery,
-    host: Option<Host>,
-    backups: AvailableBackups,
-) -> Result<RecoveryFacts, Error> {
+    kubeadm: Option<Host>,
+    mut backups: AvailableBackups,
+) -> Result<(RecoveryFacts, Recovery), Error> {
+    let found = match &kubeadm {
+        Some(_) => Ok(None),
+        None => find_unit(request, options, context, &mut backups.host_files),
+    };
     let saved_files = backups.host_files.as_ref();
-    let host = host.or_else(|| saved_files?.host.clone());
+    let host = match found.clone() {
+        Ok(Some(unit)) => Some(LocalMember::from_unit(unit, &context.settings.own_member()?)),
+        _ => kubeadm.or_else(|| saved_files?.host.clone()).as_ref().map(LocalMember::from_kubeadm),
+    };
+    let unit = host.as_ref().and_then(LocalMember::unit);
+    let recovery = unit
+        .map_or_else(|| Recovery::new(&request.manifests), |unit| Recovery::for_unit(&unit.name));
+    let is_held = host.as_ref().is_some_and(|host| Service::new(&recovery, host).is_held());
     let name = host.as_ref().map_or(&context.host_name, |host| &host.name).clone();
     let data_dir = match (&host, &request.data_dir) {
         (Some(host), _) => host.data_dir.clone(),
@@ -109,44 +135,61 @@ fn read_host_facts(
     };
 
     let wal_dir = host.as_ref().and_then(|host| host.wal_dir.as_deref());
-    let data = LocalDatabase::from_data_dir(&data_dir, wal_dir);
+    // A unit that failed to start, or that a package started, leaves a database without writes.
+    let is_stub = |data: &LocalDatabase| {
+        unit.is_some()
+            && data.revision == Some(Revision::FIRST)
+            && (data.wal_dir.is_none()
+                || saved_files.is_some_and(|saved| saved.files.iter().any(replaces_template)))
+    };
+    let data = LocalDatabase::from_data_dir(&data_dir, wal_dir).filter(|data| !is_stub(data));
     let now = (context.clock)();
-    let health = HostHealth::read(&request.manifests, host.as_ref(), &data_dir, saved_files, now);
+    let kubeadm = host.as_ref().and_then(LocalMember::kubeadm_host);
+    let mut health = HostHealth::read(&request.manifests, kubeadm, &data_dir, saved_files, now);
+    if let Some(unit) = unit {
+        health.adapt_to_unit(unit, saved_files);
+    }
+    health.lost_address = host.as_ref().and_then(LocalMember::lost_address);
 
     let journal = recovery.journal()?;
     let unfinished = journal.as_ref().filter(|journal| journal.is_unfinished());
     let is_untouched = match (unfinished, &host) {
-        (Some(journal), Some(host)) => journal.is_untouched(host),
-        _ => recovery.is_stopped(),
+        (Some(journal), Some(host)) => journal.is_untouched_in(&host.data_dir),
+        _ => is_held,
     };
 
-    let requested = match &request.action {
-        Action::RestoreDirectory(path) => {
-            let file = local::database_in(path).or(path.is_file().then(|| path.clone()));
-            let opened = file.and_then(|file| file.canonicalize().ok()).map(LocalDatabase::open);
-            opened.or_else(|| LocalDatabase::from_data_dir(path, None))
-        }
-        Action::Undo => {
-            let last_recovery = journal.as_ref().zip(host.as_ref());
-            last_recovery
-                .and_then(|(journal, host)| journal.moved_aside(host))
-                .map(LocalDatabase::open)
-        }
-        _ => None,
-    };
-
-    Ok(RecoveryFacts {
+    let facts = RecoveryFacts {
         is_stopped_with_original_data: is_untouched
             && data.as_ref().is_some_and(|data| data.revision.is_some()),
-        is_etcd_manifest_parked: recovery.is_stopped(),
-        requested_database: requested,
-        kubeadm_host: host,
+        is_etcd_manifest_parked: is_held,
+        requested_database: requested_database(&request.action, journal.as_ref(), host.as_ref()),
+        original_database: journal.as_ref().and_then(|it| it.original_if_repeated(&request.action)),
+        member: host,
+        unit_problem: found.err(),
         host_health: health,
         database: data,
         backups,
         journal,
         ..RecoveryFacts::new(name, data_dir)
-    })
+    };
+    Ok((facts, recovery))
+}
+
+/// Opens the database that `--from` or `--undo` refers to.
+fn requested_database(
+    action: &Action,
+    journal: Option<&Journal>,
+    host: Option<&LocalMember>,
+) -> Option<LocalDatabase> {
+    match action {
+        Action::RestoreDirectory(path) => {
+            let file = local::database_in(path).or(path.is_file().then(|| path.clone()));
+            let opened = file.and_then(|file| file.canonicalize().ok()).map(LocalDatabase::open);
+            opened.or_else(|| LocalDatabase::from_data_dir(path, None))
+        }
+        Action::Undo => journal?.moved_aside_from(&host?.data_dir).map(LocalDatabase::open),
+        _ => None,
+    }
 }
 
 /// Returns the options for connecting to this host's member.
@@ -157,15 +200,20 @@ pub(super) fn connect_options(
     context: &Context<'_>,
     facts: &RecoveryFacts,
 ) -> Result<(ConnectOptions, Vec<OutFile>), Error> {
-    let mut connect = match &facts.kubeadm_host {
-        Some(host) => host.connect_options(),
+    let mut connect = match &facts.member {
+        Some(host) => host.connect.clone(),
         None => context.settings.own_member()?,
     };
 
+    let from_unit = facts
+        .unit()
+        .and(facts.backups.host_files.as_ref())
+        .and_then(|saved| find_saved_tls_files(&connect, &saved.files));
     let paths = [&mut connect.cacert, &mut connect.cert, &mut connect.key];
     let has_credentials = paths.iter().all(|path| path.as_deref().is_some_and(Path::exists));
     let saved = facts.backups.host_files.as_ref().and_then(|saved| saved.etcd_credentials.as_ref());
-    let replacements = saved.filter(|_| !has_credentials).into_iter().flatten();
+    let replacements =
+        saved.or(from_unit.as_ref()).filter(|_| !has_credentials).into_iter().flatten();
 
     let mut handles = Vec::new();
     for (path, file) in paths.into_iter().zip(replacements) {
@@ -187,8 +235,8 @@ async fn read_members(
     connect: &ConnectOptions,
     facts: &mut RecoveryFacts,
 ) -> Vec<Member> {
-    let is_own = |member: &Member| match &facts.kubeadm_host {
-        Some(host) => host.runs_member(member) || member.name == host.name,
+    let is_own = |member: &Member| match &facts.member {
+        Some(host) => host.is(member),
         None => is_on_this_host(&context.host_name, connect, member),
     };
 
@@ -197,7 +245,7 @@ async fn read_members(
     let on_disk = facts.database.as_ref().map(|data| data.members.clone()).unwrap_or_default();
     let mut listed = members::merge_member_lists(in_snapshot.into_iter().chain(on_disk));
     if listed.is_empty() {
-        listed = facts.kubeadm_host.as_ref().map(Host::members).unwrap_or_default();
+        listed = facts.member.as_ref().map(LocalMember::initial_members).unwrap_or_default();
     }
 
     let in_journal = facts.journal.iter().flat_map(|journal| journal.peers.clone());
@@ -288,19 +336,24 @@ async fn check_local_databases(
     }
 
     let is_restore_explicit = request.force || request.action != Action::Recover;
-    if !may_restore || !is_restore_explicit && facts.serving_peer().is_some() {
+    let lists_sources = may_restore && (is_restore_explicit || facts.serving_peer().is_none());
+    let may_discard_wal = match request.action {
+        Action::Join(_, options) => !options.rollback && facts.may_join_other_cluster(options),
+        _ => facts.may_join_other_cluster(JoinOptions::default()) && !is_serving,
+    };
+
+    // A member that is running on an intact database has already applied its WAL.
+    let is_running = facts.own_member_state.is_running();
+    if let Some(data) = facts.database.as_mut().filter(|_| lists_sources || may_discard_wal)
+        && (!is_running || data.corruption.is_some())
+    {
+        replay::try_wal_replay(context, data).await;
+    }
+    if !lists_sources {
         return;
     }
     facts.database_copies =
         local::find_database_copies(&facts.data_dir, recovery.kubernetes_dir()).await;
-
-    // A member that is running on an intact database has already applied its WAL.
-    let is_running = facts.own_member_state.is_running();
-    if let Some(data) =
-        facts.database.as_mut().filter(|data| !is_running || data.corruption.is_some())
-    {
-        replay::try_wal_replay(context, data).await;
-    }
 
     if let Some(requested) = &mut facts.requested_database {
         match facts.database.as_ref().filter(|data| data.path == requested.path) {

@@ -16,6 +16,8 @@ use crate::Error;
 use crate::recovery::records::RecordSummary;
 use crate::recovery::restore::{OpenedSource, open_with_replay};
 use crate::recovery::salvage::ReplayOptions;
+use crate::recovery::salvage::notices::{etcd_replays_more, is_intact_database};
+use crate::recovery::salvage::plan::prefers_snapshot;
 use crate::snapshots::get::KeySource;
 use crate::snapshots::resolve::{BuildOptions, Reference, Source};
 
@@ -92,26 +94,32 @@ pub(super) async fn try_wal_replay(context: &Context<'_>, database: &mut LocalDa
         }
         result => result.ok(),
     };
-    let mut best = local_result.and_then(|opened| Some((summarize_replay(&opened, None)?, opened)));
+    let local = local_result.as_ref().and_then(OpenedSource::salvage).cloned();
+    let is_complete = local.as_ref().is_some_and(is_intact_database)
+        && local_result.as_ref().is_some_and(|opened| wal_replay_warnings(opened).is_empty());
 
-    let is_complete = best.as_ref().is_some_and(|(local, opened)| {
-        local.base == SalvageBase::Database && wal_replay_warnings(opened).is_empty()
-    });
+    let mut best = local_result.map(|opened| (opened, None));
     if !is_complete
         && let Some(id) = newest_snapshot(context, database).await
         && let Ok(opened) =
             build_database_from_wal(context, &WalReplay { snapshot: Some(id), ..replay }, None)
                 .await
-        && let Some(on_snapshot) = summarize_replay(&opened, Some(id))
-        && is_snapshot_replay_better(best.as_ref().map(|(local, _)| local), &on_snapshot)
+        && opened.salvage().is_some_and(|it| prefers_snapshot(local.as_ref(), it.last_index))
     {
-        best = Some((on_snapshot, opened));
+        best = Some((opened, Some(id)));
     }
 
-    let Some((replayed, opened)) = best else {
+    let summarize = |(opened, snapshot)| Some((summarize_replay(&opened, snapshot)?, opened));
+    let Some((replayed, opened)) = best.and_then(summarize) else {
         database.wal = WalReplayState::Unusable;
         return;
     };
+    database.etcd_replays_more = local.as_ref().is_some_and(etcd_replays_more)
+        && opened.salvage().is_some_and(|salvage| salvage.stop.is_some());
+    // The page check does not find a database that contradicts its WAL.
+    let mut rejected = local.into_iter().flat_map(|local| local.rejected_bases);
+    let rejection = rejected.find(|rejected| rejected.base == SalvageBase::Database);
+    database.corruption = database.corruption.take().or(rejection.map(|it| it.reason));
     database.load_members_and_alarms(opened.source());
     let open = || KeySource::file(opened.written_database_path()?).ok();
     if let Some((keys, records)) = open().zip(open()) {
@@ -135,55 +143,12 @@ fn summarize_replay(
 
 /// Returns the newest snapshot of the etcd cluster that `database` belongs to.
 async fn newest_snapshot(context: &Context<'_>, database: &LocalDatabase) -> Option<SnapshotId> {
+    if context.repository_outage().await.is_some() {
+        return None;
+    }
     let name = Reference::Name(SnapshotName::latest_of(database.cluster_id?));
     match context.resolver(context.settings).find(&name).await.result {
         Ok(Source::Snapshot(_, snapshot)) => Some(snapshot.id),
         _ => None,
-    }
-}
-
-/// Returns `true` if the replay on a snapshot is preferable to the replay on a local base.
-///
-/// The replay that reaches the higher revision wins. On a tie, an intact local database wins. A
-/// corrupt or empty local base loses the tie, because a snapshot has checksums.
-fn is_snapshot_replay_better(
-    local: Option<&WalReplaySummary>,
-    on_snapshot: &WalReplaySummary,
-) -> bool {
-    local.is_none_or(|local| match local.base {
-        SalvageBase::Database => on_snapshot.reached_revision > local.reached_revision,
-        _ => on_snapshot.reached_revision >= local.reached_revision,
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use etcdr_schemas::Revision;
-
-    use super::*;
-
-    #[test]
-    fn snapshot_is_preferred_to_corrupt_base_at_same_revision() {
-        use SalvageBase::{Database, Empty, OlderMetaPage, Snapshot};
-        let replayed = |base, revision| WalReplaySummary {
-            base,
-            base_snapshot: None,
-            reached_revision: Revision(revision),
-        };
-        let cases = [
-            (Database, 9, false),
-            (Database, 8, true),
-            (OlderMetaPage, 9, true),
-            (Empty, 9, true),
-            (OlderMetaPage, 10, false),
-        ];
-        for (base, revision, expected) in cases {
-            let local = replayed(base, revision);
-            assert_eq!(
-                is_snapshot_replay_better(Some(&local), &replayed(Snapshot, 9)),
-                expected,
-                "{local:?}"
-            );
-        }
     }
 }

@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::kubernetes::kubeadm::MANIFESTS;
 
+/// The start of the argument that selects the unit, which only `etcdr recover` accepts.
+pub(super) const UNIT_ARGUMENT_PREFIX: &str = "--unit=";
+
 /// The options for one run of `etcdr recover`.
 #[derive(Debug, Clone, Default)]
 pub struct Request {
@@ -29,6 +32,46 @@ pub struct Request {
     /// The command-line arguments that select the repository and the keys. They are appended to
     /// every suggested command.
     pub global_arguments: Vec<String>,
+}
+
+/// The options for a host whose etcd runs as a systemd unit.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct Options {
+    /// The unit that runs etcd, or `None` to detect it.
+    pub unit: Option<String>,
+    /// `true` to treat this host as one without systemd.
+    pub ignores_systemd: bool,
+    /// The treatment of the source's leased keys.
+    pub leases: Option<LeaseChoice>,
+    /// `true` if the operator declares that the API servers or the lease holders are stopped.
+    pub clients_stopped: bool,
+    /// `true` if the operator accepts the loss of the v2 keys.
+    pub discard_v2_keys: bool,
+}
+
+/// The treatment of leased keys in a restore.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum LeaseChoice {
+    /// Restore the keys. Each lease starts again with its full TTL.
+    Keep,
+    /// Omit the keys and their leases.
+    Drop,
+}
+
+impl Options {
+    /// Returns the flags for the choice and the declarations.
+    pub(super) fn restore_flags(&self) -> impl Iterator<Item = &'static str> {
+        let leases = self.leases.map(|choice| match choice {
+            LeaseChoice::Keep => "--leases=keep",
+            LeaseChoice::Drop => "--leases=drop",
+        });
+        leases
+            .into_iter()
+            .chain(self.clients_stopped.then_some("--clients-stopped"))
+            .chain(self.discard_v2_keys.then_some("--discard-v2-keys"))
+    }
 }
 
 /// An action that `etcdr recover` can perform.
@@ -79,6 +122,11 @@ pub struct JoinOptions {
 }
 
 impl Action {
+    /// Returns `true` if the action needs only the data on this host.
+    pub(super) const fn is_local(&self) -> bool {
+        matches!(self, Self::RestoreDirectory(_) | Self::Undo | Self::Stop)
+    }
+
     /// Returns the key under which a journal records this action, or `None` if the action does not
     /// select a data source. A later run with the same key resumes that journal.
     pub(super) fn journal_key(&self) -> Option<String> {
@@ -117,9 +165,12 @@ impl Action {
 impl Request {
     /// Renders a command with the arguments that select the same repository and paths as this run.
     pub(super) fn render_command(&self, command: SuggestedCommand) -> String {
-        let mut command = self.global_arguments.iter().fold(command, SuggestedCommand::value);
+        let is_recover = command.is(Subcommand::Recover);
+        let arguments = self.global_arguments.iter();
+        let arguments = arguments.filter(|it| is_recover || !it.starts_with(UNIT_ARGUMENT_PREFIX));
+        let mut command = arguments.fold(command, SuggestedCommand::value);
 
-        if command.is(Subcommand::Recover) {
+        if is_recover {
             if self.manifests != Path::new(MANIFESTS) {
                 command = command.args(["--manifests"]).value(self.manifests.display());
             }

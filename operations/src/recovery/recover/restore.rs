@@ -10,15 +10,18 @@ use etcdr_schemas::{HasNotices as _, NoticeKind};
 use super::context::Context;
 use super::error::RecoverError;
 use super::journal::{Journal, Origin};
+use super::member::LocalMember;
 use crate::Error;
-use crate::kubernetes::kubeadm::Host;
 use crate::recovery::restore;
 use crate::snapshots::resolve::{BuildOptions, Reference};
+
+/// The longest TTL that etcd grants. Every lease has expired after this time.
+const MAX_LEASE_TTL: chrono::TimeDelta = chrono::TimeDelta::seconds(9_000_000_000);
 
 /// Restores the source recorded in `journal` into the data directory, and moves the old data aside.
 pub(super) async fn restore_in_place(
     context: &Context<'_>,
-    host: &Host,
+    host: &LocalMember,
     journal: &Journal,
 ) -> Result<RestoreReceipt, Error> {
     let target = Target {
@@ -63,7 +66,14 @@ pub(super) async fn restore_in_place(
         bump,
         mark_compacted: matches!(bump, Bump::By(_)),
         replace: true,
-        selection: Selection { kubernetes: true, history, ..Selection::default() },
+        selection: Selection {
+            kubernetes: !journal.is_plain_etcd,
+            history,
+            drop_expired: journal.drops_leased_keys,
+            taken_at: journal.drops_leased_keys.then_some(journal.began_at),
+            expired_at: journal.drops_leased_keys.then(|| journal.began_at + MAX_LEASE_TTL),
+            ..Selection::default()
+        },
         ..RestoreOptions::new(command, cluster, token, targets, (context.clock)())
     };
 

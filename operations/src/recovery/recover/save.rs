@@ -19,6 +19,9 @@ pub(super) async fn save_snapshot(
     connect: &ConnectOptions,
     agent_timeout: Duration,
 ) -> Result<(), String> {
+    if let Some(outage) = context.repository_outage().await {
+        return Err(format!("the repository is unreachable: {outage}"));
+    }
     let mut notices = save_via_agent_or_directly(context, connect, agent_timeout).await?;
     // Drop the notices about alarms, because the findings already list them.
     notices.retain(|notice| !notice.is(NoticeKind::EtcdAlarm));

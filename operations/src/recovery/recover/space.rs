@@ -51,8 +51,7 @@ pub(super) async fn reclaim_space(
             None
         });
 
-    let quota_flag =
-        facts.kubeadm_host.as_ref().and_then(|host| host.etcd.flag("quota-backend-bytes"));
+    let quota_flag = facts.member.as_ref().and_then(|member| member.setting("quota-backend-bytes"));
     let quota = quota_flag.and_then(|bytes| bytes.parse().ok()).filter(|bytes| *bytes > 0);
 
     let request = reclaim::Request { connect, archived, quota };

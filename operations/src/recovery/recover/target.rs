@@ -34,6 +34,9 @@ pub(super) struct ExpectedCluster {
     pub(super) backup_revision: Option<Revision>,
     /// The revision of this host's data.
     pub(super) local_revision: Option<Revision>,
+    /// The revision that this host's WAL reaches. Its last entries may not be committed, so the
+    /// host's own cluster does not have to reach it.
+    pub(super) wal_revision: Option<Revision>,
     /// The ID of the etcd cluster that this host's data belongs to.
     pub(super) local_cluster_id: Option<ClusterId>,
     /// The revision of this host's data and the last one that the other cluster shares, if this
@@ -52,7 +55,7 @@ pub(super) enum JoinRejection {
 
 impl ExpectedCluster {
     pub(super) fn new(facts: &RecoveryFacts, options: JoinOptions, force: bool) -> Self {
-        let urls = facts.kubeadm_host.iter().flat_map(|host| host.peer_urls.split(','));
+        let urls = facts.member.iter().flat_map(|host| host.peer_urls.split(','));
         // A member without data may return to its own cluster, whichever lineage that serves.
         let follows_backups = options.wait
             || options.seed_revision.is_some()
@@ -72,6 +75,7 @@ impl ExpectedCluster {
             cluster_uid: facts.cluster_uid().filter(|_| follows_backups).map(str::to_owned),
             backup_revision: facts.backup_revision().filter(|_| follows_backups),
             local_revision: facts.local_revision(),
+            wal_revision: facts.local_restorable_revision(),
             local_cluster_id: facts.own_cluster_id(),
         }
     }
@@ -94,7 +98,7 @@ impl ExpectedCluster {
         &self,
         seed: Option<Revision>,
     ) -> Result<(), JoinRejection> {
-        match self.local_revision.zip(seed) {
+        match self.local_revision.max(self.wal_revision).zip(seed) {
             Some((local, seed)) if local > seed && !self.join_options.rollback => {
                 Err(JoinRejection::NewerLocalData { local, seed })
             }

@@ -101,7 +101,9 @@ fn healthy_facts() -> RecoveryFacts {
     };
 
     let mut facts = RecoveryFacts::new("cp1".into(), "/d".into());
-    facts.kubeadm_host = Some(Host::new(StaticPod::parse(etcd).unwrap(), None).unwrap());
+    facts.member = Some(super::member::LocalMember::from_kubeadm(
+        &Host::new(StaticPod::parse(etcd).unwrap(), None).unwrap(),
+    ));
     facts.database = Some(database("/d", 100));
     facts.own_member_state = Serving(status(100));
     facts.peers = vec![peer(2), peer(3)];
@@ -166,7 +168,7 @@ const DELETION: FactsChange = |f| {
     });
 };
 const ONLY_SHARED_FILES: FactsChange = |f| {
-    (f.kubeadm_host, f.database, f.own_member_state) = (None, None, ConnectionRefused);
+    (f.member, f.database, f.own_member_state) = (None, None, ConnectionRefused);
     f.backups.host_files = Some(SavedFiles {
         snapshot: SnapshotId::new(DateTime::UNIX_EPOCH, Revision(1), 1),
         host: None,
@@ -337,6 +339,50 @@ fn host_problems_are_fixed_without_restore() {
             (&[DOWN, PEERS_DOWN, problem], situation, commands),
             (&[DOWN, problem], situation, commands),
         ]);
+    }
+}
+
+#[test]
+fn verdict_covers_the_api_server_the_address_and_a_starting_member() {
+    let api_down: FactsChange = |f| f.api_server_problems = vec!["not ready".into()];
+    let no_kubelet: FactsChange = |f| f.host_health.is_kubelet_stopped = true;
+    let starting: FactsChange =
+        |f| (f.own_member_state, f.is_own_member_starting) = (NotReady, true);
+    let moved: FactsChange = |f| f.host_health.lost_address = Some([10, 0, 0, 1].into());
+    let cases: [(&[FactsChange], _, _); 8] = [
+        (&[api_down], "api_server_down", "kube-apiserver"),
+        (&[api_down, DELETION], "api_server_down", "kube-apiserver"),
+        (&[api_down, no_kubelet], "api_server_down", "systemctl restart kubelet"),
+        (&[api_down, |f| set_alarm(f, 2, "NOSPACE")], "no_space", "--reclaim-space"),
+        (&[starting], "member_starting", "etcdr recover"),
+        (&[|f| f.own_member_state = NotReady], "member_lost", "--join"),
+        (&[DOWN, moved], "address_changed", "kubeadm join"),
+        (&[DOWN, PEERS_DOWN, moved], "address_changed", "ip address show"),
+    ];
+    for (index, (changes, code, command)) in cases.into_iter().enumerate() {
+        let (facts, request) = (&facts_with(changes), &request(Action::Recover));
+        let plan = plan_recovery(request, facts).unwrap();
+        assert_eq!(plan.verdict.code(), code, "row {index}");
+        assert_eq!(plan.objection, Some(TaskObjection::WrongRemedy), "row {index}");
+
+        let last = RecoveryAdviser { request, facts }.advise_on_verdict(plan.verdict).pop();
+        assert!(last.unwrap().commands.concat().contains(command), "row {index}");
+    }
+}
+
+#[test]
+fn host_without_known_settings_gets_no_guessed_or_circular_command() {
+    let cases = [
+        (Action::Recover, "etcdr recover --data-dir DIR"),
+        (Action::Join("u".into(), JoinOptions::default()), "etcdctl --endpoints u member list"),
+        (Action::Stop, ""),
+    ];
+    for (action, expected) in cases {
+        let facts = facts_with(&[NO_DATA, PEERS_DOWN, |f| f.member = None]);
+        let request = request(action);
+        let plan = plan_recovery(&request, &facts).unwrap();
+        let steps = instructions::plan_instructions(&request, &facts, &plan).into_iter();
+        assert_eq!(steps.flat_map(|step| step.commands).collect::<String>(), expected);
     }
 }
 
@@ -538,7 +584,7 @@ fn same_request_resumes_journal() {
     for (done, action, changes, is_continued) in cases {
         let mut facts = facts_with(changes);
         let (key, origin) = (join(rollback).journal_key(), Origin::Cluster(url()));
-        let host = facts.kubeadm_host.as_ref().unwrap();
+        let host = facts.kubeadm_host().unwrap();
         let journal = Journal::new(host, key, origin, String::new(), DateTime::UNIX_EPOCH);
         facts.journal = Some(Journal { done, ..journal });
 
@@ -563,7 +609,8 @@ fn host_joins_only_expected_cluster() {
     let unnamed_empty = MemberStatus { cluster_uid: None, ..empty_cluster_status(2) };
     let newer: FactsChange = |f| f.database = Some(database("/d", 120));
 
-    let cases: [(&[FactsChange], _, _, &str); 15] = [
+    let in_wal: FactsChange = |f| set_wal_replayed(f, SalvageBase::Database, 120);
+    let cases: [(&[FactsChange], _, _, &str); 18] = [
         (&[DOWN], plain, status(100), "join"),
         (&[DOWN], waiting, restored_cluster_status(2), "join"),
         (&[DOWN], seed(100), restored_cluster_status(2), "join"),
@@ -585,6 +632,10 @@ fn host_joins_only_expected_cluster() {
             "join",
         ),
         (&[DOWN, newer, CORRUPT], seed(100), restored_cluster_status(2), "join"),
+        (&[DOWN, in_wal], seed(100), restored_cluster_status(2), "newer"),
+        (&[DOWN, CORRUPT, in_wal], waiting, restored_cluster_status(2), "newer"),
+        // The member's own cluster has every entry that was committed.
+        (&[DOWN, in_wal], plain, status(100), "join"),
     ];
     for (index, (changes, options, target, expected)) in cases.into_iter().enumerate() {
         let expectation = ExpectedCluster::new(&facts_with(changes), options, false);
@@ -608,7 +659,17 @@ fn manual_steps_match_platform() {
         ),
         (
             "/var/lib/rancher/k3s/server/db/etcd",
-            &["UNTESTED", "export", "stop k3s", "server:", "--etcd-s3=false", "mv -T", "rm $PWD"],
+            &[
+                "UNTESTED",
+                "export",
+                "--bump-revision",
+                "stop k3s",
+                "server:",
+                "K3S_TOKEN=\"$(cat /var/lib/rancher/k3s/server/token)\" k3s",
+                "--etcd-s3=false",
+                "mv -T",
+                "rm $PWD",
+            ],
         ),
         (
             "/var/lib/rancher/rke2/server/db/etcd",
@@ -617,11 +678,11 @@ fn manual_steps_match_platform() {
     ];
     for (data_dir, in_order) in cases {
         let facts = RecoveryFacts {
-            kubeadm_host: None,
+            member: None,
             data_dir: data_dir.into(),
             ..facts_with(&[NO_DATA, PEERS_DOWN])
         };
-        let request = request(Action::Recover);
+        let request = Request { data_dir: Some(data_dir.into()), ..request(Action::Recover) };
         let steps = instructions::plan_instructions(
             &request,
             &facts,

@@ -66,7 +66,17 @@ pub(crate) async fn query_secondaries<T, F: Future<Output = Result<T, Error>>>(
 /// Opens the repository that `settings` selects. Returns `None` on failure, early enough to fail
 /// over to a secondary repository.
 pub(crate) async fn open_primary(settings: &Settings) -> Option<Repository> {
-    open_with_timeout(settings, QUERY_TIMEOUT).await.ok()
+    open_promptly(settings).await.ok()
+}
+
+/// Opens the repository for a step that is skipped if the repository is unreachable.
+pub(crate) async fn open_optional(settings: &Settings) -> Result<Repository, Error> {
+    open_with_timeout(settings, CONNECT_TIMEOUT).await
+}
+
+/// Opens the repository for a user who is waiting, and who can proceed without it.
+pub(crate) async fn open_promptly(settings: &Settings) -> Result<Repository, Error> {
+    open_with_timeout(settings, QUERY_TIMEOUT).await
 }
 
 /// Opens the repository within `open_timeout`. Fails immediately if it was recently unreachable.

@@ -63,7 +63,8 @@ impl Kubelet {
                 let is_due = etcd.as_mut().is_none_or(|(etcd, started)| {
                     !etcd.is_running() && started.elapsed() > CRASH_BACKOFF
                 });
-                if let Some(pod) = pod.as_deref().filter(|_| is_due) {
+                if let Some(pod) = pod.as_deref().filter(|_| is_due && !root.join("held").exists())
+                {
                     let mut command = wrap_in_namespace(namespace, etcd_command(&root, pod));
                     etcd = Some((
                         BackgroundProcess::start(&mut command, &root.join("etcd.log")),
@@ -209,6 +210,12 @@ impl Host {
     pub(super) fn power_off(&mut self) {
         self.disconnect();
         self.kubelet = None;
+    }
+
+    /// Keeps the kubelet from starting etcd, as a container runtime that is not ready does.
+    pub(super) fn hold_containers(&self, is_held: bool) {
+        let marker = self.backup.path("held");
+        if is_held { fs::write(marker, "") } else { fs::remove_file(marker) }.unwrap();
     }
 
     pub(super) fn reconnect(&self) {

@@ -9,6 +9,7 @@ use etcdr_tests::wording::{wording, wording_with};
 use serde_json::Value;
 
 use super::host::Host;
+use crate::docs::assert_guide_shows;
 
 fn put_keys(host: &Host, prefix: &str, count: usize) {
     for number in 0..count {
@@ -61,6 +62,7 @@ fn empty_cluster_that_overtook_the_backups_is_replaced_only_by_choice() {
         host.lose_data();
         put_keys(&host, "new", 9);
         assert_choice(&host, "empty_cluster", &id, [4, 9]);
+        assert_guide_shows("recover.md", "Choose a side", &[&host.run(&[])]);
 
         host.ctl(&["compact", "10", "--physical"]).assert_ok();
         assert_choice(&host, "empty_cluster", &id, [4, 9]);

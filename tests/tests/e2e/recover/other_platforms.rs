@@ -1,9 +1,13 @@
 //! On hosts without kubeadm's static pod manifests, `recover` prints the steps to run manually.
 
 use std::fs;
+use std::process::Command;
 
+use etcdr_tests::backup::files_under;
+use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
 use etcdr_tests::namespaces::run_isolated;
-use etcdr_tests::process::{run_to_exit, wrap_command};
+use etcdr_tests::process::{run, run_to_exit, wrap_command};
+use etcdr_tests::versions::newest;
 use serde_json::Value;
 
 use super::host::Host;
@@ -79,7 +83,53 @@ fn new_k3s_server_must_use_the_saved_token() {
 
         assert!(run_printed_steps(&host, &host.report(&[], 0)).contains("Done"));
         assert_eq!(fs::read_to_string(token).unwrap(), "first");
-        assert!(host.backup.dir().join("etcd-restore.db").exists());
+        // k3s restores the file with the library behind `etcdutl snapshot restore`.
+        let [file, data_dir] = ["etcd-restore.db", "reset"].map(|name| host.backup.path(name));
+        run(&newest().restore_tool(), &["snapshot", "restore", &file, "--data-dir", &data_dir])
+            .assert_ok();
+        let members = vec![TestMember::new("default", data_dir.into())];
+        let cluster = Cluster::from_members(newest(), members, ClusterSettings::default());
+        assert!(cluster.revision() > 1_000_000_000);
+        assert_eq!(cluster.ctl(&["get", "a"]), "a\none\n");
+        assert_ne!(cluster.ctl_at(cluster.endpoint(), &["get", "a", "--rev", "2"]).code, 0);
+    });
+}
+
+#[test]
+fn server_gets_its_own_files_or_only_the_shared_token() {
+    run_isolated(|| {
+        let mut host = Host::new();
+        let root = host.backup.dir().join("rancher/k3s/server");
+        let config = format!("etcd: {{endpoint: '{}'}}\nfiles: [{root:?}]", host.endpoint);
+        fs::write(host.backup.path("host.yaml"), config).unwrap();
+        host.backup.set_env("ETCDR_CONFIG", &host.backup.path("host.yaml"));
+        let run_on = |name: &str, command: &Command| {
+            let script = format!("echo {name} >/proc/sys/kernel/hostname && exec \"$@\"");
+            let wrapper = ["unshare", "--uts", "sh", "-c", &script, "sh"];
+            run_to_exit(&mut wrap_command(command, &wrapper), &[]).assert_ok()
+        };
+
+        for name in ["server-1", "server-2"] {
+            fs::create_dir_all(&root).unwrap();
+            fs::write(root.join("token"), "shared").unwrap();
+            fs::write(root.join(format!("{name}.yaml")), name).unwrap();
+            host.put(name);
+            run_on(name, &host.etcdr(&["snapshot", "save"]));
+            fs::remove_dir_all(&root).unwrap();
+        }
+
+        let manifests = host.backup.path("none");
+        let restore_files = host.etcdr(&["recover", "--manifests", &manifests, "--files", "--yes"]);
+        let cases: [(_, &[&str]); 3] = [
+            ("server-1", &["server-1.yaml", "token"]),
+            ("Server-2.example", &["server-2.yaml", "token"]),
+            ("server-3", &["token"]),
+        ];
+        for (name, expected) in cases {
+            run_on(name, &restore_files);
+            assert_eq!(files_under(&root), expected, "{name}");
+            fs::remove_dir_all(&root).unwrap();
+        }
     });
 }
 

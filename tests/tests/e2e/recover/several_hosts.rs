@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use super::host::Host;
 use super::lineages::own_changes;
+use crate::docs::assert_guide_shows;
 
 /// Runs a test on three hosts. The test also receives the ID of a snapshot in which the key has the
 /// value "one".
@@ -271,5 +272,23 @@ fn partitioned_host_does_not_restore_while_the_change_archive_advances() {
             recover.join().unwrap()
         });
         assert_eq!(refused.assert_code(3).json()["situation"], "archive_advancing");
+    });
+}
+
+#[test]
+#[ignore = "extended: slow"]
+fn recovery_guide_shows_real_output() {
+    on_three_hosts(|hosts, _| {
+        hosts[2].kubelet = None;
+        fs::write(hosts[2].database(), "not a database").unwrap();
+        hosts[2].power_on();
+        let joined = hosts[2].run_suggested_command(&hosts[2].wait_for_diagnosis("member_lost"));
+        assert_guide_shows("recover.md", "Replace a lost member", &[&joined.assert_ok()]);
+
+        hosts[0].put("two");
+        hosts[0].wait_for_flush();
+        hosts[1..].iter_mut().for_each(|host| host.kubelet = None);
+        hosts[0].wait_for_diagnosis("quorum_lost");
+        assert_guide_shows("recover.md", "Restore", &[&hosts[0].run(&[]).assert_ok()]);
     });
 }

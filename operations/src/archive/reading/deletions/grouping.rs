@@ -16,7 +16,7 @@ use etcdr_schemas::report::KeyChange;
 use super::removals::KeyRemoval;
 
 /// The minimum number of keys in a mass deletion that does not include a namespace.
-const MASS_DELETION_THRESHOLD: usize = 10;
+pub(super) const MASS_DELETION_THRESHOLD: usize = 10;
 /// The longest pause between two deletions of a script or controller in one namespace.
 pub(super) const MAX_GAP_WITHIN_NAMESPACE: TimeDelta = TimeDelta::seconds(10);
 /// The longest pause between two requests of one command. client-go sends five a second.

@@ -1,0 +1,112 @@
+//! Finds the files that the flags of etcd and kube-apiserver name.
+
+use std::collections::BTreeMap;
+
+/// etcd's flags whose value is one file. `--help` of etcd 3.4 and 3.5 lists them.
+const ETCD_FLAGS: [&str; 12] = [
+    "cert-file",
+    "client-cert-file",
+    "client-crl-file",
+    "client-key-file",
+    "key-file",
+    "peer-cert-file",
+    "peer-client-cert-file",
+    "peer-client-key-file",
+    "peer-crl-file",
+    "peer-key-file",
+    "peer-trusted-ca-file",
+    "trusted-ca-file",
+];
+
+/// The flags of kube-apiserver 1.34 whose value is one file that it needs to start.
+const API_SERVER_FLAGS: [&str; 26] = [
+    "admission-control-config-file",
+    "audit-policy-file",
+    "audit-webhook-config-file",
+    "authentication-config",
+    "authentication-token-webhook-config-file",
+    "authorization-config",
+    "authorization-policy-file",
+    "authorization-webhook-config-file",
+    "client-ca-file",
+    "egress-selector-config-file",
+    "encryption-provider-config",
+    "etcd-cafile",
+    "etcd-certfile",
+    "etcd-keyfile",
+    "kubelet-certificate-authority",
+    "kubelet-client-certificate",
+    "kubelet-client-key",
+    "oidc-ca-file",
+    "proxy-client-cert-file",
+    "proxy-client-key-file",
+    "requestheader-client-ca-file",
+    "service-account-signing-key-file",
+    "tls-cert-file",
+    "tls-private-key-file",
+    "token-auth-file",
+    "tracing-config-file",
+];
+
+/// The flags for which every occurrence counts. For any other flag, only the last one does.
+const REPEATABLE_FLAGS: [&str; 2] = ["service-account-key-file", "tls-sni-cert-key"];
+
+/// Returns the files that the program needs to start, given its flags in order.
+pub(crate) fn required_files<'a>(flags: impl Iterator<Item = (&'a str, &'a str)>) -> Vec<&'a str> {
+    let (repeated, single): (Vec<_>, Vec<_>) =
+        flags.partition(|(name, _)| REPEATABLE_FLAGS.contains(name));
+    let effective: BTreeMap<_, _> = single.into_iter().collect();
+
+    let files = effective.into_iter().chain(repeated).flat_map(|(name, it)| files_in(name, it));
+    // The kubelet expands `$(NAME)`, possibly from sources that only the API server has.
+    files.filter(|path| !path.is_empty() && !path.contains("$(")).collect()
+}
+
+/// Returns `true` if an unknown flag, or one whose file is optional, looks as if it names a file.
+pub(crate) fn may_name_file(name: &str) -> bool {
+    let suffixes = ["file", "config", "certificate", "key"];
+    suffixes.iter().any(|suffix| name.ends_with(suffix))
+        && !name.contains("log")
+        && !REPEATABLE_FLAGS.contains(&name)
+}
+
+fn files_in<'a>(name: &str, value: &'a str) -> Vec<&'a str> {
+    match name {
+        // CERTIFICATE,KEY[:DOMAIN,...]
+        "tls-sni-cert-key" => {
+            let pair = value.split(':').next().unwrap_or_default();
+            pair.split(',').map(str::trim).collect()
+        }
+        // jwt,pub-key=FILE,priv-key=FILE,...
+        "auth-token" => value
+            .split(',')
+            .filter_map(|it| it.strip_prefix("pub-key=").or(it.strip_prefix("priv-key=")))
+            .collect(),
+        "service-account-key-file" => vec![value],
+        _ if ETCD_FLAGS.contains(&name) || API_SERVER_FLAGS.contains(&name) => vec![value],
+        _ => Vec::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flags_are_read_as_their_programs_read_them() {
+        let cases = [
+            ("tls-sni-cert-key=/a,/b:x.example,*.y.example tls-sni-cert-key=/c,/d", "/a /b /c /d"),
+            ("service-account-key-file=/a service-account-key-file=/b", "/a /b"),
+            ("tls-cert-file=/overridden tls-cert-file=/a", "/a"),
+            ("tls-cert-file=/overridden tls-cert-file=", ""),
+            ("kubelet-certificate-authority=/a client-crl-file=/b", "/b /a"),
+            ("auth-token=jwt,pub-key=/a,priv-key=/b,sign-method=RS256", "/a /b"),
+            ("auth-token=simple runtime-config=/all=true audit-log-path=/log", ""),
+            ("oidc-ca-file=/pki/$(NAME).crt peer-ca-file=/gated vendor-key=/unknown", ""),
+        ];
+        for (flags, expected) in cases {
+            let files = required_files(flags.split(' ').filter_map(|flag| flag.split_once('=')));
+            assert_eq!(files.join(" "), expected, "{flags}");
+        }
+    }
+}

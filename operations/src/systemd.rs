@@ -1,0 +1,19 @@
+//! Reads the configuration of an etcd that runs as a systemd service.
+//!
+//! The unit's files are parsed here, because `systemctl show` does not expand environment files and
+//! cannot read the files that were saved with a snapshot.
+
+mod files;
+mod notes;
+mod search;
+mod settings;
+mod syntax;
+mod unit;
+
+#[cfg(test)]
+mod tests;
+
+pub(crate) use files::{RUNTIME_UNITS_DIR, TEMPORARY_DROP_IN_PREFIX, UnitFiles, replaces_template};
+pub use notes::{bootstrap_note, restore_note};
+pub(crate) use search::{UnitSearch, is_systemd_running};
+pub(crate) use unit::Unit;

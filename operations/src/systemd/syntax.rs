@@ -1,0 +1,271 @@
+//! Parses the syntax of unit files, environment files and command lines, without side effects.
+//!
+//! The rules are those of systemd.syntax(7), systemd.exec(5) and systemd.service(5). A construct
+//! that is not implemented is an error, because a misread setting could name the wrong directory.
+
+use std::collections::BTreeMap;
+use std::iter::Peekable;
+use std::str::Chars;
+
+/// The variables of a process, by name.
+pub(super) type Environment = BTreeMap<String, String>;
+
+/// The maximum length of a word after its variables have been replaced.
+const MAX_EXPANDED_BYTES: usize = 1 << 20;
+
+/// Returns the assignments in the `[Unit]`, `[Service]` and `[Mount]` sections, in order.
+pub(super) fn parse_unit_file(text: &str) -> Vec<(String, String)> {
+    let mut assignments = Vec::new();
+    let mut is_relevant_section = false;
+    let mut line = String::new();
+
+    // A comment does not end a continued line.
+    let parts = text.trim_start_matches('\u{feff}').lines().chain([""]).map(str::trim);
+    for part in parts.filter(|part| !part.starts_with(['#', ';'])) {
+        line.push_str(part);
+        if part.chars().rev().take_while(|character| *character == '\\').count() % 2 == 1 {
+            line.pop();
+            line.push(' ');
+            continue;
+        }
+
+        if line.starts_with('[') {
+            is_relevant_section = ["[Unit]", "[Service]", "[Mount]"].contains(&line.as_str());
+        } else if let Some((key, value)) = line.split_once('=').filter(|_| is_relevant_section) {
+            assignments.push((key.trim().to_owned(), value.trim().to_owned()));
+        }
+        line.clear();
+    }
+    assignments
+}
+
+/// Returns the variables that an `EnvironmentFile=` assigns. Like systemd, this ignores invalid
+/// lines, including those that start with `export`.
+pub(super) fn parse_environment_file(text: &str) -> Environment {
+    let mut variables = Environment::new();
+    let mut rest = text.chars().peekable();
+
+    while let Some(first) = rest.find(|character| !character.is_whitespace()) {
+        if matches!(first, '#' | ';') {
+            rest.find(|character| *character == '\n');
+            continue;
+        }
+
+        let mut name = String::from(first);
+        name.extend(std::iter::from_fn(|| rest.next_if(|next| !matches!(next, '=' | '\n'))));
+        if rest.next() == Some('=') {
+            let value = read_environment_value(&mut rest);
+            if name.trim_end().chars().all(is_variable_character) {
+                variables.insert(name.trim_end().to_owned(), value);
+            }
+        }
+    }
+    variables
+}
+
+/// Reads a value up to the end of its line. Quotes are special only before any unquoted text.
+fn read_environment_value(rest: &mut Peekable<Chars<'_>>) -> String {
+    let mut value = String::new();
+    loop {
+        while rest.next_if(|next| matches!(next, ' ' | '\t')).is_some() {}
+        let Some(quote) = rest.next_if(|next| matches!(next, '"' | '\'')) else { break };
+
+        while let Some(character) = rest.next().filter(|character| *character != quote) {
+            let is_escape = quote == '"' && character == '\\';
+            match rest.next_if(|next| is_escape && "\"\\`$\n".contains(*next)) {
+                Some('\n') => {}
+                escaped => value.push(escaped.unwrap_or(character)),
+            }
+        }
+    }
+
+    let mut unquoted = String::new();
+    while let Some(character) = rest.next().filter(|character| *character != '\n') {
+        if character == '\\' {
+            unquoted.extend(rest.next().filter(|escaped| *escaped != '\n'));
+        } else {
+            unquoted.push(character);
+        }
+    }
+    value + unquoted.trim_end()
+}
+
+const fn is_variable_character(character: char) -> bool {
+    character.is_ascii_alphanumeric() || character == '_'
+}
+
+/// Splits text into words, and removes quotes and escapes.
+pub(super) fn split_words(text: &str) -> Result<Vec<String>, String> {
+    let mut words = Vec::new();
+    let mut word: Option<String> = None;
+    let mut quote = None;
+    let mut rest = text.chars();
+
+    while let Some(character) = rest.next() {
+        match character {
+            '\\' => word.get_or_insert_default().push(match rest.next() {
+                Some(literal @ ('\\' | '"' | '\'')) => literal,
+                Some('s') => ' ',
+                Some('t') => '\t',
+                Some('n') => '\n',
+                _ => return Err("it uses an escape sequence that etcdr does not support".into()),
+            }),
+            _ if Some(character) == quote => quote = None,
+            '"' | '\'' if quote.is_none() => {
+                quote = Some(character);
+                word.get_or_insert_default();
+            }
+            _ if character.is_whitespace() && quote.is_none() => words.extend(word.take()),
+            _ => word.get_or_insert_default().push(character),
+        }
+    }
+
+    if quote.is_some() {
+        return Err("a quotation mark is not closed".to_owned());
+    }
+    words.extend(word);
+    Ok(words)
+}
+
+/// Quotes a word so that `ExecStart=` passes it on unchanged.
+pub(super) fn quote_word(word: &str) -> String {
+    let escaped = word.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+    format!("\"{}\"", escaped.replace('%', "%%").replace('$', "$$"))
+}
+
+/// Replaces the specifiers, such as `%H`, in a value of the unit `unit`.
+pub(super) fn expand_specifiers(text: &str, unit: &str, host_name: &str) -> Result<String, String> {
+    let stem = unit.trim_end_matches(".service");
+    let (prefix, instance) = stem.split_once('@').unwrap_or((stem, ""));
+
+    let mut expanded = String::new();
+    let mut rest = text.chars();
+    while let Some(character) = rest.next() {
+        if character != '%' {
+            expanded.push(character);
+            continue;
+        }
+        expanded.push_str(match rest.next().unwrap_or('%') {
+            '%' => "%",
+            'H' => host_name,
+            'l' => host_name.split('.').next().unwrap_or_default(),
+            'n' => unit,
+            'N' => stem,
+            'p' => prefix,
+            'i' => instance,
+            'I' if !instance.contains(['-', '\\']) => instance,
+            'E' => "/etc",
+            'S' => "/var/lib",
+            't' => "/run",
+            other => return Err(format!("it uses the specifier %{other}")),
+        });
+    }
+    Ok(expanded)
+}
+
+/// Replaces the variables in the words of `ExecStart=`. `${NAME}` stays one word, whereas a word
+/// that is only `$NAME` is split.
+pub(super) fn expand_command(
+    words: &[String],
+    environment: &Environment,
+) -> Result<Vec<String>, String> {
+    let mut expanded = Vec::new();
+    for word in words {
+        match word.strip_prefix('$').filter(|name| name.chars().all(is_variable_character)) {
+            Some(name) => {
+                expanded.extend(split_words(environment.get(name).map_or("", String::as_str))?);
+            }
+            None => expanded.push(expand_variables(word, environment, false)?),
+        }
+    }
+    Ok(expanded)
+}
+
+/// Replaces `${NAME}`. A shell also replaces `$NAME`, and systemd replaces `$$` with `$`.
+fn expand_variables(
+    text: &str,
+    environment: &Environment,
+    is_shell: bool,
+) -> Result<String, String> {
+    let mut expanded = String::new();
+    let mut rest = text;
+
+    while let Some((before, after)) = rest.split_once('$') {
+        expanded.push_str(before);
+        let (name, remainder) = match after.strip_prefix('{') {
+            Some(braced) => braced.split_once('}').unwrap_or(("?", "")),
+            None if is_shell => {
+                after.split_at(after.find(|it| !is_variable_character(it)).unwrap_or(after.len()))
+            }
+            None => {
+                expanded.push('$');
+                rest = after.strip_prefix('$').unwrap_or(after);
+                continue;
+            }
+        };
+
+        let value = environment.get(name).map(String::as_str);
+        // A shell defines variables of its own, such as HOSTNAME.
+        let is_known = value.is_some() || !is_shell || name.starts_with("ETCD_");
+        let is_plain = !is_shell || !value.unwrap_or_default().contains(['"', '\'', '\\']);
+        if !is_known || !is_plain || !name.chars().all(is_variable_character) {
+            return Err("its command line has a substitution that etcdr cannot evaluate".into());
+        }
+        expanded.push_str(value.unwrap_or_default());
+        if expanded.len() > MAX_EXPANDED_BYTES {
+            return Err("its command line is too long".to_owned());
+        }
+        rest = remainder;
+    }
+    Ok(expanded + rest)
+}
+
+/// Returns the words of the only command in the script of `sh -c`.
+pub(super) fn parse_shell_command(
+    script: &str,
+    environment: &Environment,
+) -> Result<Vec<String>, String> {
+    // The Debian and RHEL packages use this prefix, which sets Go's default value.
+    let script = script.trim().trim_start_matches("GOMAXPROCS=$(nproc)").trim_start();
+    let script = script.strip_prefix("exec ").unwrap_or(script);
+
+    let is_compound = script.contains(['`', ';', '&', '|', '<', '>', '(', '#', '~', '\\', '\n']);
+    if is_compound || script.contains('\'') && script.contains('$') {
+        return Err("it starts etcd through a shell script".to_owned());
+    }
+    split_words(&expand_variables(script, environment, true)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn environment_files_are_read_as_systemd_reads_them() {
+        let cases = [
+            ("A=b c \n", Some("b c")),
+            ("  A = \"b \" \r\n", Some("b ")),
+            ("A='b\\\n$c'", Some("b\\\n$c")),
+            ("A=\"b\\\nc\\\"\\d\"", Some("bc\"\\d")),
+            ("A=b\\\nc", Some("bc")),
+            ("A=b\"c\" # d", Some("b\"c\" # d")),
+            ("A=1\nnonsense\nA=2", Some("2")),
+            ("A=\nB=c", Some("")),
+            ("#A=b\n;A=c", None),
+            ("export A=b", None),
+        ];
+        for (text, expected) in cases {
+            let variables = parse_environment_file(text);
+            assert_eq!(variables.get("A").map(String::as_str), expected, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn quoted_words_are_read_back_unchanged() {
+        for word in ["a b", "\"'\\", "%H", "$A", "${A}", "a\nb", ""] {
+            let quoted = expand_specifiers(&quote_word(word), "etcd.service", "host").unwrap();
+            let words = expand_command(&split_words(&quoted).unwrap(), &Environment::new());
+            assert_eq!(words.unwrap(), [word]);
+        }
+    }
+}
