@@ -7,6 +7,7 @@ help:
 	@echo "make test-all       also other etcd versions, slow tests, packaging and Kubernetes"
 	@echo "make test-extended  only what test-all adds to test"
 	@echo "make test-kube      every scenario on real Kubernetes hosts"
+	@echo "make test-systemd   every scenario on hosts with real systemd"
 	@echo "make test-azure     storage tests against Azurite; needs npm"
 	@echo "make test-soak      three agents under random faults for 30 minutes"
 	@echo "make bench          speed and memory, side by side with the official tools"
@@ -31,11 +32,14 @@ test-all: setup
 test-kube: setup binary
 	ETCDR="$${ETCDR_BIN:-$$(scripts/built-binary)}" tests/kube/run
 
+test-systemd: setup binary
+	ETCDR="$${ETCDR_BIN:-$$(scripts/built-binary)}" tests/systemd/run
+
 test-azure: setup-quick
 	scripts/test-azure
 
 test-soak: setup-quick
-	ETCDR_TEST_SOAK_MINUTES=30 RUST_TEST_NOCAPTURE=1 scripts/test extended soak_under_random_faults
+	ETCDR_TEST_SOAK_MINUTES=30 RUST_TEST_NOCAPTURE=1 scripts/test extended dependencies::soak_
 
 # `--workspace` and the feature select the same crate features as the tests do, so that both
 # share one build of the dependencies.
@@ -75,4 +79,4 @@ setup: setup-quick
 	scripts/kube-packages
 	scripts/lint-tools || echo "the test of the script linters will be skipped" >&2
 
-.PHONY: help demo test test-extended test-all test-kube test-azure test-soak binary bench lint audit dist setup-quick setup
+.PHONY: help demo test test-extended test-all test-kube test-systemd test-azure test-soak binary bench lint audit dist setup-quick setup
