@@ -23,6 +23,19 @@ repository:
 
 # Service account for all pods except the prune Jobs. Use it for IRSA, EKS Pod Identity, or Azure or GKE
 # workload identity. It needs no Kubernetes RBAC permissions.
+#
+# - EKS Pod Identity: `serviceAccount.create=true` and `prune.serviceAccount.create=true`. Associate
+#   the IAM roles with the service accounts `etcdr` and `etcdr-prune`.
+# - Azure workload identity: The annotation `azure.workload.identity/client-id` on each service
+#   account, `azure.workload.identity/use: "true"` in `podLabels`, and `AZURE_STORAGE_ACCOUNT_NAME`
+#   in `extraEnv`.
+# - An existing service account: `serviceAccount.name`, `prune.serviceAccount.name`.
+# - The nodes' instance role: No values are needed. Jobs, including drills, then run on the etcd
+#   nodes, so they use the disk and memory of those nodes.
+#
+# If you also need access keys, use two separate Secrets: `repository.credentials` for the agents
+# and `prune.credentials` for the prune job. Do not put access keys in `extraEnv`, because every pod
+# would receive them.
 serviceAccount:
   # Whether to create the account. If unset, it is created when `annotations` is not empty.
   create: null
@@ -66,12 +79,31 @@ files:
 # Additional etcdr.yaml settings (see docs/config.md), such as `schedules` or `watch`. The chart adapts the
 # pods to them, and rejects settings that cannot work in a pod. Mount the files that they refer to with
 # extraVolumes and extraVolumeMounts.
+#
+# The following settings also affect the Kubernetes resources that the chart creates:
+# - `agent.http`: Sets the liveness probe and the metrics port.
+# - `agent.admin.listen`: Must be a Unix socket. Its directory is mounted from the host.
+# - `agent.grace`: Sets the termination grace period to this value plus 15 s.
+# - `agent.state_dir`, `capture.spool.directory`, a `file://` URL in `repositories`: The directory
+#   is mounted from the host, unless it is on an extra volume.
+# - `drills.sandbox`: An `emptyDir` volume is mounted there, unless the path is on an extra volume.
+# - `repositories[].credentials_file`: `/etc/etcdr/NAME` refers to the key `NAME` in the Secrets
+#   `repository.credentials`, `prune.credentials` and `hostTools.credentials`.
+# - `repositories[].retention`: With `prune.enabled`, adds a CronJob that prunes that repository.
+# - Any other file path: Rejected unless `extraVolumeMounts` provides the file. Paths under `etcd`
+#   and `files` may also be inside `files.folders`.
 config:
   # Retention policy that the prune Job applies.
   retention: {keep_hourly: 48, keep_daily: 14, keep_weekly: 8, keep_monthly: 12}
 
 # Installs the etcdr binary and its configuration on each control plane node, so that you can restore from
 # the host when the cluster is down and cannot start containers.
+#
+# If you mount certificates, public keys or etcd client credentials from an extra Secret or
+# ConfigMap volume, the chart also copies those files to `/opt/etcdr` on each control-plane node.
+#
+# The chart does not copy decryption keys, signing keys or the agents' storage credentials. The
+# output of `helm install` lists any files that you must place on the nodes yourself.
 hostTools:
   enabled: true
   folder: /opt/etcdr

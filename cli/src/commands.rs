@@ -49,7 +49,7 @@ const EXIT_CODES_HELP: &str = "Exit codes:
     0  Success
     1  Failure
     2  Invalid command line
-    3  Success with warnings
+    3  Completed with warnings, or nothing to do
    10  Repository not found
    11  Locked or in use by another process
    12  Wrong or missing key

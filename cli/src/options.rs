@@ -20,11 +20,32 @@ use crate::overrides::ConfigOverrides;
 pub(crate) struct Global {
     /// Repository URL (file:///path, s3://bucket/prefix, gs://…, az://…), or the name of a
     /// configured repository [config: repository.url]
+    ///
+    /// Without this flag, a name such as `latest` selects the most recent match in all configured
+    /// repositories. The commands that search all repositories are `restore`, `recover`, `verify`,
+    /// `drill`, `inspect`, `open` and `undelete`, as well as the `snapshot` subcommands `get`,
+    /// `export`, `show` and `status`. When a drill finishes, it stores its report in the repository
+    /// where it found the backup.
+    ///
+    /// If you set `--repository` or `ETCDR_REPOSITORY`, only that repository is read. etcdr skips a
+    /// secondary repository that does not respond within 4 seconds. If a backup in a replica is
+    /// more recent but has a lower revision, or follows a rollback, reset or fork, etcdr uses the
+    /// primary repository and prints a warning.
+    ///
+    /// etcdr does not search a `files+` repository (a location with snapshots from other tools)
+    /// unless you select it explicitly.
+    ///
+    /// The commands `snapshot hold`, `snapshot delete`, `stream fold`, `copy` and `node recover`
+    /// write or delete data, so they do not search all repositories for a backup. They use the
+    /// primary repository unless you select a different one.
     #[arg(long, global = true, value_name = "URL|NAME", env = "ETCDR_REPOSITORY")]
     repository: Option<String>,
 
     /// Configuration file [default: the first that exists of ./etcdr.yaml, etcdr.yaml next to the
     /// etcdr binary, and /etc/etcdr/etcdr.yaml]
+    ///
+    /// To run without a configuration file, pass `--config /dev/null`. The `keygen`, `demo` and
+    /// `completions` commands never read the file.
     #[arg(long, global = true, value_name = "FILE", env = "ETCDR_CONFIG")]
     pub(crate) config: Option<PathBuf>,
 
@@ -47,6 +68,12 @@ pub(crate) struct Global {
     pub(crate) settings: Box<Settings>,
 
     /// Decryption key file (age identity); repeatable [config: restore.identities]
+    ///
+    /// `ETCDR_IDENTITY` may contain the key itself instead of a path. You can pass a decryption key
+    /// through a pipe, for example with `--identity <(pass show etcdr)` or `--identity /dev/stdin`.
+    /// If your key matches one of the snapshot's recipients (the public keys it was encrypted to)
+    /// but decryption still fails, the snapshot is corrupt. In that case, the exit code is 20
+    /// (corrupt data) rather than 12 (wrong key).
     #[arg(long, global = true, value_name = "FILE", env = "ETCDR_IDENTITY")]
     identity: Vec<PathBuf>,
 
@@ -68,15 +95,44 @@ pub(crate) struct Global {
     pub(crate) output: OutputFormat,
 
     /// Show everything: all table columns, full IDs, internal details and routine notes
+    ///
+    /// This flag does not affect warnings or exit codes. JSON output, YAML output and restore
+    /// receipts are always complete.
+    ///
+    /// On a terminal, or if `COLUMNS` is exported, etcdr fits tables to the available width by
+    /// hiding columns. It also shortens each ID to its last 8 characters, and every command accepts
+    /// these short IDs. To see all columns and the full IDs, pass `--wide` or pipe the output.
     #[arg(long, global = true)]
     pub(crate) wide: bool,
 
     /// Print only results, warnings and errors
+    ///
+    /// On a terminal, etcdr shows a progress bar. Otherwise, it prints a progress line every 10 s
+    /// for any stage of the command that takes at least 10 s. This flag turns off progress
+    /// reporting.
     #[arg(long, short, global = true)]
     pub(crate) quiet: bool,
 
     /// Exit with code 0 instead of 3 after warnings, for Jobs and scripts that treat any other code
     /// as a failure. The warnings are still printed
+    ///
+    /// Even without this flag, the following warnings do not cause exit code 3:
+    ///
+    /// - `replica.failover`, which means that etcdr used a replica because it could not read the
+    ///   primary repository.
+    ///
+    /// - `external.skipped`, which means that etcdr skipped an incomplete or unreadable file.
+    ///
+    /// - Warnings about a suspect snapshot in `snapshot export`, `snapshot get` and `undelete`.
+    ///
+    /// - `cluster.started_empty` in those three commands, which means that the cluster was not
+    ///   restored from its predecessor.
+    ///
+    /// - Warnings about a rollback in those three commands, unless you request a point in time.
+    ///   Here, a rollback is any break that raises an alarm within one etcd cluster.
+    ///
+    /// - Warnings that `inspect`, `open`, `snapshot show`, `snapshot status` and `snapshot hold`
+    ///   print while they resolve a snapshot name such as `latest`.
     #[arg(long, global = true)]
     pub(crate) warnings_ok: bool,
 

@@ -25,6 +25,9 @@ pub(crate) struct ClusterFlags {
 
     /// Process only shard I of N, counting from 0. If only N is given, I is read from
     /// JOB_COMPLETION_INDEX
+    ///
+    /// etcdr assigns each cluster to a shard based on the SHA-256 hash of the cluster name. Adding
+    /// or removing a cluster therefore does not move other clusters to a different shard.
     #[arg(long, value_name = "I/N", requires = "all_clusters", value_parser = parse_shard)]
     pub(crate) shard: Option<ClusterShard>,
 }
@@ -34,6 +37,18 @@ pub(crate) struct ClusterFlags {
 pub(crate) struct RepeatFlag {
     /// With --shard, skip clusters whose report is newer than this, so that a restarted shard does
     /// not repeat work
+    ///
+    /// If your job runs more often than this period, pass a shorter duration. For each skipped
+    /// cluster, etcdr prints the report from the earlier run, and that report still affects the
+    /// exit code.
+    ///
+    /// `audit` skips clusters with a complete audit at the same level, and resumes incomplete
+    /// audits. `drill` skips clusters whose last drill of the same scenarios passed or found a bad
+    /// backup.
+    ///
+    /// Audit and drill reports for snapshots from other tools are stored on the local host, in
+    /// `agent.state_dir`. Keep this directory when you restart a shard. Otherwise, the shard checks
+    /// those snapshots again.
     #[arg(long, value_name = "TIME", requires = "shard", value_parser = parse_duration)]
     #[arg(default_value = "12h")]
     repeat_after: Duration,

@@ -1,6 +1,4 @@
 //! The phases of the supervisor (`etcdr node`) and the transitions between them.
-//!
-//! `docs/node.md` has the same transition table.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -6,7 +6,6 @@
 use std::fs;
 use std::path::Path;
 
-use etcdr_schemas::NoticeKind;
 use etcdr_schemas::claim::ClaimRecord;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::hold::Hold;
@@ -114,9 +113,9 @@ fn json_schemas_match_their_types() {
     check_report_schema::<report::KeyRotateReport>();
     check_report_schema::<report::KeyChangeReport>();
     check_report_schema::<report::VerifyReport>();
-    check_report_schema::<report::InspectReport>();
-    check_report_schema::<report::RestorePlan>();
-    check_report_schema::<report::RestoreReceipt>();
+    check_report_schema::<report::WithAssumptions<report::InspectReport>>();
+    check_report_schema::<report::WithAssumptions<report::RestorePlan>>();
+    check_report_schema::<report::WithAssumptions<report::RestoreReceipt>>();
     check_report_schema::<report::DemoReport>();
     check_report_schema::<report::AuditReport>();
     check_report_schema::<report::AuditSet>();
@@ -137,23 +136,6 @@ fn json_schemas_match_their_types() {
     check_report_schema::<report::CopyReport>();
     check_report_schema::<report::VersionReport>();
     check_report_schema::<report::ErrorReport>();
-}
-
-#[test]
-fn the_reference_lists_every_notice_code() {
-    const PATH: &str = "../docs/cli.md";
-    const HEADER: &str = "| code | level | meaning |\n|---|---|---|\n";
-
-    let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(PATH)).unwrap();
-    let (before, table) = page.split_once(HEADER).unwrap();
-    let after: String =
-        table.split_inclusive('\n').skip_while(|line| line.starts_with('|')).collect();
-
-    let rows = NoticeKind::ALL.iter().map(|kind| {
-        let level = serde_json::to_value(kind.level()).unwrap();
-        format!("| `{}` | {} | {} |\n", kind.code(), level.as_str().unwrap(), kind.description())
-    });
-    check_file(PATH, &format!("{before}{HEADER}{}{after}", rows.collect::<String>()));
 }
 
 /// A packaged Helm chart cannot refer to files outside its directory, so it needs its own copies.

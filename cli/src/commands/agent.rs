@@ -37,6 +37,11 @@ mod schedules;
 ///
 /// With `etcd: none`, the agent runs in monitor-only mode and takes no snapshots. It reports on all
 /// clusters in its repositories, and runs drills on the latest external snapshots.
+///
+/// You can start the agent before the repository exists. In that case, the agent logs a single
+/// message about the missing repository and keeps retrying. After you create the repository with
+/// `etcdr init`, continuous backup starts within a few seconds, and the schedules start within a
+/// minute.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
 #[command(after_long_help = "Examples:
@@ -51,21 +56,53 @@ pub(in crate::commands) struct Args {
 #[derive(Debug, clap::Subcommand)]
 enum Request {
     /// Pause one or all schedules, on this agent or on all agents
+    ///
+    /// A pause does not interrupt a snapshot that is already in progress. It also does not affect
+    /// on-demand snapshots (`snapshot save --agent`), `on_shutdown` snapshots, pruning,
+    /// defragmentation or compaction. Drills are not paused either.
+    ///
+    /// Exit codes: 1 if the schedule does not exist, or if no etcd member responds and the cluster
+    /// ID is unknown; 3 if nothing changed. If etcdr cannot write to the repository, nothing is
+    /// paused.
     Pause(schedules::Args),
     /// Resume paused schedules and catch up on a missed run
+    ///
+    /// A single-agent pause and a cluster-wide pause are independent of each other, and a schedule
+    /// runs only if neither applies. If you lift one pause while the other is still in effect,
+    /// `agent resume` reports the remaining pause and exits with code 3.
+    ///
+    /// If you have paused all schedules, you can resume just one with
+    /// `agent resume SCHEDULE --all`. The other schedules stay paused, because the command replaces
+    /// the overall pause with a separate pause for each of them. The list of schedules comes from
+    /// the configuration of the agent that you contacted.
     Resume(schedules::Args),
     /// Check that the agent can save snapshots (readiness probe)
     ///
     /// Exits with code 0 if the agent is ready. Otherwise it prints the cause and what to do, which
     /// Kubernetes shows in `kubectl describe pod`.
+    ///
+    /// An agent is ready when all of the following are true:
+    ///
+    /// - At least one etcd member has responded recently.
+    ///
+    /// - The storage backend has responded recently, and the last snapshot was written
+    ///   successfully.
+    ///
+    /// - The agent is not shutting down.
     Ready(ready::Args),
     /// Install etcdr and its configuration on the container's host
     ///
     /// No container can be started while the cluster is down, so the host needs its own copy of
     /// etcdr. That copy automatically uses the `etcdr.yaml` next to it. The files are checked every
     /// minute, and each is replaced atomically if it differs.
+    ///
+    /// The copies of the configuration files have mode 0600. If a copy fails, the command prints a
+    /// warning and tries again a minute later. With `--once`, the command copies the files once and
+    /// exits. In that mode, a failed copy causes exit code 1.
     HostTools(host_tools::Args),
     /// Defragment the members now, one at a time and the leader last
+    ///
+    /// `agent defragment` exits with code 1 and prints the reason if it could not finish.
     Defragment {
         /// Include members that are below the configured thresholds
         #[arg(long)]

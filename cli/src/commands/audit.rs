@@ -44,6 +44,11 @@ mod value_parsers;
 ///
 /// Exit codes: 3 if something needs attention, 12 if no snapshot could be checked because a key is
 /// missing, 20 if data is damaged.
+///
+/// If the audit cannot check a snapshot, it lists the snapshot as `not checked`. The finding code
+/// gives the reason: `snapshot.key` if no decryption key matches the snapshot, or
+/// `snapshot.unchecked` for other errors. If the storage backend is unreachable for three snapshots
+/// in a row, the audit stops and leaves those snapshots for the next run.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr audit --max-age 2h
@@ -60,6 +65,9 @@ pub(super) struct Args {
     repeat: RepeatFlag,
 
     /// Which snapshots to check first [default: newest]
+    ///
+    /// To find out when each snapshot was verified, the audit reads up to 200 earlier reports,
+    /// starting with the newest report.
     #[arg(long, value_enum)]
     order: Option<OrderArg>,
 
@@ -72,6 +80,11 @@ pub(super) struct Args {
     seed: Option<u64>,
 
     /// Maximum amount of data to read, such as 50GiB. Continue later with --resume
+    ///
+    /// The audit stops when the next snapshot would exceed the limit. Each level above `manifest`
+    /// adds one pass over the data, so with `--level content`, for example, a snapshot counts as
+    /// twice its stored size. Reaching this limit or --max-time is not a failure, so the audit
+    /// exits with code 0 and reports the state `out_of_budget`.
     #[arg(long, value_name = "SIZE", value_parser = value_parsers::parse_size)]
     max_bytes: Option<u64>,
 
@@ -80,6 +93,10 @@ pub(super) struct Args {
     max_time: Option<Duration>,
 
     /// Resume the last audit if it did not finish; otherwise start a new one
+    ///
+    /// If you also pass `--level`, `--order`, `--sample` or `--seed`, etcdr considers only audits
+    /// that used the same values. Because audit reports are stored in the repository, an audit
+    /// needs no local storage, and you can resume it on any host.
     #[arg(long)]
     resume: bool,
 
@@ -98,14 +115,25 @@ pub(super) struct Args {
 
     /// Key for signing the report (minisign secret key without a password) [config:
     /// repository.signing_key]
+    ///
+    /// With `--public-key`, an audit ignores unsigned reports. It cannot resume from an unsigned
+    /// report, or use one to decide which snapshots to check first. For this reason, pass
+    /// `--signing-key` whenever you pass `--public-key`, so that the audit signs the reports that
+    /// it stores.
     #[arg(long, value_name = "FILE", env = "ETCDR_SIGNING_KEY")]
     signing_key: Option<PathBuf>,
 
     /// Do not write a report to the repository
+    ///
+    /// If the audit cannot store its report, it still prints the result, adds the finding
+    /// `report.unwritten` and exits with code 3.
     #[arg(long)]
     no_report: bool,
 
     /// Minimum interval between checkpoints, from which --resume continues a killed audit
+    ///
+    /// The interval between checkpoints is this value or 5% of the elapsed time, whichever is
+    /// longer.
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "30s")]
     checkpoint: Duration,
 

@@ -15,6 +15,11 @@ use crate::{context, output};
 /// Print or install a shell completion script
 ///
 /// The etcdr packages already include these scripts.
+///
+/// The script completes `latest`, `now` and the names of snapshots, repositories, clusters and
+/// Kubernetes kinds. Completion never contacts the storage backend. Instead, it takes the names
+/// from your configuration and from `~/.cache/etcdr/names.json`. This cache is updated by commands
+/// such as `snapshot list` and `snapshot get`.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr completions bash --install

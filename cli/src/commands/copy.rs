@@ -32,6 +32,11 @@ use crate::{context, output, progress, resolve, times};
 /// A snapshot that was deliberately deleted from the destination is copied only if you name it.
 /// Holds are copied, but deletions are not. With --all or --since, the change archive is copied
 /// too.
+///
+/// To verify each copy, the command checks the snapshot data against the snapshot's manifest while
+/// reading from the source, and then reads the copy back from the destination. It writes the
+/// manifest to the destination last. If a snapshot is corrupt in the source repository, etcdr skips
+/// it, copies the remaining snapshots and exits with code 20.
 #[derive(Debug, clap::Args)]
 #[command(group = ArgGroup::new("which").args(["names", "all", "since"]).required(true))]
 #[command(after_long_help = "Examples:
@@ -40,6 +45,11 @@ use crate::{context, output, progress, resolve, times};
 pub(super) struct Args {
     /// Snapshots to copy. Each is latest, latest~N, a snapshot ID or a unique part of one, @TIME or
     /// @rREVISION
+    ///
+    /// If you name a snapshot that already exists in the destination, etcdr verifies the existing
+    /// copy, and uploads the snapshot again if the copy's data is corrupt or missing. Snapshots
+    /// that were deliberately deleted from the destination in the last 90 days are copied only if
+    /// you name them.
     #[arg(value_name = "NAME")]
     names: Vec<SnapshotName>,
 
@@ -52,6 +62,10 @@ pub(super) struct Args {
     since: Option<CopyCutoff>,
 
     /// Destination repository, by URL or configured name. It must already exist
+    ///
+    /// If its URL is not in your configuration, etcdr accesses it with the settings from the
+    /// `repository` section and from environment variables. The name `primary` refers to the
+    /// repository that is defined in the `repository` section of the configuration file.
     #[arg(long, value_name = "URL|NAME")]
     to: String,
 

@@ -67,6 +67,18 @@ pub(super) struct Args {
     moment: MomentFlags,
 
     /// Scenario to test; repeatable [config: drills.scenarios] [default: latest]
+    ///
+    /// You cannot use `--break` or the scenarios `corrupt-latest`, `lost-key`, `lost-config` and
+    /// `store-loss` with external snapshots.
+    ///
+    /// Some scenarios have requirements:
+    ///
+    /// - `store-loss` needs a second repository in your configuration.
+    ///
+    /// - `lost-config` reads the storage credentials from the environment.
+    ///
+    /// - `old-version` and `new-version` need the etcd binary for the previous or the next minor
+    ///   version, so point `--etcd-bin-dir` at a directory that has one subdirectory per version.
     #[arg(long, value_enum, value_name = "NAME", value_delimiter = ',')]
     scenario: Vec<ScenarioArg>,
 
@@ -84,6 +96,11 @@ pub(super) struct Args {
 
     /// Inject a defect to test the drill itself. The defect is injected in the sandbox, and the
     /// matching check must detect it. `all` tries each defect in turn
+    ///
+    /// For example, the drill flips a byte, removes a record, deletes a user or makes etcd crash.
+    /// For each defect, the command prints the name of the check that should detect it. Exit code 1
+    /// means that a check missed its defect, so you cannot rely on that check. The report has the
+    /// schema `etcdr/drill-defects/v1`.
     #[arg(long = "break", value_name = "DEFECT|all", value_parser = parse_defects)]
     defects: Option<DefectSelection>,
 
@@ -106,6 +123,10 @@ pub(super) struct Args {
     etcd: EtcdFlags,
 
     /// Only remove leftover sandboxes, including those of --keep
+    ///
+    /// If the drill is killed, its etcd processes exit too, but the sandbox remains until you run
+    /// another drill or `etcdr drill --clean`. If you used `--sandbox` to choose where the sandbox
+    /// is created, pass the same option to `etcdr drill --clean`.
     #[arg(long)]
     clean: bool,
 }

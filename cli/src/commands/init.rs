@@ -43,6 +43,14 @@ fn unsigned_recipients_warning() -> Message {
 pub(super) struct Args {
     /// Public key to encrypt snapshots to (age1… or ssh-ed25519 …), or a file with one per line;
     /// repeatable [config: repository.recipients]
+    ///
+    /// You can encrypt backups to several recipients (public keys). In that case, the decryption
+    /// key of any one recipient is enough to decrypt the backups.
+    ///
+    /// In addition to the keys that it generates, etcdr accepts recipients from `age-keygen`
+    /// (`age1…`), recipients from age plugins, and SSH public keys (`ssh-ed25519 …`, `ssh-rsa …`).
+    /// If you use an SSH key, the private key must not have a passphrase. If the file that contains
+    /// your decryption key is itself encrypted, decrypt it before you pass it to etcdr.
     #[arg(long, value_name = "AGE", env = "ETCDR_RECIPIENT")]
     recipient: Vec<String>,
 

@@ -31,6 +31,8 @@ pub(super) enum Command {
   etcdr key add new/recipient.txt")]
     Add(change::Args),
     /// Remove a recipient for new snapshots; existing snapshots are unchanged
+    ///
+    /// Removing the last recipient fails with exit code 2.
     #[command(after_long_help = "Examples:
   etcdr key remove age1qqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqq")]
     Remove(change::Args),

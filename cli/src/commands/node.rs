@@ -38,6 +38,11 @@ pub(super) struct Args {
     request: Option<requests::Request>,
 
     /// Start a new, empty cluster even if the repository has snapshots for this cluster name
+    ///
+    /// When a supervisor starts with no etcd data and no record of its member in `node.state_dir`,
+    /// it bootstraps the cluster from `initial-cluster`. However, if the repository already has
+    /// snapshots under the cluster's name, the supervisor waits for you to act instead. This
+    /// prevents an empty cluster from replacing a cluster that you could restore.
     #[arg(long)]
     bootstrap_empty: bool,
 }

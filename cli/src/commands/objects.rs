@@ -20,6 +20,12 @@ use crate::{name_cache, output, scratch};
 #[group(skip)]
 pub(super) struct ObjectFlags {
     /// etcd key, or KIND or KIND/NAME as in kubectl [default: all objects in the namespace]
+    ///
+    /// If your argument exactly matches an etcd key and you pass neither `-n` nor `-A`, etcdr uses
+    /// that key. You can also refer to a custom resource by its singular name or short name. etcdr
+    /// looks up these names in the CustomResourceDefinitions (CRDs) of the snapshot that you
+    /// specify. Because `stream history` has no snapshot argument, it uses the CRDs in the newest
+    /// snapshot.
     #[arg(value_name = "KEY|OBJECT")]
     objects: Vec<String>,
 

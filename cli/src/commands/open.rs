@@ -41,6 +41,21 @@ pub(super) struct Args {
     from: String,
 
     /// Also start this kube-apiserver binary, and print a KUBECONFIG for it
+    ///
+    /// Use a `kube-apiserver` binary that matches the cluster's version.
+    ///
+    /// The temporary cluster does not include webhook configurations, conversion webhooks or remote
+    /// APIServices. Because there are no conversion webhooks, you must request each custom resource
+    /// in the API version that it is stored in. The temporary API server does not connect to nodes
+    /// or pods.
+    ///
+    /// The generated kubeconfig allows you to get, list and watch objects. With Kubernetes 1.30 and
+    /// later, it also allows the dry-run writes that `kubectl diff` needs. An admission policy
+    /// rejects all other writes.
+    ///
+    /// You will see some objects that are not part of the backup. To enforce the kubeconfig's
+    /// permissions, etcdr adds a policy, a role and bindings named `etcdr-open`. The API server
+    /// also creates its usual objects at startup.
     #[arg(long, value_name = "PATH")]
     kube_apiserver: Option<PathBuf>,
 

@@ -33,6 +33,20 @@ use crate::{context, output};
 ///
 /// No decryption key is needed. If the repository is signed, provide the signing key so that the
 /// deletion log is signed too.
+///
+/// If no rule is in effect, `prune` deletes nothing and exits with code 2. To disable a rule, set
+/// its count to 0.
+///
+/// The `--keep-*` rules apply to each etcd cluster ID separately. For example, if two etcd clusters
+/// share a cluster name, `--keep-last 5` keeps five snapshots of each. In contrast,
+/// `--max-total-size` limits the combined size of all snapshots under that name.
+///
+/// A restore creates a new cluster ID, so the `--keep-*` rules keep the last snapshots of the old
+/// ID forever. Delete those snapshots by name when you no longer need them.
+///
+/// Exit codes: 1 if the storage backend failed, in which case the next run continues the work; 2 if
+/// no rule was given or a rule is invalid; 3 if a manifest or hold cannot be read, or every
+/// deletion was denied.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr prune --keep-last 24 --keep-daily 14 --keep-monthly 12 --dry-run")]
@@ -46,6 +60,25 @@ pub(in crate::commands) struct Args {
 
     /// Grace period before an object without a snapshot manifest is deleted [config: prune.grace]
     /// [default: 1d]
+    ///
+    /// `prune` also deletes the following objects once they are older than the grace period:
+    ///
+    /// - Orphaned snapshot data, uploads and signatures (those without a manifest).
+    ///
+    /// - Deletion log files that are no longer needed to show that a missing snapshot was deleted
+    ///   on purpose.
+    ///
+    /// - The locks that agents create for scheduled runs, except the latest lock for each schedule.
+    ///
+    /// If one of the cluster's manifests is unreadable, `prune` cannot determine which data is
+    /// still needed. It therefore keeps all snapshot data and deletion log files, prints a warning
+    /// and exits with code 3.
+    ///
+    /// When an upload fails, etcdr aborts it, retrying the abort request for up to an hour if
+    /// necessary. If etcdr is killed during an upload, `prune` removes the incomplete upload after
+    /// the grace period. This cleanup works on S3 (using `ListMultipartUploads`) and in local
+    /// directories. If the storage backend cannot list incomplete uploads, `prune` logs a message
+    /// and continues.
     #[arg(long, value_name = "TIME")]
     grace: Option<Span>,
 
@@ -56,6 +89,10 @@ pub(in crate::commands) struct Args {
 
     /// Key for signing the deletion log (minisign secret key without a password) [config:
     /// repository.signing_key]
+    ///
+    /// Without the key, the deletions of `prune` and `snapshot delete` are unsigned, and etcdr
+    /// cannot distinguish them from malicious deletions. If you use signature verification, both
+    /// commands then print a warning, and so does every later run of `verify` and `audit`.
     #[arg(long, value_name = "FILE", env = "ETCDR_SIGNING_KEY")]
     signing_key: Option<PathBuf>,
 }
@@ -65,6 +102,10 @@ pub(in crate::commands) struct Args {
 #[command(next_help_heading = "Retention rules")]
 pub(in crate::commands) struct RetentionFlags {
     /// Keep the last N snapshots
+    ///
+    /// If other people or systems can write to the bucket, use `--keep-within` and the calendar
+    /// rules (such as `--keep-daily`) rather than `--keep-last`. Also pass `--public-key`, so that
+    /// only signed snapshots count toward the rules.
     #[arg(long, value_name = "N")]
     keep_last: Option<u32>,
 
@@ -89,14 +130,24 @@ pub(in crate::commands) struct RetentionFlags {
     keep_yearly: Option<u32>,
 
     /// Keep all snapshots taken within this time of the latest one
+    ///
+    /// Because the time is counted from the latest snapshot, the last backups do not expire if
+    /// backups stop.
     #[arg(long, value_name = "TIME")]
     keep_within: Option<Span>,
 
     /// Delete the oldest snapshots until the total size fits, even if a rule keeps them
+    ///
+    /// If `--max-total-size` is the only rule, `prune` deletes snapshots only while their total
+    /// size exceeds the limit.
     #[arg(long, value_name = "SIZE")]
     max_total_size: Option<Size>,
 
     /// IANA time zone for the hourly to yearly rules [config: retention.time_zone] [default: UTC]
+    ///
+    /// An hour that repeats when daylight saving time ends is treated as two hours.
+    ///
+    /// The configured time zone is not a rule, so it also applies to rules on the command line.
     #[arg(long, value_name = "ZONE")]
     time_zone: Option<String>,
 }

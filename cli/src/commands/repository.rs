@@ -21,8 +21,12 @@ use crate::{context, output};
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Command {
     /// Show etcdr.json and this host's local state for the repository
+    ///
+    /// Exits with code 3 if something needs attention.
     Show,
     /// Sign etcdr.json, to enable signing or after changing the recipients
+    ///
+    /// Fails if the file differs from the local state.
     Sign {
         /// Signing key (minisign secret key without a password) [config: repository.signing_key]
         #[arg(long, value_name = "FILE", env = "ETCDR_SIGNING_KEY")]
@@ -51,10 +55,22 @@ pub(super) struct AcceptArgs {
     no_encryption: bool,
 
     /// New repository ID, if the repository was recreated
+    ///
+    /// Snapshots saved under the former ID remain usable.
     #[arg(long, value_name = "ID")]
     repository_id: Option<String>,
 
     /// Accept that this snapshot is missing or has changed; repeatable
+    ///
+    /// This also accepts that the archived changes after the snapshot are missing.
+    ///
+    /// Even if you ask for an older snapshot, `verify`, `restore`, `snapshot export` and
+    /// `snapshot show` check the newest snapshot in the local state. If that snapshot is missing
+    /// from the repository or its manifest has changed, they print a warning. All of them except
+    /// `snapshot show` then exit with code 3.
+    ///
+    /// etcdr does not warn about a missing or modified snapshot if the repository contains a newer
+    /// one, or if you deleted the snapshot with `snapshot delete` on this host.
     #[arg(long, value_name = "ID")]
     missing: Vec<SnapshotId>,
 }

@@ -33,6 +33,10 @@ const DEFAULT_ADMIN_SOCKET: &str = "unix:///run/etcdr/agent.sock";
 /// Exit codes: 0 if the agent can save snapshots and the latest restorable one is within the target
 /// age, 3 if not or if something needs attention, and 1 if etcd is down, the repository is gone or
 /// the agent is unreachable.
+///
+/// If no agent responds, `status` exits with code 1, but it still reports the latest recovery point
+/// in the configured repository. It also shows which decryption key you would need for a restore.
+/// This hint is omitted if you passed a key, or if etcd is known to be serving requests.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// Agent address. Either unix:///path/to/agent.sock or https://HOST:PORT [default: the socket

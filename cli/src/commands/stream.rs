@@ -22,6 +22,14 @@ mod run;
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Command {
     /// Show what the change archive covers, and any gaps
+    ///
+    /// The command exits with code 3 if nothing is archived, or if the latest recovery point cannot
+    /// be restored.
+    ///
+    /// The change archive can also contain a hash of etcd's data (HashKV), which etcdr uses to
+    /// verify restores. If it does, the last line of `stream status` shows the revision at which
+    /// etcd computed that hash. In JSON output, the missing revisions are in the `gaps` field. An
+    /// overlap between two ranges does not count as a gap.
     Status,
     Run(Box<run::Args>),
     History(history::Args),

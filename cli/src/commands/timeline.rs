@@ -17,6 +17,15 @@ use crate::{context, output};
 /// Within a period that the change archive covers, `etcdr restore @TIME` restores any point in
 /// time. For a time that the archive does not cover, add --snapshot-only to restore the preceding
 /// snapshot. Snapshots known to be damaged are not listed.
+///
+/// A gap between two covered periods is shown as `snapshots only` or `by revision only`. A recovery
+/// point is marked `held` if it is protected by `etcdr snapshot hold`, and `drilled` if a drill has
+/// restored it.
+///
+/// You can stop the agents briefly, for example for an upgrade, without losing any revisions. The
+/// agents archive the missed changes when they restart, but timestamp them with the time that they
+/// were received. As a result, a restore to a time during the downtime includes none of those
+/// changes. etcdr prints a note when this happens. Restoring to a revision is always exact.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {}
 

@@ -28,6 +28,11 @@ mod stream;
 /// a member reported, if one was recorded.
 ///
 /// Exit codes: 0 if all checks passed, 3 if they passed with warnings, 20 if the data is damaged.
+///
+/// Exit code 3 means that the snapshot is suspect, has a lower revision than an earlier one,
+/// follows a missing manifest, or has no usable chunk checksums. With exit code 0, there may still
+/// be findings to review. Verification stops after the first level that finds corruption. `verify`
+/// reads the snapshot directly from the repository, and does not write any keys or values to disk.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr verify latest
@@ -44,10 +49,79 @@ pub(super) struct Args {
     file: Option<PathBuf>,
 
     /// Verify the change archive instead
+    ///
+    /// Each level checks the following:
+    ///
+    /// - `manifest`: segment headers and signatures; that no revision is missing; and that each
+    ///   range has a base snapshot.
+    ///
+    /// - `object`: the stored bytes. Needs no decryption key.
+    ///
+    /// - `content`, `structure`: every change, against the checksums recorded when it was archived.
+    ///
+    /// - `semantic`: builds the latest revision that has a recorded HashKV in the temporary
+    ///   directory, and compares the hashes.
+    ///
+    /// The exit code of `verify --stream` depends on what it finds:
+    ///
+    /// - `stream.damaged`, `stream.hole`, `stream.missing` and `stream.differs` cause exit code 20
+    ///   (corrupt data).
+    ///
+    /// - `stream.dissent`, `stream.unanchored` and `stream.record` cause exit code 3 (completed
+    ///   with warnings).
+    ///
+    /// - `stream.ended` and `stream.record_unverified` do not affect the exit code.
+    ///
+    /// `etcdr audit` also checks the change archive, at the `manifest` level.
     #[arg(long, conflicts_with_all = ["name", "file"])]
     stream: bool,
 
     /// Verification level
+    ///
+    /// The `semantic` level checks the following:
+    ///
+    /// - Every record in the key space is consistent with the history of its key.
+    ///
+    /// - Revisions are in order, and none is missing since the last compaction.
+    ///
+    /// - Each record's `mod_revision` matches the revision that the record is stored under.
+    ///
+    /// - A key's version increases within each generation, that is, between the key's creation and
+    ///   its deletion.
+    ///
+    /// - Each tombstone (deletion marker) contains only a key, and that key existed before.
+    ///
+    /// - Completed compactions have left no obsolete records behind.
+    ///
+    /// - The snapshot's HashKV matches the value that the live members reported, as recorded in the
+    ///   manifest.
+    ///
+    /// - The revision, compact revision, raft index, term, storage version and size match the
+    ///   manifest.
+    ///
+    /// - Every lease, alarm, user, role, member and cluster record is valid. Every lease that a key
+    ///   refers to exists, as does every role that a user has. If authentication is enabled, there
+    ///   is a root user.
+    ///
+    /// - Each Kubernetes value is a well-formed protobuf envelope, JSON document, CBOR document or
+    ///   encrypted value. For encrypted values, the report lists the encryption providers and key
+    ///   names, because you cannot use the backup without those keys.
+    ///
+    /// At the `semantic` level, the report (`etcdr/verify/v1`) includes a `contents` field that
+    /// summarizes the database. It shows the number of keys and bytes by resource, namespace,
+    /// prefix and encoding. It also lists the users, the roles, the leases (including dangling
+    /// leases) and the names of the encryption-at-rest keys. The following limits keep the report
+    /// small:
+    ///
+    /// - Each list in the report has at most 200 entries. Any further entries are combined under
+    ///   `other`.
+    ///
+    /// - `verify` tracks at most 4,096 namespaces.
+    ///
+    /// - `verify` tracks at most 2,048 Kubernetes resource types and key prefixes in total.
+    ///
+    /// - The report lists at most 20 findings with the same code. If there are more, the finding
+    ///   `semantic.findings.more` shows how many were omitted.
     #[arg(long, value_enum, default_value_t = VerifyDepth::Level(LevelArg::Structure))]
     level: VerifyDepth,
 

@@ -87,7 +87,8 @@ pub const CHAIN_BROKEN: FindingKind = FindingKind {
     commands: &[],
 };
 
-/// The manifest marks the snapshot as suspect.
+/// When the snapshot was taken, the cluster had no quorum, inconsistent members, a lagging member
+/// or a CORRUPT alarm.
 pub const SUSPECT: FindingKind = FindingKind {
     code: "snapshot.suspect",
     severity: Severity::Warning,
@@ -95,7 +96,8 @@ pub const SUSPECT: FindingKind = FindingKind {
              snapshot that is not marked as suspect.",
     commands: &[],
 };
-/// An earlier snapshot of the same etcd cluster has a higher revision.
+/// The snapshot follows a rollback, reset or fork, or has a lower revision than the previous one.
+/// In an audit, it becomes a notice when the alarm has cleared.
 pub const REVISION_BACK: FindingKind = FindingKind {
     code: "snapshot.revision.back",
     severity: Severity::Warning,
@@ -104,7 +106,7 @@ pub const REVISION_BACK: FindingKind = FindingKind {
     commands: &[],
 };
 
-/// The list of chunk checksums is missing or does not match the manifest.
+/// The chunk checksums are missing or were modified. The snapshot can still be restored.
 pub const PIECES_UNUSABLE: FindingKind = FindingKind {
     code: "pieces.unusable",
     severity: Severity::Warning,
@@ -113,7 +115,8 @@ pub const PIECES_UNUSABLE: FindingKind = FindingKind {
     commands: &[],
 };
 
-/// The host files are missing or do not match the manifest.
+/// The host files are missing or were modified (checked from level `object`). etcd can still be
+/// restored.
 pub const FILES_UNUSABLE: FindingKind = FindingKind {
     code: "files.unusable",
     severity: Severity::Warning,
@@ -122,7 +125,8 @@ pub const FILES_UNUSABLE: FindingKind = FindingKind {
     commands: &[],
 };
 
-/// A page of the deletion log is unusable, so its entries cannot account for missing snapshots.
+/// A deletion log page is ignored because it is corrupt, has a newer format, exceeds the page limit
+/// or, with `--public-key`, is unsigned.
 pub const LEDGER_UNREADABLE: FindingKind = FindingKind {
     code: "ledger.unreadable",
     severity: Severity::Warning,

@@ -8,26 +8,80 @@ use serde::{Deserialize, Serialize};
 use crate::units::{Size, Span};
 
 /// Settings for the agent process.
+///
+/// If a file system hangs, the agent waits 5 seconds for a local file, and
+/// `repository.request_timeout` for a local repository. It leaves at most 32 calls waiting in a
+/// repository and one in any other place, plus one more each time the length of the outage doubles.
+/// If those calls never return, as after a lazy unmount, recovery can therefore take as long as the
+/// outage did.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct AgentConfig {
     /// The agent name shown in locks, logs and the status page. Defaults to the hostname.
+    ///
+    /// Locking does not depend on `agent.name`, which is only a label. If two agents have the same
+    /// name, you get a warning, but the agents still coordinate correctly.
     pub name: Option<String>,
     /// The listen address for the read-only HTTP endpoints, such as `/`, `/metrics`, `/livez` and
     /// `/readyz`. Set to an empty string to disable them.
+    ///
+    /// The HTTP server accepts up to 64 concurrent connections, and closes idle connections to make
+    /// room for new ones. A client must send its request headers within 5 seconds, and the headers
+    /// must not exceed 16 KiB. The server closes every connection after at most one minute.
     pub http: String,
     /// Hostnames to accept on a loopback listener in addition to `localhost` and IP addresses, for
     /// example from a proxy that forwards its own hostname. Other hostnames are rejected to prevent
     /// DNS rebinding attacks.
     pub http_hosts: Vec<String>,
     /// The admin API.
+    ///
+    /// The admin API accepts up to 32 connections, with up to 16 concurrent calls on each
+    /// connection. A request can be at most 64 KiB in size. A call fails if the agent is too busy
+    /// to accept it within 10 seconds.
     pub admin: AdminConfig,
     /// The directory for local state, which records each repository's recipients and newest
     /// snapshots. Without it, the agent cannot detect when an attacker with write access to the
     /// bucket changes them, and commands use the user's state directory.
+    ///
+    /// The agent also buffers changes there (`stream.spool`). Commands that read this configuration
+    /// file use the same directory. If unset, commands use `$XDG_STATE_HOME/etcdr` or
+    /// `~/.local/state/etcdr`, and the agent keeps no local state.
+    ///
+    /// There is one directory for each repository URL, and the files have mode 0600. The local
+    /// state records the following:
+    ///
+    /// - The recipients (the public keys to encrypt to) and the repository ID. etcdr records these
+    ///   when you run `init`, or when the host first uses the repository. Without a trusted
+    ///   signature on `etcdr.json`, etcdr cannot rule out tampering before that first use.
+    ///
+    /// - The newest snapshot of each etcd cluster that this host has saved or read. If that
+    ///   snapshot later disappears or is modified, `snapshot list`, `verify`, `restore`,
+    ///   `snapshot export`, `audit` and the agent report the problem.
+    ///
+    /// - The range of archived changes that this host has seen. If some of these changes go
+    ///   missing, the agent reports the loss, as do `verify --stream`, `audit` and `stream status`.
+    ///   Changes that are older than `stream.keep` or that `prune` deleted do not count as lost. If
+    ///   a point-in-time restore needs the lost changes, it fails with exit code 21 instead of
+    ///   falling back to an earlier snapshot.
+    ///
+    /// - The holds on snapshots. `prune` records the holds each time it runs. If a recorded hold
+    ///   disappears and you did not release it from this host, the next run prints a warning and
+    ///   keeps the snapshot. Later runs can delete the snapshot, so place the hold again if you
+    ///   still need it.
     pub state_dir: Option<String>,
     /// How long the agent that holds the lock for a scheduled run can go without renewing it before
     /// another agent takes over.
+    ///
+    /// If the primary repository is unavailable for five times this long, snapshots go to a
+    /// secondary repository.
+    ///
+    /// Exactly one agent handles each scheduled run. When a run is due, every agent queries the
+    /// status of all etcd members and ranks them. Up-to-date members rank first, then members
+    /// without errors, and then followers. The agent of the highest-ranked member tries to acquire
+    /// the lock for the run immediately. The second agent waits for one takeover period
+    /// (`agent.takeover`, one minute by default), the third waits for two periods, and so on.
+    ///
+    /// After a takeover, the first agent can no longer commit its snapshot.
     pub takeover: Span,
     /// The time allowed after SIGTERM to finish a snapshot and clean up.
     pub grace: Span,
@@ -69,8 +123,17 @@ pub enum LogFormat {
 pub struct AdminConfig {
     /// The listen address: `unix:///path` (mode 0600), or `IP:PORT`, which requires `cacert`,
     /// `cert` and `key`. Set to an empty string to disable the API.
+    ///
+    /// If the socket's directory does not exist, the agent creates it. Choose another path if the
+    /// agent does not have permission to create that directory. The agent replaces an existing file
+    /// at the socket's path only if the file is a socket that is no longer in use.
     pub listen: String,
     /// The CA certificates (PEM file) used to verify client certificates.
+    ///
+    /// You can also specify a client's self-signed certificate. Any client with a certificate
+    /// signed by `cacert` has full access. The agent rereads these files for each connection, so
+    /// renewed certificates take effect immediately. If the files are invalid, for example in the
+    /// middle of a renewal, the agent keeps using the certificates that it loaded before.
     pub cacert: Option<String>,
     /// The agent's server certificate (PEM file).
     pub cert: Option<String>,
@@ -95,11 +158,41 @@ impl Default for AdminConfig {
 pub struct WatchConfig {
     /// The maximum acceptable age of the newest restorable snapshot. The agent warns when it is
     /// exceeded.
+    ///
+    /// A cluster's backups are on target as long as the newest restorable snapshot, taken by any
+    /// agent, is no older than `watch.target_age`. A snapshot counts as restorable if it exists, is
+    /// not marked as suspect and has not been found to be corrupt.
     pub target_age: Span,
     /// The maximum acceptable age of the newest external snapshot. Other tools typically write one
     /// or two per day.
+    ///
+    /// etcdr also compares the latest external snapshot with earlier ones. If a check results in a
+    /// warning, the command exits with code 3, and `status` shows the problem as `stale` or
+    /// `unreadable`.
+    ///
+    /// - `revision.went_back`: This is expected once after a restore without a revision bump.
+    ///   Otherwise, an old file was uploaded or the cluster has lost data.
+    ///
+    /// - `external.unchanged`: Check whether the backup job is uploading an old file or backing up
+    ///   a stalled member.
+    ///
+    /// - `external.series_stopped`: Check the node or job that has stopped writing files. If you
+    ///   have retired or renamed it, move its files to another directory.
+    ///
+    /// - `external.old`: This is only a note. To get a warning, use `status` or `audit --max-age`.
+    ///
+    /// - `external.not_compared`: Run `etcdr drill latest`, which compares files of any size.
+    ///   `status` skips files that are encrypted or larger than 128 MiB, and downloads at most 512
+    ///   MiB from each repository per run.
+    ///
+    /// etcdr detects a stopped node or job only if the file names contain timestamps. It ignores
+    /// one-off backups, whose names contain a word such as `on-demand`, `manual`, `before` or
+    /// `upgrade`.
     pub files_target_age: Span,
     /// How often an agent in monitor-only mode lists its repositories.
+    ///
+    /// At this interval, the agent reloads its configuration and lists the backups in each
+    /// repository. To trigger a poll immediately, send the agent SIGHUP.
     pub every: Span,
     /// A file whose first line is a URL to request (GET) after every snapshot, as a dead man's
     /// switch. The URL is kept in a file because it is a secret.
@@ -130,6 +223,58 @@ impl Default for WatchConfig {
 #[serde(default, deny_unknown_fields)]
 pub struct MaintenanceConfig {
     /// Rolling defragmentation. Disabled if unset.
+    ///
+    /// Defragmentation runs on one member at a time, starting with the followers in order of member
+    /// ID and ending with the leader. An etcd member serves no requests while it is being
+    /// defragmented. After defragmenting a member, the agent waits up to two minutes for that
+    /// member to catch up and serve a linearizable read.
+    ///
+    /// Before it defragments each member, the agent checks the cluster. It stops if any of the
+    /// following is true:
+    ///
+    /// - At least one voting member or learner is unreachable, has not started, reports an error or
+    ///   is more than 1000 revisions behind.
+    ///
+    /// - The cluster does not have exactly one leader.
+    ///
+    /// - An alarm other than NOSPACE is active.
+    ///
+    /// - A snapshot is in progress.
+    ///
+    /// If an etcd member is asked to defragment while it is streaming a snapshot, it serves no
+    /// requests until the stream ends. The agents of a cluster therefore use locks to keep
+    /// defragmentation and snapshots from overlapping. Snapshots take priority, but a snapshot
+    /// waits if defragmentation has already started. The wait can be long if you have configured a
+    /// long `pause` between members.
+    ///
+    /// Snapshots taken without an agent hold no lock. To detect snapshots that you take with
+    /// `etcdctl` or directly with `etcdr snapshot save`, the agent reads each member's metrics
+    /// before defragmenting that member. It stops if they show an open snapshot stream. The agent
+    /// reads the local member's metrics from `etcd.metrics_url`, and those of the other members
+    /// from `/metrics` on their client URLs. If the metrics are unavailable, the agent logs a debug
+    /// message and continues with the defragmentation.
+    ///
+    /// Defragmentation and a snapshot can still overlap in these cases:
+    ///
+    /// - A client such as etcdctl requests a snapshot from a member that is already being
+    ///   defragmented. etcd makes the client wait until defragmentation ends.
+    ///
+    /// - You run `etcdctl defrag` or `etcdr recover --reclaim-space`. Neither command takes a lock.
+    ///
+    /// - The agents use different repositories, for example during a failover, so they cannot see
+    ///   each other's locks.
+    ///
+    /// - An agent cannot read the defragmentation lock. The agent logs a warning and takes the
+    ///   snapshot anyway.
+    ///
+    /// - An agent's process is suspended during a snapshot for longer than `agent.takeover`, so its
+    ///   lock expires. When the process resumes, it may continue the snapshot.
+    ///
+    /// - A scheduled snapshot takes so long that 32 later runs of the same schedule start before it
+    ///   finishes. Agents overlook the snapshot's lock, because they read only the locks of each
+    ///   schedule's 32 most recent runs.
+    ///
+    /// In the last two cases, the member's metrics are the only remaining safeguard.
     pub defragment: Option<DefragmentConfig>,
     /// Compaction of old revisions. Disabled if unset. Kubernetes API servers already compact etcd.
     pub compact: Option<CompactConfig>,
@@ -138,6 +283,19 @@ pub struct MaintenanceConfig {
     /// The members' `--quota-backend-bytes`, used if their metrics cannot be read.
     pub quota: Option<Size>,
     /// Warn if the database is forecast to reach the quota within this time.
+    ///
+    /// The agent samples the size of the largest member database over time, and assumes that growth
+    /// will continue at a constant rate. While a NOSPACE alarm is active, the time left is reported
+    /// as zero.
+    ///
+    /// To avoid false alarms, the agent reports a forecast only if the growth is clearly greater
+    /// than the normal fluctuations in size. The database must also still be growing in the second
+    /// half of the sampling period, so that a one-time data load does not trigger a forecast.
+    ///
+    /// The agent samples the database size for at least ten minutes before it makes its first quota
+    /// forecast. A forecast can cover a period up to ten times as long as the sampling period. For
+    /// example, the agent needs 17 hours of samples to warn you seven days in advance. Sampling
+    /// starts over after a defragmentation or an agent restart.
     pub quota_warning: Span,
 }
 
@@ -217,13 +375,35 @@ pub struct NodeConfig {
     pub etcd_bin_dir: Option<String>,
     /// The directory where the supervisor records its member's state. Use a different disk from
     /// etcd's data directory.
+    ///
+    /// Before it starts etcd, the supervisor checks the data directory against this record. A
+    /// different disk lets it tell an unmounted disk from an empty one.
     pub state_dir: String,
     /// The action to take when the member's data is missing or corrupt.
+    ///
+    /// For `recover`, note the following:
+    ///
+    /// - All supervisors must share one repository, and its storage backend must support
+    ///   conditional writes.
+    ///
+    /// - If you set `repository.public_key`, supervisors accept only signed recovery plans. Without
+    ///   this setting, anyone with write access to the repository can forge a plan. A forged plan
+    ///   lets an attacker choose which of the repository's snapshots is restored on members that
+    ///   have lost their data.
     pub on_data_loss: OnDataLoss,
     /// How thoroughly to check the data directory before each start. A full check always runs after
     /// an unclean shutdown.
+    ///
+    /// If the data is missing from its disk or is corrupt, `on_data_loss` applies. If the disk is
+    /// not mounted, the data belongs to another member, or a file is unreadable, etcd does not
+    /// start, nothing is changed, and the check is repeated every 10 seconds.
+    ///
+    /// After an unclean shutdown, the records are checked too. If one contains something that etcd
+    /// would never write, etcd starts, and the supervisor reports what you should compare with the
+    /// other members.
     pub validation: Validation,
-    /// The time limit for the data directory check. When it is reached, etcd is started.
+    /// The time limit for a full check. When it is reached, the supervisor falls back to a quick
+    /// check.
     pub max_validation: Span,
     /// What happens to etcd if the supervisor dies: it either keeps running until the next
     /// supervisor adopts it, or stops.
@@ -233,9 +413,13 @@ pub struct NodeConfig {
     pub grace: Span,
     /// Whether the supervisors confirm a recovery automatically once every voting member has
     /// declared its data lost. No operator reviews the recovery first.
+    ///
+    /// Automatic recovery does not discard changes from continuous backup. If etcdr cannot apply
+    /// those changes to the snapshot, you must confirm the plan yourself, even with
+    /// `recover_unasked: true`.
     pub recover_unasked: bool,
     /// The number of consecutive unexpected etcd exits after which the log reports that an operator
-    /// is needed. etcd is still restarted, with increasing delays.
+    /// is needed. etcd is still restarted, with delays that increase up to 10 minutes.
     pub restarts: u32,
 }
 

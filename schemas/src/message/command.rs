@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SuggestedCommand {
     /// A stable code, such as `snapshot.list`.
+    ///
+    /// `rerun` is your own command line with modifications.
     pub code: String,
     /// The binary to run.
     pub program: String,
@@ -17,6 +19,10 @@ pub struct SuggestedCommand {
     /// The arguments, each quoted for a POSIX shell. Upper-case words are placeholders.
     pub args: Vec<String>,
     /// Whether the command needs the global flags that select the repository and the cluster.
+    ///
+    /// These are `--config`, `--repository`, `--cluster`, `--identity`, `--public-key`,
+    /// `--store-cacert` and `--repository-id`. In an error, the ones that you passed are already in
+    /// `args`.
     pub takes_global_flags: bool,
 }
 

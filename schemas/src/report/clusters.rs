@@ -104,19 +104,25 @@ pub struct ClusterProblem {
 )]
 #[serde(rename_all = "snake_case")]
 pub enum ProblemKind {
-    /// The cluster has disappeared from the repository.
+    /// This host has seen backups of the cluster, but none are left. The cluster stays listed for
+    /// three days.
     Gone,
     /// The last drill or audit found corruption.
     Damaged,
-    /// There is no snapshot, or the newest one is too old or contains outdated data.
+    /// There is no snapshot, or the latest usable snapshot is older than `watch.target_age` (2
+    /// hours), `watch.files_target_age` (26 hours, for external snapshots) or `--max-age`. External
+    /// snapshots are also stale if they contain old data or a node has stopped writing them.
     Stale,
-    /// Two etcd clusters are alternately saving snapshots under this name.
+    /// Two etcd clusters are saving under the same name. This is not detected for external
+    /// snapshots.
     TwoClusters,
-    /// One of the newest snapshots is corrupt or unreadable.
+    /// One of the latest 3 snapshots (or, for external snapshots, the latest 16 files) is
+    /// truncated, unreadable or not a snapshot. This problem is also reported if etcdr skipped a
+    /// newer file that may be a backup.
     Unreadable,
-    /// The newest snapshot is less than half the size of the preceding ones.
+    /// The latest snapshot is less than half the median size of the previous 7 snapshots.
     Shrunk,
-    /// No drill has succeeded recently.
+    /// No drill has succeeded within `drills.target_age` (2 days).
     Unproven,
 }
 

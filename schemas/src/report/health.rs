@@ -21,6 +21,11 @@ pub struct Health {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub text_parts: Vec<MessagePart>,
     /// A description of the potential data loss if etcd had to be restored now.
+    ///
+    /// It is expressed as the age of the newest recovery point, or as `unknown` or `everything`
+    /// with the reason. Replicated snapshots count only if the primary repository no longer exists.
+    /// Suspect snapshots and the changes archived after them are not counted, although you can
+    /// still restore them.
     pub loss: String,
     /// The recommended action; empty if none is needed.
     pub next: String,
@@ -75,34 +80,35 @@ pub enum HealthLevel {
 )]
 #[serde(rename_all = "snake_case")]
 pub enum HealthState {
-    /// No etcd member is reachable.
+    /// No etcd member is reachable. Level `lost`, exit code 1.
     EtcdDown,
-    /// The etcd cluster has no quorum.
+    /// The etcd cluster has no quorum. Level `lost`, exit code 1.
     NoQuorum,
-    /// The bucket or the repository's `etcdr.json` no longer exists.
+    /// The bucket or the repository's `etcdr.json` no longer exists. Level `lost`, exit code 1.
     RepositoryGone,
-    /// The etcd cluster was rolled back and has lost data that it had before.
+    /// The etcd cluster was rolled back and has lost data that it had before. Level `urgent`, exit
+    /// code 3.
     WentBack,
-    /// The storage backend is unreachable or rejects requests.
+    /// The storage backend is unreachable or rejects requests. Level `urgent`, exit code 3.
     StoreFailed,
-    /// The newest snapshots were deleted or modified.
+    /// The newest snapshots were deleted or modified. Level `urgent`, exit code 3.
     SnapshotsMissing,
-    /// There is no snapshot to restore.
+    /// There is no snapshot to restore. Level `urgent`, exit code 3.
     NoSnapshot,
-    /// The newest restorable snapshot is older than the target age.
+    /// The newest restorable snapshot is older than the target age. Level `urgent`, exit code 3.
     OverTarget,
-    /// A snapshot failed a drill or a verification.
+    /// A snapshot failed a drill or a verification. Level `urgent`, exit code 3.
     BackupBad,
-    /// Another urgent warning is active.
+    /// Another urgent warning is active. Level `urgent`, exit code 3.
     Urgent,
-    /// Snapshots cannot be saved, for a reason that no warning covers.
+    /// Snapshots cannot be saved, for a reason that no warning covers. Level `urgent`, exit code 3.
     CannotSave,
-    /// The agent has just started and has no status yet.
+    /// The agent has just started and has no status yet. Level `warning`, exit code 3.
     Starting,
-    /// Something needs attention.
+    /// Something needs attention. Level `warning`, exit code 3.
     Warning,
-    /// No problems were found, and the next snapshot is due soon.
+    /// No problems were found, and the next snapshot is due soon. Level `good`, exit code 0.
     NearTarget,
-    /// No problems were found.
+    /// No problems were found. Level `good`, exit code 0.
     OnTarget,
 }

@@ -57,6 +57,16 @@ pub struct StatusReport {
     /// The reasons why the agent is not ready, one sentence each; empty if it is ready.
     pub not_ready: Vec<String>,
     /// The stable code of each entry of `not_ready`, in the same order.
+    ///
+    /// The list can contain these codes:
+    ///
+    /// - `agent.hung`, `agent.stopping`, `member.own_down` or `store.failed`.
+    ///
+    /// - `member.pending` or `store.pending`, if the member or storage backend has not responded
+    ///   yet.
+    ///
+    /// - `member.stale` or `store.stale`, if the member or storage backend has not responded
+    ///   recently.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub not_ready_codes: Vec<String>,
     /// The newest restorable snapshot, and its age compared with the target.

@@ -5,16 +5,21 @@ use std::path::Path;
 use etcdr_tests::backup::{BackupFixture, etcdr_binary};
 use etcdr_tests::certs::Certs;
 use etcdr_tests::etcd::{Cluster, ClusterSettings, free_port, initial_cluster};
-use etcdr_tests::process::{command, run_to_exit};
+use etcdr_tests::process::{CommandOutput, command, run_to_exit};
 use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
 use serde_json::Value;
 
-use crate::{backup_with_snapshot, run_in_namespace};
+use crate::stream::{archiving_agent, wait_for_archive};
+use crate::{backup_with_snapshot, one_member_cluster, run_in_namespace};
 
-/// Concatenates the `sh` code blocks of a document that are under one of `headings`, or all of them
-/// if `headings` is empty.
 fn shell_blocks(document: &str, headings: &[&str]) -> String {
+    code_blocks(document, "sh", headings)
+}
+
+/// Concatenates the code blocks in language `wanted` that are under one of `headings`, or all of
+/// them if `headings` is empty.
+fn code_blocks(document: &str, wanted: &str, headings: &[&str]) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(document);
     let text = std::fs::read_to_string(path).unwrap();
     for heading in headings {
@@ -27,7 +32,7 @@ fn shell_blocks(document: &str, headings: &[&str]) -> String {
     for line in text.lines() {
         if let Some(fence) = line.strip_prefix("```") {
             language = language.is_none().then_some(fence);
-        } else if language == Some("sh") && is_in_selected_section {
+        } else if language == Some(wanted) && is_in_selected_section {
             script.extend([line, "\n"]);
         } else if let Some(heading) = line.strip_prefix("## ").filter(|_| language.is_none()) {
             is_in_selected_section = headings.is_empty() || headings.contains(&heading);
@@ -85,6 +90,47 @@ fn assert_contains_all(transcript: &str, parts: &[&str]) {
     }
 }
 
+/// Returns the `text` code blocks of a document that are not part of `transcript`. Spacing, IDs,
+/// times and sizes are not compared, because they differ between runs.
+fn unmatched_output_blocks(document: &str, transcript: &str) -> Vec<String> {
+    let normalize = |text: &str| -> String {
+        let varies = |word: &str| {
+            let is_long_number = word.len() > 3 && word.contains(|c: char| c.is_ascii_digit());
+            is_long_number || word == "B" || word == "KiB"
+        };
+        let words: Vec<_> = text.split_whitespace().collect();
+        let masked = words.iter().enumerate().map(|(index, word)| {
+            let is_size = matches!(words.get(index + 1), Some(&("B" | "KiB")));
+            if is_size || varies(word) { "#" } else { word }
+        });
+        masked.collect::<Vec<_>>().join(" ")
+    };
+
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(document);
+    let text = std::fs::read_to_string(path).unwrap();
+    let transcript = normalize(transcript);
+    let blocks = text.split("```text\n").skip(1).filter_map(|rest| rest.split("```").next());
+    blocks.filter(|block| !transcript.contains(&normalize(block))).map(str::to_owned).collect()
+}
+
+/// Asserts that `outputs` have every line of the `text` blocks in a section of a how-to guide.
+/// Numbers, IDs and paths are not compared, because they differ between hosts.
+#[track_caller]
+pub(crate) fn assert_guide_shows(guide: &str, heading: &str, outputs: &[&CommandOutput]) {
+    let normalize = |text: &str| {
+        let varies = |word: &str| word.contains(|c: char| c.is_ascii_digit() || c == '/');
+        let words = text.split_whitespace().map(|word| if varies(word) { "#" } else { word });
+        // Test hosts pass this flag, and printed commands repeat it.
+        words.collect::<Vec<_>>().join(" ").replace(" --manifests #", "")
+    };
+    let transcript: String =
+        outputs.iter().flat_map(|output| [output.stderr.clone(), output.stdout_text()]).collect();
+    let printed = normalize(&transcript);
+    for line in code_blocks(&format!("docs/how-to/{guide}"), "text", &[heading]).lines() {
+        assert!(printed.contains(&normalize(line)), "{line:?} is not in:\n{transcript}");
+    }
+}
+
 #[test]
 fn readme_commands_save_restore_and_verify() {
     let dir = tempfile::tempdir().unwrap();
@@ -105,7 +151,8 @@ fn tutorial_commands_restore_the_saved_keys() {
     let dir = tempfile::tempdir().unwrap();
     let client_port = free_port().to_string();
     let peer_port = free_port().to_string();
-    let script = shell_blocks("docs/start-here.md", &[]);
+    // Without a home directory, etcdr prints a note that a reader does not see.
+    let script = format!("export HOME=\"$PWD\"\n{}", shell_blocks("docs/start-here.md", &[]));
     let script = script.replace("12379", &client_port).replace("12380", &peer_port);
     let transcript = run_script(dir.path(), &script, &format!("http://127.0.0.1:{client_port}"));
 
@@ -113,6 +160,10 @@ fn tutorial_commands_restore_the_saved_keys() {
         &transcript,
         &["saved revision 6 of cluster default", "hello 5", "1000000006"],
     );
+    let unmatched = unmatched_output_blocks("docs/start-here.md", &transcript);
+    assert!(unmatched.is_empty(), "{unmatched:#?} is not in:\n{transcript}");
+    let altered = transcript.replace("5 live keys", "4 live keys");
+    assert_eq!(unmatched_output_blocks("docs/start-here.md", &altered).len(), 1);
     assert!(!transcript.contains("too late for the snapshot"), "{transcript}");
     assert!(!dir.path().join("etcdr-tutorial").exists(), "the tutorial cleans up");
 }
@@ -268,11 +319,11 @@ fn fake_host_script(is_mount_point: bool) -> String {
         mount --bind etc /etc && mount --bind lib /var/lib || exit 99
         {mount}
         [ ! -e old ] || cp -a old/. /var/lib/etcd/
-        BINARY=$1 PLACE=$PWD
+        BINARY=$1 PLACE=$PWD DATA_DIR=/var/lib/etcd
         etcdr() {{ \"$BINARY\" \"$@\"; }}
         crictl() {{ true; }}
         systemctl() {{
-            [ \"$1\" = stop ] || ls /var/lib/etcd/member/snap/db >>\"$PLACE/started\"
+            [ \"$1\" != start ] || ls /var/lib/etcd/member/snap/db >>\"$PLACE/started\"
         }}
         touch -d yesterday /var/lib/etcd.etcdr-receipt.txt
         cd /tmp"
@@ -385,4 +436,40 @@ fn restore_guides_start_etcd_only_after_a_successful_restore() {
             assert_eq!(restored, should_start, "the old data, or none: {case}");
         }
     }
+}
+
+#[test]
+fn restore_guide_shows_real_output() {
+    let (backup, _) = backup_with_snapshot(versions::newest());
+    let members = "a=https://10.0.0.1:2380,b=https://10.0.0.2:2380,c=https://10.0.0.3:2380";
+    let restore = ["restore", "now", "--data-dir", "./etcd", "--replace", "--name", "a"];
+    let output = backup.run(&[&restore[..], &["--initial-cluster", members]].concat()).assert_ok();
+    assert_guide_shows("restore-a-cluster.md", "4. Restore the data", &[&output]);
+}
+
+#[test]
+fn point_in_time_guide_shows_real_output() {
+    let mut backup = BackupFixture::new();
+    let cluster = one_member_cluster(&mut backup);
+    let put = |key: &str, value| cluster.ctl(&["put", &format!("/registry/{key}"), value]);
+    for key in ["namespaces/shop", "configmaps/shop/prices", "secrets/blog/db"] {
+        put(key, r#"{"metadata": {}}"#);
+    }
+    let mut agents = [archiving_agent(&backup, "one", cluster.endpoint())];
+    agents[0].start(&backup);
+    let before = format!("@r{}", wait_for_archive(&cluster, &agents));
+
+    put("namespaces/shop", r#"{"metadata": {"deletionTimestamp": "2026-11-29T02:41:04Z"}}"#);
+    for key in ["/registry/configmaps/shop/prices", "/registry/namespaces/shop"] {
+        cluster.ctl(&["del", key]);
+    }
+    put("secrets/blog/new", r#"{"metadata": {}}"#);
+    wait_for_archive(&cluster, &agents);
+
+    let mut history = backup.run(&["stream", "history", "namespace/shop"]).assert_ok();
+    // An agent on a busy host receives changes late.
+    history.stdout = history.stdout_text().replace("or earlier", "").into();
+    let preview = backup.run(&["restore", &before, "--dry-run", "--data-dir", "preview"]);
+    let guide = "point-in-time-recovery.md";
+    assert_guide_shows(guide, "Restore to a point in time", &[&history, &preview]);
 }

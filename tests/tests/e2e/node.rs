@@ -614,25 +614,3 @@ fn unreadable_status_does_not_block_a_request() {
         assert!(order.contains(request[0]), "{request:?}: {order}");
     }
 }
-
-/// The table of phase transitions in `docs/node.md` matches the code.
-#[test]
-fn documented_phase_transitions_match_the_code() {
-    let text = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/node.md")).unwrap();
-    let rows = text.lines().filter_map(|line| {
-        let cells: Vec<_> = line.strip_prefix("| `")?.split('|').map(str::trim).collect();
-        let [from, reason, to, _] = cells.as_slice() else { return None };
-        Some((
-            from.trim_matches('`').to_owned(),
-            (*reason).to_owned(),
-            to.trim_matches('`').to_owned(),
-        ))
-    });
-    let documented: Vec<_> = rows.collect();
-
-    let implemented: Vec<(String, String, String)> = etcdr_schemas::node_phase::TRANSITIONS
-        .iter()
-        .map(|(from, reason, to)| (from.name().into(), (*reason).into(), to.name().into()))
-        .collect();
-    assert_eq!(documented, implemented);
-}

@@ -10,7 +10,7 @@ use crate::output;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Prefix for the suggested commands, such as "kubectl exec ds/etcdr --"
+    /// Prefix for the suggested commands, such as `kubectl exec ds/etcdr --`
     #[arg(long, value_name = "COMMAND")]
     through: Option<String>,
 

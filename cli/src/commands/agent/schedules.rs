@@ -17,6 +17,32 @@ pub(super) struct Args {
 
     /// Apply to all agents of the cluster. The pause is stored in the repository and also applies
     /// to agents that start later, until you resume with --all on any agent
+    ///
+    /// Without this flag, the other agents take over the runs of a paused agent, and the pause ends
+    /// when that agent restarts. Anyone who can write to `<cluster>/claims/` can set a cluster-wide
+    /// pause.
+    ///
+    /// When you set a cluster-wide pause through one agent, the other agents show it in their
+    /// status and metrics within a minute, or at their next run if that is sooner. While they are
+    /// paused, the agents check every 10 seconds whether the pause has been lifted.
+    ///
+    /// If an agent cannot read the cluster-wide pause, it keeps taking snapshots and logs the
+    /// failure. This happens if access is denied, if the object that stores the pause is corrupt,
+    /// or if the storage backend does not respond within 10 seconds.
+    ///
+    /// etcdr reminds you of a cluster-wide pause so that you do not forget to lift it. The
+    /// `schedule.paused_for_all` warning shows who set the pause and when, the
+    /// `etcdr_schedule_paused` metric is 1, and every agent logs the pause once an hour. The
+    /// `age.over_target` warning and its alert still fire during a pause.
+    ///
+    /// If two people change the cluster-wide pause at the same time, neither change overwrites the
+    /// other, provided that your storage backend supports conditional writes. If it does not (the
+    /// `store.unconditional` warning), check the result of your change with `etcdr status`.
+    ///
+    /// A cluster-wide pause is tied to the etcd cluster ID, so it does not carry over to a restored
+    /// cluster, which has a new ID. An agent that has just started must also reach at least one
+    /// member to get the ID. Until then, the agent cannot set a cluster-wide pause and is not
+    /// affected by one.
     #[arg(long)]
     all: bool,
 

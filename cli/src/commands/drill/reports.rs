@@ -31,6 +31,8 @@ pub(super) struct ReportFlags {
     html: Option<PathBuf>,
 
     /// Write a JUnit XML report for CI
+    ///
+    /// The report shows a bad backup as a failure, and a drill that could not run as an error.
     #[arg(long, value_name = "FILE")]
     junit: Option<PathBuf>,
 

@@ -29,6 +29,17 @@ use crate::{context, output, progress};
 /// Rotation cannot revoke data that was already read with an old key. Anyone with an old key who
 /// kept the header of an old snapshot can also decrypt the new one. The old snapshot data remains
 /// until `prune` runs after the grace period.
+///
+/// A re-encrypted snapshot keeps its timestamp, its revision and any hold, but the random part of
+/// its ID changes. If `key rotate` cannot process a snapshot, it leaves that snapshot unchanged and
+/// continues with the remaining snapshots.
+///
+/// Exit codes: 3 if the storage backend did not delete an original snapshot or some data is not
+/// encrypted, 12 if no decryption key can decrypt one of the snapshots, 20 if a snapshot is
+/// corrupt.
+///
+/// All of the data passes through the host where you run `key rotate`. The repository also needs
+/// enough space for both the old and the new copies until you prune it.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr key rotate --dry-run
@@ -36,10 +47,18 @@ use crate::{context, output, progress};
 pub(in crate::commands) struct Args {
     /// Encrypt only to these recipients; repeatable. Each is a public key, or a file with one per
     /// line [default: the recipients of new snapshots]
+    ///
+    /// If a second repository has no retention policy, or contains snapshots that the primary
+    /// repository no longer has, do not use `copy`. Instead, run
+    /// `etcdr key rotate --repository NAME --to NEW-RECIPIENT`, and prune that repository after the
+    /// grace period. The `--to` flag is required because each repository has its own list of
+    /// recipients.
     #[arg(long, value_name = "RECIPIENT")]
     to: Vec<String>,
 
     /// Show what would be re-encrypted, without changing anything
+    ///
+    /// A dry run needs no key.
     #[arg(long)]
     dry_run: bool,
 

@@ -55,13 +55,42 @@ pub(super) enum Request {
     ///
     /// Shows the recovery plan for the members that have declared their data lost. With --yes,
     /// every node with `on_data_loss: recover` restores according to that plan.
+    ///
+    /// If a member was offline during the recovery, it follows the same recovery plan when it
+    /// returns, and then catches up with the other members.
+    ///
+    /// You do not need to synchronize the hosts' clocks for a recovery to work.
     Recover {
         /// Snapshot to restore. One of latest, latest~N, a snapshot ID or a unique part of one
         /// [default: the latest backup of the lost cluster]
+        ///
+        /// If continuous backup (`stream.enabled`) is on, `etcdr node recover` first builds a new
+        /// snapshot that includes the latest archived changes, so you lose seconds of data rather
+        /// than hours. It saves that snapshot to the repository even without `--yes`.
         name: Option<SnapshotName>,
 
         /// Abandon a voting member that may still have its data; repeatable. Writes that only this
         /// member has are lost
+        ///
+        /// A host that is permanently gone cannot report anything. To recover without it, pass
+        /// `--give-up NAME` to `etcdr node recover`, which declares that member's data lost. A
+        /// majority of the voting members must still report data loss through their own
+        /// supervisors.
+        ///
+        /// Before you declare a host's data lost with `--give-up`, check whether the data still
+        /// exists. If etcd on that host is reachable, `etcdr node recover` shows the member's
+        /// revision, and you can save the member's data with `etcdr snapshot save --endpoints URL`.
+        /// If etcd is stopped, save the data with `etcdr snapshot import DATA-DIR/member/snap/db`
+        /// instead. The import omits any writes that exist only in the WAL.
+        ///
+        /// A member may return with its old data after you have declared that data lost with
+        /// `--give-up`. The member's supervisor moves the old data aside and adds the member to the
+        /// new cluster, but only if both of the following are true:
+        ///
+        /// - The recovery plan is signed, and you have set `repository.public_key` so that the
+        ///   supervisor can verify the signature.
+        ///
+        /// - The new cluster is reachable.
         #[arg(long, value_name = "NAME")]
         give_up: Vec<String>,
 

@@ -28,6 +28,10 @@ use crate::resolve::MomentFlags;
 ///
 /// `etcdr restore --file FILE` performs the same restore, but it also bumps the revision, generates
 /// a new cluster token, and can restore all members at once.
+///
+/// With etcdutl's defaults, the cluster token is `etcd-cluster` and the revision is not bumped. If
+/// you run `restore FILE` a second time, it detects that the restore is already complete and exits
+/// successfully.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr snapshot restore backup.db --data-dir /var/lib/etcd --name a \\

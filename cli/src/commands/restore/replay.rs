@@ -13,6 +13,33 @@ use crate::failure::Result;
 pub(super) struct ReplayFlags {
     /// Replay the WAL in DIR on top of the source. DIR is a data directory or a WAL directory
     /// [default: the WAL of a data directory given with --file]
+    ///
+    /// etcdr replays the WAL entries on top of a starting database, called the base. It picks the
+    /// base that recovers the most data or, if several recover the same amount, the one listed
+    /// first in docs/notices.md#replay-bases. If you restore from a data directory and etcdr has to
+    /// use a base other than an intact `member/snap/db`, the command exits with code 3.
+    ///
+    /// Keep the following in mind when you replay a WAL:
+    ///
+    /// - Uncommitted entries are replayed too, because etcd may have acknowledged them to clients.
+    ///   However, etcdr drops an uncommitted entry that conflicts with the newest snapshot or with
+    ///   the changes archived by continuous backup.
+    ///
+    /// - The replay can stop early. The command then reports the entries that it did not replay,
+    ///   and exits with code 3. The causes include a gap, a corrupt record, and a request whose
+    ///   outcome etcdr cannot determine.
+    ///
+    /// - A lagging member has an incomplete WAL. Its WAL lacks writes that the majority of the
+    ///   cluster acknowledged. The command prints a warning if the configured repository has a
+    ///   later revision than the last one replayed.
+    ///
+    /// During a replay, etcdr stores the recovered changes in a temporary file. If the base is a
+    /// snapshot, etcdr also makes a temporary copy of that snapshot. Make sure that the target file
+    /// system has room for these files. A dry run writes them to the temporary directory.
+    ///
+    /// The restore plan and the receipt both describe the replay in their `salvage` field.
+    ///
+    /// A dry run omits the plan's `comparison` field if the replay changes any keys.
     #[arg(long, value_name = "DIR", conflicts_with = "skip_hash_check")]
     replay: Option<PathBuf>,
 
@@ -22,6 +49,10 @@ pub(super) struct ReplayFlags {
 
     /// Salvage a corrupt database as a last resort. Keeps the readable records, so deleted or
     /// outdated objects may reappear
+    ///
+    /// `--allow-data-loss` keeps the readable records of a corrupt database only if they reach a
+    /// higher revision than any base. It replays nothing, lists the lost revisions and exits with
+    /// code 3.
     #[arg(long, conflicts_with = "snapshot")]
     allow_data_loss: bool,
 }

@@ -19,10 +19,29 @@ use crate::failure::Result;
 #[command(next_help_heading = "New cluster")]
 pub(super) struct TargetFlags {
     /// Restore one member into this data directory
+    ///
+    /// etcdr writes `DIR.etcdr-receipt.json` and `DIR.etcdr-receipt.txt` next to the data
+    /// directory. These files describe the restore and give the exact command to start each member.
+    ///
+    /// Each start command in the receipt uses the client URLs that the member had in the snapshot.
+    /// If the member has moved, etcdr replaces the host in these URLs with the host of the new peer
+    /// URL, except in loopback URLs. Because a snapshot does not contain certificate paths, the
+    /// command has uppercase placeholders for them, and the `placeholders` field explains what to
+    /// fill in.
+    ///
+    /// A key can refer to a lease that is not in the snapshot. If a client updated such a key after
+    /// the restore without changing its lease, every member would crash. To prevent this, etcdr
+    /// creates each missing lease with a TTL of ten years, and lists these leases under
+    /// `dangling_leases` in the restore receipt. The added leases do not change etcd's hash of the
+    /// data (HashKV).
     #[arg(long, value_name = "DIR")]
     pub(super) data_dir: Option<PathBuf>,
 
     /// Restore all members, each into DIR/<name>. The members come from --initial-cluster
+    ///
+    /// `--all-members` writes all data directories on the local host, so you need to copy each
+    /// directory to the host where its member will run. The output includes commands
+    /// (`copy_commands`) that copy each directory to the same path on the destination host.
     #[arg(
         long,
         value_name = "DIR",
@@ -33,6 +52,18 @@ pub(super) struct TargetFlags {
 
     /// Member name [default: the name in the replaced data directory, or this host's member in the
     /// snapshot, or `default`]
+    ///
+    /// If you omit `--name`, `--initial-advertise-peer-urls` and `--initial-cluster`, etcdr infers
+    /// the member's name and peer URL as follows:
+    ///
+    /// - If you pass `--replace`, etcdr tries to read both values from the old data directory.
+    ///
+    /// - If you do not pass `--replace`, or if the values cannot be read, etcdr searches the
+    ///   snapshot's member list for a peer URL that points to this host. If exactly one member
+    ///   matches, etcdr uses that member's name and peer URL.
+    ///
+    /// The new cluster starts with only this member. To add the other members, run the commands
+    /// listed in the `join_commands` field of the output.
     #[arg(long, value_name = "NAME")]
     pub(super) name: Option<String>,
 
@@ -41,6 +72,28 @@ pub(super) struct TargetFlags {
     pub(super) initial_cluster: Option<String>,
 
     /// Cluster token [default: random, so that members of the old cluster cannot join]
+    ///
+    /// etcdr derives the new member IDs and the new cluster ID from the inputs of the restore, so
+    /// the same inputs produce the same IDs on every host. This is true whether you restore the
+    /// snapshot from the repository, from an exported file or from an imported copy of
+    /// `member/snap/db`. The inputs are:
+    ///
+    /// - The cluster token and the member list.
+    ///
+    /// - The SHA-256 hash of the database that you restore from.
+    ///
+    /// - The amount by which the restore raises etcd's revision (`--bump-revision`).
+    ///
+    /// - The values of `--target-version`, `--keep-alarms` and all rebuild flags.
+    ///
+    /// The `content_sha256` field of the restore plan is a hash of all these inputs except the
+    /// cluster token.
+    ///
+    /// If you restore two members from different snapshots or with different settings, they get
+    /// different cluster IDs. The members then reject each other with `cluster ID mismatch` and do
+    /// not elect a leader, which keeps them from serving inconsistent data.
+    ///
+    /// After a restore, etcd's `member add` and `--force-new-cluster` work as usual.
     #[arg(long, value_name = "TOKEN")]
     pub(super) initial_cluster_token: Option<String>,
 
@@ -50,6 +103,20 @@ pub(super) struct TargetFlags {
     pub(super) initial_advertise_peer_urls: Option<String>,
 
     /// WAL directory of this member [default: inside the data directory]
+    ///
+    /// etcd can keep its WAL outside the data directory (`--wal-dir` or `ETCD_WAL_DIR`). If that
+    /// WAL is still in place after a restore, etcd silently replays it over the restored data. To
+    /// prevent this, pass `--wal-dir` so that etcdr moves the old WAL aside too. Without that flag,
+    /// `--replace` fails if etcdr finds either of these signs that etcd was using a separate WAL
+    /// directory:
+    ///
+    /// - The old data directory contains a database but no WAL.
+    ///
+    /// - The old data directory contains both a database and a WAL, but the WAL is older than the
+    ///   database.
+    ///
+    /// To keep the new WAL inside the data directory, pass `--wal-dir DIR/member/wal` and remove
+    /// the WAL directory setting from etcd's start command.
     #[arg(long, value_name = "DIR", conflicts_with = "all_members")]
     pub(super) wal_dir: Option<PathBuf>,
 }

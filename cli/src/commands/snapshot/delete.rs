@@ -28,10 +28,26 @@ pub(in crate::commands) struct Args {
     names: Vec<SnapshotName>,
 
     /// Delete the snapshots instead of only listing them
+    ///
+    /// Without `--yes`, the command lists what it would delete and exits with code 2.
     #[arg(long)]
     yes: bool,
 
     /// Also delete snapshots that are held, needed for a restore, or unreadable
+    ///
+    /// Unless you pass `--force`, the following snapshots are protected from `snapshot delete`:
+    ///
+    /// - Snapshots that are on hold.
+    ///
+    /// - Snapshots whose manifest etcdr cannot use, for example because it is corrupt.
+    ///
+    /// - Snapshots that `prune` always keeps, such as the newest healthy snapshot of each etcd
+    ///   cluster.
+    ///
+    /// - Snapshots that are needed as the starting point for a point-in-time restore.
+    ///
+    /// If your command includes a protected snapshot, etcdr deletes none of the snapshots and exits
+    /// with code 1. If the storage backend denies a deletion, the command exits with code 3.
     #[arg(long)]
     force: bool,
 

@@ -23,6 +23,15 @@ mod decode;
 /// A single value is written to stdout unchanged, without a trailing newline. To write it back,
 /// save it to a file and run `etcdctl put KEY < value`. For a prefix, kind or namespace, the
 /// matching keys are listed, and `--output json` includes their values.
+///
+/// If the key does not exist, `snapshot get` suggests similar keys and exits with code 1. If the
+/// snapshot is corrupt, the command prints whatever it can read and exits with code 20.
+///
+/// Looking up keys in a backup usually takes as long as reading the whole snapshot, because etcd
+/// orders its records by revision rather than by key. `snapshot get` can find a single key faster
+/// by using the snapshot's index. However, the command still reads the whole snapshot to list keys,
+/// to find a custom resource, or to determine that a key does not exist. The index also does not
+/// help if you request a point in time between two snapshots.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr snapshot get latest /registry/configmaps/shop/prices > value
@@ -39,6 +48,11 @@ pub(in crate::commands) struct Args {
     objects: ObjectFlags,
 
     /// Print ConfigMaps, Secrets and JSON-stored objects as YAML for kubectl diff and kubectl apply
+    ///
+    /// The YAML omits all metadata except the name, namespace, labels and annotations. Custom
+    /// resources are stored as JSON. To view other kinds of objects, use `etcdr open`. To decode a
+    /// value that is encrypted at rest, pass `--encryption-config`. Without that flag, the command
+    /// exits with code 12.
     #[arg(long)]
     decode: bool,
 

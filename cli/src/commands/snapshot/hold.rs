@@ -37,14 +37,23 @@ pub(in crate::commands) struct Args {
     reason: Option<String>,
 
     /// Owner of the hold. With --release, selects whose hold to release
+    ///
+    /// If you use the same `--by` value to hold a snapshot again, the new hold replaces your
+    /// earlier one. Holds placed by others are not affected.
     #[arg(long, value_name = "TEXT")]
     by: Option<String>,
 
     /// Release the hold automatically after this long
+    ///
+    /// After a hold expires, it no longer protects the snapshot, and `prune` reports it as expired.
     #[arg(long, value_name = "TIME")]
     expires: Option<Span>,
 
     /// Release the hold
+    ///
+    /// `--release` affects only the snapshot or point in time that you name. If there are several
+    /// holders, add `--by` to choose whose hold to release. A release leaves the hold that
+    /// continuous backup places on its base snapshot.
     #[arg(long, conflicts_with_all = ["reason", "expires"])]
     release: bool,
 }

@@ -23,15 +23,46 @@ use crate::{context, progress, times};
 /// Accepts a file from `etcdctl snapshot save` or `etcdutl snapshot save`, or the db file of a
 /// stopped member, either plain or as .gz, .zst, .zip, .tar or .tar.gz. The file gets the same
 /// checks as a live snapshot. Its ID is derived from the time it was taken and its revision.
+///
+/// A snapshot file lists the members of its etcd cluster, but does not contain the cluster ID.
+/// etcdr infers the ID as follows:
+///
+/// - If a member in the file also appears in a recent snapshot with the same cluster name, etcdr
+///   uses that snapshot's cluster ID.
+///
+/// - Otherwise, etcdr computes the ID from the member list. The result is correct if these are the
+///   cluster's original members. If the file shows that a member was removed, etcdr records the ID
+///   as unknown instead.
+///
+/// Imported snapshots are not part of the manifest chain, which links each snapshot's manifest to
+/// the previous one.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr snapshot import backup.db.gz --taken-at \"2026-11-22 07:00\"")]
 pub(in crate::commands) struct Args {
     /// File to import
+    ///
+    /// A copy of `member/snap/db` has no checksum, so `snapshot import` prints a warning and exits
+    /// with code 3. Check the imported snapshot with `etcdr verify ID --level structure`. A copy
+    /// taken from a running member may be inconsistent, so use `etcdr snapshot save` to back up a
+    /// running member.
+    ///
+    /// An archive must contain one snapshot. A `.zlib` file is accepted too. Decompress or decrypt
+    /// other formats, such as xz, bzip2 or gpg, yourself.
     file: PathBuf,
 
     /// When the snapshot was taken. For example 2026-11-22T07:00:00Z, "2026-11-22 07:00" (UTC) or
     /// `unknown` [default: from the file's name or modification time]
+    ///
+    /// Without this flag, etcdr normally uses the file's modification time. It prints a note with
+    /// the time that it chose, and never falls back to the time of the import. Copying a file can
+    /// reset its modification time, so etcdr also checks the time in the file name. If that time is
+    /// more than 5 minutes before the modification time, and a time zone cannot explain the
+    /// difference, etcdr uses the time in the name.
+    ///
+    /// If you pass `--taken-at unknown`, or if the file has no usable timestamp, the imported
+    /// snapshot is treated as older than all other snapshots. Retention rules treat snapshots
+    /// without a timestamp as a separate group, and order them by the time they were imported.
     #[arg(long, value_name = "TIME", value_parser = parse_taken_at)]
     taken_at: Option<TakenAtFlag>,
 

@@ -24,6 +24,20 @@ use crate::{context, name_cache, output};
 /// passed an audit, a drill, or `verify` on this host).
 ///
 /// On a terminal, IDs are shortened and columns are dropped to fit. Use --wide to see everything.
+///
+/// REVISION ROLLED BACK means that the snapshot follows a rollback, reset or fork, and the alarm is
+/// active or its revision is lower than before. Each break between lineages is listed below the
+/// table, and under `breaks` in the JSON output. If the repository has no cluster with the name
+/// that you specify, the command prints the available cluster names and exits with code 21.
+///
+/// If the host's clock was wrong when a snapshot was taken, the snapshot's real age is unknown.
+/// etcdr treats such a snapshot as older than all correctly dated snapshots. It assumes that the
+/// clock was wrong in either of these cases:
+///
+/// - The snapshot's timestamp is more than 5 minutes ahead of the current time.
+///
+/// - The snapshot's timestamp is more than an hour ahead of the upload time that the storage
+///   backend recorded. This rule still applies after the timestamp has passed.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr snapshot list --repository s3://bucket/etcd --cluster prod

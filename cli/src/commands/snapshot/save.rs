@@ -43,6 +43,29 @@ use crate::{context, output, progress};
 pub(in crate::commands) struct Args {
     /// Write to this plain file instead of the repository, or `-` for stdout. The file is readable
     /// only by its owner, and replaces an existing one
+    ///
+    /// The command creates or replaces FILE only after the snapshot is complete. The file is
+    /// unencrypted. You cannot combine FILE with repository flags; to save the snapshot to the
+    /// repository instead, omit FILE.
+    ///
+    /// `snapshot save`, `status` and `restore` accept all the flags of their counterparts in
+    /// etcdctl and etcdutl 3.4 to 3.7. You can put the flags in any position, for example
+    /// `etcdr --data-dir DIR snapshot restore FILE`. If you repeat a flag, the last value is used,
+    /// except for `--endpoints`, whose values are combined, as in etcd's tools.
+    ///
+    /// When these etcdctl-compatible commands succeed, they exit with code 0 even if they print
+    /// warnings. You can also abbreviate `snapshot restore` to `snap rest`.
+    ///
+    /// - If DNS discovery finds no endpoints, the command fails. It does not fall back to
+    ///   `--endpoints`.
+    ///
+    /// - These flags are ignored: `--debug`, `--hex`, `--keepalive-time`, `--keepalive-timeout`,
+    ///   `--max-request-bytes`, `--max-recv-bytes`, `--initial-memory-map-size`, `--timeout`,
+    ///   `--insecure-transport` and `--insecure-skip-tls-verify`. Certificates are always verified.
+    ///
+    /// - If you set a timeout to `0`, etcdr uses the default timeout.
+    ///
+    /// - etcdr does not prompt for a password.
     file: Option<PathBuf>,
 
     /// Has no effect, because an existing FILE is always replaced; accepted for older scripts
@@ -60,6 +83,9 @@ pub(in crate::commands) struct Args {
 
     /// Maximum bytes per second to read from etcd, such as 50MiB [config: capture.rate_limit]
     /// [default: unlimited]
+    ///
+    /// The limit applies to the data read from etcd, before compression. Keep in mind that a slower
+    /// transfer keeps etcd's read transaction open for longer.
     #[arg(long, value_name = "SIZE", help_heading = "Load on etcd")]
     #[arg(value_parser = parse_transfer_rate)]
     rate_limit: Option<Size>,
@@ -67,11 +93,23 @@ pub(in crate::commands) struct Args {
     /// Consistency check of the members before the snapshot [default: full if the last full check
     /// is over a day old and a new one would be quick (see the `agreement` settings), otherwise
     /// cached]
+    ///
+    /// If you omit `--agreement`, etcdr normally compares the cached hashes. It runs a full
+    /// comparison instead when both of these conditions are met:
+    ///
+    /// - A full comparison is due. It is due one day after the previous one, or immediately if the
+    ///   previous one found a mismatch. It is also due if the newest snapshot's manifest has no
+    ///   record of a previous full comparison.
+    ///
+    /// - etcdr estimates that a full comparison will block writes for no more than 200 ms.
     #[arg(long, value_name = "HOW", help_heading = "Load on etcd", conflicts_with = "agent")]
     agreement: Option<AgreementArg>,
 
     /// Have a running agent take the snapshot. The address is unix:///path/to/agent.sock or
     /// https://HOST:PORT. The agent uses its own etcd, repository and key settings
+    ///
+    /// This command ignores `ETCDR_AGENT`, because using an agent changes where the snapshot is
+    /// stored.
     #[arg(long, value_name = "URL")]
     agent: Option<String>,
 

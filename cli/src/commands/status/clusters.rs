@@ -22,6 +22,30 @@ const MAX_EXPLAINED_PROBLEMS: usize = 20;
 pub(super) struct ClustersFlags {
     /// Show all clusters, worst first, without querying an agent. Reads the configured
     /// repositories, or only --repository
+    ///
+    /// The output does not list replicas, because they contain the same clusters as the primary
+    /// repository. However, a replica can have a newer snapshot than the primary repository, for
+    /// example after a failover. In that case, the command reports the newer snapshot as the
+    /// cluster's latest.
+    ///
+    /// The potential data loss shown for each cluster is the time since its latest snapshot or
+    /// archived change. For an idle cluster, this value overstates what you would actually lose.
+    ///
+    /// `etcdr status --all-clusters` needs only a few storage requests per cluster. It lists the
+    /// cluster's objects once, and then reads the latest drill and audit reports, three snapshot
+    /// manifests (metadata files), and the headers of two objects in the change archive. If a
+    /// snapshot has a lower revision than the previous one, or if the three latest snapshots are
+    /// all unusable, the command reads up to 32 manifests instead of three to find the latest
+    /// usable snapshot.
+    ///
+    /// The output shows at most 20,000 clusters per repository.
+    ///
+    /// `etcdr status --all-clusters` exits with code 0 if none of the listed clusters has a
+    /// problem, and with code 3 if at least one does. If a repository cannot be listed, the command
+    /// exits with code 1 and shows the last known state of the clusters in that repository.
+    ///
+    /// `etcdr status --all-clusters` does not detect gaps in the changes that continuous backup has
+    /// archived. To check for gaps, run `etcdr audit`.
     #[arg(long)]
     pub(super) all_clusters: bool,
 

@@ -19,6 +19,9 @@ use crate::scratch;
 /// A point in time can be restored only for as long as `stream.keep` allows. A snapshot is kept
 /// according to the retention policy, or indefinitely with `etcdr snapshot hold`. The new snapshot
 /// is built from the preceding snapshot and the archived changes, without contacting etcd.
+///
+/// The new snapshot's timestamp is the time of the recovery point, not the time when you ran the
+/// command. The snapshot is listed as `imported`, and your retention rules apply to it as usual.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr stream fold @2026-11-29T02:41:09Z

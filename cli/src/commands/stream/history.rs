@@ -36,6 +36,19 @@ const MIN_READABLE_KEY_CHARS: usize = 32;
 ///
 /// To reverse a harmful change, take the revision before it and run `etcdr undelete @rREVISION` or
 /// `etcdr restore @rREVISION`.
+///
+/// If a time is followed by `or earlier`, the agent received the change late, so the change may
+/// have happened before the time shown. If segments of the change archive are corrupt, the command
+/// reports those segments, shows the changes that it can still read and exits with code 20.
+///
+/// A mass deletion is a single operation that deletes a namespace or at least ten objects. To help
+/// you recover from one, `stream history` prints a note with the revision just before the most
+/// recent mass deletion. If there was no mass deletion, the note shows the revision just before the
+/// most recent ordinary deletion. etcdr ignores objects that controllers delete routinely, such as
+/// pods, jobs, events and leases.
+///
+/// The `BY` column shows the Kubernetes field manager that made the change. A field manager is a
+/// client program, not a user. The column is empty for deletions and for encrypted values.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr stream history / --from 02:40 --to 02:42
@@ -57,6 +70,10 @@ pub(in crate::commands) struct Args {
     to: Option<String>,
 
     /// Include leases and events in the table
+    ///
+    /// When you search all keys or a whole namespace, the table hides Kubernetes Leases and Events.
+    /// To see them, pass `--all-kinds`, or specify their kind, as in `events -n shop`. JSON output
+    /// always includes them.
     #[arg(long)]
     all_kinds: bool,
 }

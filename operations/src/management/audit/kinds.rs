@@ -48,7 +48,8 @@ pub const LEDGER_UNREADABLE: FindingKind = verify::LEDGER_UNREADABLE;
 pub const PIECES_UNUSABLE: FindingKind = verify::PIECES_UNUSABLE;
 
 kinds! {
-    /// The storage backend does not support conditional writes.
+    /// `init` found that the storage backend does not support conditional writes, so only one
+    /// writer at a time is safe.
     STORE_UNCONDITIONAL = "store.unconditional", Notice,
         "Allow only one writer at a time in this repository: a single agent or a single job.";
     /// The snapshot data that a manifest refers to is missing.
@@ -57,11 +58,12 @@ kinds! {
     /// The size of the snapshot data differs from the size in its manifest.
     IMAGE_SIZE = "image.size", Damage, USE_ANOTHER,
         [(Subcommand::SnapshotList, &[])];
-    /// Snapshot data has no manifest, and is too old to belong to a save in progress.
+    /// Snapshot data older than `--grace` has no manifest.
     IMAGE_ORPHAN = "image.orphan", Warning,
         "Before you delete this data, find out whether a backup was interrupted or its manifest \
          was deleted.";
-    /// An interrupted save left an uncommitted upload behind.
+    /// A `.part` object older than `--grace` has no manifest. It is an abandoned upload, or the
+    /// data of a deleted snapshot.
     IMAGE_PART = "image.part", Notice, "Before you delete this object, check that it is not the \
                                         data of a deleted snapshot that you still need. Pruning \
                                         removes it after the grace period.";
@@ -73,7 +75,8 @@ kinds! {
     IMAGE_RECIPIENTS = "image.recipients", Warning,
         "Check that everyone who performs restores has a decryption key for this snapshot, and \
          that nobody else does.";
-    /// `etcdr.json` differs from the expected contents, or its signature is invalid.
+    /// `etcdr.json` differs from the local state or has an invalid signature. Without local state:
+    /// its recipients differ from those of the newest snapshot.
     REPOSITORY_CHANGED = "repository.changed", Warning,
         "Find out who changed etcdr.json. If the change is legitimate, confirm it with `etcdr \
          repository accept`. Until then, hosts that recorded the previous recipients continue to \
@@ -81,17 +84,17 @@ kinds! {
         [(Subcommand::RepositoryAccept, &[])];
     /// The newest snapshot in this host's local state is missing or was modified.
     SNAPSHOT_MISSING = "snapshot.missing", Warning, INVESTIGATE_TAMPERING;
-    /// Snapshots exist only in a secondary repository, so this audit does not check them.
+    /// A secondary repository has snapshots that this one never had. They count toward `--max-age`.
     ONLY_IN_SECONDARY = "snapshot.only_in_secondary", Notice,
         "Run the audit again with --repository NAME to check the secondary repository too. After \
          a failover, the agents copy these snapshots back.";
-    /// A manifest was written for another repository.
+    /// The manifest was written to another repository, and there is no record that it was copied.
     MANIFEST_REPOSITORY = "manifest.repository", Damage, INVESTIGATE_TAMPERING;
     /// A manifest has a newer format than this version supports.
     MANIFEST_FORMAT = "manifest.format", Warning, "Upgrade etcdr to read this snapshot.";
     /// A manifest's contents do not match its object key.
     MANIFEST_NAME = "manifest.name", Damage, INVESTIGATE_TAMPERING;
-    /// A manifest's signature is invalid.
+    /// With `--public-key`: the manifest was signed with another key, or was modified.
     SIGNATURE_WRONG = "manifest.signature.wrong", Damage, INVESTIGATE_TAMPERING;
     /// A manifest is not signed, although a public key is configured.
     SIGNATURE_MISSING = "manifest.signature.missing", Warning,
@@ -100,7 +103,7 @@ kinds! {
     /// A signature has no matching manifest.
     SIGNATURE_ORPHAN = "manifest.signature.orphan", Warning,
         "Find out whether a backup was interrupted or its manifest was deleted.";
-    /// A chunk list has no matching manifest.
+    /// Chunk checksums older than `--grace` have no manifest.
     PIECES_ORPHAN = "pieces.orphan", Notice,
         "No action is needed. Pruning deletes the chunk list after the grace period.";
     /// Two manifests have the same predecessor.
@@ -111,28 +114,31 @@ kinds! {
     CHAIN_RESTART = "manifest.chain.restart", Warning,
         "Find out whether two backups started concurrently or a second chain of manifests was \
          written.";
-    /// A snapshot is from a different etcd cluster than the previous snapshot.
+    /// The etcd cluster ID differs from that of the previous snapshot. This is expected after a
+    /// restore.
     CLUSTER_CHANGED = "snapshot.cluster.changed", Notice,
         "This is expected after a restore. Otherwise, two clusters are sharing one name, and each \
          needs its own --cluster name.";
-    /// The snapshots alternate between several etcd clusters.
+    /// Two live clusters use the same name: their IDs alternate among the newest 32 snapshots.
     CLUSTERS_INTERLEAVE = "snapshot.cluster.interleaved", Warning,
         "Give each of the two live clusters its own --cluster name. Until then, `latest` and \
          `now` are rejected as ambiguous, so use latest@<cluster ID> or now@<cluster ID>.";
-    /// A snapshot is dated in the future.
+    /// A snapshot is dated more than 5 minutes in the future or more than an hour after it was
+    /// stored.
     CLOCK_FUTURE = "snapshot.clock.future", Warning,
         "Correct the clock on the host that takes the snapshots. The age of this snapshot is \
          unknown, so all other snapshots are treated as newer.";
     /// A snapshot's end time is before its start time.
     CLOCK_ORDER = "snapshot.clock.order", Warning,
         "Correct the clock on the host that takes the snapshots.";
-    /// The newest snapshot is too old.
+    /// The newest healthy snapshot is older than `--max-age`, or its age is unknown. This is
+    /// checked for each etcd cluster that is still being backed up.
     STALE = "snapshot.stale", Warning,
         "Take a snapshot now, and find out why no snapshot was saved recently.";
-    /// The newest verified snapshot is too old.
+    /// The newest verified snapshot is older than `--max-verified-age`, or its age is unknown.
     STALE_VERIFIED = "snapshot.stale.verified", Warning,
         "Audit the latest snapshots with --level object or a deeper level.";
-    /// Some snapshots have never passed an audit.
+    /// The number of snapshots that have never passed an audit at level `object` or higher.
     UNVERIFIED = "snapshot.unverified", Notice,
         "Run `etcdr audit --order oldest-verified --max-bytes 100GiB` regularly to work through \
          these snapshots.",
@@ -143,7 +149,8 @@ kinds! {
     /// A check could not be completed.
     UNCHECKED = "snapshot.unchecked", Warning,
         "Run the audit again with --resume when the storage backend is reachable.";
-    /// Another command deleted a snapshot during the audit.
+    /// Another etcdr command deleted the snapshot during the audit, and recorded that in the
+    /// deletion log.
     GONE = "snapshot.gone", Notice,
         "No action is needed. The deletion log shows that the snapshot was pruned or deleted.";
     /// An object is not part of the repository format.

@@ -19,9 +19,11 @@ pub const OPENED: &str = "snapshot.opens";
 /// Checks that the snapshot data is identical to the data that was saved.
 pub const CONTENT: &str = "snapshot.content";
 /// Checks that the newest external snapshot was chosen correctly and contains new data. This check
-/// is not in [`ALL`], because external snapshots do not support `--break`.
+/// is listed only when it finds a problem.
+///
+/// It is not in [`ALL`], because external snapshots do not support `--break`.
 pub const FRESH: &str = "snapshot.fresh";
-/// Checks that the restored data has the HashKV that was recorded from the live members.
+/// Checks that the restored data has the HashKV of the live members, if one was recorded.
 pub const HASH_SAVED: &str = "hashkv.saved";
 /// Checks that every data directory has the planned cluster ID and member ID.
 pub const IDENTITY: &str = "members.identity";
@@ -35,9 +37,10 @@ pub const HEALTHY: &str = "etcd.healthy";
 pub const VOTERS: &str = "members.voters";
 /// Checks that every member reports the HashKV that was computed from the restored files.
 pub const HASH_LIVE: &str = "hashkv.members";
-/// Checks the number of live keys, in total and by prefix.
+/// Checks the number of live keys, in total and for the 20 largest prefixes. Warns if the cluster
+/// had v2 keys.
 pub const KEYS: &str = "keys";
-/// Checks the leases and their TTLs.
+/// Checks the leases and their TTLs. Leases that expired after etcd started may be missing.
 pub const LEASES: &str = "leases";
 /// Checks the users, the roles, and whether authentication is enabled.
 pub const AUTH: &str = "auth";
@@ -62,7 +65,7 @@ pub const FAILOVER: &str = "failover";
 pub const DEFRAGMENT: &str = "defragment";
 /// Checks that the restored cluster can be backed up.
 pub const SNAPSHOT: &str = "snapshot.again";
-/// Checks that Kubernetes objects can be decoded.
+/// With `--kubernetes`, checks that the cluster has as many decodable values as the backup.
 pub const KUBERNETES: &str = "kubernetes";
 
 /// Checks that a lost member can be replaced.

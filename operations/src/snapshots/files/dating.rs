@@ -3,7 +3,22 @@
 //!
 //! Neither source is enough alone. The timestamp in a name can be ambiguous and often has no time
 //! zone, while copying or uploading a file changes its modification time. Comparing files with
-//! similar names resolves both problems.
+//! similar names resolves both problems. The time that is used depends on what the name has:
+//!
+//! - Unix time, or a time with a zone (`1713498563`, `2024-04-19T05:49:23+02:00`): the time in the
+//!   name.
+//! - A time without a zone that, read as UTC, is within minutes of the modification time: the time
+//!   in the name.
+//! - A date, or a time without a zone, that matches the modification time in some time zone: the
+//!   modification time.
+//! - A date, or a time without a zone, on a file that was copied later: the time in the name, in
+//!   the time zone inferred from newer files of the same job. If there are no such files, etcdr
+//!   uses the time in the metadata. If the metadata has no time, etcdr reads the time in the name
+//!   as UTC.
+//! - An ambiguous day and month (`05-04-2024`): as above, if similar names or their modification
+//!   times resolve the order. Otherwise as in the next item.
+//! - No time, a two-digit year, or a time later than the modification time: the time in the
+//!   metadata if there is one, and otherwise the modification time.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
