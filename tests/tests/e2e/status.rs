@@ -79,6 +79,8 @@ fn status_suggests_reclaim_when_etcd_is_full_and_recover_when_it_is_down() {
         text.contains(wording("status.cannot-query-etcd")) && suggests_recover(&text),
         "{text}"
     );
+    // Only `recover` finds out which recovery point has the data, and where to restore it.
+    assert!(!backup.snapshot_ids().is_empty() && !text.contains("etcdr restore"), "{text}");
 }
 
 #[test]

@@ -17,17 +17,6 @@ use crate::options::{Global, OutputFormat};
 use crate::resolve::{MomentFlags, RecoveryPointLookup};
 use crate::{context, output};
 
-/// The result of checking the configured etcd.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum EtcdAvailability {
-    /// etcd responded, and has not lost quorum.
-    Serving,
-    /// etcd cannot be queried, or has lost quorum.
-    Unavailable,
-    /// etcd was not queried, because no connection is configured or etcdr has no access.
-    Unchecked,
-}
-
 /// Prints the state of the repository and of etcd, after the connection to the agent has failed.
 pub(super) async fn print_status_without_agent(global: &Global, failure: &Failure) {
     if global.output != OutputFormat::Table {
@@ -37,10 +26,10 @@ pub(super) async fn print_status_without_agent(global: &Global, failure: &Failur
         Some(admin::Error::NotRunning { .. }) => "no agent is running",
         _ => "cannot reach the agent",
     };
-    let (etcd, etcd_notices) = check_etcd_availability(&global.settings).await;
+    let (is_serving, etcd_notices) = check_etcd_availability(&global.settings).await;
 
     if global.has_repository() {
-        match latest_recovery_point_notes(global, agent_problem, etcd).await {
+        match latest_recovery_point_notes(global, agent_problem, is_serving).await {
             Ok(notes) => notes.iter().for_each(output::print_notice),
             Err(error) => output::print_notice(
                 &NoticeKind::StatusRepositoryUnreachable
@@ -52,10 +41,11 @@ pub(super) async fn print_status_without_agent(global: &Global, failure: &Failur
 }
 
 /// Returns notes on the latest recovery point and, if a restore may be necessary, what it requires.
+/// They suggest no restore: after a break, the latest point is not the one that has the data.
 async fn latest_recovery_point_notes(
     global: &Global,
     agent_problem: &str,
-    etcd: EtcdAvailability,
+    is_etcd_serving: bool,
 ) -> Result<Vec<Notice>> {
     let selected = RecoveryPointLookup::new(global, MomentFlags::default())
         .select_repository(&SnapshotName::now())
@@ -74,14 +64,10 @@ async fn latest_recovery_point_notes(
     let location = repository.location();
     let time = moment(until);
     let age = span((now - until).num_seconds().max(0).unsigned_abs());
-    let mut text = message![format!(
+    let text = format!(
         "{agent_problem}; the latest recovery point of cluster {cluster} is {age} old ({time}), in \
          {location}"
-    )];
-    if etcd == EtcdAvailability::Unavailable {
-        let restore = Subcommand::Restore.args(["now"]);
-        text = message![text, ". If the cluster is lost, ", restore, " restores it"];
-    }
+    );
     let mut notes = vec![NoticeKind::StatusLatestRecoveryPoint.with(text)];
 
     let loss = snapshots.first().and_then(|newest| lineages.loss_before(&newest.id, now));
@@ -92,7 +78,7 @@ async fn latest_recovery_point_notes(
         NoticeKind::RevisionWentBack.with(format!("{}; {}", report.origin, report.other_side()))
     }));
 
-    let needs_key = etcd != EtcdAvailability::Serving && !has_decryption_key(global);
+    let needs_key = !is_etcd_serving && !has_decryption_key(global);
     if let Some(newest) = snapshots.first().filter(|_| needs_key) {
         let image = repository.manifest(cluster, &newest.id).await?.manifest.image;
         if let Some(Encryption::Age { recipients }) = image.codec.encryption {
@@ -110,36 +96,34 @@ fn has_decryption_key(global: &Global) -> bool {
     global.load_identities().is_ok_and(|identities| !identities.is_empty())
 }
 
-/// Queries the configured etcd. Unless it is serving, the notices recommend `etcdr recover`.
-async fn check_etcd_availability(settings: &Settings) -> (EtcdAvailability, Vec<Notice>) {
-    let point_to_recover = |state, prefix: String| {
+/// Returns whether the configured etcd is known to be serving. If it may be down, the notices
+/// recommend `etcdr recover`.
+async fn check_etcd_availability(settings: &Settings) -> (bool, Vec<Notice>) {
+    let point_to_recover = |prefix: String| {
         let text = message![prefix, Subcommand::Recover, " on an etcd host"];
-        (state, vec![NoticeKind::StatusEtcdUnavailable.with(text)])
+        (false, vec![NoticeKind::StatusEtcdUnavailable.with(text)])
     };
 
     // The default settings have no certificates, so a failed query would not mean that etcd is
     // down.
     if settings.config.etcd == EtcdConfig::default() {
         let prefix = "etcd was not checked. If it is down, run ";
-        return point_to_recover(EtcdAvailability::Unchecked, prefix.to_owned());
+        return point_to_recover(prefix.to_owned());
     }
 
     let problem = match probe_etcd(settings).await {
         Err(etcdr_operations::Error::Node(error)) if error.is_access_problem() => {
             let text =
                 message![format!("no access to etcd: {error}. Run "), Subcommand::ConfigCheck];
-            return (
-                EtcdAvailability::Unchecked,
-                vec![NoticeKind::StatusEtcdUnavailable.with(text)],
-            );
+            return (false, vec![NoticeKind::StatusEtcdUnavailable.with(text)]);
         }
         Err(error) => format!("cannot query etcd: {error}"),
         Ok(Probe { members, alarms }) => match quorum_of(&members) {
             Some(quorum) if !quorum.held => format!("etcd has {quorum}"),
-            _ => return (EtcdAvailability::Serving, alarms.iter().map(Alarm::notice).collect()),
+            _ => return (true, alarms.iter().map(Alarm::notice).collect()),
         },
     };
-    point_to_recover(EtcdAvailability::Unavailable, format!("{problem}. Run "))
+    point_to_recover(format!("{problem}. Run "))
 }
 
 async fn probe_etcd(settings: &Settings) -> Result<Probe, etcdr_operations::Error> {
