@@ -250,20 +250,16 @@ fn consecutive_snapshot_findings(
 }
 
 /// Checks the ages of the newest usable snapshot and the newest verified snapshot against `limits`.
-/// The check applies to the current etcd cluster, or to each cluster if several alternate.
+/// The check applies to the current etcd cluster, and to any others that alternate.
 pub(super) fn staleness_findings(
     cluster: &ClusterName,
     candidates: &[Candidate],
     limits: &Limits,
     now: DateTime<Utc>,
 ) -> Vec<Finding> {
-    let clusters = Clusters::from_snapshots(candidates);
-    let is_interleaved = clusters.interleaved.len() > 1;
-    let ids: Vec<_> = if is_interleaved {
-        clusters.interleaved.into_iter().map(Some).collect()
-    } else {
-        vec![clusters.current]
-    };
+    let Clusters { current, interleaved } = Clusters::from_snapshots(candidates);
+    let ids: BTreeSet<_> = interleaved.into_iter().map(Some).chain([current]).collect();
+    let is_interleaved = ids.len() > 1;
 
     let mut findings = Vec::new();
     for id in ids {
@@ -669,6 +665,13 @@ mod tests {
             codes(&two_clusters, limits(130, 9_999)),
             ["snapshot.stale", "snapshot.stale.verified"]
         );
+        // The current cluster is checked although only earlier ones alternate.
+        let mut restored = intact.clone();
+        restored[2] = in_cluster(&restored[2], 8);
+        restored[0] = Candidate { proof: VerificationStatus::Suspect, ..in_cluster(&intact[0], 9) };
+        let limit = Limits { max_verified_age: None, ..limits(9_999_999, 0) };
+        assert_eq!(codes(&restored, limit), ["snapshot.stale"]);
+
         let imported = Candidate { imported: true, ..in_cluster(&intact[0], 8) };
         assert_eq!(
             codes(&[&[imported], &intact[1..]].concat(), limits(120, 300)),
