@@ -26,7 +26,9 @@ pub use reading::builder::WrittenMoment;
 pub use reading::deletions::{
     Deletion, MassDeletion, deletion_history, last_deletion, last_mass_deletion,
 };
-pub(crate) use reading::deletions::{read_object_lifecycle_history, start_of_last_deletion};
+pub(crate) use reading::deletions::{
+    deleted_keys_created_after, read_object_lifecycle_history, start_of_last_deletion,
+};
 pub use reading::fallback::{BuiltMoment, MakeFile};
 pub use reading::finder::{Finder, FoundMoment, LastChange, MomentName};
 pub use reading::gaps::Gaps;

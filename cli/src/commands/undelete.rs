@@ -79,7 +79,9 @@ pub(super) struct Args {
     /// - The revision just before the objects were last deleted. etcdr finds this revision in the
     ///   change archive. An object counts as deleted as soon as a `deletionTimestamp` is set on the
     ///   object or its namespace. If you name several objects that were deleted at different times,
-    ///   etcdr uses the revision before the earliest of those deletions.
+    ///   etcdr uses the revision before the earliest of those deletions. For a namespace or a kind,
+    ///   deletions in quick succession count as one. A note names the deleted objects that were
+    ///   created after the chosen revision; restore them by name.
     ///
     /// - The latest revision in the change archive.
     ///

@@ -22,7 +22,9 @@ mod removals;
 mod requested;
 mod scope;
 
-pub(crate) use requested::{read_object_lifecycle_history, start_of_last_deletion};
+pub(crate) use requested::{
+    deleted_keys_created_after, read_object_lifecycle_history, start_of_last_deletion,
+};
 
 /// The maximum number of changes that [`deletion_history`] keeps. An object with a finalizer needs
 /// two.

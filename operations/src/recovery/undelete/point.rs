@@ -6,13 +6,15 @@
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_restore_engine::kubernetes::{ObjectName, Selector};
+use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
 use etcdr_schemas::{Diagnose as _, ExitCode, Notice, NoticeKind, Revision};
 use tokio::task::spawn_blocking;
 
 use super::keys::namespace_and_crd_keys;
 use crate::archive::{
-    Finder, FoundMoment, MomentName, read_object_lifecycle_history, start_of_last_deletion,
+    Finder, FoundMoment, MomentName, deleted_keys_created_after, read_object_lifecycle_history,
+    start_of_last_deletion,
 };
 use crate::snapshots::get::{
     self, EncryptionConfig, Error, KeySearch, KeySource, MAX_BUFFERED_BYTES, Values,
@@ -23,6 +25,7 @@ const ARCHIVE_SEARCH_PERIODS: [TimeDelta; 4] =
     [TimeDelta::hours(1), TimeDelta::days(1), TimeDelta::days(7), TimeDelta::MAX];
 /// The maximum number of snapshots to search.
 const MAX_SNAPSHOTS_SEARCHED: usize = 100;
+const MAX_LISTED_KEYS: usize = 10;
 const TIME_FORMAT: &str = "%Y-%m-%d %H:%M:%S UTC";
 
 /// A recovery point that was chosen automatically.
@@ -101,7 +104,7 @@ impl RecoveryPointSearch<'_> {
             let is_whole_archive = history.since > since || period == TimeDelta::MAX;
             if let Some(deletion) = deletions.iter().min_by_key(|deletion| deletion.revision)
                 && (is_whole_archive || deletions.len() == names.len())
-                && let Some(point) = self.point_before_deletion(deletion, &history).await?
+                && let Some(point) = self.point_before_deletion(deletion, &history, &names).await?
             {
                 return Ok(Some(point));
             }
@@ -123,6 +126,7 @@ impl RecoveryPointSearch<'_> {
         &self,
         deletion: &KeyChange,
         history: &KeyHistoryReport,
+        names: &[Selector],
     ) -> Result<Option<ChosenPoint>, Error> {
         let revision = Revision(deletion.revision.0.saturating_sub(1));
         let found = self.find_in_timeline_of(deletion, revision).await;
@@ -139,6 +143,7 @@ impl RecoveryPointSearch<'_> {
         if has_later_gap || !history.damaged.is_empty() {
             reason += "; a later deletion may be in a missing or corrupt part of the archive";
         }
+        reason.extend(describe_omitted_keys(&deleted_keys_created_after(history, deletion, names)));
         Ok(Some(ChosenPoint::new(point.pinned_name(), &reason)))
     }
 
@@ -241,6 +246,19 @@ impl RecoveryPointSearch<'_> {
         })
         .await?
     }
+}
+
+/// Names the deleted objects that are too new for the chosen recovery point, if there are any.
+fn describe_omitted_keys(keys: &[&str]) -> Option<String> {
+    let more = (keys.len() > MAX_LISTED_KEYS).then_some("and more");
+    let listed: Vec<_> = keys.iter().copied().take(MAX_LISTED_KEYS).chain(more).collect();
+    (!keys.is_empty()).then(|| {
+        format!(
+            ". This point lacks {} that came later, and can only be restored by name: {}",
+            counted(keys.len(), "deleted object"),
+            listed.join(", ")
+        )
+    })
 }
 
 /// Converts the error for a corrupt or missing recovery point into an empty result.

@@ -70,6 +70,31 @@ fn undelete_selects_archived_revision_before_deletion_started() {
     assert!(history(&["-o", "json"]).stdout_text().contains("leader"));
 }
 
+/// Without a deletion timestamp, the deletion of a namespace seems to start at an earlier one.
+#[test]
+fn undelete_names_the_deleted_objects_that_its_recovery_point_lacks() {
+    const LATE: &str = "configmaps/shop/late";
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
+    for path in [NAMESPACE, PRICES] {
+        put_object(&cluster, path, json!({}));
+    }
+    delete(&cluster, PRICES);
+    put_object(&cluster, LATE, json!({}));
+    for path in [LATE, NAMESPACE] {
+        delete(&cluster, path);
+    }
+    wait_for_archive(&cluster, &agents);
+    agents[0].kill();
+
+    let undelete = |args: &[&str]| backup.run(&[&["undelete"], args, &APPLY_FLAGS].concat());
+    let key = format!("/registry/{LATE}");
+    undelete(&["-n", "shop"]).assert_code(0).assert_stderr(&key);
+    assert_eq!(get_value(&cluster, &key), "");
+    undelete(&[&key]).assert_code(0);
+    assert_ne!(get_value(&cluster, &key), "");
+}
+
 #[test]
 fn without_archive_undelete_selects_newest_snapshot_before_deletion() {
     let mut backup = BackupFixture::new();

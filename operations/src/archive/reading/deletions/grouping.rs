@@ -6,7 +6,8 @@
 //!    previous one.
 //! 3. Groups that overlap or immediately follow each other are one command across namespaces.
 //!
-//! When in doubt, removals are grouped, because a slightly earlier revision still has every object.
+//! When in doubt, removals are grouped, because a slightly earlier revision still has every object
+//! that was not created in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 

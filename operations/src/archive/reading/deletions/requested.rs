@@ -1,5 +1,7 @@
 //! Finds the start of the most recent deletion of the objects passed to `undelete`.
 
+use std::collections::BTreeMap;
+
 use chrono::{DateTime, Utc};
 use etcdr_restore_engine::kubernetes::{ObjectKey, PREFIXES, Selector};
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
@@ -63,6 +65,30 @@ pub(crate) fn start_of_last_deletion<'h>(
         .map(starts)
         .find(|starts| !starts.is_empty())
         .unwrap_or_default()
+}
+
+/// Returns the deleted keys among `names` that were created after `start`, a change in `history`.
+/// The recovery point before `start` does not have them.
+pub(crate) fn deleted_keys_created_after<'h>(
+    history: &'h KeyHistoryReport,
+    start: &KeyChange,
+    names: &[Selector],
+) -> Vec<&'h str> {
+    let since_start = split_history_at_restores(history)
+        .find_map(|timeline| timeline.get(timeline.iter().position(|change| change == start)?..));
+    let mut keys = created_and_deleted_keys(since_start.unwrap_or_default());
+    keys.retain(|key| names.iter().any(|name| name.matches(key.as_bytes())));
+    keys
+}
+
+/// Returns the keys whose first change creates them and whose last change deletes them.
+fn created_and_deleted_keys(changes: &[KeyChange]) -> Vec<&str> {
+    let mut ends = BTreeMap::new();
+    for change in changes {
+        ends.entry(change.key.as_str()).or_insert((change, change)).1 = change;
+    }
+    ends.retain(|_, (first, last)| first.version == 1 && last.deleted);
+    ends.into_keys().collect()
 }
 
 /// Returns the first change of the last deletion that matches `name`.
@@ -159,6 +185,23 @@ mod tests {
             let start = last_deletion_start(&find_key_removals(&changes), &name)
                 .map(|start| start.revision.0);
             assert_eq!(start, expected, "{object}: {script}");
+        }
+    }
+
+    #[test]
+    fn only_keys_that_are_new_and_gone_again_are_missing_from_an_earlier_point() {
+        let cases = [
+            ("a:deleted b:created b:deleted ns:deleted", "b"),
+            ("a:deleted b:created c:created c:marked c:deleted b:deleted", "b c"),
+            ("a:deleted b:created b:deleted b:created b:deleted", "b"),
+            ("a:deleted b:created", ""),
+            ("a:deleted b:created b:deleted b:created", ""),
+            ("a:deleted a:created a:deleted", ""),
+            ("a:marked b:deleted a:deleted", ""),
+        ];
+        for (script, expected) in cases {
+            let keys = created_and_deleted_keys(&parse_changes(script)).join(" ");
+            assert_eq!(keys.replace("/registry/configmaps/shop/", ""), expected, "{script}");
         }
     }
 }
