@@ -77,7 +77,8 @@ fn render_command(command: &Command, first_uses: &mut FirstUses) -> String {
 
     if let Some(examples) = command.get_after_long_help().map(ToString::to_string) {
         let (heading, body) = examples.split_once('\n').unwrap();
-        let body: Vec<_> = body.lines().map(|l| l.strip_prefix("  ").unwrap_or(l)).collect();
+        let to_shell = |line: &str| line.strip_prefix("  ").map_or(format!("# {line}"), Into::into);
+        let body: Vec<_> = body.lines().map(to_shell).collect();
         text += &format!("\n{heading}\n\n```sh\n{}\n```\n", body.join("\n"));
     }
     text
