@@ -6,6 +6,7 @@ help:
 	@echo "make test           unit tests, and every command end to end on one etcd version"
 	@echo "make test-all       also other etcd versions, slow tests, packaging and Kubernetes"
 	@echo "make test-extended  only what test-all adds to test"
+	@echo "make test-long      the slowest kill, tampering and load tests"
 	@echo "make test-kube      every scenario on real Kubernetes hosts"
 	@echo "make test-systemd   every scenario on hosts with real systemd"
 	@echo "make test-azure     storage tests against Azurite; needs npm"
@@ -28,6 +29,10 @@ test-extended: setup
 
 test-all: setup
 	scripts/test all
+
+test-long: setup-quick
+	scripts/etcd-versions
+	scripts/test long
 
 test-kube: setup binary
 	ETCDR="$${ETCDR_BIN:-$$(scripts/built-binary)}" tests/kube/run
@@ -79,4 +84,4 @@ setup: setup-quick
 	scripts/kube-packages
 	scripts/lint-tools || echo "the test of the script linters will be skipped" >&2
 
-.PHONY: help demo test test-extended test-all test-kube test-systemd test-azure test-soak binary bench lint audit dist setup-quick setup
+.PHONY: help demo test test-extended test-all test-long test-kube test-systemd test-azure test-soak binary bench lint audit dist setup-quick setup

@@ -34,3 +34,13 @@ jobs:
           post-cleanup: none
       # make test as a new user, then make setup, make lint and make test-all
       - run: .ci/run
+  long:
+    runs-on: ubuntu-24.04
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v6
+      - run: git config --global --add safe.directory "$PWD"
+      - run: make test-long
