@@ -76,6 +76,12 @@ pub(super) struct SegmentSpool {
     /// The maximum total size of the spooled files.
     max_bytes: u64,
     files: VecDeque<SpooledFile>,
+    /// Whether the directory has been listed. Until then, `files` lacks those of earlier runs.
+    is_listed: bool,
+    /// Whether the oldest file is from an earlier run, so that its changes may have been archived
+    /// again since. Readers take the segment that starts last for the end of the archive, so such a
+    /// file must not be uploaded into the middle of a longer segment.
+    may_be_superseded: bool,
     /// The time before which no storage request is attempted.
     retry_at: Option<Instant>,
     /// The number of consecutive failures to read the oldest file.
@@ -92,14 +98,7 @@ impl SegmentSpool {
         let dir = state.map(|state| state.stream(&settings.config.cluster));
         let signing_key = settings.signing_key()?;
 
-        let mut spool = Self {
-            dir,
-            max_bytes,
-            files: VecDeque::new(),
-            retry_at: None,
-            read_failures: 0,
-            signing_key,
-        };
+        let mut spool = Self { dir, max_bytes, signing_key, ..Self::default() };
         if let Err(error) = spool.list_files() {
             tracing::warn!(%error, "cannot list spooled changes");
         }
@@ -121,11 +120,13 @@ impl SegmentSpool {
             Ok(files)
         };
         let mut files = match file_watch::access(Access::Read, dir, list) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             files => files?,
         };
         files.sort_by(|left, right| left.name.cmp(&right.name));
+        self.may_be_superseded = !files.is_empty();
         self.files = files.into();
+        self.is_listed = true;
         Ok(())
     }
 
@@ -208,6 +209,11 @@ impl SegmentSpool {
         if self.is_upload_paused() {
             return Ok(last_uploaded);
         }
+        if !self.is_listed
+            && let Err(error) = self.list_files()
+        {
+            tracing::debug!(%error, "still cannot list spooled changes");
+        }
 
         while let Some(file) = self.files.front().cloned() {
             let segment = match self.read_segment(&file) {
@@ -227,42 +233,16 @@ impl SegmentSpool {
             self.read_failures = 0;
 
             let head = segment.head();
-            let is_created =
-                try_storage_request(file.size, repository.write_segment(&segment)).await?;
-            let Some(is_created) = is_created else {
+            let segment_end = (head.history, head.last);
+            if !self.store_segment(repository, &file, segment).await? {
                 self.pause_uploads();
                 return Ok(last_uploaded);
-            };
-
-            let segment_end = (head.history, head.last);
-            if !is_created && !is_segment_fully_stored(repository, head).await? {
-                // Another agent has stored a shorter segment under this key, so use the key of a
-                // merged segment.
-                let first = head.first;
-                let pack = segment.into_pack(self.signing_key.as_ref())?;
-                match try_storage_request(file.size, repository.write_segment(&pack)).await? {
-                    None => {
-                        self.pause_uploads();
-                        return Ok(last_uploaded);
-                    }
-                    Some(true) => {}
-                    // An earlier attempt may have succeeded without a response.
-                    Some(false) if is_segment_fully_stored(repository, pack.head()).await? => {}
-                    Some(false) => {
-                        let path = self.quarantine_file(&file, "unsent");
-                        let why = format!(
-                            "cannot upload {}: the change archive already has shorter segments \
-                             that start at revision {first}",
-                            path.display()
-                        );
-                        return Err(Error::NoBase { why });
-                    }
-                }
             }
 
             last_uploaded = Some(segment_end);
             self.delete_oldest();
             if self.files.is_empty() {
+                self.may_be_superseded = false;
                 tracing::info!(
                     revision = segment_end.1.0,
                     "all spooled changes have been uploaded"
@@ -270,6 +250,49 @@ impl SegmentSpool {
             }
         }
         Ok(last_uploaded)
+    }
+
+    /// Makes sure that the repository has the changes of the oldest file. Returns `false` if the
+    /// storage backend is unavailable.
+    async fn store_segment(
+        &mut self,
+        repository: &Repository,
+        file: &SpooledFile,
+        segment: SealedSegment,
+    ) -> Result<bool, Error> {
+        let head = segment.head();
+        if self.may_be_superseded {
+            match is_segment_fully_stored(repository, head).await {
+                Ok(false) => self.may_be_superseded = false,
+                Err(Error::Repository(error)) if is_storage_outage(&error) => return Ok(false),
+                result => return result,
+            }
+        }
+
+        let is_created = try_storage_request(file.size, repository.write_segment(&segment)).await?;
+        let Some(is_created) = is_created else { return Ok(false) };
+        if is_created || is_segment_fully_stored(repository, head).await? {
+            return Ok(true);
+        }
+
+        // Another agent has stored a shorter segment under this key, so use the key of a merged
+        // segment.
+        let first = head.first;
+        let pack = segment.into_pack(self.signing_key.as_ref())?;
+        let is_created = try_storage_request(file.size, repository.write_segment(&pack)).await?;
+        let Some(is_created) = is_created else { return Ok(false) };
+        // An earlier attempt may have succeeded without a response.
+        if is_created || is_segment_fully_stored(repository, pack.head()).await? {
+            return Ok(true);
+        }
+
+        let path = self.quarantine_file(file, "unsent");
+        let why = format!(
+            "cannot upload {}: the change archive already has shorter segments that start at \
+             revision {first}",
+            path.display()
+        );
+        Err(Error::NoBase { why })
     }
 
     /// Removes the oldest file from the queue so that it does not block later files, and returns
@@ -367,6 +390,7 @@ mod tests {
             let path = Some(dir.path().to_owned());
             let mut spool =
                 SegmentSpool { dir: path, max_bytes: u64::MAX, ..SegmentSpool::default() };
+            spool.list_files().unwrap();
             assert!(spool.push(&spooled));
 
             let result = spool.upload(&repository).await;
@@ -375,6 +399,30 @@ mod tests {
             assert_eq!(listed.unwrap().len(), objects, "{name}");
             assert_eq!(dir.path().read_dir().unwrap().count(), files, "{name}");
             assert_eq!(result.is_ok(), files == 0, "{name}: {result:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn files_of_an_earlier_run_are_not_uploaded_into_a_longer_segment() {
+        // The end of a stored segment that starts at 10, and the starts of all segments afterwards.
+        for (last, expected) in [(20, vec![10]), (14, vec![10, 14]), (11, vec![10, 12, 14])] {
+            let dir = tempfile::tempdir().unwrap();
+            let repository = empty_repository().await;
+            let stored = segment(SegmentKind::Live, 10..=last).await;
+            repository.write_segment(&stored).await.unwrap();
+            for revisions in [10..=11, 12..=13, 14..=15] {
+                let spooled = segment(SegmentKind::Live, revisions).await;
+                std::fs::write(dir.path().join(spooled.file_name()), spooled.bytes()).unwrap();
+            }
+
+            let mut spool =
+                SegmentSpool { dir: Some(dir.path().to_owned()), ..SegmentSpool::default() };
+            spool.upload(&repository).await.unwrap();
+
+            let listed = repository.segments(&stored.head().cluster, stored.head().history).await;
+            let starts: Vec<_> = listed.unwrap().iter().map(|segment| segment.first.0).collect();
+            assert_eq!(starts, expected);
+            assert_eq!(dir.path().read_dir().unwrap().count(), 0, "{last}");
         }
     }
 

@@ -155,9 +155,6 @@ fn check_dependency(&(part, faults, continues, warning): &Dependency) {
         agent.start_wrapped(&site.backup, &["env", &library, &control]);
     }
     site.wait_for_snapshot(&["repository"], &agent, "at first");
-    // The spool is listed once, when archiving starts. An error there is reported for ten minutes.
-    let is_archiving = || agent.status()["stream"]["durable"].is_i64();
-    wait_until("archiving has started", is_archiving, || agent.log());
     let (threads, memory) = (thread_count(&mut agent), agent.resident_bytes());
     let metric = format!("etcdr_warning_active{{code=\"{warning}\"}} 1");
 

@@ -10,6 +10,7 @@ use etcdr_schemas::Revision;
 use etcdr_tests::backup::{BackupFixture, files_under};
 use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::{Cluster, ClusterSettings};
+use etcdr_tests::file_faults::{FileFault, FileFaults};
 use etcdr_tests::fleet::wait_until;
 use etcdr_tests::quirks::RejectionRule;
 use etcdr_tests::s3::S3Server;
@@ -96,6 +97,51 @@ pub(crate) fn spooled_files(backup: &BackupFixture) -> Vec<String> {
         assert_eq!(mode(state.join(file).parent().unwrap()), 0o700);
     }
     files
+}
+
+#[test]
+#[ignore = "extended: slow"]
+fn spool_that_is_unreadable_at_startup_is_uploaded_later() {
+    for (fault, is_compacted) in [(FileFault::Fail, true), (FileFault::Hang, false)] {
+        let mut s3 = S3Server::start();
+        let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
+        let state = backup.path("state");
+        let (cluster, mut agents) = start_archiving(&mut backup, |config| {
+            config["agent"]["state_dir"] = state.into();
+        });
+        let put = || drop(cluster.ctl(&["put", "/secret", "1"]));
+        put();
+        wait_for_archive(&cluster, &agents);
+
+        s3.stop();
+        for count in 1..=2 {
+            put();
+            wait_until("it spools", || spooled_files(&backup).len() == count, || agents[0].log());
+        }
+        let spooled = cluster.revision();
+        let hash = cluster.hash_kv(spooled)[0];
+        agents[0].kill();
+        s3.restart();
+        (0..2).for_each(|_| put());
+        if is_compacted {
+            cluster.ctl(&["compaction", "--physical", &cluster.revision().to_string()]);
+        }
+
+        let faults = FileFaults::new(backup.dir(), "spool");
+        let [library, control] = faults.env();
+        faults.start(fault, "/stream");
+        agents[0].start_wrapped(&backup, &["env", &library, &control]);
+        let last = wait_for_archive(&cluster, &agents);
+        let status = || agents[0].http_get("/status.json").1;
+        assert!(status().contains("file.failed"), "{fault:?}: {}", status());
+
+        faults.end();
+        wait_until("an empty spool", || spooled_files(&backup).is_empty(), || agents[0].log());
+        wait_until("no warning", || !status().contains("file.failed"), status);
+        let receipt = restore_exact(&backup, &format!("@r{spooled}"), "spooled");
+        assert_eq!(reported_hash_kv(&receipt), hash, "{fault:?}");
+        assert_eq!(restore_exact(&backup, "now", "now")["plan"]["revision"], last, "{fault:?}");
+    }
 }
 
 #[test]
