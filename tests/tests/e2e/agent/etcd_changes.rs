@@ -34,48 +34,12 @@ fn snapshots_resume_after_a_member_restarts() {
     assert!(agent.process().is_running());
 }
 
-#[test]
-#[ignore = "extended: slow"]
-fn agents_avoid_the_new_leader_after_leadership_moves() {
-    let mut backup = BackupFixture::new();
-    let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(backup.path("live")));
-    write_bulk(&cluster, 61, 2);
-    backup.use_cluster(&cluster);
-    let mut agents = agent_per_member(&backup, &cluster, "@every 2s");
-    agents.iter_mut().for_each(|agent| agent.start(&backup));
-
-    for _ in 0..3 {
-        let count_before = backup.snapshot_ids().len();
-        wait_until("a snapshot", || backup.snapshot_ids().len() > count_before, || agents[0].log());
-
-        let leader = leader_endpoint(&cluster);
-        let successor = cluster.endpoints.iter().find(|endpoint| **endpoint != leader).unwrap();
-        let status = cluster.ctl_json_at(successor, &["endpoint", "status"]);
-        let successor_id =
-            format!("{:x}", status[0]["Status"]["header"]["member_id"].as_u64().unwrap());
-        cluster.ctl_at(&leader, &["move-leader", &successor_id]).assert_ok();
-
-        // A scheduled run may be in progress. From the next run on, the new leader's agent waits
-        // for the other agents.
-        let count_before = backup.snapshot_ids().len();
-        wait_until(
-            "four more",
-            || backup.snapshot_ids().len() >= count_before + 4,
-            || agents[0].log(),
-        );
-        assert!(recent_snapshots_avoid_member(&backup, &successor_id), "{}", agents[0].log());
-        let cluster_status = cluster.ctl_json_at(cluster.endpoint(), &["endpoint", "status"]);
-        assert_eq!(
-            format!("{:x}", cluster_status[0]["Status"]["leader"].as_u64().unwrap()),
-            successor_id
-        );
-    }
-
-    assert!(
-        snapshots_by_tick(&backup).values().all(|ids| ids.len() == 1),
-        "{:?}",
-        snapshots_by_tick(&backup)
-    );
+/// Transfers the leadership between two endpoints, and returns the new leader's member ID.
+fn move_leader(cluster: &Cluster, leader: &str, successor: &str) -> String {
+    let status = cluster.ctl_json_at(successor, &["endpoint", "status"]);
+    let id = format!("{:x}", status[0]["Status"]["header"]["member_id"].as_u64().unwrap());
+    cluster.ctl_at(leader, &["move-leader", &id]).assert_ok();
+    id
 }
 
 /// Returns `true` if none of the three newest snapshots was taken from the member with this ID.
@@ -151,6 +115,8 @@ fn agents_continue_when_a_member_is_removed_and_replaced() {
         || started_members_in_latest_snapshot(&backup) == 3,
         || new_agent.log(),
     );
+    // A follower may rank first, depending on its ID, and then never leaves a run to another agent.
+    move_leader(&cluster, &leader_endpoint(&cluster), &client_url);
     new_agent.wait_for_log(wording("log.schedule-run-by-other-agent"));
     assert!(snapshots_by_tick(&backup).values().all(|ids| ids.len() == 1));
     for agent in agents.iter_mut().chain([&mut new_agent]) {
@@ -163,4 +129,54 @@ fn started_members_in_latest_snapshot(backup: &BackupFixture) -> usize {
     let members = details["manifest"]["members"].as_array().unwrap();
     // A member that has been added but has not started yet has no name.
     members.iter().filter(|member| member["name"] != "").count()
+}
+
+/// On a busy host, a save outlasts the takeover period, and the leader's agent rightly steps in.
+mod timing {
+    use super::*;
+
+    #[test]
+    #[ignore = "extended: slow"]
+    fn agents_avoid_the_new_leader_after_leadership_moves() {
+        let mut backup = BackupFixture::new();
+        let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(backup.path("live")));
+        write_bulk(&cluster, 61, 2);
+        backup.use_cluster(&cluster);
+        let mut agents = agent_per_member(&backup, &cluster, "@every 2s");
+        agents.iter_mut().for_each(|agent| agent.start(&backup));
+
+        for _ in 0..3 {
+            let count_before = backup.snapshot_ids().len();
+            wait_until(
+                "a snapshot",
+                || backup.snapshot_ids().len() > count_before,
+                || agents[0].log(),
+            );
+
+            let leader = leader_endpoint(&cluster);
+            let successor = cluster.endpoints.iter().find(|endpoint| **endpoint != leader).unwrap();
+            let successor_id = move_leader(&cluster, &leader, successor);
+
+            // A scheduled run may be in progress. From the next run on, the new leader's agent
+            // waits for the other agents.
+            let count_before = backup.snapshot_ids().len();
+            wait_until(
+                "four more",
+                || backup.snapshot_ids().len() >= count_before + 4,
+                || agents[0].log(),
+            );
+            assert!(recent_snapshots_avoid_member(&backup, &successor_id), "{}", agents[0].log());
+            let cluster_status = cluster.ctl_json_at(cluster.endpoint(), &["endpoint", "status"]);
+            assert_eq!(
+                format!("{:x}", cluster_status[0]["Status"]["leader"].as_u64().unwrap()),
+                successor_id
+            );
+        }
+
+        assert!(
+            snapshots_by_tick(&backup).values().all(|ids| ids.len() == 1),
+            "{:?}",
+            snapshots_by_tick(&backup)
+        );
+    }
 }
