@@ -2,7 +2,9 @@
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Lineages, Repository, SnapshotName};
+use etcdr_schemas::lineage::{Break, Check, Evidence, Relation, State, relate};
 use etcdr_schemas::report::{BreakReport, SnapshotSummary, TimelinePeriod};
+use etcdr_schemas::stream::HistoryRecord;
 
 use crate::archive::SurveyedHistory;
 use crate::management::list;
@@ -59,7 +61,53 @@ pub async fn read_backups(
         report.last_change = last_change_before(report, &histories, &lineages);
     }
     let snapshots = listed.list.snapshots;
+    for (previous, next) in histories.iter().zip(histories.iter().skip(1)) {
+        let (start, end) = (previous.record.base, next.record.base);
+        let seconds = start.time().timestamp() + 1..=end.time().timestamp();
+        let is_listed = lineages.are_apart(&start, &end)
+            || breaks.iter().any(|report| seconds.contains(&report.origin.seen_at.timestamp()));
+        if !is_listed && let Some(report) = archived_break(previous, &next.record, &snapshots) {
+            let index = breaks.partition_point(|other| other.origin.seen_at <= end.time());
+            breaks.insert(index, report);
+        }
+    }
     Ok(Backups { periods: archive::timeline(&snapshots, &histories), snapshots, lineages, breaks })
+}
+
+/// Returns the break that an agent saw between two timelines. Snapshots cannot show it if etcd went
+/// back no further than the last one, for example because that snapshot is of an empty cluster.
+fn archived_break(
+    previous: &SurveyedHistory,
+    next: &HistoryRecord,
+    snapshots: &[SnapshotSummary],
+) -> Option<BreakReport> {
+    next.after.as_ref().filter(|after| after.apart && after.agreed_until.is_none())?;
+    let part = previous.parts().pop().filter(|part| part.segments > 0)?;
+    let earlier = State::new(Some(part.history.cluster_id), part.last, None);
+    let later = State::new(Some(next.history.cluster_id), next.base.revision(), None).current();
+    if later.is_other_cluster(&earlier) {
+        return None;
+    }
+
+    let mut verdict = relate(&earlier, &later);
+    if !verdict.is_break() {
+        // The revision has caught up, so the agent found other records than it had archived.
+        (verdict.relation, verdict.evidence) = (Relation::Diverged, Evidence::Records);
+    }
+
+    let newest_first = snapshots
+        .iter()
+        .filter(|snapshot| snapshot.cluster_id == earlier.cluster_id && !snapshot.imported);
+    let mut healthy = newest_first.clone().filter(|it| it.damaged.is_none() && !it.suspect);
+    let period = previous.record.base.time()..=part.to;
+    let last = healthy.find(|it| period.contains(&it.id.time()) && it.id != next.base)?.id;
+    let first = newest_first.rev().find(|it| it.id.time() >= next.base.time() && it.id != last)?.id;
+
+    let check = Check::new(last, None, verdict);
+    let origin = Break::from_check(&check, (&earlier, &later), next.base.time())?;
+    let mut report = BreakReport::new(origin, first, Some(last));
+    report.last_change = Some(SnapshotName::in_timeline(part.last, part.history).to_string());
+    Some(report)
 }
 
 /// Returns the name of the last archived change that follows the last snapshot before a break.

@@ -216,6 +216,37 @@ fn bumped_restore_with_the_same_cluster_id_is_reported() {
     assert_eq!(reported_hash_kv(&restore_exact(&backup, &other_side, "lost")), lost_hash);
 }
 
+/// If the only snapshot is of an empty cluster, every later snapshot seems to continue it.
+#[test]
+#[ignore = "extended: slow"]
+fn timeline_marks_a_reset_once_whether_or_not_snapshots_show_it() {
+    for (saved_keys, new_keys) in [(0, 0), (0, 2), (0, 9), (2, 0)] {
+        let mut backup = BackupFixture::new();
+        let cluster = Cluster::new(versions::newest(), 1, Path::new(&backup.path("live")));
+        put_keys(&cluster, "saved", saved_keys);
+        let mut agents = [archiving_agent(&backup, "one", cluster.endpoint())];
+        resume_archiving(&backup, &cluster, &mut agents);
+        put_keys(&cluster, "real", 4);
+        let lost_hash = cluster.hash_kv(wait_for_archive(&cluster, &agents))[0];
+        agents[0].kill();
+
+        let cluster = restart_with(cluster, |_| ());
+        put_keys(&cluster, "empty", new_keys);
+        backup.use_cluster(&cluster);
+        resume_archiving(&backup, &cluster, &mut agents);
+        agents[0].kill();
+
+        let later = FutureClock::new(&backup, 60);
+        later.save(&backup);
+        later.run(&backup, &["prune", "--keep-last", "1"]).assert_ok();
+        let report = later.run(&backup, &["timeline", "--output", "json"]).assert_ok().json();
+        let context = format!("{saved_keys} saved, {new_keys} new: {report:#}");
+        assert_eq!(report["breaks"].as_array().map(Vec::len), Some(1), "{context}");
+        let name = report["breaks"][0]["last_change"].as_str().unwrap();
+        assert_eq!(reported_hash_kv(&restore_exact(&backup, name, "lost")), lost_hash, "{context}");
+    }
+}
+
 /// The timeline has no changes that the agent could compare with those of the new cluster.
 #[test]
 fn timeline_without_changes_is_not_continued_after_a_reset() {
