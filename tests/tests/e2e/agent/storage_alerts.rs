@@ -168,7 +168,8 @@ fn each_storage_failure_raises_one_warning_and_does_not_blame_etcd() {
     cluster.ctl(&["put", "/a", "1"]);
 
     let mut agent = Agent::new(&backup, "one", cluster.endpoint(), "@every 2s");
-    agent.config["repository"]["request_timeout"] = "8s".into();
+    let timeout_seconds = 8;
+    agent.config["repository"]["request_timeout"] = format!("{timeout_seconds}s").into();
     agent.config["repository"]["retry_for"] = "16s".into();
     agent.config["capture"]["retries"] = 0.into();
     agent.write_config();
@@ -224,6 +225,10 @@ fn each_storage_failure_raises_one_warning_and_does_not_blame_etcd() {
 
         s3.quirks.is_frozen.store(false, Ordering::Relaxed);
         s3.quirks.set_rejection(None);
+        if fault.refusal.is_none() {
+            // Frozen requests are never answered, and must not time out during a later fault.
+            std::thread::sleep(Duration::from_secs(timeout_seconds + 1));
+        }
         wait_until_healthy(&agent, &backup);
     }
     assert!(agent.process().is_running(), "{}", agent.log());
