@@ -10,6 +10,8 @@ use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use etcdr_tests::workload::write_bulk;
 
+use crate::snapshot_save::without_quorum::leader_index;
+
 #[test]
 #[ignore = "extended: slow"]
 fn snapshots_resume_after_a_member_restarts() {
@@ -48,15 +50,6 @@ fn recent_snapshots_avoid_member(backup: &BackupFixture, member: &str) -> bool {
         let details = backup.run_json(&["snapshot", "show", id]);
         details["manifest"]["source"]["member_id"] != member
     })
-}
-
-fn leader_endpoint(cluster: &Cluster) -> String {
-    let is_leader = |endpoint: &&String| {
-        let status = cluster.ctl_json_at(endpoint, &["endpoint", "status"]);
-        let status = &status[0]["Status"];
-        status["leader"] == status["header"]["member_id"]
-    };
-    cluster.endpoints.iter().find(is_leader).expect("a leader").clone()
 }
 
 #[test]
@@ -116,7 +109,7 @@ fn agents_continue_when_a_member_is_removed_and_replaced() {
         || new_agent.log(),
     );
     // A follower may rank first, depending on its ID, and then never leaves a run to another agent.
-    move_leader(&cluster, &leader_endpoint(&cluster), &client_url);
+    move_leader(&cluster, &cluster.endpoints[leader_index(&cluster)], &client_url);
     new_agent.wait_for_log(wording("log.schedule-run-by-other-agent"));
     assert!(snapshots_by_tick(&backup).values().all(|ids| ids.len() == 1));
     for agent in agents.iter_mut().chain([&mut new_agent]) {
@@ -153,7 +146,7 @@ mod timing {
                 || agents[0].log(),
             );
 
-            let leader = leader_endpoint(&cluster);
+            let leader = cluster.endpoints[leader_index(&cluster)].clone();
             let successor = cluster.endpoints.iter().find(|endpoint| **endpoint != leader).unwrap();
             let successor_id = move_leader(&cluster, &leader, successor);
 

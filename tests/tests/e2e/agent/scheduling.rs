@@ -11,6 +11,8 @@ use etcdr_tests::wording::wording;
 use etcdr_tests::workload::{Rng, write_bulk};
 use etcdr_tests::{rounds, versions};
 
+use crate::snapshot_save::without_quorum::leader_index;
+
 /// Starts a three-member cluster with one key and points the commands of `backup` at it.
 fn start_three_members(backup: &mut BackupFixture) -> Cluster {
     let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(backup.path("live")));
@@ -52,7 +54,7 @@ fn three_agents_save_once_per_scheduled_run_and_avoid_the_leader() {
     let source =
         |id: &String| backup.run_json(&["snapshot", "show", id])["manifest"]["source"].clone();
     loop {
-        let leader = leader_endpoint(&cluster);
+        let leader = cluster.endpoints[leader_index(&cluster)].clone();
         let ids_before = backup.snapshot_ids();
         wait_until(
             "two more",
@@ -61,7 +63,7 @@ fn three_agents_save_once_per_scheduled_run_and_avoid_the_leader() {
         );
         let new_ids: Vec<_> =
             backup.snapshot_ids().into_iter().filter(|id| !ids_before.contains(id)).collect();
-        if leader_endpoint(&cluster) == leader {
+        if cluster.endpoints[leader_index(&cluster)] == leader {
             let from_leader = new_ids.iter().find(|id| source(id)["endpoint"] == leader.as_str());
             assert_eq!(from_leader, None, "{leader}");
             break;
@@ -75,14 +77,6 @@ fn three_agents_save_once_per_scheduled_run_and_avoid_the_leader() {
     let compared_id = details["manifest"]["agreement"]["last_full"]["snapshot"].as_str().unwrap();
     let details = backup.run_json(&["snapshot", "show", compared_id]);
     assert_eq!(details["manifest"]["hash_kv"]["agreed"].as_array().unwrap().len(), 3, "{details}");
-}
-
-fn leader_endpoint(cluster: &Cluster) -> String {
-    let is_leader = |endpoint: &&String| {
-        let status = &cluster.ctl_json_at(endpoint, &["endpoint", "status"])[0]["Status"];
-        status["leader"] == status["header"]["member_id"]
-    };
-    cluster.endpoints.iter().find(is_leader).expect("a leader").clone()
 }
 
 /// Each scheduled run has one intact snapshot, even if agents are killed at arbitrary times.
