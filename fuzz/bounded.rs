@@ -1,7 +1,7 @@
 //! Runs fuzz targets on stable Rust, with a fixed number of deterministic corpus mutations, in a
 //! child process with memory and time limits.
 //!
-//! Each crate's `tests/fuzz.rs` includes this file. `ETCDR_TEST_ROUNDS=100` runs 100 times as many
+//! Each crate's `fuzz` test includes this file. `ETCDR_TEST_ROUNDS=100` runs 100 times as many
 //! inputs. The test fails if a target panics, hangs or exceeds the memory limit. After a panic or
 //! hang, it prints how to rerun that input.
 #![allow(dead_code, unused_macros, reason = "each test binary uses only part of this module")]
@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 /// A fuzz target and the number of inputs to run it on.
 #[derive(Clone, Copy)]
 pub(crate) struct Target {
-    /// The name shared by the test, the corpus directory and the libFuzzer target.
+    /// The name shared by the corpus directory and the libFuzzer target.
     pub(crate) name: &'static str,
     /// The function that tests one input, and panics if an invariant is violated.
     pub(crate) run: fn(&[u8]),
@@ -39,9 +39,8 @@ macro_rules! targets {
         $(#[$attribute])*
         fn $name() {
             let name = stringify!($name);
-            let target =
-                $crate::bounded::Target { name, run: $name::run, fix: $fix, inputs: $inputs };
-            $crate::bounded::bounded(target);
+            let target = bounded::Target { name, run: $name::run, fix: $fix, inputs: $inputs };
+            bounded::bounded(target);
         }
     )* };
 }
@@ -80,13 +79,15 @@ fn round_count() -> u64 {
 #[expect(clippy::disallowed_methods, reason = "the test reruns itself with resource limits")]
 fn run_in_child(target: Target) {
     let test_binary = std::env::current_exe().expect("the path of this test");
+    let thread = std::thread::current();
+    let test_name = thread.name().expect("libtest names the thread after the test");
     let script = format!("ulimit -v {MAX_ADDRESS_SPACE_KIB}; exec \"$0\" \"$@\"");
     let mut child = std::process::Command::new("/bin/sh")
         .args(["-c", &script])
         .arg(test_binary)
-        .args([target.name, "--exact", "--include-ignored", "--nocapture", "--test-threads", "1"])
+        .args([test_name, "--exact", "--include-ignored", "--nocapture", "--test-threads", "1"])
         .env(CHILD_ENV_VAR, "all")
-        .stdout(Stdio::null())
+        .stdout(Stdio::piped())
         .spawn()
         .expect("a shell");
 
@@ -106,6 +107,9 @@ fn run_in_child(target: Target) {
         std::thread::sleep(Duration::from_millis(20));
     };
     assert!(status.success(), "{}: {status}; see above", target.name);
+
+    let summary = std::io::read_to_string(child.stdout.take().expect("stdout is piped")).unwrap();
+    assert!(summary.contains(" 1 passed;"), "the test did not run: {summary}");
 }
 
 /// Runs the target on its corpus and the mutated inputs, or only on input number `only_input`.

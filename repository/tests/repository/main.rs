@@ -7,6 +7,7 @@ mod conformance;
 mod copying;
 mod environment;
 mod faults;
+mod fuzz;
 mod ledger;
 mod limited_backends;
 mod lineages;

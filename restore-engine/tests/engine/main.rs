@@ -6,6 +6,7 @@
 mod corpus;
 mod database;
 mod flips;
+mod fuzz;
 mod inspect;
 mod layouts;
 mod lineage;

@@ -4,6 +4,7 @@
 //! tests are linked only once.
 #![allow(clippy::unwrap_used, clippy::print_stderr, reason = "all of it is tests, helpers too")]
 
+mod adversary;
 mod agent;
 mod audit;
 mod chart;
@@ -17,8 +18,10 @@ mod drill;
 mod etcdctl;
 mod examples;
 mod external_snapshots;
+mod harness;
 mod inspect;
 mod key;
+mod libraries;
 mod lineages;
 mod node;
 mod open;
@@ -35,6 +38,7 @@ mod snapshot_save;
 mod status;
 mod storage;
 mod stream;
+mod tidy;
 mod undelete;
 mod verify;
 

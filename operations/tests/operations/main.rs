@@ -1,0 +1,13 @@
+//! Tests of the operations that need no etcd.
+#![allow(clippy::unwrap_used, reason = "a test, its helpers too")]
+
+mod audit;
+mod drill_reports;
+mod findings;
+mod local_files;
+mod moments;
+mod rotation;
+mod segments;
+#[path = "../../../repository/tests/repository/support/mod.rs"]
+mod support;
+mod verify;

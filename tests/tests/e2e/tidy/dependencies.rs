@@ -1,0 +1,165 @@
+//! Checks that every dependency is used, and that tests and the binary can share one build.
+//!
+//! An unused dependency wastes build time, and a dependency that only tests use does not belong in
+//! the binary. A shared dependency is built only once if tests and the binary enable the same
+//! features.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cargo_metadata::DependencyKind;
+
+use super::paths::code_tokens;
+use super::tokens::tokenize;
+use super::{assert_no_findings, cargo_tree, metadata, read_files};
+
+/// The dependencies that are allowed to be unused, as pairs of crate and dependency. Do not add to
+/// this list.
+const ALLOWED_UNUSED: [(&str, &str); 0] = [];
+
+/// The dependencies of a workspace crate, under the names that its code uses for them.
+#[derive(Default)]
+struct CrateDependencies {
+    name: String,
+    normal: Vec<String>,
+    dev: Vec<String>,
+}
+
+/// Returns the dependencies and the source files of each workspace crate.
+fn workspace_members() -> Vec<(CrateDependencies, Vec<(String, String)>)> {
+    let members = metadata().packages.into_iter().map(|package| {
+        let dependency_names = |kind| {
+            let dependencies =
+                package.dependencies.iter().filter(move |dependency| dependency.kind == kind);
+            let code_names = dependencies
+                .map(|dependency| dependency.rename.as_ref().unwrap_or(&dependency.name));
+            code_names.map(|name| name.replace('-', "_")).collect()
+        };
+        let dir = package.manifest_path.parent().and_then(|dir| dir.file_name());
+        let sources = dir.map(|dir| read_files(dir, ".rs")).unwrap_or_default();
+        let member = CrateDependencies {
+            name: package.name.to_string(),
+            normal: dependency_names(DependencyKind::Normal),
+            dev: dependency_names(DependencyKind::Development),
+        };
+        (member, with_included_modules(sources))
+    });
+    members.collect()
+}
+
+/// Adds the modules that a crate's tests include from another crate with `#[path]`, because the
+/// dependencies of those modules count as used.
+fn with_included_modules(mut sources: Vec<(String, String)>) -> Vec<(String, String)> {
+    let dirs: BTreeSet<_> = sources
+        .iter()
+        .flat_map(|(_, text)| text.split("#[path = \"../../").skip(1))
+        .filter_map(|rest| rest.split('"').next()?.rsplit_once('/'))
+        .map(|(dir, _)| dir.to_owned())
+        .collect();
+    sources.extend(dirs.iter().flat_map(|dir| read_files(dir, ".rs")));
+    sources
+}
+
+/// Reports unused dependencies, and normal dependencies that only tests use. The paths in `sources`
+/// start with the crate's directory.
+fn dependency_findings(member: &CrateDependencies, sources: &[(String, String)]) -> Vec<String> {
+    let is_test = |path: &str| !path.contains("/src/") || path.ends_with("/tests.rs");
+    let product_tokens: BTreeSet<&str> = sources
+        .iter()
+        .filter(|(path, _)| !is_test(path))
+        .flat_map(|(_, text)| code_tokens(text))
+        .map(|token| token.text)
+        .collect();
+    let all_tokens: BTreeSet<&str> =
+        sources.iter().flat_map(|(_, text)| tokenize(text)).map(|token| token.text).collect();
+
+    let crate_name = member.name.as_str();
+    let is_unused =
+        |name: &str| !all_tokens.contains(name) && !ALLOWED_UNUSED.contains(&(crate_name, name));
+    let mut findings = Vec::new();
+    for name in member.normal.iter().map(String::as_str) {
+        if is_unused(name) {
+            findings.push(format!("{crate_name} does not name {name}"));
+        } else if all_tokens.contains(name)
+            && !product_tokens.contains(name)
+            && crate_name != "etcdr-tests"
+        {
+            findings.push(format!("only tests of {crate_name} name {name}"));
+        }
+    }
+
+    let unused_dev = member.dev.iter().filter(|name| is_unused(name));
+    findings.extend(unused_dev.map(|name| format!("no test of {crate_name} names {name}")));
+    findings
+}
+
+/// Parses the output of `cargo tree` into the enabled features of each external package.
+fn features_by_package(tree: &str) -> BTreeMap<&str, BTreeSet<&str>> {
+    let mut packages: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    for line in tree.lines() {
+        if let Some((package, features)) = line.trim_end_matches(" (*)").split_once('|') {
+            packages.entry(package).or_default().insert(features);
+        }
+    }
+
+    // Workspace packages are printed with their path.
+    packages.retain(|package, _| !package.contains("(/"));
+    packages
+}
+
+/// Reports packages that tests build with different features than the binary does. The arguments
+/// are outputs of `cargo tree`.
+fn shared_build_findings(binary: &str, tests: &str) -> Vec<String> {
+    let binary = features_by_package(binary);
+    let tests = features_by_package(tests);
+
+    let differing = binary.iter().filter_map(|(package, features)| {
+        let test_only: Vec<_> = tests.get(package)?.difference(features).copied().collect();
+        (!test_only.is_empty())
+            .then(|| format!("tests alone build {package} with {}", test_only.join("; ")))
+    });
+    differing.collect()
+}
+
+#[test]
+fn binary_and_tests_share_one_build() {
+    const FORMAT: [&str; 2] = ["--format", "{p}|{f}"];
+    let tree = |args: [&str; 3]| cargo_tree(&[&args[..], &FORMAT].concat());
+    // The Makefile builds the binary this way. Procedural macros are excluded, because they are
+    // built separately for the compiler.
+    let binary = |features| tree(["--edges=normal,no-proc-macro", "--features", features]);
+    let tests = tree(["--edges=normal,dev,no-proc-macro", "--features", ""]);
+    assert_no_findings(shared_build_findings(&binary("etcdr-tests/shared-build"), &tests));
+    assert_eq!(shared_build_findings(&binary(""), &tests).len(), 1);
+}
+
+#[test]
+fn every_dependency_is_used() {
+    let members = workspace_members();
+    assert!(members.len() >= 7, "the crates were not found");
+    let findings =
+        members.iter().flat_map(|(member, sources)| dependency_findings(member, sources));
+    assert_no_findings(findings.collect());
+
+    let check = |path: &str, text: &str, expected: &[&str]| {
+        let name = "x".to_owned();
+        let names = || vec!["a_b".to_owned()];
+        let sources = [(path.to_owned(), text.to_owned())];
+        let normal = CrateDependencies {
+            name: name.clone(),
+            normal: names(),
+            ..CrateDependencies::default()
+        };
+        let tests = CrateDependencies { name, dev: names(), ..CrateDependencies::default() };
+        let findings =
+            [normal, tests].map(|member| dependency_findings(&member, &sources)).concat();
+        assert_eq!(findings, expected, "{text}");
+    };
+    check("x/src/y.rs", "use a_b::C;", &[]);
+    check(
+        "x/src/y.rs",
+        "// a_b\nlet a_b2 = \"a_b\";",
+        &["x does not name a_b", "no test of x names a_b"],
+    );
+    check("x/src/y.rs", "#[cfg(test)]\nmod tests { use a_b::C; }", &["only tests of x name a_b"]);
+    check("x/tests/y.rs", "use a_b::C;", &["only tests of x name a_b"]);
+}

@@ -1,0 +1,81 @@
+//! Checks that the scripts that guard CI cannot pass by accident.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+
+use etcdr_tests::process::{command, run_to_exit};
+use etcdr_tests::skip;
+
+use super::workspace_root;
+
+const UNQUOTED_VARIABLE: &str = "#!/bin/sh\nrm $1\n";
+const UNUSED_IMPORT: &str = "import os\n";
+const UNTYPED_FUNCTION: &str = "def double(number):\n    return 2 * number\n";
+
+#[test]
+fn ci_runs_the_quick_tier_before_any_other_setup() {
+    let script = fs::read_to_string(workspace_root().join(".ci/run")).expect("the CI script");
+    let is_step = |line: &&str| line.starts_with("make ") || line.starts_with("scripts/");
+    let steps: Vec<_> = script.lines().filter(is_step).collect();
+    let expected = ["scripts/as-new-user make test", "make setup", "make lint", "make test-all"];
+    assert_eq!(steps, expected);
+}
+
+#[test]
+#[ignore = "extended: needs Debian"]
+fn new_user_sees_no_cache_and_only_the_packages_that_they_install() {
+    if !skip::has_tools(&["apt-cache", "zstd"]) {
+        return;
+    }
+    let checkout = tempfile::tempdir().expect("a temporary directory");
+    let cached = checkout.path().join(".cache/etcd/earlier");
+    fs::create_dir_all(&cached).expect("a directory");
+    let bin = checkout.path().join("bin");
+    fs::create_dir(&bin).expect("a directory");
+    symlink("/bin/true", bin.join("apt-get")).expect("a stand-in for apt-get");
+
+    let script = "test ! -e .cache/etcd && test -z \"$CI\" && ! command -v zstd && command -v cc \
+                  && apt-get install -y zstd && command -v zstd && mkdir .cache/etcd && exit 7";
+    let mut run = command(workspace_root().join("scripts/as-new-user"));
+    run.args(["sh", "-c", script]).current_dir(&checkout).env("CI", "true");
+    run.env("PATH", format!("{}:/usr/bin:/bin", bin.display()));
+    run_to_exit(&mut run, &[]).assert_code(7);
+    assert!(cached.exists());
+}
+
+#[test]
+#[ignore = "extended: needs the linters"]
+fn each_linter_checks_only_its_own_files() {
+    if !workspace_root().join(".cache/lint/bin/mypy").exists() {
+        return skip::record_unless_ci("the linters are not installed: run scripts/lint-tools");
+    }
+
+    // Each case has a file name, the file's content, and the expected finding code.
+    let cases = [
+        ("scripts/new", "#!/bin/sh\nrm \"$1\"\n", None),
+        ("scripts/new", UNQUOTED_VARIABLE, Some("SC2086")),
+        ("tests/kube/a name.sh", "#!/usr/bin/env bash\nrm $1\n", Some("SC2086")),
+        ("tests/kube/new", "#!/usr/bin/env bash\nrm $1\n", Some("SC2086")),
+        ("scripts/old", UNQUOTED_VARIABLE, None),
+        ("scripts/older", UNQUOTED_VARIABLE, Some("SC2086")),
+        ("tests/new.py", UNUSED_IMPORT, Some("F401")),
+        ("tests/new", "#!/usr/bin/env python3\nimport os\n", Some("F401")),
+        ("scripts/new.py", UNTYPED_FUNCTION, Some("no-untyped-def")),
+        ("tests/new.py", UNTYPED_FUNCTION, None),
+        ("notes.md", UNUSED_IMPORT, None),
+    ];
+    for (name, content, finding) in cases {
+        let repository = tempfile::tempdir().expect("a temporary directory");
+        for (name, content) in [(name, content), ("scripts/lint-exempt.txt", "scripts/old\n")] {
+            let path = repository.path().join(name);
+            fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
+            fs::write(path, content).expect("a file");
+        }
+        run_to_exit(command("git").arg("init").current_dir(&repository), &[]).assert_ok();
+
+        let mut lint = command(workspace_root().join("scripts/lint-scripts"));
+        let output = run_to_exit(lint.current_dir(&repository), &[]);
+        assert_eq!(output.code, i32::from(finding.is_some()), "{name}: {output:?}");
+        assert!(output.stdout_text().contains(finding.unwrap_or("")), "{name}: {output:?}");
+    }
+}
