@@ -1,5 +1,6 @@
 //! `etcdr restore` and `etcdr inspect` on the data directories of killed and damaged members.
 
+mod assumptions;
 mod claims;
 mod clusters;
 mod damage;

@@ -19,9 +19,11 @@ use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::{Cluster, TestMember, initial_cluster};
 use etcdr_tests::fleet::wait_until;
 use etcdr_tests::versions::{self, EtcdVersion};
+use etcdr_tests::wording::wording;
 use etcdr_tests::workload::Rng;
 use serde_json::Value;
 
+use super::assumptions::Assumptions;
 use super::clusters::restore_with_etcd_tool;
 use super::history::{PASSWORD, RandomHistory};
 use super::oracle::{boot_and_log_in, lease_and_auth_records, seeds};
@@ -54,7 +56,7 @@ enum Outcome {
     /// The result differs, and etcdr warned.
     Partial,
     Refused,
-    /// The result differs only in data that is older than the WAL, and etcdr noted its assumption.
+    /// The result differs only where the WAL has no evidence, and etcdr noted its assumption.
     Assumed,
     Wrong,
 }
@@ -107,7 +109,8 @@ fn check_seed(version: &EtcdVersion, seed: u64) -> Vec<Outcome> {
     let oracle = backup.path("oracle.db");
     boot_and_log_in(version, undamaged, history.is_auth_enabled())
         .ctl(&["snapshot", "save", &oracle]);
-    let oracle = Oracle { database: Path::new(&oracle), version, seeded_revision };
+    let uncertain_keys = history.uncertain_keys();
+    let oracle = Oracle { database: Path::new(&oracle), version, seeded_revision, uncertain_keys };
 
     let damages = [StalePage, StalePage, StaleSector, StaleWalSector, ZeroedDatabase];
     let check = |(number, damage)| {
@@ -232,6 +235,7 @@ struct Oracle<'a> {
     version: &'a EtcdVersion,
     /// The last revision that the member may have without a WAL entry.
     seeded_revision: i64,
+    uncertain_keys: &'a BTreeSet<Vec<u8>>,
 }
 
 impl Oracle<'_> {
@@ -299,16 +303,25 @@ impl Oracle<'_> {
             return Outcome::Partial;
         }
 
-        let is_old = |records: &LiveRecords, others: &LiveRecords| {
-            let mut different = records.iter().filter(|(key, it)| others.get(*key) != Some(it));
-            different.all(|(_, (row, _))| row.main.0 <= self.seeded_revision)
+        let assumes = |phrase: &str| receipt["assumptions"].to_string().contains(phrase);
+        let assumptions = Assumptions {
+            old_records: assumes(wording("salvage.assumed-old-records")),
+            outcomes: assumes(wording("salvage.assumed-outcome")),
+            seeded_revision: self.seeded_revision,
+            compact_revision: expected.compact_revision.map_or(0, |it| it.0),
+            uncertain_keys: self.uncertain_keys,
         };
-        let lacks_copied_file = salvage["base"] == "empty" && has_lost_copied_file;
-        let differs_in_old_keys = revision == expected.revision.0
-            && ours != theirs
-            && is_old(&ours, &theirs)
-            && is_old(&theirs, &ours);
-        if receipt["assumptions"].is_array() && (lacks_copied_file || differs_in_old_keys) {
+        let is_covered = |key: &Vec<u8>| {
+            let [found, expected] = [&ours, &theirs].map(|records| records.get(key));
+            let [found_at, expected_at] = [found, expected].map(|it| it.map(|it| it.0.main.0));
+            found == expected || assumptions.cover(key, found_at, expected_at)
+        };
+        let lacks_copied_file = has_lost_copied_file && assumes(wording("salvage.assumed-empty"));
+        if lacks_copied_file
+            || revision == expected.revision.0
+                && ours.keys().chain(theirs.keys()).all(is_covered)
+                && has_same_buckets()
+        {
             return Outcome::Assumed;
         }
 

@@ -3,10 +3,14 @@
 //! The history avoids requests whose effect differs between members or etcd versions, because a
 //! replay stops at them. The restore engine's tests cover those requests.
 
+use std::collections::BTreeSet;
+
 use etcdr_tests::etcd::free_port;
 use etcdr_tests::gateway::{Gateway, encode_base64};
 use etcdr_tests::workload::Rng;
 use serde_json::{Value, json};
+
+use super::assumptions::{LastChanges, depends_on_state};
 
 /// The password of the users `root` and `alice`.
 pub(super) const PASSWORD: &str = "a-password";
@@ -25,13 +29,16 @@ pub(super) struct RandomHistory {
     learner: Option<Value>,
     /// The revision of the last marker write.
     revision: usize,
+    last_changes: LastChanges,
 }
 
 impl RandomHistory {
     pub(super) fn new(endpoint: &str, seed: u64) -> Self {
+        let root = Gateway::new(endpoint);
         Self {
             rng: Rng(seed),
-            root: Gateway::new(endpoint),
+            last_changes: LastChanges::new(&root),
+            root,
             alice: None,
             has_accounts: false,
             alarm: None,
@@ -42,6 +49,11 @@ impl RandomHistory {
 
     pub(super) const fn is_auth_enabled(&self) -> bool {
         self.alice.is_some()
+    }
+
+    /// Returns the keys that were last changed by a request whose outcome the WAL may not show.
+    pub(super) const fn uncertain_keys(&self) -> &BTreeSet<Vec<u8>> {
+        &self.last_changes.uncertain_keys
     }
 
     /// Sends about `steps` requests, and ends with a successful write.
@@ -85,7 +97,7 @@ impl RandomHistory {
     fn write_marker(&mut self) {
         let request =
             json!({"key": encode_base64("marker"), "value": encode_base64(self.rng.bytes(8))});
-        let response = self.root.send("kv/put", &request);
+        let response = self.send_write(None, "kv/put", &request);
         let revision = response["header"]["revision"].as_str();
         self.revision = revision.map_or(self.revision, |text| text.parse().unwrap());
     }
@@ -97,8 +109,17 @@ impl RandomHistory {
 
     /// Sends a generated request as `root` or as the unprivileged user, and ignores the response.
     fn send_as_any_user(&mut self, path: &str, request: fn(&mut Self) -> Value) {
-        let gateway = self.maybe_unprivileged_user().unwrap_or_else(|| self.root.clone());
-        let _ = gateway.send(path, &request(self));
+        let user = self.maybe_unprivileged_user();
+        let request = request(self);
+        self.send_write(user, path, &request);
+    }
+
+    /// Sends a request that may change keys, as `user` or else as `root`.
+    fn send_write(&mut self, user: Option<Gateway>, path: &str, request: &Value) -> Value {
+        let response = user.as_ref().unwrap_or(&self.root).send(path, request);
+        let may_be_rejected = user.is_some() || self.alarm.is_some();
+        self.last_changes.update(&self.root, may_be_rejected || depends_on_state(request));
+        response
     }
 
     fn random_key(&mut self) -> String {
@@ -174,7 +195,7 @@ impl RandomHistory {
         let user = self.maybe_unprivileged_user();
         let is_flat = user.is_some() || self.alarm.is_some();
         let request = self.random_txn(0, is_flat);
-        let _ = user.as_ref().unwrap_or(&self.root).send("kv/txn", &request);
+        self.send_write(user, "kv/txn", &request);
     }
 
     /// Generates a transaction. If `is_flat`, it has no nested transactions, reads or leases.
