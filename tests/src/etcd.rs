@@ -1,50 +1,18 @@
 //! Real etcd clusters that run on free ports and are queried with the matching `etcdctl`.
 
 use std::io::{Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tempfile::TempDir;
-use tokio::net::TcpSocket;
 
 use crate::certs::Certs;
+pub use crate::ports::free_port;
 use crate::process::{BackgroundProcess, CommandOutput, command, run_to_exit};
 use crate::versions::EtcdVersion;
-
-/// Returns an unused TCP port below the ephemeral range that outgoing connections use.
-///
-/// # Panics
-/// Panics if no port is free.
-#[must_use]
-pub fn free_port() -> u16 {
-    static NEXT_OFFSET: AtomicU16 = AtomicU16::new(0);
-
-    // Test binaries run in parallel, so each process starts at a different port.
-    let start = u64::from(std::process::id()) * 7919 % 20_000;
-    for _ in 0..20_000 {
-        let offset = u64::from(NEXT_OFFSET.fetch_add(1, Ordering::Relaxed));
-        let port = u16::try_from(10_000 + (start + offset) % 20_000).expect("below 30000");
-        if can_bind(port) {
-            return port;
-        }
-    }
-    panic!("no free port");
-}
-
-/// Returns `true` if the port can be bound.
-///
-/// The socket must not listen. If another thread forks at this instant, the child holds a copy of
-/// the socket until it calls `exec`. A listening copy would keep the real server from binding the
-/// port, and would accept a test's first connection only to reset it.
-fn can_bind(port: u16) -> bool {
-    let socket = TcpSocket::new_v4().expect("a socket");
-    socket.set_reuseaddr(true).expect("SO_REUSEADDR");
-    socket.bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port))).is_ok()
-}
 
 /// Optional settings for a test cluster.
 #[derive(Debug, Clone, Default)]

@@ -18,6 +18,7 @@ pub mod namespaces;
 pub mod network;
 pub mod node;
 pub mod oracle;
+mod ports;
 pub mod process;
 pub mod proxy;
 pub mod quirks;

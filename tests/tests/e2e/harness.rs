@@ -1,14 +1,12 @@
-//! Tests for the harness itself: its workload, oracle, clusters, proxy and port allocation.
+//! Tests for the harness itself: its workload, oracle, clusters and proxy.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use etcdr_tests::certs::Certs;
-use etcdr_tests::etcd::{Cluster, ClusterSettings, free_port};
+use etcdr_tests::etcd::{Cluster, ClusterSettings};
 use etcdr_tests::oracle::{ClusterContents, keys_at};
-use etcdr_tests::process::command;
 use etcdr_tests::proxy::{Fault, Proxy};
 use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::test_each_version;
@@ -95,25 +93,4 @@ fn proxy_cuts_the_connection_at_the_exact_byte_limit() {
     let mut received = Vec::new();
     TcpStream::connect(&faultless.address).unwrap().read_to_end(&mut received).unwrap();
     assert_eq!(received.len(), 100_000);
-}
-
-#[test]
-fn a_free_port_accepts_no_connection_while_other_threads_start_processes() {
-    let done = AtomicBool::new(false);
-    let accepted = thread::scope(|scope| {
-        for _ in 0..3 {
-            scope.spawn(|| {
-                while !done.load(Ordering::Relaxed) {
-                    command("true").status().unwrap();
-                }
-            });
-        }
-
-        let ports = (0..10_000).map(|_| free_port());
-        let accepted =
-            ports.filter(|port| TcpStream::connect(("127.0.0.1", *port)).is_ok()).count();
-        done.store(true, Ordering::Relaxed);
-        accepted
-    });
-    assert_eq!(accepted, 0);
 }
