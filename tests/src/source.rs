@@ -1,6 +1,7 @@
 //! Snapshot files written by real etcd, which are created once per run and shared between tests.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -52,18 +53,24 @@ impl SourceSnapshot {
     }
 }
 
-fn create_snapshot(version: &EtcdVersion) -> SourceSnapshot {
-    // The snapshot is shared by the whole process and never dropped, so it cannot use a temporary
-    // directory. Each test binary has a directory under `.cache/tests` that the next run replaces.
-    let current_exe = std::env::current_exe().expect("the path of this test");
-    let name = current_exe.file_name().and_then(|name| name.to_str()).unwrap_or("test");
-    // Strip Cargo's hash, so that a rebuilt test binary reuses the same directory.
-    let name = name.rsplit_once('-').map_or(name, |(name, _)| name);
+/// Returns a directory under `.cache/tests` that no other running process uses.
+///
+/// The snapshots are never dropped, so they cannot use a temporary directory. A later run takes
+/// over the directory instead.
+fn process_dir() -> &'static Path {
+    static LOCKED: OnceLock<(PathBuf, File)> = OnceLock::new();
 
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../.cache/tests")
-        .join(name)
-        .join(version.text());
+    let try_lock = |number: u16| {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../.cache/tests/{number}"));
+        std::fs::create_dir_all(&dir).expect("a directory");
+        let lock = File::open(&dir).expect("a directory");
+        lock.try_lock().is_ok().then_some((dir, lock))
+    };
+    &LOCKED.get_or_init(|| (0..1000).find_map(try_lock).expect("an unlocked directory")).0
+}
+
+fn create_snapshot(version: &EtcdVersion) -> SourceSnapshot {
+    let dir = process_dir().join(version.text());
     drop(std::fs::remove_dir_all(&dir));
     std::fs::create_dir_all(&dir).expect("a directory");
 
