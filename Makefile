@@ -57,7 +57,7 @@ bench:
 
 lint:
 	cargo fmt --all --check
-	cargo clippy --workspace --all-targets --locked -- -D warnings
+	cargo clippy --workspace --all-targets --features etcdr-tests/bench --locked -- -D warnings
 	cargo clippy --workspace --no-default-features --features etcdr-tests/shared-build --locked \
 		-- -D warnings
 	scripts/check-api
