@@ -14,6 +14,7 @@ pub mod file_faults;
 pub mod fleet;
 pub mod gateway;
 pub mod grpc;
+pub mod kills;
 pub mod namespaces;
 pub mod network;
 pub mod node;

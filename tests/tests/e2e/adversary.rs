@@ -13,7 +13,7 @@ mod scenario;
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -42,31 +42,45 @@ struct AttackResult {
 #[ignore = "extended: exhaustive loop"]
 fn bucket_tampering_is_refused_noticed_or_harmless() {
     let scenario = Scenario::new();
+    let attacks: Vec<_> = all_attacks().collect();
     for (name, profile) in TABLES {
-        let start = std::time::Instant::now();
-        let baselines: Vec<Baseline> = {
-            let host = scenario.create_host(profile);
-            TestedCommand::ALL.iter().map(|command| command.record_baseline(&host)).collect()
-        };
-        let results = run_all_attacks(&scenario, profile, &baselines);
-        eprintln!("{name}: {} attacks, {:?}", results.len(), start.elapsed());
-
+        let results = run_attacks(&scenario, profile, &attacks);
         assert_matches_table(name, &render_table(&results));
-        if profile.has_keys {
-            results.iter().for_each(|result| assert_not_fooled(profile, result));
-        }
+        results.iter().for_each(|result| assert_not_fooled(profile, result));
     }
 }
 
-fn run_all_attacks(
+/// Runs a diagonal of each table, which has nearly every target and every action.
+#[test]
+#[ignore = "extended: slow"]
+fn sample_of_bucket_tampering_matches_the_tables() {
+    let scenario = Scenario::new();
+    for (offset, (name, profile)) in TABLES.into_iter().enumerate() {
+        let diagonal = all_attacks().skip(3 * offset).step_by(Action::ALL.len() + 1);
+        let results = run_attacks(&scenario, profile, &diagonal.collect::<Vec<_>>());
+        assert!(results.len() > Target::ALL.len() / 2, "{name}: too few attacks apply");
+
+        let table = std::fs::read_to_string(table_path(name)).unwrap();
+        for row in render_table(&results).lines() {
+            assert!(table.lines().any(|expected| expected == row), "{name} lacks the row\n{row}");
+        }
+        results.iter().for_each(|result| assert_not_fooled(profile, result));
+    }
+}
+
+fn all_attacks() -> impl Iterator<Item = (Target, Action)> {
+    Target::ALL.into_iter().flat_map(|target| Action::ALL.map(|action| (target, action)))
+}
+
+fn run_attacks(
     scenario: &Scenario,
     profile: HostProfile,
-    baselines: &[Baseline],
+    attacks: &[(Target, Action)],
 ) -> Vec<AttackResult> {
-    let attacks: Vec<_> = Target::ALL
-        .into_iter()
-        .flat_map(|target| Action::ALL.map(|action| (target, action)))
-        .collect();
+    let host = scenario.create_host(profile);
+    let baselines = &TestedCommand::ALL.map(|command| command.record_baseline(&host));
+    drop(host);
+
     let next_index = AtomicUsize::new(0);
     let results = Mutex::new(Vec::new());
 
@@ -127,7 +141,10 @@ fn assert_not_fooled(profile: HostProfile, result: &AttackResult) {
     // Only a host that has seen a hold can detect its deletion.
     let is_undetectable =
         !profile.has_local_state && (*target, *action) == (Target::Hold, Action::Delete);
-    assert!(is_undetectable || !outcomes.contains(&Outcome::Fooled), "{attack}");
+    assert!(
+        !profile.has_keys || is_undetectable || !outcomes.contains(&Outcome::Fooled),
+        "{attack}"
+    );
 }
 
 fn render_table(results: &[AttackResult]) -> String {
@@ -147,11 +164,14 @@ fn render_table(results: &[AttackResult]) -> String {
     text
 }
 
+fn table_path(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/e2e/adversary/{name}.txt"))
+}
+
 /// Compares `actual` with the committed table `name`, or overwrites the table if `ETCDR_BLESS` is
 /// set.
 fn assert_matches_table(name: &str, actual: &str) {
-    let file =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/e2e/adversary/{name}.txt"));
+    let file = table_path(name);
     if std::env::var_os("ETCDR_BLESS").is_some() {
         return std::fs::write(file, actual).unwrap();
     }

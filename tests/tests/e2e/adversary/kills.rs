@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use etcdr_tests::backup::{BackupFixture, files_under};
 use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::Cluster;
+use etcdr_tests::kills::RandomKiller;
 use etcdr_tests::process::{CommandOutput, command, run_to_exit};
 use etcdr_tests::wording::wording;
 use etcdr_tests::workload::{Rng, write_bulk};
@@ -106,32 +106,28 @@ impl KillFixture {
         command.args.iter().map(expand).collect()
     }
 
-    /// Runs `command`, kills it after a random delay below `max_delay`, and checks the result.
-    /// Returns `true` if the command was still running when it was killed.
+    /// Runs `command`, kills it, and checks the result. `fill` is a file and the seed with which it
+    /// fills the disk first.
     fn kill_and_check(
         &self,
         command: &WritingCommand,
-        rng: &mut Rng,
-        max_delay: Duration,
-        filler: Option<&Path>,
-    ) -> bool {
+        killer: &mut RandomKiller,
+        fill: Option<(&Path, u64)>,
+    ) {
         drop(fs::remove_dir_all(&self.output_dir));
         fs::create_dir_all(&self.output_dir).unwrap();
         self.ensure_snapshots();
         let before = self.ids();
         let args = self.expand_args(command);
         let args: Vec<_> = args.iter().map(String::as_str).collect();
-        if let Some(filler) = filler {
-            fill_disk(filler, rng);
+        if let Some((filler, seed)) = fill {
+            fill_disk(filler, &mut Rng(seed));
         }
 
         let mut running = self.backup.spawn(&args);
-        let micros = u64::try_from(max_delay.as_micros()).unwrap();
-        std::thread::sleep(Duration::from_micros(rng.next_u64() % micros));
-        let was_running = running.is_running();
-        running.kill();
+        killer.kill(&mut running);
         let context = format!("{}: {}", command.name, running.log());
-        filler.iter().for_each(|filler| drop(fs::remove_file(filler)));
+        fill.iter().for_each(|(filler, _)| drop(fs::remove_file(filler)));
 
         let after = self.ids();
         let lost = before.difference(&after).count();
@@ -145,7 +141,6 @@ impl KillFixture {
         let rerun = self.backup.run(&args);
         let is_complete = matches!(rerun.code, 0 | 3) || self.was_completed(command, &rerun);
         assert!(is_complete, "{context}\nagain: {rerun:?}");
-        was_running
     }
 
     fn ids(&self) -> BTreeSet<String> {
@@ -190,33 +185,33 @@ fn fill_disk(filler: &Path, rng: &mut Rng) {
         .unwrap();
 }
 
-/// Runs `count` kill rounds that cycle through all commands, and then audits the repository.
+/// Kills `count` running commands, cycling through all of them, and then audits the repository.
 fn run_kill_rounds(disk: Option<&Path>, count: usize, seed: u64) {
     let fixture = KillFixture::new(disk);
     let filler = disk.map(|disk| disk.join("filler"));
     let mut rng = Rng(seed);
 
     // Time each command once, so that the kills can be spread over its duration.
-    let mut durations = Vec::new();
-    for command in &COMMANDS {
+    let mut killers = COMMANDS.each_ref().map(|command| {
         drop(fs::remove_dir_all(&fixture.output_dir));
         fs::create_dir_all(&fixture.output_dir).unwrap();
         fixture.ensure_snapshots();
         let args = fixture.expand_args(command);
-        let start = Instant::now();
-        let output = fixture.backup.run(&args.iter().map(String::as_str).collect::<Vec<_>>());
-        assert!(matches!(output.code, 0 | 3), "{output:?}");
-        durations.push(start.elapsed());
+        RandomKiller::timed(rng.next_u64(), || {
+            let output = fixture.backup.run(&args.iter().map(String::as_str).collect::<Vec<_>>());
+            assert!(matches!(output.code, 0 | 3), "{output:?}");
+        })
+    });
+
+    for index in (0..COMMANDS.len()).cycle().take(count) {
+        let killer = &mut killers[index];
+        let earlier_kills = killer.kills();
+        while killer.kills() == earlier_kills {
+            let fill = filler.as_deref().map(|filler| (filler, rng.next_u64()));
+            fixture.kill_and_check(&COMMANDS[index], killer, fill);
+        }
     }
 
-    let mut killed = 0;
-    for (command, duration) in COMMANDS.iter().zip(durations).cycle().take(count) {
-        killed +=
-            usize::from(fixture.kill_and_check(command, &mut rng, duration, filler.as_deref()));
-    }
-
-    eprintln!("{killed} of {count} commands were killed at work");
-    assert!(killed > count / 4, "{killed} of {count}: the others were over before");
     let audit = fixture.backup.run(&["audit", "--level", "content"]);
     assert!(matches!(audit.code, 0 | 3), "{audit:?}");
     drop(fixture.cluster);

@@ -8,9 +8,11 @@ use std::time::{Duration, Instant};
 
 use etcdr_tests::backup::{BackupFixture, files_under};
 use etcdr_tests::etcd::Cluster;
+use etcdr_tests::kills::RandomKiller;
+use etcdr_tests::process::PROCESS_TIMEOUT;
+use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
-use etcdr_tests::workload::{Rng, write_bulk};
-use etcdr_tests::{rounds, versions};
+use etcdr_tests::workload::write_bulk;
 
 use crate::{assert_nothing_restored, boot_restored, one_member_layout, restore};
 
@@ -22,42 +24,43 @@ fn start_large_cluster(backup: &mut BackupFixture) -> Cluster {
     cluster
 }
 
-fn measure(work: impl FnOnce()) -> Duration {
-    let start = Instant::now();
-    work();
-    start.elapsed()
+/// Declares two tests for a function that takes the number of kills: `short` in the extended tier,
+/// and `long` for `make test-long`.
+macro_rules! test_kills {
+    ($name:ident) => {
+        mod $name {
+            #[test]
+            #[ignore = "extended: randomized loop"]
+            fn short() {
+                super::$name(2);
+            }
+
+            #[test]
+            #[ignore = "extended: randomized loop"]
+            fn long() {
+                super::$name(etcdr_tests::rounds(12));
+            }
+        }
+    };
 }
 
-fn sleep_randomly(rng: &mut Rng, max: Duration) {
-    let micros = u64::try_from(max.as_micros()).unwrap();
-    std::thread::sleep(Duration::from_micros(rng.next_u64() % micros));
-}
-
-#[test]
-#[ignore = "extended: randomized loop"]
-fn killed_save_leaves_only_complete_snapshots() {
+fn killed_save_leaves_only_complete_snapshots(count: usize) {
     let mut backup = BackupFixture::new();
     let cluster = start_large_cluster(&mut backup);
-    let full_duration = measure(|| drop(backup.save()));
 
-    let mut rng = Rng(22);
-    let mut kill_count = 0;
-    let count = rounds(12);
-    for _ in 0..count {
-        let mut running = backup.spawn(&["snapshot", "save"]);
-        sleep_randomly(&mut rng, full_duration);
-        kill_count += usize::from(running.is_running());
-        running.kill();
+    let mut killer = RandomKiller::timed(22, || drop(backup.save()));
+    while killer.kills() < count {
+        killer.kill(&mut backup.spawn(&["snapshot", "save"]));
         for id in backup.snapshot_ids() {
             backup.run(&["verify", &id, "--level", "object"]).assert_ok();
         }
     }
-    assert!(kill_count > 0, "every save was over before it could be killed");
 
     let id = backup.save();
     backup.run(&["verify", &id, "--level", "structure"]).assert_ok();
     drop(cluster);
 }
+test_kills!(killed_save_leaves_only_complete_snapshots);
 
 #[test]
 fn interrupted_save_cleans_up_and_reports_the_interruption() {
@@ -83,23 +86,19 @@ fn interrupted_save_cleans_up_and_reports_the_interruption() {
     }
 }
 
-#[test]
-#[ignore = "extended: slow"]
-fn killed_restore_leaves_no_target_or_a_complete_one() {
-    check_killed_restore(&[]);
+fn killed_restore_leaves_no_target_or_a_complete_one(count: usize) {
+    check_killed_restore(&[], count);
 }
+test_kills!(killed_restore_leaves_no_target_or_a_complete_one);
 
-#[test]
-#[ignore = "extended: slow"]
-fn killed_rebuild_leaves_no_partial_target_and_no_copy_of_the_source() {
-    check_killed_restore(&["--rebuild"]);
+fn killed_rebuild_leaves_no_partial_target_and_no_copy_of_the_source(count: usize) {
+    check_killed_restore(&["--rebuild"], count);
 }
+test_kills!(killed_rebuild_leaves_no_partial_target_and_no_copy_of_the_source);
 
 /// If the target already exists, a killed restore always leaves a directory at that path: either
 /// the old one or the new one.
-#[test]
-#[ignore = "extended: randomized loop"]
-fn killed_replacement_leaves_the_old_directory_or_the_new_one() {
+fn killed_replacement_leaves_the_old_directory_or_the_new_one(count: usize) {
     let mut backup = BackupFixture::new();
     let cluster = start_large_cluster(&mut backup);
     backup.save();
@@ -120,35 +119,29 @@ fn killed_replacement_leaves_the_old_directory_or_the_new_one() {
         std::fs::write(target.join("precious"), "old").unwrap();
     };
     reset_target();
-    let full_duration = measure(|| drop(backup.run(&args)));
 
-    let mut rng = Rng(24);
-    let mut kill_count = 0;
-    let mut replaced = 0;
-    for round in 0..rounds(12) {
+    let mut killer = RandomKiller::timed(24, || drop(backup.run(&args)));
+    let mut waits_for_rename = false;
+    while waits_for_rename || killer.kills() < count.div_ceil(2) {
         reset_target();
         let mut running = backup.spawn(&args);
-        if round % 2 == 0 {
-            sleep_randomly(&mut rng, full_duration);
-        } else {
-            // Waits for the first rename, to kill the process as close to the renames as possible.
+        if waits_for_rename {
+            // Kills the process as close to the renames as possible.
             let is_moved_aside = |name: &String| name.contains("etcdr-moved");
             let started = Instant::now();
-            while !files_under(parent).iter().any(is_moved_aside)
-                && started.elapsed() < full_duration * 3
-            {
-                std::hint::spin_loop();
+            while running.is_running() && !files_under(parent).iter().any(is_moved_aside) {
+                assert!(started.elapsed() < PROCESS_TIMEOUT, "{}", running.log());
             }
+            running.kill();
+        } else {
+            killer.kill(&mut running);
         }
-        kill_count += usize::from(running.is_running());
-        running.kill();
+        waits_for_rename = !waits_for_rename;
 
         let files_after_kill = files_under(parent);
         if is_old_dir(target) {
             let output = backup.run(&args);
             assert!(matches!(output.code, 0 | 3), "{output:?}");
-        } else {
-            replaced += 1;
         }
         assert_complete_data_dir(&backup, target);
 
@@ -157,15 +150,12 @@ fn killed_replacement_leaves_the_old_directory_or_the_new_one() {
             files_after_retry.iter().filter(|name| name.ends_with("/precious")).count();
         assert_eq!(old_copies, 1, "{files_after_kill:?}, then {files_after_retry:?}");
     }
-    assert!(
-        kill_count > 0,
-        "every restore was over before it could be killed ({replaced} replaced)"
-    );
 }
+test_kills!(killed_replacement_leaves_the_old_directory_or_the_new_one);
 
-/// Kills a restore with `extra_args` at random times, and checks the target after each kill.
+/// Kills a restore with `extra_args` at `count` random times, and checks the target after each kill.
 #[track_caller]
-fn check_killed_restore(extra_args: &[&str]) {
+fn check_killed_restore(extra_args: &[&str], count: usize) {
     let mut backup = BackupFixture::new();
     let cluster = start_large_cluster(&mut backup);
     backup.save();
@@ -179,20 +169,13 @@ fn check_killed_restore(extra_args: &[&str]) {
     let initial_cluster = etcdr_tests::etcd::initial_cluster(&members);
     let args = ["restore", "latest", "--all-members", &dir, "--initial-cluster", &initial_cluster];
     let args = [&args[..], &["--bump-revision", "0"], extra_args].concat();
-    let full_duration = measure(|| drop(backup.run(&args)));
 
-    let mut rng = Rng(23);
-    let mut kill_count = 0;
-    let mut complete = 0;
-    for _ in 0..rounds(12) {
+    let mut killer = RandomKiller::timed(23, || drop(backup.run(&args)));
+    while killer.kills() < count {
         drop(std::fs::remove_dir_all(&parent));
-        let mut running = backup.spawn(&args);
-        sleep_randomly(&mut rng, full_duration);
-        kill_count += usize::from(running.is_running());
-        running.kill();
+        killer.kill(&mut backup.spawn(&args));
 
         if target.exists() {
-            complete += 1;
             assert_complete_data_dir(&backup, &target);
         } else {
             // The next run removes the leftovers of the killed run, and succeeds.
@@ -204,10 +187,6 @@ fn check_killed_restore(extra_args: &[&str]) {
             assert_complete_data_dir(&backup, &target);
         }
     }
-    assert!(
-        kill_count > 0,
-        "every restore was over before it could be killed ({complete} complete)"
-    );
 
     let restored = boot_restored(versions::newest(), members);
     assert_eq!(restored.hash_kv(restored.revision()), [live_hash]);
