@@ -71,7 +71,10 @@ impl Agent {
     /// Panics if the file cannot be written.
     pub fn write_config(&self) {
         let text = serde_json::to_vec_pretty(&self.config).expect("JSON, and so YAML");
-        std::fs::write(&self.config_path, text).expect("a configuration file");
+        // A running agent rereads the file periodically, and must not find it truncated.
+        let staged_path = self.config_path.with_extension("staged");
+        std::fs::write(&staged_path, text).expect("a configuration file");
+        std::fs::rename(staged_path, &self.config_path).expect("a configuration file");
     }
 
     /// Returns the path of the configuration file.
@@ -189,6 +192,48 @@ impl Agent {
             || self.log(),
         );
     }
+
+    /// Waits until the agent responds to HTTP requests. From then on, SIGHUP reloads the agent's
+    /// configuration and SIGTERM starts its grace period. The startup message precedes all three.
+    ///
+    /// # Panics
+    /// Panics if the agent does not respond in time.
+    #[track_caller]
+    pub fn wait_until_listening(&self) {
+        let is_listening = || self.http_get("/livez").0 != 0;
+        wait_until(&format!("{} listens", self.name), is_listening, || self.log());
+    }
+
+    /// Waits until the agent's status satisfies `condition`, and returns that status.
+    ///
+    /// The agent logs an event first, then counts it in the metrics, and updates the status last.
+    /// The log and the counters therefore include every event that the status shows.
+    ///
+    /// # Panics
+    /// Panics if the status does not satisfy the condition in time.
+    #[track_caller]
+    pub fn wait_for_status(&self, description: &str, condition: impl Fn(&Value) -> bool) -> Value {
+        self.wait_until_listening();
+        let mut status = Value::Null;
+        let is_satisfied = || {
+            status = self.status();
+            condition(&status)
+        };
+        wait_until(description, is_satisfied, || format!("{}\n{}", self.status(), self.log()));
+        status
+    }
+
+    /// Waits until the agent's status has a warning with this code.
+    ///
+    /// # Panics
+    /// Panics if the warning does not appear in time.
+    #[track_caller]
+    pub fn wait_for_warning(&self, code: &str) {
+        self.wait_for_status(code, |status| {
+            let mut warnings = status["warnings"].as_array().into_iter().flatten();
+            warnings.any(|warning| warning["code"] == code)
+        });
+    }
 }
 
 /// Polls `condition` until it returns `true`.
@@ -227,6 +272,17 @@ pub fn agent_per_member(fixture: &BackupFixture, cluster: &Cluster, cron: &str) 
     endpoints
         .map(|(index, endpoint)| Agent::new(fixture, &format!("a{index}"), endpoint, cron))
         .collect()
+}
+
+/// Counts the runs that a local repository records as done, for the schedules whose names start
+/// with `schedule`. An agent records a run only after it has stored and logged the snapshot.
+#[must_use]
+pub fn finished_runs(fixture: &BackupFixture, schedule: &str) -> usize {
+    let directory = format!("/claims/{schedule}");
+    let is_lock_record = |key: &String| key.contains(&directory) && key.ends_with(".json");
+    let keys = fixture.object_keys().into_iter().filter(is_lock_record);
+    let records = keys.filter_map(|key| std::fs::read_to_string(fixture.object_path(&key)).ok());
+    records.filter(|record| record.contains("\"done\"")).count()
 }
 
 /// Returns the IDs of scheduled snapshots, grouped by the time of their scheduled run (tick).

@@ -32,7 +32,7 @@ fn agent_detects_that_storage_ignores_conditional_writes() {
     agent.start(&backup);
     agent.wait_for_log(wording("log.conditional-writes-lost"));
     wait_until("the metric says so", || has_metric_value(&agent, 0), || agent.log());
-    assert!(has_warning(&agent), "{}", agent.status());
+    agent.wait_for_warning("store.unconditional");
     assert!(agent.http_get("/").1.contains(wording("status.conditional-writes-lost")));
     let count_before = backup.snapshot_ids().len();
     wait_until("it goes on", || backup.snapshot_ids().len() > count_before, || agent.log());

@@ -236,7 +236,7 @@ fn reload_applies_a_valid_config_and_rejects_an_invalid_one() {
     agent.config["schedules"][0]["on_start"] = "wait".into();
     agent.write_config();
     agent.start(&backup);
-    agent.wait_for_log(wording("log.starting"));
+    agent.wait_until_listening();
 
     std::fs::write(agent.config_file(), "schedules: [{crom: x}]").unwrap();
     agent.process().signal("HUP");

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::{Agent, wait_until};
+use etcdr_tests::fleet::{Agent, finished_runs, wait_until};
 use etcdr_tests::versions::newest;
 use etcdr_tests::wording::wording;
 use serde_json::{Value, json};
@@ -40,14 +40,6 @@ fn snapshots_with_host_files(backup: &BackupFixture, host: &str) -> Vec<String> 
     ids
 }
 
-/// Returns `true` if the scheduled run has finished. A snapshot taken for host files can also
-/// satisfy an overdue run, so only the run's lock shows this.
-fn is_scheduled_run_done(backup: &BackupFixture) -> bool {
-    let lock_keys = backup.object_keys().into_iter().filter(|key| key.contains("/claims/often"));
-    let mut texts = lock_keys.filter_map(|key| fs::read_to_string(backup.object_path(&key)).ok());
-    texts.any(|text| text.contains("\"done\""))
-}
-
 /// Exports the host files of snapshot `id` and returns the contents of the file of `host`.
 fn export_host_file(backup: &BackupFixture, id: &str, host: &str) -> String {
     let export_dir = backup.path(&format!("export-{id}"));
@@ -67,7 +59,8 @@ fn every_host_is_saved_after_start_after_a_change_and_after_a_prune() {
     let describe_counts = || format!("{:?}", counts());
 
     wait_until("every host is saved", || !counts().contains(&0), describe_counts);
-    wait_until("the tick is done", || is_scheduled_run_done(&backup), describe_counts);
+    // A snapshot taken for host files can also satisfy an overdue run, so only the lock shows this.
+    wait_until("the tick is done", || finished_runs(&backup, "often") > 0, describe_counts);
     sleep(QUIET_TIME);
     let initial_counts = counts();
     assert!(

@@ -23,7 +23,7 @@ fn inconsistent_member_is_reported_in_log_manifest_metrics_and_status() {
     let mut agent = Agent::new(&backup, "beside", &cluster.endpoints[2], "@yearly");
     agent.start(&backup);
     wait_until("a snapshot", || backup.snapshot_ids().len() > count_before, || agent.log());
-    agent.wait_for_log(wording("log.hash-mismatch"));
+    agent.wait_for_warning("members.dissent");
     let log = agent.log();
     let line = log.lines().find(|line| line.contains(wording("log.hash-mismatch"))).unwrap();
     assert!(line.contains(&inconsistent_id) && line.contains("ERROR"), "{line}");

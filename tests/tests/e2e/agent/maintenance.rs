@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use etcdr_node::{Client, ConnectOptions};
 use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::{Agent, wait_until};
+use etcdr_tests::fleet::{Agent, finished_runs, wait_until};
 use etcdr_tests::process::BackgroundProcess;
 use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{self, EtcdVersion};
@@ -45,14 +45,11 @@ fn one_snapshot_satisfies_all_overdue_schedules() {
     agent.write_config();
     agent.start(&backup);
 
-    let finished_runs = || {
-        let lock_keys =
-            backup.object_keys().into_iter().filter(|key| key.contains("/claims/overdue"));
-        let texts =
-            lock_keys.filter_map(|key| std::fs::read_to_string(backup.object_path(&key)).ok());
-        texts.filter(|text| text.contains("\"done\"")).count()
-    };
-    wait_until("every schedule has its tick", || finished_runs() == 3, || agent.log());
+    wait_until(
+        "every schedule has its tick",
+        || finished_runs(&backup, "overdue") == 3,
+        || agent.log(),
+    );
     assert_eq!(backup.snapshot_ids().len(), 1, "{}", agent.log());
 }
 
@@ -122,8 +119,6 @@ fn admin_socket_serves_status_save_pause_and_defragment() {
     agent.config["retention"] = json!({"keep_last": 1});
     agent.write_config();
     agent.start(&backup);
-    agent.wait_for_log(wording("log.starting"));
-
     let socket = agent.config["agent"]["admin"]["listen"].as_str().unwrap().to_owned();
     let run_on_agent = |args: &[&str]| backup.run(&[args, &["--agent", &socket]].concat());
     wait_until("it answers", || run_on_agent(&["status"]).code != 1, || agent.log());
@@ -279,6 +274,9 @@ fn member_is_not_defragmented_while_it_streams_a_snapshot(version: &EtcdVersion)
 
     drop(stream);
     drop(runtime);
+    let has_stream_ended =
+        || cluster.metric(0, "grpc_server_handled_total", &["\"Snapshot\""]) > 0.0;
+    wait_until("etcd ends the stream", has_stream_ended, || cluster.log());
     let output = defragment(&backup, &agent, 0);
     assert!(output.contains(wording("defragment.sizes")), "{} {output}", version.text());
 }
@@ -340,8 +338,9 @@ fn rejected_reload_sets_a_metric_that_has_an_alert_rule() {
     std::fs::write(agent.config_file(), "nonsense: true").unwrap();
     agent.process().signal("HUP");
     agent.wait_for_log(wording("log.config-rejected"));
-    let status = agent.status();
-    assert!(!status["refused_config"].as_array().unwrap().is_empty(), "{status}");
+    agent.wait_for_status("the rejection is reported", |status| {
+        status["refused_config"].as_array().is_some_and(|problems| !problems.is_empty())
+    });
 
     let metrics = agent.http_get("/metrics").1;
     let alerts = std::fs::read_to_string(

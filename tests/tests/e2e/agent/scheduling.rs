@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::{Agent, agent_per_member, snapshots_by_tick, wait_until};
+use etcdr_tests::fleet::{Agent, agent_per_member, finished_runs, snapshots_by_tick, wait_until};
 use etcdr_tests::proxy::{Fault, Proxy};
 use etcdr_tests::wording::wording;
 use etcdr_tests::workload::{Rng, write_bulk};
@@ -194,7 +194,7 @@ fn agent_that_connects_late_does_not_repeat_a_finished_run() {
 
     let mut early = Agent::new(&backup, "early", cluster.endpoint(), "@yearly");
     early.start(&backup);
-    early.wait_for_log(wording("log.snapshot-saved"));
+    wait_until("the run is done", || finished_runs(&backup, "often") > 0, || early.log());
 
     proxy.heal();
     late.wait_for_log(wording("log.schedule-run-by-other-agent"));
@@ -263,7 +263,7 @@ fn final_snapshot_is_taken_on_sigterm_if_configured() {
     agent.config["schedules"][0]["on_shutdown"] = true.into();
     agent.write_config();
     agent.start(&backup);
-    agent.wait_for_log(wording("log.starting"));
+    agent.wait_until_listening();
 
     std::thread::sleep(Duration::from_secs(1));
     assert_eq!(backup.snapshot_ids().len(), 0);
@@ -290,8 +290,7 @@ mod timing {
         agent.config["agent"]["grace"] = "7s".into();
         agent.write_config();
         agent.start(&backup);
-        agent.wait_for_log(wording("log.snapshot-started"));
-        std::thread::sleep(Duration::from_secs(1));
+        wait_until("the stream flows", || proxy.bytes_transferred() > 1 << 20, || agent.log());
 
         agent.process().signal("TERM");
         let start = std::time::Instant::now();

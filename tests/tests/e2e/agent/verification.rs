@@ -39,7 +39,10 @@ fn start_verifying_agent(
         || has_outcome("ok") || has_outcome("damaged") || has_outcome("unchecked");
     wait_until("it is verified", has_any_outcome, || agent.log());
 
-    let status = agent.status();
+    let status = agent.wait_for_status("the status has the outcome", |status| {
+        !status["last_verify"].is_null()
+            || warning_codes(status).iter().any(|code| code.starts_with("verify."))
+    });
     assert_matches_schema(&status);
     (cluster, agent, status)
 }

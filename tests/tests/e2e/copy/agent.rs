@@ -219,7 +219,7 @@ fn snapshots_go_to_the_replica_during_a_primary_outage_and_are_copied_back() {
         agent.write_config();
         agent.start(&fixture.backup);
     }
-
+    agents.iter().for_each(Agent::wait_until_listening);
     let log = || agents[0].log();
     let file = agents[0].config_file().display().to_string();
     let run = |args: &[&str]| fixture.backup.run(&[args, &["--config", &file]].concat());
@@ -243,11 +243,7 @@ fn snapshots_go_to_the_replica_during_a_primary_outage_and_are_copied_back() {
     // outage.
     let mut late_agent = fixture.agent("c", "@daily", json!({}));
     late_agent.start(&fixture.backup);
-    wait_until(
-        "it serves its status",
-        || late_agent.http_get("/status.json").0 == 200,
-        || late_agent.log(),
-    );
+    late_agent.wait_until_listening();
     for agent in agents.iter().chain([&late_agent]) {
         let is_counted = || {
             let newest = agent.status()["newest"].take();
