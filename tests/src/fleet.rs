@@ -65,6 +65,26 @@ impl Agent {
         agent
     }
 
+    /// Like [`Agent::new`], for a test in which no agent takes over a run.
+    ///
+    /// An agent abandons a commit that takes half of the takeover period, and then neither logs nor
+    /// verifies the snapshot. With a short period, a brief stall of the host has that effect.
+    ///
+    /// # Panics
+    /// Panics if the configuration file cannot be written.
+    #[must_use]
+    pub fn without_takeover(
+        fixture: &BackupFixture,
+        name: &str,
+        endpoint: &str,
+        cron: &str,
+    ) -> Self {
+        let mut agent = Self::new(fixture, name, endpoint, cron);
+        agent.config["agent"]["takeover"] = "30s".into();
+        agent.write_config();
+        agent
+    }
+
     /// Writes the configuration to the agent's configuration file.
     ///
     /// # Panics

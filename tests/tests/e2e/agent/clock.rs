@@ -30,7 +30,7 @@ fn clock_skew_raises_one_warning_and_snapshots_continue() {
     cluster.ctl(&["put", "/a", "1"]);
     s3.quirks.clock_lag_seconds.store(2 * SECONDS_PER_HOUR, Ordering::Relaxed);
 
-    let mut agent = Agent::new(&backup, "one", cluster.endpoint(), "@every 2s");
+    let mut agent = Agent::without_takeover(&backup, "one", cluster.endpoint(), "@every 2s");
     agent.start(&backup);
     agent.wait_for_log(wording("log.clock-skew"));
     wait_until("snapshots go on", || backup.snapshot_ids().len() > 1, || agent.log());
@@ -98,7 +98,7 @@ fn clock_jumps_in_either_direction_neither_repeat_nor_skip_runs() {
     let config = etcdr_schemas::config::parse(json!({
         "etcd": {"endpoint": cluster.endpoint()},
         "repository": {"url": backup.repository},
-        "agent": {"takeover": "3s", "grace": "6s"},
+        "agent": {"takeover": "30s", "grace": "6s"},
     }));
     let settings = Settings::new(config.unwrap(), Default::default()).ok().unwrap();
 

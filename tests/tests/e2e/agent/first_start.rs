@@ -13,7 +13,7 @@ use crate::one_member_cluster;
 fn overdue_run_logs_the_snapshot_that_it_reuses() {
     let mut backup = BackupFixture::new();
     let cluster = one_member_cluster(&mut backup);
-    let mut agent = Agent::new(&backup, "first", cluster.endpoint(), "@yearly");
+    let mut agent = Agent::without_takeover(&backup, "first", cluster.endpoint(), "@yearly");
     agent.config["schedules"] =
         json!([{"name": "one", "cron": "@yearly"}, {"name": "two", "cron": "@yearly"}]);
     agent.write_config();

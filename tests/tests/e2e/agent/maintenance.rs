@@ -32,7 +32,7 @@ fn start_cluster(backup: &mut BackupFixture) -> Cluster {
 fn one_snapshot_satisfies_all_overdue_schedules() {
     let mut backup = BackupFixture::new();
     let cluster = start_cluster(&mut backup);
-    let mut agent = Agent::new(&backup, "overdue", cluster.endpoint(), "0 0 1 1 *");
+    let mut agent = Agent::without_takeover(&backup, "overdue", cluster.endpoint(), "0 0 1 1 *");
     let template = agent.config["schedules"][0].clone();
     let overdue_schedules = (0..3).map(|hour| {
         let mut schedule = template.clone();
@@ -114,7 +114,7 @@ fn history_is_compacted_on_its_schedule() {
 fn admin_socket_serves_status_save_pause_and_defragment() {
     let mut backup = BackupFixture::new();
     let cluster = start_cluster(&mut backup);
-    let mut agent = Agent::new(&backup, "asked", cluster.endpoint(), "@yearly");
+    let mut agent = Agent::without_takeover(&backup, "asked", cluster.endpoint(), "@yearly");
     agent.config["schedules"][0]["on_start"] = "wait".into();
     agent.config["retention"] = json!({"keep_last": 1});
     agent.write_config();

@@ -186,13 +186,14 @@ fn agent_that_connects_late_does_not_repeat_a_finished_run() {
 
     let proxy = Proxy::start(cluster.endpoint().trim_start_matches("http://"), Fault::None);
     proxy.cut();
-    let mut late = Agent::new(&backup, "late", &format!("http://{}", proxy.address), "@yearly");
+    let mut late =
+        Agent::without_takeover(&backup, "late", &format!("http://{}", proxy.address), "@yearly");
     late.config["capture"]["retries"] = 100.into();
     late.write_config();
     late.start(&backup);
     late.wait_for_log(wording("log.snapshot-failed"));
 
-    let mut early = Agent::new(&backup, "early", cluster.endpoint(), "@yearly");
+    let mut early = Agent::without_takeover(&backup, "early", cluster.endpoint(), "@yearly");
     early.start(&backup);
     wait_until("the run is done", || finished_runs(&backup, "often") > 0, || early.log());
 
@@ -258,9 +259,10 @@ fn final_snapshot_is_taken_on_sigterm_if_configured() {
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
     backup.use_cluster(&cluster);
-    let mut agent = Agent::new(&backup, "last", cluster.endpoint(), "@yearly");
+    let mut agent = Agent::without_takeover(&backup, "last", cluster.endpoint(), "@yearly");
     agent.config["schedules"][0]["on_start"] = "wait".into();
     agent.config["schedules"][0]["on_shutdown"] = true.into();
+    agent.config["agent"]["grace"] = "60s".into();
     agent.write_config();
     agent.start(&backup);
     agent.wait_until_listening();

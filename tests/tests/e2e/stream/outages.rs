@@ -60,6 +60,7 @@ fn last_changes_are_archived_on_shutdown() {
     // Then with an agent, which continues the same timeline.
     let mut agent = archiving_agent(&backup, "one", cluster.endpoint());
     agent.config["stream"]["interval"] = LONG_INTERVAL.into();
+    agent.config["agent"]["grace"] = "60s".into();
     agent.write_config();
     agent.start(&backup);
     wait_until("it archives", || durable_revision(&agent).is_some(), || agent.log());
