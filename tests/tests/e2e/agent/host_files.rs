@@ -99,20 +99,24 @@ fn constantly_changing_or_unsavable_files_cause_no_flood_of_snapshots() {
     unencrypted.set_env("ETCDR_REPOSITORY", &unencrypted.repository.clone());
     unencrypted.run(&["init", "--no-encryption", "--warnings-ok"]).assert_ok();
     let cluster = Cluster::new(newest(), 1, &changing.dir().join("live"));
+    let start = Instant::now();
     let agents =
         [&changing, &unencrypted].map(|backup| start_agent(backup, "cp1", cluster.endpoint()));
 
-    // Pauses of 2, 4 and 8 s allow three snapshots in this time.
-    let start = Instant::now();
     while start.elapsed() < Duration::from_secs(12) {
         fs::write(changing.path("cp1.key"), format!("{:?}", start.elapsed())).unwrap();
         sleep(Duration::from_millis(50));
     }
 
+    agents[0].wait_for_log(wording("log.snapshot-for-host-files"));
+    wait_until("the tick is done", || finished_runs(&unencrypted, "often") > 0, || agents[1].log());
+
     let extra_snapshots = agents
         .each_ref()
         .map(|agent| agent.log().matches(wording("log.snapshot-for-host-files")).count());
-    assert!((1..=3).contains(&extra_snapshots[0]), "{}", agents[0].log());
+    // Pauses of 2, 4 and 8 s allow three snapshots in 12 s, and more if the test was delayed.
+    let max_snapshots = usize::try_from((start.elapsed().as_secs() + 2).ilog2()).unwrap();
+    assert!(extra_snapshots[0] <= max_snapshots, "{}", agents[0].log());
     assert_eq!(extra_snapshots[1], 0, "{}", agents[1].log());
     assert_eq!(unencrypted.snapshot_ids().len(), 1);
 }

@@ -5,16 +5,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
-use chrono::{DateTime, Utc};
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::fleet::{Agent, snapshots_by_tick, wait_until};
 use etcdr_tests::proxy::{Fault, Proxy};
 use etcdr_tests::s3::{RequestFilter, S3Server};
 use etcdr_tests::versions;
-use etcdr_tests::wording::wording;
+use etcdr_tests::wording::{wording, wording_with};
 use etcdr_tests::workload::write_bulk;
 use hyper::{Method, StatusCode};
+
+use super::storage_outage::{assert_caught_up_once, failed_attempts, now};
 
 fn agent_without_retries(backup: &BackupFixture, cluster: &Cluster, cron: &str) -> Agent {
     let mut agent = Agent::without_takeover(backup, "one", cluster.endpoint(), cron);
@@ -46,8 +47,10 @@ fn temporary_storage_errors_cost_only_the_affected_runs() {
     for code in [403, 429, 500] {
         let count_before = backup.snapshot_ids().len();
         wait_until("a snapshot", || backup.snapshot_ids().len() > count_before, || agent.log());
+        let failures_before = failed_attempts(&agent).len();
         error_status.store(code, Ordering::Relaxed);
-        std::thread::sleep(Duration::from_secs(5));
+        let has_retried = || failed_attempts(&agent).len() >= failures_before + 2;
+        wait_until("two attempts fail", has_retried, || agent.log());
         error_status.store(0, Ordering::Relaxed);
         assert!(agent.process().is_running(), "{}", agent.log());
     }
@@ -124,18 +127,22 @@ fn storage_that_recovers_gets_one_snapshot_for_all_missed_runs() {
     let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    let mut agent = agent_without_retries(&backup, &cluster, "@every 3s");
+    let mut agent = agent_without_retries(&backup, &cluster, "@every 1s");
 
     // Simulate an outage with an address on which no proxy is listening yet.
     let address = format!("127.0.0.1:{}", etcdr_tests::etcd::free_port());
     backup.set_env("AWS_ENDPOINT_URL", &format!("http://{address}"));
     agent.start(&backup);
     agent.wait_for_log(wording("log.repository-unusable"));
-    std::thread::sleep(Duration::from_secs(8));
+    let has_missed_runs = || match failed_attempts(&agent)[..] {
+        [first, .., last] => last >= first + Duration::from_secs(3),
+        _ => false,
+    };
+    wait_until("several runs are missed", has_missed_runs, || agent.log());
     assert!(agent.process().is_running());
 
-    let listener = std::net::TcpListener::bind(&address).unwrap();
     let recovered_at = now();
+    let listener = std::net::TcpListener::bind(&address).unwrap();
     std::thread::spawn({
         let upstream = s3.address.clone();
         move || {
@@ -150,20 +157,8 @@ fn storage_that_recovers_gets_one_snapshot_for_all_missed_runs() {
     });
 
     backup.set_env("AWS_ENDPOINT_URL", &format!("http://{}", s3.address));
-    wait_until("it continues", || backup.snapshot_ids().len() >= 2, || agent.log());
-    let ticks = snapshots_by_tick(&backup);
-    assert!(ticks.values().all(|ids| ids.len() == 1));
-    // Only the last of the missed runs may get a snapshot.
-    let first_tick: DateTime<Utc> = ticks.keys().next().unwrap().parse().unwrap();
-    assert!(
-        first_tick > recovered_at - chrono::Duration::seconds(6),
-        "{ticks:?}, back at {recovered_at}"
-    );
-}
-
-#[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
-fn now() -> DateTime<Utc> {
-    Utc::now()
+    wait_until("it continues", || backup.snapshot_ids().len() >= 3, || agent.log());
+    assert_caught_up_once(&backup, &agent, recovered_at);
 }
 
 #[test]
@@ -203,9 +198,10 @@ fn stalled_upload_times_out_and_commits_no_snapshot() {
     agent.start(&backup);
 
     agent.wait_for_log(wording("log.snapshot-started"));
-    let start = std::time::Instant::now();
     agent.wait_for_log(wording("log.snapshot-failed"));
-    assert!(start.elapsed() < Duration::from_secs(30), "{:?}\n{}", start.elapsed(), agent.log());
+    let log = agent.log();
+    let failure = log.lines().find(|line| line.contains(wording("log.snapshot-failed"))).unwrap();
+    assert!(failure.contains(&wording_with("storage.no-response-within", &[&2])), "{log}");
     assert!(agent.process().is_running());
 
     backup.set_env("AWS_ENDPOINT_URL", &format!("http://{}", s3.address));

@@ -2,7 +2,7 @@
 //!
 //! An outage of any length must cost only the scheduled runs that fall within it. The agent stays
 //! alive, reports why it is not ready, keeps its log and memory use bounded, and takes one snapshot
-//! soon after the outage ends.
+//! with its first attempt after the outage.
 //!
 //! The test stops the S3 server and restarts it at the same address. Set `ETCDR_TEST_OUTAGE=3600`
 //! for an outage of one hour.
@@ -18,13 +18,10 @@ use etcdr_tests::s3::S3Server;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 
-/// The time limit for the first snapshot after the outage. It covers the longest pause between two
-/// attempts of a scheduled run, plus the snapshot itself.
-const MAX_RECOVERY_TIME: Duration = Duration::from_secs(75);
-/// The time in which an agent with the default retry period must detect the outage.
-const MAX_DETECTION_TIME: Duration = Duration::from_secs(45);
-/// The time in which an agent with a short retry period must detect the outage.
-const MAX_FAST_DETECTION_TIME: Duration = Duration::from_secs(15);
+/// The shortest outage that the test simulates.
+const MIN_OUTAGE: Duration = Duration::from_secs(19);
+/// The number of failed attempts after which the pauses between attempts count as long.
+const ATTEMPTS_UNTIL_RARE_RETRIES: usize = 4;
 /// The shortest outage that is tested with the default retry period. A shorter outage could end
 /// while the agent is still retrying.
 const LONG_OUTAGE_THRESHOLD: Duration = Duration::from_secs(120);
@@ -38,38 +35,58 @@ const MAX_MEMORY_GROWTH_BYTES: u64 = 12 << 20;
 /// Returns the duration of the outage, which `ETCDR_TEST_OUTAGE` can set in seconds.
 fn outage_duration() -> Duration {
     let seconds = std::env::var("ETCDR_TEST_OUTAGE").ok().and_then(|text| text.parse().ok());
-    Duration::from_secs(seconds.unwrap_or(30)).max(MAX_FAST_DETECTION_TIME + Duration::from_secs(4))
+    Duration::from_secs(seconds.unwrap_or(30)).max(MIN_OUTAGE)
 }
 
-fn max_detection_time(outage: Duration) -> Duration {
-    if outage < LONG_OUTAGE_THRESHOLD { MAX_FAST_DETECTION_TIME } else { MAX_DETECTION_TIME }
+/// Returns the scheduled time of the run for each attempt that could not reach the repository,
+/// oldest first.
+pub(super) fn failed_attempts(agent: &Agent) -> Vec<DateTime<Utc>> {
+    let log = agent.log();
+    let lines = log.lines().filter(|line| line.contains(wording("log.lock-failed")));
+    lines.filter_map(|line| line.split_once("tick=\"")?.1.split_once('"')?.0.parse().ok()).collect()
 }
 
-/// Asserts that the agent stays alive throughout the outage, soon reports the storage failure on
-/// `/readyz`, and keeps its memory use and log bounded.
+/// Asserts that the agent is alive and reports the storage failure on `/readyz` during `period`.
 #[track_caller]
-fn check_agent_during_outage(agent: &mut Agent, outage: Duration) {
+fn assert_reports_outage(agent: &Agent, period: Duration) {
     let start = Instant::now();
-    let mut early_memory = None;
-    let mut lines_at_halfway = None;
-    while start.elapsed() < outage {
+    loop {
         assert_eq!(agent.http_get("/livez").0, 200, "{}", agent.log());
         let (code, text) = agent.http_get("/readyz");
-        if start.elapsed() > max_detection_time(outage) {
-            assert!(
-                code == 503 && text.contains(wording("ready.storage-failed")),
-                "{text}\n{}",
-                agent.log()
-            );
-            early_memory.get_or_insert_with(|| agent.resident_bytes());
-        }
-        if start.elapsed() > outage / 2 {
-            lines_at_halfway.get_or_insert_with(|| agent.log().lines().count());
+        assert!(
+            code == 503 && text.contains(wording("ready.storage-failed")),
+            "{text}\n{}",
+            agent.log()
+        );
+        if start.elapsed() >= period {
+            return;
         }
         std::thread::sleep(Duration::from_secs(1));
     }
+}
 
-    let early_memory = early_memory.expect("it was long enough");
+/// Asserts that the agent stays alive throughout the outage, reports the storage failure on
+/// `/readyz` from its first failed attempt on, and keeps its memory use and log bounded.
+#[track_caller]
+fn check_agent_during_outage(agent: &mut Agent, outage: Duration) {
+    let start = Instant::now();
+    let has_failed = || {
+        assert_eq!(agent.http_get("/livez").0, 200, "{}", agent.log());
+        !failed_attempts(agent).is_empty()
+    };
+    wait_until("an attempt fails", has_failed, || agent.log());
+    let early_memory = agent.resident_bytes();
+    assert_reports_outage(agent, (outage / 2).saturating_sub(start.elapsed()));
+
+    let are_retries_rare = || {
+        assert_reports_outage(agent, Duration::ZERO);
+        failed_attempts(agent).len() >= ATTEMPTS_UNTIL_RARE_RETRIES
+    };
+    wait_until("the agent backs off", are_retries_rare, || agent.log());
+    let halfway = Instant::now();
+    let lines_at_halfway = agent.log().lines().count();
+    assert_reports_outage(agent, outage / 2);
+
     let late_memory = agent.resident_bytes();
     eprintln!("memory in bytes: {early_memory} early in the outage, {late_memory} at its end");
     assert!(
@@ -77,10 +94,11 @@ fn check_agent_during_outage(agent: &mut Agent, outage: Duration) {
         "{early_memory} bytes have become {late_memory}"
     );
 
-    let lines = agent.log().lines().count() - lines_at_halfway.expect("it was long enough");
-    eprintln!("lines of log: {lines} in the second half of {outage:?}");
-    let max_lines = MAX_BASE_LOG_LINES + MAX_LOG_LINES_PER_MINUTE * outage.as_secs_f64() / 120.0;
-    assert!((lines as f64) < max_lines, "{lines} lines in half of {outage:?}\n{}", agent.log());
+    let lines = agent.log().lines().count() - lines_at_halfway;
+    let period = halfway.elapsed();
+    eprintln!("lines of log: {lines} in the last {period:?}");
+    let max_lines = MAX_BASE_LOG_LINES + MAX_LOG_LINES_PER_MINUTE * period.as_secs_f64() / 60.0;
+    assert!((lines as f64) < max_lines, "{lines} lines in {period:?}\n{}", agent.log());
 }
 
 #[test]
@@ -102,47 +120,56 @@ fn long_storage_outage_costs_only_the_runs_scheduled_during_it() {
     wait_until("a snapshot", || !backup.snapshot_ids().is_empty(), || agent.log());
     wait_until("it is ready", || agent.http_get("/readyz").0 == 200, || agent.log());
 
-    let outage_start = now();
     s3.stop();
+    let outage_start = now();
     check_agent_during_outage(&mut agent, outage);
 
+    let recovered_at = now();
     s3.restart();
-    let recovered_at = Instant::now();
+    let failures_before = failed_attempts(&agent).len();
     let ids_before = backup.snapshot_ids();
     wait_until("it continues", || backup.snapshot_ids().len() > ids_before.len(), || agent.log());
-    eprintln!("the first snapshot was there {:?} after the store", recovered_at.elapsed());
-    assert!(
-        recovered_at.elapsed() < MAX_RECOVERY_TIME,
-        "{:?}\n{}",
-        recovered_at.elapsed(),
-        agent.log()
-    );
+    // Only an attempt that was in progress when the outage ended may still fail.
+    assert!(failed_attempts(&agent).len() <= failures_before + 1, "{}", agent.log());
 
     let snapshot_count = backup.snapshot_ids().len();
     wait_until("it is ready again", || agent.http_get("/readyz").0 == 200, || agent.log());
     wait_until("ticks go on", || backup.snapshot_ids().len() > snapshot_count, || agent.log());
-    assert_caught_up_once(&backup, outage_start, Duration::from_secs(interval));
+    let first = assert_caught_up_once(&backup, &agent, recovered_at);
+    assert!(
+        first > outage_start + Duration::from_secs(2 * interval),
+        "nothing was missed: {first}"
+    );
     assert!(agent.process().is_running(), "{}", agent.log());
 }
 
 /// Asserts that every scheduled run has a single snapshot, and that the agent caught up on at most
-/// the latest of the missed runs.
+/// the latest of the missed runs. Returns the first run after the outage that has a snapshot.
 #[track_caller]
-fn assert_caught_up_once(backup: &BackupFixture, outage_start: DateTime<Utc>, interval: Duration) {
+pub(super) fn assert_caught_up_once(
+    backup: &BackupFixture,
+    agent: &Agent,
+    recovered_at: DateTime<Utc>,
+) -> DateTime<Utc> {
     let ticks = snapshots_by_tick(backup);
     assert!(ticks.values().all(|ids| ids.len() == 1), "{ticks:?}");
 
+    let failed = failed_attempts(agent);
+    let [first_failed, .., last_failed] = failed[..] else { panic!("no outage: {}", agent.log()) };
+    assert!(last_failed > first_failed, "the agent retries an old run: {failed:?}");
+
     let times = ticks.keys().map(|tick| tick.parse::<DateTime<Utc>>().expect("a time"));
-    let later_ticks: Vec<_> = times.filter(|tick| *tick > outage_start).collect();
-    let [first, next, ..] = later_ticks[..] else {
-        panic!("too few after {outage_start}: {ticks:?}")
-    };
-    let gap = (first - outage_start).to_std().expect("it is later");
-    assert!(gap > interval * 2, "nothing was missed: {ticks:?}");
-    assert!((next - first).to_std().expect("it is later") <= interval * 2, "{ticks:?}");
+    let later_ticks: Vec<_> = times.filter(|tick| *tick > first_failed).collect();
+    let [first, _, ..] = later_ticks[..] else { panic!("too few after {first_failed}: {ticks:?}") };
+    assert!(first >= last_failed, "the agent returned to an old run: {ticks:?}, {failed:?}");
+
+    // An attempt that was in progress when the outage ended may precede the latest missed run.
+    let caught_up = later_ticks.iter().filter(|tick| **tick <= recovered_at).count();
+    assert!(caught_up <= 2, "{ticks:?}, back at {recovered_at}");
+    first
 }
 
 #[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
-fn now() -> DateTime<Utc> {
+pub(super) fn now() -> DateTime<Utc> {
     Utc::now()
 }
