@@ -126,7 +126,8 @@ fn can_hash_compacted_revision(cluster: &Cluster) -> bool {
 }
 
 /// Returns a point in time, as `@<timestamp>`, that lies after all earlier changes and before all
-/// later ones. Sleeps through a whole second to guarantee this.
+/// later ones. Sleeps through a whole second to guarantee this. An agent must have received the
+/// earlier changes, which [`wait_for_archive`] ensures.
 #[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
 pub(crate) fn mark_point_in_time() -> String {
     // The agent timestamps a change on receipt, slightly after etcd has acknowledged the change.

@@ -20,7 +20,7 @@ use etcdr_tests::{rounds, versions};
 use futures_util::{StreamExt as _, stream};
 use serde_json::Value;
 
-use super::outages::spooled_files;
+use super::outages::{spooled_files, wait_for_spool};
 use super::retention::FutureClock;
 use super::stored_segments::{build_merged_archive, replace_in_header};
 use super::{
@@ -488,10 +488,10 @@ fn changes_are_spooled_while_repository_disk_is_unmounted() {
     agents[0].kill();
     agents[0].start(&backup);
     cluster.ctl(&["put", "/a", "after the start"]);
-    sleep(Duration::from_secs(3));
+    wait_for_spool(&backup, &cluster, &agents[0]);
     cluster.ctl(&["put", "/a", "later"]);
     cluster.ctl(&["compaction", &cluster.revision().to_string()]);
-    sleep(Duration::from_secs(1));
+    wait_for_spool(&backup, &cluster, &agents[0]);
 
     std::fs::remove_dir(&mount_point).unwrap();
     std::fs::rename(&unmounted, &mount_point).unwrap();
@@ -542,9 +542,15 @@ fn a_lock_whose_lease_ended_before_its_ttl_was_read_gets_a_short_ttl() {
     let expiring = grant_lease_with_ttl(&cluster, 2);
     let revoked = grant_lease(&cluster);
     cluster.ctl(&["put", "/revoked", "1", &revoked]);
-    // Under load, the lease can expire before it is used.
-    let attach_output = cluster.ctl_at(cluster.endpoint(), &["put", "/expiring", "1", &expiring]);
-    let while_locked = format!("@r{}", cluster.revision());
+    // Under load, the lease can expire before it is used, or immediately afterwards.
+    let attach_args = ["put", "/expiring", "1", &expiring, "-w", "json"];
+    let attach_output = cluster.ctl_at(cluster.endpoint(), &attach_args);
+    let locked_revision = if attach_output.code == 0 {
+        attach_output.json()["header"]["revision"].as_i64().unwrap()
+    } else {
+        cluster.revision()
+    };
+    let while_locked = format!("@r{locked_revision}");
     cluster.ctl(&["lease", "revoke", revoked.trim_start_matches("--lease=")]);
     wait_until("the lease expires", || cluster.ctl(&["get", "/expiring"]).is_empty(), String::new);
     agents[0].start(&backup);

@@ -76,6 +76,7 @@ fn command_for_other_members_restores_the_same_side_of_a_reset() {
     let mut backup = BackupFixture::new();
     let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
     put_keys(&cluster, "real", 5);
+    wait_for_archive(&cluster, &agents);
     let before = mark_point_in_time();
     put_keys(&cluster, "last", 1);
     wait_for_archive(&cluster, &agents);

@@ -11,7 +11,7 @@ use etcdr_tests::backup::{BackupFixture, files_under};
 use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::{Cluster, ClusterSettings};
 use etcdr_tests::file_faults::{FileFault, FileFaults};
-use etcdr_tests::fleet::wait_until;
+use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::quirks::RejectionRule;
 use etcdr_tests::s3::S3Server;
 use etcdr_tests::test_each_version;
@@ -19,7 +19,7 @@ use etcdr_tests::versions::{self, EtcdVersion};
 use etcdr_tests::wording::{wording, wording_with};
 use etcdr_tests::workload::{Rng, enable_auth};
 use hyper::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use super::{
@@ -98,6 +98,20 @@ pub(crate) fn spooled_files(backup: &BackupFixture) -> Vec<String> {
         assert_eq!(mode(state.join(file).parent().unwrap()), 0o700);
     }
     files
+}
+
+/// Waits until the agent has spooled all changes up to the cluster's current revision.
+#[track_caller]
+pub(super) fn wait_for_spool(backup: &BackupFixture, cluster: &Cluster, agent: &Agent) {
+    let revision = cluster.revision();
+    let last_revision = |file: &String| {
+        let bytes = std::fs::read(backup.dir().join("state").join(file)).ok()?;
+        let header = bytes.split(|byte| *byte == b'\n').nth(1)?;
+        serde_json::from_slice::<Value>(header).ok()?["last"].as_i64()
+    };
+    let is_spooled =
+        || spooled_files(backup).iter().filter_map(last_revision).max() >= Some(revision);
+    wait_until(&format!("revision {revision} is spooled"), is_spooled, || agent.log());
 }
 
 #[test]
@@ -192,7 +206,7 @@ fn storage_outage_loses_no_changes_even_across_a_restart() {
         };
         wait_for_more_files(files_before);
         hashes_after_restart.extend(write_changes(&cluster, &mut rng, 4));
-        std::thread::sleep(Duration::from_secs(3));
+        wait_for_spool(&backup, &cluster, &agents[0]);
         let file_count = spooled_files(&backup).len();
         cluster.ctl(&["put", "/a", "alone"]);
         wait_for_more_files(file_count);
@@ -417,8 +431,9 @@ fn agent_reads_another_member_while_its_own_is_down() {
     wait_until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].log());
 
     cluster.kill_member(0);
-    let put = |value| drop(cluster.ctl_at(&cluster.endpoints[1], &["put", "/a", value]));
-    put("2");
+    // Requests fail until the other members have a leader.
+    let put = || cluster.ctl_at(&cluster.endpoints[1], &["put", "/a", "2"]).code == 0;
+    wait_until("a write is accepted", put, String::new);
     let current_revision = || {
         let output = cluster.ctl_at(&cluster.endpoints[1], &["get", "/a", "-w", "json"]);
         output.json()["header"]["revision"].as_i64()

@@ -622,7 +622,10 @@ fn auth_change_triggers_snapshot() {
     agents[0].start(&backup);
     wait_until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].log());
 
-    std::thread::sleep(std::time::Duration::from_secs(2));
+    // The agent compares later states of the accounts with the first one that it reads.
+    let has_read_accounts =
+        || cluster.metric(0, "grpc_server_handled_total", &["AuthStatus"]) > 0.0;
+    wait_until("the agent reads the accounts", has_read_accounts, || agents[0].log());
     let before = backup.snapshot_ids().len();
     cluster.ctl(&["user", "add", "anna:anna-password"]);
     wait_until("a snapshot", || backup.snapshot_ids().len() > before, || agents[0].log());
