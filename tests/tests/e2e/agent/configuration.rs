@@ -76,7 +76,7 @@ fn agent_rejects_flags_and_ignores_variables_for_file_only_settings() {
         }
     }
 
-    let mut agent = Agent::new(&backup, "file", cluster.endpoint(), "@yearly");
+    let mut agent = Agent::without_takeover(&backup, "file", cluster.endpoint(), "@yearly");
     agent.config["schedules"][0]["on_start"] = "overdue".into();
     agent.write_config();
     let other_backup = BackupFixture::new();
@@ -236,7 +236,7 @@ fn reload_applies_a_valid_config_and_rejects_an_invalid_one() {
     agent.config["schedules"][0]["on_start"] = "wait".into();
     agent.write_config();
     agent.start(&backup);
-    agent.wait_for_log(wording("log.starting"));
+    agent.wait_until_listening();
 
     std::fs::write(agent.config_file(), "schedules: [{crom: x}]").unwrap();
     agent.process().signal("HUP");

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::{Agent, wait_until};
+use etcdr_tests::fleet::{Agent, finished_runs, wait_until};
 use etcdr_tests::versions::newest;
 use etcdr_tests::wording::wording;
 use serde_json::{Value, json};
@@ -40,14 +40,6 @@ fn snapshots_with_host_files(backup: &BackupFixture, host: &str) -> Vec<String> 
     ids
 }
 
-/// Returns `true` if the scheduled run has finished. A snapshot taken for host files can also
-/// satisfy an overdue run, so only the run's lock shows this.
-fn is_scheduled_run_done(backup: &BackupFixture) -> bool {
-    let lock_keys = backup.object_keys().into_iter().filter(|key| key.contains("/claims/often"));
-    let mut texts = lock_keys.filter_map(|key| fs::read_to_string(backup.object_path(&key)).ok());
-    texts.any(|text| text.contains("\"done\""))
-}
-
 /// Exports the host files of snapshot `id` and returns the contents of the file of `host`.
 fn export_host_file(backup: &BackupFixture, id: &str, host: &str) -> String {
     let export_dir = backup.path(&format!("export-{id}"));
@@ -67,7 +59,8 @@ fn every_host_is_saved_after_start_after_a_change_and_after_a_prune() {
     let describe_counts = || format!("{:?}", counts());
 
     wait_until("every host is saved", || !counts().contains(&0), describe_counts);
-    wait_until("the tick is done", || is_scheduled_run_done(&backup), describe_counts);
+    // A snapshot taken for host files can also satisfy an overdue run, so only the lock shows this.
+    wait_until("the tick is done", || finished_runs(&backup, "often") > 0, describe_counts);
     sleep(QUIET_TIME);
     let initial_counts = counts();
     assert!(
@@ -106,20 +99,24 @@ fn constantly_changing_or_unsavable_files_cause_no_flood_of_snapshots() {
     unencrypted.set_env("ETCDR_REPOSITORY", &unencrypted.repository.clone());
     unencrypted.run(&["init", "--no-encryption", "--warnings-ok"]).assert_ok();
     let cluster = Cluster::new(newest(), 1, &changing.dir().join("live"));
+    let start = Instant::now();
     let agents =
         [&changing, &unencrypted].map(|backup| start_agent(backup, "cp1", cluster.endpoint()));
 
-    // Pauses of 2, 4 and 8 s allow three snapshots in this time.
-    let start = Instant::now();
     while start.elapsed() < Duration::from_secs(12) {
         fs::write(changing.path("cp1.key"), format!("{:?}", start.elapsed())).unwrap();
         sleep(Duration::from_millis(50));
     }
 
+    agents[0].wait_for_log(wording("log.snapshot-for-host-files"));
+    wait_until("the tick is done", || finished_runs(&unencrypted, "often") > 0, || agents[1].log());
+
     let extra_snapshots = agents
         .each_ref()
         .map(|agent| agent.log().matches(wording("log.snapshot-for-host-files")).count());
-    assert!((1..=3).contains(&extra_snapshots[0]), "{}", agents[0].log());
+    // Pauses of 2, 4 and 8 s allow three snapshots in 12 s, and more if the test was delayed.
+    let max_snapshots = usize::try_from((start.elapsed().as_secs() + 2).ilog2()).unwrap();
+    assert!(extra_snapshots[0] <= max_snapshots, "{}", agents[0].log());
     assert_eq!(extra_snapshots[1], 0, "{}", agents[1].log());
     assert_eq!(unencrypted.snapshot_ids().len(), 1);
 }

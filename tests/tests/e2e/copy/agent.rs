@@ -79,6 +79,9 @@ fn late_copies_warning(agent: &Agent) -> Option<Value> {
 fn agent_copies_after_each_save_and_replica_outage_does_not_block_saves() {
     let mut fixture = ReplicationFixture::new();
     let mut agent = fixture.agent("one", "@every 3s", json!({"within": "5s"}));
+    // A save fails if its commit takes half of the takeover period.
+    agent.config["agent"]["takeover"] = "30s".into();
+    agent.write_config();
     agent.start(&fixture.backup);
 
     wait_until("three are copied", || fixture.copied_ids().len() >= 3, || agent.log());
@@ -219,7 +222,7 @@ fn snapshots_go_to_the_replica_during_a_primary_outage_and_are_copied_back() {
         agent.write_config();
         agent.start(&fixture.backup);
     }
-
+    agents.iter().for_each(Agent::wait_until_listening);
     let log = || agents[0].log();
     let file = agents[0].config_file().display().to_string();
     let run = |args: &[&str]| fixture.backup.run(&[args, &["--config", &file]].concat());
@@ -243,11 +246,7 @@ fn snapshots_go_to_the_replica_during_a_primary_outage_and_are_copied_back() {
     // outage.
     let mut late_agent = fixture.agent("c", "@daily", json!({}));
     late_agent.start(&fixture.backup);
-    wait_until(
-        "it serves its status",
-        || late_agent.http_get("/status.json").0 == 200,
-        || late_agent.log(),
-    );
+    late_agent.wait_until_listening();
     for agent in agents.iter().chain([&late_agent]) {
         let is_counted = || {
             let newest = agent.status()["newest"].take();
