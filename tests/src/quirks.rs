@@ -45,6 +45,8 @@ pub struct Quirks {
     pub blocks_images: AtomicBool,
     /// The number of uploads that `blocks_images` has blocked.
     pub blocked_images: AtomicU64,
+    /// The number of requests received for `etcdr.json`, which every command reads first.
+    pub repository_info_requests: AtomicU64,
     /// The number of snapshot data objects at which all writes exceed the quota; 0 for no quota.
     pub image_quota: AtomicU64,
     /// The delay before each request is handled, in milliseconds.

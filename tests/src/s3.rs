@@ -258,6 +258,9 @@ where
         let service = service.clone();
         let faults = faults.clone();
         async move {
+            if request.uri().path().ends_with("/etcdr.json") {
+                faults.quirks.repository_info_requests.fetch_add(1, Ordering::Relaxed);
+            }
             if faults.quirks.is_frozen.load(Ordering::Relaxed) {
                 std::future::pending::<()>().await;
             }

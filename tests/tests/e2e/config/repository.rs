@@ -3,10 +3,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::certs::Certs;
+use etcdr_tests::fleet::wait_until;
 use etcdr_tests::process::CommandOutput;
 use etcdr_tests::s3::S3Server;
 use etcdr_tests::wording::{wording, wording_with};
@@ -364,38 +365,35 @@ fn check_request_timeout(fixture: &ConfigFixture) {
     );
     let repository = json!({
         "url": "s3://bucket", "credentials_file": fixture.write_file("silent", &lines),
-        "request_timeout": "300ms", "retries": 0,
+        "request_timeout": "1s", "retries": 0,
     });
 
-    let start = Instant::now();
-    assert_ne!(fixture.run(json!({"repository": repository}), &LIST_ARGS).code, 0);
-    // The default timeout is two minutes.
-    assert!(start.elapsed() < Duration::from_secs(60), "{:?}", start.elapsed());
-    assert!(silent_server.request_count() > 0);
+    let output = fixture.run(json!({"repository": repository}), &LIST_ARGS);
+    output.assert_code(1).assert_stderr(wording("storage.no-response")).assert_stderr("within 1 s");
+    wait_until("the server has a request", || silent_server.request_count() > 0, String::new);
 }
 
 fn check_retry_for(fixture: &ConfigFixture) {
-    let short_count = count_requests(fixture, 5, "1ms");
-    let long_count = count_requests(fixture, 5, "3s");
-    assert_eq!(short_count, 1);
-    assert!(long_count > 2, "{long_count} requests in three seconds");
+    assert_eq!(count_requests(fixture, 5, "1ms"), 1);
+    assert_eq!(count_requests(fixture, 5, "10m"), TRANSIENT_FAILURES + 1);
 }
 
 fn check_retries(fixture: &ConfigFixture) {
-    let without_retries = count_requests(fixture, 0, "3s");
-    let with_retries = count_requests(fixture, 2, "3s");
-    assert_eq!(without_retries, 1);
-    assert!(with_retries > 2, "{with_retries} requests in three seconds");
+    assert_eq!(count_requests(fixture, 0, "10m"), 1);
+    assert_eq!(count_requests(fixture, 2, "10m"), TRANSIENT_FAILURES + 1);
 }
 
-/// Returns the number of requests that `snapshot list` sends to an S3 server which rejects every
-/// request with a transient error.
+const TRANSIENT_FAILURES: usize = 3;
+
+/// Returns the number of times that `snapshot list` requests `etcdr.json` from an S3 server which
+/// fails [`TRANSIENT_FAILURES`] times with a transient error, and then with a permanent one.
 fn count_requests(fixture: &ConfigFixture, retries: u32, retry_for: &str) -> usize {
     let count = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&count);
-    let reject_all = move |_: &Method, _: &str| {
-        counter.fetch_add(1, Ordering::SeqCst);
-        Some(StatusCode::SERVICE_UNAVAILABLE)
+    let reject_all = move |_: &Method, path: &str| {
+        let is_transient = path.ends_with("/etcdr.json")
+            && counter.fetch_add(1, Ordering::SeqCst) < TRANSIENT_FAILURES;
+        Some(if is_transient { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::FORBIDDEN })
     };
     let s3 = S3Server::start_with(Arc::new(reject_all), None);
 

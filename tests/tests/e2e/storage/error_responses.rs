@@ -2,7 +2,6 @@
 //! environment variables are trimmed, or rejected with an error that names the variable.
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
 
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::quirks::RejectionRule;
@@ -112,7 +111,7 @@ fn storage_error_codes_map_to_message_and_advice() {
         let refusal =
             RejectionRule { method: None, uri_contains: "", status, code, extra_xml: more };
         s3.quirks.set_rejection(Some(refusal));
-        let started = Instant::now();
+        s3.quirks.repository_info_requests.store(0, Ordering::Relaxed);
         let output = backup
             .run(&["snapshot", "list"])
             .assert_code(exit_code)
@@ -120,7 +119,8 @@ fn storage_error_codes_map_to_message_and_advice() {
             .assert_stderr(advice);
         assert!(!output.stderr.contains("hunter2"), "{}", output.stderr);
         assert!(!output.stderr.contains("169.254"), "{}", output.stderr);
-        assert!(started.elapsed() < Duration::from_secs(10), "{code} is not tried again");
+        let attempts = s3.quirks.repository_info_requests.load(Ordering::Relaxed);
+        assert_eq!(attempts, 1, "{code} is not tried again");
     }
 
     // If only one kind of request is denied, the error names that request.

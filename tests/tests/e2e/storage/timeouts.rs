@@ -1,11 +1,11 @@
 //! Storage that hangs or is briefly unavailable. A waiting command reports the wait and eventually
 //! times out, and an outage of a few seconds causes no failure.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::fleet::wait_until;
 use etcdr_tests::quirks::RejectionRule;
 use etcdr_tests::s3::S3Server;
 use etcdr_tests::source::SourceSnapshot;
@@ -25,15 +25,18 @@ fn list_on_hanging_storage_reports_wait_and_times_out() {
     backup.run(&["snapshot", "list"]).assert_ok();
 
     s3.quirks.is_frozen.store(true, Ordering::Relaxed);
-    let started = Instant::now();
+    s3.quirks.repository_info_requests.store(0, Ordering::Relaxed);
     let output = backup.run(&["snapshot", "list"]).assert_code(1);
-    let elapsed = started.elapsed();
 
     let output = output
         .assert_stderr(&wording_with("storage.waiting-for", &[&10]))
-        .assert_stderr(wording("storage.no-response"));
+        .assert_stderr(wording("storage.no-response"))
+        .assert_stderr("within 4 s");
     assert!(output.stderr.contains("next:"), "{}", output.stderr);
-    assert!(elapsed < Duration::from_secs(40), "{elapsed:?}");
+
+    // Each attempt takes at least 4 s, so the fourth ends after `retry_for`.
+    let attempts = s3.quirks.repository_info_requests.load(Ordering::Relaxed);
+    assert!((1..=4).contains(&attempts), "{attempts} attempts");
 }
 
 /// Opening a named pipe without a writer blocks, like opening a file on an unreachable server.
@@ -57,12 +60,17 @@ fn hanging_file_system_times_out_like_object_storage() {
     );
     assert_eq!(mkfifo.code, 0, "{mkfifo:?}");
 
-    let started = Instant::now();
-    let output = backup.run(&["snapshot", "list"]).assert_code(1);
-    output
+    backup.set_env("ETCDR_LOG", "warn,etcdr_repository=debug");
+    let output = backup
+        .run(&["snapshot", "list"])
+        .assert_code(1)
         .assert_stderr(&wording_with("storage.waiting-for", &[&10]))
-        .assert_stderr(wording("storage.no-response"));
-    assert!(started.elapsed() < Duration::from_secs(40), "{:?}", started.elapsed());
+        .assert_stderr(wording("storage.no-response"))
+        .assert_stderr("within 12 s");
+
+    // Each attempt takes at least 12 s, so the second ends after `retry_for`.
+    let retries = output.stderr.matches(" tries=").count();
+    assert!(retries <= 1, "{}", output.stderr);
 }
 
 #[test]
@@ -72,6 +80,7 @@ fn import_survives_ten_second_storage_outage() {
     let backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     let source = SourceSnapshot::for_version(versions::newest());
 
+    s3.quirks.repository_info_requests.store(0, Ordering::Relaxed);
     s3.quirks.set_rejection(Some(RejectionRule {
         method: None,
         uri_contains: "",
@@ -79,16 +88,19 @@ fn import_survives_ten_second_storage_outage() {
         code: "SlowDown",
         extra_xml: "",
     }));
-    let quirks = Arc::clone(&s3.quirks);
-    let recovery_thread = std::thread::spawn(move || {
-        std::thread::sleep(Duration::from_secs(11));
-        quirks.set_rejection(None);
-    });
+    let mut import = backup.spawn(&["snapshot", "import", &source.file.display().to_string()]);
+    let has_requested = || s3.quirks.repository_info_requests.load(Ordering::Relaxed) > 0;
+    wait_until("the import has started", has_requested, || import.log());
 
-    let output =
-        backup.run(&["snapshot", "import", &source.file.display().to_string()]).assert_ok();
-    recovery_thread.join().unwrap();
-    assert!(output.stderr.contains(wording("storage.waiting")), "{}", output.stderr);
-    assert!(output.stderr.contains(wording("storage.responding-again")), "{}", output.stderr);
+    let started = Instant::now();
+    let has_waited = || {
+        started.elapsed() > Duration::from_secs(11)
+            && import.log().contains(wording("storage.waiting"))
+    };
+    wait_until("the import reports the outage", has_waited, || import.log());
+    s3.quirks.set_rejection(None);
+
+    assert_eq!(import.wait(), 0, "{}", import.log());
+    assert!(import.log().contains(wording("storage.responding-again")), "{}", import.log());
     assert_eq!(backup.snapshot_ids().len(), 1);
 }
