@@ -4,18 +4,17 @@
 //! still finishes within a few seconds. A proxy makes each request fail in each possible way.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::grpc::{CallFault, GrpcProxy};
 use etcdr_tests::process::CommandOutput;
-use etcdr_tests::wording::wording;
+use etcdr_tests::wording::{wording, wording_with};
 use etcdr_tests::{versions, workload};
 use serde_json::Value;
 
-/// The time limit for a save whose optional requests fail, with headroom for a busy host.
-const MAX_SAVE_DURATION: Duration = Duration::from_secs(15);
+/// The most calls of one method in a save that retries nothing. `Range` serves two requests.
+const MAX_CALLS_PER_METHOD: usize = 2;
 
 /// The ways in which a call can fail: five gRPC errors, and no response at all.
 const FAILURES: [CallFault; 6] = [
@@ -42,6 +41,24 @@ fn unanswered_questions(manifest: &Value) -> Vec<&str> {
     entries.map(|entry| entry["question"].as_str().unwrap()).collect()
 }
 
+/// Asserts that a save did not retry the failing method `call`. `calls` are those of the save.
+#[track_caller]
+fn assert_not_retried(calls: &[String], call: &str) {
+    let count = calls.iter().filter(|received| *received == call).count();
+    assert!(count <= MAX_CALLS_PER_METHOD, "{call} was retried: {calls:?}");
+}
+
+/// Asserts that `question` ended with the short timeout of an optional request, and not with the
+/// command timeout.
+#[track_caller]
+fn assert_short_timeout(manifest: &Value, question: &str) {
+    let seconds = if question == "hash_kv" { 4 } else { 2 };
+    let mut entries = manifest["unasked"].as_array().unwrap().iter();
+    let entry = entries.find(|entry| entry["question"] == question).unwrap();
+    let reason = entry["reason"].as_str().unwrap();
+    assert!(reason.contains(&wording_with("etcd.timeout", &[&seconds])), "{entry}");
+}
+
 /// Takes a snapshot with a full hash comparison, using the proxy as the only endpoint.
 fn save(backup: &BackupFixture, proxy: &GrpcProxy) -> CommandOutput {
     let save = ["snapshot", "save", "--agreement", "full", "--output", "json"];
@@ -63,13 +80,9 @@ fn save_succeeds_when_any_optional_request_fails() {
     for (call, question) in OPTIONAL_CALLS {
         for failure in FAILURES {
             proxy.set_faults(&[(call, failure)]);
-            let started = Instant::now();
+            let earlier_calls = proxy.received_calls().len();
             let output = save(&backup, &proxy).assert_code(3);
-            assert!(
-                started.elapsed() < MAX_SAVE_DURATION,
-                "{call} {failure:?}: {:?}",
-                started.elapsed()
-            );
+            assert_not_retried(&proxy.received_calls()[earlier_calls..], call);
 
             let report = output.json();
             let manifest = &report["manifest"];
@@ -77,6 +90,9 @@ fn save_succeeds_when_any_optional_request_fails() {
                 unanswered_questions(manifest).contains(&question),
                 "{call} {failure:?}: {report}"
             );
+            if failure == CallFault::Hangs {
+                assert_short_timeout(manifest, question);
+            }
             assert!(manifest.get("suspect").is_none(), "{call} {failure:?}: {report}");
             assert!(!manifest["warnings"].as_array().unwrap().is_empty(), "{report}");
             let id = manifest["id"].as_str().unwrap();
@@ -96,16 +112,21 @@ fn save_succeeds_when_all_optional_requests_fail() {
     for failure in FAILURES {
         let rules: Vec<_> = OPTIONAL_CALLS.iter().map(|(call, _)| (*call, failure)).collect();
         proxy.set_faults(&[&rules[..], &[("Watch", failure)]].concat());
-        let started = Instant::now();
+        let earlier_calls = proxy.received_calls().len();
         let output =
             backup.run(&["snapshot", "save", "--endpoints", &proxy.endpoint]).assert_code(3);
-        assert!(started.elapsed() < MAX_SAVE_DURATION, "{failure:?}: {:?}", started.elapsed());
+        for (call, _) in OPTIONAL_CALLS {
+            assert_not_retried(&proxy.received_calls()[earlier_calls..], call);
+        }
         assert!(output.stderr.contains(wording("save.alarms-unknown")), "{output:?}");
 
         let report = backup.run_json(&["snapshot", "show", output.stdout_text().trim()]);
         let manifest = &report["manifest"];
         let expected = ["status", "linearizable_read", "alarms", "members"];
         assert_eq!(unanswered_questions(manifest), expected, "{failure:?}: {report}");
+        if failure == CallFault::Hangs {
+            expected.iter().for_each(|question| assert_short_timeout(manifest, question));
+        }
         assert!(manifest.get("suspect").is_none(), "{failure:?}: {report}");
     }
 
