@@ -112,6 +112,18 @@ mod tests {
     use super::*;
     use crate::keys::{Recipients, generate};
 
+    /// age parses the header once for each call of `read_until`.
+    #[test]
+    fn header_of_many_lines_is_passed_to_age_in_one_read() {
+        let header = format!("age-encryption.org/v1\n{}--- mac\n", "-> a\n\n".repeat(21_000));
+        let file = format!("{header}payload\n");
+        let mut reader = AgeFileReader::open(file.as_bytes()).unwrap();
+
+        let mut line = Vec::new();
+        assert_eq!(reader.read_until(b'\n', &mut line).unwrap(), header.len());
+        assert!(line == header.as_bytes());
+    }
+
     #[test]
     fn header_ends_before_nonce() {
         let recipients: Vec<String> = (0..MAX_RECIPIENTS).map(|_| generate().recipient).collect();

@@ -313,7 +313,7 @@ impl CommitOnCloseWriter for UploadRoute {
 mod tests {
     use std::sync::mpsc;
     use std::thread;
-    use std::time::{Duration, Instant};
+    use std::time::Duration;
 
     use tokio::runtime::Runtime;
 
@@ -328,8 +328,8 @@ mod tests {
     }
 
     /// Sends `TOTAL_BYTES` through a spool of `size` bytes to a backend that takes `part_delay` per
-    /// part. Returns the writer's elapsed time and the data that the backend received.
-    fn send_through_spool(file: File, size: u64, part_delay: Duration) -> (Duration, Vec<u8>) {
+    /// part. Returns the data that the backend received.
+    fn send_through_spool(file: File, size: u64, part_delay: Duration) -> Vec<u8> {
         send_with_disk_limit(file, size, part_delay, u64::MAX)
     }
 
@@ -338,23 +338,20 @@ mod tests {
         size: u64,
         part_delay: Duration,
         disk_space_left: u64,
-    ) -> (Duration, Vec<u8>) {
+    ) -> Vec<u8> {
         let runtime = Runtime::new().unwrap();
         let (writer, mut reader) = upload_part_channel(UploadPartSize::REMOTE);
         let (mut spool, spool_reader) = writer_and_reader(file, size);
         spool.0.disk_space_left.store(disk_space_left, Ordering::Relaxed);
 
         let drain_thread = thread::spawn(move || spool_reader.drain_into(writer));
-        let (elapsed_sender, elapsed_receiver) = mpsc::sync_channel(1);
-        thread::spawn(move || {
+        let writer_thread = thread::spawn(move || {
             let bytes = pattern(TOTAL_BYTES);
-            let started_at = Instant::now();
             // Use an odd length, so that some writes wrap around the end of the ring.
             for chunk in bytes.chunks(70_001) {
                 spool.write_all(chunk).unwrap();
             }
             spool.close().unwrap();
-            elapsed_sender.send(started_at.elapsed()).unwrap();
         });
 
         let received = runtime.block_on(async {
@@ -369,7 +366,8 @@ mod tests {
         });
 
         drain_thread.join().unwrap().unwrap();
-        (elapsed_receiver.recv().unwrap(), received)
+        writer_thread.join().unwrap();
+        received
     }
 
     fn spool_file() -> File {
@@ -378,16 +376,38 @@ mod tests {
 
     #[test]
     fn slow_backend_does_not_block_writer() {
-        let (elapsed, received) =
-            send_through_spool(spool_file(), 64 << 20, Duration::from_millis(700));
-        assert!(elapsed < Duration::from_millis(600), "{elapsed:?}");
-        assert!(received == pattern(TOTAL_BYTES));
+        // More than the parts that an upload buffers in memory.
+        const LENGTH: usize = 21 << 20;
+
+        let (parts, mut backend) = upload_part_channel(UploadPartSize::REMOTE);
+        let (mut spool, spool_reader) = writer_and_reader(spool_file(), 64 << 20);
+        let drain_thread = thread::spawn(move || spool_reader.drain_into(parts));
+        let (sender, finished) = mpsc::sync_channel(1);
+        thread::spawn(move || {
+            let bytes = pattern(LENGTH);
+            spool.write_all(&bytes).unwrap();
+            spool.close().unwrap();
+            sender.send(bytes).unwrap();
+        });
+
+        // The backend accepts its first part only after the writer has finished.
+        let sent = finished.recv_timeout(Duration::from_secs(90)).expect("the writer finishes");
+        let mut received = Vec::new();
+        let runtime = Runtime::new().unwrap();
+        while let Some(part) = runtime.block_on(backend.next()) {
+            let (UploadPartBody::Intermediate(bytes) | UploadPartBody::Last(bytes)) = part;
+            received.extend_from_slice(&bytes);
+            backend.release_buffer_permit();
+        }
+
+        drain_thread.join().unwrap().unwrap();
+        assert!(received == sent);
     }
 
     #[test]
     fn full_spool_waits_for_backend() {
         for size in [0, 200_003, 1 << 20] {
-            let (_, received) = send_through_spool(spool_file(), size, Duration::from_millis(20));
+            let received = send_through_spool(spool_file(), size, Duration::from_millis(20));
             assert!(received == pattern(TOTAL_BYTES), "{size}");
         }
     }
@@ -395,12 +415,12 @@ mod tests {
     #[test]
     fn full_disk_is_bypassed() {
         let full = OpenOptions::new().read(true).write(true).open("/dev/full").unwrap();
-        let (_, received) = send_through_spool(full, 64 << 20, Duration::ZERO);
+        let received = send_through_spool(full, 64 << 20, Duration::ZERO);
         assert!(received == pattern(TOTAL_BYTES));
 
         // The disk fills up midway, while the file still holds unread data.
         for disk_space_left in [1, 300_000, 7 << 20] {
-            let (_, received) = send_with_disk_limit(
+            let received = send_with_disk_limit(
                 spool_file(),
                 64 << 20,
                 Duration::from_millis(300),

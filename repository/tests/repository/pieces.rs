@@ -2,7 +2,6 @@
 //! input is bounded.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use crate::support::{
     AgeKeys, id_at_hour, incompressible_bytes, init_test_repository, read_image_to_end, save,
@@ -210,7 +209,7 @@ async fn manifest_with_tampered_chunk_fields_is_rejected() {
 /// Without a limit, age takes minutes to process a 1 MB header with 9,000 recipients, and cannot be
 /// interrupted by a signal.
 #[tokio::test(flavor = "multi_thread")]
-async fn huge_age_header_is_rejected_quickly() {
+async fn huge_age_header_is_rejected_before_age_parses_it() {
     let fixture = Fixture::new().await;
     let (image, _) = fixture.save(0, true).await;
 
@@ -238,9 +237,8 @@ async fn huge_age_header_is_rejected_quickly() {
         tampered.pieces = None;
         fixture.put(&image.key, bad).await;
 
-        let started_at = Instant::now();
-        assert!(fixture.read(&tampered).await.is_err(), "{number}");
-        let elapsed = started_at.elapsed();
-        assert!(elapsed < Duration::from_secs(5), "{number}: {elapsed:?}");
+        let error = fixture.read(&tampered).await.unwrap_err();
+        let exceeds_limit = number < 2;
+        assert_eq!(error.contains("or longer than"), exceeds_limit, "{number}: {error}");
     }
 }
