@@ -1,9 +1,10 @@
 //! Tests that `etcdr demo` reports accurate results and cleans up, even when it is interrupted.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::fleet::wait_until;
 use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{self, EtcdVersion};
 
@@ -42,8 +43,10 @@ fn demo_cleans_up_when_interrupted_at_any_stage() {
     backup.set_env("ETCD_BIN_DIR", &versions::newest().dir.display().to_string());
 
     let mut interruptions_with_state = 0;
-    for delay_ms in [300, 1200, 2500, 4000] {
+    for delay_ms in [0, 900, 2200, 3700] {
         let mut running = backup.spawn(&["demo", "--keys", "2000"]);
+        let has_started = || !leftover_dirs(&backup).is_empty() || !running.is_running();
+        wait_until("the demo has a directory", has_started, String::new);
         std::thread::sleep(Duration::from_millis(delay_ms));
         if running.is_running() {
             interruptions_with_state += usize::from(!leftover_dirs(&backup).is_empty());
@@ -52,11 +55,11 @@ fn demo_cleans_up_when_interrupted_at_any_stage() {
             assert!(matches!(code, 0 | 130), "{code}: {}", running.log());
         }
 
-        let started = Instant::now();
-        while !running_processes(&backup).is_empty() && started.elapsed() < Duration::from_secs(5) {
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        assert_eq!(running_processes(&backup), Vec::<String>::new(), "after {delay_ms} ms");
+        wait_until(
+            &format!("no process is left after {delay_ms} ms"),
+            || running_processes(&backup).is_empty(),
+            || format!("{:?}", running_processes(&backup)),
+        );
         assert_eq!(leftover_dirs(&backup), Vec::<String>::new(), "after {delay_ms} ms");
     }
     assert!(

@@ -4,10 +4,12 @@
 mod reports;
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
+use etcdr_tests::fleet::wait_until;
+use etcdr_tests::process::BackgroundProcess;
 use etcdr_tests::rounds;
 use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::test_each_version;
@@ -40,11 +42,16 @@ fn leftovers(backup: &BackupFixture) -> Vec<String> {
 
 #[track_caller]
 fn assert_nothing_left(backup: &BackupFixture) {
-    let started = Instant::now();
-    while !leftovers(backup).is_empty() && started.elapsed() < Duration::from_secs(5) {
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    assert_eq!(leftovers(backup), Vec::<String>::new());
+    let describe = || format!("{:?}", leftovers(backup));
+    wait_until("nothing is left", || leftovers(backup).is_empty(), describe);
+}
+
+/// Starts a drill with three members, and waits until it has something to clean up or has exited.
+fn start_drill(backup: &BackupFixture) -> BackgroundProcess {
+    let mut drill = backup.spawn(&["drill", "--members", "3"]);
+    let has_started = || !leftovers(backup).is_empty() || !drill.is_running();
+    wait_until("the drill has a sandbox", has_started, String::new);
+    drill
 }
 
 /// Returns the name and outcome of each check in the first scenario.
@@ -251,7 +258,7 @@ fn next_drill_cleans_up_after_a_killed_drill() {
     let mut rng = workload::Rng(7);
     let mut kills_with_leftovers = 0;
     for round in 0..rounds(4) {
-        let mut drill = backup.spawn(&["drill", "--members", "3"]);
+        let mut drill = start_drill(&backup);
         std::thread::sleep(Duration::from_millis(rng.below(4000) as u64));
         drill.kill();
         kills_with_leftovers += usize::from(!leftovers(&backup).is_empty());
@@ -269,10 +276,12 @@ fn next_drill_cleans_up_after_a_killed_drill() {
 #[test]
 fn interrupted_drill_cleans_up() {
     let backup = backup_for_drills(versions::newest());
-    for delay_ms in [500, 1500] {
-        let mut drill = backup.spawn(&["drill", "--members", "3"]);
+    for delay_ms in [0, 1000] {
+        let mut drill = start_drill(&backup);
         std::thread::sleep(Duration::from_millis(delay_ms));
-        drill.signal("INT");
+        if drill.is_running() {
+            drill.signal("INT");
+        }
         let code = drill.wait();
         assert!(matches!(code, 0 | 130), "{code}: {}", drill.log());
         assert_nothing_left(&backup);
