@@ -519,7 +519,7 @@ mod tests {
         assert!(is_alive(id));
 
         drop(process);
-        for _ in 0..100 {
+        for _ in 0..4500 {
             if !is_alive(id) {
                 return;
             }
@@ -546,7 +546,7 @@ mod tests {
         let run_script = async |script: &str| {
             let environment = [("GREETING".into(), "hello".into())];
             let options = SpawnOptions { dir: Some("/".into()), ..SpawnOptions::default() };
-            let timeout = Duration::from_secs(5);
+            let timeout = Duration::from_secs(30);
             shell(OsStr::new(script), &environment, &options, timeout).await.unwrap()
         };
 

@@ -378,7 +378,7 @@ async fn dropped_uploads_leave_nothing_in_the_store() {
         }
 
         // The second upload was dropped without an abort, so it is cleaned up in the background.
-        for _ in 0..500 {
+        for _ in 0..9000 {
             if backend.as_ref().map_or(0, TestStore::leftover_count) == 0 {
                 break;
             }

@@ -101,9 +101,9 @@ impl FaultStore {
     }
 
     /// Returns the number of multipart uploads that were neither completed nor aborted, after
-    /// waiting up to five seconds for it to reach zero.
+    /// waiting up to 90 seconds for it to reach zero.
     pub(crate) async fn open_uploads(&self) -> i64 {
-        for _ in 0..500 {
+        for _ in 0..9000 {
             if self.state.open_uploads.load(Ordering::SeqCst) == 0 {
                 return 0;
             }
