@@ -216,6 +216,14 @@ mod tests {
             .spawn()
             .unwrap();
 
+        // `spawn` returns during `exec`, while the child still has this process's name and files.
+        // The kernel sets the arguments last.
+        let command_line = format!("/proc/{}/cmdline", child.id());
+        while !fs::read_to_string(&command_line).unwrap().contains(&seconds) {
+            assert!(child.try_wait().unwrap().is_none());
+            std::thread::yield_now();
+        }
+
         let sleep = || ProcessFilter { program: "sleep".into(), ..ProcessFilter::default() };
         let file = |path: &Path| ProcessFilter { open_file: Some(path.into()), ..sleep() };
         let listening = |address| ProcessFilter { listen_addresses: vec![address], ..sleep() };

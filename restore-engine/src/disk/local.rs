@@ -344,10 +344,20 @@ impl FileOpenMonitor {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::{Mutex, MutexGuard, PoisonError};
+
     use super::*;
+
+    /// Keeps a test from starting a process while another test has files open. Until its `exec`,
+    /// the child holds copies of those files, and with them their locks.
+    fn run_alone() -> MutexGuard<'static, ()> {
+        static RUNNING: Mutex<()> = Mutex::new(());
+        RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 
     #[test]
     fn exclusive_lock_blocks_a_second_lock_until_dropped() {
+        let _alone = run_alone();
         let dir = tempfile::tempdir().unwrap();
         let lock = FileLock::try_exclusive(dir.path()).unwrap().unwrap();
         assert!(FileLock::try_exclusive(dir.path()).unwrap().is_none());
@@ -357,6 +367,7 @@ mod tests {
 
     #[test]
     fn only_opens_of_etcd_files_are_detected() {
+        let _alone = run_alone();
         let dir = tempfile::tempdir().unwrap();
         let path_to = |name: &str| dir.path().join(name);
         for name in ["db", "0.wal", "1.snap", "other"] {
@@ -378,6 +389,7 @@ mod tests {
     #[test]
     #[expect(clippy::disallowed_methods, reason = "only another process has files of its own")]
     fn file_open_in_another_process_is_detected_after_a_rename() {
+        let _alone = run_alone();
         let dir = tempfile::tempdir().unwrap();
         let [old, new] = ["old", "new"].map(|name| dir.path().join(name));
         fs::create_dir(&old).unwrap();

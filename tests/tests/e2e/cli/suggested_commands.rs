@@ -398,9 +398,10 @@ fn printed_copy_commands_send_each_directory_to_its_host() {
         "#!/bin/sh\nset -e\nhost=$1; shift\nmkdir -p '{hosts_dir}'/$host\n\
          [ \"$*\" = 'tar -C / -xpf -' ]\nexec tar -C '{hosts_dir}'/$host -xpf -\n"
     );
-    std::fs::write(&ssh, script).unwrap();
-    let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-    std::fs::set_permissions(&ssh, mode).unwrap();
+    // A process that another test forks could keep a file written here open, and so unexecutable.
+    let script_file = backup.path("ssh.sh");
+    std::fs::write(&script_file, script).unwrap();
+    run_to_exit(command("install").arg(&script_file).arg(&ssh), &[]).assert_ok();
 
     for ((name, line), host) in copy_commands.iter().zip(["etcd-a.test", "10.9.8.7", "fd00::7"]) {
         run_line(line, &backup);

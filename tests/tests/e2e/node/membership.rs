@@ -2,13 +2,13 @@
 //! versions fail to update the database.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
 
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::free_port;
 use etcdr_tests::fleet::wait_until;
 use etcdr_tests::node::Node;
-use etcdr_tests::process::{BackgroundProcess, command};
+use etcdr_tests::process::{BackgroundProcess, command, run};
 use etcdr_tests::skip;
 use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
@@ -61,8 +61,10 @@ fn unrecorded_promotion_is_reported_and_blocks_an_upgrade_to_3_6() {
     fs::create_dir(&bin_dir).unwrap();
     let fake_etcd = "#!/bin/sh\ntest \"$1\" = --version || touch \"$0.started\"\n\
                    echo 'etcd Version: 3.6.14'\n";
-    fs::write(format!("{bin_dir}/etcd"), fake_etcd).unwrap();
-    fs::set_permissions(format!("{bin_dir}/etcd"), fs::Permissions::from_mode(0o755)).unwrap();
+    // A process that another test forks could keep a file written here open, and so unexecutable.
+    let source = backup.path("etcd.sh");
+    fs::write(&source, fake_etcd).unwrap();
+    run(Path::new("install"), &[source, format!("{bin_dir}/etcd")]).assert_ok();
     nodes[0].config["node"]["etcd_bin_dir"] = json!(bin_dir);
     nodes[0].write_config();
     nodes[0].start(&backup);

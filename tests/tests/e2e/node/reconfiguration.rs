@@ -11,7 +11,7 @@ use etcdr_tests::backup::{BackupFixture, etcdr_binary};
 use etcdr_tests::etcd::free_port;
 use etcdr_tests::fleet::wait_until;
 use etcdr_tests::node::Node;
-use etcdr_tests::process::find_processes;
+use etcdr_tests::process::{find_processes, run};
 use etcdr_tests::versions::{self, EtcdVersion};
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::{Value, json};
@@ -181,8 +181,9 @@ fn reload_switches_to_the_new_binary_and_keeps_etcd_running() {
         let installed = backup.path("etcdr-installed");
         let staged = backup.path("etcdr-unpacked");
         let releases = ["etcdr-1", "etcdr-2"].map(|name| backup.path(name));
+        // A process that another test forks could keep a copy made here open, and so unexecutable.
         for release in &releases {
-            fs::copy(etcdr_binary(), release).unwrap();
+            run(Path::new("cp"), &[etcdr_binary(), Path::new(release)]).assert_ok();
         }
         fs::hard_link(&releases[0], &installed).unwrap();
 
