@@ -195,6 +195,19 @@ impl Node {
         }
     }
 
+    /// Kills the node's etcd and deletes its data directory. The supervisor is suspended meanwhile,
+    /// because it would restart etcd on whatever data is left after a second.
+    ///
+    /// # Panics
+    /// Panics if the node has not been started, or if the directory cannot be deleted.
+    pub fn kill_etcd_and_delete_data(&self) {
+        let supervisor = self.process.as_ref().expect("the node was started");
+        supervisor.signal("STOP");
+        self.kill_etcd();
+        std::fs::remove_dir_all(self.data_dir()).expect("a data directory");
+        supervisor.signal("CONT");
+    }
+
     /// Returns the contents of the node's `status.json`, or null if the file is missing or invalid.
     #[must_use]
     pub fn status(&self) -> Value {

@@ -45,14 +45,20 @@ fn start_three_nodes(
     nodes
 }
 
+/// Runs `etcdctl` with a timeout that outlasts an election or a stalled member.
 fn etcdctl(version: &EtcdVersion, node: &Node, args: &[&str]) -> CommandOutput {
     let endpoint = format!("--endpoints={}", node.client_url);
-    run(&version.tool("etcdctl"), &[&[endpoint.as_str(), "--command-timeout=3s"], args].concat())
+    run(&version.tool("etcdctl"), &[&[endpoint.as_str(), "--command-timeout=30s"], args].concat())
+}
+
+/// Runs `etcdctl` with a short timeout, for polling a member that may be down.
+fn try_etcdctl(version: &EtcdVersion, node: &Node, args: &[&str]) -> CommandOutput {
+    etcdctl(version, node, &[&["--command-timeout=3s"], args].concat())
 }
 
 #[track_caller]
 fn wait_until_serving(version: &EtcdVersion, node: &Node) {
-    let responds = || etcdctl(version, node, &["get", "no-such-key"]).code == 0;
+    let responds = || try_etcdctl(version, node, &["get", "no-such-key"]).code == 0;
     wait_until(&format!("{} serves", node.name), responds, || node.log());
 }
 
@@ -84,7 +90,7 @@ fn wait_for_cluster_version(node: &Node, minor: &str) {
 
 /// Returns the IDs of the started voting members, or an empty list if etcd does not respond.
 fn voter_ids(version: &EtcdVersion, node: &Node) -> Vec<u64> {
-    let output = etcdctl(version, node, &["member", "list", "--write-out=json"]);
+    let output = try_etcdctl(version, node, &["member", "list", "--write-out=json"]);
     let Ok(list) = serde_json::from_slice::<serde_json::Value>(&output.stdout) else {
         return vec![];
     };
@@ -163,6 +169,7 @@ fn agent_failures_do_not_affect_etcd() {
 
     let has_failed = || node.log().contains(wording("node.agent-exited"));
     wait_until("the agent has failed", has_failed, || node.log());
+    node.wait_for_phase("running", "");
     wait_until_serving(version, &node);
     let pid = node.etcd_pid();
     assert!(pid.is_some());
@@ -202,8 +209,7 @@ fn member_that_lost_its_data_rejoins_as_a_new_member() {
         etcdctl(version, &nodes[0], &["put", "k", "v"]).assert_ok();
 
         let old_id = wait_for_member_id(&nodes[2]);
-        nodes[2].kill_etcd();
-        fs::remove_dir_all(nodes[2].data_dir()).unwrap();
+        nodes[2].kill_etcd_and_delete_data();
         let is_replaced = || {
             let ids = voter_ids(version, &nodes[0]);
             ids.len() == 3 && !ids.contains(&old_id)
@@ -522,8 +528,7 @@ fn operator_can_replace_a_member_and_remove_another() {
     let version = versions::newest();
     let nodes = start_three_nodes(&backup, version, "fail");
     let old_id = wait_for_member_id(&nodes[2]);
-    nodes[2].kill_etcd();
-    fs::remove_dir_all(nodes[2].data_dir()).unwrap();
+    nodes[2].kill_etcd_and_delete_data();
     nodes[2].wait_for_phase("resting", wording("node.data-missing"));
 
     let preview = nodes[2]
@@ -542,7 +547,14 @@ fn operator_can_replace_a_member_and_remove_another() {
         .run_subcommand(&backup, &["replace", "--yes"])
         .assert_code(1)
         .assert_stderr("etcdr node leave --yes");
-    assert!(voter_ids(version, &nodes[0]).contains(&running_id));
+    // No response is an empty list, which is not evidence of a removal.
+    let mut voters = Vec::new();
+    let responds = || {
+        voters = voter_ids(version, &nodes[0]);
+        !voters.is_empty()
+    };
+    wait_until("the member responds", responds, || nodes[0].log());
+    assert!(voters.contains(&running_id));
 
     let status = nodes[0].run_subcommand(&backup, &["status"]).assert_ok();
     let healthy = format!("running: {}", wording("node.healthy"));

@@ -14,7 +14,7 @@ use etcdr_tests::versions;
 use etcdr_tests::wording::wording_with;
 use serde_json::json;
 
-use super::{etcdctl, wait_for_member_id, wait_until_serving};
+use super::{etcdctl, try_etcdctl, wait_for_member_id, wait_until_serving};
 
 /// A script that mounts a disk just large enough for a small database and the two WAL segments that
 /// etcd preallocates.
@@ -58,7 +58,7 @@ fn full_disk_does_not_cause_data_to_be_discarded() {
 
     let value = "v".repeat(100_000);
     let mut acknowledged = 0;
-    while etcdctl(version, &node, &["put", &format!("k{acknowledged:03}"), &value]).code == 0 {
+    while try_etcdctl(version, &node, &["put", &format!("k{acknowledged:03}"), &value]).code == 0 {
         acknowledged += 1;
         assert!(acknowledged < 900, "the disk has room: {}", node.log());
     }

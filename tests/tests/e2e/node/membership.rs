@@ -36,8 +36,7 @@ fn unrecorded_promotion_is_reported_and_blocks_an_upgrade_to_3_6() {
     let backup = BackupFixture::new();
     let mut nodes = start_three_nodes(&backup, affected_version, "join");
     let old_id = wait_for_member_id(&nodes[2]);
-    nodes[2].kill_etcd();
-    fs::remove_dir_all(nodes[2].data_dir()).unwrap();
+    nodes[2].kill_etcd_and_delete_data();
     let is_replaced = || {
         let ids = voter_ids(affected_version, &nodes[0]);
         ids.len() == 3 && !ids.contains(&old_id)

@@ -17,7 +17,8 @@ use etcdr_tests::wording::{wording, wording_with};
 use serde_json::{Value, json};
 
 use super::{
-    etcdctl, start_single_node, start_three_nodes, wait_for_member_id, wait_until_serving,
+    etcdctl, start_single_node, start_three_nodes, try_etcdctl, wait_for_member_id,
+    wait_until_serving,
 };
 
 /// Configures a new peer URL for a node, as if its host had a new address, and returns that URL.
@@ -31,7 +32,7 @@ fn change_peer_url(node: &mut Node) -> String {
 }
 
 fn peer_urls(version: &EtcdVersion, node: &Node) -> Vec<String> {
-    let output = etcdctl(version, node, &["member", "list", "--write-out=json"]);
+    let output = try_etcdctl(version, node, &["member", "list", "--write-out=json"]);
     let list: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     let members = list["members"].as_array().cloned().unwrap_or_default();
     members.iter().filter_map(|member| Some(member["peerURLs"][0].as_str()?.to_owned())).collect()
@@ -130,11 +131,10 @@ fn rejoining_member_is_promoted_when_authentication_is_enabled() {
         assert_ne!(etcdctl(version, &nodes[0], &["get", "k"]).code, 0, "nobody needs a password");
 
         let old_id = wait_for_member_id(&nodes[2]);
-        nodes[2].kill_etcd();
-        fs::remove_dir_all(nodes[2].data_dir()).unwrap();
+        nodes[2].kill_etcd_and_delete_data();
         let is_replaced = || {
             let args = ["--user=root:secret", "member", "list", "--write-out=json"];
-            let output = etcdctl(version, &nodes[0], &args);
+            let output = try_etcdctl(version, &nodes[0], &args);
             let list: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
             let members = list["members"].as_array().cloned().unwrap_or_default();
             let voters = members.iter().filter(|member| member["isLearner"] != true);
