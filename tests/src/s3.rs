@@ -75,7 +75,9 @@ impl S3Server {
     pub fn start_with(rule: RequestFilter, tls: Option<&CertKeyPair>) -> Self {
         let root = tempfile::tempdir().expect("a temporary directory");
         std::fs::create_dir(root.path().join(BUCKET)).expect("a bucket");
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        // While the server is stopped, the kernel could assign an ephemeral port to another socket.
+        let port = crate::etcd::free_port();
+        let listener = std::net::TcpListener::bind(("127.0.0.1", port)).expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
 
         let mut server = Self {
