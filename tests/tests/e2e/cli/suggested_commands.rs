@@ -11,6 +11,7 @@ use etcdr_schemas::Subcommand;
 use etcdr_tests::backup::{BackupFixture, etcdr_binary, files_under};
 use etcdr_tests::certs::Certs;
 use etcdr_tests::etcd::{Cluster, ClusterSettings, free_port};
+use etcdr_tests::fleet::wait_until;
 use etcdr_tests::process::{BackgroundProcess, CommandOutput, command, notice_text, run_to_exit};
 use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
@@ -254,7 +255,11 @@ fn printed_undo_command_restores_the_old_data_at_a_higher_revision() {
 
     // Wait for etcd to commit the write to its database, which lags by 100 ms. A write that exists
     // only in the WAL of a killed etcd is not restored.
-    std::thread::sleep(Duration::from_secs(1));
+    let revision = cluster.revision();
+    let database = cluster.members[0].data_dir.join("member/snap/db");
+    let stored_revision = || etcdr_operations::recover::revision_of(&database);
+    let is_committed = || stored_revision().is_some_and(|stored| stored.0 >= revision);
+    wait_until("etcd commits the write", is_committed, || cluster.log());
     let members = cluster.members.clone();
     let data_dir = members[0].data_dir.display().to_string();
     let peer = members[0].peer_url.clone();

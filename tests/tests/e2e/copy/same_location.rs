@@ -290,8 +290,10 @@ fn agent_neither_copies_to_nor_prunes_an_alias_of_the_primary() {
     let alias_message = &wording_with("copy.aliases-named", &[&"second", &"primary"]);
     agent.wait_for_log(&format!("second: {alias_message}"));
     wait_until("all stay", || backup.snapshot_ids().len() > 4, || agent.log());
+    let has_tried_to_prune = || agent.status()["warnings"].to_string().contains("prune.failed");
+    wait_until("the prune is refused", has_tried_to_prune, || agent.log());
     let status = agent.status();
     assert!(status["copies"][0]["error"].as_str().unwrap().contains(alias_message), "{status}");
-    assert!(status["warnings"].to_string().contains("prune.failed"), "{status}");
+    assert!(backup.snapshot_ids().len() > 4);
     agent.kill();
 }

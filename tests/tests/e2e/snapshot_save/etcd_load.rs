@@ -150,10 +150,13 @@ fn snapshot_is_intact_after_concurrent_compaction_and_defragmentation() {
     let has_started = || cluster.metric(0, "grpc_server_started_total", &["\"Snapshot\""]) > 0.0;
     wait_until("the snapshot starts", has_started, || save_process.log());
 
+    // The stream lasts only three seconds, and must outlast the compaction.
+    save_process.signal("STOP");
     let revision = cluster.revision().to_string();
     assert!(save_process.is_running(), "{}", save_process.log());
     cluster.ctl(&["compact", &revision]);
     assert!(save_process.is_running(), "{}", save_process.log());
+    save_process.signal("CONT");
     cluster.ctl(&["--command-timeout", "60s", "defrag"]);
 
     let code = save_process.wait();

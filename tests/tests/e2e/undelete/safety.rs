@@ -115,6 +115,8 @@ fn objects_that_do_not_persist_and_missing_names_are_reported() {
     let mut running = backup.spawn(&args);
     wait_until("the writes", || cluster.revision() == final_revision, String::new);
 
+    // The command reads the objects when its watch ends, which must be after these changes.
+    running.signal("STOP");
     let marked = json!({"metadata": {"deletionTimestamp": "t"}});
     let script = format!(
         "\ndel /registry/{}\ndel /registry/{}\nput /registry/{} {:?}\n\n\n",
@@ -125,6 +127,7 @@ fn objects_that_do_not_persist_and_missing_names_are_reported() {
     );
     cluster.ctl_with_stdin(&["txn"], script.as_bytes());
     put_object(&cluster, &path("recreated"), json!({}));
+    running.signal("CONT");
 
     assert_eq!(running.wait(), 3, "{}", running.log());
     let receipt: Value = serde_json::from_slice(&fs::read(backup.path("r")).unwrap()).unwrap();
