@@ -11,13 +11,14 @@ use etcdr_tests::backup::{BackupFixture, etcdr_binary};
 use etcdr_tests::etcd::free_port;
 use etcdr_tests::fleet::wait_until;
 use etcdr_tests::node::Node;
-use etcdr_tests::process::find_processes;
+use etcdr_tests::process::{find_processes, run};
 use etcdr_tests::versions::{self, EtcdVersion};
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::{Value, json};
 
 use super::{
-    etcdctl, start_single_node, start_three_nodes, wait_for_member_id, wait_until_serving,
+    etcdctl, start_single_node, start_three_nodes, try_etcdctl, wait_for_member_id,
+    wait_until_serving,
 };
 
 /// Configures a new peer URL for a node, as if its host had a new address, and returns that URL.
@@ -31,7 +32,7 @@ fn change_peer_url(node: &mut Node) -> String {
 }
 
 fn peer_urls(version: &EtcdVersion, node: &Node) -> Vec<String> {
-    let output = etcdctl(version, node, &["member", "list", "--write-out=json"]);
+    let output = try_etcdctl(version, node, &["member", "list", "--write-out=json"]);
     let list: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     let members = list["members"].as_array().cloned().unwrap_or_default();
     members.iter().filter_map(|member| Some(member["peerURLs"][0].as_str()?.to_owned())).collect()
@@ -130,11 +131,10 @@ fn rejoining_member_is_promoted_when_authentication_is_enabled() {
         assert_ne!(etcdctl(version, &nodes[0], &["get", "k"]).code, 0, "nobody needs a password");
 
         let old_id = wait_for_member_id(&nodes[2]);
-        nodes[2].kill_etcd();
-        fs::remove_dir_all(nodes[2].data_dir()).unwrap();
+        nodes[2].kill_etcd_and_delete_data();
         let is_replaced = || {
             let args = ["--user=root:secret", "member", "list", "--write-out=json"];
-            let output = etcdctl(version, &nodes[0], &args);
+            let output = try_etcdctl(version, &nodes[0], &args);
             let list: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
             let members = list["members"].as_array().cloned().unwrap_or_default();
             let voters = members.iter().filter(|member| member["isLearner"] != true);
@@ -181,8 +181,9 @@ fn reload_switches_to_the_new_binary_and_keeps_etcd_running() {
         let installed = backup.path("etcdr-installed");
         let staged = backup.path("etcdr-unpacked");
         let releases = ["etcdr-1", "etcdr-2"].map(|name| backup.path(name));
+        // A process that another test forks could keep a copy made here open, and so unexecutable.
         for release in &releases {
-            fs::copy(etcdr_binary(), release).unwrap();
+            run(Path::new("cp"), &[etcdr_binary(), Path::new(release)]).assert_ok();
         }
         fs::hard_link(&releases[0], &installed).unwrap();
 
