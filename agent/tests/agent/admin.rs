@@ -13,7 +13,8 @@ use etcdr_schemas::config::AdminConfig;
 use etcdr_schemas::report::Level;
 use etcdr_schemas::{Diagnose as _, ExitCode, HasNotices as _, NoticeKind, Progress, SnapshotId};
 use futures_util::future::BoxFuture;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::time::timeout;
 
 use crate::samples::{healthy_agent, manifest, minutes_ago, noon, snapshot_id};
 
@@ -29,7 +30,11 @@ impl RepositoryAccess for FakeRepository {
     }
 }
 
-/// Responds to commands in place of the agent's main loop. A save takes 600 ms.
+/// Signals that a client has received the progress of a save.
+static PROGRESS_RECEIVED: Notify = Notify::const_new();
+
+/// Responds to commands in place of the agent's main loop. A save lasts until the client has
+/// received its progress.
 async fn run_fake_main_loop(mut commands: mpsc::Receiver<Command>) {
     while let Some(command) = commands.recv().await {
         match command {
@@ -37,7 +42,7 @@ async fn run_fake_main_loop(mut commands: mpsc::Receiver<Command>) {
                 drop(notices.send(vec![NoticeKind::EtcdAlarm.with("look at this")]));
                 progress.begin("saving", Some(100));
                 progress.advance(40);
-                tokio::time::sleep(Duration::from_millis(600)).await;
+                let _ = timeout(Duration::from_secs(90), PROGRESS_RECEIVED.notified()).await;
                 progress.advance(60);
                 progress.end();
                 let saved = (vec![manifest(minutes_ago(0), &[])], vec!["look at this".to_owned()]);
@@ -69,7 +74,7 @@ pub struct TestServer {
 impl TestServer {
     pub async fn stop(mut self) {
         self.stop.take().unwrap().send(()).unwrap();
-        let result = tokio::time::timeout(Duration::from_secs(10), self.task).await;
+        let result = timeout(Duration::from_secs(90), self.task).await;
         result.expect("it ends").unwrap().unwrap();
     }
 }
@@ -109,6 +114,9 @@ impl Progress for RecordedProgress {
     }
     fn advance(&self, bytes: u64) {
         self.0.lock().unwrap().push(bytes.to_string());
+        if bytes > 0 {
+            PROGRESS_RECEIVED.notify_one();
+        }
     }
     fn end(&self) {
         self.0.lock().unwrap().push("end".into());

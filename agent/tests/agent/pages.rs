@@ -244,7 +244,7 @@ async fn endpoints_accept_only_get_and_head() {
 
     assert!(request(&server, "GET /other").await.starts_with("HTTP/1.1 404"));
     server.stop.take().unwrap().send(()).unwrap();
-    tokio::time::timeout(Duration::from_secs(5), server.task).await.unwrap().unwrap();
+    tokio::time::timeout(Duration::from_secs(90), server.task).await.unwrap().unwrap();
     assert!(TcpStream::connect(&server.address).await.is_err());
 }
 
@@ -267,8 +267,13 @@ async fn readyz_fails_with_reasons_while_livez_succeeds() {
     assert!(request(&server, "GET /livez").await.starts_with("HTTP/1.1 200"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// The clock stands still, so no timeout of the server can free a connection.
+#[tokio::test(start_paused = true)]
 async fn stalled_clients_do_not_block_other_requests() {
+    // Tokio advances a paused clock only while no blocking task runs.
+    let (_clock_guard, test_ended) = std::sync::mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || test_ended.recv_timeout(Duration::from_secs(90)));
+
     let server = start_server(healthy_agent()).await;
     let mut idle = Vec::new();
     for n in 0..200 {

@@ -22,11 +22,14 @@ use rustls::pki_types::PrivateKeyDer;
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
+use tokio::sync::Notify;
 use tonic::server::{Grpc, ServerStreamingService};
 use tonic::{Request, Response, Status};
 use tonic_prost::ProstCodec;
 
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The stall timeout of the tests in which no stall is expected.
+const LONG_TIMEOUT: Duration = Duration::from_secs(90);
 
 type MessageStream = BoxStream<'static, Result<SnapshotResponse, Status>>;
 /// A function that produces the messages for one Snapshot RPC.
@@ -45,9 +48,8 @@ impl ServerStreamingService<SnapshotRequest> for ScriptedService {
     }
 }
 
-/// Responds to every request on a connection with `script`, and closes the connection after
-/// `lifetime`.
-async fn serve<S>(stream: S, script: Script, lifetime: Duration)
+/// Responds to every request on a connection with `script`, until `close` is notified.
+async fn serve<S>(stream: S, script: Script, close: Arc<Notify>)
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
@@ -64,19 +66,28 @@ where
     let serving = server
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service))
         .into_owned();
-    let _ = tokio::time::timeout(lifetime, serving).await;
+    tokio::select! {
+        _ = serving => {}
+        () = close.notified() => {}
+    }
 }
 
 /// Starts a plaintext mock server, and returns the options for connecting to it.
 async fn start_server(
     script: impl Fn() -> MessageStream + Send + Sync + 'static,
-    lifetime: Duration,
+) -> ConnectOptions {
+    start_closable_server(script, Arc::default()).await
+}
+
+async fn start_closable_server(
+    script: impl Fn() -> MessageStream + Send + Sync + 'static,
+    close: Arc<Notify>,
 ) -> ConnectOptions {
     let (listener, address) = bind_loopback().await;
     let script: Script = Arc::new(script);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(serve(stream, Arc::clone(&script), lifetime));
+            tokio::spawn(serve(stream, Arc::clone(&script), Arc::clone(&close)));
         }
     });
     ConnectOptions::new(format!("http://{address}"))
@@ -92,7 +103,6 @@ fn message(remaining_bytes: u64, len: usize) -> Result<SnapshotResponse, Status>
     Ok(SnapshotResponse { remaining_bytes, blob: vec![7; len].into(), version: String::new() })
 }
 
-const LONG_LIFETIME: Duration = Duration::from_secs(60);
 const DB_BYTES: u64 = 1 << 20;
 
 /// Returns the messages of a valid snapshot stream of `DB_BYTES`, split into 32 KiB blobs as etcd
@@ -103,15 +113,19 @@ fn valid_messages() -> Vec<Result<SnapshotResponse, Status>> {
 }
 
 async fn read_snapshot(options: &ConnectOptions) -> Result<Vec<Bytes>, Error> {
+    read_with_timeout(options, LONG_TIMEOUT).await
+}
+
+async fn read_with_timeout(options: &ConnectOptions, stall: Duration) -> Result<Vec<Bytes>, Error> {
     let client = Client::connect(options).await?;
-    let stream = client.snapshot(STALL_TIMEOUT).await?;
+    let stream = client.snapshot(stall).await?;
     let chunks: Vec<Result<Bytes, Error>> = stream.collect().await;
     chunks.into_iter().collect()
 }
 
 #[tokio::test]
 async fn valid_stream_is_received_in_full() {
-    let options = start_server(|| stream::iter(valid_messages()).boxed(), LONG_LIFETIME).await;
+    let options = start_server(|| stream::iter(valid_messages()).boxed()).await;
     let chunks = read_snapshot(&options).await.unwrap();
     assert_eq!(chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>(), DB_BYTES + 32);
 }
@@ -120,14 +134,14 @@ async fn valid_stream_is_received_in_full() {
 async fn stream_that_ends_early_is_reported_as_truncated() {
     for message_count in [1, 7, 31, 32] {
         let script = move || stream::iter(valid_messages().into_iter().take(message_count)).boxed();
-        let error = read_snapshot(&start_server(script, LONG_LIFETIME).await).await.unwrap_err();
+        let error = read_snapshot(&start_server(script).await).await.unwrap_err();
         let Error::SnapshotTruncated { got, expected, cause: None, .. } = error else {
             panic!("{message_count}: {error}")
         };
         assert_eq!((got, expected), ((message_count as u64) << 15, DB_BYTES + 32));
     }
 
-    let empty_server = start_server(|| stream::empty().boxed(), LONG_LIFETIME).await;
+    let empty_server = start_server(|| stream::empty().boxed()).await;
     let error = read_snapshot(&empty_server).await.unwrap_err();
     assert!(matches!(error, Error::SnapshotTruncated { got: 0, .. }), "{error}");
 }
@@ -136,8 +150,16 @@ async fn stream_that_ends_early_is_reported_as_truncated() {
 async fn broken_connection_is_reported_as_truncation_with_a_cause() {
     let script =
         || stream::iter(valid_messages().into_iter().take(9)).chain(stream::pending()).boxed();
-    let options = start_server(script, STALL_TIMEOUT / 4).await;
-    let error = read_snapshot(&options).await.unwrap_err();
+    let close = Arc::new(Notify::new());
+    let options = start_closable_server(script, Arc::clone(&close)).await;
+    let client = Client::connect(&options).await.unwrap();
+    let mut blobs = client.snapshot(LONG_TIMEOUT).await.unwrap();
+    for _ in 0..9 {
+        blobs.next().await.unwrap().unwrap();
+    }
+
+    close.notify_one();
+    let error = blobs.next().await.unwrap().unwrap_err();
     let Error::SnapshotTruncated { got, cause: Some(_), .. } = &error else { panic!("{error}") };
     assert_eq!(*got, 9 << 15);
     assert!(!error.is_permanent());
@@ -148,7 +170,7 @@ async fn silent_streams_and_empty_blobs_are_reported_as_stalls() {
     let silent =
         || stream::iter(valid_messages().into_iter().take(3)).chain(stream::pending()).boxed();
     // The server shares its thread with the client, so an early flood would delay the valid blobs.
-    let valid_blobs_read = Arc::new(tokio::sync::Notify::new());
+    let valid_blobs_read = Arc::new(Notify::new());
     let start_flood = Arc::clone(&valid_blobs_read);
     let empty = move || {
         let empty = stream::repeat_with(|| message(DB_BYTES - (3 << 15), 0));
@@ -157,10 +179,10 @@ async fn silent_streams_and_empty_blobs_are_reported_as_stalls() {
     };
     let never_responds = || stream::pending().boxed();
 
-    let error = read_snapshot(&start_server(silent, LONG_LIFETIME).await).await.unwrap_err();
+    let error = read_with_timeout(&start_server(silent).await, STALL_TIMEOUT).await.unwrap_err();
     assert!(matches!(error, Error::SnapshotStalled { got: 98304, .. }), "{error}");
 
-    let client = Client::connect(&start_server(empty, LONG_LIFETIME).await).await.unwrap();
+    let client = Client::connect(&start_server(empty).await).await.unwrap();
     let mut blobs = client.snapshot(STALL_TIMEOUT).await.unwrap();
     for _ in 0..3 {
         blobs.next().await.unwrap().unwrap();
@@ -170,14 +192,13 @@ async fn silent_streams_and_empty_blobs_are_reported_as_stalls() {
     assert!(matches!(error, Error::SnapshotStalled { got: 98304, .. }), "{error}");
 
     let error =
-        read_snapshot(&start_server(never_responds, LONG_LIFETIME).await).await.unwrap_err();
+        read_with_timeout(&start_server(never_responds).await, STALL_TIMEOUT).await.unwrap_err();
     assert!(matches!(error, Error::SnapshotStalled { got: 0, .. }), "{error}");
 }
 
 #[tokio::test]
 async fn oversized_blob_is_rejected_before_it_is_read() {
-    let options =
-        start_server(|| stream::iter([message(0, 64 << 20)]).boxed(), LONG_LIFETIME).await;
+    let options = start_server(|| stream::iter([message(0, 64 << 20)]).boxed()).await;
     let error = read_snapshot(&options).await.unwrap_err();
     assert!(error.to_string().contains("too large"), "{error}");
 }
@@ -196,8 +217,8 @@ async fn idle_consumer_applies_backpressure_to_the_server() {
         stream::iter(blobs).boxed()
     };
 
-    let options = start_server(script, LONG_LIFETIME).await;
-    let stream = Client::connect(&options).await.unwrap().snapshot(STALL_TIMEOUT).await.unwrap();
+    let options = start_server(script).await;
+    let stream = Client::connect(&options).await.unwrap().snapshot(LONG_TIMEOUT).await.unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
     let sent = sent.load(Ordering::Relaxed);
     assert!(sent < 16 << 20, "{sent} bytes went out with nobody reading");
@@ -256,7 +277,7 @@ async fn start_tls_server(
         let script: Script = Arc::new(|| stream::iter(valid_messages()).boxed());
         while let Ok((stream, _)) = listener.accept().await {
             if let Ok(stream) = acceptor.accept(stream).await {
-                tokio::spawn(serve(stream, Arc::clone(&script), LONG_LIFETIME));
+                tokio::spawn(serve(stream, Arc::clone(&script), Arc::default()));
             }
         }
     });

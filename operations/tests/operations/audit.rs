@@ -239,8 +239,15 @@ async fn killed_audit_resumes_from_its_last_report() {
         let request = request(selection);
         store.set_fault(Some(Fault { from: cutoff, to: u64::MAX, mode: FailureMode::Slow }));
         let mut budget = Budget::default();
-        let run = audit(&repository, &request, &mut budget);
-        let _ = tokio::time::timeout(std::time::Duration::from_millis(60), run).await;
+        let cutoff_reached = async {
+            while store.operation_count() <= cutoff {
+                tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+            }
+        };
+        tokio::select! {
+            _ = audit(&repository, &request, &mut budget) => {}
+            () = cutoff_reached => {}
+        }
         store.set_fault(None);
 
         let request = AuditRequest { resume: true, ..request };

@@ -4,15 +4,15 @@
 mod mismatches;
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::Cluster;
+use etcdr_tests::kills::RandomKiller;
 use etcdr_tests::rounds;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
-use etcdr_tests::workload::{Rng, write_bulk};
+use etcdr_tests::workload::write_bulk;
 use serde_json::Value;
 
 use crate::{boot_restored, one_member_cluster, one_member_layout, restore};
@@ -157,24 +157,18 @@ fn killed_rotation_loses_nothing_and_can_be_resumed() {
     let args =
         [rotate_args(&current_key.0, &next_key.0), vec!["--to".to_owned(), next_key.1.clone()]]
             .concat();
-    let started = Instant::now();
-    backup.run(&as_strs(&args)).assert_ok();
-    let full_duration = started.elapsed();
+    let mut killer = RandomKiller::timed(52, || drop(backup.run(&as_strs(&args)).assert_ok()));
     current_key = next_key;
 
-    let mut rng = Rng(52);
-    let mut kill_count = 0;
-    for round in 0..rounds(6) {
+    let mut round = 0;
+    while round < rounds(6) || killer.kills() == 0 {
+        round += 1;
         let next_key = generate_key_pair(&backup, &format!("keys-{round}"));
         let args =
             [rotate_args(&current_key.0, &next_key.0), vec!["--to".to_owned(), next_key.1.clone()]]
                 .concat();
         let mut running = backup.spawn(&as_strs(&args));
-
-        let micros = u64::try_from(full_duration.as_micros()).unwrap();
-        std::thread::sleep(Duration::from_micros(rng.next_u64() % micros));
-        kill_count += usize::from(running.is_running());
-        running.kill();
+        killer.kill(&mut running);
 
         let mut after_kill = recovery_points(&backup);
         after_kill.dedup();
@@ -191,7 +185,6 @@ fn killed_rotation_loses_nothing_and_can_be_resumed() {
         assert_eq!(recovery_points(&backup), before, "each once");
         current_key = next_key;
     }
-    assert!(kill_count > 0, "every rotation was over before it could be killed");
 
     // Only the last key can decrypt the snapshots.
     backup.set_env("ETCDR_IDENTITY", &current_key.0);

@@ -369,7 +369,10 @@ fn check_request_timeout(fixture: &ConfigFixture) {
     });
 
     let output = fixture.run(json!({"repository": repository}), &LIST_ARGS);
-    output.assert_code(1).assert_stderr(wording("storage.no-response")).assert_stderr("within 1 s");
+    output
+        .assert_code(1)
+        .assert_stderr(wording("storage.no-response"))
+        .assert_stderr(&wording_with("storage.no-response-within", &[&1]));
     wait_until("the server has a request", || silent_server.request_count() > 0, String::new);
 }
 

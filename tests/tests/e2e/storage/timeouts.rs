@@ -31,7 +31,7 @@ fn list_on_hanging_storage_reports_wait_and_times_out() {
     let output = output
         .assert_stderr(&wording_with("storage.waiting-for", &[&10]))
         .assert_stderr(wording("storage.no-response"))
-        .assert_stderr("within 4 s");
+        .assert_stderr(&wording_with("storage.no-response-within", &[&4]));
     assert!(output.stderr.contains("next:"), "{}", output.stderr);
 
     // Each attempt takes at least 4 s, so the fourth ends after `retry_for`.
@@ -66,7 +66,7 @@ fn hanging_file_system_times_out_like_object_storage() {
         .assert_code(1)
         .assert_stderr(&wording_with("storage.waiting-for", &[&10]))
         .assert_stderr(wording("storage.no-response"))
-        .assert_stderr("within 12 s");
+        .assert_stderr(&wording_with("storage.no-response-within", &[&12]));
 
     // Each attempt takes at least 12 s, so the second ends after `retry_for`.
     let retries = output.stderr.matches(" tries=").count();
