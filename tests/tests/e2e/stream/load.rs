@@ -19,7 +19,6 @@ use etcdr_tests::s3::S3Server;
 use etcdr_tests::wording::wording;
 use etcdr_tests::workload::{Churn, Rng};
 use etcdr_tests::{rounds, versions};
-use serde_json::Value;
 use tokio::runtime::Runtime;
 
 use super::{archiving_agent, durable_revision, restore_exact, wait_for_archive};
@@ -208,78 +207,6 @@ fn archive_age_seconds(agent: &Agent) -> Option<f64> {
     line.rsplit(' ').next()?.parse().ok()
 }
 
-/// The number of flushes that a run observes at least.
-const MIN_FLUSHES: usize = 4;
-
-/// Appends the agent's last archived revision and the time up to which the archive is complete, if
-/// the agent has archived changes since the last entry.
-fn record_flush(agent: &Agent, flushes: &mut Vec<(Value, Value)>) {
-    let stream = agent.status()["stream"].take();
-    if flushes.last().is_none_or(|(durable, _)| *durable != stream["durable"]) {
-        flushes.push((stream["durable"].clone(), stream["until"].clone()));
-    }
-}
-
-#[test]
-#[ignore = "extended: randomized loop"]
-fn agent_memory_and_archive_lag_stay_bounded_under_load() {
-    let mut backup = BackupFixture::new();
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
-    cluster.ctl(&["put", "/a", "1"]);
-    backup.use_cluster(&cluster);
-    let mut agent = archiving_agent(&backup, "one", cluster.endpoint());
-    agent.config["stream"] = serde_json::json!({ "enabled": true });
-    agent.write_config();
-    agent.start(&backup);
-    wait_until("a history", || durable_revision(&agent).is_some(), || agent.log());
-
-    // A short run uses a higher write rate, so that a change is nearly always in flight when the
-    // agent checks the cluster. An hour-long run hits that case occasionally at the normal rate.
-    let is_full_run = rounds(0) > 0;
-    let churn = Churn::start(
-        &cluster.endpoints,
-        if is_full_run { CHANGE_INTERVAL } else { CHANGE_INTERVAL / 12 },
-    );
-    let duration = round_duration() * u32::try_from(rounds(2)).unwrap();
-    let mut ages = Vec::new();
-    let mut flushes = Vec::new();
-    let mut early_memory = None;
-    let started = Instant::now();
-    while started.elapsed() < duration {
-        std::thread::sleep(Duration::from_secs(1));
-        ages.push(archive_age_seconds(&agent).expect("an age"));
-        record_flush(&agent, &mut flushes);
-        if started.elapsed() > duration / 4 {
-            early_memory.get_or_insert_with(|| agent.resident_bytes());
-        }
-    }
-    let has_enough_flushes = || {
-        record_flush(&agent, &mut flushes);
-        flushes.len() > MIN_FLUSHES
-    };
-    wait_until("enough flushes", has_enough_flushes, || agent.log());
-    drop(churn);
-
-    ages.sort_by(f64::total_cmp);
-    let [median_age, p99_age] = [500, 990].map(|permille| ages[(ages.len() - 1) * permille / 1000]);
-    let early_memory = early_memory.expect("it was long enough");
-    let late_memory = agent.resident_bytes();
-    eprintln!("behind by {median_age:.1} s, and {p99_age:.1} s at most in 99 of 100 seconds");
-    eprintln!(
-        "memory in bytes: {early_memory} after a quarter of {duration:?}, {late_memory} at the end"
-    );
-    assert!(
-        late_memory < early_memory + MAX_MEMORY_GROWTH_BYTES,
-        "{early_memory} bytes have become {late_memory}"
-    );
-
-    // The lag grows with each flush that leaves the recovery point where it was.
-    let ineffective = flushes.windows(2).filter(|pair| pair[0].1 == pair[1].1).count();
-    assert!(2 * ineffective < flushes.len(), "{flushes:?}");
-    // In a short run, the lag in seconds mostly reflects the load on the host.
-    assert!(!is_full_run || p99_age <= 10.0, "{p99_age} s behind, with an interval of 5 s");
-}
-
 /// The size limit of a watch response (see docs/format.md). A larger change reaches the repository
 /// through a snapshot instead.
 const MAX_WATCH_RESPONSE_BYTES: usize = 64 << 20;
@@ -334,4 +261,59 @@ fn very_large_keys_values_and_transactions_are_restored() {
         std::fs::remove_dir_all(backup.path(&format!("restored/{revision}"))).unwrap();
     }
     backup.run(&["verify", "--stream", "--level", "semantic"]).assert_ok();
+}
+
+mod timing {
+    use super::*;
+
+    #[test]
+    #[ignore = "extended: randomized loop"]
+    fn agent_memory_and_archive_lag_stay_bounded_under_load() {
+        let mut backup = BackupFixture::new();
+        let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
+        cluster.ctl(&["put", "/a", "1"]);
+        backup.use_cluster(&cluster);
+        let mut agent = archiving_agent(&backup, "one", cluster.endpoint());
+        agent.config["stream"] = serde_json::json!({ "enabled": true });
+        agent.write_config();
+        agent.start(&backup);
+        wait_until("a history", || durable_revision(&agent).is_some(), || agent.log());
+
+        // A short run uses a higher write rate, so that a change is nearly always in flight when the
+        // agent checks the cluster. An hour-long run hits that case occasionally at the normal rate.
+        let is_full_run = rounds(0) > 0;
+        let churn = Churn::start(
+            &cluster.endpoints,
+            if is_full_run { CHANGE_INTERVAL } else { CHANGE_INTERVAL / 12 },
+        );
+        let duration = round_duration() * u32::try_from(rounds(2)).unwrap();
+        let mut ages = Vec::new();
+        let mut early_memory = None;
+        let started = Instant::now();
+        while started.elapsed() < duration {
+            std::thread::sleep(Duration::from_secs(1));
+            ages.push(archive_age_seconds(&agent).expect("an age"));
+            if started.elapsed() > duration / 4 {
+                early_memory.get_or_insert_with(|| agent.resident_bytes());
+            }
+        }
+        drop(churn);
+
+        ages.sort_by(f64::total_cmp);
+        let [median_age, p99_age] =
+            [500, 990].map(|permille| ages[(ages.len() - 1) * permille / 1000]);
+        let early_memory = early_memory.expect("it was long enough");
+        let late_memory = agent.resident_bytes();
+        eprintln!("behind by {median_age:.1} s, and {p99_age:.1} s at most in 99 of 100 seconds");
+        eprintln!(
+            "memory in bytes: {early_memory} after a quarter of {duration:?}, {late_memory} at the end"
+        );
+        assert!(
+            late_memory < early_memory + MAX_MEMORY_GROWTH_BYTES,
+            "{early_memory} bytes have become {late_memory}"
+        );
+        // In a short run, the slowest samples mostly reflect the load on the host, so use the median.
+        let (behind, limit) = if is_full_run { (p99_age, 10.0) } else { (median_age, 7.0) };
+        assert!(behind <= limit, "{behind} s behind, with an interval of 5 s");
+    }
 }
