@@ -10,10 +10,12 @@ use etcdr_operations::{Error as OperationError, verify, webhook};
 use etcdr_repository::{Repository, Slot, StoreWatch};
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::claim::{ClaimRecord, ClaimStage, Trigger};
+use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{Level, Verdict};
 use etcdr_schemas::{
     Diagnose as _, HasNotices as _, NoProgress, NoticeLevel, Progress, SnapshotId,
 };
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -379,17 +381,12 @@ async fn save_with_retries(
 ) -> Result<Vec<SnapshotId>, Error> {
     // The delay grows with each retry, so that an overloaded etcd or storage backend can recover.
     let mut tries = RetryBudget::new(&shared.settings().config.capture);
+    let gate = RunGate { shared, held };
     loop {
-        // Agents that have the cluster ID use that cluster's lock. If this lock was acquired
-        // without an ID and the ID is now available, switch to that lock. This is not a failure.
-        if held.slot().lineage.cluster_id.is_none()
-            && let Some(cluster_id) = monitor::resolve_cluster_identity(shared).await.cluster_id
-        {
-            return Err(Error::OtherCluster { cluster_id });
-        }
+        gate.check_cluster_id().await?;
 
         let progress: Arc<dyn Progress> = Arc::new(NoProgress);
-        let result = save_snapshot(shared, destination, trigger.clone(), &progress, held).await;
+        let result = save_snapshot(shared, destination, trigger.clone(), &progress, &gate).await;
         let error = match result {
             Ok(saved) => return Ok(saved.iter().map(|saved| saved.manifest.id).collect()),
             Err(error @ Error::OtherCluster { .. }) => return Err(error),
@@ -406,6 +403,43 @@ async fn save_with_retries(
             () = sleep(retry_delay) => {}
             () = shared.wait_for_shutdown(ShutdownPhase::Draining) => return Err(error),
         }
+    }
+}
+
+/// Permits the commit of a scheduled snapshot while this agent holds the right lock for the run.
+struct RunGate<'a> {
+    shared: &'a SharedState,
+    held: &'a HeldRunLock<'a>,
+}
+
+impl RunGate<'_> {
+    /// Returns [`Error::OtherCluster`] if the lock was acquired without a cluster ID and the ID is
+    /// now available. Agents that have the ID use another lock, for which this agent must compete.
+    async fn check_cluster_id(&self) -> Result<(), Error> {
+        if self.held.slot().lineage.cluster_id.is_none()
+            && let Some(cluster_id) =
+                monitor::resolve_cluster_identity(self.shared).await.cluster_id
+        {
+            return Err(Error::OtherCluster { cluster_id });
+        }
+        Ok(())
+    }
+}
+
+impl Gate for RunGate<'_> {
+    type Error = Error;
+
+    fn may_commit<'a>(
+        &'a self,
+        manifest: &'a Manifest,
+    ) -> BoxFuture<'a, Result<Option<Duration>, Error>> {
+        Box::pin(async move {
+            // A member that returned during the attempt sent the snapshot, but not its status.
+            if manifest.cluster_id.is_none() {
+                self.check_cluster_id().await?;
+            }
+            self.held.may_commit(manifest).await
+        })
     }
 }
 

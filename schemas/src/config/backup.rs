@@ -24,6 +24,8 @@ use crate::units::{Size, Span};
 ///
 /// - The storage backend does not support conditional writes.
 ///
+/// - An agent's member sends a snapshot but never reports its status, which has the cluster ID.
+///
 /// - An agent freezes just before it writes the snapshot manifest, and misses the time limit for
 ///   that write (half of `agent.takeover`). Another agent can then take over the run, and both
 ///   agents may commit a snapshot.

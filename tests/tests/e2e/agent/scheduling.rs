@@ -6,6 +6,7 @@ use std::time::Duration;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::fleet::{Agent, agent_per_member, finished_runs, snapshots_by_tick, wait_until};
+use etcdr_tests::grpc::{CallFault, GrpcProxy};
 use etcdr_tests::proxy::{Fault, Proxy};
 use etcdr_tests::wording::wording;
 use etcdr_tests::workload::{Rng, write_bulk};
@@ -199,6 +200,36 @@ fn agent_that_connects_late_does_not_repeat_a_finished_run() {
 
     proxy.heal();
     late.wait_for_log(wording("log.schedule-run-by-other-agent"));
+    assert_eq!(assert_one_snapshot_per_run(&backup, &[late, early]), 1);
+}
+
+/// The member returns after the requests for its status have failed, and before the snapshot ends.
+/// Neither the lock nor the snapshot then has a cluster ID.
+#[test]
+fn agent_that_connects_during_its_save_does_not_repeat_a_finished_run() {
+    let mut backup = BackupFixture::new();
+    let cluster = crate::one_member_cluster(&mut backup);
+    let mut early = Agent::without_takeover(&backup, "early", cluster.endpoint(), "@yearly");
+    early.start(&backup);
+    wait_until("the run is done", || finished_runs(&backup, "often") > 0, || early.log());
+
+    let proxy = GrpcProxy::start(cluster.endpoint().trim_start_matches("http://"));
+    let unavailable = CallFault::Error(14, "unavailable");
+    proxy.set_faults(&["Status", "MemberList", "Alarm", "Range"].map(|call| (call, unavailable)));
+    cluster.signal_member(0, "STOP");
+    let mut late = Agent::without_takeover(&backup, "late", &proxy.endpoint, "@yearly");
+    late.start(&backup);
+    let has_requested = || proxy.received_calls().iter().any(|call| call == "Snapshot");
+    wait_until("the snapshot is requested", has_requested, || late.log());
+
+    proxy.set_faults(&[]);
+    cluster.signal_member(0, "CONT");
+    let has_ended = || {
+        let log = late.log();
+        log.contains(wording("log.schedule-run-by-other-agent"))
+            || log.contains(wording("log.snapshot-saved"))
+    };
+    wait_until("the run ends", has_ended, || late.log());
     assert_eq!(assert_one_snapshot_per_run(&backup, &[late, early]), 1);
 }
 
