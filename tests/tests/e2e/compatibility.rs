@@ -36,7 +36,7 @@ pub(crate) struct ArchivedRepository {
     held_id: &'static str,
 }
 
-const ARCHIVED_REPOSITORIES: [ArchivedRepository; 4] = [
+const ARCHIVED_REPOSITORIES: [ArchivedRepository; 5] = [
     // Signed, with an agent's locks, a hold, a prune and an audit.
     ArchivedRepository {
         dir_name: "snapshots",
@@ -84,6 +84,7 @@ const ARCHIVED_REPOSITORIES: [ArchivedRepository; 4] = [
         pruned_count: 1,
         held_id: "20261227T065052Z-r00000000000000000005-04ff798d",
     },
+    WITH_LINEAGES,
 ];
 
 /// A signed repository with archived changes, host files and key indexes. Its hashes were reported
@@ -101,6 +102,24 @@ pub(crate) const WITH_HOST_FILES: ArchivedRepository = ArchivedRepository {
     snapshot_count: 3,
     pruned_count: 1,
     held_id: "20261226T012716Z-r00000000000000000021-2b048f86",
+};
+
+/// A signed repository with two lineages whose revisions overlap, each with snapshots and archived
+/// changes. Its hashes were reported by the live member.
+const WITH_LINEAGES: ArchivedRepository = ArchivedRepository {
+    dir_name: "with-lineages",
+    recovery_points: &[
+        ("20261229T125754Z-r00000000000000000004-63348468", 2_928_014_596),
+        ("@r6@1c45a069f3a1d796-0000", 2_711_065_094),
+        ("latest@1c45a069f3a1d796", 3_666_908_868),
+        ("@r10@1c45a069f3a1d796-0000", 115_833_217),
+        ("@r6@2b5f23736515a0f5-0000", 2_038_867_890),
+        ("latest", 3_064_203_643),
+        ("now", 4_149_305_305),
+    ],
+    snapshot_count: 7,
+    pruned_count: 1,
+    held_id: "20261229T125754Z-r00000000000000000004-63348468",
 };
 
 /// Returns a fixture that uses a copy of the archived repository and its keys.
@@ -175,6 +194,17 @@ fn repository_of_an_earlier_version_supports_audit_import_and_prune() {
             archived.dir_name
         );
     }
+}
+
+#[test]
+fn prune_keeps_the_end_of_a_lineage_that_an_earlier_version_recorded() {
+    let mut backup = open_archived_repository(&WITH_LINEAGES);
+    backup.set_env("ETCDR_SIGNING_KEY", &backup.path("written/keys/signing.key"));
+    backup.run(&["prune", "--keep-last", "1", "--grace", "0s"]).assert_ok();
+
+    let (end, hash) = WITH_LINEAGES.recovery_points[3];
+    let report = backup.run_json(&["verify", end, "--level", "semantic"]);
+    assert_eq!(report["contents"]["hash_kv"]["hash"], hash, "{report:#}");
 }
 
 /// Post-quantum recipients cannot be mixed with other recipients, so all are replaced at once.
