@@ -271,7 +271,7 @@ async fn readyz_fails_with_reasons_while_livez_succeeds() {
 #[tokio::test(start_paused = true)]
 async fn stalled_clients_do_not_block_other_requests() {
     // Tokio advances a paused clock only while no blocking task runs.
-    let (_clock_guard, test_ended) = std::sync::mpsc::channel::<()>();
+    let (_clock_guard, test_ended) = std::sync::mpsc::sync_channel::<()>(0);
     tokio::task::spawn_blocking(move || test_ended.recv_timeout(Duration::from_secs(90)));
 
     let server = start_server(healthy_agent()).await;
