@@ -24,20 +24,20 @@ fn start_large_cluster(backup: &mut BackupFixture) -> Cluster {
     cluster
 }
 
-/// Declares two tests for a function that takes the number of kills: `short` in the extended tier,
-/// and `long` for `make test-long`.
+/// Declares two tests for a function that takes the number of kills: `briefly` in the extended
+/// tier, and `in_full` for `make test-long`.
 macro_rules! test_kills {
     ($name:ident) => {
         mod $name {
             #[test]
             #[ignore = "extended: randomized loop"]
-            fn short() {
+            fn briefly() {
                 super::$name(2);
             }
 
             #[test]
             #[ignore = "extended: randomized loop"]
-            fn long() {
+            fn in_full() {
                 super::$name(etcdr_tests::rounds(12));
             }
         }
@@ -153,7 +153,7 @@ fn killed_replacement_leaves_the_old_directory_or_the_new_one(count: usize) {
 }
 test_kills!(killed_replacement_leaves_the_old_directory_or_the_new_one);
 
-/// Kills a restore with `extra_args` at `count` random times, and checks the target after each kill.
+/// Kills a restore with `extra_args` at `count` random times, and checks the target each time.
 #[track_caller]
 fn check_killed_restore(extra_args: &[&str], count: usize) {
     let mut backup = BackupFixture::new();

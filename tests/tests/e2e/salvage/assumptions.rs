@@ -1,5 +1,5 @@
-//! Decides which differences from etcd a salvage may leave if it notes an assumption. Section 9.4 of
-//! the restore engine's FORMATS.md lists them.
+//! Decides which differences from etcd a salvage may leave if it notes an assumption. Section 9.4
+//! of the restore engine's FORMATS.md lists them.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -279,8 +279,8 @@ mod timing {
         agent.start(&backup);
         wait_until("a history", || durable_revision(&agent).is_some(), || agent.log());
 
-        // A short run uses a higher write rate, so that a change is nearly always in flight when the
-        // agent checks the cluster. An hour-long run hits that case occasionally at the normal rate.
+        // A short run uses a higher write rate, so that a change is nearly always in flight when
+        // the agent checks the cluster. An hour-long run hits that case at the normal rate too.
         let is_full_run = rounds(0) > 0;
         let churn = Churn::start(
             &cluster.endpoints,
@@ -306,13 +306,14 @@ mod timing {
         let late_memory = agent.resident_bytes();
         eprintln!("behind by {median_age:.1} s, and {p99_age:.1} s at most in 99 of 100 seconds");
         eprintln!(
-            "memory in bytes: {early_memory} after a quarter of {duration:?}, {late_memory} at the end"
+            "memory: {early_memory} B after a quarter of {duration:?}, {late_memory} B at the end"
         );
         assert!(
             late_memory < early_memory + MAX_MEMORY_GROWTH_BYTES,
             "{early_memory} bytes have become {late_memory}"
         );
-        // In a short run, the slowest samples mostly reflect the load on the host, so use the median.
+        // In a short run, the slowest samples mostly reflect the load on the host, so the median
+        // is used.
         let (behind, limit) = if is_full_run { (p99_age, 10.0) } else { (median_age, 7.0) };
         assert!(behind <= limit, "{behind} s behind, with an interval of 5 s");
     }
