@@ -6,6 +6,8 @@ help:
 	@echo "make test           unit tests, and every command end to end on one etcd version"
 	@echo "make test-all       also other etcd versions, slow tests, packaging and Kubernetes"
 	@echo "make test-extended  only what test-all adds to test"
+	@echo "make test-e2e       only the end-to-end tests of test, on the newest etcd"
+	@echo "make test-versions  the tests whose behavior depends on the etcd version"
 	@echo "make test-long      the slowest kill, tampering and load tests"
 	@echo "make test-kube      every scenario on real Kubernetes hosts"
 	@echo "make test-systemd   every scenario on hosts with real systemd"
@@ -29,6 +31,13 @@ test-extended: setup
 
 test-all: setup
 	scripts/test all
+
+test-e2e: setup
+	scripts/test e2e
+
+test-versions: setup-quick
+	scripts/etcd-versions
+	scripts/test versions
 
 test-long: setup-quick
 	scripts/etcd-versions
@@ -58,8 +67,8 @@ bench:
 lint:
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets --features etcdr-tests/bench --locked -- -D warnings
-	cargo clippy --workspace --no-default-features --features etcdr-tests/shared-build --locked \
-		-- -D warnings
+	cargo clippy --workspace --bin etcdr --no-default-features --locked \
+		--features etcdr-tests/shared-build -- -D warnings
 	scripts/check-api
 	scripts/lint-tools
 	scripts/lint-scripts
@@ -84,4 +93,4 @@ setup: setup-quick
 	scripts/kube-packages
 	scripts/lint-tools || echo "the test of the script linters will be skipped" >&2
 
-.PHONY: help demo test test-extended test-all test-long test-kube test-systemd test-azure test-soak binary bench lint audit dist setup-quick setup
+.PHONY: help demo test test-extended test-all test-e2e test-versions test-long test-kube test-systemd test-azure test-soak binary bench lint audit dist setup-quick setup

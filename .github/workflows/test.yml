@@ -32,7 +32,7 @@ jobs:
           init-shell: none
           generate-run-shell: false
           post-cleanup: none
-      # make test as a new user, then make setup, make lint and make test-all
+      # make test as a new user, then make setup, and make lint beside the remaining tests
       - run: .ci/run
   long:
     runs-on: ubuntu-24.04
@@ -44,3 +44,33 @@ jobs:
       - uses: actions/checkout@v6
       - run: git config --global --add safe.directory "$PWD"
       - run: make test-long
+  # Kubernetes 1.34 and later ship these versions, which Debian does not package.
+  etcd-release:
+    runs-on: ubuntu-24.04
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        version: [3.6.14, 3.7.1]
+    env:
+      VERSION: ${{ matrix.version }}
+      ETCDR_TEST_ETCD: /opt/etcd
+    steps:
+      - uses: actions/checkout@v6
+      - run: git config --global --add safe.directory "$PWD"
+      - name: Download and verify the release archive
+        shell: bash
+        run: |
+          mkdir "$ETCDR_TEST_ETCD" && cd "$ETCDR_TEST_ETCD"
+          archive=etcd-v$VERSION-linux-amd64.tar.gz
+          for file in "$archive" SHA256SUMS; do
+            curl --fail --silent --show-error --location --retry 3 --remote-name \
+              "https://github.com/etcd-io/etcd/releases/download/v$VERSION/$file"
+          done
+          grep -F "$archive" SHA256SUMS | sha256sum --check --strict
+          tar --extract --file "$archive" --strip-components=1 --no-same-owner
+          ./etcd --version | grep -Fx "etcd Version: $VERSION"
+      - run: make test-versions

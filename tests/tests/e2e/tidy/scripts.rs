@@ -15,10 +15,48 @@ const UNTYPED_FUNCTION: &str = "def double(number):\n    return 2 * number\n";
 #[test]
 fn ci_runs_the_quick_tier_before_any_other_setup() {
     let script = fs::read_to_string(workspace_root().join(".ci/run")).expect("the CI script");
-    let is_step = |line: &&str| line.starts_with("make ") || line.starts_with("scripts/");
+    let is_step =
+        |line: &&str| ["stage ", "make ", "scripts/"].iter().any(|it| line.starts_with(it));
     let steps: Vec<_> = script.lines().filter(is_step).collect();
-    let expected = ["scripts/as-new-user make test", "make setup", "make lint", "make test-all"];
-    assert_eq!(steps, expected);
+    let expected = [
+        "\" scripts/as-new-user make test",
+        "\" make setup",
+        " make lint ",
+        "\" make test-e2e",
+        "\" make test-extended",
+    ];
+    assert_eq!(steps.len(), expected.len(), "{steps:?}");
+    for (step, command) in steps.iter().zip(expected) {
+        assert!(step.contains(command), "{step}");
+    }
+}
+
+#[test]
+fn ci_fails_if_any_stage_fails_and_prints_the_stage_times() {
+    let checkout = tempfile::tempdir().expect("a temporary directory");
+    // `make` fails for one target, and every other tool does nothing.
+    let setup = r#"mkdir .ci scripts bin
+        ln -s "$0/.ci/run" .ci; ln -s "$0/scripts/stage.sh" scripts
+        printf '#!/bin/sh\ntest "$1" != "$FAILING"\n' >bin/make
+        printf '#!/bin/sh\nexec "$@"\n' >scripts/as-new-user
+        chmod +x bin/make scripts/as-new-user
+        for tool in ../scripts/built-binary cc age zstd ip promtool rpmbuild minisign mmdebstrap \
+            apt-get sudo; do ln -s /bin/true bin/$tool; done"#;
+    let mut shell = command("sh");
+    run_to_exit(shell.args(["-ec", setup]).arg(workspace_root()).current_dir(&checkout), &[])
+        .assert_ok();
+
+    for failing in ["", "test", "setup", "lint", "test-e2e", "test-extended"] {
+        let mut gate = command(checkout.path().join(".ci/run"));
+        gate.env("PATH", format!("{}/bin:/usr/bin:/bin", checkout.path().display()));
+        let output = run_to_exit(gate.env("HOME", checkout.path()).env("FAILING", failing), &[]);
+        let output = output.assert_code(i32::from(!failing.is_empty())).stdout_text();
+
+        let (_, times) = output.split_once("Stage times:").expect("a summary");
+        let failed: Vec<_> = times.lines().filter(|line| line.ends_with("FAILED")).collect();
+        assert_eq!(failed.len(), usize::from(!failing.is_empty()), "{times}");
+        assert!(failed.iter().all(|line| line.contains(failing)), "{times}");
+    }
 }
 
 #[test]
