@@ -13,7 +13,7 @@ use etcdr_schemas::config::AdminConfig;
 use etcdr_schemas::report::Level;
 use etcdr_schemas::{Diagnose as _, ExitCode, HasNotices as _, NoticeKind, Progress, SnapshotId};
 use futures_util::future::BoxFuture;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::samples::{healthy_agent, manifest, minutes_ago, noon, snapshot_id};
@@ -30,19 +30,15 @@ impl RepositoryAccess for FakeRepository {
     }
 }
 
-/// Signals that a client has received the progress of a save.
-static PROGRESS_RECEIVED: Notify = Notify::const_new();
-
-/// Responds to commands in place of the agent's main loop. A save lasts until the client has
-/// received its progress.
-async fn run_fake_main_loop(mut commands: mpsc::Receiver<Command>) {
+/// Responds to commands in place of the agent's main loop. A save waits for `save_gate`.
+async fn run_fake_main_loop(mut commands: mpsc::Receiver<Command>, save_gate: Arc<Mutex<()>>) {
     while let Some(command) = commands.recv().await {
         match command {
             Command::Save { progress, reply, notices } => {
                 drop(notices.send(vec![NoticeKind::EtcdAlarm.with("look at this")]));
                 progress.begin("saving", Some(100));
                 progress.advance(40);
-                let _ = timeout(Duration::from_secs(90), PROGRESS_RECEIVED.notified()).await;
+                drop(timeout(Duration::from_secs(90), save_gate.lock()).await);
                 progress.advance(60);
                 progress.end();
                 let saved = (vec![manifest(minutes_ago(0), &[])], vec!["look at this".to_owned()]);
@@ -67,6 +63,7 @@ async fn run_fake_main_loop(mut commands: mpsc::Receiver<Command>) {
 
 pub struct TestServer {
     pub address: String,
+    save_gate: Arc<Mutex<()>>,
     stop: Option<oneshot::Sender<()>>,
     task: tokio::task::JoinHandle<Result<(), Error>>,
 }
@@ -83,7 +80,8 @@ pub fn start_server(config: &AdminConfig) -> TestServer {
     let listener = Listener::bind(config).unwrap().expect("it is turned on");
     let address = listener.address().to_owned();
     let (commands, command_receiver) = mpsc::channel(4);
-    tokio::spawn(run_fake_main_loop(command_receiver));
+    let save_gate = Arc::default();
+    tokio::spawn(run_fake_main_loop(command_receiver, Arc::clone(&save_gate)));
 
     let admin = Admin {
         commands,
@@ -97,16 +95,18 @@ pub fn start_server(config: &AdminConfig) -> TestServer {
     let task = tokio::spawn(admin::serve(listener, admin, async {
         let _ = stopped.await;
     }));
-    TestServer { address, stop: Some(stop), task }
+    TestServer { address, save_gate, stop: Some(stop), task }
 }
 
 pub fn socket_config(path: &Path) -> AdminConfig {
     AdminConfig { listen: format!("unix://{}", path.display()), ..AdminConfig::default() }
 }
 
-/// A progress sink that records every call.
-#[derive(Default)]
-struct RecordedProgress(std::sync::Mutex<Vec<String>>);
+/// A progress sink that records every call, and releases its guard when the work has advanced.
+struct RecordedProgress(
+    std::sync::Mutex<Vec<String>>,
+    std::sync::Mutex<Option<OwnedMutexGuard<()>>>,
+);
 
 impl Progress for RecordedProgress {
     fn begin(&self, stage: &'static str, total: Option<u64>) {
@@ -115,7 +115,7 @@ impl Progress for RecordedProgress {
     fn advance(&self, bytes: u64) {
         self.0.lock().unwrap().push(bytes.to_string());
         if bytes > 0 {
-            PROGRESS_RECEIVED.notify_one();
+            self.1.lock().unwrap().take();
         }
     }
     fn end(&self) {
@@ -137,7 +137,8 @@ async fn every_rpc_works_over_an_owner_only_unix_socket() {
     let status = client.status().await.unwrap();
     assert!(status.ready && status.newest.id == Some(snapshot_id(minutes_ago(12))));
 
-    let progress = RecordedProgress::default();
+    let guard = Arc::clone(&server.save_gate).lock_owned().await;
+    let progress = RecordedProgress(Vec::new().into(), Some(guard).into());
     let saved = client.save(&progress).await.unwrap();
     assert_eq!(saved.snapshots[0].0.id, snapshot_id(minutes_ago(0)));
     assert!(saved.snapshots[0].1 && saved.warnings == ["look at this"]);
