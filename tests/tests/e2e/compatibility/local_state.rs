@@ -20,7 +20,7 @@ struct ArchivedState {
     newest_id: &'static str,
     /// The last archived revision. The next one is in the spool.
     last_archived: i64,
-    /// Whether the host has verified each snapshot, newest first.
+    /// Whether each snapshot is listed as verified, newest first.
     verified: &'static [bool],
 }
 
@@ -35,7 +35,7 @@ const ARCHIVED_STATES: [ArchivedState; 2] = [
         repository: WITH_LINEAGES,
         newest_id: "20261229T125816Z-r00000000000000000007-535c8d73",
         last_archived: 8,
-        verified: &[false; 7],
+        verified: &[true; 7],
     },
 ];
 

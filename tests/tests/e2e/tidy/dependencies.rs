@@ -51,7 +51,7 @@ fn workspace_members() -> Vec<(CrateDependencies, Vec<(String, String)>)> {
 fn with_included_modules(mut sources: Vec<(String, String)>) -> Vec<(String, String)> {
     let dirs: BTreeSet<_> = sources
         .iter()
-        .flat_map(|(_, text)| text.split("#[path = \"../../").skip(1))
+        .flat_map(|(_, text)| text.split("#[path = \"../../../").skip(1))
         .filter_map(|rest| rest.split('"').next()?.rsplit_once('/'))
         .map(|(dir, _)| dir.to_owned())
         .collect();
