@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 use crate::error::{Error, Result};
 use crate::layout;
-use crate::records::{JsonRecord, none_if_missing};
+use crate::records::{JsonRecord, none_if_missing, was_created};
 use crate::repository::Repository;
 use crate::sign::{SignatureSubject, SigningKey};
 
@@ -37,7 +37,14 @@ impl Repository {
     ) -> Result<()> {
         let key = layout::loss(cluster, loss.cluster_id, loss.member_id);
         let loss = LossDeclaration { repository_id: Some(self.id().to_owned()), ..loss.clone() };
-        self.create_recovery_record(&key, &loss, signing_key).await.map(drop)
+        if signing_key.is_some() && self.head_object(&key).await?.is_some() {
+            return Ok(());
+        }
+
+        // Only the member itself writes this record, so an existing signature is left over.
+        self.sign_record(&key, &loss, &SignatureSubject::recovery_record(&key), signing_key)
+            .await?;
+        self.create_record(&key, &loss).await.map(drop)
     }
 
     /// Deletes a member's data loss declaration, if it exists.
@@ -102,8 +109,28 @@ impl Repository {
         signing_key: Option<&SigningKey>,
     ) -> Result<bool> {
         let plan = RecoveryPlan { repository_id: Some(self.id().to_owned()), ..plan.clone() };
-        self.create_recovery_record(&layout::recovery_plan(cluster, plan.lost), &plan, signing_key)
-            .await
+        let key = layout::recovery_plan(cluster, plan.lost);
+        let Some(signer) = signing_key else { return self.create_record(&key, &plan).await };
+        if self.head_object(&key).await?.is_some() {
+            return Ok(false);
+        }
+
+        // The signature comes first, so that a crash leaves no unsigned plan. Other supervisors may
+        // be proposing too, and only the one whose plan is stored may overwrite a signature.
+        let subject = SignatureSubject::recovery_record(&key);
+        let signature = Bytes::from(signer.sign(&subject, &plan.encode(&key)?)?);
+        let signed = was_created(self.create_object(&layout::signature_of(&key), &signature).await);
+        if signed.is_err() && self.head_object(&key).await?.is_some() {
+            // That supervisor replaced this signature before it was read back.
+            return Ok(false);
+        }
+        signed?;
+
+        let is_first = self.create_record(&key, &plan).await?;
+        if is_first {
+            self.sign_record(&key, &plan, &subject, signing_key).await?;
+        }
+        Ok(is_first)
     }
 
     /// Returns the recovery plan for the etcd cluster `lost`, or `None` if there is no plan.
@@ -164,29 +191,6 @@ impl Repository {
             Some(key) => Ok(self.head_object(&key).await?.is_some()),
             None => Ok(true),
         }
-    }
-
-    /// Creates and signs a recovery record. Returns `false` if another writer created it first.
-    async fn create_recovery_record(
-        &self,
-        key: &Path,
-        record: &impl JsonRecord,
-        signing_key: Option<&SigningKey>,
-    ) -> Result<bool> {
-        // A later writer must not overwrite the signature of the first.
-        if signing_key.is_some() && self.head_object(key).await?.is_some() {
-            return Ok(false);
-        }
-
-        let subject = SignatureSubject::recovery_record(key);
-        self.sign_record(key, record, &subject, signing_key).await?;
-        let is_first = self.create_record(key, record).await?;
-        if is_first {
-            // Sign again, because a concurrent writer may have passed the check above and
-            // overwritten the signature.
-            self.sign_record(key, record, &subject, signing_key).await?;
-        }
-        Ok(is_first)
     }
 
     /// Reads a recovery record, and verifies its signature and origin. Returns `None` if it does

@@ -15,5 +15,6 @@ mod listing_cost;
 mod permissions;
 mod pieces;
 mod pruning;
+mod recovery_plans;
 mod silent_faults;
 mod support;
