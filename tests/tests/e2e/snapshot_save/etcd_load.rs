@@ -237,6 +237,7 @@ mod timing {
     fn save_runs_at_the_rate_limit() {
         let mut backup = BackupFixture::new();
         let _cluster = start_member_with_bulk_data(&mut backup, 16);
+        crate::snapshot_save::save_at_normal_priority(&backup);
 
         let started = Instant::now();
         backup.run(&["snapshot", "save", "--rate-limit", "8MiB"]).assert_ok();

@@ -123,6 +123,7 @@ mod timing {
         let mut cluster = Cluster::new(version, 3, &PathBuf::from(backup.path("live")));
         cluster.ctl(&["put", "/a", "1"]);
         backup.use_cluster(&cluster);
+        crate::snapshot_save::save_at_normal_priority(&backup);
 
         let leader = leader_index(&cluster);
         let survivor = (0..3).find(|number| *number != leader).unwrap();
