@@ -15,7 +15,6 @@ pub use crate::snapshots::resolve::DATABASE;
 
 // Inputs and shared types.
 mod context;
-mod durable;
 mod error;
 mod member;
 mod request;

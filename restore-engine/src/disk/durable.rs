@@ -165,8 +165,7 @@ impl Disk {
     /// Syncs the entries of a directory.
     pub(crate) fn sync_dir(&self, path: &Path) -> Result<()> {
         self.notify_watcher(Step::SyncDir(path))
-            .and_then(|()| File::open(path))
-            .and_then(|dir| dir.sync_all())
+            .and_then(|()| sync(path))
             .map_err(|source| Error::io("sync", path, source))
     }
 
@@ -238,7 +237,7 @@ impl Disk {
 
         if path.is_file() {
             self.notify_watcher(Step::Sync(path))
-                .and_then(|()| File::open(path)?.sync_all())
+                .and_then(|()| sync(path))
                 .map_err(|source| Error::io("sync", path, source))?;
         }
         Ok(denied)
@@ -288,6 +287,57 @@ impl Disk {
         self.notify_watcher(Step::Remove(path))
             .and_then(|()| std::fs::remove_file(path))
             .map_err(|source| Error::io("remove", path, source))
+    }
+}
+
+// Changes that are durable when they return, for the crates that manage a host's files.
+
+/// Creates a directory with `mode`, and its missing parents so that every user can traverse them.
+/// The umask does not apply.
+///
+/// # Errors
+/// Returns the system's error.
+pub fn create_dirs(path: &Path, mode: u32) -> io::Result<()> {
+    let mut created = Vec::new();
+    Disk::default().create_dirs(path, mode, &mut created).map_err(into_system_error)?;
+    created.iter().try_for_each(|dir| {
+        let mode = if dir == path { mode } else { 0o755 };
+        std::fs::set_permissions(dir, std::fs::Permissions::from_mode(mode))?;
+        sync(containing_dir(dir))
+    })
+}
+
+/// Renames a file, replacing any file at `to`, and syncs both directories.
+///
+/// # Errors
+/// Returns the system's error.
+pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    Disk::default().rename_over(from, to).map_err(into_system_error)?;
+    sync(containing_dir(to))?;
+    sync(containing_dir(from))
+}
+
+/// Removes a file and syncs its directory.
+///
+/// # Errors
+/// Returns the system's error.
+pub fn remove_file(path: &Path) -> io::Result<()> {
+    Disk::default().remove_file(path).map_err(into_system_error)?;
+    sync(containing_dir(path))
+}
+
+/// Syncs the contents of a file or the entries of a directory.
+///
+/// # Errors
+/// Returns the system's error.
+pub fn sync(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
+fn into_system_error(error: Error) -> io::Error {
+    match error {
+        Error::Local { source, .. } => source,
+        other => wrap_in_io_error(other),
     }
 }
 
@@ -615,6 +665,24 @@ mod tests {
                 .record_written_bytes(BACKGROUND_SYNC_INTERVAL_BYTES);
             assert_eq!(file.stop_background_sync().is_err(), fails);
         }
+    }
+
+    #[test]
+    fn host_changes_set_modes_and_keep_the_kind_of_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let inner = dir.path().join("a/b");
+        let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
+        create_dirs(&inner, 0o700).unwrap();
+        create_dirs(&inner, 0o777).unwrap();
+        assert_eq!((mode(containing_dir(&inner)), mode(&inner)), (0o755, 0o700));
+
+        let (from, to) = (dir.path().join("file"), inner.join("file"));
+        std::fs::write(&from, "new").unwrap();
+        std::fs::write(&to, "old").unwrap();
+        rename(&from, &to).unwrap();
+        assert_eq!(std::fs::read(&to).unwrap(), b"new");
+        remove_file(&to).unwrap();
+        assert_eq!(remove_file(&to).unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 
     #[test]

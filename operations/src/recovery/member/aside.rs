@@ -1,11 +1,12 @@
 //! Moves a member's data aside, along with a note that describes it. Nothing is deleted.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, Utc};
+use etcdr_restore_engine::durable;
 use serde::Serialize;
 
 use super::record::MemberRecord;
@@ -68,7 +69,7 @@ pub fn move_aside(
     // Otherwise, a power failure could bring the old data back after the next step has run.
     let paths = moves.iter().flat_map(|(from, to)| [from, to]);
     for directory in paths.filter_map(|path| path.parent()).collect::<BTreeSet<_>>() {
-        File::open(directory)?.sync_all()?;
+        durable::sync(directory)?;
     }
     Ok(moves.into_iter().map(|(_, to)| to).collect())
 }

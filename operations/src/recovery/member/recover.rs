@@ -12,6 +12,7 @@ use std::{fs, io};
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Identities, Repository, SnapshotName, WriteCondition};
+use etcdr_restore_engine::durable;
 use etcdr_restore_engine::membership::InitialCluster;
 use etcdr_restore_engine::plan::{Bump, RestoreOptions, Selection, Target};
 use etcdr_schemas::manifest::{ImageKind, Member};
@@ -416,17 +417,17 @@ fn install_restored_data(staging_dir: &Path, etcd: &EtcdSettings) -> io::Result<
             let entry = entry?;
             let destination = wal_dir.join(entry.file_name());
             fs::copy(entry.path(), &destination)?;
-            fs::File::open(destination)?.sync_all()?;
+            durable::sync(&destination)?;
         }
         // The directory's entries, and a new directory itself, must be durable before the commit.
         for directory in wal_dir.ancestors().take(2).filter(|path| !path.as_os_str().is_empty()) {
-            fs::File::open(directory)?.sync_all()?;
+            durable::sync(directory)?;
         }
         fs::remove_dir_all(staged_wal_dir)?;
     }
 
     fs::rename(staging_dir.join("member"), etcd.data_dir().join("member"))?;
-    fs::File::open(etcd.data_dir())?.sync_all()?;
+    durable::sync(etcd.data_dir())?;
 
     // The staging directory may still contain the restore receipt, which is not needed here.
     remove_dir_if_present(staging_dir)

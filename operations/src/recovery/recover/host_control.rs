@@ -13,11 +13,10 @@ use std::time::Duration;
 use etcdr_node::ProcessFilter;
 use etcdr_repository::HostFile;
 use etcdr_restore_engine::check::data_dir::is_in_use;
-use etcdr_restore_engine::outfile;
+use etcdr_restore_engine::{durable, outfile};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use super::durable;
 use super::error::RecoverError;
 use super::journal::{Journal, RecoveryPhase};
 use super::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};

@@ -13,11 +13,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use etcdr_restore_engine::check::data_dir::is_in_use;
+use etcdr_restore_engine::durable::{self, create_dirs};
 use etcdr_restore_engine::outfile::OutFile;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
-use super::durable::{self, create_dirs};
 use super::error::RecoverError;
 use super::host_control::{ETCD_GRACE_PERIOD, Recovery, host_file_error};
 use super::member::LocalMember;
