@@ -3,8 +3,18 @@
 //!
 //! A system call on a hung mount cannot be cancelled. After [`enable`], each access therefore runs
 //! on its own thread, and the caller stops waiting after a few seconds. Until that thread ends,
-//! further accesses to the same place fail at once. One is let through at doubling intervals,
-//! because a remounted file system works again although the old calls may never return.
+//! further accesses to the same place fail at once, except those that its [`AccessLimit`] lets
+//! through. Async callers, which have their own timeouts, use an [`AccessLimit`] directly.
+//!
+//! ```
+//! use etcdr_file_watch::{Access, access};
+//!
+//! let is_directory = access(Access::Read, ".".as_ref(), |path| Ok(path.metadata()?.is_dir()))?;
+//! assert!(is_directory);
+//! # Ok::<(), std::io::Error>(())
+//! ```
+
+mod limit;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,6 +23,8 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
+
+pub use limit::AccessLimit;
 
 /// The time for which a caller waits.
 const ACCESS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,12 +63,21 @@ pub struct Failure {
     pub duration: Duration,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Place {
-    /// The start of an access that has not returned, and the time at which to try another one.
-    stall: Option<(Instant, Instant)>,
+    limit: AccessLimit,
+    /// The start of an access that has timed out, if none has returned since.
+    stalled_since: Option<Instant>,
     /// The times of the first and the last error, and the last error.
     errors: BTreeMap<Access, (Instant, Instant, String)>,
+}
+
+impl Default for Place {
+    fn default() -> Self {
+        // Callers block, so only accesses that have timed out can pile up.
+        let limit = AccessLimit::new(usize::MAX, Instant::now());
+        Self { limit, stalled_since: None, errors: BTreeMap::new() }
+    }
 }
 
 /// Turns on the timeout for this process. A command does not, because it may read a key from a pipe
@@ -90,8 +111,7 @@ pub fn access<T: Send + 'static>(
     }
     received.map_err(|error| match error {
         RecvTimeoutError::Timeout => {
-            let stall = (started_at, Instant::now() + ACCESS_TIMEOUT);
-            places().entry(place.to_owned()).or_default().stall.get_or_insert(stall);
+            record_timeout(place, started_at);
             timeout_error()
         }
         RecvTimeoutError::Disconnected => io::Error::other("the access panicked"),
@@ -126,11 +146,11 @@ pub fn failures() -> Vec<Failure> {
     let mut places = places();
     places.retain(|_, place| {
         place.errors.retain(|_, (_, last, _)| last.elapsed() < ERROR_LIFETIME);
-        place.stall.is_some() || !place.errors.is_empty()
+        !place.limit.is_idle() || !place.errors.is_empty()
     });
 
     let describe = |(path, place): (&PathBuf, &Place)| {
-        let stall = place.stall.map(|(since, _)| (since, timeout_error().to_string()));
+        let stall = place.stalled_since.map(|since| (since, timeout_error().to_string()));
         let error = place.errors.values().next().map(|(since, _, text)| (*since, text.clone()));
         let (since, cause) = stall.or(error)?;
         Some(Failure { place: path.clone(), cause, duration: since.elapsed() })
@@ -141,29 +161,40 @@ pub fn failures() -> Vec<Failure> {
 /// Starts a thread for `run`, unless `place` is known to be unresponsive.
 fn start(place: &Path, run: Box<dyn FnOnce(&Path) + Send>) -> io::Result<Instant> {
     let now = Instant::now();
-    if let Some((since, retry_at)) = places().get_mut(place).and_then(|it| it.stall.as_mut()) {
-        if now < *retry_at {
-            return Err(timeout_error());
-        }
-        *retry_at = now + since.elapsed();
+    if !places().entry(place.to_owned()).or_default().limit.try_start(now) {
+        return Err(timeout_error());
     }
 
-    let place = place.to_owned();
-    std::thread::Builder::new().name("file".to_owned()).spawn(move || run(&place))?;
-    Ok(now)
+    let owned_place = place.to_owned();
+    let thread = std::thread::Builder::new().name("file".to_owned());
+    thread.spawn(move || run(&owned_place)).map(|_| now).inspect_err(|_| {
+        places().entry(place.to_owned()).or_default().limit.finish(now);
+    })
+}
+
+/// Records that a caller has stopped waiting, unless its access has returned in the meantime.
+fn record_timeout(path: &Path, started_at: Instant) {
+    if let Some(place) = places().get_mut(path)
+        && place.stalled_since.is_none()
+        && !place.limit.is_idle()
+    {
+        place.limit.close(Instant::now());
+        place.stalled_since = Some(started_at);
+    }
 }
 
 /// Records that an access has returned. A missing file is for the caller to judge.
 fn record_result(kind: Access, path: &Path, error: Option<&io::Error>) {
     let mut places = places();
     let place = places.entry(path.to_owned()).or_default();
-    place.stall = None;
+    place.limit.finish(Instant::now());
+    place.stalled_since = None;
 
     let previous = place.errors.remove(&kind);
     if let Some(error) = error.filter(|error| error.kind() != ErrorKind::NotFound) {
         let since = previous.map_or_else(Instant::now, |(since, ..)| since);
         place.errors.insert(kind, (since, Instant::now(), error.to_string()));
-    } else if place.errors.is_empty() {
+    } else if place.errors.is_empty() && place.limit.is_idle() {
         places.remove(path);
     }
 }

@@ -19,7 +19,8 @@
 //! - [`secrets`]: redaction of secrets from text before it is displayed, stored or sent.
 //! - [`diagnose`], [`io`]: traits that let independent crates explain errors, report progress and
 //!   read bytes at an offset.
-//! - [`file_watch`]: the timeout and the error record for an agent's local files.
+//! - [`file_watch`]: a re-export of the crate that guards against hung mounts. This crate does not
+//!   call it.
 //! - [`pb`]: the protobuf messages of etcd that etcdr uses, and the messages of the agent's admin
 //!   API. The `.proto` files were written for etcdr, with etcd's field numbers. The generated code
 //!   is committed.
@@ -86,7 +87,6 @@ pub mod stream;
 pub mod backoff;
 pub mod diagnose;
 pub mod escape;
-pub mod file_watch;
 pub mod io;
 pub mod message;
 pub mod secrets;
@@ -96,6 +96,7 @@ pub mod pb;
 
 pub use diagnose::{Diagnose, Diagnosis, ExitCode};
 pub use escape::escape;
+pub use etcdr_file_watch as file_watch;
 pub use etcdr_sha256 as digest;
 pub use etcdr_sha256::{RunningSha256, Sha256Digest, Sha256State};
 pub use hold::Hold;

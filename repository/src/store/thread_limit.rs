@@ -1,4 +1,4 @@
-//! Limits the threads that wait for one local directory.
+//! Applies an [`AccessLimit`] to the async operations in one local directory.
 //!
 //! A system call on an unresponsive mount cannot be cancelled, so a timeout only abandons its
 //! thread. Without a limit, retries would use up the runtime's blocking threads, which all other
@@ -7,20 +7,16 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
+use etcdr_schemas::file_watch::AccessLimit;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use object_store::{Error, Result};
-use tokio::sync::Semaphore;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// The number of operations that may be in progress in a directory.
 const MAX_OPERATIONS: usize = 32;
-
-/// The time for which all operations must be stuck before one more is allowed. It doubles each
-/// time. A remounted file system works again although the old calls may never return.
-const FIRST_EXTRA_OPERATION_DELAY: Duration = Duration::from_secs(5);
 
 /// The maximum number of a stream's items that one operation fetches.
 const STREAM_BATCH_LEN: usize = 256;
@@ -28,15 +24,18 @@ const STREAM_BATCH_LEN: usize = 256;
 /// The limit for one directory, which all of its users in this process share.
 #[derive(Debug, Clone)]
 pub(super) struct ThreadLimit {
-    permits: Arc<Semaphore>,
-    extra: Arc<Mutex<ExtraPermits>>,
+    accesses: Arc<Mutex<AccessLimit>>,
+    finished: Arc<Notify>,
 }
 
-#[derive(Debug)]
-struct ExtraPermits {
-    count: u32,
-    /// The time at which an operation last started or ended.
-    last_change: Instant,
+/// An operation that counts against a limit until it is dropped.
+struct Permit(ThreadLimit);
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.0.accesses().finish(Instant::now().into_std());
+        self.0.finished.notify_one();
+    }
 }
 
 impl ThreadLimit {
@@ -44,10 +43,10 @@ impl ThreadLimit {
     pub(super) fn of(directory: &Path) -> Self {
         static LIMITS: Mutex<BTreeMap<PathBuf, ThreadLimit>> = Mutex::new(BTreeMap::new());
         let mut limits = LIMITS.lock().unwrap_or_else(PoisonError::into_inner);
-        limits.retain(|_, limit| Arc::strong_count(&limit.permits) > 1);
+        limits.retain(|_, limit| Arc::strong_count(&limit.accesses) > 1);
         let new_limit = || Self {
-            permits: Arc::new(Semaphore::new(MAX_OPERATIONS)),
-            extra: Arc::new(Mutex::new(ExtraPermits { count: 0, last_change: Instant::now() })),
+            accesses: Arc::new(AccessLimit::new(MAX_OPERATIONS, Instant::now().into_std()).into()),
+            finished: Arc::default(),
         };
         limits.entry(directory.to_owned()).or_insert_with(new_limit).clone()
     }
@@ -58,15 +57,10 @@ impl ThreadLimit {
         &self,
         operation: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
-        self.add_permit_if_stuck();
-        let permit = Arc::clone(&self.permits).acquire_owned().await.map_err(to_store_error)?;
-        self.extra().last_change = Instant::now();
-
-        let limit = self.clone();
+        let permit = self.acquire().await;
         let task = tokio::spawn(async move {
             let result = operation.await;
             drop(permit);
-            limit.note_completion();
             result
         });
         task.await.map_err(to_store_error)?
@@ -96,25 +90,20 @@ impl ThreadLimit {
         batches.flat_map(stream::iter).boxed()
     }
 
-    fn add_permit_if_stuck(&self) {
-        let mut extra = self.extra();
-        let delay = FIRST_EXTRA_OPERATION_DELAY.saturating_mul(2_u32.saturating_pow(extra.count));
-        if self.permits.available_permits() == 0 && extra.last_change.elapsed() >= delay {
-            *extra = ExtraPermits { count: extra.count + 1, last_change: Instant::now() };
-            self.permits.add_permits(1);
+    async fn acquire(&self) -> Permit {
+        loop {
+            // Wait from before the check, so that an operation that ends after it is not missed.
+            let mut finished = std::pin::pin!(self.finished.notified());
+            finished.as_mut().enable();
+            if self.accesses().try_start(Instant::now().into_std()) {
+                return Permit(self.clone());
+            }
+            finished.await;
         }
     }
 
-    fn note_completion(&self) {
-        let mut extra = self.extra();
-        extra.last_change = Instant::now();
-        if extra.count > 0 && self.permits.available_permits() > MAX_OPERATIONS {
-            extra.count -= u32::from(self.permits.forget_permits(1) == 1);
-        }
-    }
-
-    fn extra(&self) -> MutexGuard<'_, ExtraPermits> {
-        self.extra.lock().unwrap_or_else(PoisonError::into_inner)
+    fn accesses(&self) -> MutexGuard<'_, AccessLimit> {
+        self.accesses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -132,6 +121,7 @@ fn to_store_error(source: impl std::error::Error + Send + Sync + 'static) -> Err
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::time::Duration;
 
     use tokio::time::timeout;
 

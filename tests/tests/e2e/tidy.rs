@@ -7,6 +7,7 @@
 mod cycles;
 mod dependencies;
 mod documents;
+mod file_access;
 mod length_limits;
 mod licenses;
 mod paths;
@@ -18,9 +19,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// Each workspace crate, with the other workspace crates that it may depend on.
-const EDGES: [(&str, &[&str]); 8] = [
+const EDGES: [(&str, &[&str]); 9] = [
     ("etcdr-sha256", &[]),
-    ("etcdr-schemas", &["etcdr-sha256"]),
+    ("etcdr-file-watch", &[]),
+    ("etcdr-schemas", &["etcdr-sha256", "etcdr-file-watch"]),
     ("etcdr-restore-engine", &["etcdr-schemas"]),
     ("etcdr-repository", &["etcdr-schemas"]),
     ("etcdr-node", &["etcdr-schemas"]),
@@ -67,7 +69,8 @@ const RESTRICTED_DEPENDENCIES: [(&str, &[&str]); 18] = [
 
 /// The crates that must stay synchronous and offline, each with the dependencies that it must not
 /// have.
-const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 2] = [
+const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 3] = [
+    ("etcdr-file-watch", &["tokio", "tonic", "object_store", "reqwest"]),
     ("etcdr-schemas", &["tokio", "tonic", "object_store", "reqwest", "rustix"]),
     (
         "etcdr-restore-engine",
@@ -202,8 +205,9 @@ fn read_files(dir: &str, suffix: &str) -> Vec<(String, String)> {
     matches
 }
 
-const LIBRARY_SOURCE_DIRS: [&str; 7] = [
+const LIBRARY_SOURCE_DIRS: [&str; 8] = [
     "sha256/src",
+    "file-watch/src",
     "schemas/src",
     "restore-engine/src",
     "repository/src",

@@ -1,0 +1,78 @@
+//! Checks that the contract crates do no I/O, and that one module makes local writes durable.
+
+use super::tokens::tokenize;
+use super::{apply_rule, assert_no_findings, library_sources, read_files, without_tests};
+
+/// The names through which the standard library reaches files, the network, threads and the clock.
+/// Names are matched rather than paths, so that no form of `use` hides them.
+const IO_NAMES: [&str; 22] = [
+    "fs",
+    "canonicalize",
+    "exists",
+    "try_exists",
+    "is_dir",
+    "is_file",
+    "read_dir",
+    "read_link",
+    "symlink_metadata",
+    "stdin",
+    "stdout",
+    "stderr",
+    "TcpListener",
+    "TcpStream",
+    "UdpSocket",
+    "UnixStream",
+    "to_socket_addrs",
+    "thread",
+    "Instant",
+    "SystemTime",
+    "file_watch",
+    "etcdr_file_watch",
+];
+
+/// The line that keeps the public path of `file_watch`.
+const RE_EXPORT: &str = "pub use etcdr_file_watch as file_watch;";
+
+/// Reports each of `names` in the product code of a file.
+fn name_findings(path: &str, text: &str, names: &[&str]) -> Vec<String> {
+    let tokens = tokenize(without_tests(text)).into_iter();
+    let hits = tokens.filter(|token| names.contains(&token.text));
+    hits.map(|token| format!("{path}:{}: must not use {}", token.line, token.text)).collect()
+}
+
+fn io_findings(path: &str, text: &str) -> Vec<String> {
+    name_findings(path, &text.replace(RE_EXPORT, ""), &IO_NAMES)
+}
+
+fn sync_findings(path: &str, text: &str) -> Vec<String> {
+    if path == "restore-engine/src/disk/durable.rs" {
+        return Vec::new();
+    }
+    name_findings(path, text, &["sync_all", "sync_data", "fsync", "fdatasync"])
+}
+
+#[test]
+fn schemas_and_sha256_do_no_io() {
+    let sources = [read_files("schemas/src", ".rs"), read_files("sha256/src", ".rs")].concat();
+    assert!(sources.len() > 10, "the sources were not found");
+    assert_no_findings(apply_rule(sources, io_findings));
+
+    for (code, count) in [
+        ("std::fs::read(path)", 1),
+        ("use std::{fmt, fs as files};", 1),
+        ("std::thread::Builder::new()", 1),
+        ("use std::time::{Duration, Instant};", 1),
+        ("if path.exists() {}", 1),
+        ("crate::file_watch::read(path, 1)", 1),
+        ("// std::fs\nlet text = \"thread\";", 0),
+    ] {
+        assert_eq!(io_findings("schemas/src/x.rs", code).len(), count, "{code}");
+    }
+}
+
+#[test]
+fn only_durable_syncs_files() {
+    let sources = [library_sources(), read_files("cli/src", ".rs")].concat();
+    assert_no_findings(apply_rule(sources, sync_findings));
+    assert_eq!(sync_findings("operations/src/x.rs", "File::open(dir)?.sync_all()").len(), 1);
+}
