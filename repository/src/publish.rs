@@ -85,8 +85,8 @@ impl Repository {
     /// Moves uploaded snapshot data to its final key.
     ///
     /// The data stays under its staging key if the storage backend rejects the copy (as S3 does
-    /// above 5 GiB), forbids deletes, or retains deleted objects. The manifest then references the
-    /// staging key.
+    /// above 5 GiB), does not show the complete copy, forbids deletes, or retains deleted objects.
+    /// The manifest then references the staging key.
     ///
     /// # Errors
     /// Returns [`Error::AlreadyExists`] if snapshot data with this ID already exists.
@@ -107,7 +107,7 @@ impl Repository {
             return Ok(StoredImage { data_info, id });
         }
 
-        match self.copy_if_absent(from, &target, data_info.stored_checksums.stored_size).await {
+        match self.copy_and_confirm(from, &target, data_info.stored_checksums.stored_size).await {
             Err(error) if error.store_fault() == Some(StoreFault::Exists) => {
                 Err(Error::AlreadyExists { key: target.to_string() })
             }
@@ -140,6 +140,24 @@ impl Repository {
                 Ok(StoredImage { data_info: SnapshotDataInfo { key: target, ..data_info }, id })
             }
         }
+    }
+
+    /// Copies an object of `size` bytes, and checks that the copy exists and has that size. An
+    /// acknowledgment alone is no reason to delete the original.
+    async fn copy_and_confirm(&self, from: &Path, to: &Path, size: u64) -> Result<()> {
+        self.copy_if_absent(from, to, size).await?;
+        let error = match self.head_object(to).await {
+            Ok(Some(copy)) if copy.size == size => return Ok(()),
+            Ok(Some(copy)) => {
+                Error::SizeMismatch { key: to.to_string(), expected: size, found: copy.size }
+            }
+            Ok(None) => Error::ImageMissing { key: to.to_string() },
+            Err(error) => error,
+        };
+
+        // No manifest will refer to the copy, so garbage collection removes it if this fails.
+        let _ = self.delete_object(to).await;
+        Err(error)
     }
 
     /// Reads the uploaded snapshot data back, verifies every chunk, and stores the chunk checksums.

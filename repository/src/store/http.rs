@@ -156,6 +156,8 @@ impl HttpService for TimeoutHttpClient {
         }
         if is_upload_completion(request.method(), request.uri()) {
             self.complete_upload(request).await
+        } else if is_copy(request.headers()) {
+            detect_error_in_success_body(self.send_once(request).await?).await
         } else {
             self.send_once(request).await
         }
@@ -246,9 +248,13 @@ impl TimeoutHttpClient {
 /// Returns `true` if the backend can respond immediately: the request has a small body, and
 /// neither copies an object nor completes an upload.
 fn expects_fast_response(method: &Method, uri: &Uri, headers: &HeaderMap, size: usize) -> bool {
+    size <= MAX_SMALL_BODY_BYTES && !is_copy(headers) && !is_upload_completion(method, uri)
+}
+
+/// Returns `true` if the request copies an object within the backend.
+fn is_copy(headers: &HeaderMap) -> bool {
     let copy_headers = ["x-amz-copy-source", "x-ms-copy-source", "x-goog-copy-source"];
-    let is_copy = copy_headers.iter().any(|name| headers.contains_key(*name));
-    size <= MAX_SMALL_BODY_BYTES && !is_copy && !is_upload_completion(method, uri)
+    copy_headers.iter().any(|name| headers.contains_key(*name))
 }
 
 /// Returns `true` if the request assembles the parts of an upload into an object.
@@ -260,7 +266,8 @@ fn is_upload_completion(method: &Method, uri: &Uri) -> bool {
 
 /// Reads the whole body of a successful response, and returns a 503 if the body contains an error.
 ///
-/// S3 sends the status before it has assembled the parts, so it may report a failure in the body.
+/// S3 sends the status before it has copied an object or assembled the parts of an upload, so it
+/// may report a failure in the body. object_store recognizes only two error codes there.
 async fn detect_error_in_success_body(response: HttpResponse) -> Result<HttpResponse, HttpError> {
     if !response.status().is_success() {
         return Ok(response);
@@ -470,6 +477,13 @@ struct InferredNotFoundError;
 // the backend detect corruption in transit, and it is free, because signing a request already
 // hashes its body. If a backend rejects the header, all later writes omit the checksum.
 
+/// An extension of [`PutMultipartOptions`] that starts an upload whose parts have no checksums.
+///
+/// The choice cannot be changed during an upload, and Cloudflare R2 accepts it at the start but
+/// rejects the parts. Only the caller has the parts, so it starts the upload again.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct WithoutPartChecksums;
+
 /// A backend wrapper that sends checksums with writes, and stops if the backend rejects them.
 #[derive(Debug)]
 pub(crate) struct ChecksumFallbackStore<S> {
@@ -501,7 +515,7 @@ impl<S: ObjectStore> ChecksumFallbackStore<S> {
         let result = operation(self.active_client()).await;
         let Err(error) = &result else { return result };
         let already_rejected = self.checksums_rejected.load(Ordering::Relaxed);
-        if already_rejected || !may_be_checksum_error(error) {
+        if already_rejected || !may_be_checksum_fault(StoreFault::from_error(error)) {
             return result;
         }
 
@@ -510,7 +524,7 @@ impl<S: ObjectStore> ChecksumFallbackStore<S> {
         // Only a different response shows that the checksum was the cause. Otherwise, return the
         // first error: a bucket that requires checksums would hide it behind a checksum error.
         let checksum_was_cause = match &retry_result {
-            Err(error) if may_be_checksum_error(error) => {
+            Err(error) if may_be_checksum_fault(StoreFault::from_error(error)) => {
                 names_checksum && StoreFault::from_error(error) == StoreFault::Unsupported
             }
             _ => true,
@@ -525,11 +539,11 @@ impl<S: ObjectStore> ChecksumFallbackStore<S> {
     }
 }
 
-/// Returns `true` if `error` mentions the checksum or reports an unimplemented header.
+/// Returns `true` if the backend mentioned the checksum or reported an unimplemented header.
 ///
 /// An unsupported conditional write causes the same error, and fails again without a checksum.
-fn may_be_checksum_error(error: &Error) -> bool {
-    matches!(StoreFault::from_error(error), StoreFault::Checksum | StoreFault::Unsupported)
+pub(super) const fn may_be_checksum_fault(fault: StoreFault) -> bool {
+    matches!(fault, StoreFault::Checksum | StoreFault::Unsupported)
 }
 
 impl<S: ObjectStore> fmt::Display for ChecksumFallbackStore<S> {
@@ -555,6 +569,9 @@ impl<S: ObjectStore> ObjectStore for ChecksumFallbackStore<S> {
         location: &Path,
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
+        if options.extensions.get::<WithoutPartChecksums>().is_some() {
+            return self.without_checksums.put_multipart_opts(location, options).await;
+        }
         self.write_with_fallback(|store| store.put_multipart_opts(location, options.clone())).await
     }
 
@@ -571,6 +588,14 @@ impl<S: ObjectStore> ObjectStore for ChecksumFallbackStore<S> {
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
         self.without_checksums.list(prefix)
+    }
+
+    fn list_with_offset(
+        &self,
+        prefix: Option<&Path>,
+        offset: &Path,
+    ) -> BoxStream<'static, Result<ObjectMeta>> {
+        self.without_checksums.list_with_offset(prefix, offset)
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {

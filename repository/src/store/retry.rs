@@ -234,10 +234,10 @@ impl RetryPolicy {
     ) -> Option<Duration> {
         let is_transient = match failure {
             // A failure with a success status has an error in its body, and counts as a server
-            // error.
+            // error. A backend that lacks a feature (501) will not gain it.
             RetryFailure::Status(status) => {
                 status.is_success()
-                    || status.is_server_error()
+                    || status.is_server_error() && *status != http::StatusCode::NOT_IMPLEMENTED
                     || matches!(status.as_u16(), 408 | 429)
             }
             RetryFailure::Transport(_) => true,
@@ -520,6 +520,7 @@ mod tests {
             (status(200), 30, 40, true),
             (timeout, 1, 30, true),
             (status(403), 1, 0, false),
+            (status(501), 1, 0, false),
             (status(503), 1, 60, false),
         ];
         for (failure, attempt, seconds, is_retried) in cases {

@@ -17,6 +17,7 @@ use object_store::{MultipartUpload, ObjectStoreExt, PutMultipartOptions, PutPayl
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+use super::http::{WithoutPartChecksums, may_be_checksum_fault};
 use super::location::Location;
 use crate::bridge::flatten_join_result;
 use crate::buffers::BufferPool;
@@ -179,32 +180,40 @@ pub(crate) async fn upload_parts(
         Some(UploadPartBody::Intermediate(first)) => first,
     };
 
-    let start_upload = with_retries(&retry_policy, || {
-        let options =
-            PutMultipartOptions::default().with_retry_policy(Arc::new(retry_policy.clone()));
-        with_timeout(&retry_policy, "upload", &key, store.put_multipart_opts(&key, options))
-    });
-    let mut upload = start_upload.await?;
+    let mut options =
+        PutMultipartOptions::default().with_retry_policy(Arc::new(retry_policy.clone()));
+    let mut source = PartSource { incoming, unconfirmed: vec![first], has_ended: false };
+    let mut upload = RunningUpload::start(&store, &key, &options, &retry_policy).await?;
+    let mut result = upload.send_parts(&mut source, &retry_policy).await;
 
-    let mut in_flight = JoinSet::new();
-    let mut result =
-        send_parts(upload.as_mut(), &mut in_flight, first, incoming, &key, &retry_policy).await;
-    if result.is_ok() {
-        result = complete_upload(upload.as_mut(), &key, &store, &retry_policy).await;
+    let fault = result.as_ref().err().and_then(Error::store_fault);
+    if fault.is_some_and(may_be_checksum_fault) && !source.unconfirmed.is_empty() {
+        tracing::debug!(%key, "the storage backend rejects a part; uploading without checksums");
+        wait_for_abort(&key, upload.abort()).await;
+        options.extensions.insert(WithoutPartChecksums);
+        upload = RunningUpload::start(&store, &key, &options, &retry_policy).await?;
+        result = upload.send_parts(&mut source, &retry_policy).await;
     }
+    // This stops the writer, which would otherwise wait for the abort.
+    drop(source);
 
+    if result.is_ok() {
+        result = complete_upload(upload.handle.as_mut(), &key, &store, &retry_policy).await;
+    }
     if result.is_err() {
-        let logged_key = key.clone();
-        // Use a separate task, so that the abort continues after the timeout below.
-        let cleanup = tokio::spawn(clean_up_failed_upload(upload, in_flight, store, key));
-        if tokio::time::timeout(ABORT_WAIT_TIMEOUT, cleanup).await.is_err() {
-            tracing::warn!(
-                key = %logged_key,
-                "the upload has not been aborted yet; its parts may remain in the bucket"
-            );
-        }
+        wait_for_abort(&key, clean_up_failed_upload(upload, store)).await;
     }
     result
+}
+
+/// Waits for `abort` for a limited time, after which it continues in the background.
+async fn wait_for_abort(key: &Path, abort: impl Future<Output = ()> + Send + 'static) {
+    if tokio::time::timeout(ABORT_WAIT_TIMEOUT, tokio::spawn(abort)).await.is_err() {
+        tracing::warn!(
+            %key,
+            "the upload has not been aborted yet; its parts may remain in the bucket"
+        );
+    }
 }
 
 /// The maximum size of one slice of a payload. The local backend writes each slice separately, and
@@ -267,41 +276,108 @@ async fn complete_upload(
     }
 }
 
-/// Uploads `first` and the remaining parts concurrently, and waits until all of them are stored.
-async fn send_parts(
-    upload: &mut dyn MultipartUpload,
-    in_flight: &mut JoinSet<Result<()>>,
-    first: Bytes,
-    mut incoming: UploadPartReceiver,
-    key: &Path,
-    retry_policy: &RetryPolicy,
-) -> Result<()> {
-    let mut put = |in_flight: &mut JoinSet<Result<()>>, body: Bytes| {
-        let part = upload.put_part(sliced_payload(&body));
-        let key = key.clone();
-        let retry_policy = retry_policy.clone();
-        let size = body.len() as u64;
-        in_flight.spawn(send_part(part, key, retry_policy, size));
-    };
-    put(in_flight, first);
+/// The parts of an object that needs a multipart upload.
+struct PartSource {
+    incoming: UploadPartReceiver,
+    /// The parts received so far, until the backend has accepted one. With them, the upload can
+    /// start again. They share the buffers of the parts in flight, and so use no further memory.
+    unconfirmed: Vec<Bytes>,
+    /// Whether the last part has been received.
+    has_ended: bool,
+}
 
-    let mut expects_more_parts = true;
-    loop {
-        tokio::select! {
-            part = incoming.parts.recv(), if expects_more_parts => match part {
-                None => return Err(Error::Stopped),
-                Some(UploadPartBody::Intermediate(body)) => put(in_flight, body),
-                Some(UploadPartBody::Last(body)) => {
-                    put(in_flight, body);
-                    expects_more_parts = false;
+/// A multipart upload that has been started, and its parts in flight.
+struct RunningUpload {
+    key: Path,
+    handle: Box<dyn MultipartUpload>,
+    in_flight: JoinSet<Result<()>>,
+}
+
+impl RunningUpload {
+    async fn start(
+        store: &Store,
+        key: &Path,
+        options: &PutMultipartOptions,
+        retry_policy: &RetryPolicy,
+    ) -> Result<Self> {
+        let handle = with_retries(retry_policy, || {
+            let request = store.put_multipart_opts(key, options.clone());
+            with_timeout(retry_policy, "upload", key, request)
+        });
+        Ok(Self { key: key.clone(), handle: handle.await?, in_flight: JoinSet::new() })
+    }
+
+    /// Uploads the parts concurrently, and waits until all of them are stored.
+    async fn send_parts(
+        &mut self,
+        source: &mut PartSource,
+        retry_policy: &RetryPolicy,
+    ) -> Result<()> {
+        for body in &source.unconfirmed {
+            self.spawn_part(body, retry_policy);
+        }
+
+        loop {
+            tokio::select! {
+                part = source.incoming.parts.recv(), if !source.has_ended => {
+                    let part = part.ok_or(Error::Stopped)?;
+                    source.has_ended = matches!(part, UploadPartBody::Last(_));
+                    let (UploadPartBody::Intermediate(body) | UploadPartBody::Last(body)) = part;
+                    self.spawn_part(&body, retry_policy);
+                    if !source.unconfirmed.is_empty() {
+                        source.unconfirmed.push(body);
+                    }
                 }
-            },
-            Some(part_result) = in_flight.join_next() => {
-                flatten_join_result(part_result)?;
-                // The permit is not needed if the writer has already finished.
-                let _ = incoming.buffer_permits.try_send(());
+                Some(part_result) = self.in_flight.join_next() => {
+                    flatten_join_result(part_result)?;
+                    source.unconfirmed.clear();
+                    // The permit is not needed if the writer has already finished.
+                    let _ = source.incoming.buffer_permits.try_send(());
+                }
+                else => return Ok(()),
             }
-            else => return Ok(()),
+        }
+    }
+
+    fn spawn_part(&mut self, body: &Bytes, retry_policy: &RetryPolicy) {
+        let part = self.handle.put_part(sliced_payload(body));
+        let size = body.len() as u64;
+        self.in_flight.spawn(send_part(part, self.key.clone(), retry_policy.clone(), size));
+    }
+
+    /// Aborts the upload.
+    ///
+    /// The cause of a failure often makes the abort fail too, and leftover parts are billed, so the
+    /// abort is retried until the backend recovers.
+    async fn abort(self) {
+        let Self { key, mut handle, mut in_flight } = self;
+        // Wait for the parts in flight, because one that arrives after the abort is never removed.
+        let drain_parts = async { while in_flight.join_next().await.is_some() {} };
+        let _ = tokio::time::timeout(IN_FLIGHT_PARTS_TIMEOUT, drain_parts).await;
+        in_flight.shutdown().await;
+
+        let started_at = Instant::now();
+        let mut failures = 0;
+        loop {
+            let cause = match tokio::time::timeout(ABORT_REQUEST_TIMEOUT, handle.abort()).await {
+                Ok(Ok(())) => break,
+                // The upload no longer exists.
+                Ok(Err(error)) if StoreFault::from_error(&error) == StoreFault::Missing => break,
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => "timed out".to_owned(),
+            };
+
+            if started_at.elapsed() > ABORT_RETRY_DURATION {
+                tracing::warn!(
+                    %key,
+                    error = cause,
+                    "cannot abort the upload; its parts remain in the bucket"
+                );
+                break;
+            }
+            tracing::debug!(%key, error = cause, "cannot abort the upload yet");
+            failures += 1;
+            tokio::time::sleep(ABORT_BACKOFF.pause(failures, random_jitter())).await;
         }
     }
 }
@@ -326,44 +402,11 @@ async fn send_part(
 
 /// Aborts a failed upload and deletes its object key.
 ///
-/// The cause of the failure often makes the abort fail too, and leftover parts are billed, so the
-/// abort is retried until the backend recovers. The key is deleted because a completion request
-/// whose response was lost may have created the object. Without permission to delete, the object
-/// is left for garbage collection.
-async fn clean_up_failed_upload(
-    mut upload: Box<dyn MultipartUpload>,
-    mut in_flight: JoinSet<Result<()>>,
-    store: Store,
-    key: Path,
-) {
-    // Wait for the parts in flight, because a part that arrives after the abort is never removed.
-    let drain_parts = async { while in_flight.join_next().await.is_some() {} };
-    let _ = tokio::time::timeout(IN_FLIGHT_PARTS_TIMEOUT, drain_parts).await;
-    in_flight.shutdown().await;
-
-    let started_at = Instant::now();
-    let mut failures = 0;
-    loop {
-        let cause = match tokio::time::timeout(ABORT_REQUEST_TIMEOUT, upload.abort()).await {
-            Ok(Ok(())) => break,
-            // The upload no longer exists.
-            Ok(Err(error)) if StoreFault::from_error(&error) == StoreFault::Missing => break,
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => "timed out".to_owned(),
-        };
-
-        if started_at.elapsed() > ABORT_RETRY_DURATION {
-            tracing::warn!(
-                %key,
-                error = cause,
-                "cannot abort the upload; its parts remain in the bucket"
-            );
-            break;
-        }
-        tracing::debug!(%key, error = cause, "cannot abort the upload yet");
-        failures += 1;
-        tokio::time::sleep(ABORT_BACKOFF.pause(failures, random_jitter())).await;
-    }
+/// The key is deleted because a completion request whose response was lost may have created the
+/// object. Without permission to delete, the object is left for garbage collection.
+async fn clean_up_failed_upload(upload: RunningUpload, store: Store) {
+    let key = upload.key.clone();
+    upload.abort().await;
 
     let deleted = tokio::time::timeout(ABORT_REQUEST_TIMEOUT, store.delete(&key)).await;
     if deleted.is_err() {

@@ -43,6 +43,9 @@ enum Outcome {
     CorruptionError,
     /// The snapshot is not deleted, and is reported as withheld by the backend.
     Withheld,
+    /// The save succeeds with the uploaded object, because its copy is missing or too short. A copy
+    /// of the right size is trusted until it is read back, which gives a corruption error.
+    UploadKept,
 }
 
 /// Every kind of object: its description, a substring and the suffix of its key, the operation that
@@ -50,7 +53,7 @@ enum Outcome {
 const OBJECT_KINDS: [(&str, &str, &str, Action, Outcome); 14] = [
     ("repository", "etcdr.json", ".json", Action::Init, Outcome::CorruptionError),
     ("image on its way", "/images/", ".part", Action::Save, Outcome::CorruptionError),
-    ("image", "/images/", ".age", Action::Save, Outcome::CorruptionError),
+    ("image", "/images/", ".age", Action::Save, Outcome::UploadKept),
     ("manifest", "/manifests/", ".json", Action::Save, Outcome::CorruptionError),
     ("signature", "/manifests/", ".minisig", Action::Save, Outcome::CorruptionError),
     ("hold", "/holds/", ".json", Action::Hold, Outcome::CorruptionError),
@@ -199,7 +202,14 @@ async fn every_write_is_verified_by_reading_it_back() {
             let result = fixture.perform(action).await;
             assert!(fixture.store.clear_fault() > 0, "{context}: nothing was written");
             match (outcome, result) {
-                (Outcome::CorruptionError, Err(error)) => assert_corruption_error(&error, &context),
+                (Outcome::UploadKept, result) if fault != SilentFault::FlipBit => {
+                    result.unwrap_or_else(|error| panic!("{context}: {error}"));
+                    fixture.assert_snapshots_intact(2, &context).await;
+                    continue;
+                }
+                (Outcome::CorruptionError | Outcome::UploadKept, Err(error)) => {
+                    assert_corruption_error(&error, &context);
+                }
                 (Outcome::Withheld, Ok(Some(PruneOutcome::Withheld))) => {}
                 (_, other) => panic!("{context}: {other:?}"),
             }
