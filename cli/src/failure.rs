@@ -35,6 +35,19 @@ impl Failure {
         move |error| Self { diagnosis: error.diagnosis_after(work), error: error.into() }
     }
 
+    /// Returns a function that converts the error of a prune, with advice that depends on whether
+    /// `--delete-first` was already used.
+    pub(crate) fn during_prune(delete_first: bool) -> impl Fn(etcdr_operations::Error) -> Self {
+        move |error| {
+            let diagnosis = if delete_first {
+                error.diagnosis_after_deleting_first()
+            } else {
+                error.diagnosis_after(OperationKind::Delete)
+            };
+            Self { diagnosis, error: error.into() }
+        }
+    }
+
     /// Creates an error from a message, for an unexpected condition that has no specific diagnosis.
     pub(crate) fn from_message(text: impl Display) -> Self {
         Self { error: anyhow::Error::msg(text.to_string()), diagnosis: Diagnosis::unknown() }

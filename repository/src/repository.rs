@@ -337,7 +337,8 @@ fn parse_repository_info(location: &Location, bytes: &[u8]) -> Result<Repository
 fn to_missing_repository_error(location: &Location, error: Error) -> Error {
     let location = location.to_string();
     match error.store_fault() {
-        Some(StoreFault::Missing) => {
+        // A 404 response to a write is a refusal, and says nothing about the file.
+        Some(StoreFault::Missing) if !error.is_refused_write() => {
             let detail = format!("{} does not exist", layout::REPOSITORY);
             Error::RepositoryMissing { location, detail }
         }

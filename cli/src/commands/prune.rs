@@ -3,9 +3,9 @@
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
+use etcdr_operations::exit_code;
 use etcdr_operations::prune::{self, Mode, Rules};
 use etcdr_operations::trust::memory::Memory;
-use etcdr_operations::{OperationKind, exit_code};
 use etcdr_schemas::config::Retention;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
@@ -222,7 +222,7 @@ async fn prune_backups(
     } else {
         prune::run(&repository, cluster, rules, &memory, now, mode).await
     };
-    let report = report.map_err(Failure::during_operation(OperationKind::Delete))?;
+    let report = report.map_err(Failure::during_prune(*delete_first))?;
 
     for unusable in &report.unusable {
         output::print_notice(

@@ -3,7 +3,7 @@
 
 use std::io::{self, ErrorKind};
 
-use etcdr_repository::Error as RepositoryError;
+use etcdr_repository::{Error as RepositoryError, StoreFault};
 use etcdr_schemas::ExitCode::{
     self, Claimed, Config, Damaged, Failed, Interrupted, Key, NotCovered, RepositoryMissing, Usage,
 };
@@ -42,11 +42,37 @@ impl Error {
         };
         match self {
             Self::Repository(RepositoryError::CommitUnsure { .. }) => self.diagnosis(),
+            // The usual advice is to prune, which needs the same space as the failed deletion.
+            _ if work == OperationKind::Delete && self.is_storage_full() => {
+                self.diagnosis().with_safe(safe).with_advice(message![
+                    "Free up storage space or raise the quota, because deletions are logged \
+                     before they are made. Alternatively, use ",
+                    Subcommand::Prune.args(["--delete-first"]),
+                    ", which logs them afterwards and ignores the grace period."
+                ])
+            }
             Self::Node(_) | Self::Engine(_) | Self::Repository(_) | Self::Local { .. } => {
                 self.diagnosis().with_safe(safe)
             }
             _ => self.diagnosis(),
         }
+    }
+
+    /// Returns the diagnosis for an error of [`crate::prune::run_deleting_first`].
+    #[must_use]
+    pub fn diagnosis_after_deleting_first(&self) -> Diagnosis {
+        let diagnosis = self.diagnosis_after(OperationKind::Delete);
+        if !self.is_storage_full() {
+            return diagnosis;
+        }
+        diagnosis.with_safe(KEPT_SNAPSHOTS_INTACT).with_advice(message![
+            "Raise the quota, free up other storage space, or keep fewer snapshots. If the bucket \
+             is versioned, deleted objects take up space until their old versions are removed."
+        ])
+    }
+
+    fn is_storage_full(&self) -> bool {
+        matches!(self, Self::Repository(error) if error.store_fault() == Some(StoreFault::Full))
     }
 }
 
@@ -571,6 +597,8 @@ const SNAPSHOT_MAYBE_SAVED: &str = "etcd and all earlier snapshots are unchanged
 const BACKUPS_UNMODIFIED: &str =
     "No backups were modified. An audit writes nothing except its reports.";
 const NOTHING_DELETED: &str = "Nothing was deleted.";
+const KEPT_SNAPSHOTS_INTACT: &str = "The snapshots that the retention policy keeps are intact. \
+     Others may be listed without their data until a prune succeeds.";
 const LISTED_SNAPSHOTS_INTACT: &str = "Some of the selected snapshots may already have been \
     deleted. All other snapshots are unchanged.";
 const COPIES_INTACT: &str = "The source repository was not modified. Anything already copied is \
