@@ -254,6 +254,14 @@ impl Cli {
     /// Runs the selected command and returns its exit code.
     pub(crate) async fn run(self, stop: StopFlag) -> Result<ExitCode> {
         let global = self.global;
+        if let Command::Init(_)
+        | Command::Snapshot(snapshot::Command::Save(_) | snapshot::Command::Import(_)) =
+            &self.command
+        {
+            let notices = global.settings.server_encryption_notices();
+            crate::output::print_notices(&notices, global.quiet);
+        }
+
         match self.command {
             Command::Agent(args) => args.run(&global, stop).await,
             Command::Node(args) => args.run(&global, stop).await,

@@ -6,6 +6,7 @@
 
 pub mod alias;
 pub mod key_pairs;
+mod server_encryption;
 pub mod settings;
 pub mod state;
 pub mod trust;

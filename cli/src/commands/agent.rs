@@ -193,6 +193,9 @@ impl Args {
         let path = global.config_path().ok_or_else(config::config_not_found_error)?;
         log_startup(global, &path);
         file_watch::enable(wait_off_the_runtime);
+        for notice in global.settings.server_encryption_notices() {
+            tracing::info!(code = notice.code, "{}", notice.text);
+        }
         let environment =
             build_agent_environment(global, &path, notify_systemd, sd_notify::watchdog_enabled())?;
         let mut settings = (*global.settings).clone();

@@ -97,6 +97,12 @@ async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
     match config::load_agent_settings(&path) {
         Err(problems) => report.problems = problems,
         Ok(settings) if !offline => {
+            let secondaries = settings.config.repositories.iter();
+            let secondaries = secondaries.filter_map(|secondary| settings.at(&secondary.name).ok());
+            for selected in std::iter::once(settings.clone()).chain(secondaries) {
+                selected.server_encryption_notices().iter().for_each(output::print_notice);
+            }
+
             let instance = context::random_hex::<8>()?;
             report.checks = doctor::examine(&settings, &instance, &context::now).await;
             let is_healthy = report.checks.iter().all(|check| {

@@ -105,8 +105,9 @@ impl Args {
             Some(files) => CopySource::ExternalSnapshots(files),
             None => CopySource::NativeRepository(global.open_repository().await?),
         };
-        let to = global.settings.at(&self.to)?.open().await?;
-        let to = to.with_signer(global.settings.signing_key()?);
+        let target = global.settings.at(&self.to)?;
+        output::print_notices(&target.server_encryption_notices(), global.quiet);
+        let to = target.open().await?.with_signer(global.settings.signing_key()?);
 
         if self.clusters.all_clusters {
             return self.copy_all_clusters(global, &from, &to).await;

@@ -408,6 +408,8 @@ notice_kinds! {
     StatusNoRecoveryPoint = "status.no_recovery_point", Note;
     /// The repository cannot be read.
     StatusRepositoryUnreachable = "status.repository_unreachable", Note;
+    /// An `AWS_SSE_*` variable needs another value of `AWS_SERVER_SIDE_ENCRYPTION`.
+    StoreEncryptionIgnored = "store.encryption_ignored", Note;
     /// The storage backend does not support conditional writes.
     StoreUnconditional = "store.unconditional", Warning;
     /// The UTC time that an argument refers to.
