@@ -16,6 +16,8 @@ use s3s::Body;
 use crate::silent_faults::FaultInjector;
 
 /// A rule that rejects matching requests with an error response of a real storage backend.
+///
+/// Each key of a `DeleteObjects` request is also matched, as if it were a `DELETE` request.
 #[derive(Debug, Clone)]
 pub struct RejectionRule {
     /// The HTTP method to reject, or `None` for all methods.
@@ -61,6 +63,12 @@ pub struct Quirks {
     pub requires_checksum: AtomicBool,
     /// Rejects writes that have a checksum.
     pub rejects_checksum: AtomicBool,
+    /// Accepts checksums except on the parts of a multipart upload, like Cloudflare R2.
+    pub rejects_part_checksum: AtomicBool,
+    /// Responds with 412 to a write whose `If-Match` has the quotes of the ETag, like Ceph.
+    pub rejects_quoted_etag: AtomicBool,
+    /// The number of further copies that fail with status 200 and an error in the body.
+    pub failing_copies: AtomicU64,
     /// Responds with 403 instead of 404 for missing objects, as Ceph does if the policy allows
     /// listing only a prefix.
     pub denies_missing_objects: AtomicBool,
@@ -174,6 +182,19 @@ impl Quirks {
             return Some(error_response(400, "InvalidRequest", message));
         }
 
+        if is_on(&self.rejects_part_checksum) && has_checksum && target.contains("partNumber=") {
+            let message = "<Message>Header 'x-amz-checksum-sha256' not implemented</Message>";
+            return Some(error_response(501, "NotImplemented", message));
+        }
+
+        let has_quotes = headers.get("if-match").is_some_and(|tag| tag.as_bytes().contains(&b'"'));
+        if is_write && has_quotes && is_on(&self.rejects_quoted_etag) {
+            return Some(error_response(412, "PreconditionFailed", ""));
+        }
+        if headers.contains_key("x-amz-copy-source") && self.take_failing_copy() {
+            return Some(error_response(200, "ServiceUnavailable", ""));
+        }
+
         if is_conditional && is_on(&self.rejects_condition) {
             let message = "<Message>A header you provided implies functionality that is not \
                            implemented</Message><Header>If-None-Match</Header>";
@@ -190,11 +211,25 @@ impl Quirks {
             let _ = std::fs::remove_file(object_path);
         }
 
+        let rule = self.matching_rejection(method, target)?;
+        Some(error_response(rule.status, rule.code, rule.extra_xml))
+    }
+
+    fn take_failing_copy(&self) -> bool {
+        let decrement = |count: u64| count.checked_sub(1);
+        self.failing_copies.fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement).is_ok()
+    }
+
+    /// Returns the rejection rule, if it applies to this request.
+    pub(crate) fn matching_rejection(
+        &self,
+        method: &Method,
+        target: &str,
+    ) -> Option<RejectionRule> {
         let rule = self.rejection.lock().ok()?.clone()?;
         let method_matches =
             rule.method.as_ref().is_none_or(|rejected_method| rejected_method == method);
-        (method_matches && target.contains(rule.uri_contains))
-            .then(|| error_response(rule.status, rule.code, rule.extra_xml))
+        (method_matches && target.contains(rule.uri_contains)).then_some(rule)
     }
 }
 

@@ -26,7 +26,7 @@ use tokio::sync::{Mutex, oneshot};
 use tokio_rustls::TlsAcceptor;
 
 use crate::certs::CertKeyPair;
-use crate::quirks::{Quirks, error_as_success, no_such_key};
+use crate::quirks::{Quirks, RejectionRule, error_as_success, no_such_key};
 use crate::silent_faults::SilentFault;
 
 /// The name of the server's only bucket.
@@ -282,6 +282,8 @@ where
             if let Some(response) =
                 faults.quirks.intercept_request(method, &target, headers, &object_path)
             {
+                // Closing the connection during a large upload would hide the response.
+                drop(request.into_body().collect().await);
                 return Ok::<_, Infallible>(response);
             }
 
@@ -294,6 +296,9 @@ where
                 (None, Some(SilentFault::Deny)) => return Ok(no_such_key()),
                 (None, _) if target.contains("list-type") => {
                     rewrite_listing(&faults.quirks, call_service(&service, request).await).await
+                }
+                (None, _) if method == Method::POST && target.contains("?delete") => {
+                    delete_objects(&service, &faults, request).await
                 }
                 (None, _) => call_service(&service, request).await,
             };
@@ -314,6 +319,42 @@ where
 async fn call_service(service: &S3Service, request: Request<Incoming>) -> Response<Body> {
     let response = hyper::service::Service::call(service, request).await;
     response.unwrap_or_else(|_| error_response(StatusCode::INTERNAL_SERVER_ERROR))
+}
+
+/// Serves `DeleteObjects`. Like S3, it responds with 200 and reports each key that it refuses.
+async fn delete_objects(
+    service: &S3Service,
+    faults: &FaultLayer,
+    request: Request<Incoming>,
+) -> Response<Body> {
+    let (parts, body) = request.into_parts();
+    let Ok(body) = body.collect().await else { return error_response(StatusCode::BAD_REQUEST) };
+    let body = body.to_bytes();
+
+    let text = String::from_utf8_lossy(&body).into_owned();
+    let keys = text.split("<Key>").skip(1).filter_map(|rest| rest.split('<').next());
+    let rejection =
+        |key| faults.quirks.matching_rejection(&Method::DELETE, &format!("/{BUCKET}/{key}"));
+    let keys: Vec<_> = keys.map(|key| (key, rejection(key))).collect();
+    if keys.iter().all(|(_, rejection)| rejection.is_none()) {
+        let response = service.call(Request::from_parts(parts, Body::from(body))).await;
+        return response.unwrap_or_else(|_| error_response(StatusCode::INTERNAL_SERVER_ERROR));
+    }
+
+    // The signature covers the list of keys, so the underlying server cannot be given a part of it.
+    let results = keys.iter().map(|(key, rejection)| {
+        if let Some(RejectionRule { code, .. }) = rejection {
+            return format!(
+                "<Error><Key>{key}</Key><Code>{code}</Code>\
+                 <Message>refused by the test</Message></Error>"
+            );
+        }
+        // Deleting a missing object succeeds.
+        drop(std::fs::remove_file(faults.root.join(BUCKET).join(key)));
+        format!("<Deleted><Key>{key}</Key></Deleted>")
+    });
+    let results: String = results.collect();
+    Response::new(Body::from(format!("<DeleteResult>{results}</DeleteResult>")))
 }
 
 /// Applies [`Quirks::rewrite_listing`] to the body of a listing response.

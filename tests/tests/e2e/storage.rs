@@ -7,5 +7,6 @@ mod failures;
 mod full_disk;
 mod local_directories;
 mod network;
+mod s3_servers;
 mod system_certificates;
 mod timeouts;
