@@ -2,6 +2,7 @@
 //! the old key can no longer decrypt any of them.
 
 mod mismatches;
+mod plugins;
 
 use std::path::PathBuf;
 

@@ -1,0 +1,58 @@
+//! Keys that an age plugin holds, tested with a stand-in plugin.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::source::SourceSnapshot;
+use etcdr_tests::versions;
+
+const RECIPIENT: &str = "age1standin1qqqqqqqqz5nh3f";
+const IDENTITY: &str = "AGE-PLUGIN-STANDIN-1QQQQQQQQF749KX";
+
+/// Speaks both halves of age's plugin protocol, and stores the file key without encrypting it.
+const PLUGIN: &str = r#"#!/bin/sh
+while read -r line; do
+    case $line in
+        '-> wrap-file-key') read -r key; reply='recipient-stanza 0 standin' ;;
+        '-> recipient-stanza 0 standin') read -r key; reply='file-key 0' ;;
+        '-> done') read -r line; break ;;
+    esac
+done
+if [ -n "$reply" ]; then
+    printf '%s\n' "-> $reply" "$key"
+    read -r line
+    read -r line
+fi
+printf '%s\n\n' '-> done'
+"#;
+
+#[test]
+fn plugin_key_encrypts_and_decrypts_and_a_missing_plugin_is_named() {
+    let mut backup = BackupFixture::without_repository();
+    let plugin = backup.path("age-plugin-standin");
+    fs::write(&plugin, PLUGIN).unwrap();
+    fs::set_permissions(&plugin, fs::Permissions::from_mode(0o755)).unwrap();
+    fs::write(backup.path("plugin-recipient.txt"), RECIPIENT).unwrap();
+    fs::write(backup.path("plugin-identity.txt"), IDENTITY).unwrap();
+    backup.set_env("PATH", &backup.path(""));
+    backup.unset_env("ETCDR_IDENTITY");
+
+    let source = SourceSnapshot::for_version(versions::newest());
+    let import = ["snapshot", "import", source.file.to_str().unwrap()];
+    let verify =
+        |identity| backup.run(&["verify", "latest", "--level", "content", "--identity", identity]);
+    backup
+        .run(&["init", "--recipient", "plugin-recipient.txt", "--recipient", "keys/recipient.txt"])
+        .assert_ok();
+    backup.run(&import).assert_ok();
+    backup.run(&["key", "test", "--identity", "plugin-identity.txt"]).assert_ok();
+    verify("plugin-identity.txt").assert_ok();
+
+    fs::remove_file(plugin).unwrap();
+    for output in [backup.run(&import), verify("plugin-identity.txt")] {
+        output.assert_code(etcdr_schemas::ExitCode::Key as i32).assert_stderr("age-plugin-standin");
+    }
+    assert_eq!(backup.snapshot_ids().len(), 1);
+    verify("keys/identity.txt").assert_ok();
+}
