@@ -19,7 +19,7 @@ use etcdr_schemas::config::{Config, EXTERNAL_URL_PREFIX, PRIMARY, Problem, Sched
 use etcdr_schemas::repository::{FORMAT, RepositoryInfo};
 
 pub use crate::Error;
-use crate::setup::state::{self, StateFolder};
+use crate::setup::state::{self, StateFolder, StateLookup};
 
 mod credentials;
 mod lost_info;
@@ -241,6 +241,11 @@ impl Settings {
     /// # Errors
     /// Fails if the repository URL or the credentials file is invalid.
     pub fn state(&self) -> Result<Option<StateFolder>, Error> {
+        Ok(self.state_lookup()?.map(|lookup| lookup.folder()))
+    }
+
+    /// Returns the directories that may contain the repository's local state.
+    pub(crate) fn state_lookup(&self) -> Result<Option<StateLookup>, Error> {
         let configured = self.config.agent.state_dir.as_ref().map(PathBuf::from);
         let Some(dir) = configured.or_else(|| self.user_state.clone()) else { return Ok(None) };
 
@@ -248,14 +253,18 @@ impl Settings {
         let endpoints = variables.iter().filter(|(name, _)| name.contains("ENDPOINT"));
         let endpoints = endpoints.map(|(name, value)| (name.as_str(), value.as_str()));
 
-        let url = if self.config.repository.has_files() {
-            // External snapshots have no repository ID to distinguish two directories with the same
-            // relative path.
-            format!("{EXTERNAL_URL_PREFIX}{}", self.storage_location()?.absolute())
+        let location = self.storage_location()?;
+        let canonical = location.canonical_name(&variables);
+        let (current, legacy) = if self.config.repository.has_files() {
+            let prefix = EXTERNAL_URL_PREFIX;
+            (format!("{prefix}{canonical}"), format!("{prefix}{}", location.absolute()))
         } else {
-            self.location()?.to_string()
+            (canonical, location.to_string())
         };
-        Ok(Some(StateFolder::new(&dir, &url, &endpoints.collect())))
+        Ok(Some(StateLookup {
+            current: StateFolder::new(&dir, &current, &BTreeMap::new()),
+            legacy: StateFolder::new(&dir, &legacy, &endpoints.collect()),
+        }))
     }
 
     /// Returns the location of the repository.
@@ -331,8 +340,14 @@ impl Settings {
         let mut repository =
             result.map_err(|error| Error::from_open_error(error, secondary_name))?;
 
+        let lookup = self.state_lookup()?;
+        if let Some(Err(error)) =
+            lookup.as_ref().map(|it| it.claim(&repository.info().repository_id))
+        {
+            tracing::debug!(%error, "cannot claim the state directory of an earlier version");
+        }
         // An unreadable pin is ignored here, because `trust` reports it.
-        if let Some(pin) = self.state()?.and_then(|state| state.pin().ok().flatten()) {
+        if let Some(pin) = lookup.and_then(|lookup| lookup.folder().pin().ok().flatten()) {
             repository = repository.with_id(&pin.repository_id);
         }
         if self.ignores_condition {

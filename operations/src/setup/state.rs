@@ -4,7 +4,7 @@
 //! that an attacker with write access to the storage backend cannot alter them undetected. It also
 //! buffers changes that cannot be uploaded yet.
 //!
-//! Each repository URL has its own directory, under `agent.state_dir` or the user's state
+//! Each repository location has its own directory, under `agent.state_dir` or the user's state
 //! directory. If that directory is full, read-only or missing, tampering goes undetected, but
 //! snapshots are still taken.
 
@@ -20,6 +20,10 @@ use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterId, ClusterName, Revision, Sha256Digest, SnapshotId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+
+mod lookup;
+
+pub(crate) use lookup::StateLookup;
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]

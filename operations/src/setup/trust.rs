@@ -406,8 +406,9 @@ pub fn pin_new(
     is_signed: bool,
     now: DateTime<Utc>,
 ) -> Result<(), Error> {
-    let Some(folder) = settings.state()? else { return Ok(()) };
+    let Some(lookup) = settings.state_lookup()? else { return Ok(()) };
     let ListedRecipients { url, repository_id, recipients } = listed_recipients(repository);
+    let folder = lookup.folder_for_new(&repository_id);
     let signed_at = is_signed.then_some(now);
     let pin =
         Pin { url, repository_id, recipients, pinned_at: now, signed_at, earlier: Vec::new() };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::{Component, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -58,6 +58,38 @@ impl Location {
     pub fn absolute(self) -> Self {
         let StoreKind::File(path) = &self.0 else { return self };
         std::path::absolute(path).map_or(self, Self::directory)
+    }
+
+    /// Returns a text that is the same for different spellings of this location, and differs
+    /// between servers. `variables` are those of [`StoreOptions`].
+    ///
+    /// The location is not accessed, so symbolic links are not resolved. Local state is stored
+    /// under a hash of the text, which therefore must not change.
+    #[must_use]
+    pub fn canonical_name(&self, variables: &BTreeMap<String, String>) -> String {
+        let value = |name: &str| variables.get(name).and_then(|value| trim_value(value));
+        // The names are in the order of their precedence.
+        let endpoint = |label: &str, names: &[&str]| {
+            let text = names.iter().copied().find_map(value)?;
+            let url = Url::parse(text).map_or_else(|_| text.to_owned(), String::from);
+            Some(format!("\n{label}={}", url.trim_end_matches('/')))
+        };
+
+        let server = match &self.0 {
+            StoreKind::File(path) => return Self::directory(absolute_path(path)).to_string(),
+            StoreKind::Memory => None,
+            StoreKind::S3(_) => {
+                let names = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
+                endpoint("AWS_ENDPOINT_URL", &names)
+            }
+            StoreKind::Gcs(_) => endpoint("GOOGLE_BASE_URL", &["GOOGLE_BASE_URL"]),
+            StoreKind::Azure(_) => {
+                let account = value("AZURE_STORAGE_ACCOUNT_NAME").map(str::to_ascii_lowercase);
+                endpoint("AZURE_STORAGE_ENDPOINT", &["AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT"])
+                    .or(account.map(|name| format!("\nAZURE_STORAGE_ACCOUNT_NAME={name}")))
+            }
+        };
+        format!("{self}{}", server.unwrap_or_default())
     }
 
     pub(crate) const fn kind(&self) -> &StoreKind {
@@ -138,6 +170,18 @@ impl FromStr for Location {
             None => Err(invalid_location_error(text, "the URL has no scheme")),
         }
     }
+}
+
+/// Makes `path` absolute, and resolves its leading `..` components. A later `..` stays, because it
+/// may follow a symbolic link, whereas the path of the working directory contains none.
+fn absolute_path(path: &Path) -> PathBuf {
+    let Ok(mut base) = std::path::absolute(".") else { return path.to_owned() };
+    let mut parts = path.components().filter(|part| *part != Component::CurDir).peekable();
+    while parts.next_if_eq(&Component::ParentDir).is_some() {
+        base.pop();
+    }
+    base.extend(parts);
+    base
 }
 
 /// Parses a `file:` URL, where `rest` is the text after the scheme. Unlike `Url`, this accepts
@@ -555,6 +599,54 @@ mod tests {
         for (text, expected) in cases {
             assert_eq!(text.parse::<Location>().unwrap().to_string(), expected);
         }
+    }
+
+    #[test]
+    fn canonical_name_is_shared_only_by_spellings_of_one_location() {
+        let here = std::path::absolute(".").unwrap();
+        let absolute = format!("{}/r", here.display());
+        let from_parent = format!("../{}/r", here.file_name().unwrap().display());
+        let groups: [&[&str]; 13] = [
+            &["./r", "./r/", "file:r", "././r//", &absolute, &from_parent],
+            &["../r", "./../r"],
+            &["/r", "/r/", "file:///r/", "//r/.", "/r AWS_ENDPOINT_URL=http://a"],
+            &["/link/../r"],
+            &[
+                "s3://b/p",
+                "s3a://b/p/",
+                "s3://b/p AWS_ENDPOINT_URL=",
+                "s3://b/p AWS_METADATA_ENDPOINT=http://a AZURE_ENDPOINT=http://a",
+            ],
+            &[
+                "s3://b/p AWS_ENDPOINT_URL=https://a",
+                "s3://b/p AWS_ENDPOINT=https://A:443/",
+                "s3://b/p AWS_ENDPOINT_URL=https://a AWS_ENDPOINT=https://z",
+                "s3://b/p AWS_ENDPOINT_URL_S3=https://a AWS_ENDPOINT_URL=https://z",
+            ],
+            &["s3://b/p AWS_ENDPOINT_URL=https://a:9000"],
+            &["gs://b/p", "gs://b/p/ AWS_ENDPOINT_URL=https://a"],
+            &["gs://b/p GOOGLE_BASE_URL=https://a"],
+            &["az://b/p AZURE_STORAGE_ACCOUNT_NAME=a", "azure://b/p/ AZURE_STORAGE_ACCOUNT_NAME=a"],
+            &["az://b/p AZURE_STORAGE_ACCOUNT_NAME=z"],
+            &["az://b/p AZURE_ENDPOINT=https://a/", "az://b/p AZURE_STORAGE_ENDPOINT=https://a"],
+            &["az://b/p AZURE_ENDPOINT=https://z"],
+        ];
+        let name_of = |case: &str| {
+            let mut words = case.split(' ');
+            let location: Location = words.next().unwrap().parse().unwrap();
+            let pairs = words.filter_map(|word| word.split_once('='));
+            location.canonical_name(&pairs.map(|(name, it)| (name.into(), it.into())).collect())
+        };
+
+        let mut names = std::collections::BTreeSet::new();
+        for group in groups {
+            assert!(names.insert(name_of(group[0])), "{}", group[0]);
+            for case in group {
+                assert_eq!(name_of(case), name_of(group[0]), "{case}");
+            }
+        }
+        assert!(names.contains("file:///r"));
+        assert!(names.contains("s3://b/p\nAWS_ENDPOINT_URL=https://a"));
     }
 
     #[test]

@@ -47,7 +47,7 @@ pub struct AgentConfig {
     /// file use the same directory. If unset, commands use `$XDG_STATE_HOME/etcdr` or
     /// `~/.local/state/etcdr`, and the agent keeps no local state.
     ///
-    /// There is one directory for each repository URL, and the files have mode 0600. The local
+    /// There is one directory for each repository location, and the files have mode 0600. The local
     /// state records the following:
     ///
     /// - The recipients (the public keys to encrypt to) and the repository ID. etcdr records these
