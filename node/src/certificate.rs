@@ -4,7 +4,7 @@ use std::path::Path;
 
 use der::asn1::{AnyRef, BitStringRef, GeneralizedTime, ObjectIdentifier, UtcTime};
 use der::{Decode as _, Encode as _, Tag, TagNumber, Tagged as _};
-use etcdr_schemas::file_watch;
+use etcdr_schemas::{file_watch, key_text};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
@@ -107,7 +107,8 @@ pub fn certificate_expires(path: &Path) -> Result<i64, Error> {
 
     let no_certificate =
         || Error::Config { what: format!("{} does not contain a certificate", path.display()) };
-    let der = CertificateDer::from_pem_slice(&pem).map_err(|_| no_certificate())?;
+    let pem = key_text::key(&pem);
+    let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| no_certificate())?;
     Certificate::parse(&der).and_then(|it| it.not_after()).ok_or_else(no_certificate)
 }
 

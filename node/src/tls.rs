@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use etcdr_schemas::file_watch;
+use etcdr_schemas::{file_watch, key_text};
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::pem::PemObject;
@@ -172,13 +172,12 @@ async fn read_pem(path: &Path) -> Result<Vec<u8>, Error> {
         .unwrap_or_else(|join_error| Err(io::Error::other(join_error)))
         .map_err(|source| Error::File { path: path.to_owned(), source })?;
 
-    if bytes.len() as u64 > MAX_PEM_BYTES
-        || !bytes.windows(11).any(|window| window == b"-----BEGIN ")
-    {
+    let pem = key_text::key(&bytes);
+    if bytes.len() as u64 > MAX_PEM_BYTES || !pem.contains("-----BEGIN ") {
         let source = io::Error::new(io::ErrorKind::InvalidData, "not a PEM file");
         return Err(Error::File { path: path.to_owned(), source });
     }
-    Ok(bytes)
+    Ok(pem.into_bytes())
 }
 
 /// Returns the kind and message of a failed TLS handshake.

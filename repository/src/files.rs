@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use etcdr_schemas::file_watch::{self, Access};
+use etcdr_schemas::key_text;
 
 use crate::error::{Error, Result};
 
@@ -44,19 +45,22 @@ fn read_file_or_pipe(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Reads a whole file of at most `limit` bytes.
+/// Reads a key or certificate file of at most `limit` bytes, and cleans it with [`key_text::key`].
 pub(crate) fn read_bounded_file(path: &Path, limit: u64) -> Result<Vec<u8>> {
     let file_error = |source| Error::File { path: path.display().to_string(), source };
     let bytes = read_secret_file(path, limit.saturating_add(1)).map_err(file_error)?;
     if bytes.len() as u64 > limit {
         return Err(file_error(io::Error::other(format!("the file is larger than {limit} bytes"))));
     }
-    Ok(bytes)
+    Ok(key_text::key(&bytes).into_bytes())
 }
 
-/// Reads a whole text file of at most `limit` bytes.
+/// Reads a file like [`read_bounded_file`], and rejects invalid text outside `#` comments.
 pub(crate) fn read_bounded_text_file(path: &Path, limit: u64) -> Result<String> {
-    String::from_utf8(read_bounded_file(path, limit)?).map_err(|_| Error::BadKey {
+    let is_valid =
+        |line: &str| line.starts_with('#') || !line.contains(char::REPLACEMENT_CHARACTER);
+    let text = String::from_utf8(read_bounded_file(path, limit)?).ok();
+    text.filter(|text| text.lines().all(is_valid)).ok_or_else(|| Error::BadKey {
         origin: path.display().to_string(),
         reason: "the file is not UTF-8 text".to_owned(),
     })

@@ -11,6 +11,7 @@ use std::{fmt, io};
 use age::secrecy::{ExposeSecret, SecretString};
 use age::{Decryptor, EncryptError, Encryptor, Identity, IdentityFile, NoCallbacks};
 use etcdr_schemas::escape::shortened;
+use etcdr_schemas::key_text;
 
 use crate::error::{Error, Result};
 use crate::files;
@@ -140,8 +141,7 @@ impl Recipients {
                         format!("not an age recipient or a readable recipients file: {error}");
                     Error::BadRecipient { text: text.chars().take(120).collect(), reason }
                 })?;
-            let lines = content.lines().map(str::trim);
-            let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+            let lines = content.lines().filter(|line| !line.starts_with('#'));
             recipients.extend(lines.map(str::to_owned));
         }
         Self::parse(&recipients)
@@ -247,7 +247,8 @@ impl Identities {
         let is_key_line = |line: &str| {
             ["AGE-SECRET-KEY-", "AGE-PLUGIN-"].iter().any(|prefix| line.starts_with(prefix))
         };
-        text.trim_start().starts_with("-----BEGIN") || text.lines().map(str::trim).any(is_key_line)
+        let text = key_text::key(text.as_bytes());
+        text.starts_with("-----BEGIN") || text.lines().any(is_key_line)
     }
 
     /// Parses the contents of an identity file. `origin` identifies the file in errors.
@@ -405,15 +406,15 @@ impl fmt::Debug for Identities {
 
 fn parse_identities(text: &str, origin: &str) -> Result<Vec<AnyIdentity>> {
     let bad_key = |reason: String| Error::BadKey { origin: origin.to_owned(), reason };
-    if text.trim_start().starts_with("-----BEGIN") {
-        return Ok(vec![ssh::parse_identity(text.trim_start(), origin)?]);
+    let text = key_text::key(text.as_bytes());
+    if text.starts_with("-----BEGIN") {
+        return Ok(vec![ssh::parse_identity(&text, origin)?]);
     }
     if text.starts_with("age-encryption.org/") || text.starts_with("-----") {
         return Err(bad_key("the identity file is encrypted; decrypt it first".to_owned()));
     }
 
-    let trimmed: String = text.lines().map(|line| format!("{}\n", line.trim())).collect();
-    let file = IdentityFile::from_buffer(trimmed.as_bytes()).map_err(|_| {
+    let file = IdentityFile::from_buffer(text.as_bytes()).map_err(|_| {
         bad_key(
             "the file contains a line that is not an age identity (AGE-SECRET-KEY-…)".to_owned(),
         )

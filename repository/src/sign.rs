@@ -15,7 +15,7 @@ use std::path::Path;
 
 use chrono::{DateTime, NaiveDateTime, Utc};
 use etcdr_schemas::stream::HistoryRecord;
-use etcdr_schemas::{ClusterName, SnapshotId};
+use etcdr_schemas::{ClusterName, SnapshotId, key_text};
 use minisign::{KeyPair, SecretKeyBox, SignatureBox};
 use object_store::path::Path as Key;
 
@@ -147,7 +147,7 @@ impl SigningKey {
     /// # Errors
     /// Returns [`Error::BadKey`] unless the text is a minisign secret key without a passphrase.
     pub fn parse(text: &str, origin: &str) -> Result<Self> {
-        let secret = SecretKeyBox::from_string(text)
+        let secret = SecretKeyBox::from_string(&key_text::key(text.as_bytes()))
             .and_then(SecretKeyBox::into_unencrypted_secret_key)
             .map_err(|_| {
                 bad_key_error(origin, "expected a minisign secret key without a passphrase")
@@ -261,8 +261,8 @@ impl PublicKey {
     /// # Errors
     /// Returns [`Error::BadKey`] if the text is not a minisign public key.
     pub fn parse(text: &str, origin: &str) -> Result<Self> {
-        let line = text.lines().map(str::trim).rfind(|line| !line.is_empty()).unwrap_or_default();
-        minisign::PublicKey::from_base64(line)
+        let text = key_text::key(text.as_bytes());
+        minisign::PublicKey::from_base64(text.lines().next_back().unwrap_or_default())
             .map(Self::from_single_key)
             .map_err(|_| bad_key_error(origin, "not a minisign public key"))
     }

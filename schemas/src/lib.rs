@@ -88,6 +88,7 @@ pub mod backoff;
 pub mod diagnose;
 pub mod escape;
 pub mod io;
+pub mod key_text;
 pub mod message;
 pub mod secrets;
 pub mod units;

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use etcdr_node::TlsFilesError;
 use etcdr_schemas::config::AdminConfig;
-use etcdr_schemas::file_watch;
+use etcdr_schemas::{file_watch, key_text};
 use futures_util::stream::{self, Stream};
 use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
@@ -396,10 +396,10 @@ fn read_pem_files([ca_cert, cert, key]: &[PathBuf; 3]) -> Result<[Vec<u8>; 3], E
 /// Reads a PEM file. Fails if the file exceeds [`MAX_PEM_BYTES`] or contains no PEM header.
 pub(super) fn read_pem_file(path: &Path) -> Result<Vec<u8>, Error> {
     let check = |bytes: Vec<u8>| {
-        let has_header = bytes.windows(11).any(|part| part == b"-----BEGIN ");
-        let is_pem = bytes.len() as u64 <= MAX_PEM_BYTES && has_header;
+        let pem = key_text::key(&bytes);
+        let is_pem = bytes.len() as u64 <= MAX_PEM_BYTES && pem.contains("-----BEGIN ");
         is_pem
-            .then_some(bytes)
+            .then(|| pem.into_bytes())
             .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "not a PEM file"))
     };
     let read = file_watch::read(path, MAX_PEM_BYTES + 1).and_then(check);

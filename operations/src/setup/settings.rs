@@ -14,9 +14,9 @@ use etcdr_repository::{
     Error as RepositoryError, Identities, Location, PublicKey, Recipients, Repository, SealOptions,
     SigningKey, Spool, StoreOptions, StoreWatch, read_secret_file,
 };
-use etcdr_schemas::Sha256Digest;
 use etcdr_schemas::config::{Config, EXTERNAL_URL_PREFIX, PRIMARY, Problem, ScheduleConfig};
 use etcdr_schemas::repository::{FORMAT, RepositoryInfo};
+use etcdr_schemas::{Sha256Digest, key_text};
 
 pub use crate::Error;
 use crate::setup::state::{self, StateFolder, StateLookup};
@@ -136,7 +136,7 @@ impl Settings {
         let file = self.config.etcd.password_file.as_deref();
         let password = match &self.typed.password {
             Some(password) => Some(password.clone()),
-            None => file.map(|file| read_first_line(Path::new(file))).transpose()?,
+            None => file.map(|file| read_secret(file, key_text::password)).transpose()?,
         };
         Ok(self.connect_options(&self.config.etcd.endpoint, password))
     }
@@ -229,7 +229,7 @@ impl Settings {
                 what: format!("cannot use {file}"),
                 source: io::Error::new(io::ErrorKind::InvalidData, error),
             };
-            let text = read_secret_text(Path::new(file))?;
+            let text = read_secret(file, |bytes| Ok(key_text::lines(bytes)))?;
             variables.extend(credentials::parse_credentials(&text).map_err(invalid_file_error)?);
         }
         Ok(variables)
@@ -433,7 +433,7 @@ impl Settings {
     pub fn heartbeat(&self) -> Result<Option<String>, Error> {
         let watch = &self.config.watch;
         match &watch.heartbeat_url_file {
-            Some(file) => read_first_line(Path::new(file)).map(Some),
+            Some(file) => read_url(file).map(Some),
             None => Ok(watch.heartbeat_url.clone()),
         }
     }
@@ -444,7 +444,7 @@ impl Settings {
     /// Returns [`Error::Local`] if the URL file cannot be read.
     pub fn webhook(&self) -> Result<Option<String>, Error> {
         let file = self.config.notify.url_file.as_deref();
-        file.map(|file| read_first_line(Path::new(file))).transpose()
+        file.map(read_url).transpose()
     }
 
     /// Reads the key that signs drill reports. Falls back to the repository's signing key if drills
@@ -480,18 +480,15 @@ fn parse_storage_location(url: &str) -> Result<Location, Error> {
     Ok(url.strip_prefix(EXTERNAL_URL_PREFIX).unwrap_or(url).parse()?)
 }
 
-/// Reads the first line of a secret file, without a byte order mark or trailing whitespace.
-fn read_first_line(path: &Path) -> Result<String, Error> {
-    let text = read_secret_text(path)?;
-    let text = text.trim_start_matches('\u{feff}');
-    Ok(text.split(['\n', '\r']).next().unwrap_or_default().trim_end().to_owned())
+/// Reads the first line of a file that is not blank.
+fn read_url(file: &str) -> Result<String, Error> {
+    let text = read_secret(file, |bytes| Ok(key_text::key(bytes)))?;
+    Ok(text.lines().next().unwrap_or_default().to_owned())
 }
 
-fn read_secret_text(path: &Path) -> Result<String, Error> {
-    let read_error =
-        |source| Error::Local { what: format!("cannot read {}", path.display()), source };
-    let bytes = read_secret_file(path, MAX_SECRET_FILE_BYTES).map_err(read_error)?;
-    io::read_to_string(bytes.as_slice()).map_err(read_error)
+fn read_secret(file: &str, decode: fn(&[u8]) -> io::Result<String>) -> Result<String, Error> {
+    let text = read_secret_file(Path::new(file), MAX_SECRET_FILE_BYTES).and_then(|it| decode(&it));
+    text.map_err(|source| Error::Local { what: format!("cannot read {file}"), source })
 }
 
 // Storage for drill and audit reports. etcdr never writes next to external snapshots, so their

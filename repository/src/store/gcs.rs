@@ -16,7 +16,9 @@ pub(super) fn open_gcs(
 ) -> Result<Store> {
     use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 
-    let (settings, client_options) = super::backend_settings(options, &GoogleConfigKey::BaseUrl)?;
+    let (mut settings, client_options) =
+        super::backend_settings(options, &GoogleConfigKey::BaseUrl)?;
+    inline_service_account(&mut settings);
     let builder = GoogleCloudStorageBuilder::new();
     let store = settings
         .into_iter()
@@ -28,6 +30,30 @@ pub(super) fn open_gcs(
         .build()
         .map_err(|source| super::store_settings_error(location, &source))?;
     Ok(super::with_prefix(store, bucket))
+}
+
+/// Replaces the path of a service account key with the key, because object_store rejects a file
+/// with a byte order mark. Other credentials, and files that cannot be read, are left to
+/// object_store.
+#[cfg(feature = "gcp")]
+fn inline_service_account(settings: &mut [(object_store::gcp::GoogleConfigKey, String)]) {
+    use object_store::gcp::GoogleConfigKey::{
+        ApplicationCredentials, ServiceAccount, ServiceAccountKey,
+    };
+    const MAX_SERVICE_ACCOUNT_BYTES: u64 = 64 << 10;
+
+    // The keys are in the order of their precedence, and the last value of a key counts.
+    let mut keys = [ServiceAccountKey, ServiceAccount, ApplicationCredentials].into_iter();
+    let index = keys.find_map(|key| settings.iter().rposition(|(other, _)| *other == key));
+    let Some((key, path)) = index.and_then(|index| settings.get(index).cloned()) else { return };
+    if key != ServiceAccountKey
+        && let Ok(text) =
+            crate::files::read_bounded_text_file(path.as_ref(), MAX_SERVICE_ACCOUNT_BYTES)
+        && text.contains("\"private_key\"")
+    {
+        let replaced = settings.iter_mut().filter(|(other, _)| *other == key);
+        replaced.for_each(|setting| *setting = (ServiceAccountKey, text.clone()));
+    }
 }
 
 #[cfg(not(feature = "gcp"))]

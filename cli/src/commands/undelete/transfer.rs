@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 
 use etcdr_operations::undelete::{Objects, Plan, group_by_kind};
 use etcdr_repository::keys::EncryptTo;
-use etcdr_repository::{Identities, Recipients};
+use etcdr_repository::{Identities, Recipients, read_secret_file};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::report::UndeleteReport;
-use etcdr_schemas::{Diagnose as _, ExitCode};
+use etcdr_schemas::{Diagnose as _, ExitCode, key_text};
 
 use super::layout::Layout;
 use super::render;
@@ -235,9 +235,9 @@ pub(super) fn is_stdio(path: &Path) -> bool {
 /// Reads the passphrase from the first line of the file at `path`.
 fn read_passphrase(path: &Path) -> Result<String, CliError> {
     let text =
-        File::open(path).and_then(|file| io::read_to_string(file.take(MAX_PASSPHRASE_BYTES)));
+        read_secret_file(path, MAX_PASSPHRASE_BYTES).and_then(|bytes| key_text::passphrase(&bytes));
     let text = text.map_err(|error| file_read_error("the passphrase file".as_ref(), &error))?;
-    let line = text.lines().next().filter(|line| !line.is_empty()).map(str::to_owned);
+    let line = Some(text).filter(|line| !line.is_empty());
     let next = "Put the passphrase on the first line of the passphrase file.";
     line.ok_or_else(|| CliError::usage("the passphrase is empty", next))
 }

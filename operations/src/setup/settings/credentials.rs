@@ -34,13 +34,11 @@ const UNSUPPORTED_AWS_PROFILE_KEYS: [&str; 6] = [
     "SSO_START_URL",
 ];
 
-/// Parses a credentials file into environment variables.
+/// Parses the result of [`etcdr_schemas::key_text::lines`] into environment variables.
 ///
 /// # Errors
 /// Returns the first invalid line, with the reason.
 pub(super) fn parse_credentials(text: &str) -> Result<BTreeMap<String, String>, CredentialsError> {
-    let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
-
     let profiles = text.lines().filter_map(aws_profile_name);
     let selected_profile = match profiles.collect::<Vec<_>>().as_slice() {
         [] => None,
@@ -195,7 +193,8 @@ mod tests {
             "[other]\naws_access_key_id = X\n[default]\naws_access_key_id = AK\n\
              aws_secret_access_key = s=e/c+r\n[third]\naws_access_key_id = Y\n",
         ] {
-            let variables = parse_credentials(text).unwrap();
+            let lines = etcdr_schemas::key_text::lines(text.as_bytes());
+            let variables = parse_credentials(&lines).unwrap();
             let expected = [("AWS_ACCESS_KEY_ID", "AK"), ("AWS_SECRET_ACCESS_KEY", "s=e/c+r")];
             assert_eq!(
                 variables,
