@@ -260,6 +260,10 @@ pub struct RepositoryConfig {
     /// names (such as `AWS_ACCESS_KEY_ID`). It takes precedence over the environment and is
     /// reloaded when it changes.
     ///
+    /// If the file sets a key or a token, etcdr ignores all keys and tokens for that storage
+    /// backend in the environment. Other variables, such as the region, the endpoint and account or
+    /// role IDs, still apply.
+    ///
     /// The file can also contain `NAME: value` lines, or be a copy of `~/.aws/credentials`. If it
     /// has several profiles, etcdr uses the `default` profile. If it has an invalid line, etcdr
     /// reports an error with the line number instead of falling back to other credentials.

@@ -230,7 +230,8 @@ impl Settings {
                 source: io::Error::new(io::ErrorKind::InvalidData, error),
             };
             let text = read_secret(file, |bytes| Ok(key_text::lines(bytes)))?;
-            variables.extend(credentials::parse_credentials(&text).map_err(invalid_file_error)?);
+            let from_file = credentials::parse_credentials(&text).map_err(invalid_file_error)?;
+            credentials::override_environment(&mut variables, from_file);
         }
         Ok(variables)
     }

@@ -1,4 +1,4 @@
-//! Parses a file of storage credentials.
+//! Parses a file of storage credentials, and combines it with the environment.
 //!
 //! The file contains `NAME=value` lines, `NAME: value` lines, or profiles as in
 //! `~/.aws/credentials`. An unrecognized line is an error, because skipping it could cause other
@@ -33,6 +33,70 @@ const UNSUPPORTED_AWS_PROFILE_KEYS: [&str; 6] = [
     "SSO_SESSION",
     "SSO_START_URL",
 ];
+
+/// The variables with which one storage backend authenticates, under every name that object_store
+/// accepts. Account, client and role IDs are not listed: they have no effect without a secret.
+struct BackendCredentials {
+    /// The keys and tokens, and the files that contain them.
+    secrets: &'static [&'static str],
+    /// The variables that select another way to authenticate.
+    selectors: &'static [&'static str],
+}
+
+const BACKEND_CREDENTIALS: [BackendCredentials; 3] = [
+    BackendCredentials {
+        secrets: &[
+            "AWS_ACCESS_KEY_ID",
+            "AWS_SECRET_ACCESS_KEY",
+            "AWS_SESSION_TOKEN",
+            "AWS_TOKEN",
+            "AWS_WEB_IDENTITY_TOKEN_FILE",
+            "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
+        ],
+        selectors: &["AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "AWS_SKIP_SIGNATURE"],
+    },
+    BackendCredentials {
+        secrets: &[
+            "AZURE_STORAGE_ACCOUNT_KEY",
+            "AZURE_STORAGE_ACCESS_KEY",
+            "AZURE_STORAGE_MASTER_KEY",
+            "AZURE_STORAGE_SAS_KEY",
+            "AZURE_STORAGE_SAS_TOKEN",
+            "AZURE_STORAGE_TOKEN",
+            "AZURE_STORAGE_CLIENT_SECRET",
+            "AZURE_CLIENT_SECRET",
+            "AZURE_FEDERATED_TOKEN_FILE",
+            "AZURE_FABRIC_SESSION_TOKEN",
+        ],
+        selectors: &["AZURE_CREDENTIAL_TYPE", "AZURE_USE_AZURE_CLI", "AZURE_SKIP_SIGNATURE"],
+    },
+    BackendCredentials {
+        secrets: &[
+            "GOOGLE_SERVICE_ACCOUNT",
+            "GOOGLE_SERVICE_ACCOUNT_PATH",
+            "GOOGLE_SERVICE_ACCOUNT_KEY",
+            "GOOGLE_APPLICATION_CREDENTIALS",
+            "GOOGLE_BEARER_TOKEN",
+        ],
+        selectors: &["GOOGLE_SKIP_SIGNATURE"],
+    },
+];
+
+/// Overrides `environment` with the variables of a credentials file. If the file sets a key or a
+/// token, none of that backend's credentials come from the environment, because a mix is invalid or
+/// belongs to someone else.
+pub(super) fn override_environment(
+    environment: &mut BTreeMap<String, String>,
+    file: BTreeMap<String, String>,
+) {
+    let is_set = |name: &&str| file.get(*name).is_some_and(|value| !value.trim().is_empty());
+    for backend in BACKEND_CREDENTIALS.iter().filter(|it| it.secrets.iter().any(is_set)) {
+        for name in backend.secrets.iter().chain(backend.selectors) {
+            environment.remove(*name);
+        }
+    }
+    environment.extend(file);
+}
 
 /// Parses the result of [`etcdr_schemas::key_text::lines`] into environment variables.
 ///
@@ -211,6 +275,53 @@ mod tests {
         let variables = parse_credentials(json).unwrap();
         assert_eq!(variables["GOOGLE_SERVICE_ACCOUNT_KEY"], "{\n \"a\": \"b\"\n}");
         assert_eq!(variables["AWS_REGION"], "x");
+    }
+
+    #[test]
+    fn secret_in_the_file_replaces_only_the_credentials_of_its_backend() {
+        // The file, the variables that are ignored, and the variables that remain.
+        let cases = [
+            (
+                "AWS_ACCESS_KEY_ID=a\nAWS_SECRET_ACCESS_KEY=s",
+                "AWS_SESSION_TOKEN AWS_TOKEN AWS_SKIP_SIGNATURE",
+                "AWS_REGION AWS_ENDPOINT_URL AWS_SSE_CUSTOMER_KEY_BASE64 AZURE_STORAGE_TOKEN",
+            ),
+            (
+                "AWS_WEB_IDENTITY_TOKEN_FILE=/t",
+                "AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY",
+                "AWS_ROLE_ARN AWS_EC2_METADATA_DISABLED",
+            ),
+            ("AWS_REGION=r\nAWS_SESSION_TOKEN=", "", "AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY"),
+            (
+                "AZURE_STORAGE_SAS_TOKEN=t",
+                "AZURE_STORAGE_ACCOUNT_KEY AZURE_STORAGE_TOKEN AZURE_FEDERATED_TOKEN_FILE",
+                "AZURE_STORAGE_ACCOUNT_NAME AZURE_STORAGE_ENCRYPTION_KEY AWS_SESSION_TOKEN",
+            ),
+            (
+                "AZURE_CLIENT_SECRET=s",
+                "AZURE_STORAGE_ACCESS_KEY AZURE_CREDENTIAL_TYPE",
+                "AZURE_CLIENT_ID AZURE_TENANT_ID",
+            ),
+            ("AZURE_STORAGE_ACCOUNT_NAME=n", "", "AZURE_STORAGE_ACCOUNT_KEY"),
+            (
+                "GOOGLE_SERVICE_ACCOUNT=/k",
+                "GOOGLE_SERVICE_ACCOUNT_KEY GOOGLE_SERVICE_ACCOUNT_PATH GOOGLE_BEARER_TOKEN",
+                "GOOGLE_BASE_URL",
+            ),
+        ];
+        let variables = |names: &str| -> BTreeMap<String, String> {
+            names.split_whitespace().map(|name| (name.into(), "shell".into())).collect()
+        };
+
+        for (text, ignored, remaining) in cases {
+            let file = parse_credentials(text).unwrap();
+            let mut expected = variables(remaining);
+            expected.extend(file.clone());
+
+            let mut environment = variables(&format!("{ignored} {remaining}"));
+            override_environment(&mut environment, file);
+            assert_eq!(environment, expected, "{text}");
+        }
     }
 
     #[test]
