@@ -245,7 +245,11 @@ impl Cli {
             command if command.needs_settings() => {
                 let mut overrides = ConfigOverrides::default();
                 command.add_overrides(&mut overrides);
-                self.global.resolve_settings(overrides)
+                let periods = self.global.resolve_settings(overrides)?;
+                if matches!(command, Command::Prune(_)) {
+                    crate::config::explain_prune_periods(&self.global.settings.config, periods);
+                }
+                Ok(())
             }
             _ => Ok(()),
         }

@@ -16,6 +16,7 @@ mod agent;
 mod backup;
 mod check;
 mod resolve;
+mod retention_units;
 
 pub use agent::{
     AdminConfig, AgentConfig, CompactConfig, DefragmentConfig, FlagValue, LogFormat,
@@ -27,6 +28,7 @@ pub use backup::{
 };
 pub use check::{Problem, normalize_values, parse};
 pub use resolve::{ResolveConfigError, Runner, SettingOverride, resolve};
+pub use retention_units::WrittenPeriod;
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]

@@ -14,8 +14,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 #[doc(hidden)]
 pub use crate::deprecated::Shown;
 
-/// A duration in Go's notation (`300ms`, `5s`, `2m`, `1h30m`), extended with `7d`, `2w` and `1y`
-/// (365 days). A number without a unit is in seconds.
+/// A duration in Go's notation (`300ms`, `5s`, `2m`, `1h30m`), extended with `7d`, `2w`, `6mo`
+/// (31 days each) and `1y` (365 days). A number without a unit is in seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Span(pub Duration);
 
@@ -30,7 +30,7 @@ pub enum UnitError {
     #[error("invalid duration {0:?}: expected a value such as 300ms, 5s, 1h30m or 7d")]
     Time(String),
     /// The duration has an unknown unit.
-    #[error("unknown time unit {0:?}: use ms, s, m, h, d, w or y")]
+    #[error("unknown time unit {0:?}: use ms, s, m, h, d, w, mo or y")]
     TimeUnit(String),
     /// The text is not a valid size.
     #[error("invalid size {0:?}: expected a value such as 50GiB")]
@@ -44,8 +44,9 @@ pub enum UnitError {
 }
 
 /// The suffix of each time unit, and its length in milliseconds.
-const TIME_UNITS: [(&str, u64); 8] = [
+const TIME_UNITS: [(&str, u64); 9] = [
     ("y", 365 * 86_400_000),
+    ("mo", 31 * 86_400_000),
     ("w", 7 * 86_400_000),
     ("d", 86_400_000),
     ("h", 3_600_000),
@@ -86,20 +87,12 @@ impl FromStr for Span {
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
         let invalid_duration = || UnitError::Time(text.to_owned());
-        let mut rest = text.trim();
-        if rest.is_empty() {
+        if text.trim().is_empty() {
             return Err(invalid_duration());
         }
 
         let mut total = Duration::ZERO;
-        while !rest.is_empty() {
-            let digits_end =
-                rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-            let (digits, after_digits) = rest.split_at(digits_end);
-            let unit_end =
-                after_digits.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(after_digits.len());
-            let (unit, after_unit) = after_digits.split_at(unit_end);
-
+        for (digits, unit) in duration_parts(text) {
             let value: f64 = digits.parse().map_err(|_| invalid_duration())?;
             let Some(&(_, unit_millis)) = TIME_UNITS.iter().find(|(name, _)| *name == unit) else {
                 return Err(UnitError::TimeUnit(unit.to_owned()));
@@ -108,10 +101,27 @@ impl FromStr for Span {
             let seconds = value * unit_millis as f64 / 1000.0;
             let part = Duration::try_from_secs_f64(seconds).map_err(|_| invalid_duration())?;
             total = total.checked_add(part).ok_or_else(invalid_duration)?;
-            rest = after_unit;
         }
         Ok(Self(total))
     }
+}
+
+/// Splits a duration into its numbers and their units. A part without a number is the last one.
+pub(crate) fn duration_parts(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    let mut rest = text.trim();
+    std::iter::from_fn(move || {
+        if rest.is_empty() {
+            return None;
+        }
+        let digits_end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
+        let (digits, after_digits) = rest.split_at(digits_end);
+        let unit_end =
+            after_digits.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(after_digits.len());
+        let (unit, after_unit) = after_digits.split_at(unit_end);
+
+        rest = if digits.is_empty() { "" } else { after_unit };
+        Some((digits, unit))
+    })
 }
 
 impl fmt::Display for Span {
@@ -122,7 +132,7 @@ impl fmt::Display for Span {
             return f.write_str("0s");
         }
 
-        for (unit, unit_millis) in &TIME_UNITS[2..7] {
+        for (unit, unit_millis) in &TIME_UNITS[3..8] {
             let count = remaining_millis / u128::from(*unit_millis);
             remaining_millis %= u128::from(*unit_millis);
             if count > 0 {
@@ -341,6 +351,7 @@ mod tests {
             ("1h30m", 5_400_000, "1h30m"),
             ("7d", 604_800_000, "7d"),
             ("2w", 1_209_600_000, "14d"),
+            ("2mo1m", 5_356_860_000, "62d1m"),
             ("1.5", 1_500, "1s500ms"),
             ("0", 0, "0s"),
         ];

@@ -94,7 +94,11 @@ async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
         checks: Vec::new(),
         ok: false,
     };
-    match config::load_agent_settings(&path) {
+    let loaded = config::load_agent_settings_and_periods(&path).map(|(settings, periods)| {
+        config::explain_retention_periods(&periods);
+        settings
+    });
+    match loaded {
         Err(problems) => report.problems = problems,
         Ok(settings) if !offline => {
             let secondaries = settings.config.repositories.iter();

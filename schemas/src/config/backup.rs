@@ -315,7 +315,8 @@ pub struct Retention {
     pub keep_monthly: Option<u32>,
     /// Keep the newest snapshot from each of the last N years that have one.
     pub keep_yearly: Option<u32>,
-    /// Keep all snapshots taken within this duration of the newest snapshot.
+    /// Keep all snapshots taken within this duration of the newest snapshot, such as `30d`, or
+    /// `6mo` for six months of 31 days. `6m` is six minutes, and `30` is 30 seconds.
     pub keep_within: Option<Span>,
     /// Delete the oldest snapshots until the total size of the snapshot data is within this limit,
     /// even if a keep rule matches them. Snapshots with a hold and the newest healthy snapshot are

@@ -74,6 +74,8 @@ notice_kinds! {
     ConfigCanBootstrap = "config.can_bootstrap", Note;
     /// A flag or environment variable overrides a setting.
     ConfigOverridden = "config.overridden", Note;
+    /// A retention period is in minutes or seconds, but could be mistaken for months or days.
+    ConfigRetentionUnit = "config.retention_unit", Note;
     /// The deletion log of the destination is unsigned or could not be written.
     CopyDeletionLogIncomplete = "copy.deletion_log_incomplete", Warning;
     /// Older external snapshots were not copied.
