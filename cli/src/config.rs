@@ -8,7 +8,7 @@ use etcdr_agent::configuration;
 use etcdr_operations::settings::Settings;
 use etcdr_repository::{Identities, StoreWatch};
 use etcdr_schemas::config::{self, Config, Problem, ResolveConfigError, Runner, WrittenPeriod};
-use etcdr_schemas::{ExitCode, Subcommand, message, secrets};
+use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message, secrets};
 
 use crate::document::{YamlDocument, YamlDocumentError};
 use crate::exit::CliError;
@@ -64,6 +64,16 @@ impl Global {
         })?;
         redact_misplaced_secrets(&mut config);
         self.cluster = config.cluster.clone();
+
+        if overrides.skips_tls_verification {
+            etcdr_node::skip_etcd_certificate_verification();
+            let note = NoticeKind::EtcdUnverified.with(
+                "etcd's certificate is not verified, so anyone on the network path can impersonate \
+                 etcd. To verify it, replace --insecure-skip-tls-verify with --cacert and, if \
+                 needed, --tls-server-name",
+            );
+            output::print_notices(&[note], self.quiet);
+        }
 
         let variables = context::object_store_env_vars();
         let watch = if self.quiet {

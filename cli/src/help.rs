@@ -34,7 +34,10 @@ impl HelpDetail {
 pub(crate) const GLOBAL_OPTIONS_HEADING: &str = "Global options";
 
 /// The IDs of rarely used flags, which `-h` omits.
-const RARELY_USED_FLAGS: [&str; 24] = [
+const RARELY_USED_FLAGS: [&str; 27] = [
+    "tls_server_name",
+    "insecure_skip_tls_verify",
+    "insecure_transport",
     "password",
     "password_file",
     "dial_timeout",

@@ -258,6 +258,21 @@ pub(crate) struct EtcdFlags {
     #[arg(long, value_name = "FILE", env = "ETCDCTL_CACERT")]
     cacert: Option<PathBuf>,
 
+    /// Name that etcd's certificate must contain, instead of the endpoint's host
+    ///
+    /// The name applies to every member. With etcd's `--auto-tls`, pass the members' certificates
+    /// (`fixtures/client/cert.pem` in each data directory) to `--cacert` as one file, and the host
+    /// of `--listen-client-urls`, such as `0.0.0.0`, to this flag.
+    #[arg(long, value_name = "NAME")]
+    tls_server_name: Option<String>,
+
+    /// Accept any certificate from etcd. Anyone on the network path can then impersonate etcd
+    ///
+    /// etcdr ignores `ETCDCTL_INSECURE_SKIP_TLS_VERIFY`, and agents always verify certificates. The
+    /// flag does not apply to object storage.
+    #[arg(long)]
+    insecure_skip_tls_verify: bool,
+
     /// Client certificate [config: etcd.cert]
     #[arg(long, value_name = "FILE", env = "ETCDCTL_CERT")]
     cert: Option<PathBuf>,
@@ -297,8 +312,13 @@ pub(crate) struct EtcdFlags {
 }
 
 impl EtcdFlags {
-    /// Returns the flags that make another command log in as the same user. The password itself is
-    /// never included.
+    /// Returns `true` if the command accepts any certificate from etcd.
+    pub(crate) const fn skips_tls_verification(&self) -> bool {
+        self.insecure_skip_tls_verify
+    }
+
+    /// Returns the flags that make another command accept the same server and log in as the same
+    /// user. The password itself is never included.
     pub(crate) fn login_flags(&self) -> Vec<String> {
         let differs_from_env =
             |user: &&String| environment::non_empty_variable("ETCDCTL_USER").as_ref() != Some(user);
@@ -308,7 +328,8 @@ impl EtcdFlags {
 
         let path = self.password_file.as_ref().and_then(|path| std::path::absolute(path).ok());
         let file = path.map(|path| ["--password-file".to_owned(), path.display().to_string()]);
-        user.into_iter().chain(file).flatten().collect()
+        let skip = self.insecure_skip_tls_verify.then(|| "--insecure-skip-tls-verify".to_owned());
+        user.into_iter().chain(file).flatten().chain(skip).collect()
     }
 
     /// Adds the connection flags that override settings in the configuration file.
@@ -322,6 +343,8 @@ impl EtcdFlags {
         }
 
         overrides.set_path("--cacert", "etcd.cacert", self.cacert.as_deref());
+        overrides.cli_only_options.server_name.clone_from(&self.tls_server_name);
+        overrides.skips_tls_verification = self.insecure_skip_tls_verify;
         if self.cert.is_some() || self.key.is_some() {
             overrides.unset("--cert", &["etcd.cert", "etcd.key"]);
         }

@@ -14,6 +14,8 @@ pub(crate) struct ConfigOverrides {
     pub(crate) values: Vec<SettingOverride>,
     /// The values that have no corresponding setting in the configuration file.
     pub(crate) cli_only_options: CommandLineOptions,
+    /// Whether the command accepts any certificate from etcd.
+    pub(crate) skips_tls_verification: bool,
 }
 
 impl ConfigOverrides {

@@ -67,7 +67,8 @@ impl GrpcConnection {
         let dialer =
             EndpointDialer::new(target.clone(), tls, server_name).ok_or_else(|| Error::Config {
                 what: format!(
-                    "the host name for endpoint {} is not a valid TLS server name",
+                    "{:?} is not a valid TLS server name for endpoint {}",
+                    server_name.unwrap_or(target.host()),
                     target.display_endpoint
                 ),
             })?;

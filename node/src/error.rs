@@ -372,7 +372,7 @@ impl Diagnose for Error {
             }
             Self::Discovery { .. } => transient_diagnosis(CHECK_DISCOVERY_ADVICE),
             Self::Connect { .. } => transient_diagnosis(CHECK_ADDRESS_ADVICE),
-            Self::Tls { fault, .. } => permanent_diagnosis(fault.advice()),
+            Self::Tls { fault, .. } => permanent_diagnosis(fault.full_advice()),
             // When etcd closes the connection, the reason that it sends is often lost.
             Self::Lost { call: "Watch", .. } => transient_diagnosis(keepalive_advice()),
             Self::Lost { .. } => transient_diagnosis(CHECK_CONNECTION_ADVICE),
@@ -493,11 +493,26 @@ impl fmt::Display for TlsFault {
 }
 
 impl TlsFault {
+    /// Returns the advice, and explains why etcdctl may accept a certificate that etcdr rejects.
+    fn full_advice(self) -> String {
+        let is_rejected = matches!(
+            self,
+            Self::UnknownIssuer
+                | Self::ServerExpired
+                | Self::ServerNotYetValid
+                | Self::NameMismatch
+        );
+        let variable = " etcdr ignores ETCDCTL_INSECURE_SKIP_TLS_VERIFY: only the flag \
+                        --insecure-skip-tls-verify turns off this check, and agents always verify.";
+        format!("{}{}", self.advice(), if is_rejected { variable } else { "" })
+    }
+
     /// Returns advice on how to fix this failure.
     pub(crate) const fn advice(self) -> &'static str {
         match self {
             Self::UnknownIssuer => {
-                "Pass --cacert with the CA certificate that signed etcd's server certificate."
+                "Pass --cacert with the CA certificate that signed etcd's server certificate, or \
+                 with the server certificate itself if it is self-signed."
             }
             Self::ServerExpired => "Renew etcd's server certificate.",
             Self::ServerNotYetValid => {
@@ -505,7 +520,7 @@ impl TlsFault {
             }
             Self::NameMismatch => {
                 "Use an endpoint whose host name or IP address is listed in the certificate's \
-                 subject alternative names (SANs)."
+                 subject alternative names (SANs), or pass one of them to --tls-server-name."
             }
             Self::ShortKey => {
                 "Reissue etcd's server certificate with an RSA key of at least 2048 bits (`openssl \

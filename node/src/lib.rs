@@ -97,7 +97,7 @@ pub use process::{ShellOutput, SpawnOptions, ToolOutput, shell};
 pub use procfs::{ask_to_end, runs};
 pub use procfs::{databases_in_use, end_processes_in};
 pub use snapshot::SnapshotStream;
-pub use tls::{client_config, private_key};
+pub use tls::{client_config, private_key, skip_etcd_certificate_verification};
 pub use trust::client_cert_verifier;
 pub use watch::{Change, Watch, WatchEvent};
 pub use writer::GuardedChange;

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use etcdr_schemas::{file_watch, key_text};
 use rustls::crypto::CryptoProvider;
@@ -19,6 +20,16 @@ use crate::trust;
 /// The maximum size of a PEM file, which is about four times a bundle of all public CAs.
 const MAX_PEM_BYTES: u64 = 1 << 20;
 
+static SKIPS_VERIFICATION: AtomicBool = AtomicBool::new(false);
+
+/// Makes all later etcd connections of this process accept any server certificate. Anyone on the
+/// network path can then impersonate etcd.
+///
+/// This is not one of the [`ConnectOptions`], so that no configuration can turn it on.
+pub fn skip_etcd_certificate_verification() {
+    SKIPS_VERIFICATION.store(true, Ordering::Relaxed);
+}
+
 /// Builds a TLS client configuration from the files specified in `options`.
 pub(crate) async fn load_client_config(
     options: &ConnectOptions,
@@ -32,6 +43,9 @@ pub(crate) async fn load_client_config(
     // A CA bundle replaces the system's CAs, because a user who specifies a private CA does not
     // want public CAs to be trusted for etcd.
     let builder = match &options.cacert {
+        _ if SKIPS_VERIFICATION.load(Ordering::Relaxed) => {
+            builder_trusting_any_server().map_err(files_error)?
+        }
         Some(path) => builder_trusting_ca_bundle(&read_pem(path).await?).map_err(files_error)?,
         None => builder_trusting_root_store(load_system_roots().await.map_err(files_error)?)
             .map_err(files_error)?,
@@ -142,6 +156,13 @@ fn builder_trusting_root_store(
     builder_with_verifier(|builder, provider| {
         let verifier = trust::server_cert_verifier_with_roots(roots, Vec::new(), provider)?;
         Ok(builder.dangerous().with_custom_certificate_verifier(verifier))
+    })
+}
+
+fn builder_trusting_any_server() -> Result<ConfigBuilderWithVerifier, TlsFilesError> {
+    builder_with_verifier(|builder, provider| {
+        let verifier = trust::AnyServer(provider.signature_verification_algorithms);
+        Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)))
     })
 }
 

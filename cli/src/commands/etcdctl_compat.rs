@@ -174,7 +174,7 @@ mod tests {
             ("-w table snapshot save b.db", "snapshot save b.db"),
             (
                 "--debug --keepalive-time 2s snapshot save --insecure-skip-tls-verify b.db",
-                "snapshot save b.db",
+                "snapshot save --insecure-skip-tls-verify b.db",
             ),
             (
                 "--user u snapshot restore b.db --skip-hash-check=true --mark-compacted=false",

@@ -166,7 +166,7 @@ impl Settings {
         query_id: u16,
     ) -> Result<(), Error> {
         self.typed.endpoints = discovery.endpoints(query_id).await?;
-        self.typed.server_name = discovery.server_name();
+        self.typed.server_name = self.typed.server_name.take().or(discovery.server_name());
         // The metrics URL applies only to the configured endpoint.
         self.config.etcd.metrics_url = None;
         Ok(())

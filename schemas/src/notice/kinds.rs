@@ -96,6 +96,8 @@ notice_kinds! {
     EtcdAlarm = "etcd.alarm", Warning;
     /// An optional etcd query failed while a snapshot was taken.
     EtcdQueryFailed = "etcd.query_failed", Warning;
+    /// etcd's certificate is not verified, because of `--insecure-skip-tls-verify`.
+    EtcdUnverified = "etcd.unverified", Note;
     /// The cluster has keys in etcd's v2 store, which no snapshot contains.
     EtcdV2Keys = "etcd.v2_keys", Warning;
     /// Gardener's delta snapshots are not read.

@@ -14,6 +14,8 @@ const ETCDCTL_FLAGS: [EtcdctlFlag; 34] = [
     EtcdctlFlag::new("--discovery-srv", FlagValueKind::OptionalText, USED_BY_SAVE).short(b'd'),
     EtcdctlFlag::new("--discovery-srv-name", FlagValueKind::OptionalText, USED_BY_SAVE),
     EtcdctlFlag::new("--insecure-discovery", FlagValueKind::BoolDefaultTrue, USED_BY_SAVE),
+    EtcdctlFlag::new("--insecure-skip-tls-verify", FlagValueKind::BoolDefaultFalse, USED_BY_SAVE),
+    EtcdctlFlag::new("--insecure-transport", FlagValueKind::BoolDefaultTrue, USED_BY_SAVE),
     EtcdctlFlag::new("--cacert", FlagValueKind::Text, USED_BY_SAVE),
     EtcdctlFlag::new("--cert", FlagValueKind::Text, USED_BY_SAVE),
     EtcdctlFlag::new("--key", FlagValueKind::Text, USED_BY_SAVE),
@@ -42,13 +44,6 @@ const ETCDCTL_FLAGS: [EtcdctlFlag; 34] = [
     EtcdctlFlag::new("-h", FlagValueKind::BoolDefaultFalse, FlagScope::AllSubcommands).short(b'h'),
     EtcdctlFlag::new("--debug", FlagValueKind::BoolDefaultFalse, FlagScope::Ignored),
     EtcdctlFlag::new("--hex", FlagValueKind::BoolDefaultFalse, FlagScope::Ignored),
-    // etcdr always verifies certificates, and uses TLS when the endpoint or a TLS flag asks for it.
-    EtcdctlFlag::new(
-        "--insecure-skip-tls-verify",
-        FlagValueKind::BoolDefaultFalse,
-        FlagScope::Ignored,
-    ),
-    EtcdctlFlag::new("--insecure-transport", FlagValueKind::BoolDefaultTrue, FlagScope::Ignored),
     // These tune etcd's gRPC client and bbolt, which etcdr does not use.
     EtcdctlFlag::new("--keepalive-time", FlagValueKind::Duration, FlagScope::Ignored),
     EtcdctlFlag::new("--keepalive-timeout", FlagValueKind::Duration, FlagScope::Ignored),

@@ -60,8 +60,7 @@ pub(in crate::commands) struct Args {
     ///   `--endpoints`.
     ///
     /// - These flags are ignored: `--debug`, `--hex`, `--keepalive-time`, `--keepalive-timeout`,
-    ///   `--max-request-bytes`, `--max-recv-bytes`, `--initial-memory-map-size`, `--timeout`,
-    ///   `--insecure-transport` and `--insecure-skip-tls-verify`. Certificates are always verified.
+    ///   `--max-request-bytes`, `--max-recv-bytes`, `--initial-memory-map-size` and `--timeout`.
     ///
     /// - If you set a timeout to `0`, etcdr uses the default timeout.
     ///
@@ -163,6 +162,7 @@ impl Args {
     /// Adds the command's flags to the configuration overrides.
     pub(super) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         self.etcd.add_overrides(overrides);
+        overrides.skips_tls_verification &= self.takes_snapshot_locally();
         if self.file.is_none() {
             self.storing.add_overrides(overrides);
         }
@@ -174,7 +174,7 @@ impl Args {
             return save_snapshot_via_agent(address, &self.agent_files, global).await;
         }
 
-        let global = &self.access.apply_to_global_options(global).await?;
+        let global = &self.access.apply_to_global_options(global, &self.etcd).await?;
         if let Some(file) = self.file {
             return plain_file::save_snapshot_to_file(global, file).await;
         }

@@ -44,8 +44,11 @@ impl TargetEtcdConnection {
 
     /// Returns the unquoted flags that connect to this cluster from any working directory.
     pub(super) fn command_line_flags(&self, global: &Global) -> Result<Vec<String>> {
-        let ConnectOptions { endpoint, cacert, cert, key, .. } = &self.options;
+        let ConnectOptions { endpoint, cacert, cert, key, server_name, .. } = &self.options;
         let mut flags = vec!["--endpoints".to_owned(), endpoint.clone()];
+        if let Some(name) = server_name {
+            flags.extend(["--tls-server-name".to_owned(), name.clone()]);
+        }
 
         // The configuration file may hold the user and the password.
         let config = &self.options.user.as_ref().and_then(|_| global.config_path());

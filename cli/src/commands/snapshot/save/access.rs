@@ -1,4 +1,4 @@
-//! etcdctl's flags for DNS discovery and token authentication, which only `snapshot save` has.
+//! etcdctl's flags for DNS discovery, TLS and token authentication that only `snapshot save` has.
 
 use etcdr_node::SrvDiscovery;
 use etcdr_operations::OperationKind;
@@ -6,7 +6,7 @@ use etcdr_operations::OperationKind;
 use crate::commands::etcdctl_compat::parse_go_bool;
 use crate::context;
 use crate::failure::{Failure, Result};
-use crate::options::Global;
+use crate::options::{EtcdFlags, Global};
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "etcd connection")]
@@ -26,6 +26,12 @@ pub(super) struct AccessFlags {
     #[arg(value_parser = |text: &str| parse_go_bool(text).ok_or("expected true or false"))]
     insecure_discovery: Option<bool>,
 
+    /// If `false`, and with --insecure-skip-tls-verify, use TLS for endpoints without a scheme
+    /// [default: true]
+    #[arg(long, value_name = "BOOL", value_parser = clap::value_parser!(bool))]
+    #[arg(hide_possible_values = true)]
+    insecure_transport: Option<bool>,
+
     /// Authentication token to use instead of a user and password. Prefer the environment variable,
     /// which keeps it out of the process list
     #[arg(long, value_name = "TOKEN", env = "ETCDCTL_AUTH_JWT_TOKEN")]
@@ -35,9 +41,26 @@ pub(super) struct AccessFlags {
 
 impl AccessFlags {
     /// Returns a copy of `global` with the authentication token and the discovered endpoints.
-    pub(super) async fn apply_to_global_options(self, global: &Global) -> Result<Global> {
+    pub(super) async fn apply_to_global_options(
+        self,
+        global: &Global,
+        etcd: &EtcdFlags,
+    ) -> Result<Global> {
         let mut global = global.clone();
         global.settings.typed.token = self.auth_jwt_token;
+
+        if self.insecure_transport == Some(false) && etcd.skips_tls_verification() {
+            let settings = &mut *global.settings;
+            let is_configured = settings.config.has_etcd();
+            let configured = is_configured.then_some(&mut settings.config.etcd.endpoint);
+            for endpoint in settings.typed.endpoints.iter_mut().chain(configured) {
+                let prefixes = ["unix:", "unixs:"];
+                if !endpoint.contains("://") && !prefixes.iter().any(|it| endpoint.starts_with(it))
+                {
+                    *endpoint = format!("https://{}", endpoint.trim());
+                }
+            }
+        }
 
         if let Some(domain) = self.discovery_srv {
             let discovery = SrvDiscovery {
