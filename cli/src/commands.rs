@@ -32,6 +32,7 @@ mod undelete;
 mod verify;
 mod version;
 
+use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory as _, Parser, Subcommand};
 use etcdr_operations::stop::StopFlag;
 use etcdr_schemas::ExitCode;
@@ -144,7 +145,13 @@ pub(crate) fn build_clap_command(detail: HelpDetail) -> clap::Command {
 pub(crate) fn parse_arguments(detail: HelpDetail) -> Result<ArgMatches, clap::Error> {
     let grammar = build_clap_command(detail);
     let args = etcdctl_compat::translate_etcdctl_args(&grammar, std::env::args_os().collect());
-    grammar.try_get_matches_from(args)
+    grammar.try_get_matches_from(&args).or_else(|error| match error.kind() {
+        // clap prints the help of a command without arguments, but counts variables as arguments.
+        ErrorKind::MissingSubcommand => {
+            environment::ignore_all_variables(build_clap_command(detail)).try_get_matches_from(args)
+        }
+        _ => Err(error),
+    })
 }
 
 /// Hides the repository flags in the help of `command` and its subcommands.

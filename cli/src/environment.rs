@@ -54,3 +54,8 @@ pub(crate) fn ignore_empty_variables(command: clap::Command) -> clap::Command {
         .mut_args(|arg| if is_empty(&arg) { arg.env(Resettable::Reset) } else { arg })
         .mut_subcommands(ignore_empty_variables)
 }
+
+/// Makes `command` and its subcommands ignore all environment variables.
+pub(crate) fn ignore_all_variables(command: clap::Command) -> clap::Command {
+    command.mut_args(|arg| arg.env(Resettable::Reset)).mut_subcommands(ignore_all_variables)
+}
