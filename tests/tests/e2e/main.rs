@@ -19,6 +19,7 @@ mod etcdctl;
 mod examples;
 mod external_snapshots;
 mod harness;
+mod input;
 mod inspect;
 mod key;
 mod libraries;
