@@ -82,7 +82,11 @@ impl Location {
                 let names = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
                 endpoint("AWS_ENDPOINT_URL", &names)
             }
-            StoreKind::Gcs(_) => endpoint("GOOGLE_BASE_URL", &["GOOGLE_BASE_URL"]),
+            StoreKind::Gcs(_) => {
+                // Earlier versions used the bare URL for every endpoint, so no location gets it.
+                let default = || "\nGOOGLE_BASE_URL=https://storage.googleapis.com".to_owned();
+                Some(endpoint("GOOGLE_BASE_URL", &["GOOGLE_BASE_URL"]).unwrap_or_else(default))
+            }
             StoreKind::Azure(_) => {
                 let account = value("AZURE_STORAGE_ACCOUNT_NAME").map(str::to_ascii_lowercase);
                 endpoint("AZURE_STORAGE_ENDPOINT", &["AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT"])
@@ -645,7 +649,7 @@ mod tests {
                 assert_eq!(name_of(case), name_of(group[0]), "{case}");
             }
         }
-        assert!(names.contains("file:///r"));
+        assert!(names.contains("file:///r") && !names.contains("gs://b/p"));
         assert!(names.contains("s3://b/p\nAWS_ENDPOINT_URL=https://a"));
     }
 
