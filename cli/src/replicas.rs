@@ -45,7 +45,11 @@ pub(crate) async fn with_replica_hint(
     let Some(code) = code.filter(|_| exit::is_repository_failure(&error)) else { return error };
 
     let mut advice = replica_suggestions(global, name).await;
-    if code == ExitCode::Damaged && *name == SnapshotName::latest() {
+    let is_info_damaged = matches!(
+        error.downcast_ref(),
+        Some(etcdr_operations::Error::Repository(error)) if error.is_info_damaged()
+    );
+    if code == ExitCode::Damaged && *name == SnapshotName::latest() && !is_info_damaged {
         let hint = "If continuous backup is enabled, use `now` instead of `latest` to avoid losing \
                    data.";
         advice.push(hint.into());

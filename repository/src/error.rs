@@ -509,6 +509,19 @@ fn missing_repository_advice() -> Message {
     ]
 }
 
+fn damaged_object_advice(error: &Error) -> Message {
+    if !error.is_info_damaged() {
+        return damaged_snapshot_advice();
+    }
+    message![
+        "To restore now, add --repository-id ID. To repair the repository, move etcdr.json out of \
+         it and run ",
+        Subcommand::Init.args(["--recipient", "AGE"]),
+        " with the original recipients. If the bucket has versioning, see \
+         docs/how-to/recover-old-versions.md."
+    ]
+}
+
 const UNKNOWN_CLUSTER_ADVICE: &str = "Select one of the available clusters with --cluster.";
 const UPGRADE_ADVICE: &str = "Upgrade etcdr.";
 
@@ -646,7 +659,7 @@ impl Diagnose for Error {
             | Self::SizeMismatch { .. }
             | Self::DigestMismatch { .. }
             | Self::Damaged { .. } => {
-                permanent(Damaged, damaged_snapshot_advice()).with_safe(NO_DATA_USED_NOTE)
+                permanent(Damaged, damaged_object_advice(self)).with_safe(NO_DATA_USED_NOTE)
             }
             Self::CommitUnsure { .. } => {
                 transient(uncertain_commit_advice()).with_safe(SNAPSHOT_MAY_EXIST_NOTE)

@@ -1,4 +1,4 @@
-//! Opens a repository whose `etcdr.json` is lost, and finds its ID in the remaining objects.
+//! Opens a repository whose `etcdr.json` is lost or damaged, and finds its ID in the other objects.
 
 use std::collections::BTreeSet;
 
@@ -80,6 +80,15 @@ impl Repository {
         }
         ids.retain(|id| layout::is_repository_id(id));
         Ok(ids)
+    }
+}
+
+impl Error {
+    /// Returns `true` if `etcdr.json` exists but cannot be parsed. The backups can then be read
+    /// with [`Repository::open_without_info`].
+    #[must_use]
+    pub fn is_info_damaged(&self) -> bool {
+        matches!(self, Self::Damaged { key, .. } if key == layout::REPOSITORY)
     }
 }
 

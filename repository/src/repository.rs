@@ -171,7 +171,8 @@ impl Repository {
         if !self.info_bytes.is_empty() {
             return Ok(());
         }
-        let detail = format!("{} does not exist, so the backups are read-only", layout::REPOSITORY);
+        let detail =
+            format!("{} is missing or damaged, so the backups are read-only", layout::REPOSITORY);
         Err(Error::RepositoryMissing { location: self.location.to_string(), detail })
     }
 

@@ -134,7 +134,7 @@ pub async fn assess_recipients(
     now: DateTime<Utc>,
 ) -> Result<RecipientAssessment, Error> {
     if repository.require_info().is_err() {
-        let reason = "the file does not exist".to_owned();
+        let reason = "the file is missing or damaged".to_owned();
         return Err(etcdr_repository::Error::UntrustedRecipients { reason }.into());
     }
 

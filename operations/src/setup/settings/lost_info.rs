@@ -1,4 +1,4 @@
-//! Leads to the backups of a repository whose `etcdr.json` is lost.
+//! Leads to the backups of a repository whose `etcdr.json` is lost or damaged.
 //!
 //! The ID in that file shows which manifests belong to the repository, and exposes those that an
 //! attacker has brought in from another one. Only the user can therefore replace it.
@@ -9,15 +9,21 @@ use etcdr_schemas::{Diagnose as _, Notice, NoticeKind};
 use super::Settings;
 use crate::Error;
 
-/// Opens a repository, or only its backups if the file is lost and the user has given its ID.
+/// Opens a repository, or only its backups if the file is unusable and the user has given its ID.
 pub(super) async fn open(
     settings: &Settings,
     at: &Location,
     options: &StoreOptions,
 ) -> Result<Repository, RepositoryError> {
-    let (location, mut detail) = match Box::pin(Repository::open(at, options)).await {
-        Err(RepositoryError::RepositoryMissing { location, detail }) => (location, detail),
-        result => return result,
+    let mut error = match Box::pin(Repository::open(at, options)).await {
+        Ok(repository) => return Ok(repository),
+        Err(error) => error,
+    };
+    let is_damaged = error.is_info_damaged();
+    let detail = match &mut error {
+        RepositoryError::RepositoryMissing { detail, .. } => detail,
+        RepositoryError::Damaged { reason, .. } if is_damaged => reason,
+        _ => return Err(error),
     };
     if let Some(id) = &settings.typed.repository_id {
         return Box::pin(Repository::open_without_info(at, options, id)).await;
@@ -27,9 +33,9 @@ pub(super) async fn open(
     if !ids.is_empty() {
         let flags: Vec<_> = ids.iter().take(4).map(|id| format!("--repository-id {id}")).collect();
         let flags = flags.join(" or ");
-        detail = format!("{detail}, but there are backups; to read them without it, add {flags}");
+        *detail = format!("{detail}, but there are backups; to read them without it, add {flags}");
     }
-    Err(RepositoryError::RepositoryMissing { location, detail })
+    Err(error)
 }
 
 impl Settings {

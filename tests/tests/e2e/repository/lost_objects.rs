@@ -63,6 +63,43 @@ fn backups_without_etcdr_json_are_read_only_until_init_adopts_them() {
 }
 
 #[test]
+fn damaged_etcdr_json_is_bypassed_and_repaired_like_a_lost_one() {
+    let mut backup = BackupFixture::new();
+    let _cluster = one_member_cluster(&mut backup);
+    use_signing_keys(&mut backup);
+    let snapshot = backup.save();
+    let file = backup.object_path("etcdr.json");
+    let intact = fs::read(&file).unwrap();
+    let id = lose_info_file(&mut backup, "repository");
+    let init = ["init", "--recipient", &backup.recipient()];
+
+    let contents: [&[u8]; 5] =
+        [b"garbage", b"", &intact[..intact.len() / 2], br#"{"format": 1}"#, &vec![b' '; 2 << 20]];
+    for (case, damaged) in contents.into_iter().enumerate() {
+        fs::write(&file, damaged).unwrap();
+        let restore = ["restore", "latest", "--data-dir", &backup.path(&format!("etcd-{case}"))];
+        let with_id = |args: &[&str], id| backup.run(&[args, &["--repository-id", id]].concat());
+
+        let refusal = backup.run(&restore).assert_code(20).assert_stderr(&id);
+        for useless in ["--fallback", "snapshot list", "`now`"] {
+            assert!(!refusal.stderr.contains(useless), "{case}: {}", refusal.stderr);
+        }
+        with_id(&restore, "0123456789abcdef0123456789abcdef").assert_code(20);
+        with_id(&restore, &id).assert_ok();
+
+        let objects = backup.object_keys();
+        with_id(&["snapshot", "hold", &snapshot, "--reason", "test"], &id).assert_code(10);
+        backup.run(&init).assert_code(20).assert_stderr("etcdr init");
+        assert_eq!(backup.object_keys(), objects, "{case}");
+        assert!(fs::read(&file).unwrap() == damaged, "{case}");
+    }
+
+    fs::remove_file(&file).unwrap();
+    assert_eq!(backup.run_json(&init)["repository_id"], id);
+    backup.run(&["verify", &snapshot]).assert_ok();
+}
+
+#[test]
 fn init_keeps_the_id_of_a_replica_and_does_not_choose_between_two() {
     let mut backup = BackupFixture::new();
     let _cluster = one_member_cluster(&mut backup);
