@@ -328,7 +328,7 @@ pub const TABLE: [MetricDefinition; 75] = [
     counter("etcdr_pruned_snapshots_total", "Snapshots deleted by pruning"),
     counter("etcdr_pruned_orphans_total",
         "Orphaned objects (without a snapshot manifest) deleted by pruning"),
-    counter("etcdr_pruned_bytes_total", "Bytes freed by pruning"),
+    counter("etcdr_pruned_bytes_total", "Bytes deleted by pruning, even if kept as old versions"),
     counter("etcdr_prune_withheld_objects_total",
         "Objects that pruning could not delete because of bucket retention or missing permissions"),
     with_labels(&["member"], gauge("etcdr_member_up", "1 if the member is reachable")),

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etcdr_schemas::ClusterName;
 use etcdr_schemas::manifest::Image;
 use etcdr_schemas::repository::{FORMAT, RepositoryInfo};
+use etcdr_schemas::{ClusterName, SnapshotId};
 use futures_util::Stream;
 use object_store::path::Path;
 use object_store::{ListResult, ObjectMeta, ObjectStore, ObjectStoreExt as _, UpdateVersion};
@@ -545,6 +545,19 @@ impl Repository {
         });
         // If the probe fails, assume the common case that deletes are allowed.
         probe.await.copied().unwrap_or(true)
+    }
+
+    /// Returns `true` if deleted objects still take up space in the storage backend.
+    ///
+    /// S3 reveals versioning only for objects that were written since it was enabled, so the answer
+    /// comes from the manifest of the cluster's `newest` snapshot, or else from `etcdr.json`.
+    pub async fn keeps_old_versions(
+        &self,
+        cluster: &ClusterName,
+        newest: Option<&SnapshotId>,
+    ) -> bool {
+        let key = newest.map_or_else(repository_info_key, |id| layout::manifest(cluster, id));
+        self.retains_deleted_objects(&key).await
     }
 
     /// Returns `true` if the object would still be stored, and billed, after it is deleted.

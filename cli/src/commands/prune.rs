@@ -274,6 +274,9 @@ fn render_text(report: &PruneReport) -> String {
             );
         }
     }
+    if report.notices.iter().any(|notice| notice.is(NoticeKind::PruneVersionsKept)) {
+        text.push_str("\ndeleted objects take up space until the bucket expires its old versions");
+    }
     text
 }
 

@@ -11,6 +11,7 @@
 
 mod changes;
 mod manual;
+mod old_versions;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -207,6 +208,7 @@ async fn apply_policy(
     .with_notices(warnings);
     // The report has no text field for notes, so `with_notices` would drop this one.
     report.notices.extend(swept.waiting_until.filter(|_| !dry_run).map(grace_period_note));
+    report.notices.extend(old_versions::note(repository, &report).await);
     Ok(report)
 }
 

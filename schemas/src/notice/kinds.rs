@@ -246,6 +246,8 @@ notice_kinds! {
     PruneObjectsKept = "prune.objects_kept", Warning;
     /// The deletion log is not signed.
     PruneUnsigned = "prune.unsigned", Warning;
+    /// The storage backend keeps deleted objects, so their space is freed later.
+    PruneVersionsKept = "prune.versions_kept", Note;
     /// The compaction did not wait for the change archive.
     RecoverArchiveIgnored = "recover.archive_ignored", Warning;
     /// An abandoned host must stay off the network.

@@ -201,7 +201,7 @@ pub struct PruneTotals {
     pub deleted_bytes: u64,
     /// The number of orphaned objects deleted.
     pub swept: u64,
-    /// The space freed by deleting them, in bytes.
+    /// Their total size, in bytes. A bucket with versioning frees this space later.
     pub swept_bytes: u64,
     /// The number of orphaned objects that are still within the grace period.
     pub waiting: u64,

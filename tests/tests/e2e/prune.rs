@@ -240,6 +240,30 @@ fn versioned_bucket_stores_snapshot_data_only_once() {
 }
 
 #[test]
+fn prune_notes_that_a_versioned_bucket_keeps_what_it_deletes() {
+    let s3 = S3Server::start();
+    let backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
+    save_snapshots(&backup, 2);
+
+    // The version ID of the objects, the arguments, and whether the note is expected.
+    let cases: [(_, &[&str], _); 6] = [
+        ("", &["--keep-last", "1", "--dry-run"], false),
+        ("null", &["--keep-last", "1", "--dry-run"], false),
+        ("3HL4kqtJ", &["--keep-last", "2"], false),
+        ("3HL4kqtJ", &["--keep-last", "1", "--dry-run"], true),
+        ("3HL4kqtJ", &["--keep-last", "1"], true),
+        ("3HL4kqtJ", &["--keep-last", "1", "--grace", "0s"], true),
+    ];
+    for (version, args, is_expected) in cases {
+        *s3.quirks.version_id.lock().unwrap() = version;
+        let report = backup.run(&[&["prune", "-o", "json"], args].concat()).assert_ok().json();
+        let notices = report["notices"].as_array().unwrap();
+        let has_note = notices.iter().any(|notice| notice["code"] == "prune.versions_kept");
+        assert_eq!(has_note, is_expected, "{version} {args:?}: {report}");
+    }
+}
+
+#[test]
 #[ignore = "extended: slow"]
 fn agent_without_delete_permission_saves_and_another_role_prunes() {
     let deletes_blocked = Arc::new(AtomicBool::new(true));
