@@ -505,7 +505,8 @@ fn missing_repository_advice() -> Message {
         "Check that --repository is correct and that the repository's disk is mounted. If the \
          repository has never existed, or has lost only etcdr.json, create that file with ",
         Subcommand::Init.args(["--recipient", "AGE"]),
-        "."
+        ". If a bucket with versioning has lost its objects, see \
+         docs/how-to/recover-old-versions.md."
     ]
 }
 
@@ -550,7 +551,7 @@ fn damaged_snapshot_advice() -> Message {
         "If you are restoring, add --fallback to use the previous snapshot, or run ",
         Subcommand::SnapshotList,
         " to choose another one. Keep the affected snapshot for investigation, and check the \
-         storage backend."
+         storage backend. If the bucket has versioning, see docs/how-to/recover-old-versions.md."
     ]
 }
 

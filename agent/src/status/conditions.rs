@@ -233,8 +233,9 @@ pub(super) static RECIPIENTS_CHANGED: WarningKind = urgent_kind("repository.chan
 /// changed. The warning is also raised if snapshot data or archived changes are missing.
 pub(super) static SNAPSHOTS_MISSING: WarningKind = urgent_kind("snapshots.missing", || {
     message![
-        "Recover the missing data from earlier object versions in the bucket, and review who has \
-         permission to delete objects. If the deletion was intended, run ",
+        "Recover the missing data from earlier object versions in the bucket \
+         (docs/how-to/recover-old-versions.md), and review who has permission to delete objects. \
+         If the deletion was intended, run ",
         Subcommand::RepositoryAccept.args(["--missing", "ID", "--config", "FILE"]),
         "."
     ]
@@ -249,7 +250,7 @@ pub(super) static HASH_MISMATCH: WarningKind = urgent_kind("members.dissent", ||
 pub(super) static SNAPSHOT_CORRUPT: WarningKind = urgent_kind("verify.failed", || {
     message![
         "Take a new snapshot now, and check the storage backend, because it may be returning \
-         corrupt data."
+         corrupt data. If the bucket has versioning, see docs/how-to/recover-old-versions.md."
     ]
 });
 

@@ -234,7 +234,7 @@ impl Args {
                 output::print_stderr(advice.to_string());
             }
             output::print_stderr(" safe: Nothing was changed. Other snapshots are not affected.");
-            output::print_stderr(format!(" next: {}", verify::use_another()));
+            output::print_stderr(format!(" next: {}", verify::advice_for_damage(&report.findings)));
         }
         output::print(global.output, report, |report| render_text(report, lowest_level))?;
         Ok(code)

@@ -57,6 +57,28 @@ pub fn use_another() -> Message {
     ]
 }
 
+/// Returns the advice for a snapshot that has failed verification with these findings.
+#[must_use]
+pub fn advice_for_damage(findings: &[Finding]) -> Message {
+    let codes = [MANIFEST_DAMAGED.code, OBJECT_DAMAGED.code];
+    if findings.iter().any(|finding| codes.contains(&finding.code.as_str())) {
+        use_another()
+            .then(" If the bucket has versioning, see docs/how-to/recover-old-versions.md.")
+    } else {
+        use_another()
+    }
+}
+
+/// Returns the kind of a finding about an object that has changed since it was stored.
+const fn changed_object_finding_kind(code: &'static str) -> FindingKind {
+    FindingKind {
+        advice: "Take a new snapshot now. To restore, choose a different snapshot from `etcdr \
+                 snapshot list`. If the bucket has versioning, see \
+                 docs/how-to/recover-old-versions.md.",
+        ..corruption_finding_kind(code)
+    }
+}
+
 const fn corruption_finding_kind(code: &'static str) -> FindingKind {
     FindingKind {
         code,
@@ -67,14 +89,14 @@ const fn corruption_finding_kind(code: &'static str) -> FindingKind {
 }
 
 /// The manifest is unreadable or has an invalid signature.
-pub const MANIFEST_DAMAGED: FindingKind = corruption_finding_kind("manifest.damaged");
+pub const MANIFEST_DAMAGED: FindingKind = changed_object_finding_kind("manifest.damaged");
 /// The stored object is missing or does not match the manifest.
-pub const OBJECT_DAMAGED: FindingKind = corruption_finding_kind("object.damaged");
+pub const OBJECT_DAMAGED: FindingKind = changed_object_finding_kind("object.damaged");
 /// The snapshot data cannot be decrypted or decompressed, or does not match its checksum.
 pub const CONTENT_DAMAGED: FindingKind = corruption_finding_kind("content.damaged");
 /// The database in the snapshot cannot be read.
 pub const STRUCTURE_DAMAGED: FindingKind = corruption_finding_kind("structure.damaged");
-/// The findings whose advice is [`use_another`].
+/// The findings whose advice is [`advice_for_damage`].
 pub const DAMAGED_KINDS: [FindingKind; 4] =
     [MANIFEST_DAMAGED, OBJECT_DAMAGED, CONTENT_DAMAGED, STRUCTURE_DAMAGED];
 /// The previous manifest in the chain is missing or was replaced. The snapshot itself may still be
@@ -83,7 +105,8 @@ pub const CHAIN_BROKEN: FindingKind = FindingKind {
     code: "manifest.chain.broken",
     severity: Severity::Warning,
     advice: "Find out who deleted or modified the previous manifest. This snapshot can still be \
-         restored if it passes verification.",
+         restored if it passes verification. If the bucket has versioning, see \
+         docs/how-to/recover-old-versions.md.",
     commands: &[],
 };
 
@@ -111,7 +134,8 @@ pub const PIECES_UNUSABLE: FindingKind = FindingKind {
     code: "pieces.unusable",
     severity: Severity::Warning,
     advice: "Find out who modified or deleted the chunk list. The snapshot can still be restored. \
-             However, the restore takes longer, because all of its data is verified first.",
+             However, the restore takes longer, because all of its data is verified first. If the \
+             bucket has versioning, see docs/how-to/recover-old-versions.md.",
     commands: &[],
 };
 
@@ -121,7 +145,8 @@ pub const FILES_UNUSABLE: FindingKind = FindingKind {
     code: "files.unusable",
     severity: Severity::Warning,
     advice: "Take a new snapshot now. This snapshot can still restore etcd, but rebuilding a host \
-         requires the host files from another snapshot.",
+         requires the host files from another snapshot. If the bucket has versioning, see \
+             docs/how-to/recover-old-versions.md.",
     commands: &[],
 };
 

@@ -33,7 +33,8 @@ const REPAIR_ADVICE: &str = "Take a snapshot now with `etcdr snapshot save`. Rec
     between the affected revision and the next snapshot cannot be restored. Snapshots are not \
     affected. If another repository has these changes, delete any corrupt segment from this \
     repository, then copy the changes back with `etcdr copy --all`. Pass the other repository as \
-    --repository and this one as --to.";
+    --repository and this one as --to. If the bucket has versioning, see \
+    docs/how-to/recover-old-versions.md.";
 
 /// A segment is corrupt.
 pub const DAMAGED: FindingKind = FindingKind {
@@ -47,7 +48,8 @@ pub const LOST_RECORD: FindingKind = FindingKind {
     code: "stream.record",
     severity: Severity::Warning,
     advice: "Find out who changed or deleted the timeline record. An agent that is writing this \
-             timeline will rewrite the record within an hour.",
+             timeline will rewrite the record within an hour. If the bucket has versioning, see \
+             docs/how-to/recover-old-versions.md.",
     commands: &[],
 };
 /// A range of revisions is missing from a timeline.
@@ -77,7 +79,8 @@ pub const MISSING: FindingKind = FindingKind {
     code: "stream.missing",
     severity: Severity::Damage,
     advice: "Check who has delete permission on the repository. Recovery points that depend on \
-        these changes cannot be restored. Snapshots are not affected.",
+        these changes cannot be restored. Snapshots are not affected. If the bucket has \
+        versioning, see docs/how-to/recover-old-versions.md.",
     commands: &[],
 };
 /// Archived changes have no base snapshot to be replayed on.
@@ -85,7 +88,8 @@ pub const UNANCHORED: FindingKind = FindingKind {
     code: "stream.unanchored",
     severity: Severity::Warning,
     advice: "Find out who deleted the base snapshot. These recovery points cannot be restored \
-             without it. Take a new snapshot so that later recovery points can be restored.",
+             without it. Take a new snapshot so that later recovery points can be restored. If \
+             the bucket has versioning, see docs/how-to/recover-old-versions.md.",
     commands: &[],
 };
 /// Archiving has stopped, although newer snapshots exist.

@@ -6,9 +6,9 @@ use etcdr_schemas::report::{FindingKind, Severity};
 
 use crate::snapshots::verify;
 
-const USE_ANOTHER: &str =
-    "Take a new snapshot now. To restore, choose a different snapshot from `etcdr snapshot list`.";
-const INVESTIGATE_TAMPERING: &str = "Find out who modified the repository before you trust it.";
+const USE_ANOTHER: &str = verify::OBJECT_DAMAGED.advice;
+const INVESTIGATE_TAMPERING: &str = "Find out who modified the repository before you trust it. If \
+    the bucket has versioning, see docs/how-to/recover-old-versions.md.";
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $code:literal, $severity:ident, $advice:expr

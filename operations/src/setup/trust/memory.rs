@@ -91,8 +91,8 @@ impl Missing {
             newest,
             ". If this was intended, accept it on this host with ",
             Subcommand::RepositoryAccept.args(["--missing"]).value(self.id),
-            ". Otherwise, recover the snapshot using bucket versioning, and check who has delete \
-             permission"
+            ". Otherwise, recover the snapshot using bucket versioning \
+             (docs/how-to/recover-old-versions.md), and check who has delete permission"
         ])
     }
 }

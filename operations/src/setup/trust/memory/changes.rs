@@ -49,8 +49,8 @@ impl MissingChanges {
                  after snapshot {base}. If this was intended, accept it on this host with "
             ),
             Subcommand::RepositoryAccept.args(["--missing"]).value(base),
-            ". Otherwise, recover the changes using bucket versioning, and check who has delete \
-             permission"
+            ". Otherwise, recover the changes using bucket versioning \
+             (docs/how-to/recover-old-versions.md), and check who has delete permission"
         ])
     }
 
