@@ -91,6 +91,8 @@ setup: setup-quick
 	scripts/etcd-versions
 	scripts/debian-systems
 	scripts/kube-packages
+	command -v jq >/dev/null && command -v rclone >/dev/null || scripts/apt-install jq rclone \
+		|| echo "the tests on MinIO will be skipped" >&2
 	scripts/lint-tools || echo "the test of the script linters will be skipped" >&2
 
 .PHONY: help demo test test-extended test-all test-e2e test-versions test-long test-kube test-systemd test-azure test-soak binary bench lint audit dist setup-quick setup

@@ -15,6 +15,7 @@ pub mod fleet;
 pub mod gateway;
 pub mod grpc;
 pub mod kills;
+pub mod minio;
 pub mod namespaces;
 pub mod network;
 pub mod node;

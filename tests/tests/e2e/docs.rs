@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::stream::{archiving_agent, wait_for_archive};
 use crate::{backup_with_snapshot, one_member_cluster, run_in_namespace};
 
-fn shell_blocks(document: &str, headings: &[&str]) -> String {
+pub(crate) fn shell_blocks(document: &str, headings: &[&str]) -> String {
     code_blocks(document, "sh", headings)
 }
 

@@ -5,3 +5,4 @@ mod crash_safety;
 mod lineages;
 mod lost_objects;
 mod tampering;
+mod versioning;
