@@ -163,7 +163,13 @@ pub(crate) async fn replace(
         return writer.put().await;
     }
 
-    match writer.put_conditional(&PutMode::Update(version.clone())).await {
+    let mut written = writer.put_conditional(&PutMode::Update(version.clone())).await;
+    if matches!(written, Err(Error::AlreadyExists { .. }))
+        && let Some(unquoted) = writer.unquoted_if_current(version).await?
+    {
+        written = writer.put_conditional(&PutMode::Update(unquoted)).await;
+    }
+    match written {
         Err(error) if error.store_fault() == Some(StoreFault::Unsupported) => writer.put().await,
         written => written,
     }
@@ -248,6 +254,27 @@ impl ObjectWriter<'_> {
         match with_retries(self.retry_policy, || self.put_conditional_once(mode)).await? {
             Some(proven) => Ok(proven),
             None => self.verify_by_reading_back().await,
+        }
+    }
+
+    /// Returns `version` without the quotes of its ETag, if the object still has that ETag.
+    ///
+    /// Ceph RGW returns ETags in quotes, but responds with 412 if `If-Match` has them. Another
+    /// backend may ignore the unquoted form, so it is never sent for an object that has changed.
+    async fn unquoted_if_current(&self, version: &UpdateVersion) -> Result<Option<UpdateVersion>> {
+        let Some(e_tag) = version.e_tag.as_ref().filter(|e_tag| e_tag.starts_with('"')) else {
+            return Ok(None);
+        };
+        let current = with_retries(self.retry_policy, || {
+            with_timeout(self.retry_policy, "stat", self.key, self.store.head(self.key))
+        });
+        match current.await {
+            Ok(current) if current.e_tag == version.e_tag => {
+                let e_tag = Some(e_tag.trim_matches('"').to_owned());
+                Ok(Some(UpdateVersion { e_tag, version: version.version.clone() }))
+            }
+            Err(error) if error.store_fault() != Some(StoreFault::Missing) => Err(error),
+            _ => Ok(None),
         }
     }
 
