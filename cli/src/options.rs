@@ -258,7 +258,8 @@ pub(crate) struct EtcdFlags {
     #[arg(long, value_name = "FILE", env = "ETCDCTL_CACERT")]
     cacert: Option<PathBuf>,
 
-    /// Name that etcd's certificate must contain, instead of the endpoint's host
+    /// Name that etcd's certificate must contain, instead of the endpoint's host [config:
+    /// etcd.server_name]
     ///
     /// The name applies to every member. With etcd's `--auto-tls`, pass the members' certificates
     /// (`fixtures/client/cert.pem` in each data directory) to `--cacert` as one file, and the host

@@ -520,7 +520,8 @@ impl TlsFault {
             }
             Self::NameMismatch => {
                 "Use an endpoint whose host name or IP address is listed in the certificate's \
-                 subject alternative names (SANs), or pass one of them to --tls-server-name."
+                 subject alternative names (SANs), or pass one of them to --tls-server-name \
+                 (etcd.server_name in the configuration)."
             }
             Self::ShortKey => {
                 "Reissue etcd's server certificate with an RSA key of at least 2048 bits (`openssl \

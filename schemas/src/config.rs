@@ -171,6 +171,12 @@ pub struct EtcdConfig {
     /// If that certificate is self-signed, you can specify it here directly. As in etcdctl, a name
     /// such as `*.etcd` matches one label.
     pub cacert: Option<String>,
+    /// The name that the certificate of every member must contain, instead of the endpoint's host.
+    ///
+    /// Agents always verify certificates. With etcd's `--auto-tls`, set `cacert` to a file with the
+    /// members' certificates (`fixtures/client/cert.pem` in each data directory), and set this name
+    /// to the host of `--listen-client-urls`, such as `0.0.0.0`.
+    pub server_name: Option<String>,
     /// The client certificate (PEM file).
     pub cert: Option<String>,
     /// The private key of the client certificate (PEM file).
@@ -203,6 +209,7 @@ impl Default for EtcdConfig {
         Self {
             endpoint: "127.0.0.1:2379".to_owned(),
             cacert: None,
+            server_name: None,
             cert: None,
             key: None,
             user: None,

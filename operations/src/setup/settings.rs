@@ -183,7 +183,7 @@ impl Settings {
         options.user.clone_from(&etcd.user);
         options.password = password;
         options.token.clone_from(&self.typed.token);
-        options.server_name.clone_from(&self.typed.server_name);
+        options.server_name = self.typed.server_name.clone().or_else(|| etcd.server_name.clone());
         options.dial_timeout = etcd.dial_timeout.0;
         options.command_timeout = etcd.command_timeout.0;
         options.keepalive_time = etcd.keepalive_time.0;

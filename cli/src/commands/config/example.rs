@@ -12,8 +12,9 @@ const HEADER_COMMENT: &str = "\
 ";
 
 /// Example values for the settings that are unset by default, as (path, value).
-const EXAMPLE_VALUES: [(&str, &str); 42] = [
+const EXAMPLE_VALUES: [(&str, &str); 43] = [
     ("etcd.cacert", "/etc/kubernetes/pki/etcd/ca.crt"),
+    ("etcd.server_name", "etcd.example.com"),
     ("etcd.cert", "/etc/kubernetes/pki/etcd/healthcheck-client.crt"),
     ("etcd.key", "/etc/kubernetes/pki/etcd/healthcheck-client.key"),
     ("etcd.user", "root"),

@@ -17,6 +17,7 @@ pub(super) fn cases() -> Vec<KeyCase> {
     vec![
         ("etcd.endpoint", SAVE_COMMAND, Inline(check_endpoint)),
         ("etcd.cacert", SAVE_COMMAND, Inline(|fixture| check_tls_key(fixture, "cacert"))),
+        ("etcd.server_name", SAVE_COMMAND, CoveredBy("server_name_replaces_the_endpoints_host")),
         ("etcd.cert", SAVE_COMMAND, Inline(|fixture| check_tls_key(fixture, "cert"))),
         ("etcd.key", SAVE_COMMAND, Inline(|fixture| check_tls_key(fixture, "key"))),
         ("etcd.user", SAVE_COMMAND, Inline(|fixture| check_auth_key(fixture, "user"))),

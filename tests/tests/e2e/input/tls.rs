@@ -2,6 +2,7 @@
 
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::{Cluster, ClusterSettings};
+use etcdr_tests::fleet::Agent;
 use etcdr_tests::process::CommandOutput;
 use etcdr_tests::versions;
 
@@ -53,6 +54,18 @@ fn server_name_replaces_the_endpoints_host() {
     save(&backup, &url, &["--cacert", &cert]).assert_code(1).assert_stderr("--tls-server-name");
     save_as("127.0.0.1").assert_ok();
     save_as("other.test").assert_code(1);
+
+    let mut agent = Agent::new(&backup, "cp1", &url, "0 0 1 1 *");
+    agent.config["etcd"]["cacert"] = cert.as_str().into();
+    for (name, is_accepted) in [("127.0.0.1", true), ("other.test", false)] {
+        agent.config["etcd"]["server_name"] = name.into();
+        agent.write_config();
+        let config = agent.config_file().to_str().unwrap();
+        let report = backup.run(&["config", "check", "--config", config, "-o", "json"]).json();
+        let checks = report["checks"].as_array().unwrap().iter();
+        let mut checks = checks.filter(|it| it["name"].as_str().unwrap().starts_with("etcd."));
+        assert_eq!(checks.all(|it| it["result"] != "failed"), is_accepted, "{report:#}");
+    }
 
     // The error quotes an invalid name.
     assert_ne!(save_as("no name").assert_stderr("no name").code, 0);
