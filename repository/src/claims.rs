@@ -3,12 +3,15 @@
 //! A lock is a sequence of numbered records, called claims, that agents create with conditional
 //! writes. Cluster-wide pauses and the agents' recipient lists use the same key layout.
 
+use std::collections::BTreeSet;
+
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::claim::ClaimRecord;
 use etcdr_schemas::pause::PauseRecord;
 use etcdr_schemas::repository::AgentRecipients;
 use etcdr_schemas::{ClusterName, Sha256Digest};
 use futures_util::{StreamExt, TryStreamExt as _, stream};
+use object_store::ObjectMeta;
 use object_store::path::Path;
 
 use crate::error::{Error, Result};
@@ -16,6 +19,8 @@ use crate::layout;
 use crate::newest::Lineage;
 use crate::records::{JsonRecord as _, none_if_missing, was_created};
 use crate::repository::Repository;
+use crate::scan::KeyPosition;
+use crate::store::retry::with_retries;
 
 /// The highest lock record number for one scheduled run. At three renewals a minute, this lasts two
 /// days.
@@ -23,6 +28,9 @@ pub const MAX_CLAIMS: u32 = 9_999;
 
 /// The maximum number of schedules whose locks are read, far more than any real cluster has.
 const MAX_SCHEDULES: usize = 1_000;
+
+/// The age up to which a run is recent. No lock is renewed for longer (see [`MAX_CLAIMS`]).
+const RECENT_RUN_PERIOD: TimeDelta = TimeDelta::days(3);
 
 /// The number of scheduled runs whose locks are read concurrently.
 const LOCK_READ_CONCURRENCY: usize = 8;
@@ -102,10 +110,53 @@ impl Repository {
     ) -> Result<Vec<(Slot, Claim)>> {
         let prefix = layout::schedule_claims(lineage, schedule);
         let directories = self.list_subdirectories(&prefix).await?;
-        let mut ticks: Vec<_> = directories.iter().filter_map(layout::claimed_tick).collect();
-        ticks.sort_unstable_by(|a, b| b.cmp(a));
+        let ticks = directories.iter().filter_map(layout::claimed_tick).collect();
+        self.read_open_run_locks(lineage, schedule, ticks, max_runs).await
+    }
 
-        let slots = ticks.into_iter().take(max_runs).map(|tick| Slot {
+    /// Like [`Repository::open_claims`], for a schedule that may have had thousands of runs. If it
+    /// has run in the days before `now`, earlier runs are not listed.
+    ///
+    /// # Errors
+    /// Returns [`Error::Store`] if a request fails.
+    pub async fn recent_open_claims(
+        &self,
+        lineage: &Lineage,
+        schedule: &str,
+        max_runs: usize,
+        now: DateTime<Utc>,
+    ) -> Result<Vec<(Slot, Claim)>> {
+        let prefix = layout::schedule_claims(lineage, schedule);
+        let after = layout::claims(lineage, schedule, now - RECENT_RUN_PERIOD);
+        let ticks = with_retries(&self.retry_policy, || async {
+            let mut ticks = BTreeSet::new();
+            let visit = |entry: ObjectMeta| {
+                ticks.extend(layout::parse_claim(&lineage.name, &entry.location).map(|run| run.1));
+                if ticks.len() > max_runs {
+                    ticks.pop_first();
+                }
+                Ok(KeyPosition::Within)
+            };
+            self.scan(&prefix, Some(after.clone()), visit).await?;
+            Ok(ticks)
+        });
+
+        let ticks = ticks.await?;
+        if ticks.is_empty() {
+            return self.open_claims(lineage, schedule, max_runs).await;
+        }
+        self.read_open_run_locks(lineage, schedule, ticks, max_runs).await
+    }
+
+    /// Returns the open locks of the newest `max_runs` of these runs.
+    async fn read_open_run_locks(
+        &self,
+        lineage: &Lineage,
+        schedule: &str,
+        ticks: BTreeSet<DateTime<Utc>>,
+        max_runs: usize,
+    ) -> Result<Vec<(Slot, Claim)>> {
+        let slots = ticks.into_iter().rev().take(max_runs).map(|tick| Slot {
             lineage: lineage.clone(),
             schedule: schedule.to_owned(),
             tick,
@@ -197,6 +248,14 @@ impl Repository {
         let prefix = layout::schedule_claims(lineage, layout::PAUSE);
         self.last_record(&prefix, |entry| layout::pause_number(&lineage.name, &entry.location))
             .await
+    }
+
+    /// Returns `true` if the pause record with this number exists. This costs less than a listing.
+    ///
+    /// # Errors
+    /// Returns [`Error::Store`] if the request fails.
+    pub async fn has_pause(&self, lineage: &Lineage, number: u32) -> Result<bool> {
+        Ok(self.head_object(&layout::pause(lineage, number)).await?.is_some())
     }
 
     /// Reads the pause record with this number.

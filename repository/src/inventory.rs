@@ -20,8 +20,8 @@ use crate::repository::Repository;
 mod listing;
 
 pub use listing::{
-    ClusterObjects, ExaminedManifest, ImageBytes, MAX_OBJECTS, MAX_UNKNOWN_KEYS, ManifestEntry,
-    StoredObject,
+    ClusterObjects, ExaminedManifest, ImageBytes, ListingScope, MAX_OBJECTS, MAX_UNKNOWN_KEYS,
+    ManifestEntry, StoredObject,
 };
 
 /// The number of concurrent manifest reads.
@@ -47,7 +47,7 @@ pub struct Inventory {
 }
 
 impl Inventory {
-    /// Lists all objects of a cluster, and reads all its manifests.
+    /// Lists the objects of a cluster except its change archive, and reads all its manifests.
     ///
     /// Calls `on_manifest` with each manifest or its read error, newest first. Manifests that
     /// disappear after the listing are skipped.
@@ -60,7 +60,20 @@ impl Inventory {
         cluster: &ClusterName,
         on_manifest: impl FnMut(&SnapshotId, &Result<ExaminedManifest>),
     ) -> Result<Self> {
-        let objects = repository.list_objects(cluster).await?;
+        Self::read_in(repository, cluster, ListingScope::WithoutArchive, on_manifest).await
+    }
+
+    /// Like [`Inventory::read`], for the objects in `scope`.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Inventory::read`].
+    pub async fn read_in(
+        repository: &Repository,
+        cluster: &ClusterName,
+        scope: ListingScope,
+        on_manifest: impl FnMut(&SnapshotId, &Result<ExaminedManifest>),
+    ) -> Result<Self> {
+        let objects = repository.list_objects_in(cluster, scope).await?;
         let ids = objects.ids.clone();
         let mut inventory = Self { objects, ..Self::default() };
         inventory.read_manifests(repository, cluster, &ids, on_manifest).await;
@@ -73,7 +86,7 @@ impl Inventory {
     /// # Errors
     /// Returns the same errors as [`Inventory::read`].
     pub async fn read_again(&self, repository: &Repository, cluster: &ClusterName) -> Result<Self> {
-        let objects = repository.list_objects(cluster).await?;
+        let objects = repository.list_objects_in(cluster, ListingScope::WithoutArchive).await?;
         let current_ids: BTreeSet<_> = objects.ids.iter().copied().collect();
         let previous_ids: BTreeSet<_> = self.objects.ids.iter().copied().collect();
         let new_ids: Vec<_> = current_ids.difference(&previous_ids).copied().collect();

@@ -41,6 +41,14 @@ pub fn manifests(cluster: &ClusterName) -> Path {
     Path::from(format!("{cluster}/manifests"))
 }
 
+/// The directory under a cluster's prefix that contains the snapshot data.
+pub(crate) const IMAGES_DIRECTORY: &str = "images";
+
+/// Returns the prefix that contains all of a cluster's snapshot data.
+pub(crate) fn images(cluster: &ClusterName) -> Path {
+    Path::from(format!("{cluster}/{IMAGES_DIRECTORY}"))
+}
+
 /// Returns the final key of a snapshot's data. The extension shows its compression and encryption.
 #[must_use]
 pub fn image(cluster: &ClusterName, id: &SnapshotId, codec: &Codec) -> Path {
@@ -611,6 +619,14 @@ fn parse_report_path<N: ReportName>(report_path: &str, suffix: &str) -> Option<N
 
 // Keys of the change archive.
 
+/// The directory under a cluster's prefix that contains the change archive.
+pub(crate) const ARCHIVE_DIRECTORY: &str = "deltas";
+
+/// Returns a key that sorts after all keys of a cluster's change archive, and before any other.
+pub(crate) fn end_of_archive(cluster: &ClusterName) -> Path {
+    Path::from(format!("{cluster}/{ARCHIVE_DIRECTORY}/z"))
+}
+
 /// Returns the prefix that contains a cluster's timeline records.
 #[must_use]
 pub fn histories(cluster: &ClusterName) -> Path {
@@ -631,7 +647,7 @@ pub fn parse_history(key: &Path) -> Option<HistoryId> {
 
 /// Returns the prefix that contains a timeline's segments of one kind.
 ///
-/// The kind precedes the timeline ID, so that a bucket lifecycle rule can select the live segments.
+/// The kind precedes the timeline ID, so that a bucket policy can select the live segments.
 #[must_use]
 pub fn stream_segments(cluster: &ClusterName, id: HistoryId, kind: SegmentKind) -> Path {
     segments_prefix(cluster, kind).join(id.to_string())

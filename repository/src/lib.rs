@@ -106,6 +106,9 @@ mod transfer;
 
 pub mod unpack;
 
+mod batch_delete;
+mod scan;
+
 pub mod catalog;
 pub mod chain;
 pub mod claims;
@@ -148,7 +151,9 @@ pub use image::random::RandomImage;
 pub use image::seal::Tap;
 pub use image::spool::Spool;
 pub use image::{ImageUpload, ProvenImage, SealOptions, StagedImage, StoredImage};
-pub use inventory::{ClusterObjects, ExaminedManifest, Grace, ImageBytes, Inventory, StoredObject};
+pub use inventory::{
+    ClusterObjects, ExaminedManifest, Grace, ImageBytes, Inventory, ListingScope, StoredObject,
+};
 pub use keys::{Identities, Recipients};
 pub use layout::{AuditReportName, ReportName};
 pub use ledger::{DeletedSnapshot, Ledger, Origin, RecordedDeletions};

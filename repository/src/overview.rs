@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use chrono::{DateTime, Utc};
 use etcdr_schemas::stream::SegmentKind;
 use etcdr_schemas::{ClusterName, DrillId, SnapshotId};
-use futures_util::StreamExt as _;
 use object_store::ObjectMeta;
 
 use crate::cache::Stamp;
@@ -17,6 +16,7 @@ use crate::error::Result;
 use crate::layout::{self, AuditReportName, KeyKind};
 use crate::newest::WINDOW;
 use crate::repository::Repository;
+use crate::scan::KeyPosition;
 use crate::segments::ListedSegment;
 use crate::store::retry::with_retries;
 
@@ -50,11 +50,12 @@ impl Repository {
     pub async fn overview(&self, cluster: &ClusterName) -> Result<Overview> {
         let prefix = layout::cluster(cluster);
         with_retries(&self.retry_policy, || async {
-            let mut entries = self.list_prefix(&prefix);
             let mut overview = Overview::default();
-            while let Some(entry) = entries.next().await {
-                overview.add_object(cluster, entry?);
-            }
+            let visit = |entry| {
+                overview.add_object(cluster, entry);
+                Ok(KeyPosition::Within)
+            };
+            self.scan(&prefix, None, visit).await?;
             overview.listing.ids = overview.listing.stored_at.keys().rev().copied().collect();
             Ok(overview)
         })

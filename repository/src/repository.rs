@@ -40,6 +40,8 @@ const MAX_REPOSITORY_INFO_BYTES: u64 = 1 << 20;
 pub struct Repository {
     pub(crate) store: Store,
     pub(crate) incomplete_uploads: IncompleteUploadBackend,
+    /// A client that deletes in batches, if `store` does not.
+    pub(crate) batch_store: Option<Store>,
     pub(crate) location: Location,
     pub(crate) info: Arc<RepositoryInfo>,
     /// The exact bytes of `etcdr.json`, which its signature covers. Empty if the file is lost.
@@ -78,9 +80,10 @@ impl Repository {
         info: RepositoryInfo,
     ) -> Result<Self> {
         validate_recipients(&info)?;
-        let OpenedStore { store, uploads } = store::open_store(location, options, true).await?;
+        let OpenedStore { store, uploads, batch_store } =
+            store::open_store(location, options, true).await?;
         let repository = Self::init_on(store, location, store::retry_policy(options), info).await?;
-        Ok(Self { incomplete_uploads: uploads, ..repository })
+        Ok(Self { incomplete_uploads: uploads, batch_store, ..repository })
     }
 
     /// Creates a repository in an already opened storage backend. Keys are relative to `store`.
@@ -114,9 +117,10 @@ impl Repository {
     /// bucket does not exist, [`Error::UnknownFormat`] if the format is newer than this version
     /// supports, and [`Error::Store`] if the storage backend is unreachable or denies the request.
     pub async fn open(location: &Location, options: &StoreOptions) -> Result<Self> {
-        let OpenedStore { store, uploads } = store::open_store(location, options, false).await?;
+        let OpenedStore { store, uploads, batch_store } =
+            store::open_store(location, options, false).await?;
         let repository = Self::open_on(store, location, store::retry_policy(options)).await?;
-        Ok(Self { incomplete_uploads: uploads, ..repository })
+        Ok(Self { incomplete_uploads: uploads, batch_store, ..repository })
     }
 
     /// Opens a repository in an already opened storage backend. Keys are relative to `store`.
@@ -148,6 +152,7 @@ impl Repository {
         Self {
             store,
             incomplete_uploads: IncompleteUploadBackend::Unsupported,
+            batch_store: None,
             location: location.clone(),
             info: Arc::new(info),
             info_bytes,

@@ -4,7 +4,8 @@
 //! (docs/format.md, "Change archive"). Each segment is created with a conditional write and then
 //! read back. Writers need no coordination, because they all write the same records for a revision.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, BinaryHeap};
+use std::ops::RangeInclusive;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -15,15 +16,15 @@ use etcdr_schemas::stream::{
     SegmentHead, SegmentKind,
 };
 use etcdr_schemas::{ClusterName, Revision, Sha256Digest};
-use futures_util::StreamExt as _;
-use object_store::ObjectStoreExt as _;
 use object_store::path::Path;
+use object_store::{ObjectMeta, ObjectStoreExt as _};
 use tokio::runtime::Handle;
 
 use crate::error::{Error, Result};
 use crate::keys::Identities;
-use crate::records::{JsonRecord as _, was_created};
+use crate::records::{JsonRecord as _, none_if_missing, was_created};
 use crate::repository::Repository;
+use crate::scan::KeyPosition;
 use crate::sign::SignatureSubject;
 use crate::store::retry::{with_retries, with_timeout};
 use crate::transfer::TransferError;
@@ -34,9 +35,9 @@ mod sealed;
 
 pub use sealed::{OpenSegment, PackedBlocks, SealedSegment};
 
-/// The maximum number of segments listed for a timeline. This covers a day of live segments at one
-/// per second, plus a year of merged segments.
-const MAX_LISTED_SEGMENTS: usize = 250_000;
+/// The maximum number of segments of one kind that are listed at once. This covers a year of
+/// merged segments at one per minute.
+const MAX_LISTED_SEGMENTS: usize = 1_000_000;
 
 /// The metadata of a change archive segment, from a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,6 +59,11 @@ impl ListedSegment {
     pub fn key(&self) -> &str {
         self.key.as_ref()
     }
+
+    /// Describes a segment whose size and time are not known.
+    const fn unlisted(kind: SegmentKind, first: Revision, key: Path) -> Self {
+        Self { kind, first, size: MAX_HEAD_BYTES as u64, modified: DateTime::<Utc>::MIN_UTC, key }
+    }
 }
 
 impl Repository {
@@ -72,7 +78,21 @@ impl Repository {
         first: Revision,
         encrypted: bool,
     ) -> Result<Option<ListedSegment>> {
-        let kind = SegmentKind::Live;
+        self.find_segment(cluster, history, SegmentKind::Live, first, encrypted).await
+    }
+
+    /// Looks up the segment of one kind that starts at revision `first`, without a listing.
+    ///
+    /// # Errors
+    /// Returns [`Error::Store`] if the request fails.
+    pub async fn find_segment(
+        &self,
+        cluster: &ClusterName,
+        history: HistoryId,
+        kind: SegmentKind,
+        first: Revision,
+        encrypted: bool,
+    ) -> Result<Option<ListedSegment>> {
         let key = layout::stream_segment(cluster, history, kind, first, encrypted);
         let metadata = self.head_object(&key).await?;
         Ok(metadata.map(|metadata| ListedSegment {
@@ -84,8 +104,36 @@ impl Repository {
         }))
     }
 
-    /// Lists a timeline's segments in order of first revision. A merged segment comes before a live
-    /// segment that starts at the same revision.
+    /// Reads the header of the live segment that starts at revision `first` with one request, or
+    /// returns `None` if there is no such segment.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Repository::segment_head`].
+    pub async fn live_segment_head(
+        &self,
+        cluster: &ClusterName,
+        history: HistoryId,
+        first: Revision,
+        encrypted: bool,
+    ) -> Result<Option<SegmentHead>> {
+        let kind = SegmentKind::Live;
+        let key = layout::stream_segment(cluster, history, kind, first, encrypted);
+        let read = self.store.get_range(&key, 0..MAX_HEAD_BYTES as u64);
+        let read = with_timeout(&self.retry_policy, "read", &key, read).await;
+        let segment = ListedSegment::unlisted(kind, first, key);
+        match none_if_missing(read) {
+            Ok(Some(bytes)) => Ok(Some(self.verify_segment_header(&segment, &bytes).await?.0)),
+            Ok(None) => Ok(None),
+            // An empty object has no range to read, and that error looks like an outage.
+            Err(_) => match self.live_segment(cluster, history, first, encrypted).await? {
+                Some(segment) => self.segment_head(&segment).await.map(Some),
+                None => Ok(None),
+            },
+        }
+    }
+
+    /// Lists all of a timeline's segments in order of first revision. A merged segment comes before
+    /// a live segment that starts at the same revision.
     ///
     /// # Errors
     /// Returns [`Error::Store`], or [`Error::TooManySnapshots`] if there are too many segments.
@@ -110,30 +158,59 @@ impl Repository {
         history: HistoryId,
         kind: SegmentKind,
     ) -> Result<Vec<ListedSegment>> {
+        self.list_segments(cluster, history, kind, Revision(0)..=Revision(i64::MAX), None).await
+    }
+
+    /// Lists the segments of one kind whose first revision is in `starts`, in order. With a
+    /// `limit`, returns only that many of the earliest ones.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Repository::segments`].
+    pub async fn list_segments(
+        &self,
+        cluster: &ClusterName,
+        history: HistoryId,
+        kind: SegmentKind,
+        starts: RangeInclusive<Revision>,
+        limit: Option<usize>,
+    ) -> Result<Vec<ListedSegment>> {
         let prefix = layout::stream_segments(cluster, history, kind);
-        let listing = with_retries(&self.retry_policy, || async {
-            let mut entries = self.list_prefix(&prefix);
-            let mut segments = Vec::new();
-            while let Some(entry) = entries.next().await {
-                let entry = entry?;
-                let Some(first) = layout::parse_stream_segment(&entry.location) else {
-                    continue;
+        let before_start = Revision(starts.start().0.saturating_sub(1));
+        let after = (before_start > Revision(0))
+            .then(|| layout::stream_segment(cluster, history, kind, before_start, true));
+
+        with_retries(&self.retry_policy, || async {
+            // The heap yields the latest segment, which is the one to drop.
+            let mut earliest = BinaryHeap::new();
+            let visit = |entry: ObjectMeta| {
+                let first = layout::parse_stream_segment(&entry.location);
+                let Some(first) = first.filter(|first| first >= starts.start()) else {
+                    return Ok(KeyPosition::Within);
                 };
-                segments.push(ListedSegment {
-                    kind,
-                    first,
-                    size: entry.size,
-                    modified: entry.last_modified,
-                    key: entry.location,
-                });
-                if segments.len() > MAX_LISTED_SEGMENTS {
-                    let cluster = cluster.clone();
-                    return Err(Error::TooManySnapshots { cluster, limit: MAX_LISTED_SEGMENTS });
+                if first > *starts.end() {
+                    return Ok(KeyPosition::Beyond);
                 }
-            }
-            Ok(segments)
-        });
-        listing.await
+
+                earliest.push((first, entry.location, entry.size, entry.last_modified));
+                match limit {
+                    Some(limit) if earliest.len() > limit => {
+                        let is_dropped = earliest.pop().is_some_and(|latest| latest.0 == first);
+                        Ok(if is_dropped { KeyPosition::Beyond } else { KeyPosition::Within })
+                    }
+                    None if earliest.len() > MAX_LISTED_SEGMENTS => Err(Error::TooManySnapshots {
+                        cluster: cluster.clone(),
+                        limit: MAX_LISTED_SEGMENTS,
+                    }),
+                    _ => Ok(KeyPosition::Within),
+                }
+            };
+            self.scan(&prefix, after.clone(), visit).await?;
+
+            let to_segment =
+                |(first, key, size, modified)| ListedSegment { kind, first, size, modified, key };
+            Ok(earliest.into_sorted_vec().into_iter().map(to_segment).collect())
+        })
+        .await
     }
 
     /// Creates a segment with a conditional write, and reads it back. Returns `false` if a
@@ -153,10 +230,7 @@ impl Repository {
     /// Returns the same errors as [`Repository::segment_head`].
     pub async fn stored_segment_head(&self, segment: &SealedSegment) -> Result<SegmentHead> {
         let SegmentHead { kind, first, .. } = *segment.head();
-        let key = segment.key().clone();
-        let size = MAX_HEAD_BYTES as u64;
-        let modified = DateTime::<Utc>::MIN_UTC;
-        self.segment_head(&ListedSegment { kind, first, size, modified, key }).await
+        self.segment_head(&ListedSegment::unlisted(kind, first, segment.key().clone())).await
     }
 
     /// Reads a segment's header, and verifies its signature if a public key is configured.
@@ -229,7 +303,15 @@ impl Repository {
     /// # Errors
     /// Returns the same errors as [`Repository::segment_head`].
     pub async fn check_segment(&self, segment: &ListedSegment) -> Result<()> {
-        self.read_whole_segment(segment).await.map(drop)
+        self.checked_segment_head(segment).await.map(drop)
+    }
+
+    /// Like [`Repository::check_segment`], but also returns the header.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Repository::segment_head`].
+    pub async fn checked_segment_head(&self, segment: &ListedSegment) -> Result<SegmentHead> {
+        Ok(self.read_whole_segment(segment).await?.0)
     }
 
     /// Copies a segment unchanged from `source` into this repository, and reads it back.
@@ -308,6 +390,28 @@ impl Repository {
     /// Returns [`Error::Store`] if the request fails.
     pub async fn delete_segment(&self, segment: &ListedSegment) -> Result<bool> {
         self.delete_object(&segment.key).await
+    }
+
+    /// Deletes segments in batches. Returns the number that the storage backend refused to delete.
+    ///
+    /// # Errors
+    /// Returns [`Error::Store`] if a request fails. Some of the segments may have been deleted.
+    pub async fn delete_segments(&self, segments: &[&ListedSegment]) -> Result<u64> {
+        let keys: Vec<_> = segments.iter().map(|segment| segment.key.clone()).collect();
+        self.delete_objects(&keys).await
+    }
+
+    /// Returns `true` if these credentials may delete segments of one kind. Deletes nothing.
+    ///
+    /// # Errors
+    /// Returns [`Error::Store`] if the request fails for another reason.
+    pub async fn may_delete_segments(
+        &self,
+        cluster: &ClusterName,
+        kind: SegmentKind,
+    ) -> Result<bool> {
+        let key = layout::delete_probe(&layout::segments_prefix(cluster, kind).join("probe"));
+        Ok(self.delete_objects(&[key]).await? == 0)
     }
 
     /// Parses and verifies the header at the start of `bytes`. Returns it with the offset of the

@@ -44,6 +44,8 @@ pub(crate) type Store = Arc<dyn ObjectStore>;
 pub(crate) struct OpenedStore {
     pub(crate) store: Store,
     pub(crate) uploads: IncompleteUploadBackend,
+    /// A client that deletes in batches, if `store` does not.
+    pub(crate) batch_store: Option<Store>,
 }
 
 /// The maximum size of a CA certificate bundle.
@@ -116,17 +118,15 @@ fn open_backend(location: &Location, options: &StoreOptions) -> Result<OpenedSto
     let store = match location.kind() {
         StoreKind::File(path) => {
             let store = open_local(location, path, options.group_readable)?;
-            return Ok(OpenedStore {
-                store,
-                uploads: IncompleteUploadBackend::Local(path.clone()),
-            });
+            let uploads = IncompleteUploadBackend::Local(path.clone());
+            return Ok(OpenedStore { store, uploads, batch_store: None });
         }
         StoreKind::S3(bucket) => return open_s3(location, bucket, options),
         StoreKind::Memory => Arc::new(InMemory::new()),
         StoreKind::Gcs(bucket) => gcs::open_gcs(location, bucket, options)?,
         StoreKind::Azure(bucket) => azure::open_azure(location, bucket, options)?,
     };
-    Ok(OpenedStore { store, uploads: IncompleteUploadBackend::Unsupported })
+    Ok(OpenedStore { store, uploads: IncompleteUploadBackend::Unsupported, batch_store: None })
 }
 
 /// Returns the retry policy that `options` configures.
@@ -220,7 +220,7 @@ fn open_s3(
     options: &StoreOptions,
 ) -> Result<OpenedStore> {
     // Bulk deletes need a checksum that some backends reject, and other backends do not implement
-    // bulk deletes at all.
+    // bulk deletes at all. Only a client whose callers can do without them sends them.
     let mut builder = AmazonS3Builder::new()
         .with_region("us-east-1")
         .with_config(AmazonS3ConfigKey::DisableBulkDelete, "true");
@@ -230,6 +230,9 @@ fn open_s3(
         *key == AmazonS3ConfigKey::VirtualHostedStyleRequest && location::is_true(value)
     });
     let has_checksum_setting = settings.iter().any(|(key, _)| *key == AmazonS3ConfigKey::Checksum);
+    let forbids_batches = settings.iter().any(|(key, value)| {
+        *key == AmazonS3ConfigKey::DisableBulkDelete && location::is_true(value)
+    });
 
     let mut plain_http = false;
     for (key, value) in &mut settings {
@@ -260,18 +263,19 @@ fn open_s3(
     let uploads = unfinished::S3MultipartClient { store: store.clone(), http, prefix };
     let uploads = IncompleteUploadBackend::S3(Arc::new(uploads));
 
+    let batches = builder.clone().with_disable_bulk_delete(forbids_batches);
+    let batch_store = Some(with_prefix(batches.build().map_err(to_error)?, bucket));
+
     if has_checksum_setting {
-        return Ok(OpenedStore {
-            store: with_prefix(DeniedToNotFoundStore::new(store, &bucket.name), bucket),
-            uploads,
-        });
+        let store = with_prefix(DeniedToNotFoundStore::new(store, &bucket.name), bucket);
+        return Ok(OpenedStore { store, uploads, batch_store });
     }
 
     let with_checksums =
         builder.with_checksum_algorithm(Checksum::SHA256).build().map_err(to_error)?;
     let store =
         DeniedToNotFoundStore::new(ChecksumFallbackStore::new(with_checksums, store), &bucket.name);
-    Ok(OpenedStore { store: with_prefix(store, bucket), uploads })
+    Ok(OpenedStore { store: with_prefix(store, bucket), uploads, batch_store })
 }
 
 /// Prepends the bucket name to the host of `endpoint`, as the provider's own tools do for

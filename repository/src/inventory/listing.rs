@@ -6,7 +6,6 @@ use chrono::{DateTime, Utc};
 use etcdr_schemas::manifest::{ImageKind, Manifest, ManifestError};
 use etcdr_schemas::report::{SignatureState, Unusable};
 use etcdr_schemas::{AuditId, ClusterId, ClusterName, DrillId, Sha256Digest, SnapshotId};
-use futures_util::StreamExt;
 use object_store::ObjectMeta;
 use object_store::path::Path;
 
@@ -16,6 +15,7 @@ use crate::error::{Error, Result, StoreFault};
 use crate::layout::{self, AuditReportName, KeyKind};
 use crate::newest::SnapshotTime;
 use crate::repository::{MAX_SNAPSHOTS, Repository};
+use crate::scan::KeyPosition;
 use crate::store::retry::with_retries;
 
 /// The maximum number of objects of each kind in a listing, such as manifests or reports. At about
@@ -74,6 +74,29 @@ pub struct ClusterObjects {
     pub newest: Option<DateTime<Utc>>,
 }
 
+/// The part of a cluster's objects to list. Segments and locks can far outnumber all others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ListingScope {
+    /// All objects.
+    Everything,
+    /// All objects except those of the change archive.
+    WithoutArchive,
+    /// The manifests, the snapshot data and the reports, with whatever sorts between them.
+    SnapshotsAndReports,
+}
+
+impl ListingScope {
+    /// Returns `true` if the scope includes `name`, which is directly under a cluster's prefix.
+    fn includes(self, name: &str) -> bool {
+        match self {
+            Self::Everything => true,
+            Self::WithoutArchive => name != layout::ARCHIVE_DIRECTORY,
+            Self::SnapshotsAndReports => name >= layout::IMAGES_DIRECTORY,
+        }
+    }
+}
+
 /// The total size of a cluster's snapshot data, split by whether the data has a manifest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ImageBytes {
@@ -130,7 +153,20 @@ impl Repository {
     /// # Errors
     /// Returns [`Error::TooManySnapshots`] or [`Error::Store`].
     pub async fn list_objects(&self, cluster: &ClusterName) -> Result<ClusterObjects> {
-        with_retries(&self.retry_policy, || list_cluster_objects(self, cluster)).await
+        self.list_objects_in(cluster, ListingScope::Everything).await
+    }
+
+    /// Like [`Repository::list_objects`], for the part of a cluster's objects in `scope`. The
+    /// totals cover only that part.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Repository::list_objects`].
+    pub async fn list_objects_in(
+        &self,
+        cluster: &ClusterName,
+        scope: ListingScope,
+    ) -> Result<ClusterObjects> {
+        with_retries(&self.retry_policy, || list_cluster_objects(self, cluster, scope)).await
     }
 
     /// Returns up to [`MAX_UNKNOWN_KEYS`] unexpected objects in the repository root, and
@@ -197,34 +233,55 @@ const fn to_stored_object(meta: &ObjectMeta) -> StoredObject {
 async fn list_cluster_objects(
     repository: &Repository,
     cluster: &ClusterName,
+    scope: ListingScope,
 ) -> Result<ClusterObjects> {
     let prefix = layout::cluster(cluster);
-    let mut entries = repository.list_prefix(&prefix);
     let mut objects = ClusterObjects::default();
-    while let Some(entry) = entries.next().await {
-        let entry = entry?;
+    let is_included = |key: &Path| key.parts().nth(1).is_none_or(|it| scope.includes(it.as_ref()));
+    let mut visit = |entry: ObjectMeta| {
+        if !is_included(&entry.location) {
+            return Ok(KeyPosition::Beyond);
+        }
         add_object(&mut objects, cluster, &entry);
+        check_object_counts(&objects, cluster).map(|()| KeyPosition::Within)
+    };
 
-        // Check after every entry, so that a huge listing cannot exhaust memory.
-        let counts = [
-            objects.ids.len(),
-            objects.signatures.len(),
-            objects.images.len(),
-            objects.pieces.len(),
-            objects.host_files.len(),
-            objects.tombstones.len(),
-            objects.tombstone_signatures.len(),
-            objects.reports.len(),
-            objects.drills.len(),
-        ];
-        if counts.iter().any(|&count| count > MAX_OBJECTS) {
-            let cluster = cluster.clone();
-            return Err(Error::TooManySnapshots { cluster, limit: MAX_OBJECTS });
+    if scope != ListingScope::Everything && repository.location.is_local() {
+        // A file system cannot start at an offset, but it can leave out directories.
+        let top = repository.list_directory(Some(&prefix)).await?;
+        top.objects.into_iter().try_for_each(|entry| visit(entry).map(drop))?;
+        for directory in top.common_prefixes.iter().filter(|directory| is_included(directory)) {
+            repository.scan(directory, None, &mut visit).await?;
+        }
+    } else {
+        let start = (scope == ListingScope::SnapshotsAndReports).then(|| layout::images(cluster));
+        // The listing stops early only within the change archive.
+        if repository.scan(&prefix, start, &mut visit).await? {
+            repository.scan(&prefix, Some(layout::end_of_archive(cluster)), &mut visit).await?;
         }
     }
 
     objects.ids.sort_unstable_by(|a, b| b.cmp(a));
     Ok(objects)
+}
+
+/// Fails if there are too many objects of one kind, so that a huge listing cannot exhaust memory.
+fn check_object_counts(objects: &ClusterObjects, cluster: &ClusterName) -> Result<()> {
+    let counts = [
+        objects.ids.len(),
+        objects.signatures.len(),
+        objects.images.len(),
+        objects.pieces.len(),
+        objects.host_files.len(),
+        objects.tombstones.len(),
+        objects.tombstone_signatures.len(),
+        objects.reports.len(),
+        objects.drills.len(),
+    ];
+    if counts.iter().any(|&count| count > MAX_OBJECTS) {
+        return Err(Error::TooManySnapshots { cluster: cluster.clone(), limit: MAX_OBJECTS });
+    }
+    Ok(())
 }
 
 fn add_object(objects: &mut ClusterObjects, cluster: &ClusterName, entry: &ObjectMeta) {

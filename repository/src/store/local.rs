@@ -216,6 +216,18 @@ impl LocalStore {
         }
     }
 
+    /// Reads a listing within the thread limit, and omits the reserve file.
+    fn visible_objects(
+        &self,
+        entries: BoxStream<'static, Result<ObjectMeta>>,
+    ) -> BoxStream<'static, Result<ObjectMeta>> {
+        let is_visible = |entry: &Result<ObjectMeta>| {
+            let visible = entry.as_ref().map_or(true, |entry| is_object_key(&entry.location));
+            std::future::ready(visible)
+        };
+        self.limit.stream(entries).filter(is_visible).boxed()
+    }
+
     fn space_reserve_path(&self) -> PathBuf {
         self.root.join(SPACE_RESERVE_FILE_NAME)
     }
@@ -367,11 +379,15 @@ impl ObjectStore for LocalStore {
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        let is_visible = |entry: &Result<ObjectMeta>| {
-            let visible = entry.as_ref().map_or(true, |entry| is_object_key(&entry.location));
-            std::future::ready(visible)
-        };
-        self.limit.stream(self.inner.list(prefix)).filter(is_visible).boxed()
+        self.visible_objects(self.inner.list(prefix))
+    }
+
+    fn list_with_offset(
+        &self,
+        prefix: Option<&Path>,
+        offset: &Path,
+    ) -> BoxStream<'static, Result<ObjectMeta>> {
+        self.visible_objects(self.inner.list_with_offset(prefix, offset))
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etcdr_schemas::Diagnose as _;
+use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt, stream};
 use object_store::path::Path;
 use object_store::{
@@ -14,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::error::WRITE_OPERATION;
 use crate::error::{Error, Result, StoreFault};
+use crate::layout;
 use crate::store::retry::{RetryPolicy, with_retries, with_timeout};
 
 /// A storage backend's support for conditional writes, which create an object only if it is absent.
@@ -48,22 +50,29 @@ pub(crate) fn list_prefix<'a>(
     let listing = (store.list(Some(prefix)), EndlessListingDetector::default());
     Box::pin(stream::unfold(Some(listing), move |listing| async move {
         let (mut listing, mut guard) = listing?;
-        let next = async { listing.next().await.transpose() };
-        let entry = match with_timeout(retry_policy, "list", prefix, next).await {
-            Ok(entry) => entry?,
-            Err(error) => return Some((Err(error), None)),
-        };
-
-        match guard.check_entry(&entry.location) {
-            Ok(()) => Some((Ok(entry), Some((listing, guard)))),
-            Err(reason) => {
-                let source = reason.into();
-                let error = object_store::Error::Generic { store: "etcdr", source };
-                let error = Error::from_store_error("list", prefix, error);
-                Some((Err(error.with_store_fault(StoreFault::Endless)), None))
-            }
+        match next_entry(&mut listing, &mut guard, prefix, retry_policy).await {
+            Ok(entry) => Some((Ok(entry?), Some((listing, guard)))),
+            Err(error) => Some((Err(error), None)),
         }
     }))
+}
+
+/// Returns the next entry of a listing of `prefix`, within the limits of [`list_prefix`].
+pub(crate) async fn next_entry(
+    listing: &mut BoxStream<'static, object_store::Result<ObjectMeta>>,
+    guard: &mut EndlessListingDetector,
+    prefix: &Path,
+    retry_policy: &RetryPolicy,
+) -> Result<Option<ObjectMeta>> {
+    let next = async { listing.next().await.transpose() };
+    let Some(entry) = with_timeout(retry_policy, "list", prefix, next).await? else {
+        return Ok(None);
+    };
+    guard.check_entry(&entry.location).map_err(|reason| {
+        let error = object_store::Error::Generic { store: "etcdr", source: reason.into() };
+        Error::from_store_error("list", prefix, error).with_store_fault(StoreFault::Endless)
+    })?;
+    Ok(Some(entry))
 }
 
 /// Reads a whole object. Fails if it exceeds `max_bytes`, regardless of the size that the backend
@@ -367,6 +376,10 @@ fn conflict_error(key: &Path) -> Error {
 /// The maximum number of entries in a listing. A cluster may have 200,000 snapshots with about ten
 /// objects each.
 const MAX_LISTING_ENTRIES: u64 = 5_000_000;
+/// The number of segments that count as one entry. A year has 31 million at one per second.
+const SEGMENTS_PER_ENTRY: u64 = 20;
+/// The time that each listed segment adds to [`LISTING_TIMEOUT`]: a second for each page.
+const LISTING_TIME_PER_SEGMENT: Duration = Duration::from_millis(1);
 /// The maximum duration of a listing.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(1800);
 /// The maximum number of times that a key may be repeated. Some backends repeat the last key of a
@@ -393,9 +406,11 @@ pub(super) enum EndlessListingError {
 /// The guard remembers one key, and replaces it each time the number of entries doubles. A listing
 /// that loops eventually returns the remembered key repeatedly, however long the loop is.
 #[derive(Debug)]
-pub(super) struct EndlessListingDetector {
-    started_at: Instant,
+pub(crate) struct EndlessListingDetector {
+    deadline: Instant,
     entry_count: u64,
+    /// The number of entries that are segments of the change archive.
+    segment_count: u64,
     checkpoint_key: Path,
     /// The entry count at which `checkpoint_key` is next replaced.
     next_checkpoint: u64,
@@ -406,8 +421,9 @@ pub(super) struct EndlessListingDetector {
 impl Default for EndlessListingDetector {
     fn default() -> Self {
         Self {
-            started_at: Instant::now(),
+            deadline: Instant::now() + LISTING_TIMEOUT,
             entry_count: 0,
+            segment_count: 0,
             checkpoint_key: Path::default(),
             next_checkpoint: 1,
             checkpoint_key_repeats: 0,
@@ -419,6 +435,10 @@ impl EndlessListingDetector {
     /// Counts one entry, and returns an error if the listing must be stopped.
     pub(super) fn check_entry(&mut self, key: &Path) -> Result<(), EndlessListingError> {
         self.entry_count = self.entry_count.saturating_add(1);
+        if layout::parse_stream_segment(key).is_some() {
+            self.segment_count += 1;
+            self.deadline += LISTING_TIME_PER_SEGMENT;
+        }
         if *key == self.checkpoint_key {
             self.checkpoint_key_repeats = self.checkpoint_key_repeats.saturating_add(1);
         }
@@ -429,11 +449,12 @@ impl EndlessListingDetector {
         }
 
         let entries = self.entry_count;
+        let weighted = entries - self.segment_count + self.segment_count / SEGMENTS_PER_ENTRY;
         if self.checkpoint_key_repeats > MAX_KEY_REPEATS {
             Err(EndlessListingError::RepeatedKey { key: key.clone(), entries })
-        } else if entries > MAX_LISTING_ENTRIES {
+        } else if weighted > MAX_LISTING_ENTRIES {
             Err(EndlessListingError::TooManyEntries)
-        } else if self.started_at.elapsed() > LISTING_TIMEOUT {
+        } else if Instant::now() > self.deadline {
             Err(EndlessListingError::TimedOut { entries })
         } else {
             Ok(())
@@ -480,6 +501,16 @@ mod tests {
         let pages =
             (0..200_000).flat_map(|n| std::iter::repeat_n(n, 1 + usize::from(n % 1000 == 0)));
         assert_eq!(first_rejection(pages), None);
+    }
+
+    #[test]
+    fn listing_of_a_year_of_segments_is_accepted_and_an_endless_one_is_not() {
+        let segment = Path::from("default/deltas/live/x/00000000000000000001.seg.zst");
+        for (count, is_accepted) in [(366 * 86_400, true), (101_000_000, false)] {
+            let (entry_count, segment_count) = (count, count);
+            let mut guard = EndlessListingDetector { entry_count, segment_count, ..<_>::default() };
+            assert_eq!(guard.check_entry(&segment).is_ok(), is_accepted, "{count}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
