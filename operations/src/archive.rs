@@ -35,8 +35,10 @@ pub use reading::gaps::Gaps;
 pub use reading::key_history::{HistoryQuestion, key_history, key_history_without_noise};
 pub(crate) use reading::recovery_point::SearchScope;
 pub use reading::restorable_periods::{
-    ArchivedTimes, archived_times, note_drills, random_restorable_second, timeline,
+    ArchivedTimes, archived_times, archived_times_and_losses, note_drills,
+    random_restorable_second, timeline,
 };
+pub(crate) use reading::survey::survey_readable;
 pub use reading::survey::{SurveyedHistory, SurveyedSegment, survey};
 pub(crate) use reading::timeline_records;
 pub use reading::{check, coverage, finder};
@@ -44,6 +46,8 @@ pub use retention::dependencies::{KnownSnapshots, OldSegments, required_snapshot
 pub use retention::expiration::{infer_agent_retention, prune};
 pub use retention::holds::{HoldEntry, hold, holds_of, holds_of_moment, release};
 pub(crate) use retention::holds::{copy_hold_if_stronger, is_archive_hold};
+pub(crate) use retention::merged::{MergedSegmentCheck, find_merged_segments};
+pub(crate) use retention::passes::ShortSegmentPasses;
 pub use writing::archiver::{ArchiveProgress, Archiver, BaseSnapshotThrottle};
 pub use writing::backlog::Backlog;
 pub use writing::{accounts, archiver, follower};

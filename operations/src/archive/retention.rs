@@ -3,3 +3,5 @@
 pub(super) mod dependencies;
 pub(super) mod expiration;
 pub(super) mod holds;
+pub(super) mod merged;
+pub(super) mod passes;

@@ -2,8 +2,10 @@
 //!
 //! [`archiver`] holds the settings. [`follower`] determines where the archive ends and watches the
 //! member from there: `timeline_join` continues an existing timeline, and `timeline_start` starts a
-//! new one. `segment_writer` stores the changes, and `presence_check` verifies that they still
-//! exist. While storage is unavailable, changes wait in the `backlog` or the `spool`, and
+//! new one. `segment_writer` stores the changes unless the agent is a `standby`, `presence_check`
+//! verifies that they still exist, and `housekeeping` deletes old ones.
+//!
+//! While storage is unavailable, changes wait in the `backlog` or the `spool`, and
 //! `offline_start` continues the spool after a restart. [`accounts`] detects changes to users and
 //! roles, which have no revisions and therefore need a snapshot.
 
@@ -20,6 +22,7 @@ mod offline_start;
 mod presence_check;
 mod segment_writer;
 mod spool;
+mod standby;
 mod timeline_join;
 mod timeline_start;
 mod witness;

@@ -1,7 +1,8 @@
 //! Lists the periods of a cluster that can be restored.
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{Lineages, Repository, SnapshotName};
+use etcdr_repository::{Lineages, RecentSnapshots, Repository, SnapshotName};
+use etcdr_schemas::SnapshotId;
 use etcdr_schemas::lineage::{Break, Check, Evidence, Relation, State, relate};
 use etcdr_schemas::report::{BreakReport, SnapshotSummary, TimelinePeriod};
 use etcdr_schemas::stream::HistoryRecord;
@@ -10,6 +11,7 @@ use crate::archive::SurveyedHistory;
 use crate::management::list;
 use crate::setup::settings::Settings;
 use crate::setup::trust::memory::Memory;
+use crate::snapshots::replicas;
 use crate::{Error, archive};
 
 /// Returns the restorable periods, oldest first, and the snapshots, newest first.
@@ -54,7 +56,7 @@ pub async fn read_backups(
     let memory = Memory::from_settings(settings);
     let (listed, lineages) =
         list::snapshots_with_lineages(repository, cluster, &memory, &keys, now).await?;
-    let histories = archive::survey(repository, cluster).await?;
+    let histories = archive::survey_readable(repository, cluster).await?;
 
     let mut breaks = lineages.breaks();
     for report in &mut breaks {
@@ -72,6 +74,51 @@ pub async fn read_backups(
         }
     }
     Ok(Backups { periods: archive::timeline(&snapshots, &histories), snapshots, lineages, breaks })
+}
+
+/// The latest backups of a cluster.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct LatestBackups {
+    /// The time of the latest recovery point.
+    pub until: Option<DateTime<Utc>>,
+    /// The newest snapshot.
+    pub snapshot: Option<SnapshotId>,
+    /// The break before that snapshot, if it lost data and its alarm is active.
+    pub active_break: Option<BreakReport>,
+}
+
+/// Reads only the latest backups, unless there is a break to describe.
+///
+/// # Errors
+/// Fails if the repository or a public key cannot be read.
+pub async fn read_latest(
+    settings: &Settings,
+    repository: &Repository,
+    now: DateTime<Utc>,
+) -> Result<LatestBackups, Error> {
+    let cluster = &settings.config.cluster;
+    let listing = repository.list(cluster).await?;
+    let mut recent = RecentSnapshots::new(repository, cluster, &listing, now);
+    recent.load_until_usable().await?;
+    // An alarm lasts for at most one window of snapshots.
+    recent.load_next_window().await?;
+    let candidates = recent.candidates();
+    let snapshot = candidates.first().map(|newest| newest.id);
+
+    let lineages = Lineages::new(&candidates, &recent.states());
+    let loss = snapshot.and_then(|id| lineages.loss_before(&id, now));
+    let mut active_break = None;
+    if let Some(loss) = loss.filter(|loss| loss.is_active) {
+        let breaks = read_backups(settings, repository, now).await?.breaks;
+        active_break = breaks.into_iter().find(|report| report.origin == loss.origin);
+    }
+
+    let restorable = replicas::newest_restorable(repository, cluster, None, now).await?;
+    let times = archive::archived_times(repository, cluster, &listing.ids).await?;
+    let archived = times.periods.iter().map(|period| period.to);
+    let until = archived.chain(restorable.map(|newest| newest.id.time())).max();
+    Ok(LatestBackups { until, snapshot, active_break })
 }
 
 /// Returns the break that an agent saw between two timelines. Snapshots cannot show it if etcd went

@@ -9,7 +9,6 @@ use etcdr_operations::timeline;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::config::EtcdConfig;
 use etcdr_schemas::manifest::{Alarm, Encryption};
-use etcdr_schemas::report::BreakReport;
 use etcdr_schemas::{Notice, NoticeKind, Subcommand, message};
 
 use crate::failure::{Failure, Result};
@@ -54,9 +53,9 @@ async fn latest_recovery_point_notes(
     let repository = global.open_repository().await?;
     let cluster = &global.cluster;
     let now = context::now();
-    let timeline::Backups { periods, snapshots, lineages, breaks, .. } =
-        timeline::read_backups(&global.settings, &repository, now).await?;
-    let Some(until) = periods.last().map(|last| last.to) else {
+    let timeline::LatestBackups { until, snapshot, active_break, .. } =
+        timeline::read_latest(&global.settings, &repository, now).await?;
+    let Some(until) = until else {
         let text = format!("{agent_problem}; cluster {cluster} has no recovery points");
         return Ok(vec![NoticeKind::StatusNoRecoveryPoint.with(text)]);
     };
@@ -70,17 +69,13 @@ async fn latest_recovery_point_notes(
     );
     let mut notes = vec![NoticeKind::StatusLatestRecoveryPoint.with(text)];
 
-    let loss = snapshots.first().and_then(|newest| lineages.loss_before(&newest.id, now));
-    let is_active = |report: &&BreakReport| {
-        loss.is_some_and(|loss| loss.is_active && loss.origin == report.origin)
-    };
-    notes.extend(breaks.iter().find(is_active).map(|report| {
+    notes.extend(active_break.map(|report| {
         NoticeKind::RevisionWentBack.with(format!("{}; {}", report.origin, report.other_side()))
     }));
 
     let needs_key = !is_etcd_serving && !has_decryption_key(global);
-    if let Some(newest) = snapshots.first().filter(|_| needs_key) {
-        let image = repository.manifest(cluster, &newest.id).await?.manifest.image;
+    if let Some(newest) = snapshot.filter(|_| needs_key) {
+        let image = repository.manifest(cluster, &newest).await?.manifest.image;
         if let Some(Encryption::Age { recipients }) = image.codec.encryption {
             notes.extend(
                 decryption_key_hint(&recipients)

@@ -21,6 +21,7 @@ use super::breaks::{break_since, leaves_timeline};
 use super::timelines::Timeline;
 use crate::setup::trust::known::{
     ClusterBackupCache, RawMvccRecord, UncachedObjects, digest_each_revision, is_corruption,
+    is_unavailable,
 };
 
 /// The maximum number of manifests that are read for one recovery point. Imported snapshots are
@@ -220,11 +221,11 @@ fn newest_records(
         segment.first <= up_to && can_decrypt && !cache.damaged_segments.contains(segment.key())
     };
 
-    let segments = cache.segments(timeline.id)?;
+    let segments = cache.segments_around(timeline.id, up_to..=up_to)?;
     for segment in segments.iter().rev().filter(is_usable).take(MAX_SEGMENT_READS) {
         let last_rows = match cache.last_mvcc_records(segment, up_to)? {
             Ok(last_rows) => last_rows,
-            Err(error) if is_unreadable(error) => continue,
+            Err(error) if is_unreadable(error) || is_unavailable(error) => continue,
             Err(error) => return Err(error.clone().into()),
         };
         for (row_key, message) in last_rows.iter().rev() {
@@ -255,7 +256,7 @@ fn was_timeline_ahead_of_snapshot(
     id: &SnapshotId,
 ) -> Result<bool, UncachedObjects> {
     let next = Revision(id.revision().0 + 1);
-    let segments = cache.segments(timeline.id)?;
+    let segments = cache.segments_around(timeline.id, next..=next)?;
     let Some(segment) = segments.iter().rfind(|segment| segment.first <= next) else {
         return Ok(false);
     };

@@ -8,6 +8,7 @@ use etcdr_schemas::{ClusterId, ClusterName, Revision};
 use super::base_snapshots::find_base_snapshot;
 use super::recovery_point::SearchScope;
 use super::revision_times::{newest_intact_segment_header, timeline_complete_until};
+use super::timeline_records::unreadable_timelines;
 use super::timelines::Timeline;
 use super::{CacheQueryResult, search, separate_cache_misses, staleness};
 use crate::Error;
@@ -177,7 +178,7 @@ impl<'a> Finder<'a> {
                 return Ok(None);
             };
 
-            let listed = cache.segments(history)?;
+            let listed = &cache.last_segments(history)?;
             let any_revision = MomentName::Revision(Revision(0));
             let Some(head) = newest_intact_segment_header(cache, listed, any_revision)? else {
                 return Ok(None);
@@ -207,9 +208,18 @@ impl ArchiveSearchSession<'_> {
         &mut self,
         decide: impl Fn(&ClusterBackupCache) -> CacheQueryResult<T>,
     ) -> Result<T, Error> {
-        self.cache_loader
-            .load_until_decided(&mut self.cache, |cache| separate_cache_misses(decide(cache)))
-            .await?
+        let decide_if_readable = |cache: &ClusterBackupCache| {
+            let decision = separate_cache_misses(decide(cache))?;
+            // Without its newest timeline, a cluster would seem to end at an older state.
+            for (id, error) in unreadable_timelines(cache)? {
+                let is_newer = |other: &HistoryId| other.cluster_id == id.cluster_id && *other > id;
+                if !cache.timeline_ids()?.iter().any(is_newer) {
+                    return Ok(Err(error.into()));
+                }
+            }
+            Ok(decision)
+        };
+        self.cache_loader.load_until_decided(&mut self.cache, decide_if_readable).await?
     }
 
     /// Finds a recovery point like [`Finder::find`], and records the existing changes in the local

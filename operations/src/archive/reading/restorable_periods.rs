@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_repository::{Error as RepositoryError, Identities, ListedSegment, Repository};
+use etcdr_repository::{Error as RepositoryError, Identities, ListedSegment, Listing, Repository};
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::report::{
     DrillHistory, DrilledSnapshot, PeriodKind, SnapshotSummary, StreamPart, TimelinePeriod,
@@ -19,6 +19,8 @@ use super::survey::SurveyedHistory;
 use super::timeline_records::read_or_rebuild_record;
 use super::timelines::{Timeline, sort_chronologically};
 use crate::setup::trust::known::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
+use crate::setup::trust::memory::Memory;
+use crate::setup::trust::memory::changes::MissingChanges;
 
 /// Returns the restorable periods, the individual snapshots and the gaps in chronological order.
 /// Excludes snapshots that are corrupt or have no plausible time, and changes without a base
@@ -123,11 +125,28 @@ pub async fn archived_times(
     cluster: &ClusterName,
     snapshots: &[SnapshotId],
 ) -> Result<ArchivedTimes, RepositoryError> {
+    BackupCacheLoader::decide(repository, cluster, |cache| compute_archived_times(cache, snapshots))
+        .await
+}
+
+/// Returns the results of [`archived_times`] and [`Memory::missing_changes`], from one set of
+/// listings.
+///
+/// # Errors
+/// Fails if the storage backend is unavailable.
+pub async fn archived_times_and_losses(
+    repository: &Repository,
+    cluster: &ClusterName,
+    listing: &Listing,
+    memory: &Memory,
+    now: DateTime<Utc>,
+) -> Result<(ArchivedTimes, Vec<MissingChanges>), RepositoryError> {
     let no_identities = Identities::none();
     let reader = BackupCacheLoader::new(repository, cluster, &no_identities);
-    // The result does not depend on the current time.
-    let mut cache = reader.empty_cache(DateTime::<Utc>::MIN_UTC);
-    reader.load_until_decided(&mut cache, |cache| compute_archived_times(cache, snapshots)).await
+    let mut cache = reader.cache_with(listing, now);
+    let compute = |cache: &ClusterBackupCache| compute_archived_times(cache, &listing.ids);
+    let times = reader.load_until_decided(&mut cache, compute).await?;
+    Ok((times, memory.find_missing_changes(&reader, &mut cache).await?))
 }
 
 fn compute_archived_times(
@@ -167,14 +186,14 @@ fn timeline_range(
     record: &HistoryRecord,
 ) -> Result<StreamPart, UncachedObjects> {
     let history = record.history;
-    let listed = cache.segments(history)?;
-    let ends = [
-        first_intact_segment_header(cache, listed.iter()),
-        first_intact_segment_header(cache, listed.iter().rev()),
-    ];
-    let ends = UncachedObjects::collect_all(ends)?;
-    let [Some(oldest), Some(newest)] = ends[..] else {
+    let listed = cache.last_segments(history)?;
+    let Some(newest) = first_intact_segment_header(cache, listed.iter().rev())? else {
         return Ok(StreamPart::from_base_snapshot(history, record.base));
+    };
+    let oldest = match first_intact_segment_header(cache, cache.first_segments(history)?.iter())? {
+        Some(oldest) => oldest,
+        // The oldest segments may be in cold storage.
+        None => first_intact_segment_header(cache, listed.iter())?.unwrap_or(newest),
     };
 
     let follows_base = oldest.first.0 - 1 <= record.base.revision().0;
@@ -190,9 +209,9 @@ fn timeline_range(
 }
 
 /// Returns the first segment header that is intact and has any required signature.
-fn first_intact_segment_header<'a>(
+fn first_intact_segment_header<'a, 's>(
     cache: &'a ClusterBackupCache,
-    listed: impl Iterator<Item = &'a ListedSegment>,
+    listed: impl Iterator<Item = &'s ListedSegment>,
 ) -> Result<Option<&'a SegmentHead>, UncachedObjects> {
     for segment in listed.take(MAX_SEGMENT_READS) {
         if let Ok(head) = cache.segment_header(segment)? {

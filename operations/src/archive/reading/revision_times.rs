@@ -1,9 +1,11 @@
 //! Determines how far a timeline extends, and maps a time to a revision.
 
+use std::ops::RangeInclusive;
+
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, ListedSegment};
 use etcdr_schemas::Revision;
-use etcdr_schemas::stream::{SegmentHead, SegmentKind};
+use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
 
 use super::CacheQueryResult;
 use super::base_snapshots::snapshot_matches_timeline;
@@ -11,7 +13,8 @@ use super::recovery_point::{MomentName, NextChange};
 use super::timelines::Timeline;
 use crate::Error;
 use crate::setup::trust::known::{
-    ChangeReceiveTimes, ClusterBackupCache, UncachedObjects, is_corruption,
+    ALL_REVISIONS, ChangeReceiveTimes, ClusterBackupCache, UncachedObjects, is_corruption,
+    is_unavailable,
 };
 
 /// The maximum number of snapshots that are checked to confirm that nothing had changed.
@@ -19,6 +22,10 @@ const MAX_MANIFEST_READS: usize = 16;
 
 /// The maximum number of segments that are skipped because the writer's clock was ahead.
 const MAX_CLOCK_SKEWED_SEGMENTS: usize = 8;
+
+/// The number of merged segments, from the one that contains a time, whose short segments are
+/// searched too.
+const MAX_LATE_MERGED_SEGMENTS: usize = 4;
 
 /// The segment kinds in search order. Merged segments come first because they cover more revisions.
 const SEGMENT_KIND_SEARCH_ORDER: [SegmentKind; 2] = [SegmentKind::Pack, SegmentKind::Live];
@@ -69,6 +76,14 @@ pub(super) fn newest_intact_segment_header<'a>(
 
     let last = newest.map(|head| head.last);
     if name == MomentName::Now && newest_corrupt > last {
+        let is_newer = |segment: &&ListedSegment| Some(segment.first) > last;
+        for segment in listed.iter().filter(is_newer) {
+            if let Err(error) = cache.segment_header(segment)?
+                && is_unavailable(error)
+            {
+                return Err(error.clone().into());
+            }
+        }
         let wanted = "`now` (the latest archived changes are corrupt)".to_owned();
         return Err(Error::NotCovered { wanted, before: last, after: None }.into());
     }
@@ -101,17 +116,16 @@ pub(super) fn last_revision_at_time(
     time: DateTime<Utc>,
     last: Revision,
 ) -> CacheQueryResult<(TimedRevision, Option<NextChange>)> {
-    let listed = cache.segments(timeline.id)?;
-    // Default to the base snapshot, for a time before the first change.
-    let mut reached: TimedRevision = (timeline.base_snapshot.revision(), None);
-    for kind in SEGMENT_KIND_SEARCH_ORDER {
-        if let Some((segment, head)) = last_started_segment(cache, listed, kind, time)? {
-            let candidate = revision_in_segment(cache, segment, head, time)?;
-            if candidate.0 > reached.0 {
-                reached = candidate;
-            }
-        }
+    let likely = cache.revisions_around_time(timeline.id, time)?;
+    let mut found = search_segments(cache, timeline.id, &likely, time)?;
+    // A clock was wrong, or nothing changed for a long time.
+    if found.is_none_or(|(revision, _)| revision >= *likely.end()) {
+        found = search_segments(cache, timeline.id, &ALL_REVISIONS, time)?;
     }
+
+    // Default to the base snapshot, for a time before the first change.
+    let base = timeline.base_snapshot.revision();
+    let reached = found.filter(|(revision, _)| *revision > base).unwrap_or((base, None));
 
     // Several changes can share one recorded time, so the last change may be included already.
     if reached.0 == last {
@@ -119,7 +133,8 @@ pub(super) fn last_revision_at_time(
     }
 
     let next = Revision(reached.0.0 + 1);
-    match revision_receive_time(cache, listed, next)? {
+    let listed = cache.segments_around(timeline.id, next..=next)?;
+    match revision_receive_time(cache, &listed, next)? {
         RevisionReceiveTime::Undecryptable => Ok((reached, None)),
         RevisionReceiveTime::Known(change) if change.late || change.at > time => {
             Ok((reached, Some(change)))
@@ -127,12 +142,36 @@ pub(super) fn last_revision_at_time(
         // The next change is missing, and may have been made by the requested time.
         RevisionReceiveTime::Known(_) | RevisionReceiveTime::Missing => {
             let wanted = MomentName::At(time).to_string();
-            let after =
-                listed.iter().map(|segment| segment.first).filter(|first| *first > next).min();
+            let later = cache.next_segments(timeline.id, Revision(next.0 + 1))?;
+            let after = later.first().map(|segment| segment.first);
             let before = reached.1.map(|_| reached.0);
             Err(Error::NotCovered { wanted, before, after }.into())
         }
     }
+}
+
+/// Returns the last revision that had been received by `time`, according to the segments that start
+/// within `starts`.
+fn search_segments(
+    cache: &ClusterBackupCache,
+    history: HistoryId,
+    starts: &RangeInclusive<Revision>,
+    time: DateTime<Utc>,
+) -> CacheQueryResult<Option<TimedRevision>> {
+    let packs = cache.segments_starting(history, SegmentKind::Pack, starts.clone())?;
+    let pack = last_started_segment(cache, packs, time)?;
+
+    let from = pack.map_or(*starts.start(), |(pack, _)| pack.first);
+    let later = packs.iter().filter(|pack| pack.first >= from).nth(MAX_LATE_MERGED_SEGMENTS);
+    let to = later.map_or(*starts.end(), |later| later.first);
+    let short = cache.segments_starting(history, SegmentKind::Live, from..=to)?;
+
+    let mut reached = None::<TimedRevision>;
+    for (segment, head) in pack.into_iter().chain(last_started_segment(cache, short, time)?) {
+        let candidate = revision_in_segment(cache, segment, head, time)?;
+        reached = reached.filter(|reached| reached.0 >= candidate.0).or(Some(candidate));
+    }
+    Ok(reached)
 }
 
 /// Checks that the cluster was still at revision `last` at `time`, which is after the end of the
@@ -188,15 +227,14 @@ const fn is_missing_decryption_key(error: &RepositoryError) -> bool {
     matches!(error, RepositoryError::NoIdentity { .. })
 }
 
-/// Finds the last segment of `kind` that starts at or before `time`. Uses a binary search, because
+/// Finds the last of these segments that starts at or before `time`. Uses a binary search, because
 /// reading each header costs one request.
 fn last_started_segment<'a>(
     cache: &'a ClusterBackupCache,
     listed: &'a [ListedSegment],
-    kind: SegmentKind,
     time: DateTime<Utc>,
 ) -> Result<Option<(&'a ListedSegment, &'a SegmentHead)>, UncachedObjects> {
-    let mut segments: Vec<_> = listed.iter().filter(|segment| segment.kind == kind).collect();
+    let mut segments: Vec<_> = listed.iter().collect();
     let mut low = 0;
     let mut best = None;
 
@@ -282,7 +320,9 @@ fn revision_receive_time(
             Err(error) if is_missing_decryption_key(error) => {
                 return Ok(RevisionReceiveTime::Undecryptable);
             }
-            Err(error) if is_corruption(error) => corruption = Some(error.clone()),
+            Err(error) if is_corruption(error) || is_unavailable(error) => {
+                corruption = Some(error.clone());
+            }
             Err(error) => return Err(error.clone().into()),
             Ok(times) => {
                 received = received
@@ -299,7 +339,7 @@ fn revision_receive_time(
     }
 }
 
-/// Returns the segments that contain `revision`: a merged segment, a short segment, or both.
+/// Returns the segments that may contain `revision`: a merged segment, a short segment, or both.
 fn segments_containing_revision<'a>(
     cache: &ClusterBackupCache,
     listed: &'a [ListedSegment],
@@ -315,7 +355,7 @@ fn segments_containing_revision<'a>(
 
     let mut containing = Vec::new();
     for (segment, head) in candidates.into_iter().zip(heads) {
-        if head.as_ref().is_ok_and(|head| head.last >= revision) {
+        if head.as_ref().map_or_else(|error| is_unavailable(error), |head| head.last >= revision) {
             containing.push(segment);
         }
     }

@@ -50,7 +50,9 @@ use super::{
     CacheQueryError, CacheQueryResult, coverage, losses, separate_cache_misses, staleness,
 };
 use crate::Error;
-use crate::setup::trust::known::{ClusterBackupCache, UncachedObjects, is_corrupt_or_unsigned};
+use crate::setup::trust::known::{
+    ClusterBackupCache, UncachedObjects, is_corrupt_or_unsigned, is_unavailable,
+};
 use crate::setup::trust::memory::changes::SeenChangeArchive;
 
 /// The maximum number of earlier timelines that are searched for a revision beyond the end of the
@@ -168,7 +170,7 @@ pub(super) fn find_timeline_of_point(
             let period = head.from.timestamp_millis()..=head.to.timestamp_millis();
             (head.first..=head.last).contains(&revision) && period.contains(&at.timestamp_millis())
         };
-        let listed = cache.segments(timeline.id)?;
+        let listed = &cache.segments_around(timeline.id, before..=revision)?;
         let candidates = listed.get(coverage::candidate_segments(listed, before, revision));
         for segment in candidates.unwrap_or_default().iter().rev().take(MAX_SEARCHED_SEGMENTS) {
             if cache.segment_header(segment)?.as_ref().is_ok_and(has_point) {
@@ -219,7 +221,7 @@ fn find_in_timeline(
         return Err(not_covered(None, Some(first_base.revision())));
     }
 
-    let listed = cache.segments(timeline.id)?;
+    let listed = &cache.last_segments(timeline.id)?;
     // There is no segment if nothing has changed since the base snapshot.
     let head = newest_intact_segment_header(cache, listed, name)?;
     let last = head.map_or(first_base.revision(), |head| head.last);
@@ -270,7 +272,7 @@ fn find_in_timeline(
         return Err(not_covered(None, next_snapshot_revision(cache, timeline, revision)?));
     };
 
-    let segments = segments_between(cache, listed, base.revision(), revision)?;
+    let segments = segments_between(cache, timeline.id, base.revision(), revision)?;
     let segments = segments.map_err(|reached| not_covered(Some(reached), None))?;
     let at = match (at, segments.last()) {
         (None, Some((segment, _))) => {
@@ -300,12 +302,16 @@ fn next_snapshot_revision(
 type SegmentChainResult = Result<Vec<(ListedSegment, SegmentHead)>, Revision>;
 
 /// Selects the intact segments that cover the revisions after `base` and up to `to`.
+///
+/// # Errors
+/// Fails if a segment that is unavailable may be the one that is needed.
 fn segments_between(
     cache: &ClusterBackupCache,
-    listed: &[ListedSegment],
+    history: HistoryId,
     base: Revision,
     to: Revision,
-) -> Result<SegmentChainResult, UncachedObjects> {
+) -> CacheQueryResult<SegmentChainResult> {
+    let listed = &cache.segments_around(history, base..=to)?;
     let candidates =
         listed.get(coverage::candidate_segments(listed, base, to)).unwrap_or_default().iter();
     let candidates: Vec<_> =
@@ -316,13 +322,19 @@ fn segments_between(
 
     // Skip corrupt segments, because another segment may contain the same changes.
     let intact: Vec<_> = candidates
-        .into_iter()
-        .zip(heads)
-        .filter_map(|(segment, head)| Some((segment, head.as_ref().ok()?)))
+        .iter()
+        .zip(&heads)
+        .filter_map(|(segment, head)| Some((*segment, head.as_ref().ok()?)))
         .collect();
     let ranges: Vec<_> = intact.iter().map(|(_, head)| (head.first, head.last)).collect();
 
-    Ok(coverage::find_path(&ranges, base, to).map(|indexes| {
+    let path = coverage::find_path(&ranges, base, to);
+    let mut errors = heads.iter().filter_map(|head| head.as_ref().err());
+    if let (Err(_), Some(error)) = (&path, errors.find(|error| is_unavailable(error))) {
+        return Err(error.clone().into());
+    }
+
+    Ok(path.map(|indexes| {
         let selected = indexes.into_iter().filter_map(|index| intact.get(index));
         selected.map(|(segment, head)| ((*segment).clone(), (*head).clone())).collect()
     }))
@@ -522,7 +534,7 @@ mod tests {
                 let ids = vec![snapshot(3), snapshot(2), snapshot(1)];
                 ObjectContent::SnapshotListing(Arc::new(Listing { ids, ..Listing::default() }))
             }
-            ObjectRequest::SegmentListing(id) => ObjectContent::SegmentListing(*id, Vec::new()),
+
             ObjectRequest::TimelineRecord(id) => {
                 let index = timeline_ids.iter().position(|candidate| candidate == id).unwrap();
                 let base = snapshot(i64::try_from(index).unwrap() + 1);

@@ -156,7 +156,7 @@ pub(super) fn last_change_of_timeline(
 ) -> CacheQueryResult<Option<LastChange>> {
     // Any name other than `now` works here. `now` would fail if the newest segment is corrupt.
     let any_revision = MomentName::Revision(Revision(0));
-    let head = newest_intact_segment_header(cache, cache.segments(history)?, any_revision)?;
+    let head = newest_intact_segment_header(cache, &cache.last_segments(history)?, any_revision)?;
     let cluster_id = history.cluster_id;
     Ok(head.map(|head| LastChange { cluster_id, revision: head.last, at: head.to }))
 }

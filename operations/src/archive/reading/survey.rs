@@ -2,24 +2,19 @@
 //! decryption key.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{
-    Error as RepositoryError, HoldState, Identities, ListedSegment, Repository, StoreFault,
-};
+use etcdr_repository::{Error as RepositoryError, HoldState, ListedSegment, Repository};
 use etcdr_schemas::report::StreamPart;
 use etcdr_schemas::stream::{HistoryId, HistoryRecord, SegmentHead};
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
-use futures_util::{StreamExt as _, stream};
 
 use super::timeline_records::{
     ResolvedTimelineRecord, read_or_rebuild_record, resolve_record_or_unsigned,
 };
 use super::timelines::{Timeline, sort_chronologically};
-use crate::setup::trust::known::{BackupCacheLoader, UncachedObjects};
-
-/// The number of segment headers that are read concurrently.
-const HEADER_READ_CONCURRENCY: usize = 16;
+use crate::setup::trust::known::{BackupCacheLoader, CachedRead, UncachedObjects, is_unavailable};
 
 /// A timeline with its stored segments.
 #[derive(Debug, Clone)]
@@ -50,33 +45,57 @@ pub struct SurveyedSegment {
     pub head: Result<SegmentHead, String>,
 }
 
-/// Reads the headers of all segments of a cluster, grouped by timeline, oldest timeline first.
+/// Reads the segment headers of a cluster, grouped by timeline, oldest timeline first. Short segments
+/// are left out if they start within an intact merged segment that another one follows directly.
 ///
 /// # Errors
-/// Fails if the storage backend is unavailable.
+/// Fails if the storage backend or a segment is unavailable.
 pub async fn survey(
     repository: &Repository,
     cluster: &ClusterName,
 ) -> Result<Vec<SurveyedHistory>, RepositoryError> {
-    let no_identities = Identities::none();
-    let reader = BackupCacheLoader::new(repository, cluster, &no_identities);
-    // The result does not depend on the current time.
-    let mut cache = reader.empty_cache(DateTime::<Utc>::MIN_UTC);
-    let read = reader.load_until_decided(&mut cache, |cache| {
-        UncachedObjects::collect_all(cache.timeline_ids()?.iter().map(|id| {
-            let listed = cache.segments(*id)?;
+    let (histories, unavailable) = survey_timelines(repository, cluster).await?;
+    // The caller would report the object as corrupt.
+    unavailable.and_then(Arc::into_inner).map_or(Ok(histories), Err)
+}
+
+/// Like [`survey`], but treats unavailable segments as unusable.
+pub(crate) async fn survey_readable(
+    repository: &Repository,
+    cluster: &ClusterName,
+) -> Result<Vec<SurveyedHistory>, RepositoryError> {
+    Ok(survey_timelines(repository, cluster).await?.0)
+}
+
+/// Returns the timelines, and the error of one of the objects that are unavailable.
+async fn survey_timelines(
+    repository: &Repository,
+    cluster: &ClusterName,
+) -> Result<(Vec<SurveyedHistory>, Option<Arc<RepositoryError>>), RepositoryError> {
+    let read = BackupCacheLoader::decide(repository, cluster, |cache| {
+        let timelines = UncachedObjects::collect_all(cache.timeline_ids()?.iter().map(|id| {
+            let listed = cache.all_segments(*id)?;
             let resolved = if listed.is_empty() {
                 read_or_rebuild_record(cache, *id)?
             } else {
                 resolve_record_or_unsigned(cache, *id)?
             };
-            Ok(resolved.map(|resolved| (resolved, listed.to_vec())))
-        }))
+            let Some(resolved) = resolved else { return Ok(None) };
+
+            let heads = listed.iter().map(|segment| cache.segment_header(segment));
+            let heads = UncachedObjects::collect_all(heads)?.into_iter().cloned();
+            Ok(Some((resolved, listed.into_iter().zip(heads).collect::<Vec<_>>())))
+        }))?;
+        Ok((timelines, cache.unavailable_records().next().map(|(_, error)| Arc::clone(error))))
     });
 
-    let mut listings: Vec<_> = read.await?.into_iter().flatten().collect();
+    let (timelines, unavailable) = read.await?;
+    let mut listings: Vec<_> = timelines.into_iter().flatten().collect();
+    let heads = listings.iter().flat_map(|(_, segments)| segments).map(|(_, head)| head);
+    let mut errors = heads.filter_map(|head| head.as_ref().err());
+    let unavailable = unavailable.or_else(|| errors.find(|error| is_unavailable(error)).cloned());
     if listings.is_empty() {
-        return Ok(Vec::new());
+        return Ok((Vec::new(), unavailable));
     }
 
     sort_chronologically(&mut listings, |(resolved, _)| &resolved.record);
@@ -86,6 +105,10 @@ pub async fn survey(
     let holds = repository.holds(cluster, DateTime::<Utc>::MIN_UTC).await?;
     let deletion_log = repository.ledger(cluster).await?;
 
+    let to_surveyed = |(listed, head): (_, CachedRead<_>)| SurveyedSegment {
+        listed,
+        head: head.map_err(|error| error.to_string()),
+    };
     let mut surveyed = Vec::new();
     for (
         (ResolvedTimelineRecord { record, stored_record_problem: problem, .. }, listed),
@@ -95,44 +118,13 @@ pub async fn survey(
         surveyed.push(SurveyedHistory {
             record,
             lost: problem,
-            segments: read_segment_headers(repository, listed).await?,
+            segments: listed.into_iter().map(to_surveyed).collect(),
             held: revisions_protected_by_holds(&holds, timeline.id),
             pruned_until: deletion_log.changes_until(timeline.id),
             agreed_until: timeline.last_valid_revision,
         });
     }
-    Ok(surveyed)
-}
-
-/// Reads the headers of the listed segments, skipping segments that were deleted after the listing.
-///
-/// # Errors
-/// Fails if the storage backend is unavailable.
-pub(crate) async fn read_segment_headers(
-    repository: &Repository,
-    listed: Vec<ListedSegment>,
-) -> Result<Vec<SurveyedSegment>, RepositoryError> {
-    let mut heads = stream::iter(listed)
-        .map(|listed| async move {
-            let head = repository.segment_head(&listed).await;
-            (listed, head)
-        })
-        .buffered(HEADER_READ_CONCURRENCY);
-
-    let mut segments = Vec::new();
-    while let Some((listed, head)) = heads.next().await {
-        let head = match head {
-            Ok(head) => Ok(head),
-            Err(error) => match error.store_fault() {
-                // The segment was merged or pruned after the listing.
-                Some(StoreFault::Missing) => continue,
-                Some(_) => return Err(error),
-                None => Err(error.to_string()),
-            },
-        };
-        segments.push(SurveyedSegment { listed, head });
-    }
-    Ok(segments)
+    Ok((surveyed, unavailable))
 }
 
 /// Returns the last revision that each hold protects in the given timeline.

@@ -4,9 +4,10 @@
 //! of one small object does not make the whole timeline unusable.
 
 use std::cmp::Reverse;
+use std::sync::Arc;
 
-use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_repository::{Error as RepositoryError, Identities, Repository, StoreFault};
+use chrono::TimeDelta;
+use etcdr_repository::{Error as RepositoryError, Repository, StoreFault};
 use etcdr_schemas::stream::{
     HistoryBeginning, HistoryId, HistoryRecord, STREAM_FORMAT, SegmentHead,
 };
@@ -44,11 +45,8 @@ pub(crate) async fn read_timeline_record(
     cluster: &ClusterName,
     history: HistoryId,
 ) -> Result<Option<ResolvedTimelineRecord>, RepositoryError> {
-    let no_identities = Identities::none();
-    let reader = BackupCacheLoader::new(repository, cluster, &no_identities);
-    // The result does not depend on the current time.
-    let mut cache = reader.empty_cache(DateTime::<Utc>::MIN_UTC);
-    reader.load_until_decided(&mut cache, |cache| read_or_rebuild_record(cache, history)).await
+    BackupCacheLoader::decide(repository, cluster, |cache| read_or_rebuild_record(cache, history))
+        .await
 }
 
 /// Returns the record of a timeline, reconstructing it if necessary.
@@ -77,7 +75,14 @@ pub(crate) fn read_or_rebuild_record(
         Err(error) => (None, error.to_string()),
     };
 
-    for segment in cache.segments(history)?.iter().take(MAX_SEGMENT_READS) {
+    let mut segments = cache.first_segments(history)?;
+    segments.truncate(MAX_SEGMENT_READS);
+    // The oldest segments may be in cold storage together with the record.
+    if cache.unavailable_records().any(|(id, _)| id == history) {
+        segments.extend(cache.last_segments(history)?.pop());
+    }
+
+    for segment in &segments {
         let Ok(head) = cache.segment_header(segment)? else { continue };
         // Anyone with write access can create an unsigned record, so it must match the signed
         // segment header. Headers written by some versions do not include the timeline's beginning.
@@ -117,6 +122,17 @@ pub(crate) fn read_or_rebuild_record(
         }));
     }
     Ok(None)
+}
+
+/// Returns the timelines that [`read_or_rebuild_record`] omits only because their objects are
+/// unavailable, with the reasons. Such a timeline must not be taken for one that does not exist.
+pub(crate) fn unreadable_timelines(
+    cache: &ClusterBackupCache,
+) -> Result<Vec<(HistoryId, Arc<RepositoryError>)>, UncachedObjects> {
+    let unreadable = cache.unavailable_records().map(|(id, error)| {
+        Ok(read_or_rebuild_record(cache, id)?.is_none().then(|| (id, Arc::clone(error))))
+    });
+    Ok(UncachedObjects::collect_all(unreadable)?.into_iter().flatten().collect())
 }
 
 /// Describes a timeline record that is [`ResolvedTimelineRecord::is_unverified`].

@@ -12,16 +12,21 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::{
     Candidate, Error as RepositoryError, Identities, Inventory, Lineages, ListedSegment, Repository,
 };
-use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::stream::{HistoryId, SegmentKind};
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 
+use super::passes::SHORT_SEGMENTS_PER_PASS;
 use crate::archive::reading::breaks::break_since;
 use crate::archive::reading::coverage::{RevisionSpan, contiguous_ranges};
-use crate::archive::reading::survey::read_segment_headers;
+use crate::archive::reading::timeline_records::unreadable_timelines;
 use crate::archive::reading::timelines::Timeline;
-use crate::setup::trust::known::{BackupCacheLoader, UncachedObjects};
+use crate::setup::trust::known::{
+    ALL_REVISIONS, BackupCacheLoader, ClusterBackupCache, SegmentQuery, UncachedObjects,
+    is_unavailable,
+};
 
-/// The object keys of the segments that no retained recovery point needs.
+/// The object keys of the segments that no retained recovery point needs. A huge backlog of short
+/// segments is included only in part, which at worst keeps a snapshot until the next prune.
 pub type OldSegments = BTreeSet<String>;
 
 /// The snapshots of a cluster, as input for the retention of the change archive.
@@ -46,8 +51,10 @@ struct BaseSnapshot {
 #[derive(Debug)]
 pub(super) struct TimelineContents {
     pub(super) timeline_id: HistoryId,
-    /// The segments, sorted by first revision.
-    pub(super) segments: Vec<ListedSegment>,
+    /// The merged segments, sorted by first revision.
+    pub(super) packs: Vec<ListedSegment>,
+    /// The time at which the last segment was stored, or `None` if there are no segments.
+    pub(super) archived_until: Option<DateTime<Utc>>,
     /// The base snapshots, sorted by revision.
     base_snapshots: Vec<BaseSnapshot>,
     /// Whether this is the newest timeline of its lineage.
@@ -67,30 +74,39 @@ pub(super) async fn list_timeline_contents(
     repository: &Repository,
     cluster: &ClusterName,
     snapshots: KnownSnapshots<'_>,
-    now: DateTime<Utc>,
 ) -> Result<Vec<TimelineContents>, RepositoryError> {
-    let no_identities = Identities::none();
-    let reader = BackupCacheLoader::new(repository, cluster, &no_identities);
-    let mut cache = reader.empty_cache(now);
-    let listing = reader.load_until_decided(&mut cache, |cache| {
-        let timelines = Timeline::load_all(cache, None)?;
-        let segments = UncachedObjects::collect_all(
-            timelines.iter().map(|timeline| cache.segments(timeline.id)),
-        )?;
-        let segments: Vec<_> = segments.into_iter().map(<[_]>::to_vec).collect();
-        Ok((timelines, segments))
-    });
-    let (timelines, segments) = listing.await?;
+    BackupCacheLoader::decide(repository, cluster, |cache| timeline_contents(cache, snapshots))
+        .await
+}
+
+fn timeline_contents(
+    cache: &ClusterBackupCache,
+    snapshots: KnownSnapshots<'_>,
+) -> Result<Vec<TimelineContents>, UncachedObjects> {
+    let timelines = Timeline::load_all(cache, None)?;
+    let segments = UncachedObjects::collect_all(timelines.iter().map(|timeline| {
+        let packs = cache.segments_starting(timeline.id, SegmentKind::Pack, ALL_REVISIONS)?;
+        let last_merged = packs.last().map(|pack| pack.first).unwrap_or_default();
+        let short = cache.query(SegmentQuery {
+            history: timeline.id,
+            kind: SegmentKind::Live,
+            starts: last_merged..=Revision(i64::MAX),
+            limit: Some(SHORT_SEGMENTS_PER_PASS),
+        })?;
+        Ok((packs, packs.iter().chain(short).map(|segment| segment.modified).max()))
+    }))?;
 
     let lineages = Lineages::new(snapshots.candidates, &snapshots.inventory.states);
-    let to_contents = |(timeline, segments): (&Timeline, _)| TimelineContents {
-        timeline_id: timeline.id,
-        segments,
-        base_snapshots: find_base_snapshots(timeline, snapshots, &lineages),
-        is_newest_of_lineage: false,
-        last_snapshot: None,
-        marks_break: false,
-    };
+    let to_contents =
+        |(timeline, (packs, archived_until)): (&Timeline, (&[_], _))| TimelineContents {
+            timeline_id: timeline.id,
+            packs: packs.to_vec(),
+            archived_until,
+            base_snapshots: find_base_snapshots(timeline, snapshots, &lineages),
+            is_newest_of_lineage: false,
+            last_snapshot: None,
+            marks_break: false,
+        };
     let mut contents: Vec<_> = timelines.iter().zip(segments).map(to_contents).collect();
 
     let cluster_ids: BTreeSet<_> =
@@ -185,7 +201,7 @@ impl TimelineContents {
     /// If only the archive shows the break, a snapshot from after the last segment may already be
     /// on its far side, and is chosen only if there is no other.
     fn last_base(&self, is_break_seen_in_snapshots: bool) -> Option<BaseSnapshot> {
-        let archived_until = self.segments.iter().map(|segment| segment.modified).max();
+        let archived_until = self.archived_until;
         let precedes_break = |base: &BaseSnapshot| {
             is_break_seen_in_snapshots || archived_until.is_none_or(|end| base.available_at <= end)
         };
@@ -235,15 +251,22 @@ pub async fn required_snapshots(
     expired: Option<&OldSegments>,
     now: DateTime<Utc>,
 ) -> Result<BTreeSet<SnapshotId>, RepositoryError> {
-    let mut required = BTreeSet::new();
-    for mut timeline in list_timeline_contents(repository, cluster, snapshots, now).await? {
-        let mut segments = std::mem::take(&mut timeline.segments);
-        segments.retain(|segment| !expired.is_some_and(|expired| expired.contains(segment.key())));
-        let segments = read_segment_headers(repository, segments).await?;
-        let heads = segments.iter().filter_map(|segment| segment.head.as_ref().ok());
-        let ranges = contiguous_ranges(heads.map(|head| (head.first, head.last)));
-        required.extend(timeline.required_base_snapshots(&ranges));
-    }
+    let no_identities = Identities::none();
+    let reader = BackupCacheLoader::new(repository, cluster, &no_identities);
+    let mut cache = reader.cache_with(&snapshots.inventory.objects.listing(), now);
+    let bases = reader.load_until_decided(&mut cache, |cache| {
+        let mut bases = UncachedObjects::collect_all(
+            timeline_contents(cache, snapshots)?.iter().map(|timeline| {
+                let ranges = retained_ranges(cache, timeline.timeline_id, expired)?;
+                Ok(timeline.required_base_snapshots(&ranges))
+            }),
+        )?;
+        for (history, _) in unreadable_timelines(cache)? {
+            bases.push(likely_base_snapshots(cache, history, snapshots.candidates)?);
+        }
+        Ok(bases)
+    });
+    let mut required: BTreeSet<_> = Box::pin(bases).await?.into_iter().flatten().collect();
 
     // If a snapshot was re-encrypted to other recipients, keep its replacement instead.
     for (old, new) in snapshots.inventory.take_replaced(&mut snapshots.candidates.to_vec()) {
@@ -252,6 +275,47 @@ pub async fn required_snapshots(
         }
     }
     Ok(required)
+}
+
+/// Returns the snapshots on either side of the start of an unreadable timeline's first segment.
+fn likely_base_snapshots(
+    cache: &ClusterBackupCache,
+    history: HistoryId,
+    candidates: &[Candidate],
+) -> Result<Vec<SnapshotId>, UncachedObjects> {
+    let first = cache.first_segments(history)?.first().map(|segment| segment.first);
+    let own =
+        candidates.iter().filter(|candidate| candidate.cluster_id == Some(history.cluster_id));
+    let ids = own.map(|candidate| candidate.id);
+
+    // If earlier changes have expired, the base snapshot lies within the first segment.
+    let before = ids.clone().map(|id| id.revision()).filter(|it| Some(*it) < first).max();
+    let within = ids.clone().map(|id| id.revision()).filter(|it| Some(*it) >= first).min();
+    Ok(ids.filter(|id| [before, within].contains(&Some(id.revision()))).collect())
+}
+
+/// Returns the contiguous ranges of revisions in the segments that have not expired. An unavailable
+/// segment is assumed to extend to the next one, so that its base snapshot is kept.
+fn retained_ranges(
+    cache: &ClusterBackupCache,
+    history: HistoryId,
+    expired: Option<&OldSegments>,
+) -> Result<Vec<RevisionSpan>, UncachedObjects> {
+    let mut segments = cache.all_segments(history)?;
+    segments.retain(|segment| !expired.is_some_and(|expired| expired.contains(segment.key())));
+
+    let spans = segments.iter().enumerate().map(|(index, segment)| {
+        let last = match cache.segment_header(segment)? {
+            Ok(head) => head.last,
+            Err(error) if is_unavailable(error) => {
+                let next = segments.iter().skip(index + 1).find(|next| next.kind == segment.kind);
+                next.map_or(Revision(i64::MAX), |next| Revision(next.first.0 - 1))
+            }
+            Err(_) => return Ok(None),
+        };
+        Ok(Some((segment.first, last)))
+    });
+    Ok(contiguous_ranges(UncachedObjects::collect_all(spans)?.into_iter().flatten()))
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Deletes expired changes, and places holds on the snapshots that the retained changes need.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use chrono::{DateTime, TimeDelta, Utc};
@@ -16,8 +16,14 @@ use serde_json::Map;
 
 use super::dependencies::{KnownSnapshots, OldSegments, list_timeline_contents};
 use super::holds::{extend_hold_for_archive, is_archive_hold, new_archive_hold};
+use super::merged::{MergedSegmentCheck, find_merged_segments};
+use super::passes::{Pass, ShortSegmentPasses};
 use crate::archive::reading::coverage;
 use crate::archive::reading::timeline_records::is_corruption;
+use crate::setup::trust::known::{is_unavailable, merge_listings};
+
+/// The number of keys beyond which those of short segments are left out of [`OldSegments`].
+const MAX_EXPIRED_KEYS: usize = 250_000;
 
 /// The period for which changes are retained, which determines how long base snapshots are held.
 #[derive(Debug, Clone, Copy)]
@@ -87,15 +93,14 @@ pub async fn prune(
     now: DateTime<Utc>,
     dry_run: bool,
 ) -> Result<Option<(PrunedStream, OldSegments)>, RepositoryError> {
-    let timelines = list_timeline_contents(repository, cluster, snapshots, now).await?;
+    let timelines = list_timeline_contents(repository, cluster, snapshots).await?;
     if timelines.is_empty() {
         return Ok(None);
     }
 
     // Measure ages from the newest object, by the storage backend's clock. A clock that is ahead
     // then expires nothing, and the last changes are kept if archiving has stopped.
-    let modified =
-        timelines.iter().flat_map(|timeline| &timeline.segments).map(|segment| segment.modified);
+    let modified = timelines.iter().filter_map(|timeline| timeline.archived_until);
     let last_stored = modified.chain(snapshots.inventory.objects.stored_at.values().copied()).max();
     let since =
         ArchiveRetentionWindow::new(keep, last_stored.map_or(now, |stored| stored.min(now)))
@@ -103,18 +108,25 @@ pub async fn prune(
     let holds = repository.holds(cluster, now).await?;
     let deletion_log = repository.ledger(cluster).await?;
 
-    let mut stats = PrunedStream::default();
-    let mut expired_keys = OldSegments::new();
+    let mut pruner = SegmentPruner {
+        repository,
+        cluster,
+        holds,
+        now,
+        dry_run,
+        stats: PrunedStream::default(),
+        expired_keys: OldSegments::new(),
+    };
     for (position, timeline) in timelines.iter().enumerate() {
         let history = timeline.timeline_id;
-        let segments = &timeline.segments;
         let later = timelines
             .iter()
             .skip(position + 1)
             .filter(|later| later.last_expired_revision(since).is_some());
         let is_superseded =
             later.clone().any(|later| later.timeline_id.cluster_id == history.cluster_id);
-        if segments.is_empty() && !timeline.marks_break && !dry_run && later.count() > 0 {
+        let is_empty = timeline.archived_until.is_none();
+        if is_empty && !timeline.marks_break && !dry_run && later.count() > 0 {
             repository.delete_history(cluster, history).await?;
         }
 
@@ -125,67 +137,103 @@ pub async fn prune(
         let expired_until =
             if is_superseded { Some(end) } else { timeline.last_expired_revision(since) };
         let cutoff = expired_until.min(Some(end)).max(pruned_until).unwrap_or_default();
-        let held = held_segment_ranges(segments, history, &holds);
-        let merged = find_merged_segments(repository, segments).await?;
 
-        let (mut expired, delete_until) =
-            select_expired_segments(repository, segments, cutoff, &merged, &held, &mut stats)
-                .await?;
-        expired_keys.extend(expired.iter().map(|(_, segment)| segment.key().to_owned()));
-        if dry_run || expired.is_empty() {
-            continue;
+        let mut passes = ShortSegmentPasses::new(repository, cluster, history);
+        while let Some(pass) = passes.next().await? {
+            pruner.prune_pass(history, &timeline.packs, pass, (cutoff, pruned_until)).await?;
         }
-
-        if delete_until > Revision(0) {
-            let until = pruned_until.map_or(delete_until, |pruned| pruned.max(delete_until));
-            if !record_in_deletion_log(repository, cluster, history, until, now).await? {
-                stats.withheld += expired.len() as u64;
-                continue;
-            }
-
-            // Read the holds again. Any hold placed after this point sees the deletion in the log.
-            let held =
-                held_segment_ranges(segments, history, &repository.holds(cluster, now).await?);
-            let is_held = |index: &usize| held.iter().any(|range| range.contains(index));
-            expired.retain(|(index, _)| merged.contains(index) || !is_held(index));
-        }
-        let to_delete = expired.into_iter().map(|(_, segment)| segment);
-        stats.withheld += delete_segments(repository, to_delete).await?;
     }
-    Ok(Some((stats, expired_keys)))
+    Ok(Some((pruner.stats, pruner.expired_keys)))
 }
 
-/// Selects the segments to delete, and counts every segment in `stats`.
-///
-/// A segment is selected if its index is in `merged`, or if it ends at or before `cutoff` and is
-/// not held. Returns the selected segments with their indexes, and the last revision whose changes
-/// are deleted, which is 0 if only merged short segments are selected.
-async fn select_expired_segments<'a>(
-    repository: &Repository,
-    segments: &'a [ListedSegment],
-    cutoff: Revision,
-    merged: &BTreeSet<usize>,
-    held_ranges: &[Range<usize>],
-    stats: &mut PrunedStream,
-) -> Result<(Vec<(usize, &'a ListedSegment)>, Revision), RepositoryError> {
-    let mut expired = Vec::new();
-    let mut delete_until = Revision(0);
-    for (index, segment) in segments.iter().enumerate() {
-        if merged.contains(&index) {
-            add_segment_to_prune_stats(stats, segment, Some(false));
-            expired.push((index, segment));
-            continue;
+/// Deletes the segments of a cluster that have expired or been merged, and counts all segments.
+struct SegmentPruner<'a> {
+    repository: &'a Repository,
+    cluster: &'a ClusterName,
+    holds: BTreeMap<SnapshotId, HoldState>,
+    now: DateTime<Utc>,
+    dry_run: bool,
+    stats: PrunedStream,
+    expired_keys: OldSegments,
+}
+
+impl SegmentPruner<'_> {
+    /// Prunes the segments that start within a pass. Changes up to `cutoff` have expired, and those
+    /// up to `pruned_until` are in the deletion log.
+    async fn prune_pass(
+        &mut self,
+        history: HistoryId,
+        packs: &[ListedSegment],
+        Pass { starts, short }: Pass,
+        (cutoff, pruned_until): (Revision, Option<Revision>),
+    ) -> Result<(), RepositoryError> {
+        let Self { repository, cluster, now, .. } = *self;
+        let segments = merge_listings([packs, &short]);
+        drop(short);
+        let held = held_segment_ranges(&segments, history, &self.holds);
+
+        // Standbys and replication read the short segments of the newest merged segment by key.
+        let newest_merged = packs.last().map(|pack| pack.first).unwrap_or_default();
+        let mut expired = Vec::new();
+        let mut kept = Vec::new();
+        let mut delete_until = Revision(0);
+        for (index, segment) in
+            segments.iter().enumerate().filter(|(_, it)| starts.contains(&it.first))
+        {
+            let end = segment_last_revision(repository, &segments, index, cutoff).await?;
+            if end <= cutoff && !held.iter().any(|range| range.contains(&index)) {
+                self.count_deleted(segment);
+                expired.push((index, segment));
+                delete_until = delete_until.max(end);
+            } else {
+                kept.push((segment, end <= cutoff));
+            }
         }
 
-        let end = segment_last_revision(repository, segments, index, cutoff).await?;
-        let is_held = held_ranges.iter().any(|range| range.contains(&index));
-        add_segment_to_prune_stats(stats, segment, (end <= cutoff).then_some(is_held));
-        if end <= cutoff && !is_held {
-            expired.push((index, segment));
-            delete_until = delete_until.max(end);
+        let may_be_merged =
+            |it: &&ListedSegment| it.kind == SegmentKind::Live && it.first < newest_merged;
+        let mut merged: Vec<_> = kept.iter().map(|(it, _)| *it).filter(may_be_merged).collect();
+        let check = MergedSegmentCheck::Body;
+        let firsts =
+            find_merged_segments(repository, packs, &merged, &BTreeMap::new(), check).await?;
+        merged.retain(|segment| firsts.contains(&segment.first));
+        for (segment, is_held) in kept {
+            if may_be_merged(&segment) && firsts.contains(&segment.first) {
+                self.count_deleted(segment);
+            } else {
+                add_segment_to_prune_stats(&mut self.stats, segment, is_held.then_some(true));
+            }
+        }
+        if self.dry_run {
+            return Ok(());
+        }
+
+        // Deleting these loses no change, so it needs no entry in the deletion log.
+        self.stats.withheld += repository.delete_segments(&merged).await?;
+        if expired.is_empty() {
+            return Ok(());
+        }
+        let until = delete_until.max(pruned_until.unwrap_or_default());
+        if !record_in_deletion_log(repository, cluster, history, until, now).await? {
+            self.stats.withheld += expired.len() as u64;
+            return Ok(());
+        }
+
+        // Read the holds again. Any hold placed after this point sees the deletion in the log.
+        self.holds = repository.holds(cluster, now).await?;
+        let held = held_segment_ranges(&segments, history, &self.holds);
+        expired.retain(|(index, _)| !held.iter().any(|range| range.contains(index)));
+        let expired: Vec<_> = expired.into_iter().map(|(_, segment)| segment).collect();
+        self.stats.withheld += repository.delete_segments(&expired).await?;
+        Ok(())
+    }
+
+    fn count_deleted(&mut self, segment: &ListedSegment) {
+        add_segment_to_prune_stats(&mut self.stats, segment, Some(false));
+        if segment.kind == SegmentKind::Pack || self.expired_keys.len() < MAX_EXPIRED_KEYS {
+            self.expired_keys.insert(segment.key().to_owned());
         }
     }
-    Ok((expired, delete_until))
 }
 
 /// Adds a segment to the prune statistics. `is_held` is `None` if the segment has not expired, and
@@ -221,50 +269,6 @@ async fn record_in_deletion_log(
     repository.record_old_changes(cluster, changes).await
 }
 
-/// Deletes segments, and returns the number of segments that the storage backend refused to delete.
-async fn delete_segments(
-    repository: &Repository,
-    segments: impl Iterator<Item = &ListedSegment>,
-) -> Result<u64, RepositoryError> {
-    let mut withheld = 0;
-    for segment in segments {
-        match repository.delete_segment(segment).await {
-            Err(error) if error.store_fault().is_some_and(StoreFault::is_protected) => {
-                withheld += 1;
-            }
-            deleted => drop(deleted?),
-        }
-    }
-    Ok(withheld)
-}
-
-/// Returns the indexes of the short segments that are covered by a merged segment other than the
-/// newest one. They remain if the merging agent stopped or lacks the delete permission.
-async fn find_merged_segments(
-    repository: &Repository,
-    segments: &[ListedSegment],
-) -> Result<BTreeSet<usize>, RepositoryError> {
-    let mut merged = BTreeSet::new();
-    let is_pack = |index: &usize| {
-        segments.get(*index).is_some_and(|segment| segment.kind == SegmentKind::Pack)
-    };
-    let packs: Vec<usize> = (0..segments.len()).filter(is_pack).collect();
-
-    for (from, to) in packs.iter().zip(packs.iter().skip(1)) {
-        let Some(pack) = segments.get(*from).filter(|_| to - from > 1) else { continue };
-        let last = match repository.segment_head(pack).await {
-            Err(error) if is_corruption(&error) => continue,
-            head => head?.last,
-        };
-
-        // A segment ends no later than the start of the next one.
-        let is_covered =
-            |index: &usize| segments.get(index + 1).is_some_and(|next| next.first.0 - 1 <= last.0);
-        merged.extend((from + 1..*to).filter(is_covered));
-    }
-    Ok(merged)
-}
-
 /// Returns the last revision of the segment at `index`, precisely enough to compare it with
 /// `cutoff`.
 ///
@@ -288,6 +292,12 @@ async fn segment_last_revision(
     }
     match repository.segment_head(segment).await {
         Err(error) if is_corruption(&error) => Ok(segment.first),
+        // The segment was deleted since the listing, or cannot be read. It is left alone.
+        Err(error)
+            if is_unavailable(&error) || error.store_fault() == Some(StoreFault::Missing) =>
+        {
+            Ok(Revision(i64::MAX))
+        }
         head => Ok(head?.last),
     }
 }

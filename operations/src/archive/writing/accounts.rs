@@ -13,7 +13,7 @@ use etcdr_restore_engine::{Error as EngineError, buckets};
 use etcdr_schemas::stream::AccountsState;
 use tokio::time::{Instant, sleep};
 
-use super::archiver::{Archiver, SeenAccounts, newest_timeline};
+use super::archiver::{Archiver, SeenAccounts, list_last_segments, newest_timeline};
 use crate::Error;
 use crate::archive::reading::builder::WrittenMoment;
 use crate::archive::reading::finder::FoundMoment;
@@ -93,7 +93,7 @@ impl Accounts {
             let histories = repository.histories(cluster).await?;
             let newest_segment =
                 match newest_timeline(&repository, cluster, histories, status.cluster_id).await? {
-                    Some(history) => repository.segments(cluster, history).await?.pop(),
+                    Some(history) => list_last_segments(&repository, cluster, history).await?.pop(),
                     None => None,
                 };
             let recorded = match newest_segment {

@@ -6,12 +6,13 @@ use std::time::Duration;
 use etcdr_node::Client;
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::{MemberId, Revision};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::archiver::{ArchiveSession, Archiver, ResumePosition};
 use super::backlog::Backlog;
 use super::changes::{ChangeBatchStatus, WatchReader};
+use super::housekeeping::{Merge, merge_queue};
 use super::offline_start::StorageOutageReader;
 use super::segment_writer::ArchiveWriter;
 use super::spool::{SegmentSpool, is_storage_outage};
@@ -306,8 +307,9 @@ impl<'a> Archiver<'a> {
         stop: &mut StopSignal,
     ) -> Result<(), Error> {
         let ActiveTimeline { position, mut reader } = timeline;
-        let (mut writer, witness_queue) =
-            reader.read_during_deferring_error(self.open_writer(session, position, stop)).await?;
+        let (merge_sender, merges) = merge_queue();
+        let open = self.open_writer(session, position, merge_sender, stop);
+        let (mut writer, witness_queue) = reader.read_during_deferring_error(open).await?;
 
         let has_witness = self.settings.config.stream.witness;
         let result = tokio::select! {
@@ -318,6 +320,7 @@ impl<'a> Archiver<'a> {
             never = self.cross_check_segments(session, witness_queue), if has_witness => {
                 match never {}
             }
+            never = Box::pin(self.clean_up_after_merges(merges)) => match never {},
         };
 
         // Failures no longer matter: the records that were read are stored either way.
@@ -344,13 +347,15 @@ impl<'a> Archiver<'a> {
         &self,
         session: &ArchiveSession,
         position: ResumePosition,
+        merges: mpsc::Sender<Merge>,
         stop: &mut StopSignal,
     ) -> Result<(ArchiveWriter, CrossCheckQueue), Error> {
         let mut attempts = 0;
         loop {
             let (witness, witness_queue) = SegmentCrossChecker::new();
             attempts += 1;
-            match ArchiveWriter::new(self, session.clone(), position.clone(), witness).await {
+            let queues = (witness, merges.clone());
+            match ArchiveWriter::new(self, session.clone(), position.clone(), queues).await {
                 Err(Error::Repository(error))
                     if is_storage_outage(&error)
                         && attempts < MAX_WRITER_OPEN_ATTEMPTS

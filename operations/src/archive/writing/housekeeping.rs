@@ -1,80 +1,133 @@
 //! Applies the retention policy of the change archive after each merge of segments.
+//!
+//! This runs beside the writer, so that slow or denied deletions never delay archiving.
 
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::future::pending;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, Repository, SnapshotName};
-use etcdr_schemas::Revision;
+use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::stream::{HistoryId, SegmentKind};
+use etcdr_schemas::{ClusterName, Revision};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::archiver::Archiver;
 use crate::archive::reading::timeline_records::is_corrupt_or_unsigned;
 use crate::archive::retention::expiration::ArchiveRetentionWindow;
+use crate::archive::retention::merged::{MergedSegmentCheck, find_merged_segments};
 
 /// The minimum time between two attempts to prune expired changes.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The retention state of the agent that merges segments.
-#[derive(Debug)]
-pub(super) struct ArchiveRetention {
-    /// The revision range of the previous merged segment. Its short segments are deleted after the
-    /// next merge.
-    previous_merged_range: Option<(Revision, Revision)>,
-    /// The time at which a hold was last placed on a base snapshot.
-    base_snapshot_held_at: Option<DateTime<Utc>>,
-    /// The time of the last prune, initially the time of creation. The first prune is delayed
-    /// because the clock of a host that has just started may be wrong.
-    last_prune_at: Instant,
+/// The time for which no short segment is deleted after a denial. The agent's policy may forbid it.
+const DENIAL_BACKOFF: Backoff =
+    Backoff { first: Duration::from_secs(900), most: Duration::from_secs(24 * 3600) };
+
+/// The number of merges that may await their cleanup. `prune` cleans up after any others.
+const MAX_QUEUED_MERGES: usize = 16;
+
+/// A merged segment that the writer has stored.
+pub(super) struct Merge {
+    pub(super) repository: Repository,
+    pub(super) history: HistoryId,
+    pub(super) first: Revision,
+    pub(super) last: Revision,
+    pub(super) is_encrypted: bool,
+    /// The first and last revision of the short segments that the writer wrote or read.
+    pub(super) short_segments: BTreeMap<Revision, Revision>,
 }
 
-impl ArchiveRetention {
-    pub(super) fn new() -> Self {
-        Self {
-            previous_merged_range: None,
-            base_snapshot_held_at: None,
-            last_prune_at: Instant::now(),
+/// Creates the queue from a writer to [`Archiver::clean_up_after_merges`].
+pub(super) fn merge_queue() -> (mpsc::Sender<Merge>, mpsc::Receiver<Merge>) {
+    mpsc::channel(MAX_QUEUED_MERGES)
+}
+
+impl Archiver<'_> {
+    /// Deletes the short segments of each merge once the next merge has been stored. Periodically,
+    /// also places a hold on a snapshot that later changes can be applied to, and prunes expired
+    /// changes. The first prune is delayed, because a host that has just started may have a wrong
+    /// clock.
+    pub(super) async fn clean_up_after_merges(
+        &self,
+        mut merges: mpsc::Receiver<Merge>,
+    ) -> Infallible {
+        let mut previous = None;
+        let mut base_snapshot_held_at = None;
+        let mut pruned_at = Instant::now();
+        let mut denials = 0;
+        let mut delete_after = Instant::now();
+
+        loop {
+            let Some(merge) = merges.recv().await else { return pending().await };
+            match self.hold_snapshot_if_due(&merge, base_snapshot_held_at).await {
+                Ok(held_at) => base_snapshot_held_at = held_at,
+                Err(error) => tracing::debug!(%error, "cannot place a hold on the newest snapshot"),
+            }
+
+            if let Some(merge) = previous.replace(merge).filter(|_| Instant::now() >= delete_after)
+            {
+                match delete_short_segments(&self.settings.config.cluster, &merge).await {
+                    Ok(0) => denials = 0,
+                    Ok(_) => {
+                        denials += 1;
+                        delete_after = Instant::now() + DENIAL_BACKOFF.pause(denials, u32::MAX);
+                    }
+                    Err(error) => tracing::debug!(%error, "cannot delete old segments"),
+                }
+            }
+
+            if pruned_at.elapsed() >= PRUNE_INTERVAL {
+                (self.prune)().await;
+                pruned_at = Instant::now();
+            }
         }
     }
 
-    /// Deletes the short segments that the previous merge replaced. Periodically, also prunes
-    /// expired changes and places a hold on a snapshot that later changes can be applied to.
-    pub(super) async fn run_after_merge(
-        &mut self,
-        archiver: &Archiver<'_>,
-        repository: &Repository,
-        history: HistoryId,
-        merged_range: (Revision, Revision),
-    ) -> Result<(), RepositoryError> {
-        let config = &archiver.settings.config;
-        let now = (archiver.clock)();
-        let cluster = &config.cluster;
-
+    /// Places a hold on the newest snapshot if one is due, and returns the time of the last hold.
+    async fn hold_snapshot_if_due(
+        &self,
+        Merge { repository, history, .. }: &Merge,
+        held_at: Option<DateTime<Utc>>,
+    ) -> Result<Option<DateTime<Utc>>, RepositoryError> {
+        let config = &self.settings.config;
+        let now = (self.clock)();
         let retention = ArchiveRetentionWindow::new(config.stream.keep, now);
-        if retention.is_hold_due(self.base_snapshot_held_at) {
-            let latest = SnapshotName::latest_of(history.cluster_id);
-            match repository.resolve(cluster, &latest, now).await {
-                Err(error) if is_corrupt_or_unsigned(&error) => {}
-                newest => {
-                    retention.hold_snapshot(repository, cluster, newest?, archiver.agent).await?;
-                }
-            }
-            self.base_snapshot_held_at = Some(now);
+        if !retention.is_hold_due(held_at) {
+            return Ok(held_at);
         }
 
-        if self.last_prune_at.elapsed() >= PRUNE_INTERVAL {
-            self.last_prune_at = Instant::now();
-            (archiver.prune)().await;
-        }
-
-        // Delete last, because these credentials may lack the delete permission.
-        if let Some((from, to)) = self.previous_merged_range.replace(merged_range) {
-            for segment in &repository.segments_of(cluster, history, SegmentKind::Live).await? {
-                if (from..=to).contains(&segment.first) {
-                    repository.delete_segment(segment).await?;
-                }
+        let latest = SnapshotName::latest_of(history.cluster_id);
+        match repository.resolve(&config.cluster, &latest, now).await {
+            Err(error) if is_corrupt_or_unsigned(&error) => {}
+            newest => {
+                retention.hold_snapshot(repository, &config.cluster, newest?, self.agent).await?;
             }
         }
-        Ok(())
+        Ok(Some(now))
     }
+}
+
+/// Deletes the short segments that a merged segment contains, and returns the number of refusals.
+async fn delete_short_segments(
+    cluster: &ClusterName,
+    merge: &Merge,
+) -> Result<u64, RepositoryError> {
+    let Merge { repository, history, first, last, is_encrypted, short_segments } = merge;
+    // Another agent may have stored a shorter merged segment under the same key.
+    let pack = repository.find_segment(cluster, *history, SegmentKind::Pack, *first, *is_encrypted);
+    let pack = pack.await?;
+    let short =
+        repository.list_segments(cluster, *history, SegmentKind::Live, *first..=*last, None);
+    let short = short.await?;
+
+    let mut short: Vec<_> = short.iter().collect();
+    let check = MergedSegmentCheck::Body;
+    let merged =
+        find_merged_segments(repository, pack.as_slice(), &short, short_segments, check).await?;
+    short.retain(|segment| merged.contains(&segment.first));
+    repository.delete_segments(&short).await
 }

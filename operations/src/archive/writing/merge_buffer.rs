@@ -1,5 +1,7 @@
 //! Buffers recently written changes until they are merged into one segment.
 
+use std::collections::BTreeMap;
+
 use etcdr_schemas::Revision;
 use etcdr_schemas::config::StreamConfig;
 use etcdr_schemas::stream::StreamHash;
@@ -13,13 +15,20 @@ pub(super) struct SegmentMergeBuffer {
     records: MvccRecordBuffer,
     /// The most recent HashKV result for a buffered revision. A mismatch takes precedence.
     hash_kv: Option<StreamHash>,
+    /// The first and last revision of the short segments that are known to be stored.
+    short_segments: BTreeMap<Revision, Revision>,
     /// The time at which the buffer was created or last emptied.
     started_at: Instant,
 }
 
 impl Default for SegmentMergeBuffer {
     fn default() -> Self {
-        Self { records: MvccRecordBuffer::default(), hash_kv: None, started_at: Instant::now() }
+        Self {
+            records: MvccRecordBuffer::default(),
+            hash_kv: None,
+            short_segments: BTreeMap::new(),
+            started_at: Instant::now(),
+        }
     }
 }
 
@@ -38,6 +47,13 @@ impl SegmentMergeBuffer {
         };
         if hash.is_some() && has_mismatch(&hash) >= has_mismatch(&self.hash_kv) {
             self.hash_kv = hash;
+        }
+    }
+
+    /// Records where a stored short segment ends, which saves reading its header before deleting it.
+    pub(super) fn record_short_segment(&mut self, first: Revision, last: Revision) {
+        if !self.is_empty() {
+            self.short_segments.insert(first, last);
         }
     }
 
@@ -62,8 +78,14 @@ impl SegmentMergeBuffer {
     pub(super) fn take(&mut self) -> Option<MergedSegmentContents> {
         let first_revision = self.records.first_revision()?;
         let last_revision = self.records.last_revision()?;
-        let Self { records, hash_kv, .. } = std::mem::take(self);
-        Some(MergedSegmentContents { first_revision, last_revision, records, hash_kv })
+        let Self { records, hash_kv, short_segments, .. } = std::mem::take(self);
+        Some(MergedSegmentContents {
+            first_revision,
+            last_revision,
+            records,
+            hash_kv,
+            short_segments,
+        })
     }
 }
 
@@ -74,4 +96,5 @@ pub(super) struct MergedSegmentContents {
     pub last_revision: Revision,
     pub records: MvccRecordBuffer,
     pub hash_kv: Option<StreamHash>,
+    pub short_segments: BTreeMap<Revision, Revision>,
 }

@@ -89,7 +89,13 @@ impl ArchivePresenceCheck {
         }
     }
 
-    /// Checks the archive, usually with one request. `durable` is the last stored revision.
+    /// Returns `true` if the repository, the timeline record and the base snapshot must be checked.
+    pub(super) fn is_base_due(&self) -> bool {
+        !self.has_repository() || self.base_checked_at.elapsed() >= BASE_SNAPSHOT_CHECK_INTERVAL
+    }
+
+    /// Checks the archive, usually with one request. `durable` is the last stored revision. Only the
+    /// writing agent checks every segment periodically.
     ///
     /// # Errors
     /// Returns [`Error::NoBase`] if stored changes are lost. A missing repository is not an error:
@@ -99,9 +105,9 @@ impl ArchivePresenceCheck {
         archiver: &Archiver<'_>,
         repository: &Repository,
         durable: Revision,
+        is_writer: bool,
     ) -> Result<(), Error> {
-        let checks_base = !self.has_repository()
-            || self.base_checked_at.elapsed() >= BASE_SNAPSHOT_CHECK_INTERVAL;
+        let checks_base = self.is_base_due();
         let Ok(probe_result) =
             timeout(OBJECT_LOOKUP_TIMEOUT, self.required_objects_exist(repository, checks_base))
                 .await
@@ -118,7 +124,8 @@ impl ArchivePresenceCheck {
         }
         let (Ok(is_present), true) = (probe_result, is_open) else { return Ok(()) };
         self.base_checked_at = Instant::now();
-        if is_present && self.all_segments_checked_at.elapsed() < ALL_SEGMENTS_CHECK_INTERVAL {
+        let is_due = self.all_segments_checked_at.elapsed() >= ALL_SEGMENTS_CHECK_INTERVAL;
+        if is_present && !(is_writer && is_due) {
             return Ok(());
         }
 

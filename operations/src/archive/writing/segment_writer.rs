@@ -16,16 +16,18 @@ use etcdr_schemas::stream::{
 };
 use etcdr_schemas::{ClusterName, Revision, Sha256Digest};
 use serde_json::Map;
+use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use super::archiver::{ArchiveProgress, ArchiveSession, Archiver, ResumePosition, newest_timeline};
 use super::changes::MvccRecordBuffer;
-use super::housekeeping::ArchiveRetention;
+use super::housekeeping::Merge;
 use super::leases::LeaseTracker;
 use super::member_hashes::MemberHashChecker;
 use super::merge_buffer::SegmentMergeBuffer;
 use super::presence_check::{ArchivePresenceCheck, is_same_repository};
 use super::spool::{SegmentSpool, try_storage_request};
+use super::standby::{PeerSegmentStatus, SegmentWriteSchedule, StandbyState};
 use super::witness::SegmentCrossChecker;
 use crate::Error;
 use crate::archive::reading::metadata::CompactionLog;
@@ -68,7 +70,9 @@ pub(super) struct ArchiveWriter {
     spool: SegmentSpool,
     /// The records that have been written and await the next merge.
     merge_buffer: SegmentMergeBuffer,
-    retention: ArchiveRetention,
+    /// The queue of the task that cleans up after each merge.
+    merges: mpsc::Sender<Merge>,
+    standby: StandbyState,
     /// The header of a stored segment that is compared once all of its records have been received.
     header_to_compare: Option<SegmentHead>,
     /// Whether this agent wrote the last segment. If not, other agents may have written more
@@ -97,50 +101,12 @@ pub(super) struct ArchiveWriter {
     peer_matched_until: Option<Revision>,
 }
 
-/// The extent to which other agents have already stored this writer's pending records.
-#[derive(Debug, Clone, Copy)]
-enum PeerSegmentStatus {
-    /// No other agent has stored the pending records.
-    Absent,
-    /// Another agent's segment extends beyond the records that this agent has received.
-    Ahead,
-    /// The storage backend did not respond.
-    Unknown,
-}
-
-/// The inputs for deciding whether this agent writes its pending records now.
-#[derive(Debug, Clone, Copy)]
-struct SegmentWriteSchedule {
-    /// The number of agents that take precedence over this one.
-    agents_ahead: usize,
-    /// The time for which no agent has written any of the records.
-    unwritten_for: Duration,
-    /// Whether waiting could lose the records, because the watch has ended or memory is running
-    /// out.
-    is_urgent: bool,
-}
-
-impl SegmentWriteSchedule {
-    /// Returns `true` if this agent must write the records now. Each agent that takes precedence
-    /// gets two intervals to write them first.
-    fn is_due(self, peer_segments: PeerSegmentStatus, interval: Duration) -> bool {
-        let intervals = u32::try_from(self.agents_ahead).unwrap_or(u32::MAX).saturating_mul(2);
-        match peer_segments {
-            PeerSegmentStatus::Ahead => false,
-            _ if self.is_urgent => true,
-            PeerSegmentStatus::Absent => self.unwritten_for >= interval.saturating_mul(intervals),
-            // Duplicates from another agent are detected once the storage backend responds.
-            PeerSegmentStatus::Unknown => self.agents_ahead == 0,
-        }
-    }
-}
-
 impl ArchiveWriter {
     pub(super) async fn new(
         archiver: &Archiver<'_>,
         session: ArchiveSession,
         position: ResumePosition,
-        witness: SegmentCrossChecker,
+        (witness, merges): (SegmentCrossChecker, mpsc::Sender<Merge>),
     ) -> Result<Self, Error> {
         let ArchiveSession { repository, client, member_status: status } = session;
         let ResumePosition {
@@ -181,7 +147,8 @@ impl ArchiveWriter {
             pending_since: None,
             spool: SegmentSpool::open(archiver.settings)?,
             merge_buffer: SegmentMergeBuffer::default(),
-            retention: ArchiveRetention::new(),
+            merges,
+            standby: StandbyState::new(start_after),
             header_to_compare: newest_head,
             wrote_last_segment: false,
             is_draining: false,
@@ -227,10 +194,15 @@ impl ArchiveWriter {
         self.refresh_compact_revision().await?;
         self.keys.reload_if_due(archiver).await?;
 
-        if !self.spool.is_upload_paused() {
-            let checked =
-                self.presence_check.check(archiver, &self.repository, self.durable_revision).await;
-            checked.inspect_err(|_| self.save_durable_revision(archiver))?;
+        let is_following = std::mem::take(&mut self.standby.is_following);
+        if !self.spool.is_upload_paused() && (!is_following || self.presence_check.is_base_due()) {
+            let is_writer = self.agents_ahead(archiver) == 0;
+            let durable = self.durable_revision;
+            let checked = self.presence_check.check(archiver, &self.repository, durable, is_writer);
+            checked.await.inspect_err(|_| self.save_durable_revision(archiver))?;
+            if !self.wrote_last_segment && self.standby.take_due_timeline_check() {
+                self.look_for_next_timeline().await?;
+            }
         }
 
         // The agent that this one took over from may have restarted and started a new timeline.
@@ -241,6 +213,8 @@ impl ArchiveWriter {
         self.leases.fetch_ttls(&self.client).await;
 
         self.write_pending(archiver).await?;
+        self.standby.received_by_last_flush =
+            self.pending_records.last_revision().unwrap_or(self.written_revision);
         if let Some((current, requested_at)) = self.last_cluster_revision
             && current <= self.durable_revision
             && self.presence_check.has_repository()
@@ -389,21 +363,34 @@ impl ArchiveWriter {
                 break;
             }
 
-            let config = &archiver.settings.config.stream;
+            let interval = archiver.settings.config.stream.interval.0;
             let schedule = SegmentWriteSchedule {
                 agents_ahead: self.agents_ahead(archiver),
                 unwritten_for: self.pending_since.get_or_insert_with(Instant::now).elapsed(),
-                is_urgent: self.is_draining
-                    || self.pending_records.memory_bytes() as u64
-                        > config.memory.0 / STANDBY_FLUSH_MEMORY_DIVISOR,
+                is_urgent: self.is_urgent(archiver),
             };
-            if !(schedule.is_due(peer_segments, config.interval.0)
-                && self.write_live_segment(archiver).await?)
+            let mut is_due = schedule.is_due(peer_segments, interval);
+
+            // A newer timeline may start after the records of an ended watch, so those still belong
+            // to this one.
+            let takes_over = is_due && !self.wrote_last_segment && !self.is_draining;
+            if takes_over
+                && matches!(peer_segments, PeerSegmentStatus::Absent)
+                && !self.confirm_timeline_is_newest().await?
             {
+                is_due = schedule.is_due(PeerSegmentStatus::Unknown, interval);
+            }
+            if !(is_due && self.write_live_segment(archiver).await?) {
                 break;
             }
         }
         Ok(())
+    }
+
+    /// Returns `true` if waiting for another agent could lose the pending records.
+    fn is_urgent(&self, archiver: &Archiver<'_>) -> bool {
+        let limit = archiver.settings.config.stream.memory.0 / STANDBY_FLUSH_MEMORY_DIVISOR;
+        self.is_draining || self.pending_records.memory_bytes() as u64 > limit
     }
 
     /// Writes one live segment. Returns `false` if neither the repository nor the spool accepts it.
@@ -430,10 +417,8 @@ impl ArchiveWriter {
         let mut stored = None;
         if !self.spool.should_bypass_store() && self.presence_check.has_repository() {
             stored = self.upload_segment(&segment).await?;
-            match stored {
-                Some(true) => self.record_stored_segment(segment.head()),
-                Some(false) => {}
-                None => self.spool.pause_uploads(),
+            if stored.is_none() {
+                self.spool.pause_uploads();
             }
         }
         if stored.is_none() && !self.spool.push(&segment) {
@@ -446,6 +431,9 @@ impl ArchiveWriter {
         if self.wrote_last_segment {
             self.cross_checker.queue_segment(segment.head());
             self.mark_written(archiver, last, hash);
+        }
+        if stored == Some(true) {
+            self.record_stored_segment(segment.head());
         }
         Ok(true)
     }
@@ -472,6 +460,7 @@ impl ArchiveWriter {
     fn record_stored_segment(&mut self, head: &SegmentHead) {
         if head.kind == SegmentKind::Live {
             self.presence_check.record_newest_segment(head.first, self.keys.recipients.is_some());
+            self.merge_buffer.record_short_segment(head.first, head.last);
         }
     }
 
@@ -502,8 +491,7 @@ impl ArchiveWriter {
     /// matching records as written.
     ///
     /// # Errors
-    /// Returns [`Error::Parted`] if the records differ, and [`Error::Replaced`] if other agents
-    /// have started a newer timeline.
+    /// Returns [`Error::Parted`] if the records differ.
     async fn adopt_peer_segments(
         &mut self,
         archiver: &Archiver<'_>,
@@ -512,19 +500,24 @@ impl ArchiveWriter {
             let head = match self.header_to_compare.clone().filter(|head| head.first == first) {
                 Some(head) => head,
                 None if self.spool.is_upload_paused() => return Ok(PeerSegmentStatus::Unknown),
+                None if self.standby.has_caught_up(first)
+                    && self.agents_ahead(archiver) > 0
+                    && !self.is_urgent(archiver) =>
+                {
+                    break;
+                }
                 None => match try_storage_request(0, self.read_segment_header(first)).await? {
                     Some(Some(head)) => {
                         if head.writer.instance != archiver.instance {
                             (archiver.heard_other)();
                         }
+                        self.standby.is_following = true;
                         head
                     }
-                    // A newer timeline may start after these records, so they still belong to this
-                    // one.
-                    Some(None) if self.is_draining || self.confirm_timeline_is_newest().await? => {
+                    Some(None) => {
+                        self.standby.is_following = false;
                         break;
                     }
-                    Some(None) => return Ok(PeerSegmentStatus::Unknown),
                     None => {
                         self.spool.pause_uploads();
                         return Ok(PeerSegmentStatus::Unknown);
@@ -556,8 +549,8 @@ impl ArchiveWriter {
             // A standby always has newer records pending, so the other agent's header determines
             // the time up to which the archive is complete.
             self.complete_until = self.complete_until.max(head.until.or(Some(head.to)));
+            self.mark_written(archiver, head.last, head.hash_kv.clone());
             self.record_stored_segment(&head);
-            self.mark_written(archiver, head.last, head.hash_kv);
         }
         Ok(PeerSegmentStatus::Absent)
     }
@@ -568,14 +561,18 @@ impl ArchiveWriter {
         first: Revision,
     ) -> Result<Option<SegmentHead>, RepositoryError> {
         let is_encrypted = self.keys.recipients.is_some();
-        match self
-            .repository
-            .live_segment(&self.cluster, self.timeline, first, is_encrypted)
-            .await?
-        {
-            Some(segment) => self.repository.segment_head(&segment).await.map(Some),
-            None => Ok(None),
+        self.repository.live_segment_head(&self.cluster, self.timeline, first, is_encrypted).await
+    }
+
+    /// Like [`Self::confirm_timeline_is_newest`], but lists the timelines only if the one with the
+    /// next number exists.
+    async fn look_for_next_timeline(&self) -> Result<(), Error> {
+        let next = HistoryId { number: self.timeline.number.saturating_add(1), ..self.timeline };
+        let lookup = self.repository.has_history(&self.cluster, next);
+        if try_storage_request(0, lookup).await? == Some(true) {
+            self.confirm_timeline_is_newest().await?;
         }
+        Ok(())
     }
 
     /// Returns `true` if this timeline is still the newest, and `false` if the storage backend is
@@ -596,8 +593,7 @@ impl ArchiveWriter {
         }
     }
 
-    /// Merges the records written since the last merge into one segment if a merge is due, and then
-    /// deletes obsolete segments.
+    /// Merges the records written since the last merge into one segment if a merge is due.
     async fn merge_if_due(&mut self, archiver: &Archiver<'_>) -> Result<(), Error> {
         let config = &archiver.settings.config.stream;
         let is_due = self.merge_buffer.is_merge_due(config)
@@ -628,17 +624,14 @@ impl ArchiveWriter {
         }
 
         if self.agents_ahead(archiver) == 0 {
-            let repository = &self.repository;
-            let housekeeper = &mut self.retention;
-            let cleanup = async {
-                // Another agent may have stored a shorter merged segment under the same key.
-                let stored = repository.stored_segment_head(&segment).await?;
-                let merged_range = (batch.first_revision, stored.last.min(batch.last_revision));
-                housekeeper.run_after_merge(archiver, repository, self.timeline, merged_range).await
-            };
-            if let Err(error) = cleanup.await {
-                tracing::debug!(%error, "cannot delete old segments");
-            }
+            let _ = self.merges.try_send(Merge {
+                repository: self.repository.clone(),
+                history: self.timeline,
+                first: batch.first_revision,
+                last: batch.last_revision,
+                is_encrypted: self.keys.recipients.is_some(),
+                short_segments: batch.short_segments,
+            });
         }
         Ok(())
     }
@@ -728,40 +721,5 @@ impl ArchiveWriter {
         };
         let recipients = self.keys.recipients.clone();
         rows.into_segment(head, metadata, recipients, self.keys.signing_key.as_ref()).await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::PeerSegmentStatus::{Absent, Ahead, Unknown};
-    use super::*;
-
-    #[test]
-    fn standby_waits_for_its_turn_unless_records_could_be_lost() {
-        // The rank, age in seconds, urgency and state of other agents' segments, and whether the
-        // records are due.
-        let cases = [
-            (0, 0, false, Absent, true),
-            (0, 0, false, Unknown, true),
-            (0, 99, false, Ahead, false),
-            (1, 9, false, Absent, false),
-            (1, 10, false, Absent, true),
-            (2, 19, false, Absent, false),
-            (2, 20, false, Absent, true),
-            (2, 99, false, Unknown, false),
-            (2, 0, true, Absent, true),
-            (2, 0, true, Unknown, true),
-            (2, 0, true, Ahead, false),
-            (usize::MAX, 0, true, Absent, true),
-        ];
-        for (agents_ahead, age, is_urgent, peer_segments, is_due) in cases {
-            let schedule = SegmentWriteSchedule {
-                agents_ahead,
-                unwritten_for: Duration::from_secs(age),
-                is_urgent,
-            };
-            let actual = schedule.is_due(peer_segments, Duration::from_secs(5));
-            assert_eq!(actual, is_due, "{schedule:?} {peer_segments:?}");
-        }
     }
 }

@@ -16,9 +16,9 @@ use tokio::time::{Instant, timeout};
 
 use crate::Error;
 use crate::archive::reading::coverage;
-use crate::archive::reading::survey::read_segment_headers;
 use crate::setup::settings::Settings;
 use crate::setup::state;
+use crate::setup::trust::known::{BackupCacheLoader, UncachedObjects};
 
 /// The base timeout of a storage request, after which its segment is spooled instead.
 const STORAGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
@@ -332,13 +332,14 @@ async fn is_segment_fully_stored(
     head: &SegmentHead,
 ) -> Result<bool, Error> {
     let before = Revision(head.first.0 - 1);
-    let listed = repository.segments(&head.cluster, head.history).await?;
-    let candidates =
-        listed.get(coverage::candidate_segments(&listed, before, head.last)).unwrap_or_default();
-
-    let stored = read_segment_headers(repository, candidates.to_vec()).await?;
-    let heads = stored.iter().filter_map(|segment| segment.head.as_ref().ok());
-    let ranges: Vec<_> = heads.map(|head| (head.first, head.last)).collect();
+    let stored = BackupCacheLoader::decide(repository, &head.cluster, |cache| {
+        let listed = cache.segments_around(head.history, before..=head.last)?;
+        let candidates = listed.get(coverage::candidate_segments(&listed, before, head.last));
+        UncachedObjects::collect_all(candidates.unwrap_or_default().iter().map(|segment| {
+            Ok(cache.segment_header(segment)?.as_ref().ok().map(|head| (head.first, head.last)))
+        }))
+    });
+    let ranges: Vec<_> = stored.await?.into_iter().flatten().collect();
     Ok(coverage::find_path(&ranges, before, head.last).is_ok())
 }
 

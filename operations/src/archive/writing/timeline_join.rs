@@ -5,7 +5,7 @@ use etcdr_schemas::lineage::State;
 use etcdr_schemas::stream::{HistoryId, SegmentHead};
 use etcdr_schemas::{Revision, SnapshotId};
 
-use super::archiver::{ArchiveSession, Archiver, ResumePosition};
+use super::archiver::{ArchiveSession, Archiver, ResumePosition, list_last_segments};
 use super::changes::MAX_CATCH_UP_REVISIONS;
 use super::offline_start::StorageOutageReader;
 use super::timeline_start::ActiveTimeline;
@@ -49,7 +49,7 @@ impl<'a> Archiver<'a> {
             return no_base("another etcd cluster was archived in the meantime".to_owned());
         }
 
-        let segments = repository.segments(cluster, history).await?;
+        let segments = list_last_segments(repository, cluster, history).await?;
         let newest_head = match segments.last() {
             Some(segment) => Some(repository.segment_head(segment).await?),
             None => None,

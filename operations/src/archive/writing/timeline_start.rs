@@ -3,11 +3,15 @@
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Identities, Repository};
 use etcdr_schemas::lineage::{State, relate};
-use etcdr_schemas::stream::{HistoryAfter, HistoryId, HistoryRecord, STREAM_FORMAT, StreamHash};
+use etcdr_schemas::stream::{
+    HistoryAfter, HistoryId, HistoryRecord, STREAM_FORMAT, SegmentKind, StreamHash,
+};
 use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
 use futures_util::future::join;
 
-use super::archiver::{ArchiveSession, Archiver, ResumePosition, newest_timeline};
+use super::archiver::{
+    ArchiveSession, Archiver, ResumePosition, list_last_segments, newest_timeline,
+};
 use super::changes::WatchReader;
 use crate::Error;
 use crate::archive::reading::breaks::break_since;
@@ -15,6 +19,7 @@ use crate::archive::reading::finder::Finder;
 use crate::archive::reading::timeline_records::{is_corruption, read_timeline_record};
 use crate::archive::retention::expiration::ArchiveRetentionWindow;
 use crate::setup::settings::{Settings, query_secondaries_in_background};
+use crate::setup::trust::known::{is_unavailable, merge_listings};
 
 /// The maximum number of segment headers searched for the last hash that the members agreed on.
 /// This covers more than a day of merged segments.
@@ -58,11 +63,11 @@ impl<'a> Archiver<'a> {
         history: HistoryId,
     ) -> Result<Revision, Error> {
         let cluster = &self.settings.config.cluster;
-        for segment in
-            repository.segments(cluster, history).await?.iter().rev().take(MAX_SEARCHED_HEADERS)
-        {
+        let packs = repository.segments_of(cluster, history, SegmentKind::Pack).await?;
+        let last = list_last_segments(repository, cluster, history).await?;
+        for segment in merge_listings([&packs[..], &last]).iter().rev().take(MAX_SEARCHED_HEADERS) {
             let head = match repository.segment_head(segment).await {
-                Err(error) if is_corruption(&error) => continue,
+                Err(error) if is_corruption(&error) || is_unavailable(&error) => continue,
                 head => head?,
             };
             let is_unanimous =

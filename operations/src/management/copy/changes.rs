@@ -1,6 +1,7 @@
 //! Copies the change archive to another repository byte for byte.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use etcdr_repository::{
     Error as RepositoryError, Ledger, ListedSegment, Repository, StoreFault, TransferError,
@@ -14,6 +15,8 @@ use super::Error;
 use crate::archive::timeline_records::{
     ResolvedTimelineRecord, is_corruption, read_timeline_record,
 };
+use crate::archive::{MergedSegmentCheck, ShortSegmentPasses, find_merged_segments};
+use crate::setup::trust::known::{BackupCacheLoader, merge_listings};
 
 /// The parameters of a copy of a cluster's change archive.
 pub struct CopyChanges<'a> {
@@ -127,36 +130,87 @@ impl CopyChanges<'_> {
                 self.log_expired_changes(history, &source_log, &target_log).await?;
             }
 
-            let listed = from.segments(cluster, history).await.map_err(TransferError::Source)?;
-            let newest = NewestSegmentHeaders::read(from, &listed).await?;
-            for segment in self.segments_to_copy(history, &listed, &newest).await? {
-                if !should_continue() {
-                    return Ok((copied, None));
-                }
-                if dry_run {
-                    add_to_totals(&mut copied, segment);
-                    continue;
-                }
-                match self.copy_segment(segment, &mut copied).await {
-                    Err(TransferError::Source(error)) if is_corruption(&error) => {
-                        copied.damaged.push(segment.key().to_owned());
-                    }
-                    // The segment was merged or has expired since the listing. The next run copies
-                    // the merged segment.
-                    Err(TransferError::Source(error))
-                        if error.store_fault() == Some(StoreFault::Missing) => {}
-                    Ok(head) if head.kind == SegmentKind::Pack => {
-                        self.delete_merged_segments(&head).await?;
-                    }
-                    result => drop(result?),
-                }
-            }
-
-            let last = newest.last_revision().unwrap_or(record.base.revision());
-            let encrypted = listed.last().is_some_and(ListedSegment::is_encrypted);
-            until = Some(CopiedUntil { history, last, is_newest_segment_encrypted: encrypted });
+            let last = self.copy_timeline(history, should_continue, dry_run, &mut copied).await?;
+            let Some(last) = last else { return Ok((copied, None)) };
+            until = Some(CopiedUntil { last: last.last.max(record.base.revision()), ..last });
         }
         Ok((copied, until))
+    }
+
+    /// Copies the segments of one timeline, and returns its end. Returns `None` if `should_continue`
+    /// stopped the copy.
+    async fn copy_timeline(
+        &self,
+        history: HistoryId,
+        should_continue: &(dyn Fn() -> bool + Send + Sync),
+        dry_run: bool,
+        copied: &mut CopiedChanges,
+    ) -> Result<Option<CopiedUntil>, TransferError> {
+        let Self { from, cluster, .. } = *self;
+        let packs = from.segments_of(cluster, history, SegmentKind::Pack).await;
+        let packs = packs.map_err(TransferError::Source)?;
+        let mut last_short = None;
+
+        let mut passes = ShortSegmentPasses::new(from, cluster, history);
+        while let Some(pass) = passes.next().await.map_err(TransferError::Source)? {
+            let listed = merge_listings([pass.own_packs(&packs), &pass.short]);
+            let missing = self.segments_to_copy(history, &listed, &pass.starts).await?;
+            let short: Vec<_> =
+                missing.iter().copied().filter(|it| it.kind == SegmentKind::Live).collect();
+            let (known_ends, check) = (BTreeMap::new(), MergedSegmentCheck::Header);
+            let merged = find_merged_segments(from, &packs, &short, &known_ends, check).await;
+            let merged = merged.map_err(TransferError::Source)?;
+
+            // The short segments of a merged segment that cannot be copied replace it.
+            let mut is_pack_damaged = false;
+            for segment in missing {
+                let is_short = segment.kind == SegmentKind::Live;
+                is_pack_damaged &= is_short;
+                if is_short && !is_pack_damaged && merged.contains(&segment.first) {
+                    continue;
+                }
+                if !should_continue() {
+                    return Ok(None);
+                }
+                if dry_run {
+                    add_to_totals(copied, segment);
+                } else if !self.copy_if_intact(segment, copied).await? {
+                    is_pack_damaged |= !is_short;
+                }
+            }
+            last_short = pass.short.last().cloned().or(last_short);
+        }
+
+        let last = merge_listings([last_short.as_slice(), packs.last().cloned().as_slice()]);
+        Ok(Some(CopiedUntil {
+            history,
+            last: last_revision(from, &last).await?,
+            is_newest_segment_encrypted: last.last().is_some_and(ListedSegment::is_encrypted),
+        }))
+    }
+
+    /// Copies a listed segment. Returns `false` if it is corrupt in the source.
+    async fn copy_if_intact(
+        &self,
+        segment: &ListedSegment,
+        copied: &mut CopiedChanges,
+    ) -> Result<bool, TransferError> {
+        match self.copy_segment(segment, copied).await {
+            Err(TransferError::Source(error)) if is_corruption(&error) => {
+                copied.damaged.push(segment.key().to_owned());
+                return Ok(false);
+            }
+            // The segment was merged or has expired since the listing. The next run copies the
+            // merged segment.
+            Err(TransferError::Source(error))
+                if error.store_fault() == Some(StoreFault::Missing) => {}
+            Ok(head) if head.kind == SegmentKind::Pack => {
+                let deleted = self.delete_merged_segments(segment, &head).await;
+                deleted.map_err(TransferError::Target)?;
+            }
+            result => drop(result?),
+        }
+        Ok(true)
     }
 
     /// Copies one segment and returns its header. The segment is added to `copied` if it was
@@ -203,7 +257,10 @@ impl CopyChanges<'_> {
         let Self { to, cluster, .. } = *self;
         let Some(mut changes) = source_log.changes_of(history).cloned() else { return Ok(()) };
         // Do not log changes as expired if the destination still has them.
-        let in_target = to.segments(cluster, history).await.map_err(TransferError::Target)?;
+        let in_target = BackupCacheLoader::decide(to, cluster, |cache| {
+            cache.next_segments(history, Revision(0))
+        });
+        let in_target = in_target.await.map_err(TransferError::Target)?;
         let first = in_target.first().map_or(Revision(i64::MAX), |first| first.first);
         changes.until = changes.until.min(Revision(first.0 - 1));
         if changes.until > target_log.changes_until(history).unwrap_or_default() {
@@ -212,25 +269,22 @@ impl CopyChanges<'_> {
         Ok(())
     }
 
-    /// Returns the segments that the destination lacks, or has with outdated recipients.
+    /// Returns those of the segments that start within `starts` that the destination lacks, or has with outdated recipients.
     async fn segments_to_copy<'s>(
         &self,
         history: HistoryId,
         listed: &'s [ListedSegment],
-        newest: &NewestSegmentHeaders,
+        starts: &RangeInclusive<Revision>,
     ) -> Result<Vec<&'s ListedSegment>, TransferError> {
-        let in_target =
-            self.to.segments(self.cluster, history).await.map_err(TransferError::Target)?;
-        let in_target: BTreeSet<_> =
-            in_target.iter().map(|segment| (segment.kind, segment.first)).collect();
-
-        // Skip the short segments that the newest merged segment contains. Those of older merged
-        // segments have already been deleted.
-        let is_merged = |segment: &ListedSegment| {
-            let pack = newest.merged.as_ref();
-            segment.kind == SegmentKind::Live
-                && pack.is_some_and(|pack| merged_segment_contains(pack, segment))
-        };
+        // The destination may keep changes for longer than the source.
+        let Some(first) = listed.first() else { return Ok(Vec::new()) };
+        let mut in_target = BTreeSet::new();
+        for kind in [SegmentKind::Pack, SegmentKind::Live] {
+            let starts = first.first..=*starts.end();
+            let stored = self.to.list_segments(self.cluster, history, kind, starts, None).await;
+            in_target
+                .extend(stored.map_err(TransferError::Target)?.iter().map(|it| (kind, it.first)));
+        }
 
         let is_in_target =
             |segment: &&ListedSegment| in_target.contains(&(segment.kind, segment.first));
@@ -243,10 +297,7 @@ impl CopyChanges<'_> {
             was_rotated |= self.has_outdated_recipients(segment).await?;
         }
 
-        let needs_copy = |segment: &&ListedSegment| {
-            (was_rotated || !is_in_target(segment)) && !is_merged(segment)
-        };
-        Ok(listed.iter().filter(needs_copy).collect())
+        Ok(listed.iter().filter(|segment| was_rotated || !is_in_target(segment)).collect())
     }
 
     /// Returns `true` if the destination's copy of a segment is still encrypted to the recipients
@@ -264,13 +315,22 @@ impl CopyChanges<'_> {
     }
 
     /// Deletes the destination's short segments that `pack` contains, ignoring failed deletions.
-    async fn delete_merged_segments(&self, pack: &SegmentHead) -> Result<(), TransferError> {
-        let live = self.to.segments_of(self.cluster, pack.history, SegmentKind::Live).await;
-        let live = live.map_err(TransferError::Target)?;
-        for segment in live.iter().filter(|segment| merged_segment_contains(pack, segment)) {
-            // A leftover short segment is harmless.
-            let _ = self.to.delete_segment(segment).await;
-        }
+    async fn delete_merged_segments(
+        &self,
+        pack: &ListedSegment,
+        head: &SegmentHead,
+    ) -> Result<(), RepositoryError> {
+        let Self { to, cluster, .. } = *self;
+        let starts = head.first..=head.last;
+        let short =
+            to.list_segments(cluster, head.history, SegmentKind::Live, starts, None).await?;
+
+        let mut short: Vec<_> = short.iter().collect();
+        let (packs, check) = (std::slice::from_ref(pack), MergedSegmentCheck::Body);
+        let merged = find_merged_segments(to, packs, &short, &BTreeMap::new(), check).await?;
+        short.retain(|segment| merged.contains(&segment.first));
+        // A leftover short segment is harmless.
+        let _ = to.delete_segments(&short).await;
         Ok(())
     }
 
@@ -287,34 +347,17 @@ fn add_to_totals(copied: &mut CopiedChanges, segment: &ListedSegment) {
     copied.bytes = copied.bytes.saturating_add(segment.size);
 }
 
-/// Returns `true` if `segment` starts within the revision range of the merged segment `pack`.
-fn merged_segment_contains(pack: &SegmentHead, segment: &ListedSegment) -> bool {
-    (pack.first..=pack.last).contains(&segment.first)
-}
-
-/// The headers of the newest segments in a listing. A corrupt header is treated as absent.
-struct NewestSegmentHeaders {
-    /// The header of the newest merged segment.
-    merged: Option<SegmentHead>,
-    /// The header of the last listed segment of any kind.
-    last_listed: Option<SegmentHead>,
-}
-
-impl NewestSegmentHeaders {
-    async fn read(from: &Repository, listed: &[ListedSegment]) -> Result<Self, TransferError> {
-        let read_head = async |segment: Option<&ListedSegment>| {
-            let Some(segment) = segment else { return Ok(None) };
-            match from.segment_head(segment).await {
-                Err(error) if is_corruption(&error) => Ok(None),
-                head => head.map(Some).map_err(TransferError::Source),
-            }
-        };
-
-        let pack = listed.iter().rfind(|segment| segment.kind == SegmentKind::Pack);
-        Ok(Self { merged: read_head(pack).await?, last_listed: read_head(listed.last()).await? })
+/// Returns the last revision in these segments, ignoring corrupt ones.
+async fn last_revision(
+    from: &Repository,
+    segments: &[ListedSegment],
+) -> Result<Revision, TransferError> {
+    let mut last = Revision(0);
+    for segment in segments {
+        match from.segment_head(segment).await {
+            Err(error) if is_corruption(&error) => {}
+            head => last = last.max(head.map_err(TransferError::Source)?.last),
+        }
     }
-
-    fn last_revision(&self) -> Option<Revision> {
-        self.merged.iter().chain(&self.last_listed).map(|head| head.last).max()
-    }
+    Ok(last)
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{ClusterObjects, Inventory, Repository};
+use etcdr_repository::{ClusterObjects, Inventory, ListingScope, Repository};
 use etcdr_schemas::report::{CopiedSnapshot, CopyOutcome, Unusable};
 use etcdr_schemas::{ClusterName, SnapshotId};
 
@@ -55,7 +55,10 @@ impl Survey {
 
         let target_error =
             |error| Error::CopyTarget { location: location.clone(), error: Box::new(error) };
-        let target = to.list_objects(cluster).await.map_err(target_error)?;
+        let target = to
+            .list_objects_in(cluster, ListingScope::WithoutArchive)
+            .await
+            .map_err(target_error)?;
         let in_target: BTreeSet<_> = target.ids.iter().collect();
         // The deletion log is only needed if a snapshot is missing from the destination.
         let deleted = if source.entries.keys().all(|id| in_target.contains(id)) {

@@ -2,31 +2,74 @@
 
 use etcdr_repository::{Error, ListedSegment, Recipients, Repository, StoreFault};
 use etcdr_schemas::ClusterName;
+use etcdr_schemas::stream::{HistoryId, SegmentKind};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::survey::recipient_set;
+use crate::archive::ShortSegmentPasses;
+use crate::setup::trust::known::merge_listings;
 
-/// Returns the encrypted segments whose recipients differ from `wanted`. This includes segments
-/// with a corrupt header, and segments from earlier versions that do not record their recipients.
-pub(super) async fn segments_to_rotate(
-    repository: &Repository,
-    cluster: &ClusterName,
-    wanted: &Recipients,
-) -> Result<Vec<ListedSegment>, Error> {
-    let wanted = recipient_set(wanted.texts());
-    let mut due = Vec::new();
-    for history in repository.histories(cluster).await? {
-        for segment in repository.segments(cluster, history).await? {
-            if !segment.is_encrypted() {
-                continue;
+/// The number of segment headers that are read concurrently.
+const HEADER_READ_CONCURRENCY: usize = 16;
+
+/// Finds the encrypted segments whose recipients differ from the wanted ones, a part at a time. This
+/// includes segments with a corrupt header, and segments from earlier versions that do not record
+/// their recipients.
+pub(super) struct SegmentsToRotate<'a> {
+    repository: &'a Repository,
+    cluster: &'a ClusterName,
+    wanted: &'a Recipients,
+    later_timelines: std::vec::IntoIter<HistoryId>,
+    /// The merged segments of the current timeline, and the rest of its short segments.
+    current: Option<(Vec<ListedSegment>, ShortSegmentPasses<'a>)>,
+}
+
+impl<'a> SegmentsToRotate<'a> {
+    pub(super) async fn new(
+        repository: &'a Repository,
+        cluster: &'a ClusterName,
+        wanted: &'a Recipients,
+    ) -> Result<Self, Error> {
+        let later_timelines = repository.histories(cluster).await?.into_iter();
+        Ok(Self { repository, cluster, wanted, later_timelines, current: None })
+    }
+
+    /// Returns the next segments in order, or `None` after the last.
+    pub(super) async fn next(&mut self) -> Result<Option<Vec<ListedSegment>>, Error> {
+        let Self { repository, cluster, .. } = *self;
+        loop {
+            if let Some((packs, passes)) = &mut self.current
+                && let Some(pass) = passes.next().await?
+            {
+                let listed = merge_listings([pass.own_packs(packs), &pass.short]);
+                let reads = stream::iter(listed).map(|segment| self.keep_if_due(segment));
+                let due: Vec<_> = reads.buffered(HEADER_READ_CONCURRENCY).try_collect().await?;
+                return Ok(Some(due.into_iter().flatten().collect()));
             }
-            match repository.segment_head(&segment).await {
-                Ok(head) if recipient_set(&head.body.recipients) == wanted => {}
-                // The segment was merged or has expired since the listing.
-                Err(error) if error.store_fault() == Some(StoreFault::Missing) => {}
-                Err(error) if error.store_fault().is_some() => return Err(error),
-                _ => due.push(segment),
-            }
+
+            let Some(history) = self.later_timelines.next() else { return Ok(None) };
+            let packs = repository.segments_of(cluster, history, SegmentKind::Pack).await?;
+            self.current = Some((packs, ShortSegmentPasses::new(repository, cluster, history)));
         }
     }
-    Ok(due)
+
+    async fn keep_if_due(&self, segment: ListedSegment) -> Result<Option<ListedSegment>, Error> {
+        if !segment.is_encrypted() {
+            return Ok(None);
+        }
+        match self.repository.segment_head(&segment).await {
+            Ok(head)
+                if recipient_set(&head.body.recipients) == recipient_set(self.wanted.texts()) =>
+            {
+                Ok(None)
+            }
+            Err(error) => match error.store_fault() {
+                // The segment was merged or has expired since the listing.
+                Some(StoreFault::Missing) => Ok(None),
+                Some(StoreFault::Archived) | None => Ok(Some(segment)),
+                Some(_) => Err(error),
+            },
+            Ok(_) => Ok(Some(segment)),
+        }
+    }
 }

@@ -80,10 +80,12 @@ impl RotateRequest<'_> {
             let survey = KeyRotationPlan::read(self.repository, cluster, self.recipients).await?;
             add_snapshots_to_report(&mut report, cluster, &survey);
 
-            let segments =
-                changes::segments_to_rotate(self.repository, cluster, self.recipients).await?;
-            report.changes.segments += segments.len() as u64;
-            report.changes.bytes += segments.iter().map(|segment| segment.size).sum::<u64>();
+            let mut due =
+                changes::SegmentsToRotate::new(self.repository, cluster, self.recipients).await?;
+            while let Some(segments) = due.next().await? {
+                report.changes.segments += segments.len() as u64;
+                report.changes.bytes += segments.iter().map(|segment| segment.size).sum::<u64>();
+            }
         }
         Ok(report)
     }
@@ -184,19 +186,22 @@ impl RotateRequest<'_> {
         total: &mut RotatedChanges,
     ) -> Result<(), RepositoryError> {
         let keys = (self.identities, self.recipients);
-        let segments =
-            changes::segments_to_rotate(self.repository, cluster, self.recipients).await?;
-        for segment in segments {
-            let written = self.repository.rewrap_segment(&segment, keys, self.signing_key).await;
-            match written {
-                Ok(true) => {
-                    total.segments += 1;
-                    total.bytes = total.bytes.saturating_add(segment.size);
-                }
-                Ok(false) => {}
-                Err(error) => {
-                    classify_rotation_error(error)?;
-                    total.left += 1;
+        let mut due =
+            changes::SegmentsToRotate::new(self.repository, cluster, self.recipients).await?;
+        while let Some(segments) = due.next().await? {
+            for segment in segments {
+                let written =
+                    self.repository.rewrap_segment(&segment, keys, self.signing_key).await;
+                match written {
+                    Ok(true) => {
+                        total.segments += 1;
+                        total.bytes = total.bytes.saturating_add(segment.size);
+                    }
+                    Ok(false) => {}
+                    Err(error) => {
+                        classify_rotation_error(error)?;
+                        total.left += 1;
+                    }
                 }
             }
         }

@@ -2,6 +2,7 @@
 
 use chrono::{DateTime, Utc};
 use etcdr_schemas::config::Config;
+use etcdr_schemas::stream::SegmentKind;
 
 use crate::archive::{self, KnownSnapshots};
 use crate::management::audit;
@@ -18,6 +19,11 @@ pub async fn delete_expired_changes(settings: &Settings, now: DateTime<Utc>) {
 async fn try_delete_expired_changes(settings: &Settings, now: DateTime<Utc>) -> Result<(), Error> {
     let Config { cluster, stream, .. } = &settings.config;
     let repository = settings.open().await?;
+
+    // An agent's policy often denies deletions, and deciding what to delete takes many requests.
+    if !repository.may_delete_segments(cluster, SegmentKind::Pack).await? {
+        return Ok(());
+    }
 
     let inventory = repository.inventory(cluster).await?;
     let proofs =

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use chrono::{DateTime, Utc};
 use etcdr_repository::{
     Error as RepositoryError, Ledger, ListedSegment, Listing, LoadedManifest, SnapshotName,
+    StoreFault,
 };
 use etcdr_restore_engine::mvcc::RowKey;
 use etcdr_schemas::lineage::RecordRange;
@@ -21,10 +22,12 @@ use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, Revision, SnapshotId};
 
 mod bodies;
 mod reader;
+mod segments;
 
 pub use bodies::NextChange;
 pub(crate) use bodies::{ChangeReceiveTimes, RawMvccRecord, digest_each_revision};
 pub(crate) use reader::BackupCacheLoader;
+pub(crate) use segments::{ALL_REVISIONS, SegmentQuery, merge as merge_listings};
 
 /// The contents of an object, or the error that makes the object unusable.
 pub(crate) type CachedRead<T> = Result<T, Arc<RepositoryError>>;
@@ -40,6 +43,15 @@ pub(crate) fn is_corrupt_or_unsigned(error: &RepositoryError) -> bool {
     is_corruption(error) || error.exit_code() == ExitCode::Key
 }
 
+/// Returns `true` if an object cannot be read at present although the storage backend works, as in
+/// cold storage. Nothing is known about its contents.
+pub(crate) fn is_unavailable(error: &RepositoryError) -> bool {
+    error.store_fault().is_some_and(|fault| {
+        fault.is_denied()
+            || matches!(fault, StoreFault::Archived | StoreFault::Encryption | StoreFault::Disk)
+    })
+}
+
 /// The objects that a decision needs and that are not cached yet. They are read concurrently.
 #[derive(Debug)]
 pub(crate) struct UncachedObjects(Vec<ObjectRequest>);
@@ -53,8 +65,10 @@ pub(crate) enum ObjectRequest {
     TimelineListing,
     /// The deletion log.
     DeletionLog,
-    /// The listing of a timeline's segments.
-    SegmentListing(HistoryId),
+    /// A listing of some of a timeline's segments.
+    SegmentListing(SegmentQuery),
+    /// The merged segment that starts at a revision, which is looked up without a listing.
+    MergedSegment((HistoryId, Revision)),
     /// The record that describes the start of a timeline.
     TimelineRecord(HistoryId),
     /// The manifest of a snapshot.
@@ -76,7 +90,10 @@ pub(crate) enum ObjectContent {
     SnapshotListing(Arc<Listing>),
     TimelineListing(Vec<HistoryId>),
     DeletionLog(Ledger),
-    SegmentListing(HistoryId, Vec<ListedSegment>),
+    SegmentListing(SegmentQuery, Vec<ListedSegment>),
+    MergedSegment((HistoryId, Revision), Option<ListedSegment>),
+    /// A listed merged segment that has expired since.
+    DeletedSegment(ListedSegment),
     TimelineRecord(HistoryId, CachedRead<(HistoryRecord, bool)>),
     Manifest(SnapshotId, Box<CachedRead<LoadedManifest>>),
     SnapshotIdForName(String, CachedRead<SnapshotId>),
@@ -130,7 +147,8 @@ pub(crate) struct ClusterBackupCache {
     snapshots: Option<Arc<Listing>>,
     timeline_ids: Option<Vec<HistoryId>>,
     deletion_log: Option<Ledger>,
-    segments: BTreeMap<HistoryId, Vec<ListedSegment>>,
+    segments: Vec<(SegmentQuery, Vec<ListedSegment>)>,
+    merged_segments: BTreeMap<(HistoryId, Revision), Option<ListedSegment>>,
     timeline_records: BTreeMap<HistoryId, CachedRead<(HistoryRecord, bool)>>,
     manifests: BTreeMap<SnapshotId, CachedRead<LoadedManifest>>,
     snapshot_ids_by_name: BTreeMap<String, CachedRead<SnapshotId>>,
@@ -158,7 +176,8 @@ impl ClusterBackupCache {
             snapshots: None,
             timeline_ids: None,
             deletion_log: None,
-            segments: BTreeMap::new(),
+            segments: Vec::new(),
+            merged_segments: BTreeMap::new(),
             timeline_records: BTreeMap::new(),
             manifests: BTreeMap::new(),
             snapshot_ids_by_name: BTreeMap::new(),
@@ -175,6 +194,7 @@ impl ClusterBackupCache {
         self.timeline_ids = None;
         self.deletion_log = None;
         self.segments.clear();
+        self.merged_segments.clear();
         self.timeline_records.clear();
         self.snapshot_ids_by_name.clear();
     }
@@ -185,7 +205,17 @@ impl ClusterBackupCache {
             ObjectContent::SnapshotListing(listing) => self.snapshots = Some(listing),
             ObjectContent::TimelineListing(ids) => self.timeline_ids = Some(ids),
             ObjectContent::DeletionLog(ledger) => self.deletion_log = Some(ledger),
-            ObjectContent::SegmentListing(id, segments) => drop(self.segments.insert(id, segments)),
+            ObjectContent::SegmentListing(query, segments) => self.segments.push((query, segments)),
+            ObjectContent::MergedSegment(start, segment) => {
+                drop(self.merged_segments.insert(start, segment));
+            }
+            ObjectContent::DeletedSegment(deleted) => {
+                for (_, listed) in &mut self.segments {
+                    listed.retain(|it| it.first != deleted.first || it.key() != deleted.key());
+                }
+                self.merged_segments.clear();
+                self.deletion_log = None;
+            }
             ObjectContent::TimelineRecord(id, record) => {
                 drop(self.timeline_records.insert(id, record));
             }
@@ -224,13 +254,6 @@ impl ClusterBackupCache {
         self.deletion_log.as_ref().ok_or_else(|| UncachedObjects(vec![ObjectRequest::DeletionLog]))
     }
 
-    /// Returns the segments of a timeline, ordered by first revision. Merged segments (packs) come
-    /// first.
-    pub(crate) fn segments(&self, history: HistoryId) -> Result<&[ListedSegment], UncachedObjects> {
-        let cached = self.segments.get(&history).map(Vec::as_slice);
-        cached.ok_or_else(|| UncachedObjects(vec![ObjectRequest::SegmentListing(history)]))
-    }
-
     /// Returns the record of a timeline, and whether the record is trusted on its own. If a public
     /// key is configured, only a signed record is.
     pub(crate) fn timeline_record(
@@ -240,6 +263,15 @@ impl ClusterBackupCache {
         self.timeline_records
             .get(&id)
             .ok_or_else(|| UncachedObjects(vec![ObjectRequest::TimelineRecord(id)]))
+    }
+
+    /// Returns the timelines whose record was requested and is unavailable, with the reasons.
+    pub(crate) fn unavailable_records(
+        &self,
+    ) -> impl Iterator<Item = (HistoryId, &Arc<RepositoryError>)> {
+        let failed =
+            self.timeline_records.iter().filter_map(|(id, it)| Some((*id, it.as_ref().err()?)));
+        failed.filter(|(_, error)| is_unavailable(error))
     }
 
     /// Returns the manifest of a snapshot.

@@ -234,6 +234,23 @@ impl Memory {
         listing: &Listing,
         now: DateTime<Utc>,
     ) -> Result<Vec<Missing>, Error> {
+        let mut missing = self.missing_snapshots(repository, cluster, listing, now).await?;
+        let changes = self.missing_changes_if_readable(repository, cluster, listing, now).await;
+        missing.extend(changes.into_iter().map(Missing::from));
+        Ok(missing)
+    }
+
+    /// Like [`Memory::missing`], but ignores the change archive.
+    ///
+    /// # Errors
+    /// Returns [`Error::Store`] if the storage backend is unreachable.
+    pub async fn missing_snapshots(
+        &self,
+        repository: &Repository,
+        cluster: &ClusterName,
+        listing: &Listing,
+        now: DateTime<Utc>,
+    ) -> Result<Vec<Missing>, Error> {
         let seen = self.read_seen_snapshots();
         let mut missing = Vec::new();
         let mut recent = RecentSnapshots::new(repository, cluster, listing, now);
@@ -248,14 +265,6 @@ impl Memory {
             };
             missing.extend(seen_snapshot_problem(snapshot, state, newest));
         }
-
-        let missing_changes = self.missing_changes(repository, cluster, now).await?;
-        missing.extend(missing_changes.into_iter().map(|changes| Missing {
-            id: changes.base,
-            cluster_id: Some(changes.history.cluster_id),
-            fault: Fault::Changes(changes),
-            now: None,
-        }));
         Ok(missing)
     }
 }

@@ -8,11 +8,13 @@ use etcdr_repository::{
     StoreFault,
 };
 use etcdr_schemas::ClusterName;
+use etcdr_schemas::stream::SegmentKind;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::Mutex;
 
 use super::{
-    CachedRead, ClusterBackupCache, ObjectContent, ObjectRequest, UncachedObjects, bodies,
+    CachedRead, ClusterBackupCache, ObjectContent, ObjectRequest, SegmentQuery, UncachedObjects,
+    bodies, is_unavailable,
 };
 
 /// The maximum number of objects to read concurrently.
@@ -53,6 +55,28 @@ impl<'a> BackupCacheLoader<'a> {
         )
     }
 
+    /// Evaluates a decision that needs neither a decryption key nor the current time.
+    ///
+    /// # Errors
+    /// Returns the errors of [`BackupCacheLoader::load_until_decided`].
+    pub(crate) async fn decide<T>(
+        repository: &Repository,
+        cluster: &ClusterName,
+        decide: impl Fn(&ClusterBackupCache) -> Result<T, UncachedObjects>,
+    ) -> Result<T, RepositoryError> {
+        let no_identities = Identities::none();
+        let reader = BackupCacheLoader::new(repository, cluster, &no_identities);
+        let mut cache = reader.empty_cache(DateTime::<Utc>::MIN_UTC);
+        Box::pin(reader.load_until_decided(&mut cache, decide)).await
+    }
+
+    /// Creates a cache that already has the listing of snapshots.
+    pub(crate) fn cache_with(&self, listing: &Listing, now: DateTime<Utc>) -> ClusterBackupCache {
+        let mut cache = self.empty_cache(now);
+        cache.add(ObjectContent::SnapshotListing(Arc::new(listing.clone())));
+        cache
+    }
+
     /// Calls `decide` repeatedly, reading the objects that it requests, until it returns a result.
     ///
     /// # Errors
@@ -71,10 +95,7 @@ impl<'a> BackupCacheLoader<'a> {
 
             match self.read_into_cache(cache, objects).await {
                 // An agent has merged a listed segment, or a prune has deleted a listed object.
-                Err(error)
-                    if error.store_fault() == Some(StoreFault::Missing)
-                        && refreshes < MAX_LISTING_REFRESHES =>
-                {
+                Err(error) if is_missing(&error) && refreshes < MAX_LISTING_REFRESHES => {
                     refreshes += 1;
                     cache.forget_listings();
                 }
@@ -109,7 +130,6 @@ impl<'a> BackupCacheLoader<'a> {
         now: DateTime<Utc>,
     ) -> Result<ObjectContent, RepositoryError> {
         let Self { repository, cluster, .. } = *self;
-        let is_missing = |error: &RepositoryError| error.store_fault() == Some(StoreFault::Missing);
 
         Ok(match object {
             ObjectRequest::SnapshotListing => {
@@ -121,15 +141,22 @@ impl<'a> BackupCacheLoader<'a> {
             ObjectRequest::DeletionLog => {
                 ObjectContent::DeletionLog(repository.ledger(cluster).await?)
             }
-            ObjectRequest::SegmentListing(id) => {
-                ObjectContent::SegmentListing(id, repository.segments(cluster, id).await?)
+            ObjectRequest::SegmentListing(query) => {
+                let SegmentQuery { history, kind, starts, limit } = query.clone();
+                let listed = repository.list_segments(cluster, history, kind, starts, limit);
+                ObjectContent::SegmentListing(query, listed.await?)
+            }
+            ObjectRequest::MergedSegment(start @ (history, first)) => {
+                let (kind, encrypted) = (SegmentKind::Pack, !repository.info().unencrypted);
+                let found = repository.find_segment(cluster, history, kind, first, encrypted).await;
+                ObjectContent::MergedSegment(start, keep_unavailable(found)?.unwrap_or_default())
             }
             ObjectRequest::TimelineRecord(id) => {
                 let record = match repository.history(cluster, id).await {
                     // A missing record is not fatal, because the segments contain the same
                     // information.
                     Err(error) if is_missing(&error) => Err(Arc::new(error)),
-                    record => propagate_storage_error(record)?,
+                    record => keep_unavailable(record)?,
                 };
                 ObjectContent::TimelineRecord(id, record)
             }
@@ -142,17 +169,14 @@ impl<'a> BackupCacheLoader<'a> {
                 let id = propagate_storage_error(resolved)?.map(|resolved| resolved.id);
                 ObjectContent::SnapshotIdForName(name.to_string(), id)
             }
-            ObjectRequest::SegmentHeader(segment) => {
-                let head = propagate_storage_error(repository.segment_head(&segment).await)?;
-                ObjectContent::SegmentHeader(segment.key().to_owned(), Box::new(head))
-            }
+            ObjectRequest::SegmentHeader(segment) => self.read_segment_header(segment).await?,
             ObjectRequest::ReceiveTimes(segment) => {
                 let key = segment.key().to_owned();
                 let read = async {
                     let opened = self.open_segment(&segment).await?;
                     bodies::read_receive_times(key.clone(), opened).await
                 };
-                ObjectContent::ReceiveTimes(key.clone(), propagate_storage_error(read.await)?)
+                ObjectContent::ReceiveTimes(key.clone(), keep_unavailable(read.await)?)
             }
             ObjectRequest::LastMvccRecords(segment, up_to) => {
                 let key = segment.key().to_owned();
@@ -160,7 +184,7 @@ impl<'a> BackupCacheLoader<'a> {
                     let opened = self.open_segment(&segment).await?;
                     bodies::read_last_mvcc_records(key.clone(), opened, up_to).await
                 };
-                let records = propagate_storage_error(read.await)?;
+                let records = keep_unavailable(read.await)?;
                 ObjectContent::LastMvccRecords((key, up_to), records)
             }
             ObjectRequest::MvccRecordsInSnapshot { snapshot, image, row_keys } => {
@@ -173,6 +197,22 @@ impl<'a> BackupCacheLoader<'a> {
                 ObjectContent::MvccRecordsInSnapshot((snapshot, row_keys), digests)
             }
         })
+    }
+
+    async fn read_segment_header(
+        &self,
+        segment: ListedSegment,
+    ) -> Result<ObjectContent, RepositoryError> {
+        match self.repository.segment_head(&segment).await {
+            // Nothing replaces a merged segment, so the listings remain valid without it.
+            Err(error) if is_missing(&error) && segment.kind == SegmentKind::Pack => {
+                Ok(ObjectContent::DeletedSegment(segment))
+            }
+            head => {
+                let head = Box::new(keep_unavailable(head)?);
+                Ok(ObjectContent::SegmentHeader(segment.key().to_owned(), head))
+            }
+        }
     }
 
     /// Opens a segment, reusing the most recently opened one if it is the same.
@@ -189,6 +229,21 @@ impl<'a> BackupCacheLoader<'a> {
         let opened = Arc::new(opened);
         *cached = Some((segment.key().to_owned(), Arc::clone(&opened)));
         Ok(opened)
+    }
+}
+
+fn is_missing(error: &RepositoryError) -> bool {
+    error.store_fault() == Some(StoreFault::Missing)
+}
+
+/// Like [`propagate_storage_error`], for an object of the change archive. One that is unavailable
+/// must affect only the decisions that need it.
+fn keep_unavailable<T>(
+    result: Result<T, RepositoryError>,
+) -> Result<CachedRead<T>, RepositoryError> {
+    match result {
+        Err(error) if is_unavailable(&error) => Ok(Err(Arc::new(error))),
+        result => propagate_storage_error(result),
     }
 }
 

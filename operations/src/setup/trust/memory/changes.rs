@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_repository::{Error, Identities, Ledger, ListedSegment, Repository};
+use etcdr_repository::{Error, Identities, Ledger, ListedSegment, Listing, Repository};
 use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
 use etcdr_schemas::{
     ClusterId, ClusterName, Notice, NoticeKind, Revision, SnapshotId, Subcommand, message,
 };
 
-use super::Memory;
+use super::{Fault, Memory, Missing};
 use crate::setup::state::{SeenChanges, StateFolder};
 use crate::setup::trust::known::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
 
@@ -35,6 +35,13 @@ pub struct MissingChanges {
 impl fmt::Display for MissingChanges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.notice().text)
+    }
+}
+
+impl From<MissingChanges> for Missing {
+    fn from(changes: MissingChanges) -> Self {
+        let cluster_id = Some(changes.history.cluster_id);
+        Self { id: changes.base, cluster_id, fault: Fault::Changes(changes), now: None }
     }
 }
 
@@ -103,12 +110,12 @@ fn find_revision_gap(
     Some((Revision(before_gap.0 + 1), after_gap.map_or(revision, |next| Revision(next.0 - 1))))
 }
 
-/// A timeline that exists in the repository, with its listed segments.
-struct Timeline<'a> {
+/// A timeline that exists in the repository.
+struct Timeline {
     timeline_id: HistoryId,
     /// The snapshot that the timeline starts from.
     base_snapshot: SnapshotId,
-    segments: &'a [ListedSegment],
+    first_segments: Vec<ListedSegment>,
 }
 
 /// A change that must exist in the archive, with the revisions of the segments around it.
@@ -150,13 +157,37 @@ impl Memory {
         now: DateTime<Utc>,
     ) -> Result<Vec<MissingChanges>, Error> {
         let no_identities = Identities::none();
-        let seen = self.read_seen_archive(now);
         let reader = BackupCacheLoader::new(repository, cluster, &no_identities);
+        self.find_missing_changes(&reader, &mut reader.empty_cache(now)).await
+    }
 
-        let mut cache = reader.empty_cache(now);
-        let comparison = reader
-            .load_until_decided(&mut cache, |cache| compare_with_local_state(cache, &seen))
-            .await?;
+    /// Like [`Memory::missing_changes`], for a caller that only wants snapshots. A fault of the
+    /// change archive must not block those, so it is only logged.
+    pub(super) async fn missing_changes_if_readable(
+        &self,
+        repository: &Repository,
+        cluster: &ClusterName,
+        listing: &Listing,
+        now: DateTime<Utc>,
+    ) -> Vec<MissingChanges> {
+        let no_identities = Identities::none();
+        let reader = BackupCacheLoader::new(repository, cluster, &no_identities);
+        let found = self.find_missing_changes(&reader, &mut reader.cache_with(listing, now)).await;
+        found.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot check whether archived changes are missing");
+            Vec::new()
+        })
+    }
+
+    /// Like [`Memory::missing_changes`], for a caller that has read some of the objects already.
+    pub(crate) async fn find_missing_changes(
+        &self,
+        reader: &BackupCacheLoader<'_>,
+        cache: &mut ClusterBackupCache,
+    ) -> Result<Vec<MissingChanges>, Error> {
+        let seen = self.read_seen_archive(cache.now);
+        let compare = |cache: &ClusterBackupCache| compare_with_local_state(cache, &seen);
+        let comparison = reader.load_until_decided(cache, compare).await?;
         self.record_archive_comparison(&seen, &comparison);
         Ok(comparison.missing_changes)
     }
@@ -295,7 +326,7 @@ pub(crate) fn compare_with_local_state(
 /// this host has seen.
 fn expected_archived_changes(
     cache: &ClusterBackupCache,
-    timelines: &[Timeline<'_>],
+    timelines: &[Timeline],
     seen: &[SeenChanges],
 ) -> Result<Vec<ExpectedArchivedChange>, UncachedObjects> {
     let mut changes = Vec::new();
@@ -305,7 +336,7 @@ fn expected_archived_changes(
             seen.iter().find(|entry| entry.timeline_key() == timeline.id_and_base_snapshot());
         let is_accepted = recorded.is_some_and(|entry| entry.accepted);
 
-        let first = (!timeline.segments.is_empty() && !is_accepted)
+        let first = (!timeline.first_segments.is_empty() && !is_accepted)
             .then_some((Revision(base.0 + 1), timeline.base_snapshot.time()));
         let last = recorded.filter(|entry| entry.last > base).map(|entry| (entry.last, entry.at));
         for (revision, received_at) in first.into_iter().chain(last) {
@@ -379,10 +410,10 @@ fn collect_missing_changes(
 
 /// Returns the existing timelines that this host has seen, and the latest timeline of each etcd
 /// cluster.
-fn timelines_to_check<'a>(
-    cache: &'a ClusterBackupCache,
+fn timelines_to_check(
+    cache: &ClusterBackupCache,
     seen: &[SeenChanges],
-) -> Result<Vec<Timeline<'a>>, UncachedObjects> {
+) -> Result<Vec<Timeline>, UncachedObjects> {
     let listed_ids = cache.timeline_ids()?;
     let mut selected_ids: BTreeSet<_> = seen.iter().map(|entry| entry.history).collect();
     selected_ids.retain(|history| listed_ids.contains(history));
@@ -395,7 +426,7 @@ fn timelines_to_check<'a>(
     }
 
     let load_timeline = |history| {
-        let segments = cache.segments(history)?;
+        let first_segments = cache.first_segments(history)?;
         let (record_base, is_trusted) = match cache.timeline_record(history)? {
             Ok((record, is_trusted)) => (Some(record.base), *is_trusted),
             Err(_) => (None, false),
@@ -403,7 +434,7 @@ fn timelines_to_check<'a>(
 
         // The first segment also names the base snapshot. Older etcdr versions signed segments, but
         // not timeline records.
-        let segment_base = match segments.first().filter(|_| !is_trusted) {
+        let segment_base = match first_segments.first().filter(|_| !is_trusted) {
             Some(first) => usable_segment_header(cache, first)?
                 .and_then(|head| Some(head.begun.as_ref()?.base)),
             None => None,
@@ -411,7 +442,7 @@ fn timelines_to_check<'a>(
         let seen_base = seen.iter().find(|entry| entry.history == history).map(|entry| entry.base);
 
         let base = segment_base.or(record_base).or(seen_base);
-        Ok(base.map(|base| Timeline { timeline_id: history, base_snapshot: base, segments }))
+        Ok(base.map(|base| Timeline { timeline_id: history, base_snapshot: base, first_segments }))
     };
     Ok(UncachedObjects::collect_all(selected_ids.into_iter().map(load_timeline))?
         .into_iter()
@@ -428,7 +459,7 @@ fn usable_segment_header<'a>(
     Ok(cache.segment_header(segment)?.as_ref().ok())
 }
 
-impl Timeline<'_> {
+impl Timeline {
     const fn id_and_base_snapshot(&self) -> (HistoryId, SnapshotId) {
         (self.timeline_id, self.base_snapshot)
     }
@@ -442,16 +473,27 @@ impl Timeline<'_> {
         cache: &ClusterBackupCache,
         revision: Revision,
     ) -> Result<Vec<RevisionRange>, UncachedObjects> {
+        let listed = if revision.0 - 1 == self.base_snapshot.revision().0 {
+            self.first_segments.clone()
+        } else {
+            cache.segments_around(self.timeline_id, revision..=revision)?
+        };
+
         let mut ranges = Vec::new();
         for kind in [SegmentKind::Pack, SegmentKind::Live] {
-            let segments = || self.segments.iter().filter(|segment| segment.kind == kind);
-            if let Some(previous) = segments().rfind(|segment| segment.first <= revision) {
+            let has_started = |it: &&ListedSegment| it.kind == kind && it.first <= revision;
+            if let Some(previous) = listed.iter().rfind(has_started) {
                 let last = usable_segment_header(cache, previous)?.map(|head| head.last);
                 ranges.push((previous.first, last.unwrap_or(Revision(i64::MAX))));
             }
-            if let Some(next) = segments().find(|segment| segment.first > revision) {
-                ranges.push((next.first, next.first));
-            }
+        }
+
+        if ranges.iter().all(|(_, last)| *last < revision) {
+            let next = match listed.iter().find(|segment| segment.first > revision) {
+                Some(next) => Some(next.first),
+                None => cache.next_segments(self.timeline_id, revision)?.first().map(|it| it.first),
+            };
+            ranges.extend(next.map(|next| (next, next)));
         }
         Ok(ranges)
     }
@@ -461,7 +503,8 @@ impl Timeline<'_> {
         &self,
         cache: &'a ClusterBackupCache,
     ) -> Result<Option<&'a SegmentHead>, UncachedObjects> {
-        let last_of_kind = |kind| self.segments.iter().rfind(|segment| segment.kind == kind);
+        let listed = cache.last_segments(self.timeline_id)?;
+        let last_of_kind = |kind| listed.iter().rfind(|segment| segment.kind == kind);
         let last_segments =
             [SegmentKind::Pack, SegmentKind::Live].into_iter().filter_map(last_of_kind);
         let heads = UncachedObjects::collect_all(

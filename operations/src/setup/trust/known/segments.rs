@@ -1,0 +1,324 @@
+//! Lists only the segments that a question about a timeline needs.
+//!
+//! A timeline can have millions of short segments that were merged but never deleted. Segment keys
+//! sort by revision, and snapshot IDs show where to start, so the cost of a question does not depend
+//! on the age of the timeline. Short segments are listed only for the last merged segment of a
+//! range, and where merged segments are missing or unusable.
+
+use std::ops::RangeInclusive;
+
+use chrono::{DateTime, Utc};
+use etcdr_repository::ListedSegment;
+use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
+use etcdr_schemas::{Revision, SnapshotId};
+
+use super::{CachedRead, ClusterBackupCache, ObjectRequest, UncachedObjects, is_unavailable};
+
+/// The first revisions of all possible segments.
+pub(crate) const ALL_REVISIONS: RangeInclusive<Revision> = Revision(0)..=Revision(i64::MAX);
+
+/// The number of segments that a listing includes before, or after, the revision in question.
+/// Readers try that many if some are corrupt, and compare their records.
+const NEIGHBORING_SEGMENTS: usize = 16;
+
+/// A listing starts this many snapshots before the revision in question.
+const FIRST_SNAPSHOT_DISTANCE: usize = 2;
+
+/// The factor by which that distance grows while the listing has too few segments.
+const SNAPSHOT_DISTANCE_FACTOR: usize = 8;
+
+/// A request for the segments of one kind that start within a range of revisions.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct SegmentQuery {
+    pub(crate) history: HistoryId,
+    pub(crate) kind: SegmentKind,
+    pub(crate) starts: RangeInclusive<Revision>,
+    /// The number of earliest segments that are wanted, or `None` for all.
+    pub(crate) limit: Option<usize>,
+}
+
+/// What a reader expects of a merged segment that cannot be read at present.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum UnavailableSegments {
+    /// Its short segments are listed, because they may replace it.
+    Replace,
+    /// It is assumed to extend to the next one.
+    Trust,
+}
+
+impl ClusterBackupCache {
+    /// Returns the segments that may contain any of these revisions, preceded by a few earlier ones.
+    /// They are sorted by first revision, with a merged segment before a short one.
+    pub(crate) fn segments_around(
+        &self,
+        history: HistoryId,
+        revisions: RangeInclusive<Revision>,
+    ) -> Result<Vec<ListedSegment>, UncachedObjects> {
+        self.cover(history, revisions, UnavailableSegments::Replace)
+    }
+
+    /// Returns the segments at the end of a timeline.
+    pub(crate) fn last_segments(
+        &self,
+        history: HistoryId,
+    ) -> Result<Vec<ListedSegment>, UncachedObjects> {
+        self.segments_around(history, Revision(i64::MAX)..=Revision(i64::MAX))
+    }
+
+    /// Returns the segments that make up a whole timeline. This reads every merged segment's header.
+    pub(crate) fn all_segments(
+        &self,
+        history: HistoryId,
+    ) -> Result<Vec<ListedSegment>, UncachedObjects> {
+        self.cover(history, ALL_REVISIONS, UnavailableSegments::Trust)
+    }
+
+    /// Returns the segments at the start of a timeline.
+    pub(crate) fn first_segments(
+        &self,
+        history: HistoryId,
+    ) -> Result<Vec<ListedSegment>, UncachedObjects> {
+        // In a young timeline, this lists the start too.
+        self.last_segments(history)?;
+        if let Ok((record, true)) = self.timeline_record(history)? {
+            let start = Revision(record.base.revision().0.saturating_add(1));
+            let first = match self.segments_starting(history, SegmentKind::Pack, start..=start) {
+                Ok(listed) => listed.first(),
+                Err(_) => self.merged_segment((history, start))?,
+            };
+            if let Some(first) = first
+                && self.segment_header(first)?.is_ok()
+            {
+                return Ok(vec![first.clone()]);
+            }
+        }
+        self.next_segments(history, Revision(0))
+    }
+
+    /// Returns the first few segments of each kind that start at or after `revision`.
+    pub(crate) fn next_segments(
+        &self,
+        history: HistoryId,
+        revision: Revision,
+    ) -> Result<Vec<ListedSegment>, UncachedObjects> {
+        let (starts, limit) = (revision..=Revision(i64::MAX), Some(NEIGHBORING_SEGMENTS));
+        let list = |kind| self.query(SegmentQuery { history, kind, starts: starts.clone(), limit });
+        Ok(merge(UncachedObjects::collect_all([SegmentKind::Pack, SegmentKind::Live].map(list))?))
+    }
+
+    /// Returns all segments of one kind whose first revision is in `starts`, in order.
+    pub(crate) fn segments_starting(
+        &self,
+        history: HistoryId,
+        kind: SegmentKind,
+        starts: RangeInclusive<Revision>,
+    ) -> Result<&[ListedSegment], UncachedObjects> {
+        self.query(SegmentQuery { history, kind, starts, limit: None })
+    }
+
+    /// Returns the revisions that a timeline went through in the hours around `time`, if the clocks
+    /// were right.
+    pub(crate) fn revisions_around_time(
+        &self,
+        history: HistoryId,
+        time: DateTime<Utc>,
+    ) -> Result<RangeInclusive<Revision>, UncachedObjects> {
+        let snapshots = self.timeline_snapshots(history)?;
+        let next = snapshots.partition_point(|id| id.time() <= time);
+        let revision_at = |index: Option<usize>| Some(snapshots.get(index?)?.revision());
+
+        let start = revision_at(next.checked_sub(FIRST_SNAPSHOT_DISTANCE + 1));
+        let end = revision_at(next.checked_add(FIRST_SNAPSHOT_DISTANCE));
+        Ok(start.unwrap_or_default()..=end.unwrap_or(Revision(i64::MAX)))
+    }
+
+    /// Answers a query from an earlier listing that includes it.
+    pub(crate) fn query(&self, query: SegmentQuery) -> Result<&[ListedSegment], UncachedObjects> {
+        let (start, end) = (*query.starts.start(), *query.starts.end());
+        let includes_query = |earlier: &SegmentQuery| {
+            *earlier == query
+                || (earlier.history, earlier.kind, earlier.limit)
+                    == (query.history, query.kind, None)
+                    && earlier.starts.contains(&start)
+                    && earlier.starts.contains(&end)
+        };
+        if start > end {
+            return Ok(&[]);
+        }
+        let Some((_, listed)) = self.segments.iter().find(|(earlier, _)| includes_query(earlier))
+        else {
+            return Err(UncachedObjects(vec![ObjectRequest::SegmentListing(query)]));
+        };
+
+        let from = listed.partition_point(|segment| segment.first < start);
+        let to = listed.partition_point(|segment| segment.first <= end);
+        let to = to.min(from.saturating_add(query.limit.unwrap_or(usize::MAX)));
+        Ok(listed.get(from..to).unwrap_or_default())
+    }
+
+    fn merged_segment(
+        &self,
+        start: (HistoryId, Revision),
+    ) -> Result<Option<&ListedSegment>, UncachedObjects> {
+        let cached = self.merged_segments.get(&start).map(Option::as_ref);
+        cached.ok_or_else(|| UncachedObjects(vec![ObjectRequest::MergedSegment(start)]))
+    }
+
+    fn cover(
+        &self,
+        history: HistoryId,
+        revisions: RangeInclusive<Revision>,
+        unavailable: UnavailableSegments,
+    ) -> Result<Vec<ListedSegment>, UncachedObjects> {
+        let packs = self.list_back(history, SegmentKind::Pack, Revision(0), &revisions)?;
+        let earlier = packs.partition_point(|pack| pack.first <= *revisions.start());
+        let anchor = self.last_undamaged(packs.get(..earlier).unwrap_or_default())?;
+        let needed = packs.get(anchor.unwrap_or(earlier)..).unwrap_or_default();
+        let heads =
+            UncachedObjects::collect_all(needed.iter().map(|pack| self.segment_header(pack)))?;
+
+        let to_span =
+            |(index, (pack, head)): (usize, (&ListedSegment, &CachedRead<SegmentHead>))| {
+                let before_next = needed.get(index + 1).map(|next| Revision(next.first.0 - 1));
+                let last = match head {
+                    Ok(head) => Some(head.last),
+                    Err(error) if is_unavailable(error) => {
+                        let is_trusted = unavailable == UnavailableSegments::Trust;
+                        before_next.filter(|_| is_trusted).or(Some(Revision(pack.first.0 - 1)))
+                    }
+                    Err(_) => None,
+                };
+                Some((pack.first, last.filter(|_| !self.damaged_segments.contains(pack.key()))?))
+            };
+        let spans = needed.iter().zip(heads).enumerate().filter_map(to_span);
+
+        let short = find_uncovered(spans, &revisions)
+            .into_iter()
+            .map(|(floor, gap)| self.list_back(history, SegmentKind::Live, floor, &gap));
+        Ok(merge(UncachedObjects::collect_all(short.chain([Ok(packs)]))?))
+    }
+
+    /// Lists the segments of one kind that start within `revisions`, and enough earlier ones, but
+    /// none that start before `floor`.
+    fn list_back(
+        &self,
+        history: HistoryId,
+        kind: SegmentKind,
+        floor: Revision,
+        revisions: &RangeInclusive<Revision>,
+    ) -> Result<&[ListedSegment], UncachedObjects> {
+        let (from, to) = (*revisions.start(), *revisions.end());
+        let mut landmarks = Vec::new();
+        if from > floor {
+            landmarks.extend(self.timeline_snapshots(history)?.iter().map(SnapshotId::revision));
+            landmarks.retain(|revision| (floor..=from).contains(revision));
+            landmarks.sort_unstable_by(|left, right| right.cmp(left));
+            landmarks.dedup();
+        }
+
+        let mut distance = FIRST_SNAPSHOT_DISTANCE;
+        while let Some(start) = landmarks.get(distance) {
+            let listed = self.segments_starting(history, kind, *start..=to)?;
+            let (earlier, _) = listed.split_at(listed.partition_point(|it| it.first <= from));
+            if earlier.len() >= NEIGHBORING_SEGMENTS && self.last_undamaged(earlier)?.is_some() {
+                return Ok(listed);
+            }
+            distance = distance.saturating_mul(SNAPSHOT_DISTANCE_FACTOR);
+        }
+        self.segments_starting(history, kind, floor..=to)
+    }
+
+    /// Returns the index of the last segment that is not known to be corrupt or forged.
+    fn last_undamaged(&self, listed: &[ListedSegment]) -> Result<Option<usize>, UncachedObjects> {
+        for (index, segment) in listed.iter().enumerate().rev() {
+            if !self.damaged_segments.contains(segment.key())
+                && self.segment_header(segment)?.as_ref().err().is_none_or(|it| is_unavailable(it))
+            {
+                return Ok(Some(index));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the snapshots that were taken between the start of a timeline and that of the next,
+    /// oldest first. They only show where to start a listing, so a wrong one costs only requests.
+    fn timeline_snapshots(&self, history: HistoryId) -> Result<Vec<SnapshotId>, UncachedObjects> {
+        let start_of = |id| {
+            let record = self.timeline_record(id)?.as_ref().ok();
+            Ok(record.map(|(record, _)| record.base.time()))
+        };
+        let starts =
+            UncachedObjects::collect_all(self.timeline_ids()?.iter().copied().map(start_of))?;
+        let start = start_of(history)?;
+        let end = starts.into_iter().filter(|other| start.is_some() && *other > start).min();
+
+        let is_within = |id: &&SnapshotId| {
+            Some(id.time()) >= start && end.is_none_or(|end| Some(id.time()) < end)
+        };
+        Ok(self.snapshots()?.ids.iter().rev().filter(is_within).copied().collect())
+    }
+}
+
+/// Returns the parts of `revisions` for which short segments are listed: the gaps between the merged
+/// segments with these first and last revisions, and the end. Each comes with the first revision of
+/// the merged segment before it, because a short segment can straddle that one's end.
+fn find_uncovered(
+    merged: impl Iterator<Item = (Revision, Revision)>,
+    revisions: &RangeInclusive<Revision>,
+) -> Vec<(Revision, RangeInclusive<Revision>)> {
+    let (from, to) = (*revisions.start(), *revisions.end());
+    let mut uncovered = Vec::new();
+    let mut floor = Revision(0);
+    let mut next = Revision(0);
+    for (first, last) in merged {
+        if first > next.max(from) {
+            uncovered.push((floor, next.max(from)..=Revision(first.0 - 1)));
+        }
+        if last.0.saturating_add(1) >= next.0 {
+            (floor, next) = (first, Revision(last.0.saturating_add(1)));
+        }
+    }
+    uncovered.push((floor, next.max(from).min(to)..=to));
+    uncovered
+}
+
+/// Joins listings in order of first revision, with a merged segment before a short one.
+pub(crate) fn merge<'a>(
+    listings: impl IntoIterator<Item = &'a [ListedSegment]>,
+) -> Vec<ListedSegment> {
+    let mut segments: Vec<_> = listings.into_iter().flatten().cloned().collect();
+    segments.sort_by_key(|segment| (segment.first, segment.kind == SegmentKind::Live));
+    segments.dedup_by(|left, right| left.key() == right.key());
+    segments
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_segments_are_listed_for_gaps_and_for_the_end() {
+        const MAX: i64 = i64::MAX;
+        // The merged segments, the revisions in question, and each listing's floor and range.
+        type Case = (&'static [(i64, i64)], (i64, i64), &'static [(i64, i64, i64)]);
+        let cases: [Case; 8] = [
+            (&[], (5, 9), &[(0, 5, 9)]),
+            (&[(1, 10)], (MAX, MAX), &[(1, MAX, MAX)]),
+            (&[(1, 10)], (4, 4), &[(1, 4, 4)]),
+            (&[(1, 10), (11, 20)], (5, 30), &[(11, 21, 30)]),
+            (&[(1, 10), (15, 20)], (5, 18), &[(1, 11, 14), (15, 18, 18)]),
+            (&[(1, 10), (15, 20)], (13, 30), &[(1, 13, 14), (15, 21, 30)]),
+            (&[(3, 10)], (0, MAX), &[(0, 0, 2), (3, 11, MAX)]),
+            // A merged segment within another one hides nothing.
+            (&[(1, 50), (20, 30), (60, 70)], (5, 70), &[(1, 51, 59), (60, 70, 70)]),
+        ];
+        for (merged, (from, to), expected) in cases {
+            let spans = merged.iter().map(|(first, last)| (Revision(*first), Revision(*last)));
+            let actual: Vec<_> = find_uncovered(spans, &(Revision(from)..=Revision(to)))
+                .into_iter()
+                .map(|(floor, gap)| (floor.0, gap.start().0, gap.end().0))
+                .collect();
+            assert_eq!(actual, expected, "{merged:?} {from} {to}");
+        }
+    }
+}
