@@ -177,7 +177,9 @@ async fn find_conflicting_locks(
     let mut open_claims = Vec::new();
     for (lineage, schedule) in repository.claimed_schedules(&own_slot.lineage).await? {
         if let Some(max_ticks) = max_runs_to_check(&schedule) {
-            open_claims.extend(repository.open_claims(&lineage, &schedule, max_ticks).await?);
+            let recent =
+                repository.recent_open_claims(&lineage, &schedule, max_ticks, own_slot.tick);
+            open_claims.extend(recent.await?);
         }
     }
     open_claims.retain(|(slot, _)| slot != own_slot);

@@ -31,6 +31,7 @@ use crate::event::{Event, FailureCause, ObservedMember, cluster_of};
 use crate::interlock::{self, LockLivenessTracker};
 use tasks::BackgroundTasks;
 
+mod archive_monitor;
 mod archiving;
 mod capturing;
 mod copying;

@@ -399,7 +399,9 @@ async fn try_acquire_replication_lock<'a>(
     let schedule = format!("{}{:.8}", interlock::REPLICATION_LOCK_PREFIX, to.id());
     let takeover = settings.config.agent.takeover.0;
 
-    let open_claims = from.open_claims(&lineage, &schedule, MAX_LOCKS_TO_CHECK).await?;
+    let read_locks =
+        || from.recent_open_claims(&lineage, &schedule, MAX_LOCKS_TO_CHECK, (shared.clock)());
+    let open_claims = read_locks().await?;
     if liveness.find_possibly_live_lock(&open_claims, Instant::now(), takeover).is_some() {
         return Ok(None);
     }
@@ -411,7 +413,7 @@ async fn try_acquire_replication_lock<'a>(
         claims::acquire_unscheduled_lock(from, slot, &shared.identity, terms, &*shared.clock)
             .await?;
 
-    let mut open_claims = from.open_claims(&lineage, &schedule, MAX_LOCKS_TO_CHECK).await?;
+    let mut open_claims = read_locks().await?;
     open_claims.retain(|(slot, _)| slot.tick < held.slot().tick);
     if liveness.find_possibly_live_lock(&open_claims, Instant::now(), takeover).is_some() {
         held.release(&"another agent is replicating").await?;
@@ -426,6 +428,9 @@ async fn try_acquire_replication_lock<'a>(
 /// The interval between full comparisons of the two change archives. They are needed because short
 /// segments are merged over time.
 const ARCHIVE_FULL_SYNC_INTERVAL: Duration = Duration::from_secs(300);
+/// The minimum time between two full comparisons, as a multiple of the time that one takes. It
+/// limits their cost in a repository that is never pruned.
+const FULL_SYNC_PAUSE_FACTOR: u32 = 50;
 /// The backoff after a failure, or after the next segment was not found under its expected name.
 const ARCHIVE_COPY_BACKOFF: Backoff =
     Backoff { first: Duration::from_secs(5), most: Duration::from_secs(120) };
@@ -435,7 +440,7 @@ struct ChangeArchiveCopier {
     from: Repository,
     to: Repository,
     copied_until: CopiedUntil,
-    full_sync_at: Instant,
+    next_full_sync_at: Instant,
 }
 
 /// Replicates the change archive to the repository `name` for as long as it is configured.
@@ -505,8 +510,7 @@ async fn copy_archive_to_replica(
 ) -> Result<bool, Error> {
     let cluster = &settings.config.cluster;
     let is_reusable = |copier: &ChangeArchiveCopier| {
-        copier.full_sync_at.elapsed() < ARCHIVE_FULL_SYNC_INTERVAL
-            && copier.copied_until.history == newest.history
+        Instant::now() < copier.next_full_sync_at && copier.copied_until.history == newest.history
     };
     if !copier.as_ref().is_some_and(is_reusable) {
         *copier = None;
@@ -520,7 +524,7 @@ async fn copy_archive_to_replica(
         )
         .await?;
         let from = settings.open().await?;
-        let full_sync_at = Instant::now();
+        let started_at = Instant::now();
 
         let changes = CopyChanges { from: &from, to: &to, cluster };
         let (copied, until) = changes.copy_all(&|| true).await?;
@@ -532,8 +536,14 @@ async fn copy_archive_to_replica(
             let history = newest.history;
             return Err(copy::Error::OtherHistory { location, history }.into());
         }
-        *copier =
-            until.map(|until| ChangeArchiveCopier { from, to, copied_until: until, full_sync_at });
+        let pause = started_at.elapsed() * FULL_SYNC_PAUSE_FACTOR;
+        let next_full_sync_at = started_at + pause.max(ARCHIVE_FULL_SYNC_INTERVAL);
+        *copier = until.map(|until| ChangeArchiveCopier {
+            from,
+            to,
+            copied_until: until,
+            next_full_sync_at,
+        });
     }
 
     let Some(ChangeArchiveCopier { from, to, copied_until: until, .. }) = copier else {

@@ -21,6 +21,8 @@ const MAX_PAUSE_CACHE_AGE: Duration = Duration::from_secs(180);
 /// The timeout for reading the pauses before a scheduled run. It is well below the time after which
 /// other agents take over the run's lock.
 const PAUSE_READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum interval between listings of the pause records.
+const PAUSE_LISTING_INTERVAL: Duration = Duration::from_secs(900);
 /// The interval at which an ongoing pause is reported again.
 const PAUSE_REMINDER_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -79,19 +81,48 @@ pub(super) async fn is_paused_cluster_wide(
     shared.cluster_pause(schedule).is_some()
 }
 
-/// Refreshes the cached pauses. Does nothing until the etcd cluster ID is known, because pauses are
-/// stored per cluster ID.
-pub(super) async fn refresh_pause_cache(shared: &SharedState) {
-    let lineage = shared.cluster_identity();
-    if lineage.cluster_id.is_none() {
-        return;
+/// Refreshes the cached pauses periodically.
+#[derive(Debug, Default)]
+pub(super) struct PausePoller {
+    /// The cluster and the time of the last listing, and the newest record that it showed.
+    listed: Option<(Lineage, Instant, Option<u32>)>,
+}
+
+impl PausePoller {
+    /// Does nothing until the etcd cluster ID is known, because pauses are stored per cluster ID.
+    pub(super) async fn refresh(&mut self, shared: &SharedState) {
+        let lineage = shared.cluster_identity();
+        if lineage.cluster_id.is_some() {
+            update_pause_cache(shared, self.read(shared, lineage).await);
+        }
     }
 
-    let read = async {
+    /// Reads the pauses. A listing costs as much as twelve reads, so it is skipped while the next
+    /// record does not exist.
+    async fn read(
+        &mut self,
+        shared: &SharedState,
+        lineage: Lineage,
+    ) -> Result<Vec<SharedPause>, Error> {
         let repository = shared.settings().open().await?;
-        read_schedule_pauses(&repository, &lineage).await
-    };
-    update_pause_cache(shared, read.await);
+        let is_recent = |(listed, at, _): &(Lineage, Instant, _)| {
+            *listed == lineage && at.elapsed() < PAUSE_LISTING_INTERVAL
+        };
+        if let Some(listed @ (.., newest)) = self.listed.take().filter(is_recent).as_ref() {
+            let next = newest.map_or(0, |newest: u32| newest.saturating_add(1));
+            if !repository.has_pause(&lineage, next).await?
+                && let Ok(pauses) = read_pause_record(&repository, &lineage, *newest).await
+            {
+                self.listed = Some(listed.clone());
+                return Ok(pauses);
+            }
+        }
+
+        let newest = repository.newest_pause(&lineage).await?;
+        let pauses = read_pause_record(&repository, &lineage, newest).await?;
+        self.listed = Some((lineage, Instant::now(), newest));
+        Ok(pauses)
+    }
 }
 
 /// Returns `true` if the pauses should be polled often: during a pause, or while the cluster ID is
@@ -185,7 +216,15 @@ pub(crate) async fn read_schedule_pauses(
     repository: &Repository,
     lineage: &Lineage,
 ) -> Result<Vec<SharedPause>, Error> {
-    let Some(number) = repository.newest_pause(lineage).await? else { return Ok(Vec::new()) };
+    read_pause_record(repository, lineage, repository.newest_pause(lineage).await?).await
+}
+
+async fn read_pause_record(
+    repository: &Repository,
+    lineage: &Lineage,
+    number: Option<u32>,
+) -> Result<Vec<SharedPause>, Error> {
+    let Some(number) = number else { return Ok(Vec::new()) };
     Ok(truncate_agent_names(repository.read_pause(lineage, number).await?.pauses))
 }
 

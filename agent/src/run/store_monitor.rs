@@ -8,19 +8,20 @@ use chrono::{DateTime, Utc};
 use etcdr_operations::settings::Settings;
 use etcdr_operations::trust::known_recipients;
 use etcdr_operations::write_condition::{self, ProbeWriter};
-use etcdr_operations::{archive, audit, drill_reports};
+use etcdr_operations::{audit, drill_reports};
 use etcdr_repository::{
-    AuditReportName, ClusterObjects, DeletedSnapshot, RecentSnapshots, Recipients, Repository,
-    StoreWait, VerificationStatus, WriteCondition,
+    AuditReportName, ClusterObjects, DeletedSnapshot, ListingScope, RecentSnapshots, Recipients,
+    Repository, StoreWait, VerificationStatus, WriteCondition,
 };
 use etcdr_schemas::manifest::{Image, Manifest};
 use etcdr_schemas::{ClusterName, DrillId, SnapshotId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use super::archive_monitor::ArchiveMonitor;
 use super::{SharedState, pauses, trust};
 use crate::Error;
-use crate::event::{ArchiveUpdate, CatalogSummary, Event, ListedSnapshot};
+use crate::event::{CatalogSummary, Event, ListedSnapshot};
 
 /// The interval between repository listings when no change has been signaled.
 const REPOSITORY_LIST_INTERVAL: Duration = Duration::from_secs(300);
@@ -43,9 +44,10 @@ pub(super) async fn watch_repository(shared: Arc<SharedState>, mut stop: watch::
     let mut next_listing = Instant::now();
     let mut cache = RepositoryListingCache::default();
     let mut write_check = ConditionalWriteCheck::default();
+    let mut pause_poller = pauses::PausePoller::default();
 
     while !*stop.borrow() {
-        pauses::refresh_pause_cache(&shared).await;
+        pause_poller.refresh(&shared).await;
         let is_reachable = if Instant::now() >= next_listing {
             let is_listed = list_repository_and_report(&shared, &mut cache).await;
             next_listing = Instant::now()
@@ -56,7 +58,7 @@ pub(super) async fn watch_repository(shared: Arc<SharedState>, mut stop: watch::
                 probe_repository(&shared, cache.newest_snapshot_data.as_ref()).await;
             match is_image_intact {
                 Some(true) => cache.poll_drill_reports(&shared).await,
-                _ => next_listing = Instant::now(),
+                _ => next_listing = cache.expire(),
             }
             is_image_intact.is_some()
         };
@@ -74,7 +76,7 @@ pub(super) async fn watch_repository(shared: Arc<SharedState>, mut stop: watch::
             () = sleep(wait) => {}
             // The repository has changed, so refresh the status without waiting for the next
             // listing.
-            () = shared.repository_changed.notified() => next_listing = Instant::now(),
+            () = shared.repository_changed.notified() => next_listing = cache.expire(),
             _ = stop.changed() => {}
         }
     }
@@ -122,9 +124,16 @@ struct RepositoryListingCache {
     drill_passed_at: Option<DateTime<Utc>>,
     /// The data object of the newest snapshot whose data was present in the last listing.
     newest_snapshot_data: Option<Image>,
+    archive: ArchiveMonitor,
 }
 
 impl RepositoryListingCache {
+    /// Makes the next listing include the change archive, and returns the time for that listing.
+    fn expire(&mut self) -> Instant {
+        self.archive.expire();
+        Instant::now()
+    }
+
     /// Updates the cache from a listing. Reads any new audit and drill reports, and reads the
     /// deletion log if a snapshot has disappeared. If a read fails, the cached values are kept.
     async fn refresh(
@@ -256,7 +265,7 @@ async fn summarize_repository(
     let now = (shared.clock)();
     let cluster = &settings.config.cluster;
     let repository = settings.open().await?;
-    let objects = repository.list_objects(cluster).await?;
+    let objects = repository.list_objects_in(cluster, ListingScope::SnapshotsAndReports).await?;
     cache.refresh(&repository, shared, &objects).await;
 
     let listing = objects.listing();
@@ -295,20 +304,16 @@ async fn summarize_repository(
         });
     }
 
+    let missing_changes = cache.archive.check_if_due(shared, &repository, &listing).await;
     trust::compare_with_local_state(
         shared,
         &settings,
         &repository,
         (&listing, &recent),
         &without_image,
+        missing_changes,
     )
     .await;
-    if settings.config.stream.enabled {
-        match archive::archived_times(&repository, cluster, &objects.ids).await {
-            Ok(times) => shared.emit_event(&Event::Stream(ArchiveUpdate::Kept(times))),
-            Err(error) => tracing::debug!(%error, "cannot list the change archive"),
-        }
-    }
 
     let snapshots = objects.ids.len() as u64;
     let images = objects.image_bytes();

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::key_pairs;
 use etcdr_operations::settings::{Error as SettingsError, Settings};
+use etcdr_operations::trust::memory::changes::MissingChanges;
 use etcdr_operations::trust::memory::{Fault, Memory, Missing};
 use etcdr_operations::trust::{self, RecipientChoice};
 use etcdr_repository::{Error as RepositoryError, Listing, RecentSnapshots, Repository};
@@ -42,6 +43,7 @@ pub(super) async fn compare_with_local_state(
     repository: &Repository,
     (listing, recent): (&Listing, &RecentSnapshots<'_>),
     without_image: &[SnapshotId],
+    missing_changes: &[MissingChanges],
 ) {
     let now = (shared.clock)();
     let chosen = trust::recipients(settings, repository, now).await;
@@ -67,8 +69,9 @@ pub(super) async fn compare_with_local_state(
     }
 
     let memory = Memory::from_settings(settings);
-    match memory.missing(repository, &settings.config.cluster, listing, now).await {
-        Ok(missing) => {
+    match memory.missing_snapshots(repository, &settings.config.cluster, listing, now).await {
+        Ok(mut missing) => {
+            missing.extend(missing_changes.iter().copied().map(Missing::from));
             // A snapshot that is only absent from the listing so far will be checked again soon.
             let missing = missing.iter().filter(|snapshot| snapshot.fault != Fault::Unlisted);
             let missing_data = without_image.iter().map(|id| {

@@ -84,7 +84,7 @@ impl ArchiveWriterElection {
         let mut open_claims = settings
             .open()
             .await?
-            .open_claims(&lineage, ON_DEMAND_LOCK_NAME, MAX_LOCKS_TO_CHECK)
+            .recent_open_claims(&lineage, ON_DEMAND_LOCK_NAME, MAX_LOCKS_TO_CHECK, (shared.clock)())
             .await?;
 
         let local_member = monitor::uncontended_lock_parameters(shared, &settings).local_member;
