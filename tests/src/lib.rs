@@ -6,6 +6,7 @@
 //! The tests run the `etcdr` binary as a user would and query etcd with `etcdctl`, so that expected
 //! values never come from the code under test. If etcd is missing, the tests fail rather than skip.
 
+pub mod aged;
 pub mod backup;
 pub mod certs;
 pub mod clock;
@@ -15,6 +16,7 @@ pub mod fleet;
 pub mod gateway;
 pub mod grpc;
 pub mod kills;
+pub mod memory_bucket;
 pub mod minio;
 pub mod namespaces;
 pub mod network;

@@ -27,7 +27,7 @@ const LEASE_RENEWALS_PER_SECOND: u64 = 30;
 const POD_UPDATES_PER_SECOND: u64 = 12;
 const NODE_COUNT: u64 = 300;
 /// S3 prices for 1,000 writes or lists, for 1,000 reads, and for storing 1 GB for a month.
-const S3_PRICES_USD: [f64; 3] = [0.005, 0.0004, 0.023];
+pub(crate) const S3_PRICES_USD: [f64; 3] = [0.005, 0.0004, 0.023];
 /// The number of days for which merged segments are stored with `stream.keep: 7d`. This includes
 /// the older segments that the oldest recovery points depend on.
 const STORED_DAYS: f64 = 9.75;

@@ -7,6 +7,7 @@
 //! A missed goal does not fail the run, because timings vary between hosts. Ratios vary less.
 #![allow(clippy::print_stdout, clippy::unwrap_used, clippy::disallowed_methods)]
 
+mod aging;
 mod checking;
 mod costs;
 mod harm;
@@ -18,6 +19,7 @@ mod rejoining;
 mod replaying;
 mod requests;
 mod salvaging;
+mod standbys;
 mod streaming;
 mod undeleting;
 
@@ -57,6 +59,15 @@ async fn main() -> anyhow::Result<()> {
     if only.as_deref() == Some("costs") {
         let results = costs::run(&settings).await?;
         return write_results(&settings, "costs.json", &results);
+    }
+    if let Some(name @ ("aging" | "standbys")) = only.as_deref() {
+        // These use the test harness, which blocks and takes the binary from `ETCDR_BIN`.
+        let run = if name == "aging" { aging::run } else { standbys::run };
+        return write_results(
+            &settings,
+            &format!("{name}.json"),
+            &tokio::task::spawn_blocking(run).await??,
+        );
     }
     if only.as_deref() == Some("requests") {
         let results = requests::run(&settings).await?;
