@@ -1,5 +1,6 @@
 //! The change archive: a point-in-time restore yields exactly the data that the cluster had then.
 
+mod aged;
 mod backlog;
 mod deletion;
 mod faults;
