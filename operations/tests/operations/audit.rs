@@ -77,7 +77,7 @@ async fn audit(repository: &Repository, request: &AuditRequest, budget: &mut Bud
         .unwrap()
 }
 
-async fn audit_at_level(repository: &Repository, level: Level) -> AuditReport {
+pub(crate) async fn audit_at_level(repository: &Repository, level: Level) -> AuditReport {
     let selection = Selection { level: Some(level), ..Selection::default() };
     audit(repository, &request(selection), &mut Budget::default()).await.report
 }
@@ -87,7 +87,7 @@ fn finding_codes(report: &AuditReport) -> Vec<&str> {
 }
 
 /// Saves `count` snapshots with real data, one hour apart.
-async fn save_snapshots(repository: &Repository, keys: &AgeKeys, count: u32) {
+pub(crate) async fn save_snapshots(repository: &Repository, keys: &AgeKeys, count: u32) {
     for hour in 0..count {
         let body = compressible_bytes(30_000 + hour as usize);
         let data = [body.clone(), Sha256Digest::of(&body).as_bytes().to_vec()].concat();
@@ -455,4 +455,40 @@ async fn report_size_is_bounded_for_ten_thousand_manifests() {
     assert!(report.findings.len() <= 4_000, "{}", report.findings.len());
     let stored = store.head(&Path::from(audited.key.unwrap())).await.unwrap();
     assert!(stored.size < 2 << 20, "the report has {} bytes", stored.size);
+}
+
+/// A recovery saves a suspect snapshot of the lost cluster, and retention keeps it forever.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_suspect_snapshot_is_a_note_once_a_later_one_is_healthy() {
+    use etcdr_schemas::report::Severity::{Notice, Warning};
+
+    // Each snapshot, oldest first, as its etcd cluster and whether it is suspect.
+    let cases: [(&[(u64, bool)], &[_], _); 5] = [
+        (&[(1, false), (1, true)], &[Warning], AuditVerdict::Warnings),
+        (&[(1, true), (1, false)], &[Notice], AuditVerdict::Good),
+        (&[(1, false), (1, true), (2, false)], &[Notice], AuditVerdict::Good),
+        (&[(1, false), (1, true), (2, true)], &[Warning, Warning], AuditVerdict::Warnings),
+        (&[(1, true), (2, false), (2, true)], &[Warning, Notice], AuditVerdict::Warnings),
+    ];
+    let keys = AgeKeys::new();
+    let body = compressible_bytes(1000);
+    let data = [body.clone(), Sha256Digest::of(&body).as_bytes().to_vec()].concat();
+
+    for (snapshots, severities, verdict) in cases {
+        let store = Arc::new(InMemory::new());
+        let repository = crate::support::init_test_repository(store.clone(), &keys).await;
+        for (hour, (cluster_id, is_suspect)) in (0..).zip(snapshots) {
+            let saved = save(&repository, hour, &data, test_seal_options(&keys), None).await;
+            let mut manifest = saved.unwrap();
+            manifest.cluster_id = Some(etcdr_schemas::ClusterId(*cluster_id));
+            manifest.suspect.extend(is_suspect.then(|| "no quorum".to_owned()));
+            let key = layout::manifest(&manifest.cluster, &manifest.id);
+            store.put(&key, serde_json::to_vec(&manifest).unwrap().into()).await.unwrap();
+        }
+
+        let report = audit_at_level(&repository, Level::Object).await;
+        let suspects = report.findings.iter().filter(|it| it.code == kinds::SUSPECT.code);
+        assert_eq!(suspects.map(|it| it.severity).collect::<Vec<_>>(), severities, "{snapshots:?}");
+        assert_eq!(report.verdict, verdict, "{snapshots:?}: {:?}", report.findings);
+    }
 }

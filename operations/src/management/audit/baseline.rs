@@ -402,6 +402,7 @@ impl MetadataAudit {
         let facts = &self.facts;
         let cluster = &self.report_template.cluster;
         let candidates = self.usable_snapshots(&verified, &queue.results, now);
+        demote_superseded_suspects(&mut findings, cluster, &candidates);
         let with_secondaries =
             secondaries::merge_secondary_snapshots(&candidates, &facts.only_in_secondaries);
         findings.extend(sequence::staleness_findings(
@@ -435,6 +436,30 @@ impl MetadataAudit {
             AuditReport { state, written_at: now, inventory, ..self.report_template.clone() };
         finish_report(report, queue, &findings)
     }
+}
+
+/// Turns the warnings about suspect snapshots into notes if a healthy snapshot was taken later.
+///
+/// That snapshot may be of another etcd cluster: a recovery saves a suspect snapshot of the lost
+/// cluster, which retention keeps forever, and then continues under a new cluster ID.
+fn demote_superseded_suspects(
+    findings: &mut Findings,
+    cluster: &ClusterName,
+    candidates: &[Candidate],
+) {
+    let healthy = candidates.iter().filter(|candidate| candidate.proof.is_healthy());
+    let Some(healthy_at) = healthy.filter_map(|candidate| candidate.taken.time()).max() else {
+        return;
+    };
+
+    findings.revise(kinds::SUSPECT.code, |finding| {
+        let id = layout::parse_manifest(cluster, &finding.place.as_str().into());
+        if id.is_some_and(|id| id.time() < healthy_at) {
+            finding.severity = Severity::Notice;
+            "No action is needed, because a later snapshot is healthy."
+                .clone_into(&mut finding.advice);
+        }
+    });
 }
 
 /// Adds the results and findings to `report`, and computes its totals and verdict.

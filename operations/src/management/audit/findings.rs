@@ -37,6 +37,12 @@ impl Findings {
         }
     }
 
+    /// Applies `edit` to the stored findings with `code`. It may change their severity.
+    pub(super) fn revise(&mut self, code: &str, edit: impl FnMut(&mut Finding)) {
+        self.list.iter_mut().filter(|finding| finding.code == code).for_each(edit);
+        self.worst_severity = self.list.iter().map(|finding| finding.severity).max();
+    }
+
     pub(super) fn list(&self) -> &[Finding] {
         &self.list
     }
