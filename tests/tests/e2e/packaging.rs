@@ -209,6 +209,13 @@ fn check_installed(backup: &BackupFixture, package: &str, extract_script: &str) 
     let unit = std::fs::read_to_string(unit).unwrap();
     assert!(unit.contains("\nExecStart=/usr/bin/etcdr agent "), "{unit}");
 
+    for task in ["audit", "drill", "prune"] {
+        let units = root.path().join("usr/lib/systemd/system");
+        let unit = std::fs::read_to_string(units.join(format!("etcdr-{task}.service"))).unwrap();
+        assert!(unit.contains(&format!("\nExecStart=/usr/bin/etcdr {task} ")), "{unit}");
+        assert!(units.join(format!("etcdr-{task}.timer")).is_file(), "{task}");
+    }
+
     // The packaged configuration has no effect until the user edits it.
     let config = root.path().join("etc/etcdr/etcdr.yaml").display().to_string();
     backup.run(&["snapshot", "list", "--config", &config]).assert_ok();
