@@ -35,6 +35,9 @@ pub use client::{Client, Credentials, RemoteSaved};
 pub use error::Error;
 pub use listen::Listener;
 
+/// The metadata key with which a status request asks the agent to read the upkeep records first.
+const REFRESH_HEADER: &str = "etcdr-refresh";
+
 /// A boxed error from any etcdr crate.
 pub type AnyFailure = Box<dyn Diagnose + Send + Sync>;
 

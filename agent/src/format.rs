@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_schemas::report::{ClustersReport, DrillStatus, ProblemKind};
+use etcdr_schemas::report::{ClustersReport, DrillStatus, ProblemKind, UpkeepOutcome, UpkeepRun};
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
@@ -101,6 +101,15 @@ pub fn last_passed_drill(drills: &DrillStatus, now: DateTime<Utc>) -> String {
         "last passed {when} (snapshot from {snapshot}, {differences}, recovery time \
          {recovery_time})"
     )
+}
+
+/// Describes the last prune, audit or drill: `3 h ago, ok`.
+#[must_use]
+pub fn upkeep_run(run: Option<UpkeepRun>, now: DateTime<Utc>) -> String {
+    let Some(UpkeepRun { at, outcome, .. }) = run else { return "not recorded".to_owned() };
+    let name = outcome.name();
+    let outcome = if outcome == UpkeepOutcome::Ok { name.to_owned() } else { name.to_uppercase() };
+    format!("{}, {outcome}", relative(at, now))
 }
 
 /// Summarizes the state of all clusters: `3 of 40 clusters need attention`.

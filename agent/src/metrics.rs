@@ -8,19 +8,22 @@ use std::fs::File;
 use std::io::Read as _;
 use std::sync::{Mutex, PoisonError};
 
-use etcdr_schemas::report::{AuditOutcome, Level, StatusReport};
+use etcdr_schemas::report::{AuditOutcome, Level, StatusReport, Upkeep};
 use prometheus_client::encoding::{EncodeLabelSet, text};
 use prometheus_client::registry::{Metric, Registry};
 
 use crate::event::{ClaimOutcome, Event};
 use counters::EventMetrics;
 use gauges::StatusGauges;
+use upkeep::UpkeepGauges;
 
 mod clusters;
 mod counters;
 mod gauges;
+mod upkeep;
 
-pub use clusters::{CLUSTERS_TABLE, encode_clusters};
+pub(crate) use clusters::encode_clusters_with_upkeep;
+pub use clusters::{CLUSTERS_TABLE, cluster_definitions, encode_clusters};
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
@@ -35,6 +38,8 @@ pub struct Metrics {
     counters: EventMetrics,
     /// The gauges, locked so that only one scrape at a time sets and encodes them.
     gauges: Mutex<StatusGauges>,
+    /// Set only while `gauges` is locked.
+    upkeep: UpkeepGauges,
 }
 
 impl Metrics {
@@ -44,7 +49,11 @@ impl Metrics {
         let mut registry = Registry::default();
         let gauges = StatusGauges::new(&mut registry);
         let counters = EventMetrics::new(&mut registry);
-        Self { registry, counters, gauges: Mutex::new(gauges) }
+        let upkeep = UpkeepGauges {
+            timestamp: register_default(&mut registry, "etcdr_upkeep_timestamp_seconds"),
+            outcome: register_default(&mut registry, "etcdr_upkeep_outcome"),
+        };
+        Self { registry, counters, gauges: Mutex::new(gauges), upkeep }
     }
 
     /// Updates the counters and histograms for an event.
@@ -56,8 +65,20 @@ impl Metrics {
     /// process in bytes, if known.
     #[must_use]
     pub fn encode(&self, report: &StatusReport, memory: Option<u64>) -> String {
+        self.encode_with_upkeep(report, None, memory)
+    }
+
+    /// Like [`Self::encode`], with the cluster's last prune, audit and drill if they are known.
+    pub(crate) fn encode_with_upkeep(
+        &self,
+        report: &StatusReport,
+        upkeep: Option<&Upkeep>,
+        memory: Option<u64>,
+    ) -> String {
         let gauges = self.gauges.lock().unwrap_or_else(PoisonError::into_inner);
         gauges.set_from_report(report, memory);
+        self.upkeep.clear();
+        self.upkeep.set(&[], upkeep);
         encode_open_metrics(&self.registry)
     }
 }
@@ -430,6 +451,12 @@ pub const TABLE: [MetricDefinition; 75] = [
 const FURTHER_METRICS: &[MetricDefinition] = &[
     with_labels(&["code"], gauge("etcdr_warning_active",
         "1 for each code of an active warning, such as store.failed or file.failed")),
+    with_labels(&["task"], gauge("etcdr_upkeep_timestamp_seconds",
+        "Unix time of the cluster's last prune, audit or drill, on any host and with any outcome; \
+         0 if none is recorded or the repository has not been read")),
+    with_labels(&["task", "outcome"], gauge("etcdr_upkeep_outcome",
+        "1 for the outcome of the cluster's last prune, audit or drill: ok, warnings, incomplete, \
+         damaged, not_recorded, unknown (the repository has not been read)")),
 ];
 
 /// Returns the definitions of all agent metrics.

@@ -29,6 +29,7 @@ use crate::claims::AgentIdentity;
 use crate::command::Command;
 use crate::event::{Event, FailureCause, ObservedMember, cluster_of};
 use crate::interlock::{self, LockLivenessTracker};
+use crate::status::KnownUpkeep;
 use tasks::BackgroundTasks;
 
 mod archive_monitor;
@@ -45,6 +46,7 @@ mod requests;
 mod store_monitor;
 mod tasks;
 mod trust;
+mod upkeep_monitor;
 
 pub use drilling::DrillProgram;
 
@@ -121,6 +123,8 @@ struct SharedState {
     peer_inactivity: monitor::PeerInactivityTracker,
     /// The availability and recipients of the primary repository.
     primary_repository_state: Arc<store_monitor::PrimaryRepositoryState>,
+    /// The cluster's last prune, audit and drill.
+    upkeep: Arc<KnownUpkeep>,
     /// The current shutdown phase.
     shutdown_phase: channel::Sender<ShutdownPhase>,
 }
@@ -221,6 +225,16 @@ impl SharedState {
 /// events.
 pub async fn run(
     start: AgentOptions,
+    commands: mpsc::Receiver<Command>,
+    stop: channel::Receiver<bool>,
+) -> Result<(), Error> {
+    run_reporting_upkeep(start, Arc::default(), commands, stop).await
+}
+
+/// Like [`run`], and keeps `upkeep` up to date.
+pub(crate) async fn run_reporting_upkeep(
+    start: AgentOptions,
+    upkeep: Arc<KnownUpkeep>,
     mut commands: mpsc::Receiver<Command>,
     mut stop: channel::Receiver<bool>,
 ) -> Result<(), Error> {
@@ -255,6 +269,7 @@ pub async fn run(
         snapshots_in_progress: channel::Sender::new(0),
         repository_changed: tokio::sync::Notify::new(),
         peer_inactivity: monitor::PeerInactivityTracker::default(),
+        upkeep,
         shutdown_phase: channel::Sender::new(ShutdownPhase::Running),
     });
     let mut tasks = BackgroundTasks::default();
@@ -361,10 +376,11 @@ fn start_background_tasks(
         ("_stream", |shared, stop| archiving::archive_changes(shared, stop).boxed());
     let archiving = shared.settings().config.stream.enabled.then_some(archiving);
     // Each monitor has its own task, so that one unresponsive service does not block the others.
-    let monitors: [(&str, BackgroundTaskFn); 4] = [
+    let monitors: [(&str, BackgroundTaskFn); 5] = [
         ("_members", |shared, stop| monitor::watch_members(shared, stop).boxed()),
         ("_certificates", |shared, stop| monitor::watch_certificates(shared, stop).boxed()),
         ("_store", |shared, stop| store_monitor::watch_repository(shared, stop).boxed()),
+        ("_upkeep", |shared, stop| upkeep_monitor::watch_upkeep(shared, stop).boxed()),
         ("_ticks", |shared, stop| monitor::watch_schedules(shared, stop).boxed()),
     ];
     for (name, create_task) in monitors.into_iter().chain(archiving) {

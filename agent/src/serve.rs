@@ -120,6 +120,7 @@ pub async fn serve(
 
     let status_for_liveness = Arc::clone(&status);
     let status_for_limits = Arc::clone(&status);
+    let upkeep = Arc::clone(&status.upkeep);
     let start = AgentOptions {
         settings,
         load: outside.load,
@@ -135,7 +136,7 @@ pub async fn serve(
             status_for_limits.set_limits(Limits::from_config(config));
         }),
     };
-    let result = run::run(start, command_receiver, stopping).await;
+    let result = run::run_reporting_upkeep(start, upkeep, command_receiver, stopping).await;
 
     // The servers stop only now, so that the status is available until the last snapshot ends.
     shutdown_sender.send_replace(true);

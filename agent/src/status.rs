@@ -1,4 +1,4 @@
-//! Tracks the status of a running agent, derived from its [`Event`]s alone.
+//! Tracks the status of a running agent, derived from its [`Event`]s and the upkeep records.
 //!
 //! The main loop applies events, and the status page, the admin API and the metrics read reports.
 //! This module waits only for its own locks, which are held just long enough to copy data, so
@@ -12,7 +12,9 @@ use chrono::{DateTime, Utc};
 use etcdr_operations::drill_reports::StoredDrills;
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::config::Config;
-use etcdr_schemas::report::{BreakReport, DrillStatus, DrillVerdict, StatusReport, StatusWarning};
+use etcdr_schemas::report::{
+    BreakReport, DrillStatus, DrillVerdict, StatusReport, StatusWarning, WithUpkeep,
+};
 use etcdr_schemas::units::Span;
 
 use crate::event::Event;
@@ -24,9 +26,11 @@ mod health;
 mod history;
 mod report;
 mod state;
+mod upkeep;
 
 pub use health::health;
 pub(crate) use health::summarize_data_loss;
+pub(crate) use upkeep::KnownUpkeep;
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
@@ -104,6 +108,7 @@ pub struct AgentStatus {
     main_loop_active_at: Mutex<Instant>,
     /// The times of the most recent panics, by task name.
     panic_times_by_task: Mutex<BTreeMap<String, Vec<Instant>>>,
+    pub(crate) upkeep: Arc<KnownUpkeep>,
 }
 
 impl AgentStatus {
@@ -115,6 +120,7 @@ impl AgentStatus {
             state: Mutex::new(ObservedState::new(limits)),
             main_loop_active_at: Mutex::new(Instant::now()),
             panic_times_by_task: Mutex::default(),
+            upkeep: Arc::default(),
         }
     }
 
@@ -123,6 +129,9 @@ impl AgentStatus {
         self.mark_alive();
         if let Event::TaskFailed { task, .. } = event {
             self.record_panic(task, Instant::now());
+        }
+        if matches!(event, Event::Pruned(_) | Event::PruneFailed { .. } | Event::Drills(_)) {
+            self.upkeep.request_refresh();
         }
         self.state().apply_event(event, now);
     }
@@ -187,6 +196,11 @@ impl AgentStatus {
     #[must_use]
     pub fn report(&self, now: DateTime<Utc>) -> StatusReport {
         report::build_report(&self.info, &self.state(), self.is_alive(), now)
+    }
+
+    /// Like [`Self::report`], with the cluster's last prune, audit and drill.
+    pub(crate) fn report_with_upkeep(&self, now: DateTime<Utc>) -> WithUpkeep<StatusReport> {
+        self.upkeep.add_to(self.report(now), now)
     }
 
     /// Returns the report of the last drill and the history of earlier drills.

@@ -262,6 +262,64 @@ groups:
           runbook: >-
             No backups are at risk, but storage use keeps growing. Check that the credentials used
             for pruning allow listing and deleting objects.
+      - alert: EtcdBackupAuditFoundDamage
+        expr: >-
+          max by (etcd_cluster) (etcdr_upkeep_outcome{task="audit",outcome="damaged"}
+          * on (job, instance) group_left (etcd_cluster) etcdr_cluster_info) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: The last audit of {{ $labels.etcd_cluster }} found corrupt backups
+          runbook: >-
+            Take a new snapshot now. Run `etcdr audit --last` to see what is corrupt. The alert ends
+            when a later audit finds no corruption.
+      - alert: EtcdBackupAuditFailing
+        # An audit that is still running is also incomplete, so allow time for it to finish.
+        expr: >-
+          max by (etcd_cluster) (etcdr_upkeep_outcome{task="audit",outcome=~"warnings|incomplete"}
+          * on (job, instance) group_left (etcd_cluster) etcdr_cluster_info) == 1
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: The last audit of {{ $labels.etcd_cluster }} has warnings or did not finish
+          runbook: >-
+            Run `etcdr audit --last` to see the findings, and check the log of the job or timer that
+            runs the audits.
+      - alert: EtcdBackupAuditOverdue
+        # The timestamp is 0 if no audit is recorded, which raises no alert.
+        expr: >-
+          time() - max by (etcd_cluster) ((etcdr_upkeep_timestamp_seconds{task="audit"} > 0)
+          * on (job, instance) group_left (etcd_cluster) etcdr_cluster_info) > 8 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: The backups of {{ $labels.etcd_cluster }} have not been audited in 8 days
+          runbook: >-
+            Check the CronJob or systemd timer that runs `etcdr audit`, and that its credentials can
+            write under reports/audits/.
+      - alert: EtcdBackupPruneStopped
+        # The timestamp is 0 if no prune is recorded, which raises no alert.
+        expr: >-
+          time() - max by (etcd_cluster) ((etcdr_upkeep_timestamp_seconds{task="prune"} > 0)
+          * on (job, instance) group_left (etcd_cluster) etcdr_cluster_info) > 8 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: The backups of {{ $labels.etcd_cluster }} have not been pruned in 8 days
+          runbook: >-
+            No backups are at risk, but storage use keeps growing. Check the CronJob, systemd timer
+            or agent (`prune.cron`) that runs `etcdr prune`.
+      - alert: EtcdBackupPruneIncomplete
+        # Covers prunes on any host. With a daily schedule, it takes two failed runs in a row.
+        expr: >-
+          max by (etcd_cluster) (etcdr_upkeep_outcome{task="prune",outcome=~"warnings|incomplete"}
+          * on (job, instance) group_left (etcd_cluster) etcdr_cluster_info) == 1
+        for: 30h
+        labels: {severity: warning}
+        annotations:
+          summary: Prunes of {{ $labels.etcd_cluster }} fail or end with warnings
+          runbook: >-
+            Storage use may keep growing. Read the log of the last prune, and check that its
+            credentials allow deleting objects.
       - alert: EtcdBackupCopiesLate
         # Does not fire as long as at least one agent reports that the replica is up to date.
         expr: >-

@@ -74,6 +74,52 @@ groups:
           runbook: >-
             Run `etcdr drill` for this cluster. The limit is drills.target_age, which defaults to
             two days.
+      - alert: EtcdBackupWatchAuditFailing
+        # An audit that finds corruption raises EtcdBackupWatchDamaged instead.
+        expr: >-
+          max by (repository, etcd_cluster)
+          (etcdr_watch_upkeep_outcome{task="audit",outcome=~"warnings|incomplete"}) == 1
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The last audit of {{ $labels.repository }}/{{ $labels.etcd_cluster }} has warnings or did
+            not finish
+          runbook: Read the log of the job or timer that runs `etcdr audit` for this cluster.
+      - alert: EtcdBackupWatchAuditOverdue
+        # The timestamp is 0 if no audit is recorded, which raises no alert.
+        expr: >-
+          time() - max by (repository, etcd_cluster)
+          (etcdr_watch_upkeep_timestamp_seconds{task="audit"} > 0) > 8 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            {{ $labels.repository }}/{{ $labels.etcd_cluster }} has not been audited in 8 days
+          runbook: Check the job or timer that runs `etcdr audit` for this cluster.
+      - alert: EtcdBackupWatchPruneStopped
+        # The timestamp is 0 if no prune is recorded, which raises no alert.
+        expr: >-
+          time() - max by (repository, etcd_cluster)
+          (etcdr_watch_upkeep_timestamp_seconds{task="prune"} > 0) > 8 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            {{ $labels.repository }}/{{ $labels.etcd_cluster }} has not been pruned in 8 days
+          runbook: Check the job or timer that runs `etcdr prune` for this cluster.
+      - alert: EtcdBackupWatchPruneIncomplete
+        # With a daily schedule, it takes two failed runs in a row.
+        expr: >-
+          max by (repository, etcd_cluster)
+          (etcdr_watch_upkeep_outcome{task="prune",outcome=~"warnings|incomplete"}) == 1
+        for: 30h
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The last prune of {{ $labels.repository }}/{{ $labels.etcd_cluster }} has warnings or did
+            not finish
+          runbook: Read the log of the job or timer that runs `etcdr prune` for this cluster.
       - alert: EtcdBackupWatchRepositoryDown
         expr: max by (repository) (etcdr_watch_repository_up) == 0
         for: 15m

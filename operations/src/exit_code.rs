@@ -7,6 +7,7 @@ use etcdr_schemas::report::{
 use etcdr_schemas::{ExitCode, Notice, NoticeKind};
 
 use crate::management::audit::kinds;
+use crate::management::prune;
 use crate::snapshots::verify;
 
 /// Returns the exit code of an operation that succeeded with these notices.
@@ -114,7 +115,7 @@ pub const fn of_drill(verdict: DrillVerdict) -> ExitCode {
 /// Returns the exit code of a prune.
 #[must_use]
 pub fn of_prune(report: &PruneReport) -> ExitCode {
-    success_exit_code(!report.unusable.is_empty() || !report.warnings.is_empty())
+    success_exit_code(prune::needs_attention(report))
 }
 
 /// Returns the exit code of a copy that did not end with an error.

@@ -98,7 +98,7 @@ pub use backup::{capture, host_files, import};
 pub use error::{Error, OperationKind};
 pub use kubernetes::kubeadm;
 pub use management::{
-    audit, clusters, copy, data_loss, drill_reports, holds, keys, list, prune, timeline,
+    audit, clusters, copy, data_loss, drill_reports, holds, keys, list, prune, timeline, upkeep,
 };
 pub use readiness::{doctor, drill};
 pub use recovery::{maintenance, member, reclaim, recover, restore, salvage, undelete};

@@ -1,8 +1,8 @@
 //! Reports on and maintains a repository as a whole.
 //!
-//! [`list`], [`timeline`], [`clusters`], [`data_loss`], [`drill_reports`] and [`audit`] report on
-//! the backups. [`prune`], [`copy`] and [`keys`] delete, replicate and re-encrypt them, and
-//! [`holds`] protects them from deletion.
+//! [`list`], [`timeline`], [`clusters`], [`data_loss`], [`drill_reports`], [`upkeep`] and [`audit`]
+//! report on the backups. [`prune`], [`copy`] and [`keys`] delete, replicate and re-encrypt them,
+//! and [`holds`] protects them from deletion.
 
 pub mod audit;
 pub mod clusters;
@@ -16,3 +16,4 @@ mod notify;
 pub mod prune;
 mod reports;
 pub mod timeline;
+pub mod upkeep;

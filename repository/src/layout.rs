@@ -235,7 +235,15 @@ pub fn pause_number(cluster: &ClusterName, key: &Path) -> Option<u32> {
     is_pause.then(|| u32::try_from(tick.timestamp()).ok()).flatten()
 }
 
-/// The format of timestamps in the keys of lock records and deletion log pages.
+/// Returns the key of the record of a cluster's last prune.
+///
+/// It lies beside the test locks, where the credentials for pruning can write. Earlier versions
+/// neither report nor delete it there, because it is not the key of a lock record.
+pub(crate) fn last_prune(cluster: &ClusterName) -> Path {
+    Path::from(format!("{cluster}/claims/_check/last-prune.json"))
+}
+
+/// The format of timestamps in the keys of lock records, reports and deletion log pages.
 const KEY_TIMESTAMP_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 
 /// Parses the time of a scheduled run from the prefix of its lock records.
@@ -596,6 +604,11 @@ pub fn reports<N: ReportName>(cluster: &ClusterName) -> Path {
 #[must_use]
 pub fn report<N: ReportName>(cluster: &ClusterName, name: N) -> Path {
     Path::from(format!("{cluster}/reports/{}/{name}.json", N::FOLDER))
+}
+
+/// Returns a key that sorts before the reports of the runs that started at `time` or later.
+pub(crate) fn reports_from<N: ReportName>(cluster: &ClusterName, time: DateTime<Utc>) -> Path {
+    Path::from(format!("{}/{}", reports::<N>(cluster), time.format(KEY_TIMESTAMP_FORMAT)))
 }
 
 /// Returns the key of a report's signature.

@@ -33,6 +33,7 @@ mod stream;
 mod timeline;
 mod trust;
 pub mod undelete;
+mod upkeep;
 mod verify;
 mod version;
 
@@ -101,6 +102,9 @@ pub use stream::{
 };
 pub use timeline::{BreakReport, PeriodKind, TimelinePeriod, TimelineReport, WithBreaks};
 pub use trust::{KnownRepository, RepositoryStateReport, SeenNewest};
+pub use upkeep::{
+    ClusterUpkeep, ClustersWithUpkeep, Upkeep, UpkeepOutcome, UpkeepRun, UpkeepTask, WithUpkeep,
+};
 pub use verify::{Verdict, VerifyReport};
 pub use version::{FormatVersions, VersionReport};
 

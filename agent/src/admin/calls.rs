@@ -13,7 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::api::admin_server::Admin as Api;
-use super::{Admin, SaveProgressPublisher, error};
+use super::{Admin, REFRESH_HEADER, SaveProgressPublisher, error};
 use crate::command::{Command, Reply};
 
 /// The maximum number of snapshots in a list response.
@@ -31,9 +31,12 @@ impl Api for Admin {
 
     async fn get_status(
         &self,
-        _: Request<pb::GetStatusRequest>,
+        request: Request<pb::GetStatusRequest>,
     ) -> RpcResult<Response<pb::GetStatusResponse>> {
-        let report = self.status.report((self.clock)()).report();
+        if request.metadata().contains_key(REFRESH_HEADER) {
+            self.status.upkeep.refresh().await;
+        }
+        let report = self.status.report_with_upkeep((self.clock)()).report();
         Ok(Response::new(pb::GetStatusResponse { report_json: to_json(&report)? }))
     }
 

@@ -7,19 +7,20 @@ use std::time::Duration;
 
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::pb::admin as pb;
-use etcdr_schemas::report::{Level, Report, StatusReport};
+use etcdr_schemas::report::{Level, Report, StatusReport, WithUpkeep};
 use etcdr_schemas::{Notice, Progress, SnapshotId};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
+use tonic::metadata::MetadataValue;
 use tonic::transport::{Channel, Endpoint, Uri};
-use tonic::{Response, Status};
+use tonic::{Request, Response, Status};
 use tower::{ServiceExt as _, service_fn};
 
 use super::api::admin_client::AdminClient;
-use super::{Error, SaveProgressMirror, error, listen};
+use super::{Error, REFRESH_HEADER, SaveProgressMirror, error, listen};
 
 /// The timeout for establishing a connection, and for the reply to a keepalive ping.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -87,10 +88,25 @@ impl Client {
     /// # Errors
     /// Fails if the call fails. See [`Client`].
     pub async fn status(&self) -> Result<StatusReport, Error> {
-        let response: pb::GetStatusResponse = self
-            .call_with_timeout(async |mut api| api.get_status(pb::GetStatusRequest {}).await)
-            .await?;
-        let report: Report<StatusReport> = self.parse_json_response(&response.report_json)?;
+        Ok(self.status_with_upkeep(false).await?.report)
+    }
+
+    /// Like [`Self::status`], with the cluster's last prune, audit and drill. With `refresh`, the
+    /// agent first reads them from the repository again, which costs a few storage requests.
+    ///
+    /// # Errors
+    /// Fails if the call fails. See [`Client`].
+    pub async fn status_with_upkeep(
+        &self,
+        refresh: bool,
+    ) -> Result<WithUpkeep<StatusReport>, Error> {
+        let mut request = Request::new(pb::GetStatusRequest {});
+        if refresh {
+            request.metadata_mut().insert(REFRESH_HEADER, MetadataValue::from_static("1"));
+        }
+        let response: pb::GetStatusResponse =
+            self.call_with_timeout(async |mut api| api.get_status(request).await).await?;
+        let report: Report<_> = self.parse_json_response(&response.report_json)?;
         Ok(report.body)
     }
 

@@ -4,16 +4,18 @@
 use std::sync::atomic::AtomicU64;
 
 use chrono::{DateTime, Utc};
-use etcdr_schemas::report::{ClusterStatus, ClustersReport, ProblemKind};
+use etcdr_schemas::report::{ClusterStatus, ClusterUpkeep, ClustersReport, ProblemKind};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
+use super::upkeep::UpkeepGauges;
 use super::{MetricDefinition, encode_open_metrics, gauge, with_labels};
 
 const CLUSTER_LABELS: &[&str] = &["repository", "etcd_cluster"];
 
-/// The definitions of all metrics in monitor-only mode.
+/// The definitions of the first 12 metrics in monitor-only mode. [`cluster_definitions`] returns
+/// all of them.
 #[rustfmt::skip]
 pub const CLUSTERS_TABLE: [MetricDefinition; 12] = [
     with_labels(&["repository"], gauge("etcdr_watch_repository_up",
@@ -43,6 +45,23 @@ pub const CLUSTERS_TABLE: [MetricDefinition; 12] = [
         "Stored size of all backups of the cluster")),
 ];
 
+/// The remaining metrics. [`CLUSTERS_TABLE`] cannot grow, because its length is part of its type.
+#[rustfmt::skip]
+const UPKEEP_METRICS: [MetricDefinition; 2] = [
+    with_labels(&["repository", "etcd_cluster", "task"],
+        gauge("etcdr_watch_upkeep_timestamp_seconds",
+        "Unix time of the last prune, audit or drill, with any outcome; 0 if none is recorded")),
+    with_labels(&["repository", "etcd_cluster", "task", "outcome"],
+        gauge("etcdr_watch_upkeep_outcome",
+        "1 for the outcome of the last prune, audit or drill: ok, warnings, incomplete, damaged, \
+         not_recorded")),
+];
+
+/// Returns the definitions of all metrics in monitor-only mode.
+pub fn cluster_definitions() -> impl Iterator<Item = &'static MetricDefinition> {
+    CLUSTERS_TABLE.iter().chain(&UPKEEP_METRICS)
+}
+
 /// Returns a cluster's metric values, in the order of [`CLUSTERS_TABLE`] without its first two
 /// rows.
 fn cluster_metric_values(cluster: &ClusterStatus) -> [f64; CLUSTERS_TABLE.len() - 2] {
@@ -65,6 +84,14 @@ fn cluster_metric_values(cluster: &ClusterStatus) -> [f64; CLUSTERS_TABLE.len() 
 /// Encodes the metrics of all clusters in the OpenMetrics text format.
 #[must_use]
 pub fn encode_clusters(report: &ClustersReport) -> String {
+    encode_clusters_with_upkeep(report, &[])
+}
+
+/// Like [`encode_clusters`], with the last prune, audit and drill of each cluster.
+pub(crate) fn encode_clusters_with_upkeep(
+    report: &ClustersReport,
+    upkeep: &[ClusterUpkeep],
+) -> String {
     let mut registry = Registry::default();
     let [set_up, set_problem, other_setters @ ..] = CLUSTERS_TABLE.map(|row| {
         let family = Family::<Vec<(&str, String)>, Gauge<f64, AtomicU64>>::default();
@@ -88,6 +115,15 @@ pub fn encode_clusters(report: &ClustersReport) -> String {
         for (set, value) in other_setters.iter().zip(cluster_metric_values(cluster)) {
             set(&[repository, name], value);
         }
+    }
+
+    let gauges = UpkeepGauges::default();
+    for (row, family) in UPKEEP_METRICS.iter().zip([&gauges.timestamp, &gauges.outcome]) {
+        registry.register(row.name, row.help, family.clone());
+    }
+    for ClusterUpkeep { repository, cluster, upkeep, .. } in upkeep {
+        let labels = [("repository", repository.clone()), ("etcd_cluster", cluster.to_string())];
+        gauges.set(&labels, Some(upkeep));
     }
 
     encode_open_metrics(&registry)

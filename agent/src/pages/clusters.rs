@@ -8,9 +8,11 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodRouter, get};
 use chrono::{DateTime, Utc};
-use etcdr_schemas::report::{ClusterStatus, ClustersReport, Named as _, ProblemKind};
+use etcdr_schemas::report::{
+    ClusterStatus, ClustersReport, ClustersWithUpkeep, Named as _, ProblemKind, Upkeep, UpkeepTask,
+};
 
-use super::format::{bytes, clusters_summary, moment, problem, relative, span};
+use super::format::{bytes, clusters_summary, moment, problem, relative, span, upkeep_run};
 use super::html::Html;
 use crate::metrics;
 
@@ -18,19 +20,23 @@ use crate::metrics;
 /// have been listed.
 pub type ClusterPages = Arc<dyn Fn() -> Option<ClustersReport> + Send + Sync>;
 
-pub(super) fn router(pages: ClusterPages) -> Router {
-    let render_json =
-        |report: ClustersReport| serde_json::to_string_pretty(&report.report()).unwrap_or_default();
+/// Like [`ClusterPages`], with the upkeep of each cluster.
+pub(crate) type ClustersSource = Arc<dyn Fn() -> Option<ClustersWithUpkeep> + Send + Sync>;
+
+pub(super) fn router(pages: ClustersSource) -> Router {
+    let render_json = |status: ClustersWithUpkeep| {
+        serde_json::to_string_pretty(&status.report()).unwrap_or_default()
+    };
+    let render_metrics = |status: ClustersWithUpkeep| {
+        metrics::encode_clusters_with_upkeep(&status.report, &status.upkeep)
+    };
     Router::new()
         .route(
             "/",
-            report_route("text/html; charset=utf-8", |report| render_clusters_page(&report)),
+            report_route("text/html; charset=utf-8", |status| render_clusters_page(&status)),
         )
         .route("/status.json", report_route("application/json", render_json))
-        .route(
-            "/metrics",
-            report_route(metrics::CONTENT_TYPE, |report| metrics::encode_clusters(&report)),
-        )
+        .route("/metrics", report_route(metrics::CONTENT_TYPE, render_metrics))
         .route("/readyz", report_route("text/plain", |_| "ready\n".to_owned()))
         .route("/livez", get("alive\n"))
         .with_state(pages)
@@ -39,9 +45,9 @@ pub(super) fn router(pages: ClusterPages) -> Router {
 /// Returns a GET route that renders the current report, or responds with 503 if there is none yet.
 fn report_route(
     content_type: &'static str,
-    render_body: fn(ClustersReport) -> String,
-) -> MethodRouter<ClusterPages> {
-    get(async move |State(pages): State<ClusterPages>| -> Response {
+    render_body: fn(ClustersWithUpkeep) -> String,
+) -> MethodRouter<ClustersSource> {
+    get(async move |State(pages): State<ClustersSource>| -> Response {
         let not_listed_yet =
             (StatusCode::SERVICE_UNAVAILABLE, "the repositories have not been listed yet\n");
         let response =
@@ -50,7 +56,8 @@ fn report_route(
     })
 }
 
-fn render_clusters_page(report: &ClustersReport) -> String {
+fn render_clusters_page(status: &ClustersWithUpkeep) -> String {
+    let report = &status.report;
     let mut html = Html::default();
     let summary = clusters_summary(report);
 
@@ -75,14 +82,19 @@ fn render_clusters_page(report: &ClustersReport) -> String {
         "<section><h2>Clusters by severity</h2><div class=\"scroll\"><table><thead><tr><th \
          scope=\"col\">Cluster</th><th scope=\"col\" class=\"wide\">Newest snapshot</th><th \
          scope=\"col\">Potential data loss</th><th scope=\"col\">Drill passed</th><th \
-         scope=\"col\" class=\"wide\">Last audit</th><th scope=\"col\" class=\"num \
+         scope=\"col\" class=\"wide\">Last prune</th><th scope=\"col\" class=\"wide\">Last \
+         audit</th><th scope=\"col\" class=\"wide\">Last drill</th><th scope=\"col\" class=\"num \
          wide\">Snapshots</th><th scope=\"col\" class=\"num wide\">Size</th></tr></thead><tbody>",
     );
-    for cluster in &report.clusters {
-        write_cluster_rows(&mut html, cluster, report.at);
+    for (cluster, upkeep) in status.rows() {
+        write_cluster_rows(&mut html, cluster, upkeep, report.at);
+    }
+    html.push_markup("</tbody></table></div>");
+    for note in &status.notices {
+        html.push_text_between("<p class=\"soft\">Note: ", &note.text, "</p>");
     }
 
-    html.push_markup("</tbody></table></div></section><section><h2>Repositories</h2><dl>");
+    html.push_markup("</section><section><h2>Repositories</h2><dl>");
     for repository in &report.repositories {
         html.push_text_between("<dt>", &repository.name, "</dt><dd>");
         html.push_markup(if repository.files { "external snapshots" } else { "etcdr repository" });
@@ -137,7 +149,12 @@ fn write_headline(html: &mut Html, report: &ClustersReport, summary: &str) {
 }
 
 /// Writes the table row of a cluster, followed by one row for each of its problems and notes.
-fn write_cluster_rows(html: &mut Html, cluster: &ClusterStatus, now: DateTime<Utc>) {
+fn write_cluster_rows(
+    html: &mut Html,
+    cluster: &ClusterStatus,
+    upkeep: Upkeep,
+    now: DateTime<Utc>,
+) {
     html.push_text_between("<tr><td><span class=\"soft\">", &cluster.repository, " /</span> ");
     html.push_text_between("<b>", &cluster.cluster, "</b>");
     if cluster.problems.is_empty() {
@@ -159,17 +176,15 @@ fn write_cluster_rows(html: &mut Html, cluster: &ClusterStatus, now: DateTime<Ut
         "</td>",
     );
     html.push_text_between("<td>", relative_time_or_never(cluster.proven_at, now), "</td>");
-    html.push_text_between(
-        "<td class=\"wide\">",
-        relative_time_or_never(cluster.audited_at, now),
-        "</td>",
-    );
+    for task in UpkeepTask::ALL {
+        html.push_text_between("<td class=\"wide\">", upkeep_run(upkeep.last(task), now), "</td>");
+    }
     html.push_text_between("<td class=\"num wide\">", cluster.snapshots, "</td>");
     html.push_text_between("<td class=\"num wide\">", bytes(cluster.bytes), "</td></tr>");
 
     for finding in &cluster.problems {
         html.push_text_between(
-            "<tr class=\"more\"><td colspan=\"7\"><span class=\"pill ",
+            "<tr class=\"more\"><td colspan=\"9\"><span class=\"pill ",
             problem_css_class(finding.kind),
             "\">",
         );
@@ -181,7 +196,7 @@ fn write_cluster_rows(html: &mut Html, cluster: &ClusterStatus, now: DateTime<Ut
     }
     for note in cluster.notices.iter().filter(|notice| !notice.is_warning()) {
         html.push_text_between(
-            "<tr class=\"more\"><td colspan=\"7\" class=\"soft\">",
+            "<tr class=\"more\"><td colspan=\"9\" class=\"soft\">",
             &note.text,
             "</td></tr>",
         );
@@ -207,10 +222,8 @@ mod tests {
         let mut cluster =
             ClusterStatus { newest: Some(name.to_owned()), ..ClusterStatus::default() };
         cluster.add(ProblemKind::Unreadable, name);
-        let page = render_clusters_page(&ClustersReport {
-            clusters: vec![cluster],
-            ..ClustersReport::default()
-        });
+        let report = ClustersReport { clusters: vec![cluster], ..ClustersReport::default() };
+        let page = render_clusters_page(&ClustersWithUpkeep::new(report, Vec::new(), Vec::new()));
         assert_eq!(page.matches("&quot;&gt;&lt;script&gt;").count(), 2);
         assert!(!page.contains("<script") && !page.contains('\u{1b}'));
     }

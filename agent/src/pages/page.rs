@@ -2,9 +2,11 @@
 //! color alone.
 
 use etcdr_operations::capture::parse_alarm;
-use etcdr_schemas::report::{BreakReport, CopyStatus, MemberStatus, StatusReport};
+use etcdr_schemas::report::{
+    BreakReport, CopyStatus, MemberStatus, StatusReport, UpkeepTask, WithUpkeep,
+};
 
-use super::format::{bytes, moment, relative, span};
+use super::format::{bytes, moment, relative, span, upkeep_run};
 use super::headline;
 use super::html::Html;
 use super::{changes, chart};
@@ -13,11 +15,15 @@ use crate::status::health;
 /// Renders the status page as a complete HTML document.
 #[must_use]
 pub fn render(report: &StatusReport) -> String {
-    render_with_breaks(report, &[])
+    render_with_history(&WithUpkeep::new(report.clone(), None, Vec::new()), &[])
 }
 
-/// Renders the status page with a table of the breaks between lineages.
-pub(super) fn render_with_breaks(report: &StatusReport, breaks: &[BreakReport]) -> String {
+/// Renders the status page with the upkeep and a table of the breaks between lineages.
+pub(super) fn render_with_history(
+    status: &WithUpkeep<StatusReport>,
+    breaks: &[BreakReport],
+) -> String {
+    let report = &status.report;
     let health = report.health.clone().unwrap_or_else(|| health(report, None));
 
     let mut html = Html::default();
@@ -34,6 +40,7 @@ pub(super) fn render_with_breaks(report: &StatusReport, breaks: &[BreakReport]) 
     headline::write_health_card(&mut html, report, &health);
     headline::write_warnings(&mut html, report, &health);
     write_summary_cards(&mut html, report);
+    write_upkeep(&mut html, status);
     write_snapshot_history(&mut html, report);
     write_breaks(&mut html, breaks);
     changes::write_change_archive_section(&mut html, report);
@@ -57,6 +64,21 @@ fn write_header(html: &mut Html, report: &StatusReport) {
     }
     html.push_text_between("<span>version ", &report.version, "</span><span>started ");
     html.push_text_between("", relative(report.started_at, report.at), "</span></header>");
+}
+
+fn write_upkeep(html: &mut Html, status: &WithUpkeep<StatusReport>) {
+    let Some(upkeep) = &status.upkeep else { return };
+
+    html.push_markup("<section><h2>Upkeep, by any host</h2><dl>");
+    for task in UpkeepTask::ALL {
+        html.push_text_between("<dt>Last ", task.name(), "</dt>");
+        html.push_text_between("<dd>", upkeep_run(upkeep.last(task), status.report.at), "</dd>");
+    }
+    html.push_markup("</dl>");
+    for note in &status.notices {
+        html.push_text_between("<p class=\"soft\">Note: ", &note.text, "</p>");
+    }
+    html.push_markup("</section>");
 }
 
 fn write_snapshot_history(html: &mut Html, report: &StatusReport) {
@@ -208,12 +230,12 @@ fn error_detail(report: &StatusReport, codes: &[&str], error: &str, when: &str) 
 
 fn write_prune_card(html: &mut Html, report: &StatusReport) {
     let Some(prune) = &report.last_prune else {
-        return write_card(html, "Last prune", "", "–", "none since the agent started");
+        return write_card(html, "Prune by this agent", "", "–", "none since the agent started");
     };
     let when = relative(prune.at, report.at);
     if let Some(error) = &prune.error {
         let detail = error_detail(report, &["prune.failed", "store.failed"], error, &when);
-        return write_card(html, "Last prune", "bad", "Failed", &detail);
+        return write_card(html, "Prune by this agent", "bad", "Failed", &detail);
     }
 
     let value = format!("{} deleted", prune.deleted);
@@ -221,7 +243,7 @@ fn write_prune_card(html: &mut Html, report: &StatusReport) {
     if prune.withheld > 0 {
         detail = format!("{detail}; objects that could not be deleted: {}", prune.withheld);
     }
-    write_card(html, "Last prune", "", &value, &detail);
+    write_card(html, "Prune by this agent", "", &value, &detail);
 }
 
 fn write_quota_card(html: &mut Html, report: &StatusReport) {

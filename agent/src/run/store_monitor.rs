@@ -9,6 +9,7 @@ use etcdr_operations::settings::Settings;
 use etcdr_operations::trust::known_recipients;
 use etcdr_operations::write_condition::{self, ProbeWriter};
 use etcdr_operations::{audit, drill_reports};
+use etcdr_repository::reports::ReportCursor;
 use etcdr_repository::{
     AuditReportName, ClusterObjects, DeletedSnapshot, ListingScope, RecentSnapshots, Recipients,
     Repository, StoreWait, VerificationStatus, WriteCondition,
@@ -106,20 +107,24 @@ async fn probe_repository(shared: &SharedState, newest_image: Option<&Image>) ->
 
 /// The maximum number of deleted snapshots that are shown in the status.
 const MAX_DELETED_SNAPSHOTS_SHOWN: usize = 200;
+/// The number of audit reports, including checkpoints, that are listed for the recent snapshots.
+const RECENT_AUDIT_REPORTS: usize = 200;
 
 /// Repository state that is cached between listings.
 #[derive(Default)]
 struct RepositoryListingCache {
-    /// The name of the newest audit report that has been read.
-    newest_audit: Option<AuditReportName>,
+    /// The position up to which the audit reports have been read.
+    audit_cursor: ReportCursor<AuditReportName>,
     /// The audit result of each snapshot.
     verification_statuses: BTreeMap<SnapshotId, VerificationStatus>,
     /// The snapshots in the previous listing.
     listed_snapshot_ids: Option<BTreeSet<SnapshotId>>,
     /// The snapshots that the deletion log records as deliberately deleted.
     deleted_snapshots: Vec<DeletedSnapshot>,
-    /// The ID of the newest drill whose report has been read.
-    newest_drill: Option<DrillId>,
+    /// The position up to which the drill reports have been read.
+    drill_cursor: ReportCursor<DrillId>,
+    /// Whether the cluster has a drill report, valid or not.
+    has_drill_reports: bool,
     /// The time at which the newest drill finished, or `None` if it did not pass.
     drill_passed_at: Option<DateTime<Utc>>,
     /// The data object of the newest snapshot whose data was present in the last listing.
@@ -145,16 +150,12 @@ impl RepositoryListingCache {
         let cluster = shared.cluster_identity().name;
         let now = (shared.clock)();
 
-        let report = objects.reports.last().copied();
-        if report != self.newest_audit {
-            match audit::read_snapshot_results(repository, &cluster, objects, now).await {
-                Ok(proofs) => (self.newest_audit, self.verification_statuses) = (report, proofs),
-                Err(error) => tracing::debug!(%error, "cannot read the audit reports"),
-            }
+        if let Err(error) = self.read_audit_reports(repository, &cluster, objects, now).await {
+            tracing::debug!(%error, "cannot read the audit reports");
         }
-
-        let drills = objects.drills.iter().rev().map(|(id, stored_at)| (*id, *stored_at)).collect();
-        self.read_drill_reports(repository, shared, drills).await;
+        if let Err(error) = self.read_drill_reports(repository, shared).await {
+            tracing::warn!(%error, "cannot read the drill reports");
+        }
 
         let ids: BTreeSet<_> = objects.ids.iter().copied().collect();
         let is_none_missing =
@@ -181,7 +182,7 @@ impl RepositoryListingCache {
         let now = (shared.clock)();
         let drills = &settings.config.drills;
         let expects_drills =
-            self.newest_drill.is_some() || drills.cron.is_some() || !drills.public_keys.is_empty();
+            self.has_drill_reports || drills.cron.is_some() || !drills.public_keys.is_empty();
         let age = self.drill_passed_at.map(|time| (now - time).to_std().unwrap_or_default());
         expects_drills && age.is_none_or(|age| age > drills.target_age.0)
     }
@@ -192,50 +193,62 @@ impl RepositoryListingCache {
             return;
         }
 
-        let settings = shared.settings();
-        let listing = async {
-            let repository = settings.open().await?;
-            let drills = repository.reports::<DrillId>(&settings.config.cluster).await?;
-            Ok::<_, Error>((repository, drills))
+        let read = async {
+            let repository = shared.settings().open().await?;
+            self.read_drill_reports(&repository, shared).await
         };
-        match listing.await {
-            Ok((repository, drills)) => self.read_drill_reports(&repository, shared, drills).await,
-            Err(error) => tracing::debug!(%error, "cannot list the drill reports"),
+        if let Err(error) = read.await {
+            tracing::debug!(%error, "cannot read the drill reports");
         }
     }
 
-    /// Reads the drill reports if there is a new one, regardless of which host ran the drill.
-    /// `drills` must be sorted newest first.
+    /// Reads the recent audit reports if there is a new one.
+    async fn read_audit_reports(
+        &mut self,
+        repository: &Repository,
+        cluster: &ClusterName,
+        objects: &ClusterObjects,
+        now: DateTime<Utc>,
+    ) -> Result<(), Error> {
+        let mut cursor = self.audit_cursor;
+        let listing =
+            repository.newest_reports_if_changed(cluster, &mut cursor, RECENT_AUDIT_REPORTS, now);
+        let Some(listed) = listing.await? else { return Ok(()) };
+
+        let reports = listed.into_iter().map(|(name, _)| name).collect();
+        let recent = ClusterObjects { ids: objects.ids.clone(), reports, ..Default::default() };
+        self.verification_statuses =
+            audit::read_snapshot_results(repository, cluster, &recent, now).await?;
+        self.audit_cursor = cursor;
+        Ok(())
+    }
+
+    /// Reads the recent drill reports if there is a new one, regardless of which host ran the
+    /// drill.
     async fn read_drill_reports(
         &mut self,
         repository: &Repository,
         shared: &SharedState,
-        drills: Vec<(DrillId, DateTime<Utc>)>,
-    ) {
-        let newest = drills.first().map(|(id, _)| *id);
-        if newest == self.newest_drill {
-            return;
-        }
-
+    ) -> Result<(), Error> {
         let settings = shared.settings();
+        let cluster = &settings.config.cluster;
         let now = (shared.clock)();
-        let read = async {
-            let cluster = &settings.config.cluster;
+        let limit = drill_reports::MAX_REPORTS;
+
+        let mut cursor = self.drill_cursor;
+        let listing = repository.newest_reports_if_changed(cluster, &mut cursor, limit, now);
+        if let Some(drills) = listing.await?.filter(|drills| !drills.is_empty()) {
             let keys = settings.drill_public_keys()?;
-            let limit = drill_reports::MAX_REPORTS;
-            let reports = drill_reports::read(repository, cluster, &drills, &keys, limit, now);
-            Ok::<_, Error>(reports.await?)
-        };
-        match read.await {
-            Ok(reports) => {
-                self.newest_drill = newest;
-                let latest = reports.history.drills.first();
-                self.drill_passed_at =
-                    latest.and_then(|drill| drill.proven.as_ref().map(|_| drill.ended_at));
-                shared.emit_event(&Event::Drills(Arc::new(reports)));
-            }
-            Err(error) => tracing::warn!(%error, "cannot read the drill reports"),
+            let reports =
+                drill_reports::read(repository, cluster, &drills, &keys, limit, now).await?;
+            self.has_drill_reports = true;
+            let latest = reports.history.drills.first();
+            self.drill_passed_at =
+                latest.and_then(|drill| drill.proven.as_ref().map(|_| drill.ended_at));
+            shared.emit_event(&Event::Drills(Arc::new(reports)));
         }
+        self.drill_cursor = cursor;
+        Ok(())
     }
 }
 

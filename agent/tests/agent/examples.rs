@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use etcdr_agent::metrics::{CLUSTERS_TABLE, MetricDefinition, definitions};
+use etcdr_agent::metrics::{MetricDefinition, cluster_definitions, definitions};
 use etcdr_schemas::report::ProblemKind;
 use serde_json::Value;
 
@@ -36,7 +36,7 @@ fn is_histogram(name: &str) -> bool {
 
 fn unknown_metrics(text: &str) -> Vec<String> {
     let defined: BTreeSet<&str> =
-        definitions().chain(&CLUSTERS_TABLE).map(|row| row.name).collect();
+        definitions().chain(cluster_definitions()).map(|row| row.name).collect();
     metric_names(text).into_iter().filter(|name| !defined.contains(name.as_str())).collect()
 }
 
@@ -51,8 +51,9 @@ fn unknown_labels(query: &str) -> Vec<String> {
         let Some(selector) = rest.strip_prefix('{').and_then(|rest| rest.split('}').next()) else {
             continue;
         };
-        let Some(row) =
-            definitions().chain(&CLUSTERS_TABLE).find(|row| metric_names(name).contains(row.name))
+        let Some(row) = definitions()
+            .chain(cluster_definitions())
+            .find(|row| metric_names(name).contains(row.name))
         else {
             continue;
         };
@@ -183,7 +184,7 @@ fn every_metric_is_documented() {
         instead, and has [its own alert rules](../examples/prometheus/watch-alerts.yaml).\n\n\
         | Name | Type | Labels | Description |\n\
         |---|---|---|---|\n";
-    expected.extend(CLUSTERS_TABLE.map(format_row));
+    expected.extend(cluster_definitions().copied().map(format_row));
 
     let path = workspace_root().join("docs/metrics.md");
     if std::env::var_os("ETCDR_BLESS").is_some() {

@@ -1,15 +1,18 @@
 //! `etcdr status`: prints the status report of a running agent, once or continuously.
 
+use std::cell::Cell;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_agent::admin::{Client, Credentials};
-use etcdr_agent::pages::format::{last_passed_drill, relative, span};
+use etcdr_agent::pages::format::{last_passed_drill, relative, span, upkeep_run};
 use etcdr_agent::status::health;
 use etcdr_operations::stop::StopFlag;
 use etcdr_schemas::plural::counted;
-use etcdr_schemas::report::{Health, HealthLevel, MemberStatus, Named, StatusReport, StreamStatus};
+use etcdr_schemas::report::{
+    Health, HealthLevel, MemberStatus, Named, StatusReport, StreamStatus, UpkeepTask, WithUpkeep,
+};
 use etcdr_schemas::{ExitCode, Subcommand};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -29,6 +32,9 @@ const DEFAULT_ADMIN_SOCKET: &str = "unix:///run/etcdr/agent.sock";
 ///
 /// Queries the agent's admin API. The first line shows the potential data loss, and the last lines
 /// show the overall health and what to do first. On a terminal, add --wide for all details.
+///
+/// It also shows the cluster's last prune, audit and drill, whichever host ran them. A task that is
+/// not recorded or has stopped gets a note, which does not change the exit code.
 ///
 /// Exit codes: 0 if the agent can save snapshots and the latest restorable one is within the target
 /// age, 3 if not or if something needs attention, and 1 if etcd is down, the repository is gone or
@@ -114,14 +120,16 @@ impl Args {
             }
         };
 
+        // With --watch, a refresh for every report would cost storage requests every few seconds.
+        let is_first = Cell::new(true);
         let fetch_report = async || {
-            let report = client.status().await?;
-            let code = match overall_health(&report).level {
+            let status = client.status_with_upkeep(is_first.replace(false)).await?;
+            let code = match overall_health(&status.report).level {
                 HealthLevel::Good => ExitCode::Done,
                 HealthLevel::Warning | HealthLevel::Urgent => ExitCode::Warnings,
                 HealthLevel::Lost => ExitCode::Failed,
             };
-            Ok((report, code))
+            Ok((status, code))
         };
         self.print_reports(global, &stop, fetch_report, render_text).await
     }
@@ -160,15 +168,16 @@ fn overall_health(report: &StatusReport) -> Health {
     report.health.clone().unwrap_or_else(|| health(report, None))
 }
 
-fn render_text(report: &StatusReport) -> String {
+fn render_text(status: &WithUpkeep<StatusReport>) -> String {
     match table::max_width() {
-        Some(columns) => brief::render(report, &overall_health(report), columns),
-        None => render_full_status(report),
+        Some(columns) => brief::render(status, &overall_health(&status.report), columns),
+        None => render_full_status(status),
     }
 }
 
 /// Renders the complete report, for `--wide` or when stdout is not a terminal.
-fn render_full_status(report: &StatusReport) -> String {
+fn render_full_status(status: &WithUpkeep<StatusReport>) -> String {
+    let report = &status.report;
     let health = overall_health(report);
     let started = relative(report.started_at, report.at);
     let mut lines = vec![
@@ -215,6 +224,7 @@ fn render_full_status(report: &StatusReport) -> String {
     lines.extend(
         report.stream.as_ref().map(|stream| render_change_archive_state(stream, report.at)),
     );
+    lines.extend(render_upkeep(status));
     lines.extend(render_latest_checks(report));
     if let Some(capture) = &report.capture {
         lines.push(format!("saving a snapshot    started {}", relative(capture.since, report.at)));
@@ -230,6 +240,7 @@ fn render_full_status(report: &StatusReport) -> String {
     }
 
     lines.push(String::new());
+    lines.extend(render_notes(status));
     for warning in brief::warnings_not_in_health_summary(report, &health) {
         lines.push(text_wrap::wrap_labeled_line(&brief::warning_line(warning)));
         lines.push(text_wrap::wrap_labeled_line(&format!("  next: {}", warning.next)));
@@ -277,6 +288,22 @@ fn render_change_archive_state(stream: &StreamStatus, now: DateTime<Utc>) -> Str
         }
     };
     text_wrap::wrap_indented_for_stdout(&format!("change archive       {text}"), VALUE_START_COLUMN)
+}
+
+/// Renders the cluster's last prune, audit and drill, if the agent has read them.
+fn render_upkeep(status: &WithUpkeep<StatusReport>) -> Vec<String> {
+    let Some(upkeep) = &status.upkeep else { return Vec::new() };
+    let line = |task: UpkeepTask| {
+        let label = format!("last {}", task.name());
+        format!("{label:VALUE_START_COLUMN$}{}", upkeep_run(upkeep.last(task), status.report.at))
+    };
+    UpkeepTask::ALL.map(line).into()
+}
+
+/// Renders the notes on missing upkeep.
+fn render_notes<T, U>(status: &WithUpkeep<T, U>) -> Vec<String> {
+    let notes = status.notices.iter();
+    notes.map(|note| text_wrap::wrap_labeled_line(&format!("note: {}", note.text))).collect()
 }
 
 /// Renders the latest verification, consistency check and drill, and the quota usage.

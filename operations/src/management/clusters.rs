@@ -11,13 +11,17 @@ use std::path::PathBuf;
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::SnapshotTime;
 use etcdr_schemas::config::Config;
-use etcdr_schemas::report::{ClusterStatus, ClustersReport, ProblemKind, RepositoryStatus};
+use etcdr_schemas::report::{
+    ClusterStatus, ClusterUpkeep, ClustersReport, ClustersWithUpkeep, ProblemKind,
+    RepositoryStatus, Upkeep, UpkeepTask,
+};
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterName, HasNotices as _};
 use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 
 use crate::management::data_loss::{Backups, potential_data_loss};
+use crate::management::upkeep;
 use crate::setup::settings::Settings;
 use crate::setup::state;
 
@@ -52,6 +56,9 @@ pub struct Survey {
     /// The clusters that are still listed, but have lost all their snapshots.
     #[serde(default)]
     emptied: BTreeSet<ClusterName>,
+    /// The last prune, audit and drill of each cluster.
+    #[serde(default)]
+    upkeep: BTreeMap<ClusterName, Upkeep>,
 }
 
 /// Returns the settings of each repository to survey. Replicas that this configuration's agents
@@ -102,7 +109,9 @@ async fn read_repository_status(settings: &Settings, cached: bool, now: DateTime
 
     match read::read_cluster_statuses(settings, now).await {
         Ok((listed, notes)) => {
-            survey.replace_clusters(listed, now);
+            survey.upkeep =
+                listed.iter().map(|(status, upkeep)| (status.cluster.clone(), *upkeep)).collect();
+            survey.replace_clusters(listed.into_iter().map(|(status, _)| status).collect(), now);
             survey.keys = keys;
             survey.repository.listed_at = Some(now);
             survey.repository.set_notices(notes);
@@ -176,6 +185,33 @@ pub fn report(surveys: &[Survey], config: &Config, now: DateTime<Utc>) -> Cluste
         (worst.is_none(), worst, Reverse(status.loss_seconds.unwrap_or(u64::MAX)))
     });
     report
+}
+
+/// Adds the upkeep of each cluster in `report`, and notes on the tasks that are missing.
+#[must_use]
+pub fn add_upkeep(
+    report: ClustersReport,
+    surveys: &[Survey],
+    config: &Config,
+) -> ClustersWithUpkeep {
+    let find_survey = |name: &str| surveys.iter().find(|survey| survey.repository.name == name);
+    let entry = |status: &ClusterStatus| {
+        let upkeep = find_survey(&status.repository).and_then(|it| it.upkeep.get(&status.cluster));
+        ClusterUpkeep::new(status, upkeep.copied().unwrap_or_default())
+    };
+    let entries: Vec<_> = report.clusters.iter().map(entry).collect();
+
+    // External snapshots are maintained by the tool that wrote them, and monitor-only mode drills
+    // them. The notes therefore concern only etcdr's own repositories.
+    let is_own = |entry: &&ClusterUpkeep| {
+        find_survey(&entry.repository).is_some_and(|survey| !survey.repository.files)
+    };
+    let notes = UpkeepTask::ALL.into_iter().flat_map(|task| {
+        let last_runs = entries.iter().filter(is_own).map(|entry| entry.upkeep.last(task));
+        upkeep::notes_for_clusters(task, last_runs, config, report.at)
+    });
+    let notes = notes.collect();
+    ClustersWithUpkeep::new(report, entries, notes)
 }
 
 /// Computes a cluster's snapshot age and potential data loss, and adds the problems that depend on

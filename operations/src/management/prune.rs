@@ -12,6 +12,7 @@
 mod changes;
 mod manual;
 mod old_versions;
+mod record;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,6 +44,7 @@ use crate::setup::trust::memory::Memory;
 
 pub use changes::delete_expired_changes;
 pub use manual::{archive_retention, delete_and_forget};
+pub(crate) use record::needs_attention;
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
@@ -87,7 +89,7 @@ pub struct Rules<'a> {
 }
 
 /// Evaluates the retention rules and, in [`Mode::Execute`], deletes everything that they do not
-/// keep.
+/// keep and records the result for [`crate::upkeep`].
 ///
 /// `memory` is this host's local state. If a hold has disappeared without being released on this
 /// host, the hold still protects its snapshot for this run.
@@ -104,7 +106,8 @@ pub async fn run(
     now: DateTime<Utc>,
     mode: Mode<'_>,
 ) -> Result<PruneReport, Error> {
-    apply_policy(repository, cluster, rules, memory, now, mode, WhenFull::Fail).await
+    let result = apply_policy(repository, cluster, rules, memory, now, mode, WhenFull::Fail).await;
+    record::record_result(repository, cluster, now, mode, result).await
 }
 
 /// Like [`run`]. If there is no space to log the deletions, deletes the snapshots' data first,
@@ -121,7 +124,9 @@ pub async fn run_deleting_first(
     now: DateTime<Utc>,
     mode: Mode<'_>,
 ) -> Result<PruneReport, Error> {
-    apply_policy(repository, cluster, rules, memory, now, mode, WhenFull::DeleteFirst).await
+    let when_full = WhenFull::DeleteFirst;
+    let result = apply_policy(repository, cluster, rules, memory, now, mode, when_full).await;
+    record::record_result(repository, cluster, now, mode, result).await
 }
 
 /// The action to take if there is no space for the deletion log, even after garbage collection.

@@ -42,6 +42,13 @@ pub async fn examine(settings: &Settings, instance: &str, clock: &Clock) -> Vec<
     checker.checks
 }
 
+/// Returns `true` if `checks` show that the primary repository can be listed, so that further
+/// requests will not wait for an unresponsive storage backend.
+#[must_use]
+pub fn can_list_repository(checks: &[ConfigCheck]) -> bool {
+    checks.iter().any(|check| check.name == "store.list" && check.result == Checked::Passed)
+}
+
 /// Runs the configuration checks and collects their results.
 struct ConfigChecker<'a> {
     settings: &'a Settings,

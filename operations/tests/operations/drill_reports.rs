@@ -18,7 +18,7 @@ use crate::support::AgeKeys;
 
 /// Returns the JSON report of a successful drill. `time` must be close to the real time, which the
 /// in-memory backend uses for modification times.
-fn report(repository: &Repository, time: DateTime<Utc>, summary: &str) -> Value {
+pub(crate) fn report(repository: &Repository, time: DateTime<Utc>, summary: &str) -> Value {
     let drill = DrillId::new(time, 7);
     json!({
         "schema": "etcdr/drill/v1",

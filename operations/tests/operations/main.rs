@@ -10,4 +10,5 @@ mod rotation;
 mod segments;
 #[path = "../../../repository/tests/repository/support/mod.rs"]
 mod support;
+mod upkeep;
 mod verify;

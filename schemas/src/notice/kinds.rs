@@ -242,6 +242,8 @@ notice_kinds! {
     PruneDeletionDenied = "prune.deletion_denied", Warning;
     /// The data of deleted snapshots stays until the grace period ends.
     PruneGracePeriod = "prune.grace_period", Note;
+    /// The time and result of a prune could not be recorded in the repository.
+    PruneNotRecorded = "prune.not_recorded", Note;
     /// Objects were kept because they may belong to a snapshot.
     PruneObjectsKept = "prune.objects_kept", Warning;
     /// The deletion log is not signed.
@@ -424,6 +426,10 @@ notice_kinds! {
     UndeleteOtherCluster = "undelete.other_cluster", Warning;
     /// The recovery point that `undelete` chose.
     UndeleteResolved = "undelete.resolved", Note;
+    /// The repository has no record of a prune, of an audit or of a drill.
+    UpkeepNotRecorded = "upkeep.not_recorded", Note;
+    /// No prune or audit has run for 8 days, or no drill within `drills.target_age`.
+    UpkeepStopped = "upkeep.stopped", Note;
     /// A warning that was recorded without a code, for example by an older version.
     WarningUnclassified = "warning.unclassified", Warning;
 }

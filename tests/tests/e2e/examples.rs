@@ -35,6 +35,7 @@ fn configurations_are_valid() {
         "config/minimal.yaml",
         "config/production.yaml",
         "config/drill.yaml",
+        "config/prune.yaml",
         "compose/agent1.yaml",
         "compose/agent2.yaml",
         "compose/agent3.yaml",
@@ -127,6 +128,26 @@ fn sidecar_agent_has_no_readiness_probe() {
     }
 }
 
+#[test]
+fn audit_and_prune_timers_start_valid_commands() {
+    for task in ["audit", "prune"] {
+        let text = read_example(&format!("systemd/etcdr-{task}.service"));
+        let (sections, settings) = parse_unit(&text);
+        assert_eq!(sections, ["Unit", "Service"], "only the timer starts it");
+        assert!(settings.contains(&("Type", "oneshot")) && settings.contains(&("User", "etcdr")));
+
+        let (_, command) = settings.iter().find(|(name, _)| *name == "ExecStart").unwrap();
+        let command: Vec<Value> = command.split(' ').skip(1).map(Into::into).collect();
+        assert_eq!(command[0], task);
+        assert_flags_exist(&BackupFixture::without_repository(), &command);
+
+        let text = read_example(&format!("systemd/etcdr-{task}.timer"));
+        let (sections, settings) = parse_unit(&text);
+        assert_eq!(sections, ["Unit", "Timer", "Install"]);
+        assert!(settings.contains(&("Persistent", "true")));
+    }
+}
+
 /// Requires promtool (package `prometheus`), and is skipped without it.
 #[test]
 #[ignore = "extended: slow"]
@@ -138,7 +159,7 @@ fn alert_rules_distinguish_two_clusters() {
     let rules_dir = example_path("prometheus");
     let mut promtool = command("promtool");
     promtool
-        .args(["test", "rules", "alerts.test.yaml", "watch-alerts.test.yaml"])
+        .args(["test", "rules", "alerts.test.yaml", "watch-alerts.test.yaml", "upkeep.test.yaml"])
         .current_dir(&rules_dir);
     etcdr_tests::process::run_to_exit(&mut promtool, &[]).assert_ok();
 }

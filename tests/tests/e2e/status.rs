@@ -1,11 +1,15 @@
 //! `status` and the readiness probe suggest how to repair etcd, with or without an agent.
+//! `status` also shows the last prune, audit and drill.
 
-use etcdr_tests::backup::BackupFixture;
+use std::path::PathBuf;
+
+use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::process::CommandOutput;
 use etcdr_tests::versions::newest;
 use etcdr_tests::wording::{wording, wording_with};
+use serde_json::Value;
 
 use crate::reclaim::SmallCluster;
 
@@ -97,4 +101,60 @@ fn status_without_agent_suggests_recover_after_quorum_loss() {
     let points_to_recover =
         |text: String| text.contains(wording("status.no-quorum-title")) && suggests_recover(&text);
     wait_until("the lost quorum is reported", || points_to_recover(status()), status);
+}
+
+/// Returns the codes of the notices in a JSON report.
+fn notice_codes(report: &Value) -> Vec<&str> {
+    let notices = report["notices"].as_array().unwrap_or_else(|| panic!("no notices: {report}"));
+    notices.iter().map(|notice| notice["code"].as_str().unwrap()).collect()
+}
+
+#[test]
+fn upkeep_by_other_processes_is_shown_and_missing_upkeep_is_only_a_note() {
+    let mut backup = BackupFixture::new();
+    let cluster = Cluster::new(newest(), 1, &PathBuf::from(backup.path("live")));
+    backup.use_cluster(&cluster);
+    backup.save();
+    let mut agent = Agent::new(&backup, "one", cluster.endpoint(), "@yearly");
+    agent.start(&backup);
+    agent.wait_for_status("the upkeep is read", |status| {
+        status["upkeep"].is_object() && status["health"]["level"] == "good"
+    });
+
+    let run = |args: &[&str]| run_with_config(&backup, &agent, args);
+    let json = |args: &[&str]| {
+        let report =
+            serde_json::from_str(&run(&[args, &["--output", "json"]].concat()).stdout_text());
+        let report: Value = report.unwrap();
+        assert_matches_schema(&report);
+        report
+    };
+    let commands = [&["status"][..], &["status", "--all-clusters"], &["config", "check"]];
+    for command in commands {
+        assert_eq!(notice_codes(&json(command)), ["upkeep.not_recorded"; 3], "{command:?}");
+        assert!(flatten_output(&run(command)).contains("prune.enabled=true"), "{command:?}");
+    }
+    run(&["status"]).assert_ok();
+
+    backup.run(&["prune", "--keep-last", "5"]).assert_ok();
+    backup.run(&["audit"]).assert_ok();
+    let is_shown = |upkeep: &Value| {
+        upkeep["prune"]["outcome"] == "ok"
+            && upkeep["audit"]["outcome"] == "ok"
+            && upkeep["drill"].is_null()
+    };
+    let status = || json(&["status"]);
+    wait_until("status shows both", || is_shown(&status()["upkeep"]), || status().to_string());
+    assert!(is_shown(&json(commands[1])["upkeep"][0]) && is_shown(&json(commands[2])["upkeep"]));
+    for command in commands {
+        assert_eq!(notice_codes(&json(command)), ["upkeep.not_recorded"], "{command:?}");
+    }
+
+    let (_, page) = agent.http_get("/");
+    assert!(page.contains("drill.enabled=true") && !page.contains("prune.enabled=true"), "{page}");
+    let (_, metrics) = agent.http_get("/metrics");
+    for (task, outcome) in [("prune", "ok"), ("audit", "ok"), ("drill", "not_recorded")] {
+        let series = format!("etcdr_upkeep_outcome{{task=\"{task}\",outcome=\"{outcome}\"}} 1");
+        assert!(metrics.contains(&series), "{metrics}");
+    }
 }

@@ -3,12 +3,12 @@
 
 use etcdr_agent::pages::format::relative;
 use etcdr_schemas::report::{
-    Health, HealthLevel, HealthState, MemberStatus, StatusReport, StatusWarning,
+    Health, HealthLevel, HealthState, MemberStatus, StatusReport, StatusWarning, WithUpkeep,
 };
 
 use super::{
-    VALUE_START_COLUMN, describe_latest_snapshot, render_change_archive_state,
-    render_potential_data_loss, render_quota_usage, without_agent,
+    VALUE_START_COLUMN, describe_latest_snapshot, render_change_archive_state, render_notes,
+    render_potential_data_loss, render_quota_usage, render_upkeep, without_agent,
 };
 use crate::text_wrap;
 
@@ -16,7 +16,8 @@ use crate::text_wrap;
 const MAX_BRIEF_STATUS_LINES: usize = 22;
 
 /// Renders the essentials of the report for a terminal that is `columns` wide.
-pub(super) fn render(report: &StatusReport, health: &Health, columns: usize) -> String {
+pub(super) fn render(status: &WithUpkeep<StatusReport>, health: &Health, columns: usize) -> String {
+    let report = &status.report;
     let mut lines = summary_lines(report, health);
     let verdict = overall_health_lines(health, report);
     let warnings = warnings_not_in_health_summary(report, health);
@@ -24,9 +25,19 @@ pub(super) fn render(report: &StatusReport, health: &Health, columns: usize) -> 
     let height = |lines: &[String]| lines.iter().map(|line| line.lines().count()).sum::<usize>();
     // Reserve one empty line before the warnings, and one before the verdict.
     let free_lines = MAX_BRIEF_STATUS_LINES.saturating_sub(height(&lines) + height(&verdict) + 2);
-    if !warnings.is_empty() {
+
+    // The upkeep and its notes get only the lines that the warnings leave.
+    let spare_lines = free_lines.saturating_sub(warnings.len());
+    let upkeep = render_upkeep(status);
+    let mut notes = render_notes(status);
+    while height(&upkeep) + height(&notes) > spare_lines && notes.pop().is_some() {}
+    if height(&upkeep) <= spare_lines {
+        lines.extend(upkeep);
+    }
+    if !warnings.is_empty() || !notes.is_empty() {
         lines.push(String::new());
     }
+    lines.extend(notes);
 
     // If the warnings do not all fit, omit the least severe ones.
     let omitted = match warnings.len().saturating_sub(free_lines) {

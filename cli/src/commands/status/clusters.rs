@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use etcdr_agent::format::{clusters_summary, problem, relative, span};
+use etcdr_agent::format::{clusters_summary, problem, relative, span, upkeep_run};
 use etcdr_operations::{clusters, exit_code};
-use etcdr_schemas::report::{ClusterStatus, ClustersReport, ProblemKind};
+use etcdr_schemas::report::{ClusterStatus, ClustersWithUpkeep, ProblemKind, Upkeep};
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind};
 
@@ -32,11 +32,11 @@ pub(super) struct ClustersFlags {
     /// archived change. For an idle cluster, this value overstates what you would actually lose.
     ///
     /// `etcdr status --all-clusters` needs only a few storage requests per cluster. It lists the
-    /// cluster's objects once, and then reads the latest drill and audit reports, three snapshot
-    /// manifests (metadata files), and the headers of two objects in the change archive. If a
-    /// snapshot has a lower revision than the previous one, or if the three latest snapshots are
-    /// all unusable, the command reads up to 32 manifests instead of three to find the latest
-    /// usable snapshot.
+    /// cluster's objects once, and then reads the latest drill and audit reports, the record of the
+    /// last prune, three snapshot manifests (metadata files), and the headers of two objects in the
+    /// change archive. If a snapshot has a lower revision than the previous one, or if the three
+    /// latest snapshots are all unusable, the command reads up to 32 manifests instead of three to
+    /// find the latest usable snapshot.
     ///
     /// The output shows at most 20,000 clusters per repository.
     ///
@@ -75,7 +75,7 @@ impl ClustersFlags {
     pub(super) async fn build_clusters_report(
         &self,
         global: &Global,
-    ) -> Result<(ClustersReport, ExitCode)> {
+    ) -> Result<(ClustersWithUpkeep, ExitCode)> {
         let mut repositories = if global.has_explicit_repository() {
             vec![(*global.settings).clone()]
         } else {
@@ -119,11 +119,12 @@ impl ClustersFlags {
         }
 
         let code = exit_code::of_clusters(&report);
-        Ok((report, code))
+        Ok((clusters::add_upkeep(report, &surveys, &config), code))
     }
 }
 
-pub(super) fn render_text(report: &ClustersReport) -> String {
+pub(super) fn render_text(status: &ClustersWithUpkeep) -> String {
+    let report = &status.report;
     let columns = [
         ("REPOSITORY", if report.repositories.len() > 1 { 0 } else { 5 }),
         ("CLUSTER", 0),
@@ -131,11 +132,12 @@ pub(super) fn render_text(report: &ClustersReport) -> String {
         ("DATA AT RISK", 0),
         ("LAST DRILL", 2),
         ("LAST AUDIT", 4),
+        ("LAST PRUNE", 4),
         ("SIZE", 3),
         ("REMARKS", 0),
     ];
     let rows: Vec<_> =
-        report.clusters.iter().map(|cluster| cluster_row(cluster, report.at)).collect();
+        status.rows().map(|(cluster, upkeep)| cluster_row(cluster, upkeep, report.at)).collect();
 
     let mut lines = Vec::new();
     for cluster in &report.clusters {
@@ -163,6 +165,7 @@ pub(super) fn render_text(report: &ClustersReport) -> String {
         let remarks = repository.error.iter().chain(&repository.notes);
         lines.extend(remarks.map(|text| format!("{}: {text}", repository.name)));
     }
+    lines.extend(status.notices.iter().map(|note| format!("note: {}", note.text)));
     lines.push(clusters_summary(report));
 
     let table = (!rows.is_empty()).then(|| output::render_table(columns, &rows) + "\n");
@@ -170,9 +173,7 @@ pub(super) fn render_text(report: &ClustersReport) -> String {
     table.into_iter().chain(lines).collect::<Vec<_>>().join("\n")
 }
 
-fn cluster_row(cluster: &ClusterStatus, now: DateTime<Utc>) -> [String; 8] {
-    let format_time =
-        |time: Option<DateTime<Utc>>| time.map_or("never".to_owned(), |time| relative(time, now));
+fn cluster_row(cluster: &ClusterStatus, upkeep: Upkeep, now: DateTime<Utc>) -> [String; 9] {
     let mut kinds: Vec<_> = cluster.problems.iter().map(|issue| issue.kind).collect();
     kinds.dedup();
     let mut remarks: Vec<_> = kinds.into_iter().map(|kind| problem(kind).to_uppercase()).collect();
@@ -185,8 +186,9 @@ fn cluster_row(cluster: &ClusterStatus, now: DateTime<Utc>) -> [String; 8] {
         cluster.cluster.to_string(),
         cluster.age_seconds.map_or("-".to_owned(), span),
         cluster.loss_seconds.map_or("everything".to_owned(), span),
-        format_time(cluster.proven_at),
-        format_time(cluster.audited_at),
+        upkeep_run(upkeep.drill, now),
+        upkeep_run(upkeep.audit, now),
+        upkeep_run(upkeep.prune, now),
         output::format_bytes(cluster.bytes),
         remarks.join(", "),
     ]

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use chrono::{DateTime, Utc};
+use etcdr_repository::newest::STORE_SKEW;
 use etcdr_repository::{
     AuditReportName, Error as RepositoryError, Repository, VerificationStatus, layout,
 };
@@ -55,10 +56,10 @@ pub(super) async fn read(
     for name in names {
         let has_read_enough =
             is_resume_decided && remaining <= MAX_REPORTS_TO_READ - MIN_REPORTS_TO_READ;
-        if remaining == 0
-            || (has_read_enough
-                && query.snapshot_ids.iter().all(|id| history.last_verified_at.contains_key(id)))
-        {
+        let is_settled = |id: &SnapshotId| {
+            history.last_verified_at.contains_key(id) || is_saved_after(id, name.audit, query.now)
+        };
+        if remaining == 0 || (has_read_enough && query.snapshot_ids.iter().all(is_settled)) {
             break;
         }
         if last_audit == Some(name.audit) {
@@ -100,6 +101,13 @@ pub(super) async fn read(
         }
     }
     Ok(history)
+}
+
+/// Returns `true` if the snapshot did not exist when `audit` selected its snapshots, so that neither
+/// this audit nor an earlier one can have a result for it.
+fn is_saved_after(id: &SnapshotId, audit: AuditId, now: DateTime<Utc>) -> bool {
+    // An ID in the future comes from a wrong clock, and is no evidence of the snapshot's age.
+    id.time() > audit.time() + STORE_SKEW && id.time() <= now + STORE_SKEW
 }
 
 /// The information to look for in earlier audit reports.

@@ -5,12 +5,12 @@ use etcdr_repository::newest::SKEW;
 use etcdr_repository::{Error, Overview, PublicKey, Repository};
 use etcdr_schemas::report::{
     AuditOutcome, AuditReport, AuditVerdict, ClusterStatus, DrillReport, DrillVerdict, FileState,
-    ProblemKind,
+    ProblemKind, Upkeep, UpkeepRun,
 };
 use etcdr_schemas::{ClusterName, SnapshotId};
 
-use crate::management::drill_reports;
 use crate::management::reports::{self, ReportReadError};
+use crate::management::{drill_reports, upkeep};
 use crate::setup::settings::Settings;
 use crate::snapshots::files::ClusterFiles;
 
@@ -24,6 +24,8 @@ pub(super) struct DrillAndAuditResults {
     newest_drill: Option<DrillReport>,
     /// The time and verdict of the last audit.
     last_audit: Option<(DateTime<Utc>, AuditVerdict)>,
+    /// The last audit, as the upkeep shows it.
+    audit_run: Option<UpkeepRun>,
     /// The snapshots that a drill restored, with the time of the drill, newest first.
     drilled_snapshots: Vec<(SnapshotId, DateTime<Utc>)>,
     /// The snapshots that were found corrupt, with the time and a description of the failed check.
@@ -116,9 +118,15 @@ impl DrillAndAuditResults {
 
     fn add_audit(&mut self, report: &AuditReport) {
         self.last_audit = Some((report.written_at, report.verdict));
+        self.audit_run = Some(upkeep::summarize_audit(report));
         let failed = report.results.iter().filter(|result| result.outcome == AuditOutcome::Damaged);
         self.corrupt_snapshots
             .extend(failed.map(|result| (result.id, result.at, "it failed an audit")));
+    }
+
+    /// Combines the last audit and drill with the last prune.
+    pub(super) fn to_upkeep(&self, prune: Option<UpkeepRun>) -> Upkeep {
+        Upkeep::new(prune, self.audit_run, self.newest_drill.as_ref().map(upkeep::summarize_drill))
     }
 
     /// Returns `true` if a drill or an audit found the snapshot corrupt.

@@ -8,7 +8,7 @@ use etcdr_repository::newest::{self, WINDOW};
 use etcdr_repository::{
     Candidate, Clusters, Overview, RecentSnapshots, VerificationStatus, layout,
 };
-use etcdr_schemas::report::{ClusterStatus, FileState, ProblemKind};
+use etcdr_schemas::report::{ClusterStatus, FileState, ProblemKind, Upkeep};
 use etcdr_schemas::{
     ClusterId, ClusterName, Diagnose as _, HasNotices as _, NoProgress, Notice, NoticeKind,
     Progress,
@@ -16,6 +16,7 @@ use etcdr_schemas::{
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::check_results::{DrillAndAuditReader, DrillAndAuditResults};
+use crate::management::upkeep::read_last_prune;
 use crate::setup::settings::Settings;
 use crate::snapshots::anomalies::find_loss;
 use crate::snapshots::files::{
@@ -33,11 +34,11 @@ const MIN_MANIFESTS_TO_READ: usize = 3;
 /// The maximum number of earlier snapshots whose sizes are compared with the newest snapshot.
 const MAX_COMPARED_SNAPSHOT_SIZES: usize = 7;
 
-/// Returns the status of every cluster in a repository, and notes about anything that was skipped.
+/// Returns the status and upkeep of every cluster in a repository, and notes on what was skipped.
 pub(super) async fn read_cluster_statuses(
     settings: &Settings,
     now: DateTime<Utc>,
-) -> Result<(Vec<ClusterStatus>, Vec<Notice>), Error> {
+) -> Result<(Vec<(ClusterStatus, Upkeep)>, Vec<Notice>), Error> {
     let files = if settings.config.repository.has_files() {
         Some(FileRepository::open(settings, now).await?)
     } else {
@@ -100,12 +101,15 @@ async fn read_cluster_status(
     reader: DrillAndAuditReader<'_>,
     files: Option<ExternalSnapshotReader<'_>>,
     cluster: ClusterName,
-) -> Result<ClusterStatus, Error> {
+) -> Result<(ClusterStatus, Upkeep), Error> {
     let mut status = ClusterStatus { cluster, seen_at: reader.now, ..ClusterStatus::default() };
+    let mut upkeep = Upkeep::default();
     let read = async {
         let overview = reader.repository.overview(&status.cluster).await?;
         let checks = reader.read_results(&status.cluster, &overview, 1).await?;
         checks.apply_to_status(&mut status);
+        let prune = read_last_prune(reader.repository, &status.cluster, reader.now).await?;
+        upkeep = checks.to_upkeep(prune);
         match files {
             Some(files) => read_external_snapshots(files, &checks, &mut status).await,
             None => read_snapshots(reader, &overview, &checks, &mut status).await,
@@ -118,7 +122,7 @@ async fn read_cluster_status(
         }
         result => result?,
     }
-    Ok(status)
+    Ok((status, upkeep))
 }
 
 /// Fills in `status` from a cluster's external snapshots.

@@ -1,0 +1,56 @@
+//! Passes the last prune, audit and drill from the task that reads them to the agent's status.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use chrono::{DateTime, Utc};
+use etcdr_operations::settings::Settings;
+use etcdr_operations::upkeep;
+use etcdr_schemas::report::{Upkeep, WithUpkeep};
+use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
+
+/// The time that a status request waits for a refresh before it returns the known values.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The upkeep that was last read from the repository.
+#[derive(Debug, Default)]
+pub(crate) struct KnownUpkeep {
+    /// The result of the last successful read, and the settings that it used.
+    latest: watch::Sender<Option<(Upkeep, Arc<Settings>)>>,
+    refresh_requested: Notify,
+}
+
+impl KnownUpkeep {
+    /// Adds the upkeep, and the notes that apply at `now`, to `report`.
+    pub(crate) fn add_to<T>(&self, report: T, now: DateTime<Utc>) -> WithUpkeep<T> {
+        match &*self.latest.borrow() {
+            Some((known, settings)) => {
+                WithUpkeep::new(report, Some(*known), upkeep::notes(known, &settings.config, now))
+            }
+            None => WithUpkeep::new(report, None, Vec::new()),
+        }
+    }
+
+    /// Ends a read. If it failed, the previous values remain.
+    pub(crate) fn finish_read(&self, upkeep: Option<Upkeep>, settings: Arc<Settings>) {
+        self.latest.send_modify(|latest| {
+            *latest = upkeep.map(|upkeep| (upkeep, settings)).or_else(|| latest.take());
+        });
+    }
+
+    pub(crate) fn request_refresh(&self) {
+        self.refresh_requested.notify_one();
+    }
+
+    /// Requests a refresh, and waits a short time for it to finish.
+    pub(crate) async fn refresh(&self) {
+        let mut reads = self.latest.subscribe();
+        self.request_refresh();
+        let _ = timeout(REFRESH_TIMEOUT, reads.changed()).await;
+    }
+
+    pub(crate) async fn wait_for_request(&self) {
+        self.refresh_requested.notified().await;
+    }
+}

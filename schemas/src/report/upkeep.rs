@@ -1,0 +1,175 @@
+//! The last prune, audit and drill of a cluster, according to its repository.
+
+use chrono::{DateTime, Utc};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{ClusterStatus, ClustersReport, Named};
+use crate::Notice;
+use crate::ids::ClusterName;
+
+/// A report, together with the last prune, audit and drill.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct WithUpkeep<T, U = Option<Upkeep>> {
+    /// The report itself.
+    #[serde(flatten)]
+    pub report: T,
+    /// The last prune, audit and drill. Null if the repository has not been read, and absent in
+    /// reports from older agents.
+    pub upkeep: U,
+    /// Notes on the tasks that are not recorded or have stopped.
+    #[serde(default)]
+    pub notices: Vec<Notice>,
+}
+
+impl<T, U> WithUpkeep<T, U> {
+    /// Adds the upkeep and its notes to a report.
+    #[must_use]
+    pub const fn new(report: T, upkeep: U, notices: Vec<Notice>) -> Self {
+        Self { report, upkeep, notices }
+    }
+}
+
+impl<T: Named, U> Named for WithUpkeep<T, U> {
+    const THING: &'static str = T::THING;
+}
+
+/// The status of all clusters, with one upkeep entry for each cluster, in the same order.
+pub type ClustersWithUpkeep = WithUpkeep<ClustersReport, Vec<ClusterUpkeep>>;
+
+impl ClustersWithUpkeep {
+    /// Returns each cluster with its upkeep.
+    pub fn rows(&self) -> impl Iterator<Item = (&ClusterStatus, Upkeep)> {
+        self.report.clusters.iter().enumerate().map(|(index, cluster)| {
+            (cluster, self.upkeep.get(index).map(|entry| entry.upkeep).unwrap_or_default())
+        })
+    }
+}
+
+/// The last prune, audit and drill of one of several clusters.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct ClusterUpkeep {
+    /// The name of the cluster's repository.
+    pub repository: String,
+    /// The cluster name in the repository.
+    pub cluster: ClusterName,
+    /// The last run of each task.
+    #[serde(flatten)]
+    pub upkeep: Upkeep,
+}
+
+impl ClusterUpkeep {
+    /// Creates the entry for a cluster.
+    #[must_use]
+    pub fn new(status: &ClusterStatus, upkeep: Upkeep) -> Self {
+        Self { repository: status.repository.clone(), cluster: status.cluster.clone(), upkeep }
+    }
+}
+
+/// The last prune, audit and drill of a cluster, on any host.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Upkeep {
+    /// The last prune; null if none is recorded.
+    pub prune: Option<UpkeepRun>,
+    /// The last audit; null if none is recorded.
+    pub audit: Option<UpkeepRun>,
+    /// The last drill; null if none is recorded.
+    pub drill: Option<UpkeepRun>,
+}
+
+impl Upkeep {
+    /// Combines the last run of each task.
+    #[must_use]
+    pub const fn new(
+        prune: Option<UpkeepRun>,
+        audit: Option<UpkeepRun>,
+        drill: Option<UpkeepRun>,
+    ) -> Self {
+        Self { prune, audit, drill }
+    }
+
+    /// Returns the last run of `task`.
+    #[must_use]
+    pub const fn last(&self, task: UpkeepTask) -> Option<UpkeepRun> {
+        match task {
+            UpkeepTask::Prune => self.prune,
+            UpkeepTask::Audit => self.audit,
+            UpkeepTask::Drill => self.drill,
+        }
+    }
+}
+
+/// A task that a repository needs regularly.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UpkeepTask {
+    /// `etcdr prune`.
+    Prune,
+    /// `etcdr audit`.
+    Audit,
+    /// `etcdr drill`.
+    Drill,
+}
+
+impl UpkeepTask {
+    /// All tasks.
+    pub const ALL: [Self; 3] = [Self::Prune, Self::Audit, Self::Drill];
+
+    /// Returns the name used in JSON and in metric labels.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Prune => "prune",
+            Self::Audit => "audit",
+            Self::Drill => "drill",
+        }
+    }
+}
+
+/// One run of a prune, an audit or a drill.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct UpkeepRun {
+    /// When the prune started, or when the audit or drill wrote its report.
+    pub at: DateTime<Utc>,
+    /// The result of the run.
+    pub outcome: UpkeepOutcome,
+}
+
+impl UpkeepRun {
+    /// Creates a run.
+    #[must_use]
+    pub const fn new(at: DateTime<Utc>, outcome: UpkeepOutcome) -> Self {
+        Self { at, outcome }
+    }
+}
+
+/// The result of a prune, an audit or a drill.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum UpkeepOutcome {
+    /// Nothing needs attention.
+    Ok,
+    /// The run finished with warnings.
+    Warnings,
+    /// The run failed or was interrupted, or the audit is still running.
+    Incomplete,
+    /// The audit or drill found corruption.
+    Damaged,
+}
+
+impl UpkeepOutcome {
+    /// Returns the name used in JSON and in metric labels.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Warnings => "warnings",
+            Self::Incomplete => "incomplete",
+            Self::Damaged => "damaged",
+        }
+    }
+}
