@@ -532,6 +532,9 @@ pub fn started_marker(cluster: &ClusterName, lost: ClusterId, member: &str) -> O
 
 // Keys of audit and drill reports.
 
+/// The directory under a cluster's prefix that contains the reports.
+pub(crate) const REPORTS_DIRECTORY: &str = "reports";
+
 /// The name of a report. Each kind of report has its own directory under `reports/`.
 pub trait ReportName: Copy + Ord + Display + FromStr + Send + Sync {
     /// The directory under `reports/` that contains this kind of report.

@@ -82,8 +82,8 @@ pub enum ListingScope {
     Everything,
     /// All objects except those of the change archive.
     WithoutArchive,
-    /// The manifests, the snapshot data and the reports, with whatever sorts between them.
-    SnapshotsAndReports,
+    /// The snapshot data and the manifests, with whatever sorts between them and the reports.
+    Snapshots,
 }
 
 impl ListingScope {
@@ -92,7 +92,9 @@ impl ListingScope {
         match self {
             Self::Everything => true,
             Self::WithoutArchive => name != layout::ARCHIVE_DIRECTORY,
-            Self::SnapshotsAndReports => name >= layout::IMAGES_DIRECTORY,
+            Self::Snapshots => {
+                (layout::IMAGES_DIRECTORY..layout::REPORTS_DIRECTORY).contains(&name)
+            }
         }
     }
 }
@@ -254,9 +256,9 @@ async fn list_cluster_objects(
             repository.scan(directory, None, &mut visit).await?;
         }
     } else {
-        let start = (scope == ListingScope::SnapshotsAndReports).then(|| layout::images(cluster));
-        // The listing stops early only within the change archive.
-        if repository.scan(&prefix, start, &mut visit).await? {
+        let start = (scope == ListingScope::Snapshots).then(|| layout::images(cluster));
+        let has_stopped_early = repository.scan(&prefix, start, &mut visit).await?;
+        if has_stopped_early && scope == ListingScope::WithoutArchive {
             repository.scan(&prefix, Some(layout::end_of_archive(cluster)), &mut visit).await?;
         }
     }
@@ -275,8 +277,6 @@ fn check_object_counts(objects: &ClusterObjects, cluster: &ClusterName) -> Resul
         objects.host_files.len(),
         objects.tombstones.len(),
         objects.tombstone_signatures.len(),
-        objects.reports.len(),
-        objects.drills.len(),
     ];
     if counts.iter().any(|&count| count > MAX_OBJECTS) {
         return Err(Error::TooManySnapshots { cluster: cluster.clone(), limit: MAX_OBJECTS });
@@ -304,8 +304,19 @@ fn add_object(objects: &mut ClusterObjects, cluster: &ClusterName, entry: &Objec
         KeyKind::Pieces(id) => drop(objects.pieces.insert(id, object)),
         KeyKind::HostFiles(id) => drop(objects.host_files.insert(id, object)),
         KeyKind::CopyRecord => objects.has_copies = true,
-        KeyKind::AuditReport(name) => drop(objects.reports.insert(name)),
-        KeyKind::DrillReport(drill) => drop(objects.drills.insert(drill, object.modified)),
+        // Nothing deletes reports, and only the newest ones are needed.
+        KeyKind::AuditReport(name) => {
+            objects.reports.insert(name);
+            if objects.reports.len() > MAX_OBJECTS {
+                objects.reports.pop_first();
+            }
+        }
+        KeyKind::DrillReport(drill) => {
+            objects.drills.insert(drill, object.modified);
+            if objects.drills.len() > MAX_OBJECTS {
+                objects.drills.pop_first();
+            }
+        }
         KeyKind::Tombstone(id) => drop(objects.tombstones.insert(id, object)),
         KeyKind::TombstoneSignature(id) => drop(objects.tombstone_signatures.insert(id, object)),
         // The deletion log is listed separately, after the manifests, so that it includes every
