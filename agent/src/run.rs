@@ -238,10 +238,7 @@ pub(crate) async fn run_reporting_upkeep(
     mut commands: mpsc::Receiver<Command>,
     mut stop: channel::Receiver<bool>,
 ) -> Result<(), Error> {
-    let schedules = &start.settings.config.schedules;
-    let paused = schedules.iter().filter(|schedule| schedule.paused);
-    let paused_names = paused.map(|schedule| schedule.name.clone()).collect();
-
+    let paused_names = paused_schedule_names(&start.settings.config);
     let (primary_state, observer) =
         store_monitor::PrimaryRepositoryState::wrap_observer(start.observer);
     let wait_observer = Arc::clone(&observer);
@@ -308,6 +305,11 @@ pub(crate) async fn run_reporting_upkeep(
     shared.emit_event(&Event::Stopping);
     shut_down(&shared, tasks, requests).await;
     Ok(())
+}
+
+fn paused_schedule_names(config: &Config) -> BTreeSet<String> {
+    let paused = config.schedules.iter().filter(|schedule| schedule.paused);
+    paused.map(|schedule| schedule.name.clone()).collect()
 }
 
 fn report_request_panic(shared: &SharedState, result: Result<(), tokio::task::JoinError>) {

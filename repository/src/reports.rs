@@ -126,8 +126,8 @@ impl Repository {
         self.list_reports(cluster, None).await
     }
 
-    /// Returns [`Self::newest_reports`] on the first call, and afterwards only if a report was added.
-    /// If none was, the call costs one listing of no old report.
+    /// Returns [`Self::newest_reports`] on the first call, and afterwards only if a report was
+    /// added. If none was, the call costs one listing of no old report.
     ///
     /// # Errors
     /// Returns [`Error::Store`]. The cursor is then unchanged.

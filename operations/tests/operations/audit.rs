@@ -477,13 +477,17 @@ async fn a_suspect_snapshot_is_a_note_once_a_later_one_is_healthy() {
     for (snapshots, severities, verdict) in cases {
         let store = Arc::new(InMemory::new());
         let repository = crate::support::init_test_repository(store.clone(), &keys).await;
+        let mut previous = None;
         for (hour, (cluster_id, is_suspect)) in (0..).zip(snapshots) {
             let saved = save(&repository, hour, &data, test_seal_options(&keys), None).await;
             let mut manifest = saved.unwrap();
             manifest.cluster_id = Some(etcdr_schemas::ClusterId(*cluster_id));
             manifest.suspect.extend(is_suspect.then(|| "no quorum".to_owned()));
+            manifest.previous_manifest_sha256 = previous;
+            let json = serde_json::to_vec(&manifest).unwrap();
+            previous = Some(Sha256Digest::of(&json));
             let key = layout::manifest(&manifest.cluster, &manifest.id);
-            store.put(&key, serde_json::to_vec(&manifest).unwrap().into()).await.unwrap();
+            store.put(&key, json.into()).await.unwrap();
         }
 
         let report = audit_at_level(&repository, Level::Object).await;

@@ -103,8 +103,8 @@ pub(super) async fn read(
     Ok(history)
 }
 
-/// Returns `true` if the snapshot did not exist when `audit` selected its snapshots, so that neither
-/// this audit nor an earlier one can have a result for it.
+/// Returns `true` if the snapshot did not exist when `audit` selected its snapshots, so that
+/// neither this audit nor an earlier one can have a result for it.
 fn is_saved_after(id: &SnapshotId, audit: AuditId, now: DateTime<Utc>) -> bool {
     // An ID in the future comes from a wrong clock, and is no evidence of the snapshot's age.
     id.time() > audit.time() + STORE_SKEW && id.time() <= now + STORE_SKEW
