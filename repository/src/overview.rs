@@ -48,16 +48,27 @@ impl Repository {
     /// # Errors
     /// Returns [`crate::Error::Store`] if the listing fails.
     pub async fn overview(&self, cluster: &ClusterName) -> Result<Overview> {
+        Ok(self.overview_noting_prune(cluster).await?.0)
+    }
+
+    /// Like [`Self::overview`], and also returns whether [`Self::last_prune`] has a record to read.
+    ///
+    /// # Errors
+    /// Returns [`crate::Error::Store`] if the listing fails.
+    pub async fn overview_noting_prune(&self, cluster: &ClusterName) -> Result<(Overview, bool)> {
         let prefix = layout::cluster(cluster);
+        let prune_record = layout::last_prune(cluster);
         with_retries(&self.retry_policy, || async {
             let mut overview = Overview::default();
-            let visit = |entry| {
+            let mut has_prune_record = false;
+            let visit = |entry: ObjectMeta| {
+                has_prune_record |= entry.location == prune_record;
                 overview.add_object(cluster, entry);
                 Ok(KeyPosition::Within)
             };
             self.scan(&prefix, None, visit).await?;
             overview.listing.ids = overview.listing.stored_at.keys().rev().copied().collect();
-            Ok(overview)
+            Ok((overview, has_prune_record))
         })
         .await
     }

@@ -105,10 +105,15 @@ async fn read_cluster_status(
     let mut status = ClusterStatus { cluster, seen_at: reader.now, ..ClusterStatus::default() };
     let mut upkeep = Upkeep::default();
     let read = async {
-        let overview = reader.repository.overview(&status.cluster).await?;
+        let (overview, has_prune_record) =
+            reader.repository.overview_noting_prune(&status.cluster).await?;
         let checks = reader.read_results(&status.cluster, &overview, 1).await?;
         checks.apply_to_status(&mut status);
-        let prune = read_last_prune(reader.repository, &status.cluster, reader.now).await?;
+        let prune = if has_prune_record {
+            read_last_prune(reader.repository, &status.cluster, reader.now).await?
+        } else {
+            None
+        };
         upkeep = checks.to_upkeep(prune);
         match files {
             Some(files) => read_external_snapshots(files, &checks, &mut status).await,
