@@ -3,8 +3,9 @@
 mod example;
 
 use etcdr_operations::doctor;
+use etcdr_operations::upkeep::{self, UpkeepReader};
 use etcdr_schemas::config::{Config, SettingOverride};
-use etcdr_schemas::report::{Checked, ConfigCheckReport};
+use etcdr_schemas::report::{Checked, ConfigCheckReport, WithUpkeep};
 use etcdr_schemas::{ExitCode, NoticeKind};
 
 use crate::config;
@@ -98,6 +99,8 @@ async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
         config::explain_retention_periods(&periods);
         settings
     });
+    let mut recorded = None;
+    let mut notes = Vec::new();
     match loaded {
         Err(problems) => report.problems = problems,
         Ok(settings) if !offline => {
@@ -109,6 +112,12 @@ async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
 
             let instance = context::random_hex::<8>()?;
             report.checks = doctor::examine(&settings, &instance, &context::now).await;
+            if doctor::can_list_repository(&report.checks) {
+                let now = context::now();
+                recorded = UpkeepReader::default().read(&settings, now).await.ok();
+                let to_notes = |recorded| upkeep::notes(recorded, &settings.config, now);
+                notes = recorded.as_ref().map(to_notes).unwrap_or_default();
+            }
             let is_healthy = report.checks.iter().all(|check| {
                 !check.name.starts_with("etcd.")
                     || check.result != Checked::Failed && check.name != "etcd.quorum"
@@ -136,7 +145,9 @@ async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
     };
     report.ok = matches!(code, ExitCode::Done | ExitCode::Warnings);
 
-    output::print(global.output, report, render_text)?;
+    let report = WithUpkeep::new(report, recorded, notes.clone());
+    output::print(global.output, report, |checked| render_text(&checked.report))?;
+    output::print_notices(&notes, global.quiet);
     Ok(code)
 }
 
