@@ -22,13 +22,12 @@ impl Repository {
     /// without batch deletion, batches that fail in part, and retries.
     pub(crate) async fn delete_objects(&self, keys: &[Path]) -> Result<u64> {
         self.require_info()?;
-        let mut uses_batches = keys.len() > 1;
         let mut refused = 0;
         let mut untried = keys.len();
 
         for batch in keys.chunks(KEYS_PER_BATCH) {
-            let deleted = if uses_batches { self.try_batch(batch).await? } else { BTreeSet::new() };
-            uses_batches = !deleted.is_empty();
+            let deleted =
+                if batch.len() > 1 { self.try_batch(batch).await? } else { BTreeSet::new() };
             let left: Vec<_> = batch.iter().filter(|key| !deleted.contains(*key)).collect();
             untried -= batch.len() - left.len();
 

@@ -116,12 +116,17 @@ impl AgedRepository {
             (key.clone(), serde_json::from_slice::<Value>(&object.bytes).expect("JSON"))
         };
         let (record_key, mut record) = find("/histories/");
-        let (_, manifest) = find("/manifests/");
+        let (manifest_key, mut manifest) = find("/manifests/");
+        // These would show that the generated past never happened.
+        for field in ["lineage", "raft_index"] {
+            manifest.as_object_mut().expect("an object").remove(field);
+        }
         let newest: SnapshotId =
             record["base"].as_str().and_then(|id| id.parse().ok()).expect("it");
         let past = Past { newest, segments };
 
         let mut objects = self.original.clone();
+        objects.get_mut(&manifest_key).expect("a manifest").bytes = manifest.to_string().into();
         let is_saved = |age: &usize| {
             *age == segments
                 || age.is_multiple_of(if *age < SEGMENTS_PER_DAY { 180 } else { SEGMENTS_PER_DAY })
@@ -156,7 +161,7 @@ impl AgedRepository {
         let rename = |text: &str| text.replace(&newest.to_string(), &id.to_string());
         let mut manifest: Value =
             serde_json::from_str(&rename(&manifest.to_string())).expect("JSON");
-        for field in ["lineage", "hash_kv", "agreement", "compact_revision", "raft_index"] {
+        for field in ["hash_kv", "agreement", "compact_revision"] {
             manifest.as_object_mut().expect("an object").remove(field);
         }
         manifest["revision"] = json!(id.revision());

@@ -29,6 +29,10 @@ impl ArchiveMonitor {
         self.checked_at = None;
     }
 
+    pub(super) fn is_due(&self) -> bool {
+        self.checked_at.is_none_or(|at| at.elapsed() >= ARCHIVE_CHECK_INTERVAL)
+    }
+
     /// Checks the archive if that is due, and returns the changes that are missing from it.
     pub(super) async fn check_if_due(
         &mut self,
@@ -36,8 +40,7 @@ impl ArchiveMonitor {
         repository: &Repository,
         listing: &Listing,
     ) -> &[MissingChanges] {
-        let is_recent = self.checked_at.is_some_and(|at| at.elapsed() < ARCHIVE_CHECK_INTERVAL);
-        if is_recent && self.missing_changes.is_empty() {
+        if !self.is_due() && self.missing_changes.is_empty() {
             return &[];
         }
 

@@ -150,7 +150,10 @@ impl RepositoryListingCache {
         let cluster = shared.cluster_identity().name;
         let now = (shared.clock)();
 
-        if let Err(error) = self.read_audit_reports(repository, &cluster, objects, now).await {
+        // Audits are rare, so their reports are listed only as often as the change archive.
+        if self.archive.is_due()
+            && let Err(error) = self.read_audit_reports(repository, &cluster, objects, now).await
+        {
             tracing::debug!(%error, "cannot read the audit reports");
         }
         if let Err(error) = self.read_drill_reports(repository, shared).await {

@@ -68,7 +68,7 @@ async fn prune_deletes_only_short_segments_that_intact_merged_ones_contain() {
 /// Each listing starts a few snapshots before its revision, and goes further back if it must.
 #[tokio::test]
 async fn every_revision_and_time_is_found_among_many_snapshots_and_gaps() {
-    let mut steps = vec![Save(OLD, 0, 20, 0), BeginTimeline(OLD, 0, None)];
+    let mut steps = vec![Save(OLD, -86_400, 20, 0), BeginTimeline(OLD, 0, None)];
     for first in (21..420).step_by(4) {
         steps.push(Archive(live(OLD, 0, first..=first + 1, first)));
         steps.push(Archive(live(OLD, 0, first + 2..=first + 3, first + 2)));

@@ -110,7 +110,14 @@ fn faults_of_the_archive_do_not_block_snapshots() {
         (&[("GET", "/packs/", 403, "InvalidObjectState")], 5, true),
         (&[("GET", "/deltas/", 403, "AccessDenied")], 5, false),
         // Without a listing, prune cannot tell which snapshots the archive needs.
-        (&[("LIST", "/deltas/", 403, "AccessDenied")], 4, false),
+        (
+            &[
+                ("LIST", "/histories/", 403, "AccessDenied"),
+                ("LIST", "/live/", 403, "AccessDenied"),
+            ],
+            4,
+            false,
+        ),
     ];
     for (rules, working, restores_now) in cases {
         aged.set_age(6 * SEGMENTS_PER_MERGE);
@@ -148,11 +155,13 @@ fn prune_deletes_merged_segments_in_batches_on_any_backend() {
     let merged = 18 * SEGMENTS_PER_MERGE;
     // The refused requests, and the expected batches, single deletions and withheld segments.
     type Case = (&'static [(&'static str, &'static str, u16, &'static str)], [usize; 3]);
-    let cases: [Case; 6] = [
+    let cases: [Case; 7] = [
         (&[], [2, 0, 0]),
-        (&[("BATCH", "", 501, "NotImplemented")], [1, 1080, 0]),
-        (&[("BATCH_KEY", "", 200, "")], [1, 1080, 0]),
-        (&[("BATCH_KEY", "7.seg", 500, "InternalError")], [2, 108, 0]),
+        (&[("BATCH", "", 501, "NotImplemented")], [2, 1080, 0]),
+        (&[("BATCH_KEY", "", 200, "")], [2, 1080, 0]),
+        (&[("BATCH_KEY", "7.seg", 409, "OperationAborted")], [2, 108, 0]),
+        // The client takes this code for a failure of the whole batch.
+        (&[("BATCH_KEY", "7.seg", 500, "InternalError")], [2, 1080, 0]),
         (
             &[
                 ("BATCH_KEY", "7.seg", 403, "AccessDenied"),

@@ -7,7 +7,7 @@
 
 use std::ops::RangeInclusive;
 
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::ListedSegment;
 use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
 use etcdr_schemas::{Revision, SnapshotId};
@@ -26,6 +26,9 @@ const FIRST_SNAPSHOT_DISTANCE: usize = 2;
 
 /// The factor by which that distance grows while the listing has too few segments.
 const SNAPSHOT_DISTANCE_FACTOR: usize = 8;
+
+/// The age up to which a timeline is listed from its start, which takes fewer requests.
+const YOUNG_TIMELINE_AGE: TimeDelta = TimeDelta::hours(6);
 
 /// A request for the segments of one kind that start within a range of revisions.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -209,7 +212,7 @@ impl ClusterBackupCache {
     ) -> Result<&[ListedSegment], UncachedObjects> {
         let (from, to) = (*revisions.start(), *revisions.end());
         let mut landmarks = Vec::new();
-        if from > floor {
+        if from > floor && !self.is_young(history)? {
             landmarks.extend(self.timeline_snapshots(history)?.iter().map(SnapshotId::revision));
             landmarks.retain(|revision| (floor..=from).contains(revision));
             landmarks.sort_unstable_by(|left, right| right.cmp(left));
@@ -226,6 +229,12 @@ impl ClusterBackupCache {
             distance = distance.saturating_mul(SNAPSHOT_DISTANCE_FACTOR);
         }
         self.segments_starting(history, kind, floor..=to)
+    }
+
+    fn is_young(&self, history: HistoryId) -> Result<bool, UncachedObjects> {
+        let record = self.timeline_record(history)?.as_ref();
+        let age = record.map(|(record, _)| self.now - record.base.time());
+        Ok(age.is_ok_and(|age| age.abs() < YOUNG_TIMELINE_AGE))
     }
 
     /// Returns the index of the last segment that is not known to be corrupt or forged.
