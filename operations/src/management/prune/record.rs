@@ -5,7 +5,7 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, Repository};
 use etcdr_schemas::report::{PruneReport, UpkeepOutcome, UpkeepRun};
-use etcdr_schemas::{ClusterName, NoticeKind};
+use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, NoticeKind};
 use tokio::time::timeout;
 
 use super::Mode;
@@ -29,7 +29,9 @@ pub(super) async fn record_result(
     mut result: Result<PruneReport, Error>,
 ) -> Result<PruneReport, Error> {
     let outcome = match (mode, &result) {
-        (Mode::DryRun, _) | (_, Err(Error::NoRule)) => return result,
+        (Mode::DryRun, _) => return result,
+        // An invalid policy is rejected before the prune starts.
+        (_, Err(error)) if error.exit_code() == ExitCode::Usage => return result,
         (_, Err(_)) => UpkeepOutcome::Incomplete,
         (_, Ok(report)) if needs_attention(report) => UpkeepOutcome::Warnings,
         (_, Ok(_)) => UpkeepOutcome::Ok,
