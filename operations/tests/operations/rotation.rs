@@ -206,7 +206,9 @@ async fn corrupted_writes_lose_no_snapshot() {
                 let is_rotated = |row: &RotatedSnapshot| row.outcome == RotateOutcome::Rotated;
                 result.failure.is_none() && result.report.snapshots.iter().all(is_rotated)
             });
-            assert!(!reports_success, "{context}: nobody heard of it");
+            // If the copy to the final key is missing or short, the snapshot keeps its upload.
+            let keeps_upload = suffix == ".age" && lie != SilentFault::FlipBit;
+            assert_eq!(reports_success, keeps_upload, "{context}: nobody heard of it");
             fixture.assert_readable(&fixture.repository, &context).await;
             fixture.finish_rotation(&context).await;
         }

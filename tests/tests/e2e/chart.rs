@@ -182,8 +182,8 @@ fn unusable_values_are_rejected_with_the_name_of_the_key() {
 /// The string-valued configuration keys that name neither a path nor an address in the pod. The
 /// `node` keys are listed because the chart rejects that whole section.
 const POD_INDEPENDENT_KEYS: &str = "agent.http_hosts agent.log_level agreement.time_zone \
-    agreement.window drills.etcd_bin_dirs drills.time_zone etcd.metrics_url etcd.user \
-    maintenance.compact.cron maintenance.compact.time_zone maintenance.defragment.cron \
+    agreement.window drills.etcd_bin_dirs drills.time_zone etcd.metrics_url etcd.server_name \
+    etcd.user maintenance.compact.cron maintenance.compact.time_zone maintenance.defragment.cron \
     maintenance.defragment.time_zone node.config_file node.etcd_bin_dir node.state_dir \
     prune.time_zone repositories.retention.time_zone repository.trust.until retention.time_zone \
     schedules.cron schedules.name schedules.time_zone";
