@@ -1,4 +1,5 @@
-//! A repository that looks as if agents had written to it for a long time, and never deleted anything.
+//! A repository that looks as if agents had written to it for a long time, and never deleted
+//! anything.
 //!
 //! A real agent archives the newest changes of a real etcd. The time before its base snapshot is
 //! filled with generated objects, whose headers and checksums are valid but whose bodies contain no
@@ -68,8 +69,8 @@ impl AgedRepository {
         let cluster =
             Cluster::from_members(versions::newest(), members, ClusterSettings::default());
         cluster.ctl(&["put", "/old", "1"]);
-        cluster.ctl(&["compaction", &cluster.revision().to_string()]);
         cluster.ctl(&["put", "/base", "1"]);
+        let base = cluster.revision().to_string();
         backup.use_cluster(&cluster);
 
         let mut aged = Self { bucket, backup, cluster, original: BTreeMap::new() };
@@ -80,6 +81,8 @@ impl AgedRepository {
             agent.wait_for_status("the change", |status| status["stream"]["durable"] == revision);
         }
         agent.kill();
+        // An agent that joins the timeline compares only what etcd has not compacted.
+        aged.cluster.ctl(&["compaction", &base]);
         aged.original = aged.bucket.contents().objects.clone();
         aged
     }
@@ -237,7 +240,10 @@ impl Past {
             (format!("{prefix}/{}/0000.json", time(index).format("%Y%m%dT%H%M%SZ")), time(index))
         };
         let bytes = move |index| {
-            let lock = json!({ "stage": "done", "ids": [], "instance": "a", "agent": "a", "written_at": time(index) });
+            let lock = json!({
+                "stage": "done", "ids": [], "instance": "a", "agent": "a",
+                "written_at": time(index),
+            });
             Bytes::from(lock.to_string())
         };
         Series {

@@ -78,8 +78,8 @@ pub struct LoggedRequest {
     pub at: Instant,
 }
 
-/// Returns the status and error code with which to refuse an operation on a key. The keys of a batch
-/// are also checked one by one, as the operation `BATCH_KEY`. Status 200 ignores such a key.
+/// Returns the status and error code with which to refuse an operation on a key. The keys of a
+/// batch are also checked one by one, as the operation `BATCH_KEY`. Status 200 ignores such a key.
 pub type Refusal = Box<dyn FnMut(&str, &str) -> Option<(u16, &'static str)> + Send>;
 
 /// The contents and behavior of a bucket.
@@ -286,8 +286,8 @@ impl Contents {
         response
     }
 
-    /// Returns the first `limit` objects after `after`, each with its size, its time, and whether it
-    /// is generated.
+    /// Returns the first `limit` objects after `after`, each with its size, its time, and whether
+    /// it is generated.
     fn entries(
         &self,
         prefix: &str,

@@ -45,8 +45,9 @@ pub struct SurveyedSegment {
     pub head: Result<SegmentHead, String>,
 }
 
-/// Reads the segment headers of a cluster, grouped by timeline, oldest timeline first. Short segments
-/// are left out if they start within an intact merged segment that another one follows directly.
+/// Reads the segment headers of a cluster, grouped by timeline, oldest timeline first. Short
+/// segments are left out if they start within an intact merged segment that another one follows
+/// directly.
 ///
 /// # Errors
 /// Fails if the storage backend or a segment is unavailable.

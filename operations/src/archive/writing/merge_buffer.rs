@@ -50,7 +50,8 @@ impl SegmentMergeBuffer {
         }
     }
 
-    /// Records where a stored short segment ends, which saves reading its header before deleting it.
+    /// Records where a stored short segment ends, which saves reading its header before deleting
+    /// it.
     pub(super) fn record_short_segment(&mut self, first: Revision, last: Revision) {
         if !self.is_empty() {
             self.short_segments.insert(first, last);

@@ -94,8 +94,8 @@ impl ArchivePresenceCheck {
         !self.has_repository() || self.base_checked_at.elapsed() >= BASE_SNAPSHOT_CHECK_INTERVAL
     }
 
-    /// Checks the archive, usually with one request. `durable` is the last stored revision. Only the
-    /// writing agent checks every segment periodically.
+    /// Checks the archive, usually with one request. `durable` is the last stored revision. Only
+    /// the writing agent checks every segment periodically.
     ///
     /// # Errors
     /// Returns [`Error::NoBase`] if stored changes are lost. A missing repository is not an error:

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, Utc};
+use etcdr_repository::ListingScope::Everything;
 use etcdr_repository::inventory::OrphanImage;
 use etcdr_repository::{
-    Candidate, ClusterObjects, Clusters, Error as RepositoryError, Grace, Inventory, ListingScope,
-    Repository, VerificationStatus, WriteCondition, layout, newest,
+    Candidate, ClusterObjects, Clusters, Error as RepositoryError, Grace, Inventory, Repository,
+    VerificationStatus, WriteCondition, layout, newest,
 };
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
@@ -165,12 +166,11 @@ async fn check_metadata(
     let cluster = &request.cluster;
     let mut facts = AuditedSnapshots::default();
     let mut findings = Findings::default();
-    let inventory =
-        Inventory::read_in(repository, cluster, ListingScope::Everything, |id, examined| {
-            let (fact, manifest_findings) = manifest_facts::check_manifest(cluster, *id, examined);
-            facts.manifests.push(fact);
-            findings.extend(manifest_findings);
-        });
+    let inventory = Inventory::read_in(repository, cluster, Everything, |id, examined| {
+        let (fact, manifest_findings) = manifest_facts::check_manifest(cluster, *id, examined);
+        facts.manifests.push(fact);
+        findings.extend(manifest_findings);
+    });
     let inventory = inventory.await?;
 
     let is_in_secondary = request.secondaries.iter().any(|secondary| !secondary.ids.is_empty());

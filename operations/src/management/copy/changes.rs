@@ -137,8 +137,8 @@ impl CopyChanges<'_> {
         Ok((copied, until))
     }
 
-    /// Copies the segments of one timeline, and returns its end. Returns `None` if `should_continue`
-    /// stopped the copy.
+    /// Copies the segments of one timeline, and returns its end. Returns `None` if
+    /// `should_continue` stopped the copy.
     async fn copy_timeline(
         &self,
         history: HistoryId,
@@ -269,7 +269,8 @@ impl CopyChanges<'_> {
         Ok(())
     }
 
-    /// Returns those of the segments that start within `starts` that the destination lacks, or has with outdated recipients.
+    /// Returns those of the segments that start within `starts` that the destination lacks, or has
+    /// with outdated recipients.
     async fn segments_to_copy<'s>(
         &self,
         history: HistoryId,

@@ -12,9 +12,9 @@ use crate::setup::trust::known::merge_listings;
 /// The number of segment headers that are read concurrently.
 const HEADER_READ_CONCURRENCY: usize = 16;
 
-/// Finds the encrypted segments whose recipients differ from the wanted ones, a part at a time. This
-/// includes segments with a corrupt header, and segments from earlier versions that do not record
-/// their recipients.
+/// Finds the encrypted segments whose recipients differ from the wanted ones, a part at a time.
+/// This includes segments with a corrupt header, and segments from earlier versions that do not
+/// record their recipients.
 pub(super) struct SegmentsToRotate<'a> {
     repository: &'a Repository,
     cluster: &'a ClusterName,

@@ -56,31 +56,10 @@ async fn main() -> anyhow::Result<()> {
         harm.push(harm::run(&settings, megabytes.parse()?).await?);
     }
 
-    if only.as_deref() == Some("costs") {
-        let results = costs::run(&settings).await?;
-        return write_results(&settings, "costs.json", &results);
-    }
-    if let Some(name @ ("aging" | "standbys")) = only.as_deref() {
-        // These use the test harness, which blocks and takes the binary from `ETCDR_BIN`.
-        let run = if name == "aging" { aging::run } else { standbys::run };
-        return write_results(
-            &settings,
-            &format!("{name}.json"),
-            &tokio::task::spawn_blocking(run).await??,
-        );
-    }
-    if only.as_deref() == Some("requests") {
-        let results = requests::run(&settings).await?;
-        return write_results(&settings, "requests.json", &results);
-    }
-    if only.as_deref() == Some("salvaging") {
-        let megabytes = std::env::var("ETCDR_BENCH_SALVAGE_MB").unwrap_or("1400".to_owned());
-        let results = salvaging::run(&settings, megabytes.parse()?).await?;
-        return write_results(&settings, "salvaging.json", &results);
-    }
-    if only.as_deref() == Some("undeleting") {
-        let results = undeleting::run(&settings).await?;
-        return write_results(&settings, "undeleting.json", &results);
+    if let Some(name) = only.as_deref()
+        && let Some(results) = run_separate_benchmark(&settings, name).await?
+    {
+        return write_results(&settings, &format!("{name}.json"), &results);
     }
 
     let mut streaming = Vec::new();
@@ -121,6 +100,26 @@ async fn main() -> anyhow::Result<()> {
         "scaling": scaling,
     });
     write_results(&settings, "bench.json", &results)
+}
+
+/// Runs a benchmark that is not part of the default run. Returns `None` for any other name.
+async fn run_separate_benchmark(
+    settings: &Settings,
+    name: &str,
+) -> anyhow::Result<Option<serde_json::Value>> {
+    Ok(Some(match name {
+        "costs" => costs::run(settings).await?,
+        "requests" => requests::run(settings).await?,
+        "salvaging" => {
+            let megabytes = std::env::var("ETCDR_BENCH_SALVAGE_MB").unwrap_or("1400".to_owned());
+            salvaging::run(settings, megabytes.parse()?).await?
+        }
+        "undeleting" => undeleting::run(settings).await?,
+        // These use the test harness, which blocks and takes the binary from `ETCDR_BIN`.
+        "aging" => tokio::task::spawn_blocking(aging::run).await??,
+        "standbys" => tokio::task::spawn_blocking(standbys::run).await??,
+        _ => return Ok(None),
+    }))
 }
 
 /// Runs the scaling benchmark for each kind of record.

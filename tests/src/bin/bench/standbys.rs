@@ -73,7 +73,10 @@ fn measure(interval: &str, duration: Duration) -> Value {
         write(survivor, Duration::from_secs(25), &mut rng);
     }
 
-    let result = json!({ "interval": interval, "dollars_a_month": dollars, "lag_p99": lag, "takeover_lags": takeover_lags });
+    let result = json!({
+        "interval": interval, "dollars_a_month": dollars,
+        "lag_p99": lag, "takeover_lags": takeover_lags,
+    });
     println!("{result}");
     result
 }

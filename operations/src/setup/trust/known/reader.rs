@@ -7,8 +7,8 @@ use etcdr_repository::{
     Error as RepositoryError, Identities, ListedSegment, Listing, OpenSegment, Repository,
     StoreFault,
 };
-use etcdr_schemas::ClusterName;
-use etcdr_schemas::stream::SegmentKind;
+use etcdr_schemas::stream::{HistoryId, SegmentKind};
+use etcdr_schemas::{ClusterName, Revision};
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::Mutex;
 
@@ -146,11 +146,7 @@ impl<'a> BackupCacheLoader<'a> {
                 let listed = repository.list_segments(cluster, history, kind, starts, limit);
                 ObjectContent::SegmentListing(query, listed.await?)
             }
-            ObjectRequest::MergedSegment(start @ (history, first)) => {
-                let (kind, encrypted) = (SegmentKind::Pack, !repository.info().unencrypted);
-                let found = repository.find_segment(cluster, history, kind, first, encrypted).await;
-                ObjectContent::MergedSegment(start, keep_unavailable(found)?.unwrap_or_default())
-            }
+            ObjectRequest::MergedSegment(start) => self.find_merged_segment(start).await?,
             ObjectRequest::TimelineRecord(id) => {
                 let record = match repository.history(cluster, id).await {
                     // A missing record is not fatal, because the segments contain the same
@@ -197,6 +193,16 @@ impl<'a> BackupCacheLoader<'a> {
                 ObjectContent::MvccRecordsInSnapshot((snapshot, row_keys), digests)
             }
         })
+    }
+
+    async fn find_merged_segment(
+        &self,
+        start @ (history, first): (HistoryId, Revision),
+    ) -> Result<ObjectContent, RepositoryError> {
+        let Self { repository, cluster, .. } = *self;
+        let (kind, encrypted) = (SegmentKind::Pack, !repository.info().unencrypted);
+        let found = repository.find_segment(cluster, history, kind, first, encrypted).await;
+        Ok(ObjectContent::MergedSegment(start, keep_unavailable(found)?.unwrap_or_default()))
     }
 
     async fn read_segment_header(

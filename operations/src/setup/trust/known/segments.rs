@@ -1,9 +1,9 @@
 //! Lists only the segments that a question about a timeline needs.
 //!
 //! A timeline can have millions of short segments that were merged but never deleted. Segment keys
-//! sort by revision, and snapshot IDs show where to start, so the cost of a question does not depend
-//! on the age of the timeline. Short segments are listed only for the last merged segment of a
-//! range, and where merged segments are missing or unusable.
+//! sort by revision, and snapshot IDs show where to start, so the cost of a question does not
+//! depend on the age of the timeline. Short segments are listed only for the last merged segment of
+//! a range, and where merged segments are missing or unusable.
 
 use std::ops::RangeInclusive;
 
@@ -28,7 +28,7 @@ const FIRST_SNAPSHOT_DISTANCE: usize = 2;
 const SNAPSHOT_DISTANCE_FACTOR: usize = 8;
 
 /// The age up to which a timeline is listed from its start, which takes fewer requests.
-const YOUNG_TIMELINE_AGE: TimeDelta = TimeDelta::hours(6);
+const YOUNG_TIMELINE_AGE: TimeDelta = TimeDelta::hours(2);
 
 /// A request for the segments of one kind that start within a range of revisions.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,8 +50,8 @@ enum UnavailableSegments {
 }
 
 impl ClusterBackupCache {
-    /// Returns the segments that may contain any of these revisions, preceded by a few earlier ones.
-    /// They are sorted by first revision, with a merged segment before a short one.
+    /// Returns the segments that may contain any of these revisions, preceded by a few earlier
+    /// ones. They are sorted by first revision, with a merged segment before a short one.
     pub(crate) fn segments_around(
         &self,
         history: HistoryId,
@@ -68,7 +68,8 @@ impl ClusterBackupCache {
         self.segments_around(history, Revision(i64::MAX)..=Revision(i64::MAX))
     }
 
-    /// Returns the segments that make up a whole timeline. This reads every merged segment's header.
+    /// Returns the segments that make up a whole timeline. This reads every merged segment's
+    /// header.
     pub(crate) fn all_segments(
         &self,
         history: HistoryId,
@@ -126,6 +127,9 @@ impl ClusterBackupCache {
         history: HistoryId,
         time: DateTime<Utc>,
     ) -> Result<RangeInclusive<Revision>, UncachedObjects> {
+        if self.is_young(history)? {
+            return Ok(ALL_REVISIONS);
+        }
         let snapshots = self.timeline_snapshots(history)?;
         let next = snapshots.partition_point(|id| id.time() <= time);
         let revision_at = |index: Option<usize>| Some(snapshots.get(index?)?.revision());
@@ -212,7 +216,9 @@ impl ClusterBackupCache {
     ) -> Result<&[ListedSegment], UncachedObjects> {
         let (from, to) = (*revisions.start(), *revisions.end());
         let mut landmarks = Vec::new();
-        if from > floor && !self.is_young(history)? {
+        if self.is_young(history)? {
+            self.segments_starting(history, kind, ALL_REVISIONS)?;
+        } else if from > floor {
             landmarks.extend(self.timeline_snapshots(history)?.iter().map(SnapshotId::revision));
             landmarks.retain(|revision| (floor..=from).contains(revision));
             landmarks.sort_unstable_by(|left, right| right.cmp(left));
@@ -268,9 +274,9 @@ impl ClusterBackupCache {
     }
 }
 
-/// Returns the parts of `revisions` for which short segments are listed: the gaps between the merged
-/// segments with these first and last revisions, and the end. Each comes with the first revision of
-/// the merged segment before it, because a short segment can straddle that one's end.
+/// Returns the parts of `revisions` for which short segments are listed: the gaps between the
+/// merged segments with these first and last revisions, and the end. Each comes with the first
+/// revision of the merged segment before it, because a short segment can straddle that one's end.
 fn find_uncovered(
     merged: impl Iterator<Item = (Revision, Revision)>,
     revisions: &RangeInclusive<Revision>,
