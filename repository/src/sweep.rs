@@ -172,6 +172,20 @@ impl Repository {
         Ok(swept)
     }
 
+    /// Runs only the step of [`Repository::sweep`] that keeps the deletion log short.
+    ///
+    /// # Errors
+    /// Returns [`crate::Error::Store`] if the storage backend fails.
+    pub async fn sweep_deletion_log(
+        &self,
+        cluster: &ClusterName,
+        inventory: &Inventory,
+        options: SweepOptions,
+    ) -> Result<()> {
+        let mut swept = SweepSummary::default();
+        self.compact_deletion_log(cluster, inventory, |_| true, options, &mut swept).await
+    }
+
     /// Deletes `items`, and records each outcome in `swept`. Returns the keys of the objects that
     /// were held or could not be deleted.
     async fn delete_garbage(

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test, its helpers too")]
 
 mod audit;
+mod deletion_log;
 mod drill_reports;
 mod findings;
 mod local_files;

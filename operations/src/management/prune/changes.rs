@@ -1,12 +1,16 @@
 //! Deletes expired changes from the change archive, without pruning snapshots.
 
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_repository::sweep::SweepOptions;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::stream::SegmentKind;
 
 use crate::archive::{self, KnownSnapshots};
 use crate::management::audit;
 use crate::setup::settings::{Error, Settings};
+
+/// The age that a page of the deletion log must have before it is merged with others.
+const LOG_PAGE_GRACE_PERIOD: TimeDelta = TimeDelta::days(1);
 
 /// Deletes the archived changes that are older than `stream.keep`. The process that writes the
 /// archive calls this function. Failures are only logged.
@@ -32,5 +36,9 @@ async fn try_delete_expired_changes(settings: &Settings, now: DateTime<Utc>) -> 
 
     let known = KnownSnapshots { inventory: &inventory, candidates: &candidates };
     archive::prune(&repository, cluster, known, stream.keep, now, false).await?;
+
+    // Each run can add a page, and nothing else merges them where snapshots are never pruned.
+    let options = SweepOptions { now, age: LOG_PAGE_GRACE_PERIOD, dry_run: false };
+    repository.sweep_deletion_log(cluster, &inventory, options).await?;
     Ok(())
 }

@@ -1,0 +1,44 @@
+//! Tests that the deletion log stays short where agents delete expired changes and nobody prunes.
+
+use chrono::TimeDelta;
+use etcdr_operations::prune::delete_expired_changes;
+use etcdr_operations::settings::Settings;
+use etcdr_repository::{Repository, StoreOptions};
+use etcdr_schemas::ledger::LedgerChanges;
+use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::{ClusterId, ClusterName, Revision};
+
+use crate::support::{AgeKeys, test_repository_info, time_at_hour};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn agent_merges_the_pages_that_its_hourly_deletions_leave() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut settings = Settings::default();
+    settings.config.repository.url = format!("file://{}", dir.path().display());
+    let location = settings.config.repository.url.parse().unwrap();
+    let info = test_repository_info(&AgeKeys::new());
+    let repository = Repository::init(&location, &StoreOptions::default(), info).await.unwrap();
+
+    let cluster = ClusterName::default();
+    let history = HistoryId { cluster_id: ClusterId(7), number: 0 };
+    let start = time_at_hour(0);
+    for hour in 1..=72 {
+        let (until, noted_at) = (Revision(hour), start + TimeDelta::hours(hour));
+        let changes = LedgerChanges { history, until, noted_at, extra: serde_json::Map::new() };
+        assert!(repository.record_old_changes(&cluster, changes).await.unwrap());
+    }
+    let pages = || {
+        let entries = dir.path().join("default/pruned").read_dir().unwrap();
+        entries.map(|entry| entry.unwrap().path()).collect::<std::collections::BTreeSet<_>>()
+    };
+    for (hour, page) in (1..).zip(pages()) {
+        let stored_at = start + TimeDelta::hours(hour);
+        std::fs::File::open(page).unwrap().set_modified(stored_at.into()).unwrap();
+    }
+
+    delete_expired_changes(&settings, start + TimeDelta::hours(72)).await;
+
+    assert!(pages().len() <= 25, "only the last day's pages and a merged one: {:?}", pages());
+    let log = repository.ledger(&cluster).await.unwrap();
+    assert_eq!(log.changes_until(history), Some(Revision(72)));
+}
