@@ -1,7 +1,6 @@
 //! Copies the change archive to another repository byte for byte.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
 
 use etcdr_repository::{
     Error as RepositoryError, Ledger, ListedSegment, Repository, StoreFault, TransferError,
@@ -154,7 +153,7 @@ impl CopyChanges<'_> {
         let mut passes = ShortSegmentPasses::new(from, cluster, history);
         while let Some(pass) = passes.next().await.map_err(TransferError::Source)? {
             let listed = merge_listings([pass.own_packs(&packs), &pass.short]);
-            let missing = self.segments_to_copy(history, &listed, &pass.starts).await?;
+            let missing = self.segments_to_copy(history, &listed).await?;
             let short: Vec<_> =
                 missing.iter().copied().filter(|it| it.kind == SegmentKind::Live).collect();
             let (known_ends, check) = (BTreeMap::new(), MergedSegmentCheck::Header);
@@ -269,19 +268,18 @@ impl CopyChanges<'_> {
         Ok(())
     }
 
-    /// Returns those of the segments that start within `starts` that the destination lacks, or has
-    /// with outdated recipients.
+    /// Returns the segments that the destination lacks, or has with outdated recipients.
     async fn segments_to_copy<'s>(
         &self,
         history: HistoryId,
         listed: &'s [ListedSegment],
-        starts: &RangeInclusive<Revision>,
     ) -> Result<Vec<&'s ListedSegment>, TransferError> {
-        // The destination may keep changes for longer than the source.
-        let Some(first) = listed.first() else { return Ok(Vec::new()) };
         let mut in_target = BTreeSet::new();
         for kind in [SegmentKind::Pack, SegmentKind::Live] {
-            let starts = first.first..=*starts.end();
+            // The destination may have far more segments than the source.
+            let of_kind = || listed.iter().filter(|it| it.kind == kind).map(|it| it.first);
+            let Some((first, last)) = of_kind().min().zip(of_kind().max()) else { continue };
+            let starts = first..=last;
             let stored = self.to.list_segments(self.cluster, history, kind, starts, None).await;
             in_target
                 .extend(stored.map_err(TransferError::Target)?.iter().map(|it| (kind, it.first)));

@@ -213,7 +213,9 @@ impl ClusterBackupCache {
                 for (_, listed) in &mut self.segments {
                     listed.retain(|it| it.first != deleted.first || it.key() != deleted.key());
                 }
-                self.merged_segments.clear();
+                for found in self.merged_segments.values_mut() {
+                    found.take_if(|it| it.key() == deleted.key());
+                }
                 self.deletion_log = None;
             }
             ObjectContent::TimelineRecord(id, record) => {
