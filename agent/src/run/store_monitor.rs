@@ -26,6 +26,8 @@ use crate::event::{CatalogSummary, Event, ListedSnapshot};
 
 /// The interval between repository listings when no change has been signaled.
 const REPOSITORY_LIST_INTERVAL: Duration = Duration::from_secs(300);
+/// The same interval for a standby of the change archive, which can rely on the writing agent.
+const STANDBY_LIST_INTERVAL: Duration = Duration::from_secs(900);
 /// The delay before a failed listing is retried.
 const REPOSITORY_LIST_RETRY_DELAY: Duration = Duration::from_secs(15);
 /// The interval between probes of the storage backend. A probe requests one small object, so that
@@ -51,8 +53,14 @@ pub(super) async fn watch_repository(shared: Arc<SharedState>, mut stop: watch::
         pause_poller.refresh(&shared).await;
         let is_reachable = if Instant::now() >= next_listing {
             let is_listed = list_repository_and_report(&shared, &mut cache).await;
+            let is_standby =
+                shared.archive_progress.borrow().is_some_and(|archive| !archive.writes);
             next_listing = Instant::now()
-                + if is_listed { REPOSITORY_LIST_INTERVAL } else { REPOSITORY_LIST_RETRY_DELAY };
+                + match (is_listed, is_standby) {
+                    (false, _) => REPOSITORY_LIST_RETRY_DELAY,
+                    (true, false) => REPOSITORY_LIST_INTERVAL,
+                    (true, true) => STANDBY_LIST_INTERVAL,
+                };
             is_listed
         } else {
             let is_image_intact =

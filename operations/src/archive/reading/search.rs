@@ -32,7 +32,7 @@
 use chrono::{DateTime, Utc};
 use etcdr_repository::{ListedSegment, SnapshotName};
 use etcdr_schemas::lineage::State;
-use etcdr_schemas::stream::{HistoryId, SegmentHead};
+use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 use super::base_snapshots::{
@@ -316,6 +316,41 @@ fn segments_between(
         listed.get(coverage::candidate_segments(listed, base, to)).unwrap_or_default().iter();
     let candidates: Vec<_> =
         candidates.filter(|segment| !cache.damaged_segments.contains(segment.key())).collect();
+
+    match select_chain(cache, &without_merged_segments(cache, &candidates)?, base, to) {
+        // A short segment may extend beyond the start of the next one.
+        Ok(Err(_)) | Err(CacheQueryError::Failed(_)) => select_chain(cache, &candidates, base, to),
+        chain => chain,
+    }
+}
+
+/// Leaves out each short segment if the next one starts within the same intact merged segment.
+fn without_merged_segments<'a>(
+    cache: &ClusterBackupCache,
+    listed: &[&'a ListedSegment],
+) -> Result<Vec<&'a ListedSegment>, UncachedObjects> {
+    let packs = listed.iter().filter(|segment| segment.kind == SegmentKind::Pack);
+    UncachedObjects::collect_all(packs.map(|pack| cache.segment_header(pack)))?;
+
+    let mut merged_until = None;
+    let mut kept = Vec::new();
+    for (index, segment) in listed.iter().enumerate() {
+        if segment.kind == SegmentKind::Pack {
+            merged_until = cache.segment_header(segment)?.as_ref().ok().map(|head| head.last);
+        } else if listed.get(index + 1).is_some_and(|next| Some(next.first) <= merged_until) {
+            continue;
+        }
+        kept.push(*segment);
+    }
+    Ok(kept)
+}
+
+fn select_chain(
+    cache: &ClusterBackupCache,
+    candidates: &[&ListedSegment],
+    base: Revision,
+    to: Revision,
+) -> CacheQueryResult<SegmentChainResult> {
     let heads = UncachedObjects::collect_all(
         candidates.iter().map(|segment| cache.segment_header(segment)),
     )?;
