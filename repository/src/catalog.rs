@@ -504,9 +504,12 @@ impl Repository {
         let mut highest = HighestRevision::default();
         let ids = sorted_by_revision(&listing.ids);
         let over_limit = ids.len().saturating_sub(MAX_REVISION_SEARCH_READS);
-        let mut reads = stream::iter(ids.into_iter().take(MAX_REVISION_SEARCH_READS))
-            .map(|id| async move { (id, self.manifest(cluster, &id).await) })
-            .buffered(REVISION_SEARCH_CONCURRENCY);
+        let read = |id| async move { (id, self.manifest(cluster, &id).await) };
+        // The first manifest is nearly always valid, so no other is requested with it.
+        let mut ids = ids.into_iter().take(MAX_REVISION_SEARCH_READS);
+        let first = stream::iter(ids.next()).map(read).buffered(1);
+        let mut reads =
+            first.chain(stream::iter(ids).map(read).buffered(REVISION_SEARCH_CONCURRENCY));
 
         while let Some((id, read)) = reads.next().await {
             match read {
