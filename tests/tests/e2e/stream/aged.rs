@@ -35,10 +35,16 @@ fn lists_snapshots(request: &LoggedRequest) -> bool {
     request.operation == "LIST" && starts.iter().any(|start| request.target.starts_with(start))
 }
 
-/// Returns the number of requests, and the number of segments and locks that they listed or read.
-fn cost(log: &[LoggedRequest]) -> (usize, usize) {
-    let counted = || log.iter().filter(|request| !lists_snapshots(request));
-    (counted().count(), counted().map(|request| request.generated).sum())
+/// Returns the number of requests of each kind, and of the segments and locks that they listed or
+/// read.
+fn cost(log: &[LoggedRequest]) -> BTreeMap<String, usize> {
+    let mut counts = BTreeMap::new();
+    for request in log.iter().filter(|request| !lists_snapshots(request)) {
+        let directory = request.target.split('/').nth(1).unwrap_or_default();
+        *counts.entry(format!("{} {directory}", request.operation)).or_default() += 1;
+        *counts.entry("generated objects".to_owned()).or_default() += request.generated;
+    }
+    counts
 }
 
 #[test]
@@ -80,10 +86,7 @@ fn year_without_deletions_costs_as_much_as_a_day() {
     });
 
     assert_eq!(costs[0], costs[1]);
-    assert!(
-        costs[1].values().all(|(requests, objects)| *requests < 200 && *objects < 1000),
-        "{costs:?}"
-    );
+    assert!(costs[1].values().flat_map(BTreeMap::values).all(|count| *count < 200), "{costs:?}");
 }
 
 /// Returns a rule that refuses each operation on the keys that contain a text.
