@@ -4,8 +4,9 @@
 //! The records of a revision are the same whichever agent writes them, so agents need no
 //! coordinator.
 //!
-//! The module has three parts, and each uses only the ones before it:
+//! The module has four parts, and each uses only the ones before it:
 //!
+//! - `graph` decides what can be restored, where it ends and where history broke, without I/O.
 //! - `reading` finds a revision or a time ([`Finder`]), rebuilds the database at that point, and
 //!   reports on the archive ([`survey()`], [`check`], [`timeline()`], [`key_history()`]).
 //! - `retention` deletes expired changes ([`prune`]), protects points in time ([`hold`]), and
@@ -17,11 +18,15 @@
 //! *live* segment is a short segment that covers a few seconds, and a *pack* is a merged segment
 //! that replaces several live segments.
 
+mod graph;
 mod reading;
 mod retention;
 mod writing;
 
 pub use crate::Error;
+pub use graph::coverage;
+pub(crate) use graph::recovery_point::SearchScope;
+pub(crate) use graph::timeline_records;
 pub use reading::builder::WrittenMoment;
 pub use reading::deletions::{
     Deletion, MassDeletion, deletion_history, last_deletion, last_mass_deletion,
@@ -33,15 +38,13 @@ pub use reading::fallback::{BuiltMoment, MakeFile};
 pub use reading::finder::{Finder, FoundMoment, LastChange, MomentName};
 pub use reading::gaps::Gaps;
 pub use reading::key_history::{HistoryQuestion, key_history, key_history_without_noise};
-pub(crate) use reading::recovery_point::SearchScope;
 pub use reading::restorable_periods::{
     ArchivedTimes, archived_times, archived_times_and_losses, note_drills,
     random_restorable_second, timeline,
 };
 pub(crate) use reading::survey::survey_readable;
 pub use reading::survey::{SurveyedHistory, SurveyedSegment, survey};
-pub(crate) use reading::timeline_records;
-pub use reading::{check, coverage, finder};
+pub use reading::{check, finder};
 pub use retention::dependencies::{KnownSnapshots, OldSegments, required_snapshots};
 pub use retention::expiration::{infer_agent_retention, prune};
 pub use retention::holds::{HoldEntry, hold, holds_of, holds_of_moment, release};

@@ -28,8 +28,8 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::finder::Finder;
 use super::metadata::SegmentMetadata;
-use super::recovery_point::FoundMoment;
 use crate::Error;
+use crate::archive::graph::recovery_point::FoundMoment;
 
 /// The maximum number of segments that are searched for a compact revision before assuming that
 /// there was no compaction.

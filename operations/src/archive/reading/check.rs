@@ -15,11 +15,13 @@ use etcdr_schemas::stream::{SegmentHead, StreamHash};
 use etcdr_schemas::{Diagnose as _, ExitCode, MemberId, Progress, SnapshotId, Subcommand};
 
 use super::finder::Finder;
-use super::recovery_point::MomentName;
 use super::survey::{SurveyedHistory, SurveyedSegment, survey};
-use super::timeline_records::{describe_unverified_record, is_corruption, read_timeline_record};
-use super::timelines::Timeline;
 use crate::Error;
+use crate::archive::graph::recovery_point::MomentName;
+use crate::archive::graph::timeline_records::{
+    describe_unverified_record, is_corruption, read_timeline_record,
+};
+use crate::archive::graph::timelines::Timeline;
 use crate::setup::trust::memory::changes::MissingChanges;
 
 #[doc(hidden)]

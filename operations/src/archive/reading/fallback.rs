@@ -11,8 +11,8 @@ use etcdr_schemas::{ClusterId, HasNotices as _, Notice, NoticeKind, Progress, Re
 
 use super::builder::WrittenMoment;
 use super::finder::Finder;
-use super::recovery_point::{FoundMoment, MomentName, SearchScope};
 use crate::Error;
+use crate::archive::graph::recovery_point::{FoundMoment, MomentName, SearchScope};
 
 /// The maximum number of corrupt objects that are skipped for one recovery point.
 const MAX_SKIPPED_CORRUPT_OBJECTS: usize = 8;

@@ -5,18 +5,20 @@ use etcdr_repository::{Identities, Repository, SnapshotName};
 use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterId, ClusterName, Revision};
 
-use super::base_snapshots::find_base_snapshot;
-use super::recovery_point::SearchScope;
-use super::revision_times::{newest_intact_segment_header, timeline_complete_until};
-use super::timeline_records::unreadable_timelines;
-use super::timelines::Timeline;
-use super::{CacheQueryResult, search, separate_cache_misses, staleness};
 use crate::Error;
+use crate::archive::graph::base_snapshots::find_base_snapshot;
+use crate::archive::graph::recovery_point::SearchScope;
+use crate::archive::graph::revision_times::{
+    newest_intact_segment_header, timeline_complete_until,
+};
+use crate::archive::graph::timeline_records::unreadable_timelines;
+use crate::archive::graph::timelines::Timeline;
+use crate::archive::graph::{CacheQueryResult, search, separate_cache_misses, staleness};
 use crate::setup::trust::known::{BackupCacheLoader, ClusterBackupCache};
 use crate::setup::trust::memory::Memory;
 use crate::setup::trust::memory::changes::compare_with_local_state;
 
-pub use super::recovery_point::{FoundMoment, LastChange, MomentName, NextChange};
+pub use crate::archive::graph::recovery_point::{FoundMoment, LastChange, MomentName, NextChange};
 
 /// Finds and rebuilds the recovery points of one cluster in a repository.
 pub struct Finder<'a> {

@@ -5,7 +5,7 @@ use etcdr_schemas::Revision;
 use etcdr_schemas::report::StreamPart;
 
 use super::survey::SurveyedHistory;
-use super::timelines::shares_revision_history;
+use crate::archive::graph::timelines::shares_revision_history;
 
 /// The interruptions of the change archive. Ranges that overlap or are adjacent have none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -17,8 +17,8 @@ use tokio::task::spawn_blocking;
 use super::finder::Finder;
 use super::gaps::Gaps;
 use super::survey::{SurveyedHistory, SurveyedSegment, survey_readable};
-use super::timelines::shares_revision_history;
 use crate::Error;
+use crate::archive::graph::timelines::shares_revision_history;
 use crate::setup::trust::known::ChangeReceiveTimes;
 
 /// The maximum number of changes in a report. The newest changes are kept.

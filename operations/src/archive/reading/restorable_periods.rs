@@ -11,13 +11,13 @@ use etcdr_schemas::report::{
 use etcdr_schemas::stream::{HistoryRecord, SegmentHead};
 use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
 
-use super::breaks::leaves_timeline;
-use super::losses::find_loss;
-use super::recovery_point::LastChange;
-use super::separate_cache_misses;
 use super::survey::SurveyedHistory;
-use super::timeline_records::read_or_rebuild_record;
-use super::timelines::{Timeline, sort_chronologically};
+use crate::archive::graph::breaks::leaves_timeline;
+use crate::archive::graph::losses::find_loss;
+use crate::archive::graph::recovery_point::LastChange;
+use crate::archive::graph::separate_cache_misses;
+use crate::archive::graph::timeline_records::read_or_rebuild_record;
+use crate::archive::graph::timelines::{Timeline, sort_chronologically};
 use crate::setup::trust::known::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
 use crate::setup::trust::memory::Memory;
 use crate::setup::trust::memory::changes::MissingChanges;

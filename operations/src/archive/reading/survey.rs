@@ -10,10 +10,10 @@ use etcdr_schemas::report::StreamPart;
 use etcdr_schemas::stream::{HistoryId, HistoryRecord, SegmentHead};
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 
-use super::timeline_records::{
+use crate::archive::graph::timeline_records::{
     ResolvedTimelineRecord, read_or_rebuild_record, resolve_record_or_unsigned,
 };
-use super::timelines::{Timeline, sort_chronologically};
+use crate::archive::graph::timelines::{Timeline, sort_chronologically};
 use crate::setup::trust::known::{BackupCacheLoader, CachedRead, UncachedObjects, is_unavailable};
 
 /// A timeline with its stored segments.

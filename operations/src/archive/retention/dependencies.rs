@@ -16,10 +16,10 @@ use etcdr_schemas::stream::{HistoryId, SegmentKind};
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 
 use super::passes::SHORT_SEGMENTS_PER_PASS;
-use crate::archive::reading::breaks::break_since;
-use crate::archive::reading::coverage::{RevisionSpan, contiguous_ranges};
-use crate::archive::reading::timeline_records::unreadable_timelines;
-use crate::archive::reading::timelines::Timeline;
+use crate::archive::graph::breaks::break_since;
+use crate::archive::graph::coverage::{RevisionSpan, contiguous_ranges};
+use crate::archive::graph::timeline_records::unreadable_timelines;
+use crate::archive::graph::timelines::Timeline;
 use crate::setup::trust::known::{
     ALL_REVISIONS, BackupCacheLoader, ClusterBackupCache, SegmentQuery, UncachedObjects,
     is_unavailable,

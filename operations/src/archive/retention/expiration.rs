@@ -18,8 +18,8 @@ use super::dependencies::{KnownSnapshots, OldSegments, list_timeline_contents};
 use super::holds::{extend_hold_for_archive, is_archive_hold, new_archive_hold};
 use super::merged::{MergedSegmentCheck, find_merged_segments};
 use super::passes::{Pass, ShortSegmentPasses};
-use crate::archive::reading::coverage;
-use crate::archive::reading::timeline_records::is_corruption;
+use crate::archive::graph::coverage;
+use crate::archive::graph::timeline_records::is_corruption;
 use crate::setup::trust::known::{is_unavailable, merge_listings};
 
 /// The number of keys beyond which those of short segments are left out of [`OldSegments`].

@@ -19,7 +19,7 @@ use super::spool::{SegmentSpool, is_storage_outage};
 use super::timeline_start::{ActiveTimeline, NewTimelineReason};
 use super::witness::{CrossCheckQueue, SegmentCrossChecker};
 use crate::Error;
-use crate::archive::reading::timeline_records::is_corruption;
+use crate::archive::graph::timeline_records::is_corruption;
 
 /// The maximum number of revisions that a running watch may fall behind. etcd's watches fall behind
 /// above about 10,000 changes per second, and at this lag etcd delays writes by 0.2 s.

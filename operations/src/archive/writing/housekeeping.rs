@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::archiver::Archiver;
-use crate::archive::reading::timeline_records::is_corrupt_or_unsigned;
+use crate::archive::graph::timeline_records::is_corrupt_or_unsigned;
 use crate::archive::retention::expiration::ArchiveRetentionWindow;
 use crate::archive::retention::merged::{MergedSegmentCheck, find_merged_segments};
 

@@ -30,10 +30,10 @@ use super::spool::{SegmentSpool, try_storage_request};
 use super::standby::{PeerSegmentStatus, SegmentWriteSchedule, StandbyState};
 use super::witness::SegmentCrossChecker;
 use crate::Error;
-use crate::archive::reading::metadata::CompactionLog;
-use crate::archive::reading::timeline_records::{
+use crate::archive::graph::timeline_records::{
     ResolvedTimelineRecord, is_corruption, read_timeline_record,
 };
+use crate::archive::reading::metadata::CompactionLog;
 use crate::backup::capture::caches_compaction_hashes;
 use crate::setup::state::SeenChanges;
 use crate::setup::trust;

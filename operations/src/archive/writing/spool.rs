@@ -15,7 +15,7 @@ use etcdr_schemas::{Diagnose as _, Revision};
 use tokio::time::{Instant, timeout};
 
 use crate::Error;
-use crate::archive::reading::coverage;
+use crate::archive::graph::coverage;
 use crate::setup::settings::Settings;
 use crate::setup::state;
 use crate::setup::trust::known::{BackupCacheLoader, UncachedObjects};

@@ -10,12 +10,12 @@ use super::changes::MAX_CATCH_UP_REVISIONS;
 use super::offline_start::StorageOutageReader;
 use super::timeline_start::ActiveTimeline;
 use crate::Error;
-use crate::archive::reading::breaks::leaves_timeline;
-use crate::archive::reading::finder::Finder;
-use crate::archive::reading::recovery_point::{FoundMoment, MomentName};
-use crate::archive::reading::timeline_records::{
+use crate::archive::graph::breaks::leaves_timeline;
+use crate::archive::graph::recovery_point::{FoundMoment, MomentName};
+use crate::archive::graph::timeline_records::{
     ResolvedTimelineRecord, is_corruption, read_timeline_record,
 };
+use crate::archive::reading::finder::Finder;
 
 /// The maximum number of segments before the newest one that are compared with the member.
 const MAX_COMPARED_SEGMENTS: usize = 16;

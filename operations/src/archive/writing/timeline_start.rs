@@ -14,9 +14,9 @@ use super::archiver::{
 };
 use super::changes::WatchReader;
 use crate::Error;
-use crate::archive::reading::breaks::break_since;
+use crate::archive::graph::breaks::break_since;
+use crate::archive::graph::timeline_records::{is_corruption, read_timeline_record};
 use crate::archive::reading::finder::Finder;
-use crate::archive::reading::timeline_records::{is_corruption, read_timeline_record};
 use crate::archive::retention::expiration::ArchiveRetentionWindow;
 use crate::setup::settings::{Settings, query_secondaries_in_background};
 use crate::setup::trust::known::{is_unavailable, merge_listings};

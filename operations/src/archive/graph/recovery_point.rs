@@ -97,19 +97,19 @@ pub struct FoundMoment {
     /// The segments to replay on the base snapshot, in order.
     pub(crate) segments: Vec<(ListedSegment, SegmentHead)>,
     /// Whether the recovery point is a snapshot that is not known to belong to `history`.
-    pub(super) is_outside_timeline: bool,
+    pub(in crate::archive) is_outside_timeline: bool,
     /// Whether the name specified the timeline, so that it cannot have meant another one.
-    pub(super) is_pinned: bool,
+    pub(in crate::archive) is_pinned: bool,
     /// Whether nothing signed confirms the record of `history`, although a public key is set.
-    pub(super) is_record_unverified: bool,
+    pub(in crate::archive) is_record_unverified: bool,
     /// The data across a rollback or reset that the user may have meant, and whether the alarm for
     /// that loss is active.
-    pub(super) other_side: Option<Box<(OtherSide, bool)>>,
+    pub(in crate::archive) other_side: Option<Box<(OtherSide, bool)>>,
 }
 
 /// The side of a rollback or reset that a name did not resolve to.
 #[derive(Debug, Clone)]
-pub(super) enum OtherSide {
+pub(in crate::archive) enum OtherSide {
     /// The data before the loss.
     Before {
         last: LastChange,
@@ -124,7 +124,7 @@ pub(super) enum OtherSide {
 
 impl FoundMoment {
     /// Creates the recovery point at the revision of snapshot `base`, which needs no segments.
-    pub(super) const fn from_snapshot(
+    pub(in crate::archive) const fn from_snapshot(
         history: HistoryId,
         base: SnapshotId,
         name: MomentName,

@@ -136,7 +136,7 @@ pub(crate) fn unreadable_timelines(
 }
 
 /// Describes a timeline record that is [`ResolvedTimelineRecord::is_unverified`].
-pub(super) fn describe_unverified_record(history: HistoryId) -> String {
+pub(in crate::archive) fn describe_unverified_record(history: HistoryId) -> String {
     format!(
         "the record of timeline {history} has no valid signature, and its segments are too old to \
          confirm it"
@@ -145,7 +145,7 @@ pub(super) fn describe_unverified_record(history: HistoryId) -> String {
 
 /// Like [`read_or_rebuild_record`], but falls back to an unsigned record, so that the timeline's
 /// segments can still be reported.
-pub(super) fn resolve_record_or_unsigned(
+pub(in crate::archive) fn resolve_record_or_unsigned(
     cache: &ClusterBackupCache,
     history: HistoryId,
 ) -> Result<Option<ResolvedTimelineRecord>, UncachedObjects> {

@@ -45,7 +45,7 @@ pub(super) fn source_cluster_id(manifest: &Manifest) -> Option<ClusterId> {
 }
 
 /// Returns the newest snapshot of `timeline` at or before `revision`, or `None` if none remains.
-pub(super) fn find_base_snapshot(
+pub(in crate::archive) fn find_base_snapshot(
     cache: &ClusterBackupCache,
     timeline: &Timeline,
     revision: Revision,

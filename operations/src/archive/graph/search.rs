@@ -65,7 +65,7 @@ const MAX_SEARCHED_SEGMENTS: usize = 16;
 /// Finds a recovery point in the newest timeline that can contain it, or returns `None` if nothing
 /// is archived. `seen` is this host's local state, used to detect that required changes were
 /// deleted.
-pub(super) fn find_recovery_point(
+pub(in crate::archive) fn find_recovery_point(
     cache: &ClusterBackupCache,
     seen: Option<&SeenChangeArchive>,
     name: MomentName,
@@ -131,7 +131,7 @@ fn find_in_repository(
 }
 
 /// Finds a recovery point in the timeline with the given ID.
-pub(super) fn find_by_timeline_id(
+pub(in crate::archive) fn find_by_timeline_id(
     cache: &ClusterBackupCache,
     history: HistoryId,
     name: MomentName,
@@ -153,7 +153,7 @@ fn find_timeline(
 }
 
 /// Returns the timeline that recorded `point`, as a change or as its base snapshot.
-pub(super) fn find_timeline_of_point(
+pub(in crate::archive) fn find_timeline_of_point(
     cache: &ClusterBackupCache,
     cluster_id: Option<ClusterId>,
     (revision, at): (Revision, DateTime<Utc>),

@@ -47,7 +47,7 @@ pub(super) type TimedRevision = (Revision, Option<DateTime<Utc>>);
 /// # Errors
 /// Fails if `name` is `now` and a newer segment is corrupt. For other names, corrupt segments are
 /// skipped.
-pub(super) fn newest_intact_segment_header<'a>(
+pub(in crate::archive) fn newest_intact_segment_header<'a>(
     cache: &'a ClusterBackupCache,
     listed: &[ListedSegment],
     name: MomentName,
@@ -92,7 +92,7 @@ pub(super) fn newest_intact_segment_header<'a>(
 
 /// Returns the time up to which the timeline is known to be complete. A merged segment is written
 /// after its short segments, so its header may have a later time.
-pub(super) fn timeline_complete_until(
+pub(in crate::archive) fn timeline_complete_until(
     cache: &ClusterBackupCache,
     listed: &[ListedSegment],
     newest: &SegmentHead,

@@ -150,7 +150,7 @@ fn fallback_snapshot_state(
 }
 
 /// Returns the last change of a timeline, or `None` if the timeline has no changes.
-pub(super) fn last_change_of_timeline(
+pub(in crate::archive) fn last_change_of_timeline(
     cache: &ClusterBackupCache,
     history: HistoryId,
 ) -> CacheQueryResult<Option<LastChange>> {

@@ -29,7 +29,7 @@ pub(crate) struct Timeline {
     pub(crate) next_base_snapshot: Option<SnapshotId>,
     /// The base snapshot of the next timeline, if that timeline continues this one: it belongs to
     /// the same etcd cluster, which was not rolled back. The two timelines may overlap.
-    pub(super) continuation_snapshot: Option<SnapshotId>,
+    pub(in crate::archive) continuation_snapshot: Option<SnapshotId>,
     /// The start time of the first later timeline whose data diverged from its predecessor.
     pub(crate) replaced_at: Option<DateTime<Utc>>,
     /// The last valid revision. Later revisions came from a member whose data differed from the
@@ -90,7 +90,10 @@ impl Timeline {
 }
 
 /// Returns `true` if each revision identifies the same state in a timeline and in the next one.
-pub(super) fn shares_revision_history(record: &HistoryRecord, next: &HistoryRecord) -> bool {
+pub(in crate::archive) fn shares_revision_history(
+    record: &HistoryRecord,
+    next: &HistoryRecord,
+) -> bool {
     record.history.cluster_id == next.history.cluster_id && !diverged_from_previous(next)
 }
 
@@ -138,7 +141,10 @@ const TIMELINE_SORT_PASSES: usize = 8;
 ///
 /// Regardless of the clocks, a timeline sorts after the predecessor named in its record, and after
 /// the timelines of the same etcd cluster that have a lower number.
-pub(super) fn sort_chronologically<T>(items: &mut [T], get_record: impl Fn(&T) -> &HistoryRecord) {
+pub(in crate::archive) fn sort_chronologically<T>(
+    items: &mut [T],
+    get_record: impl Fn(&T) -> &HistoryRecord,
+) {
     items.sort_by_key(|item| get_record(item).history);
 
     let mut sort_keys = BTreeMap::new();

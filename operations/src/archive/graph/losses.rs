@@ -23,9 +23,9 @@ const MAX_SEARCHED_BREAKS: usize = 16;
 
 /// A rollback or reset between two timelines.
 #[derive(Debug, Clone)]
-pub(super) struct ArchivedLoss {
+pub(in crate::archive) struct ArchivedLoss {
     /// The last archived change before the loss.
-    pub(super) last: LastChange,
+    pub(in crate::archive) last: LastChange,
     /// The pinned name of the last recovery point before the loss.
     name: SnapshotName,
     /// The timelines before and after the loss.
@@ -119,7 +119,7 @@ fn find_loss_before(
 }
 
 /// Returns the most recent loss between `timelines`, unless the cluster has been restored since.
-pub(super) fn find_loss(
+pub(in crate::archive) fn find_loss(
     cache: &ClusterBackupCache,
     timelines: &[Timeline],
 ) -> CacheQueryResult<Option<ArchivedLoss>> {

@@ -1,0 +1,57 @@
+//! The model of what can be restored. Every function is pure, and requests only the objects that
+//! it needs from a cache.
+//!
+//! `search` runs the steps that locate a recovery point: `timelines` orders the timelines,
+//! `revision_times` maps a time to a revision, `base_snapshots` chooses the snapshot to start from,
+//! [`coverage`] selects the segments, `losses` finds rollbacks, and `staleness` detects deleted
+//! changes.
+
+use crate::Error;
+use crate::setup::trust::known::UncachedObjects;
+
+pub(super) mod base_snapshots;
+pub(super) mod breaks;
+pub mod coverage;
+pub(super) mod losses;
+pub(super) mod recovery_point;
+pub(super) mod revision_times;
+pub(super) mod search;
+pub(super) mod staleness;
+pub(crate) mod timeline_records;
+pub(super) mod timelines;
+
+/// The result of a pure function that works only on objects already read from the repository.
+pub(super) type CacheQueryResult<T> = Result<T, CacheQueryError>;
+
+/// The reason why a [`CacheQueryResult`] has no value.
+#[derive(Debug)]
+pub(super) enum CacheQueryError {
+    /// The caller must read these objects from the repository and then retry.
+    NeedsObjects(UncachedObjects),
+    /// The operation failed, and reading more objects would not help.
+    Failed(Error),
+}
+
+impl From<UncachedObjects> for CacheQueryError {
+    fn from(unread: UncachedObjects) -> Self {
+        Self::NeedsObjects(unread)
+    }
+}
+
+impl<E: Into<Error>> From<E> for CacheQueryError {
+    fn from(error: E) -> Self {
+        Self::Failed(error.into())
+    }
+}
+
+/// Separates pending reads (the outer `Err`) from the final result (the inner `Result`), so that
+/// `?` propagates only the pending reads.
+pub(super) fn separate_cache_misses<T>(
+    decision: CacheQueryResult<T>,
+) -> Result<Result<T, Error>, UncachedObjects> {
+    match decision {
+        Ok(value) => Ok(Ok(value)),
+        Err(CacheQueryError::Failed(error)) => Ok(Err(error)),
+        Err(CacheQueryError::NeedsObjects(unread)) => Err(unread),
+    }
+}
