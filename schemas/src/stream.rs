@@ -17,6 +17,10 @@ use crate::ids::{ClusterId, ClusterName, MemberId, SnapshotId};
 use crate::manifest::Dissent;
 use crate::revision::Revision;
 
+mod position;
+
+pub use position::{MAX_TIMELINE_CHECKS, Position, TimelineAnswer, TimelineCheck};
+
 /// The format version of segments and timeline records.
 pub const STREAM_FORMAT: u32 = 1;
 

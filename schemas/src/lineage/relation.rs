@@ -7,6 +7,7 @@ use super::{BreakKind, Fingerprint, LineageRecord, RecordRange};
 use crate::ids::{ClusterId, RaftIndex, SnapshotId};
 use crate::manifest::Manifest;
 use crate::revision::Revision;
+use crate::stream::TimelineCheck;
 
 /// The smallest increase of the revision that counts as a revision bump if no bump record was seen.
 const MIN_ASSUMED_BUMP: i64 = 100_000_000;
@@ -35,6 +36,8 @@ pub struct State {
     pub is_current: bool,
     /// For a snapshot in a repository, its ID and its lineage record without the fingerprint.
     pub snapshot: Option<(SnapshotId, Option<LineageRecord>)>,
+    /// For a snapshot in a repository, its recorded comparisons with timelines.
+    pub timeline_checks: Vec<TimelineCheck>,
 }
 
 impl State {
@@ -57,6 +60,7 @@ impl State {
             compact_revision: manifest.compact_revision,
             fingerprint: fingerprint.unwrap_or_default(),
             snapshot: Some((manifest.id, record)),
+            timeline_checks: manifest.timeline_checks(),
             ..Self::new(manifest.cluster_id, manifest.revision, manifest.raft_index)
         }
     }
