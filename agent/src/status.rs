@@ -211,21 +211,7 @@ impl AgentStatus {
 
     /// Returns the breaks between the lineages of the recent snapshots, oldest first.
     pub(crate) fn breaks(&self) -> Vec<BreakReport> {
-        let state = self.state();
-        let mut breaks = state.snapshot_history.lineages().breaks();
-        let Some(lost) = state.last_change_before_rollback else { return breaks };
-
-        let follows_change = |report: &&mut BreakReport| {
-            let previous = report.origin.previous;
-            report.origin.previous_cluster_id == Some(lost.cluster_id)
-                && previous.revision() < lost.revision
-                && previous.time() <= lost.at
-                && lost.at.timestamp() <= report.origin.seen_at.timestamp()
-        };
-        if let Some(report) = breaks.iter_mut().find(follows_change) {
-            report.last_change = Some(lost.name(state.local_cluster_id.unwrap_or(lost.cluster_id)));
-        }
-        breaks
+        self.state().snapshot_history.lineages().breaks()
     }
 
     fn state(&self) -> MutexGuard<'_, ObservedState> {

@@ -575,7 +575,8 @@ impl KeyChange {
 
 impl LastChange {
     /// Renamed to [`Self::should_report_loss`].
-    #[deprecated(note = "renamed to `should_report_loss`")]
+    #[deprecated(note = "use `Loss::is_active`")]
+    #[expect(deprecated, reason = "forwards to the later name")]
     pub fn is_told(&self, reached: Option<Revision>, now: DateTime<Utc>) -> bool {
         self.should_report_loss(reached, now)
     }

@@ -14,7 +14,7 @@ use object_store::ObjectMeta;
 use crate::cache::Stamp;
 use crate::error::{Error, Result, StoreFault};
 use crate::layout;
-use crate::lineages::SnapshotStates;
+use crate::lineages::{Lineages, SnapshotStates};
 use crate::newest::{self, Candidate, Clusters, SnapshotTime, VerificationStatus, WINDOW};
 use crate::repository::{MAX_SNAPSHOTS, Repository};
 use crate::sign::MAX_MINISIGN_FILE_BYTES;
@@ -430,7 +430,8 @@ impl<'a> RecentSnapshots<'a> {
     /// Returns the etcd clusters that appear in the usable manifests loaded so far.
     #[must_use]
     pub fn clusters(&self) -> Clusters {
-        Clusters::from_snapshots(&self.candidates())
+        let candidates = self.candidates();
+        Lineages::new(&candidates, &self.states()).clusters(&candidates)
     }
 
     /// Returns the usable manifests loaded so far, in the order of their IDs, newest first.

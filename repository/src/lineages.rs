@@ -1,9 +1,13 @@
-//! Groups a cluster's snapshots into lineages.
+//! Groups a cluster's backups into lineages, and determines where each of them ends.
 //!
 //! These functions are pure. A save records its verdicts in the new manifest ([`Predecessors`]),
 //! and every reader derives the same [`Lineages`] from the manifests. Snapshots without such a
 //! record are placed by their counters. Consecutive snapshots of one etcd cluster belong to one
 //! lineage unless a break is proved.
+//!
+//! This is the part of the model of restorable data that needs no segments, so that name resolution
+//! can use it too: `timelines` adds the ends of the change archive, `losses` decides which ends
+//! raise an alarm, and `clusters` whether `latest` is ambiguous.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,22 +16,31 @@ use etcdr_schemas::SnapshotId;
 use etcdr_schemas::lineage::{Break, BreakKind, Check, LineageId, State, relate};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::BreakReport;
+use etcdr_schemas::stream::HistoryId;
 
 use crate::newest::{self, Candidate, SKEW, VerificationStatus, WINDOW};
 
+mod clusters;
 mod losses;
 mod predecessors;
+mod timelines;
 
+pub(crate) use clusters::succession;
 pub use losses::{LOSS_WARNING_PERIOD, Loss};
 pub use predecessors::Predecessors;
+pub use timelines::{ArchivedChange, ArchivedTimeline};
 
 /// The number of most recently started lineages in which a snapshot's predecessor is searched.
 const MAX_SEARCHED_LINEAGES: usize = 64;
 
-/// The evidence from the manifests of some snapshots.
+/// The evidence from the manifests of some snapshots, and from the change archive if it was read.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct SnapshotStates(BTreeMap<SnapshotId, (State, bool)>);
+pub struct SnapshotStates {
+    /// Each snapshot's state, and whether the snapshot is suspect.
+    snapshots: BTreeMap<SnapshotId, (State, bool)>,
+    timelines: Vec<ArchivedTimeline>,
+}
 
 impl SnapshotStates {
     /// Adds a trusted manifest. Its ranges are dropped, because they would use most of the memory.
@@ -42,23 +55,29 @@ impl SnapshotStates {
     /// Adds the state of a snapshot, given whether its manifest marks it as suspect.
     pub fn insert_state(&mut self, id: SnapshotId, mut state: State, is_suspect: bool) {
         state.fingerprint.ranges = Vec::new();
-        self.0.insert(id, (state, is_suspect));
+        self.snapshots.insert(id, (state, is_suspect));
     }
 
     /// Returns the state of a snapshot, if its manifest was added.
     #[must_use]
     pub fn get(&self, id: &SnapshotId) -> Option<&State> {
-        self.0.get(id).map(|(state, _)| state)
+        self.snapshots.get(id).map(|(state, _)| state)
     }
 
-    /// Adds the snapshots of `other`.
+    /// Replaces the timelines, which must be in chronological order.
+    pub fn set_timelines(&mut self, timelines: Vec<ArchivedTimeline>) {
+        self.timelines = timelines;
+    }
+
+    /// Adds the snapshots of `other`, and takes over its timelines.
     pub fn extend(&mut self, other: &Self) {
-        self.0.extend(other.0.clone());
+        self.snapshots.extend(other.snapshots.clone());
+        self.timelines.clone_from(&other.timelines);
     }
 
     /// Removes the snapshots for which `keep` returns `false`.
     pub fn retain(&mut self, keep: impl Fn(&SnapshotId) -> bool) {
-        self.0.retain(|id, _| keep(id));
+        self.snapshots.retain(|id, _| keep(id));
     }
 }
 
@@ -84,6 +103,20 @@ pub struct Lineages {
     run_of_name: BTreeMap<LineageId, usize>,
 }
 
+/// The last backups of a lineage that has ended.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct End {
+    /// The newest healthy snapshot.
+    pub last_snapshot: SnapshotId,
+    /// The last archived change, if it is later than `last_snapshot`.
+    pub last_change: Option<ArchivedChange>,
+    /// The timelines of the lineage that still have a snapshot, oldest first.
+    pub timelines: Vec<HistoryId>,
+    /// Whether a rollback, reset or fork ended the lineage.
+    pub is_lost: bool,
+}
+
 /// One lineage.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Run {
@@ -103,6 +136,10 @@ struct Run {
     last_healthy: Option<SnapshotId>,
     /// Whether a save recorded `origin`, rather than a reader deriving it from the counters.
     is_origin_recorded: bool,
+    /// The number of snapshots that were saved under the same name before `origin`.
+    earlier_snapshots: u64,
+    /// The timelines that follow the snapshots, oldest first.
+    timelines: Vec<ArchivedTimeline>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -118,6 +155,10 @@ impl Lineages {
     /// its revision and cluster ID alone.
     #[must_use]
     pub fn new(candidates: &[Candidate], states: &SnapshotStates) -> Self {
+        Self::with_timelines(candidates, states, &states.timelines)
+    }
+
+    fn from_snapshots(candidates: &[Candidate], states: &SnapshotStates) -> Self {
         let mut members: Vec<_> = candidates
             .iter()
             .filter(|candidate| !candidate.imported)
@@ -227,7 +268,8 @@ impl Lineages {
             run.tip = run.members.len();
         }
         run.members.push(member.clone());
-        run.snapshot_count = run.snapshot_count.max(member.number()).saturating_add(1);
+        let number = member.number().saturating_sub(run.earlier_snapshots);
+        run.snapshot_count = run.snapshot_count.max(number).saturating_add(1);
         self.run_of_snapshot.insert(member.candidate.id, (index, run.snapshot_count));
 
         let Some(record) = member.state.record() else { return };
@@ -252,12 +294,8 @@ impl Lineages {
     /// Returns the snapshots that retention must keep because a lineage ends with them.
     #[must_use]
     pub fn last_snapshots(&self) -> BTreeSet<SnapshotId> {
-        // With a wrong clock, an ended lineage can look like the newest.
-        let is_parent = |index: &usize| self.runs.iter().any(|run| run.parent == Some(*index));
-        let current = self.latest_run(|_| true).map(|(index, _)| index);
-        let current = current.filter(|index| !is_parent(index));
         let mut last = BTreeSet::new();
-        for (_, run) in self.runs.iter().enumerate().filter(|(index, _)| Some(*index) != current) {
+        for (_, run) in self.ended_runs() {
             last.extend(run.last_healthy);
             // An older version may have saved snapshots after the break without seeing it.
             last.extend(run.find_last_healthy(|member| member.name().is_some()));
@@ -265,12 +303,39 @@ impl Lineages {
         last
     }
 
+    /// Returns the ends of the lineages that have ended and still have a healthy snapshot, oldest
+    /// first.
+    #[must_use]
+    pub fn ends(&self) -> Vec<End> {
+        let to_end = |(index, run): (usize, &Run)| {
+            let children = self.runs.iter().filter(|child| child.parent == Some(index));
+            Some(End {
+                last_snapshot: run.last_healthy?,
+                last_change: run.last_change(),
+                timelines: run.timelines.iter().map(|timeline| timeline.id).collect(),
+                is_lost: children.filter_map(|child| child.origin).any(|it| it.kind.is_loss()),
+            })
+        };
+        self.ended_runs().filter_map(to_end).collect()
+    }
+
+    fn ended_runs(&self) -> impl Iterator<Item = (usize, &Run)> {
+        // With a wrong clock, an ended lineage can look like the newest.
+        let is_parent = |index: &usize| self.runs.iter().any(|run| run.parent == Some(*index));
+        let current = self.latest_run(|_| true).map(|(index, _)| index);
+        let current = current.filter(|index| !is_parent(index));
+        self.runs.iter().enumerate().filter(move |(index, _)| Some(*index) != current)
+    }
+
     /// Returns the breaks, oldest first.
     #[must_use]
     pub fn breaks(&self) -> Vec<BreakReport> {
         let to_report = |run: &Run| {
-            let last = self.parent_of(run).and_then(|parent| parent.last_healthy);
-            Some(BreakReport::new(run.origin?, run.members.first()?.candidate.id, last))
+            let parent = self.parent_of(run);
+            let last = parent.and_then(|parent| parent.last_healthy);
+            let mut report = BreakReport::new(run.origin?, run.members.first()?.candidate.id, last);
+            report.last_change = parent.and_then(Run::last_change).map(|it| it.pinned_name());
+            Some(report)
         };
         self.runs.iter().filter_map(to_report).collect()
     }
@@ -339,10 +404,11 @@ impl Run {
 
 impl Member {
     fn new(candidate: &Candidate, states: &SnapshotStates) -> Self {
-        let (state, is_suspect) = states.0.get(&candidate.id).cloned().unwrap_or_else(|| {
-            let state = State::new(candidate.cluster_id, candidate.id.revision(), None);
-            (state, candidate.proof == VerificationStatus::Suspect)
-        });
+        let (state, is_suspect) =
+            states.snapshots.get(&candidate.id).cloned().unwrap_or_else(|| {
+                let state = State::new(candidate.cluster_id, candidate.id.revision(), None);
+                (state, candidate.proof == VerificationStatus::Suspect)
+            });
         Self { candidate: *candidate, state, is_suspect }
     }
 

@@ -288,15 +288,12 @@ pub enum Succession {
 }
 
 impl Clusters {
-    /// Finds the etcd clusters in the given recent snapshots, which may be in any order. Imported
-    /// snapshots do not show which cluster is live, so they are used only as a fallback.
+    /// Finds the etcd clusters in the given recent snapshots, which may be in any order, by their
+    /// IDs alone. `Lineages::clusters` also uses the evidence in the manifests.
     #[must_use]
     pub fn from_snapshots(snapshots: &[Candidate]) -> Self {
-        let has_cluster_id = |snapshot: &Candidate| snapshot.cluster_id.is_some();
-        let captured = newest(snapshots, |snapshot| !snapshot.imported && has_cluster_id(snapshot));
-        let newest = captured.or_else(|| newest(snapshots, has_cluster_id));
-        let current = newest.and_then(|snapshot| snapshot.cluster_id);
-        Self { current, interleaved: find_interleaved_cluster_ids(&recent_cluster_ids(snapshots)) }
+        let ids: Vec<_> = recent_snapshots(snapshots).into_iter().map(|(_, id)| id).collect();
+        Self { current: current_cluster_id(snapshots), interleaved: find_alternating(&ids) }
     }
 
     /// Returns the interleaved etcd clusters if they make a name such as `latest` ambiguous.
@@ -312,8 +309,9 @@ impl Clusters {
 #[must_use]
 pub fn succession(snapshots: &[Candidate], cluster_id: Option<ClusterId>) -> Succession {
     // The new snapshot is the most recent, regardless of the dates on the existing ones.
-    let ids: Vec<_> = cluster_id.into_iter().chain(recent_cluster_ids(snapshots)).collect();
-    let clusters = find_interleaved_cluster_ids(&ids);
+    let earlier = recent_snapshots(snapshots).into_iter().map(|(_, id)| id);
+    let ids: Vec<_> = cluster_id.into_iter().chain(earlier).collect();
+    let clusters = find_alternating(&ids);
     match (cluster_id, ids.get(1)) {
         (Some(id), _) if clusters.contains(&id) => Succession::Interleaved { clusters },
         (Some(id), Some(from)) if *from != id => Succession::Switched { from: *from },
@@ -321,8 +319,16 @@ pub fn succession(snapshots: &[Candidate], cluster_id: Option<ClusterId>) -> Suc
     }
 }
 
-/// Returns the etcd cluster IDs of the newest [`WINDOW`] non-imported snapshots, newest first.
-fn recent_cluster_ids(snapshots: &[Candidate]) -> Vec<ClusterId> {
+/// Returns the etcd cluster of the newest snapshot. Imported snapshots do not show which cluster is
+/// live, so they are used only as a fallback.
+pub(crate) fn current_cluster_id(snapshots: &[Candidate]) -> Option<ClusterId> {
+    let has_cluster_id = |snapshot: &Candidate| snapshot.cluster_id.is_some();
+    let captured = newest(snapshots, |snapshot| !snapshot.imported && has_cluster_id(snapshot));
+    captured.or_else(|| newest(snapshots, has_cluster_id))?.cluster_id
+}
+
+/// Returns the newest [`WINDOW`] non-imported snapshots and their etcd clusters, newest first.
+pub(crate) fn recent_snapshots(snapshots: &[Candidate]) -> Vec<(SnapshotId, ClusterId)> {
     let captured = snapshots.iter().filter(|snapshot| !snapshot.imported);
     let mut by_time: Vec<_> = captured
         .filter_map(|snapshot| {
@@ -330,11 +336,11 @@ fn recent_cluster_ids(snapshots: &[Candidate]) -> Vec<ClusterId> {
         })
         .collect();
     by_time.sort_unstable_by(|a, b| b.cmp(a));
-    by_time.into_iter().take(WINDOW).map(|(.., cluster_id)| cluster_id).collect()
+    by_time.into_iter().take(WINDOW).map(|(_, id, cluster_id)| (id, cluster_id)).collect()
 }
 
-/// Returns the cluster IDs that reappear after a different ID, along with the IDs in between.
-fn find_interleaved_cluster_ids(ids: &[ClusterId]) -> BTreeSet<ClusterId> {
+/// Returns the IDs that reappear after a different ID, along with the IDs in between.
+pub(crate) fn find_alternating<T: Copy + Ord>(ids: &[T]) -> BTreeSet<T> {
     let mut alternating = BTreeSet::new();
     for (index, id) in ids.iter().enumerate() {
         let rest = ids.get(index + 1..).unwrap_or_default();

@@ -17,6 +17,7 @@ use crate::image::{
     ImageUpload, ProvenImage, SealOptions, SnapshotDataInfo, StagedImage, StoredImage,
 };
 use crate::layout;
+use crate::lineages::succession;
 use crate::newest::{self, Candidate, Succession};
 use crate::repository::Repository;
 use crate::sign::{SignatureSubject, SigningKey};
@@ -316,7 +317,7 @@ impl Repository {
             let loaded = snapshot.loaded.as_ref()?;
             (Some(loaded.manifest.id) == previous_id).then_some(loaded.sha256)
         });
-        Ok((digest, newest::succession(&candidates, manifest.cluster_id)))
+        Ok((digest, succession(&candidates, recent.states(), manifest)))
     }
 
     /// Deletes snapshot data that was uploaded but not committed.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use etcdr_operations::archive;
 use etcdr_operations::trust::memory::Memory;
 use etcdr_operations::trust::memory::changes::MissingChanges;
+use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_repository::{Listing, Repository};
 use tokio::time::Instant;
 
@@ -21,6 +22,8 @@ pub(super) struct ArchiveMonitor {
     /// The time of the last check, or `None` if the next one is due.
     checked_at: Option<Instant>,
     missing_changes: Vec<MissingChanges>,
+    /// The start and the end of each timeline.
+    pub(super) timelines: Vec<ArchivedTimeline>,
 }
 
 impl ArchiveMonitor {
@@ -48,8 +51,8 @@ impl ArchiveMonitor {
         let (cluster, memory) = (&settings.config.cluster, Memory::from_settings(&settings));
         let now = (shared.clock)();
         match archive::archived_times_and_losses(repository, cluster, listing, &memory, now).await {
-            Ok((times, missing_changes)) => {
-                *self = Self { checked_at: Some(Instant::now()), missing_changes };
+            Ok((times, timelines, missing_changes)) => {
+                *self = Self { checked_at: Some(Instant::now()), missing_changes, timelines };
                 if settings.config.stream.enabled {
                     shared.emit_event(&Event::Stream(ArchiveUpdate::Kept(times)));
                 }

@@ -342,7 +342,9 @@ async fn summarize_repository(
     let snapshots = objects.ids.len() as u64;
     let images = objects.image_bytes();
     let deleted = cache.deleted_snapshots.clone();
-    Ok(CatalogSummary { snapshots, images, deleted, newest, clusters, states: recent.states() })
+    let mut states = recent.states();
+    states.set_timelines(cache.archive.timelines.clone());
+    Ok(CatalogSummary { snapshots, images, deleted, newest, clusters, states })
 }
 
 /// Returns `true` if the snapshot data of `manifest` exists with the expected size. Data that is

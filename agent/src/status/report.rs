@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::archive::LastChange;
 use etcdr_repository::newest::{SKEW, order};
 use etcdr_repository::{Candidate, Loss, SnapshotTime};
 use etcdr_schemas::lineage::BreakKind;
@@ -12,7 +11,7 @@ use etcdr_schemas::report::{
     StoreStatus,
 };
 use etcdr_schemas::units::Span;
-use etcdr_schemas::{Message, SnapshotId, Subcommand, file_watch, message};
+use etcdr_schemas::{Message, Subcommand, file_watch, message};
 
 use super::conditions::{
     ETCD_ALARM, FILE_FAILED, LOCAL_MEMBER_DOWN, LOCAL_MEMBER_NO_ACCESS, MAX_REPORTED_WARNINGS,
@@ -32,14 +31,16 @@ pub(super) fn build_report(
 ) -> StatusReport {
     let reasons = not_ready_reasons(state, alive, now);
     let (newest_snapshot, repository) = newest_in_any_repository(state);
-    let loss = newest_snapshot.and_then(|snapshot| find_active_loss(state, &snapshot, now));
-    let newest =
-        NewestStatus { repository, ..newest_snapshot_status(state, newest_snapshot, loss, now) };
+    let losses = find_active_losses(state, newest_snapshot, now);
+    let newest = NewestStatus {
+        repository,
+        ..newest_snapshot_status(state, newest_snapshot, losses.first(), now)
+    };
     let drills = super::drill_status(state, now);
 
     let mut warnings = Vec::new();
     warnings.extend(snapshot_overdue_warning(agent, state, newest_snapshot, &newest, now));
-    warnings.extend(rollback_warning(state, &newest, loss, now));
+    warnings.extend(rollback_warning(state, &newest, &losses, now));
     warnings.extend(audit_corruption_warning(state, now));
     warnings.extend(replication_warnings(state, now));
     warnings.extend(file_watch::failures().iter().map(|failure| file_warning(failure, now)));
@@ -98,13 +99,19 @@ pub(super) fn build_report(
     StatusReport { health: Some(health(&report, agent.admin.as_deref())), ..report }
 }
 
-/// Returns the loss of data that `snapshot` follows, if it still needs attention.
-fn find_active_loss(
+/// Returns the losses of data that still need attention: those before the newest snapshot, and the
+/// one that only the live cluster shows so far.
+fn find_active_losses(
     state: &ObservedState,
-    snapshot: &Candidate,
+    newest: Option<Candidate>,
     now: DateTime<Utc>,
-) -> Option<Loss> {
-    state.snapshot_history.lineages().loss_before(&snapshot.id, now).filter(|loss| loss.is_active)
+) -> Vec<Loss> {
+    let lineages = state.snapshot_history.lineages();
+    let mut losses = newest.map_or_else(Vec::new, |newest| lineages.losses_before(&newest.id, now));
+    losses.retain(|loss| loss.is_active);
+    let not_yet_saved = state.confirmed_rollback.map(|(loss, _)| loss);
+    losses.extend(not_yet_saved.filter(|live| losses.iter().all(|loss| loss.last != live.last)));
+    losses
 }
 
 fn file_warning(failure: &file_watch::Failure, now: DateTime<Utc>) -> StatusWarning {
@@ -257,23 +264,19 @@ fn newest_in_any_repository(state: &ObservedState) -> (Option<Candidate>, Option
 fn newest_snapshot_status(
     state: &ObservedState,
     snapshot: Option<Candidate>,
-    loss: Option<Loss>,
+    loss: Option<&Loss>,
     now: DateTime<Utc>,
 ) -> NewestStatus {
     let id = snapshot.map(|snapshot| snapshot.id);
     let age =
         snapshot.and_then(|snapshot| snapshot.taken.age(now)).and_then(|age| age.to_std().ok());
     let target = state.limits.target_age;
-    let not_yet_saved = state.confirmed_rollback.map(|(earlier, _)| earlier);
-    let went_back_from = loss.map(|loss| loss.last).or(not_yet_saved);
-
-    let is_rolled_back = went_back_from.is_some() || last_rolled_back_change(state, now).is_some();
     NewestStatus {
         id,
         age_seconds: age.map(|age| age.as_secs()),
         target_age_seconds: target.as_secs(),
-        on_target: age.is_some_and(|age| age <= target) && !is_rolled_back,
-        went_back_from,
+        on_target: age.is_some_and(|age| age <= target) && loss.is_none(),
+        went_back_from: loss.map(|loss| loss.last),
         repository: None,
     }
 }
@@ -286,33 +289,16 @@ fn audit_corruption_warning(state: &ObservedState, now: DateTime<Utc>) -> Option
         .then(|| SNAPSHOT_CORRUPT.build_warning(id.time(), now, text))
 }
 
-/// Returns the last change archived before a rollback, if that rollback must still be reported.
-fn last_rolled_back_change(state: &ObservedState, now: DateTime<Utc>) -> Option<LastChange> {
-    let durable = state.change_archive.as_ref().and_then(|stream| stream.durable);
-    state.last_change_before_rollback.filter(|change| change.should_report_loss(durable, now))
-}
-
 /// Returns a warning with a restore command if the cluster was rolled back to an earlier revision.
 /// The warning applies even if the snapshots are recent.
 fn rollback_warning(
     state: &ObservedState,
     newest: &NewestStatus,
-    loss: Option<Loss>,
+    losses: &[Loss],
     now: DateTime<Utc>,
 ) -> Option<StatusWarning> {
-    let (earlier_revision, since, recovery_point) =
-        match (last_rolled_back_change(state, now), newest.went_back_from) {
-            (Some(lost), earlier) => {
-                // The last point is a snapshot if snapshots continued after archiving had stopped.
-                let is_last =
-                    |id: &SnapshotId| (id.revision(), id.time()) == (lost.revision, lost.at);
-                let snapshot = earlier.filter(is_last).map(|id| id.to_string());
-                let cluster_id = state.local_cluster_id.unwrap_or(lost.cluster_id);
-                (lost.revision, lost.at, snapshot.unwrap_or_else(|| lost.name(cluster_id)))
-            }
-            (None, Some(earlier)) => (earlier.revision(), earlier.time(), earlier.to_string()),
-            (None, None) => return None,
-        };
+    let (loss, others) = losses.split_first()?;
+    let (earlier_revision, since) = (loss.revision(), loss.time());
 
     let current_state = match (state.confirmed_rollback, newest.id) {
         (Some((_, revision)), _) => format!(", but it is now at revision {revision}"),
@@ -322,10 +308,14 @@ fn rollback_warning(
         _ => String::new(),
     };
 
-    let event = match loss.map(|loss| loss.origin.kind) {
-        Some(BreakKind::Reset) => "The etcd cluster restarted with no data",
-        Some(BreakKind::Fork) => "The etcd cluster split into two with different data",
+    let event = match loss.origin.kind {
+        BreakKind::Reset => "The etcd cluster restarted with no data",
+        BreakKind::Fork => "The etcd cluster split into two with different data",
         _ => "The etcd cluster was rolled back",
+    };
+    let describe_other = |other: &Loss| {
+        let (time, name) = (format_time(other.time()), other.pinned_name());
+        format!(" The data of {time} was lost too, and is in {name}.")
     };
     let time = format_time(since);
     let text = message![
@@ -333,8 +323,8 @@ fn rollback_warning(
             "{event}. At {time} it was at revision \
              {earlier_revision}{current_state}. To restore the earlier state, run "
         ),
-        Subcommand::Restore.command().value(recovery_point),
-        "."
+        Subcommand::Restore.command().value(loss.pinned_name()),
+        format!(".{}", others.iter().map(describe_other).collect::<String>())
     ];
     Some(ROLLED_BACK.build_warning(since, now, text))
 }

@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::archive::LastChange;
 use etcdr_operations::drill_reports::StoredDrills;
-use etcdr_repository::Candidate;
+use etcdr_repository::{Candidate, Loss};
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::manifest::Alarm;
 use etcdr_schemas::report::{
@@ -57,10 +56,8 @@ pub(super) struct ObservedState {
     /// The time since which requests have been waiting for the storage backend.
     pub(super) store_waiting_since: Option<DateTime<Utc>>,
     pub(super) snapshot_history: SnapshotHistory,
-    /// A confirmed rollback: an earlier snapshot, and the cluster's current, lower revision.
-    pub(super) confirmed_rollback: Option<(SnapshotId, Revision)>,
-    /// The last change that was archived before the cluster was rolled back.
-    pub(super) last_change_before_rollback: Option<LastChange>,
+    /// A confirmed rollback that no snapshot shows yet, and the cluster's current, lower revision.
+    pub(super) confirmed_rollback: Option<(Loss, Revision)>,
     /// A snapshot that was ahead of the cluster at the last poll. One poll does not confirm a
     /// rollback, because the snapshot may be newer than the members' responses.
     suspected_rollback: Option<SnapshotId>,
@@ -117,7 +114,6 @@ impl ObservedState {
             store_waiting_since: None,
             snapshot_history: SnapshotHistory::default(),
             confirmed_rollback: None,
-            last_change_before_rollback: None,
             suspected_rollback: None,
             local_cluster_id: None,
             snapshot_in_progress: None,

@@ -3,7 +3,7 @@
 //!
 //! `search` runs the steps that locate a recovery point: `timelines` orders the timelines,
 //! `revision_times` maps a time to a revision, `base_snapshots` chooses the snapshot to start from,
-//! [`coverage`] selects the segments, `losses` finds rollbacks, and `staleness` detects deleted
+//! [`coverage`] selects the segments, `ends` and `losses` find breaks, and `staleness` detects deleted
 //! changes.
 
 use crate::Error;
@@ -12,6 +12,7 @@ use crate::setup::trust::known::UncachedObjects;
 pub(super) mod base_snapshots;
 pub(super) mod breaks;
 pub mod coverage;
+pub(super) mod ends;
 pub(super) mod losses;
 pub(super) mod recovery_point;
 pub(super) mod revision_times;

@@ -10,6 +10,7 @@ pub(super) mod fallback;
 pub mod finder;
 pub(super) mod gaps;
 pub(super) mod key_history;
+pub(super) mod lineages;
 pub(super) mod metadata;
 pub(super) mod restorable_periods;
 pub(super) mod survey;

@@ -14,6 +14,7 @@ use etcdr_schemas::{
     ClusterName, HasNotices as _, Notice, NoticeKind, RaftIndex, Revision, SnapshotId,
 };
 
+use crate::archive;
 use crate::management::{audit, drill_reports};
 use crate::setup::trust::memory::{Memory, Missing};
 
@@ -91,10 +92,11 @@ pub async fn snapshots_with_lineages(
     let holds = default_on_error(repository.holds(cluster, now).await, "holds", &mut notes);
 
     let candidates = inventory.candidates(&proofs, now);
-    let clusters = Clusters::from_snapshots(newest::window(&candidates));
     let mut snapshots = Vec::new();
     let mut image_lookups = 0;
-    let lineages = Lineages::new(&candidates, &inventory.states);
+    let timelines = archive::read_timelines(repository, cluster).await;
+    let lineages = Lineages::with_timelines(&candidates, &inventory.states, &timelines);
+    let clusters = lineages.clusters(newest::window(&candidates));
     for candidate in &candidates {
         let Some(manifest) = manifests.remove(&candidate.id) else { continue };
         let proof = proofs.get(&candidate.id);

@@ -1,14 +1,14 @@
 //! Detects reasons to doubt a snapshot whose data is intact, so that the user is warned before
 //! relying on it.
 
-use std::collections::BTreeSet;
 use std::fmt;
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::newest::WINDOW;
-use etcdr_repository::{Candidate, Lineages, Listing, Loss, Repository};
+use etcdr_repository::{Listing, Loss, Repository};
 use etcdr_schemas::manifest::Manifest;
-use etcdr_schemas::{ClusterId, Notice, NoticeKind};
+use etcdr_schemas::{Notice, NoticeKind};
+
+use crate::archive::read_losses_before;
 
 /// A reason to doubt a snapshot. An anomaly never blocks a restore, because the snapshot may be the
 /// only one left.
@@ -19,7 +19,7 @@ pub(crate) enum SnapshotAnomaly {
     /// The snapshot was taken after its etcd cluster lost data.
     AfterLoss(Loss),
     /// The snapshot is from a new etcd cluster that lacks the data of the previous one.
-    AfterOtherCluster(Loss, ClusterId),
+    AfterOtherCluster(Loss),
 }
 
 impl SnapshotAnomaly {
@@ -30,7 +30,7 @@ impl SnapshotAnomaly {
         let kind = match self {
             Self::MarkedSuspect(_) => NoticeKind::SnapshotSuspect,
             Self::AfterLoss(loss) if applies(loss) => NoticeKind::RevisionWentBack,
-            Self::AfterOtherCluster(loss, _) if applies(loss) => NoticeKind::ClusterStartedEmpty,
+            Self::AfterOtherCluster(loss) if applies(loss) => NoticeKind::ClusterStartedEmpty,
             Self::AfterLoss(_) | Self::AfterOtherCluster(..) => NoticeKind::LineageBreak,
         };
         kind.with(self.to_string())
@@ -41,20 +41,28 @@ impl fmt::Display for SnapshotAnomaly {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::MarkedSuspect(reason) => write!(f, "this snapshot is suspect: {reason}"),
-            Self::AfterLoss(Loss { origin, last, .. }) => write!(
+            Self::AfterLoss(loss) => write!(
                 f,
-                "{origin}, so this snapshot lacks data that was backed up. To restore that data, \
-                 use snapshot {last}"
+                "{}, so this snapshot lacks data that was backed up. To restore that data, use {}",
+                loss.origin,
+                describe_last_point(loss)
             ),
-            Self::AfterOtherCluster(loss, _) => write!(
+            Self::AfterOtherCluster(loss) => write!(
                 f,
                 "this snapshot is from a new etcd cluster that was not restored from the previous \
                  one. The previous cluster had reached at least revision {}. To restore the \
-                 previous cluster, use snapshot {}",
-                loss.last.revision(),
-                loss.last
+                 previous cluster, use {}",
+                loss.revision(),
+                describe_last_point(loss)
             ),
         }
+    }
+}
+
+fn describe_last_point(loss: &Loss) -> String {
+    match loss.last_change {
+        Some(change) => format!("`{}`", change.pinned_name()),
+        None => format!("snapshot {}", loss.last),
     }
 }
 
@@ -66,7 +74,7 @@ pub(crate) async fn detect_anomalies(
     now: DateTime<Utc>,
 ) -> Vec<SnapshotAnomaly> {
     let to_anomaly = |loss: Loss| match loss.cluster_id.zip(manifest.cluster_id) {
-        Some((other, own)) if other != own => SnapshotAnomaly::AfterOtherCluster(loss, other),
+        Some((other, own)) if other != own => SnapshotAnomaly::AfterOtherCluster(loss),
         _ => SnapshotAnomaly::AfterLoss(loss),
     };
     let loss = find_loss(repository, listing, manifest, now).await;
@@ -75,41 +83,11 @@ pub(crate) async fn detect_anomalies(
 }
 
 /// Returns the loss that precedes a snapshot.
-///
-/// Other manifests are read only if this one records a break, or if an earlier snapshot's ID shows
-/// a higher revision. Unreadable manifests are ignored.
 pub(crate) async fn find_loss(
     repository: &Repository,
     listing: &Listing,
     manifest: &Manifest,
     now: DateTime<Utc>,
 ) -> Option<Loss> {
-    // The listing is sorted newest first, but IDs do not order snapshots within a second.
-    let earlier = listing.ids.iter().filter(|id| id.time() <= manifest.id.time());
-    let earlier = earlier.take(WINDOW + 1);
-    let record = manifest.lineage();
-    let origin = record.as_ref().and_then(|record| record.origin);
-    let found_break = record
-        .iter()
-        .flat_map(|record| &record.checks)
-        .any(|check| origin.is_none() && check.verdict.is_break());
-    let may_follow_loss = origin.is_some_and(|origin| origin.kind.is_loss())
-        || found_break
-        || earlier.clone().any(|id| id.revision() > manifest.revision);
-    if !may_follow_loss {
-        return None;
-    }
-
-    // The newest snapshots show whether the alarm is still active.
-    let mut ids: BTreeSet<_> = earlier.chain(listing.ids.iter().take(WINDOW)).copied().collect();
-    ids.extend(origin.map(|origin| origin.previous).filter(|id| listing.ids.contains(id)));
-    ids.remove(&manifest.id);
-    let (loaded, _) = repository.manifests(&manifest.cluster, &Vec::from_iter(ids)).await;
-
-    let manifests = || loaded.iter().map(|loaded| &loaded.manifest).chain([manifest]);
-    let to_candidate = |manifest: &Manifest| {
-        Candidate::from_manifest(manifest, listing.stored_at.get(&manifest.id).copied(), now)
-    };
-    let candidates: Vec<_> = manifests().map(to_candidate).collect();
-    Lineages::new(&candidates, &manifests().collect()).loss_before(&manifest.id, now)
+    read_losses_before(repository, listing, manifest, now).await.into_iter().next()
 }

@@ -157,7 +157,7 @@ pub async fn newest_restorable(
 }
 
 /// Returns the newest restorable snapshot among the first [`WINDOW`] entries of `recent`.
-async fn newest_restorable_snapshot(
+pub(crate) async fn newest_restorable_snapshot(
     repository: &Repository,
     recent: &RecentSnapshots<'_>,
     cluster_id: Option<ClusterId>,

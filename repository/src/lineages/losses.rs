@@ -1,11 +1,15 @@
 //! Determines which breaks between lineages must be reported, and for how long.
 
+use std::cmp::Reverse;
+use std::fmt;
+
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::lineage::{Break, BreakKind, Check, Evidence, State, relate};
-use etcdr_schemas::{ClusterId, SnapshotId};
+use etcdr_schemas::report::BreakReport;
+use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 use super::predecessors::is_replaced_by;
-use super::{Lineages, Run};
+use super::{ArchivedChange, Lineages, Run};
 use crate::newest::WINDOW;
 
 /// The time for which a loss is still reported although the cluster has passed the lost revision.
@@ -19,6 +23,8 @@ pub struct Loss {
     pub origin: Break,
     /// The newest healthy snapshot on the other side of the break.
     pub last: SnapshotId,
+    /// The last archived change on that side, if it is later than `last`.
+    pub last_change: Option<ArchivedChange>,
     /// The etcd cluster ID of `last`.
     pub cluster_id: Option<ClusterId>,
     /// Whether the snapshot that was asked about is one of the first [`WINDOW`] after the break and
@@ -30,42 +36,59 @@ pub struct Loss {
 }
 
 impl Lineages {
-    /// Returns the loss that a user of snapshot `id` must know about: the most recent one before
-    /// the snapshot, unless the cluster has been restored since.
+    /// Returns the first of [`Self::losses_before`].
     #[must_use]
     pub fn loss_before(&self, id: &SnapshotId, now: DateTime<Utc>) -> Option<Loss> {
-        let &(index, mut saved_since) = self.run_of_snapshot.get(id)?;
-        let mut run = self.runs.get(index)?;
-        let mut chosen: Option<Loss> = None;
+        self.losses_before(id, now).into_iter().next()
+    }
+
+    /// Returns the losses that a user of snapshot `id` must know about: those since the cluster was
+    /// last restored that are still reported, or else the most recent one.
+    ///
+    /// The most recent loss comes first. If etcd restarted without data several times in a row, the
+    /// lineage with the most writes does, because the others may only have been starting up.
+    #[must_use]
+    pub fn losses_before(&self, id: &SnapshotId, now: DateTime<Utc>) -> Vec<Loss> {
+        let Some(&(index, mut saved_since)) = self.run_of_snapshot.get(id) else {
+            return Vec::new();
+        };
+        let mut next = self.runs.get(index);
+
+        // Each loss, and whether the lineage that it ended had started without data.
+        let mut losses = Vec::new();
         for _ in 0..WINDOW {
-            let Some((origin, parent)) = run.origin.zip(self.parent_of(run)) else {
-                break;
-            };
-            if !origin.kind.is_loss() || answers_loss(run, parent) {
+            let Some(run) = next else { break };
+            let Some((origin, parent)) = run.origin.zip(self.parent_of(run)) else { break };
+            if !origin.kind.is_loss() || self.answers_loss(run, parent) {
                 break;
             }
 
-            if let Some(last) = parent.last_healthy {
+            if let Some(last) = parent.last_healthy.filter(|_| parent.reached() > Revision::FIRST) {
                 let loss = Loss {
                     origin,
                     last,
+                    last_change: parent.last_change(),
                     cluster_id: parent.tip().candidate.cluster_id,
                     is_behind: saved_since <= WINDOW as u64 && id.revision() < last.revision(),
-                    is_active: self.is_alarm_active(run, parent, last, now),
+                    is_active: self.is_alarm_active(run, parent, now),
                 };
-                // If etcd restarted empty twice, the data is on the far side of the first break.
-                let replaces_empty = parent.origin.is_some_and(|of| of.kind == BreakKind::Reset);
-                if chosen.is_none() || loss.is_reported() {
-                    chosen = Some(loss);
-                }
-                if loss.is_reported() && !replaces_empty {
-                    break;
-                }
+                losses.push((loss, parent.origin.is_some_and(|of| of.kind == BreakKind::Reset)));
             }
             saved_since = saved_since.saturating_add(parent.snapshot_count);
-            run = parent;
+            next = Some(parent);
         }
-        chosen.or_else(|| self.fork_from(index, id, now))
+
+        let most_recent = losses.first().map(|(loss, _)| *loss);
+        losses.retain(|(loss, _)| loss.is_reported());
+        if losses.is_empty() {
+            return Vec::from_iter(most_recent.or_else(|| self.fork_from(index, id, now)));
+        }
+        let resets = losses.iter().take_while(|(_, started_empty)| *started_empty).count();
+        let count = losses.len().min(resets + 1);
+        if let Some(in_a_row) = losses.get_mut(..count) {
+            in_a_row.sort_by_key(|(loss, _)| Reverse(loss.revision()));
+        }
+        losses.into_iter().map(|(loss, _)| loss).collect()
     }
 
     /// Returns the latest fork if it split off from lineage `index` before its snapshot `id`.
@@ -75,19 +98,14 @@ impl Lineages {
         (id.time() >= child.start()).then_some(Loss {
             origin,
             last: child.last_healthy?,
+            last_change: child.last_change(),
             cluster_id: child.tip().candidate.cluster_id,
             is_behind: false,
             is_active: self.is_fork_active(child, self.runs.get(index)?, now),
         })
     }
 
-    fn is_alarm_active(
-        &self,
-        run: &Run,
-        parent: &Run,
-        last: SnapshotId,
-        now: DateTime<Utc>,
-    ) -> bool {
+    fn is_alarm_active(&self, run: &Run, parent: &Run, now: DateTime<Utc>) -> bool {
         let Some(origin) = run.origin else { return false };
         if origin.kind == BreakKind::Fork {
             return self.is_fork_active(run, parent, now);
@@ -101,7 +119,7 @@ impl Lineages {
         {
             saved_since = saved_since.saturating_add(later.snapshot_count);
             let is_loss = later.origin.is_some_and(|origin| origin.kind.is_loss());
-            current = self.parent_of(later).filter(|its| is_loss && !answers_loss(later, its));
+            current = self.parent_of(later).filter(|its| is_loss && !self.answers_loss(later, its));
         }
 
         // Older versions stopped reporting a rollback once the revision had been passed.
@@ -109,7 +127,7 @@ impl Lineages {
         current.is_some()
             && parent.end() <= run.start().max(origin.previous.time())
             && saved_since.saturating_add(run.snapshot_count) <= WINDOW as u64
-            && (is_recent || run.tip().state.revision < last.revision())
+            && (is_recent || run.reached() < parent.reached())
     }
 
     /// Returns `true` if both sides of a fork were backed up recently, and nothing came after them.
@@ -133,8 +151,29 @@ impl Lineages {
         let check = Check::new(last, run.names.first().copied(), relate(state, live));
         let origin = Break::from_check(&check, (state, live), now)?;
         let is_behind = live.revision < last.revision();
-        let loss = Loss { origin, last, cluster_id: state.cluster_id, is_behind, is_active: true };
+        let (last_change, cluster_id) = (run.last_change(), state.cluster_id);
+        let loss = Loss { origin, last, last_change, cluster_id, is_behind, is_active: true };
         origin.kind.is_loss().then_some(loss)
+    }
+
+    /// Returns `true` if `run` began with a restore in response to a loss. That loss began `parent`,
+    /// or ended it if the restore went back to its data.
+    fn answers_loss(&self, run: &Run, parent: &Run) -> bool {
+        let is_restore = run.origin.is_some_and(|it| it.evidence == Evidence::RevisionBump);
+        let earlier = self.runs.iter().take_while(|other| !std::ptr::eq(*other, run));
+        let siblings = earlier.filter(|other| other.parent == run.parent);
+        let is_recent_loss = |origin: Break| {
+            origin.kind.is_loss() && run.start() - origin.seen_at < LOSS_WARNING_PERIOD
+        };
+        is_restore && siblings.chain([parent]).filter_map(|it| it.origin).any(is_recent_loss)
+    }
+}
+
+impl fmt::Display for Loss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut report = BreakReport::new(self.origin, self.last, Some(self.last));
+        report.last_change = self.last_change.map(|change| change.pinned_name());
+        write!(f, "{}; {}", self.origin, report.other_side())
     }
 }
 
@@ -144,12 +183,22 @@ impl Loss {
     pub const fn is_reported(&self) -> bool {
         self.is_active || self.is_behind
     }
-}
 
-/// Returns `true` if `run` began with a restore in response to the loss that began `parent`.
-fn answers_loss(run: &Run, parent: &Run) -> bool {
-    let is_restore = run.origin.is_some_and(|origin| origin.evidence == Evidence::RevisionBump);
-    let is_recent_loss =
-        |origin: Break| origin.kind.is_loss() && run.start() - origin.seen_at < LOSS_WARNING_PERIOD;
-    is_restore && parent.origin.is_some_and(is_recent_loss)
+    /// Returns the pinned name of the last recovery point before the loss.
+    #[must_use]
+    pub fn pinned_name(&self) -> String {
+        self.last_change.map_or_else(|| self.last.to_string(), |change| change.pinned_name())
+    }
+
+    /// Returns the revision of that recovery point.
+    #[must_use]
+    pub fn revision(&self) -> Revision {
+        self.last_change.map_or(self.last.revision(), |change| change.revision)
+    }
+
+    /// Returns the time of that recovery point.
+    #[must_use]
+    pub fn time(&self) -> DateTime<Utc> {
+        self.last_change.map_or(self.last.time(), |change| change.at)
+    }
 }

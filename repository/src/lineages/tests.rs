@@ -7,6 +7,8 @@ use etcdr_schemas::{ClusterId, RaftIndex, Revision};
 use super::*;
 use crate::newest::SnapshotTime;
 
+mod archive;
+
 fn minute(minute: i64) -> DateTime<Utc> {
     DateTime::from_timestamp(1_800_000_000 + minute * 60, 0).unwrap()
 }
@@ -242,7 +244,7 @@ fn suspect_and_imported_snapshots_start_no_break() {
         snapshots.add_unrecorded((0, 1, 100, 200));
         snapshots.add_unrecorded((60, 1, 5, 9));
         snapshots.candidates[1].imported = is_imported;
-        snapshots.states.0.get_mut(&snapshots.candidates[1].id).unwrap().1 = !is_imported;
+        snapshots.states.snapshots.get_mut(&snapshots.candidates[1].id).unwrap().1 = !is_imported;
         snapshots.add_unrecorded((120, 1, 150, 260));
         assert_eq!(snapshots.lineages().breaks(), []);
     }

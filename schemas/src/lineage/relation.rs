@@ -38,6 +38,9 @@ pub struct State {
     pub snapshot: Option<(SnapshotId, Option<LineageRecord>)>,
     /// For a snapshot in a repository, its recorded comparisons with timelines.
     pub timeline_checks: Vec<TimelineCheck>,
+    /// For a snapshot in a repository, a checksum of each member's first peer URL, in ascending
+    /// order.
+    pub hosts: Vec<u32>,
 }
 
 impl State {
@@ -54,6 +57,10 @@ impl State {
     /// Returns what a manifest records about its snapshot.
     #[must_use]
     pub fn from_manifest(manifest: &Manifest) -> Self {
+        let urls = manifest.members.iter().filter_map(|member| member.peer_urls.first());
+        let mut hosts: Vec<_> = urls.map(|url| crc32c::crc32c(url.as_bytes())).collect();
+        hosts.sort_unstable();
+
         let mut record = manifest.lineage();
         let fingerprint = record.as_mut().map(|record| std::mem::take(&mut record.fingerprint));
         Self {
@@ -61,6 +68,7 @@ impl State {
             fingerprint: fingerprint.unwrap_or_default(),
             snapshot: Some((manifest.id, record)),
             timeline_checks: manifest.timeline_checks(),
+            hosts,
             ..Self::new(manifest.cluster_id, manifest.revision, manifest.raft_index)
         }
     }

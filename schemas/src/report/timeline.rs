@@ -99,7 +99,6 @@ pub struct BreakReport {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_snapshot: Option<SnapshotId>,
     /// The name of the last archived change on the other side, if it is newer than `last_snapshot`.
-    /// Only `etcdr timeline` sets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_change: Option<String>,
 }

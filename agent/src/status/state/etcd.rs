@@ -134,8 +134,8 @@ impl ObservedState {
         let loss = self.snapshot_history.lineages().loss_before_live(&live, now);
         let snapshot_ahead = loss.map(|loss| loss.last);
         let previous = std::mem::replace(&mut self.suspected_rollback, snapshot_ahead);
-        let confirmed = snapshot_ahead.filter(|_| previous == snapshot_ahead);
-        self.confirmed_rollback = confirmed.map(|earlier| (earlier, revision));
+        let confirmed = loss.filter(|_| previous == snapshot_ahead);
+        self.confirmed_rollback = confirmed.map(|loss| (loss, revision));
     }
 
     pub(super) fn update_quorum(&mut self, quorum: Option<Quorum>, now: DateTime<Utc>) {

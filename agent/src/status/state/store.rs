@@ -8,7 +8,7 @@ use etcdr_operations::key_pairs::{KeyFault, KeyPair};
 use etcdr_repository::StoreWait;
 use etcdr_schemas::report::{HashedRevision, StreamLag, StreamStatus};
 use etcdr_schemas::repository::AgentRecipients;
-use etcdr_schemas::{ClusterId, Message, SnapshotId, Subcommand, message};
+use etcdr_schemas::{Message, SnapshotId, Subcommand, message};
 
 use super::kinds::{self, WarningKind};
 use super::{MAX_LIST_ENTRIES, ObservedState, truncate_text};
@@ -127,11 +127,7 @@ impl ObservedState {
         let previous = self.change_archive.take().unwrap_or_default();
         let mut status = match update {
             ArchiveUpdate::Off => return self.active_warnings.clear_kind(&kinds::ARCHIVE_LATE),
-            ArchiveUpdate::Kept(ArchivedTimes { periods, lost }) => {
-                let is_local_cluster =
-                    |(cluster, _): &(ClusterId, _)| self.local_cluster_id == Some(*cluster);
-                self.last_change_before_rollback =
-                    lost.filter(is_local_cluster).map(|(_, change)| change);
+            ArchiveUpdate::Kept(ArchivedTimes { periods, .. }) => {
                 self.change_archive = Some(StreamStatus { periods: periods.clone(), ..previous });
                 return;
             }

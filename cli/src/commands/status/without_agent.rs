@@ -53,7 +53,7 @@ async fn latest_recovery_point_notes(
     let repository = global.open_repository().await?;
     let cluster = &global.cluster;
     let now = context::now();
-    let timeline::LatestBackups { until, snapshot, active_break, .. } =
+    let timeline::LatestBackups { until, snapshot, active_loss, .. } =
         timeline::read_latest(&global.settings, &repository, now).await?;
     let Some(until) = until else {
         let text = format!("{agent_problem}; cluster {cluster} has no recovery points");
@@ -69,9 +69,7 @@ async fn latest_recovery_point_notes(
     );
     let mut notes = vec![NoticeKind::StatusLatestRecoveryPoint.with(text)];
 
-    notes.extend(active_break.map(|report| {
-        NoticeKind::RevisionWentBack.with(format!("{}; {}", report.origin, report.other_side()))
-    }));
+    notes.extend(active_loss.map(|loss| NoticeKind::RevisionWentBack.with(loss.to_string())));
 
     let needs_key = !is_etcd_serving && !has_decryption_key(global);
     if let Some(newest) = snapshot.filter(|_| needs_key) {

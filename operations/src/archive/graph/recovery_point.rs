@@ -4,7 +4,7 @@ use std::fmt;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::lineages::LOSS_WARNING_PERIOD;
-use etcdr_repository::{ListedSegment, SnapshotName};
+use etcdr_repository::{ListedSegment, Loss, SnapshotName};
 use etcdr_schemas::stream::{HistoryId, SegmentHead};
 use etcdr_schemas::{ClusterId, Notice, NoticeKind, Revision, SnapshotId};
 
@@ -112,9 +112,7 @@ pub struct FoundMoment {
 pub(in crate::archive) enum OtherSide {
     /// The data before the loss.
     Before {
-        last: LastChange,
-        /// The pinned name of `last`.
-        name: SnapshotName,
+        loss: Loss,
         /// The pinned name of the requested revision, if that side has it too.
         same_revision: Option<SnapshotName>,
     },
@@ -210,10 +208,12 @@ impl FoundMoment {
         self.rollback_notice().into_iter().chain(unverified).collect()
     }
 
-    /// Returns `true` if a loss that only the snapshots show must be reported, as it must if
-    /// archiving began after that loss.
-    pub(crate) const fn needs_loss_from_snapshots(&self) -> bool {
-        !self.is_pinned && self.other_side.is_none()
+    /// Returns the loss that precedes the recovery point, unless its name was pinned.
+    pub(crate) fn loss(&self) -> Option<Loss> {
+        match self.other_side.as_deref()? {
+            (OtherSide::Before { loss, .. }, _) => Some(*loss),
+            (OtherSide::After(_), _) => None,
+        }
     }
 
     /// Returns a notice if the user may want the other side of a rollback or reset. It is a warning
@@ -221,7 +221,8 @@ impl FoundMoment {
     pub(crate) fn rollback_notice(&self) -> Option<Notice> {
         let (other_side, is_active) = self.other_side.as_deref()?;
         let text = match other_side {
-            OtherSide::Before { last, name, same_revision } => {
+            OtherSide::Before { loss, same_revision } => {
+                let name = loss.pinned_name();
                 let revision = self.revision;
                 let same_revision = same_revision
                     .as_ref()
@@ -229,7 +230,7 @@ impl FoundMoment {
                 format!(
                     "the cluster was rolled back from revision {}. To restore its state from \
                      before the rollback, use `{name}`{}",
-                    last.revision,
+                    loss.revision(),
                     same_revision.unwrap_or_default()
                 )
             }
@@ -256,9 +257,15 @@ pub struct LastChange {
 }
 
 impl LastChange {
+    /// Returns the last point that was backed up before `loss`.
+    pub(super) fn before(loss: &Loss) -> Option<Self> {
+        Some(Self { cluster_id: loss.cluster_id?, revision: loss.revision(), at: loss.time() })
+    }
+
     /// Returns `true` if the loss of this change in a rollback should still be reported: the
     /// cluster, now at revision `reached`, is still behind the change, or the change is less than a
     /// day old.
+    #[deprecated(note = "use `Loss::is_active`")]
     #[must_use]
     pub fn should_report_loss(&self, reached: Option<Revision>, now: DateTime<Utc>) -> bool {
         Some(self.revision) > reached || now - self.at < LOSS_WARNING_PERIOD

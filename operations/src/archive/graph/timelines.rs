@@ -5,19 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_schemas::lineage::{Evidence, State, relate};
+use chrono::{DateTime, Utc};
 use etcdr_schemas::stream::{HistoryId, HistoryRecord};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
-use super::breaks::break_since;
-use super::recovery_point::LastChange;
 use super::timeline_records::read_or_rebuild_record;
 use crate::setup::trust::known::{ClusterBackupCache, UncachedObjects};
-
-/// If a cluster still changes this long after another cluster's timeline started, both clusters are
-/// considered to be running.
-const CONCURRENT_CLUSTER_THRESHOLD: TimeDelta = TimeDelta::minutes(1);
 
 /// A timeline and its relation to the previous and later timelines.
 #[derive(Debug, Clone, Copy)]
@@ -173,70 +166,9 @@ pub(in crate::archive) fn sort_chronologically<T>(
     });
 }
 
-/// The relation between a timeline and the previous one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum TimelineTransition {
-    /// No data was lost: the timeline includes the previous one's data, or both clusters are
-    /// running.
-    Continued,
-    /// The cluster was restored as a new cluster, or with all the data that had been archived.
-    Restored,
-    /// The timeline lacks data that the previous timeline had.
-    RolledBack {
-        /// Whether a restore raised the revision.
-        is_bumped: bool,
-    },
-}
-
-impl TimelineTransition {
-    /// Classifies the start of `timeline`, given the previous timeline's base snapshot and last
-    /// change. `base` is the state of the timeline's own base snapshot, if its manifest is usable.
-    pub(super) fn classify(
-        timeline: &Timeline,
-        base: Option<&State>,
-        (previous_base, last): (SnapshotId, &LastChange),
-    ) -> Self {
-        let is_same_cluster = timeline.id.cluster_id == last.cluster_id;
-        let is_confirmed = if is_same_cluster {
-            // Another agent may extend the previous timeline until it notices the new one, so a
-            // lower revision alone does not indicate a rollback.
-            timeline.diverged_from_previous
-        } else {
-            // If two running clusters share one name, neither has lost data.
-            last.at <= timeline.base_snapshot.time() + CONCURRENT_CLUSTER_THRESHOLD
-        };
-
-        let earlier = State::new(Some(last.cluster_id), last.revision, None);
-        let revision = timeline.base_snapshot.revision();
-        let mut later = State::new(Some(timeline.id.cluster_id), revision, None);
-        later.is_current = is_confirmed;
-        later.fingerprint.last_bump = base.and_then(|base| base.fingerprint.last_bump);
-        let evidence = relate(&earlier, &later).evidence;
-        let is_bumped = evidence == Evidence::RevisionBump && revision > last.revision;
-
-        // Versions that store no lineage reported only a lower revision, and an upgrade must not
-        // raise an alarm for an old break.
-        let is_recorded = base.is_some_and(|base| base.record().is_some());
-        let origin = base.and_then(|base| break_since(previous_base, base));
-        let lacks_nothing = origin.is_some_and(|origin| origin.shared_until >= Some(last.revision));
-        let is_loss = if is_same_cluster {
-            is_recorded && !lacks_nothing && last.revision > Revision::FIRST
-        } else {
-            !is_bumped && origin.is_some_and(|origin| origin.kind.is_loss())
-        };
-
-        if evidence == Evidence::RevisionDecreased || is_confirmed && is_loss {
-            Self::RolledBack { is_bumped }
-        } else if is_bumped || is_confirmed && is_same_cluster && lacks_nothing {
-            Self::Restored
-        } else {
-            Self::Continued
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use chrono::TimeDelta;
     use etcdr_schemas::stream::{HistoryAfter, STREAM_FORMAT};
 
     use super::*;
@@ -308,58 +240,5 @@ mod tests {
         let window = |from, to| TimelineTimeWindow::new(snapshot(from), Some(snapshot(to)));
         assert!(window(5, 9).contains(&snapshot(8)) && !window(5, 9).contains(&snapshot(9)));
         assert!(window(9, 5).contains(&snapshot(9)));
-    }
-
-    #[test]
-    fn rollback_requires_more_than_a_lower_revision() {
-        let time = |seconds: i64| DateTime::from_timestamp(1_795_000_000 + seconds, 0).unwrap();
-        // The name; whether the cluster ID is the same, whether the data diverged, and the revision
-        // at which the timeline starts at 0 s; the revision and time of the previous change; the
-        // expected transition.
-        let cases = [
-            ("it goes on", (true, false, 90), (90, -5), "on"),
-            ("another agent wrote on", (true, false, 90), (95, 3), "on"),
-            ("the same, with a clock that is behind", (true, false, 90), (95, -300), "on"),
-            ("changes that had waited on a machine", (true, false, 90), (400, 900), "on"),
-            ("set back", (true, true, 50), (95, -5), "set back"),
-            ("set back, and farther by now", (true, true, 99), (95, -5), "on"),
-            ("restored by etcdr", (true, true, 1_000_000_095), (95, -5), "restored"),
-            (
-                "restored by etcdr, with a new id",
-                (false, true, 1_000_000_095),
-                (95, -5),
-                "restored",
-            ),
-            ("begun with nothing", (false, true, 2), (95, -5), "set back"),
-            ("two live clusters", (false, true, 2), (95, 61), "on"),
-        ];
-        for (name, (is_same_cluster, has_diverged, base_revision), (revision, seconds), expected) in
-            cases
-        {
-            let base = SnapshotId::new(time(0), Revision(base_revision), 1);
-            let cluster_id = ClusterId(if is_same_cluster { 1 } else { 2 });
-            let last = LastChange {
-                cluster_id: ClusterId(1),
-                revision: Revision(revision),
-                at: time(seconds),
-            };
-            let id = HistoryId { cluster_id, number: 1 };
-            let timeline = Timeline {
-                id,
-                base_snapshot: base,
-                next_base_snapshot: None,
-                continuation_snapshot: None,
-                replaced_at: None,
-                last_valid_revision: Revision(i64::MAX),
-                diverged_from_previous: has_diverged,
-            };
-
-            let actual = match TimelineTransition::classify(&timeline, None, (base, &last)) {
-                TimelineTransition::Continued => "on",
-                TimelineTransition::Restored => "restored",
-                TimelineTransition::RolledBack { .. } => "set back",
-            };
-            assert_eq!(actual, expected, "{name}");
-        }
     }
 }

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_repository::{Error as RepositoryError, Identities, ListedSegment, Listing, Repository};
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::report::{
@@ -13,9 +14,9 @@ use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
 
 use super::survey::SurveyedHistory;
 use crate::archive::graph::breaks::leaves_timeline;
-use crate::archive::graph::losses::find_loss;
+use crate::archive::graph::ends::archived_timelines;
+use crate::archive::graph::losses::last_lost_change;
 use crate::archive::graph::recovery_point::LastChange;
-use crate::archive::graph::separate_cache_misses;
 use crate::archive::graph::timeline_records::read_or_rebuild_record;
 use crate::archive::graph::timelines::{Timeline, sort_chronologically};
 use crate::setup::trust::known::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
@@ -125,12 +126,16 @@ pub async fn archived_times(
     cluster: &ClusterName,
     snapshots: &[SnapshotId],
 ) -> Result<ArchivedTimes, RepositoryError> {
-    BackupCacheLoader::decide(repository, cluster, |cache| compute_archived_times(cache, snapshots))
-        .await
+    let compute = |cache: &ClusterBackupCache| {
+        let times = compute_archived_times(cache, snapshots)?;
+        let newest = Timeline::load_all(cache, None)?.pop().map(|newest| newest.id.cluster_id);
+        Ok(ArchivedTimes { lost: newest.zip(last_lost_change(cache)?), ..times })
+    };
+    BackupCacheLoader::decide(repository, cluster, compute).await
 }
 
-/// Returns the results of [`archived_times`] and [`Memory::missing_changes`], from one set of
-/// listings.
+/// Returns the periods of [`archived_times`], the ends of the timelines, and the result of
+/// [`Memory::missing_changes`], from one set of listings.
 ///
 /// # Errors
 /// Fails if the storage backend is unavailable.
@@ -140,13 +145,14 @@ pub async fn archived_times_and_losses(
     listing: &Listing,
     memory: &Memory,
     now: DateTime<Utc>,
-) -> Result<(ArchivedTimes, Vec<MissingChanges>), RepositoryError> {
+) -> Result<(ArchivedTimes, Vec<ArchivedTimeline>, Vec<MissingChanges>), RepositoryError> {
     let no_identities = Identities::none();
     let reader = BackupCacheLoader::new(repository, cluster, &no_identities);
     let mut cache = reader.cache_with(listing, now);
     let compute = |cache: &ClusterBackupCache| compute_archived_times(cache, &listing.ids);
     let times = reader.load_until_decided(&mut cache, compute).await?;
-    Ok((times, memory.find_missing_changes(&reader, &mut cache).await?))
+    let timelines = reader.load_until_decided(&mut cache, archived_timelines).await?;
+    Ok((times, timelines, memory.find_missing_changes(&reader, &mut cache).await?))
 }
 
 fn compute_archived_times(
@@ -175,9 +181,7 @@ fn compute_archived_times(
 
     periods.extend(find_gaps_between_periods(&all_periods));
     periods.sort_by_key(|period| (period.from, period.to));
-    let loss = separate_cache_misses(find_loss(cache, &timelines))?.ok().flatten();
-    let lost = timelines.last().zip(loss).map(|(newest, loss)| (newest.id.cluster_id, loss.last));
-    Ok(ArchivedTimes { periods, lost })
+    Ok(ArchivedTimes { periods, lost: None })
 }
 
 /// Returns the range of a timeline, based only on its first and last segment.

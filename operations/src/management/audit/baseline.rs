@@ -218,7 +218,7 @@ async fn check_metadata(
     findings.extend(sequence::manifest_sequence_findings(
         cluster,
         &facts.manifests,
-        ledger.as_ref(),
+        (ledger.as_ref(), &crate::archive::read_timelines(repository, cluster).await),
         now,
     ));
     findings.extend(check_change_archive(repository, request, &inventory.objects, now).await);
@@ -407,7 +407,7 @@ impl MetadataAudit {
             secondaries::merge_secondary_snapshots(&candidates, &facts.only_in_secondaries);
         findings.extend(sequence::staleness_findings(
             cluster,
-            &with_secondaries,
+            (&with_secondaries, &sequence::snapshot_states(&facts.manifests)),
             &self.limits,
             now,
         ));

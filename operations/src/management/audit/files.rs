@@ -258,7 +258,7 @@ impl<'a> ExternalSnapshotAudit<'a> {
         let mut findings = Findings::default();
         findings.extend(sequence::staleness_findings(
             cluster,
-            &candidates,
+            (&candidates, &etcdr_repository::SnapshotStates::default()),
             &self.request.limits,
             now,
         ));

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, Duration, Utc};
 use etcdr_repository::ledger::{DeletedChains, Ledger};
+use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_repository::newest::WINDOW;
 use etcdr_repository::{
     Candidate, Clusters, Lineages, SnapshotStates, SnapshotTime, VerificationStatus, layout, newest,
@@ -39,17 +40,17 @@ impl Default for Limits {
 pub(super) fn manifest_sequence_findings(
     cluster: &ClusterName,
     facts: &[AuditedManifest],
-    ledger: Option<&Ledger>,
+    (ledger, timelines): (Option<&Ledger>, &[ArchivedTimeline]),
     now: DateTime<Utc>,
 ) -> Vec<Finding> {
     let manifest_key = |fact: &AuditedManifest| layout::manifest(cluster, &fact.id).to_string();
     let mut findings = manifest_chain_findings(facts, ledger, now, &manifest_key);
     let candidates: Vec<_> = facts.iter().filter_map(|fact| fact.to_candidate(now)).collect();
-    let lineages = Lineages::new(&candidates, &snapshot_states(facts));
+    let lineages = Lineages::with_timelines(&candidates, &snapshot_states(facts), timelines);
     findings.extend(consecutive_snapshot_findings(facts, &lineages, now, &manifest_key));
     findings.extend(loss_findings(cluster, &candidates, &lineages, now));
 
-    let interleaved = Clusters::from_snapshots(&candidates).interleaved;
+    let interleaved = lineages.clusters(&candidates).interleaved;
     if !interleaved.is_empty() {
         let ids: Vec<_> = interleaved.iter().map(ToString::to_string).collect();
         let message =
@@ -70,7 +71,7 @@ pub(super) fn manifest_sequence_findings(
     findings
 }
 
-fn snapshot_states(facts: &[AuditedManifest]) -> SnapshotStates {
+pub(super) fn snapshot_states(facts: &[AuditedManifest]) -> SnapshotStates {
     let mut states = SnapshotStates::default();
     for fact in facts {
         if let Some(ManifestDetails { state: Some(state), is_suspect, .. }) = fact.details() {
@@ -80,8 +81,8 @@ fn snapshot_states(facts: &[AuditedManifest]) -> SnapshotStates {
     states
 }
 
-/// Reports the rollbacks, resets and forks within an etcd cluster. Retention keeps the snapshot
-/// before each of them, so they are warnings only while the alarm is active.
+/// Reports the rollbacks, resets and forks. Retention keeps the snapshot before each of them, so
+/// they are warnings only while the alarm is active.
 fn loss_findings(
     cluster: &ClusterName,
     candidates: &[Candidate],
@@ -91,14 +92,15 @@ fn loss_findings(
     let to_finding = |report: BreakReport| {
         let first = candidates.iter().find(|candidate| candidate.id == report.first_snapshot)?;
         let is_loss = report.origin.kind.is_loss() && report.last_snapshot.is_some();
-        if !is_loss || report.origin.previous_cluster_id != first.cluster_id {
+        if !is_loss {
             return None;
         }
 
         let message = format!("{}; {}", report.origin, report.other_side());
         let key = layout::manifest(cluster, &first.id).to_string();
         let finding = kinds::REVISION_BACK.at(key, message);
-        let is_active = lineages.loss_before(&first.id, now).is_some_and(|loss| loss.is_active);
+        let losses = lineages.losses_before(&first.id, now);
+        let is_active = losses.iter().any(|loss| loss.origin == report.origin && loss.is_active);
         Some(if is_active { finding } else { Finding { severity: Severity::Notice, ..finding } })
     };
     lineages.breaks().into_iter().filter_map(to_finding).collect()
@@ -253,11 +255,11 @@ fn consecutive_snapshot_findings(
 /// The check applies to the current etcd cluster, and to any others that alternate.
 pub(super) fn staleness_findings(
     cluster: &ClusterName,
-    candidates: &[Candidate],
+    (candidates, states): (&[Candidate], &SnapshotStates),
     limits: &Limits,
     now: DateTime<Utc>,
 ) -> Vec<Finding> {
-    let Clusters { current, interleaved } = Clusters::from_snapshots(candidates);
+    let Clusters { current, interleaved } = Lineages::new(candidates, states).clusters(candidates);
     let ids: BTreeSet<_> = interleaved.into_iter().map(Some).chain([current]).collect();
     let is_interleaved = ids.len() > 1;
 
@@ -377,8 +379,12 @@ mod tests {
     }
 
     fn finding_codes_with(facts: &[AuditedManifest], ledger: &Ledger) -> Vec<String> {
-        let findings =
-            manifest_sequence_findings(&ClusterName::default(), facts, Some(ledger), time(200));
+        let findings = manifest_sequence_findings(
+            &ClusterName::default(),
+            facts,
+            (Some(ledger), &[]),
+            time(200),
+        );
         findings.into_iter().map(|finding| finding.code).collect()
     }
 
@@ -595,7 +601,8 @@ mod tests {
         let mut facts = chain_of(5);
         facts.remove(2);
         assert!(
-            manifest_sequence_findings(&ClusterName::default(), &facts, None, time(200)).is_empty()
+            manifest_sequence_findings(&ClusterName::default(), &facts, (None, &[]), time(200))
+                .is_empty()
         );
     }
 
@@ -603,7 +610,8 @@ mod tests {
     fn snapshots_from_the_future_are_reported_beyond_the_skew() {
         let facts = chain_of(5);
         let count_future = |now| {
-            let findings = manifest_sequence_findings(&ClusterName::default(), &facts, None, now);
+            let findings =
+                manifest_sequence_findings(&ClusterName::default(), &facts, (None, &[]), now);
             findings.iter().filter(|finding| finding.code == "snapshot.clock.future").count()
         };
         assert_eq!(count_future(time(4) - SKEW), 0);
@@ -627,7 +635,12 @@ mod tests {
             candidates
         };
         let codes = |candidates: &[Candidate], limits: Limits| -> Vec<String> {
-            let findings = staleness_findings(&cluster, candidates, &limits, time(6));
+            let findings = staleness_findings(
+                &cluster,
+                (candidates, &SnapshotStates::default()),
+                &limits,
+                time(6),
+            );
             findings.into_iter().map(|finding| finding.code).collect()
         };
 

@@ -6,7 +6,7 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::catalog::RecentSnapshot;
 use etcdr_repository::newest::{self, WINDOW};
 use etcdr_repository::{
-    Candidate, Clusters, Overview, RecentSnapshots, VerificationStatus, layout,
+    Candidate, Lineages, Overview, RecentSnapshots, VerificationStatus, layout,
 };
 use etcdr_schemas::report::{ClusterStatus, FileState, ProblemKind, Upkeep};
 use etcdr_schemas::{
@@ -227,7 +227,7 @@ async fn read_snapshots(
 
     let entry = window.first().and_then(|id| overview.listing.shown.get(id));
     status.unsigned = entry.is_some_and(|entry| entry.signature.is_none());
-    let clusters = Clusters::from_snapshots(&usable);
+    let clusters = Lineages::new(&usable, &manifests.iter().collect()).clusters(&usable);
     if let Some(ids) = clusters.ambiguous() {
         let ids = ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
         status.add(
@@ -245,8 +245,7 @@ async fn read_snapshots(
             find_loss(reader.repository, &overview.listing, manifest, reader.now).await
         && loss.is_active
     {
-        let text = format!("{}; the data that it lost is in snapshot {}", loss.origin, loss.last);
-        status.add(ProblemKind::Stale, text);
+        status.add(ProblemKind::Stale, loss.to_string());
     }
 
     let sizes = list_earlier_sizes(overview, &usable, newest);

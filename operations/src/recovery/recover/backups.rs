@@ -2,7 +2,7 @@
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Loss, Repository, SnapshotName};
-use etcdr_schemas::lineage::{BreakKind, State};
+use etcdr_schemas::lineage::{Break, BreakKind, State};
 use etcdr_schemas::manifest::{ImageKind, Manifest, Member};
 use etcdr_schemas::report::{RecoverMoment, SnapshotSummary, TimelinePeriod};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
@@ -39,6 +39,8 @@ const MAX_SNAPSHOTS_IF_FILES_PRESENT: usize = 5;
 pub(super) struct AvailableBackups {
     /// The last recovery point before `loss`, if there is one, and then the newest recovery point.
     pub(super) recovery_points: Vec<RecoverMoment>,
+    /// The last recovery points before the other losses whose alarms are active.
+    pub(super) other_lost_ends: Vec<RecoverMoment>,
     /// The pinned name of the newest recovery point, which `recovery_points` calls `now`.
     pub(super) pinned_newest: Option<String>,
     /// The etcd cluster ID of the first recovery point, or `None` if its snapshot is imported or
@@ -114,7 +116,8 @@ impl AvailableBackups {
             revision: Some(deletion.before),
             what: format!("before {} were deleted", describe_deleted_objects(deletion)),
         });
-        self.pinned_recovery_points().into_iter().chain(before_deletion).collect()
+        let points = self.pinned_recovery_points().into_iter();
+        points.chain(self.other_lost_ends.clone()).chain(before_deletion).collect()
     }
 
     /// Fills in the fields one by one, and stops at the first error.
@@ -210,26 +213,17 @@ impl AvailableBackups {
             what: describe_newest_backup(last_period.to, finder.now),
         }];
 
-        let rollback = archived.and_then(|point| point.set_back);
-        let loss = listed.lineages.loss_before(&newest, finder.now).filter(Loss::is_reported);
-        let (name, at, revision) = match (loss, rollback) {
-            (Some(loss), _) => last_point_of_lineage(finder, listed, loss.last).await,
-            (None, Some(last)) if last.should_report_loss(last_period.last, finder.now) => {
-                let pinned =
-                    finder.pin_change(Some(last.cluster_id), last.revision, last.at).await?;
-                (pinned.unwrap_or(SnapshotName::at(last.at)).to_string(), last.at, last.revision)
-            }
-            _ => return Ok(newest),
-        };
-
-        let (kind, seen_at) = loss
-            .map_or((BreakKind::Rollback, newest.time()), |it| (it.origin.kind, it.origin.seen_at));
-        let what = format!("the last backup before {kind}");
-        self.recovery_points.insert(0, RecoverMoment { name, at, revision: Some(revision), what });
+        let mut losses = listed.lineages.losses_before(&newest, finder.now);
+        losses.retain(Loss::is_reported);
+        let Some((loss, others)) = losses.split_first() else { return Ok(newest) };
+        self.recovery_points.insert(0, last_point_before(loss));
+        self.other_lost_ends =
+            others.iter().filter(|it| it.is_active).map(last_point_before).collect();
 
         let manifest = finder.repository.manifest(finder.cluster, &newest).await?.manifest;
+        let Break { kind, seen_at, .. } = loss.origin;
         self.loss = Some(RecordedLoss { kind, seen_at, newest: State::from_manifest(&manifest) });
-        Ok(loss.map_or(newest, |loss| loss.last))
+        Ok(loss.last)
     }
 
     /// Reads the newest recovery point of an etcd cluster, given that cluster's newest snapshot.
@@ -239,6 +233,7 @@ impl AvailableBackups {
         let name = snapshot.cluster_id.map_or(snapshot.id.into(), SnapshotName::now_of);
 
         self.loss = None;
+        self.other_lost_ends.clear();
         self.pinned_newest =
             Some(point.as_ref().map_or_else(|| snapshot.id.to_string(), FoundMoment::pinned_name));
         self.recovery_points = vec![RecoverMoment {
@@ -291,21 +286,13 @@ pub(super) fn describe_deleted_objects(deletion: &MassDeletion) -> String {
     }
 }
 
-/// Returns the pinned name, the time and the revision of the last recovery point of the lineage
-/// whose last snapshot is `id`.
-async fn last_point_of_lineage(
-    finder: &Finder<'_>,
-    listed: &Backups,
-    id: SnapshotId,
-) -> (String, DateTime<Utc>, Revision) {
-    let archived = async {
-        let report = listed.breaks.iter().rfind(|report| report.last_snapshot == Some(id))?;
-        let name: SnapshotName = report.last_change.as_ref()?.parse().ok()?;
-        let revision = name.revision()?;
-        let point = finder.find_in_timeline(name.timeline()?, MomentName::Revision(revision)).await;
-        Some((name.to_string(), point.ok()?.at.unwrap_or(id.time()), revision))
-    };
-    archived.await.unwrap_or_else(|| (id.to_string(), id.time(), id.revision()))
+fn last_point_before(loss: &Loss) -> RecoverMoment {
+    RecoverMoment {
+        name: loss.pinned_name(),
+        at: loss.time(),
+        revision: Some(loss.revision()),
+        what: format!("the last backup before {}", loss.origin.kind),
+    }
 }
 
 /// Returns the manifest of the newest snapshot of each etcd cluster, for the clusters that saved

@@ -28,6 +28,16 @@ pub(super) fn choose_between_backups_and_others(
     );
 
     let mut choices = vec![instruction_without_host(&why, preview(request, facts, saved, force))];
+    for point in &facts.backups.other_lost_ends {
+        let why = format!(
+            "Or, to restore the data that was backed up at {} and also lost, start with this \
+             preview:",
+            point.at.format("%F %T UTC")
+        );
+        let action = point.name.parse().ok().map(Action::RestoreBackup);
+        let command = action.map(|action| preview_action(request, &action, force));
+        choices.push(instruction_without_host(&why, command));
+    }
     for Split { sides: [saved, other], .. } in &facts.backup_splits {
         let keep =
             format!("Or, to keep the data of {} without {}", other.name(), describe_loss(saved));
@@ -92,5 +102,9 @@ fn preview(request: &Request, facts: &RecoveryFacts, side: &Side, force: bool) -
         Holder::ThisHost => Action::RestoreDirectory(facts.data_dir.clone()),
         Holder::Peer(_) => return Some(request.render_command(Action::Recover.command())),
     };
-    Some(request.render_command(action.command().args(force.then_some("--restore"))))
+    Some(preview_action(request, &action, force))
+}
+
+fn preview_action(request: &Request, action: &Action, force: bool) -> String {
+    request.render_command(action.command().args(force.then_some("--restore")))
 }

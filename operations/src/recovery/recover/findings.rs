@@ -56,6 +56,10 @@ pub(super) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
     }
 
     findings.extend(describe_loss(facts));
+    findings.extend(facts.backups.other_lost_ends.iter().map(|point| {
+        let time = point.at.format("%F %T UTC");
+        format!("The data of {time} was lost too. Its last point is {}", point.name)
+    }));
     findings.extend(facts.splits().flat_map(Split::describe));
     findings.extend(describe_host_problems(facts));
     if let Some(journal) = facts.unfinished_journal() {

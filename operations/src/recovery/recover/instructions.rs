@@ -267,6 +267,9 @@ pub(super) fn source_choice_instructions(
         SourceChoiceReason::Split => {
             return choose_between_backups_and_others(request, facts, request.force);
         }
+        SourceChoiceReason::SeveralLostEnds => {
+            "The cluster lost data more than once, and no backup has all of it."
+        }
         SourceChoiceReason::CorruptAlarm => {
             "etcd raised a CORRUPT alarm, so the newest data may be corrupt."
         }

@@ -65,6 +65,8 @@ pub(super) enum TaskObjection {
 pub(super) enum SourceChoiceReason {
     /// A break separates the backups from other data, and each side has writes of its own.
     Split,
+    /// Data was lost more than once, and no backup has all of it.
+    SeveralLostEnds,
     /// etcd has raised a CORRUPT alarm, so the newest data may be corrupt.
     CorruptAlarm,
     /// Many objects were deleted recently, so they are missing from the newest data.
@@ -315,6 +317,7 @@ fn source_choice_reason(
             SourceChoiceReason::LockedWal,
         ),
         (has_source && discards_client_writes, SourceChoiceReason::Split),
+        (!facts.backups.other_lost_ends.is_empty(), SourceChoiceReason::SeveralLostEnds),
         (has_source && facts.has_corrupt_alarm(), SourceChoiceReason::CorruptAlarm),
         (
             has_source && facts.backups.recent_mass_deletion.is_some(),

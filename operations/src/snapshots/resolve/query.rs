@@ -185,19 +185,7 @@ impl<'a> Query<'a> {
         let anomalies =
             anomalies::detect_anomalies(finder.repository, &snapshot.listing, manifest, finder.now)
                 .await;
-        for anomaly in &anomalies {
-            notices.push(describe_anomaly(finder, anomaly, name.is_relative()).await);
-        }
-        // The change archive may have a later point before a rollback than the snapshots do.
-        let is_same_cluster = |anomaly| matches!(anomaly, &SnapshotAnomaly::AfterLoss(_));
-        if anomalies.iter().all(is_same_cluster) && name.is_latest() {
-            // Ignore errors, because a faulty change archive does not make the snapshot unusable.
-            let archive = Finder { local_state: None, ..*finder };
-            let newest = archive.find(MomentName::Now, None).await.ok().flatten();
-            notices.extend(
-                newest.and_then(|newest| newest.rollback_notice()).filter(Notice::is_warning),
-            );
-        }
+        notices.extend(anomalies.iter().map(|anomaly| anomaly.notice(name.is_relative())));
         Ok(snapshot)
     }
 }
@@ -234,47 +222,14 @@ pub(crate) async fn base_snapshot_warnings(
     finder: &Finder<'_>,
     point: &FoundMoment,
 ) -> Result<Vec<Notice>, Error> {
-    let Finder { repository, cluster, now, .. } = *finder;
-    let listing = repository.list(cluster).await?;
+    let Finder { repository, cluster, .. } = *finder;
     let base = repository.manifest(cluster, &point.base).await?.manifest;
-
-    let anomalies = anomalies::detect_anomalies(repository, &listing, &base, now).await;
-    let mut warnings = Vec::new();
-    for anomaly in &anomalies {
-        warnings.push(match anomaly {
-            SnapshotAnomaly::MarkedSuspect(reason) => NoticeKind::SnapshotSuspect
-                .with(format!("the base snapshot {} is suspect: {reason}", base.id)),
-            // The change archive reports a rollback more precisely.
-            SnapshotAnomaly::AfterLoss(loss)
-                if !(loss.is_active && point.needs_loss_from_snapshots()) =>
-            {
-                continue;
-            }
-            _ => describe_anomaly(finder, anomaly, true).await,
-        });
-    }
-    Ok(warnings)
-}
-
-/// Returns the notice for `anomaly`. If it concerns another etcd cluster whose archived changes go
-/// beyond its last snapshot, the notice also has the pinned name of the last change.
-async fn describe_anomaly(
-    finder: &Finder<'_>,
-    anomaly: &SnapshotAnomaly,
-    is_relative: bool,
-) -> Notice {
-    let mut notice = anomaly.notice(is_relative);
-    if let SnapshotAnomaly::AfterOtherCluster(loss, cluster_id) = anomaly {
-        // Ignore errors, because a faulty change archive does not make the snapshot unusable.
-        let archive = Finder { local_state: None, ..*finder };
-        if let Ok(Some(last)) = Box::pin(archive.find(MomentName::Now, Some(*cluster_id))).await
-            && last.revision > loss.last.revision()
-        {
-            let name = last.pinned_name();
-            notice.text = format!("{}, or `{name}` to add its archived changes", notice.text);
-        }
-    }
-    notice
+    let describe = |reason| format!("the base snapshot {} is suspect: {reason}", base.id);
+    let suspect = base.suspect.iter().map(|it| NoticeKind::SnapshotSuspect.with(describe(it)));
+    let started_empty = point.loss().filter(|loss| loss.cluster_id != base.cluster_id);
+    let started_empty =
+        started_empty.map(|loss| SnapshotAnomaly::AfterOtherCluster(loss).notice(true));
+    Ok(suspect.chain(started_empty).collect())
 }
 
 /// Describes which revision a name refers to, what it is built from, and how it was verified.

@@ -1,0 +1,112 @@
+//! Finds where history broke, and the ends that were lost there.
+//!
+//! [`Lineages`] makes these decisions, from the manifests and the ends of the timelines. This module
+//! selects the objects that it needs.
+
+use std::collections::BTreeSet;
+
+use etcdr_repository::lineages::ArchivedTimeline;
+use etcdr_repository::newest::WINDOW;
+use etcdr_repository::{Candidate, Lineages, Loss};
+use etcdr_schemas::SnapshotId;
+use etcdr_schemas::lineage::BreakKind;
+use etcdr_schemas::manifest::Manifest;
+use etcdr_schemas::stream::TimelineAnswer;
+
+use super::separate_cache_misses;
+use super::staleness::last_change_of_timeline;
+use super::timelines::Timeline;
+use crate::setup::trust::known::{ClusterBackupCache, UncachedObjects};
+
+/// The number of most recent breaks between timelines whose snapshots are read to find a loss.
+const MAX_SEARCHED_BREAKS: usize = 16;
+
+/// Returns the start and the end of each timeline, oldest first. A timeline whose segments cannot
+/// be read ends with its snapshots.
+pub(crate) fn archived_timelines(
+    cache: &ClusterBackupCache,
+) -> Result<Vec<ArchivedTimeline>, UncachedObjects> {
+    UncachedObjects::collect_all(Timeline::load_all(cache, None)?.iter().map(|timeline| {
+        let last = separate_cache_misses(last_change_of_timeline(cache, timeline.id))?;
+        let last = last.ok().flatten();
+        let last = last.map(|last| (last.revision.min(timeline.last_valid_revision), last.at));
+        let is_apart = timeline.diverged_from_previous;
+        Ok(ArchivedTimeline::new(timeline.id, timeline.base_snapshot, is_apart, last))
+    }))
+}
+
+/// Returns the losses that precede a snapshot, as [`Lineages::losses_before`] orders them.
+///
+/// Other manifests and the segment headers are read only if a loss is possible. Unreadable
+/// manifests are ignored.
+pub(crate) fn losses_before(
+    cache: &ClusterBackupCache,
+    manifest: &Manifest,
+) -> Result<Vec<Loss>, UncachedObjects> {
+    let timelines = Timeline::load_all(cache, None)?;
+    let pairs = timelines.iter().zip(timelines.iter().skip(1));
+    let is_break = |(previous, next): &(&Timeline, &Timeline)| {
+        next.diverged_from_previous && next.id.cluster_id == previous.id.cluster_id
+            || next.base_snapshot.revision() <= previous.base_snapshot.revision()
+                && next.id.cluster_id != previous.id.cluster_id
+    };
+    let breaks = pairs.rev().filter(is_break).take(MAX_SEARCHED_BREAKS);
+    let breaks: Vec<_> = breaks.map(|(_, next)| next.base_snapshot).collect();
+
+    let ids = &cache.snapshots()?.ids;
+    if breaks.is_empty() && !may_follow_loss(ids, manifest) {
+        return Ok(Vec::new());
+    }
+    Ok(load_lineages(cache, manifest, &breaks)?.losses_before(&manifest.id, cache.now))
+}
+
+/// Returns the most recent snapshots that are not later than `id`, given a listing that is sorted
+/// newest first. IDs do not order snapshots within a second.
+fn up_to(ids: &[SnapshotId], id: SnapshotId) -> impl Iterator<Item = &SnapshotId> {
+    ids.iter().filter(move |other| other.time() <= id.time()).take(WINDOW + 1)
+}
+
+/// Returns `true` if a manifest records a break that may have lost data, or an earlier snapshot's
+/// ID shows a higher revision.
+fn may_follow_loss(ids: &[SnapshotId], manifest: &Manifest) -> bool {
+    let is_recorded = manifest.lineage().is_some_and(|record| match record.origin {
+        Some(origin) => {
+            origin.kind != BreakKind::Restore || origin.previous_cluster_id == manifest.cluster_id
+        }
+        None => record.checks.iter().any(|check| check.verdict.is_break()),
+    });
+    is_recorded
+        || manifest.timeline_checks().iter().any(|check| check.answer == TimelineAnswer::Lacks)
+        || up_to(ids, manifest.id).any(|id| id.revision() > manifest.revision)
+}
+
+/// Groups the snapshots that decide which losses precede `manifest`. `breaks` are the base snapshots
+/// of the timelines that start with a break.
+fn load_lineages(
+    cache: &ClusterBackupCache,
+    manifest: &Manifest,
+    breaks: &[SnapshotId],
+) -> Result<Lineages, UncachedObjects> {
+    let listing = cache.snapshots()?;
+    let ids = &listing.ids;
+
+    // The newest snapshots show whether the alarm is still active.
+    let mut needed: BTreeSet<_> =
+        up_to(ids, manifest.id).chain(ids.iter().take(WINDOW + 1)).collect();
+    let origin = manifest.lineage().and_then(|record| record.origin);
+    needed.extend(ids.iter().find(|id| origin.is_some_and(|origin| origin.previous == **id)));
+    for base in breaks {
+        needed.extend(up_to(ids, *base).take(2));
+    }
+    needed.remove(&manifest.id);
+
+    let timelines = archived_timelines(cache);
+    let loaded = UncachedObjects::collect_all(needed.into_iter().map(|id| cache.manifest(id)))?;
+    let loaded = loaded.into_iter().flatten().map(|loaded| &loaded.manifest);
+    let manifests: Vec<_> = loaded.chain([manifest]).collect();
+    let to_candidate = |manifest: &&Manifest| {
+        Candidate::from_manifest(manifest, listing.stored_at.get(&manifest.id).copied(), cache.now)
+    };
+    let candidates: Vec<_> = manifests.iter().map(to_candidate).collect();
+    Ok(Lineages::with_timelines(&candidates, &manifests.into_iter().collect(), &timelines?))
+}

@@ -1,0 +1,93 @@
+//! Decides whether several etcd clusters are being backed up under one cluster name, which makes
+//! `latest` ambiguous.
+
+use std::collections::BTreeSet;
+
+use chrono::TimeDelta;
+use etcdr_schemas::lineage::Evidence;
+use etcdr_schemas::manifest::Manifest;
+
+use super::{LOSS_WARNING_PERIOD, Lineages, Run, SnapshotStates};
+use crate::newest::{self, Candidate, Clusters, SnapshotTime, Succession};
+
+impl Lineages {
+    /// Finds the etcd clusters in the recent snapshots among `candidates`.
+    ///
+    /// Clusters are interleaved if their *lineages* alternate, because a cluster ID also returns
+    /// when a restored cluster restarts without data. They stay so until one side has been chosen,
+    /// or has been the only one for as long as an alarm lasts.
+    #[must_use]
+    pub fn clusters(&self, candidates: &[Candidate]) -> Clusters {
+        let recent = newest::recent_snapshots(candidates);
+        let mut order: Vec<_> = recent.iter().filter_map(|(id, _)| self.index_of(id)).collect();
+        order.dedup();
+
+        let newest = order.first().and_then(|index| self.runs.get(*index));
+        let is_live = |index: &usize| {
+            let runs = newest.zip(self.runs.get(*index));
+            runs.is_some_and(|(newest, run)| !self.has_taken_over(newest, run, &order))
+        };
+        let live: Vec<_> = order.iter().copied().filter(is_live).collect();
+        let cluster_id = |index: usize| self.runs.get(index)?.tip().candidate.cluster_id;
+        let interleaved: BTreeSet<_> =
+            newest::find_alternating(&live).into_iter().filter_map(cluster_id).collect();
+
+        Clusters {
+            interleaved: if interleaved.len() > 1 { interleaved } else { BTreeSet::new() },
+            current: newest::current_cluster_id(candidates),
+        }
+    }
+
+    /// Returns `true` if the lineage `other` has ended, given that `newest` has the newest
+    /// snapshot. `order` lists the lineages of the recent snapshots, newest first.
+    fn has_taken_over(&self, newest: &Run, other: &Run, order: &[usize]) -> bool {
+        if std::ptr::eq(newest, other) {
+            return false;
+        }
+        let is_restore = |run: &Run, of: &Run| {
+            run.origin.is_some_and(|origin| origin.evidence == Evidence::RevisionBump)
+                && self.parent_of(run).is_some_and(|parent| std::ptr::eq(parent, of))
+        };
+        let is_other =
+            |index: &&usize| self.runs.get(**index).is_some_and(|it| std::ptr::eq(it, other));
+        let hosts = &other.tip().state.hosts;
+        let holds_quorum =
+            |own: &[u32]| hosts.iter().filter(|host| own.contains(host)).count() * 2 > hosts.len();
+
+        let was_restored = is_restore(newest, other) && other.end() <= newest.start();
+        // A restore that ran once on the same hosts, and was undone.
+        let was_undone = is_restore(other, newest)
+            && order.iter().filter(is_other).count() == 1
+            && !hosts.is_empty()
+            && *hosts == newest.tip().state.hosts;
+        // A stale member list shows nothing, so the hosts must have been added.
+        let was_joined = holds_quorum(&newest.tip().state.hosts)
+            && newest.members.iter().any(|member| !holds_quorum(&member.state.hosts));
+        was_restored || was_undone || was_joined || newest.end() - other.end() > LOSS_WARNING_PERIOD
+    }
+}
+
+/// Determines how the new snapshot `manifest` relates to the `earlier` ones.
+pub(crate) fn succession(
+    earlier: &[Candidate],
+    mut states: SnapshotStates,
+    manifest: &Manifest,
+) -> Succession {
+    // The new snapshot is the most recent, regardless of the dates on the existing ones.
+    let times = earlier.iter().filter_map(|snapshot| snapshot.taken.ordering_time());
+    let time = times.fold(manifest.finished_at, Ord::max) + TimeDelta::nanoseconds(1);
+    let own = Candidate::from_manifest(manifest, None, time);
+    let own = Candidate { taken: SnapshotTime::At(time), imported: false, ..own };
+    let all = [earlier, &[own]].concat();
+    states.insert(manifest);
+
+    let clusters = Lineages::new(&all, &states).clusters(&all);
+    let previous = newest::recent_snapshots(earlier).first().map(|(_, cluster_id)| *cluster_id);
+    match manifest.cluster_id.zip(previous) {
+        Some(_) if clusters.ambiguous().is_some() => {
+            Succession::Interleaved { clusters: clusters.interleaved }
+        }
+        Some((own, from)) if own != from => Succession::Switched { from },
+        _ => Succession::Same,
+    }
+}

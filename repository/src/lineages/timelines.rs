@@ -1,0 +1,304 @@
+//! Adds the evidence of the change archive to the lineages of the snapshots.
+//!
+//! A lineage ends with the last change of its timelines, not with its last snapshot. Snapshots
+//! cannot show a break if etcd went back no further than the last of them, so a lineage is split
+//! wherever a later snapshot is known to lack the end of a timeline.
+
+use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_schemas::lineage::{Break, BreakKind, Check, Evidence, Relation, State, relate};
+use etcdr_schemas::stream::{HistoryId, TimelineAnswer};
+use etcdr_schemas::{Revision, SnapshotId};
+
+use super::{Lineages, Member, Run, SnapshotStates};
+use crate::newest::Candidate;
+
+/// If a cluster still changes this long after another cluster was first backed up, both are
+/// running, and neither has lost data.
+const CONCURRENT_CLUSTER_THRESHOLD: TimeDelta = TimeDelta::minutes(1);
+
+/// The start and the end of a timeline.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ArchivedTimeline {
+    /// The timeline ID.
+    pub id: HistoryId,
+    /// The snapshot that the timeline started from. It may have been pruned.
+    pub base: SnapshotId,
+    /// Whether the agent that started the timeline found that etcd does not continue the previous
+    /// one.
+    pub is_apart: bool,
+    /// The last change, if there is one.
+    pub last_change: Option<ArchivedChange>,
+}
+
+impl ArchivedTimeline {
+    /// Describes a timeline. `last_change` is the revision and the time of its last change.
+    #[must_use]
+    pub fn new(
+        id: HistoryId,
+        base: SnapshotId,
+        is_apart: bool,
+        last_change: Option<(Revision, DateTime<Utc>)>,
+    ) -> Self {
+        let last_change = last_change
+            .filter(|(revision, _)| *revision > base.revision())
+            .map(|(revision, at)| ArchivedChange { history: id, revision, at });
+        Self { id, base, is_apart, last_change }
+    }
+}
+
+/// A change in the archive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ArchivedChange {
+    /// The timeline that contains the change.
+    pub history: HistoryId,
+    /// The revision of the change.
+    pub revision: Revision,
+    /// The time at which the change was received.
+    pub at: DateTime<Utc>,
+}
+
+impl ArchivedChange {
+    /// Returns the name that selects this change on every host and at any later time.
+    #[must_use]
+    pub fn pinned_name(&self) -> String {
+        format!("@r{}@{}", self.revision, self.history)
+    }
+}
+
+impl Lineages {
+    /// Groups `candidates` like [`Lineages::new`], with `timelines` in place of those in `states`.
+    /// They must be in chronological order.
+    #[must_use]
+    pub fn with_timelines(
+        candidates: &[Candidate],
+        states: &SnapshotStates,
+        timelines: &[ArchivedTimeline],
+    ) -> Self {
+        let mut lineages = Self::from_snapshots(candidates, states);
+        if timelines.is_empty() {
+            return lineages;
+        }
+        let with_later = || {
+            let later = (1..).map(|next| timelines.get(next..).unwrap_or_default());
+            timelines.iter().zip(later)
+        };
+
+        for (timeline, later) in with_later() {
+            lineages.split_after(timeline, later);
+        }
+        for (timeline, later) in with_later() {
+            let index = lineages.locate(timeline, later).map(|(index, _)| index);
+            if let Some(run) = index.and_then(|index| lineages.runs.get_mut(index)) {
+                run.timelines.push(*timeline);
+            }
+        }
+        (0..lineages.runs.len()).for_each(|index| lineages.reclassify(index));
+        lineages
+    }
+
+    /// Returns the lineage of a timeline, and the position in it of a snapshot of that timeline.
+    /// Returns `None` if none of the timeline's snapshots remain.
+    fn locate(
+        &self,
+        timeline: &ArchivedTimeline,
+        later: &[ArchivedTimeline],
+    ) -> Option<(usize, usize)> {
+        let members = || {
+            let runs = self.runs.iter().enumerate();
+            let own = runs
+                .filter(|(_, run)| run.tip().candidate.cluster_id == Some(timeline.id.cluster_id));
+            own.flat_map(|(index, run)| {
+                run.members.iter().enumerate().map(move |(position, it)| ((index, position), it))
+            })
+        };
+
+        // After a fork, the timeline follows the side that has what the other side lacks.
+        let lacked = members().filter_map(|(_, it)| it.answer(timeline.id, TimelineAnswer::Lacks));
+        let on_own_side = lacked.min().and_then(|lacked| {
+            let has_it = |it: &Member| {
+                it.answer(timeline.id, TimelineAnswer::Contains) >= Some(lacked)
+                    && it.answer(timeline.id, TimelineAnswer::Lacks).is_none()
+            };
+            members().find(|(_, it)| has_it(it))
+        });
+
+        let base = timeline.base;
+        let next = later.iter().find(|next| next.id.cluster_id == timeline.id.cluster_id);
+        let is_within = |it: &Member| {
+            let id = it.candidate.id;
+            let origin = it.state.record().and_then(|record| record.origin);
+            id.time() >= base.time()
+                && id.revision() >= base.revision()
+                && next.is_none_or(|next| id.time() < next.base.time())
+                && it.answer(timeline.id, TimelineAnswer::Lacks).is_none()
+                && origin.is_none_or(|it| it.previous != base && it.previous.time() <= base.time())
+        };
+        let found = on_own_side
+            .or_else(|| members().find(|(_, it)| it.candidate.id == base))
+            .or_else(|| members().filter(|(_, it)| is_within(it)).min_by_key(|(_, it)| it.time()));
+        found.map(|(place, _)| place)
+    }
+
+    /// Starts a new lineage at the first snapshot that lacks the end of `timeline`, if that
+    /// snapshot is in the timeline's own lineage.
+    fn split_after(&mut self, timeline: &ArchivedTimeline, later: &[ArchivedTimeline]) {
+        let Some((end, (index, own))) = timeline.last_change.zip(self.locate(timeline, later))
+        else {
+            return;
+        };
+        let Some(run) = self.runs.get_mut(index) else { return };
+        let Some((position, seen_at)) = run.find_far_side(end, own, later) else { return };
+        let (Some(previous), Some(first)) =
+            (run.members.get(position - 1), run.members.get(position))
+        else {
+            return;
+        };
+
+        let origin = break_after(end, previous, first, seen_at);
+        let child = Run {
+            origin,
+            // Versions that store no lineage reported a lower revision, and nothing else.
+            is_origin_recorded: first.name().is_some() || first.state.revision < end.revision,
+            earlier_snapshots: first.number(),
+            members: run.members.split_off(position),
+            ..Run::default()
+        };
+        let after = self.runs.partition_point(|run| run.start() <= child.start());
+        self.runs.insert(after.max(index + 1), child);
+        self.reindex();
+    }
+
+    /// Derives the indexes and the summaries of all lineages from their snapshots again.
+    fn reindex(&mut self) {
+        for (index, run) in std::mem::take(self).runs.into_iter().enumerate() {
+            let Run { origin, is_origin_recorded, earlier_snapshots, members, .. } = run;
+            self.runs.push(Run { origin, is_origin_recorded, earlier_snapshots, ..Run::default() });
+            members.iter().for_each(|member| self.add(index, member));
+        }
+        (0..self.runs.len()).for_each(|index| self.complete(index));
+    }
+
+    /// Corrects the kind of the break before lineage `index`, which its save derived from the last
+    /// snapshot alone.
+    fn reclassify(&mut self, index: usize) {
+        let Some(run) = self.runs.get(index) else { return };
+        let Some(((origin, parent), first)) =
+            run.origin.zip(self.parent_of(run)).zip(run.members.first())
+        else {
+            return;
+        };
+        let reached = parent.reached();
+        let has_everything = parent
+            .timelines
+            .iter()
+            .any(|timeline| first.answer(timeline.id, TimelineAnswer::Contains) >= Some(reached));
+        let end = parent.last_change().filter(|_| !has_everything);
+
+        let is_same_cluster = !first.state.is_other_cluster(&parent.tip().state);
+        let is_lost = end.is_some_and(|end| {
+            let is_behind = first.state.revision < end.revision;
+            let is_reported = run.timelines.first().is_some_and(|next| next.is_apart);
+            if is_same_cluster {
+                is_behind
+                    || is_reported && first.name().is_some()
+                    || first.answer(end.history, TimelineAnswer::Lacks).is_some()
+            } else {
+                is_behind && end.at <= first.time() + CONCURRENT_CLUSTER_THRESHOLD
+            }
+        });
+
+        let kind = match origin.kind {
+            BreakKind::Rollback if has_everything => BreakKind::Restore,
+            BreakKind::Restore | BreakKind::Replacement if is_lost => BreakKind::Rollback,
+            kind => kind,
+        };
+        if let Some(origin) = self.runs.get_mut(index).and_then(|run| run.origin.as_mut()) {
+            origin.kind = kind;
+        }
+    }
+}
+
+impl Run {
+    /// Returns the position of the first snapshot after position `own` that lacks the change `end`,
+    /// and the time of the first backup that did.
+    fn find_far_side(
+        &self,
+        end: ArchivedChange,
+        own: usize,
+        later: &[ArchivedTimeline],
+    ) -> Option<(usize, DateTime<Utc>)> {
+        let following = || self.members.iter().enumerate().skip(own + 1);
+        let contains_end =
+            |it: &Member| it.answer(end.history, TimelineAnswer::Contains) >= Some(end.revision);
+        if following().any(|(_, it)| contains_end(it)) {
+            return None;
+        }
+
+        let by_answer = following()
+            .find(|(_, it)| it.answer(end.history, TimelineAnswer::Lacks).is_some())
+            .map(|(position, it)| (position, it.time()));
+        // Without an answer, the agent that started the next timeline is the only witness.
+        let next = later.iter().find(|next| next.id.cluster_id == end.history.cluster_id);
+        let by_record = next.filter(|next| next.is_apart).and_then(|next| {
+            let is_later = |it: &Member| it.candidate.id.time() >= next.base.time();
+            let (position, _) = following()
+                .find(|(_, it)| it.candidate.id == next.base)
+                .or_else(|| following().find(|(_, it)| is_later(it)))?;
+            Some((position, next.base.time()))
+        });
+        let (mut position, mut seen_at) = by_answer.into_iter().chain(by_record).min()?;
+
+        // If a snapshot that has passed the end had it, so would every snapshot that continues it.
+        while position > own + 1
+            && let Some([earlier, later]) = self.members.get(position - 1..=position)
+            && earlier.state.revision >= end.revision
+            && relate(&earlier.state, &later.state).relation == Relation::Continues
+        {
+            (position, seen_at) = (position - 1, earlier.time());
+        }
+        Some((position, seen_at))
+    }
+
+    /// Returns the last archived change, if it is later than the last healthy snapshot.
+    pub(super) fn last_change(&self) -> Option<ArchivedChange> {
+        let saved = self.last_healthy?.revision();
+        let changes = self.timelines.iter().filter_map(|timeline| timeline.last_change);
+        changes.filter(|change| change.revision > saved).max_by_key(|change| change.revision)
+    }
+
+    /// Returns the highest revision that was backed up.
+    pub(super) fn reached(&self) -> Revision {
+        let saved = self.last_healthy.map_or(self.tip().state.revision, |id| id.revision());
+        self.last_change().map_or(saved, |change| change.revision)
+    }
+}
+
+impl Member {
+    /// Returns the revision of `history` about which the snapshot's save recorded `answer`.
+    fn answer(&self, history: HistoryId, answer: TimelineAnswer) -> Option<Revision> {
+        let checks = self.state.timeline_checks.iter().filter(|_| !self.is_suspect);
+        let matching = checks.filter(|check| check.history == history && check.answer == answer);
+        matching.map(|check| check.revision).max()
+    }
+}
+
+/// Describes the break between the change `end`, which follows the snapshot `previous`, and the
+/// snapshot `first`.
+fn break_after(
+    end: ArchivedChange,
+    previous: &Member,
+    first: &Member,
+    seen_at: DateTime<Utc>,
+) -> Option<Break> {
+    let earlier = State::new(previous.state.cluster_id, end.revision, None);
+    let later = State::new(first.state.cluster_id, first.state.revision, None).current();
+    let mut verdict = relate(&earlier, &later);
+    if !verdict.is_break() {
+        // The revision has caught up, so the records differed.
+        (verdict.relation, verdict.evidence) = (Relation::Diverged, Evidence::Records);
+    }
+    let check = Check::new(previous.candidate.id, None, verdict);
+    Break::from_check(&check, (&earlier, &later), seen_at)
+}
