@@ -246,7 +246,7 @@ fn archiving_continues_while_cleanup_fails_and_denied_deletions_are_not_repeated
 
 #[test]
 #[ignore = "extended: slow"]
-fn standbys_read_each_segment_once_and_list_nothing() {
+fn standbys_read_segments_by_key_and_list_nothing() {
     let bucket = MemoryBucket::start();
     let backup = BackupFixture::with_repository(memory_bucket::URL, &bucket.env());
     let cluster = Cluster::new(versions::newest(), 3, backup.path("live").as_ref());
@@ -267,8 +267,13 @@ fn standbys_read_each_segment_once_and_list_nothing() {
         }
         let log = bucket.take_log();
         let reads = count(&log, "GET", "/live/") + count(&log, "HEAD", "/live/");
-        // For each segment, the writer reads it back and checks its predecessor.
-        count(&log, "LIST", "/deltas/") == 0 && reads <= (8 + 1) * (2 + 2)
+        // For each segment, the writer reads it back and checks its predecessor. A standby reads it
+        // once. If its interval ends while the next one is being uploaded, it also asks for that
+        // one too early, and the phase of the intervals never changes.
+        let segments = count(&log, "PUT", "/live/");
+        let is_within_limit = reads <= (segments + 1) * (2 + 2 * 2);
+        eprintln!("{reads} reads for {segments} segments");
+        count(&log, "LIST", "/deltas/") == 0 && is_within_limit
     };
     let is_comparing = |agent: &Agent| {
         durable_revision(agent).is_some() && agent.status()["stream"]["compared"].is_i64()
@@ -279,5 +284,7 @@ fn standbys_read_each_segment_once_and_list_nothing() {
     };
     let logs = || agents.iter().map(Agent::log).collect();
     wait_until("two standbys compare segments", has_two_standbys, logs);
-    wait_until("eight segments cost one read per standby", is_quiet_period, logs);
+    // The agents started together, so a slow upload puts the standbys in that phase.
+    bucket.contents().delay = std::time::Duration::from_millis(150);
+    wait_until("a segment costs at most two reads per standby", is_quiet_period, logs);
 }
