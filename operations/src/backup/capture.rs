@@ -35,6 +35,7 @@ use health::ClusterHealth;
 use ingest::{SnapshotUploadTarget, UploadedSnapshot};
 use query::{FailedQuery, OptionalEtcdQuery, run_optional_query};
 use source::SourceMember;
+use timelines::ObservedTimelines;
 
 pub(crate) use agreement::{HashResponse, MemberHash, compare_hashes};
 pub use attempt::{may_retry, unsigned_warning};
@@ -61,6 +62,7 @@ pub(crate) mod policy;
 pub(crate) mod query;
 pub mod quorum;
 pub(crate) mod source;
+mod timelines;
 pub(crate) mod v2_store;
 
 /// The parameters of [`save`].
@@ -224,6 +226,7 @@ pub async fn save<G: Gate>(
         clock,
         progress,
         health: &health,
+        recent: &recent,
         predecessors: Predecessors::select(&recent, cluster_id),
         stage_durations: Stages { examine, ..Stages::default() },
     };
@@ -324,6 +327,8 @@ struct SnapshotSaveContext<'a> {
     clock: &'a Clock,
     progress: &'a Arc<dyn Progress>,
     health: &'a ClusterHealth,
+    /// The newest manifests from before this save, newest first.
+    recent: &'a [Manifest],
     predecessors: Predecessors,
     stage_durations: Stages,
 }
@@ -334,6 +339,7 @@ struct StoredSnapshotData {
     started_at: DateTime<Utc>,
     /// The time for which the snapshot stream was open, or `None` if it was not measured.
     stream_duration: Option<Duration>,
+    timelines: ObservedTimelines,
 }
 
 impl SnapshotSaveContext<'_> {
@@ -374,12 +380,15 @@ impl SnapshotSaveContext<'_> {
             stream_throttle: pace,
             scanner: SnapshotScanner::new().measuring(revision, self.predecessors.ranges()),
         };
-        let ingested = ingest::store_snapshot_stream(target, stream, self.progress).await?;
-        Ok(StoredSnapshotData {
-            ingested,
-            started_at,
-            stream_duration: pace.map(Pace::stream_duration),
-        })
+        let upload = async {
+            let ingested = ingest::store_snapshot_stream(target, stream, self.progress).await?;
+            Ok((ingested, pace.map(Pace::stream_duration)))
+        };
+
+        let archive = (self.repository, &self.request.cluster);
+        let ((ingested, stream_duration), timelines) =
+            ObservedTimelines::collect_during(archive, source, self.recent, upload).await?;
+        Ok(StoredSnapshotData { ingested, started_at, stream_duration, timelines })
     }
 
     /// Stores the host files, then builds and commits the manifest for `image`.
@@ -390,7 +399,7 @@ impl SnapshotSaveContext<'_> {
         comparison: HashComparison,
         gate: &G,
     ) -> Result<SaveOutcome, G::Error> {
-        let StoredSnapshotData { ingested, started_at, stream_duration } = image;
+        let StoredSnapshotData { ingested, started_at, stream_duration, timelines } = image;
         let UploadedSnapshot { id, verified_object, scan_result, measured, timing } = ingested;
         let health = self.health;
         let facts = scan_result.facts;
@@ -446,7 +455,8 @@ impl SnapshotSaveContext<'_> {
             extra: serde_json::Map::new(),
         };
 
-        let manifest = lineage::assign(manifest, measured, &self.predecessors);
+        let mut manifest = lineage::assign(manifest, measured, &self.predecessors);
+        timelines.record_in(&mut manifest, self.recent);
 
         let commit_start = Instant::now();
         let Committed { manifest, succession } =

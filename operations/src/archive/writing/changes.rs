@@ -17,9 +17,6 @@ use tokio::time::{Interval, interval};
 
 use crate::{Clock, Error};
 
-/// The maximum number of revisions that a new watch may start behind the cluster. etcd rereads the
-/// backlog repeatedly while a watch catches up, which delays writes (docs/format.md, "Timelines").
-pub(super) const MAX_CATCH_UP_REVISIONS: i64 = 5000;
 /// The memory that a buffered record uses in addition to its message.
 const RECORD_OVERHEAD_BYTES: usize = 64;
 /// The minimum time between two entries in a segment's table of receive times.

@@ -12,11 +12,12 @@ use etcdr_schemas::{Diagnose as _, Revision};
 use tokio::time::sleep;
 
 use super::archiver::Archiver;
-use super::changes::{MAX_CATCH_UP_REVISIONS, WatchReader};
+use super::changes::WatchReader;
 use super::leases::LeaseTracker;
 use super::spool::{SegmentSpool, is_storage_outage};
 use crate::Error;
 use crate::archive::reading::metadata::CompactionLog;
+use crate::backup::member_records::MAX_CATCH_UP_REVISIONS;
 use crate::setup::trust;
 
 /// A watch that starts at the newest spooled segment, used while the repository is unavailable.

@@ -1,27 +1,21 @@
 //! Continues an existing timeline after checking that the member has the same changes.
 
-use etcdr_repository::{Identities, ListedSegment, Repository, StoreFault};
+use etcdr_repository::{Identities, ListedSegment, Repository};
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::stream::{HistoryId, SegmentHead};
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::archiver::{ArchiveSession, Archiver, ResumePosition, list_last_segments};
-use super::changes::MAX_CATCH_UP_REVISIONS;
 use super::offline_start::StorageOutageReader;
 use super::timeline_start::ActiveTimeline;
 use crate::Error;
 use crate::archive::graph::breaks::leaves_timeline;
 use crate::archive::graph::recovery_point::{FoundMoment, MomentName};
-use crate::archive::graph::timeline_records::{
-    ResolvedTimelineRecord, is_corruption, read_timeline_record,
-};
+use crate::archive::graph::timeline_records::{ResolvedTimelineRecord, read_timeline_record};
 use crate::archive::reading::finder::Finder;
-
-/// The maximum number of segments before the newest one that are compared with the member.
-const MAX_COMPARED_SEGMENTS: usize = 16;
-/// The maximum number of revisions that the comparison looks back, because the member must read
-/// them again.
-const MAX_COMPARED_REVISIONS: i64 = 2000;
+use crate::backup::member_records::{
+    MAX_CATCH_UP_REVISIONS, RecordComparison, compare_with_member, read_earlier_headers,
+};
 
 impl<'a> Archiver<'a> {
     /// Continues `newest`, the newest timeline of the cluster.
@@ -166,43 +160,20 @@ impl<'a> Archiver<'a> {
         newest: &SegmentHead,
         compacted: Revision,
     ) -> Result<(), Error> {
-        let last = Revision(newest.first.0 - 1);
-        let is_recent = |segment: &&ListedSegment| {
-            segment.first <= last && last.0 - segment.first.0 < MAX_COMPARED_REVISIONS
+        let ArchiveSession { repository, client, member_status } = session;
+        let mut heads = read_earlier_headers(repository, segments, newest.first, compacted).await?;
+        heads.retain(|head| head.last <= newest.last);
+
+        let RecordComparison::Different { first, archived_from } =
+            compare_with_member(client, &heads).await?
+        else {
+            return Ok(());
         };
-        let mut heads = Vec::new();
-        let earlier = segments.iter().rev().filter(is_recent).take(MAX_COMPARED_SEGMENTS);
-        for segment in earlier.filter(|segment| segment.first > compacted) {
-            match session.repository.segment_head(segment).await {
-                Err(error) if is_corruption(&error) => {}
-                // Another agent has just merged this segment.
-                Err(error) if error.store_fault() == Some(StoreFault::Missing) => {}
-                head => heads.extend(Some(head?).filter(|head| head.last <= newest.last)),
-            }
-        }
-
-        let Some(first) = heads.iter().map(|head| head.first).min() else { return Ok(()) };
-        let last = heads.iter().map(|head| head.last).fold(last, Revision::max);
-        let mut reader = self.open_watch(&session.client, Revision(first.0 - 1)).await?;
-        match reader.read_until(last).await {
-            // The changes do not fit in memory.
-            Err(Error::NoBase { .. }) => return Ok(()),
-            result => result?,
-        }
-
-        for SegmentHead { first, last, sum, writer, .. } in heads.into_iter().rev() {
-            let member_rows = reader.records().clone_after(Revision(first.0 - 1)).clone_until(last);
-            if member_rows.checksum().await? != sum {
-                let our_member = session.member_status.member_id;
-                let their_member = writer.member;
-                let what = format!(
-                    "the changes on member {our_member} differ from those archived from member \
-                     {their_member}"
-                );
-                return Err(Error::Parted { what, first });
-            }
-        }
-        Ok(())
+        let what = format!(
+            "the changes on member {} differ from those archived from member {archived_from}",
+            member_status.member_id
+        );
+        Err(Error::Parted { what, first })
     }
 
     /// Returns the newest recovery point of a timeline, and fails if that point cannot be reached
