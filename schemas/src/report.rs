@@ -38,8 +38,9 @@ mod verify;
 mod version;
 
 pub use audit::{
-    AuditInventory, AuditOrder, AuditOutcome, AuditReader, AuditReport, AuditResult, AuditSample,
-    AuditSet, AuditSettings, AuditState, AuditTotals, AuditVerdict,
+    ArchiveAudit, AuditInventory, AuditOrder, AuditOutcome, AuditReader, AuditReport, AuditResult,
+    AuditSample, AuditSet, AuditSettings, AuditState, AuditTotals, AuditVerdict, AuditWithArchive,
+    DamagedChanges, SegmentRange,
 };
 pub use clusters::{
     ClusterFailure, ClusterProblem, ClusterStatus, ClustersReport, CopySet, DrillSet, ProblemKind,
@@ -159,7 +160,9 @@ impl_named! {
     RestoreReceipt => "restore-receipt",
     DemoReport => "demo",
     AuditReport => "audit",
+    AuditWithArchive => "audit",
     AuditSet => "audit-set",
+    AuditSet<AuditWithArchive> => "audit-set",
     DrillReport => "drill",
     DrillSet => "drill-set",
     CopySet => "copy-set",

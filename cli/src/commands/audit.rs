@@ -14,7 +14,7 @@ use etcdr_operations::trust::TrustedRecipients;
 use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::{Identities, Repository, SnapshotName};
 use etcdr_schemas::report::{
-    AuditOrder, AuditOutcome, AuditReport, AuditSample, AuditSet, AuditState, Level,
+    AuditOrder, AuditOutcome, AuditSample, AuditSet, AuditState, AuditWithArchive, Level,
 };
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterName, ExitCode, Progress};
@@ -38,6 +38,9 @@ mod value_parsers;
 /// or suspect snapshots. It then verifies the selected snapshots at --level. The levels content,
 /// structure and semantic need a decryption key. The audit continues past snapshots that are
 /// damaged or cannot be checked.
+///
+/// The segments of the change archive are verified at the same level: first those that `now` needs,
+/// then those before a loss, and then the others, from where the last audit stopped.
 ///
 /// The only thing that an audit writes to the repository is its report, under
 /// <cluster>/reports/audits.
@@ -72,6 +75,8 @@ pub(super) struct Args {
     order: Option<OrderArg>,
 
     /// Check only a random sample, such as 10% or 5 [default: all]
+    ///
+    /// The sample also limits the number of older segments that one audit verifies.
     #[arg(long, value_name = "PART", value_parser = value_parsers::parse_audit_sample)]
     sample: Option<AuditSample>,
 
@@ -83,8 +88,8 @@ pub(super) struct Args {
     ///
     /// The audit stops when the next snapshot would exceed the limit. Each level above `manifest`
     /// adds one pass over the data, so with `--level content`, for example, a snapshot counts as
-    /// twice its stored size. Reaching this limit or --max-time is not a failure, so the audit
-    /// exits with code 0 and reports the state `out_of_budget`.
+    /// twice its stored size. A segment counts once. Reaching this limit or --max-time is not a
+    /// failure, so the audit exits with code 0 and reports the state `out_of_budget`.
     #[arg(long, value_name = "SIZE", value_parser = value_parsers::parse_size)]
     max_bytes: Option<u64>,
 
@@ -177,9 +182,10 @@ impl Args {
 
         if self.last {
             let (report, key) =
-                audit::last(&repository, &files::cluster_for_reports(global).await?).await?;
+                audit::last_with_archive(&repository, &files::cluster_for_reports(global).await?)
+                    .await?;
             output::print_stderr(format!("{key}:"));
-            let code = exit_code::of_audit(&report, false);
+            let code = exit_code::of_audit(&report.report, false);
             output::print(global.output, report, |report| render::render_report(report, true))?;
             return Ok(code);
         }
@@ -209,9 +215,10 @@ impl Args {
         let request = self.build_request(global, cluster, trusted).await?;
         let report = auditor.audit(&repository, &request, &mut budget).await?;
 
-        let code = exit_code::of_audit(&report, auditor.stop_flag.is_raised());
+        let code = exit_code::of_audit(&report.report, auditor.stop_flag.is_raised());
 
         let damaged: Vec<_> = report
+            .report
             .results
             .iter()
             .filter(|result| {
@@ -256,20 +263,20 @@ impl Args {
         {
             let mut request = self.build_request(global, cluster.clone(), trusted.clone()).await?;
             match self.find_recent_report(global, repository, &request).await {
-                Some(last) if last.state == AuditState::Complete => {
+                Some(last) if last.report.state == AuditState::Complete => {
                     if !global.quiet {
                         output::print_stderr(format!(
                             "{cluster}: skipped, reusing the recent audit {}",
-                            last.audit
+                            last.report.audit
                         ));
                     }
-                    render::print_findings(&last);
+                    render::print_findings(&last.report);
                     audits.push(last);
                     continue;
                 }
                 Some(last) => {
                     request.resume = true;
-                    request.selection.level = Some(last.settings.level);
+                    request.selection.level = Some(last.report.settings.level);
                 }
                 None => {}
             }
@@ -287,7 +294,7 @@ impl Args {
 
         let is_interrupted = auditor.stop_flag.is_raised();
         let codes: Vec<_> =
-            audits.iter().map(|report| exit_code::of_audit(report, is_interrupted)).collect();
+            audits.iter().map(|audit| exit_code::of_audit(&audit.report, is_interrupted)).collect();
         for finding in &findings {
             output::print_stderr(format!(
                 "{}: {}: {}",
@@ -309,12 +316,12 @@ impl Args {
         global: &Global,
         repository: &Repository,
         request: &AuditRequest,
-    ) -> Option<AuditReport> {
+    ) -> Option<AuditWithArchive> {
         self.clusters.shard?;
-        let (last, _) = audit::last(repository, &request.cluster).await.ok()?;
+        let (last, _) = audit::last_with_archive(repository, &request.cluster).await.ok()?;
         let has_files = global.settings.config.repository.has_files();
-        let is_covered = request.selection.is_covered_by(&last, has_files);
-        (self.repeat.is_report_recent(last.written_at) && is_covered).then_some(last)
+        let is_covered = request.selection.is_covered_by(&last.report, has_files);
+        (self.repeat.is_report_recent(last.report.written_at) && is_covered).then_some(last)
     }
 
     /// Returns the size and time limits from `--max-bytes` and `--max-time`.
@@ -395,17 +402,22 @@ impl Auditor<'_> {
         repository: &Repository,
         request: &AuditRequest,
         budget: &mut Budget,
-    ) -> Result<AuditReport, Error> {
+    ) -> Result<AuditWithArchive, Error> {
         let stop = &mut self.stop.clone();
         let progress = &self.progress;
         let clock = &context::now;
 
-        let audited = match self.external_snapshots.as_ref().map(ExternalSnapshots::fetcher) {
-            Some(files) => {
-                audit::run_on_files(files, repository, request, budget, clock, stop).await?
-            }
-            None => audit::run(repository, request, budget, clock, stop, progress).await?,
-        };
+        let (audited, archive) =
+            match self.external_snapshots.as_ref().map(ExternalSnapshots::fetcher) {
+                Some(files) => (
+                    audit::run_on_files(files, repository, request, budget, clock, stop).await?,
+                    None,
+                ),
+                None => {
+                    audit::run_with_archive(repository, request, budget, clock, stop, progress)
+                        .await?
+                }
+            };
         let Audited { report, resumed, key } = audited;
 
         if resumed && !self.quiet {
@@ -418,6 +430,6 @@ impl Auditor<'_> {
         if let Some(key) = key.filter(|_| !self.quiet) {
             output::print_stderr(format!("report: {key}"));
         }
-        Ok(report)
+        Ok(AuditWithArchive::new(report, archive))
     }
 }

@@ -52,8 +52,8 @@ pub(super) struct Args {
     ///
     /// Each level checks the following:
     ///
-    /// - `manifest`: segment headers and signatures; that no revision is missing; and that each
-    ///   range has a base snapshot.
+    /// - `manifest`: segment headers and signatures; that no revision is missing; that each
+    ///   segment continues the previous one; and that each range has a base snapshot.
     ///
     /// - `object`: the stored bytes. Needs no decryption key.
     ///
@@ -67,12 +67,12 @@ pub(super) struct Args {
     /// - `stream.damaged`, `stream.hole`, `stream.missing` and `stream.differs` cause exit code 20
     ///   (corrupt data).
     ///
-    /// - `stream.dissent`, `stream.unanchored` and `stream.record` cause exit code 3 (completed
-    ///   with warnings).
+    /// - `stream.dissent`, `stream.unanchored`, `stream.record` and `stream.unchecked` (an object
+    ///   cannot be read, as in cold storage) cause exit code 3 (completed with warnings).
     ///
     /// - `stream.ended` and `stream.record_unverified` do not affect the exit code.
     ///
-    /// `etcdr audit` also checks the change archive, at the `manifest` level.
+    /// `etcdr audit` runs the same checks at its own level, except for the HashKV comparison.
     #[arg(long, conflicts_with_all = ["name", "file"])]
     stream: bool,
 

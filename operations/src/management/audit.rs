@@ -2,10 +2,11 @@
 //!
 //! ```text
 //! listing ─▶ every manifest ─▶ compare with the stored objects and with each other
-//!         ─▶ verify the selected snapshots in turn, at the requested level ─▶ report
+//!         ─▶ verify the selected snapshots and segments, at the requested level ─▶ report
 //! ```
 //!
-//! The steps on the first line read no snapshot data, so every run performs them for all snapshots.
+//! The steps on the first line read no snapshot data and no segment bodies, so every run performs
+//! them for all snapshots and timelines.
 //! Decisions are made by pure functions, in submodules such as `choose` and `compare`.
 //!
 //! An audit ends early only on a stop signal, when its budget is exhausted, or when the storage
@@ -22,18 +23,23 @@ use etcdr_repository::{
     AuditReportName, ClusterObjects, Error as RepositoryError, Identities, Repository, StoreFault,
     VerificationStatus, layout,
 };
-use etcdr_schemas::report::{AuditReport, AuditState, AuditVerdict, Finding};
+use etcdr_schemas::report::{
+    ArchiveAudit, AuditReport, AuditState, AuditVerdict, AuditWithArchive, Finding,
+};
 use etcdr_schemas::{ClusterName, Progress, SnapshotId};
 use tokio::sync::watch;
 
 use crate::Clock;
 pub use crate::Error;
+use crate::archive::Finder;
 use crate::management::reports;
 use crate::setup::trust::TrustedRecipients;
 use crate::setup::trust::memory::Memory;
 use crate::snapshots::replicas::SecondarySnapshots;
 use baseline::PreparedAudit;
 use checkpoints::AuditCheckpointWriter;
+use segments::SegmentVerifier;
+use turns::{Turn, Turns};
 use verifier::AuditVerifier;
 
 pub use checkpoints::Destination;
@@ -57,7 +63,10 @@ mod manifest_facts;
 mod recipients;
 mod reuse;
 mod secondaries;
+mod segment_queue;
+mod segments;
 mod sequence;
+mod turns;
 mod verifier;
 
 /// The parameters of an audit.
@@ -125,12 +134,10 @@ pub struct Audited {
     pub key: Option<String>,
 }
 
-/// Audits one cluster.
+/// Like [`run_with_archive`], without the totals for the change archive.
 ///
 /// # Errors
-/// Fails if the cluster cannot be listed. Returns [`Error::AuditInterrupted`] if the audit is
-/// stopped while it reads the manifests. Problems with the backups are findings in the report, not
-/// errors.
+/// Returns the same errors as [`run_with_archive`].
 pub async fn run(
     repository: &Repository,
     request: &AuditRequest,
@@ -139,13 +146,30 @@ pub async fn run(
     stop: &mut Stop,
     progress: &Arc<dyn Progress>,
 ) -> Result<Audited, Error> {
+    Ok(Box::pin(run_with_archive(repository, request, budget, clock, stop, progress)).await?.0)
+}
+
+/// Audits the snapshots and the change archive of one cluster.
+///
+/// # Errors
+/// Fails if the cluster cannot be listed. Returns [`Error::AuditInterrupted`] if the audit is
+/// stopped while it reads the manifests. Problems with the backups are findings in the report, not
+/// errors.
+pub async fn run_with_archive(
+    repository: &Repository,
+    request: &AuditRequest,
+    budget: &mut Budget,
+    clock: &Clock,
+    stop: &mut Stop,
+    progress: &Arc<dyn Progress>,
+) -> Result<(Audited, Option<ArchiveAudit>), Error> {
     let started_at = clock();
     let prepared = tokio::select! {
         biased;
         () = stop.wait() => return Err(Error::AuditInterrupted),
-        prepared = baseline::prepare_audit(repository, request, started_at) => prepared?,
+        prepared = Box::pin(baseline::prepare_audit(repository, request, started_at)) => prepared?,
     };
-    let PreparedAudit { baseline, mut queue } = prepared;
+    let PreparedAudit { baseline, mut queue, mut segments } = prepared;
 
     let verifier = AuditVerifier {
         repository,
@@ -157,6 +181,8 @@ pub async fn run(
         clock,
         progress,
     };
+    let finder = Finder::new(repository, &request.cluster, &request.identities, started_at);
+    let segment_verifier = SegmentVerifier { finder, level: verifier.level, clock, progress };
     let mut checkpoints = AuditCheckpointWriter::new(
         repository,
         &request.destination,
@@ -165,38 +191,53 @@ pub async fn run(
         baseline.last_report_number,
     );
 
-    let total_bytes =
-        queue.pending.iter().map(|id| verifier.bytes_to_read(id)).fold(0, u64::saturating_add);
-    progress.begin("auditing", Some(total_bytes));
-    let state = verifier
-        .run(&mut queue, budget, stop, async |queue, now| {
-            if checkpoints.is_due(now) {
-                let report = baseline.build_report(queue, AuditState::Running, now);
-                checkpoints.save_progress(report, now).await;
+    let sizes = queue.pending.iter().map(|id| verifier.bytes_to_read(id));
+    progress.begin("auditing", Some(sizes.fold(segments.total_bytes(), u64::saturating_add)));
+    let mut turns = Turns::new(budget);
+    let state = loop {
+        let used = budget.used;
+        let has_ended = match turns.next(segments.is_next_urgent()) {
+            Turn::End(state) => break state,
+            Turn::Snapshot => {
+                let end = verifier.verify_next(&mut queue, budget, stop).await;
+                turns.snapshots.record(end, budget.used - used)
             }
-        })
-        .await;
+            Turn::Segments => {
+                let end = segment_verifier.verify_next(&mut segments, &mut queue, budget, stop);
+                turns.segments.record(end.await, budget.used - used)
+            }
+        };
+        if let Some(now) = (!has_ended).then(clock).filter(|now| checkpoints.is_due(*now)) {
+            let report = baseline.build_report(&queue, &segments, AuditState::Running, now);
+            checkpoints.save_progress(report, now).await;
+        }
+    };
     progress.end();
 
-    let report = baseline.build_report(&queue, state, clock());
-    let (report, key) = write_final_report(report, request, budget, checkpoints).await;
-    Ok(Audited { report, resumed: baseline.last_report_number > 0, key })
+    let mut report = baseline.build_report(&queue, &segments, state, clock());
+    if turns.is_budget_too_small() {
+        add_budget_finding(&mut report.report);
+    }
+    let (report, key) = write_final_report(report, request, checkpoints).await;
+    let resumed = baseline.last_report_number > 0;
+    Ok((Audited { report: report.report, resumed, key }, report.archive))
+}
+
+fn add_budget_finding(report: &mut AuditReport) {
+    let message = "the audit's size or time limit is too small to check even one snapshot";
+    add_finding(report, kinds::BUDGET.at(report.cluster.to_string(), message));
 }
 
 /// Writes the last report of a run. Returns the report and, if it was stored, its object key.
 async fn write_final_report(
-    mut report: AuditReport,
+    mut full_report: AuditWithArchive,
     request: &AuditRequest,
-    budget: &Budget,
     mut checkpoints: AuditCheckpointWriter<'_>,
-) -> (AuditReport, Option<String>) {
-    if report.state == AuditState::OutOfBudget && !budget.has_read_bytes() {
-        let message = "the audit's size or time limit is too small to check even one snapshot";
-        add_finding(&mut report, kinds::BUDGET.at(request.cluster.to_string(), message));
-    }
-
+) -> (AuditWithArchive, Option<String>) {
+    let written = checkpoints.write_report(full_report.clone()).await;
+    let report = &mut full_report.report;
     let mut key = None;
-    match checkpoints.write_report(report.clone()).await {
+    match written {
         Ok(sequence) => {
             report.sequence = sequence;
             let name = AuditReportName { audit: report.audit, sequence };
@@ -205,10 +246,21 @@ async fn write_final_report(
         }
         Err(error) => {
             let place = layout::reports::<AuditReportName>(&request.cluster).to_string();
-            add_finding(&mut report, kinds::REPORT_UNWRITTEN.at(place, error.to_string()));
+            add_finding(report, kinds::REPORT_UNWRITTEN.at(place, error.to_string()));
         }
     }
-    (report, key)
+    (full_report, key)
+}
+
+/// Like [`last_with_archive`], without the totals for the change archive.
+///
+/// # Errors
+/// Returns the same errors as [`last_with_archive`].
+pub async fn last(
+    repository: &Repository,
+    cluster: &ClusterName,
+) -> Result<(AuditReport, String), Error> {
+    last_with_archive(repository, cluster).await.map(|(last, key)| (last.report, key))
 }
 
 /// Returns a cluster's newest audit report and its object key.
@@ -216,10 +268,10 @@ async fn write_final_report(
 /// # Errors
 /// Returns [`Error::NoReport`] if there is no report, and [`Error::BadReport`] if the newest report
 /// is corrupt or lacks a valid signature.
-pub async fn last(
+pub async fn last_with_archive(
     repository: &Repository,
     cluster: &ClusterName,
-) -> Result<(AuditReport, String), Error> {
+) -> Result<(AuditWithArchive, String), Error> {
     for (name, _) in repository.reports(cluster).await? {
         let key = layout::report(cluster, name).to_string();
         match reports::read(repository, cluster, name, &[]).await {

@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Finding, Level};
 use crate::ids::{AuditId, ClusterName, SnapshotId};
+use crate::revision::Revision;
+use crate::stream::{HistoryId, SegmentKind};
 
 /// The report of `etcdr audit`, also stored as `<cluster>/reports/audits/<audit>-<sequence>.json`.
 ///
@@ -49,6 +51,100 @@ pub struct AuditReport {
     pub results: Vec<AuditResult>,
     /// The selected snapshots that have not been checked yet, in order.
     pub pending: Vec<SnapshotId>,
+}
+
+/// The report of `etcdr audit`, with its results for the change archive.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "AuditReport")]
+#[non_exhaustive]
+pub struct AuditWithArchive {
+    /// The results for the snapshots, and all findings.
+    #[serde(flatten)]
+    pub report: AuditReport,
+    /// The results for the segments. Absent if there are none, and in reports of older versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archive: Option<ArchiveAudit>,
+}
+
+impl AuditWithArchive {
+    /// Adds the results for the change archive to a report.
+    #[must_use]
+    pub const fn new(report: AuditReport, archive: Option<ArchiveAudit>) -> Self {
+        Self { report, archive }
+    }
+}
+
+/// The results of an audit for the segments of the change archive.
+///
+/// An audit that reaches a limit leaves the remaining segments to the next one at the same level,
+/// whose totals include the earlier results.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct ArchiveAudit {
+    /// The number of segments. Most short segments that a merged one contains are not counted.
+    pub segments: u64,
+    /// The number of segments that passed at the audit's level.
+    pub valid: u64,
+    /// The number of corrupt segments.
+    pub damaged: u64,
+    /// The number of segments that could not be read or decrypted.
+    pub unchecked: u64,
+    /// The number of segments whose body has not been read yet.
+    pub pending: u64,
+    /// The total size of the pending segments, in bytes.
+    pub pending_bytes: u64,
+    /// The number of pending segments that `now`, or the last point before a loss, needs.
+    pub pending_needed: u64,
+    /// The valid segments, in at most 10,000 ranges. The findings name the ones that failed.
+    pub verified: Vec<SegmentRange>,
+    /// The effect of damage on `now`; absent if none was found.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damaged_changes: Option<DamagedChanges>,
+}
+
+/// Consecutive segments of one kind in a timeline.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct SegmentRange {
+    /// The timeline.
+    pub history: HistoryId,
+    /// The kind of the segments.
+    pub kind: SegmentKind,
+    /// The revision at which the first segment starts.
+    pub first: Revision,
+    /// The revision at which the last segment starts.
+    pub last: Revision,
+}
+
+impl SegmentRange {
+    /// Creates the range of the segments that start from `first` to `last`.
+    #[must_use]
+    pub const fn new(
+        history: HistoryId,
+        kind: SegmentKind,
+        first: Revision,
+        last: Revision,
+    ) -> Self {
+        Self { history, kind, first, last }
+    }
+}
+
+/// Damage in the change archive that prevents restoring `now` until a new snapshot is taken.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct DamagedChanges {
+    /// The time of the last recovery point before the damage.
+    pub restorable_until: DateTime<Utc>,
+    /// When the audit listed the archive. A later snapshot does not need the damaged changes.
+    pub found_at: DateTime<Utc>,
+}
+
+impl DamagedChanges {
+    /// Describes damage that was found at `found_at`.
+    #[must_use]
+    pub const fn new(restorable_until: DateTime<Utc>, found_at: DateTime<Utc>) -> Self {
+        Self { restorable_until, found_at }
+    }
 }
 
 /// The options of an audit.
@@ -97,7 +193,7 @@ pub enum AuditState {
     Interrupted,
     /// The audit reached its byte or time budget.
     OutOfBudget,
-    /// All selected snapshots were checked.
+    /// All selected snapshots and segments were checked.
     Complete,
 }
 
@@ -162,7 +258,8 @@ pub struct AuditTotals {
     pub damaged: u64,
     /// The number of snapshots that could not be checked at the requested level.
     pub unchecked: u64,
-    /// The number of stored bytes read. Snapshot data is counted once for each level that reads it.
+    /// The number of stored bytes read. Snapshot data is counted once for each level that reads it,
+    /// and a segment once.
     pub bytes_read: u64,
 }
 
@@ -200,9 +297,9 @@ pub enum AuditOutcome {
 
 /// The report of `etcdr audit --all-clusters`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct AuditSet {
+pub struct AuditSet<R = AuditReport> {
     /// One report per cluster.
-    pub audits: Vec<AuditReport>,
+    pub audits: Vec<R>,
     /// Findings that belong to no cluster, and clusters that could not be audited.
     pub findings: Vec<Finding>,
 }

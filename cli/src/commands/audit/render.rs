@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use etcdr_operations::audit::kinds;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
-    AuditOutcome, AuditReader, AuditReport, AuditResult, AuditSet, AuditState, AuditVerdict,
-    Finding, Severity,
+    ArchiveAudit, AuditOutcome, AuditReader, AuditReport, AuditResult, AuditSet, AuditState,
+    AuditVerdict, AuditWithArchive, Finding, Severity,
 };
 
 use crate::short_ids::ShortSnapshotIds;
@@ -55,7 +55,8 @@ pub(super) fn print_findings(report: &AuditReport) {
 
 /// Renders the report of one audit as a table of snapshots followed by a summary. An audit
 /// that is incomplete can be resumed only if its report `is_stored`.
-pub(super) fn render_report(report: &AuditReport, is_stored: bool) -> String {
+pub(super) fn render_report(audit: &AuditWithArchive, is_stored: bool) -> String {
+    let report = &audit.report;
     let mut lines = Vec::new();
 
     let has_findings =
@@ -81,7 +82,7 @@ pub(super) fn render_report(report: &AuditReport, is_stored: bool) -> String {
     }
 
     lines.extend(
-        summary_lines(report, is_stored)
+        summary_lines(audit, is_stored)
             .iter()
             .map(|line| text_wrap::wrap_indented_for_stdout(line, 2)),
     );
@@ -89,7 +90,7 @@ pub(super) fn render_report(report: &AuditReport, is_stored: bool) -> String {
 }
 
 /// Renders the audit reports of all clusters.
-pub(super) fn render_reports(set: &AuditSet, is_stored: bool) -> String {
+pub(super) fn render_reports(set: &AuditSet<AuditWithArchive>, is_stored: bool) -> String {
     let audits: Vec<_> = set.audits.iter().map(|report| render_report(report, is_stored)).collect();
     if audits.is_empty() {
         "no clusters found in this repository or shard".to_owned()
@@ -132,7 +133,8 @@ fn snapshot_table_row(
 
 /// Returns the summary lines: the verdict, the totals, and notes on former recipients and deleted
 /// data.
-fn summary_lines(report: &AuditReport, is_stored: bool) -> Vec<String> {
+fn summary_lines(audit: &AuditWithArchive, is_stored: bool) -> Vec<String> {
+    let report = &audit.report;
     let totals = &report.totals;
     let inventory = &report.inventory;
     let verdict = match report.verdict {
@@ -140,7 +142,7 @@ fn summary_lines(report: &AuditReport, is_stored: bool) -> Vec<String> {
         AuditVerdict::Warnings => "needs attention",
         AuditVerdict::Damaged => "DAMAGED",
     };
-    let state = describe_audit_progress(report, is_stored);
+    let state = describe_audit_progress(audit, is_stored);
     let id_or_none = |id: Option<etcdr_schemas::SnapshotId>| {
         id.map_or_else(|| "none".to_owned(), |id| id.to_string())
     };
@@ -179,6 +181,8 @@ fn summary_lines(report: &AuditReport, is_stored: bool) -> Vec<String> {
         ),
     ];
 
+    lines.extend(audit.archive.as_ref().map(describe_archive));
+
     let former_recipients = inventory.readers.iter().filter(|reader| !reader.current);
     lines.extend(former_recipients.map(|reader| {
         let AuditReader { recipient, snapshots, .. } = reader;
@@ -196,8 +200,30 @@ fn summary_lines(report: &AuditReport, is_stored: bool) -> Vec<String> {
     lines
 }
 
-/// Describes whether the audit is complete, and otherwise how many snapshots remain.
-fn describe_audit_progress(report: &AuditReport, is_stored: bool) -> String {
+/// Describes the results for the segments, including those that have not been read.
+fn describe_archive(archive: &ArchiveAudit) -> String {
+    let ArchiveAudit { valid, damaged, unchecked, pending, pending_needed, .. } = *archive;
+    let segments = counted(archive.segments, "segment");
+    let mut parts = vec![format!(
+        "change archive: {valid} valid, {damaged} damaged, {unchecked} not checked of {segments}"
+    )];
+    if pending > 0 {
+        let size = output::format_bytes(archive.pending_bytes);
+        parts.push(format!("{pending} not read yet ({size})"));
+    }
+    if pending_needed > 0 {
+        parts.push(format!("`now` or the last point before a loss needs {pending_needed} of them"));
+    }
+    if let Some(damage) = archive.damaged_changes {
+        let time = damage.restorable_until.format("%Y-%m-%d %H:%M:%S UTC");
+        parts.push(format!("changes after {time} cannot be restored"));
+    }
+    parts.join("; ")
+}
+
+/// Describes whether the audit is complete, and otherwise how much remains.
+fn describe_audit_progress(audit: &AuditWithArchive, is_stored: bool) -> String {
+    let report = &audit.report;
     let state = match report.state {
         AuditState::Complete => return "audit complete".to_owned(),
         AuditState::OutOfBudget => "size or time limit reached",
@@ -206,5 +232,10 @@ fn describe_audit_progress(report: &AuditReport, is_stored: bool) -> String {
     };
     let has_failed = report.findings.iter().any(|it| it.code == kinds::REPORT_UNWRITTEN.code);
     let advice = if is_stored && !has_failed { ": continue with --resume" } else { "" };
-    format!("{state}, {} remaining{advice}", report.pending.len())
+    let snapshots = report.pending.len();
+    let remaining = match audit.archive.as_ref().map_or(0, |archive| archive.pending) {
+        0 => snapshots.to_string(),
+        count => format!("{} and {}", counted(snapshots, "snapshot"), counted(count, "segment")),
+    };
+    format!("{state}, {remaining} remaining{advice}")
 }

@@ -1,6 +1,6 @@
 //! `etcdr verify --stream`: verifies the change archive.
 
-use etcdr_operations::archive::check::check;
+use etcdr_operations::archive::check::{UNCHECKED, check};
 use etcdr_operations::exit_code;
 use etcdr_repository::Identities;
 use etcdr_schemas::ExitCode;
@@ -49,5 +49,8 @@ fn render_text(report: &StreamVerifyReport) -> String {
         text.push_str(&format!("\nrevision {revision} matches the HashKV that a member reported"));
     }
     text.push_str(&format!("\nthe change archive is {verdict} at level {level}"));
+    if report.findings.iter().any(|finding| finding.code == UNCHECKED.code) {
+        text.push_str(", as far as it could be read");
+    }
     text
 }

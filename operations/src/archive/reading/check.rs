@@ -1,28 +1,33 @@
-//! Verifies the change archive.
+//! Verifies the change archive, for `etcdr verify --stream` and for audits.
 //!
 //! The levels are the same as for snapshots. `manifest` reads the segment headers, `object`
 //! compares the stored bytes with the headers, and `content` decrypts the records and verifies
 //! their checksums. `semantic` replays each timeline up to its newest recorded HashKV and compares
 //! that hash.
 
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use chrono::TimeDelta;
-use etcdr_repository::{Error as RepositoryError, StoreFault};
-use etcdr_restore_engine::segment::Decoder;
+use etcdr_repository::{Error as RepositoryError, ListedSegment};
 use etcdr_schemas::report::{Finding, FindingKind, Level, Severity, StreamVerifyReport};
-use etcdr_schemas::stream::{SegmentHead, StreamHash};
+use etcdr_schemas::stream::{HistoryId, SegmentKind, StreamHash};
 use etcdr_schemas::{Diagnose as _, ExitCode, MemberId, Progress, SnapshotId, Subcommand};
 
 use super::finder::Finder;
-use super::survey::{SurveyedHistory, SurveyedSegment, survey};
+use super::survey::{SurveyedHistory, SurveyedSegment};
 use crate::Error;
 use crate::archive::graph::recovery_point::MomentName;
-use crate::archive::graph::timeline_records::{
-    describe_unverified_record, is_corruption, read_timeline_record,
-};
+use crate::archive::graph::timeline_records::{describe_unverified_record, read_timeline_record};
 use crate::archive::graph::timelines::Timeline;
 use crate::setup::trust::memory::changes::MissingChanges;
+
+mod bodies;
+mod headers;
+
+pub(crate) use bodies::{SegmentOutcome, take_batch, verify_batch};
+pub(crate) use headers::ArchiveHeaders;
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
@@ -61,7 +66,8 @@ pub const HOLE: FindingKind = FindingKind {
     advice: REPAIR_ADVICE,
     commands: &[(Subcommand::SnapshotSave, &[]), (Subcommand::Copy, &["--all"])],
 };
-/// Replaying the archive does not produce the HashKV that a member reported.
+/// Replaying the archive does not produce the HashKV that a member reported, or a segment continues
+/// other records than its timeline has.
 pub const DIFFERS: FindingKind = FindingKind {
     code: "stream.differs",
     severity: Severity::Damage,
@@ -103,6 +109,16 @@ pub const ENDED: FindingKind = FindingKind {
     commands: &[(Subcommand::Status, &[])],
 };
 
+/// Part of the archive cannot be read at present, so nothing is known about its contents.
+pub const UNCHECKED: FindingKind = FindingKind {
+    code: "stream.unchecked",
+    severity: Severity::Warning,
+    advice: "Fix the reported problem, for example by retrieving the objects from cold storage, \
+             and run the check again. Snapshots, and recovery points that do not need these \
+             objects, are not affected.",
+    commands: &[],
+};
+
 /// A timeline record has no valid signature, and the segments have no copy of it.
 const UNVERIFIED_RECORD: FindingKind = FindingKind {
     code: "stream.record_unverified",
@@ -112,7 +128,7 @@ const UNVERIFIED_RECORD: FindingKind = FindingKind {
     commands: &[],
 };
 
-/// The kinds of findings that this module reports whether or not a public key is configured.
+/// The kinds of defects that this module reports whether or not a public key is configured.
 pub const KINDS: [FindingKind; 8] =
     [DAMAGED, LOST_RECORD, HOLE, DIFFERS, DISSENT, MISSING, UNANCHORED, ENDED];
 
@@ -130,7 +146,8 @@ pub async fn check(
     progress: &Arc<dyn Progress>,
 ) -> Result<StreamVerifyReport, Error> {
     let Finder { repository, cluster, now, .. } = *finder;
-    let histories = survey(repository, cluster).await?;
+    let headers = ArchiveHeaders::read(repository, cluster).await?;
+    let histories = &headers.histories;
     let snapshots = repository.list(cluster).await?.ids;
     let mut report = StreamVerifyReport {
         cluster: cluster.clone(),
@@ -142,7 +159,7 @@ pub async fn check(
         bytes: 0,
         rows: 0,
         proven: Vec::new(),
-        findings: check_headers(&histories, &snapshots),
+        findings: headers.findings(&snapshots),
     };
     for history in histories.iter().map(|history| history.record.history) {
         let resolved = read_timeline_record(repository, cluster, history).await?;
@@ -157,21 +174,9 @@ pub async fn check(
         report.findings.extend(findings);
     }
 
-    let segments = histories.iter().flat_map(|history| &history.segments);
-    let bytes = segments.clone().map(|segment| segment.listed.size).fold(0, u64::saturating_add);
-    progress.begin("checking", (level > Level::Manifest).then_some(bytes));
-    for segment in segments {
-        let Ok(head) = &segment.head else { continue };
-        report.segments += 1;
-        report.bytes = report.bytes.saturating_add(segment.listed.size);
-        report.rows = report.rows.saturating_add(head.rows);
-        report.findings.extend(check_segment(finder, segment, head, level).await?);
-        progress.advance(segment.listed.size);
-    }
-    progress.end();
-
+    verify_segments(finder, histories, progress, &mut report).await?;
     if level == Level::Semantic {
-        for history in &histories {
+        for history in histories {
             verify_timeline_hash_kv(finder, history, progress, &mut report).await?;
         }
     }
@@ -199,15 +204,22 @@ pub fn missing_change_findings(
 /// alone.
 #[must_use]
 pub fn check_headers(histories: &[SurveyedHistory], snapshots: &[SnapshotId]) -> Vec<Finding> {
+    header_findings(histories, snapshots, &BTreeMap::new())
+}
+
+/// Like [`check_headers`], but reports nothing that the `unavailable` segments may explain.
+fn header_findings(
+    histories: &[SurveyedHistory],
+    snapshots: &[SnapshotId],
+    unavailable: &BTreeMap<HistoryId, Vec<ListedSegment>>,
+) -> Vec<Finding> {
     let mut findings = Vec::new();
     let records: Vec<_> = histories.iter().map(|history| &history.record).collect();
     for (history, timeline) in histories.iter().zip(Timeline::from_records(&records)) {
         let name = history.record.history.to_string();
-        for SurveyedSegment { listed, head } in &history.segments {
-            if let Err(problem) = head {
-                findings.push(DAMAGED.at(listed.key(), problem.as_str()));
-            }
-        }
+        let unavailable = unavailable.get(&history.record.history).map_or(&[][..], Vec::as_slice);
+        let may_exist = |revisions| may_contain(unavailable, history, &revisions);
+        findings.extend(segment_findings(history));
 
         if let Some(problem) = &history.lost {
             let message = format!("the timeline record needs to be rewritten: {problem}");
@@ -225,7 +237,7 @@ pub fn check_headers(histories: &[SurveyedHistory], snapshots: &[SnapshotId]) ->
                 continue;
             }
             let message = format!("revisions {from} to {to} are missing from the change archive");
-            findings.push(HOLE.at(name.as_str(), message));
+            findings.extend((!may_exist(from..=to)).then(|| HOLE.at(name.as_str(), message)));
         }
 
         let window = timeline.time_window();
@@ -243,7 +255,9 @@ pub fn check_headers(histories: &[SurveyedHistory], snapshots: &[SnapshotId]) ->
             // A segment may start before its base snapshot, because older data is deleted.
             let first = part.first;
             let last = base.map_or(part.last.0, |base| base - 1);
-            if base.is_none_or(|base| base > history.end_of_segment(first).0) {
+            if base.is_none_or(|base| base > history.end_of_segment(first).0)
+                && !may_exist(first.0 - 1..=first.0 - 1)
+            {
                 let message = format!("revisions {first} to {last} have no base snapshot");
                 findings.push(UNANCHORED.at(name.as_str(), message));
             }
@@ -254,6 +268,7 @@ pub fn check_headers(histories: &[SurveyedHistory], snapshots: &[SnapshotId]) ->
             (timeline.next_base_snapshot, newest, parts.last())
             && newest.revision() > part.last
             && newest.time() > part.to + MAX_ARCHIVE_LAG
+            && !may_exist(part.last.0.saturating_add(1)..=i64::MAX)
         {
             let last = part.last;
             let to = part.to.format("%Y-%m-%d %H:%M:%S UTC");
@@ -262,6 +277,53 @@ pub fn check_headers(histories: &[SurveyedHistory], snapshots: &[SnapshotId]) ->
         }
     }
     findings
+}
+
+/// Returns `true` if the `unavailable` segments of a timeline may contain any of these revisions.
+/// A segment ends before the next one of its kind starts, unless two agents wrote them.
+fn may_contain(
+    unavailable: &[ListedSegment],
+    history: &SurveyedHistory,
+    revisions: &RangeInclusive<i64>,
+) -> bool {
+    let is_last_of_kind = |kind: SegmentKind| {
+        let has_started = |it: &&ListedSegment| it.kind == kind && it.first.0 <= *revisions.end();
+        let Some(last) = unavailable.iter().rfind(has_started) else { return false };
+        let mut others = history.segments.iter().map(|it| &it.listed).filter(has_started);
+        last.first.0 >= *revisions.start() || others.all(|other| other.first < last.first)
+    };
+    [SegmentKind::Pack, SegmentKind::Live].into_iter().any(is_last_of_kind)
+}
+
+/// Returns a finding for each segment whose header is damaged or does not fit the other segments.
+fn segment_findings(history: &SurveyedHistory) -> impl Iterator<Item = Finding> {
+    let damaged = history.segments.iter().filter_map(|SurveyedSegment { listed, head }| {
+        head.as_ref().err().map(|problem| DAMAGED.at(listed.key(), problem.as_str()))
+    });
+    let spliced = find_splices(history).into_iter().map(|segment| {
+        let message = "the segment belongs to another history than the segments that it joins";
+        DIFFERS.at(segment.key(), message)
+    });
+    damaged.chain(spliced)
+}
+
+/// Returns the segments that have another position than an earlier segment has at the same
+/// revision. Replaying both would produce a state that never existed.
+pub(crate) fn find_splices(history: &SurveyedHistory) -> Vec<&ListedSegment> {
+    let mut known = BTreeMap::new();
+    let mut spliced = Vec::new();
+    for SurveyedSegment { listed, head } in &history.segments {
+        let Ok(head) = head else { continue };
+        let positions = head.start_position().into_iter().chain(head.end_position());
+        let mut differs = false;
+        for position in positions.filter(|it| it.revision <= history.agreed_until) {
+            // The later position replaces the earlier one, so that one splice is reported once.
+            let earlier = known.insert((position.anchor, position.revision), position);
+            differs |= earlier.and_then(|earlier| earlier.matches(&position)) == Some(false);
+        }
+        spliced.extend(differs.then_some(listed));
+    }
+    spliced
 }
 
 /// Returns a finding for the most recent hash mismatch between members, if there was one.
@@ -283,46 +345,37 @@ fn hash_mismatch_finding(history: &SurveyedHistory) -> Option<Finding> {
     Some(DISSENT.at(history.record.history.to_string(), message))
 }
 
-/// Verifies the body of a segment, and returns a finding if it is corrupt.
-async fn check_segment(
+/// Verifies the segments that have an intact header, and adds the outcomes to `report`.
+async fn verify_segments(
     finder: &Finder<'_>,
-    segment: &SurveyedSegment,
-    head: &SegmentHead,
-    level: Level,
-) -> Result<Option<Finding>, Error> {
-    let corrupt = |problem: String| Some(DAMAGED.at(segment.listed.key(), problem));
-    let read = match level {
-        Level::Manifest => return Ok(None),
-        Level::Object => {
-            finder.repository.check_segment(&segment.listed).await.map(|()| Vec::new())
-        }
-        _ => {
-            let read = finder.repository.read_segment(&segment.listed, finder.identities).await;
-            read.map(|(_, blocks)| blocks)
-        }
-    };
-    let blocks = match read {
-        Err(error) if is_corruption(&error) => {
-            return Ok(corrupt(error.to_string()));
-        }
-        // An agent has merged the segment since it was listed.
-        Err(error) if error.store_fault() == Some(StoreFault::Missing) => return Ok(None),
-        read => read?,
-    };
-    if level == Level::Object {
-        return Ok(None);
-    }
+    histories: &[SurveyedHistory],
+    progress: &Arc<dyn Progress>,
+    report: &mut StreamVerifyReport,
+) -> Result<(), Error> {
+    let segments = histories.iter().flat_map(|history| &history.segments);
+    let (segments, rows): (Vec<_>, Vec<_>) =
+        segments.filter_map(|it| Some((&it.listed, it.head.as_ref().ok()?.rows))).unzip();
+    let bytes = segments.iter().map(|segment| segment.size).fold(0, u64::saturating_add);
+    progress.begin("checking", (report.level > Level::Manifest).then_some(bytes));
 
-    let mut decoder = Decoder::default();
-    for block in &blocks {
-        if let Err(error) = decoder.block(block, &mut |_, _| Ok(())) {
-            return Ok(corrupt(error.to_string()));
+    let mut rest = segments.as_slice();
+    let mut rows = rows.into_iter();
+    while !rest.is_empty() {
+        let batch = take_batch(rest.iter().copied(), u64::MAX);
+        rest = rest.get(batch.len()..).unwrap_or_default();
+        let outcomes = verify_batch(finder, &batch, report.level).await;
+        for ((segment, outcome), rows) in batch.iter().zip(outcomes).zip(&mut rows) {
+            if let SegmentOutcome::Failed(finding) = outcome? {
+                report.findings.push(finding);
+            }
+            report.segments += 1;
+            report.bytes = report.bytes.saturating_add(segment.size);
+            report.rows = report.rows.saturating_add(rows);
+            progress.advance(segment.size);
         }
     }
-    if decoder.finish() != (Some(head.last), head.rows, head.sum) {
-        return Ok(corrupt("the records of the segment do not match its header".to_owned()));
-    }
-    Ok(None)
+    progress.end();
+    Ok(())
 }
 
 /// Replays a timeline up to its newest revision with a recorded HashKV, and adds the outcome to
@@ -340,6 +393,7 @@ async fn verify_timeline_hash_kv(
     };
 
     let id = history.record.history;
+    let place = id.to_string();
     let verification = async {
         let point = finder.find_in_timeline(id, MomentName::Revision(*revision)).await?;
         finder.verify_hash(&point, Arc::clone(progress)).await
@@ -349,8 +403,11 @@ async fn verify_timeline_hash_kv(
         // The corruption was already reported, or the revision is unreachable.
         Err(Error::NotCovered { .. } | Error::Repository(RepositoryError::Damaged { .. })) => {}
         Err(error) if error.diagnosis().code == ExitCode::Damaged => {
-            report.findings.push(DIFFERS.at(id.to_string(), error.to_string()));
+            report.findings.push(DIFFERS.at(place, error.to_string()));
         }
+        // The segments that cannot be read were already reported too.
+        Err(_)
+            if report.findings.iter().any(|it| it.code == UNCHECKED.code && it.place == place) => {}
         Err(error) => return Err(error),
     }
     Ok(())

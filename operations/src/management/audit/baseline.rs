@@ -6,25 +6,26 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::ListingScope::Everything;
 use etcdr_repository::inventory::OrphanImage;
 use etcdr_repository::{
-    Candidate, ClusterObjects, Clusters, Error as RepositoryError, Grace, Inventory, Repository,
-    VerificationStatus, WriteCondition, layout, newest,
+    Candidate, ClusterObjects, Clusters, Grace, Inventory, Repository, VerificationStatus,
+    WriteCondition, layout, newest,
 };
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
     AuditInventory, AuditOutcome, AuditReport, AuditResult, AuditSettings, AuditState, AuditTotals,
-    AuditVerdict, Finding, Level, Severity,
+    AuditVerdict, AuditWithArchive, Finding, Level, Severity,
 };
-use etcdr_schemas::{AuditId, ClusterName, Diagnose as _, ExitCode, SnapshotId};
+use etcdr_schemas::{AuditId, ClusterName, SnapshotId};
 use futures_util::{StreamExt, stream};
 
 use super::findings::Findings;
 use super::history::{self, EarlierAudits};
 use super::manifest_facts::{self, AuditedSnapshots};
+use super::segment_queue::{Needs, SegmentQueue};
 use super::verifier::{self, AuditQueue};
 use super::{
-    AuditRequest, Error, Limits, choose, compare, kinds, recipients, secondaries, sequence,
+    AuditRequest, Error, Limits, choose, compare, kinds, recipients, secondaries, segments,
+    sequence,
 };
-use crate::archive::{check, survey};
 use crate::setup::trust::memory::Fault;
 use crate::snapshots::verify;
 
@@ -44,6 +45,8 @@ pub(super) struct MetadataAudit {
     /// The snapshots that earlier audits found corrupt.
     corrupt_snapshots: BTreeSet<SnapshotId>,
     limits: Limits,
+    /// The time at which this run started to list the repository.
+    listed_at: DateTime<Utc>,
     /// The sequence number of the last report of the resumed audit, or 0 for a new audit.
     pub(super) last_report_number: u32,
 }
@@ -52,6 +55,7 @@ pub(super) struct MetadataAudit {
 pub(super) struct PreparedAudit {
     pub(super) baseline: MetadataAudit,
     pub(super) queue: AuditQueue,
+    pub(super) segments: SegmentQueue,
 }
 
 /// Checks the listing and manifests, reads earlier reports, and selects the snapshots to verify.
@@ -62,6 +66,14 @@ pub(super) async fn prepare_audit(
 ) -> Result<PreparedAudit, Error> {
     let cluster = &request.cluster;
     let (objects, facts, mut findings) = check_metadata(repository, request, now).await?;
+    let (headers, archive_findings) =
+        segments::check_headers(repository, request, &objects.ids, now).await;
+    findings.extend(archive_findings);
+    let needs = if headers.histories.is_empty() {
+        Needs::default()
+    } else {
+        segments::find_needs(repository, request, now).await
+    };
 
     let ids = facts.ids();
     let resume = request.resume.then_some(&request.selection);
@@ -72,16 +84,9 @@ pub(super) async fn prepare_audit(
     let statuses = history.verification_statuses().into_iter();
     let damaged = statuses.filter(|(_, status)| *status == VerificationStatus::Damaged);
     let corrupt_snapshots = damaged.map(|(id, _)| id).collect();
-    let EarlierAudits { last_verified_at, resumable_report, findings: report_findings, .. } =
-        history;
-    findings.extend(report_findings);
-
-    if repository.write_condition() == WriteCondition::NotKept {
-        let message = "`etcdr init` found that the storage backend does not support conditional \
-            writes, so concurrent writers can overwrite each other";
-        findings
-            .extend([kinds::STORE_UNCONDITIONAL.at(repository.location().to_string(), message)]);
-    }
+    let EarlierAudits { last_verified_at, resumable_report, mut archive_passes, .. } = history;
+    findings.extend(history.findings);
+    findings.extend(unconditional_store_finding(repository));
 
     let last_report_number = resumable_report.as_ref().map_or(0, |report| report.sequence);
     let (template, queue) = match resumable_report {
@@ -116,6 +121,9 @@ pub(super) async fn prepare_audit(
     };
 
     let settings = template.settings.clone();
+    let earlier_pass = archive_passes.remove(&settings.level);
+    let segments =
+        SegmentQueue::new(headers, &needs, &settings, earlier_pass, last_report_number > 0);
     let limits = request.limits;
     let baseline = MetadataAudit {
         report_template: template,
@@ -125,9 +133,17 @@ pub(super) async fn prepare_audit(
         last_verified_at,
         corrupt_snapshots,
         limits,
+        listed_at: now,
         last_report_number,
     };
-    Ok(PreparedAudit { baseline, queue })
+    Ok(PreparedAudit { baseline, queue, segments })
+}
+
+fn unconditional_store_finding(repository: &Repository) -> Option<Finding> {
+    let message = "`etcdr init` found that the storage backend does not support conditional \
+        writes, so concurrent writers can overwrite each other";
+    (repository.write_condition() == WriteCondition::NotKept)
+        .then(|| kinds::STORE_UNCONDITIONAL.at(repository.location().to_string(), message))
 }
 
 /// Returns the empty report of a new audit.
@@ -221,7 +237,6 @@ async fn check_metadata(
         (ledger.as_ref(), &crate::archive::read_timelines(repository, cluster).await),
         now,
     ));
-    findings.extend(check_change_archive(repository, request, &inventory.objects, now).await);
 
     let secondary_only = secondaries::find_secondary_only_snapshots(
         &request.secondaries,
@@ -283,35 +298,6 @@ async fn missing_snapshot_findings(
         kinds::SNAPSHOT_MISSING.at(place, missing.to_string())
     });
     Ok(findings.collect())
-}
-
-/// Checks the segment headers of the change archive, and reports missing changes.
-/// `etcdr verify --stream` performs a deeper check.
-async fn check_change_archive(
-    repository: &Repository,
-    request: &AuditRequest,
-    objects: &ClusterObjects,
-    now: DateTime<Utc>,
-) -> Vec<Finding> {
-    let cluster = &request.cluster;
-    let read = async {
-        let histories = survey(repository, cluster).await?;
-        let gone = request.memory.missing_changes(repository, cluster, now).await?;
-        Ok::<_, RepositoryError>((histories, gone))
-    };
-
-    match read.await {
-        Ok((histories, gone)) => {
-            let mut findings = check::check_headers(&histories, &objects.ids);
-            findings.extend(check::missing_change_findings(&gone, &findings));
-            findings
-        }
-        Err(error) => {
-            let is_damaged = error.diagnosis().code == ExitCode::Damaged;
-            let kind = if is_damaged { check::DAMAGED } else { kinds::UNCHECKED };
-            vec![kind.at(format!("{cluster}/deltas"), error.to_string())]
-        }
-    }
 }
 
 /// Rechecks the snapshot data and chunk lists that are missing from the listing or have the wrong
@@ -387,9 +373,10 @@ impl MetadataAudit {
     pub(super) fn build_report(
         &self,
         queue: &AuditQueue,
+        segments: &SegmentQueue,
         state: AuditState,
         now: DateTime<Utc>,
-    ) -> AuditReport {
+    ) -> AuditWithArchive {
         let mut verified = self.last_verified_at.clone();
         for result in &queue.results {
             let is_deep = result.passed.is_some_and(|level| level >= Level::Object);
@@ -422,6 +409,7 @@ impl MetadataAudit {
             findings.add(kinds::UNVERIFIED.at(cluster.to_string(), message));
         }
         findings.extend(queue.abort_reason.clone());
+        findings.extend(segments.findings());
         findings.extend(queue.deleted_during_audit.iter().map(compare::deleted_snapshot_finding));
 
         let inventory = AuditInventory {
@@ -434,7 +422,8 @@ impl MetadataAudit {
         };
         let report =
             AuditReport { state, written_at: now, inventory, ..self.report_template.clone() };
-        finish_report(report, queue, &findings)
+        let archive = segments.summarize(self.listed_at);
+        AuditWithArchive::new(finish_report(report, queue, &findings), archive)
     }
 }
 

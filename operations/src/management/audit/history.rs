@@ -8,12 +8,14 @@ use etcdr_repository::{
     AuditReportName, Error as RepositoryError, Repository, VerificationStatus, layout,
 };
 use etcdr_schemas::report::{
-    AuditOutcome, AuditReport, AuditResult, AuditState, Finding, FindingKind, Level,
+    AuditOutcome, AuditReport, AuditResult, AuditState, AuditWithArchive, Finding, FindingKind,
+    Level,
 };
 use etcdr_schemas::{AuditId, ClusterName, SnapshotId};
 
 use super::choose::Selection;
 use super::kinds;
+use super::segment_queue::EarlierPass;
 use crate::management::reports::{self, PersistedReport, ReportLocation, ReportReadError};
 
 /// The maximum number of reports to read, newest first. A snapshot that appears only in older
@@ -33,6 +35,8 @@ pub(super) struct EarlierAudits {
     last_found_corrupt_at: BTreeMap<SnapshotId, DateTime<Utc>>,
     /// The report of the newest audit that matches the selection to resume, if it is unfinished.
     pub(super) resumable_report: Option<AuditReport>,
+    /// The newest results for the change archive at each level.
+    pub(super) archive_passes: BTreeMap<Level, EarlierPass>,
     /// The findings about reports that are corrupt or lack a valid signature.
     pub(super) findings: Vec<Finding>,
 }
@@ -67,8 +71,8 @@ pub(super) async fn read(
         }
 
         remaining = remaining.saturating_sub(1);
-        let report = match reports::read::<AuditReport>(repository, cluster, name, &[]).await {
-            Ok(Some(report)) => report,
+        let (report, archive) = match reports::read(repository, cluster, name, &[]).await {
+            Ok(Some(AuditWithArchive { report, archive, .. })) => (report, archive),
             Ok(None) => continue,
             Err(error) => {
                 let (kind, message) = classify_report_error(error)?;
@@ -79,6 +83,10 @@ pub(super) async fn read(
         };
 
         last_audit = Some(name.audit);
+        if let Some(archive) = archive {
+            let pass = || EarlierPass { archive, findings: report.findings.clone() };
+            history.archive_passes.entry(report.settings.level).or_insert_with(pass);
+        }
         record_latest_result_times(
             &mut history.last_verified_at,
             &report,
@@ -166,6 +174,14 @@ impl PersistedReport for AuditReport {
             cluster: &self.cluster,
             repository_id: &self.repository_id,
         }
+    }
+}
+
+impl PersistedReport for AuditWithArchive {
+    type Name = AuditReportName;
+
+    fn origin(&self) -> ReportLocation<'_, AuditReportName> {
+        self.report.origin()
     }
 }
 

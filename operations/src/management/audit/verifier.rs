@@ -5,7 +5,6 @@ use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Arc;
 
-use chrono::{DateTime, Utc};
 use etcdr_repository::{Identities, Repository};
 use etcdr_schemas::report::{
     AuditOutcome, AuditReport, AuditResult, AuditState, Finding, Level, Severity, Verdict,
@@ -47,6 +46,8 @@ pub(super) struct AuditQueue {
     /// The finding that explains why the audit ended early, if the storage backend became
     /// unreachable.
     pub(super) abort_reason: Option<Finding>,
+    /// The number of snapshots in a row that failed with a transient error.
+    pub(super) consecutive_failures: u32,
 }
 
 impl AuditQueue {
@@ -62,63 +63,52 @@ impl AuditQueue {
 }
 
 impl AuditVerifier<'_> {
-    /// Verifies pending snapshots until none remain, the budget is exhausted, or the audit is
-    /// stopped. Calls `on_progress` after each snapshot.
-    pub(super) async fn run(
+    /// Verifies the next snapshot. Returns the reason if no further snapshot can follow.
+    pub(super) async fn verify_next(
         &self,
         queue: &mut AuditQueue,
         budget: &mut Budget,
         stop: &mut Stop,
-        mut on_progress: impl AsyncFnMut(&AuditQueue, DateTime<Utc>),
-    ) -> AuditState {
-        let mut consecutive_failures = 0;
-        while let Some(&id) = queue.pending.front() {
-            let cost = self.bytes_to_read(&id);
-            if !budget.allows_read(cost, (self.clock)()) {
-                return AuditState::OutOfBudget;
-            }
-
-            let check = tokio::select! {
-                biased;
-                () = stop.wait() => return AuditState::Interrupted,
-                check = self.verify_snapshot(&id) => check,
-            };
-            queue.pending.pop_front();
-
-            // A snapshot that was deleted in the meantime gets no result.
-            let is_good = check.as_ref().is_none_or(SnapshotVerification::has_passed);
-            if !is_good
-                && self
-                    .repository
-                    .was_deliberately_deleted(self.cluster, &id)
-                    .await
-                    .unwrap_or(false)
-            {
-                queue.deleted_during_audit.push(id);
-            } else if let Some(SnapshotVerification { result, is_transient_failure }) = check {
-                consecutive_failures =
-                    if is_transient_failure { consecutive_failures + 1 } else { 0 };
-                budget.deduct_bytes(result.bytes);
-                queue.bytes_read = queue.bytes_read.saturating_add(result.bytes);
-                self.progress.advance(result.bytes);
-                queue.results.push(result);
-            }
-            on_progress(queue, (self.clock)()).await;
-
-            if consecutive_failures >= MAX_CONSECUTIVE_FAILURES {
-                let last_finding = queue.results.last().and_then(|result| result.findings.first());
-                let cause =
-                    last_finding.map(|finding| finding.message.as_str()).unwrap_or_default();
-                let message = format!(
-                    "requests to the storage backend failed for {consecutive_failures} snapshots \
-                     in a row: {cause}"
-                );
-                queue.abort_reason = Some(kinds::UNCHECKED.at(self.cluster.to_string(), message));
-                requeue_last_results(queue, consecutive_failures);
-                return AuditState::Interrupted;
-            }
+    ) -> Option<AuditState> {
+        let Some(&id) = queue.pending.front() else { return Some(AuditState::Complete) };
+        if !budget.allows_read(self.bytes_to_read(&id), (self.clock)()) {
+            return Some(AuditState::OutOfBudget);
         }
-        AuditState::Complete
+
+        let check = tokio::select! {
+            biased;
+            () = stop.wait() => return Some(AuditState::Interrupted),
+            check = self.verify_snapshot(&id) => check,
+        };
+        queue.pending.pop_front();
+
+        // A snapshot that was deleted in the meantime gets no result.
+        let is_good = check.as_ref().is_none_or(SnapshotVerification::has_passed);
+        if !is_good
+            && self.repository.was_deliberately_deleted(self.cluster, &id).await.unwrap_or(false)
+        {
+            queue.deleted_during_audit.push(id);
+        } else if let Some(SnapshotVerification { result, is_transient_failure }) = check {
+            queue.consecutive_failures =
+                if is_transient_failure { queue.consecutive_failures + 1 } else { 0 };
+            budget.deduct_bytes(result.bytes);
+            queue.bytes_read = queue.bytes_read.saturating_add(result.bytes);
+            self.progress.advance(result.bytes);
+            queue.results.push(result);
+        }
+
+        let failures = queue.consecutive_failures;
+        if failures < MAX_CONSECUTIVE_FAILURES {
+            return None;
+        }
+        let last_finding = queue.results.last().and_then(|result| result.findings.first());
+        let cause = last_finding.map(|finding| finding.message.as_str()).unwrap_or_default();
+        let message = format!(
+            "requests to the storage backend failed for {failures} snapshots in a row: {cause}"
+        );
+        queue.abort_reason = Some(kinds::UNCHECKED.at(self.cluster.to_string(), message));
+        requeue_last_results(queue, failures);
+        Some(AuditState::Interrupted)
     }
 
     /// Returns the number of stored bytes that verifying a snapshot will read.

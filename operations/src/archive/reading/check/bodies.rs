@@ -1,0 +1,106 @@
+//! Verifies the bodies of segments, several at a time and within a fixed amount of memory.
+
+use etcdr_repository::{Error as RepositoryError, ListedSegment, OpenSegment, StoreFault};
+use etcdr_restore_engine::segment::Decoder;
+use etcdr_schemas::report::{Finding, Level};
+use etcdr_schemas::stream::SegmentHead;
+use futures_util::future::join_all;
+use tokio::task::spawn_blocking;
+
+use super::{DAMAGED, UNCHECKED};
+use crate::Error;
+use crate::archive::reading::finder::Finder;
+use crate::setup::trust::known::{is_corruption, is_unavailable};
+
+/// The maximum number of segments that are read concurrently.
+pub(super) const MAX_BATCH_SEGMENTS: usize = 16;
+
+/// The maximum total size of the segments that are read concurrently. A larger one is read alone.
+const MAX_BATCH_BYTES: u64 = 32 << 20;
+
+/// The result of verifying one segment.
+#[derive(Debug)]
+pub(crate) enum SegmentOutcome {
+    Valid,
+    /// The segment is damaged, or cannot be read at present.
+    Failed(Finding),
+    /// An agent has merged the segment since it was listed, or a prune has deleted it.
+    Gone,
+}
+
+/// Returns the first of `segments` that may be verified together, within `max_bytes` in total.
+pub(crate) fn take_batch<'a>(
+    segments: impl Iterator<Item = &'a ListedSegment>,
+    max_bytes: u64,
+) -> Vec<&'a ListedSegment> {
+    let mut batch = Vec::new();
+    let mut bytes = 0_u64;
+    for segment in segments.take(MAX_BATCH_SEGMENTS) {
+        bytes = bytes.saturating_add(segment.size);
+        if bytes > max_bytes || (bytes > MAX_BATCH_BYTES && !batch.is_empty()) {
+            break;
+        }
+        batch.push(segment);
+    }
+    batch
+}
+
+/// Verifies a batch from [`take_batch`], and returns a result for each segment. A result is an
+/// error if the storage backend fails or no decryption key matches.
+pub(crate) async fn verify_batch(
+    finder: &Finder<'_>,
+    batch: &[&ListedSegment],
+    level: Level,
+) -> Vec<Result<SegmentOutcome, Error>> {
+    let mut checks = Vec::new();
+    for segment in batch {
+        checks.push(verify_segment(finder, segment, level));
+    }
+    join_all(checks).await
+}
+
+async fn verify_segment(
+    finder: &Finder<'_>,
+    segment: &ListedSegment,
+    level: Level,
+) -> Result<SegmentOutcome, Error> {
+    let Finder { repository, identities, .. } = *finder;
+    let read = match level {
+        Level::Manifest => Ok(None),
+        Level::Object => repository.check_segment(segment).await.map(|()| None),
+        _ => match repository.open_segment(segment, identities).await {
+            Ok((head, opened)) => spawn_blocking(move || find_record_defect(&head, opened)).await?,
+            Err(error) => Err(error),
+        },
+    };
+
+    Ok(match read {
+        Ok(None) => SegmentOutcome::Valid,
+        Ok(Some(defect)) => SegmentOutcome::Failed(DAMAGED.at(segment.key(), defect)),
+        Err(error) if error.store_fault() == Some(StoreFault::Missing) => SegmentOutcome::Gone,
+        Err(error) if is_unavailable(&error) => {
+            SegmentOutcome::Failed(UNCHECKED.at(segment.key(), error.to_string()))
+        }
+        Err(error) if is_corruption(&error) => {
+            SegmentOutcome::Failed(DAMAGED.at(segment.key(), error.to_string()))
+        }
+        Err(error) => return Err(error.into()),
+    })
+}
+
+/// Decodes the records of a segment, and describes how they differ from its header, if they do.
+fn find_record_defect(
+    head: &SegmentHead,
+    mut opened: OpenSegment,
+) -> Result<Option<String>, RepositoryError> {
+    let mut decoder = Decoder::default();
+    let mut block = Vec::new();
+    while opened.next_block(&mut block)? {
+        if let Err(error) = decoder.block(&block, &mut |_, _| Ok(())) {
+            return Ok(Some(error.to_string()));
+        }
+    }
+
+    let matches_header = decoder.finish() == (Some(head.last), head.rows, head.sum);
+    Ok((!matches_header).then(|| "the records of the segment do not match its header".to_owned()))
+}
