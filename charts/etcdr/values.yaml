@@ -125,15 +125,15 @@ prune:
     annotations: {}
     labels: {}
 
-# CronJob that checks the integrity of stored snapshots, least recently verified first. It does not need
-# the decryption key.
+# CronJob that checks the integrity of stored snapshots, least recently verified first, and of archived
+# changes. They share maxBytes. It does not need the decryption key.
 audit:
   enabled: true
   schedule: "45 3 * * *"
   maxBytes: 20GiB
 
-# CronJob that tests the latest snapshot by restoring it and starting etcd on it. It needs the decryption
-# key, so prefer to run it in another cluster.
+# CronJob that restores the latest snapshot with any changes archived since (`now`), and starts etcd on the
+# result. It needs the decryption key, so prefer to run it in another cluster.
 drill:
   enabled: false
   schedule: "15 5 * * *"

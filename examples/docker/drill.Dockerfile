@@ -10,4 +10,4 @@ FROM ${ETCDR}
 COPY --from=etcd /usr/local/bin/etcd /usr/local/bin/etcdctl /usr/local/bin/
 # The sandbox needs disk space for the restored members: mount a volume at /var/cache/etcdr.
 USER 65532:65532
-CMD ["drill"]
+CMD ["drill", "now"]

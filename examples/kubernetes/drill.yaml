@@ -1,6 +1,6 @@
-# A nightly drill: restores the latest snapshot inside the pod, starts etcd on it, and compares the
-# result with what was saved. Preferably run it in a different cluster, and never on the control plane
-# nodes of the cluster that is backed up.
+# A nightly drill: restores the latest snapshot and any changes archived since inside the pod, starts
+# etcd on the data, and compares the result with what was saved. Preferably run it in a different
+# cluster, and never on the control plane nodes of the cluster that is backed up.
 # See docs/how-to/drill-every-night.md. The image must include etcd: ../docker/drill.Dockerfile.
 #
 # Exit codes: 0 passed, 3 passed with warnings, 20 the backup is bad. Any other code means that the
@@ -52,6 +52,7 @@ spec:
               image: registry.example/etcdr-drill:0.1.0
               args:
                 - drill
+                - now
                 - --config=/etc/etcdr/etcdr.yaml
               volumeMounts:
                 # etcdr.yaml (../config/drill.yaml), store.env, keys/ and pki/.

@@ -79,7 +79,7 @@ spec:
 {{- with $values.drill }}
 {{- if .enabled }}
 {{- include "etcdr.job" (merge (dict "root" $ "name" "drill" "workload" "drill" "schedule" .schedule
-  "args" (list "drill" "--identity=/etc/etcdr/identity.txt") "etcdImage" .etcdImage
+  "args" (list "drill" "now" "--identity=/etc/etcdr/identity.txt") "etcdImage" .etcdImage
   "identity" .identity) $check) }}
 {{- end }}
 {{- end }}

@@ -277,7 +277,7 @@ fn drill_program(config: &Path) -> Result<DrillProgram> {
 
     Ok(DrillProgram {
         program: "/proc/self/exe".into(),
-        args: ["drill", "--quiet", "--output", "json", "--config", &config]
+        args: ["drill", "now", "--quiet", "--output", "json", "--config", &config]
             .map(str::to_owned)
             .to_vec(),
         surroundings: SpawnOptions {

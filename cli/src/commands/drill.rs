@@ -32,7 +32,8 @@ mod reports;
 ///
 /// A drill restores a snapshot into a sandbox, starts a real etcd on it, and compares the result
 /// with what was saved. With a change archive, you can test any point in time, and --random picks
-/// one for you.
+/// one for you. Schedule `etcdr drill now`: it also tests the changes since the latest snapshot,
+/// which reduce the reported potential data loss only if the drill has restored them.
 ///
 /// It uses the same code, configuration and keys as `etcdr restore`. The temporary members listen
 /// only on Unix sockets in a private directory, and everything is removed afterward. The live
@@ -46,6 +47,7 @@ mod reports;
     .args(["defects", "keep", "clean", "last", "html", "junit"]))]
 #[command(after_long_help = "Examples:
   etcdr drill
+  etcdr drill now
   etcdr drill latest --repository files+s3://backups/k3s
   etcdr drill --random --members 3 --html drill.html")]
 pub(super) struct Args {

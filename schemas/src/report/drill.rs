@@ -193,11 +193,11 @@ pub enum DrillStage {
 /// The potential data loss measured by a drill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DrillRpo {
-    /// The age of the snapshot when the drill started, in seconds; absent if the snapshot time is
-    /// unknown.
+    /// The age of the restored recovery point when the drill started, in seconds; absent if its
+    /// time is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub age_seconds: Option<u64>,
-    /// The number of revisions by which the live cluster is ahead of the snapshot; absent if the
+    /// The number of revisions by which the live cluster is ahead of that point; absent if the
     /// cluster could not be queried.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revisions_behind: Option<i64>,

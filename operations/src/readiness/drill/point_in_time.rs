@@ -96,8 +96,13 @@ impl ScenarioRunner<'_> {
         let path = self.sandbox_dir.join("moment.db");
         let file = &|| Ok(OutFile::create(&path)?);
         let build = BuildOptions { history: History::Current, file, progress: self.progress() };
-        let opened =
-            restore::open(&self.recovery_point_finder(now), Restorable::Moment(point, build)).await;
+        let finder = self.recovery_point_finder(now);
+        let mut opened = restore::open(&finder, Restorable::Moment(point, build)).await;
+        // An agent has merged the short segments since they were located.
+        if opened.as_ref().is_err_and(Error::is_outdated) {
+            let name = SnapshotName::in_timeline(point.revision, point.history);
+            opened = Box::pin(restore::open(&finder, Restorable::Name(&name, build))).await;
+        }
         let is_hash_mismatch = |error: &Error| match error {
             Error::Damaged { source, .. } => matches!(**source, Error::Differs { .. }),
             _ => false,
@@ -170,6 +175,12 @@ pub(super) fn missing_recovery_point_abort(error: &Error) -> ScenarioAbort {
         }
         _ => ScenarioAbort::from_error(names::OPENED, EXPECTED_POINT_AVAILABLE, error),
     }
+}
+
+/// Returns the time up to which the segments of the newest recovery point have every change.
+pub(super) fn complete_until(point: &FoundMoment) -> Option<DateTime<Utc>> {
+    let (_, last) = point.segments.last().filter(|(_, last)| last.last == point.revision)?;
+    last.until.max(Some(last.to))
 }
 
 /// Derives a provisional manifest for a point in time from its base snapshot, before its database

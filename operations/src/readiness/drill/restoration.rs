@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout};
 use super::abort::{AbortCause, ScenarioAbort};
 use super::defects::{self, Defect, INJECTED_TIME_LIMIT};
 use super::estimate::{HostResources, ResourceEstimate, inject_resource_defect};
-use super::point_in_time::{missing_recovery_point_abort, provisional_manifest};
+use super::point_in_time::{complete_until, missing_recovery_point_abort, provisional_manifest};
 use super::request::Choice;
 use super::runner::{
     EXPECTED_INTACT_SNAPSHOT, EXPECTED_READABLE_DATABASE, RestoredCluster, ScenarioRunner,
@@ -29,7 +29,7 @@ use super::runner::{
 };
 use super::{expected, names};
 use crate::Error;
-use crate::archive::{LastChange, WrittenMoment};
+use crate::archive::{MomentName, WrittenMoment};
 use crate::management::data_loss::{Backups, potential_data_loss};
 use crate::recovery::restore::{self, OpenedSource, Restorable};
 use crate::setup::trust::memory::Memory;
@@ -93,9 +93,10 @@ impl ScenarioRunner<'_> {
         let (manifest, opened) = self.open_snapshot(id).await?;
         let etcd_binary = self.choose_etcd_binary(&manifest)?;
         // A random recovery point does not indicate the potential data loss.
-        if !matches!(self.recovery_point_choice, Choice::Random) {
-            self.observations.rpo = Some(self.measure_data_loss(&manifest).await);
-        }
+        let data_loss = match self.recovery_point_choice {
+            Choice::Random => None,
+            Choice::Named(_) => Some(self.measure_data_loss(&manifest).await),
+        };
         self.check_resources(&manifest)?;
 
         let point = self.point_in_time.take();
@@ -118,6 +119,7 @@ impl ScenarioRunner<'_> {
         let receipt = planned.carry_out(clock, progress, &self.caller.stop).await;
         let receipt = receipt.map_err(|error| self.failed_restore_abort(&error))?;
         self.observations.warnings.extend(receipt.plan.notices_at(NoticeLevel::Warning));
+        self.observations.rpo = data_loss;
 
         if self.fetched_file.take().is_some() {
             self.record_checksum_check(form);
@@ -369,12 +371,13 @@ impl ScenarioRunner<'_> {
         Ok(())
     }
 
-    /// Measures the age of the newest recovery point, and the number of revisions that the live
-    /// cluster has written since. Only status requests are sent to the live cluster.
+    /// Measures the age of the recovery point that is being restored, and the number of revisions
+    /// that the live cluster has written since. Later archived changes do not count, because the
+    /// drill does not read them. Only status requests are sent to the live cluster.
     async fn measure_data_loss(&self, manifest: &Manifest) -> DrillRpo {
         let now = (self.caller.clock)();
-        let last_change = self.last_archived_change(manifest, now).await;
-        let revision = last_change.map_or(manifest.revision, |change| change.revision);
+        let revision = manifest.revision;
+        let newest = self.point_in_time.as_ref().filter(|point| point.name == MomentName::Now);
 
         let saved = State::from_manifest(manifest);
         let mut revisions_ahead: Option<i64> = None;
@@ -400,30 +403,12 @@ impl ScenarioRunner<'_> {
         let backups = Backups {
             secondary: None,
             snapshot_at: snapshot_taken_at(manifest),
-            archived_until: last_change.map(|change| change.at),
+            archived_until: newest.and_then(complete_until),
         };
-        let is_up_to_date = last_change.is_some() && revisions_ahead == Some(0);
+        let is_up_to_date = newest.is_some() && revisions_ahead == Some(0);
         let loss = potential_data_loss([backups], now);
         let age = loss.map(|loss| if is_up_to_date { 0 } else { loss.period.as_secs() });
         DrillRpo { age_seconds: age, revisions_behind: revisions_ahead }
-    }
-
-    /// Returns the last archived change at or after the snapshot, if `latest` or `now` was
-    /// requested. These changes reduce the potential data loss, because a restore of `now` includes
-    /// them.
-    async fn last_archived_change(
-        &self,
-        manifest: &Manifest,
-        now: DateTime<Utc>,
-    ) -> Option<LastChange> {
-        let Choice::Named(name) = &self.recovery_point_choice else { return None };
-        if !name.is_latest() && !name.is_now() {
-            return None;
-        }
-        let last_change = self.recovery_point_finder(now).archived_until().await.ok().flatten()?;
-        let is_after_snapshot = last_change.revision >= manifest.revision;
-        (is_after_snapshot && Some(last_change.cluster_id) == manifest.cluster_id)
-            .then_some(last_change)
     }
 
     /// Runs the basic scenario: the whole cluster is lost and is restored from a backup.

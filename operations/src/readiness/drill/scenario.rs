@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use etcdr_node::EtcdBinary;
-use etcdr_repository::Repository;
+use etcdr_repository::{Repository, SnapshotName};
 use etcdr_schemas::report::DrillScenario;
 use tokio::time::timeout;
 
@@ -124,6 +124,16 @@ async fn locate_etcd_binaries(
 
 impl ScenarioRunner<'_> {
     async fn run_scenario(&mut self, scenario: DrillScenario) -> Result<(), ScenarioAbort> {
+        // External snapshots have no archive, and a replay may not read the byte that is corrupted.
+        let needs_snapshot =
+            self.external_repository.is_some() || scenario == DrillScenario::CorruptLatest;
+        if let Choice::Named(name) = &mut self.recovery_point_choice
+            && needs_snapshot
+            && name.is_now()
+        {
+            *name = name.cluster_id().map_or_else(SnapshotName::latest, SnapshotName::latest_of);
+        }
+
         match scenario {
             DrillScenario::Latest => self.run_basic_scenario().await,
             DrillScenario::RandomSecond => {

@@ -38,6 +38,31 @@ fn assert_drill_passes(backup: &BackupFixture, args: &[&str]) -> Value {
 }
 
 #[test]
+fn drill_counts_only_the_archived_changes_that_it_restored() {
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = super::start_archiving(&mut backup, |_| ());
+    backup.set_env("ETCD_BIN_DIR", &versions::newest().dir.display().to_string());
+    (0..3).for_each(|value| drop(cluster.ctl(&["put", "/late", &value.to_string()])));
+    wait_for_archive(&cluster, &agents);
+    agents[0].kill();
+
+    let drill = |name: &str, code: i32| {
+        let report = backup.run(&["drill", name, "-o", "json"]).assert_code(code).json();
+        report["scenarios"][0]["rpo"]["revisions_behind"].as_i64()
+    };
+    assert_eq!(drill("now", 0), Some(0));
+
+    for key in [segment_keys(&backup, "live"), segment_keys(&backup, "packs")].concat() {
+        let path = backup.object_path(&key);
+        let mut bytes = std::fs::read(&path).unwrap();
+        *bytes.last_mut().unwrap() ^= 1;
+        std::fs::write(&path, bytes).unwrap();
+    }
+    assert_eq!(drill("latest", 0), Some(3));
+    assert_eq!(drill("now", 20), None);
+}
+
+#[test]
 #[ignore = "extended: slow"]
 fn point_in_time_is_drilled_verified_and_inspected_like_snapshot() {
     let (mut backup, cluster, last) = build_merged_archive();
