@@ -35,7 +35,7 @@ use crate::support::{
 /// A counter that gives distinct IDs to audits that start in the same second.
 static NONCE: AtomicU32 = AtomicU32::new(1);
 
-fn request(selection: Selection) -> AuditRequest {
+pub(crate) fn request(selection: Selection) -> AuditRequest {
     AuditRequest {
         recipients: etcdr_operations::trust::TrustedRecipients::default(),
         memory: Memory::from_settings(&Settings::default()),

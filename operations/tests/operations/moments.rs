@@ -4,6 +4,7 @@
 //! Each case builds a repository object by object, without etcd, and has a table of names and
 //! expected results. Storage requests are counted too, because each one can take 50 ms.
 
+mod audits;
 mod merged;
 mod world;
 

@@ -44,6 +44,8 @@ use crate::support::{
 pub(crate) struct RecordingStore {
     inner: InMemory,
     requests: Mutex<Vec<String>>,
+    /// The objects that cannot be read, as in cold storage.
+    unreadable: Mutex<Vec<Path>>,
     /// The modification times that listings report instead of the real ones.
     stored_at: Mutex<BTreeMap<Path, DateTime<Utc>>>,
     /// The writes and deletions (`None`) to apply when a short segment is next read, to simulate a
@@ -91,6 +93,10 @@ impl ObjectStore for RecordingStore {
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> StoreResult<GetResult> {
         self.record_request("get", location);
+        if self.unreadable.lock().unwrap().contains(location) {
+            let path = location.to_string();
+            return Err(object_store::Error::PermissionDenied { path, source: "a test".into() });
+        }
         if location.as_ref().contains("/live/") {
             let pending_writes = std::mem::take(&mut *self.pending_writes.lock().unwrap());
             for (key, bytes) in pending_writes {
@@ -249,6 +255,8 @@ pub(crate) enum Step {
     /// Deletes the objects whose key contains this substring and revision. Revision 0 matches any
     /// key.
     Delete(&'static str, i64),
+    /// Makes the objects unreadable whose key contains this substring and revision.
+    Deny(&'static str, i64),
     /// Records the current change archive in the local state.
     RecordLocalState,
 }
@@ -321,6 +329,10 @@ impl TestRepository {
                 self.begin_timeline(*etcd, *number, *after).await;
             }
             Step::Archive(segment) => self.archive(segment).await,
+            Step::Deny(substring, revision) => {
+                let keys = self.keys_matching(substring, *revision).await;
+                self.store.unreadable.lock().unwrap().extend(keys);
+            }
             Step::RecordLocalState => {
                 let memory = self.memory();
                 memory.missing_changes(&self.repository, &self.cluster, now()).await.unwrap();
