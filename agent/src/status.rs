@@ -25,6 +25,7 @@ mod conditions;
 mod health;
 mod history;
 mod report;
+mod restorable;
 mod state;
 mod upkeep;
 
@@ -195,7 +196,8 @@ impl AgentStatus {
     /// Returns a report of the agent's status as of `now`.
     #[must_use]
     pub fn report(&self, now: DateTime<Utc>) -> StatusReport {
-        report::build_report(&self.info, &self.state(), self.is_alive(), now)
+        let last_audit = self.upkeep.last_audit();
+        report::build_report(&self.info, &self.state(), last_audit, self.is_alive(), now)
     }
 
     /// Like [`Self::report`], with the cluster's last prune, audit and drill.

@@ -8,7 +8,7 @@ use etcdr_repository::{Candidate, Loss, SnapshotTime};
 use etcdr_schemas::lineage::BreakKind;
 use etcdr_schemas::report::{
     CopyStatus, MemberStatus, NewestStatus, ScheduleStatus, StatusReport, StatusWarning,
-    StoreStatus,
+    StoreStatus, UpkeepRun,
 };
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{Message, Subcommand, file_watch, message};
@@ -26,6 +26,7 @@ use crate::event::{ArchiveReplication, ObservedMember, ScheduleState, SnapshotRe
 pub(super) fn build_report(
     agent: &AgentInfo,
     state: &ObservedState,
+    last_audit: Option<UpkeepRun>,
     alive: bool,
     now: DateTime<Utc>,
 ) -> StatusReport {
@@ -84,7 +85,7 @@ pub(super) fn build_report(
         last_prune: state.last_prune.clone(),
         drills,
         quota: state.quota.clone(),
-        stream: state.change_archive.clone(),
+        stream: state.restorable_archive(newest_snapshot.as_ref(), last_audit),
         certificates: state.certificates.clone(),
         copies: replicas.collect(),
         refused_config: state.config_problems.clone(),

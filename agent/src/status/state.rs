@@ -77,6 +77,7 @@ pub(super) struct ObservedState {
     members_without_agent_since: BTreeMap<String, DateTime<Utc>>,
     /// The state of the change archive.
     pub(super) change_archive: Option<StreamStatus>,
+    archive_checks: super::restorable::ArchiveChecks,
     /// The progress of snapshot replication, by repository name.
     pub(super) snapshot_replication: BTreeMap<String, SnapshotReplication>,
     /// The progress of change archive replication by this agent, by repository name.
@@ -126,6 +127,7 @@ impl ObservedState {
             recipients: EncryptionRecipients::default(),
             members_without_agent_since: BTreeMap::new(),
             change_archive: None,
+            archive_checks: super::restorable::ArchiveChecks::default(),
             snapshot_replication: BTreeMap::new(),
             archive_replication: BTreeMap::new(),
             newest_secondary_snapshots: BTreeMap::new(),

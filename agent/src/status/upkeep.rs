@@ -6,7 +6,7 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use etcdr_operations::settings::Settings;
 use etcdr_operations::upkeep;
-use etcdr_schemas::report::{Upkeep, WithUpkeep};
+use etcdr_schemas::report::{Upkeep, UpkeepRun, WithUpkeep};
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
@@ -30,6 +30,10 @@ impl KnownUpkeep {
             }
             None => WithUpkeep::new(report, None, Vec::new()),
         }
+    }
+
+    pub(super) fn last_audit(&self) -> Option<UpkeepRun> {
+        self.latest.borrow().as_ref().and_then(|(known, _)| known.audit)
     }
 
     /// Ends a read. If it failed, the previous values remain.

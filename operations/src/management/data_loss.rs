@@ -1,9 +1,10 @@
-//! Computes the potential data loss: the period whose writes no backup contains.
+//! Computes the potential data loss: the age of the newest recovery point that can be restored.
 
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::SnapshotTime;
+use etcdr_schemas::report::UpkeepRun;
 
 /// The times up to which one repository has a cluster's data.
 #[derive(Debug, Clone, Copy, Default)]
@@ -14,6 +15,19 @@ pub struct Backups<'a> {
     pub snapshot_at: Option<DateTime<Utc>>,
     /// The time up to which the repository's change archive is complete.
     pub archived_until: Option<DateTime<Utc>>,
+}
+
+impl Backups<'_> {
+    /// Leaves out the archived changes from the damage onward that `last_audit` found, unless a
+    /// later snapshot has replaced them.
+    #[must_use]
+    pub fn without_damaged_changes(self, last_audit: Option<UpkeepRun>) -> Self {
+        let damage = last_audit.and_then(|audit| audit.damaged_changes);
+        let Some(damage) = damage.filter(|damage| self.snapshot_at <= Some(damage.found_at)) else {
+            return self;
+        };
+        Self { archived_until: self.archived_until.min(Some(damage.restorable_until)), ..self }
+    }
 }
 
 /// The writes that a restore would not bring back if etcd were lost now.

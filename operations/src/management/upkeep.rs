@@ -14,7 +14,7 @@ use etcdr_repository::{
 use etcdr_schemas::config::Config;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
-    AuditReport, AuditState, AuditVerdict, DrillReport, DrillVerdict, Upkeep, UpkeepOutcome,
+    AuditState, AuditVerdict, AuditWithArchive, DrillReport, DrillVerdict, Upkeep, UpkeepOutcome,
     UpkeepRun, UpkeepTask,
 };
 use etcdr_schemas::units::Span;
@@ -90,14 +90,18 @@ pub(super) async fn read_last_prune(
 }
 
 /// Summarizes an audit. An audit that used up its budget did all that it was asked to do.
-pub(super) fn summarize_audit(report: &AuditReport) -> UpkeepRun {
+pub(super) fn summarize_audit(
+    AuditWithArchive { report, archive, .. }: &AuditWithArchive,
+) -> UpkeepRun {
     let outcome = match (report.verdict, report.state) {
         (AuditVerdict::Damaged, _) => UpkeepOutcome::Damaged,
         (_, AuditState::Running | AuditState::Interrupted) => UpkeepOutcome::Incomplete,
         (AuditVerdict::Warnings, _) => UpkeepOutcome::Warnings,
         (AuditVerdict::Good, _) => UpkeepOutcome::Ok,
     };
-    UpkeepRun::new(report.written_at, outcome)
+    let mut run = UpkeepRun::new(report.written_at, outcome);
+    run.damaged_changes = archive.as_ref().and_then(|archive| archive.damaged_changes);
+    run
 }
 
 pub(super) const fn summarize_drill(report: &DrillReport) -> UpkeepRun {
@@ -143,7 +147,7 @@ impl RunName for AuditReportName {
         _: DateTime<Utc>,
         source: ReportSource<'_>,
     ) -> Result<Option<UpkeepRun>, RepositoryError> {
-        match reports::read::<AuditReport>(source.repository, source.cluster, self, &[]).await {
+        match reports::read(source.repository, source.cluster, self, &[]).await {
             Ok(report) => {
                 Ok(report.as_ref().map(summarize_audit).filter(|run| run.at <= source.now + SKEW))
             }

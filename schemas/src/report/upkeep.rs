@@ -4,6 +4,7 @@ use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::DamagedChanges;
 use super::{ClusterStatus, ClustersReport, Named};
 use crate::Notice;
 use crate::ids::ClusterName;
@@ -136,13 +137,16 @@ pub struct UpkeepRun {
     pub at: DateTime<Utc>,
     /// The result of the run.
     pub outcome: UpkeepOutcome,
+    /// The damage that an audit found in the changes that `now` needs; absent if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damaged_changes: Option<DamagedChanges>,
 }
 
 impl UpkeepRun {
     /// Creates a run.
     #[must_use]
     pub const fn new(at: DateTime<Utc>, outcome: UpkeepOutcome) -> Self {
-        Self { at, outcome }
+        Self { at, outcome, damaged_changes: None }
     }
 }
 

@@ -122,12 +122,23 @@ const LAG_SAMPLE_INTERVAL: TimeDelta = TimeDelta::minutes(5);
 const MAX_LAG_SAMPLES: usize = 288;
 
 impl ObservedState {
+    /// Returns the status of the change archive, which ends at the newest restorable point.
+    pub(in crate::status) fn restorable_archive(
+        &self,
+        newest_snapshot: Option<&etcdr_repository::Candidate>,
+        last_audit: Option<etcdr_schemas::report::UpkeepRun>,
+    ) -> Option<StreamStatus> {
+        let status = self.change_archive.as_ref()?;
+        Some(self.archive_checks.limit(status, newest_snapshot, last_audit))
+    }
+
     /// Updates the status of the change archive, and raises a condition if archiving is late.
     pub(super) fn update_change_archive(&mut self, update: &ArchiveUpdate, now: DateTime<Utc>) {
         let previous = self.change_archive.take().unwrap_or_default();
         let mut status = match update {
             ArchiveUpdate::Off => return self.active_warnings.clear_kind(&kinds::ARCHIVE_LATE),
             ArchiveUpdate::Kept(ArchivedTimes { periods, .. }) => {
+                self.archive_checks.record(previous.durable);
                 self.change_archive = Some(StreamStatus { periods: periods.clone(), ..previous });
                 return;
             }

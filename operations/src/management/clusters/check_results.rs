@@ -4,8 +4,8 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::newest::SKEW;
 use etcdr_repository::{Error, Overview, PublicKey, Repository};
 use etcdr_schemas::report::{
-    AuditOutcome, AuditReport, AuditVerdict, ClusterStatus, DrillReport, DrillVerdict, FileState,
-    ProblemKind, Upkeep, UpkeepRun,
+    AuditOutcome, AuditVerdict, AuditWithArchive, ClusterStatus, DrillReport, DrillVerdict,
+    FileState, ProblemKind, Upkeep, UpkeepRun,
 };
 use etcdr_schemas::{ClusterName, SnapshotId};
 
@@ -87,7 +87,7 @@ impl DrillAndAuditReader<'_> {
         let past_audits =
             overview.audits.keys().rev().filter(|name| name.audit.time() <= now + SKEW);
         for name in past_audits.take(MAX_AUDIT_REPORTS).copied().collect::<Vec<_>>() {
-            match reports::read::<AuditReport>(repository, cluster, name, &[]).await {
+            match reports::read(repository, cluster, name, &[]).await {
                 Ok(Some(report)) => {
                     results.add_audit(&report);
                     break;
@@ -116,9 +116,10 @@ impl DrillAndAuditResults {
         self.newest_drill.get_or_insert(report);
     }
 
-    fn add_audit(&mut self, report: &AuditReport) {
+    fn add_audit(&mut self, audit: &AuditWithArchive) {
+        let report = &audit.report;
         self.last_audit = Some((report.written_at, report.verdict));
-        self.audit_run = Some(upkeep::summarize_audit(report));
+        self.audit_run = Some(upkeep::summarize_audit(audit));
         let failed = report.results.iter().filter(|result| result.outcome == AuditOutcome::Damaged);
         self.corrupt_snapshots
             .extend(failed.map(|result| (result.id, result.at, "it failed an audit")));

@@ -16,6 +16,7 @@ use etcdr_schemas::{
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::check_results::{DrillAndAuditReader, DrillAndAuditResults};
+use crate::management::data_loss::Backups;
 use crate::management::upkeep::read_last_prune;
 use crate::setup::settings::Settings;
 use crate::snapshots::anomalies::find_loss;
@@ -127,6 +128,10 @@ async fn read_cluster_status(
         }
         result => result?,
     }
+
+    let ClusterStatus { taken_at: snapshot_at, archived_until, .. } = status;
+    let backups = Backups { secondary: None, snapshot_at, archived_until };
+    status.archived_until = backups.without_damaged_changes(upkeep.audit).archived_until;
     Ok((status, upkeep))
 }
 
