@@ -201,9 +201,7 @@ impl Lineages {
             let is_behind = first.state.revision < end.revision;
             let is_reported = run.timelines.first().is_some_and(|next| next.is_apart);
             if is_same_cluster {
-                is_behind
-                    || is_reported && first.name().is_some()
-                    || first.answer(end.history, TimelineAnswer::Lacks).is_some()
+                is_behind || is_reported && first.name().is_some() || first.lacks(end)
             } else {
                 is_behind && end.at <= first.time() + CONCURRENT_CLUSTER_THRESHOLD
             }
@@ -236,9 +234,8 @@ impl Run {
             return None;
         }
 
-        let by_answer = following()
-            .find(|(_, it)| it.answer(end.history, TimelineAnswer::Lacks).is_some())
-            .map(|(position, it)| (position, it.time()));
+        let by_answer =
+            following().find(|(_, it)| it.lacks(end)).map(|(position, it)| (position, it.time()));
         // Without an answer, the agent that started the next timeline is the only witness.
         let next = later.iter().find(|next| next.id.cluster_id == end.history.cluster_id);
         let by_record = next.filter(|next| next.is_apart).and_then(|next| {
@@ -276,6 +273,12 @@ impl Run {
 }
 
 impl Member {
+    /// Returns `true` if the snapshot's save found that it lacks a change up to `end`. A later change
+    /// came from a member that the others outvoted.
+    fn lacks(&self, end: ArchivedChange) -> bool {
+        self.answer(end.history, TimelineAnswer::Lacks).is_some_and(|it| it <= end.revision)
+    }
+
     /// Returns the revision of `history` about which the snapshot's save recorded `answer`.
     fn answer(&self, history: HistoryId, answer: TimelineAnswer) -> Option<Revision> {
         let checks = self.state.timeline_checks.iter().filter(|_| !self.is_suspect);
