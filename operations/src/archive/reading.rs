@@ -1,7 +1,8 @@
 //! Reads the change archive: rebuilds points in time, and reports on the archive.
 //!
 //! [`finder`] is the entry point. It reads the repository, and leaves every decision to the graph.
-//! `builder` then writes the database, and `fallback` skips corrupt snapshots and segments.
+//! `builder` then writes the database, `joins` rejects a segment of another history, and `fallback`
+//! skips corrupt snapshots and segments.
 
 pub(super) mod builder;
 pub mod check;
@@ -9,6 +10,7 @@ pub(super) mod deletions;
 pub(super) mod fallback;
 pub mod finder;
 pub(super) mod gaps;
+pub(super) mod joins;
 pub(super) mod key_history;
 pub(super) mod lineages;
 pub(super) mod metadata;

@@ -27,6 +27,7 @@ use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::finder::Finder;
+use super::joins::JoinCheck;
 use super::metadata::SegmentMetadata;
 use crate::Error;
 use crate::archive::graph::recovery_point::FoundMoment;
@@ -423,19 +424,20 @@ impl SegmentRecordSource {
         up_to: Revision,
         visit: &mut TakeRow<'_>,
     ) -> Result<(), EngineError> {
-        // If segments overlap, the later one takes over where the earlier one ends.
-        let mut visited_until = Revision(0);
+        let mut joins = JoinCheck::default();
+        let mut following = self.segments.iter().skip(1).map(|(_, head)| head);
         let mut block = Vec::new();
-        let earlier_count = self.segments.iter().take_while(|(_, head)| head.last < up_to).count();
-        let remaining = self.segments.iter().take(earlier_count + 1).peekable();
+        let needed = self.segments.iter().take_while(|(_, head)| head.first <= up_to).count();
+        let remaining = self.segments.iter().take(needed.max(1)).peekable();
         let mut prefetcher =
             SegmentPrefetcher { reader: &self.reader, remaining, in_flight: VecDeque::new() };
 
         while let Some(((listed, head), opened)) = prefetcher.next() {
-            let mut visit_new = |row: RowKey, message: &[u8]| {
-                if row.main <= visited_until { Ok(()) } else { visit(row, message) }
-            };
+            let mut join = joins.begin(head, following.next());
             let read = || {
+                let mut visit_new = |row: RowKey, message: &[u8]| {
+                    if join.record(row, message) { visit(row, message) } else { Ok(()) }
+                };
                 let mut opened = opened?;
                 let mut decoder = Decoder::default();
                 while opened.next_block(&mut block).map_err(into_engine_error)? {
@@ -447,11 +449,10 @@ impl SegmentRecordSource {
                         problem: "the records of a segment do not match its header",
                     });
                 }
-                Ok(())
+                join.finish()
             };
             read()
                 .inspect_err(|_| drop(self.unreadable_segment_key.set(listed.key().to_owned())))?;
-            visited_until = head.last;
         }
         Ok(())
     }
