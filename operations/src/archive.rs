@@ -36,6 +36,7 @@ pub(crate) use reading::deletions::{
 };
 pub use reading::fallback::{BuiltMoment, MakeFile};
 pub use reading::finder::{Finder, FoundMoment, LastChange, MomentName};
+pub use reading::forks::{ForkedChanges, forked_changes};
 pub use reading::gaps::Gaps;
 pub use reading::key_history::{HistoryQuestion, key_history, key_history_without_noise};
 pub(crate) use reading::lineages::{read_losses_before, read_timelines};

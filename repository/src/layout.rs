@@ -649,10 +649,16 @@ pub fn histories(cluster: &ClusterName) -> Path {
     Path::from(format!("{cluster}/deltas/histories"))
 }
 
+/// Returns the prefix that contains the records of a cluster's forks.
+pub(crate) fn forks(cluster: &ClusterName) -> Path {
+    Path::from(format!("{cluster}/deltas/forks"))
+}
+
 /// Returns the key of a timeline's record.
 #[must_use]
 pub fn history(cluster: &ClusterName, id: HistoryId) -> Path {
-    Path::from(format!("{cluster}/deltas/histories/{id}.json"))
+    let prefix = if id.is_fork() { forks(cluster) } else { histories(cluster) };
+    prefix.join(format!("{id}.json"))
 }
 
 /// Parses the timeline ID from the key of a timeline record.
@@ -666,7 +672,11 @@ pub fn parse_history(key: &Path) -> Option<HistoryId> {
 /// The kind precedes the timeline ID, so that a bucket policy can select the live segments.
 #[must_use]
 pub fn stream_segments(cluster: &ClusterName, id: HistoryId, kind: SegmentKind) -> Path {
-    segments_prefix(cluster, kind).join(id.to_string())
+    let prefix = match kind {
+        SegmentKind::Live if id.is_fork() => Path::from(format!("{cluster}/deltas/forked")),
+        _ => segments_prefix(cluster, kind),
+    };
+    prefix.join(id.to_string())
 }
 
 /// Returns the prefix that contains all segments of one kind, in one directory per timeline.
@@ -692,7 +702,20 @@ pub fn stream_segment(
     encrypted: bool,
 ) -> Path {
     let extension = if encrypted { ".seg.zst.age" } else { ".seg.zst" };
-    Path::from(format!("{}/{:020}{extension}", stream_segments(cluster, id, kind), first.0))
+    let marker = if id.is_fork() { FORK_MARKER } else { "" };
+    Path::from(format!("{}/{marker}{:020}{extension}", stream_segments(cluster, id, kind), first.0))
+}
+
+/// The start of the file names in a fork, which keeps them from being taken for a timeline's
+/// segments.
+const FORK_MARKER: &str = "fork-";
+
+/// Like [`parse_stream_segment`], but also for the segments of a fork.
+pub(crate) fn parse_segment_of(id: HistoryId, key: &Path) -> Option<Revision> {
+    if id.is_fork() {
+        return parse_stream_segment(&Path::from(key.filename()?.strip_prefix(FORK_MARKER)?));
+    }
+    parse_stream_segment(key)
 }
 
 /// Parses a segment's first revision from its key.

@@ -183,7 +183,7 @@ impl Repository {
             // The heap yields the latest segment, which is the one to drop.
             let mut earliest = BinaryHeap::new();
             let visit = |entry: ObjectMeta| {
-                let first = layout::parse_stream_segment(&entry.location);
+                let first = layout::parse_segment_of(history, &entry.location);
                 let Some(first) = first.filter(|first| first >= starts.start()) else {
                     return Ok(KeyPosition::Within);
                 };
@@ -481,6 +481,7 @@ impl Repository {
             );
         }
 
+        ids.retain(|id| !id.is_fork());
         ids.sort_unstable();
         ids.dedup();
         Ok(ids)
@@ -491,9 +492,21 @@ impl Repository {
     /// # Errors
     /// Returns [`Error::Store`] if the listing fails.
     pub async fn recorded_histories(&self, cluster: &ClusterName) -> Result<Vec<HistoryId>> {
-        let prefix = layout::histories(cluster);
-        let listing = self.list_records(&prefix, MAX_LISTED_TIMELINES, |entry| {
-            layout::parse_history(&entry.location)
+        self.list_timeline_records(&layout::histories(cluster), false).await
+    }
+
+    /// Lists a cluster's forks in ascending order (docs/format.md, "Forks"). The methods for the
+    /// record and the segments of a timeline also accept the ID of a fork.
+    ///
+    /// # Errors
+    /// Returns [`Error::Store`] if the listing fails.
+    pub async fn forks(&self, cluster: &ClusterName) -> Result<Vec<HistoryId>> {
+        self.list_timeline_records(&layout::forks(cluster), true).await
+    }
+
+    async fn list_timeline_records(&self, prefix: &Path, is_fork: bool) -> Result<Vec<HistoryId>> {
+        let listing = self.list_records(prefix, MAX_LISTED_TIMELINES, |entry| {
+            layout::parse_history(&entry.location).filter(|id| id.is_fork() == is_fork)
         });
         let mut ids = listing.await?;
         ids.sort_unstable();

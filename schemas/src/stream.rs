@@ -5,6 +5,7 @@
 //! specifies the byte layout.
 
 use std::fmt;
+use std::ops::Range;
 use std::str::FromStr;
 
 use chrono::{DateTime, Utc};
@@ -48,6 +49,18 @@ pub struct HistoryId {
     pub cluster_id: ClusterId,
     /// The sequence number of the timeline within the cluster, starting at 0.
     pub number: u16,
+}
+
+impl HistoryId {
+    /// The numbers of forks. A fork holds changes that could not be added to their timeline. It is
+    /// stored like a timeline, but apart from the timelines, and only its ID selects it.
+    pub const FORK_NUMBERS: Range<u16> = 50_000..60_000;
+
+    /// Returns `true` if this is the ID of a fork.
+    #[must_use]
+    pub fn is_fork(self) -> bool {
+        Self::FORK_NUMBERS.contains(&self.number)
+    }
 }
 
 /// An error from parsing a timeline ID.

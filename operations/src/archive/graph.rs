@@ -13,6 +13,7 @@ pub(super) mod base_snapshots;
 pub(super) mod breaks;
 pub mod coverage;
 pub(super) mod ends;
+pub(super) mod forks;
 pub(super) mod losses;
 pub(super) mod recovery_point;
 pub(super) mod revision_times;

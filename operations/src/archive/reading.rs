@@ -9,6 +9,7 @@ pub mod check;
 pub(super) mod deletions;
 pub(super) mod fallback;
 pub mod finder;
+pub(super) mod forks;
 pub(super) mod gaps;
 pub(super) mod joins;
 pub(super) mod key_history;

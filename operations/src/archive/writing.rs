@@ -6,23 +6,28 @@
 //! verifies that they still exist, and `housekeeping` deletes old ones.
 //!
 //! While storage is unavailable, changes wait in the `backlog` or the `spool`, and
-//! `offline_start` continues the spool after a restart. [`accounts`] detects changes to users and
-//! roles, which have no revisions and therefore need a snapshot.
+//! `offline_start` continues the spool after a restart. `stored_end` then reads the timeline again,
+//! `placement` decides whether the changes still belong in it, and `fork_writer` stores those that
+//! do not. [`accounts`] detects changes to users and roles, which have no revisions and therefore
+//! need a snapshot.
 
 pub mod accounts;
 pub mod archiver;
 pub(super) mod backlog;
 mod changes;
 pub mod follower;
+mod fork_writer;
 mod housekeeping;
 mod leases;
 mod member_hashes;
 mod merge_buffer;
 mod offline_start;
+pub(super) mod placement;
 mod presence_check;
 mod segment_writer;
 mod spool;
 mod standby;
+mod stored_end;
 mod timeline_join;
 mod timeline_start;
 mod witness;

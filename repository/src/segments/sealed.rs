@@ -12,7 +12,8 @@ use bytes::Bytes;
 use etcdr_schemas::Sha256Digest;
 use etcdr_schemas::manifest::Encryption;
 use etcdr_schemas::stream::{
-    MAX_BLOCK_BYTES, MAX_HEAD_BYTES, MAX_SEGMENT_BYTES, SegmentBody, SegmentHead, SegmentKind,
+    HistoryBeginning, HistoryRecord, MAX_BLOCK_BYTES, MAX_HEAD_BYTES, MAX_SEGMENT_BYTES,
+    SegmentBody, SegmentHead, SegmentKind,
 };
 use object_store::path::Path;
 use tokio::runtime::Handle;
@@ -97,9 +98,32 @@ impl SealedSegment {
     /// # Errors
     /// Returns the same errors as [`SealedSegment::seal`].
     pub fn into_pack(self, signing_key: Option<&SigningKey>) -> Result<Self> {
+        let header = SegmentHead { kind: SegmentKind::Pack, ..self.header.clone() };
+        self.with_header(header, signing_key)
+    }
+
+    /// Moves a live segment into the fork that `record` starts. The body and the position are
+    /// unchanged.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`SealedSegment::seal`].
+    pub fn into_fork(
+        self,
+        record: &HistoryRecord,
+        signing_key: Option<&SigningKey>,
+    ) -> Result<Self> {
+        let begun = Some(HistoryBeginning { base: record.base, after: record.after.clone() });
+        let header = SegmentHead { history: record.history, begun, ..self.header.clone() };
+        self.with_header(header, signing_key)
+    }
+
+    fn with_header(
+        self,
+        mut header: SegmentHead,
+        signing_key: Option<&SigningKey>,
+    ) -> Result<Self> {
         let body_offset = SegmentPreamble::read(&self.key, &self.bytes)?.body_offset;
         let body = self.bytes.slice(body_offset..);
-        let mut header = SegmentHead { kind: SegmentKind::Pack, ..self.header };
         let bytes = assemble_segment(&mut header, &body, signing_key)?;
         Ok(Self {
             key: segment_key(&header, self.key.as_ref().ends_with(ENCRYPTED_SUFFIX)),

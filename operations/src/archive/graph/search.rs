@@ -39,6 +39,7 @@ use super::base_snapshots::{
     find_base_snapshot, find_later_snapshot, is_outside_timelines, manifest_if_same_cluster,
     snapshot_matches_timeline, source_cluster_id,
 };
+use super::forks::find_in_fork;
 use super::recovery_point::{FoundMoment, MomentName, SearchScope};
 use super::revision_times::{
     ensure_no_changes_until, last_revision_at_time, newest_intact_segment_header,
@@ -73,6 +74,10 @@ pub(in crate::archive) fn find_recovery_point(
 ) -> CacheQueryResult<Option<FoundMoment>> {
     let mut result = separate_cache_misses(match scope {
         SearchScope::Cluster(cluster_id) => find_in_repository(cache, name, cluster_id),
+        SearchScope::Timeline(fork) if fork.is_fork() => {
+            let find_start = |history, start| find_by_timeline_id(cache, history, start);
+            find_in_fork(cache, fork, name, find_start).map(Some)
+        }
         SearchScope::Timeline(history) => find_timeline(cache, history, name)
             .and_then(|timeline| find_in_timeline_or_snapshot(cache, &timeline, name))
             .map(Some),

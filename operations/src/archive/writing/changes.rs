@@ -15,6 +15,8 @@ use etcdr_schemas::stream::{RowSum, SegmentHead};
 use tokio::task::spawn_blocking;
 use tokio::time::{Interval, interval};
 
+use super::placement::RevisionSums;
+use crate::archive::reading::joins::add_record;
 use crate::{Clock, Error};
 
 /// The memory that a buffered record uses in addition to its message.
@@ -175,6 +177,18 @@ impl MvccRecordBuffer {
         let mut copy = Self::default();
         rows.for_each(|row| copy.push(row.clone()));
         copy
+    }
+
+    /// Returns the checksum of the records up to each revision.
+    pub(super) fn revision_sums(&self) -> RevisionSums {
+        let mut sums = RevisionSums::new();
+        let mut sum = RowSum::default();
+        for row in &self.records {
+            sum = add_record(sum, row.key, &row.encoded_key_value);
+            sums.pop_if(|(revision, _)| *revision == row.key.main);
+            sums.push((row.key.main, sum));
+        }
+        sums
     }
 
     /// Computes the checksum that a segment with these records would have.
@@ -551,6 +565,10 @@ mod tests {
         assert_eq!((sum(&first), first.memory_bytes()), (sum(&copied), copied.memory_bytes()));
         first.append(rows);
         assert_eq!((sum(&first), first.memory_bytes()), (total_sum, total_bytes));
+        assert_eq!(
+            first.revision_sums()[1..],
+            [(Revision(8), sum(&copied)), (Revision(9), total_sum)]
+        );
 
         // Encoding detects a missing revision.
         let mut with_gap = first.clone();

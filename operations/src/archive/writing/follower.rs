@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use etcdr_node::Client;
+use etcdr_repository::Repository;
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::{MemberId, Revision};
 use tokio::sync::{mpsc, watch};
@@ -212,23 +213,7 @@ impl<'a> Archiver<'a> {
             None => self.open_repository(!spool.is_empty()).await?,
         };
 
-        let upload = async {
-            let mut upload_failure = None;
-            while !spool.is_empty() {
-                match spool.upload(&repository).await {
-                    Err(Error::NoBase { why }) => upload_failure = Some(why),
-                    result => drop(result?),
-                }
-                if !spool.is_empty() {
-                    sleep(FAILURE_BACKOFF.first).await;
-                }
-            }
-            Ok::<_, Error>(upload_failure)
-        };
-        let upload_failure = match offline {
-            Some(offline) => offline.reader.read_during(upload).await??,
-            None => upload.await?,
-        };
+        let upload_failure = self.upload_whole_spool(&repository, &mut spool, offline).await?;
 
         let session = ArchiveSession { repository, client, member_status: status };
         let newest = session.newest_timeline(&self.settings.config.cluster).await?;
@@ -243,9 +228,46 @@ impl<'a> Archiver<'a> {
                 Err(error) => self.new_timeline_reason(&session, error).await?,
             },
         };
+        // The base snapshot is compared with a fork only as far as the fork is stored by then.
         self.spool_offline_changes(offline).await;
+        let mut spool = SegmentSpool::open(self.settings)?;
+        self.upload_whole_spool(&session.repository, &mut spool, &mut None).await?;
         let timeline = self.start_timeline(&session, newest, reason).await?;
         Ok(timeline.map(|timeline| (session, timeline)))
+    }
+
+    /// Uploads the spool until it is empty, while `offline` reads the changes that follow it.
+    /// Returns the reason why the timeline has a gap, if a file could not be added to it.
+    async fn upload_whole_spool(
+        &self,
+        repository: &Repository,
+        spool: &mut SegmentSpool,
+        offline: &mut Option<StorageOutageReader<'a>>,
+    ) -> Result<Option<String>, Error> {
+        let mut failure = None;
+        while !spool.is_empty() {
+            let later = match offline {
+                Some(offline) => offline.later_changes().await?,
+                None => None,
+            };
+            let upload = async {
+                let result = spool.upload(repository, later, (self.clock)()).await;
+                if !spool.is_empty() {
+                    sleep(FAILURE_BACKOFF.first).await;
+                }
+                result
+            };
+            let result = match offline {
+                Some(offline) => offline.reader.read_during(upload).await?,
+                None => upload.await,
+            };
+            match result {
+                Err(Error::NoBase { why }) => failure = Some(why),
+                result => drop(result?),
+            }
+        }
+        spool.report_conflict(self);
+        Ok(failure)
     }
 
     /// Converts an error from joining a timeline into the reason for starting a new one. Returns
@@ -291,10 +313,14 @@ impl<'a> Archiver<'a> {
             return;
         }
 
-        let upload = async { spool.upload(&self.settings.open().await?).await };
+        let upload = async {
+            let repository = self.settings.open().await?.with_signer(self.settings.signing_key()?);
+            spool.upload(&repository, None, (self.clock)()).await
+        };
         if let Err(error) = upload.await {
             tracing::warn!(%error, "cannot upload spooled changes yet");
         }
+        spool.report_conflict(self);
     }
 
     /// Archives the changes of one watch. However the watch ends, its changes are stored before

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use etcdr_schemas::Revision;
 use etcdr_schemas::config::StreamConfig;
-use etcdr_schemas::stream::StreamHash;
+use etcdr_schemas::stream::{Position, StreamHash};
 use tokio::time::Instant;
 
 use super::changes::MvccRecordBuffer;
@@ -13,6 +13,8 @@ use super::changes::MvccRecordBuffer;
 #[derive(Debug)]
 pub(super) struct SegmentMergeBuffer {
     records: MvccRecordBuffer,
+    /// The position before the first record.
+    start: Option<Position>,
     /// The most recent HashKV result for a buffered revision. A mismatch takes precedence.
     hash_kv: Option<StreamHash>,
     /// The first and last revision of the short segments that are known to be stored.
@@ -25,6 +27,7 @@ impl Default for SegmentMergeBuffer {
     fn default() -> Self {
         Self {
             records: MvccRecordBuffer::default(),
+            start: None,
             hash_kv: None,
             short_segments: BTreeMap::new(),
             started_at: Instant::now(),
@@ -37,8 +40,15 @@ impl SegmentMergeBuffer {
         self.records.memory_bytes() == 0
     }
 
-    /// Appends records that have been written as a short segment, along with that segment's hash.
-    pub(super) fn add(&mut self, rows: MvccRecordBuffer, hash: Option<StreamHash>) {
+    /// Appends records that have been written as a short segment, along with the position before
+    /// them and that segment's hash.
+    pub(super) fn add(
+        &mut self,
+        start: Position,
+        rows: MvccRecordBuffer,
+        hash: Option<StreamHash>,
+    ) {
+        self.start.get_or_insert(start);
         self.records.append(rows);
 
         // A later matching hash must not replace a recorded mismatch.
@@ -79,8 +89,10 @@ impl SegmentMergeBuffer {
     pub(super) fn take(&mut self) -> Option<MergedSegmentContents> {
         let first_revision = self.records.first_revision()?;
         let last_revision = self.records.last_revision()?;
+        let start = self.start?;
         let Self { records, hash_kv, short_segments, .. } = std::mem::take(self);
         Some(MergedSegmentContents {
+            start,
             first_revision,
             last_revision,
             records,
@@ -93,6 +105,7 @@ impl SegmentMergeBuffer {
 /// The contents of one merged segment, covering the revisions `first_revision..=last_revision`.
 #[derive(Debug)]
 pub(super) struct MergedSegmentContents {
+    pub start: Position,
     pub first_revision: Revision,
     pub last_revision: Revision,
     pub records: MvccRecordBuffer,

@@ -14,7 +14,8 @@ use tokio::time::sleep;
 use super::archiver::Archiver;
 use super::changes::WatchReader;
 use super::leases::LeaseTracker;
-use super::spool::{SegmentSpool, is_storage_outage};
+use super::placement::position_after;
+use super::spool::{LaterChanges, SegmentSpool, is_storage_outage};
 use crate::Error;
 use crate::archive::reading::metadata::CompactionLog;
 use crate::backup::member_records::MAX_CATCH_UP_REVISIONS;
@@ -33,6 +34,30 @@ pub(super) struct StorageOutageReader<'a> {
     member_status: Status,
     leases: LeaseTracker,
     compactions: CompactionLog,
+}
+
+impl StorageOutageReader<'_> {
+    /// Returns `true` if the member has the records of the newest spooled segment.
+    async fn matches_spool(&mut self) -> Result<bool, Error> {
+        if !self.member_matches_spool {
+            let newest_head = &self.newest_spooled_header;
+            let member_rows = self.reader.records().clone_until(newest_head.last);
+            self.member_matches_spool = member_rows.last_revision() == Some(newest_head.last)
+                && member_rows.checksum().await? == newest_head.sum;
+        }
+        Ok(self.member_matches_spool)
+    }
+
+    /// Returns the changes that have been received after the spool, if they continue it.
+    pub(super) async fn later_changes(&mut self) -> Result<Option<LaterChanges>, Error> {
+        let SegmentHead { history, last: after, .. } = self.newest_spooled_header;
+        let has_arrived = self.reader.revisions_behind(after) <= 0;
+        if has_arrived && !self.matches_spool().await? {
+            return Ok(None);
+        }
+        let sums = self.reader.records().clone_after(after).revision_sums();
+        Ok(Some(LaterChanges { history, after, sums }))
+    }
 }
 
 impl<'a> Archiver<'a> {
@@ -102,16 +127,10 @@ impl<'a> Archiver<'a> {
     ) -> Result<(), Error> {
         offline.compactions.refresh_from_etcd(&offline.client).await?;
 
-        if !offline.member_matches_spool {
-            // On a mismatch, spool nothing. Once the storage backend responds, the mismatch is
-            // detected again and a new timeline starts.
-            let newest_head = &offline.newest_spooled_header;
-            let member_rows = offline.reader.records().clone_until(newest_head.last);
-            offline.member_matches_spool = member_rows.last_revision() == Some(newest_head.last)
-                && member_rows.checksum().await? == newest_head.sum;
-            if !offline.member_matches_spool {
-                return Ok(());
-            }
+        // On a mismatch, spool nothing. Once the storage backend responds, the mismatch is detected
+        // again and a new timeline starts.
+        if !offline.matches_spool().await? {
+            return Ok(());
         }
 
         let rows = offline.reader.records().clone_after(offline.newest_spooled_header.last);
@@ -122,18 +141,20 @@ impl<'a> Archiver<'a> {
         let mut metadata =
             offline.leases.segment_metadata_lines(&rows, Some(&offline.client)).await;
         metadata.push_str(&offline.compactions.metadata_lines(first, last));
-        let head = SegmentHead {
+        let mut head = SegmentHead {
             kind: SegmentKind::Live,
             until: None,
             writer: self.segment_writer_info(&offline.member_status),
             hash_kv: None,
             ..offline.newest_spooled_header.clone()
         };
+        head.set_start_position(position_after(&offline.newest_spooled_header));
+        let sums = rows.revision_sums();
 
         let recipients = trust::known_recipients(self.settings)?;
         let key = self.settings.signing_key()?;
         let segment = rows.into_segment(head, metadata, recipients, key.as_ref()).await?;
-        if spool.push(&segment) {
+        if spool.push(&segment, &sums) {
             offline.reader.discard_until(offline.newest_spooled_header.last);
             offline.newest_spooled_header = segment.head().clone();
         }

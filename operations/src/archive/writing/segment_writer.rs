@@ -11,8 +11,8 @@ use etcdr_repository::{
     Error as RepositoryError, Recipients, Repository, SealedSegment, SigningKey,
 };
 use etcdr_schemas::stream::{
-    AccountsState, HistoryBeginning, HistoryId, RowSum, STREAM_FORMAT, SegmentBody, SegmentHead,
-    SegmentKind, StreamHash,
+    AccountsState, HistoryBeginning, HistoryId, Position, RowSum, STREAM_FORMAT, SegmentBody,
+    SegmentHead, SegmentKind, StreamHash,
 };
 use etcdr_schemas::{ClusterName, Revision, Sha256Digest};
 use serde_json::Map;
@@ -25,9 +25,11 @@ use super::housekeeping::Merge;
 use super::leases::LeaseTracker;
 use super::member_hashes::MemberHashChecker;
 use super::merge_buffer::SegmentMergeBuffer;
+use super::placement::{AppendDecision, Trail, decide_append, position_after};
 use super::presence_check::{ArchivePresenceCheck, is_same_repository};
-use super::spool::{SegmentSpool, try_storage_request};
+use super::spool::{LaterChanges, SegmentSpool, try_storage_request, try_storage_step};
 use super::standby::{PeerSegmentStatus, SegmentWriteSchedule, StandbyState};
+use super::stored_end::{StoredEnd, read_headers_around};
 use super::witness::SegmentCrossChecker;
 use crate::Error;
 use crate::archive::graph::timeline_records::{
@@ -84,8 +86,12 @@ pub(super) struct ArchiveWriter {
     /// The last revision that the cluster reported, and the time of that request.
     last_cluster_revision: Option<(Revision, DateTime<Utc>)>,
     presence_check: ArchivePresenceCheck,
-    /// The last revision that was written to the repository or the spool.
-    written_revision: Revision,
+    /// The position after the last record that was written to the repository or the spool.
+    written: Position,
+    stored_end: StoredEnd,
+    /// A revision at which the timeline has other records than this member. Nothing more may be
+    /// added to the timeline.
+    conflict: Option<Revision>,
     /// The last revision that is stored in the repository.
     durable_revision: Revision,
     /// The time up to which the repository is known to contain every change.
@@ -153,7 +159,10 @@ impl ArchiveWriter {
             wrote_last_segment: false,
             is_draining: false,
             last_cluster_revision: None,
-            written_revision: start_after,
+            // A stored position is adopted only once its segment has matched the member's records.
+            written: Position::anchored_at(start_after),
+            stored_end: StoredEnd::new((archiver.clock)()),
+            conflict: None,
             durable_revision: start_after,
             complete_until: None,
             leases: LeaseTracker::default(),
@@ -168,7 +177,7 @@ impl ArchiveWriter {
     /// Queues records for writing, skipping revisions that are already written or are in the base
     /// snapshot.
     pub(super) fn queue_records(&mut self, mut rows: MvccRecordBuffer) {
-        rows.take_until(self.written_revision);
+        rows.take_until(self.written.revision);
         self.leases.queue_referenced_leases(&rows);
         self.pending_records.append(rows);
     }
@@ -209,12 +218,12 @@ impl ArchiveWriter {
         if self.wrote_last_segment && (archiver.rank)() > 0 && !self.spool.is_upload_paused() {
             self.confirm_timeline_is_newest().await?;
         }
-        self.upload_spool().await?;
+        self.upload_spool(archiver).await?;
         self.leases.fetch_ttls(&self.client).await;
 
         self.write_pending(archiver).await?;
         self.standby.received_by_last_flush =
-            self.pending_records.last_revision().unwrap_or(self.written_revision);
+            self.pending_records.last_revision().unwrap_or(self.written.revision);
         if let Some((current, requested_at)) = self.last_cluster_revision
             && current <= self.durable_revision
             && self.presence_check.has_repository()
@@ -261,7 +270,7 @@ impl ArchiveWriter {
             return Ok(());
         }
 
-        let skips_store = self.spool.should_bypass_store() || !self.presence_check.has_repository();
+        let skips_store = self.skips_store();
         if !is_retry {
             if !skips_store {
                 self.presence_check.check_newest_object(&self.repository).await;
@@ -270,7 +279,7 @@ impl ArchiveWriter {
         }
         if self.unwritten_range().is_some() && (skips_store || is_retry) {
             self.reopen_storage(archiver).await?;
-            if let Err(error) = self.upload_spool().await {
+            if let Err(error) = self.upload_spool(archiver).await {
                 tracing::warn!(%error, "cannot upload spooled changes");
             }
             self.write_pending(archiver).await?;
@@ -282,12 +291,15 @@ impl ArchiveWriter {
     /// Opens the spool and the repository with the current configuration, which may have new
     /// credentials.
     async fn reopen_storage(&mut self, archiver: &Archiver<'_>) -> Result<(), Error> {
+        self.note_uploads();
         if let Ok(spool) = SegmentSpool::open(archiver.settings) {
             self.spool = spool;
         }
         match timeout(REPOSITORY_REOPEN_TIMEOUT, archiver.settings.open()).await {
             Ok(Ok(opened)) if is_same_repository(&opened, &self.repository) => {
-                self.repository = opened;
+                if let Ok(key) = archiver.settings.signing_key() {
+                    self.repository = opened.with_signer(key);
+                }
                 self.presence_check.mark_repository_available();
             }
             Ok(Ok(_)) => {
@@ -321,7 +333,7 @@ impl ArchiveWriter {
         if self.presence_check.has_lost_changes() {
             return;
         }
-        let last_received = self.pending_records.last_revision().unwrap_or(self.written_revision);
+        let last_received = self.pending_records.last_revision().unwrap_or(self.written.revision);
         let current = self
             .last_cluster_revision
             .map_or(last_received, |(current, _)| current.max(last_received));
@@ -335,29 +347,54 @@ impl ArchiveWriter {
         });
     }
 
-    /// Uploads spooled segments and advances the durable revision.
-    async fn upload_spool(&mut self) -> Result<(), Error> {
-        if self.presence_check.has_repository()
-            && let Some((history, last)) = self.spool.upload(&self.repository).await?
-            && history == self.timeline
-        {
-            self.durable_revision = self.durable_revision.max(last);
+    /// Uploads spooled segments. The pending records help to compare them with the timeline.
+    async fn upload_spool(&mut self, archiver: &Archiver<'_>) -> Result<(), Error> {
+        if !self.presence_check.has_repository() || self.spool.is_upload_paused() {
+            return Ok(());
         }
-        Ok(())
+
+        let later = (!self.spool.is_empty() && !self.is_draining).then(|| LaterChanges {
+            history: self.timeline,
+            after: self.written.revision,
+            sums: self.pending_records.revision_sums(),
+        });
+        let uploaded = self.spool.upload(&self.repository, later, (archiver.clock)()).await;
+        self.note_uploads();
+        uploaded
+    }
+
+    /// Takes over what the spool has found out about this writer's segments.
+    fn note_uploads(&mut self) {
+        let own = |(history, revision)| (history == self.timeline).then_some(revision);
+        let stored = self.spool.last_stored.and_then(own);
+        let conflict = self.spool.last_conflict.and_then(own);
+        self.durable_revision = self.durable_revision.max(stored.unwrap_or_default());
+        self.conflict = self.conflict.or(conflict);
     }
 
     /// Writes the records that no other agent has written, if they are due.
     async fn write_pending(&mut self, archiver: &Archiver<'_>) -> Result<(), Error> {
+        let has_records = self.unwritten_range().is_some();
+        self.stored_end.expire((archiver.clock)(), has_records, &archiver.settings.config.stream);
+        self.note_uploads();
+
         for _ in 0..MAX_WRITE_ATTEMPTS {
-            let peer_segments = if self.wrote_last_segment {
-                PeerSegmentStatus::Absent
-            } else {
-                match self.adopt_peer_segments(archiver).await {
-                    Err(Error::Repository(error)) if self.is_draining && is_corruption(&error) => {
-                        return self.write_pending_as_merged(archiver, error.into()).await;
+            let at_end = self.read_end_if_unknown(archiver).await?;
+            if let Some(first) = self.conflict {
+                return Err(self.leave_timeline(archiver, first).await);
+            }
+            let peer_segments = match at_end {
+                PeerSegmentStatus::Absent if !self.wrote_last_segment => {
+                    match self.adopt_peer_segments(archiver).await {
+                        Err(Error::Repository(error))
+                            if self.is_draining && is_corruption(&error) =>
+                        {
+                            return self.write_pending_as_merged(archiver, error.into()).await;
+                        }
+                        peer_segments => peer_segments?,
                     }
-                    peer_segments => peer_segments?,
                 }
+                at_end => at_end,
             };
             if self.unwritten_range().is_none() {
                 break;
@@ -387,6 +424,102 @@ impl ArchiveWriter {
         Ok(())
     }
 
+    /// Reads the end of the timeline after a storage failure or a pause, and marks the records that
+    /// other agents have stored meanwhile as written.
+    async fn read_end_if_unknown(
+        &mut self,
+        archiver: &Archiver<'_>,
+    ) -> Result<PeerSegmentStatus, Error> {
+        let next = self.pending_records.first_revision();
+        let is_joining = self.header_to_compare.as_ref().is_some_and(|it| Some(it.first) == next);
+        if self.skips_store() || self.conflict.is_some() {
+            self.stored_end.forget();
+            return Ok(PeerSegmentStatus::Absent);
+        }
+        if self.stored_end.is_known() || is_joining {
+            return Ok(PeerSegmentStatus::Absent);
+        }
+
+        // The first request shows quickly whether the storage backend responds.
+        let Self { repository, cluster, timeline, .. } = &*self;
+        let own = self.pending_trail();
+        let stored = match try_storage_request(0, repository.has_history(cluster, *timeline))
+            .await?
+        {
+            Some(_) => {
+                try_storage_step(read_headers_around(repository, cluster, *timeline, &own)).await?
+            }
+            None => None,
+        };
+        let Some(stored) = stored else {
+            self.spool.pause_uploads();
+            return Ok(PeerSegmentStatus::Unknown);
+        };
+
+        let mut decision = decide_append(&own, &stored);
+        if let AppendDecision::Adopt(position) = decision {
+            self.wrote_last_segment = false;
+            self.mark_written(archiver, position, None);
+            decision = decide_append(&self.pending_trail(), &stored);
+        }
+        match decision {
+            AppendDecision::Append => self.stored_end.confirm((archiver.clock)()),
+            AppendDecision::Conflict { revision } => self.conflict = Some(revision),
+            AppendDecision::Wait { stored_until } => {
+                return self.wait_for_revision(archiver, stored_until).await;
+            }
+            AppendDecision::Adopt(_) => return Ok(PeerSegmentStatus::Ahead),
+        }
+        Ok(PeerSegmentStatus::Absent)
+    }
+
+    /// Handles a timeline that extends beyond the pending records, to revision `stored_until`.
+    async fn wait_for_revision(
+        &mut self,
+        archiver: &Archiver<'_>,
+        stored_until: Revision,
+    ) -> Result<PeerSegmentStatus, Error> {
+        if self.is_draining {
+            self.mark_written(archiver, Position::anchored_at(stored_until), None);
+            return Ok(PeerSegmentStatus::Ahead);
+        }
+
+        // This read is linearizable, and follows the one of the timeline.
+        let current = self.client.current_revision().await?;
+        if current < stored_until {
+            self.conflict = Some(Revision(current.0.saturating_add(1)));
+        }
+        Ok(PeerSegmentStatus::Ahead)
+    }
+
+    fn pending_trail(&self) -> Trail {
+        let mut trail = Trail::new(self.written);
+        trail.extend(self.pending_records.revision_sums());
+        trail
+    }
+
+    /// Returns `true` if new segments must go to the spool.
+    fn skips_store(&self) -> bool {
+        self.spool.should_bypass_store() || !self.presence_check.has_repository()
+    }
+
+    /// Passes the pending records through the spool, which keeps them out of the timeline, and
+    /// returns the error that ends the watch.
+    async fn leave_timeline(&mut self, archiver: &Archiver<'_>, first: Revision) -> Error {
+        let store = async {
+            while self.write_live_segment(archiver).await? {}
+            self.spool.upload(&self.repository, None, (archiver.clock)()).await
+        };
+        if let Err(error) = Box::pin(store).await {
+            tracing::warn!(%error, "cannot upload spooled changes");
+        }
+        self.spool.report_conflict(archiver);
+
+        let member = self.member_status.member_id;
+        let what = format!("another agent archived changes that member {member} does not have");
+        Error::Parted { what, first }
+    }
+
     /// Returns `true` if waiting for another agent could lose the pending records.
     fn is_urgent(&self, archiver: &Archiver<'_>) -> bool {
         let limit = archiver.settings.config.stream.memory.0 / STANDBY_FLUSH_MEMORY_DIVISOR;
@@ -411,29 +544,33 @@ impl ArchiveWriter {
             .map(|(_, time)| time);
         self.changed_auth_state = (archiver.accounts)().changed.or(self.changed_auth_state);
         let rows = self.pending_records.clone_until(last);
+        let records = (self.written, rows);
         let segment =
-            self.build_segment(archiver, SegmentKind::Live, rows, until, hash.clone()).await?;
+            self.build_segment(archiver, SegmentKind::Live, records, until, hash.clone()).await?;
 
         let mut stored = None;
-        if !self.spool.should_bypass_store() && self.presence_check.has_repository() {
+        if !self.skips_store() && self.stored_end.is_known() && self.conflict.is_none() {
             stored = self.upload_segment(&segment).await?;
             if stored.is_none() {
                 self.spool.pause_uploads();
             }
         }
-        if stored.is_none() && !self.spool.push(&segment) {
-            // The records stay in memory, and the watch adds more until the memory limit is
-            // reached.
-            return Ok(false);
+        if stored.is_none() {
+            self.stored_end.forget();
+            if !self.spool.push(&segment, &self.pending_records.clone_until(last).revision_sums()) {
+                // The records stay in memory, and the watch adds more until the memory limit is
+                // reached.
+                return Ok(false);
+            }
         }
 
         self.wrote_last_segment = stored != Some(false);
         if self.wrote_last_segment {
             self.cross_checker.queue_segment(segment.head());
-            self.mark_written(archiver, last, hash);
+            self.mark_written(archiver, position_after(segment.head()), hash);
         }
         if stored == Some(true) {
-            self.record_stored_segment(segment.head());
+            self.record_stored_segment(archiver, segment.head());
         }
         Ok(true)
     }
@@ -445,38 +582,42 @@ impl ArchiveWriter {
         archiver: &Archiver<'_>,
         corruption: Error,
     ) -> Result<(), Error> {
-        let Some(last) = self.pending_records.last_revision() else { return Ok(()) };
-        let pack = self
-            .build_segment(archiver, SegmentKind::Pack, self.pending_records.clone(), None, None)
-            .await?;
+        if self.unwritten_range().is_none() {
+            return Ok(());
+        }
+        let records = (self.written, self.pending_records.clone());
+        let pack = self.build_segment(archiver, SegmentKind::Pack, records, None, None).await?;
         match self.upload_segment(&pack).await? {
-            Some(true) => self.mark_written(archiver, last, None),
+            Some(true) => self.mark_written(archiver, position_after(pack.head()), None),
             Some(false) => return Err(corruption),
             None => {}
         }
         Ok(())
     }
 
-    fn record_stored_segment(&mut self, head: &SegmentHead) {
+    fn record_stored_segment(&mut self, archiver: &Archiver<'_>, head: &SegmentHead) {
+        if !self.skips_store() {
+            self.stored_end.confirm((archiver.clock)());
+        }
         if head.kind == SegmentKind::Live {
             self.presence_check.record_newest_segment(head.first, self.keys.recipients.is_some());
             self.merge_buffer.record_short_segment(head.first, head.last);
         }
     }
 
-    /// Marks the records up to revision `last` as written. This is the only place where records
+    /// Marks the records up to the position `end` as written. This is the only place where records
     /// leave `pending_records`.
-    fn mark_written(&mut self, archiver: &Archiver<'_>, last: Revision, hash: Option<StreamHash>) {
-        let rows = self.pending_records.take_until(last);
-        self.written_revision = last;
+    fn mark_written(&mut self, archiver: &Archiver<'_>, end: Position, hash: Option<StreamHash>) {
+        let rows = self.pending_records.take_until(end.revision);
+        let start = std::mem::replace(&mut self.written, end);
         if self.spool.is_empty() {
-            self.durable_revision = last;
+            self.durable_revision = end.revision;
         }
         self.pending_since = None;
         // Only one agent merges. If that agent fails, its successor starts merging with the first
         // segment that it writes itself.
         if self.agents_ahead(archiver) == 0 || !self.merge_buffer.is_empty() {
-            self.merge_buffer.add(rows, hash);
+            self.merge_buffer.add(start, rows, hash);
         }
     }
 
@@ -514,12 +655,10 @@ impl ArchiveWriter {
                         self.standby.is_following = true;
                         head
                     }
-                    Some(None) => {
-                        self.standby.is_following = false;
-                        break;
-                    }
+                    Some(None) => break,
                     None => {
                         self.spool.pause_uploads();
+                        self.stored_end.forget();
                         return Ok(PeerSegmentStatus::Unknown);
                     }
                 },
@@ -527,13 +666,16 @@ impl ArchiveWriter {
 
             if last < head.last {
                 if self.is_draining {
-                    self.mark_written(archiver, head.last, None);
+                    self.mark_written(archiver, Position::anchored_at(head.last), None);
                 }
                 self.header_to_compare = Some(head);
                 return Ok(PeerSegmentStatus::Ahead);
             }
 
-            if self.pending_records.clone_until(head.last).checksum().await? != head.sum {
+            let start = head.start_position().unwrap_or(self.written);
+            if start.matches(&self.written) == Some(false)
+                || self.pending_records.clone_until(head.last).checksum().await? != head.sum
+            {
                 let our_member = self.member_status.member_id;
                 let their_member = head.writer.member;
                 let what = format!(
@@ -549,8 +691,9 @@ impl ArchiveWriter {
             // A standby always has newer records pending, so the other agent's header determines
             // the time up to which the archive is complete.
             self.complete_until = self.complete_until.max(head.until.or(Some(head.to)));
-            self.mark_written(archiver, head.last, head.hash_kv.clone());
-            self.record_stored_segment(&head);
+            self.written = start;
+            self.mark_written(archiver, position_after(&head), head.hash_kv.clone());
+            self.record_stored_segment(archiver, &head);
         }
         Ok(PeerSegmentStatus::Absent)
     }
@@ -598,6 +741,7 @@ impl ArchiveWriter {
         let config = &archiver.settings.config.stream;
         let is_due = self.merge_buffer.is_merge_due(config)
             && self.spool.is_empty()
+            && self.stored_end.is_known()
             && self.presence_check.has_repository();
         if !(is_due && self.confirm_timeline_is_newest().await?) {
             // If the buffer fills up before the storage backend responds, the short segments stay
@@ -608,13 +752,19 @@ impl ArchiveWriter {
 
         let Some(batch) = self.merge_buffer.take() else { return Ok(()) };
         let until = self.complete_until.filter(|_| self.durable_revision == batch.last_revision);
-        let segment = self
-            .build_segment(archiver, SegmentKind::Pack, batch.records, until, batch.hash_kv)
-            .await?;
+        let records = (batch.start, batch.records.clone());
+        let segment =
+            self.build_segment(archiver, SegmentKind::Pack, records, until, batch.hash_kv).await?;
         self.changed_auth_state = None;
 
         let failure = match self.upload_segment(&segment).await {
-            Ok(Some(_)) => None,
+            Ok(Some(true)) => None,
+            Ok(Some(false)) => {
+                if !self.is_stored_merge_own(&segment, batch.start, &batch.records).await {
+                    return Ok(());
+                }
+                None
+            }
             Ok(None) => Some("the storage backend is unavailable".to_owned()),
             Err(error) => Some(error.to_string()),
         };
@@ -634,6 +784,26 @@ impl ArchiveWriter {
             });
         }
         Ok(())
+    }
+
+    /// Returns `true` if the merged segment that another agent stored under the key of `own` has
+    /// only records of this member. Otherwise, it must not replace the short segments.
+    async fn is_stored_merge_own(
+        &mut self,
+        own: &SealedSegment,
+        start: Position,
+        records: &MvccRecordBuffer,
+    ) -> bool {
+        let read = try_storage_request(0, self.repository.stored_segment_head(own)).await;
+        let Ok(Some(stored)) = read else { return false };
+        let mut trail = Trail::new(start);
+        trail.extend(records.revision_sums());
+
+        let decision = decide_append(&trail, &[stored]);
+        if let AppendDecision::Conflict { revision } = decision {
+            self.conflict = Some(revision);
+        }
+        matches!(decision, AppendDecision::Adopt(_))
     }
 }
 
@@ -676,13 +846,13 @@ impl SegmentKeys {
 }
 
 impl ArchiveWriter {
-    /// Builds a short or merged segment from `rows`, including its header and its lease and
-    /// compaction metadata.
+    /// Builds a short or merged segment from `rows`, which follow the position `start`, including
+    /// its header and its lease and compaction metadata.
     async fn build_segment(
         &mut self,
         archiver: &Archiver<'_>,
         kind: SegmentKind,
-        rows: MvccRecordBuffer,
+        (start, rows): (Position, MvccRecordBuffer),
         until: Option<DateTime<Utc>>,
         hash_kv: Option<StreamHash>,
     ) -> Result<SealedSegment, Error> {
@@ -692,14 +862,14 @@ impl ArchiveWriter {
             metadata.push_str(&self.compactions.metadata_lines(first, last));
         }
 
-        let head = SegmentHead {
+        let mut head = SegmentHead {
             format: STREAM_FORMAT,
             kind,
             cluster: self.cluster.clone(),
             history: self.timeline,
             repository_id: Some(self.repository.id().to_owned()),
-            first: self.written_revision,
-            last: self.written_revision,
+            first: self.written.revision,
+            last: self.written.revision,
             rows: 0,
             sum: RowSum::default(),
             from: DateTime::UNIX_EPOCH,
@@ -719,6 +889,7 @@ impl ArchiveWriter {
             begun: self.timeline_beginning.clone(),
             extra: Map::new(),
         };
+        head.set_start_position(start);
         let recipients = self.keys.recipients.clone();
         rows.into_segment(head, metadata, recipients, self.keys.signing_key.as_ref()).await
     }

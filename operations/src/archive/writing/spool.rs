@@ -1,24 +1,31 @@
 //! Stores finished segments in local files while the storage backend does not accept them, so that
 //! neither an outage nor a restart of the agent loses changes.
+//!
+//! Next to each segment, a hidden file has the checksum of its records up to each revision. The
+//! segment is encrypted, so only this file lets the agent compare it with segments that other agents
+//! cut at other revisions.
 
 use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use etcdr_repository::{
-    Error as RepositoryError, Repository, SealedSegment, SigningKey, StoreFault,
-};
+use chrono::{DateTime, Utc};
+use etcdr_repository::{Error as RepositoryError, Repository, SealedSegment, StoreFault};
 use etcdr_schemas::file_watch::{self, Access};
-use etcdr_schemas::stream::{HistoryId, MAX_SEGMENT_BYTES, SegmentHead};
+use etcdr_schemas::stream::{
+    HistoryId, MAX_SEGMENT_BYTES, Position, RowSum, SegmentHead, SegmentKind,
+};
 use etcdr_schemas::{Diagnose as _, Revision};
 use tokio::time::{Instant, timeout};
 
+use super::archiver::Archiver;
+use super::fork_writer::ForkWriter;
+use super::placement::{Comparison, RevisionSums, SpoolDecision, Trail};
+use super::stored_end::read_headers_around;
 use crate::Error;
-use crate::archive::graph::coverage;
 use crate::setup::settings::Settings;
 use crate::setup::state;
-use crate::setup::trust::known::{BackupCacheLoader, UncachedObjects};
 
 /// The base timeout of a storage request, after which its segment is spooled instead.
 const STORAGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
@@ -30,6 +37,18 @@ const SLOW_STORAGE_BYTES_PER_SECOND: u64 = 100 << 10;
 /// The maximum number of retries for reading a spooled file, with a pause before each. A read can
 /// fail temporarily, for example if the agent has too many open files.
 const MAX_READ_RETRIES: u32 = 12;
+/// The timeout for a step that takes many requests, once the storage backend has responded.
+const STORAGE_STEP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The maximum number of files that are compared with the timeline at once.
+const MAX_COMPARED_FILES: usize = 1024;
+/// The number of revisions after which no further file is added to a comparison.
+const MAX_COMPARED_REVISIONS: i64 = 1_000_000;
+/// The maximum number of uploads that wait for later changes to decide about the oldest file.
+const MAX_WAITS_FOR_PROOF: u32 = 3;
+/// The start of the name of a file with a segment's checksums. Older versions skip hidden files.
+const SUMS_PREFIX: &str = ".positions-";
+/// The size of one revision's entry in that file: the CRC-32C and the length, little-endian.
+const SUM_BYTES: usize = 12;
 
 /// Runs a storage request with a timeout that grows with `bytes`.
 ///
@@ -41,6 +60,20 @@ pub(super) async fn try_storage_request<T>(
 ) -> Result<Option<T>, RepositoryError> {
     let time_limit =
         STORAGE_REQUEST_TIMEOUT + Duration::from_secs(bytes / SLOW_STORAGE_BYTES_PER_SECOND);
+    try_within(time_limit, request).await
+}
+
+/// Like [`try_storage_request`], for a step that takes many requests.
+pub(super) async fn try_storage_step<T>(
+    step: impl Future<Output = Result<T, RepositoryError>>,
+) -> Result<Option<T>, RepositoryError> {
+    try_within(STORAGE_STEP_TIMEOUT, Box::pin(step)).await
+}
+
+async fn try_within<T>(
+    time_limit: Duration,
+    request: impl Future<Output = Result<T, RepositoryError>>,
+) -> Result<Option<T>, RepositoryError> {
     match timeout(time_limit, request).await {
         Ok(Err(error)) if is_storage_outage(&error) => {
             tracing::debug!(%error, "cannot archive changes until the storage backend responds");
@@ -60,11 +93,34 @@ pub(super) fn is_storage_outage(error: &RepositoryError) -> bool {
         || error.store_fault().is_some_and(is_rejection)
 }
 
-/// The name and size in bytes of a segment file in the spool.
+/// A segment file in the spool.
 #[derive(Debug, Clone)]
 struct SpooledFile {
     name: String,
+    /// The size of the segment and of its checksums, in bytes.
     size: u64,
+    /// The header, once a comparison has read it.
+    head: Option<Box<SegmentHead>>,
+}
+
+/// The changes after the newest spooled segment that an agent has read and not written yet.
+#[derive(Debug)]
+pub(super) struct LaterChanges {
+    pub(super) history: HistoryId,
+    pub(super) after: Revision,
+    pub(super) sums: RevisionSums,
+}
+
+/// What an upload does after it has handled a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum NextStep {
+    NextFile,
+    /// The stored segments must be read again.
+    CompareAgain,
+    /// Only later changes can show whether the timeline contains the file.
+    Wait,
+    /// The storage backend is unavailable.
+    Pause,
 }
 
 /// A queue of segment files on the local disk that await upload, oldest first.
@@ -78,16 +134,19 @@ pub(super) struct SegmentSpool {
     files: VecDeque<SpooledFile>,
     /// Whether the directory has been listed. Until then, `files` lacks those of earlier runs.
     is_listed: bool,
-    /// Whether the oldest file is from an earlier run, so that its changes may have been archived
-    /// again since. Readers take the segment that starts last for the end of the archive, so such a
-    /// file must not be uploaded into the middle of a longer segment.
-    may_be_superseded: bool,
+    /// The timeline and last revision of the newest file that is in the repository, and is not
+    /// known to conflict with that timeline.
+    pub(super) last_stored: Option<(HistoryId, Revision)>,
+    /// The timeline and first revision of the newest file that conflicts with that timeline.
+    pub(super) last_conflict: Option<(HistoryId, Revision)>,
+    /// The kinds of segments under whose key the oldest file could not be stored.
+    taken_keys: Vec<SegmentKind>,
+    /// The number of uploads that have waited since a file was last found to be in its timeline.
+    waits: u32,
     /// The time before which no storage request is attempted.
     retry_at: Option<Instant>,
     /// The number of consecutive failures to read the oldest file.
     read_failures: u32,
-    /// The key that signs the new header when a spooled segment is uploaded as a merged segment.
-    signing_key: Option<SigningKey>,
 }
 
 impl SegmentSpool {
@@ -96,9 +155,8 @@ impl SegmentSpool {
         let max_bytes = settings.config.stream.spool.0;
         let state = settings.state()?.filter(|_| max_bytes > 0);
         let dir = state.map(|state| state.stream(&settings.config.cluster));
-        let signing_key = settings.signing_key()?;
 
-        let mut spool = Self { dir, max_bytes, signing_key, ..Self::default() };
+        let mut spool = Self { dir, max_bytes, ..Self::default() };
         if let Err(error) = spool.list_files() {
             tracing::warn!(%error, "cannot list spooled changes");
         }
@@ -112,9 +170,16 @@ impl SegmentSpool {
             for entry in dir.read_dir()? {
                 let entry = entry?;
                 let name = entry.file_name().to_string_lossy().into_owned();
-                // Hidden files are either incomplete or have been set aside.
+                // Other hidden files are either incomplete or have been set aside.
                 if !name.starts_with('.') {
-                    files.push(SpooledFile { name, size: entry.metadata()?.len() });
+                    let sums = sums_path(dir, &name).metadata().map_or(0, |sums| sums.len());
+                    let size = entry.metadata()?.len().saturating_add(sums);
+                    files.push(SpooledFile { name, size, head: None });
+                } else if let Some(segment) = name.strip_prefix(SUMS_PREFIX)
+                    && !dir.join(segment).try_exists()?
+                {
+                    // An older version has uploaded the segment.
+                    let _ = std::fs::remove_file(entry.path());
                 }
             }
             Ok(files)
@@ -124,10 +189,18 @@ impl SegmentSpool {
             files => files?,
         };
         files.sort_by(|left, right| left.name.cmp(&right.name));
-        self.may_be_superseded = !files.is_empty();
         self.files = files.into();
         self.is_listed = true;
         Ok(())
+    }
+
+    /// Reports that a file has conflicted with its timeline, if one has, so that the caller of the
+    /// archiver looks for the fork.
+    pub(super) fn report_conflict(&self, archiver: &Archiver<'_>) {
+        if let Some((history, first)) = self.last_conflict {
+            let what = format!("spooled changes differ from those in timeline {history}");
+            (archiver.report_lost)(&Error::Parted { what, first });
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -159,20 +232,25 @@ impl SegmentSpool {
 
     fn read_segment(&self, file: &SpooledFile) -> Result<SealedSegment, Error> {
         let path = self.dir.as_deref().unwrap_or_else(|| "".as_ref()).join(&file.name);
-        let bytes = state::access_file(Access::Read, &path, |path| {
-            if path.metadata()?.len() > MAX_SEGMENT_BYTES {
-                return Err(io::ErrorKind::FileTooLarge.into());
-            }
-            std::fs::read(path)
-        })?;
+        let bytes = state::access_file(Access::Read, &path, read_limited)?;
         Ok(SealedSegment::from_file(&file.name, bytes.into())?)
     }
 
-    /// Writes a segment to the spool. Returns `false` if the spool is full, disabled or not
-    /// writable.
-    pub(super) fn push(&mut self, segment: &SealedSegment) -> bool {
+    /// Returns the checksums of a file up to each revision. Without a valid file of checksums, only
+    /// the last one is known, from the header.
+    fn read_sums(&self, name: &str, head: &SegmentHead) -> RevisionSums {
+        let path = sums_path(self.dir.as_deref().unwrap_or_else(|| "".as_ref()), name);
+        let bytes = state::access_file(Access::Read, &path, read_limited);
+        let sums = bytes.ok().and_then(|bytes| decode_sums(&bytes, head));
+        sums.unwrap_or_else(|| vec![(head.last, head.sum)])
+    }
+
+    /// Writes a segment and its checksums to the spool. Returns `false` if the spool is full,
+    /// disabled or not writable.
+    pub(super) fn push(&mut self, segment: &SealedSegment, sums: &RevisionSums) -> bool {
         let name = segment.file_name();
-        let size = segment.bytes().len() as u64;
+        let sums = encode_sums(sums);
+        let size = (segment.bytes().len() + sums.len()) as u64;
         let total_bytes = self.files.iter().map(|file| file.size).fold(size, u64::saturating_add);
         let Some(dir) = self.dir.as_ref().filter(|_| total_bytes <= self.max_bytes) else {
             return false;
@@ -182,6 +260,9 @@ impl SegmentSpool {
             tracing::warn!(%error, "cannot write changes to the spool");
             return false;
         }
+        if let Err(error) = state::write_file(&sums_path(dir, &name), sums) {
+            tracing::warn!(%error, "cannot write the checksums of spooled changes");
+        }
 
         if self.files.is_empty() {
             let folder = dir.display();
@@ -190,24 +271,25 @@ impl SegmentSpool {
                 "the storage backend is not accepting changes; spooling them to local disk"
             );
         }
-        self.files.push_back(SpooledFile { name, size });
+        self.files.push_back(SpooledFile { name, size, head: None });
         true
     }
 
-    /// Uploads spooled segments for as long as the storage backend accepts them. Returns the
-    /// timeline and last revision of the last uploaded segment.
+    /// Moves spooled segments to the repository for as long as the storage backend accepts them.
+    /// `later` are the changes that follow them, or `None` if no more can arrive. The signer of
+    /// `repository` signs a segment that is stored under another key.
     ///
     /// # Errors
-    /// Returns [`Error::NoBase`] if a file is unreadable, or if other agents have stored only part
-    /// of its changes under the keys of both the short and the merged segment. The file is then
-    /// kept under another name.
+    /// Returns [`Error::NoBase`] if the timeline is left with a gap, because a file is unreadable or
+    /// both of its possible keys are taken. Such a file is kept under another name or in a fork.
     pub(super) async fn upload(
         &mut self,
         repository: &Repository,
-    ) -> Result<Option<(HistoryId, Revision)>, Error> {
-        let mut last_uploaded = None;
+        later: Option<LaterChanges>,
+        now: DateTime<Utc>,
+    ) -> Result<(), Error> {
         if self.is_upload_paused() {
-            return Ok(last_uploaded);
+            return Ok(());
         }
         if !self.is_listed
             && let Err(error) = self.list_files()
@@ -215,84 +297,184 @@ impl SegmentSpool {
             tracing::debug!(%error, "still cannot list spooled changes");
         }
 
-        while let Some(file) = self.files.front().cloned() {
-            let segment = match self.read_segment(&file) {
-                Ok(segment) => segment,
-                Err(Error::Io(error)) if self.read_failures < MAX_READ_RETRIES => {
-                    tracing::warn!(%error, file = file.name, "cannot read spooled changes");
-                    self.read_failures += 1;
+        while !self.files.is_empty() {
+            match Box::pin(self.upload_run(repository, later.as_ref(), now)).await? {
+                NextStep::Wait => break,
+                NextStep::Pause => {
                     self.pause_uploads();
-                    return Ok(last_uploaded);
+                    break;
                 }
-                Err(error) => {
-                    let path = self.quarantine_file(&file, "unread");
-                    let why = format!("cannot read {} ({error})", path.display());
-                    return Err(Error::NoBase { why });
+                _ if self.files.is_empty() => {
+                    let revision = self.last_stored.map(|(_, last)| last.0);
+                    tracing::info!(revision, "all spooled changes have been uploaded");
                 }
-            };
-            self.read_failures = 0;
-
-            let head = segment.head();
-            let segment_end = (head.history, head.last);
-            if !self.store_segment(repository, &file, segment).await? {
-                self.pause_uploads();
-                return Ok(last_uploaded);
-            }
-
-            last_uploaded = Some(segment_end);
-            self.delete_oldest();
-            if self.files.is_empty() {
-                self.may_be_superseded = false;
-                tracing::info!(
-                    revision = segment_end.1.0,
-                    "all spooled changes have been uploaded"
-                );
+                NextStep::NextFile | NextStep::CompareAgain => {}
             }
         }
-        Ok(last_uploaded)
+        Ok(())
     }
 
-    /// Makes sure that the repository has the changes of the oldest file. Returns `false` if the
-    /// storage backend is unavailable.
-    async fn store_segment(
+    /// Compares the oldest consecutive files with their timeline, and stores or deletes them.
+    async fn upload_run(
         &mut self,
         repository: &Repository,
-        file: &SpooledFile,
-        segment: SealedSegment,
-    ) -> Result<bool, Error> {
-        let head = segment.head();
-        if self.may_be_superseded {
-            match is_segment_fully_stored(repository, head).await {
-                Ok(false) => self.may_be_superseded = false,
-                Err(Error::Repository(error)) if is_storage_outage(&error) => return Ok(false),
-                result => return result,
+        later: Option<&LaterChanges>,
+        now: DateTime<Utc>,
+    ) -> Result<NextStep, Error> {
+        let Some(oldest) = self.read_oldest()? else { return Ok(NextStep::Pause) };
+        let oldest = oldest.head();
+        let Some(ids) = try_storage_request(0, repository.forks(&oldest.cluster)).await? else {
+            return Ok(NextStep::Pause);
+        };
+
+        let (mut own, count) = self.read_trail(oldest).await;
+        let is_whole_spool = count == self.files.len();
+        let later =
+            later.filter(|it| (it.history, it.after) == (oldest.history, own.end().revision));
+        own.extend(later.map(|later| later.sums.clone()).unwrap_or_default());
+        let read = async {
+            let stored = read_headers_around(repository, &oldest.cluster, oldest.history, &own);
+            Ok((stored.await?, ForkWriter::load(repository, oldest, ids).await?))
+        };
+        let Some((stored, mut forks)) = try_storage_step(read).await? else {
+            return Ok(NextStep::Pause);
+        };
+
+        let comparison = Comparison::new(&own, &stored);
+        for index in 0..count {
+            let Some(segment) = self.read_oldest()? else { return Ok(NextStep::Pause) };
+            let head = segment.head();
+            let decision =
+                comparison.decide_spooled(head, &own, &stored, forks.follows_conflict(head));
+            if decision == (SpoolDecision::Unproved { needs_more: true }) {
+                if !is_whole_spool && index > 0 {
+                    return Ok(NextStep::CompareAgain);
+                }
+                if later.is_some() && self.waits < MAX_WAITS_FOR_PROOF {
+                    self.waits += 1;
+                    return Ok(NextStep::Wait);
+                }
+            }
+
+            let step = self.carry_out(decision, segment, (repository, &mut forks), now).await?;
+            if step != NextStep::NextFile {
+                return Ok(step);
             }
         }
+        Ok(NextStep::NextFile)
+    }
 
-        let is_created = try_storage_request(file.size, repository.write_segment(&segment)).await?;
-        let Some(is_created) = is_created else { return Ok(false) };
-        if is_created || is_segment_fully_stored(repository, head).await? {
-            return Ok(true);
+    /// Reads the oldest file. Returns `None` if a later attempt may succeed.
+    fn read_oldest(&mut self) -> Result<Option<SealedSegment>, Error> {
+        let Some(file) = self.files.front().cloned() else { return Ok(None) };
+        match self.read_segment(&file) {
+            Ok(segment) => {
+                self.read_failures = 0;
+                Ok(Some(segment))
+            }
+            Err(Error::Io(error)) if self.read_failures < MAX_READ_RETRIES => {
+                tracing::warn!(%error, file = file.name, "cannot read spooled changes");
+                self.read_failures += 1;
+                Ok(None)
+            }
+            Err(error) => {
+                let path = self.quarantine_file(&file, "unread");
+                Err(Error::NoBase { why: format!("cannot read {} ({error})", path.display()) })
+            }
+        }
+    }
+
+    /// Returns the positions of the oldest file and of those that continue it, and their number.
+    async fn read_trail(&mut self, oldest: &SegmentHead) -> (Trail, usize) {
+        let before = Revision(oldest.first.0.saturating_sub(1));
+        let mut trail =
+            Trail::new(oldest.start_position().unwrap_or(Position::anchored_at(before)));
+        let mut count = 0;
+        while let Some(mut file) = self.files.get(count).cloned()
+            && count < MAX_COMPARED_FILES
+            && trail.end().revision.0.saturating_sub(before.0) < MAX_COMPARED_REVISIONS
+        {
+            let read = || Some(Box::new(self.read_segment(&file).ok()?.head().clone()));
+            let known = if count == 0 { Some(Box::new(oldest.clone())) } else { file.head.clone() };
+            let Some(head) = known.or_else(read) else { break };
+            let end = trail.end();
+            let is_next = (head.history, head.first.0.saturating_sub(1))
+                == (oldest.history, end.revision.0)
+                && head.start_position().and_then(|start| start.matches(&end)) != Some(false);
+            if !is_next {
+                break;
+            }
+
+            trail.extend(self.read_sums(&file.name, &head));
+            file.head = Some(head);
+            if let Some(slot) = self.files.get_mut(count) {
+                *slot = file;
+            }
+            count += 1;
+            // The watch must be read in the meantime.
+            tokio::task::yield_now().await;
+        }
+        (trail, count)
+    }
+
+    /// Carries out the decision about the oldest file, and deletes the file once the repository has
+    /// its changes.
+    async fn carry_out(
+        &mut self,
+        decision: SpoolDecision,
+        segment: SealedSegment,
+        (repository, forks): (&Repository, &mut ForkWriter<'_>),
+        now: DateTime<Utc>,
+    ) -> Result<NextStep, Error> {
+        let SegmentHead { history, first, last, .. } = *segment.head();
+        let size = segment.bytes().len() as u64;
+        let differs = decision == SpoolDecision::Conflict;
+        if differs {
+            self.last_conflict = Some((history, first));
+        }
+        let free_kind = match decision {
+            SpoolDecision::Upload(preferred) => [preferred, SegmentKind::Pack, SegmentKind::Live]
+                .into_iter()
+                .find(|kind| !self.taken_keys.contains(kind)),
+            _ => None,
+        };
+
+        let is_stored = match free_kind {
+            _ if decision == SpoolDecision::Delete => Some(true),
+            Some(SegmentKind::Live) => {
+                try_storage_request(size, repository.write_segment(&segment)).await?
+            }
+            Some(SegmentKind::Pack) => {
+                let pack = segment.into_pack(repository.signer())?;
+                try_storage_request(size, repository.write_segment(&pack)).await?
+            }
+            None => {
+                let transfer = Duration::from_secs(size / SLOW_STORAGE_BYTES_PER_SECOND);
+                let store = Box::pin(forks.store(segment, differs, now));
+                // If another agent interferes, the next attempt reads the forks again.
+                try_within(STORAGE_STEP_TIMEOUT + transfer, store).await?.filter(|stored| *stored)
+            }
+        };
+        match is_stored {
+            None => return Ok(NextStep::Pause),
+            Some(false) => {
+                self.taken_keys.extend(free_kind);
+                return Ok(NextStep::CompareAgain);
+            }
+            Some(true) => self.delete_oldest(),
         }
 
-        // Another agent has stored a shorter segment under this key, so use the key of a merged
-        // segment.
-        let first = head.first;
-        let pack = segment.into_pack(self.signing_key.as_ref())?;
-        let is_created = try_storage_request(file.size, repository.write_segment(&pack)).await?;
-        let Some(is_created) = is_created else { return Ok(false) };
-        // An earlier attempt may have succeeded without a response.
-        if is_created || is_segment_fully_stored(repository, pack.head()).await? {
-            return Ok(true);
+        match decision {
+            SpoolDecision::Conflict => return Ok(NextStep::NextFile),
+            SpoolDecision::Upload(_) if free_kind.is_none() => {
+                let why = format!("other segments take both object keys for revision {first}");
+                return Err(Error::NoBase { why });
+            }
+            SpoolDecision::Delete | SpoolDecision::Upload(_) => self.waits = 0,
+            SpoolDecision::Unproved { .. } => {}
         }
-
-        let path = self.quarantine_file(file, "unsent");
-        let why = format!(
-            "cannot upload {}: the change archive already has shorter segments that start at \
-             revision {first}",
-            path.display()
-        );
-        Err(Error::NoBase { why })
+        self.last_stored = Some((history, last));
+        Ok(NextStep::NextFile)
     }
 
     /// Removes the oldest file from the queue so that it does not block later files, and returns
@@ -300,6 +482,7 @@ impl SegmentSpool {
     /// changes.
     fn quarantine_file(&mut self, file: &SpooledFile, reason: &str) -> PathBuf {
         self.read_failures = 0;
+        self.taken_keys.clear();
         self.files.pop_front();
 
         let dir = self.dir.clone().unwrap_or_default();
@@ -309,13 +492,18 @@ impl SegmentSpool {
         state::access_file(Access::Write, &path, rename).unwrap_or(path)
     }
 
-    /// Deletes the oldest file.
+    /// Deletes the oldest file and its checksums.
     fn delete_oldest(&mut self) {
-        if let (Some(dir), Some(file)) = (&self.dir, self.files.pop_front())
-            && let Err(error) = state::access_file(Access::Write, &dir.join(&file.name), |path| {
-                std::fs::remove_file(path)
-            })
-        {
+        self.taken_keys.clear();
+        let (Some(dir), Some(file)) = (&self.dir, self.files.pop_front()) else { return };
+        let sums = sums_path(dir, &file.name);
+        let delete = move |path: &Path| {
+            std::fs::remove_file(path)?;
+            // Older versions write none, and the next listing deletes any that remain.
+            let _ = std::fs::remove_file(sums);
+            Ok(())
+        };
+        if let Err(error) = state::access_file(Access::Write, &dir.join(&file.name), delete) {
             // This is harmless: a second upload finds that the segment already exists.
             tracing::debug!(
                 %error,
@@ -326,104 +514,206 @@ impl SegmentSpool {
     }
 }
 
-/// Returns `true` if the repository contains every revision of the segment described by `head`.
-async fn is_segment_fully_stored(
-    repository: &Repository,
-    head: &SegmentHead,
-) -> Result<bool, Error> {
-    let before = Revision(head.first.0 - 1);
-    let stored = BackupCacheLoader::decide(repository, &head.cluster, |cache| {
-        let listed = cache.segments_around(head.history, before..=head.last)?;
-        let candidates = listed.get(coverage::candidate_segments(&listed, before, head.last));
-        UncachedObjects::collect_all(candidates.unwrap_or_default().iter().map(|segment| {
-            Ok(cache.segment_header(segment)?.as_ref().ok().map(|head| (head.first, head.last)))
-        }))
-    });
-    let ranges: Vec<_> = stored.await?.into_iter().flatten().collect();
-    Ok(coverage::find_path(&ranges, before, head.last).is_ok())
+fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
+    if path.metadata()?.len() > MAX_SEGMENT_BYTES {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    std::fs::read(path)
+}
+
+fn sums_path(dir: &Path, segment: &str) -> PathBuf {
+    dir.join(format!("{SUMS_PREFIX}{segment}"))
+}
+
+/// Encodes the checksums of consecutive revisions, followed by the CRC-32C of these entries.
+fn encode_sums(sums: &RevisionSums) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(sums.len() * SUM_BYTES);
+    for (_, sum) in sums {
+        bytes.extend(sum.crc32c.to_le_bytes().into_iter().chain(sum.bytes.to_le_bytes()));
+    }
+    bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+    bytes
+}
+
+/// Decodes the checksums of the segment `head`. Returns `None` if they are corrupt, which would
+/// look like a conflict, or belong to another segment.
+fn decode_sums(bytes: &[u8], head: &SegmentHead) -> Option<RevisionSums> {
+    let (entries, checksum) = bytes.split_last_chunk()?;
+    let decode = |(revision, entry): (i64, &[u8])| {
+        let (crc32c, length) = entry.split_first_chunk()?;
+        let bytes = u64::from_le_bytes(length.try_into().ok()?);
+        Some((Revision(revision), RowSum { crc32c: u32::from_le_bytes(*crc32c), bytes }))
+    };
+    let sums = (head.first.0..=head.last.0).zip(entries.chunks(SUM_BYTES)).map(decode);
+    let sums: RevisionSums = sums.collect::<Option<_>>()?;
+    let is_valid = crc32c::crc32c(entries).to_le_bytes() == *checksum
+        && sums.last() == Some(&(head.last, head.sum));
+    is_valid.then_some(sums)
 }
 
 #[cfg(test)]
 mod tests {
     use std::ops::RangeInclusive;
 
+    use SegmentKind::{Live, Pack};
     use etcdr_repository::{Location, StoreOptions};
-    use etcdr_schemas::stream::SegmentKind;
-    use etcdr_schemas::{MemberId, Sha256Digest};
 
     use super::*;
+    use crate::archive::reading::joins::fixtures::{Side, head};
     use crate::archive::writing::changes::MvccRecordBuffer;
 
-    async fn segment(kind: SegmentKind, revisions: RangeInclusive<u8>) -> SealedSegment {
-        let head = serde_json::json!({
-            "format": 1, "kind": kind, "cluster": "default", "history": "0000000000000001-0000",
-            "first": 0, "last": 0, "rows": 0, "sum": { "crc32c": 0, "bytes": 0 },
-            "from": "2026-01-01T00:00:00Z", "to": "2026-01-01T00:00:00Z",
-            "writer": { "agent": "a", "instance": "1", "member": MemberId(1), "server": "3.6.0" },
-            "body": { "stored_size": 0, "stored_sha256": Sha256Digest::of(b""), "frames": 0 },
-        });
-        let head = serde_json::from_value(head).unwrap();
-        MvccRecordBuffer::from_leased_puts(revisions, 1)
-            .into_segment(head, String::new(), None, None)
-            .await
-            .unwrap()
+    /// The records of the spool's history, and of another one. Both start after revision 9.
+    const OWN: u8 = 1;
+    const OTHER: u8 = 2;
+
+    type Segment = (u8, SegmentKind, RangeInclusive<u8>);
+
+    async fn seal((side, kind, revisions): Segment) -> (SealedSegment, RevisionSums) {
+        let mut start = Trail::new(Position::anchored_at(Revision(9)));
+        let earlier = MvccRecordBuffer::from_leased_puts(10..=*revisions.start() - 1, side);
+        start.extend(earlier.revision_sums());
+        let mut head = SegmentHead { kind, ..head((Side::East, None, 1, 1)) };
+        head.set_start_position(start.end());
+
+        let rows = MvccRecordBuffer::from_leased_puts(revisions, side);
+        let sums = rows.revision_sums();
+        (rows.into_segment(head, String::new(), None, None).await.unwrap(), sums)
+    }
+
+    /// Returns the first revisions of the segments of the timeline, and of each fork with whether it
+    /// differs.
+    async fn list(repository: &Repository) -> (Vec<i64>, Vec<(bool, Vec<i64>)>) {
+        let SegmentHead { cluster, history, .. } = head((Side::East, None, 1, 1));
+        let starts = async |id| {
+            let listed = repository.segments(&cluster, id).await.unwrap();
+            listed.iter().map(|segment| segment.first.0).collect::<Vec<_>>()
+        };
+        let mut forks = Vec::new();
+        for id in repository.forks(&cluster).await.unwrap() {
+            let (record, _) = repository.history(&cluster, id).await.unwrap();
+            forks.push((record.after.unwrap().apart, starts(id).await));
+        }
+        assert!(repository.histories(&cluster).await.unwrap().iter().all(|id| *id == history));
+        (starts(history).await, forks)
+    }
+
+    fn open(dir: &Path) -> SegmentSpool {
+        let dir = Some(dir.to_owned());
+        let mut spool = SegmentSpool { dir, max_bytes: u64::MAX, ..SegmentSpool::default() };
+        spool.list_files().unwrap();
+        spool
     }
 
     #[tokio::test]
-    async fn upload_deletes_file_only_if_all_its_revisions_are_stored() {
-        use SegmentKind::{Live, Pack};
-        // The segments that other agents stored for revisions 10 to 20, and the expected numbers of
-        // objects and spooled files after the upload.
-        let cases = [
-            ("nothing", vec![], 1, 0),
-            ("all, in two segments", vec![(Live, 10..=12), (Live, 13..=25)], 2, 0),
-            ("the beginning", vec![(Live, 10..=12)], 2, 0),
-            ("both ends", vec![(Live, 10..=12), (Live, 16..=20)], 3, 0),
-            ("the beginning under both keys", vec![(Live, 10..=12), (Pack, 10..=15)], 2, 1),
+    async fn every_spooled_change_ends_up_in_its_timeline_or_in_a_fork() {
+        // The stored segments, and the timeline and the forks after 10 to 13, 14 to 17 and 18 to 20
+        // have been uploaded.
+        type Case = (&'static str, Vec<Segment>, Vec<i64>, Vec<(bool, Vec<i64>)>);
+        let cases: [Case; 9] = [
+            ("nothing", vec![], vec![10, 14, 18], vec![]),
+            ("all", vec![(OWN, Live, 10..=12), (OWN, Pack, 13..=20)], vec![10, 13], vec![]),
+            ("the beginning", vec![(OWN, Live, 10..=12)], vec![10, 10, 14, 18], vec![]),
+            ("more than a file", vec![(OWN, Live, 10..=15)], vec![10, 14, 18], vec![]),
+            (
+                "both ends",
+                vec![(OWN, Live, 10..=13), (OWN, Live, 18..=20)],
+                vec![10, 14, 18],
+                vec![],
+            ),
+            (
+                "a longer segment",
+                vec![(OWN, Live, 10..=25)],
+                vec![10],
+                vec![(false, vec![10, 14, 18])],
+            ),
+            (
+                "another history",
+                vec![(OTHER, Live, 10..=11)],
+                vec![10],
+                vec![(true, vec![10, 14, 18])],
+            ),
+            (
+                "the same, longer",
+                vec![(OTHER, Pack, 10..=19)],
+                vec![10],
+                vec![(true, vec![10, 14, 18])],
+            ),
+            (
+                "the beginning under both keys",
+                vec![(OWN, Live, 10..=11), (OWN, Pack, 10..=12)],
+                vec![10, 10, 14, 18],
+                vec![(false, vec![10])],
+            ),
         ];
-        for (name, stored, objects, files) in cases {
+        for (name, stored, timeline, forks) in cases {
             let dir = tempfile::tempdir().unwrap();
             let repository = empty_repository().await;
-            for (kind, revisions) in stored {
-                repository.write_segment(&segment(kind, revisions).await).await.unwrap();
+            for segment in stored {
+                repository.write_segment(&seal(segment).await.0).await.unwrap();
             }
-            let spooled = segment(Live, 10..=20).await;
-            let path = Some(dir.path().to_owned());
-            let mut spool =
-                SegmentSpool { dir: path, max_bytes: u64::MAX, ..SegmentSpool::default() };
-            spool.list_files().unwrap();
-            assert!(spool.push(&spooled));
+            for revisions in [10..=13, 14..=17, 18..=20] {
+                let (segment, sums) = seal((OWN, Live, revisions)).await;
+                assert!(open(dir.path()).push(&segment, &sums));
+            }
 
-            let result = spool.upload(&repository).await;
+            let mut spool = open(dir.path());
+            let result = spool.upload(&repository, None, DateTime::UNIX_EPOCH).await;
+            assert_eq!(result.is_err(), name == "the beginning under both keys", "{name}");
+            spool.upload(&repository, None, DateTime::UNIX_EPOCH).await.unwrap();
 
-            let listed = repository.segments(&spooled.head().cluster, spooled.head().history).await;
-            assert_eq!(listed.unwrap().len(), objects, "{name}");
-            assert_eq!(dir.path().read_dir().unwrap().count(), files, "{name}");
-            assert_eq!(result.is_ok(), files == 0, "{name}: {result:?}");
+            assert_eq!(list(&repository).await, (timeline, forks), "{name}");
+            assert_eq!(dir.path().read_dir().unwrap().count(), 0, "{name}");
         }
     }
 
     #[tokio::test]
-    async fn files_of_an_earlier_run_are_not_uploaded_into_a_longer_segment() {
-        // The end of a stored segment that starts at 10, and the starts of all segments afterwards.
-        for (last, expected) in [(20, vec![10]), (14, vec![10, 14]), (11, vec![10, 12, 14])] {
+    async fn later_files_stay_out_of_the_timeline_after_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let repository = empty_repository().await;
+        repository.write_segment(&seal((OTHER, Live, 10..=13)).await.0).await.unwrap();
+
+        // The second file comes twice, as if the agent had been killed before deleting it.
+        for revisions in [10..=13, 14..=17, 14..=17, 18..=20] {
+            let (segment, _) = seal((OWN, Live, revisions)).await;
+            std::fs::write(dir.path().join(segment.file_name()), segment.bytes()).unwrap();
+            open(dir.path()).upload(&repository, None, DateTime::UNIX_EPOCH).await.unwrap();
+        }
+        assert_eq!(list(&repository).await, (vec![10], vec![(true, vec![10, 14, 18])]));
+    }
+
+    #[tokio::test]
+    async fn file_inside_a_longer_segment_waits_for_later_changes() {
+        for (side, forks) in [(OWN, vec![]), (OTHER, vec![(true, vec![10])])] {
             let dir = tempfile::tempdir().unwrap();
             let repository = empty_repository().await;
-            let stored = segment(SegmentKind::Live, 10..=last).await;
-            repository.write_segment(&stored).await.unwrap();
-            for revisions in [10..=11, 12..=13, 14..=15] {
-                let spooled = segment(SegmentKind::Live, revisions).await;
-                std::fs::write(dir.path().join(spooled.file_name()), spooled.bytes()).unwrap();
+            repository.write_segment(&seal((side, Live, 10..=20)).await.0).await.unwrap();
+            let (segment, sums) = seal((OWN, Live, 10..=13)).await;
+            let mut spool = open(dir.path());
+            assert!(spool.push(&segment, &sums));
+
+            for last in [15, 22] {
+                assert!(!spool.is_empty());
+                let sums = MvccRecordBuffer::from_leased_puts(14..=last, OWN).revision_sums();
+                let later =
+                    LaterChanges { history: segment.head().history, after: Revision(13), sums };
+                spool.upload(&repository, Some(later), DateTime::UNIX_EPOCH).await.unwrap();
             }
+            assert!(spool.is_empty());
+            assert_eq!(list(&repository).await, (vec![10], forks));
+        }
+    }
 
-            let mut spool =
-                SegmentSpool { dir: Some(dir.path().to_owned()), ..SegmentSpool::default() };
-            spool.upload(&repository).await.unwrap();
-
-            let listed = repository.segments(&stored.head().cluster, stored.head().history).await;
-            let starts: Vec<_> = listed.unwrap().iter().map(|segment| segment.first.0).collect();
-            assert_eq!(starts, expected);
-            assert_eq!(dir.path().read_dir().unwrap().count(), 0, "{last}");
+    #[tokio::test]
+    async fn corrupt_checksums_count_as_absent() {
+        let (segment, sums) = seal((OWN, Live, 10..=13)).await;
+        let bytes = encode_sums(&sums);
+        assert_eq!(decode_sums(&bytes, segment.head()), Some(sums));
+        assert_eq!(decode_sums(&bytes, seal((OTHER, Live, 10..=13)).await.0.head()), None);
+        for index in 0..bytes.len() {
+            let mut flipped = bytes.clone();
+            flipped[index] ^= 1;
+            assert_eq!(decode_sums(&flipped, segment.head()), None, "{index}");
+            assert_eq!(decode_sums(&bytes[..index], segment.head()), None, "{index}");
         }
     }
 

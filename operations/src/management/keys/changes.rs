@@ -30,7 +30,9 @@ impl<'a> SegmentsToRotate<'a> {
         cluster: &'a ClusterName,
         wanted: &'a Recipients,
     ) -> Result<Self, Error> {
-        let later_timelines = repository.histories(cluster).await?.into_iter();
+        let (timelines, forks) =
+            tokio::try_join!(repository.histories(cluster), repository.forks(cluster))?;
+        let later_timelines = [timelines, forks].concat().into_iter();
         Ok(Self { repository, cluster, wanted, later_timelines, current: None })
     }
 

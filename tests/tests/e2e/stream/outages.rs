@@ -89,7 +89,8 @@ fn last_changes_are_archived_on_shutdown() {
 pub(crate) fn spooled_files(backup: &BackupFixture) -> Vec<String> {
     let state = PathBuf::from(backup.path("state"));
     let files = files_under(&state).into_iter().filter(|file| file.contains("/stream/"));
-    let files: Vec<_> = files.filter(|file| !file.contains("partial")).collect();
+    let is_segment = |file: &String| !file.contains("partial") && !file.contains("/.positions-");
+    let files: Vec<_> = files.filter(is_segment).collect();
 
     for file in &files {
         let Ok(bytes) = std::fs::read(state.join(file)) else { continue };

@@ -1,0 +1,142 @@
+//! Finds the forks, which hold spooled changes that could not be added to their timeline, and plans
+//! their restores.
+
+use chrono::{DateTime, Utc};
+use etcdr_repository::{ListedSegment, SnapshotName};
+use etcdr_schemas::Revision;
+use etcdr_schemas::stream::{HistoryId, HistoryRecord, SegmentHead, SegmentKind, TimelineAnswer};
+
+use super::CacheQueryResult;
+use super::recovery_point::{FoundMoment, MomentName};
+use super::timeline_records::read_or_rebuild_record;
+use crate::Error;
+use crate::setup::trust::known::{ALL_REVISIONS, ClusterBackupCache, UncachedObjects};
+
+/// The maximum number of manifests that are searched for the proof that a fork is in a snapshot.
+/// Later manifests repeat the proof, so only the newest ones are read.
+const MAX_MANIFEST_READS: usize = 16;
+
+/// Changes that continue a timeline at some revision, but are not part of it.
+#[derive(Debug, Clone)]
+pub(crate) struct Fork {
+    pub(crate) record: HistoryRecord,
+    /// The timeline that the fork leaves.
+    pub(crate) timeline: HistoryId,
+    /// The last revision that the fork shares with that timeline.
+    pub(crate) shared_until: Revision,
+    /// Whether the changes are proved to differ from the timeline's. If not, they may be duplicates.
+    pub(crate) differs: bool,
+    /// The header of the last segment.
+    pub(crate) end: SegmentHead,
+}
+
+impl Fork {
+    /// Returns the fork with this ID, unless it has no usable record or no intact segment.
+    pub(crate) fn load(
+        cache: &ClusterBackupCache,
+        id: HistoryId,
+    ) -> Result<Option<Self>, UncachedObjects> {
+        let Some(resolved) = read_or_rebuild_record(cache, id)? else { return Ok(None) };
+        for segment in list_segments(cache, id)?.iter().rev() {
+            if let Ok(head) = cache.segment_header(segment)? {
+                return Ok(Self::new(resolved.record, head.clone()));
+            }
+        }
+        Ok(None)
+    }
+
+    pub(crate) fn new(record: HistoryRecord, end: SegmentHead) -> Option<Self> {
+        let after = record.after.as_ref().filter(|after| !after.history.is_fork())?;
+        let (timeline, shared_until, differs) = (after.history, after.agreed_until?, after.apart);
+        Some(Self { record, timeline, shared_until, differs, end })
+    }
+
+    /// Returns the name that restores the end of the fork.
+    pub(crate) fn name(&self) -> SnapshotName {
+        SnapshotName::in_timeline(self.end.last, self.record.history)
+    }
+
+    /// Returns the time at which the fork was stored.
+    pub(crate) const fn stored_at(&self) -> DateTime<Utc> {
+        self.record.begun_at
+    }
+
+    /// Returns `true` if the spooled segment `head` is the fork's next segment, or already its last.
+    pub(crate) fn takes(&self, head: &SegmentHead) -> bool {
+        let end = &self.end;
+        let is_match = |own: Option<_>| {
+            let positions = own.zip(head.start_position());
+            let is_match = positions.and_then(|(own, other)| other.matches(&own));
+            is_match.unwrap_or(end.writer.agent == head.writer.agent)
+        };
+        let is_next = end.last.0.checked_add(1) == Some(head.first.0);
+        let is_last = (end.first, end.last, end.sum) == (head.first, head.last, head.sum);
+        self.timeline == head.history
+            && (is_next && is_match(end.end_position())
+                || is_last && is_match(end.start_position()))
+    }
+
+    /// Returns `true` if a recent snapshot is proved to contain all of the fork's writes.
+    pub(crate) fn is_in_snapshot(
+        &self,
+        cache: &ClusterBackupCache,
+    ) -> Result<bool, UncachedObjects> {
+        let ids = cache.snapshots()?.ids.iter().filter(|id| id.revision() >= self.end.last);
+        let loaded = ids.take(MAX_MANIFEST_READS).map(|id| cache.manifest(id));
+        let loaded = UncachedObjects::collect_all(loaded)?;
+        let mut checks = loaded.into_iter().flatten().flat_map(|it| it.manifest.timeline_checks());
+        Ok(checks.any(|check| {
+            (check.history, check.answer) == (self.record.history, TimelineAnswer::Contains)
+                && check.revision >= self.end.last
+        }))
+    }
+}
+
+fn list_segments(
+    cache: &ClusterBackupCache,
+    id: HistoryId,
+) -> Result<&[ListedSegment], UncachedObjects> {
+    cache.segments_starting(id, SegmentKind::Live, ALL_REVISIONS)
+}
+
+/// Finds a revision in a fork. `find_in_timeline` finds the point at which the fork starts.
+pub(in crate::archive) fn find_in_fork(
+    cache: &ClusterBackupCache,
+    id: HistoryId,
+    name: MomentName,
+    find_in_timeline: impl Fn(HistoryId, MomentName) -> CacheQueryResult<FoundMoment>,
+) -> CacheQueryResult<FoundMoment> {
+    let not_covered =
+        |before| Error::NotCovered { wanted: format!("{name}@{id}"), before, after: None };
+    let (Some(fork), MomentName::Revision(revision)) = (Fork::load(cache, id)?, name) else {
+        return Err(not_covered(None).into());
+    };
+    let shared = fork.shared_until.min(revision);
+    let start = find_in_timeline(fork.timeline, MomentName::Revision(shared))?;
+    if revision == shared {
+        return Ok(start);
+    }
+
+    let mut segments = start.segments.clone();
+    for (_, head) in &mut segments {
+        head.hash_kv.take_if(|hash| hash.revision > shared);
+    }
+    let needed = list_segments(cache, id)?.iter().filter(|segment| segment.first <= revision);
+    let needed = needed.filter(|segment| !cache.damaged_segments.contains(segment.key()));
+    let heads = needed.map(|segment| Ok((segment, cache.segment_header(segment)?)));
+    let mut reached = shared;
+    let mut at = None;
+    for (segment, head) in UncachedObjects::collect_all(heads)? {
+        let head = head.as_ref().map_err(Clone::clone)?;
+        if reached.0.checked_add(1) != Some(head.first.0) {
+            break;
+        }
+        reached = head.last;
+        at = Some(head.to).filter(|_| head.last == revision);
+        segments.push((segment.clone(), head.clone()));
+    }
+    if reached < revision {
+        return Err(not_covered(Some(reached)).into());
+    }
+    Ok(FoundMoment { name, history: id, revision, at, newest: fork.end.last, segments, ..start })
+}

@@ -1,0 +1,306 @@
+//! Decides, by comparing positions, whether a writer's changes belong in a stored timeline.
+//!
+//! Every function is pure. `stored` is always the intact headers of the timeline's segments around
+//! the writer's revisions, in any order.
+
+use std::collections::BTreeMap;
+
+use etcdr_schemas::Revision;
+use etcdr_schemas::stream::{Position, RowSum, SegmentHead, SegmentKind};
+
+use crate::archive::graph::coverage::{RevisionSpan, contiguous_ranges};
+
+/// The checksums of a run of records from its start up to some of its revisions, in order. The last
+/// entry covers the whole run.
+pub(crate) type RevisionSums = Vec<(Revision, RowSum)>;
+
+/// The positions that a writer's own changes pass through.
+#[derive(Debug, Clone)]
+pub(crate) struct Trail {
+    start: Position,
+    end: Position,
+    /// Each run with the position before it. Combining checksums is slow, so it happens on demand.
+    runs: Vec<(Position, RevisionSums)>,
+}
+
+impl Trail {
+    pub(crate) const fn new(start: Position) -> Self {
+        Self { start, end: start, runs: Vec::new() }
+    }
+
+    /// Adds the records that follow the end of the trail.
+    pub(crate) fn extend(&mut self, sums: RevisionSums) {
+        if let Some(&(last, sum)) = sums.last() {
+            self.runs.push((self.end, sums));
+            self.end = self.end.advance(last, sum);
+        }
+    }
+
+    pub(crate) const fn start(&self) -> Position {
+        self.start
+    }
+
+    pub(crate) const fn end(&self) -> Position {
+        self.end
+    }
+
+    fn at(&self, revision: Revision) -> Option<Position> {
+        if revision == self.start.revision {
+            return Some(self.start);
+        }
+        let earlier = self.runs.partition_point(|(start, _)| start.revision < revision);
+        let (start, sums) = self.runs.get(earlier.checked_sub(1)?)?;
+        let index = sums.binary_search_by_key(&revision, |(last, _)| *last).ok()?;
+        Some(start.advance(revision, sums.get(index)?.1))
+    }
+}
+
+/// Returns the position that a writer continues from after a segment with its own records. A
+/// segment without a position starts a new anchor.
+pub(crate) fn position_after(head: &SegmentHead) -> Position {
+    head.end_position().unwrap_or_else(|| Position::anchored_at(head.last))
+}
+
+/// What a writer does with the records that it has not written yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AppendDecision {
+    /// Nothing that is stored contradicts or replaces the records.
+    Append,
+    /// The timeline has the records up to this position. The writer decides again from there.
+    Adopt(Position),
+    /// The timeline extends beyond the records, which cannot be compared until more have arrived.
+    Wait { stored_until: Revision },
+    /// The timeline has other records at or before `revision`.
+    Conflict { revision: Revision },
+}
+
+/// Decides whether a writer may continue the timeline. `own` is its position, followed by its
+/// unwritten records.
+pub(crate) fn decide_append(own: &Trail, stored: &[SegmentHead]) -> AppendDecision {
+    let Comparison { equal, conflict, stored_ranges } = Comparison::new(own, stored);
+    let next = Revision(own.start.revision.0.saturating_add(1));
+    if let Some(revision) = conflict {
+        return AppendDecision::Conflict { revision };
+    }
+
+    if let Some(last) = reach(&equal, next) {
+        let ending = stored.iter().filter(|head| head.last == last);
+        let adopted = ending.filter_map(SegmentHead::end_position).min_by_key(|end| end.anchor);
+        return AppendDecision::Adopt(adopted.unwrap_or_else(|| Position::anchored_at(last)));
+    }
+    match reach(&stored_ranges, next) {
+        Some(stored_until) if stored_until > own.end.revision => {
+            AppendDecision::Wait { stored_until }
+        }
+        _ => AppendDecision::Append,
+    }
+}
+
+/// What becomes of a spooled segment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SpoolDecision {
+    /// The timeline provably contains the segment.
+    Delete,
+    /// The timeline lacks some of its revisions, and agrees wherever the two can be compared.
+    Upload(SegmentKind),
+    /// The segment belongs to another history.
+    Conflict,
+    /// The timeline has all of its revisions, but no position shows that the records are the same.
+    Unproved {
+        /// Whether the timeline extends beyond the trail, so that later changes may prove it.
+        needs_more: bool,
+    },
+}
+
+/// Like [`Comparison::decide_spooled`], for a single file.
+#[cfg(test)]
+pub(crate) fn decide_spooled(
+    file: &SegmentHead,
+    own: &Trail,
+    stored: &[SegmentHead],
+    follows_conflict: bool,
+) -> SpoolDecision {
+    Comparison::new(own, stored).decide_spooled(file, own, stored, follows_conflict)
+}
+
+/// What the stored headers show about a trail.
+#[derive(Debug)]
+pub(super) struct Comparison {
+    /// The ranges in which the timeline provably has the trail's records.
+    equal: Vec<RevisionSpan>,
+    /// The first revision at which the positions are known to differ.
+    conflict: Option<Revision>,
+    stored_ranges: Vec<RevisionSpan>,
+}
+
+impl Comparison {
+    pub(super) fn new(own: &Trail, stored: &[SegmentHead]) -> Self {
+        let mut heads: Vec<_> = stored.iter().collect();
+        heads.sort_by_key(|head| head.first);
+
+        let mut equal = Vec::new();
+        let mut conflicts = Vec::new();
+        // The stored positions at revisions where the trail has none, under the trail's anchor,
+        // with the first revision of the segments that lead there.
+        let mut unmatched = BTreeMap::new();
+        for head in &heads {
+            let before = Revision(head.first.0.saturating_sub(1));
+            let own_start = own.at(before);
+            let stored_start = head.start_position().filter(|it| it.anchor == own.start.anchor);
+            if own_start.zip(stored_start).is_some_and(|(own, stored)| own != stored) {
+                conflicts.push(before);
+                continue;
+            }
+
+            // From a position of the trail, `sum` alone gives the next one, whatever the anchor.
+            let start = own_start.or(stored_start).map(|start| (head.first, start));
+            let chained = unmatched.get(&before).copied();
+            let chained = chained.filter(|(_, end)| stored_start.is_none_or(|start| start == *end));
+            let Some((first, start)) = chained.or(start) else { continue };
+            let end = start.advance(head.last, head.sum);
+            match own.at(head.last) {
+                Some(own_end) if own_end == end => equal.push((first, head.last)),
+                Some(_) => conflicts.push(head.last),
+                None => drop(unmatched.insert(head.last, (first, end))),
+            }
+        }
+
+        equal.sort_unstable();
+        Self {
+            equal: contiguous_ranges(equal),
+            conflict: conflicts.into_iter().min(),
+            stored_ranges: contiguous_ranges(heads.iter().map(|head| (head.first, head.last))),
+        }
+    }
+
+    /// Decides what becomes of a spooled segment on the trail `own`. `follows_conflict` is `true` if
+    /// `file` continues a conflicting segment.
+    pub(super) fn decide_spooled(
+        &self,
+        file: &SegmentHead,
+        own: &Trail,
+        stored: &[SegmentHead],
+        follows_conflict: bool,
+    ) -> SpoolDecision {
+        if reach(&self.equal, file.first) >= Some(file.last) {
+            return SpoolDecision::Delete;
+        }
+        if follows_conflict || self.conflict.is_some() {
+            return SpoolDecision::Conflict;
+        }
+        if let Some(last) = reach(&self.stored_ranges, file.first).filter(|it| *it >= file.last) {
+            return SpoolDecision::Unproved { needs_more: last > own.end.revision };
+        }
+
+        // Readers list short segments only from the start of the last merged one, and older ones
+        // take the short segment that starts last for the end. Neither overlooks a merged segment.
+        let is_hidden = stored.iter().any(|head| (file.first..=file.last).contains(&head.first));
+        SpoolDecision::Upload(if is_hidden { SegmentKind::Pack } else { SegmentKind::Live })
+    }
+}
+
+/// Returns the end of the range that contains `revision`.
+fn reach(ranges: &[RevisionSpan], revision: Revision) -> Option<Revision> {
+    let containing = ranges.iter().find(|(first, last)| (*first..=*last).contains(&revision));
+    containing.map(|(_, last)| *last)
+}
+
+#[cfg(test)]
+mod tests {
+    use etcdr_schemas::stream::SegmentKind::{Live, Pack};
+
+    use super::*;
+    use crate::archive::reading::joins::fixtures::{Side, Side::*, Span, head, position, sums};
+
+    /// Returns the trail of `side` through `files`. An older spool knows only where its files end.
+    fn trail(side: Side, files: &[(i64, i64)], is_old: bool) -> Trail {
+        let before = files[0].0 - 1;
+        let mut trail = Trail::new(position(side, if is_old { before } else { 1 }, before));
+        for (first, last) in files {
+            let mut sums = sums(side, *first, *last);
+            trail.extend(sums.split_off(if is_old { sums.len() - 1 } else { 0 }));
+        }
+        trail
+    }
+
+    #[test]
+    fn writer_appends_only_at_its_own_position() {
+        use AppendDecision::{Adopt, Append};
+        let conflict = |at| AppendDecision::Conflict { revision: Revision(at) };
+        let wait = |until| AppendDecision::Wait { stored_until: Revision(until) };
+        let adopt = |anchor, at| Adopt(position(East, anchor, at));
+        // The writer is on the east side at revision 11, and has the records up to revision 15.
+        let cases: [(&str, &[Span], _); 14] = [
+            ("nothing stored", &[], Append),
+            ("its own end", &[(East, Some(1), 8, 11)], Append),
+            ("an end without a position", &[(East, None, 8, 11)], Append),
+            ("an end with another anchor", &[(East, Some(7), 8, 11)], Append),
+            ("the other side's end", &[(West, Some(1), 8, 11)], conflict(11)),
+            ("a peer went on", &[(East, Some(1), 12, 13)], adopt(1, 13)),
+            ("a peer merged", &[(East, Some(1), 2, 14)], adopt(1, 14)),
+            ("a peer with another anchor", &[(East, Some(7), 12, 15)], adopt(7, 15)),
+            ("an older peer", &[(East, None, 12, 13)], adopt(13, 13)),
+            ("an older peer's merge is compared by readers", &[(East, None, 2, 14)], Append),
+            ("a peer is ahead", &[(East, Some(1), 12, 20)], wait(20)),
+            ("the other side merged", &[(West, Some(1), 2, 14)], conflict(14)),
+            ("the other side, by an older agent", &[(West, None, 12, 13)], conflict(13)),
+            ("the other side is ahead", &[(West, Some(1), 14, 20)], conflict(13)),
+        ];
+        for (name, stored, expected) in cases {
+            let stored: Vec<_> = stored.iter().copied().map(head).collect();
+            let actual = decide_append(&trail(East, &[(12, 15)], false), &stored);
+            assert_eq!(actual, expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn spooled_segment_is_deleted_only_on_proof_and_never_joins_another_history() {
+        use SpoolDecision::{Conflict, Delete, Unproved, Upload};
+        const AHEAD: SpoolDecision = Unproved { needs_more: true };
+        const UNKNOWN: SpoolDecision = Unproved { needs_more: false };
+        let new = |side, first, last| (side, Some(1), first, last);
+        let old = |side, first, last| (side, None, first, last);
+        // The east side has spooled 8 to 12 and 13 to 17. The decisions for the first file, in a
+        // spool of this version and in one of an older version.
+        let cases: [(&str, &[Span], _, _); 18] = [
+            ("nothing stored", &[], Upload(Live), Upload(Live)),
+            ("the timeline ends before it", &[new(West, 2, 5)], Upload(Live), Upload(Live)),
+            ("the timeline ends at its start", &[new(East, 2, 7)], Upload(Live), Upload(Live)),
+            ("a gap after it", &[new(East, 18, 20)], Upload(Live), Upload(Live)),
+            ("the same segment", &[new(East, 8, 12)], Delete, Delete),
+            ("the same, cut elsewhere", &[new(East, 8, 9), new(East, 10, 17)], Delete, Delete),
+            ("the same, by an older agent", &[old(East, 8, 9), old(East, 10, 12)], Delete, Delete),
+            ("merged", &[new(East, 2, 14)], Delete, UNKNOWN),
+            ("merged by an older agent", &[old(East, 2, 14)], UNKNOWN, UNKNOWN),
+            ("inside a longer segment", &[new(East, 8, 30)], AHEAD, AHEAD),
+            ("inside the other side's", &[new(West, 8, 30)], AHEAD, AHEAD),
+            ("its beginning", &[new(East, 8, 10)], Upload(Pack), Upload(Pack)),
+            ("its middle", &[new(East, 10, 11)], Upload(Pack), Upload(Pack)),
+            ("an overlap", &[new(East, 2, 9)], Upload(Live), Upload(Live)),
+            ("the other side", &[new(West, 8, 12)], Conflict, Conflict),
+            ("the other side, shorter", &[new(West, 8, 10)], Conflict, Upload(Pack)),
+            ("the other side, by an older agent", &[old(West, 8, 15)], Conflict, UNKNOWN),
+            ("the other side after a gap", &[new(West, 15, 30)], Conflict, Upload(Live)),
+        ];
+        for (name, stored, expected, expected_if_old) in cases {
+            let stored: Vec<_> = stored.iter().copied().map(head).collect();
+            let file = head(new(East, 8, 12));
+            let decide = |is_old, follows_conflict| {
+                let own = trail(East, &[(8, 12), (13, 17)], is_old);
+                decide_spooled(&file, &own, &stored, follows_conflict)
+            };
+            assert_eq!(decide(false, false), expected, "{name}");
+            assert_eq!(decide(true, false), expected_if_old, "{name}, older spool");
+            assert!(matches!(decide(false, true), Delete | Conflict), "{name}");
+        }
+    }
+
+    #[test]
+    fn changes_before_a_split_are_deleted_and_the_rest_conflicts() {
+        let stored = [head((West, Some(1), 2, 7)), head((West, Some(1), 8, 15))];
+        let own = trail(East, &[(4, 6), (7, 9), (10, 20)], false);
+        let decide =
+            |first, last| decide_spooled(&head((East, Some(1), first, last)), &own, &stored, false);
+        assert_eq!((decide(4, 6), decide(7, 9)), (SpoolDecision::Delete, SpoolDecision::Conflict));
+    }
+}
