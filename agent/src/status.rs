@@ -197,7 +197,8 @@ impl AgentStatus {
     #[must_use]
     pub fn report(&self, now: DateTime<Utc>) -> StatusReport {
         let last_audit = self.upkeep.last_audit();
-        report::build_report(&self.info, &self.state(), last_audit, self.is_alive(), now)
+        let forks = self.upkeep.forks.borrow().clone();
+        report::build_report(&self.info, &self.state(), last_audit, &forks, self.is_alive(), now)
     }
 
     /// Like [`Self::report`], with the cluster's last prune, audit and drill.

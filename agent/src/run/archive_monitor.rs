@@ -50,6 +50,15 @@ impl ArchiveMonitor {
         let settings = shared.settings();
         let (cluster, memory) = (&settings.config.cluster, Memory::from_settings(&settings));
         let now = (shared.clock)();
+        // The archiver makes a check due when it stores a fork.
+        let may_have_forks = self.checked_at.is_none() || !shared.upkeep.forks.borrow().is_empty();
+        if may_have_forks && settings.config.stream.enabled {
+            match Box::pin(archive::forked_changes(repository, cluster)).await {
+                Ok(forks) => drop(shared.upkeep.forks.send_replace(forks)),
+                Err(error) => tracing::debug!(%error, "cannot list the forks"),
+            }
+        }
+
         match archive::archived_times_and_losses(repository, cluster, listing, &memory, now).await {
             Ok((times, timelines, missing_changes)) => {
                 *self = Self { checked_at: Some(Instant::now()), missing_changes, timelines };

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_operations::archive::ForkedChanges;
 use etcdr_repository::newest::{SKEW, order};
 use etcdr_repository::{Candidate, Loss, SnapshotTime};
 use etcdr_schemas::lineage::BreakKind;
@@ -14,8 +15,9 @@ use etcdr_schemas::units::Span;
 use etcdr_schemas::{Message, Subcommand, file_watch, message};
 
 use super::conditions::{
-    ETCD_ALARM, FILE_FAILED, LOCAL_MEMBER_DOWN, LOCAL_MEMBER_NO_ACCESS, MAX_REPORTED_WARNINGS,
-    QUOTA_NEAR, REPLICATION_LATE, ROLLED_BACK, SNAPSHOT_CORRUPT, SNAPSHOT_OVERDUE, STORE_FAILED,
+    ARCHIVE_FORKED, ETCD_ALARM, FILE_FAILED, LOCAL_MEMBER_DOWN, LOCAL_MEMBER_NO_ACCESS,
+    MAX_REPORTED_WARNINGS, QUOTA_NEAR, REPLICATION_LATE, ROLLED_BACK, SNAPSHOT_CORRUPT,
+    SNAPSHOT_OVERDUE, STORE_FAILED,
 };
 use super::health::{health, health_state_for_warning};
 use super::state::ObservedState;
@@ -27,6 +29,7 @@ pub(super) fn build_report(
     agent: &AgentInfo,
     state: &ObservedState,
     last_audit: Option<UpkeepRun>,
+    forks: &[ForkedChanges],
     alive: bool,
     now: DateTime<Utc>,
 ) -> StatusReport {
@@ -42,6 +45,7 @@ pub(super) fn build_report(
     let mut warnings = Vec::new();
     warnings.extend(snapshot_overdue_warning(agent, state, newest_snapshot, &newest, now));
     warnings.extend(rollback_warning(state, &newest, &losses, now));
+    warnings.extend(forks.iter().filter_map(|fork| fork_warning(fork, now)));
     warnings.extend(audit_corruption_warning(state, now));
     warnings.extend(replication_warnings(state, now));
     warnings.extend(file_watch::failures().iter().map(|failure| file_warning(failure, now)));
@@ -113,6 +117,12 @@ fn find_active_losses(
     let not_yet_saved = state.confirmed_rollback.map(|(loss, _)| loss);
     losses.extend(not_yet_saved.filter(|live| losses.iter().all(|loss| loss.last != live.last)));
     losses
+}
+
+fn fork_warning(fork: &ForkedChanges, now: DateTime<Utc>) -> Option<StatusWarning> {
+    let restore = Subcommand::Restore.command().value(fork.name.to_string());
+    let text = message![format!("{}. To restore them, run ", fork.describe()), restore, "."];
+    fork.is_alarm_active(now).then(|| ARCHIVE_FORKED.build_warning(fork.stored_at, now, text))
 }
 
 fn file_warning(failure: &file_watch::Failure, now: DateTime<Utc>) -> StatusWarning {

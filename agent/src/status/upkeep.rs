@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use etcdr_operations::archive::ForkedChanges;
 use etcdr_operations::settings::Settings;
 use etcdr_operations::upkeep;
 use etcdr_schemas::report::{Upkeep, UpkeepRun, WithUpkeep};
@@ -19,6 +20,8 @@ pub(crate) struct KnownUpkeep {
     /// The result of the last successful read, and the settings that it used.
     latest: watch::Sender<Option<(Upkeep, Arc<Settings>)>>,
     refresh_requested: Notify,
+    /// The forks that the last check of the change archive found.
+    pub(crate) forks: watch::Sender<Vec<ForkedChanges>>,
 }
 
 impl KnownUpkeep {

@@ -4,6 +4,7 @@ mod aged;
 mod backlog;
 mod deletion;
 mod faults;
+mod forks;
 mod lineages;
 mod load;
 mod mass_deletion;

@@ -14,7 +14,8 @@ use super::members::is_same_host;
 use super::request::{Action, Mode, Request};
 use crate::Error;
 use crate::archive::{
-    Finder, FoundMoment, LastChange, MassDeletion, MomentName, deletion_history, last_mass_deletion,
+    Finder, FoundMoment, LastChange, MassDeletion, MomentName, deletion_history, forked_changes,
+    last_mass_deletion,
 };
 use crate::kubernetes::kubeadm::Host;
 use crate::management::data_loss::{self, potential_data_loss};
@@ -170,6 +171,7 @@ impl AvailableBackups {
 
         self.last_archived_change = finder.last_change().await.unwrap_or_default();
         self.read_recent_mass_deletion(&finder).await;
+        self.read_forks(&finder).await;
         self.notes.push(match snapshots.iter().filter_map(|summary| summary.proven_at).max() {
             Some(drilled_at) => {
                 format!("The last successful drill ran at {}", drilled_at.format("%F %T UTC"))
@@ -224,6 +226,22 @@ impl AvailableBackups {
         let Break { kind, seen_at, .. } = loss.origin;
         self.loss = Some(RecordedLoss { kind, seen_at, newest: State::from_manifest(&manifest) });
         Ok(loss.last)
+    }
+
+    /// Offers the forks whose alarm is active, and mentions all that can be restored.
+    async fn read_forks(&mut self, finder: &Finder<'_>) {
+        let forks = Box::pin(forked_changes(finder.repository, finder.cluster)).await;
+        let forks =
+            forks.inspect_err(|error| self.notes.push(format!("Cannot read the forks: {error}")));
+        for fork in forks.unwrap_or_default() {
+            self.notes.push(format!("{}. Their last point is {}", fork.describe(), fork.name));
+            self.other_lost_ends.extend(fork.is_alarm_active(finder.now).then(|| RecoverMoment {
+                name: fork.name.to_string(),
+                at: fork.at,
+                revision: Some(fork.last),
+                what: format!("the end of the fork that agent {} stored", fork.agent),
+            }));
+        }
     }
 
     /// Reads the newest recovery point of an etcd cluster, given that cluster's newest snapshot.
