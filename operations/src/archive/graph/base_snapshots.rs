@@ -5,7 +5,8 @@
 //!
 //! A cluster keeps its ID if it is rolled back by etcd's own restore or from an older copy of its
 //! disk. It then reuses revisions for different records, so each snapshot must be compared with the
-//! timeline.
+//! timeline. The answer that its save recorded comes first, then its lineage ([`base_evidence`]),
+//! and last a comparison of the records that remain.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -14,6 +15,7 @@ use etcdr_repository::{Error as RepositoryError, ListedSegment, LoadedManifest};
 use etcdr_restore_engine::mvcc::KeyValue;
 use etcdr_schemas::lineage::{State, relate};
 use etcdr_schemas::manifest::Manifest;
+use etcdr_schemas::stream::TimelineAnswer;
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 use super::CacheQueryResult;
@@ -38,6 +40,93 @@ const MIN_COMPARED_KEYS: usize = 4;
 /// The maximum number of segments that are read to find records for a comparison.
 const MAX_SEGMENT_READS: usize = 16;
 
+/// What the manifests show about a snapshot as a base for the changes of a timeline.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BaseEvidence {
+    /// The snapshot is no base, and cannot make the changes expire.
+    Excluded,
+    /// No break is known. Only its records can show that the snapshot is from another history.
+    Assumed,
+    /// The timeline passes through the snapshot.
+    Proved,
+}
+
+/// Decides whether a snapshot that was taken from a member is a base for `timeline`. `first` is the
+/// snapshot that the timeline started from, if it remains.
+///
+/// The time in the snapshot's ID only limits the search: it can exclude a snapshot, which keeps an
+/// older base in use, but never proves one.
+pub(crate) fn base_evidence(
+    timeline: &Timeline,
+    first: Option<&State>,
+    snapshot: &State,
+) -> BaseEvidence {
+    let is_same_cluster = snapshot.cluster_id == Some(timeline.id.cluster_id);
+    let id = snapshot.snapshot.as_ref().map(|(id, _)| *id).filter(|_| is_same_cluster);
+    match id {
+        Some(id) if id == timeline.base_snapshot => BaseEvidence::Proved,
+        Some(id) if may_be_base(timeline, &id) && lacked_revision(timeline, snapshot).is_none() => {
+            if contained_until(timeline, snapshot) >= Some(id.revision()) {
+                BaseEvidence::Proved
+            } else if is_other_lineage(timeline, first, snapshot) {
+                BaseEvidence::Excluded
+            } else {
+                BaseEvidence::Assumed
+            }
+        }
+        _ => BaseEvidence::Excluded,
+    }
+}
+
+/// Like [`base_evidence`], for a snapshot in the cache. Reads at most two manifests, and needs no
+/// decryption key.
+pub(crate) fn read_base_evidence(
+    cache: &ClusterBackupCache,
+    timeline: &Timeline,
+    id: &SnapshotId,
+) -> Result<BaseEvidence, UncachedObjects> {
+    let state_of = |id| {
+        let loaded = manifest_if_same_cluster(cache, timeline, id)?;
+        Ok::<_, UncachedObjects>(loaded.map(|loaded| State::from_manifest(&loaded.manifest)))
+    };
+    let Some(snapshot) = state_of(id)? else { return Ok(BaseEvidence::Excluded) };
+
+    // The first snapshot can only exclude what is otherwise assumed.
+    Ok(match base_evidence(timeline, None, &snapshot) {
+        BaseEvidence::Assumed => {
+            base_evidence(timeline, state_of(&timeline.base_snapshot)?.as_ref(), &snapshot)
+        }
+        evidence => evidence,
+    })
+}
+
+/// Returns `false` if the ID alone excludes a snapshot as a base for `timeline`.
+pub(crate) fn may_be_base(timeline: &Timeline, id: &SnapshotId) -> bool {
+    let first = timeline.base_snapshot;
+    *id == first || timeline.time_window().contains(id) && id.revision() >= first.revision()
+}
+
+/// Returns the revision up to which the save of `snapshot` found the records of `timeline`.
+pub(super) fn contained_until(timeline: &Timeline, snapshot: &State) -> Option<Revision> {
+    recorded_revision(timeline, snapshot, TimelineAnswer::Contains)
+}
+
+/// Returns the revision of `timeline` that the save of `snapshot` found missing. The changes of an
+/// outvoted member are not expected in any other member's snapshot.
+pub(super) fn lacked_revision(timeline: &Timeline, snapshot: &State) -> Option<Revision> {
+    let lacked = recorded_revision(timeline, snapshot, TimelineAnswer::Lacks);
+    lacked.filter(|revision| *revision <= timeline.last_valid_revision)
+}
+
+fn recorded_revision(
+    timeline: &Timeline,
+    snapshot: &State,
+    answer: TimelineAnswer,
+) -> Option<Revision> {
+    let check = snapshot.timeline_checks.iter().find(|check| check.history == timeline.id)?;
+    (check.answer == answer).then_some(check.revision)
+}
+
 /// Returns the ID of the etcd cluster that a snapshot was taken from, or `None` for an imported
 /// snapshot.
 pub(super) fn source_cluster_id(manifest: &Manifest) -> Option<ClusterId> {
@@ -50,34 +139,27 @@ pub(in crate::archive) fn find_base_snapshot(
     timeline: &Timeline,
     revision: Revision,
 ) -> CacheQueryResult<Option<SnapshotId>> {
-    let window = timeline.time_window();
-    let first_revision = timeline.base_snapshot.revision();
     let mut candidates = cache.snapshots()?.ids.clone();
-    candidates
-        .retain(|id| window.contains(id) && (first_revision..=revision).contains(&id.revision()));
+    candidates.retain(|id| may_be_base(timeline, id) && id.revision() <= revision);
     candidates.sort_unstable_by_key(|id| Reverse((id.revision(), id.time())));
 
     // Always try the timeline's first snapshot, even if many imported snapshots sort ahead of it.
     let first_base =
         candidates.iter().skip(MAX_MANIFEST_READS).filter(|id| **id == timeline.base_snapshot);
 
-    // Only the first snapshot is known to belong to this timeline. Another one may have been taken
-    // after a restore, but before the next timeline started.
-    let first_manifest = manifest_if_same_cluster(cache, timeline, &timeline.base_snapshot)?;
     for id in candidates.iter().take(MAX_MANIFEST_READS).chain(first_base) {
         let Some(loaded) = manifest_if_same_cluster(cache, timeline, id)? else { continue };
-        if *id == timeline.base_snapshot {
-            return Ok(Some(*id));
-        }
-        if is_other_lineage(timeline, first_manifest, loaded) {
-            continue;
-        }
-
-        let is_in_timeline =
-            match snapshot_matches_timeline(cache, timeline, loaded, id.revision())? {
-                Some(is_common) => is_common,
-                None => !was_timeline_ahead_of_snapshot(cache, timeline, id)?,
-            };
+        let is_in_timeline = match read_base_evidence(cache, timeline, id)? {
+            BaseEvidence::Excluded => false,
+            BaseEvidence::Proved => true,
+            // It may have been taken after a restore, but before the next timeline started.
+            BaseEvidence::Assumed => {
+                match snapshot_matches_timeline(cache, timeline, loaded, id.revision())? {
+                    Some(is_common) => is_common,
+                    None => !was_timeline_ahead_of_snapshot(cache, timeline, id)?,
+                }
+            }
+        };
         if is_in_timeline {
             return Ok(Some(*id));
         }
@@ -100,15 +182,23 @@ pub(super) fn is_outside_timelines(
         return Ok(false);
     }
 
+    let state = State::from_manifest(&loaded.manifest);
+    if lacked_revision(timeline, &state).is_some() {
+        return Ok(true);
+    }
+    if contained_until(timeline, &state) >= Some(id.revision()) {
+        return Ok(false);
+    }
+
     // Check both directions, because two snapshots from the same second can be in either order.
     let start = manifest_if_same_cluster(cache, timeline, &timeline.base_snapshot)?;
-    let precedes_start = start.is_some_and(|start| {
-        let state = State::from_manifest(&loaded.manifest);
+    let start = start.map(|start| State::from_manifest(&start.manifest));
+    let precedes_start = start.as_ref().is_some_and(|start| {
         id.time() == timeline.base_snapshot.time()
             && break_since(timeline.base_snapshot, &state).is_none()
-            && !leaves_timeline(&state, &State::from_manifest(&start.manifest))
+            && !leaves_timeline(&state, start)
     });
-    if is_other_lineage(timeline, start, loaded) && !precedes_start {
+    if is_other_lineage(timeline, start.as_ref(), &state) && !precedes_start {
         return Ok(true);
     }
     Ok(snapshot_matches_timeline(cache, timeline, loaded, id.revision())? == Some(false))
@@ -116,14 +206,9 @@ pub(super) fn is_outside_timelines(
 
 /// Returns `true` if the manifests show a break between a timeline and a later snapshot. `base` is
 /// a snapshot of that timeline, if one remains.
-fn is_other_lineage(
-    timeline: &Timeline,
-    base: Option<&LoadedManifest>,
-    later: &LoadedManifest,
-) -> bool {
-    let later = State::from_manifest(&later.manifest);
-    break_since(timeline.base_snapshot, &later).is_some()
-        || base.is_some_and(|base| leaves_timeline(&State::from_manifest(&base.manifest), &later))
+fn is_other_lineage(timeline: &Timeline, base: Option<&State>, later: &State) -> bool {
+    break_since(timeline.base_snapshot, later).is_some()
+        || base.is_some_and(|base| leaves_timeline(base, later))
 }
 
 /// Returns the manifest of a snapshot, if the snapshot is usable and was taken from a member of the
@@ -151,6 +236,7 @@ pub(super) fn find_later_snapshot(
         Some(id) => manifest_if_same_cluster(cache, timeline, &id)?,
         None => None,
     };
+    let base = base_manifest.map(|base| State::from_manifest(&base.manifest));
 
     let window = timeline.time_window();
     let started_at = timeline.base_snapshot.time();
@@ -162,9 +248,12 @@ pub(super) fn find_later_snapshot(
 
     for id in later.into_iter().take(MAX_MANIFEST_READS) {
         let Some(loaded) = manifest_if_same_cluster(cache, timeline, &id)? else { continue };
-        let is_in_timeline = (base_manifest.is_some() || window.contains(&id))
-            && !is_other_lineage(timeline, base_manifest, loaded)
-            && snapshot_matches_timeline(cache, timeline, loaded, id.revision())? != Some(false);
+        let state = State::from_manifest(&loaded.manifest);
+        let is_in_timeline = contained_until(timeline, &state) >= Some(revision)
+            || (base.is_some() || window.contains(&id))
+                && !is_other_lineage(timeline, base.as_ref(), &state)
+                && snapshot_matches_timeline(cache, timeline, loaded, id.revision())?
+                    .unwrap_or_else(|| lacked_revision(timeline, &state).is_none());
         let first = loaded.manifest.compact_revision.unwrap_or(Revision(1)).max(revision);
         if is_in_timeline && first <= id.revision() {
             return Ok(Some((id, first)));
@@ -175,8 +264,8 @@ pub(super) fn find_later_snapshot(
 
 /// Returns whether a snapshot contains the timeline's newest records up to revision `up_to`.
 ///
-/// Returns `None` if the records cannot be compared, because they cannot be decrypted, are corrupt
-/// or have been compacted.
+/// Returns `None` if its save recorded no answer and the records cannot be compared, because they
+/// cannot be decrypted, are corrupt or have been compacted.
 pub(super) fn snapshot_matches_timeline(
     cache: &ClusterBackupCache,
     timeline: &Timeline,
@@ -185,6 +274,14 @@ pub(super) fn snapshot_matches_timeline(
 ) -> CacheQueryResult<Option<bool>> {
     // Records from an outvoted member are not in the snapshots of the other members.
     let up_to = up_to.min(timeline.last_valid_revision);
+    let state = State::from_manifest(&loaded.manifest);
+    if contained_until(timeline, &state) >= Some(up_to) {
+        return Ok(Some(true));
+    }
+    if lacked_revision(timeline, &state).is_some_and(|lacked| lacked <= up_to) {
+        return Ok(Some(false));
+    }
+
     let rows = newest_records(cache, timeline, up_to)?;
     if rows.is_empty() {
         return Ok(None);
@@ -250,7 +347,7 @@ fn is_unreadable(error: &RepositoryError) -> bool {
 
 /// Returns `true` if the segment headers show that the timeline had passed a snapshot's revision
 /// before the snapshot was taken. The snapshot then belongs to a different state of the cluster.
-fn was_timeline_ahead_of_snapshot(
+pub(super) fn was_timeline_ahead_of_snapshot(
     cache: &ClusterBackupCache,
     timeline: &Timeline,
     id: &SnapshotId,
