@@ -51,7 +51,9 @@ pub use retention::dependencies::{KnownSnapshots, OldSegments, required_snapshot
 pub use retention::expiration::{infer_agent_retention, prune};
 pub use retention::holds::{HoldEntry, hold, holds_of, holds_of_moment, release};
 pub(crate) use retention::holds::{copy_hold_if_stronger, is_archive_hold};
-pub(crate) use retention::merged::{MergedSegmentCheck, find_merged_segments};
+pub(crate) use retention::merged::{
+    MergedSegmentCheck, delete_merged_segments, find_merged_segments,
+};
 pub(crate) use retention::passes::ShortSegmentPasses;
 pub use writing::archiver::{ArchiveProgress, Archiver, BaseSnapshotThrottle};
 pub use writing::backlog::Backlog;

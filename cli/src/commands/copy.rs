@@ -58,6 +58,9 @@ pub(super) struct Args {
     all: bool,
 
     /// Copy the snapshots saved since this time, such as 2026-11-22T07:00:00Z or 7d
+    ///
+    /// Older snapshots are copied too if they are needed to restore `now`, or the last point
+    /// before a restore, rollback, reset or fork.
     #[arg(long, value_name = "TIME", value_parser = parse_copy_cutoff)]
     since: Option<CopyCutoff>,
 

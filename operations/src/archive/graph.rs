@@ -16,6 +16,7 @@ pub(super) mod ends;
 pub(super) mod forks;
 pub(super) mod losses;
 pub(super) mod recovery_point;
+pub(super) mod retained;
 pub(super) mod revision_times;
 pub(super) mod search;
 pub(super) mod staleness;

@@ -18,6 +18,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, Duration, Utc};
+use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_repository::retention::{self, Policy, Verdict};
 use etcdr_repository::sweep::{MAX_LISTED, SweepOptions};
 use etcdr_repository::{
@@ -166,11 +167,11 @@ async fn apply_policy(
     // may be the one that allows older changes to expire.
     let pruned = prune_changes(repository, cluster, known, archive_retention, now, dry_run).await;
     let (stream, expired) = skip_if_full(pruned, &mut warnings)?.unzip();
-    let base_snapshots =
-        required_snapshots(repository, cluster, known, expired.as_ref(), now).await?;
+    let (base_snapshots, timelines) =
+        known.required_with_timelines(repository, cluster, expired.as_ref(), now).await?;
     hold_base_snapshots(base_snapshots, &mut holds);
 
-    let verdicts = decide_snapshot_retention(&policy, &inventory, candidates, &holds);
+    let verdicts = decide_snapshot_retention(&policy, &inventory, candidates, &timelines, &holds);
     let mut snapshots: Vec<_> = verdicts.iter().map(to_pruned_snapshot).collect();
 
     let age = Duration::from_std(grace.0).unwrap_or(Duration::MAX);
@@ -258,14 +259,16 @@ fn deletion_denied_warning(count: u64) -> Notice {
 
 /// Decides whether to keep or delete each snapshot, newest first. A snapshot that a re-encrypted
 /// copy has replaced is not subject to the retention rules.
-fn decide_snapshot_retention(
+pub(crate) fn decide_snapshot_retention(
     policy: &Policy,
     inventory: &Inventory,
     mut candidates: Vec<Candidate>,
+    timelines: &[ArchivedTimeline],
     holds: &BTreeMap<SnapshotId, HoldState>,
 ) -> Vec<Verdict> {
     let replaced = inventory.take_replaced(&mut candidates);
-    let policy = policy.keeping_ended(&Lineages::new(&candidates, &inventory.states));
+    let lineages = Lineages::with_timelines(&candidates, &inventory.states, timelines);
+    let policy = policy.keeping_ended(&lineages);
     let mut verdicts = retention::decide(&policy, &candidates, holds);
     verdicts.extend(replaced.iter().map(|(old, new)| retention::replaced(old, new, holds)));
     verdicts.sort_unstable_by_key(|verdict| Reverse(verdict.candidate.id));

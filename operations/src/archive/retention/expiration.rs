@@ -14,11 +14,12 @@ use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 use serde_json::Map;
 
-use super::dependencies::{KnownSnapshots, OldSegments, list_timeline_contents};
+use super::dependencies::{KnownSnapshots, OldSegments};
 use super::holds::{extend_hold_for_archive, is_archive_hold, new_archive_hold};
 use super::merged::{MergedSegmentCheck, find_merged_segments};
 use super::passes::{Pass, ShortSegmentPasses};
 use crate::archive::graph::coverage;
+use crate::archive::graph::retained::{ExpiredChanges, retention_period};
 use crate::archive::graph::timeline_records::is_corruption;
 use crate::setup::trust::known::{is_unavailable, merge_listings};
 
@@ -38,7 +39,7 @@ pub(crate) struct ArchiveRetentionWindow {
 
 impl ArchiveRetentionWindow {
     pub(crate) fn new(keep: Span, now: DateTime<Utc>) -> Self {
-        let keep = TimeDelta::from_std(keep.0).unwrap_or(TimeDelta::days(7));
+        let keep = retention_period(keep);
         Self {
             restorable_since: now - keep,
             base_snapshot_margin: keep / 4 + TimeDelta::days(1),
@@ -93,18 +94,13 @@ pub async fn prune(
     now: DateTime<Utc>,
     dry_run: bool,
 ) -> Result<Option<(PrunedStream, OldSegments)>, RepositoryError> {
-    let timelines = list_timeline_contents(repository, cluster, snapshots).await?;
+    let timelines =
+        snapshots.query_plans(repository, cluster, now, |it| it.expired_changes(keep, now));
+    let timelines = timelines.await?;
     if timelines.is_empty() {
         return Ok(None);
     }
 
-    // Measure ages from the newest object, by the storage backend's clock. A clock that is ahead
-    // then expires nothing, and the last changes are kept if archiving has stopped.
-    let modified = timelines.iter().filter_map(|timeline| timeline.archived_until);
-    let last_stored = modified.chain(snapshots.inventory.objects.stored_at.values().copied()).max();
-    let since =
-        ArchiveRetentionWindow::new(keep, last_stored.map_or(now, |stored| stored.min(now)))
-            .restorable_since;
     let holds = repository.holds(cluster, now).await?;
     let deletion_log = repository.ledger(cluster).await?;
 
@@ -117,30 +113,19 @@ pub async fn prune(
         stats: PrunedStream::default(),
         expired_keys: OldSegments::new(),
     };
-    for (position, timeline) in timelines.iter().enumerate() {
-        let history = timeline.timeline_id;
-        let later = timelines
-            .iter()
-            .skip(position + 1)
-            .filter(|later| later.last_expired_revision(since).is_some());
-        let is_superseded =
-            later.clone().any(|later| later.timeline_id.cluster_id == history.cluster_id);
-        let is_empty = timeline.archived_until.is_none();
-        if is_empty && !timeline.marks_break && !dry_run && later.count() > 0 {
+    for ExpiredChanges { history, until, is_record_obsolete, packs } in timelines {
+        if is_record_obsolete && !dry_run {
             repository.delete_history(cluster, history).await?;
         }
 
         // Changes that a hold protected until now may be older than changes that are already
         // deleted.
         let pruned_until = deletion_log.changes_until(history);
-        let end = timeline.last_snapshot.map_or(Revision(i64::MAX), |last| last.revision());
-        let expired_until =
-            if is_superseded { Some(end) } else { timeline.last_expired_revision(since) };
-        let cutoff = expired_until.min(Some(end)).max(pruned_until).unwrap_or_default();
+        let cutoff = until.max(pruned_until.unwrap_or_default());
 
         let mut passes = ShortSegmentPasses::new(repository, cluster, history);
         while let Some(pass) = passes.next().await? {
-            pruner.prune_pass(history, &timeline.packs, pass, (cutoff, pruned_until)).await?;
+            pruner.prune_pass(history, &packs, pass, (cutoff, pruned_until)).await?;
         }
     }
     Ok(Some((pruner.stats, pruner.expired_keys)))

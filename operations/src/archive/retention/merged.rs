@@ -1,13 +1,14 @@
-//! Finds the short segments whose changes are all in merged segments.
+//! Finds and deletes the short segments whose changes are all in merged segments.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Error as RepositoryError, ListedSegment, Repository};
-use etcdr_schemas::stream::SegmentHead;
-use etcdr_schemas::{Diagnose as _, Revision};
+use etcdr_schemas::stream::{HistoryId, Position, SegmentHead, SegmentKind};
+use etcdr_schemas::{ClusterName, Diagnose as _, Revision};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
+use crate::archive::graph::coverage::contiguous_ranges;
 use crate::setup::trust::known::is_corruption;
 
 /// The number of objects that are read concurrently.
@@ -45,18 +46,35 @@ impl MergedRange {
 }
 
 /// Joins adjacent and overlapping ranges, which must be sorted by first revision.
-fn join_ranges(ranges: impl Iterator<Item = MergedRange>) -> Vec<MergedRange> {
-    let mut joined = Vec::<MergedRange>::new();
-    for range in ranges {
-        match joined.last_mut() {
-            Some(previous) if range.first.0 <= previous.last.0.saturating_add(1) => {
-                previous.last = previous.last.max(range.last);
-                previous.predates_last = previous.predates_last.max(range.predates_last);
-            }
-            _ => joined.push(range),
-        }
-    }
-    joined
+fn join_ranges(ranges: &[MergedRange]) -> Vec<MergedRange> {
+    let spans = contiguous_ranges(ranges.iter().map(|range| (range.first, range.last)));
+    let to_range = |(first, last)| {
+        let parts = ranges.iter().skip(ranges.partition_point(|range| range.first < first));
+        let times = parts.take_while(|range| range.first <= last).map(|range| range.predates_last);
+        MergedRange { first, last, predates_last: times.max().flatten() }
+    };
+    spans.into_iter().map(to_range).collect()
+}
+
+/// Deletes the short segments that start within `pack`, up to `last`, and that it contains. Returns
+/// the number of refusals. `known_ends` is as for [`find_merged_segments`].
+///
+/// # Errors
+/// Fails if the storage backend fails.
+pub(crate) async fn delete_merged_segments(
+    repository: &Repository,
+    (cluster, history): (&ClusterName, HistoryId),
+    (pack, last): (&ListedSegment, Revision),
+    known_ends: &BTreeMap<Revision, Revision>,
+) -> Result<u64, RepositoryError> {
+    let starts = pack.first..=last;
+    let short = repository.list_segments(cluster, history, SegmentKind::Live, starts, None).await?;
+
+    let mut short: Vec<_> = short.iter().collect();
+    let (packs, check) = (std::slice::from_ref(pack), MergedSegmentCheck::Body);
+    let merged = find_merged_segments(repository, packs, &short, known_ends, check).await?;
+    short.retain(|segment| merged.contains(&segment.first));
+    repository.delete_segments(&short).await
 }
 
 /// Returns the first revisions of those `short` segments that `packs` contain in full. Both lists
@@ -71,7 +89,7 @@ pub(crate) async fn find_merged_segments(
     known_ends: &BTreeMap<Revision, Revision>,
     check: MergedSegmentCheck,
 ) -> Result<BTreeSet<Revision>, RepositoryError> {
-    let ranges = read_merged_ranges(repository, packs, short, check).await?;
+    let (ranges, positions) = read_merged_ranges(repository, packs, short, check).await?;
 
     let mut merged = BTreeSet::new();
     let mut undecided = Vec::new();
@@ -85,7 +103,7 @@ pub(crate) async fn find_merged_segments(
             None if Some(segment.modified) < range.predates_last => {
                 merged.insert(segment.first);
             }
-            None => undecided.push(read_if_contained(repository, segment, range.last)),
+            None => undecided.push(read_if_contained(repository, segment, range.last, &positions)),
         }
     }
 
@@ -95,13 +113,14 @@ pub(crate) async fn find_merged_segments(
     Ok(merged)
 }
 
-/// Reads the merged segments in which the short ones start, and those that follow them.
+/// Reads the merged segments in which the short ones start, and those that follow them. Returns
+/// their ranges, and their positions by revision.
 async fn read_merged_ranges(
     repository: &Repository,
     packs: &[ListedSegment],
     short: &[&ListedSegment],
     check: MergedSegmentCheck,
-) -> Result<Vec<MergedRange>, RepositoryError> {
+) -> Result<(Vec<MergedRange>, BTreeMap<Revision, Position>), RepositoryError> {
     let following =
         short.iter().map(|segment| packs.partition_point(|pack| pack.first <= segment.first));
     let indexes: BTreeSet<_> =
@@ -116,34 +135,48 @@ async fn read_merged_ranges(
     };
 
     let reads: Vec<_> = packs.into_iter().map(|pack| read_range(repository, pack, check)).collect();
-    let ranges: Vec<_> = stream::iter(reads).buffered(concurrency).try_collect().await?;
-    Ok(join_ranges(ranges.into_iter().flatten()))
+    let read: Vec<_> = stream::iter(reads).buffered(concurrency).try_collect().await?;
+    let (ranges, positions): (Vec<_>, Vec<_>) = read.into_iter().flatten().unzip();
+    let positions = positions.into_iter().flatten().flatten().map(|it| (it.revision, it));
+    Ok((join_ranges(&ranges), positions.collect()))
 }
 
 async fn read_range(
     repository: &Repository,
     pack: &ListedSegment,
     check: MergedSegmentCheck,
-) -> Result<Option<MergedRange>, RepositoryError> {
+) -> Result<Option<(MergedRange, [Option<Position>; 2])>, RepositoryError> {
     let head = match check {
         MergedSegmentCheck::Header => Box::pin(repository.segment_head(pack)).await,
         MergedSegmentCheck::Body => Box::pin(repository.checked_segment_head(pack)).await,
     };
     match head {
         Err(error) if error.is_permanent() => Ok(None),
-        head => Ok(Some(MergedRange::new(&head?, pack.modified))),
+        head => {
+            head.map(|head| Some((MergedRange::new(&head, pack.modified), positions_of(&head))))
+        }
     }
 }
 
-/// Returns the first revision of `segment` if it has no usable change after `last`.
+fn positions_of(head: &SegmentHead) -> [Option<Position>; 2] {
+    [head.start_position(), head.end_position()]
+}
+
+/// Returns the first revision of `segment` if it has no usable change after `last`, and does not
+/// contradict the positions of the merged segments.
 async fn read_if_contained(
     repository: &Repository,
     segment: &ListedSegment,
     last: Revision,
+    merged: &BTreeMap<Revision, Position>,
 ) -> Result<Option<Revision>, RepositoryError> {
+    let agrees =
+        |own: &Position| merged.get(&own.revision).and_then(|it| it.matches(own)) != Some(false);
     let is_contained = match Box::pin(repository.segment_head(segment)).await {
         Err(error) if error.is_permanent() => is_corruption(&error),
-        head => head?.last <= last,
+        head => {
+            head.map(|head| head.last <= last && positions_of(&head).iter().flatten().all(agrees))?
+        }
     };
     Ok(is_contained.then_some(segment.first))
 }

@@ -6,8 +6,7 @@ use etcdr_repository::{Error as RepositoryError, ListedSegment, Repository};
 use etcdr_schemas::stream::{HistoryId, SegmentKind};
 use etcdr_schemas::{ClusterName, Revision};
 
-/// The number of short segments that are held in memory.
-pub(super) const SHORT_SEGMENTS_PER_PASS: usize = 100_000;
+use crate::archive::graph::retained::SHORT_SEGMENTS_PER_PASS;
 
 /// Lists the short segments of a timeline in ascending passes.
 pub(crate) struct ShortSegmentPasses<'a> {

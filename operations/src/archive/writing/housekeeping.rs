@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::archiver::Archiver;
 use crate::archive::graph::timeline_records::is_corrupt_or_unsigned;
 use crate::archive::retention::expiration::ArchiveRetentionWindow;
-use crate::archive::retention::merged::{MergedSegmentCheck, find_merged_segments};
+use crate::archive::retention::merged::delete_merged_segments;
 
 /// The minimum time between two attempts to prune expired changes.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
@@ -119,15 +119,6 @@ async fn delete_short_segments(
     let Merge { repository, history, first, last, is_encrypted, short_segments } = merge;
     // Another agent may have stored a shorter merged segment under the same key.
     let pack = repository.find_segment(cluster, *history, SegmentKind::Pack, *first, *is_encrypted);
-    let pack = pack.await?;
-    let short =
-        repository.list_segments(cluster, *history, SegmentKind::Live, *first..=*last, None);
-    let short = short.await?;
-
-    let mut short: Vec<_> = short.iter().collect();
-    let check = MergedSegmentCheck::Body;
-    let merged =
-        find_merged_segments(repository, pack.as_slice(), &short, short_segments, check).await?;
-    short.retain(|segment| merged.contains(&segment.first));
-    repository.delete_segments(&short).await
+    let Some(pack) = pack.await? else { return Ok(0) };
+    delete_merged_segments(repository, (cluster, *history), (&pack, *last), short_segments).await
 }

@@ -14,7 +14,9 @@ use super::Error;
 use crate::archive::timeline_records::{
     ResolvedTimelineRecord, is_corruption, read_timeline_record,
 };
-use crate::archive::{MergedSegmentCheck, ShortSegmentPasses, find_merged_segments};
+use crate::archive::{
+    MergedSegmentCheck, ShortSegmentPasses, delete_merged_segments, find_merged_segments,
+};
 use crate::setup::trust::known::{BackupCacheLoader, merge_listings};
 
 /// The parameters of a copy of a cluster's change archive.
@@ -204,8 +206,9 @@ impl CopyChanges<'_> {
             Err(TransferError::Source(error))
                 if error.store_fault() == Some(StoreFault::Missing) => {}
             Ok(head) if head.kind == SegmentKind::Pack => {
-                let deleted = self.delete_merged_segments(segment, &head).await;
-                deleted.map_err(TransferError::Target)?;
+                let (timeline, pack) = ((self.cluster, head.history), (segment, head.last));
+                // A leftover short segment is harmless.
+                let _ = delete_merged_segments(self.to, timeline, pack, &BTreeMap::new()).await;
             }
             result => drop(result?),
         }
@@ -311,26 +314,6 @@ impl CopyChanges<'_> {
         };
         let target_head = self.to.segment_head(segment).await;
         Ok(target_head.is_ok_and(|target_head| self.from.is_rotated(&source_head, &target_head)))
-    }
-
-    /// Deletes the destination's short segments that `pack` contains, ignoring failed deletions.
-    async fn delete_merged_segments(
-        &self,
-        pack: &ListedSegment,
-        head: &SegmentHead,
-    ) -> Result<(), RepositoryError> {
-        let Self { to, cluster, .. } = *self;
-        let starts = head.first..=head.last;
-        let short =
-            to.list_segments(cluster, head.history, SegmentKind::Live, starts, None).await?;
-
-        let mut short: Vec<_> = short.iter().collect();
-        let (packs, check) = (std::slice::from_ref(pack), MergedSegmentCheck::Body);
-        let merged = find_merged_segments(to, packs, &short, &BTreeMap::new(), check).await?;
-        short.retain(|segment| merged.contains(&segment.first));
-        // A leftover short segment is harmless.
-        let _ = to.delete_segments(&short).await;
-        Ok(())
     }
 
     fn map_transfer_error(&self, error: TransferError) -> Error {

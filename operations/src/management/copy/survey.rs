@@ -1,7 +1,7 @@
 //! Compares a cluster's snapshots in two repositories to determine which ones to copy. Only the
 //! initial read does I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{ClusterObjects, Inventory, ListingScope, Repository};
@@ -9,13 +9,15 @@ use etcdr_schemas::report::{CopiedSnapshot, CopyOutcome, Unusable};
 use etcdr_schemas::{ClusterName, SnapshotId};
 
 use super::Error;
+use crate::archive::KnownSnapshots;
 
 /// The selection of snapshots to copy.
 #[derive(Debug, Clone)]
 pub enum Wanted {
     /// All snapshots that the destination lacks, except those that were deleted from it.
     All,
-    /// Like [`Wanted::All`], but only the snapshots saved at or after this time.
+    /// Like [`Wanted::All`], but only the snapshots saved at or after this time, and older ones
+    /// that are needed to restore the end of a lineage.
     Since(DateTime<Utc>),
     /// The given snapshots, even if they were deleted from the destination.
     Named(Vec<SnapshotId>),
@@ -28,6 +30,8 @@ pub struct Survey {
     target_objects: ClusterObjects,
     /// The snapshots that were deliberately deleted from the destination.
     deleted_from_target: BTreeSet<SnapshotId>,
+    /// The snapshots that the ends of the lineages need, if they were determined.
+    needed_by_ends: Option<BTreeSet<SnapshotId>>,
 }
 
 impl Survey {
@@ -44,6 +48,9 @@ impl Survey {
         previous: Option<Self>,
     ) -> Result<Self, Error> {
         let location = to.location().to_string();
+        let known = previous.as_ref().map(|previous| {
+            (previous.source_inventory.objects.ids.clone(), previous.needed_by_ends.clone())
+        });
         let source = match previous {
             Some(previous) => previous.source_inventory.read_again(from, cluster).await,
             None => from.inventory(cluster).await,
@@ -66,7 +73,22 @@ impl Survey {
         } else {
             to.ledger(cluster).await.map_err(target_error)?.deleted_ids()
         };
-        Ok(Self { source_inventory: source, target_objects: target, deleted_from_target: deleted })
+
+        // An agent surveys often, and copies a new snapshot whatever needs it.
+        let is_old = |id: &SnapshotId| known.as_ref().is_none_or(|(ids, _)| ids.contains(id));
+        let mut missing = source.entries.keys().filter(|id| !in_target.contains(id));
+        let lacks_old = missing.any(|id| !deleted.contains(id) && is_old(id));
+        let needed_by_ends = match known {
+            Some((ids, Some(needed))) if ids == source.objects.ids => Some(needed),
+            _ if lacks_old => find_needed_by_ends(from, cluster, &source).await,
+            _ => None,
+        };
+        Ok(Self {
+            source_inventory: source,
+            target_objects: target,
+            deleted_from_target: deleted,
+            needed_by_ends,
+        })
     }
 
     /// Returns the state in the destination of each selected snapshot, newest first.
@@ -83,7 +105,7 @@ impl Survey {
             Wanted::Since(time) => {
                 let stored_at = self.source_inventory.objects.stored_at.get(id).copied();
                 let saved_at = if id.time() > now { stored_at.unwrap_or(now) } else { id.time() };
-                saved_at >= *time
+                saved_at >= *time || self.needed_by_ends.as_ref().is_some_and(|it| it.contains(id))
             }
             Wanted::Named(ids) => ids.contains(id),
         };
@@ -152,4 +174,18 @@ impl Survey {
     pub const fn inventory(&self) -> &Inventory {
         &self.source_inventory
     }
+}
+
+/// Returns the snapshots that the ends of the lineages need, or `None` if the change archive cannot
+/// be read, which must not prevent the copy of other snapshots.
+async fn find_needed_by_ends(
+    from: &Repository,
+    cluster: &ClusterName,
+    inventory: &Inventory,
+) -> Option<BTreeSet<SnapshotId>> {
+    let last_stored = inventory.objects.stored_at.values().copied().max()?;
+    let candidates = inventory.candidates(&BTreeMap::new(), last_stored);
+    let known = KnownSnapshots { inventory, candidates: &candidates };
+    let needed = known.needed_by_ends(from, cluster, last_stored).await;
+    needed.inspect_err(|error| tracing::warn!(%error, "cannot find the ends of the lineages")).ok()
 }

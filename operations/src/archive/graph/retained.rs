@@ -1,0 +1,449 @@
+//! Determines the objects that all retained plans need, for pruning and copying.
+//!
+//! A plan consists of a base snapshot and the changes after it. Changes therefore expire once an
+//! intact base snapshot includes them and is older than the retention period. No later snapshot
+//! includes the last changes of an ended lineage, so those stay for as long as it has a snapshot.
+//!
+//! Modification times determine only the age of an object, and never what it descends from.
+
+use std::collections::BTreeSet;
+
+use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_repository::lineages::ArchivedTimeline;
+use etcdr_repository::{Candidate, Inventory, Lineages, ListedSegment};
+use etcdr_schemas::stream::{HistoryId, SegmentKind};
+use etcdr_schemas::units::Span;
+use etcdr_schemas::{Revision, SnapshotId};
+
+use super::base_snapshots::{
+    BaseEvidence, base_evidence, contained_until, lacked_revision, was_timeline_ahead_of_snapshot,
+};
+use super::coverage::{RevisionSpan, contiguous_ranges};
+use super::ends::archived_timelines;
+use super::timeline_records::unreadable_timelines;
+use super::timelines::Timeline;
+use crate::setup::trust::known::{
+    ALL_REVISIONS, ClusterBackupCache, SegmentQuery, UncachedObjects, is_unavailable,
+};
+
+/// The number of short segments that are held in memory.
+pub(in crate::archive) const SHORT_SEGMENTS_PER_PASS: usize = 100_000;
+
+const LAST_REVISION: Revision = Revision(i64::MAX);
+
+/// The object keys of the segments that no retained recovery point needs. A huge backlog of short
+/// segments is included only in part, which at worst keeps a snapshot until the next prune.
+pub type OldSegments = BTreeSet<String>;
+
+/// The snapshots of a cluster, as input for the retention of the change archive.
+#[derive(Debug, Clone, Copy)]
+pub struct KnownSnapshots<'a> {
+    /// The listing of the cluster's objects.
+    pub inventory: &'a Inventory,
+    /// The details of each snapshot, from its manifest and from audits.
+    pub candidates: &'a [Candidate],
+}
+
+/// The part of a timeline that no retained plan needs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::archive) struct ExpiredChanges {
+    pub(in crate::archive) history: HistoryId,
+    /// The revision up to which the changes have expired, unless a hold protects them.
+    pub(in crate::archive) until: Revision,
+    /// Whether the timeline has no changes left, and its record shows no break that still matters.
+    pub(in crate::archive) is_record_obsolete: bool,
+    /// All merged segments of the timeline, sorted by first revision.
+    pub(in crate::archive) packs: Vec<ListedSegment>,
+}
+
+/// The timelines of a cluster with their base snapshots, from which retention is decided.
+pub(in crate::archive) struct RetainedPlans<'a> {
+    cache: &'a ClusterBackupCache,
+    snapshots: KnownSnapshots<'a>,
+    /// The start and the end of each timeline.
+    pub(in crate::archive) archived: Vec<ArchivedTimeline>,
+    lineages: Lineages,
+    /// The timelines, oldest first.
+    timelines: Vec<TimelineBases>,
+}
+
+/// A timeline and the snapshots that its changes may be replayed on.
+struct TimelineBases {
+    timeline: Timeline,
+    /// The last archived revision.
+    end: Revision,
+    /// The base snapshots, sorted by revision.
+    bases: Vec<BaseSnapshot>,
+    /// The snapshots that contain changes of the timeline, and the revision up to which they do.
+    witnesses: Vec<(SnapshotId, Revision)>,
+    /// Whether a snapshot that was taken during the timeline lacks some of its changes.
+    is_contradicted: bool,
+    /// The snapshot that is kept with all changes after it, if no later timeline has the end.
+    end_base: Option<SnapshotId>,
+    /// The revision after which no change expires.
+    kept_after: Revision,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct BaseSnapshot {
+    id: SnapshotId,
+    evidence: BaseEvidence,
+    /// The later of the snapshot's own timestamp and its modification time in the storage backend.
+    available_at: DateTime<Utc>,
+    is_intact: bool,
+}
+
+/// Converts `stream.keep` to a period that can be subtracted from a time.
+pub(in crate::archive) fn retention_period(keep: Span) -> TimeDelta {
+    TimeDelta::from_std(keep.0).unwrap_or(TimeDelta::days(7))
+}
+
+impl<'a> RetainedPlans<'a> {
+    /// Finds the base snapshots of every timeline, and the ends that must stay restorable.
+    pub(in crate::archive) fn new(
+        cache: &'a ClusterBackupCache,
+        snapshots: KnownSnapshots<'a>,
+    ) -> Result<Self, UncachedObjects> {
+        let archived = archived_timelines(cache)?;
+        let lineages =
+            Lineages::with_timelines(snapshots.candidates, &snapshots.inventory.states, &archived);
+        let to_bases = |timeline: Timeline| {
+            let last =
+                archived.iter().find(|it| it.id == timeline.id).and_then(|it| it.last_change);
+            let end = last.map_or(timeline.base_snapshot.revision(), |last| last.revision);
+            TimelineBases::new(timeline, end, snapshots, &lineages)
+        };
+        let timelines = Timeline::load_all(cache, None)?.into_iter().map(to_bases).collect();
+
+        let mut plans = Self { cache, snapshots, archived, lineages, timelines };
+        plans.protect_ends()?;
+        Ok(plans)
+    }
+
+    /// Returns what has expired in each timeline, oldest first, if every point within `keep` must
+    /// stay restorable.
+    pub(in crate::archive) fn expired_changes(
+        &self,
+        keep: Span,
+        now: DateTime<Utc>,
+    ) -> Result<Vec<ExpiredChanges>, UncachedObjects> {
+        let listings = self.timelines.iter().map(|it| list_stored(self.cache, it.timeline.id));
+        let listings = UncachedObjects::collect_all(listings)?;
+
+        // Measure ages from the newest object, by the storage backend's clock. A clock that is
+        // ahead then expires nothing, and the last changes are kept if archiving has stopped.
+        let snapshot_times = self.snapshots.inventory.objects.stored_at.values().copied();
+        let last_stored = listings.iter().filter_map(|(_, time)| *time).chain(snapshot_times).max();
+        let since = last_stored.map_or(now, |stored| stored.min(now)) - retention_period(keep);
+        let old_bases = UncachedObjects::collect_all(self.timelines.iter().map(|own| {
+            let old = own.bases.iter().rev().filter(|it| it.is_intact && it.available_at <= since);
+            self.first_confirmed(own, old)
+        }))?;
+
+        let mut expired = Vec::new();
+        for (index, (own, (packs, stored_at))) in self.timelines.iter().zip(listings).enumerate() {
+            let Timeline { id: history, .. } = own.timeline;
+            let later = self.timelines.iter().zip(&old_bases).skip(index + 1);
+            let mut successors = later.filter(|(_, old)| old.is_some()).map(|(it, _)| it.timeline);
+            let has_successor = successors.clone().next().is_some();
+            let is_superseded = successors.any(|it| it.id.cluster_id == history.cluster_id);
+
+            let is_useless = if own.bases.is_empty() && self.has_unusable_manifest(&own.timeline) {
+                is_superseded && !self.precedes_divergence(index)
+            } else {
+                is_superseded || own.bases.is_empty() && stored_at.is_some_and(|at| at <= since)
+            };
+            let old_base = old_bases.get(index).copied().flatten().map(|id| id.revision());
+            let until = if is_useless { LAST_REVISION } else { old_base.unwrap_or_default() };
+            expired.push(ExpiredChanges {
+                history,
+                until: until.min(own.kept_after),
+                is_record_obsolete: stored_at.is_none()
+                    && has_successor
+                    && !self.marks_break(index),
+                packs: packs.to_vec(),
+            });
+        }
+        Ok(expired)
+    }
+
+    /// Returns the snapshots that the changes are replayed on: the first usable one of each
+    /// contiguous range, the newest, and the one that leads to an end. Segments in `expired` are
+    /// ignored, whether or not they have been deleted yet.
+    pub(in crate::archive) fn required_snapshots(
+        &self,
+        expired: Option<&OldSegments>,
+    ) -> Result<BTreeSet<SnapshotId>, UncachedObjects> {
+        let own_bases = self.timelines.iter().enumerate().map(|(index, own)| {
+            let ranges = retained_ranges(self.cache, own.timeline.id, expired)?;
+            let mut required = UncachedObjects::collect_all(ranges.iter().map(|(first, last)| {
+                let usable = first.0 - 1..=last.0;
+                let bases = own.bases.iter().filter(|it| usable.contains(&it.id.revision().0));
+                self.first_usable(own, bases)
+            }))?;
+
+            let is_last = own.end_base.is_some() || self.later_of_cluster(index).next().is_none();
+            if is_last || !ranges.is_empty() {
+                required.push(self.first_usable(own, own.bases.iter().rev())?);
+            }
+            Ok(required.into_iter().chain([own.end_base]).flatten().collect::<Vec<_>>())
+        });
+
+        let mut required = UncachedObjects::collect_all(own_bases)?;
+        for (history, _) in unreadable_timelines(self.cache)? {
+            required.push(self.snapshots_around_start(history)?);
+        }
+        Ok(self.with_replacements(required.into_iter().flatten().collect()))
+    }
+
+    /// Returns the snapshots that are needed to restore the end of every lineage. Unlike
+    /// [`Self::required_snapshots`], this reads no further segment headers.
+    pub(in crate::archive) fn snapshots_of_ends(&self) -> BTreeSet<SnapshotId> {
+        let mut snapshots = self.lineages.last_snapshots();
+        snapshots.extend(self.timelines.iter().filter_map(|timeline| timeline.end_base));
+        let newest = self.timelines.last().and_then(|it| it.bases.iter().rfind(|it| it.is_intact));
+        snapshots.extend(newest.map(|base| base.id));
+        self.with_replacements(snapshots)
+    }
+
+    // The ends.
+
+    /// Chooses the base snapshot of each timeline whose end no later timeline has, and keeps the
+    /// changes after it in all timelines of that lineage, which may overlap.
+    fn protect_ends(&mut self) -> Result<(), UncachedObjects> {
+        let ends = self.lineages.ends();
+        let end_of = |own: &TimelineBases| {
+            ends.iter().position(|end| end.timelines.contains(&own.timeline.id))
+        };
+
+        // For each end, the revision of the base snapshot of its last timeline.
+        let mut limits = vec![None; ends.len()];
+        for index in (0..self.timelines.len()).rev() {
+            let Some(own) = self.timelines.get(index) else { continue };
+            let end = end_of(own).and_then(|end| ends.get(end).zip(limits.get_mut(end)));
+            let is_last = end.as_ref().is_some_and(|(_, limit)| limit.is_none());
+            let is_lost = is_last && end.as_ref().is_some_and(|(end, _)| end.is_lost);
+
+            let end_base = if is_lost || own.is_contradicted || self.precedes_divergence(index) {
+                self.last_certain_base(own)?
+            } else if is_last {
+                self.first_usable(own, own.bases.iter().rev())?
+            } else {
+                None
+            };
+            let mut kept_after = end_base.map(|id| id.revision());
+            if let Some((_, limit)) = end {
+                *limit = limit.or(kept_after);
+                kept_after = kept_after.or(*limit);
+            }
+
+            if let Some(own) = self.timelines.get_mut(index) {
+                (own.end_base, own.kept_after) = (end_base, kept_after.unwrap_or(LAST_REVISION));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the snapshot from which the end of a timeline is restored if its later snapshots may
+    /// be from beyond a break: the last one that is proved to belong to it, or else the first.
+    fn last_certain_base(
+        &self,
+        own: &TimelineBases,
+    ) -> Result<Option<SnapshotId>, UncachedObjects> {
+        if own.bases.is_empty() {
+            return Ok(None);
+        }
+        let pruned_until = self.cache.deletion_log()?.changes_until(own.timeline.id);
+        let with_plan = own.bases.iter().filter(|it| Some(it.id.revision()) >= pruned_until);
+
+        let proved = with_plan.clone().rfind(|it| it.is_intact && self.is_proved(own, it));
+        Ok(match proved {
+            Some(base) => Some(base.id),
+            None => self.first_usable(own, with_plan)?.or(own.bases.last().map(|base| base.id)),
+        })
+    }
+
+    /// Returns `true` if an agent found other data in etcd before the next timeline that still has
+    /// a snapshot.
+    fn precedes_divergence(&self, index: usize) -> bool {
+        let mut later = self.later_of_cluster(index);
+        let next = later.find(|it| it.timeline.diverged_from_previous || !it.bases.is_empty());
+        next.is_some_and(|next| next.timeline.diverged_from_previous)
+    }
+
+    /// Returns `true` if the record of a timeline is needed to find an end that is being kept.
+    fn marks_break(&self, index: usize) -> bool {
+        let Some((earlier, [own, ..])) = self.timelines.split_at_checked(index) else {
+            return false;
+        };
+        let cluster_id = own.timeline.id.cluster_id;
+        let earlier = earlier.iter().rev().filter(|it| it.timeline.id.cluster_id == cluster_id);
+        let searched = if own.timeline.diverged_from_previous { usize::MAX } else { 1 };
+
+        earlier.take(searched).any(|it| it.end_base.is_some())
+            || own.end_base.is_some() && self.later_of_cluster(index).next().is_some()
+    }
+
+    /// Returns the timelines of the same etcd cluster after the one at `index`.
+    fn later_of_cluster(&self, index: usize) -> impl Iterator<Item = &TimelineBases> {
+        let cluster_id = self.timelines.get(index).map(|it| it.timeline.id.cluster_id);
+        let later = self.timelines.iter().skip(index + 1);
+        later.filter(move |it| Some(it.timeline.id.cluster_id) == cluster_id)
+    }
+
+    // The choice among base snapshots.
+
+    /// Returns `true` if the save of `base`, or a later save in its lineage, found the timeline's
+    /// records up to its revision. The archive of a busy cluster trails each snapshot.
+    fn is_proved(&self, own: &TimelineBases, base: &BaseSnapshot) -> bool {
+        let revision = base.id.revision();
+        let confirms = |(witness, contained): &(SnapshotId, Revision)| {
+            *contained >= revision.min(own.end)
+                && witness.revision() >= revision
+                && !self.lineages.are_apart(witness, &base.id)
+        };
+        base.evidence == BaseEvidence::Proved || own.witnesses.iter().any(confirms)
+    }
+
+    /// Returns the first of `bases` that a restore would accept without comparing records.
+    fn first_confirmed<'b>(
+        &self,
+        own: &TimelineBases,
+        bases: impl Iterator<Item = &'b BaseSnapshot>,
+    ) -> Result<Option<SnapshotId>, UncachedObjects> {
+        for base in bases {
+            if self.is_proved(own, base)
+                || !was_timeline_ahead_of_snapshot(self.cache, &own.timeline, &base.id)?
+            {
+                return Ok(Some(base.id));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the first of `bases` that is intact and confirmed, or else the first.
+    fn first_usable<'b>(
+        &self,
+        own: &TimelineBases,
+        mut bases: impl Iterator<Item = &'b BaseSnapshot> + Clone,
+    ) -> Result<Option<SnapshotId>, UncachedObjects> {
+        let mut intact = bases.clone().filter(|base| base.is_intact);
+        let confirmed = self.first_confirmed(own, intact.clone())?;
+        Ok(confirmed.or_else(|| intact.next().or_else(|| bases.next()).map(|base| base.id)))
+    }
+
+    /// Returns `true` if a snapshot that cannot be read at present may be a base of `timeline`.
+    fn has_unusable_manifest(&self, timeline: &Timeline) -> bool {
+        let KnownSnapshots { inventory, candidates } = self.snapshots;
+        let usable: BTreeSet<_> = candidates.iter().map(|candidate| candidate.id).collect();
+        let window = timeline.time_window();
+        let mut ids = inventory.objects.ids.iter();
+        ids.any(|id| (*id == timeline.base_snapshot || window.contains(id)) && !usable.contains(id))
+    }
+
+    /// Returns the snapshots on either side of the start of an unreadable timeline's first segment.
+    /// If earlier changes have expired, its base snapshot lies within that segment.
+    fn snapshots_around_start(
+        &self,
+        history: HistoryId,
+    ) -> Result<Vec<SnapshotId>, UncachedObjects> {
+        let first = self.cache.first_segments(history)?.first().map(|segment| segment.first);
+        let candidates = self.snapshots.candidates.iter();
+        let ids = candidates.filter(|it| it.cluster_id == Some(history.cluster_id)).map(|it| it.id);
+
+        let before = ids.clone().map(|id| id.revision()).filter(|it| Some(*it) < first).max();
+        let within = ids.clone().map(|id| id.revision()).filter(|it| Some(*it) >= first).min();
+        Ok(ids.filter(|id| [before, within].contains(&Some(id.revision()))).collect())
+    }
+
+    /// Exchanges each snapshot that was re-encrypted to other recipients for its replacement.
+    fn with_replacements(&self, mut ids: BTreeSet<SnapshotId>) -> BTreeSet<SnapshotId> {
+        let KnownSnapshots { inventory, candidates } = self.snapshots;
+        for (old, new) in inventory.take_replaced(&mut candidates.to_vec()) {
+            if ids.remove(&old.id) {
+                ids.insert(new);
+            }
+        }
+        ids
+    }
+}
+
+impl TimelineBases {
+    fn new(
+        timeline: Timeline,
+        end: Revision,
+        KnownSnapshots { inventory, candidates }: KnownSnapshots<'_>,
+        lineages: &Lineages,
+    ) -> Self {
+        let first = inventory.states.get(&timeline.base_snapshot);
+        let window = timeline.time_window();
+        let mut bases = Vec::new();
+        let mut witnesses = Vec::new();
+        let mut is_contradicted = false;
+        for candidate in candidates.iter().filter(|candidate| !candidate.imported) {
+            let id = candidate.id;
+            let Some(state) = inventory.states.get(&id) else { continue };
+            witnesses.extend(contained_until(&timeline, state).map(|revision| (id, revision)));
+            is_contradicted |= window.contains(&id) && lacked_revision(&timeline, state).is_some();
+
+            let evidence = base_evidence(&timeline, first, state);
+            let stored_at = inventory.objects.stored_at.get(&id);
+            let available_at = stored_at.map_or(id.time(), |stored_at| id.time().max(*stored_at));
+            let is_intact = candidate.proof.is_healthy();
+            if evidence != BaseEvidence::Excluded {
+                bases.push(BaseSnapshot { id, evidence, available_at, is_intact });
+            }
+        }
+
+        // All manifests together can show a break that two of them do not.
+        let earliest = first.map(|_| timeline.base_snapshot).or(bases.iter().map(|it| it.id).min());
+        bases.retain(|base| {
+            base.evidence == BaseEvidence::Proved
+                || earliest.is_some_and(|earliest| !lineages.are_apart(&earliest, &base.id))
+        });
+        bases.sort_unstable_by_key(|base| (base.id.revision(), base.id));
+
+        let (end_base, kept_after) = (None, LAST_REVISION);
+        Self { timeline, end, bases, witnesses, is_contradicted, end_base, kept_after }
+    }
+}
+
+/// Returns the merged segments of a timeline, and the time at which its last segment was stored.
+fn list_stored(
+    cache: &ClusterBackupCache,
+    history: HistoryId,
+) -> Result<(&[ListedSegment], Option<DateTime<Utc>>), UncachedObjects> {
+    let packs = cache.segments_starting(history, SegmentKind::Pack, ALL_REVISIONS)?;
+    let last_merged = packs.last().map(|pack| pack.first).unwrap_or_default();
+    let short = cache.query(SegmentQuery {
+        history,
+        kind: SegmentKind::Live,
+        starts: last_merged..=LAST_REVISION,
+        limit: Some(SHORT_SEGMENTS_PER_PASS),
+    })?;
+    Ok((packs, packs.iter().chain(short).map(|segment| segment.modified).max()))
+}
+
+/// Returns the contiguous ranges of revisions in the segments that have not expired. An unavailable
+/// segment is assumed to extend to the next one, so that its base snapshot is kept.
+fn retained_ranges(
+    cache: &ClusterBackupCache,
+    history: HistoryId,
+    expired: Option<&OldSegments>,
+) -> Result<Vec<RevisionSpan>, UncachedObjects> {
+    let mut segments = cache.all_segments(history)?;
+    segments.retain(|segment| !expired.is_some_and(|expired| expired.contains(segment.key())));
+
+    let spans = segments.iter().enumerate().map(|(index, segment)| {
+        let last = match cache.segment_header(segment)? {
+            Ok(head) => head.last,
+            Err(error) if is_unavailable(error) => {
+                let next = segments.iter().skip(index + 1).find(|next| next.kind == segment.kind);
+                next.map_or(Revision(i64::MAX), |next| Revision(next.first.0 - 1))
+            }
+            Err(_) => return Ok(None),
+        };
+        Ok(Some((segment.first, last)))
+    });
+    Ok(contiguous_ranges(UncachedObjects::collect_all(spans)?.into_iter().flatten()))
+}
