@@ -1,6 +1,6 @@
 //! Continues an existing timeline after checking that the member has the same changes.
 
-use etcdr_repository::{Identities, ListedSegment, Repository};
+use etcdr_repository::{ListedSegment, Repository};
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::stream::{HistoryId, SegmentHead};
 use etcdr_schemas::{Revision, SnapshotId};
@@ -10,9 +10,8 @@ use super::offline_start::StorageOutageReader;
 use super::timeline_start::ActiveTimeline;
 use crate::Error;
 use crate::archive::graph::breaks::leaves_timeline;
-use crate::archive::graph::recovery_point::{FoundMoment, MomentName};
+use crate::archive::graph::recovery_point::FoundMoment;
 use crate::archive::graph::timeline_records::{ResolvedTimelineRecord, read_timeline_record};
-use crate::archive::reading::finder::Finder;
 use crate::backup::member_records::{
     MAX_CATCH_UP_REVISIONS, RecordComparison, compare_with_member, read_earlier_headers,
 };
@@ -183,8 +182,6 @@ impl<'a> Archiver<'a> {
         repository: &Repository,
         history: HistoryId,
     ) -> Result<FoundMoment, Error> {
-        let identities = &Identities::default();
-        let now = (self.clock)();
         let cluster = &self.settings.config.cluster;
 
         if let Some(ResolvedTimelineRecord { record, stored_record_problem: Some(why), .. }) =
@@ -195,12 +192,6 @@ impl<'a> Archiver<'a> {
             repository.repair_history(&record).await?;
         }
 
-        let finder = Finder::new(repository, cluster, identities, now);
-        match finder.find_in_timeline(history, MomentName::Now).await {
-            Err(Error::NotCovered { .. }) => {
-                Err(Error::NoBase { why: "the change archive has a gap".to_owned() })
-            }
-            result => result,
-        }
+        self.find_restorable_end(repository, history).await
     }
 }

@@ -1,4 +1,4 @@
-//! Starts a new timeline from a new snapshot.
+//! Starts a new timeline from a new snapshot, and detects a timeline that has lost its snapshots.
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Identities, Repository};
@@ -15,11 +15,14 @@ use super::archiver::{
 use super::changes::WatchReader;
 use crate::Error;
 use crate::archive::graph::breaks::break_since;
+use crate::archive::graph::recovery_point::{FoundMoment, MomentName};
+use crate::archive::graph::search::find_by_timeline_id;
+use crate::archive::graph::separate_cache_misses;
 use crate::archive::graph::timeline_records::{is_corruption, read_timeline_record};
 use crate::archive::reading::finder::Finder;
 use crate::archive::retention::expiration::ArchiveRetentionWindow;
 use crate::setup::settings::{Settings, query_secondaries_in_background};
-use crate::setup::trust::known::{is_unavailable, merge_listings};
+use crate::setup::trust::known::{BackupCacheLoader, is_unavailable, merge_listings};
 
 /// The maximum number of segment headers searched for the last hash that the members agreed on.
 /// This covers more than a day of merged segments.
@@ -28,6 +31,9 @@ const MAX_SEARCHED_HEADERS: usize = 1000;
 /// The maximum number of timelines that may start within an hour because their predecessor is
 /// unreadable.
 const MAX_TIMELINES_PER_HOUR: usize = 4;
+
+/// The maximum number of snapshots without data that are skipped in search of a base snapshot.
+const MAX_LOST_BASE_SNAPSHOTS: usize = 16;
 
 const ALREADY_STARTED: &str = "another agent has already started a new timeline";
 
@@ -79,6 +85,47 @@ impl<'a> Archiver<'a> {
 
         let resolved = read_timeline_record(repository, cluster, history).await?;
         Ok(resolved.map(|resolved| resolved.record.base.revision()).unwrap_or_default())
+    }
+
+    /// Returns the newest recovery point of a timeline, with a base snapshot whose data still
+    /// exists. A lifecycle rule can delete the data and leave the manifest.
+    ///
+    /// # Errors
+    /// Returns [`Error::NoBase`] if there is no such point, which calls for a new timeline.
+    pub(super) async fn find_restorable_end(
+        &self,
+        repository: &Repository,
+        history: HistoryId,
+    ) -> Result<FoundMoment, Error> {
+        let cluster = &self.settings.config.cluster;
+        let no_identities = Identities::default();
+        let loader = BackupCacheLoader::new(repository, cluster, &no_identities);
+        let mut cache = loader.empty_cache((self.clock)());
+
+        let mut why = "no snapshot remains that the archived changes can be replayed on";
+        while cache.damaged_snapshots.len() < MAX_LOST_BASE_SNAPSHOTS {
+            let find = loader.load_until_decided(&mut cache, |cache| {
+                separate_cache_misses(find_by_timeline_id(cache, history, MomentName::Now))
+            });
+            let point = match Box::pin(find).await? {
+                Err(Error::NotCovered { before, .. }) => {
+                    why = if before.is_some() { "the change archive has a gap" } else { why };
+                    break;
+                }
+                point => point.map_err(Error::unwrap_shared_object_error)?,
+            };
+
+            let Ok(Ok(base)) = cache.manifest(&point.base) else { return Ok(point) };
+            let image = &base.manifest.image;
+            match repository.stored_image(cluster, &image.key).await {
+                Ok(stored) if stored.as_ref().is_none_or(|it| it.size != image.stored_size) => {
+                    cache.damaged_snapshots.insert(point.base);
+                }
+                // A failed request, such as one that the agent's policy denies, proves no loss.
+                _ => return Ok(point),
+            }
+        }
+        Err(Error::NoBase { why: why.to_owned() })
     }
 
     /// Returns the newest timeline among all etcd clusters that were saved under this cluster name.
