@@ -6,6 +6,7 @@
 
 mod audits;
 mod merged;
+mod retained;
 mod world;
 
 use chrono::{DateTime, Utc};

@@ -2,6 +2,7 @@
 
 mod aged;
 mod backlog;
+mod bases;
 mod deletion;
 mod faults;
 mod forks;
