@@ -20,6 +20,7 @@ pub(super) mod retained;
 pub(super) mod revision_times;
 pub(super) mod search;
 pub(super) mod staleness;
+pub(super) mod timeline_end;
 pub(crate) mod timeline_records;
 pub(super) mod timelines;
 

@@ -166,6 +166,66 @@ fn cases() -> Vec<Case> {
             141,
         ),
         case(
+            "the segment that starts last does not end last",
+            one_timeline_and(&[
+                Archive(live(OLD, 0, 33..=34, 32)),
+                Archive(live(OLD, 0, 35..=36, 34)),
+            ]),
+            &[
+                ("now", "40 of 7-0: 20 + 3, at 39"),
+                ("r40", "40 of 7-0: 20 + 3, at 39"),
+                ("t37", "38 of 7-0: 20 + 3, at 37, next 38"),
+            ],
+            60,
+        ),
+        case(
+            "many segments start within the one that ends last",
+            one_timeline()
+                .into_iter()
+                .chain([Archive(live(OLD, 0, 41..=90, 40))])
+                .chain((42..80).map(|first| Archive(live(OLD, 0, first..=first, first - 1))))
+                .collect(),
+            &[("now", "90 of 7-0: 20 + 4, at 89"), ("t84", "85 of 7-0: 20 + 4, at 84, next 85")],
+            120,
+        ),
+        case(
+            "a segment continues another history",
+            vec![
+                Save(OLD, 0, 20, 0),
+                BeginTimeline(OLD, 0, None),
+                Archive(live(OLD, 0, 21..=35, 10).anchored_at(20)),
+                Archive(live(OLDER_DISK, 0, 36..=45, 30).anchored_at(20)),
+                Save(OLD, 28, 35, 35),
+            ],
+            &[("now", "none: 35.."), ("r35", "35 of 7-0: 35 + 0"), ("r40", "none: 35..")],
+            60,
+        ),
+        case(
+            "a join that matches is preferred to a longer one",
+            vec![
+                Save(OLD, 0, 20, 0),
+                BeginTimeline(OLD, 0, None),
+                Archive(live(OLD, 0, 21..=35, 10).anchored_at(20)),
+                Archive(live(OLDER_DISK, 0, 33..=45, 22).anchored_at(20)),
+                Archive(live(OLD, 0, 36..=40, 25).anchored_at(20)),
+                Archive(live(OLD, 0, 41..=45, 30).anchored_at(20)),
+            ],
+            &[("r45", "45 of 7-0: 20 + 3, at 34")],
+            20,
+        ),
+        case(
+            "positions with different anchors join by revision",
+            vec![
+                Save(OLD, 0, 20, 0),
+                BeginTimeline(OLD, 0, None),
+                Archive(live(OLD, 0, 21..=35, 10).anchored_at(20)),
+                Archive(live(OLD, 0, 36..=40, 25).anchored_at(30)),
+                Archive(live(OLD, 0, 41..=45, 30)),
+            ],
+            &[("now", "45 of 7-0: 20 + 3, at 34")],
+            20,
+        ),
+        case(
             "a gap, and a later snapshot",
             vec![
                 Save(OLD, 0, 20, 0),

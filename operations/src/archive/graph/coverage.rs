@@ -1,10 +1,11 @@
 //! Selects the segments needed to replay changes from a snapshot up to a revision.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use etcdr_repository::ListedSegment;
 use etcdr_schemas::Revision;
-use etcdr_schemas::stream::SegmentKind;
+use etcdr_schemas::stream::{Position, SegmentHead, SegmentKind};
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
@@ -47,14 +48,83 @@ pub fn find_path(
     base: Revision,
     to: Revision,
 ) -> Result<Vec<usize>, Revision> {
-    let mut reached = base;
-    let mut path = Vec::new();
-    while reached < to {
-        let Some(index) = next(ranges, Revision(reached.0 + 1)) else { return Err(reached) };
-        path.push(index);
-        reached = ranges.get(index).map_or(to, |(_, last)| *last);
+    let edges: Vec<_> =
+        ranges.iter().map(|&(first, last)| Edge { first, last, head: None }).collect();
+    select_chain(&edges, base, to).into_path(to)
+}
+
+/// A range of revisions that can be replayed.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::archive) struct Edge<'a> {
+    first: Revision,
+    last: Revision,
+    /// The header of the segment, which may have its positions.
+    head: Option<&'a SegmentHead>,
+}
+
+impl<'a> From<&'a SegmentHead> for Edge<'a> {
+    fn from(head: &'a SegmentHead) -> Self {
+        Self { first: head.first, last: head.last, head: Some(head) }
     }
-    Ok(path)
+}
+
+/// The edges that continue a state, each taking over where the previous one ends.
+#[derive(Debug)]
+pub(in crate::archive) struct Chain {
+    /// The indexes of the edges, in order.
+    pub(in crate::archive) indexes: Vec<usize>,
+    /// The last revision of the last edge, or that of the state if there is no edge.
+    pub(in crate::archive) reached: Revision,
+}
+
+impl Chain {
+    /// Returns the indexes if the chain includes revision `to`, and otherwise its last revision.
+    pub(super) fn into_path(self, to: Revision) -> Result<Vec<usize>, Revision> {
+        if self.reached >= to { Ok(self.indexes) } else { Err(self.reached) }
+    }
+}
+
+/// Selects the edges that lead from revision `base` to `to`, or as far as possible. `edges` must be
+/// sorted by first revision.
+///
+/// An edge that provably continues the chain is preferred, and then the longest one. An edge whose
+/// starting position differs from the chain's belongs to another history, and is never selected.
+pub(in crate::archive) fn select_chain(edges: &[Edge<'_>], base: Revision, to: Revision) -> Chain {
+    // The edges that end at `base` show which history it belongs to.
+    let before = edges.iter().take_while(|edge| edge.first <= base);
+    let at_base = before.filter(|edge| edge.last == base).filter_map(|it| it.head?.end_position());
+    let mut passed = BTreeMap::from([(base, at_base.collect::<Vec<_>>())]);
+
+    let mut chain = Chain { indexes: Vec::new(), reached: base };
+    let mut remaining = edges.iter().enumerate().peekable();
+    let mut started = Vec::new();
+    while chain.reached < to {
+        let next = Revision(chain.reached.0.saturating_add(1));
+        started.extend(std::iter::from_fn(|| remaining.next_if(|(_, edge)| edge.first <= next)));
+        started.retain(|(_, edge)| edge.last >= next);
+
+        let joins = started.iter().filter_map(|&(index, edge)| {
+            let start = edge.head.and_then(SegmentHead::start_position);
+            let matches = start.and_then(|start| is_among(&start, passed.get(&start.revision)?));
+            let is_proved = matches == Some(true) && edge.first == next;
+            (matches != Some(false)).then_some(((is_proved, edge.last, index), edge, start))
+        });
+        let Some(((_, _, index), edge, start)) = joins.max_by_key(|(rank, ..)| *rank) else {
+            break;
+        };
+
+        for position in start.into_iter().chain(edge.head.and_then(SegmentHead::end_position)) {
+            passed.entry(position.revision).or_default().push(position);
+        }
+        chain.indexes.push(index);
+        chain.reached = edge.last;
+    }
+    chain
+}
+
+/// Returns whether `position` is one of `others`, or `None` if none of them is comparable.
+fn is_among(position: &Position, others: &[Position]) -> Option<bool> {
+    others.iter().filter_map(|other| other.matches(position)).max()
 }
 
 /// Merges overlapping and adjacent ranges. `ranges` must be sorted by first revision.

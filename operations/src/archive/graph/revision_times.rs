@@ -1,4 +1,4 @@
-//! Determines how far a timeline extends, and maps a time to a revision.
+//! Maps a time to a revision.
 
 use std::ops::RangeInclusive;
 
@@ -10,11 +10,12 @@ use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
 use super::CacheQueryResult;
 use super::base_snapshots::snapshot_matches_timeline;
 use super::recovery_point::{MomentName, NextChange};
+use super::timeline_end::TimelineEnd;
 use super::timelines::Timeline;
 use crate::Error;
 use crate::setup::trust::known::{
-    ALL_REVISIONS, ChangeReceiveTimes, ClusterBackupCache, UncachedObjects, is_corruption,
-    is_unavailable,
+    ALL_REVISIONS, CachedRead, ChangeReceiveTimes, ClusterBackupCache, UncachedObjects,
+    is_corruption, is_unavailable,
 };
 
 /// The maximum number of snapshots that are checked to confirm that nothing had changed.
@@ -27,12 +28,19 @@ const MAX_CLOCK_SKEWED_SEGMENTS: usize = 8;
 /// searched too.
 const MAX_LATE_MERGED_SEGMENTS: usize = 4;
 
+/// The maximum number of overlapping segments through which a time is followed.
+const MAX_OVERLAPPING_SEGMENTS: usize = 16;
+
+/// The maximum number of earlier segments that are searched for one that spans those after it.
+const MAX_SPANNED_SEGMENTS: usize = 256;
+
 /// The segment kinds in search order. Merged segments come first because they cover more revisions.
 const SEGMENT_KIND_SEARCH_ORDER: [SegmentKind; 2] = [SegmentKind::Pack, SegmentKind::Live];
 
 /// The result of looking up the time at which a revision was received.
-enum RevisionReceiveTime {
-    Known(NextChange),
+enum RevisionReceiveTime<'a> {
+    /// The time, and the segment that recorded it.
+    Known(NextChange, (ListedSegment, &'a SegmentHead)),
     /// No decryption key matches the segment that contains the revision.
     Undecryptable,
     /// No segment contains the revision.
@@ -41,69 +49,6 @@ enum RevisionReceiveTime {
 
 /// A revision and, if known, the time at which it was received.
 pub(super) type TimedRevision = (Revision, Option<DateTime<Utc>>);
-
-/// Returns the header of the intact segment that extends farthest.
-///
-/// # Errors
-/// Fails if `name` is `now` and a newer segment is corrupt. For other names, corrupt segments are
-/// skipped.
-pub(in crate::archive) fn newest_intact_segment_header<'a>(
-    cache: &'a ClusterBackupCache,
-    listed: &[ListedSegment],
-    name: MomentName,
-) -> CacheQueryResult<Option<&'a SegmentHead>> {
-    let mut newest_corrupt = None::<Revision>;
-    let mut newest = None::<&SegmentHead>;
-    let last_intact_head = |kind| -> Result<_, UncachedObjects> {
-        let mut newest_corrupt = None::<Revision>;
-        for segment in listed.iter().rev().filter(|segment| segment.kind == kind) {
-            match cache.segment_header(segment)? {
-                Ok(head) => return Ok((newest_corrupt, Some(head))),
-                Err(_) => newest_corrupt = newest_corrupt.max(Some(segment.first)),
-            }
-        }
-        Ok((newest_corrupt, None))
-    };
-
-    for (corrupt, head) in
-        UncachedObjects::collect_all(SEGMENT_KIND_SEARCH_ORDER.map(last_intact_head))?
-    {
-        newest_corrupt = newest_corrupt.max(corrupt);
-        // Short segments can remain next to their merged segment, and possibly only the older ones.
-        let is_farther = |head: &&SegmentHead| newest.is_none_or(|newest| head.last > newest.last);
-        newest = head.filter(is_farther).or(newest);
-    }
-
-    let last = newest.map(|head| head.last);
-    if name == MomentName::Now && newest_corrupt > last {
-        let is_newer = |segment: &&ListedSegment| Some(segment.first) > last;
-        for segment in listed.iter().filter(is_newer) {
-            if let Err(error) = cache.segment_header(segment)?
-                && is_unavailable(error)
-            {
-                return Err(error.clone().into());
-            }
-        }
-        let wanted = "`now` (the latest archived changes are corrupt)".to_owned();
-        return Err(Error::NotCovered { wanted, before: last, after: None }.into());
-    }
-    Ok(newest)
-}
-
-/// Returns the time up to which the timeline is known to be complete. A merged segment is written
-/// after its short segments, so its header may have a later time.
-pub(in crate::archive) fn timeline_complete_until(
-    cache: &ClusterBackupCache,
-    listed: &[ListedSegment],
-    newest: &SegmentHead,
-) -> Result<DateTime<Utc>, UncachedObjects> {
-    let until = newest.until.map_or(newest.to, |until| until.max(newest.to));
-    let Some(pack) = listed.iter().rfind(|segment| segment.kind == SegmentKind::Pack) else {
-        return Ok(until);
-    };
-    let pack = cache.segment_header(pack)?.as_ref().ok().filter(|pack| pack.last == newest.last);
-    Ok(pack.and_then(|pack| pack.until).map_or(until, |pack_until| pack_until.max(until)))
-}
 
 /// Returns the last revision at or before `time`, and the change that follows it, in a timeline
 /// that ends at revision `last`.
@@ -125,29 +70,41 @@ pub(super) fn last_revision_at_time(
 
     // Default to the base snapshot, for a time before the first change.
     let base = timeline.base_snapshot.revision();
-    let reached = found.filter(|(revision, _)| *revision > base).unwrap_or((base, None));
+    let mut reached = found.filter(|(revision, _)| *revision > base).unwrap_or((base, None));
 
-    // Several changes can share one recorded time, so the last change may be included already.
-    if reached.0 == last {
+    for _ in 0..MAX_OVERLAPPING_SEGMENTS {
+        // Several changes can share one recorded time, so the last change may be included already.
+        if reached.0 >= last {
+            return Ok((reached, None));
+        }
+
+        let next = Revision(reached.0.0 + 1);
+        match revision_receive_time(cache, timeline.id, next)? {
+            RevisionReceiveTime::Undecryptable => return Ok((reached, None)),
+            RevisionReceiveTime::Known(change, _) if change.at > time => {
+                return Ok((reached, Some(change)));
+            }
+            // A segment that starts earlier reaches farther.
+            RevisionReceiveTime::Known(change, (segment, head)) => {
+                let farther = revision_in_segment(cache, &segment, head, time)?;
+                reached = farther.max((next, Some(change.at)));
+            }
+            RevisionReceiveTime::Missing => break,
+        }
+    }
+
+    // The next change is missing, so only the agent's confirmation shows that it came later.
+    let earlier = segments_containing_revision(cache, timeline.id, reached.0)?;
+    let end = TimelineEnd::among(earlier.iter().filter_map(|(_, head)| head.as_ref().ok()));
+    if end.is_some_and(|end| end.head.last == reached.0 && time <= end.until) {
         return Ok((reached, None));
     }
 
-    let next = Revision(reached.0.0 + 1);
-    let listed = cache.segments_around(timeline.id, next..=next)?;
-    match revision_receive_time(cache, &listed, next)? {
-        RevisionReceiveTime::Undecryptable => Ok((reached, None)),
-        RevisionReceiveTime::Known(change) if change.late || change.at > time => {
-            Ok((reached, Some(change)))
-        }
-        // The next change is missing, and may have been made by the requested time.
-        RevisionReceiveTime::Known(_) | RevisionReceiveTime::Missing => {
-            let wanted = MomentName::At(time).to_string();
-            let later = cache.next_segments(timeline.id, Revision(next.0 + 1))?;
-            let after = later.first().map(|segment| segment.first);
-            let before = reached.1.map(|_| reached.0);
-            Err(Error::NotCovered { wanted, before, after }.into())
-        }
-    }
+    let wanted = MomentName::At(time).to_string();
+    let later = cache.next_segments(timeline.id, Revision(reached.0.0.saturating_add(2)))?;
+    let after = later.first().map(|segment| segment.first);
+    let before = reached.1.map(|_| reached.0);
+    Err(Error::NotCovered { wanted, before, after }.into())
 }
 
 /// Returns the last revision that had been received by `time`, according to the segments that start
@@ -310,13 +267,13 @@ fn revision_in_segment(
 /// Returns the error of a corrupt segment if no other segment contains the revision.
 fn revision_receive_time(
     cache: &ClusterBackupCache,
-    listed: &[ListedSegment],
+    history: HistoryId,
     revision: Revision,
-) -> CacheQueryResult<RevisionReceiveTime> {
-    let mut received = None::<NextChange>;
+) -> CacheQueryResult<RevisionReceiveTime<'_>> {
+    let mut received = None::<(NextChange, _)>;
     let mut corruption = None;
-    for segment in segments_containing_revision(cache, listed, revision)? {
-        match cache.receive_times(segment)? {
+    for (segment, head) in segments_containing_revision(cache, history, revision)? {
+        match cache.receive_times(&segment)? {
             Err(error) if is_missing_decryption_key(error) => {
                 return Ok(RevisionReceiveTime::Undecryptable);
             }
@@ -325,39 +282,45 @@ fn revision_receive_time(
             }
             Err(error) => return Err(error.clone().into()),
             Ok(times) => {
-                received = received
-                    .filter(|received| !received.late)
-                    .or(times.change_at_revision(revision));
+                let own = times.change_at_revision(revision).zip(head.as_ref().ok());
+                let own = own.map(|(change, head)| (change, (segment, head)));
+                received = received.filter(|(change, _)| !change.late).or(own);
             }
         }
     }
 
     match (received, corruption) {
-        (Some(change), _) => Ok(RevisionReceiveTime::Known(change)),
+        (Some((change, segment)), _) => Ok(RevisionReceiveTime::Known(change, segment)),
         (None, Some(error)) => Err(error.into()),
         (None, None) => Ok(RevisionReceiveTime::Missing),
     }
 }
 
-/// Returns the segments that may contain `revision`: a merged segment, a short segment, or both.
-fn segments_containing_revision<'a>(
+/// Returns the segments that may contain `revision`: the last merged and short ones that start by
+/// then, or else earlier ones that span those.
+fn segments_containing_revision(
     cache: &ClusterBackupCache,
-    listed: &'a [ListedSegment],
+    history: HistoryId,
     revision: Revision,
-) -> Result<Vec<&'a ListedSegment>, UncachedObjects> {
-    let last_started =
-        |kind| listed.iter().rfind(|segment| segment.kind == kind && segment.first <= revision);
-    let candidates: Vec<_> =
-        SEGMENT_KIND_SEARCH_ORDER.into_iter().filter_map(last_started).collect();
-    let heads = UncachedObjects::collect_all(
-        candidates.iter().map(|segment| cache.segment_header(segment)),
-    )?;
+) -> Result<Vec<(ListedSegment, &CachedRead<SegmentHead>)>, UncachedObjects> {
+    let listed = cache.segments_around(history, revision..=revision)?;
+    let started = listed.iter().rev().filter(|segment| segment.first <= revision);
+    let containing = |candidates: Vec<&ListedSegment>| {
+        let read = |segment: &ListedSegment| Ok((segment.clone(), cache.segment_header(segment)?));
+        let mut segments = UncachedObjects::collect_all(candidates.into_iter().map(read))?;
+        segments.retain(|(_, head)| {
+            head.as_ref().map_or_else(|error| is_unavailable(error), |head| head.last >= revision)
+        });
+        Ok::<_, UncachedObjects>(segments)
+    };
 
-    let mut containing = Vec::new();
-    for (segment, head) in candidates.into_iter().zip(heads) {
-        if head.as_ref().map_or_else(|error| is_unavailable(error), |head| head.last >= revision) {
-            containing.push(segment);
-        }
+    let last_started = |kind| started.clone().find(|segment| segment.kind == kind);
+    let last =
+        containing(SEGMENT_KIND_SEARCH_ORDER.into_iter().filter_map(last_started).collect())?;
+    if !last.is_empty() {
+        return Ok(last);
     }
-    Ok(containing)
+    let mut earlier = containing(started.take(MAX_SPANNED_SEGMENTS).collect())?;
+    earlier.retain(|(_, head)| head.is_ok());
+    Ok(earlier)
 }

@@ -42,9 +42,9 @@ use super::base_snapshots::{
 use super::forks::find_in_fork;
 use super::recovery_point::{FoundMoment, MomentName, SearchScope};
 use super::revision_times::{
-    ensure_no_changes_until, last_revision_at_time, newest_intact_segment_header,
-    segment_receive_times, timeline_complete_until,
+    ensure_no_changes_until, last_revision_at_time, segment_receive_times,
 };
+use super::timeline_end::{ensure_end_is_readable, find_timeline_end};
 use super::timeline_records::read_or_rebuild_record;
 use super::timelines::Timeline;
 use super::{
@@ -226,16 +226,16 @@ fn find_in_timeline(
         return Err(not_covered(None, Some(first_base.revision())));
     }
 
-    let listed = &cache.last_segments(timeline.id)?;
     // There is no segment if nothing has changed since the base snapshot.
-    let head = newest_intact_segment_header(cache, listed, name)?;
-    let last = head.map_or(first_base.revision(), |head| head.last);
-    let last_received_at = head.map(|head| head.to);
+    let end = find_timeline_end(cache, timeline.id)?;
+    let last = end.map_or(first_base.revision(), |end| end.head.last);
+    let last_received_at = end.map(|end| end.head.to);
 
     let mut next = None;
     let mut newest_base = None;
     let (revision, at) = match name {
         MomentName::Now => {
+            ensure_end_is_readable(cache, timeline.id, end.map(|end| end.head.last))?;
             newest_base = find_base_snapshot(cache, timeline, Revision(i64::MAX))?;
             match newest_base {
                 // Archiving has stopped, but snapshots are still being taken.
@@ -247,8 +247,7 @@ fn find_in_timeline(
         }
         MomentName::Revision(revision) => (revision, None),
         MomentName::At(time) => {
-            let until =
-                head.map(|head| timeline_complete_until(cache, listed, head)).transpose()?;
+            let until = end.map(|end| end.until);
             if until.is_none_or(|until| time > until) {
                 ensure_no_changes_until(cache, timeline, (last, until), time)?;
                 (last, last_received_at)
@@ -322,9 +321,9 @@ fn segments_between(
     let candidates: Vec<_> =
         candidates.filter(|segment| !cache.damaged_segments.contains(segment.key())).collect();
 
-    match select_chain(cache, &without_merged_segments(cache, &candidates)?, base, to) {
+    match read_chain(cache, &without_merged_segments(cache, &candidates)?, base, to) {
         // A short segment may extend beyond the start of the next one.
-        Ok(Err(_)) | Err(CacheQueryError::Failed(_)) => select_chain(cache, &candidates, base, to),
+        Ok(Err(_)) | Err(CacheQueryError::Failed(_)) => read_chain(cache, &candidates, base, to),
         chain => chain,
     }
 }
@@ -350,7 +349,7 @@ fn without_merged_segments<'a>(
     Ok(kept)
 }
 
-fn select_chain(
+fn read_chain(
     cache: &ClusterBackupCache,
     candidates: &[&ListedSegment],
     base: Revision,
@@ -366,9 +365,9 @@ fn select_chain(
         .zip(&heads)
         .filter_map(|(segment, head)| Some((*segment, head.as_ref().ok()?)))
         .collect();
-    let ranges: Vec<_> = intact.iter().map(|(_, head)| (head.first, head.last)).collect();
+    let edges: Vec<_> = intact.iter().map(|(_, head)| coverage::Edge::from(*head)).collect();
 
-    let path = coverage::find_path(&ranges, base, to);
+    let path = coverage::select_chain(&edges, base, to).into_path(to);
     let mut errors = heads.iter().filter_map(|head| head.as_ref().err());
     if let (Err(_), Some(error)) = (&path, errors.find(|error| is_unavailable(error))) {
         return Err(error.clone().into());

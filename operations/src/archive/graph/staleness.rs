@@ -8,7 +8,7 @@ use etcdr_schemas::{ClusterId, Revision};
 
 use super::CacheQueryResult;
 use super::recovery_point::{FoundMoment, LastChange, MomentName, SearchScope};
-use super::revision_times::newest_intact_segment_header;
+use super::timeline_end::find_timeline_end;
 use crate::Error;
 use crate::setup::trust::known::{ClusterBackupCache, is_corrupt_or_unsigned};
 use crate::setup::trust::memory::changes::{
@@ -154,9 +154,7 @@ pub(in crate::archive) fn last_change_of_timeline(
     cache: &ClusterBackupCache,
     history: HistoryId,
 ) -> CacheQueryResult<Option<LastChange>> {
-    // Any name other than `now` works here. `now` would fail if the newest segment is corrupt.
-    let any_revision = MomentName::Revision(Revision(0));
-    let head = newest_intact_segment_header(cache, &cache.last_segments(history)?, any_revision)?;
+    let head = find_timeline_end(cache, history)?.map(|end| end.head);
     let cluster_id = history.cluster_id;
     Ok(head.map(|head| LastChange { cluster_id, revision: head.last, at: head.to }))
 }

@@ -8,9 +8,7 @@ use etcdr_schemas::{ClusterId, ClusterName, Revision};
 use crate::Error;
 use crate::archive::graph::base_snapshots::find_base_snapshot;
 use crate::archive::graph::recovery_point::SearchScope;
-use crate::archive::graph::revision_times::{
-    newest_intact_segment_header, timeline_complete_until,
-};
+use crate::archive::graph::timeline_end::find_timeline_end;
 use crate::archive::graph::timeline_records::unreadable_timelines;
 use crate::archive::graph::timelines::Timeline;
 use crate::archive::graph::{CacheQueryResult, search, separate_cache_misses, staleness};
@@ -180,13 +178,9 @@ impl<'a> Finder<'a> {
                 return Ok(None);
             };
 
-            let listed = &cache.last_segments(history)?;
-            let any_revision = MomentName::Revision(Revision(0));
-            let Some(head) = newest_intact_segment_header(cache, listed, any_revision)? else {
-                return Ok(None);
-            };
-            let at = timeline_complete_until(cache, listed, head)?;
-            Ok(Some(LastChange { cluster_id: history.cluster_id, revision: head.last, at }))
+            let cluster_id = history.cluster_id;
+            let end = find_timeline_end(cache, history)?;
+            Ok(end.map(|end| LastChange { cluster_id, revision: end.head.last, at: end.until }))
         };
         self.run_cache_query(find_last).await
     }

@@ -19,8 +19,8 @@ use etcdr_restore_engine::segment::{Encoder, ReceiveTime};
 use etcdr_schemas::manifest::{Manifest, Source};
 use etcdr_schemas::repository::RepositoryInfo;
 use etcdr_schemas::stream::{
-    HistoryAfter, HistoryId, HistoryRecord, STREAM_FORMAT, SegmentBody, SegmentHead, SegmentKind,
-    SegmentWriter,
+    HistoryAfter, HistoryId, HistoryRecord, Position, STREAM_FORMAT, SegmentBody, SegmentHead,
+    SegmentKind, SegmentWriter,
 };
 use etcdr_schemas::{
     ClusterId, ClusterName, MemberId, RaftIndex, Revision, RunningSha256, Sha256Digest, SnapshotId,
@@ -195,6 +195,8 @@ pub(crate) struct Segment {
     ahead: i64,
     /// Whether the changes are marked as received late.
     late: bool,
+    /// The anchor of the position in the header, or `None` for a header without one.
+    anchor: Option<i64>,
 }
 
 /// Returns a short segment of timeline `number` whose first revision arrived at `second`.
@@ -205,7 +207,7 @@ pub(crate) const fn live(
     second: i64,
 ) -> Segment {
     let kind = SegmentKind::Live;
-    Segment { kind, etcd, number, revisions, second, ahead: 0, late: false }
+    Segment { kind, etcd, number, revisions, second, ahead: 0, late: false, anchor: None }
 }
 
 impl Segment {
@@ -215,6 +217,10 @@ impl Segment {
 
     pub(crate) fn ahead(self, ahead: i64) -> Self {
         Self { ahead, ..self }
+    }
+
+    pub(crate) fn anchored_at(self, anchor: i64) -> Self {
+        Self { anchor: Some(anchor), ..self }
     }
 
     pub(crate) fn late(self) -> Self {
@@ -430,7 +436,8 @@ impl TestRepository {
     }
 
     async fn archive(&self, segment: &Segment) {
-        let Segment { kind, etcd, number, revisions, second, ahead, late } = segment.clone();
+        let Segment { kind, etcd, number, revisions, second, ahead, late, anchor } =
+            segment.clone();
         let (first, last) = (*revisions.start(), *revisions.end());
         let time = |revision: i64| at_second(second + ahead + revision - first);
 
@@ -444,7 +451,7 @@ impl TestRepository {
         }
         let encoded = encoder.finish(&times, b"");
 
-        let head = SegmentHead {
+        let mut head = SegmentHead {
             format: STREAM_FORMAT,
             kind,
             cluster: self.cluster.clone(),
@@ -476,6 +483,17 @@ impl TestRepository {
             begun: None,
             extra: serde_json::Map::new(),
         };
+
+        if let Some(anchor) = anchor {
+            let mut earlier = Encoder::default();
+            for (row_key, message) in (anchor + 1..first).map(|revision| etcd.row(revision)) {
+                earlier.row(row_key, &message).unwrap();
+            }
+            let start = Position::anchored_at(Revision(anchor));
+            head.set_start_position(
+                start.advance(Revision(first - 1), earlier.finish(&[], b"").sum),
+            );
+        }
 
         let sealed = SealedSegment::seal(
             head,

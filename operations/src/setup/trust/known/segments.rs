@@ -30,6 +30,15 @@ const SNAPSHOT_DISTANCE_FACTOR: usize = 8;
 /// The age up to which a timeline is listed from its start, which takes fewer requests.
 const YOUNG_TIMELINE_AGE: TimeDelta = TimeDelta::hours(2);
 
+/// For each kind, the minimum and maximum number of headers that are read to find the end of a
+/// timeline. Between these limits, the times at which the segments were stored decide.
+const FINAL_HEADER_LIMITS: [(SegmentKind, usize, usize); 2] =
+    [(SegmentKind::Pack, 2, NEIGHBORING_SEGMENTS), (SegmentKind::Live, 8, 256)];
+
+/// The tolerated difference between the clocks of an agent and the storage backend, when segments
+/// are skipped because they were stored before the last change was made.
+const STORAGE_CLOCK_MARGIN: TimeDelta = TimeDelta::seconds(30);
+
 /// A request for the segments of one kind that start within a range of revisions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SegmentQuery {
@@ -66,6 +75,46 @@ impl ClusterBackupCache {
         history: HistoryId,
     ) -> Result<Vec<ListedSegment>, UncachedObjects> {
         self.segments_around(history, Revision(i64::MAX)..=Revision(i64::MAX))
+    }
+
+    /// Returns the intact headers of the segments that may contain the last change of a timeline,
+    /// merged segments first.
+    ///
+    /// A segment that starts earlier than the last one may still end later. It was then stored
+    /// after the other one's changes were made.
+    pub(crate) fn final_headers(
+        &self,
+        history: HistoryId,
+    ) -> Result<Vec<&SegmentHead>, UncachedObjects> {
+        let listed = self.last_segments(history)?;
+        let of_kind = |kind| listed.iter().rev().filter(move |segment| segment.kind == kind);
+        let last_intact = |(kind, least, _)| {
+            let last = of_kind(kind).take(least).map(|segment| self.segment_header(segment));
+            UncachedObjects::collect_all(last)?;
+            for segment in of_kind(kind) {
+                if let Ok(head) = self.segment_header(segment)? {
+                    return Ok(Some((segment, head)));
+                }
+            }
+            Ok(None)
+        };
+        let last = UncachedObjects::collect_all(FINAL_HEADER_LIMITS.map(last_intact))?;
+        let Some(&(last, head)) = last.iter().flatten().max_by_key(|(_, head)| head.last) else {
+            return Ok(Vec::new());
+        };
+
+        let made_at = head.to.min(last.modified);
+        let may_be_later = |segment: &ListedSegment| {
+            head.late || made_at - segment.modified <= STORAGE_CLOCK_MARGIN
+        };
+        let candidates = FINAL_HEADER_LIMITS.into_iter().flat_map(|(kind, least, most)| {
+            let is_candidate = move |(index, segment): &(usize, &ListedSegment)| {
+                *index < least || segment.first >= last.first || may_be_later(segment)
+            };
+            of_kind(kind).enumerate().filter(is_candidate).take(most)
+        });
+        let heads = candidates.map(|(_, segment)| self.segment_header(segment));
+        Ok(UncachedObjects::collect_all(heads)?.into_iter().flatten().chain([head]).collect())
     }
 
     /// Returns the segments that make up a whole timeline. This reads every merged segment's

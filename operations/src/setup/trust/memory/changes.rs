@@ -503,17 +503,9 @@ impl Timeline {
         &self,
         cache: &'a ClusterBackupCache,
     ) -> Result<Option<&'a SegmentHead>, UncachedObjects> {
-        let listed = cache.last_segments(self.timeline_id)?;
-        let last_of_kind = |kind| listed.iter().rfind(|segment| segment.kind == kind);
-        let last_segments =
-            [SegmentKind::Pack, SegmentKind::Live].into_iter().filter_map(last_of_kind);
-        let heads = UncachedObjects::collect_all(
-            last_segments.map(|segment| usable_segment_header(cache, segment)),
-        )?;
-
-        Ok(heads
+        Ok(cache
+            .final_headers(self.timeline_id)?
             .into_iter()
-            .flatten()
             .max_by_key(|head| (head.last, head.kind == SegmentKind::Pack)))
     }
 }
