@@ -22,6 +22,9 @@ use crate::{context, output};
 /// point is marked `held` if it is protected by `etcdr snapshot hold`, and `drilled` if a drill has
 /// restored it.
 ///
+/// Archived changes that are older than `stream.keep` are not listed unless a hold protects them,
+/// even if they have not been pruned yet. `etcdr stream status` lists all archived changes.
+///
 /// You can stop the agents briefly, for example for an upgrade, without losing any revisions. The
 /// agents archive the missed changes when they restart, but timestamp them with the time that they
 /// were received. As a result, a restore to a time during the downtime includes none of those

@@ -11,10 +11,12 @@ use crate::setup::trust::known::UncachedObjects;
 
 pub(super) mod base_snapshots;
 pub(super) mod breaks;
+pub(super) mod chains;
 pub mod coverage;
 pub(super) mod ends;
 pub(super) mod forks;
 pub(super) mod losses;
+pub(super) mod ranges;
 pub(super) mod recovery_point;
 pub(super) mod retained;
 pub(super) mod revision_times;

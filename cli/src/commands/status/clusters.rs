@@ -31,12 +31,12 @@ pub(super) struct ClustersFlags {
     /// The potential data loss shown for each cluster is the time since its latest snapshot or
     /// archived change. For an idle cluster, this value overstates what you would actually lose.
     ///
-    /// `etcdr status --all-clusters` needs only a few storage requests per cluster. It lists the
-    /// cluster's objects once, and then reads the latest drill and audit reports, the record of the
-    /// last prune, three snapshot manifests (metadata files), and the headers of two objects in the
-    /// change archive. If a snapshot has a lower revision than the previous one, or if the three
-    /// latest snapshots are all unusable, the command reads up to 32 manifests instead of three to
-    /// find the latest usable snapshot.
+    /// `etcdr status --all-clusters` lists each cluster's objects once. It then reads the latest
+    /// drill and audit reports, the record of the last prune, three snapshot manifests (metadata
+    /// files), and the headers of the changes that were archived since the latest snapshot. If a
+    /// snapshot has a lower revision than the previous one, or if the three latest snapshots are
+    /// all unusable, the command reads up to 32 manifests instead of three to find the latest
+    /// usable snapshot.
     ///
     /// The output shows at most 20,000 clusters per repository.
     ///
@@ -44,8 +44,8 @@ pub(super) struct ClustersFlags {
     /// problem, and with code 3 if at least one does. If a repository cannot be listed, the command
     /// exits with code 1 and shows the last known state of the clusters in that repository.
     ///
-    /// `etcdr status --all-clusters` does not detect gaps in the changes that continuous backup has
-    /// archived. To check for gaps, run `etcdr audit`.
+    /// `etcdr status --all-clusters` does not count archived changes after a gap, or without a
+    /// snapshot to start from. To check for gaps before the latest snapshot, run `etcdr audit`.
     #[arg(long)]
     pub(super) all_clusters: bool,
 

@@ -23,7 +23,7 @@ use super::ends::archived_timelines;
 use super::timeline_records::unreadable_timelines;
 use super::timelines::Timeline;
 use crate::setup::trust::known::{
-    ALL_REVISIONS, ClusterBackupCache, SegmentQuery, UncachedObjects, is_unavailable,
+    ALL_REVISIONS, ClusterBackupCache, SegmentQuery, UncachedObjects,
 };
 
 /// The number of short segments that are held in memory.
@@ -434,16 +434,5 @@ fn retained_ranges(
     let mut segments = cache.all_segments(history)?;
     segments.retain(|segment| !expired.is_some_and(|expired| expired.contains(segment.key())));
 
-    let spans = segments.iter().enumerate().map(|(index, segment)| {
-        let last = match cache.segment_header(segment)? {
-            Ok(head) => head.last,
-            Err(error) if is_unavailable(error) => {
-                let next = segments.iter().skip(index + 1).find(|next| next.kind == segment.kind);
-                next.map_or(Revision(i64::MAX), |next| Revision(next.first.0 - 1))
-            }
-            Err(_) => return Ok(None),
-        };
-        Ok(Some((segment.first, last)))
-    });
-    Ok(contiguous_ranges(UncachedObjects::collect_all(spans)?.into_iter().flatten()))
+    Ok(contiguous_ranges(cache.assumed_spans(&segments)?))
 }

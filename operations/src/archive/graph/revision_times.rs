@@ -2,15 +2,15 @@
 
 use std::ops::RangeInclusive;
 
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Error as RepositoryError, ListedSegment};
-use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
+use etcdr_schemas::{Revision, SnapshotId};
 
 use super::CacheQueryResult;
-use super::base_snapshots::snapshot_matches_timeline;
+use super::base_snapshots::{find_base_snapshot, snapshot_matches_timeline};
 use super::recovery_point::{MomentName, NextChange};
-use super::timeline_end::TimelineEnd;
+use super::timeline_end::{TimelineEnd, find_timeline_end};
 use super::timelines::Timeline;
 use crate::Error;
 use crate::setup::trust::known::{
@@ -94,9 +94,7 @@ pub(super) fn last_revision_at_time(
     }
 
     // The next change is missing, so only the agent's confirmation shows that it came later.
-    let earlier = segments_containing_revision(cache, timeline.id, reached.0)?;
-    let end = TimelineEnd::among(earlier.iter().filter_map(|(_, head)| head.as_ref().ok()));
-    if end.is_some_and(|end| end.head.last == reached.0 && time <= end.until) {
+    if is_confirmed(cache, timeline.id, reached.0, time)? {
         return Ok((reached, None));
     }
 
@@ -129,6 +127,59 @@ fn search_segments(
         reached = reached.filter(|reached| reached.0 >= candidate.0).or(Some(candidate));
     }
     Ok(reached)
+}
+
+/// Returns the last snapshot that was taken by `time` and has a revision after `after`, with the
+/// change that follows it, if the archive shows that this change came after `time`.
+pub(super) fn find_snapshot_at_time(
+    cache: &ClusterBackupCache,
+    timeline: &Timeline,
+    time: DateTime<Utc>,
+    after: Option<Revision>,
+) -> CacheQueryResult<Option<(SnapshotId, Option<NextChange>)>> {
+    if time < timeline.base_snapshot.time() {
+        return Ok(None);
+    }
+    let Some(end) = find_timeline_end(cache, timeline.id)? else { return Ok(None) };
+    let last = end.head.last.min(timeline.last_valid_revision);
+    let mut snapshots = timeline.time_window().snapshots_within(&cache.snapshots()?.ids);
+    snapshots.retain(|id| id.time() <= time && Some(id.revision()) > after);
+    snapshots.retain(|id| id.revision() <= last);
+
+    // Several snapshots can share one second.
+    let second = snapshots.iter().map(SnapshotId::time).max();
+    snapshots.retain(|id| Some(id.time()) == second);
+    snapshots.sort_unstable_by_key(SnapshotId::revision);
+    for id in snapshots.into_iter().take(MAX_MANIFEST_READS) {
+        let next = Revision(id.revision().0.saturating_add(1));
+        let next = match revision_receive_time(cache, timeline.id, next)? {
+            RevisionReceiveTime::Known(change, _) if change.at > time => Some(change),
+            RevisionReceiveTime::Missing if time == id.time() => None,
+            RevisionReceiveTime::Missing
+                if is_confirmed(cache, timeline.id, id.revision(), time)? =>
+            {
+                None
+            }
+            _ => continue,
+        };
+        let base = find_base_snapshot(cache, timeline, id.revision())?;
+        if let Some(base) = base.filter(|base| base.revision() == id.revision()) {
+            return Ok(Some((base, next)));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns `true` if an agent confirmed that no change followed `revision` until `time`.
+fn is_confirmed(
+    cache: &ClusterBackupCache,
+    history: HistoryId,
+    revision: Revision,
+    time: DateTime<Utc>,
+) -> Result<bool, UncachedObjects> {
+    let segments = segments_containing_revision(cache, history, revision)?;
+    let end = TimelineEnd::among(segments.iter().filter_map(|(_, head)| head.as_ref().ok()));
+    Ok(end.is_some_and(|end| end.head.last == revision && time <= end.until))
 }
 
 /// Checks that the cluster was still at revision `last` at `time`, which is after the end of the

@@ -30,19 +30,20 @@
 //! A corrupt object never hides other objects, and a wrong clock never reorders revisions.
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{ListedSegment, SnapshotName};
+use etcdr_repository::SnapshotName;
 use etcdr_schemas::lineage::State;
-use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
+use etcdr_schemas::stream::{HistoryId, SegmentHead};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 use super::base_snapshots::{
     find_base_snapshot, find_later_snapshot, is_outside_timelines, manifest_if_same_cluster,
     snapshot_matches_timeline, source_cluster_id,
 };
+use super::chains::segments_between;
 use super::forks::find_in_fork;
 use super::recovery_point::{FoundMoment, MomentName, SearchScope};
 use super::revision_times::{
-    ensure_no_changes_until, last_revision_at_time, segment_receive_times,
+    ensure_no_changes_until, find_snapshot_at_time, last_revision_at_time, segment_receive_times,
 };
 use super::timeline_end::{ensure_end_is_readable, find_timeline_end};
 use super::timeline_records::read_or_rebuild_record;
@@ -51,9 +52,7 @@ use super::{
     CacheQueryError, CacheQueryResult, coverage, losses, separate_cache_misses, staleness,
 };
 use crate::Error;
-use crate::setup::trust::known::{
-    ClusterBackupCache, UncachedObjects, is_corrupt_or_unsigned, is_unavailable,
-};
+use crate::setup::trust::known::{ClusterBackupCache, UncachedObjects, is_corrupt_or_unsigned};
 use crate::setup::trust::memory::changes::SeenChangeArchive;
 
 /// The maximum number of earlier timelines that are searched for a revision beyond the end of the
@@ -210,8 +209,27 @@ fn find_in_timeline_or_snapshot(
     }
 }
 
-/// Finds a recovery point in one timeline.
+/// Finds a recovery point in one timeline. The changes before a snapshot may be missing or have no
+/// base, so a time shortly after that snapshot may need the snapshot itself.
 fn find_in_timeline(
+    cache: &ClusterBackupCache,
+    timeline: &Timeline,
+    name: MomentName,
+) -> CacheQueryResult<FoundMoment> {
+    let result = separate_cache_misses(find_by_replay(cache, timeline, name))?;
+    if let (Err(Error::NotCovered { before, .. }), MomentName::At(time)) = (&result, name)
+        && let Some((base, next)) = find_snapshot_at_time(cache, timeline, time, *before)?
+    {
+        let point = FoundMoment::from_snapshot(timeline.id, base, name);
+        let end = find_timeline_end(cache, timeline.id)?;
+        let newest = end.map_or(point.newest, |end| end.head.last.max(point.newest));
+        return Ok(FoundMoment { next, newest, ..point });
+    }
+    Ok(result?)
+}
+
+/// Finds the base snapshot and the segments that lead to a recovery point in one timeline.
+fn find_by_replay(
     cache: &ClusterBackupCache,
     timeline: &Timeline,
     name: MomentName,
@@ -276,8 +294,13 @@ fn find_in_timeline(
         return Err(not_covered(None, next_snapshot_revision(cache, timeline, revision)?));
     };
 
-    let segments = segments_between(cache, timeline.id, base.revision(), revision)?;
-    let segments = segments.map_err(|reached| not_covered(Some(reached), None))?;
+    let chain = segments_between(cache, timeline.id, base.revision(), revision)?;
+    if chain.reached < revision {
+        let unavailable = chain.unavailable.map(|error| error.clone().into());
+        return Err(unavailable.unwrap_or_else(|| not_covered(Some(chain.reached), None)));
+    }
+    let to_replay = |(segment, head): (_, &SegmentHead)| (segment, head.clone());
+    let segments: Vec<_> = chain.segments.into_iter().map(to_replay).collect();
     let at = match (at, segments.last()) {
         (None, Some((segment, _))) => {
             segment_receive_times(cache, segment)?.and_then(|times| times.received_at(revision))
@@ -299,84 +322,6 @@ fn next_snapshot_revision(
     let window = timeline.time_window();
     let later = snapshots.filter(|id| window.contains(id) && id.revision() > revision);
     Ok(later.map(SnapshotId::revision).min())
-}
-
-/// The segments that lead from a snapshot to a revision, or the last reachable revision if there is
-/// a gap.
-type SegmentChainResult = Result<Vec<(ListedSegment, SegmentHead)>, Revision>;
-
-/// Selects the intact segments that cover the revisions after `base` and up to `to`.
-///
-/// # Errors
-/// Fails if a segment that is unavailable may be the one that is needed.
-fn segments_between(
-    cache: &ClusterBackupCache,
-    history: HistoryId,
-    base: Revision,
-    to: Revision,
-) -> CacheQueryResult<SegmentChainResult> {
-    let listed = &cache.segments_around(history, base..=to)?;
-    let candidates =
-        listed.get(coverage::candidate_segments(listed, base, to)).unwrap_or_default().iter();
-    let candidates: Vec<_> =
-        candidates.filter(|segment| !cache.damaged_segments.contains(segment.key())).collect();
-
-    match read_chain(cache, &without_merged_segments(cache, &candidates)?, base, to) {
-        // A short segment may extend beyond the start of the next one.
-        Ok(Err(_)) | Err(CacheQueryError::Failed(_)) => read_chain(cache, &candidates, base, to),
-        chain => chain,
-    }
-}
-
-/// Leaves out each short segment if the next one starts within the same intact merged segment.
-fn without_merged_segments<'a>(
-    cache: &ClusterBackupCache,
-    listed: &[&'a ListedSegment],
-) -> Result<Vec<&'a ListedSegment>, UncachedObjects> {
-    let packs = listed.iter().filter(|segment| segment.kind == SegmentKind::Pack);
-    UncachedObjects::collect_all(packs.map(|pack| cache.segment_header(pack)))?;
-
-    let mut merged_until = None;
-    let mut kept = Vec::new();
-    for (index, segment) in listed.iter().enumerate() {
-        if segment.kind == SegmentKind::Pack {
-            merged_until = cache.segment_header(segment)?.as_ref().ok().map(|head| head.last);
-        } else if listed.get(index + 1).is_some_and(|next| Some(next.first) <= merged_until) {
-            continue;
-        }
-        kept.push(*segment);
-    }
-    Ok(kept)
-}
-
-fn read_chain(
-    cache: &ClusterBackupCache,
-    candidates: &[&ListedSegment],
-    base: Revision,
-    to: Revision,
-) -> CacheQueryResult<SegmentChainResult> {
-    let heads = UncachedObjects::collect_all(
-        candidates.iter().map(|segment| cache.segment_header(segment)),
-    )?;
-
-    // Skip corrupt segments, because another segment may contain the same changes.
-    let intact: Vec<_> = candidates
-        .iter()
-        .zip(&heads)
-        .filter_map(|(segment, head)| Some((*segment, head.as_ref().ok()?)))
-        .collect();
-    let edges: Vec<_> = intact.iter().map(|(_, head)| coverage::Edge::from(*head)).collect();
-
-    let path = coverage::select_chain(&edges, base, to).into_path(to);
-    let mut errors = heads.iter().filter_map(|head| head.as_ref().err());
-    if let (Err(_), Some(error)) = (&path, errors.find(|error| is_unavailable(error))) {
-        return Err(error.clone().into());
-    }
-
-    Ok(path.map(|indexes| {
-        let selected = indexes.into_iter().filter_map(|index| intact.get(index));
-        selected.map(|(segment, head)| ((*segment).clone(), (*head).clone())).collect()
-    }))
 }
 
 /// Resolves `now` across all timelines, given the result for the newest timeline. Returns `None` if

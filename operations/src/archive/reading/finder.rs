@@ -7,8 +7,8 @@ use etcdr_schemas::{ClusterId, ClusterName, Revision};
 
 use crate::Error;
 use crate::archive::graph::base_snapshots::find_base_snapshot;
+use crate::archive::graph::ranges::newest_range;
 use crate::archive::graph::recovery_point::SearchScope;
-use crate::archive::graph::timeline_end::find_timeline_end;
 use crate::archive::graph::timeline_records::unreadable_timelines;
 use crate::archive::graph::timelines::Timeline;
 use crate::archive::graph::{CacheQueryResult, search, separate_cache_misses, staleness};
@@ -166,21 +166,29 @@ impl<'a> Finder<'a> {
         self.run_cache_query(find_last).await
     }
 
-    /// Like [`Finder::last_change`], but `at` is the time up to which the archive is known to be
-    /// complete.
+    /// Returns the newest archived change that can be restored, judging by the manifests and the
+    /// segment headers. `at` is the time up to which no further change was made. Changes after a
+    /// gap, or without a base snapshot, do not count.
     ///
     /// # Errors
     /// Fails if the storage backend is unavailable.
     pub async fn archived_until(&self) -> Result<Option<LastChange>, Error> {
-        let find_last = |cache: &ClusterBackupCache| -> CacheQueryResult<_> {
-            let timelines = Timeline::load_all(cache, None)?;
-            let Some(history) = timelines.last().map(|timeline| timeline.id) else {
-                return Ok(None);
-            };
+        self.archived_until_in(None).await
+    }
 
-            let cluster_id = history.cluster_id;
-            let end = find_timeline_end(cache, history)?;
-            Ok(end.map(|end| LastChange { cluster_id, revision: end.head.last, at: end.until }))
+    /// Like [`Finder::archived_until`], but can be limited to one etcd cluster.
+    pub(crate) async fn archived_until_in(
+        &self,
+        cluster_id: Option<ClusterId>,
+    ) -> Result<Option<LastChange>, Error> {
+        let find_last = |cache: &ClusterBackupCache| -> CacheQueryResult<_> {
+            for timeline in Timeline::load_all(cache, cluster_id)?.iter().rev() {
+                let Some(range) = newest_range(cache, timeline)? else { continue };
+                let cluster_id = timeline.id.cluster_id;
+                let last = LastChange { cluster_id, revision: range.last, at: range.until };
+                return Ok(range.last_at.map(|_| last));
+            }
+            Ok(None)
         };
         self.run_cache_query(find_last).await
     }

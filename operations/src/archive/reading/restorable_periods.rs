@@ -1,24 +1,26 @@
 //! Computes the periods that can be restored from snapshots and archived changes.
 
+use std::convert::Infallible;
 use std::ops::Range;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::lineages::ArchivedTimeline;
-use etcdr_repository::{Error as RepositoryError, Identities, ListedSegment, Listing, Repository};
+use etcdr_repository::{Error as RepositoryError, Identities, Listing, Repository};
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::report::{
-    DrillHistory, DrilledSnapshot, PeriodKind, SnapshotSummary, StreamPart, TimelinePeriod,
+    DrillHistory, DrilledSnapshot, PeriodKind, SnapshotSummary, TimelinePeriod,
 };
-use etcdr_schemas::stream::{HistoryRecord, SegmentHead};
+use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
 
-use super::survey::SurveyedHistory;
+use super::finder::Finder;
+use super::survey::{SurveyedHistory, revisions_protected_by_holds};
 use crate::archive::graph::breaks::leaves_timeline;
 use crate::archive::graph::ends::archived_timelines;
 use crate::archive::graph::losses::last_lost_change;
+use crate::archive::graph::ranges::{RestorableRange, find_ranges, outer_range, retained_ranges};
 use crate::archive::graph::recovery_point::LastChange;
-use crate::archive::graph::timeline_records::read_or_rebuild_record;
-use crate::archive::graph::timelines::{Timeline, sort_chronologically};
+use crate::archive::graph::timelines::Timeline;
 use crate::setup::trust::known::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
 use crate::setup::trust::memory::Memory;
 use crate::setup::trust::memory::changes::MissingChanges;
@@ -31,25 +33,84 @@ pub fn timeline(
     snapshots: &[SnapshotSummary],
     histories: &[SurveyedHistory],
 ) -> Vec<TimelinePeriod> {
-    let is_usable = |snapshot: &&SnapshotSummary| {
-        snapshot.damaged.is_none() && !snapshot.dated_ahead && snapshot.taken_at.is_some()
-    };
-    let mut ids: Vec<SnapshotId> =
-        snapshots.iter().filter(is_usable).map(|snapshot| snapshot.id).collect();
+    let usable = snapshots.iter().filter(|snapshot| is_usable(snapshot) && !snapshot.imported);
+    let bases: Vec<_> = usable.map(|snapshot| snapshot.id).collect();
+    arrange_periods(snapshots, &surveyed_ranges(&bases, histories))
+}
+
+impl Finder<'_> {
+    /// Returns what [`timeline`] returns once the changes that are older than `keep` have been
+    /// pruned, without reading those changes.
+    ///
+    /// # Errors
+    /// Fails if the storage backend is unavailable.
+    pub(crate) async fn restorable_periods(
+        &self,
+        snapshots: &[SnapshotSummary],
+        keep: Span,
+    ) -> Result<Vec<TimelinePeriod>, RepositoryError> {
+        let Self { repository, cluster, identities, now, .. } = *self;
+        let reader = BackupCacheLoader::new(repository, cluster, identities);
+        let mut cache = reader.empty_cache(now);
+        let (usable, unusable): (Vec<_>, Vec<_>) = snapshots.iter().partition(|it| is_usable(it));
+        cache.damaged_snapshots = unusable.iter().map(|snapshot| snapshot.id).collect();
+        let timelines =
+            reader.load_until_decided(&mut cache, |cache| Timeline::load_all(cache, None)).await?;
+        if timelines.is_empty() {
+            return Ok(arrange_periods(snapshots, &[]));
+        }
+
+        // The archive of a cluster that is no longer backed up does not age.
+        let bases = usable.iter().filter(|it| !it.imported).map(|snapshot| snapshot.id);
+        let newest = bases.map(|id| id.time()).max().map_or(now, |newest| newest.min(now));
+        let keep = TimeDelta::from_std(keep.0).unwrap_or(TimeDelta::MAX);
+        let since = newest.checked_sub_signed(keep).unwrap_or(DateTime::<Utc>::MIN_UTC);
+
+        let holds = repository.holds(cluster, DateTime::<Utc>::MIN_UTC).await?;
+        let read = |cache: &ClusterBackupCache| {
+            UncachedObjects::collect_all(Timeline::load_all(cache, None)?.into_iter().map(
+                |timeline| {
+                    let held = revisions_protected_by_holds(&holds, timeline.id);
+                    let ranges = retained_ranges(cache, &timeline, since, &held)?;
+                    Ok(TimelineRanges { timeline, ranges, held })
+                },
+            ))
+        };
+        Ok(arrange_periods(snapshots, &reader.load_until_decided(&mut cache, read).await?))
+    }
+}
+
+/// The restorable ranges of one timeline.
+struct TimelineRanges {
+    timeline: Timeline,
+    ranges: Vec<RestorableRange>,
+    /// The last revision that each hold protects.
+    held: Vec<Revision>,
+}
+
+const fn is_usable(snapshot: &SnapshotSummary) -> bool {
+    snapshot.damaged.is_none() && !snapshot.dated_ahead && snapshot.taken_at.is_some()
+}
+
+/// Returns the periods of the ranges, the gaps between them and the snapshots outside them.
+fn arrange_periods(
+    snapshots: &[SnapshotSummary],
+    timelines: &[TimelineRanges],
+) -> Vec<TimelinePeriod> {
+    let usable = snapshots.iter().filter(|snapshot| is_usable(snapshot));
+    let mut ids: Vec<SnapshotId> = usable.clone().map(|snapshot| snapshot.id).collect();
     ids.sort_unstable();
 
     // A timeline without changes still ends the preceding gap, but is listed only as its snapshot.
-    let all_periods = restorable_periods(&ids, histories, |_| true);
-    let mut periods = restorable_periods(&ids, histories, has_changes_after_base);
+    let all_periods = periods_of(timelines, |_| true);
+    let mut periods = periods_of(timelines, has_changes);
 
-    let member_snapshots: Vec<_> =
-        snapshots.iter().filter(is_usable).filter(|snapshot| !snapshot.imported).collect();
+    let member_snapshots: Vec<_> = usable.filter(|snapshot| !snapshot.imported).collect();
     let gaps = find_gaps_between_periods(&all_periods).into_iter().map(|gap| {
-        let diverged_in_gap = |history: &SurveyedHistory| {
-            let apart = history.record.after.as_ref().is_some_and(|after| after.apart);
-            apart && (gap.from..=gap.to).contains(&history.record.base.time())
-        };
-        let set_back = histories.iter().any(diverged_in_gap);
+        let set_back = timelines.iter().any(|TimelineRanges { timeline, .. }| {
+            timeline.diverged_from_previous
+                && (gap.from..=gap.to).contains(&timeline.base_snapshot.time())
+        });
         let (first, last) = revisions_in_next_snapshot(&gap, &all_periods, &member_snapshots)
             .filter(|_| !set_back)
             .unzip();
@@ -100,10 +161,6 @@ pub fn note_drills(periods: &mut [TimelinePeriod], drills: &DrillHistory) {
 /// The maximum number of timelines that [`archived_times`] includes.
 const MAX_REPORTED_TIMELINES: usize = 50;
 
-/// The maximum number of segments that are tried at each end of a timeline to find an intact
-/// header.
-const MAX_SEGMENT_READS: usize = 16;
-
 /// A summary of the restorable periods of a cluster, returned by [`archived_times`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ArchivedTimes {
@@ -116,8 +173,8 @@ pub struct ArchivedTimes {
 
 /// Returns the periods in which every second can be restored, and the gaps between timelines.
 ///
-/// Reads only the first and last segment header of each timeline, so that an agent can call it
-/// often. Unlike [`timeline`], it does not detect gaps within a timeline.
+/// Each period ends with its timeline's newest point that has a plan. Unlike [`timeline`], this
+/// does not detect gaps before a timeline's newest snapshot, so that an agent can call it often.
 ///
 /// # Errors
 /// Fails if the storage backend is unavailable.
@@ -159,70 +216,18 @@ fn compute_archived_times(
     cache: &ClusterBackupCache,
     snapshots: &[SnapshotId],
 ) -> Result<ArchivedTimes, UncachedObjects> {
-    let newest = cache.timeline_ids()?.iter().rev().take(MAX_REPORTED_TIMELINES);
-    let parts = UncachedObjects::collect_all(newest.map(|id| {
-        let Some(resolved) = read_or_rebuild_record(cache, *id)? else { return Ok(None) };
-        let part = timeline_range(cache, &resolved.record)?;
-        Ok(Some((resolved.record, part)))
+    let timelines = Timeline::load_all(cache, None)?;
+    let newest = timelines.iter().skip(timelines.len().saturating_sub(MAX_REPORTED_TIMELINES));
+    let ranges = UncachedObjects::collect_all(newest.map(|&timeline| {
+        let ranges = Vec::from_iter(outer_range(cache, &timeline, snapshots)?);
+        Ok(TimelineRanges { timeline, ranges, held: Vec::new() })
     }))?;
 
-    let mut parts: Vec<_> = parts.into_iter().flatten().collect();
-    sort_chronologically(&mut parts, |(record, _)| record);
-    let records: Vec<_> = parts.iter().map(|(record, _)| record).collect();
-    let timelines = Timeline::from_records(&records);
-
-    let mut all_periods = Vec::new();
-    let mut periods = Vec::new();
-    for (timeline, (_, part)) in timelines.iter().zip(&parts) {
-        let period = restorable_period(part, timeline, snapshots);
-        periods.extend(period.clone().filter(|_| has_changes_after_base(part)));
-        all_periods.extend(period);
-    }
-
+    let all_periods = periods_of(&ranges, |_| true);
+    let mut periods = periods_of(&ranges, has_changes);
     periods.extend(find_gaps_between_periods(&all_periods));
     periods.sort_by_key(|period| (period.from, period.to));
     Ok(ArchivedTimes { periods, lost: None })
-}
-
-/// Returns the range of a timeline, based only on its first and last segment.
-fn timeline_range(
-    cache: &ClusterBackupCache,
-    record: &HistoryRecord,
-) -> Result<StreamPart, UncachedObjects> {
-    let history = record.history;
-    let listed = cache.last_segments(history)?;
-    let Some(newest) = first_intact_segment_header(cache, listed.iter().rev())? else {
-        return Ok(StreamPart::from_base_snapshot(history, record.base));
-    };
-    let oldest = match first_intact_segment_header(cache, cache.first_segments(history)?.iter())? {
-        Some(oldest) => oldest,
-        // The oldest segments may be in cold storage.
-        None => first_intact_segment_header(cache, listed.iter())?.unwrap_or(newest),
-    };
-
-    let follows_base = oldest.first.0 - 1 <= record.base.revision().0;
-    Ok(StreamPart {
-        history,
-        first: oldest.first,
-        last: newest.last,
-        from: if follows_base { record.base.time().min(oldest.from) } else { oldest.from },
-        to: newest.to,
-        until: newest.until,
-        segments: listed.len() as u64,
-    })
-}
-
-/// Returns the first segment header that is intact and has any required signature.
-fn first_intact_segment_header<'a, 's>(
-    cache: &'a ClusterBackupCache,
-    listed: impl Iterator<Item = &'s ListedSegment>,
-) -> Result<Option<&'a SegmentHead>, UncachedObjects> {
-    for segment in listed.take(MAX_SEGMENT_READS) {
-        if let Ok(head) = cache.segment_header(segment)? {
-            return Ok(Some(head));
-        }
-    }
-    Ok(None)
 }
 
 /// Returns the gaps between `periods`, which must be in chronological order.
@@ -274,10 +279,8 @@ pub fn random_restorable_second(
     histories: &[SurveyedHistory],
     random: u64,
 ) -> Option<DateTime<Utc>> {
-    choose_random_restorable_time(
-        &restorable_periods(snapshots, histories, has_changes_after_base),
-        random,
-    )
+    let periods = periods_of(&surveyed_ranges(snapshots, histories), has_changes);
+    choose_random_restorable_time(&periods, random)
 }
 
 fn choose_random_restorable_time(periods: &[TimelinePeriod], random: u64) -> Option<DateTime<Utc>> {
@@ -299,49 +302,37 @@ fn choose_random_restorable_time(periods: &[TimelinePeriod], random: u64) -> Opt
     None
 }
 
-/// Returns `true` if `part` contains more than the timeline's base snapshot.
-const fn has_changes_after_base(part: &StreamPart) -> bool {
-    part.segments > 0
+const fn has_changes(range: &RestorableRange) -> bool {
+    range.last_at.is_some()
 }
 
-/// Returns the fully restorable periods of the ranges that `include` selects.
-fn restorable_periods(
-    snapshots: &[SnapshotId],
-    histories: &[SurveyedHistory],
-    include: fn(&StreamPart) -> bool,
-) -> Vec<TimelinePeriod> {
+/// Returns the ranges of surveyed timelines. Their manifests are not known, so each of `snapshots`
+/// whose ID fits a timeline counts as a base.
+fn surveyed_ranges(snapshots: &[SnapshotId], histories: &[SurveyedHistory]) -> Vec<TimelineRanges> {
     let records: Vec<_> = histories.iter().map(|history| &history.record).collect();
+    let to_ranges = |(history, timeline): (&SurveyedHistory, Timeline)| {
+        let is_base = |_: &SnapshotId| Ok::<_, Infallible>(true);
+        let Ok(ranges) = find_ranges(&timeline, snapshots, history.intact_headers(), is_base);
+        TimelineRanges { timeline, ranges, held: history.held.clone() }
+    };
+    histories.iter().zip(Timeline::from_records(&records)).map(to_ranges).collect()
+}
+
+/// Returns the periods of the ranges that `include` selects.
+fn periods_of(
+    timelines: &[TimelineRanges],
+    include: fn(&RestorableRange) -> bool,
+) -> Vec<TimelinePeriod> {
     let mut periods = Vec::new();
-    for (history, timeline) in histories.iter().zip(Timeline::from_records(&records)) {
-        for part in history.parts().iter().filter(|part| include(part)) {
-            let is_within = |held: &&Revision| (part.first..=part.last).contains(held);
-            let held = history.held.iter().filter(is_within).copied().collect();
-            let period = restorable_period(part, &timeline, snapshots);
-            periods.extend(period.map(|period| TimelinePeriod { held, ..period }));
+    for TimelineRanges { ranges, held, .. } in timelines {
+        for RestorableRange { base, last, until, .. } in ranges.iter().copied().filter(include) {
+            let revisions = (base.revision(), last);
+            let period = new_period(PeriodKind::Changes, base.time(), until, Some(revisions));
+            let held = held.iter().filter(|held| (base.revision()..=last).contains(held));
+            periods.push(TimelinePeriod { held: held.copied().collect(), ..period });
         }
     }
     periods
-}
-
-/// Returns the restorable period of `part`, which starts at its oldest usable snapshot. Returns
-/// `None` if `part` has no base snapshot.
-fn restorable_period(
-    part: &StreamPart,
-    timeline: &Timeline,
-    snapshots: &[SnapshotId],
-) -> Option<TimelinePeriod> {
-    let snapshots = timeline.time_window().snapshots_within(snapshots);
-    let is_usable_base =
-        |id: &&SnapshotId| (part.first.0 - 1..=part.last.0).contains(&id.revision().0);
-    let base = snapshots.iter().filter(is_usable_base).min_by_key(|id| id.revision())?;
-
-    let from = if base.revision() <= part.first { part.from } else { base.time() };
-    let revisions = Some((base.revision().max(part.first), part.last));
-
-    // If the next timeline starts at a revision within this part, the period extends to its start.
-    let next = timeline.continuation_snapshot.filter(|next| next.revision() <= part.last);
-    let to = part.until.unwrap_or(part.to).max(from).max(next.map_or(from, |next| next.time()));
-    Some(new_period(PeriodKind::Changes, from, to, revisions))
 }
 
 fn new_period(

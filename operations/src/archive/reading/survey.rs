@@ -10,6 +10,7 @@ use etcdr_schemas::report::StreamPart;
 use etcdr_schemas::stream::{HistoryId, HistoryRecord, SegmentHead};
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 
+use crate::archive::graph::coverage::{Edge, select_chain};
 use crate::archive::graph::timeline_records::{
     ResolvedTimelineRecord, read_or_rebuild_record, resolve_record_or_unsigned,
 };
@@ -129,7 +130,7 @@ async fn survey_timelines(
 }
 
 /// Returns the last revision that each hold protects in the given timeline.
-fn revisions_protected_by_holds(
+pub(super) fn revisions_protected_by_holds(
     holds: &BTreeMap<SnapshotId, HoldState>,
     history: HistoryId,
 ) -> Vec<Revision> {
@@ -163,36 +164,36 @@ impl SurveyedHistory {
     #[must_use]
     pub fn parts(&self) -> Vec<StreamPart> {
         let history = self.record.history;
-        let mut parts = vec![StreamPart::from_base_snapshot(history, self.record.base)];
+        let mut heads: Vec<_> = self.intact_headers().collect();
+        heads.retain(|head| head.first <= self.agreed_until);
+        let edges: Vec<_> = heads.iter().copied().map(Edge::from).collect();
 
-        for head in self.segments.iter().filter_map(|segment| segment.head.as_ref().ok()) {
-            let Some(part) = parts.last_mut() else { break };
-            let last = head.last.min(self.agreed_until);
-            if last <= part.last {
-                // A merged segment or the base snapshot already covers these revisions.
-                continue;
+        let mut parts = Vec::new();
+        let mut part = StreamPart::from_base_snapshot(history, self.record.base);
+        let mut skipped = 0;
+        loop {
+            let remaining = edges.get(skipped..).unwrap_or_default();
+            let chain = select_chain(remaining, part.last, self.agreed_until);
+            if let Some(head) = chain.indexes.last().and_then(|index| heads.get(skipped + index)) {
+                let last = head.last.min(self.agreed_until);
+                let segments = chain.indexes.len() as u64;
+                parts.push(StreamPart { last, to: head.to, until: head.until, segments, ..part });
             }
 
-            if head.first.0 <= part.last.0.saturating_add(1) {
-                (part.last, part.to, part.until) = (last, head.to, head.until);
-                part.segments += 1;
-                continue;
-            }
-            parts.push(StreamPart {
-                history,
-                first: head.first,
-                last,
-                from: head.from,
-                to: head.to,
-                until: head.until,
-                segments: 1,
-            });
+            // The next range follows a gap, or belongs to another history.
+            let is_later = |head: &&&SegmentHead| head.last.min(self.agreed_until) > chain.reached;
+            let mut later = heads.iter().enumerate().skip(skipped);
+            let Some((index, head)) = later.find(|(_, head)| is_later(head)) else { break };
+            skipped = index;
+            (part.first, part.last, part.from) =
+                (head.first, Revision(head.first.0 - 1), head.from);
         }
 
         // The changes that followed the base snapshot may have expired.
-        if parts.len() > 1 && parts.first().is_some_and(|first| first.segments == 0) {
-            parts.remove(0);
-        }
-        parts
+        if parts.is_empty() { vec![part] } else { parts }
+    }
+
+    pub(super) fn intact_headers(&self) -> impl Iterator<Item = &SegmentHead> {
+        self.segments.iter().filter_map(|segment| segment.head.as_ref().ok())
     }
 }

@@ -6,16 +6,16 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::catalog::RecentSnapshot;
 use etcdr_repository::newest::{self, WINDOW};
 use etcdr_repository::{
-    Candidate, Lineages, Overview, RecentSnapshots, VerificationStatus, layout,
+    Candidate, Identities, Lineages, Overview, RecentSnapshots, VerificationStatus, layout,
 };
 use etcdr_schemas::report::{ClusterStatus, FileState, ProblemKind, Upkeep};
 use etcdr_schemas::{
-    ClusterId, ClusterName, Diagnose as _, HasNotices as _, NoProgress, Notice, NoticeKind,
-    Progress,
+    ClusterName, Diagnose as _, HasNotices as _, NoProgress, Notice, NoticeKind, Progress,
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::check_results::{DrillAndAuditReader, DrillAndAuditResults};
+use crate::archive::Finder;
 use crate::management::data_loss::Backups;
 use crate::management::upkeep::read_last_prune;
 use crate::setup::settings::Settings;
@@ -256,7 +256,13 @@ async fn read_snapshots(
     let sizes = list_earlier_sizes(overview, &usable, newest);
     check_snapshot_shrinkage(status, newest.stored_size, sizes.into_iter());
 
-    status.archived_until = read_archived_until(reader, overview, newest.cluster_id).await;
+    if !overview.segments.is_empty() && newest.cluster_id.is_some() {
+        // A fault of the change archive must not hide the snapshots.
+        let no_identities = Identities::none();
+        let finder = Finder::new(reader.repository, &cluster, &no_identities, reader.now);
+        let last = Box::pin(finder.archived_until_in(newest.cluster_id)).await.unwrap_or_default();
+        status.archived_until = last.map(|last| last.at);
+    }
     Ok(())
 }
 
@@ -283,25 +289,6 @@ fn unrestorable_reason(snapshot: &RecentSnapshot, overview: &Overview) -> Option
     };
     let has_image = overview.images.get(&image.key) == Some(&image.stored_size);
     (!has_image).then_some("the snapshot data is missing or has the wrong size")
-}
-
-/// Returns the time up to which changes are archived, according to the newest segments. Gaps before
-/// those segments are left for an audit to find.
-async fn read_archived_until(
-    reader: DrillAndAuditReader<'_>,
-    overview: &Overview,
-    cluster_id: Option<ClusterId>,
-) -> Option<DateTime<Utc>> {
-    let mut until = None;
-    for segment in &overview.segments {
-        // A short segment may have been merged and deleted since the listing.
-        if let Ok(head) = reader.repository.segment_head(segment).await
-            && Some(head.history.cluster_id) == cluster_id
-        {
-            until = until.max(head.until).max(Some(head.to));
-        }
-    }
-    until
 }
 
 /// Records the number of unreadable snapshots, and adds a problem that describes the first one.

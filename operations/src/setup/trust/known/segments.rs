@@ -12,7 +12,7 @@ use etcdr_repository::ListedSegment;
 use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
 use etcdr_schemas::{Revision, SnapshotId};
 
-use super::{CachedRead, ClusterBackupCache, ObjectRequest, UncachedObjects, is_unavailable};
+use super::{ClusterBackupCache, ObjectRequest, UncachedObjects, is_unavailable};
 
 /// The first revisions of all possible segments.
 pub(crate) const ALL_REVISIONS: RangeInclusive<Revision> = Revision(0)..=Revision(i64::MAX);
@@ -123,7 +123,44 @@ impl ClusterBackupCache {
         &self,
         history: HistoryId,
     ) -> Result<Vec<ListedSegment>, UncachedObjects> {
-        self.cover(history, ALL_REVISIONS, UnavailableSegments::Trust)
+        self.segments_within(history, ALL_REVISIONS)
+    }
+
+    /// Returns the segments that make up these revisions of a timeline, starting with the merged
+    /// segment that contains the first one. This reads the header of each merged segment.
+    pub(crate) fn segments_within(
+        &self,
+        history: HistoryId,
+        revisions: RangeInclusive<Revision>,
+    ) -> Result<Vec<ListedSegment>, UncachedObjects> {
+        let from = *revisions.start();
+        let mut listed = self.cover(history, revisions, UnavailableSegments::Trust)?;
+        let started = listed.partition_point(|segment| segment.first <= from);
+        let is_pack = |segment: &ListedSegment| segment.kind == SegmentKind::Pack;
+        let pack = listed.iter().take(started).rposition(is_pack);
+        listed.drain(..pack.unwrap_or(started.saturating_sub(NEIGHBORING_SEGMENTS)));
+        Ok(listed)
+    }
+
+    /// Returns the first and last revision of each of these segments that is not known to be
+    /// corrupt. An unavailable segment is assumed to extend to the next one of its kind.
+    pub(crate) fn assumed_spans(
+        &self,
+        listed: &[ListedSegment],
+    ) -> Result<Vec<(Revision, Revision)>, UncachedObjects> {
+        let spans = listed.iter().enumerate().map(|(index, segment)| {
+            let last = match self.segment_header(segment)? {
+                _ if self.damaged_segments.contains(segment.key()) => return Ok(None),
+                Ok(head) => head.last,
+                Err(error) if is_unavailable(error) => {
+                    let next = listed.iter().skip(index + 1).find(|next| next.kind == segment.kind);
+                    next.map_or(Revision(i64::MAX), |next| Revision(next.first.0 - 1))
+                }
+                Err(_) => return Ok(None),
+            };
+            Ok(Some((segment.first, last)))
+        });
+        Ok(UncachedObjects::collect_all(spans)?.into_iter().flatten().collect())
     }
 
     /// Returns the segments at the start of a timeline.
@@ -230,25 +267,17 @@ impl ClusterBackupCache {
         let earlier = packs.partition_point(|pack| pack.first <= *revisions.start());
         let anchor = self.last_undamaged(packs.get(..earlier).unwrap_or_default())?;
         let needed = packs.get(anchor.unwrap_or(earlier)..).unwrap_or_default();
-        let heads =
-            UncachedObjects::collect_all(needed.iter().map(|pack| self.segment_header(pack)))?;
+        let mut spans = self.assumed_spans(needed)?;
+        for (first, last) in &mut spans {
+            let is_trusted = unavailable == UnavailableSegments::Trust && last.0 < i64::MAX;
+            let pack = needed.get(needed.partition_point(|pack| pack.first < *first));
+            let head = pack.map(|pack| self.segment_header(pack)).transpose()?;
+            if !is_trusted && head.is_some_and(Result::is_err) {
+                *last = Revision(first.0 - 1);
+            }
+        }
 
-        let to_span =
-            |(index, (pack, head)): (usize, (&ListedSegment, &CachedRead<SegmentHead>))| {
-                let before_next = needed.get(index + 1).map(|next| Revision(next.first.0 - 1));
-                let last = match head {
-                    Ok(head) => Some(head.last),
-                    Err(error) if is_unavailable(error) => {
-                        let is_trusted = unavailable == UnavailableSegments::Trust;
-                        before_next.filter(|_| is_trusted).or(Some(Revision(pack.first.0 - 1)))
-                    }
-                    Err(_) => None,
-                };
-                Some((pack.first, last.filter(|_| !self.damaged_segments.contains(pack.key()))?))
-            };
-        let spans = needed.iter().zip(heads).enumerate().filter_map(to_span);
-
-        let short = find_uncovered(spans, &revisions)
+        let short = find_uncovered(spans.into_iter(), &revisions)
             .into_iter()
             .map(|(floor, gap)| self.list_back(history, SegmentKind::Live, floor, &gap));
         Ok(merge(UncachedObjects::collect_all(short.chain([Ok(packs)]))?))

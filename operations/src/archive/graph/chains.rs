@@ -1,0 +1,90 @@
+//! Reads the headers that are needed to select a chain of segments.
+
+use std::sync::Arc;
+
+use etcdr_repository::{Error as RepositoryError, ListedSegment};
+use etcdr_schemas::Revision;
+use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
+
+use super::coverage::{Edge, candidate_segments, select_chain};
+use crate::setup::trust::known::{ClusterBackupCache, UncachedObjects, is_unavailable};
+
+/// The intact segments that continue a snapshot.
+pub(super) struct SegmentChain<'a> {
+    /// The segments to replay, in order.
+    pub(super) segments: Vec<(ListedSegment, &'a SegmentHead)>,
+    /// The last revision of the last segment, or that of the snapshot if there is no segment.
+    pub(super) reached: Revision,
+    /// All intact headers that were considered.
+    pub(super) candidates: Vec<&'a SegmentHead>,
+    /// The error of an unavailable segment, which may be the one that continues the chain.
+    pub(super) unavailable: Option<&'a Arc<RepositoryError>>,
+}
+
+/// Selects the segments that lead from revision `base` to `to`, or as far as possible.
+pub(super) fn segments_between(
+    cache: &ClusterBackupCache,
+    history: HistoryId,
+    base: Revision,
+    to: Revision,
+) -> Result<SegmentChain<'_>, UncachedObjects> {
+    let listed = &cache.segments_around(history, base..=to)?;
+    let candidates = listed.get(candidate_segments(listed, base, to)).unwrap_or_default().iter();
+    let candidates: Vec<_> =
+        candidates.filter(|segment| !cache.damaged_segments.contains(segment.key())).collect();
+
+    let chain = read_chain(cache, &without_merged_segments(cache, &candidates)?, base, to)?;
+    // A short segment may extend beyond the start of the next one.
+    if chain.reached < to { read_chain(cache, &candidates, base, to) } else { Ok(chain) }
+}
+
+/// Leaves out each short segment if the next one starts within the same intact merged segment.
+fn without_merged_segments<'a>(
+    cache: &ClusterBackupCache,
+    listed: &[&'a ListedSegment],
+) -> Result<Vec<&'a ListedSegment>, UncachedObjects> {
+    let packs = listed.iter().filter(|segment| segment.kind == SegmentKind::Pack);
+    UncachedObjects::collect_all(packs.map(|pack| cache.segment_header(pack)))?;
+
+    let mut merged_until = None;
+    let mut kept = Vec::new();
+    for (index, segment) in listed.iter().enumerate() {
+        if segment.kind == SegmentKind::Pack {
+            merged_until = cache.segment_header(segment)?.as_ref().ok().map(|head| head.last);
+        } else if listed.get(index + 1).is_some_and(|next| Some(next.first) <= merged_until) {
+            continue;
+        }
+        kept.push(*segment);
+    }
+    Ok(kept)
+}
+
+fn read_chain<'a>(
+    cache: &'a ClusterBackupCache,
+    candidates: &[&ListedSegment],
+    base: Revision,
+    to: Revision,
+) -> Result<SegmentChain<'a>, UncachedObjects> {
+    let heads = UncachedObjects::collect_all(
+        candidates.iter().map(|segment| cache.segment_header(segment)),
+    )?;
+    let mut errors = heads.iter().filter_map(|&head| head.as_ref().err());
+    let unavailable = errors.find(|error| is_unavailable(error));
+
+    // Skip corrupt segments, because another segment may contain the same changes.
+    let intact: Vec<_> = candidates
+        .iter()
+        .zip(heads)
+        .filter_map(|(segment, head)| Some((*segment, head.as_ref().ok()?)))
+        .collect();
+    let edges: Vec<_> = intact.iter().map(|(_, head)| Edge::from(*head)).collect();
+    let chain = select_chain(&edges, base, to);
+
+    let selected = chain.indexes.iter().filter_map(|index| intact.get(*index));
+    Ok(SegmentChain {
+        segments: selected.map(|(segment, head)| ((*segment).clone(), *head)).collect(),
+        reached: chain.reached,
+        candidates: intact.into_iter().map(|(_, head)| head).collect(),
+        unavailable,
+    })
+}

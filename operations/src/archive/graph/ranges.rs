@@ -1,0 +1,237 @@
+//! Determines which ranges of a timeline can be restored.
+//!
+//! A range is a base snapshot and the chain of segments that continues it, as in a plan. No
+//! decryption key is needed, so the records of a snapshot are not compared with the timeline.
+
+use std::cmp::Reverse;
+use std::ops::RangeInclusive;
+
+use chrono::{DateTime, Utc};
+use etcdr_schemas::lineage::State;
+use etcdr_schemas::stream::{SegmentHead, TimelineAnswer};
+use etcdr_schemas::{Revision, SnapshotId};
+
+use super::base_snapshots::manifest_if_same_cluster;
+use super::breaks::break_since;
+use super::chains::segments_between;
+use super::coverage::{Edge, contiguous_ranges, select_chain};
+use super::timeline_end::{TimelineEnd, find_timeline_end};
+use super::timelines::Timeline;
+use crate::setup::trust::known::{ClusterBackupCache, UncachedObjects};
+
+/// The maximum number of manifests that are read to find the first or last base snapshot.
+const MAX_MANIFEST_READS: usize = 16;
+
+/// The maximum number of segments that are tried to find the start of a timeline's changes.
+const MAX_SEGMENT_READS: usize = 16;
+
+/// The revisions from a snapshot to `last`, and the times from that snapshot to `until`. Each of
+/// them has a plan.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::archive) struct RestorableRange {
+    pub(in crate::archive) base: SnapshotId,
+    pub(in crate::archive) last: Revision,
+    /// The time at which `last` was received, or `None` if the range is only a snapshot.
+    pub(in crate::archive) last_at: Option<DateTime<Utc>>,
+    /// The last time that is known to select `last`.
+    pub(in crate::archive) until: DateTime<Utc>,
+}
+
+impl RestorableRange {
+    /// Creates the range from `base` to `end`.
+    fn new(timeline: &Timeline, base: SnapshotId, end: Option<TimelineEnd<'_>>) -> Self {
+        let (last, last_at, until) = match end {
+            None => (base.revision(), None, base.time()),
+            // Only the segment's first change is known to precede the invalid ones.
+            Some(TimelineEnd { head, .. }) if head.last > timeline.last_valid_revision => {
+                (timeline.last_valid_revision, Some(head.from), head.from)
+            }
+            Some(TimelineEnd { head, until }) => (head.last, Some(head.to), until),
+        };
+        // Nothing changed until the next timeline started at the same revision.
+        let next = timeline.continuation_snapshot.filter(|next| next.revision() == last);
+        let until = until.max(next.unwrap_or(base).time()).max(base.time());
+        Self { base, last, last_at, until }
+    }
+}
+
+/// Returns the ranges whose base snapshots and changes are within `revisions`, in order. Reads the
+/// header of every merged segment there.
+pub(in crate::archive) fn restorable_ranges(
+    cache: &ClusterBackupCache,
+    timeline: &Timeline,
+    revisions: RangeInclusive<Revision>,
+) -> Result<Vec<RestorableRange>, UncachedObjects> {
+    let listed = cache.segments_within(timeline.id, revisions.clone())?;
+    let heads = UncachedObjects::collect_all(listed.iter().map(|it| cache.segment_header(it)))?;
+    let mut snapshots = cache.snapshots()?.ids.clone();
+    snapshots.retain(|id| revisions.contains(&id.revision()));
+    find_ranges(timeline, &snapshots, heads.into_iter().flatten(), |id| {
+        is_base(cache, timeline, id)
+    })
+}
+
+/// Returns the ranges that remain once the changes before `since` have expired: those from the last
+/// snapshot before that time, and from the last snapshot before each `held` revision.
+pub(in crate::archive) fn retained_ranges(
+    cache: &ClusterBackupCache,
+    timeline: &Timeline,
+    since: DateTime<Utc>,
+    held: &[Revision],
+) -> Result<Vec<RestorableRange>, UncachedObjects> {
+    let mut candidates = base_candidates(timeline, &cache.snapshots()?.ids);
+    candidates.reverse();
+    let last_base = |is_earlier: &dyn Fn(&SnapshotId) -> bool| {
+        let earlier: Vec<_> = candidates.iter().copied().filter(is_earlier).collect();
+        let base = first_base(cache, timeline, &earlier)?;
+        Ok::<_, UncachedObjects>(base.map(|base| base.revision()))
+    };
+
+    let start = last_base(&|id| id.time() <= since)?.unwrap_or_default();
+    let mut periods = vec![(start, Revision(i64::MAX))];
+    for held in held.iter().filter(|held| **held < start) {
+        periods.extend(last_base(&|id| id.revision() <= *held)?.map(|base| (base, *held)));
+    }
+    periods.sort_unstable();
+
+    let periods = contiguous_ranges(periods).into_iter();
+    let ranges = periods.map(|(first, last)| restorable_ranges(cache, timeline, first..=last));
+    Ok(UncachedObjects::collect_all(ranges)?.concat())
+}
+
+/// Returns the ranges that `snapshots` form with the segments that have these headers, which must
+/// be sorted by first revision. A timeline without changes has one range, its first snapshot.
+pub(in crate::archive) fn find_ranges<'a, E>(
+    timeline: &Timeline,
+    snapshots: &[SnapshotId],
+    heads: impl Iterator<Item = &'a SegmentHead>,
+    is_base: impl Fn(&SnapshotId) -> Result<bool, E>,
+) -> Result<Vec<RestorableRange>, E> {
+    // A header does not show when the last valid change within its segment was received.
+    let heads: Vec<_> = heads.filter(|head| head.last <= timeline.last_valid_revision).collect();
+    let edges: Vec<_> = heads.iter().copied().map(Edge::from).collect();
+
+    let mut ranges = Vec::<RestorableRange>::new();
+    for base in base_candidates(timeline, snapshots) {
+        if ranges.last().is_some_and(|range| base.revision() <= range.last) {
+            continue;
+        }
+        let chain = select_chain(&edges, base.revision(), Revision(i64::MAX));
+        let last = chain.indexes.last().and_then(|index| heads.get(*index).copied());
+        let end = end_of_chain(last, chain.reached, &heads);
+        let is_only_range = heads.is_empty() && base == timeline.base_snapshot;
+        if (end.is_some() || is_only_range) && is_base(&base)? {
+            ranges.push(RestorableRange::new(timeline, base, end));
+        }
+    }
+    Ok(ranges)
+}
+
+/// Returns the range that starts at the newest base snapshot of a timeline, or `None` if it has no
+/// base snapshot. The range ends with the timeline's newest point that has a plan.
+pub(in crate::archive) fn newest_range(
+    cache: &ClusterBackupCache,
+    timeline: &Timeline,
+) -> Result<Option<RestorableRange>, UncachedObjects> {
+    newest_range_among(cache, timeline, &cache.snapshots()?.ids)
+}
+
+/// Like [`newest_range`], but uses only these snapshots.
+fn newest_range_among(
+    cache: &ClusterBackupCache,
+    timeline: &Timeline,
+    snapshots: &[SnapshotId],
+) -> Result<Option<RestorableRange>, UncachedObjects> {
+    let mut candidates = base_candidates(timeline, snapshots);
+    candidates.sort_unstable_by_key(|id| Reverse((id.revision(), id.time())));
+    let end = find_timeline_end(cache, timeline.id)?;
+    let Some(base) = first_base(cache, timeline, &candidates)? else { return Ok(None) };
+
+    let last = end.map(|end| end.head.last.min(timeline.last_valid_revision));
+    let Some(last) = last.filter(|last| *last >= base.revision()) else {
+        return Ok(Some(RestorableRange::new(timeline, base, None)));
+    };
+    let chain = segments_between(cache, timeline.id, base.revision(), last)?;
+    let last = chain.segments.last().map(|(_, head)| *head);
+    let heads = [chain.candidates, cache.final_headers(timeline.id)?].concat();
+    Ok(Some(RestorableRange::new(timeline, base, end_of_chain(last, chain.reached, &heads))))
+}
+
+/// Returns one range from the oldest to the newest restorable change of a timeline, or `None` if it
+/// has no base snapshot. Gaps before the newest base snapshot are not detected.
+pub(in crate::archive) fn outer_range(
+    cache: &ClusterBackupCache,
+    timeline: &Timeline,
+    snapshots: &[SnapshotId],
+) -> Result<Option<RestorableRange>, UncachedObjects> {
+    let Some(end) = find_timeline_end(cache, timeline.id)? else {
+        let start = timeline.base_snapshot;
+        return Ok(snapshots.contains(&start).then(|| RestorableRange::new(timeline, start, None)));
+    };
+
+    // The oldest segments may be in cold storage.
+    let oldest = cache.first_segments(timeline.id)?.into_iter().take(MAX_SEGMENT_READS);
+    let recent = cache.last_segments(timeline.id)?.into_iter().take(MAX_SEGMENT_READS);
+    let mut first = end.head.first;
+    for segment in oldest.chain(recent) {
+        if cache.segment_header(&segment)?.is_ok() {
+            first = segment.first;
+            break;
+        }
+    }
+
+    let mut candidates = base_candidates(timeline, snapshots);
+    candidates.retain(|id| (first.0 - 1..=end.head.last.0).contains(&id.revision().0));
+    let Some(base) = first_base(cache, timeline, &candidates)? else { return Ok(None) };
+    let newest = newest_range_among(cache, timeline, &candidates)?;
+    Ok(newest.map(|newest| RestorableRange { base, ..newest }))
+}
+
+/// Returns the end of a chain that reaches revision `reached` with the segment `last`. The other
+/// segments that end there may confirm a later time.
+fn end_of_chain<'a>(
+    last: Option<&'a SegmentHead>,
+    reached: Revision,
+    heads: &[&'a SegmentHead],
+) -> Option<TimelineEnd<'a>> {
+    let others = heads.iter().copied().filter(|head| head.last == reached);
+    TimelineEnd::among(last.into_iter().chain(others))
+}
+
+/// Returns the snapshots whose IDs fit the timeline, by ascending revision.
+fn base_candidates(timeline: &Timeline, snapshots: &[SnapshotId]) -> Vec<SnapshotId> {
+    let revisions = timeline.base_snapshot.revision()..=timeline.last_valid_revision;
+    let mut candidates = timeline.time_window().snapshots_within(snapshots);
+    candidates.retain(|id| revisions.contains(&id.revision()));
+    candidates.sort_unstable_by_key(|id| (id.revision(), id.time()));
+    candidates
+}
+
+/// Returns the first of `candidates` that is a base snapshot. As in a plan, the timeline's first
+/// snapshot is tried even if many imported snapshots precede it.
+fn first_base(
+    cache: &ClusterBackupCache,
+    timeline: &Timeline,
+    candidates: &[SnapshotId],
+) -> Result<Option<SnapshotId>, UncachedObjects> {
+    let start = candidates.iter().filter(|id| **id == timeline.base_snapshot);
+    for id in candidates.iter().take(MAX_MANIFEST_READS).chain(start) {
+        if is_base(cache, timeline, id)? {
+            return Ok(Some(*id));
+        }
+    }
+    Ok(None)
+}
+
+fn is_base(
+    cache: &ClusterBackupCache,
+    timeline: &Timeline,
+    id: &SnapshotId,
+) -> Result<bool, UncachedObjects> {
+    let Some(loaded) = manifest_if_same_cluster(cache, timeline, id)? else { return Ok(false) };
+    let state = State::from_manifest(&loaded.manifest);
+    let mut checks = state.timeline_checks.iter().filter(|check| check.history == timeline.id);
+    Ok(*id == timeline.base_snapshot
+        || break_since(timeline.base_snapshot, &state).is_none()
+            && checks.all(|check| check.answer != TimelineAnswer::Lacks))
+}
