@@ -44,7 +44,6 @@ pub use reading::restorable_periods::{
     ArchivedTimes, archived_times, archived_times_and_losses, note_drills,
     random_restorable_second, timeline,
 };
-pub(crate) use reading::survey::survey_readable;
 pub use reading::survey::{SurveyedHistory, SurveyedSegment, survey};
 pub use reading::{check, finder};
 pub use retention::dependencies::{KnownSnapshots, OldSegments, required_snapshots};

@@ -109,6 +109,19 @@ impl Repository {
         self.read_manifest_cached(cluster, id, None).await
     }
 
+    /// Reads a manifest like [`Repository::manifest`], with fewer requests if `listing` has it.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Repository::manifest`].
+    pub async fn listed_manifest(
+        &self,
+        cluster: &ClusterName,
+        listing: &Listing,
+        id: &SnapshotId,
+    ) -> Result<LoadedManifest> {
+        self.read_manifest_cached(cluster, id, listing.shown.get(id).copied()).await
+    }
+
     /// Reads a manifest like [`Repository::manifest`]. The `stamps` from a listing enable the
     /// cache, and save the request that checks whether a signature exists.
     pub(crate) async fn read_manifest_cached(
@@ -505,7 +518,7 @@ impl Repository {
         let mut highest = HighestRevision::default();
         let ids = sorted_by_revision(&listing.ids);
         let over_limit = ids.len().saturating_sub(MAX_REVISION_SEARCH_READS);
-        let read = |id| async move { (id, self.manifest(cluster, &id).await) };
+        let read = |id| async move { (id, self.listed_manifest(cluster, listing, &id).await) };
         // The first manifest is nearly always valid, so no other is requested with it.
         let mut ids = ids.into_iter().take(MAX_REVISION_SEARCH_READS);
         let first = stream::iter(ids.next()).map(read).buffered(1);

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use etcdr_schemas::manifest::Image;
 use etcdr_schemas::{ClusterName, Progress, RunningSha256, Sha256Digest};
 use futures_util::StreamExt as _;
+use futures_util::future::join;
 use object_store::path::Path;
 use tokio::runtime::Handle;
 
@@ -43,8 +44,9 @@ impl Repository {
     /// if the data cannot be decrypted. Also returns [`Error::ImageMissing`],
     /// [`Error::SizeMismatch`], [`Error::DigestMismatch`], [`Error::Damaged`] and [`Error::Store`].
     pub async fn open_image(&self, image: &Image, identities: &Identities) -> Result<SealedImage> {
-        let object = self.open_object(parse_snapshot_data_key(image)?, image.stored_size).await?;
-        let checksums = self.load_chunk_checksums(image).await?;
+        let object = self.open_object(parse_snapshot_data_key(image)?, image.stored_size);
+        let (object, checksums) = Box::pin(join(object, self.load_chunk_checksums(image))).await;
+        let (object, checksums) = (object?, checksums?);
         let lacks_checksums = matches!(checksums, LoadedChunkChecksums::NotRecorded);
         let pieces = match checksums {
             LoadedChunkChecksums::Valid(pieces) => Some(pieces),

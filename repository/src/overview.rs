@@ -113,7 +113,7 @@ impl Overview {
 
         let is_pack = key.prefix_matches(&layout::segments_prefix(cluster, SegmentKind::Pack));
         let kind = if is_pack { SegmentKind::Pack } else { SegmentKind::Live };
-        let segment = ListedSegment { kind, first, size, modified, key };
+        let segment = ListedSegment { kind, first, size, modified, key, contents: None };
 
         match self.segments.iter_mut().find(|newest| newest.kind == kind) {
             Some(newest) if (newest.modified, newest.first) < (modified, first) => {

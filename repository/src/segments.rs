@@ -16,6 +16,7 @@ use etcdr_schemas::stream::{
     SegmentHead, SegmentKind,
 };
 use etcdr_schemas::{ClusterName, Revision, Sha256Digest};
+use futures_util::future::join3;
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt as _};
 use tokio::runtime::Handle;
@@ -51,6 +52,8 @@ pub struct ListedSegment {
     /// The time at which the segment was written, according to the storage backend's clock.
     pub modified: DateTime<Utc>,
     pub(crate) key: Path,
+    /// The whole object, if it was read together with its header.
+    pub(crate) contents: Option<Bytes>,
 }
 
 impl ListedSegment {
@@ -62,7 +65,14 @@ impl ListedSegment {
 
     /// Describes a segment whose size and time are not known.
     const fn unlisted(kind: SegmentKind, first: Revision, key: Path) -> Self {
-        Self { kind, first, size: MAX_HEAD_BYTES as u64, modified: DateTime::<Utc>::MIN_UTC, key }
+        Self {
+            kind,
+            first,
+            size: MAX_HEAD_BYTES as u64,
+            modified: DateTime::<Utc>::MIN_UTC,
+            key,
+            contents: None,
+        }
     }
 }
 
@@ -100,6 +110,7 @@ impl Repository {
             first,
             size: metadata.size,
             modified: metadata.last_modified,
+            contents: None,
             key,
         }))
     }
@@ -206,8 +217,14 @@ impl Repository {
             };
             self.scan(&prefix, after.clone(), visit).await?;
 
-            let to_segment =
-                |(first, key, size, modified)| ListedSegment { kind, first, size, modified, key };
+            let to_segment = |(first, key, size, modified)| ListedSegment {
+                kind,
+                first,
+                size,
+                modified,
+                key,
+                contents: None,
+            };
             Ok(earliest.into_sorted_vec().into_iter().map(to_segment).collect())
         })
         .await
@@ -240,6 +257,18 @@ impl Repository {
     /// [`Error::OtherRepository`] if the segment belongs to another repository, or
     /// [`Error::Store`].
     pub async fn segment_head(&self, segment: &ListedSegment) -> Result<SegmentHead> {
+        Ok(self.prefetch_segment(segment).await?.0)
+    }
+
+    /// Like [`Repository::segment_head`]. If the request returned the whole segment, also returns
+    /// an entry with which the segment is opened without another request.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Repository::segment_head`].
+    pub async fn prefetch_segment(
+        &self,
+        segment: &ListedSegment,
+    ) -> Result<(SegmentHead, Option<ListedSegment>)> {
         if segment.size == 0 {
             // Backends reject an empty range with an error that looks like an outage.
             return Err(Error::damaged(&segment.key, "it is empty"));
@@ -250,7 +279,14 @@ impl Repository {
             let read = self.store.get_range(&segment.key, range.clone());
             with_timeout(&self.retry_policy, "read", &segment.key, read)
         });
-        self.verify_segment_header(segment, &bytes.await?).await.map(|(head, _)| head)
+        let bytes = bytes.await?;
+        let (head, body_offset) = self.verify_segment_header(segment, &bytes).await?;
+
+        let size = head.body.stored_size.checked_add(body_offset as u64);
+        let is_whole = size == Some(bytes.len() as u64) && size == Some(segment.size);
+        // The response may be part of a much larger buffer.
+        let contents = is_whole.then(|| Bytes::copy_from_slice(&bytes));
+        Ok((head, is_whole.then(|| ListedSegment { contents, ..segment.clone() })))
     }
 
     /// Reads a segment, and returns its header and its decrypted, decompressed blocks.
@@ -370,7 +406,10 @@ impl Repository {
         &self,
         segment: &ListedSegment,
     ) -> Result<(SegmentHead, Bytes, usize)> {
-        let bytes = self.read_small_object(&segment.key, MAX_SEGMENT_BYTES).await?;
+        let bytes = match &segment.contents {
+            Some(contents) => contents.clone(),
+            None => self.read_small_object(&segment.key, MAX_SEGMENT_BYTES).await?,
+        };
         let (head, body_offset) = self.verify_segment_header(segment, &bytes).await?;
 
         let body = bytes.get(body_offset..).unwrap_or_default();
@@ -472,9 +511,15 @@ impl Repository {
     /// # Errors
     /// Returns [`Error::Store`] if a listing fails.
     pub async fn histories(&self, cluster: &ClusterName) -> Result<Vec<HistoryId>> {
-        let mut ids = self.recorded_histories(cluster).await?;
-        for kind in [SegmentKind::Pack, SegmentKind::Live] {
-            let listed = self.list_directory(Some(&layout::segments_prefix(cluster, kind))).await?;
+        let list = |kind| async move {
+            self.list_directory(Some(&layout::segments_prefix(cluster, kind))).await
+        };
+        let recorded = self.recorded_histories(cluster);
+        let (ids, merged, short) =
+            Box::pin(join3(recorded, list(SegmentKind::Pack), list(SegmentKind::Live))).await;
+
+        let mut ids = ids?;
+        for listed in [merged?, short?] {
             let parse_id = |directory: &Path| directory.filename()?.parse::<HistoryId>().ok();
             ids.extend(
                 listed.common_prefixes.iter().take(MAX_LISTED_TIMELINES).filter_map(parse_id),

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{
-    ClusterObjects, Lineages, Listing, Loss, RecentSnapshots, Repository, VerificationStatus,
+    ClusterObjects, Identities, Lineages, Listing, Loss, RecentSnapshots, Repository,
+    VerificationStatus,
 };
 use etcdr_schemas::report::{BreakReport, SnapshotSummary, TimelinePeriod};
+use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterName, SnapshotId};
 
 use crate::management::{audit, list};
@@ -61,10 +63,16 @@ pub async fn read_backups(
     let memory = Memory::from_settings(settings);
     let (listed, lineages) =
         list::snapshots_with_lineages(repository, cluster, &memory, &keys, now).await?;
-    let histories = archive::survey_readable(repository, cluster).await?;
+
+    // The agents may keep changes for longer than this host's configuration does.
+    let inferred = archive::infer_agent_retention(repository, cluster, now).await?;
+    let keep = Span(settings.config.stream.keep.0.max(inferred.0));
+    let no_identities = Identities::none();
+    let finder = archive::Finder::new(repository, cluster, &no_identities, now);
+    let periods = Box::pin(finder.restorable_periods(&listed.list.snapshots, keep)).await?;
 
     let (breaks, snapshots) = (lineages.breaks(), listed.list.snapshots);
-    Ok(Backups { periods: archive::timeline(&snapshots, &histories), snapshots, lineages, breaks })
+    Ok(Backups { periods, snapshots, lineages, breaks })
 }
 
 /// The latest backups of a cluster.

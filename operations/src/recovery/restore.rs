@@ -114,7 +114,8 @@ async fn open_stored_snapshot(
     snapshot: &StoredSnapshot,
 ) -> Result<OpenedSource, Error> {
     let Finder { repository, cluster, identities, now, .. } = *finder;
-    let manifest = repository.manifest(cluster, &snapshot.id).await?.manifest;
+    let manifest =
+        repository.listed_manifest(cluster, &snapshot.listing, &snapshot.id).await?.manifest;
     let opened = open_image(repository, &manifest, identities).await?;
 
     // Clients may have seen the revision of any snapshot or archived change. An error in the change
@@ -250,7 +251,7 @@ async fn open_written_point_in_time(
     let Finder { repository, cluster, .. } = *finder;
     let listing = repository.list(cluster).await?;
     let highest = repository.highest_revision(cluster, &listing).await?;
-    let base = repository.manifest(cluster, &moment.base).await?.manifest;
+    let base = repository.listed_manifest(cluster, &listing, &moment.base).await?.manifest;
     let accounts_notice = stale_accounts_warning(moment, written)?
         .map(|text| NoticeKind::RestoreOlderAuth.with(text));
 

@@ -6,6 +6,8 @@
 
 mod audits;
 mod merged;
+mod ranges;
+mod requests;
 mod retained;
 mod world;
 

@@ -40,6 +40,9 @@ const MIN_COMPARED_KEYS: usize = 4;
 /// The maximum number of segments that are read to find records for a comparison.
 const MAX_SEGMENT_READS: usize = 16;
 
+/// The size up to which those segments are read together rather than one after another.
+const MAX_PREFETCHED_SEGMENT_BYTES: u64 = 256 << 10;
+
 /// What the manifests show about a snapshot as a base for the changes of a timeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BaseEvidence {
@@ -319,7 +322,13 @@ fn newest_records(
     };
 
     let segments = cache.segments_around(timeline.id, up_to..=up_to)?;
-    for segment in segments.iter().rev().filter(is_usable).take(MAX_SEGMENT_READS) {
+    let segments = segments.iter().rev().filter(is_usable).take(MAX_SEGMENT_READS);
+    for (index, segment) in segments.clone().enumerate() {
+        if index == 1 {
+            // Few keys change, so the other segments are likely to be needed too.
+            let small = segments.clone().filter(|it| it.size <= MAX_PREFETCHED_SEGMENT_BYTES);
+            UncachedObjects::collect_all(small.map(|it| cache.last_mvcc_records(it, up_to)))?;
+        }
         let last_rows = match cache.last_mvcc_records(segment, up_to)? {
             Ok(last_rows) => last_rows,
             Err(error) if is_unreadable(error) || is_unavailable(error) => continue,

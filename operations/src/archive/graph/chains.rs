@@ -82,7 +82,9 @@ fn read_chain<'a>(
 
     let selected = chain.indexes.iter().filter_map(|index| intact.get(*index));
     Ok(SegmentChain {
-        segments: selected.map(|(segment, head)| ((*segment).clone(), *head)).collect(),
+        segments: selected
+            .map(|(segment, head)| (cache.prefetched(segment).clone(), *head))
+            .collect(),
         reached: chain.reached,
         candidates: intact.into_iter().map(|(_, head)| head).collect(),
         unavailable,

@@ -28,6 +28,9 @@ const MAX_CLOCK_SKEWED_SEGMENTS: usize = 8;
 /// searched too.
 const MAX_LATE_MERGED_SEGMENTS: usize = 4;
 
+/// The number of headers that are read together, from the last segment that was stored by a time.
+const LIKELY_SEGMENTS: usize = 5;
+
 /// The maximum number of overlapping segments through which a time is followed.
 const MAX_OVERLAPPING_SEGMENTS: usize = 16;
 
@@ -182,6 +185,26 @@ fn is_confirmed(
     Ok(end.is_some_and(|end| end.head.last == revision && time <= end.until))
 }
 
+/// Returns the first revision of the last segment that started before `time`, or 0 if none did.
+pub(in crate::archive) fn start_of_period(
+    cache: &ClusterBackupCache,
+    history: HistoryId,
+    time: DateTime<Utc>,
+) -> Result<Revision, UncachedObjects> {
+    let likely = cache.revisions_around_time(history, time)?;
+    for starts in [likely, ALL_REVISIONS] {
+        for kind in SEGMENT_KIND_SEARCH_ORDER {
+            let listed = cache.segments_starting(history, kind, starts.clone())?;
+            // Changes that share the first millisecond of the period can be in two segments.
+            let before = time.checked_sub_signed(TimeDelta::milliseconds(1)).unwrap_or(time);
+            if let Some((segment, _)) = last_started_segment(cache, listed, before)? {
+                return Ok(segment.first);
+            }
+        }
+    }
+    Ok(Revision(0))
+}
+
 /// Checks that the cluster was still at revision `last` at `time`, which is after the end of the
 /// archive. Only a later snapshot with the same revision can confirm this.
 pub(super) fn ensure_no_changes_until(
@@ -249,19 +272,23 @@ fn last_started_segment<'a>(
     // A segment that was stored before `time` was also received before it. The storage backend's
     // clock shows this even if a writer's clock was ahead for some earlier segments.
     let last_stored = segments.iter().rposition(|segment| segment.modified <= time);
+    // Unless uploads were delayed, the answer is that segment or one of the next.
+    let likely = segments.iter().skip(last_stored.unwrap_or(usize::MAX)).take(LIKELY_SEGMENTS);
+    UncachedObjects::collect_all(likely.map(|segment| cache.segment_header(segment)))?;
+    let mut likely_end = 0;
     if let Some((index, segment)) =
         last_stored.and_then(|index| Some((index, *segments.get(index)?)))
         && let Ok(head) = cache.segment_header(segment)?
         && head.from <= time
     {
-        low = index + 1;
+        (low, likely_end) = (index + 1, index + LIKELY_SEGMENTS);
         best = Some((segment, head));
     }
 
     for _ in 0..MAX_CLOCK_SKEWED_SEGMENTS {
         let mut high = segments.len();
         while low < high {
-            let middle = low + (high - low) / 2;
+            let middle = if low < likely_end { low } else { low + (high - low) / 2 };
             let Some(segment) = segments.get(middle).copied() else { break };
             match cache.segment_header(segment)? {
                 Err(_) => {

@@ -53,7 +53,7 @@ use super::{
 };
 use crate::Error;
 use crate::setup::trust::known::{ClusterBackupCache, UncachedObjects, is_corrupt_or_unsigned};
-use crate::setup::trust::memory::changes::SeenChangeArchive;
+use crate::setup::trust::memory::changes::{SeenChangeArchive, compare_with_local_state};
 
 /// The maximum number of earlier timelines that are searched for a revision beyond the end of the
 /// newest timeline.
@@ -71,7 +71,7 @@ pub(in crate::archive) fn find_recovery_point(
     name: MomentName,
     scope: SearchScope,
 ) -> CacheQueryResult<Option<FoundMoment>> {
-    let mut result = separate_cache_misses(match scope {
+    let result = separate_cache_misses(match scope {
         SearchScope::Cluster(cluster_id) => find_in_repository(cache, name, cluster_id),
         SearchScope::Timeline(fork) if fork.is_fork() => {
             let find_start = |history, start| find_by_timeline_id(cache, history, start);
@@ -80,7 +80,10 @@ pub(in crate::archive) fn find_recovery_point(
         SearchScope::Timeline(history) => find_timeline(cache, history, name)
             .and_then(|timeline| find_in_timeline_or_snapshot(cache, &timeline, name))
             .map(Some),
-    })?;
+    });
+    // The comparison with the local state does not have to wait for the search.
+    let compared = |seen| compare_with_local_state(cache, seen).err();
+    let mut result = result.map_err(|unread| unread.and(seen.and_then(compared)))?;
     if let Ok(Some(point)) = &mut result {
         let resolved = read_or_rebuild_record(cache, point.history)?;
         point.is_pinned = matches!(scope, SearchScope::Timeline(_));

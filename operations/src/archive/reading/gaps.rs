@@ -23,8 +23,8 @@ impl Gaps {
         Self::find(histories, DateTime::<Utc>::MIN_UTC, |_, part| part.first)
     }
 
-    /// Finds the revisions whose changes are in no segment, ignoring gaps before ranges that ended
-    /// before `since`. A base snapshot contains the state at its revision, but not the change.
+    /// Finds the revisions whose changes are in no segment, ignoring gaps before ranges that started
+    /// by `since`. A base snapshot contains the state at its revision, but not the change.
     pub(super) fn in_changes_since(histories: &[SurveyedHistory], since: DateTime<Utc>) -> Self {
         Self::find(histories, since, |history, part| {
             part.first.max(Revision(history.record.base.revision().0.saturating_add(1)))
@@ -45,15 +45,15 @@ impl Gaps {
             for history in lineage {
                 let parts = history.parts().into_iter();
                 ranges.extend(
-                    parts.map(|part| (first_revision_of(history, &part), part.last, part.to)),
+                    parts.map(|part| (first_revision_of(history, &part), part.last, part.from)),
                 );
             }
             ranges.sort_unstable();
 
             let mut reached = None::<Revision>;
-            for (first, last, end_time) in ranges {
+            for (first, last, start_time) in ranges {
                 match reached {
-                    _ if end_time < since => {}
+                    _ if start_time <= since => {}
                     None if index > 0 => gaps.restored.push(first),
                     Some(end) if end.0.saturating_add(1) < first.0 => {
                         gaps.missing.push((Revision(end.0 + 1), Revision(first.0 - 1)));

@@ -16,7 +16,7 @@ use tokio::task::spawn_blocking;
 
 use super::finder::Finder;
 use super::gaps::Gaps;
-use super::survey::{SurveyedHistory, SurveyedSegment, survey_readable};
+use super::survey::{SurveyedHistory, SurveyedSegment, survey_since};
 use crate::Error;
 use crate::archive::graph::timelines::shares_revision_history;
 use crate::setup::trust::known::ChangeReceiveTimes;
@@ -188,7 +188,7 @@ pub(super) async fn filtered_key_history(
 ) -> Result<KeyHistoryReport, Error> {
     let Finder { repository, cluster, identities, .. } = *finder;
     let query = Arc::new(query);
-    let histories = survey_readable(repository, cluster).await?;
+    let histories = survey_since(repository, cluster, query.since).await?;
     let Gaps { missing, restored } = Gaps::in_changes_since(&histories, query.since);
 
     // The report covers only the period that was archived.

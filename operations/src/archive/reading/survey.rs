@@ -11,11 +11,15 @@ use etcdr_schemas::stream::{HistoryId, HistoryRecord, SegmentHead};
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 
 use crate::archive::graph::coverage::{Edge, select_chain};
+use crate::archive::graph::revision_times::start_of_period;
+use crate::archive::graph::timeline_end::find_timeline_end;
 use crate::archive::graph::timeline_records::{
     ResolvedTimelineRecord, read_or_rebuild_record, resolve_record_or_unsigned,
 };
 use crate::archive::graph::timelines::{Timeline, sort_chronologically};
-use crate::setup::trust::known::{BackupCacheLoader, CachedRead, UncachedObjects, is_unavailable};
+use crate::setup::trust::known::{
+    BackupCacheLoader, CachedRead, ClusterBackupCache, UncachedObjects, is_unavailable,
+};
 
 /// A timeline with its stored segments.
 #[derive(Debug, Clone)]
@@ -56,7 +60,8 @@ pub async fn survey(
     repository: &Repository,
     cluster: &ClusterName,
 ) -> Result<Vec<SurveyedHistory>, RepositoryError> {
-    let (histories, unavailable) = survey_timelines(repository, cluster).await?;
+    let (histories, unavailable) =
+        survey_timelines(repository, cluster, ClusterBackupCache::all_segments).await?;
     // The caller would report the object as corrupt.
     unavailable.and_then(Arc::into_inner).map_or(Ok(histories), Err)
 }
@@ -66,17 +71,36 @@ pub(crate) async fn survey_readable(
     repository: &Repository,
     cluster: &ClusterName,
 ) -> Result<Vec<SurveyedHistory>, RepositoryError> {
-    Ok(survey_timelines(repository, cluster).await?.0)
+    Ok(survey_timelines(repository, cluster, ClusterBackupCache::all_segments).await?.0)
 }
 
-/// Returns the timelines, and the error of one of the objects that are unavailable.
+/// Like [`survey_readable`], but leaves out most of the segments that precede the time `since`.
+pub(super) async fn survey_since(
+    repository: &Repository,
+    cluster: &ClusterName,
+    since: DateTime<Utc>,
+) -> Result<Vec<SurveyedHistory>, RepositoryError> {
+    let list = |cache: &ClusterBackupCache, history| {
+        if let Some(end) = find_timeline_end(cache, history)?.filter(|end| end.head.to < since) {
+            let mut last = cache.last_segments(history)?;
+            last.retain(|segment| segment.first >= end.head.first);
+            return Ok(last);
+        }
+        cache.segments_within(history, start_of_period(cache, history, since)?..=Revision(i64::MAX))
+    };
+    Ok(survey_timelines(repository, cluster, list).await?.0)
+}
+
+/// Returns the timelines with the segments that `list` selects, and the error of one of the objects
+/// that are unavailable.
 async fn survey_timelines(
     repository: &Repository,
     cluster: &ClusterName,
+    list: impl Fn(&ClusterBackupCache, HistoryId) -> Result<Vec<ListedSegment>, UncachedObjects>,
 ) -> Result<(Vec<SurveyedHistory>, Option<Arc<RepositoryError>>), RepositoryError> {
     let read = BackupCacheLoader::decide(repository, cluster, |cache| {
         let timelines = UncachedObjects::collect_all(cache.timeline_ids()?.iter().map(|id| {
-            let listed = cache.all_segments(*id)?;
+            let listed = list(cache, *id)?;
             let resolved = if listed.is_empty() {
                 read_or_rebuild_record(cache, *id)?
             } else {
@@ -86,7 +110,8 @@ async fn survey_timelines(
 
             let heads = listed.iter().map(|segment| cache.segment_header(segment));
             let heads = UncachedObjects::collect_all(heads)?.into_iter().cloned();
-            Ok(Some((resolved, listed.into_iter().zip(heads).collect::<Vec<_>>())))
+            let listed = listed.iter().map(|segment| cache.prefetched(segment).clone());
+            Ok(Some((resolved, listed.zip(heads).collect::<Vec<_>>())))
         }))?;
         Ok((timelines, cache.unavailable_records().next().map(|(_, error)| Arc::clone(error))))
     });

@@ -29,6 +29,9 @@ pub(crate) use bodies::{ChangeReceiveTimes, RawMvccRecord, digest_each_revision}
 pub(crate) use reader::BackupCacheLoader;
 pub(crate) use segments::{ALL_REVISIONS, SegmentQuery, merge as merge_listings};
 
+/// The maximum total size of the small segments that are kept after their headers have been read.
+const MAX_PREFETCHED_BYTES: u64 = 4 << 20;
+
 /// The contents of an object, or the error that makes the object unusable.
 pub(crate) type CachedRead<T> = Result<T, Arc<RepositoryError>>;
 
@@ -98,15 +101,38 @@ pub(crate) enum ObjectContent {
     Manifest(SnapshotId, Box<CachedRead<LoadedManifest>>),
     SnapshotIdForName(String, CachedRead<SnapshotId>),
     SegmentHeader(String, Box<CachedRead<SegmentHead>>),
+    /// A header, and an entry that has the rest of its segment.
+    PrefetchedSegment(ListedSegment, Box<SegmentHead>),
     ReceiveTimes(String, CachedRead<ChangeReceiveTimes>),
     LastMvccRecords((String, Revision), CachedRead<Vec<RawMvccRecord>>),
     MvccRecordsInSnapshot((SnapshotId, Vec<RowKey>), CachedRead<Vec<RecordRange>>),
 }
 
+impl ObjectRequest {
+    /// Returns a text that is equal for equal requests, unless the request is for a body.
+    fn identity(&self) -> Option<String> {
+        match self {
+            Self::SegmentHeader(segment) => Some(segment.key().to_owned()),
+            Self::ReceiveTimes(_)
+            | Self::LastMvccRecords(..)
+            | Self::MvccRecordsInSnapshot { .. } => None,
+            request => Some(format!("{request:?}")),
+        }
+    }
+}
+
 impl UncachedObjects {
-    /// Returns the objects to read.
-    pub(crate) fn into_requests(self) -> Vec<ObjectRequest> {
+    /// Returns the objects to read. Several decisions may lack the same one.
+    pub(crate) fn into_requests(mut self) -> Vec<ObjectRequest> {
+        let mut seen = BTreeSet::new();
+        self.0.retain(|request| request.identity().is_none_or(|identity| seen.insert(identity)));
         self.0
+    }
+
+    /// Adds the objects that another decision lacks.
+    pub(crate) fn and(mut self, other: Option<Self>) -> Self {
+        self.0.extend(other.into_iter().flat_map(|other| other.0));
+        self
     }
 
     /// Collects the values of all `results`. If any result lacks objects, returns the objects that
@@ -153,6 +179,8 @@ pub(crate) struct ClusterBackupCache {
     manifests: BTreeMap<SnapshotId, CachedRead<LoadedManifest>>,
     snapshot_ids_by_name: BTreeMap<String, CachedRead<SnapshotId>>,
     segment_headers: BTreeMap<String, CachedRead<SegmentHead>>,
+    prefetched_segments: BTreeMap<String, ListedSegment>,
+    prefetched_bytes: u64,
     receive_times: BTreeMap<String, CachedRead<ChangeReceiveTimes>>,
     last_mvcc_records: BTreeMap<(String, Revision), CachedRead<Vec<RawMvccRecord>>>,
     mvcc_records_in_snapshot: BTreeMap<(SnapshotId, Vec<RowKey>), CachedRead<Vec<RecordRange>>>,
@@ -182,6 +210,8 @@ impl ClusterBackupCache {
             manifests: BTreeMap::new(),
             snapshot_ids_by_name: BTreeMap::new(),
             segment_headers: BTreeMap::new(),
+            prefetched_segments: BTreeMap::new(),
+            prefetched_bytes: 0,
             receive_times: BTreeMap::new(),
             last_mvcc_records: BTreeMap::new(),
             mvcc_records_in_snapshot: BTreeMap::new(),
@@ -227,6 +257,13 @@ impl ClusterBackupCache {
             }
             ObjectContent::SegmentHeader(key, head) => {
                 drop(self.segment_headers.insert(key, *head));
+            }
+            ObjectContent::PrefetchedSegment(segment, head) => {
+                self.segment_headers.insert(segment.key().to_owned(), Ok(*head));
+                self.prefetched_bytes = self.prefetched_bytes.saturating_add(segment.size);
+                if self.prefetched_bytes <= MAX_PREFETCHED_BYTES {
+                    self.prefetched_segments.insert(segment.key().to_owned(), segment);
+                }
             }
             ObjectContent::ReceiveTimes(key, times) => drop(self.receive_times.insert(key, times)),
             ObjectContent::LastMvccRecords(key, rows) => {
@@ -304,14 +341,19 @@ impl ClusterBackupCache {
             .ok_or_else(|| UncachedObjects(vec![ObjectRequest::SegmentHeader(segment.clone())]))
     }
 
+    /// Returns an entry for `segment` that has its contents, if they came with its header.
+    pub(crate) fn prefetched<'a>(&'a self, segment: &'a ListedSegment) -> &'a ListedSegment {
+        self.prefetched_segments.get(segment.key()).unwrap_or(segment)
+    }
+
     /// Returns the times at which a segment's changes were received.
     pub(crate) fn receive_times(
         &self,
         segment: &ListedSegment,
     ) -> Result<&CachedRead<ChangeReceiveTimes>, UncachedObjects> {
-        self.receive_times
-            .get(segment.key())
-            .ok_or_else(|| UncachedObjects(vec![ObjectRequest::ReceiveTimes(segment.clone())]))
+        self.receive_times.get(segment.key()).ok_or_else(|| {
+            UncachedObjects(vec![ObjectRequest::ReceiveTimes(self.prefetched(segment).clone())])
+        })
     }
 
     /// Returns the MVCC records up to revision `up_to`, from the last block of `segment` that has
@@ -323,7 +365,10 @@ impl ClusterBackupCache {
     ) -> Result<&CachedRead<Vec<RawMvccRecord>>, UncachedObjects> {
         let cached = self.last_mvcc_records.get(&(segment.key().to_owned(), up_to));
         cached.ok_or_else(|| {
-            UncachedObjects(vec![ObjectRequest::LastMvccRecords(segment.clone(), up_to)])
+            UncachedObjects(vec![ObjectRequest::LastMvccRecords(
+                self.prefetched(segment).clone(),
+                up_to,
+            )])
         })
     }
 

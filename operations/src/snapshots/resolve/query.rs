@@ -211,7 +211,7 @@ pub async fn find_snapshot(
     let resolved = repository.resolve_in(cluster, &listing, name, now).await?;
     notices.extend(resolved.notice());
 
-    let loaded = repository.manifest(cluster, &resolved.id).await.ok();
+    let loaded = repository.listed_manifest(cluster, &listing, &resolved.id).await.ok();
     memory.note(&loaded, now);
     let manifest = loaded.map(|loaded| Box::new(loaded.manifest));
     Ok(StoredSnapshot { id: resolved.id, listing, is_latest: name.is_latest(), manifest })

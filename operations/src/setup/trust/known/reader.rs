@@ -113,8 +113,19 @@ impl<'a> BackupCacheLoader<'a> {
         let listing = cache.snapshots().ok().cloned().unwrap_or_default();
         let now = cache.now;
 
+        // These make concurrent requests of their own, so other reads leave room for them.
+        let own_requests = |object: &ObjectRequest| match object {
+            ObjectRequest::SnapshotIdForName(_) | ObjectRequest::DeletionLog => {
+                MAX_CONCURRENT_READS
+            }
+            ObjectRequest::TimelineListing | ObjectRequest::MvccRecordsInSnapshot { .. } => 2,
+            _ => 0,
+        };
+        let reserved: usize = objects.iter().map(own_requests).sum();
+        let concurrency = MAX_CONCURRENT_READS.saturating_sub(reserved).max(1);
+
         let reads = objects.into_iter().map(|object| self.read_object(object, &listing, now));
-        let mut reads = stream::iter(reads).buffered(MAX_CONCURRENT_READS);
+        let mut reads = stream::iter(reads).buffered(concurrency);
         while let Some(content) = reads.next().await {
             cache.add(content?);
         }
@@ -157,7 +168,7 @@ impl<'a> BackupCacheLoader<'a> {
                 ObjectContent::TimelineRecord(id, record)
             }
             ObjectRequest::Manifest(id) => {
-                let manifest = repository.manifest(cluster, &id).await;
+                let manifest = repository.listed_manifest(cluster, listing, &id).await;
                 ObjectContent::Manifest(id, Box::new(propagate_storage_error(manifest)?))
             }
             ObjectRequest::SnapshotIdForName(name) => {
@@ -209,13 +220,14 @@ impl<'a> BackupCacheLoader<'a> {
         &self,
         segment: ListedSegment,
     ) -> Result<ObjectContent, RepositoryError> {
-        match self.repository.segment_head(&segment).await {
+        match self.repository.prefetch_segment(&segment).await {
             // Nothing replaces a merged segment, so the listings remain valid without it.
             Err(error) if is_missing(&error) && segment.kind == SegmentKind::Pack => {
                 Ok(ObjectContent::DeletedSegment(segment))
             }
-            head => {
-                let head = Box::new(keep_unavailable(head)?);
+            Ok((head, Some(whole))) => Ok(ObjectContent::PrefetchedSegment(whole, Box::new(head))),
+            read => {
+                let head = Box::new(keep_unavailable(read.map(|(head, _)| head))?);
                 Ok(ObjectContent::SegmentHeader(segment.key().to_owned(), head))
             }
         }
@@ -226,14 +238,15 @@ impl<'a> BackupCacheLoader<'a> {
         &self,
         segment: &ListedSegment,
     ) -> Result<Arc<OpenSegment>, RepositoryError> {
-        let mut cached = self.last_opened_segment.lock().await;
-        if let Some((_, opened)) = cached.as_ref().filter(|(key, _)| key == segment.key()) {
-            return Ok(Arc::clone(opened));
+        let cached = self.last_opened_segment.lock().await.clone();
+        if let Some((_, opened)) = cached.filter(|(key, _)| key == segment.key()) {
+            return Ok(opened);
         }
 
         let (_, opened) = self.repository.open_segment(segment, self.identities).await?;
         let opened = Arc::new(opened);
-        *cached = Some((segment.key().to_owned(), Arc::clone(&opened)));
+        *self.last_opened_segment.lock().await =
+            Some((segment.key().to_owned(), Arc::clone(&opened)));
         Ok(opened)
     }
 }
