@@ -1,8 +1,11 @@
 //! Breaks in a cluster's history. etcd keeps its cluster ID and reuses its revisions after each of
 //! them, and etcdr must neither lose nor hide the data from before.
 
+mod disasters;
 mod generator;
 mod history;
+mod judge;
+mod site;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -5,15 +5,15 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
 use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
-use etcdr_tests::gateway::{Gateway, encode_base64};
+use etcdr_tests::gateway::Gateway;
 use etcdr_tests::process::{self, command, run_to_exit};
 use etcdr_tests::versions::EtcdVersion;
 use serde_json::json;
 
-use crate::{boot_restored, restore};
+use crate::{boot_restored, restore, try_restore};
 
 /// One put or deletion of one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,6 +44,11 @@ impl Log {
         last.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
     }
 
+    /// Returns `true` if this log has every change of `other`.
+    pub(super) fn includes(&self, other: &Self) -> bool {
+        self.changes.starts_with(&other.changes)
+    }
+
     /// Returns the changes whose records compaction has left.
     pub(super) fn records(&self) -> impl Iterator<Item = &Change> {
         let live = self.until(self.compacted).keys();
@@ -63,6 +68,8 @@ pub(super) struct History {
     pub(super) log: Log,
     /// The log at the time of the disk copy and the snapshot file that rollbacks return to.
     checkpoint: Option<Log>,
+    /// The log of the disk that the last reset or restore replaced.
+    replaced: Option<Log>,
     /// The number of keys that are written in turn. The key depends only on the revision, so that
     /// both sides of a break have the same write pattern.
     pub(super) key_count: i64,
@@ -73,8 +80,17 @@ impl History {
         let dir = backup.dir().join("live");
         let member = TestMember::new("m0", dir.join("m0"));
         let (version, log) = (version.clone(), Log::default());
-        let mut history =
-            Self { version, dir, member, cluster: None, log, checkpoint: None, key_count: 1000 };
+        let (checkpoint, replaced) = (None, None);
+        let mut history = Self {
+            version,
+            dir,
+            member,
+            cluster: None,
+            log,
+            checkpoint,
+            replaced,
+            key_count: 1000,
+        };
         history.boot(&[]);
         history
     }
@@ -148,11 +164,14 @@ impl History {
 
     /// Starts a second cluster with the same ID from the checkpoint.
     pub(super) fn fork(&self) -> Self {
-        let member = TestMember::new("m0", self.dir.join("fork"));
+        let dir = tempfile::tempdir_in(&self.dir).unwrap().keep();
+        let member = TestMember::new("m0", dir.join("m0"));
         replace_dir(&self.dir.join("disk"), &member.data_dir);
-        let (version, dir) = (self.version.clone(), self.dir.clone());
+        let version = self.version.clone();
         let log = self.checkpoint.clone().unwrap();
-        let mut fork = Self { version, dir, member, cluster: None, log, checkpoint: None, ..*self };
+        let (checkpoint, replaced) = (None, None);
+        let mut fork =
+            Self { version, dir, member, cluster: None, log, checkpoint, replaced, ..*self };
         fork.boot(&["--force-new-cluster"]);
         fork
     }
@@ -163,8 +182,17 @@ impl History {
         self.boot(&[]);
     }
 
-    pub(super) fn revert_disk(&mut self) {
+    /// Returns to the disk that the last reset, rollback or restore replaced, if there is one.
+    pub(super) fn bring_back_disk(&mut self) {
+        let Some(log) = self.replaced.take() else { return };
         self.stop();
+        replace_dir(&self.dir.join("replaced"), &self.member.data_dir);
+        self.log = log;
+        self.boot(&[]);
+    }
+
+    pub(super) fn revert_disk(&mut self) {
+        self.wipe();
         replace_dir(&self.dir.join("disk"), &self.member.data_dir);
         self.log = self.checkpoint.clone().unwrap();
         self.boot(&[]);
@@ -200,25 +228,36 @@ impl History {
 
     fn wipe(&mut self) {
         self.stop();
-        std::fs::remove_dir_all(&self.member.data_dir).unwrap();
+        let replaced = self.dir.join("replaced");
+        let _ = std::fs::remove_dir_all(&replaced);
+        std::fs::rename(&self.member.data_dir, replaced).unwrap();
+        self.replaced = Some(self.log.clone());
     }
 
     /// Asserts that etcd serves the keys of `log` after a restore of `name`.
     #[track_caller]
     pub(super) fn assert_restores(&self, backup: &BackupFixture, name: &str, log: &Log) {
-        let dir = tempfile::tempdir_in(backup.dir()).unwrap();
-        let members = vec![TestMember::new("m0", dir.path().join("m0"))];
-        restore(backup, &[name], &members, &[]);
-
-        let restored = boot_restored(&self.version, members);
-        let pairs = restored.ctl_json(&["get", "--prefix", "/k/"])["kvs"].clone();
-        let to_pair = |pair: &serde_json::Value| (pair["key"].clone(), pair["value"].clone());
-        let found: Vec<_> = pairs.as_array().into_iter().flatten().map(to_pair).collect();
-        let encode = |(key, value): (String, u64)| {
-            (json!(encode_base64(key)), json!(encode_base64(value.to_string())))
-        };
-        assert_eq!(found, log.keys().into_iter().map(encode).collect::<Vec<_>>(), "{name}");
+        assert_eq!(restored_keys(&self.version, backup, name), Ok(log.keys()), "{name}");
     }
+}
+
+/// Restores `name`, and returns the keys that etcd then serves, or the error that etcdr printed.
+pub(super) fn restored_keys(
+    version: &EtcdVersion,
+    backup: &BackupFixture,
+    name: &str,
+) -> Result<BTreeMap<String, u64>, String> {
+    let dir = tempfile::tempdir_in(backup.dir()).unwrap();
+    let members = vec![TestMember::new("m0", dir.path().join("m0"))];
+    let output = try_restore(backup, &[name], &members, &[]);
+    if ![0, 3].contains(&output.code) {
+        return Err(format!("{}{}", output.stdout_text(), output.stderr));
+    }
+    assert_matches_schema(&output.json());
+
+    let pairs = boot_restored(version, members).ctl(&["get", "--prefix", "/k/"]);
+    let words: Vec<_> = pairs.split_whitespace().collect();
+    Ok(words.chunks(2).map(|pair| (pair[0].to_owned(), pair[1].parse().unwrap())).collect())
 }
 
 fn replace_dir(from: &Path, to: &Path) {
