@@ -20,12 +20,13 @@ use futures_util::{StreamExt, stream};
 use super::findings::Findings;
 use super::history::{self, EarlierAudits};
 use super::manifest_facts::{self, AuditedSnapshots};
-use super::segment_queue::{Needs, SegmentQueue};
+use super::segment_queue::SegmentQueue;
 use super::verifier::{self, AuditQueue};
 use super::{
     AuditRequest, Error, Limits, choose, compare, kinds, recipients, secondaries, segments,
     sequence,
 };
+use crate::archive::read_timelines;
 use crate::setup::trust::memory::Fault;
 use crate::snapshots::verify;
 
@@ -69,11 +70,7 @@ pub(super) async fn prepare_audit(
     let (headers, archive_findings) =
         segments::check_headers(repository, request, &objects.ids, now).await;
     findings.extend(archive_findings);
-    let needs = if headers.histories.is_empty() {
-        Needs::default()
-    } else {
-        segments::find_needs(repository, request, now).await
-    };
+    let needs = segments::find_needs(repository, cluster, &facts, now).await;
 
     let ids = facts.ids();
     let resume = request.resume.then_some(&request.selection);
@@ -231,10 +228,11 @@ async fn check_metadata(
         compare::unlisted_unknown_key_count(&inventory.objects),
     );
 
+    facts.timelines = read_timelines(repository, cluster).await;
     findings.extend(sequence::manifest_sequence_findings(
         cluster,
         &facts.manifests,
-        (ledger.as_ref(), &crate::archive::read_timelines(repository, cluster).await),
+        (ledger.as_ref(), &facts.timelines),
         now,
     ));
 

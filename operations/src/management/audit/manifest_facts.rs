@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use chrono::{DateTime, Utc};
+use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_repository::{
     Candidate, Error as RepositoryError, ExaminedManifest, SnapshotTime, VerificationStatus, layout,
 };
@@ -268,6 +269,8 @@ pub(super) struct AuditedSnapshots {
     pub(super) pruned_count: u64,
     /// The newest snapshots that exist only in a secondary repository.
     pub(super) only_in_secondaries: Vec<Candidate>,
+    /// The start and the end of each timeline, oldest first.
+    pub(super) timelines: Vec<ArchivedTimeline>,
 }
 
 impl AuditedSnapshots {

@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{Error as RepositoryError, Identities, Repository};
+use etcdr_repository::{Error as RepositoryError, Identities, Lineages, Repository};
 use etcdr_schemas::report::{AuditState, Finding, Level};
-use etcdr_schemas::{Diagnose as _, ExitCode, Progress, SnapshotId};
+use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, Progress, SnapshotId};
 
 use super::choose::Budget;
+use super::manifest_facts::AuditedSnapshots;
 use super::segment_queue::{NeededChanges, Needs, SegmentQueue};
 use super::verifier::AuditQueue;
-use super::{AuditRequest, Stop};
+use super::{AuditRequest, Stop, kinds, sequence};
 use crate::archive::check::{self, ArchiveHeaders, SegmentOutcome};
 use crate::archive::{Finder, MomentName};
 use crate::{Clock, Error};
@@ -38,7 +39,7 @@ pub(super) async fn check_headers(
         }
         Err(error) => {
             let is_damaged = error.diagnosis().code == ExitCode::Damaged;
-            let kind = if is_damaged { check::DAMAGED } else { super::kinds::UNCHECKED };
+            let kind = if is_damaged { check::DAMAGED } else { kinds::UNCHECKED };
             let finding = kind.at(format!("{cluster}/deltas"), error.to_string());
             (ArchiveHeaders::default(), vec![finding])
         }
@@ -49,11 +50,24 @@ pub(super) async fn check_headers(
 /// of the audit, and the headers show its cause.
 pub(super) async fn find_needs(
     repository: &Repository,
-    request: &AuditRequest,
+    cluster: &ClusterName,
+    facts: &AuditedSnapshots,
     now: DateTime<Utc>,
 ) -> Needs {
+    if facts.timelines.is_empty() {
+        return Needs::default();
+    }
+
+    let states = sequence::snapshot_states(&facts.manifests);
+    let lineages =
+        Lineages::with_timelines(&facts.restore_candidates(now), &states, &facts.timelines);
+    let lost_ends = lineages.ends().into_iter().filter(|end| end.is_lost).flat_map(|end| {
+        let after = end.last_snapshot.revision();
+        end.timelines.into_iter().map(move |history| NeededChanges { history, after })
+    });
+
     let no_identities = Identities::none();
-    let finder = Finder::new(repository, &request.cluster, &no_identities, now);
+    let finder = Finder::new(repository, cluster, &no_identities, now);
     let newest = match Box::pin(finder.find(MomentName::Now, None)).await {
         Err(Error::NotCovered { before: Some(reached), .. }) => {
             Box::pin(finder.find(MomentName::Revision(reached), None)).await
@@ -64,7 +78,7 @@ pub(super) async fn find_needs(
     let now = newest.ok().flatten().map(|point| {
         (NeededChanges { history: point.history, after: point.base.revision() }, point.base.time())
     });
-    Needs { now, lost_ends: Vec::new() }
+    Needs { now, lost_ends: lost_ends.collect() }
 }
 
 /// The context for verifying the segments of one cluster.

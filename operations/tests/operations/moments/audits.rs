@@ -15,9 +15,9 @@ use futures_util::FutureExt as _;
 use object_store::{ObjectStore, ObjectStoreExt as _};
 use tokio::sync::watch;
 
-use super::OLD;
 use super::world::Step::{Archive, BeginTimeline, Delete, Deny, FlipBit, Overwrite, Save};
-use super::world::{Step, TestRepository, at_second, live, now};
+use super::world::{Step, TestRepository, after, at_second, live, now};
+use super::{OLD, RESTORED};
 use crate::audit::request;
 use crate::support::list_object_keys;
 
@@ -144,6 +144,21 @@ async fn limited_audits_start_with_now_and_then_continue_the_last_one() {
 
     let (report, _) = run_audit(&fixture, &at_level(Level::Object), None).await;
     assert_eq!(segment_bytes(&report), total_size(&fixture).await, "no limit, so it reads all");
+}
+
+#[tokio::test]
+async fn changes_before_a_rollback_come_right_after_those_of_now() {
+    let mut steps =
+        timeline_and(&[Save(RESTORED, 100, 30, 0), BeginTimeline(RESTORED, 1, after(7, 0, true))]);
+    let segment = |first: i64| Archive(live(RESTORED, 1, first..=first + 9, first + 70).packed());
+    steps.extend([segment(31), segment(41), Save(RESTORED, 120, 50, 0), segment(51)]);
+    let fixture = TestRepository::build(&steps).await;
+    let limit = total_size(&fixture).await * 5 / 22;
+
+    let (_, archive) = run_audit(&fixture, &at_level(Level::Object), Some(limit)).await;
+    let ranges = archive.verified.iter().map(|it| (it.history.number, it.first.0, it.last.0));
+    assert_eq!(ranges.collect::<Vec<_>>(), [(0, 71, 71), (1, 51, 51)]);
+    assert_eq!((archive.pending, archive.pending_needed), (9, 1));
 }
 
 #[tokio::test]
