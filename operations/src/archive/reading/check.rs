@@ -12,7 +12,7 @@ use std::sync::Arc;
 use chrono::TimeDelta;
 use etcdr_repository::{Error as RepositoryError, ListedSegment};
 use etcdr_schemas::report::{Finding, FindingKind, Level, Severity, StreamVerifyReport};
-use etcdr_schemas::stream::{HistoryId, SegmentKind, StreamHash};
+use etcdr_schemas::stream::{HistoryId, Position, SegmentKind, StreamHash};
 use etcdr_schemas::{Diagnose as _, ExitCode, MemberId, Progress, SnapshotId, Subcommand};
 
 use super::finder::Finder;
@@ -174,7 +174,7 @@ pub async fn check(
         report.findings.extend(findings);
     }
 
-    verify_segments(finder, histories, progress, &mut report).await?;
+    verify_segments(finder, &headers, progress, &mut report).await?;
     if level == Level::Semantic {
         for history in histories {
             verify_timeline_hash_kv(finder, history, progress, &mut report).await?;
@@ -297,14 +297,15 @@ fn may_contain(
 
 /// Returns a finding for each segment whose header is damaged or does not fit the other segments.
 fn segment_findings(history: &SurveyedHistory) -> impl Iterator<Item = Finding> {
-    let damaged = history.segments.iter().filter_map(|SurveyedSegment { listed, head }| {
-        head.as_ref().err().map(|problem| DAMAGED.at(listed.key(), problem.as_str()))
-    });
     let spliced = find_splices(history).into_iter().map(|segment| {
         let message = "the segment belongs to another history than the segments that it joins";
         DIFFERS.at(segment.key(), message)
     });
-    damaged.chain(spliced)
+    history.segments.iter().filter_map(damaged_header_finding).chain(spliced)
+}
+
+fn damaged_header_finding(SurveyedSegment { listed, head }: &SurveyedSegment) -> Option<Finding> {
+    head.as_ref().err().map(|problem| DAMAGED.at(listed.key(), problem.as_str()))
 }
 
 /// Returns the segments that have another position than an earlier segment has at the same
@@ -317,9 +318,11 @@ pub(crate) fn find_splices(history: &SurveyedHistory) -> Vec<&ListedSegment> {
         let positions = head.start_position().into_iter().chain(head.end_position());
         let mut differs = false;
         for position in positions.filter(|it| it.revision <= history.agreed_until) {
-            // The later position replaces the earlier one, so that one splice is reported once.
-            let earlier = known.insert((position.anchor, position.revision), position);
-            differs |= earlier.and_then(|earlier| earlier.matches(&position)) == Some(false);
+            let earlier: &mut Vec<Position> = known.entry(position.revision).or_default();
+            let matches = earlier.iter().filter_map(|other| other.matches(&position)).max();
+            differs |= matches == Some(false);
+            // Both sides are kept, so that the segments that continue either one are not reported.
+            earlier.extend((matches != Some(true)).then_some(position));
         }
         spliced.extend(differs.then_some(listed));
     }
@@ -348,11 +351,11 @@ fn hash_mismatch_finding(history: &SurveyedHistory) -> Option<Finding> {
 /// Verifies the segments that have an intact header, and adds the outcomes to `report`.
 async fn verify_segments(
     finder: &Finder<'_>,
-    histories: &[SurveyedHistory],
+    headers: &ArchiveHeaders,
     progress: &Arc<dyn Progress>,
     report: &mut StreamVerifyReport,
 ) -> Result<(), Error> {
-    let segments = histories.iter().flat_map(|history| &history.segments);
+    let segments = headers.segments().map(|(_, segment)| segment);
     let (segments, rows): (Vec<_>, Vec<_>) =
         segments.filter_map(|it| Some((&it.listed, it.head.as_ref().ok()?.rows))).unzip();
     let bytes = segments.iter().map(|segment| segment.size).fold(0, u64::saturating_add);

@@ -142,35 +142,31 @@ impl SegmentQueue {
     }
 
     fn add_segments(&mut self, headers: ArchiveHeaders, needs: &Needs) {
-        for history in headers.histories {
-            let id = history.record.history;
-            let spliced: BTreeSet<_> =
-                check::find_splices(&history).into_iter().map(|it| it.key().to_owned()).collect();
-            for segment in history.segments {
-                let Ok(head) = segment.head else {
-                    self.damaged_headers.push((id, segment.listed.first));
-                    continue;
-                };
-                let needs_it =
-                    |needed: &NeededChanges| needed.history == id && needed.after < head.last;
-                let priority = if needs.now.as_ref().is_some_and(|(now, _)| needs_it(now)) {
-                    Priority::Now
-                } else if needs.lost_ends.iter().any(needs_it) {
-                    Priority::LostEnd
-                } else {
-                    Priority::Rest
-                };
-                self.entries.push(Entry {
-                    history: id,
-                    is_spliced: spliced.contains(segment.listed.key()),
-                    listed: segment.listed,
-                    last: head.last,
-                    to: head.to,
-                    priority,
-                    status: Status::Pending,
-                    is_inherited: false,
-                });
-            }
+        let spliced = headers.histories.iter().flat_map(check::find_splices);
+        let spliced: BTreeSet<_> = spliced.map(ListedSegment::key).collect();
+        for (history, segment) in headers.segments() {
+            let Ok(head) = &segment.head else {
+                self.damaged_headers.push((history, segment.listed.first));
+                continue;
+            };
+            let needs_it = |it: &NeededChanges| it.history == history && it.after < head.last;
+            let priority = if needs.now.as_ref().is_some_and(|(now, _)| needs_it(now)) {
+                Priority::Now
+            } else if history.is_fork() || needs.lost_ends.iter().any(needs_it) {
+                Priority::LostEnd
+            } else {
+                Priority::Rest
+            };
+            self.entries.push(Entry {
+                history,
+                listed: segment.listed.clone(),
+                last: head.last,
+                to: head.to,
+                is_spliced: spliced.contains(segment.listed.key()),
+                priority,
+                status: Status::Pending,
+                is_inherited: false,
+            });
         }
         self.entries.sort_by_key(Entry::sort_key);
         self.unavailable = headers.unavailable;

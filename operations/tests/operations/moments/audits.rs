@@ -73,6 +73,8 @@ fn segment_bytes(report: &AuditReport) -> u64 {
 #[tokio::test]
 async fn audit_and_verify_report_the_same_defects() {
     let short = || Archive(live(OLD, 0, 81..=90, 81));
+    let next = |etcd, first: i64| Archive(live(etcd, 0, first..=first + 1, first).anchored_at(90));
+    let fork = || [BeginTimeline(OLD, 50_000, None), Archive(live(RESTORED, 50_000, 81..=82, 81))];
     // The defect, the findings, the numbers of valid, damaged and unchecked segments, and the last
     // second that `now` could reach if damage stops it.
     let cases = [
@@ -91,6 +93,15 @@ async fn audit_and_verify_report_the_same_defects() {
             [6, 0, 1],
             None,
         ),
+        (vec![next(OLD, 91), next(OLD, 93)], vec![], [10, 0, 0], None),
+        (
+            vec![next(OLD, 91), next(RESTORED, 93), next(RESTORED, 95)],
+            vec!["differs", "unanchored"],
+            [11, 0, 0],
+            Some(92),
+        ),
+        (fork().to_vec(), vec![], [9, 0, 0], None),
+        ([&fork()[..], &[FlipBit("/forked/", 0)]].concat(), vec!["damaged"], [8, 1, 0], None),
         (vec![Deny("/histories/", 0)], vec!["unchecked"], [8, 0, 0], None),
     ];
     for (defect, codes, counts, restorable_until) in cases {

@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use etcdr_repository::{Error as RepositoryError, ListedSegment, Repository, StoreFault};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::Finding;
-use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::stream::{HistoryId, SegmentKind};
 use etcdr_schemas::{ClusterName, SnapshotId};
 use futures_util::future::join_all;
 
 use super::bodies::MAX_BATCH_SEGMENTS;
-use super::{UNCHECKED, header_findings};
+use super::{UNCHECKED, damaged_header_finding, header_findings};
 use crate::archive::reading::survey::{SurveyedHistory, SurveyedSegment, survey_readable};
 use crate::setup::trust::known::is_unavailable;
 
@@ -20,6 +20,8 @@ use crate::setup::trust::known::is_unavailable;
 pub(crate) struct ArchiveHeaders {
     /// The timelines, oldest first. Each segment without a header is damaged.
     pub(crate) histories: Vec<SurveyedHistory>,
+    /// The segments of the forks.
+    forked: Vec<(HistoryId, SurveyedSegment)>,
     /// The segments that cannot be read at present, as in cold storage, in order.
     pub(crate) unavailable: BTreeMap<HistoryId, Vec<ListedSegment>>,
     /// The findings about these segments, and about records that cannot be read.
@@ -37,8 +39,18 @@ impl ArchiveHeaders {
     ) -> Result<Self, RepositoryError> {
         let mut headers = Self::default();
         for mut history in survey_readable(repository, cluster).await? {
-            headers.set_aside_unavailable_segments(repository, &mut history).await;
+            headers
+                .read_missing_headers(repository, history.record.history, &mut history.segments)
+                .await;
             headers.histories.push(history);
+        }
+
+        for id in repository.forks(cluster).await? {
+            let listed = repository.segments_of(cluster, id, SegmentKind::Live).await?;
+            let unread = |listed| SurveyedSegment { listed, head: Err(String::new()) };
+            let mut segments = listed.into_iter().map(unread).collect();
+            headers.read_missing_headers(repository, id, &mut segments).await;
+            headers.forked.extend(segments.into_iter().map(|segment| (id, segment)));
         }
 
         for id in repository.histories(cluster).await? {
@@ -55,22 +67,32 @@ impl ArchiveHeaders {
         Ok(headers)
     }
 
+    /// Returns the segments of all timelines and forks, except for the unavailable ones.
+    pub(crate) fn segments(&self) -> impl Iterator<Item = (HistoryId, &SurveyedSegment)> {
+        let in_timelines = self.histories.iter().flat_map(|history| {
+            history.segments.iter().map(|segment| (history.record.history, segment))
+        });
+        in_timelines.chain(self.forked.iter().map(|(id, segment)| (*id, segment)))
+    }
+
     /// Returns the problems that the headers and the list of snapshots show.
     pub(crate) fn findings(&self, snapshots: &[SnapshotId]) -> Vec<Finding> {
         let mut findings = header_findings(&self.histories, snapshots, &self.unavailable);
+        findings.extend(self.forked.iter().filter_map(|(_, it)| damaged_header_finding(it)));
         findings.extend(self.unchecked.iter().cloned());
         findings
     }
 
-    /// Removes the segments from `history` that have no header although they may be intact. A
-    /// survey keeps only the text of an error, so these headers are requested again.
-    async fn set_aside_unavailable_segments(
+    /// Requests the headers that `segments` lack, because a survey keeps only the text of an error.
+    /// Removes the segments that cannot be read although they may be intact.
+    async fn read_missing_headers(
         &mut self,
         repository: &Repository,
-        history: &mut SurveyedHistory,
+        id: HistoryId,
+        segments: &mut Vec<SurveyedSegment>,
     ) {
         let mut failed: Vec<_> =
-            history.segments.iter_mut().filter(|segment| segment.head.is_err()).collect();
+            segments.iter_mut().filter(|segment| segment.head.is_err()).collect();
         let mut removed = BTreeSet::new();
         let mut unavailable = Vec::new();
         let mut first_error = None;
@@ -98,9 +120,8 @@ impl ArchiveHeaders {
             }
         }
 
-        history.segments.retain(|segment| !removed.contains(segment.listed.key()));
+        segments.retain(|segment| !removed.contains(segment.listed.key()));
         if let Some(error) = first_error {
-            let id = history.record.history;
             let message =
                 format!("cannot check {}: {error}", counted(unavailable.len(), "segment"));
             self.unchecked.push(UNCHECKED.at(id.to_string(), message));
