@@ -1,10 +1,14 @@
 //! The model of what can be restored. Every function is pure, and requests only the objects that
 //! it needs from a cache.
 //!
-//! `search` runs the steps that locate a recovery point: `timelines` orders the timelines,
-//! `revision_times` maps a time to a revision, `base_snapshots` chooses the snapshot to start from,
-//! [`coverage`] selects the segments, `ends` and `losses` find breaks, and `staleness` detects deleted
-//! changes.
+//! - The plan for a name: `search` runs the steps. `timelines` orders the timelines,
+//!   `revision_times` maps a time to a revision, `base_snapshots` chooses the snapshot to start
+//!   from, and `chains` selects the segments with [`coverage`]. `losses` and `staleness` detect that
+//!   the result may not be what the user meant.
+//! - The restorable ranges of a period: `ranges`, from the same bases and chains.
+//! - The ends: `timeline_end` for one timeline, `ends` for the breaks between lineages, and `forks`
+//!   for spooled changes that conflict with their timeline.
+//! - The objects that all retained plans need: `retained`.
 
 use crate::Error;
 use crate::setup::trust::known::UncachedObjects;
