@@ -9,7 +9,7 @@ use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_repository::newest::WINDOW;
 use etcdr_repository::{Candidate, Lineages, Loss};
 use etcdr_schemas::SnapshotId;
-use etcdr_schemas::lineage::BreakKind;
+use etcdr_schemas::lineage::{BreakKind, State};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::stream::TimelineAnswer;
 
@@ -46,9 +46,13 @@ pub(crate) fn losses_before(
     let timelines = Timeline::load_all(cache, None)?;
     let pairs = timelines.iter().zip(timelines.iter().skip(1));
     let is_break = |(previous, next): &(&Timeline, &Timeline)| {
-        next.diverged_from_previous && next.id.cluster_id == previous.id.cluster_id
-            || next.base_snapshot.revision() <= previous.base_snapshot.revision()
-                && next.id.cluster_id != previous.id.cluster_id
+        if next.id.cluster_id == previous.id.cluster_id {
+            return next.diverged_from_previous;
+        }
+        // A new cluster with a raised revision was restored on purpose.
+        let [earlier, later] =
+            [previous, next].map(|it| State::new(None, it.base_snapshot.revision(), None));
+        later.revisions_since(&earlier).is_some()
     };
     let breaks = pairs.rev().filter(is_break).take(MAX_SEARCHED_BREAKS);
     let breaks: Vec<_> = breaks.map(|(_, next)| next.base_snapshot).collect();

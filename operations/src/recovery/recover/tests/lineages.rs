@@ -128,6 +128,29 @@ fn side_with_client_writes_is_never_discarded_automatically() {
 }
 
 #[test]
+fn several_lost_ends_are_all_offered_and_need_a_choice() {
+    const OTHER: &str = "@r21@0000000000000001-0000";
+    let lost_twice: FactsChange = |f| {
+        let point = f.backups.recovery_points[0].clone();
+        f.backups.other_lost_ends = vec![RecoverMoment { name: OTHER.to_owned(), ..point }];
+    };
+    for (own_changes, reason) in
+        [(0, SourceChoiceReason::SeveralLostEnds), (5, SourceChoiceReason::Split)]
+    {
+        let mut facts = facts_with(&[RESET, lost_twice]);
+        split_from_backups(&mut facts, Holder::ThisHost, [40, own_changes]);
+        let request = request(Action::Recover);
+
+        let planned = plan_recovery(&request, &facts).unwrap();
+        assert_eq!(planned.objection, Some(TaskObjection::SourceChoiceRequired(reason)));
+        let choices =
+            super::super::instructions::source_choice_instructions(&request, &facts, reason);
+        let choices = format!("{choices:?}");
+        assert!(choices.contains(LAST_POINT) && choices.contains(OTHER), "{choices}");
+    }
+}
+
+#[test]
 fn raised_revision_does_not_outrank_writes() {
     let replaced: FactsChange = |f| f.peers[1].state = Serving(restored_cluster_status(3));
     let join = "cp1: etcdr recover --join https://cp3:2379 --rollback --yes";
