@@ -14,7 +14,6 @@ use etcdr_schemas::{ClusterName, SnapshotId};
 use crate::management::{audit, list};
 use crate::setup::settings::Settings;
 use crate::setup::trust::memory::Memory;
-use crate::snapshots::anomalies::find_loss;
 use crate::snapshots::replicas;
 use crate::{Error, archive};
 
@@ -105,7 +104,7 @@ pub async fn read_latest(
     let manifest = recent.manifests().find(|manifest| Some(manifest.id) == snapshot);
     let mut active_loss = None;
     if let Some(manifest) = manifest {
-        let loss = find_loss(repository, &listing, manifest, now).await;
+        let loss = archive::read_loss_before(repository, (&listing, true), manifest, now).await;
         active_loss = loss.filter(|loss| loss.is_active);
     }
 

@@ -8,7 +8,7 @@ use etcdr_repository::{Listing, Loss, Repository};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{Notice, NoticeKind};
 
-use crate::archive::read_losses_before;
+use crate::archive::read_loss_before;
 
 /// A reason to doubt a snapshot. An anomaly never blocks a restore, because the snapshot may be the
 /// only one left.
@@ -77,17 +77,7 @@ pub(crate) async fn detect_anomalies(
         Some((other, own)) if other != own => SnapshotAnomaly::AfterOtherCluster(loss),
         _ => SnapshotAnomaly::AfterLoss(loss),
     };
-    let loss = find_loss(repository, listing, manifest, now).await;
+    let loss = read_loss_before(repository, (listing, true), manifest, now).await;
     let suspect = manifest.suspect.iter().cloned().map(SnapshotAnomaly::MarkedSuspect);
     suspect.chain(loss.map(to_anomaly)).collect()
-}
-
-/// Returns the loss that precedes a snapshot.
-pub(crate) async fn find_loss(
-    repository: &Repository,
-    listing: &Listing,
-    manifest: &Manifest,
-    now: DateTime<Utc>,
-) -> Option<Loss> {
-    read_losses_before(repository, listing, manifest, now).await.into_iter().next()
 }

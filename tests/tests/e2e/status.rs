@@ -31,6 +31,26 @@ fn flatten_output(output: &CommandOutput) -> String {
 }
 
 #[test]
+fn status_without_an_agent_does_not_count_a_snapshot_that_failed_an_audit() {
+    let mut backup = BackupFixture::new();
+    let cluster = Cluster::new(newest(), 1, backup.path("live").as_ref());
+    backup.use_cluster(&cluster);
+    let agent = Agent::new(&backup, "one", cluster.endpoint(), "@yearly");
+    agent.write_config();
+    backup.save();
+    let status = || flatten_output(&run_with_config(&backup, &agent, &["status"]));
+    assert!(status().contains(wording("status.latest-point")), "{}", status());
+
+    let key = backup.object_keys().into_iter().find(|key| key.contains("images/")).unwrap();
+    let mut data = std::fs::read(backup.object_path(&key)).unwrap();
+    *data.last_mut().unwrap() ^= 1;
+    std::fs::write(backup.object_path(&key), data).unwrap();
+    backup.run(&["audit"]).assert_code(20);
+
+    assert!(status().contains(wording("status.no-point")), "{}", status());
+}
+
+#[test]
 fn status_suggests_reclaim_when_etcd_is_full_and_recover_when_it_is_down() {
     let mut backup = BackupFixture::new();
     let mut small = SmallCluster::new(newest(), 1, &[]);

@@ -22,22 +22,25 @@ pub(crate) async fn read_timelines(
         .unwrap_or_default()
 }
 
-/// Returns the losses that precede a snapshot, most important first.
-pub(crate) async fn read_losses_before(
+/// Returns the loss that precedes a snapshot. The archive is not read unless `may_have_archive`.
+pub(crate) async fn read_loss_before(
     repository: &Repository,
-    listing: &Listing,
+    (listing, may_have_archive): (&Listing, bool),
     manifest: &Manifest,
     now: DateTime<Utc>,
-) -> Vec<Loss> {
+) -> Option<Loss> {
     let no_identities = Identities::none();
     let reader = BackupCacheLoader::new(repository, &manifest.cluster, &no_identities);
     let mut cache = reader.cache_with(listing, now);
-    let decide = |cache: &_| ends::losses_before(cache, manifest);
-    match Box::pin(reader.load_until_decided(&mut cache, decide)).await {
-        Ok(losses) => return losses,
-        Err(error) => tracing::warn!(%error, "cannot read the change archive"),
+    let decide =
+        |cache: &_| ends::losses_before(cache, manifest).map(|losses| losses.first().copied());
+    if may_have_archive {
+        match Box::pin(reader.load_until_decided(&mut cache, decide)).await {
+            Ok(loss) => return loss,
+            Err(error) => tracing::warn!(%error, "cannot read the change archive"),
+        }
     }
 
     cache.add(ObjectContent::TimelineListing(Vec::new()));
-    Box::pin(reader.load_until_decided(&mut cache, decide)).await.unwrap_or_default()
+    Box::pin(reader.load_until_decided(&mut cache, decide)).await.ok().flatten()
 }

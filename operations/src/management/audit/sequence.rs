@@ -10,6 +10,7 @@ use etcdr_repository::newest::WINDOW;
 use etcdr_repository::{
     Candidate, Clusters, Lineages, SnapshotStates, SnapshotTime, VerificationStatus, layout, newest,
 };
+use etcdr_schemas::lineage::BreakKind;
 use etcdr_schemas::report::{BreakReport, Finding, Severity};
 use etcdr_schemas::{ClusterId, ClusterName, Revision, Sha256Digest, SnapshotId};
 
@@ -101,7 +102,14 @@ fn loss_findings(
         let finding = kinds::REVISION_BACK.at(key, message);
         let losses = lineages.losses_before(&first.id, now);
         let is_active = losses.iter().any(|loss| loss.origin == report.origin && loss.is_active);
-        Some(if is_active { finding } else { Finding { severity: Severity::Notice, ..finding } })
+        // A new cluster with a lower revision may have been restored on purpose, without a bump.
+        let is_accidental = report.origin.previous_cluster_id == first.cluster_id
+            || report.origin.kind == BreakKind::Reset;
+        Some(if is_active && is_accidental {
+            finding
+        } else {
+            Finding { severity: Severity::Notice, ..finding }
+        })
     };
     lineages.breaks().into_iter().filter_map(to_finding).collect()
 }

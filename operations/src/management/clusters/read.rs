@@ -15,11 +15,10 @@ use etcdr_schemas::{
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::check_results::{DrillAndAuditReader, DrillAndAuditResults};
-use crate::archive::Finder;
+use crate::archive::{Finder, read_loss_before};
 use crate::management::data_loss::Backups;
 use crate::management::upkeep::read_last_prune;
 use crate::setup::settings::Settings;
-use crate::snapshots::anomalies::find_loss;
 use crate::snapshots::files::{
     ClusterFiles, Error, Fetcher, FileFetchBudget, FileRepository, FreshnessCheck,
     MAX_COMPARISON_TOTAL_BYTES, MAX_RECENT_FILES, configured_target_age,
@@ -246,8 +245,13 @@ async fn read_snapshots(
     status.taken_at = newest.taken.time();
     status.newest_bytes = Some(newest.stored_size);
     if let Some(manifest) = manifests.iter().find(|manifest| manifest.id == newest.id)
-        && let Some(loss) =
-            find_loss(reader.repository, &overview.listing, manifest, reader.now).await
+        && let Some(loss) = read_loss_before(
+            reader.repository,
+            (&overview.listing, !overview.segments.is_empty()),
+            manifest,
+            reader.now,
+        )
+        .await
         && loss.is_active
     {
         status.add(ProblemKind::Stale, loss.to_string());
