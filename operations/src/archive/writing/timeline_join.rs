@@ -3,9 +3,9 @@
 use etcdr_repository::{ListedSegment, Repository};
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::stream::{HistoryId, SegmentHead};
-use etcdr_schemas::{Revision, SnapshotId};
+use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 
-use super::archiver::{ArchiveSession, Archiver, ResumePosition, list_last_segments};
+use super::archiver::{ArchiveSession, Archiver, ResumePosition};
 use super::offline_start::StorageOutageReader;
 use super::timeline_start::ActiveTimeline;
 use crate::Error;
@@ -15,6 +15,27 @@ use crate::archive::graph::timeline_records::{ResolvedTimelineRecord, read_timel
 use crate::backup::member_records::{
     MAX_CATCH_UP_REVISIONS, RecordComparison, compare_with_member, read_earlier_headers,
 };
+use crate::setup::trust::known::BackupCacheLoader;
+
+/// Lists the segments at the end of a timeline, and returns the header of the shortest one that
+/// reaches furthest. Fails if the segment that starts last is unreadable.
+async fn read_furthest_segment(
+    repository: &Repository,
+    cluster: &ClusterName,
+    history: HistoryId,
+) -> Result<(Vec<ListedSegment>, Option<SegmentHead>), Error> {
+    let (segments, furthest) = BackupCacheLoader::decide(repository, cluster, |cache| {
+        let heads = cache.final_headers(history)?.into_iter();
+        let furthest = heads.max_by_key(|head| (head.last, head.first)).cloned();
+        Ok((cache.last_segments(history)?, furthest))
+    })
+    .await?;
+
+    let Some(last) = segments.last() else { return Ok((segments, None)) };
+    let last = repository.segment_head(last).await?;
+    let newest = furthest.filter(|head| head.last > last.last).unwrap_or(last);
+    Ok((segments, Some(newest)))
+}
 
 impl<'a> Archiver<'a> {
     /// Continues `newest`, the newest timeline of the cluster.
@@ -42,11 +63,7 @@ impl<'a> Archiver<'a> {
             return no_base("another etcd cluster was archived in the meantime".to_owned());
         }
 
-        let segments = list_last_segments(repository, cluster, history).await?;
-        let newest_head = match segments.last() {
-            Some(segment) => Some(repository.segment_head(segment).await?),
-            None => None,
-        };
+        let (segments, newest_head) = read_furthest_segment(repository, cluster, history).await?;
         let (start_after, last) = match &newest_head {
             Some(head) => (Revision(head.first.0 - 1), head.last),
             None => {
