@@ -22,6 +22,9 @@ use crate::setup::trust::known::BackupCacheLoader;
 /// The timeout for comparing one timeline, so that no watch stays open throughout a long snapshot.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The maximum number of forks that are compared. Each agent on one side of a split can store one.
+const MAX_COMPARED_FORKS: usize = 4;
+
 /// What a save has found out about the timelines of its etcd cluster.
 #[derive(Debug, Default)]
 pub(super) struct ObservedTimelines {
@@ -71,7 +74,29 @@ impl ObservedTimelines {
         let selected = select_timelines(&timelines, &previous);
         self.listed = Some(timelines);
 
-        for history in selected {
+        self.observe(repository, cluster, source, selected).await;
+
+        // Only a member that differs from a timeline can have the changes of one of its forks.
+        let differs = |observed: &TimelineObservation| {
+            observed.cluster_revision < observed.end
+                || matches!(observed.records, RecordComparison::Different { .. })
+        };
+        if self.observations.iter().any(differs) {
+            let forks = repository.forks(cluster).await.unwrap_or_default().into_iter();
+            let newest = forks.rev().filter(|fork| fork.cluster_id == status.cluster_id);
+            self.observe(repository, cluster, source, newest.take(MAX_COMPARED_FORKS).collect())
+                .await;
+        }
+    }
+
+    async fn observe(
+        &mut self,
+        repository: &Repository,
+        cluster: &ClusterName,
+        source: &SourceMember,
+        timelines: Vec<HistoryId>,
+    ) {
+        for history in timelines {
             let observing = observe_timeline(repository, cluster, &source.client, history);
             match timeout(COMPARISON_TIMEOUT, observing).await {
                 Ok(Ok(observation)) => self.observations.extend(observation),
@@ -91,7 +116,11 @@ impl ObservedTimelines {
         let recent: Vec<_> = recent.iter().map(State::from_manifest).collect();
         let snapshot = State::from_manifest(manifest);
         let mut checks = decide_answers(&snapshot, &recent, &self.observations);
-        checks.retain(|check| self.listed.as_ref().is_none_or(|it| it.contains(&check.history)));
+        checks.retain(|check| {
+            self.listed
+                .as_ref()
+                .is_none_or(|it| check.history.is_fork() || it.contains(&check.history))
+        });
         manifest.set_timeline_checks(&checks);
     }
 }
