@@ -335,8 +335,8 @@ pub(super) static QUOTA_NEAR: WarningKind = non_urgent_kind("quota.soon", || {
     ]
 });
 
-/// An agent spooled changes that differ from the archived ones, as in a split brain, and no snapshot
-/// is known to contain them. The warning includes the command that restores them, and lasts a day.
+/// An agent spooled changes that differ from the archived ones, as in a split brain, and no
+/// snapshot is known to contain them. The warning has the command to restore them, and lasts a day.
 pub(super) static ARCHIVE_FORKED: WarningKind = urgent_kind("stream.forked", || {
     message![
         "Check whether the cluster was split in two. To compare the two sides without restoring, \

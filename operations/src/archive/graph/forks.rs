@@ -24,7 +24,7 @@ pub(crate) struct Fork {
     pub(crate) timeline: HistoryId,
     /// The last revision that the fork shares with that timeline.
     pub(crate) shared_until: Revision,
-    /// Whether the changes are proved to differ from the timeline's. If not, they may be duplicates.
+    /// Whether the changes are proved to differ from the timeline's, or may be duplicates.
     pub(crate) differs: bool,
     /// The header of the last segment.
     pub(crate) end: SegmentHead,
@@ -61,7 +61,7 @@ impl Fork {
         self.record.begun_at
     }
 
-    /// Returns `true` if the spooled segment `head` is the fork's next segment, or already its last.
+    /// Returns `true` if the spooled segment `head` is the fork's next one, or already its last.
     pub(crate) fn takes(&self, head: &SegmentHead) -> bool {
         let end = &self.end;
         let is_match = |own: Option<_>| {

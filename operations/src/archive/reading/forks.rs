@@ -30,7 +30,7 @@ pub struct ForkedChanges {
     pub at: DateTime<Utc>,
     /// When the fork was stored.
     pub stored_at: DateTime<Utc>,
-    /// Whether the changes are proved to differ from the timeline's. If not, they may be duplicates.
+    /// Whether the changes are proved to differ from the timeline's, or may be duplicates.
     pub differs: bool,
 }
 

@@ -173,8 +173,8 @@ impl Comparison {
         }
     }
 
-    /// Decides what becomes of a spooled segment on the trail `own`. `follows_conflict` is `true` if
-    /// `file` continues a conflicting segment.
+    /// Decides what becomes of a spooled segment on the trail `own`. `follows_conflict` is `true`
+    /// if `file` continues a conflicting segment.
     pub(super) fn decide_spooled(
         &self,
         file: &SegmentHead,

@@ -2,8 +2,8 @@
 //! neither an outage nor a restart of the agent loses changes.
 //!
 //! Next to each segment, a hidden file has the checksum of its records up to each revision. The
-//! segment is encrypted, so only this file lets the agent compare it with segments that other agents
-//! cut at other revisions.
+//! segment is encrypted, so only this file lets the agent compare it with segments that other
+//! agents cut at other revisions.
 
 use std::collections::VecDeque;
 use std::io;
@@ -280,8 +280,8 @@ impl SegmentSpool {
     /// `repository` signs a segment that is stored under another key.
     ///
     /// # Errors
-    /// Returns [`Error::NoBase`] if the timeline is left with a gap, because a file is unreadable or
-    /// both of its possible keys are taken. Such a file is kept under another name or in a fork.
+    /// Returns [`Error::NoBase`] if the timeline is left with a gap, because a file is unreadable
+    /// or both of its possible keys are taken. Such a file is kept under another name or in a fork.
     pub(super) async fn upload(
         &mut self,
         repository: &Repository,
@@ -580,8 +580,8 @@ mod tests {
         (rows.into_segment(head, String::new(), None, None).await.unwrap(), sums)
     }
 
-    /// Returns the first revisions of the segments of the timeline, and of each fork with whether it
-    /// differs.
+    /// Returns the first revisions of the segments of the timeline, and of each fork with whether
+    /// it differs.
     async fn list(repository: &Repository) -> (Vec<i64>, Vec<(bool, Vec<i64>)>) {
         let SegmentHead { cluster, history, .. } = head((Side::East, None, 1, 1));
         let starts = async |id| {
