@@ -83,7 +83,7 @@ impl<'a> Archiver<'a> {
             Some(head) => {
                 self.compare_earlier_segments(session, &segments, head, compacted).await?;
             }
-            None => self.compare_base_snapshot(session, base).await?,
+            None => self.compare_base_snapshot(session, base, compacted).await?,
         }
 
         let position = ResumePosition {
@@ -146,14 +146,22 @@ impl<'a> Archiver<'a> {
     /// the only evidence about a timeline without changes.
     ///
     /// An upgrade of etcd can also change the hash, so a mismatch only calls for a new timeline.
-    /// The lineage of its base snapshot shows whether there was a break.
+    /// The lineage of its base snapshot shows whether there was a break. A compaction up to
+    /// `compacted` that removed the evidence also calls for a new timeline.
     async fn compare_base_snapshot(
         &self,
         ArchiveSession { repository, client, member_status }: &ArchiveSession,
         base: SnapshotId,
+        compacted: Revision,
     ) -> Result<(), Error> {
         let loaded = repository.manifest(&self.settings.config.cluster, &base).await.ok();
-        let saved = loaded.and_then(|loaded| loaded.manifest.hash_kv);
+        let Some(manifest) = loaded.map(|loaded| loaded.manifest) else { return Ok(()) };
+        if compacted > manifest.compact_revision.unwrap_or_default() {
+            let why = format!("etcd has compacted the revisions to compare with snapshot {base}");
+            return Err(Error::NoBase { why });
+        }
+
+        let saved = manifest.hash_kv;
         if let Some(saved) = saved.filter(|saved| saved.agreed.contains(&member_status.member_id))
             && let Ok(live) = client.hash_kv(Some(saved.revision)).await
             && live.compact_revision == saved.compact_revision
