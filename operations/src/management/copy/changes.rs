@@ -135,7 +135,49 @@ impl CopyChanges<'_> {
             let Some(last) = last else { return Ok((copied, None)) };
             until = Some(CopiedUntil { last: last.last.max(record.base.revision()), ..last });
         }
-        Ok((copied, until))
+
+        let is_complete = Box::pin(self.copy_forks(should_continue, dry_run, &mut copied)).await?;
+        Ok((copied, until.filter(|_| is_complete)))
+    }
+
+    /// Copies the forks, which may be the only copy of one side of a split brain. Returns `false`
+    /// if `should_continue` stopped the copy.
+    async fn copy_forks(
+        &self,
+        should_continue: &(dyn Fn() -> bool + Send + Sync),
+        dry_run: bool,
+        copied: &mut CopiedChanges,
+    ) -> Result<bool, TransferError> {
+        let Self { from, to, cluster } = *self;
+        for fork in from.forks(cluster).await.map_err(TransferError::Source)? {
+            let source = read_timeline_record(from, cluster, fork).await;
+            let Some(ResolvedTimelineRecord { record, .. }) =
+                source.map_err(TransferError::Source)?
+            else {
+                continue;
+            };
+            if record.after.as_ref().is_some_and(|after| copied.apart.contains(&after.history)) {
+                continue;
+            }
+
+            // The destination may have given the same ID to a fork of its own.
+            if dry_run || !to.begin_history(&record).await.map_err(TransferError::Target)? {
+                let target = read_timeline_record(to, cluster, fork).await;
+                let target = target.map_err(TransferError::Target)?;
+                let start = record.after.as_ref().map(|after| (after.history, after.agreed_until));
+                if target.is_some_and(|ResolvedTimelineRecord { record: other, .. }| {
+                    let other_start = other.after.map(|after| (after.history, after.agreed_until));
+                    other.by != record.by || other_start != start
+                }) {
+                    copied.apart.push(fork);
+                    continue;
+                }
+            }
+            if self.copy_timeline(fork, should_continue, dry_run, copied).await?.is_none() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Copies the segments of one timeline, and returns its end. Returns `None` if

@@ -138,6 +138,15 @@ fn spool_of_a_lost_side_is_named_and_can_be_restored() {
         assert!(files_under(&holds).iter().any(has_reason), "the fork's start has no hold");
         backup.run(&["audit"]).assert_ok();
 
+        let replica = format!("file://{}", backup.path("replica"));
+        backup
+            .run(&["init", "--repository", &replica, "--recipient", &backup.recipient()])
+            .assert_ok();
+        backup.run(&["copy", "--all", "--to", &replica]).assert_ok();
+        let get = ["snapshot", "get", &name, "/", "--prefix", "--repository", &replica];
+        let keys = backup.run(&get).assert_ok().stdout_text();
+        assert!(keys.contains("/east-3/2") && !keys.contains("/west/"), "{keys}");
+
         split.agent.kill();
         rotate_key(&mut split.backup);
         assert_eq!(split.restored_hash(&name, "rotated"), east_hash);
