@@ -7,12 +7,10 @@ use std::cmp::Reverse;
 use std::ops::RangeInclusive;
 
 use chrono::{DateTime, Utc};
-use etcdr_schemas::lineage::State;
-use etcdr_schemas::stream::{SegmentHead, TimelineAnswer};
+use etcdr_schemas::stream::SegmentHead;
 use etcdr_schemas::{Revision, SnapshotId};
 
-use super::base_snapshots::manifest_if_same_cluster;
-use super::breaks::break_since;
+use super::base_snapshots::{BaseEvidence, may_be_base, read_base_evidence};
 use super::chains::segments_between;
 use super::coverage::{Edge, contiguous_ranges, select_chain};
 use super::timeline_end::{TimelineEnd, find_timeline_end};
@@ -200,9 +198,9 @@ fn end_of_chain<'a>(
 
 /// Returns the snapshots whose IDs fit the timeline, by ascending revision.
 fn base_candidates(timeline: &Timeline, snapshots: &[SnapshotId]) -> Vec<SnapshotId> {
-    let revisions = timeline.base_snapshot.revision()..=timeline.last_valid_revision;
-    let mut candidates = timeline.time_window().snapshots_within(snapshots);
-    candidates.retain(|id| revisions.contains(&id.revision()));
+    let mut candidates = snapshots.to_vec();
+    candidates
+        .retain(|id| may_be_base(timeline, id) && id.revision() <= timeline.last_valid_revision);
     candidates.sort_unstable_by_key(|id| (id.revision(), id.time()));
     candidates
 }
@@ -228,10 +226,5 @@ fn is_base(
     timeline: &Timeline,
     id: &SnapshotId,
 ) -> Result<bool, UncachedObjects> {
-    let Some(loaded) = manifest_if_same_cluster(cache, timeline, id)? else { return Ok(false) };
-    let state = State::from_manifest(&loaded.manifest);
-    let mut checks = state.timeline_checks.iter().filter(|check| check.history == timeline.id);
-    Ok(*id == timeline.base_snapshot
-        || break_since(timeline.base_snapshot, &state).is_none()
-            && checks.all(|check| check.answer != TimelineAnswer::Lacks))
+    Ok(read_base_evidence(cache, timeline, id)? != BaseEvidence::Excluded)
 }

@@ -8,7 +8,7 @@ use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::CacheQueryResult;
-use super::base_snapshots::{find_base_snapshot, snapshot_matches_timeline};
+use super::base_snapshots::{find_base_snapshot, may_be_base, snapshot_matches_timeline};
 use super::recovery_point::{MomentName, NextChange};
 use super::timeline_end::{TimelineEnd, find_timeline_end};
 use super::timelines::Timeline;
@@ -145,9 +145,9 @@ pub(super) fn find_snapshot_at_time(
     }
     let Some(end) = find_timeline_end(cache, timeline.id)? else { return Ok(None) };
     let last = end.head.last.min(timeline.last_valid_revision);
-    let mut snapshots = timeline.time_window().snapshots_within(&cache.snapshots()?.ids);
+    let mut snapshots = cache.snapshots()?.ids.clone();
     snapshots.retain(|id| id.time() <= time && Some(id.revision()) > after);
-    snapshots.retain(|id| id.revision() <= last);
+    snapshots.retain(|id| may_be_base(timeline, id) && id.revision() <= last);
 
     // Several snapshots can share one second.
     let second = snapshots.iter().map(SnapshotId::time).max();

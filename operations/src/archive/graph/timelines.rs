@@ -108,11 +108,6 @@ impl TimelineTimeWindow {
         Self { start, end: next.map(|next| next.time()).filter(|end| *end >= start) }
     }
 
-    /// Returns the snapshots that were taken within the window.
-    pub(crate) fn snapshots_within(&self, snapshots: &[SnapshotId]) -> Vec<SnapshotId> {
-        snapshots.iter().filter(|id| self.contains(id)).copied().collect()
-    }
-
     /// Returns `true` if the snapshot was taken within the window.
     pub(crate) fn contains(&self, id: &SnapshotId) -> bool {
         id.time() >= self.start && self.end.is_none_or(|end| id.time() < end)
