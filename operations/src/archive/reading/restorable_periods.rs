@@ -54,8 +54,11 @@ impl Finder<'_> {
         let mut cache = reader.empty_cache(now);
         let (usable, unusable): (Vec<_>, Vec<_>) = snapshots.iter().partition(|it| is_usable(it));
         cache.damaged_snapshots = unusable.iter().map(|snapshot| snapshot.id).collect();
-        let timelines =
-            reader.load_until_decided(&mut cache, |cache| Timeline::load_all(cache, None)).await?;
+        let list = |cache: &ClusterBackupCache| {
+            let snapshots = cache.snapshots().err();
+            Timeline::load_all(cache, None).map_err(|unread| unread.and(snapshots))
+        };
+        let timelines = reader.load_until_decided(&mut cache, list).await?;
         if timelines.is_empty() {
             return Ok(arrange_periods(snapshots, &[]));
         }
