@@ -81,8 +81,8 @@ mod tests {
             let mut checks = ArchiveChecks::default();
             durable.iter().for_each(|revision| checks.record(Some(Revision(*revision))));
             let period = period_end.map(|last| {
-                let period =
-                    json!({"kind": "changes", "from": at(0), "to": at(last), "last": last});
+                let period = json!({"kind": "changes", "from": at(0), "to": at(last), "last": last,
+                    "snapshots": []});
                 serde_json::from_value(period).unwrap()
             });
             let status = StreamStatus {

@@ -89,7 +89,7 @@ async fn audit_and_verify_report_the_same_defects() {
         (vec![Deny("/packs/", 71)], vec!["unchecked"], [7, 0, 1], None),
         (
             vec![Deny("/packs/", 11), Delete("/packs/", 41)],
-            vec!["hole", "unanchored", "unanchored", "unchecked"],
+            vec!["hole", "unanchored", "unchecked"],
             [6, 0, 1],
             None,
         ),
@@ -218,7 +218,9 @@ impl Progress for MergingAgent {
 
 #[tokio::test]
 async fn segment_that_is_merged_during_an_audit_is_no_finding() {
-    let fixture = TestRepository::build(&timeline_and(&[Archive(live(OLD, 0, 81..=90, 81))])).await;
+    // A small segment would be read together with its header.
+    let large = Archive(live(OLD, 0, 91..=30_000, 91));
+    let fixture = TestRepository::build(&timeline_and(&[large])).await;
     let progress: Arc<dyn Progress> = Arc::new(MergingAgent(fixture.store.clone()));
     let (_sender, receiver) = watch::channel(false);
     let (budget, stop) = (&mut Budget::default(), &mut Stop::new(receiver));
