@@ -214,26 +214,26 @@ pub async fn run_with_archive(
     };
     progress.end();
 
-    let mut report = baseline.build_report(&queue, &segments, state, clock());
-    if turns.is_budget_too_small() {
-        add_budget_finding(&mut report.report);
-    }
-    let (report, key) = write_final_report(report, request, checkpoints).await;
+    let report = baseline.build_report(&queue, &segments, state, clock());
+    let (report, key) =
+        write_final_report(report, request, turns.is_budget_too_small(), checkpoints).await;
     let resumed = baseline.last_report_number > 0;
     Ok((Audited { report: report.report, resumed, key }, report.archive))
-}
-
-fn add_budget_finding(report: &mut AuditReport) {
-    let message = "the audit's size or time limit is too small to check even one snapshot";
-    add_finding(report, kinds::BUDGET.at(report.cluster.to_string(), message));
 }
 
 /// Writes the last report of a run. Returns the report and, if it was stored, its object key.
 async fn write_final_report(
     mut full_report: AuditWithArchive,
     request: &AuditRequest,
+    is_budget_too_small: bool,
     mut checkpoints: AuditCheckpointWriter<'_>,
 ) -> (AuditWithArchive, Option<String>) {
+    if is_budget_too_small {
+        let message = "the audit's size or time limit is too small to check even one snapshot";
+        let finding = kinds::BUDGET.at(request.cluster.to_string(), message);
+        add_finding(&mut full_report.report, finding);
+    }
+
     let written = checkpoints.write_report(full_report.clone()).await;
     let report = &mut full_report.report;
     let mut key = None;

@@ -121,7 +121,6 @@ pub(super) async fn prepare_audit(
     let earlier_pass = archive_passes.remove(&settings.level);
     let segments =
         SegmentQueue::new(headers, &needs, &settings, earlier_pass, last_report_number > 0);
-    let limits = request.limits;
     let baseline = MetadataAudit {
         report_template: template,
         settings,
@@ -129,7 +128,7 @@ pub(super) async fn prepare_audit(
         findings,
         last_verified_at,
         corrupt_snapshots,
-        limits,
+        limits: request.limits,
         listed_at: now,
         last_report_number,
     };

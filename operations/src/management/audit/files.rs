@@ -151,14 +151,10 @@ pub async fn run_on_files(
     let target_age = configured_target_age(fetcher.settings);
     audit.check_freshness(&mut freshness, &read_budget, target_age, clock()).await;
 
-    let mut report = audit.build_report(&queue, state, clock());
-    if state == AuditState::OutOfBudget && !budget.has_read_bytes() {
-        super::add_budget_finding(&mut report);
-    }
-    let report = AuditWithArchive::new(report, None);
-    let (AuditWithArchive { report, .. }, _) =
-        super::write_final_report(report, request, checkpoints).await;
-    Ok(Audited { report, resumed: sequence > 0, key: None })
+    let report = AuditWithArchive::new(audit.build_report(&queue, state, clock()), None);
+    let is_starved = state == AuditState::OutOfBudget && !budget.has_read_bytes();
+    let (written, _) = super::write_final_report(report, request, is_starved, checkpoints).await;
+    Ok(Audited { report: written.report, resumed: sequence > 0, key: None })
 }
 
 /// The state of an audit of external snapshots before any file is downloaded.

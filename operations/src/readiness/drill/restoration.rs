@@ -92,11 +92,7 @@ impl ScenarioRunner<'_> {
 
         let (manifest, opened) = self.open_snapshot(id).await?;
         let etcd_binary = self.choose_etcd_binary(&manifest)?;
-        // A random recovery point does not indicate the potential data loss.
-        let data_loss = match self.recovery_point_choice {
-            Choice::Random => None,
-            Choice::Named(_) => Some(self.measure_data_loss(&manifest).await),
-        };
+        let data_loss = self.measure_data_loss(&manifest).await;
         self.check_resources(&manifest)?;
 
         let point = self.point_in_time.take();
@@ -374,7 +370,12 @@ impl ScenarioRunner<'_> {
     /// Measures the age of the recovery point that is being restored, and the number of revisions
     /// that the live cluster has written since. Later archived changes do not count, because the
     /// drill does not read them. Only status requests are sent to the live cluster.
-    async fn measure_data_loss(&self, manifest: &Manifest) -> DrillRpo {
+    async fn measure_data_loss(&self, manifest: &Manifest) -> Option<DrillRpo> {
+        // A random recovery point does not indicate the potential data loss.
+        if self.recovery_point_choice == Choice::Random {
+            return None;
+        }
+
         let now = (self.caller.clock)();
         let revision = manifest.revision;
         let newest = self.point_in_time.as_ref().filter(|point| point.name == MomentName::Now);
@@ -408,7 +409,7 @@ impl ScenarioRunner<'_> {
         let is_up_to_date = newest.is_some() && revisions_ahead == Some(0);
         let loss = potential_data_loss([backups], now);
         let age = loss.map(|loss| if is_up_to_date { 0 } else { loss.period.as_secs() });
-        DrillRpo { age_seconds: age, revisions_behind: revisions_ahead }
+        Some(DrillRpo { age_seconds: age, revisions_behind: revisions_ahead })
     }
 
     /// Runs the basic scenario: the whole cluster is lost and is restored from a backup.
