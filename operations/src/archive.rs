@@ -39,7 +39,9 @@ pub use reading::finder::{Finder, FoundMoment, LastChange, MomentName};
 pub use reading::forks::{ForkedChanges, forked_changes};
 pub use reading::gaps::Gaps;
 pub use reading::key_history::{HistoryQuestion, key_history, key_history_without_noise};
-pub(crate) use reading::lineages::{read_loss_before, read_timelines};
+pub(crate) use reading::lineages::{
+    read_loss_before, read_timelines, read_timelines_and_missing_changes,
+};
 pub use reading::restorable_periods::{
     ArchivedTimes, archived_times, archived_times_and_losses, note_drills,
     random_restorable_second, timeline,

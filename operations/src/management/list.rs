@@ -94,7 +94,10 @@ pub async fn snapshots_with_lineages(
     let candidates = inventory.candidates(&proofs, now);
     let mut snapshots = Vec::new();
     let mut image_lookups = 0;
-    let timelines = archive::read_timelines(repository, cluster).await;
+    let listing = inventory.objects.listing();
+    let (timelines, missing_changes) =
+        archive::read_timelines_and_missing_changes(repository, cluster, &listing, memory, now)
+            .await;
     let lineages = Lineages::with_timelines(&candidates, &inventory.states, &timelines);
     let clusters = lineages.clusters(newest::window(&candidates));
     for candidate in &candidates {
@@ -134,8 +137,8 @@ pub async fn snapshots_with_lineages(
         unusable: inventory.unusable.iter().cloned().chain(misnamed).collect(),
     };
 
-    let listing = inventory.objects.listing();
-    let missing = memory.missing(repository, cluster, &listing, now).await?;
+    let mut missing = memory.missing_snapshots(repository, cluster, &listing, now).await?;
+    missing.extend(missing_changes.into_iter().map(Missing::from));
     let listed = Listed { list, notes: Vec::new(), notices: Vec::new(), missing };
     Ok((listed.with_notices(notes), lineages))
 }

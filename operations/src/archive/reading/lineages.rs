@@ -10,6 +10,8 @@ use etcdr_schemas::manifest::Manifest;
 
 use crate::archive::graph::ends;
 use crate::setup::trust::known::{BackupCacheLoader, ObjectContent};
+use crate::setup::trust::memory::Memory;
+use crate::setup::trust::memory::changes::MissingChanges;
 
 /// Returns the start and the end of each timeline, oldest first.
 pub(crate) async fn read_timelines(
@@ -20,6 +22,26 @@ pub(crate) async fn read_timelines(
     timelines
         .inspect_err(|error| tracing::warn!(%error, "cannot read the change archive"))
         .unwrap_or_default()
+}
+
+/// Returns the results of [`read_timelines`] and [`Memory::missing_changes`], from one set of
+/// listings.
+pub(crate) async fn read_timelines_and_missing_changes(
+    repository: &Repository,
+    cluster: &ClusterName,
+    listing: &Listing,
+    memory: &Memory,
+    now: DateTime<Utc>,
+) -> (Vec<ArchivedTimeline>, Vec<MissingChanges>) {
+    let no_identities = Identities::none();
+    let reader = BackupCacheLoader::new(repository, cluster, &no_identities);
+    let mut cache = reader.cache_with(listing, now);
+    let missing = Box::pin(memory.find_missing_changes(&reader, &mut cache)).await;
+    let timelines = Box::pin(reader.load_until_decided(&mut cache, ends::archived_timelines)).await;
+    if let Some(error) = timelines.as_ref().err().or(missing.as_ref().err()) {
+        tracing::warn!(%error, "cannot read the change archive");
+    }
+    (timelines.unwrap_or_default(), missing.unwrap_or_default())
 }
 
 /// Returns the loss that precedes a snapshot. The archive is not read unless `may_have_archive`.
