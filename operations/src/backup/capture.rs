@@ -14,6 +14,7 @@ use etcdr_repository::{
     Succession,
 };
 use etcdr_restore_engine::facts::ImageFacts;
+use etcdr_restore_engine::lineage::Measured;
 use etcdr_restore_engine::stream::SnapshotScanner;
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::claim::Trigger;
@@ -455,8 +456,7 @@ impl SnapshotSaveContext<'_> {
             extra: serde_json::Map::new(),
         };
 
-        let mut manifest = lineage::assign(manifest, measured, &self.predecessors);
-        timelines.record_in(&mut manifest, self.recent);
+        let manifest = self.add_history(manifest, measured, &timelines);
 
         let commit_start = Instant::now();
         let Committed { manifest, succession } =
@@ -468,6 +468,18 @@ impl SnapshotSaveContext<'_> {
         let without_quorum = health.lost_quorum().is_some();
         Ok(SaveOutcome { without_quorum, stages, ..SaveOutcome::new(manifest, succession) }
             .with_notices(warnings.into_iter().chain(facts.empty_note())))
+    }
+
+    /// Returns the manifest with its lineage record and its answers about timelines.
+    fn add_history(
+        &self,
+        manifest: Manifest,
+        measured: Option<Measured>,
+        timelines: &ObservedTimelines,
+    ) -> Manifest {
+        let mut manifest = lineage::assign(manifest, measured, &self.predecessors);
+        timelines.record_in(&mut manifest, self.recent);
+        manifest
     }
 
     /// Stores the configured host files for snapshot `id`, and returns their archive and any
