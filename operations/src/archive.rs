@@ -19,6 +19,8 @@
 //! that replaces several live segments.
 
 mod graph;
+#[cfg(test)]
+mod model;
 mod reading;
 mod retention;
 mod writing;

@@ -533,6 +533,14 @@ impl PrunedChangesByTimeline {
     }
 }
 
+impl FromIterator<LedgerChanges> for Ledger {
+    fn from_iter<I: IntoIterator<Item = LedgerChanges>>(entries: I) -> Self {
+        let mut ledger = Self::default();
+        entries.into_iter().for_each(|changes| ledger.pruned_changes.record(&changes));
+        ledger
+    }
+}
+
 impl Ledger {
     /// Returns the latest log entry for the changes pruned from a timeline, if any.
     #[must_use]

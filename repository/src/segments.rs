@@ -57,6 +57,19 @@ pub struct ListedSegment {
 }
 
 impl ListedSegment {
+    /// Describes an encrypted segment of unknown size that was stored at `modified`.
+    #[must_use]
+    pub fn new(
+        cluster: &ClusterName,
+        history: HistoryId,
+        kind: SegmentKind,
+        first: Revision,
+        modified: DateTime<Utc>,
+    ) -> Self {
+        let key = layout::stream_segment(cluster, history, kind, first, true);
+        Self { modified, ..Self::unlisted(kind, first, key) }
+    }
+
     /// Returns the segment's object key.
     #[must_use]
     pub fn key(&self) -> &str {

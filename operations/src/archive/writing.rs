@@ -16,7 +16,7 @@ pub mod archiver;
 pub(super) mod backlog;
 mod changes;
 pub mod follower;
-mod fork_writer;
+pub(super) mod fork_writer;
 mod housekeeping;
 mod leases;
 mod member_hashes;

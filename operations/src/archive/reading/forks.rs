@@ -74,7 +74,7 @@ pub async fn forked_changes(
     Ok(found.into_iter().flatten().collect())
 }
 
-fn describe_if_lost(
+pub(in crate::archive) fn describe_if_lost(
     cache: &ClusterBackupCache,
     fork: &Fork,
 ) -> Result<Option<ForkedChanges>, UncachedObjects> {

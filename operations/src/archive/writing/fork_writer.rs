@@ -133,7 +133,7 @@ impl<'a> ForkWriter<'a> {
 }
 
 /// Returns the record of a fork whose first segment is `head`.
-fn new_record(
+pub(in crate::archive) fn new_record(
     head: &SegmentHead,
     id: HistoryId,
     differs: bool,

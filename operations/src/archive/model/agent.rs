@@ -1,0 +1,349 @@
+//! A simulated agent. It makes the requests of a real one in the same order, and leaves the
+//! placement of its changes to the product.
+
+use chrono::{DateTime, Utc};
+use etcdr_restore_engine::segment::{Encoder, ReceiveTime};
+use etcdr_schemas::lineage::{State, relate};
+use etcdr_schemas::stream::{
+    HistoryAfter, HistoryBeginning, HistoryId, HistoryRecord, Position, STREAM_FORMAT, SegmentBody,
+    SegmentHead, SegmentKind, SegmentWriter,
+};
+use etcdr_schemas::{ClusterName, MemberId, RaftIndex, Revision, Sha256Digest};
+
+use super::etcd::{Change, Data, Etcd};
+use super::save::{Host, compare, save};
+use super::spool::{Spool, headers_around, revision_sums};
+use super::store::{Segment, Store};
+use crate::archive::MomentName;
+use crate::archive::graph::breaks::{break_since, leaves_timeline};
+use crate::archive::graph::timelines::Timeline;
+use crate::archive::graph::{search, separate_cache_misses};
+use crate::archive::writing::placement::{AppendDecision, Trail, decide_append, position_after};
+use crate::backup::member_records::RecordComparison;
+
+pub(super) struct Agent {
+    name: &'static str,
+    pub(super) host: Host,
+    pub(super) is_cut_off: bool,
+    watch: Option<Watch>,
+    spool: Spool,
+}
+
+/// The state of an agent that has joined a timeline.
+#[derive(Clone)]
+struct Watch {
+    history: HistoryId,
+    beginning: HistoryBeginning,
+    run: usize,
+    /// The true time at which the watch started. Earlier changes are received late.
+    since: DateTime<Utc>,
+    written: Position,
+    /// The position after the last merged segment.
+    merged: Position,
+    wrote_last_segment: bool,
+}
+
+/// The reason why an agent cannot continue a timeline.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Obstacle {
+    Gap,
+    Diverged,
+}
+
+impl Agent {
+    pub(super) fn new(name: &'static str) -> Self {
+        let (host, spool) = Default::default();
+        Self { name, host, is_cut_off: false, watch: None, spool }
+    }
+
+    /// Ends the process. The spool remains.
+    pub(super) fn stop(&mut self) {
+        self.watch = None;
+    }
+
+    /// Runs the agent until it has written or spooled every change that it can.
+    pub(super) fn run(&mut self, store: &mut Store, etcd: &Etcd) {
+        // A standby notices a new timeline at once, and the writer only when it merges.
+        let is_replaced = |watch: &Watch| {
+            !self.is_cut_off && !watch.wrote_last_segment && is_replaced(store, watch.history)
+        };
+        let watch = self.watch.take().filter(|it| it.run == etcd.run && !is_replaced(it));
+
+        if self.is_cut_off {
+            self.watch = watch.or_else(|| self.continue_spool(store, etcd));
+            if let Some(mut watch) = self.watch.take() {
+                self.spool_pending(store, etcd, &mut watch);
+                self.watch = Some(watch);
+            }
+            return;
+        }
+
+        let opened = watch.ok_or(()).or_else(|()| {
+            let later = self.continue_spool(store, etcd).map(|_| &etcd.data);
+            self.spool.upload(store, self.host, later);
+            join(store, etcd, self.host)
+        });
+        let flushed = opened.and_then(|watch| self.flush(store, etcd, watch));
+        self.watch = match flushed {
+            Ok(watch) => Some(watch),
+            Err(obstacle) => Some(self.start_timeline(store, etcd, obstacle)),
+        };
+    }
+
+    pub(super) fn upload_spool(&mut self, store: &mut Store) {
+        self.stop();
+        if !self.is_cut_off {
+            self.spool.upload(store, self.host, None);
+        }
+    }
+
+    /// Replaces the short segments since the last merge with one merged segment.
+    pub(super) fn merge(&mut self, store: &mut Store, etcd: &Etcd) {
+        let can_merge = !self.is_cut_off && self.spool.last().is_none();
+        let Some(mut watch) = self.watch.clone().filter(|it| can_merge && it.run == etcd.run)
+        else {
+            return;
+        };
+        if is_replaced(store, watch.history) {
+            return self.stop();
+        }
+
+        let end = etcd.data.until(watch.written.revision);
+        let start = std::mem::replace(&mut watch.merged, watch.written);
+        let pack = self.build_segment(store, &watch, (start, &end), SegmentKind::Pack);
+        if pack.is_some_and(|pack| store.create_segment(pack)) {
+            let is_merged = |it: &&Segment| {
+                it.head.kind == SegmentKind::Live
+                    && it.before() >= start.revision
+                    && end.includes(&it.end)
+            };
+            let own = store.segments_of(watch.history).into_iter().filter(is_merged);
+            for key in own.map(Segment::key).collect::<Vec<_>>() {
+                store.delete_segment(&key);
+            }
+        }
+        self.watch = Some(watch);
+    }
+
+    /// Returns a watch at the end of the spool, if the cluster still has its last segment.
+    fn continue_spool(&self, store: &Store, etcd: &Etcd) -> Option<Watch> {
+        let last = self.spool.last().filter(|last| {
+            last.head.history.cluster_id == etcd.id
+                && etcd.compacted <= last.before()
+                && etcd.data.includes(&last.end)
+        })?;
+        let beginning = last.head.begun.clone()?;
+        Some(Watch::new(store, etcd, (last.head.history, beginning), position_after(&last.head)))
+    }
+
+    fn spool_pending(&mut self, store: &Store, etcd: &Etcd, watch: &mut Watch) {
+        let range = (watch.written, &etcd.data);
+        if let Some(segment) = self.build_segment(store, watch, range, SegmentKind::Live) {
+            (watch.written, watch.wrote_last_segment) = (position_after(&segment.head), true);
+            self.spool.push(segment);
+        }
+    }
+
+    fn flush(
+        &mut self,
+        store: &mut Store,
+        etcd: &Etcd,
+        mut watch: Watch,
+    ) -> Result<Watch, Obstacle> {
+        let mut has_conflict = self.spool.upload(store, self.host, Some(&etcd.data));
+        while !has_conflict {
+            match self.place_pending(store, etcd, &watch) {
+                AppendDecision::Append => {
+                    let range = (watch.written, &etcd.data);
+                    let segment = self.build_segment(store, &watch, range, SegmentKind::Live);
+                    if let Some(segment) = segment {
+                        watch.written = position_after(&segment.head);
+                        watch.wrote_last_segment = store.create_segment(segment);
+                        assert!(watch.wrote_last_segment, "the key of an append is taken");
+                    }
+                    return Ok(watch);
+                }
+                AppendDecision::Adopt(position) => {
+                    (watch.written, watch.wrote_last_segment) = (position, false);
+                }
+                // The agent has all of the cluster's changes, so the timeline has other ones.
+                AppendDecision::Wait { .. } | AppendDecision::Conflict { .. } => {
+                    has_conflict = true;
+                }
+            }
+        }
+
+        if !self.host.is_old {
+            self.spool_pending(store, etcd, &mut watch);
+            self.spool.upload(store, self.host, None);
+        }
+        Err(Obstacle::Diverged)
+    }
+
+    fn place_pending(&self, store: &Store, etcd: &Etcd, watch: &Watch) -> AppendDecision {
+        let written = watch.written;
+        if !self.host.is_old {
+            let mut own = Trail::new(written);
+            own.extend(revision_sums(&etcd.data, written.revision));
+            return decide_append(&own, &headers_around(store, watch.history, &own));
+        }
+
+        // An older version compares only a short segment that takes its key.
+        let next = Revision(written.revision.0 + 1);
+        match store.segment(&(watch.history, next, SegmentKind::Live)) {
+            None => AppendDecision::Append,
+            Some(peer) if etcd.data.includes(&peer.end) => {
+                AppendDecision::Adopt(Position::anchored_at(peer.head.last))
+            }
+            Some(_) => AppendDecision::Conflict { revision: next },
+        }
+    }
+
+    fn start_timeline(&self, store: &mut Store, etcd: &Etcd, obstacle: Obstacle) -> Watch {
+        let newest = store.timelines().rfind(|id| id.cluster_id == etcd.id);
+        let previous = newest.or_else(|| last_timeline(store));
+        let archived = newest.into_iter().flat_map(|id| store.segments_of(id));
+        let is_behind = archived.map(|it| it.head.last).max() > Some(etcd.revision());
+
+        let base = save(store, etcd, self.host);
+        let later = &store.snapshot(&base).unwrap().state;
+        let starts_lineage = newest.is_none_or(|newest| {
+            let earlier = store.records()[&newest].base;
+            break_since(earlier, later).is_some()
+                || store.snapshot(&earlier).is_some_and(|it| relate(&it.state, later).is_break())
+        });
+        let apart = obstacle == Obstacle::Diverged || is_behind || starts_lineage;
+
+        let history =
+            HistoryId { cluster_id: etcd.id, number: newest.map_or(0, |id| id.number + 1) };
+        let after = previous.map(|history| HistoryAfter {
+            history,
+            why: String::new(),
+            apart,
+            agreed_until: None,
+        });
+        store.put_record(HistoryRecord {
+            format: STREAM_FORMAT,
+            cluster: ClusterName::default(),
+            history,
+            begun_at: base.time(),
+            base,
+            after: after.clone(),
+            by: self.name.to_owned(),
+        });
+        let start = Position::anchored_at(base.revision());
+        Watch::new(store, etcd, (history, HistoryBeginning { base, after }), start)
+    }
+
+    /// Builds the segment from `start` to `end`, unless it would be empty.
+    fn build_segment(
+        &self,
+        store: &Store,
+        watch: &Watch,
+        (start, end): (Position, &Data),
+        kind: SegmentKind,
+    ) -> Option<Segment> {
+        let changes = end.changes_after(start.revision);
+        let (first, last) = (changes.first()?, changes.last()?);
+        let received_at = |it: &Change| it.written_at.max(watch.since) + self.host.clock_error;
+        let to_time = |change: &&Change| ReceiveTime {
+            revision: change.revision,
+            millis: received_at(change).timestamp_millis().unsigned_abs(),
+            late: change.written_at < watch.since,
+        };
+        let mut encoder = Encoder::default();
+        changes.iter().for_each(|it| encoder.row(it.row_key(), &it.message).unwrap());
+        let encoded = encoder.finish(&changes.iter().map(to_time).collect::<Vec<_>>(), b"");
+
+        let (agent, instance, server) = (self.name.to_owned(), String::new(), String::new());
+        let (stored_sha256, recipients) = (Sha256Digest::of(b""), Vec::new());
+        let mut head = SegmentHead {
+            format: STREAM_FORMAT,
+            kind,
+            cluster: ClusterName::default(),
+            history: watch.history,
+            repository_id: None,
+            first: first.revision,
+            last: last.revision,
+            rows: encoded.rows,
+            sum: encoded.sum,
+            from: received_at(first),
+            to: received_at(last),
+            until: (kind == SegmentKind::Live).then_some(store.now + self.host.clock_error),
+            late: last.written_at < watch.since,
+            writer: SegmentWriter { agent, instance, member: MemberId(1), server },
+            body: SegmentBody { stored_size: 1, stored_sha256, frames: 1, recipients },
+            hash_kv: None,
+            accounts: None,
+            changed_accounts: None,
+            begun: Some(watch.beginning.clone()),
+            extra: serde_json::Map::new(),
+        };
+        if !self.host.is_old {
+            head.set_start_position(start);
+        }
+
+        let times = encoded.blocks.into_iter().find(|block| block.first() == Some(&b'T'))?;
+        Some(Segment { head, times, end: end.clone(), run: watch.run })
+    }
+}
+
+impl Watch {
+    fn new(
+        store: &Store,
+        etcd: &Etcd,
+        timeline: (HistoryId, HistoryBeginning),
+        written: Position,
+    ) -> Self {
+        let (history, beginning) = timeline;
+        let (run, since) = (etcd.run, store.now);
+        Self { history, beginning, run, since, written, merged: written, wrote_last_segment: false }
+    }
+}
+
+/// Continues the cluster's newest timeline if etcd has its changes.
+fn join(store: &Store, etcd: &Etcd, host: Host) -> Result<Watch, Obstacle> {
+    let history = store.timelines().rfind(|id| id.cluster_id == etcd.id).ok_or(Obstacle::Gap)?;
+    if last_timeline(store).is_some_and(|last| last.cluster_id != etcd.id) {
+        return Err(Obstacle::Gap);
+    }
+    let plan = store.decide(|cache| {
+        separate_cache_misses(search::find_by_timeline_id(cache, history, MomentName::Now))
+    });
+    let base = plan.ok().and_then(|plan| store.snapshot(&plan.base)).ok_or(Obstacle::Gap)?;
+
+    let record = &store.records()[&history];
+    let mut segments = store.segments_of(history);
+    let newest = segments.iter().copied().max_by_key(|it| (it.head.last, it.head.first));
+    let last = newest.map_or(record.base.revision(), |it| it.head.last);
+    let live = State::new(None, etcd.revision(), Some(RaftIndex(etcd.raft_index)));
+    segments.retain(|it| it.head.first > etcd.compacted);
+    if etcd.revision() < last
+        || leaves_timeline(&base.state, &live)
+        || matches!(compare(etcd, &segments), RecordComparison::Different { .. })
+    {
+        return Err(Obstacle::Diverged);
+    }
+
+    // Without a segment, only the HashKV of the base snapshot can be compared.
+    let has_same_hash = if base.etcd.compacted == etcd.compacted {
+        etcd.data.includes(&base.etcd.data)
+    } else {
+        host.is_old
+    };
+    if etcd.compacted > newest.map_or(last, Segment::before) || newest.is_none() && !has_same_hash {
+        return Err(Obstacle::Gap);
+    }
+
+    let written = newest.map_or(Position::anchored_at(last), |it| position_after(&it.head));
+    let beginning = HistoryBeginning { base: record.base, after: record.after.clone() };
+    Ok(Watch::new(store, etcd, (history, beginning), written))
+}
+
+fn last_timeline(store: &Store) -> Option<HistoryId> {
+    store.decide(|cache| Timeline::load_all(cache, None)).last().map(|timeline| timeline.id)
+}
+
+fn is_replaced(store: &Store, history: HistoryId) -> bool {
+    store.timelines().any(|id| id.cluster_id == history.cluster_id && id > history)
+}

@@ -1,0 +1,146 @@
+//! Saves a snapshot of a simulated cluster. The product decides what its manifest records.
+
+use chrono::TimeDelta;
+use etcdr_repository::Predecessors;
+use etcdr_schemas::lineage::State;
+use etcdr_schemas::manifest::{Codec, FORMAT, Image, ImageKind, Manifest, Source};
+use etcdr_schemas::stream::{HistoryId, SegmentHead};
+use etcdr_schemas::{ClusterName, MemberId, RaftIndex, Sha256Digest, SnapshotId};
+
+use super::etcd::Etcd;
+use super::store::{Segment, Snapshot, Store};
+use crate::backup::member_records::RecordComparison;
+use crate::backup::timeline_answers::{TimelineObservation, decide_answers, select_timelines};
+
+/// The number of matching records that a save takes for proof.
+const CONCLUSIVE_RECORDS: i64 = 16;
+
+/// The process that writes an object.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Host {
+    /// Whether it runs a version that stores neither positions nor answers about timelines.
+    pub(super) is_old: bool,
+    pub(super) clock_error: TimeDelta,
+}
+
+pub(super) fn save(store: &mut Store, etcd: &Etcd, host: Host) -> SnapshotId {
+    let nonce = u32::try_from(store.version).unwrap();
+    let id = SnapshotId::new(store.now + host.clock_error, etcd.revision(), nonce);
+    let candidates = store.candidates();
+    let recent: Vec<_> = candidates.iter().filter_map(|it| store.snapshot(&it.id)).collect();
+
+    let predecessors = Predecessors::select(recent.iter().map(|it| &it.manifest), Some(etcd.id));
+    let measured = etcd.measure(&predecessors.ranges());
+    let mut state = measured.comparable().current();
+    state.cluster_id = Some(etcd.id);
+    let mut manifest = new_manifest(id, etcd);
+    manifest.set_lineage(&predecessors.assign(id, &state, measured.state.fingerprint));
+
+    let mut state = State::from_manifest(&manifest);
+    if !host.is_old {
+        let timelines: Vec<_> = store.timelines().filter(|it| it.cluster_id == etcd.id).collect();
+        let previous = recent.iter().find(|it| it.etcd.id == etcd.id);
+        let previous = previous.map_or(&[][..], |it| &it.state.timeline_checks);
+        let selected = select_timelines(&timelines, previous);
+        let observe = |history| observe(store, etcd, history);
+        let mut observed: Vec<_> = selected.into_iter().map(observe).collect();
+        let differs = |it: &TimelineObservation| {
+            it.cluster_revision < it.end || matches!(it.records, RecordComparison::Different { .. })
+        };
+        if observed.iter().any(differs) {
+            observed.extend(store.forks().filter(|fork| fork.cluster_id == etcd.id).map(observe));
+        }
+
+        let recent: Vec<_> = recent.iter().map(|it| it.state.clone()).collect();
+        let mut checks = decide_answers(&state, &recent, &observed);
+        checks.retain(|check| check.history.is_fork() || timelines.contains(&check.history));
+        manifest.set_timeline_checks(&checks);
+        state.timeline_checks = manifest.timeline_checks();
+    }
+
+    let etcd = etcd.clone();
+    store.put_snapshot(Snapshot { manifest, state, stored_at: store.now, etcd });
+    id
+}
+
+/// Returns what a save sees of a timeline and of the cluster.
+fn observe(store: &Store, etcd: &Etcd, history: HistoryId) -> TimelineObservation {
+    let base = store.records()[&history].base;
+    let segments = store.segments_of(history);
+    let last = segments.iter().map(|it| &it.head).max_by_key(|head| head.last);
+    let end = last.map_or(base.revision(), |head| head.last);
+
+    let is_comparable = |it: &&Segment| it.head.first > etcd.compacted && end <= etcd.revision();
+    let comparable: Vec<_> = segments.iter().copied().filter(is_comparable).collect();
+    let has_end = comparable.iter().any(|it| it.head.last == end);
+    TimelineObservation {
+        history,
+        base: Some(base),
+        end,
+        position: last.and_then(SegmentHead::end_position),
+        cluster_revision: etcd.revision(),
+        records: if has_end { compare(etcd, &comparable) } else { RecordComparison::Impossible },
+    }
+}
+
+/// Returns what a watch shows about `segments`, which are sorted and have not been compacted.
+pub(super) fn compare(etcd: &Etcd, segments: &[&Segment]) -> RecordComparison {
+    if let Some(other) = segments.iter().find(|it| !etcd.data.includes(&it.end)) {
+        return RecordComparison::Different { first: other.head.first, archived_from: MemberId(1) };
+    }
+    let Some(end) = segments.iter().map(|it| it.head.last).max() else {
+        return RecordComparison::Impossible;
+    };
+
+    let mut after = end;
+    for segment in segments.iter().rev() {
+        if segment.head.last >= after {
+            after = after.min(segment.before());
+        }
+    }
+    RecordComparison::Same { after, is_conclusive: end.0 - after.0 >= CONCLUSIVE_RECORDS }
+}
+
+fn new_manifest(id: SnapshotId, etcd: &Etcd) -> Manifest {
+    let digest = Sha256Digest::of(b"");
+    Manifest {
+        format: FORMAT,
+        kind: ImageKind::Full,
+        id,
+        cluster: ClusterName::default(),
+        repository_id: None,
+        cluster_id: Some(etcd.id),
+        members: Vec::new(),
+        source: Source { member_id: Some(MemberId(1)), ..Source::default() },
+        revision: id.revision(),
+        compact_revision: Some(etcd.compacted).filter(|revision| revision.0 > 0),
+        raft_term: None,
+        raft_index: Some(RaftIndex(etcd.raft_index)),
+        db_size: 1,
+        db_size_in_use: None,
+        started_at: id.time(),
+        taken_at: None,
+        finished_at: id.time(),
+        image: Image {
+            key: String::new(),
+            plain_size: 1,
+            plain_sha256: digest,
+            stored_size: 1,
+            stored_sha256: digest,
+            codec: Codec::default(),
+            pieces: None,
+        },
+        files: None,
+        hash_kv: None,
+        agreement: None,
+        alarms: Vec::new(),
+        unasked: Vec::new(),
+        warnings: Vec::new(),
+        suspect: Vec::new(),
+        trigger: None,
+        tool_version: String::new(),
+        previous_manifest_sha256: None,
+        replaces: None,
+        extra: serde_json::Map::new(),
+    }
+}

@@ -1,0 +1,149 @@
+//! The spool of a simulated agent. The product decides where each of its segments goes.
+
+use std::collections::VecDeque;
+
+use etcdr_schemas::Revision;
+use etcdr_schemas::stream::{
+    HistoryBeginning, HistoryId, Position, RowSum, SegmentHead, SegmentKind,
+};
+
+use super::etcd::Data;
+use super::save::Host;
+use super::store::{HeldPoint, Segment, Store};
+use crate::archive::MomentName;
+use crate::archive::graph::forks::Fork;
+use crate::archive::graph::{search, separate_cache_misses};
+use crate::archive::reading::joins::add_record;
+use crate::archive::writing::fork_writer::new_record;
+use crate::archive::writing::placement::{RevisionSums, SpoolDecision, Trail, decide_spooled};
+use crate::setup::trust::known::UncachedObjects;
+
+#[derive(Default)]
+pub(super) struct Spool(VecDeque<Segment>);
+
+impl Spool {
+    pub(super) fn push(&mut self, segment: Segment) {
+        self.0.push_back(segment);
+    }
+
+    pub(super) fn last(&self) -> Option<&Segment> {
+        self.0.back()
+    }
+
+    /// Empties the spool. `later` is the cluster's state, if a watch continues the spool. Returns
+    /// `true` if a segment conflicts with its timeline.
+    pub(super) fn upload(&mut self, store: &mut Store, host: Host, later: Option<&Data>) -> bool {
+        if host.is_old {
+            self.0.drain(..).for_each(|file| upload_by_revision(store, file));
+            return false;
+        }
+
+        let mut has_conflict = false;
+        while let Some(own) = self.trail(later) {
+            let file = self.0.pop_front().unwrap();
+            let stored = headers_around(store, file.head.history, &own);
+            let fork = find_fork(store, &file.head);
+            let follows_conflict = fork.as_ref().is_some_and(|fork| fork.differs);
+
+            let decision = decide_spooled(&file.head, &own, &stored, follows_conflict);
+            let is_stored = match decision {
+                SpoolDecision::Delete => true,
+                SpoolDecision::Upload(kind) => [kind, SegmentKind::Pack, SegmentKind::Live]
+                    .into_iter()
+                    .any(|kind| store.create_segment(with_kind(&file, kind))),
+                SpoolDecision::Conflict | SpoolDecision::Unproved { .. } => false,
+            };
+            has_conflict |= decision == SpoolDecision::Conflict;
+            if !is_stored {
+                store_in_fork(store, file, fork, decision == SpoolDecision::Conflict);
+            }
+        }
+        has_conflict
+    }
+
+    /// Returns the positions of the oldest file, and of the changes that continue it.
+    fn trail(&self, later: Option<&Data>) -> Option<Trail> {
+        let oldest = self.0.front()?;
+        let start = oldest.head.start_position();
+        let mut trail = Trail::new(start.unwrap_or(Position::anchored_at(oldest.before())));
+        for file in &self.0 {
+            if (file.head.history, file.before()) != (oldest.head.history, trail.end().revision) {
+                return Some(trail);
+            }
+            let has_sums = file.head.start_position().is_some();
+            let end = vec![(file.head.last, file.head.sum)];
+            trail.extend(if has_sums { revision_sums(&file.end, file.before()) } else { end });
+        }
+        trail.extend(later.map_or(Vec::new(), |later| revision_sums(later, trail.end().revision)));
+        Some(trail)
+    }
+}
+
+/// Returns the checksums from `after` up to each later revision of `data`.
+pub(super) fn revision_sums(data: &Data, after: Revision) -> RevisionSums {
+    let mut sum = RowSum::default();
+    let changes = data.changes_after(after).into_iter();
+    changes
+        .map(|change| {
+            sum = add_record(sum, change.row_key(), &change.message);
+            (change.revision, sum)
+        })
+        .collect()
+}
+
+/// Returns the headers of a timeline that overlap or touch `own`.
+pub(super) fn headers_around(store: &Store, history: HistoryId, own: &Trail) -> Vec<SegmentHead> {
+    let touches =
+        |it: &&Segment| it.head.last >= own.start().revision && it.before() <= own.end().revision;
+    store.segments_of(history).into_iter().filter(touches).map(|it| it.head.clone()).collect()
+}
+
+/// Uploads a segment as older versions do, unless the timeline has all of its revisions.
+fn upload_by_revision(store: &mut Store, file: Segment) {
+    let mut reached = file.before();
+    for stored in store.segments_of(file.head.history) {
+        if stored.before() <= reached {
+            reached = reached.max(stored.head.last);
+        }
+    }
+    if reached < file.head.last && !store.create_segment(file.clone()) {
+        store.create_segment(with_kind(&file, SegmentKind::Pack));
+    }
+}
+
+fn with_kind(segment: &Segment, kind: SegmentKind) -> Segment {
+    Segment { head: SegmentHead { kind, ..segment.head.clone() }, ..segment.clone() }
+}
+
+fn find_fork(store: &Store, head: &SegmentHead) -> Option<Fork> {
+    let forks = store.decide(|cache| {
+        UncachedObjects::collect_all(store.forks().map(|id| Fork::load(cache, id)))
+    });
+    let taking = forks.into_iter().flatten().filter(|fork| fork.takes(head));
+    taking.max_by_key(|fork| fork.end.writer.agent == head.writer.agent)
+}
+
+fn store_in_fork(store: &mut Store, mut file: Segment, fork: Option<Fork>, differs: bool) {
+    let timeline = file.head.history;
+    let mut record = fork.map(|fork| fork.record).unwrap_or_else(|| {
+        let mut ids = HistoryId::FORK_NUMBERS.map(|number| HistoryId { number, ..timeline });
+        let id = ids.find(|id| !store.records().contains_key(id)).unwrap();
+        new_record(&file.head, id, differs, store.now)
+    });
+    let after = record.after.as_mut().unwrap();
+    after.apart |= differs;
+
+    let revision = after.agreed_until.unwrap();
+    let start = store.decide(|cache| {
+        let name = MomentName::Revision(revision);
+        separate_cache_misses(search::find_by_timeline_id(cache, timeline, name))
+    });
+    if let (true, Ok(start)) = (after.apart, start) {
+        store.holds.push(HeldPoint { base: start.base, history: timeline, revision });
+    }
+
+    file.head.history = record.history;
+    file.head.begun = Some(HistoryBeginning { base: record.base, after: record.after.clone() });
+    store.put_record(record);
+    store.create_segment(file);
+}

@@ -1,0 +1,164 @@
+//! The steps of a history, and the seeded generator that chooses them.
+
+/// An event. Every step is possible in every state, so that a history can be shortened freely.
+///
+/// There are two agents, 0 and 1. During a split, each side has the number of its agent. Otherwise
+/// both numbers mean the only cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    /// A side gets this many writes.
+    Write(usize, u8),
+    /// From now on, writes go to only three keys, so that a compaction leaves little evidence.
+    HotKeys,
+    Compact(usize),
+    /// An agent starts if necessary, and writes or spools the changes.
+    Run(usize),
+    /// An agent that cannot reach etcd uploads its spool.
+    Upload(usize),
+    Merge(usize),
+    Stop(usize),
+    CutOff(usize),
+    Reconnect(usize),
+    /// An agent restarts as an older version, or as the current one if it was older.
+    SwitchVersion(usize),
+    /// An agent restarts with a clock that is this many minutes ahead.
+    SetClock(usize, i64),
+    /// The host of an agent saves a snapshot.
+    Save(usize),
+    /// Sets the state that later rollbacks and splits return to.
+    CopyDisk,
+    Break(Break),
+    /// A second cluster with the same ID starts from the copy of the disk.
+    Split,
+    /// All sides but this one stop.
+    EndSplit(usize),
+    WaitDays(i64),
+    /// Prunes with this value for `--keep-last`.
+    Prune(u32),
+    /// Copies the repository, and goes on with the copy.
+    Copy,
+}
+
+/// An event that replaces the first cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Break {
+    Reset,
+    RevertDisk,
+    /// etcd's own tool restores the copy of the disk.
+    StockRestore,
+    BumpedStockRestore,
+    /// etcd's own tool restores the current state.
+    LosslessRestore,
+    /// etcdr restores `now` as a new cluster.
+    RestoreNow,
+    /// The cluster starts on the disk that the last break replaced.
+    DiskComesBack,
+}
+
+/// The number of episodes in a history.
+const EPISODES: usize = 6;
+
+/// A SplitMix64 generator, which gives the same histories on every platform.
+struct Rng(u64);
+
+impl Rng {
+    fn below(&mut self, limit: usize) -> usize {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        usize::try_from((mixed ^ (mixed >> 31)) % limit as u64).unwrap()
+    }
+
+    fn one_in(&mut self, count: usize) -> bool {
+        self.below(count) == 0
+    }
+
+    fn choose<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len())]
+    }
+
+    fn write(&mut self, side: usize) -> Step {
+        Step::Write(side, self.choose(&[1, 2, 3, 5, 8, 20]))
+    }
+
+    fn any_break(&mut self) -> Step {
+        use Break::*;
+        Step::Break(self.choose(&[
+            Reset,
+            RevertDisk,
+            RevertDisk,
+            StockRestore,
+            BumpedStockRestore,
+            LosslessRestore,
+            RestoreNow,
+            DiskComesBack,
+        ]))
+    }
+}
+
+pub(super) fn generate(seed: u64) -> Vec<Step> {
+    let mut rng = Rng(seed);
+    let mut steps = Vec::from_iter(rng.one_in(3).then_some(Step::HotKeys));
+    let (has_old_writers, has_wrong_clocks) = (rng.one_in(5), rng.one_in(5));
+    steps.extend([rng.write(0), Step::Run(0), Step::CopyDisk]);
+
+    for _ in 0..EPISODES {
+        let agent = rng.below(2);
+        if has_old_writers && rng.one_in(3) {
+            steps.push(Step::SwitchVersion(agent));
+        }
+        if has_wrong_clocks && rng.one_in(3) {
+            steps.push(Step::SetClock(agent, rng.choose(&[-120, -2, 0, 2, 120])));
+        }
+        // Leaving out steps gives the orders that no episode describes.
+        let episode = episode(&mut rng);
+        steps.extend(episode.into_iter().filter(|_| !rng.one_in(6)));
+    }
+    steps
+}
+
+/// Returns some steps that belong together.
+fn episode(rng: &mut Rng) -> Vec<Step> {
+    use Step::*;
+    let one = rng.below(2);
+    let other = 1 - one;
+    match rng.below(16) {
+        0 | 1 => vec![rng.write(one), Run(one), rng.choose(&[Merge(one), Run(other), CopyDisk])],
+        2 => vec![rng.write(one), Save(one)],
+        3 => vec![Stop(one), rng.write(one), Compact(one), rng.write(one), Run(one)],
+        4..7 => {
+            let noticed = rng.choose(&[Run(one), Run(one), Save(one)]);
+            let between = rng.choose(&[Compact(0), Stop(one), Stop(one)]);
+            vec![rng.write(0), Run(one), rng.any_break(), rng.write(0), between, noticed]
+        }
+        7 | 8 => vec![Run(one), CutOff(one), rng.write(one), Run(one)],
+        9 => vec![Reconnect(one), Upload(one), Reconnect(other), Run(other)],
+        // The spools divide the same changes at different revisions.
+        10 => {
+            let mut steps = vec![Run(one), Run(other), CutOff(0), CutOff(1)];
+            for _ in 0..4 {
+                steps.extend([rng.write(0), Run(rng.below(2))]);
+            }
+            for agent in [one, other] {
+                steps.extend([Reconnect(agent), rng.choose(&[Run(agent), Upload(agent)])]);
+            }
+            steps
+        }
+        11 | 12 => {
+            let outage = rng.choose(&[CutOff(0), Stop(1)]);
+            let second = rng.choose(&[Run(1), Run(1), Save(1)]);
+            let mut steps = vec![Run(0), CopyDisk, Split, outage, rng.write(0), Run(0)];
+            steps.extend([rng.write(1), second, Reconnect(0), rng.write(0), Run(0), EndSplit(one)]);
+            steps
+        }
+        13 => vec![Copy],
+        _ => {
+            let keep_last = rng.choose(&[1, 2]);
+            let mut steps = Vec::new();
+            for days in [rng.choose(&[2, 10]), 10] {
+                steps.extend([WaitDays(days), rng.write(one), Save(one), Prune(keep_last)]);
+            }
+            steps
+        }
+    }
+}

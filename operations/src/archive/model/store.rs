@@ -1,0 +1,394 @@
+//! A repository in memory. It answers the requests of the product's decisions, and remembers the
+//! truth about each object.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use chrono::{DateTime, Utc};
+use etcdr_repository::lineages::SnapshotStates;
+use etcdr_repository::{
+    Candidate, Error as RepositoryError, Lineages, ListedSegment, Listing, LoadedManifest,
+    SnapshotName, newest,
+};
+use etcdr_schemas::ledger::LedgerChanges;
+use etcdr_schemas::lineage::State;
+use etcdr_schemas::manifest::Manifest;
+use etcdr_schemas::report::SignatureState;
+use etcdr_schemas::stream::{HistoryId, HistoryRecord, SegmentHead, SegmentKind};
+use etcdr_schemas::{ClusterName, Revision, Sha256Digest, SnapshotId};
+
+use super::etcd::{Change, Data, Etcd};
+use crate::Error;
+use crate::archive::graph::{CacheQueryResult, separate_cache_misses};
+use crate::setup::trust::known::{
+    ALL_REVISIONS, ChangeReceiveTimes, ClusterBackupCache, ObjectContent, ObjectRequest,
+    SegmentQuery, UncachedObjects, digest_each_revision,
+};
+
+/// The number of rounds of requests after which a decision counts as stuck.
+const MAX_READ_ROUNDS: usize = 500;
+
+#[derive(Clone)]
+pub(super) struct Snapshot {
+    pub(super) manifest: Manifest,
+    /// What the manifest records, which is slow to parse.
+    pub(super) state: State,
+    pub(super) stored_at: DateTime<Utc>,
+    /// The cluster at the time of the snapshot.
+    pub(super) etcd: Etcd,
+}
+
+#[derive(Clone)]
+pub(super) struct Segment {
+    pub(super) head: SegmentHead,
+    /// The block with the receive times.
+    pub(super) times: Vec<u8>,
+    /// The state after the segment's last change.
+    pub(super) end: Data,
+    /// The [`Etcd::run`] that the writer watched.
+    pub(super) run: usize,
+}
+
+impl Segment {
+    pub(super) fn changes(&self) -> Vec<&Change> {
+        self.end.changes_after(self.before())
+    }
+
+    /// Returns the revision that the segment continues.
+    pub(super) const fn before(&self) -> Revision {
+        Revision(self.head.first.0 - 1)
+    }
+
+    pub(super) const fn key(&self) -> SegmentKey {
+        (self.head.history, self.head.first, self.head.kind)
+    }
+}
+
+pub(super) type SegmentKey = (HistoryId, Revision, SegmentKind);
+
+/// A hold that keeps the plan for the start of a fork.
+#[derive(Clone, Copy)]
+pub(super) struct HeldPoint {
+    pub(super) base: SnapshotId,
+    pub(super) history: HistoryId,
+    pub(super) revision: Revision,
+}
+
+pub(super) struct Store {
+    /// The true time, which is also that of the storage backend and of all readers.
+    pub(super) now: DateTime<Utc>,
+    snapshots: BTreeMap<SnapshotId, Snapshot>,
+    /// The records of the timelines and the forks.
+    records: BTreeMap<HistoryId, HistoryRecord>,
+    segments: BTreeMap<SegmentKey, (ListedSegment, Segment)>,
+    pruned_until: BTreeMap<HistoryId, Revision>,
+    pub(super) holds: Vec<HeldPoint>,
+    /// The number of changes to the repository.
+    pub(super) version: u64,
+    cache: RefCell<ClusterBackupCache>,
+    /// The version and the time for which the cache has the listings.
+    listed_at: Cell<Option<(u64, DateTime<Utc>)>>,
+}
+
+impl Store {
+    pub(super) fn new(now: DateTime<Utc>) -> Self {
+        let cache = ClusterBackupCache::new(ClusterName::default(), String::new(), now, true);
+        let (snapshots, records, segments, pruned_until, holds) = Default::default();
+        let (cache, listed_at) = (RefCell::new(cache), Cell::new(None));
+        Self {
+            now,
+            snapshots,
+            records,
+            segments,
+            pruned_until,
+            holds,
+            version: 0,
+            cache,
+            listed_at,
+        }
+    }
+
+    /// Returns the snapshots, newest first by their IDs.
+    pub(super) fn snapshots(&self) -> impl Iterator<Item = &Snapshot> + Clone {
+        self.snapshots.values().rev()
+    }
+
+    pub(super) fn snapshot(&self, id: &SnapshotId) -> Option<&Snapshot> {
+        self.snapshots.get(id)
+    }
+
+    pub(super) const fn records(&self) -> &BTreeMap<HistoryId, HistoryRecord> {
+        &self.records
+    }
+
+    /// Returns the IDs of the timelines in ascending order, without the forks.
+    pub(super) fn timelines(&self) -> impl DoubleEndedIterator<Item = HistoryId> {
+        self.records.keys().copied().filter(|id| !id.is_fork())
+    }
+
+    pub(super) fn forks(&self) -> impl Iterator<Item = HistoryId> {
+        self.records.keys().copied().filter(|id| id.is_fork())
+    }
+
+    pub(super) fn segments(&self) -> impl Iterator<Item = &Segment> + Clone {
+        self.segments.values().map(|(_, segment)| segment)
+    }
+
+    /// Returns the segments of a timeline by ascending first revision.
+    pub(super) fn segments_of(&self, history: HistoryId) -> Vec<&Segment> {
+        self.entries_of(history).map(|(_, segment)| segment).collect()
+    }
+
+    fn entries_of(&self, history: HistoryId) -> impl Iterator<Item = &(ListedSegment, Segment)> {
+        let first = (history, Revision(0), SegmentKind::Live);
+        let last = (history, Revision(i64::MAX), SegmentKind::Pack);
+        self.segments.range(first..=last).map(|(_, entry)| entry)
+    }
+
+    pub(super) fn segment(&self, key: &SegmentKey) -> Option<&Segment> {
+        self.segments.get(key).map(|(_, segment)| segment)
+    }
+
+    pub(super) fn pruned_until(&self, history: HistoryId) -> Option<Revision> {
+        self.pruned_until.get(&history).copied()
+    }
+
+    pub(super) fn candidates(&self) -> Vec<Candidate> {
+        let to_candidate =
+            |it: &Snapshot| Candidate::from_manifest(&it.manifest, Some(it.stored_at), self.now);
+        let mut candidates: Vec<_> = self.snapshots().map(to_candidate).collect();
+        newest::sort(&mut candidates);
+        candidates
+    }
+
+    pub(super) fn states(&self) -> SnapshotStates {
+        let mut states = SnapshotStates::default();
+        self.snapshots()
+            .for_each(|it| states.insert_state(it.manifest.id, it.state.clone(), false));
+        states
+    }
+
+    // Writes.
+
+    pub(super) fn put_snapshot(&mut self, snapshot: Snapshot) {
+        self.version += 1;
+        self.snapshots.insert(snapshot.manifest.id, Snapshot { stored_at: self.now, ..snapshot });
+    }
+
+    pub(super) fn delete_snapshot(&mut self, id: &SnapshotId) {
+        self.version += 1;
+        self.snapshots.remove(id);
+    }
+
+    pub(super) fn put_record(&mut self, record: HistoryRecord) {
+        self.version += 1;
+        self.records.insert(record.history, record);
+    }
+
+    pub(super) fn delete_record(&mut self, history: HistoryId) {
+        self.version += 1;
+        self.records.remove(&history);
+    }
+
+    /// Creates a segment, or returns `false` if its key is taken.
+    pub(super) fn create_segment(&mut self, segment: Segment) -> bool {
+        let key @ (history, first, kind) = segment.key();
+        if self.segments.contains_key(&key) {
+            return false;
+        }
+
+        // The key may have been used before.
+        let listed = ListedSegment::new(&ClusterName::default(), history, kind, first, self.now);
+        let cache = self.cache.get_mut();
+        if cache.segment_header(&listed).is_ok() {
+            let (name, id) = (cache.name.clone(), cache.repository_id.clone());
+            *cache = ClusterBackupCache::new(name, id, self.now, true);
+        }
+        let head = Box::new(Ok(segment.head.clone()));
+        cache.add(ObjectContent::SegmentHeader(listed.key().to_owned(), head));
+
+        self.version += 1;
+        self.segments.insert(key, (listed, segment));
+        true
+    }
+
+    /// Deletes a segment and returns its object key.
+    pub(super) fn delete_segment(&mut self, key: &SegmentKey) -> Option<String> {
+        self.version += 1;
+        self.segments.remove(key).map(|(listed, _)| listed.key().to_owned())
+    }
+
+    pub(super) fn log_pruned(&mut self, history: HistoryId, until: Revision) {
+        self.version += 1;
+        self.pruned_until.insert(history, until.max(self.pruned_until(history).unwrap_or(until)));
+    }
+
+    // Reads.
+
+    /// Evaluates a decision without a decryption key, as an agent or a listing does.
+    pub(super) fn decide<T>(
+        &self,
+        decide: impl Fn(&ClusterBackupCache) -> Result<T, UncachedObjects>,
+    ) -> T {
+        self.decide_with(|cache| cache.has_decryption_key = false, decide)
+    }
+
+    /// Evaluates a search as a restore does, which has found the `damaged` segments unusable.
+    pub(super) fn search<T>(
+        &self,
+        damaged: &[String],
+        search: impl Fn(&ClusterBackupCache) -> CacheQueryResult<T>,
+    ) -> Result<T, Error> {
+        let prepare = |cache: &mut ClusterBackupCache| {
+            cache.has_decryption_key = true;
+            cache.damaged_segments.extend(damaged.iter().cloned());
+        };
+        self.decide_with(prepare, |cache| separate_cache_misses(search(cache)))
+    }
+
+    fn decide_with<T>(
+        &self,
+        prepare: impl FnOnce(&mut ClusterBackupCache),
+        decide: impl Fn(&ClusterBackupCache) -> Result<T, UncachedObjects>,
+    ) -> T {
+        let cache = &mut *self.cache.borrow_mut();
+        if self.listed_at.replace(Some((self.version, self.now))) != Some((self.version, self.now))
+        {
+            cache.now = self.now;
+            cache.forget_listings();
+            self.common_requests().into_iter().for_each(|request| cache.add(self.read(request)));
+        }
+        cache.damaged_segments.clear();
+        prepare(cache);
+
+        for _ in 0..MAX_READ_ROUNDS {
+            match decide(cache) {
+                Ok(decision) => return decision,
+                Err(missing) => {
+                    missing.into_requests().into_iter().for_each(|it| cache.add(self.read(it)));
+                }
+            }
+        }
+        panic!("a decision keeps requesting objects");
+    }
+
+    /// Returns the requests that most decisions make. Answering them at once saves evaluations.
+    fn common_requests(&self) -> Vec<ObjectRequest> {
+        let mut requests = vec![ObjectRequest::SnapshotListing, ObjectRequest::TimelineListing];
+        for history in self.records.keys().copied() {
+            requests.push(ObjectRequest::TimelineRecord(history));
+            requests.extend([SegmentKind::Live, SegmentKind::Pack].map(|kind| {
+                let query = SegmentQuery { history, kind, starts: ALL_REVISIONS, limit: None };
+                ObjectRequest::SegmentListing(query)
+            }));
+        }
+        requests
+    }
+
+    fn read(&self, request: ObjectRequest) -> ObjectContent {
+        match request {
+            ObjectRequest::SnapshotListing => ObjectContent::SnapshotListing(Arc::new(Listing {
+                ids: self.snapshots.keys().rev().copied().collect(),
+                stored_at: self.snapshots.iter().map(|(id, it)| (*id, it.stored_at)).collect(),
+                ..Listing::default()
+            })),
+            ObjectRequest::TimelineListing => {
+                ObjectContent::TimelineListing(self.timelines().collect())
+            }
+            ObjectRequest::DeletionLog => {
+                let to_entry = |(history, until): (&HistoryId, &Revision)| {
+                    let extra = serde_json::Map::new();
+                    LedgerChanges { history: *history, until: *until, noted_at: self.now, extra }
+                };
+                ObjectContent::DeletionLog(self.pruned_until.iter().map(to_entry).collect())
+            }
+            ObjectRequest::SegmentListing(query) => {
+                let listed = self.entries_of(query.history).map(|(listed, _)| listed);
+                let listed =
+                    listed.filter(|it| it.kind == query.kind && query.starts.contains(&it.first));
+                let listed = listed.take(query.limit.unwrap_or(usize::MAX)).cloned().collect();
+                ObjectContent::SegmentListing(query, listed)
+            }
+            ObjectRequest::MergedSegment(start @ (history, first)) => {
+                let found = self.segments.get(&(history, first, SegmentKind::Pack));
+                ObjectContent::MergedSegment(start, found.map(|(listed, _)| listed.clone()))
+            }
+            ObjectRequest::TimelineRecord(id) => {
+                let record = self.records.get(&id).map(|record| (record.clone(), true));
+                ObjectContent::TimelineRecord(id, record.ok_or_else(|| missing(&id)))
+            }
+            ObjectRequest::Manifest(id) => {
+                let loaded = self.snapshots.get(&id).map(|snapshot| LoadedManifest {
+                    manifest: snapshot.manifest.clone(),
+                    signature: SignatureState::Unsigned,
+                    sha256: Sha256Digest::of(b""),
+                });
+                ObjectContent::Manifest(id, Box::new(loaded.ok_or_else(|| missing(&id))))
+            }
+            ObjectRequest::SnapshotIdForName(name) => {
+                ObjectContent::SnapshotIdForName(name.to_string(), self.latest(&name))
+            }
+            request => self.read_body(request),
+        }
+    }
+
+    fn read_body(&self, request: ObjectRequest) -> ObjectContent {
+        let find = |listed: &ListedSegment| {
+            let found = self.segments.values().find(|(it, _)| it.key() == listed.key());
+            (listed.key().to_owned(), &found.unwrap().1)
+        };
+        match request {
+            ObjectRequest::SegmentHeader(listed) => {
+                let (key, segment) = find(&listed);
+                ObjectContent::SegmentHeader(key, Box::new(Ok(segment.head.clone())))
+            }
+            ObjectRequest::ReceiveTimes(listed) => {
+                let (key, segment) = find(&listed);
+                let mut times = ChangeReceiveTimes::default();
+                times.append_block(&segment.times).unwrap();
+                ObjectContent::ReceiveTimes(key, Ok(times))
+            }
+            ObjectRequest::LastMvccRecords(listed, up_to) => {
+                let (key, segment) = find(&listed);
+                let changes = segment.changes().into_iter().filter(|it| it.revision <= up_to);
+                let records = changes.map(|it| (it.row_key(), it.message.clone())).collect();
+                ObjectContent::LastMvccRecords((key, up_to), Ok(records))
+            }
+            ObjectRequest::MvccRecordsInSnapshot { snapshot, row_keys, .. } => {
+                let etcd = &self.snapshots[&snapshot].etcd;
+                let records = etcd.data.records(etcd.compacted);
+                let digests = digest_each_revision(row_keys.iter().map(|key| {
+                    let index = records.binary_search_by_key(&key.main.0, |it| it.revision.0);
+                    (*key, index.ok().map(|index| &records[index].message[..]))
+                }));
+                ObjectContent::MvccRecordsInSnapshot((snapshot, row_keys), Ok(digests))
+            }
+            other => panic!("{other:?} is not part of the model"),
+        }
+    }
+
+    /// Resolves `latest`, with or without a cluster ID.
+    pub(super) fn latest(&self, name: &SnapshotName) -> Result<SnapshotId, Arc<RepositoryError>> {
+        assert!(name.is_latest(), "{name} is not part of the model");
+        let (cluster, text) = (ClusterName::default(), name.to_string());
+        let candidates = self.candidates();
+        let clusters = Lineages::new(&candidates, &self.states()).clusters(&candidates);
+        if name.cluster_id().is_none() && clusters.ambiguous().is_some() {
+            let error = RepositoryError::TwoClusters { cluster, name: text, clusters: Vec::new() };
+            return Err(Arc::new(error));
+        }
+
+        let cluster_id = name.cluster_id().or(clusters.current);
+        let newest = newest::newest(&candidates, |it| it.cluster_id == cluster_id);
+        newest.map(|it| it.id).ok_or_else(|| {
+            Arc::new(RepositoryError::UnknownSnapshot { cluster, name: text, nearest: Vec::new() })
+        })
+    }
+}
+
+/// Returns the error for an object that has been deleted.
+fn missing(name: &dyn ToString) -> Arc<RepositoryError> {
+    let (cluster, name) = (ClusterName::default(), name.to_string());
+    Arc::new(RepositoryError::UnknownSnapshot { cluster, name, nearest: Vec::new() })
+}

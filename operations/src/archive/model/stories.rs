@@ -1,0 +1,96 @@
+//! Fixed histories in which etcdr once returned wrong data or raised a wrong alarm.
+
+use etcdr_repository::SnapshotName;
+use etcdr_schemas::lineage::BreakKind;
+
+use super::invariants::{Trial, alarms, fork_alarms, lineages};
+use super::restore::{restore_now, restore_printed};
+use super::steps::Break::*;
+use super::steps::Step::{self, *};
+use super::world::World;
+
+/// Applies `steps`, and checks the invariants after each of them without any exception.
+#[track_caller]
+fn tell(steps: &[&[Step]]) -> World {
+    let mut run = Trial::new();
+    for step in steps.concat() {
+        run.step(step).unwrap_or_else(|fault| panic!("after {step:?}: {fault:?}"));
+    }
+    assert_eq!(run.undecidable, [""; 0]);
+    run.world
+}
+
+fn break_kinds(world: &World) -> Vec<BreakKind> {
+    lineages(&world.store).breaks().iter().map(|report| report.origin.kind).collect()
+}
+
+#[test]
+fn disk_that_is_reverted_to_after_the_last_snapshot_is_a_break() {
+    let world = tell(&[
+        &[Write(0, 20), Run(0), Write(0, 5), CopyDisk, Write(0, 15), Run(0)],
+        &[Break(RevertDisk), Run(0), Write(0, 5), Run(0), Save(0)],
+    ]);
+    assert_eq!(break_kinds(&world), [BreakKind::Rollback]);
+    let revisions: Vec<_> = alarms(&world.store).iter().map(|loss| loss.revision().0).collect();
+    assert_eq!(revisions, [41]);
+}
+
+#[test]
+fn lossless_restore_raises_no_alarm() {
+    let world = tell(&[
+        &[Write(0, 20), Run(0), Write(0, 10), Run(0)],
+        &[Break(LosslessRestore), Run(0), Write(0, 10), Run(0)],
+    ]);
+    assert_eq!(alarms(&world.store), []);
+    let now = restore_now(&world.store).unwrap();
+    assert_eq!((now.data, now.plan.unwrap().set_back), (world.sides[0].data.clone(), None));
+}
+
+#[test]
+fn cluster_id_that_returns_after_a_reset_is_not_a_second_cluster() {
+    let world = tell(&[
+        &[Write(0, 20), Save(0), Break(RestoreNow), Write(0, 5), Save(0)],
+        &[Break(Reset), Save(0)],
+    ]);
+    assert!(world.store.latest(&SnapshotName::latest()).is_ok());
+    assert_eq!(break_kinds(&world), [BreakKind::Restore, BreakKind::Reset]);
+    assert_eq!(alarms(&world.store).len(), 1);
+}
+
+#[test]
+fn overlapping_spools_do_not_hide_the_last_writes() {
+    for first in [0, 1] {
+        let world = tell(&[
+            &[Write(0, 5), Run(0), Write(0, 5), Run(0), Run(1), CutOff(0), CutOff(1)],
+            &[Write(0, 1), Run(1), Stop(1), Write(0, 1), Run(0)],
+            &[Write(0, 1), Run(0)].repeat(3),
+            &[Stop(0), Write(0, 15), Run(1)],
+            &[Reconnect(1 - first), Reconnect(first), Upload(first), Upload(1 - first)],
+        ]);
+        assert_eq!(restore_now(&world.store).unwrap().data, world.sides[0].data);
+    }
+}
+
+#[test]
+fn prune_keeps_both_sides_of_a_split() {
+    let split = [
+        &[Write(0, 5), Run(0), Write(0, 5), Run(0), CopyDisk, Write(0, 10), Run(0)][..],
+        &[Split, Write(1, 22), Save(1), Write(0, 10), Run(0), Run(1), Stop(0)],
+        &[Write(1, 3), Run(1), Stop(1)],
+    ];
+    let world = tell(&[&split.concat(), &[WaitDays(10), Save(1), Prune(2)].repeat(3)]);
+    let first_side = restore_printed(&world.store, "@r31@0000000000000001-0000").unwrap();
+    assert_eq!(first_side.data, world.sides[0].data);
+}
+
+#[test]
+fn spool_of_one_side_is_not_spliced_into_the_timeline_of_the_other() {
+    let world = tell(&[
+        &[Write(0, 3), Run(0), Write(0, 3), Run(0), CopyDisk, CutOff(0)],
+        &[Write(0, 5), Run(0)].repeat(4),
+        &[Split, Run(1), Write(1, 8), Run(1), Reconnect(0), Upload(0)],
+    ]);
+    assert_eq!(restore_now(&world.store).unwrap().data, world.sides[1].data);
+    let [fork] = &fork_alarms(&world.store)[..] else { panic!("expected one fork") };
+    assert_eq!(restore_printed(&world.store, fork).unwrap().data, world.sides[0].data);
+}

@@ -1,0 +1,82 @@
+//! Prunes and copies the simulated repository. The product decides what remains.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use chrono::TimeDelta;
+use etcdr_repository::retention::Policy;
+use etcdr_repository::{HoldState, Inventory};
+use etcdr_schemas::config::Retention;
+use etcdr_schemas::units::Span;
+
+use super::store::{Segment, Store};
+use crate::archive::KnownSnapshots;
+use crate::archive::graph::retained::RetainedPlans;
+use crate::management::prune::decide_snapshot_retention;
+
+/// The value of `stream.keep`.
+pub(super) const KEEP: TimeDelta = TimeDelta::days(7);
+
+fn inventory(store: &Store) -> Inventory {
+    let mut inventory = Inventory { states: store.states(), ..Inventory::default() };
+    inventory.objects.ids = store.snapshots().map(|it| it.manifest.id).collect();
+    inventory.objects.stored_at =
+        store.snapshots().map(|it| (it.manifest.id, it.stored_at)).collect();
+    inventory
+}
+
+pub(super) fn prune(store: &mut Store, keep_last: u32) {
+    let (inventory, candidates) = (inventory(store), store.candidates());
+    let known = KnownSnapshots { inventory: &inventory, candidates: &candidates };
+    let keep = Span(KEEP.to_std().unwrap());
+    let expired =
+        store.decide(|cache| RetainedPlans::new(cache, known)?.expired_changes(keep, store.now));
+
+    let mut deleted = BTreeSet::new();
+    for timeline in expired {
+        let history = timeline.history;
+        let cutoff = timeline.until.max(store.pruned_until(history).unwrap_or_default());
+        let is_held = |segment: &Segment| {
+            store.holds.iter().any(|hold| {
+                hold.history == history
+                    && segment.head.last > hold.base.revision()
+                    && segment.head.first <= hold.revision
+            })
+        };
+        let segments = store.segments_of(history).into_iter();
+        let old = segments.filter(|it| it.head.last <= cutoff && !is_held(it));
+        for (key, last) in old.map(|it| (it.key(), it.head.last)).collect::<Vec<_>>() {
+            store.log_pruned(history, last);
+            deleted.extend(store.delete_segment(&key));
+        }
+        if timeline.is_record_obsolete {
+            store.delete_record(history);
+        }
+    }
+
+    let (required, archived) = store.decide(|cache| {
+        let plans = RetainedPlans::new(cache, known)?;
+        Ok((plans.required_snapshots(Some(&deleted))?, plans.archived))
+    });
+    let held = required.into_iter().chain(store.holds.iter().map(|hold| hold.base));
+    let holds: BTreeMap<_, _> = held.map(|id| (id, HoldState::Needed)).collect();
+    let retention = Retention { keep_last: Some(keep_last), ..Retention::default() };
+    let policy = Policy::new(&retention).unwrap();
+    let verdicts = decide_snapshot_retention(&policy, &inventory, candidates, &archived, &holds);
+    for verdict in verdicts.iter().filter(|verdict| !verdict.keeps()) {
+        store.delete_snapshot(&verdict.candidate.id);
+    }
+}
+
+/// Returns a copy of the repository, in which every object has a new modification time.
+pub(super) fn copy(source: &Store) -> Store {
+    let mut target = Store::new(source.now);
+    target.version = source.version;
+    target.holds.clone_from(&source.holds);
+    source.snapshots().for_each(|snapshot| target.put_snapshot(snapshot.clone()));
+    for (history, record) in source.records() {
+        target.put_record(record.clone());
+        source.pruned_until(*history).into_iter().for_each(|it| target.log_pruned(*history, it));
+    }
+    source.segments().for_each(|segment| assert!(target.create_segment(segment.clone())));
+    target
+}

@@ -1,0 +1,117 @@
+//! Applies steps to the simulated clusters, agents and repository.
+
+use chrono::{DateTime, TimeDelta};
+use etcdr_schemas::ClusterId;
+
+use super::agent::Agent;
+use super::etcd::Etcd;
+use super::restore::restore_now;
+use super::save::save;
+use super::steps::{Break, Step};
+use super::store::Store;
+use super::upkeep;
+
+pub(super) struct World {
+    /// The running clusters. There are two during a split.
+    pub(super) sides: Vec<Etcd>,
+    pub(super) agents: [Agent; 2],
+    pub(super) store: Store,
+    disk_copy: Etcd,
+    replaced_disk: Etcd,
+    last_run: usize,
+    key_count: u8,
+}
+
+impl World {
+    pub(super) fn new() -> Self {
+        Self {
+            sides: vec![Etcd::empty()],
+            agents: ["zero", "one"].map(Agent::new),
+            store: Store::new(DateTime::UNIX_EPOCH + TimeDelta::days(20_000)),
+            disk_copy: Etcd::empty(),
+            replaced_disk: Etcd::empty(),
+            last_run: 0,
+            key_count: 250,
+        }
+    }
+
+    pub(super) fn apply(&mut self, step: Step) {
+        let Self { sides, agents, store, .. } = self;
+        let last_side = sides.len() - 1;
+        let side = |number: usize| number.min(last_side);
+        store.now += TimeDelta::seconds(20);
+
+        match step {
+            Step::Write(number, count) => {
+                for _ in 0..count {
+                    store.now += TimeDelta::seconds(1);
+                    sides[side(number)].put(self.key_count, store.now);
+                }
+            }
+            Step::HotKeys => self.key_count = 3,
+            Step::Compact(number) => sides[side(number)].compact(),
+            Step::Run(agent) => agents[agent].run(store, &sides[side(agent)]),
+            Step::Upload(agent) => agents[agent].upload_spool(store),
+            Step::Merge(agent) => agents[agent].merge(store, &sides[side(agent)]),
+            Step::Stop(agent) => agents[agent].stop(),
+            Step::CutOff(agent) => agents[agent].is_cut_off = true,
+            Step::Reconnect(agent) => agents[agent].is_cut_off = false,
+            Step::SwitchVersion(agent) => {
+                agents[agent].stop();
+                agents[agent].host.is_old ^= true;
+            }
+            Step::SetClock(agent, minutes) => {
+                agents[agent].stop();
+                agents[agent].host.clock_error = TimeDelta::minutes(minutes);
+            }
+            Step::Save(agent) => drop(save(store, &sides[side(agent)], agents[agent].host)),
+            Step::CopyDisk => self.disk_copy = sides[0].clone(),
+            Step::Break(kind) => self.cause_break(kind),
+            Step::Split => {
+                let second = self.start(self.disk_copy.clone());
+                self.sides.truncate(1);
+                self.sides.push(second);
+            }
+            Step::EndSplit(survivor) => *sides = vec![sides[side(survivor)].clone()],
+            Step::WaitDays(days) => store.now += TimeDelta::days(days),
+            Step::Prune(keep_last) => upkeep::prune(store, keep_last),
+            Step::Copy => *store = upkeep::copy(store),
+        }
+    }
+
+    /// Starts etcd on a disk.
+    fn start(&mut self, disk: Etcd) -> Etcd {
+        self.last_run += 1;
+        Etcd { run: self.last_run, raft_index: disk.raft_index + 1, ..disk }
+    }
+
+    fn cause_break(&mut self, kind: Break) {
+        let (current, now) = (self.sides[0].clone(), self.store.now);
+        // etcd's own tools derive the ID of a cluster from its flags.
+        let with_first_id = |disk: &Etcd| Etcd { id: Etcd::empty().id, ..disk.clone() };
+        let disk = match kind {
+            Break::Reset => Etcd::empty(),
+            Break::RevertDisk => self.disk_copy.clone(),
+            Break::DiskComesBack => self.replaced_disk.clone(),
+            Break::StockRestore | Break::BumpedStockRestore => with_first_id(&self.disk_copy),
+            Break::LosslessRestore => with_first_id(&current),
+            Break::RestoreNow => {
+                let Ok(restored) = restore_now(&self.store) else { return };
+                let id = ClusterId(self.last_run as u64 + 2);
+                Etcd { id, data: restored.data, ..Etcd::empty() }
+            }
+        };
+
+        let mut etcd = self.start(disk);
+        match kind {
+            Break::StockRestore | Break::LosslessRestore => etcd.restore(None, now),
+            Break::BumpedStockRestore => etcd.restore(Some(etcd.revision()), now),
+            Break::RestoreNow => {
+                let saved = self.store.snapshots().map(|it| it.etcd.revision());
+                etcd.restore(saved.chain([etcd.revision()]).max(), now);
+            }
+            Break::Reset | Break::RevertDisk | Break::DiskComesBack => {}
+        }
+        (self.sides[0], self.replaced_disk) = (etcd, current);
+    }
+}
