@@ -36,10 +36,8 @@ pub(super) fn build_report(
     let reasons = not_ready_reasons(state, alive, now);
     let (newest_snapshot, repository) = newest_in_any_repository(state);
     let losses = find_active_losses(state, newest_snapshot, now);
-    let newest = NewestStatus {
-        repository,
-        ..newest_snapshot_status(state, newest_snapshot, losses.first(), now)
-    };
+    let newest = newest_snapshot_status(state, newest_snapshot, losses.first(), now);
+    let newest = NewestStatus { repository, ..newest };
     let drills = super::drill_status(state, now);
 
     let mut warnings = Vec::new();
@@ -95,7 +93,14 @@ pub(super) fn build_report(
         refused_config: state.config_problems.clone(),
         warnings: Vec::new(),
     };
+    add_warnings_and_health(agent, report, warnings)
+}
 
+fn add_warnings_and_health(
+    agent: &AgentInfo,
+    report: StatusReport,
+    mut warnings: Vec<StatusWarning>,
+) -> StatusReport {
     warnings.sort_by_key(|warning| {
         (health_state_for_warning(&report, warning), warning.code != ETCD_ALARM.code)
     });

@@ -3,8 +3,8 @@
 //!
 //! - The plan for a name: `search` runs the steps. `timelines` orders the timelines,
 //!   `revision_times` maps a time to a revision, `base_snapshots` chooses the snapshot to start
-//!   from, and `chains` selects the segments with [`coverage`]. `losses` and `staleness` detect that
-//!   the result may not be what the user meant.
+//!   from, and `chains` selects the segments with [`coverage`]. `losses` and `staleness` detect
+//!   that the result may not be what the user meant.
 //! - The restorable ranges of a period: `ranges`, from the same bases and chains.
 //! - The ends: `timeline_end` for one timeline, `ends` for the breaks between lineages, and `forks`
 //!   for spooled changes that conflict with their timeline.

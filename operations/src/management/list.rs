@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{
-    Candidate, Clusters, Error, HoldState, Inventory, Lineages, PublicKey, Repository,
+    Candidate, Clusters, Error, HoldState, Inventory, Lineages, Loss, PublicKey, Repository,
     SnapshotTime, VerificationStatus, newest,
 };
 use etcdr_schemas::manifest::{ImageKind, Manifest};
@@ -92,14 +92,15 @@ pub async fn snapshots_with_lineages(
     let holds = default_on_error(repository.holds(cluster, now).await, "holds", &mut notes);
 
     let candidates = inventory.candidates(&proofs, now);
-    let mut snapshots = Vec::new();
-    let mut image_lookups = 0;
     let listing = inventory.objects.listing();
     let (timelines, missing_changes) =
         archive::read_timelines_and_missing_changes(repository, cluster, &listing, memory, now)
             .await;
     let lineages = Lineages::with_timelines(&candidates, &inventory.states, &timelines);
     let clusters = lineages.clusters(newest::window(&candidates));
+
+    let mut snapshots = Vec::new();
+    let mut image_lookups = 0;
     for candidate in &candidates {
         let Some(manifest) = manifests.remove(&candidate.id) else { continue };
         let proof = proofs.get(&candidate.id);
@@ -111,16 +112,11 @@ pub async fn snapshots_with_lineages(
             has_image = manifest.has_snapshot_data(repository, cluster).await?;
         }
 
-        let damaged = if !has_image {
-            Some(DATA_MISSING_REASON)
-        } else {
-            (proof == Some(&VerificationStatus::Damaged)).then_some(FAILED_AUDIT_REASON)
-        };
+        let damaged = damage_reason(has_image, proof.copied());
         let held = holds.get(&candidate.id).and_then(HoldState::hold_description);
-        let loss = lineages.loss_before(&candidate.id, now);
-        let loss =
-            loss.filter(|loss| loss.is_reported() && loss.cluster_id == candidate.cluster_id);
-        let went_back_from = loss.map(|loss| loss.last);
+        let loss = lineages.loss_before(&candidate.id, now).filter(Loss::is_reported);
+        let went_back_from =
+            loss.filter(|it| it.cluster_id == candidate.cluster_id).map(|it| it.last);
         let proven_at = drills.get(&candidate.id).copied();
         let verified = proof == Some(&VerificationStatus::Audited) || proven_at.is_some();
         let entry = manifest.into_list_entry(candidate, damaged, &clusters, held);
@@ -141,6 +137,11 @@ pub async fn snapshots_with_lineages(
     missing.extend(missing_changes.into_iter().map(Missing::from));
     let listed = Listed { list, notes: Vec::new(), notices: Vec::new(), missing };
     Ok((listed.with_notices(notes), lineages))
+}
+
+fn damage_reason(has_image: bool, proof: Option<VerificationStatus>) -> Option<&'static str> {
+    let failed_audit = (proof == Some(VerificationStatus::Damaged)).then_some(FAILED_AUDIT_REASON);
+    if has_image { failed_audit } else { Some(DATA_MISSING_REASON) }
 }
 
 /// Returns the value in `result`. On error, adds a note about `subject` and returns the default.

@@ -156,8 +156,8 @@ impl Lineages {
         origin.kind.is_loss().then_some(loss)
     }
 
-    /// Returns `true` if `run` began with a restore in response to a loss. That loss began `parent`,
-    /// or ended it if the restore went back to its data.
+    /// Returns `true` if `run` began with a restore in response to a loss. That loss began
+    /// `parent`, or ended it if the restore went back to its data.
     fn answers_loss(&self, run: &Run, parent: &Run) -> bool {
         let is_restore = run.origin.is_some_and(|it| it.evidence == Evidence::RevisionBump);
         let earlier = self.runs.iter().take_while(|other| !std::ptr::eq(*other, run));

@@ -273,8 +273,8 @@ impl Run {
 }
 
 impl Member {
-    /// Returns `true` if the snapshot's save found that it lacks a change up to `end`. A later change
-    /// came from a member that the others outvoted.
+    /// Returns `true` if the snapshot's save found that it lacks a change up to `end`. A later
+    /// change came from a member that the others outvoted.
     fn lacks(&self, end: ArchivedChange) -> bool {
         self.answer(end.history, TimelineAnswer::Lacks).is_some_and(|it| it <= end.revision)
     }

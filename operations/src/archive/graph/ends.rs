@@ -1,7 +1,7 @@
 //! Finds where history broke, and the ends that were lost there.
 //!
-//! [`Lineages`] makes these decisions, from the manifests and the ends of the timelines. This module
-//! selects the objects that it needs.
+//! [`Lineages`] makes these decisions, from the manifests and the ends of the timelines. This
+//! module selects the objects that it needs.
 
 use std::collections::BTreeSet;
 
@@ -84,8 +84,8 @@ fn may_follow_loss(ids: &[SnapshotId], manifest: &Manifest) -> bool {
         || up_to(ids, manifest.id).any(|id| id.revision() > manifest.revision)
 }
 
-/// Groups the snapshots that decide which losses precede `manifest`. `breaks` are the base snapshots
-/// of the timelines that start with a break.
+/// Groups the snapshots that decide which losses precede `manifest`. `breaks` are the base
+/// snapshots of the timelines that start with a break.
 fn load_lineages(
     cache: &ClusterBackupCache,
     manifest: &Manifest,

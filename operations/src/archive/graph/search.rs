@@ -258,13 +258,11 @@ fn find_by_replay(
         MomentName::Now => {
             ensure_end_is_readable(cache, timeline.id, end.map(|end| end.head.last))?;
             newest_base = find_base_snapshot(cache, timeline, Revision(i64::MAX))?;
-            match newest_base {
-                // Archiving has stopped, but snapshots are still being taken.
-                Some(snapshot) if snapshot.revision() > last => {
-                    return Ok(FoundMoment::from_snapshot(timeline.id, snapshot, name));
-                }
-                _ => (last, last_received_at),
+            // Archiving has stopped, but snapshots are still being taken.
+            if let Some(snapshot) = newest_base.filter(|snapshot| snapshot.revision() > last) {
+                return Ok(FoundMoment::from_snapshot(timeline.id, snapshot, name));
             }
+            (last, last_received_at)
         }
         MomentName::Revision(revision) => (revision, None),
         MomentName::At(time) => {
@@ -288,11 +286,10 @@ fn find_by_replay(
         return Err(not_covered(Some(last_valid), after));
     }
 
-    let base = match newest_base {
-        Some(newest_base) => Some(newest_base),
-        None => find_base_snapshot(cache, timeline, revision)?,
-    };
-    let Some(base) = base else {
+    if newest_base.is_none() {
+        newest_base = find_base_snapshot(cache, timeline, revision)?;
+    }
+    let Some(base) = newest_base else {
         // The base snapshot is gone, so nothing before the next snapshot can be restored.
         return Err(not_covered(None, next_snapshot_revision(cache, timeline, revision)?));
     };

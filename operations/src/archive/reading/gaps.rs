@@ -23,8 +23,8 @@ impl Gaps {
         Self::find(histories, DateTime::<Utc>::MIN_UTC, |_, part| part.first)
     }
 
-    /// Finds the revisions whose changes are in no segment, ignoring gaps before ranges that started
-    /// by `since`. A base snapshot contains the state at its revision, but not the change.
+    /// Finds the revisions whose changes are in no segment, ignoring gaps before ranges that
+    /// started by `since`. A base snapshot contains the state at its revision, but not the change.
     pub(super) fn in_changes_since(histories: &[SurveyedHistory], since: DateTime<Utc>) -> Self {
         Self::find(histories, since, |history, part| {
             part.first.max(Revision(history.record.base.revision().0.saturating_add(1)))

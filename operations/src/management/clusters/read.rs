@@ -244,14 +244,9 @@ async fn read_snapshots(
     status.newest = Some(newest.id.to_string());
     status.taken_at = newest.taken.time();
     status.newest_bytes = Some(newest.stored_size);
+    let listed = (&overview.listing, !overview.segments.is_empty());
     if let Some(manifest) = manifests.iter().find(|manifest| manifest.id == newest.id)
-        && let Some(loss) = read_loss_before(
-            reader.repository,
-            (&overview.listing, !overview.segments.is_empty()),
-            manifest,
-            reader.now,
-        )
-        .await
+        && let Some(loss) = read_loss_before(reader.repository, listed, manifest, reader.now).await
         && loss.is_active
     {
         status.add(ProblemKind::Stale, loss.to_string());

@@ -226,7 +226,8 @@ impl<'a> Sequence<'a> {
         self.judge.record_backup(&self.site.history.log, self.site.state_dir.clone());
     }
 
-    /// Stops the agent and causes a break. The cluster may get some writes before the agent is back.
+    /// Stops the agent and causes a break. The cluster may get some writes before the agent is
+    /// back.
     fn cause_break(&mut self, kind: Break) {
         self.site.kill_agent();
         let history = &mut self.site.history;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
 
 use etcdr_tests::aged::{AgedRepository, SEGMENTS_PER_DAY, SEGMENTS_PER_MERGE};
 use etcdr_tests::backup::BackupFixture;
@@ -246,7 +247,7 @@ fn archiving_continues_while_cleanup_fails_and_denied_deletions_are_not_repeated
 
 #[test]
 #[ignore = "extended: slow"]
-fn standbys_read_segments_by_key_and_list_nothing() {
+fn standbys_read_each_segment_once_and_list_nothing() {
     let bucket = MemoryBucket::start();
     let backup = BackupFixture::with_repository(memory_bucket::URL, &bucket.env());
     let cluster = Cluster::new(versions::newest(), 3, backup.path("live").as_ref());
@@ -261,19 +262,25 @@ fn standbys_read_segments_by_key_and_list_nothing() {
 
     // Agents list the repository when they start, and when a stall makes a standby take over.
     let is_quiet_period = || {
+        let started = Instant::now();
         drop(bucket.take_log());
         while count(&bucket.contents().log, "PUT", "/live/") < 8 {
             cluster.ctl(&["put", "/key", "value"]);
         }
         let log = bucket.take_log();
-        let reads = count(&log, "GET", "/live/") + count(&log, "HEAD", "/live/");
-        // For each segment, the writer reads it back and checks its predecessor. A standby reads it
-        // once. If its interval ends while the next one is being uploaded, it also asks for that
-        // one too early, and the phase of the intervals never changes.
-        let segments = count(&log, "PUT", "/live/");
-        let is_within_limit = reads <= (segments + 1) * (2 + 2 * 2);
-        eprintln!("{reads} reads for {segments} segments");
-        count(&log, "LIST", "/deltas/") == 0 && is_within_limit
+        let intervals = usize::try_from(started.elapsed().as_secs()).unwrap() + 2;
+
+        // The writer reads each segment back, and each standby reads it once.
+        let is_read_once = |(index, put): (usize, &LoggedRequest)| {
+            let is_stored = put.operation == "PUT" && put.target.contains("/live/");
+            !is_stored || count(&log[index..], "GET", &put.target) <= 1 + 2
+        };
+        // The writer also checks each predecessor. In an interval, a standby can ask too early for
+        // one segment, and then checks that the last one exists. How often depends on the load.
+        let limit = (count(&log, "PUT", "/live/") + 2) * (2 + 2) + 2 * 2 * intervals;
+        count(&log, "LIST", "/deltas/") == 0
+            && log.iter().enumerate().all(is_read_once)
+            && count(&log, "GET", "/live/") + count(&log, "HEAD", "/live/") <= limit
     };
     let is_comparing = |agent: &Agent| {
         durable_revision(agent).is_some() && agent.status()["stream"]["compared"].is_i64()
@@ -284,7 +291,5 @@ fn standbys_read_segments_by_key_and_list_nothing() {
     };
     let logs = || agents.iter().map(Agent::log).collect();
     wait_until("two standbys compare segments", has_two_standbys, logs);
-    // The agents started together, so a slow upload puts the standbys in that phase.
-    bucket.contents().delay = std::time::Duration::from_millis(150);
-    wait_until("a segment costs at most two reads per standby", is_quiet_period, logs);
+    wait_until("each standby reads each of eight segments once", is_quiet_period, logs);
 }
