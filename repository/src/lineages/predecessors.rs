@@ -1,5 +1,7 @@
 //! Assigns a new snapshot to a lineage by comparing it with the snapshots before it.
 
+use std::cmp::Reverse;
+
 use etcdr_schemas::SnapshotId;
 use etcdr_schemas::lineage::{
     Break, BreakKind, Check, Fingerprint, LineageRecord, MAX_CHECKS, RecordRange, Relation, State,
@@ -92,7 +94,9 @@ impl Predecessors {
         let continued = own_cluster
             .clone()
             .filter(has_all_data)
-            .find(|(_, check)| check.verdict.relation == Relation::Continues);
+            .filter(|(_, check)| check.verdict.relation == Relation::Continues)
+            // A disk that comes back also continues a rollback that had no writes of its own.
+            .min_by_key(|(tip, _)| Reverse(tip.revision));
         let is_replaced = |(tip, check): &&(&State, Check)| {
             self.0.iter().any(|later| is_replaced_by(tip, later, &check.verdict))
         };
