@@ -201,6 +201,14 @@ pub(super) fn is_outside_timelines(
             && break_since(timeline.base_snapshot, &state).is_none()
             && !leaves_timeline(&state, start)
     });
+    // A clock may have gone back before the timeline started.
+    let was_seen_by_start = start.as_ref().and_then(State::record).is_some_and(|start| {
+        start.checks.iter().any(|check| check.snapshot == *id)
+            || state.record().is_some_and(|own| own.id == start.id && own.number < start.number)
+    });
+    if was_seen_by_start && id.time() > timeline.base_snapshot.time() {
+        return Ok(false);
+    }
     if is_other_lineage(timeline, start.as_ref(), &state) && !precedes_start {
         return Ok(true);
     }

@@ -32,7 +32,7 @@
 use chrono::{DateTime, Utc};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::lineage::State;
-use etcdr_schemas::stream::{HistoryId, SegmentHead};
+use etcdr_schemas::stream::{HistoryId, SegmentHead, TimelineAnswer};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 use super::base_snapshots::{
@@ -354,11 +354,45 @@ fn resolve_newest_recovery_point(
     if let Some(latest) = latest.filter(|latest| !is_base(latest))
         && is_outside_timelines(cache, &latest, timelines)?
     {
-        return Ok(None);
+        let later = find_changes_after_snapshot(cache, timelines, latest, latest.revision())?;
+        return later.map(|point| losses::add_preceding_loss(cache, timelines, point)).transpose();
     }
 
     let point = extend_to_highest_revision(cache, timelines, result?)?;
-    losses::add_preceding_loss(cache, timelines, point).map(Some)
+    let later = find_changes_after_snapshot(cache, timelines, point.base, point.revision)?;
+    losses::add_preceding_loss(cache, timelines, later.unwrap_or(point)).map(Some)
+}
+
+/// Returns the end of a timeline that has the records of `snapshot`, and that has since gone beyond
+/// revision `reached`. After a split, an agent may write to a timeline that is not the newest.
+fn find_changes_after_snapshot(
+    cache: &ClusterBackupCache,
+    timelines: &[Timeline],
+    snapshot: SnapshotId,
+    reached: Revision,
+) -> CacheQueryResult<Option<FoundMoment>> {
+    let Ok(loaded) = cache.manifest(&snapshot)? else { return Ok(None) };
+    let checks = loaded.manifest.timeline_checks();
+    let compared = checks.iter().filter(|check| check.answer != TimelineAnswer::Lacks);
+    let compared = compared.filter_map(|check| {
+        Some((check, timelines.iter().find(|timeline| timeline.id == check.history)?))
+    });
+
+    for (check, timeline) in compared.take(MAX_OVERLAPPING_TIMELINES) {
+        let last = staleness::last_change_of_timeline(cache, timeline.id)?;
+        if !last.is_some_and(|last| last.revision > reached && last.at >= snapshot.time()) {
+            continue;
+        }
+        let revision = snapshot.revision();
+        if ((check.answer, check.revision) == (TimelineAnswer::Contains, revision)
+            || snapshot_matches_timeline(cache, timeline, loaded, revision)? == Some(true))
+            && let Ok(end) =
+                separate_cache_misses(find_in_timeline(cache, timeline, MomentName::Now))?
+        {
+            return Ok(Some(end));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns `point`, or the end of an earlier, overlapping timeline if that has a later revision.
