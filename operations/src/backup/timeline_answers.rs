@@ -28,15 +28,18 @@ pub(crate) struct TimelineObservation {
 /// Returns those of an etcd cluster's `timelines`, which must be sorted, that a save compares.
 /// `previous` has the answers of the cluster's newest manifest.
 ///
-/// The timeline before the newest matters only until a save has seen the newest one start, and to
-/// the side of a fork that the newest one does not follow.
+/// The timeline before the newest matters only until a save has seen the newest one start, to the
+/// side of a fork that the newest one does not follow, and while the cluster is behind its end,
+/// because the disk with its changes may come back.
 pub(crate) fn select_timelines(
     timelines: &[HistoryId],
     previous: &[TimelineCheck],
 ) -> Vec<HistoryId> {
-    let follows_newest = previous.iter().any(|check| {
-        Some(&check.history) == timelines.last() && check.answer != TimelineAnswer::Lacks
-    });
+    let mut answers = timelines.iter().rev().map(|id| previous.iter().find(|it| it.history == *id));
+    let lacks = |check: &&TimelineCheck| check.answer == TimelineAnswer::Lacks;
+    let followed = answers.next().flatten().filter(|check| !lacks(check));
+    let lacked = answers.next().flatten().filter(lacks).map(|check| check.revision);
+    let follows_newest = followed.is_some_and(|check| Some(check.revision) >= lacked);
     timelines.iter().rev().take(if follows_newest { 1 } else { 2 }).copied().collect()
 }
 
@@ -59,7 +62,9 @@ pub(crate) fn decide_answers(
 
 fn answer(snapshot: &State, recent: &[State], observed: &TimelineObservation) -> TimelineCheck {
     let TimelineObservation { history, end, position, .. } = *observed;
-    let is_shared = |revision| shared_until(snapshot, recent, observed) >= Some(revision);
+    let is_shared = |revision| {
+        revision <= Revision::FIRST || shared_until(snapshot, recent, observed) >= Some(revision)
+    };
     let answer = match observed.records {
         _ if observed.cluster_revision < end => TimelineAnswer::Lacks,
         RecordComparison::Different { .. } => TimelineAnswer::Lacks,
@@ -88,9 +93,12 @@ fn shared_until(
         if Some(id) == observed.base {
             return Some(id.revision());
         }
-        let checks = &recent.iter().find(|state| is_snapshot(state, id))?.timeline_checks;
-        let check = checks.iter().find(|check| check.history == observed.history)?;
-        (check.answer == TimelineAnswer::Contains).then_some(check.revision)
+        let earlier = recent.iter().find(|state| is_snapshot(state, id))?;
+        let check = earlier.timeline_checks.iter().find(|it| it.history == observed.history);
+        let contained = check.filter(|check| check.answer == TimelineAnswer::Contains);
+        let base = earlier.record().into_iter().flat_map(|record| &record.checks);
+        let mut base = base.filter(|check| Some(check.snapshot) == observed.base);
+        contained.map(|check| check.revision).or(base.find_map(|it| it.verdict.shared_until))
     };
     let compared = snapshot.record()?.checks.iter();
     compared.filter_map(|it| Some(contained_in(it.snapshot)?.min(it.verdict.shared_until?))).max()
