@@ -248,14 +248,14 @@ impl Run {
         let (mut position, mut seen_at) = by_answer.into_iter().chain(by_record).min()?;
 
         // If a snapshot that has passed the end had it, so would every snapshot that continues it.
-        while position > own + 1
+        while position > own
             && let Some([earlier, later]) = self.members.get(position - 1..=position)
             && earlier.state.revision >= end.revision
             && relate(&earlier.state, &later.state).relation == Relation::Continues
         {
             (position, seen_at) = (position - 1, earlier.time());
         }
-        Some((position, seen_at))
+        (position > own).then_some((position, seen_at))
     }
 
     /// Returns the last archived change, if it is later than the last healthy snapshot.
