@@ -218,10 +218,15 @@ impl<'a> RetainedPlans<'a> {
 
         // For each end, the revision of the base snapshot of its last timeline.
         let mut limits = vec![None; ends.len()];
+        // An agent may have extended a timeline beyond the end of the next one.
+        let is_furthest = |own: &TimelineBases| {
+            let end = end_of(own).and_then(|end| ends.get(end)?.last_change);
+            end.is_some_and(|change| change.history == own.timeline.id)
+        };
         for index in (0..self.timelines.len()).rev() {
             let Some(own) = self.timelines.get(index) else { continue };
             let end = end_of(own).and_then(|end| ends.get(end).zip(limits.get_mut(end)));
-            let is_last = end.as_ref().is_some_and(|(_, limit)| limit.is_none());
+            let is_last = end.as_ref().is_some_and(|(_, it)| it.is_none()) || is_furthest(own);
             let is_lost = is_last && end.as_ref().is_some_and(|(end, _)| end.is_lost);
 
             let end_base = if is_lost || own.is_contradicted || self.precedes_divergence(index) {
