@@ -10,7 +10,6 @@ use etcdr_repository::newest::WINDOW;
 use etcdr_repository::{
     Candidate, Clusters, Lineages, SnapshotStates, SnapshotTime, VerificationStatus, layout, newest,
 };
-use etcdr_schemas::lineage::BreakKind;
 use etcdr_schemas::report::{BreakReport, Finding, Severity};
 use etcdr_schemas::{ClusterId, ClusterName, Revision, Sha256Digest, SnapshotId};
 
@@ -102,9 +101,11 @@ fn loss_findings(
         let finding = kinds::REVISION_BACK.at(key, message);
         let losses = lineages.losses_before(&first.id, now);
         let is_active = losses.iter().any(|loss| loss.origin == report.origin && loss.is_active);
-        // A new cluster with a lower revision may have been restored on purpose, without a bump.
+        // A cluster with a new ID may have been started on purpose, and has its own finding.
         let is_accidental = report.origin.previous_cluster_id == first.cluster_id
-            || report.origin.kind == BreakKind::Reset;
+            || candidates
+                .iter()
+                .any(|it| it.cluster_id == first.cluster_id && it.id.time() < first.id.time());
         Some(if is_active && is_accidental {
             finding
         } else {
