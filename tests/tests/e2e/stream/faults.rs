@@ -720,10 +720,13 @@ fn forged_timeline_record_is_ignored_with_public_key() {
     let last = wait_for_archive(&cluster, &agents);
 
     let record = backup.object_keys().into_iter().find(|key| key.ends_with("-0000.json")).unwrap();
+    let history = record.rsplit('/').next().unwrap().trim_end_matches(".json");
     let forge = |backup: &BackupFixture, from: &str| {
         let text = std::fs::read_to_string(backup.object_path(from)).unwrap();
         let to = backup.object_path(&from.replace("-0000.json", "-0009.json"));
-        std::fs::write(to, text.replace("-0000", "-0009")).unwrap();
+        // A timeline that claims to continue the real one would not hide its changes.
+        let after = format!(r#"{{"after":{{"history":"{history}","why":"","apart":true}},"#);
+        std::fs::write(to, text.replace("-0000", "-0009").replacen('{', &after, 1)).unwrap();
     };
     forge(&backup, &record);
     let now = || restore_exact(&backup, "now", "now")["plan"]["revision"].as_i64().unwrap();

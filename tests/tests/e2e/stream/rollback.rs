@@ -311,7 +311,7 @@ fn empty_cluster_with_same_id_does_not_hide_lost_cluster() {
 
     let other = backup.path("other");
     let latest = ["restore", "latest", "--data-dir", &other, "--name", "m0", "--dry-run"];
-    backup.run(&latest).assert_code(3).assert_stderr(wording("pitr.rolled-back"));
+    backup.run(&latest).assert_code(3).assert_stderr(&suggested_time(&output));
     backup.run(&["verify", "now"]).assert_code(3).assert_stderr(wording("pitr.rolled-back"));
     assert_eq!(
         reported_hash_kv(&restore_exact(
@@ -344,7 +344,7 @@ fn agent_suggests_restore_of_last_change_after_each_loss() {
     let dir = members[0].data_dir.clone();
     let agent = &mut agents[0];
 
-    for (loss, at_signs) in [("first", 1), ("second", 2)] {
+    for loss in ["first", "second"] {
         put(&cluster, loss, 20);
         let last = cluster.revision();
         wait_until("it is archived", || durable_revision(agent) >= Some(last), || agent.log());
@@ -359,7 +359,7 @@ fn agent_suggests_restore_of_last_change_after_each_loss() {
 
         let is_suggested = || {
             suggested_recovery_point(agent)
-                .is_some_and(|name| name.matches('@').count() == at_signs)
+                .is_some_and(|name| name.starts_with(&format!("@r{last}@")))
         };
         wait_until("what was lost", is_suggested, || agent.status().to_string());
         assert_eq!(agent.status()["newest"]["on_target"], false);
@@ -494,14 +494,11 @@ fn original_cluster_is_restorable_after_restore_is_undone() {
     let last = wait_for_archive(&cluster, &agents);
     let live_hash = cluster.hash_kv(last)[0];
 
-    // `now` is ambiguous, because etcdr cannot determine that the other cluster is gone.
-    let dir = backup.path("none");
-    let now = ["restore", "now", "--data-dir", &dir, "--name", "m0"];
+    // The other cluster ran at the same address, so it is gone, and `now` is not ambiguous.
     let name = format!("now@{}", old_cluster_id.as_str().unwrap());
-    backup.run(&now).assert_code(21).assert_stderr("now@");
+    assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "at once")), live_hash);
     assert_eq!(reported_hash_kv(&restore_exact(&backup, &name, "by its id")), live_hash);
 
-    // Delete the other cluster's snapshots, as the error suggests.
     let listed = backup.run_json(&["snapshot", "list"])["snapshots"].clone();
     let is_from_other_cluster = |snapshot: &&Value| snapshot["cluster_id"] != old_cluster_id;
     for snapshot in listed.as_array().unwrap().iter().filter(is_from_other_cluster) {
