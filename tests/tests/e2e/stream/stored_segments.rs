@@ -586,7 +586,13 @@ fn folded_snapshot_survives_loss_of_change_archive() {
 
     let id = backup.run(&["stream", "fold", "now"]).assert_ok().stdout_text().trim().to_owned();
     std::fs::remove_file(backup.object_path(&segment_keys(&backup, "packs")[1])).unwrap();
-    assert_eq!(kinds(), ["changes", "gap", "changes"]);
+    // Changes are not replayed on a folded snapshot, so only a saved one ends the gap.
+    assert_eq!(kinds(), ["changes", "snapshot"]);
+    cluster.ctl(&["compact", "--physical", &last.to_string()]);
+    backup.save();
+    let mut periods = kinds();
+    periods.retain(|kind| kind != "snapshot");
+    assert_eq!(periods, ["changes", "gap", "changes"]);
     let text = backup.run(&["timeline"]).assert_ok().stdout_text();
     assert!(
         text.contains(wording("timeline.continuous")) && text.contains(wording("timeline.gap")),
