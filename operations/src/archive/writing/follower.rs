@@ -176,6 +176,7 @@ impl<'a> Archiver<'a> {
                 }
                 // The repository may have been initialized again.
                 session.repository = self.open_repository(false).await?;
+                self.upload_spool_before_base(&session).await?;
                 self.start_timeline(&session, ended, reason).await
             };
             let next = tokio::select! {
@@ -228,12 +229,19 @@ impl<'a> Archiver<'a> {
                 Err(error) => self.new_timeline_reason(&session, error).await?,
             },
         };
-        // The base snapshot is compared with a fork only as far as the fork is stored by then.
         self.spool_offline_changes(offline).await;
-        let mut spool = SegmentSpool::open(self.settings)?;
-        self.upload_whole_spool(&session.repository, &mut spool, &mut None).await?;
+        self.upload_spool_before_base(&session).await?;
         let timeline = self.start_timeline(&session, newest, reason).await?;
         Ok(timeline.map(|timeline| (session, timeline)))
+    }
+
+    /// Uploads the spool before a new timeline starts, because its base snapshot is compared with a
+    /// fork only as far as the fork is stored by then.
+    async fn upload_spool_before_base(&self, session: &ArchiveSession) -> Result<(), Error> {
+        let mut spool = SegmentSpool::open(self.settings)?;
+        let mut offline = None;
+        let upload = self.upload_whole_spool(&session.repository, &mut spool, &mut offline);
+        Box::pin(upload).await.map(drop)
     }
 
     /// Uploads the spool until it is empty, while `offline` reads the changes that follow it.

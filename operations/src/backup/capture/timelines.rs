@@ -133,12 +133,17 @@ async fn observe_timeline(
     client: &Client,
     history: HistoryId,
 ) -> Result<Option<TimelineObservation>, Error> {
-    let (base, segments) = BackupCacheLoader::decide(repository, cluster, |cache| {
+    let (record, segments) = BackupCacheLoader::decide(repository, cluster, |cache| {
         let segments = cache.last_segments(history)?;
         let record = cache.timeline_record(history)?.as_ref().ok();
-        Ok((record.filter(|(_, is_trusted)| *is_trusted).map(|(record, _)| record.base), segments))
+        Ok((
+            record.filter(|(_, is_trusted)| *is_trusted).map(|(record, _)| record.clone()),
+            segments,
+        ))
     })
     .await?;
+    let base = record.as_ref().map(|record| record.base);
+    let fork_start = record.and_then(|it| it.after?.agreed_until).filter(|_| history.is_fork());
 
     // The read must follow the listing. It returns once the member has caught up, so a member that
     // lags lacks nothing.
@@ -158,10 +163,14 @@ async fn observe_timeline(
     let Some(end) = end else { return Ok(None) };
 
     heads.retain(|head| head.first > floor && end <= cluster_revision);
-    let records = if heads.iter().any(|head| head.last == end) {
+    let mut records = if heads.iter().any(|head| head.last == end) {
         compare_with_member(client, &heads).await?
     } else {
         RecordComparison::Impossible
     };
+    // However few the writes of a fork are, the member has them if all were compared.
+    if let RecordComparison::Same { after, is_conclusive } = &mut records {
+        *is_conclusive |= Some(*after) == fork_start;
+    }
     Ok(Some(TimelineObservation { history, base, end, position, cluster_revision, records }))
 }
