@@ -137,7 +137,7 @@ pub(super) struct SegmentSpool {
     /// The timeline and last revision of the newest file that is in the repository, and is not
     /// known to conflict with that timeline.
     pub(super) last_stored: Option<(HistoryId, Revision)>,
-    /// The timeline and first revision of the newest file that conflicts with that timeline.
+    /// The last timeline that a file conflicted with, and the first revision of such a file.
     pub(super) last_conflict: Option<(HistoryId, Revision)>,
     /// The kinds of segments under whose key the oldest file could not be stored.
     taken_keys: Vec<SegmentKind>,
@@ -429,7 +429,7 @@ impl SegmentSpool {
         let SegmentHead { history, first, last, .. } = *segment.head();
         let size = segment.bytes().len() as u64;
         let differs = decision == SpoolDecision::Conflict;
-        if differs {
+        if differs && self.last_conflict.is_none_or(|(earlier, _)| earlier != history) {
             self.last_conflict = Some((history, first));
         }
         let free_kind = match decision {
