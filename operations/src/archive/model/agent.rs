@@ -11,9 +11,9 @@ use etcdr_schemas::stream::{
 use etcdr_schemas::{ClusterName, MemberId, RaftIndex, Revision, Sha256Digest};
 
 use super::etcd::{Change, Data, Etcd};
-use super::save::{Host, compare, save};
+use super::save::{compare, save};
 use super::spool::{Spool, headers_around, revision_sums};
-use super::store::{Segment, Store};
+use super::store::{Host, Segment, Store};
 use crate::archive::MomentName;
 use crate::archive::graph::breaks::{break_since, leaves_timeline};
 use crate::archive::graph::timelines::Timeline;

@@ -3,10 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use etcdr_repository::SnapshotName;
 use etcdr_schemas::SnapshotId;
 use etcdr_schemas::stream::HistoryId;
 
 use super::etcd::{Data, Etcd};
+use super::save::CONCLUSIVE_RECORDS;
 use super::store::{Segment, Snapshot, Store};
 
 #[derive(Default)]
@@ -15,12 +17,15 @@ pub(super) struct Facts {
     pub(super) furthest: BTreeMap<usize, Data>,
     /// Whether two clusters have run at the same time.
     pub(super) has_split: bool,
-    pub(super) has_old_writer: bool,
     pub(super) has_wrong_clock: bool,
     /// The timelines that have had a segment without a position.
     pub(super) timelines_by_revision: BTreeSet<HistoryId>,
     /// The stored states that a later save could see the cluster lack.
     lacked: Vec<Data>,
+    /// The stored states that a later save could not see the cluster lack.
+    overlooked: Vec<Data>,
+    /// The names of the points that a save could prove the cluster to have, by the cluster's run.
+    contained: BTreeSet<(usize, String)>,
     seen_snapshots: BTreeSet<SnapshotId>,
 }
 
@@ -31,7 +36,8 @@ impl Facts {
         self.timelines_by_revision.extend(old.map(|it| it.head.history));
         for snapshot in store.snapshots() {
             if self.seen_snapshots.insert(snapshot.manifest.id) {
-                self.note_evidence(store, snapshot);
+                self.note_lacked(store, snapshot);
+                self.note_contained(store, snapshot);
             }
         }
 
@@ -63,23 +69,63 @@ impl Facts {
         }
     }
 
-    /// Notes the stored states that the save of `snapshot` could see the cluster lack.
-    fn note_evidence(&mut self, store: &Store, snapshot: &Snapshot) {
+    /// Notes the stored states that the cluster lacked at the time of `snapshot`, by whether the
+    /// save could see that. If not, the snapshot seems to continue them from then on.
+    fn note_lacked(&mut self, store: &Store, snapshot: &Snapshot) {
         let Etcd { id, data, compacted, .. } = &snapshot.etcd;
-        for other in store.snapshots().map(|it| &it.etcd).filter(|it| !data.includes(&it.data)) {
+        let saved = store.snapshots().map(|it| &it.etcd).map(|other| {
             let has_records = compacted.0 == 0 && other.compacted.0 == 0;
-            if other.id != *id || data.revision() < other.revision() || has_records {
-                self.lacked.push(other.data.clone());
-            }
-        }
+            (&other.data, other.id != *id || data.revision() < other.revision() || has_records)
+        });
+        let archived = store.segments().map(|Segment { head, end, .. }| {
+            let is_visible = data.revision() < head.last || *compacted < head.first;
+            (end, head.history.cluster_id != *id || !snapshot.host.is_old && is_visible)
+        });
 
-        let compares_archive = !snapshot.state.timeline_checks.is_empty();
-        for segment in store.segments().filter(|it| !data.includes(&it.end)) {
-            let is_visible = data.revision() < segment.head.last || *compacted < segment.head.first;
-            if segment.head.history.cluster_id != *id || compares_archive && is_visible {
-                self.lacked.push(segment.end.clone());
+        let lacked = saved.chain(archived).filter(|(state, _)| !data.includes(state));
+        let (seen, unseen): (Vec<_>, Vec<_>) = lacked.partition(|(_, is_visible)| *is_visible);
+        let seen = seen.into_iter().map(|(state, _)| state.clone());
+        self.lacked.extend(seen.filter(|state| !self.overlooked.contains(state)));
+        self.overlooked.extend(unseen.into_iter().map(|(state, _)| state.clone()));
+    }
+
+    /// Notes the stored states that the save of `snapshot` could prove the cluster to have.
+    fn note_contained(&mut self, store: &Store, snapshot: &Snapshot) {
+        let Etcd { id, run, data, compacted, .. } = &snapshot.etcd;
+        if compacted.0 > 0 || snapshot.host.is_old {
+            return;
+        }
+        let earlier = store.snapshots().filter(|it| it.manifest.id != snapshot.manifest.id);
+        let comparable = earlier.clone().filter(|it| it.etcd.compacted.0 == 0);
+        let mut states: Vec<_> =
+            comparable.map(|it| (it.manifest.id.to_string(), &it.etcd.data)).collect();
+        let name =
+            |it: &Segment| SnapshotName::in_timeline(it.head.last, it.head.history).to_string();
+
+        // A few matching records prove nothing, unless they start at the previous snapshot.
+        let previous = earlier.max_by_key(|it| it.stored_at).map(|it| it.manifest.id);
+        let own = store.timelines().rev().filter(|history| history.cluster_id == *id);
+        for history in own.filter(|it| store.records()[it].base != snapshot.manifest.id).take(1) {
+            let segments = store.segments_of(history);
+            let Some(last) = segments.iter().max_by_key(|it| it.head.last) else { continue };
+            let is_conclusive = last.head.last.0 - segments[0].before().0 >= CONCLUSIVE_RECORDS
+                || previous == Some(store.records()[&history].base);
+            if is_conclusive && !has_gap_or_conflict(store, history) {
+                states.push((name(last), &last.end));
+            }
+            if !data.includes(&last.end) {
+                let forks = store.forks().filter(|fork| fork.cluster_id == *id);
+                let ends = forks.filter_map(|fork| store.segments_of(fork).pop());
+                states.extend(ends.map(|last| (name(last), &last.end)));
             }
         }
+        states.retain(|(_, state)| data.includes(state));
+        self.contained.extend(states.into_iter().map(|(name, _)| (*run, name)));
+    }
+
+    /// Returns `true` if a save could prove that the cluster of this run has the point `name`.
+    pub(super) fn is_proved_contained(&self, name: &str, run: usize) -> bool {
+        self.contained.contains(&(run, name.to_owned()))
     }
 
     /// Returns the state of the newest backup, unless a split makes that a matter of chance.

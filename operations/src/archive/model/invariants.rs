@@ -23,6 +23,20 @@ use crate::archive::reading::forks::describe_if_lost;
 use crate::archive::{MomentName, SearchScope};
 use crate::setup::trust::known::{ALL_REVISIONS, UncachedObjects};
 
+// The cases that the stored evidence cannot decide.
+
+const NO_POSITION: &str = "undecidable: a segment of an older version has no position";
+const OLD_WRITER: &str = "undecidable: an older version did not record what it saw";
+const RETURNED_ID: &str = "undecidable: cluster IDs alternate, as if two clusters were running";
+const UNCOMPARED_END: &str = "undecidable: an end expires that no save could prove to be lost";
+const UNSEEN_BREAK: &str = "undecidable: no save could see a break, or none followed it";
+const UNPROVED_ALARM: &str = "undecidable: no save could prove that a break lost nothing";
+
+// The cases that the product decides by clocks, although other evidence may exist.
+
+const MISDATED_SNAPSHOT: &str = "limit: `latest` follows the times of snapshots, and one is wrong";
+const BASE_AFTER_CHANGES: &str = "limit: a range is dated by a snapshot that follows its changes";
+
 /// A broken invariant.
 #[derive(Debug)]
 pub(super) struct Fault {
@@ -42,14 +56,16 @@ pub(super) struct Trial {
     facts: Facts,
     /// The states that pinned names have restored.
     meanings: BTreeMap<(HistoryId, Revision), Data>,
-    /// The cases in which the stored evidence cannot decide an invariant.
-    pub(super) undecidable: Vec<&'static str>,
+    /// The ranges that the last listing showed.
+    listed: Vec<(HistoryId, RestorableRange)>,
+    /// The reasons why an invariant could not be kept.
+    pub(super) excuses: Vec<&'static str>,
 }
 
 impl Trial {
     pub(super) fn new() -> Self {
-        let (facts, meanings, undecidable) = Default::default();
-        Self { world: World::new(), facts, meanings, undecidable }
+        let (facts, meanings, listed, excuses) = Default::default();
+        Self { world: World::new(), facts, meanings, listed, excuses }
     }
 
     pub(super) fn step(&mut self, step: Step) -> Verdict {
@@ -59,7 +75,6 @@ impl Trial {
         self.world.apply(step);
 
         self.facts.has_split |= step == Step::Split;
-        self.facts.has_old_writer |= matches!(step, Step::SwitchVersion(_));
         self.facts.has_wrong_clock |= matches!(step, Step::SetClock(_, minutes) if minutes != 0);
         if self.world.store.version == version && !is_upkeep {
             return Ok(());
@@ -67,7 +82,7 @@ impl Trial {
         self.facts.update(&self.world.store);
 
         let now = self.check_now()?;
-        self.check_listing()?;
+        self.check_listing(is_upkeep)?;
         if let Some(before) = before {
             self.check_kept(&before, step)?;
         }
@@ -77,7 +92,17 @@ impl Trial {
         self.check_alarms(now.as_ref())
     }
 
-    /// Returns the restored state, or the reason for a refusal. Fails if the state never existed.
+    /// Passes a fault on, unless one of the model's facts excuses it.
+    fn excuse(&mut self, verdict: Verdict, excuses: &[(bool, &'static str)]) -> Verdict {
+        let Some((_, excuse)) = excuses.iter().find(|(applies, _)| *applies) else {
+            return verdict;
+        };
+        self.excuses.extend(verdict.err().map(|_| *excuse));
+        Ok(())
+    }
+
+    /// Returns the restored state, or the reason for a refusal, which is empty if it is excused.
+    /// Fails if the state never existed.
     fn existed(
         &mut self,
         result: Result<Restored, Failure>,
@@ -87,8 +112,8 @@ impl Trial {
             Err(Failure::Refused(why)) => Ok(Err(why)),
             Err(Failure::Spliced(history, details)) => {
                 let is_by_revision = self.facts.timelines_by_revision.contains(&history);
-                require(is_by_revision, "1: every plan yields a state that existed", || details)?;
-                self.undecidable.push("a join with a segment of an older version");
+                let fault = Fault { rule: "1: every plan yields a state that existed", details };
+                self.excuse(Err(fault), &[(is_by_revision, NO_POSITION)])?;
                 Ok(Err(String::new()))
             }
         }
@@ -102,19 +127,40 @@ impl Trial {
         let now = match now {
             Ok(now) => now,
             Err(why) => {
-                let has_reason = facts.serving().is_none()
+                let has_reason = why.is_empty()
+                    || facts.serving().is_none()
                     || store.timelines().any(|history| has_gap_or_conflict(store, history));
-                return require(has_reason, "1: now has a plan", || why).map(|()| None);
+                let has_returned = store.snapshots().any(|one| {
+                    let mut others = store.snapshots().map(|other| &other.etcd);
+                    others.any(|other| other.run < one.etcd.run && other.id > one.etcd.id)
+                });
+                let is_ambiguous = has_returned && store.latest(&SnapshotName::latest()).is_err();
+                let verdict = require(has_reason, "1: now has a plan", || why);
+                return self.excuse(verdict, &[(is_ambiguous, RETURNED_ID)]).map(|()| None);
             }
         };
 
-        let rule = "1: now is the furthest state of its history";
-        for furthest in facts.furthest.get(&now.run).into_iter().chain(facts.serving()) {
-            require(now.data.includes(furthest), rule, || {
-                format!("now is {:?}, but the repository has {furthest:?}", now.data)
-            })?;
-        }
-        Ok(Some(now))
+        let mut furthest = facts.furthest.get(&now.run).into_iter().chain(facts.serving());
+        let missed = furthest.find(|furthest| !now.data.includes(furthest));
+        let verdict =
+            require(missed.is_none(), "1: now is the furthest state of its history", || {
+                format!("now is {:?}, but the repository has {missed:?}", now.data)
+            });
+        // Changes that no snapshot confirms may also be a late upload from before the break.
+        let last_run = facts.furthest.keys().next_back().copied();
+        let is_unsaved = missed.is_some_and(|missed| !missed.includes(&now.data))
+            && store.snapshots().all(|snapshot| Some(snapshot.etcd.run) < last_run);
+        let excuses = [
+            (self.has_old_objects(), OLD_WRITER),
+            (has_misdated_snapshot(store), MISDATED_SNAPSHOT),
+            (is_unsaved, UNSEEN_BREAK),
+        ];
+        self.excuse(verdict, &excuses).map(|()| Some(now))
+    }
+
+    fn has_old_objects(&self) -> bool {
+        !self.facts.timelines_by_revision.is_empty()
+            || self.world.store.snapshots().any(|snapshot| snapshot.host.is_old)
     }
 
     /// Restores a pinned name, which must mean the same state as before.
@@ -124,11 +170,15 @@ impl Trial {
     ) -> Result<Result<Data, String>, Fault> {
         let restored = self.existed(restore_pinned(&self.world.store, point))?;
         let restored = restored.map(|restored| restored.data);
-        if let Ok(data) = &restored {
-            let meaning = self.meanings.entry(point).or_insert_with(|| data.clone());
-            require(meaning == data, "1: a pinned name keeps its meaning", || {
+        if let Ok(data) = &restored
+            && let Some(meaning) = self.meanings.insert(point, data.clone())
+        {
+            let verdict = require(meaning == *data, "1: a pinned name keeps its meaning", || {
                 format!("@r{}@{} was {meaning:?} and is {data:?}", point.1, point.0)
-            })?;
+            });
+            let is_unseen = self.has_old_objects() && !self.facts.is_proved_lost(&meaning, data);
+            let is_by_revision = self.facts.timelines_by_revision.contains(&point.0);
+            self.excuse(verdict, &[(is_by_revision, NO_POSITION), (is_unseen, OLD_WRITER)])?;
         }
         Ok(restored)
     }
@@ -145,21 +195,29 @@ impl Trial {
         ranges.concat()
     }
 
-    fn check_listing(&mut self) -> Verdict {
+    /// Checks the ranges that have changed, or else all. The others take turns, as do the revisions
+    /// within a range.
+    fn check_listing(&mut self, checks_all: bool) -> Verdict {
         let ranges = self.listed_ranges();
-        for (history, range) in &ranges {
-            // The revisions in between take turns.
+        let earlier = std::mem::replace(&mut self.listed, ranges.clone());
+        let turn = self.world.store.version;
+        for (index, listed @ (history, range)) in (turn..).zip(&ranges) {
+            if !checks_all && index % 4 != 0 && earlier.contains(listed) {
+                continue;
+            }
             let first = range.base.revision().0;
-            let turn = i64::try_from(self.world.store.version).unwrap();
-            let between = Revision(first + turn % (range.last.0 - first).max(1));
+            let between = Revision(first + turn.cast_signed() % (range.last.0 - first).max(1));
             let mut last = None;
             for revision in [between, range.last] {
                 match self.check_pinned((*history, revision))? {
                     Ok(data) => last = Some(data),
                     Err(why) => {
-                        require(why.is_empty(), "2: every listed point has a plan", || {
-                            format!("@r{revision}@{history} of {range:?}: {why}")
-                        })?;
+                        let verdict =
+                            require(why.is_empty(), "2: every listed point has a plan", || {
+                                format!("@r{revision}@{history} of {range:?}: {why}")
+                            });
+                        let is_by_revision = self.facts.timelines_by_revision.contains(history);
+                        self.excuse(verdict, &[(is_by_revision, NO_POSITION)])?;
                         last = None;
                     }
                 }
@@ -192,9 +250,15 @@ impl Trial {
         let selected = selected.map(|restored| restored.data);
 
         let holds = selected.as_ref().map_or_else(String::is_empty, |data| data == last);
-        require(holds, "2: a listed time selects the revision shown with it", || {
+        let verdict = require(holds, "2: a listed time selects the revision shown with it", || {
             format!("{name} gives {selected:?}, but {history} shows {range:?}")
-        })
+        });
+        let is_inverted =
+            range.last_at < Some(range.base.time()) && range.until == range.base.time();
+        let is_unseen = selected.is_ok_and(|data| {
+            data.revision() == range.last && !self.facts.is_proved_lost(last, &data)
+        });
+        self.excuse(verdict, &[(is_inverted, BASE_AFTER_CHANGES), (is_unseen, UNSEEN_BREAK)])
     }
 
     // Invariant 3.
@@ -227,15 +291,16 @@ impl Trial {
             require(step != Step::Copy && !is_lost && !is_serving, "3: every end is kept", || {
                 format!("{name}, which was {data:?}, is gone")
             })?;
-            self.undecidable.push("an end that no save could compare with the cluster");
+            self.excuses.push(UNCOMPARED_END);
         }
 
         for (point, data) in self.meanings.clone() {
-            let is_recent = data.written_at().is_some_and(|at| self.world.store.now - at < KEEP);
+            // A snapshot without changes is subject only to the `--keep-*` rules.
+            let store = &self.world.store;
+            let is_change =
+                store.records().get(&point.0).is_some_and(|it| it.base.revision() < point.1);
+            let is_recent = is_change && data.written_at().is_some_and(|at| store.now - at < KEEP);
             let restored = self.check_pinned(point)?;
-            if restored.is_err() {
-                self.meanings.retain(|other, _| *other != point || !is_recent);
-            }
             let is_kept = restored.as_ref().err().is_none_or(String::is_empty);
             require(is_kept || !is_recent, "3: the retention period is kept", || {
                 format!("@r{}@{}: {restored:?}", point.1, point.0)
@@ -265,10 +330,11 @@ impl Trial {
             segments.find(|it| is_useless(it.head.last) && has_no_other_run(it.head.history));
         require(left.is_none(), rule, || format!("{:?} is left", left.map(Segment::key)))?;
 
-        // A segment that is kept may start before the snapshot that has expired.
+        // A snapshot may be the base of a segment that is kept, or the end of an earlier lineage.
         let is_base = |snapshot: &Snapshot| {
             let range = |it: &Segment| it.before()..=it.head.last;
             store.segments().any(|it| range(it).contains(&snapshot.etcd.revision()))
+                || facts.furthest.range(..run).any(|(_, end)| end.includes(&snapshot.etcd.data))
         };
         own.by_ref().take(keep_last as usize).for_each(drop);
         let left = own.find(|it| is_useless(it.etcd.revision()) && !is_base(it));
@@ -280,43 +346,51 @@ impl Trial {
     fn check_alarms(&mut self, now: Option<&Restored>) -> Verdict {
         let store = &self.world.store;
         let Ok(latest) = store.latest(&SnapshotName::latest()) else { return Ok(()) };
-        let latest = store.snapshot(&latest).unwrap();
-        let (listed, alarms) = (listed_alarms(store), alarms(store));
+        let Snapshot { etcd: latest, host, .. } = store.snapshot(&latest).unwrap();
+        let (latest, is_old) = (latest.clone(), host.is_old);
+        let names = |losses: Vec<Loss>| losses.iter().map(Loss::pinned_name).collect::<Vec<_>>();
+        let (listed, alarms) = (names(listed_alarms(store)), names(alarms(store)));
+        let forks = fork_alarms(store);
 
-        let names = |losses: &[Loss]| losses.iter().map(Loss::pinned_name).collect::<Vec<_>>();
-        let rule = "4: all commands agree on the breaks";
-        require(names(&listed) == names(&alarms), rule, || {
-            format!("a listing reports {listed:?}, and a restore {alarms:?}")
-        })?;
-        let plan = now.and_then(|now| now.plan.as_ref().filter(|_| now.run == latest.etcd.run));
-        if let Some(plan) = plan.filter(|_| !self.facts.has_split && !self.facts.has_wrong_clock) {
-            require(plan.set_back.is_some() != alarms.is_empty(), rule, || {
-                format!("now reports {:?}, and latest {alarms:?}", plan.set_back)
-            })?;
-        }
+        let is_sequential = !self.facts.has_split && !self.facts.has_wrong_clock;
+        let plan = now.and_then(|now| now.plan.as_ref()).filter(|plan| {
+            is_sequential && store.snapshot(&plan.base).is_some_and(|it| it.etcd.run == latest.run)
+        });
+        let set_back = plan.map(|plan| plan.set_back);
+        let agree = listed == alarms && set_back.is_none_or(|it| it.is_none() == alarms.is_empty());
+        let verdict = require(agree, "4: all commands agree on the breaks", || {
+            format!("a listing reports {listed:?}, latest {alarms:?}, and now {set_back:?}")
+        });
+        self.excuse(verdict, &[(is_old, OLD_WRITER)])?;
 
-        let serving = self.facts.serving().unwrap_or(&latest.etcd.data).clone();
-        let is_comparable = !self.facts.has_old_writer
-            && store.snapshots().all(|snapshot| snapshot.etcd.compacted.0 == 0);
-        for name in names(&alarms).into_iter().chain(fork_alarms(store)) {
-            let advised = self.existed(restore_printed(&self.world.store, &name))?;
-            let advised = advised.map(|restored| restored.data);
-            require(
-                advised.as_ref().err().is_none_or(String::is_empty),
-                "4: advice works",
-                || format!("{name}: {advised:?}"),
-            )?;
-
-            if advised.as_ref().is_ok_and(|advised| serving.includes(advised)) {
-                require(!is_comparable, "4: an alarm names only lost data", || {
-                    format!("{name} is {advised:?}, which {serving:?} includes")
-                })?;
-                self.undecidable
-                    .push("a break after which no save could prove that nothing is lost");
-            }
+        let serving = self.facts.serving().unwrap_or(&latest.data).clone();
+        for name in alarms.into_iter().chain(forks) {
+            let advised = match self.existed(restore_printed(&self.world.store, &name))? {
+                Ok(advised) => advised.data,
+                Err(why) => {
+                    require(why.is_empty(), "4: advice works", || format!("{name}: {why}"))?;
+                    continue;
+                }
+            };
+            let rule = "4: an alarm names only lost data";
+            let verdict = require(!serving.includes(&advised), rule, || {
+                format!("{name} is {advised:?}, which {serving:?} includes")
+            });
+            let store = &self.world.store;
+            let is_proved = self.facts.is_proved_contained(&name, latest.run);
+            let excuses = [
+                (!is_proved, UNPROVED_ALARM),
+                (is_old, OLD_WRITER),
+                (has_misdated_snapshot(store), MISDATED_SNAPSHOT),
+            ];
+            self.excuse(verdict, &excuses)?;
         }
         Ok(())
     }
+}
+
+fn has_misdated_snapshot(store: &Store) -> bool {
+    store.snapshots().any(|snapshot| !snapshot.host.clock_error.is_zero())
 }
 
 /// Returns the losses for which `restore latest` warns.

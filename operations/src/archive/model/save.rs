@@ -1,27 +1,18 @@
 //! Saves a snapshot of a simulated cluster. The product decides what its manifest records.
 
-use chrono::TimeDelta;
 use etcdr_repository::Predecessors;
 use etcdr_schemas::lineage::State;
-use etcdr_schemas::manifest::{Codec, FORMAT, Image, ImageKind, Manifest, Source};
+use etcdr_schemas::manifest::{Codec, FORMAT, Image, ImageKind, Manifest, Member, Source};
 use etcdr_schemas::stream::{HistoryId, SegmentHead};
 use etcdr_schemas::{ClusterName, MemberId, RaftIndex, Sha256Digest, SnapshotId};
 
 use super::etcd::Etcd;
-use super::store::{Segment, Snapshot, Store};
+use super::store::{Host, Segment, Snapshot, Store};
 use crate::backup::member_records::RecordComparison;
 use crate::backup::timeline_answers::{TimelineObservation, decide_answers, select_timelines};
 
 /// The number of matching records that a save takes for proof.
-const CONCLUSIVE_RECORDS: i64 = 16;
-
-/// The process that writes an object.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Host {
-    /// Whether it runs a version that stores neither positions nor answers about timelines.
-    pub(super) is_old: bool,
-    pub(super) clock_error: TimeDelta,
-}
+pub(super) const CONCLUSIVE_RECORDS: i64 = 16;
 
 pub(super) fn save(store: &mut Store, etcd: &Etcd, host: Host) -> SnapshotId {
     let nonce = u32::try_from(store.version).unwrap();
@@ -59,7 +50,7 @@ pub(super) fn save(store: &mut Store, etcd: &Etcd, host: Host) -> SnapshotId {
     }
 
     let etcd = etcd.clone();
-    store.put_snapshot(Snapshot { manifest, state, stored_at: store.now, etcd });
+    store.put_snapshot(Snapshot { manifest, state, stored_at: store.now, etcd, host });
     id
 }
 
@@ -73,13 +64,18 @@ fn observe(store: &Store, etcd: &Etcd, history: HistoryId) -> TimelineObservatio
     let is_comparable = |it: &&Segment| it.head.first > etcd.compacted && end <= etcd.revision();
     let comparable: Vec<_> = segments.iter().copied().filter(is_comparable).collect();
     let has_end = comparable.iter().any(|it| it.head.last == end);
+    let mut records =
+        if has_end { compare(etcd, &comparable) } else { RecordComparison::Impossible };
+    if let RecordComparison::Same { after, is_conclusive } = &mut records {
+        *is_conclusive |= history.is_fork() && segments.iter().all(|it| it.head.first > *after);
+    }
     TimelineObservation {
         history,
         base: Some(base),
         end,
         position: last.and_then(SegmentHead::end_position),
         cluster_revision: etcd.revision(),
-        records: if has_end { compare(etcd, &comparable) } else { RecordComparison::Impossible },
+        records,
     }
 }
 
@@ -103,6 +99,13 @@ pub(super) fn compare(etcd: &Etcd, segments: &[&Segment]) -> RecordComparison {
 
 fn new_manifest(id: SnapshotId, etcd: &Etcd) -> Manifest {
     let digest = Sha256Digest::of(b"");
+    let member = Member {
+        id: MemberId(1),
+        name: String::new(),
+        peer_urls: vec!["http://etcd:2380".to_owned()],
+        client_urls: Vec::new(),
+        learner: false,
+    };
     Manifest {
         format: FORMAT,
         kind: ImageKind::Full,
@@ -110,7 +113,7 @@ fn new_manifest(id: SnapshotId, etcd: &Etcd) -> Manifest {
         cluster: ClusterName::default(),
         repository_id: None,
         cluster_id: Some(etcd.id),
-        members: Vec::new(),
+        members: vec![member],
         source: Source { member_id: Some(MemberId(1)), ..Source::default() },
         revision: id.revision(),
         compact_revision: Some(etcd.compacted).filter(|revision| revision.0 > 0),

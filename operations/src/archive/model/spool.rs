@@ -8,8 +8,7 @@ use etcdr_schemas::stream::{
 };
 
 use super::etcd::Data;
-use super::save::Host;
-use super::store::{HeldPoint, Segment, Store};
+use super::store::{HeldPoint, Host, Segment, Store};
 use crate::archive::MomentName;
 use crate::archive::graph::forks::Fork;
 use crate::archive::graph::{search, separate_cache_misses};
@@ -47,7 +46,11 @@ impl Spool {
 
             let decision = decide_spooled(&file.head, &own, &stored, follows_conflict);
             let is_stored = match decision {
-                SpoolDecision::Delete => true,
+                SpoolDecision::Delete => {
+                    let is_stored = store.segments().any(|it| it.end.includes(&file.end));
+                    assert!(is_stored, "the only copy of {:?} is deleted", file.end);
+                    true
+                }
                 SpoolDecision::Upload(kind) => [kind, SegmentKind::Pack, SegmentKind::Live]
                     .into_iter()
                     .any(|kind| store.create_segment(with_kind(&file, kind))),

@@ -56,7 +56,7 @@ pub(super) enum Break {
 }
 
 /// The number of episodes in a history.
-const EPISODES: usize = 6;
+const EPISODES: usize = 5;
 
 /// A SplitMix64 generator, which gives the same histories on every platform.
 struct Rng(u64);

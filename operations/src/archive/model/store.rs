@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::lineages::SnapshotStates;
 use etcdr_repository::{
     Candidate, Error as RepositoryError, Lineages, ListedSegment, Listing, LoadedManifest,
@@ -29,6 +29,14 @@ use crate::setup::trust::known::{
 /// The number of rounds of requests after which a decision counts as stuck.
 const MAX_READ_ROUNDS: usize = 500;
 
+/// The process that writes an object.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Host {
+    /// Whether it runs a version that stores neither positions nor answers about timelines.
+    pub(super) is_old: bool,
+    pub(super) clock_error: TimeDelta,
+}
+
 #[derive(Clone)]
 pub(super) struct Snapshot {
     pub(super) manifest: Manifest,
@@ -37,6 +45,7 @@ pub(super) struct Snapshot {
     pub(super) stored_at: DateTime<Utc>,
     /// The cluster at the time of the snapshot.
     pub(super) etcd: Etcd,
+    pub(super) host: Host,
 }
 
 #[derive(Clone)]

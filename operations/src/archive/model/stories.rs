@@ -16,7 +16,7 @@ fn tell(steps: &[&[Step]]) -> World {
     for step in steps.concat() {
         run.step(step).unwrap_or_else(|fault| panic!("after {step:?}: {fault:?}"));
     }
-    assert_eq!(run.undecidable, [""; 0]);
+    assert_eq!(run.excuses, [""; 0]);
     run.world
 }
 
@@ -93,4 +93,43 @@ fn spool_of_one_side_is_not_spliced_into_the_timeline_of_the_other() {
     assert_eq!(restore_now(&world.store).unwrap().data, world.sides[1].data);
     let [fork] = &fork_alarms(&world.store)[..] else { panic!("expected one fork") };
     assert_eq!(restore_printed(&world.store, fork).unwrap().data, world.sides[0].data);
+}
+
+#[test]
+fn disk_that_comes_back_after_a_rollback_clears_the_alarm() {
+    let saved = [Write(0, 20), CopyDisk, Write(0, 3), Save(0), Break(RevertDisk), Save(0)];
+    let archived = [Write(0, 20), Run(0), CopyDisk, Write(0, 3), Run(0), Break(RevertDisk), Run(0)];
+    for start in [&saved[..], &archived] {
+        assert_eq!(alarms(&tell(&[start]).store).len(), 1, "{start:?}");
+        let world = tell(&[start, &[Break(DiskComesBack), Save(0)]]);
+        assert_eq!(alarms(&world.store), [], "{start:?}");
+    }
+}
+
+#[test]
+fn prune_keeps_a_lost_end_that_only_an_earlier_timeline_has() {
+    let world = tell(&[
+        &[Run(0), Write(0, 5), Compact(0), Run(0), Run(1), Write(0, 1), Run(0)],
+        &[Break(Reset), WaitDays(10), Save(1), Prune(1)],
+    ]);
+    assert!(restore_printed(&world.store, "@r7@0000000000000001-0000").is_ok());
+}
+
+#[test]
+fn now_reaches_the_last_change_whichever_timeline_has_it() {
+    let split = [Run(0), Split, Write(0, 5), Run(0), Run(1)];
+    let stories: [&[&[Step]]; 4] = [
+        &[&split, &[Save(0), Write(0, 3), Run(0)]],
+        &[&split, &[Write(0, 20), Run(0), EndSplit(0), Run(1), Write(0, 3), Run(0)]],
+        &[&[Run(0), Compact(0), SetClock(0, -120), Write(0, 8), Run(0)]],
+        &[
+            &[Run(0), CutOff(0), Write(0, 3), Run(0), Break(LosslessRestore), Save(1)],
+            &[Write(0, 8), Run(0), Reconnect(0), Upload(0)],
+        ],
+    ];
+    for story in stories {
+        let mut world = World::new();
+        story.concat().into_iter().for_each(|step| world.apply(step));
+        assert_eq!(restore_now(&world.store).unwrap().data, world.sides[0].data, "{story:?}");
+    }
 }

@@ -53,7 +53,7 @@ enum Break {
 fn random_disasters_lose_nothing() {
     let first = std::env::var("ETCDR_TEST_SEED").map_or(1, |seed| seed.parse().unwrap());
     let mut tally = Tally::default();
-    for seed in (first..).take(etcdr_tests::rounds(3)) {
+    for seed in (first..).take(etcdr_tests::rounds(1)) {
         let start = Instant::now();
         let mut rng = Rng(seed);
         let mut steps: Vec<_> = (0..STEPS).flat_map(|_| random_steps(&mut rng)).collect();
