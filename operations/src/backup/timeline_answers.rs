@@ -2,6 +2,7 @@
 //! pure.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::stream::{HistoryId, Position, TimelineAnswer, TimelineCheck};
@@ -89,19 +90,23 @@ fn shared_until(
     recent: &[State],
     observed: &TimelineObservation,
 ) -> Option<Revision> {
-    let contained_in = |id: SnapshotId| {
-        if Some(id) == observed.base {
-            return Some(id.revision());
-        }
-        let earlier = recent.iter().find(|state| is_snapshot(state, id))?;
-        let check = earlier.timeline_checks.iter().find(|it| it.history == observed.history);
-        let contained = check.filter(|check| check.answer == TimelineAnswer::Contains);
-        let base = earlier.record().into_iter().flat_map(|record| &record.checks);
-        let mut base = base.filter(|check| Some(check.snapshot) == observed.base);
-        contained.map(|check| check.revision).or(base.find_map(|it| it.verdict.shared_until))
+    let shared_with = |state: &State, known: &BTreeMap<SnapshotId, Revision>| {
+        let compared = state.record()?.checks.iter();
+        compared
+            .filter_map(|it| Some(it.verdict.shared_until?.min(*known.get(&it.snapshot)?)))
+            .max()
     };
-    let compared = snapshot.record()?.checks.iter();
-    compared.filter_map(|it| Some(contained_in(it.snapshot)?.min(it.verdict.shared_until?))).max()
+
+    let mut known = BTreeMap::from_iter(observed.base.map(|base| (base, base.revision())));
+    for state in recent.iter().rev() {
+        let check = state.timeline_checks.iter().find(|check| check.history == observed.history);
+        let contained = check.filter(|check| check.answer == TimelineAnswer::Contains);
+        let revision = contained.map(|check| check.revision).max(shared_with(state, &known));
+        if let Some(((id, _), revision)) = state.snapshot.as_ref().zip(revision) {
+            known.entry(*id).or_insert(revision);
+        }
+    }
+    shared_with(snapshot, &known)
 }
 
 /// Returns the answers of earlier snapshots that also hold for `snapshot`, best first: those of its
