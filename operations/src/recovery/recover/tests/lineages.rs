@@ -143,7 +143,7 @@ fn several_lost_ends_are_all_offered_and_need_a_choice() {
 
         let planned = plan_recovery(&request, &facts).unwrap();
         assert_eq!(planned.objection, Some(TaskObjection::SourceChoiceRequired(reason)));
-        let choices = source_choice_instructions(&request, &facts, reason);
+        let choices = instructions::source_choice_instructions(&request, &facts, reason);
         let choices = format!("{choices:?}");
         assert!(choices.contains(LAST_POINT) && choices.contains(OTHER), "{choices}");
     }
