@@ -138,6 +138,8 @@ struct Run {
     is_origin_recorded: bool,
     /// The number of snapshots that were saved under the same name before `origin`.
     earlier_snapshots: u64,
+    /// The timeline whose end the first snapshot lacks, if only that shows `origin`.
+    lacked_timeline: Option<HistoryId>,
     /// The timelines that follow the snapshots, oldest first.
     timelines: Vec<ArchivedTimeline>,
 }

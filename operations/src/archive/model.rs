@@ -39,7 +39,7 @@ mod tests {
 
     /// The default histories that show a fault which etcdr still has. Setting the first seed or the
     /// number of histories reports them like any other.
-    const KNOWN_FAULTS: &[u64] = &[358, 638, 643, 981];
+    const KNOWN_FAULTS: &[u64] = &[358, 643, 981];
 
     /// The number of failures of one rule that are shortened and shown.
     const MAX_SHOWN_FAILURES: usize = 5;

@@ -4,6 +4,8 @@
 //! cannot show a break if etcd went back no further than the last of them, so a lineage is split
 //! wherever a later snapshot is known to lack the end of a timeline.
 
+use std::collections::BTreeSet;
+
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::lineage::{Break, BreakKind, Check, Evidence, Relation, State, relate};
 use etcdr_schemas::stream::{HistoryId, TimelineAnswer};
@@ -138,7 +140,15 @@ impl Lineages {
         let found = on_own_side
             .or_else(|| members().find(|(_, it)| it.candidate.id == base))
             .or_else(|| members().filter(|(_, it)| is_within(it)).min_by_key(|(_, it)| it.time()));
-        found.map(|(place, _)| place)
+        let (place @ (index, _), _) = found?;
+
+        // Two timelines that overlap may each have followed one side of a split.
+        let has_followed = |((child, _), it): &((usize, usize), &Member)| {
+            let run = self.runs.get(*child).filter(|run| run.parent == Some(index));
+            run.and_then(|run| run.lacked_timeline).is_some_and(|other| other < timeline.id)
+                && it.answer(timeline.id, TimelineAnswer::Contains) > Some(base.revision())
+        };
+        Some(members().find(has_followed).map_or(place, |(place, _)| place))
     }
 
     /// Starts a new lineage at the first snapshot that lacks the end of `timeline`, if that
@@ -162,6 +172,7 @@ impl Lineages {
             // Versions that store no lineage reported a lower revision, and nothing else.
             is_origin_recorded: first.name().is_some() || first.state.revision < end.revision,
             earlier_snapshots: first.number(),
+            lacked_timeline: Some(timeline.id),
             members: run.members.split_off(position),
             ..Run::default()
         };
@@ -173,9 +184,14 @@ impl Lineages {
     /// Derives the indexes and the summaries of all lineages from their snapshots again.
     fn reindex(&mut self) {
         for (index, run) in std::mem::take(self).runs.into_iter().enumerate() {
-            let Run { origin, is_origin_recorded, earlier_snapshots, members, .. } = run;
-            self.runs.push(Run { origin, is_origin_recorded, earlier_snapshots, ..Run::default() });
-            members.iter().for_each(|member| self.add(index, member));
+            self.runs.push(Run {
+                members: Vec::new(),
+                tip: 0,
+                snapshot_count: 0,
+                names: BTreeSet::new(),
+                ..run
+            });
+            run.members.iter().for_each(|member| self.add(index, member));
         }
         (0..self.runs.len()).for_each(|index| self.complete(index));
     }

@@ -133,3 +133,12 @@ fn now_reaches_the_last_change_whichever_timeline_has_it() {
         assert_eq!(restore_now(&world.store).unwrap().data, world.sides[0].data, "{story:?}");
     }
 }
+
+#[test]
+fn prune_keeps_both_sides_if_each_continues_one_of_two_overlapping_timelines() {
+    let world = tell(&[
+        &[Run(0), Write(0, 5), Compact(0), Run(0), Run(1), CopyDisk, Split],
+        &[Write(0, 1), Run(0), Write(1, 20), Run(1), WaitDays(10), Save(1), Prune(1)],
+    ]);
+    assert!(restore_printed(&world.store, "@r7@0000000000000001-0000").is_ok());
+}
