@@ -144,29 +144,58 @@ pub(crate) async fn wait_for_defragmentation(
     }
 }
 
-/// Describes a task that the drill must yield to: a snapshot, a defragmentation round or an earlier
-/// drill whose lock holder may be alive. Each call updates `liveness`.
-pub(crate) async fn find_drill_blocker(
+/// Returns the tasks that a drill must yield to, each with its description: the snapshots,
+/// defragmentation rounds and earlier drills whose lock holders may be alive. Each call updates
+/// `liveness`.
+pub(crate) async fn find_drill_blockers(
     repository: &Repository,
     drill_slot: &Slot,
     liveness: &mut LockLivenessTracker,
     takeover: Duration,
-) -> Result<Option<String>, Error> {
+) -> Result<Vec<(Slot, String)>, Error> {
     let mut open_claims = find_conflicting_locks(repository, drill_slot).await?;
     let drills = repository
         .open_claims(&drill_slot.lineage, DRILL_LOCK_NAME, MAX_MAINTENANCE_RUNS_TO_CHECK)
         .await?;
     open_claims.extend(drills.into_iter().filter(|(slot, _)| slot.tick < drill_slot.tick));
 
-    let blocker = liveness.find_possibly_live_lock(&open_claims, Instant::now(), takeover);
-    Ok(blocker.map(|(slot, claim)| {
+    let now = Instant::now();
+    liveness.observe_open_locks(&open_claims, now);
+    open_claims
+        .retain(|(slot, _)| liveness.holder_status(slot, now, takeover) != LockHolderStatus::Dead);
+    let describe = |(slot, claim): (Slot, Claim)| {
         let activity = match slot.schedule.as_str() {
             DEFRAGMENT_LOCK_NAME => "defragmentation",
             DRILL_LOCK_NAME => "an earlier drill",
             _ => "a snapshot",
         };
-        format!("{activity} by agent {}", claim.record.agent)
-    }))
+        (slot, format!("{activity} by agent {}", claim.record.agent))
+    };
+    Ok(open_claims.into_iter().map(describe).collect())
+}
+
+/// Waits for the tasks that block a drill now. If there is a wait, calls `on_wait` once with the
+/// description of a task.
+///
+/// Tasks that start in the meantime do not extend the wait. It would otherwise never end while each
+/// snapshot starts before the previous one has finished.
+pub(crate) async fn wait_for_drill_blockers(
+    repository: &Repository,
+    drill_slot: &Slot,
+    liveness: &mut LockLivenessTracker,
+    takeover: Duration,
+    on_wait: impl FnOnce(String) + Send,
+) -> Result<(), Error> {
+    let mut awaited = find_drill_blockers(repository, drill_slot, liveness, takeover).await?;
+    if let Some((_, description)) = awaited.first() {
+        on_wait(description.clone());
+    }
+    while !awaited.is_empty() {
+        sleep(lock_poll_interval(takeover)).await;
+        let running = find_drill_blockers(repository, drill_slot, liveness, takeover).await?;
+        awaited.retain(|(slot, _)| running.iter().any(|(other, _)| other == slot));
+    }
+    Ok(())
 }
 
 /// Returns the open locks of all snapshots and defragmentation rounds, excluding `own_slot`.

@@ -363,3 +363,33 @@ async fn snapshots_and_defragmentation_never_overlap_under_random_timing() {
     assert_eq!(captures, 60 * 3 * 4, "no capture is lost");
     assert!(rounds > 20, "{rounds} rounds went");
 }
+
+#[tokio::test(start_paused = true)]
+async fn drill_waits_for_the_running_snapshot_but_not_for_those_that_follow_it() {
+    let store = repository().await;
+    let other = agent(2);
+    let mut held = acquire_lock(&store, &other, "even").await;
+    let overlapping_snapshots = async {
+        for schedule in ["odd", "even"].into_iter().cycle().take(10) {
+            let tick = held.slot().tick + TimeDelta::minutes(1);
+            let next = Slot { tick, ..slot(schedule) };
+            sleep(TAKEOVER / 4).await;
+            let next =
+                claims::acquire_unscheduled_lock(&store, next, &other, lock_parameters(), &clock);
+            let next = next.await.unwrap();
+            hold_and_finish(&std::mem::replace(&mut held, next), TAKEOVER / 4).await;
+        }
+    };
+
+    let start = Instant::now();
+    let (drill, mut liveness, mut blocker) = (slot(DRILL_LOCK_NAME), Default::default(), None);
+    let on_wait = |description| blocker = Some(description);
+    tokio::select! {
+        result = wait_for_drill_blockers(&store, &drill, &mut liveness, TAKEOVER, on_wait) => {
+            result.unwrap();
+        }
+        () = overlapping_snapshots => panic!("the drill is still waiting"),
+    }
+    assert!(start.elapsed() >= TAKEOVER / 2, "{:?}", start.elapsed());
+    assert_eq!(blocker, Some(format!("a snapshot by agent {}", other.name)));
+}

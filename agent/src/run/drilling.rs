@@ -105,9 +105,9 @@ async fn run_drill(
 ) -> Result<(), Error> {
     let mut blockers = DrillBlockerWatcher {
         repository,
-        drill_lock_slot: slot,
-        lock_takeover_period: settings.config.agent.takeover.0,
-        lock_liveness: LockLivenessTracker::default(),
+        slot,
+        takeover: settings.config.agent.takeover.0,
+        liveness: LockLivenessTracker::default(),
         snapshots_in_progress: shared.snapshots_in_progress.subscribe(),
     };
 
@@ -144,9 +144,9 @@ async fn run_drill(
 /// defragmentation.
 struct DrillBlockerWatcher<'a> {
     repository: &'a Repository,
-    drill_lock_slot: &'a Slot,
-    lock_takeover_period: Duration,
-    lock_liveness: LockLivenessTracker,
+    slot: &'a Slot,
+    takeover: Duration,
+    liveness: LockLivenessTracker,
     /// The number of snapshots that this agent is currently taking.
     snapshots_in_progress: watch::Receiver<usize>,
 }
@@ -154,26 +154,16 @@ struct DrillBlockerWatcher<'a> {
 impl DrillBlockerWatcher<'_> {
     /// Describes a task that currently blocks the drill, if there is one.
     async fn find_blocker(&mut self) -> Result<Option<String>, Error> {
-        let Self {
-            repository,
-            drill_lock_slot: slot,
-            lock_takeover_period: takeover,
-            lock_liveness: liveness,
-            ..
-        } = self;
-        interlock::find_drill_blocker(repository, slot, liveness, *takeover).await
+        let Self { repository, slot, takeover, liveness, .. } = self;
+        let blockers = interlock::find_drill_blockers(repository, slot, liveness, *takeover).await?;
+        Ok(blockers.into_iter().next().map(|(_, description)| description))
     }
 
-    /// Waits until no task blocks the drill.
+    /// Waits for the tasks that currently block the drill.
     async fn wait_until_unblocked(&mut self, shared: &SharedState) -> Result<(), Error> {
-        let mut is_reported = false;
-        while let Some(to) = self.find_blocker().await? {
-            if !std::mem::replace(&mut is_reported, true) {
-                shared.emit_event(&Event::DrillGivesWay { to });
-            }
-            sleep(lock_poll_interval(self.lock_takeover_period)).await;
-        }
-        Ok(())
+        let Self { repository, slot, takeover, liveness, .. } = self;
+        let on_wait = |to| shared.emit_event(&Event::DrillGivesWay { to });
+        interlock::wait_for_drill_blockers(repository, slot, liveness, *takeover, on_wait).await
     }
 
     /// Waits until a task blocks the drill, and returns its description. This agent's snapshots are
@@ -187,7 +177,7 @@ impl DrillBlockerWatcher<'_> {
         };
         let locked_task = async {
             loop {
-                sleep(lock_poll_interval(self.lock_takeover_period)).await;
+                sleep(lock_poll_interval(self.takeover)).await;
                 match self.find_blocker().await {
                     Ok(Some(blocker)) => return blocker,
                     Ok(None) => {}

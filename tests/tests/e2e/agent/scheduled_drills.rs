@@ -9,6 +9,10 @@ use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use serde_json::json;
 
+/// A drill must end before the next one is due, which the default priority can prevent while other
+/// tests keep the host busy.
+const NORMAL_PRIORITY: u8 = 0;
+
 /// A scheduled drill yields to a snapshot and restarts. Its result then appears on every agent.
 #[test]
 #[ignore = "extended: slow"]
@@ -26,7 +30,7 @@ fn scheduled_drill_yields_to_a_snapshot_and_every_agent_shows_its_result() {
     // A drill with three members takes long enough for a snapshot to interrupt it.
     agents[0].config["drills"] = json!({
         "cron": "@every 20s", "members": 3, "etcd_bin_dirs": [version.dir],
-        "sandbox": backup.path(""),
+        "sandbox": backup.path(""), "nice": NORMAL_PRIORITY,
     });
     agents[0].config["restore"] = json!({"identities": [backup.path("keys/identity.txt")]});
     for agent in &mut agents {
@@ -74,7 +78,7 @@ fn drill_completes_despite_continuous_snapshots() {
     let mut agent = Agent::new(&backup, "busy", cluster.endpoint(), "@every 1s");
     agent.config["drills"] = json!({
         "cron": "@every 30s", "members": 1, "etcd_bin_dirs": [version.dir],
-        "sandbox": backup.path(""),
+        "sandbox": backup.path(""), "nice": NORMAL_PRIORITY,
     });
     agent.config["restore"] = json!({"identities": [backup.path("keys/identity.txt")]});
     agent.write_config();
