@@ -203,7 +203,9 @@ pub async fn run_with_archive(
                 turns.snapshots.record(end, budget.used - used)
             }
             Turn::Segments => {
-                let end = segment_verifier.verify_next(&mut segments, &mut queue, budget, stop);
+                let snapshot = queue.pending.front().map(|id| verifier.bytes_to_read(id));
+                let limit = (turns.segment_allowance(budget, snapshot), &mut *budget);
+                let end = segment_verifier.verify_next(&mut segments, &mut queue, limit, stop);
                 turns.segments.record(end.await, budget.used - used)
             }
         };

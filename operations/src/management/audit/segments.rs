@@ -90,18 +90,19 @@ pub(super) struct SegmentVerifier<'a> {
 }
 
 impl SegmentVerifier<'_> {
-    /// Verifies the next batch of segments. Returns the reason if no further batch can follow.
+    /// Verifies the next batch of segments, of at most `max_bytes`. Returns the reason if no
+    /// further batch can follow.
     pub(super) async fn verify_next(
         &self,
         segments: &mut SegmentQueue,
         queue: &mut AuditQueue,
-        budget: &mut Budget,
+        (max_bytes, budget): (u64, &mut Budget),
         stop: &mut Stop,
     ) -> Option<AuditState> {
         if segments.next_segments().next().is_none() {
             return Some(AuditState::Complete);
         }
-        let batch = check::take_batch(segments.next_segments(), budget.bytes.unwrap_or(u64::MAX));
+        let batch = check::take_batch(segments.next_segments(), max_bytes);
         if batch.is_empty() || !budget.allows_read(0, (self.clock)()) {
             return Some(AuditState::OutOfBudget);
         }

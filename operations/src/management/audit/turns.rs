@@ -1,7 +1,8 @@
 //! Divides an audit's budget between snapshots and segments. Performs no I/O.
 //!
-//! Urgent segments come first. After that, whichever kind has had fewer bytes is next, so that a
-//! limit which every audit reaches leaves neither kind unchecked forever.
+//! Urgent segments come first, but leave enough bytes for one snapshot. After that, whichever kind
+//! has had fewer bytes is next, so that a limit which every audit reaches leaves neither kind
+//! unchecked forever.
 
 use etcdr_schemas::report::AuditState;
 
@@ -58,6 +59,13 @@ impl Turns {
             (None, None) if is_archive_due => Turn::Segments,
             (None, _) => Turn::Snapshot,
         }
+    }
+
+    /// Returns the bytes that the next segments may use, given the size of the next snapshot.
+    pub(super) fn segment_allowance(&self, budget: &Budget, next_snapshot: Option<u64>) -> u64 {
+        let remaining = budget.bytes.unwrap_or(u64::MAX);
+        let reserved = next_snapshot.filter(|_| self.snapshots.bytes == 0);
+        reserved.and_then(|reserved| remaining.checked_sub(reserved)).unwrap_or(remaining)
     }
 
     /// Returns `true` if the budget did not suffice for one snapshot, or for anything at all.

@@ -164,7 +164,10 @@ async fn changes_before_a_rollback_come_right_after_those_of_now() {
     let segment = |first: i64| Archive(live(RESTORED, 1, first..=first + 9, first + 70).packed());
     steps.extend([segment(31), segment(41), Save(RESTORED, 120, 50, 0), segment(51)]);
     let fixture = TestRepository::build(&steps).await;
-    let limit = total_size(&fixture).await * 5 / 22;
+    let TestRepository { repository, cluster, .. } = &fixture;
+    let newest = repository.list(cluster).await.unwrap().ids[0];
+    let snapshot = repository.manifest(cluster, &newest).await.unwrap().manifest.image.stored_size;
+    let limit = snapshot + total_size(&fixture).await * 5 / 22;
 
     let (_, archive) = run_audit(&fixture, &at_level(Level::Object), Some(limit)).await;
     let ranges = archive.verified.iter().map(|it| (it.history.number, it.first.0, it.last.0));
@@ -197,6 +200,20 @@ async fn snapshots_and_segments_share_a_limit_that_neither_fits_in() {
     assert!(report.totals.good > 0 && !report.pending.is_empty(), "{report:#?}");
     assert!(archive.valid > 2 && archive.pending > 0, "{archive:?}");
     assert!(report.totals.bytes_read <= limit);
+}
+
+#[tokio::test]
+async fn limit_that_fits_one_snapshot_checks_one_without_a_warning() {
+    let fixture = TestRepository::build(&timeline_and(&[])).await;
+    let (full, _) = run_audit(&fixture, &at_level(Level::Object), None).await;
+    let snapshot = full.results.iter().map(|result| result.bytes).max().unwrap();
+    let segment = segment_bytes(&full) / 8;
+
+    for (limit, unread) in [(snapshot, 2), (snapshot + segment + 50, 1)] {
+        let (report, archive) = run_audit(&fixture, &at_level(Level::Object), Some(limit)).await;
+        assert!(!report.counts.contains_key("audit.budget"), "{report:#?}");
+        assert_eq!((report.totals.good, archive.pending_needed), (1, unread), "{limit}");
+    }
 }
 
 /// Deletes the short segments when the audit starts to read bodies.
