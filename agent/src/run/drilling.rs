@@ -155,7 +155,8 @@ impl DrillBlockerWatcher<'_> {
     /// Describes a task that currently blocks the drill, if there is one.
     async fn find_blocker(&mut self) -> Result<Option<String>, Error> {
         let Self { repository, slot, takeover, liveness, .. } = self;
-        let blockers = interlock::find_drill_blockers(repository, slot, liveness, *takeover).await?;
+        let blockers =
+            interlock::find_drill_blockers(repository, slot, liveness, *takeover).await?;
         Ok(blockers.into_iter().next().map(|(_, description)| description))
     }
 

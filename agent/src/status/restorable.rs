@@ -42,7 +42,10 @@ impl ArchiveChecks {
     /// that had been stored before that check started.
     fn find_early_end(self, status: &StreamStatus, snapshot: &Candidate) -> Option<DateTime<Utc>> {
         let stored = self.before_last.min(self.last).min(status.durable)?;
-        let periods = status.periods.iter().filter(|period| period.kind == PeriodKind::Changes);
+        // A period that ended before the snapshot may have the higher revisions of a lost lineage.
+        let periods = status.periods.iter();
+        let periods =
+            periods.filter(|it| it.kind == PeriodKind::Changes && it.to >= snapshot.id.time());
         let reached = periods.clone().filter_map(|period| period.last).max();
         if reached.max(Some(snapshot.id.revision())) >= Some(stored) {
             return None;
@@ -55,7 +58,7 @@ impl ArchiveChecks {
 mod tests {
     use etcdr_repository::{SnapshotTime, VerificationStatus};
     use etcdr_schemas::SnapshotId;
-    use etcdr_schemas::report::{DamagedChanges, UpkeepOutcome};
+    use etcdr_schemas::report::{DamagedChanges, TimelinePeriod, UpkeepOutcome};
     use serde_json::json;
 
     use super::*;
@@ -77,6 +80,9 @@ mod tests {
             ("damage before a gap", &[60, 90], Some(40), 20, Some(35), 35),
             ("a snapshot after the audit", &[60, 90], Some(89), 75, Some(35), 100),
         ];
+        let lost_lineage =
+            json!({"kind": "changes", "from": at(-9), "to": at(-1), "last": 900, "snapshots": []});
+        let lost_lineage: TimelinePeriod = serde_json::from_value(lost_lineage).unwrap();
         for (name, durable, period_end, snapshot, damaged_after, expected) in cases {
             let mut checks = ArchiveChecks::default();
             durable.iter().for_each(|revision| checks.record(Some(Revision(*revision))));
@@ -88,7 +94,7 @@ mod tests {
             let status = StreamStatus {
                 durable: Some(Revision(100)),
                 until: Some(at(100)),
-                periods: period.into_iter().collect(),
+                periods: [lost_lineage.clone()].into_iter().chain(period).collect(),
                 ..StreamStatus::default()
             };
             let snapshot = Candidate {
