@@ -87,5 +87,8 @@ pub(super) fn has_segment_ending_at(dir: &std::path::Path, revision: i64) -> boo
         let bytes = std::fs::read(dir.join(name)).ok()?;
         serde_json::from_slice::<Value>(bytes.split(|byte| *byte == b'\n').nth(1)?).ok()
     };
-    dir.exists() && files_under(dir).iter().filter_map(read_header).any(|it| it["last"] == revision)
+    // A hidden file is still being written, or has been set aside.
+    let is_queued = |name: &&String| !name.split('/').any(|part| part.starts_with('.'));
+    let names = if dir.exists() { files_under(dir) } else { Vec::new() };
+    names.iter().filter(is_queued).filter_map(read_header).any(|it| it["last"] == revision)
 }
