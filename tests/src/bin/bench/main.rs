@@ -8,6 +8,7 @@
 #![allow(clippy::print_stdout, clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod aging;
+mod baseline;
 mod checking;
 mod costs;
 mod harm;
@@ -108,6 +109,7 @@ async fn run_separate_benchmark(
     name: &str,
 ) -> anyhow::Result<Option<serde_json::Value>> {
     Ok(Some(match name {
+        "baseline" => baseline::run(settings).await?,
         "costs" => costs::run(settings).await?,
         "requests" => requests::run(settings).await?,
         "salvaging" => {

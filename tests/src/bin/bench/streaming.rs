@@ -310,6 +310,19 @@ fn start_etcdctl_watch(
     Ok(WatcherProcess(command.stdout(Stdio::null()).stderr(Stdio::inherit()).spawn()?))
 }
 
+/// Writes `count` changes while an agent runs, and stops the agent once it has archived them.
+pub(crate) async fn archive_changes(
+    settings: &Settings,
+    repo: &BenchRepository,
+    (endpoint, client): (&str, &Client),
+    count: u64,
+) -> anyhow::Result<()> {
+    let config = write_config(&repo.dir, endpoint)?;
+    let mut agent = start_agent(settings, repo, &config, client).await?;
+    put_changes(client, count).await?;
+    agent.wait_until_archived(settings, repo, client).await.map(drop)
+}
+
 /// Starts an agent, and waits until it has archived the current revision.
 async fn start_agent(
     settings: &Settings,

@@ -1,0 +1,68 @@
+//! Compares the CPU time of a save and a restore with that of another build of etcdr.
+
+use std::ffi::OsStr;
+use std::process::Command;
+
+use anyhow::Context as _;
+use etcdr_node::{Client, ConnectOptions, EtcdBinary};
+use serde_json::json;
+
+use crate::measure::{Samples, check_goals, measure};
+use crate::{BenchRepository, Settings, fill_with_pods, start_etcd, streaming};
+
+/// The number of changes that are archived, so that each save has a timeline to compare.
+const ARCHIVED_CHANGES: u64 = 2000;
+
+/// Measures both builds in turn, on one etcd and one repository with a change archive.
+pub(crate) async fn run(settings: &Settings) -> anyhow::Result<serde_json::Value> {
+    let baseline = std::env::var_os("ETCDR_BENCH_BASELINE").context("set ETCDR_BENCH_BASELINE")?;
+    let megabytes = *settings.megabytes.last().context("no database size")?;
+    let temp_dir = tempfile::tempdir()?;
+    let dir = temp_dir.path();
+
+    let binary = EtcdBinary::locate(Some(&settings.etcd), None).await?;
+    let cluster = start_etcd(&binary, &dir.join("source")).await?;
+    let endpoint = cluster.endpoints().first().context("no endpoint")?.clone();
+    let client = Client::connect(&ConnectOptions::new(&endpoint)).await?;
+    fill_with_pods(&client, megabytes << 20).await?;
+    let repo = BenchRepository::init(settings, dir)?;
+    streaming::archive_changes(settings, &repo, (&endpoint, &client), ARCHIVED_CHANGES).await?;
+
+    let builds = [settings.etcdr.clone().into_os_string(), baseline];
+    let mut saves = ["save", "save, baseline"].map(Samples::new);
+    let mut restores = ["restore", "restore, baseline"].map(Samples::new);
+    let target = dir.join("restored");
+    for _ in 0..settings.rounds {
+        for ((build, save), restore) in builds.iter().zip(&mut saves).zip(&mut restores) {
+            let mut command = with_program(&repo.etcdr(settings), build);
+            save.push(measure(command.args(["snapshot", "save", "--endpoints", &endpoint]))?);
+
+            let mut command = with_program(&repo.etcdr(settings), build);
+            command.args(["restore", "latest", "--name", "m", "--data-dir"]).arg(&target);
+            restore.push(measure(&mut command)?);
+            std::fs::remove_dir_all(&target)?;
+        }
+    }
+
+    let ratio = |[own, baseline]: &[Samples; 2]| {
+        own.cpu_seconds().zip(baseline.cpu_seconds()).map_or(f64::NAN, |(own, other)| own / other)
+    };
+    let samples = || saves.iter().chain(&restores);
+    samples().for_each(|sample| sample.print(megabytes << 20));
+    Ok(json!({
+        "megabytes": megabytes,
+        "samples": samples().map(Samples::to_json).collect::<Vec<_>>(),
+        "ratios": check_goals(&[
+            ("save cpu / baseline", ratio(&saves), "<= 1.05"),
+            ("restore cpu / baseline", ratio(&restores), "<= 1.05"),
+        ]),
+    }))
+}
+
+/// Returns a command with the arguments and the environment of `command`.
+fn with_program(command: &Command, program: &OsStr) -> Command {
+    let mut copy = Command::new(program);
+    copy.args(command.get_args());
+    copy.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    copy
+}
