@@ -11,12 +11,12 @@ use etcdr_node::{Change, Client, WatchEvent};
 use etcdr_repository::{Error as RepositoryError, ListedSegment, Repository, StoreFault};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::segment::{Encoder, deletion};
-use etcdr_schemas::stream::SegmentHead;
-use etcdr_schemas::{MemberId, Revision};
+use etcdr_schemas::stream::{HistoryId, SegmentHead};
+use etcdr_schemas::{ClusterName, MemberId, Revision};
 use futures_util::future::join_all;
 
 use crate::Error;
-use crate::setup::trust::known::is_corruption;
+use crate::setup::trust::known::{BackupCacheLoader, is_corruption};
 
 /// The maximum number of revisions that a new watch may start behind the cluster. etcd rereads the
 /// backlog repeatedly while a watch catches up, which delays writes (docs/format.md, "Timelines").
@@ -52,6 +52,34 @@ pub(crate) enum RecordComparison {
     Different { first: Revision, archived_from: MemberId },
     /// There is nothing to compare, or the member cannot send the records.
     Impossible,
+}
+
+/// Lists the segments at the end of a timeline, and returns the header of the shortest one that
+/// reaches furthest.
+///
+/// # Errors
+/// Fails if the storage backend fails, or if the segment that starts last is unreadable, because
+/// the timeline may then end anywhere.
+pub(crate) async fn read_last_segments(
+    repository: &Repository,
+    cluster: &ClusterName,
+    history: HistoryId,
+) -> Result<(Vec<ListedSegment>, Option<SegmentHead>), Error> {
+    let (segments, furthest, is_unreadable) =
+        BackupCacheLoader::decide(repository, cluster, |cache| {
+            let segments = cache.last_segments(history)?;
+            let furthest = cache.last_segment_header(history)?.cloned();
+            let last = segments.last().map(|last| cache.segment_header(last)).transpose()?;
+            Ok((segments, furthest, last.is_some_and(Result::is_err)))
+        })
+        .await?;
+
+    // A second read gives the caller an error of its own, unless the fault has passed.
+    let Some(last) = segments.last().filter(|_| is_unreadable) else {
+        return Ok((segments, furthest));
+    };
+    let last = repository.segment_head(last).await?;
+    Ok((segments, furthest.filter(|head| head.last > last.last).or(Some(last))))
 }
 
 /// Reads the headers of those `segments` that shortly precede revision `newest` and start after

@@ -13,10 +13,11 @@ use etcdr_restore_engine::{Error as EngineError, buckets};
 use etcdr_schemas::stream::AccountsState;
 use tokio::time::{Instant, sleep};
 
-use super::archiver::{Archiver, SeenAccounts, list_last_segments, newest_timeline};
+use super::archiver::{Archiver, SeenAccounts, newest_timeline};
 use crate::Error;
 use crate::archive::reading::builder::WrittenMoment;
 use crate::archive::reading::finder::FoundMoment;
+use crate::backup::member_records::read_last_segments;
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
@@ -91,15 +92,13 @@ impl Accounts {
             let repository = archiver.settings.open().await?;
             let cluster = &archiver.settings.config.cluster;
             let histories = repository.histories(cluster).await?;
-            let newest_segment =
-                match newest_timeline(&repository, cluster, histories, status.cluster_id).await? {
-                    Some(history) => list_last_segments(&repository, cluster, history).await?.pop(),
-                    None => None,
-                };
-            let recorded = match newest_segment {
-                Some(newest) => repository.segment_head(&newest).await?.accounts,
+            let newest =
+                newest_timeline(&repository, cluster, histories, status.cluster_id).await?;
+            let recorded = match newest {
+                Some(history) => read_last_segments(&repository, cluster, history).await?.1,
                 None => None,
             };
+            let recorded = recorded.and_then(|head| head.accounts);
             tracked.in_last_snapshot = recorded.or(tracked.in_last_snapshot).or(current);
             self.set_tracked_auth_state(tracked);
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_node::{Client, Status};
-use etcdr_repository::{Error as RepositoryError, ListedSegment, Repository};
+use etcdr_repository::{Error as RepositoryError, Repository};
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::stream::{AccountsState, HistoryId, SegmentHead, SegmentWriter, StreamHash};
 use etcdr_schemas::{ClusterId, ClusterName, MemberId, Revision, SnapshotId};
@@ -16,7 +16,6 @@ use super::changes::WatchReader;
 use crate::archive::timeline_records::read_timeline_record;
 use crate::backup::capture::connect_to_member;
 use crate::setup::settings::Settings;
-use crate::setup::trust::known::BackupCacheLoader;
 use crate::{Clock, Error};
 
 #[doc(hidden)]
@@ -268,15 +267,6 @@ pub(super) async fn newest_timeline(
         }
     }
     Ok(newest)
-}
-
-/// Lists the segments at the end of a timeline, in order.
-pub(super) async fn list_last_segments(
-    repository: &Repository,
-    cluster: &ClusterName,
-    history: HistoryId,
-) -> Result<Vec<ListedSegment>, RepositoryError> {
-    BackupCacheLoader::decide(repository, cluster, |cache| cache.last_segments(history)).await
 }
 
 impl ArchiveSession {

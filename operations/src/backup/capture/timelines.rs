@@ -15,6 +15,7 @@ use super::source::SourceMember;
 use crate::Error;
 use crate::backup::member_records::{
     MAX_CATCH_UP_REVISIONS, RecordComparison, compare_with_member, read_earlier_headers,
+    read_last_segments,
 };
 use crate::backup::timeline_answers::{TimelineObservation, decide_answers, select_timelines};
 use crate::setup::trust::known::BackupCacheLoader;
@@ -133,15 +134,13 @@ async fn observe_timeline(
     client: &Client,
     history: HistoryId,
 ) -> Result<Option<TimelineObservation>, Error> {
-    let (record, segments) = BackupCacheLoader::decide(repository, cluster, |cache| {
-        let segments = cache.last_segments(history)?;
+    let read_record = BackupCacheLoader::decide(repository, cluster, |cache| {
         let record = cache.timeline_record(history)?.as_ref().ok();
-        Ok((
-            record.filter(|(_, is_trusted)| *is_trusted).map(|(record, _)| record.clone()),
-            segments,
-        ))
-    })
-    .await?;
+        Ok(record.filter(|(_, is_trusted)| *is_trusted).map(|(record, _)| record.clone()))
+    });
+    let (record, last) =
+        tokio::join!(read_record, read_last_segments(repository, cluster, history));
+    let (record, (segments, last)) = (record?, last?);
     let base = record.as_ref().map(|record| record.base);
     let fork_start = record.and_then(|it| it.after?.agreed_until).filter(|_| history.is_fork());
 
@@ -151,23 +150,16 @@ async fn observe_timeline(
     let compacted = client.compact_revision(None).await?.unwrap_or_default();
     let floor = compacted.max(Revision(cluster_revision.0.saturating_sub(MAX_CATCH_UP_REVISIONS)));
 
-    let mut heads = Vec::new();
-    if let Some(newest) = segments.last() {
-        let earlier = read_earlier_headers(repository, &segments, newest.first, floor);
-        let (earlier, newest) = tokio::try_join!(earlier, repository.segment_head(newest))?;
-        heads.extend(earlier.into_iter().chain([newest]));
-    }
-    let last = heads.iter().max_by_key(|head| head.last);
-    let position = last.and_then(SegmentHead::end_position);
-    let end = last.map(|head| head.last).or(base.map(|base| base.revision()));
+    let position = last.as_ref().and_then(SegmentHead::end_position);
+    let end = last.as_ref().map(|head| head.last).or(base.map(|base| base.revision()));
     let Some(end) = end else { return Ok(None) };
 
-    heads.retain(|head| head.first > floor && end <= cluster_revision);
-    let mut records = if heads.iter().any(|head| head.last == end) {
-        compare_with_member(client, &heads).await?
-    } else {
-        RecordComparison::Impossible
-    };
+    let mut records = RecordComparison::Impossible;
+    if let Some(last) = last.filter(|last| last.first > floor && end <= cluster_revision) {
+        let mut heads = read_earlier_headers(repository, &segments, last.first, floor).await?;
+        heads.push(last);
+        records = compare_with_member(client, &heads).await?;
+    }
     // However few the writes of a fork are, the member has them if all were compared.
     if let RecordComparison::Same { after, is_conclusive } = &mut records {
         *is_conclusive |= Some(*after) == fork_start;

@@ -117,6 +117,14 @@ impl ClusterBackupCache {
         Ok(UncachedObjects::collect_all(heads)?.into_iter().flatten().chain([head]).collect())
     }
 
+    /// Returns the header of the shortest intact segment that ends with a timeline's last change.
+    pub(crate) fn last_segment_header(
+        &self,
+        history: HistoryId,
+    ) -> Result<Option<&SegmentHead>, UncachedObjects> {
+        Ok(self.final_headers(history)?.into_iter().max_by_key(|head| (head.last, head.first)))
+    }
+
     /// Returns the segments that make up a whole timeline. This reads every merged segment's
     /// header.
     pub(crate) fn all_segments(
