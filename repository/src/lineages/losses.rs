@@ -53,6 +53,10 @@ impl Lineages {
             return Vec::new();
         };
         let mut next = self.runs.get(index);
+        // The cluster may have returned to the data of an earlier loss.
+        let own = next.map_or(&[][..], |run| &run.members);
+        let own = || own.iter().rev().skip_while(|it| it.candidate.id != *id).take(WINDOW + 1);
+        let is_back = |lost: &Run| own().any(|member| self.has_end_of(member, lost));
 
         // Each loss, and whether the lineage that it ended had started without data.
         let mut losses = Vec::new();
@@ -63,7 +67,8 @@ impl Lineages {
                 break;
             }
 
-            if let Some(last) = parent.last_healthy.filter(|_| parent.reached() > Revision::FIRST) {
+            let has_lost_writes = parent.reached() > Revision::FIRST && !is_back(parent);
+            if let Some(last) = parent.last_healthy.filter(|_| has_lost_writes) {
                 let loss = Loss {
                     origin,
                     last,

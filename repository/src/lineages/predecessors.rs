@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 
 use etcdr_schemas::SnapshotId;
 use etcdr_schemas::lineage::{
-    Break, BreakKind, Check, Fingerprint, LineageRecord, MAX_CHECKS, RecordRange, Relation, State,
-    Verdict, relate,
+    Break, BreakKind, Check, Evidence, Fingerprint, LineageRecord, MAX_CHECKS, RecordRange,
+    Relation, State, Verdict, relate,
 };
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::{ClusterId, Revision};
@@ -120,7 +120,20 @@ impl Predecessors {
                 };
                 compared.iter().find(is_missed).filter(|_| record.origin.is_none())
             }
-            None => compared.iter().find(has_all_data).or(closest).or(compared.first()),
+            None => {
+                // A split after a restore does not repeat that restore.
+                let is_restored_in_closest = |(_, source): &&(&State, Check)| {
+                    closest.is_some_and(|(tip, check)| {
+                        let origin = tip.record().and_then(|record| record.origin);
+                        check.verdict.evidence != Evidence::RevisionBump
+                            && origin.is_some_and(|it| {
+                                it.kind == BreakKind::Restore && it.previous == source.snapshot
+                            })
+                    })
+                };
+                let mut sources = compared.iter().filter(has_all_data);
+                sources.find(|it| !is_restored_in_closest(it)).or(closest).or(compared.first())
+            }
         };
         if let Some((tip, check)) = ended {
             record.origin = Break::from_check(check, (tip, state), record.id.started_at());

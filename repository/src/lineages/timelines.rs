@@ -100,6 +100,23 @@ impl Lineages {
         lineages
     }
 
+    /// Returns `true` if the save of `member` found the last backed-up data of the lineage `ended`.
+    pub(super) fn has_end_of(&self, member: &Member, ended: &Run) -> bool {
+        if let Some(end) = ended.last_change() {
+            return member.contains(end.history, end.revision);
+        }
+        let last = ended.members.iter().rfind(|it| Some(it.candidate.id) == ended.last_healthy);
+        let Some(last) = last else { return false };
+        let (id, revision) = (last.candidate.id, last.state.revision);
+
+        let mut checks = member.state.record().into_iter().flat_map(|record| &record.checks);
+        let timelines = self.runs.iter().flat_map(|run| &run.timelines);
+        let mut through_last =
+            timelines.filter(|it| it.base == id || last.contains(it.id, revision));
+        checks.any(|check| check.snapshot == id && check.verdict.shared_until >= Some(revision))
+            || through_last.any(|timeline| member.contains(timeline.id, revision))
+    }
+
     /// Returns the lineage of a timeline, and the position in it of a snapshot of that timeline.
     /// Returns `None` if none of the timeline's snapshots remain.
     fn locate(
@@ -120,7 +137,7 @@ impl Lineages {
         let lacked = members().filter_map(|(_, it)| it.answer(timeline.id, TimelineAnswer::Lacks));
         let on_own_side = lacked.min().and_then(|lacked| {
             let has_it = |it: &Member| {
-                it.answer(timeline.id, TimelineAnswer::Contains) >= Some(lacked)
+                it.contains(timeline.id, lacked)
                     && it.answer(timeline.id, TimelineAnswer::Lacks).is_none()
             };
             members().find(|(_, it)| has_it(it))
@@ -142,13 +159,11 @@ impl Lineages {
             .or_else(|| members().filter(|(_, it)| is_within(it)).min_by_key(|(_, it)| it.time()));
         let (place @ (index, _), _) = found?;
 
-        // Two timelines that overlap may each have followed one side of a split.
-        let has_followed = |((child, _), it): &((usize, usize), &Member)| {
-            let run = self.runs.get(*child).filter(|run| run.parent == Some(index));
-            run.and_then(|run| run.lacked_timeline).is_some_and(|other| other < timeline.id)
-                && it.answer(timeline.id, TimelineAnswer::Contains) > Some(base.revision())
-        };
-        Some(members().find(has_followed).map_or(place, |(place, _)| place))
+        let followed = members().filter(|((later, _), _)| *later > index);
+        let mut followed = followed.filter(|((later, _), it)| {
+            self.runs.get(*later).is_some_and(|run| run.has_followed(timeline, index, it))
+        });
+        Some(followed.next().map_or(place, |(place, _)| place))
     }
 
     /// Starts a new lineage at the first snapshot that lacks the end of `timeline`, if that
@@ -205,12 +220,15 @@ impl Lineages {
         else {
             return;
         };
-        let reached = parent.reached();
-        let has_everything = parent
-            .timelines
-            .iter()
-            .any(|timeline| first.answer(timeline.id, TimelineAnswer::Contains) >= Some(reached));
-        let end = parent.last_change().filter(|_| !has_everything);
+        // A timeline may go on in the new lineage. Different records prove a loss regardless.
+        let continued = run.timelines.iter().filter(|it| it.base.time() <= parent.end());
+        let mut timelines = parent.timelines.iter().chain(continued);
+        let has_everything = origin.evidence != Evidence::Records
+            && timelines.any(|timeline| first.contains(timeline.id, parent.reached()));
+        let is_missing = |end: &ArchivedChange| {
+            !run.members.iter().any(|it| it.contains(end.history, end.revision))
+        };
+        let end = parent.last_change().filter(is_missing);
 
         let is_same_cluster = !first.state.is_other_cluster(&parent.tip().state);
         let is_lost = end.is_some_and(|end| {
@@ -235,6 +253,25 @@ impl Lineages {
 }
 
 impl Run {
+    /// Returns `true` if `member` shows that `timeline`, which started in the earlier lineage
+    /// `start`, went on in this one.
+    fn has_followed(&self, timeline: &ArchivedTimeline, start: usize, member: &Member) -> bool {
+        let Some(end) = timeline.last_change else { return false };
+        let (revision, is_child) = (member.state.revision, self.parent == Some(start));
+        let contained = member.answer(timeline.id, TimelineAnswer::Contains);
+
+        // An agent continues its timeline across a restore that lost nothing.
+        let was_extended =
+            contained >= Some(revision) && end.revision > revision && end.at >= member.time();
+        // The last snapshot of `start` is from the other side of a split.
+        let has_other_records = self.origin.is_some_and(|it| it.evidence == Evidence::Records);
+        let has_end = has_other_records && contained >= Some(end.revision);
+        // Two timelines that overlap may each have followed one side of a split.
+        let has_other_side = self.lacked_timeline.is_some_and(|other| other < timeline.id)
+            && contained > Some(timeline.base.revision());
+        was_extended || is_child && (has_end || has_other_side)
+    }
+
     /// Returns the position of the first snapshot after position `own` that lacks the change `end`,
     /// and the time of the first backup that did.
     fn find_far_side(
@@ -244,9 +281,7 @@ impl Run {
         later: &[ArchivedTimeline],
     ) -> Option<(usize, DateTime<Utc>)> {
         let following = || self.members.iter().enumerate().skip(own + 1);
-        let contains_end =
-            |it: &Member| it.answer(end.history, TimelineAnswer::Contains) >= Some(end.revision);
-        if following().any(|(_, it)| contains_end(it)) {
+        if following().any(|(_, it)| it.contains(end.history, end.revision)) {
             return None;
         }
 
@@ -289,6 +324,11 @@ impl Run {
 }
 
 impl Member {
+    /// Returns `true` if this snapshot's save found the records of `history` up to `revision`.
+    fn contains(&self, history: HistoryId, revision: Revision) -> bool {
+        self.answer(history, TimelineAnswer::Contains) >= Some(revision)
+    }
+
     /// Returns `true` if the snapshot's save found that it lacks a change up to `end`. A later
     /// change came from a member that the others outvoted.
     fn lacks(&self, end: ArchivedChange) -> bool {
