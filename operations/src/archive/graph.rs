@@ -3,8 +3,9 @@
 //!
 //! - The plan for a name: `search` runs the steps. `timelines` orders the timelines,
 //!   `revision_times` maps a time to a revision, `base_snapshots` chooses the snapshot to start
-//!   from, and `chains` selects the segments with [`coverage`]. `losses` and `staleness` detect
-//!   that the result may not be what the user meant.
+//!   from, `chains` selects the segments with [`coverage`], and `overlaps` looks for a timeline
+//!   that goes further. `records` compares what no save has compared. `losses` and `staleness`
+//!   detect that the result may not be what the user meant.
 //! - The restorable ranges of a period: `ranges`, from the same bases and chains.
 //! - The ends: `timeline_end` for one timeline, `ends` for the breaks between lineages, and `forks`
 //!   for spooled changes that conflict with their timeline.
@@ -20,7 +21,9 @@ pub mod coverage;
 pub(super) mod ends;
 pub(super) mod forks;
 pub(super) mod losses;
+mod overlaps;
 pub(super) mod ranges;
+mod records;
 pub(super) mod recovery_point;
 pub(super) mod retained;
 pub(super) mod revision_times;

@@ -37,10 +37,6 @@ mod tests {
 
     const DEFAULT_HISTORIES: u64 = 1000;
 
-    /// The default histories that show a fault which etcdr still has. Setting the first seed or the
-    /// number of histories reports them like any other.
-    const KNOWN_FAULTS: &[u64] = &[358, 643, 981];
-
     /// The number of failures of one rule that are shortened and shown.
     const MAX_SHOWN_FAILURES: usize = 5;
 
@@ -48,7 +44,10 @@ mod tests {
     fn run(steps: &[Step]) -> Result<BTreeSet<&'static str>, Fault> {
         let run = || {
             let mut trial = Trial::new();
-            steps.iter().try_for_each(|step| trial.step(*step))?;
+            if let Err(mut fault) = steps.iter().try_for_each(|step| trial.step(*step)) {
+                fault.details.push_str(&trial.world.store.to_string());
+                return Err(fault);
+            }
             Ok(trial.excuses.into_iter().collect())
         };
         let panicked = |_| Err(Fault { rule: "0: nothing panics", details: String::new() });
@@ -74,9 +73,8 @@ mod tests {
     #[test]
     fn random_histories_keep_the_invariants() {
         let number = |name| std::env::var(name).ok().map(|text| text.parse().unwrap());
-        let (first, count) = (number("ETCDR_TEST_SEED"), number("ETCDR_TEST_HISTORIES"));
-        let known_faults = if first.or(count).is_none() { KNOWN_FAULTS } else { &[] };
-        let (first, count) = (first.unwrap_or(1), count.unwrap_or(DEFAULT_HISTORIES));
+        let first = number("ETCDR_TEST_SEED").unwrap_or(1);
+        let count = number("ETCDR_TEST_HISTORIES").unwrap_or(DEFAULT_HISTORIES);
 
         let mut excuses = BTreeMap::<_, usize>::new();
         let mut failures = BTreeMap::<_, (usize, String)>::new();
@@ -85,7 +83,6 @@ mod tests {
                 Ok(cases) => {
                     cases.into_iter().for_each(|it| *excuses.entry(it).or_default() += 1);
                 }
-                Err(fault) if known_faults.contains(&seed) => println!("Seed {seed}: {fault:?}"),
                 Err(fault) => {
                     let (count, text) = failures.entry(fault.rule).or_default();
                     *count += 1;

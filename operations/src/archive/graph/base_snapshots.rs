@@ -9,39 +9,26 @@
 //! and last a comparison of the records that remain.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 
-use etcdr_repository::{Error as RepositoryError, ListedSegment, LoadedManifest};
-use etcdr_restore_engine::mvcc::KeyValue;
-use etcdr_schemas::lineage::{State, relate};
+use etcdr_repository::LoadedManifest;
+use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::Manifest;
-use etcdr_schemas::stream::TimelineAnswer;
+use etcdr_schemas::stream::{HistoryId, Position, TimelineAnswer};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 use super::CacheQueryResult;
 use super::breaks::{break_since, leaves_timeline};
+use super::records::compare_with_snapshot;
+use super::timeline_end::find_timeline_end;
 use super::timelines::Timeline;
-use crate::setup::trust::known::{
-    ClusterBackupCache, RawMvccRecord, UncachedObjects, digest_each_revision, is_corruption,
-    is_unavailable,
-};
+use crate::setup::trust::known::{ClusterBackupCache, UncachedObjects};
 
 /// The maximum number of manifests that are read for one recovery point. Imported snapshots are
 /// skipped, because they may not belong to the timeline.
 const MAX_MANIFEST_READS: usize = 16;
 
-/// The number of newest records that are compared.
-const MAX_COMPARED_RECORDS: usize = 32;
-
-/// Older records are compared too until they cover this many keys, because a heartbeat writes the
-/// same value to one key in both histories.
-const MIN_COMPARED_KEYS: usize = 4;
-
-/// The maximum number of segments that are read to find records for a comparison.
-const MAX_SEGMENT_READS: usize = 16;
-
-/// The size up to which those segments are read together rather than one after another.
-const MAX_PREFETCHED_SEGMENT_BYTES: u64 = 256 << 10;
+/// The maximum number of snapshots outside a timeline's time window that are compared with it.
+const MAX_BASES_AFTER_WINDOW: usize = 4;
 
 /// What the manifests show about a snapshot as a base for the changes of a timeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,8 +68,8 @@ pub(crate) fn base_evidence(
     }
 }
 
-/// Like [`base_evidence`], for a snapshot in the cache. Reads at most two manifests, and needs no
-/// decryption key.
+/// Like [`base_evidence`], for a snapshot in the cache. Reads at most three manifests, and needs
+/// no decryption key.
 pub(crate) fn read_base_evidence(
     cache: &ClusterBackupCache,
     timeline: &Timeline,
@@ -94,13 +81,37 @@ pub(crate) fn read_base_evidence(
     };
     let Some(snapshot) = state_of(id)? else { return Ok(BaseEvidence::Excluded) };
 
-    // The first snapshot can only exclude what is otherwise assumed.
-    Ok(match base_evidence(timeline, None, &snapshot) {
-        BaseEvidence::Assumed => {
-            base_evidence(timeline, state_of(&timeline.base_snapshot)?.as_ref(), &snapshot)
-        }
-        evidence => evidence,
-    })
+    let evidence = base_evidence(timeline, None, &snapshot);
+    if evidence != BaseEvidence::Assumed {
+        return Ok(evidence);
+    }
+
+    // Other snapshots can only exclude what is otherwise assumed.
+    match (state_of(&timeline.base_snapshot), is_refuted(cache, timeline, id)) {
+        (_, Ok(true)) => Ok(BaseEvidence::Excluded),
+        (Ok(first), Ok(false)) => Ok(base_evidence(timeline, first.as_ref(), &snapshot)),
+        (first, Err(unread)) => Err(unread.and(first.err())),
+        (Err(unread), _) => Err(unread),
+    }
+}
+
+/// Returns `true` if the newest snapshot proves that the snapshot `id` is not on `timeline`.
+fn is_refuted(
+    cache: &ClusterBackupCache,
+    timeline: &Timeline,
+    id: &SnapshotId,
+) -> Result<bool, UncachedObjects> {
+    let newest = cache.snapshots()?.ids.first().unwrap_or(id);
+    let witness = manifest_if_same_cluster(cache, timeline, newest)?;
+    let witness = witness.map(|loaded| State::from_manifest(&loaded.manifest));
+    Ok(witness.is_some_and(|witness| refuted_base(timeline, &witness) == Some(*id)))
+}
+
+/// Returns the snapshot that `witness` proves not to be on `timeline`: the witness lacks its data,
+/// although it has the timeline's records up to its revision.
+pub(super) fn refuted_base(timeline: &Timeline, witness: &State) -> Option<SnapshotId> {
+    let lost = witness.record()?.origin.filter(|origin| origin.kind.is_loss())?.previous;
+    (contained_until(timeline, witness) >= Some(lost.revision())).then_some(lost)
 }
 
 /// Returns `false` if the ID alone excludes a snapshot as a base for `timeline`.
@@ -112,6 +123,30 @@ pub(crate) fn may_be_base(timeline: &Timeline, id: &SnapshotId) -> bool {
 /// Returns the revision up to which the save of `snapshot` found the records of `timeline`.
 pub(super) fn contained_until(timeline: &Timeline, snapshot: &State) -> Option<Revision> {
     recorded_revision(timeline, snapshot, TimelineAnswer::Contains)
+}
+
+/// Returns the position in `timeline` that the save of the snapshot `id` found it to contain.
+pub(super) fn contained_position(
+    cache: &ClusterBackupCache,
+    timeline: &Timeline,
+    id: &SnapshotId,
+) -> Result<Option<Position>, UncachedObjects> {
+    let loaded = cache.manifest(id)?.iter();
+    let mut checks = loaded.flat_map(|loaded| loaded.manifest.timeline_checks());
+    let own = checks.find(|it| (it.history, it.answer) == (timeline.id, TimelineAnswer::Contains));
+    Ok(own.and_then(|check| check.position))
+}
+
+/// Returns `true` if the save of `snapshot` found the records of a timeline up to `revision`. The
+/// snapshots of older versions have no answers, and are trusted.
+pub(crate) fn is_known_to_contain(
+    snapshot: &State,
+    history: HistoryId,
+    revision: Revision,
+) -> bool {
+    let mut checks = snapshot.timeline_checks.iter().filter(|check| check.history == history);
+    snapshot.timeline_checks.is_empty()
+        || checks.any(|it| it.answer == TimelineAnswer::Contains && it.revision >= revision)
 }
 
 /// Returns the revision of `timeline` that the save of `snapshot` found missing. The changes of an
@@ -167,15 +202,56 @@ pub(in crate::archive) fn find_base_snapshot(
             return Ok(Some(*id));
         }
     }
+    find_base_after_window(cache, timeline, revision)
+}
+
+/// Returns a snapshot at or before `revision` that is dated after the next timeline started, but
+/// has the records of `timeline`. A clock may have been wrong, or an agent late.
+fn find_base_after_window(
+    cache: &ClusterBackupCache,
+    timeline: &Timeline,
+    revision: Revision,
+) -> CacheQueryResult<Option<SnapshotId>> {
+    let first = timeline.base_snapshot;
+    let mut later = cache.snapshots()?.ids.clone();
+    later.retain(|id| id.time() >= first.time() && !may_be_base(timeline, id));
+    later.retain(|id| (first.revision()..=revision).contains(&id.revision()));
+    let end = if later.is_empty() { None } else { find_timeline_end(cache, timeline.id)? };
+    // Beyond the end, the records show only what the snapshot continues.
+    later.retain(|id| end.is_some_and(|end| id.revision() <= end.head.last));
+
+    for id in later.iter().rev().take(MAX_BASES_AFTER_WINDOW) {
+        if let Some(loaded) = manifest_if_same_cluster(cache, timeline, id)?
+            && snapshot_matches_timeline(cache, timeline, loaded, id.revision())? == Some(true)
+        {
+            return Ok(Some(*id));
+        }
+    }
     Ok(None)
 }
 
+/// Returns `true` if the snapshot `id` only has the revision at which `timeline` starts. The
+/// timeline has no record of that revision, so nothing else can be compared.
+pub(super) fn only_resembles_start(
+    cache: &ClusterBackupCache,
+    timeline: &Timeline,
+    id: &SnapshotId,
+) -> Result<bool, UncachedObjects> {
+    if *id == timeline.base_snapshot || id.revision() != timeline.base_snapshot.revision() {
+        return Ok(false);
+    }
+    let state = cache.manifest(id)?.as_ref().map(|loaded| State::from_manifest(&loaded.manifest));
+    Ok(!state.is_ok_and(|state| is_known_to_contain(&state, timeline.id, id.revision())))
+}
+
 /// Returns `true` if a snapshot was taken from an etcd cluster that has no timeline, or that was
-/// rolled back after its newest timeline ended.
+/// rolled back after its newest timeline ended. `newest_base` is the snapshot that the end of the
+/// newest timeline is restored from.
 pub(super) fn is_outside_timelines(
     cache: &ClusterBackupCache,
     id: &SnapshotId,
     timelines: &[Timeline],
+    newest_base: Option<SnapshotId>,
 ) -> CacheQueryResult<bool> {
     let Ok(loaded) = cache.manifest(id)? else { return Ok(false) };
     let Some(cluster_id) = source_cluster_id(&loaded.manifest) else { return Ok(false) };
@@ -194,7 +270,10 @@ pub(super) fn is_outside_timelines(
     }
 
     // Check both directions, because two snapshots from the same second can be in either order.
-    let start = manifest_if_same_cluster(cache, timeline, &timeline.base_snapshot)?;
+    let mut start = manifest_if_same_cluster(cache, timeline, &timeline.base_snapshot)?;
+    if let Some(base) = newest_base.filter(|base| start.is_none() && base.time() < id.time()) {
+        start = manifest_if_same_cluster(cache, timeline, &base)?;
+    }
     let start = start.map(|start| State::from_manifest(&start.manifest));
     let precedes_start = start.as_ref().is_some_and(|start| {
         id.time() == timeline.base_snapshot.time()
@@ -260,8 +339,17 @@ pub(super) fn find_later_snapshot(
     for id in later.into_iter().take(MAX_MANIFEST_READS) {
         let Some(loaded) = manifest_if_same_cluster(cache, timeline, &id)? else { continue };
         let state = State::from_manifest(&loaded.manifest);
-        let is_in_timeline = contained_until(timeline, &state) >= Some(revision)
+        let contained = contained_until(timeline, &state);
+        // The name meant a snapshot or a change that has been pruned, and may have differed.
+        let is_pruned = || {
+            let pruned_until = cache.deletion_log()?.changes_until(timeline.id);
+            let first = timeline.base_snapshot.revision();
+            Ok::<_, UncachedObjects>(revision <= pruned_until.unwrap_or(first).max(first))
+        };
+        let is_in_timeline = contained >= Some(revision)
             || (base.is_some() || window.contains(&id))
+                && (state.timeline_checks.is_empty() || !is_pruned()?)
+                && !is_refuted(cache, timeline, &id)?
                 && !is_other_lineage(timeline, base.as_ref(), &state)
                 && snapshot_matches_timeline(cache, timeline, loaded, id.revision())?
                     .unwrap_or_else(|| lacked_revision(timeline, &state).is_none());
@@ -292,74 +380,7 @@ pub(super) fn snapshot_matches_timeline(
     if lacked_revision(timeline, &state).is_some_and(|lacked| lacked <= up_to) {
         return Ok(Some(false));
     }
-
-    let rows = newest_records(cache, timeline, up_to)?;
-    if rows.is_empty() {
-        return Ok(None);
-    }
-
-    // Only the records are related here, so both states get the same counters.
-    let mut archived = State::new(None, up_to, None);
-    let mut snapshot = archived.clone();
-    archived.fingerprint.ranges =
-        digest_each_revision(rows.iter().map(|(key, message)| (*key, Some(message.as_slice()))));
-    snapshot.compact_revision = loaded.manifest.compact_revision;
-    let row_keys = rows.iter().map(|(row_key, _)| *row_key).collect();
-    snapshot.fingerprint.ranges = match cache.snapshot_record_digests(loaded, row_keys)? {
-        Ok(digests) => digests.clone(),
-        // The error is reported when the recovery point is built.
-        Err(error) if is_unreadable(error) => return Ok(None),
-        Err(error) => return Err(error.clone().into()),
-    };
-
-    let verdict = relate(&archived, &snapshot);
-    Ok(if verdict.is_break() { Some(false) } else { verdict.shared_until.map(|_| true) })
-}
-
-/// Returns the newest records up to revision `up_to`, from the last block of each segment.
-fn newest_records(
-    cache: &ClusterBackupCache,
-    timeline: &Timeline,
-    up_to: Revision,
-) -> CacheQueryResult<Vec<RawMvccRecord>> {
-    let mut rows = Vec::<RawMvccRecord>::new();
-    let mut keys = BTreeSet::new();
-    let is_usable = |segment: &&ListedSegment| {
-        let can_decrypt = !segment.is_encrypted() || cache.has_decryption_key;
-        segment.first <= up_to && can_decrypt && !cache.damaged_segments.contains(segment.key())
-    };
-
-    let segments = cache.segments_around(timeline.id, up_to..=up_to)?;
-    let segments = segments.iter().rev().filter(is_usable).take(MAX_SEGMENT_READS);
-    for (index, segment) in segments.clone().enumerate() {
-        if index == 1 {
-            // Few keys change, so the other segments are likely to be needed too.
-            let small = segments.clone().filter(|it| it.size <= MAX_PREFETCHED_SEGMENT_BYTES);
-            UncachedObjects::collect_all(small.map(|it| cache.last_mvcc_records(it, up_to)))?;
-        }
-        let last_rows = match cache.last_mvcc_records(segment, up_to)? {
-            Ok(last_rows) => last_rows,
-            Err(error) if is_unreadable(error) || is_unavailable(error) => continue,
-            Err(error) => return Err(error.clone().into()),
-        };
-        for (row_key, message) in last_rows.iter().rev() {
-            let key = KeyValue::parse(message).map(|row| row.key.to_vec());
-            let adds_key = keys.len() < MIN_COMPARED_KEYS && keys.insert(key);
-            // A merged segment repeats the records of short segments.
-            let is_new = rows.iter().all(|(other, _)| other != row_key);
-            if is_new && (adds_key || rows.len() < MAX_COMPARED_RECORDS) {
-                rows.push((*row_key, message.clone()));
-            }
-        }
-        if keys.len() == MIN_COMPARED_KEYS {
-            break;
-        }
-    }
-    Ok(rows)
-}
-
-fn is_unreadable(error: &RepositoryError) -> bool {
-    is_corruption(error) || matches!(error, RepositoryError::NoIdentity { .. })
+    compare_with_snapshot(cache, timeline, loaded, up_to)
 }
 
 /// Returns `true` if the segment headers show that the timeline had passed a snapshot's revision

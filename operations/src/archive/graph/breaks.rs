@@ -12,6 +12,12 @@ pub(crate) fn break_since(base: SnapshotId, later: &State) -> Option<Break> {
     })
 }
 
+/// Returns `true` if the manifests show a break between the snapshot `base` and the snapshot
+/// `later`. `earlier` is the state of `base`, unless that has been deleted.
+pub(crate) fn follows_break(base: SnapshotId, earlier: Option<&State>, later: &State) -> bool {
+    break_since(base, later).is_some() || earlier.is_some_and(|it| relate(it, later).is_break())
+}
+
 /// Returns `true` if `later`, which was read after the snapshot `base`, cannot be on a timeline
 /// that passes through `base`.
 pub(crate) fn leaves_timeline(base: &State, later: &State) -> bool {

@@ -1,5 +1,6 @@
 //! Reads the headers that are needed to select a chain of segments.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use etcdr_repository::{Error as RepositoryError, ListedSegment};
@@ -8,6 +9,9 @@ use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
 
 use super::coverage::{Edge, candidate_segments, select_chain};
 use crate::setup::trust::known::{ClusterBackupCache, UncachedObjects, is_unavailable};
+
+/// The maximum number of segments before a snapshot that are searched for one that spans it.
+const MAX_SPANNED_SEGMENTS: usize = 16;
 
 /// The intact segments that continue a snapshot.
 pub(super) struct SegmentChain<'a> {
@@ -29,13 +33,24 @@ pub(super) fn segments_between(
     to: Revision,
 ) -> Result<SegmentChain<'_>, UncachedObjects> {
     let listed = &cache.segments_around(history, base..=to)?;
-    let candidates = listed.get(candidate_segments(listed, base, to)).unwrap_or_default().iter();
-    let candidates: Vec<_> =
-        candidates.filter(|segment| !cache.damaged_segments.contains(segment.key())).collect();
+    let undamaged = |indexes: Range<usize>| -> Vec<_> {
+        let segments = listed.get(indexes).unwrap_or_default().iter();
+        segments.filter(|segment| !cache.damaged_segments.contains(segment.key())).collect()
+    };
 
-    let chain = read_chain(cache, &without_merged_segments(cache, &candidates)?, base, to)?;
-    // A short segment may extend beyond the start of the next one.
-    if chain.reached < to { read_chain(cache, &candidates, base, to) } else { Ok(chain) }
+    let likely = candidate_segments(listed, base, to);
+    let unmerged = without_merged_segments(cache, &undamaged(likely.clone()))?;
+    let chain = read_chain(cache, &unmerged, base, to)?;
+    if chain.reached >= to {
+        return Ok(chain);
+    }
+
+    // A short segment may extend beyond the start of the next one, and beyond the snapshot.
+    let earlier = likely.start.saturating_sub(MAX_SPANNED_SEGMENTS)..likely.end;
+    let mut chain = read_chain(cache, &undamaged(earlier), base, to)?;
+    // An old segment in cold storage does not explain a gap.
+    chain.unavailable = read_chain(cache, &undamaged(likely), base, to)?.unavailable;
+    Ok(chain)
 }
 
 /// Leaves out each short segment if the next one starts within the same intact merged segment.

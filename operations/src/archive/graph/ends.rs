@@ -9,7 +9,7 @@ use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_repository::newest::WINDOW;
 use etcdr_repository::{Candidate, Lineages, Loss};
 use etcdr_schemas::SnapshotId;
-use etcdr_schemas::lineage::{BreakKind, State};
+use etcdr_schemas::lineage::{BreakKind, Evidence, State};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::stream::TimelineAnswer;
 
@@ -75,7 +75,9 @@ fn up_to(ids: &[SnapshotId], id: SnapshotId) -> impl Iterator<Item = &SnapshotId
 fn may_follow_loss(ids: &[SnapshotId], manifest: &Manifest) -> bool {
     let is_recorded = manifest.lineage().is_some_and(|record| match record.origin {
         Some(origin) => {
-            origin.kind != BreakKind::Restore || origin.previous_cluster_id == manifest.cluster_id
+            // Only a new cluster with a raised revision was certainly restored on purpose.
+            (origin.kind, origin.evidence) != (BreakKind::Restore, Evidence::RevisionBump)
+                || origin.previous_cluster_id == manifest.cluster_id
         }
         None => record.checks.iter().any(|check| check.verdict.is_break()),
     });

@@ -66,7 +66,8 @@ impl Fork {
         let end = &self.end;
         let is_match = |own: Option<_>| {
             let positions = own.zip(head.start_position());
-            let is_match = positions.and_then(|(own, other)| other.matches(&own));
+            // An agent that changes its anchor has joined the timeline again.
+            let is_match = positions.map(|(own, other)| other == own);
             is_match.unwrap_or(end.writer.agent == head.writer.agent)
         };
         let is_next = end.last.0.checked_add(1) == Some(head.first.0);

@@ -42,7 +42,6 @@ pub(super) fn add_preceding_loss(
 /// revision. `base` is the state of the base snapshot of `next`.
 pub(super) fn add_reused_revision(
     cache: &ClusterBackupCache,
-    _: &[Timeline],
     (next, base): (&Timeline, &State),
     point: FoundMoment,
 ) -> CacheQueryResult<FoundMoment> {

@@ -7,10 +7,13 @@ use std::cmp::Reverse;
 use std::ops::RangeInclusive;
 
 use chrono::{DateTime, Utc};
+use etcdr_schemas::lineage::State;
 use etcdr_schemas::stream::SegmentHead;
 use etcdr_schemas::{Revision, SnapshotId};
 
-use super::base_snapshots::{BaseEvidence, may_be_base, read_base_evidence};
+use super::base_snapshots::{
+    BaseEvidence, is_known_to_contain, manifest_if_same_cluster, may_be_base, read_base_evidence,
+};
 use super::chains::segments_between;
 use super::coverage::{Edge, contiguous_ranges, select_chain};
 use super::timeline_end::{TimelineEnd, find_timeline_end};
@@ -64,9 +67,23 @@ pub(in crate::archive) fn restorable_ranges(
     let heads = UncachedObjects::collect_all(listed.iter().map(|it| cache.segment_header(it)))?;
     let mut snapshots = cache.snapshots()?.ids.clone();
     snapshots.retain(|id| revisions.contains(&id.revision()));
+    let timeline = &with_proved_continuation(cache, timeline)?;
     find_ranges(timeline, &snapshots, heads.into_iter().flatten(), |id| {
         is_base(cache, timeline, id)
     })
+}
+
+/// Returns `timeline`, without its continuation snapshot unless that proves that nothing changed
+/// after the end. Its revision alone does not, because a rollback can go unnoticed.
+fn with_proved_continuation(
+    cache: &ClusterBackupCache,
+    timeline: &Timeline,
+) -> Result<Timeline, UncachedObjects> {
+    let Some(next) = timeline.continuation_snapshot else { return Ok(*timeline) };
+    let is_proved = manifest_if_same_cluster(cache, timeline, &next)?.is_some_and(|loaded| {
+        is_known_to_contain(&State::from_manifest(&loaded.manifest), timeline.id, next.revision())
+    });
+    Ok(Timeline { continuation_snapshot: is_proved.then_some(next), ..*timeline })
 }
 
 /// Returns the ranges that remain once the changes before `since` have expired: those from the last
@@ -140,6 +157,7 @@ fn newest_range_among(
     timeline: &Timeline,
     snapshots: &[SnapshotId],
 ) -> Result<Option<RestorableRange>, UncachedObjects> {
+    let timeline = &with_proved_continuation(cache, timeline)?;
     let mut candidates = base_candidates(timeline, snapshots);
     candidates.sort_unstable_by_key(|id| Reverse((id.revision(), id.time())));
     let end = find_timeline_end(cache, timeline.id)?;
@@ -163,7 +181,8 @@ pub(in crate::archive) fn outer_range(
     snapshots: &[SnapshotId],
 ) -> Result<Option<RestorableRange>, UncachedObjects> {
     let Some(end) = find_timeline_end(cache, timeline.id)? else {
-        let start = timeline.base_snapshot;
+        let (timeline, start) =
+            (&with_proved_continuation(cache, timeline)?, timeline.base_snapshot);
         return Ok(snapshots.contains(&start).then(|| RestorableRange::new(timeline, start, None)));
     };
 

@@ -5,7 +5,7 @@ use std::fmt;
 use chrono::{DateTime, Utc};
 use etcdr_repository::lineages::LOSS_WARNING_PERIOD;
 use etcdr_repository::{ListedSegment, Loss, SnapshotName};
-use etcdr_schemas::stream::{HistoryId, SegmentHead};
+use etcdr_schemas::stream::{HistoryId, Position, SegmentHead};
 use etcdr_schemas::{ClusterId, Notice, NoticeKind, Revision, SnapshotId};
 
 use super::timeline_records::describe_unverified_record;
@@ -96,10 +96,10 @@ pub struct FoundMoment {
     pub set_back: Option<LastChange>,
     /// The segments to replay on the base snapshot, in order.
     pub(crate) segments: Vec<(ListedSegment, SegmentHead)>,
+    /// The position in `history` that the base snapshot is known to contain.
+    pub(in crate::archive) base_position: Option<Position>,
     /// Whether the recovery point is a snapshot that is not known to belong to `history`.
     pub(in crate::archive) is_outside_timeline: bool,
-    /// Whether the name specified the timeline, so that it cannot have meant another one.
-    pub(in crate::archive) is_pinned: bool,
     /// Whether nothing signed confirms the record of `history`, although a public key is set.
     pub(in crate::archive) is_record_unverified: bool,
     /// The data across a rollback or reset that the user may have meant, and whether the alarm for
@@ -137,8 +137,8 @@ impl FoundMoment {
             newest: base.revision(),
             set_back: None,
             segments: Vec::new(),
+            base_position: None,
             is_outside_timeline: false,
-            is_pinned: false,
             is_record_unverified: false,
             other_side: None,
         }

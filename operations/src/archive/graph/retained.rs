@@ -16,7 +16,8 @@ use etcdr_schemas::units::Span;
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::base_snapshots::{
-    BaseEvidence, base_evidence, contained_until, lacked_revision, was_timeline_ahead_of_snapshot,
+    BaseEvidence, base_evidence, contained_until, lacked_revision, refuted_base,
+    was_timeline_ahead_of_snapshot,
 };
 use super::coverage::{RevisionSpan, contiguous_ranges};
 use super::ends::archived_timelines;
@@ -90,7 +91,8 @@ struct BaseSnapshot {
     evidence: BaseEvidence,
     /// The later of the snapshot's own timestamp and its modification time in the storage backend.
     available_at: DateTime<Utc>,
-    is_intact: bool,
+    /// Whether the snapshot is intact, and not suspected to be from the other side of a split.
+    is_usable: bool,
 }
 
 /// Converts `stream.keep` to a period that can be subtracted from a time.
@@ -136,17 +138,21 @@ impl<'a> RetainedPlans<'a> {
         let last_stored = listings.iter().filter_map(|(_, time)| *time).chain(snapshot_times).max();
         let since = last_stored.map_or(now, |stored| stored.min(now)) - retention_period(keep);
         let old_bases = UncachedObjects::collect_all(self.timelines.iter().map(|own| {
-            let old = own.bases.iter().rev().filter(|it| it.is_intact && it.available_at <= since);
+            let old = own.bases.iter().rev().filter(|it| it.is_usable && it.available_at <= since);
             self.first_confirmed(own, old)
         }))?;
 
         let mut expired = Vec::new();
         for (index, (own, (packs, stored_at))) in self.timelines.iter().zip(listings).enumerate() {
-            let Timeline { id: history, .. } = own.timeline;
-            let later = self.timelines.iter().zip(&old_bases).skip(index + 1);
-            let mut successors = later.filter(|(_, old)| old.is_some()).map(|(it, _)| it.timeline);
-            let has_successor = successors.clone().next().is_some();
-            let is_superseded = successors.any(|it| it.id.cluster_id == history.cluster_id);
+            let Timeline { id: history, base_snapshot, replaced_at, .. } = own.timeline;
+            let mut later = self.timelines.iter().zip(&old_bases).skip(index + 1);
+            // Without a break, a snapshot that is behind the end does not include it.
+            let is_superseded = later.any(|(later, old)| {
+                let is_past = |old: SnapshotId| old.revision() >= own.end || replaced_at.is_some();
+                later.timeline.id.cluster_id == history.cluster_id && old.is_some_and(is_past)
+            });
+            // A fork may start where the timeline does.
+            let has_start = own.bases.iter().any(|it| it.id.revision() == base_snapshot.revision());
 
             let is_useless = if own.bases.is_empty() && self.has_unusable_manifest(&own.timeline) {
                 is_superseded && !self.precedes_divergence(index)
@@ -158,8 +164,10 @@ impl<'a> RetainedPlans<'a> {
             expired.push(ExpiredChanges {
                 history,
                 until: until.min(own.kept_after),
+                // The last record of an etcd cluster keeps its timeline IDs from being used again.
                 is_record_obsolete: stored_at.is_none()
-                    && has_successor
+                    && is_superseded
+                    && !has_start
                     && !self.marks_break(index),
                 packs: packs.to_vec(),
             });
@@ -201,7 +209,7 @@ impl<'a> RetainedPlans<'a> {
     pub(in crate::archive) fn snapshots_of_ends(&self) -> BTreeSet<SnapshotId> {
         let mut snapshots = self.lineages.last_snapshots();
         snapshots.extend(self.timelines.iter().filter_map(|timeline| timeline.end_base));
-        let newest = self.timelines.last().and_then(|it| it.bases.iter().rfind(|it| it.is_intact));
+        let newest = self.timelines.last().and_then(|it| it.bases.iter().rfind(|it| it.is_usable));
         snapshots.extend(newest.map(|base| base.id));
         self.with_replacements(snapshots)
     }
@@ -261,7 +269,7 @@ impl<'a> RetainedPlans<'a> {
         let pruned_until = self.cache.deletion_log()?.changes_until(own.timeline.id);
         let with_plan = own.bases.iter().filter(|it| Some(it.id.revision()) >= pruned_until);
 
-        let proved = with_plan.clone().rfind(|it| it.is_intact && self.is_proved(own, it));
+        let proved = with_plan.clone().rfind(|it| it.is_usable && self.is_proved(own, it));
         Ok(match proved {
             Some(base) => Some(base.id),
             None => self.first_usable(own, with_plan)?.or(own.bases.last().map(|base| base.id)),
@@ -332,7 +340,7 @@ impl<'a> RetainedPlans<'a> {
         own: &TimelineBases,
         mut bases: impl Iterator<Item = &'b BaseSnapshot> + Clone,
     ) -> Result<Option<SnapshotId>, UncachedObjects> {
-        let mut intact = bases.clone().filter(|base| base.is_intact);
+        let mut intact = bases.clone().filter(|base| base.is_usable);
         let confirmed = self.first_confirmed(own, intact.clone())?;
         Ok(confirmed.or_else(|| intact.next().or_else(|| bases.next()).map(|base| base.id)))
     }
@@ -384,28 +392,37 @@ impl TimelineBases {
         let window = timeline.time_window();
         let mut bases = Vec::new();
         let mut witnesses = Vec::new();
+        let mut refuted = Vec::new();
         let mut is_contradicted = false;
         for candidate in candidates.iter().filter(|candidate| !candidate.imported) {
             let id = candidate.id;
             let Some(state) = inventory.states.get(&id) else { continue };
             witnesses.extend(contained_until(&timeline, state).map(|revision| (id, revision)));
+            refuted.extend(refuted_base(&timeline, state));
             is_contradicted |= window.contains(&id) && lacked_revision(&timeline, state).is_some();
 
             let evidence = base_evidence(&timeline, first, state);
             let stored_at = inventory.objects.stored_at.get(&id);
             let available_at = stored_at.map_or(id.time(), |stored_at| id.time().max(*stored_at));
-            let is_intact = candidate.proof.is_healthy();
+            let is_usable = candidate.proof.is_healthy();
             if evidence != BaseEvidence::Excluded {
-                bases.push(BaseSnapshot { id, evidence, available_at, is_intact });
+                bases.push(BaseSnapshot { id, evidence, available_at, is_usable });
             }
         }
 
         // All manifests together can show a break that two of them do not.
-        let earliest = first.map(|_| timeline.base_snapshot).or(bases.iter().map(|it| it.id).min());
-        bases.retain(|base| {
-            base.evidence == BaseEvidence::Proved
-                || earliest.is_some_and(|earliest| !lineages.are_apart(&earliest, &base.id))
-        });
+        let proved = bases.iter().filter(|it| it.evidence == BaseEvidence::Proved);
+        let mut known: Vec<_> = proved.map(|base| base.id).collect();
+        // One snapshot stands for its whole lineage.
+        known.dedup_by(|one, other| !lineages.are_apart(one, other));
+        if known.is_empty() {
+            known.extend(bases.iter().map(|base| base.id).min());
+        }
+        bases.retain(|base| known.iter().any(|known| !lineages.are_apart(known, &base.id)));
+        // The snapshots before a refuted one may be from the other side of the split too.
+        for base in bases.iter_mut().filter(|base| base.evidence != BaseEvidence::Proved) {
+            base.is_usable &= refuted.iter().all(|other| lineages.are_apart(other, &base.id));
+        }
         bases.sort_unstable_by_key(|base| (base.id.revision(), base.id));
 
         let (end_base, kept_after) = (None, LAST_REVISION);

@@ -32,15 +32,16 @@
 use chrono::{DateTime, Utc};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::lineage::State;
-use etcdr_schemas::stream::{HistoryId, SegmentHead, TimelineAnswer};
+use etcdr_schemas::stream::{HistoryId, SegmentHead};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 use super::base_snapshots::{
-    find_base_snapshot, find_later_snapshot, is_outside_timelines, manifest_if_same_cluster,
-    snapshot_matches_timeline, source_cluster_id,
+    contained_position, find_base_snapshot, find_later_snapshot, is_outside_timelines,
+    manifest_if_same_cluster, only_resembles_start, snapshot_matches_timeline, source_cluster_id,
 };
 use super::chains::segments_between;
 use super::forks::find_in_fork;
+use super::overlaps::{Reached, further_timelines, overlaps_next_timeline};
 use super::recovery_point::{FoundMoment, MomentName, SearchScope};
 use super::revision_times::{
     ensure_no_changes_until, find_snapshot_at_time, last_revision_at_time, segment_receive_times,
@@ -54,10 +55,6 @@ use super::{
 use crate::Error;
 use crate::setup::trust::known::{ClusterBackupCache, UncachedObjects, is_corrupt_or_unsigned};
 use crate::setup::trust::memory::changes::{SeenChangeArchive, compare_with_local_state};
-
-/// The maximum number of earlier timelines that are searched for a revision beyond the end of the
-/// newest timeline.
-const MAX_OVERLAPPING_TIMELINES: usize = 4;
 
 /// The maximum number of segment headers that are read to find a revision in a timeline.
 const MAX_SEARCHED_SEGMENTS: usize = 16;
@@ -86,7 +83,6 @@ pub(in crate::archive) fn find_recovery_point(
     let mut result = result.map_err(|unread| unread.and(seen.and_then(compared)))?;
     if let Ok(Some(point)) = &mut result {
         let resolved = read_or_rebuild_record(cache, point.history)?;
-        point.is_pinned = matches!(scope, SearchScope::Timeline(_));
         point.is_record_unverified = resolved.is_some_and(|resolved| resolved.is_unverified);
     }
 
@@ -119,7 +115,8 @@ fn find_in_repository(
         }
         Err(error @ Error::NotCovered { .. }) => error,
         result => {
-            let point = losses::add_preceding_loss(cache, &timelines, result?)?;
+            let point = extend_in_other_timelines(cache, &timelines, result?)?;
+            let point = losses::add_preceding_loss(cache, &timelines, point)?;
             return reject_ambiguous_revision(cache, &timelines, point).map(Some);
         }
     };
@@ -293,11 +290,47 @@ fn find_by_replay(
         // The base snapshot is gone, so nothing before the next snapshot can be restored.
         return Err(not_covered(None, next_snapshot_revision(cache, timeline, revision)?));
     };
+    if end.is_none() && only_resembles_start(cache, timeline, &base)? {
+        return find_start(cache, timeline, base, name);
+    }
 
+    let point = replay_from(cache, timeline, base, (name, revision, at))?;
+    Ok(FoundMoment { next, newest: last, ..point })
+}
+
+/// Finds the only point of a timeline without changes, given a snapshot `similar` that has its
+/// revision but may be from another history. A revision must keep its meaning.
+fn find_start(
+    cache: &ClusterBackupCache,
+    timeline: &Timeline,
+    similar: SnapshotId,
+    name: MomentName,
+) -> CacheQueryResult<FoundMoment> {
+    let first = timeline.base_snapshot;
+    if !matches!(name, MomentName::Revision(_)) {
+        let point = FoundMoment::from_snapshot(timeline.id, similar, name);
+        return Ok(FoundMoment { is_outside_timeline: true, ..point });
+    }
+    if manifest_if_same_cluster(cache, timeline, &first)?.is_none() {
+        return Err(
+            Error::NotCovered { wanted: name.to_string(), before: None, after: None }.into()
+        );
+    }
+    Ok(FoundMoment::from_snapshot(timeline.id, first, name))
+}
+
+/// Returns the plan that leads from the snapshot `base` to `revision`.
+fn replay_from(
+    cache: &ClusterBackupCache,
+    timeline: &Timeline,
+    base: SnapshotId,
+    (name, revision, at): (MomentName, Revision, Option<DateTime<Utc>>),
+) -> CacheQueryResult<FoundMoment> {
     let chain = segments_between(cache, timeline.id, base.revision(), revision)?;
     if chain.reached < revision {
         let unavailable = chain.unavailable.map(|error| error.clone().into());
-        return Err(unavailable.unwrap_or_else(|| not_covered(Some(chain.reached), None)));
+        let (wanted, before) = (name.to_string(), Some(chain.reached));
+        return Err(unavailable.unwrap_or(Error::NotCovered { wanted, before, after: None }.into()));
     }
     let to_replay = |(segment, head): (_, &SegmentHead)| (segment, head.clone());
     let segments: Vec<_> = chain.segments.into_iter().map(to_replay).collect();
@@ -309,7 +342,8 @@ fn find_by_replay(
     };
 
     let point = FoundMoment::from_snapshot(timeline.id, base, name);
-    Ok(FoundMoment { revision, at, next, newest: last, segments, ..point })
+    let base_position = contained_position(cache, timeline, &base)?;
+    Ok(FoundMoment { revision, at, segments, base_position, ..point })
 }
 
 /// Returns the lowest revision after `revision` at which `timeline` has a snapshot.
@@ -350,94 +384,45 @@ fn resolve_newest_recovery_point(
         return find_in_repository(cache, MomentName::Now, Some(current_id));
     }
 
-    let is_base = |id: &SnapshotId| result.as_ref().is_ok_and(|point| point.base == *id);
-    if let Some(latest) = latest.filter(|latest| !is_base(latest))
-        && is_outside_timelines(cache, &latest, timelines)?
+    let base = result.as_ref().ok().map(|point| point.base);
+    if let Some(latest) = latest.filter(|latest| Some(*latest) != base)
+        && is_outside_timelines(cache, &latest, timelines, base)?
     {
-        let later = find_changes_after_snapshot(cache, timelines, latest, latest.revision())?;
+        let reached = Reached { base: latest, revision: latest.revision(), timeline: None };
+        let later = find_further_point(cache, timelines, reached, MomentName::Now)?;
         return later.map(|point| losses::add_preceding_loss(cache, timelines, point)).transpose();
     }
 
-    let point = extend_to_highest_revision(cache, timelines, result?)?;
-    let later = find_changes_after_snapshot(cache, timelines, point.base, point.revision)?;
-    losses::add_preceding_loss(cache, timelines, later.unwrap_or(point)).map(Some)
+    let point = extend_in_other_timelines(cache, timelines, result?)?;
+    losses::add_preceding_loss(cache, timelines, point).map(Some)
 }
 
-/// Returns the end of a timeline that has the records of `snapshot`, and that has since gone beyond
-/// revision `reached`. After a split, an agent may write to a timeline that is not the newest.
-fn find_changes_after_snapshot(
+/// Returns `point`, or a later point for the same name in a timeline that overlaps its own.
+fn extend_in_other_timelines(
     cache: &ClusterBackupCache,
     timelines: &[Timeline],
-    snapshot: SnapshotId,
-    reached: Revision,
-) -> CacheQueryResult<Option<FoundMoment>> {
-    let Ok(loaded) = cache.manifest(&snapshot)? else { return Ok(None) };
-    let checks = loaded.manifest.timeline_checks();
-    let compared = checks.iter().filter(|check| check.answer != TimelineAnswer::Lacks);
-    let compared = compared.filter_map(|check| {
-        Some((check, timelines.iter().find(|timeline| timeline.id == check.history)?))
-    });
-
-    for (check, timeline) in compared.take(MAX_OVERLAPPING_TIMELINES) {
-        let last = staleness::last_change_of_timeline(cache, timeline.id)?;
-        if !last.is_some_and(|last| last.revision > reached && last.at >= snapshot.time()) {
-            continue;
-        }
-        let revision = snapshot.revision();
-        if ((check.answer, check.revision) == (TimelineAnswer::Contains, revision)
-            || snapshot_matches_timeline(cache, timeline, loaded, revision)? == Some(true))
-            && let Ok(end) =
-                separate_cache_misses(find_in_timeline(cache, timeline, MomentName::Now))?
-        {
-            return Ok(Some(end));
-        }
-    }
-    Ok(None)
-}
-
-/// Returns `point`, or the end of an earlier, overlapping timeline if that has a later revision.
-fn extend_to_highest_revision(
-    cache: &ClusterBackupCache,
-    timelines: &[Timeline],
-    mut point: FoundMoment,
+    point: FoundMoment,
 ) -> CacheQueryResult<FoundMoment> {
-    let earlier = timelines.iter().rev().skip(1);
-    for timeline in earlier
-        .take_while(|timeline| timeline.continuation_snapshot.is_some())
-        .take(MAX_OVERLAPPING_TIMELINES)
-    {
-        let last = staleness::last_change_of_timeline(cache, timeline.id)?;
-        if last.is_some_and(|last| last.revision > point.revision)
-            && overlaps_next_timeline(cache, timeline)?
-            && let Ok(farther) =
-                separate_cache_misses(find_in_timeline(cache, timeline, MomentName::Now))?
-        {
-            point = farther;
-        }
+    // An agent that received a change late does not know when it was made, but another one may.
+    if point.name != MomentName::Now && !point.next.is_some_and(|next| next.late) {
+        return Ok(point);
     }
-    Ok(point)
+    let timeline = timelines.iter().find(|timeline| timeline.id == point.history);
+    let reached = Reached { base: point.base, revision: point.revision, timeline };
+    Ok(find_further_point(cache, timelines, reached, point.name)?.unwrap_or(point))
 }
 
-/// Returns `true` if an agent kept archiving the same cluster into `timeline` after the next
-/// timeline had started. Those changes may be the only copy. Changes that were received earlier can
-/// be from before an undetected rollback.
-fn overlaps_next_timeline(
+/// Returns the furthest point for `name` in the timelines that go beyond `reached`.
+fn find_further_point(
     cache: &ClusterBackupCache,
-    timeline: &Timeline,
-) -> CacheQueryResult<bool> {
-    let Some(next) = timeline.continuation_snapshot.filter(|_| timeline.replaced_at.is_none())
-    else {
-        return Ok(false);
-    };
-    let last = staleness::last_change_of_timeline(cache, timeline.id)?;
-    if !last.is_some_and(|last| last.revision > next.revision() && last.at >= next.time()) {
-        return Ok(false);
-    }
-
-    let Some(snapshot) = manifest_if_same_cluster(cache, timeline, &next)? else {
-        return Ok(false);
-    };
-    Ok(snapshot_matches_timeline(cache, timeline, snapshot, next.revision())? != Some(false))
+    timelines: &[Timeline],
+    reached: Reached<'_>,
+    name: MomentName,
+) -> CacheQueryResult<Option<FoundMoment>> {
+    let further = further_timelines(cache, timelines, reached)?.into_iter();
+    let found = further.map(|it| separate_cache_misses(find_in_timeline(cache, it, name)));
+    let points = UncachedObjects::collect_all(found)?.into_iter().flatten();
+    Ok(points.filter(|point| point.revision > reached.revision).max_by_key(|point| point.revision))
 }
 
 /// Finds the newest snapshot at exactly `revision`. Such a snapshot may belong to no timeline, for
@@ -490,7 +475,7 @@ fn reject_ambiguous_revision(
         }
         None if point.other_side.is_none() => {
             let base = State::from_manifest(&next_manifest.manifest);
-            losses::add_reused_revision(cache, timelines, (next, &base), point)
+            losses::add_reused_revision(cache, (next, &base), point)
         }
         _ => Ok(point),
     }

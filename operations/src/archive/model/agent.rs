@@ -3,7 +3,7 @@
 
 use chrono::{DateTime, Utc};
 use etcdr_restore_engine::segment::{Encoder, ReceiveTime};
-use etcdr_schemas::lineage::{State, relate};
+use etcdr_schemas::lineage::State;
 use etcdr_schemas::stream::{
     HistoryAfter, HistoryBeginning, HistoryId, HistoryRecord, Position, STREAM_FORMAT, SegmentBody,
     SegmentHead, SegmentKind, SegmentWriter,
@@ -15,7 +15,8 @@ use super::save::{compare, save};
 use super::spool::{Spool, headers_around, revision_sums};
 use super::store::{Host, Segment, Store};
 use crate::archive::MomentName;
-use crate::archive::graph::breaks::{break_since, leaves_timeline};
+use crate::archive::graph::base_snapshots::is_known_to_contain;
+use crate::archive::graph::breaks::{follows_break, leaves_timeline};
 use crate::archive::graph::timelines::Timeline;
 use crate::archive::graph::{search, separate_cache_misses};
 use crate::archive::writing::placement::{AppendDecision, Trail, decide_append, position_after};
@@ -209,8 +210,7 @@ impl Agent {
         let later = &store.snapshot(&base).unwrap().state;
         let starts_lineage = newest.is_none_or(|newest| {
             let earlier = store.records()[&newest].base;
-            break_since(earlier, later).is_some()
-                || store.snapshot(&earlier).is_some_and(|it| relate(&it.state, later).is_break())
+            follows_break(earlier, store.snapshot(&earlier).map(|it| &it.state), later)
         });
         let apart = obstacle == Obstacle::Diverged || is_behind || starts_lineage;
 
@@ -331,7 +331,9 @@ fn join(store: &Store, etcd: &Etcd, host: Host) -> Result<Watch, Obstacle> {
     } else {
         host.is_old
     };
-    if etcd.compacted > newest.map_or(last, Segment::before) || newest.is_none() && !has_same_hash {
+    let is_proved = has_same_hash
+        && (base.etcd.revision() == last || is_known_to_contain(&base.state, history, last));
+    if etcd.compacted > newest.map_or(last, Segment::before) || newest.is_none() && !is_proved {
         return Err(Obstacle::Gap);
     }
 

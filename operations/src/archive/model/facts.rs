@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::SnapshotId;
-use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::stream::{HistoryId, TimelineAnswer};
 
 use super::etcd::{Data, Etcd};
 use super::save::CONCLUSIVE_RECORDS;
-use super::store::{Segment, Snapshot, Store};
+use super::store::{Segment, SegmentKey, Snapshot, Store};
 
 #[derive(Default)]
 pub(super) struct Facts {
@@ -18,6 +18,9 @@ pub(super) struct Facts {
     /// Whether two clusters have run at the same time.
     pub(super) has_split: bool,
     pub(super) has_wrong_clock: bool,
+    pub(super) has_old_writer: bool,
+    /// Whether a timeline was extended although no snapshot was known to be on it any more.
+    pub(super) has_change_after_pruned_base: bool,
     /// The timelines that have had a segment without a position.
     pub(super) timelines_by_revision: BTreeSet<HistoryId>,
     /// The stored states that a later save could see the cluster lack.
@@ -27,6 +30,7 @@ pub(super) struct Facts {
     /// The names of the points that a save could prove the cluster to have, by the cluster's run.
     contained: BTreeSet<(usize, String)>,
     seen_snapshots: BTreeSet<SnapshotId>,
+    seen_segments: BTreeSet<SegmentKey>,
 }
 
 impl Facts {
@@ -34,11 +38,18 @@ impl Facts {
     pub(super) fn update(&mut self, store: &Store) {
         let old = store.segments().filter(|it| it.head.start_position().is_none());
         self.timelines_by_revision.extend(old.map(|it| it.head.history));
+        // An older version also uploads the spool of a newer one by revision.
+        let spliced =
+            store.timelines().filter(|it| self.has_old_writer && has_gap_or_conflict(store, *it));
+        self.timelines_by_revision.extend(spliced);
         for snapshot in store.snapshots() {
             if self.seen_snapshots.insert(snapshot.manifest.id) {
                 self.note_lacked(store, snapshot);
                 self.note_contained(store, snapshot);
             }
+        }
+        for segment in store.segments().filter(|it| self.seen_segments.insert(it.key())) {
+            self.has_change_after_pruned_base |= !has_known_base(store, segment.head.history);
         }
 
         self.furthest.clear();
@@ -96,14 +107,19 @@ impl Facts {
             return;
         }
         let earlier = store.snapshots().filter(|it| it.manifest.id != snapshot.manifest.id);
-        let comparable = earlier.clone().filter(|it| it.etcd.compacted.0 == 0);
+        // A manifest has no fingerprint of records with only a few keys.
+        let comparable = earlier.clone().filter(|it| {
+            let mut ranges = it.state.fingerprint.ranges.iter();
+            it.etcd.compacted.0 == 0 && ranges.any(|range| range.last == it.etcd.revision())
+        });
         let mut states: Vec<_> =
             comparable.map(|it| (it.manifest.id.to_string(), &it.etcd.data)).collect();
         let name =
             |it: &Segment| SnapshotName::in_timeline(it.head.last, it.head.history).to_string();
 
         // A few matching records prove nothing, unless they start at the previous snapshot.
-        let previous = earlier.max_by_key(|it| it.stored_at).map(|it| it.manifest.id);
+        let previous =
+            earlier.max_by_key(|it| (it.stored_at, it.manifest.id)).map(|it| it.manifest.id);
         let own = store.timelines().rev().filter(|history| history.cluster_id == *id);
         for history in own.filter(|it| store.records()[it].base != snapshot.manifest.id).take(1) {
             let segments = store.segments_of(history);
@@ -136,8 +152,29 @@ impl Facts {
     /// Returns `true` if `end` has a write that some save saw a cluster lack, and that `serving`
     /// lacks too.
     pub(super) fn is_proved_lost(&self, end: &Data, serving: &Data) -> bool {
-        self.lacked.iter().any(|lacked| end.includes(lacked) && !serving.includes(lacked))
+        self.is_proved_lost_by_all(end, || [serving].into_iter())
     }
+
+    /// Like [`Self::is_proved_lost`], for a write that none of several states has.
+    pub(super) fn is_proved_lost_by_all<'a, I: Iterator<Item = &'a Data>>(
+        &self,
+        end: &Data,
+        states: impl Fn() -> I,
+    ) -> bool {
+        let is_lost = |lacked: &Data| !states().any(|state| state.includes(lacked));
+        self.lacked.iter().any(|lacked| end.includes(lacked) && is_lost(lacked))
+    }
+}
+
+/// Returns `true` if a timeline has its first snapshot, or one that it is proved to pass through.
+fn has_known_base(store: &Store, history: HistoryId) -> bool {
+    let first = store.records().get(&history).map(|record| record.base);
+    store.snapshots().any(|Snapshot { manifest, state, .. }| {
+        let mut checks = state.timeline_checks.iter().filter(|check| check.history == history);
+        Some(manifest.id) == first
+            || checks
+                .any(|it| (it.answer, it.revision) == (TimelineAnswer::Contains, state.revision))
+    })
 }
 
 /// Returns `true` if a timeline has a segment that does not continue the ones before it.
@@ -153,7 +190,6 @@ pub(super) fn has_gap_or_conflict(store: &Store, history: HistoryId) -> bool {
         }
         reached = reached.filter(|it| it.revision() > segment.head.last).or(Some(&segment.end));
     }
-    let base = store.records()[&history].base.revision();
-    let start = base.max(store.pruned_until(history).unwrap_or(base));
+    let start = store.first_revision(history);
     store.segments_of(history).first().is_some_and(|first| first.before() > start)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use etcdr_repository::{Lineages, Loss, SnapshotName};
 use etcdr_schemas::Revision;
-use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::stream::{HistoryId, TimelineAnswer, TimelineCheck};
 
 use super::etcd::Data;
 use super::facts::{Facts, has_gap_or_conflict};
@@ -30,11 +30,16 @@ const OLD_WRITER: &str = "undecidable: an older version did not record what it s
 const RETURNED_ID: &str = "undecidable: cluster IDs alternate, as if two clusters were running";
 const UNCOMPARED_END: &str = "undecidable: an end expires that no save could prove to be lost";
 const UNSEEN_BREAK: &str = "undecidable: no save could see a break, or none followed it";
-const UNPROVED_ALARM: &str = "undecidable: no save could prove that a break lost nothing";
+const UNCOMPARED_BASE: &str = "undecidable: a listing cannot compare a snapshot that no save could";
+pub(super) const UNPROVED_ALARM: &str =
+    "undecidable: no save could prove that a break lost nothing";
 
-// The cases that the product decides by clocks, although other evidence may exist.
+// The cases that the product decides without evidence that may exist.
 
+const UNPROVED_FORK: &str = "limit: a fork expires that its agent could not compare";
 const MISDATED_SNAPSHOT: &str = "limit: `latest` follows the times of snapshots, and one is wrong";
+const MISDATED_CHANGE: &str = "limit: times show which timeline went on, and one is wrong";
+const PRUNED_BASE: &str = "limit: changes arrive after their last proved base has been pruned";
 const BASE_AFTER_CHANGES: &str = "limit: a range is dated by a snapshot that follows its changes";
 
 /// A broken invariant.
@@ -75,6 +80,7 @@ impl Trial {
         self.world.apply(step);
 
         self.facts.has_split |= step == Step::Split;
+        self.facts.has_old_writer |= matches!(step, Step::SwitchVersion(_));
         self.facts.has_wrong_clock |= matches!(step, Step::SetClock(_, minutes) if minutes != 0);
         if self.world.store.version == version && !is_upkeep {
             return Ok(());
@@ -136,7 +142,10 @@ impl Trial {
                 });
                 let is_ambiguous = has_returned && store.latest(&SnapshotName::latest()).is_err();
                 let verdict = require(has_reason, "1: now has a plan", || why);
-                return self.excuse(verdict, &[(is_ambiguous, RETURNED_ID)]).map(|()| None);
+                let is_misdated =
+                    has_misdated_snapshot(store) && store.latest(&SnapshotName::latest()).is_err();
+                let excuses = [(is_ambiguous, RETURNED_ID), (is_misdated, MISDATED_SNAPSHOT)];
+                return self.excuse(verdict, &excuses).map(|()| None);
             }
         };
 
@@ -148,11 +157,16 @@ impl Trial {
             });
         // Changes that no snapshot confirms may also be a late upload from before the break.
         let last_run = facts.furthest.keys().next_back().copied();
-        let is_unsaved = missed.is_some_and(|missed| !missed.includes(&now.data))
+        let stops_short =
+            |missed: &Data| missed.includes(&now.data) && missed.revision() > now.data.revision();
+        let is_unsaved = missed.is_some_and(|missed| !stops_short(missed))
             && store.snapshots().all(|snapshot| Some(snapshot.etcd.run) < last_run);
+        let has_rivals = facts.has_split || store.timelines().count() > 1;
         let excuses = [
             (self.has_old_objects(), OLD_WRITER),
             (has_misdated_snapshot(store), MISDATED_SNAPSHOT),
+            (facts.has_wrong_clock && has_rivals, MISDATED_CHANGE),
+            (facts.has_change_after_pruned_base, PRUNED_BASE),
             (is_unsaved, UNSEEN_BREAK),
         ];
         self.excuse(verdict, &excuses).map(|()| Some(now))
@@ -176,9 +190,10 @@ impl Trial {
             let verdict = require(meaning == *data, "1: a pinned name keeps its meaning", || {
                 format!("@r{}@{} was {meaning:?} and is {data:?}", point.1, point.0)
             });
-            let is_unseen = self.has_old_objects() && !self.facts.is_proved_lost(&meaning, data);
+            let is_unseen = !self.facts.is_proved_lost(&meaning, data)
+                && (self.has_old_objects() || !self.facts.is_proved_lost(data, &meaning));
             let is_by_revision = self.facts.timelines_by_revision.contains(&point.0);
-            self.excuse(verdict, &[(is_by_revision, NO_POSITION), (is_unseen, OLD_WRITER)])?;
+            self.excuse(verdict, &[(is_by_revision, NO_POSITION), (is_unseen, UNSEEN_BREAK)])?;
         }
         Ok(restored)
     }
@@ -217,7 +232,10 @@ impl Trial {
                                 format!("@r{revision}@{history} of {range:?}: {why}")
                             });
                         let is_by_revision = self.facts.timelines_by_revision.contains(history);
-                        self.excuse(verdict, &[(is_by_revision, NO_POSITION)])?;
+                        let is_foreign = has_uncompared_base(&self.world.store, *listed);
+                        let excuses =
+                            [(is_by_revision, NO_POSITION), (is_foreign, UNCOMPARED_BASE)];
+                        self.excuse(verdict, &excuses)?;
                         last = None;
                     }
                 }
@@ -255,10 +273,22 @@ impl Trial {
         });
         let is_inverted =
             range.last_at < Some(range.base.time()) && range.until == range.base.time();
+        let is_ended_by_old_version = self
+            .world
+            .store
+            .snapshots()
+            .any(|it| it.host.is_old && it.manifest.id.time() == range.until);
         let is_unseen = selected.is_ok_and(|data| {
             data.revision() == range.last && !self.facts.is_proved_lost(last, &data)
         });
-        self.excuse(verdict, &[(is_inverted, BASE_AFTER_CHANGES), (is_unseen, UNSEEN_BREAK)])
+        let excuses = [
+            (self.facts.timelines_by_revision.contains(&history), NO_POSITION),
+            (is_ended_by_old_version, OLD_WRITER),
+            (is_inverted, BASE_AFTER_CHANGES),
+            (is_unseen, UNSEEN_BREAK),
+            (has_uncompared_base(&self.world.store, (history, *range)), UNCOMPARED_BASE),
+        ];
+        self.excuse(verdict, &excuses)
     }
 
     // Invariant 3.
@@ -286,12 +316,18 @@ impl Trial {
             if after.iter().any(|(_, remaining)| remaining.includes(data)) {
                 continue;
             }
-            let is_lost = newest.is_some_and(|newest| self.facts.is_proved_lost(data, newest));
+            let remaining = || after.iter().map(|(_, remaining)| remaining).chain(newest);
+            let is_lost = self.facts.is_proved_lost_by_all(data, remaining);
             let is_serving = self.facts.serving() == Some(data);
-            require(step != Step::Copy && !is_lost && !is_serving, "3: every end is kept", || {
+            let fork = name.parse().ok().and_then(|name: SnapshotName| name.timeline());
+            let fork = fork.filter(|id| id.is_fork()).and_then(|id| store.records().get(&id));
+            let may_be_duplicate =
+                fork.and_then(|it| it.after.as_ref()).is_some_and(|it| !it.apart);
+            let may_expire = step != Step::Copy && !is_serving && (!is_lost || may_be_duplicate);
+            require(may_expire, "3: every end is kept", || {
                 format!("{name}, which was {data:?}, is gone")
             })?;
-            self.excuses.push(UNCOMPARED_END);
+            self.excuses.push(if is_lost { UNPROVED_FORK } else { UNCOMPARED_END });
         }
 
         for (point, data) in self.meanings.clone() {
@@ -322,18 +358,34 @@ impl Trial {
         let has_expired = |it: &&Snapshot| newest.stored_at - it.stored_at > KEEP;
         let Some(expired) = own.clone().find(has_expired) else { return Ok(()) };
         let is_useless = |revision| revision < expired.etcd.revision();
-        let has_no_other_run = |history| store.segments_of(history).iter().all(|it| it.run == run);
+        let has_no_other_run = |history| {
+            let first = store.snapshot(&store.records()[&history].base);
+            first.is_none_or(|it| it.etcd.run == run)
+                && store.segments_of(history).iter().all(|it| it.run == run)
+        };
+        // An earlier timeline expires as a whole, once an expired snapshot has passed its end.
+        let overtakes_next = |history| {
+            store.timelines().any(|next| next > history)
+                && store
+                    .segments_of(history)
+                    .iter()
+                    .any(|it| it.head.last > expired.etcd.revision())
+        };
 
         let rule = "3: expired objects are deleted";
         let mut segments = store.segments().filter(|it| !it.head.history.is_fork());
-        let left =
-            segments.find(|it| is_useless(it.head.last) && has_no_other_run(it.head.history));
+        let left = segments.find(|it| {
+            let history = it.head.history;
+            is_useless(it.head.last) && has_no_other_run(history) && !overtakes_next(history)
+        });
         require(left.is_none(), rule, || format!("{:?} is left", left.map(Segment::key)))?;
 
-        // A snapshot may be the base of a segment that is kept, or the end of an earlier lineage.
+        // A snapshot may be the base of a kept segment, or the end of a timeline or lineage.
         let is_base = |snapshot: &Snapshot| {
             let range = |it: &Segment| it.before()..=it.head.last;
-            store.segments().any(|it| range(it).contains(&snapshot.etcd.revision()))
+            let revision = snapshot.etcd.revision();
+            store.segments().any(|it| range(it).contains(&revision))
+                || store.timelines().any(|it| store.first_revision(it) == revision)
                 || facts.furthest.range(..run).any(|(_, end)| end.includes(&snapshot.etcd.data))
         };
         own.by_ref().take(keep_last as usize).for_each(drop);
@@ -361,14 +413,24 @@ impl Trial {
         let verdict = require(agree, "4: all commands agree on the breaks", || {
             format!("a listing reports {listed:?}, latest {alarms:?}, and now {set_back:?}")
         });
-        self.excuse(verdict, &[(is_old, OLD_WRITER)])?;
+        let is_misdated = has_misdated_snapshot(store);
+        self.excuse(verdict, &[(is_old, OLD_WRITER), (is_misdated, MISDATED_SNAPSHOT)])?;
 
         let serving = self.facts.serving().unwrap_or(&latest.data).clone();
         for name in alarms.into_iter().chain(forks) {
             let advised = match self.existed(restore_printed(&self.world.store, &name))? {
                 Ok(advised) => advised.data,
                 Err(why) => {
-                    require(why.is_empty(), "4: advice works", || format!("{name}: {why}"))?;
+                    let verdict =
+                        require(why.is_empty(), "4: advice works", || format!("{name}: {why}"));
+                    let history = name.parse().ok().and_then(|it: SnapshotName| it.timeline());
+                    let is_by_revision =
+                        history.is_some_and(|it| self.facts.timelines_by_revision.contains(&it));
+                    let excuses = [
+                        (is_by_revision, NO_POSITION),
+                        (self.facts.has_change_after_pruned_base, PRUNED_BASE),
+                    ];
+                    self.excuse(verdict, &excuses)?;
                     continue;
                 }
             };
@@ -387,6 +449,15 @@ impl Trial {
         }
         Ok(())
     }
+}
+
+/// Returns `true` if a range starts from a snapshot of another history, and no save has found that.
+fn has_uncompared_base(store: &Store, (history, range): (HistoryId, RestorableRange)) -> bool {
+    let Some(base) = store.snapshot(&range.base) else { return false };
+    let is_lacked =
+        |it: &TimelineCheck| it.history == history && it.answer == TimelineAnswer::Lacks;
+    !base.state.timeline_checks.iter().any(is_lacked)
+        && store.segments_of(history).iter().all(|it| !it.end.includes(&base.etcd.data))
 }
 
 fn has_misdated_snapshot(store: &Store) -> bool {

@@ -88,7 +88,7 @@ fn replay(store: &Store, plan: FoundMoment) -> Result<Result<Restored, Failure>,
     let (mut data, mut run) = (base.data.until(plan.revision), base.run);
     let mut splice = None;
 
-    let mut check = JoinCheck::default();
+    let mut check = JoinCheck::new(plan.base_position);
     for (index, (listed, head)) in plan.segments.iter().enumerate() {
         let segment = store.segment(&(head.history, head.first, head.kind)).unwrap();
         let mut join = check.begin(head, plan.segments.get(index + 1).map(|(_, next)| next));
@@ -99,7 +99,7 @@ fn replay(store: &Store, plan: FoundMoment) -> Result<Result<Restored, Failure>,
         changes.retain(|it| data.revision() < it.revision && it.revision <= plan.revision);
         if let Some((first, last)) = changes.first().zip(changes.last()) {
             let next = segment.end.until(last.revision);
-            if first.parent != data {
+            if !(first.parent.includes(&data) && data.includes(&first.parent)) {
                 splice = Some((head.history, format!("{next:?} is replayed on {data:?}")));
             }
             (data, run) = (next, segment.run);

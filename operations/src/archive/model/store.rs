@@ -3,6 +3,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
 
 use chrono::{DateTime, TimeDelta, Utc};
@@ -163,6 +164,11 @@ impl Store {
         self.pruned_until.get(&history).copied()
     }
 
+    /// Returns the revision after which a timeline's changes have not been pruned.
+    pub(super) fn first_revision(&self, history: HistoryId) -> Revision {
+        self.records[&history].base.revision().max(self.pruned_until(history).unwrap_or_default())
+    }
+
     pub(super) fn candidates(&self) -> Vec<Candidate> {
         let to_candidate =
             |it: &Snapshot| Candidate::from_manifest(&it.manifest, Some(it.stored_at), self.now);
@@ -188,6 +194,9 @@ impl Store {
     pub(super) fn delete_snapshot(&mut self, id: &SnapshotId) {
         self.version += 1;
         self.snapshots.remove(id);
+        // The cache may have the manifest.
+        let cache = self.cache.get_mut();
+        *cache = ClusterBackupCache::new(cache.name.clone(), String::new(), self.now, true);
     }
 
     pub(super) fn put_record(&mut self, record: HistoryRecord) {
@@ -393,6 +402,31 @@ impl Store {
         newest.map(|it| it.id).ok_or_else(|| {
             Arc::new(RepositoryError::UnknownSnapshot { cluster, name: text, nearest: Vec::new() })
         })
+    }
+}
+
+/// Lists each object with its true state and the evidence that it records.
+impl fmt::Display for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = |it: HistoryId| format!("{}-{}", it.cluster_id.0, it.number);
+        for (id, Snapshot { state, etcd, .. }) in &self.snapshots {
+            write!(f, "\n      {id}: {:?}, compacted {}", etcd.data, etcd.compacted)?;
+            if let Some(record) = state.record() {
+                let origin = record.origin.map(|it| (it.kind, it.previous.time().time()));
+                write!(f, ", lineage of {} after {origin:?}", record.id.started_at().time())?;
+            }
+            for check in &state.timeline_checks {
+                write!(f, ", {:?} {} of {}", check.answer, check.revision, name(check.history))?;
+            }
+        }
+        for (history, HistoryRecord { base, after, .. }) in &self.records {
+            let apart = after.as_ref().is_some_and(|after| after.apart);
+            write!(f, "\n      {} from {base}, apart {apart}:", name(*history))?;
+            for Segment { head, end, .. } in self.segments_of(*history) {
+                write!(f, " [{} to {end:?} at {}]", head.first, head.to.time())?;
+            }
+        }
+        Ok(())
     }
 }
 

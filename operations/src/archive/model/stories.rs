@@ -3,7 +3,7 @@
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::lineage::BreakKind;
 
-use super::invariants::{Trial, alarms, fork_alarms, lineages};
+use super::invariants::{Trial, UNPROVED_ALARM, alarms, fork_alarms, lineages};
 use super::restore::{restore_now, restore_printed};
 use super::steps::Break::*;
 use super::steps::Step::{self, *};
@@ -141,4 +141,107 @@ fn prune_keeps_both_sides_if_each_continues_one_of_two_overlapping_timelines() {
         &[Write(0, 1), Run(0), Write(1, 20), Run(1), WaitDays(10), Save(1), Prune(1)],
     ]);
     assert!(restore_printed(&world.store, "@r7@0000000000000001-0000").is_ok());
+}
+
+/// Tells each story, and reports all that break an invariant. Only an alarm that no save could have
+/// prevented is excused.
+#[track_caller]
+fn tell_each(stories: &[(&str, &[&[Step]])]) {
+    let to_failure = |(name, steps): &(&str, &[&[Step]])| {
+        let mut run = Trial::new();
+        let fault = steps.concat().into_iter().find_map(|step| run.step(step).err());
+        run.excuses.retain(|excuse| *excuse != UNPROVED_ALARM);
+        (fault.is_some() || !run.excuses.is_empty())
+            .then(|| format!("{name}: {fault:?} {:?}", run.excuses))
+    };
+    let failed: Vec<_> = stories.iter().filter_map(to_failure).collect();
+    assert!(failed.is_empty(), "{failed:#?}");
+}
+
+#[test]
+fn names_select_the_right_data_when_timelines_overlap() {
+    let split = [Write(0, 20), Run(0), CopyDisk, Split, Write(0, 20), Run(0), Write(1, 3), Run(1)];
+    tell_each(&[
+        ("no save compares the side that goes on", &[&split, &[Save(0), Save(0)], &more(0)]),
+        (
+            "only the earlier timeline knows when a change was made",
+            &[
+                &[Run(0), Write(0, 2), Run(0), Write(0, 5), Compact(0), Run(1), Run(0)],
+                &[Write(0, 20), Run(0), Write(0, 5), Run(0), Upload(1), Run(1)],
+            ],
+        ),
+        (
+            "the disk comes back after an empty snapshot",
+            &[&[Write(0, 5), Run(0), Break(Reset), Save(0), Break(DiskComesBack)], &more(0)],
+        ),
+        (
+            "the cluster returns to an earlier lineage",
+            &[
+                &[Write(0, 20), Run(0), CopyDisk, Break(Reset), Write(0, 8), Run(0), WaitDays(10)],
+                &[Write(0, 20), Save(1), Prune(1), Break(RevertDisk), Save(0)],
+            ],
+        ),
+        (
+            "a spooled segment starts earlier and ends later than the stored ones",
+            &[
+                &[Run(0), CutOff(0), Write(0, 20), Run(1), CopyDisk, Split, Write(0, 8), Run(0)],
+                &[Write(1, 8), Save(1), Reconnect(0), Write(0, 2), Run(0)],
+            ],
+        ),
+    ]);
+}
+
+#[test]
+fn prune_changes_no_name_and_keeps_the_right_base() {
+    tell_each(&[
+        (
+            "a later snapshot refutes a base",
+            &[
+                &[Run(0), Write(0, 20), Run(0), CopyDisk, Split, Write(1, 8), Save(1)],
+                &[Write(0, 20), Run(0), EndSplit(0), WaitDays(10), Write(0, 8), Save(1), Prune(2)],
+            ],
+        ),
+        (
+            "another side has the revision of a pruned base",
+            &[
+                &[Write(0, 5), Split, Write(1, 20), Run(1), Run(0), Save(1), WaitDays(10)],
+                &[Write(0, 2), Save(0), Prune(2)],
+            ],
+        ),
+        (
+            "a cluster ID returns after its timeline has expired",
+            &[
+                &[Run(0), Break(RestoreNow), Run(1), WaitDays(10), Save(1), Prune(1)],
+                &[Break(DiskComesBack), Run(1)],
+                &more(1),
+            ],
+        ),
+        (
+            "a wrong clock dates a lost snapshot into the next timeline",
+            &[
+                &[Write(0, 20), Run(0), SetClock(1, -120), Break(Reset), Run(1), WaitDays(10)],
+                &[Save(1), Prune(2), Write(0, 5), SetClock(1, 0), Run(1), Save(1), Prune(2)],
+            ],
+        ),
+    ]);
+}
+
+#[test]
+fn timeline_that_goes_on_after_a_lossless_restore_raises_no_alarm() {
+    let restored = [Write(0, 20), Run(0), Write(0, 20), Run(0), Break(LosslessRestore), Save(1)];
+    let world = tell(&[&restored, &more(0)]);
+    assert_eq!((break_kinds(&world), alarms(&world.store)), (vec![BreakKind::Restore], vec![]));
+}
+
+#[test]
+fn snapshot_of_a_side_without_an_agent_is_the_lost_end() {
+    let world =
+        tell(&[&[Run(0), Split, Write(0, 20), Write(1, 3), Save(1), Run(0), EndSplit(0), Save(0)]]);
+    let revisions: Vec<_> = alarms(&world.store).iter().map(|loss| loss.revision().0).collect();
+    assert_eq!(revisions, [4]);
+}
+
+/// Returns the steps in which an agent archives a few more writes.
+const fn more(agent: usize) -> [Step; 2] {
+    [Write(agent, 3), Run(agent)]
 }

@@ -57,7 +57,10 @@ pub(super) fn prune(store: &mut Store, keep_last: u32) {
         let plans = RetainedPlans::new(cache, known)?;
         Ok((plans.required_snapshots(Some(&deleted))?, plans.archived))
     });
-    let held = required.into_iter().chain(store.holds.iter().map(|hold| hold.base));
+    // An agent holds the snapshot that it starts a timeline from.
+    let started = store.timelines().map(|history| store.records()[&history].base);
+    let started = started.filter(|base| store.now - base.time() < KEEP);
+    let held = required.into_iter().chain(started).chain(store.holds.iter().map(|it| it.base));
     let holds: BTreeMap<_, _> = held.map(|id| (id, HoldState::Needed)).collect();
     let retention = Retention { keep_last: Some(keep_last), ..Retention::default() };
     let policy = Policy::new(&retention).unwrap();

@@ -73,7 +73,11 @@ impl World {
                 self.sides.push(second);
             }
             Step::EndSplit(survivor) => *sides = vec![sides[side(survivor)].clone()],
-            Step::WaitDays(days) => store.now += TimeDelta::days(days),
+            Step::WaitDays(days) => {
+                store.now += TimeDelta::days(days);
+                // Only an outage keeps a running agent from the repository for so long.
+                agents.iter_mut().filter(|agent| !agent.is_cut_off).for_each(Agent::stop);
+            }
             Step::Prune(keep_last) => upkeep::prune(store, keep_last),
             Step::Copy => *store = upkeep::copy(store),
         }

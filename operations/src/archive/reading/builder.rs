@@ -19,7 +19,7 @@ use etcdr_restore_engine::replay::{
 use etcdr_restore_engine::segment::Decoder;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::History;
-use etcdr_schemas::stream::{SegmentHead, StreamHash};
+use etcdr_schemas::stream::{Position, SegmentHead, StreamHash};
 use etcdr_schemas::{
     Diagnose as _, ExitCode, Notice, NoticeKind, Progress, Revision, RunningSha256, Sha256Digest,
 };
@@ -145,6 +145,7 @@ impl Finder<'_> {
                 identities: self.identities.clone(),
             },
             segments: point.segments.clone(),
+            base_position: point.base_position,
             metadata: SegmentMetadata::default(),
             unreadable_segment_key: Arc::default(),
         }
@@ -333,6 +334,7 @@ type SegmentWithHeader = (ListedSegment, SegmentHead);
 pub(crate) struct SegmentRecordSource {
     reader: SegmentReader,
     segments: Vec<SegmentWithHeader>,
+    base_position: Option<Position>,
     metadata: SegmentMetadata,
     /// Receives the object key of the first segment that cannot be read.
     unreadable_segment_key: Arc<OnceLock<String>>,
@@ -424,7 +426,7 @@ impl SegmentRecordSource {
         up_to: Revision,
         visit: &mut TakeRow<'_>,
     ) -> Result<(), EngineError> {
-        let mut joins = JoinCheck::default();
+        let mut joins = JoinCheck::new(self.base_position);
         let mut following = self.segments.iter().skip(1).map(|(_, head)| head);
         let mut block = Vec::new();
         let needed = self.segments.iter().take_while(|(_, head)| head.first <= up_to).count();

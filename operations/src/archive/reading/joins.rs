@@ -26,9 +26,11 @@ struct Replayed {
 }
 
 /// Follows a replay through its segments. Only overlapping records are checksummed again.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct JoinCheck {
     previous: Option<Replayed>,
+    /// A position that the base snapshot contains, until the first segment has been compared.
+    in_base: Option<Position>,
 }
 
 /// The check of the segment that is being read.
@@ -46,9 +48,16 @@ pub(crate) struct SegmentJoin<'a> {
     repeated_by_next: RowSum,
     /// The records up to `last`, if the segment is cut there.
     kept: RowSum,
+    /// The records up to the position that the base snapshot contains.
+    in_base: RowSum,
 }
 
 impl JoinCheck {
+    /// Starts a replay on a snapshot whose save found the timeline's position `in_base`.
+    pub(crate) const fn new(in_base: Option<Position>) -> Self {
+        Self { previous: None, in_base }
+    }
+
     /// Starts reading the segment `head`, which is followed by `next`.
     pub(crate) fn begin<'a>(
         &'a mut self,
@@ -67,6 +76,7 @@ impl JoinCheck {
             repeated: none,
             repeated_by_next: none,
             kept: none,
+            in_base: none,
         }
     }
 }
@@ -75,6 +85,9 @@ impl SegmentJoin<'_> {
     /// Takes the segment's next record. Returns `true` if the replay must apply it.
     pub(crate) fn record(&mut self, key: RowKey, message: &[u8]) -> bool {
         let add = |sum: &mut RowSum| *sum = add_record(*sum, key, message);
+        if self.check.in_base.is_some_and(|base| key.main <= base.revision) {
+            add(&mut self.in_base);
+        }
         if key.main > self.last {
             return false;
         }
@@ -98,10 +111,20 @@ impl SegmentJoin<'_> {
     /// Ends the segment.
     ///
     /// # Errors
-    /// Fails if its records or its position differ from those of the previous segment.
+    /// Fails if its records or its position differ from those of the previous segment, or from the
+    /// position in the base snapshot.
     pub(crate) fn finish(self) -> Result<(), EngineError> {
-        let Self { check, head, last, skipped, repeated, repeated_by_next, kept, .. } = self;
+        let Self { check, head, last, skipped, repeated, repeated_by_next, kept, in_base, .. } =
+            self;
         let start = head.start_position();
+        if let Some((start, base)) = start.zip(check.in_base.take())
+            && (start.revision..=head.last).contains(&base.revision)
+            && start.advance(base.revision, in_base).matches(&base) == Some(false)
+        {
+            return Err(EngineError::Stream {
+                problem: "a segment belongs to another history than the snapshot before it",
+            });
+        }
         let sum = if last < head.last { kept } else { head.sum };
         let mut end = start.map(|start| start.advance(last, sum));
 
@@ -175,7 +198,7 @@ pub(crate) mod fixtures {
 
 #[cfg(test)]
 mod tests {
-    use super::fixtures::{Side::*, Span, head, record};
+    use super::fixtures::{Side::*, Span, head, position, record};
     use super::*;
 
     /// Replays `spans`, of which those from `fork_at` on are in a fork. Returns the applied
@@ -184,7 +207,7 @@ mod tests {
         let mut heads: Vec<_> = spans.iter().copied().map(head).collect();
         heads.iter_mut().skip(fork_at).for_each(|head| head.history.number = 50_000);
 
-        let mut check = JoinCheck::default();
+        let mut check = JoinCheck::new(None);
         let mut applied = Vec::new();
         for (index, (head, (side, _, first, last))) in heads.iter().zip(spans).enumerate() {
             let mut join = check.begin(head, heads.get(index + 1));
@@ -224,6 +247,23 @@ mod tests {
         for (name, spans, rejected) in cases {
             let expected = rejected.map_or_else(|| Ok((2..=20).collect()), Err);
             assert_eq!(replay(spans, usize::MAX), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn first_segment_must_pass_through_the_position_in_the_snapshot() {
+        // The side and the revision of the snapshot's position, and whether it is rejected.
+        let cases = [(East, 9, false), (West, 7, false), (West, 9, true), (West, 12, true)];
+        for (side, revision, is_rejected) in cases.into_iter().chain([(West, 8, false)]) {
+            // The last case precedes the segment, so nothing can be compared.
+            let first = if revision == 8 { 10 } else { 5 };
+            let head = head((East, Some(1), first, 12));
+            let mut check = JoinCheck::new(Some(position(side, 1, revision)));
+            let mut join = check.begin(&head, None);
+            for (key, message) in (first..=12).map(|revision| record(East, revision)) {
+                assert!(join.record(key, &message));
+            }
+            assert_eq!(join.finish().is_err(), is_rejected, "{revision}");
         }
     }
 

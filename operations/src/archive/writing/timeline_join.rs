@@ -3,39 +3,20 @@
 use etcdr_repository::{ListedSegment, Repository};
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::stream::{HistoryId, SegmentHead};
-use etcdr_schemas::{ClusterName, Revision, SnapshotId};
+use etcdr_schemas::{Revision, SnapshotId};
 
 use super::archiver::{ArchiveSession, Archiver, ResumePosition};
 use super::offline_start::StorageOutageReader;
 use super::timeline_start::ActiveTimeline;
 use crate::Error;
+use crate::archive::graph::base_snapshots::is_known_to_contain;
 use crate::archive::graph::breaks::leaves_timeline;
 use crate::archive::graph::recovery_point::FoundMoment;
 use crate::archive::graph::timeline_records::{ResolvedTimelineRecord, read_timeline_record};
 use crate::backup::member_records::{
     MAX_CATCH_UP_REVISIONS, RecordComparison, compare_with_member, read_earlier_headers,
+    read_last_segments,
 };
-use crate::setup::trust::known::BackupCacheLoader;
-
-/// Lists the segments at the end of a timeline, and returns the header of the shortest one that
-/// reaches furthest. Fails if the segment that starts last is unreadable.
-async fn read_furthest_segment(
-    repository: &Repository,
-    cluster: &ClusterName,
-    history: HistoryId,
-) -> Result<(Vec<ListedSegment>, Option<SegmentHead>), Error> {
-    let (segments, furthest) = BackupCacheLoader::decide(repository, cluster, |cache| {
-        let heads = cache.final_headers(history)?.into_iter();
-        let furthest = heads.max_by_key(|head| (head.last, head.first)).cloned();
-        Ok((cache.last_segments(history)?, furthest))
-    })
-    .await?;
-
-    let Some(last) = segments.last() else { return Ok((segments, None)) };
-    let last = repository.segment_head(last).await?;
-    let newest = furthest.filter(|head| head.last > last.last).unwrap_or(last);
-    Ok((segments, Some(newest)))
-}
 
 impl<'a> Archiver<'a> {
     /// Continues `newest`, the newest timeline of the cluster.
@@ -63,7 +44,7 @@ impl<'a> Archiver<'a> {
             return no_base("another etcd cluster was archived in the meantime".to_owned());
         }
 
-        let (segments, newest_head) = read_furthest_segment(repository, cluster, history).await?;
+        let (segments, newest_head) = read_last_segments(repository, cluster, history).await?;
         let (start_after, last) = match &newest_head {
             Some(head) => (Revision(head.first.0 - 1), head.last),
             None => {
@@ -83,7 +64,7 @@ impl<'a> Archiver<'a> {
             Some(head) => {
                 self.compare_earlier_segments(session, &segments, head, compacted).await?;
             }
-            None => self.compare_base_snapshot(session, base, compacted).await?,
+            None => self.compare_base_snapshot(session, (history, last), base, compacted).await?,
         }
 
         let position = ResumePosition {
@@ -143,7 +124,7 @@ impl<'a> Archiver<'a> {
     }
 
     /// Compares the member's HashKV with the one that it reported for the snapshot `base`. This is
-    /// the only evidence about a timeline without changes.
+    /// the only evidence about a timeline without changes, which is still at revision `start`.
     ///
     /// An upgrade of etcd can also change the hash, so a mismatch only calls for a new timeline.
     /// The lineage of its base snapshot shows whether there was a break. A compaction up to
@@ -151,11 +132,18 @@ impl<'a> Archiver<'a> {
     async fn compare_base_snapshot(
         &self,
         ArchiveSession { repository, client, member_status }: &ArchiveSession,
+        (history, start): (HistoryId, Revision),
         base: SnapshotId,
         compacted: Revision,
     ) -> Result<(), Error> {
         let loaded = repository.manifest(&self.settings.config.cluster, &base).await.ok();
         let Some(manifest) = loaded.map(|loaded| loaded.manifest) else { return Ok(()) };
+        if base.revision() > start
+            && !is_known_to_contain(&State::from_manifest(&manifest), history, start)
+        {
+            let why = format!("snapshot {base} cannot be compared with timeline {history}");
+            return Err(Error::NoBase { why });
+        }
         if compacted > manifest.compact_revision.unwrap_or_default() {
             let why = format!("etcd has compacted the revisions to compare with snapshot {base}");
             return Err(Error::NoBase { why });

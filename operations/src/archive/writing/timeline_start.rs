@@ -2,19 +2,17 @@
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Identities, Repository};
-use etcdr_schemas::lineage::{State, relate};
+use etcdr_schemas::lineage::State;
 use etcdr_schemas::stream::{
     HistoryAfter, HistoryId, HistoryRecord, STREAM_FORMAT, SegmentKind, StreamHash,
 };
 use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
 use futures_util::future::join;
 
-use super::archiver::{
-    ArchiveSession, Archiver, ResumePosition, list_last_segments, newest_timeline,
-};
+use super::archiver::{ArchiveSession, Archiver, ResumePosition, newest_timeline};
 use super::changes::WatchReader;
 use crate::Error;
-use crate::archive::graph::breaks::break_since;
+use crate::archive::graph::breaks::follows_break;
 use crate::archive::graph::recovery_point::{FoundMoment, MomentName};
 use crate::archive::graph::search::find_by_timeline_id;
 use crate::archive::graph::separate_cache_misses;
@@ -70,7 +68,8 @@ impl<'a> Archiver<'a> {
     ) -> Result<Revision, Error> {
         let cluster = &self.settings.config.cluster;
         let packs = repository.segments_of(cluster, history, SegmentKind::Pack).await?;
-        let last = list_last_segments(repository, cluster, history).await?;
+        let last =
+            BackupCacheLoader::decide(repository, cluster, |it| it.last_segments(history)).await?;
         for segment in merge_listings([&packs[..], &last]).iter().rev().take(MAX_SEARCHED_HEADERS) {
             let head = match repository.segment_head(segment).await {
                 Err(error) if is_corruption(&error) || is_unavailable(&error) => continue,
@@ -334,8 +333,7 @@ async fn starts_new_lineage(
     let Some(later) = read_state(base).await else { return Ok(false) };
 
     let earlier = read_state(previous.record.base).await;
-    Ok(break_since(previous.record.base, &later).is_some()
-        || earlier.is_some_and(|earlier| relate(&earlier, &later).is_break()))
+    Ok(follows_break(previous.record.base, earlier.as_ref(), &later))
 }
 
 /// Returns the last archived revision of a timeline, ignoring segments that are unreadable or lack

@@ -724,8 +724,8 @@ fn forged_timeline_record_is_ignored_with_public_key() {
     let forge = |backup: &BackupFixture, from: &str| {
         let text = std::fs::read_to_string(backup.object_path(from)).unwrap();
         let to = backup.object_path(&from.replace("-0000.json", "-0009.json"));
-        // A timeline that claims to continue the real one would not hide its changes.
-        let after = format!(r#"{{"after":{{"history":"{history}","why":"","apart":true}},"#);
+        // The record must declare the real changes invalid, or `now` would still find them.
+        let after = format!(r#"{{"after":{{"history":"{history}","why":"","agreed_until":1}},"#);
         std::fs::write(to, text.replace("-0000", "-0009").replacen('{', &after, 1)).unwrap();
     };
     forge(&backup, &record);
