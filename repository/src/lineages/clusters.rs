@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 
 use chrono::TimeDelta;
-use etcdr_schemas::lineage::Evidence;
+use etcdr_schemas::Revision;
+use etcdr_schemas::lineage::{BreakKind, Evidence};
 use etcdr_schemas::manifest::Manifest;
 
 use super::{LOSS_WARNING_PERIOD, Lineages, Run, SnapshotStates};
@@ -63,7 +64,12 @@ impl Lineages {
         // A stale member list shows nothing, so the hosts must have been added.
         let was_joined = holds_quorum(&newest.tip().state.hosts)
             && newest.members.iter().any(|member| !holds_quorum(&member.state.hosts));
-        was_restored || was_undone || was_joined || newest.end() - other.end() > LOSS_WARNING_PERIOD
+        // etcd started without data, and then got its disk back.
+        let was_empty = other.tip().state.revision <= Revision::FIRST
+            && other.origin.is_some_and(|origin| origin.kind == BreakKind::Reset)
+            && self.parent_of(other).is_some_and(|parent| std::ptr::eq(parent, newest));
+        let has_ended = was_restored || was_undone || was_joined || was_empty;
+        has_ended || newest.end() - other.end() > LOSS_WARNING_PERIOD
     }
 }
 

@@ -58,6 +58,15 @@ fn cluster_id_that_returns_after_a_reset_is_not_a_second_cluster() {
 }
 
 #[test]
+fn restored_cluster_that_starts_empty_once_is_not_a_second_cluster() {
+    let world = tell(&[
+        &[Write(0, 20), Save(0), Break(RestoreNow), Write(0, 5), Save(0)],
+        &[Break(Reset), Save(0), Break(DiskComesBack), Save(0)],
+    ]);
+    assert_eq!(restore_now(&world.store).unwrap().data, world.sides[0].data);
+}
+
+#[test]
 fn overlapping_spools_do_not_hide_the_last_writes() {
     for first in [0, 1] {
         let world = tell(&[
