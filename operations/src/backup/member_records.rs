@@ -6,11 +6,14 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::ops::RangeInclusive;
 
 use etcdr_node::{Change, Client, WatchEvent};
 use etcdr_repository::{Error as RepositoryError, ListedSegment, Repository, StoreFault};
+use etcdr_restore_engine::lineage::RecordSum;
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::segment::{Encoder, deletion};
+use etcdr_schemas::lineage::RecordRange;
 use etcdr_schemas::stream::{HistoryId, SegmentHead};
 use etcdr_schemas::{ClusterName, MemberId, Revision};
 use futures_util::future::join_all;
@@ -124,19 +127,77 @@ pub(crate) async fn compare_with_member(
     let last = heads.iter().map(|head| head.last).max();
     let Some((first, last)) = first.zip(last) else { return Ok(RecordComparison::Impossible) };
 
-    let mut watch = client.watch_all(first).await?;
     let mut records = MemberRecords::new(heads);
-    while records.last_key.is_none_or(|key| key.main < last) {
+    let is_complete = watch_records(client, first..=last, |record| records.add(record)).await?;
+    Ok(if is_complete { records.compare() } else { RecordComparison::Impossible })
+}
+
+/// Returns whether a member has the records of a range in a snapshot's fingerprint, or `None` if it
+/// cannot send them. The cluster must have reached the end of the range.
+///
+/// # Errors
+/// Fails if the watch fails.
+pub(crate) async fn has_record_range(
+    client: &Client,
+    range: RecordRange,
+) -> Result<Option<bool>, Error> {
+    let mut sum = RecordSum::default();
+    let add = |MemberRecord { key, message, .. }: MemberRecord<'_>| {
+        if key.main <= range.last && (range.deletions || !key.tombstone) {
+            sum.add(key, message);
+        }
+        Some(())
+    };
+    let is_complete = watch_records(client, range.first..=range.last, add).await?;
+    Ok(is_complete.then(|| sum.to_range(range.first, range.last, range.deletions) == range))
+}
+
+/// A change from a watch, as etcd stores it.
+#[derive(Clone, Copy)]
+struct MemberRecord<'a> {
+    key: RowKey,
+    message: &'a [u8],
+    /// The etcd key and its value.
+    content: (&'a [u8], &'a [u8]),
+}
+
+/// Passes a member's records to `add`, until it has had those of `revisions`. Returns `false` if
+/// the member cannot send them, or if `add` returns `None`.
+async fn watch_records(
+    client: &Client,
+    revisions: RangeInclusive<Revision>,
+    mut add: impl FnMut(MemberRecord<'_>) -> Option<()> + Send,
+) -> Result<bool, Error> {
+    let mut watch = client.watch_all(*revisions.start()).await?;
+    let mut last_key = None::<RowKey>;
+    while last_key.is_none_or(|key| key.main < *revisions.end()) {
         let is_usable = match watch.next().await? {
             WatchEvent::Begun { .. } => true,
-            WatchEvent::Changes(changes) => changes.iter().all(|it| records.add(it).is_some()),
+            WatchEvent::Changes(changes) => {
+                changes.iter().all(|it| pass_record(it, &mut last_key, &mut add).is_some())
+            }
             WatchEvent::Compacted(_) | WatchEvent::TooLarge => false,
         };
         if !is_usable {
-            return Ok(RecordComparison::Impossible);
+            return Ok(false);
         }
     }
-    Ok(records.compare())
+    Ok(true)
+}
+
+/// Passes the change that follows the record `last_key` to `add`.
+fn pass_record(
+    change: &Change,
+    last_key: &mut Option<RowKey>,
+    add: impl FnOnce(MemberRecord<'_>) -> Option<()>,
+) -> Option<()> {
+    let row = KeyValue::parse(&change.message)?;
+    let main = row.mod_revision;
+    let sub = last_key.filter(|last| last.main == main).map_or(0, |last| last.sub + 1);
+    let key = *last_key.insert(RowKey { main, sub, tombstone: change.deletes });
+    let tombstone = change.deletes.then(|| deletion(row.key));
+    let message = tombstone.as_deref().unwrap_or(&change.message);
+    add(MemberRecord { key, message, content: (row.key, row.value) })
 }
 
 /// The checksums of a member's records, divided as some segments are.
@@ -145,7 +206,6 @@ struct MemberRecords<'a> {
     segments: Vec<(&'a SegmentHead, Encoder)>,
     /// The revision after which the segments reach their end without a gap.
     contiguous_after: Revision,
-    last_key: Option<RowKey>,
     /// The number of records after `contiguous_after`, by the hash of their key and value.
     occurrences: BTreeMap<u64, usize>,
 }
@@ -161,22 +221,16 @@ impl<'a> MemberRecords<'a> {
                 contiguous_after = contiguous_after.min(Revision(head.first.0.saturating_sub(1)));
             }
         }
-        Self { segments, contiguous_after, last_key: None, occurrences: BTreeMap::new() }
+        Self { segments, contiguous_after, occurrences: BTreeMap::new() }
     }
 
     /// Adds the next change of the watch. Returns `None` if no segment could store it.
-    fn add(&mut self, change: &Change) -> Option<()> {
-        let row = KeyValue::parse(&change.message)?;
-        let main = row.mod_revision;
-        let sub = self.last_key.filter(|last| last.main == main).map_or(0, |last| last.sub + 1);
-        let key = RowKey { main, sub, tombstone: change.deletes };
-        self.last_key = Some(key);
-
-        let tombstone = change.deletes.then(|| deletion(row.key));
+    fn add(&mut self, MemberRecord { key, message, content }: MemberRecord<'_>) -> Option<()> {
+        let main = key.main;
         let mut is_compared = false;
         for (head, encoder) in &mut self.segments {
             if (head.first..=head.last).contains(&main) {
-                encoder.row(key, tombstone.as_deref().unwrap_or(&change.message)).ok()?;
+                encoder.row(key, message).ok()?;
                 encoder.full_blocks().for_each(drop);
                 is_compared = true;
             }
@@ -185,7 +239,7 @@ impl<'a> MemberRecords<'a> {
         let has_room = self.occurrences.len() < MAX_REMEMBERED_RECORDS;
         if is_compared && main > self.contiguous_after && has_room {
             let mut hasher = DefaultHasher::new();
-            (row.key, row.value).hash(&mut hasher);
+            content.hash(&mut hasher);
             *self.occurrences.entry(hasher.finish()).or_default() += 1;
         }
         Some(())
@@ -266,8 +320,9 @@ mod tests {
         for (archived, member, segments, expected) in cases {
             let heads: Vec<_> = segments.iter().map(|range| header(archived, *range)).collect();
             let mut records = MemberRecords::new(&heads);
+            let mut last_key = None;
             for (_, change) in changes(member) {
-                records.add(&change).unwrap();
+                pass_record(&change, &mut last_key, |record| records.add(record)).unwrap();
             }
             assert_eq!(records.compare(), expected, "{archived} {member} {segments:?}");
         }

@@ -325,7 +325,8 @@ fn join(store: &Store, etcd: &Etcd, host: Host) -> Result<Watch, Obstacle> {
         return Err(Obstacle::Diverged);
     }
 
-    // Without a segment, only the HashKV of the base snapshot can be compared.
+    // Without a segment, only the base snapshot can be compared. The model assumes that its
+    // manifest has a HashKV, or a last range that has not been compacted.
     let has_same_hash = if base.etcd.compacted == etcd.compacted {
         etcd.data.includes(&base.etcd.data)
     } else {

@@ -1,9 +1,12 @@
 //! Continues an existing timeline after checking that the member has the same changes.
 
+use std::time::Duration;
+
 use etcdr_repository::{ListedSegment, Repository};
-use etcdr_schemas::lineage::State;
+use etcdr_schemas::lineage::{RecordRange, State};
 use etcdr_schemas::stream::{HistoryId, SegmentHead};
 use etcdr_schemas::{Revision, SnapshotId};
+use tokio::time::timeout;
 
 use super::archiver::{ArchiveSession, Archiver, ResumePosition};
 use super::offline_start::StorageOutageReader;
@@ -14,9 +17,12 @@ use crate::archive::graph::breaks::leaves_timeline;
 use crate::archive::graph::recovery_point::FoundMoment;
 use crate::archive::graph::timeline_records::{ResolvedTimelineRecord, read_timeline_record};
 use crate::backup::member_records::{
-    MAX_CATCH_UP_REVISIONS, RecordComparison, compare_with_member, read_earlier_headers,
-    read_last_segments,
+    MAX_CATCH_UP_REVISIONS, RecordComparison, compare_with_member, has_record_range,
+    read_earlier_headers, read_last_segments,
 };
+
+/// The timeout for reading the last records of a snapshot from the member.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl<'a> Archiver<'a> {
     /// Continues `newest`, the newest timeline of the cluster.
@@ -123,7 +129,7 @@ impl<'a> Archiver<'a> {
         Ok(current)
     }
 
-    /// Compares the member's HashKV with the one that it reported for the snapshot `base`. This is
+    /// Compares the member's HashKV and its last records with those of the snapshot `base`. This is
     /// the only evidence about a timeline without changes, which is still at revision `start`.
     ///
     /// An upgrade of etcd can also change the hash, so a mismatch only calls for a new timeline.
@@ -138,9 +144,8 @@ impl<'a> Archiver<'a> {
     ) -> Result<(), Error> {
         let loaded = repository.manifest(&self.settings.config.cluster, &base).await.ok();
         let Some(manifest) = loaded.map(|loaded| loaded.manifest) else { return Ok(()) };
-        if base.revision() > start
-            && !is_known_to_contain(&State::from_manifest(&manifest), history, start)
-        {
+        let state = State::from_manifest(&manifest);
+        if base.revision() > start && !is_known_to_contain(&state, history, start) {
             let why = format!("snapshot {base} cannot be compared with timeline {history}");
             return Err(Error::NoBase { why });
         }
@@ -149,12 +154,29 @@ impl<'a> Archiver<'a> {
             return Err(Error::NoBase { why });
         }
 
+        let mut is_same = None;
         let saved = manifest.hash_kv;
         if let Some(saved) = saved.filter(|saved| saved.agreed.contains(&member_status.member_id))
             && let Ok(live) = client.hash_kv(Some(saved.revision)).await
             && live.compact_revision == saved.compact_revision
-            && live.hash != saved.hash
         {
+            is_same = Some(live.hash == saved.hash)
+                .filter(|is_same| !is_same || saved.revision >= base.revision());
+        }
+
+        // Most saves compute no hash, because that blocks the member's writes.
+        let is_watchable = |it: &&RecordRange| {
+            it.first > compacted
+                && it.records > 0
+                && it.last.0.saturating_sub(it.first.0) < MAX_CATCH_UP_REVISIONS
+        };
+        let last_range = state.fingerprint.ranges.last().filter(is_watchable);
+        if let Some(range) = last_range.filter(|_| is_same.is_none()) {
+            let compared = timeout(COMPARISON_TIMEOUT, has_record_range(client, *range)).await;
+            is_same = compared.unwrap_or(Ok(None))?;
+        }
+
+        if is_same == Some(false) {
             let why = format!("the member's data differs from that of snapshot {base}");
             return Err(Error::NoBase { why });
         }

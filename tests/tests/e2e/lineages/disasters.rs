@@ -116,6 +116,33 @@ fn lossless_restore_of_an_archived_cluster_raises_no_alarm() {
     tally.assert_no_faults();
 }
 
+/// The base snapshot of a later timeline has no HashKV, so only its records tell the sides apart.
+#[test]
+#[ignore = "extended: slow"]
+fn agent_does_not_join_an_empty_timeline_of_the_other_side() {
+    let mut tally = Tally::default();
+    let mut sequence = Sequence::start(1, &mut tally);
+    sequence.site.kill_agent();
+    sequence.site.history.set_checkpoint();
+    let mut second = Site::new(&sequence.backup, "two", sequence.site.history.fork());
+    second.history.write(30);
+    second.history.grant_leases(20);
+
+    // The first side starts a timeline after a rollback, and writes nothing to it.
+    sequence.resume();
+    sequence.site.kill_agent();
+    sequence.site.history.revert_disk();
+    sequence.site.history.write(3);
+    sequence.site.start_agent(&sequence.backup);
+    sequence.wait_for_archive();
+    sequence.site.kill_agent();
+
+    sequence.site = second;
+    wait_for_next_second();
+    sequence.resume();
+    sequence.site.history.assert_restores(&sequence.backup, "now", &sequence.site.history.log);
+}
+
 #[test]
 fn cluster_id_that_returns_after_a_reset_is_not_a_second_cluster() {
     let mut backup = BackupFixture::new();
