@@ -16,83 +16,46 @@ pub use crate::snapshots::resolve::DATABASE;
 // Inputs and shared types.
 mod context;
 mod error;
-mod member;
+mod host;
 mod request;
-mod split;
-mod steps;
 mod wait;
 
-// Probing.
-mod backups;
-mod comparison;
-mod declarations;
-mod deleted;
-mod facts;
-mod files;
-mod health;
-mod local;
-mod members;
-mod probe;
-mod replay;
-mod startup;
-mod unit_probe;
-
-// Decisions and their descriptions.
-mod advice;
-mod choice;
-mod diagnosis;
-mod findings;
-mod instructions;
-mod plan;
-mod platform;
-mod target;
-
-// Preflight, execution and confirmation.
-mod api_server;
-mod checklist;
-mod clients;
-mod components;
+// The stages.
 mod confirm;
-mod encryption;
+mod diagnosis;
 mod execute;
-mod host_control;
-mod join;
-mod journal;
-mod node_role;
+mod plan;
 mod preflight;
-mod restore;
-mod save;
-mod service;
-mod space;
-mod unfinished;
-mod unit_control;
+mod probe;
+mod report;
 
 mod deprecated;
 #[cfg(test)]
 mod tests;
 
-pub use backups::skip_unresponsive_primary;
 pub use context::{AgentFailure, Context, Event, NewFile, SaveWithAgent};
 #[expect(deprecated, reason = "kept for compatibility")]
 pub use deprecated::{Answer, Etcd, Members, Survey, advice, checklist, end_kubelet};
 pub use diagnosis::{Situation, Verdict};
 pub(crate) use error::NOTHING_DELETED_NOTE;
 pub use error::RecoverError;
-pub use files::SavedFiles;
-pub use health::MIN_FREE_BYTES;
-pub use host_control::Recovery;
-pub use journal::{Journal, Origin, RecoveryPhase, receipt};
-pub use local::{WalReplay, database_in, databases, revision_of};
+pub use host::host_control::Recovery;
+pub use host::journal::{Journal, Origin, RecoveryPhase, receipt};
+pub use host::local::{WalReplay, database_in, databases, revision_of};
+pub use probe::backups::skip_unresponsive_primary;
+pub use probe::files::SavedFiles;
+pub use probe::health::MIN_FREE_BYTES;
 pub use request::{Action, JoinOptions, LeaseChoice, Mode, Options, Request};
 pub(crate) use wait::POD_START_STOP_TIMEOUT;
 
-use advice::RecoveryAdviser;
-use clients::ClientImpact;
 use execute::RecoveryRun;
-use facts::RecoveryFacts;
+use execute::steps::StepRecorder;
+use execute::unfinished::UnfinishedRecovery;
 use plan::{RecoveryPlan, RecoveryTask, RestoreSource, TaskObjection};
-use steps::StepRecorder;
-use unfinished::UnfinishedRecovery;
+use preflight::clients::ClientImpact;
+use probe::facts::RecoveryFacts;
+use report::advice::RecoveryAdviser;
+use report::{findings, instructions};
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]

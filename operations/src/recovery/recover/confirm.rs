@@ -6,16 +6,16 @@ use etcdr_node::{Client, Error as NodeError};
 use etcdr_schemas::report::OfflineHash;
 use etcdr_schemas::{ClusterId, Revision};
 
-use super::api_server::ApiServerClient;
 use super::error::RecoverError;
-use super::member::LocalMember;
-use super::service::Service;
+use super::host::api_server::ApiServerClient;
+use super::host::member::LocalMember;
+use super::host::service::Service;
 use super::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
 use crate::Error;
 use crate::kubernetes::kubeadm::Host;
 
 /// Waits until this host's member serves linearizable reads, and returns a client for it.
-pub(super) async fn wait_for_etcd(
+pub(crate) async fn wait_for_etcd(
     host: &LocalMember,
     service: &Service<'_>,
     on_event: EventCallback<'_>,
@@ -40,7 +40,7 @@ pub(super) async fn wait_for_etcd(
 }
 
 /// Checks that etcd is a member of `cluster_id`, at `revision` or later.
-pub(super) async fn check_cluster_identity(
+pub(crate) async fn check_cluster_identity(
     client: &Client,
     cluster_id: ClusterId,
     revision: Revision,
@@ -57,7 +57,7 @@ pub(super) async fn check_cluster_identity(
 /// Checks that etcd's HashKV matches the one that the restore computed. Returns `false` if the
 /// hashes cannot be compared, because etcd has accepted writes since then and no longer hashes that
 /// revision.
-pub(super) async fn compare_hash_kv(client: &Client, expected: OfflineHash) -> Result<bool, Error> {
+pub(crate) async fn compare_hash_kv(client: &Client, expected: OfflineHash) -> Result<bool, Error> {
     let response = match client.hash_kv(Some(expected.revision)).await {
         // Older versions of etcd hash a compacted revision only if it is the current one.
         Err(NodeError::Revision { .. }) => client.hash_kv(None).await,
@@ -77,12 +77,12 @@ pub(super) async fn compare_hash_kv(client: &Client, expected: OfflineHash) -> R
 
 /// Wraps an error that occurred after the data directory was replaced in
 /// [`RecoverError::Unconfirmed`].
-pub(super) fn unconfirmed_recovery_error(error: impl std::fmt::Display) -> Error {
+pub(crate) fn unconfirmed_recovery_error(error: impl std::fmt::Display) -> Error {
     RecoverError::Unconfirmed(error.to_string()).into()
 }
 
 /// Waits until the API server is ready and can decrypt Secrets, and returns a client for it.
-pub(super) async fn wait_for_api_server(
+pub(crate) async fn wait_for_api_server(
     host: &Host,
     kubernetes_dir: &Path,
     on_event: EventCallback<'_>,

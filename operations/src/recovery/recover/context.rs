@@ -69,12 +69,12 @@ pub enum Event<'a> {
 
 impl Context<'_> {
     /// Reports a notice to the caller.
-    pub(super) fn report_notice(&self, notice: &Notice) {
+    pub(crate) fn report_notice(&self, notice: &Notice) {
         (self.on_event)(Event::Notice(notice));
     }
 
     /// Reports the warnings among `notices` to the caller, and ignores the notes.
-    pub(super) fn report_warnings(&self, notices: &[Notice]) {
+    pub(crate) fn report_warnings(&self, notices: &[Notice]) {
         for notice in notices.iter().filter(|notice| notice.is_warning()) {
             self.report_notice(notice);
         }
@@ -82,7 +82,7 @@ impl Context<'_> {
 
     /// Returns the error if the repository does not respond within a few seconds. An optional step
     /// is then skipped, because it would retry for minutes.
-    pub(super) async fn repository_outage(&self) -> Option<Error> {
+    pub(crate) async fn repository_outage(&self) -> Option<Error> {
         if self.settings.config.repository.url.is_empty() {
             return None;
         }
@@ -90,7 +90,7 @@ impl Context<'_> {
     }
 
     /// Returns a resolver that searches only the repository selected in `settings`.
-    pub(super) fn resolver<'s>(&self, settings: &'s Settings) -> Resolver<'s> {
+    pub(crate) fn resolver<'s>(&self, settings: &'s Settings) -> Resolver<'s> {
         Resolver {
             settings,
             scope: Scope::OneRepository,

@@ -11,21 +11,23 @@ use etcdr_schemas::manifest::{Alarm, Manifest, Member};
 use etcdr_schemas::report::{Instead, OfflineHash, RecoverMoment};
 use etcdr_schemas::{ClusterId, MemberId, RaftIndex, Revision, Term};
 
-use super::advice::RecoveryAdviser;
-use super::api_server::ApiServerClient;
-use super::declarations::StopDeclarations;
+use super::confirm;
 use super::diagnosis::{Situation, diagnose};
-use super::facts::RecoveryFacts;
-use super::health::{HostHealth, free_disk_bytes};
-use super::host_control::Recovery;
-use super::join::{ClusterJoin, check_can_join_cluster};
-use super::local::{LocalDatabase, revision_of};
-use super::member::LocalMember;
-use super::members::{self, MemberState, MemberStatus, Peer};
+use super::execute::join::ClusterJoin;
+use super::host::api_server::ApiServerClient;
+use super::host::host_control::Recovery;
+use super::host::local::{LocalDatabase, revision_of};
+use super::host::member::LocalMember;
+use super::host::service::Service;
+use super::plan::target::ExpectedCluster;
+use super::preflight::admission::check_can_join_cluster;
+use super::probe::declarations::StopDeclarations;
+use super::probe::facts::RecoveryFacts;
+use super::probe::health::{HostHealth, free_disk_bytes};
+use super::probe::members::{self, MemberState, MemberStatus, Peer};
+use super::report::advice::RecoveryAdviser;
+use super::report::findings;
 use super::request::Request;
-use super::service::Service;
-use super::target::ExpectedCluster;
-use super::{confirm, findings};
 use crate::Error;
 use crate::kubernetes::kubeadm::{Host, MANIFESTS, StaticPod};
 use crate::setup::settings::Settings;
@@ -381,8 +383,8 @@ pub async fn checklist(host: &Host) -> Vec<String> {
         return Vec::new();
     }
     match ApiServerClient::new(host, Recovery::new(Path::new(MANIFESTS)).kubernetes_dir()) {
-        Ok(api_server) => super::checklist::run(host, &api_server).await,
-        Err(error) => vec![super::checklist::manual_checklist_advice(host, &error)],
+        Ok(api_server) => super::execute::checklist::run(host, &api_server).await,
+        Err(error) => vec![super::execute::checklist::manual_checklist_advice(host, &error)],
     }
 }
 

@@ -2,8 +2,8 @@
 
 use etcdr_schemas::lineage::{BreakKind, relate};
 
-use super::facts::RecoveryFacts;
-use super::members::{MemberState, MemberStatus, Peer};
+use super::probe::facts::RecoveryFacts;
+use super::probe::members::{MemberState, MemberStatus, Peer};
 use crate::kubernetes::kubeadm::is_shared_across_hosts;
 
 /// The diagnosis of the cluster and this host. If several situations apply, the diagnosis is the
@@ -140,7 +140,7 @@ impl Verdict {
 }
 
 /// Returns the verdict for a diagnosed situation.
-pub(super) fn refine(facts: &RecoveryFacts, situation: Situation) -> Verdict {
+pub(crate) fn refine(facts: &RecoveryFacts, situation: Situation) -> Verdict {
     let is_etcd_healthy = matches!(situation, Situation::Healthy | Situation::ObjectsDeleted);
     if facts.host_health.lost_address.is_some() && !facts.own_member_state.is_running() {
         Verdict::AddressChanged
@@ -154,7 +154,7 @@ pub(super) fn refine(facts: &RecoveryFacts, situation: Situation) -> Verdict {
 }
 
 /// Returns the situation that must be fixed first.
-pub(super) fn diagnose(facts: &RecoveryFacts) -> Situation {
+pub(crate) fn diagnose(facts: &RecoveryFacts) -> Situation {
     // Check this first, because the API server of a replaced host may be serving stale data.
     if is_own_cluster_replaced(facts) {
         return Situation::Replaced;
@@ -252,12 +252,12 @@ fn diagnose_new_lineage(facts: &RecoveryFacts) -> Option<Situation> {
 }
 
 /// Returns the peers that still run etcd although they are no longer members.
-pub(super) fn running_former_peers(facts: &RecoveryFacts) -> impl Iterator<Item = &Peer> {
+pub(crate) fn running_former_peers(facts: &RecoveryFacts) -> impl Iterator<Item = &Peer> {
     facts.peers.iter().filter(|peer| peer.is_former_member && peer.state.is_running())
 }
 
 /// Returns the members that are down, or that serve different data than this host.
-pub(super) fn failed_peers(facts: &RecoveryFacts) -> impl Iterator<Item = &Peer> {
+pub(crate) fn failed_peers(facts: &RecoveryFacts) -> impl Iterator<Item = &Peer> {
     facts.current_peers().filter(|peer| match &peer.state {
         MemberState::Serving(status) => {
             facts.lacks_backed_up_data(&peer.state) || facts.is_excluded_by(status)
@@ -269,7 +269,7 @@ pub(super) fn failed_peers(facts: &RecoveryFacts) -> impl Iterator<Item = &Peer>
 
 /// Returns the responding peer with the highest revision, if that revision is higher than any that
 /// this host can restore. The peer does not need to have quorum.
-pub(super) fn peer_with_newer_data(facts: &RecoveryFacts) -> Option<(&Peer, &MemberStatus)> {
+pub(crate) fn peer_with_newer_data(facts: &RecoveryFacts) -> Option<(&Peer, &MemberStatus)> {
     let responding = facts.peers.iter().filter_map(|peer| Some((peer, peer.state.status()?)));
     let newer = responding.filter(|(peer, status)| {
         !facts.lacks_backed_up_data(&peer.state)

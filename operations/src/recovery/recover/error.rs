@@ -196,7 +196,7 @@ impl Diagnose for RecoverError {
 
 /// Wraps an error that occurred after the recovery began to change the host. The error's own
 /// statement of what is safe, such as "nothing was changed", covers only the step that failed.
-pub(super) fn wrap_error_after_changes(error: Error) -> Error {
+pub(crate) fn wrap_error_after_changes(error: Error) -> Error {
     match error {
         // These errors give a stronger guarantee: the data was not replaced.
         Error::Recover(RecoverError::WrongCluster { .. } | RecoverError::NewerLocalData { .. }) => {

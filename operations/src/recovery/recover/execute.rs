@@ -1,6 +1,16 @@
 //! Executes a recovery plan. Restores and joins are recorded in the journal, and each of their
 //! steps is safe to repeat.
 
+pub(super) mod checklist;
+mod components;
+pub(super) mod join;
+mod node_role;
+mod restore;
+mod save;
+mod space;
+pub(super) mod steps;
+pub(super) mod unfinished;
+
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,38 +23,39 @@ use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{RecoverInstruction, RecoverReport};
 use etcdr_schemas::{NoticeKind, Revision, Subcommand};
 
-use super::advice::host_instruction;
-use super::checklist::run as run_checklist;
-use super::clients::ClientImpact;
-use super::components::{self, ComponentRestarts};
+use self::checklist::run as run_checklist;
+use self::components::ComponentRestarts;
+use self::join::ClusterJoin;
+use self::node_role::restore_role;
+use self::restore::restore_in_place;
+use self::save::save_snapshot;
+use self::space::reclaim_space;
+use self::steps::StepRecorder;
 use super::confirm;
 use super::context::{Context, Event};
 use super::error::{RecoverError, wrap_error_after_changes};
-use super::facts::RecoveryFacts;
-use super::findings::{describe_restore_source, format_paths};
-use super::host_control::Recovery;
-use super::host_control::host_file_error;
-use super::join::{ClusterJoin, identify_cluster};
-use super::journal::{Journal, Origin, RecoveryPhase, receipt_in};
-use super::local::{LocalDatabase, WalReplayState, database_in, revision_of};
-use super::member::LocalMember;
-use super::members::is_same_host;
-use super::node_role::restore_role;
+use super::host::host_control::Recovery;
+use super::host::host_control::host_file_error;
+use super::host::journal::{Journal, Origin, RecoveryPhase, receipt_in};
+use super::host::local::{LocalDatabase, WalReplayState, database_in, revision_of};
+use super::host::member::LocalMember;
+use super::host::service::Service;
+use super::plan::target::ExpectedCluster;
 use super::plan::{
     RecoveryTask, RestoreSource, SourceLocation, check_no_split_brain, join_options,
 };
-use super::platform::instruction_without_host;
+use super::preflight::admission::identify_cluster;
+use super::preflight::clients::ClientImpact;
 use super::preflight::run_preflight_checks;
 use super::probe::connect_options;
-use super::replay;
+use super::probe::facts::RecoveryFacts;
+use super::probe::members::is_same_host;
+use super::probe::replay;
+use super::probe::split::Split;
+use super::report::advice::host_instruction;
+use super::report::findings::{describe_restore_source, format_paths};
+use super::report::manual::instruction_without_host;
 use super::request::{Action, JoinOptions, LeaseChoice, Options, Request};
-use super::restore::restore_in_place;
-use super::save::save_snapshot;
-use super::service::Service;
-use super::space::reclaim_space;
-use super::split::Split;
-use super::steps::StepRecorder;
-use super::target::ExpectedCluster;
 use super::wait::{POD_START_STOP_TIMEOUT, PollTimer};
 use crate::Error;
 use crate::recovery::restore::OpenedSource;
@@ -58,21 +69,21 @@ const AGENT_START_TIMEOUT: Duration = Duration::from_secs(45);
 const PEER_JOIN_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The state of a recovery that is being executed (`--yes`).
-pub(super) struct RecoveryRun<'a> {
-    pub(super) request: &'a Request,
-    pub(super) context: &'a Context<'a>,
-    pub(super) facts: &'a RecoveryFacts,
-    pub(super) options: &'a Options,
-    pub(super) host_control: &'a Recovery,
+pub(crate) struct RecoveryRun<'a> {
+    pub(crate) request: &'a Request,
+    pub(crate) context: &'a Context<'a>,
+    pub(crate) facts: &'a RecoveryFacts,
+    pub(crate) options: &'a Options,
+    pub(crate) host_control: &'a Recovery,
     /// The effects of a restore on clients. Set by the preflight checks.
-    pub(super) impact: ClientImpact,
-    pub(super) steps: StepRecorder<'a>,
-    pub(super) report: RecoverReport,
+    pub(crate) impact: ClientImpact,
+    pub(crate) steps: StepRecorder<'a>,
+    pub(crate) report: RecoverReport,
 }
 
 impl RecoveryRun<'_> {
     /// Executes the task, and returns the completed report.
-    pub(super) async fn run(mut self, mut task: RecoveryTask) -> Result<RecoverReport, Error> {
+    pub(crate) async fn run(mut self, mut task: RecoveryTask) -> Result<RecoverReport, Error> {
         let Self { request, context, facts, .. } = self;
         if task == RecoveryTask::ReclaimSpace {
             let (connect, _credentials) = connect_options(context, facts)?;

@@ -1,5 +1,7 @@
 //! Plans a recovery from the request and the [`RecoveryFacts`], without side effects.
 
+pub(super) mod target;
+
 use std::cmp::Reverse;
 use std::path::PathBuf;
 
@@ -9,30 +11,30 @@ use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::RecoverSource;
 
+use self::target::was_restored_after_revision;
 use super::diagnosis::{Situation, Verdict, diagnose, refine};
 use super::error::RecoverError;
-use super::facts::RecoveryFacts;
-use super::journal::{Journal, Origin, RecoveryPhase};
-use super::local::{LocalDatabase, WalReplay, WalReplayState};
-use super::members::Peer;
+use super::host::journal::{Journal, Origin, RecoveryPhase};
+use super::host::local::{LocalDatabase, WalReplay, WalReplayState};
+use super::probe::facts::RecoveryFacts;
+use super::probe::members::Peer;
+use super::probe::split::{Holder, Side, Split};
 use super::request::{Action, JoinOptions, Mode, Request};
-use super::split::{Holder, Side, Split};
-use super::target::was_restored_after_revision;
 use crate::Error;
 
 /// The diagnosis, and the task that a run with `--yes` would execute.
 #[derive(Debug, Clone)]
-pub(super) struct RecoveryPlan {
-    pub(super) situation: Situation,
-    pub(super) verdict: Verdict,
-    pub(super) task: RecoveryTask,
+pub(crate) struct RecoveryPlan {
+    pub(crate) situation: Situation,
+    pub(crate) verdict: Verdict,
+    pub(crate) task: RecoveryTask,
     /// The reason not to execute the task, or `None` if it may be executed.
-    pub(super) objection: Option<TaskObjection>,
+    pub(crate) objection: Option<TaskObjection>,
 }
 
 /// The work that a recovery performs on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum RecoveryTask {
+pub(crate) enum RecoveryTask {
     /// Restore the first source that passes verification.
     Restore(Vec<RestoreSource>),
     /// Join the cluster at the given client URL as a new member.
@@ -53,7 +55,7 @@ pub(super) enum RecoveryTask {
 
 /// A reason not to execute the planned task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum TaskObjection {
+pub(crate) enum TaskObjection {
     /// The task would not fix the diagnosed situation.
     WrongRemedy,
     /// The newest data may be part of the problem, so the operator must choose a source.
@@ -62,7 +64,7 @@ pub(super) enum TaskObjection {
 
 /// The reason why the operator must choose a source, instead of restoring the newest data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SourceChoiceReason {
+pub(crate) enum SourceChoiceReason {
     /// A break separates the backups from other data, and each side has writes of its own.
     Split,
     /// Data was lost more than once, and no backup has all of it.
@@ -83,15 +85,15 @@ pub(super) enum SourceChoiceReason {
 
 /// A backup or a local database that can be restored.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct RestoreSource {
-    pub(super) location: SourceLocation,
+pub(crate) struct RestoreSource {
+    pub(crate) location: SourceLocation,
     /// The revision of the data, or `None` if it is not known yet.
-    pub(super) revision: Option<Revision>,
+    pub(crate) revision: Option<Revision>,
 }
 
 /// The location of the data to restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum SourceLocation {
+pub(crate) enum SourceLocation {
     /// A snapshot or a point in time in the repository.
     Backup(SnapshotName),
     /// A database on this host, with the WAL to replay on it, if any.
@@ -107,7 +109,7 @@ impl RestoreSource {
     }
 
     /// Returns the action that selects exactly this source.
-    pub(super) fn to_action(&self) -> Action {
+    pub(crate) fn to_action(&self) -> Action {
         match &self.location {
             SourceLocation::Backup(name) => Action::RestoreBackup(name.clone()),
             SourceLocation::Database { directory, .. } => {
@@ -117,7 +119,7 @@ impl RestoreSource {
     }
 
     /// Returns the name of the backup or the path of the directory, for messages.
-    pub(super) fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         match &self.location {
             SourceLocation::Backup(name) => name.to_string(),
             SourceLocation::Database { directory, .. } => directory.display().to_string(),
@@ -125,13 +127,13 @@ impl RestoreSource {
     }
 
     /// Returns `true` if this source is the database in this host's data directory.
-    pub(super) fn is_data_dir(&self, facts: &RecoveryFacts) -> bool {
+    pub(crate) fn is_data_dir(&self, facts: &RecoveryFacts) -> bool {
         let own_path = facts.database.as_ref().map(|data| &data.path);
         matches!(&self.location, SourceLocation::Database { file, .. } if Some(file) == own_path)
     }
 
     /// Returns the other side of a break, if this source is one of its sides.
-    pub(super) fn discarded_side<'a>(&self, facts: &'a RecoveryFacts) -> Option<&'a Side> {
+    pub(crate) fn discarded_side<'a>(&self, facts: &'a RecoveryFacts) -> Option<&'a Side> {
         let is_source = |side: &Side| match &side.holder {
             Holder::Backup(name, _) => *name == self.name(),
             Holder::ThisHost => self.is_data_dir(facts),
@@ -144,7 +146,7 @@ impl RestoreSource {
     }
 
     /// Returns the number of changes that restoring this source is known to discard.
-    pub(super) fn discarded_revision_count(&self, facts: &RecoveryFacts) -> u64 {
+    pub(crate) fn discarded_revision_count(&self, facts: &RecoveryFacts) -> u64 {
         if facts.splits().next().is_some() {
             return self.discarded_side(facts).and_then(|side| side.changes).unwrap_or(0);
         }
@@ -160,14 +162,14 @@ impl RestoreSource {
     }
 
     /// Returns the description of this source for the report.
-    pub(super) fn to_report(&self, facts: &RecoveryFacts) -> RecoverSource {
+    pub(crate) fn to_report(&self, facts: &RecoveryFacts) -> RecoverSource {
         let revisions_given_up = self.discarded_revision_count(facts);
         RecoverSource { name: self.name(), revision: self.revision, revisions_given_up }
     }
 }
 
 /// Diagnoses the host, chooses the task for the request, and determines any objection to it.
-pub(super) fn plan_recovery(
+pub(crate) fn plan_recovery(
     request: &Request,
     facts: &RecoveryFacts,
 ) -> Result<RecoveryPlan, Error> {
@@ -334,7 +336,7 @@ fn source_choice_reason(
 }
 
 /// Returns the options with which the other hosts join a cluster restored from `source`.
-pub(super) fn join_options(
+pub(crate) fn join_options(
     request: &Request,
     facts: &RecoveryFacts,
     source: &RestoreSource,
@@ -353,7 +355,7 @@ pub(super) fn join_options(
 }
 
 /// Returns `true` if a peer must still be declared stopped before this host may restore.
-pub(super) fn needs_stop_declaration(
+pub(crate) fn needs_stop_declaration(
     request: &Request,
     facts: &RecoveryFacts,
     peer: &Peer,
@@ -367,7 +369,7 @@ pub(super) fn needs_stop_declaration(
 ///
 /// A peer that does not respond must still be declared stopped, because it may be running behind a
 /// network partition. A peer that responds is an error even if it has been declared stopped.
-pub(super) fn check_no_split_brain(
+pub(crate) fn check_no_split_brain(
     request: &Request,
     facts: &RecoveryFacts,
     task: &RecoveryTask,

@@ -1,26 +1,29 @@
 //! Checks that a plan can succeed before anything is stopped. Nothing on the host is changed.
 
+pub(super) mod admission;
+pub(super) mod clients;
+mod encryption;
+
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::check::structure::is_damage_beyond_freelist;
 use etcdr_schemas::report::{Finding, History, Level, VerifyReport};
 use etcdr_schemas::{Diagnose as _, ExitCode, HasNotices as _, NoticeKind};
 
-use super::clients::ClientImpact;
+use self::admission::check_can_join_cluster;
+use self::clients::ClientImpact;
 use super::context::Context;
-use super::encryption;
 use super::error::RecoverError;
-use super::facts::RecoveryFacts;
-use super::health::MIN_FREE_BYTES;
-use super::host_control::pod_for_existing_cluster;
-use super::join::check_can_join_cluster;
-use super::member::LocalMember;
-use super::member::Runner;
+use super::host::host_control::pod_for_existing_cluster;
+use super::host::member::LocalMember;
+use super::host::member::Runner;
+use super::plan::target::ExpectedCluster;
 use super::plan::{RecoveryTask, RestoreSource, SourceLocation};
 use super::probe::connect_options;
-use super::replay;
+use super::probe::facts::RecoveryFacts;
+use super::probe::health::MIN_FREE_BYTES;
+use super::probe::replay;
+use super::probe::unit_probe::check_unit;
 use super::request::{Action, Request};
-use super::target::ExpectedCluster;
-use super::unit_probe::check_unit;
 use super::wait::PollTimer;
 use crate::Error;
 use crate::archive::FoundMoment;
@@ -32,7 +35,7 @@ const MAX_SOURCE_FALLBACKS: usize = 5;
 
 /// Checks that a task can succeed. For a restore, replaces the candidate sources with a single
 /// verified source, under a name that keeps referring to the same data.
-pub(super) async fn run_preflight_checks(
+pub(crate) async fn run_preflight_checks(
     request: &Request,
     context: &Context<'_>,
     facts: &RecoveryFacts,

@@ -1,5 +1,19 @@
 //! Collects the [`RecoveryFacts`] without changing anything on the host.
 
+pub(super) mod backups;
+mod comparison;
+pub(super) mod declarations;
+mod deleted;
+pub(super) mod facts;
+pub(super) mod files;
+pub(super) mod health;
+pub(super) mod members;
+pub(super) mod platform;
+pub(super) mod replay;
+pub(super) mod split;
+mod startup;
+pub(super) mod unit_probe;
+
 use std::io::Write as _;
 use std::path::Path;
 use std::time::Duration;
@@ -11,25 +25,23 @@ use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{MemberId, NoticeKind, Revision};
 
-use super::backups::AvailableBackups;
-use super::comparison::RecordReader;
+use self::backups::AvailableBackups;
+use self::comparison::RecordReader;
+use self::declarations::StopDeclarations;
+use self::deleted::forget_undeleted_objects;
+use self::facts::RecoveryFacts;
+use self::files::{find_saved_tls_files, regular_file_content};
+use self::health::HostHealth;
+use self::members::{MemberState, is_same_host};
+use self::platform::default_data_dir;
+use self::unit_probe::find_unit;
 use super::context::Context;
-use super::declarations::StopDeclarations;
-use super::deleted::forget_undeleted_objects;
-use super::facts::RecoveryFacts;
-use super::files::{find_saved_tls_files, regular_file_content};
-use super::health::HostHealth;
-use super::host_control::Recovery;
-use super::journal::Journal;
-use super::local::{self, LocalDatabase};
-use super::member::LocalMember;
-use super::members::{self, MemberState, is_same_host};
-use super::platform::default_data_dir;
-use super::replay;
+use super::host::host_control::Recovery;
+use super::host::journal::Journal;
+use super::host::local::{self, LocalDatabase};
+use super::host::member::LocalMember;
+use super::host::service::Service;
 use super::request::{Action, JoinOptions, Options, Request};
-use super::service::Service;
-use super::startup;
-use super::unit_probe::find_unit;
 use super::wait::PollTimer;
 use crate::Error;
 use crate::archive::{Finder, LastChange};
@@ -43,7 +55,7 @@ const MAX_LAST_CHANGE_AGE: TimeDelta = TimeDelta::seconds(75);
 const ARCHIVE_WATCH_TIMEOUT: Duration = Duration::from_secs(11);
 
 /// Examines this host, the backups and the members, and returns the results.
-pub(super) async fn gather_facts(
+pub(crate) async fn gather_facts(
     request: &Request,
     options: &Options,
     context: &Context<'_>,
@@ -196,7 +208,7 @@ fn requested_database(
 ///
 /// If the host has lost its certificates, the saved certificates are written to private temporary
 /// files. These files exist until the returned handles are dropped.
-pub(super) fn connect_options(
+pub(crate) fn connect_options(
     context: &Context<'_>,
     facts: &RecoveryFacts,
 ) -> Result<(ConnectOptions, Vec<OutFile>), Error> {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::kubernetes::kubeadm::MANIFESTS;
 
 /// The start of the argument that selects the unit, which only `etcdr recover` accepts.
-pub(super) const UNIT_ARGUMENT_PREFIX: &str = "--unit=";
+pub(crate) const UNIT_ARGUMENT_PREFIX: &str = "--unit=";
 
 /// The options for one run of `etcdr recover`.
 #[derive(Debug, Clone, Default)]
@@ -62,7 +62,7 @@ pub enum LeaseChoice {
 
 impl Options {
     /// Returns the flags for the choice and the declarations.
-    pub(super) fn restore_flags(&self) -> impl Iterator<Item = &'static str> {
+    pub(crate) fn restore_flags(&self) -> impl Iterator<Item = &'static str> {
         let leases = self.leases.map(|choice| match choice {
             LeaseChoice::Keep => "--leases=keep",
             LeaseChoice::Drop => "--leases=drop",
@@ -123,13 +123,13 @@ pub struct JoinOptions {
 
 impl Action {
     /// Returns `true` if the action needs only the data on this host.
-    pub(super) const fn is_local(&self) -> bool {
+    pub(crate) const fn is_local(&self) -> bool {
         matches!(self, Self::RestoreDirectory(_) | Self::Undo | Self::Stop)
     }
 
     /// Returns the key under which a journal records this action, or `None` if the action does not
     /// select a data source. A later run with the same key resumes that journal.
-    pub(super) fn journal_key(&self) -> Option<String> {
+    pub(crate) fn journal_key(&self) -> Option<String> {
         match self {
             Self::RestoreBackup(name) => Some(format!("--to {name}")),
             Self::RestoreDirectory(directory) => Some(format!("--from {}", directory.display())),
@@ -140,7 +140,7 @@ impl Action {
     }
 
     /// Returns the `etcdr recover` command that selects this action.
-    pub(super) fn command(&self) -> SuggestedCommand {
+    pub(crate) fn command(&self) -> SuggestedCommand {
         let recover = Subcommand::Recover;
         match self {
             Self::Recover => recover.command(),
@@ -164,7 +164,7 @@ impl Action {
 
 impl Request {
     /// Renders a command with the arguments that select the same repository and paths as this run.
-    pub(super) fn render_command(&self, command: SuggestedCommand) -> String {
+    pub(crate) fn render_command(&self, command: SuggestedCommand) -> String {
         let is_recover = command.is(Subcommand::Recover);
         let arguments = self.global_arguments.iter();
         let arguments = arguments.filter(|it| is_recover || !it.starts_with(UNIT_ARGUMENT_PREFIX));
@@ -183,12 +183,12 @@ impl Request {
     }
 
     /// Renders the command that executes `action`, including `--yes`.
-    pub(super) fn render_confirmed_command(&self, action: &Action) -> String {
+    pub(crate) fn render_confirmed_command(&self, action: &Action) -> String {
         self.render_command(action.command().args(["--yes"]))
     }
 
     /// Returns `true` if the operator has declared that the named member is stopped.
-    pub(super) fn declares_member_stopped(&self, member: &str) -> bool {
+    pub(crate) fn declares_member_stopped(&self, member: &str) -> bool {
         self.others_stopped || self.give_up.iter().any(|name| name == member)
     }
 }

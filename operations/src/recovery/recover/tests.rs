@@ -8,25 +8,25 @@ use etcdr_schemas::manifest::{Alarm, Member};
 use etcdr_schemas::report::{RecoverMoment, SalvageBase};
 use etcdr_schemas::{ClusterId, Diagnose as _, MemberId, RaftIndex, Revision, SnapshotId, Term};
 
-use super::advice::RecoveryAdviser;
 use super::diagnosis::{Situation, diagnose};
 use super::error::{RecoverError, wrap_error_after_changes};
-use super::facts::RecoveryFacts;
-use super::files::SavedFiles;
-use super::findings::describe_restore_source;
-use super::instructions;
-use super::journal::{Journal, Origin, RecoveryPhase};
-use super::local::{LocalDatabase, WalReplayState, WalReplaySummary};
-use super::members::MemberState::{
-    ConnectionRefused, NoQuorum, NotReady, Serving, Unqueryable, Unreachable,
-};
-use super::members::{MemberStatus, Peer};
+use super::host::journal::{Journal, Origin, RecoveryPhase};
+use super::host::local::{LocalDatabase, WalReplayState, WalReplaySummary};
+use super::plan::target::{ExpectedCluster, JoinRejection};
 use super::plan::{
     RecoveryTask, RestoreSource, SourceChoiceReason, SourceLocation, TaskObjection,
     check_no_split_brain, plan_recovery,
 };
+use super::probe::facts::RecoveryFacts;
+use super::probe::files::SavedFiles;
+use super::probe::members::MemberState::{
+    ConnectionRefused, NoQuorum, NotReady, Serving, Unqueryable, Unreachable,
+};
+use super::probe::members::{MemberStatus, Peer};
+use super::report::advice::RecoveryAdviser;
+use super::report::findings::describe_restore_source;
+use super::report::instructions;
 use super::request::{Action, JoinOptions, Mode, Request};
-use super::target::{ExpectedCluster, JoinRejection};
 use crate::Error;
 use crate::archive::MassDeletion;
 use crate::kubernetes::kubeadm::{Host, MANIFESTS, StaticPod};
@@ -101,7 +101,7 @@ fn healthy_facts() -> RecoveryFacts {
     };
 
     let mut facts = RecoveryFacts::new("cp1".into(), "/d".into());
-    facts.member = Some(super::member::LocalMember::from_kubeadm(
+    facts.member = Some(super::host::member::LocalMember::from_kubeadm(
         &Host::new(StaticPod::parse(etcd).unwrap(), None).unwrap(),
     ));
     facts.database = Some(database("/d", 100));
@@ -734,7 +734,8 @@ fn deprecated_advice_matches_diagnosis() {
         (Survey { other_authorities: pki_paths("ca.crt"), ..serves(1) }, Some("mv -T")),
     ];
     for (survey, part) in cases {
-        let command = super::advice(&survey, Some("undelete")).map(|instead| instead.command);
+        let command =
+            super::advice(&survey, Some("undelete")).map(|instead| instead.command);
         assert_eq!(command.is_some(), part.is_some(), "{survey:?}");
         assert!(
             command.zip(part).is_none_or(|(command, part)| command.contains(part)),

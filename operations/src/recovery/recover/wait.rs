@@ -16,10 +16,10 @@ const MIN_WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(4);
 const WAIT_REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A callback that receives the progress events of a recovery.
-pub(super) type EventCallback<'a> = &'a (dyn Fn(Event<'_>) + Sync);
+pub(crate) type EventCallback<'a> = &'a (dyn Fn(Event<'_>) + Sync);
 
 /// The timer of a polling loop, which reports the reason for the wait if it takes long.
-pub(super) struct PollTimer<'a> {
+pub(crate) struct PollTimer<'a> {
     on_event: EventCallback<'a>,
     started_at: Instant,
     reported_at: Instant,
@@ -28,18 +28,18 @@ pub(super) struct PollTimer<'a> {
 }
 
 impl<'a> PollTimer<'a> {
-    pub(super) fn start(on_event: EventCallback<'a>) -> Self {
+    pub(crate) fn start(on_event: EventCallback<'a>) -> Self {
         let now = Instant::now();
         Self { on_event, started_at: now, reported_at: now, reported_reason: String::new() }
     }
 
-    pub(super) fn elapsed(&self) -> Duration {
+    pub(crate) fn elapsed(&self) -> Duration {
         self.started_at.elapsed()
     }
 
     /// Sleeps before the next attempt and returns `true`, or returns `false` immediately if
     /// `timeout` has passed since the wait started.
-    pub(super) async fn sleep_before_retry(
+    pub(crate) async fn sleep_before_retry(
         &mut self,
         timeout: Duration,
         waiting_for: &str,
@@ -65,7 +65,7 @@ impl<'a> PollTimer<'a> {
 
     /// Awaits `work`, and reports `waiting_for` if the work is slow and the wait has not been
     /// reported yet.
-    pub(super) async fn run_attempt<T>(
+    pub(crate) async fn run_attempt<T>(
         &mut self,
         waiting_for: &str,
         work: impl Future<Output = T>,

@@ -2,9 +2,9 @@
 
 use etcdr_schemas::lineage::{BreakKind, State};
 
-use super::super::backups::RecordedLoss;
-use super::super::findings::describe_facts;
-use super::super::split::{Holder, Side, Split};
+use super::super::probe::backups::RecordedLoss;
+use super::super::probe::split::{Holder, Side, Split};
+use super::super::report::findings::describe_facts;
 use super::*;
 
 const LAST_POINT: &str = "@r90@000000000000000a-0001";

@@ -1,0 +1,187 @@
+//! Replaces this host's member with a new member of a serving cluster.
+//!
+//! [`crate::recovery::member::join`] decides each membership change, as it does for the supervisor.
+//! Every step is derived from the current member list, so an interrupted join is safe to repeat.
+
+use chrono::{DateTime, Utc};
+use etcdr_node::{Client, ConnectOptions};
+use etcdr_schemas::ClusterId;
+
+use crate::Error;
+use crate::recovery::member::aside::move_aside;
+use crate::recovery::member::join::{Obstacle, Step};
+use crate::recovery::recover::host::host_control::host_file_error;
+use crate::recovery::recover::host::member::LocalMember;
+use crate::recovery::recover::host::service::Service;
+use crate::recovery::recover::preflight::admission::{
+    LEARNER_CATCH_UP_TIMEOUT, query_membership, wait_out_obstacle,
+};
+use crate::recovery::recover::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
+
+/// The process of joining this host to the cluster at `cluster_url`.
+pub(crate) struct ClusterJoin<'a> {
+    pub(crate) service: &'a Service<'a>,
+    pub(crate) host: &'a LocalMember,
+    /// The client URL of a member of the cluster to join.
+    pub(crate) cluster_url: &'a str,
+    /// The ID of the cluster at `cluster_url`, or `None` until it has been identified.
+    pub(crate) cluster_id: Option<ClusterId>,
+    pub(crate) on_event: EventCallback<'a>,
+}
+
+/// The state of a join after one attempt to advance it.
+enum JoinProgress {
+    /// A membership change was applied.
+    MembershipChanged,
+    /// The new member has not started yet.
+    MemberStarting,
+    /// The learner has started, but is not ready to be promoted yet.
+    CatchingUp,
+    /// The new member is a voting member, so the join is complete.
+    BecameVoter,
+}
+
+impl ClusterJoin<'_> {
+    /// Returns the options for connecting to the cluster to join.
+    fn connect_options(&self) -> ConnectOptions {
+        self.host.connect.with_endpoint(self.cluster_url)
+    }
+
+    /// Removes this host's old member from the cluster, and moves its data aside. etcd on this host
+    /// must already be stopped.
+    pub(crate) async fn retire_old_member(&self, now: DateTime<Utc>) -> Result<(), Error> {
+        let mut wait = PollTimer::start(self.on_event);
+        while let Err(obstacle) = self.remove_old_member().await {
+            wait_out_obstacle(&mut wait, POD_START_STOP_TIMEOUT, self.cluster_url, &obstacle)
+                .await?;
+        }
+        self.move_data_aside(now)
+    }
+
+    async fn remove_old_member(&self) -> Result<(), Obstacle> {
+        let (others, own_member) =
+            query_membership(&self.connect_options(), self.host, self.cluster_id).await?;
+        if own_member.lost.is_none() {
+            return Ok(());
+        }
+        others.carry_out(&others.next(&own_member)?, &own_member).await
+    }
+
+    fn move_data_aside(&self, now: DateTime<Utc>) -> Result<(), Error> {
+        let LocalMember { data_dir, wal_dir, .. } = self.host;
+        let reason = "the member joined a cluster, which gives it its data";
+        let moved = move_aside(data_dir, wal_dir.as_deref(), reason, None, now);
+        moved.map(drop).map_err(host_file_error(data_dir))
+    }
+
+    /// Adds this host as a learner, starts etcd, and promotes the learner once it has caught up.
+    pub(crate) async fn become_voter(&self, now: DateTime<Utc>) -> Result<(), Error> {
+        let mut wait = PollTimer::start(self.on_event);
+        // The timeout restarts while the learner is catching up or is queued behind another
+        // learner.
+        let mut stalled_since = wait.elapsed();
+
+        loop {
+            let progress = self.run_next_step(now).await?;
+            if matches!(progress, Ok(JoinProgress::CatchingUp) | Err(Obstacle::AnotherLearner(_))) {
+                stalled_since = wait.elapsed();
+            }
+            let timeout =
+                (stalled_since + POD_START_STOP_TIMEOUT).min(2 * LEARNER_CATCH_UP_TIMEOUT);
+
+            let waiting_for = match progress {
+                Ok(JoinProgress::BecameVoter) => return Ok(()),
+                Ok(JoinProgress::MembershipChanged | JoinProgress::MemberStarting) => {
+                    self.service.start_description()
+                }
+                Ok(JoinProgress::CatchingUp) => "etcd to receive the cluster's data",
+                Err(obstacle) => {
+                    wait_out_obstacle(&mut wait, timeout, self.cluster_url, &obstacle).await?;
+                    continue;
+                }
+            };
+            if !wait.sleep_before_retry(timeout, waiting_for).await {
+                let reason = format!("timed out waiting for {waiting_for}");
+                return Err(self.service.not_ready_error(reason));
+            }
+        }
+    }
+
+    /// Performs the next step of the join. The outer error is fatal, whereas the inner [`Obstacle`]
+    /// may be retried.
+    async fn run_next_step(
+        &self,
+        now: DateTime<Utc>,
+    ) -> Result<Result<JoinProgress, Obstacle>, Error> {
+        let (others, own_member) =
+            match query_membership(&self.connect_options(), self.host, self.cluster_id).await {
+                Ok(reply) => reply,
+                Err(obstacle) => return Ok(Err(obstacle)),
+            };
+        if self.cluster_id.is_some_and(|expected| expected != others.cluster_id()) {
+            return Ok(Err(Obstacle::OtherCluster(others.cluster_id())));
+        }
+
+        // The old member has already been removed, so a started member with this host's peer URLs
+        // is the new one.
+        if let Some(member) =
+            others.member_with_peer_urls(&own_member).filter(|_| own_member.lost.is_some())
+        {
+            if self.service.is_held() {
+                self.service.release().await?;
+            }
+            self.service.keep_running().await?;
+            if !member.learner {
+                return Ok(Ok(JoinProgress::BecameVoter));
+            }
+            if others.promote(member.id).await.is_ok() {
+                return Ok(Ok(JoinProgress::MembershipChanged));
+            }
+            return Ok(Ok(self.learner_progress().await));
+        }
+
+        Ok(match others.next(&own_member) {
+            Ok(Step::Start { initial_cluster, .. }) => {
+                self.service.start_joining(&initial_cluster).await?;
+                Ok(self.learner_progress().await)
+            }
+            Ok(step) => {
+                // If etcd is still running, it belongs to a learner that was removed. The next
+                // learner cannot use that data.
+                if !self.service.is_held() {
+                    self.service.stop(self.on_event).await?;
+                    self.move_data_aside(now)?;
+                }
+                others.carry_out(&step, &own_member).await.map(|()| JoinProgress::MembershipChanged)
+            }
+            Err(obstacle) => Err(obstacle),
+        })
+    }
+
+    /// Returns the learner's progress, based on whether its process is running. The member list
+    /// does not show this, because a learner has no name until it has received all data.
+    async fn learner_progress(&self) -> JoinProgress {
+        if self.service.is_running().await {
+            JoinProgress::CatchingUp
+        } else {
+            JoinProgress::MemberStarting
+        }
+    }
+
+    /// Disarms the CORRUPT alarms of members that no longer exist. These alarms would otherwise
+    /// block all writes.
+    pub(crate) async fn disarm_stale_alarms(&self) -> Result<(), Error> {
+        let client = Client::connect(&self.connect_options()).await?;
+        let members = client.member_list(true).await?;
+
+        for alarm in client.alarms().await? {
+            // An alarm with member ID 0 does not identify the corrupt member, so it is left active.
+            let is_member_removed = alarm.member_id.0 != 0
+                && !members.iter().any(|member| member.id == alarm.member_id);
+            if alarm.kind == "CORRUPT" && is_member_removed {
+                client.maintenance().disarm_corrupt(alarm.member_id).await?;
+            }
+        }
+        Ok(())
+    }
+}

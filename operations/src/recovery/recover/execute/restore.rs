@@ -1,0 +1,91 @@
+//! Restores this host's data directory in place, as a single-member cluster.
+
+use std::sync::Arc;
+
+use etcdr_restore_engine::membership::{InitialCluster, parse_urls};
+use etcdr_restore_engine::plan::{Bump, DEFAULT_BUMP_MARGIN, RestoreOptions, Selection, Target};
+use etcdr_schemas::report::{History, RestoreReceipt};
+use etcdr_schemas::{HasNotices as _, NoticeKind};
+
+use crate::Error;
+use crate::recovery::recover::context::Context;
+use crate::recovery::recover::error::RecoverError;
+use crate::recovery::recover::host::journal::{Journal, Origin};
+use crate::recovery::recover::host::member::LocalMember;
+use crate::recovery::restore;
+use crate::snapshots::resolve::{BuildOptions, Reference};
+
+/// The longest TTL that etcd grants. Every lease has expired after this time.
+const MAX_LEASE_TTL: chrono::TimeDelta = chrono::TimeDelta::seconds(9_000_000_000);
+
+/// Restores the source recorded in `journal` into the data directory, and moves the old data aside.
+pub(crate) async fn restore_in_place(
+    context: &Context<'_>,
+    host: &LocalMember,
+    journal: &Journal,
+) -> Result<RestoreReceipt, Error> {
+    let target = Target {
+        name: host.name.clone(),
+        data_dir: host.data_dir.clone(),
+        // Always set the WAL directory, because a partly deleted data directory does not show
+        // whether etcd keeps its WAL elsewhere.
+        wal_dir: Some(host.wal_dir.clone().unwrap_or_else(|| host.data_dir.join("member/wal"))),
+        advertise: Some(parse_urls(&host.peer_urls)?),
+    };
+    let targets = vec![target];
+
+    let (reference, bump) = match &journal.origin {
+        Origin::Moment(name) => {
+            let highest_seen = restore::highest_replaced(&targets).max(journal.highest_revision);
+            let bump = Bump::Auto { highest_seen, margin: DEFAULT_BUMP_MARGIN };
+            (Reference::Name(name.parse()?), bump)
+        }
+        Origin::Database { path, bump } => (Reference::Path(path.clone()), Bump::By(*bump)),
+        Origin::Cluster(_) => return Err(RecoverError::NoSource.into()),
+    };
+
+    let secondary = journal.repository.as_deref().and_then(|name| context.settings.at(name).ok());
+    let resolver = context.resolver(secondary.as_ref().unwrap_or(context.settings));
+    let new_file = context.new_file;
+    let create_file = move || new_file(Some(&host.data_dir));
+    // Keep only the current version of each key. The restore marks all revision history as
+    // compacted, and replaying that history could exceed etcd's quota.
+    let build_options = BuildOptions {
+        history: History::Current,
+        file: &create_file,
+        progress: &resolver.progress,
+    };
+    let source = resolver.build(&reference, build_options).await.result?;
+    let (opened, point_in_time) = restore::open_source(&resolver, source, false).await?;
+
+    let history = if point_in_time.is_some() { History::Current } else { History::All };
+    let cluster = InitialCluster::parse(&host.single_member_initial_cluster())?;
+    let command = "etcdr restore".to_owned();
+    let token = journal.token.clone();
+    let options = RestoreOptions {
+        bump,
+        mark_compacted: matches!(bump, Bump::By(_)),
+        replace: true,
+        selection: Selection {
+            kubernetes: !journal.is_plain_etcd,
+            history,
+            drop_expired: journal.drops_leased_keys,
+            taken_at: journal.drops_leased_keys.then_some(journal.began_at),
+            expired_at: journal.drops_leased_keys.then(|| journal.began_at + MAX_LEASE_TTL),
+            ..Selection::default()
+        },
+        ..RestoreOptions::new(command, cluster, token, targets, (context.clock)())
+    };
+
+    let clock = Arc::clone(&context.clock);
+    let progress = Arc::clone(&resolver.progress);
+    let receipt = opened.plan(options)?.carry_out(clock, progress, &context.stop).await?;
+
+    // Drop the notices that the old WAL may be elsewhere. The static pod manifest specifies the WAL
+    // directory, so there is no other place where it could be.
+    let mut notices = receipt.plan.notices();
+    let wal_notice_kinds = [NoticeKind::RestoreOldWalElsewhere, NoticeKind::RestoreOldWalNotFound];
+    notices.retain(|notice| !wal_notice_kinds.iter().any(|kind| notice.is(*kind)));
+    context.report_warnings(&notices);
+    Ok(receipt)
+}

@@ -1,0 +1,97 @@
+//! Saves a snapshot of this host's member during a recovery.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use etcdr_node::ConnectOptions;
+use etcdr_schemas::{NoProgress, Notice, NoticeKind, Progress};
+
+use crate::Error;
+use crate::backup::capture::{self, AlwaysCommit, SaveOutcome, SaveRequest};
+use crate::recovery::recover::context::{AgentFailure, Context};
+use crate::recovery::recover::wait::PollTimer;
+use crate::setup::trust;
+use crate::setup::trust::memory::Memory;
+
+/// Saves a snapshot and reports its warnings. Returns the error message if the save fails.
+pub(crate) async fn save_snapshot(
+    context: &Context<'_>,
+    connect: &ConnectOptions,
+    agent_timeout: Duration,
+) -> Result<(), String> {
+    if let Some(outage) = context.repository_outage().await {
+        return Err(format!("the repository is unreachable: {outage}"));
+    }
+    let mut notices = save_via_agent_or_directly(context, connect, agent_timeout).await?;
+    // Drop the notices about alarms, because the findings already list them.
+    notices.retain(|notice| !notice.is(NoticeKind::EtcdAlarm));
+    context.report_warnings(&notices);
+    Ok(())
+}
+
+/// Saves a snapshot through the agent, or directly if the agent cannot save one.
+///
+/// The agent is tried first, because it has the signing key and credentials with write permission.
+/// If the direct save fails too, this function waits up to `agent_timeout` for the agent to start.
+async fn save_via_agent_or_directly(
+    context: &Context<'_>,
+    connect: &ConnectOptions,
+    agent_timeout: Duration,
+) -> Result<Vec<Notice>, String> {
+    let config = &context.settings.config;
+    let mut wait = PollTimer::start(context.on_event);
+    let direct_save = || Box::pin(save_snapshot_directly(context, connect));
+    if config.agent.state_dir.is_none() {
+        return wait
+            .run_attempt("a snapshot", direct_save())
+            .await
+            .map_err(|error| error.to_string());
+    }
+
+    let mut result = wait.run_attempt("a snapshot", (context.save_with_agent)()).await;
+    // Readers that verify signatures would reject an unsigned snapshot.
+    let can_sign =
+        config.repository.public_key.is_none() || config.repository.signing_key.is_some();
+    if result.is_err()
+        && can_sign
+        && let Ok(notices) = wait.run_attempt("a snapshot", direct_save()).await
+    {
+        return Ok(notices);
+    }
+
+    while matches!(result, Err(AgentFailure::Unreachable(_)))
+        && wait
+            .sleep_before_retry(agent_timeout, "the agent to start, so that it can save a snapshot")
+            .await
+    {
+        result = (context.save_with_agent)().await;
+    }
+    result.map_err(|(AgentFailure::Unreachable(reason) | AgentFailure::Failed(reason))| reason)
+}
+
+/// Saves a snapshot from this process, without the agent.
+async fn save_snapshot_directly(
+    context: &Context<'_>,
+    connect: &ConnectOptions,
+) -> Result<Vec<Notice>, Error> {
+    let mut settings = context.settings.clone();
+    settings.typed.endpoints = vec![connect.endpoint.clone()];
+    let repository = settings.open().await?;
+    let now = (context.clock)();
+
+    let recipients = trust::recipients(&settings, &repository, now).await?.recipients;
+    let nonce = u32::try_from(context.random >> 32).unwrap_or(0) ^ now.timestamp_subsec_nanos();
+    let mut request = SaveRequest::new(&settings, recipients, nonce, context.version, now)?;
+    for endpoint in &mut request.endpoints {
+        endpoint.cacert.clone_from(&connect.cacert);
+        endpoint.cert.clone_from(&connect.cert);
+        endpoint.key.clone_from(&connect.key);
+    }
+
+    let progress: Arc<dyn Progress> = Arc::new(NoProgress);
+    let saved =
+        capture::save(&repository, request, &*context.clock, &progress, &AlwaysCommit).await?;
+    Memory::from_settings(&settings)
+        .saved(saved.iter().map(|saved| &saved.manifest), (context.clock)());
+    Ok(saved.iter().flat_map(SaveOutcome::all_notices).collect())
+}

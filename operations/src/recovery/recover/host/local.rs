@@ -1,0 +1,317 @@
+//! Finds and examines the etcd databases on this host.
+
+use std::cmp::Reverse;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use etcdr_restore_engine::check::structure::{is_damage_beyond_freelist, structure};
+use etcdr_restore_engine::kubernetes::{Metadata, Selector};
+use etcdr_restore_engine::local::LocalFile;
+use etcdr_restore_engine::restore::old_member;
+use etcdr_restore_engine::stream::RestoreSource;
+use etcdr_restore_engine::wal::{self, survey::Survey};
+use etcdr_schemas::manifest::Member;
+use etcdr_schemas::report::{SalvageBase, Severity};
+use etcdr_schemas::{ClusterId, MemberId, NoProgress, RaftIndex, Revision, SnapshotId, Term};
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+
+use crate::recovery::records::RecordSummary;
+use crate::snapshots::get::{self, KeySource, Values};
+use crate::snapshots::resolve::DATABASE;
+
+/// The etcd key of the `kube-system` namespace, whose UID identifies a Kubernetes cluster. etcd's
+/// cluster ID is not enough, because a host that loses its data bootstraps an empty cluster with
+/// the same ID.
+pub(crate) const KUBE_SYSTEM_KEY: &str = "/registry/namespaces/kube-system";
+/// The maximum number of entries per directory that are searched for databases.
+const MAX_DIR_ENTRIES: usize = 1000;
+/// The maximum number of database copies to list. Each listed copy is read in full.
+const MAX_DATABASE_COPIES: usize = 8;
+
+/// An etcd database on this host, with the results of examining it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct LocalDatabase {
+    /// The path of the database file.
+    pub(crate) path: PathBuf,
+    /// The revision of the database, or `None` if the file cannot be opened.
+    pub(crate) revision: Option<Revision>,
+    /// A description of the first corruption found in the database, if any.
+    pub(crate) corruption: Option<String>,
+    /// Whether only the stored freelist is corrupt, which does not prevent a restore.
+    pub(crate) has_only_corrupt_freelist: bool,
+    pub(crate) has_corrupt_alarm: bool,
+    /// The members that the database lists. Their IDs are not filled in.
+    pub(crate) members: Vec<Member>,
+    pub(crate) cluster_id: Option<ClusterId>,
+    /// The UID of the `kube-system` namespace. Set by [`LocalDatabase::check_integrity`].
+    pub(crate) cluster_uid: Option<String>,
+    /// The WAL directory, or `None` if it does not exist.
+    pub(crate) wal_dir: Option<PathBuf>,
+    /// The last Raft term and index in the WAL. Set by [`LocalDatabase::read_wal_metadata`].
+    pub(crate) raft_position: Option<(Term, RaftIndex)>,
+    pub(crate) wal: WalReplayState,
+    /// Whether etcd would apply WAL entries at which every replay stops.
+    pub(crate) etcd_replays_more: bool,
+    /// The records after the replay of the WAL, if the replay changed the database.
+    pub(crate) replayed_records: Option<Arc<RecordSummary>>,
+}
+
+/// The result of trying to replay the WAL of a data directory.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) enum WalReplayState {
+    /// No replay has been attempted.
+    #[default]
+    NotExamined,
+    /// A running etcd has locked the WAL.
+    Locked,
+    /// There is no database on which the WAL can be replayed.
+    Unusable,
+    /// The replay succeeded.
+    Replayed(WalReplaySummary),
+}
+
+/// The summary of a successful WAL replay.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct WalReplaySummary {
+    /// The kind of database on which the WAL was replayed.
+    pub(crate) base: SalvageBase,
+    /// The snapshot on which the WAL was replayed, if the base is a snapshot.
+    pub(crate) base_snapshot: Option<SnapshotId>,
+    /// The revision that the replay reached.
+    pub(crate) reached_revision: Revision,
+}
+
+/// The parameters for replaying the WAL of a data directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WalReplay {
+    /// The data directory.
+    pub directory: PathBuf,
+    /// The WAL directory.
+    pub wal_dir: PathBuf,
+    /// The snapshot to replay the WAL on, or `None` to use the database in the data directory.
+    pub snapshot: Option<SnapshotId>,
+    /// `true` if the WAL may be replayed on an empty database.
+    pub allow_empty_base: bool,
+}
+
+impl LocalDatabase {
+    /// Reads the metadata of a database, without checking its pages.
+    pub(crate) fn open(path: PathBuf) -> Self {
+        let default_wal_dir = path.ancestors().nth(2).map(|member| member.join("wal"));
+        let wal_dir = default_wal_dir.filter(|wal| path.ends_with("snap/db") && wal.is_dir());
+        let mut database = Self { wal_dir, path, ..Self::default() };
+
+        match inspect_database(&database.path) {
+            Ok(source) => {
+                database.revision = Some(source.facts.revision);
+                database.load_members_and_alarms(&source);
+            }
+            Err(error) => database.corruption = Some(error.to_string()),
+        }
+        database
+    }
+
+    /// Copies the members and the CORRUPT alarm from an inspected database or a replay result.
+    pub(crate) fn load_members_and_alarms(&mut self, source: &RestoreSource) {
+        let members = source.members.iter().cloned().map(|member| Member {
+            id: MemberId(0),
+            name: member.name,
+            peer_urls: member.peer_urls,
+            client_urls: member.client_urls,
+            learner: false,
+        });
+        self.members = members.collect();
+        self.has_corrupt_alarm |= source.alarms.iter().any(|alarm| alarm.contains("CORRUPT"));
+    }
+
+    /// Opens the database in a member's data directory. Returns `None` if there is neither a
+    /// database nor a WAL.
+    pub(crate) fn from_data_dir(data_dir: &Path, wal_dir: Option<&Path>) -> Option<Self> {
+        let path = data_dir.join(DATABASE).canonicalize();
+        let path = path.or_else(|_| data_dir.canonicalize().map(|dir| dir.join(DATABASE))).ok()?;
+        let wal_dir = wal_dir.map_or_else(|| data_dir.join("member/wal"), Path::to_owned);
+        let has_wal = wal::segment_names(&wal_dir).is_ok() || data_dir.join("member/wal").is_dir();
+
+        (path.exists() || has_wal).then(|| Self {
+            cluster_id: old_member(data_dir, Some(&wal_dir)).and_then(|member| member.cluster_id),
+            wal_dir: Some(wal_dir).filter(|directory| directory.is_dir()),
+            ..Self::open(path)
+        })
+    }
+
+    /// Checks every page of the database, and reads the Kubernetes cluster's UID. A database that
+    /// opens successfully may still be corrupt.
+    pub(crate) async fn check_integrity(&mut self) {
+        if self.corruption.is_some() {
+            return;
+        }
+
+        // A running etcd can reuse pages while they are being read, so report corruption only if a
+        // second check also finds it.
+        let path = self.path.clone();
+        let check = move || first_corruption(&path).and_then(|_| first_corruption(&path));
+        let corruption =
+            spawn_blocking(check).await.unwrap_or_else(|error| Some((error.to_string(), false)));
+        self.has_only_corrupt_freelist =
+            corruption.as_ref().is_some_and(|(_, is_freelist)| *is_freelist);
+        self.corruption = corruption.map(|(message, _)| message);
+
+        if let Ok(keys) = KeySource::file(&self.path) {
+            self.cluster_uid = cluster_uid(keys).await;
+        }
+    }
+
+    /// Reads the cluster ID and the last Raft term and index from the WAL.
+    pub(crate) async fn read_wal_metadata(&mut self) {
+        let Some(wal_dir) = self.wal_dir.clone() else { return };
+        if let Ok(Some(position)) =
+            spawn_blocking(move || Survey::from_dir(&wal_dir).position()).await
+        {
+            self.cluster_id = Some(position.cluster_id);
+            self.raft_position = Some((position.last_term, position.last_index));
+        }
+    }
+
+    /// Returns the revision of the database, or `None` if its records are corrupt.
+    pub(crate) fn intact_revision(&self) -> Option<Revision> {
+        self.revision.filter(|_| self.corruption.is_none() || self.has_only_corrupt_freelist)
+    }
+
+    /// Returns the summary of the WAL replay, or `None` if the WAL has not been replayed.
+    pub(crate) const fn wal_replay_summary(&self) -> Option<&WalReplaySummary> {
+        if let WalReplayState::Replayed(replayed) = &self.wal { Some(replayed) } else { None }
+    }
+
+    /// Returns the revision that a restore of this directory reaches, including its WAL.
+    pub(crate) fn restorable_revision(&self) -> Option<Revision> {
+        self.wal_replay_summary()
+            .map(|replayed| replayed.reached_revision)
+            .or(self.intact_revision())
+    }
+
+    /// Returns `true` if the WAL can only be replayed on an empty database.
+    pub(crate) fn wal_needs_empty_base(&self) -> bool {
+        self.wal_replay_summary().is_some_and(|replayed| replayed.base == SalvageBase::Empty)
+    }
+
+    /// Returns the parameters for replaying the WAL, or `None` if there is no usable WAL.
+    pub(crate) fn wal_replay_parameters(&self) -> Option<WalReplay> {
+        Some(WalReplay {
+            directory: self.directory().to_owned(),
+            wal_dir: self.wal_dir.clone().filter(|_| self.wal != WalReplayState::Unusable)?,
+            snapshot: self.wal_replay_summary().and_then(|replayed| replayed.base_snapshot),
+            allow_empty_base: self.wal_needs_empty_base(),
+        })
+    }
+
+    /// Returns the directory that selects this database when it is passed to `--from`.
+    pub(crate) fn directory(&self) -> &Path {
+        let suffixes = [DATABASE, "snap/db", "db"].map(Path::new);
+        let suffix = suffixes.into_iter().find(|suffix| self.path.ends_with(suffix));
+        let depth = suffix.map_or(0, |suffix| suffix.components().count());
+        self.path.ancestors().nth(depth).unwrap_or(&self.path)
+    }
+}
+
+fn inspect_database(database: &Path) -> etcdr_restore_engine::Result<RestoreSource> {
+    RestoreSource::inspect(String::new(), LocalFile::open(database)?, None, true)
+}
+
+/// Checks the structure of a database, and describes the first corruption or read error. The flag
+/// is `true` if only the freelist is corrupt.
+fn first_corruption(database: &Path) -> Option<(String, bool)> {
+    match LocalFile::open(database).and_then(|file| structure(file, &NoProgress)) {
+        Ok(checked) => {
+            let is_only_freelist = !checked.findings.iter().any(is_damage_beyond_freelist);
+            let mut findings = checked.findings.into_iter();
+            let first = findings.find(|finding| finding.severity == Severity::Damage)?;
+            Some((first.message, is_only_freelist))
+        }
+        Err(error) => Some((error.to_string(), false)),
+    }
+}
+
+/// Returns the UID of the `kube-system` namespace in a database or a backup.
+pub(crate) async fn cluster_uid(keys: KeySource) -> Option<String> {
+    let selector = Selector { keys: vec![KUBE_SYSTEM_KEY.into()], ..Selector::default() };
+    let selection = get::read(keys, selector, Values::All).await.ok()?;
+    object_uid(&selection.keys.get(KUBE_SYSTEM_KEY.as_bytes())?.value)
+}
+
+/// Returns the UID of a stored Kubernetes object, or `None` if the object is encrypted.
+pub(crate) fn object_uid(value: &[u8]) -> Option<String> {
+    Some(Metadata::parse(value).uid).filter(|uid| !uid.is_empty())
+}
+
+/// Finds and checks the databases on this host other than the member's own, highest revision first.
+/// These include the backups that `kubeadm upgrade` leaves in `kubernetes_dir`.
+pub(crate) async fn find_database_copies(
+    data_dir: &Path,
+    kubernetes_dir: &Path,
+) -> Vec<LocalDatabase> {
+    let mut paths = databases(data_dir);
+    for backup in list_paths_with_prefix(&kubernetes_dir.join("tmp"), "kubeadm-backup-etcd-") {
+        paths.extend(database_in(&backup));
+        paths.extend(
+            list_paths_with_prefix(&backup, "").filter_map(|directory| database_in(&directory)),
+        );
+    }
+
+    paths.sort();
+    paths.dedup();
+    let own_path = data_dir.join(DATABASE).canonicalize().ok();
+    paths.retain(|path| Some(path) != own_path.as_ref());
+
+    let mut copies: Vec<_> = paths.into_iter().map(LocalDatabase::open).collect();
+    copies.sort_by_key(|copy| Reverse(copy.revision));
+    copies.truncate(MAX_DATABASE_COPIES);
+    for copy in &mut copies {
+        copy.check_integrity().await;
+    }
+    copies
+}
+
+/// Returns the paths of the databases in and next to a data directory: the current database, those
+/// that were moved aside, and copies whose name starts with the directory's name.
+#[must_use]
+pub fn databases(data_dir: &Path) -> Vec<PathBuf> {
+    let name = data_dir.file_name().unwrap_or_default().to_string_lossy();
+    let candidates = list_paths_with_prefix(&data_dir.with_file_name(""), &name)
+        .chain(list_paths_with_prefix(data_dir, ""))
+        .chain(list_paths_with_prefix(&data_dir.join("member"), ""));
+
+    let mut paths: Vec<_> = candidates.filter_map(|path| database_in(&path)).collect();
+    paths.sort();
+    paths.dedup();
+    paths
+}
+
+/// Lists the directory entries whose name starts with `prefix`, skipping the staging directories of
+/// unfinished restores.
+pub(crate) fn list_paths_with_prefix(
+    directory: &Path,
+    prefix: &str,
+) -> impl Iterator<Item = PathBuf> + use<> {
+    let prefix = prefix.to_owned();
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten().take(MAX_DIR_ENTRIES);
+    entries.filter_map(move |entry| {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        (name.starts_with(&prefix) && !name.contains(".etcdr-partial")).then(|| entry.path())
+    })
+}
+
+/// Returns the path of the database under `path`, which may be a data directory or its `member` or
+/// `snap` subdirectory.
+#[must_use]
+pub fn database_in(path: &Path) -> Option<PathBuf> {
+    let candidates = [DATABASE, "snap/db", "db"].map(|suffix| path.join(suffix));
+    candidates.iter().find(|candidate| candidate.is_file())?.canonicalize().ok()
+}
+
+/// Returns the revision of a database file, or `None` if the file cannot be read.
+#[must_use]
+pub fn revision_of(database: &Path) -> Option<Revision> {
+    Some(inspect_database(database).ok()?.facts.revision)
+}

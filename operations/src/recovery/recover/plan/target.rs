@@ -1,0 +1,169 @@
+//! Decides whether a cluster is the one that this host should join, without side effects.
+
+use std::path::PathBuf;
+
+use etcdr_restore_engine::plan::DEFAULT_BUMP_MARGIN;
+use etcdr_schemas::{ClusterId, Revision};
+
+use crate::recovery::recover::error::RecoverError;
+use crate::recovery::recover::probe::facts::RecoveryFacts;
+use crate::recovery::recover::probe::members::MemberStatus;
+use crate::recovery::recover::request::JoinOptions;
+
+/// Returns `true` if a cluster at `revision` was restored after `seed_revision` had been reached.
+///
+/// A restore raises the revision by a margin that ordinary writes cannot add during a recovery. The
+/// result is therefore `false` for the old cluster, for an earlier restore and for an empty
+/// cluster.
+pub(crate) fn was_restored_after_revision(revision: Revision, seed_revision: Revision) -> bool {
+    revision.0.saturating_sub(seed_revision.0) >= DEFAULT_BUMP_MARGIN / 2
+}
+
+/// The criteria that a cluster must meet before this host joins it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ExpectedCluster {
+    pub(crate) join_options: JoinOptions,
+    /// `true` to accept a cluster whose data is outdated.
+    pub(crate) allow_outdated: bool,
+    /// The peer URLs of this host's member.
+    pub(crate) peer_urls: Vec<String>,
+    pub(crate) data_dir: PathBuf,
+    /// The `kube-system` UID that the cluster must have, if known.
+    pub(crate) cluster_uid: Option<String>,
+    /// The revision of the backups that the cluster must continue.
+    pub(crate) backup_revision: Option<Revision>,
+    /// The revision of this host's data.
+    pub(crate) local_revision: Option<Revision>,
+    /// The revision that this host's WAL reaches. Its last entries may not be committed, so the
+    /// host's own cluster does not have to reach it.
+    pub(crate) wal_revision: Option<Revision>,
+    /// The ID of the etcd cluster that this host's data belongs to.
+    pub(crate) local_cluster_id: Option<ClusterId>,
+    /// The revision of this host's data and the last one that the other cluster shares, if this
+    /// host is known to have writes that the other cluster lacks.
+    pub(crate) unshared_writes: Option<(Revision, Revision)>,
+}
+
+/// The reason not to join a cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum JoinRejection {
+    /// The cluster is not the expected one, although the expected one may still appear at the URL.
+    WrongCluster(String),
+    /// This host has writes that the restored cluster lacks.
+    NewerLocalData { local: Revision, seed: Revision },
+}
+
+impl ExpectedCluster {
+    pub(crate) fn new(facts: &RecoveryFacts, options: JoinOptions, force: bool) -> Self {
+        let urls = facts.member.iter().flat_map(|host| host.peer_urls.split(','));
+        // A member without data may return to its own cluster, whichever lineage that serves.
+        let follows_backups = options.wait
+            || options.seed_revision.is_some()
+            || facts.serving_peer().is_some()
+            || facts.serving_peer_after_loss().is_none();
+        let unshared_writes = facts.peer_split.as_ref().and_then(|split| {
+            let own =
+                split.own_side().filter(|own| own.has_client_writes && own.changes.is_some())?;
+            Some((own.revision, split.shared_until.unwrap_or(Revision::FIRST)))
+        });
+        Self {
+            unshared_writes,
+            join_options: options,
+            allow_outdated: force,
+            peer_urls: urls.map(str::to_owned).collect(),
+            data_dir: facts.data_dir.clone(),
+            cluster_uid: facts.cluster_uid().filter(|_| follows_backups).map(str::to_owned),
+            backup_revision: facts.backup_revision().filter(|_| follows_backups),
+            local_revision: facts.local_revision(),
+            wal_revision: facts.local_restorable_revision(),
+            local_cluster_id: facts.own_cluster_id(),
+        }
+    }
+
+    /// Converts the rejection of the cluster at `url` into an error.
+    pub(crate) fn rejection_error(&self, rejection: JoinRejection, url: &str) -> RecoverError {
+        match rejection {
+            JoinRejection::WrongCluster(reason) => {
+                RecoverError::WrongCluster { url: url.into(), reason }
+            }
+            JoinRejection::NewerLocalData { local, seed } => {
+                RecoverError::NewerLocalData { local, seed, data_dir: self.data_dir.clone() }
+            }
+        }
+    }
+
+    /// Returns an error if this host has writes after revision `seed`, unless the operator has
+    /// passed `--rollback`.
+    pub(crate) fn check_no_newer_local_writes(
+        &self,
+        seed: Option<Revision>,
+    ) -> Result<(), JoinRejection> {
+        match self.local_revision.max(self.wal_revision).zip(seed) {
+            Some((local, seed)) if local > seed && !self.join_options.rollback => {
+                Err(JoinRejection::NewerLocalData { local, seed })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that this host may join the serving cluster `target`, whose compact revision is
+    /// `compacted`.
+    pub(crate) fn check_cluster(
+        &self,
+        target: &MemberStatus,
+        compacted: Option<Revision>,
+    ) -> Result<(), JoinRejection> {
+        if let Some(reason) = self.mismatch_reason(target) {
+            return Err(JoinRejection::WrongCluster(reason));
+        }
+        // A seed revision is exact, whereas compaction can make shared writes appear unshared.
+        if let Some((local, seed)) = self.unshared_writes
+            && !self.join_options.rollback
+            && self.join_options.seed_revision.is_none()
+        {
+            return Err(JoinRejection::NewerLocalData { local, seed });
+        }
+        if self.local_cluster_id == Some(target.cluster_id) {
+            return Ok(());
+        }
+
+        // A restore marks its first revision as compacted, and that revision is one bump margin
+        // above the highest revision known to the restore. Later compactions only make this
+        // estimate of the seed revision more lenient.
+        let estimate = compacted.map(|compacted| compacted.0.saturating_sub(DEFAULT_BUMP_MARGIN));
+        let estimate = estimate.filter(|seed| *seed > 0).map_or(target.revision, Revision);
+        self.check_no_newer_local_writes(self.join_options.seed_revision.or(Some(estimate)))
+    }
+
+    /// Returns the reason why `target` is not the expected cluster, or `None` if it is.
+    fn mismatch_reason(&self, target: &MemberStatus) -> Option<String> {
+        let uids = self.cluster_uid.as_ref().zip(target.cluster_uid.as_ref());
+        if uids.is_some_and(|(expected, actual)| expected != actual) {
+            return Some(
+                "it is a different Kubernetes cluster (the UID of kube-system differs)".into(),
+            );
+        }
+
+        let has_same_id = self.local_cluster_id == Some(target.cluster_id);
+        let is_comparable = has_same_id && self.unshared_writes.is_none();
+        let min_revision = self.backup_revision.max(self.local_revision.filter(|_| is_comparable));
+        if let Some(min_revision) = min_revision
+            && target.revision < min_revision
+            && !self.allow_outdated
+        {
+            return Some(format!(
+                "its data is outdated: the cluster had already reached revision {min_revision}"
+            ));
+        }
+
+        let lists_this_host_as_voter = target.members.iter().any(|member| {
+            !member.learner && member.peer_urls.iter().any(|url| self.peer_urls.contains(url))
+        });
+        let is_restored = match self.join_options.seed_revision {
+            Some(seed) => was_restored_after_revision(target.revision, seed),
+            // A restored cluster has a new ID, and has none of the old members.
+            None => !(self.join_options.wait && (has_same_id || lists_this_host_as_voter)),
+        };
+        (!is_restored).then(|| "it has not been restored yet".into())
+    }
+}

@@ -1,0 +1,128 @@
+//! Determines what a restore means for clients on other hosts, which etcdr cannot stop, and checks
+//! that the operator has decided accordingly.
+
+use std::collections::{BTreeMap, HashMap};
+
+use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
+use etcdr_schemas::escape::escape;
+use tokio::task::spawn_blocking;
+
+use crate::Error;
+use crate::recovery::recover::error::RecoverError;
+use crate::recovery::recover::plan::RestoreSource;
+use crate::recovery::recover::probe::facts::RecoveryFacts;
+use crate::recovery::recover::request::{LeaseChoice, Options};
+use crate::snapshots::get::KeySource;
+
+/// The maximum number of leased keys that are counted.
+const MAX_LEASED_KEYS: usize = 100_000;
+const MAX_LISTED_PREFIXES: usize = 10;
+
+/// The effects of a restore on the clients of a systemd host's cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct ClientImpact {
+    pub(crate) is_kubernetes: bool,
+    /// The number of leased keys by prefix. It is empty if the leases need no choice.
+    pub(crate) leased_keys: BTreeMap<String, usize>,
+    pub(crate) has_v2_keys: bool,
+}
+
+impl ClientImpact {
+    /// Scans the records of `source`.
+    pub(crate) async fn read(
+        facts: &RecoveryFacts,
+        source: &RestoreSource,
+        keys: KeySource,
+    ) -> Result<Self, Error> {
+        let saved = facts.backups.snapshot_manifest.as_ref().is_some_and(|it| it.source.v2_keys);
+        let data_dir = facts.data_dir.clone();
+        let wal_dir = facts.member.as_ref().and_then(|member| member.wal_dir.clone());
+        let is_last_state = is_last_state(facts, source);
+
+        let scan = move || {
+            let mut impact = scan_records(&keys)?;
+            if impact.is_kubernetes || is_last_state {
+                impact.leased_keys.clear();
+            }
+            let find = etcdr_restore_engine::check::v2_store::v2_keys_warning;
+            impact.has_v2_keys = saved || find(&data_dir, wal_dir.as_deref()).is_some();
+            Ok(impact)
+        };
+        spawn_blocking(scan).await?
+    }
+
+    pub(crate) fn needs_lease_choice(&self, options: &Options) -> bool {
+        !self.leased_keys.is_empty() && options.leases.is_none()
+    }
+
+    /// Returns the clients that must be stopped before the restore, if any.
+    pub(crate) fn clients_to_stop(&self, options: &Options) -> Option<&'static str> {
+        let drops_keys = options.leases == Some(LeaseChoice::Drop);
+        let holders = drops_keys.then_some("every client that holds a lease");
+        self.is_kubernetes.then_some("every kube-apiserver").or(holders)
+    }
+
+    /// Lists the prefixes of the leased keys, each with its number of keys.
+    pub(crate) fn describe_leased_keys(&self) -> String {
+        let listed = self.leased_keys.iter().take(MAX_LISTED_PREFIXES);
+        let listed = listed.map(|(prefix, count)| format!("{} ({count})", escape(prefix)));
+        let more = self.leased_keys.len() > MAX_LISTED_PREFIXES;
+        listed.chain(more.then(|| "and more".to_owned())).collect::<Vec<_>>().join(", ")
+    }
+
+    /// Returns an error if a decision or a declaration is missing.
+    pub(crate) fn check_consent(&self, options: &Options) -> Result<(), RecoverError> {
+        let missing = if self.needs_lease_choice(options) {
+            format!("--leases, because the source has leased keys: {}", self.describe_leased_keys())
+        } else if let Some(clients) = self.clients_to_stop(options)
+            && !options.clients_stopped
+        {
+            format!("--clients-stopped, because {clients} must be stopped first")
+        } else if self.has_v2_keys && !options.discard_v2_keys {
+            "--discard-v2-keys, because a restore loses the cluster's v2 keys".to_owned()
+        } else {
+            return Ok(());
+        };
+        Err(RecoverError::ConsentRequired(missing))
+    }
+}
+
+/// Returns `true` if `source` has all of this host's data, and nothing newer is known. A backup
+/// alone proves nothing, because the cluster may have continued after it.
+fn is_last_state(facts: &RecoveryFacts, source: &RestoreSource) -> bool {
+    let local = facts.local_restorable_revision();
+    let running = facts.member_states().filter_map(|state| Some(state.status()?.revision)).max();
+    local.is_some()
+        && source.revision >= local
+        && local >= facts.backup_revision().max(running)
+        && facts.splits().next().is_none()
+}
+
+fn scan_records(keys: &KeySource) -> Result<ClientImpact, Error> {
+    let describe = |row_key: RowKey, record: &KeyValue<'_>| {
+        let is_kubernetes =
+            record.value.starts_with(b"k8s\0") || record.value.starts_with(b"k8s:enc:");
+        let is_leased = record.lease != 0 && !row_key.tombstone;
+        Some(((record.key.to_vec(), is_leased, is_kubernetes), record.key.len()))
+    };
+
+    // Records arrive in revision order, so the last one of each key decides.
+    let mut impact = ClientImpact::default();
+    let mut leased = HashMap::new();
+    keys.open_mvcc_records()?.select(&describe, &mut |(key, is_leased, is_kubernetes)| {
+        impact.is_kubernetes |= is_kubernetes;
+        if !is_leased {
+            leased.remove(&key);
+        } else if leased.len() < MAX_LEASED_KEYS {
+            let text = String::from_utf8_lossy(&key);
+            let prefix: String = text.split_inclusive('/').take(3).collect();
+            leased
+                .insert(key, prefix.rfind('/').map_or(prefix.clone(), |end| prefix[..=end].into()));
+        }
+    })?;
+
+    for prefix in leased.into_values() {
+        *impact.leased_keys.entry(prefix).or_default() += 1;
+    }
+    Ok(impact)
+}

@@ -1,0 +1,415 @@
+//! Reads the recovery points and the saved host files from the repository.
+
+use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_repository::{Loss, Repository, SnapshotName};
+use etcdr_schemas::lineage::{Break, BreakKind, State};
+use etcdr_schemas::manifest::{ImageKind, Manifest, Member};
+use etcdr_schemas::report::{RecoverMoment, SnapshotSummary, TimelinePeriod};
+use etcdr_schemas::{ClusterId, Revision, SnapshotId};
+
+use super::files::SavedFiles;
+use super::members::is_same_host;
+use crate::Error;
+use crate::archive::{
+    Finder, FoundMoment, LastChange, MassDeletion, MomentName, deletion_history, forked_changes,
+    last_mass_deletion,
+};
+use crate::kubernetes::kubeadm::Host;
+use crate::management::data_loss::{self, potential_data_loss};
+use crate::management::timeline::{self, Backups};
+use crate::recovery::recover::context::Context;
+use crate::recovery::recover::host::local::cluster_uid;
+use crate::recovery::recover::request::{Action, Mode, Request};
+use crate::setup::settings::Settings;
+use crate::setup::settings::secondaries::{open_optional, open_promptly};
+use crate::setup::trust::memory::Memory;
+use crate::snapshots::get::KeySource;
+use crate::support::this_host;
+
+/// The maximum age of a mass deletion that is considered recent.
+const MAX_MASS_DELETION_AGE: TimeDelta = TimeDelta::hours(6);
+/// The maximum number of etcd clusters to compare if several save under one cluster name.
+const MAX_COMPARED_CLUSTERS: usize = 8;
+/// The maximum number of snapshots to search for host files if this host has lost some.
+const MAX_SNAPSHOTS_IF_FILES_MISSING: usize = 200;
+/// The maximum number of snapshots to search for host files if none appear to be missing.
+const MAX_SNAPSHOTS_IF_FILES_PRESENT: usize = 5;
+
+/// The backups that are available for a recovery.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct AvailableBackups {
+    /// The last recovery point before `loss`, if there is one, and then the newest recovery point.
+    pub(crate) recovery_points: Vec<RecoverMoment>,
+    /// The last recovery points before the other losses whose alarms are active.
+    pub(crate) other_lost_ends: Vec<RecoverMoment>,
+    /// The pinned name of the newest recovery point, which `recovery_points` calls `now`.
+    pub(crate) pinned_newest: Option<String>,
+    /// The etcd cluster ID of the first recovery point, or `None` if its snapshot is imported or
+    /// suspect, and so proves nothing about the cluster's lineage.
+    pub(crate) cluster_id: Option<ClusterId>,
+    /// The loss of data that the backups record, while it is reported.
+    pub(crate) loss: Option<RecordedLoss>,
+    /// The highest revision of any lineage under the cluster name.
+    pub(crate) highest_revision: Option<Revision>,
+    /// The last mass deletion, if it is recent.
+    pub(crate) recent_mass_deletion: Option<MassDeletion>,
+    /// The pinned name of the revision before `recent_mass_deletion`.
+    pub(crate) pinned_before_deletion: Option<String>,
+    /// The last change in the change archive.
+    pub(crate) last_archived_change: Option<LastChange>,
+    /// The manifest of the newest snapshot taken before etcd lost any data.
+    pub(crate) snapshot_manifest: Option<Manifest>,
+    /// The UID of the `kube-system` namespace in the snapshot of `snapshot_manifest`.
+    pub(crate) cluster_uid: Option<String>,
+    /// The saved host files that apply to this host.
+    pub(crate) host_files: Option<SavedFiles>,
+    /// Sentences for the report about drills and read errors.
+    pub(crate) notes: Vec<String>,
+}
+
+/// A rollback, reset or fork after which the cluster has been backed up again.
+#[derive(Debug, Clone)]
+pub(crate) struct RecordedLoss {
+    pub(crate) kind: BreakKind,
+    /// The time of a backup after the break.
+    pub(crate) seen_at: DateTime<Utc>,
+    /// The state of the newest snapshot.
+    pub(crate) newest: State,
+}
+
+impl AvailableBackups {
+    /// Reads the backups from the repository. After an error, the result contains a note about the
+    /// error and everything that was read before it.
+    pub(crate) async fn read(
+        request: &Request,
+        context: &Context<'_>,
+        host: Option<&Host>,
+    ) -> Self {
+        let mut backups = Self::default();
+        if context.settings.config.repository.url.is_empty() {
+            backups.notes.push("No repository is configured".to_owned());
+        } else if let Err(error) = Box::pin(backups.try_read(request, context, host)).await {
+            backups.notes.push(format!("Cannot read the backups: {error}"));
+        }
+        backups
+    }
+
+    /// Returns the recovery points under their pinned names.
+    pub(crate) fn pinned_recovery_points(&self) -> Vec<RecoverMoment> {
+        let mut points = self.recovery_points.clone();
+        if let Some((newest, name)) = points.last_mut().zip(self.pinned_newest.clone()) {
+            newest.name = name;
+        }
+        points
+    }
+
+    /// Returns the name of the revision before a mass deletion.
+    pub(crate) fn name_before(&self, deletion: &MassDeletion) -> String {
+        let unpinned = || MomentName::Revision(deletion.before).to_string();
+        self.pinned_before_deletion.clone().unwrap_or_else(unpinned)
+    }
+
+    /// Returns all recovery points to offer, including the one before a mass deletion.
+    pub(crate) fn offered_recovery_points(&self) -> Vec<RecoverMoment> {
+        let before_deletion = self.recent_mass_deletion.as_ref().map(|deletion| RecoverMoment {
+            name: self.name_before(deletion),
+            at: deletion.at,
+            revision: Some(deletion.before),
+            what: format!("before {} were deleted", describe_deleted_objects(deletion)),
+        });
+        let points = self.pinned_recovery_points().into_iter();
+        points.chain(self.other_lost_ends.clone()).chain(before_deletion).collect()
+    }
+
+    /// Fills in the fields one by one, and stops at the first error.
+    async fn try_read(
+        &mut self,
+        request: &Request,
+        context: &Context<'_>,
+        host: Option<&Host>,
+    ) -> Result<(), Error> {
+        let settings = context.settings;
+        let cluster = &settings.config.cluster;
+        let now = (context.clock)();
+        let repository = open_repository(request, settings).await?;
+
+        let listed = timeline::read_backups(settings, &repository, now).await?;
+        let Backups { periods, snapshots, .. } = &listed;
+        let (Some(last_period), Some(newest)) = (periods.last(), snapshots.first()) else {
+            self.notes.push(format!("{} has no backup of {cluster}", repository.location()));
+            return Ok(());
+        };
+
+        let identities = settings.identities().unwrap_or_default();
+        let finder = Finder::new(&repository, cluster, &identities, now)
+            .with_memory(Memory::from_settings(settings));
+        let archived = periods.iter().filter_map(|period| period.last);
+        self.highest_revision = archived.chain(snapshots.iter().map(|it| it.revision)).max();
+        let mut snapshot_id =
+            self.read_recovery_points(&finder, &listed, last_period, newest.id).await?;
+
+        // `now` is ambiguous while several etcd clusters take turns saving under this cluster name.
+        if snapshots.iter().all(|summary| summary.other_cluster) {
+            let candidates = newest_manifest_per_cluster(&finder, snapshots).await?;
+            let is_own = |member: &Member| match host {
+                Some(host) => host.runs_member(member),
+                None => {
+                    member.peer_urls.iter().any(|url| this_host::has_url(&context.host_name, url))
+                }
+            };
+            let clusters: Vec<_> = candidates
+                .iter()
+                .map(|manifest| (manifest.revision, &manifest.members[..]))
+                .collect();
+            if let Some(chosen) = find_successor_or_own_cluster(&clusters, is_own)
+                .and_then(|index| candidates.get(index))
+            {
+                snapshot_id = chosen.id;
+                self.read_newest_point_of_cluster(&finder, chosen).await;
+            }
+        }
+
+        self.last_archived_change = finder.last_change().await.unwrap_or_default();
+        self.read_recent_mass_deletion(&finder).await;
+        self.read_forks(&finder).await;
+        self.notes.push(match snapshots.iter().filter_map(|summary| summary.proven_at).max() {
+            Some(drilled_at) => {
+                format!("The last successful drill ran at {}", drilled_at.format("%F %T UTC"))
+            }
+            None => "No drill has tested these backups".to_owned(),
+        });
+
+        let manifest = repository.manifest(cluster, &snapshot_id).await?.manifest;
+        let is_proof = manifest.suspect.is_empty() && manifest.kind != ImageKind::Imported;
+        self.cluster_id = manifest.cluster_id.filter(|_| is_proof);
+        self.snapshot_manifest = Some(manifest);
+        settings.identities()?;
+        match KeySource::snapshot(&finder, &snapshot_id).await {
+            Ok(keys) => self.cluster_uid = cluster_uid(keys).await,
+            Err(error) => self.notes.push(format!("Cannot open the newest snapshot: {error}")),
+        }
+
+        if !identities.is_empty() {
+            self.host_files =
+                find_saved_host_files(context, &repository, &finder, snapshots, host).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads the newest recovery point, and the last one before a loss that is still reported.
+    /// Returns the last snapshot before that loss, or else the `newest` snapshot.
+    async fn read_recovery_points(
+        &mut self,
+        finder: &Finder<'_>,
+        listed: &Backups,
+        last_period: &TimelinePeriod,
+        newest: SnapshotId,
+    ) -> Result<SnapshotId, Error> {
+        let archived = finder.find(MomentName::Now, None).await.ok().flatten();
+        let last_snapshot = last_period.snapshots.last().map(SnapshotId::to_string);
+        self.pinned_newest = archived.as_ref().map(FoundMoment::pinned_name).or(last_snapshot);
+        self.recovery_points = vec![RecoverMoment {
+            name: MomentName::Now.to_string(),
+            at: last_period.to,
+            revision: last_period.last,
+            what: describe_newest_backup(last_period.to, finder.now),
+        }];
+
+        let mut losses = listed.lineages.losses_before(&newest, finder.now);
+        losses.retain(Loss::is_reported);
+        let Some((loss, others)) = losses.split_first() else { return Ok(newest) };
+        self.recovery_points.insert(0, last_point_before(loss));
+        self.other_lost_ends =
+            others.iter().filter(|it| it.is_active).map(last_point_before).collect();
+
+        let manifest = finder.repository.manifest(finder.cluster, &newest).await?.manifest;
+        let Break { kind, seen_at, .. } = loss.origin;
+        self.loss = Some(RecordedLoss { kind, seen_at, newest: State::from_manifest(&manifest) });
+        Ok(loss.last)
+    }
+
+    /// Offers the forks whose alarm is active, and mentions all that can be restored.
+    async fn read_forks(&mut self, finder: &Finder<'_>) {
+        let forks = Box::pin(forked_changes(finder.repository, finder.cluster)).await;
+        let forks =
+            forks.inspect_err(|error| self.notes.push(format!("Cannot read the forks: {error}")));
+        for fork in forks.unwrap_or_default() {
+            self.notes.push(format!("{}. Their last point is {}", fork.describe(), fork.name));
+            self.other_lost_ends.extend(fork.is_alarm_active(finder.now).then(|| RecoverMoment {
+                name: fork.name.to_string(),
+                at: fork.at,
+                revision: Some(fork.last),
+                what: format!("the end of the fork that agent {} stored", fork.agent),
+            }));
+        }
+    }
+
+    /// Reads the newest recovery point of an etcd cluster, given that cluster's newest snapshot.
+    async fn read_newest_point_of_cluster(&mut self, finder: &Finder<'_>, snapshot: &Manifest) {
+        let point = finder.find(MomentName::Now, snapshot.cluster_id).await.ok().flatten();
+        let point_time = point.as_ref().and_then(|point| point.at).unwrap_or(snapshot.id.time());
+        let name = snapshot.cluster_id.map_or(snapshot.id.into(), SnapshotName::now_of);
+
+        self.loss = None;
+        self.other_lost_ends.clear();
+        self.pinned_newest =
+            Some(point.as_ref().map_or_else(|| snapshot.id.to_string(), FoundMoment::pinned_name));
+        self.recovery_points = vec![RecoverMoment {
+            name: name.to_string(),
+            at: point_time,
+            revision: Some(point.map_or(snapshot.revision, |point| point.revision)),
+            what: describe_newest_backup(point_time, finder.now),
+        }];
+    }
+
+    /// Reads the last mass deletion within [`MAX_MASS_DELETION_AGE`], if any.
+    async fn read_recent_mass_deletion(&mut self, finder: &Finder<'_>) {
+        // This fails without a decryption key. The error is ignored, because the note about the
+        // newest snapshot reports the same problem.
+        let history = deletion_history(finder, finder.now - MAX_MASS_DELETION_AGE).await;
+        self.recent_mass_deletion = history.ok().as_ref().and_then(last_mass_deletion);
+
+        if let Some(MassDeletion { before, at, .. }) = self.recent_mass_deletion {
+            let first = Revision(before.0.saturating_add(1));
+            let pinned = finder.pin_change(None, first, at).await.ok().flatten();
+            self.pinned_before_deletion = pinned.map(|name| name.with_revision(before).to_string());
+        }
+    }
+}
+
+/// Marks the primary repository as unreachable if `action` can do without it and it does not
+/// respond within a few seconds. Selecting a repository then does not wait for it.
+pub async fn skip_unresponsive_primary(action: &Action, settings: &Settings) {
+    if action.is_local() && settings.config.copies().next().is_some() {
+        drop(open_optional(settings).await);
+    }
+}
+
+/// Opens the repository, and waits for it only as long as the request depends on it.
+async fn open_repository(request: &Request, settings: &Settings) -> Result<Repository, Error> {
+    match request.action {
+        _ if request.action.is_local() => open_optional(settings).await,
+        // The operator sees the result, or the data comes from other members.
+        Action::Recover if request.mode != Mode::Execute => open_promptly(settings).await,
+        Action::Join(..) => open_promptly(settings).await,
+        _ => settings.open().await,
+    }
+}
+
+/// Describes the number and the namespace of the deleted objects.
+pub(crate) fn describe_deleted_objects(deletion: &MassDeletion) -> String {
+    match &deletion.namespace {
+        Some(namespace) => format!("{} objects in namespace {namespace}", deletion.keys.len()),
+        None => format!("{} objects", deletion.keys.len()),
+    }
+}
+
+fn last_point_before(loss: &Loss) -> RecoverMoment {
+    RecoverMoment {
+        name: loss.pinned_name(),
+        at: loss.time(),
+        revision: Some(loss.revision()),
+        what: format!("the last backup before {}", loss.origin.kind),
+    }
+}
+
+/// Returns the manifest of the newest snapshot of each etcd cluster, for the clusters that saved
+/// most recently.
+async fn newest_manifest_per_cluster(
+    finder: &Finder<'_>,
+    snapshots: &[SnapshotSummary],
+) -> Result<Vec<Manifest>, Error> {
+    let mut newest: Vec<Manifest> = Vec::new();
+    for summary in snapshots.iter().filter(|summary| summary.cluster_id.is_some()) {
+        let is_new = newest.iter().all(|manifest| manifest.cluster_id != summary.cluster_id);
+        if is_new && newest.len() < MAX_COMPARED_CLUSTERS {
+            newest.push(finder.repository.manifest(finder.cluster, &summary.id).await?.manifest);
+        }
+    }
+    Ok(newest)
+}
+
+/// Returns the index of the cluster that has replaced this host's cluster, or else of this host's
+/// own cluster. Each cluster is given as its revision and its members.
+///
+/// A restored cluster reuses a peer URL of the cluster that it replaces, and has a higher revision.
+/// A clone at other addresses does not replace any cluster.
+fn find_successor_or_own_cluster(
+    clusters: &[(Revision, &[Member])],
+    is_own: impl Fn(&Member) -> bool,
+) -> Option<usize> {
+    let member_lists = clusters.iter().map(|(_, members)| *members);
+    let hosts: Vec<_> =
+        member_lists.filter(|members| members.iter().any(&is_own)).flatten().collect();
+    let is_related = |members: &[Member]| {
+        members.iter().any(|member| hosts.iter().any(|host| is_same_host(host, member)))
+    };
+
+    let indexed = clusters.iter().enumerate();
+    let best = indexed.max_by_key(|(_, (revision, members))| (is_related(members), *revision));
+    best.map(|(index, _)| index)
+}
+
+/// Describes the newest backup and its age.
+fn describe_newest_backup(point_time: DateTime<Utc>, now: DateTime<Utc>) -> String {
+    let backups = data_loss::Backups { snapshot_at: Some(point_time), ..Default::default() };
+    match potential_data_loss([backups], now) {
+        Some(loss) => format!("the newest backup, {} s old", loss.period.as_secs()),
+        None => "the newest backup, of unknown age because a clock is wrong".to_owned(),
+    }
+}
+
+/// Searches the newest snapshots for the host files that apply to this host.
+async fn find_saved_host_files(
+    context: &Context<'_>,
+    repository: &Repository,
+    finder: &Finder<'_>,
+    snapshots: &[SnapshotSummary],
+    host: Option<&Host>,
+) -> Result<Option<SavedFiles>, Error> {
+    let is_complete = host.is_some_and(|host| host.missing_files().is_empty());
+    let limit =
+        if is_complete { MAX_SNAPSHOTS_IF_FILES_PRESENT } else { MAX_SNAPSHOTS_IF_FILES_MISSING };
+    let ids = snapshots.iter().map(|summary| summary.id).take(limit);
+
+    let is_this_host = |saved: &Host| match host {
+        Some(host) => saved.peer_urls == host.peer_urls,
+        None => saved.peer_urls.split(',').any(|url| this_host::has_url(&context.host_name, url)),
+    };
+    let Finder { cluster, identities, .. } = *finder;
+    let name = Some(context.host_name.as_str());
+    Ok(SavedFiles::find_for_host(repository, cluster, ids, identities, is_this_host, name).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use etcdr_schemas::MemberId;
+
+    use super::*;
+
+    #[test]
+    fn successor_is_the_restored_cluster_not_a_clone() {
+        let members = |urls: &str| -> Vec<Member> {
+            let member = |url: &str| Member {
+                id: MemberId(1),
+                name: "same".into(),
+                peer_urls: vec![url.into()],
+                client_urls: Vec::new(),
+                learner: false,
+            };
+            urls.split(' ').map(member).collect()
+        };
+        let stale = members("a b c");
+        let restored = members("a");
+        let clone = members("x");
+        let clusters =
+            [(Revision(9), &*stale), (Revision(100), &*restored), (Revision(200), &*clone)];
+
+        for (own, expected) in [("a", 1), ("b", 1), ("x", 2), ("unknown", 2)] {
+            assert_eq!(
+                find_successor_or_own_cluster(&clusters, |member| member.peer_urls == [own]),
+                Some(expected)
+            );
+        }
+    }
+}

@@ -1,0 +1,345 @@
+//! The facts that a recovery is planned from, and the comparisons between them.
+//!
+//! Revisions are comparable only within one lineage, so data is compared with the backups through
+//! `relate`. Data is *foreign* if its `kube-system` namespace has a different UID than the cluster
+//! to recover, which can be determined even without backups.
+
+use std::path::PathBuf;
+
+use etcdr_schemas::lineage::{BreakKind, Evidence, Relation, State, relate};
+use etcdr_schemas::{ClusterId, MemberId, Revision};
+
+use super::backups::AvailableBackups;
+use super::declarations::StopDeclarations;
+use super::health::HostHealth;
+use super::members::{MemberState, MemberStatus, Peer};
+use super::split::{Holder, Split};
+use crate::kubernetes::kubeadm::Host;
+use crate::recovery::recover::host::journal::Journal;
+use crate::recovery::recover::host::local::LocalDatabase;
+use crate::recovery::recover::host::member::LocalMember;
+use crate::recovery::recover::request::JoinOptions;
+use crate::systemd::Unit;
+
+/// The state of this host, the cluster and the backups.
+#[derive(Debug, Clone)]
+pub(crate) struct RecoveryFacts {
+    /// The name of this host's member, or the host name if there is no manifest for the member.
+    pub(crate) member_name: String,
+    /// The settings of this host's member, from the files on disk or in a snapshot. `None` if they
+    /// cannot be determined.
+    pub(crate) member: Option<LocalMember>,
+    /// The reason why the systemd unit that runs etcd cannot be used.
+    pub(crate) unit_problem: Option<String>,
+    pub(crate) host_health: HostHealth,
+    pub(crate) data_dir: PathBuf,
+    /// The database in the data directory, or `None` if there is neither a database nor a WAL.
+    pub(crate) database: Option<LocalDatabase>,
+    /// The other databases on this host. They are listed only if the run may restore.
+    pub(crate) database_copies: Vec<LocalDatabase>,
+    /// The database that `--from` or `--undo` refers to.
+    pub(crate) requested_database: Option<LocalDatabase>,
+
+    /// The state of this host's member.
+    pub(crate) own_member_state: MemberState,
+    /// `true` if this host's member started moments ago on intact data, and is not ready yet.
+    pub(crate) is_own_member_starting: bool,
+    /// The state of each API server, in sentences. Empty unless this host's is not ready.
+    pub(crate) api_server_problems: Vec<String>,
+    /// The members on other hosts, sorted by name.
+    pub(crate) peers: Vec<Peer>,
+    pub(crate) stop_declarations: StopDeclarations,
+    /// The members that have recorded in the repository that they are stopped.
+    pub(crate) members_declared_stopped: Vec<MemberId>,
+
+    pub(crate) backups: AvailableBackups,
+    /// `true` if the newest backups come from a clone of the cluster that uses other peer URLs.
+    pub(crate) are_backups_from_clone: bool,
+    /// The breaks between the backups and other data. The backups are the first side of each.
+    pub(crate) backup_splits: Vec<Split>,
+    /// The comparison of this host's data, as the first side, with [`RecoveryFacts::rival_peer`].
+    pub(crate) peer_split: Option<Split>,
+    /// `true` if the change archive received a change although no member was found to be serving.
+    pub(crate) is_archive_advancing: bool,
+
+    /// The journal of the last recovery on this host, finished or not.
+    pub(crate) journal: Option<Journal>,
+    /// The database that this same command replaced when it first ran, if it is being repeated.
+    pub(crate) original_database: Option<PathBuf>,
+    /// `true` if this host was stopped for a recovery and still has its original data.
+    pub(crate) is_stopped_with_original_data: bool,
+    /// `true` if a recovery holds etcd down.
+    pub(crate) is_etcd_manifest_parked: bool,
+}
+
+impl RecoveryFacts {
+    /// Creates facts with only a name and a data directory. All other fields are empty.
+    pub(crate) fn new(name: String, data_dir: PathBuf) -> Self {
+        Self {
+            member_name: name,
+            member: None,
+            unit_problem: None,
+            host_health: HostHealth::default(),
+            data_dir,
+            database: None,
+            database_copies: Vec::new(),
+            requested_database: None,
+            own_member_state: MemberState::ConnectionRefused,
+            is_own_member_starting: false,
+            api_server_problems: Vec::new(),
+            peers: Vec::new(),
+            stop_declarations: StopDeclarations::default(),
+            members_declared_stopped: Vec::new(),
+            backups: AvailableBackups::default(),
+            are_backups_from_clone: false,
+            backup_splits: Vec::new(),
+            peer_split: None,
+            is_archive_advancing: false,
+            journal: None,
+            original_database: None,
+            is_stopped_with_original_data: false,
+            is_etcd_manifest_parked: false,
+        }
+    }
+
+    pub(crate) fn kubeadm_host(&self) -> Option<&Host> {
+        self.member.as_ref()?.kubeadm_host()
+    }
+
+    pub(crate) fn unit(&self) -> Option<&Unit> {
+        self.member.as_ref()?.unit()
+    }
+
+    /// Returns the UID of the Kubernetes cluster to recover.
+    ///
+    /// The UID in the backups takes precedence. Otherwise, the UID comes from the member or the
+    /// local database with the highest revision.
+    pub(crate) fn cluster_uid(&self) -> Option<&str> {
+        let statuses = self.member_states().filter_map(MemberState::status);
+        let from_members = statuses.map(|status| (Some(status.revision), &status.cluster_uid));
+        let from_disk = self.database.iter().map(|data| (data.revision, &data.cluster_uid));
+
+        let candidates = from_members.chain(from_disk).filter(|(_, uid)| uid.is_some());
+        self.backups.cluster_uid.as_deref().or_else(|| candidates.max()?.1.as_deref())
+    }
+
+    /// Returns `true` if data with this `kube-system` UID belongs to another Kubernetes cluster.
+    pub(crate) fn is_foreign_cluster(&self, uid: Option<&str>) -> bool {
+        uid.zip(self.cluster_uid()).is_some_and(|(actual, expected)| actual != expected)
+    }
+
+    /// Returns the revision of the recovery point that other data is compared with, or `None` if
+    /// the backups come from a clone.
+    pub(crate) fn backup_revision(&self) -> Option<Revision> {
+        self.backups.recovery_points.first()?.revision.filter(|_| !self.are_backups_from_clone)
+    }
+
+    /// Returns the state of the recovery point at [`Self::backup_revision`].
+    pub(crate) fn backup_state(&self) -> Option<State> {
+        let mut state = State::new(self.backups.cluster_id, self.backup_revision()?, None);
+        state.fingerprint.set_kube_system_uid(self.cluster_uid().unwrap_or_default());
+        Some(state)
+    }
+
+    /// Returns the state of this host's member, or else of its data directory if that is usable.
+    pub(crate) fn own_state(&self) -> Option<State> {
+        self.own_member_state.lineage_state().or_else(|| {
+            let data = self.database.as_ref()?;
+            let mut state = State::new(data.cluster_id, data.restorable_revision()?, None);
+            state.fingerprint.set_kube_system_uid(data.cluster_uid.as_deref().unwrap_or_default());
+            Some(state)
+        })
+    }
+
+    /// Returns the state of the member that holds a side of a break.
+    pub(crate) fn state_of(&self, holder: &Holder) -> Option<&MemberState> {
+        match holder {
+            Holder::Backup(..) => None,
+            Holder::ThisHost => Some(&self.own_member_state),
+            Holder::Peer(name) => {
+                self.peers.iter().find(|peer| peer.member.name == *name).map(|peer| &peer.state)
+            }
+        }
+    }
+
+    /// Returns the kind of the break between the backups and a member, if one is known.
+    pub(crate) fn break_from_backups(&self, member: &MemberState) -> Option<BreakKind> {
+        let records = member.status()?.records;
+        let live = member.lineage_state()?;
+        let saved = self.backup_state()?;
+        let verdict = records.relate(&saved, &live);
+        let mut kind = verdict.break_kind(&saved, &live);
+
+        if self.backups.cluster_id.is_none() {
+            let proofs = [Evidence::KubernetesUid, Evidence::RevisionDecreased];
+            kind = kind.filter(|_| proofs.contains(&verdict.evidence));
+        } else if let Some(manifest) = &self.backups.snapshot_manifest {
+            // Only a snapshot has a Raft index.
+            let snapshot = State::from_manifest(manifest);
+            kind = kind.or_else(|| records.relate(&snapshot, &live).break_kind(&snapshot, &live));
+        }
+
+        // Compaction may have removed the evidence that a save found.
+        let recorded = self.backups.loss.as_ref().filter(|loss| {
+            let is_back = loss.kind == BreakKind::Reset && verdict.relation == Relation::Continues;
+            kind.is_none_or(BreakKind::is_loss)
+                && !is_back
+                && !relate(&loss.newest, &live).is_break()
+        });
+        recorded.map(|loss| loss.kind).or(kind)
+    }
+
+    /// Returns `true` if a member is foreign, or on the far side of a rollback, reset or fork.
+    pub(crate) fn lacks_backed_up_data(&self, member: &MemberState) -> bool {
+        member.status().is_some_and(|status| self.is_foreign_cluster(status.cluster_uid.as_deref()))
+            || self.break_from_backups(member).is_some_and(BreakKind::is_loss)
+    }
+
+    /// Returns `true` if a peer responds, and is not in one cluster with this host's data.
+    pub(crate) fn is_rival(&self, peer: &Peer) -> bool {
+        let Some(status) = peer.state.status() else { return false };
+        let own = &self.own_member_state;
+        peer.is_former_member
+            || self.own_cluster_id().is_some_and(|own_id| own_id != status.cluster_id)
+            || peer.state.status_if_serving().is_some() && self.is_excluded_by(status)
+            || own.status_if_serving().and(peer.state.status_if_serving()).is_some()
+                && self.lacks_backed_up_data(own) != self.lacks_backed_up_data(&peer.state)
+    }
+
+    /// Returns `true` if a member's cluster is known not to list this host.
+    pub(crate) fn is_excluded_by(&self, status: &MemberStatus) -> bool {
+        self.member.is_some()
+            && !status.members.iter().any(|member| member.name == self.member_name)
+    }
+
+    /// Returns the rival that this host would join, or else the one that is furthest ahead.
+    pub(crate) fn rival_peer(&self) -> Option<&Peer> {
+        let serving = self.serving_peer().map(|(peer, _)| peer).filter(|peer| self.is_rival(peer));
+        let rivals = self.peers.iter().filter(|peer| self.is_rival(peer));
+        let furthest = rivals.max_by_key(|peer| peer.state.status().map(|status| status.revision));
+        serving.filter(|_| self.own_status_if_serving().is_none()).or(furthest)
+    }
+
+    /// Returns `true` if a join with these options could lead into another cluster than this
+    /// host's, and so discard the writes in its WAL.
+    pub(crate) fn may_join_other_cluster(&self, options: JoinOptions) -> bool {
+        let serving = self.serving_peer().map(|(_, status)| status.cluster_id);
+        options.wait || serving.is_none() || serving != self.own_cluster_id()
+    }
+
+    /// Returns every known break.
+    pub(crate) fn splits(&self) -> impl Iterator<Item = &Split> {
+        self.backup_splits.iter().chain(&self.peer_split)
+    }
+
+    /// Returns a peer that serves on the far side of a loss, if this host is a member of that
+    /// peer's cluster and has no data of its own.
+    pub(crate) fn serving_peer_after_loss(&self) -> Option<(&Peer, &MemberStatus)> {
+        let peers = self.peers.iter().filter(|peer| self.lacks_backed_up_data(&peer.state));
+        let mut serving = peers.filter_map(|peer| Some((peer, peer.state.status_if_serving()?)));
+        serving.find(|(_, status)| self.own_state().is_none() && !self.is_excluded_by(status))
+    }
+
+    /// Returns the revision of this host's database file, or `None` if the file is corrupt or
+    /// belongs to another Kubernetes cluster.
+    fn database_file_revision(&self) -> Option<Revision> {
+        let data = self.database.as_ref()?;
+        let uid =
+            self.own_member_state.status().map_or(&data.cluster_uid, |status| &status.cluster_uid);
+        data.intact_revision().filter(|_| !self.is_foreign_cluster(uid.as_deref()))
+    }
+
+    /// Returns the revision of this host's data, including writes that the running member has not
+    /// flushed to the database file yet.
+    pub(crate) fn local_revision(&self) -> Option<Revision> {
+        let running_revision = self.own_member_state.status().map(|status| status.revision);
+        self.database_file_revision().and_then(|on_disk| running_revision.max(Some(on_disk)))
+    }
+
+    /// Returns the revision that a restore of this host's data reaches, including the writes that
+    /// can be replayed from the WAL.
+    pub(crate) fn local_restorable_revision(&self) -> Option<Revision> {
+        let data = self
+            .database
+            .as_ref()
+            .filter(|data| !self.is_foreign_cluster(data.cluster_uid.as_deref()));
+        let replayed = data
+            .and_then(LocalDatabase::wal_replay_summary)
+            .map(|replayed| replayed.reached_revision);
+        replayed.or(self.local_revision())
+    }
+
+    /// Returns the highest revision that this host can restore, from the backups or its own data.
+    pub(crate) fn max_restorable_revision(&self) -> Option<Revision> {
+        self.backup_revision().max(self.local_restorable_revision())
+    }
+
+    /// Returns the highest revision that any client may have seen, even in foreign data.
+    pub(crate) fn highest_seen_revision(&self) -> Option<Revision> {
+        let member_revisions =
+            self.member_states().filter_map(MemberState::status).map(|status| status.revision);
+        let disk_revision =
+            self.database.as_ref().and_then(|data| data.revision.max(data.restorable_revision()));
+        let saved = self.backups.highest_revision.max(self.backup_revision());
+        member_revisions.max().max(disk_revision).max(saved)
+    }
+
+    /// Returns the ID of the cluster that this host's data belongs to.
+    pub(crate) fn own_cluster_id(&self) -> Option<ClusterId> {
+        let running_id = self.own_member_state.status().map(|status| status.cluster_id);
+        running_id.or_else(|| self.database.as_ref()?.cluster_id)
+    }
+
+    /// Returns the status of this host's member if it serves, and continues the backups.
+    pub(crate) fn own_status_if_serving(&self) -> Option<&MemberStatus> {
+        let own = &self.own_member_state;
+        own.status_if_serving().filter(|_| !self.lacks_backed_up_data(own))
+    }
+
+    /// Returns the most up-to-date peer that serves, continues the backups, and is not behind this
+    /// host's disk.
+    pub(crate) fn serving_peer(&self) -> Option<(&Peer, &MemberStatus)> {
+        let on_disk = self.database_file_revision().filter(|_| !self.serves_wrong_data());
+        let peers = self.peers.iter().filter(|peer| !self.lacks_backed_up_data(&peer.state));
+        let serving = peers.filter_map(|peer| Some((peer, peer.state.status_if_serving()?)));
+        let eligible = serving.filter(|(_, status)| Some(status.revision) >= on_disk);
+
+        // Members of one etcd cluster serve the same data, so the first of them is kept.
+        eligible.reduce(|best, next| {
+            let is_newer_cluster =
+                next.1.cluster_id != best.1.cluster_id && next.1.revision > best.1.revision;
+            if is_newer_cluster { next } else { best }
+        })
+    }
+
+    /// Returns `true` if this host's member serves, but lacks data that was backed up.
+    pub(crate) fn serves_wrong_data(&self) -> bool {
+        self.own_member_state.status_if_serving().is_some()
+            && self.own_status_if_serving().is_none()
+    }
+
+    /// Returns the states of the peers and of this host's member.
+    pub(crate) fn member_states(&self) -> impl Iterator<Item = &MemberState> {
+        self.peers.iter().map(|peer| &peer.state).chain([&self.own_member_state])
+    }
+
+    /// Returns the peers that are still members of the cluster.
+    pub(crate) fn current_peers(&self) -> impl Iterator<Item = &Peer> {
+        self.peers.iter().filter(|peer| !peer.is_former_member)
+    }
+
+    /// Returns `true` if a member, the newest snapshot or the local database has a CORRUPT alarm.
+    pub(crate) fn has_corrupt_alarm(&self) -> bool {
+        let live =
+            self.member_states().filter_map(MemberState::status).flat_map(|status| &status.alarms);
+        let saved = self.backups.snapshot_manifest.iter().flat_map(|snapshot| &snapshot.alarms);
+
+        live.chain(saved).any(|alarm| alarm.kind == "CORRUPT")
+            || self.database.as_ref().is_some_and(|data| data.has_corrupt_alarm)
+    }
+
+    /// Returns the journal if the last recovery was interrupted.
+    pub(crate) fn unfinished_journal(&self) -> Option<&Journal> {
+        self.journal.as_ref().filter(|journal| journal.is_unfinished())
+    }
+}

@@ -1,0 +1,316 @@
+//! Finds the saved host files that apply to this host.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use etcdr_node::ConnectOptions;
+use etcdr_repository::{Error as RepositoryError, FileContent, HostFile, Identities, Repository};
+use etcdr_schemas::{ClusterName, SnapshotId};
+
+use crate::kubernetes::kubeadm::{
+    API_SERVER, ETCD, Host, StaticPod, is_authority, is_shared_across_hosts,
+};
+use crate::support::this_host;
+use crate::systemd::{Unit, UnitFiles, UnitSearch};
+
+/// The host files from a snapshot that apply to this host.
+#[derive(Debug, Clone)]
+pub struct SavedFiles {
+    /// The snapshot that the files were saved with.
+    pub snapshot: SnapshotId,
+    /// The kubeadm configuration from the saved static pod manifests, if this host saved them.
+    pub host: Option<Host>,
+    /// All saved files if this host saved them, and otherwise only the files that all hosts share.
+    pub files: Vec<HostFile>,
+    /// `true` if another kubeadm host saved the files.
+    pub is_from_other_host: bool,
+    /// The CA certificate, client certificate and key with which the saving host connected to etcd.
+    pub etcd_credentials: Option<[HostFile; 3]>,
+}
+
+impl SavedFiles {
+    /// Finds this host's newest files in `snapshots`, or else the newest files of any host. The
+    /// search ignores the recovery point, because certificates may have been renewed since then.
+    ///
+    /// # Errors
+    /// Returns an error if a snapshot manifest cannot be read, or if there are saved files but none
+    /// can be opened.
+    pub async fn find(
+        repository: &Repository,
+        cluster: &ClusterName,
+        snapshots: impl Iterator<Item = SnapshotId>,
+        identities: &Identities,
+        is_this_host: impl Fn(&Host) -> bool,
+    ) -> Result<Option<Self>, RepositoryError> {
+        Self::find_for_host(repository, cluster, snapshots, identities, is_this_host, None).await
+    }
+
+    /// Like [`Self::find`], but also recognizes hosts without kubeadm's manifests: by the peer URLs
+    /// of their systemd unit, or else by `host_name`.
+    pub(crate) async fn find_for_host(
+        repository: &Repository,
+        cluster: &ClusterName,
+        snapshots: impl Iterator<Item = SnapshotId>,
+        identities: &Identities,
+        is_this_host: impl Fn(&Host) -> bool,
+        host_name: Option<&str>,
+    ) -> Result<Option<Self>, RepositoryError> {
+        let mut shared_files = None;
+        let mut last_error = None;
+        let mut other_hosts = BTreeSet::new();
+
+        for id in snapshots {
+            let manifest = repository.manifest(cluster, &id).await?.manifest;
+            let Some(archive) = &manifest.files else { continue };
+            let saved_by = archive.host.clone().ok_or(manifest.source.member_id);
+            if other_hosts.contains(&saved_by) {
+                continue;
+            }
+
+            match repository.host_files(&manifest, identities).await {
+                Ok(files) if was_saved_during_recovery(&files) => {}
+                Ok(files) => {
+                    let mut saved = Self::for_this_host(id, files, &is_this_host);
+                    let saver = archive.host.as_deref();
+                    match host_name.and_then(|name| saved.belongs_to(name, saver)) {
+                        _ if saved.host.is_some() => return Ok(Some(saved)),
+                        Some(true) => return Ok(Some(saved)),
+                        Some(false) => saved.keep_only_cluster_secrets(),
+                        None => {}
+                    }
+                    other_hosts.insert(saved_by);
+                    if saved.is_from_other_host || !saved.files.is_empty() {
+                        shared_files.get_or_insert(saved);
+                    }
+                }
+                Err(error @ RepositoryError::Damaged { .. }) => last_error = Some(error),
+                Err(error) => {
+                    last_error = Some(error);
+                    break;
+                }
+            }
+        }
+
+        match last_error {
+            Some(error) if shared_files.is_none() => Err(error),
+            _ => Ok(shared_files),
+        }
+    }
+
+    /// Selects the files that apply to this host. Of another host's files, only the ones that all
+    /// hosts share are kept.
+    fn for_this_host(
+        snapshot: SnapshotId,
+        mut files: Vec<HostFile>,
+        is_this_host: impl Fn(&Host) -> bool,
+    ) -> Self {
+        let saved_pod =
+            |name| StaticPod::from_host_file(files.iter().find(|file| file.path.ends_with(name))?);
+        let host = saved_pod(ETCD).and_then(|etcd| Host::new(etcd, saved_pod(API_SERVER)).ok());
+        let etcd_credentials =
+            host.as_ref().and_then(|host| find_saved_tls_files(&host.connect_options(), &files));
+
+        let other_host = host.as_ref().filter(|host| !is_this_host(host));
+        if let Some(other_host) = other_host {
+            let referenced = other_host.api_server.iter().flat_map(StaticPod::referenced_files);
+            let shared = referenced.filter(|path| is_shared_across_hosts(path));
+            let shared: Vec<_> = shared.map(|path| resolve_saved_symlinks(&files, &path)).collect();
+            files.retain(|file| {
+                let is_pki_link =
+                    file.path.ends_with("pki") && regular_file_content(file).is_none();
+                is_authority(&file.path) || shared.contains(&file.path) || is_pki_link
+            });
+        }
+
+        let is_from_other_host = other_host.is_some();
+        let host = host.filter(|_| !is_from_other_host);
+        Self { snapshot, host, files, is_from_other_host, etcd_credentials }
+    }
+
+    /// Returns whether the files that the host `saver` saved belong to the host `host_name`.
+    /// Returns `None` if kubeadm's manifests decide that, or if the snapshot names no host.
+    fn belongs_to(&self, host_name: &str, saver: Option<&str>) -> Option<bool> {
+        if self.host.is_some() || self.is_from_other_host {
+            return None;
+        }
+        if let Some(unit) = saved_unit(&self.files, saver.unwrap_or_default(), None) {
+            let urls = unit.settings.peer_urls();
+            return Some(urls.split(',').any(|url| this_host::has_url(host_name, url)));
+        }
+
+        let short = |name: &str| name.split('.').next().map(str::to_lowercase);
+        Some(short(saver?) == short(host_name))
+    }
+
+    /// Drops the files of another host, except those that are the same on all hosts. A unit's files
+    /// describe one member, so other hosts have no use for any of them.
+    fn keep_only_cluster_secrets(&mut self) {
+        let has_unit = self.files.iter().any(|it| it.path.extension() == Some("service".as_ref()));
+        self.files
+            .retain(|it| is_k3s_or_rke2_token(&it.path) || is_authority(&it.path) && !has_unit);
+    }
+
+    /// Returns the saved content of the regular file at `path`, or `None` if it was not saved.
+    pub(crate) fn content(&self, path: &Path) -> Option<&[u8]> {
+        regular_file_content(find_saved_file(&self.files, path)?)
+    }
+
+    /// Returns the CA files, service account keys and server tokens on this host that differ from
+    /// the saved ones. A difference shows that this host was set up as a new cluster.
+    #[must_use]
+    pub fn mismatched_ca_files(&self) -> Vec<PathBuf> {
+        let differs = |file: &&HostFile| {
+            let is_token = is_k3s_or_rke2_token(&file.path);
+            if !(is_token || is_authority(&file.path)) || !file.path.is_file() {
+                return false;
+            }
+
+            let (Some(saved), Ok(on_disk)) = (regular_file_content(file), fs::read(&file.path))
+            else {
+                return false;
+            };
+            if is_token {
+                server_token_secret(&on_disk) != server_token_secret(saved)
+            } else {
+                on_disk != saved
+            }
+        };
+        self.files.iter().filter(differs).map(|file| file.path.clone()).collect()
+    }
+}
+
+/// Returns the etcd unit among the files that the host `host_name` saved.
+pub(crate) fn saved_unit(files: &[HostFile], host_name: &str, name: Option<&str>) -> Option<Unit> {
+    let search = UnitSearch { name, ..UnitSearch::default() };
+    search.find(&UnitFiles::saved(host_name, files), &[]).ok()?
+}
+
+/// Returns the content of a saved file, or `None` if it is a symbolic link.
+pub(crate) fn regular_file_content(file: &HostFile) -> Option<&[u8]> {
+    match &file.content {
+        FileContent::Bytes(bytes) => Some(bytes),
+        FileContent::Link(_) => None,
+    }
+}
+
+/// Resolves `path` through a saved symbolic link to a directory, such as kubespray's link from
+/// `pki` to `ssl`. Files are saved under their real paths only.
+fn resolve_saved_symlinks(files: &[HostFile], path: &Path) -> PathBuf {
+    let through_link = files.iter().find_map(|file| {
+        let FileContent::Link(target) = &file.content else { return None };
+        Some(file.path.with_file_name(target).join(path.strip_prefix(&file.path).ok()?))
+    });
+    through_link.map_or_else(|| path.to_owned(), |real| real.components().collect())
+}
+
+/// Returns the saved file at `path`, following saved symbolic links.
+fn find_saved_file<'f>(files: &'f [HostFile], path: &Path) -> Option<&'f HostFile> {
+    let path = resolve_saved_symlinks(files, path);
+    files.iter().find(|file| file.path == path)
+}
+
+/// Returns the saved CA certificate, client certificate and key that `connect` refers to.
+pub(crate) fn find_saved_tls_files(
+    connect: &ConnectOptions,
+    files: &[HostFile],
+) -> Option<[HostFile; 3]> {
+    let saved = |path: &Option<PathBuf>| find_saved_file(files, path.as_ref()?).cloned();
+    Some([saved(&connect.cacert)?, saved(&connect.cert)?, saved(&connect.key)?])
+}
+
+/// Returns `true` if the files were saved while a recovery had parked the API server's manifest.
+///
+/// An agent can take a snapshot after etcd has started, but before that manifest is moved back. A
+/// host rebuilt from those files would have no API server.
+fn was_saved_during_recovery(files: &[HostFile]) -> bool {
+    let has_file = |name: &str| files.iter().any(|file| file.path.ends_with(name));
+    has_file("manifests/kube-controller-manager.yaml") && has_file(ETCD) && !has_file(API_SERVER)
+}
+
+/// Returns `true` if `path` is the token with which k3s or RKE2 encrypts its bootstrap data.
+pub(crate) fn is_k3s_or_rke2_token(path: &Path) -> bool {
+    path.ends_with("k3s/server/token") || path.ends_with("rke2/server/token")
+}
+
+/// Returns the secret part of a server token, whose long form is `K10<CA hash>::<user>:<secret>`.
+fn server_token_secret(token: &[u8]) -> String {
+    let token = String::from_utf8_lossy(token);
+    let token = token.trim();
+    let long_form = token.strip_prefix("K10").and_then(|rest| rest.splitn(4, ':').nth(3));
+    long_form.unwrap_or(token).to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use chrono::DateTime;
+    use etcdr_schemas::Revision;
+
+    use super::*;
+
+    #[test]
+    fn only_shared_files_are_taken_from_another_host() {
+        let etcd = "- --name=a\n- --data-dir=/d\n- --initial-advertise-peer-urls=http://a:1\n";
+        let api = "- --encryption-provider-config=/e.yaml\n- --tls-cert-file=/apiserver.crt\n";
+        let cases = [
+            ("/etcd.yaml", etcd, false),
+            ("/kube-apiserver.yaml", api, false),
+            ("/apiserver.crt", "", false),
+            ("/kubelet.conf", "", false),
+            ("/e.yaml", "", true),
+            ("/etcd/ca.key", "", true),
+            ("/front-proxy-ca.crt", "", true),
+            ("/sa.pub", "", true),
+        ];
+        let files = cases.map(|(path, text, _)| {
+            let content = FileContent::Bytes(text.into());
+            HostFile { path: path.into(), mode: 0o600, uid: 0, gid: 0, content }
+        });
+        let id = SnapshotId::new(DateTime::UNIX_EPOCH, Revision(1), 1);
+
+        assert_eq!(SavedFiles::for_this_host(id, files.to_vec(), |_| true).files, files);
+        let shared_files = SavedFiles::for_this_host(id, files.to_vec(), |_| false).files;
+        for (path, _, is_shared_file) in cases {
+            assert_eq!(
+                shared_files.iter().any(|file| file.path == Path::new(path)),
+                is_shared_file,
+                "{path}"
+            );
+        }
+    }
+
+    #[test]
+    fn find_file_follows_saved_links() {
+        let file =
+            |path: &str, content| HostFile { path: path.into(), mode: 0, uid: 0, gid: 0, content };
+        let files = [
+            file("/k/pki", FileContent::Link("ssl".into())),
+            file("/k/ssl/ca.crt", FileContent::Bytes(Vec::new())),
+        ];
+        for (path, is_found) in [("/k/pki/ca.crt", true), ("/k/ssl/ca.crt", true), ("/k/a", false)]
+        {
+            assert_eq!(
+                find_saved_file(&files, Path::new(path)),
+                is_found.then_some(&files[1]),
+                "{path}"
+            );
+        }
+    }
+
+    #[test]
+    fn server_tokens_are_compared_by_secret() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("k3s/server/token");
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        let content = FileContent::Bytes("K10aa::server:first\n".into());
+        let file = HostFile { path: path.clone(), mode: 0o600, uid: 0, gid: 0, content };
+        let id = SnapshotId::new(DateTime::UNIX_EPOCH, Revision(1), 1);
+        let saved = SavedFiles::for_this_host(id, vec![file], |_| true);
+
+        let cases = [("first", false), ("K10bb::server:first", false), ("K10aa::server:new", true)];
+        for (token, differs) in cases {
+            fs::write(&path, token).unwrap();
+            assert_eq!(saved.mismatched_ca_files().len(), usize::from(differs), "{token}");
+        }
+    }
+}

@@ -1,0 +1,509 @@
+//! Suggests commands for the situations that a restore would not fix, without side effects.
+
+use std::path::Path;
+
+use etcdr_schemas::Subcommand;
+use etcdr_schemas::message::{SuggestedCommand, quote};
+use etcdr_schemas::report::RecoverInstruction;
+
+use super::choice::{choose_between_backups_and_others, choose_between_clusters};
+use super::manual::instruction_without_host;
+use crate::kubernetes::kubeadm::is_shared_across_hosts;
+use crate::recovery::recover::diagnosis::{
+    Situation, Verdict, failed_peers, peer_with_newer_data, running_former_peers,
+};
+use crate::recovery::recover::host::member::LocalMember;
+use crate::recovery::recover::probe::backups::describe_deleted_objects;
+use crate::recovery::recover::probe::facts::RecoveryFacts;
+use crate::recovery::recover::probe::files::is_k3s_or_rke2_token;
+use crate::recovery::recover::probe::members::{MemberState, Peer};
+use crate::recovery::recover::probe::platform::EtcdPlatform;
+use crate::recovery::recover::probe::split::Split;
+use crate::recovery::recover::request::{Action, JoinOptions, Request};
+
+/// A builder of the instructions that fix a diagnosed situation.
+pub(crate) struct RecoveryAdviser<'a> {
+    pub(crate) request: &'a Request,
+    pub(crate) facts: &'a RecoveryFacts,
+}
+
+/// Creates an instruction to run a single command on the named host.
+pub(crate) fn host_instruction(
+    host: &str,
+    why: impl Into<String>,
+    command: String,
+) -> RecoverInstruction {
+    RecoverInstruction { host: Some(host.to_owned()), why: why.into(), commands: vec![command] }
+}
+
+impl RecoveryAdviser<'_> {
+    /// Like [`Self::advise`], for any verdict.
+    pub(crate) fn advise_on_verdict(&self, verdict: Verdict) -> Vec<RecoverInstruction> {
+        match verdict {
+            Verdict::Situation(situation) => self.advise(situation),
+            Verdict::ApiServerDown if self.facts.host_health.is_kubelet_stopped => {
+                self.advise_on_host_problem(Situation::KubeletStopped)
+            }
+            Verdict::ApiServerDown => self.instructions_for_this_host(
+                "etcd needs no restore. Check kube-apiserver.yaml, and read the API server's log:",
+                "tail -n 20 /var/log/pods/kube-system_kube-apiserver-*/*/*.log".to_owned(),
+            ),
+            Verdict::MemberStarting => self.instructions_for_this_host(
+                "etcd started moments ago, and its data is intact. Check again in a minute:",
+                self.request.render_command(Subcommand::Recover.command()),
+            ),
+            Verdict::AddressChanged => self.new_address_steps(),
+        }
+    }
+
+    /// Returns the instructions to follow instead of a restore. The first instruction always has a
+    /// command.
+    pub(crate) fn advise(&self, situation: Situation) -> Vec<RecoverInstruction> {
+        let Self { request, facts } = self;
+        let instructions = self.fix(situation);
+        let Some(Split { sides: [own, peer], .. }) = &facts.peer_split else { return instructions };
+
+        let (discarded, kept) = match situation {
+            Situation::MemberLost | Situation::Replaced => (own, peer),
+            Situation::PeerDown | Situation::StalePeers => (peer, own),
+            _ => return instructions,
+        };
+        if discarded.has_client_writes {
+            choose_between_clusters(request, facts, (discarded, kept), instructions)
+        } else {
+            instructions
+        }
+    }
+
+    /// Returns the instructions that fix a situation, even if they discard writes.
+    fn fix(&self, situation: Situation) -> Vec<RecoverInstruction> {
+        let facts = self.facts;
+        let serving = facts.serving_peer().or(facts.serving_peer_after_loss());
+        let serving_url = serving.map_or("", |(peer, _)| peer.client_url());
+        let [own_has_writes, peer_has_writes] = facts
+            .peer_split
+            .as_ref()
+            .map_or([false; 2], |split| split.sides.each_ref().map(|side| side.has_client_writes));
+
+        match situation {
+            Situation::QuorumLost | Situation::EmptyCluster => Vec::new(),
+            Situation::Healthy | Situation::ObjectsDeleted => vec![self.undelete_instruction()],
+            Situation::PeerDown => {
+                let why = "If the host does not come back on its own, replace its member. The \
+                           cluster continues to serve requests in the meantime:";
+                let rollback = |peer| peer_has_writes && facts.is_rival(peer);
+                failed_peers(facts)
+                    .map(|peer| self.rejoin_peer_instruction(peer, why, rollback(peer)))
+                    .collect()
+            }
+            Situation::StalePeers => self.advise_on_stale_peers(),
+            Situation::NoSpace => self.instructions_for_this_host(
+                "etcd has reached its quota and refuses writes. No data is lost. Compact the \
+                 history, defragment the members and disarm the alarm:",
+                self.request.render_confirmed_command(&Action::ReclaimSpace),
+            ),
+            Situation::CorruptAlarm => self.advise_on_corrupt_alarm(),
+            Situation::MemberLost => {
+                let why = "The cluster is serving requests without this member. Leave the other \
+                           hosts running, and rejoin the cluster with a copy of their data:";
+                vec![self.rejoin_instruction(&facts.member_name, serving_url, why, own_has_writes)]
+            }
+            Situation::Replaced => {
+                let why = "A recovery replaced this host's cluster, so this host may \
+                           be serving stale data. Join the restored cluster now. Any writes that \
+                           exist only on this host remain in its old data directory:";
+                vec![self.rejoin_instruction(&facts.member_name, serving_url, why, true)]
+            }
+            Situation::Stopped => self.instructions_for_this_host(
+                "This host was stopped for a recovery, but the cluster is serving requests. Start \
+                 this host again:",
+                self.request.render_confirmed_command(&Action::Undo),
+            ),
+            Situation::NoSavedFiles => self.kubeadm_rebuild_steps(),
+            _ => self
+                .advise_on_risky_restore(situation)
+                .unwrap_or_else(|| self.advise_on_host_problem(situation)),
+        }
+    }
+
+    /// Returns the instructions that join the running former members to this host's cluster.
+    fn advise_on_stale_peers(&self) -> Vec<RecoverInstruction> {
+        let peers = || running_former_peers(self.facts);
+        let stale = "This member still belongs to the cluster from before the recovery, and may be \
+                     serving stale data.";
+        if self.facts.peer_split.is_some() {
+            let why = format!("{stale} Join it to the restored cluster now:");
+            return peers().map(|peer| self.rejoin_peer_instruction(peer, &why, true)).collect();
+        }
+
+        let why =
+            format!("{stale} It may also have writes of its own. Compare the two sides there:");
+        let diagnose = || self.request.render_command(Subcommand::Recover.command());
+        peers().map(|peer| host_instruction(&peer.member.name, &why, diagnose())).collect()
+    }
+
+    /// Returns a single instruction to run `command` on this host.
+    fn instructions_for_this_host(
+        &self,
+        why: impl Into<String>,
+        command: String,
+    ) -> Vec<RecoverInstruction> {
+        vec![host_instruction(&self.facts.member_name, why, command)]
+    }
+
+    /// Returns the client URL of this host's member, or the placeholder `URL` if it is unknown.
+    fn own_client_url(&self) -> String {
+        let listed = self
+            .facts
+            .stop_declarations
+            .own_member
+            .as_ref()
+            .and_then(|own| own.client_urls.first());
+        let configured = self.facts.member.as_ref().map(|member| member.client_url.clone());
+        configured.or(listed.cloned()).unwrap_or_else(|| "URL".to_owned())
+    }
+
+    /// Returns the instruction that makes `peer` rejoin the cluster through this host's member.
+    fn rejoin_peer_instruction(
+        &self,
+        peer: &Peer,
+        why: &str,
+        rollback: bool,
+    ) -> RecoverInstruction {
+        let why = format!("{} {}. {why}", peer.member.name, peer.state.describe());
+        self.rejoin_instruction(&peer.member.name, &self.own_client_url(), &why, rollback)
+    }
+
+    /// Returns the instruction that replaces the member on `host` with a new member of the cluster
+    /// at `url`.
+    fn rejoin_instruction(
+        &self,
+        host: &str,
+        url: &str,
+        why: &str,
+        rollback: bool,
+    ) -> RecoverInstruction {
+        let facts = self.facts;
+        if facts.member.is_some() {
+            let options = JoinOptions { rollback, ..JoinOptions::default() };
+            let command =
+                self.request.render_confirmed_command(&Action::Join(url.to_owned(), options));
+            return host_instruction(host, why, command);
+        }
+        self.manual_rejoin(host, url)
+    }
+
+    /// Returns the steps that replace the member on `host`, if etcdr cannot run them.
+    pub(crate) fn manual_rejoin(&self, host: &str, url: &str) -> RecoverInstruction {
+        let facts = self.facts;
+        let steps = match EtcdPlatform::detect(&facts.data_dir, facts.backups.host_files.as_ref()) {
+            EtcdPlatform::Systemd => {
+                "follow docs/how-to/restore-one-member.md, or use `kubeadm join --control-plane` \
+                 on a kubeadm host"
+            }
+            EtcdPlatform::K3s | EtcdPlatform::Rke2 => {
+                "delete its Node, stop its service, move server/db aside, and start the service \
+                 with `server:` set to a healthy host (untested)"
+            }
+        };
+        let why = format!("Replace only the member {host}: {steps}. To list the members:");
+        host_instruction(host, why, format!("etcdctl --endpoints {} member list", quote(url)))
+    }
+
+    /// Returns the instruction that undeletes a recent mass deletion, or that searches for deleted
+    /// objects if there was none.
+    fn undelete_instruction(&self) -> RecoverInstruction {
+        let (why, command) = match &self.facts.backups.recent_mass_deletion {
+            Some(deletion) => {
+                let point = self.facts.backups.name_before(deletion);
+                let undelete = Subcommand::Undelete.command().value(point);
+                let why = format!(
+                    "{} were deleted at {}. Undelete them without rolling back the cluster:",
+                    describe_deleted_objects(deletion),
+                    deletion.at.format("%F %T UTC")
+                );
+                (why, deletion.undelete_arguments().iter().fold(undelete, SuggestedCommand::value))
+            }
+            None => (
+                "You can restore deleted objects without rolling back the cluster. To find them:"
+                    .to_owned(),
+                Subcommand::StreamHistory.args(["/", "--prefix", "--within", "1h"]),
+            ),
+        };
+        host_instruction(&self.facts.member_name, why, self.request.render_command(command))
+    }
+
+    /// Returns the instructions for a CORRUPT alarm, which names the member whose hash differs.
+    /// That member is replaced only if an intact majority remains to copy the data from.
+    fn advise_on_corrupt_alarm(&self) -> Vec<RecoverInstruction> {
+        let facts = self.facts;
+        let Some(own) = facts.own_member_state.status() else { return Vec::new() };
+        let is_corrupt =
+            |id| own.alarms.iter().any(|alarm| alarm.kind == "CORRUPT" && alarm.member_id == id);
+        let (corrupt, intact): (Vec<_>, Vec<_>) =
+            own.members.iter().partition(|member| is_corrupt(member.id));
+
+        let url = intact.iter().find_map(|member| member.client_urls.first());
+        match url.filter(|_| !corrupt.is_empty() && intact.len() > corrupt.len()) {
+            Some(url) => {
+                let why = "This member's data differs from that of the majority, so etcd refuses \
+                           writes. Replacing the member also disarms its alarm. To replace it:";
+                corrupt
+                    .iter()
+                    .map(|member| self.rejoin_instruction(&member.name, url, why, false))
+                    .collect()
+            }
+            None => self.instructions_for_this_host(
+                "etcd has raised a CORRUPT alarm, and etcdr cannot confirm that a majority of the \
+                 members is intact. List the sources that you can restore from:",
+                self.request.render_command(Subcommand::Recover.args(["--restore"])),
+            ),
+        }
+    }
+
+    /// Returns the instructions for a situation in which a restore on this host could do harm, or
+    /// `None` for any other situation.
+    fn advise_on_risky_restore(&self, situation: Situation) -> Option<Vec<RecoverInstruction>> {
+        let render = |command| self.request.render_command(command);
+        let diagnose_again = render(Subcommand::Recover.command());
+        let can_restore_files = !self.facts.host_health.restorable_files.is_empty();
+
+        Some(match situation {
+            Situation::Behind if !self.facts.backup_splits.is_empty() => {
+                choose_between_backups_and_others(self.request, self.facts, true)
+            }
+            Situation::Behind => self.instructions_for_this_host(
+                "A member is serving an older revision than this cluster had already reached, \
+                 probably because of a manual restore. Restoring again would discard all writes \
+                 made since that restore. Compare the two timelines:",
+                render(Subcommand::Timeline.command()),
+            ),
+            Situation::OtherCluster => self.instructions_for_this_host(
+                "The backups are from a different Kubernetes cluster than the one running here. \
+                 Check --repository and --cluster:",
+                render(Subcommand::Status.args(["--all-clusters"])),
+            ),
+            Situation::PeerIsNewer => {
+                let (peer, status) = peer_with_newer_data(self.facts)?;
+                let why = format!(
+                    "{} has newer data than this host and the backups, up to revision {}. Start \
+                     the recovery on that host:",
+                    peer.member.name, status.revision
+                );
+                vec![host_instruction(&peer.member.name, why, diagnose_again)]
+            }
+            Situation::PeersUnqueryable if can_restore_files => self.instructions_for_this_host(
+                "etcd is running but cannot be queried, so the cluster may be healthy. Restore \
+                 this host's certificates first:",
+                self.request.render_confirmed_command(&Action::RestoreFiles),
+            ),
+            Situation::PeersUnqueryable => self.instructions_for_this_host(
+                "etcd is running but cannot be queried, so the cluster may be healthy. Restore \
+                 this host's etcd client certificate first, or run this command on another host:",
+                diagnose_again,
+            ),
+            Situation::ArchiveAdvancing => vec![instruction_without_host(
+                "The change archive is still advancing, so the cluster is running somewhere that \
+                 this host cannot reach. Check the network, and run this command on another host:",
+                [diagnose_again],
+            )],
+            _ => return None,
+        })
+    }
+
+    /// Returns the instructions for a problem of the host itself, such as missing files or a full
+    /// disk.
+    fn advise_on_host_problem(&self, situation: Situation) -> Vec<RecoverInstruction> {
+        let health = &self.facts.host_health;
+        let kubernetes_dir = self.request.manifests.parent().unwrap_or(&self.request.manifests);
+        let kubernetes_dir = quote(&kubernetes_dir.to_string_lossy());
+
+        match situation {
+            Situation::FilesLost => self.instructions_for_this_host(
+                "Restore the missing host files first:",
+                self.request.render_confirmed_command(&Action::RestoreFiles),
+            ),
+            Situation::FilesMissing
+                if health.missing_files.iter().any(|file| is_shared_across_hosts(file)) =>
+            {
+                self.instructions_for_this_host(
+                    "etcd and the API server cannot start without the missing files, and newly \
+                     generated files would not match the cluster. Copy the missing files from \
+                     another control-plane host or from a backup. To see which files remain:",
+                    format!("ls -lR {kubernetes_dir}/pki"),
+                )
+            }
+            Situation::FilesMissing => self.instructions_for_this_host(
+                "Certificates are missing, but their CAs are present. Regenerate the \
+                 certificates. Add --config if this cluster has a kubeadm configuration file:",
+                "kubeadm init phase certs all".to_owned(),
+            ),
+            Situation::OtherAuthorities => {
+                let token =
+                    health.mismatched_ca_files.iter().find(|file| is_k3s_or_rke2_token(file));
+                let (why, path) = match token {
+                    Some(token) => (
+                        "This host's server token differs from the saved token, so it cannot \
+                         decrypt the restored bootstrap data. Move this host's token aside so \
+                         that the saved token can be restored:",
+                        quote(&token.to_string_lossy()),
+                    ),
+                    None => (
+                        "This host's CAs would reject the nodes and tokens of the restored \
+                         cluster. Unless you replaced the CAs on purpose, move the whole \
+                         Kubernetes directory aside, including the static pod manifests, so that \
+                         the saved CAs can be restored:",
+                        kubernetes_dir,
+                    ),
+                };
+                let diagnose_again = self.request.render_command(Subcommand::Recover.command());
+                self.instructions_for_this_host(
+                    why,
+                    format!("mv -T {path} {path}.new && {diagnose_again}"),
+                )
+            }
+            Situation::KubeletStopped => self.instructions_for_this_host(
+                "Static pods cannot start without the kubelet. Restart it:",
+                "systemctl restart kubelet".to_owned(),
+            ),
+            Situation::CertificatesExpired => self.instructions_for_this_host(
+                "Expired certificates stop the cluster, but do not affect its data. Renew the \
+                 certificates, then restart the static pods by moving their manifests out of the \
+                 manifests directory for 20 seconds:",
+                "kubeadm certs renew all".to_owned(),
+            ),
+            _ => self.instructions_for_this_host(
+                "etcd cannot write to a full disk, but its data is not affected. Free up space:",
+                format!("df -h {}", quote(&self.facts.data_dir.to_string_lossy())),
+            ),
+        }
+    }
+
+    /// Returns the steps that rebuild a kubeadm host whose own files are not in any snapshot.
+    fn kubeadm_rebuild_steps(&self) -> Vec<RecoverInstruction> {
+        let facts = self.facts;
+        let restore_files = self.request.render_confirmed_command(&Action::RestoreFiles);
+        let mut steps = self.instructions_for_this_host(
+            "No snapshot contains the files that are specific to this host. Restore the CAs and \
+             keys that all hosts share:",
+            restore_files,
+        );
+
+        // Running `kubeadm init` while another member is serving would create a second cluster.
+        let may_be_serving = |peer: &Peer| match peer.state {
+            MemberState::ConnectionRefused => false,
+            MemberState::Unreachable => !self.request.declares_member_stopped(&peer.member.name),
+            _ => true,
+        };
+        if !facts.is_archive_advancing && !facts.peers.iter().any(may_be_serving) {
+            let why = "No other host is running etcd. If another host still has its files or data, \
+                       restore that host instead. Otherwise, set up this host with the restored \
+                       CAs:";
+            let commands = vec![
+                "kubeadm init --config YOUR-KUBEADM.yaml".to_owned(),
+                self.request.render_command(Subcommand::Recover.command()),
+            ];
+            steps.push(RecoverInstruction {
+                commands,
+                ..host_instruction(&facts.member_name, why, String::new())
+            });
+            return steps;
+        }
+
+        let serving = facts.serving_peer();
+        if serving.is_none() {
+            steps.push(instruction_without_host(
+                "Recover the cluster on another control-plane host first. If all other \
+                 control-plane hosts are permanently lost, run this command again with \
+                 --others-stopped.",
+                [],
+            ));
+        }
+        steps.extend(self.kubeadm_join_steps(serving.map(|(peer, _)| peer)));
+        steps
+    }
+
+    /// Returns the steps for a host with a new IP address. The address is in its certificates, its
+    /// manifests and its kubeconfig files, so kubeadm must set the host up again.
+    fn new_address_steps(&self) -> Vec<RecoverInstruction> {
+        let Self { request, facts } = self;
+        let old = facts.host_health.lost_address.map(|it| it.to_string()).unwrap_or_default();
+        let Some((serving, _)) = facts.serving_peer().filter(|_| facts.kubeadm_host().is_some())
+        else {
+            let why = format!(
+                "Give this host the address {old} again. Or, once the cluster is serving on \
+                 another host, replace this member. To list this host's addresses:"
+            );
+            return self.instructions_for_this_host(why, "ip address show".to_owned());
+        };
+
+        let path = |path: &Path| quote(&path.to_string_lossy());
+        let aside = |directory: &Path| quote(&format!("{}.{old}", directory.display()));
+        let config = request.manifests.parent().unwrap_or(&request.manifests);
+        let shared = facts.host_health.shared_files.iter();
+        let shared: Vec<_> =
+            shared.filter_map(|it| it.strip_prefix(config).ok()).map(path).collect();
+
+        let mut commands = vec![format!("cp -aT {} {}", path(config), aside(config))];
+        for directory in facts.member.iter().flat_map(LocalMember::directories) {
+            let [from, to] = [path(directory), aside(directory)];
+            commands.push(format!("mkdir -p {from} {to}"));
+            commands.push(format!("find {from} -mindepth 1 -maxdepth 1 -exec mv -t {to} {{}} +"));
+        }
+        commands.extend([
+            "kubeadm reset --force --skip-phases=remove-etcd-member".to_owned(),
+            format!("rm -rf {}", path(&config.join("etcdr-recovery"))),
+            format!(
+                "(cd {} && cp -a --parents {} {})",
+                aside(config),
+                shared.join(" "),
+                path(config)
+            ),
+        ]);
+
+        let why = format!(
+            "If the host cannot get the address {old} back, it must join again. Keep a copy of its \
+             data and its files, including any static pods of your own, and reset it:"
+        );
+        let reset = RecoverInstruction { host: Some(facts.member_name.clone()), why, commands };
+        [reset].into_iter().chain(self.kubeadm_join_steps(Some(serving))).collect()
+    }
+
+    /// Returns the steps that remove this host's old member and Node, and add the host again with
+    /// `kubeadm join`.
+    fn kubeadm_join_steps(&self, serving: Option<&Peer>) -> [RecoverInstruction; 2] {
+        let name = &self.facts.member_name;
+        let members = serving.and_then(|peer| peer.state.status()).map(|status| &status.members);
+        let old_member = members.into_iter().flatten().find(|member| member.name == *name);
+
+        // kubeadm refuses to join while the cluster lists a member or a ready Node of this name.
+        let remove_member = serving.zip(old_member).map(|(peer, member)| {
+            let pki = "/etc/kubernetes/pki/etcd";
+            format!(
+                "kubectl -n kube-system exec {} -- etcdctl --cacert {pki}/ca.crt --cert \
+                 {pki}/server.crt --key {pki}/server.key member remove {}",
+                quote(&format!("etcd-{}", peer.member.name)),
+                member.id
+            )
+        });
+        let commands = remove_member.into_iter().chain([
+            format!("kubectl delete node {} --ignore-not-found", quote(name)),
+            "kubeadm token create --print-join-command".to_owned(),
+        ]);
+
+        let prepare = RecoverInstruction {
+            host: serving.map(|peer| peer.member.name.clone()),
+            why:
+                "On a working control-plane host, remove the old member and Node of the host that \
+                 you are rebuilding:"
+                    .to_owned(),
+            commands: commands.collect(),
+        };
+        let why = "Run the `kubeadm join` command that the previous step prints, and add \
+                   --control-plane to it:";
+        [
+            prepare,
+            host_instruction(name, why, "kubeadm join JOIN-ARGUMENTS --control-plane".to_owned()),
+        ]
+    }
+}

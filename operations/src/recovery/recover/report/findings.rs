@@ -1,0 +1,253 @@
+//! Describes the [`RecoveryFacts`] in sentences for the report, without side effects.
+
+use std::borrow::Borrow;
+use std::path::PathBuf;
+
+use etcdr_schemas::lineage::{BreakKind, State};
+use etcdr_schemas::report::{RecoverMember, RecoverReport};
+
+use crate::recovery::recover::diagnosis::Verdict;
+use crate::recovery::recover::host::local::LocalDatabase;
+use crate::recovery::recover::plan::RestoreSource;
+use crate::recovery::recover::plan::target::was_restored_after_revision;
+use crate::recovery::recover::probe::facts::RecoveryFacts;
+use crate::recovery::recover::probe::members::MemberState;
+use crate::recovery::recover::probe::split::Split;
+
+/// Builds the parts of the report that do not depend on the plan.
+pub(crate) fn build_diagnosis_report(facts: &RecoveryFacts, verdict: Verdict) -> RecoverReport {
+    RecoverReport {
+        host: facts.member_name.clone(),
+        situation: verdict.code().to_owned(),
+        found: describe_facts(facts),
+        members: member_reports(facts),
+        ..RecoverReport::default()
+    }
+}
+
+/// Describes the members, the local database and the host, with one sentence per finding.
+pub(crate) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
+    let mut findings =
+        vec![format!("etcd on this host {}", describe_member(facts, &facts.own_member_state))];
+    for peer in &facts.peers {
+        let former_clause =
+            if peer.is_former_member { ", which is outside the current cluster," } else { "" };
+        findings.push(format!(
+            "{}{former_clause} {}",
+            peer.member.name,
+            describe_member(facts, &peer.state)
+        ));
+    }
+
+    findings.extend(facts.api_server_problems.iter().cloned());
+
+    let directory = facts.data_dir.display();
+    findings.push(match &facts.database {
+        Some(data) => describe_database(facts, data),
+        None => format!("{directory} has no database"),
+    });
+    if let Some(data) = &facts.database
+        && let (Some(cluster_id), Some((term, index))) = (data.cluster_id, data.raft_position)
+    {
+        let term = term.0;
+        let index = index.0;
+        findings
+            .push(format!("Its WAL ends at term {term}, index {index} of cluster {cluster_id}"));
+    }
+
+    findings.extend(describe_loss(facts));
+    findings.extend(facts.backups.other_lost_ends.iter().map(|point| {
+        let time = point.at.format("%F %T UTC");
+        format!("The data of {time} was lost too. Its last point is {}", point.name)
+    }));
+    findings.extend(facts.splits().flat_map(Split::describe));
+    findings.extend(describe_host_problems(facts));
+    if let Some(journal) = facts.unfinished_journal() {
+        let started = journal.began_at.format("%F %T UTC");
+        findings.push(format!("A recovery that started at {started} has not finished"));
+    } else if facts.is_stopped_with_original_data {
+        findings.push("This host was stopped for a recovery; --undo starts it again".to_owned());
+    }
+    if facts.are_backups_from_clone {
+        findings.push("The newest backups are from a clone at other addresses".to_owned());
+    }
+    findings.extend(facts.backups.notes.iter().cloned());
+    findings
+}
+
+/// Describes the loss of data that the backups record or a member shows, and the last recovery
+/// point before it.
+fn describe_loss(facts: &RecoveryFacts) -> Option<String> {
+    let point = facts.backups.pinned_recovery_points().into_iter().next()?;
+    let time = point.at.format("%F %T UTC");
+    let event = if let Some(loss) = &facts.backups.loss {
+        format!("Between {time} and {}, {}", loss.seen_at.format("%F %T UTC"), loss.kind)
+    } else {
+        // If the cluster serves the backed-up data, only the member is at fault.
+        let is_serving = facts.own_status_if_serving().is_some() || facts.serving_peer().is_some();
+        let mut breaks = facts.member_states().filter_map(|state| facts.break_from_backups(state));
+        format!("After {time}, {}", breaks.find(|kind| kind.is_loss() && !is_serving)?)
+    };
+    Some(format!("{event}. The last point before that is {}", point.name))
+}
+
+/// Describes a member's state, revision and alarms, in a phrase that follows the member's name.
+fn describe_member(facts: &RecoveryFacts, state: &MemberState) -> String {
+    let Some(status) = state.status() else { return state.describe() };
+    let mut text = format!("{} at revision {}", state.describe(), status.revision);
+
+    if facts.own_cluster_id().is_some_and(|own_id| own_id != status.cluster_id) {
+        text += &format!(", in another etcd cluster ({})", status.cluster_id);
+    }
+    if facts.is_foreign_cluster(status.cluster_uid.as_deref()) {
+        text += ", with the data of another Kubernetes cluster";
+    } else if facts.break_from_backups(state).is_some_and(BreakKind::is_loss) {
+        text += ", without some of the data that was backed up";
+    }
+
+    let mut alarms: Vec<_> = status.alarms.iter().map(|alarm| alarm.kind.as_str()).collect();
+    alarms.sort_unstable();
+    alarms.dedup();
+    if !alarms.is_empty() {
+        text += &format!("; alarms: {}", alarms.join(", "));
+    }
+    text
+}
+
+/// Describes the problems of this host, with one sentence per problem.
+fn describe_host_problems(facts: &RecoveryFacts) -> Vec<String> {
+    let health = &facts.host_health;
+    let lists = [
+        ("Expired certificates", &health.expired_certificates),
+        ("Missing files that are not in any snapshot", &health.missing_files),
+        ("Missing files that can be restored from a snapshot", &health.restorable_files),
+        ("CA files or tokens that differ from the saved ones", &health.mismatched_ca_files),
+        ("Missing hostPath volumes of static pods", &health.missing_mounts),
+        ("Copies of static pod manifests that the kubelet also runs", &health.duplicate_manifests),
+    ];
+    let lists = lists.into_iter().filter(|(_, files)| !files.is_empty());
+    let mut findings: Vec<_> =
+        lists.map(|(label, files)| format!("{label}: {}", format_paths(files))).collect();
+
+    if let Some(free) = health.free_disk_bytes.filter(|_| health.is_disk_full()) {
+        let directory = facts.data_dir.display();
+        findings
+            .push(format!("The disk that contains {directory} is full ({} KiB free)", free >> 10));
+    }
+    if let Some(address) = health.lost_address {
+        findings.push(format!("etcd is configured to listen on {address}, which this host lacks"));
+    }
+    let is_working = facts.own_member_state.status_if_serving().is_some()
+        && facts.api_server_problems.is_empty();
+    if health.is_kubelet_stopped && !is_working {
+        findings.push("The kubelet is not running".to_owned());
+    }
+    if let Some(problem) = &facts.unit_problem {
+        findings.push(format!("etcdr cannot run the recovery on this host: {problem}"));
+    } else if facts.member.is_none() {
+        findings.push("This host has no etcd.yaml from kubeadm".to_owned());
+    }
+    findings
+}
+
+/// Describes the condition of a local database, and compares its revision with the backups.
+fn describe_database(facts: &RecoveryFacts, database: &LocalDatabase) -> String {
+    let directory = database.directory().display();
+    let snapshot = database.wal_replay_summary().and_then(|replayed| replayed.base_snapshot);
+    let state = match (&database.corruption, database.restorable_revision(), snapshot) {
+        (Some(corruption), None, _) => {
+            return format!("{directory} has no usable database: {corruption}");
+        }
+        (None, ..) => "is at".to_owned(),
+        (_, _, Some(id)) => format!("has a corrupt database, but its WAL and snapshot {id} reach"),
+        _ => "has a corrupt database, but replaying its WAL reaches".to_owned(),
+    };
+
+    let revision = database.restorable_revision().unwrap_or_default();
+    let local = State::new(None, revision, None);
+    let saved = facts.backup_revision().filter(|_| facts.splits().next().is_none());
+    let distances = saved
+        .map(|saved| State::new(None, saved, None))
+        .and_then(|saved| local.revisions_since(&saved).zip(saved.revisions_since(&local)));
+    let comparison = match distances {
+        _ if facts.is_foreign_cluster(database.cluster_uid.as_deref()) => {
+            ", of another Kubernetes cluster".to_owned()
+        }
+        None => String::new(),
+        Some((0, 0)) => ", like the backups".to_owned(),
+        Some((ahead, 0)) => format!(", {ahead} ahead of the backups"),
+        Some((_, behind)) => format!(", {behind} behind the backups"),
+    };
+    format!("{directory} {state} revision {revision}{comparison}")
+}
+
+/// Describes the databases on this host that `--from` accepts.
+pub(crate) fn describe_local_databases(facts: &RecoveryFacts) -> Vec<String> {
+    let databases = facts.database.iter().chain(&facts.database_copies);
+    databases.map(|database| describe_database(facts, database)).collect()
+}
+
+/// Describes the source of a restore, and the revisions that restoring it discards.
+pub(crate) fn describe_restore_source(facts: &RecoveryFacts, source: &RestoreSource) -> String {
+    let name = source.name();
+    if let Some(side) = source.discarded_side(facts) {
+        let changes = side.describe_changes();
+        return format!("The source is {name}. Restoring it discards {changes} on {}", side.name());
+    }
+    let Some(revision) = source.revision.filter(|_| facts.splits().next().is_none()) else {
+        return format!("The source is {name}. Restoring it discards any later writes");
+    };
+    let highest = facts.max_restorable_revision().unwrap_or_default();
+
+    let loss = match source.discarded_revision_count(facts) {
+        _ if was_restored_after_revision(highest, revision) => {
+            format!(
+                "which predates a restore, so restoring it discards all later writes up to \
+                 revision {highest}"
+            )
+        }
+        0 => "the most recent data known to this host".to_owned(),
+        1 => "so restoring it discards 1 newer revision".to_owned(),
+        count => format!("so restoring it discards {count} newer revisions"),
+    };
+    format!("The source is {name} (revision {revision}), {loss}")
+}
+
+/// Returns the report entries for this host's member and its peers.
+fn member_reports(facts: &RecoveryFacts) -> Vec<RecoverMember> {
+    let describe = |name: &str, state: &MemberState| RecoverMember {
+        name: name.to_owned(),
+        state: state.code().to_owned(),
+        cluster_id: state.status().map(|status| status.cluster_id),
+        revision: state.status().map(|status| status.revision),
+        raft_term: state.status().map(|status| status.raft_term),
+        raft_index: state.status().map(|status| status.raft_index),
+    };
+
+    let mut own = describe(&facts.member_name, &facts.own_member_state);
+    if let Some(data) =
+        facts.database.as_ref().filter(|_| facts.own_member_state.status().is_none())
+    {
+        own.cluster_id = data.cluster_id;
+        own.revision = data.intact_revision();
+        (own.raft_term, own.raft_index) = data.raft_position.unzip();
+    }
+
+    let peers = facts.peers.iter().map(|peer| describe(&peer.member.name, &peer.state));
+    std::iter::once(own).chain(peers).collect()
+}
+
+/// Formats a list of paths for a message, abbreviating a long list.
+pub(crate) fn format_paths(files: &[PathBuf]) -> String {
+    let paths: Vec<_> = files.iter().map(|file| file.display().to_string()).collect();
+    format_abbreviated_list(&paths)
+}
+
+/// Joins the first three names with commas, and appends the number of remaining names.
+pub(crate) fn format_abbreviated_list(names: &[impl Borrow<str>]) -> String {
+    let (shown, rest) = names.split_at(names.len().min(3));
+    match rest.len() {
+        0 => shown.join(", "),
+        count => format!("{} and {count} more", shown.join(", ")),
+    }
+}

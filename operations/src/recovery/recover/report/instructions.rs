@@ -1,0 +1,400 @@
+//! Converts a plan into the commands to run on each host and into a list of steps, without side
+//! effects.
+
+use etcdr_schemas::Subcommand;
+use etcdr_schemas::report::RecoverInstruction;
+
+use super::advice::{RecoveryAdviser, host_instruction};
+use super::choice::choose_between_backups_and_others;
+use super::manual::{ManualRestore, instruction_without_host};
+use crate::recovery::recover::host::journal::{Origin, RecoveryPhase};
+use crate::recovery::recover::host::local::{LocalDatabase, WalReplay};
+use crate::recovery::recover::plan::{
+    RecoveryPlan, RecoveryTask, RestoreSource, SourceChoiceReason, SourceLocation, join_options,
+    needs_stop_declaration,
+};
+use crate::recovery::recover::preflight::clients::ClientImpact;
+use crate::recovery::recover::probe::facts::RecoveryFacts;
+use crate::recovery::recover::probe::members::{MemberState, Peer};
+use crate::recovery::recover::probe::platform::EtcdPlatform;
+use crate::recovery::recover::request::{Action, Options, Request};
+
+/// Returns the commands that execute a plan whose preflight checks have passed.
+pub(crate) fn plan_instructions(
+    request: &Request,
+    facts: &RecoveryFacts,
+    plan: &RecoveryPlan,
+) -> Vec<RecoverInstruction> {
+    let why = match &plan.task {
+        RecoveryTask::Restore(sources) => {
+            let Some(source) = sources.first() else { return Vec::new() };
+            return restore_instructions(request, facts, plan, source);
+        }
+        RecoveryTask::AlreadyJoined => return Vec::new(),
+        RecoveryTask::JoinCluster(url, _) if facts.member.is_none() => {
+            return vec![RecoveryAdviser { request, facts }.manual_rejoin(&facts.member_name, url)];
+        }
+        RecoveryTask::StopPods if facts.member.is_none() => {
+            let why = "Stop etcd manually. On the host that you restore, pass --others-stopped.";
+            return vec![instruction_without_host(why, [])];
+        }
+        RecoveryTask::ResumeInterrupted(_) => "To continue the recovery:",
+        _ => "To proceed:",
+    };
+
+    let command = render_with_peer_flags(request, &request.action, request.force, &[], false);
+    vec![host_instruction(&facts.member_name, why, command)]
+}
+
+/// Like [`plan_instructions`], with what a restore on a systemd host requires of its clients.
+pub(crate) fn client_aware_instructions(
+    request: &Request,
+    options: &Options,
+    facts: &RecoveryFacts,
+    plan: &RecoveryPlan,
+    impact: &ClientImpact,
+) -> Vec<RecoverInstruction> {
+    let mut instructions = plan_instructions(request, facts, plan);
+    if let (RecoveryTask::Restore(sources), Some(_)) = (&plan.task, facts.unit()) {
+        if let Some(source) = sources.first().filter(|_| impact.needs_lease_choice(options)) {
+            return lease_choice_instructions(request, source, impact);
+        }
+        add_client_declarations(&mut instructions, options, impact);
+    }
+    instructions
+}
+
+/// Returns the command that brings back the original data, if the request repeats a restore.
+pub(crate) fn repetition_instruction(
+    request: &Request,
+    facts: &RecoveryFacts,
+) -> Option<RecoverInstruction> {
+    let original = LocalDatabase { path: facts.original_database.clone()?, ..Default::default() };
+    let command = Action::RestoreDirectory(original.directory().to_owned()).command();
+    let why = "This restore was done before, and --undo reverts only its last run. To bring back \
+               the data from before the first run:";
+    let command = request.render_command(command.args(["--restore"]));
+    Some(host_instruction(&facts.member_name, why, command))
+}
+
+/// Returns the previews between which the operator chooses if the source has old leases.
+fn lease_choice_instructions(
+    request: &Request,
+    source: &RestoreSource,
+    impact: &ClientImpact,
+) -> Vec<RecoverInstruction> {
+    let action = if request.action == Action::Undo { Action::Undo } else { source.to_action() };
+    let preview = |flag| {
+        [request.render_command(
+            action.command().args(request.force.then_some("--restore")).args([flag]),
+        )]
+    };
+    let keep = format!(
+        "The source may be older than the cluster's last state, and has leased keys: {}. A kept \
+         lease gets its full TTL again, which can revive a lock that had expired. To keep the \
+         keys, start with this preview:",
+        impact.describe_leased_keys()
+    );
+    let drop = "Or drop the keys. This frees every lock, so their holders must be stopped:";
+    vec![
+        instruction_without_host(&keep, preview("--leases=keep")),
+        instruction_without_host(drop, preview("--leases=drop")),
+    ]
+}
+
+/// Adds the declarations that a restore needs to its command, which is the last instruction.
+fn add_client_declarations(
+    instructions: &mut Vec<RecoverInstruction>,
+    options: &Options,
+    impact: &ClientImpact,
+) {
+    let clients = impact.clients_to_stop(options);
+    let declared = Options {
+        clients_stopped: clients.is_some(),
+        discard_v2_keys: impact.has_v2_keys,
+        ..options.clone()
+    };
+    let Some(restore) = instructions.last_mut() else { return };
+    for command in &mut restore.commands {
+        command.extend(declared.restore_flags().flat_map(|flag| [" ", flag]));
+    }
+
+    if impact.has_v2_keys {
+        restore.why.insert_str(0, "The cluster has v2 keys, which the restore loses. ");
+    }
+    if let Some(clients) = clients {
+        let why = format!("First stop {clients}. --clients-stopped declares that you have.");
+        instructions.insert(0, instruction_without_host(&why, []));
+    }
+}
+
+/// Renders the command for `action`, with the `--give-up` and `--others-stopped` flags from both
+/// the request and the arguments.
+fn render_with_peer_flags(
+    request: &Request,
+    action: &Action,
+    force: bool,
+    give_up: &[&Peer],
+    others_stopped: bool,
+) -> String {
+    let mut command = action.command().args(force.then_some("--restore"));
+    for name in request.give_up.iter().chain(give_up.iter().map(|peer| &peer.member.name)) {
+        command = command.args(["--give-up"]).value(name);
+    }
+
+    let others_stopped = request.others_stopped || others_stopped;
+    request
+        .render_command(command.args(others_stopped.then_some("--others-stopped")).args(["--yes"]))
+}
+
+/// Returns one command per host for a restore. The command for this host names the source
+/// explicitly, because running the other hosts' commands changes which source would be chosen.
+fn restore_instructions(
+    request: &Request,
+    facts: &RecoveryFacts,
+    plan: &RecoveryPlan,
+    source: &RestoreSource,
+) -> Vec<RecoverInstruction> {
+    let Some(host) = &facts.member else {
+        return manual_restore_instructions(request, facts, source);
+    };
+
+    let is_joining = |peer: &&Peer| {
+        let is_given_up = request.give_up.contains(&peer.member.name);
+        peer.state.is_running()
+            || peer.state == MemberState::ConnectionRefused
+                && !peer.is_former_member
+                && !is_given_up
+    };
+    let (joining, not_joining): (Vec<_>, Vec<_>) = facts.peers.iter().partition(is_joining);
+    let is_undeclared = |peer: &&Peer| needs_stop_declaration(request, facts, peer);
+    let give_up: Vec<_> = not_joining.into_iter().filter(is_undeclared).collect();
+
+    let join = Action::Join(host.client_url.clone(), join_options(request, facts, source));
+    let join_why = "Stop this host, wait for the restored cluster, and join that cluster:";
+    let mut instructions: Vec<_> = joining
+        .iter()
+        .map(|peer| {
+            host_instruction(&peer.member.name, join_why, request.render_confirmed_command(&join))
+        })
+        .collect();
+
+    let mut why = String::new();
+    if !give_up.is_empty() {
+        let names: Vec<_> = give_up.iter().map(|peer| peer.member.name.as_str()).collect();
+        why += &format!(
+            "An unreachable host may still be running behind a network partition. Make sure that \
+             {} cannot be running etcd. ",
+            names.join(" and ")
+        );
+    }
+    why += if joining.is_empty() {
+        "Restore:"
+    } else {
+        "Once the other hosts have stopped, restore this host:"
+    };
+
+    let action = if request.action == Action::Undo { Action::Undo } else { source.to_action() };
+    let force = request.force || action != Action::Undo && !plan.verdict.needs_restore();
+    let command = render_with_peer_flags(request, &action, force, &give_up, !joining.is_empty());
+    instructions.push(host_instruction(&facts.member_name, why, command));
+    instructions
+}
+
+/// Returns the manual restore steps for a host without kubeadm's static pods.
+fn manual_restore_instructions(
+    request: &Request,
+    facts: &RecoveryFacts,
+    source: &RestoreSource,
+) -> Vec<RecoverInstruction> {
+    let platform = EtcdPlatform::detect(&facts.data_dir, facts.backups.host_files.as_ref());
+    let is_guessed = facts.unit_problem.is_some() || facts.database.is_none();
+    if platform == EtcdPlatform::Systemd && request.data_dir.is_none() && is_guessed {
+        let why = "etcdr cannot determine etcd's data directory, and etcd would start empty after \
+                   a restore into another one. To get the steps, pass etcd's --data-dir as DIR:";
+        let command = request.action.command().args(request.force.then_some("--restore"));
+        let command = request.render_command(command.args(["--data-dir", "DIR"]));
+        return vec![instruction_without_host(why, [command])];
+    }
+
+    let is_uncorrupted = |database: &LocalDatabase| database.corruption.is_none();
+    let is_intact =
+        facts.requested_database.as_ref().or(facts.database.as_ref()).is_some_and(is_uncorrupted);
+    let verify = Subcommand::Verify.command();
+    let restore = Subcommand::Restore.command();
+
+    let (verify, restore) = match &source.location {
+        SourceLocation::Backup(name) => (Some(verify.value(name)), restore.value(name)),
+        SourceLocation::Database {
+            replay: Some(WalReplay { snapshot: Some(id), wal_dir, .. }),
+            ..
+        } => {
+            (Some(verify.value(id)), restore.value(id).args(["--replay"]).value(wal_dir.display()))
+        }
+        SourceLocation::Database { file, directory, .. } => (
+            is_intact.then(|| verify.args(["--file"]).value(file.display())),
+            restore.args(["--file"]).value(directory.display()),
+        ),
+    };
+    let has_lost_files = !facts.host_health.restorable_files.is_empty();
+
+    let restore = ManualRestore {
+        host_name: &facts.member_name,
+        data_dir: &facts.data_dir,
+        verify_command: verify,
+        base_restore_command: restore,
+        backup_name: if let SourceLocation::Backup(name) = &source.location {
+            Some(name)
+        } else {
+            None
+        },
+        is_intact_data_dir: is_intact && source.is_data_dir(facts),
+        is_kubernetes: facts.cluster_uid().is_some(),
+        restore_files_command: has_lost_files
+            .then(|| request.render_confirmed_command(&Action::RestoreFiles)),
+        render_command: &|command| request.render_command(command),
+    };
+    restore.instructions(platform)
+}
+
+/// Returns the instructions for choosing a source: the reason for the choice, and one command per
+/// source. Each command previews that restore and prints the commands that execute it.
+pub(crate) fn source_choice_instructions(
+    request: &Request,
+    facts: &RecoveryFacts,
+    choice_reason: SourceChoiceReason,
+) -> Vec<RecoverInstruction> {
+    let reason = match choice_reason {
+        SourceChoiceReason::Split => {
+            return choose_between_backups_and_others(request, facts, request.force);
+        }
+        SourceChoiceReason::SeveralLostEnds => {
+            "The cluster lost data more than once, and no backup has all of it."
+        }
+        SourceChoiceReason::CorruptAlarm => {
+            "etcd raised a CORRUPT alarm, so the newest data may be corrupt."
+        }
+        SourceChoiceReason::MassDeletion => {
+            "Many objects were deleted recently, so they are missing from the newest data."
+        }
+        SourceChoiceReason::BackupsFromClone => {
+            "The newest backups are from a clone at other addresses."
+        }
+        SourceChoiceReason::WalNeedsEmptyBase => {
+            "The database is lost, but its WAL seems to contain the cluster's whole history. Use \
+             the WAL only if no data was ever restored into this cluster."
+        }
+        SourceChoiceReason::EtcdReplaysMore => {
+            "A restore cannot replay the last writes in the WAL. To keep them, copy the data \
+             directory, and start etcd once with --force-new-cluster instead."
+        }
+        SourceChoiceReason::LockedWal => {
+            let why = "etcd is running on a corrupt database, and its WAL may contain writes that \
+                       are not in any backup. Stop etcd so that the WAL can be examined:";
+            let diagnose_again = request.render_command(Action::Recover.command());
+            let stop = request.render_confirmed_command(&Action::Stop);
+            return vec![host_instruction(
+                &facts.member_name,
+                why,
+                format!("{stop} && {diagnose_again}"),
+            )];
+        }
+    };
+
+    let local = facts.database.iter().filter(|_| facts.local_restorable_revision().is_some());
+    let backups = facts.backups.offered_recovery_points().into_iter();
+    let actions = local
+        .map(|data| Action::RestoreDirectory(data.directory().to_owned()))
+        .chain(backups.filter_map(|point| point.name.parse().ok()).map(Action::RestoreBackup));
+    let preview = |action: Action| {
+        let command = action.command().args(request.force.then_some("--restore"));
+        instruction_without_host("Or:", [request.render_command(command)])
+    };
+
+    let mut choices: Vec<_> = actions.map(preview).collect();
+    if let Some(first) = choices.first_mut() {
+        first.why = format!("{reason} Choose a source. These commands only show a preview:");
+    }
+    choices
+}
+
+/// Returns the descriptions of a task's steps, which `--dry-run` prints.
+pub(crate) fn dry_run_steps(facts: &RecoveryFacts, task: &RecoveryTask) -> Vec<String> {
+    let (stop, release) = match facts.unit() {
+        Some(_) => {
+            ("Stop etcd, and hold it down with a drop-in", "Remove the drop-in, and start etcd")
+        }
+        None => (
+            "Move the manifests away, restart the kubelet, and stop etcd and the API server",
+            "Move the manifests back unchanged",
+        ),
+    };
+    let directory = facts.data_dir.display();
+    let restore_steps = |source: &str| {
+        vec![
+            "Check that no other member is running".to_owned(),
+            stop.to_owned(),
+            format!("Restore {source} with a revision bump, and move {directory} aside"),
+            "Start etcd, and check its cluster ID, revision and HashKV".to_owned(),
+        ]
+    };
+    let join_steps = |url: &str| {
+        vec![
+            stop.to_owned(),
+            format!("Remove this member from the cluster at {url}, and move {directory} aside"),
+            "Join as a learner, catch up, and become a voting member".to_owned(),
+        ]
+    };
+
+    let files = facts.host_health.restorable_files.iter();
+    let mut steps: Vec<_> = files.map(|file| format!("Restore {}", file.display())).collect();
+    steps.extend(match task {
+        RecoveryTask::RestoreHostFiles => return steps,
+        RecoveryTask::AlreadyJoined => return Vec::new(),
+        RecoveryTask::StopPods => {
+            return vec![
+                stop.to_owned(),
+                "Record in the repository that this host has stopped".to_owned(),
+            ];
+        }
+        RecoveryTask::StartPods => return vec![release.to_owned()],
+        RecoveryTask::ReclaimSpace => {
+            return RECLAIM_STEPS.map(str::to_owned).to_vec();
+        }
+        RecoveryTask::Restore(sources) => {
+            restore_steps(&sources.first().map(RestoreSource::name).unwrap_or_default())
+        }
+        RecoveryTask::JoinCluster(url, _) => join_steps(url),
+        RecoveryTask::ResumeInterrupted(journal) if journal.done == RecoveryPhase::Confirmed => {
+            Vec::new()
+        }
+        RecoveryTask::ResumeInterrupted(journal) => {
+            let mut all_steps = match &journal.origin {
+                Origin::Moment(name) => restore_steps(name),
+                Origin::Database { path, .. } => restore_steps(&path.to_string_lossy()),
+                Origin::Cluster(url) => join_steps(url),
+            };
+            let completed =
+                if journal.done == RecoveryPhase::Restored { all_steps.len() - 1 } else { 0 };
+            all_steps.split_off(completed)
+        }
+    });
+
+    steps.extend(
+        facts.kubeadm_host().into_iter().flat_map(|_| CONTROL_PLANE_STEPS.map(str::to_owned)),
+    );
+    steps.push("Save a snapshot".to_owned());
+    steps
+}
+
+const RECLAIM_STEPS: [&str; 4] = [
+    "Save a snapshot, if possible",
+    "Compact the history, up to the last archived revision if continuous backup is running",
+    "Defragment one member at a time",
+    "Disarm the NOSPACE alarms if every member is under its quota",
+];
+
+const CONTROL_PLANE_STEPS: [&str; 2] = [
+    "Start the API server, check /readyz, and confirm that the API server can list Secrets",
+    "Restart the controller manager, the scheduler and the kubelet",
+];

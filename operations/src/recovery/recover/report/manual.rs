@@ -1,0 +1,173 @@
+//! Builds the manual restore steps for hosts on which etcdr cannot run the recovery.
+
+use std::path::Path;
+
+use etcdr_repository::SnapshotName;
+use etcdr_schemas::Subcommand;
+use etcdr_schemas::message::{SuggestedCommand, quote};
+use etcdr_schemas::report::RecoverInstruction;
+
+use crate::recovery::recover::probe::platform::EtcdPlatform;
+
+/// The inputs for describing a restore that the operator runs manually.
+pub(crate) struct ManualRestore<'a> {
+    /// The name of this host.
+    pub(crate) host_name: &'a str,
+    pub(crate) data_dir: &'a Path,
+    /// The command that verifies the source, or `None` if the source is known to be corrupt.
+    pub(crate) verify_command: Option<SuggestedCommand>,
+    /// The `etcdr restore` command, with the arguments that select the source.
+    pub(crate) base_restore_command: SuggestedCommand,
+    /// The name of the source if it is a backup, or `None` for a local database.
+    pub(crate) backup_name: Option<&'a SnapshotName>,
+    /// `true` if the source is this host's data directory, and its database is intact.
+    pub(crate) is_intact_data_dir: bool,
+    /// `true` if the data belongs to a Kubernetes cluster.
+    pub(crate) is_kubernetes: bool,
+    /// The command that restores missing host files, if there are any.
+    pub(crate) restore_files_command: Option<String>,
+    /// The function that adds this run's global arguments to a command and renders it.
+    pub(crate) render_command: &'a dyn Fn(SuggestedCommand) -> String,
+}
+
+impl ManualRestore<'_> {
+    /// Returns the restore steps for `platform`, in order.
+    pub(crate) fn instructions(&self, platform: EtcdPlatform) -> Vec<RecoverInstruction> {
+        match platform {
+            EtcdPlatform::Systemd => self.systemd_steps(),
+            EtcdPlatform::K3s => self.k3s_or_rke2_steps("k3s", "k3s", "k3s-agent"),
+            EtcdPlatform::Rke2 => self.k3s_or_rke2_steps("rke2", "rke2-server", "rke2-agent"),
+        }
+    }
+
+    fn instruction_for_this_host(&self, why: &str, commands: Vec<String>) -> RecoverInstruction {
+        RecoverInstruction { host: Some(self.host_name.to_owned()), why: why.to_owned(), commands }
+    }
+
+    /// Returns the command that restores the source into the data directory.
+    fn restore_command(&self) -> String {
+        let restore =
+            self.base_restore_command.clone().args(["--data-dir"]).value(self.data_dir.display());
+        let restore = restore.args(self.is_kubernetes.then_some("--kubernetes"));
+        (self.render_command)(restore.args(["--replace", "--warnings-ok"]))
+    }
+
+    /// Returns the steps for an etcd that runs as its own systemd service.
+    fn systemd_steps(&self) -> Vec<RecoverInstruction> {
+        let directory = quote(&self.data_dir.to_string_lossy());
+        let verify = self
+            .verify_command
+            .clone()
+            .map(|verify| (self.render_command)(verify.args(["--warnings-ok"])));
+        let commands = self.restore_files_command.iter().cloned().chain(verify).chain([
+            "systemctl stop etcd".to_owned(),
+            self.restore_command(),
+            format!("test -d {directory}/member"),
+            "systemctl start etcd".to_owned(),
+        ]);
+
+        let stop_kubernetes = "If Cluster API manages this cluster, pause the Cluster object. Then \
+                               stop every kube-apiserver.";
+        let start_kubernetes = "Start the API servers. Restart every controller manager, \
+            scheduler and kubelet, because their caches are newer than the restored data.";
+        let steps = [
+            self.is_kubernetes.then(|| instruction_without_host(stop_kubernetes, [])),
+            Some(instruction_without_host(
+                "On every other etcd host:",
+                ["systemctl stop etcd".to_owned()],
+            )),
+            Some(self.instruction_for_this_host(
+                "Restore this member. If etcd does not run as root, make sure that its user \
+                 owns the data directory:",
+                commands.collect(),
+            )),
+            Some(instruction_without_host(
+                "Add the other members with the commands that the restore prints. Start each one \
+                 with an empty data directory, and promote it before you add the next.",
+                [],
+            )),
+            self.is_kubernetes.then(|| instruction_without_host(start_kubernetes, [])),
+        ];
+        steps.into_iter().flatten().collect()
+    }
+
+    /// Returns the steps for k3s or RKE2, whose servers run as `unit` and whose agents run as
+    /// `agent_unit`.
+    fn k3s_or_rke2_steps(
+        &self,
+        program: &str,
+        unit: &str,
+        agent_unit: &str,
+    ) -> Vec<RecoverInstruction> {
+        const EXPORT_PATH: &str = "$PWD/etcd-restore.db";
+        let config = format!("/etc/rancher/{program}/config.yaml");
+        let db_dir = quote(&self.data_dir.parent().unwrap_or(self.data_dir).to_string_lossy());
+
+        let mut stop = vec![format!("systemctl stop {unit}")];
+        // Stopping RKE2's unit leaves its static pods running, including etcd.
+        stop.extend((program == "rke2").then(|| "rke2-killall.sh".to_owned()));
+
+        let mut prepare: Vec<_> = self.restore_files_command.iter().cloned().collect();
+        let mut reset = format!("{program} server --cluster-reset");
+        if let Some(name) = self.backup_name {
+            let export = Subcommand::SnapshotExport.command().value(name);
+            let export = export.args([EXPORT_PATH, "--bump-revision", "--warnings-ok"]);
+            prepare.push((self.render_command)(export));
+            // On a new host, the reset would replace the token file with a random token.
+            let token = self.data_dir.ancestors().nth(2).unwrap_or(self.data_dir).join("token");
+            reset = format!(
+                "{}_TOKEN=\"$(cat {})\" {reset} --cluster-reset-restore-path={EXPORT_PATH} \
+                 --etcd-s3=false",
+                program.to_uppercase(),
+                quote(&token.to_string_lossy())
+            );
+        }
+        // Without a snapshot, the reset keeps the data that is in the directory.
+        let needs_restore = self.backup_name.is_none() && !self.is_intact_data_dir;
+        let restore = needs_restore.then(|| self.restore_command());
+
+        let untested = format!(
+            "These steps are based on the source code of {program} and are UNTESTED. On a new \
+             host, first install {program} without starting it."
+        );
+        let reset_why = format!(
+            "Remove `server:` from {config} for now; otherwise the reset is refused. Add any \
+             flags that are set only in the systemd unit. Put `server:` back after the service \
+             has started:"
+        );
+        let rejoin_why = "On each other server in turn, set `server:` to this host, and move the \
+            old data aside so that the old cluster cannot form again:";
+        let start = format!("systemctl start {unit}");
+
+        let mut steps = vec![
+            self.instruction_for_this_host(&untested, prepare),
+            instruction_without_host("On every server, including this one:", stop),
+            self.instruction_for_this_host(
+                &reset_why,
+                restore.into_iter().chain([reset, start.clone()]).collect(),
+            ),
+            instruction_without_host(
+                rejoin_why,
+                [format!("mv -T {db_dir} {db_dir}.$(date +%s)"), start],
+            ),
+            instruction_without_host(
+                "On every agent node, discard the caches of the old cluster:",
+                [format!("systemctl restart {agent_unit}")],
+            ),
+        ];
+        let remove = self.backup_name.map(|_| format!("rm {EXPORT_PATH}"));
+        let save = (self.render_command)(Subcommand::SnapshotSave.command());
+        let why = "Delete any exported file, which contains every Secret, and take a snapshot:";
+        steps.push(self.instruction_for_this_host(why, remove.into_iter().chain([save]).collect()));
+        steps
+    }
+}
+
+/// Creates an instruction that is not tied to one host. The explanation `why` tells the operator
+/// where to run the commands.
+pub(crate) fn instruction_without_host(
+    why: &str,
+    commands: impl IntoIterator<Item = String>,
+) -> RecoverInstruction {
+    RecoverInstruction { host: None, why: why.to_owned(), commands: commands.into_iter().collect() }
+}
