@@ -29,14 +29,15 @@ mod preflight;
 mod probe;
 mod report;
 
+mod api;
 mod deprecated;
 #[cfg(test)]
 mod tests;
 
+pub use api::{Options, Request, Situation, Verdict, run, run_with_diagnosis, run_with_options};
 pub use context::{AgentFailure, Context, Event, NewFile, SaveWithAgent};
 #[expect(deprecated, reason = "kept for compatibility")]
 pub use deprecated::{Answer, Etcd, Members, Survey, advice, checklist, end_kubelet};
-pub use diagnosis::{Situation, Verdict};
 pub(crate) use error::NOTHING_DELETED_NOTE;
 pub use error::RecoverError;
 pub use host::host_control::Recovery;
@@ -45,7 +46,7 @@ pub use host::local::{WalReplay, database_in, databases, revision_of};
 pub use probe::backups::skip_unresponsive_primary;
 pub use probe::files::SavedFiles;
 pub use probe::health::MIN_FREE_BYTES;
-pub use request::{Action, JoinOptions, LeaseChoice, Mode, Options, Request};
+pub use request::{Action, JoinOptions, LeaseChoice, Mode};
 pub(crate) use wait::POD_START_STOP_TIMEOUT;
 
 use execute::RecoveryRun;
@@ -56,6 +57,7 @@ use preflight::clients::ClientImpact;
 use probe::facts::RecoveryFacts;
 use report::advice::RecoveryAdviser;
 use report::{findings, instructions};
+use request::RecoveryRequest;
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
@@ -78,79 +80,37 @@ pub struct Outcome {
     pub warning: Option<Notice>,
 }
 
-/// Diagnoses this host, and runs the recovery if the request's mode is [`Mode::Execute`].
-///
-/// # Errors
-/// Returns an error if the host cannot be examined, or if a step of the recovery fails. After a
-/// failed step, repeating the request resumes the recovery from the journal.
-pub async fn run(request: &Request, context: &Context<'_>) -> Result<Outcome, Error> {
-    run_with_diagnosis(request, context).await.map(|(outcome, _)| outcome)
-}
-
-/// Like [`run`], but also returns the diagnosis as a [`Situation`]. The report contains only the
-/// code of the diagnosis.
-///
-/// # Errors
-/// Returns the same errors as [`run`].
-pub async fn run_with_diagnosis(
-    request: &Request,
+/// Runs the stages, and returns the outcome with the facts that it rests on.
+async fn run_request(
+    request: &RecoveryRequest,
     context: &Context<'_>,
-) -> Result<(Outcome, Situation), Error> {
-    let (outcome, (situation, _)) = diagnose_and_run(request, &Options::default(), context).await?;
-    Ok((outcome, situation))
-}
-
-/// Like [`run`], with the options for a systemd host. Also returns the [`Verdict`].
-///
-/// # Errors
-/// Returns the same errors as [`run`].
-pub async fn run_with_options(
-    request: &Request,
-    options: &Options,
-    context: &Context<'_>,
-) -> Result<(Outcome, Verdict), Error> {
-    let (outcome, (_, verdict)) = diagnose_and_run(request, options, context).await?;
-    Ok((outcome, verdict))
-}
-
-async fn diagnose_and_run(
-    request: &Request,
-    options: &Options,
-    context: &Context<'_>,
-) -> Result<(Outcome, (Situation, Verdict)), Error> {
-    let mut request = request.clone();
-    let unit = options.unit.iter().map(|unit| format!("{}{unit}", request::UNIT_ARGUMENT_PREFIX));
-    request.global_arguments.extend(unit);
-    let request = &request;
-
-    let (facts, recovery) = Box::pin(probe::gather_facts(request, options, context)).await?;
+) -> Result<(Outcome, RecoveryFacts), Error> {
+    let (facts, recovery) = Box::pin(probe::gather_facts(request, context)).await?;
     let plan = plan::plan_recovery(request, &facts)?;
-    let diagnosis = (plan.situation, plan.verdict);
-    let mut report = findings::build_diagnosis_report(&facts, plan.verdict);
+    let code = api::to_verdict(plan.diagnosis).code();
+    let mut report = findings::build_diagnosis_report(&facts, code);
     let repetition = instructions::repetition_instruction(request, &facts);
     report.found.extend(repetition.iter().map(|it| format!("{} {}", it.why, it.commands.concat())));
 
     let is_supported = facts.member.is_some()
         || matches!(plan.task, RecoveryTask::RestoreHostFiles | RecoveryTask::ReclaimSpace);
     if request.mode != Mode::Execute || plan.objection.is_some() || !is_supported {
-        let mut outcome =
-            Box::pin(preview_plan(request, options, context, &facts, plan, report)).await;
+        let mut outcome = Box::pin(preview_plan(request, context, &facts, plan, report)).await;
         if request.mode == Mode::Execute && !is_supported {
             outcome.code = ExitCode::NotCovered;
         }
-        return Ok((outcome, diagnosis));
+        return Ok((outcome, facts));
     }
 
-    let execution = execute_plan(request, options, context, &facts, &recovery, plan.task, report);
+    let execution = execute_plan(request, context, &facts, &recovery, plan.task, report);
     let mut outcome = Box::pin(execution).await?;
     outcome.report.instructions.extend(repetition);
-    Ok((outcome, diagnosis))
+    Ok((outcome, facts))
 }
 
 /// Prints the findings, and executes the task.
 async fn execute_plan(
-    request: &Request,
-    options: &Options,
+    request: &RecoveryRequest,
     context: &Context<'_>,
     facts: &RecoveryFacts,
     recovery: &Recovery,
@@ -174,7 +134,6 @@ async fn execute_plan(
     let steps = StepRecorder::start(context.on_event);
     let execution = RecoveryRun {
         request,
-        options,
         impact: ClientImpact::default(),
         context,
         facts,
@@ -201,8 +160,7 @@ async fn execute_plan(
 /// Runs the preflight checks without executing the plan, and adds the commands to run next to the
 /// report.
 async fn preview_plan(
-    request: &Request,
-    options: &Options,
+    request: &RecoveryRequest,
     context: &Context<'_>,
     facts: &RecoveryFacts,
     mut plan: RecoveryPlan,
@@ -235,15 +193,15 @@ async fn preview_plan(
 
     report.instructions = match plan.objection {
         Some(TaskObjection::WrongRemedy) => {
-            RecoveryAdviser { request, facts }.advise_on_verdict(plan.verdict)
+            RecoveryAdviser { request, facts }.advise(plan.diagnosis)
         }
         Some(TaskObjection::SourceChoiceRequired(reason)) => {
             instructions::source_choice_instructions(request, facts, reason)
         }
         None if failure.is_some() => Vec::new(),
-        None => instructions::client_aware_instructions(request, options, facts, &plan, &impact),
+        None => instructions::client_aware_instructions(request, facts, &plan, &impact),
     };
-    let is_objected = plan.objection.is_some() || impact.needs_lease_choice(options);
+    let is_objected = plan.objection.is_some() || impact.needs_lease_choice(request);
     if is_objected {
         report.instead = report.instructions.first().map(to_alternative);
     } else if facts.member.is_none() {

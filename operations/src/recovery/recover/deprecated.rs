@@ -12,7 +12,7 @@ use etcdr_schemas::report::{Instead, OfflineHash, RecoverMoment};
 use etcdr_schemas::{ClusterId, MemberId, RaftIndex, Revision, Term};
 
 use super::confirm;
-use super::diagnosis::{Situation, diagnose};
+use super::diagnosis::{Diagnosis, diagnose};
 use super::execute::join::ClusterJoin;
 use super::host::api_server::ApiServerClient;
 use super::host::host_control::Recovery;
@@ -27,7 +27,7 @@ use super::probe::health::{HostHealth, free_disk_bytes};
 use super::probe::members::{self, MemberState, MemberStatus, Peer};
 use super::report::advice::RecoveryAdviser;
 use super::report::findings;
-use super::request::Request;
+use super::request::RecoveryRequest;
 use crate::Error;
 use crate::kubernetes::kubeadm::{Host, MANIFESTS, StaticPod};
 use crate::setup::settings::Settings;
@@ -184,7 +184,11 @@ impl Members {
         facts.peers.clone_from(&self.peers);
         facts.peers.sort_by(|first, second| first.member.name.cmp(&second.member.name));
         let task = super::plan::RecoveryTask::Restore(Vec::new());
-        super::plan::check_no_split_brain(&Request { give_up, ..Request::default() }, &facts, &task)
+        super::plan::check_no_split_brain(
+            &RecoveryRequest { give_up, ..RecoveryRequest::default() },
+            &facts,
+            &task,
+        )
     }
 }
 
@@ -364,13 +368,13 @@ impl Survey {
 pub fn advice(survey: &Survey, undelete: Option<&str>) -> Option<Instead> {
     let facts = survey.facts();
     let is_replaced = matches!(survey.etcd, Etcd::Replaced(_));
-    let situation = if is_replaced { Situation::Replaced } else { diagnose(&facts) };
+    let situation = if is_replaced { Diagnosis::Replaced } else { diagnose(&facts) };
 
-    let request = Request { manifests: MANIFESTS.into(), ..Request::default() };
+    let request = RecoveryRequest { manifests: MANIFESTS.into(), ..RecoveryRequest::default() };
     let mut instead = super::to_alternative(
         RecoveryAdviser { request: &request, facts: &facts }.advise(situation).first()?,
     );
-    if let Some(command) = undelete.filter(|_| situation == Situation::Healthy) {
+    if let Some(command) = undelete.filter(|_| situation == Diagnosis::Healthy) {
         command.clone_into(&mut instead.command);
     }
     Some(instead)

@@ -55,7 +55,7 @@ use super::probe::split::Split;
 use super::report::advice::host_instruction;
 use super::report::findings::{describe_restore_source, format_paths};
 use super::report::manual::instruction_without_host;
-use super::request::{Action, JoinOptions, LeaseChoice, Options, Request};
+use super::request::{Action, JoinOptions, LeaseChoice, RecoveryRequest};
 use super::wait::{POD_START_STOP_TIMEOUT, PollTimer};
 use crate::Error;
 use crate::recovery::restore::OpenedSource;
@@ -70,10 +70,9 @@ const PEER_JOIN_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The state of a recovery that is being executed (`--yes`).
 pub(crate) struct RecoveryRun<'a> {
-    pub(crate) request: &'a Request,
+    pub(crate) request: &'a RecoveryRequest,
     pub(crate) context: &'a Context<'a>,
     pub(crate) facts: &'a RecoveryFacts,
-    pub(crate) options: &'a Options,
     pub(crate) host_control: &'a Recovery,
     /// The effects of a restore on clients. Set by the preflight checks.
     pub(crate) impact: ClientImpact,
@@ -108,7 +107,7 @@ impl RecoveryRun<'_> {
         self.impact = run_preflight_checks(request, context, facts, &mut task).await?;
         if let RecoveryTask::Restore(sources) = &task {
             if facts.unit().is_some() {
-                self.impact.check_consent(self.options)?;
+                self.impact.check_consent(request)?;
             }
             self.steps.record("Verified the source, the encryption keys and the disk space");
             for source in sources {
@@ -362,7 +361,7 @@ impl RecoveryRun<'_> {
             replay,
             is_plain_etcd: host.unit().is_some() && !self.impact.is_kubernetes,
             drops_leased_keys: host.unit().is_some()
-                && self.options.leases == Some(LeaseChoice::Drop),
+                && self.request.leases == Some(LeaseChoice::Drop),
             join: JoinOptions { wait: false, ..join_options(self.request, facts, source) },
             ..self.new_journal(host, origin)
         }

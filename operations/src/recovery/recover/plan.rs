@@ -12,21 +12,20 @@ use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::RecoverSource;
 
 use self::target::was_restored_after_revision;
-use super::diagnosis::{Situation, Verdict, diagnose, refine};
+use super::diagnosis::{Diagnosis, diagnose};
 use super::error::RecoverError;
 use super::host::journal::{Journal, Origin, RecoveryPhase};
 use super::host::local::{LocalDatabase, WalReplay, WalReplayState};
 use super::probe::facts::RecoveryFacts;
 use super::probe::members::Peer;
 use super::probe::split::{Holder, Side, Split};
-use super::request::{Action, JoinOptions, Mode, Request};
+use super::request::{Action, JoinOptions, Mode, RecoveryRequest};
 use crate::Error;
 
 /// The diagnosis, and the task that a run with `--yes` would execute.
 #[derive(Debug, Clone)]
 pub(crate) struct RecoveryPlan {
-    pub(crate) situation: Situation,
-    pub(crate) verdict: Verdict,
+    pub(crate) diagnosis: Diagnosis,
     pub(crate) task: RecoveryTask,
     /// The reason not to execute the task, or `None` if it may be executed.
     pub(crate) objection: Option<TaskObjection>,
@@ -170,18 +169,17 @@ impl RestoreSource {
 
 /// Diagnoses the host, chooses the task for the request, and determines any objection to it.
 pub(crate) fn plan_recovery(
-    request: &Request,
+    request: &RecoveryRequest,
     facts: &RecoveryFacts,
 ) -> Result<RecoveryPlan, Error> {
-    let situation = diagnose(facts);
-    let verdict = refine(facts, situation);
+    let diagnosis = diagnose(facts);
     let mut task = choose_task(request, facts)?;
 
     let is_wrong_remedy = match &task {
-        RecoveryTask::Restore(_) => request.action != Action::Undo && !verdict.needs_restore(),
+        RecoveryTask::Restore(_) => request.action != Action::Undo && !diagnosis.needs_restore(),
         // Guard against replacing a healthy member by mistake.
         RecoveryTask::JoinCluster(_, options) => {
-            let is_expected = matches!(situation, Situation::Replaced | Situation::CorruptAlarm);
+            let is_expected = matches!(diagnosis, Diagnosis::Replaced | Diagnosis::CorruptAlarm);
             facts.own_status_if_serving().is_some() && !is_expected && !options.wait
         }
         _ => false,
@@ -203,11 +201,11 @@ pub(crate) fn plan_recovery(
         _ => None,
     };
 
-    Ok(RecoveryPlan { situation, verdict, task, objection })
+    Ok(RecoveryPlan { diagnosis, task, objection })
 }
 
 /// Returns the task that the request selects. Resuming a matching journal takes precedence.
-fn choose_task(request: &Request, facts: &RecoveryFacts) -> Result<RecoveryTask, Error> {
+fn choose_task(request: &RecoveryRequest, facts: &RecoveryFacts) -> Result<RecoveryTask, Error> {
     if let Some(journal) = journal_to_continue(request, facts) {
         return Ok(RecoveryTask::ResumeInterrupted(Box::new(journal)));
     }
@@ -248,7 +246,7 @@ fn choose_task(request: &Request, facts: &RecoveryFacts) -> Result<RecoveryTask,
 }
 
 /// Returns the journal of an interrupted recovery, if the request resumes it and it can be resumed.
-fn journal_to_continue(request: &Request, facts: &RecoveryFacts) -> Option<Journal> {
+fn journal_to_continue(request: &RecoveryRequest, facts: &RecoveryFacts) -> Option<Journal> {
     let journal = facts.unfinished_journal()?;
     let key = request.action.journal_key();
     let is_requested = request.action == Action::Recover || key.is_some() && key == journal.request;
@@ -337,7 +335,7 @@ fn source_choice_reason(
 
 /// Returns the options with which the other hosts join a cluster restored from `source`.
 pub(crate) fn join_options(
-    request: &Request,
+    request: &RecoveryRequest,
     facts: &RecoveryFacts,
     source: &RestoreSource,
 ) -> JoinOptions {
@@ -356,7 +354,7 @@ pub(crate) fn join_options(
 
 /// Returns `true` if a peer must still be declared stopped before this host may restore.
 pub(crate) fn needs_stop_declaration(
-    request: &Request,
+    request: &RecoveryRequest,
     facts: &RecoveryFacts,
     peer: &Peer,
 ) -> bool {
@@ -370,7 +368,7 @@ pub(crate) fn needs_stop_declaration(
 /// A peer that does not respond must still be declared stopped, because it may be running behind a
 /// network partition. A peer that responds is an error even if it has been declared stopped.
 pub(crate) fn check_no_split_brain(
-    request: &Request,
+    request: &RecoveryRequest,
     facts: &RecoveryFacts,
     task: &RecoveryTask,
 ) -> Result<(), Error> {

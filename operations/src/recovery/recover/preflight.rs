@@ -23,7 +23,7 @@ use super::probe::facts::RecoveryFacts;
 use super::probe::health::MIN_FREE_BYTES;
 use super::probe::replay;
 use super::probe::unit_probe::check_unit;
-use super::request::{Action, Request};
+use super::request::{Action, RecoveryRequest};
 use super::wait::PollTimer;
 use crate::Error;
 use crate::archive::FoundMoment;
@@ -36,7 +36,7 @@ const MAX_SOURCE_FALLBACKS: usize = 5;
 /// Checks that a task can succeed. For a restore, replaces the candidate sources with a single
 /// verified source, under a name that keeps referring to the same data.
 pub(crate) async fn run_preflight_checks(
-    request: &Request,
+    request: &RecoveryRequest,
     context: &Context<'_>,
     facts: &RecoveryFacts,
     task: &mut RecoveryTask,

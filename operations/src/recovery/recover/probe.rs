@@ -41,7 +41,7 @@ use super::host::journal::Journal;
 use super::host::local::{self, LocalDatabase};
 use super::host::member::LocalMember;
 use super::host::service::Service;
-use super::request::{Action, JoinOptions, Options, Request};
+use super::request::{Action, JoinOptions, RecoveryRequest};
 use super::wait::PollTimer;
 use crate::Error;
 use crate::archive::{Finder, LastChange};
@@ -56,8 +56,7 @@ const ARCHIVE_WATCH_TIMEOUT: Duration = Duration::from_secs(11);
 
 /// Examines this host, the backups and the members, and returns the results.
 pub(crate) async fn gather_facts(
-    request: &Request,
-    options: &Options,
+    request: &RecoveryRequest,
     context: &Context<'_>,
 ) -> Result<(RecoveryFacts, Recovery), Error> {
     let mut wait = PollTimer::start(context.on_event);
@@ -67,7 +66,7 @@ pub(crate) async fn gather_facts(
     // member never appears to be behind them.
     let backups = AvailableBackups::read(request, context, host.as_ref());
     let backups = wait.run_attempt("the repository", backups).await;
-    let (mut facts, recovery) = read_host_facts(request, options, context, host, backups)?;
+    let (mut facts, recovery) = read_host_facts(request, context, host, backups)?;
 
     // Without a backup or a readable database, only the WAL shows that there are other members.
     if let Some(data) = facts.database.as_mut().filter(|data| data.members.is_empty())
@@ -120,15 +119,14 @@ pub(crate) async fn gather_facts(
 
 /// Builds the facts from this host's manifests, data directory and journal.
 fn read_host_facts(
-    request: &Request,
-    options: &Options,
+    request: &RecoveryRequest,
     context: &Context<'_>,
     kubeadm: Option<Host>,
     mut backups: AvailableBackups,
 ) -> Result<(RecoveryFacts, Recovery), Error> {
     let found = match &kubeadm {
         Some(_) => Ok(None),
-        None => find_unit(request, options, context, &mut backups.host_files),
+        None => find_unit(request, context, &mut backups.host_files),
     };
     let saved_files = backups.host_files.as_ref();
     let host = match found.clone() {
@@ -297,7 +295,11 @@ async fn read_members(
 }
 
 /// Finds the breaks that determine what a restore or a join would discard.
-async fn find_splits(request: &Request, reader: &RecordReader<'_>, facts: &mut RecoveryFacts) {
+async fn find_splits(
+    request: &RecoveryRequest,
+    reader: &RecordReader<'_>,
+    facts: &mut RecoveryFacts,
+) {
     facts.peer_split = reader.find_peer_split(facts).await;
 
     let is_serving = facts.own_status_if_serving().is_some() || facts.serving_peer().is_some();
@@ -329,7 +331,7 @@ fn is_on_this_host(host_name: &str, connect: &ConnectOptions, member: &Member) -
 /// Checks every page of the local databases, unless the cluster is healthy and no restore was
 /// requested.
 async fn check_local_databases(
-    request: &Request,
+    request: &RecoveryRequest,
     context: &Context<'_>,
     recovery: &Recovery,
     facts: &mut RecoveryFacts,
@@ -427,7 +429,7 @@ async fn read_stop_declarations(context: &Context<'_>, facts: &RecoveryFacts) ->
 /// Returns the last archived change if the change archive should be watched, because the
 /// unreachable members might still be serving.
 fn last_change_to_watch(
-    request: &Request,
+    request: &RecoveryRequest,
     context: &Context<'_>,
     facts: &RecoveryFacts,
 ) -> Option<LastChange> {

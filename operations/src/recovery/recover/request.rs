@@ -9,45 +9,23 @@ use serde::{Deserialize, Serialize};
 
 use crate::kubernetes::kubeadm::MANIFESTS;
 
-/// The start of the argument that selects the unit, which only `etcdr recover` accepts.
-pub(crate) const UNIT_ARGUMENT_PREFIX: &str = "--unit=";
-
-/// The options for one run of `etcdr recover`.
+/// One run of `etcdr recover`. The fields are those of the public `Request` and `Options`.
 #[derive(Debug, Clone, Default)]
-pub struct Request {
-    /// The action that the operator selected.
-    pub action: Action,
-    /// The mode, which determines whether the action is executed or only previewed.
-    pub mode: Mode,
-    /// `true` to proceed even if the diagnosis recommends a different action.
-    pub force: bool,
-    /// The names of the members that the operator declares lost (`--give-up`).
-    pub give_up: Vec<String>,
-    /// `true` if the operator declares that all other members are stopped (`--others-stopped`).
-    pub others_stopped: bool,
-    /// The absolute path of the static pod manifests directory.
-    pub manifests: PathBuf,
-    /// The etcd data directory of a host without static pods, or `None` to detect it.
-    pub data_dir: Option<PathBuf>,
-    /// The command-line arguments that select the repository and the keys. They are appended to
-    /// every suggested command.
-    pub global_arguments: Vec<String>,
-}
-
-/// The options for a host whose etcd runs as a systemd unit.
-#[derive(Debug, Clone, Default)]
-#[non_exhaustive]
-pub struct Options {
-    /// The unit that runs etcd, or `None` to detect it.
-    pub unit: Option<String>,
-    /// `true` to treat this host as one without systemd.
-    pub ignores_systemd: bool,
-    /// The treatment of the source's leased keys.
-    pub leases: Option<LeaseChoice>,
-    /// `true` if the operator declares that the API servers or the lease holders are stopped.
-    pub clients_stopped: bool,
-    /// `true` if the operator accepts the loss of the v2 keys.
-    pub discard_v2_keys: bool,
+#[expect(clippy::struct_excessive_bools, reason = "each is an independent flag")]
+pub(crate) struct RecoveryRequest {
+    pub(crate) action: Action,
+    pub(crate) mode: Mode,
+    pub(crate) force: bool,
+    pub(crate) give_up: Vec<String>,
+    pub(crate) others_stopped: bool,
+    pub(crate) manifests: PathBuf,
+    pub(crate) data_dir: Option<PathBuf>,
+    pub(crate) global_arguments: Vec<String>,
+    pub(crate) unit: Option<String>,
+    pub(crate) ignores_systemd: bool,
+    pub(crate) leases: Option<LeaseChoice>,
+    pub(crate) clients_stopped: bool,
+    pub(crate) discard_v2_keys: bool,
 }
 
 /// The treatment of leased keys in a restore.
@@ -58,20 +36,6 @@ pub enum LeaseChoice {
     Keep,
     /// Omit the keys and their leases.
     Drop,
-}
-
-impl Options {
-    /// Returns the flags for the choice and the declarations.
-    pub(crate) fn restore_flags(&self) -> impl Iterator<Item = &'static str> {
-        let leases = self.leases.map(|choice| match choice {
-            LeaseChoice::Keep => "--leases=keep",
-            LeaseChoice::Drop => "--leases=drop",
-        });
-        leases
-            .into_iter()
-            .chain(self.clients_stopped.then_some("--clients-stopped"))
-            .chain(self.discard_v2_keys.then_some("--discard-v2-keys"))
-    }
 }
 
 /// An action that `etcdr recover` can perform.
@@ -162,15 +126,28 @@ impl Action {
     }
 }
 
-impl Request {
+impl RecoveryRequest {
+    /// Returns the flags for the lease choice and the declarations about clients.
+    pub(crate) fn restore_flags(&self) -> impl Iterator<Item = &'static str> {
+        let leases = self.leases.map(|choice| match choice {
+            LeaseChoice::Keep => "--leases=keep",
+            LeaseChoice::Drop => "--leases=drop",
+        });
+        leases
+            .into_iter()
+            .chain(self.clients_stopped.then_some("--clients-stopped"))
+            .chain(self.discard_v2_keys.then_some("--discard-v2-keys"))
+    }
+
     /// Renders a command with the arguments that select the same repository and paths as this run.
     pub(crate) fn render_command(&self, command: SuggestedCommand) -> String {
         let is_recover = command.is(Subcommand::Recover);
-        let arguments = self.global_arguments.iter();
-        let arguments = arguments.filter(|it| is_recover || !it.starts_with(UNIT_ARGUMENT_PREFIX));
-        let mut command = arguments.fold(command, SuggestedCommand::value);
+        let mut command = self.global_arguments.iter().fold(command, SuggestedCommand::value);
 
         if is_recover {
+            if let Some(unit) = &self.unit {
+                command = command.value(format!("--unit={unit}"));
+            }
             if self.manifests != Path::new(MANIFESTS) {
                 command = command.args(["--manifests"]).value(self.manifests.display());
             }

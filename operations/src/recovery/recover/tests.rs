@@ -8,7 +8,7 @@ use etcdr_schemas::manifest::{Alarm, Member};
 use etcdr_schemas::report::{RecoverMoment, SalvageBase};
 use etcdr_schemas::{ClusterId, Diagnose as _, MemberId, RaftIndex, Revision, SnapshotId, Term};
 
-use super::diagnosis::{Situation, diagnose};
+use super::diagnosis::{Diagnosis, diagnose};
 use super::error::{RecoverError, wrap_error_after_changes};
 use super::host::journal::{Journal, Origin, RecoveryPhase};
 use super::host::local::{LocalDatabase, WalReplayState, WalReplaySummary};
@@ -26,7 +26,7 @@ use super::probe::members::{MemberStatus, Peer};
 use super::report::advice::RecoveryAdviser;
 use super::report::findings::describe_restore_source;
 use super::report::instructions;
-use super::request::{Action, JoinOptions, Mode, Request};
+use super::request::{Action, JoinOptions, Mode, RecoveryRequest};
 use crate::Error;
 use crate::archive::MassDeletion;
 use crate::kubernetes::kubeadm::{Host, MANIFESTS, StaticPod};
@@ -125,8 +125,8 @@ fn facts_with(changes: &[FactsChange]) -> RecoveryFacts {
     facts
 }
 
-fn request(action: Action) -> Request {
-    Request { action, manifests: MANIFESTS.into(), ..Request::default() }
+fn request(action: Action) -> RecoveryRequest {
+    RecoveryRequest { action, manifests: MANIFESTS.into(), ..RecoveryRequest::default() }
 }
 
 fn pki_paths(name: &str) -> Vec<PathBuf> {
@@ -179,7 +179,7 @@ const ONLY_SHARED_FILES: FactsChange = |f| {
 };
 
 /// Returns the advice as lines of `host: command`.
-fn advice(facts: &RecoveryFacts, request: &Request) -> String {
+fn advice(facts: &RecoveryFacts, request: &RecoveryRequest) -> String {
     let instructions = RecoveryAdviser { request, facts }.advise(diagnose(facts));
     let lines = instructions.iter().flat_map(|step| {
         let host = step.host.as_deref().unwrap_or("?");
@@ -189,7 +189,7 @@ fn advice(facts: &RecoveryFacts, request: &Request) -> String {
 }
 
 /// Asserts that each set of changes leads to the expected situation and suggested commands.
-fn check_diagnoses(cases: &[(&[FactsChange], Situation, &str)]) {
+fn check_diagnoses(cases: &[(&[FactsChange], Diagnosis, &str)]) {
     for (index, (changes, situation, commands)) in cases.iter().enumerate() {
         let facts = facts_with(changes);
         assert_eq!(diagnose(&facts), *situation, "row {index}");
@@ -199,7 +199,7 @@ fn check_diagnoses(cases: &[(&[FactsChange], Situation, &str)]) {
 
 #[test]
 fn serving_cluster_is_never_restored() {
-    use Situation::*;
+    use Diagnosis::*;
     let history = "cp1: etcdr stream history / --prefix --within 1h";
     let rejoin = "cp1: etcdr recover --join https://cp2:2379 --yes";
     let rejoin_cp3 = "cp3: etcdr recover --join https://cp1:2379 --yes";
@@ -252,7 +252,7 @@ fn serving_cluster_is_never_restored() {
 
 #[test]
 fn outage_needs_restore_only_without_other_cause() {
-    use Situation::*;
+    use Diagnosis::*;
     let diagnose_again = "cp1: etcdr recover";
     let files = "cp1: etcdr recover --files --yes";
     let unqueryable: FactsChange = |f| f.peers[0].state = Unqueryable("no certificate".into());
@@ -304,7 +304,7 @@ fn outage_needs_restore_only_without_other_cause() {
 
 #[test]
 fn host_problems_are_fixed_without_restore() {
-    use Situation::*;
+    use Diagnosis::*;
     let list = "cp1: ls -lR /etc/kubernetes/pki";
     let cases: [(FactsChange, _, _); 9] = [
         (LOST_FILES, FilesLost, "cp1: etcdr recover --files --yes"),
@@ -362,10 +362,10 @@ fn verdict_covers_the_api_server_the_address_and_a_starting_member() {
     for (index, (changes, code, command)) in cases.into_iter().enumerate() {
         let (facts, request) = (&facts_with(changes), &request(Action::Recover));
         let plan = plan_recovery(request, facts).unwrap();
-        assert_eq!(plan.verdict.code(), code, "row {index}");
+        assert_eq!(super::api::to_verdict(plan.diagnosis).code(), code, "row {index}");
         assert_eq!(plan.objection, Some(TaskObjection::WrongRemedy), "row {index}");
 
-        let last = RecoveryAdviser { request, facts }.advise_on_verdict(plan.verdict).pop();
+        let last = RecoveryAdviser { request, facts }.advise(plan.diagnosis).pop();
         assert!(last.unwrap().commands.concat().contains(command), "row {index}");
     }
 }
@@ -399,7 +399,8 @@ fn kubeadm_init_is_never_printed_while_a_peer_may_be_serving() {
     ];
     for (index, (changes, others_stopped, prints_init)) in cases.into_iter().enumerate() {
         let facts = facts_with(&[&[ONLY_SHARED_FILES], changes].concat());
-        let commands = advice(&facts, &Request { others_stopped, ..request(Action::Recover) });
+        let commands =
+            advice(&facts, &RecoveryRequest { others_stopped, ..request(Action::Recover) });
         assert_eq!(commands.contains("kubeadm init"), prints_init, "row {index}: {commands}");
         assert_eq!(commands.contains("kubeadm join"), !prints_init, "row {index}: {commands}");
     }
@@ -494,7 +495,7 @@ fn errors_after_the_stop_do_not_claim_that_nothing_changed() {
 
 #[test]
 fn dry_run_on_healthy_cluster_tests_backups() {
-    let request = Request { mode: Mode::DryRun, ..request(Action::Recover) };
+    let request = RecoveryRequest { mode: Mode::DryRun, ..request(Action::Recover) };
     let planned = plan_recovery(&request, &healthy_facts()).unwrap();
     assert_eq!(planned.objection, Some(TaskObjection::WrongRemedy));
     let RecoveryTask::Restore(sources) = planned.task else { panic!() };
@@ -516,7 +517,7 @@ fn restore_prints_one_command_per_host_with_pinned_source() {
     for (changes, action, join_flags, seed, given_up) in cases {
         let facts = facts_with(changes);
         let global_arguments = vec!["--repository".into(), "a b".into()];
-        let request = Request { global_arguments, ..request(action) };
+        let request = RecoveryRequest { global_arguments, ..request(action) };
         let planned = plan_recovery(&request, &facts).unwrap();
 
         let printed = instructions::plan_instructions(&request, &facts, &planned).into_iter();
@@ -537,8 +538,8 @@ fn restore_prints_one_command_per_host_with_pinned_source() {
 
 #[test]
 fn restore_requires_peers_to_be_down_and_declared_stopped() {
-    let declared = Request { others_stopped: true, ..request(Action::Recover) };
-    let check = |request: &Request, facts: &RecoveryFacts| {
+    let declared = RecoveryRequest { others_stopped: true, ..request(Action::Recover) };
+    let check = |request: &RecoveryRequest, facts: &RecoveryFacts| {
         check_no_split_brain(request, facts, &RecoveryTask::Restore(vec![]))
     };
 
@@ -559,7 +560,7 @@ fn restore_requires_peers_to_be_down_and_declared_stopped() {
         let mut facts = facts_with(&[DOWN, peers_not_running]);
         check(&declared, &facts).unwrap();
 
-        let partly = Request { give_up: vec!["cp2".into()], ..request(Action::Recover) };
+        let partly = RecoveryRequest { give_up: vec!["cp2".into()], ..request(Action::Recover) };
         let result = check(&partly, &facts);
         assert!(matches!(result, Err(Error::OthersUnconfirmed(names)) if names == ["cp3"]));
         facts.members_declared_stopped = vec![MemberId(3)];
@@ -682,7 +683,8 @@ fn manual_steps_match_platform() {
             data_dir: data_dir.into(),
             ..facts_with(&[NO_DATA, PEERS_DOWN])
         };
-        let request = Request { data_dir: Some(data_dir.into()), ..request(Action::Recover) };
+        let request =
+            RecoveryRequest { data_dir: Some(data_dir.into()), ..request(Action::Recover) };
         let steps = instructions::plan_instructions(
             &request,
             &facts,
@@ -734,8 +736,7 @@ fn deprecated_advice_matches_diagnosis() {
         (Survey { other_authorities: pki_paths("ca.crt"), ..serves(1) }, Some("mv -T")),
     ];
     for (survey, part) in cases {
-        let command =
-            super::advice(&survey, Some("undelete")).map(|instead| instead.command);
+        let command = super::advice(&survey, Some("undelete")).map(|instead| instead.command);
         assert_eq!(command.is_some(), part.is_some(), "{survey:?}");
         assert!(
             command.zip(part).is_none_or(|(command, part)| command.contains(part)),

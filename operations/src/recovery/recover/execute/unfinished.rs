@@ -5,12 +5,12 @@ use crate::recovery::recover::host::host_control::Recovery;
 use crate::recovery::recover::host::journal::Journal;
 use crate::recovery::recover::host::service::Service;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
-use crate::recovery::recover::request::{Action, Request};
+use crate::recovery::recover::request::{Action, RecoveryRequest};
 
 /// A guard that reports what is stopped, and how to continue, unless the recovery finishes. A
 /// signal drops the recovery's future, so no error path would see it.
 pub(crate) struct UnfinishedRecovery<'a> {
-    pub(crate) request: &'a Request,
+    pub(crate) request: &'a RecoveryRequest,
     pub(crate) context: &'a Context<'a>,
     pub(crate) facts: &'a RecoveryFacts,
     pub(crate) recovery: &'a Recovery,

@@ -11,7 +11,7 @@ use crate::Error;
 use crate::recovery::recover::error::RecoverError;
 use crate::recovery::recover::plan::RestoreSource;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
-use crate::recovery::recover::request::{LeaseChoice, Options};
+use crate::recovery::recover::request::{LeaseChoice, RecoveryRequest};
 use crate::snapshots::get::KeySource;
 
 /// The maximum number of leased keys that are counted.
@@ -51,13 +51,13 @@ impl ClientImpact {
         spawn_blocking(scan).await?
     }
 
-    pub(crate) fn needs_lease_choice(&self, options: &Options) -> bool {
-        !self.leased_keys.is_empty() && options.leases.is_none()
+    pub(crate) fn needs_lease_choice(&self, request: &RecoveryRequest) -> bool {
+        !self.leased_keys.is_empty() && request.leases.is_none()
     }
 
     /// Returns the clients that must be stopped before the restore, if any.
-    pub(crate) fn clients_to_stop(&self, options: &Options) -> Option<&'static str> {
-        let drops_keys = options.leases == Some(LeaseChoice::Drop);
+    pub(crate) fn clients_to_stop(&self, request: &RecoveryRequest) -> Option<&'static str> {
+        let drops_keys = request.leases == Some(LeaseChoice::Drop);
         let holders = drops_keys.then_some("every client that holds a lease");
         self.is_kubernetes.then_some("every kube-apiserver").or(holders)
     }
@@ -71,14 +71,14 @@ impl ClientImpact {
     }
 
     /// Returns an error if a decision or a declaration is missing.
-    pub(crate) fn check_consent(&self, options: &Options) -> Result<(), RecoverError> {
-        let missing = if self.needs_lease_choice(options) {
+    pub(crate) fn check_consent(&self, request: &RecoveryRequest) -> Result<(), RecoverError> {
+        let missing = if self.needs_lease_choice(request) {
             format!("--leases, because the source has leased keys: {}", self.describe_leased_keys())
-        } else if let Some(clients) = self.clients_to_stop(options)
-            && !options.clients_stopped
+        } else if let Some(clients) = self.clients_to_stop(request)
+            && !request.clients_stopped
         {
             format!("--clients-stopped, because {clients} must be stopped first")
-        } else if self.has_v2_keys && !options.discard_v2_keys {
+        } else if self.has_v2_keys && !request.discard_v2_keys {
             "--discard-v2-keys, because a restore loses the cluster's v2 keys".to_owned()
         } else {
             return Ok(());

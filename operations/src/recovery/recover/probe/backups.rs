@@ -19,7 +19,7 @@ use crate::management::data_loss::{self, potential_data_loss};
 use crate::management::timeline::{self, Backups};
 use crate::recovery::recover::context::Context;
 use crate::recovery::recover::host::local::cluster_uid;
-use crate::recovery::recover::request::{Action, Mode, Request};
+use crate::recovery::recover::request::{Action, Mode, RecoveryRequest};
 use crate::setup::settings::Settings;
 use crate::setup::settings::secondaries::{open_optional, open_promptly};
 use crate::setup::trust::memory::Memory;
@@ -81,7 +81,7 @@ impl AvailableBackups {
     /// Reads the backups from the repository. After an error, the result contains a note about the
     /// error and everything that was read before it.
     pub(crate) async fn read(
-        request: &Request,
+        request: &RecoveryRequest,
         context: &Context<'_>,
         host: Option<&Host>,
     ) -> Self {
@@ -124,7 +124,7 @@ impl AvailableBackups {
     /// Fills in the fields one by one, and stops at the first error.
     async fn try_read(
         &mut self,
-        request: &Request,
+        request: &RecoveryRequest,
         context: &Context<'_>,
         host: Option<&Host>,
     ) -> Result<(), Error> {
@@ -286,7 +286,10 @@ pub async fn skip_unresponsive_primary(action: &Action, settings: &Settings) {
 }
 
 /// Opens the repository, and waits for it only as long as the request depends on it.
-async fn open_repository(request: &Request, settings: &Settings) -> Result<Repository, Error> {
+async fn open_repository(
+    request: &RecoveryRequest,
+    settings: &Settings,
+) -> Result<Repository, Error> {
     match request.action {
         _ if request.action.is_local() => open_optional(settings).await,
         // The operator sees the result, or the data comes from other members.

@@ -5,7 +5,7 @@ use super::files::{SavedFiles, saved_unit};
 use super::platform::{EtcdPlatform, default_data_dir};
 use crate::recovery::recover::context::Context;
 use crate::recovery::recover::error::RecoverError;
-use crate::recovery::recover::request::{Options, Request};
+use crate::recovery::recover::request::RecoveryRequest;
 use crate::systemd::{Unit, UnitFiles, UnitSearch, is_systemd_running};
 
 /// Returns the unit that runs etcd, or the reason why it cannot be used. On a host whose unit is
@@ -14,24 +14,23 @@ use crate::systemd::{Unit, UnitFiles, UnitSearch, is_systemd_running};
 /// Removes the saved files that must not be restored: those of an unknown host, and settings that
 /// a configured unit no longer has.
 pub(crate) fn find_unit(
-    request: &Request,
-    options: &Options,
+    request: &RecoveryRequest,
     context: &Context<'_>,
     saved: &mut Option<SavedFiles>,
 ) -> Result<Option<Unit>, String> {
     let platform = EtcdPlatform::detect(&default_data_dir(saved.as_ref()), saved.as_ref());
     let is_other_platform = platform != EtcdPlatform::Systemd
         || saved.as_ref().is_some_and(|saved| saved.host.is_some() || saved.is_from_other_host);
-    if options.ignores_systemd
+    if request.ignores_systemd
         || !is_systemd_running()
-        || is_other_platform && options.unit.is_none()
+        || is_other_platform && request.unit.is_none()
     {
         return Ok(None);
     }
 
     let host_name = &context.host_name;
     let search = UnitSearch {
-        name: options.unit.as_deref(),
+        name: request.unit.as_deref(),
         data_dir: request.data_dir.as_deref(),
         endpoint: Some(&context.settings.config.etcd.endpoint),
     };

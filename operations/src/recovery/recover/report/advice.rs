@@ -10,7 +10,7 @@ use super::choice::{choose_between_backups_and_others, choose_between_clusters};
 use super::manual::instruction_without_host;
 use crate::kubernetes::kubeadm::is_shared_across_hosts;
 use crate::recovery::recover::diagnosis::{
-    Situation, Verdict, failed_peers, peer_with_newer_data, running_former_peers,
+    Diagnosis, failed_peers, peer_with_newer_data, running_former_peers,
 };
 use crate::recovery::recover::host::member::LocalMember;
 use crate::recovery::recover::probe::backups::describe_deleted_objects;
@@ -19,11 +19,11 @@ use crate::recovery::recover::probe::files::is_k3s_or_rke2_token;
 use crate::recovery::recover::probe::members::{MemberState, Peer};
 use crate::recovery::recover::probe::platform::EtcdPlatform;
 use crate::recovery::recover::probe::split::Split;
-use crate::recovery::recover::request::{Action, JoinOptions, Request};
+use crate::recovery::recover::request::{Action, JoinOptions, RecoveryRequest};
 
 /// A builder of the instructions that fix a diagnosed situation.
 pub(crate) struct RecoveryAdviser<'a> {
-    pub(crate) request: &'a Request,
+    pub(crate) request: &'a RecoveryRequest,
     pub(crate) facts: &'a RecoveryFacts,
 }
 
@@ -37,35 +37,16 @@ pub(crate) fn host_instruction(
 }
 
 impl RecoveryAdviser<'_> {
-    /// Like [`Self::advise`], for any verdict.
-    pub(crate) fn advise_on_verdict(&self, verdict: Verdict) -> Vec<RecoverInstruction> {
-        match verdict {
-            Verdict::Situation(situation) => self.advise(situation),
-            Verdict::ApiServerDown if self.facts.host_health.is_kubelet_stopped => {
-                self.advise_on_host_problem(Situation::KubeletStopped)
-            }
-            Verdict::ApiServerDown => self.instructions_for_this_host(
-                "etcd needs no restore. Check kube-apiserver.yaml, and read the API server's log:",
-                "tail -n 20 /var/log/pods/kube-system_kube-apiserver-*/*/*.log".to_owned(),
-            ),
-            Verdict::MemberStarting => self.instructions_for_this_host(
-                "etcd started moments ago, and its data is intact. Check again in a minute:",
-                self.request.render_command(Subcommand::Recover.command()),
-            ),
-            Verdict::AddressChanged => self.new_address_steps(),
-        }
-    }
-
     /// Returns the instructions to follow instead of a restore. The first instruction always has a
     /// command.
-    pub(crate) fn advise(&self, situation: Situation) -> Vec<RecoverInstruction> {
+    pub(crate) fn advise(&self, situation: Diagnosis) -> Vec<RecoverInstruction> {
         let Self { request, facts } = self;
         let instructions = self.fix(situation);
         let Some(Split { sides: [own, peer], .. }) = &facts.peer_split else { return instructions };
 
         let (discarded, kept) = match situation {
-            Situation::MemberLost | Situation::Replaced => (own, peer),
-            Situation::PeerDown | Situation::StalePeers => (peer, own),
+            Diagnosis::MemberLost | Diagnosis::Replaced => (own, peer),
+            Diagnosis::PeerDown | Diagnosis::StalePeers => (peer, own),
             _ => return instructions,
         };
         if discarded.has_client_writes {
@@ -76,7 +57,7 @@ impl RecoveryAdviser<'_> {
     }
 
     /// Returns the instructions that fix a situation, even if they discard writes.
-    fn fix(&self, situation: Situation) -> Vec<RecoverInstruction> {
+    fn fix(&self, situation: Diagnosis) -> Vec<RecoverInstruction> {
         let facts = self.facts;
         let serving = facts.serving_peer().or(facts.serving_peer_after_loss());
         let serving_url = serving.map_or("", |(peer, _)| peer.client_url());
@@ -86,9 +67,9 @@ impl RecoveryAdviser<'_> {
             .map_or([false; 2], |split| split.sides.each_ref().map(|side| side.has_client_writes));
 
         match situation {
-            Situation::QuorumLost | Situation::EmptyCluster => Vec::new(),
-            Situation::Healthy | Situation::ObjectsDeleted => vec![self.undelete_instruction()],
-            Situation::PeerDown => {
+            Diagnosis::QuorumLost | Diagnosis::EmptyCluster => Vec::new(),
+            Diagnosis::Healthy | Diagnosis::ObjectsDeleted => vec![self.undelete_instruction()],
+            Diagnosis::PeerDown => {
                 let why = "If the host does not come back on its own, replace its member. The \
                            cluster continues to serve requests in the meantime:";
                 let rollback = |peer| peer_has_writes && facts.is_rival(peer);
@@ -96,30 +77,31 @@ impl RecoveryAdviser<'_> {
                     .map(|peer| self.rejoin_peer_instruction(peer, why, rollback(peer)))
                     .collect()
             }
-            Situation::StalePeers => self.advise_on_stale_peers(),
-            Situation::NoSpace => self.instructions_for_this_host(
+            Diagnosis::StalePeers => self.advise_on_stale_peers(),
+            Diagnosis::NoSpace => self.instructions_for_this_host(
                 "etcd has reached its quota and refuses writes. No data is lost. Compact the \
                  history, defragment the members and disarm the alarm:",
                 self.request.render_confirmed_command(&Action::ReclaimSpace),
             ),
-            Situation::CorruptAlarm => self.advise_on_corrupt_alarm(),
-            Situation::MemberLost => {
+            Diagnosis::CorruptAlarm => self.advise_on_corrupt_alarm(),
+            Diagnosis::MemberLost => {
                 let why = "The cluster is serving requests without this member. Leave the other \
                            hosts running, and rejoin the cluster with a copy of their data:";
                 vec![self.rejoin_instruction(&facts.member_name, serving_url, why, own_has_writes)]
             }
-            Situation::Replaced => {
+            Diagnosis::Replaced => {
                 let why = "A recovery replaced this host's cluster, so this host may \
                            be serving stale data. Join the restored cluster now. Any writes that \
                            exist only on this host remain in its old data directory:";
                 vec![self.rejoin_instruction(&facts.member_name, serving_url, why, true)]
             }
-            Situation::Stopped => self.instructions_for_this_host(
+            Diagnosis::Stopped => self.instructions_for_this_host(
                 "This host was stopped for a recovery, but the cluster is serving requests. Start \
                  this host again:",
                 self.request.render_confirmed_command(&Action::Undo),
             ),
-            Situation::NoSavedFiles => self.kubeadm_rebuild_steps(),
+            Diagnosis::NoSavedFiles => self.kubeadm_rebuild_steps(),
+            Diagnosis::AddressChanged => self.new_address_steps(),
             _ => self
                 .advise_on_risky_restore(situation)
                 .unwrap_or_else(|| self.advise_on_host_problem(situation)),
@@ -263,27 +245,31 @@ impl RecoveryAdviser<'_> {
 
     /// Returns the instructions for a situation in which a restore on this host could do harm, or
     /// `None` for any other situation.
-    fn advise_on_risky_restore(&self, situation: Situation) -> Option<Vec<RecoverInstruction>> {
+    fn advise_on_risky_restore(&self, situation: Diagnosis) -> Option<Vec<RecoverInstruction>> {
         let render = |command| self.request.render_command(command);
         let diagnose_again = render(Subcommand::Recover.command());
         let can_restore_files = !self.facts.host_health.restorable_files.is_empty();
 
         Some(match situation {
-            Situation::Behind if !self.facts.backup_splits.is_empty() => {
+            Diagnosis::MemberStarting => self.instructions_for_this_host(
+                "etcd started moments ago, and its data is intact. Check again in a minute:",
+                diagnose_again,
+            ),
+            Diagnosis::Behind if !self.facts.backup_splits.is_empty() => {
                 choose_between_backups_and_others(self.request, self.facts, true)
             }
-            Situation::Behind => self.instructions_for_this_host(
+            Diagnosis::Behind => self.instructions_for_this_host(
                 "A member is serving an older revision than this cluster had already reached, \
                  probably because of a manual restore. Restoring again would discard all writes \
                  made since that restore. Compare the two timelines:",
                 render(Subcommand::Timeline.command()),
             ),
-            Situation::OtherCluster => self.instructions_for_this_host(
+            Diagnosis::OtherCluster => self.instructions_for_this_host(
                 "The backups are from a different Kubernetes cluster than the one running here. \
                  Check --repository and --cluster:",
                 render(Subcommand::Status.args(["--all-clusters"])),
             ),
-            Situation::PeerIsNewer => {
+            Diagnosis::PeerIsNewer => {
                 let (peer, status) = peer_with_newer_data(self.facts)?;
                 let why = format!(
                     "{} has newer data than this host and the backups, up to revision {}. Start \
@@ -292,17 +278,17 @@ impl RecoveryAdviser<'_> {
                 );
                 vec![host_instruction(&peer.member.name, why, diagnose_again)]
             }
-            Situation::PeersUnqueryable if can_restore_files => self.instructions_for_this_host(
+            Diagnosis::PeersUnqueryable if can_restore_files => self.instructions_for_this_host(
                 "etcd is running but cannot be queried, so the cluster may be healthy. Restore \
                  this host's certificates first:",
                 self.request.render_confirmed_command(&Action::RestoreFiles),
             ),
-            Situation::PeersUnqueryable => self.instructions_for_this_host(
+            Diagnosis::PeersUnqueryable => self.instructions_for_this_host(
                 "etcd is running but cannot be queried, so the cluster may be healthy. Restore \
                  this host's etcd client certificate first, or run this command on another host:",
                 diagnose_again,
             ),
-            Situation::ArchiveAdvancing => vec![instruction_without_host(
+            Diagnosis::ArchiveAdvancing => vec![instruction_without_host(
                 "The change archive is still advancing, so the cluster is running somewhere that \
                  this host cannot reach. Check the network, and run this command on another host:",
                 [diagnose_again],
@@ -313,17 +299,21 @@ impl RecoveryAdviser<'_> {
 
     /// Returns the instructions for a problem of the host itself, such as missing files or a full
     /// disk.
-    fn advise_on_host_problem(&self, situation: Situation) -> Vec<RecoverInstruction> {
+    fn advise_on_host_problem(&self, situation: Diagnosis) -> Vec<RecoverInstruction> {
         let health = &self.facts.host_health;
         let kubernetes_dir = self.request.manifests.parent().unwrap_or(&self.request.manifests);
         let kubernetes_dir = quote(&kubernetes_dir.to_string_lossy());
 
         match situation {
-            Situation::FilesLost => self.instructions_for_this_host(
+            Diagnosis::ApiServerDown if !health.is_kubelet_stopped => self.instructions_for_this_host(
+                "etcd needs no restore. Check kube-apiserver.yaml, and read the API server's log:",
+                "tail -n 20 /var/log/pods/kube-system_kube-apiserver-*/*/*.log".to_owned(),
+            ),
+            Diagnosis::FilesLost => self.instructions_for_this_host(
                 "Restore the missing host files first:",
                 self.request.render_confirmed_command(&Action::RestoreFiles),
             ),
-            Situation::FilesMissing
+            Diagnosis::FilesMissing
                 if health.missing_files.iter().any(|file| is_shared_across_hosts(file)) =>
             {
                 self.instructions_for_this_host(
@@ -333,12 +323,12 @@ impl RecoveryAdviser<'_> {
                     format!("ls -lR {kubernetes_dir}/pki"),
                 )
             }
-            Situation::FilesMissing => self.instructions_for_this_host(
+            Diagnosis::FilesMissing => self.instructions_for_this_host(
                 "Certificates are missing, but their CAs are present. Regenerate the \
                  certificates. Add --config if this cluster has a kubeadm configuration file:",
                 "kubeadm init phase certs all".to_owned(),
             ),
-            Situation::OtherAuthorities => {
+            Diagnosis::OtherAuthorities => {
                 let token =
                     health.mismatched_ca_files.iter().find(|file| is_k3s_or_rke2_token(file));
                 let (why, path) = match token {
@@ -362,11 +352,11 @@ impl RecoveryAdviser<'_> {
                     format!("mv -T {path} {path}.new && {diagnose_again}"),
                 )
             }
-            Situation::KubeletStopped => self.instructions_for_this_host(
+            Diagnosis::KubeletStopped | Diagnosis::ApiServerDown => self.instructions_for_this_host(
                 "Static pods cannot start without the kubelet. Restart it:",
                 "systemctl restart kubelet".to_owned(),
             ),
-            Situation::CertificatesExpired => self.instructions_for_this_host(
+            Diagnosis::CertificatesExpired => self.instructions_for_this_host(
                 "Expired certificates stop the cluster, but do not affect its data. Renew the \
                  certificates, then restart the static pods by moving their manifests out of the \
                  manifests directory for 20 seconds:",

@@ -7,12 +7,12 @@ use etcdr_schemas::report::RecoverInstruction;
 use super::manual::instruction_without_host;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
 use crate::recovery::recover::probe::split::{Holder, Side, Split};
-use crate::recovery::recover::request::{Action, Request};
+use crate::recovery::recover::request::{Action, RecoveryRequest};
 
 /// Returns one instruction for keeping the backups, and one for keeping each side that a break
 /// separates from them. The commands only show a preview. `force` adds `--restore` to them.
 pub(crate) fn choose_between_backups_and_others(
-    request: &Request,
+    request: &RecoveryRequest,
     facts: &RecoveryFacts,
     force: bool,
 ) -> Vec<RecoverInstruction> {
@@ -56,7 +56,7 @@ pub(crate) fn choose_between_backups_and_others(
 /// Turns the instructions that join hosts to another cluster into one of two options. `discarded`
 /// is the side that the joins discard, and `kept` the side of the cluster that they join.
 pub(crate) fn choose_between_clusters(
-    request: &Request,
+    request: &RecoveryRequest,
     facts: &RecoveryFacts,
     (discarded, kept): (&Side, &Side),
     mut joins: Vec<RecoverInstruction>,
@@ -96,7 +96,12 @@ fn place(side: &Side) -> String {
 
 /// Returns the command that previews a restore of `side`. Another host's data directory may have
 /// another path, so the command for a peer is the diagnosis, which prints that path.
-fn preview(request: &Request, facts: &RecoveryFacts, side: &Side, force: bool) -> Option<String> {
+fn preview(
+    request: &RecoveryRequest,
+    facts: &RecoveryFacts,
+    side: &Side,
+    force: bool,
+) -> Option<String> {
     let action = match &side.holder {
         Holder::Backup(name, _) => Action::RestoreBackup(name.parse().ok()?),
         Holder::ThisHost => Action::RestoreDirectory(facts.data_dir.clone()),
@@ -105,6 +110,6 @@ fn preview(request: &Request, facts: &RecoveryFacts, side: &Side, force: bool) -
     Some(preview_action(request, &action, force))
 }
 
-fn preview_action(request: &Request, action: &Action, force: bool) -> String {
+fn preview_action(request: &RecoveryRequest, action: &Action, force: bool) -> String {
     request.render_command(action.command().args(force.then_some("--restore")))
 }

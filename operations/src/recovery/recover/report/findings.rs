@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use etcdr_schemas::lineage::{BreakKind, State};
 use etcdr_schemas::report::{RecoverMember, RecoverReport};
 
-use crate::recovery::recover::diagnosis::Verdict;
 use crate::recovery::recover::host::local::LocalDatabase;
 use crate::recovery::recover::plan::RestoreSource;
 use crate::recovery::recover::plan::target::was_restored_after_revision;
@@ -15,10 +14,10 @@ use crate::recovery::recover::probe::members::MemberState;
 use crate::recovery::recover::probe::split::Split;
 
 /// Builds the parts of the report that do not depend on the plan.
-pub(crate) fn build_diagnosis_report(facts: &RecoveryFacts, verdict: Verdict) -> RecoverReport {
+pub(crate) fn build_diagnosis_report(facts: &RecoveryFacts, code: &str) -> RecoverReport {
     RecoverReport {
         host: facts.member_name.clone(),
-        situation: verdict.code().to_owned(),
+        situation: code.to_owned(),
         found: describe_facts(facts),
         members: member_reports(facts),
         ..RecoverReport::default()

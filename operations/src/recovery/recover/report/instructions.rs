@@ -17,11 +17,11 @@ use crate::recovery::recover::preflight::clients::ClientImpact;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
 use crate::recovery::recover::probe::members::{MemberState, Peer};
 use crate::recovery::recover::probe::platform::EtcdPlatform;
-use crate::recovery::recover::request::{Action, Options, Request};
+use crate::recovery::recover::request::{Action, RecoveryRequest};
 
 /// Returns the commands that execute a plan whose preflight checks have passed.
 pub(crate) fn plan_instructions(
-    request: &Request,
+    request: &RecoveryRequest,
     facts: &RecoveryFacts,
     plan: &RecoveryPlan,
 ) -> Vec<RecoverInstruction> {
@@ -48,25 +48,24 @@ pub(crate) fn plan_instructions(
 
 /// Like [`plan_instructions`], with what a restore on a systemd host requires of its clients.
 pub(crate) fn client_aware_instructions(
-    request: &Request,
-    options: &Options,
+    request: &RecoveryRequest,
     facts: &RecoveryFacts,
     plan: &RecoveryPlan,
     impact: &ClientImpact,
 ) -> Vec<RecoverInstruction> {
     let mut instructions = plan_instructions(request, facts, plan);
     if let (RecoveryTask::Restore(sources), Some(_)) = (&plan.task, facts.unit()) {
-        if let Some(source) = sources.first().filter(|_| impact.needs_lease_choice(options)) {
+        if let Some(source) = sources.first().filter(|_| impact.needs_lease_choice(request)) {
             return lease_choice_instructions(request, source, impact);
         }
-        add_client_declarations(&mut instructions, options, impact);
+        add_client_declarations(&mut instructions, request, impact);
     }
     instructions
 }
 
 /// Returns the command that brings back the original data, if the request repeats a restore.
 pub(crate) fn repetition_instruction(
-    request: &Request,
+    request: &RecoveryRequest,
     facts: &RecoveryFacts,
 ) -> Option<RecoverInstruction> {
     let original = LocalDatabase { path: facts.original_database.clone()?, ..Default::default() };
@@ -79,7 +78,7 @@ pub(crate) fn repetition_instruction(
 
 /// Returns the previews between which the operator chooses if the source has old leases.
 fn lease_choice_instructions(
-    request: &Request,
+    request: &RecoveryRequest,
     source: &RestoreSource,
     impact: &ClientImpact,
 ) -> Vec<RecoverInstruction> {
@@ -105,14 +104,14 @@ fn lease_choice_instructions(
 /// Adds the declarations that a restore needs to its command, which is the last instruction.
 fn add_client_declarations(
     instructions: &mut Vec<RecoverInstruction>,
-    options: &Options,
+    request: &RecoveryRequest,
     impact: &ClientImpact,
 ) {
-    let clients = impact.clients_to_stop(options);
-    let declared = Options {
+    let clients = impact.clients_to_stop(request);
+    let declared = RecoveryRequest {
         clients_stopped: clients.is_some(),
         discard_v2_keys: impact.has_v2_keys,
-        ..options.clone()
+        ..request.clone()
     };
     let Some(restore) = instructions.last_mut() else { return };
     for command in &mut restore.commands {
@@ -131,7 +130,7 @@ fn add_client_declarations(
 /// Renders the command for `action`, with the `--give-up` and `--others-stopped` flags from both
 /// the request and the arguments.
 fn render_with_peer_flags(
-    request: &Request,
+    request: &RecoveryRequest,
     action: &Action,
     force: bool,
     give_up: &[&Peer],
@@ -150,7 +149,7 @@ fn render_with_peer_flags(
 /// Returns one command per host for a restore. The command for this host names the source
 /// explicitly, because running the other hosts' commands changes which source would be chosen.
 fn restore_instructions(
-    request: &Request,
+    request: &RecoveryRequest,
     facts: &RecoveryFacts,
     plan: &RecoveryPlan,
     source: &RestoreSource,
@@ -195,7 +194,7 @@ fn restore_instructions(
     };
 
     let action = if request.action == Action::Undo { Action::Undo } else { source.to_action() };
-    let force = request.force || action != Action::Undo && !plan.verdict.needs_restore();
+    let force = request.force || action != Action::Undo && !plan.diagnosis.needs_restore();
     let command = render_with_peer_flags(request, &action, force, &give_up, !joining.is_empty());
     instructions.push(host_instruction(&facts.member_name, why, command));
     instructions
@@ -203,7 +202,7 @@ fn restore_instructions(
 
 /// Returns the manual restore steps for a host without kubeadm's static pods.
 fn manual_restore_instructions(
-    request: &Request,
+    request: &RecoveryRequest,
     facts: &RecoveryFacts,
     source: &RestoreSource,
 ) -> Vec<RecoverInstruction> {
@@ -260,7 +259,7 @@ fn manual_restore_instructions(
 /// Returns the instructions for choosing a source: the reason for the choice, and one command per
 /// source. Each command previews that restore and prints the commands that execute it.
 pub(crate) fn source_choice_instructions(
-    request: &Request,
+    request: &RecoveryRequest,
     facts: &RecoveryFacts,
     choice_reason: SourceChoiceReason,
 ) -> Vec<RecoverInstruction> {

@@ -61,7 +61,7 @@ const RECORDED_RESET: FactsChange = |f| {
 
 #[test]
 fn cluster_on_the_far_side_of_a_loss_is_never_healthy() {
-    use Situation::*;
+    use Diagnosis::*;
     let history = "cp1: etcdr stream history / --prefix --within 1h";
     let new_kubernetes: FactsChange = |f| {
         f.own_member_state =
@@ -156,8 +156,8 @@ fn raised_revision_does_not_outrank_writes() {
     let choice = format!("?: etcdr timeline\n{join}\n?: etcdr recover --from /d --restore");
     let both_wrote: FactsChange = |f| split_from_cp3(f, [986, 2]);
     check_diagnoses(&[
-        (&[replaced, |f| split_from_cp3(f, [0, 2])], Situation::Replaced, join),
-        (&[replaced, both_wrote], Situation::Replaced, &choice),
+        (&[replaced, |f| split_from_cp3(f, [0, 2])], Diagnosis::Replaced, join),
+        (&[replaced, both_wrote], Diagnosis::Replaced, &choice),
     ]);
 
     let facts = facts_with(&[replaced, both_wrote]);
