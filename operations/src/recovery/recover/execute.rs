@@ -16,7 +16,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use etcdr_node::Client;
-use etcdr_repository::HostFile;
 use etcdr_restore_engine::plan::DEFAULT_BUMP_MARGIN;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::plural::counted;
@@ -35,7 +34,6 @@ use super::confirm;
 use super::context::{Context, Event};
 use super::error::{RecoverError, wrap_error_after_changes};
 use super::host::host_control::Recovery;
-use super::host::host_control::host_file_error;
 use super::host::journal::{Journal, Origin, RecoveryPhase, receipt_in};
 use super::host::local::{LocalDatabase, WalReplayState, database_in, revision_of};
 use super::host::member::LocalMember;
@@ -55,12 +53,11 @@ use super::probe::split::Split;
 use super::report::advice::host_instruction;
 use super::report::findings::{describe_restore_source, format_paths};
 use super::report::manual::instruction_without_host;
-use super::request::{Action, JoinOptions, LeaseChoice, RecoveryRequest};
+use super::request::{Action, JoinOptions, RecoveryRequest};
 use super::wait::{POD_START_STOP_TIMEOUT, PollTimer};
 use crate::Error;
 use crate::recovery::restore::OpenedSource;
 use crate::snapshots::resolve::DATABASE;
-use crate::systemd::replaces_template;
 
 /// The maximum time to wait for the agent's pod to start after the API server is ready.
 const AGENT_START_TIMEOUT: Duration = Duration::from_secs(45);
@@ -106,9 +103,7 @@ impl RecoveryRun<'_> {
         }
         self.impact = run_preflight_checks(request, context, facts, &mut task).await?;
         if let RecoveryTask::Restore(sources) = &task {
-            if facts.unit().is_some() {
-                self.impact.check_consent(request)?;
-            }
+            self.impact.check_consent(request)?;
             self.steps.record("Verified the source, the encryption keys and the disk space");
             for source in sources {
                 (context.on_event)(Event::Info(&describe_restore_source(facts, source)));
@@ -211,14 +206,18 @@ impl RecoveryRun<'_> {
     /// Restores the missing host files, and restarts the kubelet if its kubeconfig was among them.
     async fn restore_host_files(&self) -> Result<(), Error> {
         let Some(saved) = &self.facts.backups.host_files else { return Ok(()) };
-        self.prepare_unit_files(&saved.files).await?;
+        let health = &self.facts.host_health;
+        if let Some(host) = self.facts.member.as_ref().filter(|_| health.needs_restorable_files) {
+            let missing =
+                saved.files.iter().filter(|it| health.restorable_files.contains(&it.path));
+            Service::new(self.host_control, host).prepare_for_settings(missing).await?;
+        }
         let count = self.host_control.restore_missing_files(&saved.files)?;
         if count == 0 {
             return Ok(());
         }
 
-        if self.facts.host_health.restorable_files.iter().any(|file| file.ends_with("kubelet.conf"))
-        {
+        if health.restorable_files.iter().any(|file| file.ends_with("kubelet.conf")) {
             self.host_control.restart_kubelet().await;
         }
         let files = counted(count, "host file");
@@ -226,36 +225,13 @@ impl RecoveryRun<'_> {
         Ok(())
     }
 
-    /// Holds a unit down before its settings are restored, because it would bootstrap with them.
-    /// Moves the package's templates out of the way.
-    async fn prepare_unit_files(&self, files: &[HostFile]) -> Result<(), Error> {
-        let health = &self.facts.host_health;
-        let Some(host) = self.facts.member.as_ref().filter(|_| health.needs_restorable_files)
-        else {
-            return Ok(());
-        };
-        let Service::Systemd(unit) = Service::new(self.host_control, host) else { return Ok(()) };
-
-        unit.hold().await?;
-        for file in files
-            .iter()
-            .filter(|file| health.restorable_files.contains(&file.path) && replaces_template(file))
-        {
-            let mut aside = file.path.clone().into_os_string();
-            aside.push(".etcdr-before");
-            fs::rename(&file.path, aside).map_err(host_file_error(&file.path))?;
-        }
-        Ok(())
-    }
-
     /// Starts the static pods or the unit of a host that had lost its files but not its data.
     async fn start_restored_static_pods(&mut self, host: &LocalMember) -> Result<(), Error> {
         let can_start =
             self.facts.local_revision().is_some() && self.facts.unfinished_journal().is_none();
-        let was_held_for_files = host.unit().is_some()
-            && self.facts.host_health.needs_restorable_files
-            && !self.facts.is_etcd_manifest_parked;
-        if can_start && (was_held_for_files || self.host_control.has_restored_manifests()) {
+        let restored_settings =
+            self.facts.host_health.needs_restorable_files && !self.facts.is_etcd_manifest_parked;
+        if can_start && Service::new(self.host_control, host).is_held_for_files(restored_settings) {
             self.start_parked_pods(host).await?;
         }
 
@@ -322,11 +298,9 @@ impl RecoveryRun<'_> {
     }
 
     async fn stop_pods(&self, host: &LocalMember) -> Result<(), Error> {
-        Service::new(self.host_control, host).stop(self.context.on_event).await?;
-        self.steps.record(match host.unit() {
-            Some(unit) => format!("Stopped {}, and held it down", unit.name),
-            None => "Stopped etcd and the API server".to_owned(),
-        });
+        let service = Service::new(self.host_control, host);
+        service.stop(self.context.on_event).await?;
+        self.steps.record(service.describe_stop());
         Ok(())
     }
 
@@ -359,9 +333,8 @@ impl RecoveryRun<'_> {
             original: facts.original_database.clone(),
             highest_revision,
             replay,
-            is_plain_etcd: host.unit().is_some() && !self.impact.is_kubernetes,
-            drops_leased_keys: host.unit().is_some()
-                && self.request.leases == Some(LeaseChoice::Drop),
+            is_plain_etcd: self.impact.is_plain_etcd(),
+            drops_leased_keys: self.impact.drops_leased_keys(self.request),
             join: JoinOptions { wait: false, ..join_options(self.request, facts, source) },
             ..self.new_journal(host, origin)
         }
@@ -386,10 +359,8 @@ impl RecoveryRun<'_> {
 
         service.finish().await?;
         self.start_control_plane(host, is_restore).await?;
-        if is_restore && host.unit().is_some() && !journal.is_plain_etcd {
-            let advice = "Start the API servers. Then restart every controller manager, scheduler \
-                and kubelet, because their caches are newer than the restored data";
-            self.report.next.push(advice.to_owned());
+        if is_restore && !journal.is_plain_etcd {
+            self.report.next.extend(service.kubernetes_advice().map(str::to_owned));
         }
         if is_restore {
             self.report_missing_members(host, &journal).await;
@@ -440,9 +411,7 @@ impl RecoveryRun<'_> {
             self.stop_pods(host).await?;
             Box::pin(self.stage_source_database(host, journal)).await?;
             if restore_receipt.is_none() {
-                if let Service::Systemd(unit) = &service {
-                    unit.prepare_directories().await?;
-                }
+                service.prepare_directories().await?;
                 let work = Box::pin(restore_in_place(context, host, journal));
                 restore_receipt = Some(
                     PollTimer::start(context.on_event).run_attempt("the restore", work).await?,

@@ -1,6 +1,8 @@
 //! Stops, holds down and starts this host's etcd. This is all that a restore or a join needs to
 //! know about the way that etcd runs.
 
+use etcdr_repository::HostFile;
+
 use super::host_control::Recovery;
 use super::member::{LocalMember, Runner};
 use super::unit_control::UnitControl;
@@ -35,6 +37,55 @@ impl<'a> Service<'a> {
         match self {
             Self::StaticPods(recovery, host) => recovery.stop_pods(host, on_event).await,
             Self::Systemd(unit) => unit.stop(on_event).await,
+        }
+    }
+
+    /// Describes a completed [`Self::stop`].
+    pub(crate) fn describe_stop(&self) -> String {
+        match self {
+            Self::StaticPods(..) => "Stopped etcd and the API server".to_owned(),
+            Self::Systemd(unit) => format!("Stopped {}, and held it down", unit.name()),
+        }
+    }
+
+    /// Keeps etcd from bootstrapping with the `saved` settings that are about to be restored. Static
+    /// pod manifests need nothing, because they are restored as parked manifests.
+    pub(crate) async fn prepare_for_settings(
+        &self,
+        saved: impl Iterator<Item = &HostFile>,
+    ) -> Result<(), Error> {
+        match self {
+            Self::StaticPods(..) => Ok(()),
+            Self::Systemd(unit) => unit.prepare_for_settings(saved).await,
+        }
+    }
+
+    /// Returns `true` if etcd is held down only because its settings were restored.
+    /// `restored_settings` means that this run restored them while etcd was not held.
+    pub(crate) fn is_held_for_files(&self, restored_settings: bool) -> bool {
+        match self {
+            Self::StaticPods(recovery, _) => recovery.has_restored_manifests(),
+            Self::Systemd(_) => restored_settings,
+        }
+    }
+
+    /// Prepares the directories that a restore writes to.
+    pub(crate) async fn prepare_directories(&self) -> Result<(), Error> {
+        match self {
+            Self::StaticPods(..) => Ok(()),
+            Self::Systemd(unit) => unit.prepare_directories().await,
+        }
+    }
+
+    /// Returns what the operator must do for Kubernetes after a restore, if the control plane runs
+    /// on other hosts.
+    pub(crate) const fn kubernetes_advice(&self) -> Option<&'static str> {
+        match self {
+            Self::StaticPods(..) => None,
+            Self::Systemd(_) => Some(
+                "Start the API servers. Then restart every controller manager, scheduler and \
+                 kubelet, because their caches are newer than the restored data",
+            ),
         }
     }
 

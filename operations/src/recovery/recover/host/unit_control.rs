@@ -6,12 +6,13 @@
 //! | `zz-etcdr-join.conf` | `/run` | During a join | The first start of a new member |
 //! | `etcdr-require-data.conf` | `/etc` | From the first start on | No start without a WAL |
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
+use std::{fs, io};
 
+use etcdr_repository::HostFile;
 use etcdr_restore_engine::check::data_dir::is_in_use;
 use etcdr_restore_engine::durable::{self, create_dirs};
 use etcdr_restore_engine::outfile::OutFile;
@@ -23,7 +24,7 @@ use super::member::LocalMember;
 use crate::Error;
 use crate::recovery::recover::error::RecoverError;
 use crate::recovery::recover::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
-use crate::systemd::{RUNTIME_UNITS_DIR, TEMPORARY_DROP_IN_PREFIX, Unit};
+use crate::systemd::{RUNTIME_UNITS_DIR, TEMPORARY_DROP_IN_PREFIX, Unit, replaces_template};
 
 /// The maximum number of times that a failing etcd is started.
 const MAX_STARTS: u32 = 5;
@@ -61,12 +62,30 @@ impl<'a> UnitControl<'a> {
         Path::new(RUNTIME_UNITS_DIR).join(name)
     }
 
+    pub(crate) fn name(&self) -> &str {
+        &self.unit.name
+    }
+
+    /// Holds the unit down, and moves the package's templates out of the way of the `saved` files.
+    pub(crate) async fn prepare_for_settings(
+        &self,
+        saved: impl Iterator<Item = &HostFile>,
+    ) -> Result<(), Error> {
+        self.hold().await?;
+        for file in saved.filter(|file| replaces_template(file)) {
+            let mut aside = file.path.clone().into_os_string();
+            aside.push(".etcdr-before");
+            fs::rename(&file.path, aside).map_err(host_file_error(&file.path))?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn is_held(&self) -> bool {
         self.hold_marker().exists()
     }
 
     /// Keeps the unit from starting. An assertion makes a start fail visibly, unlike a condition.
-    pub(crate) async fn hold(&self) -> Result<(), Error> {
+    async fn hold(&self) -> Result<(), Error> {
         let marker = self.hold_marker();
         let text = format!(
             "# `etcdr recover` holds etcd down. Run it to see how to continue.\n\

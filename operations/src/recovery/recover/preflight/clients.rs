@@ -18,10 +18,11 @@ use crate::snapshots::get::KeySource;
 const MAX_LEASED_KEYS: usize = 100_000;
 const MAX_LISTED_PREFIXES: usize = 10;
 
-/// The effects of a restore on the clients of a systemd host's cluster.
+/// The effects of a restore on clients that the recovery does not stop. By default, there are none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ClientImpact {
-    pub(crate) is_kubernetes: bool,
+    has_remote_clients: bool,
+    is_kubernetes: bool,
     /// The number of leased keys by prefix. It is empty if the leases need no choice.
     pub(crate) leased_keys: BTreeMap<String, usize>,
     pub(crate) has_v2_keys: bool,
@@ -51,14 +52,22 @@ impl ClientImpact {
         spawn_blocking(scan).await?
     }
 
+    /// Returns `true` if the source is known not to belong to Kubernetes.
+    pub(crate) const fn is_plain_etcd(&self) -> bool {
+        self.has_remote_clients && !self.is_kubernetes
+    }
+
+    pub(crate) fn drops_leased_keys(&self, request: &RecoveryRequest) -> bool {
+        self.has_remote_clients && request.leases == Some(LeaseChoice::Drop)
+    }
+
     pub(crate) fn needs_lease_choice(&self, request: &RecoveryRequest) -> bool {
         !self.leased_keys.is_empty() && request.leases.is_none()
     }
 
     /// Returns the clients that must be stopped before the restore, if any.
     pub(crate) fn clients_to_stop(&self, request: &RecoveryRequest) -> Option<&'static str> {
-        let drops_keys = request.leases == Some(LeaseChoice::Drop);
-        let holders = drops_keys.then_some("every client that holds a lease");
+        let holders = self.drops_leased_keys(request).then_some("every client that holds a lease");
         self.is_kubernetes.then_some("every kube-apiserver").or(holders)
     }
 
@@ -107,7 +116,7 @@ fn scan_records(keys: &KeySource) -> Result<ClientImpact, Error> {
     };
 
     // Records arrive in revision order, so the last one of each key decides.
-    let mut impact = ClientImpact::default();
+    let mut impact = ClientImpact { has_remote_clients: true, ..ClientImpact::default() };
     let mut leased = HashMap::new();
     keys.open_mvcc_records()?.select(&describe, &mut |(key, is_leased, is_kubernetes)| {
         impact.is_kubernetes |= is_kubernetes;
