@@ -3,6 +3,7 @@
 pub(crate) mod byte_size;
 pub(crate) mod file_flags;
 pub(crate) mod key_prefix;
+pub(crate) mod process_settings;
 pub mod schedule;
 pub mod stop;
 pub mod this_host;

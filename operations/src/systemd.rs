@@ -6,7 +6,6 @@
 mod files;
 mod notes;
 mod search;
-mod settings;
 mod syntax;
 mod unit;
 

@@ -8,8 +8,8 @@ use etcdr_node::ProcessFilter;
 use etcdr_schemas::config::Config;
 
 use super::files::{UnitFiles, read_text};
-use super::settings::ProcessSettings;
 use super::unit::{Unit, real};
+use crate::support::process_settings::ProcessSettings;
 use crate::support::this_host;
 
 /// The units that are assumed to run etcd, even if their command does not show it.
@@ -193,5 +193,6 @@ fn read_process_settings(directory: &Path, host_name: &str) -> Option<ProcessSet
 
     let working_dir = fs::read_link(directory.join("cwd")).ok()?;
     let files = UnitFiles::on_disk(host_name);
-    ProcessSettings::read(read_list("cmdline")?.get(1..)?, &environment, working_dir, &files).ok()
+    let arguments = read_list("cmdline")?;
+    ProcessSettings::read(arguments.get(1..)?, &environment, working_dir, |it| files.read(it)).ok()
 }

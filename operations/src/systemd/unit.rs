@@ -5,8 +5,8 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use super::files::{LOCAL_UNITS_DIR, UnitFiles, mount_points};
-use super::settings::{JoinCommand, ProcessSettings};
 use super::syntax::{self, Environment};
+use crate::support::process_settings::{ProcessSettings, StartCommand};
 
 /// The directives with which the paths in a unit can differ from those on the host.
 const PATH_MAPPING_DIRECTIVES: [&str; 3] = ["RootDirectory", "RootImage", "BindPaths"];
@@ -54,7 +54,8 @@ impl Unit {
         let (program, arguments) = directives.etcd_command(&environment)?;
         let working_dir = directives.last("WorkingDirectory")?.unwrap_or_else(|| "/".to_owned());
         let working_dir = PathBuf::from(working_dir.trim_start_matches('-'));
-        let settings = ProcessSettings::read(&arguments, &environment, working_dir, files)?;
+        let settings =
+            ProcessSettings::read(&arguments, &environment, working_dir, |it| files.read(it))?;
         definition_files.extend(settings.config_file().map(Path::to_owned));
 
         for directory in [settings.data_dir(), settings.wal_dir()] {
@@ -142,7 +143,7 @@ impl Unit {
     }
 
     /// Returns the drop-in that runs `command` without data, and waits for it to receive the data.
-    pub(crate) fn join_drop_in(&self, command: &JoinCommand) -> String {
+    pub(crate) fn join_drop_in(&self, command: &StartCommand) -> String {
         let program = self.program.to_string_lossy().into_owned();
         let words: Vec<_> = [&program]
             .into_iter()

@@ -11,6 +11,7 @@ use serde_json::{Map, Value};
 
 #[doc(hidden)]
 pub use crate::deprecated::Formation;
+use crate::support::process_settings::ProcessSettings;
 
 /// The etcd settings that the supervisor rejects, each with the reason or the alternative.
 const FORBIDDEN_SETTINGS: [(&str, &str); 6] = [
@@ -23,15 +24,12 @@ const FORBIDDEN_SETTINGS: [(&str, &str); 6] = [
 ];
 
 const INITIAL_CLUSTER: &str = "initial-cluster";
-const INITIAL_CLUSTER_TOKEN: &str = "initial-cluster-token";
 const INITIAL_CLUSTER_STATE: &str = "initial-cluster-state";
 
 /// The validated settings of one etcd member.
 #[derive(Debug, Clone, PartialEq)]
 pub struct EtcdSettings {
-    values: Map<String, Value>,
-    /// `true` if the settings came from a configuration file rather than from flags.
-    uses_config_file: bool,
+    process: ProcessSettings,
     data_dir: PathBuf,
 }
 
@@ -69,8 +67,11 @@ impl EtcdSettings {
             FlagValue::Number(value) => Value::from(*value),
             FlagValue::Text(value) => Value::from(value.as_str()),
         };
-        let values = flags.iter().map(|(name, value)| (name.clone(), to_json(value))).collect();
-        Self::new(values, false, "node.flags.")
+        let values: Map<_, _> =
+            flags.iter().map(|(name, it)| (name.clone(), to_json(it))).collect();
+        let to_text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), Into::into);
+        let flags = values.iter().map(|(name, value)| (name.clone(), to_text(value))).collect();
+        Self::new(&values, ProcessSettings::from_flags(flags), "node.flags.")
     }
 
     /// Creates the settings from the parsed content of etcd's configuration file.
@@ -80,15 +81,19 @@ impl EtcdSettings {
     /// not a mapping.
     pub fn from_file(document: Value) -> Result<Self, Vec<Problem>> {
         match document {
-            Value::Object(values) => Self::new(values, true, "node.config_file: "),
+            Value::Object(values) => Self::new(
+                &values,
+                ProcessSettings::from_document(values.clone()),
+                "node.config_file: ",
+            ),
             _ => Err(vec![Problem::new("node.config_file", "expected a mapping of etcd settings")]),
         }
     }
 
     /// Validates `values`. The path of each reported problem starts with `path_prefix`.
     fn new(
-        values: Map<String, Value>,
-        uses_config_file: bool,
+        values: &Map<String, Value>,
+        process: ProcessSettings,
         path_prefix: &str,
     ) -> Result<Self, Vec<Problem>> {
         let mut problems = Vec::new();
@@ -109,29 +114,19 @@ impl EtcdSettings {
             problems.push(Problem::new(format!("{path_prefix}{strict_check}"), reason));
         }
 
-        let data_dir = values.get("data-dir").map(value_to_string).unwrap_or_default();
-        let data_dir = PathBuf::from(data_dir);
+        let data_dir = PathBuf::from(process.get("data-dir").unwrap_or_default());
         if !data_dir.is_absolute() {
             let reason = "must be set to an absolute path, such as /var/lib/etcd";
             problems.push(Problem::new(format!("{path_prefix}data-dir"), reason));
         }
 
-        if problems.is_empty() {
-            Ok(Self { values, uses_config_file, data_dir })
-        } else {
-            Err(problems)
-        }
-    }
-
-    /// Returns the value of a setting as text, or `None` if the setting is missing or empty.
-    fn get(&self, name: &str) -> Option<String> {
-        self.values.get(name).map(value_to_string).filter(|text| !text.is_empty())
+        if problems.is_empty() { Ok(Self { process, data_dir }) } else { Err(problems) }
     }
 
     /// Returns the name of the member, or etcd's default name if none is set.
     #[must_use]
     pub fn name(&self) -> String {
-        self.get("name").unwrap_or_else(|| "default".to_owned())
+        self.process.name().to_owned()
     }
 
     /// Returns the member's data directory.
@@ -143,20 +138,20 @@ impl EtcdSettings {
     /// Returns the dedicated WAL directory, or `None` if the WAL is in the data directory.
     #[must_use]
     pub fn wal_dir(&self) -> Option<PathBuf> {
-        self.get("wal-dir").map(PathBuf::from)
+        self.process.get("wal-dir").map(PathBuf::from)
     }
 
     /// Returns the member's peer URLs in sorted order, or etcd's default URL if none are set.
     #[must_use]
     pub fn peer_urls(&self) -> Vec<String> {
-        self.advertised_peer_urls().unwrap_or_else(|| vec!["http://localhost:2380".to_owned()])
+        self.advertised_peer_urls().unwrap_or_else(|| vec![self.process.peer_urls()])
     }
 
     /// Returns the URLs in `initial-advertise-peer-urls` in sorted order, or `None` if none are
     /// set.
     #[must_use]
     pub fn advertised_peer_urls(&self) -> Option<Vec<String>> {
-        let mut urls = self.urls("initial-advertise-peer-urls");
+        let mut urls = self.process.urls("initial-advertise-peer-urls", "");
         urls.sort();
         (!urls.is_empty()).then_some(urls)
     }
@@ -165,51 +160,26 @@ impl EtcdSettings {
     /// defaults are not included.
     #[must_use]
     pub fn listen_urls(&self) -> Vec<String> {
-        let flags = ["listen-client-urls", "listen-peer-urls", "listen-metrics-urls"];
-        flags.iter().flat_map(|flag| self.urls(flag)).collect()
-    }
-
-    /// Returns the URLs in a comma-separated setting.
-    fn urls(&self, name: &str) -> Vec<String> {
-        let urls = self.get(name).unwrap_or_default();
-        let urls = urls.split(',').map(|url| url.trim().to_owned());
-        urls.filter(|url| !url.is_empty()).collect()
+        self.process.listen_urls()
     }
 
     /// Builds the command line that starts the member. If the settings came from a configuration
     /// file, the caller must write the returned file content to `file`.
     #[must_use]
     pub fn command_line(&self, formation: &StartMode, file: &Path) -> CommandLine {
-        let mut values = self.values.clone();
-        let mut override_setting = |name: &str, value: Option<&str>| {
-            values.remove(name);
-            values.extend(value.map(|value| (name.to_owned(), Value::from(value))));
-        };
-
-        match formation {
+        let command = match formation {
             // etcd ignores these settings if the member already has data.
             StartMode::Continued => {
-                override_setting(INITIAL_CLUSTER, None);
-                override_setting(INITIAL_CLUSTER_TOKEN, None);
-                override_setting(INITIAL_CLUSTER_STATE, None);
+                let removed = [INITIAL_CLUSTER, "initial-cluster-token", INITIAL_CLUSTER_STATE];
+                self.process.start_command(&removed, &[], file)
             }
-            StartMode::New => override_setting(INITIAL_CLUSTER_STATE, Some("new")),
-            StartMode::Joining(members) => {
-                override_setting(INITIAL_CLUSTER, Some(members));
-                override_setting(INITIAL_CLUSTER_STATE, Some("existing"));
+            StartMode::New => {
+                let state = (INITIAL_CLUSTER_STATE, "new");
+                self.process.start_command(&[INITIAL_CLUSTER_STATE], &[state], file)
             }
-        }
-
-        if self.uses_config_file {
-            let mut json = serde_json::to_vec_pretty(&values).unwrap_or_default();
-            json.push(b'\n');
-            let args = vec![format!("--config-file={}", file.display())];
-            return CommandLine { args, file: Some(json) };
-        }
-
-        let args =
-            values.iter().map(|(name, value)| format!("--{name}={}", value_to_string(value)));
-        CommandLine { args: args.collect(), file: None }
+            StartMode::Joining(members) => self.process.join_command(members, file),
+        };
+        CommandLine { args: command.arguments, file: command.config_file.map(String::into_bytes) }
     }
 }
 
@@ -217,11 +187,6 @@ impl EtcdSettings {
 fn is_disabled(value: &Value) -> bool {
     matches!(value, Value::Null | Value::Bool(false))
         || value.as_str().is_some_and(|text| text.is_empty() || text == "false")
-}
-
-/// Formats a setting as a flag value, without JSON quotes around strings.
-fn value_to_string(value: &Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
 #[cfg(test)]

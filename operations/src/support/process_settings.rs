@@ -7,9 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
 
-use super::files::UnitFiles;
-use super::syntax::Environment;
-use crate::support::file_flags::required_files;
+use super::file_flags::required_files;
 
 /// The settings with which a member without data finds its cluster.
 const BOOTSTRAP_SETTINGS: [&str; 5] = [
@@ -30,14 +28,15 @@ pub(crate) struct ProcessSettings {
     values: BTreeMap<String, String>,
     /// The flags on the command line, in order.
     flags: Vec<(String, String)>,
-    /// The path and the content of the configuration file.
-    config_file: Option<(PathBuf, Map<String, Value>)>,
+    /// The content of the configuration file.
+    document: Option<Map<String, Value>>,
+    config_file: Option<PathBuf>,
     working_dir: PathBuf,
 }
 
-/// The changes that make etcd join an existing cluster.
+/// The way to start etcd with changed settings.
 #[derive(Debug)]
-pub(crate) struct JoinCommand {
+pub(crate) struct StartCommand {
     pub(crate) arguments: Vec<String>,
     /// The variables to remove, because etcd exits if both a flag and its variable are set.
     pub(crate) unset_variables: Vec<String>,
@@ -46,27 +45,40 @@ pub(crate) struct JoinCommand {
 }
 
 impl ProcessSettings {
-    /// Reads the settings of a process with these arguments and variables.
-    pub(super) fn read(
+    /// Creates the settings of a process that has only these flags.
+    pub(crate) fn from_flags(flags: Vec<(String, String)>) -> Self {
+        let values = flags.iter().cloned().collect();
+        Self { values, flags, document: None, config_file: None, working_dir: PathBuf::new() }
+    }
+
+    /// Creates the settings of a process whose configuration file has this content.
+    pub(crate) fn from_document(document: Map<String, Value>) -> Self {
+        let values = flatten_config_file(&document);
+        Self { values, document: Some(document), ..Self::from_flags(Vec::new()) }
+    }
+
+    /// Reads the settings of a process with these arguments and variables. `read_file` returns the
+    /// text of a file, or `None` if it does not exist.
+    pub(crate) fn read(
         arguments: &[String],
-        environment: &Environment,
+        environment: &BTreeMap<String, String>,
         working_dir: PathBuf,
-        files: &UnitFiles<'_>,
+        read_file: impl Fn(&Path) -> Result<Option<String>, String>,
     ) -> Result<Self, String> {
         let flags = parse_flags(arguments)?;
         let variables = environment.iter().filter_map(|(name, value)| {
             Some((name.strip_prefix("ETCD_")?.to_lowercase().replace('_', "-"), value.clone()))
         });
         let values = variables.chain(flags.clone()).collect();
-        let mut settings = Self { values, flags, config_file: None, working_dir };
+        let mut settings = Self { values, working_dir, ..Self::from_flags(flags) };
 
         if let Some(path) = settings.path("config-file") {
-            let text = files.read(&path)?.ok_or(format!("{} does not exist", path.display()))?;
+            let text = read_file(&path)?.ok_or(format!("{} does not exist", path.display()))?;
             let Ok(Value::Object(document)) = serde_saphyr::from_str(&text) else {
                 return Err(format!("{} is not a valid YAML mapping", path.display()));
             };
             settings.values = flatten_config_file(&document);
-            settings.config_file = Some((path, document));
+            (settings.config_file, settings.document) = (Some(path), Some(document));
         }
         Ok(settings)
     }
@@ -117,13 +129,20 @@ impl ProcessSettings {
         self.urls("advertise-client-urls", "").into_iter().chain(listening).collect()
     }
 
-    fn urls(&self, name: &str, default: &str) -> Vec<String> {
+    /// Returns the URLs in a comma-separated setting, or else those in `default`.
+    pub(crate) fn urls(&self, name: &str, default: &str) -> Vec<String> {
         let urls = self.get(name).unwrap_or(default).split(',').map(str::trim);
         urls.filter(|url| !url.is_empty()).map(str::to_owned).collect()
     }
 
-    pub(super) fn config_file(&self) -> Option<&Path> {
-        self.config_file.as_ref().map(|(path, _)| path.as_path())
+    /// Returns the client, peer and metrics URLs that etcd listens on, without etcd's defaults.
+    pub(crate) fn listen_urls(&self) -> Vec<String> {
+        let names = ["listen-client-urls", "listen-peer-urls", "listen-metrics-urls"];
+        names.iter().flat_map(|name| self.urls(name, "")).collect()
+    }
+
+    pub(crate) fn config_file(&self) -> Option<&Path> {
+        self.config_file.as_deref()
     }
 
     /// Returns the certificates and keys that etcd reads.
@@ -138,28 +157,38 @@ impl ProcessSettings {
 
     /// Returns the command that joins `initial_cluster`. A changed configuration file is expected
     /// at `config_path`.
-    pub(crate) fn join_command(&self, initial_cluster: &str, config_path: &Path) -> JoinCommand {
-        let overrides =
-            [("initial-cluster", initial_cluster), ("initial-cluster-state", "existing")];
-        let is_kept = |name: &str| !BOOTSTRAP_SETTINGS.contains(&name);
+    pub(crate) fn join_command(&self, initial_cluster: &str, config_path: &Path) -> StartCommand {
+        let added = [("initial-cluster", initial_cluster), ("initial-cluster-state", "existing")];
+        self.start_command(&BOOTSTRAP_SETTINGS, &added, config_path)
+    }
+
+    /// Returns the command that starts etcd without the `removed` settings and with the `added`
+    /// ones. A changed configuration file is expected at `config_path`.
+    pub(crate) fn start_command(
+        &self,
+        removed: &[&str],
+        added: &[(&str, &str)],
+        config_path: &Path,
+    ) -> StartCommand {
+        let is_kept = |name: &str| !removed.contains(&name);
         let to_variable = |name: &str| format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
 
-        if let Some((_, document)) = &self.config_file {
+        if let Some(document) = &self.document {
             let mut document = document.clone();
             document.retain(|name, _| is_kept(name));
-            document.extend(overrides.map(|(name, value)| (name.to_owned(), value.into())));
-            return JoinCommand {
+            document.extend(added.iter().map(|&(name, value)| (name.to_owned(), value.into())));
+            return StartCommand {
                 arguments: vec![format!("--config-file={}", config_path.display())],
                 unset_variables: vec![to_variable("config-file")],
-                config_file: Some(Value::Object(document).to_string()),
+                config_file: Some(format!("{:#}\n", Value::Object(document))),
             };
         }
 
         let flags = self.flags.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        let flags = flags.filter(|(name, _)| is_kept(name)).chain(overrides);
-        JoinCommand {
+        let flags = flags.filter(|(name, _)| is_kept(name)).chain(added.iter().copied());
+        StartCommand {
             arguments: flags.map(|(name, value)| format!("--{name}={value}")).collect(),
-            unset_variables: BOOTSTRAP_SETTINGS.map(to_variable).into(),
+            unset_variables: removed.iter().copied().map(to_variable).collect(),
             config_file: None,
         }
     }
