@@ -6,6 +6,7 @@
 mod files;
 mod notes;
 mod search;
+mod specifiers;
 mod syntax;
 mod unit;
 

@@ -133,36 +133,6 @@ pub(super) fn quote_word(word: &str) -> String {
     format!("\"{}\"", escaped.replace('%', "%%").replace('$', "$$"))
 }
 
-/// Replaces the specifiers, such as `%H`, in a value of the unit `unit`.
-pub(super) fn expand_specifiers(text: &str, unit: &str, host_name: &str) -> Result<String, String> {
-    let stem = unit.trim_end_matches(".service");
-    let (prefix, instance) = stem.split_once('@').unwrap_or((stem, ""));
-
-    let mut expanded = String::new();
-    let mut rest = text.chars();
-    while let Some(character) = rest.next() {
-        if character != '%' {
-            expanded.push(character);
-            continue;
-        }
-        expanded.push_str(match rest.next().unwrap_or('%') {
-            '%' => "%",
-            'H' => host_name,
-            'l' => host_name.split('.').next().unwrap_or_default(),
-            'n' => unit,
-            'N' => stem,
-            'p' => prefix,
-            'i' => instance,
-            'I' if !instance.contains(['-', '\\']) => instance,
-            'E' => "/etc",
-            'S' => "/var/lib",
-            't' => "/run",
-            other => return Err(format!("it uses the specifier %{other}")),
-        });
-    }
-    Ok(expanded)
-}
-
 /// Replaces the variables in the words of `ExecStart=`. `${NAME}` stays one word, whereas a word
 /// that is only `$NAME` is split.
 pub(super) fn expand_command(
@@ -263,7 +233,7 @@ mod tests {
     #[test]
     fn quoted_words_are_read_back_unchanged() {
         for word in ["a b", "\"'\\", "%H", "$A", "${A}", "a\nb", ""] {
-            let quoted = expand_specifiers(&quote_word(word), "etcd.service", "host").unwrap();
+            let quoted = quote_word(word).replace("%%", "%");
             let words = expand_command(&split_words(&quoted).unwrap(), &Environment::new());
             assert_eq!(words.unwrap(), [word]);
         }

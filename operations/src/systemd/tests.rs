@@ -56,12 +56,29 @@ fn name_and_data_directory_are_read_from_every_layout() {
 }
 
 #[test]
+fn specifiers_are_replaced_or_ignored_where_they_do_not_matter() {
+    let cases = [
+        ("ETCD_NAME=%m", "00000000000000000000000000000000"),
+        ("ETCD_NAME=%j-%u-%o%%", "etcd-root-debian%"),
+        ("ETCD_NAME=%b ETCD_NAME=a", "a"),
+        ("ETCD_NAME=a ETCD_LOG_OUTPUTS=/%b.log OTHER=%s", "a"),
+    ];
+    for (variables, name) in cases {
+        let unit = format!("[Service]\nExecStart=/bin/etcd\nEnvironment={variables}");
+        let found = find(&[(UNIT, &unit), ("/etc/os-release", "ID=debian")]);
+        assert_eq!(found.unwrap().unwrap().settings.name(), name);
+    }
+}
+
+#[test]
 fn units_whose_settings_cannot_be_determined_are_refused() {
     let directives = [
         "ExecStart=/bin/docker run etcd",
         "ExecStart=/bin/sh -c '. /env; /bin/etcd'",
         "ExecStart=/bin/sh -c '/bin/etcd --name $HOSTNAME'",
-        "ExecStart=/bin/etcd --name %m",
+        "ExecStart=/bin/etcd --name %b",
+        "ExecStart=/bin/etcd\nEnvironment=ETCD_DATA_DIR=/%b",
+        "ExecStart=/bin/etcd\nEnvironmentFile=-/%b",
         "ExecStart=/bin/etcd grpc-proxy start",
         "ExecStart=/bin/etcd --config-file /missing",
         "ExecStart=/bin/etcd\nEnvironmentFile=/missing",

@@ -5,11 +5,21 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use super::files::{LOCAL_UNITS_DIR, UnitFiles, mount_points};
+use super::specifiers::{Specifiers, check_known};
 use super::syntax::{self, Environment};
 use crate::support::process_settings::{ProcessSettings, StartCommand};
 
 /// The directives with which the paths in a unit can differ from those on the host.
 const PATH_MAPPING_DIRECTIVES: [&str; 3] = ["RootDirectory", "RootImage", "BindPaths"];
+/// The settings, apart from paths, that a recovery depends on.
+const MEMBER_SETTINGS: [&str; 6] = [
+    "name",
+    "initial-advertise-peer-urls",
+    "initial-cluster",
+    "listen-peer-urls",
+    "advertise-client-urls",
+    "listen-client-urls",
+];
 /// The directories in which systemd looks for a program that is named without a path.
 const PROGRAM_DIRS: [&str; 4] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin"];
 
@@ -31,8 +41,7 @@ pub(crate) struct Unit {
 
 /// The assignments of a unit file and its drop-ins.
 struct Directives<'a> {
-    unit: &'a str,
-    host_name: &'a str,
+    specifiers: Specifiers<'a>,
     assignments: Vec<(String, String)>,
 }
 
@@ -42,12 +51,11 @@ impl Unit {
     pub(crate) fn read(name: &str, files: &UnitFiles<'_>) -> Result<Option<Self>, String> {
         let (mut definition_files, texts): (Vec<_>, Vec<_>) =
             files.read_unit(name)?.into_iter().unzip();
-        if texts.is_empty() {
-            return Ok(None);
-        }
+        let Some(fragment) = definition_files.first().cloned() else { return Ok(None) };
 
         let assignments = texts.iter().flat_map(|text| syntax::parse_unit_file(text)).collect();
-        let directives = Directives { unit: name, host_name: files.host_name, assignments };
+        let specifiers = Specifiers { unit: name, fragment: &fragment, files };
+        let directives = Directives { specifiers, assignments };
         directives.check_shares_host_paths()?;
 
         let environment = directives.environment(files, &mut definition_files)?;
@@ -57,6 +65,14 @@ impl Unit {
         let settings =
             ProcessSettings::read(&arguments, &environment, working_dir, |it| files.read(it))?;
         definition_files.extend(settings.config_file().map(Path::to_owned));
+
+        // A join repeats every argument, but inherits the variables.
+        let paths = [program.clone(), settings.data_dir(), settings.wal_dir()].into_iter();
+        for path in paths.chain(settings.referenced_files()) {
+            check_known(&path.to_string_lossy())?;
+        }
+        let values = MEMBER_SETTINGS.iter().filter_map(|name| settings.get(name));
+        values.chain(arguments.iter().map(String::as_str)).try_for_each(check_known)?;
 
         for directory in [settings.data_dir(), settings.wal_dir()] {
             let is_special = |it: char| it.is_control() || "*?[]{}\\".contains(it);
@@ -69,7 +85,7 @@ impl Unit {
             name: name.to_owned(),
             user: directives.last("User")?.filter(|user| user != "root" && user != "0"),
             group: directives.last("Group")?,
-            asserted_patterns: directives.list("AssertPathExistsGlob")?,
+            asserted_patterns: directives.list("AssertPathExistsGlob"),
             settings,
             definition_files,
             program,
@@ -169,19 +185,19 @@ pub(crate) fn real(path: &Path) -> PathBuf {
 
 impl Directives<'_> {
     /// Returns the values of a directive since its last empty assignment, which resets it.
-    fn list(&self, key: &str) -> Result<Vec<String>, String> {
+    fn list(&self, key: &str) -> Vec<String> {
         let values = self.assignments.iter().filter(|(name, _)| name == key).map(|(_, it)| it);
         let mut current: Vec<_> = values.rev().take_while(|value| !value.is_empty()).collect();
         current.reverse();
-        current.iter().map(|it| syntax::expand_specifiers(it, self.unit, self.host_name)).collect()
+        current.iter().map(|it| self.specifiers.expand(it)).collect()
     }
 
     fn last(&self, key: &str) -> Result<Option<String>, String> {
-        Ok(self.list(key)?.pop())
+        self.list(key).pop().map(|value| check_known(&value).map(|()| value)).transpose()
     }
 
     fn words(&self, key: &str) -> Result<Vec<String>, String> {
-        syntax::split_words(&self.list(key)?.join(" "))
+        syntax::split_words(&self.list(key).join(" "))
     }
 
     fn check_shares_host_paths(&self) -> Result<(), String> {
@@ -211,7 +227,8 @@ impl Directives<'_> {
             environment.extend(word.split_once('=').map(|(name, it)| (name.into(), it.into())));
         }
 
-        for entry in self.list("EnvironmentFile")? {
+        for entry in self.list("EnvironmentFile") {
+            check_known(&entry)?;
             let path = entry.trim_start_matches('-');
             // A file in /run may be written only when the unit starts.
             let is_optional = entry.starts_with('-') && !path.starts_with("/run/");
@@ -234,7 +251,7 @@ impl Directives<'_> {
 
     /// Returns the program and the arguments of etcd, which may be the only command of a shell.
     fn etcd_command(&self, environment: &Environment) -> Result<(PathBuf, Vec<String>), String> {
-        let [command] = &self.list("ExecStart")?[..] else {
+        let [command] = &self.list("ExecStart")[..] else {
             return Err("it does not have exactly one ExecStart=".to_owned());
         };
         let command = command.trim_start_matches('-');
