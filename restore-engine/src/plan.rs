@@ -417,8 +417,9 @@ fn restore_request_notes(
     if !other_members.is_empty() {
         notes.push(NoticeKind::RestoreOtherMembers.with(format!(
             "This command does not restore {}. Run the command shown for each member on its own \
-             host. A member restored with a different snapshot, token, revision or flags gets \
-             different IDs and cannot join the cluster.{}",
+             host, after you check that --data-dir is that member's data directory. A member \
+             restored with a different snapshot, token, revision or flags gets different IDs and \
+             cannot join the cluster.{}",
             other_members.join(", "),
             if from_file {
                 " Copy the snapshot file to the same path on each host first."

@@ -257,9 +257,10 @@ pub(crate) fn other_member_restore_commands(
     let others = report.members.iter().filter(|member| member.data_dir.is_none());
     let command_for = |name: &str| {
         let mut line = CommandLine(shared.command_prefix.to_owned());
-        line.push_flag("--data-dir", &path_text(&shared.target.data_dir));
+        let own_path = |path: &Path| rename_member_in(&path_text(path), &shared.target.name, name);
+        line.push_flag("--data-dir", &own_path(&shared.target.data_dir));
         if let Some(wal) = &shared.target.wal_dir {
-            line.push_flag("--wal-dir", &path_text(wal));
+            line.push_flag("--wal-dir", &own_path(wal));
         }
         line.push_flag("--name", name);
         line.push_flag("--initial-cluster", &cluster.initial().to_string());
@@ -293,6 +294,24 @@ pub(crate) fn other_member_restore_commands(
         .collect();
     commands.sort_by(|a, b| a.member.cmp(&b.member));
     commands
+}
+
+/// Returns the path that the member `to` uses if the member `from` uses `path`. A directory that is
+/// named after its member, like etcd's default `NAME.etcd`, has another name on each host.
+fn rename_member_in(path: &str, from: &str, to: &str) -> String {
+    // These words occur in the paths of all members.
+    if ["", "etcd", "default", "data", "member", "var", "lib", "wal"].contains(&from) {
+        return path.to_owned();
+    }
+    let is_boundary = |next: Option<char>| next.is_none_or(|it| !it.is_alphanumeric());
+    let (mut renamed, mut rest) = (String::new(), path);
+    while let Some((before, after)) = rest.split_once(from) {
+        renamed.push_str(before);
+        let is_word = is_boundary(renamed.chars().next_back()) && is_boundary(after.chars().next());
+        renamed.push_str(if is_word { to } else { from });
+        rest = after;
+    }
+    renamed + rest
 }
 
 /// Returns the commands that copy each member's data directory to the same path on its host.
@@ -383,5 +402,19 @@ mod tests {
 
         let urls = ["https://etcd-0.etcd:2379".to_owned(), "unix://x:0".to_owned()];
         assert_eq!(listen_urls(&urls), "https://0.0.0.0:2379,unix://x:0");
+    }
+
+    #[test]
+    fn directory_that_is_named_after_its_member_is_renamed() {
+        let cases = [
+            ("/var/lib/etcd/etcd-1.etcd", "etcd-1", "/var/lib/etcd/b.etcd"),
+            ("/srv/a/data/wal_a", "a", "/srv/b/data/wal_b"),
+            ("/var/lib/etcd-10", "etcd-1", "/var/lib/etcd-10"),
+            ("/var/lib/etcd", "etcd", "/var/lib/etcd"),
+            ("/var/lib/etcd/default", "default", "/var/lib/etcd/default"),
+        ];
+        for (path, name, expected) in cases {
+            assert_eq!(rename_member_in(path, name, "b"), expected);
+        }
     }
 }
