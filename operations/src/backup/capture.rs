@@ -591,8 +591,9 @@ impl LineageRemarks {
                         other_ids.join(", "),
                     ),
                     Subcommand::Timeline,
-                    " shows the last point before that. If both clusters are live, give each its \
-                     own --cluster name, or set ",
+                    " shows the last point before that. If a recovery replaced one of them, run ",
+                    Subcommand::Recover,
+                    ". Otherwise, give each its own --cluster name, or set ",
                     Message::code("cluster"),
                     " in its configuration. Until then, ",
                     Message::code("latest"),

@@ -28,7 +28,7 @@ mod selection;
 
 pub use access::Keys;
 pub use local::DATABASE;
-pub(crate) use local::{database_path, wal_notices};
+pub(crate) use local::{database_path, snapshot_in_backup_directory, wal_notices};
 pub(crate) use query::base_snapshot_warnings;
 pub use query::{BuildOptions, Query, Stored, StoredSnapshot, find_snapshot};
 pub use selection::Selection;
@@ -244,7 +244,9 @@ impl Resolver<'_> {
 }
 
 fn local_source<P>(path: &Path) -> Source<P> {
-    if path.is_dir() {
+    if let Some(snapshot) = snapshot_in_backup_directory(path) {
+        Source::File(snapshot)
+    } else if path.is_dir() {
         Source::DataDirectory(path.to_owned())
     } else {
         Source::File(path.to_owned())

@@ -17,12 +17,16 @@ use super::spool::ReplayedRecordSpool;
 use crate::format::buckets::{ALARM, LEASE};
 use crate::format::mvcc::{KeyValue, RowKey};
 use crate::format::request::{
-    CompareTarget, KvOperation, PutOperation, RaftProposal, RaftRequest, TxnCompare,
+    CompareOperator, CompareTarget, KvOperation, PutOperation, RaftProposal, RaftRequest,
+    TxnCompare,
 };
 use crate::replay::lease_row;
 
 /// The longest lease TTL that etcd accepts.
 pub(super) const MAX_LEASE_TTL_SECONDS: i64 = 9_000_000_000;
+
+/// A request that names a higher revision than this is a client's mistake.
+const MAX_PLAUSIBLE_REVISION: i64 = 1 << 48;
 
 // The values of `etcdserverpb.AlarmType`.
 const ALARM_NOSPACE: u64 = 1;
@@ -42,6 +46,8 @@ pub(super) struct ReplayState {
     pub(super) revision: Revision,
     /// The compact revision, or -1 if the database was never compacted.
     pub(super) compact_revision: i64,
+    /// The highest revision that a compaction or a comparison for equality has named.
+    pub(super) named_revision: i64,
     /// The new records. Any above `revision` belong to a request that was only partly applied.
     pub(super) new_records: ReplayedRecordSpool,
     pub(super) buckets: InMemoryBuckets,
@@ -63,6 +69,8 @@ impl WalEntryApplier<'_> {
     /// Applies one request. A request that etcd would have rejected has no effect.
     pub(super) fn apply(&mut self, proposal: &RaftProposal<'_>) -> ApplyEntryResult {
         let request = &proposal.request;
+        let named = named_revision(request).filter(|it| *it < MAX_PLAUSIBLE_REVISION);
+        self.state.named_revision = self.state.named_revision.max(named.unwrap_or_default());
         if let RaftRequest::Kv(operation) = request {
             let mut writes = Vec::new();
             let validity = self.collect_writes(operation, 0, &mut writes)?;
@@ -352,6 +360,22 @@ impl WalEntryApplier<'_> {
         self.state.had_nospace_and_corrupt = has_nospace_and_corrupt(&self.state.buckets)
             || self.state.had_nospace_and_corrupt && has_any;
         Ok(())
+    }
+}
+
+/// Returns the highest revision that the client of `request` claims to have seen.
+fn named_revision(request: &RaftRequest<'_>) -> Option<i64> {
+    let compared = |compare: &TxnCompare<'_>| match (compare.operator, compare.target) {
+        (
+            CompareOperator::Equal,
+            CompareTarget::CreateRevision(revision) | CompareTarget::ModRevision(revision),
+        ) => Some(revision),
+        _ => None,
+    };
+    match request {
+        RaftRequest::Compact { revision } => Some(*revision),
+        RaftRequest::Kv(KvOperation::Txn(txn)) => txn.compares.iter().filter_map(compared).max(),
+        _ => None,
     }
 }
 

@@ -82,6 +82,7 @@ impl Replay {
         let state = ReplayState {
             revision: facts.revision,
             compact_revision: facts.compact_revision.map_or(-1, |revision| revision.0),
+            named_revision: 0,
             new_records: ReplayedRecordSpool::new(Path::new(""), 0),
             buckets: InMemoryBuckets::default(),
             passwords: PlaintextPasswords::default(),
@@ -160,6 +161,12 @@ impl Replay {
     #[must_use]
     pub const fn committed_revision(&self) -> Revision {
         self.last_committed.1
+    }
+
+    /// Returns the highest revision that a replayed request shows a client to have seen.
+    #[must_use]
+    pub const fn named_revision(&self) -> Revision {
+        Revision(self.state.named_revision)
     }
 
     /// Returns the salvage report, leaving `lost_revisions` and `rejected_bases` empty.

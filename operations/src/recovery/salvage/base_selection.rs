@@ -122,9 +122,12 @@ impl ReplayBaseSelection {
 
     /// Returns the report of the best replay, or `None` if no base is usable.
     pub(crate) fn salvage_report(&self) -> Option<Salvage> {
-        let salvage = self.best_replay.as_ref()?.report();
+        let replay = self.best_replay.as_ref()?;
+        let salvage = replay.report();
+        // Nothing else shows that the member did not start with an empty database.
+        let named = (salvage.base == SalvageBase::Empty).then(|| replay.named_revision());
         let first = Revision(salvage.revision.0.saturating_add(1));
-        let newest = self.newest_readable_revision.filter(|newest| *newest >= first);
+        let newest = self.newest_readable_revision.max(named).filter(|newest| *newest >= first);
         Some(Salvage {
             lost_revisions: newest.map(|last| RevisionRange { first, last }).into_iter().collect(),
             rejected_bases: self.rejected_bases.clone(),

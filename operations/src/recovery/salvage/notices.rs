@@ -135,10 +135,17 @@ pub(super) fn describe_lost_writes(salvage: &Salvage) -> Option<String> {
         )
     });
     let lost_revisions = (!salvage.lost_revisions.is_empty()).then(|| {
+        let revisions = format_revision_ranges(&salvage.lost_revisions);
+        if salvage.base == SalvageBase::Empty {
+            return format!(
+                "The replay never reaches revisions {revisions}, which the WAL or the corrupt \
+                 database names, so keys are missing. Restore a snapshot if there is one. To \
+                 recover any readable records from the database, pass --allow-data-loss."
+            );
+        }
         format!(
-            "Revisions {} exist only in the corrupt database. To recover the readable records \
-             from that database, pass --allow-data-loss.",
-            format_revision_ranges(&salvage.lost_revisions)
+            "Revisions {revisions} exist only in the corrupt database. To recover the readable \
+             records from that database, pass --allow-data-loss."
         )
     });
     [stop, lost_revisions]
@@ -181,7 +188,9 @@ fn replay_base_warning(salvage: &Salvage, is_uncertain: bool) -> Option<Notice> 
         }
     };
 
-    let outcome = if is_replay_lossless(salvage) && !is_uncertain {
+    let outcome = if salvage.revision <= Revision::FIRST {
+        " The result has no keys. If `etcdctl backup` wrote this directory, it left out all v3 data."
+    } else if is_replay_lossless(salvage) && !is_uncertain {
         " No write in this member's WAL was lost."
     } else {
         ""

@@ -7,7 +7,7 @@ use etcdr_repository::{Identities, unpack};
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::check::data_dir;
 use etcdr_restore_engine::outfile::OutFile;
-use etcdr_restore_engine::restore::{UnappliedEntries, unapplied_entries};
+use etcdr_restore_engine::restore::{UnappliedEntries, lacks_v3_store, unapplied_entries};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::{Notice, NoticeKind, Subcommand, message};
 use tokio::task::spawn_blocking;
@@ -66,6 +66,16 @@ pub(crate) fn database_path(path: PathBuf) -> Result<PathBuf, Error> {
         return Err(EngineError::Busy { path, by: "etcd is running on it" }.into());
     }
     Ok(path.join(DATABASE))
+}
+
+/// Returns the `snapshot.db` in `directory`, unless a member there has v3 data of its own. Kubespray
+/// saves that file beside the output of `etcdctl backup`, which looks like a data directory.
+pub(crate) fn snapshot_in_backup_directory(directory: &Path) -> Option<PathBuf> {
+    let snapshot = Some(directory.join("snapshot.db")).filter(|path| path.is_file())?;
+    // The file is no substitute for a damaged member, whose WAL may have later writes.
+    let has_member =
+        directory.join("member").exists() && !lacks_v3_store(&directory.join(DATABASE));
+    (!has_member).then_some(snapshot)
 }
 
 /// Returns warnings if a member's WAL is corrupt or has requests that are missing from its
