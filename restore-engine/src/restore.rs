@@ -34,8 +34,8 @@ mod verify;
 pub use build::SourceBytes;
 #[expect(deprecated, reason = "it remains part of the public API")]
 pub use old_member::requests_after;
-pub use old_member::{OldMember, UnappliedEntries, old_member, unapplied_entries};
-pub use receipt::receipt_paths;
+pub use old_member::{OldMember, UnappliedEntries, lacks_v3_store, old_member, unapplied_entries};
+pub use receipt::{receipt_paths, receipt_text};
 pub use targets::{TargetNotices, free_space};
 
 #[doc(hidden)]

@@ -166,6 +166,14 @@ impl Task {
     }
 }
 
+/// Returns the time at which a plaintext Lease was last renewed, and its duration in seconds.
+#[must_use]
+pub fn lease_term(value: &[u8]) -> Option<(DateTime<Utc>, u64)> {
+    let document = StoredObject::parse(value)?;
+    let spec = document.root().get(SPEC_FIELD);
+    Some((spec.get(("renewTime", 4)).time()?, spec.get(("leaseDurationSeconds", 2)).number()))
+}
+
 /// The fields of a PersistentVolume.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Volume {

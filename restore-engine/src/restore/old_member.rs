@@ -57,6 +57,14 @@ pub fn requests_after(database: &Path) -> u64 {
     unapplied_entries(database).map_or(0, |unapplied| unapplied.requests)
 }
 
+/// Returns `true` if a database is readable but has no bucket for keys, like those that
+/// `etcdctl backup` writes. etcd creates that bucket before it accepts a request.
+#[must_use]
+pub fn lacks_v3_store(database: &Path) -> bool {
+    let key_bucket = || Db::open(LocalFile::open(database)?)?.bucket(buckets::KEY);
+    matches!(key_bucket(), Ok(None))
+}
+
 /// A summary of the WAL entries that are not yet applied to a member's database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnappliedEntries {

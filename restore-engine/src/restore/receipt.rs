@@ -41,7 +41,7 @@ pub(super) fn write_receipts(disk: &Disk, plan: &Plan, outcome: RestoreOutcome) 
     let mut receipt = build_receipt(plan, outcome);
     let report = WithAssumptions::new(receipt.clone(), &receipt.plan.notices).report();
     let json = serde_json::to_vec_pretty(&report).unwrap_or_default();
-    let text = render_text(&receipt);
+    let text = receipt_text(&receipt);
 
     let mut warnings = Vec::new();
     for target in &plan.targets {
@@ -113,7 +113,8 @@ fn build_receipt(plan: &Plan, outcome: RestoreOutcome) -> RestoreReceipt {
 }
 
 /// Formats the receipt as plain text.
-fn render_text(receipt: &RestoreReceipt) -> String {
+#[must_use]
+pub fn receipt_text(receipt: &RestoreReceipt) -> String {
     let plan = &receipt.plan;
     let hash = &receipt.hash_kv;
     let mut text = String::new();

@@ -53,7 +53,7 @@ pub(super) fn render_restore_plan(plan: &RestorePlan, replaces: bool) -> String 
 /// everything.
 pub(super) fn render_receipt(receipt: &RestoreReceipt) -> String {
     let plan = &receipt.plan;
-    let is_full_output = table::max_width().is_none();
+    let is_full_output = table::max_width().is_none() || !is_receipt_saved(plan);
     let mut lines = vec![render_source_line("restored", plan, receipt.finished_at)];
     lines.extend(if is_full_output {
         render_cluster_details(plan)
@@ -146,11 +146,18 @@ fn render_next_step(receipt: &RestoreReceipt, shows_start: bool) -> String {
         format!("{} {action}", describe_start_prerequisites(plan))
     };
 
+    if !is_receipt_saved(plan) {
+        return text_wrap::wrap_labeled_line(&format!("next: {step}. Keep a copy of this output."));
+    }
     let first_data_dir = plan.members.iter().find_map(|member| member.data_dir.as_deref());
     text_wrap::wrap_labeled_line(&format!(
         "next: {step}. All steps, notes and commands are in {}.etcdr-receipt.txt",
         first_data_dir.unwrap_or_default()
     ))
+}
+
+fn is_receipt_saved(plan: &RestorePlan) -> bool {
+    !plan.notices.iter().any(|notice| notice.is(NoticeKind::RestoreReceiptNotWritten))
 }
 
 /// Renders the first line: the source, its revision and its age.
