@@ -9,8 +9,9 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use chrono::{DateTime, Utc};
 use etcdr_node::{Client, Error, WatchEvent};
-use etcdr_restore_engine::kubernetes::facts::Details;
+use etcdr_restore_engine::kubernetes::facts::{Details, lease_term};
 use etcdr_restore_engine::mvcc::KeyValue;
 use etcdr_schemas::Revision;
 use etcdr_schemas::pb::etcd as pb;
@@ -23,6 +24,8 @@ use crate::snapshots::get::EncryptionConfig;
 
 /// The maximum number of revisions to read after a restart, which limits the load on etcd.
 const MAX_REVISIONS_SINCE_RESTART: i64 = 100_000;
+/// The time that the kubelet and kube-controller-manager need for a restart.
+const RESTART_SECONDS: u64 = 15;
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The evidence about the kube-controller-manager that runs the garbage collector.
@@ -30,6 +33,8 @@ const HISTORY_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) struct ControllerManager {
     /// The host name of the leader, if there is a leader Lease.
     pub(super) host: Option<String>,
+    /// The time at which the Lease was last renewed, and its duration in seconds.
+    pub(super) term: Option<(DateTime<Utc>, u64)>,
     /// The relevant keys that were deleted after the leader started, or `None` if etcd's history
     /// does not reach back to a previous leader.
     pub(super) deleted_since_restart: Option<HashSet<Bytes>>,
@@ -56,7 +61,24 @@ impl ControllerManager {
 
         // The identity has the form HOST_UUID.
         let host = holder.rsplit_once('_').map(|(host, _)| host.to_owned());
-        Ok(Self { host, deleted_since_restart })
+        let plaintext = encryption.open(&lease.key, &lease.value);
+        let term = lease_term(plaintext.as_deref().unwrap_or(&lease.value));
+        Ok(Self { host, term, deleted_since_restart })
+    }
+
+    /// Returns the seconds that a new process needs to become the leader. It waits for one whole
+    /// duration of the Lease, counted from its own start.
+    pub(super) fn takeover_seconds(&self) -> u64 {
+        self.term.map_or(15, |(_, duration)| duration).saturating_add(RESTART_SECONDS)
+    }
+
+    /// Returns `true` if the leader has stopped renewing its Lease, and a successor may still be
+    /// waiting for it to expire. A leader renews several times per duration.
+    pub(super) fn is_awaiting_takeover(&self, now: DateTime<Utc>) -> bool {
+        self.term.is_some_and(|(renewed_at, duration)| {
+            let age = u64::try_from((now - renewed_at).num_seconds()).unwrap_or(0);
+            age > duration / 3 && age <= self.takeover_seconds().saturating_mul(2)
+        })
     }
 
     /// Returns `true` if the leader is known to have started after the last deletion of `key`.

@@ -39,6 +39,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use chrono::{DateTime, Utc};
 use etcdr_restore_engine::kubernetes::ObjectKey;
 use etcdr_restore_engine::kubernetes::facts::{Details, Owner};
 use etcdr_schemas::escape::shortened;
@@ -47,6 +48,7 @@ use etcdr_schemas::report::undelete::{Reason, ReasonCode};
 use super::UndeletePreflight;
 use crate::recovery::undelete::candidate::ObjectContent;
 use crate::recovery::undelete::keys::RegistryRoot;
+use crate::recovery::undelete::restart::ControllerManager;
 
 /// A reference from a recreated object to an owner that the collector may have cached as absent.
 struct CachedOwner<'a> {
@@ -79,7 +81,7 @@ pub(super) fn check_ownership_trees(preflight: &UndeletePreflight<'_>) -> Vec<(u
 
     let forest = build_forest(preflight);
     let controller_manager = &preflight.live.controller_manager;
-    let (blocked, latent) = reasons(controller_manager.host.as_deref());
+    let (blocked, latent) = reasons(controller_manager, preflight.inputs.extended.now);
 
     let mut found = Vec::new();
     for tree in split_into_trees(&forest) {
@@ -105,16 +107,28 @@ pub(super) fn check_ownership_trees(preflight: &UndeletePreflight<'_>) -> Vec<(u
 }
 
 /// Returns the reason to block a tree, and the note for a latent risk.
-fn reasons(leader_host: Option<&str>) -> (Reason, Reason) {
-    let host = shortened(leader_host.unwrap_or("its host"));
+fn reasons(leader: &ControllerManager, now: Option<DateTime<Utc>>) -> (Reason, Reason) {
+    let host = shortened(leader.host.as_deref().unwrap_or("its host"));
     let restart = format!(
         "restart kube-controller-manager on {host} (with kubeadm: \
          `kill $(pidof kube-controller-manager)`)"
     );
+    let seconds = leader.takeover_seconds();
+    let remedy = if now.is_some_and(|now| leader.is_awaiting_takeover(now)) {
+        format!(
+            "kube-controller-manager on {host} has stopped renewing its leader Lease. Do not \
+             restart it again: a new leader takes over within {seconds} seconds. Then run this \
+             command again"
+        )
+    } else {
+        format!(
+            "To clear that cache, {restart}, wait {seconds} seconds for a new leader, and run this \
+             command again within 5 minutes"
+        )
+    };
     let blocked = format!(
         "the garbage collector may delete this ownership tree again, because it caches deleted \
-         owners. To clear that cache, {restart}, wait 30 seconds, and run this command again \
-         within 5 minutes. If it has restarted since the deletion, add --assume-restarted"
+         owners. {remedy}. If it has restarted since the deletion, add --assume-restarted"
     );
     let latent = format!(
         "if it had dependents, the garbage collector may have cached it as deleted, and can later \
@@ -256,4 +270,24 @@ fn split_into_trees(forest: &Forest<'_>) -> Vec<Vec<usize>> {
         trees.push(tree);
     }
     trees
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restart_is_not_advised_while_a_successor_waits_for_the_lease() {
+        let at = |second: i64| DateTime::from_timestamp(1_800_000_000 + second, 0).unwrap();
+        // The Lease's age and duration, whether a restart is advised, and the time to wait.
+        let cases = [(2, 15, true, 30), (9, 15, false, 30), (4, 40, true, 55), (45, 40, false, 55)];
+        for (age, duration, advises_restart, seconds) in
+            cases.into_iter().chain([(900, 15, true, 30)])
+        {
+            let leader = ControllerManager { term: Some((at(0), duration)), ..Default::default() };
+            let text = format!("{:?}", reasons(&leader, Some(at(age))).0);
+            assert_eq!(text.contains("kill"), advises_restart, "{text}");
+            assert!(text.contains(&format!(" {seconds} seconds")), "{text}");
+        }
+    }
 }
