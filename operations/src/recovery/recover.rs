@@ -195,6 +195,9 @@ async fn preview_plan(
         Some(TaskObjection::WrongRemedy) => {
             RecoveryAdviser { request, facts }.advise(plan.diagnosis)
         }
+        Some(TaskObjection::ForeignBackup) => {
+            instructions::foreign_backup_instructions(request, facts)
+        }
         Some(TaskObjection::SourceChoiceRequired(reason)) => {
             instructions::source_choice_instructions(request, facts, reason)
         }

@@ -28,6 +28,7 @@ pub(super) fn render_recovery_preview(report: &RecoverReport, verdict: Verdict) 
         Verdict::ApiServerDown => "etcd is healthy, but the API server is not ready",
         Verdict::MemberStarting => "this host's member is still starting",
         Verdict::AddressChanged => "this host no longer has its member's IP address",
+        Verdict::SettingsDiffer => "etcd has default settings instead of the saved ones",
         other => other.code(),
     };
     let mut lines =

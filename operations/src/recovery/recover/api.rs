@@ -135,7 +135,7 @@ pub enum Situation {
     // No member is known to be serving the current data, but a restore on this host could do harm.
     /// A member serves this cluster's data, but was rolled back or has split off.
     Behind,
-    /// This host's member serves a different Kubernetes cluster than the one in the backups.
+    /// This host's member serves a different cluster than the one in the backups.
     OtherCluster,
     /// Another member has newer data than this host.
     PeerIsNewer,
@@ -212,6 +212,8 @@ pub enum Verdict {
     MemberStarting,
     /// etcd is configured to listen on an IP address that this host does not have.
     AddressChanged,
+    /// The unit has default settings, which keep the saved ones from being restored.
+    SettingsDiffer,
 }
 
 impl Verdict {
@@ -223,6 +225,7 @@ impl Verdict {
             Self::ApiServerDown => "api_server_down",
             Self::MemberStarting => "member_starting",
             Self::AddressChanged => "address_changed",
+            Self::SettingsDiffer => "settings_differ",
         }
     }
 
@@ -238,6 +241,7 @@ pub(super) const fn to_verdict(diagnosis: Diagnosis) -> Verdict {
         Diagnosis::ApiServerDown => Verdict::ApiServerDown,
         Diagnosis::MemberStarting => Verdict::MemberStarting,
         Diagnosis::AddressChanged => Verdict::AddressChanged,
+        Diagnosis::SettingsDiffer => Verdict::SettingsDiffer,
         other => Verdict::Situation(to_situation(other)),
     }
 }
@@ -264,7 +268,7 @@ const fn to_situation(diagnosis: Diagnosis) -> Situation {
         Diagnosis::PeersUnqueryable => Situation::PeersUnqueryable,
         Diagnosis::ArchiveAdvancing => Situation::ArchiveAdvancing,
         Diagnosis::NoSavedFiles => Situation::NoSavedFiles,
-        Diagnosis::FilesLost => Situation::FilesLost,
+        Diagnosis::FilesLost | Diagnosis::SettingsDiffer => Situation::FilesLost,
         Diagnosis::FilesMissing => Situation::FilesMissing,
         Diagnosis::OtherAuthorities => Situation::OtherAuthorities,
         Diagnosis::KubeletStopped => Situation::KubeletStopped,

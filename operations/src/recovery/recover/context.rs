@@ -10,7 +10,8 @@ use futures_util::future::LocalBoxFuture;
 
 use crate::setup::settings::Settings;
 use crate::setup::settings::secondaries::open_optional;
-use crate::snapshots::resolve::{Resolver, Scope};
+use crate::snapshots::get::KeySource;
+use crate::snapshots::resolve::{Reference, Resolver, Scope};
 use crate::support::stop::StopFlag;
 use crate::{Clock, Error};
 
@@ -87,6 +88,17 @@ impl Context<'_> {
             return None;
         }
         open_optional(self.settings).await.err().filter(|error| !error.is_permanent())
+    }
+
+    /// Opens the keys of a backup in place. Returns `None` if they cannot be read.
+    pub(crate) async fn open_backup(&self, name: &str) -> Option<KeySource> {
+        let resolver = self.resolver(self.settings);
+        let new_file = self.new_file;
+        let new_file = move || new_file(None);
+
+        let reference = Reference::Name(name.parse().ok()?);
+        let found = Box::pin(resolver.find(&reference)).await.result.ok()?;
+        Some(Box::pin(resolver.unchecked_keys(found, &new_file)).await.ok()?.source)
     }
 
     /// Returns a resolver that searches only the repository selected in `settings`.

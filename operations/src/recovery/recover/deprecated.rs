@@ -21,6 +21,7 @@ use super::host::member::LocalMember;
 use super::host::service::Service;
 use super::plan::target::ExpectedCluster;
 use super::preflight::admission::check_can_join_cluster;
+use super::probe::addresses::PeerAddresses;
 use super::probe::declarations::StopDeclarations;
 use super::probe::facts::RecoveryFacts;
 use super::probe::health::{HostHealth, free_disk_bytes};
@@ -93,7 +94,8 @@ impl Members {
                 .into_iter()
                 .partition(is_own);
 
-        let peers = members::query_peers(connect, others.clone()).await;
+        let known = PeerAddresses::of(own_members.iter().chain(&others));
+        let peers = members::query_peers(connect, others.clone(), &known).await;
         let cluster_id = snapshot.and_then(|snapshot| snapshot.cluster_id);
         let cluster_id = cluster_id.or(status.map(|status| status.cluster_id));
         Self {

@@ -46,6 +46,7 @@ pub(crate) enum Diagnosis {
     ApiServerDown,
     MemberStarting,
     AddressChanged,
+    SettingsDiffer,
 }
 
 impl Diagnosis {
@@ -59,7 +60,9 @@ impl Diagnosis {
 pub(crate) fn diagnose(facts: &RecoveryFacts) -> Diagnosis {
     let situation = diagnose_cluster(facts);
     let is_etcd_healthy = matches!(situation, Diagnosis::Healthy | Diagnosis::ObjectsDeleted);
-    if facts.host_health.lost_address.is_some() && !facts.own_member_state.is_running() {
+    if !facts.host_health.default_settings.is_empty() {
+        Diagnosis::SettingsDiffer
+    } else if facts.host_health.lost_address.is_some() && !facts.own_member_state.is_running() {
         Diagnosis::AddressChanged
     } else if situation == Diagnosis::MemberLost && facts.is_own_member_starting {
         Diagnosis::MemberStarting
@@ -145,6 +148,8 @@ fn diagnose_serving_cluster(facts: &RecoveryFacts, own_status: &MemberStatus) ->
         alarm
     } else if failed_peers(facts).next().is_some() {
         Diagnosis::PeerDown
+    } else if facts.foreign_backups.is_some() {
+        Diagnosis::OtherCluster
     } else if facts.backups.recent_mass_deletion.is_some() {
         Diagnosis::ObjectsDeleted
     } else {

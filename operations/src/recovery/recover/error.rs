@@ -10,7 +10,11 @@ use crate::Error;
 
 const NOTHING_CHANGED_NOTE: &str = "Nothing was stopped or replaced.";
 const DATA_KEPT_NOTE: &str = "This host's data was not replaced.";
+const DUPLICATE_ADVICE: &str =
+    "Move the duplicate out of the static pod manifest directory, then run the command again.";
 const FIX_AND_REPEAT_ADVICE: &str = "Fix the underlying problem, then run the command again.";
+const UNRELATED_ADVICE: &str =
+    "Check the URL and --unit. To move this member to that cluster anyway, add --restore.";
 const PREVIEW_ADVICE: &str = "Run this command again without --yes to see the options.";
 pub(crate) const NOTHING_DELETED_NOTE: &str = "Nothing was deleted. Any data that was replaced has \
     been moved aside and is kept next to the new data.";
@@ -51,7 +55,7 @@ pub enum RecoverError {
     #[error("refusing to restore without {0}")]
     ConsentRequired(String),
     /// There is neither a backup nor an intact local database.
-    #[error("cannot restore: there is no backup, and this host has no intact database")]
+    #[error("cannot restore: there is no backup or intact local database with any writes")]
     NoSource,
     /// The requested directory contains no readable database.
     #[error("cannot restore {}: it contains no readable database", .0.display())]
@@ -79,6 +83,19 @@ pub enum RecoverError {
         url: String,
         /// A description of how the cluster differs from the expected one.
         reason: String,
+    },
+    /// The members of the cluster to join are not those of this host's cluster.
+    #[error(
+        "refusing to join the cluster at {url}: it has the peers {target_peers}, but this member's \
+         cluster has the peers {own_peers}"
+    )]
+    UnrelatedCluster {
+        /// The client URL of the cluster.
+        url: String,
+        /// The peer addresses of this host's cluster.
+        own_peers: String,
+        /// The peer addresses of the cluster at `url`.
+        target_peers: String,
     },
     /// Joining would discard writes that only this host has.
     #[error(
@@ -135,12 +152,9 @@ impl Diagnose for RecoverError {
                  docs/how-to/restore-kubernetes.md."
                     .into(),
             ),
-            Self::DuplicateManifest(_) => (
-                NotCovered,
-                NOTHING_CHANGED_NOTE,
-                "Move the duplicate out of the static pod manifest directory, then run the command \
-                 again.".into(),
-            ),
+            Self::DuplicateManifest(_) => {
+                (NotCovered, NOTHING_CHANGED_NOTE, DUPLICATE_ADVICE.into())
+            }
             Self::AddressLost(_) => (NotCovered, NOTHING_CHANGED_NOTE, diagnose_advice()),
             Self::UnitNotReady { .. } => {
                 (NotCovered, NOTHING_CHANGED_NOTE, FIX_AND_REPEAT_ADVICE.into())
@@ -162,6 +176,7 @@ impl Diagnose for RecoverError {
                 DATA_KEPT_NOTE,
                 message!["Run ", Subcommand::Recover, " on that host to see what that host needs."],
             ),
+            Self::UnrelatedCluster { .. } => (NotCovered, DATA_KEPT_NOTE, UNRELATED_ADVICE.into()),
             Self::NewerLocalData { data_dir, .. } => (
                 NotCovered,
                 DATA_KEPT_NOTE,
@@ -199,9 +214,11 @@ impl Diagnose for RecoverError {
 pub(crate) fn wrap_error_after_changes(error: Error) -> Error {
     match error {
         // These errors give a stronger guarantee: the data was not replaced.
-        Error::Recover(RecoverError::WrongCluster { .. } | RecoverError::NewerLocalData { .. }) => {
-            error
-        }
+        Error::Recover(
+            RecoverError::WrongCluster { .. }
+            | RecoverError::UnrelatedCluster { .. }
+            | RecoverError::NewerLocalData { .. },
+        ) => error,
         _ => Error::DuringRecovery(Box::new(error)),
     }
 }

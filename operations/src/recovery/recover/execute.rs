@@ -192,7 +192,7 @@ impl RecoveryRun<'_> {
     /// Saves a snapshot of the writes that are not in any backup yet.
     async fn save_current_data(&self) {
         let Some(host) = &self.facts.member else { return };
-        match save_snapshot(self.context, &host.connect, Duration::ZERO).await {
+        match save_snapshot(self.context, self.facts, &host.connect, Duration::ZERO).await {
             Ok(()) => self.steps.record("Saved a snapshot of the current data"),
             Err(reason) => {
                 self.context.report_notice(&NoticeKind::RecoverSaveFailed.with(format!(
@@ -321,9 +321,10 @@ impl RecoveryRun<'_> {
         let highest_revision = facts.highest_seen_revision().max(source.revision);
         let (origin, replay) = match &source.location {
             SourceLocation::Backup(name) => (Origin::Moment(name.to_string()), None),
-            SourceLocation::Database { file, replay, .. } => {
-                (journal_origin_for_database(file.clone(), highest_revision), replay.clone())
-            }
+            SourceLocation::Database { file, replay, .. } => (
+                journal_origin_for_database(file.clone(), source.revision, highest_revision),
+                replay.clone(),
+            ),
         };
 
         let repository = &self.context.settings.config.repository;
@@ -366,7 +367,7 @@ impl RecoveryRun<'_> {
             self.report_missing_members(host, &journal).await;
         }
 
-        match save_snapshot(self.context, &host.connect, AGENT_START_TIMEOUT).await {
+        match save_snapshot(self.context, self.facts, &host.connect, AGENT_START_TIMEOUT).await {
             Ok(()) => self.steps.record("Saved a snapshot"),
             Err(reason) => self.report.next.push(format!(
                 "Save a snapshot manually, because the automatic snapshot failed: {reason}"
@@ -482,7 +483,7 @@ impl RecoveryRun<'_> {
             let highest = journal
                 .highest_revision
                 .or(revision_of(&copy).and_then(|revision| revision.checked_add(revision_gap)));
-            journal.origin = journal_origin_for_database(copy, highest);
+            journal.origin = journal_origin_for_database(copy, None, highest);
         }
 
         journal.replay = None;
@@ -665,9 +666,13 @@ impl RecoveryRun<'_> {
 }
 
 /// Returns the origin for a local database, with a revision bump that raises the database to one
-/// bump margin above `highest`.
-fn journal_origin_for_database(path: PathBuf, highest: Option<Revision>) -> Origin {
-    let revision = revision_of(&path).unwrap_or_default();
+/// bump margin above `highest`. `known` is the revision of a file that must be unpacked first.
+fn journal_origin_for_database(
+    path: PathBuf,
+    known: Option<Revision>,
+    highest: Option<Revision>,
+) -> Origin {
+    let revision = revision_of(&path).or(known).unwrap_or_default();
     let gap = highest.unwrap_or_default().0.saturating_sub(revision.0).max(0);
     Origin::Database { path, bump: gap.saturating_add(DEFAULT_BUMP_MARGIN) }
 }

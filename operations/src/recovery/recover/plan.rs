@@ -57,6 +57,8 @@ pub(crate) enum RecoveryTask {
 pub(crate) enum TaskObjection {
     /// The task would not fix the diagnosed situation.
     WrongRemedy,
+    /// The requested backup belongs to another cluster.
+    ForeignBackup,
     /// The newest data may be part of the problem, so the operator must choose a source.
     SourceChoiceRequired(SourceChoiceReason),
 }
@@ -135,7 +137,7 @@ impl RestoreSource {
     pub(crate) fn discarded_side<'a>(&self, facts: &'a RecoveryFacts) -> Option<&'a Side> {
         let is_source = |side: &Side| match &side.holder {
             Holder::Backup(name, _) => *name == self.name(),
-            Holder::ThisHost => self.is_data_dir(facts),
+            Holder::ThisHost(_) => self.is_data_dir(facts),
             Holder::Peer(_) => false,
         };
         let others = facts.splits().filter_map(|Split { sides: [first, second], .. }| {
@@ -185,7 +187,12 @@ pub(crate) fn plan_recovery(
         _ => false,
     };
 
+    let is_foreign = facts.foreign_backups.is_some()
+        && matches!(request.action, Action::RestoreBackup(_))
+        && !request.force;
+
     let objection = match &mut task {
+        RecoveryTask::Restore(_) if is_foreign => Some(TaskObjection::ForeignBackup),
         RecoveryTask::Restore(sources) if is_wrong_remedy && !request.force => {
             // A dry run against a cluster that needs no restore is a rehearsal, which should test
             // the backups.
@@ -261,7 +268,7 @@ fn journal_to_continue(request: &RecoveryRequest, facts: &RecoveryFacts) -> Opti
 }
 
 /// Returns the sources that may be chosen automatically, best first. Copies of a data directory are
-/// never chosen automatically.
+/// never chosen automatically, nor is data without writes.
 fn ranked_restore_sources(facts: &RecoveryFacts) -> Vec<RestoreSource> {
     // `now` can fall back to an earlier point if the newest is corrupt, but would also follow an
     // agent to the other side of a break.
@@ -269,15 +276,16 @@ fn ranked_restore_sources(facts: &RecoveryFacts) -> Vec<RestoreSource> {
         Some(_) => facts.backups.pinned_recovery_points(),
         None => facts.backups.recovery_points.clone(),
     };
-    let backup = points.first().and_then(|point| {
-        let location = SourceLocation::Backup(point.name.parse().ok()?);
-        Some(RestoreSource { location, revision: point.revision })
-    });
+    let backup =
+        points.first().filter(|it| it.revision != Some(Revision::FIRST)).and_then(|point| {
+            let location = SourceLocation::Backup(point.name.parse().ok()?);
+            Some(RestoreSource { location, revision: point.revision })
+        });
     let local = facts
         .database
         .as_ref()
         .filter(|database| !facts.serves_wrong_data() && !database.wal_needs_empty_base())
-        .zip(facts.local_restorable_revision())
+        .zip(facts.local_restorable_revision().filter(|revision| *revision > Revision::FIRST))
         .map(|(database, revision)| RestoreSource::from_database(database, Some(revision)));
 
     // Revisions do not rank the sides of a break.
@@ -287,10 +295,24 @@ fn ranked_restore_sources(facts: &RecoveryFacts) -> Vec<RestoreSource> {
         return Vec::from_iter(local.filter(|_| keeps_more).or(backup));
     }
 
-    // If the revisions are equal, the backup stays first, because it has checksums.
-    let mut sources: Vec<_> = backup.into_iter().chain(local).collect();
+    let tie = if wins_tie_with_backup(facts) { [local, backup] } else { [backup, local] };
+    let mut sources: Vec<_> = tie.into_iter().flatten().collect();
     sources.sort_by_key(|source| Reverse(source.revision));
     sources
+}
+
+/// Returns `true` if the data directory is better than a backup at the same revision. Changes to
+/// users, roles and leases raise no revision and are not archived, so only a snapshot that is further
+/// along the same Raft log can have more of them than an intact directory.
+fn wins_tie_with_backup(facts: &RecoveryFacts) -> bool {
+    let Some(data) = facts.database.as_ref().filter(|it| it.intact_revision().is_some()) else {
+        return false;
+    };
+    let is_ahead = |snapshot: &Manifest| {
+        snapshot.cluster_id == data.cluster_id
+            && data.raft_position.is_some_and(|(_, index)| snapshot.raft_index > Some(index))
+    };
+    !facts.backups.snapshot_manifest.as_ref().is_some_and(is_ahead)
 }
 
 /// Returns the reason why `best` must not be restored automatically, or `None` if it may be.
@@ -305,7 +327,7 @@ fn source_choice_reason(
     let keeps_own_side = best.is_some_and(|source| source.is_data_dir(facts));
     let discards_client_writes = facts.backup_splits.iter().any(|split| {
         let [saved, other] = &split.sides;
-        let is_kept = keeps_own_side && other.holder == Holder::ThisHost;
+        let is_kept = keeps_own_side && matches!(other.holder, Holder::ThisHost(_));
         if is_kept { saved.has_client_writes } else { other.has_client_writes }
     });
 

@@ -274,6 +274,7 @@ fn pinned_name<P>(
 ) -> Option<SnapshotName> {
     match source {
         resolve::Source::Snapshot(_, snapshot) => Some(snapshot.id.into()),
+        resolve::Source::External(file) => Some(file.file.facts.id.into()),
         resolve::Source::PointInTime(_, point) => to_point(point).pinned_name().parse().ok(),
         _ => None,
     }

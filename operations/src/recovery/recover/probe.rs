@@ -1,5 +1,6 @@
 //! Collects the [`RecoveryFacts`] without changing anything on the host.
 
+pub(super) mod addresses;
 pub(super) mod backups;
 mod comparison;
 pub(super) mod declarations;
@@ -20,11 +21,12 @@ use std::time::Duration;
 
 use chrono::TimeDelta;
 use etcdr_node::ConnectOptions;
-use etcdr_repository::Identities;
+use etcdr_repository::{Identities, unpack};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{MemberId, NoticeKind, Revision};
 
+use self::addresses::PeerAddresses;
 use self::backups::AvailableBackups;
 use self::comparison::RecordReader;
 use self::declarations::StopDeclarations;
@@ -46,8 +48,9 @@ use super::wait::PollTimer;
 use crate::Error;
 use crate::archive::{Finder, LastChange};
 use crate::kubernetes::kubeadm::Host;
+use crate::recovery::restore::open_source;
+use crate::snapshots::resolve::{Source, snapshot_in_backup_directory};
 use crate::support::this_host;
-use crate::systemd::replaces_template;
 
 /// The change archive is watched for progress only if its last change is more recent than this.
 const MAX_LAST_CHANGE_AGE: TimeDelta = TimeDelta::seconds(75);
@@ -68,41 +71,23 @@ pub(crate) async fn gather_facts(
     let backups = wait.run_attempt("the repository", backups).await;
     let (mut facts, recovery) = read_host_facts(request, context, host, backups)?;
 
-    // Without a backup or a readable database, only the WAL shows that there are other members.
-    if let Some(data) = facts.database.as_mut().filter(|data| data.members.is_empty())
-        && facts.backups.snapshot_manifest.is_none()
-    {
-        wait.run_attempt("the replay of the WAL", replay::try_wal_replay(context, data)).await;
-    }
+    read_packed_source(context, &mut facts).await;
+    facts.set_foreign_backups_aside();
 
     let (connect, _credentials) = connect_options(context, &facts)?;
-    let mut wait = PollTimer::start(context.on_event);
-    let members = read_members(context, &connect, &mut facts);
-    let mut listed = wait.run_attempt("the members to respond", members).await;
-    if request.action == Action::Recover {
-        if Box::pin(startup::wait_for_own_member(context, &connect, &mut facts)).await {
-            listed = Box::pin(read_members(context, &connect, &mut facts)).await;
-        }
-        facts.api_server_problems =
-            Box::pin(startup::check_api_servers(context, &facts, recovery.kubernetes_dir())).await;
-    }
-    Box::pin(forget_undeleted_objects(&connect, &mut facts)).await;
-
     let reader = RecordReader::new(context, &connect);
-    let replaces_data =
-        !matches!(request.action, Action::RestoreFiles | Action::Stop | Action::ReclaimSpace);
-    if replaces_data {
-        let mut wait = PollTimer::start(context.on_event);
-        let sampling = Box::pin(reader.sample_members(&mut facts));
-        wait.run_attempt("the comparison with the backups", sampling).await;
+    // Backups at other addresses may turn out to be foreign only once their members have answered.
+    loop {
+        Box::pin(read_cluster(request, context, &connect, &reader, &recovery, &mut facts)).await;
+        if !facts.set_foreign_backups_aside() {
+            break;
+        }
     }
-    mark_former_members(&mut facts, listed);
-
-    let mut wait = PollTimer::start(context.on_event);
-    let check = Box::pin(check_local_databases(request, context, &recovery, &mut facts));
-    wait.run_attempt("the check of the local databases", check).await;
     drop_cloned_cluster_peers(&mut facts);
-    if replaces_data {
+    Box::pin(forget_undeleted_objects(context, &connect, &mut facts)).await;
+    let original = facts.original_if_repeated(&request.action, (context.clock)());
+    facts.original_database = original.filter(|path| path.exists()).map(Path::to_owned);
+    if request.action.replaces_data() {
         let mut wait = PollTimer::start(context.on_event);
         let comparison = Box::pin(find_splits(request, &reader, &mut facts));
         wait.run_attempt("the comparison of the data", comparison).await;
@@ -115,6 +100,58 @@ pub(crate) async fn gather_facts(
         facts.is_archive_advancing = wait_for_new_archived_change(context, last_change).await;
     }
     Ok((facts, recovery))
+}
+
+/// Queries the members, compares them with the backups, and checks the local databases.
+async fn read_cluster(
+    request: &RecoveryRequest,
+    context: &Context<'_>,
+    connect: &ConnectOptions,
+    reader: &RecordReader<'_>,
+    recovery: &Recovery,
+    facts: &mut RecoveryFacts,
+) {
+    let timer = || PollTimer::start(context.on_event);
+    // Without a backup or a readable database, only the WAL shows that there are other members.
+    if let Some(data) = facts.database.as_mut().filter(|data| data.members.is_empty())
+        && facts.backups.snapshot_manifest.is_none()
+    {
+        timer().run_attempt("the replay of the WAL", replay::try_wal_replay(context, data)).await;
+    }
+
+    let members = read_members(context, connect, facts);
+    let mut listed = timer().run_attempt("the members to respond", members).await;
+    if request.action == Action::Recover {
+        if Box::pin(startup::wait_for_own_member(context, connect, facts)).await {
+            listed = Box::pin(read_members(context, connect, facts)).await;
+        }
+        facts.api_server_problems =
+            Box::pin(startup::check_api_servers(context, facts, recovery.kubernetes_dir())).await;
+    }
+    if request.action.replaces_data() {
+        let sampling = Box::pin(reader.sample_members(facts));
+        timer().run_attempt("the comparison with the backups", sampling).await;
+    }
+    mark_former_members(facts, listed);
+
+    let check = Box::pin(check_local_databases(request, context, recovery, facts));
+    timer().run_attempt("the check of the local databases", check).await;
+}
+
+/// Reads the requested file again if it is compressed or encrypted.
+async fn read_packed_source(context: &Context<'_>, facts: &mut RecoveryFacts) {
+    let is_packed = |data: &&mut LocalDatabase| unpack::is_plain(&data.path).is_ok_and(|it| !it);
+    let Some(data) = facts.requested_database.as_mut().filter(is_packed) else { return };
+
+    let resolver = context.resolver(context.settings);
+    let opening = Box::pin(open_source(&resolver, Source::File(data.path.clone()), false));
+    match PollTimer::start(context.on_event).run_attempt("the file to be read", opening).await {
+        Ok((opened, _)) => {
+            (data.revision, data.corruption) = (Some(opened.source().facts.revision), None);
+            data.load_members_and_alarms(opened.source());
+        }
+        Err(error) => facts.backups.notes.push(format!("Cannot read the source: {error}")),
+    }
 }
 
 /// Builds the facts from this host's manifests, data directory and journal.
@@ -144,15 +181,6 @@ fn read_host_facts(
         (None, None) => default_data_dir(saved_files),
     };
 
-    let wal_dir = host.as_ref().and_then(|host| host.wal_dir.as_deref());
-    // A unit that failed to start, or that a package started, leaves a database without writes.
-    let is_stub = |data: &LocalDatabase| {
-        unit.is_some()
-            && data.revision == Some(Revision::FIRST)
-            && (data.wal_dir.is_none()
-                || saved_files.is_some_and(|saved| saved.files.iter().any(replaces_template)))
-    };
-    let data = LocalDatabase::from_data_dir(&data_dir, wal_dir).filter(|data| !is_stub(data));
     let now = (context.clock)();
     let kubeadm = host.as_ref().and_then(LocalMember::kubeadm_host);
     let mut health = HostHealth::read(&request.manifests, kubeadm, &data_dir, saved_files, now);
@@ -160,6 +188,17 @@ fn read_host_facts(
         health.adapt_to_unit(unit, saved_files);
     }
     health.lost_address = host.as_ref().and_then(LocalMember::lost_address);
+
+    // A unit that failed to start, or that a package started, leaves a database without writes.
+    let is_stub = |data: &LocalDatabase| {
+        let is_restorable = |file| health.restorable_files.contains(file);
+        data.revision == Some(Revision::FIRST)
+            && unit.is_some_and(|unit| {
+                data.wal_dir.is_none() || unit.definition_files.iter().any(is_restorable)
+            })
+    };
+    let wal_dir = host.as_ref().and_then(|host| host.wal_dir.as_deref());
+    let data = LocalDatabase::from_data_dir(&data_dir, wal_dir).filter(|data| !is_stub(data));
 
     let journal = recovery.journal()?;
     let unfinished = journal.as_ref().filter(|journal| journal.is_unfinished());
@@ -173,7 +212,6 @@ fn read_host_facts(
             && data.as_ref().is_some_and(|data| data.revision.is_some()),
         is_etcd_manifest_parked: is_held,
         requested_database: requested_database(&request.action, journal.as_ref(), host.as_ref()),
-        original_database: journal.as_ref().and_then(|it| it.original_if_repeated(&request.action)),
         member: host,
         unit_problem: found.err(),
         host_health: health,
@@ -193,7 +231,8 @@ fn requested_database(
 ) -> Option<LocalDatabase> {
     match action {
         Action::RestoreDirectory(path) => {
-            let file = local::database_in(path).or(path.is_file().then(|| path.clone()));
+            let file = snapshot_in_backup_directory(path).or_else(|| local::database_in(path));
+            let file = file.or(path.is_file().then(|| path.clone()));
             let opened = file.and_then(|file| file.canonicalize().ok()).map(LocalDatabase::open);
             opened.or_else(|| LocalDatabase::from_data_dir(path, None))
         }
@@ -251,7 +290,7 @@ async fn read_members(
     };
 
     let snapshot = facts.backups.snapshot_manifest.as_ref();
-    let in_snapshot = snapshot.map(|snapshot| snapshot.members.clone()).unwrap_or_default();
+    let in_snapshot = facts.backups.members.clone();
     let on_disk = facts.database.as_ref().map(|data| data.members.clone()).unwrap_or_default();
     let mut listed = members::merge_member_lists(in_snapshot.into_iter().chain(on_disk));
     if listed.is_empty() {
@@ -260,10 +299,13 @@ async fn read_members(
 
     let in_journal = facts.journal.iter().flat_map(|journal| journal.peers.clone());
     let mut others = members::merge_member_lists(listed.iter().cloned().chain(in_journal));
+    let known = PeerAddresses::of(&others).with_urls(facts.own_peer_urls());
     others.retain(|member| !is_own(member));
 
-    let (own_state, mut peers) =
-        tokio::join!(members::query_member_state(connect), members::query_peers(connect, others));
+    let (own_state, mut peers) = tokio::join!(
+        members::query_member_state(connect),
+        members::query_peers(connect, others, &known)
+    );
 
     // Running members also list the members that were added after the last snapshot.
     let states = std::iter::once(&own_state).chain(peers.iter().map(|peer| &peer.state));
@@ -273,7 +315,8 @@ async fn read_members(
         !is_own(member) && !peers.iter().any(|peer| is_same_host(&peer.member, member))
     };
     let added = listed.iter().filter(is_new).cloned().collect();
-    peers.extend(members::query_peers(connect, added).await);
+    let known = known.with_urls(listed.iter().flat_map(|it| &it.peer_urls).map(String::as_str));
+    peers.extend(members::query_peers(connect, added, &known).await);
 
     // On a host without static pod manifests, the peers may include this host's member under
     // another address.

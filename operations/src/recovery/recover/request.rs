@@ -91,6 +91,11 @@ impl Action {
         matches!(self, Self::RestoreDirectory(_) | Self::Undo | Self::Stop)
     }
 
+    /// Returns `true` if the action may replace this host's data.
+    pub(crate) const fn replaces_data(&self) -> bool {
+        !matches!(self, Self::RestoreFiles | Self::Stop | Self::ReclaimSpace)
+    }
+
     /// Returns the key under which a journal records this action, or `None` if the action does not
     /// select a data source. A later run with the same key resumes that journal.
     pub(crate) fn journal_key(&self) -> Option<String> {

@@ -32,7 +32,9 @@ use crate::archive::MassDeletion;
 use crate::kubernetes::kubeadm::{Host, MANIFESTS, StaticPod};
 use crate::recovery::records::RecordEvidence;
 
+mod identity;
 mod lineages;
+mod properties;
 
 const OLD_CLUSTER_ID: ClusterId = ClusterId(0xa);
 const NEW_CLUSTER_ID: ClusterId = ClusterId(0xb);
@@ -87,6 +89,7 @@ fn database(directory: &str, revision: i64) -> LocalDatabase {
         revision: Some(Revision(revision)),
         cluster_id: Some(OLD_CLUSTER_ID),
         cluster_uid: Some("ours".into()),
+        members: (1..=3).map(member).collect(),
         ..LocalDatabase::default()
     }
 }
@@ -104,6 +107,7 @@ fn healthy_facts() -> RecoveryFacts {
     facts.member = Some(super::host::member::LocalMember::from_kubeadm(
         &Host::new(StaticPod::parse(etcd).unwrap(), None).unwrap(),
     ));
+    facts.backups.members = (1..=3).map(member).collect();
     facts.database = Some(database("/d", 100));
     facts.own_member_state = Serving(status(100));
     facts.peers = vec![peer(2), peer(3)];
@@ -413,10 +417,13 @@ fn default_source_is_newest_intact_data_of_this_cluster() {
     let locked: FactsChange = |f| f.database.as_mut().unwrap().wal = WalReplayState::Locked;
     let foreign: FactsChange = |f| f.database.as_mut().unwrap().cluster_uid = Some("other".into());
     let alarm: FactsChange = |f| f.database.as_mut().unwrap().has_corrupt_alarm = true;
-    let cases: [(&[FactsChange], &[&str], Option<SourceChoiceReason>); 17] = [
+    let cases: [(&[FactsChange], &[&str], Option<SourceChoiceReason>); 20] = [
         (&[], &["/d", "now"], None),
         (&[copy], &["/d", "now"], None),
-        (&[|f| f.database = Some(database("/d", 90))], &["now", "/d"], None),
+        (&[|f| f.database = Some(database("/d", 90))], &["/d", "now"], None),
+        (&[CORRUPT, |f| set_wal_replayed(f, SalvageBase::Snapshot, 90)], &["now", "/d"], None),
+        (&[NO_BACKUPS, |f| f.database = Some(database("/d", 1))], &[], None),
+        (&[NO_DATA, |f| f.backups.recovery_points[0].revision = Some(Revision(1))], &[], None),
         (&[CORRUPT], &["now"], None),
         (&[CORRUPT, |f| set_wal_replayed(f, SalvageBase::Snapshot, 95)], &["/d", "now"], None),
         (&[CORRUPT, |f| set_wal_replayed(f, SalvageBase::OlderMetaPage, 80)], &["now", "/d"], None),
@@ -602,6 +609,36 @@ fn same_request_resumes_journal() {
 }
 
 #[test]
+fn later_outage_is_not_a_repetition() {
+    let backup = |name: &str| Action::RestoreBackup(name.parse().unwrap());
+    let directory = |path: &str| Action::RestoreDirectory(path.into());
+    // The action, the state of the cluster, the hours since its first run, and the result.
+    let cases: [(_, &[FactsChange], _, _); 7] = [
+        (backup("now"), &[], 0, true),
+        (backup("now"), &[DOWN], 0, false),
+        (backup("@r50"), &[DOWN], 0, true),
+        (backup("@r50"), &[], 25, false),
+        (directory("/copy"), &[], 0, true),
+        (directory("/d"), &[], 0, false),
+        (directory("/d"), &[DOWN], 0, false),
+    ];
+    for (row, (action, changes, hours, expected)) in (0..).zip(cases) {
+        let mut facts = facts_with(changes);
+        if let Action::RestoreDirectory(path) = &action {
+            facts.requested_database = Some(database(&path.to_string_lossy(), 100));
+        }
+        let (origin, began) = (Origin::Moment(String::new()), DateTime::UNIX_EPOCH);
+        let host = facts.kubeadm_host().unwrap();
+        let journal = Journal::new(host, action.journal_key(), origin, String::new(), began);
+        let before = Some("/d.old".into());
+        facts.journal = Some(Journal { done: RecoveryPhase::Started, before, ..journal });
+
+        let now = began + chrono::TimeDelta::hours(hours);
+        assert_eq!(facts.original_if_repeated(&action, now).is_some(), expected, "row {row}");
+    }
+}
+
+#[test]
 fn host_joins_only_expected_cluster() {
     let plain = JoinOptions::default();
     let waiting = JoinOptions { wait: true, ..plain };
@@ -644,7 +681,7 @@ fn host_joins_only_expected_cluster() {
             (target.revision.0 >= RESTORED_REVISION).then_some(Revision(RESTORED_REVISION));
         let verdict = match expectation.check_cluster(&target, compacted) {
             Ok(()) => "join",
-            Err(JoinRejection::WrongCluster(_)) => "wrong",
+            Err(JoinRejection::WrongCluster(_) | JoinRejection::Unrelated(_)) => "wrong",
             Err(JoinRejection::NewerLocalData { .. }) => "newer",
         };
         assert_eq!(verdict, expected, "row {index}");

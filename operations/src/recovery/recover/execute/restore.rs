@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use etcdr_restore_engine::membership::{InitialCluster, parse_urls};
+use etcdr_restore_engine::outfile;
 use etcdr_restore_engine::plan::{Bump, DEFAULT_BUMP_MARGIN, RestoreOptions, Selection, Target};
+use etcdr_restore_engine::restore::{receipt_paths, receipt_text};
 use etcdr_schemas::report::{History, RestoreReceipt};
 use etcdr_schemas::{HasNotices as _, NoticeKind};
 
@@ -87,5 +89,21 @@ pub(crate) async fn restore_in_place(
     let wal_notice_kinds = [NoticeKind::RestoreOldWalElsewhere, NoticeKind::RestoreOldWalNotFound];
     notices.retain(|notice| !wal_notice_kinds.iter().any(|kind| notice.is(*kind)));
     context.report_warnings(&notices);
+    remove_manual_steps(host, &receipt);
     Ok(receipt)
+}
+
+/// Rewrites the text receipt without the commands that the recovery itself takes the place of.
+fn remove_manual_steps(host: &LocalMember, receipt: &RestoreReceipt) {
+    let mut receipt = receipt.clone();
+    receipt.undo_command = None;
+    receipt.start_commands.clear();
+    receipt.placeholders.clear();
+    receipt.plan.join_commands.clear();
+
+    let next = "\n`etcdr recover` did this restore, and starts etcd. Run it to see what is left to \
+                do, or run\n`etcdr recover --undo` to go back.\n";
+    let [_, path] = receipt_paths(&host.data_dir);
+    // The restore has already warned if it could not write the receipt.
+    let _ = outfile::replace(&path, (receipt_text(&receipt) + next).as_bytes());
 }

@@ -9,6 +9,7 @@ use etcdr_schemas::{NoProgress, Notice, NoticeKind, Progress};
 use crate::Error;
 use crate::backup::capture::{self, AlwaysCommit, SaveOutcome, SaveRequest};
 use crate::recovery::recover::context::{AgentFailure, Context};
+use crate::recovery::recover::probe::facts::RecoveryFacts;
 use crate::recovery::recover::wait::PollTimer;
 use crate::setup::trust;
 use crate::setup::trust::memory::Memory;
@@ -16,9 +17,13 @@ use crate::setup::trust::memory::Memory;
 /// Saves a snapshot and reports its warnings. Returns the error message if the save fails.
 pub(crate) async fn save_snapshot(
     context: &Context<'_>,
+    facts: &RecoveryFacts,
     connect: &ConnectOptions,
     agent_timeout: Duration,
 ) -> Result<(), String> {
+    if facts.foreign_backups.is_some() {
+        return Err("the configured cluster name belongs to another cluster".to_owned());
+    }
     if let Some(outage) = context.repository_outage().await {
         return Err(format!("the repository is unreachable: {outage}"));
     }

@@ -34,7 +34,7 @@ pub(crate) async fn reclaim_space(
 ) -> Result<(), Error> {
     let current_revision = Client::connect(&connect).await?.current_revision().await?;
 
-    match save_snapshot(context, &connect, Duration::ZERO).await {
+    match save_snapshot(context, facts, &connect, Duration::ZERO).await {
         Ok(()) => steps.record("Saved a snapshot"),
         Err(reason) => {
             let text = format!("cannot save a snapshot before compacting: {reason}");

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::local::{WalReplay, database_in, databases};
 use crate::kubernetes::kubeadm::Host;
-use crate::recovery::recover::request::{Action, JoinOptions};
+use crate::recovery::recover::request::JoinOptions;
 use crate::setup::state;
 use crate::snapshots::resolve::DATABASE;
 
@@ -145,15 +145,6 @@ impl Journal {
     #[must_use]
     pub fn is_unfinished(&self) -> bool {
         self.done != RecoveryPhase::Started
-    }
-
-    /// Returns the database that was replaced when `action` first ran, if `action` resumes a
-    /// repetition or repeats this restore.
-    pub(crate) fn original_if_repeated(&self, action: &Action) -> Option<PathBuf> {
-        let is_same = matches!(action, Action::RestoreBackup(_) | Action::RestoreDirectory(_))
-            && action.journal_key() == self.request;
-        let replaced = self.before.as_ref().filter(|_| !self.is_unfinished());
-        self.original.as_ref().or(replaced).filter(|path| is_same && path.exists()).cloned()
     }
 
     /// Returns `true` if the data directory still contains its original database.

@@ -115,14 +115,7 @@ impl LocalDatabase {
 
     /// Copies the members and the CORRUPT alarm from an inspected database or a replay result.
     pub(crate) fn load_members_and_alarms(&mut self, source: &RestoreSource) {
-        let members = source.members.iter().cloned().map(|member| Member {
-            id: MemberId(0),
-            name: member.name,
-            peer_urls: member.peer_urls,
-            client_urls: member.client_urls,
-            learner: false,
-        });
-        self.members = members.collect();
+        self.members = members_of(source);
         self.has_corrupt_alarm |= source.alarms.iter().any(|alarm| alarm.contains("CORRUPT"));
     }
 
@@ -213,6 +206,18 @@ impl LocalDatabase {
         let depth = suffix.map_or(0, |suffix| suffix.components().count());
         self.path.ancestors().nth(depth).unwrap_or(&self.path)
     }
+}
+
+/// Returns the members that a database lists. Their IDs are not filled in.
+pub(crate) fn members_of(source: &RestoreSource) -> Vec<Member> {
+    let members = source.members.iter().cloned().map(|member| Member {
+        id: MemberId(0),
+        name: member.name,
+        peer_urls: member.peer_urls,
+        client_urls: member.client_urls,
+        learner: false,
+    });
+    members.collect()
 }
 
 fn inspect_database(database: &Path) -> etcdr_restore_engine::Result<RestoreSource> {

@@ -6,6 +6,7 @@ use etcdr_restore_engine::plan::DEFAULT_BUMP_MARGIN;
 use etcdr_schemas::{ClusterId, Revision};
 
 use crate::recovery::recover::error::RecoverError;
+use crate::recovery::recover::probe::addresses::{Overlap, PeerAddresses};
 use crate::recovery::recover::probe::facts::RecoveryFacts;
 use crate::recovery::recover::probe::members::MemberStatus;
 use crate::recovery::recover::request::JoinOptions;
@@ -27,6 +28,11 @@ pub(crate) struct ExpectedCluster {
     pub(crate) allow_outdated: bool,
     /// The peer URLs of this host's member.
     pub(crate) peer_urls: Vec<String>,
+    /// The members of this host's cluster, or `None` if the operator has chosen the target.
+    own_addresses: Option<PeerAddresses>,
+    /// The members in the backups of that cluster, before and after any restore.
+    saved_addresses: PeerAddresses,
+    is_unaffiliated: bool,
     pub(crate) data_dir: PathBuf,
     /// The `kube-system` UID that the cluster must have, if known.
     pub(crate) cluster_uid: Option<String>,
@@ -49,13 +55,16 @@ pub(crate) struct ExpectedCluster {
 pub(crate) enum JoinRejection {
     /// The cluster is not the expected one, although the expected one may still appear at the URL.
     WrongCluster(String),
+    /// Nothing shows that the cluster with these members is this host's.
+    Unrelated(PeerAddresses),
     /// This host has writes that the restored cluster lacks.
     NewerLocalData { local: Revision, seed: Revision },
 }
 
 impl ExpectedCluster {
     pub(crate) fn new(facts: &RecoveryFacts, options: JoinOptions, force: bool) -> Self {
-        let urls = facts.member.iter().flat_map(|host| host.peer_urls.split(','));
+        let (own, saved) = (facts.own_addresses(), facts.saved_addresses());
+        let are_backups_own = own.overlap(&saved) == Overlap::Shared;
         // A member without data may return to its own cluster, whichever lineage that serves.
         let follows_backups = options.wait
             || options.seed_revision.is_some()
@@ -70,7 +79,10 @@ impl ExpectedCluster {
             unshared_writes,
             join_options: options,
             allow_outdated: force,
-            peer_urls: urls.map(str::to_owned).collect(),
+            peer_urls: facts.own_peer_urls().map(str::to_owned).collect(),
+            own_addresses: (!force).then_some(own),
+            saved_addresses: if are_backups_own { saved } else { PeerAddresses::default() },
+            is_unaffiliated: facts.is_unaffiliated(),
             data_dir: facts.data_dir.clone(),
             cluster_uid: facts.cluster_uid().filter(|_| follows_backups).map(str::to_owned),
             backup_revision: facts.backup_revision().filter(|_| follows_backups),
@@ -86,6 +98,11 @@ impl ExpectedCluster {
             JoinRejection::WrongCluster(reason) => {
                 RecoverError::WrongCluster { url: url.into(), reason }
             }
+            JoinRejection::Unrelated(target) => RecoverError::UnrelatedCluster {
+                url: url.into(),
+                own_peers: self.own_addresses.clone().unwrap_or_default().to_string(),
+                target_peers: target.to_string(),
+            },
             JoinRejection::NewerLocalData { local, seed } => {
                 RecoverError::NewerLocalData { local, seed, data_dir: self.data_dir.clone() }
             }
@@ -113,8 +130,12 @@ impl ExpectedCluster {
         target: &MemberStatus,
         compacted: Option<Revision>,
     ) -> Result<(), JoinRejection> {
+        self.check_not_a_neighbor(target)?;
         if let Some(reason) = self.mismatch_reason(target) {
             return Err(JoinRejection::WrongCluster(reason));
+        }
+        if !self.is_related(target) {
+            return Err(JoinRejection::Unrelated(PeerAddresses::of(&target.members)));
         }
         // A seed revision is exact, whereas compaction can make shared writes appear unshared.
         if let Some((local, seed)) = self.unshared_writes
@@ -133,6 +154,27 @@ impl ExpectedCluster {
         let estimate = compacted.map(|compacted| compacted.0.saturating_sub(DEFAULT_BUMP_MARGIN));
         let estimate = estimate.filter(|seed| *seed > 0).map_or(target.revision, Revision);
         self.check_no_newer_local_writes(self.join_options.seed_revision.or(Some(estimate)))
+    }
+
+    /// Returns an error if `target` runs on other ports of this cluster's hosts. Such a cluster does
+    /// not become the right one by waiting.
+    pub(crate) fn check_not_a_neighbor(&self, target: &MemberStatus) -> Result<(), JoinRejection> {
+        let addresses = PeerAddresses::of(&target.members);
+        match self.own_addresses.as_ref().map(|own| own.overlap(&addresses)) {
+            Some(Overlap::OtherPorts) => Err(JoinRejection::Unrelated(addresses)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns `true` if `target` is this host's cluster, or was restored from it at any address.
+    fn is_related(&self, target: &MemberStatus) -> bool {
+        let Some(own) = &self.own_addresses else { return true };
+        let addresses = PeerAddresses::of(&target.members);
+        [own, &self.saved_addresses].iter().any(|it| it.overlap(&addresses) == Overlap::Shared)
+            || self.cluster_uid.is_some() && self.cluster_uid == target.cluster_uid
+            // Only the host that restores this cluster prints a seed revision for it.
+            || self.join_options.seed_revision.is_some()
+            || self.is_unaffiliated
     }
 
     /// Returns the reason why `target` is not the expected cluster, or `None` if it is.

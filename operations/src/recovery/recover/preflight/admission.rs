@@ -38,7 +38,9 @@ pub(crate) async fn check_can_join_cluster(
         expectation.check_no_newer_local_writes(expectation.join_options.seed_revision);
     local_writes_check.map_err(|rejection| expectation.rejection_error(rejection, url))?;
     if expectation.join_options.wait {
-        return Ok(());
+        let state = members::query_member_state(&connect).await;
+        let checked = state.status().map_or(Ok(()), |it| expectation.check_not_a_neighbor(it));
+        return Ok(checked.map_err(|rejection| expectation.rejection_error(rejection, url))?);
     }
 
     let target = identify_cluster(&connect, expectation, on_event).await?;

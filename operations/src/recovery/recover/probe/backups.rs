@@ -18,12 +18,14 @@ use crate::kubernetes::kubeadm::Host;
 use crate::management::data_loss::{self, potential_data_loss};
 use crate::management::timeline::{self, Backups};
 use crate::recovery::recover::context::Context;
-use crate::recovery::recover::host::local::cluster_uid;
+use crate::recovery::recover::host::local::{cluster_uid, members_of};
 use crate::recovery::recover::request::{Action, Mode, RecoveryRequest};
+use crate::recovery::restore::open_fetched;
 use crate::setup::settings::Settings;
 use crate::setup::settings::secondaries::{open_optional, open_promptly};
 use crate::setup::trust::memory::Memory;
 use crate::snapshots::get::KeySource;
+use crate::snapshots::resolve::{Reference, Source};
 use crate::support::this_host;
 
 /// The maximum age of a mass deletion that is considered recent.
@@ -59,6 +61,10 @@ pub(crate) struct AvailableBackups {
     pub(crate) last_archived_change: Option<LastChange>,
     /// The manifest of the newest snapshot taken before etcd lost any data.
     pub(crate) snapshot_manifest: Option<Manifest>,
+    /// The members in that snapshot.
+    pub(crate) members: Vec<Member>,
+    /// The members of the other etcd clusters under the cluster name, such as those before a restore.
+    pub(crate) other_members: Vec<Member>,
     /// The UID of the `kube-system` namespace in the snapshot of `snapshot_manifest`.
     pub(crate) cluster_uid: Option<String>,
     /// The saved host files that apply to this host.
@@ -88,9 +94,15 @@ impl AvailableBackups {
         let mut backups = Self::default();
         if context.settings.config.repository.url.is_empty() {
             backups.notes.push("No repository is configured".to_owned());
-        } else if let Err(error) = Box::pin(backups.try_read(request, context, host)).await {
-            backups.notes.push(format!("Cannot read the backups: {error}"));
+            return backups;
         }
+
+        let result = if context.settings.config.repository.has_files() {
+            Box::pin(backups.read_newest_file(request, context)).await
+        } else {
+            Box::pin(backups.try_read(request, context, host)).await
+        };
+        backups.notes.extend(result.err().map(|it| format!("Cannot read the backups: {it}")));
         backups
     }
 
@@ -121,6 +133,34 @@ impl AvailableBackups {
         points.chain(self.other_lost_ends.clone()).chain(before_deletion).collect()
     }
 
+    /// Reads the newest snapshot that another tool has saved, if the request may restore it.
+    async fn read_newest_file(
+        &mut self,
+        request: &RecoveryRequest,
+        context: &Context<'_>,
+    ) -> Result<(), Error> {
+        if !matches!(request.action, Action::Recover | Action::RestoreBackup(_)) {
+            return Ok(());
+        }
+        let resolver = context.resolver(context.settings);
+        let found = resolver.find(&Reference::Name(SnapshotName::latest())).await;
+        context.report_warnings(&found.notices);
+        let Source::External(file) = found.result? else { return Ok(()) };
+
+        let opened = open_fetched(&file, false).await?;
+        let (source, at) = (opened.source(), file.file.facts.id.time());
+        self.recovery_points = vec![RecoverMoment {
+            name: source.label.clone(),
+            at,
+            revision: Some(source.facts.revision),
+            what: format!("the newest snapshot file, {}", file.file.facts.name),
+        }];
+        self.highest_revision = Some(source.facts.revision);
+        self.members = members_of(source);
+        self.cluster_uid = cluster_uid(KeySource::file(&file.path())?).await;
+        Ok(())
+    }
+
     /// Fills in the fields one by one, and stops at the first error.
     async fn try_read(
         &mut self,
@@ -149,14 +189,10 @@ impl AvailableBackups {
             self.read_recovery_points(&finder, &listed, last_period, newest.id).await?;
 
         // `now` is ambiguous while several etcd clusters take turns saving under this cluster name.
+        let candidates = newest_manifest_per_cluster(&finder, snapshots).await?;
+        self.other_members = candidates.iter().flat_map(|it| it.members.clone()).collect();
         if snapshots.iter().all(|summary| summary.other_cluster) {
-            let candidates = newest_manifest_per_cluster(&finder, snapshots).await?;
-            let is_own = |member: &Member| match host {
-                Some(host) => host.runs_member(member),
-                None => {
-                    member.peer_urls.iter().any(|url| this_host::has_url(&context.host_name, url))
-                }
-            };
+            let is_own = |member: &Member| runs_on_this_host(context, host, member);
             let clusters: Vec<_> = candidates
                 .iter()
                 .map(|manifest| (manifest.revision, &manifest.members[..]))
@@ -182,6 +218,7 @@ impl AvailableBackups {
         let manifest = repository.manifest(cluster, &snapshot_id).await?.manifest;
         let is_proof = manifest.suspect.is_empty() && manifest.kind != ImageKind::Imported;
         self.cluster_id = manifest.cluster_id.filter(|_| is_proof);
+        self.members.clone_from(&manifest.members);
         self.snapshot_manifest = Some(manifest);
         settings.identities()?;
         match KeySource::snapshot(&finder, &snapshot_id).await {
@@ -317,12 +354,16 @@ fn last_point_before(loss: &Loss) -> RecoverMoment {
 }
 
 /// Returns the manifest of the newest snapshot of each etcd cluster, for the clusters that saved
-/// most recently.
+/// most recently. Returns nothing if there is only one.
 async fn newest_manifest_per_cluster(
     finder: &Finder<'_>,
     snapshots: &[SnapshotSummary],
 ) -> Result<Vec<Manifest>, Error> {
     let mut newest: Vec<Manifest> = Vec::new();
+    let mut ids = snapshots.iter().filter_map(|summary| summary.cluster_id);
+    if ids.next().is_none_or(|first| ids.all(|id| id == first)) {
+        return Ok(newest);
+    }
     for summary in snapshots.iter().filter(|summary| summary.cluster_id.is_some()) {
         let is_new = newest.iter().all(|manifest| manifest.cluster_id != summary.cluster_id);
         if is_new && newest.len() < MAX_COMPARED_CLUSTERS {
@@ -330,6 +371,13 @@ async fn newest_manifest_per_cluster(
         }
     }
     Ok(newest)
+}
+
+fn runs_on_this_host(context: &Context<'_>, host: Option<&Host>, member: &Member) -> bool {
+    match host {
+        Some(host) => host.runs_member(member),
+        None => member.peer_urls.iter().any(|url| this_host::has_url(&context.host_name, url)),
+    }
 }
 
 /// Returns the index of the cluster that has replaced this host's cluster, or else of this host's

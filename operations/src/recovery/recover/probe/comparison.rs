@@ -18,7 +18,6 @@ use crate::Error;
 use crate::recovery::records::RecordSummary;
 use crate::recovery::recover::context::Context;
 use crate::snapshots::get::KeySource;
-use crate::snapshots::resolve::Reference;
 
 /// The maximum time that a member's snapshot stream may deliver no data.
 const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,7 +64,7 @@ impl<'a> RecordReader<'a> {
         let own_records = self.own_records(facts).await;
         let peer_records = self.peer_records(peer).await;
 
-        let own = observe(Holder::ThisHost, own_state, &own_records);
+        let own = observe(Holder::ThisHost(facts.member_name.clone()), own_state, &own_records);
         let holder = Holder::Peer(peer.member.name.clone());
         Some(Split::between(&own, &observe(holder, peer.state.lineage_state()?, &peer_records)).0)
     }
@@ -80,7 +79,12 @@ impl<'a> RecordReader<'a> {
         if let Some(state) = facts.own_state()
             && (is_own_apart || facts.own_member_state.status().is_none())
         {
-            others.push((Holder::ThisHost, state, self.own_records(facts).await, is_own_apart));
+            others.push((
+                Holder::ThisHost(facts.member_name.clone()),
+                state,
+                self.own_records(facts).await,
+                is_own_apart,
+            ));
         }
 
         // A member of this host's cluster would repeat this host's side.
@@ -141,14 +145,7 @@ impl<'a> RecordReader<'a> {
     }
 
     async fn read_backup(&self, point: &RecoverMoment) -> SharedRecords {
-        let resolver = self.context.resolver(self.context.settings);
-        let new_file = self.context.new_file;
-        let new_file = move || new_file(None);
-
-        let reference = Reference::Name(point.name.parse().ok()?);
-        let found = Box::pin(resolver.find(&reference)).await.result.ok()?;
-        let keys = Box::pin(resolver.unchecked_keys(found, &new_file)).await.ok()?;
-        RecordSummary::read(keys.source).await.ok().map(Arc::new)
+        RecordSummary::read(self.context.open_backup(&point.name).await?).await.ok().map(Arc::new)
     }
 
     /// Reads a member's records from a snapshot in a temporary file, which needs no quorum.

@@ -1,25 +1,63 @@
-//! Checks in the live cluster whether the objects of a mass deletion are still missing.
+//! Checks whether the objects of a mass deletion are still missing from the newest data.
 
 use etcdr_node::{Client, ConnectOptions, Error as NodeError};
+use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_schemas::pb::etcd::RangeRequest;
+use tokio::task::spawn_blocking;
 
 use super::facts::RecoveryFacts;
+use crate::recovery::recover::context::Context;
+use crate::snapshots::get::KeySource;
 
 /// The maximum number of keys in one response.
 const MAX_KEYS_PER_PAGE: i64 = 1000;
 
 /// Removes the keys that exist again from the recent mass deletion, and forgets the deletion if too
-/// few remain. Without a member that responds, the deletion stays as the backups show it.
-pub(crate) async fn forget_undeleted_objects(connect: &ConnectOptions, facts: &mut RecoveryFacts) {
+/// few remain. If the newest data cannot be read, the deletion stays as the backups show it.
+pub(super) async fn forget_undeleted_objects(
+    context: &Context<'_>,
+    connect: &ConnectOptions,
+    facts: &mut RecoveryFacts,
+) {
     let Some(deletion) = &facts.backups.recent_mass_deletion else { return };
-    let connect = match facts.serving_peer() {
-        _ if facts.own_status_if_serving().is_some() => connect.clone(),
-        Some((peer, _)) => connect.with_endpoint(peer.client_url()),
-        None => return,
+    let keys = &deletion.keys;
+    let missing = match facts.serving_peer() {
+        _ if facts.own_status_if_serving().is_some() => missing_keys(connect, keys).await.ok(),
+        Some((peer, _)) => missing_keys(&connect.with_endpoint(peer.client_url()), keys).await.ok(),
+        None => missing_from_stored_data(context, facts, keys.clone()).await,
     };
-    if let Ok(missing) = missing_keys(&connect, &deletion.keys).await {
+    if let Some(missing) = missing {
         facts.backups.recent_mass_deletion = deletion.reduced_to(missing);
     }
+}
+
+/// Returns those of the sorted `keys` that this host's database lacks, or the backups if they are
+/// newer.
+async fn missing_from_stored_data(
+    context: &Context<'_>,
+    facts: &RecoveryFacts,
+    keys: Vec<String>,
+) -> Option<Vec<String>> {
+    let is_local_newest = facts.local_revision() > facts.backup_revision();
+    let source = match facts.database.as_ref().filter(|_| is_local_newest) {
+        Some(data) => KeySource::file(&data.path).ok()?,
+        None => context.open_backup(&facts.backups.pinned_recovery_points().first()?.name).await?,
+    };
+
+    let scan = move || {
+        let locate = |row_key: RowKey, record: &KeyValue<'_>| {
+            let index = keys.binary_search_by(|key| key.as_bytes().cmp(record.key)).ok()?;
+            Some(((index, !row_key.tombstone), 0))
+        };
+        // Records arrive in revision order, so the last one of each key decides.
+        let mut is_live = vec![false; keys.len()];
+        let mut record = |(index, exists): (usize, bool)| {
+            is_live.get_mut(index).into_iter().for_each(|it| *it = exists);
+        };
+        source.open_mvcc_records().ok()?.select(&locate, &mut record).ok()?;
+        Some(keys.into_iter().zip(is_live).filter(|(_, it)| !it).map(|(key, _)| key).collect())
+    };
+    spawn_blocking(scan).await.ok()?
 }
 
 /// Returns those of the sorted `keys` that the cluster does not have.

@@ -4,11 +4,14 @@
 //! `relate`. Data is *foreign* if its `kube-system` namespace has a different UID than the cluster
 //! to recover, which can be determined even without backups.
 
-use std::path::PathBuf;
+use std::mem::take;
+use std::path::{Path, PathBuf};
 
+use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::lineage::{BreakKind, Evidence, Relation, State, relate};
 use etcdr_schemas::{ClusterId, MemberId, Revision};
 
+use super::addresses::{Overlap, PeerAddresses};
 use super::backups::AvailableBackups;
 use super::declarations::StopDeclarations;
 use super::health::HostHealth;
@@ -18,8 +21,11 @@ use crate::kubernetes::kubeadm::Host;
 use crate::recovery::recover::host::journal::Journal;
 use crate::recovery::recover::host::local::LocalDatabase;
 use crate::recovery::recover::host::member::LocalMember;
-use crate::recovery::recover::request::JoinOptions;
+use crate::recovery::recover::request::{Action, JoinOptions};
 use crate::systemd::Unit;
+
+/// The time after which the same command no longer counts as a repetition.
+const MAX_REPETITION_AGE: TimeDelta = TimeDelta::days(1);
 
 /// The state of this host, the cluster and the backups.
 #[derive(Debug, Clone)]
@@ -53,6 +59,8 @@ pub(crate) struct RecoveryFacts {
     pub(crate) members_declared_stopped: Vec<MemberId>,
 
     pub(crate) backups: AvailableBackups,
+    /// The members in the backups, if those belong to another cluster and were set aside.
+    pub(crate) foreign_backups: Option<PeerAddresses>,
     /// `true` if the newest backups come from a clone of the cluster that uses other peer URLs.
     pub(crate) are_backups_from_clone: bool,
     /// The breaks between the backups and other data. The backups are the first side of each.
@@ -91,6 +99,7 @@ impl RecoveryFacts {
             stop_declarations: StopDeclarations::default(),
             members_declared_stopped: Vec::new(),
             backups: AvailableBackups::default(),
+            foreign_backups: None,
             are_backups_from_clone: false,
             backup_splits: Vec::new(),
             peer_split: None,
@@ -108,6 +117,72 @@ impl RecoveryFacts {
 
     pub(crate) fn unit(&self) -> Option<&Unit> {
         self.member.as_ref()?.unit()
+    }
+
+    /// Returns the members of this host's cluster, by every account on this host.
+    pub(crate) fn own_addresses(&self) -> PeerAddresses {
+        let initial = self.member.iter().flat_map(LocalMember::initial_members);
+        let initial: Vec<_> = initial.collect();
+        let on_disk = self.database.iter().flat_map(|data| &data.members);
+        let running = self.own_member_state.status().into_iter().flat_map(|it| &it.members);
+        let in_journal = self.journal.iter().flat_map(|journal| &journal.peers);
+        let members = initial.iter().chain(on_disk).chain(running).chain(in_journal);
+        PeerAddresses::of(members).with_urls(self.own_peer_urls())
+    }
+
+    pub(crate) fn own_peer_urls(&self) -> impl Iterator<Item = &str> {
+        self.member.iter().flat_map(|host| host.peer_urls.split(','))
+    }
+
+    /// Returns the members of every etcd cluster in the backups.
+    pub(crate) fn saved_addresses(&self) -> PeerAddresses {
+        PeerAddresses::of(self.backups.members.iter().chain(&self.backups.other_members))
+    }
+
+    /// Returns `true` if this host has neither writes nor knowledge of other members, so that nothing
+    /// ties it to a cluster.
+    pub(crate) fn is_unaffiliated(&self) -> bool {
+        self.local_restorable_revision() <= Some(Revision::FIRST)
+            && self.own_addresses() == PeerAddresses::default().with_urls(self.own_peer_urls())
+    }
+
+    /// Returns `true` if the backups are those of another cluster: one on other ports of this
+    /// cluster's hosts, or one that runs elsewhere and has nothing in common with this one. The
+    /// backups of a cluster that is gone may be restored at any address.
+    pub(crate) fn has_foreign_backups(&self) -> bool {
+        let (own, newest) = (self.own_addresses(), PeerAddresses::of(&self.backups.members));
+        let runs_elsewhere = || {
+            let mut statuses = self.peers.iter().filter_map(|peer| peer.state.status());
+            statuses.any(|it| PeerAddresses::of(&it.members).overlap(&own) != Overlap::Shared)
+        };
+        let own_uid = self.own_member_state.status().map(|status| &status.cluster_uid);
+        let own_uid = own_uid.or(self.database.as_ref().map(|data| &data.cluster_uid));
+        let has_same_uid =
+            own_uid.is_some_and(|it| it.is_some() && *it == self.backups.cluster_uid);
+
+        match own.overlap(&newest) {
+            _ if self.member.is_none() || newest.is_empty() => false,
+            Overlap::Shared => false,
+            Overlap::OtherPorts => true,
+            Overlap::None => {
+                own.overlap(&self.saved_addresses()) != Overlap::Shared
+                    && !has_same_uid
+                    && !self.is_unaffiliated()
+                    && runs_elsewhere()
+            }
+        }
+    }
+
+    /// Forgets the backups if they are another cluster's. Returns `true` if they are.
+    pub(crate) fn set_foreign_backups_aside(&mut self) -> bool {
+        let is_foreign = self.has_foreign_backups();
+        if is_foreign {
+            self.foreign_backups = Some(PeerAddresses::of(&self.backups.members));
+            // The files are this host's, whichever cluster they were saved with.
+            let AvailableBackups { host_files, highest_revision, .. } = take(&mut self.backups);
+            self.backups = AvailableBackups { host_files, highest_revision, ..Default::default() };
+        }
+        is_foreign
     }
 
     /// Returns the UID of the Kubernetes cluster to recover.
@@ -155,7 +230,7 @@ impl RecoveryFacts {
     pub(crate) fn state_of(&self, holder: &Holder) -> Option<&MemberState> {
         match holder {
             Holder::Backup(..) => None,
-            Holder::ThisHost => Some(&self.own_member_state),
+            Holder::ThisHost(_) => Some(&self.own_member_state),
             Holder::Peer(name) => {
                 self.peers.iter().find(|peer| peer.member.name == *name).map(|peer| &peer.state)
             }
@@ -336,6 +411,31 @@ impl RecoveryFacts {
 
         live.chain(saved).any(|alarm| alarm.kind == "CORRUPT")
             || self.database.as_ref().is_some_and(|data| data.has_corrupt_alarm)
+    }
+
+    /// Returns the database that `action` replaced when it first ran, if the operator repeats it.
+    /// The same command for a later outage restores other data, and is a recovery of its own.
+    pub(crate) fn original_if_repeated(
+        &self,
+        action: &Action,
+        now: DateTime<Utc>,
+    ) -> Option<&Path> {
+        let journal = self.journal.as_ref().filter(|it| it.request == action.journal_key())?;
+        if journal.is_unfinished() {
+            return journal.original.as_deref();
+        }
+
+        let [own, requested] =
+            [&self.database, &self.requested_database].map(|it| it.as_ref().map(|it| &it.path));
+        let restores_same_data = match action {
+            Action::RestoreBackup(name) => {
+                name.revision().is_some() || self.own_status_if_serving().is_some()
+            }
+            Action::RestoreDirectory(_) => own != requested,
+            _ => false,
+        };
+        let original = journal.original.as_deref().or(journal.before.as_deref());
+        original.filter(|_| restores_same_data && now - journal.began_at < MAX_REPETITION_AGE)
     }
 
     /// Returns the journal if the last recovery was interrupted.

@@ -31,6 +31,8 @@ pub(crate) struct HostHealth {
     pub(crate) needs_restorable_files: bool,
     /// The CA files and server tokens that differ from the saved ones.
     pub(crate) mismatched_ca_files: Vec<PathBuf>,
+    /// The files of a unit that is not configured as a member, whose saved versions would be.
+    pub(crate) default_settings: Vec<PathBuf>,
     /// The missing `hostPath` volumes of static pods, such as a load balancer's configuration.
     pub(crate) missing_mounts: Vec<PathBuf>,
     /// The extra manifests that define the pod of etcd or the API server, such as `etcd.yaml.bak`.
@@ -108,6 +110,15 @@ impl HostHealth {
             .flat_map(|saved| &saved.files)
             .filter(|file| unit.definition_files.contains(&file.path) && replaces_template(file));
         self.restorable_files.extend(templates.map(|file| file.path.clone()));
+        let sets_peer_urls = |path: &&PathBuf| {
+            let text = String::from_utf8_lossy(saved.and_then(|it| it.content(path))?);
+            let text = text.to_lowercase().replace('_', "-");
+            let mut lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
+            lines.find(|line| line.contains("initial-advertise-peer-urls")).map(drop)
+        };
+        let files = unit.definition_files.iter().filter(|_| !unit.settings.has_peer_urls());
+        self.default_settings =
+            files.filter(|it| it.is_file() && sets_peer_urls(it).is_some()).cloned().collect();
         self.needs_restorable_files =
             unit.files().iter().any(|it| self.restorable_files.contains(it));
         // etcd's CA is not part of its data, so a new one does not prevent a restore.

@@ -1,7 +1,6 @@
 //! Queries the members of the cluster, and determines the state of each.
 
 use std::io::ErrorKind;
-use std::net::IpAddr;
 use std::time::Duration;
 
 use etcdr_node::{Client, ConnectOptions, Error as NodeError};
@@ -14,6 +13,7 @@ use reqwest::Url;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use super::addresses::{Overlap, PeerAddresses, is_loopback_url, split_url};
 use crate::backup::capture::health::{
     MAX_CLIENT_URLS, ReachError, ReachableMember, probe_endpoint, probe_member, reported_alarms,
 };
@@ -153,18 +153,50 @@ pub(crate) fn merge_member_lists(listed: impl IntoIterator<Item = Member>) -> Ve
     merged
 }
 
-/// Queries the state of all `members` concurrently, at each of their client URLs.
-pub(crate) async fn query_peers(connect: &ConnectOptions, members: Vec<Member>) -> Vec<Peer> {
+/// Queries the state of all `members` concurrently, at each of their client URLs. `known` has the
+/// addresses of every member that is queried, here or elsewhere.
+pub(crate) async fn query_peers(
+    connect: &ConnectOptions,
+    members: Vec<Member>,
+    known: &PeerAddresses,
+) -> Vec<Peer> {
     let query_peer = async |mut member: Member| {
-        let (observed_at, state) = probe_peer(connect, &member).await;
+        if member.client_urls.is_empty() {
+            member.client_urls = assumed_client_urls(&member, &connect.endpoint);
+        }
+        let ((observed_at, mut state), listens) =
+            tokio::join!(probe_peer(connect, &member, known), listens_for_peers(&member));
+        if listens && !state.is_running() {
+            state = MemberState::NotReady;
+        }
         member.client_urls.sort_by_key(|url| Some(url) != observed_at.as_ref());
         Peer { member, state, is_former_member: false }
     };
     join_all(members.into_iter().map(query_peer)).await
 }
 
+/// Returns the client URLs of a member that has published none, assuming that it uses the scheme
+/// and the port of `endpoint`. A member that has never had a quorum knows only its peers' URLs.
+fn assumed_client_urls(member: &Member, endpoint: &str) -> Vec<String> {
+    let scheme = endpoint.split_once("://").map_or("http", |(scheme, _)| scheme);
+    let port = split_url(endpoint).map_or("2379", |(_, port)| port);
+    let hosts = member.peer_urls.iter().filter_map(|url| split_url(url));
+    hosts.map(|(host, _)| format!("{scheme}://{host}:{port}")).collect()
+}
+
+/// Returns `true` if the member's peer port is open. Its client port may be closed to this host.
+async fn listens_for_peers(member: &Member) -> bool {
+    let is_remote = |url: &&String| url.starts_with("http") && !is_loopback_url(url);
+    let urls = member.peer_urls.iter().filter(is_remote).take(MAX_CLIENT_URLS);
+    join_all(urls.map(|url| connect_to_port(url))).await.contains(&Some(Ok(())))
+}
+
 /// Returns the most informative state of `member`, and the client URL at which it was observed.
-async fn probe_peer(connect: &ConnectOptions, member: &Member) -> (Option<String>, MemberState) {
+async fn probe_peer(
+    connect: &ConnectOptions,
+    member: &Member,
+    known: &PeerAddresses,
+) -> (Option<String>, MemberState) {
     let urls = remote_urls(member);
     let ports = join_all(urls.iter().map(|url| state_if_port_closed(url))).await;
     let (open, closed): (Vec<_>, Vec<_>) =
@@ -187,11 +219,8 @@ async fn probe_peer(connect: &ConnectOptions, member: &Member) -> (Option<String
         // After a restore, the member has another ID, and only its peer URLs still match.
         Err(ReachError::Other(url, _)) => {
             let state = query_member_state(&connect.with_endpoint(&url)).await;
-            let is_other_host = state.status().is_some_and(|status| {
-                let responder = status.members.iter().find(|it| it.id == status.member_id);
-                responder.is_some_and(|responder| !is_same_host(responder, member))
-            });
-            closed.filter(|_| is_other_host).unwrap_or((Some(url), state))
+            let state = attribute_answer(state, member, known);
+            state.map(|it| (Some(url), it)).or(closed).unwrap_or((None, MemberState::Unreachable))
         }
         Err(ReachError::Node(error)) => {
             let state = state_of(Err(error), &first_url).await;
@@ -201,18 +230,28 @@ async fn probe_peer(connect: &ConnectOptions, member: &Member) -> (Option<String
     }
 }
 
+/// Returns the state of `member`, given the `answer` at one of its client URLs. Returns `None` if
+/// the answer is from another `known` member, such as one behind the same load balancer.
+fn attribute_answer(
+    answer: MemberState,
+    member: &Member,
+    known: &PeerAddresses,
+) -> Option<MemberState> {
+    let Some(status) = answer.status() else { return Some(answer) };
+    let responder = PeerAddresses::of(status.members.iter().filter(|it| it.id == status.member_id));
+    if responder.is_empty() || responder.overlap(&PeerAddresses::of([member])) == Overlap::Shared {
+        return Some(answer);
+    }
+    (responder.overlap(known) != Overlap::Shared).then(|| {
+        MemberState::Unqueryable(format!("another etcd member ({responder}) has its client URL"))
+    })
+}
+
 /// Returns the client URLs of a member on another host. A loopback URL leads to this host's member,
 /// so it is used only if there is no other.
 fn remote_urls(member: &Member) -> Vec<String> {
-    let is_loopback = |url: &String| {
-        let host = Url::parse(url).ok().and_then(|url| url.host_str().map(str::to_owned));
-        host.is_some_and(|host| {
-            let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
-            host == "localhost" || address.is_ok_and(|address| address.is_loopback())
-        })
-    };
-    let (loopback, remote): (Vec<_>, Vec<_>) =
-        member.client_urls.iter().take(MAX_CLIENT_URLS).cloned().partition(is_loopback);
+    let urls = member.client_urls.iter().take(MAX_CLIENT_URLS).cloned();
+    let (loopback, remote): (Vec<_>, Vec<_>) = urls.partition(|url| is_loopback_url(url));
     if remote.is_empty() { loopback } else { remote }
 }
 
@@ -247,18 +286,22 @@ async fn state_if_port_closed(endpoint: &str) -> Option<MemberState> {
     if endpoint.starts_with("unix") {
         return None;
     }
+    Some(match connect_to_port(endpoint).await?.err()? {
+        ErrorKind::ConnectionRefused => MemberState::ConnectionRefused,
+        _ => MemberState::Unreachable,
+    })
+}
 
+/// Opens a TCP connection to a URL. Returns `None` if the URL has no host or no port.
+async fn connect_to_port(endpoint: &str) -> Option<Result<(), ErrorKind>> {
     let address = endpoint.split_once("://").map_or(endpoint, |(_, address)| address);
     let url = Url::parse(&format!("tcp://{address}")).ok()?;
     let address = format!("{}:{}", url.host_str()?, url.port()?);
 
-    match timeout(TCP_CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-        Ok(Ok(_)) => None,
-        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => {
-            Some(MemberState::ConnectionRefused)
-        }
-        Ok(Err(_)) | Err(_) => Some(MemberState::Unreachable),
-    }
+    Some(match timeout(TCP_CONNECT_TIMEOUT, TcpStream::connect(address)).await {
+        Ok(connected) => connected.map(drop).map_err(|error| error.kind()),
+        Err(_) => Err(ErrorKind::TimedOut),
+    })
 }
 
 /// Completes a member's status, and tests with a linearizable read whether the member has quorum.
@@ -328,6 +371,44 @@ mod tests {
         );
     }
 
+    fn member(id: u64, peer_url: &str) -> Member {
+        let (name, peer_urls) = ("m".to_owned(), vec![peer_url.to_owned()]);
+        Member { id: MemberId(id), name, peer_urls, client_urls: Vec::new(), learner: false }
+    }
+
+    #[test]
+    fn answer_of_an_unknown_member_never_counts_as_stopped() {
+        let asked = member(1, "http://a:2380");
+        let known = PeerAddresses::of(&[asked.clone(), member(2, "http://b:2380")]);
+        let cases = [
+            ("https://a:2380", Some("serving")),
+            ("http://b:2380", None),
+            ("http://a:2382", Some("unqueryable")),
+            ("http://c:2380", Some("unqueryable")),
+        ];
+        for (responder, expected) in cases {
+            let answer = MemberState::Serving(MemberStatus {
+                cluster_id: ClusterId(1),
+                member_id: MemberId(9),
+                revision: Revision(5),
+                raft_term: Term(1),
+                raft_index: RaftIndex(9),
+                cluster_uid: None,
+                alarms: Vec::new(),
+                members: vec![member(9, responder)],
+                records: RecordEvidence::default(),
+            });
+            let state = attribute_answer(answer, &asked, &known);
+            assert_eq!(state.map(|state| state.code()), expected, "{responder}");
+        }
+    }
+
+    #[test]
+    fn member_without_client_urls_is_asked_at_this_hosts_client_port() {
+        let urls = assumed_client_urls(&member(1, "http://[fd00::2]:2380"), "https://a:2383");
+        assert_eq!(urls, ["https://[fd00::2]:2383"]);
+    }
+
     #[test]
     fn silent_port_at_a_loopback_url_is_not_attributed_to_a_remote_member() {
         let loopback = ["https://127.0.0.1:2379", "http://[::1]:2379", "http://localhost:2379"];
@@ -358,7 +439,8 @@ mod tests {
             let client_urls = urls.iter().map(ToString::to_string).collect();
             let (id, name, peer_urls) = (MemberId(1), "m".to_owned(), Vec::new());
             let member = Member { id, name, peer_urls, client_urls, learner: false };
-            let peer = query_peers(&connect, vec![member]).await.remove(0);
+            let peer =
+                query_peers(&connect, vec![member], &PeerAddresses::default()).await.remove(0);
             assert_eq!((peer.state.code(), peer.client_url()), (code, url), "{urls:?}");
         }
     }

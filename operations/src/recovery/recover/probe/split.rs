@@ -41,8 +41,8 @@ pub(crate) struct Side {
 pub(crate) enum Holder {
     /// A recovery point, with its pinned name and its time.
     Backup(String, DateTime<Utc>),
-    /// This host's member or data directory.
-    ThisHost,
+    /// This host's member or data directory, with the member's name.
+    ThisHost(String),
     /// The member with this name on another host.
     Peer(String),
 }
@@ -110,7 +110,7 @@ impl Split {
 
     /// Returns the side that this host has, if any.
     pub(crate) fn own_side(&self) -> Option<&Side> {
-        self.sides.iter().find(|side| side.holder == Holder::ThisHost)
+        self.sides.iter().find(|side| matches!(side.holder, Holder::ThisHost(_)))
     }
 
     /// Describes both sides, in three sentences.
@@ -130,8 +130,7 @@ impl Side {
     pub(crate) fn name(&self) -> String {
         match &self.holder {
             Holder::Backup(name, _) => format!("backup {name}"),
-            Holder::ThisHost => "this host".to_owned(),
-            Holder::Peer(name) => name.clone(),
+            Holder::ThisHost(name) | Holder::Peer(name) => name.clone(),
         }
     }
 

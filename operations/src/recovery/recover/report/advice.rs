@@ -102,6 +102,7 @@ impl RecoveryAdviser<'_> {
             ),
             Diagnosis::NoSavedFiles => self.kubeadm_rebuild_steps(),
             Diagnosis::AddressChanged => self.new_address_steps(),
+            Diagnosis::SettingsDiffer => vec![self.saved_settings_instruction()],
             _ => self
                 .advise_on_risky_restore(situation)
                 .unwrap_or_else(|| self.advise_on_host_problem(situation)),
@@ -265,16 +266,16 @@ impl RecoveryAdviser<'_> {
                 render(Subcommand::Timeline.command()),
             ),
             Diagnosis::OtherCluster => self.instructions_for_this_host(
-                "The backups are from a different Kubernetes cluster than the one running here. \
-                 Check --repository and --cluster:",
+                "The backups are from a different cluster than the one on this host. Check \
+                 --repository and --cluster:",
                 render(Subcommand::Status.args(["--all-clusters"])),
             ),
             Diagnosis::PeerIsNewer => {
                 let (peer, status) = peer_with_newer_data(self.facts)?;
                 let why = format!(
-                    "{} has newer data than this host and the backups, up to revision {}. Start \
-                     the recovery on that host:",
-                    peer.member.name, status.revision
+                    "{0} has newer data than {1} and the backups, up to revision {2}. Start the \
+                     recovery on {0}:",
+                    peer.member.name, self.facts.member_name, status.revision
                 );
                 vec![host_instruction(&peer.member.name, why, diagnose_again)]
             }
@@ -366,6 +367,26 @@ impl RecoveryAdviser<'_> {
                 "etcd cannot write to a full disk, but its data is not affected. Free up space:",
                 format!("df -h {}", quote(&self.facts.data_dir.to_string_lossy())),
             ),
+        }
+    }
+
+    /// Returns the instruction that lets the saved settings take the place of a package's defaults.
+    fn saved_settings_instruction(&self) -> RecoverInstruction {
+        let facts = self.facts;
+        let stop = facts.unit().map(|unit| format!("systemctl stop {}", quote(&unit.name)));
+        let moves = facts.host_health.default_settings.iter().map(|file| {
+            let file = file.to_string_lossy();
+            let aside = quote(&format!("{file}.etcdr-before"));
+            format!("mv -T --backup=numbered {} {aside}", quote(&file))
+        });
+        let diagnose_again = self.request.render_command(Subcommand::Recover.command());
+        RecoverInstruction {
+            host: Some(facts.member_name.clone()),
+            why: "etcd's settings here do not describe a cluster member, but the saved ones do. \
+                  etcdr overwrites no file, so move these aside. The recovery then restores the \
+                  saved ones:"
+                .to_owned(),
+            commands: stop.into_iter().chain(moves).chain([diagnose_again]).collect(),
         }
     }
 

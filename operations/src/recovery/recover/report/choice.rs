@@ -1,8 +1,8 @@
 //! Builds the instructions with which the operator chooses one side of a break, without side
 //! effects.
 
-use etcdr_schemas::Subcommand;
 use etcdr_schemas::report::RecoverInstruction;
+use etcdr_schemas::{Revision, Subcommand};
 
 use super::manual::instruction_without_host;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
@@ -43,12 +43,12 @@ pub(crate) fn choose_between_backups_and_others(
             format!("Or, to keep the data of {} without {}", other.name(), describe_loss(saved));
         let is_serving =
             facts.state_of(&other.holder).is_some_and(|it| it.status_if_serving().is_some());
-        choices.push(if is_serving {
-            instruction_without_host(&format!("{keep}, do nothing."), [])
-        } else {
+        if is_serving {
+            choices.push(instruction_without_host(&format!("{keep}, do nothing."), []));
+        } else if other.revision > Revision::FIRST {
             let why = format!("{keep}, start with this preview{}:", place(other));
-            instruction_without_host(&why, preview(request, facts, other, force))
-        });
+            choices.push(instruction_without_host(&why, preview(request, facts, other, force)));
+        }
     }
     choices
 }
@@ -91,7 +91,10 @@ fn describe_loss(side: &Side) -> String {
 
 /// Returns the words that say where to run the command that restores `side`.
 fn place(side: &Side) -> String {
-    if let Holder::Peer(name) = &side.holder { format!(" on {name}") } else { String::new() }
+    match &side.holder {
+        Holder::ThisHost(name) | Holder::Peer(name) => format!(" on {name}"),
+        Holder::Backup(..) => String::new(),
+    }
 }
 
 /// Returns the command that previews a restore of `side`. Another host's data directory may have
@@ -104,7 +107,7 @@ fn preview(
 ) -> Option<String> {
     let action = match &side.holder {
         Holder::Backup(name, _) => Action::RestoreBackup(name.parse().ok()?),
-        Holder::ThisHost => Action::RestoreDirectory(facts.data_dir.clone()),
+        Holder::ThisHost(_) => Action::RestoreDirectory(facts.data_dir.clone()),
         Holder::Peer(_) => return Some(request.render_command(Action::Recover.command())),
     };
     Some(preview_action(request, &action, force))

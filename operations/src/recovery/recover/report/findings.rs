@@ -67,6 +67,13 @@ pub(crate) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
     } else if facts.is_stopped_with_original_data {
         findings.push("This host was stopped for a recovery; --undo starts it again".to_owned());
     }
+    findings.extend(facts.foreign_backups.iter().map(|saved| {
+        format!(
+            "The backups are ignored, because they are from a cluster with the peers {saved}. This \
+             member's cluster has the peers {}",
+            facts.own_addresses()
+        )
+    }));
     if facts.are_backups_from_clone {
         findings.push("The newest backups are from a clone at other addresses".to_owned());
     }
@@ -121,6 +128,7 @@ fn describe_host_problems(facts: &RecoveryFacts) -> Vec<String> {
         ("Missing files that are not in any snapshot", &health.missing_files),
         ("Missing files that can be restored from a snapshot", &health.restorable_files),
         ("CA files or tokens that differ from the saved ones", &health.mismatched_ca_files),
+        ("Settings without peer URLs, unlike the saved ones", &health.default_settings),
         ("Missing hostPath volumes of static pods", &health.missing_mounts),
         ("Copies of static pod manifests that the kubelet also runs", &health.duplicate_manifests),
     ];

@@ -1,12 +1,13 @@
 //! Converts a plan into the commands to run on each host and into a list of steps, without side
 //! effects.
 
-use etcdr_schemas::Subcommand;
 use etcdr_schemas::report::RecoverInstruction;
+use etcdr_schemas::{Revision, Subcommand};
 
 use super::advice::{RecoveryAdviser, host_instruction};
 use super::choice::choose_between_backups_and_others;
 use super::manual::{ManualRestore, instruction_without_host};
+use crate::recovery::recover::diagnosis::Diagnosis;
 use crate::recovery::recover::host::journal::{Origin, RecoveryPhase};
 use crate::recovery::recover::host::local::{LocalDatabase, WalReplay};
 use crate::recovery::recover::plan::{
@@ -74,6 +75,18 @@ pub(crate) fn repetition_instruction(
                the data from before the first run:";
     let command = request.render_command(command.args(["--restore"]));
     Some(host_instruction(&facts.member_name, why, command))
+}
+
+/// Returns the instructions for a request to restore a backup of another cluster.
+pub(crate) fn foreign_backup_instructions(
+    request: &RecoveryRequest,
+    facts: &RecoveryFacts,
+) -> Vec<RecoverInstruction> {
+    let mut instructions = RecoveryAdviser { request, facts }.advise(Diagnosis::OtherCluster);
+    let why = "Or, to give this member the other cluster's data, start with this preview:";
+    let preview = request.render_command(request.action.command().args(["--restore"]));
+    instructions.push(host_instruction(&facts.member_name, why, preview));
+    instructions
 }
 
 /// Returns the previews between which the operator chooses if the source has old leases.
@@ -170,11 +183,12 @@ fn restore_instructions(
     let give_up: Vec<_> = not_joining.into_iter().filter(is_undeclared).collect();
 
     let join = Action::Join(host.client_url.clone(), join_options(request, facts, source));
-    let join_why = "Stop this host, wait for the restored cluster, and join that cluster:";
     let mut instructions: Vec<_> = joining
         .iter()
         .map(|peer| {
-            host_instruction(&peer.member.name, join_why, request.render_confirmed_command(&join))
+            let name = &peer.member.name;
+            let why = format!("Stop {name}, wait for the restored cluster, and join that cluster:");
+            host_instruction(name, why, request.render_confirmed_command(&join))
         })
         .collect();
 
@@ -187,10 +201,10 @@ fn restore_instructions(
             names.join(" and ")
         );
     }
-    why += if joining.is_empty() {
-        "Restore:"
+    why += &if joining.is_empty() {
+        "Restore:".to_owned()
     } else {
-        "Once the other hosts have stopped, restore this host:"
+        format!("Once the other hosts have stopped, restore {}:", facts.member_name)
     };
 
     let action = if request.action == Action::Undo { Action::Undo } else { source.to_action() };
@@ -300,8 +314,10 @@ pub(crate) fn source_choice_instructions(
         }
     };
 
-    let local = facts.database.iter().filter(|_| facts.local_restorable_revision().is_some());
+    let empty = Some(Revision::FIRST);
+    let local = facts.database.iter().filter(|_| facts.local_restorable_revision() > empty);
     let backups = facts.backups.offered_recovery_points().into_iter();
+    let backups = backups.filter(|point| point.revision != empty);
     let actions = local
         .map(|data| Action::RestoreDirectory(data.directory().to_owned()))
         .chain(backups.filter_map(|point| point.name.parse().ok()).map(Action::RestoreBackup));

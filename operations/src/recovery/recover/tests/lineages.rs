@@ -9,6 +9,10 @@ use super::*;
 
 const LAST_POINT: &str = "@r90@000000000000000a-0001";
 
+pub(super) fn this_host() -> Holder {
+    Holder::ThisHost("cp1".into())
+}
+
 fn split(holders: [Holder; 2], changes: [u64; 2]) -> Split {
     let side = |index: usize| Side {
         holder: holders[index].clone(),
@@ -23,11 +27,11 @@ fn split(holders: [Holder; 2], changes: [u64; 2]) -> Split {
 
 /// Records the number of changes that only this host has, and that only cp3 has.
 pub(super) fn split_from_cp3(facts: &mut RecoveryFacts, changes: [u64; 2]) {
-    facts.peer_split = Some(split([Holder::ThisHost, Holder::Peer("cp3".into())], changes));
+    facts.peer_split = Some(split([this_host(), Holder::Peer("cp3".into())], changes));
 }
 
 /// Records the number of changes that only the backups have, and that only `other` has.
-fn split_from_backups(facts: &mut RecoveryFacts, other: Holder, changes: [u64; 2]) {
+pub(super) fn split_from_backups(facts: &mut RecoveryFacts, other: Holder, changes: [u64; 2]) {
     let pinned = etcdr_repository::SnapshotName::in_timeline(
         Revision(90),
         etcdr_schemas::stream::HistoryId { cluster_id: OLD_CLUSTER_ID, number: 1 },
@@ -52,7 +56,7 @@ fn overtake(facts: &mut RecoveryFacts, matched: Option<i64>, conflict: Option<i6
 const RESET: FactsChange = |f| overtake(f, None, Some(2));
 const ROLLED_BACK: FactsChange = |f| overtake(f, Some(50), Some(51));
 const NO_EVIDENCE: FactsChange = |f| overtake(f, None, None);
-const BOTH_WROTE: FactsChange = |f| split_from_backups(f, Holder::ThisHost, [40, 450]);
+const BOTH_WROTE: FactsChange = |f| split_from_backups(f, this_host(), [40, 450]);
 const RECORDED_RESET: FactsChange = |f| {
     let newest = State::new(Some(OLD_CLUSTER_ID), Revision(400), Some(RaftIndex(410)));
     f.backups.loss =
@@ -115,7 +119,7 @@ fn side_with_client_writes_is_never_discarded_automatically() {
     ];
     for (row, (changes, counts, source, needs_choice)) in (0..).zip(cases) {
         let mut facts = facts_with(changes);
-        split_from_backups(&mut facts, Holder::ThisHost, counts);
+        split_from_backups(&mut facts, this_host(), counts);
 
         let planned = plan_recovery(&request(Action::Recover), &facts).unwrap();
         let choice = TaskObjection::SourceChoiceRequired(SourceChoiceReason::Split);
@@ -138,7 +142,7 @@ fn several_lost_ends_are_all_offered_and_need_a_choice() {
         [(0, SourceChoiceReason::SeveralLostEnds), (5, SourceChoiceReason::Split)]
     {
         let mut facts = facts_with(&[RESET, lost_twice]);
-        split_from_backups(&mut facts, Holder::ThisHost, [40, own_changes]);
+        split_from_backups(&mut facts, this_host(), [40, own_changes]);
         let request = request(Action::Recover);
 
         let planned = plan_recovery(&request, &facts).unwrap();
