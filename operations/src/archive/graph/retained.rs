@@ -419,6 +419,8 @@ impl TimelineBases {
             known.extend(bases.iter().map(|base| base.id).min());
         }
         bases.retain(|base| known.iter().any(|known| !lineages.are_apart(known, &base.id)));
+        refuted.sort_unstable();
+        refuted.dedup();
         // The snapshots before a refuted one may be from the other side of the split too.
         for base in bases.iter_mut().filter(|base| base.evidence != BaseEvidence::Proved) {
             base.is_usable &= refuted.iter().all(|other| lineages.are_apart(other, &base.id));
