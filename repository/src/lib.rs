@@ -157,7 +157,7 @@ pub use inventory::{
 pub use keys::{Identities, Recipients};
 pub use layout::{AuditReportName, ReportName};
 pub use ledger::{DeletedSnapshot, Ledger, Origin, RecordedDeletions};
-pub use lineages::{Lineages, Loss, Predecessors, SnapshotStates};
+pub use lineages::{Lineages, Loss, Predecessors, SnapshotStates, SplitBrain};
 pub use names::{Resolved, SnapshotName};
 pub use newest::{Candidate, SnapshotTime, VerificationStatus};
 pub use newest::{Clusters, Lineage, Succession};

@@ -9,11 +9,12 @@
 //! can use it too: `timelines` adds the ends of the change archive, `losses` decides which ends
 //! raise an alarm, and `clusters` whether `latest` is ambiguous.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, Utc};
 use etcdr_schemas::SnapshotId;
-use etcdr_schemas::lineage::{Break, BreakKind, Check, LineageId, State, relate};
+use etcdr_schemas::lineage::{Break, BreakKind, Check, Evidence, LineageId, State, relate};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::BreakReport;
 use etcdr_schemas::stream::HistoryId;
@@ -25,6 +26,7 @@ mod losses;
 mod predecessors;
 mod timelines;
 
+pub use clusters::SplitBrain;
 pub(crate) use clusters::succession;
 pub use losses::{LOSS_WARNING_PERIOD, Loss};
 pub use predecessors::Predecessors;
@@ -201,6 +203,11 @@ impl Lineages {
         if let Some(origin) = run.origin.as_mut().filter(|_| is_fork) {
             origin.kind = BreakKind::Fork;
         }
+        // Older versions recorded a restore over another Kubernetes cluster as a replacement.
+        let is_restore = |it: &&mut Break| it.kind == BreakKind::Replacement && is_bumped(it);
+        if let Some(origin) = run.origin.as_mut().filter(is_restore) {
+            origin.kind = BreakKind::Restore;
+        }
     }
 
     /// Returns the lineage that `member` joins, or else the break that starts its own, if one is
@@ -333,10 +340,11 @@ impl Lineages {
     #[must_use]
     pub fn breaks(&self) -> Vec<BreakReport> {
         let to_report = |run: &Run| {
-            let parent = self.parent_of(run);
-            let last = parent.and_then(|parent| parent.last_healthy);
-            let mut report = BreakReport::new(run.origin?, run.members.first()?.candidate.id, last);
-            report.last_change = parent.and_then(Run::last_change).map(|it| it.pinned_name());
+            let origin = run.origin?;
+            let parent = self.parent_of(run).map(|parent| parent.before_restore_of(run));
+            let last = parent.as_ref().and_then(|parent| parent.last_healthy);
+            let mut report = BreakReport::new(origin, run.members.first()?.candidate.id, last);
+            report.last_change = parent.and_then(|it| it.last_change()).map(|it| it.pinned_name());
             Some(report)
         };
         self.runs.iter().filter_map(to_report).collect()
@@ -369,6 +377,20 @@ impl Run {
             by_revision.then_with(|| newest::order(&a.candidate, &b.candidate))
         });
         last.map(|member| member.candidate.id)
+    }
+
+    /// Returns this lineage without what was backed up after `child` was restored from it. Hosts
+    /// that the restore gave up may have come back and continued it.
+    fn before_restore_of(&self, child: &Self) -> Cow<'_, Self> {
+        let is_new_cluster = child.tip().state.is_other_cluster(&self.tip().state);
+        let restore = child.origin.filter(|origin| is_new_cluster && is_bumped(origin));
+        let Some(until) = restore.map(|origin| child.start().max(origin.previous.time())) else {
+            return Cow::Borrowed(self);
+        };
+        let mut timelines = self.timelines.clone();
+        timelines.retain(|timeline| timeline.last_change.is_none_or(|change| change.at <= until));
+        let last_healthy = self.find_last_healthy(|member| member.candidate.id.time() <= until);
+        Cow::Owned(Self { last_healthy, timelines, ..Self::default() })
     }
 
     /// Returns `true` if `parent` was still being backed up between two snapshots of this lineage.
@@ -443,6 +465,12 @@ impl Member {
         let check = Check::new(self.candidate.id, self.name(), relate(&self.state, &state));
         Break::from_check(&check, (&self.state, &state), later.time())
     }
+}
+
+/// Returns `true` if a restore raised the revision at this break.
+fn is_bumped(origin: &Break) -> bool {
+    origin.evidence == Evidence::RevisionBump
+        || origin.evidence == Evidence::KubernetesUid && origin.kind != BreakKind::Reset
 }
 
 /// For each name, the names from which some save found it to be separated by a break.

@@ -28,6 +28,8 @@ use crate::event::{CatalogSummary, Event, ListedSnapshot};
 const REPOSITORY_LIST_INTERVAL: Duration = Duration::from_secs(300);
 /// The same interval for a standby of the change archive, which can rely on the writing agent.
 const STANDBY_LIST_INTERVAL: Duration = Duration::from_secs(900);
+/// The minimum age of the last listing at which `etcdr status` causes another.
+const MIN_REQUESTED_LIST_INTERVAL: Duration = Duration::from_secs(10);
 /// The delay before a failed listing is retried.
 const REPOSITORY_LIST_RETRY_DELAY: Duration = Duration::from_secs(15);
 /// The interval between probes of the storage backend. A probe requests one small object, so that
@@ -45,6 +47,7 @@ const MAX_MANIFEST_PAGES: usize = 8;
 /// Monitors the primary repository until the agent stops.
 pub(super) async fn watch_repository(shared: Arc<SharedState>, mut stop: watch::Receiver<bool>) {
     let mut next_listing = Instant::now();
+    let mut listed_at = next_listing;
     let mut cache = RepositoryListingCache::default();
     let mut write_check = ConditionalWriteCheck::default();
     let mut pause_poller = pauses::PausePoller::default();
@@ -53,6 +56,8 @@ pub(super) async fn watch_repository(shared: Arc<SharedState>, mut stop: watch::
         pause_poller.refresh(&shared).await;
         let is_reachable = if Instant::now() >= next_listing {
             let is_listed = list_repository_and_report(&shared, &mut cache).await;
+            listed_at = Instant::now();
+            shared.upkeep.finish_listing();
             let is_standby =
                 shared.archive_progress.borrow().is_some_and(|archive| !archive.writes);
             next_listing = Instant::now()
@@ -81,8 +86,19 @@ pub(super) async fn watch_repository(shared: Arc<SharedState>, mut stop: watch::
         let max_wait =
             if needs_fast_probe { FAST_STORE_PROBE_INTERVAL } else { STORE_PROBE_INTERVAL };
         let wait = next_listing.saturating_duration_since(Instant::now()).min(max_wait);
+        // `etcdr status` must show what another cluster has saved since the last listing.
+        let status_request = async {
+            loop {
+                shared.upkeep.wait_for_listing_request().await;
+                if listed_at.elapsed() > MIN_REQUESTED_LIST_INTERVAL {
+                    break;
+                }
+                shared.upkeep.finish_listing();
+            }
+        };
         tokio::select! {
             () = sleep(wait) => {}
+            () = status_request => next_listing = Instant::now(),
             // The repository has changed, so refresh the status without waiting for the next
             // listing.
             () = shared.repository_changed.notified() => next_listing = cache.expire(),

@@ -217,6 +217,17 @@ pub(super) static MULTIPLE_CLUSTERS: WarningKind = urgent_kind("cluster.interlea
     ]
 });
 
+/// Hosts that a recovery gave up have formed their old cluster again, next to the restored one. Run
+/// `etcdr recover` on any etcd host.
+pub(super) static SPLIT_BRAIN: WarningKind = urgent_kind("cluster.interleaved", || {
+    message![
+        "Run ",
+        Subcommand::Recover,
+        " on any etcd host. It counts the writes on each side, and prints the commands that join \
+         the hosts into one cluster."
+    ]
+});
+
 /// `etcdr.json` differs from this host's local state. Snapshots are still encrypted to the
 /// previously trusted recipients.
 pub(super) static RECIPIENTS_CHANGED: WarningKind = urgent_kind("repository.changed", || {

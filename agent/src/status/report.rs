@@ -5,7 +5,7 @@ use std::time::Duration;
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::archive::ForkedChanges;
 use etcdr_repository::newest::{SKEW, order};
-use etcdr_repository::{Candidate, Loss, SnapshotTime};
+use etcdr_repository::{Candidate, Lineages, Loss, SnapshotTime};
 use etcdr_schemas::lineage::BreakKind;
 use etcdr_schemas::report::{
     CopyStatus, MemberStatus, NewestStatus, ScheduleStatus, StatusReport, StatusWarning,
@@ -17,7 +17,7 @@ use etcdr_schemas::{Message, Subcommand, file_watch, message};
 use super::conditions::{
     ARCHIVE_FORKED, ETCD_ALARM, FILE_FAILED, LOCAL_MEMBER_DOWN, LOCAL_MEMBER_NO_ACCESS,
     MAX_REPORTED_WARNINGS, QUOTA_NEAR, REPLICATION_LATE, ROLLED_BACK, SNAPSHOT_CORRUPT,
-    SNAPSHOT_OVERDUE, STORE_FAILED,
+    SNAPSHOT_OVERDUE, SPLIT_BRAIN, STORE_FAILED,
 };
 use super::health::{health, health_state_for_warning};
 use super::state::ObservedState;
@@ -35,7 +35,11 @@ pub(super) fn build_report(
 ) -> StatusReport {
     let reasons = not_ready_reasons(state, alive, now);
     let (newest_snapshot, repository) = newest_in_any_repository(state);
-    let losses = find_active_losses(state, newest_snapshot, now);
+    let lineages = state.snapshot_history.lineages();
+    let mut losses = find_active_losses(state, &lineages, newest_snapshot, now);
+    let split_brain = split_brain_warning(state, &lineages, now);
+    // The stale side looks like a rollback, but a restore would not end the split.
+    losses.retain(|_| split_brain.is_none());
     let newest = newest_snapshot_status(state, newest_snapshot, losses.first(), now);
     let newest = NewestStatus { repository, ..newest };
     let drills = super::drill_status(state, now);
@@ -49,6 +53,10 @@ pub(super) fn build_report(
     warnings.extend(file_watch::failures().iter().map(|failure| file_warning(failure, now)));
     warnings.extend(drills.as_ref().and_then(|drills| super::drill_warning(agent, drills, now)));
     warnings.extend(state.active_warnings.to_status_warnings(now));
+    if let Some(split_brain) = split_brain {
+        warnings.retain(|warning| warning.code != split_brain.code);
+        warnings.insert(0, split_brain);
+    }
 
     let schedules = state.schedules.iter().map(|schedule| schedule_status(state, schedule));
     let replicas =
@@ -113,15 +121,37 @@ fn add_warnings_and_health(
 /// one that only the live cluster shows so far.
 fn find_active_losses(
     state: &ObservedState,
+    lineages: &Lineages,
     newest: Option<Candidate>,
     now: DateTime<Utc>,
 ) -> Vec<Loss> {
-    let lineages = state.snapshot_history.lineages();
     let mut losses = newest.map_or_else(Vec::new, |newest| lineages.losses_before(&newest.id, now));
     losses.retain(|loss| loss.is_active);
     let not_yet_saved = state.confirmed_rollback.map(|(loss, _)| loss);
     losses.extend(not_yet_saved.filter(|live| losses.iter().all(|loss| loss.last != live.last)));
     losses
+}
+
+fn split_brain_warning(
+    state: &ObservedState,
+    lineages: &Lineages,
+    now: DateTime<Utc>,
+) -> Option<StatusWarning> {
+    let is_empty =
+        state.confirmed_rollback.is_some_and(|(it, _)| it.origin.kind == BreakKind::Reset);
+    let has_leader = state.members.iter().any(|it| it.state.as_ref().is_ok_and(|it| it.leader));
+    let serving = state.local_cluster_id.filter(|_| has_leader && !is_empty);
+    let split = lineages.split_brain(serving, now)?;
+
+    let side = if state.local_cluster_id == Some(split.stale) { "old" } else { "restored" };
+    let text = format!(
+        "Split brain: etcd cluster {} was restored at {}, but the old cluster {} is running too. \
+         This host is in the {side} cluster.",
+        split.restored,
+        format_time(split.since),
+        split.stale
+    );
+    Some(SPLIT_BRAIN.build_warning(split.since, now, text))
 }
 
 fn fork_warning(fork: &ForkedChanges, now: DateTime<Utc>) -> Option<StatusWarning> {

@@ -20,6 +20,9 @@ pub(crate) struct KnownUpkeep {
     /// The result of the last successful read, and the settings that it used.
     latest: watch::Sender<Option<(Upkeep, Arc<Settings>)>>,
     refresh_requested: Notify,
+    listing_requested: Notify,
+    /// Changes whenever the status reflects a recent listing of the snapshots.
+    listed: watch::Sender<()>,
     /// The forks that the last check of the change archive found.
     pub(crate) forks: watch::Sender<Vec<ForkedChanges>>,
 }
@@ -50,11 +53,21 @@ impl KnownUpkeep {
         self.refresh_requested.notify_one();
     }
 
-    /// Requests a refresh, and waits a short time for it to finish.
+    /// Requests a refresh of the upkeep and of the snapshots, and waits a short time for both.
     pub(crate) async fn refresh(&self) {
-        let mut reads = self.latest.subscribe();
+        let (mut reads, mut listings) = (self.latest.subscribe(), self.listed.subscribe());
         self.request_refresh();
-        let _ = timeout(REFRESH_TIMEOUT, reads.changed()).await;
+        self.listing_requested.notify_one();
+        let both = async { tokio::join!(reads.changed(), listings.changed()) };
+        let _ = timeout(REFRESH_TIMEOUT, both).await;
+    }
+
+    pub(crate) async fn wait_for_listing_request(&self) {
+        self.listing_requested.notified().await;
+    }
+
+    pub(crate) fn finish_listing(&self) {
+        self.listed.send_replace(());
     }
 
     pub(crate) async fn wait_for_request(&self) {

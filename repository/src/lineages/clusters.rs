@@ -3,15 +3,67 @@
 
 use std::collections::BTreeSet;
 
-use chrono::TimeDelta;
-use etcdr_schemas::Revision;
-use etcdr_schemas::lineage::{BreakKind, Evidence};
+use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_schemas::lineage::{BreakKind, Relation, relate};
 use etcdr_schemas::manifest::Manifest;
+use etcdr_schemas::{ClusterId, Revision};
 
-use super::{LOSS_WARNING_PERIOD, Lineages, Run, SnapshotStates};
+use super::{LOSS_WARNING_PERIOD, Lineages, Run, SnapshotStates, is_bumped};
 use crate::newest::{self, Candidate, Clusters, SnapshotTime, Succession};
 
+/// A restored etcd cluster, and the cluster that it replaced, which still runs on other hosts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SplitBrain {
+    /// The ID of the restored cluster.
+    pub restored: ClusterId,
+    /// The ID of the cluster from before the restore.
+    pub stale: ClusterId,
+    /// The time of the restored cluster's first snapshot.
+    pub since: DateTime<Utc>,
+}
+
+fn count_shared(hosts: &[u32], others: &[u32]) -> usize {
+    hosts.iter().filter(|host| others.contains(host)).count()
+}
+
 impl Lineages {
+    /// Returns the split brain that followed the last restore, unless it is over. `serving` is the
+    /// ID of a cluster that is known to have a quorum now.
+    ///
+    /// The restored cluster has taken some of the other's hosts, unlike a clone, but has left it
+    /// enough for a quorum.
+    #[must_use]
+    pub fn split_brain(
+        &self,
+        serving: Option<ClusterId>,
+        now: DateTime<Utc>,
+    ) -> Option<SplitBrain> {
+        let is_restored = |run: &&Run| {
+            let own_id = run.tip().candidate.cluster_id;
+            run.origin.is_some_and(|it| is_bumped(&it) && it.previous_cluster_id != own_id)
+        };
+        let restored = self.runs.iter().rfind(is_restored)?;
+        let stale_id = restored.origin?.previous_cluster_id?;
+        let (_, stale) = self.latest_run(|run| run.tip().candidate.cluster_id == Some(stale_id))?;
+
+        let hosts = &stale.tip().state.hosts;
+        let taken = count_shared(hosts, &restored.tip().state.hosts);
+        let was_saved_since =
+            stale.end() > restored.start() && now - stale.end() < LOSS_WARNING_PERIOD;
+        // Members that lose their data also return to the old cluster ID.
+        let is_empty = self.parent_of(restored).is_some_and(|original| {
+            relate(&original.tip().state, &stale.tip().state).relation == Relation::Unrelated
+        });
+        let is_running = was_saved_since || serving == Some(stale_id);
+
+        (taken > 0 && taken * 2 < hosts.len() && is_running && !is_empty).then_some(SplitBrain {
+            restored: restored.tip().candidate.cluster_id?,
+            stale: stale_id,
+            since: restored.start(),
+        })
+    }
+
     /// Finds the etcd clusters in the recent snapshots among `candidates`.
     ///
     /// Clusters are interleaved if their *lineages* alternate, because a cluster ID also returns
@@ -46,14 +98,13 @@ impl Lineages {
             return false;
         }
         let is_restore = |run: &Run, of: &Run| {
-            run.origin.is_some_and(|origin| origin.evidence == Evidence::RevisionBump)
+            run.origin.as_ref().is_some_and(is_bumped)
                 && self.parent_of(run).is_some_and(|parent| std::ptr::eq(parent, of))
         };
         let is_other =
             |index: &&usize| self.runs.get(**index).is_some_and(|it| std::ptr::eq(it, other));
         let hosts = &other.tip().state.hosts;
-        let holds_quorum =
-            |own: &[u32]| hosts.iter().filter(|host| own.contains(host)).count() * 2 > hosts.len();
+        let holds_quorum = |own: &[u32]| count_shared(hosts, own) * 2 > hosts.len();
 
         let was_restored = is_restore(newest, other) && other.end() <= newest.start();
         // A restore that ran once on the same hosts, and was undone.

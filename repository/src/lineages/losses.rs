@@ -4,12 +4,12 @@ use std::cmp::Reverse;
 use std::fmt;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_schemas::lineage::{Break, BreakKind, Check, Evidence, State, relate};
+use etcdr_schemas::lineage::{Break, BreakKind, Check, State, relate};
 use etcdr_schemas::report::BreakReport;
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 use super::predecessors::is_replaced_by;
-use super::{ArchivedChange, Lineages, Run};
+use super::{ArchivedChange, Lineages, Run, is_bumped};
 use crate::newest::WINDOW;
 
 /// The time for which a loss is still reported although the cluster has passed the lost revision.
@@ -164,7 +164,7 @@ impl Lineages {
     /// Returns `true` if `run` began with a restore in response to a loss. That loss began
     /// `parent`, or ended it if the restore went back to its data.
     fn answers_loss(&self, run: &Run, parent: &Run) -> bool {
-        let is_restore = run.origin.is_some_and(|it| it.evidence == Evidence::RevisionBump);
+        let is_restore = run.origin.as_ref().is_some_and(is_bumped);
         let earlier = self.runs.iter().take_while(|other| !std::ptr::eq(*other, run));
         let siblings = earlier.filter(|other| other.parent == run.parent);
         let is_recent_loss = |origin: Break| {

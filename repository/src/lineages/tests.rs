@@ -249,3 +249,48 @@ fn suspect_and_imported_snapshots_start_no_break() {
         assert_eq!(snapshots.lineages().breaks(), []);
     }
 }
+
+#[test]
+fn stale_hosts_are_a_split_brain_until_they_join() {
+    const BUMPED: i64 = 1_000_000_100;
+    const STALE: (Counters, &[u32]) = ((70, 1, 120, 230), &[1, 2, 3]);
+    // The restored cluster's hosts, the later snapshots with theirs, the cluster that is known to
+    // serve, and the result.
+    type Case = (&'static str, &'static [u32], &'static [(Counters, &'static [u32])], u64, bool);
+    let cases: [Case; 7] = [
+        ("restored", &[1], &[], 2, false),
+        ("the stale side serves", &[1], &[], 1, true),
+        ("the stale side has saved", &[1], &[STALE], 2, true),
+        ("the stale side was behind", &[1], &[((70, 1, 90, 205), &[1, 2, 3])], 2, true),
+        ("one has joined", &[1], &[STALE, ((80, 2, BUMPED + 1, 9), &[1, 2])], 2, false),
+        ("a clone", &[7], &[STALE], 2, false),
+        ("all data was lost", &[1], &[((70, 1, 1, 4), &[1, 2, 3])], 1, false),
+    ];
+    for (name, hosts, later, serving, expected) in cases {
+        let mut snapshots = Snapshots::default();
+        let first = [((0, 1, 100, 200), STALE.1), ((60, 2, BUMPED, 4), hosts)];
+        for (counters, hosts) in first.iter().chain(later) {
+            snapshots.save(*counters);
+            let id = snapshots.candidates.last().unwrap().id;
+            snapshots.states.snapshots.get_mut(&id).unwrap().0.hosts = hosts.to_vec();
+        }
+        let lineages = snapshots.lineages();
+        let split = lineages.split_brain(Some(ClusterId(serving)), minute(90));
+        assert_eq!(split.is_some(), expected, "{name}");
+
+        // What the stale side saved later is not a point before the restore.
+        let restore = lineages.breaks().remove(0);
+        assert_eq!(restore.last_snapshot.map(|id| id.revision().0), Some(100), "{name}");
+    }
+}
+
+#[test]
+fn restore_over_another_kubernetes_cluster_is_a_restore() {
+    let state = |cluster, revision, uid| {
+        let mut state = State::new(Some(ClusterId(cluster)), Revision(revision), None);
+        state.fingerprint.set_kube_system_uid(uid);
+        state
+    };
+    let (empty, restored) = (state(1, 200, "new"), state(2, 1_000_000_900, "old"));
+    assert_eq!(relate(&empty, &restored).break_kind(&empty, &restored), Some(BreakKind::Restore));
+}

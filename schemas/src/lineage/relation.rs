@@ -187,6 +187,8 @@ impl Verdict {
             (Relation::Continues | Relation::Unknown, _) => return None,
             (Relation::Unrelated, _) => BreakKind::Reset,
             (_, Evidence::RevisionBump) if is_new_cluster || lacks_nothing => BreakKind::Restore,
+            // Another Kubernetes cluster counts as related only if its revision was raised.
+            (_, Evidence::KubernetesUid) if is_new_cluster => BreakKind::Restore,
             (_, Evidence::RaftLog) if lacks_nothing => BreakKind::Restore,
             _ if is_new_cluster && later.revision >= earlier.revision => BreakKind::Replacement,
             _ => BreakKind::Rollback,
