@@ -196,9 +196,7 @@ impl AgentStatus {
     /// Returns a report of the agent's status as of `now`.
     #[must_use]
     pub fn report(&self, now: DateTime<Utc>) -> StatusReport {
-        let last_audit = self.upkeep.last_audit();
-        let forks = self.upkeep.forks.borrow().clone();
-        report::build_report(&self.info, &self.state(), last_audit, &forks, self.is_alive(), now)
+        report::build_report(&self.info, &self.state(), &self.upkeep, self.is_alive(), now)
     }
 
     /// Like [`Self::report`], with the cluster's last prune, audit and drill.

@@ -6,6 +6,7 @@ use clap::ArgMatches;
 use clap::parser::ValueSource;
 use etcdr_agent::configuration;
 use etcdr_operations::settings::Settings;
+use etcdr_operations::systemd::unit_using_port;
 use etcdr_repository::{Identities, StoreWatch};
 use etcdr_schemas::config::{self, Config, Problem, ResolveConfigError, Runner, WrittenPeriod};
 use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message, secrets};
@@ -137,6 +138,7 @@ pub(crate) fn explain_prune_periods(config: &Config, mut periods: Vec<WrittenPer
 
 /// Resolves an agent's configuration from `document`, whose value is consumed.
 fn resolve_agent_config(document: &mut YamlDocument) -> Result<Config, Vec<Problem>> {
+    let has_address = document.value.pointer("/agent/http").is_some_and(|it| !it.is_null());
     let config = config::resolve(document.value.take(), &[], Runner::Agent);
     let mut config = config.map_err(|error| match error {
         ResolveConfigError::File(problems) | ResolveConfigError::Typed(problems) => {
@@ -144,6 +146,9 @@ fn resolve_agent_config(document: &mut YamlDocument) -> Result<Config, Vec<Probl
         }
     })?;
     redact_misplaced_secrets(&mut config);
+    if !has_address && unit_using_port(&config.agent.http).is_some() {
+        config.agent.http.clear();
+    }
     Ok(config)
 }
 

@@ -3,8 +3,10 @@
 //! The unit's files are parsed here, because `systemctl show` does not expand environment files and
 //! cannot read the files that were saved with a snapshot.
 
+mod command;
 mod files;
 mod notes;
+mod ports;
 mod search;
 mod specifiers;
 mod syntax;
@@ -14,6 +16,9 @@ mod unit;
 mod tests;
 
 pub(crate) use files::{RUNTIME_UNITS_DIR, TEMPORARY_DROP_IN_PREFIX, UnitFiles, replaces_template};
+pub(crate) use command::run_program;
+pub(crate) use files::{LOCAL_UNITS_DIR, is_read_error};
+pub use ports::unit_using_port;
 pub use notes::{bootstrap_note, restore_note};
-pub(crate) use search::{UnitSearch, is_systemd_running};
+pub(crate) use search::{UnitProblem, UnitSearch, is_systemd_running};
 pub(crate) use unit::Unit;

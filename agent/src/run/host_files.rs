@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcdr_operations::host_files::coverage::Coverage;
+use etcdr_operations::host_files::find_problems;
 use etcdr_schemas::{NoProgress, Progress};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -28,6 +29,7 @@ pub(super) async fn watch_host_files(shared: Arc<SharedState>, mut stop: watch::
     let mut steps = 1;
     while !*stop.borrow() && !shared.settings().config.files.is_empty() {
         let check = async {
+            publish_problems(&shared).await;
             sleep(delay_unit(&shared).saturating_mul(steps)).await;
             is_snapshot_due(&shared, &mut coverage).await
         };
@@ -43,6 +45,16 @@ pub(super) async fn watch_host_files(shared: Arc<SharedState>, mut stop: watch::
             Err(error) => tracing::debug!(%error, "cannot check whether the host files are saved"),
         }
         steps = CHECK_INTERVAL_UNITS;
+    }
+    shared.upkeep.host_file_problems.send_modify(|(problems, _)| problems.clear());
+}
+
+/// Keeps the files that cannot be read in the status, whichever agent saves the snapshots.
+async fn publish_problems(shared: &SharedState) {
+    let paths = shared.settings().config.files.iter().map(PathBuf::from).collect();
+    let found = find_problems(paths).await;
+    if found != shared.upkeep.host_file_problems.borrow().0 {
+        shared.upkeep.host_file_problems.send_replace((found, (shared.clock)()));
     }
 }
 

@@ -9,18 +9,19 @@ use etcdr_repository::{Candidate, Lineages, Loss, SnapshotTime};
 use etcdr_schemas::lineage::BreakKind;
 use etcdr_schemas::report::{
     CopyStatus, MemberStatus, NewestStatus, ScheduleStatus, StatusReport, StatusWarning,
-    StoreStatus, UpkeepRun,
+    StoreStatus,
 };
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{Message, Subcommand, file_watch, message};
 
 use super::conditions::{
-    ARCHIVE_FORKED, ETCD_ALARM, FILE_FAILED, LOCAL_MEMBER_DOWN, LOCAL_MEMBER_NO_ACCESS,
+    ARCHIVE_FORKED, ETCD_ALARM, FILE_FAILED, FILES_INCOMPLETE, LOCAL_MEMBER_DOWN, LOCAL_MEMBER_NO_ACCESS,
     MAX_REPORTED_WARNINGS, QUOTA_NEAR, REPLICATION_LATE, ROLLED_BACK, SNAPSHOT_CORRUPT,
     SNAPSHOT_OVERDUE, SPLIT_BRAIN, STORE_FAILED,
 };
 use super::health::{health, health_state_for_warning};
 use super::state::ObservedState;
+use super::upkeep::KnownUpkeep;
 use super::{AgentInfo, Limits};
 use crate::event::{ArchiveReplication, ObservedMember, ScheduleState, SnapshotReplication};
 
@@ -28,8 +29,7 @@ use crate::event::{ArchiveReplication, ObservedMember, ScheduleState, SnapshotRe
 pub(super) fn build_report(
     agent: &AgentInfo,
     state: &ObservedState,
-    last_audit: Option<UpkeepRun>,
-    forks: &[ForkedChanges],
+    upkeep: &KnownUpkeep,
     alive: bool,
     now: DateTime<Utc>,
 ) -> StatusReport {
@@ -47,16 +47,13 @@ pub(super) fn build_report(
     let mut warnings = Vec::new();
     warnings.extend(snapshot_overdue_warning(agent, state, newest_snapshot, &newest, now));
     warnings.extend(rollback_warning(state, &newest, &losses, now));
-    warnings.extend(forks.iter().filter_map(|fork| fork_warning(fork, now)));
+    warnings.extend(upkeep.forks.borrow().iter().filter_map(|fork| fork_warning(fork, now)));
     warnings.extend(audit_corruption_warning(state, now));
     warnings.extend(replication_warnings(state, now));
     warnings.extend(file_watch::failures().iter().map(|failure| file_warning(failure, now)));
     warnings.extend(drills.as_ref().and_then(|drills| super::drill_warning(agent, drills, now)));
     warnings.extend(state.active_warnings.to_status_warnings(now));
-    if let Some(split_brain) = split_brain {
-        warnings.retain(|warning| warning.code != split_brain.code);
-        warnings.insert(0, split_brain);
-    }
+    add_root_causes(&mut warnings, split_brain.into_iter().chain(host_file_warnings(upkeep, now)));
 
     let schedules = state.schedules.iter().map(|schedule| schedule_status(state, schedule));
     let replicas =
@@ -95,13 +92,26 @@ pub(super) fn build_report(
         last_prune: state.last_prune.clone(),
         drills,
         quota: state.quota.clone(),
-        stream: state.restorable_archive(newest_snapshot.as_ref(), last_audit),
+        stream: state.restorable_archive(newest_snapshot.as_ref(), upkeep.last_audit()),
         certificates: state.certificates.clone(),
         copies: replicas.collect(),
         refused_config: state.config_problems.clone(),
         warnings: Vec::new(),
     };
     add_warnings_and_health(agent, report, warnings)
+}
+
+/// Puts `causes` first, in the place of the warnings that report the same problem.
+fn add_root_causes(warnings: &mut Vec<StatusWarning>, causes: impl Iterator<Item = StatusWarning>) {
+    let causes: Vec<_> = causes.collect();
+    warnings.retain(|it| causes.iter().all(|cause| cause.code != it.code && cause.text != it.text));
+    warnings.splice(0..0, causes);
+}
+
+fn host_file_warnings(upkeep: &KnownUpkeep, now: DateTime<Utc>) -> Vec<StatusWarning> {
+    let (problems, since) = &*upkeep.host_file_problems.borrow();
+    let shown = problems.iter().take(3);
+    shown.map(|problem| FILES_INCOMPLETE.build_warning(*since, now, problem.message())).collect()
 }
 
 fn add_warnings_and_health(

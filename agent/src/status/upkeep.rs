@@ -7,6 +7,7 @@ use chrono::{DateTime, Utc};
 use etcdr_operations::archive::ForkedChanges;
 use etcdr_operations::settings::Settings;
 use etcdr_operations::upkeep;
+use etcdr_schemas::Notice;
 use etcdr_schemas::report::{Upkeep, UpkeepRun, WithUpkeep};
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
@@ -23,6 +24,8 @@ pub(crate) struct KnownUpkeep {
     listing_requested: Notify,
     /// Changes whenever the status reflects a recent listing of the snapshots.
     listed: watch::Sender<()>,
+    /// The warnings from the last read of the host files, and the time since which they apply.
+    pub(crate) host_file_problems: watch::Sender<(Vec<Notice>, DateTime<Utc>)>,
     /// The forks that the last check of the change archive found.
     pub(crate) forks: watch::Sender<Vec<ForkedChanges>>,
 }

@@ -10,6 +10,8 @@ use clap::parser::ValueSource;
 use etcdr_agent::{AgentEnvironment, DrillProgram, Notice};
 use etcdr_node::SpawnOptions;
 use etcdr_operations::stop::StopFlag;
+use etcdr_operations::systemd::unit_using_port;
+use etcdr_schemas::config::Config;
 use etcdr_schemas::{ExitCode, file_watch};
 use sd_notify::NotifyState;
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -229,6 +231,13 @@ pub(in crate::commands) fn log_startup(global: &Global, path: &Path) {
     let config = path.display();
     let version = context::VERSION;
     tracing::info!(agent = agent_name(global), %config, version, "starting");
+
+    let default = Config::default().agent.http;
+    if global.settings.config.agent.http.is_empty()
+        && let Some(unit) = unit_using_port(&default)
+    {
+        tracing::warn!("running without HTTP, because {unit} uses {default}; set agent.http");
+    }
 }
 
 /// Initializes logging with the format and level in the agent's configuration.

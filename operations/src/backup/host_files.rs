@@ -17,7 +17,7 @@ use etcdr_schemas::{ClusterName, Message, Notice, NoticeKind, Sha256Digest, Snap
 use tokio::task::spawn_blocking;
 
 use crate::kubernetes::kubeadm::{API_SERVER, StaticPod};
-use crate::systemd::{Unit, UnitFiles};
+use crate::systemd::{Unit, UnitFiles, is_read_error};
 
 pub mod coverage;
 
@@ -66,6 +66,11 @@ pub(crate) fn collect(paths: &[PathBuf]) -> CollectedHostFiles {
     })
 }
 
+/// Returns a warning for each host file that a snapshot would lack now.
+pub async fn find_problems(paths: Vec<PathBuf>) -> Vec<Notice> {
+    spawn_blocking(move || collect(&paths).warnings).await.unwrap_or_default()
+}
+
 fn read_all(paths: &[PathBuf]) -> CollectedHostFiles {
     let mut collected = CollectedHostFiles::default();
     for path in paths {
@@ -80,10 +85,21 @@ fn read_all(paths: &[PathBuf]) -> CollectedHostFiles {
 
     let host_name = host_name().unwrap_or_default();
     let names = collected.files.keys().filter_map(|path| path.file_name()?.to_str());
-    let units = names.filter(|name| name.ends_with(".service"));
-    let units = units.filter_map(|name| Unit::read(name, &UnitFiles::on_disk(&host_name)).ok()?);
-    for path in units.flat_map(|unit| unit.files()).collect::<Vec<_>>() {
-        collected.add_path_or_warn(&path, fs::metadata(&path));
+    let units: Vec<_> = names.filter(|it| it.ends_with(".service")).map(str::to_owned).collect();
+    for name in units {
+        match Unit::read(&name, &UnitFiles::on_disk(&host_name)) {
+            Ok(unit) => {
+                for path in unit.iter().flat_map(Unit::files) {
+                    collected.add_path_or_warn(&path, fs::metadata(&path));
+                }
+            }
+            Err(reason) if is_read_error(&reason) => collected.warnings.push(
+                NoticeKind::FilesSkipped
+                    .with(format!("cannot save the settings and certificates of {name}: {reason}")),
+            ),
+            // The unit does not run etcd itself, so only the listed files are saved.
+            Err(_) => {}
+        }
     }
 
     collected.resolve_symlinked_paths();
@@ -182,6 +198,10 @@ impl CollectedHostFiles {
             linked_directory = Some(sibling).filter(|sibling| sibling.is_dir());
             FileContent::Link(target)
         } else if metadata.is_file() {
+            // A bind mount of a single file keeps showing it after the file has been replaced.
+            if metadata.nlink() == 0 {
+                return Err(io::Error::other("the file was replaced; restart the agent to see it"));
+            }
             let mut bytes = Vec::new();
             let remaining = MAX_TOTAL_BYTES - self.total_bytes;
             if File::open(path)?.take(remaining + 1).read_to_end(&mut bytes)? as u64 > remaining {
@@ -253,7 +273,9 @@ pub(crate) async fn store(
 }
 
 fn host_name() -> Option<String> {
-    Some(fs::read_to_string(HOST_NAME_FILE).ok()?.trim().to_owned())
+    // The agent's unit hides the kernel's settings.
+    let text = fs::read_to_string(HOST_NAME_FILE).or_else(|_| fs::read_to_string("/etc/hostname"));
+    Some(text.ok()?.trim().to_owned())
 }
 
 /// Writes `files` into a new directory that only its owner can access.

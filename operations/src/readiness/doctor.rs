@@ -8,6 +8,7 @@ use std::path::Path;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, Repository, SnapshotName};
+use etcdr_schemas::config::Config;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{Checked, ConfigCheck};
 use etcdr_schemas::{Diagnose, Message, Subcommand, message};
@@ -18,6 +19,7 @@ use crate::setup::key_pairs;
 use crate::setup::settings::Settings;
 use crate::setup::trust::recipients::Anchor;
 use crate::setup::trust::{self, RecipientChoice};
+use crate::systemd::unit_using_port;
 
 /// Runs all configuration checks and returns their results.
 ///
@@ -38,6 +40,7 @@ pub async fn examine(settings: &Settings, instance: &str, clock: &Clock) -> Vec<
     checker.check_decryption_key(repository.as_ref(), now).await;
     checker.check_spool_dir();
     checker.check_heartbeat_url();
+    checker.check_http_port();
 
     checker.checks
 }
@@ -281,6 +284,19 @@ impl ConfigChecker<'_> {
                         accessible only to the agent's user. Without this directory, a slow upload \
                         also slows down reading the snapshot from etcd.";
             self.record_result("spool.directory", Checked::Warning, detail, Some(advice.into()));
+        }
+    }
+
+    /// Checks that the agent does not take the port of a local etcd, which could then not restart.
+    fn check_http_port(&mut self) {
+        let (address, default) = (&self.settings.config.agent.http, Config::default().agent.http);
+        let advice = Some("Set agent.http to an address with a free port.".into());
+        if let Some(unit) = unit_using_port(address) {
+            let detail = format!("{unit} is configured to listen on the port of {address}");
+            self.record_result("agent.http", Checked::Warning, detail, advice);
+        } else if let Some(unit) = unit_using_port(&default).filter(|_| address.is_empty()) {
+            let detail = format!("the agent runs without HTTP, because {unit} uses {default}");
+            self.record_result("agent.http", Checked::Skipped, detail, advice);
         }
     }
 

@@ -31,6 +31,7 @@ const UNIT_DIRS: [&str; 11] = [
     "/lib/systemd/system",
     "/run/systemd/generator.late",
 ];
+const READ_ERROR: &str = "cannot read ";
 const MAX_FILE_BYTES: u64 = 1 << 20;
 const MAX_DIR_ENTRIES: usize = 10_000;
 
@@ -60,7 +61,7 @@ impl<'a> UnitFiles<'a> {
         if self.reads_disk && !saved.is_some_and(replaces_template) {
             match read_text(path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(format!("cannot read {}: {error}", path.display())),
+                Err(error) => return Err(format!("{READ_ERROR}{}: {error}", path.display())),
                 Ok(text) => return Ok(Some(text)),
             }
         }
@@ -144,6 +145,11 @@ impl<'a> UnitFiles<'a> {
         }
         points
     }
+}
+
+/// Returns `true` if a unit is unusable only because one of its files cannot be read.
+pub(crate) fn is_read_error(reason: &str) -> bool {
+    reason.starts_with(READ_ERROR)
 }
 
 /// Returns the mount points of a table in the format of fstab(5).

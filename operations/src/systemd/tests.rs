@@ -20,13 +20,35 @@ const FLAGS: &str = "[Service]\nExecStart=/bin/etcd \\\n # comment\n --name a --
 
 type Files<'a> = &'a [(&'a str, &'a str)];
 
-fn find(files: Files<'_>) -> Result<Option<Unit>, UnitProblem> {
+fn saved(files: Files<'_>) -> Vec<HostFile> {
     let to_file = |(path, text): &(&str, &str)| {
         let content = FileContent::Bytes(text.as_bytes().into());
         HostFile { path: path.into(), mode: 0o644, uid: 0, gid: 0, content }
     };
-    let files: Vec<_> = files.iter().map(to_file).collect();
-    UnitSearch::default().find(&UnitFiles::saved("host", &files), &[])
+    files.iter().map(to_file).collect()
+}
+
+fn find(files: Files<'_>) -> Result<Option<Unit>, UnitProblem> {
+    UnitSearch::default().find(&UnitFiles::saved("host", &saved(files)), &[])
+}
+
+#[test]
+fn port_of_a_stopped_etcd_counts_as_used() {
+    let events = "/etc/systemd/system/etcd-events.service";
+    let listens = |url| format!("ETCD_LISTEN_CLIENT_URLS=http://a:1,{url}");
+    let (on_2383, on_23830) = (listens("https://127.0.0.1:2383/"), listens("http://a:23830"));
+    let cases: [(Files<'_>, _, _); 5] = [
+        (&[(UNIT, KUBESPRAY), ("/etc/etcd.env", &on_2383)], "127.0.0.1:2383", true),
+        (&[(events, KUBESPRAY), ("/etc/etcd.env", &on_23830)], "127.0.0.1:2383", false),
+        (&[(UNIT, DEBIAN)], "127.0.0.1:2383", false),
+        // Its settings are unknown.
+        (&[(events, KUBESPRAY)], "127.0.0.1:2383", true),
+        (&[(events, KUBESPRAY)], "127.0.0.1:2384", false),
+    ];
+    for (files, address, is_used) in cases {
+        let unit = super::ports::find_unit_using_port(&UnitFiles::saved("", &saved(files)), address);
+        assert_eq!(unit.is_some(), is_used, "{files:?}");
+    }
 }
 
 #[test]

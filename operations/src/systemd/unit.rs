@@ -34,6 +34,8 @@ pub(crate) struct Unit {
     pub(crate) settings: ProcessSettings,
     /// The unit file, its drop-ins, its environment files and etcd's configuration file.
     pub(crate) definition_files: Vec<PathBuf>,
+    /// The client certificate and key that the environment provides for etcdctl, as in Kubespray.
+    pub(crate) etcdctl_certificate: Option<(PathBuf, PathBuf)>,
     program: PathBuf,
     /// The patterns of `AssertPathExistsGlob=`.
     asserted_patterns: Vec<String>,
@@ -81,11 +83,13 @@ impl Unit {
             }
         }
 
+        let variable = |name| environment.get(name).map(PathBuf::from);
         Ok(Some(Self {
             name: name.to_owned(),
             user: directives.last("User")?.filter(|user| user != "root" && user != "0"),
             group: directives.last("Group")?,
             asserted_patterns: directives.list("AssertPathExistsGlob"),
+            etcdctl_certificate: variable("ETCDCTL_CERT").zip(variable("ETCDCTL_KEY")),
             settings,
             definition_files,
             program,

@@ -23,7 +23,8 @@ pub struct AgentConfig {
     /// name, you get a warning, but the agents still coordinate correctly.
     pub name: Option<String>,
     /// The listen address for the read-only HTTP endpoints, such as `/`, `/metrics`, `/livez` and
-    /// `/readyz`. Set to an empty string to disable them.
+    /// `/readyz`. Set to an empty string to disable them. If this is not set, and an etcd unit on
+    /// the host is configured to use the default port, the agent runs without them.
     ///
     /// The HTTP server accepts up to 64 concurrent connections, and closes idle connections to make
     /// room for new ones. A client must send its request headers within 5 seconds, and the headers

@@ -46,7 +46,13 @@ async fn save_via_agent_or_directly(
     let config = &context.settings.config;
     let mut wait = PollTimer::start(context.on_event);
     let direct_save = || Box::pin(save_snapshot_directly(context, connect));
+    // Readers that verify signatures would reject an unsigned snapshot.
+    let can_sign =
+        config.repository.public_key.is_none() || config.repository.signing_key.is_some();
     if config.agent.state_dir.is_none() {
+        if !can_sign {
+            return Err("this host has no signing key".to_owned());
+        }
         return wait
             .run_attempt("a snapshot", direct_save())
             .await
@@ -54,9 +60,6 @@ async fn save_via_agent_or_directly(
     }
 
     let mut result = wait.run_attempt("a snapshot", (context.save_with_agent)()).await;
-    // Readers that verify signatures would reject an unsigned snapshot.
-    let can_sign =
-        config.repository.public_key.is_none() || config.repository.signing_key.is_some();
     if result.is_err()
         && can_sign
         && let Ok(notices) = wait.run_attempt("a snapshot", direct_save()).await

@@ -7,7 +7,6 @@
 //! | `etcdr-require-data.conf` | `/etc` | From the first start on | No start without a WAL |
 
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use std::{fs, io};
@@ -16,15 +15,14 @@ use etcdr_repository::HostFile;
 use etcdr_restore_engine::check::data_dir::is_in_use;
 use etcdr_restore_engine::durable::{self, create_dirs};
 use etcdr_restore_engine::outfile::OutFile;
-use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
 use super::host_control::{ETCD_GRACE_PERIOD, Recovery, host_file_error};
 use super::member::LocalMember;
 use crate::Error;
 use crate::recovery::recover::error::RecoverError;
-use crate::recovery::recover::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
-use crate::systemd::{RUNTIME_UNITS_DIR, TEMPORARY_DROP_IN_PREFIX, Unit, replaces_template};
+use crate::recovery::recover::wait::{EventCallback, PollTimer};
+use crate::systemd::{RUNTIME_UNITS_DIR, TEMPORARY_DROP_IN_PREFIX, Unit, replaces_template, run_program};
 
 /// The maximum number of times that a failing etcd is started.
 const MAX_STARTS: u32 = 5;
@@ -224,21 +222,8 @@ impl<'a> UnitControl<'a> {
         self.run("systemctl", &[arguments, &["--", &self.unit.name]].concat()).await
     }
 
-    /// Runs a program, and returns its output.
-    #[expect(clippy::disallowed_methods, reason = "systemd does the work, and outlives us")]
     async fn run(&self, program: &str, arguments: &[&str]) -> Result<String, Error> {
-        let mut command = Command::new(program);
-        command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
-
-        let cause = match timeout(POD_START_STOP_TIMEOUT, command.output()).await {
-            Ok(Ok(output)) if output.status.success() => {
-                return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
-            }
-            Ok(Ok(output)) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => "it timed out".to_owned(),
-        };
-        Err(self.failure(format!("`{program} {}` failed: {cause}", arguments.join(" "))))
+        run_program(program, arguments).await.map_err(|reason| self.failure(reason))
     }
 
     pub(crate) fn failure(&self, reason: String) -> Error {

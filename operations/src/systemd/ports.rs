@@ -1,0 +1,25 @@
+//! Finds the etcd units on this host that are configured to listen on a port.
+
+use etcdr_schemas::config::Config;
+
+use super::files::UnitFiles;
+use super::unit::Unit;
+
+/// Returns the etcd unit that listens on the port of `address` when it runs, if there is one.
+#[must_use]
+pub fn unit_using_port(address: &str) -> Option<String> {
+    find_unit_using_port(&UnitFiles::on_disk(""), address)
+}
+
+pub(super) fn find_unit_using_port(files: &UnitFiles<'_>, address: &str) -> Option<String> {
+    let port = |url: &str| url.trim_end_matches('/').rsplit_once(':').map(|it| it.1.to_owned());
+    let wanted = Some(port(address)?);
+    files.service_names().into_iter().find(|name| match Unit::read(name, files) {
+        Ok(unit) => {
+            let urls = unit.map(|unit| unit.settings.listen_urls()).unwrap_or_default();
+            urls.iter().any(|url| port(url) == wanted)
+        }
+        // Only root can read the settings of Kubespray's unit, which has the agent's default port.
+        Err(_) => name == "etcd-events.service" && wanted == port(&Config::default().agent.http),
+    })
+}
