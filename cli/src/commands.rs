@@ -19,6 +19,7 @@ mod man;
 mod node;
 mod objects;
 mod open;
+mod progress_text;
 mod prune;
 mod recover;
 mod repository;
@@ -136,6 +137,13 @@ pub(crate) fn build_clap_command(detail: HelpDetail) -> clap::Command {
     for name in COMMANDS_WITHOUT_REPOSITORY {
         grammar = grammar.mut_subcommand(name, hide_repository_flags);
     }
+    let show = |arg: clap::Arg| {
+        let is_used =
+            ["repository", "named_cluster", "store_cacert"].contains(&arg.get_id().as_str());
+        if is_used { arg.hide(false) } else { arg }
+    };
+    grammar = grammar
+        .mut_subcommand("agent", |agent| agent.mut_subcommand("install", |it| it.mut_args(show)));
 
     shape::with_top_level_help(grammar, false)
 }
@@ -238,6 +246,7 @@ impl Cli {
         match &self.command {
             Command::Agent(args) if args.is_daemon() => agent::reject_ignored_flags(matches),
             Command::Node(args) if args.runs_supervisor() => agent::reject_ignored_flags(matches),
+            Command::Agent(args) if args.is_installation() => agent::reject_decryption_key(matches),
             Command::Init(args) => args.reject_conflicting_flags(matches),
             Command::Snapshot(snapshot::Command::Save(args)) => args.reject_ignored_flags(matches),
             _ => Ok(()),
@@ -249,6 +258,7 @@ impl Cli {
         match &self.command {
             Command::Agent(args) if args.is_daemon() => agent::load_settings(&mut self.global),
             Command::Node(args) if args.runs_supervisor() => agent::load_settings(&mut self.global),
+            Command::Agent(args) if args.is_installation() => Ok(()),
             command if command.needs_settings() => {
                 let mut overrides = ConfigOverrides::default();
                 command.add_overrides(&mut overrides);

@@ -213,6 +213,21 @@ impl Global {
         overrides.set_path("--store-cacert", "repository.cacert", self.store_cacert.as_deref());
         overrides.cli_only_options.repository_id.clone_from(&self.repository_id);
     }
+
+    /// Returns `--repository`, `--cluster` and `--store-cacert`, for a command that reads no
+    /// configuration file.
+    pub(crate) fn repository_flags(
+        &self,
+    ) -> (Option<String>, Option<ClusterName>, Option<PathBuf>) {
+        (self.repository.clone(), self.named_cluster.clone(), self.store_cacert.clone())
+    }
+}
+
+pub(crate) fn parse_unit_name(text: &str) -> Result<String, &'static str> {
+    let is_valid = |it: char| it.is_ascii_alphanumeric() || ":-_.@".contains(it);
+    (!text.is_empty() && text.chars().all(is_valid))
+        .then(|| text.to_owned())
+        .ok_or("expected the name of a unit, such as etcd.service")
 }
 
 fn parse_repository_id(text: &str) -> Result<String, &'static str> {

@@ -16,6 +16,7 @@ use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterId, ClusterName, MemberId, MessagePart, Revision, SnapshotId};
 
 use crate::archive::MomentName;
+use crate::readiness::install::InstallError;
 use crate::recovery::member::survivor::Survivor;
 use crate::recovery::recover::{POD_START_STOP_TIMEOUT, RecoverError};
 use crate::setup::trust::memory::changes::MissingChanges;
@@ -536,6 +537,10 @@ pub enum Error {
         /// The cluster ID in the recovery plan.
         planned: ClusterId,
     },
+
+    /// The agent cannot be installed.
+    #[error(transparent)]
+    AgentInstall(#[from] InstallError),
 
     // Recovery of a kubeadm host (`etcdr recover`).
     /// A recovery cannot proceed.

@@ -20,7 +20,7 @@
 //! | `snapshots` | Finds and reads individual snapshots | [`resolve`] |
 //! | `management` | Lists, audits, prunes and copies a repository | [`prune`] |
 //! | `recovery` | Restores data and repairs clusters | [`restore`] |
-//! | `readiness` | Configuration checks and drills | [`drill`] |
+//! | `readiness` | Installation, checks and drills | [`drill`] |
 //!
 //! [`exit_code`] may use any of these layers. It classifies their reports as a success, a
 //! warning or a failure.
@@ -100,7 +100,7 @@ pub use kubernetes::kubeadm;
 pub use management::{
     audit, clusters, copy, data_loss, drill_reports, holds, keys, list, prune, timeline, upkeep,
 };
-pub use readiness::{doctor, drill};
+pub use readiness::{doctor, drill, install};
 pub use recovery::{maintenance, member, reclaim, recover, restore, salvage, undelete};
 pub use setup::{alias, key_pairs, settings, state, trust, write_condition};
 pub use snapshots::{export, files, get, inspect, replicas, resolve, verify};

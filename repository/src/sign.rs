@@ -173,10 +173,19 @@ impl SigningKey {
     ///
     /// # Errors
     /// Returns [`Error::BadKey`] if the secret key is invalid.
-    pub(crate) fn public_key(&self) -> Result<PublicKey> {
+    pub fn public_key(&self) -> Result<PublicKey> {
         minisign::PublicKey::from_secret_key(&self.0)
             .map(PublicKey::from_single_key)
             .map_err(|error| bad_key_error("the signing key", error.to_string()))
+    }
+
+    /// Returns the contents of the public key file that belongs to this key.
+    ///
+    /// # Errors
+    /// Returns [`Error::BadKey`] if the secret key is invalid.
+    pub fn public_key_file(&self) -> Result<String> {
+        let key = minisign::PublicKey::from_secret_key(&self.0).and_then(|key| key.to_box());
+        Ok(key.map_err(|error| bad_key_error("the signing key", error.to_string()))?.into_string())
     }
 
     /// Signs `bytes`, and returns the contents of the `.minisig` file.

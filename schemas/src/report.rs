@@ -19,6 +19,7 @@ mod drill_history;
 mod finding;
 mod health;
 pub mod inspect;
+mod install;
 mod keys;
 mod node;
 mod notice;
@@ -61,6 +62,7 @@ pub use drill_history::{DoubtfulReport, DrillHistory, DrillSummary, ProvenRestor
 pub use finding::{Finding, FindingKind, Severity};
 pub use health::{Health, HealthLevel, HealthState};
 pub use inspect::InspectReport;
+pub use install::InstallReport;
 pub use keys::{
     KeyChangeReport, KeyListReport, KeyRotateReport, KeyTestReport, RecipientUse, RotateOutcome,
     RotatedChanges, RotatedSnapshot, TriedKey,
@@ -147,6 +149,7 @@ macro_rules! impl_named {
 
 impl_named! {
     InitReport => "init",
+    InstallReport => "agent-install",
     KeygenReport => "keygen",
     SnapshotReport => "snapshot",
     SnapshotList => "snapshot-list",

@@ -440,7 +440,11 @@ pub(super) static FILE_FAILED: WarningKind = non_urgent_kind("file.failed", || {
 
 /// A host file cannot be read, so the backups lack something that a replacement machine needs.
 pub(super) static FILES_INCOMPLETE: WarningKind = non_urgent_kind("files.incomplete", || {
-    message!["Give the agent read access to the file, or remove it from ", Message::code("files"), "."]
+    message![
+        "Give the agent read access to the file, or remove it from ",
+        Message::code("files"),
+        "."
+    ]
 });
 
 /// The request to `watch.heartbeat_url` (the dead man's switch) failed.

@@ -25,6 +25,7 @@ use crate::options::{Global, LogFormat};
 use crate::{child, config, output};
 
 mod host_tools;
+mod install;
 mod ready;
 mod schedules;
 
@@ -47,6 +48,7 @@ mod schedules;
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
 #[command(after_long_help = "Examples:
+  etcdr agent install --help
   etcdr agent --config /etc/etcdr/etcdr.yaml
   etcdr agent pause --all")]
 pub(in crate::commands) struct Args {
@@ -57,6 +59,19 @@ pub(in crate::commands) struct Args {
 /// A request to a running agent, or another subcommand of `etcdr agent`.
 #[derive(Debug, clap::Subcommand)]
 enum Request {
+    /// Set up the agent on this etcd host, as a systemd service
+    ///
+    /// Run this as root on each host of a kubeadm control plane, or of an etcd under systemd.
+    /// Without --yes, it checks etcd, the repository and the keys, and shows what it would do.
+    ///
+    /// With --yes, it creates the repository if it is absent, writes the configuration and the
+    /// units, and starts the agent. It succeeds once a verified snapshot has this host's files and
+    /// the change archive is current. It does not restart or reconfigure etcd, and never overwrites
+    /// a file with other settings. To finish an interrupted run, run the same command again.
+    ///
+    /// Exit codes: 3 if a check has a warning; 12 if the repository has other keys; 21 if the host
+    /// is not supported or the cluster name is taken; 64 if an existing file differs.
+    Install(Box<install::Args>),
     /// Pause one or all schedules, on this agent or on all agents
     ///
     /// A pause does not interrupt a snapshot that is already in progress. It also does not affect
@@ -130,6 +145,7 @@ struct AgentAddress {
 impl Request {
     async fn run(self, global: &Global, stop: &StopFlag) -> Result<ExitCode> {
         match self {
+            Self::Install(args) => args.run(global).await,
             Self::Pause(args) => args.run(global, true).await,
             Self::Resume(args) => args.run(global, false).await,
             Self::Ready(args) => args.run(global).await,
@@ -181,10 +197,23 @@ pub(in crate::commands) fn reject_ignored_flags(matches: &ArgMatches) -> Result<
     })
 }
 
+/// Rejects `--identity` for an installation, which never stores a decryption key.
+pub(in crate::commands) fn reject_decryption_key(matches: &ArgMatches) -> Result<(), CliError> {
+    if matches.value_source("identity") != Some(ValueSource::CommandLine) {
+        return Ok(());
+    }
+    let next = "Remove --identity, and keep that key off the etcd hosts.";
+    Err(CliError::usage("the agent needs no decryption key", next))
+}
+
 impl Args {
     /// Returns `true` if this process runs the agent itself, rather than one of its subcommands.
     pub(super) const fn is_daemon(&self) -> bool {
         self.request.is_none()
+    }
+
+    pub(super) const fn is_installation(&self) -> bool {
+        matches!(self.request, Some(Request::Install(_)))
     }
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {

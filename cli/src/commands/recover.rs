@@ -21,7 +21,7 @@ use futures_util::FutureExt as _;
 use super::agent::host_name;
 use super::comparison;
 use crate::failure::Result;
-use crate::options::Global;
+use crate::options::{Global, parse_unit_name};
 use crate::overrides::ConfigOverrides;
 use crate::resolve::{MomentFlags, RecoveryPointLookup};
 use crate::{context, environment, output, scratch};
@@ -335,7 +335,7 @@ impl Args {
             clock: Arc::new(context::now),
             new_file: &scratch::create_file_near_data_dir,
             save_with_agent: &save_with_agent,
-            on_event: &render::print_recovery_event,
+            on_event: &super::progress_text::print_recovery_event,
             stop,
         };
         let (outcome, verdict) = recover::run_with_options(&request, &options, &context).await?;
@@ -418,13 +418,6 @@ impl Args {
             global_arguments: global_arguments.map(|word| word.display().to_string()).collect(),
         })
     }
-}
-
-fn parse_unit_name(text: &str) -> Result<String, &'static str> {
-    let is_valid = |it: char| it.is_ascii_alphanumeric() || ":-_.@".contains(it);
-    (!text.is_empty() && text.chars().all(is_valid))
-        .then(|| text.to_owned())
-        .ok_or("expected the name of a unit, such as etcd.service")
 }
 
 /// Requests a snapshot from the agent at `address`, and returns the notices of the save.

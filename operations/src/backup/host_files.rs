@@ -93,10 +93,11 @@ fn read_all(paths: &[PathBuf]) -> CollectedHostFiles {
                     collected.add_path_or_warn(&path, fs::metadata(&path));
                 }
             }
-            Err(reason) if is_read_error(&reason) => collected.warnings.push(
-                NoticeKind::FilesSkipped
-                    .with(format!("cannot save the settings and certificates of {name}: {reason}")),
-            ),
+            Err(reason) if is_read_error(&reason) => collected
+                .warnings
+                .push(NoticeKind::FilesSkipped.with(format!(
+                    "cannot save the settings and certificates of {name}: {reason}"
+                ))),
             // The unit does not run etcd itself, so only the listed files are saved.
             Err(_) => {}
         }

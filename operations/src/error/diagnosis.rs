@@ -454,6 +454,7 @@ impl Diagnose for Error {
                  recovery plan may have been tampered with. In that case, delete its `plan.json` \
                  file from the repository.",
             ),
+            Self::AgentInstall(error) => error.diagnosis(),
             Self::Recover(error) => error.diagnosis(),
             Self::DuringRecovery(error) => error.diagnosis().with_safe(NOTHING_DELETED_NOTE),
             Self::RecoveryRuns => permanent_diagnosis(

@@ -43,11 +43,14 @@ pub use error::RecoverError;
 pub use host::host_control::Recovery;
 pub use host::journal::{Journal, Origin, RecoveryPhase, receipt};
 pub use host::local::{WalReplay, database_in, databases, revision_of};
+pub(crate) use host::member::LocalMember;
+pub(crate) use plan::target::was_restored_after_revision;
+pub(crate) use probe::addresses::{Overlap, PeerAddresses};
 pub use probe::backups::skip_unresponsive_primary;
 pub use probe::files::SavedFiles;
 pub use probe::health::MIN_FREE_BYTES;
 pub use request::{Action, JoinOptions, LeaseChoice, Mode};
-pub(crate) use wait::POD_START_STOP_TIMEOUT;
+pub(crate) use wait::{POD_START_STOP_TIMEOUT, PollTimer};
 
 use execute::RecoveryRun;
 use execute::steps::StepRecorder;

@@ -46,7 +46,8 @@ fn port_of_a_stopped_etcd_counts_as_used() {
         (&[(events, KUBESPRAY)], "127.0.0.1:2384", false),
     ];
     for (files, address, is_used) in cases {
-        let unit = super::ports::find_unit_using_port(&UnitFiles::saved("", &saved(files)), address);
+        let unit =
+            super::ports::find_unit_using_port(&UnitFiles::saved("", &saved(files)), address);
         assert_eq!(unit.is_some(), is_used, "{files:?}");
     }
 }

@@ -131,6 +131,12 @@ impl Location {
             StoreKind::S3(_) | StoreKind::Gcs(_) | StoreKind::Azure(_) => false,
         }
     }
+
+    /// Returns the path of a location that is a local directory.
+    #[must_use]
+    pub fn directory_path(&self) -> Option<&Path> {
+        if let StoreKind::File(path) = &self.0 { Some(path) } else { None }
+    }
 }
 
 impl fmt::Display for Location {

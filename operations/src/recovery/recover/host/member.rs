@@ -91,6 +91,14 @@ impl LocalMember {
         }
     }
 
+    /// Returns the path on this host that one of etcd's settings refers to.
+    pub(crate) fn setting_path(&self, name: &str) -> Option<PathBuf> {
+        match &self.runner {
+            Runner::StaticPod(host) => host.etcd.host_path_from_flag(name),
+            Runner::Systemd(unit) => unit.settings.path(name),
+        }
+    }
+
     /// Returns an address that etcd listens on for peers, and that this host does not have.
     pub(crate) fn lost_address(&self) -> Option<IpAddr> {
         let addresses =

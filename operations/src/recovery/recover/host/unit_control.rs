@@ -22,7 +22,9 @@ use super::member::LocalMember;
 use crate::Error;
 use crate::recovery::recover::error::RecoverError;
 use crate::recovery::recover::wait::{EventCallback, PollTimer};
-use crate::systemd::{RUNTIME_UNITS_DIR, TEMPORARY_DROP_IN_PREFIX, Unit, replaces_template, run_program};
+use crate::systemd::{
+    RUNTIME_UNITS_DIR, TEMPORARY_DROP_IN_PREFIX, Unit, replaces_template, run_program,
+};
 
 /// The maximum number of times that a failing etcd is started.
 const MAX_STARTS: u32 = 5;

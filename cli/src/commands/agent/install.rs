@@ -1,0 +1,198 @@
+//! `etcdr agent install`: turns the flags into an installation request, and prints its outcome.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
+
+use etcdr_agent::admin::{Client, Credentials};
+use etcdr_operations::install::{self, Agent, Context, Request};
+use etcdr_operations::kubeadm::MANIFESTS;
+use etcdr_operations::recover::Event;
+use etcdr_schemas::config::Config;
+use etcdr_schemas::report::{InstallReport, StatusReport};
+use etcdr_schemas::{ExitCode, HasNotices as _, NoProgress};
+use futures_util::FutureExt as _;
+use futures_util::future::LocalBoxFuture;
+
+use crate::commands::progress_text::{format_list_item, print_recovery_event, render_instructions};
+use crate::exit::CliError;
+use crate::failure::Result;
+use crate::options::{Global, parse_unit_name};
+use crate::{context, environment, output};
+
+const ETCD_HEADING: &str = "etcd (detected by default)";
+
+#[derive(Debug, clap::Args)]
+#[command(after_long_help = "Examples:
+  etcdr agent install --repository s3://backups/etcd --credentials store.env \\
+    --recipient recipient.txt --signing-key signing.key --yes")]
+pub(super) struct Args {
+    /// Public key to encrypt backups to (age1…), or a file with one per line; repeatable
+    #[arg(long, value_name = "AGE", required = true)]
+    recipient: Vec<String>,
+
+    /// Key that signs the backups, from `etcdr keygen`. It is copied to this host
+    #[arg(long, value_name = "FILE", required_unless_present = "unsigned")]
+    signing_key: Option<PathBuf>,
+
+    /// Do not sign. Anyone who can write to the repository can then forge the host files that
+    /// `etcdr recover` writes as root
+    #[arg(long, conflicts_with = "signing_key")]
+    unsigned: bool,
+
+    /// File with the storage credentials as NAME=value lines. It is copied to this host
+    #[arg(long, value_name = "FILE")]
+    credentials: Option<PathBuf>,
+
+    /// Apply the changes
+    #[arg(long)]
+    yes: bool,
+
+    /// Leave this host's settings, certificates and private keys out of the backups
+    #[arg(long)]
+    no_host_files: bool,
+
+    /// URL of a dead man's switch, which the agent calls while the backups are current
+    #[arg(long, value_name = "URL")]
+    heartbeat_url: Option<String>,
+
+    /// Prune nightly on this host. Only for a repository in a local directory
+    ///
+    /// The policy, in `/etc/etcdr/prune.yaml`, keeps 48 hourly, 14 daily, 8 weekly and 12 monthly
+    /// snapshots.
+    #[arg(long)]
+    prune: bool,
+
+    /// systemd unit that runs etcd
+    #[arg(long, value_name = "NAME", value_parser = parse_unit_name, help_heading = ETCD_HEADING)]
+    unit: Option<String>,
+
+    /// Directory of the static pod manifests
+    #[arg(long, value_name = "DIR", default_value = MANIFESTS, help_heading = ETCD_HEADING)]
+    manifests: PathBuf,
+
+    /// Client URL of this host's member
+    #[arg(long, value_name = "URL", help_heading = ETCD_HEADING)]
+    endpoint: Option<String>,
+
+    /// etcd's CA certificate
+    #[arg(long, value_name = "FILE", help_heading = ETCD_HEADING)]
+    cacert: Option<PathBuf>,
+
+    /// Client certificate. It is used in place, so that renewals take effect
+    #[arg(long, value_name = "FILE", requires = "key", help_heading = ETCD_HEADING)]
+    cert: Option<PathBuf>,
+
+    /// Key of the client certificate
+    #[arg(long, value_name = "FILE", requires = "cert", help_heading = ETCD_HEADING)]
+    key: Option<PathBuf>,
+
+    /// etcd user with the root role, if authentication is enabled
+    #[arg(long, value_name = "NAME", requires = "password_file", help_heading = ETCD_HEADING)]
+    user: Option<String>,
+
+    /// File with that user's password. It is used in place
+    #[arg(long, value_name = "FILE", requires = "user", help_heading = ETCD_HEADING)]
+    password_file: Option<PathBuf>,
+}
+
+impl Args {
+    pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
+        let started = Instant::now();
+        let request = self.into_request(global)?;
+        let has_warning = AtomicBool::new(false);
+        let on_event = |event: Event<'_>| {
+            has_warning.fetch_or(matches!(event, Event::Notice(_)), Ordering::Relaxed);
+            print_recovery_event(event);
+        };
+        let is_secret = |name: &String| name.contains("KEY") || name.contains("CREDENTIALS");
+        let context = Context {
+            host_name: super::host_name(),
+            is_root: rustix::process::geteuid().is_root(),
+            ignores_systemd: environment::is_systemd_offline(),
+            has_credential_variables: context::object_store_env_vars().keys().any(is_secret),
+            random: u128::from_le_bytes(context::random_bytes()?),
+            clock: Arc::new(context::now),
+            agent: &LocalAgent,
+            on_event: &on_event,
+        };
+
+        let mut report = Box::pin(install::run(&request, &context)).await?;
+        report.milliseconds = report.snapshot.and(started.elapsed().as_millis().try_into().ok());
+        output::print(global.output, report, render_text)?;
+        Ok(if has_warning.into_inner() { ExitCode::Warnings } else { ExitCode::Done })
+    }
+
+    fn into_request(self, global: &Global) -> Result<Request> {
+        let absolute =
+            |path: Option<PathBuf>| path.as_deref().map(context::absolute_path).transpose();
+        let (repository, cluster, store_cacert) = global.repository_flags();
+        let missing = || CliError::usage("no repository specified", "Pass --repository URL.");
+
+        let mut request = Request::default();
+        request.repository = repository.ok_or_else(missing)?;
+        request.cluster = cluster.unwrap_or_default();
+        request.store_cacert = absolute(store_cacert)?;
+        request.credentials = absolute(self.credentials)?;
+        request.signing_key = absolute(self.signing_key)?;
+        request.recipients = self.recipient;
+        request.heartbeat_url = self.heartbeat_url;
+        request.omits_host_files = self.no_host_files;
+        request.prunes = self.prune;
+        request.manifests = context::absolute_path(&self.manifests)?;
+        request.unit = self.unit;
+        request.etcd.endpoint = self.endpoint;
+        request.etcd.cacert = absolute(self.cacert)?;
+        request.etcd.certificate = absolute(self.cert)?.zip(absolute(self.key)?);
+        request.etcd.login = self.user.zip(absolute(self.password_file)?);
+        request.is_confirmed = self.yes;
+        Ok(request)
+    }
+}
+
+/// The agent at the default address.
+struct LocalAgent;
+
+async fn connect() -> Result<Client, String> {
+    let address = Config::default().agent.admin.listen;
+    Client::connect(&address, &Credentials::default()).await.map_err(|error| error.to_string())
+}
+
+impl Agent for LocalAgent {
+    fn save(&self) -> LocalBoxFuture<'_, Result<install::Saved, String>> {
+        async {
+            let saved = connect().await?.save(&NoProgress).await.map_err(|it| it.to_string())?;
+            let notices = saved.notices();
+            Ok((saved.snapshots.into_iter().map(|(manifest, _)| manifest).collect(), notices))
+        }
+        .boxed_local()
+    }
+
+    fn status(&self) -> LocalBoxFuture<'_, Result<StatusReport, String>> {
+        async { connect().await?.status().await.map_err(|it| it.to_string()) }.boxed_local()
+    }
+}
+
+fn render_text(report: &InstallReport) -> String {
+    let mut lines = vec![format!("Host {}", report.host)];
+    lines.extend(report.plan.iter().map(|line| format_list_item(line)));
+    if !report.files.is_empty() {
+        lines.push(if report.snapshot.is_some() { "Wrote" } else { "Files to write" }.to_owned());
+        lines.extend(report.files.iter().map(|path| format_list_item(path)));
+    }
+
+    lines.push(String::new());
+    lines.push(match report.snapshot {
+        None => {
+            "Nothing was changed. To install the agent, run this command with --yes.".to_owned()
+        }
+        Some(id) => format!(
+            "{} is protected, after {} s. The change archive is current.\nVerified snapshot {id}\n",
+            report.host,
+            report.milliseconds.unwrap_or_default() / 1000
+        ),
+    });
+    lines.extend(render_instructions(&report.instructions));
+    lines.join("\n")
+}

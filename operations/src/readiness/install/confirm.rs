@@ -1,0 +1,106 @@
+//! Confirms that the installed agent protects the cluster. Success is reported only after this.
+
+use std::time::Duration;
+
+use etcdr_repository::RecentSnapshots;
+use etcdr_schemas::manifest::Manifest;
+use etcdr_schemas::report::StatusReport;
+use etcdr_schemas::{NoticeKind, Revision, SnapshotId};
+
+use super::Context;
+use super::error::failure;
+use super::probe::HostFacts;
+use crate::Error;
+use crate::recovery::recover::{Event, PollTimer};
+use crate::setup::settings::Settings;
+
+/// The maximum time for the agent to become ready, and then for the change archive to catch up.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Waits until a snapshot has this host's files and the change archive is current, and returns that
+/// snapshot. If `is_unchanged`, an earlier snapshot is enough.
+pub(super) async fn wait_for_backups(
+    settings: &Settings,
+    context: &Context<'_>,
+    host: &HostFacts,
+    is_unchanged: bool,
+) -> Result<SnapshotId, Error> {
+    let readiness = |status: &StatusReport| (!status.ready).then(|| status.not_ready.join("; "));
+    let agent = wait_for_status(context, "the agent to become ready", readiness).await?.agent;
+
+    let is_proof = |manifest: &Manifest| {
+        let saver = manifest.files.as_ref().and_then(|files| files.host.as_ref());
+        manifest.cluster_id == Some(host.member.cluster_id)
+            && manifest.suspect.is_empty()
+            && (host.host_files.is_empty() || saver == Some(&agent))
+    };
+    let earlier =
+        if is_unchanged { find_snapshot(settings, context, is_proof).await } else { None };
+    let snapshot = match earlier {
+        Some(id) => id,
+        None => save_snapshot(context, is_proof).await?,
+    };
+
+    let revision = host.member.revision;
+    wait_for_status(context, "the change archive", |it| archive_problem(it, revision)).await?;
+    Ok(snapshot)
+}
+
+async fn find_snapshot(
+    settings: &Settings,
+    context: &Context<'_>,
+    is_proof: impl Fn(&Manifest) -> bool,
+) -> Option<SnapshotId> {
+    let (repository, cluster) = (settings.open().await.ok()?, &settings.config.cluster);
+    let listing = repository.list(cluster).await.ok()?;
+    let mut recent = RecentSnapshots::new(&repository, cluster, &listing, (context.clock)());
+    recent.load_until_usable().await.ok()?;
+    recent.manifests().find(|manifest| is_proof(manifest)).map(|manifest| manifest.id)
+}
+
+/// Has the agent save a snapshot, which it reads back before it answers.
+async fn save_snapshot(
+    context: &Context<'_>,
+    is_proof: impl Fn(&Manifest) -> bool,
+) -> Result<SnapshotId, Error> {
+    let mut wait = PollTimer::start(context.on_event);
+    let (manifests, notices) =
+        wait.run_attempt("the first snapshot", context.agent.save()).await.map_err(failure)?;
+
+    let mut warnings = notices.iter().filter(|notice| notice.is_warning());
+    if let Some(skipped) = warnings.clone().find(|it| it.is(NoticeKind::FilesSkipped)) {
+        return Err(failure(&skipped.text));
+    }
+    let Some(manifest) = manifests.iter().find(|manifest| is_proof(manifest)) else {
+        let cause = warnings.next().map_or("it is of another cluster", |notice| &notice.text);
+        return Err(failure(format!("the agent's snapshot is incomplete: {cause}")));
+    };
+    warnings.for_each(|notice| (context.on_event)(Event::Notice(notice)));
+    Ok(manifest.id)
+}
+
+/// Returns the reason why the change archive is not known to reach `revision`.
+fn archive_problem(status: &StatusReport, revision: Revision) -> Option<String> {
+    let stream = status.stream.clone().unwrap_or_default();
+    let is_current = stream.until.is_some() && stream.durable >= Some(revision);
+    stream.error.or((!is_current).then(|| format!("it has not reached revision {revision}")))
+}
+
+/// Polls the agent until its status has no `problem`. Otherwise, fails with the last one.
+async fn wait_for_status(
+    context: &Context<'_>,
+    waiting_for: &str,
+    problem: impl Fn(&StatusReport) -> Option<String>,
+) -> Result<StatusReport, Error> {
+    let mut wait = PollTimer::start(context.on_event);
+    loop {
+        let status = context.agent.status().await;
+        let reason = match status.and_then(|it| problem(&it).map_or(Ok(it), Err)) {
+            Ok(status) => return Ok(status),
+            Err(reason) => reason,
+        };
+        if !wait.sleep_before_retry(AGENT_TIMEOUT, waiting_for).await {
+            return Err(failure(format!("timed out waiting for {waiting_for}: {reason}")));
+        }
+    }
+}

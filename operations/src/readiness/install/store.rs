@@ -1,0 +1,144 @@
+//! Checks the repository and the planned settings, and creates the repository if it is absent.
+
+use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_repository::{Error as RepositoryError, RecentSnapshots, Repository};
+use etcdr_schemas::manifest::Manifest;
+use etcdr_schemas::report::{Checked, ConfigCheck};
+use etcdr_schemas::repository::{FORMAT, RepositoryInfo};
+use etcdr_schemas::{ExitCode, Message, NoticeKind, message};
+
+use super::Context;
+use super::error::refusal;
+use super::member::ProvedMember;
+use super::probe::HostFacts;
+use crate::Error;
+use crate::readiness::doctor;
+use crate::recovery::recover::{Event, Overlap, PeerAddresses, was_restored_after_revision};
+use crate::setup::settings::Settings;
+
+/// A cluster whose newest snapshot is older than this is no longer being backed up.
+const MAX_ACTIVE_SNAPSHOT_AGE: TimeDelta = TimeDelta::hours(25);
+
+/// Runs every check that is possible. Returns `false` if the repository must be created.
+pub(super) async fn check(
+    settings: &Settings,
+    context: &Context<'_>,
+    host: &HostFacts,
+) -> Result<bool, Error> {
+    let repository = match settings.open().await {
+        Err(Error::Repository(RepositoryError::RepositoryMissing { .. })) => None,
+        opened => Some(opened?),
+    };
+    let exists = repository.is_some();
+    if let Some(repository) = repository {
+        check_contents(repository, settings, host, (context.clock)()).await?;
+    }
+    run_config_checks(settings, context, |check| exists || check.name != "store.open").await?;
+    Ok(exists)
+}
+
+/// Creates the repository, or checks the one that another host has just created.
+pub(super) async fn create(
+    settings: &Settings,
+    context: &Context<'_>,
+    host: &HostFacts,
+) -> Result<(), Error> {
+    let now = (context.clock)();
+    let info = RepositoryInfo {
+        format: FORMAT,
+        repository_id: format!("{:032x}", context.random),
+        created_at: now,
+        recipients: host.recipients.clone(),
+        unencrypted: false,
+        conditional_writes: None,
+        extra: serde_json::Map::new(),
+    };
+    match Repository::init(&host.location, &settings.store_options()?, info).await {
+        Err(RepositoryError::AlreadyRepository { .. }) => {
+            check_contents(settings.open().await?, settings, host, now).await?;
+        }
+        created => {
+            if let (repository, Some(key)) = (created?, settings.signing_key()?) {
+                repository.sign_info(&key, now).await?;
+            }
+        }
+    }
+    let needs_repository = |check: &ConfigCheck| {
+        ["store.", "clock.", "files"].iter().any(|prefix| check.name.starts_with(prefix))
+    };
+    run_config_checks(settings, context, needs_repository).await
+}
+
+/// Runs the checks of `config check`. Of those that `applies` to, a failure is an error.
+async fn run_config_checks(
+    settings: &Settings,
+    context: &Context<'_>,
+    applies: impl Fn(&ConfigCheck) -> bool,
+) -> Result<(), Error> {
+    let instance = format!("{:016x}", context.random >> 64);
+    let checks = Box::pin(doctor::examine(settings, &instance, &*context.clock)).await;
+    for check in checks.iter().filter(|check| applies(check)) {
+        let next = Message::from_fields(check.next.as_deref().unwrap_or(""), &check.next_parts);
+        match check.result {
+            Checked::Failed => return Err(refusal(ExitCode::Failed, &check.detail, next)),
+            Checked::Warning => {
+                let text = message![format!("{}. ", check.detail), next];
+                (context.on_event)(Event::Notice(&NoticeKind::AgentInstallCheck.with(text)));
+            }
+            Checked::Passed | Checked::Skipped => {}
+        }
+    }
+    Ok(())
+}
+
+/// Checks that an existing repository has the given keys, and no other cluster under this name.
+async fn check_contents(
+    repository: Repository,
+    settings: &Settings,
+    host: &HostFacts,
+    now: DateTime<Utc>,
+) -> Result<(), Error> {
+    let (location, cluster) = (&host.location, &settings.config.cluster);
+    let listed = &repository.info().recipients;
+    let covers = |all: &[String], some: &[String]| some.iter().all(|it| all.contains(it));
+    if !covers(listed, &host.recipients) || !covers(&host.recipients, listed) {
+        let keys = if listed.is_empty() { "no key".to_owned() } else { listed.join(", ") };
+        let reason = format!("{location} is encrypted to {keys}, not to the given recipients");
+        let next = "Pass exactly the repository's recipients, or use another repository.";
+        return Err(refusal(ExitCode::Key, reason, next));
+    }
+
+    let listing = repository.list(cluster).await?;
+    let mut recent = RecentSnapshots::new(&repository, cluster, &listing, now);
+    recent.load_until_usable().await?;
+    let Some(newest) = recent.manifests().find(|it| !it.members.is_empty()).cloned() else {
+        return Ok(());
+    };
+    if is_other_active_cluster(&newest, &host.member, now) {
+        let reason = format!(
+            "the name {cluster} belongs to another etcd cluster in {location}. That one has the \
+             peers {}, and this one has {}",
+            PeerAddresses::of(&newest.members),
+            PeerAddresses::of(&host.member.members)
+        );
+        return Err(refusal(ExitCode::NotCovered, reason, "Choose another name with --cluster."));
+    }
+
+    let Some(key) = settings.signing_key()? else { return Ok(()) };
+    let signed = repository.with_public_key(key.public_key()?).manifest(cluster, &newest.id).await;
+    signed.map(drop).map_err(|error| {
+        let next = "Pass the signing key that the other hosts use, or --unsigned if they use none.";
+        refusal(ExitCode::Key, format!("the agent would not trust the backups: {error}"), next)
+    })
+}
+
+/// Returns `true` if `newest` is a recent snapshot of a cluster that `member` does not continue.
+fn is_other_active_cluster(newest: &Manifest, member: &ProvedMember, now: DateTime<Utc>) -> bool {
+    let overlap = PeerAddresses::of(&newest.members).overlap(&PeerAddresses::of(&member.members));
+    let is_other = match overlap {
+        Overlap::Shared => false,
+        Overlap::OtherPorts => true,
+        Overlap::None => !was_restored_after_revision(member.revision, newest.revision),
+    };
+    is_other && now - newest.finished_at < MAX_ACTIVE_SNAPSHOT_AGE
+}
