@@ -24,10 +24,12 @@ const SHARED_DIRECTORIES: [&str; 11] = [
     "/var/lib/kubelet",
 ];
 /// The paths that the program, name resolution, TLS and the search for etcd's unit need.
-pub(super) const SYSTEM_PATHS: &str = "/usr -/bin -/lib -/lib64 /etc/etcdr /run/systemd/notify \\
-  -/etc/hosts -/etc/hostname -/etc/machine-id -/etc/nsswitch.conf -/etc/resolv.conf \\
-  -/etc/ld.so.cache -/etc/localtime -/etc/os-release -/run/systemd/resolve \\
-  -/etc/ssl/certs -/etc/pki/ca-trust -/etc/pki/tls/certs";
+pub(super) const SYSTEM_PATHS: [&str; 4] = [
+    "/usr -/bin -/lib -/lib64 /etc/etcdr /run/systemd/notify -/run/systemd/resolve",
+    "-/etc/hosts -/etc/hostname -/etc/machine-id -/etc/nsswitch.conf -/etc/resolv.conf",
+    "-/etc/ld.so.cache -/etc/localtime -/etc/os-release",
+    "-/etc/ssl/certs -/etc/pki/ca-trust -/etc/pki/tls/certs",
+];
 /// The directory in which a recovery adds drop-ins to etcd's unit.
 const UNITS_DIRECTORY: &str = crate::systemd::LOCAL_UNITS_DIR;
 /// The limits of the search for other private files in a mounted directory.

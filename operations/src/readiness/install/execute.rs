@@ -42,9 +42,12 @@ pub(super) fn select_missing_files(planned: Vec<PlannedFile>) -> Result<Vec<Plan
 
 /// Returns `true` for a configuration file of only comments, such as the package's.
 fn is_template(file: &PlannedFile, existing: &[u8]) -> bool {
-    let is_comment = |line: &str| line.is_empty() || line.starts_with('#');
     file.path.extension() == Some("yaml".as_ref())
-        && String::from_utf8_lossy(existing).lines().map(str::trim).all(is_comment)
+        && String::from_utf8_lossy(existing).lines().all(is_comment)
+}
+
+fn is_comment(line: &str) -> bool {
+    line.trim().is_empty() || line.trim().starts_with('#')
 }
 
 fn describe_difference(file: &PlannedFile, existing: &[u8]) -> String {
@@ -54,7 +57,8 @@ fn describe_difference(file: &PlannedFile, existing: &[u8]) -> String {
     }
     let [existing, planned] = [existing, &file.content].map(String::from_utf8_lossy);
     for (label, own, other) in [("has", &existing, &planned), ("lacks", &planned, &existing)] {
-        let lines = own.lines().filter(|line| !other.lines().any(|it| it == *line));
+        let lines =
+            own.lines().filter(|line| !is_comment(line) && !other.lines().any(|it| it == *line));
         let lines = lines.take(MAX_SHOWN_LINES).map(|line| format!("`{}`", line.trim()));
         let lines: Vec<_> = lines.collect();
         if !lines.is_empty() {

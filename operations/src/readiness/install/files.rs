@@ -84,7 +84,8 @@ fn access_drop_in(access: &Access, repository: Option<&Path>) -> Result<String, 
          paths.\n[Service]\nCapabilityBoundingSet=CAP_DAC_READ_SEARCH\n\
          AmbientCapabilities=CAP_DAC_READ_SEARCH\nSystemCallFilter=~open_by_handle_at\n\
          TemporaryFileSystem=/:ro\nMountAPIVFS=yes\nProtectSystem=no\nProtectHome=no\n\
-         BindReadOnlyPaths={SYSTEM_PATHS}\n"
+         BindReadOnlyPaths={}\n",
+        SYSTEM_PATHS.join("\nBindReadOnlyPaths=")
     );
     let lists = [("BindReadOnlyPaths", &access.mounted), ("InaccessiblePaths", &access.hidden)];
     for (directive, paths) in lists {

@@ -148,7 +148,9 @@ fn read_secret(path: &Path) -> Result<Vec<u8>, Error> {
 /// Returns the paths from which a snapshot finds all that a replacement machine needs.
 fn select_host_files(runner: &LocalMember, manifests: &Path) -> Vec<PathBuf> {
     if let Some(unit) = runner.unit() {
-        return unit.definition_files.iter().take(1).cloned().collect();
+        let client = unit.etcdctl_certificate.clone().into_iter().flat_map(<[PathBuf; 2]>::from);
+        let listed = unit.definition_files.iter().take(1).cloned().chain(client);
+        return listed.filter(|it| it.exists()).collect();
     }
     let kubernetes = manifests.parent().unwrap_or(manifests);
     let own = KUBEADM_FILES.map(|name| kubernetes.join(name));

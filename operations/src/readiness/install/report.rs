@@ -117,6 +117,11 @@ pub(super) fn next_steps(request: &Request, host: &HostFacts) -> Vec<RecoverInst
             prune.value(format!("--keep-{period}={count}"))
         });
 
+    let mut recover = Subcommand::Recover.args(identity);
+    if let Some(unit) = &request.unit {
+        recover = recover.args(["--unit"]).value(unit);
+    }
+
     let steps = [
         Some(step(
             "Where you keep the decryption key, test a restore now, and then nightly:",
@@ -135,7 +140,7 @@ pub(super) fn next_steps(request: &Request, host: &HostFacts) -> Vec<RecoverInst
         Some(step(
             "Keep this for a machine that replaces this host. Install the agent there afterward:",
             "store.env",
-            Subcommand::Recover.args(identity),
+            recover,
         )),
     ];
     steps.into_iter().flatten().collect()

@@ -13,6 +13,8 @@ const DATA_KEPT_NOTE: &str = "This host's data was not replaced.";
 const DUPLICATE_ADVICE: &str =
     "Move the duplicate out of the static pod manifest directory, then run the command again.";
 const FIX_AND_REPEAT_ADVICE: &str = "Fix the underlying problem, then run the command again.";
+const NO_PEER_URL_ADVICE: &str = "To restore the saved settings, add --repository and --identity, \
+    as `etcdr agent install` printed them. Otherwise, set this member's URLs in etcd's settings.";
 const UNRELATED_ADVICE: &str =
     "Check the URL and --unit. To move this member to that cluster anyway, add --restore.";
 const PREVIEW_ADVICE: &str = "Run this command again without --yes to see the options.";
@@ -97,6 +99,9 @@ pub enum RecoverError {
         /// The peer addresses of the cluster at `url`.
         target_peers: String,
     },
+    /// etcd has no settings on this host, so other members could not reach it.
+    #[error("refusing to join: etcd has no settings on this host, and advertises only localhost")]
+    NoPeerUrl,
     /// Joining would discard writes that only this host has.
     #[error(
         "refusing to join the restored cluster: this host has writes up to revision {local}, but \
@@ -176,6 +181,7 @@ impl Diagnose for RecoverError {
                 DATA_KEPT_NOTE,
                 message!["Run ", Subcommand::Recover, " on that host to see what that host needs."],
             ),
+            Self::NoPeerUrl => (NotCovered, DATA_KEPT_NOTE, NO_PEER_URL_ADVICE.into()),
             Self::UnrelatedCluster { .. } => (NotCovered, DATA_KEPT_NOTE, UNRELATED_ADVICE.into()),
             Self::NewerLocalData { data_dir, .. } => (
                 NotCovered,
@@ -217,6 +223,7 @@ pub(crate) fn wrap_error_after_changes(error: Error) -> Error {
         Error::Recover(
             RecoverError::WrongCluster { .. }
             | RecoverError::UnrelatedCluster { .. }
+            | RecoverError::NoPeerUrl
             | RecoverError::NewerLocalData { .. },
         ) => error,
         _ => Error::DuringRecovery(Box::new(error)),

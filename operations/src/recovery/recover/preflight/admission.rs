@@ -10,9 +10,12 @@ use crate::recovery::member::join::{Obstacle, OtherMembers, RejoiningMember};
 use crate::recovery::recover::error::RecoverError;
 use crate::recovery::recover::host::member::LocalMember;
 use crate::recovery::recover::plan::target::{ExpectedCluster, JoinRejection};
+use crate::recovery::recover::probe::addresses::is_loopback_url;
 use crate::recovery::recover::probe::members::{self, MemberState, MemberStatus};
 use crate::recovery::recover::wait::{EventCallback, PollTimer};
 
+/// The peer URL of an etcd without settings.
+const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 /// The maximum time that `--wait` waits for the restored cluster to appear.
 const RESTORED_CLUSTER_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
 /// The maximum time that a learner, on this host or another, may take to receive all data.
@@ -32,6 +35,10 @@ pub(crate) async fn check_can_join_cluster(
     connect.check()?;
     if host.client_url == url {
         return Err(cannot_join_error(url, "that URL belongs to this host's own member"));
+    }
+    // The cluster would keep a learner that it cannot reach, and admit no other member.
+    if host.peer_urls == DEFAULT_PEER_URL && !is_loopback_url(url) {
+        return Err(RecoverError::NoPeerUrl.into());
     }
 
     let local_writes_check =

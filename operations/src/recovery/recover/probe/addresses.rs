@@ -70,7 +70,7 @@ pub(super) fn split_url(url: &str) -> Option<(&str, &str)> {
     url.split_once("://").map_or(url, |(_, rest)| rest).trim_end_matches('/').rsplit_once(':')
 }
 
-pub(super) fn is_loopback_url(url: &str) -> bool {
+pub(crate) fn is_loopback_url(url: &str) -> bool {
     split_url(url).is_some_and(|(host, _)| is_loopback_host(host))
 }
 
