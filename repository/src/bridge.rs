@@ -1,4 +1,4 @@
-//! The only boundary between async and blocking code.
+//! Streams data between async and blocking code.
 //!
 //! zstd, age, SHA-256 and the restore engine block, whereas storage backends are async. Blocking
 //! work runs on the runtime's blocking threads, never on the threads that drive requests. Every

@@ -48,7 +48,6 @@ mod schedules;
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
 #[command(after_long_help = "Examples:
-  etcdr agent install --help
   etcdr agent --config /etc/etcdr/etcdr.yaml
   etcdr agent pause --all")]
 pub(in crate::commands) struct Args {

@@ -79,11 +79,13 @@ pub(super) struct Args {
     /// Without this flag, etcdr chooses the source with the highest revision among this host's data
     /// directory, the change archive and the snapshots, provided that they belong to one lineage.
     /// It uses the database in the data directory only if every page is intact and the
-    /// `kube-system` namespace has the same UID as in the backups.
+    /// `kube-system` namespace has the same UID as in the backups. At equal revisions it prefers
+    /// the data directory, because the change archive lacks changes to users and roles. It never
+    /// chooses data without writes, or the backups of a cluster with other peer addresses.
     #[arg(long, value_name = "NAME")]
     to: Option<SnapshotName>,
 
-    /// Restore a copy of the database in this data directory
+    /// Restore a copy of this data directory or snapshot file, which may be compressed
     ///
     /// When you restore from a data directory, etcdr also recovers the writes in the WAL, even if
     /// the database is corrupt. A restore with `--from` or `--undo` does not need the repository.
@@ -124,7 +126,7 @@ pub(super) struct Args {
     /// `etcdr-recovery` directory, next to the static pod manifest directory.
     ///
     /// If the restore had already finished, repeating the command restores again, and `--undo`
-    /// reverts only that last run.
+    /// reverts only that last run. In a later outage, the same command is a recovery of its own.
     #[arg(long)]
     yes: bool,
 
@@ -158,7 +160,8 @@ pub(super) struct Args {
     /// restores only those that all hosts share, such as the CAs.
     ///
     /// If a unit's environment file contains only comments, etcdr renames it to `FILE.etcdr-before`
-    /// and restores the saved one.
+    /// and restores the saved one. If it has a package's default settings, etcdr prints the command
+    /// that moves it aside.
     #[arg(long)]
     files: bool,
 
@@ -212,7 +215,9 @@ pub(super) struct Args {
     /// systemd unit that runs etcd [default: detected]
     ///
     /// etcdr reads the member's settings from the unit, its drop-ins, its environment files and
-    /// etcd's `--config-file`. If several units run etcd, select one with `--unit`.
+    /// etcd's `--config-file`. If several units run etcd, select one with `--unit`. etcdr
+    /// replaces systemd's specifiers, such as `%H` and `%m`, and refuses an unknown one only in a
+    /// setting that it needs.
     ///
     /// If etcd does not exit within 15 seconds of the stop, etcdr kills it.
     ///
@@ -257,6 +262,9 @@ pub(super) struct Args {
     /// the host's Node was deleted, etcdr gives the new Node the control-plane label and taint of
     /// the other hosts. etcdr refuses to replace a member if the remaining members would lose
     /// quorum.
+    ///
+    /// The cluster at URL must have a peer address, including the port, of this member's cluster,
+    /// or have been restored from it. Otherwise, etcdr shows both, and requires `--restore`.
     #[arg(long, value_name = "URL", help_heading = MULTIPLE_HOSTS_HEADING)]
     join: Option<String>,
 

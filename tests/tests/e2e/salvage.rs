@@ -5,6 +5,7 @@ mod claims;
 mod clusters;
 mod damage;
 mod history;
+mod incomplete;
 mod oracle;
 
 use std::fs::{self, File};

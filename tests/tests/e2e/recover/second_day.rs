@@ -5,7 +5,7 @@ use std::fs;
 use etcdr_tests::file_faults::{FileFault, FileFaults};
 use etcdr_tests::fleet::wait_until;
 use etcdr_tests::namespaces::run_isolated;
-use etcdr_tests::process::{BackgroundProcess, run_to_exit, wrap_command};
+use etcdr_tests::process::{BackgroundProcess, command, run_to_exit, wrap_command};
 use etcdr_tests::s3::S3Server;
 use etcdr_tests::wording::wording;
 
@@ -136,7 +136,7 @@ fn diagnosis_waits_for_a_member_that_is_starting() {
 #[test]
 fn deleted_objects_are_reported_only_while_the_cluster_lacks_them() {
     run_isolated(|| {
-        let host = Host::new();
+        let mut host = Host::new();
         let put = |numbers: std::ops::Range<u32>| {
             for number in numbers {
                 host.ctl(&["put", &format!("/registry/secrets/shop/s{number}"), "x"]).assert_ok();
@@ -157,6 +157,43 @@ fn deleted_objects_are_reported_only_while_the_cluster_lacks_them() {
         assert!(partly["instead"]["why"].as_str().unwrap().starts_with("11 "), "{partly:#}");
         put(3..14);
         assert_eq!(host.report(&[], 3)["situation"], "healthy");
+
+        // Without a cluster to ask, the backups show that the objects are back.
+        let newest = format!("@r{}", host.revision());
+        let is_archived = || host.backup.run(&["verify", &newest, "--warnings-ok"]).code == 0;
+        wait_until("the objects are archived", is_archived, || archive.log());
+        host.power_off();
+        fs::remove_dir_all(host.backup.path("etcd/member")).unwrap();
+        let report = host.run(&["--output", "json"]).json();
+        assert!(report["source"].is_object(), "{report:#}");
+        assert!(!report.to_string().contains("missing from the newest data"), "{report:#}");
+    });
+}
+
+#[test]
+fn snapshot_files_are_sources_as_they_are_for_restore() {
+    run_isolated(|| {
+        let mut host = Host::new();
+        host.put("one");
+        let [directory, file] = ["cron", "cron/snapshot.db"].map(|name| host.backup.path(name));
+        fs::create_dir(&directory).unwrap();
+        host.ctl(&["snapshot", "save", &file]).assert_ok();
+        run_to_exit(command("gzip").arg(&file), &[]).assert_ok();
+
+        for source in [format!("--repository=files+{directory}"), format!("--from={file}.gz")] {
+            host.put("two");
+            host.power_off();
+            fs::remove_dir_all(host.backup.path("etcd/member")).unwrap();
+            host.hold_containers(true);
+            host.power_on();
+            let report = host.run(&[&source, "--output", "json"]).json();
+            assert_eq!(report["source"]["revision"], 2, "{report:#}");
+
+            host.hold_containers(false);
+            let output = host.run(&[&source, "--restore", "--rollback", "--yes", "--warnings-ok"]);
+            output.assert_ok();
+            assert_eq!(host.value(), "one", "{source}");
+        }
     });
 }
 

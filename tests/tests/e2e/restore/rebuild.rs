@@ -492,6 +492,19 @@ fn members_restored_one_by_one_with_the_printed_flags_agree() {
     assert_eq!(restored.hash_kv(0), [reported_hash_kv(&first_receipt); 3]);
 }
 
+#[test]
+fn printed_member_command_names_that_members_own_directory() {
+    let file = SourceSnapshot::for_version(versions::newest()).file.display().to_string();
+    let backup = BackupFixture::without_repository();
+    let (own, other) = (backup.path("etcd-1.etcd"), backup.path("etcd-2.etcd"));
+    let cluster = "--initial-cluster=etcd-1=http://10.0.0.1:2380,etcd-2=http://10.0.0.2:2380";
+    let args = ["restore", "--file", &file, "--name=etcd-1", "--data-dir", &own, cluster];
+    let plan = backup.run_json(&[&args[..], &["--dry-run"]].concat());
+
+    let command = plan["member_commands"][0]["command"].as_str().unwrap();
+    assert!(command.contains(&other) && !command.contains(&own), "{command}");
+}
+
 /// The cluster ID is derived from all flags that affect a member's data. If the printed command
 /// lacked one of those flags, it would restore a member of a different cluster.
 #[test]
