@@ -64,7 +64,7 @@ impl Agent {
 
     /// Runs the agent until it has written or spooled every change that it can.
     pub(super) fn run(&mut self, store: &mut Store, etcd: &Etcd) {
-        // A standby notices a new timeline at once, and the writer only when it merges.
+        // A standby notices a new timeline at once, and the writer as late as its next merge.
         let is_replaced = |watch: &Watch| {
             !self.is_cut_off && !watch.wrote_last_segment && is_replaced(store, watch.history)
         };

@@ -209,7 +209,8 @@ impl ArchiveWriter {
             let durable = self.durable_revision;
             let checked = self.presence_check.check(archiver, &self.repository, durable, is_writer);
             checked.await.inspect_err(|_| self.save_durable_revision(archiver))?;
-            if !self.wrote_last_segment && self.standby.take_due_timeline_check() {
+            // A writer checks too, because an agent that rejoins the cluster can start a timeline.
+            if self.standby.take_due_timeline_check(archiver.settings.config.stream.interval.0) {
                 self.look_for_next_timeline().await?;
             }
         }

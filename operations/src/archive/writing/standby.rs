@@ -5,8 +5,9 @@ use std::time::Duration;
 use etcdr_schemas::Revision;
 use tokio::time::Instant;
 
-/// The interval at which a standby checks whether a new timeline has started.
+/// The maximum time, and number of flushes, between an agent's checks for a new timeline.
 const TIMELINE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const FLUSHES_PER_TIMELINE_CHECK: u32 = 20;
 
 /// The extent to which other agents have already stored this writer's pending records.
 #[derive(Debug, Clone, Copy)]
@@ -67,9 +68,10 @@ impl StandbyState {
         self.is_following && first > self.received_by_last_flush
     }
 
-    /// Returns `true` once in each [`TIMELINE_CHECK_INTERVAL`].
-    pub(super) fn take_due_timeline_check(&mut self) -> bool {
-        let is_due = self.timeline_checked_at.elapsed() >= TIMELINE_CHECK_INTERVAL;
+    /// Returns `true` once in each [`TIMELINE_CHECK_INTERVAL`], or sooner with a short `interval`.
+    pub(super) fn take_due_timeline_check(&mut self, interval: Duration) -> bool {
+        let flushes = interval.saturating_mul(FLUSHES_PER_TIMELINE_CHECK);
+        let is_due = self.timeline_checked_at.elapsed() >= TIMELINE_CHECK_INTERVAL.min(flushes);
         if is_due {
             self.timeline_checked_at = Instant::now();
         }

@@ -462,6 +462,34 @@ fn temporary_clock_skew_does_not_affect_later_timestamps() {
     assert_eq!(restore_exact(&backup, &point_in_time, "then")["plan"]["revision"], last);
 }
 
+/// After a split brain, the agent of a host that rejoins finds another cluster's timeline last.
+#[test]
+#[ignore = "extended: slow"]
+fn writer_moves_to_the_timeline_that_a_rejoining_agent_starts() {
+    let mut backup = BackupFixture::new();
+    let (cluster, agents) = start_archiving(&mut backup, |_| ());
+    put(&cluster, "old", 3);
+    wait_for_archive(&cluster, &agents);
+
+    let stale = Cluster::new(versions::newest(), 1, Path::new(&backup.path("stale")));
+    for (name, endpoint) in [("stale", stale.endpoint()), ("rejoined", cluster.endpoint())] {
+        let mut other = archiving_agent(&backup, name, endpoint);
+        other.start(&backup);
+        wait_until("its timeline", || durable_revision(&other).is_some(), || other.log());
+        other.kill();
+    }
+
+    let newest_has_a_write = || {
+        put(&cluster, "new", 1);
+        let status = backup.run(&["stream", "status", "--output=json"]).json();
+        let mut parts = status["parts"].as_array().into_iter().flatten();
+        parts.any(|it| {
+            it["history"].as_str().unwrap().ends_with("-0001") && it["last"].as_i64() > Some(8)
+        })
+    };
+    wait_until("the writer has moved", newest_has_a_write, || agents[0].log());
+}
+
 /// An operator restores the wrong recovery point, notices, and starts the original cluster again.
 #[test]
 #[ignore = "extended: slow"]
