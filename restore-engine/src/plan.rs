@@ -734,7 +734,7 @@ mod tests {
         assert_eq!(others, ["a", "c"]);
         let command = &plan.report.member_commands[0].command;
         assert!(
-            command.starts_with("etcdr restore ID --data-dir /x/b --name a --initial-cluster ")
+            command.starts_with("etcdr restore ID --data-dir /x/a --name a --initial-cluster ")
                 && command.ends_with("fresh --bump-revision 1000000007 --mark-compacted"),
             "{command}"
         );

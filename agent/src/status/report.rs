@@ -35,11 +35,7 @@ pub(super) fn build_report(
 ) -> StatusReport {
     let reasons = not_ready_reasons(state, alive, now);
     let (newest_snapshot, repository) = newest_in_any_repository(state);
-    let lineages = state.snapshot_history.lineages();
-    let mut losses = find_active_losses(state, &lineages, newest_snapshot, now);
-    let split_brain = split_brain_warning(state, &lineages, now);
-    // The stale side looks like a rollback, but a restore would not end the split.
-    losses.retain(|_| split_brain.is_none());
+    let (split_brain, losses) = split_brain_or_losses(state, newest_snapshot, now);
     let newest = newest_snapshot_status(state, newest_snapshot, losses.first(), now);
     let newest = NewestStatus { repository, ..newest };
     let drills = super::drill_status(state, now);
@@ -140,6 +136,20 @@ fn find_active_losses(
     let not_yet_saved = state.confirmed_rollback.map(|(loss, _)| loss);
     losses.extend(not_yet_saved.filter(|live| losses.iter().all(|loss| loss.last != live.last)));
     losses
+}
+
+/// Returns the warning about a split brain, or else the losses. The stale side looks like a
+/// rollback, but a restore would not end the split.
+fn split_brain_or_losses(
+    state: &ObservedState,
+    newest: Option<Candidate>,
+    now: DateTime<Utc>,
+) -> (Option<StatusWarning>, Vec<Loss>) {
+    let lineages = state.snapshot_history.lineages();
+    match split_brain_warning(state, &lineages, now) {
+        Some(warning) => (Some(warning), Vec::new()),
+        None => (None, find_active_losses(state, &lineages, newest, now)),
+    }
 }
 
 fn split_brain_warning(

@@ -85,8 +85,8 @@ fn describe_access(host: &HostFacts) -> String {
     };
     let paths: Vec<_> = access.mounted.iter().map(|path| path.display().to_string()).collect();
     format!(
-        "The agent runs as the user etcdr. Apart from /usr and public system files, it sees only {}. \
-         The other private files that are there now are hidden",
+        "The agent runs as the user etcdr. Apart from /usr and public system files, it sees only \
+         {}. The other private files that are there now are hidden",
         paths.join(", ")
     )
 }
@@ -130,10 +130,10 @@ pub(super) fn next_steps(request: &Request, host: &HostFacts) -> Vec<RecoverInst
         )),
         (!request.prunes).then(|| {
             let why = if host.location.is_local() {
-                "Nothing deletes old backups yet. Run this command again with --prune, or run nightly:"
+                "Nothing deletes old backups yet. Add --prune to this command, or run nightly:"
             } else {
-                "Nothing deletes old backups yet. On another host, run this nightly with credentials \
-                 that can delete:"
+                "Nothing deletes old backups yet. On another host, run this nightly with \
+                 credentials that can delete:"
             };
             step(why, "prune.env", prune)
         }),

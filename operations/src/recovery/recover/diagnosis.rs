@@ -6,7 +6,8 @@ use super::probe::facts::RecoveryFacts;
 use super::probe::members::{MemberState, MemberStatus, Peer};
 use crate::kubernetes::kubeadm::is_shared_across_hosts;
 
-/// The problem that must be fixed first. The public `Situation` and `Verdict` describe each variant.
+/// The problem that must be fixed first. The public `Situation` and `Verdict` describe each
+/// variant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Diagnosis {
     // The cluster is serving, and so is this host's member.

@@ -276,8 +276,12 @@ fn ranked_restore_sources(facts: &RecoveryFacts) -> Vec<RestoreSource> {
         Some(_) => facts.backups.pinned_recovery_points(),
         None => facts.backups.recovery_points.clone(),
     };
-    let backup =
-        points.first().filter(|it| it.revision != Some(Revision::FIRST)).and_then(|point| {
+    // A serving cluster that never had a write can still rehearse a recovery.
+    let is_unused = facts.own_status_if_serving().is_some_and(|it| it.revision == Revision::FIRST);
+    let backup = points
+        .first()
+        .filter(|it| is_unused || it.revision != Some(Revision::FIRST))
+        .and_then(|point| {
             let location = SourceLocation::Backup(point.name.parse().ok()?);
             Some(RestoreSource { location, revision: point.revision })
         });
@@ -302,8 +306,8 @@ fn ranked_restore_sources(facts: &RecoveryFacts) -> Vec<RestoreSource> {
 }
 
 /// Returns `true` if the data directory is better than a backup at the same revision. Changes to
-/// users, roles and leases raise no revision and are not archived, so only a snapshot that is further
-/// along the same Raft log can have more of them than an intact directory.
+/// users, roles and leases raise no revision and are not archived, so only a snapshot that is
+/// further along the same Raft log can have more of them than an intact directory.
 fn wins_tie_with_backup(facts: &RecoveryFacts) -> bool {
     let Some(data) = facts.database.as_ref().filter(|it| it.intact_revision().is_some()) else {
         return false;

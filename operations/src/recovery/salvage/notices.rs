@@ -189,7 +189,7 @@ fn replay_base_warning(salvage: &Salvage, is_uncertain: bool) -> Option<Notice> 
     };
 
     let outcome = if salvage.revision <= Revision::FIRST {
-        " The result has no keys. If `etcdctl backup` wrote this directory, it left out all v3 data."
+        " The result has no keys. If `etcdctl backup` wrote the directory, it left out v3 data."
     } else if is_replay_lossless(salvage) && !is_uncertain {
         " No write in this member's WAL was lost."
     } else {

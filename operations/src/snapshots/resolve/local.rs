@@ -68,8 +68,9 @@ pub(crate) fn database_path(path: PathBuf) -> Result<PathBuf, Error> {
     Ok(path.join(DATABASE))
 }
 
-/// Returns the `snapshot.db` in `directory`, unless a member there has v3 data of its own. Kubespray
-/// saves that file beside the output of `etcdctl backup`, which looks like a data directory.
+/// Returns the `snapshot.db` in `directory`, unless a member there has v3 data of its own.
+/// Kubespray saves that file beside the output of `etcdctl backup`, which looks like a data
+/// directory.
 pub(crate) fn snapshot_in_backup_directory(directory: &Path) -> Option<PathBuf> {
     let snapshot = Some(directory.join("snapshot.db")).filter(|path| path.is_file())?;
     // The file is no substitute for a damaged member, whose WAL may have later writes.

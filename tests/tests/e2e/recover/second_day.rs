@@ -164,7 +164,9 @@ fn deleted_objects_are_reported_only_while_the_cluster_lacks_them() {
         wait_until("the objects are archived", is_archived, || archive.log());
         host.power_off();
         fs::remove_dir_all(host.backup.path("etcd/member")).unwrap();
-        let report = host.run(&["--output", "json"]).json();
+        host.hold_containers(true);
+        host.power_on();
+        let report = host.wait_for_diagnosis("quorum_lost");
         assert!(report["source"].is_object(), "{report:#}");
         assert!(!report.to_string().contains("missing from the newest data"), "{report:#}");
     });
@@ -190,7 +192,7 @@ fn snapshot_files_are_sources_as_they_are_for_restore() {
             assert_eq!(report["source"]["revision"], 2, "{report:#}");
 
             host.hold_containers(false);
-            let output = host.run(&[&source, "--restore", "--rollback", "--yes", "--warnings-ok"]);
+            let output = host.run(&[&source, "--restore", "--yes", "--warnings-ok"]);
             output.assert_ok();
             assert_eq!(host.value(), "one", "{source}");
         }

@@ -48,8 +48,8 @@ impl<'a> Service<'a> {
         }
     }
 
-    /// Keeps etcd from bootstrapping with the `saved` settings that are about to be restored. Static
-    /// pod manifests need nothing, because they are restored as parked manifests.
+    /// Keeps etcd from bootstrapping with the `saved` settings that are about to be restored.
+    /// Static pod manifests need nothing, because they are restored as parked manifests.
     pub(crate) async fn prepare_for_settings(
         &self,
         saved: impl Iterator<Item = &HostFile>,

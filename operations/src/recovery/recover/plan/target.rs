@@ -156,8 +156,8 @@ impl ExpectedCluster {
         self.check_no_newer_local_writes(self.join_options.seed_revision.or(Some(estimate)))
     }
 
-    /// Returns an error if `target` runs on other ports of this cluster's hosts. Such a cluster does
-    /// not become the right one by waiting.
+    /// Returns an error if `target` runs on other ports of this cluster's hosts. Such a cluster
+    /// does not become the right one by waiting.
     pub(crate) fn check_not_a_neighbor(&self, target: &MemberStatus) -> Result<(), JoinRejection> {
         let addresses = PeerAddresses::of(&target.members);
         match self.own_addresses.as_ref().map(|own| own.overlap(&addresses)) {

@@ -63,7 +63,8 @@ pub(crate) struct AvailableBackups {
     pub(crate) snapshot_manifest: Option<Manifest>,
     /// The members in that snapshot.
     pub(crate) members: Vec<Member>,
-    /// The members of the other etcd clusters under the cluster name, such as those before a restore.
+    /// The members of the other etcd clusters under the cluster name, such as those before a
+    /// restore.
     pub(crate) other_members: Vec<Member>,
     /// The UID of the `kube-system` namespace in the snapshot of `snapshot_manifest`.
     pub(crate) cluster_uid: Option<String>,

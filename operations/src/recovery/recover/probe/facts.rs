@@ -139,8 +139,8 @@ impl RecoveryFacts {
         PeerAddresses::of(self.backups.members.iter().chain(&self.backups.other_members))
     }
 
-    /// Returns `true` if this host has neither writes nor knowledge of other members, so that nothing
-    /// ties it to a cluster.
+    /// Returns `true` if this host has neither writes nor knowledge of other members, so that
+    /// nothing ties it to a cluster.
     pub(crate) fn is_unaffiliated(&self) -> bool {
         self.local_restorable_revision() <= Some(Revision::FIRST)
             && self.own_addresses() == PeerAddresses::default().with_urls(self.own_peer_urls())

@@ -21,6 +21,10 @@ use crate::recovery::recover::probe::platform::EtcdPlatform;
 use crate::recovery::recover::probe::split::Split;
 use crate::recovery::recover::request::{Action, JoinOptions, RecoveryRequest};
 
+const API_SERVER_ADVICE: &str =
+    "etcd needs no restore. Check kube-apiserver.yaml, and read the API server's log:";
+const API_SERVER_LOG: &str = "tail -n 20 /var/log/pods/kube-system_kube-apiserver-*/*/*.log";
+
 /// A builder of the instructions that fix a diagnosed situation.
 pub(crate) struct RecoveryAdviser<'a> {
     pub(crate) request: &'a RecoveryRequest,
@@ -306,10 +310,9 @@ impl RecoveryAdviser<'_> {
         let kubernetes_dir = quote(&kubernetes_dir.to_string_lossy());
 
         match situation {
-            Diagnosis::ApiServerDown if !health.is_kubelet_stopped => self.instructions_for_this_host(
-                "etcd needs no restore. Check kube-apiserver.yaml, and read the API server's log:",
-                "tail -n 20 /var/log/pods/kube-system_kube-apiserver-*/*/*.log".to_owned(),
-            ),
+            Diagnosis::ApiServerDown if !health.is_kubelet_stopped => {
+                self.instructions_for_this_host(API_SERVER_ADVICE, API_SERVER_LOG.to_owned())
+            }
             Diagnosis::FilesLost => self.instructions_for_this_host(
                 "Restore the missing host files first:",
                 self.request.render_confirmed_command(&Action::RestoreFiles),
@@ -353,10 +356,11 @@ impl RecoveryAdviser<'_> {
                     format!("mv -T {path} {path}.new && {diagnose_again}"),
                 )
             }
-            Diagnosis::KubeletStopped | Diagnosis::ApiServerDown => self.instructions_for_this_host(
-                "Static pods cannot start without the kubelet. Restart it:",
-                "systemctl restart kubelet".to_owned(),
-            ),
+            Diagnosis::KubeletStopped | Diagnosis::ApiServerDown => self
+                .instructions_for_this_host(
+                    "Static pods cannot start without the kubelet. Restart it:",
+                    "systemctl restart kubelet".to_owned(),
+                ),
             Diagnosis::CertificatesExpired => self.instructions_for_this_host(
                 "Expired certificates stop the cluster, but do not affect its data. Renew the \
                  certificates, then restart the static pods by moving their manifests out of the \
