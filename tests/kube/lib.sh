@@ -22,7 +22,7 @@ within() {
     local end=$((SECONDS + $1)) seconds=$1
     shift
     until "$@" >within.txt 2>&1; do
-        if [ $SECONDS -gt $end ]; then cat within.txt >&2; fail "not within $seconds s: $*"; fi
+        if [ $SECONDS -ge $end ]; then cat within.txt >&2; fail "not within $seconds s: $*"; fi
         sleep 0.5
     done
 }
@@ -81,6 +81,34 @@ recover_with() {
 shown_by_describe() {
     kubectl -n kube-system describe pod -l app.kubernetes.io/name=etcdr | tee described.txt
     grep -qF "$1" described.txt
+}
+
+# Prints the last revision of each timeline.
+timeline_ends() {
+    etcdr stream status --warnings-ok -o json >timelines.json
+    from_json timelines.json '*[(it["history"], it.get("last")) for it in report["parts"]], sep="\n"'
+}
+is_archived() {
+    etcdr stream status --warnings-ok -o json >timelines.json &&
+        [ "$(from_json timelines.json "any(it.get('last', 0) >= $1 for it in report['parts'])")" = True ]
+}
+# Writes an object, and waits until the archive has it.
+await_archive() {
+    within 90 is_archived "$(kubectl create configmap "tick-$SRANDOM" -o 'jsonpath={.metadata.resourceVersion}')"
+}
+
+# A finished recovery leaves nothing to clean up.
+check_day_after() {
+    export PATH=/opt/etcdr:$PATH ETCDR_IDENTITY=$PWD/keys/identity.txt
+    within 180 etcdr snapshot save --agent unix:///run/etcdr/agent.sock --warnings-ok
+    await_archive
+    timeline_ends >ends-before.txt
+    await_archive
+    for command in audit "verify latest" drill; do within 0 eval "etcdr $command"; done
+    within 90 etcdr status
+    within 0 is_diagnosed healthy
+    [ "$(timeline_ends | grep -cvxFf ends-before.txt)" = 1 ] || fail "not one timeline: $(timeline_ends)"
+    step "nothing is left to clean up"
 }
 
 # Installs the chart with the commands of its page, and makes many objects. before.json has them all as they
