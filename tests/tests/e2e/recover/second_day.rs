@@ -1,12 +1,16 @@
 //! Faults around a recovery: repeats, interruptions, outages and misleading inputs.
 
+use std::collections::BTreeSet;
 use std::fs;
 
+use etcdr_tests::clock::wait_for_next_second;
+use etcdr_tests::etcd::Cluster;
 use etcdr_tests::file_faults::{FileFault, FileFaults};
 use etcdr_tests::fleet::wait_until;
 use etcdr_tests::namespaces::run_isolated;
 use etcdr_tests::process::{BackgroundProcess, command, run_to_exit, wrap_command};
 use etcdr_tests::s3::S3Server;
+use etcdr_tests::versions::newest;
 use etcdr_tests::wording::wording;
 
 use super::host::Host;
@@ -169,6 +173,48 @@ fn deleted_objects_are_reported_only_while_the_cluster_lacks_them() {
         let report = host.wait_for_diagnosis("quorum_lost");
         assert!(report["source"].is_object(), "{report:#}");
         assert!(!report.to_string().contains("missing from the newest data"), "{report:#}");
+    });
+}
+
+/// The old cluster starts a timeline after the diagnosis has listed the snapshots.
+#[test]
+fn restored_cluster_is_not_behind_an_old_one_that_comes_back() {
+    run_isolated(|| {
+        let host = Host::new();
+        let mut old = Cluster::new(newest(), 1, &host.backup.dir().join("old"));
+        let archive_a_write = |endpoint: &str, put: &dyn Fn(), timelines: usize| {
+            let mut stream = host.etcdr(&["stream", "run"]);
+            let log = host.backup.dir().join("archive.log");
+            let archive = BackgroundProcess::start(stream.env("ETCDCTL_ENDPOINTS", endpoint), &log);
+            let has_segment = || {
+                put();
+                let mut keys = host.backup.object_keys();
+                keys.retain(|key| key.contains(".seg"));
+                let names = keys.iter().filter_map(|key| key.split('/').nth(3));
+                names.collect::<BTreeSet<_>>().len() == timelines
+            };
+            wait_until("a write is archived", has_segment, || archive.log());
+        };
+        archive_a_write(old.endpoint(), &|| drop(old.ctl(&["put", "a", "old"])), 1);
+        old.kill();
+        let restore = ["--to=now", "--restore", "--others-stopped", "--yes", "--warnings-ok"];
+        host.run(&restore).assert_ok();
+        archive_a_write(&host.endpoint, &|| host.put("restored"), 2);
+
+        old.start_member(0);
+        let faults = FileFaults::new(host.backup.dir(), "diagnosis");
+        // This file of the local state is read after the listing.
+        faults.start(FileFault::Hang, "changes.json");
+        let [preload, control] = faults.env();
+        let mut command = wrap_command(&host.recover(&[]), &["env", &preload, &control]);
+        let mut diagnosis = BackgroundProcess::start(&mut command, &host.backup.dir().join("log"));
+        // It prints nothing before it hangs. If it is slower than this, it lists every snapshot.
+        (0..3).for_each(|_| wait_for_next_second());
+        archive_a_write(old.endpoint(), &|| drop(old.ctl(&["put", "a", "stale"])), 3);
+        faults.end();
+
+        diagnosis.wait();
+        assert!(diagnosis.log().contains("former member is still running"), "{}", diagnosis.log());
     });
 }
 

@@ -204,6 +204,12 @@ impl AvailableBackups {
                 snapshot_id = chosen.id;
                 self.read_newest_point_of_cluster(&finder, chosen).await;
             }
+        } else if self.loss.is_none() && last_period.last < Some(newest.revision) {
+            // The cluster that a restore replaced is still being archived.
+            let restored = candidates.iter().find(|it| it.id == newest.id && it.suspect.is_empty());
+            if let Some(restored) = restored {
+                self.read_newest_point_of_cluster(&finder, restored).await;
+            }
         }
 
         self.last_archived_change = finder.last_change().await.unwrap_or_default();
