@@ -183,6 +183,7 @@ mod tests {
                 repository_id: None,
                 is_taken_by_etcdr: true,
                 taken_at: None,
+                saving: std::ops::Range::default(),
                 is_suspect: false,
                 revision: Revision((*n).into()),
                 cluster_id: None,

@@ -106,10 +106,10 @@ kinds! {
     /// Chunk checksums older than `--grace` have no manifest.
     PIECES_ORPHAN = "pieces.orphan", Notice,
         "No action is needed. Pruning deletes the chunk list after the grace period.";
-    /// Two manifests have the same predecessor.
+    /// Two manifests have the same predecessor, although their saves did not overlap.
     CHAIN_FORK = "manifest.chain.fork", Warning,
-        "Make sure that only one agent saves snapshots at a time. Either two backups ran \
-         concurrently, or a second chain of manifests was written.";
+        "Check the clocks of the hosts that save snapshots. If they agree, find out who wrote a \
+         second chain of manifests.";
     /// A manifest has no predecessor, although older snapshots exist.
     CHAIN_RESTART = "manifest.chain.restart", Warning,
         "Find out whether two backups started concurrently or a second chain of manifests was \

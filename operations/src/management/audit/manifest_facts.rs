@@ -1,6 +1,7 @@
 //! Checks each manifest in isolation, and extracts the fields that an audit needs. Performs no I/O.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::lineages::ArchivedTimeline;
@@ -61,6 +62,8 @@ pub(super) struct ManifestDetails {
     pub(super) is_taken_by_etcdr: bool,
     /// The time at which an imported snapshot was taken, if known.
     pub(super) taken_at: Option<DateTime<Utc>>,
+    /// The times at which the save started and finished.
+    pub(super) saving: Range<DateTime<Utc>>,
     pub(super) is_suspect: bool,
     pub(super) revision: Revision,
     pub(super) cluster_id: Option<ClusterId>,
@@ -178,6 +181,7 @@ fn extract_details(manifest: &Manifest) -> ManifestDetails {
         repository_id: manifest.repository_id.as_deref().map(Into::into),
         is_taken_by_etcdr: manifest.kind == ImageKind::Full,
         taken_at: manifest.taken_at,
+        saving: manifest.started_at..manifest.finished_at,
         is_suspect: !manifest.suspect.is_empty(),
         revision: manifest.revision,
         cluster_id: manifest.cluster_id,

@@ -189,6 +189,7 @@ mod tests {
                     repository_id: None,
                     is_taken_by_etcdr: true,
                     taken_at: None,
+                    saving: std::ops::Range::default(),
                     is_suspect: false,
                     revision: Revision(1),
                     cluster_id: None,

@@ -127,6 +127,8 @@ struct ManifestChainState {
     oldest_snapshot_time: Option<DateTime<Utc>>,
     /// The position of the last visited manifest, counted among all manifests from the oldest.
     last_manifest_index: Option<usize>,
+    /// The latest time at which the save of a visited manifest finished.
+    saved_until: Option<DateTime<Utc>>,
 }
 
 /// Checks the manifest chain for breaks, forks and restarts.
@@ -173,13 +175,16 @@ fn manifest_chain_findings(
         // Compare times rather than IDs, because IDs do not order saves within the same second.
         let oldest = *chain.oldest_snapshot_time.get_or_insert(fact.id.time());
         let is_oldest = oldest == fact.id.time();
+        // A save cannot refer to one that is still running, as when several agents start at once.
+        let is_concurrent = chain.saved_until > Some(details.saving.start);
+        chain.saved_until = chain.saved_until.max((!is_in_future).then_some(details.saving.end));
 
         let Some(previous) = details.previous_manifest_sha256 else {
             // A save searches only the last `WINDOW` manifests for its predecessor.
             let is_in_window = chain
                 .last_manifest_index
                 .is_some_and(|last_position| position - last_position <= WINDOW);
-            if !is_oldest && is_in_window && !is_in_future {
+            if !is_oldest && is_in_window && !is_in_future && !is_concurrent {
                 let message = "the manifest does not refer to a previous manifest, although older \
                                snapshots exist";
                 findings.push(kinds::CHAIN_RESTART.at(manifest_key(fact), message));
@@ -201,7 +206,9 @@ fn manifest_chain_findings(
             continue;
         }
         let link = (previous, details.repository_id.as_deref());
-        let Some(other) = successors.insert(link, fact.id) else { continue };
+        let Some(other) = successors.insert(link, fact.id).filter(|_| !is_concurrent) else {
+            continue;
+        };
 
         // IDs do not order saves within the same second, so a later save may follow either one.
         let find_pruned = || ledger.and_then(|ledger| ledger.snapshot(&previous));
@@ -364,6 +371,7 @@ mod tests {
             repository_id: None,
             is_taken_by_etcdr: true,
             taken_at: None,
+            saving: std::ops::Range::default(),
             is_suspect: false,
             revision,
             cluster_id: Some(ClusterId(7)),
@@ -751,6 +759,20 @@ mod tests {
             let codes = finding_codes(&facts);
             prop_assert_eq!(codes.len(), gaps);
             prop_assert!(codes.iter().all(|code| code == "manifest.chain.broken"));
+        }
+    }
+
+    #[test]
+    fn overlapping_saves_neither_fork_nor_restart_the_chain() {
+        let cases = [(Some(digest(2)), "manifest.chain.fork"), (None, "manifest.chain.restart")];
+        for ((previous, code), finished) in cases.iter().flat_map(|it| [(it, 8), (it, 9), (it, 10)])
+        {
+            let mut facts = chain_of(5);
+            edit_details(&mut facts[1], |details| details.saving = time(7)..time(finished));
+            edit_details(&mut facts[0], |details| {
+                (details.previous_manifest_sha256, details.saving) = (*previous, time(9)..time(11));
+            });
+            assert_eq!(finding_codes(&facts), Vec::from_iter((finished <= 9).then_some(*code)));
         }
     }
 
