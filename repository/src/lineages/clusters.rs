@@ -2,6 +2,7 @@
 //! `latest` ambiguous.
 
 use std::collections::BTreeSet;
+use std::iter::{once, successors};
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::lineage::{BreakKind, Relation, relate};
@@ -77,8 +78,12 @@ impl Lineages {
 
         let newest = order.first().and_then(|index| self.runs.get(*index));
         let is_live = |index: &usize| {
-            let runs = newest.zip(self.runs.get(*index));
-            runs.is_some_and(|(newest, run)| !self.has_taken_over(newest, run, &order))
+            newest.zip(self.runs.get(*index)).is_some_and(|(newest, run)| {
+                // A lineage stays ended when the one that took over is restored in turn.
+                let ancestors = successors(self.parent_of(newest), |it| self.parent_of(it));
+                let outlasting = ancestors.take(self.runs.len()).filter(|it| it.end() >= run.end());
+                !once(newest).chain(outlasting).any(|it| self.has_taken_over(it, run, &order))
+            })
         };
         let live: Vec<_> = order.iter().copied().filter(is_live).collect();
         let cluster_id = |index: usize| self.runs.get(index)?.tip().candidate.cluster_id;
@@ -91,7 +96,7 @@ impl Lineages {
         }
     }
 
-    /// Returns `true` if the lineage `other` has ended, given that `newest` has the newest
+    /// Returns `true` if the lineage `other` has ended, given that `newest` has a later
     /// snapshot. `order` lists the lineages of the recent snapshots, newest first.
     fn has_taken_over(&self, newest: &Run, other: &Run, order: &[usize]) -> bool {
         if std::ptr::eq(newest, other) {

@@ -285,6 +285,31 @@ fn stale_hosts_are_a_split_brain_until_they_join() {
 }
 
 #[test]
+fn resolved_split_brain_stays_resolved_after_later_restores() {
+    const BUMP: i64 = 1_000_000_000;
+    // Each snapshot with its hosts, and whether the clusters are interleaved afterward.
+    let steps: [(Counters, &[u32], Option<bool>); 8] = [
+        ((0, 1, 100, 200), &[1, 2, 3], Some(false)),
+        ((10, 2, BUMP + 100, 4), &[1], Some(false)),
+        ((20, 1, 120, 230), &[1, 2, 3], None),
+        ((30, 2, BUMP + 110, 20), &[1], Some(true)),
+        ((40, 1, 130, 250), &[1, 2, 3], Some(true)),
+        ((50, 2, BUMP + 120, 40), &[1, 2, 3], Some(false)),
+        ((60, 3, 2 * BUMP + 120, 4), &[1], Some(false)),
+        ((70, 4, 3 * BUMP + 120, 4), &[1], Some(false)),
+    ];
+    let mut snapshots = Snapshots::default();
+    for (counters, hosts, expected) in steps {
+        snapshots.save(counters);
+        let id = snapshots.candidates.last().unwrap().id;
+        snapshots.states.snapshots.get_mut(&id).unwrap().0.hosts = hosts.to_vec();
+        let clusters = snapshots.lineages().clusters(&snapshots.candidates);
+        let is_interleaved = !clusters.interleaved.is_empty();
+        assert_eq!(is_interleaved, expected.unwrap_or(is_interleaved), "{counters:?}");
+    }
+}
+
+#[test]
 fn restore_over_another_kubernetes_cluster_is_a_restore() {
     let state = |cluster, revision, uid| {
         let mut state = State::new(Some(ClusterId(cluster)), Revision(revision), None);
