@@ -274,16 +274,19 @@ fn drill_warning(
 mod tests {
     use super::*;
 
-    #[test]
-    fn liveness_fails_after_the_main_loop_hangs_for_a_minute() {
-        let info = AgentInfo {
+    fn info() -> AgentInfo {
+        AgentInfo {
             name: "a".into(),
             cluster: ClusterName::default(),
             repository: None,
             admin: None,
             version: "1".into(),
             started_at: DateTime::UNIX_EPOCH,
-        };
+        }
+    }
+
+    #[test]
+    fn liveness_fails_after_the_main_loop_hangs_for_a_minute() {
         let hour = Duration::from_secs(3600);
         let limits = Limits {
             target_age: hour,
@@ -293,7 +296,7 @@ mod tests {
             member_timeout: hour,
             store_timeout: hour,
         };
-        let status = AgentStatus::new(info, limits);
+        let status = AgentStatus::new(info(), limits);
 
         let now = Instant::now();
         assert_eq!(status.liveness_failure_at(now + Duration::from_secs(59)), None);
@@ -303,17 +306,28 @@ mod tests {
         assert!(status.is_alive());
     }
 
+    /// Alerts select warnings by their code, so one must not hide the other.
+    #[test]
+    fn unreadable_host_file_is_reported_beside_the_warning_of_the_snapshot() {
+        let status = AgentStatus::new(info(), Limits::from_config(&Config::default()));
+        let now = DateTime::UNIX_EPOCH;
+        let problem = etcdr_schemas::NoticeKind::FilesSkipped.with("cannot save host file /a");
+        let codes = || {
+            let codes = status.report(now).warnings.into_iter().map(|warning| warning.code);
+            codes.collect::<Vec<_>>()
+        };
+
+        status.upkeep.host_file_problems.send_replace((vec![problem.clone()], now));
+        assert_eq!(codes(), ["files.incomplete"]);
+
+        let kind = &conditions::SNAPSHOT_WARNING;
+        status.state().active_warnings.raise(kind, "", problem.message(), now);
+        assert_eq!(codes(), ["capture.warning", "files.incomplete"]);
+    }
+
     #[test]
     fn liveness_fails_while_a_task_panics_repeatedly() {
-        let info = AgentInfo {
-            name: "a".into(),
-            cluster: ClusterName::default(),
-            repository: None,
-            admin: None,
-            version: "1".into(),
-            started_at: DateTime::UNIX_EPOCH,
-        };
-        let status = AgentStatus::new(info, Limits::from_config(&Config::default()));
+        let status = AgentStatus::new(info(), Limits::from_config(&Config::default()));
         let failed = |task: &str| Event::TaskFailed { task: task.into(), error: "x".into() };
         let now = DateTime::UNIX_EPOCH;
 

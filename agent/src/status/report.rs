@@ -49,7 +49,11 @@ pub(super) fn build_report(
     warnings.extend(file_watch::failures().iter().map(|failure| file_warning(failure, now)));
     warnings.extend(drills.as_ref().and_then(|drills| super::drill_warning(agent, drills, now)));
     warnings.extend(state.active_warnings.to_status_warnings(now));
-    add_root_causes(&mut warnings, split_brain.into_iter().chain(host_file_warnings(upkeep, now)));
+    warnings.extend(host_file_warnings(upkeep, now));
+    if let Some(split_brain) = split_brain {
+        warnings.retain(|warning| warning.code != split_brain.code);
+        warnings.insert(0, split_brain);
+    }
 
     let schedules = state.schedules.iter().map(|schedule| schedule_status(state, schedule));
     let replicas =
@@ -97,17 +101,10 @@ pub(super) fn build_report(
     add_warnings_and_health(agent, report, warnings)
 }
 
-/// Puts `causes` first, in the place of the warnings that report the same problem.
-fn add_root_causes(warnings: &mut Vec<StatusWarning>, causes: impl Iterator<Item = StatusWarning>) {
-    let causes: Vec<_> = causes.collect();
-    warnings.retain(|it| causes.iter().all(|cause| cause.code != it.code && cause.text != it.text));
-    warnings.splice(0..0, causes);
-}
-
 fn host_file_warnings(upkeep: &KnownUpkeep, now: DateTime<Utc>) -> Vec<StatusWarning> {
     let (problems, since) = &*upkeep.host_file_problems.borrow();
-    let shown = problems.iter().take(3);
-    shown.map(|problem| FILES_INCOMPLETE.build_warning(*since, now, problem.message())).collect()
+    let texts = problems.iter().map(|it| message!["The backups are incomplete: ", it.message()]);
+    texts.take(3).map(|text| FILES_INCOMPLETE.build_warning(*since, now, text)).collect()
 }
 
 fn add_warnings_and_health(
