@@ -206,8 +206,15 @@ def install_refusals():
     other = "etcd --data-dir /tmp/other --listen-peer-urls http://127.0.0.1:3380"
     other += " --listen-client-urls http://127.0.0.1:3379 --advertise-client-urls http://127.0.0.1:3379"
     run("e2", f"systemd-run --unit other {other}")
-    retry("e2", "command etcdctl --endpoints 127.0.0.1:3379 endpoint health")
-    install("e2", "--cluster other --endpoint http://127.0.0.1:3379")
+    etcdctl = "command etcdctl --endpoints 127.0.0.1:3379"
+    retry("e2", f"{etcdctl} endpoint health")
+    # That cluster needs a login, and only root can read the password.
+    run("e2", f"{etcdctl} user add root:root-secret; {etcdctl} auth enable")
+    run("e2", "echo root-secret | install -m 600 /dev/stdin /etc/etcd-password")
+    flags = "--cluster other --endpoint http://127.0.0.1:3379"
+    result = run("e2", f"cd /shared; {INSTALL} {flags}", None)
+    check(result.returncode != 0 and "--password-file" in result.stderr, "no login is asked for")
+    install("e2", f"{flags} --user root --password-file /etc/etcd-password")
     run("e1", "sed s/-secret/-wrong/ /shared/store.env > /shared/wrong.env")
     run("e1", "sed s/=agent/=admin/ /shared/store.env > /shared/admin.env")
     config, missing_bucket = "/etc/etcdr/etcdr.yaml", INSTALL.replace("//backups", "//missing")
