@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from itertools import starmap
 from pathlib import Path
 
 PROJECT = Path(__file__).resolve().parents[2]
@@ -187,10 +188,17 @@ def timeline_ends():
 
 def await_archive():
     """Writes a key, and waits until it is archived."""
-    put = json.loads(retry("e1", "etcdctl put /tick value -w json"))
+    before = timeline_ends()
+    put = json.loads(retry("e1", "etcdctl put /tick value -w json"))["header"]
     acknowledged["/tick"] = "value"
+
+    def has_put(name, last):
+        # An API server writes too, so the timeline can end after the key.
+        is_own = int(name.split("-")[0], 16) == put["cluster_id"]
+        return is_own and last != before.get(name) and (last or 0) >= put["revision"]
+
     deadline = time.monotonic() + 90
-    while put["header"]["revision"] not in (after := timeline_ends()).values():
+    while not any(starmap(has_put, (after := timeline_ends()).items())):
         check(time.monotonic() < deadline, f"{put} is not archived: {after}")
         time.sleep(1)
 
