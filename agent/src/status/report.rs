@@ -50,10 +50,7 @@ pub(super) fn build_report(
     warnings.extend(drills.as_ref().and_then(|drills| super::drill_warning(agent, drills, now)));
     warnings.extend(state.active_warnings.to_status_warnings(now));
     warnings.extend(host_file_warnings(upkeep, now));
-    if let Some(split_brain) = split_brain {
-        warnings.retain(|warning| warning.code != split_brain.code);
-        warnings.insert(0, split_brain);
-    }
+    put_first(&mut warnings, split_brain);
 
     let schedules = state.schedules.iter().map(|schedule| schedule_status(state, schedule));
     let replicas =
@@ -99,6 +96,14 @@ pub(super) fn build_report(
         warnings: Vec::new(),
     };
     add_warnings_and_health(agent, report, warnings)
+}
+
+/// Puts `cause` first, in the place of the warnings with its code.
+fn put_first(warnings: &mut Vec<StatusWarning>, cause: Option<StatusWarning>) {
+    if let Some(cause) = cause {
+        warnings.retain(|warning| warning.code != cause.code);
+        warnings.insert(0, cause);
+    }
 }
 
 fn host_file_warnings(upkeep: &KnownUpkeep, now: DateTime<Utc>) -> Vec<StatusWarning> {
