@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use chrono::TimeDelta;
 use etcdr_repository::layout;
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::report::{AuditReader, Finding};
@@ -102,15 +103,20 @@ pub(super) fn recipient_findings(
 }
 
 /// Returns the usable snapshots in the order in which they were stored. The ID of an imported
-/// snapshot contains the time of its data, so its storage time is used instead.
+/// snapshot contains the time of its data, so its storage time is used instead. Either time may be
+/// cut to whole seconds, so the manifest's own times decide within a second.
 fn manifests_in_storage_order(
     facts: &[AuditedManifest],
 ) -> Vec<(&AuditedManifest, &ManifestDetails)> {
     let mut snapshots: Vec<_> =
         facts.iter().filter_map(|fact| Some((fact, fact.details()?))).collect();
     snapshots.sort_by_key(|(fact, details)| {
-        let stored = fact.stored_at.filter(|_| !details.is_taken_by_etcdr);
-        (stored.unwrap_or(fact.id.time()), fact.id)
+        let (listed, recorded) = match fact.stored_at {
+            Some(stored_at) if !details.is_taken_by_etcdr => (stored_at, details.saving.end),
+            _ => (fact.id.time(), details.saving.start),
+        };
+        let is_close = (TimeDelta::zero()..TimeDelta::seconds(1)).contains(&(recorded - listed));
+        (if is_close { recorded } else { listed }, fact.id)
     });
     snapshots
 }
@@ -205,6 +211,37 @@ mod tests {
             .collect();
         facts.reverse();
         facts
+    }
+
+    #[test]
+    fn snapshots_from_one_second_are_compared_in_the_order_of_their_saves() {
+        // Each case has two snapshots, older first, as the nonce, the millisecond in the manifest
+        // and, for an import, the millisecond at which the storage backend lists it.
+        let cases = [
+            ("random nonces", [(9, 100, None), (1, 600, None)]),
+            ("save after an import", [(9, 100, Some(100)), (1, 600, None)]),
+            ("import listed in whole seconds", [(9, 100, None), (1, 600, Some(0))]),
+            ("imports listed in whole seconds", [(9, 100, Some(0)), (1, 600, Some(0))]),
+            ("import from a clock that is ahead", [(9, 5000, Some(100)), (1, 600, None)]),
+            ("import from a clock that is behind", [(9, 100, None), (1, -5000, Some(600))]),
+        ];
+        let time = |ms: i64| DateTime::from_timestamp_millis(1_700_000_000_000 + ms).unwrap();
+        for (name, snapshots) in cases {
+            let mut facts = facts("a ax");
+            for (fact, (nonce, recorded, listed)) in facts.iter_mut().rev().zip(snapshots) {
+                let ManifestState::Usable(details) = &mut fact.state else { unreachable!() };
+                details.saving = time(recorded)..time(recorded);
+                details.is_taken_by_etcdr = listed.is_none();
+                fact.id = SnapshotId::new(time(0), Revision(1), nonce);
+                fact.stored_at = listed.map(time);
+            }
+
+            let cluster = ClusterName::default();
+            let trusted = TrustedRecipients { lists: Vec::new(), distrust: None };
+            let findings = recipient_findings(&cluster, &facts, &trusted, &letters("ax"));
+            let places: Vec<_> = findings.into_iter().map(|finding| finding.place).collect();
+            assert_eq!(places, [layout::manifest(&cluster, &facts[0].id).to_string()], "{name}");
+        }
     }
 
     #[test]
