@@ -86,15 +86,22 @@ shown_by_describe() {
 # Prints the last revision of each timeline.
 timeline_ends() {
     etcdr stream status --warnings-ok -o json >timelines.json
-    from_json timelines.json '*[(it["history"], it.get("last")) for it in report["parts"]], sep="\n"'
+    from_json timelines.json '*["{history} {last}".format(**it) for it in report["parts"]], sep="\n"'
 }
+# Whether a timeline has advanced since ends.txt, to a revision or beyond: is_archived CLUSTER REVISION
 is_archived() {
-    etcdr stream status --warnings-ok -o json >timelines.json &&
-        [ "$(from_json timelines.json "any(it.get('last', 0) >= $1 for it in report['parts'])")" = True ]
+    timeline_ends | grep -vxFf ends.txt |
+        awk -v own="^0*$1-" -v last="$2" '$1 ~ own && $2 >= last { found = 1 } END { exit !found }'
 }
-# Writes an object, and waits until the archive has it.
+# Writes an object, and waits until a timeline of the running etcd cluster has it.
 await_archive() {
-    within 90 is_archived "$(kubectl create configmap "tick-$SRANDOM" -o 'jsonpath={.metadata.resourceVersion}')"
+    local pki=/etc/kubernetes/pki/etcd cluster revision
+    timeline_ends >ends.txt
+    revision=$(kubectl create configmap "tick-$SRANDOM" -o 'jsonpath={.metadata.resourceVersion}')
+    curl -fsS --noproxy '*' --cacert $pki/ca.crt --cert $pki/peer.crt --key $pki/peer.key -d '{}' \
+        https://127.0.0.1:2379/v3/maintenance/status >etcd-status.json
+    cluster=$(from_json etcd-status.json 'format(int(report["header"]["cluster_id"]), "x")')
+    within 90 is_archived "$cluster" "$revision"
 }
 
 # A finished recovery leaves nothing to clean up.
