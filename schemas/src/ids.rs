@@ -26,8 +26,9 @@ impl ParseIdError {
 
 /// The ID of a snapshot in a repository, such as `20261122T070000Z-r00000000000000012345-1a2b3c4d`.
 ///
-/// An ID consists of the start time (UTC, whole seconds), the revision (20 digits) and 8 random hex
-/// digits. IDs sort by time as text, and a listing shows the time and revision of each snapshot.
+/// An ID consists of the start time (UTC, whole seconds), the revision (20 digits) and a nonce (8
+/// hex digits). IDs sort by time as text, and a listing shows the time and revision of each
+/// snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SnapshotId {
     time: DateTime<Utc>,
@@ -37,6 +38,17 @@ pub struct SnapshotId {
 
 /// The `strftime` format of the timestamp in an ID.
 const ID_TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
+
+/// The number of values that the random part of a nonce can have: its 22 lowest bits.
+const RANDOM_VALUES: u32 = 1 << 22;
+
+/// Returns the nonce for the ID of something that starts at `time`. The milliseconds take the 10
+/// highest bits, so that IDs which are otherwise equal also sort by time.
+#[must_use]
+pub fn ordered_nonce(time: DateTime<Utc>, random: u32) -> u32 {
+    // A leap second has more than 999 milliseconds.
+    time.timestamp_subsec_millis().min(999) * RANDOM_VALUES + random % RANDOM_VALUES
+}
 
 impl SnapshotId {
     /// The length of an ID in text form, in bytes.
@@ -61,10 +73,18 @@ impl SnapshotId {
         self.revision
     }
 
-    /// Returns the random part of the ID.
+    /// Returns the part of the ID that makes it unique.
     #[must_use]
     pub const fn nonce(&self) -> u32 {
         self.nonce
+    }
+
+    /// Returns the ID of a snapshot that replaces this one. It always differs from this ID, and
+    /// sorts in the same place among snapshots from other milliseconds.
+    #[must_use]
+    pub const fn for_replacement(&self, random: u32) -> Self {
+        let changed_bits = 1 + random % (RANDOM_VALUES - 1);
+        Self { nonce: self.nonce ^ changed_bits, ..*self }
     }
 }
 
@@ -210,14 +230,10 @@ macro_rules! define_run_id {
                 Self { time, nonce }
             }
 
-            /// Creates the ID of a run that starts at `time`. The milliseconds take the 10 highest
-            /// bits of the nonce, so that runs which start in the same second also sort by time.
+            /// Creates the ID of a run that starts at `time`, with an [`ordered_nonce`].
             #[must_use]
             pub fn generate(time: DateTime<Utc>, random: u32) -> Self {
-                const RANDOM_BITS: u32 = 22;
-                // A leap second has more than 999 milliseconds.
-                let milliseconds = time.timestamp_subsec_millis().min(999);
-                Self::new(time, (milliseconds << RANDOM_BITS) | (random % (1 << RANDOM_BITS)))
+                Self::new(time, ordered_nonce(time, random))
             }
 
             /// Returns the time at which the run started.
@@ -418,6 +434,21 @@ mod tests {
                 DrillId::generate(DateTime::from_timestamp_millis(milliseconds).unwrap(), random)
             };
             prop_assert!(id(start, random.0) < id(start + delay, random.1));
+        }
+
+        #[test]
+        fn replacement_has_another_id_in_the_same_place(
+            start in 0i64..2000, delay in 1i64..1000, random: (u32, u32),
+            seed in prop_oneof![any::<u32>(), (0u32..3).prop_map(|n| n * (RANDOM_VALUES - 1))],
+        ) {
+            let id = |milliseconds, random| {
+                let time = DateTime::from_timestamp_millis(milliseconds).unwrap();
+                SnapshotId::new(time, Revision(1), ordered_nonce(time, random))
+            };
+            let (first, second) = (id(start, random.0), id(start + delay, random.1));
+            prop_assert_ne!(first.for_replacement(seed), first);
+            prop_assert!(first.for_replacement(seed) < second);
+            prop_assert!(first < second.for_replacement(seed));
         }
     }
 }

@@ -42,8 +42,8 @@ pub fn shifted_clock_env(dir: &Path, seconds: i64) -> (String, String) {
 
 /// Waits for the next whole second of the wall clock.
 ///
-/// Snapshot IDs, signatures and reports have timestamps in whole seconds. After this call, new ones
-/// sort after all existing ones.
+/// Signatures, reports and imported snapshots have timestamps in whole seconds, and snapshot IDs
+/// from one second sort by revision first. After this call, new ones sort after all existing ones.
 pub fn wait_for_next_second() {
     /// File modification times come from a coarse clock, which lags by up to one timer tick.
     const MARGIN: Duration = Duration::from_millis(20);

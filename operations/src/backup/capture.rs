@@ -19,6 +19,7 @@ use etcdr_restore_engine::stream::SnapshotScanner;
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::claim::Trigger;
 use etcdr_schemas::config::CaptureConfig;
+use etcdr_schemas::ids::ordered_nonce;
 use etcdr_schemas::manifest::{self, FilesArchive, ImageKind, Manifest, Source as ManifestSource};
 use etcdr_schemas::{
     ClusterName, HasNotices as _, MemberId, Message, Notice, NoticeKind, Progress, SnapshotId,
@@ -83,7 +84,7 @@ pub struct SaveRequest {
     pub files: Vec<PathBuf>,
     /// The key that signs the manifest, or `None` to leave the manifest unsigned.
     pub signing_key: Option<SigningKey>,
-    /// The random part of the snapshot ID.
+    /// A random number for the snapshot ID. See [`ordered_nonce`].
     pub nonce: u32,
     /// The etcdr version to record in the manifest.
     pub tool_version: String,
@@ -371,13 +372,13 @@ impl SnapshotSaveContext<'_> {
 
         let reported = source.status().map(|status| status.revision).unwrap_or_default();
         let revision = self.health.revision.max(reported);
-        let nonce_offset = u32::try_from(index).unwrap_or(u32::MAX);
+        let random = self.request.nonce.wrapping_add(u32::try_from(index).unwrap_or(u32::MAX));
         let target = SnapshotUploadTarget {
             repository: self.repository,
             cluster: &self.request.cluster,
             encoding_options: self.request.seal.clone(),
             started_at,
-            snapshot_id_nonce: self.request.nonce.wrapping_add(nonce_offset),
+            snapshot_id_nonce: ordered_nonce(started_at, random),
             stream_throttle: pace,
             scanner: SnapshotScanner::new().measuring(revision, self.predecessors.ranges()),
         };

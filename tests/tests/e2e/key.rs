@@ -50,6 +50,28 @@ fn audit_objects(backup: &BackupFixture) -> Value {
 }
 
 #[test]
+fn snapshots_from_one_second_keep_their_order_through_a_rotation() {
+    let mut backup = BackupFixture::new();
+    let _cluster = one_member_cluster(&mut backup);
+    let (new_identity, recipient) = generate_key_pair(&backup, "new");
+
+    // Without a write, the snapshots have the same revision, and several start in each second.
+    let mut saved: Vec<_> = (0..12).map(|_| backup.save()).collect();
+    saved.reverse();
+    assert_eq!(backup.snapshot_ids(), saved);
+    let latest = backup.run_json(&["snapshot", "show", "latest"]);
+    assert_eq!(latest["manifest"]["id"], saved[0].as_str());
+
+    let args = rotate_args(&backup.path("keys/identity.txt"), &new_identity);
+    backup.run(&[&as_strs(&args)[..], &["--to", &recipient]].concat()).assert_ok();
+    let original_of = |id: &String| {
+        let report = backup.run_json(&["snapshot", "show", id]);
+        report["manifest"]["replaces"].as_str().unwrap().to_owned()
+    };
+    assert_eq!(backup.snapshot_ids().iter().map(original_of).collect::<Vec<_>>(), saved);
+}
+
+#[test]
 fn after_rotation_the_new_key_restores_and_the_old_key_decrypts_nothing() {
     let mut backup = BackupFixture::new();
     backup.set_env("ETCDR_SIGNING_KEY", &backup.path("keys/signing.key"));

@@ -28,7 +28,7 @@ pub(crate) struct SnapshotUploadTarget<'a> {
     pub(crate) encoding_options: SealOptions,
     /// The time that becomes part of the snapshot ID.
     pub(crate) started_at: DateTime<Utc>,
-    /// The random part of the snapshot ID.
+    /// The part of the snapshot ID that makes it unique.
     pub(crate) snapshot_id_nonce: u32,
     /// The limits on the rate and duration of the stream, or `None` for no limits.
     pub(crate) stream_throttle: Option<&'a Pace>,

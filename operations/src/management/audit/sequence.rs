@@ -172,7 +172,7 @@ fn manifest_chain_findings(
         // unknown.
         let is_in_future = matches!(fact.snapshot_time(now), SnapshotTime::Ahead { .. });
         let chain = chains.entry(details.cluster_id).or_default();
-        // Compare times rather than IDs, because IDs do not order saves within the same second.
+        // Compare times rather than IDs, because random nonces do not order saves within a second.
         let oldest = *chain.oldest_snapshot_time.get_or_insert(fact.id.time());
         let is_oldest = oldest == fact.id.time();
         // A save cannot refer to one that is still running, as when several agents start at once.
@@ -210,7 +210,7 @@ fn manifest_chain_findings(
             continue;
         };
 
-        // IDs do not order saves within the same second, so a later save may follow either one.
+        // Random nonces do not order saves within a second, so a later save may follow either one.
         let find_pruned = || ledger.and_then(|ledger| ledger.snapshot(&previous));
         let previous_time =
             by_digest.get(&previous).copied().or_else(find_pruned).map(|id| id.time());

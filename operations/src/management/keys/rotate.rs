@@ -310,7 +310,7 @@ impl ClusterKeyRotation<'_> {
 
         let id_hash = Sha256Digest::of(format!("{:016x} {old}", self.request.seed).as_bytes());
         let [a, b, c, d, ..] = *id_hash.as_bytes();
-        let id = SnapshotId::new(old.time(), old.revision(), u32::from_be_bytes([a, b, c, d]));
+        let id = old.for_replacement(u32::from_be_bytes([a, b, c, d]));
         let files = self.reencrypt_host_files(&loaded.manifest, &id).await?;
         let keys = (identities, recipients);
         let new_image =

@@ -113,7 +113,7 @@ fn seen_snapshot_problem(
 ) -> Option<Missing> {
     let SeenSnapshotState::Fault(fault) = state else { return None };
 
-    // Compare only the times, because IDs do not order two snapshots from the same second.
+    // Compare only the times, because random nonces do not order snapshots from the same second.
     let is_superseded = newest.is_some_and(|id| id != seen.id && id.time() >= seen.id.time());
     (!is_superseded).then_some(Missing {
         id: seen.id,
