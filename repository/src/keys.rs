@@ -61,6 +61,14 @@ pub fn generate_post_quantum() -> AgePair {
     AgePair::new(identity.to_public().to_string(), &identity.to_string())
 }
 
+/// Returns a random key for encrypting temporary files, from the generator that age uses.
+#[must_use]
+pub fn temporary_key() -> [u8; 32] {
+    // age exposes its generator only through new keys.
+    let secret = generate().identity_file;
+    age_core::primitives::hkdf(&[], b"etcdr temporary key", secret.as_bytes())
+}
+
 /// A non-empty list of validated age recipients (public keys).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recipients(Vec<String>);

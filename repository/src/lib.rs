@@ -132,6 +132,7 @@ pub mod keys;
 pub mod sign;
 
 mod cache;
+mod download_cache;
 mod error;
 mod files;
 mod ownership;
@@ -141,6 +142,7 @@ pub use catalog::RecentSnapshots;
 pub use catalog::{Listing, LoadedManifest, ManifestStamps};
 pub use chain::Chain;
 pub use claims::{Claim, Slot};
+pub use download_cache::DownloadCache;
 pub use error::{BoxError, Error, Result, StoreFault};
 pub use files::read_secret_file;
 pub use holds::HoldState;
@@ -154,7 +156,7 @@ pub use image::{ImageUpload, ProvenImage, SealOptions, StagedImage, StoredImage}
 pub use inventory::{
     ClusterObjects, ExaminedManifest, Grace, ImageBytes, Inventory, ListingScope, StoredObject,
 };
-pub use keys::{Identities, Recipients};
+pub use keys::{Identities, Recipients, temporary_key};
 pub use layout::{AuditReportName, ReportName};
 pub use ledger::{DeletedSnapshot, Ledger, Origin, RecordedDeletions};
 pub use lineages::{Lineages, Loss, Predecessors, SnapshotStates, SplitBrain};

@@ -61,7 +61,8 @@ impl Repository {
             }
         };
 
-        let stored = StoredSnapshotObject::new(object.clone(), &image.key, pieces);
+        let stored = StoredSnapshotObject::new(object.clone(), &image.key, pieces)
+            .with_download_cache(self.object_cache(&image.key, image.stored_size));
         let opened = SealedImage::open(stored, image.clone(), identities.clone()).await;
         if lacks_checksums && matches!(opened, Err(Error::WrongIdentity { .. })) {
             // Nothing has been verified yet, so the object may have been replaced by one that is
@@ -107,7 +108,8 @@ impl Repository {
             LoadedChunkChecksums::Unusable(error) => (None, Some(error)),
         };
 
-        let stored = StoredSnapshotObject::new(object, &image.key, pieces);
+        let stored = StoredSnapshotObject::new(object, &image.key, pieces)
+            .with_download_cache(self.object_cache(&image.key, image.stored_size));
         let stream = stored.stream(&Handle::current()).inspect(|chunk| {
             let bytes = chunk.as_ref().map_or(0, Bytes::len);
             progress.advance(bytes as u64);

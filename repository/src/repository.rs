@@ -14,6 +14,7 @@ use serde::Deserialize;
 use tokio::sync::{Mutex, OnceCell};
 
 use crate::cache::{ManifestCache, Stamp};
+use crate::download_cache::{DownloadCache, ObjectCache};
 use crate::error::{Error, Result, StoreFault};
 use crate::keys::Recipients;
 use crate::layout;
@@ -59,6 +60,8 @@ pub struct Repository {
     ignores_write_condition: bool,
     /// The local cache of manifests and signatures, if enabled.
     pub(crate) manifest_cache: Option<ManifestCache>,
+    /// The cache of downloaded snapshot data and segments, if enabled.
+    download_cache: Option<Arc<dyn DownloadCache>>,
     /// Whether the storage backend permits deletes. Set by the first successful probe.
     pub(crate) delete_permission: Arc<OnceCell<bool>>,
     /// The key of the snapshot data whose reads simulate corruption, for drills.
@@ -163,6 +166,7 @@ impl Repository {
             retry_policy,
             ignores_write_condition: false,
             manifest_cache: None,
+            download_cache: None,
             delete_permission: Arc::default(),
             simulated_damage_key: None,
         }
@@ -203,6 +207,35 @@ impl Repository {
             self.manifest_cache = ManifestCache::open(root, &cache_key);
         }
         self
+    }
+
+    /// Looks up chunks of snapshot data and opened segments in `cache` before downloading them, and
+    /// stores them there afterwards.
+    ///
+    /// A local directory is not cached, because reading it is as fast as reading the cache. Neither
+    /// is snapshot data without chunk checksums, which version 0.1 wrote.
+    #[must_use]
+    pub fn with_download_cache(mut self, cache: Arc<dyn DownloadCache>) -> Self {
+        if !matches!(self.location.kind(), StoreKind::File(_)) {
+            self.download_cache = Some(cache);
+        }
+        self
+    }
+
+    /// Returns the cache from [`Repository::with_download_cache`], if this repository uses it.
+    #[must_use]
+    pub fn download_cache(&self) -> Option<&Arc<dyn DownloadCache>> {
+        self.download_cache.as_ref()
+    }
+
+    /// Returns the download cache's entries for an object of `size` bytes.
+    pub(crate) fn object_cache(&self, key: &str, size: u64) -> Option<ObjectCache> {
+        // A cached chunk would hide the simulated damage.
+        let is_damaged = self.simulated_damage_key.as_deref() == Some(key);
+        let cache = self.download_cache.clone().filter(|_| !is_damaged)?;
+        // Buckets on different servers can have the same URL.
+        let name = format!("{} {} {key} {size}", self.location, self.info.repository_id);
+        Some(ObjectCache::new(cache, &name))
     }
 
     /// Treats conditional writes as unsupported, regardless of what `init` detected. The repository

@@ -299,6 +299,12 @@ impl Repository {
         let is_whole = size == Some(bytes.len() as u64) && size == Some(segment.size);
         // The response may be part of a much larger buffer.
         let contents = is_whole.then(|| Bytes::copy_from_slice(&bytes));
+        if let Some(cache) = self.object_cache(segment.key(), segment.size)
+            && is_whole
+            && has_intact_body(&head, &bytes, body_offset)
+        {
+            cache.put(&(0..segment.size), bytes).await?;
+        }
         Ok((head, is_whole.then(|| ListedSegment { contents, ..segment.clone() })))
     }
 
@@ -335,7 +341,7 @@ impl Repository {
         segment: &ListedSegment,
         identities: &Identities,
     ) -> Result<(SegmentHead, OpenSegment)> {
-        let (head, bytes, body_offset) = self.read_whole_segment(segment).await?;
+        let (head, bytes, body_offset) = Box::pin(self.read_segment_through_cache(segment)).await?;
 
         let identities = identities.clone();
         let key = segment.key.clone();
@@ -413,6 +419,28 @@ impl Repository {
         is_current(own) && !is_current(copy)
     }
 
+    /// Like [`Repository::read_whole_segment`], but uses the download cache.
+    async fn read_segment_through_cache(
+        &self,
+        segment: &ListedSegment,
+    ) -> Result<(SegmentHead, Bytes, usize)> {
+        let cache = self.object_cache(segment.key(), segment.size);
+        let Some(cache) = cache.filter(|_| segment.contents.is_none()) else {
+            return self.read_whole_segment(segment).await;
+        };
+
+        let range = 0..segment.size;
+        if let Some(cached) = cache.get(&range).await?
+            && let Ok(verified) = self.verify_whole_segment(segment, cached).await
+        {
+            return Ok(verified);
+        }
+
+        let (head, bytes, body_offset) = self.read_whole_segment(segment).await?;
+        cache.put(&range, bytes.clone()).await?;
+        Ok((head, bytes, body_offset))
+    }
+
     /// Reads and verifies a whole segment. Returns its header, its bytes and the offset of its
     /// body.
     async fn read_whole_segment(
@@ -423,11 +451,16 @@ impl Repository {
             Some(contents) => contents.clone(),
             None => self.read_small_object(&segment.key, MAX_SEGMENT_BYTES).await?,
         };
-        let (head, body_offset) = self.verify_segment_header(segment, &bytes).await?;
+        self.verify_whole_segment(segment, bytes).await
+    }
 
-        let body = bytes.get(body_offset..).unwrap_or_default();
-        let SegmentBody { stored_size, stored_sha256, .. } = &head.body;
-        if body.len() as u64 != *stored_size || Sha256Digest::of(body) != *stored_sha256 {
+    async fn verify_whole_segment(
+        &self,
+        segment: &ListedSegment,
+        bytes: Bytes,
+    ) -> Result<(SegmentHead, Bytes, usize)> {
+        let (head, body_offset) = self.verify_segment_header(segment, &bytes).await?;
+        if !has_intact_body(&head, &bytes, body_offset) {
             return Err(Error::damaged(
                 &segment.key,
                 "its contents do not match the size or checksum in its header",
@@ -510,6 +543,13 @@ impl Repository {
         let origin_id = head.repository_id.as_deref();
         self.check_origin_repository(&head.cluster, origin_id, &|| segment.key.to_string()).await
     }
+}
+
+/// Returns `true` if the body in the segment `bytes` has the size and the checksum in `head`.
+fn has_intact_body(head: &SegmentHead, bytes: &[u8], body_offset: usize) -> bool {
+    let body = bytes.get(body_offset..).unwrap_or_default();
+    let SegmentBody { stored_size, stored_sha256, .. } = &head.body;
+    body.len() as u64 == *stored_size && Sha256Digest::of(body) == *stored_sha256
 }
 
 // Timeline records, which define where each timeline starts (docs/format.md, "Timelines").

@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use chrono::DateTime;
 use etcdr_node::{ConnectOptions, SrvDiscovery};
 use etcdr_repository::{
-    Error as RepositoryError, Identities, Location, PublicKey, Recipients, Repository, SealOptions,
-    SigningKey, Spool, StoreOptions, StoreWatch, read_secret_file,
+    DownloadCache, Error as RepositoryError, Identities, Location, PublicKey, Recipients,
+    Repository, SealOptions, SigningKey, Spool, StoreOptions, StoreWatch, read_secret_file,
 };
 use etcdr_schemas::config::{Config, EXTERNAL_URL_PREFIX, PRIMARY, Problem, ScheduleConfig};
 use etcdr_schemas::repository::{FORMAT, RepositoryInfo};
@@ -57,6 +58,8 @@ pub struct Settings {
     pub ignores_condition: bool,
     /// The repositories that were recently unreachable.
     pub unreachable: Unreachable,
+    /// The download options of the repositories that are opened with these settings.
+    pub downloads: DownloadOptions,
 }
 
 /// Prints only the configuration, because the other fields may contain secrets.
@@ -79,6 +82,12 @@ pub struct CommandLineOptions {
     pub server_name: Option<String>,
     /// The ID of a repository whose `etcdr.json` is lost.
     pub repository_id: Option<String>,
+}
+
+/// The download options of a repository. By default, downloads are not cached.
+#[derive(Clone, Default)]
+pub struct DownloadOptions {
+    cache: Option<Arc<dyn DownloadCache>>,
 }
 
 impl Settings {
@@ -329,6 +338,18 @@ impl Settings {
         Ok(with_config(config))
     }
 
+    /// Returns a copy of these settings whose repositories keep their downloads in `cache`.
+    pub(crate) fn with_download_cache(&self, cache: Arc<dyn DownloadCache>) -> Self {
+        let mut settings = self.clone();
+        settings.downloads.cache = Some(cache);
+        settings
+    }
+
+    /// Returns the cache from [`Settings::with_download_cache`].
+    pub(crate) fn download_cache(&self) -> Option<&Arc<dyn DownloadCache>> {
+        self.downloads.cache.as_ref()
+    }
+
     /// Opens the selected repository with the current credentials.
     ///
     /// # Errors
@@ -353,6 +374,9 @@ impl Settings {
         }
         if self.ignores_condition {
             repository = repository.without_write_condition();
+        }
+        if let Some(cache) = self.download_cache() {
+            repository = repository.with_download_cache(Arc::clone(cache));
         }
         Ok(match self.public_key()? {
             Some(key) => repository.with_public_key(key),

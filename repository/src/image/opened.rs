@@ -18,6 +18,7 @@ use super::age_file::{
 };
 use super::pieces::ChunkChecksumList;
 use crate::bridge::{self, flatten_join_result};
+use crate::download_cache::ObjectCache;
 use crate::error::{Error, Result};
 use crate::image::seek_table::{ExpectedFrameLayout, FOOTER_BYTES, MAX_FRAME_SIZE, SeekTable};
 use crate::keys::{AgeFileKey, Identities, Recipients};
@@ -345,6 +346,7 @@ pub(crate) struct StoredSnapshotObject {
     /// The cached chunks with their offsets, ordered from least to most recently used.
     chunk_cache: Arc<Mutex<VecDeque<(u64, ChunkCacheSlot)>>>,
     prefetch_enabled: Arc<AtomicBool>,
+    download_cache: Option<ObjectCache>,
 }
 
 impl StoredSnapshotObject {
@@ -360,7 +362,13 @@ impl StoredSnapshotObject {
             chunk_checksums,
             chunk_cache: Arc::default(),
             prefetch_enabled: Arc::new(true.into()),
+            download_cache: None,
         }
+    }
+
+    /// Looks up each chunk in `download_cache` before downloading it.
+    pub(crate) fn with_download_cache(self, download_cache: Option<ObjectCache>) -> Self {
+        Self { download_cache, ..self }
     }
 
     pub(crate) fn set_prefetch(&self, enabled: bool) {
@@ -458,7 +466,29 @@ impl StoredSnapshotObject {
         pieces: &ChunkChecksumList,
         range: Range<u64>,
     ) -> Result<Bytes> {
+        if let Some(cache) = &self.download_cache
+            && let Some(cached) = cache.get(&range).await?
+            && cached.len() as u64 == range.end.saturating_sub(range.start)
+            && let Ok(bytes) = self.verify_chunk(pieces, range.clone(), cached).await
+        {
+            return Ok(bytes);
+        }
+
         let bytes = self.range_reader.read_range(range.clone()).await?;
+        let bytes = self.verify_chunk(pieces, range.clone(), bytes).await?;
+        if let Some(cache) = &self.download_cache {
+            cache.put(&range, bytes.clone()).await?;
+        }
+        Ok(bytes)
+    }
+
+    /// Returns `bytes` if they match the checksums of `range`.
+    async fn verify_chunk(
+        &self,
+        pieces: &ChunkChecksumList,
+        range: Range<u64>,
+        bytes: Bytes,
+    ) -> Result<Bytes> {
         let key = Arc::clone(&self.key);
         let pieces = pieces.clone();
         let task = bridge::spawn_blocking(&Handle::current(), move || {

@@ -1,0 +1,59 @@
+//! The interface of a cache that lets several passes over stored data share one download.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::runtime::Handle;
+
+use crate::bridge;
+use crate::error::Result;
+
+/// A cache for downloaded chunks of snapshot data and for segments of the change archive.
+///
+/// The bytes are as stored, so they are plaintext if the repository is not encrypted. An entry is
+/// verified before it is added and again after it is returned, and an invalid entry is downloaded
+/// again. Both methods are called on blocking threads, possibly on several at once.
+pub trait DownloadCache: Send + Sync {
+    /// Returns the bytes that were stored under `key`, if the cache still has them.
+    fn get(&self, key: &str) -> Option<Bytes>;
+
+    /// Stores `bytes` under `key`, which may already have an entry. The cache may discard them.
+    fn put(&self, key: &str, bytes: &[u8]);
+}
+
+/// The entries of a [`DownloadCache`] that belong to one stored object.
+#[derive(Clone)]
+pub(crate) struct ObjectCache {
+    cache: Arc<dyn DownloadCache>,
+    /// The text that identifies the repository, the object and its size.
+    object_name: Arc<str>,
+}
+
+impl ObjectCache {
+    pub(crate) fn new(cache: Arc<dyn DownloadCache>, object_name: &str) -> Self {
+        Self { cache, object_name: object_name.into() }
+    }
+
+    /// Returns the cached bytes of `range`, which the caller must verify.
+    pub(crate) async fn get(&self, range: &Range<u64>) -> Result<Option<Bytes>> {
+        let cache = Arc::clone(&self.cache);
+        let key = self.entry_key(range);
+        bridge::spawn_blocking(&Handle::current(), move || Ok(cache.get(&key))).join().await
+    }
+
+    /// Stores the verified bytes of `range`.
+    pub(crate) async fn put(&self, range: &Range<u64>, bytes: Bytes) -> Result<()> {
+        let cache = Arc::clone(&self.cache);
+        let key = self.entry_key(range);
+        let insertion = bridge::spawn_blocking(&Handle::current(), move || {
+            cache.put(&key, &bytes);
+            Ok(())
+        });
+        insertion.join().await
+    }
+
+    fn entry_key(&self, range: &Range<u64>) -> String {
+        format!("{} {range:?}", self.object_name)
+    }
+}
