@@ -15,6 +15,7 @@ pub mod inspect;
 pub mod semantic;
 pub mod status;
 pub mod structure;
+pub(crate) mod summaries;
 pub mod v2_store;
 
 pub use data_dir::{DataDir, data_dir};

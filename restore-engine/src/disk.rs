@@ -5,3 +5,4 @@ pub mod local;
 pub mod outfile;
 pub(crate) mod pipe;
 pub(crate) mod scratch;
+pub mod temporary;

@@ -11,8 +11,8 @@
 //!
 //! The modules form layers. Each module uses only the modules listed before it.
 //!
-//! - [`durable`], [`local`], [`outfile`]: the local file system. All changes go through
-//!   [`durable::Disk`], which tests can stop at any step.
+//! - [`durable`], [`local`], [`outfile`], [`temporary`]: the local file system. All changes go
+//!   through [`durable::Disk`], which tests can stop at any step.
 //! - File formats, one per module: [`bolt`] (pages, trees, writing, patching), [`mvcc`] (records of
 //!   the `key` bucket), [`buckets`], [`facts`] (the revision, compaction state and raft position of
 //!   a database), [`membership`], [`wal`], [`snap`].
@@ -22,6 +22,7 @@
 //!   revision in a fixed amount of memory.
 //! - [`check`]: verifies snapshot data or a data directory (at the levels `content`, `structure`
 //!   and `semantic`), and summarizes its contents (`inspect`).
+//! - `ordered`: the records in revision order, from two passes in file order.
 //! - [`replay`]: builds the database at a given revision from a snapshot and the archived changes
 //!   that followed it ([`segment`]).
 //! - [`salvage`]: applies a member's WAL to a database, and recovers the readable records of a
@@ -91,6 +92,7 @@ mod format;
 pub mod index;
 pub mod kubernetes;
 pub mod lineage;
+mod ordered;
 pub mod plan;
 pub mod replay;
 pub mod restore;
@@ -100,7 +102,7 @@ pub mod stream;
 
 pub use check::status::{Status, status};
 pub use check::{inspect, semantic, status};
-pub use disk::{durable, local, outfile};
+pub use disk::{durable, local, outfile, temporary};
 pub use error::quote;
 pub use error::{Error, Obstacle, Result};
 pub use format::{bolt, buckets, facts, membership, mvcc, segment, snap, wal};

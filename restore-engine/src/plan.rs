@@ -146,14 +146,34 @@ impl Plan {
     /// used unchanged. That is the case if no rebuild was requested, or if the code that wrote the
     /// source already applied the same selection.
     pub(crate) fn pending_rebuild(&self) -> Option<&PlannedRebuild> {
-        let source_history = match self.source.expected {
-            Some(ExpectedChecksum { checked: HashVerifier::ByWriter(history), .. }) => history,
-            _ => History::All,
-        };
-        let source_selection = Selection { history: source_history, ..Selection::default() };
-        let applied = source_selection.resolve(self.now).ok().flatten();
-
+        let applied = self.source_selection().resolve(self.now).ok().flatten();
         self.report.rebuild.as_ref().filter(|requested| applied.as_ref() != Some(*requested))
+    }
+
+    /// Returns `true` if the pending rebuild may be done as a patch, which leaves the removed
+    /// records in free pages. That is the case if this process has just written the source in
+    /// defragmented form, and only the API servers' own keys are removed.
+    pub(crate) fn may_patch_rebuild(&self) -> bool {
+        let selection = Selection { kubernetes: true, ..self.source_selection() };
+        self.written_history().is_some()
+            && selection.resolve(self.now).ok().flatten() == self.report.rebuild
+    }
+
+    fn source_selection(&self) -> Selection {
+        Selection {
+            history: self.written_history().unwrap_or(History::All),
+            ..Selection::default()
+        }
+    }
+
+    /// Returns the history that the source contains, if this process wrote it.
+    const fn written_history(&self) -> Option<History> {
+        match self.source.expected {
+            Some(ExpectedChecksum { checked: HashVerifier::ByWriter(history), .. }) => {
+                Some(history)
+            }
+            _ => None,
+        }
     }
 }
 

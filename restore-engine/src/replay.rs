@@ -1,7 +1,8 @@
 //! Rebuilds a database at a given revision from a snapshot and the changes that followed it.
 //!
 //! Records are ordered by revision, so the archived records are appended to those of the snapshot.
-//! The new file is written in one pass, using a fixed amount of memory.
+//! The snapshot is read in file order, the archived records at most twice, and the new file is
+//! written from start to end.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Seek, Write};
@@ -15,8 +16,9 @@ use crate::error::{Error, Result};
 use crate::format::bolt::writer::Writer;
 use crate::format::bolt::{Bucket, Db};
 use crate::format::buckets::{self, meta};
-use crate::format::mvcc::{RowKey, TakeRow};
-use crate::scan::hash::{LiveRecordSet, StreamingHashKv};
+use crate::format::mvcc::{CrcCombiner, RowKey, RunningCrc, TakeRow};
+use crate::ordered::{IndexedDb, ScanTotals};
+use crate::scan::hash::{HashKvFilter, LiveRecordSet};
 use crate::scan::keys::LiveRecordLimits;
 
 mod leases;
@@ -39,6 +41,11 @@ pub trait RowSource {
     /// # Errors
     /// Fails if the records cannot be read or if `visit` fails.
     fn rows(&mut self, up_to: Revision, visit: &mut TakeRow<'_>) -> Result<()>;
+
+    /// Returns the total size of the records' keys and values, if it is known in advance.
+    fn record_bytes(&self) -> Option<u64> {
+        None
+    }
 
     /// Returns the recorded TTL in seconds for each lease ID. The map is complete only after
     /// [`RowSource::rows`] has been called.
@@ -87,7 +94,8 @@ pub struct ReplayOutput<W> {
 }
 
 /// Writes the database as of `moment` to `out`, by adding the records and leases of `source` to
-/// `base`.
+/// `base`. Scattered records are sorted in the scratch directory of `base`. Without one, `base` is
+/// read again for each 32 MiB of them.
 ///
 /// # Errors
 /// Fails if `base` is corrupt, if the records of `source` do not continue from `base` up to the
@@ -108,7 +116,7 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
     let names: BTreeSet<_> =
         base_buckets.iter().map(|bucket| bucket.name.as_slice()).chain(replaced).collect();
 
-    progress.begin("replay", Some(base.size()));
+    let base = &IndexedDb::read(base, moment.at, progress)?;
     for name in names {
         out.bucket(name)?;
         if let Some(rows) = source.bucket(name) {
@@ -118,10 +126,14 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
         let Some(bucket) = base_buckets.iter().find(|bucket| bucket.name == name) else { continue };
         match name {
             buckets::KEY => {
-                let mut filter = CompactedRecordFilter::new(base, bucket, source, moment)?;
-                write_key_bucket(base, bucket, source, &mut filter, &mut out, progress)?;
-                hash = filter.hash_kv.map(|hash| hash.value());
-                usage = filter.lease_usage;
+                let mut write = |row: RowKey, message: &[u8]| {
+                    // Records up to an earlier snapshot refer only to leases that it contains.
+                    if moment.at < moment.snapshot || row.main > moment.snapshot {
+                        usage.observe_record(row, message);
+                    }
+                    row.with_encoded_bytes(|key| out.row(key, message))
+                };
+                hash = replay_key_bucket(base, source, moment, Some(&mut write), progress)?;
             }
             buckets::LEASE => {
                 let plan = usage.choose_leases_to_add(base, bucket, source, moment)?;
@@ -147,135 +159,148 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
         }
     }
 
-    progress.end();
     Ok(ReplayOutput { out: out.finish()?, hash, guessed_ttls })
 }
 
-/// A filter that drops compacted records of the `key` bucket, while computing the HashKV and
-/// tracking lease usage.
-struct CompactedRecordFilter {
-    /// The target revision.
-    target_revision: Revision,
-    /// The compact revision, and the records up to that revision that survive the compaction.
-    compaction: Option<(Revision, LiveRecordSet)>,
-    hash_kv: Option<StreamingHashKv>,
-    /// The revision after which records may refer to leases that the snapshot lacks.
-    track_leases_after: Revision,
-    /// The leases that records after `track_leases_after` refer to.
-    lease_usage: LeaseUsage,
-    /// The position of the next record in the `key` bucket.
-    next_record_index: u32,
+/// Reads and checks the same records as [`replay`], and returns the HashKV that
+/// [`ReplayTarget::hashed`] requests. Reads `base` twice, and stores no keys or values.
+///
+/// # Errors
+/// See [`replay`].
+pub fn replay_hash<R: ReadAt>(
+    base: &Db<R>,
+    source: &mut dyn RowSource,
+    moment: ReplayTarget,
+    progress: &dyn Progress,
+) -> Result<Option<u32>> {
+    let base = IndexedDb::read(base, moment.at, progress)?;
+    replay_key_bucket(&base, source, ReplayTarget { compacted: None, ..moment }, None, progress)
 }
 
-impl CompactedRecordFilter {
-    /// Creates a filter. If `moment` needs a compaction or a hash, this first scans the records to
-    /// find the newest record of each key.
+/// Decides which records survive the compaction, and which ones HashKV includes.
+struct RecordSelection {
+    /// The compact revision, and the records up to that revision that survive the compaction.
+    compaction: Option<(Revision, LiveRecordSet)>,
+    hash_kv: Option<HashKvFilter>,
+}
+
+impl RecordSelection {
+    /// Creates the selection. If `moment` needs a compaction or a hash, this first scans the
+    /// records to find the newest record of each key.
     fn new<R: ReadAt>(
-        base: &Db<R>,
-        bucket: &Bucket,
+        base: &IndexedDb<'_, R>,
         source: &mut dyn RowSource,
-        ReplayTarget { at, compacted, hashed, snapshot }: ReplayTarget,
+        ReplayTarget { compacted, hashed, .. }: ReplayTarget,
+        progress: &dyn Progress,
     ) -> Result<Self> {
-        let hash_marks = hashed
-            .and_then(|(at, compact)| StreamingHashKv::required_live_record_limits(at, compact));
+        let hash_marks =
+            hashed.and_then(|(at, compact)| HashKvFilter::required_live_record_limits(at, compact));
         let compaction_marks = compacted
             .map(|at| LiveRecordLimits { as_of_revision: at.0, max_record_revision: at.0 });
         let marks: Vec<_> = hash_marks.into_iter().chain(compaction_marks).collect();
-        let mut read_source = |up_to, visit: &mut TakeRow<'_>| source.rows(up_to, visit);
-        let mut newest =
-            LiveRecordSet::scan_for_each_limit(base, bucket, &marks, &mut read_source)?.into_iter();
+        let mut newest = LiveRecordSet::scan_for_each_limit(
+            base.db().scratch_dir(),
+            &|consume| base.visit_summaries(consume),
+            &marks,
+            &mut |up_to, visit| read_changes(source, up_to, visit, "changes", progress),
+        )?
+        .into_iter();
 
         let newest_for_hash = hash_marks.and_then(|_| newest.next());
-        let hash_kv =
-            hashed.map(|(at, compact)| StreamingHashKv::new(at, compact, newest_for_hash));
+        let hash_kv = hashed.map(|(at, compact)| HashKvFilter::new(at, compact, newest_for_hash));
         // If no key is live, a compaction removes nothing from the hash.
-        let compacted = compacted.zip(newest.next()).filter(|(_, newest)| newest.has_live_keys());
-        let track_leases_after = if at < snapshot { Revision(0) } else { snapshot };
-        Ok(Self {
-            target_revision: at,
-            compaction: compacted,
-            hash_kv,
-            track_leases_after,
-            lease_usage: LeaseUsage::default(),
-            next_record_index: 0,
-        })
+        let compaction = compacted.zip(newest.next()).filter(|(_, newest)| newest.has_live_keys());
+        Ok(Self { compaction, hash_kv })
     }
 
-    /// Processes the next record, and returns `true` if it should be written.
-    fn admit_record(&mut self, row: RowKey, message: &[u8]) -> bool {
-        let index = self.next_record_index;
-        self.next_record_index = index.saturating_add(1);
-        if let Some(hash) = &mut self.hash_kv {
-            hash.add_record(index, row, message);
-        }
-        if row.main > self.track_leases_after {
-            self.lease_usage.observe_record(row, message);
-        }
-
+    fn survives(&self, index: u32, row: RowKey) -> bool {
         let survives = |(up_to, newest): &(Revision, LiveRecordSet)| {
             row.main > *up_to || newest.is_newest(index)
         };
         self.compaction.as_ref().is_none_or(survives)
     }
+
+    fn is_hashed(&self, index: u32, row: RowKey) -> bool {
+        self.hash_kv.as_ref().is_some_and(|filter| filter.includes(index, row))
+    }
 }
 
-const INVALID_REVISION_MESSAGE: &str = "the snapshot contains a record without a valid revision";
 const DIVERGED_TIMELINE_MESSAGE: &str =
     "the snapshot and the archive contain different changes for the same revision";
 
-/// Writes the `key` bucket up to the target revision: first the records of `base`, then the later
-/// ones from `source`.
-fn write_key_bucket<R: ReadAt, W: Write + Seek>(
-    base: &Db<R>,
-    bucket: &Bucket,
+/// Passes the surviving records up to the target revision to `write`: first those of `base`, then
+/// the later ones from `source`. Returns the HashKV, if `moment` requests it.
+fn replay_key_bucket<R: ReadAt>(
+    base: &IndexedDb<'_, R>,
     source: &mut dyn RowSource,
-    filter: &mut CompactedRecordFilter,
-    out: &mut Writer<W>,
+    moment: ReplayTarget,
+    mut write: Option<&mut TakeRow<'_>>,
     progress: &dyn Progress,
-) -> Result<()> {
-    let target_revision = filter.target_revision;
-    let mut last_base_row = RowKey::put(Revision(0), 0);
-    let mut last_base_message = Vec::new();
-    base.scan(bucket, &mut |key, value| {
-        progress.advance((key.len() + value.len()) as u64);
-        let row = RowKey::parse(key).ok_or(Error::Stream { problem: INVALID_REVISION_MESSAGE })?;
-        if row.main > target_revision {
-            return Ok(ControlFlow::Break(()));
-        }
-        last_base_row = row;
-        last_base_message.clear();
-        last_base_message.extend_from_slice(value);
-        if filter.admit_record(row, value) {
-            out.row(key, value)?;
-        }
-        Ok(ControlFlow::Continue(()))
-    })?;
+) -> Result<Option<u32>> {
+    let selection = RecordSelection::new(base, source, moment, progress)?;
+    let is_written = write.is_some();
+    let is_wanted = |index, row| is_written && selection.survives(index, row);
+    let mut write = |row, message: &[u8]| write.as_mut().map_or(Ok(()), |it| it(row, message));
 
-    source.rows(target_revision, &mut |row, added| {
-        if row == last_base_row && added != last_base_message.as_slice() {
+    let ScanTotals { records: mut next_index, mut checksum, last } = base.scan(
+        &is_wanted,
+        &|index, row| selection.is_hashed(index, row),
+        &mut |row| write(row.at, row.message),
+        progress,
+    )?;
+
+    let (last_row, last_message) = last.unwrap_or((RowKey::put(Revision(0), 0), Vec::new()));
+    let mut append = |row: RowKey, message: &[u8]| {
+        if row == last_row && message != last_message {
             return Err(Error::Stream { problem: DIVERGED_TIMELINE_MESSAGE });
         }
-        if row.main <= last_base_row.main
-            || row.main > target_revision
-            || !filter.admit_record(row, added)
-        {
+        if row.main <= last_row.main || row.main > moment.at {
             return Ok(());
         }
-        row.with_encoded_bytes(|key| out.row(key, added))
-    })
+
+        let index = next_index;
+        next_index = index.saturating_add(1);
+        if selection.is_hashed(index, row) {
+            checksum.update_with_record(row, message);
+        }
+        if is_wanted(index, row) { write(row, message) } else { Ok(()) }
+    };
+    read_changes(source, moment.at, &mut append, "replay", progress)?;
+
+    let mut bucket_name = RunningCrc::default();
+    bucket_name.update(buckets::KEY);
+    Ok(moment.hashed.map(|_| CrcCombiner::new().combine(bucket_name, checksum).crc()))
+}
+
+/// Passes the records of `source` to `visit`, and reports that as `stage`.
+fn read_changes(
+    source: &mut dyn RowSource,
+    up_to: Revision,
+    visit: &mut TakeRow<'_>,
+    stage: &'static str,
+    progress: &dyn Progress,
+) -> Result<()> {
+    progress.begin(stage, source.record_bytes());
+    source.rows(up_to, &mut |row, message| {
+        progress.go_on().map_err(|source| Error::Source { source })?;
+        progress.advance((RowKey::LEN + message.len()) as u64);
+        visit(row, message)
+    })?;
+    progress.end();
+    Ok(())
 }
 
 /// Copies a bucket, merging in the sorted records in `added`. If both have the same key, the added
 /// record wins only if `prefer_added` is set.
 fn merge_bucket<R: ReadAt, W: Write + Seek>(
-    base: &Db<R>,
+    base: &IndexedDb<'_, R>,
     bucket: &Bucket,
     added: &[(Vec<u8>, Vec<u8>)],
     prefer_added: bool,
     out: &mut Writer<W>,
 ) -> Result<()> {
     let mut added = added.iter().peekable();
-    base.scan(bucket, &mut |key, value| {
+    base.scan_small_bucket(bucket, &mut |key, value| {
         while let Some((key, value)) = added.next_if(|(added_key, _)| added_key.as_slice() < key) {
             out.row(key, value)?;
         }

@@ -65,15 +65,23 @@ pub struct Options {
 /// Fails if the file cannot be read. Returns [`Error::Request`] if the requested meta page does not
 /// exist. Corruption is reported as a finding.
 pub fn file(path: &Path, options: Options, progress: &dyn Progress) -> Result<InspectReport> {
-    let subject = path.display().to_string();
-    let image = LocalFile::open(path)?;
+    opened_file(path.display().to_string(), &LocalFile::open(path)?, options, progress)
+}
 
+/// Like [`file()`], for a file that is already open.
+///
+/// # Errors
+/// See [`file()`].
+pub fn opened_file(
+    subject: String,
+    image: &LocalFile,
+    options: Options,
+    progress: &dyn Progress,
+) -> Result<InspectReport> {
     let result = std::thread::scope(|scope| {
-        let second_handle = LocalFile::open(path)?;
-        let checksum_thread =
-            scope.spawn(move || check_file(second_handle, Level::Content, &NoProgress));
+        let checksum_thread = scope.spawn(|| check_file(image, Level::Content, &NoProgress));
         let report =
-            database(subject, Form::RawDatabase, &image, is_bad_sector_error, options, progress)?;
+            database(subject, Form::RawDatabase, image, is_bad_sector_error, options, progress)?;
 
         let thread_error = || Error::Source {
             source: io::Error::other("the checksum thread stopped unexpectedly"),

@@ -26,7 +26,9 @@ use super::file::{self, Content};
 use super::structure::{
     Outline, Structure, check_with_visitor, is_damage_beyond_freelist, structure,
 };
-use crate::format::bolt::page_reader::walk_leaves;
+use super::summaries::{LeafSummaries, LeafSummarySink};
+use crate::format::bolt::page::Node;
+use crate::format::bolt::page_reader::{LeafVisitor as _, walk_leaves};
 use crate::format::bolt::{Bucket, Db, Root, ScanBudget};
 use crate::format::facts::{ImageFacts, read_facts_and_key_bucket};
 use crate::kubernetes::merge_misparsed_key_names;
@@ -37,9 +39,12 @@ use crate::scan::rows::ScanRevisionBounds;
 use crate::stream::ExpectedChecksum;
 use crate::{Error, Result, findings};
 use history::{KeyHistoryCheck, KeyHistoryTally, KeyTallyByNameId, RevisionGapCheck};
-use row::{CheckedLeaf, KeyRecordChecker, RecordFindings, StatsNameTables, encoding_label};
+use row::{
+    CheckedLeaf, KeyRecordChecker, KeyRecordFacts, RecordFindings, StatsNameCaches,
+    StatsNameTables, encoding_label,
+};
 use small_buckets::{MetaBucketChecker, SmallBucketSummary};
-use summaries::{LeafCheckVisitor, LeafSummaries, LeafSummarySink};
+use summaries::LeafCheckVisitor;
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
@@ -146,8 +151,13 @@ pub fn examine_stream(
     let meta_checker = MetaBucketChecker { facts: &metadata.facts, manifest };
     let budget = ScanBudget { answers: Outline::RESULT_BUDGET_BYTES, ..budget };
     let check = SemanticCheck::new(&db, &metadata, &meta_checker, budget);
-    let mut summarizer =
-        LeafSummarySink::new(check.record_checker(true), budget.table / 2, scratch_dir);
+    let checker = check.record_checker(true);
+    let mut cache = StatsNameCaches::default();
+    let summarize = move |page, node: &Node<'_>| {
+        let (leaf, _) = checker.visit_leaf(&mut cache, page, node);
+        leaf.record_findings.is_empty().then_some(leaf.summary)
+    };
+    let mut summarizer = LeafSummarySink::new(summarize, budget.table / 2, scratch_dir);
     let content = file::check_content_chunks(chunks, expected, &mut summarizer, progress)?;
 
     let examined = summarizer.finish().and_then(|(outline, summaries)| {
@@ -234,7 +244,7 @@ impl<'a, R: ReadAt> SemanticCheck<'a, R> {
     fn run(
         mut self,
         tree_db: &Db<impl ReadAt>,
-        summaries: Option<&LeafSummaries>,
+        summaries: Option<&LeafSummaries<KeyRecordFacts>>,
         progress: &dyn Progress,
     ) -> Result<DatabaseVerdict> {
         let compact_revision = self.meta_bucket_checker.compact_revision();

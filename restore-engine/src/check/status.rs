@@ -126,7 +126,7 @@ pub fn records<R: ReadAt>(db: &Db<R>) -> Result<Records> {
             continue;
         }
 
-        db.scan(&bucket, &mut |key, value| {
+        db.scan_in_batches(&bucket, &mut |key, value| {
             count += 1;
             if count > MAX_LEASE_AND_AUTH_RECORDS {
                 return Err(Error::Limit {

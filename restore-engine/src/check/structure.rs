@@ -296,8 +296,8 @@ impl<'a, 'b, R: ReadAt, L: LeafVisitor> StructureChecker<'a, 'b, R, L> {
 
         while start < pages.len() {
             let remaining = pages.get(start..).unwrap_or_default();
-            let requested =
-                remaining.get(..self.request_sizes.pages_at_depth(depth)).unwrap_or(remaining);
+            let request_pages = self.request_sizes.pages_at_depth(self.reader.budget, depth);
+            let requested = remaining.get(..request_pages).unwrap_or(remaining);
             let visitor = self.visitor;
             let results = self.reader.read_pages(requested, &|cache, index, node| {
                 let (result, heap_bytes) =

@@ -14,6 +14,7 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
@@ -452,7 +453,7 @@ impl Seek for NewFile {
 /// For a write of several megabytes, the kernel allocates page cache in equally large blocks. In a
 /// virtual machine, the hypervisor has usually reclaimed such blocks, and faulting them in costs
 /// five times as much as the copy. Small writes reuse recently freed memory.
-const MAX_WRITE_CALL_BYTES: usize = 128 << 10;
+pub(super) const MAX_WRITE_CALL_BYTES: usize = 128 << 10;
 
 /// The number of bytes that the kernel copies per step. A copy can be canceled between steps.
 const COPY_STEP_BYTES: u64 = 64 << 20;
@@ -610,8 +611,21 @@ impl Disk {
     }
 }
 
+/// Creates an unnamed file in `dir`, or else a named one whose name is removed at once.
+pub(super) fn open_temporary_file(dir: &Path) -> io::Result<File> {
+    static NEXT_SEQUENCE: AtomicU32 = AtomicU32::new(0);
+
+    open_unnamed_file(dir).or_else(|_| {
+        let sequence = NEXT_SEQUENCE.fetch_add(1, Ordering::Relaxed);
+        let path = dir.join(format!(".etcdr-temporary-{}-{sequence}", std::process::id()));
+        let mut options = OpenOptions::new();
+        let file = options.read(true).write(true).create_new(true).mode(0o600).open(&path)?;
+        std::fs::remove_file(&path).map(|()| file)
+    })
+}
+
 /// Creates an unnamed file with owner-only permissions in `dir`.
-pub(super) fn open_unnamed_file(dir: &Path) -> rustix::io::Result<File> {
+fn open_unnamed_file(dir: &Path) -> rustix::io::Result<File> {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     rustix::fs::open(dir, flags, 0o600.into()).map(File::from)
 }
@@ -709,7 +723,7 @@ mod tests {
 
             let steps = std::sync::atomic::AtomicUsize::new(0);
             let disk = Disk::watched(move |_| {
-                let step = steps.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
+                let step = steps.fetch_add(1, Ordering::SeqCst);
                 if step >= failing_step { Err(io::Error::other("stopped")) } else { Ok(()) }
             });
 

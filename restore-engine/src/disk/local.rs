@@ -16,6 +16,7 @@ use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::fs::{AtFlags, CWD, FlockOperation, StatxFlags};
 use rustix::io::Errno;
 
+use super::temporary::TemporaryKey;
 use crate::{Error, Result};
 
 /// A local file with a fixed size that supports random-access reads.
@@ -23,6 +24,8 @@ use crate::{Error, Result};
 pub struct LocalFile {
     file: File,
     size: u64,
+    /// The key of an encrypted temporary file.
+    key: Option<TemporaryKey>,
 }
 
 impl LocalFile {
@@ -34,7 +37,11 @@ impl LocalFile {
         let to_error = |source| Error::Local { action: "open", path: PathBuf::from(path), source };
         let file = File::open(path).map_err(to_error)?;
         let size = file.metadata().map_err(to_error)?.len();
-        Ok(Self { file, size })
+        Ok(Self { file, size, key: None })
+    }
+
+    pub(super) fn with_key(self, key: Option<TemporaryKey>) -> Self {
+        Self { key, ..self }
     }
 }
 
@@ -52,7 +59,8 @@ impl ReadAt for LocalFile {
     }
 
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_exact_at(buf, offset)
+        self.file.read_exact_at(buf, offset)?;
+        self.key.map_or(Ok(()), |key| key.apply(buf, offset))
     }
 }
 

@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use etcdr_schemas::diagnose::wrap_in_io_error;
 
 use crate::disk::durable::{Disk, NewFile, containing_dir, sibling_path};
+use crate::disk::local::LocalFile;
+use crate::disk::temporary::{TemporaryKey, write_encrypted};
 use crate::error::{Error, Result};
 
 /// Writes and syncs a small new file with the given mode. Never overwrites an existing file.
@@ -62,6 +64,8 @@ pub struct OutFile {
     /// Whether the commit may replace an existing file at `path`.
     replaces_existing: bool,
     committed: bool,
+    /// The key that encrypts a file that is never committed.
+    key: Option<TemporaryKey>,
 }
 
 /// The file name suffix of an incomplete file.
@@ -92,6 +96,7 @@ impl OutFile {
             path: path.to_owned(),
             replaces_existing: false,
             committed: false,
+            key: None,
         })
     }
 
@@ -111,6 +116,7 @@ impl OutFile {
             path: path.to_owned(),
             replaces_existing: false,
             committed: false,
+            key: None,
         }))
     }
 
@@ -150,6 +156,7 @@ impl OutFile {
             path: path.to_owned(),
             replaces_existing: true,
             committed: false,
+            key: None,
         })
     }
 
@@ -160,6 +167,27 @@ impl OutFile {
     pub fn with_write_behind(mut self) -> Result<Self> {
         self.file.start_background_sync_at(&self.current_path())?;
         Ok(self)
+    }
+
+    /// Encrypts everything that is written to this empty file. The file can then only be read
+    /// through [`Self::reader`], and cannot be committed.
+    #[must_use]
+    pub const fn encrypted(mut self, key: TemporaryKey) -> Self {
+        self.key = Some(key);
+        self
+    }
+
+    /// Returns the key for a temporary file that holds the same data, if this file is encrypted.
+    pub(crate) fn scratch_key(&self) -> Option<TemporaryKey> {
+        self.key.map(TemporaryKey::successor)
+    }
+
+    /// Opens the bytes that have been written. They stay readable after this file is dropped.
+    ///
+    /// # Errors
+    /// Returns [`Error::Local`] if the file cannot be opened.
+    pub fn reader(&self) -> Result<LocalFile> {
+        Ok(LocalFile::open(&self.current_path())?.with_key(self.key))
     }
 
     /// Stops the background syncing. Call this before other code opens the file to sync it.
@@ -184,6 +212,9 @@ impl OutFile {
     /// Returns [`Error::Local`] if syncing or renaming fails. Also fails if another file has
     /// appeared at the path, unless this file was started with [`Self::in_place_of`].
     pub fn commit(mut self) -> Result<()> {
+        if self.key.is_some() {
+            return Err(Error::io("create", &self.path, io::ErrorKind::Unsupported.into()));
+        }
         self.file.sync()?;
 
         match &self.temp_path {
@@ -228,7 +259,10 @@ fn remove_stale_partial_files(path: &Path) {
 
 impl Write for OutFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.file.write(bytes).map_err(wrap_in_io_error)?;
+        let offset = if self.key.is_some() { self.file.stream_position()? } else { 0 };
+        write_encrypted(self.key, bytes, offset, |part, _| {
+            self.file.write(part).map_err(wrap_in_io_error)
+        })?;
         Ok(bytes.len())
     }
 

@@ -23,16 +23,14 @@
 //! The temporary files contain key hashes, revisions and sizes, but not the keys or values
 //! themselves.
 
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use etcdr_schemas::ReadAt;
 
-use super::durable::open_unnamed_file;
+use super::temporary::TemporaryFile;
 use crate::Error;
 
 /// The maximum size of a scratch file, which is enough for 70 million records.
@@ -40,14 +38,11 @@ const MAX_SCRATCH_FILE_BYTES: u64 = 2 << 30;
 /// The free space that a scratch file always leaves on its file system.
 const MIN_FREE_DISK_BYTES: u64 = 256 << 20;
 
-/// The statfs(2) types of tmpfs and ramfs. A scratch file there would still use memory.
-const IN_MEMORY_FS_TYPES: [u32; 2] = [0x0102_1994, 0x8584_58f6];
-
 /// An append-only temporary file that is created on first use.
 #[derive(Debug)]
 pub(crate) struct ScratchFile {
     dir: Option<PathBuf>,
-    file: OnceLock<Option<File>>,
+    file: OnceLock<Option<TemporaryFile>>,
     size: AtomicU64,
     max_bytes: u64,
 }
@@ -72,12 +67,11 @@ impl ScratchFile {
     pub(crate) fn append(&self, bytes: &[u8]) -> Option<u64> {
         let file = self.file()?;
         let len = bytes.len() as u64;
-        let stat = rustix::fs::fstatvfs(file).ok()?;
-        stat.f_bavail.saturating_mul(stat.f_frsize).checked_sub(MIN_FREE_DISK_BYTES + len)?;
+        file.free_bytes().ok()?.checked_sub(MIN_FREE_DISK_BYTES + len)?;
 
         let grow = |size: u64| Some(size + len).filter(|size| *size <= self.max_bytes);
         let offset = self.size.fetch_update(Relaxed, Relaxed, grow).ok()?;
-        file.write_all_at(bytes, offset).ok().map(|()| offset)
+        file.write_at(bytes, offset).ok().map(|()| offset)
     }
 
     /// Discards the contents of the file and frees its disk space.
@@ -92,11 +86,9 @@ impl ScratchFile {
     }
 
     /// Returns the file, creating it on first use, or `None` if no disk-backed file is available.
-    fn file(&self) -> Option<&File> {
+    fn file(&self) -> Option<&TemporaryFile> {
         let create = || {
-            let file = open_unnamed_file(self.dir.as_ref()?).ok()?;
-            let fs_type = i128::from(rustix::fs::fstatfs(&file).ok()?.f_type);
-            (!IN_MEMORY_FS_TYPES.map(i128::from).contains(&fs_type)).then_some(file)
+            TemporaryFile::create(self.dir.as_ref()?, None).ok().filter(TemporaryFile::is_on_disk)
         };
         self.file.get_or_init(create).as_ref()
     }
@@ -108,7 +100,7 @@ impl ReadAt for ScratchFile {
     }
 
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file().ok_or(io::ErrorKind::UnexpectedEof)?.read_exact_at(buf, offset)
+        self.file().ok_or(io::ErrorKind::UnexpectedEof)?.read_at(buf, offset)
     }
 }
 

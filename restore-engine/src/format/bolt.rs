@@ -10,6 +10,7 @@ use etcdr_schemas::ReadAt;
 
 use crate::{Error, Result};
 
+mod batched;
 pub(crate) mod db;
 pub mod meta;
 pub mod page;

@@ -9,8 +9,9 @@ use prost::Message as _;
 
 use super::{ReplayTarget, RowSource};
 use crate::error::Result;
-use crate::format::bolt::{Bucket, Db};
+use crate::format::bolt::Bucket;
 use crate::format::mvcc::{KeyValue, RowKey};
+use crate::ordered::IndexedDb;
 use crate::scan::fingerprint::KeyFingerprint;
 
 /// The TTL, in seconds, of a lease that ended before its TTL was recorded. Its keys expire soon,
@@ -86,14 +87,14 @@ impl LeaseUsage {
     /// Chooses the leases to add for `moment`, given the `lease` bucket of the base snapshot.
     pub(super) fn choose_leases_to_add<R: ReadAt>(
         &self,
-        base: &Db<R>,
+        base: &IndexedDb<'_, R>,
         bucket: &Bucket,
         source: &dyn RowSource,
         moment: ReplayTarget,
     ) -> Result<LeasesToAdd> {
         let mut missing = self.referenced_lease_ids.clone();
         let mut longest = 0;
-        base.scan(bucket, &mut |id, value| {
+        base.scan_small_bucket(bucket, &mut |id, value| {
             if let Ok(id) = id.try_into() {
                 missing.remove(&i64::from_be_bytes(id));
             }

@@ -4,9 +4,9 @@
 //! A rebuild first stages and verifies the entire source, because the checksums are only known at
 //! its end. It then reads the records in order, writes them to a new file and removes the staged
 //! copy. This temporarily needs twice the disk space, but memory use does not grow with the
-//! database.
+//! database. A source that this process has just written is patched instead, if few records differ.
 
-use std::io;
+use std::io::{self, Seek, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -14,12 +14,11 @@ use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
     DanglingLeases, DropReason, DroppedKeys, Finding, KubernetesFacts, PlannedRebuild, Rebuilt,
 };
-use etcdr_schemas::{NoProgress, Progress, Sha256Digest};
+use etcdr_schemas::{Progress, Revision, Sha256Digest};
 
 use super::normalize::{self, DatabaseChanges};
 use super::rebuild::{self, RebuildOutcome, RebuildPrescan};
 use super::verify::{self, DatabaseVerification};
-use crate::check::Outline;
 use crate::disk::durable::{Disk, NewFile};
 use crate::disk::local::LocalFile;
 use crate::disk::pipe::BackgroundWriter;
@@ -27,8 +26,12 @@ use crate::error::{Error, Result};
 use crate::format::bolt::Db;
 use crate::format::bolt::patch::{self, Patch};
 use crate::format::{buckets, facts};
+use crate::ordered::{IndexedDb, Indexer};
 use crate::plan::Plan;
 use crate::stream::intake::{DatabaseFileReceiver, DatabaseLayout, DatabaseSink};
+
+/// The revision up to which a rebuild reads the records of its source.
+const ALL_REVISIONS: Revision = Revision(i64::MAX);
 
 /// The contents of a restore source, which is a snapshot file or a raw database.
 #[derive(Debug)]
@@ -115,29 +118,17 @@ pub(super) fn rebuild_database(
     bytes: SourceBytes<impl Iterator<Item = io::Result<Bytes>>>,
     progress: &dyn Progress,
 ) -> Result<BuiltDatabase> {
-    let mut outline = Outline::default();
-    let (source_sha256, staged) = match bytes {
-        SourceBytes::File(path) => {
-            move_source_into_staging(disk, plan, &path, scratch_path, progress)?
+    let patched = match &bytes {
+        SourceBytes::File(path) if plan.may_patch_rebuild() => {
+            patch_written_source(disk, plan, rebuild, [path, db_path], progress)?
         }
-        SourceBytes::Chunks(chunks) => write_source_database(
-            plan,
-            disk.create_file(scratch_path)?,
-            Some(&mut outline),
-            chunks,
-            progress,
-        )?,
+        _ => None,
     };
-    // The staged source is never synced, so pages that are still cached when it is removed never
-    // reach the disk.
-    drop(staged);
-
-    let mut file = disk.create_file(db_path)?;
-    file.start_background_sync()?;
-    let (file, outcome, mut changes, corrupt_freelist) =
-        rewrite_and_check_source(plan, rebuild, scratch_path, outline, file, progress)?;
-    // Remove the staged source now, because the other members' copies need its disk space.
-    disk.remove_file(scratch_path)?;
+    let RebuiltDatabase { source_sha256, file, outcome, mut changes, corrupt_freelist } =
+        match patched {
+            Some(patched) => patched,
+            None => rewrite_source(disk, plan, rebuild, [scratch_path, db_path], bytes, progress)?,
+        };
 
     let mut verification =
         verify::verify_database(&file, db_path, Some(outcome.checksum), progress)?;
@@ -165,49 +156,115 @@ pub(super) fn rebuild_database(
     })
 }
 
-/// Rewrites the staged source to `file`, while a second thread checks the source's page structure.
-///
-/// Records from a corrupt page tree cannot be trusted even if they decode. The check is skipped if
-/// `outline` already shows that the structure is intact. The finding reports a corrupt freelist.
-fn rewrite_and_check_source(
+/// A database that has been rebuilt, but not verified.
+struct RebuiltDatabase {
+    source_sha256: Sha256Digest,
+    file: NewFile,
+    outcome: RebuildOutcome,
+    changes: DatabaseChanges,
+    corrupt_freelist: Option<Finding>,
+}
+
+/// Finds the records that a rebuild of the file at `path` changes, moves the file to `db_path`, and
+/// patches it. Returns `None`, without changing anything, if too many records differ.
+fn patch_written_source(
+    disk: &Disk,
     plan: &Plan,
     rebuild: &PlannedRebuild,
-    scratch_path: &Path,
-    outline: Outline,
-    file: NewFile,
+    [path, db_path]: [&PathBuf; 2],
     progress: &dyn Progress,
-) -> Result<(NewFile, RebuildOutcome, DatabaseChanges, Option<Finding>)> {
-    let db = Db::open(LocalFile::open(scratch_path)?)?.with_scratch_dir(scratch_path.parent());
-    require_planned_value(
-        "the revision",
-        &plan.source.facts.revision,
-        &facts::facts(&db)?.revision,
-    )?;
-    let changes = normalize::plan_database_changes(&db, plan)?;
-    // Finish the prescan before the check starts, because each may use the full memory budget.
-    let prescan = RebuildPrescan::scan(&db, rebuild)?;
+) -> Result<Option<RebuiltDatabase>> {
+    let db = Db::open(LocalFile::open(path)?)?.with_scratch_dir(db_path.parent());
+    let source = IndexedDb::read(&db, ALL_REVISIONS, progress)?;
+    let (mut outcome, changes, corrupt_freelist) =
+        check_and_rewrite(plan, rebuild, &source, io::empty(), progress)?;
+    let Some(patch) = outcome.as_patch.take() else { return Ok(None) };
 
-    let (check_result, file, rewrite_result) = std::thread::scope(|scope| {
-        let check = scope.spawn(|| match outline.structure() {
-            Some(_) => Ok(None),
-            None => verify::verify_page_structure(&db, &NoProgress),
-        });
+    let (source_sha256, file) = move_source_into_staging(disk, plan, path, db_path, progress)?;
+    patch::apply(db_path, &patch)?;
+    Ok(Some(RebuiltDatabase { source_sha256, file, outcome, changes, corrupt_freelist }))
+}
+
+/// Stages the source at `scratch_path`, rewrites it to `db_path`, and removes the staged copy.
+fn rewrite_source(
+    disk: &Disk,
+    plan: &Plan,
+    rebuild: &PlannedRebuild,
+    [scratch_path, db_path]: [&PathBuf; 2],
+    bytes: SourceBytes<impl Iterator<Item = io::Result<Bytes>>>,
+    progress: &dyn Progress,
+) -> Result<RebuiltDatabase> {
+    let mut indexer = None;
+    let (source_sha256, staged) = match bytes {
+        SourceBytes::File(path) => {
+            move_source_into_staging(disk, plan, &path, scratch_path, progress)?
+        }
+        SourceBytes::Chunks(chunks) => {
+            let indexer = indexer.insert(Indexer::new(ALL_REVISIONS, scratch_path.parent()));
+            write_source_database(
+                plan,
+                disk.create_file(scratch_path)?,
+                Some(indexer),
+                chunks,
+                progress,
+            )?
+        }
+    };
+    // The staged source is never synced, so pages that are still cached when it is removed never
+    // reach the disk.
+    drop(staged);
+
+    let db = Db::open(LocalFile::open(scratch_path)?)?.with_scratch_dir(scratch_path.parent());
+    let source = match indexer {
+        Some(indexer) => indexer.finish(&db),
+        None => IndexedDb::read(&db, ALL_REVISIONS, progress)?,
+    };
+    let mut file = disk.create_file(db_path)?;
+    file.start_background_sync()?;
+
+    let (file, rewritten) = std::thread::scope(|scope| {
         let (out, write) = BackgroundWriter::new(file);
         let writer = scope.spawn(write);
-        let rewrite_result =
-            rebuild::rewrite_database(&db, &changes.patch, (rebuild, &prescan), out, progress)
-                .map(|(_, outcome)| outcome);
-        (check.join(), writer.join(), rewrite_result)
+        let rewritten = check_and_rewrite(plan, rebuild, &source, out, progress);
+        (writer.join(), rewritten)
     });
-
     let thread_error = |_| Error::SelfCheck {
         path: scratch_path.to_owned(),
         reason: "a worker thread stopped unexpectedly".to_owned(),
     };
-    let corrupt_freelist = check_result.map_err(thread_error)??;
     // Report a write error first, because a disk failure also breaks the pipe.
     let file = file.map_err(thread_error)?.map_err(|source| Error::Write { page: 0, source })?;
-    Ok((file, rewrite_result?, changes, corrupt_freelist))
+    let (outcome, changes, corrupt_freelist) = rewritten?;
+
+    // Remove the staged source now, because the other members' copies need its disk space.
+    disk.remove_file(scratch_path)?;
+    Ok(RebuiltDatabase { source_sha256, file, outcome, changes, corrupt_freelist })
+}
+
+/// Checks the page structure of `source`, and rewrites its records to `out`. The finding reports a
+/// corrupt freelist.
+fn check_and_rewrite(
+    plan: &Plan,
+    rebuild: &PlannedRebuild,
+    source: &IndexedDb<'_, LocalFile>,
+    out: impl Write + Seek,
+    progress: &dyn Progress,
+) -> Result<(RebuildOutcome, DatabaseChanges, Option<Finding>)> {
+    let db = source.db();
+    require_planned_value(
+        "the revision",
+        &plan.source.facts.revision,
+        &facts::facts(db)?.revision,
+    )?;
+    let changes = normalize::plan_database_changes(db, plan)?;
+    // Records from a corrupt page tree cannot be trusted even if they decode.
+    let corrupt_freelist =
+        if source.is_known_intact() { None } else { verify::verify_page_structure(db, progress)? };
+
+    let prescan = RebuildPrescan::scan(source, rebuild, progress)?;
+    let (_, outcome) =
+        rebuild::rewrite_database(source, &changes.patch, (rebuild, &prescan), out, progress)?;
+    Ok((outcome, changes, corrupt_freelist))
 }
 
 /// Returns a description of everything that a rebuild excluded or added.
@@ -304,11 +361,11 @@ fn move_source_into_staging(
 fn write_source_database(
     plan: &Plan,
     file: NewFile,
-    outline: Option<&mut Outline>,
+    indexer: Option<&mut Indexer>,
     chunks: impl Iterator<Item = io::Result<Bytes>>,
     progress: &dyn Progress,
 ) -> Result<(Sha256Digest, NewFile)> {
-    let mut sink = StagedFileSink { plan, file, outline, progress };
+    let mut sink = StagedFileSink { plan, file, indexer, progress };
     let mut intake = DatabaseFileReceiver::new(plan.source.expected);
 
     progress.begin("write", Some(plan.source.facts.db_size));
@@ -330,7 +387,7 @@ fn write_source_database(
 struct StagedFileSink<'a> {
     plan: &'a Plan,
     file: NewFile,
-    outline: Option<&'a mut Outline>,
+    indexer: Option<&'a mut Indexer>,
     progress: &'a dyn Progress,
 }
 
@@ -339,13 +396,13 @@ impl DatabaseSink for StagedFileSink<'_> {
         let facts = &self.plan.source.facts;
         require_planned_value("the database size", &facts.db_size, &shape.db_size)?;
         require_planned_value("the page size", &facts.page_size, &shape.meta.page_size)?;
-        self.outline.as_mut().map_or(Ok(()), |outline| outline.begin(shape))
+        self.indexer.as_mut().map_or(Ok(()), |indexer| indexer.begin(shape))
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
         self.file.write(bytes)?;
         self.progress.advance(bytes.len() as u64);
-        self.outline.as_mut().map_or(Ok(()), |outline| outline.write(bytes))
+        self.indexer.as_mut().map_or(Ok(()), |indexer| indexer.write(bytes))
     }
 }
 

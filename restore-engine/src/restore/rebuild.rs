@@ -22,6 +22,7 @@ use crate::format::bolt::{Bucket, Db};
 use crate::format::buckets;
 use crate::format::mvcc::{RowKey, RunningCrc, strip_lease_field};
 use crate::kubernetes::ChecklistCounter;
+use crate::ordered::IndexedDb;
 use crate::scan::rows::{Row, for_each_key_record, invalid_key_record_error};
 use prescan::{
     KeyLeaseTracker, LeaseIndex, MAX_LEASED_KEYS_PER_PASS, count_keys_by_lease, missing_lease,
@@ -50,28 +51,55 @@ pub(crate) struct RebuildOutcome {
     pub(crate) other_prefix_warning: Option<etcdr_schemas::Notice>,
     /// The checksum of the written records, for comparison when they are read back.
     pub(crate) checksum: RecordChecksum,
+    /// A patch that gives the source the same records, unless too many records differ.
+    pub(crate) as_patch: Option<Patch>,
 }
 
-/// Writes the records of `db` to a new database in `out`, applying `patch` and omitting everything
+/// The maximum number of removed records in [`RebuildOutcome::as_patch`]. They need about 8 MB.
+const MAX_PATCHED_RECORDS: usize = 100_000;
+
+/// Collects the records that a rebuild removes or adds, as long as they are few.
+struct Difference(Option<Patch>);
+
+impl Difference {
+    fn remove(&mut self, bucket: &[u8], key: &[u8]) {
+        let Some(patch) = &mut self.0 else { return };
+        let removed = patch.remove.entry(bucket.to_vec()).or_default();
+        removed.insert(key.to_vec());
+        if removed.len() > MAX_PATCHED_RECORDS {
+            self.0 = None;
+        }
+    }
+
+    fn insert(&mut self, bucket: &[u8], records: BTreeMap<Vec<u8>, Vec<u8>>) {
+        if let Some(patch) = &mut self.0 {
+            patch.insert.insert(bucket.to_vec(), records);
+        }
+    }
+}
+
+/// Writes the records of `source` to a new database in `out`, applying `patch` and omitting everything
 /// that `plan` excludes.
 ///
 /// # Errors
-/// Fails if `db` cannot be read or `out` cannot be written. Returns [`Error::Request`] if a prefix
+/// Fails if `source` cannot be read or `out` cannot be written. Returns [`Error::Request`] if a prefix
 /// to keep matches no key.
 pub(crate) fn rewrite_database<R: ReadAt, W: Write + Seek>(
-    db: &Db<R>,
+    source: &IndexedDb<'_, R>,
     patch: &Patch,
     (plan, prescan): (&PlannedRebuild, &RebuildPrescan),
     out: W,
     progress: &dyn Progress,
 ) -> Result<(W, RebuildOutcome)> {
+    let db = source.db();
     let mut source_buckets: BTreeMap<Vec<u8>, Bucket> = BTreeMap::new();
     for bucket in db.buckets()? {
         source_buckets.insert(bucket.name.clone(), bucket);
     }
 
     let mut rebuilder = DatabaseRebuilder {
-        db,
+        source,
+        difference: Difference((!plan.drop_leases).then(|| patch.clone())),
         patch,
         plan,
         prescan,
@@ -93,11 +121,9 @@ pub(crate) fn rewrite_database<R: ReadAt, W: Write + Seek>(
         .cloned()
         .collect();
 
-    progress.begin("rebuild", Some(db.size()));
     for name in bucket_names {
         rebuilder.write_bucket(&name, source_buckets.get(&name), progress)?;
     }
-    progress.end();
 
     let (out, checksum) = rebuilder.out.finish()?;
     let outcome = RebuildOutcome {
@@ -109,13 +135,15 @@ pub(crate) fn rewrite_database<R: ReadAt, W: Write + Seek>(
             .and_then(ChecklistCounter::other_prefix_warning),
         kubernetes_facts: rebuilder.checklist_counter.map(ChecklistCounter::finish),
         checksum,
+        as_patch: rebuilder.difference.0,
     };
     Ok((out, outcome))
 }
 
 /// The state of a rebuild in progress.
 struct DatabaseRebuilder<'a, R, W> {
-    db: &'a Db<R>,
+    source: &'a IndexedDb<'a, R>,
+    difference: Difference,
     patch: &'a Patch,
     plan: &'a PlannedRebuild,
     prescan: &'a RebuildPrescan,
@@ -159,7 +187,7 @@ impl<R: ReadAt, W: Write + Seek> DatabaseRebuilder<'_, R, W> {
 
     fn copy_bucket(&mut self, bucket: &Bucket) -> Result<()> {
         let out = &mut self.out;
-        self.db.scan(bucket, &mut |key, value| {
+        self.source.scan_small_bucket(bucket, &mut |key, value| {
             out.write_record(key, value)?;
             Ok(ControlFlow::Continue(()))
         })
@@ -171,26 +199,28 @@ impl<R: ReadAt, W: Write + Seek> DatabaseRebuilder<'_, R, W> {
         let mut tracker = KeyLeaseTracker::new(MAX_LEASED_KEYS_PER_PASS);
         let mut last_revision = Revision(0);
         let mut last_kept_revision = Revision(0);
-        let db = self.db;
+        let source = self.source;
 
-        for_each_key_record(db, bucket, &mut |row| {
-            progress.advance((row.raw.len() + row.message.len()) as u64);
+        let mut write = |row: Row<'_>| {
             self.summary.rows_read += 1;
             last_revision = row.at.main;
             if !filter.should_keep(&row) {
+                self.difference.remove(buckets::KEY, row.raw);
                 return Ok(());
             }
             last_kept_revision = row.at.main;
             self.write_key_record(&row)?;
             track_record_lease(&mut tracker, &row, self.lease_to_track(&row)?)
-        })?;
+        };
+        source.scan(&|_, _| true, &|_, _| false, &mut write, progress)?;
 
         filter.require_prefixes_matched()?;
         self.finish_lease_pass(&mut tracker)?;
-        // If the tracker ran out of room, scan again for the keys that it deferred.
+        // If the tracker ran out of room, scan again for the keys that it deferred. The disk has no
+        // room to sort them again.
         while tracker.next_pass() {
             let mut filter = RebuildRecordFilter::new(self.plan, self.prescan);
-            for_each_key_record(db, bucket, &mut |row| {
+            for_each_key_record(source.db(), bucket, &mut |row| {
                 if filter.should_keep(&row) {
                     track_record_lease(&mut tracker, &row, self.lease_to_track(&row)?)
                 } else {
@@ -265,18 +295,21 @@ impl<R: ReadAt, W: Write + Seek> DatabaseRebuilder<'_, R, W> {
             return Ok(());
         }
         self.summary.revision_held_at = Some(last_revision);
-        self.out.write_record(&RowKey::put(last_revision, 0).encode(), &[])
+        let key = RowKey::put(last_revision, 0).encode();
+        self.difference.insert(buckets::KEY, [(key.clone(), Vec::new())].into());
+        self.out.write_record(&key, &[])
     }
 
     /// Writes the `lease` bucket, omitting dropped leases and inserting replacements for missing
     /// ones in key order.
     fn write_lease_records(&mut self, bucket: Option<&Bucket>) -> Result<()> {
-        let mut replacements =
-            replacement_lease_records(&self.missing_leases).into_iter().peekable();
+        let replacements = replacement_lease_records(&self.missing_leases);
+        self.difference.insert(buckets::LEASE, replacements.clone());
+        let mut replacements = replacements.into_iter().peekable();
         let out = &mut self.out;
         let rebuilt = &mut self.summary;
         if let Some(bucket) = bucket {
-            self.db.scan(bucket, &mut |key, value| {
+            self.source.scan_small_bucket(bucket, &mut |key, value| {
                 let id = prescan::decode_lease_id(key);
                 let is_unused = |id| {
                     self.prescan.is_api_server_lease(id)
@@ -286,6 +319,7 @@ impl<R: ReadAt, W: Write + Seek> DatabaseRebuilder<'_, R, W> {
                     || id.is_some_and(|id| self.prescan.is_lease_expired(id) || is_unused(id))
                 {
                     rebuilt.leases_dropped += 1;
+                    self.difference.remove(buckets::LEASE, key);
                     return Ok(ControlFlow::Continue(()));
                 }
 

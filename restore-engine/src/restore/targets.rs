@@ -506,7 +506,8 @@ pub(super) fn require_free_space(plan: &Plan, source_file: Option<&Path>) -> Res
         requirement.reserve_bytes = requirement.reserve_bytes.saturating_add(SLACK_PER_MEMBER);
     }
 
-    if let (Some(_), Some(first)) = (plan.pending_rebuild(), plan.targets.first()) {
+    let needs_copy = plan.pending_rebuild().is_some() && !plan.may_patch_rebuild();
+    if let Some(first) = plan.targets.first().filter(|_| needs_copy) {
         let requirement = space_requirement_for(&mut requirements, &first.data_dir.join(SNAP_DIR))?;
         requirement.database_bytes = requirement.database_bytes.max(size.saturating_mul(2));
     }

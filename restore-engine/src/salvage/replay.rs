@@ -30,6 +30,8 @@ use crate::{Error, Result};
 
 /// The maximum number of uncommitted revisions to compare with a backup.
 const MAX_COMPARED_REVISIONS: i64 = 100_000;
+/// The maximum number of uncommitted records to look up in a snapshot. They need about 40 MB.
+const MAX_COMPARED_RECORDS: usize = 250_000;
 /// The maximum number of keys in a checksum of the live keys. They need 14 MB.
 const MAX_SUMMED_KEYS: usize = 900_000;
 
@@ -214,15 +216,20 @@ impl Replay {
     /// Fails if the snapshot cannot be read.
     pub fn is_contradicted_by_snapshot<R: ReadAt>(&self, snapshot: &Db<R>) -> Result<bool> {
         let (facts, bucket) = read_facts_and_key_bucket(snapshot)?;
-        let mut differs = false;
+        let mut keys = Vec::new();
+        let mut digests = Vec::new();
         self.state.new_records.scan(&mut |_, row, message| {
             let is_covered = Some(row.main) > facts.compact_revision && row.main <= facts.revision;
-            if !differs && is_covered && self.is_compared_with_backup(row) {
-                differs = snapshot.get(&bucket, &row.encode())?.as_deref() != Some(message);
+            if is_covered && self.is_compared_with_backup(row) && keys.len() < MAX_COMPARED_RECORDS
+            {
+                keys.push(row.encode());
+                digests.push(Sha256Digest::of(message));
             }
             Ok(())
         })?;
-        Ok(differs)
+
+        let is_equal = |at, stored: &[u8]| digests.get(at) == Some(&Sha256Digest::of(stored));
+        Ok(snapshot.get_each(&bucket, &keys, &is_equal)?.iter().any(|it| *it != Some(true)))
     }
 
     /// Returns `true` if the archived changes have different records for the uncommitted revisions.

@@ -7,6 +7,7 @@
 //! contain excluded records is read again.
 
 use std::ops::ControlFlow;
+use std::path::Path;
 
 use etcdr_schemas::report::OfflineHash;
 use etcdr_schemas::{ReadAt, Revision};
@@ -20,7 +21,6 @@ use super::rows::{
 use crate::format::bolt::page::{LeafElement, Node};
 use crate::format::bolt::page_reader::{LeafVisitor, walk_leaves};
 use crate::format::bolt::{Bucket, Db, ScanBudget};
-use crate::format::buckets;
 use crate::format::facts::read_facts_and_key_bucket;
 use crate::format::mvcc::{RowKey, RunningCrc, TakeRow, key_of};
 use crate::{Error, Result};
@@ -103,31 +103,21 @@ pub(crate) struct KeyBucketTotals {
     pub(crate) last_record: Option<RowKey>,
 }
 
+/// A callback that receives the next leaves in revision order, each with its page number.
+pub(crate) type SummarizedLeaves<'a> =
+    dyn FnMut(&[(u64, LeafRecordSummary<()>)]) -> Result<()> + 'a;
+
 /// The set of records in the `key` bucket that are the newest record of a live key.
 pub(crate) struct LiveRecordSet(MultiPassHashKv<NoopAnalyzer>);
 
 impl LiveRecordSet {
-    /// Scans the whole `key` bucket to find the newest record of each live key.
-    pub(crate) fn scan<R: ReadAt>(db: &Db<R>, bucket: &Bucket) -> Result<Self> {
-        let revision = Revision(i64::MAX);
-        let extent = ScanRevisionBounds {
-            revision,
-            compact_revision: NEVER_COMPACTED,
-            reads_past_revision: false,
-        };
-        let marks =
-            LiveRecordLimits { as_of_revision: revision.0, max_record_revision: revision.0 };
-        KeyBucketScan::run_with_limits(db, bucket, extent, DEFAULT_SCAN_WORKERS, true, marks)
-            .map(|scan| Self(scan.hasher))
-    }
-
     /// Finds the newest records for each entry of `marks`, sharing the passes over the data.
     ///
-    /// Each pass reads the `key` bucket, and then calls `read_changes` to visit the archived
-    /// records that follow it, up to a given revision.
-    pub(crate) fn scan_for_each_limit<R: ReadAt>(
-        db: &Db<R>,
-        bucket: &Bucket,
+    /// Each pass calls `read_leaves` to visit the `key` bucket, and then `read_changes` to visit the
+    /// archived records that follow it, up to a given revision.
+    pub(crate) fn scan_for_each_limit(
+        scratch_dir: Option<&Path>,
+        read_leaves: &dyn Fn(&mut SummarizedLeaves<'_>) -> Result<()>,
         marks: &[LiveRecordLimits],
         read_changes: &mut dyn FnMut(Revision, &mut TakeRow<'_>) -> Result<()>,
     ) -> Result<Vec<Self>> {
@@ -143,18 +133,13 @@ impl LiveRecordSet {
         // The tables share the memory budget of a single scan.
         let table_bytes = ScanBudget::from(DEFAULT_SCAN_WORKERS).table / marks.len();
         let new_set = |marks: &LiveRecordLimits| {
-            let keys = LastRecordTracker::new(NoopAnalyzer, *marks, table_bytes, db.scratch_dir());
+            let keys = LastRecordTracker::new(NoopAnalyzer, *marks, table_bytes, scratch_dir);
             Self(MultiPassHashKv::new(keys, scan_bounds, DEFAULT_SCAN_WORKERS))
         };
         let mut sets: Vec<_> = marks.iter().map(new_set).collect();
 
-        let visitor = LeafSummarizer { scan_bounds, tracks_keys: true };
         loop {
-            walk_leaves(db, bucket, DEFAULT_SCAN_WORKERS, &visitor, &mut |mut leaves| {
-                let flow = check_leaf_errors(&mut leaves)?;
-                Self::add_leaves(&mut sets, &leaves)?;
-                Ok(flow)
-            })?;
+            read_leaves(&mut |leaves| Self::add_leaves(&mut sets, leaves))?;
 
             let last_stored_row = sets.first().and_then(|set| set.0.last_record_in_pass());
             let last_stored_revision = last_stored_row.map_or(Revision(0), |row| row.main);
@@ -200,15 +185,14 @@ impl LiveRecordSet {
     }
 }
 
-/// Computes HashKV incrementally from records that arrive in revision order.
-pub(crate) struct StreamingHashKv {
+/// Decides which records HashKV includes.
+pub(crate) struct HashKvFilter {
     scan_bounds: ScanRevisionBounds,
     /// The newest record of each live key, or `None` if no record is treated as superseded.
     live_records: Option<LiveRecordSet>,
-    checksum: RunningCrc,
 }
 
-impl StreamingHashKv {
+impl HashKvFilter {
     /// Returns the limits of the scan that must find the newest records before hashing starts, or
     /// `None` if there was no compaction and no scan is needed.
     pub(crate) fn required_live_record_limits(
@@ -221,16 +205,13 @@ impl StreamingHashKv {
         })
     }
 
-    /// Starts a hash at `revision`. `live_records` is the result of a scan with the limits from
-    /// [`StreamingHashKv::required_live_record_limits`].
+    /// Creates the filter for `revision`. `live_records` is the result of a scan with the limits from
+    /// [`HashKvFilter::required_live_record_limits`].
     pub(crate) fn new(
         revision: Revision,
         compact_revision: i64,
         live_records: Option<LiveRecordSet>,
     ) -> Self {
-        let mut checksum = RunningCrc::default();
-        checksum.update(buckets::KEY);
-
         let live_records = live_records.filter(LiveRecordSet::has_live_keys);
         Self {
             scan_bounds: ScanRevisionBounds {
@@ -239,22 +220,14 @@ impl StreamingHashKv {
                 reads_past_revision: false,
             },
             live_records,
-            checksum,
         }
     }
 
-    /// Adds the record at the zero-based `index` to the hash, unless HashKV excludes it.
-    pub(crate) fn add_record(&mut self, index: u32, row: RowKey, message: &[u8]) {
+    /// Returns `true` if the hash includes the record at the zero-based `index`.
+    pub(crate) fn includes(&self, index: u32, row: RowKey) -> bool {
         let is_superseded =
             || self.live_records.as_ref().is_some_and(|newest| !newest.is_newest(index));
-        if is_included_in_hash_kv(self.scan_bounds, row, is_superseded) {
-            self.checksum.update_with_record(row, message);
-        }
-    }
-
-    /// Returns the hash of the records added so far.
-    pub(crate) const fn value(&self) -> u32 {
-        self.checksum.crc()
+        is_included_in_hash_kv(self.scan_bounds, row, is_superseded)
     }
 }
 
@@ -420,7 +393,9 @@ impl KeyBucketScan {
 ///
 /// # Errors
 /// Returns the error of the first leaf that could not be read.
-fn check_leaf_errors(leaves: &mut [(u64, LeafRecordSummary<()>)]) -> Result<ControlFlow<()>> {
+pub(crate) fn check_leaf_errors(
+    leaves: &mut [(u64, LeafRecordSummary<()>)],
+) -> Result<ControlFlow<()>> {
     if let Some(error) = leaves.iter_mut().find_map(|(_, leaf)| leaf.error.take()) {
         return Err(error);
     }
@@ -431,9 +406,23 @@ fn check_leaf_errors(leaves: &mut [(u64, LeafRecordSummary<()>)]) -> Result<Cont
 
 /// Computes the checksum of each leaf page, and the fingerprints of its keys if `tracks_keys` is
 /// set.
-struct LeafSummarizer {
+pub(crate) struct LeafSummarizer {
     scan_bounds: ScanRevisionBounds,
     tracks_keys: bool,
+}
+
+impl LeafSummarizer {
+    /// Creates a summarizer for the records up to `revision` and their keys.
+    pub(crate) const fn with_keys(revision: Revision) -> Self {
+        let compact_revision = NEVER_COMPACTED;
+        let scan_bounds =
+            ScanRevisionBounds { revision, compact_revision, reads_past_revision: false };
+        Self { scan_bounds, tracks_keys: true }
+    }
+
+    pub(crate) fn summarize(&self, page: u64, node: &Node<'_>) -> LeafRecordSummary<()> {
+        self.visit_leaf(&mut (), page, node).0
+    }
 }
 
 impl LeafVisitor for LeafSummarizer {

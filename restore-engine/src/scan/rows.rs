@@ -7,7 +7,6 @@ use etcdr_schemas::{ReadAt, Revision};
 use super::fingerprint::KeyFingerprint;
 use super::keys::KeyRecordSummary;
 use crate::format::bolt::page::{LeafElement, Node};
-use crate::format::bolt::page_reader::{LeafVisitor, walk_leaves};
 use crate::format::bolt::{Bucket, Db, Problem};
 use crate::format::buckets;
 use crate::format::mvcc::{KeyValue, RowKey, RunningCrc};
@@ -28,6 +27,17 @@ pub struct Row<'a> {
     pub message: &'a [u8],
 }
 
+impl<'a> Row<'a> {
+    /// Decodes the record at position `index` from its bbolt key and value.
+    pub(crate) fn parse(index: u32, raw: &'a [u8], message: &'a [u8]) -> Result<Self> {
+        let invalid = |problem| invalid_key_record_error(raw, problem);
+        let at = RowKey::parse(raw).ok_or_else(|| invalid("the key is not a valid revision"))?;
+        let kv = KeyValue::parse(message)
+            .ok_or_else(|| invalid("the value is not a valid KeyValue message"))?;
+        Ok(Self { index, at, kv, raw, message })
+    }
+}
+
 /// A callback that receives each record, and returns whether the scan should continue.
 pub type VisitRow<'a> = dyn FnMut(Row<'_>) -> Result<ControlFlow<()>> + 'a;
 
@@ -40,17 +50,13 @@ struct KeyRecordParser {
 
 impl KeyRecordParser {
     fn parse<'a>(&mut self, raw: &'a [u8], message: &'a [u8]) -> Result<Row<'a>> {
-        let invalid = |problem| invalid_key_record_error(raw, problem);
-        let at = RowKey::parse(raw).ok_or_else(|| invalid("the key is not a valid revision"))?;
-        check_revision_order(self.previous_revision.replace(at), at)?;
-        let kv = KeyValue::parse(message)
-            .ok_or_else(|| invalid("the value is not a valid KeyValue message"))?;
+        let row = Row::parse(self.next_index, raw, message)?;
+        check_revision_order(self.previous_revision.replace(row.at), row.at)?;
 
-        let index = self.next_index;
         let limit_error =
             Error::Limit { what: "records in a database", limit: u64::from(u32::MAX) };
-        self.next_index = index.checked_add(1).ok_or(limit_error)?;
-        Ok(Row { index, at, kv, raw, message })
+        self.next_index = row.index.checked_add(1).ok_or(limit_error)?;
+        Ok(row)
     }
 }
 
@@ -79,32 +85,7 @@ pub(crate) fn for_each_key_record_parallel<R: ReadAt>(
     visit: &mut VisitRow<'_>,
 ) -> Result<()> {
     let mut parser = KeyRecordParser::default();
-    walk_leaves(db, key_bucket, workers, &LeafCopier, &mut |leaves| {
-        for (page, copy) in leaves {
-            let page_error = |problem| db.page_error(page, problem);
-            for element in Node::parse(&copy).map_err(page_error)?.rows() {
-                let element = element.map_err(page_error)?;
-                if visit(parser.parse(element.key, element.value)?)?.is_break() {
-                    return Ok(ControlFlow::Break(()));
-                }
-            }
-        }
-        Ok(ControlFlow::Continue(()))
-    })
-}
-
-/// Copies leaf pages, so that they can be buffered until the preceding leaves have been read.
-struct LeafCopier;
-
-impl LeafVisitor for LeafCopier {
-    type ThreadCache = ();
-    type Out = Vec<u8>;
-
-    fn visit_leaf(&self, (): &mut (), _: u64, node: &Node<'_>) -> (Vec<u8>, usize) {
-        let copy = node.bytes().to_vec();
-        let heap_bytes = copy.len();
-        (copy, heap_bytes)
-    }
+    db.scan_on_threads(key_bucket, workers, &mut |raw, message| visit(parser.parse(raw, message)?))
 }
 
 // Leaf summaries, which are buffered until the preceding leaves have been read.

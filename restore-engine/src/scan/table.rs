@@ -8,11 +8,13 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::hash::BuildHasherDefault;
 
+use etcdr_schemas::Revision;
 use prost::encoding::{decode_varint, encode_varint};
 
 use super::fingerprint::{
     FingerprintTableKey, IdentityHasher, KeyFingerprint, KeyPartition, retain_and_rehash,
 };
+use crate::format::mvcc::RowKey;
 
 /// The number of table slots that an unpacked record counts as.
 const SLOTS_PER_UNPACKED_RECORD: usize = 3;
@@ -73,6 +75,11 @@ pub(crate) struct KeyRecordSummary<F> {
 }
 
 impl<F: AnalyzerFields> KeyRecordSummary<F> {
+    pub(crate) fn row_key(&self) -> RowKey {
+        let (main, sub) = (Revision(self.main_revision), self.sub_revision.into());
+        RowKey { main, sub, tombstone: self.is_tombstone }
+    }
+
     /// Appends the encoded summary, about 22 bytes, to `out`. The revision is stored as an offset
     /// from `base`.
     pub(crate) fn encode(&self, base: i64, out: &mut Vec<u8>) {

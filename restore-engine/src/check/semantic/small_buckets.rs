@@ -69,8 +69,13 @@ fn read_with_lease_limit<R: ReadAt>(
             continue;
         }
 
+        // `KeyRecordChecker` handles the `key` bucket, and `MetaBucketChecker` the `meta` bucket.
+        if [buckets::KEY, buckets::META].contains(&bucket.name.as_slice()) {
+            continue;
+        }
+
         let mut problem_count = 0;
-        db.scan(bucket, &mut |key, value| {
+        db.scan_in_batches(bucket, &mut |key, value| {
             let problem = match bucket.name.as_slice() {
                 buckets::LEASE => check_lease(&mut small_buckets, max_leases, key, value),
                 buckets::ALARM => check_alarm(key),
@@ -83,8 +88,6 @@ fn read_with_lease_limit<R: ReadAt>(
                 }
                 buckets::MEMBERS_REMOVED => check_removed_member(key),
                 buckets::CLUSTER => check_cluster_record(key, value),
-                // `KeyRecordChecker` handles the `key` bucket, and `MetaBucketChecker` the `meta`
-                // bucket.
                 _ => return Ok(ControlFlow::Break(())),
             };
             if let Some((kind, message)) = problem {

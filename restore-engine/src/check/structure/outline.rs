@@ -67,13 +67,17 @@ impl Outline {
     /// database is intact.
     #[must_use]
     pub fn structure(self) -> Option<Structure> {
-        let db = self.into_database()?;
+        Self::intact_structure(&self.into_database()?)
+    }
+
+    /// Like [`Self::structure`], for an outline that has been opened.
+    pub(crate) fn intact_structure(db: &Db<Self>) -> Option<Structure> {
         let budget = ScanBudget { answers: Self::RESULT_BUDGET_BYTES, ..1.into() };
         let ignore_leaves = &mut |_| Ok(ControlFlow::Continue(()));
 
         let findings =
-            check_with_visitor(&db, budget, &NoProgress, &NoopLeafVisitor, ignore_leaves).ok()?;
-        Structure::from_findings(&db, findings)
+            check_with_visitor(db, budget, &NoProgress, &NoopLeafVisitor, ignore_leaves).ok()?;
+        Structure::from_findings(db, findings)
             .ok()
             .filter(|structure| structure.findings.is_empty())
     }

@@ -14,6 +14,8 @@ use super::page::{
     self, BUCKET_FLAG, BUCKET_HEADER, HEADER, Header, MAX_DEPTH, MAX_LOGICAL_PAGE, Node,
 };
 use super::{Problem, read_at_offset};
+use crate::disk::outfile::OutFile;
+use crate::disk::temporary::TemporaryKey;
 use crate::{Error, Result};
 
 /// The maximum number of buckets in a database. etcd has 10.
@@ -33,6 +35,8 @@ pub struct Db<R> {
     meta_pages: MetaPages,
     size: u64,
     scratch_dir: Option<PathBuf>,
+    /// The key for a temporary file that holds keys and values.
+    scratch_key: Option<TemporaryKey>,
 }
 
 /// A named collection of records in a bbolt database.
@@ -70,7 +74,7 @@ impl<R: ReadAt> Db<R> {
         let not_bolt = |problem| Error::NotBolt { problem };
         metas.active.check_page_bounds(Some(source.size())).map_err(not_bolt)?;
         let size = metas.active.database_size().ok_or(not_bolt(Problem::NoMeta))?;
-        Ok(Self { source, meta_pages: metas, size, scratch_dir: None })
+        Ok(Self { source, meta_pages: metas, size, scratch_dir: None, scratch_key: None })
     }
 
     /// Opens a corrupt or truncated database, using meta page `page` (0 or 1) or else the newest
@@ -96,7 +100,10 @@ impl<R: ReadAt> Db<R> {
         meta.high_water_mark = meta.high_water_mark.min(pages);
         meta.freelist = meta.freelist.filter(|id| problem.is_none() || *id < meta.high_water_mark);
         let size = meta.database_size().unwrap_or_default();
-        Ok((Self { source, meta_pages: metas, size, scratch_dir: None }, problem))
+        Ok((
+            Self { source, meta_pages: metas, size, scratch_dir: None, scratch_key: None },
+            problem,
+        ))
     }
 
     /// Lets scans spill to an unnamed file in `dir` when they run out of memory. Without a
@@ -104,6 +111,17 @@ impl<R: ReadAt> Db<R> {
     #[must_use]
     pub fn with_scratch_dir(self, dir: Option<&Path>) -> Self {
         Self { scratch_dir: dir.map(Path::to_owned), ..self }
+    }
+
+    /// Keeps temporary files next to `output`, and encrypts their keys and values if `output` is
+    /// encrypted.
+    #[must_use]
+    pub fn with_scratch_for(self, output: &OutFile) -> Self {
+        Self { scratch_key: output.scratch_key(), ..self.with_scratch_dir(Some(output.dir())) }
+    }
+
+    pub(crate) const fn scratch_key(&self) -> Option<TemporaryKey> {
+        self.scratch_key
     }
 
     pub(crate) fn scratch_dir(&self) -> Option<&Path> {

@@ -65,18 +65,25 @@ pub(crate) struct PageReader<'a, R> {
 /// The number of pages to request at once for each tree level, adapted so that the results fit in
 /// the memory budget.
 #[derive(Debug, Default)]
-pub(crate) struct PageRequestSizes(Vec<usize>);
+pub(crate) struct PageRequestSizes(Vec<Option<usize>>);
 
-/// The size of the first and smallest request, which is enough to estimate the size of a result.
+/// The size of the smallest request.
 const MIN_REQUEST_PAGES: usize = 16;
+/// The assumed size of a result before the first request. A request that is too large is cut short
+/// at no cost, whereas one that is too small costs another pass over a scattered file.
+const ASSUMED_RESULT_BYTES: usize = 128;
 /// The maximum number of pages in one request.
 const MAX_REQUEST_PAGES: usize = 256 * 1024;
 
 impl PageRequestSizes {
     /// Returns the number of pages to request at `depth`.
-    pub(crate) fn pages_at_depth(&self, depth: u32) -> usize {
+    pub(crate) fn pages_at_depth(&self, budget: ScanBudget, depth: u32) -> usize {
         let size = usize::try_from(depth).ok().and_then(|depth| self.0.get(depth));
-        size.copied().unwrap_or(MIN_REQUEST_PAGES)
+        size.copied().flatten().unwrap_or(Self::pages_for(budget, ASSUMED_RESULT_BYTES))
+    }
+
+    fn pages_for(budget: ScanBudget, bytes_per_result: usize) -> usize {
+        (budget.answers / 4 * 3 / bytes_per_result).clamp(MIN_REQUEST_PAGES, MAX_REQUEST_PAGES)
     }
 
     /// Adjusts the request size at `depth` to the average size of `results`.
@@ -87,15 +94,12 @@ impl PageRequestSizes {
         results: &PageReadResults<T>,
     ) {
         let bytes_per_result = results.memory_bytes / results.values.len().max(1) + 1;
-        let request_pages =
-            (budget.answers / 4 * 3 / bytes_per_result).clamp(MIN_REQUEST_PAGES, MAX_REQUEST_PAGES);
-
         let depth = usize::try_from(depth).unwrap_or_default();
         if self.0.len() <= depth {
-            self.0.resize(depth + 1, MIN_REQUEST_PAGES);
+            self.0.resize(depth + 1, None);
         }
         if let Some(size) = self.0.get_mut(depth) {
-            *size = request_pages;
+            *size = Some(Self::pages_for(budget, bytes_per_result));
         }
     }
 }
@@ -471,8 +475,8 @@ impl<R: ReadAt, L: LeafVisitor> TreeWalker<'_, '_, R, L> {
                 return Err(db.page_error(*first, Problem::Depth(MAX_DEPTH)));
             }
 
-            let (requested, _) =
-                rest.split_at(self.request_sizes.pages_at_depth(depth).min(rest.len()));
+            let request_pages = self.request_sizes.pages_at_depth(self.reader.budget, depth);
+            let requested = rest.get(..request_pages).unwrap_or(rest);
             let visitor = self.visitor;
             let results = self.visit_pages(requested, depth)?;
             let (visited_pages, unvisited) = rest.split_at(results.len());

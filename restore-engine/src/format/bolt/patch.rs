@@ -16,10 +16,10 @@ use std::path::Path;
 
 use super::db::{ReadWindow, parse_inline_bucket_page};
 use super::meta::Meta;
-use super::page::BUCKET_FLAG;
+use super::page::{BUCKET_FLAG, Node};
 use super::writer::{
-    PageWriter, TreeBuilder, TreeRoot, encode_bucket_value, max_inline_bucket_bytes,
-    write_meta_pages,
+    PageWriter, PushRecordError, TreeBuilder, TreeRoot, encode_bucket_value,
+    max_inline_bucket_bytes, write_meta_pages,
 };
 use super::{Bucket, Db, Problem, Root};
 use crate::disk::local::LocalFile;
@@ -39,10 +39,9 @@ pub struct Patch {
     /// Records to add after the last record of their bucket, as (bucket, key, value).
     pub append: Vec<(Vec<u8>, Vec<u8>, Vec<u8>)>,
     /// Records to insert, by bucket name and key. Each overwrites any record with the same key. The
-    /// whole bucket is rewritten.
+    /// bucket's branches and the affected leaves are rewritten.
     pub insert: BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<u8>>>,
-    /// Keys to remove, by bucket name. The whole bucket is rewritten. Only drills use this, to
-    /// inject a defect.
+    /// Keys to remove, by bucket name. Their records remain in free pages.
     pub remove: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>,
 }
 
@@ -176,27 +175,38 @@ impl PatchWriter<'_> {
         let no_removals = BTreeSet::new();
         let mut insert = self.patch.insert.get(name).unwrap_or(&no_inserts).iter().peekable();
         let remove = self.patch.remove.get(name).unwrap_or(&no_removals);
-        let out = &mut self.out;
-        let mut push = |key: &[u8], value: &[u8]| {
-            tree.push(out, 0, key, value).map_err(|error| error.into_bucket_error(name))
+        let Self { db, out, .. } = self;
+        let bucket_error = |error: PushRecordError| error.into_bucket_error(name);
+
+        let is_inline = old.is_some_and(|old| matches!(old.root, Root::Inline { .. }));
+        let mut merge_leaf = |page, node: &Node<'_>| {
+            let rows = node.rows().collect::<Result<Vec<_>, _>>();
+            let rows = rows.map_err(|problem| db.page_error(page, problem))?;
+            if let (Some(first), Some(last)) = (rows.first(), rows.last())
+                && !is_inline
+                && insert.peek().is_none_or(|(key, _)| key.as_slice() > last.key)
+                && !rows.iter().any(|row| remove.contains(row.key))
+            {
+                tree.push_leaf(out, page, [first.key, last.key]).map_err(bucket_error)?;
+                return Ok(ControlFlow::Continue(()));
+            }
+
+            for row in rows {
+                let mut is_kept = !remove.contains(row.key);
+                while let Some((key, value)) = insert.next_if(|(key, _)| key.as_slice() <= row.key)
+                {
+                    tree.push(out, 0, key, value).map_err(bucket_error)?;
+                    is_kept &= key != row.key;
+                }
+                if is_kept {
+                    tree.push(out, 0, row.key, row.value).map_err(bucket_error)?;
+                }
+            }
+            Ok(ControlFlow::Continue(()))
         };
 
-        if let Some(old) = old {
-            self.db.scan(old, &mut |key, value| {
-                while let Some((new_key, value)) =
-                    insert.next_if(|(new_key, _)| new_key.as_slice() < key)
-                {
-                    push(new_key, value)?;
-                }
-                match insert.next_if(|(new_key, _)| new_key.as_slice() == key) {
-                    Some((_, value)) => push(key, value)?,
-                    None if remove.contains(key) => {}
-                    None => push(key, value)?,
-                }
-                Ok(ControlFlow::Continue(()))
-            })?;
-        }
-        insert.try_for_each(|(key, value)| push(key, value))
+        old.map_or(Ok(()), |old| db.walk_bucket(old, &mut merge_leaf))?;
+        insert.try_for_each(|(key, value)| tree.push(out, 0, key, value).map_err(bucket_error))
     }
 
     /// Prepares `tree` for appending to `bucket`, without reading any leaf other than the last.

@@ -322,13 +322,7 @@ impl TreeBuilder {
         key: &[u8],
         value: &[u8],
     ) -> Result<(), PushRecordError> {
-        if key.is_empty() || key.len() > MAX_KEY_BYTES as usize {
-            return Err(PushRecordError::InvalidKey("a key is empty or too long"));
-        }
-        if !self.last_key.is_empty() && key <= self.last_key.as_slice() {
-            return Err(PushRecordError::InvalidKey("keys are not in strictly ascending order"));
-        }
-        key.clone_into(&mut self.last_key);
+        self.advance_to_key(key)?;
 
         if self.unfinished_pages.is_empty() {
             self.unfinished_pages.push(PageBuilder::default());
@@ -341,6 +335,34 @@ impl TreeBuilder {
         if let Some(leaf) = self.unfinished_pages.first_mut() {
             leaf.push(u64::from(flag), key, value)?;
         }
+        Ok(())
+    }
+
+    /// Adds the existing leaf `page`, whose keys range from `first` to `last`.
+    pub(crate) fn push_leaf<W: Write>(
+        &mut self,
+        out: &mut PageWriter<W>,
+        page: u64,
+        [first, last]: [&[u8]; 2],
+    ) -> Result<(), PushRecordError> {
+        self.advance_to_key(first)?;
+        last.clone_into(&mut self.last_key);
+
+        if self.unfinished_pages.first().is_some_and(|leaf| leaf.element_count() > 0) {
+            self.flush_level(out, 0)?;
+        }
+        Ok(self.add_child(out, 1, page, first)?)
+    }
+
+    /// Checks that `key` may follow the previous key, and remembers it.
+    fn advance_to_key(&mut self, key: &[u8]) -> Result<(), PushRecordError> {
+        if key.is_empty() || key.len() > MAX_KEY_BYTES as usize {
+            return Err(PushRecordError::InvalidKey("a key is empty or too long"));
+        }
+        if !self.last_key.is_empty() && key <= self.last_key.as_slice() {
+            return Err(PushRecordError::InvalidKey("keys are not in strictly ascending order"));
+        }
+        key.clone_into(&mut self.last_key);
         Ok(())
     }
 

@@ -2,20 +2,24 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::ControlFlow;
+use std::sync::{Mutex, PoisonError};
 
 use chrono::TimeDelta;
-use etcdr_schemas::ReadAt;
 use etcdr_schemas::pb::disk::Lease;
 use etcdr_schemas::report::{DanglingLeases, History, PlannedExpiry, PlannedRebuild};
+use etcdr_schemas::{Progress, ReadAt};
 use prost::Message as _;
 
 use super::too_many_keys_error;
 use crate::error::{Error, Result};
 use crate::format::bolt::{Bucket, Db, patch};
 use crate::format::buckets;
+use crate::format::mvcc::KeyValue;
 use crate::kubernetes::is_api_server_lease_key;
+use crate::ordered::IndexedDb;
 use crate::scan::fingerprint::{KeyFingerprint, KeyPartition, retain_and_rehash};
 use crate::scan::hash::LiveRecordSet;
+use crate::scan::keys::LiveRecordLimits;
 use crate::scan::rows::{Row, for_each_key_record};
 
 /// The maximum number of keys with an expired lease. This is the most that fit in a hash set of
@@ -41,19 +45,18 @@ pub(crate) struct RebuildPrescan {
 }
 
 impl RebuildPrescan {
-    /// Scans the database as many times as `plan` requires. A plan that keeps everything needs no
-    /// scan.
+    /// Scans the database if `plan` requires it.
     ///
     /// # Errors
     /// Fails if the database cannot be read or a memory limit is exceeded.
-    pub(crate) fn scan<R: ReadAt>(db: &Db<R>, plan: &PlannedRebuild) -> Result<Self> {
-        let key_bucket = db.bucket(buckets::KEY)?;
-        let key_bucket = &key_bucket
-            .ok_or_else(|| Error::NotEtcd { reason: "the `key` bucket is missing".into() })?;
-
+    pub(crate) fn scan<R: ReadAt>(
+        source: &IndexedDb<'_, R>,
+        plan: &PlannedRebuild,
+        progress: &dyn Progress,
+    ) -> Result<Self> {
         let mut prescan = Self::default();
         if let Some(expiry) = &plan.drop_expired {
-            prescan.expired_leases = find_expired_leases(db, expiry)?;
+            prescan.expired_leases = find_expired_leases(source.db(), expiry)?;
         }
 
         let needs_live_records = !plan.only_prefixes.is_empty()
@@ -62,10 +65,17 @@ impl RebuildPrescan {
             || plan.kubernetes
             || !prescan.expired_leases.is_empty();
         if needs_live_records {
-            prescan.live_records = Some(LiveRecordSet::scan(db, key_bucket)?);
+            let all = LiveRecordLimits { as_of_revision: i64::MAX, max_record_revision: i64::MAX };
+            let mut sets = LiveRecordSet::scan_for_each_limit(
+                source.db().scratch_dir(),
+                &|consume| source.visit_summaries(consume),
+                &[all],
+                &mut |_, _| Ok(()),
+            )?;
+            prescan.live_records = sets.pop();
         }
         if plan.kubernetes || !prescan.expired_leases.is_empty() {
-            prescan.scan_key_leases(db, key_bucket, plan.kubernetes)?;
+            prescan.scan_key_leases(source, plan.kubernetes, progress)?;
         }
         Ok(prescan)
     }
@@ -73,49 +83,31 @@ impl RebuildPrescan {
     /// Finds the keys with an expired lease and, if `kubernetes` is set, the API server leases.
     fn scan_key_leases<R: ReadAt>(
         &mut self,
-        db: &Db<R>,
-        key_bucket: &Bucket,
+        source: &IndexedDb<'_, R>,
         kubernetes: bool,
+        progress: &dyn Progress,
     ) -> Result<()> {
-        let mut tracker = KeyLeaseTracker::new(MAX_LEASED_KEYS_PER_PASS);
-        loop {
-            for_each_key_record(db, key_bucket, &mut |row| {
-                if !tracker.observe_record(row.kv.key, self.expired_lease(&row)) {
-                    return Err(too_many_keys_error());
-                }
-                if kubernetes { self.record_api_server_lease(&row) } else { Ok(()) }
-            })?;
-            self.collect_expired_keys(&mut tracker)?;
-            if !tracker.next_pass() {
+        let found = Mutex::new((HashSet::new(), BTreeSet::new()));
+        let visit = |row: &Row<'_>| {
+            let KeyValue { key, lease, .. } = row.kv;
+            if lease == 0 {
                 return Ok(());
             }
-        }
-    }
 
-    fn expired_lease(&self, row: &Row<'_>) -> Option<i64> {
-        let lease = Some(row.kv.lease).filter(|lease| *lease != 0 && !row.at.tombstone);
-        lease.filter(|lease| self.is_lease_expired(*lease))
-    }
-
-    fn collect_expired_keys(&mut self, tracker: &mut KeyLeaseTracker) -> Result<()> {
-        for (key, _) in tracker.drain() {
-            self.expired_keys.insert(key);
-            if self.expired_keys.len() > MAX_EXPIRED_KEYS {
-                let limit = MAX_EXPIRED_KEYS as u64;
-                return Err(Error::Limit { what: "keys with an expired lease", limit });
+            let (keys, leases) = &mut *found.lock().unwrap_or_else(PoisonError::into_inner);
+            if self.is_live_record(row) == Some(true) && self.is_lease_expired(lease) {
+                keys.insert(KeyFingerprint::from_key(key));
             }
-        }
-        Ok(())
-    }
-
-    fn record_api_server_lease(&mut self, row: &Row<'_>) -> Result<()> {
-        if row.kv.lease != 0 && is_api_server_lease_key(row.kv.key) {
-            self.api_server_leases.insert(row.kv.lease);
-            if self.api_server_leases.len() > MAX_API_SERVER_LEASES {
-                let limit = MAX_API_SERVER_LEASES as u64;
-                return Err(Error::Limit { what: "API server leases", limit });
+            if kubernetes && is_api_server_lease_key(key) {
+                leases.insert(lease);
             }
-        }
+            require_within("keys with an expired lease", keys.len(), MAX_EXPIRED_KEYS)?;
+            require_within("API server leases", leases.len(), MAX_API_SERVER_LEASES)
+        };
+
+        source.visit_unordered(&visit, progress)?;
+        (self.expired_keys, self.api_server_leases) =
+            found.into_inner().unwrap_or_else(PoisonError::into_inner);
         Ok(())
     }
 
@@ -140,6 +132,10 @@ impl RebuildPrescan {
     }
 }
 
+fn require_within(what: &'static str, count: usize, limit: usize) -> Result<()> {
+    if count > limit { Err(Error::Limit { what, limit: limit as u64 }) } else { Ok(()) }
+}
+
 /// Returns the leases that would have expired by `expiry.now` if they were never renewed after the
 /// snapshot.
 ///
@@ -156,10 +152,7 @@ fn find_expired_leases<R: ReadAt>(db: &Db<R>, expiry: &PlannedExpiry) -> Result<
         };
         if has_lease_expired(&lease, expiry) {
             expired_leases.push(id);
-            if expired_leases.len() > MAX_EXPIRED_LEASES {
-                let limit = MAX_EXPIRED_LEASES as u64;
-                return Err(Error::Limit { what: "expired leases", limit });
-            }
+            require_within("expired leases", expired_leases.len(), MAX_EXPIRED_LEASES)?;
         }
         Ok(ControlFlow::Continue(()))
     })?;
@@ -303,10 +296,7 @@ pub(super) fn count_keys_by_lease(
 ) -> Result<()> {
     for (_, lease) in tracker.drain() {
         *key_counts.entry(lease).or_default() += 1;
-        if key_counts.len() > MAX_MISSING_LEASES {
-            let what = "references to missing leases";
-            return Err(Error::Limit { what, limit: MAX_MISSING_LEASES as u64 });
-        }
+        require_within("references to missing leases", key_counts.len(), MAX_MISSING_LEASES)?;
     }
     Ok(())
 }

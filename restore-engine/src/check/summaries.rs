@@ -1,0 +1,216 @@
+//! Summarizes the records of a database in one streaming pass.
+//!
+//! Each record is kept as a summary of about 22 bytes until the B+tree is known, which determines
+//! the leaves that are in use and their order.
+
+use std::marker::PhantomData;
+use std::path::Path;
+
+use prost::encoding::encode_varint;
+
+use super::structure::Outline;
+use crate::Result;
+use crate::disk::scratch::ScratchFile;
+use crate::format::bolt::Db;
+use crate::format::bolt::db::ReadWindow;
+use crate::format::bolt::page::Node;
+use crate::format::mvcc::RunningCrc;
+use crate::scan::rows::LeafRecordSummary;
+use crate::scan::table::{AnalyzerFields, KeyRecordSummary, decode_varints};
+use crate::stream::intake::{DatabaseLayout, DatabaseSink};
+
+/// The combined memory use above which the summaries and the outline are abandoned. This is enough
+/// for 8 GB of pods without a scratch file. It excludes the key table and the buffers.
+const MAX_SUMMARY_MEMORY_BYTES: usize = 140 << 20;
+
+/// The minimum size of a read from the scratch file, which covers about a dozen leaves.
+const SCRATCH_READ_AHEAD_BYTES: u64 = 2 << 10;
+/// The maximum size of the varint that precedes each summary and holds its length.
+const MAX_LENGTH_PREFIX_BYTES: u64 = 5;
+
+/// The encoded summaries of the leaves that have no findings, each prefixed with its length.
+pub(crate) struct LeafSummaries<F> {
+    /// The page number and byte offset of each summary, sorted by page number once the stream ends.
+    offsets: Vec<(u32, u32)>,
+    /// The file that holds the first `spilled_bytes` bytes of the summaries.
+    scratch: ScratchFile,
+    spilled_bytes: u64,
+    /// The summaries that have not been spilled to the scratch file.
+    unspilled_summaries: Vec<u8>,
+    /// The number of bytes in memory above which the summaries are spilled to the scratch file.
+    spill_threshold: usize,
+    fields: PhantomData<F>,
+}
+
+impl<F: AnalyzerFields> LeafSummaries<F> {
+    fn new(spill_threshold: usize, scratch_dir: Option<&Path>) -> Self {
+        let scratch = ScratchFile::new(scratch_dir);
+        Self {
+            offsets: Vec::new(),
+            scratch,
+            spilled_bytes: 0,
+            unspilled_summaries: Vec::new(),
+            spill_threshold,
+            fields: PhantomData,
+        }
+    }
+
+    /// Stores the summary of a leaf. Returns `None` if the leaf has an error or cannot be
+    /// represented exactly.
+    fn insert(
+        &mut self,
+        page: u64,
+        leaf: &LeafRecordSummary<F>,
+        buffer: &mut Vec<u8>,
+    ) -> Option<()> {
+        let offset = self.spilled_bytes + self.unspilled_summaries.len() as u64;
+        let index_entry = (page.try_into().ok()?, offset.try_into().ok()?);
+        let is_exact = leaf.records.iter().all(|row| row.sub_revision < u32::MAX);
+        if leaf.error.is_some() || !is_exact {
+            return None;
+        }
+
+        buffer.clear();
+        let header = [
+            leaf.checksum.crc().into(),
+            leaf.checksum.len(),
+            leaf.compacted_record_count.into(),
+            leaf.has_records_past_bound.into(),
+            leaf.records.len() as u64,
+        ];
+        header.into_iter().for_each(|number| encode_varint(number, buffer));
+
+        let mut previous_revision = 0;
+        for row in &leaf.records {
+            row.encode(std::mem::replace(&mut previous_revision, row.main_revision), buffer);
+        }
+
+        self.offsets.push(index_entry);
+        encode_varint(buffer.len() as u64, &mut self.unspilled_summaries);
+        self.unspilled_summaries.extend_from_slice(buffer);
+        Some(())
+    }
+
+    /// Moves the summaries from memory to the scratch file if they exceed the spill threshold.
+    fn spill_if_needed(&mut self) {
+        if self.unspilled_summaries.len() <= self.spill_threshold {
+            return;
+        }
+
+        if self.scratch.append(&self.unspilled_summaries).is_some() {
+            self.spilled_bytes += self.unspilled_summaries.len() as u64;
+            self.unspilled_summaries.clear();
+        } else {
+            self.spill_threshold = usize::MAX;
+        }
+    }
+
+    /// Returns the summary of a leaf, or `None` if there is none or the scratch file cannot be
+    /// read. The caller then reads the leaf itself.
+    pub(crate) fn get(&self, page: u64, window: &mut ReadWindow) -> Option<LeafRecordSummary<F>> {
+        let index = self.offsets.binary_search_by_key(&page, |(page, _)| (*page).into()).ok()?;
+        let bytes = &mut self.summary_bytes_at(self.offsets.get(index)?.1.into(), window)?;
+        let [_, crc, len, compacted_rows, has_later_rows, count] = decode_varints(bytes)?;
+
+        let mut leaf = LeafRecordSummary {
+            records: Vec::with_capacity(u16::try_from(count).ok()?.into()),
+            checksum: RunningCrc::new(crc.try_into().ok()?, len),
+            compacted_record_count: compacted_rows.try_into().ok()?,
+            has_records_past_bound: has_later_rows == 1,
+            ..LeafRecordSummary::default()
+        };
+
+        let mut previous_revision = 0;
+        for _ in 0..count {
+            let record = KeyRecordSummary::<F>::decode(previous_revision, bytes)?;
+            leaf.push(record.row_key(), record.fingerprint, record.analyzer_fields);
+            previous_revision = record.main_revision;
+        }
+        Some(leaf)
+    }
+
+    /// Returns a slice that starts with the complete summary at offset `start`.
+    fn summary_bytes_at<'a>(&'a self, start: u64, window: &'a mut ReadWindow) -> Option<&'a [u8]> {
+        if let Some(start) = start.checked_sub(self.spilled_bytes) {
+            return self.unspilled_summaries.get(start.try_into().ok()?..);
+        }
+        let [len] =
+            decode_varints(&mut self.read_spilled(start, MAX_LENGTH_PREFIX_BYTES, window)?)?;
+        self.read_spilled(start, len.checked_add(MAX_LENGTH_PREFIX_BYTES)?, window)
+    }
+
+    /// Reads `len` bytes from the scratch file, or fewer if the file ends first.
+    fn read_spilled<'a>(
+        &self,
+        start: u64,
+        len: u64,
+        window: &'a mut ReadWindow,
+    ) -> Option<&'a [u8]> {
+        let remaining = self.spilled_bytes - start;
+        if window.slice(start, len.min(remaining)).is_none() {
+            window
+                .fill(&self.scratch, start, len.max(SCRATCH_READ_AHEAD_BYTES).min(remaining))
+                .ok()?;
+        }
+        window.slice(start, len.min(remaining))
+    }
+}
+
+/// A callback that returns the summary of a leaf, or `None` if the leaf must be read again later.
+type Summarize<'a, F> = dyn FnMut(u64, &Node<'_>) -> Option<LeafRecordSummary<F>> + 'a;
+
+/// A sink that builds the outline and the leaf summaries from a stream of database bytes.
+pub(crate) struct LeafSummarySink<'a, F> {
+    summarize: Box<Summarize<'a, F>>,
+    outline: Outline,
+    summaries: LeafSummaries<F>,
+    buffer: Vec<u8>,
+}
+
+impl<'a, F: AnalyzerFields> LeafSummarySink<'a, F> {
+    /// Creates a summarizer that spills to a file in `scratch_dir` when the summaries exceed
+    /// `spill_threshold` bytes.
+    pub(crate) fn new(
+        summarize: impl FnMut(u64, &Node<'_>) -> Option<LeafRecordSummary<F>> + 'a,
+        spill_threshold: usize,
+        scratch_dir: Option<&Path>,
+    ) -> Self {
+        Self {
+            summarize: Box::new(summarize),
+            outline: Outline::default(),
+            summaries: LeafSummaries::new(spill_threshold, scratch_dir),
+            buffer: Vec::new(),
+        }
+    }
+
+    /// Returns the outline as a database together with the summaries, or `None` if they were
+    /// abandoned.
+    pub(crate) fn finish(mut self) -> Option<(Db<Outline>, LeafSummaries<F>)> {
+        self.summaries.offsets.sort_unstable();
+        Some((self.outline.into_database()?, self.summaries))
+    }
+}
+
+impl<F: AnalyzerFields> DatabaseSink for LeafSummarySink<'_, F> {
+    fn begin(&mut self, shape: &DatabaseLayout) -> Result<()> {
+        self.outline.begin(shape)
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> Result<()> {
+        self.outline.push_pages(bytes, &mut |header, node| {
+            if let Some(leaf) = (self.summarize)(header.id, node) {
+                self.summaries.insert(header.id, &leaf, &mut self.buffer);
+            }
+        });
+        self.summaries.spill_if_needed();
+
+        let summary_bytes = self.summaries.unspilled_summaries.len()
+            + size_of_val(self.summaries.offsets.as_slice());
+        let outline_bytes = self.outline.memory_bytes();
+        if outline_bytes.is_none_or(|bytes| bytes + summary_bytes > MAX_SUMMARY_MEMORY_BYTES) {
+            self.outline = Outline::default();
+            self.summaries = LeafSummaries::new(0, None);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,159 @@
+//! Temporary files that hold keys and values, encrypted with a key that is never stored.
+
+use std::fmt;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use chacha20::ChaCha20;
+use chacha20::cipher::{KeyIvInit as _, StreamCipher as _, StreamCipherSeek as _};
+
+use super::durable::{MAX_WRITE_CALL_BYTES, open_temporary_file};
+
+/// The statfs(2) types of tmpfs and ramfs.
+const IN_MEMORY_FS_TYPES: [u32; 2] = [0x0102_1994, 0x8584_58f6];
+
+/// The key of one temporary file, which exists only in this process's memory.
+///
+/// The cipher is ChaCha20, with the file offset as the position in the key stream. It hides the
+/// blocks that a deleted file leaves on the disk. It does not authenticate them, and an offset that
+/// is written twice reveals the XOR of the two contents.
+#[derive(Clone, Copy)]
+pub struct TemporaryKey {
+    key: [u8; 32],
+    nonce: u8,
+}
+
+impl fmt::Debug for TemporaryKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("TemporaryKey")
+    }
+}
+
+impl TemporaryKey {
+    /// Creates a key from random bytes that no other file uses.
+    #[must_use]
+    pub const fn new(random: [u8; 32]) -> Self {
+        Self { key: random, nonce: 0 }
+    }
+
+    /// Returns the key for one more file.
+    #[must_use]
+    pub(crate) const fn successor(self) -> Self {
+        Self { nonce: self.nonce.wrapping_add(1), ..self }
+    }
+
+    /// Encrypts or decrypts `bytes`, which belong at `offset`. Fails beyond 256 GiB.
+    pub(crate) fn apply(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        let mut cipher = ChaCha20::new(&self.key.into(), &[self.nonce; 12].into());
+        let applied = cipher.try_seek(offset).and_then(|()| cipher.try_apply_keystream(bytes));
+        applied.map_err(|_| io::ErrorKind::FileTooLarge.into())
+    }
+}
+
+/// A file without a name, which disappears however the process exits.
+#[derive(Debug)]
+pub struct TemporaryFile {
+    file: File,
+    key: Option<TemporaryKey>,
+}
+
+impl TemporaryFile {
+    /// Creates a file in `dir`. Without a key, its contents are not encrypted.
+    ///
+    /// # Errors
+    /// Returns the system's error, as do the other methods.
+    pub fn create(dir: &Path, key: Option<TemporaryKey>) -> io::Result<Self> {
+        Ok(Self { file: open_temporary_file(dir)?, key })
+    }
+
+    /// Writes `bytes` at `offset`.
+    ///
+    /// # Errors
+    /// See [`Self::create`].
+    pub fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        write_encrypted(self.key, bytes, offset, |bytes, at| self.file.write_all_at(bytes, at))
+    }
+
+    /// Fills `buf` with the bytes that were written at `offset`.
+    ///
+    /// # Errors
+    /// See [`Self::create`].
+    pub fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        self.file.read_exact_at(buf, offset)?;
+        self.key.map_or(Ok(()), |key| key.apply(buf, offset))
+    }
+
+    /// Frees the disk space of everything after the first `len` bytes.
+    ///
+    /// # Errors
+    /// See [`Self::create`].
+    pub fn truncate(&self, len: u64) -> io::Result<()> {
+        self.file.set_len(len)
+    }
+
+    /// Returns the number of bytes available on the file's file system.
+    ///
+    /// # Errors
+    /// See [`Self::create`].
+    pub fn free_bytes(&self) -> io::Result<u64> {
+        let stat = rustix::fs::fstatvfs(&self.file)?;
+        Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+    }
+
+    /// Returns `true` unless the file is on tmpfs or ramfs, where it would use memory.
+    #[must_use]
+    pub fn is_on_disk(&self) -> bool {
+        let is_in_memory = |kind: i128| IN_MEMORY_FS_TYPES.map(i128::from).contains(&kind);
+        rustix::fs::fstatfs(&self.file).is_ok_and(|stat| !is_in_memory(stat.f_type.into()))
+    }
+}
+
+/// Passes `bytes` to `write` in parts, each with its offset, and encrypted if there is a key.
+pub(super) fn write_encrypted(
+    key: Option<TemporaryKey>,
+    bytes: &[u8],
+    mut offset: u64,
+    mut write: impl FnMut(&[u8], u64) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut encrypted = Vec::new();
+    for mut part in bytes.chunks(MAX_WRITE_CALL_BYTES) {
+        if let Some(key) = key {
+            part.clone_into(&mut encrypted);
+            key.apply(&mut encrypted, offset)?;
+            part = &encrypted;
+        }
+        write(part, offset)?;
+        offset += part.len() as u64;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encrypted_bytes_are_read_back_from_any_offset() {
+        let dir = tempfile::tempdir().unwrap();
+        let key = TemporaryKey::new([7; 32]);
+        let text = b"a secret that is longer than one block of the cipher, ".repeat(3);
+
+        let stored = [key, key.successor()].map(|key| {
+            let file = TemporaryFile::create(dir.path(), Some(key)).unwrap();
+            file.write_at(&text, 100).unwrap();
+            let mut part = [0; 70];
+            file.read_at(&mut part, 161).unwrap();
+            assert_eq!(part, text[61..131]);
+
+            let mut stored = text.clone();
+            file.file.read_exact_at(&mut stored, 100).unwrap();
+            stored
+        });
+
+        assert!(!stored[0].windows(6).any(|window| window == b"secret"));
+        assert_ne!(stored[0], stored[1]);
+        assert_eq!(dir.path().read_dir().unwrap().count(), 0);
+    }
+}
