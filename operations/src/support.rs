@@ -1,6 +1,7 @@
 //! Small building blocks that do not depend on any operation.
 
 pub(crate) mod byte_size;
+pub(crate) mod download_cache;
 pub(crate) mod file_flags;
 pub(crate) mod key_prefix;
 pub(crate) mod process_settings;

@@ -20,6 +20,10 @@ pub trait DownloadCache: Send + Sync {
 
     /// Stores `bytes` under `key`, which may already have an entry. The cache may discard them.
     fn put(&self, key: &str, bytes: &[u8]);
+
+    /// Announces that the next entries belong to a database of up to `bytes`, for which the cache
+    /// may have to leave room.
+    fn expect_database(&self, _bytes: u64) {}
 }
 
 /// The entries of a [`DownloadCache`] that belong to one stored object.

@@ -61,6 +61,7 @@ impl Repository {
             }
         };
 
+        self.download_cache().inspect(|cache| cache.expect_database(image.plain_size));
         let stored = StoredSnapshotObject::new(object.clone(), &image.key, pieces)
             .with_download_cache(self.object_cache(&image.key, image.stored_size));
         let opened = SealedImage::open(stored, image.clone(), identities.clone()).await;

@@ -133,7 +133,7 @@ impl Args {
 
         let lookup = RecoveryPointLookup::new(global, self.moment);
         let source = lookup
-            .find_and_build_source(&self.parse_target(global)?, &scratch::create_file_in_temp_dir)
+            .find_and_build_source(&self.parse_target(global)?, &scratch::create_encrypted_file)
             .await?
             .value;
         let wal_dir = self.wal_dir.clone();

@@ -426,7 +426,7 @@ impl Args {
         let create_file = || scratch::create_file_near_data_dir(data_dir.as_deref());
         let options = BuildOptions {
             history: self.revision_history_to_keep(true),
-            file: &create_file,
+            file: if self.dry_run { &scratch::create_encrypted_file } else { &create_file },
             progress: &resolver.progress,
         };
 

@@ -298,8 +298,11 @@ async fn run_verification(
 
     let resolver = &lookup.resolver;
     let create_file = &scratch::create_file_in_temp_dir;
-    let options =
-        BuildOptions { history: History::All, file: create_file, progress: &resolver.progress };
+    let options = BuildOptions {
+        history: History::All,
+        file: &scratch::create_encrypted_file,
+        progress: &resolver.progress,
+    };
     let mut resolution = resolver.build(&reference, options).await;
 
     let mut lowest_level = Level::Content;

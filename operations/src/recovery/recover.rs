@@ -12,6 +12,7 @@ use etcdr_schemas::{Diagnose as _, ExitCode, Notice, NoticeKind, message};
 
 pub use crate::Error;
 pub use crate::snapshots::resolve::DATABASE;
+use crate::support::download_cache::{DATABASES_PER_RESTORE, new_cache};
 
 // Inputs and shared types.
 mod context;
@@ -88,6 +89,13 @@ async fn run_request(
     request: &RecoveryRequest,
     context: &Context<'_>,
 ) -> Result<(Outcome, RecoveryFacts), Error> {
+    // The diagnosis, the preflight checks and the restore all read the same backup. The usual
+    // temporary directory may be in memory.
+    let cache_dirs = vec![std::env::temp_dir(), "/var/tmp".into()];
+    let settings =
+        context.settings.with_download_cache(new_cache(cache_dirs, DATABASES_PER_RESTORE));
+    let context = &context.with_settings(&settings);
+
     let (facts, recovery) = Box::pin(probe::gather_facts(request, context)).await?;
     let plan = plan::plan_recovery(request, &facts)?;
     let code = api::to_verdict(plan.diagnosis).code();
@@ -138,6 +146,7 @@ async fn execute_plan(
     let execution = RecoveryRun {
         request,
         impact: ClientImpact::default(),
+        built_source: None,
         context,
         facts,
         host_control: recovery,
@@ -174,8 +183,8 @@ async fn preview_plan(
     let mut impact = ClientImpact::default();
     if plan.objection.is_none() || is_dry_run {
         let mut task = plan.task.clone();
-        match preflight::run_preflight_checks(request, context, facts, &mut task).await {
-            Ok(found) => (plan.task, impact) = (task, found),
+        match preflight::run_preflight_checks(request, context, facts, &mut task, None).await {
+            Ok(checked) => (plan.task, impact) = (task, checked.impact),
             Err(error) => failure = Some(error),
         }
     }

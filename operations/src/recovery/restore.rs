@@ -17,7 +17,6 @@ use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use etcdr_repository::catalog::HighestRevision;
 use etcdr_repository::{Error as RepositoryError, Identities, Repository, SnapshotName};
-use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::plan::{self, Bump, Plan, RestoreOptions, RestoreRequest, Target};
 use etcdr_restore_engine::restore as engine;
@@ -256,15 +255,14 @@ async fn open_written_point_in_time(
         .map(|text| NoticeKind::RestoreOlderAuth.with(text));
 
     let label = format!("@r{}", moment.revision);
-    let path = written.path();
+    let file = written.reader()?;
     let expected = ExpectedChecksum {
         size: written.size,
         sha256: written.fingerprint,
         checked: HashVerifier::ByWriter(written.history),
     };
-    let bytes = SourceBytes::File(path.clone());
-    let inspect =
-        move || RestoreSource::inspect(label, LocalFile::open(&path)?, Some(expected), false);
+    let bytes = SourceBytes::File(written.path());
+    let inspect = move || RestoreSource::inspect(label, file, Some(expected), false);
 
     Ok(OpenedSource {
         // Clients may have seen any revision in the change archive.

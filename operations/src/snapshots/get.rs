@@ -389,12 +389,16 @@ impl KeySource {
     /// # Errors
     /// Fails if the file cannot be opened.
     pub fn file(path: &Path) -> Result<Self, Error> {
-        let file = Arc::new(LocalFile::open(path)?);
-        Ok(Self {
+        Ok(Self::from_file(LocalFile::open(path)?))
+    }
+
+    pub(crate) fn from_file(file: LocalFile) -> Self {
+        let file = Arc::new(file);
+        Self {
             open_reader: Box::new(move || DatabaseReader(file.clone())),
             archived_changes: None,
             snapshot_data: None,
-        })
+        }
     }
 
     /// Opens a stored snapshot of the finder's cluster.

@@ -20,13 +20,14 @@ use crate::archive::{BuiltMoment, Finder, FoundMoment};
 use crate::setup::settings::Settings;
 use crate::setup::trust::memory::Memory;
 use crate::snapshots::files::{FetchedFile, Fetcher, FileRepository};
+use crate::support::download_cache::with_cache;
 
 mod access;
 mod local;
 mod query;
 mod selection;
 
-pub use access::Keys;
+pub use access::{Keys, encrypted};
 pub use local::DATABASE;
 pub(crate) use local::{database_path, snapshot_in_backup_directory, wal_notices};
 pub(crate) use query::base_snapshot_warnings;
@@ -90,6 +91,11 @@ impl OpenRepository {
     /// a key.
     fn load_identities_for(&self, query: &Query<'_>) -> Result<Identities, Error> {
         if query.is_point_in_time() { self.settings.identities() } else { Ok(Identities::none()) }
+    }
+
+    /// Makes the passes of a read-only command share one download, through a cache in `dir`.
+    fn cached_in(&self, dir: &Path) -> Repository {
+        with_cache(&self.repository, dir, 0)
     }
 
     fn into_source<P>(self, stored: Stored<P>) -> Source<P> {

@@ -20,12 +20,13 @@ use etcdr_schemas::report::{
     Finding, FindingKind, Level, Severity, Unusable, Verdict, VerifyReport,
 };
 use etcdr_schemas::{
-    ClusterName, Diagnose, ExitCode, Message, NoProgress, Progress, ReadAt, SnapshotId, Subcommand,
-    message,
+    ClusterName, Diagnose, ExitCode, Message, NoProgress, Progress, ReadAt, Sha256Digest,
+    SnapshotId, Subcommand, message,
 };
 use tokio::task::spawn_blocking;
 
 pub use crate::Error;
+use crate::archive::BuiltMoment;
 use crate::snapshots::anomalies::{self, SnapshotAnomaly};
 
 pub use local_results::{remember, verified_snapshots};
@@ -519,6 +520,27 @@ pub async fn file(
             return Err(Error::Packed { file: subject });
         }
         None => {}
+    }
+    Ok(verification.report)
+}
+
+/// Verifies the database that was built for a point in time. The replay has verified its content.
+pub(crate) async fn built_database(
+    built: &BuiltMoment,
+    mut options: VerifyOptions,
+    progress: impl Progress + 'static,
+) -> Result<VerifyReport, Error> {
+    let subject = built.found.name.to_string();
+    options.level = options.level.max(Level::Content);
+    let mut verification = SnapshotVerification::new(subject.clone(), options.clone());
+    // The size is that of the snapshot file that an export writes.
+    verification.report.plain_size = Some(built.written.size + Sha256Digest::LEN as u64);
+    verification.record_level(Level::Content, Vec::new());
+
+    if verification.should_run_level(Level::Structure) {
+        let file = built.written.reader()?;
+        let examined = spawn_blocking(move || check_database(file, &options, None, &progress));
+        verification.record_database_levels(examined.await?, &subject)?;
     }
     Ok(verification.report)
 }

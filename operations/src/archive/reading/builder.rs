@@ -1,27 +1,28 @@
 //! Rebuilds the database at a recovery point by replaying segments on a base snapshot.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fs;
-use std::io::{self, BufWriter, Read as _, Seek, Write};
+use std::io::{self, BufWriter, Seek as _, SeekFrom, Write as _};
 use std::iter::Peekable;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use etcdr_repository::{Identities, ListedSegment, OpenSegment, RandomImage, Repository};
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::facts::facts;
+use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::mvcc::{RowKey, TakeRow};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::replay::{
-    GuessReason, GuessedTtl, ReplayOutput, ReplayTarget, RowSource, replay,
+    GuessReason, GuessedTtl, ReplayTarget, RowSource, replay, replay_hash,
 };
 use etcdr_restore_engine::segment::Decoder;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::History;
 use etcdr_schemas::stream::{Position, SegmentHead, StreamHash};
 use etcdr_schemas::{
-    Diagnose as _, ExitCode, Notice, NoticeKind, Progress, Revision, RunningSha256, Sha256Digest,
+    Diagnose as _, ExitCode, Notice, NoticeKind, Progress, ReadAt as _, Revision, RunningSha256,
+    Sha256Digest,
 };
 use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -31,6 +32,7 @@ use super::joins::JoinCheck;
 use super::metadata::SegmentMetadata;
 use crate::Error;
 use crate::archive::graph::recovery_point::FoundMoment;
+use crate::support::download_cache::{DATABASES_PER_RESTORE, with_cache};
 
 /// The maximum number of segments that are searched for a compact revision before assuming that
 /// there was no compaction.
@@ -43,13 +45,18 @@ const MAX_LEASES_PER_NOTICE: usize = 5;
 /// The data from the repository that is needed to rebuild a recovery point.
 struct ArchiveReplayInput {
     base_snapshot: RandomImage,
+    changes: ArchivedChanges,
+    /// The snapshot's checksum and the timeline ID. Together with the revision, they identify the
+    /// database contents.
+    source_identity: String,
+}
+
+/// The changes that lead from a base snapshot to a recovery point.
+struct ArchivedChanges {
     segments: SegmentRecordSource,
     /// The HashKV values that the members reported, from the base snapshot and the segments.
     reported_kv_hashes: Vec<StreamHash>,
     revision: Revision,
-    /// The snapshot's checksum and the timeline ID. Together with the revision, they identify the
-    /// database contents.
-    source_identity: String,
 }
 
 impl Finder<'_> {
@@ -66,8 +73,10 @@ impl Finder<'_> {
         file: OutFile,
         progress: Arc<dyn Progress>,
     ) -> Result<WrittenMoment, Error> {
+        let repository = with_cache(self.repository, file.dir(), DATABASES_PER_RESTORE);
+        let finder = self.with_repository(&repository);
         let failed_segment = Arc::new(OnceLock::new());
-        let written = self.replay_to_file(point, history, file, progress, &failed_segment).await;
+        let written = finder.replay_to_file(point, history, file, progress, &failed_segment).await;
         written.map_err(|error| {
             if error.diagnosis().code != ExitCode::Damaged {
                 return error;
@@ -92,16 +101,17 @@ impl Finder<'_> {
         failed_segment: &Arc<OnceLock<String>>,
     ) -> Result<WrittenMoment, Error> {
         let mut input = self.open_replay_input(point).await?;
-        input.segments.unreadable_segment_key = Arc::clone(failed_segment);
+        input.changes.segments.unreadable_segment_key = Arc::clone(failed_segment);
 
         let work = move || {
-            let dir = file.dir().to_owned();
+            let ArchiveReplayInput { base_snapshot, mut changes, source_identity } = input;
+            let db = Db::open(base_snapshot)?.with_scratch_for(&file);
+            let (target, proven) = changes.choose_target(&db, history)?;
             let out = BufWriter::with_capacity(1 << 20, file);
-            let source = input.source_identity.clone();
-            let (replayed, target, proven) =
-                input.replay(history, out, Some(&dir), progress.as_ref())?;
+            let replayed = replay(&db, &mut changes.segments, target, out, progress.as_ref())?;
+            require_reported_hash(replayed.hash, proven.as_ref())?;
 
-            let content = format!("{source} {} {:?}", target.at, target.compacted);
+            let content = format!("{source_identity} {} {:?}", target.at, target.compacted);
             let mut file = replayed.out.into_inner().map_err(io::IntoInnerError::into_error)?;
             file.end_write_behind()?;
             let size = file.current_path().metadata()?.len();
@@ -131,9 +141,15 @@ impl Finder<'_> {
         point: &FoundMoment,
         progress: Arc<dyn Progress>,
     ) -> Result<Option<StreamHash>, Error> {
-        let input = self.open_replay_input(point).await?;
-        let work = move || input.replay(History::All, io::empty(), None, progress.as_ref());
-        spawn_blocking(work).await?.map(|(_, _, proven)| proven)
+        let ArchiveReplayInput { base_snapshot, mut changes, .. } =
+            self.open_replay_input(point).await?;
+        let work = move || {
+            let db = Db::open(base_snapshot)?;
+            let (target, proven) = changes.choose_target(&db, History::All)?;
+            let hash = replay_hash(&db, &mut changes.segments, target, progress.as_ref())?;
+            require_reported_hash(hash, proven.as_ref()).map(|()| proven)
+        };
+        spawn_blocking(work).await?
     }
 
     /// Returns a blocking reader for the records between the base snapshot and a recovery point.
@@ -153,34 +169,35 @@ impl Finder<'_> {
 
     async fn open_replay_input(&self, point: &FoundMoment) -> Result<ArchiveReplayInput, Error> {
         let manifest = self.repository.manifest(self.cluster, &point.base).await?.manifest;
+        let segments = self.segment_record_source(point);
+        if let Some(cache) = self.repository.download_cache() {
+            let changed_bytes = segments.record_bytes().unwrap_or_default();
+            cache.expect_database(manifest.image.plain_size.saturating_add(changed_bytes));
+        }
+
         let image = self.repository.open_image(&manifest.image, self.identities).await?;
         let hashes = point.segments.iter().filter_map(|(_, head)| head.hash_kv.clone());
+        let reported_kv_hashes = snapshot_hash_kv(&manifest).into_iter().chain(hashes).collect();
         Ok(ArchiveReplayInput {
             base_snapshot: image.random(),
-            segments: self.segment_record_source(point),
-            reported_kv_hashes: snapshot_hash_kv(&manifest).into_iter().chain(hashes).collect(),
-            revision: point.revision,
+            changes: ArchivedChanges { segments, reported_kv_hashes, revision: point.revision },
             source_identity: format!("{} {}", manifest.image.plain_sha256, point.history),
         })
     }
 }
 
-impl ArchiveReplayInput {
-    /// Writes the rebuilt database to `out`. Returns the replay result, the replay target and the
-    /// hash that the result was verified against.
-    fn replay<W: Write + Seek>(
-        mut self,
+impl ArchivedChanges {
+    /// Returns the target of a replay on `db`, and the hash to verify the result against.
+    fn choose_target(
+        &self,
+        db: &Db<RandomImage>,
         history: History,
-        out: W,
-        scratch_dir: Option<&Path>,
-        progress: &dyn Progress,
-    ) -> Result<(ReplayOutput<W>, ReplayTarget, Option<StreamHash>), Error> {
-        let db = Db::open(self.base_snapshot)?.with_scratch_dir(scratch_dir);
+    ) -> Result<(ReplayTarget, Option<StreamHash>), Error> {
         let at = self.revision;
 
         // A hash from before the snapshot's last compaction includes records that the snapshot
         // lacks.
-        let facts = facts(&db)?;
+        let facts = facts(db)?;
         let snapshot_compacted = facts.compact_revision.map_or(-1, |compacted| compacted.0);
         // If the members disagreed, the correct hash is unknown.
         let is_usable = |hash: &&StreamHash| {
@@ -209,15 +226,17 @@ impl ArchiveReplayInput {
                 .filter(|compacted| (snapshot_compacted + 1..=at.0).contains(&compacted.0)),
             hashed: reference_hash.as_ref().map(|hash| (hash.revision, hash.compact_revision)),
         };
+        Ok((target, reference_hash))
+    }
+}
 
-        let replayed = replay(&db, &mut self.segments, target, out, progress)?;
-        if let (Some(actual), Some(StreamHash { revision, hash: expected, .. })) =
-            (replayed.hash, &reference_hash)
-            && actual != *expected
-        {
-            return Err(Error::Differs { revision: *revision, found: actual, expected: *expected });
+/// Fails if the hash of a replay differs from the one that the members reported.
+fn require_reported_hash(found: Option<u32>, reported: Option<&StreamHash>) -> Result<(), Error> {
+    match found.zip(reported) {
+        Some((found, &StreamHash { revision, hash: expected, .. })) if found != expected => {
+            Err(Error::Differs { revision, found, expected })
         }
-        Ok((replayed, target, reference_hash))
+        _ => Ok(()),
     }
 }
 
@@ -251,16 +270,26 @@ impl WrittenMoment {
         self.file.current_path()
     }
 
+    /// Opens the database. Unlike [`Self::path`], this also works if the file is encrypted.
+    pub(crate) fn reader(&self) -> Result<LocalFile, EngineError> {
+        self.file.reader()
+    }
+
     /// Converts the database into a snapshot file by appending etcd's checksum. Returns the SHA-256
     /// of the whole file.
     ///
     /// # Errors
     /// Fails if the file cannot be read or written.
     pub async fn append_checksum(&mut self) -> Result<Sha256Digest, Error> {
-        let path = self.path();
-        let (size, sha256) = spawn_blocking(move || append_sha256_trailer(&path)).await??;
-        self.size = size;
-        Ok(sha256)
+        let reader = self.reader()?;
+        let mut hasher = spawn_blocking(move || hash_file(&reader)).await??;
+        let trailer = hasher.clone().finish();
+        self.file.seek(SeekFrom::Start(self.size))?;
+        self.file.write_all(trailer.as_bytes())?;
+
+        self.size += Sha256Digest::LEN as u64;
+        hasher.update(trailer.as_bytes());
+        Ok(hasher.finish())
     }
 
     /// Moves the file to its final path, so that it is not deleted on drop.
@@ -304,26 +333,18 @@ fn snapshot_hash_kv(manifest: &Manifest) -> Option<StreamHash> {
     })
 }
 
-/// Appends etcd's SHA-256 trailer to a database, as in a snapshot file. Returns the size and the
-/// SHA-256 of the resulting file.
-fn append_sha256_trailer(path: &Path) -> Result<(u64, Sha256Digest), Error> {
-    let mut file = fs::OpenOptions::new().read(true).append(true).open(path)?;
-    let mut hasher = RunningSha256::new();
-    let mut buffer = vec![0; 1 << 20];
-    let mut size = 0;
-    loop {
-        let bytes_read = file.read(&mut buffer)?;
-        if bytes_read == 0 {
-            break;
-        }
-        hasher.update(buffer.get(..bytes_read).unwrap_or_default());
-        size += bytes_read as u64;
-    }
+/// Returns the state of the SHA-256 after all bytes of `file`.
+fn hash_file(file: &LocalFile) -> io::Result<RunningSha256> {
+    const READ_BYTES: usize = 1 << 20;
 
-    let digest = hasher.clone().finish();
-    file.write_all(digest.as_bytes())?;
-    hasher.update(digest.as_bytes());
-    Ok((size + digest.as_bytes().len() as u64, hasher.finish()))
+    let mut hasher = RunningSha256::new();
+    let mut buffer = vec![0; READ_BYTES];
+    for offset in (0..file.size()).step_by(READ_BYTES) {
+        buffer.truncate(usize::try_from(file.size() - offset).unwrap_or(READ_BYTES));
+        file.read_exact_at(&mut buffer, offset)?;
+        hasher.update(&buffer);
+    }
+    Ok(hasher)
 }
 
 type OpenSegmentResult = Result<OpenSegment, etcdr_repository::Error>;
@@ -485,6 +506,10 @@ impl SegmentRecordSource {
 }
 
 impl RowSource for SegmentRecordSource {
+    fn record_bytes(&self) -> Option<u64> {
+        Some(self.segments.iter().fold(0, |sum, (_, head)| sum.saturating_add(head.sum.bytes)))
+    }
+
     fn leases(&self) -> &BTreeMap<i64, i64> {
         &self.metadata.lease_ttls
     }

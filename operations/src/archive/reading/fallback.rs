@@ -13,6 +13,7 @@ use super::builder::WrittenMoment;
 use super::finder::Finder;
 use crate::Error;
 use crate::archive::graph::recovery_point::{FoundMoment, MomentName, SearchScope};
+use crate::support::download_cache::{DATABASES_PER_RESTORE, with_cache};
 
 /// The maximum number of corrupt objects that are skipped for one recovery point.
 const MAX_SKIPPED_CORRUPT_OBJECTS: usize = 8;
@@ -76,7 +77,14 @@ impl Finder<'_> {
         create_file: &MakeFile<'_>,
         progress: &Arc<dyn Progress>,
     ) -> Result<Option<BuiltMoment>, Error> {
-        let mut search = self.start_search();
+        // The search reads some of the objects that the replay needs. If no file can be created,
+        // the error is reported once a recovery point has been found.
+        let repository = match create_file() {
+            Ok(file) => with_cache(self.repository, file.dir(), DATABASES_PER_RESTORE),
+            Err(_) => self.repository.clone(),
+        };
+        let finder = self.with_repository(&repository);
+        let mut search = finder.start_search();
         let mut skip_notices = Vec::new();
         let mut first_error = None;
         let mut stale_retries = 0;
@@ -88,7 +96,7 @@ impl Finder<'_> {
                     return Ok(None);
                 };
                 let written =
-                    self.write(&found, history, create_file()?, Arc::clone(progress)).await?;
+                    finder.write(&found, history, create_file()?, Arc::clone(progress)).await?;
                 Ok::<_, Error>(Some((found, written)))
             };
             let error = match attempt.await {

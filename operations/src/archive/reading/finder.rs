@@ -40,6 +40,11 @@ pub(super) struct ArchiveSearchSession<'a> {
 }
 
 impl<'a> Finder<'a> {
+    /// Returns the same finder for another handle on the repository.
+    pub(crate) fn with_repository<'r>(&'r self, repository: &'r Repository) -> Finder<'r> {
+        Finder { repository, local_state: self.local_state.clone(), ..*self }
+    }
+
     /// Creates a finder that does not use local state.
     #[must_use]
     pub const fn new(

@@ -8,7 +8,6 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use etcdr_restore_engine::bolt::Db;
-use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::{Error as EngineError, buckets};
 use etcdr_schemas::stream::AccountsState;
 use tokio::time::{Instant, sleep};
@@ -135,7 +134,7 @@ pub fn stale_accounts_warning(
     let changed = moment.segments.last().and_then(|(_, head)| head.changed_accounts);
     let Some(AccountsState { enabled, revision }) = changed else { return Ok(None) };
 
-    let db = Db::open(LocalFile::open(&written.path())?)?;
+    let db = Db::open(written.reader()?)?;
     let Some(bucket) = db.bucket(buckets::AUTH)? else { return Ok(None) };
     let auth_revision = db.get(&bucket, buckets::auth::REVISION)?;
     let auth_revision =

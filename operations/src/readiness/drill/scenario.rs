@@ -19,6 +19,7 @@ use super::sandbox::Sandbox;
 use super::steps::StageTimer;
 use crate::setup::settings::Settings;
 use crate::snapshots::files::FileRepository;
+use crate::support::download_cache::{DATABASES_PER_RESTORE, with_cache};
 
 /// The inputs that all scenarios of a drill share.
 #[derive(Clone, Copy)]
@@ -78,11 +79,14 @@ async fn create_runner<'a>(
     timer: &StageTimer,
 ) -> Result<ScenarioRunner<'a>, ScenarioAbort> {
     let identities = settings.identities();
+    let member_count =
+        request.defect.and_then(Defect::required_member_count).unwrap_or(request.members);
+    let databases = DATABASES_PER_RESTORE * (u64::from(member_count) + 1);
     let mut runner = ScenarioRunner {
         settings,
         request,
         caller,
-        repository: repository.clone(),
+        repository: with_cache(repository, sandbox.path(), databases),
         identities: identities.map_err(|error| {
             ScenarioAbort::from_error(names::OPENED, "a usable decryption key", &error)
         })?,
@@ -91,10 +95,7 @@ async fn create_runner<'a>(
         point_in_time: None,
         external_repository: files,
         fetched_file: None,
-        member_count: request
-            .defect
-            .and_then(Defect::required_member_count)
-            .unwrap_or(request.members),
+        member_count,
         target_version: request.etcd.minor,
         etcd_binaries: locate_etcd_binaries(request, sandbox.path()).await?,
         timer: timer.clone(),

@@ -69,6 +69,22 @@ pub enum Event<'a> {
 }
 
 impl Context<'_> {
+    /// Returns the same context with other settings.
+    pub(crate) fn with_settings<'s>(&'s self, settings: &'s Settings) -> Context<'s> {
+        let Self { version, random, new_file, save_with_agent, on_event, .. } = *self;
+        Context {
+            settings,
+            host_name: self.host_name.clone(),
+            version,
+            random,
+            clock: Arc::clone(&self.clock),
+            new_file,
+            save_with_agent,
+            on_event,
+            stop: self.stop.clone(),
+        }
+    }
+
     /// Reports a notice to the caller.
     pub(crate) fn report_notice(&self, notice: &Notice) {
         (self.on_event)(Event::Notice(notice));

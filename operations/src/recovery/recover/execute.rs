@@ -56,8 +56,9 @@ use super::report::manual::instruction_without_host;
 use super::request::{Action, JoinOptions, RecoveryRequest};
 use super::wait::{POD_START_STOP_TIMEOUT, PollTimer};
 use crate::Error;
+use crate::archive::BuiltMoment;
 use crate::recovery::restore::OpenedSource;
-use crate::snapshots::resolve::DATABASE;
+use crate::snapshots::resolve::{DATABASE, Source};
 
 /// The maximum time to wait for the agent's pod to start after the API server is ready.
 const AGENT_START_TIMEOUT: Duration = Duration::from_secs(45);
@@ -73,6 +74,8 @@ pub(crate) struct RecoveryRun<'a> {
     pub(crate) host_control: &'a Recovery,
     /// The effects of a restore on clients. Set by the preflight checks.
     pub(crate) impact: ClientImpact,
+    /// The point in time that the preflight checks built and verified, until it is restored.
+    pub(crate) built_source: Option<Source<BuiltMoment>>,
     pub(crate) steps: StepRecorder<'a>,
     pub(crate) report: RecoverReport,
 }
@@ -101,7 +104,9 @@ impl RecoveryRun<'_> {
         if saves_first && replaces_newest_data {
             self.save_current_data().await;
         }
-        self.impact = run_preflight_checks(request, context, facts, &mut task).await?;
+        let data_dir = facts.member.as_ref().map(|host| host.data_dir.as_path());
+        let checked = run_preflight_checks(request, context, facts, &mut task, data_dir).await?;
+        (self.impact, self.built_source) = (checked.impact, checked.built);
         if let RecoveryTask::Restore(sources) = &task {
             self.impact.check_consent(request)?;
             self.steps.record("Verified the source, the encryption keys and the disk space");
@@ -413,7 +418,8 @@ impl RecoveryRun<'_> {
             Box::pin(self.stage_source_database(host, journal)).await?;
             if restore_receipt.is_none() {
                 service.prepare_directories().await?;
-                let work = Box::pin(restore_in_place(context, host, journal));
+                let work =
+                    Box::pin(restore_in_place(context, host, journal, self.built_source.take()));
                 restore_receipt = Some(
                     PollTimer::start(context.on_event).run_attempt("the restore", work).await?,
                 );

@@ -4,6 +4,8 @@ pub(super) mod admission;
 pub(super) mod clients;
 mod encryption;
 
+use std::path::Path;
+
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::check::structure::is_damage_beyond_freelist;
 use etcdr_schemas::report::{Finding, History, Level, VerifyReport};
@@ -26,28 +28,44 @@ use super::probe::unit_probe::check_unit;
 use super::request::{Action, RecoveryRequest};
 use super::wait::PollTimer;
 use crate::Error;
-use crate::archive::FoundMoment;
+use crate::archive::{BuiltMoment, FoundMoment};
 use crate::recovery::restore::{Fallback, OpenedSource};
+use crate::snapshots::get::KeySource;
 use crate::snapshots::resolve::{self, BuildOptions, Reference};
+
+/// The history of a restored point in time: only the current version of each key. The restore marks
+/// all revision history as compacted, and replaying that history could exceed etcd's quota.
+pub(super) const RESTORED_HISTORY: History = History::Current;
 
 /// The maximum number of corrupt sources to skip before giving up.
 const MAX_SOURCE_FALLBACKS: usize = 5;
 
+/// The results of the checks that a restore needs.
+#[derive(Default)]
+pub(crate) struct CheckedSource {
+    pub(crate) impact: ClientImpact,
+    /// The verified database of a point in time, if it was built for a data directory.
+    pub(crate) built: Option<resolve::Source<BuiltMoment>>,
+}
+
 /// Checks that a task can succeed. For a restore, replaces the candidate sources with a single
 /// verified source, under a name that keeps referring to the same data.
+///
+/// A point in time is built in a temporary file. If that is to be restored, pass the `data_dir`.
 pub(crate) async fn run_preflight_checks(
     request: &RecoveryRequest,
     context: &Context<'_>,
     facts: &RecoveryFacts,
     task: &mut RecoveryTask,
-) -> Result<ClientImpact, Error> {
-    let mut impact = ClientImpact::default();
+    data_dir: Option<&Path>,
+) -> Result<CheckedSource, Error> {
+    let mut checked = CheckedSource::default();
     if matches!(task, RecoveryTask::Restore(sources) if sources.is_empty()) {
         return Err(RecoverError::NoSource.into());
     }
     let Some(host) = &facts.member else {
         pin_unverified_source(context, task).await;
-        return Ok(impact);
+        return Ok(checked);
     };
     if matches!(
         task,
@@ -64,11 +82,16 @@ pub(crate) async fn run_preflight_checks(
         RecoveryTask::Restore(sources) => {
             check_host(facts, host)?;
             let may_fall_back = request.action == Action::Recover;
-            let verification =
-                first_intact_source(context, facts, std::mem::take(sources), may_fall_back);
+            let verification = first_intact_source(
+                context,
+                facts,
+                std::mem::take(sources),
+                may_fall_back,
+                data_dir,
+            );
             let mut wait = PollTimer::start(context.on_event);
             let source;
-            (source, impact) =
+            (source, checked) =
                 wait.run_attempt("the verification of the source", verification).await?;
             *sources = vec![source];
         }
@@ -83,7 +106,7 @@ pub(crate) async fn run_preflight_checks(
         }
         _ => {}
     }
-    Ok(impact)
+    Ok(checked)
 }
 
 /// Pins the backup that the manual steps restore. A name that cannot be resolved is kept, because
@@ -136,7 +159,8 @@ async fn first_intact_source(
     facts: &RecoveryFacts,
     mut sources: Vec<RestoreSource>,
     may_fall_back: bool,
-) -> Result<(RestoreSource, ClientImpact), Error> {
+    data_dir: Option<&Path>,
+) -> Result<(RestoreSource, CheckedSource), Error> {
     let mut last_error = Error::from(RecoverError::NoSource);
 
     for _ in 0..=MAX_SOURCE_FALLBACKS {
@@ -144,7 +168,7 @@ async fn first_intact_source(
             break;
         }
         let source = sources.remove(0);
-        last_error = match Box::pin(verify_source(context, facts, &source)).await {
+        last_error = match Box::pin(verify_source(context, facts, &source, data_dir)).await {
             Err(error) if may_fall_back && error.exit_code() == ExitCode::Damaged => error,
             result => return result,
         };
@@ -184,7 +208,8 @@ async fn verify_source(
     context: &Context<'_>,
     facts: &RecoveryFacts,
     source: &RestoreSource,
-) -> Result<(RestoreSource, ClientImpact), Error> {
+    data_dir: Option<&Path>,
+) -> Result<(RestoreSource, CheckedSource), Error> {
     let resolver = context.resolver(context.settings);
     let new_file = context.new_file;
     let new_file = move || new_file(None);
@@ -197,33 +222,46 @@ async fn verify_source(
         }
     };
 
-    let progress = &resolver.progress;
-    let options = BuildOptions { history: History::All, file: &new_file, progress };
+    // The data directory's disk may only become writable during the recovery.
+    let create_file = context.new_file;
+    let data_dir = data_dir.filter(|dir| create_file(Some(dir)).is_ok());
+    let create_file = move || match data_dir {
+        Some(dir) => create_file(Some(dir)),
+        None => create_file(None).map(resolve::encrypted),
+    };
+    let options = BuildOptions {
+        history: RESTORED_HISTORY,
+        file: &create_file,
+        progress: &resolver.progress,
+    };
     let resolution = resolver.build(&reference, options).await;
     context.report_warnings(&resolution.notices);
     let built = resolution.result?;
     let pinned = pinned_name(&built, |built| &built.found).map(SourceLocation::Backup);
 
-    let mut report = resolver.verify(built, Level::Semantic, &new_file, &context.stop).await?;
-    if let Reference::Path(file) = &reference
-        && first_corruption(&report).is_some()
-    {
+    let verify = || resolver.verify_borrowed(&built, Level::Semantic, &new_file, &context.stop);
+    let mut report = verify().await?;
+    if matches!(reference, Reference::Path(_)) && first_corruption(&report).is_some() {
         // A running etcd can reuse pages while they are being read, so report corruption only if a
         // second check also finds it.
-        let same_file = resolve::Source::File(file.clone());
-        report = resolver.verify(same_file, Level::Semantic, &new_file, &context.stop).await?;
+        report = verify().await?;
     }
     if let Some(Finding { code, place, message, .. }) = first_corruption(&report) {
         let finding = format!("{code}: {place}: {message}");
         return Err(RecoverError::CorruptSource { name: source.name(), finding }.into());
     }
 
+    let open_keys = || async {
+        if let resolve::Source::PointInTime(_, built) = &built {
+            return Ok(KeySource::from_file(built.written.reader()?));
+        }
+        let resolved = resolver.find(&reference).await.result?;
+        resolver.unchecked_keys(resolved, &new_file).await.map(|keys| keys.source)
+    };
     check_disk_space(facts, report.plain_size.unwrap_or_default())?;
     if facts.kubeadm_host().is_some_and(|host| host.api_server.is_some()) {
         let config = encryption::load_encryption_config(facts)?;
-        let resolved = resolver.find(&reference).await.result?;
-        let keys = resolver.unchecked_keys(resolved, &new_file).await?;
-        encryption::check_decryptable(config, keys.source).await?;
+        encryption::check_decryptable(config, open_keys().await?).await?;
     }
 
     let revision = match source.location {
@@ -232,14 +270,12 @@ async fn verify_source(
     };
     let source =
         RestoreSource { location: pinned.unwrap_or_else(|| source.location.clone()), revision };
-    if facts.unit().is_none() {
-        return Ok((source, ClientImpact::default()));
-    }
-
-    let resolved = resolver.find(&reference).await.result?;
-    let keys = resolver.unchecked_keys(resolved, &new_file).await?;
-    let impact = ClientImpact::read(facts, &source, keys.source).await?;
-    Ok((source, impact))
+    let impact = match facts.unit() {
+        Some(_) => ClientImpact::read(facts, &source, open_keys().await?).await?,
+        None => ClientImpact::default(),
+    };
+    let is_reusable = data_dir.is_some() && matches!(built, resolve::Source::PointInTime(..));
+    Ok((source, CheckedSource { impact, built: is_reusable.then_some(built) }))
 }
 
 /// Replays the WAL of a local source. Returns `None` if the probe did not replay that WAL, for

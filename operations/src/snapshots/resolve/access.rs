@@ -3,9 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use etcdr_repository::{Identities, unpack};
+use etcdr_repository::{Identities, temporary_key, unpack};
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::inspect::{self as engine, Options};
+use etcdr_restore_engine::outfile::OutFile;
+use etcdr_restore_engine::temporary::TemporaryKey;
 use etcdr_schemas::report::{FileState, History, InspectReport, Level, VerifyReport};
 use etcdr_schemas::{ClusterId, NoProgress, Notice, NoticeKind, Progress, SnapshotId};
 use tokio::task::spawn_blocking;
@@ -18,7 +20,7 @@ use crate::snapshots::files::FetchedFile;
 use crate::snapshots::get::KeySource;
 use crate::snapshots::inspect;
 use crate::snapshots::verify::{self, VerifyOptions};
-use crate::support::stop::StopFlag;
+use crate::support::stop::{StopFlag, StoppableProgress};
 
 /// The etcd keys of a recovery point, ready to be read.
 pub struct Keys {
@@ -60,6 +62,17 @@ impl Resolver<'_> {
         new_file: &MakeFile<'_>,
         stop: &StopFlag,
     ) -> Result<VerifyReport, Error> {
+        self.verify_borrowed(&source, level, new_file, stop).await
+    }
+
+    /// Like [`Self::verify`], but leaves the source available for a restore.
+    pub(crate) async fn verify_borrowed(
+        &self,
+        source: &Source<BuiltMoment>,
+        level: Level,
+        new_file: &MakeFile<'_>,
+        stop: &StopFlag,
+    ) -> Result<VerifyReport, Error> {
         let options = VerifyOptions { level, scratch_dir: Some(self.scratch.clone()) };
         match source {
             Source::Snapshot(opened, snapshot) => {
@@ -70,8 +83,10 @@ impl Resolver<'_> {
                 } else {
                     settings.identities()?
                 };
+                // The lower levels make a single pass.
+                let cached = (level == Level::Semantic).then(|| opened.cached_in(&self.scratch));
                 let report = verify::snapshot(
-                    &opened.repository,
+                    cached.as_ref().unwrap_or(&opened.repository),
                     &settings.config.cluster,
                     id,
                     options,
@@ -83,14 +98,14 @@ impl Resolver<'_> {
                 verify::remember(settings, id, &report);
                 Ok(report)
             }
-            Source::PointInTime(_, mut built) => {
-                built.written.append_checksum().await?;
-                let report = self.verify_file(&built.written.path(), options, new_file, stop).await;
-                Ok(VerifyReport { subject: built.found.name.to_string(), ..report? })
+            Source::PointInTime(_, built) => {
+                let progress = Arc::clone(&self.progress);
+                let progress = StoppableProgress { progress, stop: stop.clone() };
+                verify::built_database(built, options, progress).await
             }
             Source::External(fetched) => fetched.verify(options, &self.progress).await,
             Source::File(path) | Source::DataDirectory(path) => {
-                self.verify_file(&database_path(path)?, options, new_file, stop).await
+                self.verify_file(&database_path(path.clone())?, options, new_file, stop).await
             }
         }
     }
@@ -135,7 +150,7 @@ impl Resolver<'_> {
         let progress = Arc::clone(&self.progress);
         match source {
             Source::Snapshot(opened, snapshot) => {
-                let repository = &opened.repository;
+                let repository = &opened.cached_in(&self.scratch);
                 let cluster = &opened.settings.config.cluster;
                 let identities = opened.settings.identities()?;
                 inspect::snapshot(
@@ -150,7 +165,9 @@ impl Resolver<'_> {
             }
             Source::PointInTime(_, mut built) => {
                 built.written.append_checksum().await?;
-                self.inspect_file(built.written.path(), built.found.name.to_string(), options).await
+                let (subject, file) = (built.found.name.to_string(), built.written.reader()?);
+                let inspect = move || engine::opened_file(subject, &file, options, &*progress);
+                Ok(spawn_blocking(inspect).await??)
             }
             Source::External(fetched) => {
                 self.inspect_file(fetched.path(), fetched.file.facts.name.clone(), options).await
@@ -183,8 +200,8 @@ impl Resolver<'_> {
     /// Resolves a reference and opens its keys. Runs the inexpensive checks first: the checksum of
     /// a file, or the HashKV of a point in time.
     pub async fn keys(&self, reference: &Reference, new_file: &MakeFile<'_>) -> Resolution<Keys> {
-        let options =
-            BuildOptions { history: History::All, file: new_file, progress: &self.progress };
+        let file = &|| new_file().map(encrypted);
+        let options = BuildOptions { history: History::All, file, progress: &self.progress };
         let Resolution { result, secondary, mut notices } = self.build(reference, options).await;
 
         let result = match result {
@@ -208,9 +225,9 @@ impl Resolver<'_> {
         notices: &mut Vec<Notice>,
     ) -> Result<Keys, Error> {
         match source {
-            // The open file stays readable after the temporary file is removed.
             Source::PointInTime(_, built) => {
-                Ok(Keys::from_point_in_time(KeySource::file(&built.written.path())?, &built.found))
+                let keys = KeySource::from_file(built.written.reader()?);
+                Ok(Keys::from_point_in_time(keys, &built.found))
             }
             Source::Snapshot(opened, snapshot) => {
                 self.unchecked_keys(Source::Snapshot(opened, snapshot), new_file).await
@@ -243,7 +260,10 @@ impl Resolver<'_> {
         match source {
             Source::Snapshot(opened, snapshot) => {
                 let identities = opened.settings.identities()?;
-                let keys = KeySource::snapshot(&opened.finder(&identities), &snapshot.id).await?;
+                let (finder, cached) =
+                    (opened.finder(&identities), opened.cached_in(&self.scratch));
+                let finder = finder.with_repository(&cached);
+                let keys = KeySource::snapshot(&finder, &snapshot.id).await?;
                 Ok(Keys {
                     cluster_id: snapshot.cluster_id(),
                     listed: Some(snapshot.listing.ids),
@@ -252,7 +272,9 @@ impl Resolver<'_> {
             }
             Source::PointInTime(opened, point) => {
                 let identities = opened.settings.identities()?;
-                let keys = KeySource::moment(&opened.finder(&identities), &point).await?;
+                let (finder, cached) =
+                    (opened.finder(&identities), opened.cached_in(&self.scratch));
+                let keys = KeySource::moment(&finder.with_repository(&cached), &point).await?;
                 Ok(Keys::from_point_in_time(keys, &point))
             }
             Source::External(fetched) => open_external_keyspace(&fetched),
@@ -276,6 +298,13 @@ impl Resolver<'_> {
     pub(crate) fn load_identities_for(&self, path: &Path) -> Result<Identities, Error> {
         unpack::identities_for(path, || self.settings.identities())
     }
+}
+
+/// Encrypts the empty `file` with a key that is never stored. Use this for the database of a point
+/// in time that is only verified, inspected or searched.
+#[must_use]
+pub fn encrypted(file: OutFile) -> OutFile {
+    file.encrypted(TemporaryKey::new(temporary_key()))
 }
 
 fn open_external_keyspace(fetched: &FetchedFile) -> Result<Keys, Error> {

@@ -10,21 +10,25 @@ use etcdr_schemas::report::{History, RestoreReceipt};
 use etcdr_schemas::{HasNotices as _, NoticeKind};
 
 use crate::Error;
+use crate::archive::BuiltMoment;
 use crate::recovery::recover::context::Context;
 use crate::recovery::recover::error::RecoverError;
 use crate::recovery::recover::host::journal::{Journal, Origin};
 use crate::recovery::recover::host::member::LocalMember;
+use crate::recovery::recover::preflight::RESTORED_HISTORY;
 use crate::recovery::restore;
-use crate::snapshots::resolve::{BuildOptions, Reference};
+use crate::snapshots::resolve::{BuildOptions, Reference, Source};
 
 /// The longest TTL that etcd grants. Every lease has expired after this time.
 const MAX_LEASE_TTL: chrono::TimeDelta = chrono::TimeDelta::seconds(9_000_000_000);
 
 /// Restores the source recorded in `journal` into the data directory, and moves the old data aside.
+/// `built` is that source, if its database has already been built.
 pub(crate) async fn restore_in_place(
     context: &Context<'_>,
     host: &LocalMember,
     journal: &Journal,
+    built: Option<Source<BuiltMoment>>,
 ) -> Result<RestoreReceipt, Error> {
     let target = Target {
         name: host.name.clone(),
@@ -50,17 +54,18 @@ pub(crate) async fn restore_in_place(
     let resolver = context.resolver(secondary.as_ref().unwrap_or(context.settings));
     let new_file = context.new_file;
     let create_file = move || new_file(Some(&host.data_dir));
-    // Keep only the current version of each key. The restore marks all revision history as
-    // compacted, and replaying that history could exceed etcd's quota.
     let build_options = BuildOptions {
-        history: History::Current,
+        history: RESTORED_HISTORY,
         file: &create_file,
         progress: &resolver.progress,
     };
-    let source = resolver.build(&reference, build_options).await.result?;
+    let source = match built {
+        Some(built) => built,
+        None => resolver.build(&reference, build_options).await.result?,
+    };
     let (opened, point_in_time) = restore::open_source(&resolver, source, false).await?;
 
-    let history = if point_in_time.is_some() { History::Current } else { History::All };
+    let history = if point_in_time.is_some() { RESTORED_HISTORY } else { History::All };
     let cluster = InitialCluster::parse(&host.single_member_initial_cluster())?;
     let command = "etcdr restore".to_owned();
     let token = journal.token.clone();

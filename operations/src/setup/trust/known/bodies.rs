@@ -118,11 +118,9 @@ pub(super) async fn digest_snapshot_records(
         let db = Db::open(image)?;
         let Some(bucket) = db.bucket(buckets::KEY)? else { return Ok(Vec::new()) };
 
-        let mut rows = Vec::new();
-        for row_key in row_keys {
-            rows.push((row_key, db.get(&bucket, &row_key.encode())?));
-        }
-        Ok(digest_each_revision(rows.iter().map(|(key, message)| (*key, message.as_deref()))))
+        let keys: Vec<_> = row_keys.iter().map(RowKey::encode).collect();
+        let messages = db.get_each(&bucket, &keys, &|_, message| message.to_vec())?;
+        Ok(digest_each_revision(row_keys.into_iter().zip(messages.iter().map(Option::as_deref))))
     };
     run_blocking(move || read().map_err(|error| to_repository_error(error, &key))).await
 }

@@ -1,0 +1,126 @@
+//! Keeps a command's downloads in an encrypted temporary file, so that each byte is downloaded once
+//! however often it is read.
+//!
+//! The cache is only an optimization. It never takes the space that the command needs for its
+//! databases, and is not used on tmpfs. Without it, each pass downloads the data again.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use bytes::Bytes;
+use etcdr_repository::{DownloadCache, Repository, temporary_key};
+use etcdr_restore_engine::temporary::{TemporaryFile, TemporaryKey};
+
+/// The free space that the cache always leaves on its file system.
+const MIN_FREE_DISK_BYTES: u64 = 256 << 20;
+/// The maximum number of cached chunks and segments. Their names take about 20 MB.
+const MAX_ENTRIES: usize = 100_000;
+
+/// The number of databases that a restore needs room for: the result, and a staged copy.
+pub(crate) const DATABASES_PER_RESTORE: u64 = 2;
+
+/// Returns `repository` with a cache in `dir`, unless it already has one. The cache leaves room for
+/// the given number of `databases`.
+pub(crate) fn with_cache(repository: &Repository, dir: &Path, databases: u64) -> Repository {
+    match repository.download_cache() {
+        Some(_) => repository.clone(),
+        None => repository.clone().with_download_cache(new_cache(vec![dir.to_owned()], databases)),
+    }
+}
+
+/// Returns a cache whose file is created on first use, in the first of `dirs` that is on a disk.
+pub(crate) fn new_cache(dirs: Vec<PathBuf>, databases: u64) -> Arc<dyn DownloadCache> {
+    Arc::new(FileCache { dirs, databases, ..FileCache::default() })
+}
+
+#[derive(Default)]
+struct FileCache {
+    dirs: Vec<PathBuf>,
+    databases: u64,
+    /// The size of the largest database that the command may write.
+    database_bytes: AtomicU64,
+    file: OnceLock<Option<TemporaryFile>>,
+    /// The end of the space that has been assigned to entries.
+    end: AtomicU64,
+    entries: Mutex<HashMap<String, Range<u64>>>,
+}
+
+impl FileCache {
+    fn file(&self) -> Option<&TemporaryFile> {
+        let create = |dir: &PathBuf| {
+            let file = TemporaryFile::create(dir, Some(TemporaryKey::new(temporary_key())));
+            file.ok().filter(TemporaryFile::is_on_disk)
+        };
+        self.file.get_or_init(|| self.dirs.iter().find_map(create)).as_ref()
+    }
+
+    fn entries(&self) -> MutexGuard<'_, HashMap<String, Range<u64>>> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns `true` if the disk would keep enough free space after `len` more bytes.
+    fn has_room(&self, file: &TemporaryFile, len: u64) -> bool {
+        let reserved = self.database_bytes.load(Relaxed).saturating_mul(self.databases);
+        let needed = reserved.saturating_add(MIN_FREE_DISK_BYTES + len);
+        file.free_bytes().is_ok_and(|free| free >= needed)
+    }
+}
+
+impl DownloadCache for FileCache {
+    fn get(&self, key: &str) -> Option<Bytes> {
+        let range = self.entries().get(key)?.clone();
+        let mut bytes = vec![0; usize::try_from(range.end - range.start).ok()?];
+        self.file()?.read_at(&mut bytes, range.start).ok()?;
+        Some(bytes.into())
+    }
+
+    fn put(&self, key: &str, bytes: &[u8]) {
+        let len = bytes.len() as u64;
+        let Some(file) = self.file().filter(|file| self.has_room(file, len)) else { return };
+        if self.entries().len() >= MAX_ENTRIES {
+            return;
+        }
+
+        // No offset is written twice, which the encryption requires.
+        let start = self.end.fetch_add(len, Relaxed);
+        if file.write_at(bytes, start).is_ok() {
+            self.entries().insert(key.to_owned(), start..start + len);
+        }
+    }
+
+    fn expect_database(&self, bytes: u64) {
+        self.database_bytes.fetch_max(bytes, Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_are_kept_only_on_a_disk_with_room_for_the_databases() {
+        let disk = std::env::current_exe().unwrap().parent().unwrap().to_owned();
+        let unusable = ["/no/such/directory", "/dev/shm"].map(PathBuf::from);
+        let exabyte = 1 << 60;
+        // The directories, the number and the size of the databases, and whether entries are kept.
+        let cases = [
+            (vec![disk.clone()], 2, 1000, true),
+            (vec![disk.clone()], 0, exabyte, true),
+            (vec![disk.clone()], 2, exabyte, false),
+            (unusable.to_vec(), 0, 0, false),
+            ([&unusable[..], &[disk]].concat(), 0, 0, true),
+        ];
+        for (dirs, databases, bytes, is_kept) in cases {
+            let cache = new_cache(dirs.clone(), databases);
+            cache.expect_database(bytes);
+            cache.put("a", b"first");
+            cache.put("b", b"second");
+
+            let expected = ["first", "second"].map(|text| is_kept.then(|| Bytes::from(text)));
+            assert_eq!(["a", "b"].map(|key| cache.get(key)), expected, "{dirs:?} {bytes}");
+        }
+    }
+}
