@@ -120,7 +120,7 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
     /// Reads the whole file, and indexes the records up to revision `up_to`.
     pub(crate) fn read(db: &'a Db<R>, up_to: Revision, progress: &dyn Progress) -> Result<Self> {
         let mut indexer = Indexer::new(up_to, db.scratch_dir());
-        progress.begin("read", Some(db.size()));
+        progress.begin("load", Some(db.size()));
         match copy_to_sink(db, &mut indexer, progress) {
             // The corrupt part may hold only free pages. If not, a later read reports it.
             Err(error) if error.exit_code() == ExitCode::Damaged => {
@@ -234,7 +234,7 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
                     drain(sort(batch, None)?, None)?;
                 }
             }
-            Some(sorted) => drain(sorted?, Some("write"))?,
+            Some(sorted) => drain(sorted?, Some("rebuild"))?,
         }
         progress.end();
         Ok(ScanTotals { records, checksum, last: last.into_inner() })

@@ -41,13 +41,18 @@ impl FileVerdict {
 /// # Errors
 /// Returns [`Error::Source`] or [`Error::Read`] if the file cannot be read.
 pub fn file<R: ReadAt>(image: R, level: Level, progress: &dyn Progress) -> Result<FileVerdict> {
-    let content = content(ChunkReader { image: &image, offset: 0 }, None, progress)?;
+    let content = content(chunks_of(&image), None, progress)?;
     let is_intact = content.findings.iter().all(|finding| finding.severity < Severity::Damage);
     let structure = match level {
         Level::Structure | Level::Semantic if is_intact => Some(structure(&image, progress)?),
         _ => None,
     };
     Ok(FileVerdict { content, structure })
+}
+
+/// Reads `image` from start to end in chunks.
+pub(crate) fn chunks_of(image: impl ReadAt) -> impl Iterator<Item = io::Result<Bytes>> {
+    ChunkReader { image, offset: 0 }
 }
 
 /// An iterator that reads a file sequentially in chunks.

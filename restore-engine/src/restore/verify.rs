@@ -2,11 +2,12 @@
 
 use std::path::Path;
 
-use etcdr_schemas::report::{Finding, OfflineHash, Severity};
-use etcdr_schemas::{Progress, ReadAt};
+use etcdr_schemas::report::{Finding, History, OfflineHash, Severity};
+use etcdr_schemas::{Progress, ReadAt, Sha256Digest};
 
 use super::rebuild::{self, MissingLeases, RecordChecksum};
 use super::staging::StagedMemberPaths;
+use crate::check::file::chunks_of;
 use crate::check::semantic::{self, DatabaseVerdict, Semantic, kinds};
 use crate::check::structure::{check, is_damage_beyond_freelist};
 use crate::disk::durable::NewFile;
@@ -16,9 +17,10 @@ use crate::format::bolt::{Db, ScanBudget};
 use crate::format::wal::RESTORE_TERM;
 use crate::format::{snap, wal};
 use crate::plan::Plan;
+use crate::stream::{ExpectedChecksum, HashVerifier};
 
 /// The resource limits for verification. Two threads keep up with a disk, and restore hosts are
-/// often short of memory. Small reads are cheap because the file is in the page cache.
+/// often short of memory.
 const VERIFY_SCAN_BUDGET: ScanBudget =
     ScanBudget { workers: 2, answers: 1 << 20, table: semantic::MAX_KEY_TABLE_BYTES };
 
@@ -50,9 +52,7 @@ pub(super) fn verify_database(
     let db = Db::open(LocalFile::open(path)?)?;
     let (examined, synced) = std::thread::scope(|scope| {
         let sync = scope.spawn(|| file.sync());
-        let examined =
-            semantic::examine_with(db.source(), None, VERIFY_SCAN_BUDGET, path.parent(), progress);
-        (examined, sync.join())
+        (examine_in_file_order(db.source(), path.parent(), progress), sync.join())
     });
     synced.map_err(|_| Error::SelfCheck {
         path: path.to_owned(),
@@ -88,6 +88,33 @@ pub(super) fn verify_database(
     findings
         .extend(record_findings.into_iter().filter(|finding| finding.severity == Severity::Damage));
     Ok(DatabaseVerification { hash_kv, live_keys: contents.live.keys, findings, missing_leases })
+}
+
+/// Examines a database in one sequential pass. Only describing a defect requires a walk of the tree,
+/// whose reads are scattered if the database has been in use.
+fn examine_in_file_order(
+    file: &LocalFile,
+    scratch_dir: Option<&Path>,
+    progress: &dyn Progress,
+) -> Result<DatabaseVerdict> {
+    // The file has no checksum, so it need not be hashed.
+    let checked = HashVerifier::ByWriter(History::All);
+    let unhashed = ExpectedChecksum { size: file.size(), sha256: Sha256Digest::of(&[]), checked };
+    let chunks = &mut chunks_of(file).map(|chunk| progress.go_on().and(chunk));
+
+    let budget = VERIFY_SCAN_BUDGET;
+    match semantic::examine_stream(
+        chunks,
+        Some(unhashed),
+        file,
+        None,
+        budget,
+        scratch_dir,
+        progress,
+    )? {
+        (_, Some(verdict)) => Ok(verdict),
+        (_, None) => semantic::examine_with(file, None, budget, scratch_dir, progress),
+    }
 }
 
 /// Checks the page structure of a source, and fails if a tree is corrupt. Returns a finding if only

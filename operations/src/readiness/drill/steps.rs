@@ -91,7 +91,7 @@ impl Progress for StageTimingProgress {
     fn begin(&self, stage: &'static str, total: Option<u64>) {
         self.timer.enter_stage(match stage {
             "write" => DrillStage::Fetch,
-            "structure" | "check" => DrillStage::Prove,
+            "read" | "structure" | "check" => DrillStage::Prove,
             _ => DrillStage::Write,
         });
         self.inner.begin(stage, total);
