@@ -24,6 +24,7 @@ use crate::recovery::records::{Record, RecordSummary};
 use crate::setup::settings::secondaries::open_optional;
 use crate::snapshots::get::KeySource;
 use crate::snapshots::resolve::Resolver;
+use crate::support::download_cache::{DATABASES_PER_RESTORE, with_cache};
 
 /// The newest backups of one etcd cluster in the configured repository.
 pub(crate) struct NewestBackups {
@@ -50,7 +51,9 @@ impl NewestBackups {
             return Ok(None);
         }
 
+        // The comparisons and the replay may all read the same snapshot.
         let repository = open_optional(settings).await?;
+        let repository = with_cache(&repository, &resolver.scratch, DATABASES_PER_RESTORE);
         let cluster = settings.config.cluster.clone();
 
         let latest: SnapshotName = format!("latest{}", cluster_id_suffix(cluster_id)).parse()?;
