@@ -47,7 +47,7 @@ pub(super) struct Args {
     /// estimates are accurate to within a fraction of a percent, and the report marks them with
     /// `"estimated": true`.
     ///
-    /// `etcdr inspect` reads a snapshot directly from the repository, without writing to disk. If a
+    /// `etcdr inspect` reads a snapshot directly from the repository, and needs no disk space. If a
     /// file is compressed, archived (`.gz`, `.zst`, `.zip`, `.tar`) or encrypted, etcdr first
     /// unpacks it into the temporary directory.
     #[arg(value_name = "FILE|DIR|NAME")]

@@ -73,7 +73,7 @@ pub(super) struct Args {
     ///   from.
     ///
     /// - During a restore, etcdr builds a temporary database next to the target directory, and
-    ///   deletes that database afterward. `--dry-run`, `verify` and `inspect` build the temporary
+    ///   deletes that database afterward. `--dry-run`, `verify` and `inspect` build an encrypted
     ///   database in `TMPDIR` instead, and `drill` builds it in the drill's sandbox.
     ///
     /// - Leases are restored with their original TTLs. Because etcd's watch API does not report

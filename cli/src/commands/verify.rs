@@ -59,8 +59,8 @@ pub(super) struct Args {
     ///
     /// - `content`, `structure`: every change, against the checksums recorded when it was archived.
     ///
-    /// - `semantic`: builds the latest revision that has a recorded HashKV in the temporary
-    ///   directory, and compares the hashes.
+    /// - `semantic`: computes the hash of the latest revision that has a recorded HashKV, and
+    ///   compares the two.
     ///
     /// The exit code of `verify --stream` depends on what it finds:
     ///
