@@ -30,11 +30,13 @@ use seek_table::FRAME_SIZE;
 use spool::{Spool, UploadRoute};
 
 pub(crate) mod age_file;
+mod chunk_cache;
 mod index;
 pub(crate) mod opened;
 pub(crate) mod pieces;
 pub(crate) mod pool;
 pub(crate) mod random;
+mod scans;
 pub(crate) mod seal;
 pub(crate) mod seek_table;
 pub(crate) mod sequential;

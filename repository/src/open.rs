@@ -138,7 +138,8 @@ impl Repository {
         let simulate_corruption = self.simulated_damage_key.as_deref() == Some(key.as_ref());
         let object =
             RangeReader::open(self.store.clone(), key, size, self.retry_policy.clone(), range_size);
-        Ok(if simulate_corruption { object.await?.with_simulated_damage() } else { object.await? })
+        let object = object.await?.with_window(self.download_window.clone());
+        Ok(if simulate_corruption { object.with_simulated_damage() } else { object })
     }
 
     /// Loads the chunk checksums that the manifest references. The list is parsed only after its

@@ -23,6 +23,7 @@ use crate::store::location::{Location, StoreKind, StoreOptions};
 use crate::store::objects::{self, VerifiedWrite, WriteCondition, read_small_object};
 use crate::store::retry::{RetryPolicy, with_retries, with_timeout, with_transfer_retries};
 use crate::store::unfinished::IncompleteUploadBackend;
+use crate::store::window::DownloadWindow;
 use crate::store::{self, OpenedStore, Store};
 
 mod signed;
@@ -35,6 +36,9 @@ pub const MAX_SNAPSHOTS: usize = 200_000;
 
 /// The maximum size of `etcdr.json`.
 const MAX_REPOSITORY_INFO_BYTES: u64 = 1 << 20;
+
+/// The number of bytes that may be downloaded ahead of their consumer on any link.
+const MIN_READ_AHEAD_BYTES: u64 = 8 << 20;
 
 /// A handle to an open backup repository. Cloning the handle is cheap.
 #[derive(Clone)]
@@ -62,6 +66,7 @@ pub struct Repository {
     pub(crate) manifest_cache: Option<ManifestCache>,
     /// The cache of downloaded snapshot data and segments, if enabled.
     download_cache: Option<Arc<dyn DownloadCache>>,
+    pub(crate) download_window: DownloadWindow,
     /// Whether the storage backend permits deletes. Set by the first successful probe.
     pub(crate) delete_permission: Arc<OnceCell<bool>>,
     /// The key of the snapshot data whose reads simulate corruption, for drills.
@@ -167,6 +172,7 @@ impl Repository {
             ignores_write_condition: false,
             manifest_cache: None,
             download_cache: None,
+            download_window: DownloadWindow::default(),
             delete_permission: Arc::default(),
             simulated_damage_key: None,
         }
@@ -207,6 +213,28 @@ impl Repository {
             self.manifest_cache = ManifestCache::open(root, &cache_key);
         }
         self
+    }
+
+    /// Downloads with as many concurrent requests as the link can carry, for a user who is waiting.
+    /// Each open snapshot then keeps up to 48 MiB of downloaded data in memory.
+    ///
+    /// Without this setting, a download uses at most four requests, which leaves room for etcd's
+    /// own traffic. A local repository ignores the setting.
+    #[must_use]
+    pub fn with_fast_downloads(mut self) -> Self {
+        if !self.location.is_local() {
+            self.download_window = DownloadWindow::adaptive(self.retry_policy.request_timeout());
+        }
+        self
+    }
+
+    /// Returns the number of bytes that a caller may download ahead of their use.
+    ///
+    /// The result is 8 MiB by default. After [`Repository::with_fast_downloads`], it follows the
+    /// rate of the latest download up to 40 MiB, so call this method before each request.
+    #[must_use]
+    pub fn read_ahead_bytes(&self) -> u64 {
+        self.download_window.bytes().max(MIN_READ_AHEAD_BYTES)
     }
 
     /// Looks up chunks of snapshot data and opened segments in `cache` before downloading them, and

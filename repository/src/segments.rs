@@ -20,6 +20,7 @@ use futures_util::future::join3;
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt as _};
 use tokio::runtime::Handle;
+use tokio::time::Instant;
 
 use crate::error::{Error, Result};
 use crate::keys::Identities;
@@ -449,7 +450,12 @@ impl Repository {
     ) -> Result<(SegmentHead, Bytes, usize)> {
         let bytes = match &segment.contents {
             Some(contents) => contents.clone(),
-            None => self.read_small_object(&segment.key, MAX_SEGMENT_BYTES).await?,
+            None => {
+                let started_at = Instant::now();
+                let bytes = self.read_small_object(&segment.key, MAX_SEGMENT_BYTES).await?;
+                self.download_window.record_download(bytes.len() as u64, started_at.elapsed());
+                bytes
+            }
         };
         self.verify_whole_segment(segment, bytes).await
     }

@@ -13,6 +13,7 @@ pub(crate) mod retry;
 mod thread_limit;
 pub(crate) mod unfinished;
 pub(crate) mod upload;
+pub(crate) mod window;
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;

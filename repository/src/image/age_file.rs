@@ -1,6 +1,7 @@
 //! Finds the end of an age header without the age library, to limit how much the library parses.
 
 use std::io::{self, BufRead, BufReader, Chain, Cursor, Read, Seek, SeekFrom};
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -14,6 +15,13 @@ const MAX_RECIPIENT_STANZA_BYTES: usize = 2 << 10;
 /// of recipients and the surrounding lines.
 pub(crate) const MAX_HEADER_BYTES: usize = (MAX_RECIPIENTS + 1) * MAX_RECIPIENT_STANZA_BYTES;
 
+/// The size of the nonce that follows the header (age-encryption.org/v1, "Payload").
+pub(crate) const NONCE_BYTES: usize = 16;
+
+/// The size of an age chunk before and after encryption (age-encryption.org/v1, "Payload").
+const PLAIN_AGE_CHUNK_BYTES: u64 = 64 << 10;
+const ENCRYPTED_AGE_CHUNK_BYTES: u64 = PLAIN_AGE_CHUNK_BYTES + 16;
+
 /// The error for an age header that is incomplete or too large.
 #[derive(Debug, thiserror::Error)]
 #[error("the age encryption header is incomplete or longer than {MAX_HEADER_BYTES} bytes")]
@@ -26,6 +34,16 @@ pub(crate) fn age_header_len(file: &[u8]) -> Option<usize> {
     let last_line = file.get(newline_offset + 1..)?;
     let line_length = last_line.iter().position(|byte| *byte == b'\n')?;
     Some(newline_offset + 1 + line_length + 1)
+}
+
+/// Returns the bytes of an age file that must be read to decrypt the range `plain`. The result may
+/// extend beyond the end of the file.
+pub(crate) fn encrypted_range(header_size: u64, plain: &Range<u64>) -> Range<u64> {
+    let payload_start = header_size.saturating_add(NONCE_BYTES as u64);
+    let start_of =
+        |chunk: u64| payload_start.saturating_add(chunk.saturating_mul(ENCRYPTED_AGE_CHUNK_BYTES));
+    start_of(plain.start / PLAIN_AGE_CHUNK_BYTES)
+        ..start_of(plain.end.div_ceil(PLAIN_AGE_CHUNK_BYTES))
 }
 
 /// A reader for an age file whose header is held in memory.

@@ -1,6 +1,5 @@
 //! The state and readers shared by all reads of snapshot data: header, seek table and stored bytes.
 
-use std::collections::VecDeque;
 use std::io::{self, BufRead, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,20 +8,22 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use age::stream::StreamReader;
 use bytes::Bytes;
 use etcdr_schemas::manifest::{Compression, Encryption, Image};
-use futures_util::stream::{self, BoxStream, StreamExt};
+use futures_util::stream::{BoxStream, StreamExt};
 use tokio::runtime::Handle;
-use tokio::sync::OnceCell;
 
 use super::age_file::{
-    AgeFileReader, AgeHeaderError, MAX_HEADER_BYTES, age_header_len, copy_leading_bytes,
+    AgeFileReader, AgeHeaderError, MAX_HEADER_BYTES, NONCE_BYTES, age_header_len,
+    copy_leading_bytes, encrypted_range,
 };
-use super::pieces::ChunkChecksumList;
-use crate::bridge::{self, flatten_join_result};
+use super::chunk_cache::{CachedChunk, ChunkCache, ChunkCell, MIN_CACHED_CHUNKS};
+use super::pieces::{ChunkChecksumList, ChunkLayout};
+use crate::bridge;
 use crate::download_cache::ObjectCache;
 use crate::error::{Error, Result};
 use crate::image::seek_table::{ExpectedFrameLayout, FOOTER_BYTES, MAX_FRAME_SIZE, SeekTable};
 use crate::keys::{AgeFileKey, Identities, Recipients};
 use crate::store::fetch::RangeReader;
+use crate::store::window::{AbortGuard, RunningDownload, download_in_order, spawn_download};
 
 /// The size of one request at the end of the object. It fits the seek table of an 8 GiB database.
 const SEEK_TABLE_READ_BYTES: u64 = 128 << 10;
@@ -36,6 +37,9 @@ pub(crate) struct OpenedSnapshotData {
     pub(crate) identities: Identities,
     /// The age header, which is empty if the data is not encrypted.
     pub(crate) age_header: Bytes,
+    /// The nonce after the age header, or empty. Each new reader starts by reading it, which would
+    /// otherwise take another download of the first chunk.
+    age_nonce: Bytes,
     pub(crate) seek_table: SeekTable,
     /// The uncompressed size of every frame except the last, in bytes.
     pub(crate) frame_size: u32,
@@ -53,14 +57,21 @@ impl OpenedSnapshotData {
     ) -> Result<Self> {
         let handle = Handle::current();
         let frame_size = validated_frame_size(&image)?;
+
+        // The seek table is downloaded together with the first chunk, which every reader needs.
+        let size = stored_object.size();
+        stored_object.prefetch_range(0..1, 0, &handle);
+        stored_object.prefetch_range(size.saturating_sub(SEEK_TABLE_READ_BYTES)..size, 0, &handle);
         // Box the future, because the compiler limits how deeply futures can be nested.
         let age_header = Box::pin(read_age_header(&stored_object, &image)).await?;
+        let age_nonce = Box::pin(read_age_nonce(&stored_object, &age_header)).await?;
 
         let mut opened = Self {
             stored_object,
             manifest_image: image,
             identities,
             age_header,
+            age_nonce,
             seek_table: SeekTable::default(),
             frame_size,
             runtime: handle.clone(),
@@ -80,18 +91,32 @@ impl OpenedSnapshotData {
         read_ahead: Arc<AtomicU64>,
     ) -> Result<CompressedDataReader<SeekableObjectReader>> {
         let header_size = self.age_header.len() as u64;
-        let reader = SeekableObjectReader::new(
+        let mut reader = SeekableObjectReader::new(
             self.stored_object.clone(),
             self.runtime.clone(),
             header_size,
             read_ahead,
         );
+        reader.buffer = self.age_nonce.clone();
+        reader.buffer_offset = header_size;
         CompressedDataReader::open(
             &self.manifest_image,
             &self.identities,
             self.age_header.clone(),
             reader,
         )
+    }
+
+    /// Starts fetching the later chunks of the frame at `compressed_range`, so that a frame that
+    /// spans chunks takes one round trip.
+    pub(crate) fn prefetch_frame(&self, compressed_range: Range<u64>) {
+        let stored_range = if self.age_header.is_empty() {
+            compressed_range
+        } else {
+            encrypted_range(self.age_header.len() as u64, &compressed_range)
+        };
+        // The reader fetches the first chunk itself, unless its buffer already has that chunk.
+        self.stored_object.prefetch_range(stored_range, 1, &self.runtime);
     }
 
     /// Streams all stored bytes in order.
@@ -103,7 +128,7 @@ impl OpenedSnapshotData {
             >= self.manifest_image.stored_size;
         self.stored_object.stream_with_concurrency(
             &self.runtime,
-            CONCURRENT_CHUNK_FETCHES - usize::from(is_highly_compressed),
+            MIN_CONCURRENT_FETCHES - usize::from(is_highly_compressed),
         )
     }
 
@@ -322,31 +347,26 @@ impl FrameDecompressor {
 // The stored bytes of snapshot data. If the manifest has chunk checksums, each chunk is verified
 // before any of its bytes are returned.
 
-/// The number of chunks that a sequential read fetches and hashes concurrently. Multiplied by the
-/// chunk size, this bounds the memory that the read uses.
-const CONCURRENT_CHUNK_FETCHES: usize = 3;
+/// The number of chunks that a sequential read fetches and hashes concurrently, unless the download
+/// window allows more.
+const MIN_CONCURRENT_FETCHES: usize = 3;
 
 /// The compression ratio at or above which snapshot data counts as highly compressed.
 const HIGH_COMPRESSION_RATIO: u64 = 8;
 
-/// The maximum number of chunks cached for random access. Neighboring frames often share a chunk.
-const MAX_CACHED_CHUNKS: usize = 4;
-
-/// A cache slot for a chunk that has been fetched or is being fetched.
-type ChunkCacheSlot = Arc<OnceCell<Bytes>>;
+/// The maximum total size of an object's cached and requested chunks if the download window adapts.
+/// The buffers of the connections take about another 20 MiB.
+const MAX_BUFFERED_BYTES: u64 = 48 << 20;
 
 /// Verified, cached access to the stored bytes of snapshot data. Clones are cheap and share the
 /// cache.
 #[derive(Clone)]
 pub(crate) struct StoredSnapshotObject {
     range_reader: RangeReader,
-    key: Arc<str>,
-    /// The chunk checksums, or `None` if they are not available.
-    chunk_checksums: Option<ChunkChecksumList>,
-    /// The cached chunks with their offsets, ordered from least to most recently used.
-    chunk_cache: Arc<Mutex<VecDeque<(u64, ChunkCacheSlot)>>>,
+    /// The source of verified chunks, or `None` if the chunk checksums are not available.
+    chunk_fetcher: Option<ChunkFetcher>,
+    chunk_cache: Arc<Mutex<ChunkCache>>,
     prefetch_enabled: Arc<AtomicBool>,
-    download_cache: Option<ObjectCache>,
 }
 
 impl StoredSnapshotObject {
@@ -356,19 +376,31 @@ impl StoredSnapshotObject {
         key: &str,
         chunk_checksums: Option<ChunkChecksumList>,
     ) -> Self {
+        let max_chunks = chunk_checksums
+            .as_ref()
+            .filter(|_| range_reader.window().is_adaptive())
+            .and_then(|list| usize::try_from(MAX_BUFFERED_BYTES / list.layout().chunk_bytes()).ok())
+            .unwrap_or(MIN_CACHED_CHUNKS);
+        let chunk_fetcher = chunk_checksums.map(|checksums| ChunkFetcher {
+            range_reader: range_reader.clone(),
+            key: key.into(),
+            checksums,
+            download_cache: None,
+        });
         Self {
             range_reader,
-            key: key.into(),
-            chunk_checksums,
-            chunk_cache: Arc::default(),
+            chunk_fetcher,
+            chunk_cache: Arc::new(Mutex::new(ChunkCache::new(max_chunks))),
             prefetch_enabled: Arc::new(true.into()),
-            download_cache: None,
         }
     }
 
     /// Looks up each chunk in `download_cache` before downloading it.
-    pub(crate) fn with_download_cache(self, download_cache: Option<ObjectCache>) -> Self {
-        Self { download_cache, ..self }
+    pub(crate) fn with_download_cache(mut self, download_cache: Option<ObjectCache>) -> Self {
+        if let Some(fetcher) = &mut self.chunk_fetcher {
+            fetcher.download_cache = download_cache;
+        }
+        self
     }
 
     pub(crate) fn set_prefetch(&self, enabled: bool) {
@@ -387,95 +419,173 @@ impl StoredSnapshotObject {
         offset: u64,
         read_ahead: u64,
     ) -> Result<(u64, Bytes)> {
-        let Some(pieces) = &self.chunk_checksums else {
+        let Some(fetcher) = &self.chunk_fetcher else {
             let end = offset.saturating_add(read_ahead).min(self.size());
             return Ok((offset, self.range_reader.read_range(offset..end).await?));
         };
 
-        let range = pieces.layout().fetch_range_at(offset);
+        let range = fetcher.layout().fetch_range_at(offset);
         let start = range.start;
-        let slot = self.cache_slot(range.start);
-        self.prefetch_next_chunk(pieces, &range);
-        let bytes = slot.get_or_try_init(|| self.fetch_verified_chunk(pieces, range)).await?;
-        Ok((start, bytes.clone()))
+        let cell = self.start_random_read(fetcher, fetcher.layout().fetch_index_at(offset));
+        Ok((start, fetcher.fill(&cell, range, Urgency::Awaited).await?))
     }
 
-    /// Starts fetching the chunk after `range` if the two chunks before it are cached, which
-    /// indicates a sequential scan.
-    fn prefetch_next_chunk(&self, pieces: &ChunkChecksumList, range: &Range<u64>) {
-        let division = pieces.layout();
-        let is_cached = |start: &u64| self.lock_cache().iter().any(|(offset, _)| offset == start);
-        let cached_predecessor = |start: u64| {
-            Some(division.fetch_range_at(start.checked_sub(1)?).start).filter(is_cached)
+    /// Returns the cell of the chunk at `index`, and reads ahead if the read continues a scan.
+    fn start_random_read(&self, fetcher: &ChunkFetcher, index: u64) -> ChunkCell {
+        let mut cache = self.lock_cache();
+        let ahead = if self.prefetch_enabled.load(Ordering::Relaxed) {
+            cache.plan_read_ahead(index, fetcher.window_chunks())
+        } else {
+            index..index
         };
-        if !self.prefetch_enabled.load(Ordering::Relaxed)
-            || range.end >= self.size()
-            || is_cached(&range.end)
-            || cached_predecessor(range.start).and_then(cached_predecessor).is_none()
-        {
-            return;
-        }
+        let cell = cache.cell(index);
+        fetcher.prefetch(&mut cache, ahead, Urgency::Ahead, &Handle::current());
+        cell
+    }
 
-        let this = self.clone();
-        let pieces = pieces.clone();
-        let slot = self.cache_slot(range.end);
-        let next = division.fetch_range_at(range.end);
-        // Errors are ignored here. A reader that needs the chunk fetches it again and gets the
-        // error.
-        let _detached = tokio::spawn(async move {
-            let _ = slot.get_or_try_init(|| this.fetch_verified_chunk(&pieces, next)).await;
-        });
+    /// Starts fetching the chunks that overlap `range`, which is about to be read, except for the
+    /// first `skipped_chunks`. Does nothing unless the download window adapts.
+    fn prefetch_range(&self, range: Range<u64>, skipped_chunks: u64, handle: &Handle) {
+        let is_enabled = self.range_reader.window().is_adaptive() && !range.is_empty();
+        let Some(fetcher) = self.chunk_fetcher.as_ref().filter(|_| is_enabled) else { return };
+
+        let first = fetcher.layout().fetch_index_at(range.start).saturating_add(skipped_chunks);
+        let end = fetcher.layout().fetch_index_at(range.end - 1).saturating_add(1);
+        let indexes = first..end.min(first.saturating_add(MIN_CONCURRENT_FETCHES as u64));
+        fetcher.prefetch(&mut self.lock_cache(), indexes, Urgency::Awaited, handle);
     }
 
     /// Streams all stored bytes in order. Separate tasks fetch and verify chunks ahead of the
     /// consumer.
     pub(crate) fn stream(&self, handle: &Handle) -> BoxStream<'static, Result<Bytes>> {
-        self.stream_with_concurrency(handle, CONCURRENT_CHUNK_FETCHES)
+        self.stream_with_concurrency(handle, MIN_CONCURRENT_FETCHES)
     }
 
     fn stream_with_concurrency(
         &self,
         handle: &Handle,
-        concurrency: usize,
+        min_concurrency: usize,
     ) -> BoxStream<'static, Result<Bytes>> {
-        let Some(pieces) = self.chunk_checksums.clone() else {
+        let Some(fetcher) = self.chunk_fetcher.clone() else {
             return self.range_reader.stream(handle).boxed();
         };
 
         let this = self.clone();
         let handle = handle.clone();
-        stream::iter(pieces.layout().fetch_ranges())
-            .map(move |range| {
-                let this = this.clone();
-                let pieces = pieces.clone();
-                let task = handle.spawn(async move {
-                    match this.take_cached_chunk(range.start) {
-                        Some(bytes) => Ok(bytes),
-                        None => this.fetch_verified_chunk(&pieces, range).await,
-                    }
+        let layout = fetcher.layout();
+        let start =
+            move |range: Range<u64>, started_count: usize| -> Option<RunningDownload> {
+                let index = layout.fetch_index_at(range.start);
+                let mut cache = this.lock_cache();
+                let may_start = started_count < min_concurrency
+                    || started_count < fetcher.window_chunks() && cache.has_room_to_stream(index);
+                let chunk = may_start.then(|| cache.start_streaming(index))?;
+                drop(cache);
+
+                let guard = StreamedChunkGuard { cache: Arc::clone(&this.chunk_cache), chunk };
+                let cell = Arc::clone(&guard.chunk.cell);
+                let fetcher = fetcher.clone();
+                let download = spawn_download(&handle, async move {
+                    fetcher.fill(&cell, range, Urgency::Ahead).await
                 });
-                async { flatten_join_result(task.await) }
-            })
-            .buffered(concurrency)
-            .boxed()
+                Some(Box::pin(async move {
+                    let _guard = guard;
+                    download.await
+                }))
+            };
+        download_in_order(layout.fetch_ranges(), start).boxed()
+    }
+
+    fn lock_cache(&self) -> MutexGuard<'_, ChunkCache> {
+        self.chunk_cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Frees all cached chunks.
+    pub(crate) fn clear_cache(&self) {
+        self.lock_cache().clear();
+    }
+}
+
+/// Counts a chunk toward the cache's memory limit until a sequential read has consumed it.
+struct StreamedChunkGuard {
+    cache: Arc<Mutex<ChunkCache>>,
+    chunk: CachedChunk,
+}
+
+impl Drop for StreamedChunkGuard {
+    fn drop(&mut self) {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner).finish_streaming();
+    }
+}
+
+/// The time at which a reader needs a chunk.
+#[derive(Clone, Copy)]
+enum Urgency {
+    /// A reader cannot continue without the chunk.
+    Awaited,
+    /// The chunk is one of several that are read ahead.
+    Ahead,
+}
+
+/// Fetches and verifies single chunks, from the download cache or the storage backend.
+#[derive(Clone)]
+struct ChunkFetcher {
+    range_reader: RangeReader,
+    key: Arc<str>,
+    checksums: ChunkChecksumList,
+    download_cache: Option<ObjectCache>,
+}
+
+impl ChunkFetcher {
+    const fn layout(&self) -> ChunkLayout {
+        self.checksums.layout()
+    }
+
+    /// Returns the number of chunks that fit in the download window.
+    fn window_chunks(&self) -> usize {
+        self.range_reader.window().request_count(self.layout().chunk_bytes())
+    }
+
+    /// Starts fetching the chunks at `indexes` into `cache`, unless they are already there.
+    fn prefetch(
+        &self,
+        cache: &mut ChunkCache,
+        indexes: Range<u64>,
+        urgency: Urgency,
+        handle: &Handle,
+    ) {
+        for index in indexes {
+            let Some(range) = self.layout().fetch_range(index) else { return };
+            cache.prefetch(index, |cell| {
+                let fetcher = self.clone();
+                // Errors are ignored here. A reader that needs the chunk fetches it again and gets
+                // the error.
+                let fetch = async move { drop(fetcher.fill(&cell, range, urgency).await) };
+                AbortGuard::new(handle.spawn(fetch).abort_handle())
+            });
+        }
+    }
+
+    /// Returns the chunk in `cell`, and fetches it from `range` unless another task does.
+    async fn fill(&self, cell: &ChunkCell, range: Range<u64>, urgency: Urgency) -> Result<Bytes> {
+        cell.get_or_try_init(|| Box::pin(self.fetch(range, urgency))).await.cloned()
     }
 
     /// Fetches and verifies `range`, which is one chunk or the header and the first chunk.
-    async fn fetch_verified_chunk(
-        &self,
-        pieces: &ChunkChecksumList,
-        range: Range<u64>,
-    ) -> Result<Bytes> {
+    async fn fetch(&self, range: Range<u64>, urgency: Urgency) -> Result<Bytes> {
         if let Some(cache) = &self.download_cache
             && let Some(cached) = cache.get(&range).await?
             && cached.len() as u64 == range.end.saturating_sub(range.start)
-            && let Ok(bytes) = self.verify_chunk(pieces, range.clone(), cached).await
+            && let Ok(bytes) = self.verify(range.clone(), cached).await
         {
             return Ok(bytes);
         }
 
-        let bytes = self.range_reader.read_range(range.clone()).await?;
-        let bytes = self.verify_chunk(pieces, range.clone(), bytes).await?;
+        let bytes = match urgency {
+            Urgency::Awaited => self.range_reader.read_range_in_parts(range.clone()).await?,
+            Urgency::Ahead => self.range_reader.read_range(range.clone()).await?,
+        };
+        let bytes = self.verify(range.clone(), bytes).await?;
         if let Some(cache) = &self.download_cache {
             cache.put(&range, bytes.clone()).await?;
         }
@@ -483,53 +593,14 @@ impl StoredSnapshotObject {
     }
 
     /// Returns `bytes` if they match the checksums of `range`.
-    async fn verify_chunk(
-        &self,
-        pieces: &ChunkChecksumList,
-        range: Range<u64>,
-        bytes: Bytes,
-    ) -> Result<Bytes> {
+    async fn verify(&self, range: Range<u64>, bytes: Bytes) -> Result<Bytes> {
         let key = Arc::clone(&self.key);
-        let pieces = pieces.clone();
+        let checksums = self.checksums.clone();
         let task = bridge::spawn_blocking(&Handle::current(), move || {
-            pieces.verify(&key, &range, &bytes)?;
+            checksums.verify(&key, &range, &bytes)?;
             Ok(bytes)
         });
         task.join().await
-    }
-
-    fn lock_cache(&self) -> MutexGuard<'_, VecDeque<(u64, ChunkCacheSlot)>> {
-        self.chunk_cache.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Returns the cache slot for the chunk at `start`, and marks it as most recently used. A new
-    /// slot evicts the least recently used one if the cache is full.
-    fn cache_slot(&self, start: u64) -> ChunkCacheSlot {
-        let mut cache = self.lock_cache();
-        let index = cache.iter().position(|(offset, _)| *offset == start);
-        let entry = index
-            .and_then(|index| cache.remove(index))
-            .unwrap_or_else(|| (start, ChunkCacheSlot::default()));
-        let slot = Arc::clone(&entry.1);
-
-        if cache.len() == MAX_CACHED_CHUNKS {
-            cache.pop_front();
-        }
-        cache.push_back(entry);
-        slot
-    }
-
-    /// Frees all cached chunks.
-    pub(crate) fn clear_cache(&self) {
-        self.lock_cache().clear();
-    }
-
-    /// Removes the chunk at `start` from the cache and returns it, if it has already been fetched.
-    fn take_cached_chunk(&self, start: u64) -> Option<Bytes> {
-        let mut cache = self.lock_cache();
-        let index =
-            cache.iter().position(|(offset, slot)| *offset == start && slot.initialized())?;
-        cache.remove(index)?.1.get().cloned()
     }
 }
 
@@ -537,7 +608,7 @@ impl StoredSnapshotObject {
 // header can be replaced without changing the bytes that follow it.
 
 /// A stand-in for the nonce that follows an age header, for decrypting the header on its own.
-const PLACEHOLDER_NONCE: [u8; 16] = [0; 16];
+const PLACEHOLDER_NONCE: [u8; NONCE_BYTES] = [0; NONCE_BYTES];
 
 /// Reads the age header with a size limit, without the age library. Returns an empty header for
 /// unencrypted data.
@@ -552,6 +623,17 @@ pub(crate) async fn read_age_header(stored: &StoredSnapshotObject, image: &Image
     let end = age_header_len(prefix).ok_or_else(bad_header)?;
     // Copy the header, because a slice would keep the whole first chunk in memory.
     Ok(Bytes::copy_from_slice(prefix.get(..end).unwrap_or_default()))
+}
+
+/// Returns the nonce that follows `header` if it is in a chunk that has just been read, and no
+/// bytes otherwise.
+async fn read_age_nonce(stored: &StoredSnapshotObject, header: &Bytes) -> Result<Bytes> {
+    if header.is_empty() || stored.chunk_fetcher.is_none() {
+        return Ok(Bytes::new());
+    }
+    let (_, chunk) = stored.fetch_range_containing(0, 0).await?;
+    let nonce = chunk.get(header.len()..).and_then(|payload| payload.get(..NONCE_BYTES));
+    Ok(Bytes::copy_from_slice(nonce.unwrap_or_default()))
 }
 
 /// Decrypts the file key in an age `header` with `identities`. `name` is the object key, for

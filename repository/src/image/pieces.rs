@@ -85,6 +85,22 @@ impl ChunkLayout {
         if is_first { 0..piece.end } else { piece }
     }
 
+    /// Returns the zero-based index of the range to fetch for `offset`.
+    pub(crate) fn fetch_index_at(self, offset: u64) -> u64 {
+        offset.saturating_sub(self.age_header_size) / self.chunk_bytes()
+    }
+
+    /// Returns the range to fetch with the given index, or `None` beyond the end of the object.
+    pub(crate) fn fetch_range(self, index: u64) -> Option<Range<u64>> {
+        let offset = self.age_header_size.saturating_add(index.saturating_mul(self.chunk_bytes()));
+        (offset < self.stored_size).then(|| self.fetch_range_at(offset))
+    }
+
+    /// Returns the size of a whole chunk in bytes.
+    pub(crate) fn chunk_bytes(self) -> u64 {
+        u64::from(self.chunk_size.max(1))
+    }
+
     /// Returns the ranges to fetch for the whole object, in order.
     pub(crate) fn fetch_ranges(self) -> impl Iterator<Item = Range<u64>> + Send + 'static {
         self.consecutive_ranges(Self::fetch_range_at)

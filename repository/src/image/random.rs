@@ -171,6 +171,7 @@ impl RandomImage {
             self.opened_data.seek_table.frames().get(index).ok_or_else(missing_frame)?;
         let &start = self.frame_offsets.get(index).ok_or_else(missing_frame)?;
 
+        self.opened_data.prefetch_frame(start..start.saturating_add(compressed_size.into()));
         // Fetch the frame in one request, with a margin for age's chunk boundaries on both sides.
         reader
             .read_ahead_bytes

@@ -4,20 +4,27 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::Stream;
+use futures_util::future::try_join_all;
 use object_store::ObjectStoreExt;
 use object_store::path::Path;
 use tokio::runtime::Handle;
+use tokio::time::Instant;
 
-use crate::bridge::flatten_join_result;
 use crate::error::{Error, Result, StoreFault};
 use crate::store::Store;
 use crate::store::retry::{RetryPolicy, with_retries, with_timeout, with_transfer_retries};
 use crate::store::upload::RangeRequestSize;
+use crate::store::window::{DownloadWindow, MAX_WINDOW_BYTES, download_in_order, spawn_download};
 
-/// The number of concurrent requests in a sequential read. Multiplied by the range size, this
-/// bounds the memory that the read uses.
-const CONCURRENT_RANGE_REQUESTS: usize = 4;
+/// The number of concurrent requests in a sequential read, unless the window allows more.
+const MIN_CONCURRENT_REQUESTS: usize = 4;
+
+/// The maximum number of concurrent requests for one range that a reader is waiting for.
+const MAX_RANGE_PARTS: u64 = 4;
+
+/// The minimum size of such a request. A smaller one would take no less time.
+const MIN_RANGE_PART_BYTES: u64 = 1 << 20;
 
 /// A reader for byte ranges of a stored object whose size is known.
 #[derive(Clone)]
@@ -28,6 +35,7 @@ pub(crate) struct RangeReader {
     retry_policy: RetryPolicy,
     /// The number of bytes that each request of a sequential read fetches.
     bytes_per_request: u64,
+    window: DownloadWindow,
     /// The offset of a byte that is deliberately corrupted when read, to simulate damaged data.
     simulated_damage_offset: Option<u64>,
 }
@@ -66,8 +74,18 @@ impl RangeReader {
             size: expected_size,
             retry_policy,
             bytes_per_request,
+            window: DownloadWindow::default(),
             simulated_damage_offset: None,
         })
+    }
+
+    /// Reads ahead as far as `window` allows, and reports the duration of each read to it.
+    pub(crate) fn with_window(self, window: DownloadWindow) -> Self {
+        Self { window, ..self }
+    }
+
+    pub(crate) const fn window(&self) -> &DownloadWindow {
+        &self.window
     }
 
     /// Simulates corruption: reads return the middle byte of the object with one bit flipped.
@@ -82,6 +100,32 @@ impl RangeReader {
 
     /// Reads exactly the bytes in `range`.
     pub(crate) async fn read_range(&self, range: Range<u64>) -> Result<Bytes> {
+        let started_at = Instant::now();
+        let bytes = self.request_range(range).await?;
+        self.window.record_download(bytes.len() as u64, started_at.elapsed());
+        Ok(bytes)
+    }
+
+    /// Like [`RangeReader::read_range`], but uses several connections if the link is fast. This
+    /// shortens a chain of reads that depend on each other.
+    pub(crate) async fn read_range_in_parts(&self, range: Range<u64>) -> Result<Bytes> {
+        let size = range.end.saturating_sub(range.start);
+        let part_count = MAX_RANGE_PARTS.min(size / MIN_RANGE_PART_BYTES);
+        if part_count < 2 || self.window.bytes() < MAX_WINDOW_BYTES {
+            return self.read_range(range).await;
+        }
+
+        let started_at = Instant::now();
+        let part_size = size.div_ceil(part_count);
+        let start_of = |part: u64| range.start.saturating_add(part.saturating_mul(part_size));
+        let requests = (0..part_count)
+            .map(|part| self.request_range(start_of(part)..start_of(part + 1).min(range.end)));
+        let parts = try_join_all(requests).await?;
+        self.window.record_download(size, started_at.elapsed());
+        Ok(parts.concat().into())
+    }
+
+    async fn request_range(&self, range: Range<u64>) -> Result<Bytes> {
         let size = range.end.saturating_sub(range.start);
         with_transfer_retries(&self.retry_policy, size, || async {
             let request = self.store.get_range(&self.key, range.clone());
@@ -128,14 +172,13 @@ impl RangeReader {
         let range_bytes = self.bytes_per_request;
         let starts = (0..self.size.div_ceil(range_bytes))
             .map(move |index| index.saturating_mul(range_bytes));
+        let size = self.size;
+        let ranges = starts.map(move |start| start..start.saturating_add(range_bytes).min(size));
 
-        stream::iter(starts)
-            .map(move |start| {
-                let object = object.clone();
-                let end = start.saturating_add(range_bytes).min(object.size);
-                let task = handle.spawn(async move { object.read_range(start..end).await });
-                async { flatten_join_result(task.await) }
-            })
-            .buffered(CONCURRENT_RANGE_REQUESTS)
+        download_in_order(ranges, move |range, started_count| {
+            let limit = object.window.request_count(range_bytes).max(MIN_CONCURRENT_REQUESTS);
+            let object = (started_count < limit).then(|| object.clone())?;
+            Some(spawn_download(&handle, async move { object.read_range(range).await }))
+        })
     }
 }

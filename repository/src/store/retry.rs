@@ -71,6 +71,11 @@ impl RetryPolicy {
         Self { request_timeout, slow_request_watch, ..self }
     }
 
+    /// Returns the timeout for a single attempt.
+    pub(crate) const fn request_timeout(&self) -> Duration {
+        self.request_timeout
+    }
+
     /// Returns the time for which `error` is retried, which is zero for a permanent error.
     fn retry_duration_for(&self, error: &Error) -> Duration {
         let unreachable = error.store_fault() == Some(StoreFault::Unreachable);

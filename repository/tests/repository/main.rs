@@ -5,6 +5,7 @@
 
 mod conformance;
 mod copying;
+mod downloads;
 mod environment;
 mod faults;
 mod fuzz;

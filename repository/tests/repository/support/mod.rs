@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 pub(crate) mod fault;
+pub(crate) mod link;
 pub(crate) mod s3;
 pub(crate) mod silent_fault;
 
