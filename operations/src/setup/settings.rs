@@ -84,10 +84,12 @@ pub struct CommandLineOptions {
     pub repository_id: Option<String>,
 }
 
-/// The download options of a repository. By default, downloads are not cached.
+/// The download options of a repository. By default, downloads are not cached, and use as few
+/// connections as an agent may.
 #[derive(Clone, Default)]
 pub struct DownloadOptions {
     cache: Option<Arc<dyn DownloadCache>>,
+    is_fast: bool,
 }
 
 impl Settings {
@@ -338,6 +340,12 @@ impl Settings {
         Ok(with_config(config))
     }
 
+    /// Applies [`Repository::with_fast_downloads`] to the repositories that these settings open.
+    /// An agent must not do this, because it shares the link with etcd's Raft traffic.
+    pub const fn enable_fast_downloads(&mut self) {
+        self.downloads.is_fast = true;
+    }
+
     /// Returns a copy of these settings whose repositories keep their downloads in `cache`.
     pub(crate) fn with_download_cache(&self, cache: Arc<dyn DownloadCache>) -> Self {
         let mut settings = self.clone();
@@ -374,6 +382,9 @@ impl Settings {
         }
         if self.ignores_condition {
             repository = repository.without_write_condition();
+        }
+        if self.downloads.is_fast {
+            repository = repository.with_fast_downloads();
         }
         if let Some(cache) = self.download_cache() {
             repository = repository.with_download_cache(Arc::clone(cache));
