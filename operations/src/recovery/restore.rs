@@ -115,13 +115,16 @@ async fn open_stored_snapshot(
     let Finder { repository, cluster, identities, now, .. } = *finder;
     let manifest =
         repository.listed_manifest(cluster, &snapshot.listing, &snapshot.id).await?.manifest;
-    let opened = open_image(repository, &manifest, identities).await?;
 
     // Clients may have seen the revision of any snapshot or archived change. An error in the change
     // archive is ignored, because it must not prevent restoring a snapshot.
-    let highest = repository.highest_revision(cluster, &snapshot.listing).await?;
     let archive = Finder::new(repository, cluster, identities, now);
-    let last_change = archive.last_change().await.unwrap_or_default();
+    let read_revisions = async {
+        let highest = repository.highest_revision(cluster, &snapshot.listing).await?;
+        Ok((highest, archive.last_change().await.unwrap_or_default()))
+    };
+    let opened = Box::pin(open_image(repository, &manifest, identities));
+    let (opened, (highest, last_change)) = tokio::try_join!(opened, Box::pin(read_revisions))?;
     let highest_seen_revision =
         highest.revision.max(last_change.map(|last_change| last_change.revision));
 

@@ -395,8 +395,6 @@ impl SegmentReader {
 /// The maximum number of segments that are read ahead while one is decompressed. Reading ahead
 /// hides latency, because a short segment takes as long to fetch as a one-megabyte segment.
 const MAX_PREFETCHED_SEGMENTS: usize = 16;
-/// The maximum total size of the prefetched segments. A single segment may exceed it.
-const MAX_PREFETCHED_BYTES: u64 = 8 << 20;
 
 /// Yields segments in order, and reads the following segments in the background.
 struct SegmentPrefetcher<'a, I: Iterator<Item = &'a SegmentWithHeader>> {
@@ -406,13 +404,14 @@ struct SegmentPrefetcher<'a, I: Iterator<Item = &'a SegmentWithHeader>> {
 }
 
 impl<'a, I: Iterator<Item = &'a SegmentWithHeader>> SegmentPrefetcher<'a, I> {
-    /// Starts background reads until a prefetch limit is reached.
+    /// Starts background reads until a prefetch limit is reached. A single segment may exceed the
+    /// limit on bytes.
     fn start_background_reads(&mut self) {
+        let max_bytes = self.reader.repository.read_ahead_bytes();
         let mut bytes: u64 = self.in_flight.iter().map(|((segment, _), _)| segment.size).sum();
         while self.in_flight.len() < MAX_PREFETCHED_SEGMENTS
             && let Some(next) = self.remaining.next_if(|(segment, _)| {
-                self.in_flight.is_empty()
-                    || bytes.saturating_add(segment.size) <= MAX_PREFETCHED_BYTES
+                self.in_flight.is_empty() || bytes.saturating_add(segment.size) <= max_bytes
             })
         {
             bytes = bytes.saturating_add(next.0.size);
