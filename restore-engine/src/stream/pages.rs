@@ -41,7 +41,7 @@ enum MetadataLeaf {
     Members(Vec<MemberId>),
 }
 
-/// A read of part of a leaf or branch that lies in an overflow page, which has not arrived yet.
+/// A read of part of a leaf or branch that ends in an overflow page, which has not arrived yet.
 #[derive(Debug)]
 struct PendingOverflowRead {
     /// The ID of the leaf or branch.
@@ -76,7 +76,8 @@ pub(super) struct PageSummaryCollector {
     /// The start of a page that was split across chunks.
     partial_page: Vec<u8>,
     summaries: PageSummaryTable,
-    /// The pending reads, keyed by the file offset of their next byte and by their page ID.
+    /// The pending reads, keyed by the file offset of their next byte and by their page ID. A page
+    /// has at most one pending read at a time.
     pending_reads: BTreeMap<(u64, u64), PendingOverflowRead>,
     metadata_leaves: HashMap<u64, MetadataLeaf>,
     /// The bytes of the root page and its overflow pages.
@@ -129,11 +130,15 @@ impl PageSummaryCollector {
         self.partial_page.extend_from_slice(pages.remainder());
     }
 
-    /// Summarizes a single page. `bytes` does not include its overflow pages.
+    /// Processes a single page. `bytes` does not include its overflow pages.
     fn process_page(&mut self, id: u64, bytes: &[u8]) {
-        if !self.pending_reads.is_empty() {
-            self.fill_pending_reads(id, bytes);
-        }
+        self.summarize_page(id, bytes);
+        // This comes second, because a read that was just deferred may start in this page.
+        self.fill_pending_reads(id, bytes);
+    }
+
+    /// Summarizes a branch or a leaf, or defers the reads that end in its overflow pages.
+    fn summarize_page(&mut self, id: u64, bytes: &[u8]) {
         let Some(header) = Header::parse(bytes) else { return };
 
         if id == self.root_page_id {
@@ -192,8 +197,8 @@ impl PageSummaryCollector {
         }
     }
 
-    /// Reads the key of a leaf's last element from `page`, or defers the read if the key is in an
-    /// overflow page.
+    /// Reads the key of a leaf's last element from `page`, or defers the read if the key ends in
+    /// an overflow page.
     fn process_leaf_element(
         &mut self,
         id: u64,
@@ -275,8 +280,10 @@ impl PageSummaryCollector {
             }
 
             let ((offset, _), mut pending) = entry.remove_entry();
-            let offset_in_page = usize::try_from(offset.saturating_sub(start)).unwrap_or_default();
-            let rest = bytes.get(offset_in_page..).unwrap_or_default();
+            // Bytes from any other offset could parse as a revision, so a missed read is dropped.
+            let Some(offset_in_page) = offset.checked_sub(start) else { continue };
+            let rest = usize::try_from(offset_in_page).ok().and_then(|offset| bytes.get(offset..));
+            let rest = rest.unwrap_or_default();
             let copy_len = rest.len().min(pending.len - pending.bytes.len());
             pending.bytes.extend_from_slice(rest.get(..copy_len).unwrap_or_default());
 
