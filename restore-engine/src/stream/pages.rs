@@ -6,40 +6,28 @@
 //! shows which summaries matter. Overflow pages are parsed like any other page, because the page
 //! that claims them may itself be free. The walk never reaches their summaries.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
-use etcdr_schemas::{MemberId, Revision};
+use etcdr_schemas::Revision;
 
 use crate::format::bolt::page::{self, BRANCH, ELEMENT, HEADER, Header, LEAF, MAX_DEPTH, Node};
 use crate::format::bolt::{Meta, Problem};
-use crate::format::buckets;
 use crate::format::facts::{
-    self, BucketRoots, ImageFacts, KeyBucketRoot, MembersBucketRoot, Membership, MetaBucketRoot,
-    MetaBucketValues, missing_key_bucket_error, parse_member_id, read_member_ids,
-    read_meta_bucket_values,
+    BucketRoots, ImageFacts, KeyBucketRoot, MembersBucketRoot, Membership, MetaBucketRoot,
+    MetaBucketValues, missing_key_bucket_error,
 };
 use crate::format::mvcc::RowKey;
 use crate::{Error, Result};
+use metadata_leaves::{MetadataLeaf, MetadataLeaves};
 
-/// The maximum number of candidate leaves to keep. More than two occur only because free pages hold
-/// old copies.
-const MAX_METADATA_LEAVES: usize = 16 * 1024;
-/// The maximum number of keys and elements in overflow pages that can be pending at once.
+mod metadata_leaves;
+
+/// The maximum number of keys and elements in overflow pages that can be pending at once. Only
+/// the pages within one leaf's length of the current page have one, which is far fewer.
 const MAX_OVERFLOW_READS: usize = 64 * 1024;
 /// The maximum size of the buffered root page, including its overflow pages. etcd's root page is
 /// smaller than 4 KiB.
 const MAX_ROOT_PAGE_BYTES: u64 = 1 << 20;
-
-/// The parsed contents of a leaf that the final walk may need.
-#[derive(Debug, Clone)]
-enum MetadataLeaf {
-    /// A leaf of the root bucket, with the roots of buckets such as `key` and `meta`.
-    RootBucket(BucketRoots),
-    /// A leaf of the `meta` bucket. `None` if its records are invalid.
-    MetaBucket(Option<MetaBucketValues>),
-    /// A leaf of the `members` bucket.
-    Members(Vec<MemberId>),
-}
 
 /// A read of part of a leaf or branch that ends in an overflow page, which has not arrived yet.
 #[derive(Debug)]
@@ -79,7 +67,7 @@ pub(super) struct PageSummaryCollector {
     /// The pending reads, keyed by the file offset of their next byte and by their page ID. A page
     /// has at most one pending read at a time.
     pending_reads: BTreeMap<(u64, u64), PendingOverflowRead>,
-    metadata_leaves: HashMap<u64, MetadataLeaf>,
+    metadata_leaves: MetadataLeaves,
     /// The bytes of the root page and its overflow pages.
     root_page_bytes: Vec<u8>,
     /// The number of bytes to collect in `root_page_bytes`.
@@ -96,7 +84,7 @@ impl PageSummaryCollector {
             partial_page: Vec::new(),
             summaries: PageSummaryTable::default(),
             pending_reads: BTreeMap::new(),
-            metadata_leaves: HashMap::new(),
+            metadata_leaves: MetadataLeaves::default(),
             root_page_bytes: Vec::new(),
             root_page_len: 0,
         }
@@ -132,6 +120,7 @@ impl PageSummaryCollector {
 
     /// Processes a single page. `bytes` does not include its overflow pages.
     fn process_page(&mut self, id: u64, bytes: &[u8]) {
+        self.metadata_leaves.continue_leaves(bytes);
         self.summarize_page(id, bytes);
         // This comes second, because a read that was just deferred may start in this page.
         self.fill_pending_reads(id, bytes);
@@ -156,9 +145,7 @@ impl PageSummaryCollector {
             (LEAF, None) => self.summaries.set(id, PageSummary::Empty),
             (LEAF, Some(last)) => {
                 self.process_leaf(id, &header, last, bytes);
-                if header.overflow == 0 && self.metadata_leaves.len() < MAX_METADATA_LEAVES {
-                    self.record_metadata_leaf(id, bytes);
-                }
+                self.metadata_leaves.start_leaf(&header, bytes);
             }
             (BRANCH, Some(last)) => {
                 let offset = HEADER + usize::from(last) * ELEMENT + 8;
@@ -316,26 +303,6 @@ impl PageSummaryCollector {
         }
     }
 
-    /// Saves the contents of a leaf that appears to belong to the root, `meta` or `members` bucket.
-    fn record_metadata_leaf(&mut self, id: u64, bytes: &[u8]) {
-        let Ok(node) = Node::parse(bytes) else { return };
-        let Ok(first) = node.row(0) else { return };
-
-        if first.flags == page::BUCKET_FLAG {
-            let mut roots = BucketRoots::default();
-            if roots.add_from_root_leaf(id, node).is_ok() {
-                self.metadata_leaves.insert(id, MetadataLeaf::RootBucket(roots));
-            }
-        } else if facts::META_BUCKET_KEYS.contains(&first.key)
-            || first.key == buckets::meta::CONF_STATE
-        {
-            self.metadata_leaves
-                .insert(id, MetadataLeaf::MetaBucket(read_meta_bucket_values(node).ok()));
-        } else if first.value.first() == Some(&b'{') && parse_member_id(first.key).is_some() {
-            self.metadata_leaves.insert(id, MetadataLeaf::Members(read_member_ids(node)));
-        }
-    }
-
     /// Walks the tree to find the last revision, the markers and the members. Call this after all
     /// pages have been pushed.
     pub(super) fn image_facts(&self, meta: &Meta, db_size: u64) -> Result<ImageFacts> {
@@ -349,7 +316,7 @@ impl PageSummaryCollector {
             None => MetaBucketValues::default(),
             Some(MetaBucketRoot::Inline(markers)) => markers,
             Some(MetaBucketRoot::Page(id)) => {
-                match (self.metadata_leaves.get(&id), self.summaries.get(id)) {
+                match (self.metadata_leaves.get(id), self.summaries.get(id)) {
                     (Some(MetadataLeaf::MetaBucket(Some(markers))), _) => markers.clone(),
                     (None, PageSummary::Empty) => MetaBucketValues::default(),
                     _ => return Err(self.missing_page_error(id)),
@@ -359,7 +326,7 @@ impl PageSummaryCollector {
 
         let members = match roots.members_bucket {
             Some(MembersBucketRoot::Inline(members)) => members,
-            Some(MembersBucketRoot::Page(id)) => match self.metadata_leaves.get(&id) {
+            Some(MembersBucketRoot::Page(id)) => match self.metadata_leaves.get(id) {
                 Some(MetadataLeaf::Members(members)) => members.clone(),
                 _ => Vec::new(),
             },
@@ -388,7 +355,7 @@ impl PageSummaryCollector {
 
         for child in node.children() {
             let id = child.map_err(to_error)?.child;
-            match self.metadata_leaves.get(&id) {
+            match self.metadata_leaves.get(id) {
                 Some(MetadataLeaf::RootBucket(leaf_roots)) => {
                     roots.key_bucket = roots.key_bucket.or_else(|| leaf_roots.key_bucket.clone());
                     roots.meta_bucket =
