@@ -11,6 +11,7 @@ use etcdr_schemas::Revision;
 mod defects;
 mod malformed;
 mod patching;
+mod streaming;
 mod writing;
 
 fn open_golden(name: &str) -> Db<Vec<u8>> {
