@@ -6,6 +6,7 @@ mod hash_comparison;
 mod host_files;
 pub(crate) mod member_consistency;
 mod optional_requests;
+mod page_boundaries;
 mod v2_keys;
 pub(crate) mod without_quorum;
 
