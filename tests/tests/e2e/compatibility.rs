@@ -36,7 +36,7 @@ pub(crate) struct ArchivedRepository {
     held_id: &'static str,
 }
 
-const ARCHIVED_REPOSITORIES: [ArchivedRepository; 5] = [
+const ARCHIVED_REPOSITORIES: [ArchivedRepository; 6] = [
     // Signed, with an agent's locks, a hold, a prune and an audit.
     ArchivedRepository {
         dir_name: "snapshots",
@@ -85,6 +85,7 @@ const ARCHIVED_REPOSITORIES: [ArchivedRepository; 5] = [
         held_id: "20261227T065052Z-r00000000000000000005-04ff798d",
     },
     WITH_LINEAGES,
+    WITH_POSITIONS,
 ];
 
 /// A signed repository with archived changes, host files and key indexes. Its hashes were reported
@@ -122,11 +123,32 @@ const WITH_LINEAGES: ArchivedRepository = ArchivedRepository {
     held_id: "20261229T125754Z-r00000000000000000004-63348468",
 };
 
+/// A signed repository whose segments and snapshot manifests have positions. Its hashes were
+/// reported by the live member.
+const WITH_POSITIONS: ArchivedRepository = ArchivedRepository {
+    dir_name: "with-positions",
+    recovery_points: &[
+        ("20261230T230441Z-r00000000000000000003-1b2e9878", 3_895_232_984),
+        ("@r4", 3_823_783_207),
+        ("20261230T230453Z-r00000000000000000005-d46d1436", 892_812_901),
+        ("@r6", 3_381_941_945),
+        ("latest", 1_737_256_614),
+        ("now", 3_987_214_006),
+    ],
+    snapshot_count: 3,
+    pruned_count: 2,
+    held_id: "20261230T230453Z-r00000000000000000005-d46d1436",
+};
+
 /// Returns a fixture that uses a copy of the archived repository and its keys.
 pub(crate) fn open_archived_repository(archived: &ArchivedRepository) -> BackupFixture {
+    open_copy_of(archived.dir_name)
+}
+
+/// Returns a fixture that uses a copy of a directory under `tests/repositories`.
+fn open_copy_of(dir_name: &str) -> BackupFixture {
     let mut backup = BackupFixture::without_repository();
-    let source_dir =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("repositories").join(archived.dir_name);
+    let source_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("repositories").join(dir_name);
     let copy_status = command("cp").arg("-r").arg(source_dir).arg(backup.path("written")).status();
     assert!(copy_status.unwrap().success());
 

@@ -11,7 +11,9 @@ use etcdr_tests::etcd::free_port;
 use etcdr_tests::fleet::wait_until;
 use serde_json::json;
 
-use super::{ArchivedRepository, WITH_HOST_FILES, WITH_LINEAGES, open_archived_repository};
+use super::{
+    ArchivedRepository, WITH_HOST_FILES, WITH_LINEAGES, WITH_POSITIONS, open_archived_repository,
+};
 use crate::stream::archiving_agent;
 
 /// A repository with the state directory of the agent that wrote it.
@@ -24,7 +26,7 @@ struct ArchivedState {
     verified: &'static [bool],
 }
 
-const ARCHIVED_STATES: [ArchivedState; 2] = [
+const ARCHIVED_STATES: [ArchivedState; 3] = [
     ArchivedState {
         repository: WITH_HOST_FILES,
         newest_id: "20261226T012751Z-r00000000000000000025-560432d7",
@@ -36,6 +38,12 @@ const ARCHIVED_STATES: [ArchivedState; 2] = [
         newest_id: "20261229T125816Z-r00000000000000000007-535c8d73",
         last_archived: 8,
         verified: &[true; 7],
+    },
+    ArchivedState {
+        repository: WITH_POSITIONS,
+        newest_id: "20261230T230512Z-r00000000000000000007-62187c40",
+        last_archived: 8,
+        verified: &[true; 3],
     },
 ];
 
