@@ -50,6 +50,7 @@ pub fn of_verification(report: &VerifyReport) -> ExitCode {
     let caveats = [
         verify::SUSPECT,
         verify::REVISION_BACK,
+        verify::REVISION_MISMATCH,
         verify::CHAIN_BROKEN,
         verify::PIECES_UNUSABLE,
         verify::FILES_UNUSABLE,

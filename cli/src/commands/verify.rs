@@ -29,10 +29,11 @@ mod stream;
 ///
 /// Exit codes: 0 if all checks passed, 3 if they passed with warnings, 20 if the data is damaged.
 ///
-/// Exit code 3 means that the snapshot is suspect, has a lower revision than an earlier one,
-/// follows a missing manifest, or has no usable chunk checksums. With exit code 0, there may still
-/// be findings to review. Verification stops after the first level that finds corruption. `verify`
-/// reads the snapshot directly from the repository, and does not write any keys or values to disk.
+/// Exit code 3 means that the snapshot is suspect, has a lower revision than an earlier one, has a
+/// wrong revision in its manifest, follows a missing manifest, or has no usable chunk checksums.
+/// With exit code 0, there may still be findings to review. Verification stops after the first
+/// level that finds corruption. `verify` reads the snapshot directly from the repository, and does
+/// not write any keys or values to disk.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr verify latest

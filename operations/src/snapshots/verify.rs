@@ -130,6 +130,17 @@ pub const REVISION_BACK: FindingKind = FindingKind {
     commands: &[],
 };
 
+/// The revision in the snapshot's ID and manifest differs from the revision of its data (checked
+/// from level `structure`). The snapshot can still be restored.
+pub(crate) const REVISION_MISMATCH: FindingKind = FindingKind {
+    code: "manifest.revision",
+    severity: Severity::Warning,
+    advice: "Upgrade etcdr on the hosts that save snapshots, and take a new snapshot. Earlier \
+             builds could record a wrong revision. You can still restore this snapshot by its ID, \
+             but check which recovery point `now` or `@rREVISION` selects.",
+    commands: &[],
+};
+
 /// The chunk checksums are missing or were modified. The snapshot can still be restored.
 pub const PIECES_UNUSABLE: FindingKind = FindingKind {
     code: "pieces.unusable",
@@ -321,6 +332,7 @@ async fn verify_data_levels(
         let verdict = spawn_blocking(move || database_verdict.map_or_else(second_pass, Ok));
         verification.record_database_levels(verdict.await?, &image.key)?;
     }
+    verification.compare_revision(manifest);
     Ok(())
 }
 
@@ -620,6 +632,22 @@ impl SnapshotVerification {
             self.report.contents = semantic.contents;
         }
         Ok(())
+    }
+
+    /// Records a warning if level `structure` has passed and read another revision than `manifest`
+    /// has.
+    fn compare_revision(&mut self, manifest: &Manifest) {
+        let is_intact = self.report.passed.contains(&Level::Structure);
+        if let Some(actual) = self.report.revision.filter(|_| is_intact)
+            && actual != manifest.revision
+        {
+            let message = format!(
+                "the snapshot manifest records revision {}, but the snapshot data is at revision \
+                 {actual}",
+                manifest.revision
+            );
+            self.report.findings.push(REVISION_MISMATCH.at(manifest.id.to_string(), message));
+        }
     }
 
     /// Records corruption as a finding. Returns any other error, such as a missing key or an

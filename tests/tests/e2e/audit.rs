@@ -449,8 +449,9 @@ fn save_before_enabling_encryption(repo: &mut RepositoryCopy<'_>) {
 }
 
 /// The codes that need a different storage backend or a different way to inject the defect. Except
-/// for `snapshot.gone`, each has a test below, in `lineages` or in `resolver`.
-const CODES_WITHOUT_DEFECT_CASE: [&str; 6] = [
+/// for `snapshot.gone`, each has a test below, in `lineages`, in `resolver` or in `compatibility`.
+const CODES_WITHOUT_DEFECT_CASE: [&str; 7] = [
+    "manifest.revision",
     "snapshot.only_in_secondary",
     "snapshot.unchecked",
     "snapshot.gone",

@@ -4,6 +4,7 @@
 //! `tests/repositories` contains these repositories unmodified, each with its own keys.
 
 mod local_state;
+mod wrong_revisions;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

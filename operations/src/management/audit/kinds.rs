@@ -29,6 +29,7 @@ macro_rules! kinds {
             SUSPECT,
             PIECES_UNUSABLE,
             verify::FILES_UNUSABLE,
+            verify::REVISION_MISMATCH,
             $($name),*
         ];
     };
