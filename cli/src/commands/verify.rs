@@ -33,7 +33,7 @@ mod stream;
 /// wrong revision in its manifest, follows a missing manifest, or has no usable chunk checksums.
 /// With exit code 0, there may still be findings to review. Verification stops after the first
 /// level that finds corruption. `verify` reads the snapshot directly from the repository, and does
-/// not write any keys or values to disk.
+/// not write any keys or values to disk in plain text.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr verify latest
