@@ -509,7 +509,8 @@ impl MetaBucketChecker<'_> {
         server_keeps_tombstones || self.facts.storage_version.is_some()
     }
 
-    /// Reports each value in the snapshot manifest that differs from the database.
+    /// Reports each value in the snapshot manifest that differs from the database, except for the
+    /// revision. Earlier builds could misread that in intact data, so the caller only warns.
     fn compare_with_manifest(&self, findings: &mut Vec<Finding>) {
         let Some(manifest) = self.manifest else { return };
         let facts = self.facts;
@@ -517,7 +518,6 @@ impl MetaBucketChecker<'_> {
         let format_revision =
             |value: Option<Revision>| or_none(value.map(|value| value.to_string()));
         let comparisons = [
-            ("revision", manifest.revision.to_string(), facts.revision.to_string()),
             (
                 "compact revision",
                 format_revision(manifest.compact_revision),
