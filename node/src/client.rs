@@ -253,6 +253,9 @@ impl Client {
     /// Returns whether authentication is enabled, and the auth revision. The auth revision counts
     /// changes to users and roles, which do not affect the key-value revision.
     ///
+    /// The request goes through Raft, and etcd 3.4 members can panic when they apply it. Send it
+    /// only if the cluster version is at least 3.5.
+    ///
     /// # Errors
     /// Returns an error if the request fails. etcd 3.4 does not support this request.
     pub async fn auth_revision(&self) -> Result<(bool, u64), Error> {

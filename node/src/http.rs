@@ -24,6 +24,16 @@ pub(crate) struct BufferedHttpResponse {
     pub(crate) body: Bytes,
 }
 
+/// Returns the body of the response to `GET /version`, which is JSON with the member's version and
+/// the cluster version.
+///
+/// # Errors
+/// See [`read_v2_root`].
+pub async fn read_versions(options: &ConnectOptions) -> Result<Bytes, Error> {
+    const PATH: &str = "/version";
+    Ok(get(options, &options.endpoint, PATH, PATH).await?.body)
+}
+
 /// Returns the body of the response to `GET /v2/keys/`, whatever its status: the top level of the
 /// v2 store as JSON, a v2 error as JSON, or plain text if the member does not serve the v2 API.
 ///

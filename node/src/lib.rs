@@ -86,7 +86,7 @@ pub use detached::{
 pub use discovery::SrvDiscovery;
 pub use error::{Error, TlsFault, TlsFilesError};
 pub use host_process::ProcessFilter;
-pub use http::read_v2_root;
+pub use http::{read_v2_root, read_versions};
 pub use locate::{EtcdBinary, Tool};
 pub use metrics::{Histogram, Metrics, MetricsError};
 pub use options::ConnectOptions;

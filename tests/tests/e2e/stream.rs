@@ -14,6 +14,7 @@ mod point_in_time;
 pub(crate) mod retention;
 mod rollback;
 pub(crate) mod stored_segments;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::{Error as EngineError, buckets};
+use etcdr_schemas::EtcdVersion;
 use etcdr_schemas::stream::AccountsState;
 use tokio::time::{Instant, sleep};
 
@@ -76,6 +77,11 @@ impl Accounts {
     /// Polls the member once, and takes a snapshot if its accounts have changed.
     async fn check_for_auth_changes(&self, archiver: &Archiver<'_>) -> Result<(), Error> {
         let (client, status) = archiver.connect_to_member(None).await?;
+        let member = archiver.settings.own_member()?.with_endpoint(client.endpoint());
+        if !all_members_support_auth_status(&etcdr_node::read_versions(&member).await?) {
+            return Ok(());
+        }
+
         let (enabled, revision) = client.auth_revision().await?;
         let current = Some(AccountsState { enabled, revision });
         let mut tracked = TrackedAuthState { current, ..self.tracked_auth_state() };
@@ -122,6 +128,16 @@ impl Accounts {
     }
 }
 
+/// Returns `true` if a member's response to `GET /version` has a cluster version of at least 3.5.
+/// That is the lowest version among the members, so it is still 3.4 during a rolling upgrade.
+fn all_members_support_auth_status(response: &[u8]) -> bool {
+    let read_version = || {
+        let versions: serde_json::Value = serde_json::from_slice(response).ok()?;
+        versions.get("etcdcluster")?.as_str()?.parse::<EtcdVersion>().ok()
+    };
+    read_version().is_some_and(|version| (version.major, version.minor) >= (3, 5))
+}
+
 /// Returns a warning if the accounts at a recovery point differed from those in its rebuilt
 /// database, which has the accounts of the base snapshot.
 ///
@@ -150,4 +166,28 @@ pub fn stale_accounts_warning(
             moment.base
         )
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn auth_status_needs_a_known_cluster_version_of_3_5() {
+        let cases = [
+            (r#"{"etcdserver":"3.5.30","etcdcluster":"3.5.0"}"#, true),
+            (r#"{"etcdserver":"3.6.4","etcdcluster":"3.6.0","storage":"3.6.0"}"#, true),
+            (r#"{"etcdserver":"3.5.30","etcdcluster":"3.4.0"}"#, false),
+            (r#"{"etcdserver":"3.5.30","etcdcluster":"not_decided"}"#, false),
+            (r#"{"etcdserver":"3.5.30"}"#, false),
+            ("404 page not found", false),
+        ];
+        for (response, expected) in cases {
+            assert_eq!(
+                all_members_support_auth_status(response.as_bytes()),
+                expected,
+                "{response}"
+            );
+        }
+    }
 }
