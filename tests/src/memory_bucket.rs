@@ -9,8 +9,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
-use http_body_util::{BodyExt as _, Full};
-use hyper::body::Incoming;
+use futures_util::{StreamExt as _, stream};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt as _, Full, StreamBody};
+use hyper::body::{Frame, Incoming};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
@@ -20,6 +22,8 @@ use tokio::runtime::Runtime;
 pub const URL: &str = "s3://bucket";
 
 const KEYS_PER_PAGE: usize = 1000;
+/// The amount of a rate-limited response that is sent at once.
+const PACED_CHUNK_BYTES: usize = 256 << 10;
 
 /// A stored object, or its description in a listing.
 #[derive(Debug, Clone)]
@@ -93,6 +97,10 @@ pub struct Contents {
     pub log: Vec<LoggedRequest>,
     /// The time that each request takes.
     pub delay: Duration,
+    /// The rate at which each connection downloads, or `None` for no limit.
+    pub bytes_per_second: Option<u32>,
+    /// The total size of the response bodies so far, even if a client did not read them to the end.
+    sent_bytes: u64,
     /// The requests to refuse.
     pub refusal: Option<Refusal>,
     /// Whether listings ignore their offset, have one page, and are in descending order.
@@ -163,6 +171,12 @@ impl MemoryBucket {
     pub fn take_log(&self) -> Vec<LoggedRequest> {
         std::mem::take(&mut self.contents().log)
     }
+
+    /// Returns and resets the total size of the response bodies so far.
+    #[must_use]
+    pub fn take_sent_bytes(&self) -> u64 {
+        std::mem::take(&mut self.contents().sent_bytes)
+    }
 }
 
 impl Drop for MemoryBucket {
@@ -171,25 +185,57 @@ impl Drop for MemoryBucket {
     }
 }
 
-type Reply = Response<Full<Bytes>>;
+type Reply = Response<Bytes>;
+type ReplyBody = UnsyncBoxBody<Bytes, Infallible>;
 
 async fn serve(
     contents: Arc<Mutex<Contents>>,
     request: Request<Incoming>,
-) -> Result<Reply, Infallible> {
+) -> Result<Response<ReplyBody>, Infallible> {
     let lock = || contents.lock().unwrap_or_else(PoisonError::into_inner);
     let (parts, body) = request.into_parts();
-    let Ok(body) = body.collect().await else { return Ok(error(400, "IncompleteBody")) };
+    let Ok(body) = body.collect().await else {
+        return Ok(send(error(400, "IncompleteBody"), None));
+    };
 
     let delay = lock().delay;
     if !delay.is_zero() {
         tokio::time::sleep(delay).await;
     }
-    Ok(lock().answer(&parts, &body.to_bytes()))
+
+    let mut contents = lock();
+    let reply = contents.answer(&parts, &body.to_bytes());
+    if parts.method == Method::HEAD {
+        return Ok(send(reply, None));
+    }
+    contents.sent_bytes += reply.body().len() as u64;
+    Ok(send(reply, contents.bytes_per_second))
+}
+
+/// Sends each part of the body at the time at which it would arrive at this rate.
+fn send(mut reply: Reply, bytes_per_second: Option<u32>) -> Response<ReplyBody> {
+    let Some(rate) = bytes_per_second else {
+        return reply.map(|body| Full::new(body).boxed_unsync());
+    };
+    let len = reply.body().len();
+    reply.headers_mut().insert("content-length", len.into());
+
+    let start = tokio::time::Instant::now();
+    reply.map(|body| {
+        let chunks = stream::iter((0..len).step_by(PACED_CHUNK_BYTES)).then(move |offset| {
+            let end = len.min(offset + PACED_CHUNK_BYTES);
+            let chunk = body.slice(offset..end);
+            async move {
+                tokio::time::sleep_until(start + Duration::from_secs(end as u64) / rate).await;
+                Ok(Frame::data(chunk))
+            }
+        });
+        StreamBody::new(chunks).boxed_unsync()
+    })
 }
 
 fn reply(status: u16, body: impl Into<Bytes>) -> Reply {
-    Response::builder().status(status).body(Full::new(body.into())).expect("a response")
+    Response::builder().status(status).body(body.into()).expect("a response")
 }
 
 fn error(status: u16, code: &str) -> Reply {
@@ -411,12 +457,9 @@ impl Contents {
             Some(range) if range.is_empty() => return error(416, "InvalidRange"),
             Some(range) => {
                 let position = format!("bytes {}-{}/{}", range.start, range.end - 1, bytes.len());
-                response
-                    .status(206)
-                    .header("content-range", position)
-                    .body(bytes.slice(range).into())
+                response.status(206).header("content-range", position).body(bytes.slice(range))
             }
-            None => response.header("content-length", bytes.len()).body(bytes.into()),
+            None => response.header("content-length", bytes.len()).body(bytes),
         };
         response.expect("a response")
     }

@@ -57,7 +57,11 @@ impl SourceSnapshot {
 ///
 /// The snapshots are never dropped, so they cannot use a temporary directory. A later run takes
 /// over the directory instead.
-fn process_dir() -> &'static Path {
+///
+/// # Panics
+/// Panics if the directory cannot be created.
+#[must_use]
+pub fn process_dir() -> &'static Path {
     static LOCKED: OnceLock<(PathBuf, File)> = OnceLock::new();
 
     let try_lock = |number: u16| {
