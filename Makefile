@@ -8,7 +8,7 @@ help:
 	@echo "make test-extended  only what test-all adds to test"
 	@echo "make test-e2e       only the end-to-end tests of test, on the newest etcd"
 	@echo "make test-versions  the tests whose behavior depends on the etcd version"
-	@echo "make test-long      the slowest kill, tampering and load tests"
+	@echo "make test-long      the slowest kill, tampering, load and restore tests"
 	@echo "make test-kube      every scenario on real Kubernetes hosts"
 	@echo "make test-systemd   every scenario on hosts with real systemd"
 	@echo "make test-azure     storage tests against Azurite; needs npm"

@@ -41,6 +41,7 @@ mod storage;
 mod stream;
 mod tidy;
 mod undelete;
+mod used;
 mod verify;
 
 use std::path::{Path, PathBuf};

@@ -35,7 +35,7 @@ use crate::reported_hash_kv;
 
 /// An etcd flag that lengthens the request timeout. etcd fails a request after 5 s plus two
 /// election timeouts, which a very large write can exceed on a busy host.
-const LONG_REQUEST_TIMEOUT: &str = "--election-timeout=25000";
+pub(crate) const LONG_REQUEST_TIMEOUT: &str = "--election-timeout=25000";
 
 /// Configures an agent that archives changes every second and has no snapshot schedule. The agent
 /// is not started.

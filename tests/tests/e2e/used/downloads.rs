@@ -1,0 +1,160 @@
+//! The bytes that a command downloads do not depend on how the snapshot's pages are arranged.
+
+use std::fmt::Write as _;
+
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::downloads::count_downloads;
+use etcdr_tests::fleet::wait_until;
+use etcdr_tests::namespaces;
+use etcdr_tests::process::{BackgroundProcess, wrap_command};
+
+use self::Access::{Reads, Writes};
+use self::Disk::{Ample, NoTempDir, OneCopy};
+use super::{ARCHIVE, scaled};
+
+/// The size of a stored chunk, which is the least that a reader downloads.
+const CHUNK_BYTES: u64 = 4 << 20;
+/// An allowance for manifests, listings and segment headers.
+const METADATA_BYTES: u64 = 256 << 10;
+/// The passes that any command may make if the disk has no room for a second copy of the database.
+const MAX_PASSES_ON_SMALL_DISK: u64 = 8;
+/// The free space that a restore requires for the WAL.
+const WAL_RESERVE_BYTES: u64 = 72 << 20;
+
+/// Stands for the point in time between the snapshot and the last change.
+const TIME: &str = "@TIME";
+const ALL: &[&str] = &["latest", "now", TIME];
+const LATEST: &[&str] = &["latest"];
+const NOW: &[&str] = &["now"];
+
+/// A command line in which `NAME` stands for each of the recovery points in turn.
+type Row = (&'static str, &'static [&'static str], Access, Disk);
+
+const ROWS: &[Row] = &[
+    ("restore NAME --name m --data-dir out/data", ALL, Writes, Ample),
+    ("restore NAME --name m --data-dir out/data --kubernetes", ALL, Writes, Ample),
+    ("snapshot export NAME out/snapshot.db", ALL, Writes, Ample),
+    ("drill NAME --sandbox out --nice 0 --no-report", ALL, Writes, Ample),
+    ("open NAME --sandbox out", ALL, Writes, Ample),
+    ("verify NAME", ALL, Reads, Ample),
+    ("verify NAME --level semantic", ALL, Reads, Ample),
+    ("snapshot get NAME /app/blobs/0", ALL, Reads, Ample),
+    ("snapshot get NAME /registry/configmaps/team-4/ --prefix", ALL, Reads, Ample),
+    ("inspect NAME", ALL, Reads, Ample),
+    ("undelete NAME -n team-4", ALL, Reads, Ample),
+    ("undelete -n team-5", NOW, Reads, Ample),
+    ("verify --stream --level semantic", NOW, Reads, Ample),
+    ("restore NAME --name m --data-dir out/data", NOW, Writes, NoTempDir),
+    ("snapshot export NAME out/snapshot.db", NOW, Writes, NoTempDir),
+    ("verify NAME --level semantic", LATEST, Reads, NoTempDir),
+    ("snapshot get NAME /app/blobs/0", LATEST, Reads, NoTempDir),
+    ("snapshot get NAME /registry/configmaps/team-4/ --prefix", LATEST, Reads, NoTempDir),
+    ("inspect NAME", LATEST, Reads, NoTempDir),
+    ("undelete NAME -n team-4", LATEST, Reads, NoTempDir),
+    ("restore NAME --name m --data-dir out/data", NOW, Writes, OneCopy),
+    ("snapshot export NAME out/snapshot.db", NOW, Writes, OneCopy),
+    ("verify NAME --level semantic", NOW, Reads, OneCopy),
+    ("snapshot get NAME /app/blobs/0", NOW, Reads, OneCopy),
+];
+
+#[derive(Debug, Clone, Copy)]
+enum Access {
+    /// The command writes a database, and downloads each object once.
+    Writes,
+    /// The command only reads, and makes at most three passes.
+    Reads,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Disk {
+    Ample,
+    /// `TMPDIR` does not exist.
+    NoTempDir,
+    /// `TMPDIR` and the output share a file system with room for only one copy of the database.
+    OneCopy,
+}
+
+#[test]
+fn downloads_are_bounded_by_the_stored_size() {
+    let snapshot_bytes = ARCHIVE.repository.snapshot_bytes();
+    assert!(snapshot_bytes > scaled(36 << 20) as u64, "caches hold much of {snapshot_bytes} bytes");
+    let leases = ARCHIVE.lease_scatter;
+    assert!(leases.loads > 6, "a cache of six frames holds the leases: {leases:?}");
+
+    let (mut backup, _bucket) = ARCHIVE.serve();
+    let _cluster = ARCHIVE.restart_member(&mut backup);
+    let mut failures = String::new();
+    for &(line, names, access, disk) in ROWS {
+        if disk == OneCopy && !namespaces::available() {
+            continue;
+        }
+        for name in names {
+            let stored = ARCHIVE.repository.bytes_up_to(ARCHIVE.state(name).revision);
+            let max_bytes = max_downloaded_bytes(stored, name, access, disk);
+            let line = line.replace("NAME", name);
+            let (bytes, error) = run_command(&backup, &line, disk, max_bytes);
+
+            let ratio = bytes as f64 / stored as f64;
+            let row = format!("{line} ({disk:?}): {ratio:.2} times the stored {stored} bytes");
+            eprintln!("{row}");
+            if bytes > max_bytes {
+                writeln!(failures, "{row}; stopped at the limit of {max_bytes}").unwrap();
+            } else if let Some(error) = error {
+                writeln!(failures, "{row}; {error}").unwrap();
+            } else if bytes < CHUNK_BYTES {
+                writeln!(failures, "{row}; the snapshot was not read").unwrap();
+            }
+        }
+    }
+    assert!(failures.is_empty(), "\n{failures}");
+}
+
+fn max_downloaded_bytes(stored: u64, name: &str, access: Access, disk: Disk) -> u64 {
+    match (access, disk) {
+        (_, OneCopy) => MAX_PASSES_ON_SMALL_DISK * stored + METADATA_BYTES,
+        (Reads, _) => 3 * stored + METADATA_BYTES,
+        // The plan for a snapshot reads a few of its pages before the download starts.
+        (Writes, _) if name == "latest" => stored * 6 / 5 + 3 * CHUNK_BYTES,
+        (Writes, _) => stored * 6 / 5,
+    }
+}
+
+/// Runs a command until it has downloaded more than `max_bytes`. Returns the downloaded bytes, and
+/// the command's error if it failed.
+fn run_command(
+    backup: &BackupFixture,
+    line: &str,
+    disk: Disk,
+    max_bytes: u64,
+) -> (u64, Option<String>) {
+    let out_dir = backup.dir().join("out");
+    std::fs::create_dir(&out_dir).unwrap();
+    // In a shared bucket, the last requests of a killed command would count for the next one.
+    let bucket = ARCHIVE.repository.serve();
+    let line = line.replace(TIME, &ARCHIVE.time);
+    let mut command = backup.command(&line.split(' ').collect::<Vec<_>>());
+    command.envs(bucket.env());
+    command
+        .env("TMPDIR", if disk == NoTempDir { out_dir.join("missing") } else { out_dir.clone() });
+    if disk == OneCopy {
+        let wal_bytes = if line.starts_with("restore ") { WAL_RESERVE_BYTES } else { 0 };
+        let size = ARCHIVE.database_bytes * 5 / 4 + wal_bytes;
+        let script = format!("mount -t tmpfs -o size={size} tmpfs out && exec \"$@\"");
+        command = wrap_command(&command, &["unshare", "-Urm", "/bin/sh", "-c", &script, "sh"]);
+    }
+
+    let mut process = BackgroundProcess::start(&mut command, &backup.dir().join("log"));
+    let is_serving = |process: &BackgroundProcess| {
+        line.starts_with("open ") && process.log().contains("ENDPOINTS=")
+    };
+    let bytes = count_downloads(&bucket, &mut process, max_bytes, is_serving);
+    if process.is_running() {
+        process.signal("INT");
+    }
+
+    let code = process.wait();
+    // The etcd of a killed drill may still be writing.
+    wait_until("an empty directory", || std::fs::remove_dir_all(&out_dir).is_ok(), String::new);
+    let error = || format!("exit code {code}: {:.500}", process.log());
+    (bytes, (!matches!(code, 0 | 3)).then(error))
+}
