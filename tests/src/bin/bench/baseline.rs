@@ -4,11 +4,11 @@ use std::ffi::OsStr;
 use std::process::Command;
 
 use anyhow::Context as _;
-use etcdr_node::{Client, ConnectOptions, EtcdBinary};
+use etcdr_node::{Client, ConnectOptions};
 use serde_json::json;
 
 use crate::measure::{Samples, check_goals, measure};
-use crate::{BenchRepository, Settings, fill_with_pods, start_etcd, streaming};
+use crate::{BenchRepository, Settings, UsedEtcd, streaming};
 
 /// The number of changes that are archived, so that each save has a timeline to compare.
 const ARCHIVED_CHANGES: u64 = 2000;
@@ -20,11 +20,9 @@ pub(crate) async fn run(settings: &Settings) -> anyhow::Result<serde_json::Value
     let temp_dir = tempfile::tempdir()?;
     let dir = temp_dir.path();
 
-    let binary = EtcdBinary::locate(Some(&settings.etcd), None).await?;
-    let cluster = start_etcd(&binary, &dir.join("source")).await?;
-    let endpoint = cluster.endpoints().first().context("no endpoint")?.clone();
+    let etcd = UsedEtcd::start(settings, dir, megabytes, &[]).await?;
+    let endpoint = etcd.endpoint.clone();
     let client = Client::connect(&ConnectOptions::new(&endpoint)).await?;
-    fill_with_pods(&client, megabytes << 20).await?;
     let repo = BenchRepository::init(settings, dir)?;
     streaming::archive_changes(settings, &repo, (&endpoint, &client), ARCHIVED_CHANGES).await?;
 

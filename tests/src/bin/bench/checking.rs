@@ -7,69 +7,29 @@
 //! etcdr's status hash and HashKV run in this process, because no command computes only those.
 
 use std::fs::File;
-use std::io::{BufWriter, Read as _, Write as _};
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use etcdr_restore_engine::bolt::Db;
-use etcdr_restore_engine::bolt::writer::Writer;
 use etcdr_restore_engine::local::LocalFile;
-use etcdr_restore_engine::mvcc::RowKey;
 use etcdr_restore_engine::scan::hash_kv;
 use etcdr_restore_engine::status;
-use etcdr_schemas::pb::disk::KeyValue;
-use etcdr_schemas::{Revision, RunningSha256};
+use etcdr_schemas::RunningSha256;
 use etcdr_tests::proxy::{Fault, Proxy};
 use etcdr_tests::s3::S3Server;
-use prost::Message as _;
+use etcdr_tests::used::object_key;
 use serde_json::{Value, json};
 
 use super::measure::{Samples, check_goals, measure, measure_in_process};
-use super::{BenchRepository, Settings, pods};
+use super::{BenchRepository, Settings, import_used_snapshot};
 
-/// Generates a snapshot file of about `megabytes` without etcd, and runs the benchmark on it.
-pub(super) fn run_standalone(settings: &Settings, megabytes: u64) -> anyhow::Result<Value> {
+/// Runs the benchmark on a used database of `megabytes`.
+pub(super) async fn run_standalone(settings: &Settings, megabytes: u64) -> anyhow::Result<Value> {
     let temp_dir = tempfile::tempdir()?;
-    let file = temp_dir.path().join("made.db");
-    println!("\n== {megabytes} MB of Kubernetes-like data, written by the engine ==");
-    write_pod_snapshot(&file, megabytes << 20)?;
-    run(settings, &file)
-}
-
-/// Writes a snapshot file with about `bytes` of pods, including the SHA-256 trailer.
-fn write_pod_snapshot(path: &Path, bytes: u64) -> anyhow::Result<()> {
-    /// The space that one pod takes in the database.
-    const BYTES_PER_OBJECT: u64 = 4700;
-
-    let out = BufWriter::with_capacity(1 << 20, File::create(path)?);
-    let mut writer = Writer::create(out, 4096)?;
-    writer.bucket(b"key")?;
-
-    let mut revision = 1i64;
-    for number in 0..bytes / BYTES_PER_OBJECT {
-        let (key, value) = pods::pod(number);
-        revision += 1;
-        let record = KeyValue {
-            key: Some(key),
-            create_revision: Some(revision),
-            mod_revision: Some(revision),
-            version: Some(1),
-            value: Some(value),
-            lease: None,
-        };
-        writer.row(&RowKey::put(Revision(revision), 0).encode(), &record.encode_to_vec())?;
-    }
-
-    writer.bucket(b"members")?;
-    writer.row(b"1", br#"{"id":1,"peerURLs":["http://a:1"],"name":"a"}"#)?;
-    writer.bucket(b"meta")?;
-    writer.row(b"consistent_index", &7u64.to_be_bytes())?;
-    writer.finish()?.flush()?;
-
-    let mut sha = RunningSha256::new();
-    for_each_chunk(path, |chunk| sha.update(chunk))?;
-    File::options().append(true).open(path)?.write_all(sha.finish().as_bytes())?;
-    Ok(())
+    println!("\n== {megabytes} MB of a used database, checked ==");
+    let (_, plain_file) = import_used_snapshot(settings, temp_dir.path(), megabytes).await?;
+    run(settings, &plain_file)
 }
 
 fn for_each_chunk(path: &Path, mut visit: impl FnMut(&[u8])) -> anyhow::Result<()> {
@@ -197,6 +157,7 @@ pub(crate) fn measure_key_reads(
     settings: &Settings,
     repo: &BenchRepository,
     size: u64,
+    object_count: usize,
 ) -> anyhow::Result<Value> {
     let s3 = S3Server::start();
     let proxy = Proxy::start(&s3.address, Fault::None);
@@ -215,16 +176,13 @@ pub(crate) fn measure_key_reads(
     let mut namespace = Samples::new("get a namespace");
     let mut semantic = Samples::new("verify semantic");
     let mut dry_run = Samples::new("restore --dry-run");
-    let rounds = settings.rounds as u64;
+    let rounds = settings.rounds;
     let mut max_bytes_read = 0;
     for round in 0..rounds {
-        // Sample keys from all parts of the file, assuming at most 5,000 bytes per pod.
-        let (key, _) = pods::pod(size / 5000 * (round + 1) / rounds);
+        // Objects with even numbers are never deleted.
+        let key = object_key((object_count - 1) * (round + 1) / rounds / 2 * 2);
         let bytes_before = proxy.bytes_transferred();
-        single_key.push(run_via(
-            &proxy.address,
-            &["snapshot", "get", "latest", std::str::from_utf8(&key)?],
-        )?);
+        single_key.push(run_via(&proxy.address, &["snapshot", "get", "latest", &key])?);
         max_bytes_read = max_bytes_read.max(proxy.bytes_transferred() - bytes_before);
         namespace.push(run_direct(&["snapshot", "get", "latest", "-n", "team-1"])?);
         semantic.push(run_direct(&["verify", "latest", "--level", "semantic"])?);

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::measure::measure;
-use crate::{BenchRepository, Settings, fill_with_pods, start_etcd};
+use crate::{BenchRepository, Settings, fill_with_used_data, start_etcd};
 
 const VALUE_BYTES: usize = 1 << 10;
 /// The number of distinct keys that the puts are spread over.
@@ -40,7 +40,7 @@ pub(crate) async fn run(settings: &Settings, megabytes: u64) -> anyhow::Result<V
     let cluster = start_etcd(&binary, &temp_dir.path().join("source")).await?;
     let endpoint = cluster.endpoints().first().context("no endpoint")?.clone();
     let client = Client::connect(&ConnectOptions::new(&endpoint)).await?;
-    fill_with_pods(&client, megabytes << 20).await?;
+    fill_with_used_data(&endpoint, megabytes).await?;
     let repo = BenchRepository::init(settings, temp_dir.path())?;
 
     let mut rounds: [Vec<LatencyRound>; 5] = Default::default();

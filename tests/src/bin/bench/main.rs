@@ -1,8 +1,9 @@
 //! The benchmarks behind `make bench`, which compare etcdr with etcd's own tools.
 //!
-//! A real etcd is filled with Kubernetes-like objects. The commands under comparison then run in
-//! turn as separate processes for several rounds, and dirty pages are flushed before each run. The
-//! medians and their ratios are printed and written as JSON. Peak memory is the kernel's `VmHWM`.
+//! A real etcd is filled with Kubernetes-like objects, which are updated and compacted until its
+//! pages are scattered. The commands under comparison then run in turn as separate processes for
+//! several rounds, and dirty pages are flushed before each run. The medians and their ratios are
+//! printed and written as JSON. Peak memory is the kernel's `VmHWM`.
 //!
 //! A missed goal does not fail the run, because timings vary between hosts. Ratios vary less.
 #![allow(clippy::print_stdout, clippy::unwrap_used, clippy::disallowed_methods)]
@@ -11,6 +12,7 @@ mod aging;
 mod baseline;
 mod checking;
 mod costs;
+mod downloading;
 mod harm;
 mod measure;
 mod pods;
@@ -30,11 +32,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use etcdr_node::{Client, ClusterOptions, ConnectOptions, EtcdBinary, LocalCluster, MemberSpec};
-use futures_util::{StreamExt as _, stream};
+use etcdr_tests::used::{self, Compression, UsedDatabase};
+use futures_util::StreamExt as _;
 use serde_json::json;
 
 use measure::{Samples, check_goals, measure};
 use rebuilding::RecordKind;
+
+/// An etcd flag that speeds up filling, for benchmarks that do not measure etcd itself.
+const NO_FSYNC: &str = "--unsafe-no-fsync";
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -44,7 +50,6 @@ async fn main() -> anyhow::Result<()> {
     }
     let settings = Settings::from_env()?;
 
-    // `checking`, `rebuilding`, `recovering` and `rejoining` do not need a prefilled etcd.
     let only = std::env::var("ETCDR_BENCH_ONLY").ok();
     let mut sizes = Vec::new();
     let mut rebuilding = Vec::new();
@@ -75,16 +80,21 @@ async fn main() -> anyhow::Result<()> {
                 sizes.push(recovering::run_standalone(&settings, *megabytes).await?);
             }
             Some("snapshots") => sizes.push(run_snapshot_benchmark(&settings, *megabytes).await?),
-            Some("checking") => sizes.push(checking::run_standalone(&settings, *megabytes)?),
-            Some("harm" | "streaming" | "scaling") => {}
+            Some("checking") => sizes.push(checking::run_standalone(&settings, *megabytes).await?),
+            Some("downloading" | "harm" | "streaming" | "scaling") => {}
             Some("rejoining") => rejoining.extend(rejoining::run(&settings, *megabytes)?),
-            Some("rebuilding") => rebuilding.push(rebuilding::run(&settings, *megabytes)?),
+            Some("rebuilding") => rebuilding.push(rebuilding::run(&settings, *megabytes).await?),
             _ => {
                 sizes.push(run_snapshot_benchmark(&settings, *megabytes).await?);
-                rebuilding.push(rebuilding::run(&settings, *megabytes)?);
+                rebuilding.push(rebuilding::run(&settings, *megabytes).await?);
                 rejoining.extend(rejoining::run(&settings, *megabytes)?);
             }
         }
+    }
+
+    let mut downloading = json!(null);
+    if matches!(only.as_deref(), None | Some("downloading")) {
+        downloading = downloading::run(&settings).await?;
     }
 
     let mut scaling = Vec::new();
@@ -95,6 +105,7 @@ async fn main() -> anyhow::Result<()> {
     let results = json!({
         "sizes": sizes,
         "rebuilding": rebuilding,
+        "downloading": downloading,
         "harm": harm,
         "streaming": streaming,
         "rejoining": rejoining,
@@ -140,8 +151,7 @@ async fn run_subcommand(subcommand: &str, args: &[String]) -> anyhow::Result<()>
     match (subcommand, args) {
         ("drain", [endpoint]) => drain_snapshot_stream(endpoint).await,
         ("fill", [endpoint, megabytes]) => {
-            let client = Client::connect(&ConnectOptions::new(endpoint)).await?;
-            fill_with_pods(&client, megabytes.parse::<u64>()? << 20).await
+            fill_with_used_data(endpoint, megabytes.parse()?).await.map(drop)
         }
         ("change", [endpoint, changes]) => {
             let client = Client::connect(&ConnectOptions::new(endpoint)).await?;
@@ -231,13 +241,9 @@ async fn run_snapshot_benchmark(
 ) -> anyhow::Result<serde_json::Value> {
     let temp_dir = tempfile::tempdir()?;
     let dir = temp_dir.path();
-    let binary = EtcdBinary::locate(Some(&settings.etcd), None).await?;
-    println!("\n== {megabytes} MB of Kubernetes-like data, etcd {} ==", binary.version());
-
-    let cluster = start_etcd(&binary, &dir.join("source")).await?;
-    let endpoint = cluster.endpoints().first().context("no endpoint")?.clone();
-    let client = Client::connect(&ConnectOptions::new(&endpoint)).await?;
-    fill_with_pods(&client, megabytes << 20).await?;
+    println!("\n== {megabytes} MB of a used database ==");
+    let UsedEtcd { cluster, endpoint, used } =
+        UsedEtcd::start(settings, dir, megabytes, &[NO_FSYNC]).await?;
 
     let repo = BenchRepository::init(settings, dir)?;
     let plain_file = dir.join("plain.db");
@@ -252,8 +258,8 @@ async fn run_snapshot_benchmark(
     let mut report = report_snapshot_results(megabytes, size, saving, restoring);
     report["checking"] = checking;
     report["recovering"] = recovering;
-    report["getting"] =
-        tokio::task::block_in_place(|| checking::measure_key_reads(settings, &repo, size))?;
+    let read_keys = || checking::measure_key_reads(settings, &repo, size, used.object_count());
+    report["getting"] = tokio::task::block_in_place(read_keys)?;
     Ok(report)
 }
 
@@ -360,24 +366,73 @@ async fn start_etcd(binary: &EtcdBinary, data_dir: &Path) -> anyhow::Result<Loca
     Ok(LocalCluster::start(binary, &members, &ClusterOptions::default()).await?)
 }
 
-/// Writes pods until the database has a size of about `bytes`.
-async fn fill_with_pods(client: &Client, bytes: u64) -> anyhow::Result<()> {
-    const PODS_PER_TXN: u64 = 64;
-    /// The space that one pod takes in the database, where bbolt fills key pages to 90%.
-    const BYTES_PER_OBJECT: u64 = 4700;
+/// Turns an empty etcd into a used database of about `megabytes`, and returns its generator.
+async fn fill_with_used_data(endpoint: &str, megabytes: u64) -> anyhow::Result<UsedDatabase> {
+    let compression = match std::env::var("ETCDR_BENCH_COMPRESSION").as_deref() {
+        Ok("4") | Err(_) => Compression::FourToOne,
+        Ok("1") => Compression::None,
+        Ok(other) => anyhow::bail!("cannot use ETCDR_BENCH_COMPRESSION={other}: it must be 4 or 1"),
+    };
 
     let start = Instant::now();
-    let writer = client.writer();
-    let txn_count = bytes / BYTES_PER_OBJECT / PODS_PER_TXN;
-    let mut puts = stream::iter(0..txn_count)
-        .map(|txn| writer.txn_put((txn * PODS_PER_TXN..(txn + 1) * PODS_PER_TXN).map(pods::pod), 0))
-        .buffer_unordered(8);
-    while let Some(result) = puts.next().await {
-        result?;
+    let client = used::connect(endpoint).await;
+    let used = UsedDatabase::create(&client, 1, megabytes << 20, compression).await;
+    println!("filled in {:.0} s ({compression:?})", start.elapsed().as_secs_f64());
+    Ok(used)
+}
+
+/// A running etcd with a used database.
+struct UsedEtcd {
+    cluster: LocalCluster,
+    endpoint: String,
+    used: UsedDatabase,
+}
+
+impl UsedEtcd {
+    /// Starts a member under `dir` with additional etcd flags, and fills it.
+    async fn start(
+        settings: &Settings,
+        dir: &Path,
+        megabytes: u64,
+        flags: &[&str],
+    ) -> anyhow::Result<Self> {
+        let binary = EtcdBinary::locate(Some(&settings.etcd), None).await?;
+        let data_dir = dir.join("source");
+        let extra_args = flags.iter().map(ToString::to_string).collect();
+        let options = ClusterOptions { extra_args, ..ClusterOptions::default() };
+        let cluster =
+            LocalCluster::start(&binary, &[MemberSpec::new("m", &data_dir)], &options).await?;
+        let endpoint = cluster.endpoints().first().context("no endpoint")?.clone();
+
+        let used = fill_with_used_data(&endpoint, megabytes).await?;
+        let passes = used::assert_scattered(&data_dir.join("member/snap/db")).passes();
+        println!("etcd {}; a read in revision order takes {passes} passes", binary.version());
+        Ok(Self { cluster, endpoint, used })
     }
 
-    println!("filled in {:.0} s", start.elapsed().as_secs_f64());
-    Ok(())
+    /// Saves a snapshot to `file` with `etcdctl`.
+    fn save_plain(&self, settings: &Settings, file: &Path) -> anyhow::Result<()> {
+        let mut etcdctl = Command::new(settings.tool("etcdctl"));
+        let flags = ["--endpoints", &self.endpoint, "--command-timeout=600s", "snapshot", "save"];
+        measure(etcdctl.env("ETCDCTL_API", "3").args(flags).arg(file)).map(drop)
+    }
+}
+
+/// Imports a snapshot of a used database into a new repository under `dir`. Returns the repository
+/// and the plain snapshot file.
+async fn import_used_snapshot(
+    settings: &Settings,
+    dir: &Path,
+    megabytes: u64,
+) -> anyhow::Result<(BenchRepository, PathBuf)> {
+    let plain_file = dir.join("plain.db");
+    let etcd = UsedEtcd::start(settings, dir, megabytes, &[NO_FSYNC]).await?;
+    etcd.save_plain(settings, &plain_file)?;
+    etcd.cluster.stop().await?;
+
+    let repo = BenchRepository::init(settings, dir)?;
+    measure(repo.etcdr(settings).args(["snapshot", "import"]).arg(&plain_file))?;
+    Ok((repo, plain_file))
 }
 
 /// A local encrypted repository and its keys, stored together in one directory.

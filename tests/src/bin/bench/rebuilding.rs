@@ -1,8 +1,7 @@
 //! Compares restores that rebuild the database with plain restores of the same snapshot.
 //!
-//! The restore engine generates the database, because filling a real etcd would take minutes and
-//! the restore reads the same pages either way. Every fourth record updates an earlier pod, so that
-//! the database has a revision history.
+//! The scaling benchmark needs databases that would take too long to fill in a real etcd. The
+//! restore engine generates them instead, so their pages are in order.
 
 use std::io::{BufWriter, Read as _, Write as _};
 use std::path::Path;
@@ -18,19 +17,20 @@ use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
 use crate::measure::{Samples, check_goals, measure};
-use crate::{BenchRepository, Settings, pods};
+use crate::{BenchRepository, Settings, import_used_snapshot, pods};
 
-/// Runs the benchmark on a database of `megabytes`.
-pub(crate) fn run(settings: &Settings, megabytes: u64) -> anyhow::Result<serde_json::Value> {
+/// Runs the benchmark on a used database of `megabytes`.
+pub(crate) async fn run(settings: &Settings, megabytes: u64) -> anyhow::Result<serde_json::Value> {
     let temp_dir = tempfile::tempdir()?;
     let dir = temp_dir.path();
     println!("\n== {megabytes} MB, restored plainly and written anew ==");
-    let (repo, size) = create_repository_with_snapshot(settings, dir, megabytes, RecordKind::Pods)?;
+    let (repo, plain_file) = import_used_snapshot(settings, dir, megabytes).await?;
+    let size = std::fs::metadata(plain_file)?.len();
     let mut samples = [
         ("restore", &[][..]),
         ("restore --rebuild", &["--rebuild"]),
         ("restore --history current", &["--history", "current"]),
-        ("restore --only-prefix", &["--only-prefix", "/registry/pods/team-1"]),
+        ("restore --only-prefix", &["--only-prefix", "/registry/configmaps/team-1"]),
     ]
     .map(|(name, flags)| (Samples::new(name), flags));
 

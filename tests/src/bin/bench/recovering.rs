@@ -11,20 +11,16 @@ use etcdr_node::{ClusterOptions, EtcdBinary, LocalCluster, MemberSpec, free_urls
 use serde_json::{Value, json};
 
 use crate::measure::{check_goals, measure, median};
-use crate::rebuilding::{RecordKind, write_snapshot};
-use crate::{BenchRepository, Settings};
+use crate::{BenchRepository, Settings, import_used_snapshot};
 
 /// The drill steps that restore the data directories, before the members are started.
 const RESTORE_STEPS: [&str; 4] = ["list", "fetch", "write", "prove"];
 
-/// Generates a snapshot with the restore engine instead of etcd, and runs the benchmark on it.
+/// Runs the benchmark on a used database of `megabytes`.
 pub(crate) async fn run_standalone(settings: &Settings, megabytes: u64) -> anyhow::Result<Value> {
     let temp_dir = tempfile::tempdir()?;
-    let plain_file = temp_dir.path().join("plain.db");
     println!("\n== {megabytes} MB, restored and started ==");
-    write_snapshot(&plain_file, megabytes, RecordKind::Pods)?;
-    let repo = BenchRepository::init(settings, temp_dir.path())?;
-    measure(repo.etcdr(settings).args(["snapshot", "import"]).arg(&plain_file))?;
+    let (repo, plain_file) = import_used_snapshot(settings, temp_dir.path(), megabytes).await?;
     run(settings, &repo, &plain_file).await
 }
 

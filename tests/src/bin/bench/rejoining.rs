@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::measure::check_goals;
 use crate::streaming::put_changes;
-use crate::{Settings, fill_with_pods};
+use crate::{Settings, fill_with_used_data};
 
 /// The timeout for each step of the benchmark.
 const STEP_TIMEOUT: Duration = Duration::from_secs(900);
@@ -83,7 +83,7 @@ pub(crate) async fn rejoin(megabytes: u64, transfer: &str) -> anyhow::Result<()>
         client.current_revision().await.ok().map(|_| client)
     });
     let client = client.await?;
-    fill_with_pods(&client, megabytes << 20).await?;
+    fill_with_used_data(client.endpoint(), megabytes).await?;
     if transfer == "database" {
         put_changes(&client, RETAINED_RAFT_ENTRIES + 2 * SNAPSHOT_COUNT).await?;
     }

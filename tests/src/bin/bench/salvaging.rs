@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use etcdr_node::{ClusterOptions, EtcdBinary, LocalCluster, MemberSpec};
+use etcdr_tests::used::MEAN_OBJECT_BYTES;
 use serde_json::{Value, json};
 
 use crate::measure::{Samples, check_goals, measure, median};
-use crate::{Settings, fill_with_pods};
+use crate::{Settings, fill_with_used_data};
 
 const WAL_MEGABYTES: u64 = 256;
 
@@ -72,13 +73,13 @@ async fn write_lagging_member(
 
     // A Raft snapshot at the end of the first phase lets etcd skip that part of the WAL.
     let cluster = start_with_flag(binary, dir, "--snapshot-count=10").await?;
-    fill_with_pods(&cluster.client(0).await?, megabytes << 20).await?;
+    let mut used = fill_with_used_data(cluster.client(0).await?.endpoint(), megabytes).await?;
     cluster.stop().await?;
     std::fs::copy(&database, &earlier_database)?;
 
     let cluster = start_with_flag(binary, dir, "--snapshot-count=1000000").await?;
     let client = cluster.client(0).await?;
-    fill_with_pods(&client, WAL_MEGABYTES << 20).await?;
+    used.update_objects(&client, usize::try_from(WAL_MEGABYTES << 20)? / MEAN_OBJECT_BYTES).await;
     let revision = client.writer().put("last", "write", 0).await?;
     cluster.stop().await?;
     std::fs::rename(&earlier_database, &database)?;

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use crate::harm::{Activity, LatencyRound, measure_put_latency, summarize_rounds};
 use crate::measure::{check_goals, median, read_cpu_seconds, read_peak_memory_kib};
-use crate::{BenchRepository, Settings, fill_with_pods, replaying, start_etcd};
+use crate::{BenchRepository, Settings, fill_with_used_data, replaying, start_etcd};
 
 /// The number of distinct keys that the changes overwrite.
 const KEY_COUNT: u64 = 50_000;
@@ -39,12 +39,12 @@ struct AgentConfig {
 }
 
 /// An archiving agent or an `etcdctl watch` process, which is killed when dropped.
-struct WatcherProcess(Child);
+pub(crate) struct WatcherProcess(Child);
 
 impl WatcherProcess {
     /// Waits until the cluster's current revision is archived, and returns the number of gaps in
     /// the archive.
-    async fn wait_until_archived(
+    pub(crate) async fn wait_until_archived(
         &mut self,
         settings: &Settings,
         repo: &BenchRepository,
@@ -113,14 +113,14 @@ pub(crate) async fn run(settings: &Settings, megabytes: u64) -> anyhow::Result<V
     let cluster = start_etcd(&binary, &temp_dir.path().join("source")).await?;
     let endpoint = cluster.endpoints().first().context("no endpoint")?.clone();
     let client = Client::connect(&ConnectOptions::new(&endpoint)).await?;
-    fill_with_pods(&client, megabytes << 20).await?;
+    fill_with_used_data(&endpoint, megabytes).await?;
 
     // Keep the repository in memory. Its fsyncs on etcd's disk would distort the measurement.
     let shm_dir = Path::new("/dev/shm");
     let store_dir =
         if shm_dir.is_dir() { tempfile::tempdir_in(shm_dir)? } else { tempfile::tempdir()? };
     let repo = BenchRepository::init(settings, store_dir.path())?;
-    let config = write_config(store_dir.path(), &endpoint)?;
+    let config = write_config(store_dir.path(), &endpoint, ARCHIVE_INTERVAL)?;
 
     let etcd_proc_dir = cluster.pids().first().map(|pid| PathBuf::from(format!("/proc/{pid}")));
     let etcd_proc_dir = etcd_proc_dir.context("no etcd")?;
@@ -275,7 +275,7 @@ pub(crate) async fn put_changes(client: &Client, count: u64) -> anyhow::Result<(
     Ok(())
 }
 
-fn write_config(dir: &Path, endpoint: &str) -> anyhow::Result<AgentConfig> {
+fn write_config(dir: &Path, endpoint: &str, interval: Duration) -> anyhow::Result<AgentConfig> {
     let port = free_port();
     let config = json!({
         "etcd": { "endpoint": endpoint },
@@ -285,7 +285,7 @@ fn write_config(dir: &Path, endpoint: &str) -> anyhow::Result<AgentConfig> {
             "http": format!("127.0.0.1:{port}"),
             "admin": { "listen": format!("unix://{}", dir.join("agent.sock").display()) },
         },
-        "stream": { "enabled": true, "interval": format!("{}s", ARCHIVE_INTERVAL.as_secs()) },
+        "stream": { "enabled": true, "interval": format!("{}s", interval.as_secs()) },
         // The default schedule would take a daily snapshot, starting immediately.
         "schedules": [],
     });
@@ -317,10 +317,19 @@ pub(crate) async fn archive_changes(
     (endpoint, client): (&str, &Client),
     count: u64,
 ) -> anyhow::Result<()> {
-    let config = write_config(&repo.dir, endpoint)?;
-    let mut agent = start_agent(settings, repo, &config, client).await?;
+    let mut agent = start_archiving(settings, repo, (endpoint, client)).await?;
     put_changes(client, count).await?;
     agent.wait_until_archived(settings, repo, client).await.map(drop)
+}
+
+/// Starts an agent that uploads every second, for benchmarks that only need its archive.
+pub(crate) async fn start_archiving(
+    settings: &Settings,
+    repo: &BenchRepository,
+    (endpoint, client): (&str, &Client),
+) -> anyhow::Result<WatcherProcess> {
+    let config = write_config(&repo.dir, endpoint, Duration::from_secs(1))?;
+    start_agent(settings, repo, &config, client).await
 }
 
 /// Starts an agent, and waits until it has archived the current revision.

@@ -1,0 +1,189 @@
+//! Measures restores of a used database from a distant bucket (`ETCDR_BENCH_ONLY=downloading`).
+//!
+//! The peer is rclone with its defaults, followed by `etcdutl snapshot restore`. It downloads a
+//! plain snapshot file, and cannot restore the hour of changes that follows the snapshot.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use chrono::Utc;
+use etcdr_tests::downloads::StoredRepository;
+use etcdr_tests::memory_bucket::{self, MemoryBucket, Object};
+use etcdr_tests::{process, used};
+use serde_json::{Value, json};
+
+use crate::measure::{Samples, check_goals, measure};
+use crate::{BenchRepository, NO_FSYNC, Settings, UsedEtcd, streaming};
+
+const BUCKET_DELAY: Duration = Duration::from_millis(50);
+const CONNECTION_BYTES_PER_SECOND: u32 = 50_000_000;
+/// The Kubernetes API server compacts every five minutes.
+const COMPACTION_INTERVAL_SECONDS: usize = 300;
+const COMPACTIONS_PER_HOUR: usize = 12;
+
+/// Runs the benchmark for each size, and compares the time per byte of the last and the first.
+pub(crate) async fn run(settings: &Settings) -> anyhow::Result<Value> {
+    let sizes = std::env::var("ETCDR_BENCH_DOWNLOAD_MB").unwrap_or("400".to_owned());
+    let mut results = Vec::new();
+    for megabytes in sizes.split(',') {
+        results.push(run_with_size(settings, megabytes.parse()?).await?);
+    }
+
+    let mut ratios = Vec::new();
+    if let [first, .., last] = results.as_slice() {
+        let growth = |name: &str| Some(last[name].as_f64()? / first[name].as_f64()?);
+        let cost = |name| Some(growth(name)? / growth("snapshot_bytes")?);
+        ratios = check_goals(&[
+            (
+                "latest per byte, large / small",
+                cost("latest_seconds").context("no time")?,
+                "<= 1.5",
+            ),
+            ("now per byte, large / small", cost("now_seconds").context("no time")?, "<= 1.5"),
+        ]);
+    }
+    Ok(json!({ "sizes": results, "ratios": ratios }))
+}
+
+async fn run_with_size(settings: &Settings, megabytes: u64) -> anyhow::Result<Value> {
+    let temp_dir = tempfile::tempdir()?;
+    let dir = temp_dir.path();
+    println!("\n== {megabytes} MB and an hour of changes, from a bucket 50 ms away ==");
+    let repo = BenchRepository::init(settings, dir)?;
+    let plain_file = dir.join("plain.db");
+    let revision = archive_an_hour(settings, &repo, megabytes, &plain_file).await?;
+
+    let stored = StoredRepository::read(&dir.join("repository"));
+    let plain = Object { bytes: std::fs::read(&plain_file)?.into(), modified: Utc::now() };
+    let size = plain.bytes.len() as u64;
+    std::fs::remove_file(&plain_file)?;
+    let bucket = stored.serve();
+    bucket.contents().objects.insert("plain.db".to_owned(), plain);
+    bucket.contents().delay = BUCKET_DELAY;
+    bucket.contents().bytes_per_second = Some(CONNECTION_BYTES_PER_SECOND);
+
+    let mut rclone = Samples::new("rclone copyto");
+    let mut etcdutl = Samples::new("etcdutl snapshot restore");
+    let mut latest = Restores::new("restore latest");
+    let mut now = Restores::new("restore now --kubernetes");
+    let target = dir.join("restored");
+    for _ in 0..settings.rounds {
+        rclone.push(measure(rclone_download(&bucket).arg(&plain_file))?);
+        let mut restore = Command::new(settings.tool("etcdutl"));
+        restore.args(["snapshot", "restore"]).arg(&plain_file).arg("--data-dir").arg(&target);
+        etcdutl.push(measure(&mut restore)?);
+        std::fs::remove_file(&plain_file)?;
+        std::fs::remove_dir_all(&target)?;
+
+        latest.run(repo.etcdr(settings), &bucket, &target)?;
+        now.run(repo.etcdr(settings), &bucket, &target)?;
+    }
+
+    let stored_bytes = [stored.snapshot_bytes(), stored.bytes_up_to(revision)];
+    Ok(report(size, stored_bytes, [&rclone, &etcdutl], [&latest, &now]))
+}
+
+/// Saves a used database to `plain_file` and to the repository, and archives an hour of changes.
+/// Returns the last revision.
+async fn archive_an_hour(
+    settings: &Settings,
+    repo: &BenchRepository,
+    megabytes: u64,
+    plain_file: &Path,
+) -> anyhow::Result<i64> {
+    let mut etcd = UsedEtcd::start(settings, &repo.dir, megabytes, &[NO_FSYNC]).await?;
+    etcd.save_plain(settings, plain_file)?;
+    let client = used::connect(&etcd.endpoint).await;
+    let mut agent = streaming::start_archiving(settings, repo, (&etcd.endpoint, &client)).await?;
+
+    for _ in 0..COMPACTIONS_PER_HOUR {
+        etcd.used.compact(&client).await;
+        etcd.used.run_for(&client, COMPACTION_INTERVAL_SECONDS).await;
+        let gaps = agent.wait_until_archived(settings, repo, &client).await?;
+        ensure!(gaps == 0, "the change archive has a gap");
+    }
+
+    let revision = client.current_revision().await?;
+    drop(agent);
+    etcd.cluster.stop().await?;
+    std::fs::remove_dir_all(repo.dir.join("source"))?;
+    Ok(revision.0)
+}
+
+/// Returns a command that downloads the plain snapshot. Its last argument is missing.
+fn rclone_download(bucket: &MemoryBucket) -> Command {
+    let mut rclone = process::command("rclone");
+    for (name, value) in bucket.env() {
+        rclone.env(name.replace("AWS_ENDPOINT_URL", "RCLONE_S3_ENDPOINT"), value);
+    }
+    rclone.args(["--config=/dev/null", "--s3-provider=Other", "--s3-env-auth"]);
+    rclone.args(["copyto", ":s3:bucket/plain.db"]);
+    rclone
+}
+
+/// The measurements of one `etcdr restore` command line.
+struct Restores {
+    line: &'static str,
+    samples: Samples,
+    /// The most that one round downloaded.
+    downloaded_bytes: u64,
+}
+
+impl Restores {
+    const fn new(line: &'static str) -> Self {
+        Self { line, samples: Samples::new(line), downloaded_bytes: 0 }
+    }
+
+    fn run(&mut self, mut etcdr: Command, bucket: &MemoryBucket, dir: &Path) -> anyhow::Result<()> {
+        etcdr.envs(bucket.env()).env("ETCDR_REPOSITORY", memory_bucket::URL);
+        etcdr.env("XDG_STATE_HOME", dir.with_file_name("state"));
+        etcdr.args(self.line.split(' ')).args(["--name", "m", "--data-dir"]).arg(dir);
+
+        let _ = bucket.take_sent_bytes();
+        self.samples.push(measure(&mut etcdr)?);
+        self.downloaded_bytes = self.downloaded_bytes.max(bucket.take_sent_bytes());
+        Ok(std::fs::remove_dir_all(dir)?)
+    }
+}
+
+fn report(
+    size: u64,
+    [snapshot_bytes, stored_bytes]: [u64; 2],
+    [rclone, etcdutl]: [&Samples; 2],
+    [latest, now]: [&Restores; 2],
+) -> Value {
+    let samples = [rclone, etcdutl, &latest.samples, &now.samples];
+    samples.iter().for_each(|samples| samples.print(size));
+    let [plain_mb, snapshot_mb, stored_mb, latest_mb, now_mb] =
+        [size, snapshot_bytes, stored_bytes, latest.downloaded_bytes, now.downloaded_bytes]
+            .map(|bytes| bytes as f64 / 1e6);
+    println!(
+        "snapshot: {plain_mb:.0} MB, {snapshot_mb:.0} MB stored, {latest_mb:.0} MB downloaded"
+    );
+    println!("with the changes: {stored_mb:.0} MB stored, {now_mb:.0} MB downloaded");
+
+    let peer = rclone.median() + etcdutl.median();
+    let latest_goal = if plain_mb / snapshot_mb > 2.0 { "<= 0.35" } else { "<= 0.4" };
+    let peak = |restores: &Restores| restores.samples.peak_mib().unwrap_or(f64::NAN);
+    let ratios = check_goals(&[
+        ("latest / rclone and etcdutl", latest.samples.median() / peer, latest_goal),
+        ("now / rclone and etcdutl", now.samples.median() / peer, "<= 1"),
+        ("latest, downloaded / stored", latest_mb / snapshot_mb, "-"),
+        ("now, downloaded / stored", now_mb / stored_mb, "<= 1.2"),
+        ("latest MiB", peak(latest), "<= 256"),
+        ("now MiB", peak(now), "<= 256"),
+    ]);
+    json!({
+        "snapshot_bytes": size,
+        "stored_snapshot_bytes": snapshot_bytes,
+        "stored_bytes": stored_bytes,
+        "latest_downloaded_bytes": latest.downloaded_bytes,
+        "now_downloaded_bytes": now.downloaded_bytes,
+        "latest_seconds": latest.samples.median(),
+        "now_seconds": now.samples.median(),
+        "samples": samples.map(Samples::to_json),
+        "ratios": ratios,
+    })
+}
