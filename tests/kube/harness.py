@@ -3,6 +3,7 @@
 It runs outside the hosts, so that it survives their power failures, but in their network.
 """
 
+import collections
 import contextlib
 import http.client
 import json
@@ -295,6 +296,55 @@ def await_host_files(hosts):
         return True
 
     until("a snapshot with the files of each host", all_have_saved)
+
+
+class Downloads:
+    """Counts the bytes that MinIO sends to the hosts' commands while a `with` block runs.
+
+    The agents have other credentials, so their requests are not counted.
+    """
+
+    def __init__(self):
+        self.by_key = collections.Counter()
+        self._file = OPERATOR / "trace.json"
+
+    def __enter__(self):
+        command = [HERE / "cluster", "mc", "admin", "trace", "--json", "--verbose", "store"]
+        with self._file.open("w") as output:
+            self._process = subprocess.Popen(command, stdout=output, start_new_session=True)
+        try:
+            self._await_trace()
+        except Failure:
+            self._stop()
+            raise
+        return self
+
+    def __exit__(self, error, *_):
+        try:
+            if not error:
+                self._await_trace()
+        finally:
+            self._stop()
+        # The last line is empty or incomplete.
+        for call in map(json.loads, self._file.read_text().split("\n")[:-1]):
+            headers = call.get("request", {}).get("headers", {})
+            if "Credential=reader/" in headers.get("Authorization", ""):
+                self.by_key[call["path"].removeprefix("/backups/")] += call["callStats"]["tx"]
+
+    def _await_trace(self):
+        """Waits until the trace has a new request, and thus every earlier one."""
+        marker = uuid.uuid4().hex
+
+        def is_traced():
+            run(HERE / "cluster", "mc", "ls", f"store/backups/{marker}/", exit_codes=(0, 1))
+            return marker in self._file.read_text(errors="replace")
+
+        until("MinIO's trace", is_traced)
+
+    def _stop(self):
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self._process.pid, signal.SIGKILL)
+        self._process.wait()
 
 
 # etcdr recover
