@@ -100,7 +100,7 @@ fn keys_with_a_lease_each_are_restored_after_churn() {
 #[test]
 #[ignore = "extended: long"]
 fn deletion_of_100_000_keys_is_replayed() {
-    let mut site = Site::start(BASE_BYTES, &[]);
+    let mut site = Site::start(BASE_BYTES, &[LONG_REQUEST_TIMEOUT]);
     let count = scaled(100_000);
     let mut rng = Rng(5);
     let keys = (0..count).map(|number| (small_key(number), rng.bytes(200).into()));
@@ -121,11 +121,11 @@ fn database_that_exceeded_its_quota_is_restored() {
     let agents = start_agent(&site.backup, &site.cluster);
 
     let mut rng = Rng(6);
-    let mut is_accepted = |number: &usize| {
+    let is_accepted = |number: &usize| {
         block_on(site.client.writer().put(small_key(number % 50), rng.bytes(100_000), 0)).is_ok()
     };
-    for number in (1..).take_while(&mut is_accepted) {
-        if number % 100 == 0 {
+    for number in (1_usize..).take_while(is_accepted) {
+        if number.is_multiple_of(100) {
             wait_for_archive(&site.cluster, &agents);
         }
     }
@@ -150,7 +150,7 @@ fn put_leased_keys(client: &Client, numbers: Range<usize>) -> Vec<i64> {
     };
     let numbers: Vec<_> = numbers.collect();
     let batches = numbers.chunks(CONCURRENT_KEYS);
-    batches.flat_map(|batch| block_on(join_all(batch.iter().map(&put)))).collect()
+    batches.flat_map(|batch| block_on(join_all(batch.iter().map(put)))).collect()
 }
 
 /// A member with a used database, and its repository.
@@ -164,7 +164,7 @@ struct Site {
 impl Site {
     fn start(bytes: usize, etcd_flags: &[&str]) -> Self {
         let mut backup = BackupFixture::new();
-        let flags = etcd_flags.iter().chain([&LONG_REQUEST_TIMEOUT]).map(ToString::to_string);
+        let flags = etcd_flags.iter().map(ToString::to_string);
         let settings = ClusterSettings { server_args: flags.collect(), ..Default::default() };
         let cluster = Cluster::with_settings(versions::newest(), 1, backup.dir(), settings);
         backup.use_cluster(&cluster);
@@ -204,7 +204,8 @@ impl Site {
         let summary =
             format!("{bytes} bytes downloaded, {stored} stored, {revived} leases revived");
         // The test runner would capture `eprintln!`.
-        writeln!(std::io::stderr(), "TIME with {title}: {seconds:.1} s, {summary}").unwrap();
+        let mut stderr = std::io::stderr();
+        writeln!(stderr, "TIME with {title}: {seconds:.1} s, {summary}").unwrap();
 
         expected.assert_same_keys(&restored);
         // The change archive does not record that a lease was revoked, only that its keys are gone.
