@@ -76,6 +76,22 @@ enum Disk {
 
 #[test]
 fn downloads_are_bounded_by_the_stored_size() {
+    check_rows(is_quick);
+}
+
+#[test]
+#[ignore = "extended: the other recovery points, and small disks"]
+fn downloads_are_bounded_for_every_recovery_point_and_disk() {
+    check_rows(|line, name, disk| !is_quick(line, name, disk));
+}
+
+/// The quick tier runs every command on `now`, and restores of every recovery point.
+fn is_quick(line: &str, name: &str, disk: Disk) -> bool {
+    disk == Ample && (name == "now" || line.starts_with("restore "))
+}
+
+/// Runs the selected rows, and reports all that fail.
+fn check_rows(is_selected: fn(&str, &str, Disk) -> bool) {
     let snapshot_bytes = ARCHIVE.repository.snapshot_bytes();
     assert!(snapshot_bytes > scaled(36 << 20) as u64, "caches hold much of {snapshot_bytes} bytes");
     let leases = ARCHIVE.lease_scatter;
@@ -85,10 +101,10 @@ fn downloads_are_bounded_by_the_stored_size() {
     let _cluster = ARCHIVE.restart_member(&mut backup);
     let mut failures = String::new();
     for &(line, names, access, disk) in ROWS {
-        if disk == OneCopy && !namespaces::available() {
-            continue;
-        }
-        for name in names {
+        for name in names.iter().filter(|name| is_selected(line, name, disk)) {
+            if disk == OneCopy && !namespaces::available() {
+                continue;
+            }
             let stored = ARCHIVE.repository.bytes_up_to(ARCHIVE.state(name).revision);
             let max_bytes = max_downloaded_bytes(stored, name, access, disk);
             let line = line.replace("NAME", name);
