@@ -1,5 +1,6 @@
 //! Local file system access: random-access reads, file metadata, durable writes and scratch files.
 
+mod cipher;
 pub mod durable;
 pub mod local;
 pub mod outfile;

@@ -27,6 +27,7 @@ use super::structure::{
     Outline, Structure, check_with_visitor, is_damage_beyond_freelist, structure,
 };
 use super::summaries::{LeafSummaries, LeafSummarySink};
+use crate::format::bolt::db::ReadWindow;
 use crate::format::bolt::page::Node;
 use crate::format::bolt::page_reader::{LeafVisitor as _, walk_leaves};
 use crate::format::bolt::{Bucket, Db, Root, ScanBudget};
@@ -123,9 +124,8 @@ pub fn examine_with(
 /// Verifies snapshot data at the `content`, `structure` and `semantic` levels in one pass over
 /// `chunks`.
 ///
-/// `image` must contain the same bytes as `chunks`. It is used only to read etcd's metadata, the
-/// leaves that have a finding, and the leaves with records that a compaction has superseded. If the
-/// second result is `None`, call [`examine`] to find the cause.
+/// `image` must contain the same bytes as `chunks`. It is used only to read etcd's metadata and the
+/// leaves that have a finding. If the second result is `None`, call [`examine`] to find the cause.
 ///
 /// # Errors
 /// Returns [`Error::Source`] if `chunks` yields an error.
@@ -303,7 +303,7 @@ impl<'a, R: ReadAt> SemanticCheck<'a, R> {
             }
             None => {
                 let earlier_findings = self.findings.len();
-                let contents = self.finish_scan(scan)?;
+                let contents = self.finish_scan(scan, summaries)?;
                 // The scan continues past a value that cannot be decoded, but etcd exits on it.
                 let mut of_records = self.findings.iter().skip(earlier_findings);
                 of_records.all(|finding| finding.code != findings::ROW.code).then_some(contents)
@@ -326,11 +326,17 @@ impl<'a, R: ReadAt> SemanticCheck<'a, R> {
 
     /// Compares HashKV with the expected value, adds the findings for individual records, and
     /// returns the statistics.
-    fn finish_scan(&mut self, scan: KeyBucketScan) -> Result<Contents> {
+    fn finish_scan(
+        &mut self,
+        scan: KeyBucketScan,
+        summaries: Option<&LeafSummaries<KeyRecordFacts>>,
+    ) -> Result<Contents> {
+        let mut window = ReadWindow::default();
+        let stored_summary = &mut |page| summaries?.get(page, &mut window);
         let hash = OfflineHash {
             revision: self.scan_extent.revision,
             compact_revision: self.scan_extent.compact_revision,
-            hash: scan.hasher.compute_hash(self.db, &self.metadata.key_bucket)?,
+            hash: scan.hasher.compute_hash(self.db, &self.metadata.key_bucket, stored_summary)?,
         };
         let row_count = scan.hasher.record_count();
         let mut tally = scan.hasher.into_analyzer_results();

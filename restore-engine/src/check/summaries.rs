@@ -1,6 +1,6 @@
 //! Summarizes the records of a database in one streaming pass.
 //!
-//! Each record is kept as a summary of about 22 bytes until the B+tree is known, which determines
+//! Each record is kept as a summary of 22 to 28 bytes until the B+tree is known, which determines
 //! the leaves that are in use and their order.
 
 use std::marker::PhantomData;
@@ -85,6 +85,11 @@ impl<F: AnalyzerFields> LeafSummaries<F> {
             row.encode(std::mem::replace(&mut previous_revision, row.main_revision), buffer);
         }
 
+        for (crc, len) in &leaf.partial_checksums {
+            buffer.extend(crc.to_le_bytes());
+            encode_varint((*len).into(), buffer);
+        }
+
         self.offsets.push(index_entry);
         encode_varint(buffer.len() as u64, &mut self.unspilled_summaries);
         self.unspilled_summaries.extend_from_slice(buffer);
@@ -125,6 +130,12 @@ impl<F: AnalyzerFields> LeafSummaries<F> {
             let record = KeyRecordSummary::<F>::decode(previous_revision, bytes)?;
             leaf.push(record.row_key(), record.fingerprint, record.analyzer_fields);
             previous_revision = record.main_revision;
+        }
+        for _ in 0..compacted_rows {
+            let (crc, rest) = bytes.split_first_chunk()?;
+            *bytes = rest;
+            let [len] = decode_varints(bytes)?;
+            leaf.partial_checksums.push((u32::from_le_bytes(*crc), len.try_into().ok()?));
         }
         Some(leaf)
     }

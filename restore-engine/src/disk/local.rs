@@ -16,7 +16,7 @@ use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::fs::{AtFlags, CWD, FlockOperation, StatxFlags};
 use rustix::io::Errno;
 
-use super::temporary::TemporaryKey;
+use super::cipher::TemporaryKey;
 use crate::{Error, Result};
 
 /// A local file with a fixed size that supports random-access reads.

@@ -249,6 +249,12 @@ impl CrcCombiner {
         RunningCrc { crc, len: first.len.saturating_add(second.len) }
     }
 
+    /// Returns the checksum of the bytes of `whole` that follow its `prefix`.
+    pub(crate) fn strip_prefix(&self, whole: RunningCrc, prefix: RunningCrc) -> RunningCrc {
+        let len = whole.len.saturating_sub(prefix.len);
+        RunningCrc { crc: self.combine(prefix, RunningCrc { len, ..whole }).crc, len }
+    }
+
     /// Returns x^(8 * `len`), the factor that advances a CRC by `len` zero bytes.
     fn shift_factor(&self, len: u64) -> u32 {
         if let Some(power) =

@@ -78,12 +78,12 @@ impl Difference {
     }
 }
 
-/// Writes the records of `source` to a new database in `out`, applying `patch` and omitting everything
-/// that `plan` excludes.
+/// Writes the records of `source` to a new database in `out`, applying `patch` and omitting
+/// everything that `plan` excludes.
 ///
 /// # Errors
-/// Fails if `source` cannot be read or `out` cannot be written. Returns [`Error::Request`] if a prefix
-/// to keep matches no key.
+/// Fails if `source` cannot be read or `out` cannot be written. Returns [`Error::Request`] if a
+/// prefix to keep matches no key.
 pub(crate) fn rewrite_database<R: ReadAt, W: Write + Seek>(
     source: &IndexedDb<'_, R>,
     patch: &Patch,

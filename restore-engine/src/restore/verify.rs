@@ -90,8 +90,8 @@ pub(super) fn verify_database(
     Ok(DatabaseVerification { hash_kv, live_keys: contents.live.keys, findings, missing_leases })
 }
 
-/// Examines a database in one sequential pass. Only describing a defect requires a walk of the tree,
-/// whose reads are scattered if the database has been in use.
+/// Examines a database in one sequential pass. Only describing a defect requires a walk of the
+/// tree, whose reads are scattered if the database has been in use.
 fn examine_in_file_order(
     file: &LocalFile,
     scratch_dir: Option<&Path>,

@@ -113,8 +113,8 @@ pub(crate) struct LiveRecordSet(MultiPassHashKv<NoopAnalyzer>);
 impl LiveRecordSet {
     /// Finds the newest records for each entry of `marks`, sharing the passes over the data.
     ///
-    /// Each pass calls `read_leaves` to visit the `key` bucket, and then `read_changes` to visit the
-    /// archived records that follow it, up to a given revision.
+    /// Each pass calls `read_leaves` to visit the `key` bucket, and then `read_changes` to visit
+    /// the archived records that follow it, up to a given revision.
     pub(crate) fn scan_for_each_limit(
         scratch_dir: Option<&Path>,
         read_leaves: &dyn Fn(&mut SummarizedLeaves<'_>) -> Result<()>,
@@ -205,8 +205,8 @@ impl HashKvFilter {
         })
     }
 
-    /// Creates the filter for `revision`. `live_records` is the result of a scan with the limits from
-    /// [`HashKvFilter::required_live_record_limits`].
+    /// Creates the filter for `revision`. `live_records` is the result of a scan with the limits
+    /// from [`HashKvFilter::required_live_record_limits`].
     pub(crate) fn new(
         revision: Revision,
         compact_revision: i64,
@@ -379,7 +379,7 @@ impl KeyBucketScan {
     }
 
     fn key_space<R: ReadAt>(&self, db: &Db<R>, range: &KeyBucketRange) -> Result<KeySpace> {
-        let hash = self.hasher.compute_hash(db, &range.bucket)?;
+        let hash = self.hasher.compute_hash(db, &range.bucket, &mut |_| None)?;
         let hash = OfflineHash {
             revision: range.revision,
             compact_revision: range.compact_revision,

@@ -24,6 +24,9 @@ const MAX_LEAF_CHECKSUMS: usize = 4 << 20;
 /// three times the size of its contents.
 const LEAF_CHECKSUMS_PER_CHUNK: usize = 4096;
 
+/// A callback that returns the summary of a leaf, given its page number.
+pub(crate) type StoredSummary<'a, F> = dyn FnMut(u64) -> Option<LeafRecordSummary<F>> + 'a;
+
 /// The checksum of a leaf page that has records at or below the compact revision.
 #[derive(Debug, Clone, Copy)]
 struct LeafChecksum {
@@ -198,8 +201,14 @@ impl<A: KeyHistoryAnalyzer> MultiPassHashKv<A> {
         self.key_tracker.into_analyzer_results()
     }
 
-    /// Computes HashKV after the last pass. Leaves with superseded records are read again.
-    pub(crate) fn compute_hash<R: ReadAt>(&self, db: &Db<R>, bucket: &Bucket) -> Result<u32> {
+    /// Computes HashKV after the last pass. Leaves with superseded records are read again, unless
+    /// `stored_summary` still has them.
+    pub(crate) fn compute_hash<R: ReadAt>(
+        &self,
+        db: &Db<R>,
+        bucket: &Bucket,
+        stored_summary: &mut StoredSummary<'_, A::Facts>,
+    ) -> Result<u32> {
         let mut sum = RunningCrc::default();
         sum.update(buckets::KEY);
 
@@ -209,7 +218,9 @@ impl<A: KeyHistoryAnalyzer> MultiPassHashKv<A> {
                 hasher: self,
             };
             let compacted_sum = match (&self.compacted_leaves, &bucket.root) {
-                (Some(leaves), Root::Page(_)) => filter.combine_stored_checksums(db, leaves)?,
+                (Some(leaves), Root::Page(_)) => {
+                    filter.combine_stored_checksums(db, leaves, stored_summary)?
+                }
                 _ => filter.checksum_by_rescanning(db, bucket)?,
             };
             sum = self.crc_combiner.combine(sum, compacted_sum);
@@ -251,7 +262,9 @@ impl<A: KeyHistoryAnalyzer> HashKvRecordFilter<'_, A> {
         &self,
         db: &Db<R>,
         leaves: &LeafChecksumList,
+        stored_summary: &mut StoredSummary<'_, A::Facts>,
     ) -> Result<RunningCrc> {
+        let mut summarized_sums = Vec::new();
         let mut leaves_to_reread = Vec::new();
         let mut first_index = 0u32;
         for leaf in leaves.iter() {
@@ -260,19 +273,45 @@ impl<A: KeyHistoryAnalyzer> HashKvRecordFilter<'_, A> {
             if !self.has_live_keys
                 || indexes.clone().any(|index| !self.hasher.key_tracker.is_newest(index))
             {
-                leaves_to_reread.push((u64::from(leaf.page), first_index));
+                let page = u64::from(leaf.page);
+                match stored_summary(page) {
+                    Some(it) => {
+                        summarized_sums.push((page, self.summary_checksum(first_index, &it)));
+                    }
+                    None => leaves_to_reread.push((page, first_index)),
+                }
             }
             first_index = indexes.end;
         }
 
-        let mut filtered_sums = self.reread_leaves(db, &leaves_to_reread)?.into_iter().peekable();
+        let reread_sums = self.reread_leaves(db, &leaves_to_reread)?;
+        let mut filtered_sums = [summarized_sums, reread_sums].map(|it| it.into_iter().peekable());
         let mut total = RunningCrc::default();
         for leaf in leaves.iter() {
-            let filtered = filtered_sums.next_if(|(page, _)| *page == u64::from(leaf.page));
+            let filtered = filtered_sums
+                .iter_mut()
+                .find_map(|sums| sums.next_if(|(page, _)| *page == u64::from(leaf.page)));
             let sum = filtered.map_or(leaf.to_running_crc(), |(_, sum)| sum);
             total = self.hasher.crc_combiner.combine(total, sum);
         }
         Ok(total)
+    }
+
+    /// Like [`Self::leaf_checksum`], but from the summary of the leaf.
+    fn summary_checksum(&self, first_index: u32, leaf: &LeafRecordSummary<A::Facts>) -> RunningCrc {
+        let combiner = &self.hasher.crc_combiner;
+        let mut sum = RunningCrc::default();
+        let mut previous = RunningCrc::default();
+        let records = (first_index..=u32::MAX).zip(&leaf.records);
+        for ((index, record), (crc, len)) in records.zip(&leaf.partial_checksums) {
+            let partial = RunningCrc::new(*crc, u64::from(*len));
+            if self.includes_record(index, record.row_key()) {
+                sum = combiner.combine(sum, combiner.strip_prefix(partial, previous));
+            }
+            previous = partial;
+        }
+        // The remaining records follow the compact revision.
+        combiner.combine(sum, combiner.strip_prefix(leaf.checksum, previous))
     }
 
     /// Reads leaves again, and returns the page number and filtered checksum of each. A leaf is

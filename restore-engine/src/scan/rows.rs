@@ -109,6 +109,8 @@ pub(crate) struct LeafRecordSummary<F> {
     pub(crate) revision_range: Option<(RowKey, RowKey)>,
     /// The checksum of the records up to the revision of the scan.
     pub(crate) checksum: RunningCrc,
+    /// The CRC and the length of `checksum` after each record at or below the compact revision.
+    pub(crate) partial_checksums: Vec<(u32, u32)>,
     /// The number of records at or below the compact revision.
     pub(crate) compacted_record_count: u32,
     /// Whether the leaf has records after the revision of the scan.
@@ -128,6 +130,7 @@ impl<F> Default for LeafRecordSummary<F> {
             records: Vec::new(),
             revision_range: None,
             checksum: RunningCrc::default(),
+            partial_checksums: Vec::new(),
             compacted_record_count: 0,
             has_records_past_bound: false,
             error: None,
@@ -157,6 +160,10 @@ impl<F> LeafRecordSummary<F> {
                 };
                 let (fingerprint, facts) = read_facts(key, &element)?;
                 leaf.push(key, fingerprint, facts);
+                if key.main.0 <= extent.compact_revision {
+                    let len = u32::try_from(leaf.checksum.len()).unwrap_or(u32::MAX);
+                    leaf.partial_checksums.push((leaf.checksum.crc(), len));
+                }
                 Ok(())
             });
 
@@ -215,6 +222,7 @@ impl<F> LeafRecordSummary<F> {
     /// Returns the heap memory used by the summary, in bytes.
     pub(crate) fn heap_bytes(&self) -> usize {
         self.records.capacity() * size_of::<KeyRecordSummary<F>>()
+            + self.partial_checksums.capacity() * size_of::<(u32, u32)>()
     }
 }
 
