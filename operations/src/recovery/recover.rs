@@ -12,7 +12,6 @@ use etcdr_schemas::{Diagnose as _, ExitCode, Notice, NoticeKind, message};
 
 pub use crate::Error;
 pub use crate::snapshots::resolve::DATABASE;
-use crate::support::download_cache::{DATABASES_PER_RESTORE, new_cache};
 
 // Inputs and shared types.
 mod context;
@@ -89,11 +88,8 @@ async fn run_request(
     request: &RecoveryRequest,
     context: &Context<'_>,
 ) -> Result<(Outcome, RecoveryFacts), Error> {
-    // The diagnosis, the preflight checks and the restore all read the same backup. The usual
-    // temporary directory may be in memory.
-    let cache_dirs = vec![std::env::temp_dir(), "/var/tmp".into()];
-    let settings =
-        context.settings.with_download_cache(new_cache(cache_dirs, DATABASES_PER_RESTORE));
+    // The diagnosis, the preflight checks and the restore all read the same backup.
+    let settings = context.settings.with_shared_downloads();
     let context = &context.with_settings(&settings);
 
     let (facts, recovery) = Box::pin(probe::gather_facts(request, context)).await?;

@@ -38,6 +38,7 @@ use crate::backup::capture::v2_store::v2_keys_warning;
 use crate::setup::trust::memory::Memory;
 pub use crate::snapshots::resolve::BuildOptions;
 use crate::snapshots::resolve::{StoredSnapshot, base_snapshot_warnings};
+use crate::support::download_cache::with_short_cache;
 use crate::support::stop::{StopFlag, StoppableProgress};
 
 pub use export::export_with_bumped_revision;
@@ -205,6 +206,7 @@ pub async fn open_image(
     manifest: &Manifest,
     identities: &Identities,
 ) -> Result<OpenedSource, Error> {
+    let (repository, _planning) = with_short_cache(repository, &std::env::temp_dir());
     let image = repository.open_image(&manifest.image, identities).await?;
     let label = manifest.id.to_string();
     let reader = image.random();

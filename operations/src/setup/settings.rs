@@ -21,6 +21,7 @@ use etcdr_schemas::{Sha256Digest, key_text};
 
 pub use crate::Error;
 use crate::setup::state::{self, StateFolder, StateLookup};
+use crate::support::download_cache::{DATABASES_PER_RESTORE, new_cache};
 
 mod credentials;
 mod lost_info;
@@ -346,16 +347,15 @@ impl Settings {
         self.downloads.is_fast = true;
     }
 
-    /// Returns a copy of these settings whose repositories keep their downloads in `cache`.
-    pub(crate) fn with_download_cache(&self, cache: Arc<dyn DownloadCache>) -> Self {
+    /// Returns a copy of these settings whose repositories share one cache of downloads, for a
+    /// command whose steps read the same backup. The cache is in the temporary directory, or in
+    /// `/var/tmp` if that is in memory.
+    #[must_use]
+    pub fn with_shared_downloads(&self) -> Self {
+        let dirs = vec![std::env::temp_dir(), "/var/tmp".into()];
         let mut settings = self.clone();
-        settings.downloads.cache = Some(cache);
+        settings.downloads.cache = Some(new_cache(dirs, DATABASES_PER_RESTORE));
         settings
-    }
-
-    /// Returns the cache from [`Settings::with_download_cache`].
-    pub(crate) fn download_cache(&self) -> Option<&Arc<dyn DownloadCache>> {
-        self.downloads.cache.as_ref()
     }
 
     /// Opens the selected repository with the current credentials.
@@ -386,7 +386,7 @@ impl Settings {
         if self.downloads.is_fast {
             repository = repository.with_fast_downloads();
         }
-        if let Some(cache) = self.download_cache() {
+        if let Some(cache) = &self.downloads.cache {
             repository = repository.with_download_cache(Arc::clone(cache));
         }
         Ok(match self.public_key()? {

@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
@@ -31,6 +31,28 @@ pub(crate) fn with_cache(repository: &Repository, dir: &Path, databases: u64) ->
     }
 }
 
+/// Like [`with_cache`], but the cache accepts new entries only until the returned guard is dropped.
+/// A few scattered reads and the single pass that follows them then share one download.
+pub(crate) fn with_short_cache(repository: &Repository, dir: &Path) -> (Repository, FillGuard) {
+    let dirs = vec![dir.to_owned()];
+    let cache =
+        Arc::new(FileCache { dirs, databases: DATABASES_PER_RESTORE, ..Default::default() });
+    let repository = match repository.download_cache() {
+        Some(_) => repository.clone(),
+        None => repository.clone().with_download_cache(cache.clone()),
+    };
+    (repository, FillGuard(cache))
+}
+
+/// A guard that makes a cache ignore new entries once it is dropped.
+pub(crate) struct FillGuard(Arc<FileCache>);
+
+impl Drop for FillGuard {
+    fn drop(&mut self) {
+        self.0.is_closed.store(true, Relaxed);
+    }
+}
+
 /// Returns a cache whose file is created on first use, in the first of `dirs` that is on a disk.
 pub(crate) fn new_cache(dirs: Vec<PathBuf>, databases: u64) -> Arc<dyn DownloadCache> {
     Arc::new(FileCache { dirs, databases, ..FileCache::default() })
@@ -42,6 +64,7 @@ struct FileCache {
     databases: u64,
     /// The size of the largest database that the command may write.
     database_bytes: AtomicU64,
+    is_closed: AtomicBool,
     file: OnceLock<Option<TemporaryFile>>,
     /// The end of the space that has been assigned to entries.
     end: AtomicU64,
@@ -79,10 +102,10 @@ impl DownloadCache for FileCache {
 
     fn put(&self, key: &str, bytes: &[u8]) {
         let len = bytes.len() as u64;
-        let Some(file) = self.file().filter(|file| self.has_room(file, len)) else { return };
-        if self.entries().len() >= MAX_ENTRIES {
+        if self.is_closed.load(Relaxed) || self.entries().len() >= MAX_ENTRIES {
             return;
         }
+        let Some(file) = self.file().filter(|file| self.has_room(file, len)) else { return };
 
         // No offset is written twice, which the encryption requires.
         let start = self.end.fetch_add(len, Relaxed);

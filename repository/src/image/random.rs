@@ -104,6 +104,14 @@ impl RandomImage {
         }
     }
 
+    /// Frees the cached frames and chunks. Call this when other work follows a pass.
+    pub fn free_caches(&self) {
+        let mut cache = self.lock_cache();
+        cache.frames.clear();
+        cache.idle_readers.clear();
+        self.opened_data.stored_object.clear_cache();
+    }
+
     fn lock_cache(&self) -> MutexGuard<'_, FrameCache> {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }

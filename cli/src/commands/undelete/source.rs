@@ -36,6 +36,11 @@ pub(super) async fn read_objects_to_restore(
     global: &Global,
     encryption: &EncryptionConfig,
 ) -> Result<ObjectsToRestore> {
+    // The search for a recovery point reads the backup that the objects then come from.
+    let mut global = global.clone();
+    *global.settings = global.settings.with_shared_downloads();
+    let global = &global;
+
     let has_external_snapshots = global.settings.config.repository.has_files();
     let is_source = |word: &&str| {
         is_backup_source_argument(word, args.objects.key_or_object_names(), has_external_snapshots)

@@ -44,7 +44,7 @@ const MAX_LEASES_PER_NOTICE: usize = 5;
 
 /// The data from the repository that is needed to rebuild a recovery point.
 struct ArchiveReplayInput {
-    base_snapshot: RandomImage,
+    base_snapshot: Arc<RandomImage>,
     changes: ArchivedChanges,
     /// The snapshot's checksum and the timeline ID. Together with the revision, they identify the
     /// database contents.
@@ -105,7 +105,7 @@ impl Finder<'_> {
 
         let work = move || {
             let ArchiveReplayInput { base_snapshot, mut changes, source_identity } = input;
-            let db = Db::open(base_snapshot)?.with_scratch_for(&file);
+            let db = Db::open(&*base_snapshot)?.with_scratch_for(&file);
             let (target, proven) = changes.choose_target(&db, history)?;
             let out = BufWriter::with_capacity(1 << 20, file);
             let replayed = replay(&db, &mut changes.segments, target, out, progress.as_ref())?;
@@ -144,7 +144,7 @@ impl Finder<'_> {
         let ArchiveReplayInput { base_snapshot, mut changes, .. } =
             self.open_replay_input(point).await?;
         let work = move || {
-            let db = Db::open(base_snapshot)?;
+            let db = Db::open(&*base_snapshot)?;
             let (target, proven) = changes.choose_target(&db, History::All)?;
             let hash = replay_hash(&db, &mut changes.segments, target, progress.as_ref())?;
             require_reported_hash(hash, proven.as_ref()).map(|()| proven)
@@ -162,6 +162,7 @@ impl Finder<'_> {
             },
             segments: point.segments.clone(),
             base_position: point.base_position,
+            base_snapshot: None,
             metadata: SegmentMetadata::default(),
             unreadable_segment_key: Arc::default(),
         }
@@ -169,17 +170,19 @@ impl Finder<'_> {
 
     async fn open_replay_input(&self, point: &FoundMoment) -> Result<ArchiveReplayInput, Error> {
         let manifest = self.repository.manifest(self.cluster, &point.base).await?.manifest;
-        let segments = self.segment_record_source(point);
+        let mut segments = self.segment_record_source(point);
         if let Some(cache) = self.repository.download_cache() {
             let changed_bytes = segments.record_bytes().unwrap_or_default();
             cache.expect_database(manifest.image.plain_size.saturating_add(changed_bytes));
         }
 
         let image = self.repository.open_image(&manifest.image, self.identities).await?;
+        let base_snapshot = Arc::new(image.random());
+        segments.base_snapshot = Some(Arc::clone(&base_snapshot));
         let hashes = point.segments.iter().filter_map(|(_, head)| head.hash_kv.clone());
         let reported_kv_hashes = snapshot_hash_kv(&manifest).into_iter().chain(hashes).collect();
         Ok(ArchiveReplayInput {
-            base_snapshot: image.random(),
+            base_snapshot,
             changes: ArchivedChanges { segments, reported_kv_hashes, revision: point.revision },
             source_identity: format!("{} {}", manifest.image.plain_sha256, point.history),
         })
@@ -190,7 +193,7 @@ impl ArchivedChanges {
     /// Returns the target of a replay on `db`, and the hash to verify the result against.
     fn choose_target(
         &self,
-        db: &Db<RandomImage>,
+        db: &Db<&RandomImage>,
         history: History,
     ) -> Result<(ReplayTarget, Option<StreamHash>), Error> {
         let at = self.revision;
@@ -356,6 +359,8 @@ pub(crate) struct SegmentRecordSource {
     reader: SegmentReader,
     segments: Vec<SegmentWithHeader>,
     base_position: Option<Position>,
+    /// The snapshot that a replay reads in turn with the segments, and whose memory they reuse.
+    base_snapshot: Option<Arc<RandomImage>>,
     metadata: SegmentMetadata,
     /// Receives the object key of the first segment that cannot be read.
     unreadable_segment_key: Arc<OnceLock<String>>,
@@ -395,6 +400,8 @@ impl SegmentReader {
 /// The maximum number of segments that are read ahead while one is decompressed. Reading ahead
 /// hides latency, because a short segment takes as long to fetch as a one-megabyte segment.
 const MAX_PREFETCHED_SEGMENTS: usize = 16;
+/// The total size of the segments that may be read ahead even on a slow link.
+const MIN_PREFETCHED_BYTES: u64 = 8 << 20;
 
 /// Yields segments in order, and reads the following segments in the background.
 struct SegmentPrefetcher<'a, I: Iterator<Item = &'a SegmentWithHeader>> {
@@ -407,7 +414,8 @@ impl<'a, I: Iterator<Item = &'a SegmentWithHeader>> SegmentPrefetcher<'a, I> {
     /// Starts background reads until a prefetch limit is reached. A single segment may exceed the
     /// limit on bytes.
     fn start_background_reads(&mut self) {
-        let max_bytes = self.reader.repository.read_ahead_bytes();
+        // A segment is in memory twice while it is decrypted.
+        let max_bytes = (self.reader.repository.read_ahead_bytes() / 2).max(MIN_PREFETCHED_BYTES);
         let mut bytes: u64 = self.in_flight.iter().map(|((segment, _), _)| segment.size).sum();
         while self.in_flight.len() < MAX_PREFETCHED_SEGMENTS
             && let Some(next) = self.remaining.next_if(|(segment, _)| {
@@ -518,6 +526,7 @@ impl RowSource for SegmentRecordSource {
     }
 
     fn rows(&mut self, up_to: Revision, visit: &mut TakeRow<'_>) -> Result<(), EngineError> {
+        self.base_snapshot.as_deref().inspect(|snapshot| snapshot.free_caches());
         self.visit_records(up_to, visit)
     }
 }

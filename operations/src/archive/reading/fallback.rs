@@ -84,7 +84,18 @@ impl Finder<'_> {
             Err(_) => self.repository.clone(),
         };
         let finder = self.with_repository(&repository);
-        let mut search = finder.start_search();
+        finder.build_from_intact_objects(name, scope, history, create_file, progress).await
+    }
+
+    async fn build_from_intact_objects(
+        &self,
+        name: MomentName,
+        scope: SearchScope,
+        history: History,
+        create_file: &MakeFile<'_>,
+        progress: &Arc<dyn Progress>,
+    ) -> Result<Option<BuiltMoment>, Error> {
+        let mut search = self.start_search();
         let mut skip_notices = Vec::new();
         let mut first_error = None;
         let mut stale_retries = 0;
@@ -96,7 +107,7 @@ impl Finder<'_> {
                     return Ok(None);
                 };
                 let written =
-                    finder.write(&found, history, create_file()?, Arc::clone(progress)).await?;
+                    self.write(&found, history, create_file()?, Arc::clone(progress)).await?;
                 Ok::<_, Error>(Some((found, written)))
             };
             let error = match attempt.await {
