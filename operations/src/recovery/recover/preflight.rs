@@ -222,9 +222,8 @@ async fn verify_source(
         }
     };
 
-    // The data directory's disk may only become writable during the recovery.
+    let data_dir = data_dir.filter(|dir| can_build_next_to(context, facts, dir));
     let create_file = context.new_file;
-    let data_dir = data_dir.filter(|dir| create_file(Some(dir)).is_ok());
     let create_file = move || match data_dir {
         Some(dir) => create_file(Some(dir)),
         None => create_file(None).map(resolve::encrypted),
@@ -276,6 +275,14 @@ async fn verify_source(
     };
     let is_reusable = data_dir.is_some() && matches!(built, resolve::Source::PointInTime(..));
     Ok((source, CheckedSource { impact, built: is_reusable.then_some(built) }))
+}
+
+/// Returns `true` if the disk of `data_dir` is writable and has ample room for a database. etcd may
+/// still be running on that disk, and would exit if it filled up.
+fn can_build_next_to(context: &Context<'_>, facts: &RecoveryFacts, data_dir: &Path) -> bool {
+    let saved_bytes = facts.backups.snapshot_manifest.as_ref().map(|manifest| manifest.db_size);
+    saved_bytes.is_some_and(|bytes| check_disk_space(facts, bytes.saturating_mul(2)).is_ok())
+        && (context.new_file)(Some(data_dir)).is_ok()
 }
 
 /// Replays the WAL of a local source. Returns `None` if the probe did not replay that WAL, for
