@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -18,8 +19,8 @@ use etcdr_restore_engine::facts::facts;
 use etcdr_restore_engine::membership::InitialCluster;
 use etcdr_restore_engine::mvcc::{RowKey, key_of};
 use etcdr_restore_engine::plan::{Bump, RestoreOptions, RestoreRequest, Selection, Target, plan};
-use etcdr_restore_engine::restore::{preflight, restore};
-use etcdr_restore_engine::stream::RestoreSource;
+use etcdr_restore_engine::restore::{SourceBytes, preflight, restore};
+use etcdr_restore_engine::stream::{ExpectedChecksum, HashVerifier, RestoreSource};
 use etcdr_restore_engine::{Error, check, scan};
 use etcdr_schemas::pb::etcd::KeyValue;
 use etcdr_schemas::report::{DropReason, History, RestoreReceipt};
@@ -721,6 +722,74 @@ fn kubernetes_profile_drops_api_server_leases() {
     assert_eq!(facts.encryption_keys[0].key, "key1");
     assert_eq!(facts.objects["nodes"], 1);
     assert!(restored.receipt.plan.checklist[0].why.contains("key1"));
+}
+
+/// Restores `raw` for Kubernetes as a database that this process wrote. Also returns whether the
+/// file itself became the restored database.
+fn restore_written(raw: &[u8], bump: Bump) -> (RestoreOutput, bool) {
+    let dir = TempDir::new().unwrap();
+    let source_file = dir.path().join("written");
+    fs::write(&source_file, raw).unwrap();
+    let inode = source_file.metadata().unwrap().ino();
+
+    let selection = Selection { kubernetes: true, ..Selection::default() };
+    let mut request = restore_request(raw, dir.path(), selection);
+    let checked = HashVerifier::ByWriter(History::All);
+    let sha256 = request.source.sha256;
+    request.source.expected = Some(ExpectedChecksum { size: raw.len() as u64, sha256, checked });
+    (request.options.bump, request.options.mark_compacted) = (bump, bump != Bump::None);
+
+    let bytes: SourceBytes<std::iter::Empty<_>> = SourceBytes::File(source_file);
+    let receipt = restore(&plan(request).unwrap(), bytes, &|| unix_time(NOW), &NoProgress).unwrap();
+    let database = dir.path().join("m/member/snap/db");
+    let output = RestoreOutput { receipt, bytes: fs::read(&database).unwrap() };
+    (output, database.metadata().unwrap().ino() == inode)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(24))]
+
+    /// Lease 4 does not exist, and has to be recreated.
+    #[test]
+    fn written_database_is_patched_to_the_records_of_a_rewrite(
+        puts in proptest::collection::vec(
+            (proptest::bool::weighted(0.2), 0usize..900, 0i64..5),
+            1..150,
+        ),
+        is_bumped: bool,
+    ) {
+        let record = |(main, (is_api_server, size, lease)): (i64, (bool, usize, i64))| {
+            let kind = if is_api_server { "masterleases" } else { "events" };
+            let value = KeyValue {
+                key: format!("/registry/{kind}/{main}").into(),
+                create_revision: main,
+                mod_revision: main,
+                version: 1,
+                value: vec![b'v'; size].into(),
+                lease,
+            };
+            (RowKey::put(Revision(main), 0).encode(), value.encode_to_vec())
+        };
+        let leases = (1..4).map(|id| lease_row(id, 15)).collect();
+        let file = build_snapshot(1024, (2..).zip(puts).map(record).collect(), leases, None);
+        let raw = &file[..file.len() - 32];
+        let bump = if is_bumped { Bump::By(1000) } else { Bump::None };
+
+        let (patched, is_same_file) = restore_written(raw, bump);
+
+        let dir = TempDir::new().unwrap();
+        let selection = Selection { kubernetes: true, ..Selection::default() };
+        let mut request = restore_request(&file, dir.path(), selection);
+        (request.options.bump, request.options.mark_compacted) = (bump, is_bumped);
+        let rewritten = execute_request(&file, request).unwrap();
+        prop_assert!(is_same_file);
+        for bucket in [b"key".as_slice(), b"lease", b"meta"] {
+            let expected = bucket_rows(&rewritten.db(), bucket);
+            prop_assert_eq!(bucket_rows(&patched.db(), bucket), expected);
+        }
+        let dropped = |output: RestoreOutput| output.receipt.rebuilt.unwrap().dropped;
+        prop_assert_eq!(dropped(patched), dropped(rewritten));
+    }
 }
 
 #[test]
