@@ -13,6 +13,7 @@
 
 use std::path::Path;
 use std::sync::mpsc::sync_channel;
+use std::sync::{Mutex, OnceLock, PoisonError};
 
 use etcdr_schemas::{Diagnose as _, ExitCode, Progress, ReadAt, Revision};
 
@@ -71,8 +72,9 @@ impl Indexer {
         let is_usable = |(outline, _): &(Db<Outline>, _)| {
             outline.meta() == db.meta() && Outline::intact_structure(outline).is_some()
         };
-        let index = self.sink.finish().filter(is_usable);
-        IndexedDb { db, up_to: self.up_to, index, limits: SortLimits::DEFAULT }
+        let (outline, summaries) = self.sink.finish().filter(is_usable).unzip();
+        let summaries = Mutex::new(summaries);
+        IndexedDb { db, up_to: self.up_to, outline, summaries, limits: SortLimits::DEFAULT }
     }
 }
 
@@ -90,8 +92,10 @@ impl DatabaseSink for Indexer {
 pub(crate) struct IndexedDb<'a, R> {
     db: &'a Db<R>,
     up_to: Revision,
-    /// The outline and the summaries of the leaves, if they show that the structure is intact.
-    index: Option<(Db<Outline>, LeafSummaries<()>)>,
+    /// The outline, if it shows that the structure is intact.
+    outline: Option<Db<Outline>>,
+    /// The summaries of the outline's leaves, until a scan needs their memory.
+    summaries: Mutex<Option<LeafSummaries<()>>>,
     limits: SortLimits,
 }
 
@@ -138,13 +142,13 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
 
     /// Returns `true` if indexing has shown that the page structure is intact.
     pub(crate) const fn is_known_intact(&self) -> bool {
-        self.index.is_some()
+        self.outline.is_some()
     }
 
     /// Calls `visit` for each record of a bucket other than `key`, in key order.
     pub(crate) fn scan_small_bucket(&self, bucket: &Bucket, visit: &mut Visit<'_>) -> Result<()> {
-        match &self.index {
-            Some((outline, _)) => outline.scan(bucket, visit),
+        match &self.outline {
+            Some(outline) => outline.scan(bucket, visit),
             None => self.db.scan_in_batches(bucket, visit),
         }
     }
@@ -158,7 +162,8 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
         };
 
         let bucket = self.key_bucket()?;
-        match (&self.index, &bucket.root) {
+        let summaries = self.summaries.lock().unwrap_or_else(PoisonError::into_inner);
+        match (self.outline.as_ref().zip(summaries.as_ref()), &bucket.root) {
             (Some((outline, summaries)), Root::Page(_)) => {
                 let budget = ScanBudget { answers: Outline::RESULT_BUDGET_BYTES, ..1.into() };
                 let visitor = SummaryLookup { db: self.db, summaries, summarizer };
@@ -184,7 +189,7 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
     }
 
     /// Calls `visit` for each record that `is_wanted`, in revision order, and computes the checksum
-    /// of the records that `is_summed`.
+    /// of the records that `is_summed`. This frees the summaries, so call it last.
     ///
     /// The wanted records pass through a temporary file in the scratch directory, which shrinks as
     /// they are visited. If that file cannot be written, each batch that fits in memory takes a
@@ -197,7 +202,9 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
         progress: &dyn Progress,
     ) -> Result<ScanTotals> {
         let (leaves, records) = self.list_leaves(is_wanted)?;
-        let last = std::sync::OnceLock::new();
+        *self.summaries.lock().unwrap_or_else(PoisonError::into_inner) = None;
+
+        let last = OnceLock::new();
         let sort = |leaves: &[Leaf], file| {
             let sorter = RecordSorter::new(leaves, file, self.limits);
             let sort_leaf = |leaf: &Leaf, node: &Node<'_>| {
@@ -241,8 +248,8 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
     }
 
     fn key_bucket(&self) -> Result<Bucket> {
-        let bucket = match &self.index {
-            Some((outline, _)) => outline.bucket(buckets::KEY),
+        let bucket = match &self.outline {
+            Some(outline) => outline.bucket(buckets::KEY),
             None => self.db.bucket(buckets::KEY),
         };
         bucket?.ok_or_else(missing_key_bucket_error)

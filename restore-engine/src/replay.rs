@@ -95,7 +95,7 @@ pub struct ReplayOutput<W> {
 
 /// Writes the database as of `moment` to `out`, by adding the records and leases of `source` to
 /// `base`. Scattered records are sorted in the scratch directory of `base`. Without one, `base` is
-/// read again for each 32 MiB of them.
+/// read again for each 16 MiB of them.
 ///
 /// # Errors
 /// Fails if `base` is corrupt, if the records of `source` do not continue from `base` up to the

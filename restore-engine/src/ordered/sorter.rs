@@ -27,13 +27,13 @@ pub(super) struct SortLimits {
     /// The size of all write buffers together, and of the records that are sorted without a file.
     pub(super) buffers: u64,
     /// The smallest and the largest size of one region's write buffer. The smallest applies from
-    /// 16 GiB of records.
+    /// 8 GiB of records.
     pub(super) write: (u64, u64),
 }
 
 impl SortLimits {
     pub(super) const DEFAULT: Self =
-        Self { region: 16 << 20, buffers: 32 << 20, write: (32 << 10, 256 << 10) };
+        Self { region: 16 << 20, buffers: 16 << 20, write: (32 << 10, 256 << 10) };
 
     /// Splits `leaves` into batches that can be sorted without a file.
     pub(super) fn batches_in_memory(self, leaves: &[Leaf]) -> impl Iterator<Item = &[Leaf]> {

@@ -116,7 +116,7 @@ proptest! {
         let db = if has_dir { db.with_scratch_for(&output) } else { db };
         let mut indexed = IndexedDb::read(&db, Revision(up_to), &NoProgress).unwrap();
         prop_assert!(indexed.is_known_intact());
-        indexed.index = indexed.index.filter(|_| has_index);
+        indexed.outline = indexed.outline.filter(|_| has_index);
         indexed.limits = SMALL_LIMITS;
 
         let mut visited = Vec::new();
