@@ -84,6 +84,10 @@ pub(crate) async fn gather_facts(
         }
     }
     drop_cloned_cluster_peers(&mut facts);
+    if facts.own_status_if_serving().is_some() || facts.serving_peer().is_some() {
+        let search = Box::pin(facts.backups.finish_deletion_search(context));
+        PollTimer::start(context.on_event).run_attempt("the repository", search).await;
+    }
     Box::pin(forget_undeleted_objects(context, &connect, &mut facts)).await;
     let original = facts.original_if_repeated(&request.action, (context.clock)());
     facts.original_database = original.filter(|path| path.exists()).map(Path::to_owned);

@@ -57,6 +57,9 @@ pub(crate) struct AvailableBackups {
     pub(crate) recent_mass_deletion: Option<MassDeletion>,
     /// The pinned name of the revision before `recent_mass_deletion`.
     pub(crate) pinned_before_deletion: Option<String>,
+    /// Whether the search for `recent_mass_deletion` has been put off. It downloads hours of
+    /// changes, and cannot affect a restore of a named backup unless a member is serving.
+    pub(crate) has_deferred_deletion_search: bool,
     /// The last change in the change archive.
     pub(crate) last_archived_change: Option<LastChange>,
     /// The manifest of the newest snapshot taken before etcd lost any data.
@@ -213,7 +216,11 @@ impl AvailableBackups {
         }
 
         self.last_archived_change = finder.last_change().await.unwrap_or_default();
-        self.read_recent_mass_deletion(&finder).await;
+        self.has_deferred_deletion_search =
+            request.mode == Mode::Execute && matches!(request.action, Action::RestoreBackup(_));
+        if !self.has_deferred_deletion_search {
+            self.read_recent_mass_deletion(&finder).await;
+        }
         self.read_forks(&finder).await;
         self.notes.push(match snapshots.iter().filter_map(|summary| summary.proven_at).max() {
             Some(drilled_at) => {
@@ -304,6 +311,20 @@ impl AvailableBackups {
             revision: Some(point.map_or(snapshot.revision, |point| point.revision)),
             what: describe_newest_backup(point_time, finder.now),
         }];
+    }
+
+    /// Searches for a recent mass deletion, if that has been put off.
+    pub(super) async fn finish_deletion_search(&mut self, context: &Context<'_>) {
+        let settings = context.settings;
+        if std::mem::take(&mut self.has_deferred_deletion_search)
+            && let Ok(repository) = settings.open().await
+            && let Ok(identities) = settings.identities()
+        {
+            let (cluster, now) = (&settings.config.cluster, (context.clock)());
+            let finder = Finder::new(&repository, cluster, &identities, now)
+                .with_memory(Memory::from_settings(settings));
+            self.read_recent_mass_deletion(&finder).await;
+        }
     }
 
     /// Reads the last mass deletion within [`MAX_MASS_DELETION_AGE`], if any.
