@@ -216,11 +216,7 @@ impl AvailableBackups {
         }
 
         self.last_archived_change = finder.last_change().await.unwrap_or_default();
-        self.has_deferred_deletion_search =
-            request.mode == Mode::Execute && matches!(request.action, Action::RestoreBackup(_));
-        if !self.has_deferred_deletion_search {
-            self.read_recent_mass_deletion(&finder).await;
-        }
+        self.start_deletion_search(request, &finder).await;
         self.read_forks(&finder).await;
         self.notes.push(match snapshots.iter().filter_map(|summary| summary.proven_at).max() {
             Some(drilled_at) => {
@@ -311,6 +307,15 @@ impl AvailableBackups {
             revision: Some(point.map_or(snapshot.revision, |point| point.revision)),
             what: describe_newest_backup(point_time, finder.now),
         }];
+    }
+
+    /// Searches for a recent mass deletion, or puts that off if the request may not need it.
+    async fn start_deletion_search(&mut self, request: &RecoveryRequest, finder: &Finder<'_>) {
+        self.has_deferred_deletion_search =
+            request.mode == Mode::Execute && matches!(request.action, Action::RestoreBackup(_));
+        if !self.has_deferred_deletion_search {
+            self.read_recent_mass_deletion(finder).await;
+        }
     }
 
     /// Searches for a recent mass deletion, if that has been put off.
