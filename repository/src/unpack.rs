@@ -33,6 +33,7 @@ mod peek;
 mod sparse;
 mod tar_listing;
 
+pub use entry::placeholder_beside;
 pub use folder::{Folder, FolderListing, ListedFile};
 pub use peek::{Content, Head};
 

@@ -17,7 +17,9 @@ use std::path::Path;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::newest::SKEW;
-use etcdr_repository::unpack::{Content, Folder, FolderListing, Head, ListedFile};
+use etcdr_repository::unpack::{
+    Content, Folder, FolderListing, Head, ListedFile, placeholder_beside,
+};
 use etcdr_repository::{SnapshotName, StoreFault};
 use etcdr_schemas::config::EXTERNAL_URL_PREFIX;
 use etcdr_schemas::plural::counted;
@@ -334,7 +336,12 @@ fn possible_snapshot_files(mut listing: FolderListing) -> Vec<ListedFile> {
         is_empty_and_dated || patterns.contains(&names::mask_digits(&file.name))
     });
     files.extend(tiny);
-    files.retain(|file| !names::is_metadata_or_upload_chunk(&file.name));
+
+    let placeholders: BTreeSet<_> =
+        files.iter().filter_map(|file| placeholder_beside(&file.name)).collect();
+    files.retain(|file| {
+        !names::is_metadata_or_upload_chunk(&file.name) && !placeholders.contains(&file.name)
+    });
     files
 }
 

@@ -1,8 +1,10 @@
 //! Selects the archive entry that contains the snapshot, and reads only that entry.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek as _, SeekFrom};
 
+use chrono::NaiveDate;
 use flate2::read::DeflateDecoder;
 use zip::result::ZipError;
 use zip::{CompressionMethod, ZipArchive};
@@ -112,6 +114,19 @@ pub(super) enum EntrySelectionError {
 const METADATA_FILE_SUFFIXES: [&str; 10] =
     [".json", ".log", ".md", ".md5", ".rkestate", ".sha256", ".sha256sum", ".txt", ".yaml", ".yml"];
 
+/// Returns the path of the database without keys that Kubespray stores beside the snapshot at
+/// `path`, or `None` if `path` is not a Kubespray snapshot.
+///
+/// Each backup is a directory `etcd-DATE_TIME` with `snapshot.db` and the output of the v2 command
+/// `etcdctl backup`. In any other directory, `member/snap/db` may have the newest data.
+#[must_use]
+pub fn placeholder_beside(path: &str) -> Option<String> {
+    let directory = path.strip_suffix(".part").unwrap_or(path).strip_suffix("/snapshot.db")?;
+    let time = base_name(directory).strip_prefix("etcd-")?;
+    NaiveDate::parse_and_remainder(time, "%Y-%m-%d_").ok()?;
+    Some(format!("{directory}/member/snap/db"))
+}
+
 /// Selects the entry that contains the snapshot. The first rule that matches any entry must match
 /// exactly one.
 pub(super) fn choose_snapshot_entry(
@@ -132,6 +147,9 @@ pub(super) fn choose_snapshot_entry(
     ];
     // macOS stores the attributes of `x` in an entry `._x`.
     files.retain(|file| !base_name(&file.name).starts_with("._"));
+    let placeholders: BTreeSet<_> =
+        files.iter().filter_map(|file| placeholder_beside(&file.name)).collect();
+    files.retain(|file| !placeholders.contains(&file.name));
 
     for rule in rules {
         let mut matching = files.iter().filter(|file| rule(file));

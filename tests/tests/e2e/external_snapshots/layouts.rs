@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use etcdr_tests::etcd::Cluster;
+use etcdr_tests::process::{command, run_to_exit};
 use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::{skip, versions};
 
@@ -95,6 +97,40 @@ fn deltas_chunks_and_metadata_are_not_snapshots() {
     let problems =
         format_rows(&status["clusters"], &["cluster", "problems/0/kind", "problems/1/kind"]);
     assert_eq!(problems, ["v2 unproven"]);
+}
+
+#[test]
+fn database_without_keys_in_a_kubespray_backup_is_not_a_snapshot() {
+    let (backup, dir) = external_fixture();
+    let cluster = Cluster::new(versions::oldest(), 1, &backup.dir().join("live"));
+    let names = ["etcd-2024-04-19_03:00:00", "etcd-2024-04-19_04:00:00"];
+    for name in names {
+        cluster.ctl(&["put", name, "1"]);
+        let mut v2 = command(versions::oldest().tool("etcdctl"));
+        v2.env("ETCDCTL_API", "2").args(["backup", "--data-dir"]).arg(&cluster.members[0].data_dir);
+        run_to_exit(v2.arg("--backup-dir").arg(dir.join(name)), &[]).assert_ok();
+        cluster.ctl(&["snapshot", "save", &format!("{}/{name}/snapshot.db", dir.display())]);
+    }
+
+    let audit = run_json(&backup, "audit --warnings-ok", 0);
+    assert_eq!([&audit["totals"]["good"], &audit["totals"]["damaged"]], [2, 0]);
+    assert_eq!(run_json(&backup, "restore latest~1 --data-dir new", 0)["live_keys"], 1);
+
+    if skip::has_tools(&["tar"]) {
+        let tarball =
+            pack_with_script(&format!("tar -C {} -cz ./{}", dir.display(), names[1]), b"");
+        fs::write(backup.path("backup.tgz"), tarball).unwrap();
+        assert_eq!(run_json(&backup, "verify --file backup.tgz", 0)["revision"], 3);
+    }
+
+    // Without its snapshot, the backup has failed. In another directory, both files count.
+    fs::remove_file(dir.join(names[1]).join("snapshot.db")).unwrap();
+    run_json(&backup, "audit --warnings-ok", 20);
+    fs::rename(dir.join(names[0]), dir.join("2024-04-19_03:00:00")).unwrap();
+    assert_eq!(
+        run_json(&backup, "snapshot list --warnings-ok", 0)["files"].as_array().unwrap().len(),
+        3
+    );
 }
 
 #[test]
