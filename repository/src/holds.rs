@@ -242,7 +242,25 @@ impl Repository {
         cluster: &ClusterName,
         now: DateTime<Utc>,
     ) -> Result<BTreeMap<SnapshotId, HoldState>> {
-        let ids = self.list_held_ids(cluster).await?;
+        self.holds_including(cluster, &[], now).await
+    }
+
+    /// Like [`Repository::holds`], but also finds the holds on `snapshots` that the listing omits.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Repository::holds`].
+    pub async fn holds_including(
+        &self,
+        cluster: &ClusterName,
+        snapshots: &[SnapshotId],
+        now: DateTime<Utc>,
+    ) -> Result<BTreeMap<SnapshotId, HoldState>> {
+        let mut ids = self.list_held_ids(cluster).await?;
+        let unlisted = snapshots.iter().filter(|id| !ids.contains(id));
+        let unlisted = unlisted.map(|id| layout::hold(cluster, id)).collect();
+        let found = self.look_up_unlisted(unlisted).await?;
+        ids.extend(found.iter().filter_map(|hold| layout::parse_hold(cluster, &hold.location)));
+
         let mut states = stream::iter(ids)
             .map(|id| async move { (id, self.hold_of(cluster, &id, now).await) })
             .buffered(HOLD_READ_CONCURRENCY);

@@ -18,6 +18,7 @@ use crate::newest::{self, Candidate, VerificationStatus};
 use crate::repository::Repository;
 
 mod listing;
+mod omitted;
 
 pub use listing::{
     ClusterObjects, ExaminedManifest, ImageBytes, ListingScope, MAX_OBJECTS, MAX_UNKNOWN_KEYS,

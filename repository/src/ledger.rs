@@ -106,8 +106,7 @@ struct ListedDeletionLogPage {
 /// The result of listing the deletion log's prefix.
 #[derive(Debug, Default)]
 struct DeletionLogListing {
-    /// The pages, newest first. Contains at most one more than [`MAX_DELETION_LOG_PAGES`], to
-    /// detect an overflow.
+    /// The pages, newest first. Contains more than [`MAX_DELETION_LOG_PAGES`] after an overflow.
     pages: Vec<(Path, ListedDeletionLogPage)>,
     orphaned_signatures: Vec<(Path, StoredObject)>,
 }
@@ -431,6 +430,13 @@ impl Repository {
                     listed.pop_first();
                 }
             }
+        }
+
+        // A page whose signature is deleted as an orphan would never be trusted again.
+        let unlisted = signatures.keys().filter(|page| !pages.contains_key(*page));
+        for page in self.look_up_unlisted(unlisted.cloned().collect()).await? {
+            let object = StoredObject { size: page.size, modified: page.last_modified };
+            pages.insert(page.location, object);
         }
 
         let newest_first = pages.into_iter().rev();

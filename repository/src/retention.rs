@@ -8,8 +8,8 @@
 //!
 //! A snapshot is kept if any rule selects it. If there is a size limit, the oldest snapshots are
 //! then deleted until the rest fit. Held snapshots are never deleted, and neither are each
-//! cluster's newest healthy snapshot, its newest snapshot that passed an audit, and the last
-//! healthy snapshot of every lineage that has ended.
+//! cluster's newest healthy snapshot, its newest snapshot that passed an audit, the last
+//! healthy snapshot of every lineage that has ended, and those named with [`Policy::keeping`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,8 +28,8 @@ use crate::newest::{self, Candidate, SnapshotTime};
 pub struct Policy {
     retention: Retention,
     zone: Zone,
-    /// The snapshots with which a lineage ends.
-    lineage_ends: BTreeSet<SnapshotId>,
+    /// The snapshots that have the last copy of something, each with the reason to keep it.
+    last_copies: Vec<(SnapshotId, String)>,
 }
 
 /// The decision to keep or delete a snapshot, with its reasons.
@@ -65,14 +65,24 @@ impl Policy {
         if retention.max_total_size.is_some_and(|size| size.0 == 0) {
             return Err(bad_policy("max_total_size must be greater than zero".to_owned()));
         }
-        Ok(Self { retention: retention.clone(), zone, lineage_ends: BTreeSet::new() })
+        Ok(Self { retention: retention.clone(), zone, last_copies: Vec::new() })
     }
 
     /// Returns the policy, extended to keep the last snapshot of each lineage that has ended. It is
     /// the only copy of the data that a rollback or a reset discarded.
     #[must_use]
     pub fn keeping_ended(&self, lineages: &Lineages) -> Self {
-        Self { lineage_ends: lineages.last_snapshots(), ..self.clone() }
+        let reason = "last snapshot before a restore, rollback or reset";
+        self.keeping(lineages.last_snapshots().into_iter().map(|id| (id, reason.to_owned())))
+    }
+
+    /// Returns the policy, extended to keep `snapshots` for the given reasons, even beyond the size
+    /// limit.
+    #[must_use]
+    pub fn keeping(&self, snapshots: impl IntoIterator<Item = (SnapshotId, String)>) -> Self {
+        let mut policy = self.clone();
+        policy.last_copies.extend(snapshots);
+        policy
     }
 
     /// Returns `true` if the policy has a keep rule or a size limit, and can therefore delete
@@ -253,9 +263,9 @@ fn protect_snapshots(
     for (id, detail) in newest::protected(snapshots) {
         add_keep_reason(reasons, id, PruneRule::NewestVerified, detail.to_owned());
     }
-    for id in &policy.lineage_ends {
-        let detail = "last snapshot before a restore, rollback or reset".to_owned();
-        add_keep_reason(reasons, *id, PruneRule::NewestVerified, detail);
+    // A snapshot reports one reason for each rule. The one that was added last takes precedence.
+    for (id, detail) in policy.last_copies.iter().rev() {
+        add_keep_reason(reasons, *id, PruneRule::NewestVerified, detail.clone());
     }
     reasons.keys().copied().collect()
 }

@@ -115,8 +115,8 @@ impl Repository {
     ///
     /// These are snapshot data, chunk checksums, host files, signatures, lock records, deletion log
     /// pages, tombstones and incomplete uploads. The cluster is listed again first, which protects
-    /// the objects of newly written manifests. An object that the storage backend refuses to delete
-    /// is counted and skipped.
+    /// the objects of newly written manifests, and [`Inventory::add_unlisted`] completes that
+    /// listing. An object that the storage backend refuses to delete is counted and skipped.
     ///
     /// # Errors
     /// Returns [`crate::Error::Store`] if the storage backend fails. Only unneeded objects have
@@ -131,7 +131,9 @@ impl Repository {
             inventory.clone()
         } else {
             self.require_info()?;
-            inventory.read_again(self, cluster).await?
+            let mut fresh = inventory.read_again(self, cluster).await?;
+            fresh.add_unlisted(self, cluster, |_, _| ()).await?;
+            fresh
         };
         let mut swept = SweepSummary {
             unusable: fresh.unusable.iter().skip(inventory.unusable.len()).cloned().collect(),
@@ -222,8 +224,7 @@ impl Repository {
         Ok(kept)
     }
 
-    /// Deletes one object, unless its snapshot has a manifest after all. The manifest may have been
-    /// written after the listing, or the listing may have been incomplete.
+    /// Deletes one object, unless a manifest for its snapshot was written after the listing.
     async fn delete_if_unreferenced(
         &self,
         cluster: &ClusterName,

@@ -10,6 +10,7 @@
 //! write-only credentials can therefore save snapshots while another principal prunes them.
 
 mod changes;
+mod hosts;
 mod manual;
 mod old_versions;
 mod record;
@@ -42,6 +43,7 @@ use crate::archive::required_snapshots;
 use crate::archive::{KnownSnapshots, prune as prune_changes};
 use crate::management::audit;
 use crate::setup::trust::memory::Memory;
+use hosts::HostHistory;
 
 pub use changes::delete_expired_changes;
 pub use manual::{archive_retention, delete_and_forget};
@@ -153,7 +155,7 @@ async fn apply_policy(
     }
 
     let dry_run = matches!(mode, Mode::DryRun);
-    let PruneInput { inventory, mut holds, candidates, mut warnings } =
+    let PruneInput { inventory, mut holds, candidates, hosts, mut warnings } =
         read_prune_input(repository, cluster, now).await?;
     let vanished = memory.vanished_holds(cluster, &inventory.objects.ids, &holds);
     if !dry_run {
@@ -171,6 +173,7 @@ async fn apply_policy(
         known.required_with_timelines(repository, cluster, expired.as_ref(), now).await?;
     hold_base_snapshots(base_snapshots, &mut holds);
 
+    let policy = policy.keeping(hosts.snapshots_to_keep(&inventory, &candidates));
     let verdicts = decide_snapshot_retention(&policy, &inventory, candidates, &timelines, &holds);
     let mut snapshots: Vec<_> = verdicts.iter().map(to_pruned_snapshot).collect();
 
@@ -291,7 +294,7 @@ pub async fn delete(
     force: bool,
     now: DateTime<Utc>,
 ) -> Result<DeleteReport, Error> {
-    let PruneInput { inventory, holds, candidates, mut warnings } =
+    let PruneInput { inventory, holds, candidates, hosts, mut warnings } =
         read_prune_input(repository, cluster, now).await?;
 
     if !force {
@@ -301,6 +304,8 @@ pub async fn delete(
         protected.extend(
             needed.into_iter().map(|id| (id, "it is the base snapshot for archived changes")),
         );
+        let for_hosts = hosts.snapshots_to_keep(&inventory, &candidates).into_iter();
+        protected.extend(for_hosts.map(|(id, _)| (id, "it preserves the last files of a host")));
 
         for id in ids {
             if let Some(why) = holds.get(id).and_then(HoldState::hold_description) {
@@ -371,6 +376,7 @@ struct PruneInput {
     inventory: Inventory,
     holds: BTreeMap<SnapshotId, HoldState>,
     candidates: Vec<Candidate>,
+    hosts: HostHistory,
     warnings: Vec<Notice>,
 }
 
@@ -380,7 +386,9 @@ async fn read_prune_input(
     cluster: &ClusterName,
     now: DateTime<Utc>,
 ) -> Result<PruneInput, Error> {
-    let inventory = repository.inventory(cluster).await?;
+    let mut hosts = HostHistory::default();
+    let mut inventory = Inventory::read(repository, cluster, |_, read| hosts.add(read)).await?;
+    inventory.add_unlisted(repository, cluster, |_, read| hosts.add(read)).await?;
     if inventory.objects.count == 0 {
         repository.require_cluster(cluster).await?;
     }
@@ -397,7 +405,7 @@ async fn read_prune_input(
 
     let proofs = audit::read_snapshot_results(repository, cluster, &inventory.objects, now).await?;
     let candidates = inventory.candidates(&proofs, now);
-    Ok(PruneInput { inventory, holds, candidates, warnings })
+    Ok(PruneInput { inventory, holds, candidates, hosts, warnings })
 }
 
 /// Protects the snapshots that the change archive needs. These implicit holds have no owner and are

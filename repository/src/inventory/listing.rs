@@ -284,7 +284,7 @@ fn check_object_counts(objects: &ClusterObjects, cluster: &ClusterName) -> Resul
     Ok(())
 }
 
-fn add_object(objects: &mut ClusterObjects, cluster: &ClusterName, entry: &ObjectMeta) {
+pub(super) fn add_object(objects: &mut ClusterObjects, cluster: &ClusterName, entry: &ObjectMeta) {
     let object = to_stored_object(entry);
     objects.count = objects.count.saturating_add(1);
     objects.bytes = objects.bytes.saturating_add(object.size);

@@ -43,13 +43,14 @@ fn snapshots_with_host_files(backup: &BackupFixture, host: &str) -> Vec<String> 
 /// Exports the host files of snapshot `id` and returns the contents of the file of `host`.
 fn export_host_file(backup: &BackupFixture, id: &str, host: &str) -> String {
     let export_dir = backup.path(&format!("export-{id}"));
+    let _ = fs::remove_dir_all(&export_dir);
     backup.run(&["snapshot", "export", id, "--files", &export_dir]).assert_ok();
     fs::read_to_string(format!("{export_dir}{}", backup.path(&format!("{host}.key")))).unwrap()
 }
 
 #[test]
 #[ignore = "extended: three agents"]
-fn every_host_is_saved_after_start_after_a_change_and_after_a_prune() {
+fn every_host_is_saved_after_start_after_a_change_and_after_a_deletion() {
     let backup = BackupFixture::new();
     let cluster = Cluster::new(newest(), 3, &backup.dir().join("live"));
     let hosts = ["cp1", "cp2", "cp3"];
@@ -82,8 +83,19 @@ fn every_host_is_saved_after_start_after_a_change_and_after_a_prune() {
         "second"
     );
 
-    backup.run(&["prune", "--keep-last", "1", "--grace", "1h"]).assert_ok();
-    wait_until("every host is saved again", || counts() == [1, 1, 1], describe_counts);
+    // A dead host cannot save its files again.
+    agents[1].kill();
+    let of_dead_host = snapshots_with_host_files(&backup, "cp2").remove(0);
+    for id in snapshots_with_host_files(&backup, "cp3") {
+        backup.run(&["snapshot", "delete", &id, "--yes", "--force"]).assert_ok();
+    }
+    wait_until("the host is saved again", || counts()[2] == 1, describe_counts);
+
+    let prune = ["prune", "--keep-last", "1", "--max-total-size", "1", "--grace", "1h"];
+    backup.run(&prune).assert_ok();
+    assert_eq!(counts(), [1, 1, 1]);
+    backup.run(&["snapshot", "delete", &of_dead_host, "--yes"]).assert_code(1);
+    assert_eq!(export_host_file(&backup, &of_dead_host, "cp2"), "second");
     assert_eq!(
         export_host_file(&backup, &snapshots_with_host_files(&backup, "cp3")[0], "cp3"),
         "first"

@@ -1,0 +1,108 @@
+//! Finds the objects that a listing has omitted, before a deletion is decided.
+//!
+//! Some storage backends occasionally leave a key out of a listing. A listing therefore proves
+//! that an object exists, but only a request for its key proves that it does not.
+
+use std::collections::BTreeSet;
+
+use etcdr_schemas::{AuditId, ClusterName, SnapshotId};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use object_store::ObjectMeta;
+use object_store::path::Path;
+
+use super::{ClusterObjects, ExaminedManifest, Inventory, listing};
+use crate::error::Result;
+use crate::layout;
+use crate::repository::Repository;
+
+/// The number of concurrent requests for single keys.
+const LOOKUP_CONCURRENCY: usize = 16;
+
+impl Repository {
+    /// Requests keys that a listing lacks, and returns the objects that exist nevertheless.
+    pub(crate) async fn look_up_unlisted(&self, keys: Vec<Path>) -> Result<Vec<ObjectMeta>> {
+        let look_up = |location: Path| async move {
+            let found = self.head_object(&location).await?;
+            Ok(found.map(|object| ObjectMeta { location, ..object }))
+        };
+        let found = stream::iter(keys).map(look_up).buffered(LOOKUP_CONCURRENCY);
+        found.try_filter_map(|object| std::future::ready(Ok(object))).try_collect().await
+    }
+}
+
+impl Inventory {
+    /// Adds the manifests, tombstones and snapshot data that other objects refer to, and that exist
+    /// although the listing lacks them. Call this before deciding what to delete.
+    ///
+    /// Calls `on_manifest` like [`Inventory::read`], for each manifest that it adds.
+    ///
+    /// # Errors
+    /// Returns [`crate::Error::Store`] or [`crate::Error::TooManySnapshots`] if a request fails.
+    pub async fn add_unlisted(
+        &mut self,
+        repository: &Repository,
+        cluster: &ClusterName,
+        on_manifest: impl FnMut(&SnapshotId, &Result<ExaminedManifest>),
+    ) -> Result<()> {
+        let listed: BTreeSet<_> = self.objects.ids.iter().copied().collect();
+        let mut named = named_snapshots(&self.objects);
+        // A staging key lacks the revision, so only another listing can name its manifest.
+        if has_unnamed_staging_data(&self.objects, &named) {
+            named.extend(repository.list(cluster).await?.ids);
+        }
+
+        let mut keys = Vec::new();
+        for id in named.difference(&listed) {
+            keys.push(layout::manifest(cluster, id));
+            if !self.objects.tombstones.contains_key(id) {
+                keys.push(layout::tombstone(cluster, id));
+            }
+        }
+        self.add_existing(repository, cluster, keys).await?;
+
+        self.objects.ids.sort_unstable_by(|a, b| b.cmp(a));
+        let mut added = self.objects.ids.clone();
+        added.retain(|id| !listed.contains(id));
+        self.read_manifests(repository, cluster, &added, on_manifest).await;
+
+        // A snapshot without data counts as corrupt, and loses the protection of a healthy one.
+        let data_keys: BTreeSet<_> = self.entries.values().map(|entry| &entry.image).collect();
+        let unlisted = data_keys.into_iter().filter(|key| !self.objects.images.contains_key(*key));
+        let keys = unlisted.filter_map(|key| layout::parse_image(cluster, key)).collect();
+        self.add_existing(repository, cluster, keys).await
+    }
+
+    async fn add_existing(
+        &mut self,
+        repository: &Repository,
+        cluster: &ClusterName,
+        keys: Vec<Path>,
+    ) -> Result<()> {
+        for object in repository.look_up_unlisted(keys).await? {
+            listing::add_object(&mut self.objects, cluster, &object);
+        }
+        Ok(())
+    }
+}
+
+/// Returns every snapshot ID that is part of a listed key.
+fn named_snapshots(objects: &ClusterObjects) -> BTreeSet<SnapshotId> {
+    let companions = [
+        &objects.signatures,
+        &objects.pieces,
+        &objects.host_files,
+        &objects.tombstones,
+        &objects.tombstone_signatures,
+    ];
+    let mut ids: BTreeSet<_> = objects.ids.iter().copied().collect();
+    ids.extend(companions.into_iter().flat_map(|listed| listed.keys().copied()));
+    ids.extend(objects.images.keys().filter_map(|key| layout::parse_image_id(key)));
+    ids
+}
+
+/// Returns `true` if data under a staging key belongs to none of the `named` snapshots.
+fn has_unnamed_staging_data(objects: &ClusterObjects, named: &BTreeSet<SnapshotId>) -> bool {
+    let owners: BTreeSet<_> = named.iter().map(|id| AuditId::new(id.time(), id.nonce())).collect();
+    let mut staged = objects.images.keys().filter_map(|key| layout::parse_staging_id(key));
+    staged.any(|staging_id| !owners.contains(&staging_id))
+}
