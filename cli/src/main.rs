@@ -222,8 +222,9 @@ pub(crate) fn start_logging(format: LogFormat, default_filter: &str, with_timest
         .or_else(|| default_filter.parse().ok())
         .unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO));
 
+    let journal_stream = environment::non_empty_variable("JOURNAL_STREAM");
     let layer = tracing_subscriber::fmt::layer()
-        .with_writer(output::log_writer)
+        .with_writer(output::LogWriters::new(journal_stream.as_deref()))
         .with_ansi(std::io::stderr().is_terminal())
         .with_target(false);
     let text_fields = debug_fn(format_log_field).delimited(" ");

@@ -18,6 +18,7 @@ use etcdr_schemas::{Notice, NoticeLevel};
 use rustix::fs::{FileType, fstat};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tracing_subscriber::fmt::MakeWriter;
 
 use crate::failure::{Failure, Result};
 use crate::options::OutputFormat;
@@ -170,17 +171,48 @@ pub(crate) fn print_stderr_raw(text: &str) {
     let _ = writeln!(io::stderr(), "{}", hide(text));
 }
 
-/// Returns a writer to stderr for log lines, which redacts secrets.
-pub(crate) fn log_writer() -> impl io::Write {
-    RedactingWriter
+/// Creates the writers to stderr for log lines.
+pub(crate) struct LogWriters {
+    /// Whether stderr is connected to the journal, which takes a line's priority from its prefix.
+    is_journal: bool,
+}
+
+impl LogWriters {
+    /// `journal_stream` is systemd's variable with the device and inode of the journal's socket. A
+    /// child process inherits it even if its stderr is redirected.
+    pub(crate) fn new(journal_stream: Option<&str>) -> Self {
+        let stderr = fstat(io::stderr()).map(|stat| format!("{}:{}", stat.st_dev, stat.st_ino));
+        Self { is_journal: stderr.is_ok_and(|stderr| journal_stream == Some(&stderr)) }
+    }
+}
+
+impl MakeWriter<'_> for LogWriters {
+    type Writer = RedactingWriter;
+
+    fn make_writer(&self) -> RedactingWriter {
+        RedactingWriter { prefix: "" }
+    }
+
+    fn make_writer_for(&self, event: &tracing::Metadata<'_>) -> RedactingWriter {
+        let prefix = match *event.level() {
+            _ if !self.is_journal => "",
+            tracing::Level::ERROR => "<3>",
+            tracing::Level::WARN => "<4>",
+            tracing::Level::INFO => "<6>",
+            _ => "<7>",
+        };
+        RedactingWriter { prefix }
+    }
 }
 
 /// A writer that redacts secrets in log output. Each call to `write` must contain a whole line.
-struct RedactingWriter;
+pub(crate) struct RedactingWriter {
+    prefix: &'static str,
+}
 
 impl io::Write for RedactingWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let text = hide(&String::from_utf8_lossy(line)).into_owned();
+        let text = format!("{}{}", self.prefix, hide(&String::from_utf8_lossy(line)));
         let write = move |_: &_| io::stderr().write_all(text.as_bytes());
         // The line is dropped, because the logger would report the error on stderr too.
         drop(file_watch::access(Access::Write, "standard error".as_ref(), write));

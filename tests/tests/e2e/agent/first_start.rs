@@ -59,3 +59,22 @@ mod timing {
         assert!(initialized_at.elapsed() < Duration::from_secs(11), "{}", agent.log());
     }
 }
+
+#[test]
+fn log_lines_have_priorities_only_if_stderr_is_the_journal() {
+    let backup = BackupFixture::new();
+    let endpoint = format!("http://127.0.0.1:{}", etcdr_tests::etcd::free_port());
+    for (file, expected) in [("/proc/$$/fd/2", ["<3>", "<6>"]), ("/dev/null", ["", ""])] {
+        let mut agent = Agent::new(&backup, "one", &endpoint, "@daily");
+        let script = format!("export JOURNAL_STREAM=$(stat -Lc %d:%i {file}); exec \"$@\"");
+        agent.start_wrapped(&backup, &["sh", "-c", &script, "sh"]);
+        agent.wait_for_log(" ERROR ");
+
+        let log = agent.log();
+        let prefixes = [" ERROR ", " INFO "].map(|level| {
+            let line = log.lines().find(|line| line.contains(level)).unwrap();
+            &line[..line.find('>').filter(|_| line.starts_with('<')).map_or(0, |end| end + 1)]
+        });
+        assert_eq!(prefixes, expected, "{log}");
+    }
+}
