@@ -37,6 +37,8 @@ pub use listen::Listener;
 
 /// The metadata key with which a status request asks the agent to read the upkeep records first.
 const REFRESH_HEADER: &str = "etcdr-refresh";
+/// The metadata key with which a status request asks the agent to probe the members first.
+const PROBE_HEADER: &str = "etcdr-probe";
 
 /// A boxed error from any etcdr crate.
 pub type AnyFailure = Box<dyn Diagnose + Send + Sync>;

@@ -40,9 +40,11 @@ mod defragmenting;
 pub(crate) mod drilling;
 mod host_files;
 mod maintenance_tasks;
+mod membership;
 mod monitor;
 mod pauses;
 mod requests;
+mod snapshot_turn;
 mod store_monitor;
 mod tasks;
 mod trust;
@@ -208,6 +210,13 @@ impl SharedState {
     /// Returns `true` if `schedule` is paused on this agent.
     fn is_paused_locally(&self, schedule: &str) -> bool {
         self.locally_paused_schedules.lock().is_ok_and(|paused| paused.contains(schedule))
+    }
+
+    /// Returns `true` if any schedule is paused neither on this agent nor cluster-wide.
+    fn has_active_schedule(&self) -> bool {
+        let is_active =
+            |name: &str| !self.is_paused_locally(name) && self.cluster_pause(name).is_none();
+        self.settings().config.schedules.iter().any(|schedule| is_active(&schedule.name))
     }
 
     /// Returns the cluster-wide pause that applies to `schedule`, based on recently read state.
@@ -378,8 +387,9 @@ fn start_background_tasks(
         ("_stream", |shared, stop| archiving::archive_changes(shared, stop).boxed());
     let archiving = shared.settings().config.stream.enabled.then_some(archiving);
     // Each monitor has its own task, so that one unresponsive service does not block the others.
-    let monitors: [(&str, BackgroundTaskFn); 5] = [
+    let monitors: [(&str, BackgroundTaskFn); 6] = [
         ("_members", |shared, stop| monitor::watch_members(shared, stop).boxed()),
+        ("_membership", |shared, stop| membership::watch_membership(shared, stop).boxed()),
         ("_certificates", |shared, stop| monitor::watch_certificates(shared, stop).boxed()),
         ("_store", |shared, stop| store_monitor::watch_repository(shared, stop).boxed()),
         ("_upkeep", |shared, stop| upkeep_monitor::watch_upkeep(shared, stop).boxed()),

@@ -11,9 +11,10 @@
 //! - `connection` holds a gRPC channel and its authentication token. `call` lists the RPCs and
 //!   their response size limits. `call_context` converts a failure into an [`Error`] that includes
 //!   the endpoint and the cause.
-//! - [`Client`] only reads. [`Writer`] writes keys; demos and drills use it, but the agent never
-//!   does. [`Maintenance`] defragments and compacts, and [`Membership`] adds and removes members.
-//!   [`Metrics`] reads a few of a member's Prometheus metrics.
+//! - [`Client`] changes no data, although some of its requests go through Raft. [`Writer`] writes
+//!   keys; demos and drills use it, but the agent never does. [`Maintenance`] defragments and
+//!   compacts, and [`Membership`] adds and removes members. [`Metrics`] reads a few of a member's
+//!   Prometheus metrics.
 //! - [`SnapshotStream`] yields the bytes of a snapshot file. It fails if the stream is truncated,
 //!   stalled or inconsistent.
 //! - [`EtcdBinary`] finds the etcd binaries on this host, and [`LocalCluster`] runs members on new
@@ -97,7 +98,9 @@ pub use process::{ShellOutput, SpawnOptions, ToolOutput, shell};
 pub use procfs::{ask_to_end, runs};
 pub use procfs::{databases_in_use, end_processes_in};
 pub use snapshot::SnapshotStream;
-pub use tls::{client_config, private_key, skip_etcd_certificate_verification};
+pub use tls::{
+    client_config, private_key, skip_etcd_certificate_verification, verifies_etcd_certificates,
+};
 pub use trust::client_cert_verifier;
 pub use watch::{Change, Watch, WatchEvent};
 pub use writer::GuardedChange;

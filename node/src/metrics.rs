@@ -1,5 +1,7 @@
-//! Reads a member's Prometheus metrics for disk latency, backend quota and open snapshot streams.
-//! etcd defines the metric names and units.
+//! Reads a member's Prometheus metrics for disk latency, backend quota, open snapshot streams and
+//! the auth revision. etcd defines the metric names and units.
+
+mod compactions;
 
 use std::time::Duration;
 
@@ -17,6 +19,8 @@ const MAX_LINE_BYTES: usize = 16 << 10;
 const WAL_FSYNC_METRIC: &str = "etcd_disk_wal_fsync_duration_seconds_bucket";
 const BACKEND_COMMIT_METRIC: &str = "etcd_disk_backend_commit_duration_seconds_bucket";
 const BACKEND_QUOTA_METRIC: &str = "etcd_server_quota_backend_bytes";
+/// The gauge of the auth revision, which etcd exports since 3.4.8.
+const AUTH_REVISION_METRIC: &str = "etcd_debugging_auth_revision";
 /// The counter of started RPCs. etcd 3.4 and later export it with any `--metrics` setting, and it
 /// starts at 0 with the process.
 const RPCS_STARTED_METRIC: &str = "grpc_server_started_total";
@@ -79,7 +83,7 @@ impl Metrics {
             }
             let Ok(line) = std::str::from_utf8(line) else { continue };
             let line = line.trim();
-            let name = line.split(['{', ' ', '\t']).next().unwrap_or_default();
+            let name = metric_name(line);
 
             let malformed = || MetricsError::Malformed(name.to_owned());
             match name {
@@ -188,6 +192,17 @@ impl Histogram {
     }
 }
 
+/// Returns the auth revision in a member's metrics, or `None` if it is missing or malformed.
+fn parse_auth_revision(text: &[u8]) -> Option<u64> {
+    let mut lines = text.split(|byte| *byte == b'\n').filter_map(|line| str::from_utf8(line).ok());
+    let line = lines.find(|line| metric_name(line) == AUTH_REVISION_METRIC)?;
+    float_to_count(parse_metric_value(line)?)
+}
+
+fn metric_name(line: &str) -> &str {
+    line.split(['{', ' ', '\t']).next().unwrap_or_default()
+}
+
 /// Parses the upper bound and count from a line such as `name_bucket{le="0.001"} 12`.
 fn parse_histogram_bucket(line: &str) -> Option<(f64, u64)> {
     let (_, rest) = line.split_once("le=\"")?;
@@ -224,22 +239,42 @@ impl Metrics {
     /// Returns [`Error::Config`] if the URL is invalid, [`Error::InvalidReply`] if the response is
     /// not valid metrics, or another error if the connection fails.
     pub async fn read(options: &ConnectOptions, url: Option<&str>) -> Result<Self, Error> {
-        let (endpoint, path) = match url {
-            None => (options.endpoint.as_str(), METRICS_PATH),
-            Some(url) => split_endpoint_and_path(url),
-        };
-        let response = http::get(options, endpoint, path, METRICS_PATH).await?;
-
-        let invalid_reply = |what: String| Error::InvalidReply {
-            endpoint: response.endpoint.clone(),
-            call: METRICS_PATH,
-            what,
-        };
-        if response.status != StatusCode::OK {
-            return Err(invalid_reply(format!("HTTP status {}", response.status)));
-        }
-        Self::parse(&response.body).map_err(|error| invalid_reply(error.to_string()))
+        fetch_and_parse(options, url, Self::parse).await
     }
+
+    /// Fetches the auth revision, which counts changes to users and roles, from the same place as
+    /// [`Metrics::read`]. Returns `None` if the member does not export it.
+    ///
+    /// # Errors
+    /// See [`Metrics::read`].
+    pub async fn read_auth_revision(
+        options: &ConnectOptions,
+        url: Option<&str>,
+    ) -> Result<Option<u64>, Error> {
+        fetch_and_parse(options, url, |text| Ok(parse_auth_revision(text))).await
+    }
+}
+
+async fn fetch_and_parse<T>(
+    options: &ConnectOptions,
+    url: Option<&str>,
+    parse: fn(&[u8]) -> Result<T, MetricsError>,
+) -> Result<T, Error> {
+    let (endpoint, path) = match url {
+        None => (options.endpoint.as_str(), METRICS_PATH),
+        Some(url) => split_endpoint_and_path(url),
+    };
+    let response = http::get(options, endpoint, path, METRICS_PATH).await?;
+
+    let invalid_reply = |what: String| Error::InvalidReply {
+        endpoint: response.endpoint.clone(),
+        call: METRICS_PATH,
+        what,
+    };
+    if response.status != StatusCode::OK {
+        return Err(invalid_reply(format!("HTTP status {}", response.status)));
+    }
+    parse(&response.body).map_err(|error| invalid_reply(error.to_string()))
 }
 
 /// Splits a URL into its endpoint and path. The path defaults to `/metrics`.
@@ -282,6 +317,23 @@ go_info{version=\"a } b\"} 1
         assert_quantile(0.5, 0.001 * 50.0 / 90.0);
         assert_quantile(1.0, 0.004);
         assert_eq!(metrics.backend_commit.quantile(0.99), None);
+    }
+
+    #[test]
+    fn auth_revision_is_read_only_from_its_own_sample() {
+        let cases = [
+            (
+                "# TYPE etcd_debugging_auth_revision gauge\netcd_debugging_auth_revision 7\n",
+                Some(7),
+            ),
+            ("etcd_debugging_auth_revision{job=\"etcd\"} 1.234567e+06", Some(1_234_567)),
+            ("etcd_debugging_auth_revision_total 7", None),
+            ("etcd_debugging_auth_revision -1", None),
+            (SAMPLE_METRICS, None),
+        ];
+        for (text, expected) in cases {
+            assert_eq!(parse_auth_revision(text.as_bytes()), expected, "{text}");
+        }
     }
 
     #[test]

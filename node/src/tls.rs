@@ -30,6 +30,12 @@ pub fn skip_etcd_certificate_verification() {
     SKIPS_VERIFICATION.store(true, Ordering::Relaxed);
 }
 
+/// Returns `true` unless [`skip_etcd_certificate_verification`] has been called.
+#[must_use]
+pub fn verifies_etcd_certificates() -> bool {
+    !SKIPS_VERIFICATION.load(Ordering::Relaxed)
+}
+
 /// Builds a TLS client configuration from the files specified in `options`.
 pub(crate) async fn load_client_config(
     options: &ConnectOptions,

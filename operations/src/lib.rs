@@ -13,6 +13,7 @@
 //! | Directory | Responsibility | Start with |
 //! |---|---|---|
 //! | `support` | Schedules, the stop signal, webhooks | [`schedule`] |
+//! | `backup_cache` | Reads the objects that a pure decision asks for | |
 //! | `kubernetes` | kubeadm hosts and encryption at rest | [`kubeadm`] |
 //! | `setup` | Opens a repository and decides whether to trust it | [`settings`] |
 //! | `backup` | Adds snapshots to a repository | [`capture::save`] |
@@ -82,6 +83,7 @@ use chrono::{DateTime, Utc};
 
 pub mod archive;
 mod backup;
+mod backup_cache;
 mod deprecated;
 mod error;
 pub mod exit_code;

@@ -290,7 +290,9 @@ impl Lineages {
         run.is_origin_recorded |= record.origin.is_some();
     }
 
-    fn index_of(&self, id: &SnapshotId) -> Option<usize> {
+    /// Returns a number that the snapshots of one lineage share, or `None` for an unknown snapshot.
+    #[must_use]
+    pub fn index_of(&self, id: &SnapshotId) -> Option<usize> {
         self.run_of_snapshot.get(id).map(|(index, _)| *index)
     }
 

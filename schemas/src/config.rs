@@ -78,10 +78,8 @@ pub struct Config {
     /// agent, change a file or prune the repository. The agent takes no extra snapshots while its
     /// member is down, while the cluster has no quorum, or while all schedules are paused.
     ///
-    /// The retention policy treats snapshots that contain host files like any other snapshot. A
-    /// prune can therefore delete the only snapshot that contains a host's files. The agent on that
-    /// host detects the deletion within a few minutes and takes a new snapshot. Until the new
-    /// snapshot is saved, the files have no backup.
+    /// `prune` keeps the snapshot with a host's newest files while the host is a member, and for 30
+    /// days after it has left. See docs/how-to/retention.md#snapshots-that-are-always-kept.
     pub files: Vec<String>,
     /// The consistency check between members that runs before a snapshot.
     pub agreement: AgreementConfig,

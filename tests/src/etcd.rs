@@ -372,6 +372,33 @@ impl Cluster {
         self.wait_until_ready();
     }
 
+    /// Adds a member to the running cluster and starts it.
+    ///
+    /// # Panics
+    /// Panics if etcd keeps rejecting the member, or the cluster does not become ready.
+    pub fn add_member(&mut self, member: TestMember) {
+        let add = ["member", "add", &member.name, "--peer-urls", &member.peer_url];
+        // etcd rejects the request until the members have been connected for a few seconds.
+        let is_added = poll_for_a_minute(|| self.ctl_at(self.endpoint(), &add).code == 0);
+        assert!(is_added, "etcd rejects the member:\n{}", self.log());
+
+        self.members.push(member);
+        self.settings.server_args.push("--initial-cluster-state=existing".to_owned());
+        self.start_member(self.members.len() - 1);
+    }
+
+    /// Stops one member with SIGTERM, and restarts it on `version`.
+    ///
+    /// # Panics
+    /// Panics if the cluster does not become ready, as when any member has exited.
+    pub fn upgrade_member(&mut self, index: usize, version: &EtcdVersion) {
+        self.signal_member(index, "TERM");
+        assert!(poll_for_a_minute(|| !self.processes[index].is_running()), "etcd does not stop");
+
+        self.version = version.clone();
+        self.start_member(index);
+    }
+
     /// Sends the signal `name`, such as `STOP`, to one member.
     pub fn signal_member(&self, index: usize, name: &str) {
         self.processes[index].signal(name);
@@ -388,6 +415,14 @@ impl Cluster {
     pub fn log(&self) -> String {
         self.processes[0].log()
     }
+}
+
+/// Returns `true` as soon as `condition` does, or `false` after at least a minute.
+fn poll_for_a_minute(mut condition: impl FnMut() -> bool) -> bool {
+    (0..300).any(|_| {
+        thread::sleep(Duration::from_millis(200));
+        condition()
+    })
 }
 
 /// Returns the end of `text`, cut at a character boundary to at most `max_bytes` bytes.

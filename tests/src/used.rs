@@ -29,12 +29,14 @@ use crate::workload::Rng;
 pub const MEAN_OBJECT_BYTES: usize = 3900;
 /// The space in the finished database for each object, including old revisions and free pages.
 const DATABASE_BYTES_PER_OBJECT: u64 = 5900;
+/// The number of parts in which the generator creates the objects.
+const FILL_ROUNDS: usize = 12;
 /// The number of times that the generator updates some objects and compacts.
 const AGING_ROUNDS: usize = 8;
 /// Each round updates one in this many objects.
 const UPDATED_ONE_IN: usize = 16;
 /// Enough leases for the lease bucket to take dozens of pages.
-const LEASES_PER_ROUND: usize = 300;
+const LEASES_PER_ROUND: usize = 120;
 /// No lease expires during a test or a benchmark.
 const LEASE_TTL_SECONDS: i64 = 86_400;
 
@@ -79,7 +81,14 @@ impl UsedDatabase {
         put_all(client, namespaces, 0).await;
         let api_servers = (0..3).map(|number| used.source.api_server(number));
         put_all(client, api_servers, grant_lease(client).await).await;
-        put_all(client, (0..used.object_count).map(|number| used.source.object(number)), 0).await;
+
+        // Leases that are granted while the file grows are spread over it, whichever free pages
+        // etcd reuses later.
+        let numbers: Vec<_> = (0..used.object_count).collect();
+        for part in numbers.chunks(used.object_count.div_ceil(FILL_ROUNDS).max(1)) {
+            put_all(client, part.iter().map(|number| used.source.object(*number)), 0).await;
+            join_all((0..LEASES_PER_ROUND).map(|_| grant_lease(client))).await;
+        }
 
         for _ in 0..AGING_ROUNDS {
             join_all((0..LEASES_PER_ROUND).map(|_| grant_lease(client))).await;

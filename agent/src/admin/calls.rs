@@ -7,13 +7,14 @@ use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::pb::admin as pb;
 use etcdr_schemas::report::{Level, Named as _};
 use etcdr_schemas::{Notice, Progress, SnapshotId};
+use futures_util::future::OptionFuture;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::api::admin_server::Admin as Api;
-use super::{Admin, REFRESH_HEADER, SaveProgressPublisher, error};
+use super::{Admin, PROBE_HEADER, REFRESH_HEADER, SaveProgressPublisher, error};
 use crate::command::{Command, Reply};
 
 /// The maximum number of snapshots in a list response.
@@ -33,9 +34,13 @@ impl Api for Admin {
         &self,
         request: Request<pb::GetStatusRequest>,
     ) -> RpcResult<Response<pb::GetStatusResponse>> {
-        if request.metadata().contains_key(REFRESH_HEADER) {
-            self.status.upkeep.refresh().await;
-        }
+        let upkeep = &self.status.upkeep;
+        let has_header = |name: &str| request.metadata().contains_key(name);
+        tokio::join!(
+            OptionFuture::from(has_header(REFRESH_HEADER).then(|| upkeep.refresh())),
+            OptionFuture::from(has_header(PROBE_HEADER).then(|| upkeep.member_probes.request())),
+        );
+
         let report = self.status.report_with_upkeep((self.clock)()).report();
         Ok(Response::new(pb::GetStatusResponse { report_json: to_json(&report)? }))
     }

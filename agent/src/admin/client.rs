@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status};
 use tower::{ServiceExt as _, service_fn};
 
 use super::api::admin_client::AdminClient;
-use super::{Error, REFRESH_HEADER, SaveProgressMirror, error, listen};
+use super::{Error, PROBE_HEADER, REFRESH_HEADER, SaveProgressMirror, error, listen};
 
 /// The timeout for establishing a connection, and for the reply to a keepalive ping.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -88,11 +88,12 @@ impl Client {
     /// # Errors
     /// Fails if the call fails. See [`Client`].
     pub async fn status(&self) -> Result<StatusReport, Error> {
-        Ok(self.status_with_upkeep(false).await?.report)
+        Ok(self.get_status(&[]).await?.report)
     }
 
-    /// Like [`Self::status`], with the cluster's last prune, audit and drill. With `refresh`, the
-    /// agent first reads them from the repository again, which costs a few storage requests.
+    /// Like [`Self::status`], with the cluster's last prune, audit and drill. The agent first
+    /// probes the members. With `refresh`, it also reads the repository again, which costs a few
+    /// storage requests.
     ///
     /// # Errors
     /// Fails if the call fails. See [`Client`].
@@ -100,9 +101,17 @@ impl Client {
         &self,
         refresh: bool,
     ) -> Result<WithUpkeep<StatusReport>, Error> {
+        self.get_status(if refresh { &[PROBE_HEADER, REFRESH_HEADER] } else { &[PROBE_HEADER] })
+            .await
+    }
+
+    async fn get_status(
+        &self,
+        headers: &[&'static str],
+    ) -> Result<WithUpkeep<StatusReport>, Error> {
         let mut request = Request::new(pb::GetStatusRequest {});
-        if refresh {
-            request.metadata_mut().insert(REFRESH_HEADER, MetadataValue::from_static("1"));
+        for header in headers {
+            request.metadata_mut().insert(*header, MetadataValue::from_static("1"));
         }
         let response: pb::GetStatusResponse =
             self.call_with_timeout(async |mut api| api.get_status(request).await).await?;

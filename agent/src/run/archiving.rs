@@ -30,11 +30,13 @@ pub(super) async fn archive_changes(shared: Arc<SharedState>, mut stop: watch::R
     while !*stop.borrow_and_update() {
         let settings = Arc::clone(&settings_updates.borrow_and_update());
         if !settings.config.stream.enabled {
+            shared.upkeep.accounts_note.send_replace(None);
             return shared.emit_event(&Event::Stream(ArchiveUpdate::Off));
         }
 
         let on_progress = |archived: ArchiveProgress| {
             election.record_usable_timeline(archived.writes);
+            shared.upkeep.accounts_note.send_replace(accounts.note());
             report_archive_progress(&shared, archived);
         };
         let on_hash_compared = |hash: &StreamHash| {

@@ -19,6 +19,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use super::snapshot_turn::SnapshotTurn;
 use super::tasks::{self, NextScheduledRun, ScheduledRunTracker};
 use super::{SharedState, ShutdownPhase, monitor, pauses, trust};
 use crate::claims::{self, HeldRunLock, LockAcquisition};
@@ -667,9 +668,16 @@ pub(super) async fn take_on_demand_snapshot(
     shared: &SharedState,
     progress: &Arc<dyn Progress>,
 ) -> Result<Vec<SaveOutcome>, Error> {
-    let trigger = Trigger { agent: shared.identity.name.clone(), schedule: None, tick: None };
-    let repository = shared.settings().open().await?;
-    take_unscheduled_snapshot(shared, &repository, trigger, progress, ShutdownPhase::Draining).await
+    take_unscheduled_snapshot(shared, None, None, progress, ShutdownPhase::Draining).await
+}
+
+/// Like [`take_on_demand_snapshot`], but saves nothing if another agent has just started one.
+pub(super) async fn take_snapshot_in_turn(
+    shared: &SharedState,
+    turn: &SnapshotTurn,
+) -> Result<Vec<SaveOutcome>, Error> {
+    let progress: Arc<dyn Progress> = Arc::new(NoProgress);
+    take_unscheduled_snapshot(shared, None, Some(turn), &progress, ShutdownPhase::Draining).await
 }
 
 /// Takes a final snapshot before the agent stops, if any schedule sets `on_shutdown`.
@@ -680,18 +688,10 @@ pub(super) async fn take_shutdown_snapshot(shared: &SharedState) {
         return;
     };
 
-    let trigger = Trigger {
-        agent: shared.identity.name.clone(),
-        schedule: Some(schedule.name.clone()),
-        tick: None,
-    };
-
-    let snapshot = async {
-        let repository = settings.open().await?;
-        let progress: Arc<dyn Progress> = Arc::new(NoProgress);
-        take_unscheduled_snapshot(shared, &repository, trigger, &progress, ShutdownPhase::Aborting)
-            .await
-    };
+    let name = Some(schedule.name.clone());
+    let progress: Arc<dyn Progress> = Arc::new(NoProgress);
+    let snapshot =
+        take_unscheduled_snapshot(shared, name, None, &progress, ShutdownPhase::Aborting);
     if let Err(error) = snapshot.await {
         shared.report_snapshot_failure(Some(&schedule.name), &error, false);
     }
@@ -701,12 +701,14 @@ pub(super) async fn take_shutdown_snapshot(shared: &SharedState) {
 /// for a running defragmentation when the shutdown reaches `abort_phase`.
 async fn take_unscheduled_snapshot(
     shared: &SharedState,
-    repository: &Repository,
-    trigger: Trigger,
+    schedule: Option<String>,
+    turn: Option<&SnapshotTurn>,
     progress: &Arc<dyn Progress>,
     abort_phase: ShutdownPhase,
 ) -> Result<Vec<SaveOutcome>, Error> {
+    let trigger = Trigger { agent: shared.identity.name.clone(), schedule, tick: None };
     let settings = shared.settings();
+    let repository = &settings.open().await?;
     let slot = Slot {
         lineage: monitor::resolve_cluster_identity(shared).await,
         schedule: interlock::ON_DEMAND_LOCK_NAME.to_owned(),
@@ -716,6 +718,12 @@ async fn take_unscheduled_snapshot(
     let held =
         claims::acquire_unscheduled_lock(repository, slot, &shared.identity, terms, &*shared.clock)
             .await?;
+
+    if let Some(turn) = turn
+        && turn.is_peer_taking_snapshot(shared, Some(held.slot())).await
+    {
+        return held.release(&"another agent is taking the snapshot").await.map(|()| Vec::new());
+    }
 
     let work = async {
         let schedule = trigger.schedule.as_deref();

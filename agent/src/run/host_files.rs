@@ -94,11 +94,7 @@ fn rank_delay_units(shared: &SharedState) -> u32 {
 /// serving. The files of a host whose etcd is down may be incomplete, so they must not become the
 /// host's latest backup.
 fn can_take_snapshot(shared: &SharedState) -> bool {
-    let is_active =
-        |name: &str| !shared.is_paused_locally(name) && shared.cluster_pause(name).is_none();
-    let settings = shared.settings();
-    let has_schedule = settings.config.schedules.iter().any(|schedule| is_active(&schedule.name));
-
+    let has_schedule = shared.has_active_schedule();
     let members = shared.members.borrow();
     let is_serving = members.iter().any(|member| member.own && member.state.is_ok())
         && quorum_of(&members).is_some_and(|quorum| quorum.held);

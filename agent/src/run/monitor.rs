@@ -14,7 +14,7 @@ use etcdr_schemas::config::{Config, NodeConfig};
 use etcdr_schemas::report::CertificateStatus;
 use etcdr_schemas::{MemberId, Quorum};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::SharedState;
 use crate::Error;
@@ -33,16 +33,25 @@ const MAX_URLS_PER_MEMBER: usize = 4;
 /// The timeout for probing all members, which are queried concurrently.
 const MEMBER_PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Probes the members and forecasts the quota periodically, until the agent stops.
+/// Probes the members and forecasts the quota periodically, until the agent stops. In between, it
+/// probes the members for each status request.
 pub(super) async fn watch_members(shared: Arc<SharedState>, mut stop: watch::Receiver<bool>) {
     let mut forecast = Forecast::default();
+    let mut requests = shared.upkeep.member_probes.subscribe();
+    let mut next_poll = Instant::now();
     while !*stop.borrow() {
+        let answered = *requests.borrow_and_update();
+        let is_periodic = Instant::now() >= next_poll;
         let members = probe_members(&shared).await;
-        report_quota_forecast(&shared, &members, &mut forecast).await;
+        shared.upkeep.member_probes.finish(answered);
 
-        let interval = shared.settings().config.maintenance.every.0;
+        if is_periodic {
+            report_quota_forecast(&shared, &members, &mut forecast).await;
+            next_poll = Instant::now() + shared.settings().config.maintenance.every.0;
+        }
         tokio::select! {
-            () = sleep(interval) => {}
+            () = sleep_until(next_poll) => {}
+            _ = requests.changed() => {}
             _ = stop.changed() => {}
         }
     }

@@ -124,7 +124,7 @@ pub(super) static SNAPSHOT_OVERDUE: WarningKind =
 /// target.
 pub(super) static ROLLED_BACK: WarningKind = urgent_kind("revision.went_back", || {
     message![
-        "If etcd lost data, run the restore command in this warning; ",
+        "If etcd lost data, run the command in this warning; ",
         Subcommand::Timeline,
         " lists the available recovery points. If the rollback was intentional, this warning \
          clears after 32 more snapshots, or after a day if the cluster has passed its earlier \

@@ -90,11 +90,18 @@ fn health_state_without_warnings(report: &StatusReport) -> HealthState {
         HealthState::CannotSave
     } else if !on_target {
         HealthState::OverTarget
+    } else if archive_error(report).is_some() {
+        // The warning `stream.late` follows only if the failure lasts.
+        HealthState::Warning
     } else if is_near_target {
         HealthState::NearTarget
     } else {
         HealthState::OnTarget
     }
+}
+
+fn archive_error(report: &StatusReport) -> Option<&str> {
+    report.stream.as_ref()?.error.as_deref()
 }
 
 const fn health_level(state: HealthState) -> HealthLevel {
@@ -144,6 +151,10 @@ fn describe_health_state(state: HealthState, report: &StatusReport) -> String {
         HealthState::OverTarget => {
             // Without a warning, the snapshot only appears old because of this host's clock.
             format!("According to this host's clock, the newest snapshot is older than {target}.")
+        }
+        HealthState::Warning => {
+            let error = archive_error(report).unwrap_or_default();
+            format!("Changes are not being archived, and the agent is retrying: {error}.")
         }
         _ => format!("{}.", report.not_ready.join("; ")),
     }

@@ -376,24 +376,39 @@ fn rollback_warning(
         _ => String::new(),
     };
 
-    let event = match loss.origin.kind {
-        BreakKind::Reset => "The etcd cluster restarted with no data",
-        BreakKind::Fork => "The etcd cluster split into two with different data",
-        _ => "The etcd cluster was rolled back",
-    };
     let describe_other = |other: &Loss| {
         let (time, name) = (format_time(other.time()), other.pinned_name());
-        format!(" The data of {time} was lost too, and is in {name}.")
+        let verb = if other.is_proved { "was" } else { "may have been" };
+        format!(" The data of {time} {verb} lost too, and is in {name}.")
     };
+    let others = format!(".{}", others.iter().map(describe_other).collect::<String>());
     let time = format_time(since);
-    let text = message![
-        format!(
-            "{event}. At {time} it was at revision \
-             {earlier_revision}{current_state}. To restore the earlier state, run "
-        ),
-        Subcommand::Restore.command().value(loss.pinned_name()),
-        format!(".{}", others.iter().map(describe_other).collect::<String>())
-    ];
+    let event = match loss.origin.kind {
+        BreakKind::Reset => "restarted with no data",
+        _ if loss.is_proved => "was rolled back",
+        _ => "was rolled back or restored, and may have lost data",
+    };
+
+    let text = if loss.origin.kind == BreakKind::Fork {
+        message![
+            format!(
+                "Two copies of the etcd cluster have written to this repository, as after a split \
+                 brain or a cloned machine. At {time}, one was at {}. To compare both sides, run ",
+                loss.pinned_name()
+            ),
+            Subcommand::Recover,
+            others
+        ]
+    } else {
+        message![
+            format!(
+                "The etcd cluster {event}. At {time} it was at revision \
+                 {earlier_revision}{current_state}. To restore the earlier state, run "
+            ),
+            Subcommand::Restore.command().value(loss.pinned_name()),
+            others
+        ]
+    };
     Some(ROLLED_BACK.build_warning(since, now, text))
 }
 

@@ -14,6 +14,9 @@ use tokio::time::timeout;
 
 /// The time that a status request waits for a refresh before it returns the known values.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time that a status request waits for a probe of the members. If no member responds, a probe
+/// takes up to 7 s with the default `etcd.dial_timeout`.
+const MEMBER_PROBE_WAIT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The upkeep that was last read from the repository.
 #[derive(Debug, Default)]
@@ -24,8 +27,11 @@ pub(crate) struct KnownUpkeep {
     listing_requested: Notify,
     /// Changes whenever the status reflects a recent listing of the snapshots.
     listed: watch::Sender<()>,
+    pub(crate) member_probes: MemberProbeRequests,
     /// The warnings from the last read of the host files, and the time since which they apply.
     pub(crate) host_file_problems: watch::Sender<(Vec<Notice>, DateTime<Utc>)>,
+    /// The note that changes to users and roles are not detected, if it applies.
+    pub(crate) accounts_note: watch::Sender<Option<Notice>>,
     /// The forks that the last check of the change archive found.
     pub(crate) forks: watch::Sender<Vec<ForkedChanges>>,
 }
@@ -33,12 +39,10 @@ pub(crate) struct KnownUpkeep {
 impl KnownUpkeep {
     /// Adds the upkeep, and the notes that apply at `now`, to `report`.
     pub(crate) fn add_to<T>(&self, report: T, now: DateTime<Utc>) -> WithUpkeep<T> {
-        match &*self.latest.borrow() {
-            Some((known, settings)) => {
-                WithUpkeep::new(report, Some(*known), upkeep::notes(known, &settings.config, now))
-            }
-            None => WithUpkeep::new(report, None, Vec::new()),
-        }
+        let latest = self.latest.borrow();
+        let notes = latest.iter().flat_map(|(known, it)| upkeep::notes(known, &it.config, now));
+        let notes = notes.chain(self.accounts_note.borrow().clone()).collect();
+        WithUpkeep::new(report, latest.as_ref().map(|(known, _)| *known), notes)
     }
 
     pub(super) fn last_audit(&self) -> Option<UpkeepRun> {
@@ -75,5 +79,39 @@ impl KnownUpkeep {
 
     pub(crate) async fn wait_for_request(&self) {
         self.refresh_requested.notified().await;
+    }
+}
+
+/// Lets a status request wait for a probe of the members that started after the request.
+#[derive(Debug, Default)]
+pub(crate) struct MemberProbeRequests {
+    /// The number of requests so far.
+    requested: watch::Sender<u64>,
+    /// The number of requests that preceded the last finished probe.
+    answered: watch::Sender<u64>,
+}
+
+impl MemberProbeRequests {
+    /// Requests a probe, and waits a short time for its result if a monitor is running.
+    pub(crate) async fn request(&self) {
+        if self.requested.is_closed() {
+            return;
+        }
+
+        self.requested.send_modify(|count| *count = count.saturating_add(1));
+        let number = *self.requested.borrow();
+        let mut answered = self.answered.subscribe();
+        let answer = answered.wait_for(|answered| *answered >= number);
+        drop(timeout(MEMBER_PROBE_WAIT_TIMEOUT, answer).await);
+    }
+
+    /// Returns the receiver from which the monitor reads the number of requests.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
+        self.requested.subscribe()
+    }
+
+    /// Ends a probe that started after `requests` requests.
+    pub(crate) fn finish(&self, requests: u64) {
+        self.answered.send_replace(requests);
     }
 }

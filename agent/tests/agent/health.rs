@@ -420,6 +420,21 @@ fn the_page_leads_with_the_age_of_the_newest_usable_recovery_point() {
 }
 
 #[test]
+fn agent_is_not_healthy_while_archiving_fails() {
+    let status = healthy_agent();
+    let failed = Event::Stream(ArchiveUpdate::Failed("no leader".to_owned()));
+    let steps =
+        [(archived(0), State::OnTarget), (failed, State::Warning), (archived(0), State::OnTarget)];
+
+    for (event, expected) in steps {
+        status.apply(&event, noon());
+        let report = status.report(noon());
+        assert!(!report.has_warning(&["stream.late"]));
+        assert_eq!(report.health.unwrap().state, expected);
+    }
+}
+
+#[test]
 fn deleted_changes_no_longer_count_as_archived() {
     let status = healthy_agent();
     status.apply(&archived(0), noon());

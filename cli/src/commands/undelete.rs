@@ -140,9 +140,10 @@ pub(super) struct Args {
     /// etcdr restores an ownership tree without a block or a note if etcd's revision history shows
     /// that the Lease `kube-system/kube-controller-manager` changed its holder after the tree was
     /// deleted. Kubernetes compacts that history after 5 minutes, and etcdr reads at most 100,000
-    /// revisions of it. If the restart is older, or the controller manager runs without leader
-    /// election, pass `--assume-restarted`. That flag is also correct for a cluster that never
-    /// contained the objects.
+    /// revisions or about 32 MiB of it, and 20,000 revisions if the database is larger than that.
+    /// If the restart is older, or the controller manager runs without leader election, pass
+    /// `--assume-restarted`. That flag is also correct for a cluster that never contained the
+    /// objects.
     #[arg(long, conflicts_with_all = ["to", "undo"])]
     assume_restarted: bool,
 

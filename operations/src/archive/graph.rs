@@ -1,6 +1,7 @@
 //! The model of what can be restored. Every function is pure, and requests only the objects that
 //! it needs from a cache.
 //!
+//! - Whether a state lies on a timeline: `evidence`.
 //! - The plan for a name: `search` runs the steps. `timelines` orders the timelines,
 //!   `revision_times` maps a time to a revision, `base_snapshots` chooses the snapshot to start
 //!   from, `chains` selects the segments with [`coverage`], and `overlaps` looks for a timeline
@@ -12,13 +13,14 @@
 //! - The objects that all retained plans need: `retained`.
 
 use crate::Error;
-use crate::setup::trust::known::UncachedObjects;
+use crate::backup_cache::UncachedObjects;
 
 pub(super) mod base_snapshots;
 pub(super) mod breaks;
 pub(super) mod chains;
 pub mod coverage;
 pub(super) mod ends;
+pub(super) mod evidence;
 pub(super) mod forks;
 pub(super) mod losses;
 mod overlaps;

@@ -8,7 +8,7 @@
 //! 1. Every plan yields a state that existed, and `now` is the furthest state of its history.
 //! 2. Every point that a listing shows has a plan, and its time selects the revision shown with it.
 //! 3. `prune` and `copy` keep every lost end, and `prune` frees the rest once it has expired.
-//! 4. An alarm names only data that the serving state lacks, and all commands agree on the breaks.
+//! 4. A loss that a save saw raises an alarm, a proved one is true, and all commands agree on them.
 //!
 //! A case is excused only if the model's own `facts` show that the evidence never existed, or
 //! that it is one of the limits that `invariants` lists. The test prints how often each occurs.
@@ -40,15 +40,15 @@ mod tests {
     /// The number of failures of one rule that are shortened and shown.
     const MAX_SHOWN_FAILURES: usize = 5;
 
-    /// Returns the excuses that a history needed, or its first fault.
-    fn run(steps: &[Step]) -> Result<BTreeSet<&'static str>, Fault> {
+    /// Returns the end of a history, or its first fault.
+    fn run(steps: &[Step]) -> Result<Trial, Fault> {
         let run = || {
             let mut trial = Trial::new();
             if let Err(mut fault) = steps.iter().try_for_each(|step| trial.step(*step)) {
                 fault.details.push_str(&trial.world.store.to_string());
                 return Err(fault);
             }
-            Ok(trial.excuses.into_iter().collect())
+            Ok(trial)
         };
         let panicked = |_| Err(Fault { rule: "0: nothing panics", details: String::new() });
         std::panic::catch_unwind(run).unwrap_or_else(panicked)
@@ -77,10 +77,14 @@ mod tests {
         let count = number("ETCDR_TEST_HISTORIES").unwrap_or(DEFAULT_HISTORIES);
 
         let mut excuses = BTreeMap::<_, usize>::new();
+        let mut points = [0, 0];
         let mut failures = BTreeMap::<_, (usize, String)>::new();
         for seed in first..first + count {
             match run(&generate(seed)) {
-                Ok(cases) => {
+                Ok(trial) => {
+                    let [stored, refused] = trial.count_refused_points();
+                    points = [points[0] + stored, points[1] + refused];
+                    let cases = BTreeSet::from_iter(trial.excuses);
                     cases.into_iter().for_each(|it| *excuses.entry(it).or_default() += 1);
                 }
                 Err(fault) => {
@@ -94,6 +98,7 @@ mod tests {
         }
 
         println!("Of {count} histories, these needed an excuse: {excuses:#?}");
+        println!("Of {} archived points, {} are refused at the end", points[0], points[1]);
         let describe = |(rule, (count, text))| format!("\n{count} break invariant {rule}{text}");
         assert!(failures.is_empty(), "{}", failures.into_iter().map(describe).collect::<String>());
     }

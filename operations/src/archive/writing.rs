@@ -1,23 +1,26 @@
 //! Watches an etcd member and stores its changes as segments.
 //!
 //! [`archiver`] holds the settings. [`follower`] determines where the archive ends and watches the
-//! member from there: `timeline_join` continues an existing timeline, and `timeline_start` starts a
-//! new one. `segment_writer` stores the changes unless the agent is a `standby`, `presence_check`
-//! verifies that they still exist, and `housekeeping` deletes old ones.
+//! member from there: `timeline_join` continues an existing timeline, if necessary after a
+//! `join_wait`, and `timeline_start` starts a new one. `segment_writer` stores the changes unless
+//! the agent is a `standby`, `presence_check` verifies that they still exist, and `housekeeping`
+//! deletes old ones.
 //!
 //! While storage is unavailable, changes wait in the `backlog` or the `spool`, and
 //! `offline_start` continues the spool after a restart. `stored_end` then reads the timeline again,
 //! `placement` decides whether the changes still belong in it, and `fork_writer` stores those that
 //! do not. [`accounts`] detects changes to users and roles, which have no revisions and therefore
-//! need a snapshot.
+//! need a snapshot. `auth_state` reads their state from etcd.
 
 pub mod accounts;
 pub mod archiver;
+mod auth_state;
 pub(super) mod backlog;
 mod changes;
 pub mod follower;
 pub(super) mod fork_writer;
 mod housekeeping;
+mod join_wait;
 mod leases;
 mod member_hashes;
 mod merge_buffer;
@@ -28,6 +31,6 @@ mod segment_writer;
 mod spool;
 mod standby;
 mod stored_end;
-mod timeline_join;
+pub(super) mod timeline_join;
 mod timeline_start;
 mod witness;

@@ -237,8 +237,7 @@ pub async fn save<G: Gate>(
     // writes while it computes a hash, and the computation takes longer during a snapshot.
     let comparison_start = Instant::now();
     let comparison =
-        comparison::compare_member_hashes(&source, &health, &request.agreement, previous, clock())
-            .await;
+        comparison::compare_member_hashes(&source, &health, &request, previous, clock()).await;
     context.stage_durations.agreement = comparison_start.elapsed();
 
     let mut snapshots = Vec::new();
@@ -457,7 +456,7 @@ impl SnapshotSaveContext<'_> {
             extra: serde_json::Map::new(),
         };
 
-        let manifest = self.add_history(manifest, measured, &timelines);
+        let manifest = self.add_history(manifest, measured, source, &timelines);
 
         let commit_start = Instant::now();
         let Committed { manifest, succession } =
@@ -476,9 +475,11 @@ impl SnapshotSaveContext<'_> {
         &self,
         manifest: Manifest,
         measured: Option<Measured>,
+        source: &SourceMember,
         timelines: &ObservedTimelines,
     ) -> Manifest {
-        let mut manifest = lineage::assign(manifest, measured, &self.predecessors);
+        let reported_index = source.status().map(|status| status.raft_index);
+        let mut manifest = lineage::assign(manifest, measured, reported_index, &self.predecessors);
         timelines.record_in(&mut manifest, self.recent);
         manifest
     }

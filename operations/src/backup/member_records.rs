@@ -18,8 +18,9 @@ use etcdr_schemas::stream::{HistoryId, SegmentHead};
 use etcdr_schemas::{ClusterName, MemberId, Revision};
 use futures_util::future::join_all;
 
+use super::watch_gate::WatchGate;
 use crate::Error;
-use crate::setup::trust::known::{BackupCacheLoader, is_corruption};
+use crate::backup_cache::{BackupCacheLoader, is_corruption};
 
 /// The maximum number of revisions that a new watch may start behind the cluster. etcd rereads the
 /// backlog repeatedly while a watch catches up, which delays writes (docs/format.md, "Timelines").
@@ -31,6 +32,10 @@ const MAX_COMPARED_SEGMENTS: usize = 16;
 /// The maximum number of revisions that the comparison looks back, because the member must read
 /// them again.
 const MAX_COMPARED_REVISIONS: i64 = 2000;
+
+/// The number of probed revisions after which no further segment is added to a comparison. A save
+/// waits only briefly for the comparison.
+const MAX_PROBED_COMPARISON_REVISIONS: u64 = 1000;
 
 /// The number of matching records that can show that the earlier ones match too.
 const MIN_CONCLUSIVE_RECORDS: usize = 16;
@@ -114,31 +119,55 @@ pub(crate) async fn read_earlier_headers(
     Ok(heads)
 }
 
-/// Watches the revisions of `heads` on a member, and compares the records. The cluster must have
-/// reached those revisions.
+/// Returns the gate for the watches that compare a timeline with a member, or that continue it.
+pub(crate) const fn timeline_watch_gate(client: &Client) -> WatchGate<'_> {
+    WatchGate::new(client, MAX_CATCH_UP_REVISIONS + MAX_COMPARED_REVISIONS)
+}
+
+/// Compares a member's records with the latest of `heads`, as far back as `gate` allows. The
+/// cluster must have reached their revisions.
 ///
 /// # Errors
 /// Fails if the watch fails.
 pub(crate) async fn compare_with_member(
-    client: &Client,
-    heads: &[SegmentHead],
+    gate: &mut WatchGate<'_>,
+    mut heads: Vec<SegmentHead>,
 ) -> Result<RecordComparison, Error> {
-    let first = heads.iter().map(|head| head.first).min();
-    let last = heads.iter().map(|head| head.last).max();
-    let Some((first, last)) = first.zip(last) else { return Ok(RecordComparison::Impossible) };
+    let Some(last) = heads.iter().map(|head| head.last).max() else {
+        return Ok(RecordComparison::Impossible);
+    };
 
-    let mut records = MemberRecords::new(heads);
-    let is_complete = watch_records(client, first..=last, |record| records.add(record)).await?;
+    heads.sort_by_key(|head| Reverse(head.first));
+    let max_probed = gate.probed_revisions().saturating_add(MAX_PROBED_COMPARISON_REVISIONS);
+    let mut earliest = None;
+    for head in &heads {
+        if !gate.allows(head.first).await? {
+            break;
+        }
+        earliest = Some(head.first);
+        if gate.probed_revisions() >= max_probed {
+            break;
+        }
+    }
+
+    // A match that does not reach the last revision would be no evidence about it.
+    heads.retain(|head| earliest.is_some_and(|earliest| head.first >= earliest));
+    let Some(first) = earliest.filter(|_| heads.iter().any(|head| head.last == last)) else {
+        return Ok(RecordComparison::Impossible);
+    };
+
+    let mut records = MemberRecords::new(&heads);
+    let is_complete = watch_records(gate, first..=last, |record| records.add(record)).await?;
     Ok(if is_complete { records.compare() } else { RecordComparison::Impossible })
 }
 
 /// Returns whether a member has the records of a range in a snapshot's fingerprint, or `None` if it
-/// cannot send them. The cluster must have reached the end of the range.
+/// cannot or must not send them. The cluster must have reached the end of the range.
 ///
 /// # Errors
 /// Fails if the watch fails.
 pub(crate) async fn has_record_range(
-    client: &Client,
+    gate: &mut WatchGate<'_>,
     range: RecordRange,
 ) -> Result<Option<bool>, Error> {
     let mut sum = RecordSum::default();
@@ -148,7 +177,7 @@ pub(crate) async fn has_record_range(
         }
         Some(())
     };
-    let is_complete = watch_records(client, range.first..=range.last, add).await?;
+    let is_complete = watch_records(gate, range.first..=range.last, add).await?;
     Ok(is_complete.then(|| sum.to_range(range.first, range.last, range.deletions) == range))
 }
 
@@ -162,13 +191,13 @@ struct MemberRecord<'a> {
 }
 
 /// Passes a member's records to `add`, until it has had those of `revisions`. Returns `false` if
-/// the member cannot send them, or if `add` returns `None`.
+/// `gate` refuses the watch, if the member cannot send them, or if `add` returns `None`.
 async fn watch_records(
-    client: &Client,
+    gate: &mut WatchGate<'_>,
     revisions: RangeInclusive<Revision>,
     mut add: impl FnMut(MemberRecord<'_>) -> Option<()> + Send,
 ) -> Result<bool, Error> {
-    let mut watch = client.watch_all(*revisions.start()).await?;
+    let Some(mut watch) = gate.open(*revisions.start()).await? else { return Ok(false) };
     let mut last_key = None::<RowKey>;
     while last_key.is_none_or(|key| key.main < *revisions.end()) {
         let is_usable = match watch.next().await? {

@@ -116,8 +116,12 @@ fn inherited_answers(snapshot: &State, recent: &[State]) -> Vec<TimelineCheck> {
     let mut own: Vec<_> =
         recent.iter().filter(|it| it.record().is_some_and(|it| it.id == record.id)).collect();
     own.sort_by_key(|state| Reverse(state.record().map(|record| record.number)));
-    let mut inherited: Vec<_> =
-        own.iter().flat_map(|state| &state.timeline_checks).copied().collect();
+    // A lineage can hide a break, so it must not prove that the snapshot is a base.
+    let proves_base = |check: &&TimelineCheck| {
+        check.answer == TimelineAnswer::Contains && check.revision == snapshot.revision
+    };
+    let checks = own.iter().flat_map(|state| &state.timeline_checks);
+    let mut inherited: Vec<_> = checks.filter(|check| !proves_base(check)).copied().collect();
 
     for compared in &record.checks {
         let earlier = recent.iter().filter(|state| is_snapshot(state, compared.snapshot));

@@ -382,8 +382,9 @@ impl Members {
     /// Queries the status of every member, and the active alarms.
     ///
     /// The local member is queried at its configured endpoint, and the others at their advertised
-    /// client URLs. If the member list is unavailable, the members in `last_known` are queried. If
-    /// the alarm list is unavailable, the alarms are taken from the local member's status.
+    /// client URLs. If the member list is unavailable, the members in `last_known` are queried.
+    /// The alarms come from the local member's status, because listing them appends to the Raft
+    /// log.
     ///
     /// # Errors
     /// Fails if the local member's status cannot be read. Errors from other members are returned in
@@ -392,11 +393,8 @@ impl Members {
         let client = Client::connect(&self.connect_options).await?;
         let local_status = with_query_timeout(&client, client.status()).await?;
 
-        let (alarms, members) = tokio::join!(
-            read_alarms(&client, &local_status),
-            with_query_timeout(&client, client.member_list(false))
-        );
-        let members = match members {
+        let alarms = capture::reported_alarms(&local_status);
+        let members = match with_query_timeout(&client, client.member_list(false)).await {
             // `etcd grpc-proxy` hides the member list, and forwards requests to any member.
             Ok(members) if members.is_empty() => fallback_members(&[], &local_status),
             Ok(members) => members,
@@ -514,16 +512,6 @@ async fn with_query_timeout<T>(
     let timeout_error =
         |_| NodeError::Timeout { endpoint, call: "health check", after: ETCD_QUERY_TIMEOUT };
     tokio::time::timeout(ETCD_QUERY_TIMEOUT, request).await.map_err(timeout_error)?
-}
-
-/// Returns the cluster's active alarms. If there is no leader or the request fails, returns the
-/// alarms in the local member's status.
-async fn read_alarms(client: &Client, local_status: &Status) -> Vec<Alarm> {
-    let cluster_alarms = match local_status.leader {
-        Some(_) => with_query_timeout(client, client.alarms()).await.ok(),
-        None => None,
-    };
-    cluster_alarms.unwrap_or_else(|| capture::reported_alarms(local_status))
 }
 
 /// Returns the last known members plus the local member, for use when the member list is

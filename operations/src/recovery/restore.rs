@@ -12,6 +12,7 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
@@ -25,10 +26,12 @@ use etcdr_restore_engine::stream::{ExpectedChecksum, HashVerifier, RestoreSource
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{RestorePlan, RestoreReceipt, Salvage};
+use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{
     ClusterName, HasNotices as _, Notice, NoticeKind, Progress, Revision, SnapshotId,
 };
 use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 use crate::Clock;
 pub use crate::Error;
@@ -86,6 +89,11 @@ pub struct PlannedRestore {
 /// The maximum number of snapshots to search for the predecessor of a corrupt snapshot.
 const MAX_FALLBACK_SNAPSHOTS: usize = 1000;
 
+/// The maximum number of timelines before the newest one that are searched for later changes.
+const MAX_EARLIER_TIMELINES: usize = 3;
+/// The time after which a restore continues without the note about later changes.
+const LATER_CHANGES_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Revisions at or above this limit are ignored as implausible. A cluster with a million writes per
 /// second would need 70,000 years to reach it.
 const MAX_PLAUSIBLE_REVISION: i64 = i64::MAX / 4;
@@ -122,37 +130,54 @@ async fn open_stored_snapshot(
     let archive = Finder::new(repository, cluster, identities, now);
     let read_revisions = async {
         let highest = repository.highest_revision(cluster, &snapshot.listing).await?;
-        Ok((highest, archive.last_change().await.unwrap_or_default()))
+        Ok((highest, archive.last_change_and_timelines().await.unwrap_or_default()))
     };
     let opened = Box::pin(open_image(repository, &manifest, identities));
-    let (opened, (highest, last_change)) = tokio::try_join!(opened, Box::pin(read_revisions))?;
+    let (opened, (highest, (last_change, timelines))) =
+        tokio::try_join!(opened, Box::pin(read_revisions))?;
     let highest_seen_revision =
         highest.revision.max(last_change.map(|last_change| last_change.revision));
 
-    // A higher revision from before the snapshot belongs to a history that was rolled back.
-    let later_change = last_change.filter(|last_change| {
-        snapshot.is_latest
-            && last_change.at >= snapshot.id.time()
-            && Some(last_change.cluster_id) == manifest.cluster_id
-            && last_change.revision > snapshot.id.revision()
-    });
-    let notices = [
-        v2_keys_warning(&manifest),
-        untrusted_revisions_notice(&highest),
-        later_change.as_ref().map(later_changes_notice),
-    ];
+    let later_changes =
+        Box::pin(later_changes_notice(&archive, &manifest, last_change, &timelines));
+    let later_changes = timeout(LATER_CHANGES_TIMEOUT, later_changes).await.unwrap_or_default();
+    let notices = [v2_keys_warning(&manifest), untrusted_revisions_notice(&highest), later_changes];
     let notices = notices.into_iter().flatten().collect();
     Ok(OpenedSource { highest_seen_revision, notices, ..opened })
 }
 
-/// Returns a notice that the change archive has changes that are newer than the snapshot.
-fn later_changes_notice(last_change: &LastChange) -> Notice {
-    let time = last_change.at.format("%Y-%m-%d %H:%M:%S UTC");
-    NoticeKind::RestoreLaterChanges.with(format!(
-        "The change archive contains later changes, up to revision {} ({time}). To include them, \
-         restore `now` instead of `latest`.",
-        last_change.revision
-    ))
+/// Returns a note if the change archive has changes that are newer than a snapshot.
+///
+/// `last_change` is the end of the last of `timelines`. Others are read only if that one is empty
+/// or belongs to another etcd cluster, as after a restart or an earlier restore.
+async fn later_changes_notice(
+    archive: &Finder<'_>,
+    manifest: &Manifest,
+    last_change: Option<LastChange>,
+    timelines: &[HistoryId],
+) -> Option<Notice> {
+    let cluster_id = manifest.cluster_id?;
+    let (newest, earlier) = timelines.split_last()?;
+    let mut earlier =
+        earlier.iter().rev().filter(|id| id.cluster_id == cluster_id).take(MAX_EARLIER_TIMELINES);
+    let mut last_change = last_change.filter(|change| change.cluster_id == cluster_id);
+    while last_change.is_none() {
+        last_change = archive.last_change_in_timeline(*earlier.next()?).await.ok()?;
+    }
+
+    // A higher revision from before the snapshot belongs to a history that was rolled back.
+    let LastChange { revision, at, .. } = last_change
+        .filter(|change| change.at >= manifest.id.time() && change.revision > manifest.revision)?;
+    let name = if newest.cluster_id == cluster_id {
+        "now".to_owned()
+    } else {
+        format!("now@{cluster_id}")
+    };
+    Some(NoticeKind::RestoreLaterChanges.with(format!(
+        "The change archive contains later changes, up to revision {revision} ({}), which this \
+         snapshot lacks. To include them, restore `{name}` instead.",
+        at.format("%Y-%m-%d %H:%M:%S UTC")
+    )))
 }
 
 /// Returns a notice if the listing has higher revisions that no usable manifest confirms.

@@ -226,7 +226,7 @@ impl Settings {
     ///
     /// A secondary repository with its own credentials file does not inherit the environment, whose
     /// endpoint and session token belong to another storage backend.
-    fn storage_variables(&self) -> Result<BTreeMap<String, String>, Error> {
+    pub(crate) fn storage_variables(&self) -> Result<BTreeMap<String, String>, Error> {
         let repository = &self.config.repository;
         let ignores_environment = repository.is_copy() && repository.credentials_file.is_some();
         let mut variables = self.variables.clone();

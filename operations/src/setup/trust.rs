@@ -5,8 +5,7 @@
 //!
 //! [`recipients()`] chooses the recipients for new snapshots. An unexpected change does not stop a
 //! snapshot: the recorded recipients are used, and a warning is returned. [`memory`] records the
-//! latest snapshot of each etcd cluster. `known` caches the objects read from a repository, so that
-//! decisions here and in [`crate::archive`] can be pure functions.
+//! latest snapshot of each etcd cluster.
 
 use std::io;
 
@@ -23,7 +22,6 @@ use removed::SeenRecipients;
 mod endorsement;
 mod first_use;
 mod holds;
-pub(crate) mod known;
 pub mod memory;
 pub mod recipients;
 mod removed;

@@ -5,7 +5,9 @@
 //! expected results. Storage requests are counted too, because each one can take 50 ms.
 
 mod audits;
+mod later_changes;
 mod merged;
+mod omitted;
 mod ranges;
 mod requests;
 mod retained;

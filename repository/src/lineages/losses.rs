@@ -4,16 +4,19 @@ use std::cmp::Reverse;
 use std::fmt;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_schemas::lineage::{Break, BreakKind, Check, State, relate};
+use etcdr_schemas::lineage::{Break, BreakKind, Check, Evidence, State, relate};
 use etcdr_schemas::report::BreakReport;
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 use super::predecessors::is_replaced_by;
-use super::{ArchivedChange, Lineages, Run, is_bumped};
+use super::{ArchivedChange, Lineages, MAX_SEARCHED_LINEAGES, Member, Run, is_bumped};
 use crate::newest::WINDOW;
 
 /// The time for which a loss is still reported although the cluster has passed the lost revision.
 pub const LOSS_WARNING_PERIOD: TimeDelta = TimeDelta::days(1);
+
+/// If etcd gets its disk back within this time, what it wrote without it was only a start-up.
+const MAX_EMPTY_START: TimeDelta = TimeDelta::hours(1);
 
 /// A break that may have lost data, with the last snapshot that contains that data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,6 +36,8 @@ pub struct Loss {
     /// Whether the alarm is active. It clears when the cluster is restored, after [`WINDOW`]
     /// snapshots, or when both [`LOSS_WARNING_PERIOD`] and the lost revision have been passed.
     pub is_active: bool,
+    /// Whether the cluster is proved to lack data of the other side. Otherwise, only the break is.
+    pub is_proved: bool,
 }
 
 impl Lineages {
@@ -45,6 +50,9 @@ impl Lineages {
     /// Returns the losses that a user of snapshot `id` must know about: those since the cluster was
     /// last restored that are still reported, or else the most recent one.
     ///
+    /// Every branch counts, not only the ancestors of the snapshot. One that the snapshot's own
+    /// lineage outlasted is a fork, because that lineage was not rolled back.
+    ///
     /// The most recent loss comes first. If etcd restarted without data several times in a row, the
     /// lineage with the most writes does, because the others may only have been starting up.
     #[must_use]
@@ -52,62 +60,105 @@ impl Lineages {
         let Some(&(index, mut saved_since)) = self.run_of_snapshot.get(id) else {
             return Vec::new();
         };
-        let mut next = self.runs.get(index);
+        let Some(serving) = self.runs.get(index) else { return Vec::new() };
         // The cluster may have returned to the data of an earlier loss.
-        let own = next.map_or(&[][..], |run| &run.members);
-        let own = || own.iter().rev().skip_while(|it| it.candidate.id != *id).take(WINDOW + 1);
-        let is_back = |lost: &Run| own().any(|member| self.has_end_of(member, lost));
+        let own = serving.members.iter().rev().skip_while(|it| it.candidate.id != *id);
+        let own = own.take(WINDOW + 1);
+        let is_lost = |ended: &&Run| {
+            ended.reached() > Revision::FIRST && !own.clone().any(|it| self.has_end_of(it, ended))
+        };
 
         // Each loss, and whether the lineage that it ended had started without data.
         let mut losses = Vec::new();
+        for other in self.last_of_branches(serving, None, id.time()).iter().copied().filter(is_lost)
+        {
+            losses.extend(self.fork_from(serving, other, now).map(|loss| (loss, false)));
+        }
+        let mut run = serving;
         for _ in 0..WINDOW {
-            let Some(run) = next else { break };
             let Some((origin, parent)) = run.origin.zip(self.parent_of(run)) else { break };
             if !origin.kind.is_loss() || self.answers_loss(run, parent) {
                 break;
             }
 
-            let has_lost_writes = parent.reached() > Revision::FIRST && !is_back(parent);
-            if let Some(last) = parent.last_healthy.filter(|_| has_lost_writes) {
+            let ends = self.last_of_branches(parent, Some(run), run.start());
+            for ended in ends.iter().copied().filter(is_lost) {
+                let Some(loss) = ended.lost_at(origin, serving) else { continue };
                 let loss = Loss {
-                    origin,
-                    last,
-                    last_change: parent.last_change(),
-                    cluster_id: parent.tip().candidate.cluster_id,
-                    is_behind: saved_since <= WINDOW as u64 && id.revision() < last.revision(),
-                    is_active: self.is_alarm_active(run, parent, now),
+                    is_behind: saved_since <= WINDOW as u64 && id.revision() < loss.last.revision(),
+                    is_active: self.is_alarm_active(run, ended, now),
+                    ..loss
                 };
-                losses.push((loss, parent.origin.is_some_and(|of| of.kind == BreakKind::Reset)));
+                losses.push((loss, ended.origin.is_some_and(|of| of.kind == BreakKind::Reset)));
             }
             saved_since = saved_since.saturating_add(parent.snapshot_count);
-            next = Some(parent);
+            run = parent;
         }
 
         let most_recent = losses.first().map(|(loss, _)| *loss);
         losses.retain(|(loss, _)| loss.is_reported());
         if losses.is_empty() {
-            return Vec::from_iter(most_recent.or_else(|| self.fork_from(index, id, now)));
+            return Vec::from_iter(most_recent);
         }
         let resets = losses.iter().take_while(|(_, started_empty)| *started_empty).count();
         let count = losses.len().min(resets + 1);
         if let Some(in_a_row) = losses.get_mut(..count) {
             in_a_row.sort_by_key(|(loss, _)| Reverse(loss.revision()));
         }
+        losses.sort_by_key(|(loss, _)| !loss.is_active);
         losses.into_iter().map(|(loss, _)| loss).collect()
     }
 
-    /// Returns the latest fork if it split off from lineage `index` before its snapshot `id`.
-    fn fork_from(&self, index: usize, id: &SnapshotId, now: DateTime<Utc>) -> Option<Loss> {
-        let child = self.runs.last().filter(|run| run.parent == Some(index))?;
-        let origin = child.origin.filter(|origin| origin.kind == BreakKind::Fork)?;
-        (id.time() >= child.start()).then_some(Loss {
-            origin,
-            last: child.last_healthy?,
-            last_change: child.last_change(),
-            cluster_id: child.tip().candidate.cluster_id,
-            is_behind: false,
-            is_active: self.is_fork_active(child, self.runs.get(index)?, now),
-        })
+    /// Returns `root` and the lineages that descend from it by `until`, other than through
+    /// `excluded`, newest first. Those that ended before the last restore among them were given up.
+    fn last_of_branches<'a>(
+        &'a self,
+        root: &'a Run,
+        excluded: Option<&Run>,
+        until: DateTime<Utc>,
+    ) -> Vec<&'a Run> {
+        let mut branches = vec![root];
+        let mut restored: Option<&Run> = None;
+        let recent = self.runs.iter().skip(self.runs.len().saturating_sub(MAX_SEARCHED_LINEAGES));
+        for run in recent.filter(|run| run.start() <= until && !std::ptr::eq(*run, root)) {
+            let Some((origin, parent)) = run.origin.zip(self.parent_of(run)) else { continue };
+            // A replacement is another cluster under the same name.
+            if origin.kind != BreakKind::Replacement
+                && !excluded.is_some_and(|excluded| std::ptr::eq(excluded, run))
+                && branches.iter().any(|known| std::ptr::eq(*known, parent))
+            {
+                branches.push(run);
+                if !origin.kind.is_loss() || self.answers_loss(run, parent) {
+                    restored = Some(run);
+                }
+            }
+        }
+
+        branches.retain(|run| {
+            restored.is_none_or(|it| std::ptr::eq(it, *run) || run.end() > it.start())
+        });
+        branches.sort_by_key(|run| Reverse(run.end()));
+        branches
+    }
+
+    /// Returns the fork, if `other` branched off `serving`, which went on, and had its own writes.
+    fn fork_from(&self, serving: &Run, other: &Run, now: DateTime<Utc>) -> Option<Loss> {
+        let mut origin = other.origin.filter(|_| !std::ptr::eq(serving, other))?;
+        let has_writes = other.has_own_writes();
+        let was_in_use = other.end() - origin.seen_at > MAX_EMPTY_START;
+        let is_copy = match origin.kind {
+            BreakKind::Fork => true,
+            BreakKind::Rollback => has_writes || was_in_use || origin.evidence == Evidence::Records,
+            BreakKind::Reset => was_in_use,
+            // A restore onto some of the hosts is a split brain, and onto others a migration.
+            BreakKind::Restore => {
+                has_writes && other.tip().state.hosts == serving.tip().state.hosts
+            }
+            _ => false,
+        };
+        origin.kind = BreakKind::Fork;
+        let loss = other.lost_at(origin, serving)?;
+        is_copy.then(|| Loss { is_active: self.is_fork_active(other, serving, now), ..loss })
     }
 
     fn is_alarm_active(&self, run: &Run, parent: &Run, now: DateTime<Utc>) -> bool {
@@ -135,10 +186,18 @@ impl Lineages {
             && (is_recent || run.reached() < parent.reached())
     }
 
-    /// Returns `true` if both sides of a fork were backed up recently, and nothing came after them.
+    /// Returns `true` if the backups recently changed sides, and nothing came after the fork.
     fn is_fork_active(&self, run: &Run, parent: &Run, now: DateTime<Utc>) -> bool {
         let is_newest = self.runs.last().is_some_and(|last| std::ptr::eq(last, run));
-        is_newest && now - run.end().min(parent.end()) < LOSS_WARNING_PERIOD
+        // A disk that returns after a long time is noticed by its first snapshot.
+        let mut pairs = parent.members.iter().zip(parent.members.iter().skip(1));
+        let returned = pairs.find(|(before, after)| {
+            before.time() <= run.start()
+                && run.end() < after.time()
+                && after.number().checked_sub(before.number()) == Some(1)
+        });
+        let since = returned.map_or(run.end().min(parent.end()), |(_, after)| after.time());
+        is_newest && now - since < LOSS_WARNING_PERIOD
     }
 
     /// Returns the loss that separates a live cluster from the newest snapshots of its etcd
@@ -157,7 +216,8 @@ impl Lineages {
         let origin = Break::from_check(&check, (state, live), now)?;
         let is_behind = live.revision < last.revision();
         let (last_change, cluster_id) = (run.last_change(), state.cluster_id);
-        let loss = Loss { origin, last, last_change, cluster_id, is_behind, is_active: true };
+        let (is_active, is_proved) = (true, is_behind || origin.kind == BreakKind::Reset);
+        let loss = Loss { origin, last, last_change, cluster_id, is_behind, is_active, is_proved };
         origin.kind.is_loss().then_some(loss)
     }
 
@@ -171,6 +231,62 @@ impl Lineages {
             origin.kind.is_loss() && run.start() - origin.seen_at < LOSS_WARNING_PERIOD
         };
         is_restore && siblings.chain([parent]).filter_map(|it| it.origin).any(is_recent_loss)
+    }
+}
+
+impl Run {
+    /// Returns `true` if the backups show a write after the break that started this lineage.
+    fn has_own_writes(&self) -> bool {
+        let Some(Member { state: first, .. }) = self.members.first() else { return false };
+        let restored = self.origin.filter(|it| {
+            it.kind == BreakKind::Restore || it.evidence == Evidence::RaftLog || is_bumped(it)
+        });
+        let restored = restored.and_then(|it| first.fingerprint.last_bump.max(it.shared_until));
+        self.reached() > restored.unwrap_or(first.revision)
+    }
+
+    /// Describes the loss of this lineage's end, which `origin` separates from `serving`.
+    fn lost_at(&self, origin: Break, serving: &Self) -> Option<Loss> {
+        Some(Loss {
+            origin,
+            last: self.last_healthy?,
+            last_change: self.last_change(),
+            cluster_id: self.tip().candidate.cluster_id,
+            is_behind: false,
+            is_active: false,
+            is_proved: self.is_end_missing_from(serving).unwrap_or(false),
+        })
+    }
+
+    /// Returns `Some(true)` if `serving` is proved to lack the end of this lineage.
+    fn is_end_missing_from(&self, serving: &Self) -> Option<bool> {
+        let (first, newest, end) = (serving.members.first()?, serving.tip(), self.last_change());
+        let last = self.members.iter().rfind(|it| Some(it.candidate.id) == self.last_healthy)?;
+
+        let is_only_bumped = self.origin.as_ref().is_some_and(is_bumped) && !self.has_own_writes();
+        // Every state continues an empty one, and a side that changed later may be serving by now.
+        let may_have_returned = first.state.revision <= Revision::FIRST
+            && serving.reached() >= self.reached()
+            || end.is_some_and(|end| end.at.timestamp() > serving.end().timestamp());
+
+        let leads_to = |end: ArchivedChange| {
+            let starts = self
+                .timelines
+                .iter()
+                .any(|it| (it.id, it.base) == (end.history, last.candidate.id));
+            starts || last.contains(end.history, last.state.revision)
+        };
+        let differs = serving.lacked_timeline.is_none()
+            && end.is_none_or(leads_to)
+            && serving.origin.is_some_and(|origin| {
+                origin.previous == last.candidate.id
+                    && matches!(origin.evidence, Evidence::Records | Evidence::KubernetesUid)
+            });
+        let ended_at = end.map_or(self.end(), |end| end.at.max(self.end()));
+        let is_behind = first.time().timestamp() >= ended_at.timestamp()
+            && first.state.revision < self.reached();
+        let is_lacked = end.is_some_and(|end| newest.lacks(end));
+        Some(!is_only_bumped && !may_have_returned && (differs || is_behind || is_lacked))
     }
 }
 

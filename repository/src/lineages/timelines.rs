@@ -11,12 +11,16 @@ use etcdr_schemas::lineage::{Break, BreakKind, Check, Evidence, Relation, State,
 use etcdr_schemas::stream::{HistoryId, TimelineAnswer};
 use etcdr_schemas::{Revision, SnapshotId};
 
-use super::{Lineages, Member, Run, SnapshotStates};
+use super::{Lineages, Member, Run, SnapshotStates, is_bumped};
 use crate::newest::Candidate;
 
 /// If a cluster still changes this long after another cluster was first backed up, both are
 /// running, and neither has lost data.
 const CONCURRENT_CLUSTER_THRESHOLD: TimeDelta = TimeDelta::minutes(1);
+
+/// If a lineage still changes this long after the next one was first backed up, two copies of one
+/// cluster are running.
+const CONCURRENT_COPY_THRESHOLD: TimeDelta = TimeDelta::seconds(5);
 
 /// The start and the end of a timeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -231,18 +235,39 @@ impl Lineages {
         let end = parent.last_change().filter(is_missing);
 
         let is_same_cluster = !first.state.is_other_cluster(&parent.tip().state);
-        let is_lost = end.is_some_and(|end| {
-            let is_behind = first.state.revision < end.revision;
-            let is_reported = run.timelines.first().is_some_and(|next| next.is_apart);
-            if is_same_cluster {
-                is_behind || is_reported && first.name().is_some() || first.lacks(end)
-            } else {
-                is_behind && end.at <= first.time() + CONCURRENT_CLUSTER_THRESHOLD
-            }
+        // The newest timeline may belong to another branch than the data that was restored.
+        let newest = first.state.timeline_checks.iter().find(|check| !check.history.is_fork());
+        let lacks_newest = is_same_cluster
+            && newest.is_some_and(|it| first.answer(it.history, TimelineAnswer::Lacks).is_some());
+        // The restored data may predate a lineage that took over since.
+        let is_overtaken = !is_bumped(&origin)
+            && self.runs.iter().take(index).any(|other| {
+                other.parent == run.parent
+                    && other.reached() > first.state.revision
+                    && other.origin.as_ref().is_some_and(is_bumped)
+            });
+        let is_lost = lacks_newest
+            || is_overtaken
+            || end.is_some_and(|end| {
+                let is_behind = first.state.revision < end.revision;
+                let is_reported = run.timelines.first().is_some_and(|next| next.is_apart);
+                if is_same_cluster {
+                    is_behind || is_reported && first.name().is_some() || first.lacks(end)
+                } else {
+                    is_behind && end.at <= first.time() + CONCURRENT_CLUSTER_THRESHOLD
+                }
+            });
+
+        // A cluster that was rolled back cannot go on, nor have what its last snapshot lacked.
+        let went_on = end.is_some_and(|end| end.at > first.time() + CONCURRENT_COPY_THRESHOLD);
+        let mut checks = parent.tip().state.timeline_checks.iter();
+        let has_more = checks.any(|check| {
+            check.answer == TimelineAnswer::Lacks && first.contains(check.history, check.revision)
         });
 
         let kind = match origin.kind {
             BreakKind::Rollback if has_everything => BreakKind::Restore,
+            BreakKind::Rollback if is_same_cluster && (went_on || has_more) => BreakKind::Fork,
             BreakKind::Restore | BreakKind::Replacement if is_lost => BreakKind::Rollback,
             kind => kind,
         };
@@ -325,13 +350,13 @@ impl Run {
 
 impl Member {
     /// Returns `true` if this snapshot's save found the records of `history` up to `revision`.
-    fn contains(&self, history: HistoryId, revision: Revision) -> bool {
+    pub(super) fn contains(&self, history: HistoryId, revision: Revision) -> bool {
         self.answer(history, TimelineAnswer::Contains) >= Some(revision)
     }
 
     /// Returns `true` if the snapshot's save found that it lacks a change up to `end`. A later
     /// change came from a member that the others outvoted.
-    fn lacks(&self, end: ArchivedChange) -> bool {
+    pub(super) fn lacks(&self, end: ArchivedChange) -> bool {
         self.answer(end.history, TimelineAnswer::Lacks).is_some_and(|it| it <= end.revision)
     }
 

@@ -552,11 +552,16 @@ impl Repository {
         new: &Bytes,
         old: &Bytes,
     ) -> Result<()> {
-        let written = self.put_object(&segment.key, new).await;
-        if written
-            .as_ref()
-            .is_err_and(|error| error.store_fault() == Some(StoreFault::NotAsWritten))
+        let is_not_applied = |error: &Error| error.store_fault() == Some(StoreFault::NotAsWritten);
+        let mut written = self.put_object(&segment.key, new).await;
+        // An agent may have merged and deleted the segment before it was read back. That cannot be
+        // told from a lost write, and a short segment next to its merged one is harmless.
+        if written.as_ref().is_err_and(is_not_applied)
+            && matches!(self.head_object(&segment.key).await, Ok(None))
         {
+            written = self.put_object(&segment.key, new).await;
+        }
+        if written.as_ref().is_err_and(is_not_applied) {
             self.put_object(&segment.key, old).await?;
         }
         written.map(drop)

@@ -256,13 +256,15 @@ pub struct AgreementConfig {
     /// the agent repeats the check before every snapshot until the members have the same data
     /// again. To see how long ago the last full check ran, use `etcdr snapshot show`.
     pub full_every: Span,
-    /// The maximum time that a full comparison may block writes on a member, estimated from the
-    /// database size and the duration of the previous comparison.
+    /// The maximum time that a HashKV may block writes on a member, estimated from the database
+    /// size and the duration of the previous comparison. It applies to the full check, to
+    /// `stream.prove`, and to every other hash that you did not request with `--agreement`.
     ///
     /// If the estimate exceeds this value, the agent skips the full check, even after a mismatch.
     /// If your database is too large for that limit, set `agreement.window` to the times at which a
     /// longer stall is acceptable. `etcdr config check` warns you if the full check would never
-    /// run.
+    /// run. Above the limit, the `cached` check of a snapshot also needs etcd's metrics, which show
+    /// whether a member has the hash without computing it.
     pub max_stall: Span,
     /// A window in which `max_stall` may be exceeded, as a cron expression. Every matching minute
     /// is part of the window: `* 2-4 * * *` means 02:00 to 04:59. There is no window by default.
@@ -373,10 +375,10 @@ pub struct StreamConfig {
     /// snapshot already exists. When the agent first starts, you may therefore see two snapshots of
     /// the same revision: a scheduled snapshot and a base snapshot.
     ///
-    /// Changes to users, roles or the authentication setting trigger a new snapshot if you run etcd
-    /// 3.5 or later. The agent detects such a change within 10 seconds, but takes a snapshot for
-    /// this reason at most once every 5 minutes. If no agent is running, the change is included in
-    /// the next snapshot.
+    /// Changes to users, roles or the authentication setting trigger a new snapshot. The agent
+    /// detects such a change within 10 seconds, but takes a snapshot for this reason at most once
+    /// every 5 minutes. If no agent is running, the change is included in the next snapshot. While
+    /// a member runs etcd 3.4, detection needs etcd's metrics (`etcd.metrics_url`).
     ///
     /// The agents handle failures as follows:
     ///
@@ -427,7 +429,8 @@ pub struct StreamConfig {
     /// timeline, or the agent reloads its configuration or receives SIGTERM.
     pub spool: Size,
     /// How often to record the members' HashKV, which is used to verify restores. A member accepts
-    /// no writes while it computes the hash.
+    /// no writes while it computes the hash. If that would exceed `agreement.max_stall`, the agent
+    /// logs a note and postpones the hash until `agreement.window`.
     ///
     /// The hashes are also used to compare the members. Between these checks, the agent uses the
     /// compaction hashes that etcd 3.5.10 and later keep in memory.
@@ -436,8 +439,8 @@ pub struct StreamConfig {
     /// running on several members always compare their changes.
     ///
     /// The agent switches to a different second member every hour. On a mismatch, the agent records
-    /// HashKV immediately to identify the inconsistent member. Reading the changes from a member
-    /// puts as much load on etcd as a watch on all keys.
+    /// HashKV as soon as `agreement.max_stall` allows, to identify the inconsistent member. Reading
+    /// the changes from a member puts as much load on etcd as a watch on all keys.
     pub witness: bool,
 }
 

@@ -41,6 +41,8 @@ pub struct State {
     /// For a snapshot in a repository, a checksum of each member's first peer URL, in ascending
     /// order.
     pub hosts: Vec<u32>,
+    /// For a re-encrypted copy of a snapshot, the ID of the original.
+    pub replaces: Option<SnapshotId>,
 }
 
 impl State {
@@ -69,6 +71,7 @@ impl State {
             snapshot: Some((manifest.id, record)),
             timeline_checks: manifest.timeline_checks(),
             hosts,
+            replaces: manifest.replaces,
             ..Self::new(manifest.cluster_id, manifest.revision, manifest.raft_index)
         }
     }

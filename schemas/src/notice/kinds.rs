@@ -422,6 +422,8 @@ notice_kinds! {
     StoreEncryptionIgnored = "store.encryption_ignored", Note;
     /// The storage backend does not support conditional writes.
     StoreUnconditional = "store.unconditional", Warning;
+    /// The agent cannot detect changes to etcd's users and roles.
+    StreamAuthNotWatched = "stream.auth_not_watched", Note;
     /// The UTC time that an argument refers to.
     TimeResolved = "time.resolved", Note;
     /// The target of `undelete` is neither the source of the backup nor a restore of it.

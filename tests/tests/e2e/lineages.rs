@@ -13,13 +13,14 @@ use std::time::Duration;
 
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::clock::shifted_clock_env;
+use etcdr_tests::etcd::TestMember;
 use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::process::run_to_exit;
 use etcdr_tests::s3::{RequestFilter, S3Server};
 use etcdr_tests::versions;
 use serde_json::Value;
 
-use crate::one_member_cluster;
+use crate::{boot_restored, one_member_cluster, one_member_layout, restore};
 use history::History;
 
 /// Plans a restore of `name`, and returns the exit code and the codes of the notices.
@@ -94,6 +95,33 @@ fn last_snapshot_before_a_break_is_kept_and_named() {
         backup.run(&["snapshot", "delete", &last, "--yes"]).assert_ok();
         assert_eq!(plan_restore(&backup, "latest", 0).0, 0, "{context}");
     }
+}
+
+/// etcd 3.4 stores the index of entries without a write when it sends a snapshot to a new member.
+#[test]
+#[ignore = "extended: older etcd versions"]
+fn members_that_stored_different_raft_indexes_are_one_lineage() {
+    let mut backup = BackupFixture::new();
+    let mut history = History::start(versions::oldest(), &backup);
+    history.write(20);
+    backup.use_cluster(history.cluster());
+    let members = one_member_layout(&backup);
+    restore(&backup, &[&backup.save()], &members, &[]);
+
+    let mut cluster = boot_restored(versions::oldest(), members);
+    cluster.add_member(TestMember::new("second", backup.path("second").into()));
+    for _ in 0..40 {
+        cluster.ctl(&["alarm", "list"]);
+    }
+    cluster.add_member(TestMember::new("third", backup.path("third").into()));
+    for member in [2, 1] {
+        backup.run(&["snapshot", "save", "--endpoints", &cluster.endpoints[member]]).assert_ok();
+    }
+
+    let breaks = backup.run_json(&["snapshot", "list"])["breaks"].clone();
+    let kinds: Vec<_> = breaks.as_array().unwrap().iter().map(|it| &it["kind"]).collect();
+    assert_eq!(kinds, ["restore"]);
+    backup.run(&["audit", "--no-report"]).assert_ok();
 }
 
 #[test]

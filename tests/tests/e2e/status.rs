@@ -51,6 +51,31 @@ fn status_without_an_agent_does_not_count_a_snapshot_that_failed_an_audit() {
 }
 
 #[test]
+fn status_probes_the_member_instead_of_reporting_the_last_poll() {
+    let backup = BackupFixture::new();
+    let mut cluster = Cluster::new(newest(), 1, backup.path("live").as_ref());
+    let mut agent = Agent::without_takeover(&backup, "one", cluster.endpoint(), "@yearly");
+    agent.config["maintenance"]["every"] = "10m".into();
+    agent.write_config();
+    agent.start(&backup);
+    agent.wait_for_status("healthy", |status| status["health"]["level"] == "good");
+    let assert_down = || {
+        let status = run_with_config(&backup, &agent, &["status", "--output", "json"]);
+        assert_eq!(status.assert_code(1).json()["health"]["state"], "etcd_down");
+    };
+
+    cluster.signal_member(0, "STOP");
+    assert_down();
+
+    cluster.signal_member(0, "CONT");
+    let status = || run_with_config(&backup, &agent, &["status"]);
+    wait_until("healthy again", || status().code == 0, || flatten_output(&status()));
+
+    cluster.kill();
+    assert_down();
+}
+
+#[test]
 fn status_suggests_reclaim_when_etcd_is_full_and_recover_when_it_is_down() {
     let mut backup = BackupFixture::new();
     let mut small = SmallCluster::new(newest(), 1, &[]);

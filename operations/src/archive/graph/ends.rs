@@ -16,7 +16,7 @@ use etcdr_schemas::stream::TimelineAnswer;
 use super::separate_cache_misses;
 use super::staleness::last_change_of_timeline;
 use super::timelines::Timeline;
-use crate::setup::trust::known::{ClusterBackupCache, UncachedObjects};
+use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 /// The number of most recent breaks between timelines whose snapshots are read to find a loss.
 const MAX_SEARCHED_BREAKS: usize = 16;
@@ -78,6 +78,9 @@ fn may_follow_loss(ids: &[SnapshotId], manifest: &Manifest) -> bool {
             // Only a new cluster with a raised revision was certainly restored on purpose.
             (origin.kind, origin.evidence) != (BreakKind::Restore, Evidence::RevisionBump)
                 || origin.previous_cluster_id == manifest.cluster_id
+                || record.checks.iter().any(|check| {
+                    check.verdict.is_break() && check.snapshot.time() > record.id.started_at()
+                })
         }
         None => record.checks.iter().any(|check| check.verdict.is_break()),
     });

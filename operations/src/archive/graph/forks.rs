@@ -10,7 +10,7 @@ use super::CacheQueryResult;
 use super::recovery_point::{FoundMoment, MomentName};
 use super::timeline_records::read_or_rebuild_record;
 use crate::Error;
-use crate::setup::trust::known::{ALL_REVISIONS, ClusterBackupCache, UncachedObjects};
+use crate::backup_cache::{ALL_REVISIONS, ClusterBackupCache, UncachedObjects};
 
 /// The maximum number of manifests that are searched for the proof that a fork is in a snapshot.
 /// Later manifests repeat the proof, so only the newest ones are read.

@@ -8,7 +8,7 @@ use super::breaks::break_since;
 use super::recovery_point::{FoundMoment, LastChange, MomentName, OtherSide};
 use super::timelines::Timeline;
 use super::{CacheQueryResult, ends};
-use crate::setup::trust::known::{ClusterBackupCache, UncachedObjects};
+use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 /// Adds to `point` the loss that precedes it, if there is one.
 pub(super) fn add_preceding_loss(

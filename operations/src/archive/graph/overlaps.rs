@@ -4,18 +4,16 @@
 //! split each write to their own. The newest timeline therefore need not have the last change.
 
 use etcdr_repository::LoadedManifest;
-use etcdr_schemas::lineage::{State, relate};
+use etcdr_schemas::lineage::State;
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::CacheQueryResult;
-use super::base_snapshots::{
-    contained_until, lacked_revision, manifest_if_same_cluster, snapshot_matches_timeline,
-    source_cluster_id,
-};
+use super::base_snapshots::{manifest_if_same_cluster, place_by_records, source_cluster_id};
+use super::evidence::{Findings, Placement, contained_until, lacked_revision, place};
 use super::records::{compare_timelines, compare_with_snapshot};
 use super::timeline_end::find_timeline_end;
 use super::timelines::Timeline;
-use crate::setup::trust::known::{ClusterBackupCache, UncachedObjects};
+use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 /// The maximum number of other timelines that are compared with a point.
 const MAX_OVERLAPPING_TIMELINES: usize = 4;
@@ -67,9 +65,6 @@ pub(super) fn further_timelines<'a>(
 
 /// Returns `true` if `timeline`, which ends at `end`, has the records of `reached`. If none can be
 /// compared, that is assumed if it contains the snapshot `base`, or `is_continued` without a break.
-///
-/// Equal records override a recorded lack, because a manifest repeats it from earlier snapshots
-/// that may only have been behind.
 fn passes_through(
     cache: &ClusterBackupCache,
     (timeline, end): (&Timeline, Revision),
@@ -84,30 +79,15 @@ fn passes_through(
     }
 
     let contains_base = contained_until(timeline, &state) >= Some(state.revision);
-    let has_same_records = match reached.timeline.filter(|_| reached.revision > state.revision) {
+    let same_records = match reached.timeline.filter(|_| reached.revision > state.revision) {
         Some(own) => compare_timelines(cache, [timeline, own], reached.revision)?,
-        None if contains_base || has_start_of(cache, timeline, &state)? => Some(true),
+        // Every timeline continues an empty cluster.
+        None if contains_base || state.revision <= Revision::FIRST => Some(true),
         None => compare_with_snapshot(cache, timeline, base, reached.revision)?,
     };
-    Ok(has_same_records.unwrap_or(lacked.is_none() && (contains_base || is_continued)))
-}
-
-/// Returns `true` if `snapshot` is empty, or has the same data as the timeline's first snapshot.
-fn has_start_of(
-    cache: &ClusterBackupCache,
-    timeline: &Timeline,
-    snapshot: &State,
-) -> Result<bool, UncachedObjects> {
-    if snapshot.revision != timeline.base_snapshot.revision() {
-        return Ok(snapshot.revision <= Revision::FIRST);
-    }
-    let first = manifest_if_same_cluster(cache, timeline, &timeline.base_snapshot)?;
-    let Some(mut first) = first.map(|it| State::from_manifest(&it.manifest)) else {
-        return Ok(false);
-    };
-    // The verdict that a save recorded is about a later snapshot of that lineage.
-    first.snapshot = None;
-    Ok(relate(&first, snapshot).shared_until >= Some(snapshot.revision))
+    let findings = Findings { same_records, ..Findings::default() };
+    let placement = place(timeline, &state, reached.revision, findings);
+    Ok(placement.is_proved() || placement == Placement::Unknown && (contains_base || is_continued))
 }
 
 /// Returns `true` if an agent kept archiving the same cluster into `timeline` after the next
@@ -128,5 +108,5 @@ pub(super) fn overlaps_next_timeline(
     let Some(snapshot) = manifest_if_same_cluster(cache, timeline, &next)? else {
         return Ok(false);
     };
-    Ok(snapshot_matches_timeline(cache, timeline, snapshot, next.revision())? != Some(false))
+    Ok(place_by_records(cache, timeline, snapshot, next.revision())?.has_same_data() != Some(false))
 }

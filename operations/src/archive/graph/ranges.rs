@@ -3,25 +3,19 @@
 //! A range is a base snapshot and the chain of segments that continues it, as in a plan. No
 //! decryption key is needed, so the records of a snapshot are not compared with the timeline.
 
-use std::cmp::Reverse;
 use std::ops::RangeInclusive;
 
 use chrono::{DateTime, Utc};
-use etcdr_schemas::lineage::State;
 use etcdr_schemas::stream::SegmentHead;
 use etcdr_schemas::{Revision, SnapshotId};
 
-use super::base_snapshots::{
-    BaseEvidence, is_known_to_contain, manifest_if_same_cluster, may_be_base, read_base_evidence,
-};
+use super::base_snapshots::{base_candidates, first_few, place_base, snapshot_state};
 use super::chains::segments_between;
 use super::coverage::{Edge, contiguous_ranges, select_chain};
+use super::evidence::is_trusted;
 use super::timeline_end::{TimelineEnd, find_timeline_end};
 use super::timelines::Timeline;
-use crate::setup::trust::known::{ClusterBackupCache, UncachedObjects};
-
-/// The maximum number of manifests that are read to find the first or last base snapshot.
-const MAX_MANIFEST_READS: usize = 16;
+use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 /// The maximum number of segments that are tried to find the start of a timeline's changes.
 const MAX_SEGMENT_READS: usize = 16;
@@ -69,7 +63,7 @@ pub(in crate::archive) fn restorable_ranges(
     snapshots.retain(|id| revisions.contains(&id.revision()));
     let timeline = &with_proved_continuation(cache, timeline)?;
     find_ranges(timeline, &snapshots, heads.into_iter().flatten(), |id| {
-        is_base(cache, timeline, id)
+        Ok(!place_base(cache, timeline, id)?.is_refuted())
     })
 }
 
@@ -80,9 +74,8 @@ fn with_proved_continuation(
     timeline: &Timeline,
 ) -> Result<Timeline, UncachedObjects> {
     let Some(next) = timeline.continuation_snapshot else { return Ok(*timeline) };
-    let is_proved = manifest_if_same_cluster(cache, timeline, &next)?.is_some_and(|loaded| {
-        is_known_to_contain(&State::from_manifest(&loaded.manifest), timeline.id, next.revision())
-    });
+    let state = snapshot_state(cache, timeline, &next)?;
+    let is_proved = state.is_some_and(|state| is_trusted(timeline, &state, next.revision()));
     Ok(Timeline { continuation_snapshot: is_proved.then_some(next), ..*timeline })
 }
 
@@ -94,11 +87,10 @@ pub(in crate::archive) fn retained_ranges(
     since: DateTime<Utc>,
     held: &[Revision],
 ) -> Result<Vec<RestorableRange>, UncachedObjects> {
-    let mut candidates = base_candidates(timeline, &cache.snapshots()?.ids);
-    candidates.reverse();
-    let last_base = |is_earlier: &dyn Fn(&SnapshotId) -> bool| {
-        let earlier: Vec<_> = candidates.iter().copied().filter(is_earlier).collect();
-        let base = first_base(cache, timeline, &earlier)?;
+    let ids = &cache.snapshots()?.ids;
+    let candidates = base_candidates(timeline, ids, timeline.last_valid_revision);
+    let last_base = |is_earlier: &dyn Fn(&&SnapshotId) -> bool| {
+        let base = first_base(cache, timeline, candidates.iter().rev().filter(is_earlier))?;
         Ok::<_, UncachedObjects>(base.map(|base| base.revision()))
     };
 
@@ -127,7 +119,7 @@ pub(in crate::archive) fn find_ranges<'a, E>(
     let edges: Vec<_> = heads.iter().copied().map(Edge::from).collect();
 
     let mut ranges = Vec::<RestorableRange>::new();
-    for base in base_candidates(timeline, snapshots) {
+    for base in base_candidates(timeline, snapshots, timeline.last_valid_revision) {
         if ranges.last().is_some_and(|range| base.revision() <= range.last) {
             continue;
         }
@@ -158,10 +150,9 @@ fn newest_range_among(
     snapshots: &[SnapshotId],
 ) -> Result<Option<RestorableRange>, UncachedObjects> {
     let timeline = &with_proved_continuation(cache, timeline)?;
-    let mut candidates = base_candidates(timeline, snapshots);
-    candidates.sort_unstable_by_key(|id| Reverse((id.revision(), id.time())));
+    let candidates = base_candidates(timeline, snapshots, timeline.last_valid_revision);
     let end = find_timeline_end(cache, timeline.id)?;
-    let Some(base) = first_base(cache, timeline, &candidates)? else { return Ok(None) };
+    let Some(base) = first_base(cache, timeline, candidates.iter().rev())? else { return Ok(None) };
 
     let last = end.map(|end| end.head.last.min(timeline.last_valid_revision));
     let Some(last) = last.filter(|last| *last >= base.revision()) else {
@@ -197,9 +188,9 @@ pub(in crate::archive) fn outer_range(
         }
     }
 
-    let mut candidates = base_candidates(timeline, snapshots);
+    let mut candidates = base_candidates(timeline, snapshots, timeline.last_valid_revision);
     candidates.retain(|id| (first.0 - 1..=end.head.last.0).contains(&id.revision().0));
-    let Some(base) = first_base(cache, timeline, &candidates)? else { return Ok(None) };
+    let Some(base) = first_base(cache, timeline, candidates.iter())? else { return Ok(None) };
     let newest = newest_range_among(cache, timeline, &candidates)?;
     Ok(newest.map(|newest| RestorableRange { base, ..newest }))
 }
@@ -215,35 +206,16 @@ fn end_of_chain<'a>(
     TimelineEnd::among(last.into_iter().chain(others))
 }
 
-/// Returns the snapshots whose IDs fit the timeline, by ascending revision.
-fn base_candidates(timeline: &Timeline, snapshots: &[SnapshotId]) -> Vec<SnapshotId> {
-    let mut candidates = snapshots.to_vec();
-    candidates
-        .retain(|id| may_be_base(timeline, id) && id.revision() <= timeline.last_valid_revision);
-    candidates.sort_unstable_by_key(|id| (id.revision(), id.time()));
-    candidates
-}
-
-/// Returns the first of `candidates` that is a base snapshot. As in a plan, the timeline's first
-/// snapshot is tried even if many imported snapshots precede it.
-fn first_base(
+/// Returns the first of `candidates` that the manifests do not refute.
+fn first_base<'a>(
     cache: &ClusterBackupCache,
     timeline: &Timeline,
-    candidates: &[SnapshotId],
+    candidates: impl Iterator<Item = &'a SnapshotId>,
 ) -> Result<Option<SnapshotId>, UncachedObjects> {
-    let start = candidates.iter().filter(|id| **id == timeline.base_snapshot);
-    for id in candidates.iter().take(MAX_MANIFEST_READS).chain(start) {
-        if is_base(cache, timeline, id)? {
+    for id in first_few(timeline, candidates) {
+        if !place_base(cache, timeline, id)?.is_refuted() {
             return Ok(Some(*id));
         }
     }
     Ok(None)
-}
-
-fn is_base(
-    cache: &ClusterBackupCache,
-    timeline: &Timeline,
-    id: &SnapshotId,
-) -> Result<bool, UncachedObjects> {
-    Ok(read_base_evidence(cache, timeline, id)? != BaseEvidence::Excluded)
 }

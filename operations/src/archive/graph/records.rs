@@ -7,13 +7,13 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use etcdr_repository::{Error as RepositoryError, ListedSegment, LoadedManifest};
-use etcdr_restore_engine::mvcc::KeyValue;
-use etcdr_schemas::Revision;
+use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_schemas::lineage::{State, relate};
+use etcdr_schemas::{Diagnose as _, ExitCode, Revision};
 
 use super::CacheQueryResult;
 use super::timelines::Timeline;
-use crate::setup::trust::known::{
+use crate::backup_cache::{
     ClusterBackupCache, RawMvccRecord, UncachedObjects, digest_each_revision, is_corruption,
     is_unavailable,
 };
@@ -25,13 +25,17 @@ const MAX_COMPARED_RECORDS: usize = 32;
 /// same value to one key in both histories.
 const MIN_COMPARED_KEYS: usize = 4;
 
+/// The maximum number of copies of one snapshot that are tried.
+const MAX_COPIES: usize = 16;
+
 /// The maximum number of segments that are read to find records for a comparison.
 const MAX_SEGMENT_READS: usize = 16;
 
 /// The size up to which those segments are read together rather than one after another.
 const MAX_PREFETCHED_SEGMENT_BYTES: u64 = 256 << 10;
 
-/// Returns whether a snapshot has the timeline's newest records up to revision `up_to`.
+/// Returns whether a snapshot has the timeline's newest records up to revision `up_to`. Those of
+/// the first revision are only in the timeline's first snapshot.
 pub(super) fn compare_with_snapshot(
     cache: &ClusterBackupCache,
     timeline: &Timeline,
@@ -39,26 +43,86 @@ pub(super) fn compare_with_snapshot(
     up_to: Revision,
 ) -> CacheQueryResult<Option<bool>> {
     let rows = newest_records(cache, timeline, up_to)?;
-    if rows.is_empty() {
+    let mut row_keys: Vec<_> = rows.iter().map(|(row_key, _)| *row_key).collect();
+    let first = timeline.base_snapshot;
+    let archived = if !rows.is_empty() {
+        let mut state = State::new(None, up_to, None);
+        state.fingerprint.ranges =
+            digest_each_revision(rows.iter().map(|(key, message)| (*key, Some(&message[..]))));
+        Some(state)
+    } else if [up_to, loaded.manifest.revision] == [first.revision(); 2]
+        && cache.snapshots()?.ids.contains(&first)
+        && let Ok(first) = cache.manifest(&first)?
+    {
+        let revisions = (1..=up_to.0).rev().take(MAX_COMPARED_RECORDS);
+        row_keys = revisions.map(|revision| RowKey::put(Revision(revision), 0)).collect();
+        measure(cache, first, up_to, &row_keys)?
+    } else {
+        None
+    };
+
+    let Some(archived) = archived else { return Ok(None) };
+    let Some(snapshot) = measure(cache, loaded, up_to, &row_keys)? else { return Ok(None) };
+    let verdict = relate(&archived, &snapshot);
+    Ok(if verdict.is_break() { Some(false) } else { verdict.shared_until.map(|_| true) })
+}
+
+/// Returns the records of a snapshot that have these keys, as a state at revision `up_to`. It has
+/// no other counters, so that only the records are related.
+fn measure(
+    cache: &ClusterBackupCache,
+    loaded: &LoadedManifest,
+    up_to: Revision,
+    row_keys: &[RowKey],
+) -> CacheQueryResult<Option<State>> {
+    if !can_read(cache, loaded) {
         return Ok(None);
     }
-
-    // Only the records are related here, so both states get the same counters.
-    let mut archived = State::new(None, up_to, None);
-    let mut snapshot = archived.clone();
-    archived.fingerprint.ranges =
-        digest_each_revision(rows.iter().map(|(key, message)| (*key, Some(message.as_slice()))));
-    snapshot.compact_revision = loaded.manifest.compact_revision;
-    let row_keys = rows.iter().map(|(row_key, _)| *row_key).collect();
-    snapshot.fingerprint.ranges = match cache.snapshot_record_digests(loaded, row_keys)? {
-        Ok(digests) => digests.clone(),
+    let mut state = State::new(None, up_to, None);
+    state.compact_revision = loaded.manifest.compact_revision;
+    match cache.snapshot_record_digests(decryptable_copy(cache, loaded)?, row_keys.to_vec())? {
+        Ok(digests) => state.fingerprint.ranges.clone_from(digests),
         // The error is reported when the recovery point is built.
         Err(error) if is_unreadable(error) => return Ok(None),
         Err(error) => return Err(error.clone().into()),
-    };
+    }
+    Ok(Some(state))
+}
 
-    let verdict = relate(&archived, &snapshot);
-    Ok(if verdict.is_break() { Some(false) } else { verdict.shared_until.map(|_| true) })
+/// Returns `false` if a snapshot is encrypted and there is no decryption key.
+pub(super) fn can_read(cache: &ClusterBackupCache, loaded: &LoadedManifest) -> bool {
+    cache.has_decryption_key || loaded.manifest.image.codec.encryption.is_none()
+}
+
+/// Returns the snapshot `own`, or a copy with the same data if only that can be decrypted. A key
+/// rotation can leave both.
+pub(super) fn decryptable_copy<'a>(
+    cache: &'a ClusterBackupCache,
+    own: &'a LoadedManifest,
+) -> Result<&'a LoadedManifest, UncachedObjects> {
+    if !cache.has_decryption_key || own.manifest.image.codec.encryption.is_none() {
+        return Ok(own);
+    }
+    let id = own.manifest.id;
+    let twins = cache.snapshots()?.ids.iter().filter(|other| {
+        (other.time(), other.revision()) == (id.time(), id.revision())
+            && **other != id
+            && !cache.damaged_snapshots.contains(other)
+    });
+    let twins = UncachedObjects::collect_all(twins.take(MAX_COPIES).map(|it| cache.manifest(it)))?;
+    let mut copies: Vec<_> = twins.into_iter().flatten().collect();
+    copies.retain(|LoadedManifest { manifest, .. }| {
+        manifest.image.plain_sha256 == own.manifest.image.plain_sha256
+            && manifest.replaces.or(own.manifest.replaces).is_some()
+    });
+
+    for copy in (!copies.is_empty()).then_some(own).into_iter().chain(copies) {
+        let opened = cache.snapshot_record_digests(copy, Vec::new())?;
+        if !opened.as_ref().is_err_and(|error| error.exit_code() == ExitCode::Key) {
+            return Ok(copy);
+        }
+    }
+    Ok(own)
 }
 
 /// Returns whether two timelines have the same newest records up to revision `up_to`.

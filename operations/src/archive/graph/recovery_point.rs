@@ -5,13 +5,14 @@ use std::fmt;
 use chrono::{DateTime, Utc};
 use etcdr_repository::lineages::LOSS_WARNING_PERIOD;
 use etcdr_repository::{ListedSegment, Loss, SnapshotName};
+use etcdr_schemas::lineage::BreakKind;
 use etcdr_schemas::stream::{HistoryId, Position, SegmentHead};
 use etcdr_schemas::{ClusterId, Notice, NoticeKind, Revision, SnapshotId};
 
 use super::timeline_records::describe_unverified_record;
 use crate::backup::import::TakenAt;
 
-pub use crate::setup::trust::known::NextChange;
+pub use crate::backup_cache::NextChange;
 
 /// A recovery point as specified by the user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,6 +99,8 @@ pub struct FoundMoment {
     pub(crate) segments: Vec<(ListedSegment, SegmentHead)>,
     /// The position in `history` that the base snapshot is known to contain.
     pub(in crate::archive) base_position: Option<Position>,
+    /// Whether neither a save nor the records show that the base snapshot belongs to `history`.
+    pub(crate) is_base_unproved: bool,
     /// Whether the recovery point is a snapshot that is not known to belong to `history`.
     pub(in crate::archive) is_outside_timeline: bool,
     /// Whether nothing signed confirms the record of `history`, although a public key is set.
@@ -138,6 +141,7 @@ impl FoundMoment {
             set_back: None,
             segments: Vec::new(),
             base_position: None,
+            is_base_unproved: false,
             is_outside_timeline: false,
             is_record_unverified: false,
             other_side: None,
@@ -221,6 +225,11 @@ impl FoundMoment {
     pub(crate) fn rollback_notice(&self) -> Option<Notice> {
         let (other_side, is_active) = self.other_side.as_deref()?;
         let text = match other_side {
+            OtherSide::Before { loss, .. } if loss.origin.kind == BreakKind::Fork => format!(
+                "two copies of the cluster have written to this repository, and the other one ends \
+                 at `{}`. `etcdr recover` compares both sides",
+                loss.pinned_name()
+            ),
             OtherSide::Before { loss, same_revision } => {
                 let name = loss.pinned_name();
                 let revision = self.revision;

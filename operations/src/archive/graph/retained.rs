@@ -6,7 +6,7 @@
 //!
 //! Modification times determine only the age of an object, and never what it descends from.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::lineages::ArchivedTimeline;
@@ -16,16 +16,15 @@ use etcdr_schemas::units::Span;
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::base_snapshots::{
-    BaseEvidence, base_evidence, contained_until, lacked_revision, refuted_base,
-    was_timeline_ahead_of_snapshot,
+    base_candidates, late_candidates, refuted_base, was_timeline_ahead_of_snapshot,
 };
 use super::coverage::{RevisionSpan, contiguous_ranges};
 use super::ends::archived_timelines;
+use super::evidence::{Findings, Placement, Reason, contained_until, lacked_revision, place};
+use super::forks::Fork;
 use super::timeline_records::unreadable_timelines;
 use super::timelines::Timeline;
-use crate::setup::trust::known::{
-    ALL_REVISIONS, ClusterBackupCache, SegmentQuery, UncachedObjects,
-};
+use crate::backup_cache::{ALL_REVISIONS, ClusterBackupCache, SegmentQuery, UncachedObjects};
 
 /// The number of short segments that are held in memory.
 pub(in crate::archive) const SHORT_SEGMENTS_PER_PASS: usize = 100_000;
@@ -75,8 +74,6 @@ struct TimelineBases {
     end: Revision,
     /// The base snapshots, sorted by revision.
     bases: Vec<BaseSnapshot>,
-    /// The snapshots that contain changes of the timeline, and the revision up to which they do.
-    witnesses: Vec<(SnapshotId, Revision)>,
     /// Whether a snapshot that was taken during the timeline lacks some of its changes.
     is_contradicted: bool,
     /// The snapshot that is kept with all changes after it, if no later timeline has the end.
@@ -88,7 +85,11 @@ struct TimelineBases {
 #[derive(Debug, Clone, Copy)]
 struct BaseSnapshot {
     id: SnapshotId,
-    evidence: BaseEvidence,
+    /// Whether its own save, or a later one in its lineage, proves that it lies on the timeline.
+    is_proved: bool,
+    /// The last revision whose segment it makes unnecessary. A restore must compare the snapshot
+    /// of an older version with the segment that has its revision.
+    supersedes: Revision,
     /// The later of the snapshot's own timestamp and its modification time in the storage backend.
     available_at: DateTime<Utc>,
     /// Whether the snapshot is intact, and not suspected to be from the other side of a split.
@@ -148,7 +149,8 @@ impl<'a> RetainedPlans<'a> {
             let mut later = self.timelines.iter().zip(&old_bases).skip(index + 1);
             // Without a break, a snapshot that is behind the end does not include it.
             let is_superseded = later.any(|(later, old)| {
-                let is_past = |old: SnapshotId| old.revision() >= own.end || replaced_at.is_some();
+                let is_past =
+                    |old: &BaseSnapshot| old.id.revision() >= own.end || replaced_at.is_some();
                 later.timeline.id.cluster_id == history.cluster_id && old.is_some_and(is_past)
             });
             // A fork may start where the timeline does.
@@ -159,7 +161,7 @@ impl<'a> RetainedPlans<'a> {
             } else {
                 is_superseded || own.bases.is_empty() && stored_at.is_some_and(|at| at <= since)
             };
-            let old_base = old_bases.get(index).copied().flatten().map(|id| id.revision());
+            let old_base = old_bases.get(index).copied().flatten().map(|it| it.supersedes);
             let until = if is_useless { LAST_REVISION } else { old_base.unwrap_or_default() };
             expired.push(ExpiredChanges {
                 history,
@@ -204,14 +206,25 @@ impl<'a> RetainedPlans<'a> {
         Ok(self.with_replacements(required.into_iter().flatten().collect()))
     }
 
-    /// Returns the snapshots that are needed to restore the end of every lineage. Unlike
-    /// [`Self::required_snapshots`], this reads no further segment headers.
-    pub(in crate::archive) fn snapshots_of_ends(&self) -> BTreeSet<SnapshotId> {
+    /// Returns the snapshots that are needed to restore the end of every lineage and of `forks`.
+    pub(in crate::archive) fn snapshots_of_ends(
+        &self,
+        forks: &[HistoryId],
+    ) -> Result<BTreeSet<SnapshotId>, UncachedObjects> {
         let mut snapshots = self.lineages.last_snapshots();
+        let forks =
+            UncachedObjects::collect_all(forks.iter().map(|id| Fork::load(self.cache, *id)))?;
+        for Fork { timeline, shared_until, .. } in forks.into_iter().flatten() {
+            let Some(own) = self.timelines.iter().find(|it| it.timeline.id == timeline) else {
+                continue;
+            };
+            let bases = own.bases.iter().rev().filter(|it| it.id.revision() <= shared_until);
+            snapshots.extend(self.first_usable(own, bases)?);
+        }
         snapshots.extend(self.timelines.iter().filter_map(|timeline| timeline.end_base));
         let newest = self.timelines.last().and_then(|it| it.bases.iter().rfind(|it| it.is_usable));
         snapshots.extend(newest.map(|base| base.id));
-        self.with_replacements(snapshots)
+        Ok(self.with_replacements(snapshots))
     }
 
     // The ends.
@@ -269,7 +282,7 @@ impl<'a> RetainedPlans<'a> {
         let pruned_until = self.cache.deletion_log()?.changes_until(own.timeline.id);
         let with_plan = own.bases.iter().filter(|it| Some(it.id.revision()) >= pruned_until);
 
-        let proved = with_plan.clone().rfind(|it| it.is_usable && self.is_proved(own, it));
+        let proved = with_plan.clone().rfind(|it| it.is_usable && it.is_proved);
         Ok(match proved {
             Some(base) => Some(base.id),
             None => self.first_usable(own, with_plan)?.or(own.bases.last().map(|base| base.id)),
@@ -306,29 +319,17 @@ impl<'a> RetainedPlans<'a> {
 
     // The choice among base snapshots.
 
-    /// Returns `true` if the save of `base`, or a later save in its lineage, found the timeline's
-    /// records up to its revision. The archive of a busy cluster trails each snapshot.
-    fn is_proved(&self, own: &TimelineBases, base: &BaseSnapshot) -> bool {
-        let revision = base.id.revision();
-        let confirms = |(witness, contained): &(SnapshotId, Revision)| {
-            *contained >= revision.min(own.end)
-                && witness.revision() >= revision
-                && !self.lineages.are_apart(witness, &base.id)
-        };
-        base.evidence == BaseEvidence::Proved || own.witnesses.iter().any(confirms)
-    }
-
     /// Returns the first of `bases` that a restore would accept without comparing records.
     fn first_confirmed<'b>(
         &self,
         own: &TimelineBases,
         bases: impl Iterator<Item = &'b BaseSnapshot>,
-    ) -> Result<Option<SnapshotId>, UncachedObjects> {
+    ) -> Result<Option<&'b BaseSnapshot>, UncachedObjects> {
         for base in bases {
-            if self.is_proved(own, base)
+            if base.is_proved
                 || !was_timeline_ahead_of_snapshot(self.cache, &own.timeline, &base.id)?
             {
-                return Ok(Some(base.id));
+                return Ok(Some(base));
             }
         }
         Ok(None)
@@ -342,7 +343,7 @@ impl<'a> RetainedPlans<'a> {
     ) -> Result<Option<SnapshotId>, UncachedObjects> {
         let mut intact = bases.clone().filter(|base| base.is_usable);
         let confirmed = self.first_confirmed(own, intact.clone())?;
-        Ok(confirmed.or_else(|| intact.next().or_else(|| bases.next()).map(|base| base.id)))
+        Ok(confirmed.or_else(|| intact.next()).or_else(|| bases.next()).map(|base| base.id))
     }
 
     /// Returns `true` if a snapshot that cannot be read at present may be a base of `timeline`.
@@ -388,47 +389,64 @@ impl TimelineBases {
         KnownSnapshots { inventory, candidates }: KnownSnapshots<'_>,
         lineages: &Lineages,
     ) -> Self {
-        let first = inventory.states.get(&timeline.base_snapshot);
-        let window = timeline.time_window();
-        let mut bases = Vec::new();
-        let mut witnesses = Vec::new();
-        let mut refuted = Vec::new();
-        let mut is_contradicted = false;
-        for candidate in candidates.iter().filter(|candidate| !candidate.imported) {
-            let id = candidate.id;
-            let Some(state) = inventory.states.get(&id) else { continue };
-            witnesses.extend(contained_until(&timeline, state).map(|revision| (id, revision)));
-            refuted.extend(refuted_base(&timeline, state));
-            is_contradicted |= window.contains(&id) && lacked_revision(&timeline, state).is_some();
+        let saved = candidates.iter().filter(|candidate| !candidate.imported);
+        let saved: BTreeMap<_, _> =
+            saved.filter_map(|it| Some((it.id, (it, inventory.states.get(&it.id)?)))).collect();
 
-            let evidence = base_evidence(&timeline, first, state);
-            let stored_at = inventory.objects.stored_at.get(&id);
-            let available_at = stored_at.map_or(id.time(), |stored_at| id.time().max(*stored_at));
-            let is_usable = candidate.proof.is_healthy();
-            if evidence != BaseEvidence::Excluded {
-                bases.push(BaseSnapshot { id, evidence, available_at, is_usable });
-            }
+        // For each lineage, the revision up to which its saves found the timeline's records. The
+        // archive of a busy cluster trails each snapshot, so only the next one can prove it.
+        let mut witnessed = BTreeMap::new();
+        // The snapshots before a refuted one may be from the other side of the split too.
+        let mut suspect = BTreeSet::new();
+        let mut is_contradicted = false;
+        for (id, (_, state)) in &saved {
+            let contained = contained_until(&timeline, state);
+            let until = contained.map(|it| if it < end { it } else { LAST_REVISION });
+            let known: &mut Option<_> = witnessed.entry(lineages.index_of(id)).or_default();
+            *known = until.min(Some(id.revision())).max(*known);
+            suspect.extend(refuted_base(&timeline, state).map(|id| lineages.index_of(&id)));
+            is_contradicted |=
+                timeline.time_window().contains(id) && lacked_revision(&timeline, state).is_some();
+        }
+
+        let earlier = inventory.states.get(&timeline.base_snapshot);
+        let placed = |id: &SnapshotId, is_witnessed| {
+            let findings = Findings { is_witnessed, earlier, ..Findings::default() };
+            let to_placement =
+                |(_, state): &(_, &_)| place(&timeline, state, id.revision(), findings);
+            saved.get(id).map_or(Placement::Refuted(Reason::ClusterId), to_placement)
+        };
+        let mut ids = base_candidates(&timeline, &inventory.objects.ids, LAST_REVISION);
+        ids.retain(|id| !placed(id, false).is_refuted());
+        if ids.is_empty() && end > timeline.base_snapshot.revision() {
+            ids = late_candidates(&timeline, &inventory.objects.ids, end);
+            ids.retain(|id| !placed(id, false).is_refuted());
+            ids.sort_unstable_by_key(SnapshotId::revision);
         }
 
         // All manifests together can show a break that two of them do not.
-        let proved = bases.iter().filter(|it| it.evidence == BaseEvidence::Proved);
-        let mut known: Vec<_> = proved.map(|base| base.id).collect();
-        // One snapshot stands for its whole lineage.
-        known.dedup_by(|one, other| !lineages.are_apart(one, other));
-        if known.is_empty() {
-            known.extend(bases.iter().map(|base| base.id).min());
-        }
-        bases.retain(|base| known.iter().any(|known| !lineages.are_apart(known, &base.id)));
-        refuted.sort_unstable();
-        refuted.dedup();
-        // The snapshots before a refuted one may be from the other side of the split too.
-        for base in bases.iter_mut().filter(|base| base.evidence != BaseEvidence::Proved) {
-            base.is_usable &= refuted.iter().all(|other| lineages.are_apart(other, &base.id));
-        }
-        bases.sort_unstable_by_key(|base| (base.id.revision(), base.id));
-
-        let (end_base, kept_after) = (None, LAST_REVISION);
-        Self { timeline, end, bases, witnesses, is_contradicted, end_base, kept_after }
+        let proved = ids.iter().filter(|id| placed(id, false).is_proved());
+        let own = proved.clone().chain(ids.iter().min().filter(|_| proved.count() == 0));
+        let own: BTreeSet<_> = own.map(|id| lineages.index_of(id)).collect();
+        let to_base = |id: SnapshotId| {
+            let lineage = Some(lineages.index_of(&id)).filter(|it| own.contains(it))?;
+            let lacks_proof = !placed(&id, false).is_proved();
+            let is_suspect = lacks_proof && (suspect.contains(&lineage) || suspect.contains(&None));
+            let is_witnessed = *witnessed.get(&lineage)? >= Some(id.revision());
+            let (candidate, state) = saved.get(&id)?;
+            let is_compared =
+                lacks_proof && state.timeline_checks.is_empty() && id.revision() < end;
+            let stored_at = inventory.objects.stored_at.get(&id);
+            Some(BaseSnapshot {
+                id,
+                is_proved: placed(&id, is_witnessed).is_proved(),
+                supersedes: Revision(id.revision().0 - i64::from(is_compared)),
+                available_at: stored_at.map_or(id.time(), |stored_at| id.time().max(*stored_at)),
+                is_usable: candidate.proof.is_healthy() && !is_suspect,
+            })
+        };
+        let bases = ids.into_iter().filter_map(to_base).collect();
+        Self { timeline, end, bases, is_contradicted, end_base: None, kept_after: LAST_REVISION }
     }
 }
 

@@ -8,12 +8,12 @@ use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::CacheQueryResult;
-use super::base_snapshots::{find_base_snapshot, may_be_base, snapshot_matches_timeline};
+use super::base_snapshots::{base_candidates, find_base_snapshot, place_by_records};
 use super::recovery_point::{MomentName, NextChange};
 use super::timeline_end::{TimelineEnd, find_timeline_end};
 use super::timelines::Timeline;
 use crate::Error;
-use crate::setup::trust::known::{
+use crate::backup_cache::{
     ALL_REVISIONS, CachedRead, ChangeReceiveTimes, ClusterBackupCache, UncachedObjects,
     is_corruption, is_unavailable,
 };
@@ -132,8 +132,8 @@ fn search_segments(
     Ok(reached)
 }
 
-/// Returns the last snapshot that was taken by `time` and has a revision after `after`, with the
-/// change that follows it, if the archive shows that this change came after `time`.
+/// Returns the snapshot from `time`, or the last earlier one with a revision after `after`, with
+/// the change that follows it, if the archive shows that this change came after `time`.
 pub(super) fn find_snapshot_at_time(
     cache: &ClusterBackupCache,
     timeline: &Timeline,
@@ -145,19 +145,19 @@ pub(super) fn find_snapshot_at_time(
     }
     let Some(end) = find_timeline_end(cache, timeline.id)? else { return Ok(None) };
     let last = end.head.last.min(timeline.last_valid_revision);
-    let mut snapshots = cache.snapshots()?.ids.clone();
-    snapshots.retain(|id| id.time() <= time && Some(id.revision()) > after);
-    snapshots.retain(|id| may_be_base(timeline, id) && id.revision() <= last);
+    let mut snapshots = base_candidates(timeline, &cache.snapshots()?.ids, last);
+    snapshots.retain(|id| id.time() == time || id.time() < time && Some(id.revision()) > after);
 
     // Several snapshots can share one second.
     let second = snapshots.iter().map(SnapshotId::time).max();
     snapshots.retain(|id| Some(id.time()) == second);
-    snapshots.sort_unstable_by_key(SnapshotId::revision);
     for id in snapshots.into_iter().take(MAX_MANIFEST_READS) {
         let next = Revision(id.revision().0.saturating_add(1));
         let next = match revision_receive_time(cache, timeline.id, next)? {
             RevisionReceiveTime::Known(change, _) if change.at > time => Some(change),
             RevisionReceiveTime::Missing if time == id.time() => None,
+            // A clock that was behind has dated all changes before the snapshot that they follow.
+            _ if time == id.time() && time > end.until => None,
             RevisionReceiveTime::Missing
                 if is_confirmed(cache, timeline.id, id.revision(), time)? =>
             {
@@ -221,7 +221,7 @@ pub(super) fn ensure_no_changes_until(
     for id in later.take(MAX_MANIFEST_READS) {
         let Ok(loaded) = cache.manifest(id)? else { continue };
         if loaded.manifest.cluster_id == Some(timeline.id.cluster_id)
-            && snapshot_matches_timeline(cache, timeline, loaded, last)? != Some(false)
+            && place_by_records(cache, timeline, loaded, last)?.has_same_data() != Some(false)
         {
             return Ok(());
         }

@@ -37,9 +37,10 @@ use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 use super::base_snapshots::{
     contained_position, find_base_snapshot, find_later_snapshot, is_outside_timelines,
-    manifest_if_same_cluster, only_resembles_start, snapshot_matches_timeline, source_cluster_id,
+    manifest_if_same_cluster, place_by_records, snapshot_state, source_cluster_id,
 };
 use super::chains::segments_between;
+use super::evidence::is_trusted;
 use super::forks::find_in_fork;
 use super::overlaps::{Reached, further_timelines, overlaps_next_timeline};
 use super::recovery_point::{FoundMoment, MomentName, SearchScope};
@@ -53,7 +54,7 @@ use super::{
     CacheQueryError, CacheQueryResult, coverage, losses, separate_cache_misses, staleness,
 };
 use crate::Error;
-use crate::setup::trust::known::{ClusterBackupCache, UncachedObjects, is_corrupt_or_unsigned};
+use crate::backup_cache::{ClusterBackupCache, UncachedObjects, is_corrupt_or_unsigned};
 use crate::setup::trust::memory::changes::{SeenChangeArchive, compare_with_local_state};
 
 /// The maximum number of segment headers that are read to find a revision in a timeline.
@@ -290,33 +291,16 @@ fn find_by_replay(
         // The base snapshot is gone, so nothing before the next snapshot can be restored.
         return Err(not_covered(None, next_snapshot_revision(cache, timeline, revision)?));
     };
-    if end.is_none() && only_resembles_start(cache, timeline, &base)? {
-        return find_start(cache, timeline, base, name);
-    }
-
     let point = replay_from(cache, timeline, base, (name, revision, at))?;
-    Ok(FoundMoment { next, newest: last, ..point })
-}
-
-/// Finds the only point of a timeline without changes, given a snapshot `similar` that has its
-/// revision but may be from another history. A revision must keep its meaning.
-fn find_start(
-    cache: &ClusterBackupCache,
-    timeline: &Timeline,
-    similar: SnapshotId,
-    name: MomentName,
-) -> CacheQueryResult<FoundMoment> {
-    let first = timeline.base_snapshot;
-    if !matches!(name, MomentName::Revision(_)) {
-        let point = FoundMoment::from_snapshot(timeline.id, similar, name);
-        return Ok(FoundMoment { is_outside_timeline: true, ..point });
+    // The snapshot may only have the revision of the start, and a revision must keep its meaning.
+    let is_outside_timeline = end.is_none()
+        && point.is_base_unproved
+        && snapshot_state(cache, timeline, &base)?
+            .is_none_or(|it| !is_trusted(timeline, &it, last));
+    if is_outside_timeline && matches!(name, MomentName::Revision(_)) {
+        return Err(not_covered(None, None));
     }
-    if manifest_if_same_cluster(cache, timeline, &first)?.is_none() {
-        return Err(
-            Error::NotCovered { wanted: name.to_string(), before: None, after: None }.into()
-        );
-    }
-    Ok(FoundMoment::from_snapshot(timeline.id, first, name))
+    Ok(FoundMoment { next, newest: last, is_outside_timeline, ..point })
 }
 
 /// Returns the plan that leads from the snapshot `base` to `revision`.
@@ -343,7 +327,11 @@ fn replay_from(
 
     let point = FoundMoment::from_snapshot(timeline.id, base, name);
     let base_position = contained_position(cache, timeline, &base)?;
-    Ok(FoundMoment { revision, at, segments, base_position, ..point })
+    let mut is_base_unproved = false;
+    if let Some(loaded) = manifest_if_same_cluster(cache, timeline, &base)? {
+        is_base_unproved = !place_by_records(cache, timeline, loaded, base.revision())?.is_proved();
+    }
+    Ok(FoundMoment { revision, at, segments, base_position, is_base_unproved, ..point })
 }
 
 /// Returns the lowest revision after `revision` at which `timeline` has a snapshot.
@@ -468,7 +456,7 @@ fn reject_ambiguous_revision(
     let Some(next_manifest) = manifest_if_same_cluster(cache, next, &next.base_snapshot)? else {
         return Ok(point);
     };
-    match snapshot_matches_timeline(cache, timeline, next_manifest, revision)? {
+    match place_by_records(cache, timeline, next_manifest, revision)?.has_same_data() {
         Some(false) => {
             let at = point.at.unwrap_or(point.base.time());
             Err(Error::SetBack { wanted: point.name, at }.into())
@@ -521,7 +509,7 @@ mod tests {
     use etcdr_schemas::stream::{HistoryAfter, HistoryRecord, STREAM_FORMAT};
 
     use super::*;
-    use crate::setup::trust::known::{ObjectContent, ObjectRequest};
+    use crate::backup_cache::{ObjectContent, ObjectRequest};
 
     fn snapshot(hour: i64) -> SnapshotId {
         SnapshotId::new(DateTime::UNIX_EPOCH + TimeDelta::hours(hour), Revision(hour * 10), 1)

@@ -10,7 +10,7 @@ use super::CacheQueryResult;
 use super::recovery_point::{FoundMoment, LastChange, MomentName, SearchScope};
 use super::timeline_end::find_timeline_end;
 use crate::Error;
-use crate::setup::trust::known::{ClusterBackupCache, is_corrupt_or_unsigned};
+use crate::backup_cache::{ClusterBackupCache, is_corrupt_or_unsigned};
 use crate::setup::trust::memory::changes::{
     MissingChanges, SeenChangeArchive, compare_with_local_state,
 };

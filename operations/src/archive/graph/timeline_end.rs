@@ -9,7 +9,7 @@ use etcdr_schemas::stream::{HistoryId, SegmentHead};
 
 use super::CacheQueryResult;
 use crate::Error;
-use crate::setup::trust::known::{ClusterBackupCache, UncachedObjects, is_unavailable};
+use crate::backup_cache::{ClusterBackupCache, UncachedObjects, is_unavailable};
 
 /// The last archived change of a timeline, or of a range within it.
 #[derive(Debug, Clone, Copy)]

@@ -13,9 +13,9 @@ use etcdr_schemas::stream::{
 };
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 
-use crate::setup::trust::known::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
+use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
 
-pub(crate) use crate::setup::trust::known::{is_corrupt_or_unsigned, is_corruption};
+pub(crate) use crate::backup_cache::{is_corrupt_or_unsigned, is_corruption};
 
 /// The tolerated difference between the clocks of two hosts.
 const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::minutes(10);

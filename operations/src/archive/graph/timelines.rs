@@ -10,7 +10,7 @@ use etcdr_schemas::stream::{HistoryId, HistoryRecord};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 use super::timeline_records::read_or_rebuild_record;
-use crate::setup::trust::known::{ClusterBackupCache, UncachedObjects};
+use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 /// A timeline and its relation to the previous and later timelines.
 #[derive(Debug, Clone, Copy)]

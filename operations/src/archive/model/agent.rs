@@ -13,13 +13,15 @@ use etcdr_schemas::{ClusterName, MemberId, RaftIndex, Revision, Sha256Digest};
 use super::etcd::{Change, Data, Etcd};
 use super::save::{compare, save};
 use super::spool::{Spool, headers_around, revision_sums};
-use super::store::{Host, Segment, Store};
+use super::store::{Host, Segment, Snapshot, Store};
+use crate::Error;
 use crate::archive::MomentName;
-use crate::archive::graph::base_snapshots::is_known_to_contain;
-use crate::archive::graph::breaks::{follows_break, leaves_timeline};
+use crate::archive::graph::breaks::follows_break;
+use crate::archive::graph::evidence::Findings;
 use crate::archive::graph::timelines::Timeline;
 use crate::archive::graph::{search, separate_cache_misses};
 use crate::archive::writing::placement::{AppendDecision, Trail, decide_append, position_after};
+use crate::archive::writing::timeline_join::{StartRecords, decide_join, has_start, start_records};
 use crate::backup::member_records::RecordComparison;
 
 pub(super) struct Agent {
@@ -27,6 +29,8 @@ pub(super) struct Agent {
     pub(super) host: Host,
     pub(super) is_cut_off: bool,
     watch: Option<Watch>,
+    /// The run and the revision from which the agent watches while it waits for a segment.
+    waits_from: Option<(usize, Revision)>,
     spool: Spool,
 }
 
@@ -49,17 +53,19 @@ struct Watch {
 enum Obstacle {
     Gap,
     Diverged,
+    /// The agent cannot compare its member with the timeline, which lacks no revision.
+    Undecided,
 }
 
 impl Agent {
     pub(super) fn new(name: &'static str) -> Self {
         let (host, spool) = Default::default();
-        Self { name, host, is_cut_off: false, watch: None, spool }
+        Self { name, host, is_cut_off: false, watch: None, waits_from: None, spool }
     }
 
     /// Ends the process. The spool remains.
     pub(super) fn stop(&mut self) {
-        self.watch = None;
+        (self.watch, self.waits_from) = (None, None);
     }
 
     /// Runs the agent until it has written or spooled every change that it can.
@@ -79,14 +85,19 @@ impl Agent {
             return;
         }
 
+        let waits_from = self.waits_from.take().filter(|(run, _)| *run == etcd.run);
         let opened = watch.ok_or(()).or_else(|()| {
             let later = self.continue_spool(store, etcd).map(|_| &etcd.data);
             self.spool.upload(store, self.host, later);
-            join(store, etcd, self.host)
+            join(store, etcd, self, waits_from.map(|(_, revision)| revision))
         });
         let flushed = opened.and_then(|watch| self.flush(store, etcd, watch));
         self.watch = match flushed {
             Ok(watch) => Some(watch),
+            Err(Obstacle::Undecided) => {
+                self.waits_from = waits_from.or(Some((etcd.run, etcd.revision())));
+                None
+            }
             Err(obstacle) => Some(self.start_timeline(store, etcd, obstacle)),
         };
     }
@@ -202,7 +213,7 @@ impl Agent {
 
     fn start_timeline(&self, store: &mut Store, etcd: &Etcd, obstacle: Obstacle) -> Watch {
         let newest = store.timelines().rfind(|id| id.cluster_id == etcd.id);
-        let previous = newest.or_else(|| last_timeline(store));
+        let previous = newest.or_else(|| Some(last_timeline(store)?.id));
         let archived = newest.into_iter().flat_map(|id| store.segments_of(id));
         let is_behind = archived.map(|it| it.head.last).max() > Some(etcd.revision());
 
@@ -301,12 +312,16 @@ impl Watch {
     }
 }
 
-/// Continues the cluster's newest timeline if etcd has its changes.
-fn join(store: &Store, etcd: &Etcd, host: Host) -> Result<Watch, Obstacle> {
-    let history = store.timelines().rfind(|id| id.cluster_id == etcd.id).ok_or(Obstacle::Gap)?;
-    if last_timeline(store).is_some_and(|last| last.cluster_id != etcd.id) {
-        return Err(Obstacle::Gap);
-    }
+/// Continues the cluster's newest timeline if etcd is proved to have its changes.
+fn join(
+    store: &Store,
+    etcd: &Etcd,
+    agent: &Agent,
+    waits_from: Option<Revision>,
+) -> Result<Watch, Obstacle> {
+    let timeline = last_timeline(store).filter(|it| it.id.cluster_id == etcd.id);
+    let timeline = timeline.ok_or(Obstacle::Gap)?;
+    let history = timeline.id;
     let plan = store.decide(|cache| {
         separate_cache_misses(search::find_by_timeline_id(cache, history, MomentName::Now))
     });
@@ -316,26 +331,41 @@ fn join(store: &Store, etcd: &Etcd, host: Host) -> Result<Watch, Obstacle> {
     let mut segments = store.segments_of(history);
     let newest = segments.iter().copied().max_by_key(|it| (it.head.last, it.head.first));
     let last = newest.map_or(record.base.revision(), |it| it.head.last);
-    let live = State::new(None, etcd.revision(), Some(RaftIndex(etcd.raft_index)));
-    segments.retain(|it| it.head.first > etcd.compacted);
+    let live = State::new(Some(etcd.id), etcd.revision(), Some(RaftIndex(etcd.raft_index)));
+    let mut findings = Findings { earlier: Some(&base.state), ..Findings::default() };
+    let readable_after = etcd.compacted.min(waits_from.unwrap_or(etcd.compacted));
+    segments.retain(|it| it.head.first > readable_after);
+    let to_obstacle = |error| match error {
+        Error::Parted { .. } => Obstacle::Diverged,
+        _ => Obstacle::Gap,
+    };
     if etcd.revision() < last
-        || leaves_timeline(&base.state, &live)
         || matches!(compare(etcd, &segments), RecordComparison::Different { .. })
     {
         return Err(Obstacle::Diverged);
     }
+    decide_join((&timeline, last), &live, findings, true).map_err(to_obstacle)?;
 
-    // Without a segment, only the base snapshot can be compared. The model assumes that its
-    // manifest has a HashKV, or a last range that has not been compacted.
-    let has_same_hash = if base.etcd.compacted == etcd.compacted {
-        etcd.data.includes(&base.etcd.data)
-    } else {
-        host.is_old
-    };
-    let is_proved = has_same_hash
-        && (base.etcd.revision() == last || is_known_to_contain(&base.state, history, last));
-    if etcd.compacted > newest.map_or(last, Segment::before) || newest.is_none() && !is_proved {
-        return Err(Obstacle::Gap);
+    if newest.is_none() {
+        let first = store.snapshot(&record.base);
+        let compared = Some(base).filter(|it| has_start(&timeline, &it.state)).or(first);
+        let Snapshot { etcd: saved, state, .. } = compared.ok_or(Obstacle::Gap)?;
+        let has_hash = etcd.permits_hashes && saved.compacted == etcd.compacted;
+        findings.same_hash = has_hash.then(|| etcd.data.includes(&saved.data));
+        findings.same_records = match start_records(&timeline, state, etcd.compacted) {
+            StartRecords::Empty => Some(true),
+            StartRecords::Range(range) => Some(etcd.data.includes(&saved.data.until(range.last))),
+            StartRecords::Unavailable => None,
+        };
+        // An older version joins on the counters alone.
+        findings.same_records = findings.same_records.or(agent.host.is_old.then_some(true));
+    }
+    let can_watch = readable_after <= newest.map_or(last, Segment::before);
+    if decide_join((&timeline, last), &live, findings, can_watch).map_err(to_obstacle)?.is_some() {
+        // No other agent acts during a step, so a revision that is not stored ends the wait.
+        let author = newest.map_or(&record.by, |it| &it.head.writer.agent);
+        let waits = !agent.host.is_old && author != agent.name && etcd.revision() == last;
+        return Err(if waits { Obstacle::Undecided } else { Obstacle::Gap });
     }
 
     let written = newest.map_or(Position::anchored_at(last), |it| position_after(&it.head));
@@ -343,8 +373,8 @@ fn join(store: &Store, etcd: &Etcd, host: Host) -> Result<Watch, Obstacle> {
     Ok(Watch::new(store, etcd, (history, beginning), written))
 }
 
-fn last_timeline(store: &Store) -> Option<HistoryId> {
-    store.decide(|cache| Timeline::load_all(cache, None)).last().map(|timeline| timeline.id)
+fn last_timeline(store: &Store) -> Option<Timeline> {
+    store.decide(|cache| Timeline::load_all(cache, None)).last().copied()
 }
 
 fn is_replaced(store: &Store, history: HistoryId) -> bool {

@@ -111,13 +111,16 @@ pub(super) struct Etcd {
     pub(super) raft_index: u64,
     /// The compact revision, or 0.
     pub(super) compacted: Revision,
+    /// Whether saves and agents may compute a HashKV, which a large database rules out.
+    pub(super) permits_hashes: bool,
 }
 
 impl Etcd {
     /// Returns a cluster that has started without data. Its ID is always the same.
     pub(super) fn empty() -> Self {
         let (data, compacted) = Default::default();
-        Self { id: ClusterId(1), run: 0, data, raft_index: FIRST_RAFT_INDEX, compacted }
+        let raft_index = FIRST_RAFT_INDEX;
+        Self { id: ClusterId(1), run: 0, data, raft_index, compacted, permits_hashes: true }
     }
 
     pub(super) fn revision(&self) -> Revision {
@@ -153,6 +156,15 @@ impl Etcd {
     pub(super) fn compact(&mut self) {
         self.compacted = self.revision();
         self.raft_index += 1;
+    }
+
+    /// Compacts all but the last few revisions. Kubernetes keeps those of its last interval.
+    pub(super) fn compact_keeping(&mut self, revisions: usize) {
+        let records = self.data.records(self.compacted);
+        if let Some(change) = records.iter().rev().nth(revisions) {
+            self.compacted = self.compacted.max(change.revision);
+            self.raft_index += 1;
+        }
     }
 
     /// Starts a new raft log, as a restore does, and optionally raises the revision.

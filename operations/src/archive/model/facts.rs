@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::SnapshotId;
-use etcdr_schemas::stream::{HistoryId, TimelineAnswer};
+use etcdr_schemas::stream::HistoryId;
 
 use super::etcd::{Data, Etcd};
 use super::save::CONCLUSIVE_RECORDS;
-use super::store::{Segment, SegmentKey, Snapshot, Store};
+use super::store::{Segment, Snapshot, Store};
 
 #[derive(Default)]
 pub(super) struct Facts {
@@ -17,10 +17,11 @@ pub(super) struct Facts {
     pub(super) furthest: BTreeMap<usize, Data>,
     /// Whether two clusters have run at the same time.
     pub(super) has_split: bool,
+    last_saved_run: usize,
+    /// Whether only that run is still going on.
+    has_survivor: bool,
     pub(super) has_wrong_clock: bool,
     pub(super) has_old_writer: bool,
-    /// Whether a timeline was extended although no snapshot was known to be on it any more.
-    pub(super) has_change_after_pruned_base: bool,
     /// The timelines that have had a segment without a position.
     pub(super) timelines_by_revision: BTreeSet<HistoryId>,
     /// The stored states that a later save could see the cluster lack.
@@ -29,13 +30,14 @@ pub(super) struct Facts {
     overlooked: Vec<Data>,
     /// The names of the points that a save could prove the cluster to have, by the cluster's run.
     contained: BTreeSet<(usize, String)>,
+    /// The timelines that have a segment to which a snapshot leads.
+    reachable: BTreeSet<HistoryId>,
     seen_snapshots: BTreeSet<SnapshotId>,
-    seen_segments: BTreeSet<SegmentKey>,
 }
 
 impl Facts {
     /// Takes note of the objects that a step has stored or deleted.
-    pub(super) fn update(&mut self, store: &Store) {
+    pub(super) fn update(&mut self, store: &Store, sides: &[Etcd]) {
         let old = store.segments().filter(|it| it.head.start_position().is_none());
         self.timelines_by_revision.extend(old.map(|it| it.head.history));
         // An older version also uploads the spool of a newer one by revision.
@@ -44,15 +46,15 @@ impl Facts {
         self.timelines_by_revision.extend(spliced);
         for snapshot in store.snapshots() {
             if self.seen_snapshots.insert(snapshot.manifest.id) {
+                self.last_saved_run = snapshot.etcd.run;
                 self.note_lacked(store, snapshot);
                 self.note_contained(store, snapshot);
             }
         }
-        for segment in store.segments().filter(|it| self.seen_segments.insert(it.key())) {
-            self.has_change_after_pruned_base |= !has_known_base(store, segment.head.history);
-        }
+        self.has_survivor = sides.iter().all(|side| side.run == self.last_saved_run);
 
         self.furthest.clear();
+        self.reachable.clear();
         for snapshot in store.snapshots() {
             self.note_reachable(snapshot.etcd.run, &snapshot.etcd.data);
         }
@@ -68,6 +70,7 @@ impl Facts {
                 };
                 if chain.iter().any(|it| continues(&it.end)) || store.snapshots().any(is_base) {
                     self.note_reachable(segment.run, &segment.end);
+                    self.reachable.insert(history);
                     chain.push(segment);
                 }
             }
@@ -144,9 +147,17 @@ impl Facts {
         self.contained.contains(&(run, name.to_owned()))
     }
 
+    pub(super) fn is_reachable(&self, history: HistoryId) -> bool {
+        self.reachable.contains(&history)
+    }
+
     /// Returns the state of the newest backup, unless a split makes that a matter of chance.
     pub(super) fn serving(&self) -> Option<&Data> {
-        self.furthest.values().next_back().filter(|_| !self.has_split)
+        if self.has_split {
+            self.furthest.get(&self.last_saved_run).filter(|_| self.has_survivor)
+        } else {
+            self.furthest.values().next_back()
+        }
     }
 
     /// Returns `true` if `end` has a write that some save saw a cluster lack, and that `serving`
@@ -164,17 +175,6 @@ impl Facts {
         let is_lost = |lacked: &Data| !states().any(|state| state.includes(lacked));
         self.lacked.iter().any(|lacked| end.includes(lacked) && is_lost(lacked))
     }
-}
-
-/// Returns `true` if a timeline has its first snapshot, or one that it is proved to pass through.
-fn has_known_base(store: &Store, history: HistoryId) -> bool {
-    let first = store.records().get(&history).map(|record| record.base);
-    store.snapshots().any(|Snapshot { manifest, state, .. }| {
-        let mut checks = state.timeline_checks.iter().filter(|check| check.history == history);
-        Some(manifest.id) == first
-            || checks
-                .any(|it| (it.answer, it.revision) == (TimelineAnswer::Contains, state.revision))
-    })
 }
 
 /// Returns `true` if a timeline has a segment that does not continue the ones before it.

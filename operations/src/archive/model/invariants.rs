@@ -3,15 +3,16 @@
 use std::collections::BTreeMap;
 
 use etcdr_repository::{Lineages, Loss, SnapshotName};
-use etcdr_schemas::Revision;
+use etcdr_schemas::lineage::State;
 use etcdr_schemas::stream::{HistoryId, TimelineAnswer, TimelineCheck};
+use etcdr_schemas::{Revision, SnapshotId};
 
 use super::etcd::Data;
 use super::facts::{Facts, has_gap_or_conflict};
 use super::restore::{
     Failure, Restored, restore_now, restore_pinned, restore_point, restore_printed,
 };
-use super::steps::Step;
+use super::steps::{Break, Step};
 use super::store::{Segment, Snapshot, Store};
 use super::upkeep::KEEP;
 use super::world::World;
@@ -21,26 +22,20 @@ use crate::archive::graph::ranges::{RestorableRange, restorable_ranges};
 use crate::archive::graph::timelines::Timeline;
 use crate::archive::reading::forks::describe_if_lost;
 use crate::archive::{MomentName, SearchScope};
-use crate::setup::trust::known::{ALL_REVISIONS, UncachedObjects};
+use crate::backup_cache::{ALL_REVISIONS, UncachedObjects};
 
 // The cases that the stored evidence cannot decide.
 
 const NO_POSITION: &str = "undecidable: a segment of an older version has no position";
 const OLD_WRITER: &str = "undecidable: an older version did not record what it saw";
 const RETURNED_ID: &str = "undecidable: cluster IDs alternate, as if two clusters were running";
-const UNCOMPARED_END: &str = "undecidable: an end expires that no save could prove to be lost";
+const EXPIRED_BASE: &str = "undecidable: changes older than `stream.keep` have lost their own base";
 const UNSEEN_BREAK: &str = "undecidable: no save could see a break, or none followed it";
-const UNCOMPARED_BASE: &str = "undecidable: a listing cannot compare a snapshot that no save could";
-pub(super) const UNPROVED_ALARM: &str =
-    "undecidable: no save could prove that a break lost nothing";
 
 // The cases that the product decides without evidence that may exist.
 
-const UNPROVED_FORK: &str = "limit: a fork expires that its agent could not compare";
 const MISDATED_SNAPSHOT: &str = "limit: `latest` follows the times of snapshots, and one is wrong";
 const MISDATED_CHANGE: &str = "limit: times show which timeline went on, and one is wrong";
-const PRUNED_BASE: &str = "limit: changes arrive after their last proved base has been pruned";
-const BASE_AFTER_CHANGES: &str = "limit: a range is dated by a snapshot that follows its changes";
 
 /// A broken invariant.
 #[derive(Debug)]
@@ -63,6 +58,8 @@ pub(super) struct Trial {
     meanings: BTreeMap<(HistoryId, Revision), Data>,
     /// The ranges that the last listing showed.
     listed: Vec<(HistoryId, RestorableRange)>,
+    /// The last backed-up state before an unintended break, until the next snapshot.
+    end_before_accident: Option<Data>,
     /// The reasons why an invariant could not be kept.
     pub(super) excuses: Vec<&'static str>,
 }
@@ -70,13 +67,19 @@ pub(super) struct Trial {
 impl Trial {
     pub(super) fn new() -> Self {
         let (facts, meanings, listed, excuses) = Default::default();
-        Self { world: World::new(), facts, meanings, listed, excuses }
+        Self { world: World::new(), facts, meanings, listed, end_before_accident: None, excuses }
     }
 
     pub(super) fn step(&mut self, step: Step) -> Verdict {
         let version = self.world.store.version;
-        let is_upkeep = matches!(step, Step::Prune(_) | Step::Copy);
+        let is_upkeep = matches!(step, Step::Prune(_) | Step::Copy | Step::CopyRecent);
         let before = is_upkeep.then(|| self.restorable_points());
+        if let Step::Break(kind) = step {
+            let is_accident =
+                matches!(kind, Break::Reset | Break::RevertDisk | Break::StockRestore);
+            let backed_up = self.facts.furthest.get(&self.world.sides[0].run);
+            self.end_before_accident = backed_up.cloned().filter(|_| is_accident);
+        }
         self.world.apply(step);
 
         self.facts.has_split |= step == Step::Split;
@@ -85,7 +88,7 @@ impl Trial {
         if self.world.store.version == version && !is_upkeep {
             return Ok(());
         }
-        self.facts.update(&self.world.store);
+        self.facts.update(&self.world.store, &self.world.sides);
 
         let now = self.check_now()?;
         self.check_listing(is_upkeep)?;
@@ -95,7 +98,16 @@ impl Trial {
         if let Step::Prune(keep_last) = step {
             self.check_freed(keep_last)?;
         }
-        self.check_alarms(now.as_ref())
+        self.check_alarms(now.as_ref())?;
+        self.check_alarm_is_raised()
+    }
+
+    /// Returns the number of stored segments, and how many of them end with a refused revision.
+    pub(super) fn count_refused_points(&self) -> [usize; 2] {
+        let store = &self.world.store;
+        let is_refused =
+            |it: &&Segment| restore_pinned(store, (it.head.history, it.head.last)).is_err();
+        [store.segments().count(), store.segments().filter(is_refused).count()]
     }
 
     /// Passes a fault on, unless one of the model's facts excuses it.
@@ -117,6 +129,10 @@ impl Trial {
             Ok(restored) => Ok(Ok(restored)),
             Err(Failure::Refused(why)) => Ok(Err(why)),
             Err(Failure::Spliced(history, details)) => {
+                // A fork is replayed on the segments of its timeline.
+                let record = self.world.store.records().get(&history).filter(|_| history.is_fork());
+                let history =
+                    record.and_then(|it| it.after.as_ref()).map_or(history, |it| it.history);
                 let is_by_revision = self.facts.timelines_by_revision.contains(&history);
                 let fault = Fault { rule: "1: every plan yields a state that existed", details };
                 self.excuse(Err(fault), &[(is_by_revision, NO_POSITION)])?;
@@ -135,7 +151,9 @@ impl Trial {
             Err(why) => {
                 let has_reason = why.is_empty()
                     || facts.serving().is_none()
-                    || store.timelines().any(|history| has_gap_or_conflict(store, history));
+                    || store
+                        .timelines()
+                        .any(|it| is_newest(store, it) && has_gap_or_conflict(store, it));
                 let has_returned = store.snapshots().any(|one| {
                     let mut others = store.snapshots().map(|other| &other.etcd);
                     others.any(|other| other.run < one.etcd.run && other.id > one.etcd.id)
@@ -166,7 +184,6 @@ impl Trial {
             (self.has_old_objects(), OLD_WRITER),
             (has_misdated_snapshot(store), MISDATED_SNAPSHOT),
             (facts.has_wrong_clock && has_rivals, MISDATED_CHANGE),
-            (facts.has_change_after_pruned_base, PRUNED_BASE),
             (is_unsaved, UNSEEN_BREAK),
         ];
         self.excuse(verdict, &excuses).map(|()| Some(now))
@@ -187,13 +204,13 @@ impl Trial {
         if let Ok(data) = &restored
             && let Some(meaning) = self.meanings.insert(point, data.clone())
         {
-            let verdict = require(meaning == *data, "1: a pinned name keeps its meaning", || {
+            let is_same = meaning.includes(data) && data.includes(&meaning);
+            let verdict = require(is_same, "1: a pinned name keeps its meaning", || {
                 format!("@r{}@{} was {meaning:?} and is {data:?}", point.1, point.0)
             });
-            let is_unseen = !self.facts.is_proved_lost(&meaning, data)
-                && (self.has_old_objects() || !self.facts.is_proved_lost(data, &meaning));
             let is_by_revision = self.facts.timelines_by_revision.contains(&point.0);
-            self.excuse(verdict, &[(is_by_revision, NO_POSITION), (is_unseen, UNSEEN_BREAK)])?;
+            let is_old = self.has_old_objects() && !self.facts.is_proved_lost(&meaning, data);
+            self.excuse(verdict, &[(is_by_revision, NO_POSITION), (is_old, OLD_WRITER)])?;
         }
         Ok(restored)
     }
@@ -232,9 +249,9 @@ impl Trial {
                                 format!("@r{revision}@{history} of {range:?}: {why}")
                             });
                         let is_by_revision = self.facts.timelines_by_revision.contains(history);
-                        let is_foreign = has_uncompared_base(&self.world.store, *listed);
-                        let excuses =
-                            [(is_by_revision, NO_POSITION), (is_foreign, UNCOMPARED_BASE)];
+                        let is_foreign =
+                            is_foreign_to_expired(&self.world.store, *history, range.base);
+                        let excuses = [(is_by_revision, NO_POSITION), (is_foreign, EXPIRED_BASE)];
                         self.excuse(verdict, &excuses)?;
                         last = None;
                     }
@@ -267,12 +284,14 @@ impl Trial {
         let selected = self.existed(restore_point(&self.world.store, name, scope))?;
         let selected = selected.map(|restored| restored.data);
 
-        let holds = selected.as_ref().map_or_else(String::is_empty, |data| data == last);
+        // A range that lasts no time shows it with its first revision too.
+        let first = self.world.store.snapshot(&range.base).map(|it| &it.etcd.data);
+        let first = first.filter(|_| range.until == range.base.time());
+        let is_shown = |data: &Data| data == last || Some(data) == first;
+        let holds = selected.as_ref().map_or_else(String::is_empty, is_shown);
         let verdict = require(holds, "2: a listed time selects the revision shown with it", || {
             format!("{name} gives {selected:?}, but {history} shows {range:?}")
         });
-        let is_inverted =
-            range.last_at < Some(range.base.time()) && range.until == range.base.time();
         let is_ended_by_old_version = self
             .world
             .store
@@ -284,9 +303,8 @@ impl Trial {
         let excuses = [
             (self.facts.timelines_by_revision.contains(&history), NO_POSITION),
             (is_ended_by_old_version, OLD_WRITER),
-            (is_inverted, BASE_AFTER_CHANGES),
             (is_unseen, UNSEEN_BREAK),
-            (has_uncompared_base(&self.world.store, (history, *range)), UNCOMPARED_BASE),
+            (is_foreign_to_expired(&self.world.store, history, range.base), EXPIRED_BASE),
         ];
         self.excuse(verdict, &excuses)
     }
@@ -323,11 +341,14 @@ impl Trial {
             let fork = fork.filter(|id| id.is_fork()).and_then(|id| store.records().get(&id));
             let may_be_duplicate =
                 fork.and_then(|it| it.after.as_ref()).is_some_and(|it| !it.apart);
+            // A snapshot is subject only to the `--keep-*` rules.
+            let is_retained = name.starts_with('@')
+                && step != Step::CopyRecent
+                && data.written_at().is_some_and(|at| store.now - at < KEEP);
+            let describe = || format!("{name}, which was {data:?}, is gone");
+            require(!is_retained, "3: the retention period is kept", describe)?;
             let may_expire = step != Step::Copy && !is_serving && (!is_lost || may_be_duplicate);
-            require(may_expire, "3: every end is kept", || {
-                format!("{name}, which was {data:?}, is gone")
-            })?;
-            self.excuses.push(if is_lost { UNPROVED_FORK } else { UNCOMPARED_END });
+            require(may_expire, "3: every end is kept", describe)?;
         }
 
         for (point, data) in self.meanings.clone() {
@@ -338,6 +359,11 @@ impl Trial {
             let is_recent = is_change && data.written_at().is_some_and(|at| store.now - at < KEEP);
             let restored = self.check_pinned(point)?;
             let is_kept = restored.as_ref().err().is_none_or(String::is_empty);
+            // `--since` leaves out the base of the first changes after that time.
+            if !is_kept && step == Step::CopyRecent {
+                self.meanings.remove(&point);
+                continue;
+            }
             require(is_kept || !is_recent, "3: the retention period is kept", || {
                 format!("@r{}@{}: {restored:?}", point.1, point.0)
             })?;
@@ -395,12 +421,40 @@ impl Trial {
 
     // Invariant 4.
 
+    /// Checks that the first snapshot after an accident raises an alarm if its save saw a loss.
+    fn check_alarm_is_raised(&mut self) -> Verdict {
+        let (store, facts, etcd) = (&self.world.store, &self.facts, &self.world.sides[0]);
+        let Some(first) = store.snapshots().find(|it| it.etcd.run == etcd.run) else {
+            return Ok(());
+        };
+        let is_lost = |end: &Data| facts.is_proved_lost(end, &first.etcd.data);
+        let Some(end) = self.end_before_accident.take().filter(is_lost) else { return Ok(()) };
+
+        let alarms = alarms(store).into_iter().map(|loss| loss.pinned_name());
+        let names: Vec<_> = alarms.chain(fork_alarms(store)).collect();
+        // A new cluster that is not behind is a replacement, and only clocks order two sides.
+        let is_replacement = first.etcd.revision() >= end.revision()
+            && store.snapshots().any(|it| it.etcd.id != first.etcd.id);
+        let is_raised =
+            !names.is_empty() || is_replacement || facts.has_split || facts.has_wrong_clock;
+        let verdict =
+            require(is_raised, "4: a loss raises an alarm", || format!("{end:?} is lost"));
+        let is_ambiguous = store.latest(&SnapshotName::latest()).is_err();
+        let excuses = [(self.has_old_objects(), OLD_WRITER), (is_ambiguous, RETURNED_ID)];
+        self.excuse(verdict, &excuses)
+    }
+
     fn check_alarms(&mut self, now: Option<&Restored>) -> Verdict {
         let store = &self.world.store;
         let Ok(latest) = store.latest(&SnapshotName::latest()) else { return Ok(()) };
-        let Snapshot { etcd: latest, host, .. } = store.snapshot(&latest).unwrap();
+        let Snapshot { etcd: latest, host, state, .. } = store.snapshot(&latest).unwrap();
+        let lineage = |state: &State| state.record().map(|record| record.id);
+        let is_unseen = store
+            .snapshots()
+            .any(|it| lineage(&it.state) == lineage(state) && it.etcd.run != latest.run);
         let (latest, is_old) = (latest.clone(), host.is_old);
         let names = |losses: Vec<Loss>| losses.iter().map(Loss::pinned_name).collect::<Vec<_>>();
+        let proved = names(alarms(store).into_iter().filter(|loss| loss.is_proved).collect());
         let (listed, alarms) = (names(listed_alarms(store)), names(alarms(store)));
         let forks = fork_alarms(store);
 
@@ -418,30 +472,38 @@ impl Trial {
 
         let serving = self.facts.serving().unwrap_or(&latest.data).clone();
         for name in alarms.into_iter().chain(forks) {
+            let history = name.parse().ok().and_then(|it: SnapshotName| it.timeline());
+            let is_by_revision =
+                history.is_some_and(|it| self.facts.timelines_by_revision.contains(&it));
             let advised = match self.existed(restore_printed(&self.world.store, &name))? {
                 Ok(advised) => advised.data,
                 Err(why) => {
                     let verdict =
                         require(why.is_empty(), "4: advice works", || format!("{name}: {why}"));
-                    let history = name.parse().ok().and_then(|it: SnapshotName| it.timeline());
-                    let is_by_revision =
-                        history.is_some_and(|it| self.facts.timelines_by_revision.contains(&it));
-                    let excuses = [
-                        (is_by_revision, NO_POSITION),
-                        (self.facts.has_change_after_pruned_base, PRUNED_BASE),
-                    ];
-                    self.excuse(verdict, &excuses)?;
+                    let store = &self.world.store;
+                    let has_no_base = history.is_some_and(|history| {
+                        let mut ids = store.snapshots().map(|it| it.manifest.id);
+                        ids.any(|id| is_foreign_to_expired(store, history, id))
+                            && !self.facts.is_reachable(history)
+                    });
+                    self.excuse(
+                        verdict,
+                        &[(is_by_revision, NO_POSITION), (has_no_base, EXPIRED_BASE)],
+                    )?;
                     continue;
                 }
             };
             let rule = "4: an alarm names only lost data";
-            let verdict = require(!serving.includes(&advised), rule, || {
+            // An alarm may call a loss possible, unless a save could have ruled it out.
+            let is_undecided =
+                !proved.contains(&name) && !self.facts.is_proved_contained(&name, latest.run);
+            let verdict = require(is_undecided || !serving.includes(&advised), rule, || {
                 format!("{name} is {advised:?}, which {serving:?} includes")
             });
             let store = &self.world.store;
-            let is_proved = self.facts.is_proved_contained(&name, latest.run);
             let excuses = [
-                (!is_proved, UNPROVED_ALARM),
+                (is_unseen, UNSEEN_BREAK),
+                (is_by_revision, NO_POSITION),
                 (is_old, OLD_WRITER),
                 (has_misdated_snapshot(store), MISDATED_SNAPSHOT),
             ];
@@ -451,13 +513,22 @@ impl Trial {
     }
 }
 
-/// Returns `true` if a range starts from a snapshot of another history, and no save has found that.
-fn has_uncompared_base(store: &Store, (history, range): (HistoryId, RestorableRange)) -> bool {
-    let Some(base) = store.snapshot(&range.base) else { return false };
+/// Returns `true` if `history` has expired changes, the snapshot `base` is of another history, and
+/// no save has found that.
+fn is_foreign_to_expired(store: &Store, history: HistoryId, base: SnapshotId) -> bool {
+    let Some(base) = store.snapshot(&base) else { return false };
     let is_lacked =
         |it: &TimelineCheck| it.history == history && it.answer == TimelineAnswer::Lacks;
+    let segments = store.segments_of(history);
+    let mut written = segments.iter().filter_map(|it| it.end.written_at());
     !base.state.timeline_checks.iter().any(is_lacked)
-        && store.segments_of(history).iter().all(|it| !it.end.includes(&base.etcd.data))
+        && segments.iter().all(|it| !it.end.includes(&base.etcd.data))
+        && written.any(|at| store.now - at >= KEEP)
+}
+
+/// Returns `true` if no later timeline has the same cluster ID.
+fn is_newest(store: &Store, history: HistoryId) -> bool {
+    !store.timelines().any(|other| other.cluster_id == history.cluster_id && other > history)
 }
 
 fn has_misdated_snapshot(store: &Store) -> bool {

@@ -15,7 +15,7 @@ use crate::archive::graph::{search, separate_cache_misses};
 use crate::archive::reading::joins::add_record;
 use crate::archive::writing::fork_writer::new_record;
 use crate::archive::writing::placement::{RevisionSums, SpoolDecision, Trail, decide_spooled};
-use crate::setup::trust::known::UncachedObjects;
+use crate::backup_cache::UncachedObjects;
 
 #[derive(Default)]
 pub(super) struct Spool(VecDeque<Segment>);

@@ -10,7 +10,11 @@ pub(super) enum Step {
     Write(usize, u8),
     /// From now on, writes go to only three keys, so that a compaction leaves little evidence.
     HotKeys,
+    /// From now on, nothing computes a HashKV.
+    NoHashes,
     Compact(usize),
+    /// A side compacts all but this many of its last revisions.
+    CompactKeeping(usize, usize),
     /// An agent starts if necessary, and writes or spools the changes.
     Run(usize),
     /// An agent that cannot reach etcd uploads its spool.
@@ -37,6 +41,8 @@ pub(super) enum Step {
     Prune(u32),
     /// Copies the repository, and goes on with the copy.
     Copy,
+    /// Like `Copy`, with `--since` set to the retention period, or else to the newest snapshot.
+    CopyRecent,
 }
 
 /// An event that replaces the first cluster.
@@ -81,6 +87,11 @@ impl Rng {
         Step::Write(side, self.choose(&[1, 2, 3, 5, 8, 20]))
     }
 
+    fn compaction(&mut self, side: usize) -> Step {
+        let keeping = |revisions| Step::CompactKeeping(side, revisions);
+        self.choose(&[Step::Compact(side), keeping(2), keeping(20)])
+    }
+
     fn any_break(&mut self) -> Step {
         use Break::*;
         Step::Break(self.choose(&[
@@ -99,6 +110,7 @@ impl Rng {
 pub(super) fn generate(seed: u64) -> Vec<Step> {
     let mut rng = Rng(seed);
     let mut steps = Vec::from_iter(rng.one_in(3).then_some(Step::HotKeys));
+    steps.extend(rng.one_in(2).then_some(Step::NoHashes));
     let (has_old_writers, has_wrong_clocks) = (rng.one_in(5), rng.one_in(5));
     steps.extend([rng.write(0), Step::Run(0), Step::CopyDisk]);
 
@@ -125,10 +137,11 @@ fn episode(rng: &mut Rng) -> Vec<Step> {
     match rng.below(16) {
         0 | 1 => vec![rng.write(one), Run(one), rng.choose(&[Merge(one), Run(other), CopyDisk])],
         2 => vec![rng.write(one), Save(one)],
-        3 => vec![Stop(one), rng.write(one), Compact(one), rng.write(one), Run(one)],
+        3 => vec![Stop(one), rng.write(one), rng.compaction(one), rng.write(one), Run(one)],
         4..7 => {
             let noticed = rng.choose(&[Run(one), Run(one), Save(one)]);
-            let between = rng.choose(&[Compact(0), Stop(one), Stop(one)]);
+            let compaction = rng.compaction(0);
+            let between = rng.choose(&[compaction, Stop(one), Stop(one)]);
             vec![rng.write(0), Run(one), rng.any_break(), rng.write(0), between, noticed]
         }
         7 | 8 => vec![Run(one), CutOff(one), rng.write(one), Run(one)],
@@ -151,7 +164,8 @@ fn episode(rng: &mut Rng) -> Vec<Step> {
             steps.extend([rng.write(1), second, Reconnect(0), rng.write(0), Run(0), EndSplit(one)]);
             steps
         }
-        13 => vec![Copy],
+        13 if one == 0 => vec![Copy],
+        13 => vec![WaitDays(10), rng.write(one), Save(one), CopyRecent],
         _ => {
             let keep_last = rng.choose(&[1, 2]);
             let mut steps = Vec::new();

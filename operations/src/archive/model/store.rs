@@ -22,7 +22,7 @@ use etcdr_schemas::{ClusterName, Revision, Sha256Digest, SnapshotId};
 use super::etcd::{Change, Data, Etcd};
 use crate::Error;
 use crate::archive::graph::{CacheQueryResult, separate_cache_misses};
-use crate::setup::trust::known::{
+use crate::backup_cache::{
     ALL_REVISIONS, ChangeReceiveTimes, ClusterBackupCache, ObjectContent, ObjectRequest,
     SegmentQuery, UncachedObjects, digest_each_revision,
 };

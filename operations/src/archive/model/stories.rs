@@ -1,9 +1,11 @@
 //! Fixed histories in which etcdr once returned wrong data or raised a wrong alarm.
 
-use etcdr_repository::SnapshotName;
+use etcdr_repository::{Loss, SnapshotName};
 use etcdr_schemas::lineage::BreakKind;
+use etcdr_schemas::stream::TimelineAnswer;
 
-use super::invariants::{Trial, UNPROVED_ALARM, alarms, fork_alarms, lineages};
+use super::etcd::Data;
+use super::invariants::{Trial, alarms, fork_alarms, lineages};
 use super::restore::{restore_now, restore_printed};
 use super::steps::Break::*;
 use super::steps::Step::{self, *};
@@ -152,14 +154,12 @@ fn prune_keeps_both_sides_if_each_continues_one_of_two_overlapping_timelines() {
     assert!(restore_printed(&world.store, "@r7@0000000000000001-0000").is_ok());
 }
 
-/// Tells each story, and reports all that break an invariant. Only an alarm that no save could have
-/// prevented is excused.
+/// Tells each story, and reports all that break an invariant.
 #[track_caller]
 fn tell_each(stories: &[(&str, &[&[Step]])]) {
     let to_failure = |(name, steps): &(&str, &[&[Step]])| {
         let mut run = Trial::new();
         let fault = steps.concat().into_iter().find_map(|step| run.step(step).err());
-        run.excuses.retain(|excuse| *excuse != UNPROVED_ALARM);
         (fault.is_some() || !run.excuses.is_empty())
             .then(|| format!("{name}: {fault:?} {:?}", run.excuses))
     };
@@ -236,6 +236,79 @@ fn prune_changes_no_name_and_keeps_the_right_base() {
 }
 
 #[test]
+fn base_from_another_history_is_never_replayed_on() {
+    tell_each(&[
+        (
+            "it has the revision of the start",
+            &[
+                &[HotKeys, Write(0, 5), CopyDisk, Write(0, 2), Compact(0), Write(0, 1), Run(0)],
+                &[Split, Write(1, 3), Save(1), Write(0, 2), Run(0)],
+            ],
+        ),
+        (
+            "it inherits an answer across a break that left no evidence",
+            &[
+                &[HotKeys, Run(0), Split, Write(0, 2), Run(0), Write(1, 8), Run(1), Write(0, 20)],
+                &[Run(0), Save(1), CutOff(1), Write(1, 20), Run(1), Break(RevertDisk), Write(0, 8)],
+                &[CompactKeeping(0, 2), Save(0), Reconnect(1), Upload(1)],
+            ],
+        ),
+    ]);
+}
+
+/// A later snapshot may have users and roles that the first one lacks.
+#[test]
+fn later_snapshot_with_the_records_of_the_start_is_the_base() {
+    let world = tell(&[&[HotKeys, Write(0, 8), Run(0), Compact(0), Save(0)], &more(0)]);
+    let later = world.store.snapshots().next().unwrap();
+    assert_eq!(later.state.timeline_checks[0].answer, TimelineAnswer::Unknown);
+    let plan = restore_now(&world.store).unwrap().plan.unwrap();
+    assert_eq!((plan.base, plan.is_base_unproved), (later.manifest.id, false));
+}
+
+#[test]
+fn upkeep_keeps_the_only_base_of_retained_or_lost_changes() {
+    tell_each(&[
+        (
+            "a wrong clock dates it after its timeline",
+            &[
+                &[Run(0), WaitDays(10), Save(0), Prune(1), Write(1, 2), Run(1), SetClock(1, -120)],
+                &[Break(RevertDisk), Run(1), Save(0), Prune(1)],
+            ],
+        ),
+        (
+            "a fork starts from it",
+            &[
+                &[Run(0), CutOff(0), Write(0, 3), Run(0), Break(RevertDisk), Write(0, 2), Run(1)],
+                &[Reconnect(0), Upload(0), WaitDays(10), Save(1), CopyRecent],
+            ],
+        ),
+    ]);
+}
+
+#[test]
+fn old_data_that_replaces_a_later_lineage_raises_an_alarm() {
+    let start = [Write(0, 8), Run(0), CopyDisk];
+    let restored = [Break(RestoreNow), Write(0, 1), Run(0), Break(StockRestore), Run(0)];
+    let late =
+        [Write(0, 5), Break(LosslessRestore), Run(1), Break(RevertDisk), WaitDays(2), Save(0)];
+    for story in [&restored[..], &late] {
+        assert_eq!(alarms(&tell(&[&start, story]).store).len(), 1, "{story:?}");
+    }
+}
+
+#[test]
+fn agent_waits_for_a_segment_that_it_can_compare() {
+    let world = tell(&[
+        &[Write(0, 5), Run(0), Write(0, 5), Run(0), Compact(0), Run(1), Write(0, 3), Run(0)],
+        &[Compact(0), Run(1), Stop(0)],
+        &more(1),
+    ]);
+    assert_eq!(world.store.timelines().count(), 1);
+    assert_eq!(restore_now(&world.store).unwrap().data, world.sides[0].data);
+}
+
+#[test]
 fn timeline_that_goes_on_after_a_lossless_restore_raises_no_alarm() {
     let restored = [Write(0, 20), Run(0), Write(0, 20), Run(0), Break(LosslessRestore), Save(1)];
     let world = tell(&[&restored, &more(0)]);
@@ -248,6 +321,44 @@ fn snapshot_of_a_side_without_an_agent_is_the_lost_end() {
         tell(&[&[Run(0), Split, Write(0, 20), Write(1, 3), Save(1), Run(0), EndSplit(0), Save(0)]]);
     let revisions: Vec<_> = alarms(&world.store).iter().map(|loss| loss.revision().0).collect();
     assert_eq!(revisions, [4]);
+}
+
+#[test]
+fn agent_does_not_join_a_timeline_on_its_counters() {
+    let world = tell(&[
+        &[NoHashes, Write(0, 20), CompactKeeping(0, 2), CopyDisk, Write(0, 5), Run(0), Stop(0)],
+        &[Break(RevertDisk), Write(0, 12), Run(0)],
+    ]);
+    assert_eq!(restore_now(&world.store).unwrap().data, world.sides[0].data);
+}
+
+/// Returns the kind of each active alarm, and the state that it names.
+fn named_ends(world: &World) -> Vec<(BreakKind, Data)> {
+    let restore = |loss: &Loss| restore_printed(&world.store, &loss.pinned_name()).unwrap().data;
+    alarms(&world.store).iter().map(|loss| (loss.origin.kind, restore(loss))).collect()
+}
+
+#[test]
+fn alarm_names_the_restored_cluster_if_an_earlier_disk_returns() {
+    let start = [Write(0, 20), Run(0), Write(0, 20), Run(0), CopyDisk];
+    let restored = [Break(RestoreNow), Run(0), Write(0, 20), Run(0)];
+    for (between, kind) in [(&more(0)[..], BreakKind::Rollback), (&[], BreakKind::Fork)] {
+        let lost = tell(&[&start, between, &restored]).sides[0].revision();
+        let world = tell(&[&start, between, &restored, &[Break(RevertDisk), Run(0)], &more(0)]);
+        let ends = named_ends(&world).into_iter().map(|(kind, data)| (kind, data.revision()));
+        assert_eq!(ends.collect::<Vec<_>>(), [(kind, lost)]);
+    }
+}
+
+#[test]
+fn cluster_that_was_cloned_was_not_rolled_back() {
+    let start = [Run(0), Write(0, 20), Run(0), CopyDisk, Write(0, 20), Run(0), Split];
+    let clone = [Run(1), Write(1, 3), Run(1), EndSplit(0), Stop(1)];
+    for noticed in [&[][..], &[Stop(0), Run(0)]] {
+        let world = tell(&[&start, &clone, &more(0), noticed]);
+        let kinds: Vec<_> = named_ends(&world).into_iter().map(|(kind, _)| kind).collect();
+        assert_eq!(kinds, [BreakKind::Fork], "{noticed:?}");
+    }
 }
 
 /// Returns the steps in which an agent archives a few more writes.

@@ -2,15 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use chrono::TimeDelta;
+use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::retention::Policy;
 use etcdr_repository::{HoldState, Inventory};
 use etcdr_schemas::config::Retention;
 use etcdr_schemas::units::Span;
 
-use super::store::{Segment, Store};
+use super::store::{Segment, Snapshot, Store};
 use crate::archive::KnownSnapshots;
 use crate::archive::graph::retained::RetainedPlans;
+use crate::management::copy::Wanted;
 use crate::management::prune::decide_snapshot_retention;
 
 /// The value of `stream.keep`.
@@ -70,12 +71,21 @@ pub(super) fn prune(store: &mut Store, keep_last: u32) {
     }
 }
 
-/// Returns a copy of the repository, in which every object has a new modification time.
-pub(super) fn copy(source: &Store) -> Store {
+/// Returns a copy of the repository, in which every object has a new modification time. With
+/// `since`, it has only the snapshots that `copy --since` selects.
+pub(super) fn copy(source: &Store, since: Option<DateTime<Utc>>) -> Store {
+    let (inventory, candidates) = (inventory(source), source.candidates());
+    let known = KnownSnapshots { inventory: &inventory, candidates: &candidates };
+    let forks: Vec<_> = source.forks().collect();
+    let needed = source.decide(|cache| RetainedPlans::new(cache, known)?.snapshots_of_ends(&forks));
+    let wanted = since.map_or(Wanted::All, Wanted::Since);
+    let is_wanted =
+        |it: &&Snapshot| wanted.includes(&it.manifest.id, &inventory, Some(&needed), source.now);
+
     let mut target = Store::new(source.now);
     target.version = source.version;
     target.holds.clone_from(&source.holds);
-    source.snapshots().for_each(|snapshot| target.put_snapshot(snapshot.clone()));
+    source.snapshots().filter(is_wanted).for_each(|snapshot| target.put_snapshot(snapshot.clone()));
     for (history, record) in source.records() {
         target.put_record(record.clone());
         source.pruned_until(*history).into_iter().for_each(|it| target.log_pruned(*history, it));

@@ -20,6 +20,7 @@ pub(super) struct World {
     replaced_disk: Etcd,
     last_run: usize,
     key_count: u8,
+    permits_hashes: bool,
 }
 
 impl World {
@@ -32,11 +33,13 @@ impl World {
             replaced_disk: Etcd::empty(),
             last_run: 0,
             key_count: 250,
+            permits_hashes: true,
         }
     }
 
     pub(super) fn apply(&mut self, step: Step) {
         let Self { sides, agents, store, .. } = self;
+        sides.iter_mut().for_each(|side| side.permits_hashes = self.permits_hashes);
         let last_side = sides.len() - 1;
         let side = |number: usize| number.min(last_side);
         store.now += TimeDelta::seconds(20);
@@ -49,6 +52,10 @@ impl World {
                 }
             }
             Step::HotKeys => self.key_count = 3,
+            Step::NoHashes => self.permits_hashes = false,
+            Step::CompactKeeping(number, revisions) => {
+                sides[side(number)].compact_keeping(revisions);
+            }
             Step::Compact(number) => sides[side(number)].compact(),
             Step::Run(agent) => agents[agent].run(store, &sides[side(agent)]),
             Step::Upload(agent) => agents[agent].upload_spool(store),
@@ -79,7 +86,11 @@ impl World {
                 agents.iter_mut().filter(|agent| !agent.is_cut_off).for_each(Agent::stop);
             }
             Step::Prune(keep_last) => upkeep::prune(store, keep_last),
-            Step::Copy => *store = upkeep::copy(store),
+            Step::Copy => *store = upkeep::copy(store, None),
+            Step::CopyRecent => {
+                let newest = store.snapshots().next().map(|it| it.manifest.id.time());
+                *store = upkeep::copy(store, newest.min(Some(store.now - upkeep::KEEP)));
+            }
         }
     }
 

@@ -12,7 +12,7 @@ use crate::archive::graph::recovery_point::SearchScope;
 use crate::archive::graph::timeline_records::unreadable_timelines;
 use crate::archive::graph::timelines::Timeline;
 use crate::archive::graph::{CacheQueryResult, search, separate_cache_misses, staleness};
-use crate::setup::trust::known::{BackupCacheLoader, ClusterBackupCache};
+use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache};
 use crate::setup::trust::memory::Memory;
 use crate::setup::trust::memory::changes::compare_with_local_state;
 
@@ -162,11 +162,17 @@ impl<'a> Finder<'a> {
     /// # Errors
     /// Fails if the storage backend is unavailable.
     pub async fn last_change(&self) -> Result<Option<LastChange>, Error> {
+        Ok(self.last_change_and_timelines().await?.0)
+    }
+
+    /// Like [`Finder::last_change`], but also returns the IDs of all timelines, oldest first.
+    pub(crate) async fn last_change_and_timelines(
+        &self,
+    ) -> Result<(Option<LastChange>, Vec<HistoryId>), Error> {
         let find_last = |cache: &ClusterBackupCache| -> CacheQueryResult<_> {
-            match Timeline::load_all(cache, None)?.last() {
-                Some(timeline) => staleness::last_change_of_timeline(cache, timeline.id),
-                None => Ok(None),
-            }
+            let ids: Vec<_> = Timeline::load_all(cache, None)?.iter().map(|it| it.id).collect();
+            let last = ids.last().map(|id| staleness::last_change_of_timeline(cache, *id));
+            Ok((last.transpose()?.flatten(), ids))
         };
         self.run_cache_query(find_last).await
     }

@@ -8,7 +8,7 @@ use etcdr_schemas::{ClusterName, Revision};
 use crate::archive::graph::forks::Fork;
 use crate::archive::graph::recovery_point::MomentName;
 use crate::archive::graph::{search, separate_cache_misses};
-use crate::setup::trust::known::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
+use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
 
 /// The maximum number of forks that are reported, newest first.
 const MAX_REPORTED_FORKS: usize = 16;

@@ -19,7 +19,7 @@ use super::gaps::Gaps;
 use super::survey::{SurveyedHistory, SurveyedSegment, survey_since};
 use crate::Error;
 use crate::archive::graph::timelines::shares_revision_history;
-use crate::setup::trust::known::ChangeReceiveTimes;
+use crate::backup_cache::ChangeReceiveTimes;
 
 /// The maximum number of changes in a report. The newest changes are kept.
 const MAX_REPORTED_CHANGES: usize = 10_000;

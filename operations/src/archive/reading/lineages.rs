@@ -9,7 +9,7 @@ use etcdr_schemas::ClusterName;
 use etcdr_schemas::manifest::Manifest;
 
 use crate::archive::graph::ends;
-use crate::setup::trust::known::{BackupCacheLoader, ObjectContent};
+use crate::backup_cache::{BackupCacheLoader, ObjectContent};
 use crate::setup::trust::memory::Memory;
 use crate::setup::trust::memory::changes::MissingChanges;
 

@@ -21,7 +21,7 @@ use crate::archive::graph::losses::last_lost_change;
 use crate::archive::graph::ranges::{RestorableRange, find_ranges, outer_range, retained_ranges};
 use crate::archive::graph::recovery_point::LastChange;
 use crate::archive::graph::timelines::Timeline;
-use crate::setup::trust::known::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
+use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
 use crate::setup::trust::memory::Memory;
 use crate::setup::trust::memory::changes::MissingChanges;
 

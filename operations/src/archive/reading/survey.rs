@@ -17,7 +17,7 @@ use crate::archive::graph::timeline_records::{
     ResolvedTimelineRecord, read_or_rebuild_record, resolve_record_or_unsigned,
 };
 use crate::archive::graph::timelines::{Timeline, sort_chronologically};
-use crate::setup::trust::known::{
+use crate::backup_cache::{
     BackupCacheLoader, CachedRead, ClusterBackupCache, UncachedObjects, is_unavailable,
 };
 

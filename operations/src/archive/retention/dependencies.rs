@@ -8,7 +8,7 @@ use etcdr_repository::{Error as RepositoryError, Identities, Repository};
 use etcdr_schemas::{ClusterName, SnapshotId};
 
 use crate::archive::graph::retained::RetainedPlans;
-use crate::setup::trust::known::{BackupCacheLoader, UncachedObjects};
+use crate::backup_cache::{BackupCacheLoader, UncachedObjects};
 
 pub use crate::archive::graph::retained::{KnownSnapshots, OldSegments};
 
@@ -42,14 +42,15 @@ impl KnownSnapshots<'_> {
         .await
     }
 
-    /// Returns the snapshots that are needed to restore the end of every lineage.
+    /// Returns the snapshots that are needed to restore the end of every lineage and fork.
     pub(crate) async fn needed_by_ends(
         self,
         repository: &Repository,
         cluster: &ClusterName,
         now: DateTime<Utc>,
     ) -> Result<BTreeSet<SnapshotId>, RepositoryError> {
-        self.query_plans(repository, cluster, now, |plans| Ok(plans.snapshots_of_ends())).await
+        let forks = repository.forks(cluster).await?;
+        self.query_plans(repository, cluster, now, |plans| plans.snapshots_of_ends(&forks)).await
     }
 
     /// Answers a query about the retained plans, and reads the objects that it requests.

@@ -21,10 +21,13 @@ use super::passes::{Pass, ShortSegmentPasses};
 use crate::archive::graph::coverage;
 use crate::archive::graph::retained::{ExpiredChanges, retention_period};
 use crate::archive::graph::timeline_records::is_corruption;
-use crate::setup::trust::known::{is_unavailable, merge_listings};
+use crate::backup_cache::{is_unavailable, merge_listings};
 
 /// The number of keys beyond which those of short segments are left out of [`OldSegments`].
 const MAX_EXPIRED_KEYS: usize = 250_000;
+
+/// The maximum number of snapshots whose holds are requested by key before changes are deleted.
+const MAX_HOLD_LOOKUPS: usize = 1_000;
 
 /// The period for which changes are retained, which determines how long base snapshots are held.
 #[derive(Debug, Clone, Copy)]
@@ -107,6 +110,7 @@ pub async fn prune(
     let mut pruner = SegmentPruner {
         repository,
         cluster,
+        snapshots: &snapshots.inventory.objects.ids,
         holds,
         now,
         dry_run,
@@ -135,6 +139,8 @@ pub async fn prune(
 struct SegmentPruner<'a> {
     repository: &'a Repository,
     cluster: &'a ClusterName,
+    /// The IDs of all snapshots, newest first.
+    snapshots: &'a [SnapshotId],
     holds: BTreeMap<SnapshotId, HoldState>,
     now: DateTime<Utc>,
     dry_run: bool,
@@ -205,12 +211,20 @@ impl SegmentPruner<'_> {
         }
 
         // Read the holds again. Any hold placed after this point sees the deletion in the log.
-        self.holds = repository.holds(cluster, now).await?;
+        let bases = self.possible_bases(&segments, delete_until);
+        self.holds = repository.holds_including(cluster, &bases, now).await?;
         let held = held_segment_ranges(&segments, history, &self.holds);
         expired.retain(|(index, _)| !held.iter().any(|range| range.contains(index)));
         let expired: Vec<_> = expired.into_iter().map(|(_, segment)| segment).collect();
         self.stats.withheld += repository.delete_segments(&expired).await?;
         Ok(())
+    }
+
+    /// Returns the snapshots on which a hold could protect changes in `segments` up to `until`.
+    fn possible_bases(&self, segments: &[ListedSegment], until: Revision) -> Vec<SnapshotId> {
+        let first = segments.first().map_or(0, |segment| segment.first.0.saturating_sub(1));
+        let bases = self.snapshots.iter().filter(|id| (first..until.0).contains(&id.revision().0));
+        bases.take(MAX_HOLD_LOOKUPS).copied().collect()
     }
 
     fn count_deleted(&mut self, segment: &ListedSegment) {

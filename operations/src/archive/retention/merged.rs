@@ -9,7 +9,7 @@ use etcdr_schemas::{ClusterName, Diagnose as _, Revision};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::archive::graph::coverage::contiguous_ranges;
-use crate::setup::trust::known::is_corruption;
+use crate::backup_cache::is_corruption;
 
 /// The number of objects that are read concurrently.
 const READ_CONCURRENCY: usize = 32;

@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::{Error as EngineError, buckets};
-use etcdr_schemas::EtcdVersion;
 use etcdr_schemas::stream::AccountsState;
+use etcdr_schemas::{Notice, NoticeKind};
 use tokio::time::{Instant, sleep};
 
 use super::archiver::{Archiver, SeenAccounts, newest_timeline};
+use super::auth_state::AuthStateSource;
 use crate::Error;
 use crate::archive::reading::builder::WrittenMoment;
 use crate::archive::reading::finder::FoundMoment;
@@ -27,6 +28,9 @@ pub use crate::deprecated::older_accounts;
 const AUTH_STATE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum time between two snapshots that are triggered by account changes.
 const MIN_AUTH_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(300);
+const NOT_WATCHED_NOTE: &str = "only scheduled snapshots capture changes to users and roles, \
+    because the metric etcd_debugging_auth_revision is unavailable and a member may run etcd 3.4. \
+    Set etcd.metrics_url to one of etcd's --listen-metrics-urls";
 
 /// Tracks whether the cluster's users and roles have changed since the last snapshot.
 #[derive(Debug, Default)]
@@ -40,6 +44,8 @@ struct TrackedAuthState {
     current: Option<AccountsState>,
     /// The time of the last snapshot that an account change triggered.
     last_snapshot_at: Option<Instant>,
+    /// Whether the last poll found no safe way to read the state.
+    is_unreadable: bool,
 }
 
 impl Accounts {
@@ -49,6 +55,13 @@ impl Accounts {
         let TrackedAuthState { in_last_snapshot: saved, current, .. } = self.tracked_auth_state();
         let changed = current.filter(|_| saved.is_some() && saved != current);
         SeenAccounts { saved, changed }
+    }
+
+    /// Returns a note if changes to the accounts cannot be detected.
+    #[must_use]
+    pub fn note(&self) -> Option<Notice> {
+        let is_unreadable = self.tracked_auth_state().is_unreadable;
+        is_unreadable.then(|| NoticeKind::StreamAuthNotWatched.with(NOT_WATCHED_NOTE))
     }
 
     fn tracked_auth_state(&self) -> TrackedAuthState {
@@ -77,17 +90,25 @@ impl Accounts {
     /// Polls the member once, and takes a snapshot if its accounts have changed.
     async fn check_for_auth_changes(&self, archiver: &Archiver<'_>) -> Result<(), Error> {
         let (client, status) = archiver.connect_to_member(None).await?;
-        let member = archiver.settings.own_member()?.with_endpoint(client.endpoint());
-        if !all_members_support_auth_status(&etcdr_node::read_versions(&member).await?) {
-            return Ok(());
-        }
+        let own_member = archiver.settings.own_member()?;
+        let metrics_url = archiver.settings.config.etcd.metrics_url.as_deref();
+        let source = AuthStateSource {
+            client: &client,
+            options: own_member.with_endpoint(client.endpoint()),
+            metrics_url: metrics_url.filter(|_| own_member.endpoint == client.endpoint()),
+            version: &status.version,
+        };
 
-        let (enabled, revision) = client.auth_revision().await?;
-        let current = Some(AccountsState { enabled, revision });
-        let mut tracked = TrackedAuthState { current, ..self.tracked_auth_state() };
+        let mut tracked = self.tracked_auth_state();
+        let current = source.read(tracked.current).await?;
+        if current.is_none() && !tracked.is_unreadable {
+            tracing::info!("{NOT_WATCHED_NOTE}");
+        }
+        tracked.is_unreadable = current.is_none();
+        tracked.current = current.or(tracked.current);
         self.set_tracked_auth_state(tracked);
 
-        if tracked.in_last_snapshot == current {
+        if tracked.is_unreadable || tracked.in_last_snapshot == current {
             return Ok(());
         }
 
@@ -116,8 +137,8 @@ impl Accounts {
             match (archiver.take_base)().await {
                 Ok(_) => self.set_tracked_auth_state(TrackedAuthState {
                     in_last_snapshot: current,
-                    current,
                     last_snapshot_at: Some(Instant::now()),
+                    ..tracked
                 }),
                 Err(error) => {
                     tracing::warn!(error, "cannot take a snapshot of the changed users and roles");
@@ -126,16 +147,6 @@ impl Accounts {
         }
         Ok(())
     }
-}
-
-/// Returns `true` if a member's response to `GET /version` has a cluster version of at least 3.5.
-/// That is the lowest version among the members, so it is still 3.4 during a rolling upgrade.
-fn all_members_support_auth_status(response: &[u8]) -> bool {
-    let read_version = || {
-        let versions: serde_json::Value = serde_json::from_slice(response).ok()?;
-        versions.get("etcdcluster")?.as_str()?.parse::<EtcdVersion>().ok()
-    };
-    read_version().is_some_and(|version| (version.major, version.minor) >= (3, 5))
 }
 
 /// Returns a warning if the accounts at a recovery point differed from those in its rebuilt
@@ -166,28 +177,4 @@ pub fn stale_accounts_warning(
             moment.base
         )
     }))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn auth_status_needs_a_known_cluster_version_of_3_5() {
-        let cases = [
-            (r#"{"etcdserver":"3.5.30","etcdcluster":"3.5.0"}"#, true),
-            (r#"{"etcdserver":"3.6.4","etcdcluster":"3.6.0","storage":"3.6.0"}"#, true),
-            (r#"{"etcdserver":"3.5.30","etcdcluster":"3.4.0"}"#, false),
-            (r#"{"etcdserver":"3.5.30","etcdcluster":"not_decided"}"#, false),
-            (r#"{"etcdserver":"3.5.30"}"#, false),
-            ("404 page not found", false),
-        ];
-        for (response, expected) in cases {
-            assert_eq!(
-                all_members_support_auth_status(response.as_bytes()),
-                expected,
-                "{response}"
-            );
-        }
-    }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_node::{Client, Status};
+use etcdr_node::{Client, Status, Watch};
 use etcdr_repository::{Error as RepositoryError, Repository};
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::stream::{AccountsState, HistoryId, SegmentHead, SegmentWriter, StreamHash};
@@ -14,8 +14,10 @@ use tokio::time::Instant;
 
 use super::changes::WatchReader;
 use crate::archive::timeline_records::read_timeline_record;
-use crate::backup::capture::connect_to_member;
+use crate::backup::capture::{AgreementPolicy, connect_to_member};
+use crate::backup::watch_gate::{WatchGate, watch_new_changes};
 use crate::setup::settings::Settings;
+use crate::support::schedule::in_window;
 use crate::{Clock, Error};
 
 #[doc(hidden)]
@@ -144,6 +146,12 @@ impl Archiver<'_> {
             member: status.member_id,
             server: status.version.clone(),
         }
+    }
+
+    /// Returns the rules that currently apply to hashes.
+    pub(super) fn agreement_policy(&self) -> AgreementPolicy {
+        let config = &self.settings.config.agreement;
+        AgreementPolicy::new(config, in_window(config, (self.clock)()))
     }
 
     /// Connects to the first member that responds and has a leader, skipping the `outvoted` member.
@@ -281,13 +289,23 @@ impl ArchiveSession {
 }
 
 impl<'a> Archiver<'a> {
-    /// Opens a watch for all changes after revision `after`.
-    pub(super) async fn open_watch(
+    /// Opens a watch for all changes after revision `after`, unless `gate` refuses it.
+    pub(super) async fn open_watch_after(
         &self,
-        client: &Client,
+        gate: &mut WatchGate<'_>,
         after: Revision,
-    ) -> Result<WatchReader<'a>, Error> {
-        let watch = client.watch_all(Revision(after.0 + 1)).await?;
-        Ok(WatchReader::new(watch, after, self.clock, self.settings.config.stream.memory.0))
+    ) -> Result<Option<WatchReader<'a>>, Error> {
+        let watch = gate.open(Revision(after.0 + 1)).await?;
+        Ok(watch.map(|watch| self.watch_reader(watch, after)))
+    }
+
+    /// Opens a watch for all changes after the cluster's current revision.
+    pub(super) async fn open_watch(&self, client: &Client) -> Result<WatchReader<'a>, Error> {
+        let (current, watch) = watch_new_changes(client).await?;
+        Ok(self.watch_reader(watch, current))
+    }
+
+    fn watch_reader(&self, watch: Watch, after: Revision) -> WatchReader<'a> {
+        WatchReader::new(watch, after, self.clock, self.settings.config.stream.memory.0)
     }
 }

@@ -298,8 +298,8 @@ pub(super) struct WatchReader<'a> {
     suspend_check_timer: Interval,
     /// The time of the last heartbeat or received change.
     last_awake_at: DateTime<Utc>,
-    /// Whether the reader was suspended and has not caught up since.
-    was_suspended: bool,
+    /// The time at which the reader resumed after a suspension, until it has caught up.
+    resumed_at: Option<DateTime<Utc>>,
 }
 
 impl<'a> WatchReader<'a> {
@@ -320,7 +320,7 @@ impl<'a> WatchReader<'a> {
             records: MvccRecordBuffer::default(),
             suspend_check_timer: interval(SUSPEND_CHECK_INTERVAL),
             last_awake_at: clock(),
-            was_suspended: false,
+            resumed_at: None,
         }
     }
 
@@ -328,7 +328,9 @@ impl<'a> WatchReader<'a> {
     /// returns the current time.
     fn detect_suspension(&mut self) -> DateTime<Utc> {
         let now = (self.clock)();
-        self.was_suspended |= now - self.last_awake_at > HOST_SUSPEND_THRESHOLD;
+        if now - self.last_awake_at > HOST_SUSPEND_THRESHOLD {
+            self.resumed_at = Some(now);
+        }
         self.last_awake_at = now;
         now
     }
@@ -400,9 +402,13 @@ impl<'a> WatchReader<'a> {
         while self.last_received_revision < revision {
             self.read_next().await?;
         }
-        // The reader has caught up, so later receive times are accurate again.
-        self.was_suspended = false;
         Ok(())
+    }
+
+    /// Records that every change made before `time` has been received. Later receive times are
+    /// accurate again, unless the reader was suspended after that time.
+    pub(super) fn record_caught_up(&mut self, time: DateTime<Utc>) {
+        self.resumed_at.take_if(|resumed_at| *resumed_at <= time);
     }
 
     /// Waits for the next response or heartbeat. After it has returned an error, it never returns.
@@ -443,7 +449,7 @@ impl<'a> WatchReader<'a> {
             WatchEvent::Changes(changes) => {
                 let now = self.detect_suspension();
                 let caught_up =
-                    if self.was_suspended { Revision(i64::MAX) } else { self.revision_at_creation };
+                    self.resumed_at.map_or(self.revision_at_creation, |_| Revision(i64::MAX));
                 self.records.append_watch_changes(changes, now, caught_up)?;
                 self.last_received_revision =
                     self.records.last_revision().unwrap_or(self.last_received_revision);

@@ -17,6 +17,7 @@ use super::housekeeping::{Merge, merge_queue};
 use super::offline_start::StorageOutageReader;
 use super::segment_writer::ArchiveWriter;
 use super::spool::{SegmentSpool, is_storage_outage};
+use super::timeline_join::JoinHistory;
 use super::timeline_start::{ActiveTimeline, NewTimelineReason};
 use super::witness::{CrossCheckQueue, SegmentCrossChecker};
 use crate::Error;
@@ -100,9 +101,11 @@ impl<'a> Archiver<'a> {
 
         let mut failures = 0;
         let mut outvoted = OutvotedMember::default();
+        let mut joins = JoinHistory::default();
         while !*stop.borrow() && stop.has_changed().is_ok() {
             let started_at = Instant::now();
-            let Err(error) = self.archive_timelines(backlog, &mut stop, &mut outvoted).await else {
+            let archive = self.archive_timelines(backlog, &mut stop, &mut outvoted, &mut joins);
+            let Err(error) = archive.await else {
                 sleep_unless_stopped(ARCHIVE_RETRY_INTERVAL, &mut stop).await;
                 continue;
             };
@@ -139,10 +142,11 @@ impl<'a> Archiver<'a> {
         backlog: &mut Backlog,
         stop: &mut StopSignal,
         outvoted: &mut OutvotedMember,
+        joins: &mut JoinHistory,
     ) -> Result<(), Error> {
         let mut offline = None;
         let started = tokio::select! {
-            started = self.open_timeline(outvoted, &mut offline) => started,
+            started = self.open_timeline(outvoted, &mut offline, joins) => started,
             () = wait_for_stop(stop) => Ok(None),
         };
         self.spool_offline_changes(&mut offline).await;
@@ -151,6 +155,7 @@ impl<'a> Archiver<'a> {
         loop {
             outvoted.mismatch_description = None;
             let ended = Some(timeline.position.timeline);
+            joins.record_joined(timeline.position.timeline);
             let Err(error) = self.archive_watched_changes(&session, timeline, backlog, stop).await
             else {
                 return Ok(());
@@ -198,6 +203,7 @@ impl<'a> Archiver<'a> {
         &'a self,
         outvoted: &OutvotedMember,
         offline: &mut Option<StorageOutageReader<'a>>,
+        joins: &mut JoinHistory,
     ) -> Result<Option<(ArchiveSession, ActiveTimeline<'a>)>, Error> {
         let mut spool = SegmentSpool::open(self.settings)?;
         let (client, status) = match self.connect_to_member(outvoted.member).await {
@@ -224,10 +230,12 @@ impl<'a> Archiver<'a> {
                 NewTimelineReason::MemberOutvoted(why.clone())
             }
             (None, Some(why)) => NewTimelineReason::RevisionGap(why),
-            (None, None) => match self.resume_newest_timeline(&session, newest, offline).await {
-                Ok(timeline) => return Ok(Some((session, timeline))),
-                Err(error) => self.new_timeline_reason(&session, error).await?,
-            },
+            (None, None) => {
+                match self.resume_newest_timeline(&session, newest, offline, joins).await {
+                    Ok(timeline) => return Ok(Some((session, timeline))),
+                    Err(error) => self.new_timeline_reason(&session, error).await?,
+                }
+            }
         };
         self.spool_offline_changes(offline).await;
         self.upload_spool_before_base(&session).await?;
@@ -464,6 +472,7 @@ impl<'a> Archiver<'a> {
         // Changes that do not arrive in time remain in etcd for the next interval or run.
         if let Ok(result) = timeout(WATCH_CATCH_UP_TIMEOUT, reader.read_until(current)).await {
             result?;
+            reader.record_caught_up(requested_at);
         }
 
         writer.queue_records(reader.take_records());

@@ -12,7 +12,7 @@ use crate::archive::graph::forks::Fork;
 use crate::archive::graph::recovery_point::MomentName;
 use crate::archive::reading::finder::Finder;
 use crate::archive::retention::holds::hold;
-use crate::setup::trust::known::{BackupCacheLoader, UncachedObjects};
+use crate::backup_cache::{BackupCacheLoader, UncachedObjects};
 
 /// The forks of one etcd cluster.
 #[derive(Debug)]

@@ -1,8 +1,8 @@
 //! Compares the members' HashKV values and records them, so that a restore can be verified.
 //!
-//! A member blocks writes while it computes a hash, so new hashes are requested rarely. Since etcd
-//! 3.5.5, a member caches the hashes of its recent compactions, and reading those costs nothing.
-//! Kubernetes compacts every five minutes.
+//! A member blocks writes while it computes a hash, so new hashes are requested rarely, and only
+//! within `agreement.max_stall`. Since etcd 3.5.5, a member caches the hashes of its recent
+//! compactions, and reading those costs nothing. Kubernetes compacts every five minutes.
 
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use tokio::time::{Instant, timeout};
 
 use super::archiver::{Archiver, other_voting_members};
 use crate::Error;
+use crate::backup::capture::policy::HashTiming;
 use crate::backup::capture::{
     ETCD_QUERY_TIMEOUT, HashResponse, MemberHash, caches_compaction_hashes, compare_hashes,
     connect_to_member, hash_at,
@@ -23,6 +24,10 @@ use crate::backup::capture::{
 /// hash, because an agent in a restart loop would otherwise block writes on every start.
 const MIN_HASH_INTERVAL: Duration = Duration::from_secs(300);
 
+/// The time after which a skipped hash is considered again. The shortest `agreement.window` lasts
+/// one minute.
+const SKIPPED_HASH_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+
 /// Schedules HashKV comparisons and chooses the revision to hash.
 #[derive(Debug)]
 pub(super) struct MemberHashChecker {
@@ -30,6 +35,10 @@ pub(super) struct MemberHashChecker {
     next_hash_due_at: Instant,
     /// The time at which the members last computed a hash.
     last_computed_at: Option<Instant>,
+    /// The duration of the last hash that the members computed.
+    timing: Option<HashTiming>,
+    /// Whether the last due hash was skipped, which has then been logged.
+    is_skipping: bool,
     /// A compact revision whose hash the members have cached.
     cached_hash_revision: Option<Revision>,
     /// The last revision of the newest segment that differed from the changes on another member.
@@ -37,11 +46,14 @@ pub(super) struct MemberHashChecker {
 }
 
 impl MemberHashChecker {
-    /// Creates a checker that makes the members compute a hash once per `interval`.
-    pub(super) fn new(interval: Duration) -> Self {
+    /// Creates a checker that makes the members compute a hash once per `interval`. `timing` is
+    /// from the last full comparison of a save.
+    pub(super) fn new(interval: Duration, timing: Option<HashTiming>) -> Self {
         Self {
             next_hash_due_at: Instant::now() + interval.min(MIN_HASH_INTERVAL),
             last_computed_at: None,
+            timing,
+            is_skipping: false,
             cached_hash_revision: None,
             mismatch_until: None,
         }
@@ -66,8 +78,8 @@ impl MemberHashChecker {
         }
     }
 
-    /// Compares the members' hashes at revision `last` if a new hash is due, or else at a cached
-    /// compact revision. Returns `None` if no hash was obtained.
+    /// Compares the members' hashes at revision `last` if a new hash is due and permitted, or else
+    /// at a cached compact revision. Returns `None` if no hash was obtained.
     ///
     /// # Errors
     /// Returns [`Error::Outvoted`] if the watched member's data differs from the majority's.
@@ -78,19 +90,20 @@ impl MemberHashChecker {
         last: Revision,
     ) -> Result<Option<StreamHash>, Error> {
         let options = &archiver.settings.own_member()?;
-        let is_due = Instant::now() >= self.next_hash_due_at;
+        let bytes_to_hash = self.bytes_to_hash_now(client, archiver).await;
 
-        let comparison = if is_due {
+        let comparison = if bytes_to_hash.is_some() {
             collect_member_hashes(client, options, last, |_| true).await
         } else if let Some(cached_revision) = self.cached_hash_revision.take() {
             collect_member_hashes(client, options, cached_revision, caches_compaction_hashes).await
         } else {
             None
         };
-        let Some((own_id, reported)) = comparison else { return Ok(None) };
+        let Some((own_id, reported, slowest)) = comparison else { return Ok(None) };
 
-        if is_due {
+        if let Some(bytes_in_use) = bytes_to_hash {
             let now = Instant::now();
+            self.timing = Some(HashTiming { duration: slowest, bytes_in_use });
             self.last_computed_at = Some(now);
             self.next_hash_due_at = now + archiver.settings.config.stream.prove.0;
         }
@@ -102,6 +115,26 @@ impl MemberHashChecker {
             Ok(Some(reported))
         }
     }
+
+    /// Returns the size in use of the member's database, if a new hash is due and permitted.
+    async fn bytes_to_hash_now(&mut self, client: &Client, archiver: &Archiver<'_>) -> Option<u64> {
+        if Instant::now() < self.next_hash_due_at {
+            return None;
+        }
+
+        let bytes_in_use = client.status().await.ok()?.db_size_in_use;
+        let Err(reason) = archiver.agreement_policy().permit_hash(self.timing, bytes_in_use) else {
+            self.is_skipping = false;
+            return Some(bytes_in_use);
+        };
+
+        if !std::mem::replace(&mut self.is_skipping, true) {
+            tracing::info!(%reason, "skipping the HashKV for `stream.prove`");
+        }
+        let interval = archiver.settings.config.stream.prove.0;
+        self.next_hash_due_at = Instant::now() + interval.min(SKIPPED_HASH_RETRY_INTERVAL);
+        None
+    }
 }
 
 /// Requests the hash at `revision` from the watched member and then from the other members.
@@ -109,15 +142,18 @@ impl MemberHashChecker {
 /// The members are queried one at a time and the leader last, because a member blocks writes while
 /// it computes a hash. Other members are skipped unless `is_supported` accepts their version.
 ///
-/// Returns the watched member's ID with the result, or `None` if that member returns no hash.
+/// Returns the watched member's ID, the result and the duration of the slowest request, or `None`
+/// if the watched member returns no hash.
 async fn collect_member_hashes(
     client: &Client,
     options: &ConnectOptions,
     revision: Revision,
     is_supported: fn(&str) -> bool,
-) -> Option<(MemberId, StreamHash)> {
+) -> Option<(MemberId, StreamHash, Duration)> {
+    let started_at = Instant::now();
     let reply = client.hash_kv(Some(revision)).await;
     let reply = reply.inspect_err(|error| tracing::debug!(%error, "cannot get the HashKV")).ok()?;
+    let mut slowest = started_at.elapsed();
     let own_id = reply.member_id;
     let mut answers = vec![to_hash_response(&reply)];
 
@@ -127,10 +163,14 @@ async fn collect_member_hashes(
             if !is_supported(&client.status().await.ok()?.version) {
                 return None;
             }
-            hash_at(&client, revision).await.ok()
+            let started_at = Instant::now();
+            Some((hash_at(&client, revision).await.ok()?, started_at.elapsed()))
         };
         match timeout(ETCD_QUERY_TIMEOUT, request).await {
-            Ok(Some(reply)) => answers.push(to_hash_response(&reply)),
+            Ok(Some((reply, duration))) => {
+                slowest = slowest.max(duration);
+                answers.push(to_hash_response(&reply));
+            }
             _ => tracing::debug!(
                 member = %member.id,
                 "skipping the hash comparison for this member"
@@ -153,7 +193,7 @@ async fn collect_member_hashes(
     }
 
     let HashKv { compact_revision, hash, agreed, dissented, .. } = reported;
-    Some((own_id, StreamHash { revision, compact_revision, hash, agreed, dissented }))
+    Some((own_id, StreamHash { revision, compact_revision, hash, agreed, dissented }, slowest))
 }
 
 fn to_hash_response(reply: &HashKvReply) -> HashResponse {

@@ -18,7 +18,7 @@ use super::placement::position_after;
 use super::spool::{LaterChanges, SegmentSpool, is_storage_outage};
 use crate::Error;
 use crate::archive::reading::metadata::CompactionLog;
-use crate::backup::member_records::MAX_CATCH_UP_REVISIONS;
+use crate::backup::member_records::{MAX_CATCH_UP_REVISIONS, timeline_watch_gate};
 use crate::setup::trust;
 
 /// A watch that starts at the newest spooled segment, used while the repository is unavailable.
@@ -85,8 +85,9 @@ impl<'a> Archiver<'a> {
 
         let mut compactions = CompactionLog::default();
         compactions.refresh_from_etcd(client).await?;
-        Ok(Some(StorageOutageReader {
-            reader: self.open_watch(client, after).await?,
+        let reader = self.open_watch_after(&mut timeline_watch_gate(client), after).await?;
+        Ok(reader.map(|reader| StorageOutageReader {
+            reader,
             newest_spooled_header: newest_head,
             member_matches_spool: false,
             client: client.clone(),

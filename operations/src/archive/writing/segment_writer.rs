@@ -3,6 +3,7 @@
 //! If another agent has already written the changes, its segments are compared with the records
 //! from this agent's member. While the storage backend is unavailable, segments go to the spool.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
@@ -37,6 +38,7 @@ use crate::archive::graph::timeline_records::{
 };
 use crate::archive::reading::metadata::CompactionLog;
 use crate::backup::capture::caches_compaction_hashes;
+use crate::backup::capture::policy::HashTiming;
 use crate::setup::state::SeenChanges;
 use crate::setup::trust;
 use crate::setup::trust::memory::Memory;
@@ -49,7 +51,8 @@ const MAX_SEGMENT_RECORD_BYTES: usize = 64 << 20;
 const MAX_WRITE_ATTEMPTS: usize = 8;
 /// A standby writes without delay once its records exceed `stream.memory` divided by this value.
 const STANDBY_FLUSH_MEMORY_DIVISOR: u64 = 2;
-/// The interval at which the recipients and the signing key are reloaded.
+/// The interval at which the recipients and the signing key are reloaded, and the repository is
+/// opened with the current credentials.
 const KEY_RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 /// The timeout for reopening the repository, including reading its recipients.
 const REPOSITORY_REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -124,6 +127,9 @@ impl ArchiveWriter {
         let cluster = archiver.settings.config.cluster.clone();
         let keys = SegmentKeys::load(archiver, &repository).await?;
         let resolved = read_timeline_record(&repository, &cluster, history).await?;
+        let base_manifest = repository.manifest(&cluster, &base).await.ok();
+        let last_full = base_manifest.and_then(|loaded| loaded.manifest.last_full());
+        let hash_timing = HashTiming::from_last_full(last_full.as_ref());
 
         let started_by =
             resolved.as_ref().map(|resolved| (&resolved.record.by, resolved.record.begun_at));
@@ -168,7 +174,10 @@ impl ArchiveWriter {
             leases: LeaseTracker::default(),
             compactions: CompactionLog::default(),
             changed_auth_state: None,
-            hash_checker: MemberHashChecker::new(archiver.settings.config.stream.prove.0),
+            hash_checker: MemberHashChecker::new(
+                archiver.settings.config.stream.prove.0,
+                hash_timing,
+            ),
             cross_checker: witness,
             peer_matched_until: None,
         })
@@ -201,7 +210,11 @@ impl ArchiveWriter {
     /// This method is cancel safe, because records stay in memory until they are stored.
     pub(super) async fn flush(&mut self, archiver: &Archiver<'_>) -> Result<(), Error> {
         self.refresh_compact_revision().await?;
-        self.keys.reload_if_due(archiver).await?;
+        if let Some(opened) = self.keys.reload_if_due(archiver).await?
+            && is_same_repository(&opened, &self.repository)
+        {
+            self.repository = opened;
+        }
 
         let is_following = std::mem::take(&mut self.standby.is_following);
         if !self.spool.is_upload_paused() && (!is_following || self.presence_check.is_base_due()) {
@@ -814,35 +827,53 @@ struct SegmentKeys {
     pub recipients: Option<Recipients>,
     pub signing_key: Option<SigningKey>,
     loaded_at: Instant,
+    /// The storage backend's credentials and address at that time, if they could be read.
+    storage_variables: Option<BTreeMap<String, String>>,
 }
 
 impl SegmentKeys {
     async fn load(archiver: &Archiver<'_>, repository: &Repository) -> Result<Self, Error> {
         let chosen = trust::recipients(archiver.settings, repository, (archiver.clock)()).await?;
         let signing_key = archiver.settings.signing_key()?;
-        Ok(Self { recipients: chosen.recipients, signing_key, loaded_at: Instant::now() })
+        let storage_variables = archiver.settings.storage_variables().ok();
+        Ok(Self {
+            recipients: chosen.recipients,
+            signing_key,
+            loaded_at: Instant::now(),
+            storage_variables,
+        })
     }
 
-    /// Reloads the keys if the reload interval has elapsed. The old recipients stay in use while
-    /// the storage backend is unavailable.
-    async fn reload_if_due(&mut self, archiver: &Archiver<'_>) -> Result<(), Error> {
-        if self.loaded_at.elapsed() < KEY_RELOAD_INTERVAL {
-            return Ok(());
+    /// Reloads the keys if the reload interval has elapsed or the credentials have changed, and
+    /// returns the repository as it opens now. The old recipients stay in use while the storage
+    /// backend is unavailable.
+    async fn reload_if_due(
+        &mut self,
+        archiver: &Archiver<'_>,
+    ) -> Result<Option<Repository>, Error> {
+        let variables = archiver.settings.storage_variables().ok();
+        let previous = std::mem::replace(&mut self.storage_variables, variables);
+        let has_changed = previous != self.storage_variables;
+        if !has_changed && self.loaded_at.elapsed() < KEY_RELOAD_INTERVAL {
+            return Ok(None);
         }
 
         self.loaded_at = Instant::now();
         self.signing_key = archiver.settings.signing_key()?;
 
-        let chosen = async {
-            // Reopen the repository, because an open handle keeps the recipients that it was opened
-            // with.
+        let reopen = async {
+            // An open handle keeps the recipients and the credentials that it was opened with.
             let repository = archiver.settings.open().await?;
-            trust::recipients(archiver.settings, &repository, (archiver.clock)()).await
+            let chosen =
+                trust::recipients(archiver.settings, &repository, (archiver.clock)()).await?;
+            Ok::<_, Error>((repository, chosen.recipients))
         };
-        if let Ok(Ok(chosen)) = timeout(REPOSITORY_REOPEN_TIMEOUT, chosen).await {
-            self.recipients = chosen.recipients;
-        }
-        Ok(())
+        let Ok(Ok((repository, recipients))) = timeout(REPOSITORY_REOPEN_TIMEOUT, reopen).await
+        else {
+            return Ok(None);
+        };
+        self.recipients = recipients;
+        Ok(Some(repository.with_signer(archiver.settings.signing_key()?)))
     }
 }
 

@@ -14,7 +14,7 @@ use etcdr_schemas::{ClusterName, Revision};
 
 use super::placement::Trail;
 use crate::archive::graph::coverage;
-use crate::setup::trust::known::{BackupCacheLoader, UncachedObjects};
+use crate::backup_cache::{BackupCacheLoader, UncachedObjects};
 
 /// The number of intervals that a standby may need to notice or write a segment.
 const MAX_QUIET_INTERVALS: u32 = 4;

@@ -1,28 +1,150 @@
-//! Continues an existing timeline after checking that the member has the same changes.
+//! Continues an existing timeline once the member is proved to have the same changes.
 
 use std::time::Duration;
 
+use etcdr_node::Client;
 use etcdr_repository::{ListedSegment, Repository};
+use etcdr_schemas::Revision;
 use etcdr_schemas::lineage::{RecordRange, State};
+use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::stream::{HistoryId, SegmentHead};
-use etcdr_schemas::{Revision, SnapshotId};
 use tokio::time::timeout;
 
 use super::archiver::{ArchiveSession, Archiver, ResumePosition};
 use super::offline_start::StorageOutageReader;
 use super::timeline_start::ActiveTimeline;
 use crate::Error;
-use crate::archive::graph::base_snapshots::is_known_to_contain;
-use crate::archive::graph::breaks::leaves_timeline;
+use crate::archive::graph::evidence::{Findings, Placement, Reason, place};
 use crate::archive::graph::recovery_point::FoundMoment;
 use crate::archive::graph::timeline_records::{ResolvedTimelineRecord, read_timeline_record};
+use crate::archive::graph::timelines::Timeline;
+use crate::backup::capture::policy::HashTiming;
 use crate::backup::member_records::{
     MAX_CATCH_UP_REVISIONS, RecordComparison, compare_with_member, has_record_range,
-    read_earlier_headers, read_last_segments,
+    read_earlier_headers, read_last_segments, timeline_watch_gate,
 };
+use crate::backup::watch_gate::WatchGate;
 
 /// The timeout for reading the last records of a snapshot from the member.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// What an archiver remembers from one attempt to join a timeline to the next.
+#[derive(Default)]
+pub(super) struct JoinHistory {
+    /// The timeline that was last joined or started.
+    last_timeline: Option<HistoryId>,
+    /// The timeline whose writer did not keep up. Waiting for it again would put off this agent's
+    /// turn to start a new one.
+    given_up: Option<HistoryId>,
+    /// A timeline and its last revision, if they were too far behind the cluster to be continued.
+    /// The distance only grows, so etcd is not probed again.
+    unreachable_end: Option<(HistoryId, Revision)>,
+}
+
+impl JoinHistory {
+    /// Records that the archiver has joined or started `timeline`.
+    pub(super) const fn record_joined(&mut self, timeline: HistoryId) {
+        (self.last_timeline, self.given_up) = (Some(timeline), None);
+    }
+}
+
+/// The result of an attempt to join a timeline from the past.
+enum JoinAttempt<'a> {
+    Joined(Box<ActiveTimeline<'a>>),
+    /// The member cannot be compared with the end of the timeline, or cannot catch up from there.
+    Undecided(String),
+}
+
+/// A timeline as an agent has read it from the repository.
+struct StoredTimeline {
+    timeline: Timeline,
+    /// The segments at its end.
+    segments: Vec<ListedSegment>,
+    /// The last archived revision, or that of the first snapshot.
+    last: Revision,
+    /// The snapshot from which the end is restored.
+    base: Option<Manifest>,
+}
+
+/// The records by which a member can be compared with the start of a timeline.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::archive) enum StartRecords {
+    /// The timeline starts without data, which every state continues.
+    Empty,
+    Range(RecordRange),
+    Unavailable,
+}
+
+/// Returns the records of `snapshot` that a member must have to lie on `timeline`, given that the
+/// member was compacted up to revision `compacted`.
+pub(in crate::archive) fn start_records(
+    timeline: &Timeline,
+    snapshot: &State,
+    compacted: Revision,
+) -> StartRecords {
+    let start = timeline.base_snapshot.revision();
+    let is_comparable = |it: &&RecordRange| {
+        it.first > compacted
+            && it.records > 0
+            && it.last >= start
+            && it.last.0.saturating_sub(it.first.0) < MAX_CATCH_UP_REVISIONS
+    };
+    match snapshot.fingerprint.ranges.last().filter(is_comparable) {
+        _ if start <= Revision::FIRST => StartRecords::Empty,
+        Some(range) if has_start(timeline, snapshot) => StartRecords::Range(*range),
+        _ => StartRecords::Unavailable,
+    }
+}
+
+/// Returns `true` if `snapshot` is proved to have the state at which `timeline` starts.
+pub(in crate::archive) fn has_start(timeline: &Timeline, snapshot: &State) -> bool {
+    place(timeline, snapshot, timeline.base_snapshot.revision(), Findings::default()).is_proved()
+}
+
+/// Decides whether a member may continue `timeline`, which ends at revision `last`. Returns the
+/// reason to wait for a later segment instead, if there is one. `can_watch` is `true` if a watch
+/// can start before the newest segment, which the writer then compares before it appends anything.
+///
+/// # Errors
+/// Fails if the member needs a new timeline.
+pub(in crate::archive) fn decide_join(
+    (timeline, last): (&Timeline, Revision),
+    live: &State,
+    findings: Findings<'_>,
+    can_watch: bool,
+) -> Result<Option<String>, Error> {
+    let first = timeline.base_snapshot;
+    match place(timeline, live, last, findings) {
+        // An upgrade of etcd can also change the hash, so this is no proof of a break.
+        Placement::Refuted(Reason::Hash | Reason::Records) => Err(Error::NoBase {
+            why: format!("the member's data differs from that of snapshot {first}"),
+        }),
+        Placement::Refuted(_) => {
+            let shared = findings.earlier.map_or(first.revision(), |base| base.revision);
+            let what = "the cluster has a new Raft log".to_owned();
+            Err(Error::Parted { what, first: Revision(shared.0 + 1) })
+        }
+        Placement::Unknown if last == first.revision() => {
+            Ok(Some(format!("cannot compare the member with snapshot {first}")))
+        }
+        _ if can_watch => Ok(None),
+        _ => Ok(Some("etcd has compacted the revisions needed to resume archiving".to_owned())),
+    }
+}
+
+/// Returns the cluster's current revision. Fails if it is behind the archived revision `last`.
+pub(super) async fn current_revision_from(
+    client: &Client,
+    last: Revision,
+) -> Result<Revision, Error> {
+    // This read is linearizable, so a member that lags briefly is not mistaken for a rollback.
+    let current = client.current_revision().await?;
+    if current < last {
+        let what = format!("the cluster went back from revision {last} to {current}");
+        return Err(Error::Parted { what, first: Revision(current.0 + 1) });
+    }
+    Ok(current)
+}
 
 impl<'a> Archiver<'a> {
     /// Continues `newest`, the newest timeline of the cluster.
@@ -35,8 +157,9 @@ impl<'a> Archiver<'a> {
         session: &ArchiveSession,
         newest: Option<HistoryId>,
         offline: &mut Option<StorageOutageReader<'a>>,
+        joins: &mut JoinHistory,
     ) -> Result<ActiveTimeline<'a>, Error> {
-        let ArchiveSession { repository, client, .. } = session;
+        let ArchiveSession { repository, client, member_status } = session;
         let cluster = &self.settings.config.cluster;
         let no_base = |why: String| Err(Error::NoBase { why });
 
@@ -45,188 +168,195 @@ impl<'a> Archiver<'a> {
         };
         // Undoing a restore brings back the old cluster, which then needs a new timeline to become
         // the newest again.
-        let last_archived = self.last_timeline(repository).await?;
-        if last_archived.is_some_and(|last| last.cluster_id != history.cluster_id) {
+        let timeline = self.last_timeline(repository).await?;
+        if timeline.is_some_and(|last| last.id.cluster_id != history.cluster_id) {
             return no_base("another etcd cluster was archived in the meantime".to_owned());
         }
-
-        let (segments, newest_head) = read_last_segments(repository, cluster, history).await?;
-        let (start_after, last) = match &newest_head {
-            Some(head) => (Revision(head.first.0 - 1), head.last),
-            None => {
-                let Some(resolved) = read_timeline_record(repository, cluster, history).await?
-                else {
-                    return no_base(format!("timeline {history} no longer exists"));
-                };
-                let base = resolved.record.base.revision();
-                (base, base)
-            }
+        let (segments, head) = read_last_segments(repository, cluster, history).await?;
+        let Some(timeline) = timeline.filter(|last| last.id == history) else {
+            return no_base(format!("timeline {history} cannot be read"));
         };
-        let base = self.verify_timeline_restorable(repository, history).await?.base;
-        let current = self.check_not_rolled_back(session, base, last).await?;
 
-        let compacted = client.compact_revision(None).await?.unwrap_or_default();
-        match &newest_head {
-            Some(head) => {
-                self.compare_earlier_segments(session, &segments, head, compacted).await?;
-            }
-            None => self.compare_base_snapshot(session, (history, last), base, compacted).await?,
-        }
+        let first = timeline.base_snapshot.revision();
+        let last = head.as_ref().map_or(first, |head| head.last);
+        let (end, started_by) = self.verify_timeline_restorable(repository, history).await?;
+        let base = repository.manifest(cluster, &end.base).await.ok().map(|it| it.manifest);
+        let current = current_revision_from(client, last).await?;
+        let raft_index = client.status().await?.raft_index;
+        let live = State::new(Some(member_status.cluster_id), current, Some(raft_index));
+        let earlier = base.as_ref().map(State::from_manifest);
+        let findings = Findings { earlier: earlier.as_ref(), ..Findings::default() };
+        // The counters can refute the member before anything is compared.
+        decide_join((&timeline, last), &live, findings, true)?;
 
+        let author = head.as_ref().map(|head| head.writer.agent.clone()).or(started_by);
         let position = ResumePosition {
             timeline: history,
-            base_snapshot: base,
-            start_after,
-            newest_segment_header: newest_head,
+            base_snapshot: end.base,
+            start_after: head.as_ref().map_or(first, |head| Revision(head.first.0 - 1)),
+            newest_segment_header: head,
         };
-        if let Some(StorageOutageReader { reader, .. }) =
-            offline.take_if(|offline| offline.reader.start_after <= start_after)
-        {
-            return Ok(ActiveTimeline { position, reader });
-        }
+        let stored = StoredTimeline { timeline, segments, last, base };
+        let attempt = self.join_from_end(session, &stored, (&position, &live), offline, joins);
+        let why = match Box::pin(attempt).await? {
+            JoinAttempt::Joined(timeline) => return Ok(*timeline),
+            JoinAttempt::Undecided(why) => why,
+        };
 
-        if compacted > start_after {
-            return no_base(
-                "etcd has compacted the revisions needed to resume archiving".to_owned(),
-            );
+        // Agents may share a name, but this one knows which timeline it was on.
+        let has_other_writer = author.is_some_and(|author| author != self.agent)
+            || joins.last_timeline.is_some_and(|own| own != history);
+        if has_other_writer && offline.is_none() && joins.given_up != Some(history) {
+            tracing::info!(why, "waiting for another agent's next segment");
+            let wait = self.wait_for_comparable_segment(session, position);
+            if let Some(timeline) = Box::pin(wait).await? {
+                return Ok(timeline);
+            }
+            joins.given_up = Some(history);
         }
-        if current.0 - start_after.0 > MAX_CATCH_UP_REVISIONS {
-            return no_base(format!(
-                "the change archive ends at revision {last}, which is too far behind to catch up"
-            ));
-        }
-
-        let reader = self.open_watch(client, start_after).await?;
-        *offline = None;
-        Ok(ActiveTimeline { position, reader })
+        no_base(why)
     }
 
-    /// Returns the cluster's current revision. Fails if the cluster is behind the archived revision
-    /// `last`, or if its Raft log does not continue the log of the snapshot `base`.
-    async fn check_not_rolled_back(
+    /// Compares the member with what the timeline has so far, and opens a watch from its end.
+    async fn join_from_end(
         &self,
         session: &ArchiveSession,
-        base: SnapshotId,
-        last: Revision,
-    ) -> Result<Revision, Error> {
-        let ArchiveSession { repository, client, .. } = session;
-        let cluster = &self.settings.config.cluster;
-
-        // This read is linearizable, so a member that lags briefly is not mistaken for a rollback.
-        let current = client.current_revision().await?;
-        if current < last {
-            let what = format!("the cluster went back from revision {last} to {current}");
-            return Err(Error::Parted { what, first: Revision(current.0 + 1) });
+        stored: &StoredTimeline,
+        (position, live): (&ResumePosition, &State),
+        offline: &mut Option<StorageOutageReader<'a>>,
+        joins: &mut JoinHistory,
+    ) -> Result<JoinAttempt<'a>, Error> {
+        let (start_after, last) = (position.start_after, stored.last);
+        let joined = |reader| {
+            Ok(JoinAttempt::Joined(Box::new(ActiveTimeline { position: position.clone(), reader })))
+        };
+        let too_far_behind = Ok(JoinAttempt::Undecided(format!(
+            "the change archive ends at revision {last}, which is too far behind to catch up"
+        )));
+        if joins.unreachable_end == Some((position.timeline, last)) {
+            return too_far_behind;
         }
 
-        let live = State::new(None, current, Some(client.status().await?.raft_index));
-        if let Ok(base) = repository.manifest(cluster, &base).await
-            && leaves_timeline(&State::from_manifest(&base.manifest), &live)
-        {
-            let what = "the cluster has a new Raft log".to_owned();
-            return Err(Error::Parted { what, first: Revision(base.manifest.revision.0 + 1) });
+        // The watch that continues the timeline takes precedence over the comparisons.
+        let compacted = session.client.compact_revision(None).await?.unwrap_or_default();
+        let gate = &mut timeline_watch_gate(&session.client);
+        let is_reachable = compacted <= start_after
+            && live.revision.0 - start_after.0 <= MAX_CATCH_UP_REVISIONS
+            && gate.allows(Revision(start_after.0 + 1)).await?;
+        let findings = if let Some(head) = &position.newest_segment_header {
+            compare_earlier_segments(session, gate, &stored.segments, head, compacted).await?;
+            Findings::default()
+        } else {
+            self.compare_with_start(session, gate, stored, compacted).await?
+        };
+        let has_read = offline.as_ref().is_some_and(|it| it.reader.start_after <= start_after);
+        let can_watch = has_read || compacted <= start_after;
+        if let Some(why) = decide_join((&stored.timeline, last), live, findings, can_watch)? {
+            return Ok(JoinAttempt::Undecided(why));
         }
-        Ok(current)
+
+        if let Some(offline) = offline.take_if(|_| has_read) {
+            return joined(offline.reader);
+        }
+        if is_reachable && let Some(reader) = self.open_watch_after(gate, start_after).await? {
+            *offline = None;
+            return joined(reader);
+        }
+        joins.unreachable_end = Some((position.timeline, last));
+        too_far_behind
     }
 
-    /// Compares the member's HashKV and its last records with those of the snapshot `base`. This is
-    /// the only evidence about a timeline without changes, which is still at revision `start`.
-    ///
-    /// An upgrade of etcd can also change the hash, so a mismatch only calls for a new timeline.
-    /// The lineage of its base snapshot shows whether there was a break. A compaction up to
-    /// `compacted` that removed the evidence also calls for a new timeline.
-    async fn compare_base_snapshot(
+    /// Compares the member's HashKV or its last records with those of a snapshot. This is the only
+    /// evidence about a timeline without changes.
+    async fn compare_with_start(
         &self,
         ArchiveSession { repository, client, member_status }: &ArchiveSession,
-        (history, start): (HistoryId, Revision),
-        base: SnapshotId,
+        gate: &mut WatchGate<'_>,
+        StoredTimeline { timeline, base, .. }: &StoredTimeline,
         compacted: Revision,
-    ) -> Result<(), Error> {
-        let loaded = repository.manifest(&self.settings.config.cluster, &base).await.ok();
-        let Some(manifest) = loaded.map(|loaded| loaded.manifest) else { return Ok(()) };
+    ) -> Result<Findings<'static>, Error> {
+        let mut findings = Findings::default();
+        let mut manifest = base.clone();
+        if manifest.as_ref().is_none_or(|it| !has_start(timeline, &State::from_manifest(it))) {
+            let first = repository.manifest(&self.settings.config.cluster, &timeline.base_snapshot);
+            manifest = first.await.ok().map(|loaded| loaded.manifest);
+        }
+        let Some(manifest) = manifest else { return Ok(findings) };
         let state = State::from_manifest(&manifest);
-        if base.revision() > start && !is_known_to_contain(&state, history, start) {
-            let why = format!("snapshot {base} cannot be compared with timeline {history}");
-            return Err(Error::NoBase { why });
-        }
-        if compacted > manifest.compact_revision.unwrap_or_default() {
-            let why = format!("etcd has compacted the revisions to compare with snapshot {base}");
-            return Err(Error::NoBase { why });
-        }
 
-        let mut is_same = None;
-        let saved = manifest.hash_kv;
-        if let Some(saved) = saved.filter(|saved| saved.agreed.contains(&member_status.member_id))
+        let timing = HashTiming::from_last_full(manifest.last_full().as_ref());
+        let permit = self.agreement_policy().permit_hash(timing, member_status.db_size_in_use);
+        let saved = manifest.hash_kv.filter(|it| it.agreed.contains(&member_status.member_id));
+        if let Some(saved) =
+            saved.filter(|it| permit.is_ok() && it.compact_revision.max(0) >= compacted.0)
             && let Ok(live) = client.hash_kv(Some(saved.revision)).await
             && live.compact_revision == saved.compact_revision
         {
-            is_same = Some(live.hash == saved.hash)
-                .filter(|is_same| !is_same || saved.revision >= base.revision());
+            let covers_start = saved.revision >= timeline.base_snapshot.revision();
+            findings.same_hash = Some(live.hash == saved.hash).filter(|it| !it || covers_start);
         }
 
         // Most saves compute no hash, because that blocks the member's writes.
-        let is_watchable = |it: &&RecordRange| {
-            it.first > compacted
-                && it.records > 0
-                && it.last.0.saturating_sub(it.first.0) < MAX_CATCH_UP_REVISIONS
-        };
-        let last_range = state.fingerprint.ranges.last().filter(is_watchable);
-        if let Some(range) = last_range.filter(|_| is_same.is_none()) {
-            let compared = timeout(COMPARISON_TIMEOUT, has_record_range(client, *range)).await;
-            is_same = compared.unwrap_or(Ok(None))?;
+        if findings.same_hash.is_none() {
+            findings.same_records = match start_records(timeline, &state, compacted) {
+                StartRecords::Empty => Some(true),
+                StartRecords::Unavailable => None,
+                StartRecords::Range(range) => {
+                    let compared = timeout(COMPARISON_TIMEOUT, has_record_range(gate, range));
+                    compared.await.unwrap_or(Ok(None))?
+                }
+            };
         }
-
-        if is_same == Some(false) {
-            let why = format!("the member's data differs from that of snapshot {base}");
-            return Err(Error::NoBase { why });
-        }
-        Ok(())
+        Ok(findings)
     }
 
-    /// Compares the segments before the newest one with the member's records.
-    ///
-    /// Comparing only the newest segment is not enough. A cluster that was rolled back may produce
-    /// the same final changes again, for example when a deployment is repeated.
-    async fn compare_earlier_segments(
-        &self,
-        session: &ArchiveSession,
-        segments: &[ListedSegment],
-        newest: &SegmentHead,
-        compacted: Revision,
-    ) -> Result<(), Error> {
-        let ArchiveSession { repository, client, member_status } = session;
-        let mut heads = read_earlier_headers(repository, segments, newest.first, compacted).await?;
-        heads.retain(|head| head.last <= newest.last);
-
-        let RecordComparison::Different { first, archived_from } =
-            compare_with_member(client, &heads).await?
-        else {
-            return Ok(());
-        };
-        let what = format!(
-            "the changes on member {} differ from those archived from member {archived_from}",
-            member_status.member_id
-        );
-        Err(Error::Parted { what, first })
-    }
-
-    /// Returns the newest recovery point of a timeline, and fails if that point cannot be reached
-    /// from a snapshot. Also rewrites the timeline record if it is missing or corrupt.
+    /// Returns the newest recovery point of a timeline, and the agent that started the timeline.
+    /// Fails if that point cannot be reached from a snapshot. Also rewrites the timeline record if
+    /// it is missing or corrupt.
     pub(super) async fn verify_timeline_restorable(
         &self,
         repository: &Repository,
         history: HistoryId,
-    ) -> Result<FoundMoment, Error> {
+    ) -> Result<(FoundMoment, Option<String>), Error> {
         let cluster = &self.settings.config.cluster;
 
+        let resolved = read_timeline_record(repository, cluster, history).await?;
         if let Some(ResolvedTimelineRecord { record, stored_record_problem: Some(why), .. }) =
-            read_timeline_record(repository, cluster, history).await?
+            &resolved
             && (self.rank)() == 0
         {
             tracing::warn!(%history, why, "rewriting the timeline record");
-            repository.repair_history(&record).await?;
+            repository.repair_history(record).await?;
         }
 
-        self.find_restorable_end(repository, history).await
+        let end = self.find_restorable_end(repository, history).await?;
+        Ok((end, resolved.map(|resolved| resolved.record.by)))
     }
+}
+
+/// Compares the segments before the newest one with the member's records.
+///
+/// Comparing only the newest segment is not enough. A cluster that was rolled back may produce
+/// the same final changes again, for example when a deployment is repeated.
+async fn compare_earlier_segments(
+    session: &ArchiveSession,
+    gate: &mut WatchGate<'_>,
+    segments: &[ListedSegment],
+    newest: &SegmentHead,
+    compacted: Revision,
+) -> Result<(), Error> {
+    let ArchiveSession { repository, member_status, .. } = session;
+    let mut heads = read_earlier_headers(repository, segments, newest.first, compacted).await?;
+    heads.retain(|head| head.last <= newest.last);
+
+    let RecordComparison::Different { first, archived_from } =
+        compare_with_member(gate, heads).await?
+    else {
+        return Ok(());
+    };
+    let what = format!(
+        "the changes on member {} differ from those archived from member {archived_from}",
+        member_status.member_id
+    );
+    Err(Error::Parted { what, first })
 }

@@ -17,10 +17,11 @@ use crate::archive::graph::recovery_point::{FoundMoment, MomentName};
 use crate::archive::graph::search::find_by_timeline_id;
 use crate::archive::graph::separate_cache_misses;
 use crate::archive::graph::timeline_records::{is_corruption, read_timeline_record};
+use crate::archive::graph::timelines::Timeline;
 use crate::archive::reading::finder::Finder;
 use crate::archive::retention::expiration::ArchiveRetentionWindow;
+use crate::backup_cache::{BackupCacheLoader, is_unavailable, merge_listings};
 use crate::setup::settings::{Settings, query_secondaries_in_background};
-use crate::setup::trust::known::{BackupCacheLoader, is_unavailable, merge_listings};
 
 /// The maximum number of segment headers searched for the last hash that the members agreed on.
 /// This covers more than a day of merged segments.
@@ -131,11 +132,11 @@ impl<'a> Archiver<'a> {
     pub(super) async fn last_timeline(
         &self,
         repository: &Repository,
-    ) -> Result<Option<HistoryId>, Error> {
+    ) -> Result<Option<Timeline>, Error> {
         let cluster = &self.settings.config.cluster;
         let no_identities = Identities::default();
         let finder = Finder::new(repository, cluster, &no_identities, (self.clock)());
-        Ok(finder.timelines().await?.last().map(|timeline| timeline.id))
+        Ok(finder.timelines().await?.last().copied())
     }
 
     /// Returns `true` if too many timelines were started in the last hour. This happens if an agent
@@ -211,8 +212,8 @@ impl<'a> Archiver<'a> {
             }
             None => Revision::default(),
         };
-        let watch_start = client.current_revision().await?;
-        let mut reader = self.open_watch(client, watch_start).await?;
+        let mut reader = self.open_watch(client).await?;
+        let watch_start = reader.start_after;
 
         // Changes are copied between repositories, so a timeline ID must be unique across all of
         // them.
@@ -236,7 +237,7 @@ impl<'a> Archiver<'a> {
 
         let history = next_timeline_id(member_status.cluster_id, newest)?;
         let previous = match newest {
-            None => self.last_timeline(repository).await?,
+            None => self.last_timeline(repository).await?.map(|timeline| timeline.id),
             newest => newest,
         };
         let (reached, now) = match (primary_newest, replica_newest) {

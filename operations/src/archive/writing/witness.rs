@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::archiver::{ArchiveSession, Archiver, other_voting_members};
 use crate::Error;
+use crate::backup::member_records::timeline_watch_gate;
 
 /// The time for which one member serves as the witness before the next member takes over.
 const MEMBER_ROTATION_INTERVAL: Duration = Duration::from_secs(3600);
@@ -112,7 +113,21 @@ impl Archiver<'_> {
             return Ok(());
         };
 
-        let mut reader = self.open_watch(&client, Revision(segment.first_revision.0 - 1)).await?;
+        let after = Revision(segment.first_revision.0 - 1);
+        let past = self.open_watch_after(&mut timeline_watch_gate(&client), after).await?;
+        let mut reader = match past {
+            Some(reader) => reader,
+            None => self.open_watch(&client).await?,
+        };
+
+        // Segments that start before the watch are not compared.
+        while segment.first_revision <= reader.start_after {
+            segment = match reader.read_during(queue.segments.recv()).await? {
+                Some(segment) => segment,
+                None => return pending().await,
+            };
+        }
+
         let started_at = Instant::now();
         while started_at.elapsed() < MEMBER_ROTATION_INTERVAL {
             let SegmentSummary { first_revision: first, last_revision: last, records_checksum } =

@@ -8,10 +8,11 @@ use etcdr_schemas::manifest::{
 };
 use etcdr_schemas::{ClusterId, SnapshotId};
 
+use super::SaveRequest;
 use super::agreement::{self, HashVerdict, MissingHashReason};
 use super::hash_requests::{self, MemberToHash};
 use super::health::ClusterHealth;
-use super::policy::{self, AgreementPolicy, HashComparisonPlan};
+use super::policy::{self, HashComparisonPlan, HashTiming};
 use super::source::SourceMember;
 
 /// The comparison state that the cluster's most recent snapshot manifest records.
@@ -55,19 +56,21 @@ pub(crate) struct HashComparison {
     slowest_hash_duration: Option<Duration>,
 }
 
-/// Compares the members' hashes, using the method that `policy` selects.
+/// Compares the members' hashes, using the method that the policy of `request` selects.
 pub(crate) async fn compare_member_hashes(
     source: &SourceMember,
     health: &ClusterHealth,
-    policy: &AgreementPolicy,
+    request: &SaveRequest,
     previous: PreviousHashComparison,
     now: DateTime<Utc>,
 ) -> HashComparison {
+    let policy = &request.agreement;
     let bytes_in_use = source.status().map_or(0, |status| status.db_size_in_use);
     let last_full = previous.last_full_comparison.as_ref();
     let HashComparisonPlan { method, method_reason: reason } =
         policy::plan_hash_comparison(policy, last_full, bytes_in_use, now);
-    let expected_stall = policy::estimate_write_stall(last_full, bytes_in_use);
+    let timing = HashTiming::from_last_full(last_full);
+    let expected_stall = policy::estimate_write_stall(timing, bytes_in_use);
 
     let empty = HashComparison {
         verdict: HashVerdict::default(),
@@ -89,7 +92,10 @@ pub(crate) async fn compare_member_hashes(
         return skipped(quorum.to_string());
     }
 
-    let candidates = hash_requests::members_to_hash(source, health);
+    // With several endpoints, the configured URL may belong to another member than the source.
+    let pace = request.pace.as_ref().filter(|_| request.endpoints.len() == 1);
+    let metrics_url = pace.and_then(|pace| pace.metrics_url.as_deref());
+    let candidates = hash_requests::members_to_hash(source, metrics_url, health);
     match method {
         AgreementKind::Full => {
             // If the linearizable read failed, every member should still have the source's
@@ -109,7 +115,10 @@ pub(crate) async fn compare_member_hashes(
                 HashComparison { verdict, ..skipped("no member returned its HashKV".to_owned()) }
             }
         }
-        _ => compare_cached_hashes(source, health, &candidates, empty).await,
+        _ => {
+            let may_compute = policy.permit_hash(timing, bytes_in_use).is_ok();
+            compare_cached_hashes(source, health, &candidates, may_compute, empty).await
+        }
     }
 }
 
@@ -138,6 +147,7 @@ async fn compare_cached_hashes(
     source: &SourceMember,
     health: &ClusterHealth,
     candidates: &[MemberToHash<'_>],
+    may_compute: bool,
     empty: HashComparison,
 ) -> HashComparison {
     let skipped = |reason: &str| {
@@ -175,6 +185,7 @@ async fn compare_cached_hashes(
         candidates,
         compact_revision,
         empty.uncached_hashes.as_ref(),
+        may_compute,
     )
     .await;
     let mut responses = hashes.responses;

@@ -10,14 +10,15 @@
 //! restart or while the compaction is still running, and the member then computes it. For any
 //! earlier compaction, the member responds from its cache or returns an error, and never computes.
 //! One member is therefore queried at the latest compaction. Its response names the preceding
-//! compaction, at which all members are then queried.
+//! compaction, at which all members are then queried. If computing a hash would block writes for
+//! too long, that member must be one whose metrics show that it has finished the compaction.
 
 use std::time::Duration;
 
-use etcdr_node::{Client, Error as NodeError, HashKvReply};
+use etcdr_node::{Client, ConnectOptions, Error as NodeError, HashKvReply, Metrics};
 use etcdr_schemas::manifest::ComputedHashes;
 use etcdr_schemas::{EtcdVersion, MemberId, Revision};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::agreement::{HashResponse, MemberHash, MissingHashReason};
 use super::health::ClusterHealth;
@@ -31,6 +32,9 @@ use super::source::SourceMember;
 pub(crate) struct MemberToHash<'a> {
     pub(crate) member: MemberId,
     client: &'a Client,
+    options: &'a ConnectOptions,
+    /// The URL of the member's metrics, or `None` to read them from its client endpoint.
+    metrics_url: Option<&'a str>,
     is_leader: bool,
     is_learner: bool,
     version: String,
@@ -49,17 +53,24 @@ const CATCH_UP_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// last.
 pub(crate) fn members_to_hash<'a>(
     source: &'a SourceMember,
+    source_metrics_url: Option<&'a str>,
     health: &'a ClusterHealth,
 ) -> Vec<MemberToHash<'a>> {
-    let source_member = source.status().map(|status| (&source.client, status));
-    let others = health.other_members.iter().map(|member| (&member.client, &member.status));
+    let source_member =
+        source.status().map(|status| (&source.client, &source.options, source_metrics_url, status));
+    let others = health
+        .other_members
+        .iter()
+        .map(|member| (&member.client, &member.options, None, &member.status));
 
     let mut candidates: Vec<MemberToHash<'_>> = source_member
         .into_iter()
         .chain(others)
-        .map(|(client, status)| MemberToHash {
+        .map(|(client, options, metrics_url, status)| MemberToHash {
             member: status.member_id,
             client,
+            options,
+            metrics_url,
             is_leader: status.is_leader(),
             is_learner: status.learner,
             version: status.version.clone(),
@@ -113,11 +124,13 @@ pub(crate) struct CompactionHashes {
 /// member compute a hash.
 ///
 /// `compact_revision` is the latest compaction. `previously_computed` lists the members that had to
-/// compute a hash for an earlier snapshot.
+/// compute a hash for an earlier snapshot. Without `may_compute`, the requests also avoid members
+/// that merely might compute one.
 pub(crate) async fn query_cached_hashes(
     candidates: &[MemberToHash<'_>],
     compact_revision: Revision,
     previously_computed: Option<&ComputedHashes>,
+    may_compute: bool,
 ) -> CompactionHashes {
     let is_known_uncached = |member| {
         previously_computed.is_some_and(|computed| {
@@ -135,6 +148,12 @@ pub(crate) async fn query_cached_hashes(
             uncached_members.push(candidate.member);
             skip_reason = Some(format!(
                 "the member has no cached hash for the compaction at revision {compact_revision}"
+            ));
+        }
+        if skip_reason.is_none() && !may_compute && !candidate.has_finished_compacting().await {
+            skip_reason = Some(format!(
+                "the member's metrics do not show that it has cached the hash for the compaction \
+                 at revision {compact_revision}"
             ));
         }
         let result = match skip_reason {
@@ -195,6 +214,13 @@ impl MemberToHash<'_> {
     pub(crate) fn cached_hash_skip_reason(&self) -> Option<String> {
         let too_old = || format!("etcd {} does not cache compaction hashes", self.version);
         self.skip_reason().or_else(|| (!caches_compaction_hashes(&self.version)).then(too_old))
+    }
+
+    /// Returns `true` if the member's metrics show that it has finished its latest compaction since
+    /// it started, which leaves the hash in its cache.
+    async fn has_finished_compacting(&self) -> bool {
+        let request = Metrics::has_finished_compacting(self.options, self.metrics_url);
+        matches!(timeout(ETCD_QUERY_TIMEOUT, request).await, Ok(Ok(true)))
     }
 
     /// Requests the hash of the compaction at `revision`. The member responds from its cache, but

@@ -101,6 +101,15 @@ pub(crate) async fn query_health(source: &SourceMember) -> ClusterHealth {
         v2_store::has_v2_keys(source),
     );
 
+    // A member that has just lost its quorum still reports a leader, and may have missed alarms.
+    let is_cut_off = revision.as_ref().is_err_and(|failure| !failure.is_rejected);
+    let alarms = match alarms {
+        Ok(_) if is_cut_off && source.status().is_some() => {
+            Err(FailedQuery::new(OptionalEtcdQuery::Alarms, "the member has no quorum"))
+        }
+        alarms => alarms,
+    };
+
     let got_no_response =
         |failure: Option<&FailedQuery>| failure.is_some_and(|failure| !failure.is_rejected);
     let is_unresponsive = got_no_response(source.status.as_ref().err())
@@ -161,12 +170,13 @@ async fn query_linearizable_revision(source: &SourceMember) -> Result<Revision, 
     }
 }
 
-/// Lists the active alarms. Fails immediately if the member has no leader, because listing alarms
-/// requires consensus.
+/// Returns the active alarms, or fails if the member has no leader and may have missed some.
+/// Listing them appends to the Raft log, so it is only the fallback for a missing status.
 async fn query_alarms(source: &SourceMember) -> Result<Vec<Alarm>, FailedQuery> {
-    match source.has_leader() {
-        Some(false) => Err(FailedQuery::new(OptionalEtcdQuery::Alarms, NO_LEADER_REASON)),
-        _ => run_optional_query(OptionalEtcdQuery::Alarms, source.client.alarms()).await,
+    match source.status() {
+        Some(status) if status.leader.is_some() => Ok(reported_alarms(status)),
+        Some(_) => Err(FailedQuery::new(OptionalEtcdQuery::Alarms, NO_LEADER_REASON)),
+        None => run_optional_query(OptionalEtcdQuery::Alarms, source.client.alarms()).await,
     }
 }
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Predecessors, RecentSnapshots, Repository};
 use etcdr_restore_engine::lineage::Measured;
-use etcdr_schemas::ClusterName;
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::Manifest;
+use etcdr_schemas::{ClusterName, RaftIndex};
 
 use super::query::OptionalEtcdQuery;
 
@@ -31,10 +31,11 @@ pub(super) async fn read_recent_manifests(
 }
 
 /// Returns the manifest with its lineage record. A suspect snapshot gets none, because its data may
-/// be wrong or out of date.
+/// be wrong or out of date. `reported_index` is the Raft index in the source member's status.
 pub(super) fn assign(
     mut manifest: Manifest,
     measured: Option<Measured>,
+    reported_index: Option<RaftIndex>,
     predecessors: &Predecessors,
 ) -> Manifest {
     if !manifest.suspect.is_empty() {
@@ -44,6 +45,9 @@ pub(super) fn assign(
     let counters = || State::new(None, manifest.revision, manifest.raft_index);
     let mut state = measured.as_ref().map_or_else(counters, Measured::comparable);
     state.cluster_id = manifest.cluster_id;
+    // etcd 3.4 does not store the index of entries without a write, such as logins. Another member
+    // may have stored a much higher one at the same revision.
+    state.raft_index = state.raft_index.map(|stored| stored.max(reported_index.unwrap_or(stored)));
     let read_name = OptionalEtcdQuery::LinearizableRead.manifest_code();
     state.is_current = manifest.unasked.iter().all(|query| query.question != read_name);
 

@@ -24,7 +24,7 @@ const MAX_THROTTLE_SLEEP: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub struct Pace {
     back_off: BackOff,
-    metrics_url: Option<String>,
+    pub(super) metrics_url: Option<String>,
     /// The maximum time for which etcd's read transaction may stay open.
     max_stream_duration: Duration,
     /// The reference point for all times that are passed to the [`limit`] types.

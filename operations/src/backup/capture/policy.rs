@@ -1,8 +1,9 @@
-//! Chooses the method for comparing the members before a snapshot, without I/O.
+//! Decides whether a member may compute a hash, and how a save compares the members, without I/O.
 //!
 //! A full HashKV briefly blocks writes, whereas the hashes that etcd caches during compaction cost
 //! nothing to read.
 
+use std::fmt;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
@@ -33,6 +34,57 @@ impl AgreementPolicy {
         let max_stall = config.max_stall.0;
         Self { asked: None, full_every, max_stall, in_window }
     }
+
+    /// Decides whether a member with `bytes_in_use` may be made to compute a hash. Every HashKV on
+    /// a live cluster passes this gate, unless etcd is certain to answer it without computing.
+    ///
+    /// # Errors
+    /// Returns the estimated stall if it is too long, and the user did not request the comparison.
+    pub(crate) fn permit_hash(
+        &self,
+        timing: Option<HashTiming>,
+        bytes_in_use: u64,
+    ) -> Result<(), ExcessiveStall> {
+        let estimate = estimate_write_stall(timing, bytes_in_use);
+        if self.asked.is_some() || self.in_window || estimate <= self.max_stall {
+            return Ok(());
+        }
+        Err(ExcessiveStall { estimate, max_stall: self.max_stall })
+    }
+}
+
+/// The measured duration of a full HashKV on the slowest member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct HashTiming {
+    pub(crate) duration: Duration,
+    pub(crate) bytes_in_use: u64,
+}
+
+impl HashTiming {
+    /// Returns the timing that a manifest records for the last full comparison.
+    pub(crate) fn from_last_full(last_full: Option<&FullAgreement>) -> Option<Self> {
+        let duration = Duration::from_millis(last_full?.slowest_ms?);
+        Some(Self { duration, bytes_in_use: last_full?.db_size_in_use? })
+    }
+}
+
+/// The reason for skipping a hash.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ExcessiveStall {
+    pub(crate) estimate: Duration,
+    max_stall: Duration,
+}
+
+impl fmt::Display for ExcessiveStall {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "a full comparison would block writes for about {} ms, which exceeds \
+             agreement.max_stall ({})",
+            self.estimate.as_millis(),
+            Span(self.max_stall),
+        )
+    }
 }
 
 /// The comparison method chosen for one snapshot.
@@ -51,15 +103,11 @@ const GIB: u64 = 1 << 30;
 
 /// Estimates the time for which a full HashKV blocks writes on the slowest member, by scaling the
 /// duration of the last full comparison to the current database size.
-pub(crate) fn estimate_write_stall(
-    last_full: Option<&FullAgreement>,
-    bytes_in_use: u64,
-) -> Duration {
-    let measured = last_full.and_then(|last| Some((last.slowest_ms?, last.db_size_in_use?)));
-    let (sample_millis, sample_bytes) = match measured {
+pub(crate) fn estimate_write_stall(timing: Option<HashTiming>, bytes_in_use: u64) -> Duration {
+    let (sample_millis, sample_bytes) = match timing {
         // Do not extrapolate from a small database, because that would multiply the fixed costs.
-        Some((sample_millis, sample_bytes)) if sample_bytes >= GIB / 16 => {
-            (u128::from(sample_millis), sample_bytes)
+        Some(timing) if timing.bytes_in_use >= GIB / 16 => {
+            (timing.duration.as_millis(), timing.bytes_in_use)
         }
         _ => (WRITE_STALL_PER_GIB.as_millis(), GIB),
     };
@@ -90,14 +138,8 @@ pub(crate) fn plan_hash_comparison(
         return cached(format!("the last full comparison was only {age} ago"));
     }
 
-    let stall = estimate_write_stall(last_full, bytes_in_use);
-    if stall > policy.max_stall && !policy.in_window {
-        return cached(format!(
-            "a full comparison would block writes for about {} ms, which exceeds \
-             agreement.max_stall ({})",
-            stall.as_millis(),
-            Span(policy.max_stall),
-        ));
+    if let Err(stall) = policy.permit_hash(HashTiming::from_last_full(last_full), bytes_in_use) {
+        return cached(stall.to_string());
     }
 
     HashComparisonPlan { method: AgreementKind::Full, method_reason: None }
@@ -122,6 +164,26 @@ mod tests {
             slowest_ms: Some(slowest_ms),
             db_size_in_use: Some(in_use),
             dissent,
+        }
+    }
+
+    #[test]
+    fn hash_is_permitted_only_if_it_is_short_requested_or_in_the_window() {
+        const MB: u64 = 1_000_000;
+        let took = |millis, bytes_in_use| {
+            Some(HashTiming { duration: Duration::from_millis(millis), bytes_in_use })
+        };
+        // Requested method, in window, last timing, bytes in use, and the verdict.
+        for (asked, in_window, timing, bytes_in_use, expected) in [
+            (None, false, None, 440 * MB, true),
+            (None, false, None, 600 * MB, false),
+            (None, false, took(500, 440 * MB), 440 * MB, false),
+            (None, false, took(500, 440 * MB), 170 * MB, true),
+            (None, true, took(500, 440 * MB), 440 * MB, true),
+            (Some(AgreementKind::Cached), false, took(500, 440 * MB), 440 * MB, true),
+        ] {
+            let verdict = policy(asked, in_window).permit_hash(timing, bytes_in_use);
+            assert_eq!(verdict.is_ok(), expected, "{asked:?} {in_window} {timing:?} {verdict:?}");
         }
     }
 

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use etcdr_node::Client;
 use etcdr_repository::Repository;
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::Manifest;
@@ -15,10 +14,11 @@ use super::source::SourceMember;
 use crate::Error;
 use crate::backup::member_records::{
     MAX_CATCH_UP_REVISIONS, RecordComparison, compare_with_member, read_earlier_headers,
-    read_last_segments,
+    read_last_segments, timeline_watch_gate,
 };
 use crate::backup::timeline_answers::{TimelineObservation, decide_answers, select_timelines};
-use crate::setup::trust::known::BackupCacheLoader;
+use crate::backup::watch_gate::WatchGate;
+use crate::backup_cache::BackupCacheLoader;
 
 /// The timeout for comparing one timeline, so that no watch stays open throughout a long snapshot.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(15);
@@ -75,7 +75,8 @@ impl ObservedTimelines {
         let selected = select_timelines(&timelines, &previous);
         self.listed = Some(timelines);
 
-        self.observe(repository, cluster, source, selected).await;
+        let gate = &mut timeline_watch_gate(&source.client);
+        self.observe(repository, cluster, gate, selected).await;
 
         // Only a member that differs from a timeline can have the changes of one of its forks.
         let differs = |observed: &TimelineObservation| {
@@ -85,7 +86,7 @@ impl ObservedTimelines {
         if self.observations.iter().any(differs) {
             let forks = repository.forks(cluster).await.unwrap_or_default().into_iter();
             let newest = forks.rev().filter(|fork| fork.cluster_id == status.cluster_id);
-            self.observe(repository, cluster, source, newest.take(MAX_COMPARED_FORKS).collect())
+            self.observe(repository, cluster, gate, newest.take(MAX_COMPARED_FORKS).collect())
                 .await;
         }
     }
@@ -94,11 +95,11 @@ impl ObservedTimelines {
         &mut self,
         repository: &Repository,
         cluster: &ClusterName,
-        source: &SourceMember,
+        gate: &mut WatchGate<'_>,
         timelines: Vec<HistoryId>,
     ) {
         for history in timelines {
-            let observing = observe_timeline(repository, cluster, &source.client, history);
+            let observing = observe_timeline(repository, cluster, gate, history);
             match timeout(COMPARISON_TIMEOUT, observing).await {
                 Ok(Ok(observation)) => self.observations.extend(observation),
                 Ok(Err(error)) => tracing::debug!(%error, %history, "cannot compare the timeline"),
@@ -131,7 +132,7 @@ impl ObservedTimelines {
 async fn observe_timeline(
     repository: &Repository,
     cluster: &ClusterName,
-    client: &Client,
+    gate: &mut WatchGate<'_>,
     history: HistoryId,
 ) -> Result<Option<TimelineObservation>, Error> {
     let read_record = BackupCacheLoader::decide(repository, cluster, |cache| {
@@ -146,6 +147,7 @@ async fn observe_timeline(
 
     // The read must follow the listing. It returns once the member has caught up, so a member that
     // lags lacks nothing.
+    let client = gate.client;
     let cluster_revision = client.current_revision().await?;
     let compacted = client.compact_revision(None).await?.unwrap_or_default();
     let floor = compacted.max(Revision(cluster_revision.0.saturating_sub(MAX_CATCH_UP_REVISIONS)));
@@ -158,7 +160,7 @@ async fn observe_timeline(
     if let Some(last) = last.filter(|last| last.first > floor && end <= cluster_revision) {
         let mut heads = read_earlier_headers(repository, &segments, last.first, floor).await?;
         heads.push(last);
-        records = compare_with_member(client, &heads).await?;
+        records = compare_with_member(gate, heads).await?;
     }
     // However few the writes of a fork are, the member has them if all were compared.
     if let RecordComparison::Same { after, is_conclusive } = &mut records {

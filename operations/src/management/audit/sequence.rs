@@ -11,7 +11,7 @@ use etcdr_repository::{
     Candidate, Clusters, Lineages, SnapshotStates, SnapshotTime, VerificationStatus, layout, newest,
 };
 use etcdr_schemas::report::{BreakReport, Finding, Severity};
-use etcdr_schemas::{ClusterId, ClusterName, Revision, Sha256Digest, SnapshotId};
+use etcdr_schemas::{ClusterId, ClusterName, Sha256Digest, SnapshotId};
 
 use super::kinds;
 use super::manifest_facts::{AuditedManifest, ManifestDetails, ManifestState};
@@ -210,11 +210,12 @@ fn manifest_chain_findings(
             continue;
         };
 
-        // Random nonces do not order saves within a second, so a later save may follow either one.
+        // A save that another one overtook refers to that one, and so does the next save. Random
+        // nonces do not order saves within a second, so either may have been the faster one.
         let find_pruned = || ledger.and_then(|ledger| ledger.snapshot(&previous));
         let previous_time =
             by_digest.get(&previous).copied().or_else(find_pruned).map(|id| id.time());
-        if previous_time.is_none_or(|time| time != fact.id.time() && time != other.time()) {
+        if previous_time.is_none_or(|time| time < other.time()) {
             let message = format!("the manifest refers to the same previous manifest as {other}");
             findings.push(kinds::CHAIN_FORK.at(manifest_key(fact), message));
         }
@@ -237,12 +238,16 @@ fn consecutive_snapshot_findings(
     let captured = dated.filter_map(|fact| Some((fact, fact.details()?)));
     let captured: Vec<_> = captured.filter(|(_, details)| details.is_taken_by_etcdr).collect();
 
-    let mut newer: BTreeMap<Option<ClusterId>, (&AuditedManifest, Revision)> = BTreeMap::new();
+    let mut newer = BTreeMap::new();
     let mut findings = Vec::new();
     for (index, (fact, details)) in captured.iter().enumerate() {
-        let next = newer.insert(details.cluster_id, (fact, details.revision));
-        let next = next.filter(|(next, _)| !lineages.are_apart(&next.id, &fact.id));
-        if let Some((next, revision)) = next.filter(|(_, revision)| *revision < details.revision) {
+        let next = newer.insert(details.cluster_id, (fact, details));
+        if let Some((next, ManifestDetails { revision, saving, .. })) = next
+            && *revision < details.revision
+            && !lineages.are_apart(&next.id, &fact.id)
+            // Saves that overlap may open their streams in either order.
+            && !details.saving.contains(&saving.start)
+        {
             let message = format!(
                 "the snapshot is at revision {revision}, but the earlier snapshot {} is at \
                  revision {}",
@@ -773,6 +778,34 @@ mod tests {
                 (details.previous_manifest_sha256, details.saving) = (*previous, time(9)..time(11));
             });
             assert_eq!(finding_codes(&facts), Vec::from_iter((finished <= 9).then_some(*code)));
+        }
+    }
+
+    proptest! {
+        /// Each save has a start, a delay until it reads etcd, and another until it commits.
+        #[test]
+        fn saves_in_any_interleaving_have_no_findings(
+            saves in prop::collection::vec((0_i64..40, 0_i64..8, 1_i64..16), 2..8),
+        ) {
+            let at = |seconds: i64| time(1) + Duration::seconds(seconds);
+            let saves = (1..).zip(saves).map(|(n, (start, read, commit)): (u8, _)| {
+                let id = SnapshotId::new(at(start), Revision(200 + start + read), n.into());
+                (id, n, at(start + read + commit))
+            });
+            let mut saves: Vec<_> = saves.collect();
+            saves.sort_by_key(|(_, _, finished)| *finished);
+
+            let mut facts = vec![fact(0, None)];
+            for (index, &(id, n, finished)) in saves.iter().enumerate() {
+                let previous = saves[..index].iter().max().map_or(0, |(_, n, _)| *n);
+                let mut saved = AuditedManifest { id, ..fact(n, Some(previous)) };
+                edit_details(&mut saved, |details| {
+                    (details.saving, details.revision) = (id.time()..finished, id.revision());
+                });
+                facts.push(saved);
+            }
+            facts.sort_by_key(|fact| std::cmp::Reverse(fact.id));
+            prop_assert_eq!(finding_codes(&facts), [""; 0]);
         }
     }
 

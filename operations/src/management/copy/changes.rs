@@ -17,7 +17,7 @@ use crate::archive::timeline_records::{
 use crate::archive::{
     MergedSegmentCheck, ShortSegmentPasses, delete_merged_segments, find_merged_segments,
 };
-use crate::setup::trust::known::{BackupCacheLoader, merge_listings};
+use crate::backup_cache::{BackupCacheLoader, merge_listings};
 
 /// The parameters of a copy of a cluster's change archive.
 pub struct CopyChanges<'a> {

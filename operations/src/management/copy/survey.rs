@@ -23,6 +23,27 @@ pub enum Wanted {
     Named(Vec<SnapshotId>),
 }
 
+impl Wanted {
+    /// Returns `true` if the snapshot `id` of the repository with this inventory is selected.
+    pub(crate) fn includes(
+        &self,
+        id: &SnapshotId,
+        inventory: &Inventory,
+        needed_by_ends: Option<&BTreeSet<SnapshotId>>,
+        now: DateTime<Utc>,
+    ) -> bool {
+        match self {
+            Self::All => true,
+            Self::Since(time) => {
+                let stored_at = inventory.objects.stored_at.get(id).copied();
+                let saved_at = if id.time() > now { stored_at.unwrap_or(now) } else { id.time() };
+                saved_at >= *time || needed_by_ends.is_some_and(|it| it.contains(id))
+            }
+            Self::Named(ids) => ids.contains(id),
+        }
+    }
+}
+
 /// The snapshots of one cluster in the source and destination repositories.
 #[derive(Debug, Clone)]
 pub struct Survey {
@@ -100,15 +121,8 @@ impl Survey {
     pub fn rows(&self, wanted: &Wanted, now: DateTime<Utc>) -> Vec<CopiedSnapshot> {
         let in_target = self.ids_in_target();
         let is_named = matches!(wanted, Wanted::Named(_));
-        let is_wanted = |id: &SnapshotId| match wanted {
-            Wanted::All => true,
-            Wanted::Since(time) => {
-                let stored_at = self.source_inventory.objects.stored_at.get(id).copied();
-                let saved_at = if id.time() > now { stored_at.unwrap_or(now) } else { id.time() };
-                saved_at >= *time || self.needed_by_ends.as_ref().is_some_and(|it| it.contains(id))
-            }
-            Wanted::Named(ids) => ids.contains(id),
-        };
+        let needed = self.needed_by_ends.as_ref();
+        let is_wanted = |id| wanted.includes(id, &self.source_inventory, needed, now);
 
         let trusted = self.source_inventory.entries.iter().rev().filter(|(_, entry)| entry.trusted);
         let rows = trusted.filter(|(id, _)| is_wanted(id)).map(|(id, entry)| {

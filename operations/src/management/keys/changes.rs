@@ -7,7 +7,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::survey::recipient_set;
 use crate::archive::ShortSegmentPasses;
-use crate::setup::trust::known::merge_listings;
+use crate::backup_cache::merge_listings;
 
 /// The number of segment headers that are read concurrently.
 const HEADER_READ_CONCURRENCY: usize = 16;

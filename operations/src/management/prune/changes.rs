@@ -29,7 +29,8 @@ async fn try_delete_expired_changes(settings: &Settings, now: DateTime<Utc>) -> 
         return Ok(());
     }
 
-    let inventory = repository.inventory(cluster).await?;
+    let mut inventory = repository.inventory(cluster).await?;
+    inventory.add_unlisted(&repository, cluster, |_, _| ()).await?;
     let proofs =
         audit::read_snapshot_results(&repository, cluster, &inventory.objects, now).await?;
     let candidates = inventory.candidates(&proofs, now);

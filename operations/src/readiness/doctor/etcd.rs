@@ -16,7 +16,7 @@ use crate::backup::capture::query::{
     ETCD_QUERY_TIMEOUT, FailedQuery, OptionalEtcdQuery, run_optional_query,
 };
 use crate::backup::capture::source::SourceMember;
-use crate::backup::capture::{policy, source};
+use crate::backup::capture::{AgreementPolicy, source};
 
 /// The timeout for the first bytes of a snapshot stream. The check reads no further.
 const SNAPSHOT_FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
@@ -160,14 +160,14 @@ impl ConfigChecker<'_> {
     fn check_hash_comparison_policy(&mut self, source: &SourceMember) {
         let Some(status) = source.status() else { return };
         let config = &self.settings.config.agreement;
-        let stall = policy::estimate_write_stall(None, status.db_size_in_use);
+        let policy = AgreementPolicy::new(config, config.window.is_some());
 
-        if stall > config.max_stall.0 && config.window.is_none() {
+        if let Err(stall) = policy.permit_hash(None, status.db_size_in_use) {
             let detail = format!(
                 "members are never compared in full, because agreement.window is not set and the \
                  comparison would block writes on each member for about {} ms, which exceeds \
                  agreement.max_stall ({})",
-                stall.as_millis(),
+                stall.estimate.as_millis(),
                 Span(config.max_stall.0)
             );
             let advice = message![

@@ -20,10 +20,13 @@ use tokio::time::timeout;
 use super::candidate::ObjectContent;
 use super::keys::RegistryRoot;
 use super::reads::{get_at_revision, get_key_value};
+use crate::backup::watch_gate::WatchGate;
 use crate::snapshots::get::EncryptionConfig;
 
 /// The maximum number of revisions to read after a restart, which limits the load on etcd.
 const MAX_REVISIONS_SINCE_RESTART: i64 = 100_000;
+/// The maximum number of those revisions that can be probed within [`HISTORY_TIMEOUT`].
+const MAX_PROBED_REVISIONS: i64 = 20_000;
 /// The time that the kubelet and kube-controller-manager need for a restart.
 const RESTART_SECONDS: u64 = 15;
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -132,7 +135,7 @@ async fn read_deletions(
         return None;
     }
 
-    let mut watch = client.watch_all(from).await.ok()?;
+    let mut watch = WatchGate::new(client, MAX_PROBED_REVISIONS).open(from).await.ok()??;
     let mut deleted = HashSet::new();
     let mut reached = Revision(0);
     while reached < current {

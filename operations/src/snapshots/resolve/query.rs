@@ -40,8 +40,6 @@ pub struct StoredSnapshot {
     pub id: SnapshotId,
     /// The repository listing in which the snapshot was found.
     pub listing: Listing,
-    /// Whether the name was `latest`.
-    pub(crate) is_latest: bool,
     manifest: Option<Box<Manifest>>,
 }
 
@@ -214,7 +212,7 @@ pub async fn find_snapshot(
     let loaded = repository.listed_manifest(cluster, &listing, &resolved.id).await.ok();
     memory.note(&loaded, now);
     let manifest = loaded.map(|loaded| Box::new(loaded.manifest));
-    Ok(StoredSnapshot { id: resolved.id, listing, is_latest: name.is_latest(), manifest })
+    Ok(StoredSnapshot { id: resolved.id, listing, manifest })
 }
 
 /// Returns the warnings about the snapshot that a point in time is built from.
@@ -246,8 +244,13 @@ fn describe_point_in_time(
         let noun = if count == 1 { "segment" } else { "segments" };
         format!(" and {} of changes in {count} {noun}", ByteSize(found.changed_bytes()))
     };
+    let doubt = if found.is_base_unproved && found.segments() > 0 {
+        ". No record of that snapshot could be compared with the changes"
+    } else {
+        ""
+    };
     let resolved = NoticeKind::PitrResolved.with(format!(
-        "{name} resolves to revision {}{time_suffix}, built from snapshot {}{changes}",
+        "{name} resolves to revision {}{time_suffix}, built from snapshot {}{changes}{doubt}",
         found.revision, found.base
     ));
 

@@ -69,12 +69,14 @@ async fn changes_expire_only_behind_a_snapshot_that_has_them() {
     let own = [Save(OLD, 16, 25, 0), Save(OLD, 20, 30, 0)];
     let other_side = [Save(OLDER_DISK, 20, 45, 0)];
     let unarchived = vec![Save(OLDER_DISK, 20, 35, 0), Save(OLDER_DISK, 3000, 60, 0)];
+    let unbroken = vec![own[1].clone(), Save(OLD, 3000, 40, 0)];
     let deleted = [Delete("/manifests/", 20)];
 
     // The steps, the answers, the remaining segments and the required snapshots.
     type Case<'a> = (&'a str, Vec<Step>, &'a [Answer], &'a [i64], &'a [i64]);
-    let cases: [Case<'_>; 14] = [
-        ("no break", vec![own[1].clone(), Save(OLD, 3000, 40, 0)], &[], &[31], &[30, 40]),
+    let cases: [Case<'_>; 15] = [
+        ("no break", unbroken.clone(), &[(30, Contains, 30)], &[31], &[30, 40]),
+        ("the same, and a restore must compare the base", unbroken, &[], &[26, 31], &[30, 40]),
         ("a gap", then_timeline(&own, OLD, false), &[], &[], &[60]),
         ("a reverted disk", reverted(&own), &[(30, Contains, 30)], &[31], &[30, 60]),
         (
@@ -108,7 +110,13 @@ async fn changes_expire_only_behind_a_snapshot_that_has_them() {
             ALL,
             &[20],
         ),
-        ("another cluster", then_timeline(&own, OTHER, true), &[], &[31], &[30, 60]),
+        (
+            "another cluster",
+            then_timeline(&own, OTHER, true),
+            &[(30, Contains, 30)],
+            &[31],
+            &[30, 60],
+        ),
         ("a lost end without snapshots", reverted(&deleted), &[], &[], &[60]),
         ("the same, of another cluster", then_timeline(&deleted, OTHER, true), &[], &[], &[60]),
         ("an unreadable manifest", reverted(&[Overwrite("/manifests/", 20)]), &[], ALL, &[60]),
@@ -138,5 +146,22 @@ async fn restore_follows_the_recorded_answer() {
     ] {
         let (world, _) = build(&[Save(etcd, 20, 30, 30)], &[(30, answer.0, answer.1)]).await;
         assert_eq!(summarize(world.find("r30").await), expected, "{etcd:?} {answer:?}");
+    }
+}
+
+/// The snapshot at revision 30 cannot be read, so its records cannot be compared.
+#[tokio::test]
+async fn unproved_base_gives_way_to_a_proved_one_that_leads_there() {
+    for (lost, compacted, contained, expected) in [
+        (None, 30, 25, "35 of 7-0: 20 + 3, at 34"),
+        (None, 30, 30, "35 of 7-0: 30 + 1, at 34"),
+        (Some(Delete("/live/", 21)), 30, 25, "35 of 7-0: 30 + 1, at 34"),
+        // Without a compaction, the snapshot is merely corrupt, which the restore reports.
+        (None, 0, 25, "35 of 7-0: 30 + 1, at 34"),
+    ] {
+        let unreadable = [Save(OLD, 20, 30, compacted), Overwrite("/images/", 30)];
+        let steps: Vec<_> = unreadable.into_iter().chain(lost).collect();
+        let (world, _) = build(&steps, &[(30, Contains, contained)]).await;
+        assert_eq!(summarize(world.find("r35").await), expected, "{compacted} {contained}");
     }
 }

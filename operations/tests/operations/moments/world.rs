@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::RangeInclusive;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -39,6 +40,14 @@ use crate::support::{
     AgeKeys, list_object_keys, test_manifest, test_repository_info, test_retry_policy, time_at_hour,
 };
 
+/// The listings that omit an object.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Omission {
+    All,
+    /// Only the listings of the whole cluster, as if the object were at the end of a page.
+    WholeCluster,
+}
+
 /// An in-memory storage backend that records read requests and reports preset modification times.
 #[derive(Debug, Default)]
 pub(crate) struct RecordingStore {
@@ -46,16 +55,28 @@ pub(crate) struct RecordingStore {
     requests: Mutex<Vec<String>>,
     /// The objects that cannot be read, as in cold storage.
     unreadable: Mutex<Vec<Path>>,
-    /// The modification times that listings report instead of the real ones.
+    /// The modification times that are reported instead of the real ones.
     stored_at: Mutex<BTreeMap<Path, DateTime<Utc>>>,
     /// The writes and deletions (`None`) to apply when a short segment is next read, to simulate a
     /// concurrent agent.
     pending_writes: Mutex<Vec<(Path, Option<Bytes>)>>,
+    omitted: Mutex<Option<(Path, Omission)>>,
+    /// Whether the cluster's directories were listed after the directory of the omitted key.
+    is_listing_cluster: AtomicBool,
+    refuses_copies: AtomicBool,
 }
 
 impl RecordingStore {
     fn record_request(&self, operation: &str, key: &dyn fmt::Display) {
         self.requests.lock().unwrap().push(format!("{operation} {key}"));
+    }
+
+    pub(crate) fn set_stored_at(&self, key: Path, time: DateTime<Utc>) {
+        self.stored_at.lock().unwrap().insert(key, time);
+    }
+
+    pub(crate) fn omit_from_listings(&self, omitted: Option<(Path, Omission)>) {
+        *self.omitted.lock().unwrap() = omitted;
     }
 
     /// Returns and clears the requests recorded since the last call.
@@ -106,7 +127,11 @@ impl ObjectStore for RecordingStore {
                 }
             }
         }
-        self.inner.get_opts(location, options).await
+        let mut result = self.inner.get_opts(location, options).await?;
+        if let Some(stored_at) = self.stored_at.lock().unwrap().get(location) {
+            result.meta.last_modified = *stored_at;
+        }
+        Ok(result)
     }
 
     fn delete_stream(
@@ -126,15 +151,33 @@ impl ObjectStore for RecordingStore {
                 ObjectMeta { last_modified, ..object }
             })
         };
-        self.inner.list(prefix).map(set_modified_time).boxed()
+        let omitted = self.omitted.lock().unwrap().clone();
+        let omitted = omitted.filter(|(key, omission)| match omission {
+            Omission::All => true,
+            Omission::WholeCluster => {
+                prefix.is_some_and(|prefix| key.prefix_matches(prefix))
+                    && self.is_listing_cluster.swap(false, Ordering::SeqCst)
+            }
+        });
+        let is_listed = move |object: &StoreResult<ObjectMeta>| {
+            let both = object.as_ref().ok().zip(omitted.as_ref());
+            std::future::ready(both.is_none_or(|(object, (key, _))| object.location != *key))
+        };
+        self.inner.list(prefix).filter(is_listed).map(set_modified_time).boxed()
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> StoreResult<ListResult> {
         self.record_request("folders", &prefix.cloned().unwrap_or_default());
+        let is_cluster = prefix.is_some_and(|prefix| prefix.parts().count() == 1);
+        self.is_listing_cluster.fetch_or(is_cluster, Ordering::SeqCst);
         self.inner.list_with_delimiter(prefix).await
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> StoreResult<()> {
+        if self.refuses_copies.load(Ordering::SeqCst) {
+            let path = to.to_string();
+            return Err(object_store::Error::PermissionDenied { path, source: "a test".into() });
+        }
         self.inner.copy_opts(from, to, options).await
     }
 }
@@ -265,6 +308,8 @@ pub(crate) enum Step {
     Deny(&'static str, i64),
     /// Records the current change archive in the local state.
     RecordLocalState,
+    /// Makes later snapshots keep their data under its staging key.
+    KeepStagingKeys,
 }
 
 /// A test repository and the local state that belongs to it.
@@ -339,6 +384,7 @@ impl TestRepository {
                 let keys = self.keys_matching(substring, *revision).await;
                 self.store.unreadable.lock().unwrap().extend(keys);
             }
+            Step::KeepStagingKeys => self.store.refuses_copies.store(true, Ordering::SeqCst),
             Step::RecordLocalState => {
                 let memory = self.memory();
                 memory.missing_changes(&self.repository, &self.cluster, now()).await.unwrap();

@@ -117,6 +117,45 @@ fn agents_continue_when_a_member_is_removed_and_replaced() {
     }
 }
 
+/// With an outdated member list, `recover` would start a second cluster next to the serving one.
+#[test]
+#[ignore = "extended: slow"]
+fn membership_change_is_saved_by_one_agent_without_waiting_for_the_schedule() {
+    let mut backup = BackupFixture::new();
+    let mut cluster = crate::one_member_cluster(&mut backup);
+    let start_agent = |name: &str, endpoint: &str| {
+        let mut agent = Agent::without_takeover(&backup, name, endpoint, "@yearly");
+        agent.config["agent"]["log_level"] = "debug".into();
+        agent.write_config();
+        agent.start(&backup);
+        agent.wait_for_status("a snapshot", |status| status["newest"]["id"].is_string());
+        agent
+    };
+    let mut agents = vec![start_agent("m0", cluster.endpoint())];
+    let wait_for_saved_members = |count: usize, agents: &[Agent]| {
+        let is_saved = || started_members_in_latest_snapshot(&backup) == count;
+        wait_until("the members are saved", is_saved, || agents.iter().map(Agent::log).collect());
+    };
+
+    // The new hosts have no agents yet.
+    for name in ["m1", "m2"] {
+        cluster.add_member(TestMember::new(name, backup.path(name).into()));
+    }
+    wait_for_saved_members(3, &agents);
+
+    agents.extend([1, 2].map(|index| start_agent(&format!("m{index}"), &cluster.endpoints[index])));
+    let before = backup.snapshot_ids().len();
+    cluster.add_member(TestMember::new("m3", backup.path("m3").into()));
+    wait_for_saved_members(4, &agents);
+    for agent in &agents {
+        let is_settled =
+            |line: &str| line.contains(wording("log.members-saved")) && line.contains("members=4");
+        wait_until("the agent has settled", || agent.log().lines().any(is_settled), || agent.log());
+    }
+    let logs: String = agents.iter().map(Agent::log).collect();
+    assert_eq!(backup.snapshot_ids().len(), before + 1, "{logs}");
+}
+
 fn started_members_in_latest_snapshot(backup: &BackupFixture) -> usize {
     let details = backup.run_json(&["snapshot", "show", "latest"]);
     let members = details["manifest"]["members"].as_array().unwrap();

@@ -12,6 +12,7 @@ use etcdr_tests::wording::wording;
 use serde_json::Value;
 
 use super::member_consistency::{saved_value, start_inconsistent_cluster};
+use crate::stream::etcd_load::{computed_hashes, put_values};
 
 /// Writes and compacts twice, so that etcd caches a hash that was computed against a previous
 /// compaction. Returns both compact revisions.
@@ -129,6 +130,38 @@ fn restarted_members_compute_their_hash_only_once() {
     assert_eq!(again["agreement"]["computed"], agreement["computed"], "{again}");
     assert_eq!(again["agreement"]["last_full"]["snapshot"], first["id"], "{again}");
     assert_eq!(hash_request_counts(&cluster), before, "nobody computes");
+}
+
+#[test]
+#[ignore = "extended: slow"]
+fn cached_comparison_computes_no_hash_that_exceeds_max_stall_unless_requested() {
+    let mut backup = BackupFixture::new();
+    let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(backup.path("live")));
+    put_values(&cluster, 10, 1_000_000);
+    compact_twice(&cluster);
+    backup.use_cluster(&cluster);
+    let file = backup.path("short.yaml");
+    std::fs::write(&file, "agreement: {max_stall: 1ms}\n").unwrap();
+
+    let before = computed_hashes(&cluster);
+    let cached = save(&backup, &["--config", &file]);
+    assert_eq!(cached["agreement"]["compared"]["agreed"].as_array().unwrap().len(), 3, "{cached}");
+    assert!(computed_hashes(&cluster) <= before);
+
+    // A restart empties the caches.
+    let members = cluster.members.clone();
+    drop(cluster);
+    let cluster = Cluster::from_members(versions::newest(), members, ClusterSettings::default());
+    backup.use_cluster(&cluster);
+
+    let before = computed_hashes(&cluster);
+    let skipped = save(&backup, &["--config", &file]);
+    assert_eq!(skipped["agreement"]["how"], "none", "{skipped}");
+    assert!(computed_hashes(&cluster) <= before);
+
+    let requested = save(&backup, &["--config", &file, "--agreement", "cached"]);
+    assert_eq!(requested["agreement"]["how"], "cached", "{requested}");
+    assert!(computed_hashes(&cluster) > before);
 }
 
 #[test]

@@ -27,10 +27,10 @@ const FAILURES: [CallFault; 6] = [
 ];
 
 /// The optional gRPC calls, each with the name under which the manifest records its failure.
-const OPTIONAL_CALLS: [(&str, &str); 5] = [
+/// `Alarm` is optional too, but is called only if `Status` fails.
+const OPTIONAL_CALLS: [(&str, &str); 4] = [
     ("Status", "status"),
     ("MemberList", "members"),
-    ("Alarm", "alarms"),
     ("Range", "linearizable_read"),
     ("HashKV", "hash_kv"),
 ];
@@ -111,11 +111,11 @@ fn save_succeeds_when_all_optional_requests_fail() {
 
     for failure in FAILURES {
         let rules: Vec<_> = OPTIONAL_CALLS.iter().map(|(call, _)| (*call, failure)).collect();
-        proxy.set_faults(&[&rules[..], &[("Watch", failure)]].concat());
+        proxy.set_faults(&[&rules[..], &[("Alarm", failure), ("Watch", failure)]].concat());
         let earlier_calls = proxy.received_calls().len();
         let output =
             backup.run(&["snapshot", "save", "--endpoints", &proxy.endpoint]).assert_code(3);
-        for (call, _) in OPTIONAL_CALLS {
+        for call in OPTIONAL_CALLS.map(|(call, _)| call).into_iter().chain(["Alarm"]) {
             assert_not_retried(&proxy.received_calls()[earlier_calls..], call);
         }
         assert!(output.stderr.contains(wording("save.alarms-unknown")), "{output:?}");
@@ -162,7 +162,6 @@ fn config_check_warns_about_optional_requests_and_fails_on_required_ones() {
     for (call, name) in [
         ("Status", "etcd.connect"),
         ("MemberList", "etcd.members"),
-        ("Alarm", "etcd.alarms"),
         ("Range", "etcd.quorum"),
         ("HashKV", "etcd.rights"),
     ] {
@@ -170,6 +169,11 @@ fn config_check_warns_about_optional_requests_and_fails_on_required_ones() {
             proxy.set_faults(&[(call, failure)]);
             assert_eq!(check_result(name), "warning", "{call} {failure:?}");
         }
+    }
+
+    for failure in [FAILURES[1], CallFault::Hangs] {
+        proxy.set_faults(&[("Status", failure), ("Alarm", failure)]);
+        assert_eq!(check_result("etcd.alarms"), "warning", "{failure:?}");
     }
 
     proxy.set_faults(&[("Snapshot", FAILURES[1])]);

@@ -105,11 +105,8 @@ fn save_from_learner_behaves_like_etcdctl(version: &EtcdVersion) {
 
     let report = output.assert_code(3).json();
     assert!(report["manifest"].get("suspect").is_none(), "{report}");
-    assert_eq!(
-        unanswered_questions(&report),
-        ["linearizable_read", "alarms", "members"],
-        "{report}"
-    );
+    // A learner lists no alarms on request, but its status has them.
+    assert_eq!(unanswered_questions(&report), ["linearizable_read", "members"], "{report}");
     let id = report["manifest"]["id"].as_str().unwrap();
     backup.run(&["verify", id, "--level", "semantic"]).assert_ok();
 }

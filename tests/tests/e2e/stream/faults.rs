@@ -261,8 +261,8 @@ fn manual_prune_respects_the_agents_change_retention() {
     }
 }
 
-/// Covers more deletions in one revision than a segment's index can hold, and large values that
-/// etcd sends in a single watch response.
+/// Covers more deletions in one revision than a segment's index can hold, and more large values
+/// than an agent may catch up on.
 #[test]
 #[ignore = "extended: slow"]
 fn large_bursts_are_archived_or_covered_by_snapshot() {
@@ -279,7 +279,7 @@ fn large_bursts_are_archived_or_covered_by_snapshot() {
         cluster.hash_kv(deleted)[0]
     );
 
-    // A restarted agent rereads the newest segment. A large one could fill `stream.memory` first.
+    // A restarted agent rereads the newest segment. A large one would end the timeline by itself.
     cluster.ctl(&["put", "/small", "v"]);
     wait_for_archive(&cluster, &agents);
     agents[0].kill();
@@ -289,7 +289,7 @@ fn large_bursts_are_archived_or_covered_by_snapshot() {
     }
     agents[0].start(&backup);
     let last = wait_for_archive(&cluster, &agents);
-    agents[0].wait_for_log(wording("stream.response-too-large"));
+    agents[0].wait_for_log(wording("stream.too-far-behind"));
     assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "large")), cluster.hash_kv(last)[0]);
     // The snapshot after the gap contains the revisions within the gap.
     let revision_in_gap = last - 30;

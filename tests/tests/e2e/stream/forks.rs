@@ -90,7 +90,7 @@ impl SplitBrain {
 }
 
 /// Encrypts the repository to a new key, which later commands use in place of the old one.
-fn rotate_key(backup: &mut BackupFixture) {
+pub(super) fn rotate_key(backup: &mut BackupFixture) {
     let [old, new] = ["keys/identity.txt", "new/identity.txt"].map(|name| backup.path(name));
     backup.run(&["keygen", "--dir", &backup.path("new")]).assert_ok();
     backup.run(&["key", "replace", &backup.path("new/recipient.txt")]).assert_ok();

@@ -32,7 +32,7 @@ use crate::reported_hash_kv;
 const LONG_INTERVAL: &str = "60s";
 
 /// Returns the number of timelines that `stream status` lists.
-fn timeline_count(backup: &BackupFixture) -> usize {
+pub(super) fn timeline_count(backup: &BackupFixture) -> usize {
     backup.run_json(&["stream", "status"])["parts"].as_array().unwrap().len()
 }
 
@@ -187,6 +187,9 @@ fn storage_outage_loses_no_changes_even_across_a_restart() {
         hashes
     };
     let hashes = write_until_spooled(4);
+    // Otherwise the agent may hash the last revision after the compaction, and a restore of that
+    // revision is then compacted too.
+    wait_for_spool(&backup, &cluster, &agents[0]);
     // After this compaction, the changes exist only in the spooled files.
     cluster.ctl(&["compaction", &(cluster.revision() - 5).to_string()]);
     write_until_spooled(6);

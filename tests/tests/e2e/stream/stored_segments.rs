@@ -616,11 +616,6 @@ fn is_point_in_time_temp(entry: &std::fs::DirEntry) -> bool {
 #[test]
 #[ignore = "extended: slow"]
 fn auth_change_triggers_snapshot() {
-    // Older etcd versions do not report that the users have changed.
-    if versions::newest().number < (3, 5, 0) {
-        return etcdr_tests::skip::record("needs etcd 3.5 or later");
-    }
-
     let mut backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     backup.use_cluster(&cluster);
@@ -628,10 +623,7 @@ fn auth_change_triggers_snapshot() {
     agents[0].start(&backup);
     wait_until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].log());
 
-    // The agent compares later states of the accounts with the first one that it reads.
-    let has_read_accounts =
-        || cluster.metric(0, "grpc_server_handled_total", &["AuthStatus"]) > 0.0;
-    wait_until("the agent reads the accounts", has_read_accounts, || agents[0].log());
+    super::raft_log::wait_for_saved_accounts(&backup, &cluster, &agents, |_| true);
     let before = backup.snapshot_ids().len();
     cluster.ctl(&["user", "add", "anna:anna-password"]);
     wait_until("a snapshot", || backup.snapshot_ids().len() > before, || agents[0].log());

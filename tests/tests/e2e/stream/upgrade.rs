@@ -1,46 +1,75 @@
 //! Archiving while a cluster is upgraded one member at a time.
 
-use std::path::PathBuf;
+use std::time::Duration;
 
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::wait_until;
-use etcdr_tests::versions;
+use etcdr_tests::fleet::{Agent, wait_until};
+use etcdr_tests::versions::{self, EtcdVersion};
+use etcdr_tests::workload::Churn;
 
-use super::{archiving_agent, durable_revision, restore_exact, wait_for_archive};
+use super::{
+    archiving_agent, durable_revision, restore_exact, wait_for_archive, wait_for_next_flush,
+};
+use crate::reported_hash_kv;
 
-/// `AuthStatus` goes through Raft, and etcd 3.4 members can panic when they apply it.
 #[test]
 #[ignore = "extended: older etcd versions"]
-fn auth_status_waits_for_the_end_of_an_upgrade_from_3_4() {
-    let of_minor = |minor| versions::versions().iter().rfind(|it| it.number.1 == minor);
-    let Some((old, new)) = of_minor(4).zip(of_minor(5)) else {
-        return etcdr_tests::skip::record("needs etcd 3.4 and 3.5");
-    };
+fn rolling_upgrade_under_load_loses_no_member_and_no_change() {
+    let versions = versions::versions();
+    if versions.len() < 2 {
+        return etcdr_tests::skip::record("needs two etcd versions");
+    }
+    for (old, new) in versions.iter().zip(&versions[1..]) {
+        // etcd cannot skip a minor version.
+        if new.number.1 <= old.number.1 + 1 {
+            check_rolling_upgrade(old, new);
+        }
+    }
+}
 
+fn check_rolling_upgrade(old: &EtcdVersion, new: &EtcdVersion) {
+    let case = format!("{} to {}", old.text(), new.text());
     let mut backup = BackupFixture::new();
-    let mut cluster = Cluster::new(old, 3, &PathBuf::from(backup.path("live")));
-    let upgrade = |cluster: &mut Cluster, member| {
-        cluster.kill_member(member);
-        cluster.version = new.clone();
-        cluster.start_member(member);
-    };
-    let requests =
-        |cluster: &Cluster| cluster.metric(0, "grpc_server_started_total", &["AuthStatus"]);
-    upgrade(&mut cluster, 0);
+    let mut cluster = Cluster::new(old, 3, backup.path("live").as_ref());
     backup.use_cluster(&cluster);
+    let mut agents = [0, 1, 2]
+        .map(|index| archiving_agent(&backup, &format!("a{index}"), &cluster.endpoints[index]));
+    let wait_for_timeline = |agent: &Agent| {
+        wait_until(&case, || durable_revision(agent).is_some(), || agent.log());
+        wait_for_next_flush(agent);
+    };
+    agents.iter_mut().for_each(|agent| agent.start(&backup));
+    agents.iter().for_each(wait_for_timeline);
+    let first = cluster.revision();
 
-    let mut agents = [archiving_agent(&backup, "one", cluster.endpoint())];
-    agents[0].start(&backup);
-    wait_until("a timeline", || durable_revision(&agents[0]).is_some(), || agents[0].log());
-    cluster.ctl(&["put", "/during", "1"]);
-    wait_for_archive(&cluster, &agents);
-    assert!(requests(&cluster) < 1.0);
+    let churn = Churn::start(&cluster.endpoints, Duration::from_millis(10));
+    for member in 0..3 {
+        cluster.upgrade_member(member, new);
+        agents.iter().for_each(wait_for_next_flush);
 
-    upgrade(&mut cluster, 1);
-    upgrade(&mut cluster, 2);
-    wait_until("the agent reads the accounts", || requests(&cluster) >= 1.0, || agents[0].log());
-    cluster.ctl(&["put", "/after", "1"]);
-    let revision = wait_for_archive(&cluster, &agents);
-    assert_eq!(restore_exact(&backup, "now", "now")["plan"]["revision"], revision);
+        // An agent sends each of its periodic requests when it starts.
+        agents[member].kill();
+        agents[member].start(&backup);
+        wait_for_timeline(&agents[member]);
+        let save = ["snapshot", "save", "--warnings-ok", "--endpoints", &cluster.endpoints[member]];
+        backup.run(&save).assert_ok();
+
+        // Nothing restarts a member that has exited, so it would fail this read.
+        for endpoint in &cluster.endpoints {
+            cluster.ctl_at(endpoint, &["--command-timeout=30s", "get", "/a"]).assert_ok();
+        }
+    }
+    drop(churn);
+
+    cluster.ctl(&["put", "/last", "1"]);
+    let last = wait_for_archive(&cluster, &agents);
+    assert!(last > first + 100, "{case}: the writer made only {} changes", last - first);
+    let status = backup.run_json(&["stream", "status"]);
+    let parts = status["parts"].as_array().unwrap();
+    assert_eq!(parts.len(), 1, "{case}: {status}");
+    assert!(parts[0]["first"].as_i64().unwrap() <= first + 1, "{case}: {status}");
+    assert_eq!(parts[0]["last"], last, "{case}: {status}");
+    let restored = restore_exact(&backup, "now", "now");
+    assert_eq!(reported_hash_kv(&restored), cluster.hash_kv(last)[0], "{case}");
 }

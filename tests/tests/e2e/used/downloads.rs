@@ -95,6 +95,7 @@ fn check_rows(is_selected: fn(&str, &str, Disk) -> bool) {
     let snapshot_bytes = ARCHIVE.repository.snapshot_bytes();
     assert!(snapshot_bytes > scaled(36 << 20) as u64, "caches hold much of {snapshot_bytes} bytes");
     let leases = ARCHIVE.lease_scatter;
+    eprintln!("leases: {leases:?}");
     assert!(leases.loads > 6, "a cache of six frames holds the leases: {leases:?}");
 
     let (mut backup, _bucket) = ARCHIVE.serve();

@@ -10,7 +10,7 @@ use tokio::task::spawn_blocking;
 use super::{DAMAGED, UNCHECKED};
 use crate::Error;
 use crate::archive::reading::finder::Finder;
-use crate::setup::trust::known::{is_corruption, is_unavailable};
+use crate::backup_cache::{is_corruption, is_unavailable};
 
 /// The maximum number of segments that are read concurrently.
 pub(super) const MAX_BATCH_SEGMENTS: usize = 16;

@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use super::bodies::MAX_BATCH_SEGMENTS;
 use super::{UNCHECKED, damaged_header_finding, header_findings};
 use crate::archive::reading::survey::{SurveyedHistory, SurveyedSegment, survey_readable};
-use crate::setup::trust::known::is_unavailable;
+use crate::backup_cache::is_unavailable;
 
 /// The timelines of a cluster, as far as their records and segment headers can be read.
 #[derive(Debug, Default)]

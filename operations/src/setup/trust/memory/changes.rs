@@ -14,8 +14,8 @@ use etcdr_schemas::{
 };
 
 use super::{Fault, Memory, Missing};
+use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
 use crate::setup::state::{SeenChanges, StateFolder};
-use crate::setup::trust::known::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
 
 /// A range of archived changes that is missing although retention has not deleted it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

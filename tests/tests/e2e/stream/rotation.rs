@@ -1,0 +1,93 @@
+//! Every point in time stays restorable while keys and credentials are rotated.
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, OnceLock};
+
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::proxy::{Fault, Proxy};
+use etcdr_tests::s3::{RequestFilter, S3Server};
+use hyper::Method;
+
+use super::forks::rotate_key;
+use super::outages::timeline_count;
+use super::{start_archiving, wait_for_archive};
+
+#[test]
+fn new_key_restores_from_a_replica_that_has_both_copies() {
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
+    // The order of a snapshot and its copy is random.
+    let mut saved = Vec::new();
+    for _ in 0..5 {
+        cluster.ctl(&["put", "/a", "saved"]);
+        backup.save();
+        saved.push(format!("@r{}", cluster.revision()));
+    }
+    cluster.ctl(&["put", "/a", "archived"]);
+    wait_for_archive(&cluster, &agents);
+    agents[0].kill();
+
+    let replica = format!("file://{}", backup.path("replica"));
+    backup.run(&["init", "--repository", &replica, "--recipient", &backup.recipient()]).assert_ok();
+    let copy = ["copy", "--all", "--to", &replica, "--warnings-ok"];
+    backup.run(&copy).assert_ok();
+    backup.run(&["audit", "--repository", &replica]).assert_ok();
+    rotate_key(&mut backup);
+    backup.run(&copy).assert_ok();
+
+    for name in saved.iter().map(String::as_str).chain(["now"]) {
+        backup.run(&["snapshot", "get", name, "/a", "--repository", &replica]).assert_ok();
+    }
+}
+
+#[test]
+fn segment_that_is_merged_while_it_is_rotated_is_no_failure() {
+    // The writes of each segment. The second is the rotation's, and a merge then deletes it.
+    let writes = Mutex::new(Vec::new());
+    let root = Arc::new(OnceLock::<PathBuf>::new());
+    let server_root = Arc::clone(&root);
+    let filter: RequestFilter = Arc::new(move |method: &Method, path: &str| {
+        let mut writes = writes.lock().unwrap();
+        if method == Method::PUT && path.contains(".seg") {
+            writes.push(path.to_owned());
+        } else if writes.iter().filter(|written| *written == path).count() == 2 {
+            drop(std::fs::remove_file(server_root.get()?.join(&path[1..])));
+        }
+        None
+    });
+    let s3 = S3Server::start_with(filter, None);
+    root.set(s3.bucket_dir().parent().unwrap().to_owned()).unwrap();
+    let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
+    cluster.ctl(&["put", "/a", "archived"]);
+    wait_for_archive(&cluster, &agents);
+    agents[0].kill();
+
+    rotate_key(&mut backup);
+    let value = backup.run(&["snapshot", "get", "now", "/a"]).assert_ok().stdout_text();
+    assert!(value.contains("archived"), "{value}");
+}
+
+#[test]
+fn archive_follows_a_replaced_credentials_file() {
+    let s3 = S3Server::start();
+    let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
+    let file = backup.path("store.env");
+    let use_address = |address: &str| {
+        let lines = s3.env(address).into_iter().map(|(name, value)| format!("{name}={value}\n"));
+        std::fs::write(&file, lines.collect::<String>()).unwrap();
+    };
+    let proxy = Proxy::start(&s3.address, Fault::None);
+    use_address(&proxy.address);
+    let (cluster, agents) = start_archiving(&mut backup, |config| {
+        config["repository"]["credentials_file"] = file.clone().into();
+    });
+    cluster.ctl(&["put", "/a", "before"]);
+    wait_for_archive(&cluster, &agents);
+
+    use_address(&s3.address);
+    proxy.cut();
+    cluster.ctl(&["put", "/a", "after"]);
+    wait_for_archive(&cluster, &agents);
+    assert_eq!(timeline_count(&backup), 1, "{}", agents[0].log());
+}
