@@ -77,8 +77,8 @@ pub use prune::{
     PruneTotals, PrunedSnapshot, SweptKind, SweptObject,
 };
 pub use recover::{
-    Instead, RecoverInstruction, RecoverMember, RecoverMoment, RecoverReport, RecoverSource,
-    RecoverStep,
+    Instead, RecoverCause, RecoverInstruction, RecoverMember, RecoverMoment, RecoverReport,
+    RecoverSource, RecoverStep, RecoverWithCause,
 };
 pub use restore::{
     CheckStep, DanglingLeases, DropReason, DroppedKeys, History, KubernetesFacts, MemberCommand,
@@ -181,6 +181,7 @@ impl_named! {
     KeyHistoryReport => "key-history",
     TimelineReport => "timeline",
     RecoverReport => "recover",
+    RecoverWithCause => "recover",
     UndeleteReport => "undelete",
     OpenReport => "open",
     KeyListReport => "key-list",

@@ -160,7 +160,8 @@ start_host() {
     mount_disk
     printf '127.0.0.1 localhost\n%s %s\n' "$2" "$1" >/etc/hosts
     echo "nameserver 127.0.0.1" >/etc/resolv.conf
-    install "$here/systemctl" /usr/local/bin/systemctl
+    install "$here"/{systemctl,journalctl} /usr/local/bin/
+    ln -s "$dir/kubelet.log" /run/kubelet.log
 
     export PATH="$packages/bin:$PATH" HOME=/run/home TMPDIR=/run/tmp
     start_containerd "$3"

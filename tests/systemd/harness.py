@@ -125,7 +125,8 @@ def save(*hosts):
 
 def diagnose(host, situations, command="etcdr recover"):
     report = json.loads(run(host, f"{command} -o json", (0, 3)).stdout)
-    print(f"{host}$ {command}", *report["found"], *report["instructions"], sep="\n  ", flush=True)
+    lines = [*report["found"], report.get("cause", "no cause"), *report["instructions"]]
+    print(f"{host}$ {command}", *lines, sep="\n  ", flush=True)
     check(report["situation"] in situations, f"{host}: {report['situation']}")
     return report
 

@@ -77,9 +77,13 @@ def protect_and_recover(flags="", renew=lambda: None):
     """Installs the agents, loses two hosts, and types only what etcdr has printed."""
     start_store()
     printed = [install(host, flags) for host in ALL][-1]
-    before = run("e1", HOST_STATE).stdout
+    # The running agent updates its own state and cache as it notices the other hosts' snapshots.
+    state = HOST_STATE.replace(" /var/lib/etcdr /var/cache/etcdr", "")
+    state += "; systemctl show -P MainPID etcdr-agent"
+    before = run("e1", state).stdout.splitlines()
     install("e1", flags)
-    check(run("e1", HOST_STATE).stdout == before, "a repeated run changed the host")
+    changed = set(run("e1", state).stdout.splitlines()) ^ set(before)
+    check(not changed, f"a repeated run changed the host: {sorted(changed)}")
 
     # Each step has a line that loads the credentials, and one that runs etcdr.
     steps = {it[2]: it[1] for it in re.finditer(r"(set -a .*\n +etcdr (\w+) .*)", printed)}

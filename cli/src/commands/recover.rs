@@ -10,11 +10,13 @@ use clap::ArgGroup;
 use etcdr_agent::admin::{Client, Credentials};
 use etcdr_operations::kubeadm::MANIFESTS;
 use etcdr_operations::recover::{
-    self, Action, AgentFailure, Context, JoinOptions, LeaseChoice, Mode, Options, Request,
+    self, Action, AgentFailure, Conclusion, Context, JoinOptions, LeaseChoice, Mode, Options,
+    Request,
 };
 use etcdr_operations::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::Selection;
+use etcdr_schemas::report::RecoverWithCause;
 use etcdr_schemas::{ExitCode, HasNotices as _, NoProgress, Notice, Revision};
 use futures_util::FutureExt as _;
 
@@ -33,7 +35,8 @@ const SYSTEMD_HEADING: &str = "etcd under systemd";
 /// Diagnose and recover a kubeadm control plane or an etcd under systemd
 ///
 /// Run this as root on an etcd host. Without --yes, it changes nothing: it reports what is
-/// wrong, checks that the fix would work, and prints one command for each host.
+/// wrong, checks that the fix would work, and prints one command for each host. If the data is
+/// intact, it first prints why etcd does not serve, and the steps that need no restore.
 ///
 /// A restore verifies the source, stops etcd and the API server, replaces the data directory, and
 /// confirms that both serve the restored data. Nothing is deleted. To resume an interrupted
@@ -55,8 +58,9 @@ const SYSTEMD_HEADING: &str = "etcd under systemd";
 /// - 20: The source is corrupt.
 ///
 /// - 21: Other members may be running; the cluster to join is the wrong one; a file is missing; the
-///   static pod manifest is not supported; there is nothing to undo; a declaration about clients is
-///   missing; or `--yes` was passed on a host whose etcd settings cannot be determined.
+///   static pod manifest is not supported; etcd could not serve afterward; there is nothing to
+///   undo; a declaration about clients is missing; or `--yes` was passed on a host whose etcd
+///   settings cannot be determined.
 ///
 /// If a check fails, `recover` normally exits with code 3. With `--dry-run` or `--yes`, it exits
 /// with the code for the specific failure instead.
@@ -105,6 +109,7 @@ pub(super) struct Args {
     ///
     /// - Moves the static pod manifests for etcd and the API server to
     ///   `/etc/kubernetes/etcdr-recovery`, restarts the kubelet, and stops etcd and the API server.
+    ///   It also ends the controller manager and the scheduler, so that they drop their caches.
     ///
     /// - Restores the data into the directory that `etcd.yaml` mounts. The new revision is higher
     ///   than any revision that clients have seen. The old data directory is moved aside, so
@@ -297,6 +302,9 @@ pub(super) struct Args {
     others_stopped: bool,
 
     /// Confirm that HOST is lost and will stay powered off; repeatable
+    ///
+    /// etcdr checks once, for two seconds, that HOST does not respond. It watches the change
+    /// archive for signs of a running cluster only until the last change is 11 seconds old.
     #[arg(long, value_name = "HOST", help_heading = MULTIPLE_HOSTS_HEADING)]
     give_up: Vec<String>,
 
@@ -346,7 +354,8 @@ impl Args {
             on_event: &super::progress_text::print_recovery_event,
             stop,
         };
-        let (outcome, verdict) = recover::run_with_options(&request, &options, &context).await?;
+        let Conclusion { outcome, verdict, cause, .. } =
+            recover::run_to_conclusion(&request, &options, &context).await?;
 
         let mut report = outcome.report;
         if outcome.is_executed {
@@ -368,7 +377,7 @@ impl Args {
                 comparison::compare_with_latest_backup(global, &name, Selection::default()).await;
         }
 
-        output::print(global.output, report, |report| {
+        output::print(global.output, RecoverWithCause::new(report, cause), |report| {
             render::render_recovery_preview(report, verdict)
         })?;
         outcome.warning.iter().for_each(output::print_notice);

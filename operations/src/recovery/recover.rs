@@ -21,6 +21,7 @@ mod request;
 mod wait;
 
 // The stages.
+mod cause;
 mod confirm;
 mod diagnosis;
 mod execute;
@@ -34,10 +35,14 @@ mod deprecated;
 #[cfg(test)]
 mod tests;
 
-pub use api::{Options, Request, Situation, Verdict, run, run_with_diagnosis, run_with_options};
+pub use api::{
+    Conclusion, Options, Request, Situation, Verdict, run, run_to_conclusion, run_with_diagnosis,
+};
 pub use context::{AgentFailure, Context, Event, NewFile, SaveWithAgent};
 #[expect(deprecated, reason = "kept for compatibility")]
-pub use deprecated::{Answer, Etcd, Members, Survey, advice, checklist, end_kubelet};
+pub use deprecated::{
+    Answer, Etcd, Members, Survey, advice, checklist, end_kubelet, run_with_options,
+};
 pub(crate) use error::NOTHING_DELETED_NOTE;
 pub use error::RecoverError;
 pub use host::host_control::Recovery;

@@ -83,6 +83,11 @@ impl ProcessSettings {
         Ok(settings)
     }
 
+    /// Returns the last value of a flag on the command line.
+    pub(crate) fn argument(&self, name: &str) -> Option<&str> {
+        self.flags.iter().rfind(|(flag, _)| flag == name).map(|(_, value)| value.as_str())
+    }
+
     /// Returns the value of a setting, or `None` if it is missing or empty.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.values.get(name).map(String::as_str).filter(|value| !value.is_empty())
@@ -90,7 +95,7 @@ impl ProcessSettings {
 
     /// Returns `true` if a Boolean setting is enabled.
     pub(crate) fn is_enabled(&self, name: &str) -> bool {
-        self.get(name).is_some_and(|value| !["false", "f", "0"].contains(&&*value.to_lowercase()))
+        self.get(name).is_some_and(is_true)
     }
 
     /// Returns the absolute path in a setting.
@@ -209,6 +214,11 @@ fn parse_flags(arguments: &[String]) -> Result<Vec<(String, String)>, String> {
         flags.push((name.to_owned(), value.to_owned()));
     }
     Ok(flags)
+}
+
+/// Returns `true` unless the value of a Boolean flag is one of Go's spellings of `false`.
+pub(crate) fn is_true(value: &str) -> bool {
+    !["false", "f", "0"].contains(&&*value.to_lowercase())
 }
 
 /// Returns the settings of a configuration file under the names of the equivalent flags.

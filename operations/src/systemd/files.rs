@@ -174,7 +174,7 @@ fn saved_text(file: &HostFile) -> Option<String> {
 }
 
 /// Reads a regular file. Any other file, such as the `/dev/null` of a masked unit, is empty.
-pub(super) fn read_text(path: &Path) -> io::Result<String> {
+pub(crate) fn read_text(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
     if fs::metadata(path)?.is_file() {
         File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;

@@ -126,19 +126,6 @@ impl Unit {
         Ok(())
     }
 
-    /// Returns a configured mount point that contains etcd's data, but is not mounted.
-    pub(crate) fn missing_mount(&self) -> Option<PathBuf> {
-        let mounted = mount_points(&fs::read_to_string("/proc/self/mounts").ok()?);
-        let directories = [self.settings.data_dir(), self.settings.wal_dir()].map(|it| real(&it));
-        let configured = UnitFiles::on_disk("").configured_mount_points();
-
-        configured.iter().map(|point| real(point)).find(|point| {
-            point.parent().is_some()
-                && directories.iter().any(|directory| directory.starts_with(point))
-                && !mounted.contains(point)
-        })
-    }
-
     /// Returns `true` if etcd would start a new, empty cluster after losing its data.
     pub(crate) fn can_bootstrap(&self) -> bool {
         self.settings.get("initial-cluster-state") != Some("existing")
@@ -177,6 +164,19 @@ impl Unit {
             command.unset_variables.join(" ")
         )
     }
+}
+
+/// Returns a configured mount point that contains one of `directories`, but is not mounted.
+pub(crate) fn missing_mount<'a>(directories: impl Iterator<Item = &'a Path>) -> Option<PathBuf> {
+    let mounted = mount_points(&fs::read_to_string("/proc/self/mounts").ok()?);
+    let directories: Vec<_> = directories.map(real).collect();
+    let configured = UnitFiles::on_disk("").configured_mount_points();
+
+    configured.iter().map(|point| real(point)).find(|point| {
+        point.parent().is_some()
+            && directories.iter().any(|directory| directory.starts_with(point))
+            && !mounted.contains(point)
+    })
 }
 
 /// Resolves the symbolic links in the part of `path` that exists.

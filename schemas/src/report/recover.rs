@@ -74,6 +74,55 @@ pub struct RecoverReport {
     pub instructions: Vec<RecoverInstruction>,
 }
 
+/// The report of `etcdr recover`, with the reason why this host's etcd does not serve.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "RecoverReport")]
+#[non_exhaustive]
+pub struct RecoverWithCause {
+    /// The diagnosis, the recovery points and the steps that were run.
+    #[serde(flatten)]
+    pub report: RecoverReport,
+    /// The reason why this host's etcd does not serve its data, and the steps to try before
+    /// `instructions`. Absent if etcd serves, if the data is lost or corrupt, or if a source or an
+    /// action is named.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<RecoverCause>,
+}
+
+impl RecoverWithCause {
+    /// Adds a cause to a report.
+    #[must_use]
+    pub const fn new(report: RecoverReport, cause: Option<RecoverCause>) -> Self {
+        Self { report, cause }
+    }
+}
+
+/// The reason why a member does not serve, although its data may be intact.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct RecoverCause {
+    /// The cause as a stable code. Newer versions may add others.
+    ///
+    /// - The disk: `not_mounted`, `data_moved`, `disk_read_only`, `disk_full`.
+    ///
+    /// - The service: `held`, `runtime_stopped`, `kubelet_stopped`, `duplicate_manifest`,
+    ///   `image_unavailable`, `stopped`.
+    ///
+    /// - etcd: `certificates_expired`, `flag_rejected`, `exited`, `unknown`.
+    ///
+    /// - The other members: `peer_urls_blocked`, `peers_down`.
+    pub code: String,
+    /// The cause in words, followed by the reason if etcd must not be started.
+    pub summary: String,
+    /// Whether etcd may run on this host's data: `safe`, or `unverified` if the data cannot be
+    /// compared with the backups. Any other value is a reason not to start etcd: `held`,
+    /// `later_restore`, `other_cluster`, `other_data`, `not_a_member`, `force_new_cluster` or
+    /// `behind`.
+    pub start: String,
+    /// The steps that replace no data, in order. They start etcd only if `start` allows it.
+    pub steps: Vec<RecoverInstruction>,
+}
+
 /// The state of an etcd member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RecoverMember {

@@ -2,14 +2,15 @@
 
 use etcdr_operations::recover::{Situation, Verdict};
 use etcdr_schemas::escape::escape;
-use etcdr_schemas::report::RecoverReport;
+use etcdr_schemas::report::{RecoverReport, RecoverWithCause};
 
 use crate::commands::comparison;
 use crate::commands::progress_text::{format_list_item, render_instructions};
 use crate::text_wrap;
 
 /// Renders a run that changed nothing. The next steps come last, so that they stay on the screen.
-pub(super) fn render_recovery_preview(report: &RecoverReport, verdict: Verdict) -> String {
+pub(super) fn render_recovery_preview(preview: &RecoverWithCause, verdict: Verdict) -> String {
+    let report = &preview.report;
     let summary = match verdict {
         Verdict::Situation(situation) => describe_cluster_situation(situation),
         Verdict::ApiServerDown => "etcd is healthy, but the API server is not ready",
@@ -58,8 +59,30 @@ pub(super) fn render_recovery_preview(report: &RecoverReport, verdict: Verdict) 
         _ => " A restore is not recommended; --restore overrides this.",
     };
     lines.push(format!("Nothing was changed.{advice}"));
-    lines.extend(render_instructions(&report.instructions));
+    lines.extend(render_next_steps(preview, verdict));
     lines.join("\n")
+}
+
+/// Renders the cause and the steps that replace no data, and then the other instructions.
+fn render_next_steps(preview: &RecoverWithCause, verdict: Verdict) -> Vec<String> {
+    let mut instructions = preview.report.instructions.clone();
+    let Some(cause) = &preview.cause else { return render_instructions(&instructions) };
+    let mut lines =
+        vec![text_wrap::wrap_indented_for_stdout(&format!("Cause: {}.", cause.summary), 2)];
+    lines.extend(render_instructions(&cause.steps));
+
+    instructions.retain(|step| cause.steps.iter().all(|it| it.commands != step.commands));
+    if !instructions.is_empty() && !cause.steps.is_empty() {
+        let has_peers = preview.report.members.len() > 1;
+        let condition = if verdict.needs_restore() && has_peers {
+            "Restore only if that does not help, or if the other hosts are really lost."
+        } else {
+            "If that does not help:"
+        };
+        lines.extend([String::new(), condition.to_owned()]);
+    }
+    lines.extend(render_instructions(&instructions));
+    lines
 }
 
 /// Returns a one-line summary of the diagnosis.

@@ -111,6 +111,11 @@ impl StaticPod {
         self.parsed_manifest["metadata"]["name"].as_str()
     }
 
+    /// Returns the image of the main container.
+    pub(crate) fn image(&self) -> Option<&str> {
+        self.parsed_manifest.pointer(&self.container_json_pointer)?["image"].as_str()
+    }
+
     /// Maps a path in the container to the host. Returns `None` unless the path is on a `hostPath`
     /// volume. A container without any mounts is assumed to share the host's file system.
     pub(crate) fn host_path(&self, path: &Path) -> Option<PathBuf> {

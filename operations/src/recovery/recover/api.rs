@@ -2,8 +2,12 @@
 
 use std::path::PathBuf;
 
+use etcdr_schemas::report::RecoverCause;
+
+use super::cause::find_cause;
 use super::context::Context;
 use super::diagnosis::{Diagnosis, diagnose, diagnose_cluster};
+use super::report::remedy::Remedy;
 use super::request::{Action, LeaseChoice, Mode, RecoveryRequest};
 use super::{Outcome, run_request};
 use crate::Error;
@@ -30,17 +34,35 @@ pub async fn run_with_diagnosis(
     Ok((outcome, to_situation(diagnose_cluster(&facts))))
 }
 
-/// Like [`run`], with the options for a systemd host. Also returns the [`Verdict`].
+/// Like [`run`], with the options for a systemd host. Also returns the [`Verdict`] and the cause.
 ///
 /// # Errors
 /// Returns the same errors as [`run`].
-pub async fn run_with_options(
+pub async fn run_to_conclusion(
     request: &Request,
     options: &Options,
     context: &Context<'_>,
-) -> Result<(Outcome, Verdict), Error> {
-    let (outcome, facts) = run_request(&to_private(request, options), context).await?;
-    Ok((outcome, to_verdict(diagnose(&facts))))
+) -> Result<Conclusion, Error> {
+    let request = &to_private(request, options);
+    let (outcome, facts) = run_request(request, context).await?;
+    let diagnosis = diagnose(&facts);
+
+    let is_diagnosis = request.action == Action::Recover && !outcome.is_executed;
+    let cause = find_cause(&facts, diagnosis).filter(|_| is_diagnosis);
+    let cause = cause.map(|cause| Remedy { request, facts: &facts }.report(&cause));
+    Ok(Conclusion { outcome, verdict: to_verdict(diagnosis), cause })
+}
+
+/// The outcome of a run, with the diagnosis that it rests on.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Conclusion {
+    /// The report and the exit code.
+    pub outcome: Outcome,
+    /// The diagnosis.
+    pub verdict: Verdict,
+    /// The reason why this host's etcd does not serve its data, if the run looked for one.
+    pub cause: Option<RecoverCause>,
 }
 
 /// The options for one run of `etcdr recover`.

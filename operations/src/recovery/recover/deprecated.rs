@@ -11,7 +11,8 @@ use etcdr_schemas::manifest::{Alarm, Manifest, Member};
 use etcdr_schemas::report::{Instead, OfflineHash, RecoverMoment};
 use etcdr_schemas::{ClusterId, MemberId, RaftIndex, Revision, Term};
 
-use super::confirm;
+use super::api::{Options, Request, Verdict, run_to_conclusion};
+use super::context::Context;
 use super::diagnosis::{Diagnosis, diagnose};
 use super::execute::join::ClusterJoin;
 use super::host::api_server::ApiServerClient;
@@ -29,10 +30,25 @@ use super::probe::members::{self, MemberState, MemberStatus, Peer};
 use super::report::advice::RecoveryAdviser;
 use super::report::findings;
 use super::request::RecoveryRequest;
+use super::{Outcome, confirm};
 use crate::Error;
 use crate::kubernetes::kubeadm::{Host, MANIFESTS, StaticPod};
 use crate::setup::settings::Settings;
 use crate::snapshots::resolve::DATABASE;
+
+/// Like [`run_to_conclusion`], without the cause.
+///
+/// # Errors
+/// Returns the same errors as [`run_to_conclusion`].
+#[deprecated(note = "use `recover::run_to_conclusion`")]
+pub async fn run_with_options(
+    request: &Request,
+    options: &Options,
+    context: &Context<'_>,
+) -> Result<(Outcome, Verdict), Error> {
+    let conclusion = run_to_conclusion(request, options, context).await?;
+    Ok((conclusion.outcome, conclusion.verdict))
+}
 
 /// The status that a member reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,7 +111,7 @@ impl Members {
                 .partition(is_own);
 
         let known = PeerAddresses::of(own_members.iter().chain(&others));
-        let peers = members::query_peers(connect, others.clone(), &known).await;
+        let peers = members::query_peers(connect, others.clone(), &known, &[]).await;
         let cluster_id = snapshot.and_then(|snapshot| snapshot.cluster_id);
         let cluster_id = cluster_id.or(status.map(|status| status.cluster_id));
         Self {

@@ -80,10 +80,11 @@ pub(crate) fn diagnose_cluster(facts: &RecoveryFacts) -> Diagnosis {
     if is_own_cluster_replaced(facts) {
         return Diagnosis::Replaced;
     }
-    if let Some(problem) = diagnose_host(facts) {
-        return problem;
-    }
+    diagnose_host(facts).unwrap_or_else(|| diagnose_members(facts))
+}
 
+/// Diagnoses the members, whatever problems this host has.
+pub(crate) fn diagnose_members(facts: &RecoveryFacts) -> Diagnosis {
     match (facts.own_status_if_serving(), facts.serving_peer()) {
         (Some(own_status), _) => diagnose_serving_cluster(facts, own_status),
         (None, Some(_)) if facts.is_stopped_with_original_data && has_usable_data(facts) => {

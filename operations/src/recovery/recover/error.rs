@@ -45,6 +45,9 @@ pub enum RecoverError {
         /// The problem that must be fixed first.
         reason: String,
     },
+    /// etcd would not serve with any data, for this reason.
+    #[error("cannot recover this host, because new data would not help: {0}")]
+    EtcdCannotServe(String),
     /// The systemd unit could not be stopped or started.
     #[error("cannot control {unit}: {reason}")]
     UnitFailed {
@@ -164,6 +167,7 @@ impl Diagnose for RecoverError {
             Self::UnitNotReady { .. } => {
                 (NotCovered, NOTHING_CHANGED_NOTE, FIX_AND_REPEAT_ADVICE.into())
             }
+            Self::EtcdCannotServe(_) => (NotCovered, NOTHING_CHANGED_NOTE, fix_service_advice()),
             Self::UnitFailed { unit, .. } => (Failed, NOTHING_DELETED_NOTE, journal_advice(unit)),
             Self::ConsentRequired(_) => (NotCovered, NOTHING_CHANGED_NOTE, PREVIEW_ADVICE.into()),
             Self::NoSource => (NotCovered, NOTHING_CHANGED_NOTE, no_source_advice()),
@@ -232,6 +236,15 @@ pub(crate) fn wrap_error_after_changes(error: Error) -> Error {
 
 fn diagnose_advice() -> Message {
     message!["Run ", Subcommand::Recover, " to see the steps."]
+}
+
+fn fix_service_advice() -> Message {
+    message![
+        "Fix that first. If etcd must not start on its current data in the meantime, hold it down \
+         with ",
+        Subcommand::Recover.args(["--stop", "--yes"]),
+        "."
+    ]
 }
 
 fn list_sources_advice() -> Message {

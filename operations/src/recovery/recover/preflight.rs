@@ -13,6 +13,7 @@ use etcdr_schemas::{Diagnose as _, ExitCode, HasNotices as _, NoticeKind};
 
 use self::admission::check_can_join_cluster;
 use self::clients::ClientImpact;
+use super::cause::find_blocker;
 use super::context::Context;
 use super::error::RecoverError;
 use super::host::host_control::pod_for_existing_cluster;
@@ -80,7 +81,7 @@ pub(crate) async fn run_preflight_checks(
 
     match task {
         RecoveryTask::Restore(sources) => {
-            check_host(facts, host)?;
+            check_host(facts, host, false)?;
             let may_fall_back = request.action == Action::Recover;
             let verification = first_intact_source(
                 context,
@@ -96,7 +97,7 @@ pub(crate) async fn run_preflight_checks(
             *sources = vec![source];
         }
         RecoveryTask::JoinCluster(url, options) => {
-            check_host(facts, host)?;
+            check_host(facts, host, true)?;
             let (connect, _credentials) = connect_options(context, facts)?;
             let expectation = ExpectedCluster::new(facts, *options, request.force);
             check_can_join_cluster(host, &connect, url, &expectation, context.on_event).await?;
@@ -125,9 +126,9 @@ async fn pin_unverified_source(context: &Context<'_>, task: &mut RecoveryTask) {
     }
 }
 
-/// Checks that no host files are missing, that etcd's manifest can be edited, and that the disk is
-/// not full.
-fn check_host(facts: &RecoveryFacts, host: &LocalMember) -> Result<(), Error> {
+/// Checks that no host files are missing, that etcd's manifest can be edited, that the disk is not
+/// full, and that nothing is known to keep etcd from serving afterward.
+fn check_host(facts: &RecoveryFacts, host: &LocalMember, is_join: bool) -> Result<(), Error> {
     if let Some(file) = facts.host_health.missing_files.first() {
         return Err(Error::MissingFile(file.clone()));
     }
@@ -140,7 +141,11 @@ fn check_host(facts: &RecoveryFacts, host: &LocalMember) -> Result<(), Error> {
         }
         Runner::Systemd(unit) => check_unit(facts, unit)?,
     }
-    check_disk_space(facts, 0)
+    check_disk_space(facts, 0)?;
+    match find_blocker(facts, is_join) {
+        Some(cause) => Err(RecoverError::EtcdCannotServe(cause.describe()).into()),
+        None => Ok(()),
+    }
 }
 
 /// Checks that the disk has space for a database of `database_bytes`, plus a minimum reserve.

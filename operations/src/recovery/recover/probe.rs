@@ -1,12 +1,14 @@
 //! Collects the [`RecoveryFacts`] without changing anything on the host.
 
 pub(super) mod addresses;
+pub(super) mod archive_watch;
 pub(super) mod backups;
 mod comparison;
 pub(super) mod declarations;
 mod deleted;
 pub(super) mod facts;
 pub(super) mod files;
+pub(super) mod former_data;
 pub(super) mod health;
 pub(super) mod members;
 pub(super) mod platform;
@@ -17,22 +19,22 @@ pub(super) mod unit_probe;
 
 use std::io::Write as _;
 use std::path::Path;
-use std::time::Duration;
 
-use chrono::TimeDelta;
 use etcdr_node::ConnectOptions;
-use etcdr_repository::{Identities, unpack};
+use etcdr_repository::unpack;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{MemberId, NoticeKind, Revision};
 
 use self::addresses::PeerAddresses;
+use self::archive_watch::ArchiveWatch;
 use self::backups::AvailableBackups;
 use self::comparison::RecordReader;
 use self::declarations::StopDeclarations;
 use self::deleted::forget_undeleted_objects;
 use self::facts::RecoveryFacts;
 use self::files::{find_saved_tls_files, regular_file_content};
+use self::former_data::find_former_database;
 use self::health::HostHealth;
 use self::members::{MemberState, is_same_host};
 use self::platform::default_data_dir;
@@ -46,16 +48,10 @@ use super::host::service::Service;
 use super::request::{Action, JoinOptions, RecoveryRequest};
 use super::wait::PollTimer;
 use crate::Error;
-use crate::archive::{Finder, LastChange};
 use crate::kubernetes::kubeadm::Host;
 use crate::recovery::restore::open_source;
 use crate::snapshots::resolve::{Source, snapshot_in_backup_directory};
 use crate::support::this_host;
-
-/// The change archive is watched for progress only if its last change is more recent than this.
-const MAX_LAST_CHANGE_AGE: TimeDelta = TimeDelta::seconds(75);
-/// The maximum time to watch the change archive. It covers two of the default write intervals.
-const ARCHIVE_WATCH_TIMEOUT: Duration = Duration::from_secs(11);
 
 /// Examines this host, the backups and the members, and returns the results.
 pub(crate) async fn gather_facts(
@@ -76,6 +72,7 @@ pub(crate) async fn gather_facts(
 
     let (connect, _credentials) = connect_options(context, &facts)?;
     let reader = RecordReader::new(context, &connect);
+    let archive_watch = ArchiveWatch::start(context);
     // Backups at other addresses may turn out to be foreign only once their members have answered.
     loop {
         Box::pin(read_cluster(request, context, &connect, &reader, &recovery, &mut facts)).await;
@@ -95,15 +92,34 @@ pub(crate) async fn gather_facts(
         let mut wait = PollTimer::start(context.on_event);
         let comparison = Box::pin(find_splits(request, &reader, &mut facts));
         wait.run_attempt("the comparison of the data", comparison).await;
+        let inspection = Box::pin(inspect_service(request, context, &recovery, &mut facts));
+        PollTimer::start(context.on_event).run_attempt("the state of etcd", inspection).await;
     }
 
     if facts.current_peers().any(|peer| !peer.state.is_running()) {
         facts.members_declared_stopped = read_stop_declarations(context, &facts).await;
     }
-    if let Some(last_change) = last_change_to_watch(request, context, &facts) {
-        facts.is_archive_advancing = wait_for_new_archived_change(context, last_change).await;
-    }
+    facts.is_archive_advancing = archive_watch.is_advancing(request, context, &facts).await;
     Ok((facts, recovery))
+}
+
+/// Reads what may keep this host's etcd from serving.
+async fn inspect_service(
+    request: &RecoveryRequest,
+    context: &Context<'_>,
+    recovery: &Recovery,
+    facts: &mut RecoveryFacts,
+) {
+    let Some(member) = &facts.member else { return };
+    facts.service = Some(Service::new(recovery, member).inspect().await);
+    if facts.own_status_if_serving().is_some() {
+        return;
+    }
+
+    facts.blocked_peer_urls = members::find_blocked_peer_urls(facts.current_peers()).await;
+    if request.action == Action::Recover {
+        facts.former_database = find_former_database(context, facts).await;
+    }
 }
 
 /// Queries the members, compares them with the backups, and checks the local databases.
@@ -123,11 +139,11 @@ async fn read_cluster(
         timer().run_attempt("the replay of the WAL", replay::try_wal_replay(context, data)).await;
     }
 
-    let members = read_members(context, connect, facts);
+    let members = read_members(request, context, connect, facts);
     let mut listed = timer().run_attempt("the members to respond", members).await;
     if request.action == Action::Recover {
         if Box::pin(startup::wait_for_own_member(context, connect, facts)).await {
-            listed = Box::pin(read_members(context, connect, facts)).await;
+            listed = Box::pin(read_members(request, context, connect, facts)).await;
         }
         facts.api_server_problems =
             Box::pin(startup::check_api_servers(context, facts, recovery.kubernetes_dir())).await;
@@ -191,7 +207,9 @@ fn read_host_facts(
     if let Some(unit) = unit {
         health.adapt_to_unit(unit, saved_files);
     }
-    health.lost_address = host.as_ref().and_then(LocalMember::lost_address);
+    if let Some(member) = &host {
+        health.check_member(member, now);
+    }
 
     // A unit that failed to start, or that a package started, leaves a database without writes.
     let is_stub = |data: &LocalDatabase| {
@@ -284,6 +302,7 @@ pub(crate) fn connect_options(
 /// data may have started a new cluster. Returns the members that are listed anywhere but in the
 /// journal.
 async fn read_members(
+    request: &RecoveryRequest,
     context: &Context<'_>,
     connect: &ConnectOptions,
     facts: &mut RecoveryFacts,
@@ -306,9 +325,11 @@ async fn read_members(
     let known = PeerAddresses::of(&others).with_urls(facts.own_peer_urls());
     others.retain(|member| !is_own(member));
 
+    let own_members = facts.database.as_ref().map_or(&[][..], |data| &data.members);
+    let own_connect = members::own_probe_options(connect, own_members, &request.give_up);
     let (own_state, mut peers) = tokio::join!(
-        members::query_member_state(connect),
-        members::query_peers(connect, others, &known)
+        members::query_member_state(&own_connect),
+        members::query_peers(connect, others, &known, &request.give_up)
     );
 
     // Running members also list the members that were added after the last snapshot.
@@ -320,7 +341,7 @@ async fn read_members(
     };
     let added = listed.iter().filter(is_new).cloned().collect();
     let known = known.with_urls(listed.iter().flat_map(|it| &it.peer_urls).map(String::as_str));
-    peers.extend(members::query_peers(connect, added, &known).await);
+    peers.extend(members::query_peers(connect, added, &known, &request.give_up).await);
 
     // On a host without static pod manifests, the peers may include this host's member under
     // another address.
@@ -471,52 +492,4 @@ async fn read_stop_declarations(context: &Context<'_>, facts: &RecoveryFacts) ->
             context.report_notice(&NoticeKind::RecoverStopsUnreadable.with(text));
             Vec::new()
         })
-}
-
-/// Returns the last archived change if the change archive should be watched, because the
-/// unreachable members might still be serving.
-fn last_change_to_watch(
-    request: &RecoveryRequest,
-    context: &Context<'_>,
-    facts: &RecoveryFacts,
-) -> Option<LastChange> {
-    let may_serve_elsewhere = facts.own_member_state.status_if_serving().is_none()
-        && facts.serving_peer().is_none()
-        && facts.peers.iter().any(|peer| peer.state == MemberState::Unreachable);
-    let may_restore = !request.force
-        && !facts.are_backups_from_clone
-        && matches!(
-            request.action,
-            Action::Recover | Action::RestoreBackup(_) | Action::RestoreDirectory(_)
-        );
-
-    let is_recent =
-        |last_change: &LastChange| (context.clock)() - last_change.at < MAX_LAST_CHANGE_AGE;
-    facts
-        .backups
-        .last_archived_change
-        .filter(|last_change| may_serve_elsewhere && may_restore && is_recent(last_change))
-}
-
-/// Watches the change archive, and returns `true` if it stores a change that was received after the
-/// watch started.
-async fn wait_for_new_archived_change(context: &Context<'_>, last_change: LastChange) -> bool {
-    let Ok(repository) = context.settings.open().await else { return false };
-    let identities = Identities::none();
-    let started = (context.clock)();
-
-    let mut wait = PollTimer::start(context.on_event);
-    let waiting_for = "new changes in the archive, in case the unreachable members are serving";
-    while wait.sleep_before_retry(ARCHIVE_WATCH_TIMEOUT, waiting_for).await {
-        let finder =
-            Finder::new(&repository, &context.settings.config.cluster, &identities, started);
-        if let Ok(Some(newest)) = finder.last_change().await
-            && newest.revision > last_change.revision
-            && newest.at > started
-        {
-            return true;
-        }
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    }
-    false
 }

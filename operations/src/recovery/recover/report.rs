@@ -5,3 +5,4 @@ mod choice;
 pub(super) mod findings;
 pub(super) mod instructions;
 pub(super) mod manual;
+pub(super) mod remedy;

@@ -32,9 +32,11 @@ use crate::archive::MassDeletion;
 use crate::kubernetes::kubeadm::{Host, MANIFESTS, StaticPod};
 use crate::recovery::records::RecordEvidence;
 
+mod causes;
 mod identity;
 mod lineages;
 mod properties;
+mod waits;
 
 const OLD_CLUSTER_ID: ClusterId = ClusterId(0xa);
 const NEW_CLUSTER_ID: ClusterId = ClusterId(0xb);

@@ -239,9 +239,30 @@ fn snapshot_files_are_sources_as_they_are_for_restore() {
 
             host.hold_containers(false);
             let output = host.run(&[&source, "--restore", "--yes", "--warnings-ok"]);
-            output.assert_ok();
-            assert_eq!(host.value(), "one", "{source}");
+            let output = output.assert_ok();
+            assert_eq!(host.value(), "one", "{source}: {}{}", output.stdout_text(), output.stderr);
         }
+    });
+}
+
+#[test]
+fn database_that_etcd_was_still_creating_is_not_corrupt() {
+    run_isolated(|| {
+        let host = Host::new();
+        host.put("one");
+        host.save();
+        host.lose_data();
+
+        let (database, complete) = (host.database(), host.backup.path("complete"));
+        fs::rename(&database, &complete).unwrap();
+        fs::write(&database, "").unwrap();
+        let mut restore = host.recover(&["--restore", "--yes", "--warnings-ok"]);
+        let mut restore = BackgroundProcess::start(&mut restore, &host.backup.dir().join("log"));
+        // The command reads the database at once, and then waits 5 s for the lock on the WAL.
+        (0..2).for_each(|_| wait_for_next_second());
+        fs::rename(&complete, &database).unwrap();
+
+        assert_eq!((restore.wait(), host.value().as_str()), (0, "one"), "{}", restore.log());
     });
 }
 

@@ -72,6 +72,10 @@ impl Recovery {
         &self.recovery_dir
     }
 
+    pub(super) fn manifests_dir(&self) -> &Path {
+        &self.manifests_dir
+    }
+
     /// Returns the directory that contains the manifests directory and the kubeconfig files.
     pub(crate) fn kubernetes_dir(&self) -> &Path {
         self.recovery_dir.parent().unwrap_or(&self.recovery_dir)
@@ -242,7 +246,12 @@ impl Recovery {
         }
         let is_locked = || is_in_use(&host.data_dir).unwrap_or(false);
         stop_process(&host.etcd_process_filter(), ETCD_GRACE_PERIOD, is_locked, "etcd", on_event)
-            .await
+            .await?;
+
+        // A leader keeps its caches until its lease expires, and would apply them to the restored
+        // cluster as soon as any API server is back. The restart after that reports any error.
+        let _ = self.restart_controllers();
+        Ok(())
     }
 
     /// Restarts the kubelet, if this host has one.

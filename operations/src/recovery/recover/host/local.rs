@@ -113,6 +113,18 @@ impl LocalDatabase {
         database
     }
 
+    /// Reads the database again if it could not be opened. An etcd that starts without data creates
+    /// the file before its buckets.
+    pub(crate) async fn reopen_if_unreadable(&mut self) {
+        if self.revision.is_none()
+            && let Ok(source) = inspect_database(&self.path)
+        {
+            (self.revision, self.corruption) = (Some(source.facts.revision), None);
+            self.load_members_and_alarms(&source);
+            self.check_integrity().await;
+        }
+    }
+
     /// Copies the members and the CORRUPT alarm from an inspected database or a replay result.
     pub(crate) fn load_members_and_alarms(&mut self, source: &RestoreSource) {
         self.members = members_of(source);

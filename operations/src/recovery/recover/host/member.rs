@@ -10,6 +10,7 @@ use crate::kubernetes::kubeadm::{
     Host, format_initial_cluster, has_any_peer_url, parse_initial_cluster, parse_listen_address,
 };
 use crate::snapshots::resolve::DATABASE;
+use crate::support::process_settings::is_true;
 use crate::support::this_host;
 use crate::systemd::Unit;
 
@@ -89,6 +90,19 @@ impl LocalMember {
             Runner::StaticPod(host) => host.etcd.flag(name),
             Runner::Systemd(unit) => unit.settings.get(name),
         }
+    }
+
+    /// Returns the value of a flag on etcd's command line, which may be empty.
+    pub(crate) fn argument(&self, name: &str) -> Option<&str> {
+        match &self.runner {
+            Runner::StaticPod(host) => host.etcd.flag(&name.replace('_', "-")),
+            Runner::Systemd(unit) => unit.settings.argument(name),
+        }
+    }
+
+    /// Returns `true` if etcd would remove all other members when it starts.
+    pub(crate) fn forces_new_cluster(&self) -> bool {
+        self.setting("force-new-cluster").is_some_and(is_true)
     }
 
     /// Returns the path on this host that one of etcd's settings refers to.

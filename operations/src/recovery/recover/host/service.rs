@@ -5,6 +5,7 @@ use etcdr_repository::HostFile;
 
 use super::host_control::Recovery;
 use super::member::{LocalMember, Runner};
+use super::status::ServiceStatus;
 use super::unit_control::UnitControl;
 use crate::Error;
 use crate::kubernetes::kubeadm::Host;
@@ -29,6 +30,16 @@ impl<'a> Service<'a> {
         match self {
             Self::StaticPods(recovery, _) => recovery.is_stopped(),
             Self::Systemd(unit) => unit.is_held(),
+        }
+    }
+
+    /// Reads the state of etcd, and of what runs it.
+    pub(crate) async fn inspect(&self) -> ServiceStatus {
+        match self {
+            Self::StaticPods(recovery, host) => {
+                ServiceStatus::of_pod(host, recovery.manifests_dir(), self.is_running().await).await
+            }
+            Self::Systemd(unit) => ServiceStatus::of_unit(unit.unit).await,
         }
     }
 

@@ -34,7 +34,7 @@ const RESTART_DELAY: Duration = Duration::from_secs(2);
 pub(crate) struct UnitControl<'a> {
     recovery: &'a Recovery,
     member: &'a LocalMember,
-    unit: &'a Unit,
+    pub(super) unit: &'a Unit,
     /// The number of times that this run has started the unit.
     starts: AtomicU32,
 }

@@ -1,13 +1,17 @@
 //! Reads the recovery points and the saved host files from the repository.
 
+use std::future::ready;
+use std::path::PathBuf;
+
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Loss, Repository, SnapshotName};
 use etcdr_schemas::lineage::{Break, BreakKind, State};
 use etcdr_schemas::manifest::{ImageKind, Manifest, Member};
 use etcdr_schemas::report::{RecoverMoment, SnapshotSummary, TimelinePeriod};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
+use futures_util::{StreamExt as _, stream};
 
-use super::files::SavedFiles;
+use super::files::{SavedFiles, is_same_host_name};
 use super::members::is_same_host;
 use crate::Error;
 use crate::archive::{
@@ -32,10 +36,12 @@ use crate::support::this_host;
 const MAX_MASS_DELETION_AGE: TimeDelta = TimeDelta::hours(6);
 /// The maximum number of etcd clusters to compare if several save under one cluster name.
 const MAX_COMPARED_CLUSTERS: usize = 8;
-/// The maximum number of snapshots to search for host files if this host has lost some.
+/// The maximum number of snapshots to search for host files if this host has lost some. In older
+/// snapshots, only files that were saved under this host's name are found.
 const MAX_SNAPSHOTS_IF_FILES_MISSING: usize = 200;
 /// The maximum number of snapshots to search for host files if none appear to be missing.
 const MAX_SNAPSHOTS_IF_FILES_PRESENT: usize = 5;
+const MAX_CONCURRENT_READS: usize = 16;
 
 /// The backups that are available for a recovery.
 #[derive(Debug, Clone, Default)]
@@ -73,6 +79,8 @@ pub(crate) struct AvailableBackups {
     pub(crate) cluster_uid: Option<String>,
     /// The saved host files that apply to this host.
     pub(crate) host_files: Option<SavedFiles>,
+    /// This host's data directory in its saved settings: the newest, and the last before `loss`.
+    pub(crate) saved_data_dirs: Vec<PathBuf>,
     /// Sentences for the report about drills and read errors.
     pub(crate) notes: Vec<String>,
 }
@@ -236,10 +244,37 @@ impl AvailableBackups {
             Err(error) => self.notes.push(format!("Cannot open the newest snapshot: {error}")),
         }
 
-        if !identities.is_empty() {
-            self.host_files =
-                find_saved_host_files(context, &repository, &finder, snapshots, host).await?;
+        if identities.is_empty() {
+            return Ok(());
         }
+        self.read_host_files(request, context, &finder, snapshots, host).await
+    }
+
+    /// Reads this host's saved files, and the data directories that they name.
+    async fn read_host_files(
+        &mut self,
+        request: &RecoveryRequest,
+        context: &Context<'_>,
+        finder: &Finder<'_>,
+        snapshots: &[SnapshotSummary],
+        host: Option<&Host>,
+    ) -> Result<(), Error> {
+        self.host_files = find_saved_host_files(context, finder, snapshots, host).await?;
+
+        // The agent also saves the settings with which the member has started empty.
+        let before_loss = self.loss.as_ref().and(self.snapshot_manifest.as_ref());
+        let position =
+            before_loss.and_then(|last| snapshots.iter().position(|it| it.id == last.id));
+        let mut earlier = None;
+        if let Some(snapshots) = position.and_then(|position| snapshots.get(position..))
+            && request.action == Action::Recover
+        {
+            earlier = find_saved_host_files(context, finder, snapshots, host).await.ok().flatten();
+        }
+
+        let data_dir = |it: &SavedFiles| it.data_dir(&context.host_name, request.unit.as_deref());
+        self.saved_data_dirs =
+            self.host_files.iter().chain(&earlier).filter_map(data_dir).collect();
         Ok(())
     }
 
@@ -446,7 +481,6 @@ fn describe_newest_backup(point_time: DateTime<Utc>, now: DateTime<Utc>) -> Stri
 /// Searches the newest snapshots for the host files that apply to this host.
 async fn find_saved_host_files(
     context: &Context<'_>,
-    repository: &Repository,
     finder: &Finder<'_>,
     snapshots: &[SnapshotSummary],
     host: Option<&Host>,
@@ -460,9 +494,32 @@ async fn find_saved_host_files(
         Some(host) => saved.peer_urls == host.peer_urls,
         None => saved.peer_urls.split(',').any(|url| this_host::has_url(&context.host_name, url)),
     };
-    let Finder { cluster, identities, .. } = *finder;
+    let Finder { repository, cluster, identities, .. } = *finder;
     let name = Some(context.host_name.as_str());
-    Ok(SavedFiles::find_for_host(repository, cluster, ids, identities, is_this_host, name).await?)
+    let find = |ids: Vec<SnapshotId>| {
+        SavedFiles::find_for_host(
+            repository,
+            cluster,
+            ids.into_iter(),
+            identities,
+            is_this_host,
+            name,
+        )
+    };
+    let is_own = |saved: &SavedFiles| saved.data_dir(&context.host_name, None).is_some();
+    let recent = find(ids.collect()).await?;
+    if is_complete || recent.as_ref().is_some_and(is_own) {
+        return Ok(recent);
+    }
+
+    // `prune` keeps the last files of a lost host, however many snapshots follow them.
+    let read = async |summary: &SnapshotSummary| {
+        let saver = repository.manifest(cluster, &summary.id).await.ok()?.manifest.files?.host?;
+        is_same_host_name(&saver, &context.host_name).then_some(summary.id)
+    };
+    let older = stream::iter(snapshots.iter().skip(limit)).map(read).buffered(MAX_CONCURRENT_READS);
+    let older = older.filter_map(ready).take(MAX_SNAPSHOTS_IF_FILES_PRESENT).collect().await;
+    Ok(find(older).await.ok().flatten().filter(is_own).or(recent))
 }
 
 #[cfg(test)]

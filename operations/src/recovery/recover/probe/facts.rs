@@ -21,6 +21,7 @@ use crate::kubernetes::kubeadm::Host;
 use crate::recovery::recover::host::journal::Journal;
 use crate::recovery::recover::host::local::LocalDatabase;
 use crate::recovery::recover::host::member::LocalMember;
+use crate::recovery::recover::host::status::ServiceStatus;
 use crate::recovery::recover::request::{Action, JoinOptions};
 use crate::systemd::Unit;
 
@@ -38,11 +39,15 @@ pub(crate) struct RecoveryFacts {
     /// The reason why the systemd unit that runs etcd cannot be used.
     pub(crate) unit_problem: Option<String>,
     pub(crate) host_health: HostHealth,
+    /// The state of etcd's service, or `None` if this host has no known member.
+    pub(crate) service: Option<ServiceStatus>,
     pub(crate) data_dir: PathBuf,
     /// The database in the data directory, or `None` if there is neither a database nor a WAL.
     pub(crate) database: Option<LocalDatabase>,
     /// The other databases on this host. They are listed only if the run may restore.
     pub(crate) database_copies: Vec<LocalDatabase>,
+    /// The member's data in another directory, if the member has none where it looks now.
+    pub(crate) former_database: Option<LocalDatabase>,
     /// The database that `--from` or `--undo` refers to.
     pub(crate) requested_database: Option<LocalDatabase>,
 
@@ -54,6 +59,8 @@ pub(crate) struct RecoveryFacts {
     pub(crate) api_server_problems: Vec<String>,
     /// The members on other hosts, sorted by name.
     pub(crate) peers: Vec<Peer>,
+    /// The peer URLs of running members to which this host cannot connect, by member name.
+    pub(crate) blocked_peer_urls: Vec<(String, String)>,
     pub(crate) stop_declarations: StopDeclarations,
     /// The members that have recorded in the repository that they are stopped.
     pub(crate) members_declared_stopped: Vec<MemberId>,
@@ -88,14 +95,17 @@ impl RecoveryFacts {
             member: None,
             unit_problem: None,
             host_health: HostHealth::default(),
+            service: None,
             data_dir,
             database: None,
             database_copies: Vec::new(),
+            former_database: None,
             requested_database: None,
             own_member_state: MemberState::ConnectionRefused,
             is_own_member_starting: false,
             api_server_problems: Vec::new(),
             peers: Vec::new(),
+            blocked_peer_urls: Vec::new(),
             stop_declarations: StopDeclarations::default(),
             members_declared_stopped: Vec::new(),
             backups: AvailableBackups::default(),
@@ -391,6 +401,19 @@ impl RecoveryFacts {
     pub(crate) fn serves_wrong_data(&self) -> bool {
         self.own_member_state.status_if_serving().is_some()
             && self.own_status_if_serving().is_none()
+    }
+
+    /// Returns `true` if this host's member has no data, or has started a new cluster.
+    pub(crate) fn has_started_empty(&self) -> bool {
+        let is_empty = |data: &LocalDatabase| {
+            // A member that fails to start leaves a database without buckets, and no WAL.
+            data.revision.map_or(data.cluster_id.is_none(), |it| it == Revision::FIRST)
+                || self.is_foreign_cluster(data.cluster_uid.as_deref())
+        };
+        let is_new = |split: &Split| split.own_side().is_some() && split.shared_until.is_none();
+        self.database.as_ref().is_none_or(is_empty)
+            || self.break_from_backups(&self.own_member_state) == Some(BreakKind::Reset)
+            || self.backup_splits.iter().any(is_new)
     }
 
     /// Returns the states of the peers and of this host's member.

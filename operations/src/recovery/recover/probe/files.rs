@@ -139,8 +139,7 @@ impl SavedFiles {
             return Some(urls.split(',').any(|url| this_host::has_url(host_name, url)));
         }
 
-        let short = |name: &str| name.split('.').next().map(str::to_lowercase);
-        Some(short(saver?) == short(host_name))
+        Some(is_same_host_name(saver?, host_name))
     }
 
     /// Drops the files of another host, except those that are the same on all hosts. A unit's files
@@ -149,6 +148,12 @@ impl SavedFiles {
         let has_unit = self.files.iter().any(|it| it.path.extension() == Some("service".as_ref()));
         self.files
             .retain(|it| is_k3s_or_rke2_token(&it.path) || is_authority(&it.path) && !has_unit);
+    }
+
+    /// Returns the data directory in the saved settings of the host `host_name`.
+    pub(crate) fn data_dir(&self, host_name: &str, unit: Option<&str>) -> Option<PathBuf> {
+        let of_unit = || Some(saved_unit(&self.files, host_name, unit)?.settings.data_dir());
+        self.host.as_ref().map(|host| host.data_dir.clone()).or_else(of_unit)
     }
 
     /// Returns the saved content of the regular file at `path`, or `None` if it was not saved.
@@ -178,6 +183,12 @@ impl SavedFiles {
         };
         self.files.iter().filter(differs).map(|file| file.path.clone()).collect()
     }
+}
+
+/// Compares two host names without their domains.
+pub(super) fn is_same_host_name(first: &str, second: &str) -> bool {
+    let short = |name: &str| name.split('.').next().map(str::to_lowercase);
+    short(first) == short(second)
 }
 
 /// Returns the etcd unit among the files that the host `host_name` saved.

@@ -4,14 +4,17 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, Utc};
-use etcdr_node::{ProcessFilter, certificate_expires};
+use etcdr_node::{ProcessFilter, certificate_expires, verifies_etcd_certificates};
 use etcdr_restore_engine::restore::free_space;
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
 
 use super::files::SavedFiles;
 use crate::kubernetes::kubeadm::{API_SERVER, ETCD, Host, StaticPod};
 use crate::recovery::recover::host::host_control::Recovery;
 use crate::recovery::recover::host::local::list_paths_with_prefix;
-use crate::systemd::{Unit, replaces_template};
+use crate::recovery::recover::host::member::LocalMember;
+use crate::systemd::{Unit, missing_mount, replaces_template};
 
 /// The free space in bytes below which a disk is considered full.
 pub const MIN_FREE_BYTES: u64 = 64 << 20;
@@ -42,6 +45,14 @@ pub(crate) struct HostHealth {
     pub(crate) is_kubelet_stopped: bool,
     /// An address that etcd is configured to listen on, and that this host does not have.
     pub(crate) lost_address: Option<IpAddr>,
+    /// The configured mount point of etcd's data, if it is not mounted.
+    pub(crate) unmounted_disk: Option<PathBuf>,
+    /// A directory of etcd's that is on a read-only file system.
+    pub(crate) read_only_directory: Option<PathBuf>,
+    /// The expired certificates that the member uses, each with the flag that names it.
+    pub(crate) expired_member_certificates: Vec<(&'static str, PathBuf)>,
+    /// `true` if etcdr would connect to the member even with an expired certificate.
+    pub(crate) accepts_any_certificate: bool,
     /// The files on this host that are identical on every control-plane host.
     pub(crate) shared_files: Vec<PathBuf>,
 }
@@ -93,14 +104,29 @@ impl HostHealth {
 
     /// Checks a kubeadm host for expired certificates, missing files and a stopped kubelet.
     pub(crate) fn check_kubeadm_host(&mut self, host: &Host, now: DateTime<Utc>) {
-        let is_expired = |path: &PathBuf| {
-            certificate_expires(path).is_ok_and(|expires_at| expires_at < now.timestamp())
-        };
-        self.expired_certificates = host.certificates().into_iter().filter(is_expired).collect();
+        self.expired_certificates = host.certificates();
+        self.expired_certificates.retain(|path| is_expired(path, now));
 
         self.missing_files = host.missing_files();
         self.missing_files.retain(|path| !self.restorable_files.contains(path));
         self.is_kubelet_stopped = !ProcessFilter::in_host_network("kubelet").is_running();
+    }
+
+    /// Checks the addresses, the disks and the certificates of a member on either platform.
+    pub(crate) fn check_member(&mut self, member: &LocalMember, now: DateTime<Utc>) {
+        self.lost_address = member.lost_address();
+        self.unmounted_disk = missing_mount(member.directories());
+        self.read_only_directory = member.directories().find(|it| is_read_only(it)).map(Into::into);
+
+        self.accepts_any_certificate = !verifies_etcd_certificates();
+        let uses = [
+            (&member.connect.endpoint, ["cert-file", "trusted-ca-file"]),
+            (&member.peer_urls, ["peer-cert-file", "peer-trusted-ca-file"]),
+        ];
+        let flags = uses.into_iter().filter(|(url, _)| url.starts_with("https"));
+        let flags = flags.flat_map(|(_, flags)| flags);
+        let files = flags.filter_map(|flag| Some((flag, member.setting_path(flag)?)));
+        self.expired_member_certificates = files.filter(|(_, it)| is_expired(it, now)).collect();
     }
 
     /// Adapts the findings about saved files to a host whose etcd runs as `unit`.
@@ -142,6 +168,16 @@ impl HostHealth {
         missing.dedup();
         missing
     }
+}
+
+fn is_expired(certificate: &Path, now: DateTime<Utc>) -> bool {
+    certificate_expires(certificate).is_ok_and(|expires_at| expires_at < now.timestamp())
+}
+
+/// Returns `true` if `directory` is on a read-only file system, or would be once it is created.
+fn is_read_only(directory: &Path) -> bool {
+    let existing = directory.ancestors().find(|ancestor| ancestor.is_dir());
+    existing.is_some_and(|it| access(it, Access::WRITE_OK) == Err(Errno::ROFS))
 }
 
 /// Returns the free space in bytes on the disk that contains `directory`, or that will contain it

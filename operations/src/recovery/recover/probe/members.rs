@@ -23,6 +23,9 @@ use crate::recovery::recover::host::local::{KUBE_SYSTEM_KEY, object_uid};
 /// The maximum number of members in a merged member list.
 const MAX_MERGED_MEMBERS: usize = 32;
 const TCP_CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+/// The timeout of the one check of a host that the operator has given up. It lets a lost SYN be
+/// repeated.
+const GIVEN_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The status that a member reports about itself and its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -159,14 +162,20 @@ pub(crate) async fn query_peers(
     connect: &ConnectOptions,
     members: Vec<Member>,
     known: &PeerAddresses,
+    given_up: &[String],
 ) -> Vec<Peer> {
     let query_peer = async |mut member: Member| {
         if member.client_urls.is_empty() {
             member.client_urls = assumed_client_urls(&member, &connect.endpoint);
         }
-        let ((observed_at, mut state), listens) =
-            tokio::join!(probe_peer(connect, &member, known), listens_for_peers(&member));
-        if listens && !state.is_running() {
+        let is_given_up = given_up.contains(&member.name);
+        let limit = if is_given_up { GIVEN_UP_TIMEOUT } else { TCP_CONNECT_TIMEOUT };
+        let ((observed_at, mut state), listens) = tokio::join!(
+            probe_peer(connect, &member, known, limit),
+            is_any_port_open(&member.peer_urls, limit)
+        );
+        // The client port may be closed to this host.
+        if listens == Some(true) && !state.is_running() {
             state = MemberState::NotReady;
         }
         member.client_urls.sort_by_key(|url| Some(url) != observed_at.as_ref());
@@ -184,11 +193,46 @@ fn assumed_client_urls(member: &Member, endpoint: &str) -> Vec<String> {
     hosts.map(|(host, _)| format!("{scheme}://{host}:{port}")).collect()
 }
 
-/// Returns `true` if the member's peer port is open. Its client port may be closed to this host.
-async fn listens_for_peers(member: &Member) -> bool {
+/// Returns the options for querying this host's member, whose database lists `members`. A member
+/// without quorum may not respond at all, so the wait is short if the operator has given up the
+/// hosts that a quorum needs.
+pub(crate) fn own_probe_options(
+    connect: &ConnectOptions,
+    members: &[Member],
+    given_up: &[String],
+) -> ConnectOptions {
+    let lost = members.iter().filter(|member| given_up.contains(&member.name)).count();
+    let mut options = connect.clone();
+    // The database does not show which members vote, so one of two may be a learner.
+    if 2 * lost > members.len() {
+        options.dial_timeout = options.dial_timeout.min(GIVEN_UP_TIMEOUT);
+        options.command_timeout = options.command_timeout.min(GIVEN_UP_TIMEOUT);
+    }
+    options
+}
+
+/// Returns the name and the peer URLs of each member that accepts connections only from clients.
+pub(crate) async fn find_blocked_peer_urls(
+    peers: impl Iterator<Item = &Peer>,
+) -> Vec<(String, String)> {
+    let check = async |member: &Member| {
+        let is_open = |urls| is_any_port_open(urls, TCP_CONNECT_TIMEOUT);
+        // etcd opens its peer port first and closes it last, but it may be restarting.
+        let is_blocked = !is_open(&member.peer_urls).await?
+            && is_open(&member.client_urls).await?
+            && !is_open(&member.peer_urls).await?;
+        is_blocked.then(|| (member.name.clone(), member.peer_urls.join(",")))
+    };
+    let running = peers.filter(|peer| peer.state.is_running());
+    join_all(running.map(|peer| check(&peer.member))).await.into_iter().flatten().collect()
+}
+
+/// Returns whether any of `urls` accepts a connection, or `None` if none leads to another host.
+async fn is_any_port_open(urls: &[String], limit: Duration) -> Option<bool> {
     let is_remote = |url: &&String| url.starts_with("http") && !is_loopback_url(url);
-    let urls = member.peer_urls.iter().filter(is_remote).take(MAX_CLIENT_URLS);
-    join_all(urls.map(|url| connect_to_port(url))).await.contains(&Some(Ok(())))
+    let urls = urls.iter().filter(is_remote).take(MAX_CLIENT_URLS);
+    let results = join_all(urls.map(|url| connect_to_port(url, limit))).await;
+    results.into_iter().flatten().map(|result| result.is_ok()).max()
 }
 
 /// Returns the most informative state of `member`, and the client URL at which it was observed.
@@ -196,9 +240,10 @@ async fn probe_peer(
     connect: &ConnectOptions,
     member: &Member,
     known: &PeerAddresses,
+    connect_limit: Duration,
 ) -> (Option<String>, MemberState) {
     let urls = remote_urls(member);
-    let ports = join_all(urls.iter().map(|url| state_if_port_closed(url))).await;
+    let ports = join_all(urls.iter().map(|url| state_if_port_closed(url, connect_limit))).await;
     let (open, closed): (Vec<_>, Vec<_>) =
         urls.into_iter().zip(ports).partition(|(_, state)| state.is_none());
     // A refusal at one address does not prove that the member is down at an unreachable one.
@@ -258,7 +303,7 @@ fn remote_urls(member: &Member) -> Vec<String> {
 /// Queries the state of the member at `connect.endpoint`.
 pub(crate) async fn query_member_state(connect: &ConnectOptions) -> MemberState {
     // Without certificates, the client fails before it connects, so check the port separately.
-    match state_if_port_closed(&connect.endpoint).await {
+    match state_if_port_closed(&connect.endpoint, TCP_CONNECT_TIMEOUT).await {
         Some(state) => state,
         None => state_of(probe_endpoint(connect.clone()).await, &connect.endpoint).await,
     }
@@ -274,7 +319,7 @@ async fn state_of(probed: Result<ReachableMember, NodeError>, endpoint: &str) ->
         }
         // Check the port again, because an etcd in a crash loop may have exited since the first
         // check.
-        Err(error) => state_if_port_closed(endpoint)
+        Err(error) => state_if_port_closed(endpoint, TCP_CONNECT_TIMEOUT)
             .await
             .unwrap_or_else(|| MemberState::Unqueryable(error.to_string())),
     }
@@ -282,23 +327,23 @@ async fn state_of(probed: Result<ReachableMember, NodeError>, endpoint: &str) ->
 
 /// Returns `ConnectionRefused` or `Unreachable` if a TCP connection to the endpoint fails. Returns
 /// `None` if the port is open, or if the endpoint is not a TCP address.
-async fn state_if_port_closed(endpoint: &str) -> Option<MemberState> {
+async fn state_if_port_closed(endpoint: &str, limit: Duration) -> Option<MemberState> {
     if endpoint.starts_with("unix") {
         return None;
     }
-    Some(match connect_to_port(endpoint).await?.err()? {
+    Some(match connect_to_port(endpoint, limit).await?.err()? {
         ErrorKind::ConnectionRefused => MemberState::ConnectionRefused,
         _ => MemberState::Unreachable,
     })
 }
 
 /// Opens a TCP connection to a URL. Returns `None` if the URL has no host or no port.
-async fn connect_to_port(endpoint: &str) -> Option<Result<(), ErrorKind>> {
+async fn connect_to_port(endpoint: &str, limit: Duration) -> Option<Result<(), ErrorKind>> {
     let address = endpoint.split_once("://").map_or(endpoint, |(_, address)| address);
     let url = Url::parse(&format!("tcp://{address}")).ok()?;
     let address = format!("{}:{}", url.host_str()?, url.port()?);
 
-    Some(match timeout(TCP_CONNECT_TIMEOUT, TcpStream::connect(address)).await {
+    Some(match timeout(limit, TcpStream::connect(address)).await {
         Ok(connected) => connected.map(drop).map_err(|error| error.kind()),
         Err(_) => Err(ErrorKind::TimedOut),
     })
@@ -440,7 +485,7 @@ mod tests {
             let (id, name, peer_urls) = (MemberId(1), "m".to_owned(), Vec::new());
             let member = Member { id, name, peer_urls, client_urls, learner: false };
             let peer =
-                query_peers(&connect, vec![member], &PeerAddresses::default()).await.remove(0);
+                query_peers(&connect, vec![member], &PeerAddresses::default(), &[]).await.remove(0);
             assert_eq!((peer.state.code(), peer.client_url()), (code, url), "{urls:?}");
         }
     }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use super::files::{SavedFiles, is_k3s_or_rke2_token};
 
 /// The default etcd data directories of Linux packages and Kubernetes distributions.
-const DEFAULT_DATA_DIRS: [&str; 4] = [
+pub(super) const DEFAULT_DATA_DIRS: [&str; 4] = [
     "/var/lib/etcd",
     "/var/lib/etcd/default",
     "/var/lib/rancher/k3s/server/db/etcd",

@@ -92,6 +92,7 @@ pub(crate) async fn try_wal_replay(context: &Context<'_>, database: &mut LocalDa
     let local_result = match build_database_from_wal(context, &local_replay, None).await {
         Err(error) if is_file_lock_error(&error) => {
             database.wal = WalReplayState::Locked;
+            database.reopen_if_unreadable().await;
             return;
         }
         result => result.ok(),

@@ -57,7 +57,7 @@ pub(crate) fn check_unit(facts: &RecoveryFacts, unit: &Unit) -> Result<(), Recov
     let mut files = unit.settings.referenced_files().into_iter();
     let missing = files.find(|it| !it.exists() && saved.is_none_or(|s| s.content(it).is_none()));
 
-    let reason = if let Some(point) = unit.missing_mount() {
+    let reason = if let Some(point) = &facts.host_health.unmounted_disk {
         format!("{} is not mounted", point.display())
     } else if let Some(file) = missing {
         format!("{} is missing, and no snapshot has a copy of it", file.display())

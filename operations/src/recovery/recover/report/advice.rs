@@ -7,10 +7,12 @@ use etcdr_schemas::message::{SuggestedCommand, quote};
 use etcdr_schemas::report::RecoverInstruction;
 
 use super::choice::{choose_between_backups_and_others, choose_between_clusters};
-use super::manual::instruction_without_host;
+use super::manual::{host_instruction, instruction_without_host};
+use super::remedy::Remedy;
 use crate::kubernetes::kubeadm::is_shared_across_hosts;
+use crate::recovery::recover::cause::{Cause, check_start};
 use crate::recovery::recover::diagnosis::{
-    Diagnosis, failed_peers, peer_with_newer_data, running_former_peers,
+    Diagnosis, diagnose_members, failed_peers, peer_with_newer_data, running_former_peers,
 };
 use crate::recovery::recover::host::member::LocalMember;
 use crate::recovery::recover::probe::backups::describe_deleted_objects;
@@ -29,15 +31,6 @@ const API_SERVER_LOG: &str = "tail -n 20 /var/log/pods/kube-system_kube-apiserve
 pub(crate) struct RecoveryAdviser<'a> {
     pub(crate) request: &'a RecoveryRequest,
     pub(crate) facts: &'a RecoveryFacts,
-}
-
-/// Creates an instruction to run a single command on the named host.
-pub(crate) fn host_instruction(
-    host: &str,
-    why: impl Into<String>,
-    command: String,
-) -> RecoverInstruction {
-    RecoverInstruction { host: Some(host.to_owned()), why: why.into(), commands: vec![command] }
 }
 
 impl RecoveryAdviser<'_> {
@@ -356,21 +349,48 @@ impl RecoveryAdviser<'_> {
                     format!("mv -T {path} {path}.new && {diagnose_again}"),
                 )
             }
-            Diagnosis::KubeletStopped | Diagnosis::ApiServerDown => self
-                .instructions_for_this_host(
-                    "Static pods cannot start without the kubelet. Restart it:",
-                    "systemctl restart kubelet".to_owned(),
-                ),
-            Diagnosis::CertificatesExpired => self.instructions_for_this_host(
-                "Expired certificates stop the cluster, but do not affect its data. Renew the \
-                 certificates, then restart the static pods by moving their manifests out of the \
-                 manifests directory for 20 seconds:",
-                "kubeadm certs renew all".to_owned(),
+            Diagnosis::KubeletStopped => self.advise_on_stopped_kubelet(),
+            Diagnosis::ApiServerDown => self.first_step(&Cause::KubeletStopped),
+            Diagnosis::CertificatesExpired => {
+                self.guarded_step(&Cause::CertificatesExpired(health.expired_certificates.clone()))
+            }
+            _ => self.guarded_step(&Cause::DiskFull),
+        }
+    }
+
+    /// Returns the first step that fixes a cause.
+    fn first_step(&self, cause: &Cause) -> Vec<RecoverInstruction> {
+        let Self { request, facts } = *self;
+        Remedy { request, facts }.fix(cause).into_iter().take(1).collect()
+    }
+
+    /// Like [`Self::first_step`], for a repair that every way forward needs.
+    fn guarded_step(&self, cause: &Cause) -> Vec<RecoverInstruction> {
+        let Self { request, facts } = *self;
+        Remedy { request, facts }.guard(cause, self.first_step(cause))
+    }
+
+    /// Returns the step that starts the kubelet, unless that would start etcd on the wrong data. A
+    /// restore or a join starts the kubelet itself.
+    fn advise_on_stopped_kubelet(&self) -> Vec<RecoverInstruction> {
+        let Self { request, facts } = *self;
+        let runtime = facts.service.as_ref().and_then(|service| service.stopped_runtime);
+        let cause = runtime.map_or(Cause::KubeletStopped, Cause::RuntimeStopped);
+        let starts_etcd = !facts.is_etcd_manifest_parked && !facts.own_member_state.is_running();
+        if facts.service.is_none() || !starts_etcd {
+            return self.first_step(&cause);
+        }
+        if check_start(facts, &cause).allows_start() {
+            return Remedy { request, facts }.report(&cause).steps.into_iter().take(1).collect();
+        }
+
+        match diagnose_members(facts) {
+            situation if situation.needs_restore() => self.instructions_for_this_host(
+                "Do not start the kubelet, because etcd would start without the cluster's current \
+                 data. To see what a restore would do:",
+                request.render_command(Subcommand::Recover.args(["--restore"])),
             ),
-            _ => self.instructions_for_this_host(
-                "etcd cannot write to a full disk, but its data is not affected. Free up space:",
-                format!("df -h {}", quote(&self.facts.data_dir.to_string_lossy())),
-            ),
+            situation => self.fix(situation),
         }
     }
 

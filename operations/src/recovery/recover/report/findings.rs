@@ -190,7 +190,10 @@ fn describe_database(facts: &RecoveryFacts, database: &LocalDatabase) -> String 
 
 /// Describes the databases on this host that `--from` accepts.
 pub(crate) fn describe_local_databases(facts: &RecoveryFacts) -> Vec<String> {
-    let databases = facts.database.iter().chain(&facts.database_copies);
+    let is_unlisted =
+        |data: &&LocalDatabase| facts.database_copies.iter().all(|it| it.path != data.path);
+    let former = facts.former_database.iter().filter(is_unlisted);
+    let databases = facts.database.iter().chain(former).chain(&facts.database_copies);
     databases.map(|database| describe_database(facts, database)).collect()
 }
 

@@ -4,9 +4,9 @@
 use etcdr_schemas::report::RecoverInstruction;
 use etcdr_schemas::{Revision, Subcommand};
 
-use super::advice::{RecoveryAdviser, host_instruction};
+use super::advice::RecoveryAdviser;
 use super::choice::choose_between_backups_and_others;
-use super::manual::{ManualRestore, instruction_without_host};
+use super::manual::{ManualRestore, host_instruction, instruction_without_host};
 use crate::recovery::recover::diagnosis::Diagnosis;
 use crate::recovery::recover::host::journal::{Origin, RecoveryPhase};
 use crate::recovery::recover::host::local::{LocalDatabase, WalReplay};

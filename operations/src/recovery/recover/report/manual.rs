@@ -163,6 +163,15 @@ impl ManualRestore<'_> {
     }
 }
 
+/// Creates an instruction to run a single command on the named host.
+pub(crate) fn host_instruction(
+    host: &str,
+    why: impl Into<String>,
+    command: String,
+) -> RecoverInstruction {
+    RecoverInstruction { host: Some(host.to_owned()), why: why.into(), commands: vec![command] }
+}
+
 /// Creates an instruction that is not tied to one host. The explanation `why` tells the operator
 /// where to run the commands.
 pub(crate) fn instruction_without_host(

@@ -1,0 +1,188 @@
+//! Finds etcd's last error in the journal or in a pod's log.
+
+use std::fs::File;
+use std::io::{Read as _, Seek as _, SeekFrom};
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::local::list_paths_with_prefix;
+
+/// The number of bytes that are read from the end of a pod's log.
+const MAX_LOG_BYTES: u64 = 256 << 10;
+/// The number of characters of an error that are reported.
+const MAX_ERROR_CHARS: usize = 300;
+/// The time by which systemd may record the start of a process after its first output.
+const MAX_START_TIME_LAG: Duration = Duration::from_secs(1);
+
+/// The beginnings of the lines with which Go's `flag` package rejects a command line.
+const UNKNOWN_FLAG: &str = "flag provided but not defined: -";
+const INVALID_VALUES: [&str; 2] = ["invalid value ", "invalid boolean value "];
+/// The beginnings of the other lines that Go or etcd 3.4 writes without a level before it exits.
+const FATAL_PREFIXES: [&str; 3] = ["panic: ", "fatal error: ", "error verifying flags"];
+
+/// Returns the last fatal error in the output of `journalctl --output=json`, if it comes from the
+/// process that was `started` at this time after the boot.
+pub(super) fn last_error_in_journal(output: &str, started: Duration) -> Option<String> {
+    output.lines().rev().find_map(|line| {
+        let entry: Value = serde_json::from_str(line).ok()?;
+        let time = Duration::from_micros(entry["__MONOTONIC_TIMESTAMP"].as_str()?.parse().ok()?);
+        (time >= started.saturating_sub(MAX_START_TIME_LAG)).then_some(())?;
+        // Under systemd, etcd 3.4 passes its level as the priority, and omits it from the text.
+        let is_critical = matches!(entry["PRIORITY"].as_str(), Some("0" | "1" | "2"));
+        fatal_error(entry["MESSAGE"].as_str()?, is_critical)
+    })
+}
+
+/// Returns the last fatal error in the newest log of the pods whose directory in `logs` starts with
+/// `prefix`. The kubelet starts a new log with each container.
+pub(super) fn last_error_in_pod_log(logs: &Path, prefix: &str) -> Option<String> {
+    let pods = list_paths_with_prefix(logs, prefix);
+    let files = pods.flat_map(|pod| list_paths_with_prefix(&pod.join("etcd"), ""));
+    let current = files.filter(|file| file.extension().is_some_and(|it| it == "log"));
+    let newest = current.max_by_key(|file| file.metadata().and_then(|it| it.modified()).ok())?;
+
+    let mut file = File::open(newest).ok()?;
+    let start = file.metadata().ok()?.len().saturating_sub(MAX_LOG_BYTES);
+    file.seek(SeekFrom::Start(start)).ok()?;
+    let mut bytes = Vec::new();
+    file.take(MAX_LOG_BYTES).read_to_end(&mut bytes).ok()?;
+
+    // The container runtime puts the time, the stream and a tag before each line.
+    let text = String::from_utf8_lossy(&bytes);
+    text.lines().rev().find_map(|line| fatal_error(line.splitn(4, ' ').nth(3)?, false))
+}
+
+/// Returns the text of a log line if etcd exits after writing it.
+fn fatal_error(line: &str, is_critical: bool) -> Option<String> {
+    let text = if let Ok(entry @ Value::Object(_)) = serde_json::from_str(line) {
+        let message = entry["msg"].as_str()?;
+        let is_fatal = matches!(entry["level"].as_str(), Some("fatal" | "panic"));
+        (is_fatal || message == "failed to verify flags").then_some(())?;
+        match entry["error"].as_str() {
+            // etcd reports every error during its start under this message.
+            Some(error) if message == "discovery failed" => error.to_owned(),
+            Some(error) => format!("{message}: {error}"),
+            None => message.to_owned(),
+        }
+    } else {
+        // etcd 3.4 writes `DATE TIME LEVEL | PACKAGE: TEXT`, and its critical level is `C`.
+        let (head, text) = line.split_once(" | ").unwrap_or(("", line));
+        let text = text.strip_prefix("etcdmain: ").unwrap_or(text);
+        let mut prefixes = FATAL_PREFIXES.iter().chain(&INVALID_VALUES).chain([&UNKNOWN_FLAG]);
+        let is_fatal = is_critical || head.ends_with(" C");
+        (is_fatal || prefixes.any(|prefix| text.starts_with(prefix))).then_some(())?;
+        text.to_owned()
+    };
+    Some(abbreviate(&text))
+}
+
+/// Returns the first line of an error, up to a limit.
+pub(super) fn abbreviate(error: &str) -> String {
+    error.lines().next().unwrap_or_default().chars().take(MAX_ERROR_CHARS).collect()
+}
+
+/// Returns the flag that an error rejects, and its value if only that is invalid.
+pub(crate) fn rejected_flag(error: &str) -> Option<(&str, Option<&str>)> {
+    if let Some(flag) = error.strip_prefix(UNKNOWN_FLAG) {
+        return Some((flag, None));
+    }
+    let rest = INVALID_VALUES.iter().find_map(|prefix| error.strip_prefix(prefix))?;
+    let (value, rest) = rest.strip_prefix('"')?.split_once("\" for ")?;
+    let flag = rest.trim_start_matches("flag ").strip_prefix('-')?.split(':').next()?;
+    Some((flag, Some(value)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::time::SystemTime;
+
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_lines_after_which_etcd_exits_are_errors() {
+        let cases = [
+            ("flag provided but not defined: -x", Some("flag provided but not defined: -x")),
+            ("panic: cannot open database", Some("panic: cannot open database")),
+            ("2026-01-01 00:00:00.1 C | etcdmain: listen tcp: in use", Some("listen tcp: in use")),
+            (
+                "2026-01-01 00:00:00.1 E | etcdmain: error verifying flags",
+                Some("error verifying flags"),
+            ),
+            ("2026-01-01 00:00:00.1 E | etcdserver: publish error", None),
+            (r#"{"level":"fatal","msg":"discovery failed","error":"no WAL"}"#, Some("no WAL")),
+            (r#"{"level":"panic","msg":"cannot open","error":"a\nb"}"#, Some("cannot open: a")),
+            (
+                r#"{"level":"warn","msg":"failed to verify flags","error":"no IP"}"#,
+                Some("failed to verify flags: no IP"),
+            ),
+            // A regular shutdown logs this.
+            (r#"{"level":"error","msg":"setting up serving failed","error":"closed"}"#, None),
+            ("Usage:", None),
+            ("", None),
+        ];
+        for (line, expected) in cases {
+            assert_eq!(fatal_error(line, false).as_deref(), expected, "{line}");
+        }
+        let long = format!("panic: {}", "é".repeat(9999));
+        assert_eq!(fatal_error(&long, false).unwrap().chars().count(), MAX_ERROR_CHARS);
+    }
+
+    #[test]
+    fn journal_priority_marks_an_error_of_the_last_start() {
+        let entry = |priority, message| {
+            let time = "5000000";
+            json!({"PRIORITY": priority, "MESSAGE": message, "__MONOTONIC_TIMESTAMP": time})
+        };
+        let entries = [
+            entry("2", json!("conflicting variable")),
+            entry("3", json!("publish error")),
+            entry("2", json!([255, 0])),
+        ];
+        let output = entries.map(|entry| entry.to_string()).join("\n") + "\n-- No entries --";
+        let last_error = |started| last_error_in_journal(&output, Duration::from_secs(started));
+        assert_eq!(last_error(5).unwrap(), "conflicting variable");
+        assert_eq!(last_error(7), None);
+    }
+
+    #[test]
+    fn only_the_last_container_of_this_pod_is_read() {
+        let root = tempfile::tempdir().unwrap();
+        let write = |path: &str, second: u64, line: &str| {
+            let path = root.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            let padding = "2026-01-01T00:00:00Z stderr F info\n".repeat(10_000);
+            fs::write(&path, format!("{padding}2026-01-01T00:00:00Z stderr F {line}\n")).unwrap();
+            let modified = SystemTime::UNIX_EPOCH + Duration::from_secs(second);
+            File::open(path).unwrap().set_modified(modified).unwrap();
+        };
+        let last_error = || last_error_in_pod_log(root.path(), "etcd-cp1_");
+        assert_eq!(last_error(), None);
+
+        write("etcd-cp1_b/etcd/9.log", 1, "panic: first");
+        write("etcd-cp1_a/etcd/0.log", 2, "panic: second");
+        write("etcd-cp10_a/etcd/0.log", 9, "panic: another pod");
+        assert_eq!(last_error().unwrap(), "panic: second");
+
+        write("etcd-cp1_a/etcd/1.log", 3, "ready");
+        assert_eq!(last_error(), None);
+    }
+
+    #[test]
+    fn rejected_flag_is_read_from_each_form_of_the_error() {
+        let cases = [
+            ("flag provided but not defined: -a-b", Some(("a-b", None))),
+            (r#"invalid value "x y" for flag -a: parse error"#, Some(("a", Some("x y")))),
+            (r#"invalid boolean value "2" for -a: parse error"#, Some(("a", Some("2")))),
+            ("invalid value ", None),
+            ("panic: -a", None),
+        ];
+        for (error, expected) in cases {
+            assert_eq!(rejected_flag(error), expected, "{error}");
+        }
+    }
+}

@@ -1,0 +1,253 @@
+//! Reads the state of etcd's service, and names the commands that control it.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use etcdr_schemas::message::quote;
+use serde_json::Value;
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+
+use super::etcd_log::{abbreviate, last_error_in_journal, last_error_in_pod_log};
+use super::member::LocalMember;
+use crate::kubernetes::kubeadm::{ETCD, Host};
+use crate::systemd::{Unit, read_text, run_program};
+
+/// The maximum time to wait for `systemctl`, `journalctl` or the container runtime.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+const POD_LOGS_DIR: &str = "/var/log/pods";
+const KUBELET_CONFIG: &str = "/var/lib/kubelet/config.yaml";
+const KUBELET_FLAGS: &str = "/var/lib/kubelet/kubeadm-flags.env";
+/// The units and the sockets of the runtimes that kubeadm detects. The first is the default.
+const RUNTIMES: [(&str, &str); 3] = [
+    ("containerd", "/run/containerd/containerd.sock"),
+    ("crio", "/var/run/crio/crio.sock"),
+    ("cri-docker", "/var/run/cri-dockerd.sock"),
+];
+/// The reasons with which the kubelet reports that it cannot get an image.
+const IMAGE_ERRORS: [&str; 4] =
+    ["ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName"];
+
+/// The state of etcd's process, as far as its service shows it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) enum ProcessState {
+    Running,
+    /// etcd was stopped, or has not been started.
+    Stopped,
+    /// etcd has exited or cannot be started, with this error.
+    Failed(String),
+    /// The kubelet cannot get this image.
+    ImageUnavailable(String),
+    /// etcd is not running, and no log has the reason.
+    #[default]
+    Unknown,
+}
+
+/// The state of etcd's service.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ServiceStatus {
+    pub(crate) process: ProcessState,
+    /// The unit of the container runtime, if that is not running.
+    pub(crate) stopped_runtime: Option<&'static str>,
+    /// `true` if starting the kubelet also starts that unit.
+    pub(crate) kubelet_starts_runtime: bool,
+}
+
+impl ServiceStatus {
+    /// Reads the state of a unit, and the journal of its last start if that failed.
+    pub(super) async fn of_unit(unit: &Unit) -> Self {
+        let properties =
+            "--property=ActiveState,MainPID,ExecMainPID,ExecMainStartTimestampMonotonic";
+        let shown = query("systemctl", &["show", properties, "--", &unit.name]).await;
+        let get = |name: &str| shown.lines().find_map(|line| line.strip_prefix(name));
+        let started = get("ExecMainStartTimestampMonotonic=").and_then(|it| it.parse().ok());
+
+        let process = match (get("ActiveState="), get("MainPID="), get("ExecMainPID=").zip(started))
+        {
+            (_, Some(pid), _) if pid != "0" => ProcessState::Running,
+            (Some("inactive"), ..) => ProcessState::Stopped,
+            (.., Some((pid, started))) => {
+                // If a process exits at once, journald may record neither its unit nor its
+                // invocation ID.
+                let [by_unit, by_pid] =
+                    [format!("_SYSTEMD_UNIT={}", unit.name), format!("_PID={pid}")];
+                let filter = ["--boot", "--output=json", "--lines=500", &by_unit, "+", &by_pid];
+                let log = query("journalctl", &filter).await;
+                let error = last_error_in_journal(&log, Duration::from_micros(started));
+                error.map_or(ProcessState::Unknown, ProcessState::Failed)
+            }
+            _ => ProcessState::Unknown,
+        };
+        Self { process, ..Self::default() }
+    }
+
+    /// Reads the state of a static pod in `manifests` from the kubelet's log and its own.
+    pub(super) async fn of_pod(host: &Host, manifests: &Path, is_running: bool) -> Self {
+        let mut status = Self { process: ProcessState::Running, ..Self::default() };
+        status.stopped_runtime = find_stopped_runtime(manifests).await;
+        if let Some(runtime) = status.stopped_runtime {
+            let units = query("systemctl", &["show", "--property=Wants,Requires", "kubelet"]).await;
+            status.kubelet_starts_runtime = units.contains(runtime);
+        }
+        if is_running {
+            return status;
+        }
+
+        // The kubelet repeats the error of a pod about every 15 seconds.
+        let recent = ["--unit=kubelet", "--since=-1min", "--lines=3000", "--output=cat"];
+        let from_kubelet = match host.etcd.image() {
+            Some(image) => kubelet_error(&query("journalctl", &recent).await, &host.name, image),
+            None => None,
+        };
+        let prefix = format!("kube-system_etcd-{}_", host.name);
+        let from_etcd = || last_error_in_pod_log(Path::new(POD_LOGS_DIR), &prefix);
+        status.process =
+            from_kubelet.or_else(|| from_etcd().map(ProcessState::Failed)).unwrap_or_default();
+        status
+    }
+}
+
+/// The commands and the files with which an operator controls etcd.
+pub(crate) struct ServiceCommands {
+    /// Starts etcd with its current settings, without waiting for a quorum.
+    pub(crate) start: String,
+    /// The text to append to an explanation of `start`, if the start is slow.
+    pub(crate) start_delay: &'static str,
+    pub(crate) show_log: String,
+    /// Renews the certificates, if a tool manages them.
+    pub(crate) renew_certificates: Option<&'static str>,
+    /// The setting that selects the data directory.
+    pub(crate) data_dir_setting: &'static str,
+    pub(crate) settings_files: Vec<PathBuf>,
+}
+
+impl ServiceCommands {
+    pub(crate) fn new(member: Option<&LocalMember>, manifests: &Path) -> Self {
+        let Some(unit) = member.and_then(LocalMember::unit) else {
+            return Self {
+                // This also ends the kubelet's back-off.
+                start: "systemctl restart kubelet".to_owned(),
+                // The kubelet first waits for requests to an API server that hangs without etcd.
+                start_delay: ". The kubelet can take two minutes",
+                show_log: format!(
+                    "journalctl -u kubelet -n 20 --no-pager && \
+                     tail -n 20 {POD_LOGS_DIR}/kube-system_etcd-*/etcd/*.log"
+                ),
+                renew_certificates: Some("kubeadm certs renew all"),
+                data_dir_setting: "the hostPath of etcd's data volume",
+                settings_files: vec![manifests.join(ETCD)],
+            };
+        };
+        let name = quote(&unit.name);
+        Self {
+            start: format!("systemctl daemon-reload && systemctl restart --no-block {name}"),
+            start_delay: "",
+            show_log: format!("journalctl -u {name} -n 50 --no-pager"),
+            renew_certificates: None,
+            data_dir_setting: "etcd's data-dir setting",
+            settings_files: unit.definition_files.clone(),
+        }
+    }
+}
+
+/// Returns the output of a program, or nothing if the program fails.
+async fn query(program: &str, arguments: &[&str]) -> String {
+    let output = timeout(QUERY_TIMEOUT, run_program(program, arguments)).await;
+    output.ok().and_then(Result::ok).unwrap_or_default()
+}
+
+/// Returns the kubelet's last error about the etcd pod of `node`, unless etcd itself is crashing.
+fn kubelet_error(log: &str, node: &str, image: &str) -> Option<ProcessState> {
+    let pod = format!(" pod=\"kube-system/etcd-{node}\"");
+    let mut errors = log.lines().rev().filter(|line| line.contains("Error syncing pod"));
+    let error = errors.find_map(|line| line.split_once(&pod)?.0.split_once(" err="))?.1;
+    let error = error.replace('\\', "");
+
+    if IMAGE_ERRORS.iter().any(|reason| error.contains(reason)) {
+        // An error about another image predates the last change of the manifest.
+        let is_current = error.contains(&format!("{image}\""));
+        return is_current.then(|| ProcessState::ImageUnavailable(image.to_owned()));
+    }
+    let text = format!("kubelet: {}", abbreviate(error.trim_matches('"')));
+    (!error.contains("CrashLoopBackOff")).then_some(ProcessState::Failed(text))
+}
+
+/// Returns the unit of the container runtime, if the kubelet that runs `manifests` can reach none.
+async fn find_stopped_runtime(manifests: &Path) -> Option<&'static str> {
+    let read = |path| read_text(Path::new(path)).unwrap_or_default();
+    let socket = runtime_socket(&read(KUBELET_CONFIG), &read(KUBELET_FLAGS), manifests)?;
+
+    // A flag in another file may select another runtime, so any that responds counts.
+    for socket in RUNTIMES.map(|(_, socket)| socket).into_iter().chain([socket.as_str()]) {
+        let error = timeout(QUERY_TIMEOUT, UnixStream::connect(socket)).await.ok()?.err()?;
+        matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused).then_some(())?;
+    }
+    let mut units = RUNTIMES.into_iter().map(|(unit, _)| unit);
+    units.rfind(|unit| socket.contains(unit))
+}
+
+/// Returns the socket of the container runtime, or `None` if the kubelet with this configuration
+/// and these flags does not run `manifests`.
+fn runtime_socket(config: &str, flags: &str, manifests: &Path) -> Option<String> {
+    let config: Value = serde_saphyr::from_str(config).ok()?;
+    (Path::new(config["staticPodPath"].as_str()?) == manifests).then_some(())?;
+
+    let mut words = flags.split(['"', ' ', '\n']);
+    let flag = words.find_map(|word| word.strip_prefix("--container-runtime-endpoint="));
+    let endpoint = flag.or(config["containerRuntimeEndpoint"].as_str()).filter(|it| !it.is_empty());
+    let [(_, default), ..] = RUNTIMES;
+    Some(endpoint.unwrap_or(default).trim_start_matches("unix://").to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_kubelets_last_error_about_this_pod_and_image_counts() {
+        let line = |pod: &str, error: &str| {
+            format!(
+                "E1231 02:00:00.1 7 pod_workers.go:1324] \"Error syncing pod, skipping\" \
+                 err=\"{error}\" pod=\"kube-system/{pod}\" podUID=\"1\"\n"
+            )
+        };
+        let pull = |pod, image| {
+            line(pod, &format!(r#"with ImagePullBackOff: \"pulling image \\\"{image}\\\"\""#))
+        };
+        let crash = line("etcd-cp1", "with CrashLoopBackOff");
+        let unavailable = Some(ProcessState::ImageUnavailable("etcd:3.5".into()));
+        let cases = [
+            (pull("etcd-cp1", "etcd:3.5"), unavailable.clone()),
+            (crash.clone() + &pull("etcd-cp1", "etcd:3.5") + &line("dns", "x"), unavailable),
+            (pull("etcd-cp1", "etcd:3.5") + &crash, None),
+            (pull("etcd-cp1", "etcd:3.5.99"), None),
+            (pull("etcd-cp10", "etcd:3.5"), None),
+            (
+                line("etcd-cp1", "no sandbox"),
+                Some(ProcessState::Failed("kubelet: no sandbox".into())),
+            ),
+            (String::new(), None),
+        ];
+        for (log, expected) in cases {
+            assert_eq!(kubelet_error(&log, "cp1", "etcd:3.5"), expected, "{log}");
+        }
+    }
+
+    #[test]
+    fn runtime_is_that_of_the_kubelet_which_runs_the_manifests() {
+        let flags = "KUBELET_KUBEADM_ARGS=\"--container-runtime-endpoint=unix:///flag\"\n";
+        let cases = [
+            ("{staticPodPath: /m/, containerRuntimeEndpoint: 'unix:///a'}", flags, Some("/flag")),
+            ("{staticPodPath: /m, containerRuntimeEndpoint: 'unix:///a'}", "", Some("/a")),
+            ("{staticPodPath: /m, containerRuntimeEndpoint: ''}", "", Some(RUNTIMES[0].1)),
+            ("{staticPodPath: /other}", flags, None),
+            ("[", flags, None),
+            ("", "", None),
+        ];
+        for (config, flags, expected) in cases {
+            let socket = runtime_socket(config, flags, Path::new("/m"));
+            assert_eq!(socket.as_deref(), expected, "{config}");
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! Builds the steps that bring etcd back on its own data, without side effects.
+
+use std::path::Path;
+
+use etcdr_schemas::Subcommand;
+use etcdr_schemas::message::quote;
+use etcdr_schemas::report::{RecoverCause, RecoverInstruction};
+
+use super::manual::host_instruction;
+use crate::recovery::recover::cause::{Cause, StartCheck, check_start};
+use crate::recovery::recover::host::status::ServiceCommands;
+use crate::recovery::recover::probe::facts::RecoveryFacts;
+use crate::recovery::recover::probe::members::MemberState;
+use crate::recovery::recover::request::{Action, RecoveryRequest};
+
+const UNVERIFIED_CONDITION: &str = "etcdr cannot compare this member with the backups. Continue \
+    only if the cluster has not been restored on another host, because the old cluster must not \
+    run next to a restored one. ";
+
+/// A builder of the steps that fix a [`Cause`].
+pub(crate) struct Remedy<'a> {
+    pub(crate) request: &'a RecoveryRequest,
+    pub(crate) facts: &'a RecoveryFacts,
+}
+
+impl Remedy<'_> {
+    /// Describes a cause, with the steps that fix it if etcd may be started.
+    pub(crate) fn report(&self, cause: &Cause) -> RecoverCause {
+        let check = check_start(self.facts, cause);
+        let mut report = RecoverCause::default();
+        report.code = cause.code().to_owned();
+        report.start = check.code().to_owned();
+        report.summary = cause.describe();
+        if let Some(objection) = describe_objection(&check).filter(|_| *cause != Cause::Held) {
+            report.summary += &format!(". Do not bring this member back as it is: {objection}");
+        }
+
+        if check.allows_start() {
+            report.steps = self.fix(cause);
+        }
+        if check.allows_start() || check == StartCheck::Behind {
+            report.steps.extend(self.check_other_hosts());
+        }
+        if let Some(first) = report.steps.first_mut().filter(|_| check == StartCheck::Unverified) {
+            first.why.insert_str(0, UNVERIFIED_CONDITION);
+        }
+        report
+    }
+
+    /// Returns `steps`, which repair `cause`, with what keeps etcd from then serving an old cluster
+    /// next to a restored one.
+    pub(crate) fn guard(
+        &self,
+        cause: &Cause,
+        mut steps: Vec<RecoverInstruction>,
+    ) -> Vec<RecoverInstruction> {
+        let Self { request, facts } = self;
+        let is_settled = facts.is_etcd_manifest_parked || facts.own_status_if_serving().is_some();
+        if facts.service.is_none() || is_settled {
+            return steps;
+        }
+
+        let check = check_start(facts, cause);
+        if let Some(first) = steps.first_mut().filter(|_| check == StartCheck::Unverified) {
+            first.why.insert_str(0, UNVERIFIED_CONDITION);
+        }
+        // A member that is only behind can catch up once the others are repaired too.
+        if let Some(objection) = describe_objection(&check).filter(|_| check != StartCheck::Behind)
+        {
+            let why =
+                format!("This member must not come back as it is: {objection}. Stop it first:");
+            let stop = request.render_confirmed_command(&Action::Stop);
+            steps.insert(0, host_instruction(&facts.member_name, why, stop));
+        }
+        steps
+    }
+
+    /// Returns the steps on this host that fix a cause.
+    pub(crate) fn fix(&self, cause: &Cause) -> Vec<RecoverInstruction> {
+        let Self { request, facts } = self;
+        let service = ServiceCommands::new(facts.member.as_ref(), &request.manifests);
+        let step = |why: &str, command: String| host_instruction(&facts.member_name, why, command);
+        let search = |text: &str| {
+            let files = quote_paths(&service.settings_files);
+            format!("grep -Hni -e {} {files}", quote(text))
+        };
+
+        let start = |why: &str, before: &str| {
+            step(&format!("{why}{}:", service.start_delay), format!("{before}{}", service.start))
+        };
+
+        let (why, command) = match cause {
+            Cause::Held | Cause::PeersDown => return Vec::new(),
+            Cause::Stopped => return vec![start("The data is intact. Start etcd", "")],
+            Cause::KubeletStopped => {
+                return vec![start("Static pods cannot start without the kubelet. Restart it", "")];
+            }
+            Cause::RuntimeStopped(unit) => {
+                let why = "The data is intact. Start the container runtime";
+                return vec![start(why, &format!("systemctl start {unit} && "))];
+            }
+            Cause::NotMounted(point) => {
+                let again = request.render_command(Subcommand::Recover.command());
+                let why = "The data may be intact. Mount its disk, and check again:";
+                return vec![step(why, format!("mount {} && {again}", quote_paths(&[point])))];
+            }
+            Cause::PeerUrlsBlocked(_) => {
+                let why = "The data is intact. Open the peer ports in the firewalls of all hosts, \
+                           and check their routes. etcd then elects a leader on its own. To check:";
+                return vec![step(why, request.render_command(Subcommand::Recover.command()))];
+            }
+            cause => self.repair(cause, &service, search),
+        };
+        if !matches!(cause, Cause::DataMoved(_)) || !facts.serves_wrong_data() {
+            return vec![step(&why, command), start("Then start etcd", "")];
+        }
+
+        // An API server would keep serving the empty cluster from its caches.
+        let stop = "Then stop etcd, and any API server on this host:";
+        let resume = "Start them again. Restart clients on other hosts too, to clear their caches:";
+        vec![
+            step(&why, command),
+            step(stop, request.render_confirmed_command(&Action::Stop)),
+            step(resume, request.render_confirmed_command(&Action::Undo)),
+        ]
+    }
+
+    /// Returns the explanation and the command for a cause that must be repaired before a start.
+    fn repair(
+        &self,
+        cause: &Cause,
+        service: &ServiceCommands,
+        search: impl Fn(&str) -> String,
+    ) -> (String, String) {
+        let data_dir = quote_paths(&[&self.facts.data_dir]);
+        let (why, command) = match cause {
+            Cause::DataMoved(directory) => {
+                let why = format!(
+                    "Set {} back to {}. Anything that etcd has written since stays in {data_dir}. \
+                     To find the setting:",
+                    service.data_dir_setting,
+                    directory.display(),
+                );
+                return (why, search(&self.facts.data_dir.to_string_lossy()));
+            }
+            Cause::DiskReadOnly(directory) => (
+                "The data is intact. If the kernel's log shows disk errors, repair the file \
+                 system. Otherwise, remount it:",
+                format!(
+                    "mount -o remount,rw \"$(findmnt -no TARGET -T {} | tail -n 1)\"",
+                    quote_paths(&[directory])
+                ),
+            ),
+            Cause::CertificatesExpired(files) => match service.renew_certificates {
+                Some(command) => (
+                    "Expired certificates stop the cluster, but do not affect its data. Renew the \
+                     certificates, then restart the static pods by moving their manifests out of \
+                     the manifests directory for 20 seconds:",
+                    command.to_owned(),
+                ),
+                None => (
+                    "The data is intact. Renew the certificates with the tool that issued them. To \
+                     list the files:",
+                    format!("ls -l {}", quote_paths(files)),
+                ),
+            },
+            Cause::DiskFull => (
+                "etcd cannot write to a full disk, but its data is not affected. Free up space:",
+                format!("df -h {data_dir}"),
+            ),
+            Cause::DuplicateManifest(path) => {
+                let outside = self.request.manifests.parent().unwrap_or(Path::new("/"));
+                let paths = quote_paths(&[outside, path]);
+                (
+                    "The data is intact. Move the copy away:",
+                    format!("mv --backup=numbered -t {paths}"),
+                )
+            }
+            Cause::ImageUnavailable(image) => (
+                "The data is intact. Correct the image's name, or make its registry reachable. To \
+                 find the name:",
+                search(image),
+            ),
+            Cause::FlagRejected { flag, .. } => {
+                ("The data is intact. Remove or correct the flag. To find it:", search(flag))
+            }
+            Cause::Exited(_) => (
+                "The database is intact. Fix the error. To read the log:",
+                service.show_log.clone(),
+            ),
+            _ => (
+                "The database is intact, and etcdr cannot determine why etcd does not serve. Read \
+                 the log:",
+                service.show_log.clone(),
+            ),
+        };
+        (why.to_owned(), command)
+    }
+
+    /// Returns the step for the other hosts, unless the cluster is serving. Each host must check
+    /// its own data before it starts etcd.
+    fn check_other_hosts(&self) -> Option<RecoverInstruction> {
+        let facts = self.facts;
+        let names = |applies: fn(&MemberState) -> bool| {
+            let peers = facts.current_peers().filter(|peer| applies(&peer.state));
+            peers.map(|peer| peer.member.name.as_str()).collect::<Vec<_>>().join(" and ")
+        };
+        let others = names(|_| true);
+        if others.is_empty() || facts.serving_peer().is_some() {
+            return None;
+        }
+
+        let unreachable = names(|state| *state == MemberState::Unreachable);
+        let mut why = "etcd needs a majority of its members.".to_owned();
+        if !unreachable.is_empty() {
+            why += &format!(" Check the power and the network of {unreachable}.");
+        }
+        why += &format!(" Run this on {others}:");
+        let commands = vec![self.request.render_command(Subcommand::Recover.command())];
+        Some(RecoverInstruction { host: None, why, commands })
+    }
+}
+
+/// Returns the reason why etcd must not be started, if there is one.
+fn describe_objection(check: &StartCheck) -> Option<String> {
+    Some(match check {
+        StartCheck::Safe | StartCheck::Unverified => return None,
+        StartCheck::Held => "a recovery has stopped a member".to_owned(),
+        StartCheck::LaterRestore => "the backups show that the cluster was restored".to_owned(),
+        StartCheck::OtherCluster(name) => format!("{name} is in another etcd cluster"),
+        StartCheck::OtherData(name) => {
+            format!("{name} is running with other data. If it started empty, stop it first")
+        }
+        StartCheck::NotAMember => "its data is not that of a current member".to_owned(),
+        StartCheck::ForceNewCluster => "force-new-cluster would split the cluster".to_owned(),
+        StartCheck::Behind => {
+            "the backups have writes that it lacks. Start with a member that has them".to_owned()
+        }
+    })
+}
+
+fn quote_paths(paths: &[impl AsRef<Path>]) -> String {
+    let paths = paths.iter().map(|path| quote(&path.as_ref().to_string_lossy()));
+    paths.collect::<Vec<_>>().join(" ")
+}

@@ -1,0 +1,361 @@
+//! The causes of an outage with intact data, on both platforms.
+
+use etcdr_node::ConnectOptions;
+use etcdr_repository::{FileContent, HostFile};
+use etcdr_schemas::report::RecoverCause;
+
+use super::super::cause::{find_blocker, find_cause};
+use super::super::host::member::LocalMember;
+use super::super::host::status::{ProcessState, ServiceStatus};
+use super::super::probe::files::saved_unit;
+use super::super::probe::former_data::may_have_moved;
+use super::super::report::advice::RecoveryAdviser;
+use super::super::report::remedy::Remedy;
+use super::lineages::{split_from_backups, this_host};
+use super::*;
+
+const FLAGS: &str =
+    "--name=cp1 --data-dir=/d --initial-advertise-peer-urls=https://cp1:2380 --new=1";
+const UNKNOWN_FLAG: &str = "flag provided but not defined: -new";
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Platform {
+    Kubeadm,
+    Systemd,
+}
+
+impl Platform {
+    fn member(self, flags: &str) -> LocalMember {
+        if self == Self::Kubeadm {
+            let pod = StaticPod::parse(&format!("['{}']", flags.replace(' ', "', '"))).unwrap();
+            return LocalMember::from_kubeadm(&Host::new(pod, None).unwrap());
+        }
+        let content = FileContent::Bytes(format!("[Service]\nExecStart=/bin/etcd {flags}").into());
+        let path = "/lib/systemd/system/etcd.service".into();
+        let files = [HostFile { path, mode: 0o644, uid: 0, gid: 0, content }];
+        LocalMember::from_unit(saved_unit(&files, "cp1", None).unwrap(), &ConnectOptions::new(""))
+    }
+
+    /// Returns the facts of a cluster whose members are all stopped, after applying `changes`.
+    fn outage(self, changes: &[FactsChange]) -> RecoveryFacts {
+        let mut facts = facts_with(&[DOWN, PEERS_DOWN]);
+        facts.member = Some(self.member(FLAGS));
+        set_process(&mut facts, ProcessState::Stopped);
+        changes.iter().for_each(|change| change(&mut facts));
+        facts
+    }
+
+    const fn start_command(self) -> &'static str {
+        match self {
+            Self::Kubeadm => "systemctl restart kubelet",
+            Self::Systemd => "systemctl restart --no-block etcd.service",
+        }
+    }
+}
+
+const PLATFORMS: [Platform; 2] = [Platform::Kubeadm, Platform::Systemd];
+
+fn set_process(facts: &mut RecoveryFacts, process: ProcessState) {
+    facts.service = Some(ServiceStatus { process, ..facts.service.take().unwrap_or_default() });
+}
+
+fn fail_with(facts: &mut RecoveryFacts, error: &str) {
+    set_process(facts, ProcessState::Failed(error.into()));
+}
+
+fn set_expired(facts: &mut RecoveryFacts, flag: &'static str) {
+    facts.host_health.expired_member_certificates = vec![(flag, "/a.crt".into())];
+}
+
+const RUNNING: FactsChange = |f| {
+    set_process(f, ProcessState::Running);
+    f.own_member_state = NoQuorum(status(100));
+};
+const PEERS_WAIT: FactsChange =
+    |f| f.peers.iter_mut().for_each(|peer| peer.state = NoQuorum(status(100)));
+const PEERS_SERVE: FactsChange =
+    |f| f.peers.iter_mut().for_each(|peer| peer.state = Serving(status(200)));
+const BLOCKED: FactsChange = |f| {
+    let peers = f.peers.iter().map(|it| (it.member.name.clone(), it.member.peer_urls.concat()));
+    f.blocked_peer_urls = peers.collect();
+};
+const NO_RUNTIME: FactsChange = |f| f.service.as_mut().unwrap().stopped_runtime = Some("crio");
+const NO_KUBELET: FactsChange = |f| f.host_health.is_kubelet_stopped = true;
+const NO_IMAGE: FactsChange = |f| set_process(f, ProcessState::ImageUnavailable("etcd:9".into()));
+const READ_ONLY: FactsChange = |f| f.host_health.read_only_directory = Some("/d".into());
+const MOVED: FactsChange = |f| f.former_database = Some(database("/old", 100));
+const BEHIND: FactsChange = |f| f.database = Some(database("/d", 80));
+const RESTORED_LATER: FactsChange =
+    |f| f.backups.highest_revision = Some(Revision(RESTORED_REVISION));
+
+/// Each cause, the changes that produce it, and a part of its first command.
+const CAUSES: [(&str, &[FactsChange], &str); 16] = [
+    ("stopped", &[], "systemctl"),
+    ("stopped", &[|f| fail_with(f, "flag provided but not defined: -removed")], "systemctl"),
+    ("not_mounted", &[NO_DATA, |f| f.host_health.unmounted_disk = Some("/d".into())], "mount /d"),
+    ("data_moved", &[NO_DATA, MOVED], "grep -Hni -e /d "),
+    ("disk_read_only", &[READ_ONLY, |f| fail_with(f, "read-only")], "remount,rw"),
+    ("disk_full", &[|f| f.host_health.free_disk_bytes = Some(1)], "df -h /d"),
+    ("runtime_stopped", &[NO_RUNTIME, NO_KUBELET], "systemctl start crio"),
+    ("kubelet_stopped", &[NO_KUBELET], "systemctl"),
+    ("certificates_expired", &[RUNNING, PEERS_WAIT, |f| set_expired(f, "peer-cert-file")], ""),
+    ("duplicate_manifest", &[|f| f.host_health.duplicate_manifests = vec!["/b".into()]], "mv "),
+    ("image_unavailable", &[NO_IMAGE], "grep -Hni -e etcd:9 "),
+    ("flag_rejected", &[|f| fail_with(f, UNKNOWN_FLAG)], "grep -Hni -e new "),
+    ("exited", &[|f| fail_with(f, "address already in use")], "journalctl"),
+    ("unknown", &[RUNNING, PEERS_WAIT], "journalctl"),
+    ("peer_urls_blocked", &[RUNNING, PEERS_WAIT, BLOCKED], "etcdr recover"),
+    ("peers_down", &[RUNNING, PEERS_LOST, NO_KUBELET], "etcdr recover"),
+];
+
+fn cause_of(facts: &RecoveryFacts) -> Option<RecoverCause> {
+    let request = &request(Action::Recover);
+    find_cause(facts, diagnose(facts)).map(|cause| Remedy { request, facts }.report(&cause))
+}
+
+fn commands_of(cause: &RecoverCause) -> Vec<String> {
+    cause.steps.iter().flat_map(|step| step.commands.clone()).collect()
+}
+
+#[test]
+fn each_cause_is_found_and_fixed_without_replacing_data() {
+    for platform in PLATFORMS {
+        for (code, changes, command) in CAUSES {
+            let cause = cause_of(&platform.outage(changes)).unwrap();
+            let commands = commands_of(&cause);
+            assert_eq!(cause.code, code, "{platform:?}");
+            assert!(commands[0].contains(command), "{platform:?}: {cause:#?}");
+            assert!(!commands.concat().contains("--yes"), "{platform:?}: {cause:#?}");
+
+            let needs_start = !["not_mounted", "peer_urls_blocked", "peers_down"].contains(&code);
+            let starts = commands.iter().any(|it| it.ends_with(platform.start_command()));
+            assert_eq!(starts, needs_start, "{platform:?}: {cause:#?}");
+        }
+    }
+}
+
+#[test]
+fn api_server_is_restarted_after_it_has_served_an_empty_cluster() {
+    for platform in PLATFORMS {
+        let cause = cause_of(&platform.outage(&[EMPTY, MOVED])).unwrap();
+        assert_eq!(cause.code, "data_moved");
+        let restart = ["etcdr recover --stop --yes", "etcdr recover --undo --yes"];
+        assert_eq!(commands_of(&cause)[1..3], restart);
+    }
+}
+
+#[test]
+fn cause_changes_neither_the_situation_nor_the_restore_commands() {
+    let printed = |facts: &RecoveryFacts| {
+        let request = &request(Action::Recover);
+        let plan = plan_recovery(request, facts).unwrap();
+        (plan.diagnosis, instructions::plan_instructions(request, facts, &plan))
+    };
+    let changes: [FactsChange; 3] =
+        [|f| fail_with(f, "in use"), |f| set_expired(f, "trusted-ca-file"), MOVED];
+    for platform in PLATFORMS {
+        let expected = printed(&platform.outage(&[|f| f.service = None]));
+        assert_eq!(expected.0, Diagnosis::QuorumLost);
+        for change in changes {
+            assert_eq!(printed(&platform.outage(&[change])), expected);
+        }
+    }
+}
+
+#[test]
+fn no_cause_is_reported_if_etcd_serves_or_its_data_is_the_problem() {
+    let replaced: FactsChange = |f| f.peers[1].state = Serving(restored_cluster_status(3));
+    let cases: [&[FactsChange]; 6] = [
+        &[PEERS_SERVE, |f| f.own_member_state = Serving(status(200))],
+        &[NO_DATA],
+        &[CORRUPT],
+        &[EMPTY],
+        &[|f| f.database = Some(database("/d", 1))],
+        &[replaced],
+    ];
+    for platform in PLATFORMS {
+        for (index, changes) in cases.into_iter().enumerate() {
+            assert_eq!(cause_of(&platform.outage(changes)), None, "{platform:?}, row {index}");
+        }
+    }
+}
+
+#[test]
+fn other_directories_are_searched_only_for_a_member_that_has_started_empty() {
+    let stub: FactsChange = |f| f.database = Some(LocalDatabase::default());
+    let cases: [(&[FactsChange], bool); 9] = [
+        (&[NO_DATA], true),
+        (&[EMPTY], true),
+        (&[stub], true),
+        (&[|f| f.database = Some(database("/d", 1))], true),
+        (&[EMPTY, |f| f.backups.saved_data_dirs = vec!["/d".into(), "/old".into()]], true),
+        (&[NO_DATA, |f| f.backups.saved_data_dirs = vec!["/d".into()]], false),
+        (&[], false),
+        (&[BEHIND], false),
+        (&[CORRUPT, |f| f.database.as_mut().unwrap().revision = None], false),
+    ];
+    for (index, (changes, expected)) in cases.into_iter().enumerate() {
+        assert_eq!(may_have_moved(&Platform::Kubeadm.outage(changes)), expected, "row {index}");
+    }
+}
+
+#[test]
+fn start_is_advised_only_for_a_current_member_without_a_sign_of_a_recovery() {
+    let restored_without_bump: FactsChange = |f| {
+        f.backups.cluster_id = Some(NEW_CLUSTER_ID);
+        f.backups.recovery_points[0].revision = Some(Revision(150));
+    };
+    let given_up_host: FactsChange = |f| {
+        f.database = Some(LocalDatabase {
+            cluster_id: Some(NEW_CLUSTER_ID),
+            ..database("/d", RESTORED_REVISION)
+        });
+        (f.peers[0].state, f.peers[0].is_former_member) = (NoQuorum(status(100)), true);
+    };
+    let removed: FactsChange = |f| {
+        f.peers[0].state = Serving(MemberStatus { members: vec![member(2)], ..status(200) });
+    };
+    let other_id: FactsChange =
+        |f| f.peers[0].state = NoQuorum(MemberStatus { cluster_id: NEW_CLUSTER_ID, ..status(95) });
+    let cases: [(&[FactsChange], &str); 19] = [
+        (&[], "safe"),
+        (&[BEHIND, PEERS_SERVE], "safe"),
+        (&[BEHIND, PEERS_WAIT], "safe"),
+        (&[BEHIND, |f| set_wal_replayed(f, SalvageBase::Database, 90)], "safe"),
+        (&[given_up_host], "safe"),
+        (&[NO_BACKUPS], "unverified"),
+        (&[BEHIND], "behind"),
+        (&[BEHIND, |f| f.peers[0].state = NoQuorum(status(85))], "behind"),
+        (&[NO_DATA, |f| f.former_database = Some(database("/old", 80))], "behind"),
+        (&[|f| split_from_backups(f, this_host(), [5, 15])], "behind"),
+        (&[|f| f.is_etcd_manifest_parked = true], "held"),
+        (&[|f| f.members_declared_stopped = vec![MemberId(2)]], "held"),
+        (&[RESTORED_LATER], "later_restore"),
+        (&[restored_without_bump], "later_restore"),
+        (&[other_id], "other_cluster"),
+        (&[|f| f.peers[0].state = Serving(empty_cluster_status(2))], "other_data"),
+        (&[removed], "not_a_member"),
+        (&[|f| f.database.as_mut().unwrap().cluster_id = None], "not_a_member"),
+        (&[|f| f.database.as_mut().unwrap().members = vec![member(2)]], "not_a_member"),
+    ];
+    for platform in PLATFORMS {
+        let mut forced = platform.outage(&[]);
+        forced.member = Some(platform.member(&format!("{FLAGS} --force-new-cluster")));
+        let rows = cases.into_iter().map(|(changes, start)| (platform.outage(changes), start));
+
+        for (index, (facts, start)) in rows.chain([(forced, "force_new_cluster")]).enumerate() {
+            let cause = cause_of(&facts).unwrap();
+            assert_eq!(cause.start, start, "{platform:?}, row {index}");
+            let starts = commands_of(&cause).concat().contains("systemctl");
+            assert_eq!(starts, ["safe", "unverified"].contains(&start), "row {index}: {cause:#?}");
+            let has_condition = cause.steps.first().is_some_and(|it| it.why.contains("only if"));
+            assert_eq!(has_condition, start == "unverified", "row {index}: {cause:#?}");
+        }
+    }
+}
+
+#[test]
+fn no_cause_has_steps_after_a_later_restore() {
+    for platform in PLATFORMS {
+        // The data of a disk that is not mounted cannot be compared.
+        for (code, changes, _) in CAUSES.into_iter().filter(|(code, ..)| *code != "not_mounted") {
+            let cause = cause_of(&platform.outage(&[changes, &[RESTORED_LATER]].concat())).unwrap();
+            assert_eq!((&*cause.code, &*cause.start), (code, "later_restore"));
+            assert_eq!(cause.steps, []);
+        }
+    }
+}
+
+#[test]
+fn stopped_kubelet_is_not_started_on_missing_or_old_data() {
+    let cases: [(&[FactsChange], &str); 7] = [
+        (&[], "systemctl restart kubelet"),
+        (&[BEHIND, PEERS_SERVE], "systemctl restart kubelet"),
+        (&[NO_RUNTIME], "systemctl start crio && systemctl restart kubelet"),
+        (&[NO_DATA, |f| f.is_etcd_manifest_parked = true], "systemctl restart kubelet"),
+        (&[NO_DATA], "etcdr recover --restore"),
+        (&[RESTORED_LATER], "etcdr recover --restore"),
+        (&[NO_DATA, PEERS_SERVE], "etcdr recover --join https://cp2:2379 --yes"),
+    ];
+    for (changes, command) in cases {
+        let facts = Platform::Kubeadm.outage(&[&[NO_KUBELET], changes].concat());
+        assert_eq!(diagnose(&facts), Diagnosis::KubeletStopped);
+        assert_eq!(advice(&facts, &request(Action::Recover)), format!("cp1: {command}"));
+    }
+}
+
+#[test]
+fn member_is_stopped_before_a_repair_that_could_revive_an_old_cluster() {
+    let repairs: [(FactsChange, &str); 2] = [
+        (|f| f.host_health.expired_certificates = vec!["/a.crt".into()], "kubeadm certs renew"),
+        (|f| f.host_health.free_disk_bytes = Some(1), "df -h"),
+    ];
+    // The changes, whether a stop comes first, and whether a condition does.
+    let cases: [(&[FactsChange], bool, bool); 7] = [
+        (&[], false, false),
+        (&[BEHIND], false, false),
+        (&[NO_BACKUPS], false, true),
+        (&[RESTORED_LATER], true, false),
+        (&[RESTORED_LATER, RUNNING], true, false),
+        (&[RESTORED_LATER, |f| f.is_etcd_manifest_parked = true], false, false),
+        (&[NO_DATA], true, false),
+    ];
+    for (repair, command) in repairs {
+        for (index, (changes, stops, has_condition)) in cases.into_iter().enumerate() {
+            let facts = &Platform::Kubeadm.outage(&[&[repair], changes].concat());
+            let request = &request(Action::Recover);
+            let steps = RecoveryAdviser { request, facts }.advise(diagnose(facts));
+            let first = &steps[0];
+            assert_eq!(first.commands == ["etcdr recover --stop --yes"], stops, "row {index}");
+            assert_eq!(first.why.contains("only if"), has_condition, "row {index}");
+            assert!(steps[usize::from(stops)].commands[0].contains(command), "{steps:#?}");
+        }
+    }
+}
+
+#[test]
+fn disk_of_a_removed_member_is_not_mounted_to_bring_it_back() {
+    let cause = cause_of(&Platform::Kubeadm.outage(&[
+        NO_DATA,
+        |f| f.host_health.unmounted_disk = Some("/d".into()),
+        |f| f.peers[0].state = Serving(MemberStatus { members: vec![member(2)], ..status(200) }),
+    ]));
+    assert_eq!(cause.map(|it| (it.start, it.steps)), Some(("not_a_member".into(), Vec::new())));
+}
+
+#[test]
+fn restore_and_join_are_refused_only_on_proof() {
+    let starts_runtime: FactsChange = |f| f.service.as_mut().unwrap().kubelet_starts_runtime = true;
+    let both = |code| [Some(code); 2];
+    // The changes, and the cause that blocks a restore and a join.
+    let cases: [(&[FactsChange], [Option<&str>; 2]); 18] = [
+        (&[], [None; 2]),
+        (&[NO_KUBELET], [None; 2]),
+        (&[|f| fail_with(f, "panic: corrupt WAL")], [None; 2]),
+        (&[READ_ONLY], both("disk_read_only")),
+        (&[NO_DATA, NO_RUNTIME], both("runtime_stopped")),
+        (&[RUNNING, NO_RUNTIME], both("runtime_stopped")),
+        (&[NO_RUNTIME, starts_runtime], [None; 2]),
+        (&[NO_IMAGE], both("image_unavailable")),
+        (&[|f| fail_with(f, UNKNOWN_FLAG)], both("flag_rejected")),
+        (&[|f| fail_with(f, "flag provided but not defined: -removed")], [None; 2]),
+        (&[|f| fail_with(f, "invalid value \"1\" for flag -new: no")], both("flag_rejected")),
+        (&[|f| fail_with(f, "invalid value \"2\" for flag -new: no")], [None; 2]),
+        (&[|f| set_expired(f, "cert-file")], both("certificates_expired")),
+        (&[|f| set_expired(f, "peer-cert-file")], [None, Some("certificates_expired")]),
+        (&[|f| set_expired(f, "trusted-ca-file")], [None; 2]),
+        (
+            &[|f| set_expired(f, "cert-file"), |f| f.host_health.accepts_any_certificate = true],
+            [None; 2],
+        ),
+        (&[PEERS_SERVE, BLOCKED], [None, Some("peer_urls_blocked")]),
+        (&[PEERS_SERVE, BLOCKED, |f| f.blocked_peer_urls.truncate(1)], [None; 2]),
+    ];
+    for platform in PLATFORMS {
+        for (index, (changes, expected)) in cases.into_iter().enumerate() {
+            let facts = platform.outage(changes);
+            let found = [false, true].map(|is_join| Some(find_blocker(&facts, is_join)?.code()));
+            assert_eq!(found, expected, "{platform:?}, row {index}");
+        }
+    }
+}
