@@ -5,6 +5,7 @@
 
 mod codes;
 mod commands;
+mod mentions;
 mod settings;
 
 use std::fs;

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use etcdr_tests::backup::{BackupFixture, etcdr_binary};
 use etcdr_tests::certs::Certs;
-use etcdr_tests::etcd::{Cluster, ClusterSettings, free_port, initial_cluster};
+use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember, free_port, initial_cluster};
 use etcdr_tests::process::{CommandOutput, command, run_to_exit};
 use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
@@ -436,6 +436,73 @@ fn restore_guides_start_etcd_only_after_a_successful_restore() {
             assert_eq!(restored, should_start, "the old data, or none: {case}");
         }
     }
+}
+
+/// The volumes may hold the last copy of the data, so every check before their deletion counts.
+#[test]
+fn statefulset_guide_deletes_no_volume_after_a_warning() {
+    let page = "docs/how-to/back-up-statefulset.md";
+    let section = shell_blocks(page, &["Restore after all volumes are lost"]);
+    let (_, block) = section.split_once("POINT=now\n").unwrap();
+    let (block, _) = block.split_once("  done\n").unwrap();
+
+    let mut backup = BackupFixture::new();
+    let deletes_volumes = |backup: &BackupFixture, point: &str, pods: &str| {
+        let script = format!(
+            "etcdr() {{ \"$0\" \"$@\"; }}
+            kubectl() {{ if [ \"$3\" = get ]; then echo {pods}; else echo \"kubectl $*\"; fi; }}
+            POINT={point}
+            {block} done"
+        );
+        let template = backup.command(&[]);
+        let mut shell = command("sh");
+        shell.envs(template.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        shell.args(["-c", &script]).arg(etcdr_binary()).current_dir(backup.dir());
+        run_to_exit(&mut shell, &[]).stdout_text().contains("delete pvc")
+    };
+
+    let mut cluster = one_member_cluster(&mut backup);
+    for value in ["1", "2", "3"] {
+        cluster.ctl(&["put", "/orders", value]);
+    }
+    let before_reset = backup.save();
+    assert!(deletes_volumes(&backup, "now", ""));
+    assert!(!deletes_volumes(&backup, "now", "pod/etcd-0"));
+
+    cluster.kill_member(0);
+    std::fs::remove_dir_all(&cluster.members[0].data_dir).unwrap();
+    cluster.start_member(0);
+    backup.run(&["snapshot", "save", "--warnings-ok"]).assert_ok();
+    assert!(!deletes_volumes(&backup, "now", ""));
+    assert!(deletes_volumes(&backup, &before_reset, ""));
+}
+
+#[test]
+fn rollback_guide_keeps_the_writes_after_the_snapshot() {
+    let mut backup = BackupFixture::new();
+    let mut cluster = one_member_cluster(&mut backup);
+    let mut agents = [archiving_agent(&backup, "one", cluster.endpoint())];
+    agents[0].start(&backup);
+    cluster.ctl(&["put", "/before", "1"]);
+    wait_for_archive(&cluster, &agents);
+    let snapshot = backup.save();
+    cluster.ctl(&["put", "/later", "kept"]);
+    wait_for_archive(&cluster, &agents);
+    agents[0].kill();
+    cluster.kill();
+
+    let restore = ["restore", &snapshot, "--data-dir", "from-snapshot", "-o", "json"];
+    backup.run(&restore).assert_ok().assert_notice("restore.later_changes");
+
+    let member = TestMember::new("m0", backup.dir().join("rolled-back"));
+    let members = [member];
+    let flags = ["--name", "m0", "--initial-cluster", &initial_cluster(&members)];
+    backup
+        .run(&[&["restore", "now", "--data-dir", "rolled-back"], &flags[..]].concat())
+        .assert_ok();
+    let older =
+        Cluster::from_members(versions::oldest(), members.into(), ClusterSettings::default());
+    assert_eq!(older.ctl(&["get", "/later", "--print-value-only"]).trim(), "kept");
 }
 
 #[test]

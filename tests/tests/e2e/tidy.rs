@@ -330,6 +330,33 @@ fn object_key_findings(path: &str, text: &str) -> Vec<String> {
     hits.collect()
 }
 
+/// Reports requests that can overload a live etcd, outside the modules that check their cost first.
+fn costly_request_findings(path: &str, text: &str) -> Vec<String> {
+    // The last four compute no hash, or only on a cluster that etcdr has just started.
+    const HASH_CALLERS: [&str; 7] = [
+        "backup/capture/hash_requests.rs",
+        "writing/member_hashes.rs",
+        "writing/timeline_join.rs",
+        "commands/demo/",
+        "readiness/doctor/",
+        "readiness/drill/",
+        "recovery/recover/",
+    ];
+    let rules: [(&str, &[&str], &str); 3] = [
+        (".watch_all(", &["backup/watch_gate.rs"], "WatchGate"),
+        (".hash_kv(", &HASH_CALLERS, "AgreementPolicy::permit_hash"),
+        ("hash_at(", &HASH_CALLERS, "AgreementPolicy::permit_hash"),
+    ];
+
+    let hits = code_lines(text).filter_map(|(number, line)| {
+        let (call, _, gate) = rules.iter().find(|(call, callers, _)| {
+            line.contains(call) && !callers.iter().any(|caller| path.contains(caller))
+        })?;
+        Some(format!("{path}:{number}: {call}) must pass {gate}"))
+    });
+    hits.collect()
+}
+
 #[track_caller]
 fn assert_no_findings(findings: Vec<String>) {
     assert!(findings.is_empty(), "{} findings:\n{}", findings.len(), findings.join("\n"));
@@ -455,6 +482,15 @@ fn only_durable_writes_files_and_only_layout_builds_keys() {
         object_key_findings("repository/src/x.rs", "format!(\"{cluster}/manifests/{id}\")").len(),
         1
     );
+}
+
+#[test]
+fn watches_and_hashes_pass_their_gates() {
+    for dir in ["operations/src", "agent/src", "cli/src"] {
+        assert_no_findings(apply_rule(read_files(dir, ".rs"), costly_request_findings));
+    }
+    let calls = "a.watch_all(b);\na.hash_kv(b);\nhash_at(a, b);";
+    assert_eq!(costly_request_findings("agent/src/x.rs", calls).len(), 3);
 }
 
 #[test]

@@ -192,6 +192,20 @@ fn tests_named_in_threat_model_exist() {
     assert_eq!(test_name_findings("a.md", "see `a_test_that_nobody_wrote`", &tests).len(), 1);
 }
 
+/// A new request needs a check of its effect on etcd.
+#[test]
+fn threat_model_covers_every_etcd_request() {
+    let read = |path: &str| std::fs::read_to_string(workspace_root().join(path)).expect(path);
+    let model = read("docs/threat-model.md");
+    let calls = read("node/src/call.rs");
+
+    let paths = calls.split('"').filter(|text| text.starts_with("/etcdserverpb."));
+    let methods: Vec<_> = paths.filter_map(|path| path.rsplit('/').next()).collect();
+    assert!(methods.len() > 20, "the requests were not found");
+    let missing = methods.iter().filter(|method| !model.contains(&format!("`{method}`")));
+    assert_no_findings(missing.map(|method| format!("the threat model omits {method}")).collect());
+}
+
 #[test]
 fn no_file_refers_to_the_development_environment() {
     let mut sources = Vec::new();
