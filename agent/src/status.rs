@@ -82,7 +82,7 @@ impl Limits {
             target_age: config.watch.target_age.0,
             quota_warning: config.maintenance.quota_warning.0,
             drill_age: config.drills.target_age.0,
-            drills: config.drills.cron.is_some() || !config.drills.public_keys.is_empty(),
+            drills: config.drills.are_expected(),
             member_timeout,
             store_timeout: STORE_RESPONSE_TIMEOUT,
         }

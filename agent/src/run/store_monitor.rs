@@ -208,8 +208,7 @@ impl RepositoryListingCache {
         let settings = shared.settings();
         let now = (shared.clock)();
         let drills = &settings.config.drills;
-        let expects_drills =
-            self.has_drill_reports || drills.cron.is_some() || !drills.public_keys.is_empty();
+        let expects_drills = self.has_drill_reports || drills.are_expected();
         let age = self.drill_passed_at.map(|time| (now - time).to_std().unwrap_or_default());
         expects_drills && age.is_none_or(|age| age > drills.target_age.0)
     }

@@ -515,8 +515,19 @@ pub struct DrillsConfig {
     /// trusted.
     pub public_keys: Vec<String>,
     /// Warn if no drill has succeeded for this long. Applies only if a drill report exists, or
-    /// `cron` or `public_keys` is set.
+    /// drills are `expected`.
     pub target_age: Span,
+    /// Whether a drill counts as overdue before the first report exists. Defaults to `true` if
+    /// `public_keys` is set. With `cron`, drills are always expected.
+    pub expected: Option<bool>,
+}
+
+impl DrillsConfig {
+    /// Returns `true` if a drill counts as overdue before the first report exists.
+    #[must_use]
+    pub fn are_expected(&self) -> bool {
+        self.cron.is_some() || self.expected.unwrap_or(!self.public_keys.is_empty())
+    }
 }
 
 impl Default for DrillsConfig {
@@ -536,6 +547,7 @@ impl Default for DrillsConfig {
             signing_key: None,
             public_keys: Vec::new(),
             target_age: Span::hours(48),
+            expected: None,
         }
     }
 }

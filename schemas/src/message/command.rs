@@ -140,6 +140,7 @@ subcommands! {
     StreamHistory = "stream.history", ["stream", "history"];
     Timeline = "timeline", ["timeline"];
     Undelete = "undelete", ["undelete"];
+    UpkeepInstall = "upkeep.install", ["upkeep", "install"];
     Verify = "verify", ["verify"];
     // Repeats the user's own command line with changes. The arguments include the subcommand.
     Rerun = "rerun", [];

@@ -49,6 +49,7 @@ const EXAMPLE_VALUES: [(&str, &str); 43] = [
     ("drills.max_size", "8GiB"),
     ("drills.max_memory", "4GiB"),
     ("drills.signing_key", "/etc/etcdr/keys/drill.key"),
+    ("drills.expected", "true"),
     ("notify.url_file", "/etc/etcdr/webhook-url"),
     ("watch.heartbeat_url_file", "/etc/etcdr/heartbeat-url"),
     ("watch.heartbeat_url", "https://heartbeat.example/etcd"),
