@@ -9,3 +9,4 @@ pub mod schedule;
 pub mod stop;
 pub mod this_host;
 pub mod webhook;
+pub(crate) mod yaml_edit;

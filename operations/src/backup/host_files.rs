@@ -19,6 +19,7 @@ use tokio::task::spawn_blocking;
 use crate::kubernetes::kubeadm::{API_SERVER, StaticPod};
 use crate::systemd::{Unit, UnitFiles, is_read_error};
 
+pub(crate) mod agent_config;
 pub mod coverage;
 
 /// The maximum total size of all host files. A control-plane host has about 100 KiB.
@@ -266,7 +267,8 @@ pub(crate) async fn store(
     };
 
     let fingerprint = Some(collected.fingerprint());
-    let files = collected.files.into_values().collect();
+    let mut files: Vec<_> = collected.files.into_values().collect();
+    agent_config::remove_secrets(&mut files);
     match repository.store_host_files(cluster, id, files, recipients).await {
         Ok(archive) => (Some(FilesArchive { host, fingerprint, ..archive }), collected.warnings),
         Err(error) => (None, failure_warning(&error)),

@@ -10,6 +10,8 @@
 use etcdr_schemas::report::{Instead, RecoverInstruction, RecoverReport};
 use etcdr_schemas::{Diagnose as _, ExitCode, Notice, NoticeKind, message};
 
+use crate::backup::host_files::agent_config;
+
 pub use crate::Error;
 pub use crate::snapshots::resolve::DATABASE;
 
@@ -117,6 +119,11 @@ async fn run_request(
     let execution = execute_plan(request, context, &facts, &recovery, plan.task, report);
     let mut outcome = Box::pin(execution).await?;
     outcome.report.instructions.extend(repetition);
+    if let Some(restored) = agent_config::awaiting_installation().filter(|_| outcome.report.running)
+    {
+        let step = report::reinstall::reinstall_instruction(&restored, &settings.config);
+        outcome.report.instructions.push(step);
+    }
     Ok((outcome, facts))
 }
 

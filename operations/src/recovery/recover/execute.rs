@@ -56,6 +56,7 @@ use super::request::{Action, JoinOptions, RecoveryRequest};
 use super::wait::{POD_START_STOP_TIMEOUT, PollTimer};
 use crate::Error;
 use crate::archive::BuiltMoment;
+use crate::backup::host_files::agent_config;
 use crate::recovery::restore::OpenedSource;
 use crate::snapshots::resolve::{DATABASE, Source};
 
@@ -373,6 +374,8 @@ impl RecoveryRun<'_> {
 
         match save_snapshot(self.context, self.facts, &host.connect, AGENT_START_TIMEOUT).await {
             Ok(()) => self.steps.record("Saved a snapshot"),
+            // The installation, which is the last instruction, saves one.
+            Err(_) if agent_config::awaiting_installation().is_some() => {}
             Err(reason) => self.report.next.push(format!(
                 "Save a snapshot manually, because the automatic snapshot failed: {reason}"
             )),

@@ -8,6 +8,7 @@ use etcdr_node::ConnectOptions;
 use etcdr_repository::{Error as RepositoryError, FileContent, HostFile, Identities, Repository};
 use etcdr_schemas::{ClusterName, SnapshotId};
 
+use crate::backup::host_files::agent_config;
 use crate::kubernetes::kubeadm::{
     API_SERVER, ETCD, Host, StaticPod, is_authority, is_shared_across_hosts,
 };
@@ -105,6 +106,7 @@ impl SavedFiles {
         mut files: Vec<HostFile>,
         is_this_host: impl Fn(&Host) -> bool,
     ) -> Self {
+        agent_config::prepare_for_restore(&mut files);
         let saved_pod =
             |name| StaticPod::from_host_file(files.iter().find(|file| file.path.ends_with(name))?);
         let host = saved_pod(ETCD).and_then(|etcd| Host::new(etcd, saved_pod(API_SERVER)).ok());

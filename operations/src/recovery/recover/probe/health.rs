@@ -10,6 +10,7 @@ use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
 use super::files::SavedFiles;
+use crate::backup::host_files::agent_config;
 use crate::kubernetes::kubeadm::{API_SERVER, ETCD, Host, StaticPod};
 use crate::recovery::recover::host::host_control::Recovery;
 use crate::recovery::recover::host::local::list_paths_with_prefix;
@@ -68,6 +69,7 @@ impl HostHealth {
     ) -> Self {
         let recovery = Recovery::new(manifests);
         let files = saved.iter().flat_map(|saved| &saved.files);
+        let files = files.filter(|file| !agent_config::is_restored_config(file));
         let restorable: Vec<_> = files.filter(|file| recovery.lacks(file)).collect();
 
         let mut health = Self {

@@ -1,0 +1,80 @@
+//! Carries the agent's configuration, without secrets, to a machine that replaces its host.
+
+use std::path::Path;
+
+use etcdr_repository::{FileContent, HostFile};
+use serde_json::Value;
+
+use crate::support::yaml_edit;
+use crate::systemd::read_text;
+
+const CONFIG_DIR: &str = "/etc/etcdr";
+pub(crate) const CONFIG_PATH: &str = "/etc/etcdr/etcdr.yaml";
+/// The place where a recovery leaves the configuration for `agent install`. At its own path, it
+/// would make every command fail, because the secrets that it names are missing.
+pub(crate) const RESTORED_CONFIG_PATH: &str = "/etc/etcdr/etcdr.yaml.restored";
+/// The settings whose value can be a secret rather than the path of one.
+const SECRET_KEYS: [&str; 2] = ["watch.heartbeat_url", "restore.identities"];
+
+/// Returns the configuration, unless the files that it names are saved with it.
+fn find_alone(files: &mut [HostFile]) -> Option<&mut HostFile> {
+    let mut own = files.iter_mut().filter(|file| file.path.starts_with(CONFIG_DIR));
+    own.next().filter(|file| file.path == Path::new(CONFIG_PATH) && own.next().is_none())
+}
+
+/// Removes the secrets from the configuration, or all of its text if it cannot be edited.
+pub(super) fn remove_secrets(files: &mut [HostFile]) {
+    let Some(HostFile { content: FileContent::Bytes(bytes), .. }) = find_alone(files) else {
+        return;
+    };
+    let text = String::from_utf8_lossy(bytes).into_owned();
+    let text = SECRET_KEYS.iter().try_fold(text, |it, key| yaml_edit::set(&it, key, &Value::Null));
+    *bytes = text.unwrap_or_default().into();
+}
+
+/// Redirects the saved configuration to [`RESTORED_CONFIG_PATH`], or drops it if this host has one.
+pub(crate) fn prepare_for_restore(files: &mut Vec<HostFile>) {
+    let Some(file) = find_alone(files) else { return };
+    file.path = RESTORED_CONFIG_PATH.into();
+    if read_document(CONFIG_PATH).is_some() {
+        files.retain(|file| !is_restored_config(file));
+    }
+}
+
+pub(crate) fn is_restored_config(file: &HostFile) -> bool {
+    file.path == Path::new(RESTORED_CONFIG_PATH)
+}
+
+/// Returns the restored configuration, if this host still lacks its agent.
+pub(crate) fn awaiting_installation() -> Option<Value> {
+    read_document(RESTORED_CONFIG_PATH).filter(|_| read_document(CONFIG_PATH).is_none())
+}
+
+fn read_document(path: &str) -> Option<Value> {
+    yaml_edit::parse(&read_text(path.as_ref()).ok()?).ok().filter(Value::is_object)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_are_removed_unless_the_whole_directory_is_saved() {
+        let secret = "# mine\nwatch:\n  heartbeat_url: https://secret\n";
+        let cases = [
+            (secret, "/etc/etcd.env", "# mine\nwatch:\n"),
+            ("restore: {identities: [AGE-SECRET-KEY-1]}\ncluster: a\n", "/a", "cluster: a\n"),
+            ("watch: {heartbeat_url: https://secret", "/a", ""),
+            (secret, "/etc/etcdr/store.env", secret),
+        ];
+        for (text, other, expected) in cases {
+            let mut files = [CONFIG_PATH, other].map(|path| {
+                let content = FileContent::Bytes(text.into());
+                HostFile { path: path.into(), mode: 0o644, uid: 0, gid: 0, content }
+            });
+            remove_secrets(&mut files);
+            let texts = [expected, text].map(|it| FileContent::Bytes(it.into()));
+            assert_eq!(files.map(|file| file.content), texts, "{text}");
+        }
+    }
+}
