@@ -258,7 +258,10 @@ impl Cli {
         match &self.command {
             Command::Agent(args) if args.is_daemon() => agent::load_settings(&mut self.global),
             Command::Node(args) if args.runs_supervisor() => agent::load_settings(&mut self.global),
-            Command::Agent(args) if args.is_installation() => Ok(()),
+            Command::Agent(args) if args.is_installation() => {
+                crate::restart::reexec_with_installed_variables();
+                Ok(())
+            }
             command if command.needs_settings() => {
                 let mut overrides = ConfigOverrides::default();
                 command.add_overrides(&mut overrides);

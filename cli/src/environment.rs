@@ -1,8 +1,10 @@
 //! Reads environment variables, treating empty values as unset and trimming surrounding whitespace.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use clap::builder::Resettable;
+use etcdr_operations::install::NETWORK_VARIABLES;
 
 /// Returns the value of an environment variable, or `None` if it is unset, empty or not UTF-8.
 pub(crate) fn non_empty_variable(name: &str) -> Option<String> {
@@ -12,6 +14,12 @@ pub(crate) fn non_empty_variable(name: &str) -> Option<String> {
 /// Returns `true` if systemd's own variable forbids contacting the service manager.
 pub(crate) fn is_systemd_offline() -> bool {
     non_empty_variable("SYSTEMD_OFFLINE").as_deref() == Some("1")
+}
+
+/// Returns the proxy and CA variables that an installation passes on to its services.
+pub(crate) fn network_variables() -> BTreeMap<String, String> {
+    let read = |name: &&str| Some(((*name).to_owned(), std::env::var(name).ok()?));
+    NETWORK_VARIABLES.iter().filter_map(read).collect()
 }
 
 /// Returns the `ETCDR_*` and `ETCDCTL_*` variables that need trimming, with their trimmed values.

@@ -30,7 +30,9 @@ use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::CommandExt as _;
 
-use crate::environment::trimmed_variables;
+use etcdr_operations::install::installed_variables;
+
+use crate::environment::{network_variables, trimmed_variables};
 use crate::signals;
 
 /// The environment variables that tune glibc's allocator.
@@ -58,12 +60,28 @@ pub(crate) fn reexec_with_tuned_environment() {
         return signals::install_handlers();
     }
 
+    let settings = settings.iter().map(|(name, value)| (name.into(), (*value).to_owned()));
+    reexec_with(settings.chain(corrections));
+}
+
+/// Re-executes this binary with the installed services' proxy variables, so that an installation
+/// checks what they use. A variable that is set, even to nothing, takes precedence.
+pub(crate) fn reexec_with_installed_variables() {
+    let given = network_variables();
+    let mut missing = installed_variables();
+    missing.retain(|name, _| !given.keys().any(|it| it.eq_ignore_ascii_case(name)));
+    if !missing.is_empty() {
+        reexec_with(missing.into_iter().map(|(name, value)| (name.into(), value)));
+    }
+}
+
+fn reexec_with(variables: impl Iterator<Item = (OsString, String)>) {
     let Ok(program) = std::env::current_exe() else { return };
     let mut arguments = std::env::args_os();
     let Some(name) = arguments.next() else { return };
     #[expect(clippy::disallowed_methods, reason = "it takes this process's place and starts none")]
     let mut command = std::process::Command::new(program);
-    command.arg0(name).args(arguments).envs(settings.iter().copied()).envs(corrections);
+    command.arg0(name).args(arguments).envs(variables);
 
     // `exec` preserves the process ID, open files and signals, so the parent notices no difference.
     // It returns only on failure, and then nothing has changed.

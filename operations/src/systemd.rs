@@ -20,5 +20,5 @@ pub(crate) use files::{LOCAL_UNITS_DIR, is_read_error, read_text};
 pub(crate) use files::{RUNTIME_UNITS_DIR, TEMPORARY_DROP_IN_PREFIX, UnitFiles, replaces_template};
 pub use notes::{bootstrap_note, restore_note};
 pub use ports::unit_using_port;
-pub(crate) use search::{UnitProblem, UnitSearch, is_systemd_running};
+pub(crate) use search::{UnitProblem, UnitSearch, is_systemd_running, serves_endpoint};
 pub(crate) use unit::{Unit, missing_mount};

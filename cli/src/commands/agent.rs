@@ -27,6 +27,7 @@ use crate::{child, config, output};
 mod host_tools;
 mod install;
 mod ready;
+mod replaced_files;
 mod schedules;
 
 /// Run the backup agent next to an etcd member
@@ -65,12 +66,23 @@ enum Request {
     ///
     /// With --yes, it creates the repository if it is absent, writes the configuration and the
     /// units, and starts the agent. It succeeds once a verified snapshot has this host's files and
-    /// the change archive is current. It does not restart or reconfigure etcd, and never overwrites
-    /// a file with other settings. To finish an interrupted run, run the same command again.
+    /// the change archive is current. It does not restart or reconfigure etcd, and keeps the
+    /// settings that its flags do not set. To finish an interrupted run, run the same command
+    /// again.
     ///
     /// Exit codes: 3 if a check has a warning; 12 if the repository has other keys; 21 if the host
-    /// is not supported or the cluster name is taken; 64 if an existing file differs.
+    /// is not supported or the cluster name is taken; 64 if an existing file differs without
+    /// --update, or if the agent backs up another cluster or to another repository.
     Install(Box<install::Args>),
+    /// Remove what `agent install` set up on this host
+    ///
+    /// Without --yes, it lists the files. etcd, the backups, the binary and the local state stay,
+    /// and the configuration is kept as `etcdr.yaml.previous`.
+    Uninstall {
+        /// Apply the changes
+        #[arg(long)]
+        yes: bool,
+    },
     /// Pause one or all schedules, on this agent or on all agents
     ///
     /// A pause does not interrupt a snapshot that is already in progress. It also does not affect
@@ -145,6 +157,7 @@ impl Request {
     async fn run(self, global: &Global, stop: &StopFlag) -> Result<ExitCode> {
         match self {
             Self::Install(args) => args.run(global).await,
+            Self::Uninstall { yes } => install::uninstall(yes, global).await,
             Self::Pause(args) => args.run(global, true).await,
             Self::Resume(args) => args.run(global, false).await,
             Self::Ready(args) => args.run(global).await,
@@ -212,7 +225,7 @@ impl Args {
     }
 
     pub(super) const fn is_installation(&self) -> bool {
-        matches!(self.request, Some(Request::Install(_)))
+        matches!(self.request, Some(Request::Install(_) | Request::Uninstall { .. }))
     }
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
@@ -229,6 +242,7 @@ impl Args {
         let environment =
             build_agent_environment(global, &path, notify_systemd, sd_notify::watchdog_enabled())?;
         let mut settings = (*global.settings).clone();
+        tokio::spawn(replaced_files::stop_when_replaced(stop.clone()));
 
         if settings.config.has_etcd() {
             etcdr_agent::serve(settings, environment, &stop).await?;

@@ -1,11 +1,12 @@
 //! Installs the agent as a systemd service next to this host's etcd member.
 //!
 //! ```text
-//! probe ─▶ plan ─▶ check ─▶ execute ─▶ confirm
-//! (reads)  (pure)  (reads)
+//! probe ─▶ plan ─▶ check ─▶ rehearse ─▶ execute ─▶ confirm
+//! (reads)  (pure)  (reads)  (sandbox)
 //! ```
 //! [`run`] is the entry point. It needs no journal, because every step is safe to repeat.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -18,20 +19,29 @@ use crate::recovery::recover::Event;
 use crate::{Clock, Error};
 
 mod access;
+mod changes;
 mod configuration;
 mod confirm;
 mod error;
 mod execute;
 mod files;
+mod installed;
 mod member;
+mod paths;
 mod probe;
+mod rehearsal;
+mod removal;
 mod report;
+mod storage;
 mod store;
+mod uninstall;
+mod units;
 
 #[cfg(test)]
 mod tests;
 
 pub use error::InstallError;
+pub use storage::{NETWORK_VARIABLES, installed_variables};
 
 /// The options of `etcdr agent install`.
 #[derive(Debug, Clone, Default)]
@@ -43,7 +53,7 @@ pub struct Request {
     pub cluster: ClusterName,
     /// The file with the storage backend's credentials, which is copied.
     pub credentials: Option<PathBuf>,
-    /// The CA certificate of the storage backend, which is used in place.
+    /// The CA certificate of the storage backend, which is copied.
     pub store_cacert: Option<PathBuf>,
     /// The recipients, or files that contain them.
     pub recipients: Vec<String>,
@@ -63,6 +73,24 @@ pub struct Request {
     pub etcd: EtcdAccess,
     /// `true` to make the changes, and `false` to only check and describe them.
     pub is_confirmed: bool,
+    /// `true` to replace what differs. An empty or default option then keeps its installed value.
+    pub is_update: bool,
+    /// `true` to make an update without `signing_key` turn signing off.
+    pub is_unsigned: bool,
+    /// The sandbox, or `None` for the installed one. A new agent gets the strict one.
+    pub sandbox: Option<Sandbox>,
+    /// The [`NETWORK_VARIABLES`] of this process, which the services get too.
+    pub variables: BTreeMap<String, String>,
+}
+
+/// The confinement of an agent that needs private files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Sandbox {
+    /// The agent sees only the files that it needs.
+    Strict,
+    /// The agent can read every file.
+    Weak,
 }
 
 /// The settings with which the agent connects to etcd. All paths are absolute.
@@ -113,27 +141,44 @@ pub struct Context<'a> {
 /// Checks that the agent would work on this host, and installs it if the request is confirmed.
 ///
 /// # Errors
-/// Fails before the first change if a check fails, or if a file differs from the one that would be
-/// written. Fails later if the agent does not start or save. The same request then continues.
+/// Fails before the first change if a check fails, or if a setting differs outside an update. Fails
+/// later if the agent does not start or save. An update is then reverted, and an installation
+/// continues with the same request.
 pub async fn run(request: &Request, context: &Context<'_>) -> Result<InstallReport, Error> {
-    let host = Box::pin(probe::read_host(request, context)).await?;
-    let planned = files::plan_files(request, &host)?;
-    let missing = execute::select_missing_files(planned)?;
-    let settings = configuration::settings_for_checks(request, &host)?;
-    let has_repository = Box::pin(store::check(&settings, context, &host)).await?;
+    let host = &Box::pin(probe::read_host(request, context)).await?;
+    let text = configuration::agent_configuration(request, host)?;
+    let config = configuration::parse(&text)?;
+    let views = access::Views::read(&config, &host.storage_files, host.program.path.as_ref());
+    let planned = files::plan_files(request, host, &text, &views)?;
+    let changes = changes::Changes::find(&planned, request.is_update)?;
+    let settings = &configuration::settings_for_checks(&text, request, host)?;
+    let has_repository = Box::pin(store::check(settings, context, host)).await?;
 
-    let mut report = report::describe_plan(request, context, &host, has_repository);
-    report.files = missing.iter().map(|file| file.path.display().to_string()).collect();
+    let mut report = report::describe_plan(request, context, host, &config, &views, has_repository);
+    report.files = changes.paths();
     if !request.is_confirmed {
         return Ok(report);
     }
 
     if !has_repository {
-        Box::pin(store::create(&settings, context, &host)).await?;
+        Box::pin(store::create(settings, context, host)).await?;
     }
-    execute::install(request, &host, &missing).await?;
-    let snapshot = confirm::wait_for_backups(&settings, context, &host, missing.is_empty());
-    report.snapshot = Some(Box::pin(snapshot).await?);
-    report.instructions = report::next_steps(request, &host);
+    if let Some(current) = host.current() {
+        store::keep_local_state(current, settings)?;
+    }
+    let installation = execute::Installation { request, context, host, settings, planned, changes };
+    report.snapshot = Some(Box::pin(installation.run()).await?);
+    if !request.is_update || host.current().is_none() {
+        report.instructions = report::next_steps(request, host, &config);
+    }
     Ok(report)
+}
+
+/// Lists the files that [`run`] wrote. If `is_confirmed`, stops the agent and removes them.
+///
+/// # Errors
+/// Fails if the agent was set up in another way, or if a unit or a file cannot be removed.
+pub async fn uninstall(is_confirmed: bool, context: &Context<'_>) -> Result<InstallReport, Error> {
+    let result = uninstall::run(is_confirmed, context).await;
+    result.map_err(|error| error::during("uninstall the agent", error))
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use etcdr_agent::admin::{Client, Credentials};
-use etcdr_operations::install::{self, Agent, Context, Request};
+use etcdr_operations::install::{self, Agent, Context, Request, Sandbox};
 use etcdr_operations::kubeadm::MANIFESTS;
 use etcdr_operations::recover::Event;
 use etcdr_schemas::config::Config;
@@ -26,14 +26,18 @@ const ETCD_HEADING: &str = "etcd (detected by default)";
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr agent install --repository s3://backups/etcd --credentials store.env \\
-    --recipient recipient.txt --signing-key signing.key --yes")]
+    --recipient recipient.txt --signing-key signing.key --yes
+  etcdr agent install --update --credentials new.env --yes")]
 pub(super) struct Args {
     /// Public key to encrypt backups to (age1…), or a file with one per line; repeatable
-    #[arg(long, value_name = "AGE", required = true)]
+    #[arg(long, value_name = "AGE", required_unless_present = "update")]
     recipient: Vec<String>,
 
     /// Key that signs the backups, from `etcdr keygen`. It is copied to this host
-    #[arg(long, value_name = "FILE", required_unless_present = "unsigned")]
+    ///
+    /// If `drill.pub` is in the same directory, the agent counts the drills that are signed with
+    /// that key.
+    #[arg(long, value_name = "FILE", required_unless_present_any = ["unsigned", "update"])]
     signing_key: Option<PathBuf>,
 
     /// Do not sign. Anyone who can write to the repository can then forge the host files that
@@ -48,6 +52,19 @@ pub(super) struct Args {
     /// Apply the changes
     #[arg(long)]
     yes: bool,
+
+    /// Change an installed agent to this binary and the given flags. Other settings are kept
+    ///
+    /// The new values are tested first. Each replaced file is kept as `NAME.previous`, and is put
+    /// back if the agent does not work.
+    #[arg(long)]
+    update: bool,
+
+    /// Confinement of an agent that needs private files [default: the installed one, or strict]
+    ///
+    /// In the weak sandbox, the agent can read every file. Use it if the strict one cannot start.
+    #[arg(long, value_name = "KIND", value_parser = ["strict", "weak"])]
+    sandbox: Option<String>,
 
     /// Leave this host's settings, certificates and private keys out of the backups
     #[arg(long)]
@@ -106,17 +123,7 @@ impl Args {
             has_warning.fetch_or(matches!(event, Event::Notice(_)), Ordering::Relaxed);
             print_recovery_event(event);
         };
-        let is_secret = |name: &String| name.contains("KEY") || name.contains("CREDENTIALS");
-        let context = Context {
-            host_name: super::host_name(),
-            is_root: rustix::process::geteuid().is_root(),
-            ignores_systemd: environment::is_systemd_offline(),
-            has_credential_variables: context::object_store_env_vars().keys().any(is_secret),
-            random: u128::from_le_bytes(context::random_bytes()?),
-            clock: Arc::new(context::now),
-            agent: &LocalAgent,
-            on_event: &on_event,
-        };
+        let context = new_context(&on_event)?;
 
         let mut report = Box::pin(install::run(&request, &context)).await?;
         report.milliseconds = report.snapshot.and(started.elapsed().as_millis().try_into().ok());
@@ -131,7 +138,7 @@ impl Args {
         let missing = || CliError::usage("no repository specified", "Pass --repository URL.");
 
         let mut request = Request::default();
-        request.repository = repository.ok_or_else(missing)?;
+        request.repository = repository.or(self.update.then(String::new)).ok_or_else(missing)?;
         request.cluster = cluster.unwrap_or_default();
         request.store_cacert = absolute(store_cacert)?;
         request.credentials = absolute(self.credentials)?;
@@ -147,8 +154,33 @@ impl Args {
         request.etcd.certificate = absolute(self.cert)?.zip(absolute(self.key)?);
         request.etcd.login = self.user.zip(absolute(self.password_file)?);
         request.is_confirmed = self.yes;
+        request.is_update = self.update;
+        request.is_unsigned = self.unsigned;
+        request.sandbox =
+            self.sandbox.map(|it| if it == "weak" { Sandbox::Weak } else { Sandbox::Strict });
+        request.variables = environment::network_variables();
         Ok(request)
     }
+}
+
+pub(super) async fn uninstall(is_confirmed: bool, global: &Global) -> Result<ExitCode> {
+    let report = install::uninstall(is_confirmed, &new_context(&print_recovery_event)?).await?;
+    output::print(global.output, report, |report| render_removal(report, is_confirmed))?;
+    Ok(ExitCode::Done)
+}
+
+fn new_context<'a>(on_event: &'a (dyn Fn(Event<'_>) + Sync)) -> Result<Context<'a>> {
+    let is_secret = |name: &String| name.contains("KEY") || name.contains("CREDENTIALS");
+    Ok(Context {
+        host_name: super::host_name(),
+        is_root: rustix::process::geteuid().is_root(),
+        ignores_systemd: environment::is_systemd_offline(),
+        has_credential_variables: context::object_store_env_vars().keys().any(is_secret),
+        random: u128::from_le_bytes(context::random_bytes()?),
+        clock: Arc::new(context::now),
+        agent: &LocalAgent,
+        on_event,
+    })
 }
 
 /// The agent at the default address.
@@ -174,21 +206,35 @@ impl Agent for LocalAgent {
     }
 }
 
-fn render_text(report: &InstallReport) -> String {
+fn render_plan(report: &InstallReport, files_heading: &str) -> Vec<String> {
     let mut lines = vec![format!("Host {}", report.host)];
     lines.extend(report.plan.iter().map(|line| format_list_item(line)));
     if !report.files.is_empty() {
-        lines.push(if report.snapshot.is_some() { "Wrote" } else { "Files to write" }.to_owned());
+        lines.push(files_heading.to_owned());
         lines.extend(report.files.iter().map(|path| format_list_item(path)));
     }
+    lines
+}
 
+fn render_removal(report: &InstallReport, is_confirmed: bool) -> String {
+    let mut lines = render_plan(report, if is_confirmed { "Removed" } else { "Files to remove" });
+    if !is_confirmed && !report.files.is_empty() {
+        lines
+            .push("\nNothing was changed. To remove them, run this command with --yes.".to_owned());
+    }
+    lines.join("\n")
+}
+
+fn render_text(report: &InstallReport) -> String {
+    let heading = if report.snapshot.is_some() { "Wrote" } else { "Files to write" };
+    let mut lines = render_plan(report, heading);
     lines.push(String::new());
     lines.push(match report.snapshot {
         None => {
             "Nothing was changed. To install the agent, run this command with --yes.".to_owned()
         }
         Some(id) => format!(
-            "{} is protected, after {} s. The change archive is current.\nVerified snapshot {id}\n",
+            "{} is protected, after {} s.\nVerified snapshot {id}\n",
             report.host,
             report.milliseconds.unwrap_or_default() / 1000
         ),

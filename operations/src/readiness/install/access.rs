@@ -9,6 +9,11 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use etcdr_schemas::config::Config;
+use serde_json::Value;
+
+use crate::backup::host_files;
+
 /// The directories that many programs share. A file directly in one of them is mounted alone.
 const SHARED_DIRECTORIES: [&str; 11] = [
     "/",
@@ -46,11 +51,13 @@ pub(super) struct Access {
 
 impl Access {
     /// Returns the view in which the `needed` paths are readable, or `None` if any user can read
-    /// them.
-    pub(super) fn read(needed: &[PathBuf]) -> Option<Self> {
+    /// them. It includes the directory of `program`, which need not exist yet.
+    pub(super) fn read(needed: &[PathBuf], program: &Path) -> Option<Self> {
         let targets = needed.iter().filter_map(|path| path.canonicalize().ok());
         let needed: BTreeSet<_> = needed.iter().cloned().chain(targets).collect();
-        if !needed.iter().flat_map(|path| path.ancestors()).any(is_private) {
+        // The units hide the home directories.
+        let is_unreadable = |path: &Path| is_private(path) || path == Path::new("/home");
+        if !needed.iter().flat_map(|path| path.ancestors()).any(is_unreadable) {
             return None;
         }
 
@@ -58,6 +65,10 @@ impl Access {
         if needed.iter().any(|path| path.extension() == Some("service".as_ref())) {
             mounts.insert(UNITS_DIRECTORY.into());
         }
+        mounts.extend(program.parent().map(|directory| {
+            let is_in_usr = directory.starts_with("/usr");
+            directory.canonicalize().ok().filter(|_| is_in_usr).unwrap_or_else(|| directory.into())
+        }));
         let is_outermost = |path: &&PathBuf| {
             let is_system = ["/usr", "/lib"].iter().any(|system| path.starts_with(system));
             !is_system && !path.ancestors().skip(1).any(|above| mounts.contains(above))
@@ -70,6 +81,42 @@ impl Access {
         }
         hidden.sort();
         Some(Self { mounted, hidden })
+    }
+}
+
+/// The paths that the agent and the audit see, if they need private files.
+#[derive(Default)]
+pub(super) struct Views {
+    pub(super) agent: Option<Access>,
+    pub(super) audit: Option<Access>,
+}
+
+impl Views {
+    /// Finds the files that `config` names. Both services also need the `storage` files.
+    pub(super) fn read(config: &Config, storage: &[PathBuf], program: &Path) -> Self {
+        let host_files: Vec<PathBuf> = config.files.iter().map(Into::into).collect();
+        let mut needed: Vec<_> = host_files::collect(&host_files).files.into_keys().collect();
+        needed.extend(host_files.into_iter().chain(storage.iter().cloned()));
+
+        let mut document = serde_json::to_value(config).unwrap_or_default();
+        if let Some(sections) = document.as_object_mut().filter(|_| config.drills.cron.is_none()) {
+            // Only the agent's own drills need the decryption key.
+            sections.remove("restore");
+        }
+        find_named_files(&document, &mut needed);
+        needed.retain(|path| !path.starts_with("/etc/etcdr"));
+        Self { agent: Access::read(&needed, program), audit: Access::read(storage, program) }
+    }
+}
+
+fn find_named_files(value: &Value, found: &mut Vec<PathBuf>) {
+    match value {
+        Value::Object(map) => map.values().for_each(|it| find_named_files(it, found)),
+        Value::Array(items) => items.iter().for_each(|it| find_named_files(it, found)),
+        Value::String(it) if it.starts_with('/') && Path::new(it).is_file() => {
+            found.push(it.into())
+        }
+        _ => {}
     }
 }
 

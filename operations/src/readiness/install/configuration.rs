@@ -4,19 +4,25 @@ use std::fmt::Display;
 use std::path::Path;
 
 use etcdr_schemas::ExitCode;
-use etcdr_schemas::config::{self, Config, Problem, ResolveConfigError, Runner};
+use etcdr_schemas::config::Config;
 
 use super::Request;
+use super::changes::{merge_settings, set_setting};
 use super::error::refusal;
+use super::installed::{Installed, resolve};
+use super::paths::{
+    COPIES, CREDENTIALS_PATH, DRILL_KEY_PATH, HEADER, HEARTBEAT_PATH, PUBLIC_KEY_PATH,
+    SIGNING_KEY_PATH, STORE_CACERT_PATH,
+};
 use super::probe::HostFacts;
 use crate::Error;
+use crate::backup::host_files::agent_config::CONFIG_PATH;
 use crate::setup::settings::Settings;
+use crate::support::yaml_edit::{self, scalar};
 
-pub(super) const CONFIG_PATH: &str = "/etc/etcdr/etcdr.yaml";
-pub(super) const CREDENTIALS_PATH: &str = "/etc/etcdr/store.env";
-pub(super) const HEARTBEAT_PATH: &str = "/etc/etcdr/heartbeat-url";
-pub(super) const SIGNING_KEY_PATH: &str = "/etc/etcdr/keys/signing.key";
-pub(super) const PUBLIC_KEY_PATH: &str = "/etc/etcdr/keys/signing.pub";
+const ETCD_KEYS: [&str; 6] =
+    ["etcd.endpoint", "etcd.cacert", "etcd.cert", "etcd.key", "etcd.user", "etcd.password_file"];
+const SIGNING_KEYS: [&str; 2] = ["repository.signing_key", "repository.public_key"];
 /// The retention policy of the examples, as settings and as flags.
 pub(super) const RETENTION: [(&str, u32); 4] =
     [("hourly", 48), ("daily", 14), ("weekly", 8), ("monthly", 12)];
@@ -26,28 +32,18 @@ const STATE: &str = "agent:
   state_dir: /var/lib/etcdr
 ";
 
-/// Formats text as a YAML string, with quotes unless it is plainly a path, a URL or a key.
-fn scalar(text: impl Display) -> String {
-    let text = text.to_string();
-    let is_plain = (text.starts_with('/') || text.starts_with("age1") || text.contains("://"))
-        && text.starts_with(|it: char| it == '/' || it.is_ascii_alphabetic())
-        && text.chars().all(|it| it.is_ascii_alphanumeric() || "/.:_-".contains(it))
-        && !text.ends_with(':');
-    if is_plain { text } else { serde_json::Value::from(text).to_string() }
-}
-
 /// Formats the settings of a section that have a value.
-fn settings<const N: usize>(pairs: [(&str, Option<String>); N]) -> String {
+pub(super) fn settings<const N: usize>(pairs: [(&str, Option<String>); N]) -> String {
     let line =
         |(key, value): (&str, Option<String>)| Some(format!("  {key}: {}\n", scalar(value?)));
     pairs.into_iter().filter_map(line).collect()
 }
 
-fn list(indent: &str, items: impl IntoIterator<Item = impl Display>) -> String {
+pub(super) fn list(indent: &str, items: impl IntoIterator<Item = impl Display>) -> String {
     items.into_iter().map(|item| [indent, "- ", &scalar(item), "\n"].concat()).collect()
 }
 
-fn path_text(path: impl AsRef<Path>) -> String {
+pub(super) fn path_text(path: impl AsRef<Path>) -> String {
     path.as_ref().display().to_string()
 }
 
@@ -57,23 +53,73 @@ fn repository_section(request: &Request, host: &HostFacts) -> String {
     if request.cluster != Config::default().cluster {
         text += &format!("cluster: {}\n", scalar(&request.cluster));
     }
-    let signed = |path: &str| request.signing_key.as_ref().map(|_| path.to_owned());
+    let copy = |path: &str| host.has_copy(path).then(|| path.to_owned());
     text += "repository:\n";
     text += &settings([
         ("url", Some(host.location.to_string())),
-        ("credentials_file", request.credentials.as_ref().map(|_| CREDENTIALS_PATH.to_owned())),
-        ("cacert", request.store_cacert.as_ref().map(path_text)),
-        ("signing_key", signed(SIGNING_KEY_PATH)),
-        ("public_key", signed(PUBLIC_KEY_PATH)),
+        ("credentials_file", copy(CREDENTIALS_PATH)),
+        ("cacert", copy(STORE_CACERT_PATH)),
+        ("signing_key", copy(SIGNING_KEY_PATH)),
+        ("public_key", copy(PUBLIC_KEY_PATH)),
     ]);
     text
 }
 
-/// Returns the agent's configuration, which has only what differs from the defaults.
-pub(super) fn agent_configuration(request: &Request, host: &HostFacts) -> String {
-    let mut text = "# Written by `etcdr agent install`, and yours to edit. The agent reloads it.\n\
-                    # `etcdr config example` lists all settings. Snapshots are hourly by default.\n"
-        .to_owned();
+/// Returns the agent's configuration: the installed one with the settings of the flags.
+pub(super) fn agent_configuration(request: &Request, host: &HostFacts) -> Result<String, Error> {
+    let planned = new_configuration(request, host);
+    let Some(installed) = &host.installed else { return Ok(planned) };
+    let mut text =
+        merge_settings(Some(&installed.text), planned, &owned_keys(request, host, installed))?;
+
+    // These two lists keep the user's entries.
+    let Config { drills, files, .. } = &installed.config;
+    let saves_files = request.is_update && !request.omits_host_files && !files.is_empty();
+    for (is_wanted, key, current, path) in [
+        (host.has_copy(DRILL_KEY_PATH), "drills.public_keys", &drills.public_keys, DRILL_KEY_PATH),
+        (saves_files, "files", files, CONFIG_PATH),
+    ] {
+        if is_wanted && !current.iter().any(|it| it == path) {
+            text = set_setting(
+                &text,
+                key,
+                &current.iter().map(String::as_str).chain([path]).collect(),
+            )?;
+        }
+    }
+    Ok(text)
+}
+
+/// Returns the settings that the flags set. All others belong to the user.
+fn owned_keys(request: &Request, host: &HostFacts, installed: &Installed) -> Vec<&'static str> {
+    let settings = Settings { config: installed.config.clone(), ..Settings::default() };
+    let has_location =
+        settings.location().is_ok_and(|it| it.to_string() == host.location.to_string());
+    let is_unsigned = request.signing_key.is_none() && (request.is_unsigned || !request.is_update);
+    let drills = &installed.config.drills;
+    let has_drills =
+        drills.cron.is_some() || drills.expected.is_some() || !drills.public_keys.is_empty();
+
+    let groups: [(bool, &[&str]); 7] = [
+        (!has_location, &["repository.url"]),
+        (!host.recipients.is_empty(), &["repository.recipients"]),
+        (is_unsigned, &SIGNING_KEYS),
+        (host.member.access != installed.etcd_access(), &ETCD_KEYS),
+        (request.omits_host_files, &["files"]),
+        (request.heartbeat_url.is_some(), &["watch.heartbeat_url"]),
+        (host.has_copy(DRILL_KEY_PATH) && !has_drills, &["drills.expected"]),
+    ];
+    let keys = groups.into_iter().filter(|(is_owned, _)| *is_owned).flat_map(|(_, keys)| keys);
+    let copies = COPIES.into_iter().filter(|(path, _)| host.has_copy(path));
+    keys.copied().chain(copies.map(|(_, key)| key)).collect()
+}
+
+/// Returns the configuration of a new agent, which has only what differs from the defaults.
+fn new_configuration(request: &Request, host: &HostFacts) -> String {
+    let mut text = format!(
+        "# {HEADER}, and yours to edit. The agent reloads it.\n\
+         # `etcdr config example` lists all settings. Snapshots are hourly by default.\n"
+    );
     text += &repository_section(request, host);
     text +=
         "  # Backups are encrypted to these keys, whatever the repository says.\n  recipients:\n";
@@ -104,6 +150,9 @@ pub(super) fn agent_configuration(request: &Request, host: &HostFacts) -> String
     if request.heartbeat_url.is_some() {
         text += &format!("watch:\n  heartbeat_url_file: {HEARTBEAT_PATH}\n");
     }
+    if host.has_copy(DRILL_KEY_PATH) {
+        text += &format!("drills:\n  public_keys: [{DRILL_KEY_PATH}]\n  expected: false\n");
+    }
     text += STATE;
     if let Some((_, address)) = &host.other_http_address {
         text += &format!("  # Another etcd has the default port.\n  http: {}\n", scalar(address));
@@ -111,34 +160,50 @@ pub(super) fn agent_configuration(request: &Request, host: &HostFacts) -> String
     text
 }
 
-pub(super) fn prune_configuration(request: &Request, host: &HostFacts) -> String {
+/// Returns the configuration of the prune, with the cluster and the repository of the `agent`.
+pub(super) fn prune_configuration(agent: &str, existing: Option<&str>) -> Result<String, Error> {
     let retention = RETENTION.map(|(period, count)| format!("  keep_{period}: {count}\n")).concat();
-    format!(
-        "# The configuration of etcdr-prune.service. Written by `etcdr agent install`.\n\
-         {}retention:\n{retention}{STATE}",
-        repository_section(request, host)
-    )
+    let new = format!(
+        "# The configuration of etcdr-prune.service. {HEADER}.\nretention:\n{retention}{STATE}"
+    );
+    let owned = [["cluster", "repository.url"], SIGNING_KEYS].concat();
+    merge_settings(existing.or(Some(&new)), agent.to_owned(), &owned)
 }
 
-/// Returns the agent's settings as they can be used before its files exist.
-pub(super) fn settings_for_checks(request: &Request, host: &HostFacts) -> Result<Settings, Error> {
-    let invalid = |problems: Vec<Problem>| {
-        let problems: Vec<_> = problems.iter().map(ToString::to_string).collect();
-        refusal(ExitCode::Usage, problems.join("; "), "Correct the flag that sets this value.")
-    };
-    let document = serde_saphyr::from_str(&agent_configuration(request, host));
-    let mut document: serde_json::Value =
-        document.map_err(|error| invalid(vec![Problem::new("", error.to_string())]))?;
-    if let Some((url, watch)) = request.heartbeat_url.as_ref().zip(document.get_mut("watch")) {
-        *watch = serde_json::json!({"heartbeat_url": url});
+/// Parses a configuration that this module wrote, in which only a flag can be wrong.
+pub(super) fn parse(text: &str) -> Result<Config, Error> {
+    yaml_edit::parse(text).and_then(resolve).map_err(invalid_flag)
+}
+
+/// Returns the settings in `text` as they can be used before the copies exist.
+pub(super) fn settings_for_checks(
+    text: &str,
+    request: &Request,
+    host: &HostFacts,
+) -> Result<Settings, Error> {
+    let sources = [
+        (CREDENTIALS_PATH, request.credentials.as_ref()),
+        (STORE_CACERT_PATH, request.store_cacert.as_ref()),
+        (SIGNING_KEY_PATH, request.signing_key.as_ref()),
+    ];
+    let mut text = text.to_owned();
+    for (copy, key) in COPIES.into_iter().filter(|(path, _)| host.has_copy(path)) {
+        let source = sources.iter().find(|(path, _)| *path == copy).and_then(|(_, it)| *it);
+        text = set_setting(&text, key, &source.map(path_text).into())?;
+    }
+    if let Some(url) = &request.heartbeat_url {
+        text = set_setting(&text, "watch.heartbeat_url", &url.as_str().into())?;
     }
 
-    let mut config = config::resolve(document, &[], Runner::Command).map_err(|error| {
-        let (ResolveConfigError::File(problems) | ResolveConfigError::Typed(problems)) = error;
-        invalid(problems)
-    })?;
-    config.repository.credentials_file = request.credentials.as_ref().map(path_text);
-    config.repository.signing_key = request.signing_key.as_ref().map(path_text);
-    (config.repository.public_key, config.agent.state_dir) = (None, None);
-    Settings::new(config, Default::default()).map_err(invalid)
+    let mut config = parse(&text)?;
+    config.agent.state_dir = None;
+    config.files.retain(|path| path != CONFIG_PATH);
+    config.drills.public_keys.retain(|path| !host.has_copy(path));
+    Settings::new(config, Default::default()).map_err(|problems| {
+        invalid_flag(problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))
+    })
+}
+
+fn invalid_flag(reason: String) -> Error {
+    refusal(ExitCode::Usage, reason, "Correct the flag that sets this value.")
 }

@@ -8,9 +8,7 @@ use etcdr_schemas::report::StatusReport;
 use etcdr_schemas::{NoticeKind, Revision, SnapshotId};
 
 use super::Context;
-use super::error::failure;
 use super::probe::HostFacts;
-use crate::Error;
 use crate::recovery::recover::{Event, PollTimer};
 use crate::setup::settings::Settings;
 
@@ -24,7 +22,7 @@ pub(super) async fn wait_for_backups(
     context: &Context<'_>,
     host: &HostFacts,
     is_unchanged: bool,
-) -> Result<SnapshotId, Error> {
+) -> Result<SnapshotId, String> {
     let readiness = |status: &StatusReport| (!status.ready).then(|| status.not_ready.join("; "));
     let agent = wait_for_status(context, "the agent to become ready", readiness).await?.agent;
 
@@ -32,7 +30,7 @@ pub(super) async fn wait_for_backups(
         let saver = manifest.files.as_ref().and_then(|files| files.host.as_ref());
         manifest.cluster_id == Some(host.member.cluster_id)
             && manifest.suspect.is_empty()
-            && (host.host_files.is_empty() || saver == Some(&agent))
+            && (settings.config.files.is_empty() || saver == Some(&agent))
     };
     let earlier =
         if is_unchanged { find_snapshot(settings, context, is_proof).await } else { None };
@@ -41,8 +39,10 @@ pub(super) async fn wait_for_backups(
         None => save_snapshot(context, is_proof).await?,
     };
 
-    let revision = host.member.revision;
-    wait_for_status(context, "the change archive", |it| archive_problem(it, revision)).await?;
+    if settings.config.stream.enabled {
+        let revision = host.member.revision;
+        wait_for_status(context, "the change archive", |it| archive_problem(it, revision)).await?;
+    }
     Ok(snapshot)
 }
 
@@ -62,18 +62,17 @@ async fn find_snapshot(
 async fn save_snapshot(
     context: &Context<'_>,
     is_proof: impl Fn(&Manifest) -> bool,
-) -> Result<SnapshotId, Error> {
+) -> Result<SnapshotId, String> {
     let mut wait = PollTimer::start(context.on_event);
-    let (manifests, notices) =
-        wait.run_attempt("the first snapshot", context.agent.save()).await.map_err(failure)?;
+    let (manifests, notices) = wait.run_attempt("the first snapshot", context.agent.save()).await?;
 
     let mut warnings = notices.iter().filter(|notice| notice.is_warning());
     if let Some(skipped) = warnings.clone().find(|it| it.is(NoticeKind::FilesSkipped)) {
-        return Err(failure(&skipped.text));
+        return Err(skipped.text.clone());
     }
     let Some(manifest) = manifests.iter().find(|manifest| is_proof(manifest)) else {
         let cause = warnings.next().map_or("it is of another cluster", |notice| &notice.text);
-        return Err(failure(format!("the agent's snapshot is incomplete: {cause}")));
+        return Err(format!("the agent's snapshot is incomplete: {cause}"));
     };
     warnings.for_each(|notice| (context.on_event)(Event::Notice(notice)));
     Ok(manifest.id)
@@ -91,7 +90,7 @@ async fn wait_for_status(
     context: &Context<'_>,
     waiting_for: &str,
     problem: impl Fn(&StatusReport) -> Option<String>,
-) -> Result<StatusReport, Error> {
+) -> Result<StatusReport, String> {
     let mut wait = PollTimer::start(context.on_event);
     loop {
         let status = context.agent.status().await;
@@ -100,7 +99,7 @@ async fn wait_for_status(
             Err(reason) => reason,
         };
         if !wait.sleep_before_retry(AGENT_TIMEOUT, waiting_for).await {
-            return Err(failure(format!("timed out waiting for {waiting_for}: {reason}")));
+            return Err(format!("timed out waiting for {waiting_for}: {reason}"));
         }
     }
 }

@@ -1,106 +1,145 @@
-//! Creates the agent's user, writes the missing files, and starts the units.
+//! Tries the planned files, installs them, starts the units, and reverts an update that fails.
 
-use std::fs::{self, Permissions};
-use std::io::{self, Read as _};
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use etcdr_repository::{FileContent, HostFile};
-use etcdr_schemas::ExitCode;
+use etcdr_schemas::SnapshotId;
 
-use super::Request;
-use super::error::{failure, refusal};
-use super::files::{FileKind, PlannedFile};
-use super::probe::{AGENT_UNIT, HostFacts};
+use super::changes::{Changes, FileKind, Owner, PlannedFile, remove_if_present};
+use super::error::{RETRY_ADVICE, failure, failure_with};
+use super::paths::REPOSITORY_DROP_IN;
+use super::probe::HostFacts;
+use super::storage::ENVIRONMENT_PATH;
+use super::units::AGENT_UNIT;
+use super::{Context, Request, confirm, rehearsal};
 use crate::Error;
-use crate::backup::host_files;
+use crate::backup::host_files::agent_config::{CONFIG_PATH, RESTORED_CONFIG_PATH};
+use crate::setup::settings::Settings;
 use crate::systemd::run_program;
 
 const USER: &str = "etcdr";
-const MAX_SHOWN_LINES: usize = 6;
 
-/// Returns the files that do not exist yet. Fails if a file exists with other content.
-pub(super) fn select_missing_files(planned: Vec<PlannedFile>) -> Result<Vec<PlannedFile>, Error> {
-    let mut missing = Vec::new();
-    for file in planned {
-        let mut existing = Vec::new();
-        let limit = file.content.len() as u64 + (1 << 20);
-        match fs::File::open(&file.path).and_then(|it| it.take(limit).read_to_end(&mut existing)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => missing.push(file),
-            Err(source) => return Err(Error::HostFile { path: file.path, source }),
-            Ok(_) if existing == file.content => {}
-            Ok(_) if is_template(&file, &existing) => missing.push(file),
-            Ok(_) => {
-                let next = "To keep that file, change the flags to match it, or stop here. To \
-                            replace it, move it away and run the command again.";
-                return Err(refusal(ExitCode::Config, describe_difference(&file, &existing), next));
+/// An installation whose checks have passed.
+pub(super) struct Installation<'a> {
+    pub(super) request: &'a Request,
+    pub(super) context: &'a Context<'a>,
+    pub(super) host: &'a HostFacts,
+    pub(super) settings: &'a Settings,
+    pub(super) planned: Vec<PlannedFile>,
+    pub(super) changes: Changes,
+}
+
+impl Installation<'_> {
+    /// Returns the snapshot that shows that the agent works.
+    pub(super) async fn run(&self) -> Result<SnapshotId, Error> {
+        let owner = create_user().await.map_err(failure)?;
+        if let Some(directory) = self.host.location.directory_path()
+            && fs::metadata(directory).is_ok_and(|metadata| metadata.uid() == 0)
+        {
+            let (owner, directory) = (format!("{USER}:"), directory.to_string_lossy());
+            run_program("chown", &["-hR", "--", &owner, &directory]).await.map_err(failure)?;
+        }
+        let restarts = self.needs_restart().await;
+        if restarts || !self.changes.files.is_empty() {
+            self.rehearse(owner).await?;
+        }
+
+        let is_update = self.request.is_update && self.host.current().is_some();
+        match Box::pin(self.install(owner, restarts)).await {
+            Err(reason) if is_update && !self.changes.files.is_empty() => {
+                Err(self.revert(reason).await)
+            }
+            result => result.map_err(failure),
+        }
+    }
+
+    async fn rehearse(&self, owner: Owner) -> Result<(), Error> {
+        // An unchanged secret or configuration can name a changed file.
+        let is_staged = |file: &&PlannedFile| {
+            matches!(file.kind, FileKind::Text | FileKind::Secret) || self.changes.has(&file.path)
+        };
+        let files: Vec<_> = self.planned.iter().filter(is_staged).cloned().collect();
+        let checked = rehearsal::check(&files, self.host.program.path, owner, self.context.random);
+        checked.await.map_err(|cause| {
+            failure_with(
+                format!("the checks fail inside the service's sandbox: {cause}"),
+                "No file was replaced, and no service was started or stopped.",
+                "Fix the cause, and run the same command again. If the sandbox itself cannot \
+                 start, as can happen under SELinux, add --sandbox weak.",
+            )
+        })
+    }
+
+    /// Returns `true` if the agent must restart to show that it works with the planned files.
+    async fn needs_restart(&self) -> bool {
+        let is_read_once = |path: &&Path| {
+            path.to_string_lossy().contains(AGENT_UNIT)
+                || path.ends_with(REPOSITORY_DROP_IN)
+                || *path == Path::new(ENVIRONMENT_PATH)
+        };
+        // A package upgrade or an interrupted update leaves files that are newer than the agent.
+        let status = self.context.agent.status().await.ok().filter(|_| self.request.is_update);
+        let is_newer = |path: &Path| {
+            let file = fs::metadata(path).ok().zip(status.as_ref());
+            file.is_some_and(|(file, status)| file.ctime() > status.started_at.timestamp())
+        };
+        let paths = self.planned.iter().map(|file| file.path.as_path()).filter(is_read_once);
+        self.changes.has(CONFIG_PATH.as_ref())
+            || paths
+                .chain([Path::new(self.host.program.path)])
+                .any(|it| self.changes.has(it) || is_newer(it))
+    }
+
+    async fn install(&self, owner: Owner, restarts: bool) -> Result<SnapshotId, String> {
+        self.changes.apply(owner)?;
+        remove_if_present(RESTORED_CONFIG_PATH.as_ref()).map_err(|error| error.to_string())?;
+        systemctl(&["daemon-reload"]).await?;
+        if restarts {
+            systemctl(&["try-restart", AGENT_UNIT]).await?;
+        }
+        let mut enable = vec!["enable", "--now", AGENT_UNIT, "etcdr-audit.timer"];
+        enable.extend(self.request.prunes.then_some("etcdr-prune.timer"));
+        systemctl(&enable).await?;
+
+        let is_unchanged = !restarts && self.changes.files.is_empty();
+        confirm::wait_for_backups(self.settings, self.context, self.host, is_unchanged).await
+    }
+
+    /// Puts the previous files back, and returns the error of the update.
+    async fn revert(&self, reason: String) -> Error {
+        let reverted = async {
+            self.changes.revert()?;
+            systemctl(&["daemon-reload"]).await?;
+            systemctl(&["restart", AGENT_UNIT]).await
+        };
+        match reverted.await {
+            Ok(()) => {
+                let safe = "The previous files are back, and the agent has started with them.";
+                failure_with(reason, safe, RETRY_ADVICE)
+            }
+            Err(second) => {
+                let reason = format!("{reason}. Going back to the previous files failed: {second}");
+                failure_with(
+                    reason,
+                    "etcd was not touched, but the agent may be down.",
+                    RETRY_ADVICE,
+                )
             }
         }
     }
-    Ok(missing)
 }
 
-/// Returns `true` for a configuration file of only comments, such as the package's.
-fn is_template(file: &PlannedFile, existing: &[u8]) -> bool {
-    file.path.extension() == Some("yaml".as_ref())
-        && String::from_utf8_lossy(existing).lines().all(is_comment)
-}
-
-fn is_comment(line: &str) -> bool {
-    line.trim().is_empty() || line.trim().starts_with('#')
-}
-
-fn describe_difference(file: &PlannedFile, existing: &[u8]) -> String {
-    let mut text = format!("{} differs from the file that would be written", file.path.display());
-    if file.kind != FileKind::Text {
-        return text;
-    }
-    let [existing, planned] = [existing, &file.content].map(String::from_utf8_lossy);
-    for (label, own, other) in [("has", &existing, &planned), ("lacks", &planned, &existing)] {
-        let lines =
-            own.lines().filter(|line| !is_comment(line) && !other.lines().any(|it| it == *line));
-        let lines = lines.take(MAX_SHOWN_LINES).map(|line| format!("`{}`", line.trim()));
-        let lines: Vec<_> = lines.collect();
-        if !lines.is_empty() {
-            text += &format!(". It {label} {}", lines.join(", "));
-        }
-    }
-    text
-}
-
-pub(super) async fn install(
-    request: &Request,
-    host: &HostFacts,
-    missing: &[PlannedFile],
-) -> Result<(), Error> {
-    let owner = create_user().await.map_err(failure)?;
-    for file in missing {
-        let written = write_file(file, owner);
-        written
-            .map_err(|error| failure(format!("cannot write {}: {error}", file.path.display())))?;
-    }
-    if let Some(directory) = host.location.directory_path()
-        && fs::metadata(directory).is_ok_and(|metadata| metadata.uid() == 0)
-    {
-        let (owner, directory) = (format!("{USER}:"), directory.to_string_lossy());
-        run_program("chown", &["-hR", "--", &owner, &directory]).await.map_err(failure)?;
-    }
-
-    let mut enable = vec!["enable", "--now", AGENT_UNIT, "etcdr-audit.timer"];
-    enable.extend(request.prunes.then_some("etcdr-prune.timer"));
-    let restart = (!missing.is_empty()).then_some(&["try-restart", AGENT_UNIT][..]);
-    for arguments in [&["daemon-reload"][..]].into_iter().chain(restart).chain([&enable[..]]) {
-        if let Err(reason) = run_program("systemctl", arguments).await {
-            let log = ["--unit", AGENT_UNIT, "--lines=3", "--output=cat", "--no-pager"];
-            let log = run_program("journalctl", &log).await.unwrap_or_default();
-            return Err(failure(format!("{reason} {}", log.trim())));
-        }
-    }
-    Ok(())
+/// Runs `systemctl`. An error includes the last lines of the agent's log.
+async fn systemctl(arguments: &[&str]) -> Result<(), String> {
+    let Err(reason) = run_program("systemctl", arguments).await else { return Ok(()) };
+    let log = ["--unit", AGENT_UNIT, "--lines=3", "--output=cat", "--no-pager"];
+    let log = run_program("journalctl", &log).await.unwrap_or_default();
+    Err(format!("{reason} {}", log.trim()))
 }
 
 /// Returns the IDs of the agent's user and group, which are created if they are missing.
-async fn create_user() -> Result<(u32, u32), String> {
+pub(super) async fn create_user() -> Result<Owner, String> {
     let look_up = async || {
         let entry = run_program("getent", &["passwd", USER]).await?;
         let mut ids = entry.split(':').skip(2).map_while(|id| id.parse().ok());
@@ -113,25 +152,4 @@ async fn create_user() -> Result<(u32, u32), String> {
                    /usr/sbin/nologin";
     run_program("useradd", &options.split(' ').chain([USER]).collect::<Vec<_>>()).await?;
     look_up().await
-}
-
-fn write_file(file: &PlannedFile, agent: (u32, u32)) -> io::Result<()> {
-    let is_missing = |directory: &&Path| !directory.exists();
-    let directories: Vec<_> = file.path.ancestors().skip(1).take_while(is_missing).collect();
-    for directory in directories.into_iter().rev() {
-        // The agent must be able to enter it, whatever root's umask is.
-        fs::create_dir(directory)?;
-        fs::set_permissions(directory, Permissions::from_mode(0o755))?;
-    }
-    if fs::read(&file.path).is_ok_and(|existing| is_template(file, &existing)) {
-        fs::remove_file(&file.path)?;
-    }
-
-    let (mode, (uid, gid)) = match file.kind {
-        FileKind::Text => (0o644, (0, 0)),
-        FileKind::Secret => (0o400, agent),
-        FileKind::Program => (0o755, (0, 0)),
-    };
-    let content = FileContent::Bytes(file.content.clone());
-    host_files::write(&HostFile { path: file.path.clone(), mode, uid, gid, content }, &file.path)
 }

@@ -9,11 +9,12 @@ use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{ClusterId, Diagnose as _, ExitCode, Revision};
 
 use super::error::refusal;
+use super::installed::Installed;
 use super::{EtcdAccess, Request};
 use crate::Error;
 use crate::recovery::recover::{LocalMember, Recovery};
 use crate::setup::settings::Settings;
-use crate::systemd::{UnitProblem, UnitSearch};
+use crate::systemd::{UnitProblem, UnitSearch, serves_endpoint};
 
 const SNAPSHOT_FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -27,16 +28,30 @@ pub(super) struct ProvedMember {
 }
 
 /// Returns the static pod or the unit that runs etcd, or `None` if the flags must describe it.
-pub(super) fn find(request: &Request, host_name: &str) -> Result<Option<LocalMember>, Error> {
+pub(super) fn find(
+    request: &Request,
+    installed: Option<&Installed>,
+    host_name: &str,
+) -> Result<Option<LocalMember>, Error> {
     if request.unit.is_none()
         && let Some(host) = Recovery::new(&request.manifests).host()?
     {
         return Ok(Some(LocalMember::from_kubeadm(&host)));
     }
 
-    let endpoint = request.etcd.endpoint.as_deref();
+    let endpoint =
+        request.etcd.endpoint.as_deref().or(installed.map(|it| &*it.config.etcd.endpoint));
     let search = UnitSearch { name: request.unit.as_deref(), data_dir: None, endpoint };
-    let reason = match search.find_on_host(host_name) {
+    let mut found = search.find_on_host(host_name);
+    if let (Err(UnitProblem::Ambiguous(names)), Some(endpoint)) = (&found, endpoint) {
+        let read = |name: &String| {
+            UnitSearch { name: Some(name), ..search }.find_on_host(host_name).ok()?
+        };
+        let serving =
+            names.iter().filter_map(read).find(|it| serves_endpoint(it, endpoint, host_name));
+        found = serving.map_or(found, |unit| Ok(Some(unit)));
+    }
+    let reason = match found {
         Ok(Some(unit)) => return Ok(Some(LocalMember::from_unit(unit, &ConnectOptions::new("")))),
         Err(problem @ UnitProblem::Ambiguous(_)) => {
             let next = "Run the command again with the unit of the cluster to back up.";
@@ -90,8 +105,46 @@ pub(super) fn candidates(given: &EtcdAccess, member: Option<&LocalMember>) -> Ve
     found
 }
 
+/// Connects to the member. The installed settings are preferred to the detected ones, and must
+/// belong to the same cluster.
+pub(super) async fn connect(
+    given: &EtcdAccess,
+    member: Option<&LocalMember>,
+    installed: Option<&Installed>,
+    host_name: &str,
+) -> Result<ProvedMember, Error> {
+    let detected = candidates(given, member);
+    let Some(installed) = installed else { return prove(detected).await };
+
+    let (given, current) = (given.clone(), installed.etcd_access());
+    let unit = member.and_then(LocalMember::unit);
+    let is_served = |url: &String| unit.is_none_or(|unit| serves_endpoint(unit, url, host_name));
+    let kept = EtcdAccess {
+        endpoint: given.endpoint.or(current.endpoint.filter(is_served)),
+        cacert: given.cacert.or(current.cacert),
+        certificate: given.certificate.or(current.certificate),
+        login: given.login.or(current.login),
+    };
+    let proved = prove([candidates(&kept, member), detected].concat()).await?;
+
+    let old = &installed.config.etcd.endpoint;
+    let new = proved.access.endpoint.as_deref().unwrap_or_default();
+    if installed.is_restored || old == new {
+        return Ok(proved);
+    }
+    let is_same_cluster = match prove(vec![installed.etcd_access()]).await {
+        Ok(current) => current.cluster_id == proved.cluster_id,
+        // Clusters that share a host have different ports.
+        Err(_) => old.rsplit(':').next() == new.rsplit(':').next(),
+    };
+    if !is_same_cluster {
+        return Err(installed.refuse_other_target(&format!("the agent backs up {old}, not {new}")));
+    }
+    Ok(proved)
+}
+
 /// Returns the first candidate with which etcd starts to send a snapshot.
-pub(super) async fn prove(candidates: Vec<EtcdAccess>) -> Result<ProvedMember, Error> {
+async fn prove(candidates: Vec<EtcdAccess>) -> Result<ProvedMember, Error> {
     let mut first_error = None;
     for access in candidates {
         match Box::pin(request_snapshot(access)).await {

@@ -1,25 +1,29 @@
 //! Reads everything that an installation depends on, without changing anything.
 
-use std::fs;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use etcdr_repository::{Location, Recipients, SigningKey, read_secret_file};
+use etcdr_repository::{Location, PublicKey, Recipients, SigningKey};
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::config::Config;
 
-use super::access::Access;
+use super::changes::{FileKind, PlannedFile, read_existing_text};
 use super::error::refusal;
+use super::installed::Installed;
 use super::member::{self, ProvedMember};
-use super::{Context, Request};
+use super::paths::{
+    CREDENTIALS_PATH, DRILL_KEY_PATH, HEADER, HEARTBEAT_PATH, PRUNE_CONFIG_PATH, PUBLIC_KEY_PATH,
+    SIGNING_KEY_PATH, STORE_CACERT_PATH, access_drop_in_name,
+};
+use super::storage::{Credentials, installed_variables, read_secret};
+use super::units::{AGENT_UNIT, Program, unit_path};
+use super::{Context, Request, Sandbox};
 use crate::Error;
-use crate::backup::host_files;
+use crate::backup::host_files::agent_config::CONFIG_PATH;
 use crate::recovery::recover::LocalMember;
 use crate::setup::settings::Settings;
 use crate::systemd::{run_program, unit_using_port};
 
-pub(super) const AGENT_UNIT: &str = "etcdr-agent.service";
-pub(super) const PROGRAM_PATH: &str = "/usr/local/bin/etcdr";
-const MAX_SECRET_BYTES: u64 = 64 << 10;
 const KUBEADM_FILES: [&str; 6] = [
     "pki",
     "admin.conf",
@@ -38,17 +42,33 @@ pub(super) struct HostFacts {
     pub(super) member: ProvedMember,
     /// The value of `files`.
     pub(super) host_files: Vec<PathBuf>,
-    /// The agent's view of the file system, or `None` if it needs no private file.
-    pub(super) access: Option<Access>,
     pub(super) location: Location,
+    /// The given recipients. It is empty if they are the installed ones.
     pub(super) recipients: Vec<String>,
-    pub(super) credentials: Option<Vec<u8>>,
-    /// The contents of the secret and the public key file.
-    pub(super) signing_keys: Option<(Vec<u8>, String)>,
+    /// The copies of the keys and the other files that the flags name.
+    pub(super) copies: Vec<PlannedFile>,
+    /// The storage backend's files that are used in place.
+    pub(super) storage_files: Vec<PathBuf>,
+    /// The network variables of the services.
+    pub(super) variables: BTreeMap<String, String>,
     /// The unit that has the default HTTP port, and the address to use instead.
     pub(super) other_http_address: Option<(String, String)>,
-    /// This program, or `None` if a package provides it and the units.
-    pub(super) program: Option<Vec<u8>>,
+    pub(super) program: Program,
+    pub(super) sandbox: Sandbox,
+    pub(super) installed: Option<Installed>,
+    /// The existing configuration of the prune, if this command manages it.
+    pub(super) prune_config: Option<String>,
+}
+
+impl HostFacts {
+    /// Returns the configuration that this host's agent runs with.
+    pub(super) fn current(&self) -> Option<&Installed> {
+        self.installed.as_ref().filter(|it| !it.is_restored)
+    }
+
+    pub(super) fn has_copy(&self, path: &str) -> bool {
+        self.copies.iter().any(|file| file.path == Path::new(path))
+    }
 }
 
 pub(super) async fn read_host(
@@ -56,42 +76,110 @@ pub(super) async fn read_host(
     context: &Context<'_>,
 ) -> Result<HostFacts, Error> {
     check_host(context).await?;
-    let recipients = Recipients::parse_or_read(&request.recipients)?.texts().to_vec();
-    let location = read_location(request, context)?;
-    let credentials = request.credentials.as_deref().map(read_secret).transpose()?;
-    let read_keys = |path: &Path| {
-        let secret = read_secret(path)?;
-        Ok::<_, Error>((secret, SigningKey::read(path)?.public_key_file()?))
-    };
-    let signing_keys = request.signing_key.as_deref().map(read_keys).transpose()?;
+    let installed = Installed::read(request)?;
+    let current = installed.as_ref().filter(|it| !it.is_restored);
+    let has_signing_choice = request.signing_key.is_some() || request.is_unsigned;
+    let is_complete =
+        has_signing_choice && !request.repository.is_empty() && !request.recipients.is_empty();
+    if request.is_update && current.is_none() && !is_complete {
+        let next = "To install one, pass --repository, --recipient and --signing-key.";
+        return Err(refusal(ExitCode::Usage, "this host has no agent to update", next));
+    }
 
-    let runner = member::find(request, &context.host_name)?;
-    let member = member::prove(member::candidates(&request.etcd, runner.as_ref())).await?;
+    let config = current.map(|it| it.config.clone()).unwrap_or_default();
+    let recipients = read_new_recipients(request, &config)?;
+    let location = read_location(request, context, &config)?;
+    let keeps_variables = current.is_some() && !request.is_update;
+    let variables = if keeps_variables { installed_variables() } else { request.variables.clone() };
+    let mut storage = read_storage_files(request, &config)?;
+    let certificates = variables.iter().filter(|(name, _)| name.starts_with("SSL_"));
+    storage.in_place.extend(certificates.map(|(_, it)| PathBuf::from(it)).filter(|it| it.exists()));
+    let copies = [storage.files, read_keys(request, installed.as_ref())?].concat();
+
+    let host_name = &context.host_name;
+    let runner = member::find(request, installed.as_ref(), host_name)?;
+    let member =
+        member::connect(&request.etcd, runner.as_ref(), installed.as_ref(), host_name).await?;
     let saved = runner.as_ref().filter(|_| !request.omits_host_files);
-    let host_files = saved.map(|it| select_host_files(it, &request.manifests)).unwrap_or_default();
+    let mut host_files =
+        saved.map(|it| select_host_files(it, &request.manifests)).unwrap_or_default();
+    host_files.extend(saved.map(|_| CONFIG_PATH.into()));
 
-    let etcd = member.access.clone();
-    let certificate = etcd.certificate.into_iter().flat_map(<[PathBuf; 2]>::from);
-    let mut needed: Vec<_> = host_files::collect(&host_files).files.into_keys().collect();
-    needed.extend(host_files.iter().cloned().chain(certificate).chain(etcd.cacert));
-    needed.extend(etcd.login.map(|(_, file)| file).into_iter().chain(request.store_cacert.clone()));
-
-    let is_packaged = Path::new("/usr/lib/systemd/system").join(AGENT_UNIT).exists();
+    let drop_in = read_existing_text(unit_path(&access_drop_in_name(AGENT_UNIT)))?;
+    let is_weak = drop_in.is_some_and(|text| !text.contains("TemporaryFileSystem="));
+    let is_managed = |text: &String| request.prunes || request.is_update && text.contains(HEADER);
     Ok(HostFacts {
-        access: Access::read(&needed),
-        other_http_address: find_other_http_address(),
-        program: (!is_packaged).then(|| fs::read("/proc/self/exe")).transpose()?,
+        other_http_address: installed.is_none().then(find_other_http_address).flatten(),
+        program: Program::read()?,
+        sandbox: request.sandbox.unwrap_or(if is_weak { Sandbox::Weak } else { Sandbox::Strict }),
+        prune_config: read_existing_text(PRUNE_CONFIG_PATH)?.filter(is_managed),
+        storage_files: storage.in_place,
         runner,
         member,
         host_files,
         location,
         recipients,
-        credentials,
-        signing_keys,
+        copies,
+        variables,
+        installed,
     })
 }
 
-async fn check_host(context: &Context<'_>) -> Result<(), Error> {
+fn read_new_recipients(request: &Request, current: &Config) -> Result<Vec<String>, Error> {
+    if request.is_update && request.recipients.is_empty() {
+        return Ok(Vec::new());
+    }
+    let given = Recipients::parse_or_read(&request.recipients)?;
+    let current = Recipients::parse_or_read(&current.repository.recipients);
+    let is_same = current.is_ok_and(|current| current.texts() == given.texts());
+    Ok(if is_same { Vec::new() } else { given.texts().to_vec() })
+}
+
+fn read_storage_files(request: &Request, current: &Config) -> Result<Credentials, Error> {
+    let mut storage = match (&request.credentials, &current.repository.credentials_file) {
+        (Some(given), _) => Credentials::read(given, CREDENTIALS_PATH.as_ref())?,
+        (None, Some(it)) => {
+            Credentials { files: Vec::new(), ..Credentials::read(it.as_ref(), it.as_ref())? }
+        }
+        (None, None) => Credentials::default(),
+    };
+    storage.in_place.retain(|path| !path.starts_with("/etc/etcdr"));
+
+    let in_place = current.repository.cacert.as_deref().map(Path::new);
+    if let Some(path) = request.store_cacert.as_deref().filter(|it| Some(*it) != in_place) {
+        storage.files.push(PlannedFile::new(
+            STORE_CACERT_PATH,
+            FileKind::Secret,
+            read_secret(path)?,
+        ));
+    }
+    Ok(storage)
+}
+
+/// Reads the signing key and the public drill key beside it, and adds the heartbeat's URL.
+fn read_keys(request: &Request, installed: Option<&Installed>) -> Result<Vec<PlannedFile>, Error> {
+    let mut files = Vec::new();
+    if let Some(path) = &request.signing_key {
+        files.push(PlannedFile::new(SIGNING_KEY_PATH, FileKind::Secret, read_secret(path)?));
+        let public_key = SigningKey::read(path)?.public_key_file()?;
+        if !installed.is_some_and(Installed::has_public_key) {
+            files.push(PlannedFile::new(PUBLIC_KEY_PATH, FileKind::Text, public_key));
+        }
+        // No flag names this key, so it must not make a repeated run fail.
+        let may_add = request.is_update || installed.is_none_or(|it| it.is_restored);
+        let drill_key = path.with_file_name("drill.pub");
+        if may_add && drill_key.exists() {
+            PublicKey::read(&drill_key)?;
+            files.push(PlannedFile::new(DRILL_KEY_PATH, FileKind::Text, read_secret(&drill_key)?));
+        }
+    }
+    if let Some(url) = &request.heartbeat_url {
+        files.push(PlannedFile::new(HEARTBEAT_PATH, FileKind::Secret, format!("{url}\n")));
+    }
+    Ok(files)
+}
+
+pub(super) async fn check_host(context: &Context<'_>) -> Result<(), Error> {
     let (reason, next) = if !context.is_root {
         ("this command must run as root", "Run it again with sudo.")
     } else if context.ignores_systemd || !Path::new("/run/systemd/system").is_dir() {
@@ -109,9 +197,15 @@ async fn check_host(context: &Context<'_>) -> Result<(), Error> {
     Err(refusal(ExitCode::NotCovered, reason, next))
 }
 
-fn read_location(request: &Request, context: &Context<'_>) -> Result<Location, Error> {
+fn read_location(
+    request: &Request,
+    context: &Context<'_>,
+    current: &Config,
+) -> Result<Location, Error> {
     let mut settings = Settings::default();
-    settings.config.repository.url.clone_from(&request.repository);
+    let url =
+        if request.repository.is_empty() { &current.repository.url } else { &request.repository };
+    settings.config.repository.url.clone_from(url);
     let location = settings.location()?.absolute();
 
     let (reason, next) = if location.is_local() {
@@ -121,7 +215,10 @@ fn read_location(request: &Request, context: &Context<'_>) -> Result<Location, E
             "--prune needs credentials that can delete, which do not belong on an etcd host",
             "Remove --prune. The output then shows how to prune from another host.",
         )
-    } else if request.credentials.is_none() && context.has_credential_variables {
+    } else if request.credentials.is_none()
+        && current.repository.credentials_file.is_none()
+        && context.has_credential_variables
+    {
         (
             "the agent would not inherit the credentials in this shell's variables",
             "Write them to a file as NAME=value lines, and pass it with --credentials.",
@@ -130,19 +227,6 @@ fn read_location(request: &Request, context: &Context<'_>) -> Result<Location, E
         return Ok(location);
     };
     Err(refusal(ExitCode::Usage, reason, next))
-}
-
-/// Reads a file that is to be copied to this host, which must not hold a decryption key.
-fn read_secret(path: &Path) -> Result<Vec<u8>, Error> {
-    let content = read_secret_file(path, MAX_SECRET_BYTES).map_err(|source| Error::Local {
-        what: format!("cannot read {}", path.display()),
-        source,
-    })?;
-    if String::from_utf8_lossy(&content).contains("AGE-SECRET-KEY-") {
-        let reason = format!("{} contains a decryption key", path.display());
-        return Err(refusal(ExitCode::Usage, reason, "Keep the decryption key off etcd hosts."));
-    }
-    Ok(content)
 }
 
 /// Returns the paths from which a snapshot finds all that a replacement machine needs.

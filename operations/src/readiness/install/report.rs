@@ -4,23 +4,28 @@ use etcdr_schemas::config::Config;
 use etcdr_schemas::report::{InstallReport, RecoverInstruction};
 use etcdr_schemas::{Subcommand, SuggestedCommand};
 
+use super::access::Views;
 use super::configuration::RETENTION;
+use super::paths::DRILL_KEY_PATH;
 use super::probe::HostFacts;
-use super::{Context, Request};
+use super::{Context, Request, Sandbox};
+use crate::backup::host_files::agent_config::RESTORED_CONFIG_PATH;
 
 pub(super) fn describe_plan(
     request: &Request,
     context: &Context<'_>,
     host: &HostFacts,
+    config: &Config,
+    views: &Views,
     has_repository: bool,
 ) -> InstallReport {
     let mut report = InstallReport::default();
     report.host.clone_from(&context.host_name);
     report.plan = describe_member(host);
 
-    let (cluster, location) = (&request.cluster, &host.location);
+    let (cluster, location) = (&config.cluster, &host.location);
     let state = if has_repository { "" } else { ", which is new" };
-    let signed = if request.signing_key.is_some() {
+    let signed = if config.repository.signing_key.is_some() {
         " and signed"
     } else {
         ", but not signed, so anyone who can write to the repository can forge them"
@@ -28,13 +33,17 @@ pub(super) fn describe_plan(
     let is_local = location.is_local();
     let lines = [
         Some(format!(
-            "Hourly snapshots and continuous backup go to {location}{state}, as {cluster}"
+            "Snapshots{} go to {location}{state}, as {cluster}",
+            if config.stream.enabled { " and continuous backup" } else { "" }
         )),
         is_local.then(|| {
             "Unless that directory is on another machine, it is lost with this host".into()
         }),
-        Some(format!("Backups are encrypted to {}{signed}", host.recipients.join(", "))),
-        Some(if host.host_files.is_empty() {
+        Some(format!(
+            "Backups are encrypted to {}{signed}",
+            config.repository.recipients.join(", ")
+        )),
+        Some(if config.files.is_empty() {
             "Backups contain no host files, so you must set up a replacement machine yourself"
                 .into()
         } else {
@@ -42,7 +51,7 @@ pub(super) fn describe_plan(
              leaves them out"
                 .into()
         }),
-        Some(describe_access(host)),
+        Some(describe_access(host, views)),
         host.other_http_address.as_ref().map(|(unit, address)| {
             format!("The status page is at http://{address}/, because {unit} has the default port")
         }),
@@ -52,7 +61,29 @@ pub(super) fn describe_plan(
         )),
     ];
     report.plan.extend(lines.into_iter().flatten());
+    report.plan.extend(describe_inputs(request, host, config));
     report
+}
+
+/// Describes what the installation takes from other places than its flags.
+fn describe_inputs(request: &Request, host: &HostFacts, config: &Config) -> Vec<String> {
+    let names: Vec<_> = host.variables.keys().map(String::as_str).collect();
+    let is_restored = host.installed.as_ref().is_some_and(|it| it.is_restored);
+    let lacks_drill_key =
+        config.repository.signing_key.is_some() && config.drills.public_keys.is_empty();
+    let lines = [
+        is_restored.then(|| format!("The other settings come from {RESTORED_CONFIG_PATH}")),
+        (!names.is_empty()).then(|| format!("The services get {}", names.join(", "))),
+        (request.is_update && host.program.content.is_none())
+            .then(|| format!("The binary is the package's {}", host.program.path)),
+        lacks_drill_key.then(|| {
+            "Drills on other hosts do not count yet. Put drill.pub from `etcdr keygen` beside the \
+             signing key, and repeat this command with --update"
+                .to_owned()
+        }),
+    ];
+    let in_place = host.storage_files.iter().map(|it| format!("{} is used in place", it.display()));
+    lines.into_iter().flatten().chain(in_place).collect()
 }
 
 fn describe_member(host: &HostFacts) -> Vec<String> {
@@ -78,11 +109,15 @@ fn describe_member(host: &HostFacts) -> Vec<String> {
     lines
 }
 
-fn describe_access(host: &HostFacts) -> String {
-    let Some(access) = &host.access else {
+fn describe_access(host: &HostFacts, views: &Views) -> String {
+    let Some(access) = &views.agent else {
         return "The agent runs as the user etcdr, and can read no private file of another user"
             .into();
     };
+    if host.sandbox == Sandbox::Weak {
+        return "The agent runs as the user etcdr in the weak sandbox, and can read every file"
+            .into();
+    }
     let paths: Vec<_> = access.mounted.iter().map(|path| path.display().to_string()).collect();
     format!(
         "The agent runs as the user etcdr. Apart from /usr and public system files, it sees only \
@@ -92,7 +127,11 @@ fn describe_access(host: &HostFacts) -> String {
 }
 
 /// Returns the commands that need secrets which do not belong on an etcd host.
-pub(super) fn next_steps(request: &Request, host: &HostFacts) -> Vec<RecoverInstruction> {
+pub(super) fn next_steps(
+    request: &Request,
+    host: &HostFacts,
+    config: &Config,
+) -> Vec<RecoverInstruction> {
     let step = |why: &str, credentials: &str, command: SuggestedCommand| {
         let mut command = command.args(["--repository"]).value(&host.location);
         if request.cluster != Config::default().cluster {
@@ -109,6 +148,8 @@ pub(super) fn next_steps(request: &Request, host: &HostFacts) -> Vec<RecoverInst
         let commands = load.into_iter().chain([command.to_string()]).collect();
         RecoverInstruction { host: None, why: why.to_owned(), commands }
     };
+    let has_drill_key = config.drills.public_keys.iter().any(|path| path == DRILL_KEY_PATH);
+    let drill_key = has_drill_key.then_some(["--signing-key", "keys/drill.key"]);
     let identity = ["--identity", "keys/identity.txt"];
     let signing_key =
         request.signing_key.iter().flat_map(|_| ["--signing-key", "keys/signing.key"]);
@@ -126,7 +167,7 @@ pub(super) fn next_steps(request: &Request, host: &HostFacts) -> Vec<RecoverInst
         Some(step(
             "Where you keep the decryption key, test a restore now, and then nightly:",
             "store.env",
-            Subcommand::Drill.args(["now"]).args(identity),
+            Subcommand::Drill.args(["now"]).args(identity).args(drill_key.into_iter().flatten()),
         )),
         (!request.prunes).then(|| {
             let why = if host.location.is_local() {

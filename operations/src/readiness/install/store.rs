@@ -1,7 +1,12 @@
 //! Checks the repository and the planned settings, and creates the repository if it is absent.
 
+use std::io;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Error as RepositoryError, RecentSnapshots, Repository};
+use etcdr_schemas::config::Config;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{Checked, ConfigCheck};
 use etcdr_schemas::repository::{FORMAT, RepositoryInfo};
@@ -9,6 +14,7 @@ use etcdr_schemas::{ExitCode, Message, NoticeKind, message};
 
 use super::Context;
 use super::error::refusal;
+use super::installed::Installed;
 use super::member::ProvedMember;
 use super::probe::HostFacts;
 use crate::Error;
@@ -29,12 +35,58 @@ pub(super) async fn check(
         Err(Error::Repository(RepositoryError::RepositoryMissing { .. })) => None,
         opened => Some(opened?),
     };
+    if let Some(current) = host.current() {
+        check_same_repository(current, settings, repository.as_ref()).await?;
+    }
     let exists = repository.is_some();
     if let Some(repository) = repository {
         check_contents(repository, settings, host, (context.clock)()).await?;
     }
     run_config_checks(settings, context, |check| exists || check.name != "store.open").await?;
     Ok(exists)
+}
+
+/// Checks that a new address leads to the repository that the agent has been using.
+async fn check_same_repository(
+    current: &Installed,
+    planned: &Settings,
+    found: Option<&Repository>,
+) -> Result<(), Error> {
+    let mut old = Settings { config: current.config.clone(), ..Settings::default() };
+    let address =
+        |it: &Settings| Some(it.location().ok()?.canonical_name(&it.storage_variables().ok()?));
+    let has_same_url = old.config.repository.url == planned.config.repository.url;
+    if address(&old).map_or(has_same_url, |old| Some(old) == address(planned)) {
+        return Ok(());
+    }
+
+    let mut id = old.state().ok().flatten().and_then(|it| Some(it.pin().ok()??.repository_id));
+    if id.is_none() {
+        old.config.agent.state_dir = None;
+        id = old.open().await.ok().map(|it| it.info().repository_id.clone());
+    }
+    let reason = match (found, id) {
+        (Some(found), Some(id)) if found.info().repository_id == id => return Ok(()),
+        (Some(_), Some(_)) => "the new address has another repository",
+        (Some(_), None) => "the ID of the current repository cannot be read for a comparison",
+        (None, _) => "the new address has no repository",
+    };
+    Err(current.refuse_other_target(reason))
+}
+
+/// Links the local state to the repository's new address, so that its spool is still uploaded.
+pub(super) fn keep_local_state(current: &Installed, planned: &Settings) -> io::Result<()> {
+    let directory = |config: &Config| {
+        let config = Config { agent: current.config.agent.clone(), ..config.clone() };
+        let state = Settings { config, ..Settings::default() }.state().ok()??;
+        state.pin_file().parent().map(Path::to_owned)
+    };
+    match (directory(&current.config), directory(&planned.config)) {
+        (Some(old), Some(new)) if old.exists() && !new.exists() => {
+            symlink(old.canonicalize()?, new)
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Creates the repository, or checks the one that another host has just created.
@@ -48,7 +100,7 @@ pub(super) async fn create(
         format: FORMAT,
         repository_id: format!("{:032x}", context.random),
         created_at: now,
-        recipients: host.recipients.clone(),
+        recipients: settings.recipients()?.map(|it| it.texts().to_vec()).unwrap_or_default(),
         unencrypted: false,
         conditional_writes: None,
         extra: serde_json::Map::new(),
@@ -101,7 +153,8 @@ async fn check_contents(
     let (location, cluster) = (&host.location, &settings.config.cluster);
     let listed = &repository.info().recipients;
     let covers = |all: &[String], some: &[String]| some.iter().all(|it| all.contains(it));
-    if !covers(listed, &host.recipients) || !covers(&host.recipients, listed) {
+    let pinned = settings.recipients()?;
+    if pinned.is_some_and(|it| !covers(listed, it.texts()) || !covers(it.texts(), listed)) {
         let keys = if listed.is_empty() { "no key".to_owned() } else { listed.join(", ") };
         let reason = format!("{location} is encrypted to {keys}, not to the given recipients");
         let next = "Pass exactly the repository's recipients, or use another repository.";
@@ -124,7 +177,9 @@ async fn check_contents(
         return Err(refusal(ExitCode::NotCovered, reason, "Choose another name with --cluster."));
     }
 
-    let Some(key) = settings.signing_key()? else { return Ok(()) };
+    // With a public key, the configuration checks compare the two keys.
+    let is_unchecked = settings.config.repository.public_key.is_none();
+    let Some(key) = settings.signing_key()?.filter(|_| is_unchecked) else { return Ok(()) };
     let signed = repository.with_public_key(key.public_key()?).manifest(cluster, &newest.id).await;
     signed.map(drop).map_err(|error| {
         let next = "Pass the signing key that the other hosts use, or --unsigned if they use none.";
