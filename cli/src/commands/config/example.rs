@@ -12,7 +12,7 @@ const HEADER_COMMENT: &str = "\
 ";
 
 /// Example values for the settings that are unset by default, as (path, value).
-const EXAMPLE_VALUES: [(&str, &str); 43] = [
+const EXAMPLE_VALUES: [(&str, &str); 44] = [
     ("etcd.cacert", "/etc/kubernetes/pki/etcd/ca.crt"),
     ("etcd.server_name", "etcd.example.com"),
     ("etcd.cert", "/etc/kubernetes/pki/etcd/healthcheck-client.crt"),
