@@ -9,6 +9,7 @@ from datetime import datetime
 from harness import (
     ALL,
     DATA_DIR,
+    DROP_INS,
     EVENTS_ETCDCTL,
     NOT_COVERED,
     PROJECT,
@@ -25,15 +26,22 @@ from harness import (
     power_cycle,
     retry,
     run,
+    timeline_ends,
     write,
 )
 
 STORE = "10.98.0.1:9000"
+CONFIG = "/etc/etcdr/etcdr.yaml"
+SAVE = "etcdr snapshot save --agent unix:///run/etcdr/agent.sock"
+UPDATE = "cd /shared; etcdr agent install --update --yes"
+PID = "systemctl show -P MainPID etcdr-agent"
 SSL = "/etc/ssl/etcd/ssl"
 [INSTALL] = re.findall(r"^etcdr agent install (?:.*\\\n)*.*", (PROJECT / "README.md").read_text(), re.MULTILINE)
 # Lists everything that an installation could change.
 HOST_STATE = """find /etc /usr/local /var/lib/etcdr /var/cache/etcdr -type f -exec md5sum {} + -o -print || true
     systemctl is-active etcdr-agent || true"""
+# The running agent updates its own state and cache as it notices the other hosts' snapshots.
+SETTINGS_STATE = HOST_STATE.replace(" /var/lib/etcdr /var/cache/etcdr", "")
 
 
 def start_store():
@@ -44,7 +52,7 @@ def start_store():
         f"""export HOME={SHARED} MINIO_ROOT_USER=admin MINIO_ROOT_PASSWORD=admin-secret \
             MINIO_UPDATE=off MINIO_CALLHOME_ENABLE=off MINIO_BROWSER=off MC_UPDATE=off \
             MC_HOST_store=http://admin:admin-secret@{STORE} PATH={binaries}:$PATH
-        minio server --address {STORE} {SHARED}/store > {SHARED}/minio.log 2>&1 &
+        minio server --address :9000 {SHARED}/store > {SHARED}/minio.log 2>&1 &
         timeout 120 mc ready store && mc mb store/backups
         mc admin user add store agent agent-secret
         mc admin policy create store agent {PROJECT}/examples/s3/agent-policy.json
@@ -69,7 +77,7 @@ def install(host, flags=""):
 def check_backups_continue():
     await_archive()
     for host in ALL:
-        retry(host, "etcdr snapshot save --agent unix:///run/etcdr/agent.sock")
+        retry(host, SAVE)
         retry(host, "etcdr status >&2")
 
 
@@ -77,9 +85,7 @@ def protect_and_recover(flags="", renew=lambda: None):
     """Installs the agents, loses two hosts, and types only what etcdr has printed."""
     start_store()
     printed = [install(host, flags) for host in ALL][-1]
-    # The running agent updates its own state and cache as it notices the other hosts' snapshots.
-    state = HOST_STATE.replace(" /var/lib/etcdr /var/cache/etcdr", "")
-    state += "; systemctl show -P MainPID etcdr-agent"
+    state = f"{SETTINGS_STATE}; {PID}"
     before = run("e1", state).stdout.splitlines()
     install("e1", flags)
     changed = set(run("e1", state).stdout.splitlines()) ^ set(before)
@@ -89,6 +95,8 @@ def protect_and_recover(flags="", renew=lambda: None):
     steps = {it[2]: it[1] for it in re.finditer(r"(set -a .*\n +etcdr (\w+) .*)", printed)}
     await_archive()
     run("e1", f"cd /shared; export ETCDR_CONFIG=/dev/null; {steps['drill']}")
+    run("e1", "systemctl restart etcdr-agent")
+    retry("e1", "etcdr status | grep '^last drill' | grep -v 'not recorded'")
     run("e1", "systemctl start etcdr-audit.service")
     until = json.loads(run("e1", "etcdr status -o json").stdout)["stream"]["until"]
     loss = time.time() - datetime.fromisoformat(until).timestamp()
@@ -100,7 +108,9 @@ def protect_and_recover(flags="", renew=lambda: None):
     check_backups_continue()
 
     write("/after/", 5)
-    files = f"cat /etc/default/etcd /etc/etcd.env {SSL}/{{ca,member-*,admin-*}}.pem"
+    for host in ("e2", "e3"):
+        run(host, f"echo '# mine' >> {CONFIG}; {SAVE}")
+    files = f"cat {CONFIG} /etc/default/etcd /etc/etcd.env {SSL}/{{ca,member-*,admin-*}}.pem"
     expected = {host: run(host, files, None).stdout for host in ("e2", "e3")}
     cluster("power-off", "e2", "e3")
     follow(diagnose("e1", ["quorum_lost"], f"etcdr recover {flags}"), "e1")
@@ -110,9 +120,12 @@ def protect_and_recover(flags="", renew=lambda: None):
         join = run(host, f"etcdr recover --join http://{address('e1')}:2379 --yes", [NOT_COVERED])
         check("--repository" in join.stderr, "a machine without settings is not told what it needs")
         load, command = f"cd /shared; {steps['recover']}".split("\n")
-        follow(diagnose(host, ["member_lost"], f"{load} {command}"), host, before=load)
+        [step] = diagnose(host, ["member_lost"], f"{load} {command}")["instructions"]
+        [join] = step["commands"]
+        last_line = run(host, f"{load}\n{join}").stdout.splitlines()[-1]
+        check("etcdr agent install" in last_line, f"recover ends with {last_line}")
+        run(host, f"cd /shared; {last_line}")
         check(run(host, files, None).stdout == expected[host], f"{host} has other files")
-        install(host)
     check_cluster(*ALL)
 
 
@@ -186,16 +199,17 @@ WantedBy=multi-user.target"""
 
 
 def install_with_a_local_repository():
-    """The agent is confined, and the first run is killed after it has written the configuration."""
+    """The agent is confined, and runs are killed before and after they write the configuration."""
     flags = "--repository '/shared/100% local' --recipient keys/recipient.txt --unsigned --prune"
     command = f"cd /shared; etcdr agent install {flags}"
     before = run("e1", f"chmod 640 /etc/default/etcd; {HOST_STATE}").stdout
     run("e1", f"{command}; test ! -e '100% local'")
     check(run("e1", HOST_STATE).stdout == before, "a run without --yes changed the host")
 
-    run("e1", "mkdir /opt/bin; echo 'kill -9 $PPID' | install /dev/stdin /opt/bin/systemctl")
-    run("e1", "sed -i '1i #!/bin/sh' /opt/bin/systemctl")
-    run("e1", f"PATH=/opt/bin:$PATH; {command} --yes", [-9, 137])
+    for verb in ("start", "enable"):
+        script = f'#!/bin/sh\n[ $1 = {verb} ] || exec /usr/bin/systemctl "$@"; kill -9 $PPID'
+        run("e1", f"echo '{script}' | install -D /dev/stdin /opt/bin/systemctl")
+        run("e1", f"PATH=/opt/bin:$PATH; {command} --yes", [-9, 137])
     run("e1", "test -e /etc/etcdr/prune.yaml; ! systemctl is-active etcdr-agent")
     run("e1", f"{command} --yes")
     run("e1", "systemctl start etcdr-prune.service etcdr-audit.service")
@@ -272,4 +286,112 @@ def faults_of_a_manual_set_up():
     run("e1", "systemctl stop etcdr-agent; rm -r /var/lib/etcdr")
 
 
-FROM_SCRATCH = (install_on_debian, install_on_kubespray, install_with_a_local_repository, install_refusals)
+def install_on_unusual_hosts():
+    """e1 has a read-only /usr, e2 has /usr/local as a link, and e3 is behind a proxy."""
+    start_store()
+    (SHARED / "environment").write_text("PATH=$PATH:/root/bin")
+    for host in ALL:
+        run(host, "install -D /usr/bin/etcdr /root/bin/etcdr; dpkg --purge etcdr; chmod 640 /etc/default/etcd")
+    run("e1", "mount --bind /usr /usr; mount -o remount,bind,ro /usr")
+    run("e2", "cp -a /usr/local /var/usrlocal; rm -r /usr/local; ln -s ../var/usrlocal /usr/local")
+    run("e1", "sed -i s/10.98.0.1:/store.test:/ /shared/store.env")
+    run("net", "ip address add 10.98.0.2/24 dev bridge0")
+    for host in ("e1", "e2"):
+        run(host, "echo '10.98.0.2 store.test' >> /etc/hosts")
+        install(host)
+    # MinIO accepts the absolute URLs that a proxy receives, so it is the proxy too.
+    run("e3", f"cd /shared; HTTP_PROXY=http://{STORE} {INSTALL}")
+    run("e3", f"{UPDATE}; systemctl start etcdr-audit.service")
+
+    # sed deletes the old file, and an editor renames it.
+    run("net", "ip address delete 10.98.0.2/24 dev bridge0")
+    for host, flag in (("e1", "-i"), ("e2", "-i.bak")):
+        run(host, f"sed {flag} 's/^10.98.0.2 /10.98.0.1 /' /etc/hosts")
+    for host in ("e1", "e2"):
+        retry(host, f"nsenter --mount --target $({PID}) cat /etc/hosts | cmp - /etc/hosts")
+        run(host, f"nsenter --mount --target $({PID}) test ! -e /etc/shadow")
+    check_backups_continue()
+
+    run("e1", f"mkdir -p {DROP_INS}; printf '[Service]\\nTimeoutStartSec=0' > {DROP_INS}/timeout.conf")
+    run("e3", "echo '10.98.0.1 store.test' >> /etc/hosts")
+    cluster("power-off", *ALL)
+    cluster("power-on", "e1")
+    retry("e1", "systemctl is-active etcdr-agent && systemctl is-active etcd | grep activating")
+    cluster("power-on", "e2", "e3")
+
+
+def update_and_uninstall():
+    start_store()
+    add_events_cluster()
+    (SHARED / "environment").write_text("PATH=/root/bin:$PATH")
+    run("e1", "install -D /usr/bin/etcdr /root/bin/etcdr; dpkg --purge etcdr; chmod 640 /etc/default/etcd")
+    install("e1", "--unit etcd")
+    run("e1", f"sed -i 's/^agent:/&\\n  grace: 20s # mine/' {CONFIG}")
+    run("e1", "sed s/-secret/-wrong/ /shared/store.env > /shared/wrong.env")
+    run("e1", "sed s/=agent/=admin/ /shared/store.env > /shared/admin.env")
+    other = "--repository s3://backups/other"
+    run("e1", f"cd /shared; set -a; . admin.env; etcdr init --config /dev/null {other} --no-encryption", (0, 3))
+
+    heartbeat = f"--heartbeat-url http://{STORE}/minio/health/live"
+    drop_in = "/etc/systemd/system/etcdr-agent.service.d/test.conf"
+    # A directive of the unit, the command, its exit code and a part of its error.
+    cases = [
+        ("", INSTALL, 0, ""),
+        ("", UPDATE, 0, ""),
+        ("", f"{INSTALL} {heartbeat}", 64, "--update"),
+        ("", f"{INSTALL} --unit etcd-events --cluster events", 64, "would lose"),
+        ("", f"{UPDATE} --unit etcd-events", 64, "would lose"),
+        ("", f"{UPDATE} --credentials admin.env {other}", 64, "another repository"),
+        ("", f"{UPDATE} --credentials admin.env --repository s3://backups/new", 64, "no repository"),
+        ("", f"{UPDATE} --credentials wrong.env", 1, "invalid credentials"),
+        ("", f"etcdr keygen --dir new; {UPDATE} --signing-key new/signing.key", 1, "signing"),
+        ("BindPaths=/missing", f"{UPDATE} {heartbeat}", 1, "/missing"),
+        ("InaccessiblePaths=/etc/etcdr/keys", f"{UPDATE} {heartbeat}", 1, "/etc/etcdr/keys"),
+        ("", "etcdr agent uninstall", 0, ""),
+        ("ExecStartPre=test ! -e /etc/etcdr/heartbeat-url", f"{UPDATE} {heartbeat}", 1, "files are back"),
+    ]
+    for directive, command, code, reason in cases:
+        state = SETTINGS_STATE if "ExecStartPre" in directive else f"{SETTINGS_STATE}; {PID}"
+        before = run("e1", f"printf '[Service]\\n{directive}' > {drop_in}; {state}").stdout
+        result = run("e1", f"cd /shared; {command}", [code])
+        print(result.stderr, flush=True)
+        check(reason in result.stderr, f"{command} does not report: {reason}")
+        changed = set(run("e1", state).stdout.splitlines()) ^ set(before.splitlines())
+        check(not changed, f"{command} changed {changed}")
+    run("e1", f"rm {drop_in}")
+
+    # The preparation, the flags, and whether the agent restarts.
+    run("net", "ip address add 10.98.0.2/24 dev bridge0")
+    for preparation, flags, restarts in [
+        ("sed s/10.98.0.1:/10.98.0.2:/ store.env > moved.env", "--credentials moved.env", False),
+        ("echo >> /root/bin/etcdr", "", True),
+        (":", heartbeat, True),
+        (":", "--sandbox weak", True),
+        (":", "", False),
+    ]:
+        before = run("e1", f"cd /shared; {preparation}; {PID}").stdout
+        print(run("e1", f"{UPDATE} {flags}").stdout, flush=True)
+        check((run("e1", PID).stdout != before) == restarts, f"{flags}: restart is not {restarts}")
+        await_archive()
+    run("e1", f"cmp /root/bin/etcdr /proc/$({PID})/exe; grep '# mine' {CONFIG}")
+    run("e1", "test $(realpath /var/lib/etcdr/repositories/* | sort -u | wc -l) = 1")
+    check(len(timeline_ends()) == 1, "an update started a timeline")
+
+    etcd = run("e1", "systemctl show -P MainPID etcd").stdout
+    print(run("e1", "etcdr agent uninstall --yes; etcdr agent uninstall --yes").stdout)
+    left = run("e1", "find /etc -path '*etcdr*' ! -type d; ! pgrep -x etcdr").stdout.split()
+    check(left == [f"{CONFIG}.previous"], f"these files are left: {left}")
+    check(run("e1", "systemctl show -P MainPID etcd").stdout == etcd, "etcd was restarted")
+    for host in ALL:
+        install(host, "--unit etcd")
+        run(host, "systemctl disable --now etcd-events; rm /etc/systemd/system/etcd-events.service")
+
+
+FROM_SCRATCH = (
+    install_on_debian,
+    install_on_kubespray,
+    install_with_a_local_repository,
+    install_refusals,
+    install_on_unusual_hosts,
+    update_and_uninstall,
+)
