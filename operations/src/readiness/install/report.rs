@@ -132,7 +132,7 @@ pub(super) fn next_steps(
     host: &HostFacts,
     config: &Config,
 ) -> Vec<RecoverInstruction> {
-    let step = |why: &str, credentials: &str, command: SuggestedCommand| {
+    let with_repository = |command: SuggestedCommand| {
         let mut command = command.args(["--repository"]).value(&host.location);
         if request.cluster != Config::default().cluster {
             command = command.args(["--cluster"]).value(&request.cluster);
@@ -140,11 +140,15 @@ pub(super) fn next_steps(
         if let Some(path) = &request.store_cacert {
             command = command.args(["--store-cacert"]).value(path.display());
         }
+        command
+    };
+    let step = |why: &str, command: SuggestedCommand| {
+        let mut command = with_repository(command);
         if request.signing_key.is_some() {
             command = command.args(["--public-key", "keys/signing.pub"]);
         }
         let load =
-            request.credentials.as_ref().map(|_| format!("set -a && . ./{credentials} && set +a"));
+            request.credentials.as_ref().map(|_| "set -a && . ./store.env && set +a".to_owned());
         let commands = load.into_iter().chain([command.to_string()]).collect();
         RecoverInstruction { host: None, why: why.to_owned(), commands }
     };
@@ -165,24 +169,29 @@ pub(super) fn next_steps(
 
     let steps = [
         Some(step(
-            "Where you keep the decryption key, test a restore now, and then nightly:",
-            "store.env",
+            "Where you keep the decryption key, test a restore now:",
             Subcommand::Drill.args(["now"]).args(identity).args(drill_key.into_iter().flatten()),
         )),
-        (!request.prunes).then(|| {
-            let why = if host.location.is_local() {
-                "Nothing deletes old backups yet. Add --prune to this command, or run nightly:"
-            } else {
-                "Nothing deletes old backups yet. On another host, run this nightly with \
-                 credentials that can delete:"
-            };
-            step(why, "prune.env", prune)
-        }),
-        Some(step(
-            "Keep this for a machine that replaces this host. Install the agent there afterward:",
-            "store.env",
-            recover,
-        )),
+        if host.location.is_local() {
+            let why =
+                "Nothing deletes old backups yet. Add --prune to this command, or run nightly:";
+            (!request.prunes).then(|| step(why, prune))
+        } else {
+            Some(upkeep_step(
+                request,
+                with_repository(Subcommand::UpkeepInstall.args(["--keys", "keys"])),
+            ))
+        },
+        Some(step("Keep this for a machine that replaces this host:", recover)),
     ];
     steps.into_iter().flatten().collect()
+}
+
+fn upkeep_step(request: &Request, command: SuggestedCommand) -> RecoverInstruction {
+    let credentials = request.credentials.iter().flat_map(|_| ["--credentials", "upkeep.env"]);
+    let command =
+        command.args(credentials).args(request.signing_key.is_none().then_some("--unsigned"));
+    let why = "Nothing deletes old backups yet. On one host without etcd, plan the nightly prune, \
+               audit and drill, with credentials that can delete:";
+    RecoverInstruction { host: None, why: why.to_owned(), commands: vec![command.to_string()] }
 }
