@@ -135,7 +135,7 @@ async fn systemctl(arguments: &[&str]) -> Result<(), String> {
     let Err(reason) = run_program("systemctl", arguments).await else { return Ok(()) };
     let log = ["--unit", AGENT_UNIT, "--lines=3", "--output=cat", "--no-pager"];
     let log = run_program("journalctl", &log).await.unwrap_or_default();
-    Err(format!("{reason} {}", log.trim()))
+    Err(format!("{reason} {}", log.trim()).replace('\n', " "))
 }
 
 /// Returns the IDs of the agent's user and group, which are created if they are missing.

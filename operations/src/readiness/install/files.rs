@@ -24,7 +24,9 @@ pub(super) fn plan_files(
     let tasks: Vec<_> = ["agent", "audit"].into_iter().chain(prunes.then_some("prune")).collect();
     let mut files = host.program.plan_files(&tasks);
     files.extend(host.copies.iter().cloned());
-    files.extend(plan_environment(&host.variables, &[AGENT_UNIT, AUDIT_UNIT]));
+    if request.is_update || host.current().is_none() {
+        files.extend(plan_environment(&host.variables, &[AGENT_UNIT, AUDIT_UNIT]));
+    }
     files.push(PlannedFile::new(CONFIG_PATH, FileKind::Text, configuration));
     if prunes {
         let text = prune_configuration(configuration, host.prune_config.as_deref())?;

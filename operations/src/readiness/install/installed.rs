@@ -47,8 +47,8 @@ impl Installed {
     /// Returns the error for a request that would point the agent at something else.
     pub(super) fn refuse_other_target(&self, reason: &str) -> Error {
         let reason = format!(
-            "{reason}. A host has only one agent, so the cluster {} would lose its backups to the \
-             configured repository",
+            "{reason}. A host has only one agent, so the cluster {} would lose its backups from \
+             this host",
             self.config.cluster
         );
         let next = "Correct the flags, or back up the other cluster from another host. To end the \
