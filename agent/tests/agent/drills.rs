@@ -260,3 +260,18 @@ fn write_sample_drill_pages() {
         std::fs::write(file, render_page(&drill_history(last, 24))).unwrap();
     }
 }
+
+#[test]
+fn trusting_a_drill_key_need_not_make_drills_expected() {
+    let cases = [
+        (json!({}), false),
+        (json!({"expected": true}), true),
+        (json!({"public_keys": ["drill.pub"]}), true),
+        (json!({"public_keys": ["drill.pub"], "expected": false}), false),
+        (json!({"cron": "@daily", "expected": false}), true),
+    ];
+    for (drills, expected) in cases {
+        let config = serde_json::from_value(json!({"drills": drills})).unwrap();
+        assert_eq!(etcdr_agent::status::Limits::from_config(&config).drills, expected, "{drills}");
+    }
+}

@@ -19,17 +19,19 @@ use crate::output;
 
 /// Generate encryption and signing keys
 ///
-/// Writes an age key pair (identity.txt and recipient.txt) and a minisign key pair (signing.key and
-/// signing.pub). identity.txt and signing.key are secret and have mode 0600. Existing files are
-/// never overwritten.
+/// Writes an age key pair (identity.txt and recipient.txt), a minisign key pair for backups
+/// (signing.key and signing.pub), and another for drill reports (drill.key and drill.pub).
+/// identity.txt, signing.key and drill.key are secret and have mode 0600. Existing files are never
+/// overwritten.
 ///
 /// Do not keep identity.txt on the hosts that take backups. They need only recipient.txt to
 /// encrypt.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
-  etcdr keygen --dir keys")]
+  etcdr keygen --dir keys
+  etcdr keygen --dir keys --drill-key")]
 pub(super) struct Args {
-    /// Directory to write the four files to; created if it does not exist
+    /// Directory to write the files to; created if it does not exist
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
 
@@ -37,6 +39,10 @@ pub(super) struct Args {
     /// and all recipients of a repository must then be post-quantum
     #[arg(long)]
     post_quantum: bool,
+
+    /// Only add drill.key and drill.pub to an existing key directory
+    #[arg(long, conflicts_with = "post_quantum")]
+    drill_key: bool,
 }
 
 const SECRET_FILE_MODE: u32 = 0o600;
@@ -44,9 +50,13 @@ const PUBLIC_FILE_MODE: u32 = 0o644;
 
 impl Args {
     pub(super) fn run(self, global: &Global) -> Result<ExitCode> {
-        let identity =
-            if self.post_quantum { keys::generate_post_quantum() } else { keys::generate() };
-        let report = generate_key_files(&self.dir, identity)?;
+        let report = if self.drill_key {
+            add_drill_key(&self.dir)?
+        } else if self.post_quantum {
+            generate_key_files(&self.dir, keys::generate_post_quantum())?
+        } else {
+            generate_key_files(&self.dir, keys::generate())?
+        };
 
         output::print(global.output, report, |report| {
             format!(
@@ -58,10 +68,13 @@ impl Args {
         })?;
 
         if !global.quiet {
-            output::print_stderr(
+            output::print_stderr(if self.drill_key {
+                "To make the agents trust drill.pub, put it next to signing.key on each etcd host, \
+                 and repeat `etcdr agent install` with --update."
+            } else {
                 "Store identity.txt and signing.key securely. You cannot restore a snapshot \
-                 without identity.txt.",
-            );
+                 without identity.txt."
+            });
         }
         Ok(ExitCode::Done)
     }
@@ -70,20 +83,64 @@ impl Args {
 /// The name of the marker file that holds the PID of a running `keygen`. Key files next to the
 /// marker are an incomplete set that was never reported to the user, so they can be removed.
 const KEYGEN_IN_PROGRESS_MARKER: &str = ".etcdr-keygen";
+/// The marker of `--drill-key`. It differs, because the other keys in the directory are in use.
+const DRILL_KEY_IN_PROGRESS_MARKER: &str = ".etcdr-keygen-drill";
 
-/// Generates a signing key pair, and writes it and `identity` to `dir`: all four files, or none.
-///
-/// First removes the leftovers of a killed run. Fails without writing if any of the files exists.
+/// The name, content and mode of a key file.
+type KeyFile<'a> = (&'a str, &'a str, u32);
+
+/// Generates the signing key pairs, and writes them and `identity` to `dir`.
 fn generate_key_files(dir: &Path, identity: AgePair) -> Result<KeygenReport> {
     let signing = sign::generate()?;
-    let files: [(&str, &str, u32); 4] = [
+    let drill = sign::generate()?;
+    let files: [KeyFile<'_>; 6] = [
         ("identity.txt", &identity.identity_file, SECRET_FILE_MODE),
         ("recipient.txt", &format!("{}\n", identity.recipient), PUBLIC_FILE_MODE),
         ("signing.key", &signing.secret_file, SECRET_FILE_MODE),
         ("signing.pub", &signing.public_file, PUBLIC_FILE_MODE),
+        ("drill.key", &drill.secret_file, SECRET_FILE_MODE),
+        ("drill.pub", &drill.public_file, PUBLIC_FILE_MODE),
     ];
 
-    let marker = dir.join(KEYGEN_IN_PROGRESS_MARKER);
+    Ok(KeygenReport {
+        files: write_all_or_none(dir, KEYGEN_IN_PROGRESS_MARKER, &files)?,
+        recipient: identity.recipient,
+        signing_public_key: last_line(&signing.public_file),
+    })
+}
+
+/// Adds a key pair for drill reports to the keys in `dir`.
+fn add_drill_key(dir: &Path) -> Result<KeygenReport> {
+    let read_public_key = |name: &str| {
+        let path = dir.join(name);
+        fs::read_to_string(&path).map(|text| last_line(&text)).map_err(|error| {
+            CliError::usage(
+                format!("cannot read {}: {error}", path.display()),
+                "Pass the directory of your keys with --dir. For new keys, remove --drill-key.",
+            )
+        })
+    };
+    let recipient = read_public_key("recipient.txt")?;
+    let signing_public_key = read_public_key("signing.pub")?;
+
+    let drill = sign::generate()?;
+    let files: [KeyFile<'_>; 2] = [
+        ("drill.key", &drill.secret_file, SECRET_FILE_MODE),
+        ("drill.pub", &drill.public_file, PUBLIC_FILE_MODE),
+    ];
+    let files = write_all_or_none(dir, DRILL_KEY_IN_PROGRESS_MARKER, &files)?;
+    Ok(KeygenReport { recipient, signing_public_key, files })
+}
+
+fn last_line(text: &str) -> String {
+    text.lines().last().unwrap_or_default().to_owned()
+}
+
+/// Writes `files` to `dir`, and returns their paths.
+///
+/// First removes the leftovers of a killed run. Fails without writing if any of the files exists.
+fn write_all_or_none(dir: &Path, marker_name: &str, files: &[KeyFile<'_>]) -> Result<Vec<String>> {
+    let marker = dir.join(marker_name);
     if marker.symlink_metadata().is_ok() {
         let writer_pid = fs::read_to_string(&marker).unwrap_or_default();
         if !writer_pid.trim().is_empty() && Path::new("/proc").join(writer_pid.trim()).exists() {
@@ -133,12 +190,7 @@ fn generate_key_files(dir: &Path, identity: AgePair) -> Result<KeygenReport> {
         code: ExitCode::Failed,
     })?;
 
-    let written = written.iter().map(|path| path.display().to_string()).collect();
-    Ok(KeygenReport {
-        recipient: identity.recipient,
-        signing_public_key: signing.public_file.lines().last().unwrap_or_default().to_owned(),
-        files: written,
-    })
+    Ok(written.iter().map(|path| path.display().to_string()).collect())
 }
 
 /// Removes the files at `paths`, ignoring those that do not exist.
@@ -165,7 +217,8 @@ fn already_exists_error(path: &Path) -> CliError {
 mod tests {
     use super::*;
 
-    const NAMES: [&str; 4] = ["identity.txt", "recipient.txt", "signing.key", "signing.pub"];
+    const NAMES: [&str; 6] =
+        ["drill.key", "drill.pub", "identity.txt", "recipient.txt", "signing.key", "signing.pub"];
 
     fn file_names(dir: &Path) -> Vec<String> {
         let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name());
@@ -193,6 +246,24 @@ mod tests {
             generate_key_files(dir, keys::generate()).unwrap_err();
             assert_eq!(fs::read_to_string(dir.join("recipient.txt")).unwrap(), recipient);
         }
+    }
+
+    #[test]
+    fn adding_a_drill_key_keeps_the_other_keys_even_after_a_killed_run() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let dir = temp_dir.path();
+        add_drill_key(dir).unwrap_err();
+        let generated = generate_key_files(dir, keys::generate()).unwrap();
+        add_drill_key(dir).unwrap_err();
+
+        fs::remove_file(dir.join("drill.pub")).unwrap();
+        fs::write(dir.join(DRILL_KEY_IN_PROGRESS_MARKER), u32::MAX.to_string()).unwrap();
+        generate_key_files(dir, keys::generate()).unwrap_err();
+
+        let added = add_drill_key(dir).unwrap();
+        assert_eq!(added.recipient, generated.recipient);
+        assert_eq!(added.signing_public_key, generated.signing_public_key);
+        assert_eq!(file_names(dir), NAMES);
     }
 
     #[test]

@@ -153,7 +153,7 @@ impl KillFixture {
         match command.name {
             "export" => exists("out.db"),
             "restore" => exists("m0"),
-            "keygen" => files_under(&self.output_dir.join("keys")).len() == 4,
+            "keygen" => files_under(&self.output_dir.join("keys")).len() == 6,
             "init" => exists("new/etcdr.json"),
             "delete" => rerun.stderr.contains(wording("snapshot.none")),
             _ => false,
@@ -171,7 +171,7 @@ impl KillFixture {
         // An incomplete set of keys has a marker file, which lets the next run remove it.
         let keys = files_under(&self.output_dir.join("keys"));
         let has_marker = keys.iter().any(|name| name == ".etcdr-keygen");
-        assert!(has_marker || matches!(keys.len(), 0 | 4), "{context}: {keys:?}");
+        assert!(has_marker || matches!(keys.len(), 0 | 6), "{context}: {keys:?}");
     }
 }
 

@@ -108,6 +108,11 @@ fn report_cases() -> Vec<KeyCase> {
             "agent",
             CoveredBy("status_and_metrics_report_the_last_passed_drill_and_later_failures"),
         ),
+        (
+            "drills.expected",
+            "agent",
+            CoveredBy("trusting_a_drill_key_need_not_make_drills_expected"),
+        ),
         ("notify.url_file", "drill", CoveredBy(SIGNED_REPORT_TEST)),
         ("notify.retry_for", "drill", CoveredBy(SIGNED_REPORT_TEST)),
     ]
