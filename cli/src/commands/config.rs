@@ -28,6 +28,10 @@ pub(in crate::commands) enum Command {
     /// The storage check tests whether you can list and read objects. It also writes and deletes a
     /// small test object under `claims/_check/`. If you do not have permission to delete, the
     /// command reports an error only if your configuration enables pruning.
+    ///
+    /// A configuration without settings for an agent is checked only for its task. It is for drills
+    /// if `drills.signing_key` is its only signing key. It is for pruning if it has `retention` and
+    /// no `etcd` section, and no etcd responds at the default endpoint.
     Check {
         /// Only validate the file, without connecting to anything or reading the files that it
         /// names

@@ -3,6 +3,7 @@
 
 mod etcd;
 mod store;
+mod upkeep;
 
 use std::path::Path;
 
@@ -10,7 +11,7 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, Repository, SnapshotName};
 use etcdr_schemas::config::Config;
 use etcdr_schemas::plural::counted;
-use etcdr_schemas::report::{Checked, ConfigCheck};
+use etcdr_schemas::report::{Checked, ConfigCheck, UpkeepTask};
 use etcdr_schemas::{Diagnose, Message, Subcommand, message};
 
 use crate::Clock;
@@ -26,13 +27,27 @@ use crate::systemd::unit_using_port;
 /// `instance` is a random string that identifies this run in the test objects that it writes to the
 /// storage backend.
 pub async fn examine(settings: &Settings, instance: &str, clock: &Clock) -> Vec<ConfigCheck> {
-    let mut checker = ConfigChecker { settings, checks: Vec::new() };
+    let task = upkeep::detect_task(settings).await;
+    examine_for(task, settings, instance, clock).await
+}
+
+/// Like [`examine`], for a host that runs only `task`, or that takes backups if `task` is `None`.
+pub(super) async fn examine_for(
+    task: Option<UpkeepTask>,
+    settings: &Settings,
+    instance: &str,
+    clock: &Clock,
+) -> Vec<ConfigCheck> {
+    let mut checker = ConfigChecker { settings, task, checks: Vec::new() };
     checker.check_monitored_repositories(clock()).await;
-    if !settings.config.has_etcd() {
+    if task.is_none() && !settings.config.has_etcd() {
         return checker.checks;
     }
 
-    checker.check_etcd().await;
+    match task {
+        Some(task) => checker.check_upkeep_task(task).await,
+        None => checker.check_etcd().await,
+    }
     let repository = checker.check_primary_repository(instance, clock).await;
     checker.check_secondary_repositories(instance, clock()).await;
     let now = clock();
@@ -40,7 +55,9 @@ pub async fn examine(settings: &Settings, instance: &str, clock: &Clock) -> Vec<
     checker.check_decryption_key(repository.as_ref(), now).await;
     checker.check_spool_dir();
     checker.check_heartbeat_url();
-    checker.check_http_port();
+    if task.is_none() {
+        checker.check_http_port();
+    }
 
     checker.checks
 }
@@ -55,6 +72,8 @@ pub fn can_list_repository(checks: &[ConfigCheck]) -> bool {
 /// Runs the configuration checks and collects their results.
 struct ConfigChecker<'a> {
     settings: &'a Settings,
+    /// The only task of a host that takes no backups.
+    task: Option<UpkeepTask>,
     checks: Vec<ConfigCheck>,
 }
 
@@ -154,7 +173,7 @@ impl ConfigChecker<'_> {
             Some(fault) if has_signing_key => {
                 self.record_result(NAME, Checked::Failed, &fault.text, Some(fault.advice()));
             }
-            Some(fault) if key_pairs::is_used_for_saving(config) => {
+            Some(fault) if self.task.is_none() && key_pairs::is_used_for_saving(config) => {
                 self.record_result(NAME, Checked::Warning, &fault.text, Some(fault.advice()));
             }
             None if has_signing_key && has_public_key => {
@@ -163,7 +182,7 @@ impl ConfigChecker<'_> {
             None if has_signing_key => self.record_passed(NAME, "snapshot manifests are signed"),
             _ if has_public_key => {
                 let detail = "signatures are verified, but this host has no signing key; this is \
-                              fine if the host is only used for restores";
+                              fine if the host is only used for restores and drills";
                 self.record_skipped(NAME, detail);
             }
             _ => self.record_skipped(NAME, "snapshot manifests are not signed"),

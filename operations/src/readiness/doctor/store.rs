@@ -5,7 +5,7 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::{Error, Repository, SnapshotName, WriteCondition};
 use etcdr_schemas::config::CopyConfig;
 use etcdr_schemas::plural::counted;
-use etcdr_schemas::report::Checked;
+use etcdr_schemas::report::{Checked, UpkeepTask};
 use tokio::time::Instant;
 
 use super::ConfigChecker;
@@ -64,7 +64,13 @@ impl ConfigChecker<'_> {
             Err(error) => self.record_failed("store.list", &error),
         }
 
-        self.probe_storage(&repository, instance, clock()).await;
+        if matches!(self.task, Some(UpkeepTask::Audit | UpkeepTask::Drill)) {
+            for name in ["store.create", "store.delete", "clock.skew"] {
+                self.record_skipped(name, "this host writes only reports");
+            }
+        } else {
+            self.probe_storage(&repository, instance, clock()).await;
+        }
         Some(repository)
     }
 
@@ -220,7 +226,8 @@ impl ConfigChecker<'_> {
     /// A save works without this permission, and then leaves the snapshot data under its initial
     /// object key.
     fn check_delete_permission(&mut self, deleted: Result<(), Error>) {
-        let is_pruning_scheduled = self.settings.config.prune.cron.is_some();
+        let is_pruning_scheduled =
+            self.settings.config.prune.cron.is_some() || self.task == Some(UpkeepTask::Prune);
         match deleted {
             Ok(()) => self.record_passed("store.delete", "objects can be deleted"),
             Err(error) if is_pruning_scheduled => self.record_failed("store.delete", &error),
