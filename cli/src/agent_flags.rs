@@ -1,6 +1,6 @@
 //! The global flags that an agent rejects, because it reads those settings from its configuration.
 
-use etcdr_schemas::SuggestedCommand;
+use etcdr_schemas::{Subcommand, SuggestedCommand};
 
 /// The global flags that an agent rejects, as (argument ID, flag, setting to use instead). A value
 /// passed as a flag would not change when the file is reloaded, and the other agents would not see
@@ -13,8 +13,16 @@ pub(crate) const FLAGS_REJECTED_BY_AGENT: [(&str, &str, &str); 5] = [
     ("store_cacert", "--store-cacert", "repository.cacert"),
 ];
 
-/// Returns `true` if `command` starts an agent or a supervisor, and therefore rejects `flag`.
+/// The global flags that `upkeep install` rejects, as (argument ID, flag). It writes its own
+/// configuration, and takes the keys from `--keys`.
+pub(crate) const FLAGS_REJECTED_BY_UPKEEP: [(&str, &str); 3] =
+    [("config", "--config"), ("identity", "--identity"), ("public_key", "--public-key")];
+
+/// Returns `true` if `command` rejects `flag`.
 pub(crate) fn command_rejects_flag(command: &SuggestedCommand, flag: &str) -> bool {
+    if command.is(Subcommand::UpkeepInstall) {
+        return FLAGS_REJECTED_BY_UPKEEP.iter().any(|(_, name)| *name == flag);
+    }
     let starts_agent = command.subcommand == ["agent"] || command.subcommand == ["node"];
     starts_agent && FLAGS_REJECTED_BY_AGENT.iter().any(|(_, name, _)| *name == flag)
 }

@@ -30,6 +30,7 @@ mod stream;
 mod suggestions;
 mod timeline;
 mod undelete;
+mod upkeep;
 mod verify;
 mod version;
 
@@ -97,6 +98,9 @@ enum Command {
     #[command(subcommand)]
     Repository(repository::Command),
     Agent(agent::Args),
+    /// Schedule the nightly prune, audit and drill
+    #[command(subcommand)]
+    Upkeep(upkeep::Command),
     Node(node::Args),
     /// Manage the change archive for point-in-time recovery
     #[command(subcommand)]
@@ -118,8 +122,18 @@ enum Command {
 }
 
 /// The commands that use no repository, or only the repository in their configuration file.
-const COMMANDS_WITHOUT_REPOSITORY: [&str; 9] =
-    ["agent", "node", "config", "keygen", "demo", "completions", "version", "help", "man"];
+const COMMANDS_WITHOUT_REPOSITORY: [&str; 10] = [
+    "agent",
+    "upkeep",
+    "node",
+    "config",
+    "keygen",
+    "demo",
+    "completions",
+    "version",
+    "help",
+    "man",
+];
 /// The IDs of the global arguments that select or access a repository.
 const REPOSITORY_ARG_IDS: [&str; 5] =
     ["repository", "named_cluster", "identity", "public_key", "store_cacert"];
@@ -142,8 +156,11 @@ pub(crate) fn build_clap_command(detail: HelpDetail) -> clap::Command {
             ["repository", "named_cluster", "store_cacert"].contains(&arg.get_id().as_str());
         if is_used { arg.hide(false) } else { arg }
     };
-    grammar = grammar
-        .mut_subcommand("agent", |agent| agent.mut_subcommand("install", |it| it.mut_args(show)));
+    for name in ["agent", "upkeep"] {
+        grammar = grammar.mut_subcommand(name, |parent| {
+            parent.mut_subcommand("install", |it| it.mut_args(show))
+        });
+    }
 
     shape::with_top_level_help(grammar, false)
 }
@@ -171,6 +188,15 @@ fn hide_repository_flags(command: clap::Command) -> clap::Command {
 }
 
 impl Command {
+    /// Returns `true` if the command sets up or removes services, and so reads no configuration.
+    const fn is_installation(&self) -> bool {
+        match self {
+            Self::Agent(args) => args.is_installation(),
+            Self::Upkeep(command) => command.is_installation(),
+            _ => false,
+        }
+    }
+
     /// Returns `true` if the settings must be resolved before the command runs. The other commands
     /// either use no settings or operate on the configuration file itself.
     const fn needs_settings(&self) -> bool {
@@ -247,6 +273,9 @@ impl Cli {
             Command::Agent(args) if args.is_daemon() => agent::reject_ignored_flags(matches),
             Command::Node(args) if args.runs_supervisor() => agent::reject_ignored_flags(matches),
             Command::Agent(args) if args.is_installation() => agent::reject_decryption_key(matches),
+            Command::Upkeep(command) if command.is_installation() => {
+                upkeep::reject_ignored_flags(matches)
+            }
             Command::Init(args) => args.reject_conflicting_flags(matches),
             Command::Snapshot(snapshot::Command::Save(args)) => args.reject_ignored_flags(matches),
             _ => Ok(()),
@@ -258,7 +287,7 @@ impl Cli {
         match &self.command {
             Command::Agent(args) if args.is_daemon() => agent::load_settings(&mut self.global),
             Command::Node(args) if args.runs_supervisor() => agent::load_settings(&mut self.global),
-            Command::Agent(args) if args.is_installation() => {
+            command if command.is_installation() => {
                 crate::restart::reexec_with_installed_variables();
                 Ok(())
             }
@@ -293,6 +322,7 @@ impl Cli {
         match self.command {
             Command::Agent(args) => args.run(&global, stop).await,
             Command::Node(args) => args.run(&global, stop).await,
+            Command::Upkeep(command) => command.run(&global).await,
             Command::Config(command) => command.run(&global).await,
             Command::Init(args) => args.run(&global).await,
             Command::Key(command) => command.run(&global).await,

@@ -94,7 +94,10 @@ const COMMAND_GROUPS: [(&str, &[&str]); 4] = [
     ),
     ("Back up", &["agent", "snapshot", "status"]),
     ("Test backups", &["verify", "drill", "audit"]),
-    ("Set up and maintain", &["demo", "init", "keygen", "key", "config", "prune", "copy"]),
+    (
+        "Set up and maintain",
+        &["demo", "init", "keygen", "key", "config", "upkeep", "prune", "copy"],
+    ),
 ];
 
 /// Sets the top-level help, which lists the commands in groups and then the global flags. If

@@ -62,7 +62,7 @@ pub use drill_history::{DoubtfulReport, DrillHistory, DrillSummary, ProvenRestor
 pub use finding::{Finding, FindingKind, Severity};
 pub use health::{Health, HealthLevel, HealthState};
 pub use inspect::InspectReport;
-pub use install::InstallReport;
+pub use install::{InstallReport, UpkeepInstallReport};
 pub use keys::{
     KeyChangeReport, KeyListReport, KeyRotateReport, KeyTestReport, RecipientUse, RotateOutcome,
     RotatedChanges, RotatedSnapshot, TriedKey,
@@ -150,6 +150,7 @@ macro_rules! impl_named {
 impl_named! {
     InitReport => "init",
     InstallReport => "agent-install",
+    UpkeepInstallReport => "upkeep-install",
     KeygenReport => "keygen",
     SnapshotReport => "snapshot",
     SnapshotList => "snapshot-list",

@@ -25,7 +25,7 @@ use crate::options::{Global, LogFormat};
 use crate::{child, config, output};
 
 mod host_tools;
-mod install;
+pub(super) mod install;
 mod ready;
 mod replaced_files;
 mod schedules;

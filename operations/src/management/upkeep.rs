@@ -309,8 +309,8 @@ fn advise_scheduling(task: UpkeepTask) -> Message {
         UpkeepTask::Drill => Subcommand::Drill,
     };
     let name = task.name();
-    let how = format!(": set {name}.enabled=true in the Helm chart, or enable etcdr-{name}.timer");
-    message!["Schedule ", command, how]
+    let how = format!(": set {name}.enabled=true in the Helm chart, or run ");
+    message!["Schedule ", command, how, Subcommand::UpkeepInstall, " on a host without etcd"]
 }
 
 #[cfg(test)]

@@ -36,6 +36,7 @@ mod storage;
 mod store;
 mod uninstall;
 mod units;
+pub mod upkeep;
 
 #[cfg(test)]
 mod tests;
@@ -164,7 +165,7 @@ pub async fn run(request: &Request, context: &Context<'_>) -> Result<InstallRepo
         Box::pin(store::create(settings, context, host)).await?;
     }
     if let Some(current) = host.current() {
-        store::keep_local_state(current, settings)?;
+        store::keep_local_state(&current.config, settings)?;
     }
     let installation = execute::Installation { request, context, host, settings, planned, changes };
     report.snapshot = Some(Box::pin(installation.run()).await?);

@@ -46,7 +46,7 @@ macro_rules! notice_kinds {
 notice_kinds! {
     /// The recovery tools could not be installed on the host.
     AgentHostToolsFailed = "agent.host_tools_failed", Warning;
-    /// A check of `agent install` found a problem that does not prevent backups.
+    /// A check of `agent install` or `upkeep install` found a problem that does not stop it.
     AgentInstallCheck = "agent.install_check", Warning;
     /// Archived changes that this host has seen are missing.
     ArchiveChangesMissing = "archive.changes_missing", Warning;

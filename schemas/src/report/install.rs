@@ -1,4 +1,4 @@
-//! The report of `etcdr agent install`.
+//! The reports of `etcdr agent install` and `etcdr upkeep`.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -25,4 +25,20 @@ pub struct InstallReport {
     /// The commands to run elsewhere: for a drill, for pruning and on a replacement machine.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub instructions: Vec<RecoverInstruction>,
+}
+
+/// The report of `etcdr upkeep install` and `etcdr upkeep uninstall`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct UpkeepInstallReport {
+    /// The name of the host.
+    pub host: String,
+    /// The selected tasks: `prune`, `audit` or `drill`.
+    pub tasks: Vec<String>,
+    /// What was found and decided, one sentence each.
+    pub plan: Vec<String>,
+    /// The paths of the files that were written or removed, or that would be with `--yes`.
+    pub files: Vec<String>,
+    /// Whether the plan was applied.
+    pub applied: bool,
 }

@@ -94,6 +94,7 @@ fn json_schemas_match_their_types() {
     check_schema::<LedgerPage>("json/pruned-ledger.v1.json");
     check_report_schema::<report::InitReport>();
     check_report_schema::<report::InstallReport>();
+    check_report_schema::<report::UpkeepInstallReport>();
     check_report_schema::<report::KeygenReport>();
     check_report_schema::<report::SnapshotReport>();
     check_report_schema::<report::WithBreaks<report::SnapshotList>>();

@@ -169,7 +169,9 @@ pub(super) async fn uninstall(is_confirmed: bool, global: &Global) -> Result<Exi
     Ok(ExitCode::Done)
 }
 
-fn new_context<'a>(on_event: &'a (dyn Fn(Event<'_>) + Sync)) -> Result<Context<'a>> {
+pub(in crate::commands) fn new_context<'a>(
+    on_event: &'a (dyn Fn(Event<'_>) + Sync),
+) -> Result<Context<'a>> {
     let is_secret = |name: &String| name.contains("KEY") || name.contains("CREDENTIALS");
     Ok(Context {
         host_name: super::host_name(),

@@ -75,13 +75,13 @@ async fn check_same_repository(
 }
 
 /// Links the local state to the repository's new address, so that its spool is still uploaded.
-pub(super) fn keep_local_state(current: &Installed, planned: &Settings) -> io::Result<()> {
+pub(super) fn keep_local_state(current: &Config, planned: &Settings) -> io::Result<()> {
     let directory = |config: &Config| {
-        let config = Config { agent: current.config.agent.clone(), ..config.clone() };
+        let config = Config { agent: current.agent.clone(), ..config.clone() };
         let state = Settings { config, ..Settings::default() }.state().ok()??;
         state.pin_file().parent().map(Path::to_owned)
     };
-    match (directory(&current.config), directory(&planned.config)) {
+    match (directory(current), directory(&planned.config)) {
         (Some(old), Some(new)) if old.exists() && !new.exists() => {
             symlink(old.canonicalize()?, new)
         }
@@ -129,7 +129,15 @@ async fn run_config_checks(
 ) -> Result<(), Error> {
     let instance = format!("{:016x}", context.random >> 64);
     let checks = Box::pin(doctor::examine(settings, &instance, &*context.clock)).await;
-    for check in checks.iter().filter(|check| applies(check)) {
+    report_checks(checks.iter().filter(|check| applies(check)), context)
+}
+
+/// Passes on the warnings among `checks`, and returns the first failure as an error.
+pub(super) fn report_checks<'a>(
+    checks: impl Iterator<Item = &'a ConfigCheck>,
+    context: &Context<'_>,
+) -> Result<(), Error> {
+    for check in checks {
         let next = Message::from_fields(check.next.as_deref().unwrap_or(""), &check.next_parts);
         match check.result {
             Checked::Failed => return Err(refusal(ExitCode::Failed, &check.detail, next)),

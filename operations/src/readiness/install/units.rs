@@ -24,7 +24,7 @@ macro_rules! units {
     };
 }
 /// The units that the packages contain too.
-const UNITS: &[(&str, &str)] = units![
+pub(super) const UNITS: &[(&str, &str)] = units![
     "etcdr-agent.service",
     "etcdr-audit.service",
     "etcdr-audit.timer",

@@ -1,0 +1,184 @@
+//! Checks that this host suits the tasks and that each would work, and describes what it would do.
+
+use std::path::Path;
+
+use chrono::{DateTime, Utc};
+use etcdr_node::EtcdBinary;
+use etcdr_repository::{Repository, SnapshotName};
+use etcdr_schemas::manifest::Manifest;
+use etcdr_schemas::plural::counted;
+use etcdr_schemas::report::UpkeepTask::{Audit, Drill, Prune};
+use etcdr_schemas::{EtcdVersion, ExitCode};
+
+use super::plan::{ETCD_ADVICE, TaskPlan};
+use super::task::{CONFIG, REPOSITORY_ID, Task};
+use crate::Error;
+use crate::kubernetes::kubeadm::MANIFESTS;
+use crate::management::prune::{self, Mode, Rules};
+use crate::readiness::doctor;
+use crate::readiness::install::Context;
+use crate::readiness::install::changes::{FileKind, PlannedFile, read_existing};
+use crate::readiness::install::error::refusal;
+use crate::readiness::install::store::report_checks;
+use crate::readiness::install::units::AGENT_UNIT;
+use crate::setup::settings::Settings;
+use crate::setup::trust::memory::Memory;
+use crate::systemd::{UnitProblem, UnitSearch, run_program};
+
+/// The directories that the sandbox of the units hides.
+const HIDDEN_DIRS: [&str; 4] = ["/home", "/root", "/tmp", "/var/tmp"];
+
+/// Refuses a host with an agent or a member, and a task that was set up by hand.
+pub(super) async fn check_role(tasks: &[Task], context: &Context<'_>) -> Result<(), Error> {
+    if tasks != [Task(Audit)]
+        && let Some(member) = find_member(&context.host_name).await
+    {
+        let reason = format!(
+            "this host runs etcd ({member}), so it must get neither the decryption key nor \
+             credentials that can delete"
+        );
+        let next = "Run this command on another host. If etcd is here only for drills, stop it \
+                    with `systemctl disable --now`.";
+        return Err(refusal(ExitCode::NotCovered, reason, next));
+    }
+    if is_in_use(AGENT_UNIT).await {
+        let next = "Run this command on a host without an agent.";
+        return Err(refusal(ExitCode::NotCovered, "this host runs an agent", next));
+    }
+    for task in tasks {
+        let config = task.file(CONFIG);
+        if !config.exists() && is_in_use(&task.timer()).await {
+            let reason = format!("{} was set up in another way", task.timer());
+            let next = format!(
+                "To keep its settings, copy its configuration to {}, and add --update. Otherwise, \
+                 disable and stop the timer.",
+                config.display()
+            );
+            return Err(refusal(ExitCode::Config, reason, next));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the file that ties the task to its repository, and the task's lines of the plan.
+pub(super) async fn check_task(
+    TaskPlan { task, settings, installed, .. }: &TaskPlan,
+    context: &Context<'_>,
+) -> Result<(PlannedFile, Vec<String>), Error> {
+    let config = &settings.config;
+    let lacks_file = config.repository.credentials_file.is_none();
+    if lacks_file && context.has_credential_variables && !settings.location()?.is_local() {
+        let reason = "the services would not inherit the credentials in this shell's variables";
+        let next = "Write them to a file as NAME=value lines, and pass it with --credentials.";
+        return Err(refusal(ExitCode::Usage, reason, next));
+    }
+
+    let repository = settings.open().await?;
+    let id_file = PlannedFile::new(task.file(REPOSITORY_ID), FileKind::Text, repository.id());
+    let has_other_id = read_existing(&id_file.path)?.is_some_and(|id| id != id_file.content);
+    if let Some(old) = installed.as_ref().filter(|it| has_other_id || it.cluster != config.cluster)
+    {
+        let reason = format!(
+            "this is another repository or cluster name, so {} in {} would lose its {task}",
+            old.cluster, old.repository.url
+        );
+        let next = "Use another host, or run `etcdr upkeep uninstall` first.";
+        return Err(refusal(ExitCode::Config, reason, next));
+    }
+
+    // This rejects a mistyped cluster name, and a public key that did not sign the backups.
+    let now = (context.clock)();
+    let newest = repository.resolve(&config.cluster, &SnapshotName::latest(), now).await?;
+    let newest = repository.manifest(&config.cluster, &newest).await?.manifest;
+
+    let instance = format!("{:016x}", context.random >> 64);
+    let checks = doctor::examine_for(Some(task.0), settings, &instance, &*context.clock);
+    report_checks(Box::pin(checks).await.iter(), context)?;
+
+    let subject = format!("The nightly {task} of {} in {}", config.cluster, repository.location());
+    let lines = match task.0 {
+        Audit => vec![format!("{subject} verifies the stored backups")],
+        Drill => vec![format!("{subject} uses etcd {}", find_etcd(settings, &newest).await?)],
+        Prune => vec![
+            format!("{subject} applies {}", describe_retention(*task, settings)),
+            Box::pin(preview_prune(settings, &repository, now)).await?,
+        ],
+    };
+    Ok((id_file, lines))
+}
+
+async fn is_in_use(unit: &str) -> bool {
+    run_program("systemctl", &["is-active", unit]).await.is_ok()
+        || run_program("systemctl", &["is-enabled", unit]).await.is_ok()
+}
+
+/// Returns the static pod or the unit that runs etcd. A package's disabled unit does not count.
+async fn find_member(host_name: &str) -> Option<String> {
+    let pod = Path::new(MANIFESTS).join("etcd.yaml");
+    if pod.exists() {
+        return Some(pod.display().to_string());
+    }
+    let search = UnitSearch { name: None, data_dir: None, endpoint: None };
+    let units = match search.find_on_host(host_name) {
+        Ok(unit) => Vec::from_iter(unit.map(|unit| unit.name)),
+        Err(UnitProblem::Ambiguous(units)) => units,
+        Err(UnitProblem::Unusable { unit, .. }) => vec![unit],
+    };
+    // The etcd of a running drill is no member.
+    let units = units.into_iter().filter(|unit| !unit.contains("etcdr-drill"));
+    for unit in units.chain(["etcd.service", "etcdr-node.service"].map(Into::into)) {
+        if is_in_use(&unit).await {
+            return Some(unit);
+        }
+    }
+    None
+}
+
+/// Returns the oldest etcd version of the drill that is at least the minor version of `newest`.
+async fn find_etcd(settings: &Settings, newest: &Manifest) -> Result<EtcdVersion, Error> {
+    let refuse = |reason: String| refusal(ExitCode::NotCovered, reason, ETCD_ADVICE);
+    let mut versions = Vec::new();
+    for directory in &settings.config.drills.etcd_bin_dirs {
+        if HIDDEN_DIRS.iter().any(|hidden| Path::new(directory).starts_with(hidden)) {
+            return Err(refuse(format!("the drill's sandbox hides {directory}")));
+        }
+        let found = EtcdBinary::locate_all(directory.as_ref()).await;
+        versions
+            .extend(found.map_err(|it| refuse(it.to_string()))?.iter().map(EtcdBinary::version));
+    }
+
+    let saved = newest.source.server_version.as_deref().and_then(|text| text.parse().ok());
+    let minor = saved.map_or(0, |version: EtcdVersion| version.minor);
+    let suitable = versions.into_iter().filter(|version| version.minor >= minor).min();
+    suitable
+        .ok_or_else(|| refuse(format!("this host's etcd is older than the cluster's 3.{minor}")))
+}
+
+fn describe_retention(task: Task, settings: &Settings) -> String {
+    let rules = serde_json::to_value(&settings.config.retention).unwrap_or_default();
+    let rules =
+        rules.as_object().into_iter().flatten().filter(|(_, it)| !it.is_null() && **it != 0);
+    let rules: Vec<_> = rules.map(|(name, it)| format!("{name} {it}").replace('"', "")).collect();
+    format!("the retention policy in {}: {}", task.file(CONFIG).display(), rules.join(", "))
+}
+
+async fn preview_prune(
+    settings: &Settings,
+    repository: &Repository,
+    now: DateTime<Utc>,
+) -> Result<String, Error> {
+    let config = &settings.config;
+    let changes = prune::archive_retention(settings, repository, &config.cluster, now).await?;
+    let rules = Rules { retention: &config.retention, grace: config.prune.grace, changes };
+    let memory = Memory::from_settings(settings);
+    let report = prune::run(repository, &config.cluster, rules, &memory, now, Mode::DryRun).await?;
+
+    let archived = report.stream.map_or(0, |archive| archive.deleted_bytes);
+    Ok(format!(
+        "A prune now would delete {} of {}, and {} MiB of changes older than {changes}. This \
+         command deletes no backup",
+        report.totals.deleted,
+        counted(report.snapshots.len(), "snapshot"),
+        archived.div_ceil(1 << 20)
+    ))
+}
