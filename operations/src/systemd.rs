@@ -16,7 +16,7 @@ mod unit;
 mod tests;
 
 pub(crate) use command::run_program;
-pub(crate) use files::{LOCAL_UNITS_DIR, is_read_error, read_text};
+pub(crate) use files::{LOCAL_UNITS_DIR, UnitError, read_text};
 pub(crate) use files::{RUNTIME_UNITS_DIR, TEMPORARY_DROP_IN_PREFIX, UnitFiles, replaces_template};
 pub use notes::{bootstrap_note, restore_note};
 pub use ports::unit_using_port;

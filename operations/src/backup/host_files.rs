@@ -17,7 +17,7 @@ use etcdr_schemas::{ClusterName, Message, Notice, NoticeKind, Sha256Digest, Snap
 use tokio::task::spawn_blocking;
 
 use crate::kubernetes::kubeadm::{API_SERVER, StaticPod};
-use crate::systemd::{Unit, UnitFiles, is_read_error};
+use crate::systemd::{Unit, UnitError, UnitFiles};
 
 pub mod coverage;
 
@@ -93,13 +93,13 @@ fn read_all(paths: &[PathBuf]) -> CollectedHostFiles {
                     collected.add_path_or_warn(&path, fs::metadata(&path));
                 }
             }
-            Err(reason) if is_read_error(&reason) => collected
+            Err(reason @ UnitError::Unreadable { .. }) => collected
                 .warnings
                 .push(NoticeKind::FilesSkipped.with(format!(
                     "cannot save the settings and certificates of {name}: {reason}"
                 ))),
             // The unit does not run etcd itself, so only the listed files are saved.
-            Err(_) => {}
+            Err(UnitError::Unsupported(_)) => {}
         }
     }
 

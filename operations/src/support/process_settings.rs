@@ -59,12 +59,12 @@ impl ProcessSettings {
 
     /// Reads the settings of a process with these arguments and variables. `read_file` returns the
     /// text of a file, or `None` if it does not exist.
-    pub(crate) fn read(
+    pub(crate) fn read<E: From<String>>(
         arguments: &[String],
         environment: &BTreeMap<String, String>,
         working_dir: PathBuf,
-        read_file: impl Fn(&Path) -> Result<Option<String>, String>,
-    ) -> Result<Self, String> {
+        read_file: impl Fn(&Path) -> Result<Option<String>, E>,
+    ) -> Result<Self, E> {
         let flags = parse_flags(arguments)?;
         let variables = environment.iter().filter_map(|(name, value)| {
             Some((name.strip_prefix("ETCD_")?.to_lowercase().replace('_', "-"), value.clone()))
@@ -75,7 +75,7 @@ impl ProcessSettings {
         if let Some(path) = settings.path("config-file") {
             let text = read_file(&path)?.ok_or(format!("{} does not exist", path.display()))?;
             let Ok(Value::Object(document)) = serde_saphyr::from_str(&text) else {
-                return Err(format!("{} is not a valid YAML mapping", path.display()));
+                return Err(format!("{} is not a valid YAML mapping", path.display()).into());
             };
             settings.values = flatten_config_file(&document);
             (settings.config_file, settings.document) = (Some(path), Some(document));

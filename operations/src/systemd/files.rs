@@ -31,9 +31,24 @@ const UNIT_DIRS: [&str; 11] = [
     "/lib/systemd/system",
     "/run/systemd/generator.late",
 ];
-const READ_ERROR: &str = "cannot read ";
 const MAX_FILE_BYTES: u64 = 1 << 20;
 const MAX_DIR_ENTRIES: usize = 10_000;
+
+/// The reason why the etcd settings of a unit cannot be determined.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum UnitError {
+    #[error("cannot read {}: {cause}", path.display())]
+    Unreadable { path: PathBuf, cause: io::Error },
+    /// The files do not describe an etcd that etcdr supports.
+    #[error("{0}")]
+    Unsupported(String),
+}
+
+impl From<String> for UnitError {
+    fn from(reason: String) -> Self {
+        Self::Unsupported(reason)
+    }
+}
 
 /// A view of a host's files.
 #[derive(Debug, Clone, Copy)]
@@ -56,12 +71,12 @@ impl<'a> UnitFiles<'a> {
     }
 
     /// Returns the text of a file, or `None` if there is no such file.
-    pub(super) fn read(&self, path: &Path) -> Result<Option<String>, String> {
+    pub(super) fn read(&self, path: &Path) -> Result<Option<String>, UnitError> {
         let saved = self.saved.iter().find(|file| file.path == path);
         if self.reads_disk && !saved.is_some_and(replaces_template) {
             match read_text(path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(format!("{READ_ERROR}{}: {error}", path.display())),
+                Err(cause) => return Err(UnitError::Unreadable { path: path.to_owned(), cause }),
                 Ok(text) => return Ok(Some(text)),
             }
         }
@@ -104,11 +119,11 @@ impl<'a> UnitFiles<'a> {
 
     /// Returns the path and the text of a unit's file and of its drop-ins, in the order in which
     /// they apply. The list is empty if the unit does not exist or is masked.
-    pub(super) fn read_unit(&self, name: &str) -> Result<Vec<(PathBuf, String)>, String> {
+    pub(super) fn read_unit(&self, name: &str) -> Result<Vec<(PathBuf, String)>, UnitError> {
         let template = name.split_once('@').map(|(prefix, _)| format!("{prefix}@.service"));
         let names: Vec<_> = [name.to_owned()].into_iter().chain(template).collect();
         let in_unit_dirs = |name: &String| UNIT_DIRS.map(|dir| Path::new(dir).join(name));
-        let read = |path: PathBuf| Ok::<_, String>(self.read(&path)?.map(|text| (path, text)));
+        let read = |path: PathBuf| Ok::<_, UnitError>(self.read(&path)?.map(|text| (path, text)));
 
         let fragment = names.iter().flat_map(in_unit_dirs).find_map(|path| read(path).transpose());
         let Some(fragment) = fragment.transpose()?.filter(|(_, text)| !text.is_empty()) else {
@@ -145,11 +160,6 @@ impl<'a> UnitFiles<'a> {
         }
         points
     }
-}
-
-/// Returns `true` if a unit is unusable only because one of its files cannot be read.
-pub(crate) fn is_read_error(reason: &str) -> bool {
-    reason.starts_with(READ_ERROR)
 }
 
 /// Returns the mount points of a table in the format of fstab(5).

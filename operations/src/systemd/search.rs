@@ -95,7 +95,7 @@ impl UnitSearch<'_> {
                     candidates.push((name, Err(problem)));
                 }
                 Err(reason) if is_expected || WELL_KNOWN_UNITS.contains(&name.as_str()) => {
-                    let problem = unusable(reason);
+                    let problem = unusable(reason.to_string());
                     candidates.push((name, Err(problem)));
                 }
                 Ok(None) | Err(_) => {}

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use super::files::{LOCAL_UNITS_DIR, UnitFiles, mount_points};
+use super::files::{LOCAL_UNITS_DIR, UnitError, UnitFiles, mount_points};
 use super::specifiers::{Specifiers, check_known};
 use super::syntax::{self, Environment};
 use crate::support::process_settings::{ProcessSettings, StartCommand};
@@ -50,7 +50,7 @@ struct Directives<'a> {
 impl Unit {
     /// Reads a unit. Returns `None` if it does not exist or is masked, and the reason if its etcd
     /// settings cannot be determined.
-    pub(crate) fn read(name: &str, files: &UnitFiles<'_>) -> Result<Option<Self>, String> {
+    pub(crate) fn read(name: &str, files: &UnitFiles<'_>) -> Result<Option<Self>, UnitError> {
         let (mut definition_files, texts): (Vec<_>, Vec<_>) =
             files.read_unit(name)?.into_iter().unzip();
         let Some(fragment) = definition_files.first().cloned() else { return Ok(None) };
@@ -79,7 +79,7 @@ impl Unit {
         for directory in [settings.data_dir(), settings.wal_dir()] {
             let is_special = |it: char| it.is_control() || "*?[]{}\\".contains(it);
             if !directory.is_absolute() || directory.to_string_lossy().contains(is_special) {
-                return Err(format!("etcdr does not support the path {directory:?}"));
+                return Err(format!("etcdr does not support the path {directory:?}").into());
             }
         }
 
@@ -222,7 +222,7 @@ impl Directives<'_> {
         &self,
         files: &UnitFiles<'_>,
         paths: &mut Vec<PathBuf>,
-    ) -> Result<Environment, String> {
+    ) -> Result<Environment, UnitError> {
         let mut environment = Environment::new();
         if let Some(directory) = self.words("StateDirectory")?.first() {
             environment.insert("STATE_DIRECTORY".to_owned(), format!("/var/lib/{directory}"));
@@ -237,12 +237,12 @@ impl Directives<'_> {
             // A file in /run may be written only when the unit starts.
             let is_optional = entry.starts_with('-') && !path.starts_with("/run/");
             if path.contains(['*', '?', '[']) {
-                return Err(format!("its EnvironmentFile= is the pattern {path}"));
+                return Err(format!("its EnvironmentFile= is the pattern {path}").into());
             }
             match files.read(Path::new(path))? {
                 Some(text) => environment.extend(syntax::parse_environment_file(&text)),
                 None if is_optional => continue,
-                None => return Err(format!("{path} does not exist")),
+                None => return Err(format!("{path} does not exist").into()),
             }
             paths.push(path.into());
         }
