@@ -100,7 +100,9 @@ fn after_rotation_the_new_key_restores_and_the_old_key_decrypts_nothing() {
         .assert_stderr(wording("key.last-recipient"));
     let planned = backup.run_json(&["key", "add", &recipient, "--dry-run"]);
     assert_eq!(planned["added"][0], recipient.as_str());
-    backup.run(&["key", "add", &recipient]).assert_ok();
+    let printed = backup.run(&["key", "add", &recipient]).assert_ok().stdout_text();
+    let flags = format!("--recipient '{old_recipient}' --recipient '{recipient}'");
+    assert!(printed.contains(&format!("etcdr agent install --update {flags} --yes")), "{printed}");
     backup.run(&["key", "remove", &old_recipient]).assert_ok();
     let fourth_id = backup.save();
 

@@ -78,7 +78,15 @@ fn render_text(report: &KeyChangeReport) -> String {
         return lines.join("\n");
     }
 
-    lines.push("On hosts that set repository.recipients, change that setting.".to_owned());
+    let recipient_flags =
+        report.recipients.iter().map(|recipient| format!(" --recipient '{recipient}'"));
+    let recipient_flags: String = recipient_flags.collect();
+    lines.extend([
+        "Installed agents pin their recipients, and ignore this list. On each of their hosts, run:"
+            .to_owned(),
+        format!("  etcdr agent install --update{recipient_flags} --yes"),
+        "Wherever else repository.recipients is set, change that setting.".to_owned(),
+    ]);
     lines.push(if report.signed {
         "Other hosts accept this list automatically if they have the public key. On the rest, run:"
             .to_owned()
@@ -86,9 +94,7 @@ fn render_text(report: &KeyChangeReport) -> String {
         "Other hosts keep using the previous list and report a warning. On each of them, run:"
             .to_owned()
     });
-    let recipient_flags =
-        report.recipients.iter().map(|recipient| format!(" --recipient '{recipient}'"));
-    lines.push(format!("  etcdr repository accept{}", recipient_flags.collect::<String>()));
+    lines.push(format!("  etcdr repository accept{recipient_flags}"));
 
     if !report.added.is_empty() || !report.removed.is_empty() {
         lines.push(
