@@ -126,7 +126,8 @@ prune:
     labels: {}
 
 # CronJob that checks the integrity of stored snapshots, least recently verified first, and of archived
-# changes. They share maxBytes. It does not need the decryption key.
+# changes. They share maxBytes. Data that has passed is read again once in 30 days.
+# The job does not need the decryption key.
 audit:
   enabled: true
   schedule: "45 3 * * *"

@@ -73,7 +73,7 @@ spec:
 {{- with $values.audit }}
 {{- if .enabled }}
 {{- include "etcdr.job" (merge (dict "root" $ "name" "audit" "workload" "job" "schedule" .schedule
-  "args" (list "audit" "--order=oldest-verified" (printf "--max-bytes=%s" .maxBytes))) $check) }}
+  "args" (list "audit" "--order=oldest-verified" (printf "--max-bytes=%s" .maxBytes) "--reverify=30d")) $check) }}
 {{- end }}
 {{- end }}
 {{- with $values.drill }}

@@ -84,6 +84,16 @@ pub(super) struct Args {
     #[arg(long, value_name = "HEX", value_parser = value_parsers::parse_sampling_seed)]
     seed: Option<u64>,
 
+    /// Read data that has already passed an audit only once in this period, such as 30d
+    ///
+    /// Use this for scheduled audits. They then share their work through their reports, on any
+    /// number of hosts: with 30d, one night's audits read the new data, whatever has failed before,
+    /// and about a thirtieth of the rest. The report includes the earlier results at the same
+    /// level. If another audit is running, this one first waits for up to an hour. The flag has no
+    /// effect on external snapshots.
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, conflicts_with = "sample")]
+    reverify: Option<Duration>,
+
     /// Maximum amount of data to read, such as 50GiB. Continue later with --resume
     ///
     /// The audit stops when the next snapshot would exceed the limit. Each level above `manifest`
@@ -200,6 +210,7 @@ impl Args {
             stop_flag: stop,
             progress: progress::for_stderr(global.quiet),
             quiet: global.quiet,
+            reverify: self.reverify,
         };
         let mut budget = self.size_and_time_budget();
         if self.clusters.all_clusters {
@@ -393,6 +404,7 @@ struct Auditor<'a> {
     stop_flag: StopFlag,
     progress: Arc<dyn Progress>,
     quiet: bool,
+    reverify: Option<Duration>,
 }
 
 impl Auditor<'_> {
@@ -414,7 +426,8 @@ impl Auditor<'_> {
                     None,
                 ),
                 None => {
-                    audit::run_with_archive(repository, request, budget, clock, stop, progress)
+                    let period = self.reverify;
+                    audit::run_shared(repository, request, period, budget, clock, stop, progress)
                         .await?
                 }
             };

@@ -17,6 +17,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration as StdDuration;
 
 use chrono::{DateTime, Duration, Utc};
 use etcdr_repository::{
@@ -39,6 +40,7 @@ use crate::snapshots::replicas::SecondarySnapshots;
 use baseline::PreparedAudit;
 use checkpoints::AuditCheckpointWriter;
 use segments::SegmentVerifier;
+use sharing::Reverification;
 use turns::{Turn, Turns};
 use verifier::AuditVerifier;
 
@@ -66,8 +68,13 @@ mod secondaries;
 mod segment_queue;
 mod segments;
 mod sequence;
+mod sharing;
 mod turns;
 mod verifier;
+
+/// The longest wait for the audit of another host, and the interval at which its reports are read.
+const OTHER_AUDIT_TIMEOUT: Duration = Duration::hours(1);
+const OTHER_AUDIT_POLL_INTERVAL: StdDuration = StdDuration::from_secs(10);
 
 /// The parameters of an audit.
 #[derive(Debug)]
@@ -163,13 +170,31 @@ pub async fn run_with_archive(
     stop: &mut Stop,
     progress: &Arc<dyn Progress>,
 ) -> Result<(Audited, Option<ArchiveAudit>), Error> {
-    let started_at = clock();
+    Box::pin(run_shared(repository, request, None, budget, clock, stop, progress)).await
+}
+
+/// Like [`run_with_archive`]. With a `reverify` period, it takes over the results of earlier audits
+/// from any host, and reads an object that has passed only once per period.
+///
+/// # Errors
+/// Returns the same errors as [`run_with_archive`].
+pub async fn run_shared(
+    repository: &Repository,
+    request: &AuditRequest,
+    reverify: Option<StdDuration>,
+    budget: &mut Budget,
+    clock: &Clock,
+    stop: &mut Stop,
+    progress: &Arc<dyn Progress>,
+) -> Result<(Audited, Option<ArchiveAudit>), Error> {
+    let prepare = Box::pin(prepare_in_turn(repository, request, reverify, budget, clock));
     let prepared = tokio::select! {
         biased;
         () = stop.wait() => return Err(Error::AuditInterrupted),
-        prepared = Box::pin(baseline::prepare_audit(repository, request, started_at)) => prepared?,
+        prepared = prepare => prepared?,
     };
     let PreparedAudit { baseline, mut queue, mut segments } = prepared;
+    let started_at = baseline.listed_at;
 
     let verifier = AuditVerifier {
         repository,
@@ -183,13 +208,15 @@ pub async fn run_with_archive(
     };
     let finder = Finder::new(repository, &request.cluster, &request.identities, started_at);
     let segment_verifier = SegmentVerifier { finder, level: verifier.level, clock, progress };
-    let mut checkpoints = AuditCheckpointWriter::new(
-        repository,
-        &request.destination,
-        request.checkpoint,
-        started_at,
-        baseline.last_report_number,
-    );
+    let AuditRequest { destination, checkpoint, .. } = request;
+    let sequence = baseline.last_report_number;
+    let mut checkpoints =
+        AuditCheckpointWriter::new(repository, destination, *checkpoint, started_at, sequence);
+    if reverify.is_some() && !queue.pending.is_empty() {
+        // This checkpoint makes the audits of other hosts wait.
+        let report = baseline.build_report(&queue, &segments, AuditState::Running, clock());
+        checkpoints.save_progress(report, clock()).await;
+    }
 
     let sizes = queue.pending.iter().map(|id| verifier.bytes_to_read(id));
     progress.begin("auditing", Some(sizes.fold(segments.total_bytes(), u64::saturating_add)));
@@ -219,8 +246,35 @@ pub async fn run_with_archive(
     let report = baseline.build_report(&queue, &segments, state, clock());
     let (report, key) =
         write_final_report(report, request, turns.is_budget_too_small(), checkpoints).await;
-    let resumed = baseline.last_report_number > 0;
-    Ok((Audited { report: report.report, resumed, key }, report.archive))
+    Ok((Audited { report: report.report, resumed: sequence > 0, key }, report.archive))
+}
+
+/// Prepares the audit. A new shared audit first waits for a running one, whose results it needs,
+/// but keeps half of its time limit for its own work.
+async fn prepare_in_turn(
+    repository: &Repository,
+    request: &AuditRequest,
+    reverify: Option<StdDuration>,
+    budget: &Budget,
+    clock: &Clock,
+) -> Result<PreparedAudit, Error> {
+    if reverify.is_some() && !request.resume {
+        let spare = budget.until.map_or(OTHER_AUDIT_TIMEOUT, |until| (until - clock()) / 2);
+        let wait = async {
+            while let Ok((other, _)) = last(repository, &request.cluster).await
+                && sharing::is_running(&other, clock())
+            {
+                tracing::info!(audit = %other.audit, "waiting for another audit to finish");
+                tokio::time::sleep(OTHER_AUDIT_POLL_INTERVAL).await;
+            }
+        };
+        let limit = spare.min(OTHER_AUDIT_TIMEOUT).to_std().unwrap_or_default();
+        let _ = tokio::time::timeout(limit, wait).await;
+    }
+
+    let now = clock();
+    let schedule = reverify.map(|period| Reverification { period, now });
+    baseline::prepare_audit(repository, request, schedule, now).await
 }
 
 /// Writes the last report of a run. Returns the report and, if it was stored, its object key.

@@ -62,6 +62,8 @@ pub(super) fn render_report(audit: &AuditWithArchive, is_stored: bool) -> String
     let has_findings =
         |result: &&AuditResult| result.outcome != AuditOutcome::Good || !result.findings.is_empty();
     let (notable, good): (Vec<_>, Vec<_>) = report.results.iter().partition(has_findings);
+    let (earlier, good): (Vec<_>, Vec<_>) =
+        good.into_iter().partition(|result| result.bytes == 0 && result.at < report.started_at);
     let max_rows = notable.len().max(MAX_SNAPSHOT_ROWS);
 
     let ids = ShortSnapshotIds::new(report.results.iter().map(|result| &result.id));
@@ -71,7 +73,7 @@ pub(super) fn render_report(audit: &AuditWithArchive, is_stored: bool) -> String
         .take(max_rows)
         .map(|result| snapshot_table_row(result, &report.findings, &ids))
         .collect();
-    let hidden = report.results.len().saturating_sub(rows.len());
+    let hidden = report.results.len().saturating_sub(rows.len() + earlier.len());
 
     if !rows.is_empty() {
         let columns = [("ID", 0), ("RESULT", 0), ("PASSED", 1), ("READ", 2), ("FINDINGS", 0)];
@@ -79,6 +81,10 @@ pub(super) fn render_report(audit: &AuditWithArchive, is_stored: bool) -> String
     }
     if hidden > 0 {
         lines.push(format!("… and {hidden} more, all valid"));
+    }
+    if !earlier.is_empty() {
+        let snapshots = counted(earlier.len(), "snapshot");
+        lines.push(format!("not read again: {snapshots} that passed an earlier audit"));
     }
 
     lines.extend(

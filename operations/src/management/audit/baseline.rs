@@ -21,6 +21,7 @@ use super::findings::Findings;
 use super::history::{self, EarlierAudits};
 use super::manifest_facts::{self, AuditedSnapshots};
 use super::segment_queue::SegmentQueue;
+use super::sharing::Reverification;
 use super::verifier::{self, AuditQueue};
 use super::{
     AuditRequest, Error, Limits, choose, compare, kinds, recipients, secondaries, segments,
@@ -47,7 +48,7 @@ pub(super) struct MetadataAudit {
     corrupt_snapshots: BTreeSet<SnapshotId>,
     limits: Limits,
     /// The time at which this run started to list the repository.
-    listed_at: DateTime<Utc>,
+    pub(super) listed_at: DateTime<Utc>,
     /// The sequence number of the last report of the resumed audit, or 0 for a new audit.
     pub(super) last_report_number: u32,
 }
@@ -63,6 +64,7 @@ pub(super) struct PreparedAudit {
 pub(super) async fn prepare_audit(
     repository: &Repository,
     request: &AuditRequest,
+    schedule: Option<Reverification>,
     now: DateTime<Utc>,
 ) -> Result<PreparedAudit, Error> {
     let cluster = &request.cluster;
@@ -77,25 +79,23 @@ pub(super) async fn prepare_audit(
     let query =
         history::EarlierAuditsQuery { snapshot_ids: &ids, selection_to_resume: resume, now };
     let names = objects.reports.iter().rev().copied();
-    let history = history::read(repository, cluster, names, query).await?;
+    let mut history = history::read(repository, cluster, names, query).await?;
     let statuses = history.verification_statuses().into_iter();
     let damaged = statuses.filter(|(_, status)| *status == VerificationStatus::Damaged);
     let corrupt_snapshots = damaged.map(|(id, _)| id).collect();
-    let EarlierAudits { last_verified_at, resumable_report, mut archive_passes, .. } = history;
-    findings.extend(history.findings);
+    findings.extend(std::mem::take(&mut history.findings));
     findings.extend(unconditional_store_finding(repository));
 
-    let last_report_number = resumable_report.as_ref().map_or(0, |report| report.sequence);
-    let (template, queue) = match resumable_report {
+    let last_report_number = history.resumable_report.as_ref().map_or(0, |report| report.sequence);
+    let (template, queue) = match history.resumable_report.take() {
         Some(mut report) => {
             let queue = AuditQueue::take_from(&mut report);
             (report, queue)
         }
         None => {
             let settings = request.selection.audit_settings(request.seed);
-            let pending = choose::select_snapshots(&ids, &settings, &last_verified_at).into();
-            let template = new_report(repository, request, settings, now);
-            (template, AuditQueue { pending, ..AuditQueue::default() })
+            let queue = new_queue(&facts, &settings, &history, schedule);
+            (new_report(repository, request, settings, now), queue)
         }
     };
 
@@ -118,21 +118,49 @@ pub(super) async fn prepare_audit(
     };
 
     let settings = template.settings.clone();
-    let earlier_pass = archive_passes.remove(&settings.level);
-    let segments =
-        SegmentQueue::new(headers, &needs, &settings, earlier_pass, last_report_number > 0);
+    let earlier_pass = history.archive_passes.remove(&settings.level);
+    let schedule = schedule.map(|schedule| (schedule, &history.damaged_segments));
+    let segments = SegmentQueue::new(
+        headers,
+        &needs,
+        &settings,
+        earlier_pass,
+        last_report_number > 0,
+        schedule,
+    );
     let baseline = MetadataAudit {
         report_template: template,
         settings,
         facts,
         findings,
-        last_verified_at,
+        last_verified_at: history.last_verified_at,
         corrupt_snapshots,
         limits: request.limits,
         listed_at: now,
         last_report_number,
     };
     Ok(PreparedAudit { baseline, queue, segments })
+}
+
+/// Selects the snapshots of a new audit. A shared audit repeats the results that are still current,
+/// so that the next one needs only the newest reports, however many hosts write them.
+fn new_queue(
+    facts: &AuditedSnapshots,
+    settings: &AuditSettings,
+    history: &EarlierAudits,
+    schedule: Option<Reverification>,
+) -> AuditQueue {
+    let mut queue = AuditQueue::default();
+    for id in choose::select_snapshots(&facts.ids(), settings, &history.last_verified_at) {
+        let is_intact = facts.get(&id).is_some_and(|fact| fact.details().is_some())
+            && !facts.with_damaged_data.contains(&id);
+        let schedule = schedule.filter(|_| is_intact);
+        match schedule.and_then(|schedule| history.current_result(id, settings.level, schedule)) {
+            Some(result) => queue.results.push(result),
+            None => queue.pending.push_back(id),
+        }
+    }
+    queue
 }
 
 fn unconditional_store_finding(repository: &Repository) -> Option<Finding> {

@@ -1,6 +1,6 @@
 //! Reads earlier audit reports to find each snapshot's last result and any unfinished audit.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::newest::STORE_SKEW;
@@ -16,6 +16,8 @@ use etcdr_schemas::{AuditId, ClusterName, SnapshotId};
 use super::choose::Selection;
 use super::kinds;
 use super::segment_queue::EarlierPass;
+use super::sharing::Reverification;
+use crate::archive::check;
 use crate::management::reports::{self, PersistedReport, ReportLocation, ReportReadError};
 
 /// The maximum number of reports to read, newest first. A snapshot that appears only in older
@@ -31,12 +33,16 @@ const MIN_REPORTS_TO_READ: usize = 8;
 pub(super) struct EarlierAudits {
     /// The time at which each snapshot last passed an audit at level `object` or deeper.
     pub(super) last_verified_at: BTreeMap<SnapshotId, DateTime<Utc>>,
+    /// The newest result with which each snapshot passed, for each of those levels.
+    passed_results: BTreeMap<(SnapshotId, Level), AuditResult>,
     /// The time at which each snapshot was last found corrupt.
     last_found_corrupt_at: BTreeMap<SnapshotId, DateTime<Utc>>,
     /// The report of the newest audit that matches the selection to resume, if it is unfinished.
     pub(super) resumable_report: Option<AuditReport>,
     /// The newest results for the change archive at each level.
     pub(super) archive_passes: BTreeMap<Level, EarlierPass>,
+    /// The keys of the segments that a recent audit found damaged, at any level.
+    pub(super) damaged_segments: BTreeSet<String>,
     /// The findings about reports that are corrupt or lack a valid signature.
     pub(super) findings: Vec<Finding>,
 }
@@ -84,9 +90,13 @@ pub(super) async fn read(
 
         last_audit = Some(name.audit);
         if let Some(archive) = archive {
-            let pass = || EarlierPass { archive, findings: report.findings.clone() };
+            let started_at = report.started_at;
+            let pass = || EarlierPass { archive, findings: report.findings.clone(), started_at };
             history.archive_passes.entry(report.settings.level).or_insert_with(pass);
         }
+        let damaged = report.findings.iter().filter(|finding| finding.code == check::DAMAGED.code);
+        history.damaged_segments.extend(damaged.map(|finding| finding.place.clone()));
+        history.record_passed_results(&report, query.now);
         record_latest_result_times(
             &mut history.last_verified_at,
             &report,
@@ -130,6 +140,30 @@ pub(super) struct EarlierAuditsQuery<'a> {
 }
 
 impl EarlierAudits {
+    /// Returns the result that makes it unnecessary to verify a snapshot at `level`, if any.
+    pub(super) fn current_result(
+        &self,
+        id: SnapshotId,
+        level: Level,
+        schedule: Reverification,
+    ) -> Option<AuditResult> {
+        let result = self.passed_results.get(&(id, level))?;
+        let is_refuted = self.last_found_corrupt_at.get(&id).is_some_and(|at| *at >= result.at);
+        let is_current = !is_refuted && !schedule.is_due(&id.to_string(), result.at);
+        is_current.then(|| AuditResult { bytes: 0, ..result.clone() })
+    }
+
+    /// Ignores results from the future, which would take precedence over damage found since.
+    fn record_passed_results(&mut self, report: &AuditReport, now: DateTime<Utc>) {
+        let passed = report.results.iter().filter(|result| passed_data_verification(result));
+        for result in passed.filter(|result| result.at <= now) {
+            let key = (result.id, report.settings.level);
+            if self.passed_results.get(&key).is_none_or(|known| known.at < result.at) {
+                self.passed_results.insert(key, result.clone());
+            }
+        }
+    }
+
     /// Returns the result of the last audit that checked each snapshot.
     pub(super) fn verification_statuses(&self) -> BTreeMap<SnapshotId, VerificationStatus> {
         let good = self.last_verified_at.keys().map(|id| (*id, VerificationStatus::Audited));

@@ -16,6 +16,7 @@ use etcdr_schemas::report::{
 use etcdr_schemas::stream::{HistoryId, SegmentKind};
 
 use super::choose::sample_size;
+use super::sharing::Reverification;
 use crate::archive::check::{self, ArchiveHeaders, SegmentOutcome};
 use crate::archive::coverage;
 
@@ -43,6 +44,7 @@ pub(super) struct Needs {
 pub(super) struct EarlierPass {
     pub(super) archive: ArchiveAudit,
     pub(super) findings: Vec<Finding>,
+    pub(super) started_at: DateTime<Utc>,
 }
 
 /// The reason to verify a segment, most urgent first.
@@ -105,21 +107,26 @@ pub(super) struct SegmentQueue {
 }
 
 impl SegmentQueue {
-    /// Creates the queue. A new audit verifies again what is needed and what was damaged.
+    /// Creates the queue. A new audit verifies again what is needed and what was damaged. With a
+    /// `schedule`, it instead verifies again what has failed, what has become due, and the
+    /// accompanying keys, which other audits found damaged.
     pub(super) fn new(
         headers: ArchiveHeaders,
         needs: &Needs,
         settings: &AuditSettings,
         earlier: Option<EarlierPass>,
         is_resumed: bool,
+        schedule: Option<(Reverification, &BTreeSet<String>)>,
     ) -> Self {
-        let mut queue = Self { may_start_pass: !is_resumed, now: needs.now, ..Self::default() };
+        let may_start_pass = !is_resumed && schedule.is_none();
+        let mut queue = Self { may_start_pass, now: needs.now, ..Self::default() };
         queue.add_segments(headers, needs);
         if settings.level == Level::Manifest {
             queue.entries.iter_mut().for_each(|entry| entry.status = Status::Valid);
             return queue;
         }
 
+        let shared = schedule.zip(earlier.as_ref().map(|earlier| earlier.started_at));
         if let Some(earlier) = earlier {
             queue.inherit_results(earlier);
         }
@@ -127,7 +134,16 @@ impl SegmentQueue {
             if entry.status == Status::Damaged {
                 entry.priority = entry.priority.min(Priority::Damaged);
             }
-            if entry.priority < Priority::Rest {
+            let is_due = match shared {
+                None => entry.priority < Priority::Rest,
+                Some(((schedule, damaged), valid_at)) => {
+                    let key = entry.listed.key();
+                    entry.status != Status::Valid
+                        || damaged.contains(key)
+                        || schedule.is_due(key, valid_at)
+                }
+            };
+            if is_due {
                 (entry.status, entry.is_inherited) = (Status::Pending, false);
             }
         }
@@ -172,7 +188,7 @@ impl SegmentQueue {
         self.unavailable = headers.unavailable;
     }
 
-    fn inherit_results(&mut self, EarlierPass { archive, findings }: EarlierPass) {
+    fn inherit_results(&mut self, EarlierPass { archive, findings, .. }: EarlierPass) {
         for range in archive.verified.iter().take(MAX_VERIFIED_RANGES) {
             let key = |revision| (range.history, range.kind, revision);
             let start = self.entries.partition_point(|it| it.sort_key() < key(range.first));
