@@ -105,8 +105,10 @@ pub async fn serve(
     spawn_reload_on_sighup(stop, commands.clone());
 
     let (shutdown_sender, shutdown) = watch::channel(false);
+    let reloaded = watch::Sender::new(settings.clone());
     let context = ServerContext {
         settings: &settings,
+        reloaded: reloaded.subscribe(),
         commands: &commands,
         status: &status,
         metrics: &metrics,
@@ -134,6 +136,7 @@ pub async fn serve(
         turned: Arc::new(move || status_for_liveness.mark_alive()),
         configured: Box::new(move |config| {
             status_for_limits.set_limits(Limits::from_config(config));
+            reloaded.send_modify(|settings| settings.config.clone_from(config));
         }),
     };
     let result = run::run_reporting_upkeep(start, upkeep, command_receiver, stopping).await;
@@ -192,6 +195,8 @@ fn spawn_watchdog_notifier(
 /// The shared state from which the HTTP and admin servers answer requests.
 struct ServerContext<'a> {
     settings: &'a Settings,
+    /// The settings as of the last reload.
+    reloaded: watch::Receiver<Settings>,
     commands: &'a mpsc::Sender<Command>,
     status: &'a Arc<AgentStatus>,
     metrics: &'a Arc<Metrics>,
@@ -245,7 +250,7 @@ impl ServerContext<'_> {
     }
 
     fn admin_service(&self) -> Admin {
-        let settings = self.settings.clone();
+        let settings = self.reloaded.clone();
         let clock = Arc::clone(self.clock);
         Admin {
             commands: self.commands.clone(),
@@ -276,24 +281,25 @@ pub(crate) async fn bind_tcp_listener(address: &str) -> Result<TcpListener, Erro
 
 /// The admin API's access to the configured repository.
 struct ConfiguredRepository {
-    settings: Settings,
+    settings: watch::Receiver<Settings>,
     clock: Arc<Clock>,
 }
 
 impl RepositoryAccess for ConfiguredRepository {
     fn list(&self) -> BoxFuture<'_, Result<Vec<SnapshotId>, AnyFailure>> {
         Box::pin(async {
-            let repository = self.settings.open().await.map_err(box_error)?;
-            let listing =
-                repository.list(&self.settings.config.cluster).await.map_err(box_error)?;
+            let settings = self.settings.borrow().clone();
+            let repository = settings.open().await.map_err(box_error)?;
+            let listing = repository.list(&settings.config.cluster).await.map_err(box_error)?;
             Ok(listing.ids)
         })
     }
 
     fn plan_prune(&self) -> BoxFuture<'_, Result<String, AnyFailure>> {
         Box::pin(async {
-            let config = &self.settings.config;
-            let repository = self.settings.open().await.map_err(box_error)?;
+            let settings = self.settings.borrow().clone();
+            let config = &settings.config;
+            let repository = settings.open().await.map_err(box_error)?;
             let now = (self.clock)();
 
             let rules = Rules {
@@ -301,7 +307,7 @@ impl RepositoryAccess for ConfiguredRepository {
                 grace: config.prune.grace,
                 changes: config.stream.keep,
             };
-            let memory = Memory::from_settings(&self.settings);
+            let memory = Memory::from_settings(&settings);
             let plan = prune::run(&repository, &config.cluster, rules, &memory, now, Mode::DryRun);
             let report = plan.await.map_err(box_error)?;
             Ok(serde_json::to_string(&report.report()).unwrap_or_default())

@@ -65,11 +65,14 @@ impl Archiver<'_> {
             let Some(merge) = merges.recv().await else { return pending().await };
             match self.hold_snapshot_if_due(&merge, base_snapshot_held_at).await {
                 Ok(held_at) => base_snapshot_held_at = held_at,
-                Err(error) => tracing::debug!(%error, "cannot place a hold on the newest snapshot"),
+                Err(error) => tracing::warn!(%error, "cannot place a hold on the newest snapshot"),
             }
 
+            // The credentials of the previous merge may have been revoked since.
+            let repository = merge.repository.clone();
             if let Some(merge) = previous.replace(merge).filter(|_| Instant::now() >= delete_after)
             {
+                let merge = Merge { repository, ..merge };
                 match delete_short_segments(&self.settings.config.cluster, &merge).await {
                     Ok(0) => denials = 0,
                     Ok(_) => {
