@@ -1,4 +1,4 @@
-//! Reads timeline records, which describe where each timeline starts.
+//! Resolves timeline records, which describe where each timeline starts.
 //!
 //! A missing or corrupt record is reconstructed from the segments and snapshots, so that the loss
 //! of one small object does not make the whole timeline unusable.
@@ -7,13 +7,13 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use chrono::TimeDelta;
-use etcdr_repository::{Error as RepositoryError, Repository, StoreFault};
+use etcdr_repository::{Error as RepositoryError, StoreFault};
 use etcdr_schemas::stream::{
     HistoryBeginning, HistoryId, HistoryRecord, STREAM_FORMAT, SegmentHead,
 };
-use etcdr_schemas::{ClusterName, Revision, SnapshotId};
+use etcdr_schemas::{Revision, SnapshotId};
 
-use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
+use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 pub(crate) use crate::backup_cache::{is_corrupt_or_unsigned, is_corruption};
 
@@ -34,19 +34,6 @@ pub(crate) struct ResolvedTimelineRecord {
     /// Whether the record was accepted without a required signature, and without a signed segment
     /// header to compare it with.
     pub(crate) is_unverified: bool,
-}
-
-/// Reads the record of a timeline from the repository. See [`read_or_rebuild_record`].
-///
-/// # Errors
-/// Fails if the storage backend is unavailable.
-pub(crate) async fn read_timeline_record(
-    repository: &Repository,
-    cluster: &ClusterName,
-    history: HistoryId,
-) -> Result<Option<ResolvedTimelineRecord>, RepositoryError> {
-    BackupCacheLoader::decide(repository, cluster, |cache| read_or_rebuild_record(cache, history))
-        .await
 }
 
 /// Returns the record of a timeline, reconstructing it if necessary.

@@ -19,8 +19,9 @@ use super::finder::Finder;
 use super::survey::{SurveyedHistory, SurveyedSegment};
 use crate::Error;
 use crate::archive::graph::recovery_point::MomentName;
-use crate::archive::graph::timeline_records::{describe_unverified_record, read_timeline_record};
+use crate::archive::graph::timeline_records::describe_unverified_record;
 use crate::archive::graph::timelines::Timeline;
+use crate::archive::reading::records::read_timeline_record;
 use crate::setup::trust::memory::changes::MissingChanges;
 
 mod bodies;

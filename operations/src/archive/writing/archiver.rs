@@ -13,7 +13,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::changes::WatchReader;
-use crate::archive::timeline_records::read_timeline_record;
+use crate::archive::reading::records::read_timeline_record;
 use crate::backup::capture::{AgreementPolicy, connect_to_member};
 use crate::backup::watch_gate::{WatchGate, watch_new_changes};
 use crate::setup::settings::Settings;

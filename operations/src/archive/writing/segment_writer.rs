@@ -33,10 +33,9 @@ use super::standby::{PeerSegmentStatus, SegmentWriteSchedule, StandbyState};
 use super::stored_end::{StoredEnd, read_headers_around};
 use super::witness::SegmentCrossChecker;
 use crate::Error;
-use crate::archive::graph::timeline_records::{
-    ResolvedTimelineRecord, is_corruption, read_timeline_record,
-};
+use crate::archive::graph::timeline_records::{ResolvedTimelineRecord, is_corruption};
 use crate::archive::reading::metadata::CompactionLog;
+use crate::archive::reading::records::read_timeline_record;
 use crate::backup::capture::caches_compaction_hashes;
 use crate::backup::capture::policy::HashTiming;
 use crate::setup::state::SeenChanges;

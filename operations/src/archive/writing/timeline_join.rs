@@ -16,8 +16,9 @@ use super::timeline_start::ActiveTimeline;
 use crate::Error;
 use crate::archive::graph::evidence::{Findings, Placement, Reason, place};
 use crate::archive::graph::recovery_point::FoundMoment;
-use crate::archive::graph::timeline_records::{ResolvedTimelineRecord, read_timeline_record};
+use crate::archive::graph::timeline_records::ResolvedTimelineRecord;
 use crate::archive::graph::timelines::Timeline;
+use crate::archive::reading::records::read_timeline_record;
 use crate::backup::capture::policy::HashTiming;
 use crate::backup::member_records::{
     MAX_CATCH_UP_REVISIONS, RecordComparison, compare_with_member, has_record_range,

@@ -11,9 +11,8 @@ use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
 use etcdr_schemas::{ClusterName, Diagnose as _, Revision};
 
 use super::Error;
-use crate::archive::timeline_records::{
-    ResolvedTimelineRecord, is_corruption, read_timeline_record,
-};
+use crate::archive::read_timeline_record;
+use crate::archive::timeline_records::{ResolvedTimelineRecord, is_corruption};
 use crate::archive::{
     MergedSegmentCheck, ShortSegmentPasses, delete_merged_segments, find_merged_segments,
 };

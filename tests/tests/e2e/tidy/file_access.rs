@@ -71,6 +71,15 @@ fn schemas_and_sha256_do_no_io() {
 }
 
 #[test]
+fn archive_graph_does_no_io() {
+    let sources = read_files("operations/src/archive/graph", ".rs");
+    assert!(sources.len() > 10, "the sources were not found");
+    assert_no_findings(apply_rule(sources, |path, text| {
+        name_findings(path, text, &["async", "fs", "Repository", "BackupCacheLoader"])
+    }));
+}
+
+#[test]
 fn only_durable_syncs_files() {
     let sources = [library_sources(), read_files("cli/src", ".rs")].concat();
     assert_no_findings(apply_rule(sources, sync_findings));

@@ -1,0 +1,21 @@
+//! Reads the record of one timeline from the repository.
+
+use etcdr_repository::{Error as RepositoryError, Repository};
+use etcdr_schemas::ClusterName;
+use etcdr_schemas::stream::HistoryId;
+
+use crate::archive::graph::timeline_records::{ResolvedTimelineRecord, read_or_rebuild_record};
+use crate::backup_cache::BackupCacheLoader;
+
+/// Reads the record of a timeline from the repository. See [`read_or_rebuild_record`].
+///
+/// # Errors
+/// Fails if the storage backend is unavailable.
+pub(crate) async fn read_timeline_record(
+    repository: &Repository,
+    cluster: &ClusterName,
+    history: HistoryId,
+) -> Result<Option<ResolvedTimelineRecord>, RepositoryError> {
+    BackupCacheLoader::decide(repository, cluster, |cache| read_or_rebuild_record(cache, history))
+        .await
+}
