@@ -386,7 +386,7 @@ pub const TABLE: [MetricDefinition; 75] = [
          are not compared"),
     with_labels(&["certificate"], gauge("etcdr_certificate_expiry_timestamp_seconds",
         "Unix time at which a certificate expires: client (the agent's etcd client \
-         certificate), server and peer (those of a supervised member)")),
+         certificate), server (etcd's) and peer (that of a supervised member)")),
     with_labels(&["outcome"], counter("etcdr_defragmentations_total",
         "Member defragmentations, by outcome: ok, failed, skipped")),
     histogram("etcdr_defragmentation_seconds",

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use etcdr_operations::Clock;
-use etcdr_operations::archive::ArchiveProgress;
+use etcdr_operations::archive::{ArchiveProgress, SeenRevisions};
 use etcdr_operations::settings::Settings;
 use etcdr_repository::{Lineage, StoreWatch};
 use etcdr_schemas::config::{Config, Problem};
@@ -38,6 +38,7 @@ mod capturing;
 mod copying;
 mod defragmenting;
 pub(crate) mod drilling;
+mod heartbeat;
 mod host_files;
 mod maintenance_tasks;
 mod membership;
@@ -115,6 +116,8 @@ struct SharedState {
     cluster_id: Mutex<Option<ClusterId>>,
     /// The current position of the change archive.
     archive_progress: channel::Sender<Option<ArchiveProgress>>,
+    /// The revisions that the change archive must reach for the heartbeat to be sent.
+    seen_revisions: Mutex<SeenRevisions>,
     /// The ID and etcd cluster ID of this agent's last snapshot, if that snapshot is healthy.
     last_saved_snapshot: channel::Sender<Option<(SnapshotId, Option<ClusterId>)>>,
     /// The number of snapshots that this agent is currently taking.
@@ -271,6 +274,7 @@ pub(crate) async fn run_reporting_upkeep(
         reported_health: Mutex::default(),
         cluster_id: Mutex::default(),
         archive_progress: channel::Sender::new(None),
+        seen_revisions: Mutex::default(),
         last_saved_snapshot: channel::Sender::new(None),
         snapshots_in_progress: channel::Sender::new(0),
         repository_changed: tokio::sync::Notify::new(),

@@ -556,3 +556,18 @@ tests:
           - {labels: '{etcd_cluster="billing", alertname="EtcdBackupCopiesLate"}', value: 1}
           - {labels: '{etcd_cluster="billing", alertname="EtcdBackupStreamLate"}', value: 1}
           - {labels: '{etcd_cluster="billing", alertname="EtcdBackupNameTwice"}', value: 1}
+
+  # The server certificate expires in five days, and the client certificate in a year.
+  - interval: 1m
+    input_series:
+      - series: etcdr_cluster_info{job="etcdr", instance="a", etcd_cluster="shop"}
+        values: 1x20
+      - series: etcdr_certificate_expiry_timestamp_seconds{job="etcdr", instance="a", certificate="server"}
+        values: 432000x20
+      - series: etcdr_certificate_expiry_timestamp_seconds{job="etcdr", instance="a", certificate="client"}
+        values: 31536000x20
+    promql_expr_test:
+      - expr: count by (certificate) (ALERTS{alertname="EtcdCertificateExpiring", alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{certificate="server"}', value: 1}

@@ -363,6 +363,19 @@ groups:
           runbook: >-
             The agent is still using the previous configuration, and would fail to start if it were
             restarted. Run `etcdr config check` to list the invalid settings.
+      - alert: EtcdCertificateExpiring
+        expr: >-
+          (etcdr_certificate_expiry_timestamp_seconds - time())
+          * on (job, instance) group_left (etcd_cluster) etcdr_cluster_info < 30 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The {{ $labels.certificate }} certificate on {{ $labels.instance }}
+            ({{ $labels.etcd_cluster }}) has expired or expires within 30 days
+          runbook: >-
+            Backups stop when the certificate expires. Run `etcdr status` to see the date, then
+            renew the certificate and replace its file.
       - alert: EtcdBackupClockSkew
         expr: >-
           abs(etcdr_clock_skew_seconds)

@@ -50,7 +50,7 @@ impl<'a> Certificate<'a> {
     }
 
     /// Returns the expiration time, in seconds since the Unix epoch.
-    fn not_after(&self) -> Option<i64> {
+    pub(crate) fn not_after(&self) -> Option<i64> {
         let time = *elements(*self.fields.get(3)?)?.get(1)?;
         let since_epoch = match time.tag() {
             Tag::UtcTime => time.decode_as::<UtcTime>().ok()?.to_unix_duration(),

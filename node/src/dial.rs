@@ -11,14 +11,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 
 use hyper_util::rt::TokioIo;
+use rustls::CertificateError::ExpiredContext;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 
+use crate::certificate::Certificate;
 use crate::error::TlsFault;
-use crate::options::DialTarget;
+use crate::options::{ConnectOptions, DialTarget};
 use crate::tls;
 
 /// A reusable connector for one endpoint.
@@ -83,16 +85,7 @@ impl EndpointDialer {
     pub(crate) async fn dial(self) -> io::Result<TokioIo<Box<dyn TransportStream>>> {
         self.last_fault.set(None);
 
-        let stream: Box<dyn TransportStream> = match &self.target.unix_socket_path {
-            Some(path) => Box::new(UnixStream::connect(path).await?),
-            None => {
-                let stream = TcpStream::connect((self.target.host(), self.target.port())).await?;
-                // Requests are small and wait for a response, so batching would only add latency.
-                stream.set_nodelay(true)?;
-                Box::new(stream)
-            }
-        };
-
+        let stream = self.open_socket().await?;
         let Some((connector, name)) = self.tls else { return Ok(TokioIo::new(stream)) };
         let stream = connector.connect(name, stream).await.inspect_err(|error| {
             self.last_fault.record(tls::classify_handshake_error(error));
@@ -103,6 +96,53 @@ impl EndpointDialer {
             write_error: None,
         })))
     }
+
+    async fn open_socket(&self) -> io::Result<Box<dyn TransportStream>> {
+        let stream: Box<dyn TransportStream> = match &self.target.unix_socket_path {
+            Some(path) => Box::new(UnixStream::connect(path).await?),
+            None => {
+                let stream = TcpStream::connect((self.target.host(), self.target.port())).await?;
+                // Requests are small and wait for a response, so batching would only add latency.
+                stream.set_nodelay(true)?;
+                Box::new(stream)
+            }
+        };
+        Ok(stream)
+    }
+
+    async fn read_certificate_expiry(self) -> Option<i64> {
+        let socket = self.open_socket().await.ok()?;
+        let (connector, name) = self.tls?;
+        match connector.connect(name, socket).await {
+            Ok(mut stream) => {
+                // etcd logs a connection that is reset, so let it close this one.
+                let _ = stream.shutdown().await;
+                let _ = stream.read(&mut [0; 1]).await;
+                Certificate::parse(stream.get_ref().1.peer_certificates()?.first()?)?.not_after()
+            }
+            Err(error) => match error.get_ref()?.downcast_ref()? {
+                rustls::Error::InvalidCertificate(ExpiredContext { not_after, .. }) => {
+                    not_after.as_secs().try_into().ok()
+                }
+                _ => None,
+            },
+        }
+    }
+}
+
+/// Returns the expiration time of the certificate that the endpoint presents, in seconds since the
+/// Unix epoch. Sends no request.
+///
+/// Returns `None` without TLS, and if the handshake fails for a reason other than that expiration.
+pub async fn server_certificate_expires(options: &ConnectOptions) -> Option<i64> {
+    let target = DialTarget::parse(&options.endpoint, options.has_tls_files());
+    let target = target.ok().filter(DialTarget::is_tls)?;
+    let mut config = Arc::unwrap_or_clone(tls::load_client_config(options).await.ok()?);
+    // An HTTP/2 server logs a connection that ends before its preface.
+    config.alpn_protocols.clear();
+
+    let dialer = EndpointDialer::new(target, Some(config.into()), options.server_name.as_deref())?;
+    tokio::time::timeout(options.command_timeout, dialer.read_certificate_expiry()).await.ok()?
 }
 
 /// A TLS stream that records TLS errors, such as an alert from the peer, before returning them.

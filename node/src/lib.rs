@@ -84,6 +84,7 @@ pub use cluster::{ClusterOptions, LocalCluster, MemberSpec, ServerTls, socket_pe
 pub use detached::{
     DataDirHolder, DetachedMember, DetachedMemberSpec, MemberStarter, become_member,
 };
+pub use dial::server_certificate_expires;
 pub use discovery::SrvDiscovery;
 pub use error::{Error, TlsFault, TlsFilesError};
 pub use host_process::ProcessFilter;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::capture::{self, AlwaysCommit, Gate, RetryBudget, SaveOutcome, SaveRequest};
 use etcdr_operations::settings::Settings;
-use etcdr_operations::{Error as OperationError, verify, webhook};
+use etcdr_operations::{Error as OperationError, verify};
 use etcdr_repository::{Repository, Slot, StoreWatch};
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::claim::{ClaimRecord, ClaimStage, Trigger};
@@ -17,11 +17,11 @@ use etcdr_schemas::{
 };
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::snapshot_turn::SnapshotTurn;
 use super::tasks::{self, NextScheduledRun, ScheduledRunTracker};
-use super::{SharedState, ShutdownPhase, monitor, pauses, trust};
+use super::{SharedState, ShutdownPhase, heartbeat, monitor, pauses, trust};
 use crate::claims::{self, HeldRunLock, LockAcquisition};
 use crate::event::{CapturedSnapshot, ClaimOutcome, Event, FailureCause};
 use crate::schedule::Schedule;
@@ -562,7 +562,7 @@ async fn verify_and_send_heartbeat(
     }
 
     if is_healthy {
-        send_heartbeat(shared).await;
+        heartbeat::send(shared).await;
     }
 }
 
@@ -589,22 +589,6 @@ pub(super) async fn verify_snapshot(
         Ok(findings) => (verify::verdict::<Error>(&findings, Ok(())), None),
         Err(error) => (verify::verdict(&[], Err(&error)), Some(error)),
     }
-}
-
-/// Calls the heartbeat URL, if one is configured, and reports the result.
-async fn send_heartbeat(shared: &SharedState) {
-    let url = match shared.settings().heartbeat() {
-        Ok(Some(url)) => url,
-        Ok(None) => return,
-        Err(error) => {
-            return shared.emit_event(&Event::Heartbeat { failure: Some(error.to_string()) });
-        }
-    };
-
-    let start = Instant::now();
-    let failure = webhook::call(&url).await.err().map(|error| error.to_string());
-    tracing::debug!(took = ?start.elapsed(), "heartbeat sent");
-    shared.emit_event(&Event::Heartbeat { failure });
 }
 
 // The loop of a snapshot schedule.

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use chrono::DateTime;
-use etcdr_node::{ConnectOptions, Metrics, certificate_expires};
+use etcdr_node::{ConnectOptions, Metrics, certificate_expires, server_certificate_expires};
 use etcdr_operations::member::NodeFolder;
 use etcdr_operations::settings::Settings;
 use etcdr_repository::Lineage;
@@ -16,7 +16,7 @@ use etcdr_schemas::{MemberId, Quorum};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::SharedState;
+use super::{SharedState, heartbeat};
 use crate::Error;
 use crate::claims::{self, LockParameters};
 use crate::event::{Event, ObservedMember, ScheduleState};
@@ -116,6 +116,7 @@ fn publish_member_status(
     }
 
     shared.update_cluster_id(&members);
+    heartbeat::record_revision(shared, &members);
     let quorum = maintenance::quorum_of(&members);
     shared.emit_event(&Event::Members(members.clone()));
     shared.emit_event(&Event::Quorum(quorum));
@@ -357,15 +358,18 @@ impl PeerInactivityTracker {
     }
 }
 
-// Expiry of the certificates that this host presents: the agent's client certificate, and the
-// certificates of a supervised member.
+// Expiry of the certificates that this host presents: the agent's client certificate, etcd's server
+// certificate, and the peer certificate of a supervised member.
 
-/// The interval at which the certificate files are read, so that a rotation is noticed.
+/// The interval at which the certificates are read, so that a rotation is noticed.
 const CERTIFICATE_READ_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The interval at which unchanged certificates are reported again, because their expiry draws
 /// closer.
 const CERTIFICATE_REPORT_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// The name of etcd's server certificate in the status and the metrics.
+const SERVER_CERTIFICATE: &str = "server";
 
 /// Emits the certificates' status hourly and whenever it changes, and logs each certificate that
 /// expires.
@@ -375,7 +379,14 @@ pub(super) async fn watch_certificates(shared: Arc<SharedState>, mut stop: watch
     let mut emitted_at = Instant::now();
 
     while !*stop.borrow() {
-        let certificates = read_certificates(&shared.settings().config);
+        let settings = shared.settings();
+        let mut certificates = read_certificates(&settings.config);
+        if certificates.iter().all(|certificate| certificate.name != SERVER_CERTIFICATE) {
+            certificates.extend(tokio::select! {
+                presented = presented_certificate(&settings, &previous_certificates) => presented,
+                _ = stop.changed() => return,
+            });
+        }
         let now = (shared.clock)();
 
         let expired: Vec<_> = certificates
@@ -407,11 +418,28 @@ pub(super) async fn watch_certificates(shared: Arc<SharedState>, mut stop: watch
     }
 }
 
+/// Returns the certificate that the local member presents or, while it is down, last presented.
+async fn presented_certificate(
+    settings: &Settings,
+    previous: &[CertificateStatus],
+) -> Option<CertificateStatus> {
+    let member = settings.own_member().ok()?;
+    let Some(expiry_seconds) = server_certificate_expires(&member).await else {
+        return previous.iter().find(|certificate| certificate.file == member.endpoint).cloned();
+    };
+    Some(CertificateStatus {
+        name: SERVER_CERTIFICATE.to_owned(),
+        file: member.endpoint,
+        expires_at: DateTime::from_timestamp(expiry_seconds, 0)?,
+    })
+}
+
 /// Reads the expiry times of the configured certificates. Skips unreadable files, because the code
 /// that uses them reports the error.
 fn read_certificates(config: &Config) -> Vec<CertificateStatus> {
     let [server, peer] = member_certificate_paths(&config.node);
-    let files = [("client", config.etcd.cert.clone()), ("server", server), ("peer", peer)];
+    let files =
+        [("client", config.etcd.cert.clone()), (SERVER_CERTIFICATE, server), ("peer", peer)];
     let certificates = files.into_iter().filter_map(|(name, file)| {
         let file = file?;
         let expiry_seconds = certificate_expires(Path::new(&file)).ok()?;

@@ -11,7 +11,9 @@ use etcdr_operations::settings::{Error as SettingsError, Settings};
 use etcdr_operations::trust::memory::changes::MissingChanges;
 use etcdr_operations::trust::memory::{Fault, Memory, Missing};
 use etcdr_operations::trust::{self, RecipientChoice};
-use etcdr_repository::{Error as RepositoryError, Listing, RecentSnapshots, Repository};
+use etcdr_repository::{
+    Error as RepositoryError, Listing, RecentSnapshots, Repository, StoreFault,
+};
 use etcdr_schemas::repository::AgentRecipients;
 use etcdr_schemas::{HasNotices as _, Message, Notice, NoticeKind, NoticeLevel, SnapshotId};
 
@@ -111,9 +113,18 @@ async fn announce_and_list_recipients(
             && has_same_recipients(announcement, &own);
         is_same && is_announced_within(announcement, RECIPIENT_ANNOUNCE_INTERVAL, now)
     };
+    let denied_since = &shared.upkeep.overwrite_denied_since;
     if !announcements.iter().any(is_up_to_date) {
-        repository.announce_recipients(&cluster, &own).await?;
+        let exists = announcements.iter().any(|announcement| announcement.agent == own.agent);
+        repository.announce_recipients(&cluster, &own).await.inspect_err(|error| {
+            let is_denied = exists && error.store_fault() == Some(StoreFault::Denied);
+            if is_denied && denied_since.borrow().is_none() {
+                tracing::warn!(%error, "cannot overwrite this agent's announcement");
+                denied_since.send_replace(Some(now));
+            }
+        })?;
     }
+    denied_since.send_replace(None);
 
     announcements.retain(|announcement| announcement.agent != own.agent);
     announcements.insert(0, own);

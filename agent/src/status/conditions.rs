@@ -447,6 +447,14 @@ pub(super) static FILES_INCOMPLETE: WarningKind = non_urgent_kind("files.incompl
     ]
 });
 
+/// The storage credentials cannot replace an existing object.
+pub(super) static CANNOT_OVERWRITE: WarningKind = non_urgent_kind("store.cannot_overwrite", || {
+    message![
+        "Allow the agent to overwrite the objects under the cluster's claims/ and holds/ prefixes. \
+         On Google Cloud Storage, this requires storage.objects.delete for these prefixes."
+    ]
+});
+
 /// The request to `watch.heartbeat_url` (the dead man's switch) failed.
 pub(super) static HEARTBEAT_FAILED: WarningKind = non_urgent_kind("heartbeat.failed", || {
     message!["Check that watch.heartbeat_url is correct and reachable. Snapshots are not affected."]

@@ -15,7 +15,7 @@ use etcdr_schemas::units::Span;
 use etcdr_schemas::{Message, Subcommand, file_watch, message};
 
 use super::conditions::{
-    ARCHIVE_FORKED, ETCD_ALARM, FILE_FAILED, FILES_INCOMPLETE, LOCAL_MEMBER_DOWN,
+    ARCHIVE_FORKED, CANNOT_OVERWRITE, ETCD_ALARM, FILE_FAILED, FILES_INCOMPLETE, LOCAL_MEMBER_DOWN,
     LOCAL_MEMBER_NO_ACCESS, MAX_REPORTED_WARNINGS, QUOTA_NEAR, REPLICATION_LATE, ROLLED_BACK,
     SNAPSHOT_CORRUPT, SNAPSHOT_OVERDUE, SPLIT_BRAIN, STORE_FAILED,
 };
@@ -50,6 +50,7 @@ pub(super) fn build_report(
     warnings.extend(drills.as_ref().and_then(|drills| super::drill_warning(agent, drills, now)));
     warnings.extend(state.active_warnings.to_status_warnings(now));
     warnings.extend(host_file_warnings(upkeep, now));
+    warnings.extend(overwrite_warning(upkeep, now));
     put_first(&mut warnings, split_brain);
 
     let schedules = state.schedules.iter().map(|schedule| schedule_status(state, schedule));
@@ -110,6 +111,13 @@ fn host_file_warnings(upkeep: &KnownUpkeep, now: DateTime<Utc>) -> Vec<StatusWar
     let (problems, since) = &*upkeep.host_file_problems.borrow();
     let texts = problems.iter().map(|it| message!["The backups are incomplete: ", it.message()]);
     texts.take(3).map(|text| FILES_INCOMPLETE.build_warning(*since, now, text)).collect()
+}
+
+fn overwrite_warning(upkeep: &KnownUpkeep, now: DateTime<Utc>) -> Option<StatusWarning> {
+    let since = (*upkeep.overwrite_denied_since.borrow())?;
+    let text = "The agent has no permission to overwrite objects, so it cannot detect members \
+        without an agent or extend holds.";
+    Some(CANNOT_OVERWRITE.build_warning(since, now, text))
 }
 
 fn add_warnings_and_health(

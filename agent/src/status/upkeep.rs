@@ -30,6 +30,8 @@ pub(crate) struct KnownUpkeep {
     pub(crate) member_probes: MemberProbeRequests,
     /// The warnings from the last read of the host files, and the time since which they apply.
     pub(crate) host_file_problems: watch::Sender<(Vec<Notice>, DateTime<Utc>)>,
+    /// The time since which the agent has been denied permission to replace its announcement.
+    pub(crate) overwrite_denied_since: watch::Sender<Option<DateTime<Utc>>>,
     /// The note that changes to users and roles are not detected, if it applies.
     pub(crate) accounts_note: watch::Sender<Option<Notice>>,
     /// The forks that the last check of the change archive found.

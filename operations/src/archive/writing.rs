@@ -17,6 +17,7 @@ pub mod archiver;
 mod auth_state;
 pub(super) mod backlog;
 mod changes;
+pub(super) mod deadline;
 pub mod follower;
 pub(super) mod fork_writer;
 mod housekeeping;

@@ -197,6 +197,10 @@ pub struct WatchConfig {
     pub every: Span,
     /// A file whose first line is a URL to request (GET) after every snapshot, as a dead man's
     /// switch. The URL is kept in a file because it is a secret.
+    ///
+    /// With `stream.enabled`, the agent withholds the request if a revision that it saw ten minutes
+    /// ago is not in the change archive. That limit is ten times `agent.takeover` if this is less,
+    /// but at least five times `stream.interval`.
     pub heartbeat_url_file: Option<String>,
     /// The heartbeat URL itself, if it is not a secret.
     pub heartbeat_url: Option<String>,

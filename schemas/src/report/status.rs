@@ -127,10 +127,10 @@ pub struct StatusReport {
 /// A TLS certificate that this host presents.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct CertificateStatus {
-    /// `client` for the agent's etcd client certificate; `server` or `peer` for the certificates of
-    /// a member run by `etcdr node`.
+    /// `client` for the agent's etcd client certificate; `server` for etcd's server certificate;
+    /// `peer` for the peer certificate of a member run by `etcdr node`.
     pub name: String,
-    /// The path of the certificate file.
+    /// The path of the certificate file, or else the endpoint that presented the certificate.
     pub file: String,
     /// When the certificate expires.
     pub expires_at: DateTime<Utc>,

@@ -21,6 +21,7 @@ mod pod_commands;
 mod quorum_loss;
 mod scheduled_drills;
 mod scheduling;
+mod silent_failures;
 mod spool;
 mod storage_alerts;
 mod storage_failures;

@@ -292,14 +292,14 @@ impl ObservedState {
             let expires_soon = *expires_at - now < CERT_EXPIRY_WARNING_PERIOD;
 
             if is_expired {
-                let text = format!("The {name} certificate {file} expired on {date}.");
+                let text = format!("The {name} certificate at {file} expired on {date}.");
                 self.active_warnings.raise(&kinds::CERTIFICATE_EXPIRED, name, text, now);
             } else {
                 self.active_warnings.clear(&kinds::CERTIFICATE_EXPIRED, name);
             }
 
             if expires_soon && !is_expired {
-                let text = format!("The {name} certificate {file} expires on {date}.");
+                let text = format!("The {name} certificate at {file} expires on {date}.");
                 self.active_warnings.raise(&kinds::CERTIFICATE_EXPIRING, name, text, now);
             } else {
                 self.active_warnings.clear(&kinds::CERTIFICATE_EXPIRING, name);

@@ -1,0 +1,113 @@
+//! Determines which revision the change archive must contain by now, and whether it does.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use etcdr_schemas::config::Config;
+use etcdr_schemas::{ClusterId, Revision};
+use tokio::time::Instant;
+
+use super::archiver::newest_timeline;
+use crate::Error;
+use crate::archive::reading::records::read_timeline_record;
+use crate::backup::member_records::read_last_segments;
+use crate::setup::settings::Settings;
+
+/// The time that a revision may take to reach the archive, unless `stream.interval` needs more.
+const MAX_DELAY: Duration = Duration::from_secs(600);
+const MAX_DELAY_IN_TAKEOVERS: u32 = 10;
+/// The second standby writes a change after this many intervals.
+const MIN_DELAY_IN_INTERVALS: u32 = 5;
+/// The maximum number of revisions that are remembered until they are due.
+const MAX_SAMPLES: u32 = 100;
+
+/// The recent revisions of an etcd cluster, with the times at which they were seen.
+#[derive(Debug, Default)]
+pub struct SeenRevisions(VecDeque<(Instant, ClusterId, Revision)>);
+
+impl SeenRevisions {
+    /// Records the cluster's current revision, and forgets those that a restore has undone.
+    pub fn record(&mut self, config: &Config, cluster: ClusterId, current: Revision, now: Instant) {
+        let delay = allowed_delay(config);
+        self.0.retain(|(_, id, revision)| *id == cluster && *revision <= current);
+        while self.0.get(1).is_some_and(|(at, ..)| now - *at >= delay) {
+            self.0.pop_front();
+        }
+        if self.0.back().is_none_or(|(at, ..)| now - *at >= delay / MAX_SAMPLES) {
+            self.0.push_back((now, cluster, current));
+        }
+    }
+
+    /// Returns the newest revision that must have been archived by `now`.
+    #[must_use]
+    pub fn due(&self, config: &Config, now: Instant) -> Option<(ClusterId, Revision)> {
+        let delay = allowed_delay(config);
+        let (_, cluster, revision) = self.0.iter().rfind(|(at, ..)| now - *at >= delay)?;
+        config.stream.enabled.then_some((*cluster, *revision))
+    }
+}
+
+/// Returns `true` if the newest timeline of an etcd cluster has reached `revision`.
+///
+/// # Errors
+/// Fails if the end of the timeline cannot be read.
+pub async fn is_archived(
+    settings: &Settings,
+    cluster_id: ClusterId,
+    revision: Revision,
+) -> Result<bool, Error> {
+    let repository = settings.open().await?;
+    let cluster = &settings.config.cluster;
+    let histories = repository.histories(cluster).await?;
+    let Some(history) = newest_timeline(&repository, cluster, histories, cluster_id).await? else {
+        return Ok(false);
+    };
+
+    if let (_, Some(head)) = read_last_segments(&repository, cluster, history).await? {
+        return Ok(head.last >= revision);
+    }
+    let start = read_timeline_record(&repository, cluster, history).await?;
+    Ok(start.is_some_and(|start| start.record.base.revision() >= revision))
+}
+
+fn allowed_delay(config: &Config) -> Duration {
+    let delay = config.agent.takeover.0.saturating_mul(MAX_DELAY_IN_TAKEOVERS).min(MAX_DELAY);
+    delay.max(config.stream.interval.0.saturating_mul(MIN_DELAY_IN_INTERVALS))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn revision_is_due_ten_minutes_after_it_was_seen() {
+        let mut config = Config::default();
+        config.stream.enabled = true;
+        let start = Instant::now();
+        let mut seen = SeenRevisions::default();
+        // The time in seconds, the cluster ID, its revision, and the revision that is due.
+        let steps = [
+            ("start", 0, 1, 10, None),
+            ("almost", 599, 1, 20, None),
+            ("ten minutes", 600, 1, 20, Some(10)),
+            ("later", 1200, 1, 30, Some(20)),
+            ("idle", 9000, 1, 30, Some(30)),
+            ("rolled back", 9010, 1, 5, None),
+            ("after the rollback", 9610, 1, 6, Some(5)),
+            ("restored", 9620, 2, 99, None),
+            ("after the restore", 10_220, 2, 99, Some(99)),
+        ];
+        for (name, seconds, cluster, revision, expected) in steps {
+            let now = start + Duration::from_secs(seconds);
+            seen.record(&config, ClusterId(cluster), Revision(revision), now);
+            assert_eq!(seen.due(&config, now).map(|(_, due)| due.0), expected, "{name}");
+        }
+
+        let now = start + Duration::from_secs(10_220);
+        config.stream.enabled = false;
+        assert_eq!(seen.due(&config, now), None, "nothing is archived");
+        config.stream.enabled = true;
+        config.stream.interval.0 = MAX_DELAY;
+        assert_eq!(seen.due(&config, now), None, "the interval is long");
+    }
+}
