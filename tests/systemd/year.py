@@ -182,7 +182,7 @@ def make_ordinary_changes():
 
     run("net", "ip address add 10.98.0.2/24 dev bridge0")
     update_credentials("10.98.0.2:9000")
-    old_address = "prohibit to 10.98.0.1 ipproto tcp dport 9000"
+    old_address = "prohibit to 10.98.0.1 dport 9000"
     for host in (*ALL, UPKEEP_HOST):
         run(host, f"ip rule add {old_address}")
     check_protection("a new address of the bucket")
@@ -308,6 +308,7 @@ def check_refused_installations():
     check_no_change([
         (UPKEEP, 0, "keep_hourly 48"),
         (UPDATE_UPKEEP, 2, "--repository"),
+        (f"{install} --heartbeat-url monitor.test", 2, "not a URL"),
         (f"{install} --cluster typo", 21, "typo"),
         (f"{install} --etcd-bin-dir /opt/old", 21, "--etcd-bin-dir"),
         (install.replace("keys keys", "keys old"), 12, "--drill-key"),

@@ -126,8 +126,8 @@ async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
                 !check.name.starts_with("etcd.")
                     || check.result != Checked::Failed && check.name != "etcd.quorum"
             });
-            if is_healthy && settings.config.has_etcd() && !crate::environment::is_systemd_offline()
-            {
+            let has_member = report.checks.iter().any(|check| check.name == "etcd.members");
+            if is_healthy && has_member && !crate::environment::is_systemd_offline() {
                 let endpoint = &settings.config.etcd.endpoint;
                 etcdr_operations::systemd::bootstrap_note(endpoint, &super::agent::host_name())
                     .iter()

@@ -41,6 +41,7 @@ mod storage;
 mod stream;
 mod tidy;
 mod undelete;
+mod upkeep;
 mod used;
 mod verify;
 

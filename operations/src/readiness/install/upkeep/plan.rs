@@ -87,6 +87,10 @@ pub(super) async fn plan_task(
         checked = set_path(&checked, source.setting, &copy, &source.path)?;
     }
     if let Some(url) = &request.heartbeat_url {
+        if !reqwest::Url::parse(url).is_ok_and(|url| ["http", "https"].contains(&url.scheme())) {
+            let next = "Pass a URL that starts with https:// or http://.";
+            return Err(refusal(ExitCode::Usage, "--heartbeat-url is not a URL", next));
+        }
         let path = task.file(HEARTBEAT_URL);
         text = set_setting(&text, "watch.heartbeat_url_file", &path_text(&path).into())?;
         checked = set_setting(&checked, "watch", &json!({"heartbeat_url": url}))?;
