@@ -252,7 +252,8 @@ pub fn files_under(root: &Path) -> Vec<String> {
     while let Some(dir) = pending_dirs.pop() {
         for entry in dir.read_dir().into_iter().flatten().flatten() {
             let path = entry.path();
-            if path.is_dir() {
+            // The entry still identifies a directory that has vanished since it was listed.
+            if path.is_dir() || entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 pending_dirs.push(path);
             } else if let Ok(name) = path.strip_prefix(root) {
                 files.push(name.display().to_string());

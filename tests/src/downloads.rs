@@ -10,6 +10,7 @@ use serde_json::Value;
 use crate::backup::files_under;
 use crate::memory_bucket::{MemoryBucket, Object};
 use crate::process::{BackgroundProcess, PROCESS_TIMEOUT};
+use crate::trees::is_staged;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -31,7 +32,7 @@ impl StoredRepository {
             (key, Object { bytes, modified: modified.into() })
         };
         let mut keys = files_under(dir);
-        keys.retain(|key| !key.starts_with('.'));
+        keys.retain(|key| !key.starts_with('.') && !is_staged(key));
 
         let is_manifest = |key: &&String| key.contains("/manifests/") && key.ends_with(".json");
         assert_eq!(keys.iter().filter(is_manifest).count(), 1, "not one snapshot: {keys:?}");

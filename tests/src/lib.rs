@@ -31,6 +31,7 @@ pub mod s3;
 pub mod silent_faults;
 pub mod skip;
 pub mod source;
+pub mod trees;
 pub mod used;
 pub mod versions;
 pub mod wording;

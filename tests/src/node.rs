@@ -10,6 +10,7 @@ use crate::backup::BackupFixture;
 use crate::etcd::free_port;
 use crate::fleet::wait_until;
 use crate::process::{BackgroundProcess, CommandOutput, send_signal, wrap_command};
+use crate::trees::remove_tree;
 use crate::versions::EtcdVersion;
 
 /// An `etcdr node` process and its configuration. Dropping it kills etcdr and its etcd.
@@ -204,7 +205,7 @@ impl Node {
         let supervisor = self.process.as_ref().expect("the node was started");
         supervisor.signal("STOP");
         self.kill_etcd();
-        std::fs::remove_dir_all(self.data_dir()).expect("a data directory");
+        remove_tree(self.data_dir()).expect("a data directory");
         supervisor.signal("CONT");
     }
 

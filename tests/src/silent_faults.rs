@@ -12,7 +12,7 @@ use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE, HeaderValue};
 use hyper::{Method, Response};
 use s3s::Body;
 
-use crate::backup::files_under;
+use crate::trees::read_tree;
 
 /// The type of a request to the storage backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -194,7 +194,7 @@ impl FaultInjector {
 
         let bucket_dir = root.join(path.split('/').next().unwrap_or_default());
         let objects_before = if operation == Some(StoreOperation::Delete) {
-            read_all_objects(&bucket_dir)
+            read_tree(&bucket_dir)
         } else {
             BTreeMap::new()
         };
@@ -207,11 +207,6 @@ impl FaultInjector {
             objects_before,
         }
     }
-}
-
-fn read_all_objects(bucket_dir: &Path) -> BTreeMap<String, Vec<u8>> {
-    let keys = files_under(bucket_dir).into_iter();
-    keys.filter_map(|key| Some((key.clone(), std::fs::read(bucket_dir.join(&key)).ok()?))).collect()
 }
 
 impl PendingRequest<'_> {

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use crate::etcd::Cluster;
 use crate::oracle::ClusterContents;
+use crate::trees::remove_tree;
 use crate::versions::EtcdVersion;
 use crate::workload::{self, WorkloadSummary};
 
@@ -75,7 +76,7 @@ pub fn process_dir() -> &'static Path {
 
 fn create_snapshot(version: &EtcdVersion) -> SourceSnapshot {
     let dir = process_dir().join(version.text());
-    drop(std::fs::remove_dir_all(&dir));
+    drop(remove_tree(&dir));
     std::fs::create_dir_all(&dir).expect("a directory");
 
     let mut cluster = Cluster::new(version, 1, &dir);
@@ -89,6 +90,6 @@ fn create_snapshot(version: &EtcdVersion) -> SourceSnapshot {
     cluster.kill();
     let raw = dir.join("raw.db");
     std::fs::copy(data_dir.join("member/snap/db"), &raw).expect("a copy of the database");
-    drop(std::fs::remove_dir_all(data_dir));
+    drop(remove_tree(data_dir));
     SourceSnapshot { file, raw_db: raw, contents: state, workload: load, hash_kv: hash }
 }

@@ -13,6 +13,7 @@ use etcdr_tests::backup::{BackupFixture, assert_matches_schema, files_under};
 use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
 use etcdr_tests::s3::{RequestFilter, S3Server};
+use etcdr_tests::trees::{copy_tree, remove_tree};
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use hyper::{Method, StatusCode};
@@ -56,11 +57,7 @@ impl HealthyRepository {
     fn copy(&self, name: &str) -> RepositoryCopy<'_> {
         let source_root = PathBuf::from(self.backup.repository.trim_start_matches("file://"));
         let root = PathBuf::from(self.backup.path(&format!("copies/{name}")));
-        for file in files_under(&source_root) {
-            let target = root.join(&file);
-            std::fs::create_dir_all(target.parent().unwrap()).unwrap();
-            std::fs::copy(source_root.join(&file), target).unwrap();
-        }
+        copy_tree(source_root, &root);
         RepositoryCopy { base: self, root, env: Vec::new() }
     }
 }
@@ -432,7 +429,7 @@ fn save_before_enabling_encryption(repo: &mut RepositoryCopy<'_>) {
         backup.run(&["snapshot", "export", "latest", &file]).assert_ok();
     }
 
-    std::fs::remove_dir_all(&repo.root).unwrap();
+    remove_tree(&repo.root).unwrap();
     let url = format!("file://{}", repo.root.display());
     backup.run(&["--repository", &url, "init", "--no-encryption"]).assert_ok();
     backup.run(&["--repository", &url, "snapshot", "import", &file]).assert_ok();
@@ -582,11 +579,7 @@ fn copy_to_s3(base: &HealthyRepository, s3: &S3Server) -> BackupFixture {
     }
 
     let source_root = PathBuf::from(base.backup.repository.trim_start_matches("file://"));
-    for file in files_under(&source_root) {
-        let target = s3.bucket_dir().join("etcd").join(&file);
-        std::fs::create_dir_all(target.parent().unwrap()).unwrap();
-        std::fs::copy(source_root.join(&file), target).unwrap();
-    }
+    copy_tree(source_root, s3.bucket_dir().join("etcd"));
     backup
 }
 
@@ -594,11 +587,7 @@ fn copy_to_s3(base: &HealthyRepository, s3: &S3Server) -> BackupFixture {
 fn all_clusters_audit_reports_each_cluster_including_unlistable_ones() {
     let base = HealthyRepository::new();
     let repo = base.copy("clusters");
-    for file in files_under(&repo.root.join("default")) {
-        let target = repo.root.join("other").join(&file);
-        std::fs::create_dir_all(target.parent().unwrap()).unwrap();
-        std::fs::copy(repo.root.join("default").join(&file), target).unwrap();
-    }
+    copy_tree(repo.root.join("default"), repo.root.join("other"));
     repo.write("README", b"x");
 
     // The manifests of `default` are invalid under another cluster's name, but this must not affect
@@ -616,7 +605,7 @@ fn all_clusters_audit_reports_each_cluster_including_unlistable_ones() {
     assert_eq!(audits[1]["counts"]["manifest.name"], 3);
     assert_eq!(report_set["findings"][0]["code"], "object.unknown");
 
-    std::fs::remove_dir_all(repo.root.join("other")).unwrap();
+    remove_tree(repo.root.join("other")).unwrap();
     std::fs::create_dir(repo.root.join("other")).unwrap();
     // A directory that contains a symlink to itself cannot be listed.
     std::os::unix::fs::symlink(repo.root.join("other"), repo.root.join("other/loop")).unwrap();

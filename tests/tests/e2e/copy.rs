@@ -18,6 +18,7 @@ use etcdr_tests::rounds;
 use etcdr_tests::s3::S3Server;
 use etcdr_tests::silent_faults::{SilentFault, StoreOperation, StoredObjectKind};
 use etcdr_tests::source::SourceSnapshot;
+use etcdr_tests::trees::remove_tree;
 use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use etcdr_tests::workload::Rng;
@@ -289,7 +290,7 @@ fn killed_copy_resumes_without_copying_anything_twice() {
             "usb" => Path::new(&fixture.backup.path("usb")).join("default"),
             _ => fixture.s3.bucket_dir().join("etcd/default"),
         };
-        drop(std::fs::remove_dir_all(&cluster_dir));
+        drop(remove_tree(&cluster_dir));
 
         let image_write_times = |ids: &[String]| -> BTreeMap<String, SystemTime> {
             let images = files_under(&cluster_dir.join("images"));
@@ -350,7 +351,7 @@ fn faulty_target_receives_no_copy_and_is_named_in_the_error() {
         {
             // Remove the objects from the previous attempt. They would not be written again, so the
             // fault would not be triggered.
-            drop(std::fs::remove_dir_all(fixture.s3.bucket_dir().join("etcd/default")));
+            drop(remove_tree(fixture.s3.bucket_dir().join("etcd/default")));
             fixture.s3.quirks.silent_faults.inject(lie, &kind);
             let output = fixture.copy(&["--all", "--to", "bucket", "--signing-key", &signing_key]);
             assert!(fixture.s3.quirks.silent_faults.stop_injecting() > 0, "{kind} {lie:?}");

@@ -7,6 +7,7 @@ use etcdr_tests::certs::Certs;
 use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember, free_port, initial_cluster};
 use etcdr_tests::process::{CommandOutput, command, run_to_exit};
 use etcdr_tests::source::SourceSnapshot;
+use etcdr_tests::trees::remove_tree;
 use etcdr_tests::versions;
 use serde_json::Value;
 
@@ -415,8 +416,7 @@ fn restore_guides_start_etcd_only_after_a_successful_restore() {
 
             for leftover in ["lib", "etc", "started"] {
                 let leftover = backup.path(leftover);
-                let _ =
-                    std::fs::remove_dir_all(&leftover).or_else(|_| std::fs::remove_file(leftover));
+                let _ = remove_tree(leftover);
             }
 
             let Some(output) = run_in_namespace(&backup, &script) else { return };
@@ -470,7 +470,7 @@ fn statefulset_guide_deletes_no_volume_after_a_warning() {
     assert!(!deletes_volumes(&backup, "now", "pod/etcd-0"));
 
     cluster.kill_member(0);
-    std::fs::remove_dir_all(&cluster.members[0].data_dir).unwrap();
+    remove_tree(&cluster.members[0].data_dir).unwrap();
     cluster.start_member(0);
     backup.run(&["snapshot", "save", "--warnings-ok"]).assert_ok();
     assert!(!deletes_volumes(&backup, "now", ""));

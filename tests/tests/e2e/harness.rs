@@ -1,5 +1,7 @@
 //! Tests for the harness itself: its workload, oracle, clusters and proxy.
 
+mod trees;
+
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::thread;

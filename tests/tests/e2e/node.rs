@@ -16,6 +16,7 @@ use etcdr_tests::fleet::wait_until;
 use etcdr_tests::node::Node;
 use etcdr_tests::process::{CommandOutput, run, send_signal};
 use etcdr_tests::test_each_version;
+use etcdr_tests::trees::{move_tree, remove_tree};
 use etcdr_tests::versions::{self, EtcdVersion};
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::json;
@@ -196,7 +197,7 @@ fn agent_failures_do_not_affect_etcd() {
     fs::rename(&repository, backup.path("away")).unwrap();
     wait_until("nothing can be saved", || has_status("/readyz", "503"), || node.log());
     assert!(has_status("/etcd/readyz", "200"), "etcd serves all the same");
-    fs::rename(backup.path("away"), &repository).unwrap();
+    move_tree(backup.path("away"), &repository);
     node.stop();
 }
 
@@ -242,7 +243,7 @@ fn simulate_other_disk(node: &Node) {
     let mut record: serde_json::Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
     record["disk"]["file_system"] = json!(1);
     fs::write(file, record.to_string()).unwrap();
-    fs::remove_dir_all(node.data_dir()).unwrap();
+    remove_tree(node.data_dir()).unwrap();
 }
 
 /// Changes the member ID in the member record, so that the data belongs to a different member.
@@ -263,7 +264,7 @@ fn data_loss_is_distinguished_from_an_unexpected_disk_or_member() {
     let cases: [(&str, Damage, &str, &str); 6] = [
         (
             "gone",
-            |node| fs::remove_dir_all(node.data_dir()).unwrap(),
+            |node| remove_tree(node.data_dir()).unwrap(),
             "resting",
             wording("node.data-missing"),
         ),
@@ -302,8 +303,8 @@ fn data_loss_is_distinguished_from_an_unexpected_disk_or_member() {
 
         // A torn WAL tail and an unclean shutdown are both normal after a power failure.
         drop(node);
-        fs::remove_dir_all(backup.path("a.state")).unwrap();
-        let _ = fs::remove_dir_all(backup.path("a.etcd"));
+        remove_tree(backup.path("a.state")).unwrap();
+        let _ = remove_tree(backup.path("a.etcd"));
     }
 }
 
@@ -492,7 +493,7 @@ fn empty_cluster_is_not_bootstrapped_if_snapshots_exist() {
     fs::rename(&repository, backup.path("away")).unwrap();
     let _ = node.run_subcommand(&backup, &["retry"]);
     node.wait_for_phase("waiting", wording("node.snapshots-unknown"));
-    fs::rename(backup.path("away"), &repository).unwrap();
+    move_tree(backup.path("away"), &repository);
 
     node.start_with_args(&backup, &["--bootstrap-empty"]);
     node.wait_for_phase("running", "");

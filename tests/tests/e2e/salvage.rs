@@ -10,13 +10,13 @@ mod oracle;
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use etcdr_restore_engine::bolt::Meta;
 use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
 use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
 use etcdr_tests::gateway::Gateway;
-use etcdr_tests::process::{CommandOutput, command, run_to_exit};
+use etcdr_tests::process::CommandOutput;
 use serde_json::Value;
 
 use crate::{reported_hash_kv, try_restore};
@@ -43,12 +43,6 @@ fn put_keys(cluster: &Cluster, prefix: &str, count: usize) {
     for number in 0..count {
         gateway.put(&format!("/{prefix}/{number}"), format!("{prefix}-{number}-{:.<600}", "end"));
     }
-}
-
-/// Copies a data directory without filling in the preallocated part of its WAL.
-fn copy_dir(from: &Path, to: &str) -> PathBuf {
-    run_to_exit(command("cp").args(["-a", "--sparse=always"]).arg(from).arg(to), &[]).assert_ok();
-    to.into()
 }
 
 /// Overwrites part of a file in place.

@@ -30,6 +30,7 @@ use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
 use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::process;
+use etcdr_tests::trees::remove_tree;
 use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use etcdr_tests::workload::{Rng, write};
@@ -398,7 +399,7 @@ pub(crate) fn restore_with_etcdutl(cluster: Cluster, file: &str) -> Cluster {
 
     let data_path = data_dir.display().to_string();
     let initial_cluster = format!("{name}={peer}");
-    std::fs::remove_dir_all(data_dir).unwrap();
+    remove_tree(data_dir).unwrap();
 
     let mut flags = vec!["snapshot", "restore", file, "--data-dir", &data_path, "--name", name];
     flags.extend(["--initial-cluster", &initial_cluster, "--initial-advertise-peer-urls", peer]);

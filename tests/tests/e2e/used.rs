@@ -13,8 +13,8 @@ use etcdr_tests::downloads::StoredRepository;
 use etcdr_tests::etcd::{Cluster, TestMember};
 use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::memory_bucket::{self, MemoryBucket};
-use etcdr_tests::process::{command, run_to_exit};
 use etcdr_tests::source::process_dir;
+use etcdr_tests::trees::{copy_tree, remove_tree};
 use etcdr_tests::used::{
     self, Compression, KeyspaceState, Scatter, UsedDatabase, block_on, namespace_prefix,
 };
@@ -55,7 +55,7 @@ struct UsedArchive {
 impl UsedArchive {
     fn build() -> Self {
         let dir = process_dir().join("used");
-        drop(std::fs::remove_dir_all(&dir));
+        drop(remove_tree(&dir));
         let backup = BackupFixture::new();
         let mut cluster = Cluster::new(versions::newest(), 1, &dir);
         std::fs::copy(backup.path("keys/identity.txt"), dir.join("identity.txt")).unwrap();
@@ -120,11 +120,7 @@ impl UsedArchive {
 
     /// Copies the data directory of the killed member into the directory of `backup`.
     fn copy_data_dir(&self, backup: &BackupFixture) -> PathBuf {
-        let copy = backup.dir().join("live");
-        let mut cp = command("cp");
-        cp.args(["-a", "--sparse=always"]).arg(self.dir.join("m0.etcd")).arg(&copy);
-        run_to_exit(&mut cp, &[]).assert_ok();
-        copy
+        copy_tree(self.dir.join("m0.etcd"), backup.dir().join("live"))
     }
 
     /// Starts a copy of the killed member, and points the commands of `backup` at it.

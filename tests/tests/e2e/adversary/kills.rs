@@ -12,6 +12,7 @@ use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::kills::RandomKiller;
 use etcdr_tests::process::{CommandOutput, command, run_to_exit};
+use etcdr_tests::trees::remove_tree;
 use etcdr_tests::wording::wording;
 use etcdr_tests::workload::{Rng, write_bulk};
 use etcdr_tests::{namespaces, rounds, versions};
@@ -114,7 +115,7 @@ impl KillFixture {
         killer: &mut RandomKiller,
         fill: Option<(&Path, u64)>,
     ) {
-        drop(fs::remove_dir_all(&self.output_dir));
+        drop(remove_tree(&self.output_dir));
         fs::create_dir_all(&self.output_dir).unwrap();
         self.ensure_snapshots();
         let before = self.ids();
@@ -193,7 +194,7 @@ fn run_kill_rounds(disk: Option<&Path>, count: usize, seed: u64) {
 
     // Time each command once, so that the kills can be spread over its duration.
     let mut killers = COMMANDS.each_ref().map(|command| {
-        drop(fs::remove_dir_all(&fixture.output_dir));
+        drop(remove_tree(&fixture.output_dir));
         fs::create_dir_all(&fixture.output_dir).unwrap();
         fixture.ensure_snapshots();
         let args = fixture.expand_args(command);

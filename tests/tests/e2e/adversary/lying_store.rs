@@ -17,11 +17,11 @@ use etcdr_tests::process::CommandOutput;
 use etcdr_tests::rounds;
 use etcdr_tests::s3::S3Server;
 use etcdr_tests::silent_faults::{SilentFault, StoreOperation, StoredObjectKind};
+use etcdr_tests::trees::{copy_tree, remove_tree};
 use etcdr_tests::versions;
 use serde_json::Value;
 
 use super::assert_matches_table;
-use super::scenario::copy_tree;
 
 /// The commands that write to a repository or read snapshot data. `{held}` stands for a snapshot
 /// with a hold, `{free}` for one without, and `{new}` for a path that does not exist.
@@ -101,9 +101,7 @@ impl StoreFixture {
     fn reset(&self) {
         for (dir, saved_copy) in self.saved_dirs() {
             for entry in dir.read_dir().unwrap().flatten() {
-                let path = entry.path();
-                if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
-                    .unwrap();
+                remove_tree(entry.path()).unwrap();
             }
             copy_tree(&saved_copy, &dir);
         }
@@ -112,7 +110,7 @@ impl StoreFixture {
     /// Returns a path in a newly emptied directory.
     fn fresh_output_path(&self) -> String {
         let dir = self.backup.path("new");
-        let _ = fs::remove_dir_all(&dir);
+        let _ = remove_tree(&dir);
         fs::create_dir(&dir).unwrap();
         format!("{dir}/m")
     }

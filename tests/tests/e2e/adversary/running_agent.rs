@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::fleet::{Agent, wait_until};
+use etcdr_tests::trees::{copy_tree, move_tree, remove_tree};
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use serde_json::{Value, json};
@@ -84,7 +85,7 @@ fn running_agent_detects_tampering_with_its_repository() {
     let id = fixture.backup.snapshot_ids().remove(0);
     let saved_copy = fixture.backup.path("kept");
     let images = fixture.cluster_dir().join("images");
-    super::scenario::copy_tree(&fixture.cluster_dir(), saved_copy.as_ref());
+    copy_tree(&images, &saved_copy);
 
     // An unsigned manifest dated in the future is ignored, and the genuine snapshot stays the
     // newest.
@@ -106,7 +107,7 @@ fn running_agent_detects_tampering_with_its_repository() {
     };
     run_agent_command("pause");
     std::thread::sleep(std::time::Duration::from_secs(2));
-    fs::remove_dir_all(&images).unwrap();
+    remove_tree(&images).unwrap();
     fixture.wait_for_status("there is none", |status| {
         status["newest"]["on_target"] == false && has_warning(status, "snapshots.missing")
     });
@@ -116,12 +117,12 @@ fn running_agent_detects_tampering_with_its_repository() {
     assert!(page.contains(wording("status.snapshot-data-missing")), "{page}");
     assert!(fixture.agent.http_get("/metrics").1.contains("etcdr_on_target 0"));
 
-    super::scenario::copy_tree(saved_copy.as_ref(), &fixture.cluster_dir());
+    move_tree(&saved_copy, &images);
     fixture.refresh_and_wait("it is over", |status| {
         status["newest"]["on_target"] == true && !has_warning(status, "snapshots.missing")
     });
 
     // Delete everything. For one minute, the agent trusts its own latest snapshot over a listing.
-    fs::remove_dir_all(fixture.cluster_dir()).unwrap();
+    remove_tree(fixture.cluster_dir()).unwrap();
     fixture.refresh_and_wait("it is missed", |status| has_warning(status, "snapshots.missing"));
 }

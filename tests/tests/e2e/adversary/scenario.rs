@@ -17,6 +17,7 @@ use etcdr_tests::backup::{BackupFixture, etcdr_binary, files_under};
 use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::process::{CommandOutput, command, run_to_exit};
+use etcdr_tests::trees::{copy_tree, remove_tree};
 use etcdr_tests::versions;
 use etcdr_tests::workload::Rng;
 use serde_json::{Value, json};
@@ -76,8 +77,8 @@ impl Scenario {
 
         scenario.add_early_snapshots();
         copy_tree(
-            &scenario.root(RepositoryVariant::Current),
-            &scenario.root(RepositoryVariant::Earlier),
+            scenario.root(RepositoryVariant::Current),
+            scenario.root(RepositoryVariant::Earlier),
         );
         scenario.remove_attacker_recipient(&own_recipient);
         scenario.add_later_snapshots();
@@ -154,7 +155,7 @@ impl Scenario {
                     info["repository_id"] = genuine_info["repository_id"].clone();
                 });
                 fs::remove_file(root.join("etcdr.json.minisig")).unwrap();
-                fs::remove_dir_all(&home).unwrap();
+                remove_tree(&home).unwrap();
             }
 
             let value = Rng(8).bytes(9_000 * variant.name().len());
@@ -212,7 +213,7 @@ impl Scenario {
         let number = self.next_host_id.fetch_add(1, Ordering::Relaxed);
         let home = PathBuf::from(self.backup.path(&format!("case-{number}")));
         let root = home.join("repository");
-        copy_tree(&self.root(RepositoryVariant::Current), &root);
+        copy_tree(self.root(RepositoryVariant::Current), &root);
 
         if profile.has_local_state {
             let genuine_state =
@@ -289,21 +290,12 @@ impl Host<'_> {
 
 impl Drop for Host<'_> {
     fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.home);
+        let _ = remove_tree(&self.home);
     }
 }
 
 fn file_url(root: &Path) -> String {
     format!("file://{}", root.display())
-}
-
-pub(crate) fn copy_tree(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for file in files_under(from) {
-        let destination = to.join(&file);
-        fs::create_dir_all(destination.parent().unwrap()).unwrap();
-        fs::copy(from.join(&file), destination).unwrap();
-    }
 }
 
 pub(crate) fn read_json(path: &Path) -> Value {

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::fleet::{Agent, finished_runs, wait_until};
+use etcdr_tests::trees::{read_objects, remove_tree};
 use etcdr_tests::versions::newest;
 use etcdr_tests::wording::wording;
 use serde_json::{Value, json};
@@ -29,8 +30,7 @@ fn start_agent(backup: &BackupFixture, name: &str, endpoint: &str) -> Agent {
 
 /// Returns the IDs of the snapshots that contain the files of `host`, newest first.
 fn snapshots_with_host_files(backup: &BackupFixture, host: &str) -> Vec<String> {
-    let keys = backup.object_keys().into_iter().filter(|key| key.contains("/manifests/"));
-    let texts = keys.filter_map(|key| fs::read(backup.object_path(&key)).ok());
+    let texts = read_objects(&backup.object_path("default/manifests")).into_values();
     let manifests = texts.filter_map(|text| serde_json::from_slice::<Value>(&text).ok());
     let host_manifests = manifests.filter(|manifest| manifest["files"]["host"] == host);
 
@@ -43,7 +43,7 @@ fn snapshots_with_host_files(backup: &BackupFixture, host: &str) -> Vec<String> 
 /// Exports the host files of snapshot `id` and returns the contents of the file of `host`.
 fn export_host_file(backup: &BackupFixture, id: &str, host: &str) -> String {
     let export_dir = backup.path(&format!("export-{id}"));
-    let _ = fs::remove_dir_all(&export_dir);
+    let _ = remove_tree(&export_dir);
     backup.run(&["snapshot", "export", id, "--files", &export_dir]).assert_ok();
     fs::read_to_string(format!("{export_dir}{}", backup.path(&format!("{host}.key")))).unwrap()
 }

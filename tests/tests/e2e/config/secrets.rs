@@ -7,9 +7,9 @@ use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use etcdr_tests::backup::files_under;
 use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::process::CommandOutput;
+use etcdr_tests::trees::read_tree;
 use etcdr_tests::wording::wording;
 use serde_json::{Value, json};
 
@@ -76,10 +76,8 @@ fn assert_not_printed(secret: &str, output: &CommandOutput) {
 
 /// Asserts that no object in the repository contains `secret`.
 fn assert_not_stored(secret: &str, fixture: &ConfigFixture) {
-    for name in files_under(fixture.backup.dir().join("repository").as_path()) {
-        // An agent may have deleted the file after it was listed.
-        let contents = std::fs::read(fixture.backup.dir().join("repository").join(&name));
-        assert_hidden(secret, &name, &String::from_utf8_lossy(&contents.unwrap_or_default()));
+    for (name, contents) in read_tree(&fixture.backup.dir().join("repository")) {
+        assert_hidden(secret, &name, &String::from_utf8_lossy(&contents));
     }
 }
 

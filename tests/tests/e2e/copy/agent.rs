@@ -7,6 +7,7 @@ use etcdr_tests::etcd::Cluster;
 use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::process::notice_text;
 use etcdr_tests::s3::S3Server;
+use etcdr_tests::trees::{move_tree, swap_trees};
 use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::{Value, json};
@@ -230,9 +231,9 @@ fn snapshots_go_to_the_replica_during_a_primary_outage_and_are_copied_back() {
 
     let primary_dir = fixture.backup.path("repository");
     let moved_dir = fixture.backup.path("away");
-    std::fs::rename(&primary_dir, &moved_dir).unwrap();
     // Put a file in place of the directory, so that a write in progress cannot recreate it.
-    let _ = std::fs::write(&primary_dir, "");
+    std::fs::write(&moved_dir, "").unwrap();
+    swap_trees(&primary_dir, &moved_dir);
     fixture.cluster.ctl(&["put", "/a", "2"]);
 
     let reports_newest_in_replica = |agent: &Agent| {
@@ -263,8 +264,7 @@ fn snapshots_go_to_the_replica_during_a_primary_outage_and_are_copied_back() {
 
     // The primary repository returns, but lacks the newest snapshots.
     agents.iter_mut().for_each(Agent::kill);
-    std::fs::remove_file(&primary_dir).or_else(|_| std::fs::remove_dir_all(&primary_dir)).unwrap();
-    std::fs::rename(&moved_dir, &primary_dir).unwrap();
+    move_tree(&moved_dir, &primary_dir);
     let restored = run(&["restore", "now", "--data-dir", "restored", "--output", "json"]);
     let receipt = restored.assert_ok().assert_notice("replica.newest").json();
     assert!(notice_text(&receipt, "replica.newest").contains("bucket"), "{receipt}");

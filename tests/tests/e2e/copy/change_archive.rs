@@ -6,6 +6,7 @@ use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::s3::S3Server;
+use etcdr_tests::trees::remove_tree;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::{Value, json};
 
@@ -99,7 +100,7 @@ fn changes_reach_the_replica_within_seconds() {
     );
 
     agents[0].kill();
-    std::fs::remove_dir_all(backup.object_path("default")).unwrap();
+    remove_tree(backup.object_path("default")).unwrap();
     let dir = backup.path("from-second");
     let flags = ["--data-dir", &dir, "--name", "m0", "--bump-revision", "0"];
     let source_flags = ["--initial-cluster", "m0=http://127.0.0.1:2380", "--repository", "second"];

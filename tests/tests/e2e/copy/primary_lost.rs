@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use etcdr_tests::process::CommandOutput;
+use etcdr_tests::trees::remove_tree;
 use etcdr_tests::wording::wording_with;
 
 use super::ReplicaFixture;
@@ -39,7 +40,7 @@ fn failed_restore_names_the_replicas_and_suggests_a_working_command() {
         output.code == 1 && !output.stderr.contains(&wording_with("replica.has", &[&"bucket"])),
         "{output:?}"
     );
-    std::fs::remove_dir_all(&target).unwrap();
+    remove_tree(&target).unwrap();
 
     let primary_dir = fixture.backup.path("repository");
     std::fs::rename(&primary_dir, fixture.backup.path("gone")).unwrap();
@@ -59,8 +60,8 @@ fn failed_restore_names_the_replicas_and_suggests_a_working_command() {
 
     // If only the snapshot data is missing, the error names the replicas that have it.
     std::fs::rename(fixture.backup.path("gone"), &primary_dir).unwrap();
-    std::fs::remove_dir_all(&target).unwrap();
-    std::fs::remove_dir_all(fixture.backup.object_path("default/images")).unwrap();
+    remove_tree(&target).unwrap();
+    remove_tree(fixture.backup.object_path("default/images")).unwrap();
     let output =
         restore(&first).assert_code(20).assert_stderr(&wording_with("replica.has", &[&"usb"]));
     assert!(output.stderr.contains(&wording_with("replica.has", &[&"bucket"])), "{output:?}");

@@ -3,7 +3,7 @@
 //! Every command that could delete from the replica must detect the alias, however the location is
 //! spelled or reached, so that the primary repository loses nothing.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
@@ -11,6 +11,7 @@ use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::process;
 use etcdr_tests::s3::S3Server;
 use etcdr_tests::source::SourceSnapshot;
+use etcdr_tests::trees::{copy_tree, move_tree};
 use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::{Value, json};
@@ -130,10 +131,6 @@ impl AliasFixture {
     }
 }
 
-fn copy_directory(from: &str, to: &str) {
-    process::run(Path::new("cp"), &["-a", from, to]).assert_ok();
-}
-
 #[test]
 #[ignore = "extended: slow"]
 fn replica_that_aliases_the_primary_directory_is_detected() {
@@ -143,7 +140,7 @@ fn replica_that_aliases_the_primary_directory_is_detected() {
     std::os::unix::fs::symlink(&primary_dir, path("link")).unwrap();
     std::fs::create_dir(path("folder")).unwrap();
     std::os::unix::fs::symlink(fixture.backup.dir(), path("folder/above")).unwrap();
-    copy_directory(&primary_dir, &path("copy"));
+    copy_tree(&primary_dir, path("copy"));
 
     let name = fixture.backup.dir().file_name().unwrap().to_str().unwrap().to_owned();
     let cases = [
@@ -259,13 +256,13 @@ fn replica_is_pruned_while_the_primary_is_unreachable() {
     }
 
     // A byte-for-byte clone cannot be distinguished from the unreachable primary.
-    copy_directory(&fixture.backup.path("away"), &fixture.backup.path("copy"));
+    copy_tree(fixture.backup.path("away"), fixture.backup.path("copy"));
     fixture.configure(&[("second", json!({"url": fixture.backup.path("copy")}))]);
     fixture.backup.run(&prune_args).assert_code(1).assert_stderr(wording("copy.possible-aliases"));
     assert_eq!(fixture.ids("second").len(), 3);
 
     std::fs::remove_file(&primary_dir).unwrap();
-    std::fs::rename(fixture.backup.path("away"), &primary_dir).unwrap();
+    move_tree(fixture.backup.path("away"), &primary_dir);
     fixture.backup.run(&prune_args).assert_ok();
     assert_eq!((fixture.ids("second").len(), fixture.ids("primary").len()), (1, 3));
 }

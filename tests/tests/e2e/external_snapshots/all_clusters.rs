@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::s3::S3Server;
+use etcdr_tests::trees::remove_tree;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use hyper::Method;
@@ -47,8 +48,8 @@ fn status_lists_all_clusters_with_the_least_healthy_first() {
     let drill = run_json(&backup, "drill --cluster good", 0);
     run_json(&backup, "audit --cluster good", 0);
     run_json(&backup, "status --all-clusters --only gone", 0);
-    fs::remove_dir_all(backup.object_path("vanishes")).unwrap();
-    fs::remove_dir_all(backup.object_path("lost-image/images")).unwrap();
+    remove_tree(backup.object_path("vanishes")).unwrap();
+    remove_tree(backup.object_path("lost-image/images")).unwrap();
 
     let clusters = &run_json(&backup, "status --all-clusters", 3)["clusters"];
     let expected = [

@@ -5,6 +5,7 @@ use std::fs;
 use etcdr_tests::backup::{assert_matches_schema, files_under};
 use etcdr_tests::etcd::{Cluster, free_port};
 use etcdr_tests::fleet::{http_get, wait_until};
+use etcdr_tests::trees::remove_tree;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording_with;
 use serde_json::json;
@@ -82,7 +83,7 @@ fn monitor_only_agent_drills_the_newest_files_and_reports_each_problem() {
 
     backdate(&write_file(&dir, "good/c.db", b""));
     wait_for_problem("good", "unreadable", 1);
-    fs::remove_dir_all(dir.join("bad")).unwrap();
+    remove_tree(dir.join("bad")).unwrap();
     wait_for_problem("bad", "gone", 1);
     write_file(&dir, "new/a.db", &bytes);
     wait_for_problem("new", "unproven", 0);

@@ -26,6 +26,7 @@ use etcdr_tests::oracle::ClusterContents;
 use etcdr_tests::process::{BackgroundProcess, CommandOutput, command, run_to_exit};
 use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::test_each_version;
+use etcdr_tests::trees::remove_tree;
 use etcdr_tests::versions::{EtcdVersion, versions};
 use etcdr_tests::workload;
 use tempfile::TempDir;
@@ -223,7 +224,7 @@ fn members_form_a_cluster_only_if_restored_from_the_same_snapshot() {
         drop(servers);
 
         // Restore the second member again, from the same snapshot as the first.
-        fs::remove_dir_all(&members[1].data_dir).unwrap();
+        remove_tree(&members[1].data_dir).unwrap();
         assert_eq!(restore_member(&source.file, 1), cluster_ids[0]);
         let cluster = Cluster::from_members(version, members.to_vec(), ClusterSettings::default());
         let hashes = cluster.hash_kv(source.workload.revision);

@@ -1,7 +1,7 @@
 //! A one-member cluster whose history can be broken, with a model of the data that it must have.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
 use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
 use etcdr_tests::gateway::Gateway;
-use etcdr_tests::process::{self, command, run_to_exit};
+use etcdr_tests::process;
+use etcdr_tests::trees::{move_tree, replace_with_copy};
 use etcdr_tests::versions::EtcdVersion;
 use serde_json::json;
 
@@ -158,7 +159,7 @@ impl History {
         self.checkpoint = Some(self.log.clone());
         self.cluster().ctl(&["snapshot", "save", &self.checkpoint_file().unwrap()]);
         self.stop();
-        replace_dir(&self.member.data_dir, &self.dir.join("disk"));
+        replace_with_copy(&self.member.data_dir, self.dir.join("disk"));
         self.boot(&[]);
     }
 
@@ -166,7 +167,7 @@ impl History {
     pub(super) fn fork(&self) -> Self {
         let dir = tempfile::tempdir_in(&self.dir).unwrap().keep();
         let member = TestMember::new("m0", dir.join("m0"));
-        replace_dir(&self.dir.join("disk"), &member.data_dir);
+        replace_with_copy(self.dir.join("disk"), &member.data_dir);
         let version = self.version.clone();
         let log = self.checkpoint.clone().unwrap();
         let (checkpoint, replaced) = (None, None);
@@ -186,14 +187,14 @@ impl History {
     pub(super) fn bring_back_disk(&mut self) {
         let Some(log) = self.replaced.take() else { return };
         self.stop();
-        replace_dir(&self.dir.join("replaced"), &self.member.data_dir);
+        replace_with_copy(self.dir.join("replaced"), &self.member.data_dir);
         self.log = log;
         self.boot(&[]);
     }
 
     pub(super) fn revert_disk(&mut self) {
         self.wipe();
-        replace_dir(&self.dir.join("disk"), &self.member.data_dir);
+        replace_with_copy(self.dir.join("disk"), &self.member.data_dir);
         self.log = self.checkpoint.clone().unwrap();
         self.boot(&[]);
     }
@@ -228,9 +229,7 @@ impl History {
 
     fn wipe(&mut self) {
         self.stop();
-        let replaced = self.dir.join("replaced");
-        let _ = std::fs::remove_dir_all(&replaced);
-        std::fs::rename(&self.member.data_dir, replaced).unwrap();
+        move_tree(&self.member.data_dir, self.dir.join("replaced"));
         self.replaced = Some(self.log.clone());
     }
 
@@ -258,9 +257,4 @@ pub(super) fn restored_keys(
     let pairs = boot_restored(version, members).ctl(&["get", "--prefix", "/k/"]);
     let words: Vec<_> = pairs.split_whitespace().collect();
     Ok(words.chunks(2).map(|pair| (pair[0].to_owned(), pair[1].parse().unwrap())).collect())
-}
-
-fn replace_dir(from: &Path, to: &Path) {
-    let _ = std::fs::remove_dir_all(to);
-    run_to_exit(command("cp").arg("-r").args([from, to]), &[]).assert_ok();
 }

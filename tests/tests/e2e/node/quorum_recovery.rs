@@ -6,6 +6,7 @@ use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::file_faults::{FileFault, FileFaults};
 use etcdr_tests::fleet::wait_until;
 use etcdr_tests::node::Node;
+use etcdr_tests::trees::remove_tree;
 use etcdr_tests::versions::{self, EtcdVersion};
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::{Value, json};
@@ -59,7 +60,7 @@ fn start_recoverable_cluster(
 fn kill_and_delete_data(node: &mut Node) {
     node.kill();
     node.kill_etcd();
-    fs::remove_dir_all(node.data_dir()).unwrap();
+    remove_tree(node.data_dir()).unwrap();
 }
 
 fn cluster_id(version: &EtcdVersion, node: &Node) -> u64 {
@@ -156,8 +157,7 @@ fn recovery_restores_the_latest_archived_revision() {
         node.wait_for_phase("recovering", wording("node.awaiting-plan"));
     }
 
-    let live_segments =
-        backup.object_keys().into_iter().filter(|name| name.contains("/deltas/live/"));
+    let live_segments = crate::stream::segment_keys(&backup, "live").into_iter();
     let newest_segment = backup.object_path(&live_segments.max().unwrap());
     let original = fs::read(&newest_segment).unwrap();
 

@@ -22,6 +22,7 @@ use etcdr_tests::fleet::wait_until;
 use etcdr_tests::network::Network;
 use etcdr_tests::node::Node;
 use etcdr_tests::s3::S3Server;
+use etcdr_tests::trees::remove_tree;
 use etcdr_tests::versions::EtcdVersion;
 use etcdr_tests::wording::wording;
 use etcdr_tests::workload::connect_round_robin;
@@ -284,7 +285,7 @@ impl FaultyCluster {
             }
             Fault::DataDeleted => {
                 kill_both(node);
-                fs::remove_dir_all(node.data_dir()).unwrap();
+                remove_tree(node.data_dir()).unwrap();
                 node.start(backup);
             }
             Fault::DatabaseTruncated => {
@@ -308,7 +309,7 @@ impl FaultyCluster {
                 self.partition_node(index);
                 let node = &mut self.nodes[index];
                 kill_both(node);
-                fs::remove_dir_all(node.data_dir()).unwrap();
+                remove_tree(node.data_dir()).unwrap();
                 node.start(&self.backup);
                 sleep(PARTITION_DURATION);
                 self.nodes[index].wait_for_phase("joining", wording("node.cannot-join"));

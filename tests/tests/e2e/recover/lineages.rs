@@ -1,10 +1,10 @@
 //! Recoveries after etcd has restarted empty or on older data, and clients have written to it.
 
 use std::fs;
-use std::path::Path;
 
 use etcdr_tests::namespaces::run_isolated;
 use etcdr_tests::process::{run, run_to_exit, wrap_command};
+use etcdr_tests::trees::{copy_tree, move_tree, remove_tree};
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::Value;
 
@@ -86,13 +86,12 @@ fn reverted_disk_is_reported_while_serving_and_while_stopped() {
         let [data_dir, copy] = ["etcd", "copy"].map(|name| host.backup.path(name));
         put_keys(&host, "shared", 2);
         host.wait_for_flush();
-        run(Path::new("cp"), &["-a", &data_dir, &copy]).assert_ok();
+        copy_tree(&data_dir, &copy);
         put_keys(&host, "lost", 3);
         let id = host.save();
 
         host.power_off();
-        fs::remove_dir_all(&data_dir).unwrap();
-        fs::rename(&copy, &data_dir).unwrap();
+        move_tree(&copy, &data_dir);
         host.power_on();
         host.wait_for_etcd();
         put_keys(&host, "later", 6);
@@ -131,7 +130,7 @@ fn small_revision_bump_is_not_counted_as_changes() {
         args.extend(["--bump-revision", "1000", "--mark-compacted"]);
         args.extend(manifest.split_whitespace().filter(is_identity));
         host.power_off();
-        fs::remove_dir_all(&data_dir).unwrap();
+        remove_tree(&data_dir).unwrap();
         run(&etcdr_tests::versions::newest().restore_tool(), &args).assert_ok();
         host.power_on();
         host.wait_for_etcd();

@@ -7,6 +7,7 @@ use etcdr_tests::backup::files_under;
 use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
 use etcdr_tests::namespaces::run_isolated;
 use etcdr_tests::process::{run, run_to_exit, wrap_command};
+use etcdr_tests::trees::remove_tree;
 use etcdr_tests::versions::newest;
 use serde_json::Value;
 
@@ -115,7 +116,7 @@ fn server_gets_its_own_files_or_only_the_shared_token() {
             fs::write(root.join(format!("{name}.yaml")), name).unwrap();
             host.put(name);
             run_on(name, &host.etcdr(&["snapshot", "save"]));
-            fs::remove_dir_all(&root).unwrap();
+            remove_tree(&root).unwrap();
         }
 
         let manifests = host.backup.path("none");
@@ -128,7 +129,7 @@ fn server_gets_its_own_files_or_only_the_shared_token() {
         for (name, expected) in cases {
             run_on(name, &restore_files);
             assert_eq!(files_under(&root), expected, "{name}");
-            fs::remove_dir_all(&root).unwrap();
+            remove_tree(&root).unwrap();
         }
     });
 }

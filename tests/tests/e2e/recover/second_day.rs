@@ -10,6 +10,7 @@ use etcdr_tests::fleet::wait_until;
 use etcdr_tests::namespaces::run_isolated;
 use etcdr_tests::process::{BackgroundProcess, command, run_to_exit, wrap_command};
 use etcdr_tests::s3::S3Server;
+use etcdr_tests::trees::remove_tree;
 use etcdr_tests::versions::newest;
 use etcdr_tests::wording::wording;
 
@@ -167,7 +168,7 @@ fn deleted_objects_are_reported_only_while_the_cluster_lacks_them() {
         let is_archived = || host.backup.run(&["verify", &newest, "--warnings-ok"]).code == 0;
         wait_until("the objects are archived", is_archived, || archive.log());
         host.power_off();
-        fs::remove_dir_all(host.backup.path("etcd/member")).unwrap();
+        remove_tree(host.backup.path("etcd/member")).unwrap();
         host.hold_containers(true);
         host.power_on();
         let report = host.wait_for_diagnosis("quorum_lost");
@@ -231,7 +232,7 @@ fn snapshot_files_are_sources_as_they_are_for_restore() {
         for source in [format!("--repository=files+{directory}"), format!("--from={file}.gz")] {
             host.put("two");
             host.power_off();
-            fs::remove_dir_all(host.backup.path("etcd/member")).unwrap();
+            remove_tree(host.backup.path("etcd/member")).unwrap();
             host.hold_containers(true);
             host.power_on();
             let report = host.run(&[&source, "--output", "json"]).json();

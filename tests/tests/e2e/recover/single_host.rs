@@ -2,12 +2,12 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
 use std::thread::sleep;
 use std::time::Duration;
 
 use etcdr_tests::namespaces::run_isolated;
-use etcdr_tests::process::{run, run_to_exit};
+use etcdr_tests::process::run_to_exit;
+use etcdr_tests::trees::{copy_tree, remove_tree};
 use etcdr_tests::wording::{wording, wording_with};
 
 use super::host::Host;
@@ -172,7 +172,7 @@ fn new_host_gets_its_missing_files_back_and_keeps_existing_ones() {
 
         // Only the host files are lost. Restoring the snapshot as well would lose the last write.
         host.power_off();
-        fs::remove_dir_all(&directory).unwrap();
+        remove_tree(&directory).unwrap();
         host.power_on();
         let refused = host.report(&["--yes"], 3);
         assert_eq!(refused["situation"], "files_lost");
@@ -189,8 +189,8 @@ fn new_host_gets_its_missing_files_back_and_keeps_existing_ones() {
         assert_eq!(host.value(), "two");
 
         host.power_off();
-        fs::remove_dir_all(&directory).unwrap();
-        fs::remove_dir_all(host.backup.path("etcd")).unwrap();
+        remove_tree(&directory).unwrap();
+        remove_tree(host.backup.path("etcd")).unwrap();
         host.power_on();
         let plan = host.report(&["--dry-run"], 0)["plan"].to_string();
         assert!(plan.contains(&ca_key) && plan.contains("HashKV"), "{plan}");
@@ -245,10 +245,9 @@ fn corrupt_database_without_a_wal_is_restored_from_the_snapshot_and_not_from_a_l
         host.power_off();
 
         let kubeadm_backup = host.backup.path("kubernetes/tmp/kubeadm-backup-etcd-2026-01-01/etcd");
-        fs::create_dir_all(Path::new(&kubeadm_backup).parent().unwrap()).unwrap();
-        run(Path::new("cp"), &["-a", &host.backup.path("etcd"), &kubeadm_backup]).assert_ok();
+        copy_tree(host.backup.path("etcd"), &kubeadm_backup);
         host.corrupt_pages_with("value-2-");
-        fs::remove_dir_all(host.backup.path("etcd/member/wal")).unwrap();
+        remove_tree(host.backup.path("etcd/member/wal")).unwrap();
         host.run(&["--stop", "--yes"]).assert_ok();
         host.power_on();
 
@@ -275,8 +274,7 @@ fn success_is_not_reported_if_etcd_starts_on_other_data() {
 
         let mounted = host.backup.path("mounted");
         fs::write(&mounted, host.backup.path("other")).unwrap();
-        run(Path::new("cp"), &["-a", &host.backup.path("etcd"), &host.backup.path("other")])
-            .assert_ok();
+        copy_tree(host.backup.path("etcd"), host.backup.path("other"));
         let args = ["--to", &id, "--restore", "--yes"];
         host.run(&args).assert_code(1).assert_stderr(wording("recover.wrong-data"));
     });

@@ -11,11 +11,10 @@ use etcdr_tests::backup::{BackupFixture, etcdr_binary};
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::process::{command, run_to_exit};
 use etcdr_tests::s3::S3Server;
+use etcdr_tests::trees::{remove_tree, replace_with_copy};
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use hyper::{Method, StatusCode};
-
-use crate::stream::stored_segments::replace_with_copy;
 
 /// A callback that the S3 server runs at most once, when a matching request arrives.
 type Hook = Arc<Mutex<Option<Box<dyn FnOnce() + Send>>>>;
@@ -88,7 +87,7 @@ fn concurrent_changes_by_another_command_cause_no_warnings() {
             replace_with_copy(&pristine, &root);
             // Clears the local state and cache, which describe objects from the previous case.
             for state_dir in [".local", ".cache"] {
-                drop(std::fs::remove_dir_all(backup.path(state_dir)));
+                drop(remove_tree(backup.path(state_dir)));
             }
 
             let expand_placeholders = |line: &str| {

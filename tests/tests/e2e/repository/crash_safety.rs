@@ -10,6 +10,7 @@ use etcdr_tests::backup::{BackupFixture, files_under};
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::kills::RandomKiller;
 use etcdr_tests::process::PROCESS_TIMEOUT;
+use etcdr_tests::trees::remove_tree;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use etcdr_tests::workload::write_bulk;
@@ -114,7 +115,7 @@ fn killed_replacement_leaves_the_old_directory_or_the_new_one(count: usize) {
 
     let is_old_dir = |dir: &Path| dir.join("precious").exists();
     let reset_target = || {
-        drop(std::fs::remove_dir_all(parent));
+        drop(remove_tree(parent));
         std::fs::create_dir_all(target).unwrap();
         std::fs::write(target.join("precious"), "old").unwrap();
     };
@@ -172,7 +173,7 @@ fn check_killed_restore(extra_args: &[&str], count: usize) {
 
     let mut killer = RandomKiller::timed(23, || drop(backup.run(&args)));
     while killer.kills() < count {
-        drop(std::fs::remove_dir_all(&parent));
+        drop(remove_tree(&parent));
         killer.kill(&mut backup.spawn(&args));
 
         if target.exists() {
@@ -241,7 +242,7 @@ fn interrupted_restore_leaves_no_files() {
             // The signal arrived before the handler was installed. Codes 0 and 3 mean that the
             // restore finished first.
             -1 => assert_nothing_restored(&backup),
-            0 | 3 => std::fs::remove_dir_all(backup.path("restored")).unwrap(),
+            0 | 3 => remove_tree(backup.path("restored")).unwrap(),
             code => panic!("{code}: {}", running.log()),
         }
     }

@@ -5,6 +5,7 @@ use std::fs;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::quirks::RejectionRule;
 use etcdr_tests::s3::S3Server;
+use etcdr_tests::trees::remove_tree;
 use serde_json::Value;
 
 use crate::one_member_cluster;
@@ -114,7 +115,7 @@ fn init_keeps_the_id_of_a_replica_and_does_not_choose_between_two() {
     backup.run(&["verify", &snapshot, "--repository", &replica]).assert_ok();
 
     backup.run(&["snapshot", "save", "--repository", &replica]).assert_ok();
-    fs::remove_dir_all(format!("{replica}/default/copies")).unwrap();
+    remove_tree(format!("{replica}/default/copies")).unwrap();
     lose_info_file(&mut backup, "replica");
     backup.set_env("XDG_STATE_HOME", &backup.path("new-host"));
     backup.run(&init).assert_code(3).assert_stderr(&id);

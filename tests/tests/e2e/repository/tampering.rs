@@ -11,12 +11,13 @@ use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::process::{CommandOutput, notice_text, run_to_exit};
 use etcdr_tests::source::SourceSnapshot;
+use etcdr_tests::trees::{remove_tree, replace_with_copy};
 use etcdr_tests::versions::newest;
 use etcdr_tests::wording::wording;
 use serde_json::{Value, json};
 
 use crate::stream::retention::FutureClock;
-use crate::stream::stored_segments::{build_merged_archive, replace_with_copy};
+use crate::stream::stored_segments::build_merged_archive;
 use crate::stream::{restore_exact, segment_keys, start_archiving, wait_for_archive};
 use crate::{
     backup_with_snapshot, one_member_cluster, one_member_layout, reported_hash_kv, restore,
@@ -297,7 +298,7 @@ fn recreated_repository_is_accepted_by_its_id_and_loses_no_snapshots() {
     let _cluster = one_member_cluster(&mut backup);
     backup.save();
 
-    fs::remove_dir_all(repository_root(&backup)).unwrap();
+    remove_tree(repository_root(&backup)).unwrap();
     let own_recipient = backup.recipient();
     run_command(command_on_host(&backup, "admin", &["init", "--recipient", &own_recipient]))
         .assert_ok();
@@ -373,7 +374,7 @@ fn forged_manifests_with_future_times_or_huge_revisions_have_no_effect() {
         receipt["plan"]["bump"]["to"].as_i64().unwrap_or_else(|| panic!("no bump in {receipt}"));
     assert!(bumped_revision < revision + 2_000_000_000, "{receipt}");
     notice_text(&receipt, "restore.untrusted_revisions");
-    fs::remove_dir_all(backup.path("restored")).unwrap();
+    remove_tree(backup.path("restored")).unwrap();
 
     // The chain continues from the signed manifests, and a removed link is detected.
     wait_for_next_second();
@@ -544,10 +545,10 @@ type Deletion = (&'static str, fn(&BackupFixture));
 
 /// The ways in which an attacker deletes archived changes.
 const DELETIONS: [Deletion; 3] = [
-    ("all of them", |backup| fs::remove_dir_all(backup.object_path("default/deltas")).unwrap()),
+    ("all of them", |backup| remove_tree(backup.object_path("default/deltas")).unwrap()),
     ("all but where they began", |backup| {
         for kind in ["live", "packs"] {
-            fs::remove_dir_all(backup.object_path(&format!("default/deltas/{kind}"))).unwrap();
+            remove_tree(backup.object_path(&format!("default/deltas/{kind}"))).unwrap();
         }
     }),
     ("the newest", |backup| {
@@ -664,7 +665,7 @@ fn deliberately_deleted_changes_are_not_reported_as_missing() {
     // The repository is deleted and initialized again.
     replace_with_copy(&pristine, &repository);
     backup.run(&["stream", "status"]).assert_ok();
-    fs::remove_dir_all(&repository).unwrap();
+    remove_tree(&repository).unwrap();
     backup.run(&["init", "--recipient", &backup.recipient()]).assert_ok();
     backup.save();
     let verified = backup.run(&["stream", "status"]).assert_code(3);

@@ -5,6 +5,7 @@ use std::fs;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::Cluster;
+use etcdr_tests::trees::remove_tree;
 use serde_json::Value;
 
 use super::{KEY, add_secondary_repository, write_next_revision};
@@ -95,7 +96,7 @@ fn missing_or_empty_primary_repository_does_not_hide_the_secondary() {
     let failover = FailoverFixture::new();
     let backup = &failover.backup;
 
-    fs::remove_dir_all(backup.path("repository")).unwrap();
+    remove_tree(backup.path("repository")).unwrap();
     failover.check(&READ_COMMANDS, "latest", 4, 0);
     assert!(failover.restore_notice_codes("latest").contains(&"replica.failover".to_owned()));
     backup.run(&["verify", "latest", "--repository", "primary"]).assert_code(10);
@@ -113,7 +114,7 @@ fn later_snapshot_with_a_lower_revision_is_reported_and_not_chosen() {
 
     // The cluster loses its data, and then saves to the secondary repository.
     failover.cluster.kill();
-    fs::remove_dir_all(failover.backup.path("live")).unwrap();
+    remove_tree(failover.backup.path("live")).unwrap();
     failover.cluster = one_member_cluster(&mut failover.backup);
     wait_for_next_second();
     failover.save("second");

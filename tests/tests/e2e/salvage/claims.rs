@@ -18,6 +18,7 @@ use etcdr_restore_engine::mvcc::{RowKey, key_of};
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::{Cluster, TestMember, initial_cluster};
 use etcdr_tests::fleet::wait_until;
+use etcdr_tests::trees::copy_tree;
 use etcdr_tests::versions::{self, EtcdVersion};
 use etcdr_tests::wording::wording;
 use etcdr_tests::workload::Rng;
@@ -28,8 +29,8 @@ use super::clusters::restore_with_etcd_tool;
 use super::history::{PASSWORD, RandomHistory};
 use super::oracle::{boot_and_log_in, lease_and_auth_records, seeds};
 use super::{
-    DATABASE_PATH, FIRST_WAL_SEGMENT, copy_dir, lagging_database, overwrite, put_keys,
-    recommended_restore, zero_database,
+    DATABASE_PATH, FIRST_WAL_SEGMENT, lagging_database, overwrite, put_keys, recommended_restore,
+    zero_database,
 };
 
 /// How a member got its first data.
@@ -104,7 +105,7 @@ fn check_seed(version: &EtcdVersion, seed: u64) -> Vec<Outcome> {
         let _ = backup.run(&["snapshot", "import", &snapshot]);
     }
 
-    let data_dir = copy_dir(&member.data_dir, &backup.path("undamaged"));
+    let data_dir = copy_tree(&member.data_dir, backup.path("undamaged"));
     let undamaged = TestMember { data_dir, ..member.clone() };
     let oracle = backup.path("oracle.db");
     boot_and_log_in(version, undamaged, history.is_auth_enabled())
@@ -114,9 +115,9 @@ fn check_seed(version: &EtcdVersion, seed: u64) -> Vec<Outcome> {
 
     let damages = [StalePage, StalePage, StaleSector, StaleWalSector, ZeroedDatabase];
     let check = |(number, damage)| {
-        let dir = copy_dir(&member.data_dir, &backup.path(&format!("damaged-{number}")));
+        let dir = copy_tree(&member.data_dir, backup.path(&format!("damaged-{number}")));
         apply_damage(&dir, damage, &earlier_databases, &mut rng);
-        let input = copy_dir(&dir, &backup.path(&format!("input-{number}")));
+        let input = copy_tree(&dir, backup.path(&format!("input-{number}")));
         let has_lost_copied_file = origin == CopiedFile && matches!(damage, ZeroedDatabase);
         let (outcome, details) = oracle.follow_advice(&backup, &dir, has_lost_copied_file);
         eprintln!(
@@ -126,7 +127,7 @@ fn check_seed(version: &EtcdVersion, seed: u64) -> Vec<Outcome> {
         if outcome == Outcome::Wrong {
             // The seed does not reproduce the page layout, which depends on etcd's timing.
             let kept = format!("{}/claims-{seed}-{number}", env!("CARGO_TARGET_TMPDIR"));
-            eprintln!("the damaged directory is in {}", copy_dir(&input, &kept).display());
+            eprintln!("the damaged directory is in {}", copy_tree(&input, &kept).display());
         }
         outcome
     };

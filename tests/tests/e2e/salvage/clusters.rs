@@ -5,12 +5,13 @@ use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember, initial_cluster};
 use etcdr_tests::fleet::wait_until;
 use etcdr_tests::gateway::{Gateway, encode_base64};
 use etcdr_tests::process::{command, run_to_exit};
+use etcdr_tests::trees::copy_tree;
 use etcdr_tests::versions::{self, EtcdVersion};
 use etcdr_tests::wording::wording;
 use serde_json::json;
 
 use super::{
-    FIRST_WAL_SEGMENT, RestoreOutcome, copy_dir, lagging_database, put_keys, revision_and_hash,
+    FIRST_WAL_SEGMENT, RestoreOutcome, lagging_database, put_keys, revision_and_hash,
     zero_database, zero_root_page,
 };
 use crate::stream::{archiving_agent, durable_revision, wait_for_archive};
@@ -46,7 +47,7 @@ fn backups_reveal_entries_overwritten_by_new_leader() {
     let version = versions::newest();
     let mut backup = BackupFixture::new();
     let members = lose_leader_with_uncommitted_entry(version, &backup);
-    let stale_dir = copy_dir(&members[0].data_dir, &backup.path("stale"));
+    let stale_dir = copy_tree(&members[0].data_dir, backup.path("stale"));
 
     // Without a backup to compare with, the put may have been acknowledged, so it is restored.
     let without_backup = RestoreOutcome::from_dir(&backup, &stale_dir);
@@ -240,7 +241,7 @@ fn purged_wal_replays_only_on_recent_snapshot() {
     cluster.ctl(&["snapshot", "save", &recent]);
     put_keys(&cluster, "third", 5);
     cluster.kill();
-    let unpurged = copy_dir(&dir, &backup.path("unpurged"));
+    let unpurged = copy_tree(&dir, backup.path("unpurged"));
 
     // etcd purges old WAL segments when it starts.
     let purging = lagging_database(&["--max-wals=1"]);

@@ -13,14 +13,14 @@ use etcdr_schemas::{NoProgress, Progress, Revision};
 use etcdr_tests::backup::{BackupFixture, assert_matches_schema, files_under};
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::gateway::{Gateway, encode_base64};
+use etcdr_tests::trees::{copy_tree, remove_tree};
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use serde_json::{Value, json};
 
 use super::{
-    DATABASE_PATH, FIRST_WAL_SEGMENT, PAGE_BYTES, RestoreOutcome, copy_dir, lagging_database,
-    newest_meta, overwrite, put_keys, recommended_restore, revision_and_hash, zero_database,
-    zero_root_page,
+    DATABASE_PATH, FIRST_WAL_SEGMENT, PAGE_BYTES, RestoreOutcome, lagging_database, newest_meta,
+    overwrite, put_keys, recommended_restore, revision_and_hash, zero_database, zero_root_page,
 };
 use crate::docs::assert_guide_shows;
 use crate::{assert_nothing_restored, one_member_layout, run_in_namespace, try_restore};
@@ -62,7 +62,7 @@ impl KilledMember {
     fn damaged_copy(&self, damage: impl FnOnce(&Path)) -> String {
         let parent = tempfile::tempdir_in(self.backup.dir()).unwrap().keep();
         let dir = parent.join("a data dir").display().to_string();
-        damage(&copy_dir(&self.dir, &dir));
+        damage(&copy_tree(&self.dir, &dir));
         dir
     }
 }
@@ -93,7 +93,7 @@ fn corrupt_record(dir: &Path) {
 }
 
 fn remove_wal(dir: &Path) {
-    fs::remove_dir_all(dir.join("member/wal")).unwrap();
+    remove_tree(dir.join("member/wal")).unwrap();
 }
 
 /// Corrupts the newest meta page so that its freelist points to the root page.
@@ -133,7 +133,7 @@ fn damaged_database_falls_back_to_another_replay_base() {
         ),
         (|dir| zero_leaf(dir, "first-7-end"), "empty"),
         (zero_database, "empty"),
-        (|dir| fs::remove_dir_all(dir.join("member/snap")).unwrap(), "empty"),
+        (|dir| remove_tree(dir.join("member/snap")).unwrap(), "empty"),
     ];
     let killed = KilledMember::new(BackupFixture::without_repository());
 

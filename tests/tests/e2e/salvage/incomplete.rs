@@ -5,6 +5,7 @@ use std::fs;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
 use etcdr_tests::process::{command, run_to_exit};
+use etcdr_tests::trees::remove_tree;
 use etcdr_tests::versions::{newest, oldest};
 
 use super::clusters::restore_with_etcd_tool;
@@ -43,7 +44,7 @@ fn revisions_that_the_wal_names_but_never_reaches_are_lost() {
         restore_with_etcd_tool(newest(), &backup.path("seed.db"), &member);
         // Only the database is kept, so etcd starts a new WAL.
         let database = fs::read(directory.join(DATABASE_PATH)).unwrap();
-        fs::remove_dir_all(directory.join("member")).unwrap();
+        remove_tree(directory.join("member")).unwrap();
         fs::create_dir_all(directory.join("member/snap")).unwrap();
         fs::write(directory.join(DATABASE_PATH), database).unwrap();
 

@@ -13,11 +13,12 @@ use etcdr_restore_engine::local::LocalFile;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
 use etcdr_tests::gateway::Gateway;
+use etcdr_tests::trees::copy_tree;
 use etcdr_tests::versions::{self, EtcdVersion};
 
 use super::history::{PASSWORD, RandomHistory};
 use super::{
-    DATABASE_PATH, RestoreOutcome, copy_dir, lagging_database, revision_and_hash, zero_database,
+    DATABASE_PATH, RestoreOutcome, lagging_database, revision_and_hash, zero_database,
     zero_root_page,
 };
 
@@ -49,7 +50,7 @@ fn check_seed(version: &EtcdVersion, seed: u64) {
     let snapshot = backup.path("snapshot.db");
     let (member, has_auth) = run_history(version, seed, &backup, &snapshot);
 
-    let undamaged = copy_dir(&member.data_dir, &backup.path("undamaged"));
+    let undamaged = copy_tree(&member.data_dir, backup.path("undamaged"));
     let oracle =
         boot_and_log_in(version, TestMember { data_dir: undamaged, ..member.clone() }, has_auth);
     let expected = revision_and_hash(&oracle);
@@ -72,7 +73,7 @@ fn check_seed(version: &EtcdVersion, seed: u64) {
 
     for (number, (name, damage, flags)) in (0..).zip(cases) {
         let dir = backup.path(&format!("damaged-{number}"));
-        damage(&copy_dir(&member.data_dir, &dir));
+        damage(&copy_tree(&member.data_dir, &dir));
         let restored = RestoreOutcome::from_source(&backup, &[flags, &[dir.as_str()]].concat());
 
         let context = format!("{context}, {name}: {}", restored.salvage());

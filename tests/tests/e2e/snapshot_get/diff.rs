@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::trees::remove_tree;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::{Value, json};
 
@@ -133,7 +134,7 @@ fn dry_run_reports_objects_that_restore_would_remove_or_recreate() {
         "{output:?}"
     );
 
-    std::fs::remove_dir_all(backup.path("repository")).unwrap();
+    remove_tree(backup.path("repository")).unwrap();
     let output = backup.run(&[&dry_run[..], &["--file", &file]].concat());
     output.assert_ok().assert_stderr(wording("restore.not-compared"));
 }

@@ -2,6 +2,7 @@
 
 use etcdr_tests::backup::{BackupFixture, etcdr_binary};
 use etcdr_tests::process::{command, run_to_exit};
+use etcdr_tests::trees::remove_tree;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::json;
 
@@ -62,7 +63,7 @@ fn assert_bash_completions(backup: &BackupFixture, id: &str) {
     std::fs::write(backup.path("script"), backup.run(&["completions", "bash"]).assert_ok().stdout)
         .unwrap();
     // Completion reads only the cache, so it works without the repository.
-    std::fs::remove_dir_all(backup.path("repository")).unwrap();
+    remove_tree(backup.path("repository")).unwrap();
 
     let cases = [
         ("restore ", format!("{id} latest now")),

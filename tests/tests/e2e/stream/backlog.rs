@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::fleet::{Agent, wait_until};
+use etcdr_tests::trees::move_tree;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use serde_json::json;
@@ -124,7 +125,7 @@ impl Scenario {
             }
             Reload => self.reload(),
             Unmount => std::fs::rename(repository, unmounted).unwrap(),
-            Mount => std::fs::rename(unmounted, repository).unwrap(),
+            Mount => move_tree(unmounted, repository),
             KillMembers => self.cluster.kill(),
         }
     }

@@ -7,7 +7,7 @@ use std::path::Path;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::{Cluster, ClusterSettings};
 use etcdr_tests::fleet::wait_until;
-use etcdr_tests::process::{command, run_to_exit};
+use etcdr_tests::trees::{copy_tree, replace_with_copy};
 use etcdr_tests::versions;
 use serde_json::{Value, json};
 
@@ -22,16 +22,11 @@ fn put_keys(cluster: &Cluster, value: &str, count: usize) {
     (0..count).for_each(|n| drop(cluster.ctl(&["put", &format!("/{n}"), value])));
 }
 
-fn copy_dir(from: &Path, to: &Path) {
-    run_to_exit(command("cp").arg("-r").args([from, to]), &[]).assert_ok();
-}
-
 /// Restarts the cluster on `disk`, an earlier copy of its data directory.
 fn revert(cluster: Cluster, disk: &Path) -> Cluster {
     let members = cluster.members.clone();
     drop(cluster);
-    fs::remove_dir_all(&members[0].data_dir).unwrap();
-    copy_dir(disk, &members[0].data_dir);
+    replace_with_copy(disk, &members[0].data_dir);
     Cluster::from_members(versions::newest(), members, ClusterSettings::default())
 }
 
@@ -53,7 +48,7 @@ fn save_records_whether_the_snapshot_has_the_archived_changes() {
     let first_snapshot = backup.snapshot_ids().remove(0);
     let disk = backup.path("disk");
     cluster.kill();
-    copy_dir(&cluster.members[0].data_dir, Path::new(&disk));
+    copy_tree(&cluster.members[0].data_dir, &disk);
     cluster.start_member(0);
     put_keys(&cluster, "archived", 3);
     cluster.ctl(&["del", "/", "--prefix"]);
@@ -123,7 +118,7 @@ fn copy_of_recent_snapshots_includes_the_base_of_a_lost_end() {
     let (mut cluster, mut agents) = start_archiving(&mut backup, |_| ());
     let disk = backup.path("disk");
     cluster.kill();
-    copy_dir(&cluster.members[0].data_dir, Path::new(&disk));
+    copy_tree(&cluster.members[0].data_dir, &disk);
     cluster.start_member(0);
     put_keys(&cluster, "lost", 3);
     let end = wait_for_archive(&cluster, &agents);

@@ -5,6 +5,7 @@ use std::fs;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::fleet::wait_until;
 use etcdr_tests::s3::S3Server;
+use etcdr_tests::trees::{move_tree, remove_tree};
 
 use super::{durable_revision, restore_exact, start_archiving, wait_for_archive};
 use crate::reported_hash_kv;
@@ -38,8 +39,7 @@ fn an_emptied_prefix_is_reported_and_receives_no_segments() {
     assert!(!prefix.join("default/deltas").exists(), "{:?}", s3.object_keys());
 
     // Put the objects back, as an operator would from a versioned bucket.
-    drop(fs::remove_dir_all(&prefix));
-    fs::rename(&moved, &prefix).unwrap();
+    move_tree(&moved, &prefix);
     let last = wait_for_archive(&cluster, &agents);
     assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "now")), cluster.hash_kv(last)[0]);
     assert_eq!(backup.run_json(&["stream", "status"])["parts"].as_array().unwrap().len(), 1);
@@ -58,7 +58,7 @@ fn an_idle_agent_replaces_changes_that_were_deleted() {
         agents[0].start(&backup);
         wait_for_archive(&cluster, &agents);
 
-        fs::remove_dir_all(s3.bucket_dir().join("etcd").join(deleted)).unwrap();
+        remove_tree(s3.bucket_dir().join("etcd").join(deleted)).unwrap();
 
         let value = || backup.run(&["snapshot", "get", "now", "/a"]).stdout_text();
         wait_until(deleted, || value().trim() == "2", || agents[0].log());

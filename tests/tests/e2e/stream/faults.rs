@@ -14,6 +14,7 @@ use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::process::{CommandOutput, notice_text};
 use etcdr_tests::proxy::{Fault, Proxy};
 use etcdr_tests::s3::S3Server;
+use etcdr_tests::trees::{remove_tree, swap_trees};
 use etcdr_tests::wording::{wording, wording_with};
 use etcdr_tests::workload::Rng;
 use etcdr_tests::{rounds, versions};
@@ -476,8 +477,8 @@ fn changes_are_spooled_while_repository_disk_is_unmounted() {
 
     let mount_point = backup.path("repository");
     let unmounted = backup.path("away");
-    std::fs::rename(&mount_point, &unmounted).unwrap();
-    std::fs::create_dir(&mount_point).unwrap();
+    std::fs::create_dir(&unmounted).unwrap();
+    swap_trees(&mount_point, &unmounted);
     let before = durable_revision(&agents[0]);
     (0..3).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
     wait_until("it waits", || !spooled_files(&backup).is_empty(), || agents[0].log());
@@ -493,8 +494,8 @@ fn changes_are_spooled_while_repository_disk_is_unmounted() {
     cluster.ctl(&["compaction", &cluster.revision().to_string()]);
     wait_for_spool(&backup, &cluster, &agents[0]);
 
-    std::fs::remove_dir(&mount_point).unwrap();
-    std::fs::rename(&unmounted, &mount_point).unwrap();
+    swap_trees(&mount_point, &unmounted);
+    std::fs::remove_dir(&unmounted).expect("an empty mount point");
     let last = wait_for_archive(&cluster, &agents);
     assert_eq!(spooled_files(&backup), Vec::<String>::new());
     assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "now")), cluster.hash_kv(last)[0]);
@@ -732,19 +733,19 @@ fn forged_timeline_record_is_ignored_with_public_key() {
     let now = || restore_exact(&backup, "now", "now")["plan"]["revision"].as_i64().unwrap();
     assert!(now() < last, "without a public key, everybody is believed");
 
-    std::fs::remove_dir_all(backup.path("restored/now")).unwrap();
+    remove_tree(backup.path("restored/now")).unwrap();
     backup.set_env("ETCDR_PUBLIC_KEY", &public);
     let now = || restore_exact(&backup, "now", "now")["plan"]["revision"].as_i64().unwrap();
     assert_eq!(now(), last);
 
     // A signature copied from another record does not make the forged record valid.
     forge(&backup, &format!("{record}.minisig"));
-    std::fs::remove_dir_all(backup.path("restored/now")).unwrap();
+    remove_tree(backup.path("restored/now")).unwrap();
     assert_eq!(now(), last);
 
     // Earlier versions did not sign timeline records. The signed segments carry the same
     // information.
     std::fs::remove_file(backup.object_path(&format!("{record}.minisig"))).unwrap();
-    std::fs::remove_dir_all(backup.path("restored/now")).unwrap();
+    remove_tree(backup.path("restored/now")).unwrap();
     assert_eq!(now(), last);
 }

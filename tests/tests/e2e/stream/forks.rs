@@ -4,11 +4,11 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use etcdr_schemas::stream::SegmentHead;
-use etcdr_tests::backup::{BackupFixture, files_under};
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember, free_port};
 use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::namespaces::run_isolated;
-use etcdr_tests::process::{command, run_to_exit};
+use etcdr_tests::trees::{copy_tree, read_objects};
 use etcdr_tests::versions;
 
 use super::outages::{spooled_files, wait_for_spool};
@@ -48,10 +48,8 @@ impl SplitBrain {
         // A copy of the disk becomes the west side, at another client port.
         let disk = PathBuf::from(backup.path("west"));
         east.signal_member(0, "STOP");
-        let copy =
-            run_to_exit(command("cp").arg("-r").args([&east.members[0].data_dir, &disk]), &[]);
+        copy_tree(&east.members[0].data_dir, &disk);
         east.signal_member(0, "CONT");
-        copy.assert_ok();
         let member = TestMember::new(&east.members[0].name, disk);
         let west =
             Cluster::from_members(versions::newest(), vec![member], ClusterSettings::default());
@@ -100,13 +98,10 @@ pub(super) fn rotate_key(backup: &mut BackupFixture) {
 
 /// Returns the headers of the segments under `dir`, in the order of their keys.
 fn headers_under(dir: &Path) -> Vec<SegmentHead> {
-    let mut files = files_under(dir);
-    files.sort();
-    let read = |file: &String| {
-        let bytes = std::fs::read(dir.join(file)).unwrap();
+    let parse = |(_, bytes): (String, Vec<u8>)| {
         serde_json::from_slice(bytes.split(|byte| *byte == b'\n').nth(1).unwrap()).unwrap()
     };
-    files.iter().filter(|file| file.contains(".seg.")).map(read).collect()
+    read_objects(dir).into_iter().filter(|(key, _)| key.contains(".seg.")).map(parse).collect()
 }
 
 #[test]
@@ -133,9 +128,8 @@ fn spool_of_a_lost_side_is_named_and_can_be_restored() {
         assert_eq!(split.restored_hash(&name, "east"), east_hash);
 
         let holds = backup.object_path("default/holds");
-        let has_reason =
-            |key: &String| std::fs::read_to_string(holds.join(key)).unwrap().contains("-50000");
-        assert!(files_under(&holds).iter().any(has_reason), "the fork's start has no hold");
+        let has_reason = |hold: &Vec<u8>| String::from_utf8_lossy(hold).contains("-50000");
+        assert!(read_objects(&holds).values().any(has_reason), "the fork's start has no hold");
         backup.run(&["audit"]).assert_ok();
 
         let replica = format!("file://{}", backup.path("replica"));
@@ -189,7 +183,7 @@ fn stored_positions_follow_from_the_sums_and_survive_a_key_rotation() {
     });
     let deltas = backup.object_path("default/deltas");
     for round in 0..2 {
-        let merged = || files_under(&deltas).iter().filter(|key| key.contains("packs/")).count();
+        let merged = || super::segment_keys(&backup, "packs").len();
         let before = merged();
         let has_merged = || {
             put(&cluster, "key", 1);

@@ -11,6 +11,7 @@ use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember, free_port, initial_cluster};
 use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::process::{self, BackgroundProcess, CommandOutput, notice_text, run_to_exit};
+use etcdr_tests::trees::remove_tree;
 use etcdr_tests::{skip, versions};
 use serde_json::{Value, json};
 
@@ -32,7 +33,7 @@ fn restart_with(cluster: Cluster, replace_data: impl FnOnce(&TestMember)) -> Clu
     let members = cluster.members.clone();
     drop(cluster);
     wait_for_next_second();
-    std::fs::remove_dir_all(&members[0].data_dir).unwrap();
+    remove_tree(&members[0].data_dir).unwrap();
     replace_data(&members[0]);
     Cluster::from_members(versions::newest(), members, ClusterSettings::default())
 }
@@ -94,13 +95,13 @@ fn command_for_other_members_restores_the_same_side_of_a_reset() {
     for (name, keys) in [(before.as_str(), 6), ("now", 10)] {
         let first = backup.run_json(&[&["restore", name], &flags[..]].concat());
         assert_eq!(first["live_keys"], keys, "{name}");
-        std::fs::remove_dir_all(&dir).unwrap();
+        remove_tree(&dir).unwrap();
 
         let printed = first["plan"]["member_commands"][0]["command"].as_str().unwrap();
         let second = run_printed(&backup, printed);
         assert_eq!(second["live_keys"], keys, "{printed}");
         assert_eq!(reported_hash_kv(&second), reported_hash_kv(&first), "{printed}");
-        std::fs::remove_dir_all(&dir).unwrap();
+        remove_tree(&dir).unwrap();
     }
 
     // Both sides have revision 7.
@@ -125,7 +126,7 @@ fn pinned_name_is_found_in_a_secondary_repository() {
 
     let name = pinned_name(&backup, last);
     backup.run(&["copy", "--all", "--to", &replica]).assert_ok();
-    std::fs::remove_dir_all(backup.object_path("default/deltas")).unwrap();
+    remove_tree(backup.object_path("default/deltas")).unwrap();
     agents[0].config["repositories"] = json!([{ "name": "second", "url": replica, "copy": true }]);
     agents[0].write_config();
 

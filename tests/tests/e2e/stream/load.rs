@@ -16,6 +16,7 @@ use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::{Cluster, ClusterSettings};
 use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::s3::S3Server;
+use etcdr_tests::trees::remove_tree;
 use etcdr_tests::wording::wording;
 use etcdr_tests::workload::{Churn, Rng};
 use etcdr_tests::{rounds, versions};
@@ -189,7 +190,7 @@ fn assert_restored_hash(backup: &BackupFixture, revision: i64, live_hash: (u64, 
         );
     }
 
-    std::fs::remove_dir_all(dir).unwrap();
+    remove_tree(dir).unwrap();
     is_exact
 }
 
@@ -258,7 +259,7 @@ fn very_large_keys_values_and_transactions_are_restored() {
     for (name, revision, live_hash) in &cases {
         let receipt = restore_exact(&backup, &format!("@r{revision}"), &revision.to_string());
         assert_eq!(reported_hash_kv(&receipt), *live_hash, "{name}");
-        std::fs::remove_dir_all(backup.path(&format!("restored/{revision}"))).unwrap();
+        remove_tree(backup.path(&format!("restored/{revision}"))).unwrap();
     }
     backup.run(&["verify", "--stream", "--level", "semantic"]).assert_ok();
 }

@@ -7,7 +7,8 @@ use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::clock;
 use etcdr_tests::etcd::{Cluster, ClusterSettings};
 use etcdr_tests::fleet::{Agent, wait_until};
-use etcdr_tests::process::{CommandOutput, command, run_to_exit};
+use etcdr_tests::process::{CommandOutput, run_to_exit};
+use etcdr_tests::trees::{copy_tree, remove_tree, replace_with_copy};
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use serde_json::{Value, json};
@@ -26,13 +27,8 @@ type RollBack = fn(Cluster, &Path, &str) -> Cluster;
 fn roll_back_to_disk_copy(cluster: Cluster, disk: &Path, _: &str) -> Cluster {
     let members = cluster.members.clone();
     drop(cluster);
-    std::fs::remove_dir_all(&members[0].data_dir).unwrap();
-    copy_dir(disk, &members[0].data_dir);
+    replace_with_copy(disk, &members[0].data_dir);
     Cluster::from_members(versions::newest(), members, ClusterSettings::default())
-}
-
-fn copy_dir(from: &Path, to: &Path) {
-    run_to_exit(command("cp").arg("-r").args([from, to]), &[]).assert_ok();
 }
 
 fn put(cluster: &Cluster, value: &str, times: usize) {
@@ -62,7 +58,7 @@ fn data_from_before_and_after_rollback_is_never_mixed() {
         let disk = PathBuf::from(backup.path("disk"));
         backup.run(&["snapshot", "save", &file]).assert_ok();
         cluster.kill();
-        copy_dir(&cluster.members[0].data_dir, &disk);
+        copy_tree(&cluster.members[0].data_dir, &disk);
         cluster.start_member(0);
 
         put(&cluster, "lost", 20);
@@ -170,7 +166,7 @@ fn disk_rollback_is_detected_despite_identical_last_change() {
     wait_for_archive(&cluster, &agents);
     cluster.kill();
     let disk = PathBuf::from(backup.path("disk"));
-    copy_dir(&cluster.members[0].data_dir, &disk);
+    copy_tree(&cluster.members[0].data_dir, &disk);
     cluster.start_member(0);
 
     let deploy = |cluster: &Cluster, value: &str| {
@@ -226,7 +222,7 @@ fn lose_site(is_replica_configured: bool) -> LostSite {
     backup.run(&["copy", "--all", "--to", &replica]).assert_ok();
     agents[0].kill();
 
-    std::fs::remove_dir_all(backup.object_path("")).unwrap();
+    remove_tree(backup.object_path("")).unwrap();
     backup.run(&["init", "--recipient", &backup.recipient()]).assert_ok();
     let cluster = restore_with_etcdutl(cluster, &file);
     restart_agent(&mut agents[0], &backup, &cluster);
@@ -299,7 +295,7 @@ fn empty_cluster_with_same_id_does_not_hide_lost_cluster() {
 
     let members = cluster.members.clone();
     drop(cluster);
-    std::fs::remove_dir_all(&members[0].data_dir).unwrap();
+    remove_tree(&members[0].data_dir).unwrap();
     let cluster = Cluster::from_members(versions::newest(), members, ClusterSettings::default());
     agents[0].kill();
     restart_agent(&mut agents[0], &backup, &cluster);
@@ -352,7 +348,7 @@ fn agent_suggests_restore_of_last_change_after_each_loss() {
 
         agent.kill();
         drop(cluster);
-        std::fs::remove_dir_all(&dir).unwrap();
+        remove_tree(&dir).unwrap();
         cluster =
             Cluster::from_members(versions::newest(), members.clone(), ClusterSettings::default());
         restart_agent(agent, &backup, &cluster);
@@ -370,7 +366,7 @@ fn agent_suggests_restore_of_last_change_after_each_loss() {
 
         agent.kill();
         drop(cluster);
-        std::fs::remove_dir_all(&dir).unwrap();
+        remove_tree(&dir).unwrap();
         backup
             .run(&["restore", &name, "--data-dir", dir.to_str().unwrap(), "--name", "m0"])
             .assert_ok();

@@ -11,9 +11,10 @@ use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::s3::{RequestFilter, S3Server};
+use etcdr_tests::trees::{remove_tree, replace_with_copy};
+use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use etcdr_tests::workload::Rng;
-use etcdr_tests::{process, versions};
 use hyper::{Method, StatusCode};
 use serde_json::Value;
 
@@ -45,14 +46,6 @@ pub(crate) fn build_merged_archive() -> (BackupFixture, Cluster, i64) {
     let last = wait_for_archive(&cluster, &agents);
     agents[0].kill();
     (backup, cluster, last)
-}
-
-/// Replaces the directory `to` with a copy of `from`.
-pub(crate) fn replace_with_copy(from: &Path, to: &Path) {
-    let _ = std::fs::remove_dir_all(to);
-    let from = from.display().to_string();
-    let to = to.display().to_string();
-    process::run(Path::new("cp"), &["-a", &from, &to]).assert_ok();
 }
 
 /// Returns the segment with `range` of its header replaced by `text`.
@@ -566,7 +559,7 @@ fn point_in_time_is_restored_from_replica() {
     let again = backup.run_json(&["copy", "--all", "--to", &replica]);
     assert_eq!(again["changes"]["segments"], 0, "{again}");
 
-    std::fs::remove_dir_all(backup.object_path("")).unwrap();
+    remove_tree(backup.object_path("")).unwrap();
     let dir = backup.path("restored/second");
     let flags = ["--repository", &replica, "restore", "now", "--data-dir", &dir, "--name", "m0"];
     let receipt = backup.run_json(&[&flags[..], &["--bump-revision", "0"]].concat());
@@ -599,7 +592,7 @@ fn folded_snapshot_survives_loss_of_change_archive() {
         "{text}"
     );
 
-    std::fs::remove_dir_all(backup.object_path("default/deltas")).unwrap();
+    remove_tree(backup.object_path("default/deltas")).unwrap();
     assert!(kinds().iter().all(|kind| kind == "snapshot"), "{:?}", kinds());
     assert_eq!(reported_hash_kv(&restore_exact(&backup, &id, "folded")), live_hash);
     assert_eq!(

@@ -76,3 +76,12 @@ fn only_durable_syncs_files() {
     assert_no_findings(apply_rule(sources, sync_findings));
     assert_eq!(sync_findings("operations/src/x.rs", "File::open(dir)?.sync_all()").len(), 1);
 }
+
+/// `remove_dir_all` fails if a running process adds a file meanwhile.
+#[test]
+fn tests_remove_directories_with_remove_tree() {
+    let mut sources = read_files("tests", ".rs");
+    sources.retain(|(path, _)| !path.starts_with("tests/src/bin/"));
+    let findings = |path: &str, text: &str| name_findings(path, text, &["remove_dir_all"]);
+    assert_no_findings(apply_rule(sources, findings));
+}

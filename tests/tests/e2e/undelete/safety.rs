@@ -8,6 +8,7 @@ use std::fs;
 use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::fleet::wait_until;
+use etcdr_tests::trees::remove_tree;
 use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::{Value, json};
@@ -178,7 +179,7 @@ fn cluster_that_restarted_empty_is_not_the_source() {
     put(&cluster, "/b", "2");
     backup.save();
     cluster.kill();
-    fs::remove_dir_all(&cluster.members[0].data_dir).unwrap();
+    remove_tree(&cluster.members[0].data_dir).unwrap();
     cluster.start_member(0);
 
     // The new values have the same keys, sizes and revisions as the old ones.

@@ -3,6 +3,7 @@
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::gateway::encode_base64;
+use etcdr_tests::trees::remove_tree;
 use etcdr_tests::used::{
     self, Compression, KeyspaceState, UsedDatabase, block_on, namespace_prefix, object_key,
 };
@@ -17,7 +18,7 @@ fn restored_state(backup: &BackupFixture, version: &EtcdVersion, source: &[&str]
     let members = one_member_layout(backup);
     restore(backup, source, &members, &["--bump-revision", "0"]);
     let state = KeyspaceState::read(&boot_restored(version, members));
-    std::fs::remove_dir_all(backup.path("restored")).unwrap();
+    remove_tree(backup.path("restored")).unwrap();
     state
 }
 

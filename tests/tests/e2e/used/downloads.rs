@@ -4,9 +4,9 @@ use std::fmt::Write as _;
 
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::downloads::count_downloads;
-use etcdr_tests::fleet::wait_until;
 use etcdr_tests::namespaces;
 use etcdr_tests::process::{BackgroundProcess, wrap_command};
+use etcdr_tests::trees::remove_tree;
 
 use self::Access::{Reads, Writes};
 use self::Disk::{Ample, NoTempDir, OneCopy};
@@ -170,8 +170,7 @@ fn run_command(
     }
 
     let code = process.wait();
-    // The etcd of a killed drill may still be writing.
-    wait_until("an empty directory", || std::fs::remove_dir_all(&out_dir).is_ok(), String::new);
+    remove_tree(&out_dir).unwrap();
     let error = || format!("exit code {code}: {:.500}", process.log());
     (bytes, (!matches!(code, 0 | 3)).then(error))
 }
