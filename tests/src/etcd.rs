@@ -26,6 +26,14 @@ pub struct ClusterSettings {
 }
 
 impl ClusterSettings {
+    /// Returns the settings for a single member that will get peers. With the short election
+    /// timeout of other single members, it would step down whenever its peers stall for 200 ms.
+    #[must_use]
+    pub fn growing() -> Self {
+        let etcd_defaults = ["--heartbeat-interval=100", "--election-timeout=1000"];
+        Self { server_args: etcd_defaults.map(str::to_owned).into(), ..Self::default() }
+    }
+
     /// Returns settings that require clients to present a certificate issued by the CA of `certs`.
     #[must_use]
     pub fn mutual_tls(certs: &Certs) -> Self {
@@ -372,11 +380,23 @@ impl Cluster {
         self.wait_until_ready();
     }
 
-    /// Adds a member to the running cluster and starts it.
+    /// Waits until the leader has appended the cluster version to the Raft log, which happens some
+    /// time after its election. A new member cannot join before that.
+    ///
+    /// # Panics
+    /// Panics if the version is not set in time.
+    pub fn wait_for_cluster_version(&self) {
+        let is_set = poll_for_a_minute(|| self.metric(0, "etcd_cluster_version", &[]) > 0.0);
+        assert!(is_set, "the cluster has no version:\n{}", self.log());
+    }
+
+    /// Adds a member to the running cluster and starts it. See [`ClusterSettings::growing`].
     ///
     /// # Panics
     /// Panics if etcd keeps rejecting the member, or the cluster does not become ready.
     pub fn add_member(&mut self, member: TestMember) {
+        self.wait_for_cluster_version();
+
         let add = ["member", "add", &member.name, "--peer-urls", &member.peer_url];
         // etcd rejects the request until the members have been connected for a few seconds.
         let is_added = poll_for_a_minute(|| self.ctl_at(self.endpoint(), &add).code == 0);

@@ -299,9 +299,24 @@ impl BackgroundProcess {
         drop(self.child.wait());
     }
 
-    /// Sends the signal `name`, such as `INT`, to the process.
+    /// Sends the signal `name`, such as `INT`, to the process. After `STOP`, waits until the
+    /// process is suspended, because its threads run until one of them has received the signal.
     pub fn signal(&self, name: &str) {
         send_signal(self.id(), name).assert_ok();
+
+        let start = Instant::now();
+        while name == "STOP" && self.has_active_thread() {
+            assert!(start.elapsed() < PROCESS_TIMEOUT, "not suspended:\n{}", self.log());
+            thread::sleep(Duration::from_millis(1));
+        }
+    }
+
+    fn has_active_thread(&self) -> bool {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", self.id()));
+        threads.into_iter().flatten().flatten().any(|thread| {
+            let stat = std::fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
+            stat.rsplit_once(") ").is_some_and(|(_, state)| state.starts_with(['R', 'S', 'D']))
+        })
     }
 }
 

@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::clock::shifted_clock_env;
-use etcdr_tests::etcd::TestMember;
+use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
 use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::process::run_to_exit;
 use etcdr_tests::s3::{RequestFilter, S3Server};
 use etcdr_tests::versions;
 use serde_json::Value;
 
-use crate::{boot_restored, one_member_cluster, one_member_layout, restore};
+use crate::{one_member_cluster, one_member_layout, restore};
 use history::History;
 
 /// Plans a restore of `name`, and returns the exit code and the codes of the notices.
@@ -108,7 +108,8 @@ fn members_that_stored_different_raft_indexes_are_one_lineage() {
     let members = one_member_layout(&backup);
     restore(&backup, &[&backup.save()], &members, &[]);
 
-    let mut cluster = boot_restored(versions::oldest(), members);
+    let mut cluster =
+        Cluster::from_members(versions::oldest(), members, ClusterSettings::growing());
     cluster.add_member(TestMember::new("second", backup.path("second").into()));
     for _ in 0..40 {
         cluster.ctl(&["alarm", "list"]);

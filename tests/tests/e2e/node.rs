@@ -82,8 +82,8 @@ fn wait_for_member_id(node: &Node) -> u64 {
 /// Waits until the member has applied the cluster version, which the leader sets some time after
 /// its election.
 #[track_caller]
-fn wait_for_cluster_version(node: &Node, minor: &str) {
-    let port = node.client_url.rsplit(':').next().unwrap().parse().unwrap();
+pub(crate) fn wait_for_cluster_version(endpoint: &str, minor: &str) {
+    let port = endpoint.rsplit(':').next().unwrap().parse().unwrap();
     let response = || etcdr_tests::fleet::http_get(port, "/version").1;
     let expected = format!(r#""etcdcluster":"{minor}."#);
     wait_until("the cluster version is set", || response().contains(&expected), response);
@@ -348,7 +348,7 @@ fn members_restart_before_the_cluster_version_is_decided() {
         let mut nodes = Node::new_cluster(&backup, version, &["a", "b", "c"]);
         nodes[..2].iter_mut().for_each(|node| node.start(&backup));
         nodes[..2].iter().for_each(|node| wait_until_serving(version, node));
-        nodes[..2].iter().for_each(|node| wait_for_cluster_version(node, "3.0"));
+        nodes[..2].iter().for_each(|node| wait_for_cluster_version(&node.client_url, "3.0"));
 
         for node in &mut nodes[..2] {
             wait_for_member_id(node);
@@ -509,7 +509,7 @@ fn etcd_version_that_is_incompatible_with_the_data_is_not_started() {
     let new_version = versions::newest();
     let mut node = start_single_node(&backup, new_version);
     wait_for_member_id(&node);
-    wait_for_cluster_version(&node, &new_version.minor());
+    wait_for_cluster_version(&node.client_url, &new_version.minor());
     node.stop();
 
     if old_version.minor() == new_version.minor() {

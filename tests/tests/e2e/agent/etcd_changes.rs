@@ -122,7 +122,10 @@ fn agents_continue_when_a_member_is_removed_and_replaced() {
 #[ignore = "extended: slow"]
 fn membership_change_is_saved_by_one_agent_without_waiting_for_the_schedule() {
     let mut backup = BackupFixture::new();
-    let mut cluster = crate::one_member_cluster(&mut backup);
+    let dir = backup.dir().join("live");
+    let mut cluster =
+        Cluster::with_settings(versions::newest(), 1, &dir, ClusterSettings::growing());
+    backup.use_cluster(&cluster);
     let start_agent = |name: &str, endpoint: &str| {
         let mut agent = Agent::without_takeover(&backup, name, endpoint, "@yearly");
         agent.config["agent"]["log_level"] = "debug".into();

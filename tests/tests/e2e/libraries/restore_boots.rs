@@ -252,6 +252,8 @@ fn restored_cluster_supports_member_add_and_force_new_cluster(version: &EtcdVers
     let mut first_etcd = spawn_etcd(version, &first, only_first, &[]);
     first_etcd.wait_for("it serves", |etcd| etcd.get("any").is_some());
 
+    // A member cannot join a cluster that has no version yet.
+    crate::node::wait_for_cluster_version(&first_etcd.client, &version.minor());
     let added = first_etcd.ctl(&["member", "add", "b", "--peer-urls", &second.peer_url]);
     assert_eq!(added.code, 0, "{}", added.stderr);
     let both = [first.clone(), second.clone()];

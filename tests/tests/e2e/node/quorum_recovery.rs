@@ -189,9 +189,12 @@ fn recovery_restores_the_latest_archived_revision() {
         .assert_stderr(wording("node.needs-confirmation"));
     assert!(!preview.stderr.contains(wording("node.changes-excluded")), "{preview:?}");
 
+    // With a quorum, the restored cluster would save its own first snapshot.
+    [0, 2].into_iter().for_each(|index| nodes[index].process().signal("STOP"));
     let snapshot_count = backup.snapshot_ids().len();
     nodes[1].run_subcommand(&backup, &["recover", "--yes"]).assert_ok();
     assert_eq!(backup.snapshot_ids().len(), snapshot_count, "the moment is a snapshot already");
+    [0, 2].into_iter().for_each(|index| nodes[index].process().signal("CONT"));
 
     nodes.iter().for_each(|node| wait_until_serving(version, node));
     let cluster_ids: Vec<u64> = nodes.iter().map(|node| cluster_id(version, node)).collect();

@@ -185,8 +185,7 @@ fn start_member(
     let status = leader.ctl_json(&["endpoint", "status"]);
     let leader_id = format!("{:x}", status[0]["Status"]["leader"].as_u64().unwrap());
     // Adding the member costs the quorum, and it cannot join a cluster that has no version yet.
-    let has_version = || leader.metric(0, "etcd_cluster_version", &[]) > 0.0;
-    wait_until("the cluster version", has_version, || leader.log());
+    leader.wait_for_cluster_version();
     leader.ctl(&["member", "add", "m1", "--peer-urls", &joined.peer_url]);
     let members = format!("--initial-cluster={}", initial_cluster(&[restored, joined.clone()]));
     let cluster = start(&joined, &[&members, "--initial-cluster-state=existing"]);

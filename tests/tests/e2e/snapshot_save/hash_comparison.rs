@@ -28,6 +28,12 @@ fn compact_twice(cluster: &Cluster) -> Vec<i64> {
         revisions.push(revision);
     }
 
+    // A member that has yet to apply the second compaction would compute the hash instead.
+    let finished = "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds_count";
+    let have_compacted =
+        || (0..cluster.members.len()).all(|member| cluster.metric(member, finished, &[]) >= 2.0);
+    etcdr_tests::fleet::wait_until("all have compacted", have_compacted, String::new);
+
     let has_cached_hash = |endpoint: &String| {
         let args = ["endpoint", "hashkv", "--rev", &revisions[0].to_string()];
         cluster.ctl_at(endpoint, &args).code == 0

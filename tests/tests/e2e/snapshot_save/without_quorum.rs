@@ -74,6 +74,7 @@ fn save_from_learner_behaves_like_etcdctl(version: &EtcdVersion) {
 
     let client_url = format!("http://127.0.0.1:{}", free_port());
     let learner = TestMember::new("m9", PathBuf::from(backup.path("live/m9.etcd")));
+    cluster.wait_for_cluster_version();
     cluster.ctl(&["member", "add", "m9", "--learner", "--peer-urls", &learner.peer_url]);
     let all_members = [&cluster.members[..], std::slice::from_ref(&learner)].concat();
 

@@ -27,7 +27,7 @@ use super::stored_segments::{build_merged_archive, replace_in_header};
 use super::{
     archiving_agent, durable_revision, grant_lease, grant_lease_with_ttl, is_writer,
     lease_counts_by_ttl, mark_point_in_time, restore_exact, restore_with_etcdutl, segment_keys,
-    start_archiving, wait_for_archive, write_changes,
+    start_archiving, wait_for_archive, wait_for_next_flush, write_changes,
 };
 use crate::reported_hash_kv;
 
@@ -496,8 +496,13 @@ fn changes_are_spooled_while_repository_disk_is_unmounted() {
 
     swap_trees(&mount_point, &unmounted);
     std::fs::remove_dir(&unmounted).expect("an empty mount point");
-    let last = wait_for_archive(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
     assert_eq!(spooled_files(&backup), Vec::<String>::new());
+
+    // The hash depends on the compaction, which the last spooled segment may precede.
+    wait_for_next_flush(&agents[0]);
+    cluster.ctl(&["put", "/a", "mounted"]);
+    let last = wait_for_archive(&cluster, &agents);
     assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "now")), cluster.hash_kv(last)[0]);
     assert_eq!(backup.run_json(&["stream", "status"])["parts"].as_array().unwrap().len(), 1);
 }

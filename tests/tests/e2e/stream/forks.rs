@@ -12,7 +12,10 @@ use etcdr_tests::trees::{copy_tree, read_objects};
 use etcdr_tests::versions;
 
 use super::outages::{spooled_files, wait_for_spool};
-use super::{archiving_agent, durable_revision, restore_exact, start_archiving, wait_for_archive};
+use super::{
+    archiving_agent, durable_revision, restore_exact, segment_keys, start_archiving,
+    wait_for_archive,
+};
 use crate::reported_hash_kv;
 
 /// A cluster that has split in two. The east side's agent cannot reach the repository and has
@@ -183,7 +186,7 @@ fn stored_positions_follow_from_the_sums_and_survive_a_key_rotation() {
     });
     let deltas = backup.object_path("default/deltas");
     for round in 0..2 {
-        let merged = || super::segment_keys(&backup, "packs").len();
+        let merged = || segment_keys(&backup, "packs").len();
         let before = merged();
         let has_merged = || {
             put(&cluster, "key", 1);

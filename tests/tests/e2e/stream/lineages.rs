@@ -315,6 +315,7 @@ fn stray_timeline_record_does_not_stop_archiving() {
 /// Adds a learner and suspends it, which makes every check of the members take seconds.
 fn add_suspended_learner(backup: &BackupFixture, cluster: &Cluster) -> BackgroundProcess {
     let learner = TestMember::new("learner", backup.path("learner").into());
+    cluster.wait_for_cluster_version();
     cluster.ctl(&["member", "add", "learner", "--learner", "--peer-urls", &learner.peer_url]);
 
     let client_url = format!("http://127.0.0.1:{}", free_port());

@@ -370,6 +370,8 @@ fn spooled_changes_are_uploaded_despite_shorter_segment_of_another_agent() {
         || agents[0].log(),
     );
     agents[0].kill();
+    let has_segment = || durable_revision(&other_agent) >= Some(first);
+    wait_until("a short segment", has_segment, || other_agent.log());
     other_agent.kill();
 
     let name = format!("{first:020}.seg.zst.age");

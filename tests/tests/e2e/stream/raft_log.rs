@@ -45,6 +45,7 @@ fn agents_saves_and_status_append_nothing_to_the_raft_log(version: &EtcdVersion)
     let mut backup = BackupFixture::new();
     let cluster = Cluster::new(version, 1, backup.path("live").as_ref());
     backup.use_cluster(&cluster);
+    cluster.wait_for_cluster_version();
     let lease = super::grant_lease(&cluster);
     let before = raft_index(&cluster);
 
