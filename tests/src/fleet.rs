@@ -46,7 +46,8 @@ impl Agent {
             "etcd": {"endpoint": endpoint},
             "repository": {"url": fixture.repository, "retry_for": "3s"},
             "schedules": [{"name": "often", "cron": cron}],
-            "capture": {"retry_pause": "200ms"},
+            // At the default priority, other tests can starve the agent until its requests expire.
+            "capture": {"retry_pause": "200ms", "nice": 0},
             "maintenance": {"every": "2s"},
             "agent": {
                 "name": name,

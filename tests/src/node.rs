@@ -65,6 +65,7 @@ impl Node {
             "etcd": {"endpoint": client},
             "repository": {"url": fixture.repository, "retry_for": "3s"},
             "schedules": [{"name": "yearly", "cron": "0 0 1 1 *", "on_start": "wait"}],
+            "capture": {"nice": 0},
             "maintenance": {"every": "2s"},
             "agent": {
                 "name": name,

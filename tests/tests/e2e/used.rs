@@ -145,8 +145,6 @@ fn database_path(cluster: &Cluster) -> PathBuf {
 /// Starts an agent, and waits until it has stored its base snapshot.
 fn start_agent(backup: &BackupFixture, cluster: &Cluster) -> [Agent; 1] {
     let mut agent = archiving_agent(backup, "one", cluster.endpoint());
-    // At a lower priority, the snapshot would wait for the other tests.
-    agent.config["capture"]["nice"] = 0.into();
     agent.config["agent"]["takeover"] = "60s".into();
     agent.write_config();
     agent.start(backup);

@@ -32,6 +32,7 @@ mod timing {
             Agent::new(&backup, "polite", &format!("http://{}", proxy.address), "@yearly");
         agent.config["etcd"]["metrics_url"] = format!("http://127.0.0.1:{}", free_port()).into();
         agent.config["capture"] = json!({
+            "nice": 0,
             "rate_limit": "2MiB",
             "back_off": {"latency": "500ms", "every": "200ms", "max_pause": "3s"},
         });

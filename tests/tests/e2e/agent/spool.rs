@@ -48,6 +48,7 @@ mod timing {
         let spool_dir = backup.path("small");
         agent.config["schedules"] = json!([]);
         agent.config["capture"] = json!({
+            "nice": 0,
             "retries": 0, "max_hold": "90s", "back_off": {"enabled": false},
             "spool": {"directory": spool_dir, "max_size": "60MiB"},
         });

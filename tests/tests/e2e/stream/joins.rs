@@ -32,7 +32,6 @@ fn start_writer(backup: &mut BackupFixture, interval: &str) -> (Cluster, [Agent;
         let mut agent = archiving_agent(backup, &format!("a{member}"), &cluster.endpoints[member]);
         agent.config["stream"]["interval"] = interval.into();
         agent.config["stream"]["prove"] = "1h".into();
-        agent.config["capture"]["nice"] = 0.into();
         agent.config["agent"]["takeover"] = "30s".into();
         agent.write_config();
         agent
