@@ -10,6 +10,7 @@ use crate::backup::BackupFixture;
 use crate::etcd::free_port;
 use crate::fleet::wait_until;
 use crate::process::{BackgroundProcess, CommandOutput, send_signal, wrap_command};
+use crate::trees::remove_tree;
 use crate::versions::EtcdVersion;
 
 /// An `etcdr node` process and its configuration. Dropping it kills etcdr and its etcd.
@@ -64,6 +65,7 @@ impl Node {
             "etcd": {"endpoint": client},
             "repository": {"url": fixture.repository, "retry_for": "3s"},
             "schedules": [{"name": "yearly", "cron": "0 0 1 1 *", "on_start": "wait"}],
+            "capture": {"nice": 0},
             "maintenance": {"every": "2s"},
             "agent": {
                 "name": name,
@@ -204,7 +206,7 @@ impl Node {
         let supervisor = self.process.as_ref().expect("the node was started");
         supervisor.signal("STOP");
         self.kill_etcd();
-        std::fs::remove_dir_all(self.data_dir()).expect("a data directory");
+        remove_tree(self.data_dir()).expect("a data directory");
         supervisor.signal("CONT");
     }
 

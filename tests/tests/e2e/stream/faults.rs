@@ -14,6 +14,7 @@ use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::process::{CommandOutput, notice_text};
 use etcdr_tests::proxy::{Fault, Proxy};
 use etcdr_tests::s3::S3Server;
+use etcdr_tests::trees::{remove_tree, swap_trees};
 use etcdr_tests::wording::{wording, wording_with};
 use etcdr_tests::workload::Rng;
 use etcdr_tests::{rounds, versions};
@@ -26,7 +27,7 @@ use super::stored_segments::{build_merged_archive, replace_in_header};
 use super::{
     archiving_agent, durable_revision, grant_lease, grant_lease_with_ttl, is_writer,
     lease_counts_by_ttl, mark_point_in_time, restore_exact, restore_with_etcdutl, segment_keys,
-    start_archiving, wait_for_archive, write_changes,
+    start_archiving, wait_for_archive, wait_for_next_flush, write_changes,
 };
 use crate::reported_hash_kv;
 
@@ -476,8 +477,8 @@ fn changes_are_spooled_while_repository_disk_is_unmounted() {
 
     let mount_point = backup.path("repository");
     let unmounted = backup.path("away");
-    std::fs::rename(&mount_point, &unmounted).unwrap();
-    std::fs::create_dir(&mount_point).unwrap();
+    std::fs::create_dir(&unmounted).unwrap();
+    swap_trees(&mount_point, &unmounted);
     let before = durable_revision(&agents[0]);
     (0..3).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
     wait_until("it waits", || !spooled_files(&backup).is_empty(), || agents[0].log());
@@ -493,10 +494,15 @@ fn changes_are_spooled_while_repository_disk_is_unmounted() {
     cluster.ctl(&["compaction", &cluster.revision().to_string()]);
     wait_for_spool(&backup, &cluster, &agents[0]);
 
-    std::fs::remove_dir(&mount_point).unwrap();
-    std::fs::rename(&unmounted, &mount_point).unwrap();
-    let last = wait_for_archive(&cluster, &agents);
+    swap_trees(&mount_point, &unmounted);
+    std::fs::remove_dir(&unmounted).expect("an empty mount point");
+    wait_for_archive(&cluster, &agents);
     assert_eq!(spooled_files(&backup), Vec::<String>::new());
+
+    // The hash depends on the compaction, which the last spooled segment may precede.
+    wait_for_next_flush(&agents[0]);
+    cluster.ctl(&["put", "/a", "mounted"]);
+    let last = wait_for_archive(&cluster, &agents);
     assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "now")), cluster.hash_kv(last)[0]);
     assert_eq!(backup.run_json(&["stream", "status"])["parts"].as_array().unwrap().len(), 1);
 }
@@ -732,19 +738,19 @@ fn forged_timeline_record_is_ignored_with_public_key() {
     let now = || restore_exact(&backup, "now", "now")["plan"]["revision"].as_i64().unwrap();
     assert!(now() < last, "without a public key, everybody is believed");
 
-    std::fs::remove_dir_all(backup.path("restored/now")).unwrap();
+    remove_tree(backup.path("restored/now")).unwrap();
     backup.set_env("ETCDR_PUBLIC_KEY", &public);
     let now = || restore_exact(&backup, "now", "now")["plan"]["revision"].as_i64().unwrap();
     assert_eq!(now(), last);
 
     // A signature copied from another record does not make the forged record valid.
     forge(&backup, &format!("{record}.minisig"));
-    std::fs::remove_dir_all(backup.path("restored/now")).unwrap();
+    remove_tree(backup.path("restored/now")).unwrap();
     assert_eq!(now(), last);
 
     // Earlier versions did not sign timeline records. The signed segments carry the same
     // information.
     std::fs::remove_file(backup.object_path(&format!("{record}.minisig"))).unwrap();
-    std::fs::remove_dir_all(backup.path("restored/now")).unwrap();
+    remove_tree(backup.path("restored/now")).unwrap();
     assert_eq!(now(), last);
 }
