@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use etcdr_node::Client;
 use etcdr_operations::Error as OperationError;
+use etcdr_operations::capture::SaveOutcome;
 use etcdr_operations::settings::Settings;
 use etcdr_repository::{Error as RepositoryError, SnapshotName};
 use etcdr_schemas::manifest::Member;
@@ -42,13 +43,18 @@ pub(super) async fn watch_membership(shared: Arc<SharedState>, mut stop: watch::
         tracing::info!("the membership changed; taking a snapshot to save the member list");
         match capturing::take_snapshot_in_turn(&shared, &watcher.turn).await {
             Ok(saved) if saved.is_empty() => continue,
-            Ok(_) => watcher.record_saved(due),
-            Err(Error::Stopping) => {}
+            Ok(saved) if saved.iter().any(has_membership) => watcher.record_saved(due),
+            Ok(_) | Err(Error::Stopping) => {}
             Err(error) => shared.report_snapshot_failure(None, &error, true),
         }
         watcher.budget.spend(Instant::now());
         shared.repository_changed.notify_one();
     }
+}
+
+/// A save succeeds even if etcd answers neither the request for its status nor for its members.
+fn has_membership(saved: &SaveOutcome) -> bool {
+    saved.manifest.cluster_id.is_some() && !saved.manifest.members.is_empty()
 }
 
 /// The members of an etcd cluster that have started. The others have no data and cannot serve.
