@@ -219,7 +219,8 @@ fn snapshots_go_to_the_replica_during_a_primary_outage_and_are_copied_back() {
     let mut agents =
         ["a", "b"].map(|name| fixture.agent(name, "@every 4s", json!({"within": "3s"})));
     for agent in &mut agents {
-        agent.config["agent"]["takeover"] = json!("2s");
+        // A lock that is not renewed within half of this period is given up.
+        agent.config["agent"]["takeover"] = json!("8s");
         agent.write_config();
         agent.start(&fixture.backup);
     }
