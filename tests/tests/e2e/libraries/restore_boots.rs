@@ -26,6 +26,7 @@ use etcdr_tests::oracle::ClusterContents;
 use etcdr_tests::process::{BackgroundProcess, CommandOutput, command, run_to_exit};
 use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::test_each_version;
+use etcdr_tests::trees::remove_tree;
 use etcdr_tests::versions::{EtcdVersion, versions};
 use etcdr_tests::workload;
 use tempfile::TempDir;
@@ -223,7 +224,7 @@ fn members_form_a_cluster_only_if_restored_from_the_same_snapshot() {
         drop(servers);
 
         // Restore the second member again, from the same snapshot as the first.
-        fs::remove_dir_all(&members[1].data_dir).unwrap();
+        remove_tree(&members[1].data_dir).unwrap();
         assert_eq!(restore_member(&source.file, 1), cluster_ids[0]);
         let cluster = Cluster::from_members(version, members.to_vec(), ClusterSettings::default());
         let hashes = cluster.hash_kv(source.workload.revision);
@@ -251,6 +252,8 @@ fn restored_cluster_supports_member_add_and_force_new_cluster(version: &EtcdVers
     let mut first_etcd = spawn_etcd(version, &first, only_first, &[]);
     first_etcd.wait_for("it serves", |etcd| etcd.get("any").is_some());
 
+    // A member cannot join a cluster that has no version yet.
+    crate::node::wait_for_cluster_version(&first_etcd.client, &version.minor());
     let added = first_etcd.ctl(&["member", "add", "b", "--peer-urls", &second.peer_url]);
     assert_eq!(added.code, 0, "{}", added.stderr);
     let both = [first.clone(), second.clone()];
