@@ -3,6 +3,7 @@
 //! The repository is created by real saves. Each case injects one defect into a copy of it.
 
 mod runs;
+mod sharing;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
