@@ -10,6 +10,7 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, chown, symlink};
 use std::path::{Component, Path, PathBuf};
 
 use etcdr_repository::{FileContent, HostFile, Recipients, Repository};
+use etcdr_restore_engine::durable::create_dirs;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::file_watch::{self, Access};
 use etcdr_schemas::manifest::FilesArchive;
@@ -298,7 +299,7 @@ pub fn export(files: &[HostFile], directory: &Path) -> io::Result<()> {
 /// replaces an existing file.
 pub(crate) fn write(file: &HostFile, destination: &Path) -> io::Result<()> {
     if let Some(parent) = destination.parent() {
-        DirBuilder::new().recursive(true).mode(0o755).create(parent)?;
+        create_dirs(parent, 0o755)?;
     }
     let bytes = match &file.content {
         FileContent::Link(target) => return symlink(target, destination),

@@ -1,10 +1,11 @@
 //! Compares the planned files with those on this host, writes the changes, and reverts them.
 
-use std::fs::{self, Permissions};
+use std::fs;
 use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
+use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 
+use etcdr_restore_engine::durable::create_dirs;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::ExitCode;
 use serde_json::Value;
@@ -46,14 +47,9 @@ impl PlannedFile {
 
     /// Writes the file atomically. A text file keeps the owner and the mode that it has.
     pub(super) fn write(&self, service: Owner) -> io::Result<()> {
-        let is_missing = |directory: &&Path| !directory.exists();
-        let directories: Vec<_> = self.path.ancestors().skip(1).take_while(is_missing).collect();
-        for directory in directories.into_iter().rev() {
-            // The service must be able to enter it, whatever root's umask is.
-            fs::create_dir(directory)?;
-            fs::set_permissions(directory, Permissions::from_mode(0o755))?;
+        if let Some(parent) = self.path.parent() {
+            create_dirs(parent, 0o755)?;
         }
-
         let (mode, (uid, gid)) = match (self.kind, fs::metadata(&self.path)) {
             (FileKind::Secret, _) => (0o400, service),
             (FileKind::Program, _) => (0o755, (0, 0)),
