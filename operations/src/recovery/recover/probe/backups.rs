@@ -230,7 +230,7 @@ impl AvailableBackups {
             Some(drilled_at) => {
                 format!("The last successful drill ran at {}", drilled_at.format("%F %T UTC"))
             }
-            None => "No drill has tested these backups".to_owned(),
+            None => "No trusted drill report was found".to_owned(),
         });
 
         let manifest = repository.manifest(cluster, &snapshot_id).await?.manifest;
