@@ -1,4 +1,4 @@
-//! Measures the request cost and the lag of three agents (`ETCDR_BENCH_ONLY=standbys`).
+//! Measures the requests, downloads and lag of three agents (`ETCDR_BENCH_ONLY=standbys`).
 //!
 //! Three members receive five writes a second, and the agents sign and encrypt their changes into a
 //! bucket that is 50 ms away. The writing agent and its member are then frozen, like a host without
@@ -45,8 +45,10 @@ fn measure(interval: &str, duration: Duration) -> Value {
     let mut rng = Rng(1);
     write(cluster.endpoint(), Duration::from_secs(40), &mut rng);
 
-    drop(bucket.take_log());
+    drop((bucket.take_log(), bucket.take_sent_bytes()));
     let writes = write(cluster.endpoint(), duration, &mut rng);
+    let gigabytes =
+        bucket.take_sent_bytes() as f64 / 1e9 * SECONDS_PER_MONTH / duration.as_secs_f64();
     let price = |request: &LoggedRequest| match request.operation.as_str() {
         "DELETE" | "BATCH" => 0.0,
         "GET" | "HEAD" => S3_PRICES_USD[1] / 1000.0,
@@ -74,7 +76,7 @@ fn measure(interval: &str, duration: Duration) -> Value {
     }
 
     let result = json!({
-        "interval": interval, "dollars_a_month": dollars,
+        "interval": interval, "dollars_a_month": dollars, "downloaded_gb_a_month": gigabytes,
         "lag_p99": lag, "takeover_lags": takeover_lags,
     });
     println!("{result}");
