@@ -200,7 +200,12 @@ fn build_service(root: PathBuf) -> S3Service {
     builder.build()
 }
 
-fn tls_acceptor(pair: &CertKeyPair) -> TlsAcceptor {
+/// Returns an acceptor that presents this certificate.
+///
+/// # Panics
+/// Panics if the files cannot be used.
+#[must_use]
+pub fn tls_acceptor(pair: &CertKeyPair) -> TlsAcceptor {
     let chain = CertificateDer::pem_file_iter(&pair.cert).expect("a certificate file");
     let chain = chain.collect::<Result<Vec<_>, _>>().expect("certificates");
     let key = PrivateKeyDer::from_pem_file(&pair.key).expect("a key");

@@ -19,6 +19,7 @@ mod network_partitions;
 mod pause;
 mod pod_commands;
 mod quorum_loss;
+mod rotation;
 mod scheduled_drills;
 mod scheduling;
 mod silent_failures;
