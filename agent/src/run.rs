@@ -255,10 +255,9 @@ pub(crate) async fn run_reporting_upkeep(
         store_monitor::PrimaryRepositoryState::wrap_observer(start.observer);
     let wait_observer = Arc::clone(&observer);
     let watch = StoreWatch::new(move |wait| wait_observer(&Event::StoreWait(wait.clone())));
-    let settings = Settings { watch, ..start.settings };
 
     let shared = Arc::new(SharedState {
-        settings: channel::Sender::new(Arc::new(settings)),
+        settings: channel::Sender::new(Arc::new(Settings { watch, ..start.settings })),
         identity: AgentIdentity { instance_id: start.instance, name: start.name },
         tool_version: start.tool_version,
         clock: start.clock,

@@ -118,16 +118,10 @@ pub(super) async fn prepare_audit(
     };
 
     let settings = template.settings.clone();
-    let earlier_pass = history.archive_passes.remove(&settings.level);
+    let earlier = history.archive_passes.remove(&settings.level);
     let schedule = schedule.map(|schedule| (schedule, &history.damaged_segments));
-    let segments = SegmentQueue::new(
-        headers,
-        &needs,
-        &settings,
-        earlier_pass,
-        last_report_number > 0,
-        schedule,
-    );
+    let is_resumed = last_report_number > 0;
+    let segments = SegmentQueue::new(headers, &needs, &settings, earlier, is_resumed, schedule);
     let baseline = MetadataAudit {
         report_template: template,
         settings,
