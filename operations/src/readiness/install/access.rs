@@ -114,7 +114,7 @@ fn find_named_files(value: &Value, found: &mut Vec<PathBuf>) {
         Value::Object(map) => map.values().for_each(|it| find_named_files(it, found)),
         Value::Array(items) => items.iter().for_each(|it| find_named_files(it, found)),
         Value::String(it) if it.starts_with('/') && Path::new(it).is_file() => {
-            found.push(it.into())
+            found.push(it.into());
         }
         _ => {}
     }
