@@ -1,6 +1,6 @@
 # The configuration of etcdr-prune.service. For a bucket, use a host that runs no agent, so that an
 # attacker who compromises an etcd host cannot delete the backups.
-# See docs/how-to/back-up-systemd.md for the steps and docs/config.md for all settings.
+# See docs/how-to/drill-every-night.md for the steps and docs/config.md for all settings.
 cluster: prod
 repository:
   url: s3://backups/etcd
