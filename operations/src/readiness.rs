@@ -6,4 +6,5 @@
 
 pub mod doctor;
 pub mod drill;
+mod host_role;
 pub mod install;

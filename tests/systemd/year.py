@@ -304,6 +304,13 @@ def check_refused_installations():
         """cd /shared; etcdr keygen --dir other; cp -r keys old; rm old/drill.*
         printf '#!/bin/sh\\necho etcd Version: 3.3.0' | install -D /dev/stdin /opt/old/etcd""",
     )
+    # On an etcd host, a file that could be a prune's does not hide that etcd is down.
+    minimal = "repository: {url: s3://backups/etcd, credentials_file: /shared/admin.env}\nretention: {keep_last: 9}"
+    (SHARED / "minimal.yaml").write_text(minimal)
+    run("e3", "systemctl stop etcd")
+    for host, codes in (("e3", [1]), (UPKEEP_HOST, [0, 3])):
+        run(host, "etcdr config check --config /shared/minimal.yaml", codes)
+    run("e3", "systemctl start etcd")
     check_no_change([(install, 21, "runs etcd"), (f"{install} --tasks audit", 21, "runs an agent")], "e1")
     check_no_change([
         (UPKEEP, 0, "keep_hourly 48"),
@@ -356,6 +363,7 @@ def upkeep_changes():
         (f"{UPDATE_UPKEEP} --cluster other", 64, "would lose"),
         (f"{UPDATE_UPKEEP} --credentials admin.env {other}", 64, "would lose"),
         (f"{UPDATE_UPKEEP} --credentials prune.env", 1, "files are back"),
+        (INSTALL, 21, "upkeep uninstall"),
         ("etcdr upkeep uninstall", 0, "identity.txt"),
     ])
     run_night()

@@ -146,6 +146,7 @@ pub struct Context<'a> {
 /// later if the agent does not start or save. An update is then reverted, and an installation
 /// continues with the same request.
 pub async fn run(request: &Request, context: &Context<'_>) -> Result<InstallReport, Error> {
+    upkeep::check_absent()?;
     let host = &Box::pin(probe::read_host(request, context)).await?;
     let text = configuration::agent_configuration(request, host)?;
     let config = configuration::parse(&text)?;

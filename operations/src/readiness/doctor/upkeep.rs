@@ -6,13 +6,15 @@ use etcdr_schemas::report::{Checked, UpkeepTask};
 
 use super::ConfigChecker;
 use crate::Error;
+use crate::readiness::host_role::find_member;
 use crate::setup::settings::Settings;
 
 /// Returns the only task of this host, or `None` if the host may take backups.
 pub(super) async fn detect_task(settings: &Settings) -> Option<UpkeepTask> {
     let task = configured_task(&settings.config)?;
     // An agent with only default settings can share its file with `prune`.
-    let has_member = task == UpkeepTask::Prune && query_etcd(settings).await.is_ok();
+    let has_member = task == UpkeepTask::Prune
+        && (find_member("").await.is_some() || query_etcd(settings).await.is_ok());
     (!has_member).then_some(task)
 }
 

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use etcdr_schemas::ClusterName;
 use etcdr_schemas::report::{UpkeepInstallReport, UpkeepTask};
+use etcdr_schemas::{ClusterName, ExitCode};
 
 use super::changes::Changes;
-use super::error::{during, failure};
+use super::error::{during, failure, refusal};
 use super::storage::{COPIED_FILES, ENVIRONMENT_PATH};
 use super::units::{Program, unit_path};
 use super::{Context, probe, removal};
@@ -85,6 +85,13 @@ pub async fn uninstall(
 ) -> Result<UpkeepInstallReport, Error> {
     let result = remove_tasks(tasks, is_confirmed, context).await;
     result.map_err(|error| during("uninstall the upkeep", error))
+}
+
+/// Refuses an agent on this host if it has a task, whose units and secrets the agent would share.
+pub(super) fn check_absent() -> Result<(), Error> {
+    let Some(task) = Task::installed().pop() else { return Ok(()) };
+    let next = "Move the task to a host without etcd, and run `etcdr upkeep uninstall` here.";
+    Err(refusal(ExitCode::NotCovered, format!("this host runs the nightly {task}"), next))
 }
 
 async fn install_tasks(

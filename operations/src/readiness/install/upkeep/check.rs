@@ -13,9 +13,9 @@ use etcdr_schemas::{EtcdVersion, ExitCode};
 use super::plan::{ETCD_ADVICE, TaskPlan};
 use super::task::{CONFIG, REPOSITORY_ID, Task};
 use crate::Error;
-use crate::kubernetes::kubeadm::MANIFESTS;
 use crate::management::prune::{self, Mode, Rules};
 use crate::readiness::doctor;
+use crate::readiness::host_role::{find_member, is_in_use};
 use crate::readiness::install::Context;
 use crate::readiness::install::changes::{FileKind, PlannedFile, read_existing};
 use crate::readiness::install::error::refusal;
@@ -23,7 +23,6 @@ use crate::readiness::install::store::report_checks;
 use crate::readiness::install::units::AGENT_UNIT;
 use crate::setup::settings::Settings;
 use crate::setup::trust::memory::Memory;
-use crate::systemd::{UnitProblem, UnitSearch, run_program};
 
 /// The directories that the sandbox of the units hides.
 const HIDDEN_DIRS: [&str; 4] = ["/home", "/root", "/tmp", "/var/tmp"];
@@ -105,33 +104,6 @@ pub(super) async fn check_task(
         ],
     };
     Ok((id_file, lines))
-}
-
-async fn is_in_use(unit: &str) -> bool {
-    run_program("systemctl", &["is-active", unit]).await.is_ok()
-        || run_program("systemctl", &["is-enabled", unit]).await.is_ok()
-}
-
-/// Returns the static pod or the unit that runs etcd. A package's disabled unit does not count.
-async fn find_member(host_name: &str) -> Option<String> {
-    let pod = Path::new(MANIFESTS).join("etcd.yaml");
-    if pod.exists() {
-        return Some(pod.display().to_string());
-    }
-    let search = UnitSearch { name: None, data_dir: None, endpoint: None };
-    let units = match search.find_on_host(host_name) {
-        Ok(unit) => Vec::from_iter(unit.map(|unit| unit.name)),
-        Err(UnitProblem::Ambiguous(units)) => units,
-        Err(UnitProblem::Unusable { unit, .. }) => vec![unit],
-    };
-    // The etcd of a running drill is no member.
-    let units = units.into_iter().filter(|unit| !unit.contains("etcdr-drill"));
-    for unit in units.chain(["etcd.service", "etcdr-node.service"].map(Into::into)) {
-        if is_in_use(&unit).await {
-            return Some(unit);
-        }
-    }
-    None
 }
 
 /// Returns the oldest etcd version of the drill that is at least the minor version of `newest`.
