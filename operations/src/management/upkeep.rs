@@ -354,7 +354,7 @@ mod tests {
         config.drills.cron = Some("@daily".to_owned());
         let notes = notes(&Upkeep::default(), &config, NOW);
         let commands: Vec<_> = notes.iter().map(|note| note.message().commands().count()).collect();
-        assert_eq!(commands, [0, 1, 0]);
+        assert_eq!(commands, [0, 2, 0]);
     }
 
     #[test]
