@@ -103,6 +103,7 @@ macro_rules! subcommands {
 subcommands! {
     Agent = "agent", ["agent"];
     AgentDefragment = "agent.defragment", ["agent", "defragment"];
+    AgentInstall = "agent.install", ["agent", "install"];
     AgentResume = "agent.resume", ["agent", "resume"];
     Audit = "audit", ["audit"];
     Completions = "completions", ["completions"];

@@ -54,7 +54,7 @@ impl ConfigChecker<'_> {
         let config = &self.settings.config;
         if !config.has_etcd() || config.etcd == Config::default().etcd {
             let name = task.name();
-            let detail = format!("not needed for `etcdr {name}`; backups were not checked");
+            let detail = format!("not needed for the {name}; backups were not checked");
             self.record_skipped("etcd.connect", &detail);
         } else {
             match query_etcd(self.settings).await {

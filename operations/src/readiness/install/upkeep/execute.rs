@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 
 use chrono::{DateTime, Utc};
-use etcdr_schemas::NoticeKind;
 use etcdr_schemas::report::{UpkeepOutcome, UpkeepTask};
+use etcdr_schemas::{NoticeKind, Subcommand, message};
 
 use super::plan::TaskPlan;
 use super::task::{CONFIG, Task, UNCONFIRMED, UPKEEP_DIR};
@@ -140,10 +140,12 @@ async fn confirm_report(
         ));
     };
     if run.outcome == UpkeepOutcome::Warnings {
-        let text = format!(
-            "the {task} passed with warnings. To see them, run `etcdr {task} --last --config {}`",
-            task.file(CONFIG).display()
-        );
+        let command =
+            if task.0 == UpkeepTask::Drill { Subcommand::Drill } else { Subcommand::Audit };
+        let text = message![
+            format!("the {task} passed with warnings. To see them, run "),
+            command.args(["--last", "--config"]).value(task.file(CONFIG).display())
+        ];
         (context.on_event)(Event::Notice(&NoticeKind::AgentInstallCheck.with(text)));
     }
     Ok(())

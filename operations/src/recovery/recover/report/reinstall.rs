@@ -11,8 +11,7 @@ use crate::support::yaml_edit::get;
 /// the one that the recovery `used`.
 pub(crate) fn reinstall_instruction(restored: &Value, used: &Config) -> RecoverInstruction {
     let has = |key: &str| !get(restored, key).is_null();
-    let mut command =
-        Subcommand::Agent.args(["install", "--repository"]).value(&used.repository.url);
+    let mut command = Subcommand::AgentInstall.args(["--repository"]).value(&used.repository.url);
     if used.cluster != Config::default().cluster {
         command = command.args(["--cluster"]).value(&used.cluster);
     }
