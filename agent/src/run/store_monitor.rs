@@ -354,6 +354,12 @@ async fn summarize_repository(
     )
     .await;
 
+    // These checks tolerate storage errors, but the summary ends an outage that began during them.
+    let is_down = shared.primary_repository_state.down_since.borrow().is_some();
+    if is_down {
+        settings.open().await?;
+    }
+
     let snapshots = objects.ids.len() as u64;
     let images = objects.image_bytes();
     let deleted = cache.deleted_snapshots.clone();

@@ -14,6 +14,7 @@ use chrono::{DateTime, Utc};
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::fleet::{Agent, snapshots_by_tick, wait_until};
+use etcdr_tests::memory_bucket::{self, MemoryBucket};
 use etcdr_tests::s3::S3Server;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
@@ -141,6 +142,37 @@ fn long_storage_outage_costs_only_the_runs_scheduled_during_it() {
         "nothing was missed: {first}"
     );
     assert!(agent.process().is_running(), "{}", agent.log());
+}
+
+#[test]
+#[ignore = "extended: slow"]
+fn listing_that_began_before_an_outage_does_not_end_it() {
+    let bucket = MemoryBucket::start();
+    let mut backup = BackupFixture::with_repository(memory_bucket::URL, &bucket.env());
+    let cluster = crate::one_member_cluster(&mut backup);
+    let mut agent = Agent::without_takeover(&backup, "one", cluster.endpoint(), "@every 3s");
+    agent.config["schedules"][0]["on_start"] = "wait".into();
+    agent.config["repository"]["retry_for"] = "10s".into();
+    agent.write_config();
+
+    // The outage starts when the listing reaches the change archive, where it keeps retrying.
+    let denied = (403, "AccessDenied");
+    let mut is_down = false;
+    bucket.contents().refusal = Some(Box::new(move |_, key| {
+        let is_archive = key.contains("deltas");
+        is_down |= is_archive;
+        is_down.then_some(if is_archive { (503, "SlowDown") } else { denied })
+    }));
+    agent.start(&backup);
+    agent.wait_until_listening();
+    wait_until("an attempt fails", || !failed_attempts(&agent).is_empty(), || agent.log());
+
+    bucket.contents().refusal = Some(Box::new(move |_, _| Some(denied)));
+    let has_failed_often = || {
+        assert_reports_outage(&agent, Duration::ZERO);
+        failed_attempts(&agent).len() >= ATTEMPTS_UNTIL_RARE_RETRIES
+    };
+    wait_until("more attempts fail", has_failed_often, || agent.log());
 }
 
 /// Asserts that every scheduled run has a single snapshot, and that the agent caught up on at most
