@@ -152,7 +152,8 @@ fn listing_that_began_before_an_outage_does_not_end_it() {
     let cluster = crate::one_member_cluster(&mut backup);
     let mut agent = Agent::without_takeover(&backup, "one", cluster.endpoint(), "@every 3s");
     agent.config["schedules"][0]["on_start"] = "wait".into();
-    agent.config["repository"]["retry_for"] = "10s".into();
+    // After a wait of ten seconds, any response counts as the end of the outage.
+    agent.config["repository"]["retry_for"] = "6s".into();
     agent.write_config();
 
     // The outage starts when the listing reaches the change archive, where it keeps retrying.
