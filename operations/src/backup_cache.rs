@@ -15,7 +15,7 @@ use etcdr_repository::{
     StoreFault,
 };
 use etcdr_restore_engine::mvcc::RowKey;
-use etcdr_schemas::lineage::RecordRange;
+use etcdr_schemas::lineage::{RecordRange, State};
 use etcdr_schemas::manifest::Image;
 use etcdr_schemas::stream::{HistoryId, HistoryRecord, SegmentHead};
 use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, Revision, SnapshotId};
@@ -177,6 +177,7 @@ pub(crate) struct ClusterBackupCache {
     merged_segments: BTreeMap<(HistoryId, Revision), Option<ListedSegment>>,
     timeline_records: BTreeMap<HistoryId, CachedRead<(HistoryRecord, bool)>>,
     manifests: BTreeMap<SnapshotId, CachedRead<LoadedManifest>>,
+    states: BTreeMap<SnapshotId, State>,
     snapshot_ids_by_name: BTreeMap<String, CachedRead<SnapshotId>>,
     segment_headers: BTreeMap<String, CachedRead<SegmentHead>>,
     prefetched_segments: BTreeMap<String, ListedSegment>,
@@ -208,6 +209,7 @@ impl ClusterBackupCache {
             merged_segments: BTreeMap::new(),
             timeline_records: BTreeMap::new(),
             manifests: BTreeMap::new(),
+            states: BTreeMap::new(),
             snapshot_ids_by_name: BTreeMap::new(),
             segment_headers: BTreeMap::new(),
             prefetched_segments: BTreeMap::new(),
@@ -251,7 +253,11 @@ impl ClusterBackupCache {
             ObjectContent::TimelineRecord(id, record) => {
                 drop(self.timeline_records.insert(id, record));
             }
-            ObjectContent::Manifest(id, manifest) => drop(self.manifests.insert(id, *manifest)),
+            ObjectContent::Manifest(id, loaded) => {
+                let saved = loaded.iter().filter(|it| it.manifest.source.member_id.is_some());
+                self.states.extend(saved.map(|it| (id, State::from_manifest(&it.manifest))));
+                self.manifests.insert(id, *loaded);
+            }
             ObjectContent::SnapshotIdForName(name, id) => {
                 drop(self.snapshot_ids_by_name.insert(name, id));
             }
@@ -319,6 +325,11 @@ impl ClusterBackupCache {
         id: &SnapshotId,
     ) -> Result<&CachedRead<LoadedManifest>, UncachedObjects> {
         self.manifests.get(id).ok_or_else(|| UncachedObjects(vec![ObjectRequest::Manifest(*id)]))
+    }
+
+    /// Returns the state of a snapshot, unless it was imported or its manifest is unusable.
+    pub(crate) fn state(&self, id: &SnapshotId) -> Result<Option<&State>, UncachedObjects> {
+        self.manifest(id).map(|_| self.states.get(id))
     }
 
     /// Returns the ID of the snapshot that `name` resolves to.

@@ -6,8 +6,9 @@
 //! lineage unless a break is proved.
 //!
 //! This is the part of the model of restorable data that needs no segments, so that name resolution
-//! can use it too: `timelines` adds the ends of the change archive, `losses` decides which ends
-//! raise an alarm, and `clusters` whether `latest` is ambiguous.
+//! can use it too: [`evidence`] decides whether a state lies on a timeline, `timelines` adds the
+//! ends of the change archive, `losses` decides which ends raise an alarm, and `clusters` whether
+//! `latest` is ambiguous.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +23,7 @@ use etcdr_schemas::stream::HistoryId;
 use crate::newest::{self, Candidate, SKEW, VerificationStatus, WINDOW};
 
 mod clusters;
+pub mod evidence;
 mod losses;
 mod predecessors;
 mod timelines;
@@ -140,8 +142,6 @@ struct Run {
     is_origin_recorded: bool,
     /// The number of snapshots that were saved under the same name before `origin`.
     earlier_snapshots: u64,
-    /// The timeline whose end the first snapshot lacks, if only that shows `origin`.
-    lacked_timeline: Option<HistoryId>,
     /// The timelines that follow the snapshots, oldest first.
     timelines: Vec<ArchivedTimeline>,
 }
@@ -430,11 +430,13 @@ impl Run {
 
 impl Member {
     fn new(candidate: &Candidate, states: &SnapshotStates) -> Self {
-        let (state, is_suspect) =
+        let (mut state, is_suspect) =
             states.snapshots.get(&candidate.id).cloned().unwrap_or_else(|| {
                 let state = State::new(candidate.cluster_id, candidate.id.revision(), None);
                 (state, candidate.proof == VerificationStatus::Suspect)
             });
+        state.snapshot.get_or_insert((candidate.id, None));
+        state.timeline_checks.retain(|_| !is_suspect);
         Self { candidate: *candidate, state, is_suspect }
     }
 

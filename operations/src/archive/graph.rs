@@ -1,7 +1,8 @@
 //! The model of what can be restored. Every function is pure, and requests only the objects that
 //! it needs from a cache.
 //!
-//! - Whether a state lies on a timeline: `evidence`.
+//! - Whether a state lies on a timeline: `evidence` gathers the findings for the table in
+//!   [`etcdr_repository::lineages::evidence`].
 //! - The plan for a name: `search` runs the steps. `timelines` orders the timelines,
 //!   `revision_times` maps a time to a revision, `base_snapshots` chooses the snapshot to start
 //!   from, `chains` selects the segments with [`coverage`], and `overlaps` looks for a timeline
@@ -16,7 +17,6 @@ use crate::Error;
 use crate::backup_cache::UncachedObjects;
 
 pub(super) mod base_snapshots;
-pub(super) mod breaks;
 pub(super) mod chains;
 pub mod coverage;
 pub(super) mod ends;

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::fmt;
+use std::iter::successors;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::lineage::{Break, BreakKind, Check, Evidence, State, relate};
@@ -57,43 +58,42 @@ impl Lineages {
     /// lineage with the most writes does, because the others may only have been starting up.
     #[must_use]
     pub fn losses_before(&self, id: &SnapshotId, now: DateTime<Utc>) -> Vec<Loss> {
-        let Some(&(index, mut saved_since)) = self.run_of_snapshot.get(id) else {
-            return Vec::new();
-        };
+        let Some(&(index, own_count)) = self.run_of_snapshot.get(id) else { return Vec::new() };
         let Some(serving) = self.runs.get(index) else { return Vec::new() };
         // The cluster may have returned to the data of an earlier loss.
         let own = serving.members.iter().rev().skip_while(|it| it.candidate.id != *id);
         let own = own.take(WINDOW + 1);
-        let is_lost = |ended: &&Run| {
-            ended.reached() > Revision::FIRST && !own.clone().any(|it| self.has_end_of(it, ended))
+        let branches = self.branches(serving);
+
+        let to_loss = |ended: &Run| {
+            let has_end = own.clone().filter_map(|it| self.has_end_of(it, ended)).max();
+            if ended.reached() <= Revision::FIRST || has_end == Some(true) {
+                return None;
+            }
+            let later = self.accidents_between(&branches, ended, serving)?;
+            let (origin, is_active) = match later.first() {
+                Some(next) => (next.origin?, self.is_alarm_active(&branches, ended, next, now)),
+                None if ended.start() > id.time() => return None,
+                None => (ended.fork_from(serving)?, self.is_fork_active(ended, serving, now)),
+            };
+            let between = later.split_last().map(|(_, between)| count_snapshots(between));
+            let is_recent = between.is_some_and(|it| it.saturating_add(own_count) <= WINDOW as u64);
+            let last = ended.last_healthy?;
+            Some(Loss {
+                origin,
+                last,
+                last_change: ended.last_change(),
+                cluster_id: ended.tip().candidate.cluster_id,
+                is_behind: is_recent && id.revision() < last.revision(),
+                is_active,
+                is_proved: has_end == Some(false),
+            })
         };
-
         // Each loss, and whether the lineage that it ended had started without data.
-        let mut losses = Vec::new();
-        for other in self.last_of_branches(serving, None, id.time()).iter().copied().filter(is_lost)
-        {
-            losses.extend(self.fork_from(serving, other, now).map(|loss| (loss, false)));
-        }
-        let mut run = serving;
-        for _ in 0..WINDOW {
-            let Some((origin, parent)) = run.origin.zip(self.parent_of(run)) else { break };
-            if !origin.kind.is_loss() || self.answers_loss(run, parent) {
-                break;
-            }
-
-            let ends = self.last_of_branches(parent, Some(run), run.start());
-            for ended in ends.iter().copied().filter(is_lost) {
-                let Some(loss) = ended.lost_at(origin, serving) else { continue };
-                let loss = Loss {
-                    is_behind: saved_since <= WINDOW as u64 && id.revision() < loss.last.revision(),
-                    is_active: self.is_alarm_active(run, ended, now),
-                    ..loss
-                };
-                losses.push((loss, ended.origin.is_some_and(|of| of.kind == BreakKind::Reset)));
-            }
-            saved_since = saved_since.saturating_add(parent.snapshot_count);
-            run = parent;
-        }
+        let is_reset = |run: &Run| run.origin.is_some_and(|it| it.kind == BreakKind::Reset);
+        let others = branches.iter().rev().filter(|run| !std::ptr::eq(**run, serving));
+        let mut losses: Vec<_> =
+            others.filter_map(|it| Some((to_loss(it)?, is_reset(it)))).collect();
 
         let most_recent = losses.first().map(|(loss, _)| *loss);
         losses.retain(|(loss, _)| loss.is_reported());
@@ -109,81 +109,89 @@ impl Lineages {
         losses.into_iter().map(|(loss, _)| loss).collect()
     }
 
-    /// Returns `root` and the lineages that descend from it by `until`, other than through
-    /// `excluded`, newest first. Those that ended before the last restore among them were given up.
-    fn last_of_branches<'a>(
-        &'a self,
-        root: &'a Run,
-        excluded: Option<&Run>,
-        until: DateTime<Utc>,
-    ) -> Vec<&'a Run> {
-        let mut branches = vec![root];
-        let mut restored: Option<&Run> = None;
+    /// Returns the recent lineages that have an ancestor in common with `own`, in the order in which
+    /// they started. A replacement is another cluster under the same name.
+    fn branches(&self, own: &Run) -> Vec<&Run> {
+        let ancestry = |run| {
+            let is_related =
+                |run: &Run| run.origin.is_some_and(|it| it.kind != BreakKind::Replacement);
+            let all = successors(Some(run), move |run: &&Run| {
+                self.parent_of(run).filter(|_| is_related(run))
+            });
+            all.take(self.runs.len())
+        };
+        let root = |run| ancestry(run).last().map(std::ptr::from_ref);
         let recent = self.runs.iter().skip(self.runs.len().saturating_sub(MAX_SEARCHED_LINEAGES));
-        for run in recent.filter(|run| run.start() <= until && !std::ptr::eq(*run, root)) {
-            let Some((origin, parent)) = run.origin.zip(self.parent_of(run)) else { continue };
-            // A replacement is another cluster under the same name.
-            if origin.kind != BreakKind::Replacement
-                && !excluded.is_some_and(|excluded| std::ptr::eq(excluded, run))
-                && branches.iter().any(|known| std::ptr::eq(*known, parent))
-            {
-                branches.push(run);
-                if !origin.kind.is_loss() || self.answers_loss(run, parent) {
-                    restored = Some(run);
-                }
-            }
-        }
-
-        branches.retain(|run| {
-            restored.is_none_or(|it| std::ptr::eq(it, *run) || run.end() > it.start())
-        });
-        branches.sort_by_key(|run| Reverse(run.end()));
+        let mut branches: Vec<_> = recent.filter(|run| root(run) == root(own)).collect();
+        // A wrong clock can date a lineage before its parent.
+        branches
+            .sort_by_cached_key(|run| (ancestry(run).map(Run::start).max(), ancestry(run).count()));
         branches
     }
 
-    /// Returns the fork, if `other` branched off `serving`, which went on, and had its own writes.
-    fn fork_from(&self, serving: &Run, other: &Run, now: DateTime<Utc>) -> Option<Loss> {
-        let mut origin = other.origin.filter(|_| !std::ptr::eq(serving, other))?;
-        let has_writes = other.has_own_writes();
-        let was_in_use = other.end() - origin.seen_at > MAX_EMPTY_START;
-        let is_copy = match origin.kind {
-            BreakKind::Fork => true,
-            BreakKind::Rollback => has_writes || was_in_use || origin.evidence == Evidence::Records,
-            BreakKind::Reset => was_in_use,
-            // A restore onto some of the hosts is a split brain, and onto others a migration.
-            BreakKind::Restore => {
-                has_writes && other.tip().state.hosts == serving.tip().state.hosts
-            }
-            _ => false,
-        };
-        origin.kind = BreakKind::Fork;
-        let loss = other.lost_at(origin, serving)?;
-        is_copy.then(|| Loss { is_active: self.is_fork_active(other, serving, now), ..loss })
+    /// Returns the `branches` that took over from `ended`, up to `serving`. There are none if
+    /// `serving` started first. Returns `None` if one of them was a restore, which gave `ended` up.
+    fn accidents_between<'a>(
+        &self,
+        branches: &[&'a Run],
+        ended: &Run,
+        serving: &Run,
+    ) -> Option<Vec<&'a Run>> {
+        let position = |run| branches.iter().position(|it| std::ptr::eq(*it, run));
+        let mut later =
+            branches.get(position(ended)? + 1..=position(serving)?).unwrap_or_default().to_vec();
+        later.retain(|run| run.follows(ended) || std::ptr::eq(*run, serving));
+        later.iter().all(|run| self.is_accident(run)).then_some(later)
     }
 
-    fn is_alarm_active(&self, run: &Run, parent: &Run, now: DateTime<Utc>) -> bool {
-        let Some(origin) = run.origin else { return false };
-        if origin.kind == BreakKind::Fork {
-            return self.is_fork_active(run, parent, now);
-        }
+    /// Returns whether `member` has the last backed-up data of the lineage `ended`, if that is known.
+    fn has_end_of(&self, member: &Member, ended: &Run) -> Option<bool> {
+        let (last, end) = (ended.last_member()?, ended.reached());
+        let on_timeline = if let Some(timeline) = ended.last_timeline() {
+            member.has_end(timeline)
+        } else {
+            let timelines = self.runs.iter().flat_map(|run| &run.timelines);
+            let through = timelines.filter(|it| last.place(it, end).is_proved());
+            through.filter_map(|it| member.place(it, end).has_same_data()).max()
+        };
 
-        // Follow the later losses back from the newest lineage. A restore ends the search.
-        let mut current = self.latest_run(|_| true).map(|(_, current)| current);
-        let mut saved_since = 0_u64;
-        while let Some(later) = current.filter(|later| !std::ptr::eq(*later, run))
-            && saved_since <= WINDOW as u64
-        {
-            saved_since = saved_since.saturating_add(later.snapshot_count);
-            let is_loss = later.origin.is_some_and(|origin| origin.kind.is_loss());
-            current = self.parent_of(later).filter(|its| is_loss && !self.answers_loss(later, its));
+        let mut checks = member.state.record().into_iter().flat_map(|record| &record.checks);
+        let verdict = checks.find(|it| it.snapshot == last.candidate.id).map(|it| it.verdict);
+        if on_timeline == Some(true) || verdict.is_some_and(|it| it.shared_until >= Some(end)) {
+            return Some(true);
         }
+        let leads_to_end =
+            ended.last_timeline().is_none_or(|it| last.place(it, last.state.revision).is_proved());
+        let differs = leads_to_end
+            && verdict.is_some_and(|it| {
+                it.is_break() && matches!(it.evidence, Evidence::Records | Evidence::KubernetesUid)
+            });
+        let ended_at = ended.last_change().map_or(ended.end(), |it| it.at.max(ended.end()));
+        let is_behind =
+            member.state.revision < end && member.time().timestamp() >= ended_at.timestamp();
+        let is_only_bumped =
+            ended.origin.as_ref().is_some_and(is_bumped) && !ended.has_own_writes();
+        (!is_only_bumped && (on_timeline.is_some() || differs || is_behind)).then_some(false)
+    }
 
+    /// Returns `true` if the break between `ended` and `next` is still reported.
+    fn is_alarm_active(
+        &self,
+        branches: &[&Run],
+        ended: &Run,
+        next: &Run,
+        now: DateTime<Utc>,
+    ) -> bool {
+        let Some(origin) = next.origin.filter(|origin| origin.kind != BreakKind::Fork) else {
+            return self.is_fork_active(next, ended, now);
+        };
+        let newest = self.latest_run(|_| true);
+        let later = newest.and_then(|(_, newest)| self.accidents_between(branches, ended, newest));
         // Older versions stopped reporting a rollback once the revision had been passed.
-        let is_recent = run.is_origin_recorded && now - origin.seen_at < LOSS_WARNING_PERIOD;
-        current.is_some()
-            && parent.end() <= run.start().max(origin.previous.time())
-            && saved_since.saturating_add(run.snapshot_count) <= WINDOW as u64
-            && (is_recent || run.reached() < parent.reached())
+        let is_recent = next.is_origin_recorded && now - origin.seen_at < LOSS_WARNING_PERIOD;
+        later.is_some_and(|later| (1..=WINDOW as u64).contains(&count_snapshots(&later)))
+            && next.follows(ended)
+            && (is_recent || next.reached() < ended.reached())
     }
 
     /// Returns `true` if the backups recently changed sides, and nothing came after the fork.
@@ -209,8 +217,7 @@ impl Lineages {
         let restored =
             self.latest_run(|run| is_replaced_by(&own.tip().state, &run.tip().state, &verdict));
         let run = restored.map_or(own, |(_, run)| run);
-        let last = run.last_healthy?;
-        let state = &run.members.iter().rfind(|member| member.candidate.id == last)?.state;
+        let (last, state) = (run.last_healthy?, &run.last_member()?.state);
 
         let check = Check::new(last, run.names.first().copied(), relate(state, live));
         let origin = Break::from_check(&check, (state, live), now)?;
@@ -221,16 +228,15 @@ impl Lineages {
         origin.kind.is_loss().then_some(loss)
     }
 
-    /// Returns `true` if `run` began with a restore in response to a loss. That loss began
-    /// `parent`, or ended it if the restore went back to its data.
-    fn answers_loss(&self, run: &Run, parent: &Run) -> bool {
-        let is_restore = run.origin.as_ref().is_some_and(is_bumped);
+    /// Returns `true` if `run` began with a loss, and not with a restore in response to one. That
+    /// loss began its parent, or ended it if the restore went back to its data.
+    fn is_accident(&self, run: &Run) -> bool {
         let earlier = self.runs.iter().take_while(|other| !std::ptr::eq(*other, run));
         let siblings = earlier.filter(|other| other.parent == run.parent);
-        let is_recent_loss = |origin: Break| {
-            origin.kind.is_loss() && run.start() - origin.seen_at < LOSS_WARNING_PERIOD
-        };
-        is_restore && siblings.chain([parent]).filter_map(|it| it.origin).any(is_recent_loss)
+        let mut breaks = siblings.chain(self.parent_of(run)).filter_map(|it| it.origin);
+        let is_response =
+            breaks.any(|it| it.kind.is_loss() && run.start() - it.seen_at < LOSS_WARNING_PERIOD);
+        run.origin.is_some_and(|it| it.kind.is_loss() && !(is_response && is_bumped(&it)))
     }
 }
 
@@ -245,49 +251,35 @@ impl Run {
         self.reached() > restored.unwrap_or(first.revision)
     }
 
-    /// Describes the loss of this lineage's end, which `origin` separates from `serving`.
-    fn lost_at(&self, origin: Break, serving: &Self) -> Option<Loss> {
-        Some(Loss {
-            origin,
-            last: self.last_healthy?,
-            last_change: self.last_change(),
-            cluster_id: self.tip().candidate.cluster_id,
-            is_behind: false,
-            is_active: false,
-            is_proved: self.is_end_missing_from(serving).unwrap_or(false),
-        })
+    fn last_member(&self) -> Option<&Member> {
+        self.members.iter().rfind(|it| Some(it.candidate.id) == self.last_healthy)
     }
 
-    /// Returns `Some(true)` if `serving` is proved to lack the end of this lineage.
-    fn is_end_missing_from(&self, serving: &Self) -> Option<bool> {
-        let (first, newest, end) = (serving.members.first()?, serving.tip(), self.last_change());
-        let last = self.members.iter().rfind(|it| Some(it.candidate.id) == self.last_healthy)?;
+    /// Returns `true` if this lineage started after the last snapshot of `other`.
+    fn follows(&self, other: &Self) -> bool {
+        self.origin.is_some_and(|origin| other.end() <= self.start().max(origin.previous.time()))
+    }
 
-        let is_only_bumped = self.origin.as_ref().is_some_and(is_bumped) && !self.has_own_writes();
-        // Every state continues an empty one, and a side that changed later may be serving by now.
-        let may_have_returned = first.state.revision <= Revision::FIRST
-            && serving.reached() >= self.reached()
-            || end.is_some_and(|end| end.at.timestamp() > serving.end().timestamp());
-
-        let leads_to = |end: ArchivedChange| {
-            let starts = self
-                .timelines
-                .iter()
-                .any(|it| (it.id, it.base) == (end.history, last.candidate.id));
-            starts || last.contains(end.history, last.state.revision)
+    /// Returns the fork, if this lineage had its own writes, and `serving` went on after it.
+    fn fork_from(&self, serving: &Self) -> Option<Break> {
+        let mut origin = self.origin?;
+        let has_writes = self.has_own_writes();
+        let was_in_use = self.end() - origin.seen_at > MAX_EMPTY_START;
+        let is_copy = match origin.kind {
+            BreakKind::Fork => true,
+            BreakKind::Rollback => has_writes || was_in_use || origin.evidence == Evidence::Records,
+            BreakKind::Reset => was_in_use,
+            // A restore onto some of the hosts is a split brain, and onto others a migration.
+            BreakKind::Restore => has_writes && self.tip().state.hosts == serving.tip().state.hosts,
+            _ => false,
         };
-        let differs = serving.lacked_timeline.is_none()
-            && end.is_none_or(leads_to)
-            && serving.origin.is_some_and(|origin| {
-                origin.previous == last.candidate.id
-                    && matches!(origin.evidence, Evidence::Records | Evidence::KubernetesUid)
-            });
-        let ended_at = end.map_or(self.end(), |end| end.at.max(self.end()));
-        let is_behind = first.time().timestamp() >= ended_at.timestamp()
-            && first.state.revision < self.reached();
-        let is_lacked = end.is_some_and(|end| newest.lacks(end));
-        Some(!is_only_bumped && !may_have_returned && (differs || is_behind || is_lacked))
+        origin.kind = BreakKind::Fork;
+        is_copy.then_some(origin)
     }
+}
+
+fn count_snapshots(runs: &[&Run]) -> u64 {
+    runs.iter().map(|run| run.snapshot_count).fold(0, u64::saturating_add)
 }
 
 impl fmt::Display for Loss {

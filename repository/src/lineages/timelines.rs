@@ -4,13 +4,16 @@
 //! cannot show a break if etcd went back no further than the last of them, so a lineage is split
 //! wherever a later snapshot is known to lack the end of a timeline.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::lineage::{Break, BreakKind, Check, Evidence, Relation, State, relate};
-use etcdr_schemas::stream::{HistoryId, TimelineAnswer};
+use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::stream::TimelineAnswer::{Contains, Lacks};
 use etcdr_schemas::{Revision, SnapshotId};
 
+use super::evidence::{Findings, Placement, Reason, break_since};
 use super::{Lineages, Member, Run, SnapshotStates, is_bumped};
 use crate::newest::Candidate;
 
@@ -35,6 +38,8 @@ pub struct ArchivedTimeline {
     pub is_apart: bool,
     /// The last change, if there is one.
     pub last_change: Option<ArchivedChange>,
+    /// The revision after which the changes are from a member that the others outvoted.
+    pub last_valid_revision: Revision,
 }
 
 impl ArchivedTimeline {
@@ -49,7 +54,13 @@ impl ArchivedTimeline {
         let last_change = last_change
             .filter(|(revision, _)| *revision > base.revision())
             .map(|(revision, at)| ArchivedChange { history: id, revision, at });
-        Self { id, base, is_apart, last_change }
+        Self { id, base, is_apart, last_change, last_valid_revision: Revision(i64::MAX) }
+    }
+
+    /// Returns the revision of the last change, or else of the base snapshot.
+    #[must_use]
+    pub fn end(&self) -> Revision {
+        self.last_change.map_or(self.base.revision(), |change| change.revision)
     }
 }
 
@@ -83,19 +94,19 @@ impl Lineages {
         timelines: &[ArchivedTimeline],
     ) -> Self {
         let mut lineages = Self::from_snapshots(candidates, states);
+        let with_next = timelines.iter().enumerate().map(|(index, own)| {
+            let mut later = timelines.iter().skip(index + 1);
+            (own, later.find(|next| next.id.cluster_id == own.id.cluster_id))
+        });
         if timelines.is_empty() {
             return lineages;
         }
-        let with_later = || {
-            let later = (1..).map(|next| timelines.get(next..).unwrap_or_default());
-            timelines.iter().zip(later)
-        };
 
-        for (timeline, later) in with_later() {
-            lineages.split_after(timeline, later);
+        for (timeline, next) in with_next.clone() {
+            lineages.split_after(timeline, next);
         }
-        for (timeline, later) in with_later() {
-            let index = lineages.locate(timeline, later).map(|(index, _)| index);
+        for (timeline, next) in with_next {
+            let index = lineages.locate(timeline, next).map(|(index, _)| index);
             if let Some(run) = index.and_then(|index| lineages.runs.get_mut(index)) {
                 run.timelines.push(*timeline);
             }
@@ -104,81 +115,52 @@ impl Lineages {
         lineages
     }
 
-    /// Returns `true` if the save of `member` found the last backed-up data of the lineage `ended`.
-    pub(super) fn has_end_of(&self, member: &Member, ended: &Run) -> bool {
-        if let Some(end) = ended.last_change() {
-            return member.contains(end.history, end.revision);
-        }
-        let last = ended.members.iter().rfind(|it| Some(it.candidate.id) == ended.last_healthy);
-        let Some(last) = last else { return false };
-        let (id, revision) = (last.candidate.id, last.state.revision);
-
-        let mut checks = member.state.record().into_iter().flat_map(|record| &record.checks);
-        let timelines = self.runs.iter().flat_map(|run| &run.timelines);
-        let mut through_last =
-            timelines.filter(|it| it.base == id || last.contains(it.id, revision));
-        checks.any(|check| check.snapshot == id && check.verdict.shared_until >= Some(revision))
-            || through_last.any(|timeline| member.contains(timeline.id, revision))
+    /// Returns the number of a timeline's lineage, as [`Self::index_of`] does for a snapshot.
+    #[must_use]
+    pub fn index_of_timeline(&self, id: HistoryId) -> Option<usize> {
+        self.runs.iter().position(|run| run.timelines.iter().any(|timeline| timeline.id == id))
     }
 
-    /// Returns the lineage of a timeline, and the position in it of a snapshot of that timeline.
-    /// Returns `None` if none of the timeline's snapshots remain.
+    /// Returns the lineage of a timeline, and the position in it of the first snapshot that is
+    /// proved to have followed it furthest, or else of the first that may lie on it.
     fn locate(
         &self,
         timeline: &ArchivedTimeline,
-        later: &[ArchivedTimeline],
+        next: Option<&ArchivedTimeline>,
     ) -> Option<(usize, usize)> {
-        let members = || {
-            let runs = self.runs.iter().enumerate();
-            let own = runs
-                .filter(|(_, run)| run.tip().candidate.cluster_id == Some(timeline.id.cluster_id));
-            own.flat_map(|(index, run)| {
-                run.members.iter().enumerate().map(move |(position, it)| ((index, position), it))
-            })
-        };
-
-        // After a fork, the timeline follows the side that has what the other side lacks.
-        let lacked = members().filter_map(|(_, it)| it.answer(timeline.id, TimelineAnswer::Lacks));
-        let on_own_side = lacked.min().and_then(|lacked| {
-            let has_it = |it: &Member| {
-                it.contains(timeline.id, lacked)
-                    && it.answer(timeline.id, TimelineAnswer::Lacks).is_none()
-            };
-            members().find(|(_, it)| has_it(it))
+        let members = self.runs.iter().enumerate().flat_map(|(index, run)| {
+            run.members.iter().enumerate().map(move |(position, it)| ((index, position), run, it))
         });
-
         let base = timeline.base;
-        let next = later.iter().find(|next| next.id.cluster_id == timeline.id.cluster_id);
-        let is_within = |it: &Member| {
-            let id = it.candidate.id;
-            let origin = it.state.record().and_then(|record| record.origin);
+        let is_within = |id: SnapshotId| {
             id.time() >= base.time()
                 && id.revision() >= base.revision()
                 && next.is_none_or(|next| id.time() < next.base.time())
-                && it.answer(timeline.id, TimelineAnswer::Lacks).is_none()
-                && origin.is_none_or(|it| it.previous != base && it.previous.time() <= base.time())
         };
-        let found = on_own_side
-            .or_else(|| members().find(|(_, it)| it.candidate.id == base))
-            .or_else(|| members().filter(|(_, it)| is_within(it)).min_by_key(|(_, it)| it.time()));
-        let (place @ (index, _), _) = found?;
-
-        let followed = members().filter(|((later, _), _)| *later > index);
-        let mut followed = followed.filter(|((later, _), it)| {
-            self.runs.get(*later).is_some_and(|run| run.has_followed(timeline, index, it))
-        });
-        Some(followed.next().map_or(place, |(place, _)| place))
+        let rank = |run: &Run, member: &Member| {
+            let contained = timeline.answer(&member.state, Contains);
+            match member.place(timeline, base.revision()) {
+                Placement::Proved(Reason::OwnBase) => Some(Some(base.revision())),
+                Placement::Proved(_) if run.has_followed(timeline, member) => Some(contained),
+                Placement::Refuted(_) => None,
+                _ => (is_within(member.candidate.id) && break_since(base, &member.state).is_none())
+                    .then_some(None),
+            }
+        };
+        let ranked = members
+            .filter_map(|(place, run, it)| Some((Reverse(rank(run, it)?), it.time(), place)));
+        ranked.min().map(|(_, _, place)| place)
     }
 
     /// Starts a new lineage at the first snapshot that lacks the end of `timeline`, if that
     /// snapshot is in the timeline's own lineage.
-    fn split_after(&mut self, timeline: &ArchivedTimeline, later: &[ArchivedTimeline]) {
-        let Some((end, (index, own))) = timeline.last_change.zip(self.locate(timeline, later))
+    fn split_after(&mut self, timeline: &ArchivedTimeline, next: Option<&ArchivedTimeline>) {
+        let Some((end, (index, own))) = timeline.last_change.zip(self.locate(timeline, next))
         else {
             return;
         };
         let Some(run) = self.runs.get_mut(index) else { return };
-        let Some((position, seen_at)) = run.find_far_side(end, own, later) else { return };
+        let Some((position, seen_at)) = run.find_far_side(timeline, own, next) else { return };
         let (Some(previous), Some(first)) =
             (run.members.get(position - 1), run.members.get(position))
         else {
@@ -191,7 +173,7 @@ impl Lineages {
             // Versions that store no lineage reported a lower revision, and nothing else.
             is_origin_recorded: first.name().is_some() || first.state.revision < end.revision,
             earlier_snapshots: first.number(),
-            lacked_timeline: Some(timeline.id),
+
             members: run.members.split_off(position),
             ..Run::default()
         };
@@ -228,17 +210,17 @@ impl Lineages {
         let continued = run.timelines.iter().filter(|it| it.base.time() <= parent.end());
         let mut timelines = parent.timelines.iter().chain(continued);
         let has_everything = origin.evidence != Evidence::Records
-            && timelines.any(|timeline| first.contains(timeline.id, parent.reached()));
-        let is_missing = |end: &ArchivedChange| {
-            !run.members.iter().any(|it| it.contains(end.history, end.revision))
-        };
-        let end = parent.last_change().filter(is_missing);
+            && timelines
+                .any(|timeline| timeline.answer(&first.state, Contains) >= Some(parent.reached()));
+        let last = parent.last_timeline();
+        let missing =
+            last.filter(|last| run.members.iter().all(|it| it.has_end(last) != Some(true)));
+        let end = missing.and_then(|timeline| timeline.last_change);
 
         let is_same_cluster = !first.state.is_other_cluster(&parent.tip().state);
         // The newest timeline may belong to another branch than the data that was restored.
         let newest = first.state.timeline_checks.iter().find(|check| !check.history.is_fork());
-        let lacks_newest = is_same_cluster
-            && newest.is_some_and(|it| first.answer(it.history, TimelineAnswer::Lacks).is_some());
+        let lacks_newest = is_same_cluster && newest.is_some_and(|it| it.answer == Lacks);
         // The restored data may predate a lineage that took over since.
         let is_overtaken = !is_bumped(&origin)
             && self.runs.iter().take(index).any(|other| {
@@ -252,7 +234,9 @@ impl Lineages {
                 let is_behind = first.state.revision < end.revision;
                 let is_reported = run.timelines.first().is_some_and(|next| next.is_apart);
                 if is_same_cluster {
-                    is_behind || is_reported && first.name().is_some() || first.lacks(end)
+                    is_behind
+                        || is_reported && first.name().is_some()
+                        || missing.and_then(|it| first.has_end(it)) == Some(false)
                 } else {
                     is_behind && end.at <= first.time() + CONCURRENT_CLUSTER_THRESHOLD
                 }
@@ -260,9 +244,9 @@ impl Lineages {
 
         // A cluster that was rolled back cannot go on, nor have what its last snapshot lacked.
         let went_on = end.is_some_and(|end| end.at > first.time() + CONCURRENT_COPY_THRESHOLD);
-        let mut checks = parent.tip().state.timeline_checks.iter();
-        let has_more = checks.any(|check| {
-            check.answer == TimelineAnswer::Lacks && first.contains(check.history, check.revision)
+        let has_more = self.runs.iter().flat_map(|run| &run.timelines).any(|timeline| {
+            let lacked = timeline.answer(&parent.tip().state, Lacks);
+            lacked.is_some_and(|lacked| first.place(timeline, lacked).is_proved())
         });
 
         let kind = match origin.kind {
@@ -278,42 +262,35 @@ impl Lineages {
 }
 
 impl Run {
-    /// Returns `true` if `member` shows that `timeline`, which started in the earlier lineage
-    /// `start`, went on in this one.
-    fn has_followed(&self, timeline: &ArchivedTimeline, start: usize, member: &Member) -> bool {
+    /// Returns `true` if `timeline` went on in this lineage, given that `member` has some of its
+    /// changes. A restore has those too, but may have ended the timeline.
+    fn has_followed(&self, timeline: &ArchivedTimeline, member: &Member) -> bool {
         let Some(end) = timeline.last_change else { return false };
-        let (revision, is_child) = (member.state.revision, self.parent == Some(start));
-        let contained = member.answer(timeline.id, TimelineAnswer::Contains);
-
-        // An agent continues its timeline across a restore that lost nothing.
-        let was_extended =
-            contained >= Some(revision) && end.revision > revision && end.at >= member.time();
-        // The last snapshot of `start` is from the other side of a split.
-        let has_other_records = self.origin.is_some_and(|it| it.evidence == Evidence::Records);
-        let has_end = has_other_records && contained >= Some(end.revision);
-        // Two timelines that overlap may each have followed one side of a split.
-        let has_other_side = self.lacked_timeline.is_some_and(|other| other < timeline.id)
-            && contained > Some(timeline.base.revision());
-        was_extended || is_child && (has_end || has_other_side)
+        let is_restored = self.origin.is_some_and(|it| {
+            it.seen_at >= timeline.base.time()
+                && (it.evidence == Evidence::RaftLog || is_bumped(&it))
+        });
+        let revision = member.state.revision;
+        let was_extended = end.revision > revision && end.at >= member.time();
+        !is_restored || was_extended && member.place(timeline, revision).is_proved()
     }
 
-    /// Returns the position of the first snapshot after position `own` that lacks the change `end`,
-    /// and the time of the first backup that did.
+    /// Returns the position of the first snapshot after position `own` that lacks the end of
+    /// `timeline`, and the time of the first backup that did.
     fn find_far_side(
         &self,
-        end: ArchivedChange,
+        timeline: &ArchivedTimeline,
         own: usize,
-        later: &[ArchivedTimeline],
+        next: Option<&ArchivedTimeline>,
     ) -> Option<(usize, DateTime<Utc>)> {
         let following = || self.members.iter().enumerate().skip(own + 1);
-        if following().any(|(_, it)| it.contains(end.history, end.revision)) {
+        if self.members.iter().skip(own).any(|it| it.has_end(timeline) == Some(true)) {
             return None;
         }
 
-        let by_answer =
-            following().find(|(_, it)| it.lacks(end)).map(|(position, it)| (position, it.time()));
+        let lacking = following().find(|(_, it)| it.has_end(timeline) == Some(false));
+        let by_answer = lacking.map(|(position, it)| (position, it.time()));
         // Without an answer, the agent that started the next timeline is the only witness.
-        let next = later.iter().find(|next| next.id.cluster_id == end.history.cluster_id);
         let by_record = next.filter(|next| next.is_apart).and_then(|next| {
             let is_later = |it: &Member| it.candidate.id.time() >= next.base.time();
             let (position, _) = following()
@@ -326,7 +303,7 @@ impl Run {
         // If a snapshot that has passed the end had it, so would every snapshot that continues it.
         while position > own
             && let Some([earlier, later]) = self.members.get(position - 1..=position)
-            && earlier.state.revision >= end.revision
+            && earlier.state.revision >= timeline.end()
             && relate(&earlier.state, &later.state).relation == Relation::Continues
         {
             (position, seen_at) = (position - 1, earlier.time());
@@ -334,11 +311,15 @@ impl Run {
         (position > own).then_some((position, seen_at))
     }
 
-    /// Returns the last archived change, if it is later than the last healthy snapshot.
-    pub(super) fn last_change(&self) -> Option<ArchivedChange> {
+    /// Returns the timeline that reaches furthest beyond the last healthy snapshot.
+    pub(super) fn last_timeline(&self) -> Option<&ArchivedTimeline> {
         let saved = self.last_healthy?.revision();
-        let changes = self.timelines.iter().filter_map(|timeline| timeline.last_change);
-        changes.filter(|change| change.revision > saved).max_by_key(|change| change.revision)
+        let with_changes = self.timelines.iter().filter(|it| it.last_change.is_some());
+        with_changes.filter(|it| it.end() > saved).max_by_key(|it| it.end())
+    }
+
+    pub(super) fn last_change(&self) -> Option<ArchivedChange> {
+        self.last_timeline()?.last_change
     }
 
     /// Returns the highest revision that was backed up.
@@ -349,22 +330,13 @@ impl Run {
 }
 
 impl Member {
-    /// Returns `true` if this snapshot's save found the records of `history` up to `revision`.
-    pub(super) fn contains(&self, history: HistoryId, revision: Revision) -> bool {
-        self.answer(history, TimelineAnswer::Contains) >= Some(revision)
+    pub(super) fn place(&self, timeline: &ArchivedTimeline, up_to: Revision) -> Placement {
+        timeline.place(&self.state, up_to, Findings::default())
     }
 
-    /// Returns `true` if the snapshot's save found that it lacks a change up to `end`. A later
-    /// change came from a member that the others outvoted.
-    pub(super) fn lacks(&self, end: ArchivedChange) -> bool {
-        self.answer(end.history, TimelineAnswer::Lacks).is_some_and(|it| it <= end.revision)
-    }
-
-    /// Returns the revision of `history` about which the snapshot's save recorded `answer`.
-    fn answer(&self, history: HistoryId, answer: TimelineAnswer) -> Option<Revision> {
-        let checks = self.state.timeline_checks.iter().filter(|_| !self.is_suspect);
-        let matching = checks.filter(|check| check.history == history && check.answer == answer);
-        matching.map(|check| check.revision).max()
+    /// Returns whether the snapshot has the last change of `timeline`, if a save compared them.
+    pub(super) fn has_end(&self, timeline: &ArchivedTimeline) -> Option<bool> {
+        self.place(timeline, timeline.end()).has_same_data()
     }
 }
 

@@ -3,17 +3,12 @@
 //! Normally, changes are replayed on an earlier snapshot. A later snapshot can be used too, because
 //! it contains all revisions since its last compaction. This closes most gaps in the archive.
 
-use etcdr_repository::LoadedManifest;
-use etcdr_schemas::lineage::{LineageId, LineageRecord, State};
-use etcdr_schemas::manifest::Manifest;
-use etcdr_schemas::stream::{Position, TimelineAnswer};
-use etcdr_schemas::{ClusterId, Revision, SnapshotId};
+use etcdr_repository::lineages::evidence::{Placement, Reason};
+use etcdr_schemas::{Revision, SnapshotId};
 
 use super::CacheQueryResult;
-use super::breaks::{break_since, leaves_timeline};
 use super::chains::segments_between;
-use super::evidence::{Findings, Placement, Reason, contained_until, lacked_revision, place};
-use super::records::{can_read, compare_with_snapshot, decryptable_copy};
+use super::records::{can_read, decryptable_copy};
 use super::timeline_end::find_timeline_end;
 use super::timelines::Timeline;
 use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
@@ -25,269 +20,93 @@ const MAX_MANIFEST_READS: usize = 16;
 /// The maximum number of snapshots outside a timeline's time window that are compared with it.
 const MAX_BASES_AFTER_WINDOW: usize = 4;
 
-/// Decides from the manifests whether the snapshot `id` has the history of `timeline` up to
-/// revision `up_to`. Reads at most three of them, and needs no decryption key. `earlier` is a
-/// snapshot of the timeline.
-fn place_by_manifests(
-    cache: &ClusterBackupCache,
-    timeline: &Timeline,
-    (id, up_to): (&SnapshotId, Revision),
-    earlier: &SnapshotId,
-) -> Result<Placement, UncachedObjects> {
-    let state_of = |id: &SnapshotId| snapshot_state(cache, timeline, id);
-    let Some(snapshot) = state_of(id)? else { return Ok(Placement::Refuted(Reason::ClusterId)) };
-    let placement = place(timeline, &snapshot, up_to, Findings::default());
-    // Other snapshots can only show a break, which outranks nothing else.
-    if !matches!(placement, Placement::Unknown | Placement::Refuted(Reason::Behind)) {
-        return Ok(placement);
+/// The snapshots whose IDs fit a timeline, by ascending revision. Restores, listings and `prune` all
+/// choose their bases from them. Times only limit the search.
+pub(super) struct Candidates {
+    pub(super) in_window: Vec<SnapshotId>,
+    /// A few that are tried if no other remains. They are dated after the next timeline started,
+    /// but a clock may have been wrong, or an agent late.
+    pub(super) late: Vec<SnapshotId>,
+}
+
+impl Candidates {
+    pub(super) fn new(timeline: &Timeline, snapshots: &[SnapshotId], up_to: Revision) -> Self {
+        let first = timeline.base_snapshot;
+        let revisions = first.revision()..=up_to;
+        let mut ids = snapshots.to_vec();
+        ids.retain(|id| id.time() >= first.time() && revisions.contains(&id.revision()));
+        ids.sort_unstable_by_key(|id| (id.revision(), *id));
+        let (in_window, mut late): (Vec<_>, Vec<_>) =
+            ids.iter().partition(|id| **id == first || timeline.is_in_window(id));
+        late.truncate(MAX_BASES_AFTER_WINDOW);
+        Self { in_window, late }
     }
-
-    let newest = cache.snapshots()?.ids.first().unwrap_or(id);
-    let mut others = UncachedObjects::collect_all([newest, earlier].map(state_of))?.into_iter();
-    let (newest, earlier) = (others.next().flatten(), others.next().flatten());
-    // A wrong clock can date the end of the previous lineage into the timeline.
-    let starts_here = |it: &&LineageRecord| it.id == LineageId::starting_at(timeline.base_snapshot);
-    let origin = newest.as_ref().and_then(|it| it.record().filter(starts_here)?.origin);
-    let is_lost = origin.is_some_and(|origin| {
-        origin.kind.is_loss()
-            && origin.parent == snapshot.record().map(|it| it.id)
-            && origin.parent.is_some()
-    }) || newest.is_some_and(|newest| refuted_base(timeline, &newest) == Some(*id));
-    let findings = Findings { earlier: earlier.as_ref(), is_lost, ..Findings::default() };
-    Ok(place(timeline, &snapshot, up_to, findings))
 }
 
-/// Like [`place_by_manifests`], for a snapshot as a base for the changes after it.
-pub(super) fn place_base(
+/// Returns the first of `candidates` whose placement by the manifests `is_enough`. Tries only a few,
+/// and the timeline's first snapshot even if many imported ones precede it.
+pub(super) fn first_base<'a>(
     cache: &ClusterBackupCache,
     timeline: &Timeline,
-    id: &SnapshotId,
-) -> Result<Placement, UncachedObjects> {
-    place_by_manifests(cache, timeline, (id, id.revision()), &timeline.base_snapshot)
-}
-
-/// Decides whether a snapshot has the history of `timeline` up to revision `up_to`. Compares the
-/// records, unless its save did.
-pub(super) fn place_by_records(
-    cache: &ClusterBackupCache,
-    timeline: &Timeline,
-    loaded: &LoadedManifest,
-    up_to: Revision,
-) -> CacheQueryResult<Placement> {
-    let state = State::from_manifest(&loaded.manifest);
-    let mut findings = Findings::default();
-    if place(timeline, &state, up_to, findings).has_same_data().is_none() {
-        let up_to = up_to.min(timeline.last_valid_revision);
-        findings.same_records = compare_with_snapshot(cache, timeline, loaded, up_to)?;
-    }
-    Ok(place(timeline, &state, up_to, findings))
-}
-
-/// Returns the snapshot that `witness` proves not to be on `timeline`: the witness lacks its data,
-/// although it has the timeline's records up to its revision.
-pub(super) fn refuted_base(timeline: &Timeline, witness: &State) -> Option<SnapshotId> {
-    let lost = witness.record()?.origin.filter(|origin| origin.kind.is_loss())?.previous;
-    (contained_until(timeline, witness) >= Some(lost.revision())).then_some(lost)
-}
-
-/// Returns `false` if the ID alone excludes a snapshot as a base for `timeline`. Its time only
-/// limits the search, which at worst keeps an older base in use.
-fn may_be_base(timeline: &Timeline, id: &SnapshotId) -> bool {
-    let first = timeline.base_snapshot;
-    *id == first || timeline.time_window().contains(id) && id.revision() >= first.revision()
-}
-
-/// Returns the snapshots up to revision `up_to` whose IDs fit `timeline`, by ascending revision.
-/// Restores, listings and `prune` all choose their bases from this list.
-pub(super) fn base_candidates(
-    timeline: &Timeline,
-    snapshots: &[SnapshotId],
-    up_to: Revision,
-) -> Vec<SnapshotId> {
-    let mut candidates = snapshots.to_vec();
-    candidates.retain(|id| may_be_base(timeline, id) && id.revision() <= up_to);
-    candidates.sort_unstable_by_key(|id| (id.revision(), *id));
-    candidates
-}
-
-/// Returns the few snapshots that are tried if none of the [`base_candidates`] remains. They are
-/// dated after the next timeline started, but a clock may have been wrong, or an agent late.
-pub(super) fn late_candidates(
-    timeline: &Timeline,
-    newest_first: &[SnapshotId],
-    up_to: Revision,
-) -> Vec<SnapshotId> {
-    let first = timeline.base_snapshot;
-    let late = newest_first.iter().rev().filter(|id| {
-        id.time() >= first.time()
-            && (first.revision()..=up_to).contains(&id.revision())
-            && !may_be_base(timeline, id)
-    });
-    late.take(MAX_BASES_AFTER_WINDOW).copied().collect()
-}
-
-/// Returns the first few of `candidates`, and the timeline's first snapshot even if many imported
-/// ones precede it.
-pub(super) fn first_few<'a>(
-    timeline: &Timeline,
-    candidates: impl Iterator<Item = &'a SnapshotId>,
-) -> impl Iterator<Item = &'a SnapshotId> {
-    let is_tried = |(index, id): &(usize, &SnapshotId)| {
-        *index < MAX_MANIFEST_READS || **id == timeline.base_snapshot
-    };
-    candidates.enumerate().filter(is_tried).map(|(_, id)| id)
-}
-
-/// Returns the position in `timeline` that the save of the snapshot `id` found it to contain.
-pub(super) fn contained_position(
-    cache: &ClusterBackupCache,
-    timeline: &Timeline,
-    id: &SnapshotId,
-) -> Result<Option<Position>, UncachedObjects> {
-    let loaded = cache.manifest(id)?.iter();
-    let mut checks = loaded.flat_map(|loaded| loaded.manifest.timeline_checks());
-    let own = checks.find(|it| (it.history, it.answer) == (timeline.id, TimelineAnswer::Contains));
-    Ok(own.and_then(|check| check.position))
-}
-
-/// Returns the ID of the etcd cluster that a snapshot was taken from, or `None` for an imported
-/// snapshot.
-pub(super) fn source_cluster_id(manifest: &Manifest) -> Option<ClusterId> {
-    manifest.cluster_id.filter(|_| manifest.source.member_id.is_some())
-}
-
-/// Returns the newest snapshot of `timeline` at or before `revision`, or `None` if none remains.
-/// One that nothing proves gives way to a proved one, if the changes lead from there.
-pub(in crate::archive) fn find_base_snapshot(
-    cache: &ClusterBackupCache,
-    timeline: &Timeline,
-    revision: Revision,
-) -> CacheQueryResult<Option<SnapshotId>> {
-    let candidates = base_candidates(timeline, &cache.snapshots()?.ids, revision);
-    let mut unproved = None::<SnapshotId>;
-    for id in first_few(timeline, candidates.iter().rev()) {
-        let by_manifests = place_base(cache, timeline, id)?;
-        let is_tried = by_manifests.is_proved() || !by_manifests.is_refuted() && unproved.is_none();
-        let loaded = manifest_if_same_cluster(cache, timeline, id)?.filter(|_| is_tried);
-        let Some(loaded) = loaded else { continue };
-        let manifest = &decryptable_copy(cache, loaded)?.manifest;
-
-        if let Some(later) = unproved {
-            let (from, to) = (id.revision(), later.revision());
-            let leads = from == to || segments_between(cache, timeline.id, from, to)?.reached >= to;
-            return Ok(Some(if leads { manifest.id } else { later }));
-        }
-        let mut placement = place_by_records(cache, timeline, loaded, id.revision())?;
-        if placement.is_proved() {
-            return Ok(Some(manifest.id));
-        }
-        // It may have been taken after a restore, but before the next timeline started.
-        if placement == Placement::Unknown {
-            let was_overtaken = was_timeline_ahead_of_snapshot(cache, timeline, id)?;
-            let findings = Findings { was_overtaken, ..Findings::default() };
-            let state = State::from_manifest(&loaded.manifest);
-            placement = place(timeline, &state, id.revision(), findings);
-        }
-        if !placement.is_refuted() {
-            unproved = Some(manifest.id);
-            // Only a compaction removes the last record. If the comparison failed for another
-            // reason, such as a corrupt object, an earlier base is no safer.
-            let lacks_records = id.revision() == timeline.base_snapshot.revision()
-                || can_read(cache, loaded) && manifest.compact_revision >= Some(id.revision());
-            if !lacks_records || manifest.timeline_checks().is_empty() {
-                break;
-            }
-        }
-    }
-    unproved.map_or_else(|| find_base_after_window(cache, timeline, revision), |id| Ok(Some(id)))
-}
-
-/// Returns the first of the [`late_candidates`] that is proved to lie on `timeline`.
-fn find_base_after_window(
-    cache: &ClusterBackupCache,
-    timeline: &Timeline,
-    revision: Revision,
-) -> CacheQueryResult<Option<SnapshotId>> {
-    let ids = &cache.snapshots()?.ids;
-    if late_candidates(timeline, ids, revision).is_empty() {
-        return Ok(None);
-    }
-    // Beyond the end, the records show only what the snapshot continues.
-    let Some(end) = find_timeline_end(cache, timeline.id)? else { return Ok(None) };
-    for id in &late_candidates(timeline, ids, revision.min(end.head.last)) {
-        if let Some(loaded) = manifest_if_same_cluster(cache, timeline, id)?
-            && place_by_records(cache, timeline, loaded, id.revision())?.is_proved()
+    candidates: impl IntoIterator<Item = &'a SnapshotId>,
+    is_enough: fn(Placement) -> bool,
+) -> Result<Option<SnapshotId>, UncachedObjects> {
+    let first = &timeline.base_snapshot;
+    for (index, id) in candidates.into_iter().enumerate() {
+        if (index < MAX_MANIFEST_READS || id == first)
+            && !cache.damaged_snapshots.contains(id)
+            && is_enough(timeline.place_by_manifests(cache, (id, id.revision()), first)?)
         {
-            return Ok(Some(decryptable_copy(cache, loaded)?.manifest.id));
+            return Ok(Some(*id));
         }
     }
     Ok(None)
 }
 
-/// Returns `true` if a snapshot was taken from an etcd cluster that has no timeline, or that was
-/// rolled back after its newest timeline ended. `newest_base` is the snapshot that the end of the
-/// newest timeline is restored from.
-pub(super) fn is_outside_timelines(
+/// Returns the newest snapshot of `timeline` at or before `revision`, and whether it is proved to
+/// lie on it. One that nothing proves gives way to a proved one, if the changes lead from there.
+pub(in crate::archive) fn find_base_snapshot(
     cache: &ClusterBackupCache,
-    id: &SnapshotId,
-    timelines: &[Timeline],
-    newest_base: Option<SnapshotId>,
-) -> CacheQueryResult<bool> {
-    let Ok(loaded) = cache.manifest(id)? else { return Ok(false) };
-    let Some(cluster_id) = source_cluster_id(&loaded.manifest) else { return Ok(false) };
-    let is_same_cluster = |timeline: &&Timeline| timeline.id.cluster_id == cluster_id;
-    let Some(timeline) = timelines.iter().rfind(is_same_cluster) else { return Ok(true) };
-    let (first, state) = (timeline.base_snapshot, State::from_manifest(&loaded.manifest));
-    let is_proved = place(timeline, &state, id.revision(), Findings::default()).is_proved();
-    if is_proved || id.time() < first.time() {
-        return Ok(false);
-    }
-    if lacked_revision(timeline, &state).is_some() {
-        return Ok(true);
-    }
+    timeline: &Timeline,
+    revision: Revision,
+) -> CacheQueryResult<Option<(SnapshotId, bool)>> {
+    let Candidates { in_window, late } =
+        Candidates::new(timeline, &cache.snapshots()?.ids, revision);
+    let found = |id, is_proved| Ok(Some((decryptable_copy(cache, id)?, is_proved)));
+    let first = timeline.base_snapshot;
+    let is_tried = |(index, id)| (index < MAX_MANIFEST_READS || id == &first).then_some(id);
+    let mut remaining = in_window.iter().rev().enumerate().filter_map(is_tried);
 
-    let mut start = snapshot_state(cache, timeline, &first)?;
-    if let Some(base) = newest_base.filter(|base| start.is_none() && base.time() < id.time()) {
-        start = snapshot_state(cache, timeline, &base)?;
-    }
-    // Two snapshots from the same second can be in either order, and a clock may have gone back.
-    let precedes = |start: &State| {
-        if id.time() == first.time() {
-            return break_since(first, &state).is_none() && !leaves_timeline(&state, start);
+    while let Some(id) = first_base(cache, timeline, &mut remaining, Placement::is_possible)? {
+        match timeline.place_by_records(cache, &id, id.revision())? {
+            Placement::Proved(_) => return found(id, true),
+            Placement::Refuted(_) => continue,
+            Placement::Unknown => {}
         }
-        start.record().is_some_and(|start| {
-            start.checks.iter().any(|check| check.snapshot == *id)
-                || state.record().is_some_and(|own| own.id == start.id && own.number < start.number)
-        })
-    };
-    let findings = Findings { earlier: start.as_ref(), ..Findings::default() };
-    Ok(!start.as_ref().is_some_and(precedes)
-        && (place(timeline, &state, id.revision(), findings).is_refuted()
-            || place_by_records(cache, timeline, loaded, id.revision())?.is_refuted()))
-}
-
-/// Returns the state of a snapshot for which [`manifest_if_same_cluster`] has a manifest.
-pub(super) fn snapshot_state(
-    cache: &ClusterBackupCache,
-    timeline: &Timeline,
-    id: &SnapshotId,
-) -> Result<Option<State>, UncachedObjects> {
-    let loaded = manifest_if_same_cluster(cache, timeline, id)?;
-    Ok(loaded.map(|loaded| State::from_manifest(&loaded.manifest)))
-}
-
-/// Returns the manifest of a snapshot, if the snapshot is usable and was taken from a member of the
-/// timeline's etcd cluster.
-pub(crate) fn manifest_if_same_cluster<'a>(
-    cache: &'a ClusterBackupCache,
-    timeline: &Timeline,
-    id: &SnapshotId,
-) -> Result<Option<&'a LoadedManifest>, UncachedObjects> {
-    if cache.damaged_snapshots.contains(id) {
-        return Ok(None);
+        // Only a compaction removes the last record. If the comparison failed for another reason,
+        // such as a corrupt object, an earlier base is no safer.
+        let to = id.revision();
+        if let Some(state) = cache.state(&id)?.filter(|it| !it.timeline_checks.is_empty())
+            && (to == first.revision()
+                || can_read(cache, &id)? && state.compact_revision >= Some(to))
+            && let Some(proved) = first_base(cache, timeline, remaining, Placement::is_proved)?
+            && (proved.revision() == to
+                || segments_between(cache, timeline.id, proved.revision(), to)?.reached >= to)
+        {
+            return found(proved, true);
+        }
+        return found(id, false);
     }
-    let loaded = cache.manifest(id)?.as_ref().ok();
-    Ok(loaded.filter(|loaded| source_cluster_id(&loaded.manifest) == Some(timeline.id.cluster_id)))
+
+    for id in late.into_iter().filter(|id| !cache.damaged_snapshots.contains(id)) {
+        // Beyond the end, the records show only what the snapshot continues.
+        if find_timeline_end(cache, timeline.id)?.is_some_and(|end| id.revision() <= end.head.last)
+            && timeline.place_by_records(cache, &id, id.revision())?.is_proved()
+        {
+            return found(id, true);
+        }
+    }
+    Ok(None)
 }
 
 /// Finds a later snapshot that may still contain `revision`. Returns it with the first revision at
@@ -297,55 +116,34 @@ pub(super) fn find_later_snapshot(
     timeline: &Timeline,
     revision: Revision,
 ) -> CacheQueryResult<Option<(SnapshotId, Revision)>> {
-    let base = find_base_snapshot(cache, timeline, revision)?;
-    let earlier = base.unwrap_or(timeline.base_snapshot);
+    let base = find_base_snapshot(cache, timeline, revision)?.map(|(id, _)| id);
+    let start = timeline.base_snapshot;
+    let later = cache.snapshots()?.ids.iter().rev().filter(|id| {
+        id.revision() >= revision
+            && id.time() >= start.time()
+            && timeline.replaced_at.is_none_or(|replaced_at| id.time() < replaced_at)
+            && !cache.damaged_snapshots.contains(id)
+    });
+    // The name meant a snapshot or a change that has been pruned, and may have differed.
+    let pruned_until =
+        || cache.deletion_log().map(|it| it.changes_until(timeline.id).max(Some(start.revision())));
 
-    let window = timeline.time_window();
-    let started_at = timeline.base_snapshot.time();
-    let mut later = cache.snapshots()?.ids.clone();
-    let predates_restore =
-        |id: &SnapshotId| timeline.replaced_at.is_none_or(|replaced_at| id.time() < replaced_at);
-    later.retain(|id| id.revision() >= revision && id.time() >= started_at && predates_restore(id));
-    later.sort_unstable_by_key(SnapshotId::time);
-
-    for id in later.into_iter().take(MAX_MANIFEST_READS) {
-        let Some(loaded) = manifest_if_same_cluster(cache, timeline, &id)? else { continue };
-        // The name meant a snapshot or a change that has been pruned, and may have differed.
-        let is_pruned = || {
-            let pruned_until = cache.deletion_log()?.changes_until(timeline.id);
-            let first = timeline.base_snapshot.revision();
-            Ok::<_, UncachedObjects>(revision <= pruned_until.unwrap_or(first).max(first))
-        };
-        let is_in_timeline = match place_by_manifests(cache, timeline, (&id, revision), &earlier)? {
-            Placement::Proved(_) => true,
-            // A snapshot that is only behind the timeline's end may still have this revision.
-            Placement::Refuted(reason) if reason != Reason::Behind => false,
-            _ => {
-                (base.is_some() || window.contains(&id))
-                    && (loaded.manifest.timeline_checks().is_empty() || !is_pruned()?)
-                    && !place_by_records(cache, timeline, loaded, id.revision())?.is_refuted()
-            }
-        };
-        let first = loaded.manifest.compact_revision.unwrap_or(Revision(1)).max(revision);
+    for id in later.take(MAX_MANIFEST_READS) {
+        let Some(state) = cache.state(id)? else { continue };
+        let is_in_timeline =
+            match timeline.place_by_manifests(cache, (id, revision), &base.unwrap_or(start))? {
+                // A snapshot that is only behind the timeline's end may still have this revision.
+                Placement::Unknown | Placement::Refuted(Reason::Behind) => {
+                    (base.is_some() || timeline.is_in_window(id))
+                        && (state.timeline_checks.is_empty() || Some(revision) > pruned_until()?)
+                        && timeline.place_by_records(cache, id, id.revision())?.is_possible()
+                }
+                placement => placement.is_proved(),
+            };
+        let first = state.compact_revision.unwrap_or(Revision::FIRST).max(revision);
         if is_in_timeline && first <= id.revision() {
-            return Ok(Some((decryptable_copy(cache, loaded)?.manifest.id, first)));
+            return Ok(Some((decryptable_copy(cache, *id)?, first)));
         }
     }
     Ok(None)
-}
-
-/// Returns `true` if the segment headers show that the timeline had passed a snapshot's revision
-/// before the snapshot was taken. The snapshot then belongs to a different state of the cluster.
-pub(super) fn was_timeline_ahead_of_snapshot(
-    cache: &ClusterBackupCache,
-    timeline: &Timeline,
-    id: &SnapshotId,
-) -> Result<bool, UncachedObjects> {
-    let next = Revision(id.revision().0 + 1);
-    let segments = cache.segments_around(timeline.id, next..=next)?;
-    let Some(segment) = segments.iter().rfind(|segment| segment.first <= next) else {
-        return Ok(false);
-    };
-    let head = cache.segment_header(segment)?.as_ref();
-    Ok(head.is_ok_and(|head| head.last >= next && head.to < id.time()))
 }

@@ -6,15 +6,16 @@
 use std::collections::BTreeSet;
 
 use etcdr_repository::lineages::ArchivedTimeline;
+use etcdr_repository::lineages::evidence::break_since;
 use etcdr_repository::newest::WINDOW;
 use etcdr_repository::{Candidate, Lineages, Loss};
 use etcdr_schemas::SnapshotId;
-use etcdr_schemas::lineage::{BreakKind, Evidence, State};
+use etcdr_schemas::lineage::{BreakKind, Evidence, State, relate};
 use etcdr_schemas::manifest::Manifest;
-use etcdr_schemas::stream::TimelineAnswer;
+use etcdr_schemas::stream::{HistoryId, TimelineAnswer};
 
-use super::separate_cache_misses;
-use super::staleness::last_change_of_timeline;
+use super::timeline_end::find_timeline_end;
+use super::timeline_records::read_or_rebuild_record;
 use super::timelines::Timeline;
 use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 
@@ -27,12 +28,21 @@ pub(crate) fn archived_timelines(
     cache: &ClusterBackupCache,
 ) -> Result<Vec<ArchivedTimeline>, UncachedObjects> {
     UncachedObjects::collect_all(Timeline::load_all(cache, None)?.iter().map(|timeline| {
-        let last = separate_cache_misses(last_change_of_timeline(cache, timeline.id))?;
-        let last = last.ok().flatten();
-        let last = last.map(|last| (last.revision.min(timeline.last_valid_revision), last.at));
-        let is_apart = timeline.diverged_from_previous;
-        Ok(ArchivedTimeline::new(timeline.id, timeline.base_snapshot, is_apart, last))
+        Ok(timeline.archived(find_timeline_end(cache, timeline.id)?.map(|end| end.head)))
     }))
+}
+
+/// Returns `true` if the manifests show a break between the timeline `previous` and the snapshot
+/// `id`. They can do so after etcd has compacted every record that a watch could compare.
+pub(crate) fn follows_break(
+    cache: &ClusterBackupCache,
+    previous: HistoryId,
+    id: &SnapshotId,
+) -> Result<bool, UncachedObjects> {
+    let base = read_or_rebuild_record(cache, previous)?.map(|it| it.record.base);
+    let Some((base, later)) = base.zip(cache.state(id)?) else { return Ok(false) };
+    Ok(break_since(base, later).is_some()
+        || cache.state(&base)?.is_some_and(|it| relate(it, later).is_break()))
 }
 
 /// Returns the losses that precede a snapshot, as [`Lineages::losses_before`] orders them.

@@ -1,10 +1,10 @@
 //! Adds to a recovery point the other side of a rollback or reset, which its name may have meant.
 
+use etcdr_repository::lineages::evidence::break_since;
 use etcdr_repository::{Loss, SnapshotName};
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::{Revision, SnapshotId};
 
-use super::breaks::break_since;
 use super::recovery_point::{FoundMoment, LastChange, MomentName, OtherSide};
 use super::timelines::Timeline;
 use super::{CacheQueryResult, ends};
@@ -39,12 +39,13 @@ pub(super) fn add_preceding_loss(
 }
 
 /// Adds to `point` that the timeline `next`, which follows a break, may have other data at the same
-/// revision. `base` is the state of the base snapshot of `next`.
+/// revision.
 pub(super) fn add_reused_revision(
     cache: &ClusterBackupCache,
-    (next, base): (&Timeline, &State),
+    next: &Timeline,
     point: FoundMoment,
 ) -> CacheQueryResult<FoundMoment> {
+    let Some(base) = cache.state(&next.base_snapshot)? else { return Ok(point) };
     let shared_until = break_since(point.base, base).and_then(|origin| origin.shared_until);
     let is_reused = Some(point.revision) > shared_until.max(Some(Revision::FIRST))
         && Some(point.revision) >= base.compact_revision

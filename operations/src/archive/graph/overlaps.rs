@@ -3,14 +3,13 @@
 //! An agent keeps writing to its timeline until it notices a newer one, and the two sides of a
 //! split each write to their own. The newest timeline therefore need not have the last change.
 
-use etcdr_repository::LoadedManifest;
+use etcdr_repository::lineages::evidence::{Findings, Placement, break_since, leaves_timeline};
 use etcdr_schemas::lineage::State;
+use etcdr_schemas::stream::TimelineAnswer::Lacks;
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::CacheQueryResult;
-use super::base_snapshots::{manifest_if_same_cluster, place_by_records, source_cluster_id};
-use super::evidence::{Findings, Placement, contained_until, lacked_revision, place};
-use super::records::{compare_timelines, compare_with_snapshot};
+use super::records::compare_timelines;
 use super::timeline_end::find_timeline_end;
 use super::timelines::Timeline;
 use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
@@ -34,17 +33,13 @@ pub(super) fn further_timelines<'a>(
     timelines: &'a [Timeline],
     reached: Reached<'_>,
 ) -> CacheQueryResult<Vec<&'a Timeline>> {
-    let is_other = |it: &&Timeline| reached.timeline.is_none_or(|own| own.id != it.id);
-    if !timelines.iter().any(|it| is_other(&it)) {
-        return Ok(Vec::new());
-    }
-    let Ok(base) = cache.manifest(&reached.base)? else { return Ok(Vec::new()) };
-    let cluster_id = source_cluster_id(&base.manifest);
-    let others = timelines.iter().rev().filter(is_other);
-    let others = others.filter(|it| Some(it.id.cluster_id) == cluster_id);
-    let ends = others
-        .take(MAX_OVERLAPPING_TIMELINES)
-        .map(|timeline| Ok(find_timeline_end(cache, timeline.id)?.map(|end| (timeline, end.head))));
+    let mut others: Vec<_> = timelines.iter().rev().collect();
+    others.retain(|it| reached.timeline.is_none_or(|own| own.id != it.id));
+    let Some(base) = cache.state(&reached.base)? else { return Ok(Vec::new()) };
+    others.retain(|it| Some(it.id.cluster_id) == base.cluster_id);
+    others.truncate(MAX_OVERLAPPING_TIMELINES);
+    let ends =
+        others.into_iter().map(|it| Ok(find_timeline_end(cache, it.id)?.map(|end| (it, end.head))));
 
     let mut further = Vec::new();
     for (timeline, end) in UncachedObjects::collect_all(ends)?.into_iter().flatten() {
@@ -68,45 +63,62 @@ pub(super) fn further_timelines<'a>(
 fn passes_through(
     cache: &ClusterBackupCache,
     (timeline, end): (&Timeline, Revision),
-    (reached, base): (Reached<'_>, &LoadedManifest),
+    (reached, base): (Reached<'_>, &State),
     is_continued: bool,
 ) -> CacheQueryResult<bool> {
-    let state = State::from_manifest(&base.manifest);
-    let lacked = lacked_revision(timeline, &state);
+    let archived = timeline.archived(None);
+    let lacked = archived.answer(base, Lacks);
     // The cluster was behind, and nothing shows that the timeline has been extended since.
     if lacked > Some(reached.revision) && lacked >= Some(end) {
         return Ok(false);
     }
 
-    let contains_base = contained_until(timeline, &state) >= Some(state.revision);
-    let same_records = match reached.timeline.filter(|_| reached.revision > state.revision) {
-        Some(own) => compare_timelines(cache, [timeline, own], reached.revision)?,
+    let placement = match reached.timeline.filter(|_| reached.revision > base.revision) {
+        Some(own) => {
+            let same_records = compare_timelines(cache, [timeline, own], reached.revision)?;
+            archived.place(base, reached.revision, Findings { same_records, ..Findings::default() })
+        }
         // Every timeline continues an empty cluster.
-        None if contains_base || state.revision <= Revision::FIRST => Some(true),
-        None => compare_with_snapshot(cache, timeline, base, reached.revision)?,
+        None if base.revision <= Revision::FIRST => return Ok(true),
+        None => timeline.place_by_records(cache, &reached.base, reached.revision)?,
     };
-    let findings = Findings { same_records, ..Findings::default() };
-    let placement = place(timeline, &state, reached.revision, findings);
+    let contains_base = timeline.place(base, base.revision).is_proved();
     Ok(placement.is_proved() || placement == Placement::Unknown && (contains_base || is_continued))
 }
 
-/// Returns `true` if an agent kept archiving the same cluster into `timeline` after the next
-/// timeline had started. Those changes may be the only copy.
-pub(super) fn overlaps_next_timeline(
+/// Returns `true` if a snapshot was taken from an etcd cluster that has no timeline, or that was
+/// rolled back after its newest timeline ended. `newest_base` is the snapshot that the end of the
+/// newest timeline is restored from.
+pub(super) fn is_outside_timelines(
     cache: &ClusterBackupCache,
-    timeline: &Timeline,
+    id: &SnapshotId,
+    timelines: &[Timeline],
+    newest_base: Option<SnapshotId>,
 ) -> CacheQueryResult<bool> {
-    let Some(next) = timeline.continuation_snapshot.filter(|_| timeline.replaced_at.is_none())
-    else {
+    let Some(state) = cache.state(id)?.filter(|it| it.cluster_id.is_some()) else {
         return Ok(false);
     };
-    let end = find_timeline_end(cache, timeline.id)?;
-    if !end.is_some_and(|end| end.head.last > next.revision() && end.head.to >= next.time()) {
+    let own = timelines.iter().rfind(|it| Some(it.id.cluster_id) == state.cluster_id);
+    let Some(timeline) = own else { return Ok(true) };
+    let first = timeline.base_snapshot;
+    if id.time() < first.time() || timeline.place(state, id.revision()).is_proved() {
         return Ok(false);
     }
 
-    let Some(snapshot) = manifest_if_same_cluster(cache, timeline, &next)? else {
-        return Ok(false);
+    // Two snapshots from the same second can be in either order, and a clock may have gone back.
+    let precedes = |start: &State| {
+        if id.time() == first.time() {
+            return timeline.place(state, id.revision()).is_possible()
+                && !leaves_timeline(state, start);
+        }
+        start.record().is_some_and(|start| {
+            start.checks.iter().any(|check| check.snapshot == *id)
+                || state.record().is_some_and(|own| own.id == start.id && own.number < start.number)
+        })
     };
-    Ok(place_by_records(cache, timeline, snapshot, next.revision())?.has_same_data() != Some(false))
+    let is_pruned = cache.state(&first)?.is_none();
+    let start = newest_base.filter(|base| is_pruned && base.time() < id.time()).unwrap_or(first);
+    Ok(!(cache.state(&start)?.is_some_and(precedes)
+        || timeline.place_by_manifests(cache, (id, id.revision()), &start)?.is_possible()
+            && timeline.place_by_records(cache, id, id.revision())?.is_possible()))
 }

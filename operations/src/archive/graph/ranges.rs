@@ -6,13 +6,13 @@
 use std::ops::RangeInclusive;
 
 use chrono::{DateTime, Utc};
+use etcdr_repository::lineages::evidence::Placement;
 use etcdr_schemas::stream::SegmentHead;
 use etcdr_schemas::{Revision, SnapshotId};
 
-use super::base_snapshots::{base_candidates, first_few, place_base, snapshot_state};
+use super::base_snapshots::{Candidates, first_base};
 use super::chains::segments_between;
 use super::coverage::{Edge, contiguous_ranges, select_chain};
-use super::evidence::is_trusted;
 use super::timeline_end::{TimelineEnd, find_timeline_end};
 use super::timelines::Timeline;
 use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
@@ -63,7 +63,7 @@ pub(in crate::archive) fn restorable_ranges(
     snapshots.retain(|id| revisions.contains(&id.revision()));
     let timeline = &with_proved_continuation(cache, timeline)?;
     find_ranges(timeline, &snapshots, heads.into_iter().flatten(), |id| {
-        Ok(!place_base(cache, timeline, id)?.is_refuted())
+        Ok(first_base(cache, timeline, [id], Placement::is_possible)?.is_some())
     })
 }
 
@@ -74,8 +74,10 @@ fn with_proved_continuation(
     timeline: &Timeline,
 ) -> Result<Timeline, UncachedObjects> {
     let Some(next) = timeline.continuation_snapshot else { return Ok(*timeline) };
-    let state = snapshot_state(cache, timeline, &next)?;
-    let is_proved = state.is_some_and(|state| is_trusted(timeline, &state, next.revision()));
+    // The snapshots of older versions have no answers, and are trusted.
+    let is_proved = cache.state(&next)?.is_some_and(|state| {
+        state.timeline_checks.is_empty() || timeline.place(state, next.revision()).is_proved()
+    });
     Ok(Timeline { continuation_snapshot: is_proved.then_some(next), ..*timeline })
 }
 
@@ -88,9 +90,14 @@ pub(in crate::archive) fn retained_ranges(
     held: &[Revision],
 ) -> Result<Vec<RestorableRange>, UncachedObjects> {
     let ids = &cache.snapshots()?.ids;
-    let candidates = base_candidates(timeline, ids, timeline.last_valid_revision);
+    let candidates = Candidates::new(timeline, ids, timeline.last_valid_revision).in_window;
     let last_base = |is_earlier: &dyn Fn(&&SnapshotId) -> bool| {
-        let base = first_base(cache, timeline, candidates.iter().rev().filter(is_earlier))?;
+        let base = first_base(
+            cache,
+            timeline,
+            candidates.iter().rev().filter(is_earlier),
+            Placement::is_possible,
+        )?;
         Ok::<_, UncachedObjects>(base.map(|base| base.revision()))
     };
 
@@ -119,7 +126,7 @@ pub(in crate::archive) fn find_ranges<'a, E>(
     let edges: Vec<_> = heads.iter().copied().map(Edge::from).collect();
 
     let mut ranges = Vec::<RestorableRange>::new();
-    for base in base_candidates(timeline, snapshots, timeline.last_valid_revision) {
+    for base in Candidates::new(timeline, snapshots, timeline.last_valid_revision).in_window {
         if ranges.last().is_some_and(|range| base.revision() <= range.last) {
             continue;
         }
@@ -135,24 +142,19 @@ pub(in crate::archive) fn find_ranges<'a, E>(
 }
 
 /// Returns the range that starts at the newest base snapshot of a timeline, or `None` if it has no
-/// base snapshot. The range ends with the timeline's newest point that has a plan.
+/// base among `snapshots`. The range ends with the timeline's newest point that has a plan.
 pub(in crate::archive) fn newest_range(
-    cache: &ClusterBackupCache,
-    timeline: &Timeline,
-) -> Result<Option<RestorableRange>, UncachedObjects> {
-    newest_range_among(cache, timeline, &cache.snapshots()?.ids)
-}
-
-/// Like [`newest_range`], but uses only these snapshots.
-fn newest_range_among(
     cache: &ClusterBackupCache,
     timeline: &Timeline,
     snapshots: &[SnapshotId],
 ) -> Result<Option<RestorableRange>, UncachedObjects> {
     let timeline = &with_proved_continuation(cache, timeline)?;
-    let candidates = base_candidates(timeline, snapshots, timeline.last_valid_revision);
+    let candidates = Candidates::new(timeline, snapshots, timeline.last_valid_revision).in_window;
     let end = find_timeline_end(cache, timeline.id)?;
-    let Some(base) = first_base(cache, timeline, candidates.iter().rev())? else { return Ok(None) };
+    let Some(base) = first_base(cache, timeline, candidates.iter().rev(), Placement::is_possible)?
+    else {
+        return Ok(None);
+    };
 
     let last = end.map(|end| end.head.last.min(timeline.last_valid_revision));
     let Some(last) = last.filter(|last| *last >= base.revision()) else {
@@ -188,10 +190,13 @@ pub(in crate::archive) fn outer_range(
         }
     }
 
-    let mut candidates = base_candidates(timeline, snapshots, timeline.last_valid_revision);
+    let mut candidates =
+        Candidates::new(timeline, snapshots, timeline.last_valid_revision).in_window;
     candidates.retain(|id| (first.0 - 1..=end.head.last.0).contains(&id.revision().0));
-    let Some(base) = first_base(cache, timeline, candidates.iter())? else { return Ok(None) };
-    let newest = newest_range_among(cache, timeline, &candidates)?;
+    let Some(base) = first_base(cache, timeline, candidates.iter(), Placement::is_possible)? else {
+        return Ok(None);
+    };
+    let newest = newest_range(cache, timeline, &candidates)?;
     Ok(newest.map(|newest| RestorableRange { base, ..newest }))
 }
 
@@ -204,18 +209,4 @@ fn end_of_chain<'a>(
 ) -> Option<TimelineEnd<'a>> {
     let others = heads.iter().copied().filter(|head| head.last == reached);
     TimelineEnd::among(last.into_iter().chain(others))
-}
-
-/// Returns the first of `candidates` that the manifests do not refute.
-fn first_base<'a>(
-    cache: &ClusterBackupCache,
-    timeline: &Timeline,
-    candidates: impl Iterator<Item = &'a SnapshotId>,
-) -> Result<Option<SnapshotId>, UncachedObjects> {
-    for id in first_few(timeline, candidates) {
-        if !place_base(cache, timeline, id)?.is_refuted() {
-            return Ok(Some(*id));
-        }
-    }
-    Ok(None)
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use etcdr_repository::{Error as RepositoryError, ListedSegment, LoadedManifest};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_schemas::lineage::{State, relate};
-use etcdr_schemas::{Diagnose as _, ExitCode, Revision};
+use etcdr_schemas::{Diagnose as _, ExitCode, Revision, SnapshotId};
 
 use super::CacheQueryResult;
 use super::timelines::Timeline;
@@ -39,7 +39,7 @@ const MAX_PREFETCHED_SEGMENT_BYTES: u64 = 256 << 10;
 pub(super) fn compare_with_snapshot(
     cache: &ClusterBackupCache,
     timeline: &Timeline,
-    loaded: &LoadedManifest,
+    id: &SnapshotId,
     up_to: Revision,
 ) -> CacheQueryResult<Option<bool>> {
     let rows = newest_records(cache, timeline, up_to)?;
@@ -50,10 +50,7 @@ pub(super) fn compare_with_snapshot(
         state.fingerprint.ranges =
             digest_each_revision(rows.iter().map(|(key, message)| (*key, Some(&message[..]))));
         Some(state)
-    } else if [up_to, loaded.manifest.revision] == [first.revision(); 2]
-        && cache.snapshots()?.ids.contains(&first)
-        && let Ok(first) = cache.manifest(&first)?
-    {
+    } else if [up_to, id.revision()] == [first.revision(); 2] {
         let revisions = (1..=up_to.0).rev().take(MAX_COMPARED_RECORDS);
         row_keys = revisions.map(|revision| RowKey::put(Revision(revision), 0)).collect();
         measure(cache, first, up_to, &row_keys)?
@@ -62,7 +59,7 @@ pub(super) fn compare_with_snapshot(
     };
 
     let Some(archived) = archived else { return Ok(None) };
-    let Some(snapshot) = measure(cache, loaded, up_to, &row_keys)? else { return Ok(None) };
+    let Some(snapshot) = measure(cache, *id, up_to, &row_keys)? else { return Ok(None) };
     let verdict = relate(&archived, &snapshot);
     Ok(if verdict.is_break() { Some(false) } else { verdict.shared_until.map(|_| true) })
 }
@@ -71,16 +68,15 @@ pub(super) fn compare_with_snapshot(
 /// no other counters, so that only the records are related.
 fn measure(
     cache: &ClusterBackupCache,
-    loaded: &LoadedManifest,
+    id: SnapshotId,
     up_to: Revision,
     row_keys: &[RowKey],
 ) -> CacheQueryResult<Option<State>> {
-    if !can_read(cache, loaded) {
-        return Ok(None);
-    }
+    let id = decryptable_copy(cache, id)?;
+    let (Ok(loaded), true) = (cache.manifest(&id)?, can_read(cache, &id)?) else { return Ok(None) };
     let mut state = State::new(None, up_to, None);
     state.compact_revision = loaded.manifest.compact_revision;
-    match cache.snapshot_record_digests(decryptable_copy(cache, loaded)?, row_keys.to_vec())? {
+    match cache.snapshot_record_digests(loaded, row_keys.to_vec())? {
         Ok(digests) => state.fingerprint.ranges.clone_from(digests),
         // The error is reported when the recovery point is built.
         Err(error) if is_unreadable(error) => return Ok(None),
@@ -90,39 +86,40 @@ fn measure(
 }
 
 /// Returns `false` if a snapshot is encrypted and there is no decryption key.
-pub(super) fn can_read(cache: &ClusterBackupCache, loaded: &LoadedManifest) -> bool {
-    cache.has_decryption_key || loaded.manifest.image.codec.encryption.is_none()
+pub(super) fn can_read(
+    cache: &ClusterBackupCache,
+    id: &SnapshotId,
+) -> Result<bool, UncachedObjects> {
+    let is_plain = |it: &LoadedManifest| it.manifest.image.codec.encryption.is_none();
+    Ok(cache.has_decryption_key || cache.manifest(id)?.as_ref().is_ok_and(is_plain))
 }
 
-/// Returns the snapshot `own`, or a copy with the same data if only that can be decrypted. A key
+/// Returns the snapshot `id`, or a copy with the same data if only that can be decrypted. A key
 /// rotation can leave both.
-pub(super) fn decryptable_copy<'a>(
-    cache: &'a ClusterBackupCache,
-    own: &'a LoadedManifest,
-) -> Result<&'a LoadedManifest, UncachedObjects> {
-    if !cache.has_decryption_key || own.manifest.image.codec.encryption.is_none() {
-        return Ok(own);
-    }
-    let id = own.manifest.id;
+pub(in crate::archive) fn decryptable_copy(
+    cache: &ClusterBackupCache,
+    id: SnapshotId,
+) -> Result<SnapshotId, UncachedObjects> {
     let twins = cache.snapshots()?.ids.iter().filter(|other| {
         (other.time(), other.revision()) == (id.time(), id.revision())
             && **other != id
             && !cache.damaged_snapshots.contains(other)
     });
-    let twins = UncachedObjects::collect_all(twins.take(MAX_COPIES).map(|it| cache.manifest(it)))?;
-    let mut copies: Vec<_> = twins.into_iter().flatten().collect();
-    copies.retain(|LoadedManifest { manifest, .. }| {
-        manifest.image.plain_sha256 == own.manifest.image.plain_sha256
-            && manifest.replaces.or(own.manifest.replaces).is_some()
-    });
-
-    for copy in (!copies.is_empty()).then_some(own).into_iter().chain(copies) {
-        let opened = cache.snapshot_record_digests(copy, Vec::new())?;
-        if !opened.as_ref().is_err_and(|error| error.exit_code() == ExitCode::Key) {
-            return Ok(copy);
+    let opens = |loaded| {
+        let opened = cache.snapshot_record_digests(loaded, Vec::new());
+        opened.map(|it| !it.as_ref().is_err_and(|error| error.exit_code() == ExitCode::Key))
+    };
+    for twin in twins.take(MAX_COPIES).filter(|_| cache.has_decryption_key) {
+        if let (Ok(own), Ok(copy)) = (cache.manifest(&id)?, cache.manifest(twin)?)
+            && copy.manifest.image.plain_sha256 == own.manifest.image.plain_sha256
+            && copy.manifest.replaces.or(own.manifest.replaces).is_some()
+            && !opens(own)?
+            && opens(copy)?
+        {
+            return Ok(*twin);
         }
     }
-    Ok(own)
+    Ok(id)
 }
 
 /// Returns whether two timelines have the same newest records up to revision `up_to`.

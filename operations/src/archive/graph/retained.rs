@@ -10,17 +10,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::lineages::ArchivedTimeline;
+use etcdr_repository::lineages::evidence::{Findings, Placement};
 use etcdr_repository::{Candidate, Inventory, Lineages, ListedSegment};
+use etcdr_schemas::stream::TimelineAnswer::{Contains, Lacks};
 use etcdr_schemas::stream::{HistoryId, SegmentKind};
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{Revision, SnapshotId};
 
-use super::base_snapshots::{
-    base_candidates, late_candidates, refuted_base, was_timeline_ahead_of_snapshot,
-};
+use super::base_snapshots::Candidates;
 use super::coverage::{RevisionSpan, contiguous_ranges};
 use super::ends::archived_timelines;
-use super::evidence::{Findings, Placement, Reason, contained_until, lacked_revision, place};
 use super::forks::Fork;
 use super::timeline_records::unreadable_timelines;
 use super::timelines::Timeline;
@@ -110,13 +109,8 @@ impl<'a> RetainedPlans<'a> {
         let archived = archived_timelines(cache)?;
         let lineages =
             Lineages::with_timelines(snapshots.candidates, &snapshots.inventory.states, &archived);
-        let to_bases = |timeline: Timeline| {
-            let last =
-                archived.iter().find(|it| it.id == timeline.id).and_then(|it| it.last_change);
-            let end = last.map_or(timeline.base_snapshot.revision(), |last| last.revision);
-            TimelineBases::new(timeline, end, snapshots, &lineages)
-        };
-        let timelines = Timeline::load_all(cache, None)?.into_iter().map(to_bases).collect();
+        let timelines = Timeline::load_all(cache, None)?.into_iter().zip(&archived);
+        let timelines = timelines.map(|it| TimelineBases::new(it, snapshots, &lineages)).collect();
 
         let mut plans = Self { cache, snapshots, archived, lineages, timelines };
         plans.protect_ends()?;
@@ -326,9 +320,7 @@ impl<'a> RetainedPlans<'a> {
         bases: impl Iterator<Item = &'b BaseSnapshot>,
     ) -> Result<Option<&'b BaseSnapshot>, UncachedObjects> {
         for base in bases {
-            if base.is_proved
-                || !was_timeline_ahead_of_snapshot(self.cache, &own.timeline, &base.id)?
-            {
+            if base.is_proved || !own.timeline.had_passed(self.cache, &base.id)? {
                 return Ok(Some(base));
             }
         }
@@ -350,9 +342,8 @@ impl<'a> RetainedPlans<'a> {
     fn has_unusable_manifest(&self, timeline: &Timeline) -> bool {
         let KnownSnapshots { inventory, candidates } = self.snapshots;
         let usable: BTreeSet<_> = candidates.iter().map(|candidate| candidate.id).collect();
-        let window = timeline.time_window();
-        let mut ids = inventory.objects.ids.iter();
-        ids.any(|id| (*id == timeline.base_snapshot || window.contains(id)) && !usable.contains(id))
+        let own = Candidates::new(timeline, &inventory.objects.ids, LAST_REVISION).in_window;
+        own.iter().any(|id| !usable.contains(id))
     }
 
     /// Returns the snapshots on either side of the start of an unreadable timeline's first segment.
@@ -384,8 +375,7 @@ impl<'a> RetainedPlans<'a> {
 
 impl TimelineBases {
     fn new(
-        timeline: Timeline,
-        end: Revision,
+        (timeline, archived): (Timeline, &ArchivedTimeline),
         KnownSnapshots { inventory, candidates }: KnownSnapshots<'_>,
         lineages: &Lineages,
     ) -> Self {
@@ -393,59 +383,59 @@ impl TimelineBases {
         let saved: BTreeMap<_, _> =
             saved.filter_map(|it| Some((it.id, (it, inventory.states.get(&it.id)?)))).collect();
 
+        let end = archived.end();
+
         // For each lineage, the revision up to which its saves found the timeline's records. The
         // archive of a busy cluster trails each snapshot, so only the next one can prove it.
         let mut witnessed = BTreeMap::new();
-        // The snapshots before a refuted one may be from the other side of the split too.
-        let mut suspect = BTreeSet::new();
         let mut is_contradicted = false;
         for (id, (_, state)) in &saved {
-            let contained = contained_until(&timeline, state);
-            let until = contained.map(|it| if it < end { it } else { LAST_REVISION });
+            let until = archived
+                .answer(state, Contains)
+                .map(|it| if it < end { it } else { id.revision() });
             let known: &mut Option<_> = witnessed.entry(lineages.index_of(id)).or_default();
-            *known = until.min(Some(id.revision())).max(*known);
-            suspect.extend(refuted_base(&timeline, state).map(|id| lineages.index_of(&id)));
-            is_contradicted |=
-                timeline.time_window().contains(id) && lacked_revision(&timeline, state).is_some();
+            *known = until.max(*known);
+            is_contradicted |= timeline.is_in_window(id) && archived.answer(state, Lacks).is_some();
         }
 
-        let earlier = inventory.states.get(&timeline.base_snapshot);
-        let placed = |id: &SnapshotId, is_witnessed| {
-            let findings = Findings { is_witnessed, earlier, ..Findings::default() };
-            let to_placement =
-                |(_, state): &(_, &_)| place(&timeline, state, id.revision(), findings);
-            saved.get(id).map_or(Placement::Refuted(Reason::ClusterId), to_placement)
+        let findings =
+            Findings { earlier: inventory.states.get(&archived.base), ..Findings::default() };
+        let possible = |ids: Vec<SnapshotId>| -> Vec<_> {
+            let place = |id: SnapshotId| {
+                Some((id, archived.place(saved.get(&id)?.1, id.revision(), findings)))
+            };
+            ids.into_iter().filter_map(place).filter(|(_, it)| it.is_possible()).collect()
         };
-        let mut ids = base_candidates(&timeline, &inventory.objects.ids, LAST_REVISION);
-        ids.retain(|id| !placed(id, false).is_refuted());
-        if ids.is_empty() && end > timeline.base_snapshot.revision() {
-            ids = late_candidates(&timeline, &inventory.objects.ids, end);
-            ids.retain(|id| !placed(id, false).is_refuted());
-            ids.sort_unstable_by_key(SnapshotId::revision);
+        let Candidates { in_window, late } =
+            Candidates::new(&timeline, &inventory.objects.ids, LAST_REVISION);
+        let mut placed = possible(in_window);
+        if placed.is_empty() && archived.last_change.is_some() {
+            placed = possible(late);
+            placed.retain(|(id, _)| id.revision() <= end);
         }
 
         // All manifests together can show a break that two of them do not.
-        let proved = ids.iter().filter(|id| placed(id, false).is_proved());
-        let own = proved.clone().chain(ids.iter().min().filter(|_| proved.count() == 0));
-        let own: BTreeSet<_> = own.map(|id| lineages.index_of(id)).collect();
-        let to_base = |id: SnapshotId| {
+        let last_lineage = lineages.index_of_timeline(timeline.id);
+        let proved = placed.iter().filter(|(_, it)| it.is_proved()).chain(placed.first());
+        let own: BTreeSet<_> =
+            proved.map(|(id, _)| lineages.index_of(id)).chain([last_lineage]).collect();
+        let to_base = |(id, placement): (SnapshotId, Placement)| {
             let lineage = Some(lineages.index_of(&id)).filter(|it| own.contains(it))?;
-            let lacks_proof = !placed(&id, false).is_proved();
-            let is_suspect = lacks_proof && (suspect.contains(&lineage) || suspect.contains(&None));
-            let is_witnessed = *witnessed.get(&lineage)? >= Some(id.revision());
+            let is_proved =
+                placement.is_proved() || *witnessed.get(&lineage)? >= Some(id.revision());
             let (candidate, state) = saved.get(&id)?;
             let is_compared =
-                lacks_proof && state.timeline_checks.is_empty() && id.revision() < end;
+                !placement.is_proved() && state.timeline_checks.is_empty() && id.revision() < end;
             let stored_at = inventory.objects.stored_at.get(&id);
             Some(BaseSnapshot {
                 id,
-                is_proved: placed(&id, is_witnessed).is_proved(),
+                is_proved,
                 supersedes: Revision(id.revision().0 - i64::from(is_compared)),
                 available_at: stored_at.map_or(id.time(), |stored_at| id.time().max(*stored_at)),
-                is_usable: candidate.proof.is_healthy() && !is_suspect,
+                is_usable: candidate.proof.is_healthy() && (is_proved || lineage == last_lineage),
             })
         };
-        let bases = ids.into_iter().filter_map(to_base).collect();
+        let bases = placed.into_iter().filter_map(to_base).collect();
         Self { timeline, end, bases, is_contradicted, end_base: None, kept_after: LAST_REVISION }
     }
 }

@@ -8,7 +8,7 @@ use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::CacheQueryResult;
-use super::base_snapshots::{base_candidates, find_base_snapshot, place_by_records};
+use super::base_snapshots::{Candidates, find_base_snapshot};
 use super::recovery_point::{MomentName, NextChange};
 use super::timeline_end::{TimelineEnd, find_timeline_end};
 use super::timelines::Timeline;
@@ -145,7 +145,7 @@ pub(super) fn find_snapshot_at_time(
     }
     let Some(end) = find_timeline_end(cache, timeline.id)? else { return Ok(None) };
     let last = end.head.last.min(timeline.last_valid_revision);
-    let mut snapshots = base_candidates(timeline, &cache.snapshots()?.ids, last);
+    let mut snapshots = Candidates::new(timeline, &cache.snapshots()?.ids, last).in_window;
     snapshots.retain(|id| id.time() == time || id.time() < time && Some(id.revision()) > after);
 
     // Several snapshots can share one second.
@@ -166,7 +166,7 @@ pub(super) fn find_snapshot_at_time(
             _ => continue,
         };
         let base = find_base_snapshot(cache, timeline, id.revision())?;
-        if let Some(base) = base.filter(|base| base.revision() == id.revision()) {
+        if let Some((base, _)) = base.filter(|(base, _)| base.revision() == id.revision()) {
             return Ok(Some((base, next)));
         }
     }
@@ -213,15 +213,13 @@ pub(super) fn ensure_no_changes_until(
     (last, until): (Revision, Option<DateTime<Utc>>),
     time: DateTime<Utc>,
 ) -> CacheQueryResult<()> {
-    let window = timeline.time_window();
     let snapshots = cache.snapshots()?.ids.iter();
-    let in_timeline =
-        snapshots.filter(|id| window.contains(id) || timeline.continuation_snapshot == Some(**id));
+    let in_timeline = snapshots
+        .filter(|id| timeline.is_in_window(id) || timeline.continuation_snapshot == Some(**id));
     let later = in_timeline.filter(|id| id.revision() == last && id.time() >= time);
     for id in later.take(MAX_MANIFEST_READS) {
-        let Ok(loaded) = cache.manifest(id)? else { continue };
-        if loaded.manifest.cluster_id == Some(timeline.id.cluster_id)
-            && place_by_records(cache, timeline, loaded, last)?.has_same_data() != Some(false)
+        if cache.state(id)?.is_some_and(|it| it.cluster_id == Some(timeline.id.cluster_id))
+            && timeline.place_by_records(cache, id, last)?.has_same_data() != Some(false)
         {
             return Ok(());
         }

@@ -32,17 +32,14 @@
 use chrono::{DateTime, Utc};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::lineage::State;
-use etcdr_schemas::stream::{HistoryId, SegmentHead};
+use etcdr_schemas::stream::{HistoryId, SegmentHead, TimelineAnswer};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
-use super::base_snapshots::{
-    contained_position, find_base_snapshot, find_later_snapshot, is_outside_timelines,
-    manifest_if_same_cluster, place_by_records, snapshot_state, source_cluster_id,
-};
+use super::base_snapshots::{find_base_snapshot, find_later_snapshot};
 use super::chains::segments_between;
-use super::evidence::is_trusted;
 use super::forks::find_in_fork;
-use super::overlaps::{Reached, further_timelines, overlaps_next_timeline};
+use super::overlaps::{Reached, further_timelines, is_outside_timelines};
+use super::records::decryptable_copy;
 use super::recovery_point::{FoundMoment, MomentName, SearchScope};
 use super::revision_times::{
     ensure_no_changes_until, find_snapshot_at_time, last_revision_at_time, segment_receive_times,
@@ -110,26 +107,19 @@ fn find_in_repository(
     };
 
     let result = separate_cache_misses(find_in_timeline_or_snapshot(cache, timeline, name))?;
-    let not_covered = match result {
-        _ if name == MomentName::Now => {
+    let point = match (name, result) {
+        (MomentName::Now, result) => {
             return resolve_newest_recovery_point(cache, &timelines, cluster_id, result);
         }
-        Err(error @ Error::NotCovered { .. }) => error,
-        result => {
-            let point = extend_in_other_timelines(cache, &timelines, result?)?;
-            let point = losses::add_preceding_loss(cache, &timelines, point)?;
-            return reject_ambiguous_revision(cache, &timelines, point).map(Some);
+        (_, Err(error @ Error::NotCovered { .. })) => {
+            match find_exact_snapshot(cache, &timelines, name)? {
+                Some(point) => point,
+                None => find_in_other_timelines(cache, &timelines, timeline, name)?.ok_or(error)?,
+            }
         }
-    };
-
-    let snapshot = match name {
-        MomentName::Revision(revision) => find_exact_snapshot(cache, &timelines, revision)?,
-        _ => None,
-    };
-    let point = match snapshot {
-        Some(point) => point,
-        None => {
-            find_in_other_timelines(cache, &timelines, timeline.id, name)?.ok_or(not_covered)?
+        (_, result) => {
+            let point = extend_in_other_timelines(cache, &timelines, result?)?;
+            reject_ambiguous_revision(cache, &timelines, point)?
         }
     };
     losses::add_preceding_loss(cache, &timelines, point).map(Some)
@@ -251,13 +241,14 @@ fn find_by_replay(
     let last_received_at = end.map(|end| end.head.to);
 
     let mut next = None;
-    let mut newest_base = None;
     let (revision, at) = match name {
         MomentName::Now => {
             ensure_end_is_readable(cache, timeline.id, end.map(|end| end.head.last))?;
-            newest_base = find_base_snapshot(cache, timeline, Revision(i64::MAX))?;
+            let newest_base = find_base_snapshot(cache, timeline, Revision(i64::MAX))?;
             // Archiving has stopped, but snapshots are still being taken.
-            if let Some(snapshot) = newest_base.filter(|snapshot| snapshot.revision() > last) {
+            if let Some((snapshot, _)) =
+                newest_base.filter(|(snapshot, _)| snapshot.revision() > last)
+            {
                 return Ok(FoundMoment::from_snapshot(timeline.id, snapshot, name));
             }
             (last, last_received_at)
@@ -265,10 +256,10 @@ fn find_by_replay(
         MomentName::Revision(revision) => (revision, None),
         MomentName::At(time) => {
             let until = end.map(|end| end.until);
-            if until.is_none_or(|until| time > until) {
+            if Some(time) > until {
                 ensure_no_changes_until(cache, timeline, (last, until), time)?;
-                (last, last_received_at)
-            } else if last_received_at.is_some_and(|received_at| time >= received_at) {
+            }
+            if Some(time) >= last_received_at {
                 (last, last_received_at)
             } else {
                 let (reached, change) = last_revision_at_time(cache, timeline, time, last)?;
@@ -284,23 +275,26 @@ fn find_by_replay(
         return Err(not_covered(Some(last_valid), after));
     }
 
-    if newest_base.is_none() {
-        newest_base = find_base_snapshot(cache, timeline, revision)?;
-    }
-    let Some(base) = newest_base else {
+    let Some((base, is_proved)) = find_base_snapshot(cache, timeline, revision)? else {
         // The base snapshot is gone, so nothing before the next snapshot can be restored.
-        return Err(not_covered(None, next_snapshot_revision(cache, timeline, revision)?));
+        let own = cache.snapshots()?.ids.iter().filter(|id| timeline.is_in_window(id));
+        let after = own.map(SnapshotId::revision).filter(|it| *it > revision).min();
+        return Err(not_covered(None, after));
     };
     let point = replay_from(cache, timeline, base, (name, revision, at))?;
     // The snapshot may only have the revision of the start, and a revision must keep its meaning.
-    let is_outside_timeline = end.is_none()
-        && point.is_base_unproved
-        && snapshot_state(cache, timeline, &base)?
-            .is_none_or(|it| !is_trusted(timeline, &it, last));
+    let has_answers = cache.state(&base)?.is_some_and(|it| !it.timeline_checks.is_empty());
+    let is_outside_timeline = end.is_none() && !is_proved && has_answers;
     if is_outside_timeline && matches!(name, MomentName::Revision(_)) {
         return Err(not_covered(None, None));
     }
-    Ok(FoundMoment { next, newest: last, is_outside_timeline, ..point })
+    Ok(FoundMoment {
+        next,
+        newest: last,
+        is_outside_timeline,
+        is_base_unproved: !is_proved,
+        ..point
+    })
 }
 
 /// Returns the plan that leads from the snapshot `base` to `revision`.
@@ -326,24 +320,15 @@ fn replay_from(
     };
 
     let point = FoundMoment::from_snapshot(timeline.id, base, name);
-    let base_position = contained_position(cache, timeline, &base)?;
-    let mut is_base_unproved = false;
-    if let Some(loaded) = manifest_if_same_cluster(cache, timeline, &base)? {
-        is_base_unproved = !place_by_records(cache, timeline, loaded, base.revision())?.is_proved();
-    }
-    Ok(FoundMoment { revision, at, segments, base_position, is_base_unproved, ..point })
-}
-
-/// Returns the lowest revision after `revision` at which `timeline` has a snapshot.
-fn next_snapshot_revision(
-    cache: &ClusterBackupCache,
-    timeline: &Timeline,
-    revision: Revision,
-) -> Result<Option<Revision>, UncachedObjects> {
-    let snapshots = cache.snapshots()?.ids.iter();
-    let window = timeline.time_window();
-    let later = snapshots.filter(|id| window.contains(id) && id.revision() > revision);
-    Ok(later.map(SnapshotId::revision).min())
+    let mut checks = cache.state(&base)?.into_iter().flat_map(|it| &it.timeline_checks);
+    let own = checks.find(|it| (it.history, it.answer) == (timeline.id, TimelineAnswer::Contains));
+    Ok(FoundMoment {
+        revision,
+        at,
+        segments,
+        base_position: own.and_then(|it| it.position),
+        ..point
+    })
 }
 
 /// Resolves `now` across all timelines, given the result for the newest timeline. Returns `None` if
@@ -364,8 +349,7 @@ fn resolve_newest_recovery_point(
     // The cluster with the newest snapshot is the one that is currently backed up.
     if cluster_id.is_none()
         && let (Some(latest), Some(newest)) = (&latest, timelines.last())
-        && let Ok(latest) = cache.manifest(latest)?
-        && let Some(current_id) = source_cluster_id(&latest.manifest)
+        && let Some(current_id) = cache.state(latest)?.and_then(|it| it.cluster_id)
         && current_id != newest.id.cluster_id
         && timelines.iter().any(|timeline| timeline.id.cluster_id == current_id)
     {
@@ -413,25 +397,28 @@ fn find_further_point(
     Ok(points.filter(|point| point.revision > reached.revision).max_by_key(|point| point.revision))
 }
 
-/// Finds the newest snapshot at exactly `revision`. Such a snapshot may belong to no timeline, for
-/// example if it was taken right after a restore.
+/// Finds the newest snapshot with the revision `name`. Such a snapshot may belong to no timeline,
+/// for example if it was taken right after a restore.
 fn find_exact_snapshot(
     cache: &ClusterBackupCache,
     timelines: &[Timeline],
-    revision: Revision,
+    name: MomentName,
 ) -> Result<Option<FoundMoment>, UncachedObjects> {
-    let Some(newest) = timelines.last() else { return Ok(None) };
+    let (MomentName::Revision(revision), Some(newest)) = (name, timelines.last()) else {
+        return Ok(None);
+    };
     // An older snapshot with a higher revision shows the state before a rollback.
     let is_current = |id: &SnapshotId| {
         id.time() >= newest.base_snapshot.time() || revision <= newest.base_snapshot.revision()
     };
     let matching =
         cache.snapshots()?.ids.iter().filter(|id| id.revision() == revision && is_current(id));
+    let matching = matching.filter(|id| !cache.damaged_snapshots.contains(id));
     let Some(id) = matching.max_by_key(|id| id.time()) else { return Ok(None) };
 
-    let name = MomentName::Revision(revision);
-    let is_from_member = manifest_if_same_cluster(cache, newest, id)?.is_some();
-    let point = FoundMoment::from_snapshot(newest.id, *id, name);
+    let is_from_member =
+        cache.state(id)?.is_some_and(|it| it.cluster_id == Some(newest.id.cluster_id));
+    let point = FoundMoment::from_snapshot(newest.id, decryptable_copy(cache, *id)?, name);
     Ok(is_from_member.then_some(FoundMoment { is_outside_timeline: true, ..point }))
 }
 
@@ -453,19 +440,13 @@ fn reject_ambiguous_revision(
     let next = next.filter(|next| next.id.cluster_id == timeline.id.cluster_id);
     let Some(next) = next else { return Ok(point) };
 
-    let Some(next_manifest) = manifest_if_same_cluster(cache, next, &next.base_snapshot)? else {
-        return Ok(point);
-    };
-    match place_by_records(cache, timeline, next_manifest, revision)?.has_same_data() {
+    match timeline.place_by_records(cache, &next.base_snapshot, revision)?.has_same_data() {
         Some(false) => {
             let at = point.at.unwrap_or(point.base.time());
             Err(Error::SetBack { wanted: point.name, at }.into())
         }
-        None if point.other_side.is_none() => {
-            let base = State::from_manifest(&next_manifest.manifest);
-            losses::add_reused_revision(cache, (next, &base), point)
-        }
-        _ => Ok(point),
+        None => losses::add_reused_revision(cache, next, point),
+        Some(true) => Ok(point),
     }
 }
 
@@ -478,19 +459,25 @@ fn reject_ambiguous_revision(
 fn find_in_other_timelines(
     cache: &ClusterBackupCache,
     timelines: &[Timeline],
-    searched: HistoryId,
+    searched: &Timeline,
     wanted: MomentName,
 ) -> CacheQueryResult<Option<FoundMoment>> {
-    for timeline in timelines.iter().rev().filter(|timeline| timeline.id != searched) {
+    for timeline in timelines.iter().rev().filter(|timeline| timeline.id != searched.id) {
         let Ok(point) = separate_cache_misses(find_in_timeline(cache, timeline, wanted))? else {
             continue;
         };
         let cluster_id = timeline.id.cluster_id;
-        if cluster_id != searched.cluster_id {
+        if cluster_id != searched.id.cluster_id {
             return Err(Error::OtherCluster { wanted, cluster_id }.into());
         }
 
-        if matches!(wanted, MomentName::At(_)) || overlaps_next_timeline(cache, timeline)? {
+        // An agent may have kept archiving into the timeline after a later one had started.
+        let base = searched.base_snapshot;
+        let start = Reached { base, revision: base.revision(), timeline: Some(searched) };
+        if matches!(wanted, MomentName::At(_))
+            || timeline.replaced_at.is_none()
+                && !further_timelines(cache, &[*timeline], start)?.is_empty()
+        {
             return Ok(Some(point));
         }
         let at = point.at.unwrap_or(point.base.time());

@@ -167,9 +167,7 @@ fn infer_base_snapshot(
     candidates.sort_by_key(|id| Reverse((id.revision() == preceding_revision, id.time())));
 
     for id in candidates.into_iter().take(MAX_MANIFEST_READS) {
-        let Ok(loaded) = cache.manifest(&id)? else { continue };
-        let is_same_cluster = loaded.manifest.cluster_id == Some(history.cluster_id);
-        if is_same_cluster && loaded.manifest.source.member_id.is_some() {
+        if cache.state(&id)?.is_some_and(|it| it.cluster_id == Some(history.cluster_id)) {
             return Ok(id);
         }
     }

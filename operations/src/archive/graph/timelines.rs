@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 
 use chrono::{DateTime, Utc};
-use etcdr_schemas::stream::{HistoryId, HistoryRecord};
+use etcdr_repository::lineages::ArchivedTimeline;
+use etcdr_schemas::stream::{HistoryId, HistoryRecord, SegmentHead};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 use super::timeline_records::read_or_rebuild_record;
@@ -77,8 +78,21 @@ impl Timeline {
         records.iter().enumerate().map(to_timeline).collect()
     }
 
-    pub(crate) fn time_window(&self) -> TimelineTimeWindow {
-        TimelineTimeWindow::new(self.base_snapshot, self.next_base_snapshot)
+    /// Returns `true` if a snapshot was taken between the start of this timeline and of the next.
+    pub(crate) fn is_in_window(&self, id: &SnapshotId) -> bool {
+        let start = self.base_snapshot.time();
+        // Ignore an end before the start, because a clock may have been set back.
+        let end = self.next_base_snapshot.map(|next| next.time()).filter(|end| *end >= start);
+        id.time() >= start && end.is_none_or(|end| id.time() < end)
+    }
+
+    /// Returns the timeline as the lineages know it, given its last change.
+    pub(crate) fn archived(&self, last: Option<&SegmentHead>) -> ArchivedTimeline {
+        let last = last.map(|head| (head.last.min(self.last_valid_revision), head.to));
+        let is_apart = self.diverged_from_previous;
+        let mut archived = ArchivedTimeline::new(self.id, self.base_snapshot, is_apart, last);
+        archived.last_valid_revision = self.last_valid_revision;
+        archived
     }
 }
 
@@ -92,26 +106,6 @@ pub(in crate::archive) fn shares_revision_history(
 
 fn diverged_from_previous(record: &HistoryRecord) -> bool {
     record.after.as_ref().is_some_and(|after| after.apart)
-}
-
-/// The period from a timeline's base snapshot to the base snapshot of the next timeline.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct TimelineTimeWindow {
-    start: DateTime<Utc>,
-    end: Option<DateTime<Utc>>,
-}
-
-impl TimelineTimeWindow {
-    pub(crate) fn new(base: SnapshotId, next: Option<SnapshotId>) -> Self {
-        let start = base.time();
-        // Ignore an end before the start, because a clock may have been set back.
-        Self { start, end: next.map(|next| next.time()).filter(|end| *end >= start) }
-    }
-
-    /// Returns `true` if the snapshot was taken within the window.
-    pub(crate) fn contains(&self, id: &SnapshotId) -> bool {
-        id.time() >= self.start && self.end.is_none_or(|end| id.time() < end)
-    }
 }
 
 /// Returns the last valid revision of a timeline, according to the records of the later timelines.
@@ -232,8 +226,18 @@ mod tests {
 
     #[test]
     fn window_ignores_an_end_before_its_start() {
-        let window = |from, to| TimelineTimeWindow::new(snapshot(from), Some(snapshot(to)));
-        assert!(window(5, 9).contains(&snapshot(8)) && !window(5, 9).contains(&snapshot(9)));
-        assert!(window(9, 5).contains(&snapshot(9)));
+        let window = |from, to| Timeline {
+            id: HistoryId { cluster_id: ClusterId(1), number: 0 },
+            base_snapshot: snapshot(from),
+            next_base_snapshot: Some(snapshot(to)),
+            continuation_snapshot: None,
+            replaced_at: None,
+            last_valid_revision: Revision(i64::MAX),
+            diverged_from_previous: false,
+        };
+        assert!(
+            window(5, 9).is_in_window(&snapshot(8)) && !window(5, 9).is_in_window(&snapshot(9))
+        );
+        assert!(window(9, 5).is_in_window(&snapshot(9)));
     }
 }

@@ -2,6 +2,7 @@
 //! placement of its changes to the product.
 
 use chrono::{DateTime, Utc};
+use etcdr_repository::lineages::evidence::Findings;
 use etcdr_restore_engine::segment::{Encoder, ReceiveTime};
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::stream::{
@@ -16,8 +17,7 @@ use super::spool::{Spool, headers_around, revision_sums};
 use super::store::{Host, Segment, Snapshot, Store};
 use crate::Error;
 use crate::archive::MomentName;
-use crate::archive::graph::breaks::follows_break;
-use crate::archive::graph::evidence::Findings;
+use crate::archive::graph::ends::follows_break;
 use crate::archive::graph::timelines::Timeline;
 use crate::archive::graph::{search, separate_cache_misses};
 use crate::archive::writing::placement::{AppendDecision, Trail, decide_append, position_after};
@@ -218,11 +218,8 @@ impl Agent {
         let is_behind = archived.map(|it| it.head.last).max() > Some(etcd.revision());
 
         let base = save(store, etcd, self.host);
-        let later = &store.snapshot(&base).unwrap().state;
-        let starts_lineage = newest.is_none_or(|newest| {
-            let earlier = store.records()[&newest].base;
-            follows_break(earlier, store.snapshot(&earlier).map(|it| &it.state), later)
-        });
+        let starts_lineage =
+            newest.is_none_or(|it| store.decide(|cache| follows_break(cache, it, &base)));
         let apart = obstacle == Obstacle::Diverged || is_behind || starts_lineage;
 
         let history =

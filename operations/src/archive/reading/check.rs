@@ -241,8 +241,7 @@ fn header_findings(
             findings.extend((!may_exist(from..=to)).then(|| HOLE.at(name.as_str(), message)));
         }
 
-        let window = timeline.time_window();
-        let is_in_timeline = |id: &&SnapshotId| window.contains(id);
+        let is_in_timeline = |id: &&SnapshotId| timeline.is_in_window(id);
         // A timeline whose changes have all expired needs no base snapshot.
         for part in parts.iter().filter(|part| part.segments > 0) {
             let base_revisions = snapshots.iter().filter(is_in_timeline).map(|id| id.revision().0);

@@ -142,7 +142,7 @@ impl<'a> Finder<'a> {
             timeline.map_or(Ok(None), |timeline| find_base_snapshot(cache, timeline, revision))
         };
         let id = Box::pin(self.run_cache_query(find)).await?;
-        Ok(id.map_or_else(|| name.clone(), SnapshotName::from))
+        Ok(id.map_or_else(|| name.clone(), |(id, _)| id.into()))
     }
 
     /// Finds a recovery point in the given timeline.
@@ -194,7 +194,9 @@ impl<'a> Finder<'a> {
     ) -> Result<Option<LastChange>, Error> {
         let find_last = |cache: &ClusterBackupCache| -> CacheQueryResult<_> {
             for timeline in Timeline::load_all(cache, cluster_id)?.iter().rev() {
-                let Some(range) = newest_range(cache, timeline)? else { continue };
+                let Some(range) = newest_range(cache, timeline, &cache.snapshots()?.ids)? else {
+                    continue;
+                };
                 let cluster_id = timeline.id.cluster_id;
                 let last = LastChange { cluster_id, revision: range.last, at: range.until };
                 return Ok(range.last_at.map(|_| last));

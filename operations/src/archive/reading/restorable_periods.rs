@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::lineages::ArchivedTimeline;
+use etcdr_repository::lineages::evidence::leaves_timeline;
 use etcdr_repository::{Error as RepositoryError, Identities, Listing, Repository};
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::report::{
@@ -15,7 +16,6 @@ use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
 
 use super::finder::Finder;
 use super::survey::{SurveyedHistory, revisions_protected_by_holds};
-use crate::archive::graph::breaks::leaves_timeline;
 use crate::archive::graph::ends::archived_timelines;
 use crate::archive::graph::losses::last_lost_change;
 use crate::archive::graph::ranges::{RestorableRange, find_ranges, outer_range, retained_ranges};

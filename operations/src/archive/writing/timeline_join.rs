@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use etcdr_node::Client;
+use etcdr_repository::lineages::evidence::{Findings, Placement, Reason};
 use etcdr_repository::{ListedSegment, Repository};
 use etcdr_schemas::Revision;
 use etcdr_schemas::lineage::{RecordRange, State};
@@ -14,7 +15,6 @@ use super::archiver::{ArchiveSession, Archiver, ResumePosition};
 use super::offline_start::StorageOutageReader;
 use super::timeline_start::ActiveTimeline;
 use crate::Error;
-use crate::archive::graph::evidence::{Findings, Placement, Reason, place};
 use crate::archive::graph::recovery_point::FoundMoment;
 use crate::archive::graph::timeline_records::ResolvedTimelineRecord;
 use crate::archive::graph::timelines::Timeline;
@@ -99,7 +99,7 @@ pub(in crate::archive) fn start_records(
 
 /// Returns `true` if `snapshot` is proved to have the state at which `timeline` starts.
 pub(in crate::archive) fn has_start(timeline: &Timeline, snapshot: &State) -> bool {
-    place(timeline, snapshot, timeline.base_snapshot.revision(), Findings::default()).is_proved()
+    timeline.place(snapshot, timeline.base_snapshot.revision()).is_proved()
 }
 
 /// Decides whether a member may continue `timeline`, which ends at revision `last`. Returns the
@@ -115,7 +115,7 @@ pub(in crate::archive) fn decide_join(
     can_watch: bool,
 ) -> Result<Option<String>, Error> {
     let first = timeline.base_snapshot;
-    match place(timeline, live, last, findings) {
+    match timeline.archived(None).place(live, last, findings) {
         // An upgrade of etcd can also change the hash, so this is no proof of a break.
         Placement::Refuted(Reason::Hash | Reason::Records) => Err(Error::NoBase {
             why: format!("the member's data differs from that of snapshot {first}"),

@@ -12,7 +12,7 @@ use futures_util::future::join;
 use super::archiver::{ArchiveSession, Archiver, ResumePosition, newest_timeline};
 use super::changes::WatchReader;
 use crate::Error;
-use crate::archive::graph::breaks::follows_break;
+use crate::archive::graph::ends::follows_break;
 use crate::archive::graph::recovery_point::{FoundMoment, MomentName};
 use crate::archive::graph::search::find_by_timeline_id;
 use crate::archive::graph::separate_cache_misses;
@@ -251,7 +251,9 @@ impl<'a> Archiver<'a> {
         // A new cluster ID indicates a restore, and a lower revision indicates a rollback.
         let mut apart = has_diverged || newest.is_none() || reached > now;
         if let Some(previous) = newest.filter(|_| !apart && !was_outvoted) {
-            let check = starts_new_lineage(repository, cluster, previous, base);
+            let check = BackupCacheLoader::decide(repository, cluster, |it| {
+                follows_break(it, previous, &base)
+            });
             apart = reader.read_during_deferring_error(check).await?;
         }
         let agreed_until = match previous.filter(|_| was_outvoted) {
@@ -315,27 +317,6 @@ fn next_timeline_id(cluster_id: ClusterId, newest: Option<HistoryId>) -> Result<
         why: format!("timeline {newest} has the highest possible number; use another cluster name"),
     })?;
     Ok(HistoryId { cluster_id, number })
-}
-
-/// Returns `true` if the manifests show a break between the timeline `previous` and the snapshot
-/// `base`. They can do so after etcd has compacted every record that a watch could compare.
-async fn starts_new_lineage(
-    repository: &Repository,
-    cluster: &ClusterName,
-    previous: HistoryId,
-    base: SnapshotId,
-) -> Result<bool, Error> {
-    let Some(previous) = read_timeline_record(repository, cluster, previous).await? else {
-        return Ok(false);
-    };
-    let read_state = async |id| {
-        let loaded = repository.manifest(cluster, &id).await.ok();
-        loaded.map(|loaded| State::from_manifest(&loaded.manifest))
-    };
-    let Some(later) = read_state(base).await else { return Ok(false) };
-
-    let earlier = read_state(previous.record.base).await;
-    Ok(follows_break(previous.record.base, earlier.as_ref(), &later))
 }
 
 /// Returns the last archived revision of a timeline, ignoring segments that are unreadable or lack
