@@ -121,6 +121,12 @@ impl ObjectRequest {
     }
 }
 
+impl From<ObjectRequest> for UncachedObjects {
+    fn from(request: ObjectRequest) -> Self {
+        Self(vec![request])
+    }
+}
+
 impl UncachedObjects {
     /// Returns the objects to read. Several decisions may lack the same one.
     pub(crate) fn into_requests(mut self) -> Vec<ObjectRequest> {
@@ -156,6 +162,7 @@ impl UncachedObjects {
 /// A cache of the objects that have been read from one cluster's part of a repository.
 ///
 /// Each accessor returns [`UncachedObjects`] if its object is not cached yet.
+#[derive(Default)]
 pub(crate) struct ClusterBackupCache {
     /// The cluster name.
     pub(crate) name: ClusterName,
@@ -195,29 +202,7 @@ impl ClusterBackupCache {
         now: DateTime<Utc>,
         has_key: bool,
     ) -> Self {
-        Self {
-            name,
-            repository_id,
-            now,
-            has_decryption_key: has_key,
-            damaged_snapshots: BTreeSet::new(),
-            damaged_segments: BTreeSet::new(),
-            snapshots: None,
-            timeline_ids: None,
-            deletion_log: None,
-            segments: Vec::new(),
-            merged_segments: BTreeMap::new(),
-            timeline_records: BTreeMap::new(),
-            manifests: BTreeMap::new(),
-            states: BTreeMap::new(),
-            snapshot_ids_by_name: BTreeMap::new(),
-            segment_headers: BTreeMap::new(),
-            prefetched_segments: BTreeMap::new(),
-            prefetched_bytes: 0,
-            receive_times: BTreeMap::new(),
-            last_mvcc_records: BTreeMap::new(),
-            mvcc_records_in_snapshot: BTreeMap::new(),
-        }
+        Self { name, repository_id, now, has_decryption_key: has_key, ..Self::default() }
     }
 
     /// Clears the listings and other data that can change, and keeps the immutable objects.
@@ -283,20 +268,18 @@ impl ClusterBackupCache {
 
     /// Returns the listing of the cluster's snapshots.
     pub(crate) fn snapshots(&self) -> Result<&Arc<Listing>, UncachedObjects> {
-        self.snapshots.as_ref().ok_or_else(|| UncachedObjects(vec![ObjectRequest::SnapshotListing]))
+        self.snapshots.as_ref().ok_or_else(|| ObjectRequest::SnapshotListing.into())
     }
 
     /// Returns the IDs of the cluster's timelines, in ascending order.
     pub(crate) fn timeline_ids(&self) -> Result<&[HistoryId], UncachedObjects> {
-        self.timeline_ids
-            .as_deref()
-            .ok_or_else(|| UncachedObjects(vec![ObjectRequest::TimelineListing]))
+        self.timeline_ids.as_deref().ok_or_else(|| ObjectRequest::TimelineListing.into())
     }
 
     /// Returns the deletion log. It is read after the listings, so that it accounts for everything
     /// that was pruned from them.
     pub(crate) fn deletion_log(&self) -> Result<&Ledger, UncachedObjects> {
-        self.deletion_log.as_ref().ok_or_else(|| UncachedObjects(vec![ObjectRequest::DeletionLog]))
+        self.deletion_log.as_ref().ok_or_else(|| ObjectRequest::DeletionLog.into())
     }
 
     /// Returns the record of a timeline, and whether the record is trusted on its own. If a public
@@ -305,9 +288,7 @@ impl ClusterBackupCache {
         &self,
         id: HistoryId,
     ) -> Result<&CachedRead<(HistoryRecord, bool)>, UncachedObjects> {
-        self.timeline_records
-            .get(&id)
-            .ok_or_else(|| UncachedObjects(vec![ObjectRequest::TimelineRecord(id)]))
+        self.timeline_records.get(&id).ok_or_else(|| ObjectRequest::TimelineRecord(id).into())
     }
 
     /// Returns the timelines whose record was requested and is unavailable, with the reasons.
@@ -324,7 +305,7 @@ impl ClusterBackupCache {
         &self,
         id: &SnapshotId,
     ) -> Result<&CachedRead<LoadedManifest>, UncachedObjects> {
-        self.manifests.get(id).ok_or_else(|| UncachedObjects(vec![ObjectRequest::Manifest(*id)]))
+        self.manifests.get(id).ok_or_else(|| ObjectRequest::Manifest(*id).into())
     }
 
     /// Returns the state of a snapshot, unless it was imported or its manifest is unusable.
@@ -339,7 +320,7 @@ impl ClusterBackupCache {
     ) -> Result<&CachedRead<SnapshotId>, UncachedObjects> {
         self.snapshots()?;
         let cached = self.snapshot_ids_by_name.get(&name.to_string());
-        cached.ok_or_else(|| UncachedObjects(vec![ObjectRequest::SnapshotIdForName(name.clone())]))
+        cached.ok_or_else(|| ObjectRequest::SnapshotIdForName(name.clone()).into())
     }
 
     /// Returns the header of a segment.
@@ -349,7 +330,15 @@ impl ClusterBackupCache {
     ) -> Result<&CachedRead<SegmentHead>, UncachedObjects> {
         self.segment_headers
             .get(segment.key())
-            .ok_or_else(|| UncachedObjects(vec![ObjectRequest::SegmentHeader(segment.clone())]))
+            .ok_or_else(|| ObjectRequest::SegmentHeader(segment.clone()).into())
+    }
+
+    /// Returns the reason why a segment's header was unavailable when it was requested.
+    pub(crate) fn unavailable_segment(
+        &self,
+        segment: &ListedSegment,
+    ) -> Option<&Arc<RepositoryError>> {
+        self.segment_headers.get(segment.key())?.as_ref().err().filter(|it| is_unavailable(it))
     }
 
     /// Returns an entry for `segment` that has its contents, if they came with its header.
@@ -362,9 +351,9 @@ impl ClusterBackupCache {
         &self,
         segment: &ListedSegment,
     ) -> Result<&CachedRead<ChangeReceiveTimes>, UncachedObjects> {
-        self.receive_times.get(segment.key()).ok_or_else(|| {
-            UncachedObjects(vec![ObjectRequest::ReceiveTimes(self.prefetched(segment).clone())])
-        })
+        self.receive_times
+            .get(segment.key())
+            .ok_or_else(|| ObjectRequest::ReceiveTimes(self.prefetched(segment).clone()).into())
     }
 
     /// Returns the MVCC records up to revision `up_to`, from the last block of `segment` that has
@@ -376,10 +365,7 @@ impl ClusterBackupCache {
     ) -> Result<&CachedRead<Vec<RawMvccRecord>>, UncachedObjects> {
         let cached = self.last_mvcc_records.get(&(segment.key().to_owned(), up_to));
         cached.ok_or_else(|| {
-            UncachedObjects(vec![ObjectRequest::LastMvccRecords(
-                self.prefetched(segment).clone(),
-                up_to,
-            )])
+            ObjectRequest::LastMvccRecords(self.prefetched(segment).clone(), up_to).into()
         })
     }
 
@@ -397,6 +383,6 @@ impl ClusterBackupCache {
         let (snapshot, row_keys) = key;
         let image = Box::new(loaded.manifest.image.clone());
         let request = ObjectRequest::MvccRecordsInSnapshot { snapshot, image, row_keys };
-        Err(UncachedObjects(vec![request]))
+        Err(request.into())
     }
 }

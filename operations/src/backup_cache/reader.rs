@@ -26,33 +26,43 @@ const MAX_LISTING_REFRESHES: usize = 10;
 
 /// Fills a [`ClusterBackupCache`] with objects from one cluster's part of a repository.
 pub(crate) struct BackupCacheLoader<'a> {
+    pub(crate) cache: ClusterBackupCache,
+    pub(crate) source: ObjectSource<'a>,
+}
+
+pub(crate) struct ObjectSource<'a> {
     pub(crate) repository: &'a Repository,
     pub(crate) cluster: &'a ClusterName,
     /// The decryption keys for snapshots and segments.
-    pub(crate) identities: &'a Identities,
+    identities: Identities,
     /// The most recently opened segment and its object key. A read of a segment's times is often
     /// followed by a read of its records.
     last_opened_segment: Mutex<Option<(String, Arc<OpenSegment>)>>,
 }
 
 impl<'a> BackupCacheLoader<'a> {
+    /// Starts with an empty cache and no decryption key.
     pub(crate) fn new(
         repository: &'a Repository,
         cluster: &'a ClusterName,
-        identities: &'a Identities,
+        now: DateTime<Utc>,
     ) -> Self {
-        Self { repository, cluster, identities, last_opened_segment: Mutex::default() }
+        let (identities, last_opened_segment) = Default::default();
+        Self {
+            cache: ClusterBackupCache::new(cluster.clone(), repository.id().to_owned(), now, false),
+            source: ObjectSource { repository, cluster, identities, last_opened_segment },
+        }
     }
 
-    /// Creates an empty cache for this reader's cluster.
-    pub(crate) fn empty_cache(&self, now: DateTime<Utc>) -> ClusterBackupCache {
-        let repository_id = self.repository.id().to_owned();
-        ClusterBackupCache::new(
-            self.cluster.clone(),
-            repository_id,
-            now,
-            !self.identities.is_empty(),
-        )
+    pub(crate) fn with_keys(mut self, identities: &Identities) -> Self {
+        self.cache.has_decryption_key = !identities.is_empty();
+        self.source.identities = identities.clone();
+        self
+    }
+
+    pub(crate) fn with_listing(mut self, snapshots: &Listing) -> Self {
+        self.cache.add(ObjectContent::SnapshotListing(Arc::new(snapshots.clone())));
+        self
     }
 
     /// Evaluates a decision that needs neither a decryption key nor the current time.
@@ -64,17 +74,8 @@ impl<'a> BackupCacheLoader<'a> {
         cluster: &ClusterName,
         decide: impl Fn(&ClusterBackupCache) -> Result<T, UncachedObjects>,
     ) -> Result<T, RepositoryError> {
-        let no_identities = Identities::none();
-        let reader = BackupCacheLoader::new(repository, cluster, &no_identities);
-        let mut cache = reader.empty_cache(DateTime::<Utc>::MIN_UTC);
-        Box::pin(reader.load_until_decided(&mut cache, decide)).await
-    }
-
-    /// Creates a cache that already has the listing of snapshots.
-    pub(crate) fn cache_with(&self, listing: &Listing, now: DateTime<Utc>) -> ClusterBackupCache {
-        let mut cache = self.empty_cache(now);
-        cache.add(ObjectContent::SnapshotListing(Arc::new(listing.clone())));
-        cache
+        let mut loader = BackupCacheLoader::new(repository, cluster, DateTime::<Utc>::MIN_UTC);
+        loader.load_until_decided(decide).await
     }
 
     /// Calls `decide` repeatedly, reading the objects that it requests, until it returns a result.
@@ -82,10 +83,10 @@ impl<'a> BackupCacheLoader<'a> {
     /// # Errors
     /// Fails if the storage backend is unreachable, or if listed objects keep disappearing.
     pub(crate) async fn load_until_decided<T>(
-        &self,
-        cache: &mut ClusterBackupCache,
+        &mut self,
         decide: impl Fn(&ClusterBackupCache) -> Result<T, UncachedObjects>,
     ) -> Result<T, RepositoryError> {
+        let Self { cache, source } = self;
         let mut refreshes = 0;
         loop {
             let objects = match decide(cache) {
@@ -93,7 +94,7 @@ impl<'a> BackupCacheLoader<'a> {
                 Err(unread) => unread.into_requests(),
             };
 
-            match self.read_into_cache(cache, objects).await {
+            match Box::pin(source.read_into_cache(cache, objects)).await {
                 // An agent has merged a listed segment, or a prune has deleted a listed object.
                 Err(error) if is_missing(&error) && refreshes < MAX_LISTING_REFRESHES => {
                     refreshes += 1;
@@ -103,7 +104,9 @@ impl<'a> BackupCacheLoader<'a> {
             }
         }
     }
+}
 
+impl ObjectSource<'_> {
     /// Reads `objects` concurrently and adds them to `cache`.
     async fn read_into_cache(
         &self,
@@ -196,7 +199,7 @@ impl<'a> BackupCacheLoader<'a> {
             }
             ObjectRequest::MvccRecordsInSnapshot { snapshot, image, row_keys } => {
                 let read = async {
-                    let reader = repository.open_image(&image, self.identities).await?.random();
+                    let reader = repository.open_image(&image, &self.identities).await?.random();
                     let key = image.key.clone();
                     bodies::digest_snapshot_records(key, reader, row_keys.clone()).await
                 };
@@ -243,7 +246,7 @@ impl<'a> BackupCacheLoader<'a> {
             return Ok(opened);
         }
 
-        let (_, opened) = self.repository.open_segment(segment, self.identities).await?;
+        let (_, opened) = self.repository.open_segment(segment, &self.identities).await?;
         let opened = Arc::new(opened);
         *self.last_opened_segment.lock().await =
             Some((segment.key().to_owned(), Arc::clone(&opened)));

@@ -22,15 +22,19 @@ const MAX_BASES_AFTER_WINDOW: usize = 4;
 
 /// The snapshots whose IDs fit a timeline, by ascending revision. Restores, listings and `prune` all
 /// choose their bases from them. Times only limit the search.
-pub(super) struct Candidates {
-    pub(super) in_window: Vec<SnapshotId>,
+pub(in crate::archive) struct Candidates {
+    pub(in crate::archive) in_window: Vec<SnapshotId>,
     /// A few that are tried if no other remains. They are dated after the next timeline started,
     /// but a clock may have been wrong, or an agent late.
     pub(super) late: Vec<SnapshotId>,
 }
 
 impl Candidates {
-    pub(super) fn new(timeline: &Timeline, snapshots: &[SnapshotId], up_to: Revision) -> Self {
+    pub(in crate::archive) fn new(
+        timeline: &Timeline,
+        snapshots: &[SnapshotId],
+        up_to: Revision,
+    ) -> Self {
         let first = timeline.base_snapshot;
         let revisions = first.revision()..=up_to;
         let mut ids = snapshots.to_vec();

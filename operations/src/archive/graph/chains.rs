@@ -49,7 +49,7 @@ pub(super) fn segments_between(
     let earlier = likely.start.saturating_sub(MAX_SPANNED_SEGMENTS)..likely.end;
     let mut chain = read_chain(cache, &undamaged(earlier), base, to)?;
     // An old segment in cold storage does not explain a gap.
-    chain.unavailable = read_chain(cache, &undamaged(likely), base, to)?.unavailable;
+    chain.unavailable = undamaged(likely).into_iter().find_map(|it| cache.unavailable_segment(it));
     Ok(chain)
 }
 
@@ -83,9 +83,6 @@ fn read_chain<'a>(
     let heads = UncachedObjects::collect_all(
         candidates.iter().map(|segment| cache.segment_header(segment)),
     )?;
-    let mut errors = heads.iter().filter_map(|&head| head.as_ref().err());
-    let unavailable = errors.find(|error| is_unavailable(error));
-
     // Skip corrupt segments, because another segment may contain the same changes.
     let intact: Vec<_> = candidates
         .iter()
@@ -102,6 +99,6 @@ fn read_chain<'a>(
             .collect(),
         reached: chain.reached,
         candidates: intact.into_iter().map(|(_, head)| head).collect(),
-        unavailable,
+        unavailable: None,
     })
 }

@@ -93,7 +93,7 @@ impl Fork {
     }
 }
 
-fn list_segments(
+pub(in crate::archive) fn list_segments(
     cache: &ClusterBackupCache,
     id: HistoryId,
 ) -> Result<&[ListedSegment], UncachedObjects> {

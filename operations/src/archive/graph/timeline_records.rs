@@ -44,14 +44,11 @@ pub(crate) fn read_or_rebuild_record(
     cache: &ClusterBackupCache,
     history: HistoryId,
 ) -> Result<Option<ResolvedTimelineRecord>, UncachedObjects> {
+    let resolved = |record, stored_record_problem, is_unverified| {
+        Ok(Some(ResolvedTimelineRecord { record, stored_record_problem, is_unverified }))
+    };
     let (mut unsigned, problem) = match cache.timeline_record(history)? {
-        Ok((record, true)) => {
-            return Ok(Some(ResolvedTimelineRecord {
-                record: record.clone(),
-                stored_record_problem: None,
-                is_unverified: false,
-            }));
-        }
+        Ok((record, true)) => return resolved(record.clone(), None, false),
         Ok((record, false)) => {
             let problem = "the record is unsigned and does not match the archived changes";
             (Some(record), problem.to_owned())
@@ -80,11 +77,7 @@ pub(crate) fn read_or_rebuild_record(
             head.begun.as_ref().is_none_or(is_same_beginning)
         };
         if let Some(record) = unsigned.take_if(|record| matches_head(record)) {
-            return Ok(Some(ResolvedTimelineRecord {
-                record: record.clone(),
-                stored_record_problem: None,
-                is_unverified: head.begun.is_none(),
-            }));
+            return resolved(record.clone(), None, head.begun.is_none());
         }
 
         let beginning = match head.begun.clone() {
@@ -102,11 +95,7 @@ pub(crate) fn read_or_rebuild_record(
             after: beginning.after,
             by: head.writer.agent.clone(),
         };
-        return Ok(Some(ResolvedTimelineRecord {
-            record,
-            stored_record_problem: Some(problem),
-            is_unverified: false,
-        }));
+        return resolved(record, Some(problem), false);
     }
     Ok(None)
 }
@@ -128,27 +117,6 @@ pub(in crate::archive) fn describe_unverified_record(history: HistoryId) -> Stri
         "the record of timeline {history} has no valid signature, and its segments are too old to \
          confirm it"
     )
-}
-
-/// Like [`read_or_rebuild_record`], but falls back to an unsigned record, so that the timeline's
-/// segments can still be reported.
-pub(in crate::archive) fn resolve_record_or_unsigned(
-    cache: &ClusterBackupCache,
-    history: HistoryId,
-) -> Result<Option<ResolvedTimelineRecord>, UncachedObjects> {
-    if let Some(resolved) = read_or_rebuild_record(cache, history)? {
-        return Ok(Some(resolved));
-    }
-
-    let stored = cache.timeline_record(history)?.as_ref().ok();
-    Ok(stored.map(|(record, _)| {
-        let problem = Some("the record is not signed".to_owned());
-        ResolvedTimelineRecord {
-            record: record.clone(),
-            stored_record_problem: problem,
-            is_unverified: false,
-        }
-    }))
 }
 
 /// Infers the base snapshot of a timeline from the header of its first segment, because earlier

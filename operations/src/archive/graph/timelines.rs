@@ -10,6 +10,7 @@ use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_schemas::stream::{HistoryId, HistoryRecord, SegmentHead};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
+use super::CacheQueryResult;
 use super::timeline_records::read_or_rebuild_record;
 use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 
@@ -50,6 +51,13 @@ impl Timeline {
             resolved.into_iter().flatten().map(|resolved| resolved.record).collect();
         sort_chronologically(&mut records, |record| record);
         Ok(Self::from_records(&records.iter().collect::<Vec<_>>()))
+    }
+
+    /// Returns the newest timeline of any etcd cluster under the cluster name.
+    pub(in crate::archive) fn load_last(
+        cache: &ClusterBackupCache,
+    ) -> CacheQueryResult<Option<Self>> {
+        Ok(Self::load_all(cache, None)?.pop())
     }
 
     /// Creates the timelines for `records`, which must be in chronological order.

@@ -13,11 +13,14 @@ use chrono::TimeDelta;
 use etcdr_repository::{Error as RepositoryError, ListedSegment};
 use etcdr_schemas::report::{Finding, FindingKind, Level, Severity, StreamVerifyReport};
 use etcdr_schemas::stream::{HistoryId, Position, SegmentKind, StreamHash};
-use etcdr_schemas::{Diagnose as _, ExitCode, MemberId, Progress, SnapshotId, Subcommand};
+use etcdr_schemas::{
+    Diagnose as _, ExitCode, MemberId, Progress, Revision, SnapshotId, Subcommand,
+};
 
 use super::finder::Finder;
-use super::survey::{SurveyedHistory, SurveyedSegment};
+use super::survey::{SurveyedHistory, SurveyedSegment, timelines_of};
 use crate::Error;
+use crate::archive::graph::base_snapshots::Candidates;
 use crate::archive::graph::recovery_point::MomentName;
 use crate::archive::graph::timeline_records::describe_unverified_record;
 use crate::archive::graph::timelines::Timeline;
@@ -162,12 +165,8 @@ pub async fn check(
         proven: Vec::new(),
         findings: headers.findings(&snapshots),
     };
-    for history in histories.iter().map(|history| history.record.history) {
-        let resolved = read_timeline_record(repository, cluster, history).await?;
-        if resolved.is_some_and(|resolved| resolved.is_unverified) {
-            let message = describe_unverified_record(history);
-            report.findings.push(UNVERIFIED_RECORD.at(history.to_string(), message));
-        }
+    for id in &headers.unverified {
+        report.findings.push(UNVERIFIED_RECORD.at(id.to_string(), describe_unverified_record(*id)));
     }
     if let Some(memory) = &finder.local_state {
         let missing_changes = memory.missing_changes(repository, cluster, now).await?;
@@ -215,8 +214,7 @@ fn header_findings(
     unavailable: &BTreeMap<HistoryId, Vec<ListedSegment>>,
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let records: Vec<_> = histories.iter().map(|history| &history.record).collect();
-    for (history, timeline) in histories.iter().zip(Timeline::from_records(&records)) {
+    for (history, timeline) in histories.iter().zip(timelines_of(histories)) {
         let name = history.record.history.to_string();
         let unavailable = unavailable.get(&history.record.history).map_or(&[][..], Vec::as_slice);
         let may_exist = |revisions| may_contain(unavailable, history, &revisions);
@@ -241,13 +239,11 @@ fn header_findings(
             findings.extend((!may_exist(from..=to)).then(|| HOLE.at(name.as_str(), message)));
         }
 
-        let is_in_timeline = |id: &&SnapshotId| timeline.is_in_window(id);
+        let bases = Candidates::new(&timeline, snapshots, Revision(i64::MAX)).in_window;
         // A timeline whose changes have all expired needs no base snapshot.
         for part in parts.iter().filter(|part| part.segments > 0) {
-            let base_revisions = snapshots.iter().filter(is_in_timeline).map(|id| id.revision().0);
-            let base = base_revisions
-                .filter(|revision| (part.first.0 - 1..=part.last.0).contains(revision))
-                .min();
+            let mut revisions = bases.iter().map(|id| id.revision().0);
+            let base = revisions.find(|it| (part.first.0 - 1..=part.last.0).contains(it));
             // A prune has started to delete this range.
             if history.pruned_until.is_some_and(|until| part.last <= until) {
                 continue;
@@ -263,9 +259,8 @@ fn header_findings(
             }
         }
 
-        let newest = snapshots.iter().filter(is_in_timeline).max_by_key(|id| id.revision());
         if let (None, Some(newest), Some(part)) =
-            (timeline.next_base_snapshot, newest, parts.last())
+            (timeline.next_base_snapshot, bases.last(), parts.last())
             && newest.revision() > part.last
             && newest.time() > part.to + MAX_ARCHIVE_LAG
             && !may_exist(part.last.0.saturating_add(1)..=i64::MAX)
@@ -331,8 +326,7 @@ pub(crate) fn find_splices(history: &SurveyedHistory) -> Vec<&ListedSegment> {
 
 /// Returns a finding for the most recent hash mismatch between members, if there was one.
 fn hash_mismatch_finding(history: &SurveyedHistory) -> Option<Finding> {
-    let heads = history.segments.iter().filter_map(|segment| segment.head.as_ref().ok());
-    let hashes = heads.filter_map(|head| head.hash_kv.as_ref());
+    let hashes = history.intact_headers().filter_map(|head| head.hash_kv.as_ref());
     let last = hashes.filter(|hash| !hash.dissented.is_empty()).max_by_key(|hash| hash.revision)?;
 
     let join_ids = |ids: &mut dyn Iterator<Item = MemberId>| {
@@ -389,20 +383,15 @@ async fn verify_timeline_hash_kv(
     progress: &Arc<dyn Progress>,
     report: &mut StreamVerifyReport,
 ) -> Result<(), Error> {
-    let heads = history.segments.iter().filter_map(|segment| segment.head.as_ref().ok());
-    let hashes = heads.filter_map(|head| head.hash_kv.as_ref());
-    let Some(StreamHash { revision, .. }) = hashes.max_by_key(|hash| hash.revision) else {
-        return Ok(());
-    };
-
+    let Some(revision) = history.last_hashed_revision() else { return Ok(()) };
     let id = history.record.history;
     let place = id.to_string();
     let verification = async {
-        let point = finder.find_in_timeline(id, MomentName::Revision(*revision)).await?;
+        let point = finder.find_in_timeline(id, MomentName::Revision(revision)).await?;
         finder.verify_hash(&point, Arc::clone(progress)).await
     };
     match verification.await {
-        Ok(_) => report.proven.push(*revision),
+        Ok(_) => report.proven.push(revision),
         // The corruption was already reported, or the revision is unreachable.
         Err(Error::NotCovered { .. } | Error::Repository(RepositoryError::Damaged { .. })) => {}
         Err(error) if error.diagnosis().code == ExitCode::Damaged => {

@@ -84,18 +84,7 @@ impl Finder<'_> {
             Err(_) => self.repository.clone(),
         };
         let finder = self.with_repository(&repository);
-        finder.build_from_intact_objects(name, scope, history, create_file, progress).await
-    }
-
-    async fn build_from_intact_objects(
-        &self,
-        name: MomentName,
-        scope: SearchScope,
-        history: History,
-        create_file: &MakeFile<'_>,
-        progress: &Arc<dyn Progress>,
-    ) -> Result<Option<BuiltMoment>, Error> {
-        let mut search = self.start_search();
+        let mut search = finder.start_search();
         let mut skip_notices = Vec::new();
         let mut first_error = None;
         let mut stale_retries = 0;
@@ -103,21 +92,18 @@ impl Finder<'_> {
 
         loop {
             let attempt = async {
-                let Some(found) = search.find_recovery_point(name, scope).await? else {
+                let Some(found) = finder.find_with(&mut search, name, scope).await? else {
                     return Ok(None);
                 };
                 let written =
-                    self.write(&found, history, create_file()?, Arc::clone(progress)).await?;
-                Ok::<_, Error>(Some((found, written)))
+                    finder.write(&found, history, create_file()?, Arc::clone(progress)).await?;
+                Ok::<_, Error>(Some(BuiltMoment::new(found, written)))
             };
             let error = match attempt.await {
                 Err(error) => error,
-                Ok(result) => {
-                    return Ok(result.map(|(found, written)| {
-                        let mut built = BuiltMoment::new(found, written);
-                        built.prepend_notices(skip_notices);
-                        built
-                    }));
+                Ok(mut built) => {
+                    built.iter_mut().for_each(|it| it.prepend_notices(skip_notices.clone()));
+                    return Ok(built);
                 }
             };
 

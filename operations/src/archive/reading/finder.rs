@@ -32,13 +32,6 @@ pub struct Finder<'a> {
     pub(crate) local_state: Option<Memory>,
 }
 
-/// A cache of the objects that a finder has read, shared by consecutive queries.
-pub(super) struct ArchiveSearchSession<'a> {
-    cache_loader: BackupCacheLoader<'a>,
-    pub(crate) cache: ClusterBackupCache,
-    local_state: Option<&'a Memory>,
-}
-
 impl<'a> Finder<'a> {
     /// Returns the same finder for another handle on the repository.
     pub(crate) fn with_repository<'r>(&'r self, repository: &'r Repository) -> Finder<'r> {
@@ -63,14 +56,8 @@ impl<'a> Finder<'a> {
         Self { local_state: Some(memory), ..self }
     }
 
-    /// Starts a search session with an empty cache.
-    pub(super) fn start_search(&self) -> ArchiveSearchSession<'_> {
-        let reader = BackupCacheLoader::new(self.repository, self.cluster, self.identities);
-        ArchiveSearchSession {
-            cache: reader.empty_cache(self.now),
-            cache_loader: reader,
-            local_state: self.local_state.as_ref(),
-        }
+    pub(crate) fn start_search(&self) -> BackupCacheLoader<'a> {
+        BackupCacheLoader::new(self.repository, self.cluster, self.now).with_keys(self.identities)
     }
 
     /// Evaluates `decide` in a new session, reading the objects that it needs.
@@ -78,9 +65,7 @@ impl<'a> Finder<'a> {
         &self,
         decide: impl Fn(&ClusterBackupCache) -> CacheQueryResult<T>,
     ) -> Result<T, Error> {
-        let mut search = self.start_search();
-        let result = search.run_cache_query(decide).await;
-        drop(search);
+        let result = self.start_search().search(decide).await;
         result.map_err(Error::unwrap_shared_object_error)
     }
 
@@ -108,10 +93,26 @@ impl<'a> Finder<'a> {
         name: MomentName,
         scope: SearchScope,
     ) -> Result<Option<FoundMoment>, Error> {
-        let mut search = self.start_search();
-        let result = search.find_recovery_point(name, scope).await;
-        drop(search);
+        let result = self.find_with(&mut self.start_search(), name, scope).await;
         result.map_err(Error::unwrap_shared_object_error)
+    }
+
+    /// Finds a recovery point, and records the existing changes in the local state.
+    pub(super) async fn find_with(
+        &self,
+        loader: &mut BackupCacheLoader<'_>,
+        name: MomentName,
+        scope: SearchScope,
+    ) -> Result<Option<FoundMoment>, Error> {
+        let seen = self.local_state.as_ref().map(|memory| memory.read_seen_archive(self.now));
+        let find = |cache: &_| search::find_recovery_point(cache, seen.as_ref(), name, scope);
+        let result = loader.search(find).await;
+        if let (Some(memory), Some(seen)) = (&self.local_state, &seen)
+            && let Ok(comparison) = compare_with_local_state(&loader.cache, seen)
+        {
+            memory.record_archive_comparison(seen, &comparison);
+        }
+        result
     }
 
     /// Returns the pinned name of the change with this revision that was archived at `at`, or
@@ -213,21 +214,17 @@ impl<'a> Finder<'a> {
     ) -> Result<Option<LastChange>, Error> {
         self.run_cache_query(|cache| staleness::last_change_of_timeline(cache, history)).await
     }
-
-    /// Returns all timelines, oldest first.
-    pub(crate) async fn timelines(&self) -> Result<Vec<Timeline>, Error> {
-        self.run_cache_query(|cache| Ok(Timeline::load_all(cache, None)?)).await
-    }
 }
 
-impl ArchiveSearchSession<'_> {
-    async fn run_cache_query<T>(
+impl BackupCacheLoader<'_> {
+    /// Like [`Self::load_until_decided`], but fails if a cluster's newest timeline is unavailable,
+    /// because the cluster would seem to end at an older state.
+    pub(in crate::archive) async fn search<T>(
         &mut self,
         decide: impl Fn(&ClusterBackupCache) -> CacheQueryResult<T>,
     ) -> Result<T, Error> {
         let decide_if_readable = |cache: &ClusterBackupCache| {
             let decision = separate_cache_misses(decide(cache))?;
-            // Without its newest timeline, a cluster would seem to end at an older state.
             for (id, error) in unreadable_timelines(cache)? {
                 let is_newer = |other: &HistoryId| other.cluster_id == id.cluster_id && *other > id;
                 if !cache.timeline_ids()?.iter().any(is_newer) {
@@ -236,26 +233,6 @@ impl ArchiveSearchSession<'_> {
             }
             Ok(decision)
         };
-        self.cache_loader.load_until_decided(&mut self.cache, decide_if_readable).await?
-    }
-
-    /// Finds a recovery point like [`Finder::find`], and records the existing changes in the local
-    /// state.
-    pub(crate) async fn find_recovery_point(
-        &mut self,
-        name: MomentName,
-        scope: SearchScope,
-    ) -> Result<Option<FoundMoment>, Error> {
-        let seen = self.local_state.map(|memory| memory.read_seen_archive(self.cache.now));
-        let result = self
-            .run_cache_query(|cache| search::find_recovery_point(cache, seen.as_ref(), name, scope))
-            .await;
-
-        if let (Some(memory), Some(seen)) = (self.local_state, &seen)
-            && let Ok(comparison) = compare_with_local_state(&self.cache, seen)
-        {
-            memory.record_archive_comparison(seen, &comparison);
-        }
-        result
+        self.load_until_decided(decide_if_readable).await?
     }
 }

@@ -33,11 +33,9 @@ pub(crate) async fn read_timelines_and_missing_changes(
     memory: &Memory,
     now: DateTime<Utc>,
 ) -> (Vec<ArchivedTimeline>, Vec<MissingChanges>) {
-    let no_identities = Identities::none();
-    let reader = BackupCacheLoader::new(repository, cluster, &no_identities);
-    let mut cache = reader.cache_with(listing, now);
-    let missing = Box::pin(memory.find_missing_changes(&reader, &mut cache)).await;
-    let timelines = Box::pin(reader.load_until_decided(&mut cache, ends::archived_timelines)).await;
+    let mut loader = BackupCacheLoader::new(repository, cluster, now).with_listing(listing);
+    let missing = memory.find_missing_changes(&mut loader).await;
+    let timelines = loader.load_until_decided(ends::archived_timelines).await;
     if let Some(error) = timelines.as_ref().err().or(missing.as_ref().err()) {
         tracing::warn!(%error, "cannot read the change archive");
     }
@@ -51,18 +49,17 @@ pub(crate) async fn read_loss_before(
     manifest: &Manifest,
     now: DateTime<Utc>,
 ) -> Option<Loss> {
-    let no_identities = Identities::none();
-    let reader = BackupCacheLoader::new(repository, &manifest.cluster, &no_identities);
-    let mut cache = reader.cache_with(listing, now);
+    let mut loader =
+        BackupCacheLoader::new(repository, &manifest.cluster, now).with_listing(listing);
     let decide =
         |cache: &_| ends::losses_before(cache, manifest).map(|losses| losses.first().copied());
     if may_have_archive {
-        match Box::pin(reader.load_until_decided(&mut cache, decide)).await {
+        match loader.load_until_decided(decide).await {
             Ok(loss) => return loss,
             Err(error) => tracing::warn!(%error, "cannot read the change archive"),
         }
     }
 
-    cache.add(ObjectContent::TimelineListing(Vec::new()));
-    Box::pin(reader.load_until_decided(&mut cache, decide)).await.ok().flatten()
+    loader.cache.add(ObjectContent::TimelineListing(Vec::new()));
+    loader.load_until_decided(decide).await.ok().flatten()
 }

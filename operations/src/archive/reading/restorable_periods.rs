@@ -1,12 +1,13 @@
 //! Computes the periods that can be restored from snapshots and archived changes.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ops::Range;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_repository::lineages::evidence::leaves_timeline;
-use etcdr_repository::{Error as RepositoryError, Identities, Listing, Repository};
+use etcdr_repository::{Error as RepositoryError, HoldState, Identities, Listing, Repository};
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::report::{
     DrillHistory, DrilledSnapshot, PeriodKind, SnapshotSummary, TimelinePeriod,
@@ -15,7 +16,7 @@ use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
 
 use super::finder::Finder;
-use super::survey::{SurveyedHistory, revisions_protected_by_holds};
+use super::survey::{SurveyedHistory, revisions_protected_by_holds, timelines_of};
 use crate::archive::graph::ends::archived_timelines;
 use crate::archive::graph::losses::last_lost_change;
 use crate::archive::graph::ranges::{RestorableRange, find_ranges, outer_range, retained_ranges};
@@ -49,16 +50,15 @@ impl Finder<'_> {
         snapshots: &[SnapshotSummary],
         keep: Span,
     ) -> Result<Vec<TimelinePeriod>, RepositoryError> {
-        let Self { repository, cluster, identities, now, .. } = *self;
-        let reader = BackupCacheLoader::new(repository, cluster, identities);
-        let mut cache = reader.empty_cache(now);
+        let Self { repository, cluster, now, .. } = *self;
+        let mut loader = self.start_search();
         let (usable, unusable): (Vec<_>, Vec<_>) = snapshots.iter().partition(|it| is_usable(it));
-        cache.damaged_snapshots = unusable.iter().map(|snapshot| snapshot.id).collect();
+        loader.cache.damaged_snapshots = unusable.iter().map(|snapshot| snapshot.id).collect();
         let list = |cache: &ClusterBackupCache| {
             let snapshots = cache.snapshots().err();
             Timeline::load_all(cache, None).map_err(|unread| unread.and(snapshots))
         };
-        let timelines = reader.load_until_decided(&mut cache, list).await?;
+        let timelines = loader.load_until_decided(list).await?;
         if timelines.is_empty() {
             return Ok(arrange_periods(snapshots, &[]));
         }
@@ -70,17 +70,33 @@ impl Finder<'_> {
         let since = newest.checked_sub_signed(keep).unwrap_or(DateTime::<Utc>::MIN_UTC);
 
         let holds = repository.holds(cluster, DateTime::<Utc>::MIN_UTC).await?;
-        let read = |cache: &ClusterBackupCache| {
-            UncachedObjects::collect_all(Timeline::load_all(cache, None)?.into_iter().map(
-                |timeline| {
-                    let held = revisions_protected_by_holds(&holds, timeline.id);
-                    let ranges = retained_ranges(cache, &timeline, since, &held)?;
-                    Ok(TimelineRanges { timeline, ranges, held })
-                },
-            ))
-        };
-        Ok(arrange_periods(snapshots, &reader.load_until_decided(&mut cache, read).await?))
+        let ranges = loader.load_until_decided(|cache| ranges_since(cache, since, &holds)).await?;
+        Ok(arrange_periods(snapshots, &ranges))
     }
+
+    /// Selects one of the past seconds that have a plan, using the random number `random`.
+    pub(crate) async fn random_restorable_second(
+        &self,
+        random: u64,
+    ) -> Result<Option<DateTime<Utc>>, RepositoryError> {
+        let all = |cache: &_| ranges_since(cache, DateTime::<Utc>::MIN_UTC, &BTreeMap::new());
+        let mut periods =
+            periods_of(&self.start_search().load_until_decided(all).await?, has_changes);
+        periods.retain(|period| period.from <= self.now);
+        Ok(choose_random_restorable_time(&periods, random))
+    }
+}
+
+fn ranges_since(
+    cache: &ClusterBackupCache,
+    since: DateTime<Utc>,
+    holds: &BTreeMap<SnapshotId, HoldState>,
+) -> Result<Vec<TimelineRanges>, UncachedObjects> {
+    UncachedObjects::collect_all(Timeline::load_all(cache, None)?.into_iter().map(|timeline| {
+        let held = revisions_protected_by_holds(holds, timeline.id);
+        let ranges = retained_ranges(cache, &timeline, since, &held)?;
+        Ok(TimelineRanges { timeline, ranges, held })
+    }))
 }
 
 /// The restorable ranges of one timeline.
@@ -206,13 +222,11 @@ pub async fn archived_times_and_losses(
     memory: &Memory,
     now: DateTime<Utc>,
 ) -> Result<(ArchivedTimes, Vec<ArchivedTimeline>, Vec<MissingChanges>), RepositoryError> {
-    let no_identities = Identities::none();
-    let reader = BackupCacheLoader::new(repository, cluster, &no_identities);
-    let mut cache = reader.cache_with(listing, now);
+    let mut loader = BackupCacheLoader::new(repository, cluster, now).with_listing(listing);
     let compute = |cache: &ClusterBackupCache| compute_archived_times(cache, &listing.ids);
-    let times = reader.load_until_decided(&mut cache, compute).await?;
-    let timelines = reader.load_until_decided(&mut cache, archived_timelines).await?;
-    Ok((times, timelines, memory.find_missing_changes(&reader, &mut cache).await?))
+    let times = loader.load_until_decided(compute).await?;
+    let timelines = loader.load_until_decided(archived_timelines).await?;
+    Ok((times, timelines, memory.find_missing_changes(&mut loader).await?))
 }
 
 fn compute_archived_times(
@@ -312,13 +326,12 @@ const fn has_changes(range: &RestorableRange) -> bool {
 /// Returns the ranges of surveyed timelines. Their manifests are not known, so each of `snapshots`
 /// whose ID fits a timeline counts as a base.
 fn surveyed_ranges(snapshots: &[SnapshotId], histories: &[SurveyedHistory]) -> Vec<TimelineRanges> {
-    let records: Vec<_> = histories.iter().map(|history| &history.record).collect();
     let to_ranges = |(history, timeline): (&SurveyedHistory, Timeline)| {
         let is_base = |_: &SnapshotId| Ok::<_, Infallible>(true);
         let Ok(ranges) = find_ranges(&timeline, snapshots, history.intact_headers(), is_base);
         TimelineRanges { timeline, ranges, held: history.held.clone() }
     };
-    histories.iter().zip(Timeline::from_records(&records)).map(to_ranges).collect()
+    histories.iter().zip(timelines_of(histories)).map(to_ranges).collect()
 }
 
 /// Returns the periods of the ranges that `include` selects.

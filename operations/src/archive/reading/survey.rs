@@ -13,9 +13,7 @@ use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 use crate::archive::graph::coverage::{Edge, select_chain};
 use crate::archive::graph::revision_times::start_of_period;
 use crate::archive::graph::timeline_end::find_timeline_end;
-use crate::archive::graph::timeline_records::{
-    ResolvedTimelineRecord, read_or_rebuild_record, resolve_record_or_unsigned,
-};
+use crate::archive::graph::timeline_records::{ResolvedTimelineRecord, read_or_rebuild_record};
 use crate::archive::graph::timelines::{Timeline, sort_chronologically};
 use crate::backup_cache::{
     BackupCacheLoader, CachedRead, ClusterBackupCache, UncachedObjects, is_unavailable,
@@ -60,21 +58,19 @@ pub async fn survey(
     repository: &Repository,
     cluster: &ClusterName,
 ) -> Result<Vec<SurveyedHistory>, RepositoryError> {
-    let (histories, unavailable) =
-        survey_timelines(repository, cluster, ClusterBackupCache::all_segments).await?;
+    let mut loader = BackupCacheLoader::new(repository, cluster, DateTime::<Utc>::MIN_UTC);
+    let histories = loader.survey(ClusterBackupCache::all_segments).await?;
     // The caller would report the object as corrupt.
+    let segments = histories.iter().flat_map(|history| &history.segments);
+    let segments = segments.filter_map(|it| loader.cache.unavailable_segment(&it.listed));
+    let records = loader.cache.unavailable_records().map(|(_, error)| error);
+    let unavailable = records.chain(segments).next().cloned();
+    drop(loader);
     unavailable.and_then(Arc::into_inner).map_or(Ok(histories), Err)
 }
 
-/// Like [`survey`], but treats unavailable segments as unusable.
-pub(crate) async fn survey_readable(
-    repository: &Repository,
-    cluster: &ClusterName,
-) -> Result<Vec<SurveyedHistory>, RepositoryError> {
-    Ok(survey_timelines(repository, cluster, ClusterBackupCache::all_segments).await?.0)
-}
-
-/// Like [`survey_readable`], but leaves out most of the segments that precede the time `since`.
+/// Like [`survey`], but leaves out most of the segments that precede the time `since`, and treats
+/// unavailable ones as unusable.
 pub(super) async fn survey_since(
     repository: &Repository,
     cluster: &ClusterName,
@@ -88,70 +84,68 @@ pub(super) async fn survey_since(
         }
         cache.segments_within(history, start_of_period(cache, history, since)?..=Revision(i64::MAX))
     };
-    Ok(survey_timelines(repository, cluster, list).await?.0)
+    BackupCacheLoader::new(repository, cluster, DateTime::<Utc>::MIN_UTC).survey(list).await
 }
 
-/// Returns the timelines with the segments that `list` selects, and the error of one of the objects
-/// that are unavailable.
-async fn survey_timelines(
-    repository: &Repository,
-    cluster: &ClusterName,
-    list: impl Fn(&ClusterBackupCache, HistoryId) -> Result<Vec<ListedSegment>, UncachedObjects>,
-) -> Result<(Vec<SurveyedHistory>, Option<Arc<RepositoryError>>), RepositoryError> {
-    let read = BackupCacheLoader::decide(repository, cluster, |cache| {
-        let timelines = UncachedObjects::collect_all(cache.timeline_ids()?.iter().map(|id| {
-            let listed = list(cache, *id)?;
-            let resolved = if listed.is_empty() {
-                read_or_rebuild_record(cache, *id)?
-            } else {
-                resolve_record_or_unsigned(cache, *id)?
-            };
-            let Some(resolved) = resolved else { return Ok(None) };
-
-            let heads = listed.iter().map(|segment| cache.segment_header(segment));
-            let heads = UncachedObjects::collect_all(heads)?.into_iter().cloned();
-            let listed = listed.iter().map(|segment| cache.prefetched(segment).clone());
-            Ok(Some((resolved, listed.zip(heads).collect::<Vec<_>>())))
-        }))?;
-        Ok((timelines, cache.unavailable_records().next().map(|(_, error)| Arc::clone(error))))
-    });
-
-    let (timelines, unavailable) = read.await?;
-    let mut listings: Vec<_> = timelines.into_iter().flatten().collect();
-    let heads = listings.iter().flat_map(|(_, segments)| segments).map(|(_, head)| head);
-    let mut errors = heads.filter_map(|head| head.as_ref().err());
-    let unavailable = unavailable.or_else(|| errors.find(|error| is_unavailable(error)).cloned());
-    if listings.is_empty() {
-        return Ok((Vec::new(), unavailable));
-    }
-
-    sort_chronologically(&mut listings, |(resolved, _)| &resolved.record);
-    let records: Vec<_> = listings.iter().map(|(resolved, _)| &resolved.record).collect();
-    let timelines = Timeline::from_records(&records);
-
-    let holds = repository.holds(cluster, DateTime::<Utc>::MIN_UTC).await?;
-    let deletion_log = repository.ledger(cluster).await?;
-
-    let to_surveyed = |(listed, head): (_, CachedRead<_>)| SurveyedSegment {
-        listed,
-        head: head.map_err(|error| error.to_string()),
-    };
-    let mut surveyed = Vec::new();
-    for (
-        (ResolvedTimelineRecord { record, stored_record_problem: problem, .. }, listed),
-        timeline,
-    ) in listings.into_iter().zip(timelines)
-    {
-        surveyed.push(SurveyedHistory {
-            record,
-            lost: problem,
-            segments: listed.into_iter().map(to_surveyed).collect(),
-            held: revisions_protected_by_holds(&holds, timeline.id),
-            pruned_until: deletion_log.changes_until(timeline.id),
-            agreed_until: timeline.last_valid_revision,
+impl BackupCacheLoader<'_> {
+    /// Returns the timelines with the segments that `list` selects.
+    pub(super) async fn survey(
+        &mut self,
+        list: impl Fn(&ClusterBackupCache, HistoryId) -> Result<Vec<ListedSegment>, UncachedObjects>,
+    ) -> Result<Vec<SurveyedHistory>, RepositoryError> {
+        let read = self.load_until_decided(|cache| {
+            UncachedObjects::collect_all(cache.timeline_ids()?.iter().map(|id| {
+                let segments = with_headers(cache, &list(cache, *id)?)?;
+                let (record, lost) =
+                    match (read_or_rebuild_record(cache, *id)?, cache.timeline_record(*id)?) {
+                        (Some(resolved), _) => (resolved.record, resolved.stored_record_problem),
+                        // The segments are reported even if nothing confirms their record.
+                        (None, Ok((record, _))) if !segments.is_empty() => {
+                            (record.clone(), Some("the record is not signed".to_owned()))
+                        }
+                        (None, _) => return Ok(None),
+                    };
+                let (held, pruned_until, agreed_until) = Default::default();
+                Ok(Some(SurveyedHistory {
+                    record,
+                    lost,
+                    segments,
+                    held,
+                    pruned_until,
+                    agreed_until,
+                }))
+            }))
         });
+        let mut histories: Vec<_> = read.await?.into_iter().flatten().collect();
+        if histories.is_empty() {
+            return Ok(histories);
+        }
+
+        sort_chronologically(&mut histories, |history| &history.record);
+        let (repository, cluster) = (self.source.repository, self.source.cluster);
+        let holds = repository.holds(cluster, DateTime::<Utc>::MIN_UTC).await?;
+        let deletion_log = repository.ledger(cluster).await?;
+        for (timeline, history) in timelines_of(&histories).into_iter().zip(&mut histories) {
+            history.held = revisions_protected_by_holds(&holds, timeline.id);
+            history.pruned_until = deletion_log.changes_until(timeline.id);
+            history.agreed_until = timeline.last_valid_revision;
+        }
+        Ok(histories)
     }
-    Ok((surveyed, unavailable))
+}
+
+pub(super) fn timelines_of(histories: &[SurveyedHistory]) -> Vec<Timeline> {
+    Timeline::from_records(&histories.iter().map(|history| &history.record).collect::<Vec<_>>())
+}
+
+pub(super) fn with_headers(
+    cache: &ClusterBackupCache,
+    listed: &[ListedSegment],
+) -> Result<Vec<SurveyedSegment>, UncachedObjects> {
+    UncachedObjects::collect_all(listed.iter().map(|segment| {
+        let head = cache.segment_header(segment)?.clone().map_err(|error| error.to_string());
+        Ok(SurveyedSegment { listed: cache.prefetched(segment).clone(), head })
+    }))
 }
 
 /// Returns the last revision that each hold protects in the given timeline.
@@ -171,14 +165,14 @@ impl SurveyedHistory {
     /// Returns the newest revision for which a HashKV of the members was recorded.
     #[must_use]
     pub fn last_hashed_revision(&self) -> Option<Revision> {
-        let heads = self.segments.iter().filter_map(|segment| segment.head.as_ref().ok());
+        let heads = self.intact_headers();
         heads.filter_map(|head| Some(head.hash_kv.as_ref()?.revision)).max()
     }
 
     /// Returns the last revision of the segment that contains `revision` or starts right after it.
     /// Returns `revision` if there is no such segment.
     pub(super) fn end_of_segment(&self, revision: Revision) -> Revision {
-        let heads = self.segments.iter().filter_map(|segment| segment.head.as_ref().ok());
+        let heads = self.intact_headers();
         let containing =
             heads.filter(|head| head.first.0 <= revision.0 + 1 && head.last >= revision);
         containing.map(|head| head.last).max().unwrap_or(revision)

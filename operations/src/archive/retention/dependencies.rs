@@ -61,11 +61,8 @@ impl KnownSnapshots<'_> {
         now: DateTime<Utc>,
         query: impl Fn(RetainedPlans<'_>) -> Result<T, UncachedObjects>,
     ) -> Result<T, RepositoryError> {
-        let no_identities = Identities::none();
-        let reader = BackupCacheLoader::new(repository, cluster, &no_identities);
-        let mut cache = reader.cache_with(&self.inventory.objects.listing(), now);
-        let decide =
-            reader.load_until_decided(&mut cache, |it| query(RetainedPlans::new(it, self)?));
-        Box::pin(decide).await
+        let loader = BackupCacheLoader::new(repository, cluster, now);
+        let mut loader = loader.with_listing(&self.inventory.objects.listing());
+        loader.load_until_decided(|cache| query(RetainedPlans::new(cache, self)?)).await
     }
 }

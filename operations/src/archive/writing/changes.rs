@@ -463,6 +463,10 @@ impl<'a> WatchReader<'a> {
         Ok(())
     }
 
+    pub(super) const fn has_failed(&self) -> bool {
+        self.watch.is_none()
+    }
+
     /// Returns the number of revisions up to `current` that have not been received yet.
     pub(super) fn revisions_behind(&self, current: Revision) -> i64 {
         current.0.saturating_sub(self.last_received_revision.0)

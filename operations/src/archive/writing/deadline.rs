@@ -9,8 +9,11 @@ use tokio::time::Instant;
 
 use super::archiver::newest_timeline;
 use crate::Error;
+use crate::archive::graph::timeline_end::find_timeline_end;
+use crate::archive::graph::timelines::Timeline;
 use crate::archive::reading::records::read_timeline_record;
 use crate::backup::member_records::read_last_segments;
+use crate::backup_cache::BackupCacheLoader;
 use crate::setup::settings::Settings;
 
 /// The time that a revision may take to reach the archive, unless `stream.interval` needs more.
@@ -57,17 +60,14 @@ pub async fn is_archived(
     revision: Revision,
 ) -> Result<bool, Error> {
     let repository = settings.open().await?;
-    let cluster = &settings.config.cluster;
-    let histories = repository.histories(cluster).await?;
-    let Some(history) = newest_timeline(&repository, cluster, histories, cluster_id).await? else {
-        return Ok(false);
-    };
-
-    if let (_, Some(head)) = read_last_segments(&repository, cluster, history).await? {
-        return Ok(head.last >= revision);
-    }
-    let start = read_timeline_record(&repository, cluster, history).await?;
-    Ok(start.is_some_and(|start| start.record.base.revision() >= revision))
+    let has_reached = BackupCacheLoader::decide(&repository, &settings.config.cluster, |cache| {
+        let Some(newest) = Timeline::load_all(cache, Some(cluster_id))?.pop() else {
+            return Ok(false);
+        };
+        let last = find_timeline_end(cache, newest.id)?.map(|end| end.head);
+        Ok(newest.archived(last).end() >= revision)
+    });
+    Ok(has_reached.await?)
 }
 
 fn allowed_delay(config: &Config) -> Duration {

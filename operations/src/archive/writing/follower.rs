@@ -18,7 +18,7 @@ use super::offline_start::StorageOutageReader;
 use super::segment_writer::ArchiveWriter;
 use super::spool::{SegmentSpool, is_storage_outage};
 use super::timeline_join::JoinHistory;
-use super::timeline_start::{ActiveTimeline, NewTimelineReason};
+use super::timeline_start::ActiveTimeline;
 use super::witness::{CrossCheckQueue, SegmentCrossChecker};
 use crate::Error;
 use crate::archive::graph::timeline_records::is_corruption;
@@ -56,8 +56,8 @@ const ARCHIVE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Default)]
 struct OutvotedMember {
     member: Option<MemberId>,
-    /// A description of the mismatch, kept until a new timeline has started on another member.
-    mismatch_description: Option<String>,
+    /// The revision of the mismatch, kept until a new timeline has started on another member.
+    mismatch: Option<Revision>,
 }
 
 /// A signal that becomes `true` when the archiver must stop.
@@ -153,7 +153,7 @@ impl<'a> Archiver<'a> {
         let Some((mut session, mut timeline)) = started? else { return Ok(()) };
 
         loop {
-            outvoted.mismatch_description = None;
+            outvoted.mismatch = None;
             let ended = Some(timeline.position.timeline);
             joins.record_joined(timeline.position.timeline);
             let Err(error) = self.archive_watched_changes(&session, timeline, backlog, stop).await
@@ -161,28 +161,23 @@ impl<'a> Archiver<'a> {
                 return Ok(());
             };
 
-            let reason = match &error {
-                Error::NoBase { why } => NewTimelineReason::RevisionGap(why.clone()),
-                Error::Parted { .. } => NewTimelineReason::Diverged(error.to_string()),
-                Error::Outvoted { member, .. } => {
-                    *outvoted = OutvotedMember {
-                        member: Some(*member),
-                        mismatch_description: Some(error.to_string()),
-                    };
-                    NewTimelineReason::MemberOutvoted(error.to_string())
+            match error {
+                Error::NoBase { .. } | Error::Parted { .. } => {}
+                Error::Outvoted { member, revision } => {
+                    *outvoted = OutvotedMember { member: Some(member), mismatch: Some(revision) };
                 }
                 _ => return Err(error),
-            };
+            }
 
             let start_next = async {
-                if outvoted.mismatch_description.is_some() {
+                if outvoted.mismatch.is_some() {
                     (session.client, session.member_status) =
                         self.connect_to_member(outvoted.member).await?;
                 }
                 // The repository may have been initialized again.
                 session.repository = self.open_repository(false).await?;
                 self.upload_spool_before_base(&session).await?;
-                self.start_timeline(&session, ended, reason).await
+                self.start_timeline(&session, ended, &error).await
             };
             let next = tokio::select! {
                 biased;
@@ -224,12 +219,12 @@ impl<'a> Archiver<'a> {
 
         let session = ArchiveSession { repository, client, member_status: status };
         let newest = session.newest_timeline(&self.settings.config.cluster).await?;
-        let reason = match (&outvoted.mismatch_description, upload_failure) {
-            (Some(why), _) => {
+        let reason = match (outvoted.member.zip(outvoted.mismatch), upload_failure) {
+            (Some((member, revision)), _) => {
                 *offline = None;
-                NewTimelineReason::MemberOutvoted(why.clone())
+                Error::Outvoted { member, revision }
             }
-            (None, Some(why)) => NewTimelineReason::RevisionGap(why),
+            (None, Some(why)) => Error::NoBase { why },
             (None, None) => {
                 match self.resume_newest_timeline(&session, newest, offline, joins).await {
                     Ok(timeline) => return Ok(Some((session, timeline))),
@@ -239,7 +234,7 @@ impl<'a> Archiver<'a> {
         };
         self.spool_offline_changes(offline).await;
         self.upload_spool_before_base(&session).await?;
-        let timeline = self.start_timeline(&session, newest, reason).await?;
+        let timeline = self.start_timeline(&session, newest, &reason).await?;
         Ok(timeline.map(|timeline| (session, timeline)))
     }
 
@@ -292,10 +287,9 @@ impl<'a> Archiver<'a> {
         &self,
         session: &ArchiveSession,
         error: Error,
-    ) -> Result<NewTimelineReason, Error> {
+    ) -> Result<Error, Error> {
         match error {
-            Error::NoBase { why } => Ok(NewTimelineReason::RevisionGap(why)),
-            Error::Parted { .. } => Ok(NewTimelineReason::Diverged(error.to_string())),
+            Error::NoBase { .. } | Error::Parted { .. } => Ok(error),
             Error::Repository(error) if is_corruption(&error) => {
                 let why = format!("the change archive is corrupt ({error})");
                 if self.has_many_recent_timelines(session).await? {
@@ -304,7 +298,7 @@ impl<'a> Archiver<'a> {
                     );
                     return Err(Error::NoBase { why });
                 }
-                Ok(NewTimelineReason::RevisionGap(why))
+                Ok(Error::NoBase { why })
             }
             error => Err(error),
         }

@@ -50,7 +50,12 @@ impl<'a> Archiver<'a> {
             let head = position.newest_segment_header.as_ref();
             let stored = head.map_or(position.start_after, |head| head.last);
             let requested_at = (self.clock)();
-            let current = reader.read_during(current_revision_from(client, stored)).await??;
+            let read = reader.read_during_deferring_error(current_revision_from(client, stored));
+            let current = read.await?;
+            // A compaction can overtake a new watch. That shows nothing about the timeline.
+            if reader.has_failed() {
+                reader = self.open_watch(client).await?;
+            }
             if head.is_some() && position.start_after >= reader.start_after {
                 return Ok(Some(ActiveTimeline { position, reader }));
             }
@@ -66,10 +71,10 @@ impl<'a> Archiver<'a> {
                 compared: None,
             });
 
-            reader.read_during(sleep(interval.min(max_wait))).await?;
+            reader.read_during_deferring_error(sleep(interval.min(max_wait))).await;
             if current > stored {
                 let read = read_last_segments(repository, &config.cluster, history);
-                if let (_, Some(head)) = reader.read_during(Box::pin(read)).await?? {
+                if let (_, Some(head)) = reader.read_during_deferring_error(Box::pin(read)).await? {
                     position.start_after = Revision(head.first.0.saturating_sub(1));
                     position.newest_segment_header = Some(head);
                 }

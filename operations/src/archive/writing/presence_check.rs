@@ -130,8 +130,8 @@ impl ArchivePresenceCheck {
         }
 
         // Merging and pruning also delete objects, so only a full check confirms a loss.
-        match archiver.verify_timeline_restorable(repository, self.timeline).await {
-            Ok((newest, _)) if is_present || newest.revision >= durable => {
+        match archiver.find_restorable_end(&mut archiver.loader(repository), self.timeline).await {
+            Ok(newest) if is_present || newest.revision >= durable => {
                 self.base_snapshot = newest.base;
                 self.newest_segment = self.newest_segment.filter(|_| is_present);
                 self.all_segments_checked_at = Instant::now();

@@ -16,7 +16,7 @@ use super::offline_start::StorageOutageReader;
 use super::timeline_start::ActiveTimeline;
 use crate::Error;
 use crate::archive::graph::recovery_point::FoundMoment;
-use crate::archive::graph::timeline_records::ResolvedTimelineRecord;
+use crate::archive::graph::timeline_records::read_or_rebuild_record;
 use crate::archive::graph::timelines::Timeline;
 use crate::archive::reading::records::read_timeline_record;
 use crate::backup::capture::policy::HashTiming;
@@ -169,7 +169,8 @@ impl<'a> Archiver<'a> {
         };
         // Undoing a restore brings back the old cluster, which then needs a new timeline to become
         // the newest again.
-        let timeline = self.last_timeline(repository).await?;
+        let mut loader = self.loader(repository);
+        let timeline = loader.search(Timeline::load_last).await?;
         if timeline.is_some_and(|last| last.id.cluster_id != history.cluster_id) {
             return no_base("another etcd cluster was archived in the meantime".to_owned());
         }
@@ -180,8 +181,15 @@ impl<'a> Archiver<'a> {
 
         let first = timeline.base_snapshot.revision();
         let last = head.as_ref().map_or(first, |head| head.last);
-        let (end, started_by) = self.verify_timeline_restorable(repository, history).await?;
-        let base = repository.manifest(cluster, &end.base).await.ok().map(|it| it.manifest);
+        let end = self.find_restorable_end(&mut loader, history).await?;
+        let record = loader.load_until_decided(|it| read_or_rebuild_record(it, history)).await?;
+        let base = loader
+            .cache
+            .manifest(&end.base)
+            .ok()
+            .and_then(|it| it.clone().ok())
+            .map(|it| it.manifest);
+        drop(loader);
         let current = current_revision_from(client, last).await?;
         let raft_index = client.status().await?.raft_index;
         let live = State::new(Some(member_status.cluster_id), current, Some(raft_index));
@@ -190,7 +198,8 @@ impl<'a> Archiver<'a> {
         // The counters can refute the member before anything is compared.
         decide_join((&timeline, last), &live, findings, true)?;
 
-        let author = head.as_ref().map(|head| head.writer.agent.clone()).or(started_by);
+        let author =
+            head.as_ref().map(|head| head.writer.agent.clone()).or(record.map(|it| it.record.by));
         let position = ResumePosition {
             timeline: history,
             base_snapshot: end.base,
@@ -309,29 +318,6 @@ impl<'a> Archiver<'a> {
             };
         }
         Ok(findings)
-    }
-
-    /// Returns the newest recovery point of a timeline, and the agent that started the timeline.
-    /// Fails if that point cannot be reached from a snapshot. Also rewrites the timeline record if
-    /// it is missing or corrupt.
-    pub(super) async fn verify_timeline_restorable(
-        &self,
-        repository: &Repository,
-        history: HistoryId,
-    ) -> Result<(FoundMoment, Option<String>), Error> {
-        let cluster = &self.settings.config.cluster;
-
-        let resolved = read_timeline_record(repository, cluster, history).await?;
-        if let Some(ResolvedTimelineRecord { record, stored_record_problem: Some(why), .. }) =
-            &resolved
-            && (self.rank)() == 0
-        {
-            tracing::warn!(%history, why, "rewriting the timeline record");
-            repository.repair_history(record).await?;
-        }
-
-        let end = self.find_restorable_end(repository, history).await?;
-        Ok((end, resolved.map(|resolved| resolved.record.by)))
     }
 }
 

@@ -16,7 +16,10 @@ use crate::archive::graph::ends::follows_break;
 use crate::archive::graph::recovery_point::{FoundMoment, MomentName};
 use crate::archive::graph::search::find_by_timeline_id;
 use crate::archive::graph::separate_cache_misses;
-use crate::archive::graph::timeline_records::is_corruption;
+use crate::archive::graph::staleness::last_change_of_timeline;
+use crate::archive::graph::timeline_records::{
+    ResolvedTimelineRecord, is_corruption, read_or_rebuild_record,
+};
 use crate::archive::graph::timelines::Timeline;
 use crate::archive::reading::finder::Finder;
 use crate::archive::reading::records::read_timeline_record;
@@ -41,23 +44,6 @@ const ALREADY_STARTED: &str = "another agent has already started a new timeline"
 pub(super) struct ActiveTimeline<'a> {
     pub(super) position: ResumePosition,
     pub(super) reader: WatchReader<'a>,
-}
-
-/// The reason for starting a new timeline. Each variant holds a description for the user.
-pub(super) enum NewTimelineReason {
-    /// Revisions are missing between the previous timeline and the cluster's current state.
-    RevisionGap(String),
-    /// The cluster's records differ from those in the previous timeline.
-    Diverged(String),
-    /// The previous timeline was archived from a member whose data differs from the majority's.
-    MemberOutvoted(String),
-}
-
-impl NewTimelineReason {
-    fn into_description(self) -> String {
-        let (Self::RevisionGap(why) | Self::Diverged(why) | Self::MemberOutvoted(why)) = self;
-        why
-    }
 }
 
 impl<'a> Archiver<'a> {
@@ -89,26 +75,31 @@ impl<'a> Archiver<'a> {
     }
 
     /// Returns the newest recovery point of a timeline, with a base snapshot whose data still
-    /// exists. A lifecycle rule can delete the data and leave the manifest.
+    /// exists. A lifecycle rule can delete the data and leave the manifest. Also rewrites the
+    /// timeline record if it is missing or corrupt.
     ///
     /// # Errors
     /// Returns [`Error::NoBase`] if there is no such point, which calls for a new timeline.
     pub(super) async fn find_restorable_end(
         &self,
-        repository: &Repository,
+        loader: &mut BackupCacheLoader<'_>,
         history: HistoryId,
     ) -> Result<FoundMoment, Error> {
-        let cluster = &self.settings.config.cluster;
-        let no_identities = Identities::default();
-        let loader = BackupCacheLoader::new(repository, cluster, &no_identities);
-        let mut cache = loader.empty_cache((self.clock)());
+        let (repository, cluster) = (loader.source.repository, loader.source.cluster);
+        if let Some(ResolvedTimelineRecord { record, stored_record_problem: Some(why), .. }) =
+            loader.load_until_decided(|cache| read_or_rebuild_record(cache, history)).await?
+            && (self.rank)() == 0
+        {
+            tracing::warn!(%history, why, "rewriting the timeline record");
+            repository.repair_history(&record).await?;
+        }
 
         let mut why = "no snapshot remains that the archived changes can be replayed on";
-        while cache.damaged_snapshots.len() < MAX_LOST_BASE_SNAPSHOTS {
-            let find = loader.load_until_decided(&mut cache, |cache| {
+        while loader.cache.damaged_snapshots.len() < MAX_LOST_BASE_SNAPSHOTS {
+            let find = loader.load_until_decided(|cache| {
                 separate_cache_misses(find_by_timeline_id(cache, history, MomentName::Now))
             });
-            let point = match Box::pin(find).await? {
+            let point = match find.await? {
                 Err(Error::NotCovered { before, .. }) => {
                     why = if before.is_some() { "the change archive has a gap" } else { why };
                     break;
@@ -116,11 +107,11 @@ impl<'a> Archiver<'a> {
                 point => point.map_err(Error::unwrap_shared_object_error)?,
             };
 
-            let Ok(Ok(base)) = cache.manifest(&point.base) else { return Ok(point) };
+            let Ok(Ok(base)) = loader.cache.manifest(&point.base) else { return Ok(point) };
             let image = &base.manifest.image;
             match repository.stored_image(cluster, &image.key).await {
                 Ok(stored) if stored.as_ref().is_none_or(|it| it.size != image.stored_size) => {
-                    cache.damaged_snapshots.insert(point.base);
+                    loader.cache.damaged_snapshots.insert(point.base);
                 }
                 // A failed request, such as one that the agent's policy denies, proves no loss.
                 _ => return Ok(point),
@@ -129,15 +120,8 @@ impl<'a> Archiver<'a> {
         Err(Error::NoBase { why: why.to_owned() })
     }
 
-    /// Returns the newest timeline among all etcd clusters that were saved under this cluster name.
-    pub(super) async fn last_timeline(
-        &self,
-        repository: &Repository,
-    ) -> Result<Option<Timeline>, Error> {
-        let cluster = &self.settings.config.cluster;
-        let no_identities = Identities::default();
-        let finder = Finder::new(repository, cluster, &no_identities, (self.clock)());
-        Ok(finder.timelines().await?.last().copied())
+    pub(super) fn loader<'r>(&'r self, repository: &'r Repository) -> BackupCacheLoader<'r> {
+        BackupCacheLoader::new(repository, &self.settings.config.cluster, (self.clock)())
     }
 
     /// Returns `true` if too many timelines were started in the last hour. This happens if an agent
@@ -167,16 +151,12 @@ impl<'a> Archiver<'a> {
         &self,
         session: &ArchiveSession,
         ended: Option<HistoryId>,
-        reason: NewTimelineReason,
+        reason: &Error,
     ) -> Result<Option<ActiveTimeline<'a>>, Error> {
         // A standby whose member differs must not replace the timeline of a healthy writer.
-        if let NewTimelineReason::Diverged(message) | NewTimelineReason::MemberOutvoted(message) =
-            &reason
-            && (self.rank)() > 0
-        {
-            return Err(Error::NoBase { why: message.clone() });
+        if !matches!(reason, Error::NoBase { .. }) && (self.rank)() > 0 {
+            return Err(Error::NoBase { why: reason.to_string() });
         }
-
         if !(self.may_begin)().await {
             return Ok(None);
         }
@@ -196,23 +176,19 @@ impl<'a> Archiver<'a> {
         &self,
         session: &ArchiveSession,
         primary_newest: Option<HistoryId>,
-        reason: NewTimelineReason,
+        reason: &Error,
     ) -> Result<ActiveTimeline<'a>, Error> {
         let ArchiveSession { repository, client, member_status } = session;
-        let has_diverged = matches!(reason, NewTimelineReason::Diverged(_));
-        let was_outvoted = matches!(reason, NewTimelineReason::MemberOutvoted(_));
-        let why = reason.into_description();
+        let has_diverged = matches!(reason, Error::Parted { .. });
+        let was_outvoted = matches!(reason, Error::Outvoted { .. });
+        let why = if let Error::NoBase { why } = reason { why.clone() } else { reason.to_string() };
         let cluster = &self.settings.config.cluster;
 
         // Read the archive before querying etcd. Other agents extend the old timeline until they
         // notice the new one, so etcd was rolled back only if it is behind what had been archived
         // before the query.
-        let primary_reached = match primary_newest {
-            Some(newest) => {
-                last_archived_revision(repository, cluster, newest, (self.clock)()).await?
-            }
-            None => Revision::default(),
-        };
+        let primary_reached =
+            last_archived_revision(self.loader(repository), primary_newest).await?;
         let mut reader = self.open_watch(client).await?;
         let watch_start = reader.start_after;
 
@@ -238,7 +214,11 @@ impl<'a> Archiver<'a> {
 
         let history = next_timeline_id(member_status.cluster_id, newest)?;
         let previous = match newest {
-            None => self.last_timeline(repository).await?.map(|timeline| timeline.id),
+            None => self
+                .loader(repository)
+                .search(Timeline::load_last)
+                .await?
+                .map(|timeline| timeline.id),
             newest => newest,
         };
         let (reached, now) = match (primary_newest, replica_newest) {
@@ -254,7 +234,7 @@ impl<'a> Archiver<'a> {
             let check = BackupCacheLoader::decide(repository, cluster, |it| {
                 follows_break(it, previous, &base)
             });
-            apart = reader.read_during_deferring_error(check).await?;
+            apart = reader.read_during_deferring_error(check).await.unwrap_or(false);
         }
         let agreed_until = match previous.filter(|_| was_outvoted) {
             Some(previous) => Some(self.last_agreed_revision(repository, previous).await?),
@@ -288,7 +268,12 @@ impl<'a> Archiver<'a> {
         if !repository.begin_history(record).await? {
             return Err(Error::NoBase { why: ALREADY_STARTED.to_owned() });
         }
-        self.hold_base_snapshot(repository, record.base).await;
+        let HistoryRecord { cluster, base, .. } = record;
+        let retention =
+            ArchiveRetentionWindow::new(self.settings.config.stream.keep, (self.clock)());
+        if let Err(error) = retention.hold_snapshot(repository, cluster, *base, self.agent).await {
+            tracing::warn!(%error, snapshot = %base, "cannot place a hold on the base snapshot");
+        }
 
         Ok(ResumePosition {
             timeline: record.history,
@@ -296,17 +281,6 @@ impl<'a> Archiver<'a> {
             start_after: record.base.revision(),
             newest_segment_header: None,
         })
-    }
-
-    /// Protects the base snapshot of a new timeline from pruning. A failure is only logged.
-    async fn hold_base_snapshot(&self, repository: &Repository, base: SnapshotId) {
-        let config = &self.settings.config;
-        let retention = ArchiveRetentionWindow::new(config.stream.keep, (self.clock)());
-        if let Err(error) =
-            retention.hold_snapshot(repository, &config.cluster, base, self.agent).await
-        {
-            tracing::warn!(%error, snapshot = %base, "cannot place a hold on the base snapshot");
-        }
     }
 }
 
@@ -322,14 +296,12 @@ fn next_timeline_id(cluster_id: ClusterId, newest: Option<HistoryId>) -> Result<
 /// Returns the last archived revision of a timeline, ignoring segments that are unreadable or lack
 /// a required signature.
 async fn last_archived_revision(
-    repository: &Repository,
-    cluster: &ClusterName,
-    history: HistoryId,
-    now: DateTime<Utc>,
+    mut loader: BackupCacheLoader<'_>,
+    history: Option<HistoryId>,
 ) -> Result<Revision, Error> {
-    let no_identities = Identities::default();
-    let finder = Finder::new(repository, cluster, &no_identities, now);
-    Ok(finder.last_change_in_timeline(history).await?.map(|last| last.revision).unwrap_or_default())
+    let Some(history) = history else { return Ok(Revision::default()) };
+    let last = loader.search(|cache| last_change_of_timeline(cache, history)).await?;
+    Ok(last.map(|last| last.revision).unwrap_or_default())
 }
 
 /// Returns the newest timeline of an etcd cluster in the secondary repositories, with its last
@@ -343,12 +315,10 @@ async fn newest_timeline_in_replicas(
     let lookups = query_secondaries_in_background(settings, |replica| async move {
         let histories = replica.histories(cluster).await?;
         let newest = newest_timeline(&replica, cluster, histories, cluster_id).await?;
-        let Some(newest) = newest else { return Ok(None) };
-
         // The timeline's ID must not be reused, even if its segments are unreadable.
         let reached =
-            last_archived_revision(&replica, cluster, newest, now).await.unwrap_or_default();
-        Ok(Some((newest, reached)))
+            last_archived_revision(BackupCacheLoader::new(&replica, cluster, now), newest);
+        Ok(newest.zip(Some(reached.await.unwrap_or_default())))
     });
     lookups.await.into_iter().filter_map(|(_, newest)| newest).max()
 }

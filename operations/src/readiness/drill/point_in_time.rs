@@ -69,16 +69,7 @@ impl ScenarioRunner<'_> {
             return Ok(None);
         }
 
-        let repository = &self.repository;
-        let cluster = &self.request.cluster;
-        let timelines = archive::survey(repository, cluster).await?;
-        if timelines.is_empty() {
-            return Ok(None);
-        }
-
-        let mut ids = repository.list(cluster).await?.ids;
-        ids.retain(|id| id.time() <= now);
-        Ok(archive::random_restorable_second(&ids, &timelines, self.caller.nonce))
+        Ok(self.recovery_point_finder(now).random_restorable_second(self.caller.nonce).await?)
     }
 
     /// Builds the database of a point in time, and verifies it against a recorded HashKV if there

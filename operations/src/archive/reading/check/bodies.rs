@@ -13,7 +13,7 @@ use crate::archive::reading::finder::Finder;
 use crate::backup_cache::{is_corruption, is_unavailable};
 
 /// The maximum number of segments that are read concurrently.
-pub(super) const MAX_BATCH_SEGMENTS: usize = 16;
+const MAX_BATCH_SEGMENTS: usize = 16;
 
 /// The maximum total size of the segments that are read concurrently. A larger one is read alone.
 const MAX_BATCH_BYTES: u64 = 32 << 20;

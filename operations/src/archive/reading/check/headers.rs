@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, ListedSegment, Repository, StoreFault};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::Finding;
@@ -10,10 +11,11 @@ use etcdr_schemas::stream::{HistoryId, SegmentKind};
 use etcdr_schemas::{ClusterName, SnapshotId};
 use futures_util::future::join_all;
 
-use super::bodies::MAX_BATCH_SEGMENTS;
 use super::{UNCHECKED, damaged_header_finding, header_findings};
-use crate::archive::reading::survey::{SurveyedHistory, SurveyedSegment, survey_readable};
-use crate::backup_cache::is_unavailable;
+use crate::archive::graph::forks;
+use crate::archive::graph::timeline_records::read_or_rebuild_record;
+use crate::archive::reading::survey::{SurveyedHistory, SurveyedSegment, with_headers};
+use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache};
 
 /// The timelines of a cluster, as far as their records and segment headers can be read.
 #[derive(Debug, Default)]
@@ -26,6 +28,8 @@ pub(crate) struct ArchiveHeaders {
     pub(crate) unavailable: BTreeMap<HistoryId, Vec<ListedSegment>>,
     /// The findings about these segments, and about records that cannot be read.
     unchecked: Vec<Finding>,
+    /// The timelines whose record nothing signed confirms.
+    pub(super) unverified: Vec<HistoryId>,
 }
 
 impl ArchiveHeaders {
@@ -37,32 +41,25 @@ impl ArchiveHeaders {
         repository: &Repository,
         cluster: &ClusterName,
     ) -> Result<Self, RepositoryError> {
+        let mut loader = BackupCacheLoader::new(repository, cluster, DateTime::<Utc>::MIN_UTC);
         let mut headers = Self::default();
-        for mut history in survey_readable(repository, cluster).await? {
-            headers
-                .read_missing_headers(repository, history.record.history, &mut history.segments)
-                .await;
+        for mut history in loader.survey(ClusterBackupCache::all_segments).await? {
+            let (id, cache) = (history.record.history, &loader.cache);
+            headers.set_aside_unavailable(cache, id, &mut history.segments);
+            history.lost.take_if(|_| cache.unavailable_records().any(|(other, _)| other == id));
+            let record = read_or_rebuild_record(cache, id).ok().flatten();
+            headers.unverified.extend(record.filter(|it| it.is_unverified).map(|_| id));
             headers.histories.push(history);
         }
-
-        for id in repository.forks(cluster).await? {
-            let listed = repository.segments_of(cluster, id, SegmentKind::Live).await?;
-            let unread = |listed| SurveyedSegment { listed, head: Err(String::new()) };
-            let mut segments = listed.into_iter().map(unread).collect();
-            headers.read_missing_headers(repository, id, &mut segments).await;
-            headers.forked.extend(segments.into_iter().map(|segment| (id, segment)));
+        for (id, error) in loader.cache.unavailable_records() {
+            let message = format!("the timeline record was not checked: {error}");
+            headers.unchecked.push(UNCHECKED.at(id.to_string(), message));
         }
-
-        for id in repository.histories(cluster).await? {
-            let history = headers.histories.iter_mut().find(|it| it.record.history == id);
-            if history.as_ref().is_none_or(|history| history.lost.is_some())
-                && let Err(error) = repository.history(cluster, id).await
-                && is_unavailable(&error)
-            {
-                let message = format!("the timeline record was not checked: {error}");
-                headers.unchecked.push(UNCHECKED.at(id.to_string(), message));
-                history.into_iter().for_each(|history| history.lost = None);
-            }
+        for id in repository.forks(cluster).await? {
+            let read = |cache: &_| with_headers(cache, forks::list_segments(cache, id)?);
+            let mut segments = loader.load_until_decided(read).await?;
+            headers.set_aside_unavailable(&loader.cache, id, &mut segments);
+            headers.forked.extend(segments.into_iter().map(|segment| (id, segment)));
         }
         Ok(headers)
     }
@@ -83,49 +80,19 @@ impl ArchiveHeaders {
         findings
     }
 
-    /// Requests the headers that `segments` lack, because a survey keeps only the text of an error.
     /// Removes the segments that cannot be read although they may be intact.
-    async fn read_missing_headers(
+    fn set_aside_unavailable(
         &mut self,
-        repository: &Repository,
+        cache: &ClusterBackupCache,
         id: HistoryId,
         segments: &mut Vec<SurveyedSegment>,
     ) {
-        let mut failed: Vec<_> =
-            segments.iter_mut().filter(|segment| segment.head.is_err()).collect();
-        let mut removed = BTreeSet::new();
-        let mut unavailable = Vec::new();
-        let mut first_error = None;
-
-        for batch in failed.chunks_mut(MAX_BATCH_SEGMENTS) {
-            let mut reads = Vec::new();
-            for segment in &*batch {
-                reads.push(repository.segment_head(&segment.listed));
-            }
-            let reads = join_all(reads).await;
-
-            for (SurveyedSegment { listed, head }, read) in batch.iter_mut().zip(reads) {
-                let error = match read {
-                    Err(error) if error.store_fault().is_some() => error,
-                    read => {
-                        *head = read.map_err(|error| error.to_string());
-                        continue;
-                    }
-                };
-                removed.insert(listed.key().to_owned());
-                if error.store_fault() != Some(StoreFault::Missing) {
-                    unavailable.push(listed.clone());
-                    first_error.get_or_insert(error);
-                }
-            }
-        }
-
-        segments.retain(|segment| !removed.contains(segment.listed.key()));
-        if let Some(error) = first_error {
-            let message =
-                format!("cannot check {}: {error}", counted(unavailable.len(), "segment"));
-            self.unchecked.push(UNCHECKED.at(id.to_string(), message));
-            self.unavailable.insert(id, unavailable);
-        }
+        let error_of = |segment: &SurveyedSegment| cache.unavailable_segment(&segment.listed);
+        let Some(error) = segments.iter().find_map(error_of) else { return };
+        let removed = segments.extract_if(.., |segment| error_of(segment).is_some());
+        let removed: Vec<_> = removed.map(|segment| segment.listed).collect();
+        let message = format!("cannot check {}: {error}", counted(removed.len(), "segment"));
+        self.unchecked.push(UNCHECKED.at(id.to_string(), message));
+        self.unavailable.insert(id, removed);
     }
 }

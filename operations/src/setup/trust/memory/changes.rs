@@ -156,9 +156,7 @@ impl Memory {
         cluster: &ClusterName,
         now: DateTime<Utc>,
     ) -> Result<Vec<MissingChanges>, Error> {
-        let no_identities = Identities::none();
-        let reader = BackupCacheLoader::new(repository, cluster, &no_identities);
-        self.find_missing_changes(&reader, &mut reader.empty_cache(now)).await
+        self.find_missing_changes(&mut BackupCacheLoader::new(repository, cluster, now)).await
     }
 
     /// Like [`Memory::missing_changes`], for a caller that only wants snapshots. A fault of the
@@ -170,9 +168,8 @@ impl Memory {
         listing: &Listing,
         now: DateTime<Utc>,
     ) -> Vec<MissingChanges> {
-        let no_identities = Identities::none();
-        let reader = BackupCacheLoader::new(repository, cluster, &no_identities);
-        let found = self.find_missing_changes(&reader, &mut reader.cache_with(listing, now)).await;
+        let mut loader = BackupCacheLoader::new(repository, cluster, now).with_listing(listing);
+        let found = self.find_missing_changes(&mut loader).await;
         found.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot check whether archived changes are missing");
             Vec::new()
@@ -182,12 +179,11 @@ impl Memory {
     /// Like [`Memory::missing_changes`], for a caller that has read some of the objects already.
     pub(crate) async fn find_missing_changes(
         &self,
-        reader: &BackupCacheLoader<'_>,
-        cache: &mut ClusterBackupCache,
+        loader: &mut BackupCacheLoader<'_>,
     ) -> Result<Vec<MissingChanges>, Error> {
-        let seen = self.read_seen_archive(cache.now);
+        let seen = self.read_seen_archive(loader.cache.now);
         let compare = |cache: &ClusterBackupCache| compare_with_local_state(cache, &seen);
-        let comparison = reader.load_until_decided(cache, compare).await?;
+        let comparison = loader.load_until_decided(compare).await?;
         self.record_archive_comparison(&seen, &comparison);
         Ok(comparison.missing_changes)
     }
